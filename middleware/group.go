@@ -21,10 +21,14 @@ import (
 // line is the messages of a shard that were delivered ahead, in their order.
 type line struct {
 	*subscription
-	shard   *ahead.Shard
-	waiting []*message.Message        // guarded by linesMu
-	tried   map[*message.Message]bool // that have come to the handler, and must come again
-	busy    time.Duration             // of the current group: waiting for middlewares and handlers
+	shard *ahead.Shard
+	tried map[*message.Message]bool // that have come to the handler, and must come again
+	busy  time.Duration             // of the current group: waiting for middlewares and handlers
+
+	// Guarded by linesMu.
+	waiting []*message.Message
+	wanted  int           // messages for the next group
+	arrived chan struct{} // closed when it expects no more of them; nil if nobody waits for that
 }
 
 // queue adds a message to its line. It returns a line that is new and must be handled.
@@ -32,12 +36,20 @@ func (s *subscription) queue(shard *ahead.Shard, msg *message.Message) *line {
 	s.linesMu.Lock()
 	defer s.linesMu.Unlock()
 	if l := s.lines[shard]; l != nil {
-		l.waiting = append(l.waiting, msg)
+		if l.waiting = append(l.waiting, msg); l.arrived != nil && !l.expects() {
+			close(l.arrived)
+			l.arrived = nil
+		}
 		return nil
 	}
 	l := &line{subscription: s, shard: shard, waiting: []*message.Message{msg}, tried: map[*message.Message]bool{}}
 	s.lines[shard] = l
 	return l
+}
+
+// expects reports whether the subscriber has handed over more messages for the next group, which are not here yet.
+func (l *line) expects() bool {
+	return len(l.waiting) < l.wanted && ahead.Followed(l.waiting[len(l.waiting)-1].Context())
 }
 
 // next takes done messages off, and returns the first ones that are left. The line ends when
@@ -51,6 +63,17 @@ func (l *line) next(done, most int) []*message.Message {
 	l.waiting = slices.DeleteFunc(l.waiting[done:], isAcked)
 	if len(l.waiting) == 0 {
 		delete(l.lines, l.shard)
+		return nil
+	}
+	if l.wanted = most; l.expects() { // or the first message of a burst would have a transaction of its own
+		arrived := make(chan struct{})
+		l.arrived = arrived
+		l.linesMu.Unlock()
+		select {
+		case <-arrived:
+		case <-time.After(onItsWay):
+		}
+		l.linesMu.Lock()
 	}
 	return slices.Clone(l.waiting[:min(most, len(l.waiting))])
 }
@@ -84,6 +107,7 @@ func (l *line) released() bool {
 const (
 	usual    = 50 * time.Millisecond  // that the handlers of a group should take
 	longest  = 2 * usual              // after which a group ends, and takes back the claims of the messages that are left
+	onItsWay = 10 * time.Millisecond  // that a group waits at most for messages which the subscriber has already
 	gathered = 200 * time.Millisecond // by when its messages should have come through other middlewares
 	apart    = 1000                   // messages that are handled one by one after a conflict
 )
@@ -151,9 +175,25 @@ type turn struct {
 	over    chan struct{}
 	absent  bool // another middleware has seen to the message
 
-	outputs  []core.Output
-	ended    error // the group's transaction, by a handler
-	answered func() (published bool)
+	outputs []core.Output
+	ended   error // the group's transaction, by a handler
+
+	answered, acked bool // by the Router
+}
+
+// published waits until the Router is done with a message of a group, and reports whether it was acknowledged.
+func (d *delivery) published() bool {
+	if !d.turn.answered {
+		d.turn.answered = true
+		d.turn.acked, _, _ = d.answer()
+	}
+	return d.turn.acked
+}
+
+// ackedEarly reports whether another middleware has acknowledged the copy, and the handler may be still to come.
+func (d *delivery) ackedEarly() bool {
+	s, _ := d.result()
+	return s == unreached && isAcked(d.copy)
 }
 
 // join takes part in a group until it is over.
@@ -169,8 +209,12 @@ func (d *delivery) join(ctx context.Context, msg *message.Message, h message.Han
 	switch {
 	case s != unreached:
 		return s, err
-	case isAcked(d.copy): // before it came here
-		return d.handle(ctx, msg, h)
+	case isAcked(d.copy): // before it came here: the message's context ends, and it goes on alone
+		alone := &delivery{subscription: d.subscription, message: d.message, context: context.WithoutCancel(d.context)}
+		s, err = alone.handle(ctx, msg, h)
+		d.outcome = alone.outcome
+		d.outbox.Leave(ctx, alone.outputs...)
+		return s, err
 	}
 	return postponed, nil
 }
@@ -178,6 +222,9 @@ func (d *delivery) join(ctx context.Context, msg *message.Message, h message.Han
 // ready waits until the message has reached the handler, and reports whether it can be in a
 // group.
 func (d *delivery) ready(late <-chan time.Time, tried bool) bool {
+	if drain.IsClosed(d.turn.reached) { // most have, and a select costs more
+		return d.invalid == nil
+	}
 	select {
 	case <-d.turn.reached:
 		return d.invalid == nil
@@ -190,26 +237,61 @@ func (d *delivery) ready(late <-chan time.Time, tried bool) bool {
 	return false
 }
 
+// follow returns a context for the handlers of a group. It ends when the subscriber takes back the first message
+// that is not acknowledged, or when that runs out of time. Hangs is closed when one is [overdue]. End is called
+// when the group is over, and ends the context after some time.
+func follow(messages []*message.Message) (_ context.Context, hangs <-chan struct{}, end func(after time.Duration)) {
+	ctx, cancel := context.WithCancelCause(context.Background()) //nolint:forbidigo // each message has its own values
+	hang, over := make(chan struct{}), make(chan struct{})
+	go func() {
+		for _, msg := range messages {
+			if isAcked(msg) {
+				continue
+			}
+			select {
+			case <-over:
+				return
+			case <-msg.Context().Done(): // also after an acknowledgement
+			}
+			if isAcked(msg) {
+				continue
+			}
+			if cancel(context.Cause(msg.Context())); overdue(msg) {
+				close(hang)
+				return
+			}
+		}
+	}()
+	return ctx, hang, func(after time.Duration) {
+		close(over)
+		time.AfterFunc(after, func() { cancel(nil) })
+	}
+}
+
 // handleGroup handles the first of some messages in few transactions. It returns how many are
 // done, and how many after them must be handled one by one.
 func (l *line) handleGroup(messages []*message.Message) (done, alone int) {
 	began := time.Now()
-	var group []*delivery
-	hangs := make(chan struct{}) // the subscriber limits the time of the first one that is not acknowledged
-	hang := sync.OnceFunc(func() { close(hangs) })
+	ctx, hangs, end := follow(messages)
+	group := make([]*delivery, 0, len(messages))
+	defer func() {
+		if slices.ContainsFunc(group, (*delivery).ackedEarly) {
+			end(l.reader.Timeout())
+		} else {
+			end(0)
+		}
+	}()
 	for _, msg := range messages {
-		d := l.receive(msg, hang)
-		d.hangs = hangs
+		d := &delivery{subscription: l.subscription, message: msg, context: msg.Context(), hangs: hangs}
 		d.turn = &turn{reached: make(chan struct{}), over: make(chan struct{})}
-		d.turn.answered = sync.OnceValue(func() bool { acked, _, _ := d.answer(); return acked })
-		if !l.offer(d) {
+		if !l.offer(ctx, d) {
 			break
 		}
 		group = append(group, d)
 	}
 	late := time.NewTimer(gathered)
 	defer late.Stop()
-	ready, keys := 0, map[string]bool{}
+	ready, keys := 0, make(map[string]bool, len(group))
 	for ; ready < len(group) && group[ready].ready(late.C, l.tried[messages[ready]]); ready++ {
 		if d := group[ready]; !d.turn.absent {
 			if keys[d.claim.Key] { // a copy waits for the next group
@@ -241,7 +323,7 @@ func (l *line) handleGroup(messages []*message.Message) (done, alone int) {
 		if acked, state, _ := d.answer(); state != unreached {
 			l.tried[d.message] = true
 		} else if acked && !l.tried[d.message] { // another middleware has seen to it
-			d.ack()
+			d.message.Ack()
 		}
 	}
 	if done < len(group) && timedOut(group[done].context) {
@@ -254,13 +336,13 @@ func (l *line) handleGroup(messages []*message.Message) (done, alone int) {
 func (l *line) finish(group []*delivery) {
 	publishInTurn(group)
 	for _, d := range group {
-		published := d.turn.answered()
+		published := d.published()
 		switch {
 		case d.turn.ended != nil && !l.hold(d, d.turn.ended):
 			d.message.Nack()
 			l.shard.Release()
 		case published || d.turn.ended != nil:
-			d.ack()
+			d.message.Ack()
 		default: // the outbox has its outputs; other middlewares get another chance
 			l.deliver(d.message, false)
 		}
@@ -382,14 +464,17 @@ func (t *transaction) work(tx *core.Tx) (int, error) {
 	}
 	t.busy += time.Since(first)
 	var outputs []core.Output
-	var events []core.Event
 	for _, d := range group[:t.done] {
-		outputs, events = append(outputs, d.turn.outputs...), append(events, d.event())
+		outputs = append(outputs, d.turn.outputs...)
 	}
 	if err := save(ctx, tx.Tx); err != nil {
 		return t.begun, err
 	}
 	if t.trail {
+		events := make([]core.Event, t.done)
+		for i, d := range group[:t.done] {
+			events[i] = d.event()
+		}
 		if err := tx.Trail(ctx, events...); err != nil {
 			return t.begun, err
 		}
@@ -419,28 +504,23 @@ func (t *transaction) prepare(tx *core.Tx, group []*delivery, judges []ordering.
 	return nil
 }
 
-// watch lets handle run in another goroutine, and leaves it behind if a handler hangs. The group's context ends
-// when the shard is lost, or when time is over: then the handler's context ends too.
+// watch lets handle run in another goroutine, and leaves it behind if a handler hangs.
 func (t *transaction) watch(handle func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		err := errGoexit // unless handle returns
 		defer func() { done <- err }()
+		sqldb.GrowStack()
 		err = handle()
 	}()
-	for ended := t.context.Done(); ; {
-		select {
-		case err := <-done:
-			return err
-		case <-ended:
-			ended = nil
-			t.current().end()
-		case <-t.group[0].hangs:
-			t.mu.Lock()
-			defer t.mu.Unlock()
-			t.left = true
-			return ahead.ErrTimeout
-		}
+	select {
+	case err := <-done:
+		return err
+	case <-t.group[0].hangs:
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.left = true
+		return ahead.ErrTimeout
 	}
 }
 
@@ -484,7 +564,7 @@ func (t *transaction) call(d *delivery, tx *core.Tx) (_ []core.Output, err error
 	t.mu.Unlock()
 	defer t.mu.Lock()
 	defer recovered(&err)
-	return d.call(tx.Context(d.turn.context, d.claim), d.turn.message, d.turn.handler)
+	return d.call(tx.Context(d.turn.context, &d.claim), d.turn.message, d.turn.handler)
 }
 
 // free returns the messages before the first one whose entity is on hold.
@@ -517,7 +597,7 @@ func publishInTurn(group []*delivery) {
 		}
 		for i := range d.turn.outputs {
 			out := &d.turn.outputs[i]
-			if before := last[out.Entity]; out.Entity != "" && before != nil && before != d && !before.turn.answered() {
+			if before := last[out.Entity]; out.Entity != "" && before != nil && before != d && !before.published() {
 				out.First = false
 				d.outbox.Leave(d.context, *out)
 			} else if out.First {

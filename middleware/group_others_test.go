@@ -186,7 +186,7 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 // handler. The first stopped the shard.
 func TestGroupsAndOtherMiddlewares(t *testing.T) {
 	t.Parallel()
-	places := make(chan struct{}, 2)
+	places, last := make(chan struct{}, 2), make(chan struct{})
 	for name, tt := range map[string]struct {
 		middleware message.HandlerMiddleware
 		effects    int
@@ -206,6 +206,19 @@ func TestGroupsAndOtherMiddlewares(t *testing.T) {
 				return h(msg)
 			}
 		}, 15},
+		"early ack": {func(h message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				if msg.Ack(); msg.Metadata["event_id"] != "t" { // the others go on when their groups are over
+					<-last
+				} else {
+					close(last)
+				}
+				if err := msg.Context().Err(); err != nil { // as a rate limiter does
+					return nil, err
+				}
+				return h(msg)
+			}
+		}, 20},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -19,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/ahead/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -83,6 +85,31 @@ func TestGroupHasOwnOutcomes(t *testing.T) {
 	})
 }
 
+// Messages that the subscriber has at one time share a transaction, although they pass its decorators one by one.
+// A group waits for no other message, and not for long for one that a decorator delays.
+func TestGroupHasWhatCameTogether(t *testing.T) {
+	t.Parallel()
+	for delay, want := range map[time.Duration]string{time.Millisecond: "[3ms 3ms 3ms]", time.Second: "[1.01s 2.01s 3s]"} {
+		database := testdb.Create(t, testdb.SQLite)
+		synctest.Test(t, func(t *testing.T) {
+			r := newRig(t, database)
+			r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(*message.Message) { time.Sleep(delay) }))
+			broker, began := aheadtest.New(1), time.Time{}
+			var handled []time.Duration
+			r.group(broker, 0, func(*message.Message) error {
+				handled = append(handled, time.Since(began))
+				return nil
+			})
+			began = time.Now()
+			broker.Add(0, event("a"), event("b"), event("c"))
+			broker.Wait()
+			if got := fmt.Sprint(handled); got != want {
+				t.Errorf("the messages were handled after %s, want %s", got, want)
+			}
+		})
+	}
+}
+
 // With KeepOrder an entity's events wait behind the one that is held, and other entities go on.
 func TestGroupsKeepOrder(t *testing.T) {
 	t.Parallel()
@@ -121,6 +148,25 @@ func TestGroupsKeepOrder(t *testing.T) {
 		if n := r.count("SELECT COUNT(DISTINCT message_key) FROM trail"); n != 15 {
 			t.Errorf("%d events are in the trail, want 15", n)
 		}
+	})
+}
+
+// The entity that is on hold can be anywhere in a group: the database is asked in another order.
+func TestGroupFindsTheEntityOnHold(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		r.group(broker, 3, failsUntil(new(atomic.Bool), "c", effect), middleware.KeepOrder(byOrder))
+		for _, entities := range []string{"a", "acb", "cab", "bac", "dce"} {
+			var events []*message.Message
+			for _, entity := range strings.Split(entities, "") {
+				events = append(events, event(entity+" of "+entities, "order_id", entity))
+			}
+			broker.Add(0, events...)
+			broker.Wait()
+		}
+		r.want(0, "SELECT COUNT(*) FROM effects WHERE id LIKE 'c%'")
+		r.onlyEffects(11)
 	})
 }
 

@@ -1,7 +1,6 @@
 package middleware
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -42,11 +41,9 @@ type delivery struct {
 	held    *core.Held       // nil for one from the broker
 	context context.Context  //nolint:containedctx // of the message: it ends when the broker takes it back
 
-	ack      func()             // tells the broker
-	hangs    <-chan struct{}    // closed when the handler ignores that its time is over
-	turn     *turn              // in a group; nil if it is alone
-	copy     *message.Message   // that the handler's middlewares have
-	end      context.CancelFunc // of the copy's context
+	hangs    <-chan struct{}  // closed when the handler ignores that its time is over
+	turn     *turn            // in a group; nil if it is alone
+	copy     *message.Message // that the handler's middlewares have
 	claim    core.Claim
 	entity   string
 	position int64  // of Sequence; 0 if it has none
@@ -61,6 +58,28 @@ type delivery struct {
 }
 
 type deliveryKey struct{ *protection } // a router can have several
+
+// copyContext is the context of a delivery's copy. It has the values of the message's context, and ends with
+// another one, which the messages of a group share.
+type copyContext struct {
+	context.Context
+	delivery *delivery
+}
+
+func (c *copyContext) Value(key any) any {
+	switch key := key.(type) {
+	case sqldb.ProtectedKey:
+		return true
+	case deliveryKey:
+		if key.protection == c.delivery.protection {
+			return c.delivery
+		}
+	}
+	if value := c.Context.Value(key); value != nil { // package context asks for the one that ends it
+		return value
+	}
+	return c.delivery.context.Value(key)
+}
 
 // settle notes what became of the message.
 func (d *delivery) settle(s state, err error) {
@@ -142,6 +161,7 @@ func (p *protection) protect(h message.HandlerFunc) message.HandlerFunc {
 
 // handle tries until the message needs to wait no longer.
 func (d *delivery) handle(ctx context.Context, msg *message.Message, h message.HandlerFunc) (state, error) {
+	sqldb.GrowStack()
 	if d.claim.Handler == "" {
 		d.invalid = d.identify(msg)
 	}
@@ -316,8 +336,7 @@ func (d *delivery) reportSlow() error {
 
 // call runs the handler with a message of its own, and returns what is to be published.
 func (d *delivery) call(ctx context.Context, msg *message.Message, h message.HandlerFunc) ([]core.Output, error) {
-	own := message.NewMessage(msg.UUID, bytes.Clone(msg.Payload))
-	own.Metadata = envelope.ForHandler(msg.Metadata)
+	own := envelope.ForHandler(msg)
 	own.SetContext(ctx)
 	returned, err := h(own)
 	if err != nil {

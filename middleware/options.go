@@ -136,8 +136,9 @@ func ReturnErrors() Option { return func(c *config) { c.returnErrors = true } }
 
 // Groups handles up to most messages of a shard in one transaction, so that the handler may run
 // again for a message although it has succeeded: when another one of the group fails, all are
-// rolled back and the others run again. It takes what is there, and waits for nothing. Nothing else
-// changes: each message has its effect once, or its own error.
+// rolled back and the others run again. A group takes what the subscriber has, and never waits for
+// the broker. It has as many messages as handlers usually manage in 50 ms, and ends after 100 ms.
+// Nothing else changes: each message has its effect once, or its own error.
 //
 // It needs a subscriber that delivers ahead, as those of amqpshard, kafkashard and sqlshard do, and
 // a handler whose effects are in its transaction; one that uses package ledger runs alone. 50 is a
@@ -146,7 +147,8 @@ func ReturnErrors() Option { return func(c *config) { c.returnErrors = true } }
 // Messages of a group share what belongs to a transaction: now(), SET LOCAL, advisory locks and
 // temporary tables. On PostgreSQL a statement waits for a lock for 30 ms, and then the message runs
 // alone, unless its handler goes on after the error. A handler that commits, runs DDL on MySQL, or
-// ignores the error of a statement can have all of its group held as effect_unknown.
+// ignores the error of a statement can have all of its group held as effect_unknown. A commit records
+// the keys of the whole group: if the shard is lost right then, the later messages come back as copies.
 func Groups(most int) Option { return func(c *config) { c.most, c.grouped = most, true } }
 
 // Trail records each event of an entity when it is done, so that the console of package operate

@@ -1,7 +1,6 @@
 package middleware
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -207,26 +206,29 @@ func (s *subscription) watch(ctx context.Context) {
 // hand gives the handler a copy of the message, and reports whether it was acknowledged, and
 // what became of it.
 func (s *subscription) hand(d *delivery) (acked bool, state state, err error) {
-	if !s.offer(d) {
+	ctx, end := context.WithCancel(d.context)
+	defer func() {
+		if !acked || state != unreached { // otherwise the handler may be still to come
+			end()
+		}
+	}()
+	if !s.offer(ctx, d) {
 		return false, postponed, nil
 	}
 	return d.answer()
 }
 
-// offer gives the Router a copy of the message. It returns false if the subscription or the
-// message's context ended first.
-func (s *subscription) offer(d *delivery) bool {
+// offer gives the Router a copy of the message, whose context ends with ctx. It returns false if the
+// subscription or ctx ended first.
+func (s *subscription) offer(ctx context.Context, d *delivery) bool {
 	d.settle(unreached, nil)
-	d.copy = message.NewMessage(d.message.UUID, bytes.Clone(d.message.Payload)) // a middleware may decrypt it in its place
-	d.copy.Metadata = envelope.WithoutDelivery(d.message.Metadata)              // a middleware may publish it, as PoisonQueue does
-	ctx, end := context.WithCancel(d.context)
-	d.end = end
-	d.copy.SetContext(context.WithValue(context.WithValue(ctx, sqldb.ProtectedKey{}, true), deliveryKey{s.protection}, d))
+	d.copy = envelope.WithoutDelivery(d.message) // a middleware may publish it, as PoisonQueue does
+	d.copy.SetContext(&copyContext{ctx, d})
 	select {
 	case s.messages <- d.copy:
 		return true
 	case <-s.closing:
-	case <-d.context.Done():
+	case <-ctx.Done():
 	}
 	return false
 }
@@ -242,9 +244,6 @@ func (d *delivery) answer() (acked bool, state state, err error) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !acked || d.state != unreached { // otherwise the handler may be still to come
-		d.end()
-	}
 	switch {
 	case d.state == settled && acked:
 		d.outbox.Sent(d.context, d.outputs...)
@@ -257,28 +256,38 @@ func (d *delivery) answer() (acked bool, state state, err error) {
 // timedOut reports whether the subscriber has ended the context since the handler ran for too long.
 func timedOut(ctx context.Context) bool { return errors.Is(context.Cause(ctx), ahead.ErrTimeout) }
 
-// receive makes a delivery of a message from the broker. Hang is called when its time is over and it is still in work.
-func (s *subscription) receive(msg *message.Message, hang func()) *delivery {
+// receive makes a delivery of a message from the broker. Ack tells the broker that it is done.
+func (s *subscription) receive(msg *message.Message) (d *delivery, ack func()) {
 	// The broker ends the context when it has the acknowledgement, which another middleware,
 	// such as InstantAck, may give before the handler has run.
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(msg.Context()))
+	hangs := make(chan struct{})
 	takenBack := context.AfterFunc(msg.Context(), func() {
-		if cancel(context.Cause(msg.Context())); timedOut(ctx) {
-			time.AfterFunc(graceTime, func() {
-				if !isAcked(msg) {
-					hang()
-				}
-			})
+		if cancel(context.Cause(msg.Context())); overdue(msg) {
+			close(hangs)
 		}
 	})
-	return &delivery{subscription: s, message: msg, context: ctx, ack: func() { takenBack(); msg.Ack() }}
+	return &delivery{subscription: s, message: msg, context: ctx, hangs: hangs}, func() { takenBack(); msg.Ack() }
+}
+
+// overdue is for a message whose context has ended. It reports whether the message ran out of time, and is
+// still not acknowledged after graceTime.
+func overdue(msg *message.Message) bool {
+	if !timedOut(msg.Context()) {
+		return false
+	}
+	select {
+	case <-msg.Acked():
+	case <-msg.Nacked():
+	case <-time.After(graceTime):
+		return true
+	}
+	return false
 }
 
 // deliver sees to one message of the broker until it is acknowledged or given back. Tried says that it has come to the handler before.
 func (s *subscription) deliver(msg *message.Message, tried bool) (acked bool) {
-	hangs := make(chan struct{})
-	d := s.receive(msg, func() { close(hangs) })
-	d.hangs = hangs
+	d, ack := s.receive(msg)
 	if msg.Context().Err() != nil || !s.outage.enter(d.context, s.closing) {
 		msg.Nack()
 		return false
@@ -295,7 +304,7 @@ func (s *subscription) deliver(msg *message.Message, tried bool) (acked bool) {
 		worked = state == settled && d.outcome == Processed
 		kept := state == unreached && d.claim.Handler == "" && !tried                 // one that has failed before is not done
 		if acked && (state == settled || kept || state == failed && s.returnErrors) { // another middleware has seen to the last two
-			d.ack()
+			ack()
 			return true
 		}
 		if s.returnErrors && state != postponed {
@@ -318,14 +327,14 @@ func (s *subscription) deliver(msg *message.Message, tried bool) (acked bool) {
 			}
 			if state == settled {
 				s.logger.Error("Message is acknowledged all the same: its effects are committed, and its outputs are stored", err, d.fields())
-				d.ack()
+				ack()
 				return true
 			}
 			if s.hold(d, err) {
 				if reasonFor(err) == deduplicator.Failed {
 					failure = err
 				}
-				d.ack()
+				ack()
 				return true
 			}
 		}

@@ -35,7 +35,7 @@ type Guard interface {
 
 // Judge judges the events of one transaction.
 type Judge struct {
-	// Admit is as that of [Guard], for the next event.
+	// Admit is as that of [Guard], for the next one of the messages that Together got.
 	Admit func(ctx context.Context, msg *message.Message) error
 
 	// Save notes what was admitted. It is called before the commit, or in another transaction if

@@ -82,11 +82,20 @@ func (g *stale) Claiming() (string, func(*message.Message) ([]any, error)) {
 		}
 }
 
+// event is what a message says of itself, or why it can't be read.
+type event struct {
+	entity  string
+	version int64
+	err     error
+}
+
 // Together raises the versions in advance, in one statement, and learns from it what they were.
 func (g *stale) Together(ctx context.Context, tx *sql.Tx, handler string, msgs []*message.Message) (Judge, error) {
-	written := map[string]sqldb.Row{} // by entity: its highest version, and the lowest one
-	for _, msg := range msgs {        // Admit reports errors
-		if entity, version, err := g.judged(msg); err == nil {
+	written := map[string]sqldb.Row{}                     // by entity: its highest version, and the lowest one
+	events := make(map[*message.Message]event, len(msgs)) // each is read once: that may parse its payload
+	for _, msg := range msgs {
+		entity, version, err := g.judged(msg)
+		if events[msg] = (event{entity, version, err}); err == nil { // Admit reports errors
 			row, again := written[entity]
 			if !again {
 				row = sqldb.Row{Key: entity, Number: version, Lowest: version}
@@ -101,14 +110,14 @@ func (g *stale) Together(ctx context.Context, tx *sql.Tx, handler string, msgs [
 	}
 	return Judge{
 		Admit: func(_ context.Context, msg *message.Message) error {
-			entity, version, err := g.judged(msg)
-			if err != nil {
-				return err
+			e := events[msg]
+			if e.err != nil {
+				return e.err
 			}
-			if last, ok := seen[entity]; ok && version <= last {
+			if last, ok := seen[e.entity]; ok && e.version <= last {
 				return ErrStale
 			}
-			seen[entity] = version
+			seen[e.entity] = e.version
 			return nil
 		},
 		Save: func(ctx context.Context, tx *sql.Tx) error {

@@ -37,7 +37,7 @@ func VersionFromMetadata(field string) VersionFunc {
 // zeros, at most [MaxVersion]. It returns [ErrInvalidVersion] for anything else.
 func ParseVersion(text string) (int64, error) {
 	version, err := strconv.ParseInt(text, 10, 64)
-	if err != nil || version < 0 || version > MaxVersion || strconv.FormatInt(version, 10) != text {
+	if err != nil || version > MaxVersion || text[0] < '1' && text != "0" { // a sign, or a leading zero
 		if len(text) > 32 {
 			text = text[:32] + "…"
 		}

@@ -93,6 +93,12 @@ func ShardFrom(ctx context.Context) *Shard {
 	return s
 }
 
+type followedKey struct{}
+
+// Followed reports whether the subscriber hands over the next message of the shard right after the one with ctx.
+// A decorator on the way can still delay or drop it.
+func Followed(ctx context.Context) bool { return ctx.Value(followedKey{}) != nil }
+
 // Release asks the reader for the shard.
 func (s *Shard) Release() { s.once.Do(func() { close(s.released) }) }
 

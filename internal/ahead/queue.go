@@ -86,6 +86,7 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 	if q.Reader != nil {
 		window, ctx = Window, shard.Context(ctx)
 	}
+	followed := context.WithValue(ctx, followedKey{}, true)
 	var out []handed // the first ones of waiting
 	var next handed  // comes after them
 	limit := time.NewTimer(q.Timeout)
@@ -101,9 +102,21 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 			acked, nacked, over = out[0].Acked(), out[0].Nacked(), nil
 		}
 		var to chan<- *message.Message
-		if len(out) < min(window, len(q.waiting)) {
-			if to = q.Messages; next.Message == nil {
+		if left := min(window, len(q.waiting)) - len(out); left > 0 {
+			switch to = q.Messages; {
+			case next.Message != nil:
+			case left > 1:
+				next = q.next(followed, q.waiting[len(out)])
+			default:
 				next = q.next(ctx, q.waiting[len(out)])
+			}
+			if len(out) > 0 { // the window fills without the large select, which costs more than a message
+				select {
+				case to <- next.Message:
+					out, next = append(out, next), handed{}
+					continue
+				default:
+				}
 			}
 		}
 		select {

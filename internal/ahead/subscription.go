@@ -86,10 +86,12 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 	t := &topic{end: cancel, reader: ReaderFrom(ctx), missing: errJoining}
 	s.topics[name] = t
 	s.running.Add(1)
+	room := 0
 	if t.reader != nil {
+		room = Window // so a shard hands over many messages at a time
 		t.reader.timeout.Store(int64(timeout))
 	}
-	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message), Timeout: timeout}
+	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message, room), Timeout: timeout}
 	sub.Missing = func(what error) {
 		s.mu.Lock()
 		defer s.mu.Unlock()

@@ -168,7 +168,7 @@ func (s *Store) attempt(ctx context.Context, claim Claim, work func(context.Cont
 	}
 	tx := &Tx{Tx: sqlTx, store: s, claim: claim}
 	working = true
-	err = work(&txContext{ctx, tx}, tx)
+	err = work(tx.Context(ctx, &tx.claim), tx)
 	working = false
 	if err == nil && claim.Held != nil && !sqldb.Ended(sqlTx) {
 		_, err = sqlTx.ExecContext(ctx, s.claims.done, claim.Held.ID)
@@ -195,7 +195,7 @@ var silence = 30 * time.Second
 // the message's context ends: a server that waits for its standby would give that up, and commit.
 func commit(tx *sql.Tx, end *context.CancelFunc) error {
 	done := make(chan error, 1)
-	go func() { done <- tx.Commit() }()
+	go func() { sqldb.GrowStack(); done <- tx.Commit() }()
 	timer := time.NewTimer(silence)
 	defer timer.Stop()
 	select {
@@ -469,7 +469,8 @@ type Tx struct {
 // txContext is a context with a transaction, in one allocation.
 type txContext struct {
 	context.Context
-	tx *Tx
+	tx    *Tx
+	claim *Claim
 }
 
 type claimKey struct{}
@@ -479,16 +480,16 @@ func (c *txContext) Value(key any) any {
 	case sqldb.TxKey:
 		return c.tx.Tx
 	case claimKey:
-		return c.tx
+		return c
 	}
 	return c.Context.Value(key)
 }
 
 // ClaimFromContext returns the claim of the message that ctx belongs to, in a handler.
 func ClaimFromContext(ctx context.Context) (Claim, bool) {
-	tx, ok := ctx.Value(claimKey{}).(*Tx)
+	c, ok := ctx.Value(claimKey{}).(*txContext)
 	if !ok {
 		return Claim{}, false
 	}
-	return tx.claim, true
+	return *c.claim, true
 }

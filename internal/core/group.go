@@ -180,15 +180,15 @@ func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
 
 // Alone is deduplicator.Alone.
 func Alone(ctx context.Context) error {
-	tx, ok := ctx.Value(claimKey{}).(*Tx)
-	if !ok || tx.group == nil {
+	c, ok := ctx.Value(claimKey{}).(*txContext)
+	if !ok || c.tx.group == nil {
 		return nil
 	}
-	tx.group.Store(true)
+	c.tx.group.Store(true)
 	return ErrAlone
 }
 
-// Context returns ctx with the transaction, for the handler of one message of a group.
-func (tx *Tx) Context(ctx context.Context, claim Claim) context.Context {
-	return &txContext{ctx, &Tx{Tx: tx.Tx, store: tx.store, claim: claim, group: tx.group}}
+// Context returns ctx with the transaction, for the handler of one of its messages.
+func (tx *Tx) Context(ctx context.Context, claim *Claim) context.Context {
+	return &txContext{ctx, tx, claim}
 }

@@ -4,7 +4,9 @@
 package envelope
 
 import (
+	"bytes"
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -37,15 +39,12 @@ const (
 // handled marks the message that a handler sees, and so each copy of it. It has the message's partition key.
 const handled = "ordering_handled"
 
-// ForHandler returns a copy of metadata for the handler: of this module's fields it has the
+// ForHandler returns a copy of msg for the handler: of this module's fields it has the
 // partition key alone.
-func ForHandler(metadata message.Metadata) message.Metadata {
-	kept := WithoutDelivery(metadata)
-	for _, field := range [...]string{PublishedAt, HeldKey, HeldEntity, HeldState} {
-		delete(kept, field)
-	}
-	kept[handled] = kept[PartitionKey]
-	return kept
+func ForHandler(msg *message.Message) *message.Message {
+	own := copyWithout(msg, Redelivered, Producer, PublishedAt, HeldKey, HeldEntity, HeldState)
+	own.Metadata[handled] = own.Metadata[PartitionKey]
+	return own
 }
 
 // Inherited reports whether a message was copied from the one that a handler sees, and has its partition key.
@@ -67,15 +66,20 @@ func ForOutput(out, of message.Metadata) (key string) {
 	return key
 }
 
-// WithoutDelivery returns a copy of metadata without what is true of one delivery only.
-func WithoutDelivery(metadata message.Metadata) message.Metadata {
-	kept := make(message.Metadata, len(metadata))
-	for field, value := range metadata {
-		if field != Redelivered && field != Producer {
-			kept[field] = value
+// WithoutDelivery returns a copy of msg without what is true of one delivery only.
+func WithoutDelivery(msg *message.Message) *message.Message {
+	return copyWithout(msg, Redelivered, Producer)
+}
+
+// copyWithout copies the payload too, unlike msg.Copy: a middleware may decrypt it in its place.
+func copyWithout(msg *message.Message, fields ...string) *message.Message {
+	own := message.NewMessage(msg.UUID, bytes.Clone(msg.Payload))
+	for field, value := range msg.Metadata {
+		if !slices.Contains(fields, field) {
+			own.Metadata[field] = value
 		}
 	}
-	return kept
+	return own
 }
 
 // Set gives msg a field, and a map of its own: a service may have given several messages the same one.

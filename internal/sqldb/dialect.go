@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -65,17 +66,14 @@ func (d Dialect) Rebind(query string) string {
 	if d != PostgreSQL {
 		return query
 	}
-	var b strings.Builder
-	n := 0
-	for _, r := range query {
-		if r == '?' {
-			n++
-			fmt.Fprintf(&b, "$%d", n)
-			continue
+	text := make([]byte, 0, len(query)+16)
+	for n := int64(1); ; n++ {
+		before, after, found := strings.Cut(query, "?")
+		if text = append(text, before...); !found {
+			return string(text)
 		}
-		b.WriteRune(r)
+		text, query = strconv.AppendInt(append(text, '$'), n, 10), after
 	}
-	return b.String()
 }
 
 var tableName = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]{0,62}(\.[A-Za-z_][A-Za-z0-9_]{0,62})?$`)
@@ -146,8 +144,11 @@ func TxFromContext(ctx context.Context) (*sql.Tx, bool) {
 
 // Ended reports whether somebody has called Commit or Rollback. It does not ask the database.
 func Ended(tx *sql.Tx) bool {
-	return errors.Is(tx.StmtContext(context.Background(), new(sql.Stmt)).Close(), sql.ErrTxDone) // there is no such statement
+	return errors.Is(tx.StmtContext(context.Background(), &noStatement).Close(), sql.ErrTxDone)
 }
+
+// noStatement belongs to no pool, so each transaction refuses it.
+var noStatement sql.Stmt
 
 // Ping waits for db to answer, so that an unreachable server is told from a
 // missing table. ctx bounds the wait even for a driver that does not look at it

@@ -1,11 +1,11 @@
 package sqldb
 
 import (
-	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"slices"
 	"strconv"
+	"strings"
 )
 
 // Row is one of several that a statement gets in one parameter, so that its text does not
@@ -18,13 +18,15 @@ type Row struct {
 }
 
 func inOrder(rows []Row) []Row {
-	return slices.SortedFunc(slices.Values(rows), func(a, b Row) int { return cmp.Compare(a.Key, b.Key) })
+	rows = slices.Clone(rows)
+	slices.SortFunc(rows, func(a, b Row) int { return strings.Compare(a.Key, b.Key) })
+	return rows
 }
 
 // Rows encodes the parameter of [Dialect.From]. It is in the order of the keys: so transactions
 // that lock several rows wait for one another, and run into no deadlock.
 func (d Dialect) Rows(rows []Row) string {
-	text := []byte{'['}
+	text := append(make([]byte, 0, 80*len(rows)), '[')
 	for i, r := range inOrder(rows) {
 		if i > 0 {
 			text = append(text, ',')
@@ -49,7 +51,7 @@ func (d Dialect) Rows(rows []Row) string {
 
 // Values returns rows as an INSERT of MySQL has them: the key, the bytes, and then an expression and a key that all have.
 func Values(rows []Row, expression, key string) string {
-	var text []byte
+	text := make([]byte, 0, 144*len(rows)) // enough for UUIDs
 	for _, r := range inOrder(rows) {
 		text = hex.AppendEncode(append(text, ",(x'"...), []byte(r.Key))
 		if r.Bytes == nil {

@@ -36,8 +36,7 @@ func New(shards int) *Broker {
 type shard struct {
 	mu            sync.Mutex
 	changed       sync.Cond
-	log           []*message.Message
-	acked         int
+	log           []*message.Message             // not acknowledged
 	queue         *ahead.Queue[*message.Message] // nil if nobody reads
 	release, lose func()
 }
@@ -57,7 +56,7 @@ func (b *Broker) Add(shard int, msgs ...*message.Message) {
 func (b *Broker) Wait() {
 	for _, s := range b.shards {
 		s.mu.Lock()
-		for s.acked < len(s.log) {
+		for len(s.log) > 0 {
 			s.changed.Wait()
 		}
 		s.mu.Unlock()
@@ -119,11 +118,11 @@ func (s *shard) read(ctx context.Context, sub ahead.Subscription) {
 	queue := ahead.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.acked++
+		s.log = s.log[1:]
 		s.changed.Broadcast()
 	})
 	s.mu.Lock()
-	queue.Add(s.log[s.acked:]...)
+	queue.Add(s.log...)
 	s.queue, s.release, s.lose = queue, release, lose
 	s.mu.Unlock()
 	queue.Run(alive, released.Done())
