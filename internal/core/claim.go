@@ -65,6 +65,7 @@ type claimQueries struct {
 	forget  sqldb.Statement // outputs
 
 	outputs, outputRow string          // the parts of a statement that stores several
+	allOutputs         string          // on PostgreSQL: see insertNumbered
 	allWaiting         sqldb.Statement // empty where such a statement can't return their numbers
 }
 

@@ -253,7 +253,7 @@ func (o *Outbox) remind() {
 	}
 }
 
-// page is how many outputs are stored, read or deleted with one statement.
+// page is how many outputs are stored or read with one statement.
 const page = 100
 
 // Sent notes that this process has published outputs, which are then deleted off the way of
@@ -325,7 +325,7 @@ func (o *Outbox) forget(ctx context.Context, outputs []Output) bool {
 // change runs query for the numbers of outputs, even if ctx has ended.
 func (o *Outbox) change(ctx context.Context, query *sqldb.Statement, outputs []Output) error {
 	ctx = context.WithoutCancel(ctx)
-	for part := range slices.Chunk(outputs, page) {
+	for part := range slices.Chunk(outputs, listed) {
 		numbers := make([]int64, len(part))
 		for i, out := range part {
 			numbers[i] = out.Number

@@ -42,6 +42,12 @@ func (q *claimQueries) setOutputs(db *sqldb.Database, server server, locking str
 	} else {
 		q.output.Text = db.Bind(q.outputs + strings.Replace(q.outputRow, "WHEN ?", "WHEN ? <> '' AND EXISTS ("+waiting+")", 1) + " RETURNING number, due_at > stored_at")
 	}
+	if db.Dialect == sqldb.PostgreSQL {
+		q.allOutputs = db.Bind(strings.TrimSuffix(q.outputs, "VALUES ") + "SELECT ?, entity, topic, uuid, substr(content, start, payload - start), substr(content, payload, size), '', " + now +
+			", CASE WHEN waits = 1 THEN " + at + " ELSE " + later + " END FROM (SELECT CAST(? AS bytea) AS content) AS c," +
+			" unnest(CAST(? AS text[]), CAST(? AS text[]), CAST(? AS text[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[]))" +
+			" AS o (entity, topic, uuid, start, payload, size, waits) RETURNING number")
+	}
 	if db.Dialect != sqldb.MySQL || server.mariaDB { // MySQL can't return the numbers of several
 		q.allWaiting.Text = db.Bind("SELECT r.k FROM " + db.Dialect.From() + " WHERE (" + strings.Replace(strings.Replace(waiting, "w.entity = ?", "w.entity = r.k", 1), "> ?", "> r.n", 1) +
 			" LIMIT 1" + locking + ") IS NOT NULL")
@@ -95,10 +101,15 @@ func (o *Outbox) store(ctx context.Context, tx *sql.Tx, out *Output) error {
 	return err
 }
 
+// encode gives an output its time, and returns it as it is stored.
+func (o *Outbox) encode(msg *message.Message) (uuid string, metadata, payload []byte) {
+	envelope.Stamp(msg, o.from.now())
+	return encode(msg.UUID, msg.Metadata, msg.Payload)
+}
+
 // values are those of an output's row.
 func (o *Outbox) values(out *Output) []any {
-	envelope.Stamp(out.Message, o.from.now())
-	uuid, metadata, payload := encode(out.Message.UUID, out.Message.Metadata, out.Message.Payload)
+	uuid, metadata, payload := o.encode(out.Message)
 	return []any{sqldb.EncodeKey(o.name), sqldb.EncodeKey(out.Entity), out.Topic, uuid, metadata, payload, !out.First}
 }
 
@@ -110,6 +121,33 @@ func (o *Outbox) insert(outputs []Output, returning string) (query string, args 
 	}
 	q := &o.from.claims
 	return o.from.db.Bind(q.outputs + q.outputRow + strings.Repeat(", "+q.outputRow, len(outputs)-1) + returning), args
+}
+
+// insertNumbered is insert, and returns the numbers. On PostgreSQL it is one statement for any number of
+// outputs, since each connection would prepare, plan and keep one for each. Arrays go as text, so the
+// bytes of all messages are one parameter beside them.
+func (o *Outbox) insertNumbered(outputs []Output) (query string, args []any) {
+	if query = o.from.claims.allOutputs; query == "" {
+		return o.insert(outputs, " RETURNING number")
+	}
+	n := len(outputs)
+	entities, topics, uuids := make([]string, n), make([]string, n), make([]string, n)
+	starts, payloads, sizes, waits := make([]int64, n), make([]int64, n), make([]int64, n), make([]int64, n)
+	content, at := make([][]byte, 0, 2*n), int64(1)
+	for i, out := range outputs {
+		uuid, metadata, payload := o.encode(out.Message)
+		entities[i], topics[i], uuids[i] = sqldb.EncodeKey(out.Entity), out.Topic, uuid
+		starts[i], payloads[i], sizes[i] = at, at+int64(len(metadata)), int64(len(payload))
+		content, at = append(content, metadata, payload), payloads[i]+sizes[i]
+		if !out.First {
+			waits[i] = 1
+		}
+	}
+	numbers := sqldb.PostgreSQL.Numbers
+	return query, []any{
+		sqldb.EncodeKey(o.name), slices.Concat(content...), sqldb.Texts(entities), sqldb.Texts(topics), sqldb.Texts(uuids),
+		numbers(starts), numbers(payloads), numbers(sizes), numbers(waits),
+	}
 }
 
 // packet is how many bytes of payloads one statement stores at most. MariaDB takes 16 MiB by
@@ -158,7 +196,7 @@ func (o *Outbox) storeAll(ctx context.Context, tx *sql.Tx, outputs []Output) err
 		for i := range part {
 			part[i].First = !waiting[sqldb.EncodeKey(part[i].Entity)]
 		}
-		query, args := o.insert(part, " RETURNING number")
+		query, args := o.insertNumbered(part)
 		numbers, err := queryAll[int64](ctx, tx, &sqldb.Statement{Text: query}, args...)
 		if err != nil {
 			return err

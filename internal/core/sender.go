@@ -18,7 +18,7 @@ const (
 	minLook = 100 * time.Millisecond // the pauses between two looks for stored outputs
 	maxLook = time.Second
 
-	listed     = 1000            // outputs that are looked at together
+	listed     = 1000            // outputs that are looked at, or deleted, together
 	loaded     = 8 << 20         // bytes of the payloads that are read together
 	atATime    = 8               // lanes of a topic
 	longWait   = time.Second     // for them; then the other topics have their turn

@@ -100,6 +100,20 @@ func (d Dialect) Numbers(numbers []int64) string {
 	return string(text)
 }
 
+var quoted = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
+
+// Texts encodes a parameter of PostgreSQL's type text[], for any driver.
+func Texts(texts []string) string {
+	text := append(make([]byte, 0, 16*len(texts)), '{')
+	for i, t := range texts {
+		if i > 0 {
+			text = append(text, ',')
+		}
+		text = append(append(append(text, '"'), quoted.Replace(t)...), '"')
+	}
+	return string(append(text, '}'))
+}
+
 const listed = "JSON_TABLE(?, '$[*]' COLUMNS (n bigint PATH '$')) AS r"
 
 // Among is the condition that a column has one of the [Dialect.Numbers] of the parameter.

@@ -1,0 +1,43 @@
+package core_test
+
+import (
+	"context"
+	"reflect"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+)
+
+// Outputs that are stored together come back byte for byte, each under its number. On PostgreSQL they share their parameters.
+func FuzzOutputs(f *testing.F) {
+	for _, text := range []string{"", "NULL", `"`, `\`, `a","b`, "{a}", " a\n", "ü😀", "\x00", "\xff"} {
+		f.Add(text, []byte(text))
+	}
+	store := must(deduplicator.Open(f.Context(), testdb.Open(f, testdb.PGX)))(f)
+	f.Fuzz(func(t *testing.T, text string, payload []byte) {
+		var outputs []core.Output
+		for _, payload := range [][]byte{payload, nil, []byte("x"), {}} {
+			msg := message.NewMessage(text, payload)
+			msg.Metadata.Set("field", text)
+			outputs = append(outputs, core.Output{Entity: text, Topic: "orders", Message: msg})
+		}
+		exec(t, store.Database().DB, "DELETE FROM processed_messages")
+		must(store.Process(t.Context(), claim("1", 0), func(ctx context.Context, tx *core.Tx) error {
+			return tx.Store(ctx, core.NewOutbox(store, "stock", nil, nil), outputs)
+		}))(t)
+		for _, out := range outputs {
+			var uuid string
+			var metadata, payload []byte
+			noError(t, store.Database().QueryRowContext(t.Context(), "SELECT uuid, metadata, payload FROM output_messages WHERE number = $1 AND entity = $2 AND (due_at > stored_at) = $3",
+				out.Number, sqldb.EncodeKey(text), out.First).Scan(&uuid, &metadata, &payload))
+			if got := must(core.Decode(uuid, metadata, payload))(t); !got.Equals(out.Message) || !reflect.DeepEqual(got.Payload, out.Message.Payload) {
+				t.Errorf("got %+v, want %+v", got, out.Message)
+			}
+		}
+	})
+}
