@@ -46,11 +46,11 @@ const (
 
 // Schema returns the SQL statements that create the tables of a [Store], for a service
 // that may not do it itself: [Open] then only checks them. They change nothing that exists.
-// Of the options [Prefix] and [Retention] matter, which adds an index: on MySQL that is an error
+// Of the options [Prefix], [Partitions] and [Retention] matter, which adds an index: on MySQL that is an error
 // where it exists. Schema returns [ErrInvalidOption].
 func Schema(dialect Dialect, opts ...Option) (string, error) {
 	cfg, err := newConfig(opts)
-	if err := errors.Join(err, dialect.Validate(), core.CheckPrefix(dialect, cfg.Prefix)); err != nil {
+	if err := errors.Join(err, dialect.Validate(), cfg.Check(dialect)); err != nil {
 		return "", fmt.Errorf("%w: %w", ErrInvalidOption, err)
 	}
 	return core.Schema(dialect, cfg), nil
@@ -100,6 +100,15 @@ func Retention(d time.Duration, published ...TimeFunc) Option {
 	}
 }
 
+// Partitions removes old keys a partition at a time, which leaves nothing to vacuum and writes next
+// to no log. It needs PostgreSQL and a [Retention], and pays off for many keys that are UUIDs of
+// version 7 or ULIDs. These stay for up to a quarter longer than the Retention. Other keys are as
+// safe, and are deleted row by row when they are half as old again.
+//
+// [Open] creates processed_messages with 16 partitions. It returns [ErrSchema] if the table exists
+// without them, or if the service may not truncate them: see docs/databases.md.
+func Partitions() Option { return func(c *config) { c.Partitions = true } }
+
 // longest is the longest Retention: the database's times must not overflow.
 const longest = 50 * 365 * 24 * time.Hour
 
@@ -121,6 +130,9 @@ func newConfig(opts []Option) (core.Config, error) {
 	}
 	if c.limited && (c.Retention < time.Hour || c.Retention > longest) {
 		errs = append(errs, fmt.Errorf("Retention: %v must be at least %v and at most %v", c.Retention, time.Hour, longest))
+	}
+	if c.Partitions && !c.limited {
+		errs = append(errs, errors.New("Partitions: it needs a Retention, which says when keys are old"))
 	}
 	if c.Published == nil {
 		errs = append(errs, errors.New("Retention: function is nil"))

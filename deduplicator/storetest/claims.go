@@ -277,7 +277,7 @@ func ages(k *kit) {
 	}
 
 	// Its key goes when no copy would be accepted.
-	_, err = k.db.ExecContext(k.Context(), k.db.Bind("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-3*time.Hour)+
+	_, err = k.db.ExecContext(k.Context(), k.db.Bind("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-4*time.Hour)+
 		" WHERE consumer_name = ? AND message_key = ?"), k.handler, "young")
 	if err != nil {
 		k.Fatal(err)

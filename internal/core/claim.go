@@ -69,6 +69,14 @@ type claimQueries struct {
 	allWaiting         sqldb.Statement // empty where such a statement can't return their numbers
 }
 
+// skipKnown ends an insert of keys on PostgreSQL and SQLite. It names the primary key, so that a table without one is an error.
+func (s server) skipKnown() string {
+	if s.ring { // only the partitions have one, and findRing has seen them
+		return " ON CONFLICT DO NOTHING"
+	}
+	return " ON CONFLICT (consumer_name, message_key) DO NOTHING"
+}
+
 func newClaimQueries(db *sqldb.Database, server server, isolation sql.IsolationLevel) claimQueries {
 	insert := "INSERT INTO {processed_messages} (consumer_name, message_key, fingerprint, processed_at) VALUES (?, ?, ?, " + db.Dialect.Now() + ")"
 	switch db.Dialect {
@@ -81,7 +89,7 @@ func newClaimQueries(db *sqldb.Database, server server, isolation sql.IsolationL
 			insert = "SET STATEMENT innodb_lock_wait_timeout = " + strconv.Itoa(int(claimTimeout/time.Second)) + " FOR " + insert
 		}
 	default:
-		insert += " ON CONFLICT (consumer_name, message_key) DO NOTHING"
+		insert += server.skipKnown()
 	}
 	q := claimQueries{
 		text: insert,

@@ -35,7 +35,7 @@ func newGroupQueries(db *sqldb.Database, server server) groupQueries {
 	}
 	unclaim := "DELETE FROM {processed_messages} WHERE message_key IN (SELECT r.k FROM " + db.Dialect.From() + ") AND consumer_name = ?"
 	if db.Dialect == sqldb.PostgreSQL { // or it may read the whole table
-		unclaim = "DELETE FROM {processed_messages} WHERE ctid = ANY (ARRAY(" + db.Dialect.Find("ctid", "{processed_messages}", "message_key") + "))"
+		unclaim = sqldb.DeleteFound("{processed_messages}", db.Dialect.Find("tableoid, ctid", "{processed_messages}", "message_key"))
 	}
 	var q groupQueries
 	if db.Dialect == sqldb.MySQL { // see newClaimQueries; a row that is there counts as 2
@@ -47,7 +47,7 @@ func newGroupQueries(db *sqldb.Database, server server) groupQueries {
 		unclaim = "DELETE p FROM " + db.Dialect.From() + " STRAIGHT_JOIN {processed_messages} p ON p.message_key = r.k AND p.consumer_name = ?"
 	} else {
 		q.claim.Text = db.Bind("INSERT INTO {processed_messages} (consumer_name, message_key, fingerprint, processed_at) SELECT ?, r.k, r.b, " + db.Dialect.Now() + " FROM " + rows +
-			" WHERE true ON CONFLICT (consumer_name, message_key) DO NOTHING")
+			" WHERE true" + server.skipKnown())
 	}
 	q.unclaim = db.Bind(unclaim)
 	return q
@@ -120,7 +120,7 @@ func (s *Store) takeBack(ctx context.Context, claims []Claim, correct func(conte
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute) // or they would be taken for copies
 	defer cancel()
 	for pauses := sqldb.Pauses(); ; {
-		err := sqldb.InTx(ctx, s.db.DB, s.server.txOptions, func(tx *sql.Tx) error {
+		err := sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 			if err := s.unclaim(ctx, tx, claims); err != nil || correct == nil {
 				return err
 			}

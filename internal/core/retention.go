@@ -68,25 +68,40 @@ const (
 // instances of the handler calls it once a minute. Each batch is durable by itself.
 //
 // Another service on the same tables may keep its keys for longer, also while it is not running.
+//
+// With partitions it truncates those that are old, and does not count their keys.
 func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err error) {
 	if s.config.Retention == 0 {
 		return 0, nil
+	}
+	var truncating error // rows are deleted all the same
+	if s.config.Partitions {
+		truncating = s.truncateOld(ctx, handler)
 	}
 	end, own, unheld := s.db.Dialect.FromNow(-s.config.Retention-cleanMargin), s.db.Bind(ownRows), s.db.Bind(unheldRows)
 	// An effect is tried after its message was accepted, so what is said above holds for it too.
 	for _, statement := range []string{
 		s.db.Dialect.DeleteOldest(s.db.Table("skipped_messages"), "skipped_at", end, own, cleanRows, "id"),
 		s.db.Dialect.DeleteOldest(s.db.Table("trail"), "done_at", end, own, cleanRows, "entity", "done_at", "consumer_name", "message_key"),
-		s.db.Dialect.DeleteOldest(s.db.Table("processed_messages"), "processed_at", end, unheld, cleanRows, "consumer_name", "message_key"),
+		s.db.Dialect.DeleteOldest(s.db.Table("processed_messages"), "processed_at", s.db.Dialect.FromNow(-s.deletedAfter()), unheld, cleanRows, "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("external_effects"), "first_tried_at", end,
 			" AND state NOT IN ('started', 'unknown')"+unheld, cleanRows, "idempotency_key"),
 	} {
 		n, err := s.cleanTable(ctx, statement, sqldb.EncodeKey(handler))
 		if deleted += n; err != nil {
-			return deleted, err
+			return deleted, errors.Join(truncating, err)
 		}
 	}
-	return deleted, nil
+	return deleted, truncating
+}
+
+// deletedAfter is the age at which the row of a key is deleted.
+func (s *Store) deletedAfter() time.Duration {
+	age := s.config.Retention + cleanMargin
+	if s.config.Partitions { // by then its partition should have been truncated
+		age += age / 2
+	}
+	return age
 }
 
 // Cleans reports whether the store has a Retention.
@@ -99,7 +114,7 @@ func (s *Store) CleaningBehind(ctx context.Context, i Instance) (time.Duration, 
 		return 0, nil
 	}
 	var age int64
-	end := s.config.Retention + cleanMargin
+	end := s.deletedAfter()
 	err := s.db.QueryRowContext(ctx, s.db.Bind("SELECT "+s.db.Dialect.Age("processed_at")+" FROM {processed_messages} p WHERE processed_at < "+s.db.Dialect.FromNow(-end)+
 		unheldRows+" ORDER BY processed_at LIMIT 1"), i.Handler).Scan(&age)
 	if errors.Is(err, sql.ErrNoRows) {

@@ -147,7 +147,7 @@ func TestCleanInOtherTimeZones(t *testing.T) {
 func TestCleanUsesItsIndex(t *testing.T) {
 	t.Parallel()
 	for d, tt := range map[testdb.Driver]struct{ analyze, explain, want string }{
-		testdb.PGX:   {"ANALYZE processed_messages", "EXPLAIN ", `Index Cond: .*processed_at <`},
+		testdb.PGX:   {"ANALYZE processed_messages", "EXPLAIN ", `Index Cond: .*processed_at <(?s:.*)Tid Scan`},
 		testdb.MySQL: {"ANALYZE TABLE processed_messages", "EXPLAIN FORMAT=JSON ", `access_type": "(range|index_range_scan)"`},
 	} {
 		t.Run(d.Name, func(t *testing.T) {
@@ -156,7 +156,7 @@ func TestCleanUsesItsIndex(t *testing.T) {
 			open(t, plain)
 			var statement string
 			db := testdb.Hook(t, plain, func(_ context.Context, e sqlhook.Event) error {
-				if strings.HasPrefix(e.Query, "DELETE") && strings.Contains(e.Query, "processed_at") {
+				if strings.Contains(e.Query, "DELETE") && strings.Contains(e.Query, "processed_at") {
 					statement = strings.NewReplacer("$1", "'stock'", "?", "'stock'").Replace(e.Query)
 				}
 				return nil

@@ -33,6 +33,12 @@ type roster struct {
 	away atomic.Bool
 }
 
+func (r *roster) all() []*Member {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.members)
+}
+
 // Member is one instance of a handler. It is safe for concurrent use.
 type Member struct {
 	store    *Store
@@ -106,9 +112,7 @@ func (m *Member) Away() bool { return m.store.roster.away.Load() }
 // beat keeps the rows of this process's members young.
 func (s *Store) beat(ctx context.Context) {
 	for came := time.Now(); sqldb.Pause(ctx, beatEvery); {
-		s.roster.mu.Lock()
-		members := slices.Clone(s.roster.members)
-		s.roster.mu.Unlock()
+		members := s.roster.all()
 		bounded, cancel := context.WithTimeout(ctx, aliveFor)
 		err := s.beatOnce(bounded, members)                                                                               // who does not come through leads no longer
 		if stats := s.db.Stats(); err == nil || stats.MaxOpenConnections > 0 && stats.InUse >= stats.MaxOpenConnections { // or the handlers have all connections

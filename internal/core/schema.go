@@ -22,7 +22,7 @@ const stepsTable = "schema_steps"
 func Schema(dialect sqldb.Dialect, cfg Config) string {
 	db := &sqldb.Database{Dialect: dialect, Prefix: cfg.Prefix}
 	var b strings.Builder
-	for _, step := range steps(db) {
+	for _, step := range steps(db, cfg) {
 		b.WriteString(step)
 	}
 	if cfg.Retention > 0 {
@@ -43,7 +43,7 @@ func ageIndex(db *sqldb.Database) string {
 
 // steps returns the numbered steps from no tables to the present ones. A step never
 // changes once it was released, and the code of the step before must run on its result.
-func steps(db *sqldb.Database) []string {
+func steps(db *sqldb.Database, cfg Config) []string {
 	text, err := schemas.ReadFile("schema/" + string(db.Dialect) + ".sql")
 	if err != nil {
 		panic(err) // each dialect has its file
@@ -59,12 +59,15 @@ func steps(db *sqldb.Database) []string {
 		}
 		all[i] = db.Bind(statements + "\n" + note)
 	}
+	if cfg.Partitions { // the step finds the table, and leaves it
+		all[0] = ring(db, cfg) + all[0]
+	}
 	return all
 }
 
-// upgrade runs the steps that the database has not seen. Aging says that old keys are deleted.
-func upgrade(ctx context.Context, db *sqldb.Database, aging bool) error {
-	all := steps(db)
+// upgrade runs the steps that the database has not seen.
+func upgrade(ctx context.Context, db *sqldb.Database, cfg Config) error {
+	all := steps(db, cfg)
 	var done sql.NullInt64
 	err := db.QueryRowContext(ctx, db.Bind("SELECT MAX(step) FROM {"+stepsTable+"}")).Scan(&done)
 	if err != nil {
@@ -79,7 +82,7 @@ func upgrade(ctx context.Context, db *sqldb.Database, aging bool) error {
 		}
 		return missing
 	}
-	if !aging {
+	if cfg.Retention == 0 {
 		return nil
 	}
 	if db.Dialect == sqldb.MySQL { // who may not create the index is told so although it is there

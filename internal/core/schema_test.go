@@ -181,27 +181,28 @@ func TestServerThatDoesNotAnswer(t *testing.T) {
 	}
 }
 
+// writer returns a role of PostgreSQL that may read and change the rows of all tables, and no more.
+func writer(t *testing.T, database *testdb.Database) (role string) {
+	t.Helper()
+	db, role := database.Open(t), database.Name+"_writer"
+	exec(t, db, "CREATE ROLE "+role+" LOGIN; GRANT USAGE ON SCHEMA "+database.Name+" TO "+role+
+		"; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "+database.Name+" TO "+role)
+	t.Cleanup(func() {
+		if _, err := db.Exec("DROP OWNED BY " + role + "; DROP ROLE " + role); err != nil {
+			t.Error(err)
+		}
+	})
+	return role
+}
+
 // Rights that are missing are found when the service starts, not at a message weeks later.
 func TestOpenChecksRights(t *testing.T) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.PGX)
 	db := database.Open(t)
 	open(t, db)
-	role := database.Name + "_reader"
-	for _, statement := range []string{
-		"CREATE ROLE " + role + " LOGIN", "GRANT USAGE ON SCHEMA " + database.Name + " TO " + role,
-		"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA " + database.Name + " TO " + role,
-		"REVOKE DELETE ON held_messages FROM " + role,
-	} {
-		exec(t, db, statement)
-	}
-	t.Cleanup(func() {
-		for _, statement := range []string{"DROP OWNED BY " + role, "DROP ROLE " + role} {
-			if _, err := db.Exec(statement); err != nil {
-				t.Error(err)
-			}
-		}
-	})
+	role := writer(t, database)
+	exec(t, db, "REVOKE DELETE ON held_messages FROM "+role)
 	limited := database.With(t, "role", role).Open(t)
 	_, err := deduplicator.Open(t.Context(), limited)
 	if !errors.Is(err, deduplicator.ErrSchema) || !strings.Contains(err.Error(), "held_messages") || strings.Contains(err.Error(), "processed_messages") {

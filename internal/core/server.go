@@ -17,6 +17,7 @@ import (
 type server struct {
 	mariaDB  bool
 	readOnly bool
+	ring     bool   // processed_messages has this module's partitions
 	level    string // of transactions that don't say one, in small letters
 
 	// lockWait is how long its connections let a statement wait for a lock; 0 is without end.
@@ -29,7 +30,7 @@ type server struct {
 
 // inspect asks the server, and refuses connections that lose what is written.
 func (s *Store) inspect(ctx context.Context) error {
-	if err := CheckPrefix(s.db.Dialect, s.db.Prefix); err != nil {
+	if err := s.config.Check(s.db.Dialect); err != nil {
 		return fmt.Errorf("%w: %w", ErrInvalidOption, err)
 	}
 	isolation := s.config.Isolation

@@ -36,13 +36,17 @@ type Config struct {
 	Isolation sql.IsolationLevel // of the handlers' transactions
 	Retention time.Duration      // 0: keys are kept for ever
 	Published func(*message.Message) (time.Time, error)
+
+	Partitions bool // of processed_messages, which are truncated
 }
 
-// CheckPrefix refuses a SQLite database that was attached: the claim would be in another file
-// than the effect, and one of them can be lost.
-func CheckPrefix(d sqldb.Dialect, prefix string) error {
-	if d == sqldb.SQLite && strings.Contains(prefix, ".") {
-		return fmt.Errorf("deduplicator.Prefix: SQLite has no schemas, got %q; leave out the dot and what is before it", prefix)
+// Check refuses what a kind of database can't do.
+func (c Config) Check(d sqldb.Dialect) error {
+	switch {
+	case d == sqldb.SQLite && strings.Contains(c.Prefix, "."): // the claim would be in another file than the effect, and one of them can be lost
+		return fmt.Errorf("deduplicator.Prefix: SQLite has no schemas, got %q; leave out the dot and what is before it", c.Prefix)
+	case d != sqldb.PostgreSQL && c.Partitions:
+		return fmt.Errorf("deduplicator.Partitions: the database must be PostgreSQL, got %s; leave the option out, and Retention deletes old keys", d)
 	}
 	return nil
 }
@@ -61,7 +65,7 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	if err := s.inspect(ctx); err != nil {
 		return nil, err
 	}
-	if err := upgrade(ctx, s.db, cfg.Retention > 0); err != nil {
+	if err := upgrade(ctx, s.db, cfg); err != nil {
 		return nil, err
 	}
 	if err := s.db.Locate(ctx, "processed_messages"); err != nil {
@@ -71,6 +75,9 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 		if err := sqldb.CheckMemory(ctx, db); err != nil {
 			return nil, unusable(err)
 		}
+	}
+	if err := s.findRing(ctx); err != nil {
+		return nil, err
 	}
 	s.claims = newClaimQueries(s.db, s.server, s.config.Isolation)
 	s.groups = newGroupQueries(s.db, s.server)

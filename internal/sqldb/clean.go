@@ -18,8 +18,7 @@ func (d Dialect) DeleteOldest(table, column, end, condition string, rows int, ke
 	case PostgreSQL:
 		// Rows that another cleaner is at are skipped, not waited for. Those that are
 		// locked here stay where they are, so that ctid finds them.
-		return "DELETE FROM " + table + " WHERE ctid = ANY (ARRAY(SELECT ctid FROM " + table + " p WHERE " + batch +
-			" FOR UPDATE OF p SKIP LOCKED))"
+		return DeleteFound(table, "SELECT tableoid, ctid FROM "+table+" p WHERE "+batch+" FOR UPDATE OF p SKIP LOCKED")
 	case MySQL:
 		// A DELETE with ORDER BY and LIMIT would read and lock the whole table where
 		// the optimizer thinks that most rows are due. Inside a DELETE, MySQL locks what
@@ -36,14 +35,24 @@ func (d Dialect) DeleteOldest(table, column, end, condition string, rows int, ke
 	}
 }
 
+// DeleteFound returns PostgreSQL's statement that deletes the rows whose tableoid and ctid a query selects.
+// A ctid alone names a row in each partition. IS TRUE keeps the planner from a join, which may read the whole table.
+func DeleteFound(table, query string) string {
+	return "WITH found AS (" + query + ") DELETE FROM " + table + " WHERE ctid = ANY (ARRAY(SELECT ctid FROM found)) AND ((tableoid, ctid) IN (SELECT * FROM found)) IS TRUE"
+}
+
+// ReadCommitted returns the options of a transaction in which each statement sees all that was committed before it.
+func (d Dialect) ReadCommitted() *sql.TxOptions {
+	if d == SQLite { // it has one writer
+		return nil
+	}
+	return &sql.TxOptions{Isolation: sql.LevelReadCommitted}
+}
+
 // DeleteBatch runs a statement of DeleteOldest at read committed: MySQL's default
 // would also lock the gaps between the rows. args are those of its condition.
 func DeleteBatch(ctx context.Context, db *sql.DB, d Dialect, statement string, args ...any) (rows int64, err error) {
-	opts := &sql.TxOptions{Isolation: sql.LevelReadCommitted}
-	if d == SQLite {
-		opts = nil
-	}
-	err = InTx(ctx, db, opts, func(tx *sql.Tx) error {
+	err = InTx(ctx, db, d.ReadCommitted(), func(tx *sql.Tx) error {
 		result, err := tx.ExecContext(ctx, statement, args...)
 		if err == nil {
 			rows, err = result.RowsAffected()

@@ -1,0 +1,139 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"math/bits"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// The partitions of processed_messages are a ring: four bits of the time in a key choose one. Any text
+// has its partition, and always the same one, so the primary keys of the partitions find each copy.
+// What is old is decided by processed_at, never by the key.
+const (
+	partitions = 16
+
+	// mostKept is how many keys are put back into a partition that is truncated.
+	mostKept = 10_000
+)
+
+func partition(n int) string { return fmt.Sprintf("{processed_messages_ring_%d}", n) }
+
+// ring returns the statements that create processed_messages with partitions.
+func ring(db *sqldb.Database, cfg Config) string {
+	// A partition takes the keys of 2^bit milliseconds: an eighth to a quarter of the time for which they are kept.
+	bit := bits.Len64(uint64((cfg.Retention + cleanMargin).Milliseconds() / (partitions / 2))) //nolint:gosec // it is positive
+	// The time is the first digits of a key, of size bits each. A character that is no digit counts as 0.
+	ticks := func(digits, size int) string {
+		const digit = "strpos('123456789ABCDEFGHJKMNPQRSTVWXYZ', upper(substr(message_key, %d, 1)))"
+		at := digits - bit/size
+		return fmt.Sprintf("("+digit+" * %d + "+digit+") >> %d", at-1, 1<<size, at, bit%size)
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, `CREATE TABLE IF NOT EXISTS {processed_messages} (
+    processed_at  timestamptz(0) NOT NULL DEFAULT clock_timestamp(),
+    consumer_name text COLLATE "C" NOT NULL,
+    message_key   text COLLATE "C" NOT NULL,
+    fingerprint   bytea
+) PARTITION BY LIST ((CASE WHEN octet_length(message_key) = 26
+    THEN %s -- ULID
+    ELSE %s -- UUIDv7
+END %% %d));
+`, ticks(10, 5), ticks(12, 4), partitions)
+	for n := range partitions {
+		fmt.Fprintf(&b, "CREATE TABLE IF NOT EXISTS %s PARTITION OF {processed_messages} (PRIMARY KEY (message_key, consumer_name) WITH (fillfactor = 95)) FOR VALUES IN (%d);\n", partition(n), n)
+	}
+	return db.Bind(b.String() + "\n")
+}
+
+// findRing notes whether the table has the partitions. A store without the option works on them too.
+func (s *Store) findRing(ctx context.Context) error {
+	if s.db.Dialect != sqldb.PostgreSQL {
+		return nil
+	}
+	var found, granted int
+	err := s.db.QueryRowContext(ctx, "SELECT COUNT(*), COUNT(*) FILTER (WHERE has_table_privilege(inhrelid, 'SELECT') AND has_table_privilege(inhrelid, 'INSERT') AND has_table_privilege(inhrelid, 'TRUNCATE'))"+
+		" FROM pg_inherits JOIN pg_index ON indrelid = inhrelid AND indisprimary WHERE inhparent = to_regclass($1) AND pg_get_partkeydef(inhparent) LIKE '%octet_length(message_key) = 26%'",
+		s.db.Table("processed_messages")).Scan(&found, &granted)
+	s.server.ring = found == partitions
+	switch table := s.db.Prefix + "processed_messages"; {
+	case err != nil:
+		return unusable(err)
+	case s.config.Partitions && !s.server.ring:
+		return fmt.Errorf("%w: Partitions: table %s does not have them; leave the option out, or move the keys to a new table as docs/databases.md shows", ErrSchema, table)
+	case s.config.Partitions && granted < partitions:
+		return fmt.Errorf("%w: Partitions: the service needs SELECT, INSERT and TRUNCATE on the tables %s_ring_0 to %d", ErrSchema, table, partitions-1)
+	}
+	return nil
+}
+
+// truncateOld empties the partitions in which nearly all keys are old. The handlers that run on this store
+// have its retention, so their keys go together.
+func (s *Store) truncateOld(ctx context.Context, handler string) error {
+	handlers := []string{sqldb.EncodeKey(handler)}
+	for _, m := range s.roster.all() {
+		handlers = append(handlers, sqldb.EncodeKey(m.handler))
+	}
+	slices.Sort(handlers)
+	handlers = slices.Compact(handlers)
+	for n := range partitions {
+		err := sqldb.Retry(ctx, 2*time.Second, func() error {
+			return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+				return s.truncate(ctx, tx, partition(n), sqldb.Texts(handlers))
+			})
+		})
+		if err != nil && !sqldb.Transient(err) { // otherwise it is in use, by a backup for example: the next Clean tries again
+			return fmt.Errorf("deduplicator: truncate partition %d: %w", n, err)
+		}
+	}
+	return nil
+}
+
+// keptKeys selects the keys of the partition %[1]s that must stay: young ones, those of handlers that are not in the
+// sorted array $1, and those of held and skipped messages. It asks for ranges of indexes, and so reads no other key.
+// The last ones are renewed, because a retry at repeatable read may not see the row that is put back.
+const keptKeys = `SELECT p.* FROM %[1]s p WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at >= %[2]s
+UNION ALL SELECT p.* FROM %[1]s p WHERE consumer_name < (CAST($1 AS text[]))[1]
+UNION ALL SELECT p.* FROM %[1]s p WHERE consumer_name > (CAST($1 AS text[]))[cardinality(CAST($1 AS text[]))]
+UNION ALL SELECT p.* FROM unnest(CAST($1 AS text[]), (CAST($1 AS text[]))[2:]) AS gap (low, high),
+	LATERAL (SELECT * FROM %[1]s WHERE consumer_name > low AND consumer_name < high OFFSET 0) p
+UNION ALL SELECT p.* FROM (SELECT consumer_name, message_key FROM {held_messages} UNION ALL SELECT consumer_name, message_key FROM {skipped_messages}) h,
+	LATERAL (SELECT now(), consumer_name, message_key, fingerprint FROM %[1]s WHERE message_key = h.message_key AND consumer_name = h.consumer_name LIMIT 1) p
+LIMIT %[3]d`
+
+// truncate empties one partition, but for the keys that must stay. It does nothing if these are many, or the old ones few.
+func (s *Store) truncate(ctx context.Context, tx *sql.Tx, table, handlers string) error {
+	exec := func(statement string, args ...any) error {
+		_, err := tx.ExecContext(ctx, s.db.Bind(statement), args...)
+		return err
+	}
+	// Copies of messages wait behind the lock. So the wait for it is shorter than a group's, and no plan reads the whole partition.
+	if err := exec("SELECT set_config(name, value, true) FROM (VALUES ('lock_timeout', '20ms'), ('statement_timeout', '10s')," +
+		" ('enable_seqscan', 'off'), ('enable_bitmapscan', 'off'), ('jit', 'off')) AS settings (name, value)"); err != nil {
+		return err
+	}
+	end := s.db.Dialect.FromNow(-s.config.Retention - cleanMargin)
+	old := fmt.Sprintf("SELECT 1 FROM %s WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at < %s OFFSET %d", table, end, cleanRows)
+	query := s.db.Bind(fmt.Sprintf("SELECT CASE WHEN EXISTS (%s) THEN (SELECT COALESCE(CAST(json_agg(k) AS text), '[]') FROM (%s) k HAVING COUNT(*) <= %d) END",
+		old, fmt.Sprintf(keptKeys, table, end, mostKept+1), mostKept))
+	var kept sql.NullString
+	if err := tx.QueryRowContext(ctx, query, handlers).Scan(&kept); err != nil || !kept.Valid {
+		return err
+	}
+	if err := exec("LOCK TABLE " + table); err != nil {
+		return err
+	}
+	if err := tx.QueryRowContext(ctx, query, handlers).Scan(&kept); err != nil || !kept.Valid { // a key may have come meanwhile
+		return err
+	}
+	if err := exec("TRUNCATE " + table); err != nil {
+		return err
+	}
+	return exec("INSERT INTO "+table+" SELECT * FROM json_populate_recordset(CAST(NULL AS "+table+"), CAST($1 AS json))"+
+		" ORDER BY processed_at DESC ON CONFLICT DO NOTHING", kept.String) // a held key can be there twice: the renewed one counts
+}

@@ -1,0 +1,206 @@
+package core_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/storetest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+)
+
+// With these a key is old after 10 days, and is deleted as a row after 15.
+var partitioned = []deduplicator.Option{deduplicator.Retention(10 * day), deduplicator.Partitions()}
+
+// oneTime is what keys of one partition begin with.
+const oneTime = "0198c5a1-"
+
+// addKeys records keys of one partition, which were handled some days ago.
+func addKeys(t *testing.T, db *sql.DB, handler string, keys, days int) {
+	t.Helper()
+	exec(t, db, fmt.Sprintf("INSERT INTO processed_messages (consumer_name, message_key, processed_at) SELECT '%s', '%s%d-' || i, now() - interval '%[3]d days' FROM %s",
+		handler, oneTime, days, testdb.Numbers(keys)))
+}
+
+// clean checks how many keys Clean deletes as rows, and how many are left.
+func clean(t *testing.T, store *deduplicator.Store, deleted int64, left int) {
+	t.Helper()
+	if n, err := store.Clean(t.Context(), "stock"); n != deleted || err != nil {
+		t.Errorf("%d rows were deleted, want %d; error %v", n, deleted, err)
+	}
+	testdb.Want(t, store.Database().DB, left, "SELECT COUNT(*) FROM processed_messages")
+}
+
+func TestStoreWithPartitions(t *testing.T) {
+	t.Parallel()
+	storetest.Test(t, testdb.Open(t, testdb.PGX), partitioned...)
+}
+
+// Keys of one time share a partition, whatever their form. The ring comes round after two retentions at the earliest.
+func TestPartitionsFollowTheTimeInKeys(t *testing.T) {
+	t.Parallel()
+	for _, retention := range []time.Duration{time.Hour, day, 3 * day, 7 * day, 14 * day, 30 * day, 50 * 365 * day} {
+		db := testdb.Open(t, testdb.PGX)
+		store := open(t, db, deduplicator.Retention(retention), deduplicator.Partitions())
+		const steps = 28 // of a sixteenth of the time for which keys are kept
+		for step := range int64(steps) {
+			at := time.Now().UnixMilli() + step*(retention+time.Hour).Milliseconds()/16
+			uuid, ulid := fmt.Sprintf("%08x-%04x-7abc-8000-5f3a1c2b4d6e", at>>16, at&0xffff), "TSV4RRFFQ69G5FAV"
+			for ; len(ulid) < 26; at >>= 5 {
+				ulid = string("0123456789ABCDEFGHJKMNPQRSTVWXYZ"[at&31]) + ulid
+			}
+			for _, key := range []string{uuid, strings.ToUpper(uuid), strings.ReplaceAll(uuid, "-", ""), ulid, strings.ToLower(ulid)} {
+				must(store.Process(t.Context(), core.Claim{Handler: fmt.Sprint(step), Key: key, Published: time.Now()}, nothing))(t)
+			}
+		}
+		testdb.Want(t, db, steps, "SELECT COUNT(DISTINCT (consumer_name, tableoid)) FROM processed_messages")
+		if span := count(t, db, "SELECT MAX(s) FROM (SELECT MAX(consumer_name::int) - MIN(consumer_name::int) AS s FROM processed_messages GROUP BY tableoid) p"); span > 4 {
+			t.Errorf("retention %v: a partition has the keys of %d sixteenths of it, want 4 at most", retention, span)
+		}
+	}
+}
+
+func TestTruncateKeepsWhatIsNeeded(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db, partitioned...)
+	defer must(store.Join(t.Context(), "Mail", "orders"))(t).Leave()
+	for _, key := range []string{"held", "skipped"} {
+		noError(t, store.Hold(t.Context(), claim(oneTime+key, 0), core.Held{Reason: deduplicator.Failed, Message: message.NewMessage(key, nil)}, 0))
+	}
+	exec(t, db, "WITH h AS (DELETE FROM held_messages WHERE uuid = 'skipped' RETURNING *) INSERT INTO skipped_messages"+
+		" SELECT id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid, metadata, payload, cause, tries, now(), '' FROM h")
+	exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '11 days'")
+	addKeys(t, db, "stock", 1000, 11)
+	addKeys(t, db, "Mail", 1000, 11)
+	addKeys(t, db, "Mail", 1, 10)
+	for _, other := range []string{"Audit", "billing", "tax"} { // of other services: before, between and after the own ones
+		addKeys(t, db, other, 1, 11)
+	}
+	late := claim(oneTime+`"late\ü`, 9*day)
+	late.Fingerprint = []byte{0, 255}
+	must(store.Process(t.Context(), late, nothing))(t)
+	if behind, err := store.CleaningBehind(t.Context(), core.Instance{Handler: "stock", Service: core.MainPackage()}); behind != 0 || err != nil {
+		t.Errorf("keys wait for their partition, and cleaning is behind by %v; error %v", behind, err)
+	}
+
+	clean(t, store, 0, 7)
+	store = open(t, db) // as the command held opens it
+	if isNew, err := store.Process(t.Context(), late, nothing); isNew || err != nil {
+		t.Errorf("a copy of a key that was put back: new %v, error %v", isNew, err)
+	}
+	late.Fingerprint = []byte{1}
+	if _, err := store.Process(t.Context(), late, nothing); !errors.Is(err, deduplicator.ErrConflict) {
+		t.Errorf("other content under a key that was put back: error %v", err)
+	}
+}
+
+func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
+	t.Parallel()
+	db := testdb.Create(t, testdb.PGX).With(t, "default_transaction_isolation", "serializable").Open(t)
+	other := open(t, db, partitioned...)
+	addKeys(t, db, "stock", 2000, 11)
+	clean(t, open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) (err error) {
+		if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "LOCK") {
+			_, err = other.Process(t.Context(), claim(oneTime+"late", 0), nothing)
+		}
+		return err
+	}), partitioned...), 0, 1)
+}
+
+// A transaction at repeatable read does not see a key that is put back after its first statement.
+func TestTruncateWhileAHeldMessageIsTaken(t *testing.T) {
+	t.Parallel()
+	for _, dropped := range []bool{false, true} {
+		db := testdb.Open(t, testdb.PGX)
+		cleaner, held := open(t, db, partitioned...), claim(oneTime+"held", 0)
+		noError(t, cleaner.Hold(t.Context(), held, core.Held{Reason: deduplicator.Failed, Message: message.NewMessage("1", nil)}, 0))
+		exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '10 days'")
+		addKeys(t, db, "stock", 2000, 11)
+		store := open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && strings.HasSuffix(e.Query, "message_key = $2") {
+				clean(t, cleaner, 0, 1)
+			}
+			return nil
+		}), deduplicator.Isolation(sql.LevelRepeatableRead))
+		held.Held = &must(store.Due(t.Context(), "stock", 1))(t)[0]
+		if dropped {
+			noError(t, store.Drop(t.Context(), *held.Held))
+			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages")
+		} else {
+			must(store.Process(t.Context(), held, nothing))(t)
+			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages WHERE processed_at < now() - interval '1 hour'")
+		}
+	}
+}
+
+// Where a partition can't be truncated, its keys are deleted later.
+func TestPartitionThatIsInUse(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db, partitioned...)
+	addKeys(t, db, "stock", 2000, 11)
+	addKeys(t, db, "stock", 5, 16)
+	backup := must(db.BeginTx(t.Context(), nil))(t)
+	must(backup.ExecContext(t.Context(), "SELECT COUNT(*) FROM processed_messages"))(t)
+	clean(t, store, 5, 2000)
+	noError(t, backup.Rollback())
+
+	addKeys(t, db, "stock", 10_001, 1) // as with random keys
+	addKeys(t, db, "stock", 5, 16)
+	clean(t, store, 5, 12_001)
+}
+
+// Rows were deleted by their ctid, which rows of other partitions have too: young keys went with old ones.
+func TestDeletesStayInTheirPartition(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db, partitioned...)
+	addKeys(t, db, "stock", 1, 16)
+	noError(t, store.ProcessGroup(t.Context(), []core.Claim{claim("00001000", 0), claim("00002000", 0)}, func(*core.Tx) (int, error) { return 1, nil }))
+	testdb.Want(t, db, 2, "SELECT COUNT(DISTINCT tableoid) FROM processed_messages")
+	clean(t, store, 1, 1)
+}
+
+// A table without partitions is refused, until its keys are moved as the documents say.
+func TestPartitionsForAnExistingTable(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	open(t, db, deduplicator.Retention(day))
+	addKeys(t, db, "stock", 3, 0)
+	if _, err := deduplicator.Open(t.Context(), db, partitioned...); !errors.Is(err, deduplicator.ErrSchema) || !strings.Contains(err.Error(), "docs/databases.md") {
+		t.Fatalf("Open returned %v, want the remedy", err)
+	}
+	script := regexp.MustCompile(`(?s)BEGIN;.*COMMIT;`).Find(must(os.ReadFile("../../docs/databases.md"))(t))
+	exec(t, db, regexp.MustCompile(`--.*`).ReplaceAllLiteralString(string(script), must(deduplicator.Schema(deduplicator.PostgreSQL, partitioned...))(t)))
+	clean(t, open(t, db, partitioned...), 0, 3)
+}
+
+func TestPartitionsAreRefused(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	open(t, database.Open(t), partitioned...)
+	for want, tt := range map[string]struct {
+		db   *sql.DB
+		opts []deduplicator.Option
+	}{
+		"must be PostgreSQL": {testdb.Open(t, testdb.SQLite), partitioned},
+		"needs a Retention":  {database.Open(t), partitioned[1:]},
+		"TRUNCATE":           {database.With(t, "role", writer(t, database)).Open(t), partitioned},
+	} {
+		if _, err := deduplicator.Open(t.Context(), tt.db, tt.opts...); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Open returned %v, want %q", err, want)
+		}
+	}
+}
