@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -27,6 +28,7 @@ import (
 //	             3-statements: in three rows, against a bare handler with three statements
 //	             insert: a new row with a random id, against a bare handler with it
 //	             hot: one UPDATE of 20 rows that all shards share, against a bare handler with it
+//	ceiling      what no group can beat: 50 calls of the handler in each transaction, without protection, broker and Router
 //
 // Messages come from one shard, or from 16.
 func BenchmarkPlugin(b *testing.B) {
@@ -46,6 +48,7 @@ func BenchmarkPlugin(b *testing.B) {
 				add("stale", "bare", plugin(r.store, stale), protected(one, 0))
 				add("output", "bare", plugin(r.store, stale), protected(one, 1))
 				add("groups", "bare", plugin(r.store, stale, groups), protected(one, 0))
+				r.ceiling(one)
 				if driver.Dialect == sqldb.PostgreSQL {
 					pool := r.openPool()
 					add("deduplicate-pgx", "bare", plugin(pool), protected(one, 0))
@@ -71,5 +74,38 @@ func BenchmarkPlugin(b *testing.B) {
 				r.compare()
 			})
 		}
+	}
+}
+
+// ceiling adds the variant of that name.
+func (r *rig) ceiling(do work) {
+	v := r.add("ceiling", "bare", source{topics: []string{"ceiling"}})
+	handle := func(group []*message.Message) {
+		for _, msg := range group {
+			v.hold(msg)
+			defer msg.Ack()
+		}
+		if err := sqldb.InTx(r.Context(), r.db, nil, func(tx *sql.Tx) (err error) {
+			for i := 0; i < len(group) && err == nil; i++ {
+				err = do(r.Context(), tx, group[i])
+			}
+			return err
+		}); err != nil {
+			r.Error(err)
+		}
+	}
+	v.publish = func(messages []*message.Message) error {
+		shards := make([][]*message.Message, r.shards)
+		for i, msg := range messages {
+			shards[i%r.shards] = append(shards[i%r.shards], msg)
+		}
+		for _, shard := range shards {
+			go func() {
+				for group := range slices.Chunk(shard, 50) {
+					handle(group)
+				}
+			}()
+		}
+		return nil
 	}
 }

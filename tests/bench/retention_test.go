@@ -8,35 +8,41 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
 )
 
-// BenchmarkRetention deletes 100,000 old keys. keys/min is how fast, with the pauses between the
-// batches.
+// BenchmarkRetention removes 100,000 old keys that grow with time. keys/min is how fast, with the pauses between the
+// batches. wal-B/key is what PostgreSQL writes to its log for that and for the vacuum after it, from a checkpoint on.
 func BenchmarkRetention(b *testing.B) {
-	const keys = 100_000
 	for _, driver := range testdb.Servers {
-		b.Run(driver.Name, func(b *testing.B) {
-			store, err := deduplicator.Open(b.Context(), testdb.Open(b, driver), deduplicator.Retention(time.Hour))
-			if err != nil {
-				b.Fatal(err)
-			}
-			db := store.Database()
-			fill := db.Bind("INSERT INTO {processed_messages} (consumer_name, message_key, processed_at) SELECT 'stock', i, " +
-				db.Dialect.FromNow(-3*time.Hour) + " FROM " + testdb.Numbers(keys))
-			for b.Loop() {
-				b.StopTimer()
-				if _, err := db.ExecContext(b.Context(), fill); err != nil {
-					b.Fatal(err)
-				}
-				if driver.Dialect == deduplicator.PostgreSQL { // it has statistics of a table with old keys
-					if _, err := db.ExecContext(b.Context(), db.Bind("ANALYZE {processed_messages}")); err != nil {
-						b.Fatal(err)
-					}
-				}
-				b.StartTimer()
-				if n, err := store.Clean(b.Context(), "stock"); n != keys || err != nil {
-					b.Fatalf("%d keys are deleted, error %v", n, err)
-				}
-			}
-			b.ReportMetric(keys*float64(b.N)/b.Elapsed().Minutes(), "keys/min")
-		})
+		b.Run(driver.Name, func(b *testing.B) { removeKeys(b, driver) })
+	}
+	b.Run("partitions", func(b *testing.B) { removeKeys(b, testdb.PGX, deduplicator.Partitions()) })
+}
+
+func removeKeys(b *testing.B, driver testdb.Driver, opts ...deduplicator.Option) {
+	const keys = 100_000
+	db, postgres := testdb.Open(b, driver), driver.Dialect == deduplicator.PostgreSQL
+	store := testdb.Must(deduplicator.Open(b.Context(), db, append(opts, deduplicator.Retention(time.Hour))...))(b)
+	logged := func() int { return testdb.Count(b, db, "SELECT CAST(pg_current_wal_insert_lsn() - '0/0' AS bigint)") }
+	wal := 0
+	for b.Loop() {
+		b.StopTimer()
+		testdb.Exec(b, db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) SELECT 'stock', CONCAT('0198c5a1-7d3e-7000-8000-', 100000000000 + i), "+
+			driver.Dialect.FromNow(-150*time.Minute)+" FROM "+testdb.Numbers(keys))
+		if postgres { // it has statistics of a table with old keys
+			testdb.Exec(b, db, "ANALYZE processed_messages; CHECKPOINT")
+			wal -= logged()
+		}
+		b.StartTimer()
+		testdb.Must(store.Clean(b.Context(), "stock"))(b)
+		b.StopTimer()
+		testdb.Want(b, db, 0, "SELECT COUNT(*) FROM processed_messages")
+		if postgres {
+			testdb.Exec(b, db, "VACUUM processed_messages")
+			wal += logged()
+		}
+		b.StartTimer()
+	}
+	b.ReportMetric(keys*float64(b.N)/b.Elapsed().Minutes(), "keys/min")
+	if postgres {
+		b.ReportMetric(float64(wal)/keys/float64(b.N), "wal-B/key")
 	}
 }

@@ -29,8 +29,6 @@ import (
 // TestMain is without goleak: drivers end their connections after the pools are closed.
 func TestMain(m *testing.M) { os.Exit(m.Run()) }
 
-const block = 200 // messages of a shard, before it is the next variant's turn
-
 // rig is a database with the table effects, and the variants that are compared on it. They take turns,
 // so that all of them suffer from what else the machine does. It reports medians over the blocks:
 //
@@ -40,6 +38,7 @@ const block = 200 // messages of a shard, before it is the next variant's turn
 type rig struct {
 	*testing.B
 	shards   int
+	block    int // messages of a shard, before it is the next variant's turn
 	entities int // that the messages of all shards are about
 	database *testdb.Database
 	away     time.Duration // what a round trip to the database takes in addition
@@ -49,9 +48,9 @@ type rig struct {
 }
 
 // newRig opens a database. BENCH_LATENCY is how many milliseconds a round trip to it takes in addition,
-// and BENCH_ENTITIES how many entities there are.
+// BENCH_ENTITIES how many entities there are, and BENCH_BLOCK how many messages of a shard wait when the clock starts.
 func newRig(b *testing.B, driver testdb.Driver, shards int) *rig {
-	r := &rig{B: b, shards: shards, entities: int(env.Number(b, "BENCH_ENTITIES", 100)), database: testdb.Create(b, driver)}
+	r := &rig{B: b, shards: shards, block: int(env.Number(b, "BENCH_BLOCK", 200)), entities: int(env.Number(b, "BENCH_ENTITIES", 100)), database: testdb.Create(b, driver)}
 	if driver.Dialect == sqldb.MySQL { // as docs/databases.md recommends
 		r.database = r.database.With(b, "tx_isolation", "'READ-COMMITTED'")
 	}
@@ -201,7 +200,7 @@ type variant struct {
 }
 
 func (r *rig) add(name, baseline string, from source) *variant {
-	v := &variant{source: from, name: name, baseline: baseline, handed: make(chan *message.Message, 2*block*r.shards)}
+	v := &variant{source: from, name: name, baseline: baseline, handed: make(chan *message.Message, 2*r.block*r.shards)}
 	r.variants = append(r.variants, v)
 	return v
 }
@@ -289,7 +288,7 @@ func (r *rig) run(v *variant, messages int) {
 func (r *rig) compare() {
 	round := func() {
 		for _, v := range r.variants {
-			r.run(v, block*r.shards)
+			r.run(v, r.block*r.shards)
 			for left := 1; left > 0; { // or deleting its outputs would slow down the next one
 				r.check(r.db.QueryRowContext(r.Context(), "SELECT COUNT(*) FROM output_messages").Scan(&left))
 			}
@@ -308,7 +307,7 @@ func (r *rig) compare() {
 		times[v.name] = v.times
 		var speeds, each []float64
 		for i, took := range v.times {
-			each = append(each, float64(took.Microseconds())/float64(block*r.shards))
+			each = append(each, float64(took.Microseconds())/float64(r.block*r.shards))
 			if v.baseline != "" {
 				speeds = append(speeds, float64(times[v.baseline][i])/float64(took))
 			}

@@ -3,6 +3,7 @@ package bench_test
 import (
 	"database/sql"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -18,6 +19,7 @@ import (
 //	empty     the baseline
 //	random    full of BENCH_KEYS keys (by default a million) that are random, as the new ones are
 //	growing   the same; the new keys grow with time
+//	ring      empty, with Retention and Partitions; against retention, which has no partitions
 //	snapshot  full of rows that PostgreSQL can't clean, because a transaction has been open elsewhere
 //	          for BENCH_MESSAGES messages (by default 100,000), of 10,000 entities
 func BenchmarkTables(b *testing.B) {
@@ -34,6 +36,11 @@ func BenchmarkTables(b *testing.B) {
 	r.exec(full.Database().Bind("VACUUM ANALYZE {processed_messages}"))
 	add("random", "empty", full, deduplicator.FromUUID())
 	add("growing", "empty", full, deduplicator.FromMetadata("ulid"))
+
+	ulid := deduplicator.FromMetadata("ulid")
+	retention := deduplicator.Retention(30*24*time.Hour, deduplicator.TimeFromULID(ulid))
+	add("retention", "empty", r.open(deduplicator.Prefix("aging_"), retention), ulid)
+	add("ring", "retention", r.open(deduplicator.Prefix("ring_"), retention, deduplicator.Partitions()), ulid)
 
 	old := r.open(deduplicator.Prefix("old_"))
 	snapshot, err := r.db.BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
