@@ -250,11 +250,7 @@ func (d *deed) exec(ctx context.Context, query string, args ...any) error {
 // begin begins a transaction with the line in the log. So its first statement writes: a read
 // before the write lock would fail on SQLite.
 func (d *deed) begin(ctx context.Context) (err error) {
-	options := &sql.TxOptions{Isolation: sql.LevelReadCommitted}
-	if d.db.Dialect == deduplicator.SQLite {
-		options = nil
-	}
-	if d.tx, err = d.db.BeginTx(ctx, options); err != nil {
+	if d.tx, err = d.db.BeginTx(ctx, d.db.Dialect.ReadCommitted()); err != nil {
 		return err
 	}
 	if d.logged {
