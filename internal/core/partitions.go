@@ -58,7 +58,7 @@ func (s *Store) findRing(ctx context.Context) error {
 	}
 	var found, granted int
 	err := s.db.QueryRowContext(ctx, "SELECT COUNT(*), COUNT(*) FILTER (WHERE has_table_privilege(inhrelid, 'SELECT') AND has_table_privilege(inhrelid, 'INSERT') AND has_table_privilege(inhrelid, 'TRUNCATE'))"+
-		" FROM pg_inherits JOIN pg_index ON indrelid = inhrelid AND indisprimary WHERE inhparent = to_regclass($1) AND pg_get_partkeydef(inhparent) LIKE '%octet_length(message_key) = 26%'",
+		" FROM pg_inherits JOIN pg_index ON indrelid = inhrelid AND indisprimary WHERE inhparent = to_regclass($1) AND pg_get_partkeydef(to_regclass($1)) LIKE '%octet_length(message_key) = 26%'",
 		s.db.Table("processed_messages")).Scan(&found, &granted)
 	s.server.ring = found == partitions
 	switch table := s.db.Prefix + "processed_messages"; {

@@ -204,3 +204,15 @@ func TestPartitionsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+// Other tables with partitions can be locked for long, or be dropped at any time.
+func TestOpenLeavesOtherPartitionsAlone(t *testing.T) {
+	t.Parallel()
+	db := testdb.Create(t, testdb.PGX).With(t, "enable_indexscan", "off").With(t, "enable_bitmapscan", "off").With(t, "lock_timeout", "30s").Open(t) // the plan for a small catalog
+	exec(t, db, "CREATE TABLE sales (year integer PRIMARY KEY) PARTITION BY LIST (year); CREATE TABLE sales_all PARTITION OF sales DEFAULT")
+	migration := must(db.BeginTx(t.Context(), nil))(t)
+	defer migration.Rollback() //nolint:errcheck // it is there for its lock
+	must(migration.ExecContext(t.Context(), "DROP TABLE sales"))(t)
+	open(t, db)
+	open(t, db, append(partitioned, deduplicator.Prefix("ring_"))...)
+}
