@@ -276,8 +276,8 @@ func ages(k *kit) {
 		k.Errorf("a message of unknown age: error %v, want %v", err, deduplicator.ErrTooOld)
 	}
 
-	// Its key goes when no copy would be accepted.
-	_, err = k.db.ExecContext(k.Context(), k.db.Bind("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-4*time.Hour)+
+	// Its key goes when no copy would be accepted: after two hours, or three with Partitions.
+	_, err = k.db.ExecContext(k.Context(), k.db.Bind("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-3*time.Hour-time.Minute)+
 		" WHERE consumer_name = ? AND message_key = ?"), k.handler, "young")
 	if err != nil {
 		k.Fatal(err)
