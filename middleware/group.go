@@ -23,7 +23,7 @@ type line struct {
 	*subscription
 	shard *ahead.Shard
 	tried map[*message.Message]bool // that have come to the handler, and must come again
-	busy  time.Duration             // of the current group: waiting for middlewares and handlers
+	busy  time.Duration             // of the current group: waiting for handlers
 
 	// Guarded by linesMu.
 	waiting []*message.Message
@@ -300,7 +300,8 @@ func (l *line) handleGroup(messages []*message.Message) (done, alone int) {
 			keys[d.claim.Key] = true
 		}
 	}
-	if l.busy = time.Since(began); l.busy > gathered { // other middlewares let only some through at a time
+	gathering := time.Since(began)
+	if l.busy = 0; gathering > gathered { // other middlewares let only some through at a time
 		l.groups.conflict()
 	}
 	for alone == 0 && done < ready && !l.released() {
@@ -312,7 +313,7 @@ func (l *line) handleGroup(messages []*message.Message) (done, alone int) {
 		done += now
 	}
 	if done > 0 {
-		l.groups.worked(done, l.busy)
+		l.groups.worked(done, max(gathering, l.busy)) // not their sum: gathering holds no locks
 	} else {
 		alone = max(alone, 1)
 	}
