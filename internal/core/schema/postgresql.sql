@@ -110,7 +110,7 @@ CREATE TABLE IF NOT EXISTS {entity_versions} (
     version       bigint NOT NULL,
     previous      bigint,
     PRIMARY KEY (consumer_name, entity)
-) WITH (fillfactor = 80);
+) WITH (fillfactor = 50);
 
 CREATE TABLE IF NOT EXISTS {entity_sequences} (
     consumer_name text COLLATE "C" NOT NULL,
