@@ -281,6 +281,8 @@ func postgresArgs(in *Instance) []string {
 		"-D", in.data(), "-p", in.port(0), "-c", "listen_addresses=127.0.0.1",
 		// A socket in the state folder could exceed the 107 bytes that a path may have.
 		"-c", "unix_socket_directories=", "-c", "max_connections=300",
+		// As much as InnoDB has. The default is 128 MB, and some virtual machines empty the system's cache.
+		"-c", "shared_buffers=2GB",
 	}
 }
 
