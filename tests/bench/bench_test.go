@@ -5,8 +5,10 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -29,6 +31,7 @@ import (
 //	             insert: a new row with a random id, against a bare handler with it
 //	             hot: one UPDATE of 20 rows that all shards share, against a bare handler with it
 //	ceiling      what no group can beat: 50 calls of the handler in each transaction, without protection, broker and Router
+//	             with-keys: and two statements that write their keys and versions, but find no copy and no stale event
 //
 // Messages come from one shard, or from 16.
 func BenchmarkPlugin(b *testing.B) {
@@ -48,7 +51,8 @@ func BenchmarkPlugin(b *testing.B) {
 				add("stale", "bare", plugin(r.store, stale), protected(one, 0))
 				add("output", "bare", plugin(r.store, stale), protected(one, 1))
 				add("groups", "bare", plugin(r.store, stale, groups), protected(one, 0))
-				r.ceiling(one)
+				r.batches("ceiling", func(*sql.Tx, []*message.Message) error { return nil }, one)
+				r.batches("ceiling-with-keys", r.record, one)
 				if driver.Dialect == sqldb.PostgreSQL {
 					pool := r.openPool()
 					add("deduplicate-pgx", "bare", plugin(pool), protected(one, 0))
@@ -77,15 +81,35 @@ func BenchmarkPlugin(b *testing.B) {
 	}
 }
 
-// ceiling adds the variant of that name.
-func (r *rig) ceiling(do work) {
-	v := r.add("ceiling", "bare", source{topics: []string{"ceiling"}})
+// record writes the keys and versions of a group, which any protection must do. Texts need no escaping here.
+func (r *rig) record(tx *sql.Tx, group []*message.Message) error {
+	var keys []string
+	versions := map[string]string{}
+	for _, msg := range group {
+		keys = append(keys, "('ceiling', '"+msg.UUID+"', CURRENT_TIMESTAMP)")
+		versions[msg.Metadata["entity"]] = "('ceiling', '" + msg.Metadata["entity"] + "', " + msg.Metadata["version"] + ")"
+	}
+	if _, err := tx.ExecContext(r.Context(), "INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES "+strings.Join(keys, ",")); err != nil {
+		return err
+	}
+	raise := " ON CONFLICT (consumer_name, entity) DO UPDATE SET version = excluded.version"
+	if r.database.Driver.Dialect == sqldb.MySQL {
+		raise = " ON DUPLICATE KEY UPDATE version = VALUES(version)"
+	}
+	_, err := tx.ExecContext(r.Context(), "INSERT INTO entity_versions (consumer_name, entity, version) VALUES "+strings.Join(slices.Collect(maps.Values(versions)), ",")+raise)
+	return err
+}
+
+// batches adds a variant without broker and Router. Each of its transactions calls first, and then the handler 50 times.
+func (r *rig) batches(name string, first func(*sql.Tx, []*message.Message) error, do work) {
+	v := r.add(name, "bare", source{topics: []string{name}})
 	handle := func(group []*message.Message) {
 		for _, msg := range group {
 			v.hold(msg)
 			defer msg.Ack()
 		}
-		if err := sqldb.InTx(r.Context(), r.db, nil, func(tx *sql.Tx) (err error) {
+		if err := sqldb.InTx(r.Context(), r.db, nil, func(tx *sql.Tx) error {
+			err := first(tx, group)
 			for i := 0; i < len(group) && err == nil; i++ {
 				err = do(r.Context(), tx, group[i])
 			}

@@ -3,6 +3,7 @@ package bench_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"net"
 	"sync/atomic"
 	"time"
@@ -18,8 +19,9 @@ import (
 // answers would need more of the machine's time than the server.
 type distant struct {
 	net.Conn
-	away  time.Duration
-	asked atomic.Bool // the next answer is the one to this
+	pause, free func() error
+	pauses      *pauses
+	asked       atomic.Bool // the next answer is the one to this
 }
 
 func (c *distant) Write(b []byte) (int, error) {
@@ -29,18 +31,30 @@ func (c *distant) Write(b []byte) (int, error) {
 
 func (c *distant) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if c.asked.Swap(false) {
-		time.Sleep(c.away)
+	if err == nil && c.asked.Swap(false) {
+		began := time.Now()
+		err = c.pause()
+		c.pauses.count.Add(1)
+		c.pauses.micros.Add(time.Since(began).Microseconds())
 	}
 	return n, err
 }
+
+func (c *distant) Close() error { return errors.Join(c.Conn.Close(), c.free()) }
+
+// pauses adds up how long answers were really delayed.
+type pauses struct{ count, micros atomic.Int64 }
 
 func (r *rig) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, network, address)
 	if err != nil {
 		return nil, err
 	}
-	return &distant{Conn: conn, away: r.away}, nil
+	pause, free, err := newPause(r.away)
+	if err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return &distant{Conn: conn, pause: pause, free: free, pauses: &r.pauses}, nil
 }
 
 // openDistant returns a pool of [distant] connections.

@@ -35,6 +35,7 @@ func TestMain(m *testing.M) { os.Exit(m.Run()) }
 //	us-NAME         microseconds per message
 //	x-NAME          the speed relative to the variant's baseline: 0.5 is half as fast
 //	effects/s/core  of the variant "groups", ordered and each once: per second, divided by the machine's cores
+//	us-latency      what BENCH_LATENCY has really added to a round trip, on average
 type rig struct {
 	*testing.B
 	shards   int
@@ -42,6 +43,7 @@ type rig struct {
 	entities int // that the messages of all shards are about
 	database *testdb.Database
 	away     time.Duration // what a round trip to the database takes in addition
+	pauses   pauses
 	db       *sql.DB
 	store    *deduplicator.Store
 	variants []*variant
@@ -196,6 +198,7 @@ type variant struct {
 	name, baseline string
 	publishing     sync.RWMutex          // nothing is handled meanwhile
 	handed         chan *message.Message // which have come
+	sent           int                   // messages: the next block goes on with the next entity
 	times          []time.Duration       // of each block
 }
 
@@ -251,8 +254,9 @@ func (r *rig) run(v *variant, messages int) {
 	published := make([]*message.Message, messages)
 	for i := range published {
 		published[i] = message.NewMessage(watermill.NewUUID(), []byte(`{"order": "7", "sku": "A", "quantity": 1}`))
-		published[i].Metadata = message.Metadata{"entity": strconv.Itoa(i % entities), "version": strconv.FormatInt(first+int64(i), 10), "ulid": watermill.NewULID()}
+		published[i].Metadata = message.Metadata{"entity": strconv.Itoa((v.sent + i) % entities), "version": strconv.FormatInt(first+int64(i), 10), "ulid": watermill.NewULID()}
 	}
+	v.sent += messages
 	v.publishing.Lock()
 	r.check(v.publish(published))
 	found := make([]*message.Message, len(v.topics))
@@ -303,6 +307,9 @@ func (r *rig) compare() {
 		round()
 	}
 	r.ReportMetric(0, "ns/op") // of all variants: says nothing
+	if n := r.pauses.count.Load(); n > 0 {
+		r.ReportMetric(float64(r.pauses.micros.Load()/n), "us-latency")
+	}
 	for _, v := range r.variants {
 		times[v.name] = v.times
 		var speeds, each []float64

@@ -42,6 +42,10 @@ func BenchmarkTables(b *testing.B) {
 	add("retention", "empty", r.open(deduplicator.Prefix("aging_"), retention), ulid)
 	add("ring", "retention", r.open(deduplicator.Prefix("ring_"), retention, deduplicator.Partitions()), ulid)
 
+	for _, v := range r.variants { // so all variants update versions, and none inserts them
+		r.run(v, r.entities)
+	}
+
 	old := r.open(deduplicator.Prefix("old_"))
 	snapshot, err := r.db.BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
 	r.check(err)
