@@ -370,6 +370,7 @@ func (l *line) attemptGroup(group []*delivery) (done, alone int) {
 		case err == nil && t.late:
 			return slices.Index(group, t.group[t.done]), alone
 		case err == nil && t.group[t.done].turn.context.Err() != nil: // by another middleware, which has set all deadlines at one time
+			l.groups.conflict()
 			done = slices.Index(group, t.group[t.done])
 			return done, len(group) - done + alone
 		case err == nil:

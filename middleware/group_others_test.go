@@ -428,6 +428,37 @@ func TestGroupWhoseDeadlinePasses(t *testing.T) {
 	}
 }
 
+// Behind a Timeout and a Throttle, deadlines passed in each group. So each message passed the Throttle several times.
+func TestGroupsPauseWhereDeadlinesPass(t *testing.T) {
+	t.Parallel()
+	const events = 100
+	r := newRig(t, testdb.Create(t, testdb.SQLite))
+	var passes atomic.Int64
+	var deadlines sync.Map // what ends the context of an event
+	r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			passes.Add(1)
+			ctx, cancel := context.WithCancel(msg.Context())
+			defer cancel()
+			deadlines.Store(msg.Metadata["event_id"], cancel)
+			msg.SetContext(ctx)
+			return h(msg)
+		}
+	})
+	r.group(aheadtest.New(1), events, func(msg *message.Message) error {
+		for id, cancel := range deadlines.Range {
+			if id != msg.Metadata["event_id"] {
+				cancel.(context.CancelFunc)()
+			}
+		}
+		return effect(msg)
+	})
+	r.onlyEffects(events)
+	if n := passes.Load(); n > events+8 { // the first group has 8
+		t.Errorf("%d events passed the middleware %d times", events, n)
+	}
+}
+
 // stuck is a publisher that does not return for one message.
 type stuck struct {
 	topic
