@@ -101,9 +101,10 @@ func Retention(d time.Duration, published ...TimeFunc) Option {
 }
 
 // Partitions removes old keys a partition at a time, which leaves nothing to vacuum and writes next
-// to no log. It needs PostgreSQL and a [Retention], and pays off for many keys that are UUIDs of
+// to no log. It needs PostgreSQL 15 or newer and a [Retention], and pays off for many UUIDs of
 // version 7 or ULIDs. These stay for up to a quarter longer than the Retention. Other keys are as
-// safe, and are deleted row by row when they are half as old again.
+// safe, and are deleted row by row when they are half as old again. So are those that share a
+// partition with a key that must stay for so long, such as that of a held message.
 //
 // [Open] creates processed_messages with 16 partitions. It returns [ErrSchema] if the table exists
 // without them, or if the service may not truncate them: see docs/databases.md.

@@ -266,7 +266,7 @@ func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration)
 // Drop deletes a held message that somebody else has taken over, and its claim: it may come back.
 func (s *Store) Drop(ctx context.Context, h Held) error {
 	return sqldb.Retry(ctx, claimTimeout, func() error {
-		return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error { // or it misses a key that truncate puts back
+		return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 			result, err := tx.ExecContext(ctx, s.claims.done, h.ID)
 			if err != nil {
 				return err

@@ -15,12 +15,7 @@ import (
 // The partitions of processed_messages are a ring: four bits of the time in a key choose one. Any text
 // has its partition, and always the same one, so the primary keys of the partitions find each copy.
 // What is old is decided by processed_at, never by the key.
-const (
-	partitions = 16
-
-	// mostKept is how many keys are put back into a partition that is truncated.
-	mostKept = 10_000
-)
+const partitions = 16
 
 func partition(n int) string { return fmt.Sprintf("{processed_messages_ring_%d}", n) }
 
@@ -44,6 +39,8 @@ func ring(db *sqldb.Database, cfg Config) string {
     THEN %s -- ULID
     ELSE %s -- UUIDv7
 END %% %d));
+-- Only the partitions have a primary key, by which a logical replica finds deleted rows.
+ALTER TABLE {processed_messages} REPLICA IDENTITY FULL;
 `, ticks(10, 5), ticks(12, 4), partitions)
 	for n := range partitions {
 		fmt.Fprintf(&b, "CREATE TABLE IF NOT EXISTS %s PARTITION OF {processed_messages} (PRIMARY KEY (message_key, consumer_name) WITH (fillfactor = 95)) FOR VALUES IN (%d);\n", partition(n), n)
@@ -57,8 +54,8 @@ func (s *Store) findRing(ctx context.Context) error {
 		return nil
 	}
 	var found, granted int
-	err := s.db.QueryRowContext(ctx, "SELECT COUNT(*), COUNT(*) FILTER (WHERE has_table_privilege(inhrelid, 'SELECT') AND has_table_privilege(inhrelid, 'INSERT') AND has_table_privilege(inhrelid, 'TRUNCATE'))"+
-		" FROM pg_inherits JOIN pg_index ON indrelid = inhrelid AND indisprimary WHERE inhparent = to_regclass($1) AND pg_get_partkeydef(to_regclass($1)) LIKE '%octet_length(message_key) = 26%'",
+	err := s.db.QueryRowContext(ctx, "SELECT COUNT(*), COUNT(*) FILTER (WHERE has_table_privilege(inhrelid, 'SELECT') AND has_table_privilege(inhrelid, 'TRUNCATE'))"+
+		" FROM pg_inherits JOIN pg_index ON indrelid = inhrelid AND indisprimary WHERE inhparent = to_regclass($1) AND pg_get_partkeydef(to_regclass($1)) LIKE '%octet_length%message_key%) = 26%'",
 		s.db.Table("processed_messages")).Scan(&found, &granted)
 	s.server.ring = found == partitions
 	switch table := s.db.Prefix + "processed_messages"; {
@@ -67,12 +64,12 @@ func (s *Store) findRing(ctx context.Context) error {
 	case s.config.Partitions && !s.server.ring:
 		return fmt.Errorf("%w: Partitions: table %s does not have them; leave the option out, or move the keys to a new table as docs/databases.md shows", ErrSchema, table)
 	case s.config.Partitions && granted < partitions:
-		return fmt.Errorf("%w: Partitions: the service needs SELECT, INSERT and TRUNCATE on the tables %s_ring_0 to %d", ErrSchema, table, partitions-1)
+		return fmt.Errorf("%w: Partitions: the service needs SELECT and TRUNCATE on the tables %s_ring_0 to %d", ErrSchema, table, partitions-1)
 	}
 	return nil
 }
 
-// truncateOld empties the partitions in which nearly all keys are old. The handlers that run on this store
+// truncateOld empties the partitions in which no key is needed any more. The handlers that run on this store
 // have its retention, so their keys go together.
 func (s *Store) truncateOld(ctx context.Context, handler string) error {
 	handlers := []string{sqldb.EncodeKey(handler)}
@@ -94,46 +91,36 @@ func (s *Store) truncateOld(ctx context.Context, handler string) error {
 	return nil
 }
 
-// keptKeys selects the keys of the partition %[1]s that must stay: young ones, those of handlers that are not in the
-// sorted array $1, and those of held and skipped messages. It asks for ranges of indexes, and so reads no other key.
-// The last ones are renewed, because a retry at repeatable read may not see the row that is put back.
-const keptKeys = `SELECT p.* FROM %[1]s p WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at >= %[2]s
-UNION ALL SELECT p.* FROM %[1]s p WHERE consumer_name < (CAST($1 AS text[]))[1]
-UNION ALL SELECT p.* FROM %[1]s p WHERE consumer_name > (CAST($1 AS text[]))[cardinality(CAST($1 AS text[]))]
-UNION ALL SELECT p.* FROM unnest(CAST($1 AS text[]), (CAST($1 AS text[]))[2:]) AS gap (low, high),
-	LATERAL (SELECT * FROM %[1]s WHERE consumer_name > low AND consumer_name < high OFFSET 0) p
-UNION ALL SELECT p.* FROM (SELECT consumer_name, message_key FROM {held_messages} UNION ALL SELECT consumer_name, message_key FROM {skipped_messages}) h,
-	LATERAL (SELECT now(), consumer_name, message_key, fingerprint FROM %[1]s WHERE message_key = h.message_key AND consumer_name = h.consumer_name LIMIT 1) p
-LIMIT %[3]d`
+// mayTruncate asks whether the partition %[1]s has many old keys and none that must stay: a young one, one of a handler
+// that is not in the sorted array $1, or that of a held or skipped message. It reads ranges of indexes only.
+// No publication may hide the truncation from a logical replica.
+const mayTruncate = `SELECT EXISTS (SELECT FROM %[1]s WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at < %[2]s OFFSET %[3]d)
+AND NOT EXISTS (SELECT FROM %[1]s WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at >= %[2]s)
+AND NOT EXISTS (SELECT FROM %[1]s WHERE consumer_name < (CAST($1 AS text[]))[1])
+AND NOT EXISTS (SELECT FROM %[1]s WHERE consumer_name > (CAST($1 AS text[]))[cardinality(CAST($1 AS text[]))])
+AND NOT EXISTS (SELECT FROM unnest(CAST($1 AS text[]), (CAST($1 AS text[]))[2:]) AS gap (low, high),
+	LATERAL (SELECT FROM %[1]s WHERE consumer_name > low AND consumer_name < high LIMIT 1) p)
+AND NOT EXISTS (SELECT FROM (SELECT consumer_name, message_key FROM {held_messages} UNION ALL SELECT consumer_name, message_key FROM {skipped_messages}) h,
+	LATERAL (SELECT FROM %[1]s WHERE message_key = h.message_key AND consumer_name = h.consumer_name LIMIT 1) p)
+AND NOT EXISTS (SELECT FROM pg_publication p, pg_class c WHERE (pubviaroot OR NOT pubtruncate) AND c.oid IN (SELECT pg_partition_ancestors(to_regclass($2))) AND (puballtables
+	OR (p.oid, c.oid) IN (SELECT prpubid, prrelid FROM pg_publication_rel) OR (p.oid, relnamespace) IN (SELECT pnpubid, pnnspid FROM pg_publication_namespace)))`
 
-// truncate empties one partition, but for the keys that must stay. It does nothing if these are many, or the old ones few.
+// truncate empties one partition if it may. It puts no keys back: a backup that began before would not see them.
 func (s *Store) truncate(ctx context.Context, tx *sql.Tx, table, handlers string) error {
-	exec := func(statement string, args ...any) error {
-		_, err := tx.ExecContext(ctx, s.db.Bind(statement), args...)
-		return err
-	}
 	// Copies of messages wait behind the lock. So the wait for it is shorter than a group's, and no plan reads the whole partition.
-	if err := exec("SELECT set_config(name, value, true) FROM (VALUES ('lock_timeout', '20ms'), ('statement_timeout', '10s')," +
+	if _, err := tx.ExecContext(ctx, "SELECT set_config(name, value, true) FROM (VALUES ('lock_timeout', '20ms'), ('statement_timeout', '10s'),"+
 		" ('enable_seqscan', 'off'), ('enable_bitmapscan', 'off'), ('jit', 'off')) AS settings (name, value)"); err != nil {
 		return err
 	}
-	end := s.db.Dialect.FromNow(-s.config.Retention - cleanMargin)
-	old := fmt.Sprintf("SELECT 1 FROM %s WHERE consumer_name = ANY (CAST($1 AS text[])) AND processed_at < %s OFFSET %d", table, end, cleanRows)
-	query := s.db.Bind(fmt.Sprintf("SELECT CASE WHEN EXISTS (%s) THEN (SELECT COALESCE(CAST(json_agg(k) AS text), '[]') FROM (%s) k HAVING COUNT(*) <= %d) END",
-		old, fmt.Sprintf(keptKeys, table, end, mostKept+1), mostKept))
-	var kept sql.NullString
-	if err := tx.QueryRowContext(ctx, query, handlers).Scan(&kept); err != nil || !kept.Valid {
-		return err
+	query := s.db.Bind(fmt.Sprintf(mayTruncate, table, s.db.Dialect.FromNow(-s.config.Retention-cleanMargin), cleanRows))
+	for _, step := range []string{"LOCK TABLE ", "TRUNCATE "} { // a key can come before the lock, so it asks again
+		may := false
+		if err := tx.QueryRowContext(ctx, query, handlers, s.db.Bind(table)).Scan(&may); err != nil || !may {
+			return err
+		}
+		if _, err := tx.ExecContext(ctx, s.db.Bind(step+table)); err != nil {
+			return err
+		}
 	}
-	if err := exec("LOCK TABLE " + table); err != nil {
-		return err
-	}
-	if err := tx.QueryRowContext(ctx, query, handlers).Scan(&kept); err != nil || !kept.Valid { // a key may have come meanwhile
-		return err
-	}
-	if err := exec("TRUNCATE " + table); err != nil {
-		return err
-	}
-	return exec("INSERT INTO "+table+" SELECT * FROM json_populate_recordset(CAST(NULL AS "+table+"), CAST($1 AS json))"+
-		" ORDER BY processed_at DESC ON CONFLICT DO NOTHING", kept.String) // a held key can be there twice: the renewed one counts
+	return nil
 }

@@ -2,6 +2,7 @@ package core_test
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"errors"
 	"fmt"
@@ -71,39 +72,36 @@ func TestPartitionsFollowTheTimeInKeys(t *testing.T) {
 	}
 }
 
-func TestTruncateKeepsWhatIsNeeded(t *testing.T) {
+func TestPartitionStaysWhileAKeyIsNeeded(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.PGX)
 	store := open(t, db, partitioned...)
 	defer must(store.Join(t.Context(), "Mail", "orders"))(t).Leave()
-	for _, key := range []string{"held", "skipped"} {
-		noError(t, store.Hold(t.Context(), claim(oneTime+key, 0), core.Held{Reason: deduplicator.Failed, Message: message.NewMessage(key, nil)}, 0))
-	}
-	exec(t, db, "WITH h AS (DELETE FROM held_messages WHERE uuid = 'skipped' RETURNING *) INSERT INTO skipped_messages"+
-		" SELECT id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid, metadata, payload, cause, tries, now(), '' FROM h")
-	exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '11 days'")
 	addKeys(t, db, "stock", 1000, 11)
 	addKeys(t, db, "Mail", 1000, 11)
-	addKeys(t, db, "Mail", 1, 10)
-	for _, other := range []string{"Audit", "billing", "tax"} { // of other services: before, between and after the own ones
-		addKeys(t, db, other, 1, 11)
-	}
-	late := claim(oneTime+`"late\ü`, 9*day)
-	late.Fingerprint = []byte{0, 255}
-	must(store.Process(t.Context(), late, nothing))(t)
-	if behind, err := store.CleaningBehind(t.Context(), core.Instance{Handler: "stock", Service: core.MainPackage()}); behind != 0 || err != nil {
-		t.Errorf("keys wait for their partition, and cleaning is behind by %v; error %v", behind, err)
+	for handler, days := range map[string]int{"Mail": 10, "Audit": 12, "billing": 12, "tax": 12} { // young; of other services, around the own names
+		addKeys(t, db, handler, 1, days)
+		clean(t, store, 0, 2001)
+		exec(t, db, fmt.Sprintf("DELETE FROM processed_messages WHERE message_key = '%s%d-1'", oneTime, days))
 	}
 
-	clean(t, store, 0, 7)
-	store = open(t, db) // as the command held opens it
-	if isNew, err := store.Process(t.Context(), late, nothing); isNew || err != nil {
-		t.Errorf("a copy of a key that was put back: new %v, error %v", isNew, err)
+	noError(t, store.Hold(t.Context(), claim(oneTime+"held", 0), core.Held{Reason: deduplicator.Failed, Message: message.NewMessage("1", nil)}, 0))
+	exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '11 days'")
+	clean(t, store, 0, 2001)
+	exec(t, db, "WITH h AS (DELETE FROM held_messages RETURNING *) INSERT INTO skipped_messages"+
+		" SELECT id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid, metadata, payload, cause, tries, now(), '' FROM h")
+	clean(t, store, 0, 2001)
+
+	withoutOption := open(t, db, partitioned[0])
+	if behind, err := withoutOption.CleaningBehind(t.Context(), core.Instance{Handler: "stock", Service: core.MainPackage()}); behind != 0 || err != nil {
+		t.Errorf("keys wait for their partition, and cleaning is behind by %v; error %v", behind, err)
 	}
-	late.Fingerprint = []byte{1}
-	if _, err := store.Process(t.Context(), late, nothing); !errors.Is(err, deduplicator.ErrConflict) {
-		t.Errorf("other content under a key that was put back: error %v", err)
+	if isNew, err := withoutOption.Process(t.Context(), claim(oneTime+"held", 0), nothing); isNew || err != nil {
+		t.Errorf("a copy: new %v, error %v", isNew, err)
 	}
+
+	exec(t, db, "DELETE FROM skipped_messages")
+	clean(t, store, 0, 0)
 }
 
 func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
@@ -116,33 +114,54 @@ func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
 			_, err = other.Process(t.Context(), claim(oneTime+"late", 0), nothing)
 		}
 		return err
-	}), partitioned...), 0, 1)
+	}), partitioned...), 0, 2001)
 }
 
-// A transaction at repeatable read does not see a key that is put back after its first statement.
-func TestTruncateWhileAHeldMessageIsTaken(t *testing.T) {
+// pg_dump takes its snapshot before its locks, and a truncated table is empty for older snapshots too.
+func TestBackupHasTheYoungKeys(t *testing.T) {
 	t.Parallel()
-	for _, dropped := range []bool{false, true} {
-		db := testdb.Open(t, testdb.PGX)
-		cleaner, held := open(t, db, partitioned...), claim(oneTime+"held", 0)
-		noError(t, cleaner.Hold(t.Context(), held, core.Held{Reason: deduplicator.Failed, Message: message.NewMessage("1", nil)}, 0))
-		exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '10 days'")
-		addKeys(t, db, "stock", 2000, 11)
-		store := open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
-			if e.Step == sqlhook.Statement && strings.HasSuffix(e.Query, "message_key = $2") {
-				clean(t, cleaner, 0, 1)
-			}
-			return nil
-		}), deduplicator.Isolation(sql.LevelRepeatableRead))
-		held.Held = &must(store.Due(t.Context(), "stock", 1))(t)[0]
-		if dropped {
-			noError(t, store.Drop(t.Context(), *held.Held))
-			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages")
-		} else {
-			must(store.Process(t.Context(), held, nothing))(t)
-			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages WHERE processed_at < now() - interval '1 hour'")
-		}
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db, partitioned...)
+	addKeys(t, db, "stock", 2000, 11)
+	addKeys(t, db, "stock", 50, 1)
+	backup := must(db.BeginTx(t.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead}))(t)
+	defer backup.Rollback() //nolint:errcheck // it only reads
+	must(backup.ExecContext(t.Context(), "SELECT 1"))(t)
+	must(store.Clean(t.Context(), "stock"))(t)
+	young := 0
+	if err := backup.QueryRowContext(t.Context(), "SELECT COUNT(*) FROM processed_messages WHERE processed_at > now() - interval '2 days'").Scan(&young); young != 50 || err != nil {
+		t.Errorf("the backup has %d young keys, want 50; error %v", young, err)
 	}
+}
+
+// A logical replica that does not learn of a truncation keeps the keys, and stops when one of them is inserted again.
+func TestPartitionsThatArePublished(t *testing.T) {
+	t.Parallel()
+	for publication, left := range map[string]int{
+		"TABLE processed_messages":                                                  0,
+		"TABLE held_messages WITH (publish = 'insert')":                             0,
+		"TABLE processed_messages WITH (publish_via_partition_root)":                2000,
+		"TABLES IN SCHEMA CURRENT_SCHEMA WITH (publish = 'insert, update, delete')": 2000,
+	} {
+		t.Run(publication, func(t *testing.T) {
+			db, name := testdb.Open(t, testdb.PGX), "test_"+rand.Text()
+			store := open(t, db, partitioned...)
+			addKeys(t, db, "stock", 2000, 11)
+			exec(t, db, "CREATE PUBLICATION "+name+" FOR "+publication)
+			defer exec(t, db, "DROP PUBLICATION "+name)
+			clean(t, store, 0, left)
+			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM pg_class WHERE oid = 'processed_messages'::regclass AND relreplident = 'f'")
+		})
+	}
+}
+
+func TestPartitionsWithQuotedNamesAndAnotherColumn(t *testing.T) {
+	t.Parallel()
+	db := testdb.Create(t, testdb.PGX).With(t, "quote_all_identifiers", "on").Open(t)
+	store := open(t, db, partitioned...)
+	exec(t, db, "ALTER TABLE processed_messages ADD COLUMN note text")
+	addKeys(t, db, "stock", 2000, 11)
+	clean(t, store, 0, 0)
 }
 
 // Where a partition can't be truncated, its keys are deleted later.
@@ -157,9 +176,9 @@ func TestPartitionThatIsInUse(t *testing.T) {
 	clean(t, store, 5, 2000)
 	noError(t, backup.Rollback())
 
-	addKeys(t, db, "stock", 10_001, 1) // as with random keys
+	addKeys(t, db, "stock", 1, 1) // as with random keys
 	addKeys(t, db, "stock", 5, 16)
-	clean(t, store, 5, 12_001)
+	clean(t, store, 5, 2001)
 }
 
 // Rows were deleted by their ctid, which rows of other partitions have too: young keys went with old ones.

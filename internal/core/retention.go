@@ -98,7 +98,7 @@ func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err e
 // deletedAfter is the age at which the row of a key is deleted.
 func (s *Store) deletedAfter() time.Duration {
 	age := s.config.Retention + cleanMargin
-	if s.config.Partitions { // by then its partition should have been truncated
+	if s.server.ring { // by then its partition should have been truncated
 		age += age / 2
 	}
 	return age
