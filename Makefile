@@ -56,7 +56,8 @@ test-fast:
 ## bench: the speed of protected handlers relative to bare ones, also with RabbitMQ and Kafka, with many keys (BENCH_KEYS), with a transaction open elsewhere
 ## (BENCH_MESSAGES), and at 1 ms more per round trip; that of other libraries; deleting old keys; the choice of a shard; how long people wait when 100,000 messages are held
 bench:
-	$(SERVICES) run postgres mariadb amqp kafka -- go test -run '^$$' -bench 'Plugin|Brokers|Others|Tables' -benchtime 10x -timeout 30m ./tests/bench
+	$(SERVICES) run postgres mariadb amqp kafka -- go test -run '^$$' -bench 'Plugin|Brokers|Others' -benchtime 10x -timeout 30m ./tests/bench
+	$(SERVICES) run postgres -- go test -run '^$$' -bench Tables -benchtime 100x -timeout 30m ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench ManyHeld -benchtime 3x ./deduplicator/operate
 	BENCH_LATENCY=1 $(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin/(pgx|mysql)' -benchtime 5x ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench Retention -benchtime 3x ./tests/bench
