@@ -237,7 +237,10 @@ func TestTransactionalPublishGoesOnAfterAnOutage(t *testing.T) {
 	config, topic := config(t), unique("topic")
 	subscribed := config
 	var away atomic.Bool
-	config.TransactionalID, config.PublishTimeout = unique("id"), 2*time.Second
+	// A new broker first creates the topic and its log of transactions, which must not count against the short limit.
+	config.TransactionalID = unique("id")
+	require.NoError(t, publisher(t, config).Publish(topic, event("a", "0")))
+	config.PublishTimeout = 5 * time.Second
 	config.Options = append(config.Options, kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, network, address)
 		return cutConn{conn, &away}, err
@@ -248,7 +251,7 @@ func TestTransactionalPublishGoesOnAfterAnOutage(t *testing.T) {
 	require.Error(t, pub.Publish(topic, event("a", "2")))
 	away.Store(false)
 	require.NoError(t, pub.Publish(topic, event("a", "3")))
-	require.Equal(t, []string{"1", "3"}, payloads(take(t, subscribe(t, subscribed, topic), 2)))
+	require.Equal(t, []string{"0", "1", "3"}, payloads(take(t, subscribe(t, subscribed, topic), 3)))
 }
 
 // cutConn is a connection that ends while the broker is away.
