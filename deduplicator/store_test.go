@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 func TestOpenRefusesOptions(t *testing.T) {

@@ -10,9 +10,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -56,7 +56,7 @@ func TestMessageThatOnlyWaitedIsNotHeld(t *testing.T) {
 		if !ok || e.Step != sqlhook.Statement || !strings.Contains(e.Query, "processed_messages") || !over.CompareAndSwap(false, true) {
 			return nil
 		}
-		take(ahead.ErrTimeout)
+		take(prefetch.ErrTimeout)
 		<-ctx.Done()
 		return ctx.Err()
 	})

@@ -11,9 +11,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -21,7 +21,7 @@ import (
 // line is the messages of a shard that were delivered ahead, in their order.
 type line struct {
 	*subscription
-	shard *ahead.Shard
+	shard *prefetch.Shard
 	tried map[*message.Message]bool // that have come to the handler, and must come again
 	busy  time.Duration             // of the current group: waiting for handlers
 
@@ -32,7 +32,7 @@ type line struct {
 }
 
 // queue adds a message to its line. It returns a line that is new and must be handled.
-func (s *subscription) queue(shard *ahead.Shard, msg *message.Message) *line {
+func (s *subscription) queue(shard *prefetch.Shard, msg *message.Message) *line {
 	s.linesMu.Lock()
 	defer s.linesMu.Unlock()
 	if l := s.lines[shard]; l != nil {
@@ -49,7 +49,7 @@ func (s *subscription) queue(shard *ahead.Shard, msg *message.Message) *line {
 
 // expects reports whether the subscriber has handed over more messages for the next group, which are not here yet.
 func (l *line) expects() bool {
-	return len(l.waiting) < l.wanted && ahead.Followed(l.waiting[len(l.waiting)-1].Context())
+	return len(l.waiting) < l.wanted && prefetch.Followed(l.waiting[len(l.waiting)-1].Context())
 }
 
 // next takes done messages off, and returns the first ones that are left. The line ends when
@@ -522,7 +522,7 @@ func (t *transaction) watch(handle func() error) error {
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.left = true
-		return ahead.ErrTimeout
+		return prefetch.ErrTimeout
 	}
 }
 

@@ -17,10 +17,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead/aheadtest"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -257,11 +257,11 @@ func TestV24_HandlerHangs(t *testing.T) {
 // spy is a broker that tells who reads.
 type spy struct {
 	*aheadtest.Broker
-	reader chan *ahead.Reader
+	reader chan *prefetch.Reader
 }
 
 func (s spy) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
-	s.reader <- ahead.ReaderFrom(ctx)
+	s.reader <- prefetch.ReaderFrom(ctx)
 	return s.Broker.Subscribe(ctx, topic)
 }
 
@@ -278,7 +278,7 @@ func TestV22_StandsAsideWithoutDatabase(t *testing.T) {
 			return nil
 		}))
 		defer db.Close() //nolint:errcheck // its connections are those of r.db
-		broker := spy{aheadtest.New(1), make(chan *ahead.Reader, 1)}
+		broker := spy{aheadtest.New(1), make(chan *prefetch.Reader, 1)}
 		r.router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
 		r.router.AddConsumerHandler("stock", "orders", broker, effect)
 		defer r.run(r.router)()

@@ -15,10 +15,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
@@ -180,7 +180,7 @@ func (d *delivery) handle(ctx context.Context, msg *message.Message, h message.H
 		case err == nil:
 			return settled, nil
 		case timedOut(d.context) && called:
-			return failed, ahead.ErrTimeout
+			return failed, prefetch.ErrTimeout
 		case d.context.Err() != nil: // the broker has taken it back, or the subscription ends
 			return postponed, nil
 		case ctx.Err() != nil && !called: // a deadline of another middleware, before it was the handler's turn

@@ -10,8 +10,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -83,7 +83,7 @@ func (s *subscription) retryOne(told context.Context, h core.Held) bool {
 	began := time.Now()
 	ctx, cancel := told, context.CancelFunc(func() {})
 	if s.reader != nil && s.reader.Timeout() > 0 {
-		ctx, cancel = context.WithTimeoutCause(told, s.reader.Timeout(), ahead.ErrTimeout)
+		ctx, cancel = context.WithTimeoutCause(told, s.reader.Timeout(), prefetch.ErrTimeout)
 	}
 	defer cancel()
 	hangs := make(chan struct{})

@@ -11,10 +11,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -49,7 +49,7 @@ func (s *subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	sub := &subscription{
 		protection: s.protection, ready: s.ready, topic: topic, publisher: s.publisher, logger: s.protection.router.Logger(),
 		messages: make(chan *message.Message), context: ctx, closing: ctx.Done(), known: make(chan struct{}),
-		lines: map[*ahead.Shard]*line{}, surrounded: s.surrounded, over: make(chan struct{}),
+		lines: map[*prefetch.Shard]*line{}, surrounded: s.surrounded, over: make(chan struct{}),
 	}
 	if s.route.handler != "" {
 		if err := sub.learn(ctx, s.route); err != nil {
@@ -57,7 +57,7 @@ func (s *subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 		}
 	}
 	if !s.protection.returnErrors { // what is never nacked can be delivered ahead
-		ctx, sub.reader = ahead.NewReader(ctx)
+		ctx, sub.reader = prefetch.NewReader(ctx)
 	}
 	in, err := s.Subscriber.Subscribe(ctx, topic)
 	if err != nil {
@@ -83,14 +83,14 @@ type subscription struct {
 	closing   <-chan struct{}
 	over      chan struct{} // closed when nothing is published for it any more
 	outage    outage
-	reader    *ahead.Reader
+	reader    *prefetch.Reader
 	groups    groups
 	noGroups  sync.Once // told that there are none
 
 	surrounded bool // the handler has its protection right around it
 
 	linesMu sync.Mutex // guards lines
-	lines   map[*ahead.Shard]*line
+	lines   map[*prefetch.Shard]*line
 
 	mu     sync.Mutex    // guards learning
 	known  chan struct{} // closed when what follows is set
@@ -155,7 +155,7 @@ func (s *subscription) run(in <-chan *message.Message) {
 			msg.Nack() // it says so that its queue was deleted: what comes from the broker has a payload
 			continue
 		}
-		if shard := ahead.ShardFrom(msg.Context()); shard != nil {
+		if shard := prefetch.ShardFrom(msg.Context()); shard != nil {
 			if l := s.queue(shard, msg); l != nil {
 				deliveries.Go(l.handle)
 			}
@@ -240,7 +240,7 @@ func (d *delivery) answer() (acked bool, state state, err error) {
 		acked = true
 	case <-d.copy.Nacked():
 	case <-d.hangs: // it goes on without its transaction
-		return false, failed, ahead.ErrTimeout
+		return false, failed, prefetch.ErrTimeout
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -254,7 +254,7 @@ func (d *delivery) answer() (acked bool, state state, err error) {
 }
 
 // timedOut reports whether the subscriber has ended the context since the handler ran for too long.
-func timedOut(ctx context.Context) bool { return errors.Is(context.Cause(ctx), ahead.ErrTimeout) }
+func timedOut(ctx context.Context) bool { return errors.Is(context.Cause(ctx), prefetch.ErrTimeout) }
 
 // receive makes a delivery of a message from the broker. Ack tells the broker that it is done.
 func (s *subscription) receive(msg *message.Message) (d *delivery, ack func()) {

@@ -12,10 +12,10 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
-	"github.com/watermillidempotent/watermill-idempotent/internal/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // point is a moment at which a worker process stops and waits.

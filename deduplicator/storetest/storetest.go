@@ -17,9 +17,9 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/scratch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/scratch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 )
 
 // Test checks on db, a pool of two connections or more, what a store with opts promises: each

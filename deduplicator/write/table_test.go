@@ -13,7 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/write"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // fixture is a table with names that need their quotes, a key of two columns and another

@@ -11,7 +11,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 )
 
 // trouble is what happens to an order.

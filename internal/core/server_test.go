@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 var readOnly = map[deduplicator.Dialect]string{

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 func TestRows(t *testing.T) {

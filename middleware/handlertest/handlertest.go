@@ -17,7 +17,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/scratch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/scratch"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 

@@ -10,13 +10,13 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
-// prefetch is how many messages of a shard the broker delivers ahead. It must be the same for all
+// prefetchCount is how many messages of a shard the broker delivers ahead. It must be the same for all
 // instances at all times: RabbitMQ deals out first what a consumer has given back, and a smaller
 // window would take a part of that and put it behind the rest.
-const prefetch = ahead.Window
+const prefetchCount = prefetch.Window
 
 var errCancelled = errors.New("the broker ended the consumer, or its queue was deleted")
 
@@ -30,8 +30,8 @@ func (s *subscription) read(ctx context.Context, conn *connection, shard int) er
 	// This hands the shard over, after the last acknowledgement. After basic.cancel the next
 	// consumer would begin behind what was delivered ahead.
 	defer conn.closeChannel(ch)
-	acked := make(chan uint64, prefetch)
-	queue := ahead.NewQueue(s.Subscription, toMessage, func(d amqp.Delivery) { acked <- d.DeliveryTag })
+	acked := make(chan uint64, prefetchCount)
+	queue := prefetch.NewQueue(s.Subscription, toMessage, func(d amqp.Delivery) { acked <- d.DeliveryTag })
 	var acknowledging sync.WaitGroup
 	acknowledging.Go(func() { // once for all that are there
 		for tag := range acked {
@@ -65,7 +65,7 @@ func consume(conn *connection, queue string) (*amqp.Channel, <-chan amqp.Deliver
 	if err != nil {
 		return nil, nil, fmt.Errorf("open channel: %w", err)
 	}
-	if err = ch.Qos(prefetch, 0, false); err == nil {
+	if err = ch.Qos(prefetchCount, 0, false); err == nil {
 		var deliveries <-chan amqp.Delivery
 		if deliveries, err = ch.Consume(queue, "", false, false, false, false, nil); err == nil {
 			return ch, deliveries, nil

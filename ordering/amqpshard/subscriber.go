@@ -10,7 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -19,7 +19,7 @@ import (
 type Subscriber struct {
 	config        Config
 	logger        watermill.LoggerAdapter
-	subscriptions ahead.Subscriptions
+	subscriptions prefetch.Subscriptions
 }
 
 // NewSubscriber does not connect yet, Subscribe does. A nil logger logs nothing.

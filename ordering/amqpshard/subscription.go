@@ -11,7 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -36,7 +36,7 @@ var (
 
 // subscription is one topic of a Subscriber.
 type subscription struct {
-	ahead.Subscription
+	prefetch.Subscription
 	config Config
 	group  group
 	id     string // the same after a lost connection, so that no shard moves

@@ -11,7 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -28,7 +28,7 @@ const (
 
 // member is a member of the group that reads one topic.
 type member struct {
-	ahead.Subscription
+	prefetch.Subscription
 	client *kgo.Client
 	topic  string
 	values context.Context //nolint:containedctx // of the subscription, for its messages; it does not end
@@ -45,7 +45,7 @@ type member struct {
 
 // partition is one that the member has.
 type partition struct {
-	*ahead.Queue[*kgo.Record]
+	*prefetch.Queue[*kgo.Record]
 	pause, resume func()
 	release, lose func()
 	done          chan struct{}
@@ -71,7 +71,7 @@ func (p *partition) count(r *kgo.Record, sign int) {
 }
 
 // join reads topic as a member of the group until ctx ends. Then it leaves in order.
-func (s *Subscriber) join(ctx context.Context, topic string, sub ahead.Subscription) {
+func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscription) {
 	m := &member{Subscription: sub, topic: topic, values: context.WithoutCancel(ctx), partitions: map[int32]*partition{}}
 	m.idle = time.AfterFunc(idleAfter, func() {
 		m.mu.Lock()
@@ -181,7 +181,7 @@ func (m *member) begin(number int32) *partition {
 		resume: func() { m.client.ResumeFetchPartitions(name) },
 		done:   make(chan struct{}),
 	}
-	p.Queue = ahead.NewQueue(m.Subscription, toMessage, func(r *kgo.Record) {
+	p.Queue = prefetch.NewQueue(m.Subscription, toMessage, func(r *kgo.Record) {
 		m.client.MarkCommitRecords(r)
 		p.count(r, -1)
 	})

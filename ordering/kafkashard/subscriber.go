@@ -12,7 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -23,7 +23,7 @@ type Subscriber struct {
 	logger        watermill.LoggerAdapter
 	options       []kgo.Opt
 	client        *kgo.Client // for topics; each subscription has one of its own
-	subscriptions ahead.Subscriptions
+	subscriptions prefetch.Subscriptions
 }
 
 // NewSubscriber connects to the brokers. It returns an [ordering.ErrInvalidOption] for a config

@@ -13,7 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -23,7 +23,7 @@ import (
 type Subscriber struct {
 	*topics
 	logger        watermill.LoggerAdapter
-	subscriptions ahead.Subscriptions
+	subscriptions prefetch.Subscriptions
 }
 
 // NewSubscriber creates the tables if they are missing. It returns an [ordering.ErrInvalidOption]
@@ -129,7 +129,7 @@ func (s *Subscriber) Close() error {
 // reader reads the shards of one topic.
 type reader struct {
 	*topics
-	ahead.Subscription
+	prefetch.Subscription
 	topic  string
 	number int      // of shards
 	limits sync.Map // shard to number of messages that its next turn asks for

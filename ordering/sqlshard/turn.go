@@ -9,7 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -56,7 +56,7 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 		acked = last // the messages were deleted before the group came
 	}
 
-	messages := ahead.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, func(m row) { acked, count = m.offset, count+1 })
+	messages := prefetch.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, func(m row) { acked, count = m.offset, count+1 })
 	messages.Add(next...)
 	messages.End()
 	if r.Reader == nil {
@@ -99,7 +99,7 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 // A driver reads all rows that a query finds, also those that nobody takes. So where maxBytes was reached, the next turn asks for no
 // more messages than were taken, and later ones for twice as many each.
 func (r *reader) after(ctx context.Context, tx *sql.Tx, shard int, offset int64) (found []row, err error) {
-	limit := ahead.Window
+	limit := prefetch.Window
 	if known, ok := r.limits.Load(shard); ok {
 		limit = known.(int) //nolint:forcetypeassert // nothing else is stored
 	}
@@ -118,7 +118,7 @@ func (r *reader) after(ctx context.Context, tx *sql.Tx, shard int, offset int64)
 		size += len(m.payload) + len(m.metadata)
 		found = append(found, m)
 	}
-	limit = min(2*limit, ahead.Window)
+	limit = min(2*limit, prefetch.Window)
 	if size >= maxBytes {
 		limit = len(found)
 	}

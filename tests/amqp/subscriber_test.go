@@ -13,7 +13,7 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -189,7 +189,7 @@ func TestNoInstanceCanWork(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		log := make(lines, 1000)
 		subscriber := brokers.Open(amqpshard.NewSubscriber(f.config(), log.logger()))(f)
-		ctx, reader := ahead.NewReader(f.Context())
+		ctx, reader := prefetch.NewReader(f.Context())
 		_, err := subscriber.Subscribe(ctx, f.topic)
 		require.NoError(f, err)
 		log.await(f, "This instance has shards")

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // BenchmarkRetention removes 100,000 old keys that grow with time. keys/min is how fast, with the pauses between the

@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/net/websocket"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // patience is for what must happen.

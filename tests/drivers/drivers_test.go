@@ -9,7 +9,7 @@ import (
 	_ "github.com/ncruces/go-sqlite3/driver" // driver "sqlite3"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/storetest"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 func TestDrivers(t *testing.T) {

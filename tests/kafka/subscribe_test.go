@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -66,8 +66,8 @@ func TestHandlerHangsV24(t *testing.T) {
 	case <-time.After(patience):
 		require.FailNow(t, "the handler is not ended")
 	}
-	require.ErrorIs(t, context.Cause(hangs.Context()), ahead.ErrTimeout)
-	require.Equal(t, 1, log.count(ahead.ErrTimeout.Error()))
+	require.ErrorIs(t, context.Cause(hangs.Context()), prefetch.ErrTimeout)
+	require.Equal(t, 1, log.count(prefetch.ErrTimeout.Error()))
 	hangs.Nack()
 	require.Equal(t, []string{"1", "2"}, payloads(take(t, messages, 2)))
 }

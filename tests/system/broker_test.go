@@ -9,8 +9,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // event is one in the log of a shard.
@@ -174,7 +174,7 @@ func (s subscriber) readAhead(ctx context.Context, shard int, messages chan<- *m
 	term, at := s.broker.take(shard)
 	ctx, lose := context.WithCancel(ctx)
 	defer lose()
-	lease := ahead.NewShard()
+	lease := prefetch.NewShard()
 	var sent []*message.Message
 	defer func() {
 		lease.Release()

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
@@ -127,13 +127,13 @@ func (c *contract) closes() {
 	require.ErrorIs(c, c.publisher.Publish(c.topic, event("a", 4)), ordering.ErrClosed)
 }
 
-// See package ahead.
+// See package prefetch.
 func (c *contract) readsAhead() {
 	subscriber, next := c.initialize("group"), c.newSubscriber("group")
 	for n := range 10 {
 		require.NoError(c, c.publisher.Publish(c.topic, event("a", n)))
 	}
-	ctx, _ := ahead.NewReader(c.Context())
+	ctx, _ := prefetch.NewReader(c.Context())
 	messages := c.subscribe(ctx, subscriber)
 	shard, got := c.readShard(messages, 0, 10)
 	got[1].Ack()
@@ -144,7 +144,7 @@ func (c *contract) readsAhead() {
 	}
 
 	// What was not acknowledged comes again, in order. A broker may repeat 3 as well.
-	var again *ahead.Shard
+	var again *prefetch.Shard
 	for _, want := range []int{2, 4, 5, 6} {
 		msg := Receive(c, messages)
 		if want == 4 && string(msg.Payload) == "3" {
@@ -152,7 +152,7 @@ func (c *contract) readsAhead() {
 			msg = Receive(c, messages)
 		}
 		require.Equal(c, strconv.Itoa(want), string(msg.Payload))
-		again = ahead.ShardFrom(msg.Context())
+		again = prefetch.ShardFrom(msg.Context())
 		require.NotSame(c, shard, again)
 		msg.Ack()
 	}
@@ -172,7 +172,7 @@ func (c *contract) readsAhead() {
 func (c *contract) standsAside() {
 	sick, healthy := c.initialize("group"), c.newSubscriber("group")
 	require.NoError(c, c.publisher.Publish(c.topic, event("a", 0), event("a", 1)))
-	ctx, reader := ahead.NewReader(c.Context())
+	ctx, reader := prefetch.NewReader(c.Context())
 	messages := c.subscribe(ctx, sick)
 	shard, got := c.readShard(messages, 0, 2)
 	others := c.subscribe(c.Context(), healthy)
@@ -204,7 +204,7 @@ func (c *contract) ready() {
 		}
 	}
 	becomes("no topic is subscribed")
-	ctx, reader := ahead.NewReader(c.Context())
+	ctx, reader := prefetch.NewReader(c.Context())
 	c.subscribe(ctx, subscriber)
 	becomes("")
 	reader.StandAside(true)
@@ -220,16 +220,16 @@ func (c *contract) ready() {
 }
 
 // readShard reads the events of one entity, all of one shard, and settles none.
-func (c *contract) readShard(messages <-chan *message.Message, from, to int) (shard *ahead.Shard, got []*message.Message) {
+func (c *contract) readShard(messages <-chan *message.Message, from, to int) (shard *prefetch.Shard, got []*message.Message) {
 	c.Helper()
 	for n := from; n < to; n++ {
 		msg := Receive(c, messages)
 		require.Equal(c, strconv.Itoa(n), string(msg.Payload))
 		if shard == nil {
-			shard = ahead.ShardFrom(msg.Context())
+			shard = prefetch.ShardFrom(msg.Context())
 			require.NotNil(c, shard)
 		}
-		require.Same(c, shard, ahead.ShardFrom(msg.Context()))
+		require.Same(c, shard, prefetch.ShardFrom(msg.Context()))
 		got = append(got, msg)
 	}
 	return shard, got

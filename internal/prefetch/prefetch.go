@@ -1,4 +1,4 @@
-// Package ahead is how a reader that keeps the order of a shard itself, as the plugin of
+// Package prefetch is how a reader that keeps the order of a shard itself, as the plugin of
 // package middleware does, and a subscriber of this module agree to deliver messages before
 // the earlier ones of their shard are acknowledged. To any other reader the subscribers
 // deliver one message of a shard at a time.
@@ -13,7 +13,7 @@
 //   - [Shard.Release] asks for the shard. The reader begins with no more of its messages,
 //     nacks them, and ends what it has begun.
 //   - When the context of a message ends, nothing that is done for it may take effect.
-package ahead
+package prefetch
 
 import (
 	"context"

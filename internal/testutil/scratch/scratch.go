@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 )
 
 var created = regexp.MustCompile(`CREATE TABLE IF NOT EXISTS (\S+)`)

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // make test-matrix must not run MariaDB again, nor make test something else.

@@ -19,7 +19,7 @@ import (
 	_ "modernc.org/sqlite"             // driver "sqlite"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 )
 
 // The variables that say where the servers are. The MySQL drivers reach MariaDB, or with

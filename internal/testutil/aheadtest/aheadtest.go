@@ -9,7 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // Broker has one topic, and one subscriber at a time. It is safe for concurrent use.
@@ -17,7 +17,7 @@ type Broker struct {
 	// Timeout is for the handler of a message, by default ten minutes.
 	Timeout time.Duration
 
-	subscriptions ahead.Subscriptions
+	subscriptions prefetch.Subscriptions
 	shards        []*shard
 }
 
@@ -36,8 +36,8 @@ func New(shards int) *Broker {
 type shard struct {
 	mu            sync.Mutex
 	changed       sync.Cond
-	log           []*message.Message             // not acknowledged
-	queue         *ahead.Queue[*message.Message] // nil if nobody reads
+	log           []*message.Message                // not acknowledged
+	queue         *prefetch.Queue[*message.Message] // nil if nobody reads
 	release, lose func()
 }
 
@@ -110,12 +110,12 @@ func (b *Broker) Subscribe(ctx context.Context, topic string) (<-chan *message.M
 }
 
 // read has the shard until it is asked for or lost.
-func (s *shard) read(ctx context.Context, sub ahead.Subscription) {
+func (s *shard) read(ctx context.Context, sub prefetch.Subscription) {
 	alive, lose := context.WithCancel(context.WithoutCancel(ctx))
 	defer lose()
 	released, release := context.WithCancel(ctx)
 	defer release()
-	queue := ahead.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {
+	queue := prefetch.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.log = s.log[1:]

@@ -1,4 +1,4 @@
-package ahead_test
+package prefetch_test
 
 import (
 	"context"
@@ -10,7 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/ahead"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // V24: a handler that does not even notice the end of its context holds up its shard no longer.
@@ -19,7 +19,7 @@ func TestHandlerNeverReturnsV24(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		messages := make(chan *message.Message)
 		var acked []string
-		q := ahead.NewQueue(ahead.Subscription{Messages: messages, Timeout: time.Minute, Patience: time.Second, Logger: watermill.NopLogger{}},
+		q := prefetch.NewQueue(prefetch.Subscription{Messages: messages, Timeout: time.Minute, Patience: time.Second, Logger: watermill.NopLogger{}},
 			func(payload string) *message.Message { return message.NewMessage("", []byte(payload)) },
 			func(payload string) { acked = append(acked, payload) })
 		q.Add("1", "2")
@@ -31,7 +31,7 @@ func TestHandlerNeverReturnsV24(t *testing.T) {
 		}()
 		begin, hangs := time.Now(), <-messages
 		<-hangs.Context().Done()
-		if took := time.Since(begin); took != time.Minute || !errors.Is(context.Cause(hangs.Context()), ahead.ErrTimeout) {
+		if took := time.Since(begin); took != time.Minute || !errors.Is(context.Cause(hangs.Context()), prefetch.ErrTimeout) {
 			t.Errorf("context ended after %s: %v", took, context.Cause(hangs.Context()))
 		}
 		for _, want := range []string{"1", "2"} {
@@ -54,7 +54,7 @@ func TestHangingMessageIsHeldFirst(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		messages := make(chan *message.Message)
-		q := ahead.NewQueue(ahead.Subscription{Messages: messages, Timeout: time.Minute, Patience: time.Second, Logger: watermill.NopLogger{}},
+		q := prefetch.NewQueue(prefetch.Subscription{Messages: messages, Timeout: time.Minute, Patience: time.Second, Logger: watermill.NopLogger{}},
 			func(payload string) *message.Message { return message.NewMessage("", []byte(payload)) }, func(string) {})
 		q.Add("1", "2")
 		go q.Run(t.Context(), nil)
@@ -71,8 +71,8 @@ func TestHangingMessageIsHeldFirst(t *testing.T) {
 // Held messages on RabbitMQ had no time limit: its subscriber never told the plugin.
 func TestReaderLearnsTheTimeout(t *testing.T) {
 	t.Parallel()
-	ctx, reader := ahead.NewReader(t.Context())
-	var subscriptions ahead.Subscriptions
+	ctx, reader := prefetch.NewReader(t.Context())
+	var subscriptions prefetch.Subscriptions
 	_, sub, err := subscriptions.Begin(ctx, "orders", time.Minute)
 	if err != nil {
 		t.Fatal(err)
