@@ -26,6 +26,8 @@ import (
 // Reader is who reads a subscription.
 type Reader struct {
 	timeout atomic.Int64
+	window  atomic.Int64
+	warn    atomic.Pointer[func(text string)]
 
 	mu      sync.Mutex // guards what follows
 	aside   bool
@@ -48,6 +50,22 @@ func ReaderFrom(ctx context.Context) *Reader {
 
 // Timeout is how long the subscriber lets a handler have a message; 0 if it sets no limit.
 func (r *Reader) Timeout() time.Duration { return time.Duration(r.timeout.Load()) }
+
+// SetWindow asks for up to n unacknowledged messages per shard. Call it before Subscribe. Kafka and SQL honour it within
+// their byte limit; RabbitMQ keeps its configured prefetch. The default, and the minimum, is [Window].
+func (r *Reader) SetWindow(n int) { r.window.Store(int64(n)) }
+
+// Window returns how many unacknowledged messages of a shard the reader accepts. A nil reader accepts one.
+func (r *Reader) Window() int {
+	if r == nil {
+		return 1
+	}
+	return max(Window, int(r.window.Load()))
+}
+
+// OnWarning sets the function that receives the subscriber's warnings, which the subscriber also logs. Call it before
+// Subscribe. The function is called from any goroutine and must not block.
+func (r *Reader) OnWarning(warn func(text string)) { r.warn.Store(&warn) }
 
 // StandAside says whether the reader can't work, since its database is away for example.
 // Then other instances should have its shards.

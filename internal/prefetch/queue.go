@@ -84,7 +84,7 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 	defer end()
 	shard, window := NewShard(), 1
 	if q.Reader != nil {
-		window, ctx = Window, shard.Context(ctx)
+		window, ctx = q.Reader.Window(), shard.Context(ctx)
 	}
 	followed := context.WithValue(ctx, followedKey{}, true)
 	var out []handed // the first ones of waiting
