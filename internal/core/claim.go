@@ -34,6 +34,9 @@ type Claim struct {
 	// Held is the held message that is tried again; nil for one that comes from a broker.
 	Held *Held
 
+	// CheckAge checks Published although Held is set: the message was held before its age could be checked.
+	CheckAge bool
+
 	// Guarded claims the message and asks its guard in one statement: see [Store.Guarded]. GuardArgs are for the guard's
 	// part. If it changes no row, the message is claimed again without it, and the guard is asked as otherwise.
 	Guarded   *sqldb.Statement
@@ -132,7 +135,7 @@ func (s *Store) Process(ctx context.Context, claim Claim, work func(ctx context.
 		busy := errors.Is(err, errBusy)
 		failed := errors.Is(err, errNotCommitted) && retries == 0 // the connection may have ended before, as at a failover
 		switch {
-		case !busy && !failed && !sqldb.Transient(err), errors.Is(err, ErrUnavailable), errors.Is(err, ErrTxEnded):
+		case !busy && !failed && !sqldb.Transient(err), Raised(err, ErrUnavailable), Raised(err, ErrTxEnded):
 			return isNew, err
 		case busy && time.Since(started) > claimTimeout, !busy && retries >= txRetries:
 			return false, fmt.Errorf("%w: %w", ErrUnavailable, err)
@@ -246,6 +249,9 @@ func (s *Store) take(ctx context.Context, tx *sql.Tx, claim Claim) (bool, error)
 			if _, err := tx.ExecContext(ctx, s.claims.renew, claim.args()...); err != nil {
 				return false, s.unavailable(ctx, err)
 			}
+			if claim.CheckAge {
+				return true, s.CheckAge(claim.Published)
+			}
 			return true, nil
 		}
 	}
@@ -253,8 +259,8 @@ func (s *Store) take(ctx context.Context, tx *sql.Tx, claim Claim) (bool, error)
 	switch {
 	case err != nil:
 		return false, s.unavailable(ctx, err)
-	case isNew && claim.Held == nil && !claim.anyAge: // after the claim: a copy that was handled is a copy however old it is
-		return true, s.checkAge(claim.Published)
+	case isNew && (claim.Held == nil || claim.CheckAge) && !claim.anyAge: // after the claim: a copy that was handled is a copy however old it is
+		return true, s.CheckAge(claim.Published)
 	case isNew:
 		return true, nil
 	}

@@ -78,7 +78,7 @@ func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *
 		return errors.Join(ErrRecorded, err)
 	}
 	for _, c := range claims {
-		if err := s.checkAge(c.Published); err != nil {
+		if err := s.CheckAge(c.Published); err != nil {
 			return err
 		}
 	}
@@ -105,7 +105,7 @@ func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *
 	} else if err = commit(sqlTx, &end); errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil && s.kept(ctx, nil, claims...) {
 		err = ErrTxEnded
 	}
-	if errors.Is(err, ErrTxEnded) && len(rest) > 0 {
+	if Raised(err, ErrTxEnded) && len(rest) > 0 {
 		err = errors.Join(err, s.takeBack(ctx, rest, tx.ifEnded))
 	}
 	return err

@@ -33,8 +33,9 @@ func (s *Store) PublishedAt(msg *message.Message) (time.Time, error) {
 	return s.config.Published(msg)
 }
 
-// checkAge refuses what is too old to be proven new.
-func (s *Store) checkAge(published time.Time) error {
+// CheckAge returns [ErrTooOld] if a message first published at that time cannot be proven new, because its key may
+// have been deleted. Without a retention it returns nil.
+func (s *Store) CheckAge(published time.Time) error {
 	keep := s.config.Retention
 	if keep == 0 {
 		return nil

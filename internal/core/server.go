@@ -20,6 +20,9 @@ type server struct {
 	ring     bool   // processed_messages has this module's partitions
 	level    string // of transactions that don't say one, in small letters
 
+	role           string // that connections to PostgreSQL have taken; "none" for that of the login
+	maxConnections int    // that the server allows this user; 0 on SQLite
+
 	// lockWait is how long its connections let a statement wait for a lock; 0 is without end.
 	lockWait time.Duration
 
@@ -72,17 +75,23 @@ func unusable(err error) error {
 	return fmt.Errorf("%w: %w", ErrUnavailable, err)
 }
 
+const postgresMaxConnections = `LEAST(current_setting('max_connections')::int,
+	(SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user AND rolconnlimit > 0),
+	(SELECT datconnlimit FROM pg_database WHERE datname = current_database() AND datconnlimit > 0))`
+
 func ask(ctx context.Context, db *sqldb.Database) (s server, err error) {
 	switch db.Dialect {
 	case sqldb.PostgreSQL:
 		var wait int64
 		err = db.QueryRowContext(ctx, "SELECT current_setting('default_transaction_isolation'), current_setting('transaction_read_only')::bool, "+
-			"setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").Scan(&s.level, &s.readOnly, &wait)
+			"current_setting('role'), "+postgresMaxConnections+", setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").
+			Scan(&s.level, &s.readOnly, &s.role, &s.maxConnections, &wait)
 		s.lockWait = time.Duration(wait) * time.Millisecond
 	case sqldb.MySQL:
 		// Some names are MariaDB's, some those of MySQL 8, and some of both.
 		found, err := sqldb.Variables(ctx, db.DB, "version", "autocommit", "innodb_lock_wait_timeout",
-			"tx_isolation", "transaction_isolation", "read_only", "tx_read_only", "transaction_read_only", "wsrep_on")
+			"tx_isolation", "transaction_isolation", "read_only", "tx_read_only", "transaction_read_only", "wsrep_on",
+			"max_connections", "max_user_connections")
 		if err != nil {
 			return s, err
 		}
@@ -99,6 +108,10 @@ func ask(ctx context.Context, db *sqldb.Database) (s server, err error) {
 			if err := sqldb.CheckGalera(ctx, db.DB); err != nil {
 				return s, err
 			}
+		}
+		s.maxConnections, _ = strconv.Atoi(found["max_connections"])
+		if perUser, _ := strconv.Atoi(found["max_user_connections"]); perUser > 0 {
+			s.maxConnections = min(s.maxConnections, perUser)
 		}
 		wait, err := strconv.Atoi(found["innodb_lock_wait_timeout"])
 		s.lockWait = time.Duration(wait) * time.Second

@@ -38,6 +38,8 @@ type Config struct {
 	Published func(*message.Message) (time.Time, error)
 
 	Partitions bool // of processed_messages, which are truncated
+
+	MaxTransactions int // 0: derived from the pool and the server
 }
 
 // Check refuses what a kind of database can't do.
