@@ -1,0 +1,151 @@
+package routerbind
+
+import (
+	"reflect"
+	"runtime"
+	"strings"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// Third-party subscribers are recognized by package path and read by reflection, so that the plugin links none of
+// their clients. The tests in tests/pubsubs check every field name against the real packages.
+const (
+	natsModule = "github.com/ThreeDotsLabs/watermill-nats/"
+	sqlModule  = "github.com/ThreeDotsLabs/watermill-sql/"
+
+	defaultNATSAckWait = 30 * time.Second
+	maxDecorators      = 16 // also ends the search in a cycle of decorators
+)
+
+const (
+	warnAutoAck = "the JetStream subscriber acks automatically, so messages that arrive during shutdown can be lost: " +
+		"add nats.ManualAck() to JetStreamConfig.SubscribeOptions"
+	warnUnknownAckWait = "the AckWaitTimeout of this version of watermill-nats cannot be read and is taken to be 30s: " +
+		"set middleware.AckDeadline if it is shorter"
+	warnQueueBatch = "watermill-sql's queue schema acks the rest of a batch when one message misses the ack deadline, " +
+		"which loses those messages: set SubscriberConfig.AckDeadline to 0, or the schema's SubscribeBatchSize to 1"
+)
+
+// Traits is what the plugin needs to know about a third-party subscriber.
+type Traits struct {
+	// AckDeadline is the time after which the subscriber abandons a message whose context announces no deadline.
+	// Such a message must be nacked earlier. Zero means that messages may wait.
+	AckDeadline time.Duration
+
+	// Warnings name the settings under which the subscriber loses messages, each with its remedy.
+	Warnings []string
+}
+
+// Inspect returns the traits of sub, or of the subscriber that it decorates. An unknown subscriber has none.
+func Inspect(sub message.Subscriber) Traits {
+	current := concreteValue(reflect.ValueOf(sub))
+	for range maxDecorators {
+		if current.Kind() != reflect.Struct {
+			break
+		}
+		switch path := current.Type().PkgPath(); {
+		case strings.HasPrefix(path, natsModule):
+			return natsTraits(current)
+		case strings.HasPrefix(path, sqlModule):
+			return sqlTraits(current)
+		}
+		current = innerSubscriber(current)
+	}
+	return Traits{}
+}
+
+// IsSubscriberTxKey reports whether key is the context key that watermill-sql's TxFromContext looks up.
+func IsSubscriberTxKey(key any) bool {
+	value := reflect.ValueOf(key)
+	return value.Kind() == reflect.String && value.String() == "tx" &&
+		strings.HasPrefix(value.Type().PkgPath(), sqlModule)
+}
+
+func natsTraits(sub reflect.Value) Traits {
+	jetStream := nestedField(sub, "config", "JetStream")
+	if disabled := nestedField(jetStream, "Disabled"); disabled.IsValid() && !disabled.IsZero() {
+		return Traits{} // Core NATS never redelivers, so a nack would only drop the message sooner.
+	}
+
+	traits := Traits{AckDeadline: defaultNATSAckWait}
+	ackWait := nestedField(sub, "config", "AckWaitTimeout") // package nats
+	if !ackWait.IsValid() {
+		ackWait = nestedField(sub, "ackWait") // package jetstream
+	}
+	if ackWait.CanInt() {
+		traits.AckDeadline = time.Duration(ackWait.Int())
+	} else {
+		traits.Warnings = append(traits.Warnings, warnUnknownAckWait)
+	}
+
+	options := nestedField(jetStream, "SubscribeOptions")
+	if options.Kind() == reflect.Slice && !hasManualAck(options) {
+		traits.Warnings = append(traits.Warnings, warnAutoAck)
+	}
+	return traits
+}
+
+// hasManualAck looks for the closure that nats.ManualAck returns. Its name contains that of its parent function,
+// also when the parent is inlined.
+func hasManualAck(options reflect.Value) bool {
+	for i := range options.Len() {
+		option := concreteValue(options.Index(i))
+		if option.Kind() == reflect.Func && strings.Contains(runtime.FuncForPC(option.Pointer()).Name(), ".ManualAck.") {
+			return true
+		}
+	}
+	return false
+}
+
+// sqlTraits reports no AckDeadline: watermill-sql puts its deadline into the context, and a nack does not renew it.
+func sqlTraits(sub reflect.Value) Traits {
+	deadline := nestedField(sub, "config", "AckDeadline")
+	batchSize := nestedField(sub, "config", "SchemaAdapter", "SubscribeBatchSize")
+
+	isQueue := nestedField(sub, "config", "OffsetsAdapter", "DeleteOnAck").IsValid()
+	waitsForever := deadline.CanInt() && deadline.Int() == 0
+	readsOneRow := batchSize.CanInt() && batchSize.Int() == 1
+	if isQueue && !waitsForever && !readsOneRow {
+		return Traits{Warnings: []string{warnQueueBatch}}
+	}
+	return Traits{}
+}
+
+// innerSubscriber returns the first field of a decorator that holds a subscriber, or the zero Value.
+func innerSubscriber(decorator reflect.Value) reflect.Value {
+	subscriber := reflect.TypeFor[message.Subscriber]()
+	for i := range decorator.NumField() {
+		if inner := decorator.Field(i); inner.Type().Implements(subscriber) {
+			return concreteValue(inner)
+		}
+	}
+	return reflect.Value{}
+}
+
+// nestedField follows a path of field names. It returns the zero Value if one of them is missing or nil.
+func nestedField(value reflect.Value, path ...string) reflect.Value {
+	for _, name := range path {
+		if value.Kind() != reflect.Struct {
+			return reflect.Value{}
+		}
+		declared, found := value.Type().FieldByName(name)
+		if !found {
+			return reflect.Value{}
+		}
+		next, err := value.FieldByIndexErr(declared.Index)
+		if err != nil {
+			return reflect.Value{}
+		}
+		value = concreteValue(next)
+	}
+	return value
+}
+
+func concreteValue(value reflect.Value) reflect.Value {
+	for value.Kind() == reflect.Pointer || value.Kind() == reflect.Interface {
+		value = value.Elem()
+	}
+	return value
+}
