@@ -9,7 +9,6 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -53,6 +52,10 @@ type Held struct {
 	Attempts int    // since it is held
 	Tries    []Try  // that failed: the first one and the last ten
 	Message  *message.Message
+
+	// These are set when a message is read, and ignored when it is stored.
+	Parked bool // it has no next attempt and waits for an operator
+	Manual bool // an operator has requested this attempt
 }
 
 // Try is an attempt to handle a held message.
@@ -92,20 +95,13 @@ func OwnKey(msg *message.Message) string {
 
 // Hold claims a message and stores it, in one transaction: a copy that comes later is a
 // copy of it. If the claim was recorded before, it does nothing. What is retried is due
-// after pause. With h.Key the message is held under that key, which may be recorded already. It
+// after pause; a negative pause parks it until an operator retries it.
+// With h.Key the message is held under that key, which may be recorded already. It
 // returns the errors of [Store.Process].
 func (s *Store) Hold(ctx context.Context, claim Claim, h Held, pause time.Duration) error {
 	claim.anyAge = true
 	_, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error { return tx.hold(ctx, h, pause) })
 	return err
-}
-
-// dueAt is the SQL for when a held message is tried: after pause, or when a person says so.
-func (s *Store) dueAt(reason Reason, pause time.Duration) string {
-	if reason.Retried() {
-		return s.db.Dialect.FromNow(pause)
-	}
-	return "NULL"
 }
 
 func (tx *Tx) hold(ctx context.Context, h Held, pause time.Duration) error {
@@ -164,14 +160,6 @@ func locking(db *sqldb.Database, isolation sql.IsolationLevel) string {
 	return ""
 }
 
-// Wake makes an entity's held messages due, once tx is committed.
-func (tx *Tx) Wake(ctx context.Context, entity string) error {
-	now := tx.store.db.Dialect.FromNow(0)
-	_, err := tx.ExecContext(ctx, tx.store.db.Bind("UPDATE {held_messages} SET due_at = "+now+" WHERE consumer_name = ? AND entity = ? AND due_at > "+now),
-		sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(entity))
-	return err
-}
-
 // Event is a message as the trail of its entity has it.
 type Event struct {
 	Key    string
@@ -197,46 +185,6 @@ func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 	return err
 }
 
-// Due returns up to limit held messages of a handler that can be tried now: of each entity
-// only the first. Whoever tries one gives it to [Store.Process], which lets one of several
-// have it.
-func (s *Store) Due(ctx context.Context, handler string, limit int) ([]Held, error) {
-	return s.held(ctx, handler, "due_at <= "+s.db.Dialect.FromNow(0)+" AND (entity = '' OR id ="+
-		" (SELECT b.id FROM {held_messages} b WHERE b.consumer_name = h.consumer_name AND b.entity = h.entity"+
-		// All columns of the index: otherwise MySQL sorts an entity's messages for each of them.
-		" ORDER BY b.consumer_name, b.entity, b.position, b.id LIMIT 1)) ORDER BY due_at, id LIMIT ?", limit)
-}
-
-// HeldOf returns the first held messages of an entity, up to limit, in the order in which
-// they are to be tried.
-func (s *Store) HeldOf(ctx context.Context, handler, entity string, limit int) ([]Held, error) {
-	return s.held(ctx, handler, "entity = ? ORDER BY position, id LIMIT ?", entity, limit)
-}
-
-func (s *Store) held(ctx context.Context, handler, condition string, args ...any) ([]Held, error) {
-	rows, err := s.db.QueryContext(ctx, s.db.Bind("SELECT id, message_key, entity, position, reason, error, attempts, tries, topic, uuid, metadata, payload"+
-		" FROM {held_messages} h WHERE consumer_name = ? AND "+condition), append([]any{sqldb.EncodeKey(handler)}, args...)...)
-	var due []Held
-	var damaged error
-	err = sqldb.EachRow(rows, err, func() error {
-		h := Held{Handler: handler}
-		var uuid string
-		var tries, metadata, payload []byte
-		err := rows.Scan(&h.ID, &h.Key, &h.Entity, &h.Position, &h.Reason, &h.Error, &h.Attempts, &tries, &h.Topic, &uuid, &metadata, &payload)
-		if err != nil {
-			return err
-		}
-		_ = json.Unmarshal(tries, &h.Tries) // they are there to be read, and none is as good as a damaged one
-		if h.Message, err = Decode(uuid, metadata, payload); err == nil {
-			due = append(due, h)
-		} else { // others go on
-			damaged = errors.Join(damaged, fmt.Errorf("held message %d: %w", h.ID, err))
-		}
-		return nil
-	})
-	return due, errors.Join(err, damaged)
-}
-
 // Identify gives a message that was held without a key, an entity or a position those that it has
 // now, since an option was mended. It does nothing where a copy has the key: the next try finds out.
 func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
@@ -252,15 +200,6 @@ func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
 		return err
 	})
 	return err
-}
-
-// Postpone notes that a held message failed again, for h.Reason and h.Error, and when it is
-// due: after pause, or when a person says so if the reason is not retried. If somebody has made
-// it due since it began, took ago, it stays due.
-func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration) error {
-	due, tries := s.dueAt(h.Reason, pause), s.failed(&h, took)
-	return s.db.Write(ctx, "UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = CASE WHEN due_at > "+s.db.Dialect.FromNow(-took)+" AND due_at <= "+s.db.Dialect.FromNow(0)+" THEN due_at ELSE "+due+" END WHERE id = ?",
-		h.Attempts+1, string(h.Reason), text.Cut(h.Error), causeOf(h), tries, h.ID)
 }
 
 // Drop deletes a held message that somebody else has taken over, and its claim: it may come back.

@@ -26,6 +26,8 @@ type Store struct {
 	roster roster
 	host   string // name of this process's machine
 
+	controls controlsCache
+
 	outboxes sync.Map // those that this process runs, by name
 }
 
@@ -59,6 +61,7 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 		return nil, unusable(err)
 	}
 	s := &Store{db: &sqldb.Database{DB: db, Prefix: cfg.Prefix}, config: cfg}
+	s.controls.lock = make(chan struct{}, 1)
 	s.host, _ = os.Hostname()
 	var err error
 	if s.db.Dialect, err = sqldb.DialectOf(ctx, db); err != nil {

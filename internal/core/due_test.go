@@ -1,0 +1,171 @@
+package core_test
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// dueRig has a scanner whose cursors have passed 2,000 messages that are blocked behind a parked one.
+type dueRig struct {
+	t       *testing.T
+	db      *sql.DB
+	dialect sqldb.Dialect
+	store   *core.Store
+	scanner *core.DueScanner
+}
+
+const blockedRows = 2000
+
+func withBlockedBacklog(t *testing.T, test func(t *testing.T, r dueRig)) {
+	t.Helper()
+	on(t, func(t *testing.T, db *sql.DB) {
+		store := open(t, db)
+		r := dueRig{t: t, db: db, dialect: store.Database().Dialect, store: store, scanner: store.NewDueScanner("stock")}
+		r.insert("parked", "blocked", "NULL", 1)
+		r.insert("behind", "blocked", r.dialect.FromNow(-time.Hour), blockedRows)
+		r.wantNext(10)
+		test(t, r)
+	})
+}
+
+func (r dueRig) insert(key, entity, dueAt string, n int) {
+	r.t.Helper()
+	exec(r.t, r.db, fmt.Sprintf("INSERT INTO held_messages (consumer_name, message_key, entity, position, reason, error,"+
+		" attempts, held_at, due_at, topic, uuid, metadata, payload)"+
+		" SELECT 'stock', '%s', '%s', 0, 'failed', '', 0, %s, %s, 'orders', '', '{}', '' FROM %s",
+		key, entity, r.dialect.Now(), dueAt, testdb.Numbers(n)))
+}
+
+func (r dueRig) remove(key string) {
+	r.t.Helper()
+	exec(r.t, r.db, "DELETE FROM held_messages WHERE message_key = '"+key+"'")
+}
+
+func (r dueRig) wantNext(limit int, want ...string) []core.Held {
+	r.t.Helper()
+	held := must(r.scanner.Next(r.t.Context(), limit, nil))(r.t)
+	var got []string
+	for _, h := range held {
+		got = append(got, h.Key)
+	}
+	if !slices.Equal(got, want) {
+		r.t.Fatalf("due are %q, want %q", got, want)
+	}
+	return held
+}
+
+func TestDueScannerFollowsQueuesPastABlockedBacklog(t *testing.T) {
+	t.Parallel()
+	withBlockedBacklog(t, func(t *testing.T, r dueRig) {
+		past := r.dialect.FromNow(-time.Minute)
+		r.insert("a1", "a", past, 1)
+		r.insert("a2", "a", past, 1)
+		r.insert("alone", "", past, 1)
+		r.insert("later", "b", r.dialect.FromNow(time.Hour), 1)
+		if held := must(r.scanner.Next(t.Context(), 10, func(int64, string) bool { return true }))(t); len(held) > 0 {
+			t.Errorf("%d busy messages were returned", len(held))
+		}
+		r.wantNext(10, "a1", "alone")
+		r.wantNext(10, "a1", "alone") // They were not finished.
+		r.remove("a1")
+		r.remove("alone")
+		r.wantNext(10, "a2")
+		r.remove("a2")
+
+		r.insert("very late commit", "c", r.dialect.FromNow(-30*time.Minute), 1)
+		for range blockedRows {
+			if len(must(r.scanner.Next(t.Context(), 10, nil))(t)) > 0 {
+				break
+			}
+		}
+		r.wantNext(10, "very late commit")
+	})
+}
+
+func TestDueScannerDrainsEachMessageOnceAndManualRetriesFirst(t *testing.T) {
+	t.Parallel()
+	withBlockedBacklog(t, func(t *testing.T, r dueRig) {
+		r.insert("scheduled", "", r.dialect.FromNow(-time.Minute), 300)
+		r.insert("bulk", "", core.ManualDueAt(r.dialect), 300)
+		time.Sleep(2 * time.Millisecond) // SQLite's clock counts milliseconds.
+		r.insert("single", "a", core.ManualDueAt(r.dialect), 1)
+		taken := map[int64]bool{}
+		var keys []string
+		for {
+			held := must(r.scanner.Next(t.Context(), 70, func(id int64, _ string) bool { return taken[id] }))(t)
+			if len(held) == 0 {
+				break
+			}
+			for _, h := range held {
+				taken[h.ID] = true
+				keys = append(keys, fmt.Sprint(h.Key, " ", h.Manual))
+			}
+		}
+		if len(keys) != 601 || len(taken) != 601 {
+			t.Errorf("%d messages in %d results, want 601", len(taken), len(keys))
+		}
+		if got := slices.Compact(keys); !slices.Equal(got, []string{"single true", "bulk true", "scheduled false"}) {
+			t.Errorf("the order is %q", got)
+		}
+	})
+}
+
+func TestDueTimeAfterPostponeAndWake(t *testing.T) {
+	t.Parallel()
+	withBlockedBacklog(t, func(t *testing.T, r dueRig) {
+		wake := func(key string) {
+			must(r.store.Process(t.Context(), core.Claim{Handler: "stock", Key: key},
+				func(ctx context.Context, tx *core.Tx) error { return tx.Wake(ctx, "a") }))(t)
+		}
+		r.insert("first", "a", core.ManualDueAt(r.dialect), 1)
+		r.insert("rest", "a", r.dialect.FromNow(time.Hour), 500)
+		h := r.wantNext(1, "first")[0]
+		noError(t, r.store.Postpone(t.Context(), h, time.Hour, -1)) // The retry was requested during the attempt.
+		r.wantNext(1, "first")
+		noError(t, r.store.Postpone(t.Context(), h, 0, time.Hour))
+		r.wantNext(1)
+		wake("1")
+		r.wantNext(1, "first")
+		if n := count(t, r.db, "SELECT COUNT(*) FROM held_messages WHERE due_at > "+r.dialect.FromNow(0)); n < 400 {
+			t.Errorf("Wake has left only %d of 500 messages alone", n)
+		}
+		noError(t, r.store.Postpone(t.Context(), h, 0, -1))
+		wake("2")
+		r.wantNext(1)
+		if held := must(r.store.HeldOf(t.Context(), "stock", "a", 2))(t); !held[0].Parked || held[1].Parked {
+			t.Errorf("parked: %v and %v, want only the first", held[0].Parked, held[1].Parked)
+		}
+	})
+}
+
+func TestDueReadsAreBoundedInBytesAndPassDamagedRows(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	store := open(t, db)
+	for i, entity := range []string{"", "", "a", "a", "a"} {
+		h := core.Held{Reason: core.Failed, Entity: entity, Message: message.NewMessage("", make([]byte, 4<<20))}
+		noError(t, store.Hold(t.Context(), core.Claim{Handler: "stock", Key: fmt.Sprint(i)}, h, 0))
+	}
+	if n := len(must(store.Due(t.Context(), "stock", 10))(t)); n != 2 {
+		t.Errorf("Due has read %d messages of 4 MiB, want 2", n)
+	}
+	if n := len(must(store.HeldOf(t.Context(), "stock", "a", 10))(t)); n != 2 {
+		t.Errorf("HeldOf has read %d messages of 4 MiB, want 2", n)
+	}
+	exec(t, db, "UPDATE held_messages SET metadata = '{' WHERE id = 1")
+	held, err := store.Due(t.Context(), "stock", 1)
+	if len(held) != 1 || err == nil || !strings.Contains(err.Error(), "held message 1") {
+		t.Errorf("%d messages and error %v, want the second message and an error about the first", len(held), err)
+	}
+}
