@@ -7,12 +7,12 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
 
 // Outbox stores messages in transactions and sends them once these are committed, at least
 // once each and with the same UUID. It is safe for concurrent use.
-type Outbox struct{ outbox *core.Outbox }
+type Outbox struct{ outbox *outbox.Outbox }
 
 // OutboxOption configures [NewOutbox].
 type OutboxOption func(*outboxConfig)
@@ -41,7 +41,7 @@ func NewOutbox(store *Store, publisher message.Publisher, opts ...OutboxOption) 
 			opt(&c)
 		}
 	}
-	return &Outbox{core.NewOutbox(store, c.name, publisher, c.logger)}
+	return &Outbox{outbox.New(store, c.name, publisher, c.logger)}
 }
 
 // Transaction is what [Outbox.Publish] stores messages in: a [sql.Tx], or one of pgx by

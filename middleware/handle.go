@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -408,7 +409,7 @@ func (d *delivery) toOutputs(returned []*message.Message) ([]core.Output, error)
 		if id := d.message.Metadata[correlation]; id != "" && msg.Metadata[correlation] == "" { // Watermill's CorrelationID would do it after it is stored
 			msg.Metadata[correlation] = id
 		}
-		refused := core.StampKey(d.publisher, d.route.publishTopic, msg) // also when it is sent, if there is no other key
+		refused := outbox.StampKey(d.publisher, d.route.publishTopic, msg) // also when it is sent, if there is no other key
 		entity := msg.Metadata[envelope.PartitionKey]
 		if entity == "" && d.config.entity != nil {
 			if id := ask(d.config.entity, msg); id != "" {

@@ -14,6 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -96,7 +97,7 @@ type subscription struct {
 	known  chan struct{} // closed when what follows is set
 	route  route
 	member *core.Member
-	outbox *core.Outbox
+	outbox *outbox.Outbox
 }
 
 func (s *subscription) isKnown() bool {
@@ -119,7 +120,7 @@ func (s *subscription) learn(ctx context.Context, r route) error {
 			watermill.LogFields{"handler": r.handler, "topic": r.subscribeTopic, "other_topic": member.OtherTopic})
 	}
 	s.route, s.member = r, member
-	s.outbox = core.NewOutbox(s.store, r.handler, s.publisher, s.logger)
+	s.outbox = outbox.New(s.store, r.handler, s.publisher, s.logger)
 	close(s.known)
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
 
 // sent is a publisher that refuses the first message of an entity once.
@@ -45,7 +46,7 @@ func (s *sent) all() (uuids []string) {
 
 func outputs(k *kit) {
 	publisher := &sent{refuses: "a1"}
-	outbox := core.NewOutbox(k.store, k.handler, publisher, nil)
+	outbox := outbox.New(k.store, k.handler, publisher, nil)
 	store := func(result error, outputs ...core.Output) work {
 		return func(ctx context.Context, tx *core.Tx) error {
 			if err := tx.Store(ctx, outbox, outputs); err != nil {

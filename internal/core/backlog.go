@@ -23,15 +23,13 @@ func (s *Store) Backlogs(ctx context.Context) ([]Backlog, error) {
 	var all []Backlog
 	var names []any
 	place := map[string]int{}
-	s.roster.mu.Lock()
-	for _, m := range s.roster.members {
-		name := sqldb.EncodeKey(m.handler)
-		if _, again := place[name]; m.Leads() && !again {
+	for _, m := range s.registry.Members() {
+		name := sqldb.EncodeKey(m.Handler())
+		if _, again := place[name]; m.IsLeader() && !again {
 			place[name] = len(all)
-			names, all = append(names, name), append(all, Backlog{Handler: m.handler, Held: map[Reason]int64{Failed: 0}})
+			names, all = append(names, name), append(all, Backlog{Handler: m.Handler(), Held: map[Reason]int64{Failed: 0}})
 		}
 	}
-	s.roster.mu.Unlock()
 	if len(all) == 0 {
 		return nil, nil
 	}

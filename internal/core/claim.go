@@ -62,14 +62,6 @@ type claimQueries struct {
 	take      string // a held message; it is deleted last, since a handler can end the transaction itself
 	done      string
 	renew     string
-
-	output  sqldb.Statement
-	waiting sqldb.Statement // empty where output answers
-	forget  sqldb.Statement // outputs
-
-	outputs, outputRow string          // the parts of a statement that stores several
-	allOutputs         string          // on PostgreSQL: see insertNumbered
-	allWaiting         sqldb.Statement // empty where such a statement can't return their numbers
 }
 
 // skipKnown ends an insert of keys on PostgreSQL and SQLite. It names the primary key, so that a table without one is an error.
@@ -105,8 +97,6 @@ func newClaimQueries(db *sqldb.Database, server server, isolation sql.IsolationL
 		renew:     db.Bind("UPDATE {processed_messages} SET processed_at = " + db.Dialect.Now() + " WHERE consumer_name = ? AND message_key = ?"),
 	}
 	q.insert.Text = db.Bind(insert)
-	q.setOutputs(db, server, locking(db, isolation))
-	q.forget.Text = db.Bind(db.Dialect.ChangeRows("{output_messages}", "number", ""))
 	return q
 }
 

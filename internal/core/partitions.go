@@ -73,8 +73,8 @@ func (s *Store) findRing(ctx context.Context) error {
 // have its retention, so their keys go together.
 func (s *Store) truncateOld(ctx context.Context, handler string) error {
 	handlers := []string{sqldb.EncodeKey(handler)}
-	for _, m := range s.roster.all() {
-		handlers = append(handlers, sqldb.EncodeKey(m.handler))
+	for _, m := range s.registry.Members() {
+		handlers = append(handlers, sqldb.EncodeKey(m.Handler()))
 	}
 	slices.Sort(handlers)
 	handlers = slices.Compact(handlers)

@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -23,12 +24,12 @@ type Store struct {
 	claims claimQueries
 	groups groupQueries
 	clock  atomic.Int64 // nanoseconds by which the database's clock is ahead of this process's
-	roster roster
-	host   string // name of this process's machine
+	host   string       // name of this process's machine
 
 	controls controlsCache
 
-	outboxes sync.Map // those that this process runs, by name
+	registry *membership.Registry
+	outputs  *outbox.Table
 }
 
 // Config is what the options of package deduplicator set.
@@ -63,6 +64,7 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	s := &Store{db: &sqldb.Database{DB: db, Prefix: cfg.Prefix}, config: cfg}
 	s.controls.lock = make(chan struct{}, 1)
 	s.host, _ = os.Hostname()
+	s.registry = s.newRegistry()
 	var err error
 	if s.db.Dialect, err = sqldb.DialectOf(ctx, db); err != nil {
 		return nil, unusable(err)
@@ -86,7 +88,11 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	}
 	s.claims = newClaimQueries(s.db, s.server, s.config.Isolation)
 	s.groups = newGroupQueries(s.db, s.server)
-	if err := sqldb.Prepare(ctx, db, s.db.Dialect, &s.claims.insert, &s.claims.waiting, &s.claims.output, &s.claims.allWaiting, &s.claims.forget, &s.groups.claim); err != nil {
+	if err := sqldb.Prepare(ctx, db, s.db.Dialect, &s.claims.insert, &s.groups.claim); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrUnavailable, err)
+	}
+	s.outputs, err = s.openOutputs(ctx)
+	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 	if err := s.compareClocks(ctx); err != nil {

@@ -1,4 +1,4 @@
-package core_test
+package outbox_test
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -27,8 +28,8 @@ func FuzzOutputs(f *testing.F) {
 			outputs = append(outputs, core.Output{Entity: text, Topic: "orders", Message: msg})
 		}
 		exec(t, store.Database().DB, "DELETE FROM processed_messages")
-		must(store.Process(t.Context(), claim("1", 0), func(ctx context.Context, tx *core.Tx) error {
-			return tx.Store(ctx, core.NewOutbox(store, "stock", nil, nil), outputs)
+		must(store.Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, tx *core.Tx) error {
+			return tx.Store(ctx, outbox.New(store, "stock", nil, nil), outputs)
 		}))(t)
 		for _, out := range outputs {
 			var uuid string

@@ -1,4 +1,4 @@
-package core
+package outbox
 
 import (
 	"context"
@@ -10,6 +10,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
@@ -43,7 +45,7 @@ func (out *stored) lane() lane {
 // them: who refuses an output, or takes long, keeps back no other lane.
 type sender struct {
 	*Outbox
-	member *Member
+	member *membership.Member
 	places map[string]chan struct{} // by topic
 	busy   map[lane]bool            // until settle, so that what was read before is not sent again
 
@@ -53,12 +55,12 @@ type sender struct {
 	ended []lane
 }
 
-// Send sends what is stored until ctx ends, while member leads.
-func (o *Outbox) Send(ctx context.Context, member *Member) {
+// Relay sends what is stored until ctx ends, while member leads.
+func (o *Outbox) Relay(ctx context.Context, member *membership.Member) {
 	s := &sender{Outbox: o, member: member, places: map[string]chan struct{}{}, busy: map[lane]bool{}}
 	for pause := minLook; sqldb.Pause(ctx, pause); pause = min(2*pause, maxLook) {
 		moved, settled := s.settle(ctx)
-		if settled && member.Leads() {
+		if settled && member.IsLeader() {
 			began, err := s.pass(ctx)
 			if err != nil && ctx.Err() == nil {
 				o.logger.Error("Can't read stored outputs", err, watermill.LogFields{"outbox": o.name})
@@ -205,7 +207,7 @@ func (s *sender) load(ctx context.Context, outputs []stored) error {
 			return err
 		}
 		out := place[number]
-		out.Message, out.damaged = Decode(uuid, metadata, payload)
+		out.Message, out.damaged = envelope.DecodeMessage(uuid, metadata, payload)
 		return nil
 	})
 }
@@ -236,7 +238,7 @@ func (s *sender) enter(ctx context.Context, topic string, waited map[string]time
 // send sends outputs of a lane. One that is refused keeps back those of its entity.
 func (s *sender) send(ctx context.Context, l lane, outputs []stored) {
 	for _, out := range outputs {
-		if ctx.Err() != nil || !s.member.Leads() {
+		if ctx.Err() != nil || !s.member.IsLeader() {
 			break
 		}
 		if s.publish(ctx, out) {
@@ -255,10 +257,11 @@ func (s *sender) send(ctx context.Context, l lane, outputs []stored) {
 // publish publishes one output, or notes why that can't be done now.
 func (s *sender) publish(ctx context.Context, out stored) bool {
 	fields := watermill.LogFields{"outbox": s.name, "output": out.Number, "topic": out.Topic, "message_uuid": out.Message.UUID}
+	var resume func()
 	done := s.member.IfSlow(hanging, func() error {
 		cause := errors.New("its publisher does not return")
 		s.logger.Error("Stored output waits", cause, fields)
-		s.member.hanging.Add(1) // so another instance leads, if there is one: its publisher may work
+		resume = s.member.Yield() // so another instance leads, if there is one: its publisher may work
 		return fmt.Errorf("output %d for topic %s: %w", out.Number, out.Topic, cause)
 	})
 	err := out.damaged
@@ -267,7 +270,7 @@ func (s *sender) publish(ctx context.Context, out stored) bool {
 		err = s.attempt(out)
 	}
 	if done() {
-		s.member.hanging.Add(-1)
+		resume()
 	}
 	if err == nil || ctx.Err() != nil {
 		return err == nil

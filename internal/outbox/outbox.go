@@ -1,4 +1,4 @@
-package core
+package outbox
 
 import (
 	"cmp"
@@ -15,12 +15,15 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // Outbox is deduplicator.Outbox, and what sends the messages that a handler returns.
 type Outbox struct {
-	from      *Store
+	from      *Table
 	name      string
 	publisher message.Publisher
 	logger    watermill.LoggerAdapter
@@ -35,9 +38,9 @@ type Outbox struct {
 	running   sync.WaitGroup
 }
 
-// NewOutbox returns the outbox that is called name. A nil logger is that of the Router, or slog's default one.
-func NewOutbox(store *Store, name string, publisher message.Publisher, logger watermill.LoggerAdapter) *Outbox {
-	return &Outbox{from: store, name: name, publisher: publisher, logger: logger, last: map[string]int64{}}
+// New returns the outbox that is called name. A nil logger is that of the Router, or slog's default one.
+func New(store Store, name string, publisher message.Publisher, logger watermill.LoggerAdapter) *Outbox {
+	return &Outbox{from: store.OutputTable(), name: name, publisher: publisher, logger: logger, last: map[string]int64{}}
 }
 
 // Transaction is deduplicator.Transaction.
@@ -51,17 +54,17 @@ func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, mess
 	tx = plain(tx)
 	switch {
 	case o.from == nil:
-		return fmt.Errorf("%w: NewOutbox: store is nil", ErrInvalidOption)
+		return fmt.Errorf("%w: NewOutbox: store is nil", errs.ErrInvalidOption)
 	case tx == nil || tx == (*sql.Tx)(nil):
-		return fmt.Errorf("%w: outbox %q: the transaction is nil", ErrInvalidOption, o.name)
+		return fmt.Errorf("%w: outbox %q: the transaction is nil", errs.ErrInvalidOption, o.name)
 	case topic == "":
-		return fmt.Errorf("%w: outbox %q: the topic is empty", ErrInvalidOption, o.name)
+		return fmt.Errorf("%w: outbox %q: the topic is empty", errs.ErrInvalidOption, o.name)
 	}
 	o.forgotten.Do(func() { time.AfterFunc(hanging, o.remind) })
 	outputs := make([]Output, len(messages))
 	for i, msg := range messages {
 		if msg == nil {
-			return fmt.Errorf("%w: outbox %q: message %d for topic %q is nil", ErrInvalidOption, o.name, i+1, topic)
+			return fmt.Errorf("%w: outbox %q: message %d for topic %q is nil", errs.ErrInvalidOption, o.name, i+1, topic)
 		}
 		if err := StampKey(o.publisher, topic, msg); err != nil {
 			if Stamps(o.publisher) { // otherwise a decorator may add what is missing
@@ -100,7 +103,7 @@ func (p handlersPublisher) Publish(topic string, messages ...*message.Message) e
 	for _, msg := range messages {
 		tx, ok := sqldb.TxFromContext(msg.Context())
 		if !ok {
-			return fmt.Errorf("%w: outbox %q: the message does not have the context of a protected handler: set it, or use Outbox.Publish with your transaction", ErrInvalidOption, p.outbox.name)
+			return fmt.Errorf("%w: outbox %q: the message does not have the context of a protected handler: set it, or use Outbox.Publish with your transaction", errs.ErrInvalidOption, p.outbox.name)
 		}
 		if err := p.outbox.Publish(msg.Context(), tx, topic, msg); err != nil {
 			return err
@@ -114,7 +117,7 @@ func (handlersPublisher) Close() error { return nil }
 // IsForHandlers reports whether a publisher is one of [Outbox.Publisher]. Given to the Router, it would refuse what
 // handlers return: their transactions have ended by then.
 func IsForHandlers(publisher message.Publisher) bool {
-	for ; publisher != nil; publisher = decorated(publisher) {
+	for publisher := range routerbind.Publishers(publisher) {
 		if _, ok := publisher.(handlersPublisher); ok {
 			return true
 		}
@@ -135,29 +138,9 @@ func Stamps(publisher message.Publisher) bool {
 // StampKey lets a publisher give msg its partition key, if it is one that does so, or is around one: the
 // key must be known when the message is stored, or its order would not be.
 func StampKey(publisher message.Publisher, topic string, msg *message.Message) error {
-	if publisher, ok := publisher.(stamping); ok {
-		return publisher.StampKey(topic, msg)
-	}
-	if inner := decorated(publisher); inner != nil {
-		return StampKey(inner, topic, msg)
-	}
-	return nil
-}
-
-// decorated returns the publisher that another one, such as Watermill's for metrics, has in a field.
-func decorated(publisher message.Publisher) message.Publisher {
-	v := reflect.ValueOf(publisher)
-	if v.Kind() == reflect.Struct { // in an interface its fields have no addresses
-		addressable := reflect.New(v.Type())
-		addressable.Elem().Set(v)
-		v = addressable
-	}
-	if v = reflect.Indirect(v); v.Kind() != reflect.Struct {
-		return nil
-	}
-	for i := range v.NumField() {
-		if field := v.Field(i); field.Type() == reflect.TypeFor[message.Publisher]() {
-			return *(*message.Publisher)(field.Addr().UnsafePointer())
+	for publisher := range routerbind.Publishers(publisher) {
+		if publisher, ok := publisher.(stamping); ok {
+			return publisher.StampKey(topic, msg)
 		}
 	}
 	return nil
@@ -169,7 +152,7 @@ func (o *Outbox) Plugin(router *message.Router) error {
 		o.logger = router.Logger()
 	}
 	if router.Handlers()[o.name] != nil {
-		return fmt.Errorf("%w: the router has a handler or outbox %q already; give this one another name with OutboxName", ErrInvalidOption, o.name)
+		return fmt.Errorf("%w: the router has a handler or outbox %q already; give this one another name with OutboxName", errs.ErrInvalidOption, o.name)
 	}
 	router.AddConsumerHandler(o.name, "", outboxHandler{o}, func(*message.Message) error { return nil })
 	return nil
@@ -179,10 +162,10 @@ func (o *Outbox) Plugin(router *message.Router) error {
 type outboxHandler struct{ outbox *Outbox }
 
 // String is the name by which package middleware knows it.
-func (outboxHandler) String() string { return OutboxSubscriber }
+func (outboxHandler) String() string { return SubscriberName }
 
-// OutboxSubscriber is the subscriber's name of a Router's handler that is an [Outbox].
-const OutboxSubscriber = "deduplicator.Outbox"
+// SubscriberName is the subscriber's name of a Router's handler that is an [Outbox].
+const SubscriberName = "deduplicator.Outbox"
 
 func (h outboxHandler) Subscribe(ctx context.Context, _ string) (<-chan *message.Message, error) {
 	member, err := h.outbox.join(ctx)
@@ -193,7 +176,7 @@ func (h outboxHandler) Subscribe(ctx context.Context, _ string) (<-chan *message
 	go func() {
 		defer close(messages)
 		defer h.outbox.leave(member)
-		h.outbox.Send(ctx, member)
+		h.outbox.Relay(ctx, member)
 	}()
 	return messages, nil
 }
@@ -209,26 +192,26 @@ func (o *Outbox) Run(ctx context.Context) error {
 		return err
 	}
 	defer o.leave(member)
-	o.Send(ctx, member)
+	o.Relay(ctx, member)
 	return nil
 }
 
-func (o *Outbox) join(ctx context.Context) (*Member, error) {
+func (o *Outbox) join(ctx context.Context) (*membership.Member, error) {
 	if o.logger == nil {
 		o.logger = watermill.NewSlogLogger(nil)
 	}
 	switch {
 	case o.from == nil:
-		return nil, fmt.Errorf("%w: NewOutbox: store is nil", ErrInvalidOption)
+		return nil, fmt.Errorf("%w: NewOutbox: store is nil", errs.ErrInvalidOption)
 	case o.publisher == nil:
-		return nil, fmt.Errorf("%w: NewOutbox: publisher is nil", ErrInvalidOption)
+		return nil, fmt.Errorf("%w: NewOutbox: publisher is nil", errs.ErrInvalidOption)
 	case o.name == "":
-		return nil, fmt.Errorf("%w: OutboxName: name is empty", ErrInvalidOption)
+		return nil, fmt.Errorf("%w: OutboxName: name is empty", errs.ErrInvalidOption)
 	}
 	if other, runs := o.from.outboxes.LoadOrStore(o.name, o); runs && other != o {
-		return nil, fmt.Errorf("%w: this process runs another outbox %q, which would send the messages of both: give this one another name with OutboxName", ErrInvalidOption, o.name)
+		return nil, fmt.Errorf("%w: this process runs another outbox %q, which would send the messages of both: give this one another name with OutboxName", errs.ErrInvalidOption, o.name)
 	}
-	member, err := o.from.Join(ctx, o.name, "")
+	member, err := o.from.registry.Join(ctx, o.name, "")
 	if err != nil {
 		o.from.outboxes.Delete(o.name)
 	}
@@ -236,7 +219,7 @@ func (o *Outbox) join(ctx context.Context) (*Member, error) {
 }
 
 // leave takes back join.
-func (o *Outbox) leave(member *Member) {
+func (o *Outbox) leave(member *membership.Member) {
 	member.Leave()
 	o.from.outboxes.Delete(o.name)
 }
@@ -245,8 +228,8 @@ func (o *Outbox) leave(member *Member) {
 func (o *Outbox) remind() {
 	ctx, cancel := context.WithTimeout(context.Background(), claimTimeout) //nolint:forbidigo // that of Publish has ended
 	defer cancel()
-	all, err := o.from.Instances(ctx)
-	runs := func(i Instance) bool { return i.Handler == sqldb.EncodeKey(o.name) && i.Alive() }
+	all, err := o.from.registry.Instances(ctx)
+	runs := func(i membership.Instance) bool { return i.Handler == sqldb.EncodeKey(o.name) && i.Alive() }
 	if err == nil && !slices.ContainsFunc(all, runs) {
 		cmp.Or(o.logger, watermill.NewSlogLogger(nil)).Error("Messages are stored, and no instance sends them: add router.AddPlugin(outbox.Plugin), or call outbox.Run",
 			errors.New("outbox does not run"), watermill.LogFields{"outbox": o.name})
@@ -271,8 +254,8 @@ func (o *Outbox) Sent(ctx context.Context, outputs ...Output) {
 	}
 }
 
-// Leave notes that this process does not publish outputs itself: the outbox does it, soon.
-func (o *Outbox) Leave(ctx context.Context, outputs ...Output) {
+// Release notes that this process does not publish outputs itself: the outbox does it, soon.
+func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 	if len(outputs) > 0 { // an error means that it takes a few seconds more
 		o.mu.Lock()
 		o.left = time.Now()

@@ -1,4 +1,4 @@
-package core
+package outbox
 
 import (
 	"context"
@@ -32,7 +32,7 @@ const publishing = 5 * time.Second
 // setOutputs sets the statement that stores an output, and the question whether another one is
 // waiting. On PostgreSQL and SQLite the statement answers it. On MySQL a question within an
 // insert would lock what it reads until the transaction ends.
-func (q *claimQueries) setOutputs(db *sqldb.Database, server server, locking string) {
+func (q *claimQueries) setOutputs(db *sqldb.Database, mariaDB bool, locking string) {
 	waiting := "SELECT 1 FROM {output_messages} w WHERE w.consumer_name = ? AND w.entity = ? AND w.number > ?"
 	now, at, later := db.Dialect.Now(), db.Dialect.FromNow(0), db.Dialect.FromNow(publishing)
 	q.outputs = "INSERT INTO {output_messages} (consumer_name, entity, topic, uuid, metadata, payload, error, stored_at, due_at) VALUES "
@@ -48,7 +48,7 @@ func (q *claimQueries) setOutputs(db *sqldb.Database, server server, locking str
 			" unnest(CAST(? AS text[]), CAST(? AS text[]), CAST(? AS text[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[]))" +
 			" AS o (entity, topic, uuid, start, payload, size, waits) RETURNING number")
 	}
-	if db.Dialect != sqldb.MySQL || server.mariaDB { // MySQL can't return the numbers of several
+	if db.Dialect != sqldb.MySQL || mariaDB { // MySQL can't return the numbers of several
 		q.allWaiting.Text = db.Bind("SELECT r.k FROM " + db.Dialect.From() + " WHERE (" + strings.Replace(strings.Replace(waiting, "w.entity = ?", "w.entity = r.k", 1), "> ?", "> r.n", 1) +
 			" LIMIT 1" + locking + ") IS NOT NULL")
 	}
@@ -57,14 +57,14 @@ func (q *claimQueries) setOutputs(db *sqldb.Database, server server, locking str
 // Store stores outputs in the order in which they are to leave, for the [Outbox] that is
 // named after the claim's handler, and fills in Number and First. It must be the last thing
 // that happens in the transaction: so whatever an output depends on has a lower number.
-func (tx *Tx) Store(ctx context.Context, outbox *Outbox, outputs []Output) error {
+func (outbox *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error {
 	if len(outputs) > 2 && outbox.from.claims.allWaiting.Text != "" {
-		return outbox.storeAll(ctx, tx.Tx, outputs)
+		return outbox.storeAll(ctx, tx, outputs)
 	}
 	first := map[string]bool{} // by entity: what is before the first one of this call
 	for i := range outputs {
 		o := &outputs[i]
-		if err := outbox.store(ctx, tx.Tx, o); err != nil {
+		if err := outbox.store(ctx, tx, o); err != nil {
 			return err
 		}
 		if before, again := first[o.Entity]; again {
@@ -104,7 +104,7 @@ func (o *Outbox) store(ctx context.Context, tx *sql.Tx, out *Output) error {
 // encode gives an output its time, and returns it as it is stored.
 func (o *Outbox) encode(msg *message.Message) (uuid string, metadata, payload []byte) {
 	envelope.Stamp(msg, o.from.now())
-	return encode(msg.UUID, msg.Metadata, msg.Payload)
+	return envelope.EncodeMessage(msg.UUID, msg.Metadata, msg.Payload)
 }
 
 // values are those of an output's row.

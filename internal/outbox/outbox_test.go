@@ -1,4 +1,4 @@
-package core_test
+package outbox_test
 
 import (
 	"bytes"
@@ -18,6 +18,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -409,6 +410,7 @@ func TestOutboxWrongUse(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
 	store, logger := open(t, db, nil), watermill.NewCaptureLogger()
+	unrun := outbox.New(store, "outbox", &broker{}, logger)
 	outbox := deduplicator.NewOutbox(store, &broker{}, nil)
 	tx := must(db.BeginTx(t.Context(), nil))(t)
 	defer tx.Rollback() //nolint:errcheck // nothing is kept
@@ -424,7 +426,6 @@ func TestOutboxWrongUse(t *testing.T) {
 			t.Errorf("%v, want %s", err, want)
 		}
 	}
-	unrun := core.NewOutbox(store, "outbox", &broker{}, logger)
 	unrun.Remind()
 	if n := len(logger.Captured()[watermill.ErrorLogLevel]); n != 1 {
 		t.Errorf("%d errors are logged, want that nobody runs the outbox", n)
@@ -458,12 +459,12 @@ func TestStoredOutputKeepsNoOther(t *testing.T) {
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has one writer
 		db := database.Open(t)
 		store := open(t, db)
-		outbox := core.NewOutbox(store, "outbox", nil, watermill.NopLogger{})
+		outbox := outbox.New(store, "outbox", nil, watermill.NopLogger{})
 		process := func(key string, outputs []core.Output, then func()) {
 			t.Helper()
 			_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: key}, func(ctx context.Context, tx *core.Tx) error {
 				defer then()
-				return tx.Store(ctx, outbox, outputs)
+				return outbox.Store(ctx, tx.Tx, outputs)
 			})
 			if err != nil {
 				t.Error(err)
@@ -492,12 +493,12 @@ func TestRefusedOutputIsNotOvertaken(t *testing.T) {
 		store := open(t, database.Open(t))
 		for _, refusedFirst := range []bool{true, false} {
 			name := fmt.Sprint(refusedFirst)
-			outbox := core.NewOutbox(store, name, nil, watermill.NopLogger{})
+			outbox := outbox.New(store, name, nil, watermill.NopLogger{})
 			process := func(key string, meanwhile func()) core.Output {
 				outputs := []core.Output{{Entity: "7", Topic: "orders", Message: newMessage(key, "7")}}
 				_, err := store.Process(t.Context(), core.Claim{Handler: name, Key: key}, func(ctx context.Context, tx *core.Tx) error {
 					defer meanwhile()
-					return tx.Store(ctx, outbox, outputs)
+					return outbox.Store(ctx, tx.Tx, outputs)
 				})
 				if err != nil {
 					t.Error(err)
@@ -507,11 +508,11 @@ func TestRefusedOutputIsNotOvertaken(t *testing.T) {
 			var taken core.Output
 			refused := process("refused", func() { taken = process("taken", func() {}) })
 			if refusedFirst {
-				outbox.Leave(t.Context(), refused)
+				outbox.Release(t.Context(), refused)
 			}
 			outbox.Sent(t.Context(), taken)
 			if !refusedFirst {
-				outbox.Leave(t.Context(), refused)
+				outbox.Release(t.Context(), refused)
 			}
 			if next := process("next", func() {}); !refused.First || !taken.First || next.First {
 				t.Errorf("refused first: %v; published at once: %v, %v and %v, want the first two", refusedFirst, refused.First, taken.First, next.First)

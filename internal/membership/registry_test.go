@@ -1,4 +1,4 @@
-package core_test
+package membership_test
 
 import (
 	"context"
@@ -22,7 +22,7 @@ func TestClockThatIsSetBackKeepsNoInstanceAlive(t *testing.T) {
 			store.Database().Dialect.FromNow(18*24*time.Hour)+")")
 		member := must(store.Join(t.Context(), "stock", "orders"))(t)
 		defer member.Leave()
-		if !member.Leads() {
+		if !member.IsLeader() {
 			t.Error("it waits for an instance that has ended")
 		}
 	})

@@ -1,0 +1,52 @@
+package core
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+)
+
+// These types appear in the signatures of released methods of [Store].
+type (
+	// Member is one instance of a handler.
+	Member = membership.Member
+	// Instance is a member as of its last heartbeat.
+	Instance = membership.Instance
+	// Report is the status of an instance.
+	Report = membership.Report
+)
+
+func (s *Store) newRegistry() *membership.Registry {
+	return membership.NewRegistry(membership.Config{
+		DB:          s.db,
+		Service:     s.config.Service,
+		ClockOffset: func() time.Duration { return time.Duration(s.clock.Load()) },
+		SyncClock:   s.compareClocks,
+	})
+}
+
+// Join registers this process as an instance of handler until Leave. It returns [ErrHandlerTaken] or [ErrUnavailable].
+func (s *Store) Join(ctx context.Context, handler, topic string) (*Member, error) {
+	return s.registry.Join(ctx, handler, topic)
+}
+
+// Instances returns the instances of all handlers and outboxes, including those that crashed in the last ten minutes.
+func (s *Store) Instances(ctx context.Context) ([]Instance, error) { return s.registry.Instances(ctx) }
+
+// Warn records a warning about the store's set-up. It appears in the report of every handler.
+func (s *Store) Warn(text string) { s.registry.Warn(text) }
+
+// Warnings returns the warnings about the store's set-up, oldest first.
+func (s *Store) Warnings() []string { return s.registry.Warnings() }
+
+// MainPackage is the path of the program's main package.
+func MainPackage() string {
+	if info, ok := debug.ReadBuildInfo(); ok && info.Path != "" && info.Path != "command-line-arguments" {
+		return info.Path
+	}
+	return filepath.Base(os.Args[0]) // go run file.go
+}

@@ -1,0 +1,11 @@
+// Package errs declares the sentinel errors that the store shares with the packages it is built from.
+package errs
+
+import "errors"
+
+// Package deduplicator exports and documents these errors.
+var (
+	ErrInvalidOption = errors.New("deduplicator: invalid option")
+	ErrHandlerTaken  = errors.New("deduplicator: handler name is taken by another service")
+	ErrUnavailable   = errors.New("deduplicator: database is not available")
+)

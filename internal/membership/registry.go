@@ -1,0 +1,174 @@
+// Package membership tracks which instances run each handler, through heartbeats in the table handler_instances.
+// It elects a leader per handler, detects crashed instances and publishes each instance's status report.
+package membership
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	heartbeatInterval = time.Second
+	livenessTimeout   = 5 * time.Second  // An instance without a heartbeat for this long has crashed.
+	crashRetention    = 10 * time.Minute // The row of a crashed instance is kept for this long.
+)
+
+// Config is what a [Registry] needs from its store.
+type Config struct {
+	DB      *sqldb.Database
+	Service string
+
+	// ClockOffset returns how far the database's clock is ahead of this process's.
+	ClockOffset func() time.Duration
+
+	// SyncClock measures that offset again. It is called with every heartbeat.
+	SyncClock func(context.Context) error
+}
+
+// Registry sends the heartbeats of all members that one process runs on one store. It is safe for concurrent use.
+type Registry struct {
+	config      Config
+	host        string
+	warnings    warningSet
+	unavailable atomic.Bool
+
+	mu            sync.Mutex
+	members       []*Member
+	stopHeartbeat func()
+}
+
+// NewRegistry returns a registry without members. It does not access the database.
+func NewRegistry(config Config) *Registry {
+	host, _ := os.Hostname() // It is only shown to operators.
+	return &Registry{config: config, host: host}
+}
+
+// Join registers this process as an instance of handler until [Member.Leave]. Its cost does not depend on the number
+// of other handlers. It returns [errs.ErrHandlerTaken] or [errs.ErrUnavailable].
+func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, error) {
+	m := &Member{registry: r, handler: handler, topic: topic, joined: time.Now()}
+	m.instance = fmt.Sprintf("%015x-%s", m.joined.Add(r.config.ClockOffset()).UnixMilli(), rand.Text()[:8])
+	if err := r.register(ctx, m); err != nil {
+		r.deleteRow(ctx, m)
+		if !errors.Is(err, errs.ErrHandlerTaken) {
+			err = fmt.Errorf("%w: %w", errs.ErrUnavailable, err)
+		}
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.members) == 0 {
+		r.stopHeartbeat = sqldb.Background(context.WithoutCancel(ctx), r.runHeartbeat)
+	}
+	r.members = append(r.members, m)
+	return m, nil
+}
+
+// register sends a member's first heartbeat. It writes before it reads, so that of two services that join at the
+// same time at least one sees the other.
+func (r *Registry) register(ctx context.Context, m *Member) error {
+	if err := r.writeRows(ctx, []*Member{m}); err != nil {
+		return err
+	}
+	instances, err := r.InstancesOf(ctx, m.handler)
+	if err != nil {
+		return err
+	}
+	for _, peer := range instances {
+		if peer.Name == m.instance || !peer.Alive() {
+			continue
+		}
+		if peer.Service != r.config.Service {
+			return fmt.Errorf("%w: handler %q belongs to service %q, this one is %q; give each its own handler names, "+
+				"deduplicator.OutboxName or deduplicator.Prefix, or the same deduplicator.Service if they are one",
+				errs.ErrHandlerTaken, m.handler, peer.Service, r.config.Service)
+		}
+		if peer.Topic != m.topic {
+			m.OtherTopic = peer.Topic
+		}
+	}
+	m.observe(instances, m.joined)
+	return nil
+}
+
+// remove stops a member's heartbeats, and the heartbeat goroutine with the last member.
+func (r *Registry) remove(m *Member) {
+	r.mu.Lock()
+	r.members = slices.DeleteFunc(r.members, func(other *Member) bool { return other == m })
+	stop, wasLast := r.stopHeartbeat, len(r.members) == 0
+	r.mu.Unlock()
+	if wasLast {
+		stop()
+	}
+}
+
+// Members returns the members of this process, in the order in which they joined.
+func (r *Registry) Members() []*Member {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.members)
+}
+
+// Warn adds a warning to the reports of all present and future members.
+func (r *Registry) Warn(warning string) { r.warnings.add(warning) }
+
+// Warnings returns what [Registry.Warn] has recorded, oldest first.
+func (r *Registry) Warnings() []string { return r.warnings.list() }
+
+func (r *Registry) runHeartbeat(ctx context.Context) {
+	db := r.config.DB
+	lastSuccess := time.Now()
+	for sqldb.Pause(ctx, heartbeatInterval) {
+		members := r.Members()
+		bounded, cancel := context.WithTimeout(ctx, livenessTimeout)
+		err := r.heartbeat(bounded, members)
+
+		// A heartbeat that could not get a connection says nothing about the database.
+		pool := db.Stats()
+		poolExhausted := pool.MaxOpenConnections > 0 && pool.InUse >= pool.MaxOpenConnections
+		if err == nil || poolExhausted {
+			lastSuccess = time.Now()
+		}
+		r.unavailable.Store(time.Since(lastSuccess) > livenessTimeout)
+
+		// If Leave deleted a row and this heartbeat then wrote it again, it would look like a crash.
+		for _, m := range members {
+			if m.left.Load() {
+				r.deleteRow(ctx, m)
+			}
+		}
+		sqldb.LeaveReadOnly(bounded, db.DB, err)
+		_ = r.config.SyncClock(bounded) // The previous offset stays in use.
+		cancel()
+	}
+}
+
+// heartbeat refreshes the rows of members and shows each of them its peers.
+func (r *Registry) heartbeat(ctx context.Context, members []*Member) error {
+	sentAt := time.Now()
+	if err := r.writeRows(ctx, members); err != nil {
+		return err
+	}
+	instances, err := r.Instances(ctx)
+	if err != nil {
+		return err
+	}
+	byHandler := map[string][]Instance{}
+	for _, instance := range instances {
+		byHandler[instance.Handler] = append(byHandler[instance.Handler], instance)
+	}
+	for _, m := range members {
+		m.observe(byHandler[sqldb.EncodeKey(m.handler)], sentAt)
+	}
+	return nil
+}
