@@ -53,7 +53,7 @@ func Schema(dialect Dialect, opts ...Option) (string, error) {
 	if err := errors.Join(err, dialect.Validate(), cfg.Check(dialect)); err != nil {
 		return "", fmt.Errorf("%w: %w", ErrInvalidOption, err)
 	}
-	return core.Schema(dialect, cfg), nil
+	return core.Schema(dialect, 1, cfg), nil
 }
 
 // Option configures [Open].

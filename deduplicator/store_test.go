@@ -47,7 +47,7 @@ func TestSchemaIsEnough(t *testing.T) {
 		}
 		testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.Prefix("shop_")))(t)
 		steps := 0
-		if err := db.QueryRowContext(t.Context(), "SELECT COUNT(*) FROM shop_schema_steps").Scan(&steps); err != nil || steps != 1 {
+		if err := db.QueryRowContext(t.Context(), "SELECT COUNT(*) FROM shop_schema_steps WHERE step = 1").Scan(&steps); err != nil || steps != 1 {
 			t.Errorf("%d steps, want 1; error %v", steps, err)
 		}
 	})

@@ -21,6 +21,7 @@ type Store struct {
 	db     *sqldb.Database
 	config Config
 	server server
+	schema schemaState
 	claims claimQueries
 	groups groupQueries
 	clock  atomic.Int64 // nanoseconds by which the database's clock is ahead of this process's
@@ -72,11 +73,8 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	if err := s.inspect(ctx); err != nil {
 		return nil, err
 	}
-	if err := upgrade(ctx, s.db, cfg); err != nil {
+	if err := s.migrate(ctx, schemaSteps(s.db.Dialect)); err != nil {
 		return nil, err
-	}
-	if err := s.db.Locate(ctx, "processed_messages"); err != nil {
-		return nil, unusable(err)
 	}
 	if s.db.Dialect == sqldb.SQLite { // now that there are tables, by which it tells databases
 		if err := sqldb.CheckMemory(ctx, db); err != nil {

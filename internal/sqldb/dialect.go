@@ -173,48 +173,9 @@ func Ping(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// Apply runs the statements of script, which are separated by semicolons, so
-// that several instances can do it at once. They must be of the form "create if
-// it does not exist".
-func Apply(ctx context.Context, db *sql.DB, d Dialect, script string) error {
-	if err := Ping(ctx, db); err != nil {
-		return err
-	}
-	return Retry(ctx, applyLimit, func() error { return apply(ctx, db, d, script) })
-}
-
 // pingLimit is how long a server may take for its first answer, whatever the
 // context allows.
 const pingLimit = 30 * time.Second
-
-// applyLimit is how long Apply gives way to other transactions, which SQLite
-// refuses to wait for when its busy timeout is short.
-const applyLimit = 30 * time.Second
-
-func apply(ctx context.Context, db *sql.DB, d Dialect, script string) error {
-	if d != PostgreSQL {
-		// MySQL commits each statement anyway; on SQLite a transaction may take
-		// the write lock, and wait for a handler, though nothing is to be done.
-		return each(script, func(stmt string) error {
-			_, err := db.ExecContext(ctx, stmt)
-			return err
-		})
-	}
-	return InTx(ctx, db, nil, func(tx *sql.Tx) error {
-		// CREATE IF NOT EXISTS fails when two sessions run it at the same time.
-		if _, err := tx.ExecContext(ctx, "SELECT pg_advisory_xact_lock(7482510394471)"); err != nil {
-			return err
-		}
-		return each(script, func(stmt string) error {
-			exists, err := indexExists(ctx, tx, stmt)
-			if err != nil || exists {
-				return err
-			}
-			_, err = tx.ExecContext(ctx, stmt)
-			return err
-		})
-	})
-}
 
 // InTx runs do in a transaction, and commits it if do returns nil.
 func InTx(ctx context.Context, db *sql.DB, opts *sql.TxOptions, do func(tx *sql.Tx) error) error {
@@ -227,32 +188,4 @@ func InTx(ctx context.Context, db *sql.DB, opts *sql.TxOptions, do func(tx *sql.
 		return err
 	}
 	return tx.Commit()
-}
-
-// each calls do for each statement of script.
-func each(script string, do func(stmt string) error) error {
-	for stmt := range strings.SplitSeq(script, ";") {
-		if strings.TrimSpace(stmt) == "" {
-			continue
-		}
-		if err := do(stmt); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-var createIndex = regexp.MustCompile(`^\s*CREATE INDEX IF NOT EXISTS "([^"]+)" ON (\S+)`)
-
-// indexExists reports whether stmt would create an index that PostgreSQL has.
-// CREATE INDEX IF NOT EXISTS locks the table before it looks: it would wait for
-// every handler that is running, and all new ones would wait for it.
-func indexExists(ctx context.Context, tx *sql.Tx, stmt string) (exists bool, err error) {
-	names := createIndex.FindStringSubmatch(stmt)
-	if names == nil {
-		return false, nil
-	}
-	err = tx.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid"+
-		" WHERE c.relname = $1 AND i.indrelid = to_regclass($2))", names[1], names[2]).Scan(&exists)
-	return exists, err
 }

@@ -1,0 +1,187 @@
+package sqldb
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// DDL that waits for a table lock makes all later statements on that table wait too. So a migration waits briefly,
+// lets the others run for longer than it has waited, and retries with twice the timeout.
+const (
+	minLockTimeout    = 100 * time.Millisecond
+	maxLockTimeout    = time.Second // also the least that MySQL accepts
+	migrationPatience = 30 * time.Second
+)
+
+// Migration is a session that holds the database's migration lock. On PostgreSQL and SQLite it is one transaction.
+// On MySQL, where DDL commits, each statement outside of [Migration.Atomically] is its own.
+type Migration struct {
+	Querier
+	dialect Dialect
+}
+
+// Apply runs a script as a migration: see [Database.Migrate] and [Migration.Run].
+func Apply(ctx context.Context, db *sql.DB, d Dialect, script string) error {
+	if err := Ping(ctx, db); err != nil {
+		return err
+	}
+	database := Database{DB: db, Dialect: d}
+	return database.Migrate(ctx, func(m Migration) error { return m.Run(ctx, script) })
+}
+
+// Migrate calls change while no other instance migrates the database; only ctx limits the wait for that. While other
+// transactions hold locks that change needs, it is retried for 30 seconds. So change must be repeatable. It must not
+// use the pool, which may have a single connection.
+func (d *Database) Migrate(ctx context.Context, change func(Migration) error) error {
+	timeout := minLockTimeout
+	if d.Dialect == MySQL {
+		timeout = maxLockTimeout
+	}
+	for waited := time.Duration(0); ; timeout = min(2*timeout, maxLockTimeout) {
+		var err error
+		switch d.Dialect {
+		case PostgreSQL:
+			err = d.migratePostgreSQL(ctx, timeout, change)
+		case MySQL:
+			err = d.migrateMySQL(ctx, change)
+		case SQLite: // It has no lock queue: waiting blocks nobody, and only frequent attempts get the lock.
+			return Retry(ctx, migrationPatience, func() error { return d.migrateSQLite(ctx, change) })
+		}
+		if !Transient(err) {
+			return err
+		}
+		pause := Jitter(2 * timeout)
+		waited += timeout + pause
+		if waited > migrationPatience || !Pause(ctx, pause) {
+			return fmt.Errorf("another transaction keeps a table locked; end it and start again: %w",
+				errors.Join(err, ctx.Err()))
+		}
+	}
+}
+
+// migratePostgreSQL leaves nothing in the session, so it works through a transaction pooler.
+func (d *Database) migratePostgreSQL(ctx context.Context, timeout time.Duration, change func(Migration) error) error {
+	// A stricter isolation level would take its snapshot before the lock, and miss the previous holder's changes.
+	return InTx(ctx, d.DB, &sql.TxOptions{Isolation: sql.LevelReadCommitted}, func(tx *sql.Tx) error {
+		for _, statement := range []string{
+			"SELECT set_config('lock_timeout', '0', true), set_config('statement_timeout', '0', true)",
+			"SELECT pg_advisory_xact_lock(7482510394471)", // All releases use this number.
+			fmt.Sprintf("SET LOCAL lock_timeout = %d", timeout.Milliseconds()),
+		} {
+			if _, err := tx.ExecContext(ctx, statement); err != nil {
+				return err
+			}
+		}
+		return change(Migration{tx, PostgreSQL})
+	})
+}
+
+func (d *Database) migrateMySQL(ctx context.Context, change func(Migration) error) error {
+	conn, err := d.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer discard(conn) // Ending the session releases the lock and the setting.
+	if err := lockMySQL(ctx, conn, schemaOf(d.Prefix)); err != nil {
+		return err
+	}
+	if _, err := conn.ExecContext(ctx, "SET SESSION lock_wait_timeout = 1"); err != nil {
+		return err
+	}
+	return change(Migration{conn, MySQL})
+}
+
+func lockMySQL(ctx context.Context, conn *sql.Conn, schema string) error {
+	const lock = "SELECT GET_LOCK(CONCAT('watermill-idempotent ', CRC32(COALESCE(NULLIF(?, ''), DATABASE(), ''))), 1)"
+	for {
+		var locked sql.NullBool
+		err := conn.QueryRowContext(ctx, lock, schema).Scan(&locked)
+		if isMySQL(err, mysqlNotSupported) { // Some versions of Galera have no named locks. The cluster orders DDL.
+			return nil
+		}
+		if err != nil || locked.Bool {
+			return err
+		}
+	}
+}
+
+func (d *Database) migrateSQLite(ctx context.Context, change func(Migration) error) error {
+	conn, err := d.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close() //nolint:errcheck // It only returns the connection to the pool.
+	return inTransaction(ctx, conn, "BEGIN IMMEDIATE", func() error { return change(Migration{conn, SQLite}) })
+}
+
+// inTransaction runs do in a transaction of a kind that BeginTx cannot ask for. Conn is a single connection.
+func inTransaction(ctx context.Context, conn Querier, begin string, do func() error) error {
+	_, err := conn.ExecContext(ctx, begin)
+	if err == nil {
+		err = do()
+	}
+	if err == nil {
+		_, err = conn.ExecContext(ctx, "COMMIT")
+	}
+	if err != nil { // The rollback fails only if the transaction has ended already.
+		_, _ = conn.ExecContext(context.WithoutCancel(ctx), "ROLLBACK")
+	}
+	return err
+}
+
+// discard closes a connection instead of returning it to the pool.
+func discard(conn *sql.Conn) { _ = conn.Raw(func(any) error { return driver.ErrBadConn }) }
+
+// Catalog returns the catalog as the migration sees it.
+func (m Migration) Catalog() Catalog { return Catalog{Querier: m.Querier, Dialect: m.dialect} }
+
+// Run executes a script. It skips CREATE INDEX and ALTER TABLE ... ADD COLUMN (one column a statement) where the
+// result exists. Other statements must be repeatable by themselves, like CREATE TABLE IF NOT EXISTS.
+func (m Migration) Run(ctx context.Context, script string) error {
+	for _, statement := range Statements(script) {
+		applied, err := m.Catalog().Applied(ctx, statement)
+		if err == nil && !applied {
+			_, err = m.ExecContext(ctx, statement)
+		}
+		// The lock excludes neither earlier releases nor instances on other Galera nodes.
+		lostRace := isMySQL(err, mysqlDuplicateColumn) || IsDuplicateIndex(err)
+		if err != nil && !lostRace {
+			firstLine, _, _ := strings.Cut(statement, "\n")
+			return fmt.Errorf("%s: %w", strings.TrimSuffix(firstLine, " ("), err)
+		}
+	}
+	return nil
+}
+
+// Atomically commits all statements of do or none. They must not be DDL, and the migration must end on an error.
+func (m Migration) Atomically(ctx context.Context, do func() error) error {
+	if m.dialect != MySQL {
+		return do()
+	}
+	return inTransaction(ctx, m, "START TRANSACTION", do)
+}
+
+const (
+	mysqlDuplicateColumn = 1060
+	mysqlNotSupported    = 1235
+)
+
+func isMySQL(err error, want uint16) bool {
+	return walk(err, func(_ string, number uint16, _ int) bool { return number == want })
+}
+
+// PermissionDenied reports whether the database refused a statement because the user may not run it.
+func PermissionDenied(err error) bool {
+	return walk(err, func(state string, number uint16, code int) bool {
+		switch number {
+		case 1044, 1142, 1143, 1227: // access denied to a database, a table, a column, an operation
+			return true
+		}
+		return state == "42501" || code == 8 || code == 23 // insufficient_privilege, SQLITE_READONLY, SQLITE_AUTH
+	})
+}
