@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -31,11 +30,7 @@ var eventID = deduplicator.FromMetadata("event_id")
 
 func redisAddr(t *testing.T) string {
 	t.Helper()
-	addr := os.Getenv("TEST_REDIS_ADDR")
-	if addr == "" {
-		t.Fatal(`TEST_REDIS_ADDR is empty: run eval "$(go run ./tests/services env)"`)
-	}
-	return addr
+	return testdb.Server(t, "TEST_REDIS_ADDR")
 }
 
 // connect returns a client with the options that most users have.

@@ -19,6 +19,7 @@ import (
 	_ "modernc.org/sqlite"             // driver "sqlite"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 )
 
@@ -31,22 +32,13 @@ const (
 	MatrixVariable   = "TEST_MATRIX"
 )
 
-// RequireVariable makes a missing server a failure. make test sets it; without it, plain go
-// test leaves out what needs one and says so.
-const RequireVariable = "TEST_REQUIRE_SERVERS"
+// RequireVariable makes a missing server a failure instead of a skipped test.
+const RequireVariable = need.RequireVariable
 
-// Server returns the value of a variable that says where a server is.
+// Server returns the value of a variable that says where a server is. See [need.Variable].
 func Server(t testing.TB, variable string) string {
 	t.Helper()
-	value := os.Getenv(variable)
-	if value == "" {
-		message := variable + ` is not set: run make test, or eval "$(go run ./tests/services env)" after go run ./tests/services up`
-		if os.Getenv(RequireVariable) != "" {
-			t.Fatal(message)
-		}
-		t.Skip(message)
-	}
-	return value
+	return need.Variable(t, variable)
 }
 
 // PoolSize is how many connections a pool of [Database.Open] has.
@@ -145,6 +137,7 @@ func Create(t testing.TB, d Driver) *Database {
 		database.DSN = config.FormatDSN()
 		admin(t, d.driver, server, "CREATE DATABASE "+database.Name, "DROP DATABASE "+database.Name)
 	case sqldb.SQLite:
+		need.Selected(t, "sqlite")
 		database.Name = filepath.Join(t.TempDir(), "test.db")
 		database.DSN = SQLiteDSN(database.Name, 200*time.Millisecond)
 	}

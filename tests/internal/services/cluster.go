@@ -6,6 +6,7 @@ import (
 	"os"
 	"strconv"
 	"sync"
+	"testing"
 )
 
 // cluster is what its nodes know of one another.
@@ -15,7 +16,7 @@ type cluster struct {
 }
 
 // NewCluster starts throw-away servers that form a cluster. See [NewInstance].
-func NewCluster(t TB, name Name, size int) []*Instance {
+func NewCluster(t testing.TB, name Name, size int) []*Instance {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), upLimit)
 	defer cancel()
@@ -25,7 +26,7 @@ func NewCluster(t TB, name Name, size int) []*Instance {
 		in.cluster = c
 		c.nodes = append(c.nodes, in)
 	}
-	if name == AMQP || name == AMQP4 {
+	if name.server() == AMQP || name.server() == AMQP4 {
 		c.names = newInstance(ctx, t, name)
 		if err := c.names.register(); err != nil {
 			t.Fatalf("services: start epmd: %v", err)
@@ -52,7 +53,7 @@ func (in *Instance) register() error {
 	if err := os.MkdirAll(in.data(), 0o750); err != nil {
 		return err
 	}
-	cmd, closeLog, err := in.prepared(context.Background(), []string{"/usr/bin/epmd", "-address", "127.0.0.1", "-port", in.port(3)})
+	cmd, closeLog, err := in.prepared(context.Background(), []string{in.at.find("epmd"), "-address", "127.0.0.1", "-port", in.port(3)})
 	if err != nil {
 		return err
 	}

@@ -22,25 +22,22 @@ type definition struct {
 
 	// Where it is.
 	variable string // environment variable of the suites
-	standard string // its value for the standard port and test login
 	value    func(ports []int) string
 	extras   []extra // further addresses of the same server
 	ports    int
 
-	// Whether it answers, and whether one that we did not start is of the right kind.
-	probe func(ctx context.Context, value string) error
-	suits func(ctx context.Context, value string) error
+	probe    func(ctx context.Context, value string) error // whether it answers
+	software software
 
-	// How to get it.
-	programs map[string]string // and the Debian packages that bring them: others may clash with what is here
-	fetch    func(ctx context.Context, cache string) error
+	// Of servers whose version can be chosen; see versions.go.
+	version      string // the chosen one, or ""
+	queryVersion func(ctx context.Context, value string) (string, error)
 
 	// How to run it.
 	user    string                   // system account instead of root
 	process string                   // name of the process that stop signals go to
 	stop    syscall.Signal           // orderly shutdown
 	pidFile string                   // in the data folder, what a killed server leaves there
-	root    string                   // folder in the cache to change root to
 	init    func(*Instance) []string // command that fills an empty data folder
 	files   func(*Instance) map[string]string
 	env     func(*Instance) []string
@@ -48,115 +45,101 @@ type definition struct {
 }
 
 type extra struct {
-	variable, standard string
-	value              func(ports []int) string
+	variable string
+	value    func(ports []int) string
 }
 
 const (
-	kafkaVersion  = "4.1.0"
-	kafkaFolder   = "kafka-" + kafkaVersion
-	rabbit4Folder = "rabbitmq-trixie"
-	mysqlFolder   = "mysql-sid"
-	trixieFolder  = "databases-trixie"
+	kafkaVersion = "4.1.0"
+	kafkaFolder  = "kafka-" + kafkaVersion
 )
-
-// debian brings what unpacks another release of Debian, to which a server then changes its root.
-var debian = map[string]string{"debootstrap": "debootstrap"}
 
 var definitions = table()
 
 func table() []*definition {
 	rabbit := definition{
-		limit:    90 * time.Second,
-		value:    address("amqp://guest:guest@127.0.0.1:%d/", 0),
-		ports:    4, // AMQP, management, distribution, epmd
-		probe:    probeAMQP,
-		suits:    suitsAMQP,
-		process:  "beam.smp",
-		stop:     syscall.SIGTERM,
-		files:    rabbitFiles,
-		env:      rabbitEnv,
-		command:  rabbitCommand,
-		programs: map[string]string{"rabbitmq-server": "rabbitmq-server"},
+		limit:        90 * time.Second,
+		value:        address("amqp://guest:guest@127.0.0.1:%d/", 0),
+		ports:        4, // AMQP, management, distribution, epmd
+		probe:        probeAMQP,
+		queryVersion: rabbitVersion,
+		process:      "beam.smp",
+		stop:         syscall.SIGTERM,
+		files:        rabbitFiles,
+		env:          rabbitEnv,
+		command:      rabbitCommand,
+		software:     software{programs: []string{"rabbitmq-server"}, banner: rabbitBanner},
 	}
+	management := address("http://guest:guest@127.0.0.1:%d", 1)
 	amqp := rabbit
-	amqp.name, amqp.variable, amqp.standard = AMQP, "TEST_AMQP_URL", "amqp://guest:guest@127.0.0.1:5672/"
-	amqp.extras = []extra{{
-		"TEST_AMQP_MANAGEMENT_URL", "http://guest:guest@127.0.0.1:15672",
-		address("http://guest:guest@127.0.0.1:%d", 1),
-	}}
+	amqp.name, amqp.variable = AMQP, "TEST_AMQP_URL"
+	amqp.extras = []extra{{"TEST_AMQP_MANAGEMENT_URL", management}}
+	amqp.software.accepts, amqp.software.conda = ` 3\.1\d\.`, []string{"rabbitmq-server=3.10"}
 	amqp4 := rabbit
-	// No standard port is RabbitMQ 4's own: these are compose.yaml's.
-	amqp4.name, amqp4.variable, amqp4.standard = AMQP4, "TEST_AMQP4_URL", "amqp://guest:guest@127.0.0.1:5673/"
-	amqp4.extras = []extra{{
-		"TEST_AMQP4_MANAGEMENT_URL", "http://guest:guest@127.0.0.1:15673",
-		address("http://guest:guest@127.0.0.1:%d", 1),
-	}}
-	amqp4.suits = suitsAMQP4
-	amqp4.programs = debian
-	amqp4.root, amqp4.fetch = rabbit4Folder, debootstrap("trixie", "rabbitmq-server", rabbit4Folder)
+	amqp4.name, amqp4.variable = AMQP4, "TEST_AMQP4_URL"
+	amqp4.extras = []extra{{"TEST_AMQP4_MANAGEMENT_URL", management}}
+	amqp4.software.accepts, amqp4.software.conda = ` 4\.`, []string{"rabbitmq-server=4.2"}
 
 	postgres := definition{
 		name: Postgres, limit: 60 * time.Second, variable: "TEST_POSTGRES_DSN",
-		standard: "postgres://postgres@127.0.0.1:5432/postgres?sslmode=disable",
-		value:    address("postgres://postgres@127.0.0.1:%d/postgres?sslmode=disable", 0),
-		ports:    1,
-		probe:    probePostgres,
-		programs: map[string]string{"postgres": "postgresql", "initdb": "postgresql"},
-		user:     "postgres", // PostgreSQL refuses to run as root
-		process:  "postgres",
-		pidFile:  "postmaster.pid",
-		stop:     syscall.SIGINT, // fast shutdown: does not wait for clients
-		init:     func(in *Instance) []string { return append([]string{find("initdb")}, initdbArgs(in)...) },
-		command:  func(in *Instance) []string { return append([]string{find("postgres")}, postgresArgs(in)...) },
+		value:        address("postgres://postgres@127.0.0.1:%d/postgres?sslmode=disable", 0),
+		ports:        1,
+		probe:        probePostgres,
+		queryVersion: postgresVersion,
+		software: software{
+			programs: []string{"postgres", "initdb", "pg_basebackup"}, conda: []string{"postgresql=18"},
+			banner: versionFlag, accepts: `PostgreSQL\) (1[4-9]|[2-9]\d)`,
+		},
+		user:    "nobody", // PostgreSQL refuses to run as root
+		process: "postgres",
+		pidFile: "postmaster.pid",
+		stop:    syscall.SIGINT, // fast shutdown: does not wait for clients
+		init:    func(in *Instance) []string { return append([]string{in.at.find("initdb")}, initdbArgs(in)...) },
+		command: func(in *Instance) []string { return append([]string{in.at.find("postgres")}, postgresArgs(in)...) },
 	}
-	postgres17 := postgres
-	postgres17.name, postgres17.standard, postgres17.user, postgres17.pidFile = Postgres17, "", "", ""
-	postgres17.programs, postgres17.fetch, postgres17.root = debian, fetchTrixie, trixieFolder
-	postgres17.init = func(in *Instance) []string { return asPostgres(in, "initdb", initdbArgs(in)...) }
-	postgres17.command = func(in *Instance) []string { return asPostgres(in, "postgres", postgresArgs(in)...) }
 
 	mariadb := definition{
 		name: MariaDB, limit: 60 * time.Second, variable: "TEST_MARIADB_DSN",
-		standard: "root@tcp(127.0.0.1:3306)/test?parseTime=true",
-		value:    address("root@tcp(127.0.0.1:%d)/test?parseTime=true", 0),
-		ports:    1,
-		probe:    probeMySQL,
-		suits:    suitsMariaDB,
-		programs: map[string]string{"mariadbd": "mariadb-server", "mysql_install_db": "mariadb-server"},
-		process:  "mariadbd",
-		stop:     syscall.SIGTERM,
-		init:     func(in *Instance) []string { return mariadbInit(in, find("mysql_install_db")) },
-		files:    mysqlFiles,
-		command:  func(in *Instance) []string { return mysqlCommand(in, find("mariadbd")) },
+		value:        address("root@tcp(127.0.0.1:%d)/test?parseTime=true", 0),
+		ports:        1,
+		probe:        probeMySQL,
+		queryVersion: mysqlVersion,
+		software: software{
+			programs: []string{"mariadbd", "mariadb-install-db"}, debian: "mariadb-server", banner: versionFlag,
+		},
+		process: "mariadbd",
+		stop:    syscall.SIGTERM,
+		init:    func(in *Instance) []string { return mariadbInit(in, in.at.find("mariadb-install-db")) },
+		files:   mysqlFiles,
+		command: func(in *Instance) []string { return mysqlCommand(in, in.at.find("mariadbd")) },
 	}
-	mariadb11 := mariadb
-	mariadb11.name, mariadb11.standard, mariadb11.suits = MariaDB11, "", nil
-	mariadb11.programs, mariadb11.fetch, mariadb11.root = debian, fetchTrixie, trixieFolder
-	mariadb11.init = func(in *Instance) []string { return mariadbInit(in, "/usr/bin/mariadb-install-db") }
-	mariadb11.command = func(in *Instance) []string { return mysqlCommand(in, "/usr/sbin/mariadbd") }
 
 	mysql := mariadb
-	mysql.name, mysql.variable, mysql.standard, mysql.suits, mysql.process = MySQL, "TEST_MYSQL_DSN", "", nil, "mysqld"
-	mysql.programs, mysql.fetch, mysql.root = debian, debootstrap("sid", "mysql-server", mysqlFolder), mysqlFolder
-	mysql.init = func(in *Instance) []string {
-		return []string{"/usr/sbin/mysqld", "--no-defaults", "--initialize-insecure", "--user=" + in.account(), "--datadir=" + in.data()}
+	mysql.name, mysql.variable, mysql.process = MySQL, "TEST_MYSQL_DSN", "mysqld"
+	mysql.software = software{
+		programs: []string{"mysqld"}, conda: []string{"mysql-server=8.4"},
+		banner: versionFlag, accepts: `Ver [89]\.`, // MariaDB installs a mysqld too.
 	}
-	mysql.command = func(in *Instance) []string { return mysqlCommand(in, "/usr/sbin/mysqld", "--mysqlx=OFF") }
+	mysql.init = func(in *Instance) []string {
+		return []string{in.at.find("mysqld"), "--no-defaults", "--initialize-insecure", "--user=" + in.account(), "--datadir=" + in.data()}
+	}
+	mysql.command = func(in *Instance) []string { return mysqlCommand(in, in.at.find("mysqld"), "--mysqlx=OFF") }
 
 	return []*definition{
 		&postgres,
 		&mariadb,
 		&amqp,
 		{
-			name: Kafka, limit: 90 * time.Second, variable: "TEST_KAFKA_BROKERS", standard: "127.0.0.1:9092",
-			value:    address("127.0.0.1:%d", 0),
-			ports:    2, // clients, controller
-			probe:    probeKafka,
-			programs: map[string]string{"java": "default-jre-headless", "mvn": "maven"},
-			fetch:    fetchKafka,
-			process:  "java",
-			stop:     syscall.SIGTERM,
+			name: Kafka, limit: 90 * time.Second, variable: "TEST_KAFKA_BROKERS",
+			value: address("127.0.0.1:%d", 0),
+			ports: 2, // clients, controller
+			probe: probeKafka,
+			software: software{
+				programs: []string{"java", "mvn"}, conda: []string{"openjdk=21", "maven=3.9"}, fetch: fetchKafka,
+				banner: versionFlag, accepts: `^\w+ (1[7-9]|[2-9]\d)`,
+			},
+			process: "java",
+			stop:    syscall.SIGTERM,
 			init: func(in *Instance) []string {
 				// Servers of two clusters must not take each other for one of theirs: a port may come again.
 				id, controllers := filepath.Base(in.dir), "--standalone"
@@ -172,19 +155,20 @@ func table() []*definition {
 		},
 		&amqp4,
 		&mysql,
-		&postgres17,
-		&mariadb11,
 		{
-			name: Redis, limit: 30 * time.Second, variable: "TEST_REDIS_ADDR", standard: "127.0.0.1:6379",
-			value:    address("127.0.0.1:%d", 0),
-			ports:    1,
-			probe:    probeRedis,
-			programs: map[string]string{"redis-server": "redis-server"},
-			process:  "redis-server",
-			stop:     syscall.SIGTERM,
+			name: Redis, limit: 30 * time.Second, variable: "TEST_REDIS_ADDR",
+			value: address("127.0.0.1:%d", 0),
+			ports: 1,
+			probe: probeRedis,
+			software: software{
+				programs: []string{"redis-server"}, conda: []string{"redis-server=7"},
+				banner: versionFlag, accepts: `v=([7-9]|\d\d)\.`,
+			},
+			process: "redis-server",
+			stop:    syscall.SIGTERM,
 			command: func(in *Instance) []string {
 				return []string{
-					find("redis-server"), "--port", in.port(0), "--bind", "127.0.0.1", "--dir", in.data(), "--appendonly", "yes",
+					in.at.find("redis-server"), "--port", in.port(0), "--bind", "127.0.0.1", "--dir", in.data(), "--appendonly", "yes",
 					// The title would overwrite the environment by which we find the process.
 					"--set-proc-title", "no",
 				}
@@ -193,17 +177,17 @@ func table() []*definition {
 		{
 			name: Prometheus, limit: 60 * time.Second, variable: "TEST_PROMETHEUS_URL",
 			value:    address("http://127.0.0.1:%d", 0),
-			extras:   []extra{{"TEST_PROMETHEUS_TARGET", "", address("127.0.0.1:%d", 1)}},
+			extras:   []extra{{"TEST_PROMETHEUS_TARGET", address("127.0.0.1:%d", 1)}},
 			ports:    2,
 			probe:    probePrometheus,
-			programs: map[string]string{"prometheus": "prometheus", "promtool": "prometheus"},
+			software: software{programs: []string{"prometheus", "promtool"}, conda: []string{"prometheus"}},
 			process:  "prometheus",
 			stop:     syscall.SIGTERM,
 			files: func(in *Instance) map[string]string {
 				return map[string]string{"prometheus.yml": "scrape_configs:\n- {job_name: shop, scrape_interval: 1s, scrape_timeout: 1s, static_configs: [{targets: ['127.0.0.1:" + in.port(1) + "']}]}\n"}
 			},
 			command: func(in *Instance) []string {
-				return []string{find("prometheus"), "--config.file=" + in.path("prometheus.yml"), "--storage.tsdb.path=" + in.data(), "--web.listen-address=" + in.Addr()}
+				return []string{in.at.find("prometheus"), "--config.file=" + in.path("prometheus.yml"), "--storage.tsdb.path=" + in.data(), "--web.listen-address=" + in.Addr()}
 			},
 		},
 		{
@@ -211,65 +195,30 @@ func table() []*definition {
 			value: address("http://127.0.0.1:%d", 0),
 			ports: 1,
 			probe: probeChromium,
-			programs: map[string]string{
-				"chromium": "chromium fonts-inter fonts-jetbrains-mono",
-				"npm":      "npm", // which brings the checks that pages are put to
-			},
-			process: "chromium",
-			stop:    syscall.SIGTERM,
-			command: func(in *Instance) []string {
-				return []string{
-					find("chromium"), "--headless", "--disable-gpu", "--no-sandbox", "--user-data-dir=" + in.data(),
-					"--remote-debugging-port=" + in.port(0), "--remote-allow-origins=*", "about:blank",
-				}
-			},
+			// The browser tests get their accessibility checks with npm.
+			software: software{programs: []string{"chromium", "npm"}, debian: "chromium npm"},
+			process:  "chromium",
+			stop:     syscall.SIGTERM,
+			command:  chromiumCommand,
 		},
 	}
 }
 
-func define(name Name) (*definition, error) {
-	for _, def := range slices.Concat(definitions, clustered) {
-		if def.name == name {
-			return def, nil
-		}
+func chromiumCommand(in *Instance) []string {
+	command := []string{
+		in.at.find("chromium"), "--headless", "--disable-gpu", "--disable-quic", "--no-first-run",
+		"--disable-background-networking", "--disable-component-update", "--disable-sync",
+		"--user-data-dir=" + in.data(), "--remote-debugging-port=" + in.port(0), "--remote-allow-origins=" + in.Value(),
 	}
-	return nil, fmt.Errorf("services: unknown server %q: one of %v", name, All())
+	if os.Geteuid() == 0 {
+		command = append(command, "--no-sandbox") // Chromium does not start as root otherwise.
+	}
+	return append(command, "about:blank")
 }
 
 // address returns a function that puts one of an instance's ports into format.
 func address(format string, port int) func([]int) string {
 	return func(ports []int) string { return fmt.Sprintf(format, ports[port]) }
-}
-
-// serverFolders hold what Debian keeps out of PATH. They go first:
-// the rabbitmq-server in PATH is a wrapper that insists on the packaged user.
-var serverFolders = []string{"/usr/lib/postgresql/*/bin", "/usr/lib/rabbitmq/bin", "/usr/lib/galera", "/usr/sbin", "/usr/local/sbin"}
-
-// find returns the path of a program, or "" if there is none.
-func find(program string) string {
-	for _, folder := range serverFolders {
-		if matches, _ := filepath.Glob(filepath.Join(folder, program)); len(matches) > 0 {
-			return matches[len(matches)-1]
-		}
-	}
-	for _, folder := range filepath.SplitList(os.Getenv("PATH")) {
-		path := filepath.Join(folder, program)
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && info.Mode()&0o111 != 0 {
-			return path
-		}
-	}
-	return ""
-}
-
-var fetchTrixie = debootstrap("trixie", "postgresql-17,mariadb-server-core,mariadb-client-core", trixieFolder)
-
-// asPostgres runs a program of PostgreSQL 17 as the user that it has in its root folder, who may
-// not reach the data below another user's home otherwise.
-func asPostgres(in *Instance, program string, args ...string) []string {
-	return append([]string{
-		"sh", "-c", `chown -R postgres "$0" && exec setpriv --reuid=postgres --regid=postgres --clear-groups --inh-caps=+dac_override --ambient-caps=+dac_override "$@"`,
-		in.data(), "/usr/lib/postgresql/17/bin/" + program,
-	}, args...)
 }
 
 func initdbArgs(in *Instance) []string {
@@ -288,7 +237,7 @@ func postgresArgs(in *Instance) []string {
 
 // account is the user that a server runs as, or the one that we are: MariaDB and MySQL run as root if told to.
 func (in *Instance) account() string {
-	if in.def.user != "" {
+	if in.def.user != "" && os.Geteuid() == 0 {
 		return in.def.user
 	}
 	if current, err := user.Current(); err == nil {
@@ -338,7 +287,9 @@ func rabbitFiles(in *Instance) map[string]string {
 	return files
 }
 
-func rabbitNode(in *Instance) string { return filepath.Base(in.dir) + "@localhost" }
+func rabbitNode(in *Instance) string {
+	return strings.NewReplacer("@", "_", ".", "_").Replace(filepath.Base(in.dir)) + "@localhost"
+}
 
 func rabbitEnv(in *Instance) []string {
 	names := in
@@ -364,17 +315,11 @@ func rabbitEnv(in *Instance) []string {
 	}
 }
 
-func rabbitCommand(in *Instance) []string {
-	program := "/usr/lib/rabbitmq/bin/rabbitmq-server"
-	if in.def.root == "" {
-		program = find("rabbitmq-server")
-	}
-	return []string{program}
-}
+func rabbitCommand(in *Instance) []string { return []string{in.at.find("rabbitmq-server")} }
 
 func kafkaJava(in *Instance, class string, args ...string) []string {
 	return append([]string{
-		find("java"), "-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
+		in.at.find("java"), "-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
 		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dorg.slf4j.simpleLogger.showDateTime=true",
 		"-cp", filepath.Join(in.cache, kafkaFolder, "*"), class,
 	}, args...)

@@ -35,6 +35,7 @@ type Instance struct {
 	def    *definition
 	dir    string
 	cache  string
+	at     location
 	ports  []int
 	others []*Instance // see NewInstance
 
@@ -62,6 +63,9 @@ func (in *Instance) Variables() []Variable {
 	vars := []Variable{{in.def.variable, in.Value()}}
 	for _, e := range in.def.extras {
 		vars = append(vars, Variable{e.variable, e.value(in.ports)})
+	}
+	if in.def.version != "" {
+		vars = append(vars, Variable{versionVariable(in.def.name), in.def.version})
 	}
 	return vars
 }
@@ -105,6 +109,9 @@ func (in *Instance) Start(ctx context.Context) error {
 		return fmt.Errorf("services: start %s: %w", in.def.name, err)
 	}
 	if err := in.await(ctx, exited); err != nil {
+		return errors.Join(err, in.Kill())
+	}
+	if err := in.checkVersion(ctx); err != nil {
 		return errors.Join(err, in.Kill())
 	}
 	return nil
@@ -168,11 +175,7 @@ func (in *Instance) Resume() error { return in.signal(syscall.SIGCONT) }
 // Tool runs a program of the server's package, such as rabbitmqctl, as part of
 // in and returns what it printed.
 func (in *Instance) Tool(ctx context.Context, program string, args ...string) (string, error) {
-	if in.def.root == "" {
-		program = find(program)
-	} else {
-		program = "/usr/lib/rabbitmq/bin/" + program
-	}
+	program = in.at.find(program)
 	cmd, closeLog, err := in.prepared(ctx, append([]string{program}, args...))
 	if err != nil {
 		return "", fmt.Errorf("services: %s: %w", program, err)
@@ -239,8 +242,10 @@ func (in *Instance) environment() []string {
 // initialize fills the data folder once and writes the settings each time.
 func (in *Instance) initialize(ctx context.Context) error {
 	done := in.path("initialized")
-	_, err := os.Stat(done)
-	first := err != nil
+	// Data that another installation wrote may be of an incompatible version.
+	server := in.at.root + in.at.find(in.def.software.programs[0])
+	writer, err := os.ReadFile(done)
+	first := err != nil || string(writer) != server
 	if first {
 		if err := os.RemoveAll(in.data()); err != nil {
 			return err
@@ -278,7 +283,7 @@ func (in *Instance) initialize(ctx context.Context) error {
 			return err
 		}
 	}
-	return os.WriteFile(done, nil, 0o644)
+	return os.WriteFile(done, []byte(server), 0o644)
 }
 
 // launch starts the server. The channel is closed when it has exited.
@@ -307,13 +312,13 @@ func (in *Instance) prepared(ctx context.Context, argv []string) (*exec.Cmd, fun
 	// changed here, as capabilities take effect with the exec of the shell.
 	script := `cd "$1" && shift && { ulimit -n 65536 2>/dev/null || ulimit -n "$(ulimit -H -n)"; } && exec "$@"`
 	argv = append([]string{"sh", "-c", script, "sh", in.data()}, argv...)
-	if in.def.root != "" {
+	if in.at.root != "" {
 		// The mounts are in a namespace of their own and vanish with the server;
 		// the instance's folder has the same path inside.
 		mounts := `root=$1 dir=$2; shift 2
 mkdir -p "$root$dir" && mount --rbind /proc "$root/proc" && mount --rbind /dev "$root/dev" &&
 mount --bind "$dir" "$root$dir" && exec chroot "$root" "$@"`
-		argv = append([]string{"unshare", "--mount", "sh", "-c", mounts, "sh", filepath.Join(in.cache, in.def.root), in.dir}, argv...)
+		argv = append([]string{"unshare", "--mount", "sh", "-c", mounts, "sh", in.at.root, in.dir}, argv...)
 	}
 	log, err := os.OpenFile(in.path("log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
 	if err != nil {

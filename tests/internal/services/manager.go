@@ -4,10 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -16,35 +13,31 @@ import (
 	"time"
 )
 
-const (
-	upLimit      = 15 * time.Minute // slow downloads included
-	composeLimit = 5 * time.Minute
-)
+const upLimit = 15 * time.Minute // slow downloads included
 
 // Source tells where a server came from.
 type Source string
 
 // The sources, in the order in which they are tried.
 const (
-	Environment  Source = "environment"
-	OwnInstance  Source = "own instance"
-	StandardPort Source = "standard port"
-	Compose      Source = "docker compose"
+	Environment Source = "environment"
+	OwnInstance Source = "own instance"
 )
 
-// Server is a server that answers.
+// Server is the result of looking for a server, or of starting it.
 type Server struct {
 	Name      Name
-	Source    Source
-	Variables []Variable
-	Started   bool // by this call
+	Source    Source     // "" if it is not running
+	Variables []Variable // nil unless it answers
+	Started   bool       // by this call
+	Err       error      // why it is unavailable
 }
 
 // Manager finds, starts and stops servers. It is safe for concurrent use, also
 // by several processes.
 type Manager struct {
-	root, state, cache string
-	logf               func(format string, args ...any)
+	state string
+	cache cache
 }
 
 // Open returns a manager for the repository around the working folder. The
@@ -64,245 +57,144 @@ func Open(state string) (*Manager, error) {
 	if state, err = filepath.Abs(state); err != nil {
 		return nil, fmt.Errorf("services: state folder: %w", err)
 	}
-	cache, err := os.UserCacheDir()
+	dir, err := cacheFolder()
 	if err != nil {
 		return nil, fmt.Errorf("services: %w", err)
 	}
-	return &Manager{
-		root: root, state: state, cache: filepath.Join(cache, "watermill-idempotent-services"),
-		logf: func(string, ...any) {},
-	}, nil
+	return &Manager{state: state, cache: cache{dir: dir, download: true, log: func(string) {}}}, nil
 }
 
-// Log makes m report to logf what it does. It must be called before anything else.
-func (m *Manager) Log(logf func(format string, args ...any)) { m.logf = logf }
+// Log makes m report its progress. It must be called before anything else.
+func (m *Manager) Log(log func(text string)) { m.cache.log = log }
 
-// Up returns the servers in the order of names, and starts those that are not
-// there. What it started stays up when it fails for another server. The error
-// matches [ErrUnavailable] and tells for each server why each way failed.
-func (m *Manager) Up(ctx context.Context, names ...Name) ([]Server, error) {
+// StateFolder returns the folder with the servers' data and logs.
+func (m *Manager) StateFolder() string { return m.state }
+
+// CacheFolder returns the folder with the downloads.
+func (m *Manager) CacheFolder() string { return m.cache.dir }
+
+// Install downloads what the servers need, and starts nothing.
+func (m *Manager) Install(ctx context.Context, names ...Name) error {
+	return Errors(each(names, func(def *definition) Server {
+		_, err := def.software.obtain(ctx, m.cache)
+		return Server{Err: err}
+	}))
+}
+
+// Up starts the servers that are not running, and returns a result for each name. A failure does not affect the others.
+func (m *Manager) Up(ctx context.Context, names ...Name) []Server {
 	ctx, cancel := context.WithTimeout(ctx, upLimit)
 	defer cancel()
-	unlock, err := m.lock(ctx)
-	if err != nil {
-		return nil, err
-	}
-	defer unlock()
 	m.sweep()
-
-	servers := make([]*Server, len(names))
-	failures := make([]error, len(names)) // why a server is not there yet
-	errs := make([]error, len(names))     // why it will not be
-	defs := make([]*definition, len(names))
-	for i, name := range names {
-		if defs[i], err = define(name); err != nil {
-			return nil, err
-		}
-	}
-	each(names, func(i int) { servers[i], failures[i], errs[i] = m.locate(ctx, defs[i]) })
-
-	var absent []*definition
-	for i, def := range defs {
-		if servers[i] == nil && errs[i] == nil {
-			absent = append(absent, def)
-		}
-	}
-	software := newInstaller(ctx, m.cache, m.logf, absent)
-	each(names, func(i int) {
-		if slices.Contains(absent, defs[i]) {
-			servers[i], errs[i] = m.create(ctx, defs[i], failures[i], software)
-		}
-	})
-
-	var up []Server
-	for _, server := range servers {
-		if server != nil {
-			up = append(up, *server)
-		}
-	}
-	return up, errors.Join(errs...)
-}
-
-// locate looks for a server that runs. Without one it returns why in reasons;
-// err is final.
-func (m *Manager) locate(ctx context.Context, def *definition) (_ *Server, reasons, err error) {
-	if value := os.Getenv(def.variable); value != "" {
-		if err := ask(ctx, def.probe, value); err != nil {
-			return nil, nil, fmt.Errorf("%w: %s: the server that %s names does not answer: %w\nStart it, or unset %[3]s",
-				ErrUnavailable, def.name, def.variable, err)
-		}
-		server := &Server{Name: def.name, Source: Environment, Variables: []Variable{{def.variable, value}}}
-		for _, e := range def.extras {
-			if value := os.Getenv(e.variable); value != "" {
-				server.Variables = append(server.Variables, Variable{e.variable, value})
-			}
-		}
-		return server, nil, nil
-	}
-	why := []error{fmt.Errorf("environment: %s is not set", def.variable)}
-
-	in := m.instance(def)
-	if in.Running() {
-		_ = in.Resume() // a test that died may have left it paused
-		err := ask(ctx, def.probe, in.Value())
-		if err == nil {
-			return &Server{Name: def.name, Source: OwnInstance, Variables: in.Variables()}, nil, nil
-		}
-		m.logf("%s at %s does not answer (%v): restarting it", def.name, in.Addr(), err)
-		why = append(why, fmt.Errorf("own instance: %w", err), in.Kill())
-	} else {
-		why = append(why, errors.New("own instance: none runs"))
-	}
-
-	if def.standard == "" {
-		return nil, errors.Join(why...), nil
-	}
-	if err = ask(ctx, def.probe, def.standard); err == nil && def.suits != nil {
-		err = ask(ctx, def.suits, def.standard)
-	}
-	if err == nil {
-		return standard(def, StandardPort), nil, nil
-	}
-	why = append(why, fmt.Errorf("standard port: %w", err))
-	return nil, errors.Join(why...), nil
-}
-
-// create brings up a server that is not there.
-func (m *Manager) create(ctx context.Context, def *definition, reasons error, software *installer) (*Server, error) {
-	begin := time.Now()
-	in := m.instance(def)
-	err := software.install(ctx, def)
-	if err != nil {
-		reasons = errors.Join(reasons, fmt.Errorf("install: %w", err))
-	} else {
-		// Before its ports are looked at: leftovers may hold them.
-		err = in.Kill()
-		if err == nil && (in.ports == nil || in.takenPort() != 0) {
-			err = m.assignPorts(in, 0)
-		}
-		if err == nil {
-			m.logf("starting %s", def.name)
-			err = in.Start(ctx)
-		}
-		if err == nil {
-			m.logf("%s runs at %s after %s", def.name, in.Addr(), time.Since(begin).Round(100*time.Millisecond))
-			return &Server{Name: def.name, Source: OwnInstance, Variables: in.Variables(), Started: true}, nil
-		}
-		reasons = errors.Join(reasons, fmt.Errorf("start: %w", err))
-	}
-	if err := m.composeUp(ctx, def.name); err != nil {
-		reasons = errors.Join(reasons, fmt.Errorf("docker compose: %w", err))
-		return nil, fmt.Errorf("%w: %s:\n%w\nSet %s to a running server, or run as root on Debian, or start Docker",
-			ErrUnavailable, def.name, indented{reasons}, def.variable)
-	}
-	return standard(def, Compose), nil
-}
-
-// standard describes the server on the standard port.
-func standard(def *definition, source Source) *Server {
-	server := &Server{
-		Name: def.name, Source: source, Started: source == Compose,
-		Variables: []Variable{{def.variable, def.standard}},
-	}
-	for _, e := range def.extras {
-		u, err := url.Parse(e.standard)
+	return each(names, func(def *definition) Server {
+		unlock, err := m.lock(ctx, string(def.id()))
 		if err != nil {
-			continue
+			return Server{Err: err}
 		}
-		if conn, err := net.DialTimeout("tcp", u.Host, time.Second); err == nil {
-			_ = conn.Close()
-			server.Variables = append(server.Variables, Variable{e.variable, e.standard})
+		defer unlock()
+		server := m.locate(ctx, def)
+		if server.Source == Environment || server.Err == nil {
+			return server
 		}
-	}
-	return server
-}
-
-// Status describes one server, running or not.
-type Status struct {
-	Name    Name
-	Source  Source // "" if it was not found
-	Address string // of our own instance, if it has one
-	Pid     int    // of our own instance
-	Server  *Server
+		in := m.instance(def)
+		if err := m.start(ctx, in); err != nil {
+			return Server{Err: err}
+		}
+		return Server{Source: OwnInstance, Variables: in.Variables(), Started: true}
+	})
 }
 
 // Status looks for servers and starts nothing.
-func (m *Manager) Status(ctx context.Context, names ...Name) ([]Status, error) {
-	all := make([]Status, len(names))
-	errs := make([]error, len(names))
-	each(names, func(i int) {
-		def, err := define(names[i])
-		if err != nil {
-			errs[i] = err
-			return
-		}
-		all[i] = m.status(ctx, def)
-	})
-	return all, errors.Join(errs...)
+func (m *Manager) Status(ctx context.Context, names ...Name) []Server {
+	return each(names, func(def *definition) Server { return m.locate(ctx, def) })
 }
 
-func (m *Manager) status(ctx context.Context, def *definition) Status {
-	in := m.instance(def)
-	s := Status{Name: def.name, Pid: in.Pid()}
-	if in.ports != nil {
-		s.Address = in.Addr()
-	}
-	// As locate, which may restart what does not answer.
-	switch {
-	case os.Getenv(def.variable) != "":
-		s.Server, _, _ = m.locate(ctx, def)
-	case s.Pid != 0:
-		if ask(ctx, def.probe, in.Value()) == nil {
-			s.Server = &Server{Name: def.name, Source: OwnInstance, Variables: in.Variables()}
-		}
-	default:
-		s.Server, _, _ = m.locate(ctx, def)
-	}
-	if s.Server != nil {
-		s.Source = s.Server.Source
-	}
-	return s
-}
-
-// Down stops our own instances of the named servers and what Compose started
-// here, keeps their data, and returns what it stopped. Throw-away instances
-// whose test is gone are removed.
-func (m *Manager) Down(ctx context.Context, names ...Name) ([]Name, error) {
-	unlock, err := m.lock(ctx)
-	if err != nil {
-		return nil, err
-	}
-	defer unlock()
+// Down stops own instances and keeps their data. It also removes throw-away instances whose test is gone.
+func (m *Manager) Down(ctx context.Context, names ...Name) error {
 	m.sweep()
-	stopped := make([]bool, len(names))
-	errs := make([]error, len(names))
-	each(names, func(i int) {
-		def, err := define(names[i])
+	return Errors(each(names, func(def *definition) Server {
+		unlock, err := m.lock(ctx, string(def.id()))
 		if err != nil {
-			errs[i] = err
-			return
+			return Server{Err: err}
 		}
-		in := m.instance(def)
-		if len(in.processes()) > 0 {
-			errs[i], stopped[i] = in.Stop(ctx), true
-		}
-		if _, err := os.Stat(m.composeMark(def.name)); err == nil {
-			errs[i] = errors.Join(errs[i], m.composeStop(ctx, def.name))
-			stopped[i] = true
-		}
-	})
-	var list []Name
-	for i, name := range names {
-		if stopped[i] {
-			list = append(list, name)
+		defer unlock()
+		return Server{Err: m.instance(def).Stop(ctx)}
+	}))
+}
+
+// Known returns [All] servers, and the chosen versions that have data in the state folder.
+func (m *Manager) Known() []Name {
+	names := All()
+	entries, _ := os.ReadDir(m.state) // There is none before the first start.
+	for _, entry := range entries {
+		name := Name(entry.Name())
+		if entry.IsDir() && name.version() != "" {
+			names = append(names, name)
 		}
 	}
-	return list, errors.Join(errs...)
+	return names
+}
+
+// Errors joins the errors of the servers that are unavailable.
+func Errors(servers []Server) error {
+	var errs []error
+	for _, server := range servers {
+		if server.Err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", server.Name, server.Err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// locate looks for the server that was given, or else for a running own instance. A chosen version is always an own
+// instance, so that a leftover variable cannot make the tests run on another version.
+func (m *Manager) locate(ctx context.Context, def *definition) Server {
+	given := os.Getenv(def.variable)
+	if given != "" && def.version == "" {
+		if err := ask(ctx, def.probe, given); err != nil {
+			err = fmt.Errorf("the server in %s does not answer; start it, or unset the variable: %w", def.variable, err)
+			return Server{Source: Environment, Err: err}
+		}
+		return Server{Source: Environment, Variables: []Variable{{def.variable, given}}}
+	}
+	in := m.instance(def)
+	if in.ports == nil || !in.Running() {
+		return Server{Err: errors.New("not running")}
+	}
+	if err := ask(ctx, def.probe, in.Value()); err != nil {
+		return Server{Source: OwnInstance, Err: err}
+	}
+	return Server{Source: OwnInstance, Variables: in.Variables()}
+}
+
+func (m *Manager) start(ctx context.Context, in *Instance) (err error) {
+	if slices.Contains([]Name{Standby, PgBouncer, Galera}, in.def.name) {
+		return errors.New("only a test can start it, together with the servers that it belongs to")
+	}
+	begin := time.Now()
+	in.at, err = in.def.software.obtain(ctx, m.cache)
+	if err != nil {
+		return err
+	}
+	// Leftover processes may still hold the ports.
+	if err := in.Kill(); err != nil {
+		return err
+	}
+	if in.ports == nil || in.takenPort() != 0 {
+		if err := m.assignPorts(ctx, in, 0); err != nil {
+			return err
+		}
+	}
+	if err := in.Start(ctx); err != nil {
+		return err
+	}
+	m.cache.log(fmt.Sprintf("%s runs at %s after %.1fs", in.def.id(), in.Addr(), time.Since(begin).Seconds()))
+	return nil
 }
 
 // instance returns the shared own instance, which may never have run.
 func (m *Manager) instance(def *definition) *Instance {
-	in := &Instance{def: def, dir: filepath.Join(m.state, string(def.name)), cache: m.cache}
+	in := &Instance{def: def, dir: filepath.Join(m.state, string(def.id())), cache: m.cache.dir}
 	if r, err := readRecord(in.dir); err == nil && len(r.Ports) == def.ports {
 		in.ports = r.Ports
 	}
@@ -310,28 +202,22 @@ func (m *Manager) instance(def *definition) *Instance {
 }
 
 // throwAway creates an instance that belongs to this process.
-func (m *Manager) throwAway(ctx context.Context, name Name) (*Instance, error) {
-	def, err := define(name)
+func (m *Manager) throwAway(ctx context.Context, def *definition) (*Instance, error) {
+	at, err := def.software.obtain(ctx, m.cache)
 	if err != nil {
 		return nil, err
 	}
-	unlock, err := m.lock(ctx)
-	if err != nil {
-		return nil, err
-	}
-	defer unlock()
-	if err := newInstaller(ctx, m.cache, m.logf, []*definition{def}).install(ctx, def); err != nil {
-		return nil, fmt.Errorf("%w: throw-away %s: %w", ErrUnavailable, name, err)
-	}
-	in := &Instance{def: def, dir: filepath.Join(m.state, "throwaway", string(name)+"-"+randomName()), cache: m.cache}
-	return in, m.assignPorts(in, os.Getpid())
+	dir := filepath.Join(m.state, "throwaway", string(def.name)+"-"+randomName())
+	in := &Instance{def: def, dir: dir, cache: m.cache.dir, at: at}
+	return in, m.assignPorts(ctx, in, os.Getpid())
 }
 
-var assigning sync.Mutex // the file lock does not tell goroutines of one Up apart
-
-func (m *Manager) assignPorts(in *Instance, owner int) error {
-	assigning.Lock()
-	defer assigning.Unlock()
+func (m *Manager) assignPorts(ctx context.Context, in *Instance, owner int) error {
+	unlock, err := m.lock(ctx, "ports")
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	var used []int
 	for _, dir := range m.instanceFolders() {
 		if r, err := readRecord(dir); err == nil {
@@ -360,73 +246,32 @@ func (m *Manager) sweep() {
 		if err != nil {
 			continue
 		}
-		m.logf("removing %s, whose test is gone", dir)
-		if err := (&Instance{def: def, dir: dir, cache: m.cache, ports: r.Ports}).destroy(); err != nil {
-			m.logf("%v", err)
+		m.cache.log("removing " + dir + ", whose test is gone")
+		if err := (&Instance{def: def, dir: dir, ports: r.Ports}).destroy(); err != nil {
+			m.cache.log(err.Error())
 		}
 	}
 }
 
-// lock keeps other processes from bringing up the same servers meanwhile.
-func (m *Manager) lock(ctx context.Context) (unlock func(), err error) {
-	if err := os.MkdirAll(m.state, 0o755); err != nil {
-		return nil, fmt.Errorf("services: %w", err)
-	}
-	f, err := os.OpenFile(filepath.Join(m.state, "lock"), os.O_CREATE|os.O_RDWR, 0o644)
-	if err != nil {
-		return nil, fmt.Errorf("services: %w", err)
-	}
-	err = poll(ctx, func() bool { return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) == nil })
-	if err != nil {
-		_ = f.Close()
-		return nil, fmt.Errorf("services: waiting for the process that holds %s: %w", f.Name(), err)
-	}
-	return func() { _ = f.Close() }, nil
+func (m *Manager) lock(ctx context.Context, name string) (unlock func(), err error) {
+	return lockFile(ctx, filepath.Join(m.state, "locks", name))
 }
 
-func (m *Manager) composeMark(name Name) string {
-	return filepath.Join(m.state, "compose-"+string(name))
-}
-
-func (m *Manager) composeUp(ctx context.Context, name Name) error {
-	ctx, cancel := context.WithTimeout(ctx, composeLimit)
-	defer cancel()
-	if _, err := exec.LookPath("docker"); err != nil {
-		return errors.New("there is no docker")
-	}
-	if err := run(ctx, m.root, "docker", "info"); err != nil {
-		return errors.New("no Docker engine answers docker info")
-	}
-	if def, err := define(name); err != nil || def.standard == "" {
-		return fmt.Errorf("compose.yaml holds no %s", name)
-	}
-	if err := os.WriteFile(m.composeMark(name), nil, 0o644); err != nil {
-		return err
-	}
-	return run(ctx, m.root, "docker", "compose", "up", "-d", "--wait", string(name))
-}
-
-func (m *Manager) composeStop(ctx context.Context, name Name) error {
-	if err := run(ctx, m.root, "docker", "compose", "rm", "--stop", "--force", string(name)); err != nil {
-		return err
-	}
-	return os.Remove(m.composeMark(name))
-}
-
-// each calls f for every index of names at the same time.
-func each(names []Name, f func(i int)) {
+// each calls f for all servers concurrently, and returns the results in the order of names.
+func each(names []Name, f func(def *definition) Server) []Server {
+	servers := make([]Server, len(names))
 	var wg sync.WaitGroup
-	for i := range names {
-		wg.Go(func() { f(i) })
+	for i, name := range names {
+		wg.Go(func() {
+			def, err := define(name)
+			server := Server{Err: err}
+			if err == nil {
+				server = f(def)
+			}
+			server.Name = name
+			servers[i] = server
+		})
 	}
 	wg.Wait()
+	return servers
 }
-
-// indented prints an error with each line set in.
-type indented struct{ error }
-
-func (e indented) Error() string {
-	return "  " + strings.ReplaceAll(e.error.Error(), "\n", "\n  ")
-}
-
-func (e indented) Unwrap() error { return e.error }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/IBM/sarama"
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
 	_ "github.com/jackc/pgx/v5/stdlib" // driver "pgx"
 	amqp "github.com/rabbitmq/amqp091-go"
 )
@@ -22,24 +23,23 @@ import (
 const probeLimit = 3 * time.Second
 
 func probePostgres(ctx context.Context, dsn string) error {
+	_, err := postgresVersion(ctx, dsn)
+	return err
+}
+
+func postgresVersion(ctx context.Context, dsn string) (version string, err error) {
 	db, err := sql.Open("pgx", dsn)
 	if err != nil {
-		return errors.New("malformed DSN") // the driver's text may quote it
+		return "", errors.New("malformed DSN") // the driver's text may quote it
 	}
 	defer func() { _ = db.Close() }()
-	return db.QueryRowContext(ctx, "SELECT 1").Scan(new(int))
+	// The simple protocol leaves no prepared statement behind on a pooler's connection.
+	err = db.QueryRowContext(ctx, "SHOW server_version", pgx.QueryExecModeSimpleProtocol).Scan(&version)
+	return version, err
 }
 
 func probeMySQL(ctx context.Context, dsn string) error {
 	_, err := mysqlVersion(ctx, dsn)
-	return err
-}
-
-func suitsMariaDB(ctx context.Context, dsn string) error {
-	version, err := mysqlVersion(ctx, dsn)
-	if err == nil && !strings.Contains(version, "MariaDB") {
-		err = fmt.Errorf("version %s is not MariaDB", version)
-	}
 	return err
 }
 
@@ -60,43 +60,19 @@ func mysqlVersion(ctx context.Context, dsn string) (version string, err error) {
 }
 
 func probeAMQP(ctx context.Context, url string) error {
-	return withChannel(ctx, url, func(*amqp.Channel) error { return nil })
+	_, err := rabbitVersion(ctx, url)
+	return err
 }
 
-func suitsAMQP4(ctx context.Context, url string) error {
+func rabbitVersion(ctx context.Context, url string) (string, error) {
 	conn, err := amqp.DialConfig(url, amqp.Config{Dial: dialer{ctx}.Dial})
 	if err != nil {
-		return err
-	}
-	version, _ := conn.Properties["version"].(string)
-	_ = conn.Close()
-	if !strings.HasPrefix(version, "4.") {
-		return fmt.Errorf("it is RabbitMQ %s, not 4", version)
-	}
-	return suitsAMQP(ctx, url)
-}
-
-func suitsAMQP(ctx context.Context, url string) error {
-	return withChannel(ctx, url, func(ch *amqp.Channel) error {
-		name := "services-probe-" + randomName()
-		if err := ch.ExchangeDeclare(name, "x-consistent-hash", false, true, false, false, nil); err != nil {
-			return fmt.Errorf("rabbitmq_consistent_hash_exchange is not enabled: %w", err)
-		}
-		return ch.ExchangeDelete(name, false, false)
-	})
-}
-
-func withChannel(ctx context.Context, url string, use func(*amqp.Channel) error) error {
-	conn, err := amqp.DialConfig(url, amqp.Config{Dial: dialer{ctx}.Dial})
-	if err != nil {
-		return err
+		return "", err
 	}
 	defer func() { _ = conn.Close() }()
-	ch, err := conn.Channel()
-	if err != nil {
-		return err
-	}
-	return use(ch)
+	version, _ := conn.Properties["version"].(string)
+	_, err = conn.Channel()
+	return version, err
 }
 
 func probeKafka(ctx context.Context, brokers string) error {

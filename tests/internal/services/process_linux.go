@@ -89,7 +89,7 @@ func (in *Instance) signal(s syscall.Signal) error {
 // confine prepares cmd to run as part of in.
 func (in *Instance) confine(cmd *exec.Cmd) error {
 	cmd.Env = append([]string{
-		"PATH=" + os.Getenv("PATH") + ":/usr/sbin:/usr/bin:/sbin:/bin",
+		"PATH=" + in.at.searchPath(),
 		"LANG=C.UTF-8", "HOME=" + in.dir, marker + in.dir,
 	}, in.environment()...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // outlive the terminal and go run

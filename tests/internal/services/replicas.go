@@ -1,7 +1,7 @@
 package services
 
 import (
-	"maps"
+	"slices"
 	"syscall"
 )
 
@@ -14,7 +14,7 @@ const (
 
 var clustered = []*definition{standby(), {
 	name: PgBouncer, limit: postgres.limit, value: postgres.value, ports: 1, probe: probePostgres,
-	programs: map[string]string{"pgbouncer": "pgbouncer"},
+	software: software{programs: []string{"pgbouncer"}, debian: "pgbouncer"},
 	user:     postgres.user, process: "pgbouncer", stop: syscall.SIGINT,
 	files: func(in *Instance) map[string]string {
 		return map[string]string{
@@ -24,7 +24,7 @@ var clustered = []*definition{standby(), {
 				"\nlisten_addr = 127.0.0.1\nlisten_port = " + in.port(0) + "\nunix_socket_dir =\n",
 		}
 	},
-	command: func(in *Instance) []string { return []string{find("pgbouncer"), in.path("pgbouncer.ini")} },
+	command: func(in *Instance) []string { return []string{in.at.find("pgbouncer"), in.path("pgbouncer.ini")} },
 }, galera()}
 
 var postgres, mariadb = definitions[0], definitions[1]
@@ -33,7 +33,7 @@ func standby() *definition {
 	def := *postgres
 	def.name = Standby
 	def.init = func(in *Instance) []string {
-		return []string{find("pg_basebackup"), "-h", "127.0.0.1", "-p", in.others[0].port(0), "-U", "postgres", "-R", "-c", "fast", "-D", in.data()}
+		return []string{in.at.find("pg_basebackup"), "-h", "127.0.0.1", "-p", in.others[0].port(0), "-U", "postgres", "-R", "-c", "fast", "-D", in.data()}
 	}
 	return &def
 }
@@ -41,16 +41,16 @@ func standby() *definition {
 func galera() *definition {
 	def := *mariadb
 	def.name, def.user, def.ports = Galera, "mysql", 4 // clients, the group, what a node has missed, all data
-	def.programs = maps.Clone(def.programs)
-	def.programs["libgalera_smm.so"], def.programs["rsync"] = "galera-4", "rsync"
+	def.software.programs = slices.Concat(def.software.programs, []string{"libgalera_smm.so", "rsync"})
+	def.software.debian += " galera-4 rsync"
 	def.command = func(in *Instance) []string {
 		group := "gcomm://"
 		for _, other := range in.others {
 			group += "127.0.0.1:" + other.port(1)
 		}
-		return mysqlCommand(in, find("mariadbd"), "--innodb-buffer-pool-size=128M",
+		return mysqlCommand(in, in.at.find("mariadbd"), "--innodb-buffer-pool-size=128M",
 			"--binlog-format=ROW", "--innodb-autoinc-lock-mode=2",
-			"--wsrep-on=ON", "--wsrep-provider="+find("libgalera_smm.so"), "--wsrep-node-address=127.0.0.1", "--wsrep-cluster-address="+group,
+			"--wsrep-on=ON", "--wsrep-provider="+in.at.find("libgalera_smm.so"), "--wsrep-node-address=127.0.0.1", "--wsrep-cluster-address="+group,
 			"--wsrep-sst-method=rsync", "--wsrep-sst-receive-address=127.0.0.1:"+in.port(3),
 			"--wsrep-provider-options=gmcast.listen_addr=tcp://127.0.0.1:"+in.port(1)+";ist.recv_addr=127.0.0.1:"+in.port(2))
 	}

@@ -1,57 +1,54 @@
-// Package services brings up the real servers that the tests run against:
-// PostgreSQL, MariaDB, RabbitMQ, Apache Kafka and Redis, and on request RabbitMQ 4,
-// MySQL, newer versions of the first two, and a browser.
+// Package services starts the real servers that the tests run against.
 //
-// [Manager.Up] looks for each server in this order and takes the first that is
-// there: the one that its environment variable names, our own running instance,
-// a server on the standard port that accepts the standard test login, our own
-// instance (installed if missing, then started), Docker Compose. Servers that
-// were not started here are never stopped, killed or reconfigured.
+// [Manager.Up] uses the server that a TEST_* variable names, and never stops or reconfigures it. Without the variable
+// it starts an instance of its own, from programs in PATH or from conda-forge. It never looks for other servers, and
+// writes only to the state folder and the cache folder.
 //
-// Own instances listen on 127.0.0.1 alone, keep their data in the state folder
-// and outlive the process that started them. Fault tests take one of their own
-// from [NewInstance], so that killing it disturbs nobody.
-//
-// Own instances need Linux; installing needs Debian's apt-get and root.
+// Own instances need Linux, listen on 127.0.0.1 and outlive the process that started them. Fault tests get a private
+// one from [NewInstance].
 package services
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
-// StateVariable names the environment variable that moves the state folder,
-// which is .services beside go.work when it is unset.
-const StateVariable = "TEST_SERVICES_DIR"
+const (
+	// StateVariable moves the folder with the servers' data, which is .services beside go.work by default.
+	StateVariable = "TEST_SERVICES_DIR"
 
-// Name is the name of a server, on the command line and in compose.yaml.
+	// CacheVariable moves the folder with the downloads, which is watermill-idempotent in the user's cache folder by
+	// default (for root, in /var/cache).
+	CacheVariable = "TEST_SERVICES_CACHE"
+
+	// DownloadVariable lets [NewInstance] download a missing server. A plain go test downloads nothing.
+	DownloadVariable = "TEST_SERVICES_DOWNLOAD"
+)
+
+// Name is the name of a server. It may end in a version, as in "postgres@14".
 type Name string
 
-// The servers. AMQP is RabbitMQ 3 and AMQP4 RabbitMQ 4. Postgres17 and MariaDB11 take the places,
-// and variables, of Postgres and MariaDB.
+// The servers. AMQP is RabbitMQ 3 and AMQP4 is RabbitMQ 4.
 const (
-	Postgres   Name = "postgres"
-	MariaDB    Name = "mariadb"
-	AMQP       Name = "amqp"
-	Kafka      Name = "kafka"
-	AMQP4      Name = "amqp4"
-	MySQL      Name = "mysql"
-	Redis      Name = "redis"
-	Chromium   Name = "chromium"
-	Postgres17 Name = "postgres17"
-	MariaDB11  Name = "mariadb11"
+	Postgres Name = "postgres"
+	MariaDB  Name = "mariadb"
+	AMQP     Name = "amqp"
+	Kafka    Name = "kafka"
+	AMQP4    Name = "amqp4"
+	MySQL    Name = "mysql"
+	Redis    Name = "redis"
+	Chromium Name = "chromium"
 
 	// Prometheus asks what listens on the address in its second variable for metrics.
 	Prometheus Name = "prometheus"
 )
-
-// ErrUnavailable is matched by the error for a server that no way could bring up.
-var ErrUnavailable = errors.New("services: server unavailable")
 
 // Default returns the servers that are meant when none is named.
 func Default() []Name { return []Name{Postgres, MariaDB, AMQP, Kafka, Redis} }
@@ -91,45 +88,22 @@ func (v Variable) Export() string {
 	return "export " + v.Name + "='" + strings.ReplaceAll(v.Value, "'", `'\''`) + "'"
 }
 
-// TB is the part of testing.TB that this package needs. It keeps package
-// testing out of the command.
-type TB interface {
-	Helper()
-	Cleanup(f func())
-	Failed() bool
-	Logf(format string, args ...any)
-	Fatalf(format string, args ...any)
-}
-
-// Value returns where the tests find a server: the value of its environment
-// variable, or of our own instance if that runs. It starts nothing; without a
-// server the test fails with the command that brings one up.
-func Value(t TB, name Name) string {
+// Value returns the address in a server's environment variable. It starts nothing: without the variable, the test
+// ends as [need.Missing] describes.
+func Value(t testing.TB, name Name) string {
 	t.Helper()
 	def, err := define(name)
 	if err != nil {
-		t.Fatalf("%v", err)
+		t.Fatal(err)
 	}
-	if value := os.Getenv(def.variable); value != "" {
-		return value
-	}
-	m, err := Open("")
-	if err != nil {
-		t.Fatalf("%v", err)
-	}
-	if in := m.instance(def); in.Running() {
-		return in.Value()
-	}
-	t.Fatalf("services: %s is not set and no own %s runs: go run ./tests/services run %s -- go test ./tests/...",
-		def.variable, name, name)
-	return ""
+	return need.Variable(t, def.variable)
 }
 
 // NewInstance starts a throw-away server on ports and data of its own, which
 // the end of the test stops and deletes. A test that failed logs the end of the
-// server's log. The server is always an own instance: environment variables and
-// Docker are not looked at. Others are those that a [Standby], say, belongs to.
-func NewInstance(t TB, name Name, others ...*Instance) *Instance {
+// server's log. The server is always an own instance, of the same version as the shared one if that was chosen.
+// Others are those that a [Standby], say, belongs to. If it cannot start, the test ends as [need.Missing] describes.
+func NewInstance(t testing.TB, name Name, others ...*Instance) *Instance {
 	t.Helper()
 	// The test's own context is cancelled before cleanup and says nothing about
 	// how long an installation may take.
@@ -138,20 +112,26 @@ func NewInstance(t TB, name Name, others ...*Instance) *Instance {
 	in := newInstance(ctx, t, name)
 	in.others = others
 	if err := in.Start(ctx); err != nil {
-		t.Fatalf("%v", err)
+		need.Missing(t, string(name), err)
 	}
 	return in
 }
 
-func newInstance(ctx context.Context, t TB, name Name) *Instance {
+func newInstance(ctx context.Context, t testing.TB, name Name) *Instance {
 	t.Helper()
+	need.Selected(t, string(name.server()))
 	m, err := Open("")
 	if err != nil {
 		t.Fatalf("%v", err)
 	}
-	in, err := m.throwAway(ctx, name)
+	def, err := define(name.withChosenVersion())
 	if err != nil {
-		t.Fatalf("%v", err)
+		t.Fatal(err)
+	}
+	m.cache.download = os.Getenv(DownloadVariable) != ""
+	in, err := m.throwAway(ctx, def)
+	if err != nil {
+		need.Missing(t, string(name), err)
 	}
 	t.Cleanup(func() {
 		if t.Failed() {

@@ -32,11 +32,3 @@ func TestExportIsReadBackByTheShell(t *testing.T) {
 		t.Errorf("got %q, %v", out, err)
 	}
 }
-
-// Debian's npm can't be installed beside another Node.js. It was asked for where npm was there already, and then no server was installed.
-func TestOnlyWhatIsMissingIsInstalled(t *testing.T) {
-	t.Parallel()
-	if got := services.Missing(map[string]string{"go": "golang", "not-here": "a b"}); !slices.Equal(got, []string{"a", "b"}) {
-		t.Errorf("packages: %q", got)
-	}
-}
