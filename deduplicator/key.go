@@ -1,14 +1,12 @@
 package deduplicator
 
 import (
-	"bytes"
-	"encoding/json"
 	"fmt"
-	"strconv"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
 )
 
 // KeyFunc returns the idempotency key of a message: the value that stays the
@@ -26,9 +24,16 @@ func FromMetadata(field string) KeyFunc {
 		if key := msg.Metadata.Get(field); key != "" {
 			return key, nil
 		}
-		return "", fmt.Errorf("%w: metadata field %q is missing or empty", ErrNoKey, field)
+		missing := extract.MissingField(msg.Metadata, field)
+		if msg.UUID != "" && msg.Metadata.Get(cqrsNameField) != "" {
+			missing = fmt.Errorf("%w; the idempotency key of a cqrs command or event is deduplicator.FromUUID()", missing)
+		}
+		return "", extract.Failure(ErrNoKey, missing)
 	}
 }
+
+// cqrsNameField is the only metadata field that the marshalers of Watermill's cqrs component set.
+const cqrsNameField = "name"
 
 // FromUUID returns a KeyFunc that reads the message's UUID. It tells copies that
 // the broker made; it protects from a producer that sends again only if that
@@ -81,61 +86,54 @@ func FirstOf(keys ...KeyFunc) KeyFunc {
 // Pointer (RFC 6901), such as "/order/id". A number's key is its text in the
 // payload. A string with U+FFFD, which encoding/json puts in the place of what is not
 // Unicode, is no key.
-func FromJSON(field string) KeyFunc {
-	pointer := field
-	if !strings.HasPrefix(field, "/") {
-		pointer = "/" + escape.Replace(field)
-	}
+//
+// The payload must be plain JSON in UTF-8. For other forms the error names the form; see [FromWrappedJSON].
+func FromJSON(field string) KeyFunc { return fromPath(extract.PlainPath(field)) }
+
+// FromWrappedJSON is like [FromJSON], but also reads JSON that is
+//
+//   - preceded by a byte order mark, or encoded in UTF-16;
+//   - in a Confluent Schema Registry frame;
+//   - inside a JSON string, as text or in base64. The pointer continues into the string, so "/Message/id" reads
+//     the id of an event in an SNS envelope.
+//
+// Where both functions find a key, it is the same. A payload with several JSON documents is an error. The handler
+// still receives the payload as it arrived.
+func FromWrappedJSON(field string) KeyFunc { return fromPath(extract.WrappedPath(field)) }
+
+func fromPath(path extract.Path) KeyFunc {
 	return func(msg *message.Message) (string, error) {
-		decoder := json.NewDecoder(bytes.NewReader(msg.Payload))
-		decoder.UseNumber()
-		var value any
-		if err := decoder.Decode(&value); err != nil {
-			return "", fmt.Errorf("%w: the payload is not JSON", ErrNoKey)
+		value, err := path.Read(msg.Payload)
+		if err != nil {
+			return "", extract.Failure(ErrNoKey, err)
 		}
-		value, ok := lookup(value, pointer)
-		if !ok {
-			return "", fmt.Errorf("%w: the payload has nothing at %q", ErrNoKey, field)
-		}
-		switch v := value.(type) {
-		case string:
-			if strings.ContainsRune(v, utf8.RuneError) { // in the place of what is not text: other keys have it too
-				return "", fmt.Errorf("%w: the payload at %q is not Unicode", ErrNoKey, field)
-			}
-			if v != "" {
-				return v, nil
-			}
-		case json.Number:
-			return v.String(), nil
-		}
-		return "", fmt.Errorf("%w: the payload at %q is not a number or non-empty string", ErrNoKey, field)
+		return value.Text, nil
 	}
 }
 
-var (
-	escape   = strings.NewReplacer("~", "~0", "/", "~1")
-	unescape = strings.NewReplacer("~1", "/", "~0", "~")
-)
-
-func lookup(value any, pointer string) (any, bool) {
-	for _, token := range strings.Split(pointer[1:], "/") {
-		token = unescape.Replace(token)
-		switch v := value.(type) {
-		case map[string]any:
-			next, ok := v[token]
-			if !ok {
-				return nil, false
-			}
-			value = next
-		case []any:
-			i, err := strconv.ParseUint(token, 10, 31)
-			if err != nil || int(i) >= len(v) {
-				return nil, false
-			}
-			value = v[i]
-		default:
-			return nil, false
+// Normalize returns a KeyFunc that gives the usual spellings of one id the same key. Without it, keys and entities
+// are compared as bytes. It
+//
+//   - removes surrounding white space, a byte order mark and one pair of double quotes;
+//   - writes a UUID in lower case with hyphens, without braces or "urn:uuid:";
+//   - writes a whole floating-point number, such as 7.0 or 1.000001e+06, as an integer.
+//
+// Everything else is kept, including leading zeros and the case of other ids. A blank id is an error, and so is a
+// floating-point number of 2^53 or more, which several ids may have been rounded to. It is meant for text: do not
+// apply it to binary ids. With [FromParts], wrap each part.
+//
+// Adding Normalize to a running service changes the keys that were not canonical, so duplicates of those messages
+// are no longer recognized.
+func Normalize(key KeyFunc) KeyFunc {
+	return func(msg *message.Message) (string, error) {
+		id, err := key(msg)
+		if err != nil {
+			return "", err
 		}
+		id, err = extract.Normalize(id)
+		if err != nil {
+			return "", extract.Failure(ErrNoKey, err)
+		}
+		return id, nil
 	}
-	return value, true
 }

@@ -2,11 +2,14 @@ package deduplicator
 
 import (
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
 )
 
 // TimeFunc returns when a message was first published. The zero time means that
@@ -17,7 +20,8 @@ import (
 // is sent again, from a dead letter queue for example, makes an old message new.
 type TimeFunc func(msg *message.Message) (time.Time, error)
 
-// TimeFromMetadata returns a TimeFunc that reads a metadata field in RFC 3339.
+// TimeFromMetadata returns a TimeFunc that reads a metadata field in RFC 3339, or in another common spelling
+// with a UTC offset, such as "2026-03-01 10:00:00+00" or an HTTP date.
 // The time is zero where the field is missing or empty.
 func TimeFromMetadata(field string) TimeFunc {
 	return func(msg *message.Message) (time.Time, error) {
@@ -25,11 +29,60 @@ func TimeFromMetadata(field string) TimeFunc {
 		if value == "" {
 			return time.Time{}, nil
 		}
-		t, err := time.Parse(time.RFC3339Nano, value)
+		t, err := extract.Time(value)
 		if err != nil {
-			return time.Time{}, fmt.Errorf("%w: metadata field %q is not in RFC 3339", ErrTooOld, field)
+			return time.Time{}, extract.Failure(ErrTooOld, fmt.Errorf("metadata field %q is not in RFC 3339: %w", field, err))
 		}
 		return t, nil
+	}
+}
+
+// TimeFromJSON returns a TimeFunc that finds a value like [FromWrappedJSON] and parses it like [TimeFromMetadata].
+// A missing value is an error. For a number, use [TimeFromUnix].
+func TimeFromJSON(field string) TimeFunc {
+	return parsedTime(FromWrappedJSON(field), func(text string) (time.Time, error) {
+		parsed, err := extract.Time(text)
+		if err != nil {
+			return time.Time{}, fmt.Errorf("the payload at %q is not in RFC 3339: %w", field, err)
+		}
+		return parsed, nil
+	})
+}
+
+// TimeFromUnix returns a TimeFunc that reads value as a decimal number of units since 1970, with or without a
+// fraction. Unit is time.Second, Millisecond, Microsecond or Nanosecond. A missing value is an error, and so is a
+// time outside the years 1980 to 2200, which catches a producer that uses another unit.
+func TimeFromUnix(value KeyFunc, unit time.Duration) TimeFunc {
+	return parsedTime(value, func(text string) (time.Time, error) { return extract.UnixTime(text, unit) })
+}
+
+// TimeFromLayout returns a TimeFunc that parses value with [time.ParseInLocation], for times without a UTC offset or
+// in a local format. A missing value or a nil location is an error. Local times repeat when daylight saving time
+// ends, so they make poor versions.
+func TimeFromLayout(value KeyFunc, layout string, location *time.Location) TimeFunc {
+	return parsedTime(value, func(text string) (time.Time, error) {
+		if location == nil {
+			return time.Time{}, errors.New("the location of TimeFromLayout is nil: give one, such as time.UTC")
+		}
+		parsed, err := time.ParseInLocation(layout, text, location)
+		if err != nil { // The parser's own error would quote the value.
+			return time.Time{}, fmt.Errorf("the time does not match the layout %q", layout)
+		}
+		return parsed, nil
+	})
+}
+
+func parsedTime(value KeyFunc, parse func(text string) (time.Time, error)) TimeFunc {
+	return func(msg *message.Message) (time.Time, error) {
+		text, err := value(msg)
+		if err != nil {
+			return time.Time{}, extract.Failure(ErrTooOld, err)
+		}
+		parsed, err := parse(text)
+		if err != nil {
+			return time.Time{}, extract.Failure(ErrTooOld, err)
+		}
+		return parsed, nil
 	}
 }
 
@@ -44,7 +97,8 @@ func TimeFromUUIDv7(key KeyFunc) TimeFunc {
 		}
 		raw, err := hex.DecodeString(strings.ReplaceAll(text, "-", ""))
 		if err != nil || len(raw) != 16 || raw[6]>>4 != 7 || raw[8]>>6 != 0b10 {
-			return time.Time{}, fmt.Errorf("%w: the key is not a UUID of version 7", ErrTooOld)
+			return time.Time{}, extract.Failure(ErrTooOld,
+				errors.New("the key is not a UUID of version 7 (Normalize removes quotes, braces and urn:uuid:)"))
 		}
 		var milliseconds int64
 		for _, b := range raw[:6] {
@@ -76,7 +130,7 @@ func TimeFromULID(key KeyFunc) TimeFunc {
 			}
 		}
 		if !valid {
-			return time.Time{}, fmt.Errorf("%w: the key is not a ULID", ErrTooOld)
+			return time.Time{}, extract.Failure(ErrTooOld, errors.New("the key is not a ULID"))
 		}
 		return time.UnixMilli(milliseconds), nil
 	}

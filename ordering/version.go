@@ -3,9 +3,14 @@ package ordering
 import (
 	"database/sql"
 	"fmt"
+	"regexp"
 	"strconv"
+	"strings"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
 )
 
 // MaxVersion is the highest version, 2^62: it leaves room for nanoseconds since 1970. A
@@ -23,7 +28,7 @@ func VersionFromMetadata(field string) VersionFunc {
 	return func(msg *message.Message) (int64, error) {
 		text := msg.Metadata.Get(field)
 		if text == "" {
-			return 0, fmt.Errorf("%w: metadata field %q is missing or empty", ErrInvalidVersion, field)
+			return 0, extract.Failure(ErrInvalidVersion, extract.MissingField(msg.Metadata, field))
 		}
 		version, err := ParseVersion(text)
 		if err != nil {
@@ -33,17 +38,96 @@ func VersionFromMetadata(field string) VersionFunc {
 	}
 }
 
-// ParseVersion parses a version: decimal digits without sign, space or leading
-// zeros, at most [MaxVersion]. It returns [ErrInvalidVersion] for anything else.
-func ParseVersion(text string) (int64, error) {
-	version, err := strconv.ParseInt(text, 10, 64)
-	if err != nil || version > MaxVersion || text[0] < '1' && text != "0" { // a sign, or a leading zero
-		if len(text) > 32 {
-			text = text[:32] + "…"
+// VersionFromJSON returns a VersionFunc that finds a value like deduplicator.FromWrappedJSON: a top-level field by
+// its name, or any value by its JSON Pointer. The value is a whole number, such as 7 or 7.0, or a string that
+// [ParseVersion] accepts. Anything else is [ErrInvalidVersion].
+func VersionFromJSON(field string) VersionFunc {
+	path := extract.WrappedPath(field)
+	return func(msg *message.Message) (int64, error) {
+		value, err := path.Read(msg.Payload)
+		if err != nil {
+			return 0, extract.Failure(ErrInvalidVersion, err)
 		}
-		return 0, fmt.Errorf("%w: %q must be a decimal integer from 0 to 2^62", ErrInvalidVersion, text)
+		if value.IsNumber && strings.ContainsAny(value.Text, ".eE") {
+			value.Text, err = extract.WholeFloat(value.Text)
+			if err != nil {
+				return 0, fmt.Errorf("%w: the payload at %q must be an integer: %w", ErrInvalidVersion, field, err)
+			}
+		}
+		version, ok := parseDigits(value.Text)
+		if !ok {
+			return 0, fmt.Errorf("%w: the payload at %q %s", ErrInvalidVersion, field, explainVersion(value.Text))
+		}
+		return version, nil
+	}
+}
+
+// VersionFrom returns a VersionFunc that parses the result of any extractor with [ParseVersion], such as that of
+// deduplicator.FirstOf or deduplicator.Normalize. Every error is [ErrInvalidVersion].
+func VersionFrom(value func(*message.Message) (string, error)) VersionFunc {
+	return func(msg *message.Message) (int64, error) {
+		text, err := value(msg)
+		if err != nil {
+			return 0, extract.Failure(ErrInvalidVersion, err)
+		}
+		return ParseVersion(text)
+	}
+}
+
+// VersionFromTime returns a VersionFunc whose version is a timestamp in nanoseconds since 1970. Timestamp is usually
+// a deduplicator.TimeFunc. A missing time, or one before 1970 or after February 2116, is [ErrInvalidVersion].
+//
+// Prefer a counter if the producer has one. Of two events with the same timestamp, RejectStale drops the second, and
+// it also drops a newer event from a producer whose clock is behind.
+func VersionFromTime(timestamp func(*message.Message) (time.Time, error)) VersionFunc {
+	earliest, latest := time.Unix(0, 0), time.Unix(0, MaxVersion)
+	return func(msg *message.Message) (int64, error) {
+		at, err := timestamp(msg)
+		switch {
+		case err != nil:
+			return 0, extract.Failure(ErrInvalidVersion, err)
+		case at.IsZero():
+			return 0, fmt.Errorf("%w: the message has no timestamp", ErrInvalidVersion)
+		case at.Before(earliest) || at.After(latest):
+			return 0, fmt.Errorf("%w: the timestamp is in %d, must be from 1970 to February 2116", ErrInvalidVersion, at.Year())
+		}
+		return at.UnixNano(), nil
+	}
+}
+
+// ParseVersion parses a version: decimal digits without sign or space, at most [MaxVersion]. Leading zeros are
+// padding, so "010" is ten. It returns [ErrInvalidVersion] for anything else.
+func ParseVersion(text string) (int64, error) {
+	version, ok := parseDigits(text)
+	if !ok {
+		shown := text
+		if len(shown) > 32 {
+			shown = shown[:32] + "…"
+		}
+		return 0, fmt.Errorf("%w: %q %s", ErrInvalidVersion, shown, explainVersion(text))
 	}
 	return version, nil
+}
+
+func parseDigits(text string) (int64, bool) {
+	version, err := strconv.ParseInt(text, 10, 64)
+	return version, err == nil && version <= MaxVersion && text[0] != '+' && text[0] != '-'
+}
+
+var startsWithDate = regexp.MustCompile(`^\d{4}-\d\d-\d\d`)
+
+// explainVersion states the rule that text breaks, and names the function that reads it if there is one.
+func explainVersion(text string) string {
+	const rule = "must be a decimal integer from 0 to 2^62"
+	if startsWithDate.MatchString(text) {
+		return rule + ": read a timestamp with ordering.VersionFromTime"
+	}
+	if normalized, err := extract.Normalize(text); err == nil {
+		if _, ok := parseDigits(normalized); ok {
+			return rule + ": read this spelling with ordering.VersionFrom and deduplicator.Normalize"
+		}
+	}
+	return rule
 }
 
 // RequireApplied turns the result of a conditional update in the handler's own
@@ -54,6 +138,9 @@ func ParseVersion(text string) (int64, error) {
 //
 // An error of the statement comes back as it was. It also says stale for an
 // entity that has no row yet: insert it first, for example with version -1.
+//
+// ErrStale rolls back the whole transaction. In a cqrs event group, that includes the writes of the other handlers:
+// there, return nil instead of ErrStale.
 func RequireApplied(result sql.Result, err error) error {
 	if err != nil {
 		return err

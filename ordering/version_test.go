@@ -17,13 +17,14 @@ func TestParseVersionB80(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]int64{
 		"0": 0, "1": 1, "9": 9, "10": 10, "999": 999, "1000": 1000, "4611686018427387904": ordering.MaxVersion,
+		"007": 7, "010": 10, "00": 0, "00000000000000000000000042": 42,
 	} {
 		if got, err := ordering.ParseVersion(text); got != want || err != nil {
 			t.Errorf("%q: %d, %v", text, got, err)
 		}
 	}
 	for _, text := range []string{
-		"", "010", "00", "-1", "-0", "+1", "1e3", "1.0", "0x10", "0b1", "1_000", " 1", "1 ", "1\n", "1\x00", "ten", "١", "１",
+		"", "-1", "-0", "+1", "1e3", "1.0", "0x10", "0b1", "1_000", " 1", "1 ", "1\n", "1\x00", "ten", "١", "１",
 		"4611686018427387905", "9223372036854775807", "9223372036854775808", "18446744073709551616", strings.Repeat("9", 100_000),
 	} {
 		got, err := ordering.ParseVersion(text)
@@ -55,7 +56,7 @@ func FuzzParseVersion(f *testing.F) {
 	f.Add("010")
 	f.Fuzz(func(t *testing.T, text string) {
 		version, err := ordering.ParseVersion(text)
-		if err == nil && (version < 0 || fmt.Sprint(version) != text) {
+		if err == nil && (version < 0 || strings.TrimLeft(fmt.Sprint(version), "0") != strings.TrimLeft(text, "0")) {
 			t.Errorf("%q is %d", text, version)
 		}
 	})
