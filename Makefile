@@ -2,6 +2,7 @@
 # tests need are started where they are not running: see tests/services.
 
 STATICCHECK = go run honnef.co/go/tools/cmd/staticcheck@v0.8.2
+GOLANGCI    = go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 GOVULNCHECK = go run golang.org/x/vuln/cmd/govulncheck@v1.9.0
 SERVICES    = go run ./tests/services
 
@@ -16,7 +17,7 @@ test: SHELL = /bin/bash -o pipefail
 # A server that is missing is a failure, and no reason to leave tests out.
 test test-long test-matrix: export TEST_REQUIRE_SERVERS = 1
 
-.PHONY: test test-long test-matrix test-cluster test-fast bench screenshots services services-stop lint lint-static vuln orders
+.PHONY: test test-long test-matrix test-cluster test-fast bench screenshots services services-stop lint lint-static lint-new vuln orders
 
 ## test: all tests on the real servers, those of the library with the race detector; test-long has it for the others.
 ## Most of them wait for a server or a pause, so more run at a time than there are processors.
@@ -77,14 +78,20 @@ services-stop:
 orders:
 	$(SERVICES) run -- sh -ec 'for b in "$$TEST_KAFKA_BROKERS" "$$TEST_AMQP_URL"; do for d in "$$TEST_POSTGRES_DSN" "$$TEST_MARIADB_DSN"; do go run ./examples/orders -broker "$$b" -db "$$d"; done; done'
 
-## lint: gofmt, vet, staticcheck, tidy go.mod files, known vulnerabilities
+## lint: gofmt, vet, staticcheck, golangci-lint, tidy go.mod files, known vulnerabilities
 lint: lint-static vuln
 
+# go vet and staticcheck cover all code here, so golangci-lint need not repeat them, which would take most of its time.
 lint-static:
 	@test -z "$$(gofmt -l .)" || { echo "gofmt is needed for:"; gofmt -l .; exit 1; }
 	go vet $(PACKAGES)
 	$(STATICCHECK) $(PACKAGES)
+	$(GOLANGCI) run --disable govet,staticcheck,unused $(PACKAGES)
 	for m in $(MODULES); do (cd $$m && GOWORK=off go mod tidy -diff) || exit 1; done
+
+## lint-new: golangci-lint on the code that is new since 6722ff1; PACKAGES=./middleware selects a package
+lint-new:
+	$(GOLANGCI) run $(PACKAGES)
 
 vuln:
 	for m in $(MODULES); do (cd $$m && $(GOVULNCHECK) ./...) || exit 1; done
