@@ -17,7 +17,7 @@ test: SHELL = /bin/bash -o pipefail
 # A server that is missing is a failure, and no reason to leave tests out.
 test test-long test-matrix: export TEST_REQUIRE_SERVERS = 1
 
-.PHONY: test test-long test-matrix test-cluster test-fast bench screenshots services services-stop lint lint-static lint-new vuln orders
+.PHONY: test test-long test-matrix test-cluster test-fast sim compat bench screenshots services services-stop lint lint-static lint-new vuln orders
 
 ## test: all tests on the real servers, those of the library with the race detector; test-long has it for the others.
 ## Most of them wait for a server or a pause, so more run at a time than there are processors.
@@ -53,6 +53,11 @@ test-cluster:
 ## test-fast: the tests that need no server
 test-fast:
 	go test -count=1 ./deduplicator/... ./internal/... ./middleware/... ./ordering/... ./examples/... ./examples/querylayers/...
+
+## sim: the plugin under seeded faults in virtual time, on all processors and with no server (SIM_SCHEDULES, SIM_SEED)
+sim: export SIM_SCHEDULES ?= 20000
+sim:
+	go test -count=1 -timeout 0 -v ./tests/sim
 
 ## bench: the speed of protected handlers relative to bare ones, also with RabbitMQ and Kafka, with many keys (BENCH_KEYS), with a transaction open elsewhere
 ## (BENCH_MESSAGES), and at 1 ms more per round trip; that of other libraries; deleting old keys; the choice of a shard; how long people wait when 100,000 messages are held

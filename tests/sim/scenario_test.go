@@ -1,0 +1,166 @@
+package sim_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strconv"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// Random scenarios are small: many short schedules find more than a few long ones, and their histories are readable.
+const (
+	shardCount      = 2
+	entityCount     = 4
+	eventsPerEntity = 5
+	faultPeriod     = 8 * time.Second // longer than it takes instances to give up on a silent one
+)
+
+// scenario is the input of one schedule.
+type scenario struct {
+	seed      uint64
+	instances int
+	service   service
+	rates     rates
+	traffic   []publication // in the order of time
+	calmAfter time.Duration // when faults and planned failures are over
+}
+
+// service is how all instances are configured.
+type service struct {
+	guard        guard
+	groups       int  // 0 is off
+	noPrefetch   bool // the subscriber delivers one message of a shard at a time, as Watermill's own do
+	sharedOutput bool // each effect has a second output, for an entity that all shards share
+}
+
+type guard string
+
+const (
+	noGuard     guard = "none"
+	keepOrder   guard = "KeepOrder"
+	sequence    guard = "Sequence"
+	rejectStale guard = "RejectStale"
+)
+
+// rates are the probabilities of faults, per opportunity.
+type rates struct{ cut, crash, stall, handler, publish, disturbance float64 }
+
+type event struct {
+	id, entity   string
+	number       int // within its entity, from 1
+	shard        int
+	partitionKey string
+	failsUntil   time.Duration
+	failure      error // what the handler returns until then
+}
+
+// publication puts an event on the broker. An event with several of them has duplicates.
+type publication struct {
+	at    time.Duration
+	event *event
+}
+
+func newEvent(entity, number int) *event {
+	name := "e" + strconv.Itoa(entity)
+	return &event{
+		id: name + "-" + strconv.Itoa(number), entity: name, number: number,
+		shard: entity % shardCount, partitionKey: name,
+	}
+}
+
+func (e *event) String() string { return e.id }
+
+func (e *event) message() *message.Message {
+	msg := message.NewMessage(e.id, []byte(e.id))
+	msg.Metadata.Set("entity", e.entity)
+	msg.Metadata.Set("number", strconv.Itoa(e.number))
+	if e.partitionKey != "" {
+		msg.Metadata.Set(ordering.PartitionKeyMetadata, e.partitionKey)
+	}
+	return msg
+}
+
+func (s scenario) String() string {
+	return fmt.Sprintf("seed %d, %d instances, service %+v, rates %+v", s.seed, s.instances, s.service, s.rates)
+}
+
+func (s service) options() []middleware.Option {
+	var options []middleware.Option
+	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
+	switch s.guard {
+	case keepOrder:
+		options = append(options, middleware.KeepOrder(entity))
+	case sequence:
+		options = append(options, middleware.Sequence(entity, number))
+	case rejectStale:
+		options = append(options, middleware.RejectStale(entity, number))
+	}
+	if s.groups > 0 {
+		options = append(options, middleware.Groups(s.groups))
+	}
+	return options
+}
+
+func oneOf[T any](random *rand.Rand, choices ...T) T { return choices[random.IntN(len(choices))] }
+
+func randomScenario(seed uint64) scenario {
+	random := rand.New(rand.NewPCG(seed, 0))
+	// Each kind of fault is off in a third of the schedules, because one kind can mask the damage of another.
+	rate := func(highest float64) float64 { return oneOf(random, 0, highest/2, highest) }
+	s := scenario{
+		seed:      seed,
+		instances: 2,
+		calmAfter: faultPeriod,
+		rates: rates{
+			cut: rate(0.12), crash: rate(0.01), stall: rate(0.06),
+			handler: rate(0.2), publish: rate(0.3), disturbance: rate(0.3),
+		},
+		service: service{
+			guard:        oneOf(random, noGuard, keepOrder, keepOrder, sequence, rejectStale),
+			groups:       oneOf(random, 0, 0, 3, 8),
+			noPrefetch:   random.IntN(8) == 0,
+			sharedOutput: random.IntN(4) == 0,
+		},
+	}
+	s.traffic = randomTraffic(random, s.service)
+	return s
+}
+
+// randomTraffic returns bursts of events with duplicates. They are out of order unless the guard relies on the broker.
+func randomTraffic(random *rand.Rand, service service) []publication {
+	var events []*event
+	var last [entityCount]int
+	for _, n := range random.Perm(entityCount * eventsPerEntity) {
+		entity := n % entityCount
+		last[entity]++
+		e := newEvent(entity, last[entity])
+		if random.IntN(8) == 0 {
+			e.failsUntil, e.failure = time.Duration(random.Int64N(int64(faultPeriod))), errHandler
+		}
+		events = append(events, e)
+		if random.IntN(5) == 0 {
+			events = append(events, oneOf(random, events...))
+		}
+	}
+	if service.guard != keepOrder {
+		for range oneOf(random, 2, len(events)) {
+			a, b := random.IntN(len(events)), random.IntN(len(events))
+			events[a], events[b] = events[b], events[a]
+		}
+	}
+
+	traffic := make([]publication, len(events))
+	var at time.Duration
+	for i, e := range events {
+		if random.IntN(6) == 0 {
+			at += time.Duration(random.Int64N(int64(faultPeriod / 5)))
+		}
+		traffic[i] = publication{at, e}
+	}
+	return traffic
+}
