@@ -48,6 +48,8 @@ func main() {
 	defer os.RemoveAll(dir) //nolint:errcheck // the system cleans that directory too
 	dsn := "file:" + filepath.Join(dir, "shop.db") + "?_txlock=immediate&_pragma=busy_timeout(10000)&_pragma=journal_mode(WAL)"
 	db := must(sql.Open("sqlite", dsn))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
 	must(db.Exec("CREATE TABLE work (handler text, order_id text, event text)"))
 	store := must(deduplicator.Open(ctx, db))
 

@@ -26,6 +26,8 @@ type Sold struct{ EventID, Product string }
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	router := message.NewDefaultRouter(logger)
 	store := must(deduplicator.Open(ctx, db))
 	router.AddPlugin(plugin.SignalsHandler, middleware.Deduplicate(store, deduplicator.FromJSON("EventID")))

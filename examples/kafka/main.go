@@ -23,6 +23,8 @@ import (
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	sub := must(kafkashard.NewSubscriber(kafkashard.Config{Brokers: []string{os.Getenv("KAFKA_BROKER")}, Group: "shop"}, logger))
 	router := message.NewDefaultRouter(logger)
 

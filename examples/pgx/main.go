@@ -23,7 +23,9 @@ import (
 
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	pool := must(pgxpool.New(ctx, os.Getenv("POSTGRES_DSN")))
+	config := must(pgxpool.ParseConfig(os.Getenv("POSTGRES_DSN")))
+	config.MaxConns = 20 // The default is the number of CPUs, or 4 if that is more.
+	pool := must(pgxpool.NewWithConfig(ctx, config))
 	sub := must(amqp.NewSubscriber(amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL")), logger))
 	router := message.NewDefaultRouter(logger)
 	store := must(pgxstore.Open(ctx, pool)) // instead of deduplicator.Open

@@ -25,6 +25,8 @@ import (
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	config := amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL"))
 	config.Publish.ConfirmDelivery = true // a message is sent when RabbitMQ has it
 	pub, sub := must(amqp.NewPublisher(config, logger)), must(amqp.NewSubscriber(config, logger))

@@ -24,6 +24,8 @@ import (
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	sub := must(amqpshard.NewSubscriber(amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "shop"}, logger))
 	router := message.NewDefaultRouter(logger)
 

@@ -23,6 +23,8 @@ import (
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	sub := must(amqp.NewSubscriber(amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL")), logger))
 	router := message.NewDefaultRouter(logger)
 	router.AddPlugin(plugin.SignalsHandler)
