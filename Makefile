@@ -1,5 +1,4 @@
-# Everything here works from a fresh clone with Go 1.26 or newer. The servers that
-# tests need are started where they are not running: see tests/services.
+# Everything here works from a fresh clone with Go 1.26 or newer. CONTRIBUTING.md says where the servers come from.
 
 STATICCHECK = go run honnef.co/go/tools/cmd/staticcheck@v0.8.2
 GOLANGCI    = go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
@@ -7,23 +6,44 @@ GOVULNCHECK = go run golang.org/x/vuln/cmd/govulncheck@v1.9.0
 SERVICES    = go run ./tests/services
 
 PACKAGES = ./... ./examples/... ./examples/querylayers/... ./tests/...
-STORES   = ./internal/... ./deduplicator/... ./middleware/... ./ordering/...
+SERVERS  = postgres mariadb amqp amqp4 kafka redis chromium
 MODULES  = . examples examples/querylayers tests
 
 # V62: most tests were in other folders than what they test. The core's own ones cover 70 % of it or more.
 COVERED = { print; fflush() } /(core|middleware|deduplicator|ordering)\t.*coverage: [0-6]?[0-9]\./ { low = 1 } END { if (low) print "FAIL: tests beside the core cover less than 70 % of it"; exit low }
-test: SHELL = /bin/bash -o pipefail
+test-library: SHELL = /bin/bash -o pipefail
 
-# A server that is missing is a failure, and no reason to leave tests out.
-test test-long test-matrix: export TEST_REQUIRE_SERVERS = 1
+# A missing server is a failure, except for make test outside CI, which lists what it skipped.
+REQUIRE = 1
+test: REQUIRE = $(filter-out false 0,$(CI))
+test-fast: REQUIRE =
+ifeq ($(origin TEST_REQUIRE_SERVERS),undefined)
+export TEST_REQUIRE_SERVERS = $(REQUIRE)
+endif
 
+# Most tests wait for a server or a timer, so more run at once than there are processors. The lint targets run vet.
+GOTEST = go test -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
+JOBS  ?= 3
+
+.PHONY: compile test-library test-integration
 .PHONY: test test-long test-matrix test-cluster test-fast sim compat bench screenshots services services-stop lint lint-static lint-new vuln orders
 
-## test: all tests on the real servers, those of the library with the race detector; test-long has it for the others.
-## Most of them wait for a server or a pause, so more run at a time than there are processors.
-test:
-	$(SERVICES) run postgres mariadb amqp amqp4 kafka redis chromium -- sh -ec \
-		'go test -race -cover -count=1 -parallel 6 -timeout 15m ./...; go test -count=1 -parallel 6 -timeout 15m ./examples/... ./examples/querylayers/... ./tests/...' | awk '$(COVERED)'
+## test: all tests on real servers. TESTFLAGS go to go test; JOBS is how many integration packages run at once.
+test: compile
+	$(SERVICES) run $(SERVERS) -- $(MAKE) --no-print-directory --keep-going -j2 test-library test-integration
+
+# Compiling first keeps the compiler from starving tests that wait with a timeout.
+compile:
+	go list -export -test $(PACKAGES) > /dev/null
+	go list -export -test -race ./... > /dev/null
+
+# Coverage is enforced only where no server may be missing.
+test-library:
+	$(GOTEST) -race -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
+
+# The slowest packages are named first so that they start first.
+test-integration:
+	$(GOTEST) -p $(JOBS) ./tests/system ./tests/amqp ./tests/kafka $(filter-out ./...,$(PACKAGES))
 
 ## test-long: more of what is random: instances, brokers and databases killed under load (CHAOS_ROUNDS of CHAOS_EVENTS,
 ## CHAOS_SEED; RULES_RUNS of RULES_EVENTS, RULES_SEED; FAILOVER_EVENTS; GALERA_MESSAGES), the code without one of its rules each, the whole model, keys (FUZZ_TIME)
@@ -41,10 +61,10 @@ test-long:
 	PUBSUB_LONG=1 $(SERVICES) run postgres mariadb amqp amqp4 kafka -- go test -race -count=1 -timeout 60m ./tests/kafka ./tests/sqlshard ./tests/system
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -fuzz FuzzKeys -fuzztime $(FUZZ_TIME) -fuzzminimizetime 10x ./internal/core
 
-## test-matrix: what uses a database, on PostgreSQL 17 with MySQL, and with MariaDB 11 (chroots of Debian trixie and sid: root, 2 GB)
+## test-matrix: every supported version of the databases and RabbitMQ, JOBS at a time. ROWS selects some by prefix,
+## as in ROWS="postgres@14 mysql". RabbitMQ 4.3 and MariaDB 11.8 need root and debootstrap.
 test-matrix:
-	TEST_MATRIX=mysql $(SERVICES) run postgres17 mysql amqp amqp4 kafka redis -- go test -race -count=1 -p 2 -timeout 30m $(STORES) ./tests/system
-	$(SERVICES) run postgres17 mariadb11 redis -- go test -race -count=1 -p 2 -timeout 30m $(STORES)
+	$(SERVICES) matrix -jobs $(JOBS) $(ROWS)
 
 ## test-cluster: nodes of clusters are killed, stand still and are restarted under load
 test-cluster:
@@ -75,13 +95,13 @@ screenshots:
 
 ## services, services-stop: start the real servers and leave them running; stop them
 services:
-	$(SERVICES) up
+	$(SERVICES) up $(SERVERS)
 services-stop:
 	$(SERVICES) down
 
 ## orders: the demonstration on the four pairs of real servers
 orders:
-	$(SERVICES) run -- sh -ec 'for b in "$$TEST_KAFKA_BROKERS" "$$TEST_AMQP_URL"; do for d in "$$TEST_POSTGRES_DSN" "$$TEST_MARIADB_DSN"; do go run ./examples/orders -broker "$$b" -db "$$d"; done; done'
+	$(SERVICES) run -- sh -ec 'for b in "kafka://$$TEST_KAFKA_BROKERS" "$$TEST_AMQP_URL"; do for d in "$$TEST_POSTGRES_DSN" "$$TEST_MARIADB_DSN"; do BROKER_URL="$$b" go run ./examples/orders -db "$$d"; done; done'
 
 ## lint: gofmt, vet, staticcheck, golangci-lint, tidy go.mod files, known vulnerabilities
 lint: lint-static vuln

@@ -1,9 +1,16 @@
-# The servers that go run ./tests/services starts where it cannot install them.
-# Variables: TEST_POSTGRES_DSN TEST_MARIADB_DSN TEST_AMQP_URL TEST_AMQP_MANAGEMENT_URL TEST_AMQP4_URL TEST_AMQP4_MANAGEMENT_URL TEST_KAFKA_BROKERS TEST_REDIS_ADDR; with the ports below none needs to be set.
+# Optional servers for the tests, for systems other than Linux. Nothing starts or finds them automatically:
+#
+#   docker compose up --detach --wait
+#   export TEST_POSTGRES_DSN='postgres://postgres@127.0.0.1:5432/postgres?sslmode=disable'
+#   export TEST_MARIADB_DSN='root@tcp(127.0.0.1:3306)/test?parseTime=true'
+#   export TEST_AMQP_URL=amqp://guest:guest@127.0.0.1:5672/ TEST_AMQP_MANAGEMENT_URL=http://guest:guest@127.0.0.1:15672
+#   export TEST_AMQP4_URL=amqp://guest:guest@127.0.0.1:5673/ TEST_AMQP4_MANAGEMENT_URL=http://guest:guest@127.0.0.1:15673
+#   export TEST_KAFKA_BROKERS=127.0.0.1:9092 TEST_REDIS_ADDR=127.0.0.1:6379
+#   make test
 services:
   postgres:
     image: postgres:15
-    command: [postgres, -c, max_connections=300]
+    command: [postgres, -c, max_connections=500]
     environment:
       POSTGRES_HOST_AUTH_METHOD: trust
     ports: ["127.0.0.1:5432:5432"]
@@ -15,7 +22,7 @@ services:
 
   mariadb:
     image: mariadb:10.11
-    command: [mariadbd, --max-connections=300]
+    command: [mariadbd, --max-connections=500]
     environment:
       MARIADB_ALLOW_EMPTY_ROOT_PASSWORD: "1"
       MARIADB_DATABASE: test
@@ -39,7 +46,7 @@ services:
       retries: 24
 
   amqp4:
-    image: rabbitmq:4.0-management
+    image: rabbitmq:4.2-management
     command:
       - sh
       - -c

@@ -21,6 +21,7 @@ const usage = `usage: go run ./tests/services COMMAND
   status [NAME...]            show what is running
   install [NAME...]           download servers without starting them
   run [NAME...] -- PROGRAM    start servers, run PROGRAM, stop them and list what was skipped
+  matrix [-jobs N] [ROW...]   test all supported versions, or those whose names begin with ROW
 
 NAME is postgres, mariadb, amqp, kafka, redis (these five by default), amqp4, mysql, prometheus or chromium.
 SQL databases and RabbitMQ take a version, as in postgres@14, mysql@8.0 or amqp4@4.3.`
@@ -46,6 +47,9 @@ func command(ctx context.Context, args []string) error {
 	m.Log(logLine)
 
 	verb, args := args[0], args[1:]
+	if verb == "matrix" {
+		return runMatrix(ctx, m, args)
+	}
 	var program []string
 	if verb == "run" {
 		i := slices.Index(args, "--")

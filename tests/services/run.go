@@ -93,7 +93,7 @@ func skipReport(servers []services.Server, skipLog string) string {
 	// A test only knows that a variable is unset, so the reason for the failed start takes precedence.
 	for _, server := range servers {
 		if server.Err != nil {
-			reasons[string(server.Name)], _, _ = strings.Cut(server.Err.Error(), "\n")
+			reasons[string(server.Name.Server())], _, _ = strings.Cut(server.Err.Error(), "\n")
 		}
 	}
 	var report strings.Builder

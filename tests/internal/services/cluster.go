@@ -26,7 +26,7 @@ func NewCluster(t testing.TB, name Name, size int) []*Instance {
 		in.cluster = c
 		c.nodes = append(c.nodes, in)
 	}
-	if name.server() == AMQP || name.server() == AMQP4 {
+	if name.Server() == AMQP || name.Server() == AMQP4 {
 		c.names = newInstance(ctx, t, name)
 		if err := c.names.register(); err != nil {
 			t.Fatalf("services: start epmd: %v", err)

@@ -229,7 +229,7 @@ func postgresArgs(in *Instance) []string {
 	return []string{
 		"-D", in.data(), "-p", in.port(0), "-c", "listen_addresses=127.0.0.1",
 		// A socket in the state folder could exceed the 107 bytes that a path may have.
-		"-c", "unix_socket_directories=", "-c", "max_connections=300",
+		"-c", "unix_socket_directories=", "-c", "max_connections=500",
 		// As much as InnoDB has. The default is 128 MB, and some virtual machines empty the system's cache.
 		"-c", "shared_buffers=2GB",
 	}
@@ -261,7 +261,7 @@ func mysqlCommand(in *Instance, program string, more ...string) []string {
 		program, "--no-defaults", "--user=" + in.account(), "--datadir=" + in.data(), "--port=" + in.port(0), "--bind-address=127.0.0.1",
 		// Relative to the data folder: an absolute path could exceed 107 bytes.
 		"--socket=s.sock",
-		"--init-file=" + in.path("init.sql"), "--max-connections=300",
+		"--init-file=" + in.path("init.sql"), "--max-connections=500",
 		// InnoDB passes the system's cache by, so that a large table needs it all here.
 		"--innodb-buffer-pool-size=2G",
 	}, more...)

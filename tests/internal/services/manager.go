@@ -36,6 +36,7 @@ type Server struct {
 // Manager finds, starts and stops servers. It is safe for concurrent use, also
 // by several processes.
 type Manager struct {
+	root  string
 	state string
 	cache cache
 }
@@ -61,11 +62,14 @@ func Open(state string) (*Manager, error) {
 	if err != nil {
 		return nil, fmt.Errorf("services: %w", err)
 	}
-	return &Manager{state: state, cache: cache{dir: dir, download: true, log: func(string) {}}}, nil
+	return &Manager{root: root, state: state, cache: cache{dir: dir, download: true, log: func(string) {}}}, nil
 }
 
 // Log makes m report its progress. It must be called before anything else.
 func (m *Manager) Log(log func(text string)) { m.cache.log = log }
+
+// Repository returns the folder with go.work.
+func (m *Manager) Repository() string { return m.root }
 
 // StateFolder returns the folder with the servers' data and logs.
 func (m *Manager) StateFolder() string { return m.state }

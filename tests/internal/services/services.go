@@ -119,7 +119,7 @@ func NewInstance(t testing.TB, name Name, others ...*Instance) *Instance {
 
 func newInstance(ctx context.Context, t testing.TB, name Name) *Instance {
 	t.Helper()
-	need.Selected(t, string(name.server()))
+	need.Selected(t, string(name.Server()))
 	m, err := Open("")
 	if err != nil {
 		t.Fatalf("%v", err)

@@ -14,7 +14,8 @@ var versionSyntax = regexp.MustCompile(`^\d+(\.\d+)*$`)
 // fromSid lists the versions that come from Debian sid, because conda-forge lacks them.
 var fromSid = []Name{"amqp4@4.3", "mariadb@11.8"}
 
-func (n Name) server() Name {
+// Server returns the name without its version.
+func (n Name) Server() Name {
 	server, _, _ := strings.Cut(string(n), "@")
 	return Name(server)
 }
@@ -33,7 +34,7 @@ func versionVariable(server Name) string {
 }
 
 func (n Name) withChosenVersion() Name {
-	version := os.Getenv(versionVariable(n.server()))
+	version := os.Getenv(versionVariable(n.Server()))
 	if version == "" || n.version() != "" {
 		return n
 	}
@@ -51,7 +52,7 @@ func (def *definition) id() Name {
 // define returns the definition of a server, restricted to the version that name ends in.
 func define(name Name) (*definition, error) {
 	all := slices.Concat(definitions, clustered)
-	i := slices.IndexFunc(all, func(def *definition) bool { return def.name == name.server() })
+	i := slices.IndexFunc(all, func(def *definition) bool { return def.name == name.Server() })
 	if i < 0 {
 		return nil, fmt.Errorf("services: unknown server %q: use one of %v", name, All())
 	}

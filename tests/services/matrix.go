@@ -1,0 +1,139 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// matrix runs one set of test binaries against many server versions.
+type matrix struct {
+	root string // the repository
+	dir  string // binaries, logs and the servers' data
+}
+
+func runMatrix(ctx context.Context, manager *services.Manager, args []string) error {
+	flags := flag.NewFlagSet("matrix", flag.ContinueOnError)
+	jobs := flags.Int("jobs", 3, "how many rows run at once")
+	if err := flags.Parse(args); err != nil {
+		return err
+	}
+	if *jobs < 1 {
+		return fmt.Errorf("-jobs is %d: use 1 or more", *jobs)
+	}
+	rows, err := selectRows(flags.Args())
+	if err != nil {
+		return err
+	}
+	m := matrix{root: manager.Repository(), dir: filepath.Join(manager.StateFolder(), "matrix")}
+	if err := m.build(ctx, rows); err != nil {
+		return err
+	}
+
+	failures := make([]error, len(rows))
+	slots := make(chan struct{}, *jobs)
+	var running sync.WaitGroup
+	for i, r := range rows {
+		slots <- struct{}{}
+		if ctx.Err() != nil {
+			break
+		}
+		running.Go(func() {
+			defer func() { <-slots }()
+			begin, verdict := time.Now(), "ok"
+			passed, err := m.runRow(ctx, r)
+			if err != nil {
+				verdict, failures[i] = "FAIL", fmt.Errorf("%s: %w", r.version, err)
+			}
+			fmt.Printf("%-4s %-14s %4.0fs  %d passed\n", verdict, r.version, time.Since(begin).Seconds(), passed)
+		})
+	}
+	running.Wait()
+	return errors.Join(errors.Join(failures...), ctx.Err())
+}
+
+// build compiles each suite once, without the race detector: make test has that, and it does not depend on a version.
+func (m matrix) build(ctx context.Context, rows []row) error {
+	args := []string{"test", "-c", "-vet=off", "-o", filepath.Join(m.dir, "bin") + "/"}
+	for _, r := range rows {
+		for _, s := range r.suites {
+			if !slices.Contains(args, "./"+s.dir) {
+				args = append(args, "./"+s.dir)
+			}
+		}
+	}
+	cmd := exec.CommandContext(ctx, "go", args...)
+	cmd.Dir, cmd.Stdout, cmd.Stderr = m.root, os.Stdout, os.Stderr
+	return cmd.Run()
+}
+
+// runRow runs all suites of a row on servers of its own, and returns how many tests and subtests passed.
+func (m matrix) runRow(ctx context.Context, r row) (passed int, err error) {
+	manager, err := services.Open(filepath.Join(m.dir, string(r.version)))
+	if err != nil {
+		return 0, err
+	}
+	manager.Log(logLine)
+	servers := manager.Up(ctx, r.servers()...)
+	defer func() { err = errors.Join(err, discard(ctx, manager)) }()
+	if err := services.Errors(servers); err != nil {
+		return 0, err
+	}
+	log, err := os.Create(manager.StateFolder() + ".log")
+	if err != nil {
+		return 0, err
+	}
+
+	var only []string
+	for _, name := range r.servers() {
+		only = append(only, string(name.Server()))
+	}
+	env := append([]string{need.RequireVariable + "=1", need.OnlyVariable + "=" + strings.Join(only, ",")}, r.env...)
+	var failures []error
+	for _, s := range r.suites {
+		binary := filepath.Join(m.dir, "bin", filepath.Base(s.dir)+".test")
+		program := append([]string{binary, "-test.v", "-test.parallel=6", "-test.timeout=15m"}, s.flags...)
+		cmd := commandWith(ctx, manager, servers, program)
+		cmd.Dir, cmd.Env = filepath.Join(m.root, s.dir), append(cmd.Env, env...)
+		begin := time.Now()
+		out, runErr := cmd.CombinedOutput()
+		_, logErr := fmt.Fprintf(log, "%s# %s took %.1fs\n", out, s.dir, time.Since(begin).Seconds())
+		passed += strings.Count(string(out), "--- PASS")
+		if err := errors.Join(suiteError(string(out), runErr), logErr); err != nil {
+			failures = append(failures, fmt.Errorf("%s (see %s): %w", s.dir, log.Name(), err))
+		}
+	}
+	return passed, errors.Join(append(failures, log.Close())...)
+}
+
+// suiteError names the failed tests in a binary's output. A pattern that matches no test is a failure too.
+func suiteError(output string, runErr error) error {
+	failures := []error{runErr}
+	for line := range strings.Lines(output) {
+		if strings.HasPrefix(line, "--- FAIL") || strings.HasPrefix(line, "testing: warning: no tests to run") {
+			failures = append(failures, errors.New(strings.TrimSpace(line)))
+		}
+	}
+	return errors.Join(failures...)
+}
+
+// discard stops a row's servers and deletes their data, even if a signal has cancelled ctx.
+func discard(ctx context.Context, manager *services.Manager) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
+	defer cancel()
+	if err := manager.Down(ctx, manager.Known()...); err != nil {
+		return err
+	}
+	return os.RemoveAll(manager.StateFolder())
+}
