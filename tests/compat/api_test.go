@@ -1,0 +1,52 @@
+// Package compat_test checks that programs and data of earlier versions keep working. Run it with make compat.
+package compat_test
+
+import (
+	"go/types"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/exp/apidiff"
+	"golang.org/x/tools/go/packages"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+func TestAPIHasNoIncompatibleChange(t *testing.T) {
+	t.Parallel()
+	released, current := publicPackages(t, baseline.Checkout(t)), publicPackages(t, baseline.CurrentRoot(t))
+	reachable := newTypeComparison()
+	for path, before := range released {
+		after := current[path]
+		require.NotNil(t, after, "package %s was removed", path)
+		for _, change := range apidiff.Changes(before, after).Changes {
+			if !change.Compatible {
+				t.Errorf("%s: %s", path, change.Message)
+			}
+		}
+		reachable.comparePackages(before, after)
+	}
+	require.Empty(t, reachable.problems)
+	require.Contains(t, reachable.successors, baseline.Module+"/internal/core.Member", "Store's methods were not followed")
+}
+
+func publicPackages(t *testing.T, root string) map[string]*types.Package {
+	t.Helper()
+	config := &packages.Config{Context: t.Context(), Dir: root, Mode: packages.NeedName | packages.NeedTypes}
+	loaded, err := packages.Load(config, "./deduplicator/...", "./middleware/...", "./ordering/...")
+	require.NoError(t, err)
+	public := map[string]*types.Package{}
+	for _, p := range loaded {
+		require.Empty(t, p.Errors)
+		if p.Name != "main" && !isInternal(p.Types) {
+			public[p.PkgPath] = p.Types
+		}
+	}
+	return public
+}
+
+func isOurs(p *types.Package) bool { return p != nil && strings.HasPrefix(p.Path(), baseline.Module) }
+func isInternal(p *types.Package) bool {
+	return isOurs(p) && strings.Contains(p.Path()+"/", "/internal/")
+}

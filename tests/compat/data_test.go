@@ -1,0 +1,211 @@
+package compat_test
+
+import (
+	"bytes"
+	"context"
+	"database/sql"
+	"encoding/gob"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/compat/shop"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+// The baseline runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
+func TestBaselineDataIsContinued(t *testing.T) {
+	t.Parallel()
+	source := baseline.Checkout(t)
+	require.NoError(t, os.CopyFS(filepath.Join(source, "tests/compat/shop"), os.DirFS("shop")))
+	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "populate", "./tests/compat/shop/populate")
+
+	for _, variant := range []struct {
+		name     string
+		migrated bool
+	}{
+		{"in its own schema", false},
+		{"in the current schema", true}, // as after a deploy that was rolled back
+	} {
+		t.Run(variant.name, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+				u := newShopUpgrade(t, source, database)
+				if variant.migrated {
+					testdb.Must(deduplicator.Open(t.Context(), u.db))(t)
+				}
+				require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
+				u.runBaseline("-crash")
+				u.requireRowsInEveryTable()
+
+				u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
+				defer func() { require.NoError(t, u.shop.Close()) }()
+				u.continueTraffic()
+				u.continueOperations()
+				u.checkResults()
+				if database.Driver.Dialect != deduplicator.SQLite {
+					u.continueTopic()
+				}
+			})
+		})
+	}
+}
+
+type shopUpgrade struct {
+	t                *testing.T
+	source           string // of the baseline
+	database, ledger *testdb.Database
+	db, ledgerDB     *sql.DB
+	handover         shop.Handover
+	shop             *shop.Shop
+}
+
+func newShopUpgrade(t *testing.T, source string, database *testdb.Database) *shopUpgrade {
+	u := &shopUpgrade{t: t, source: source, database: database, ledger: database}
+	if database.Driver.Dialect == deduplicator.SQLite {
+		database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
+		u.ledger = testdb.Create(t, database.Driver) // A handler locks the whole file.
+	}
+	u.db, u.ledgerDB = u.database.Open(t), u.ledger.Open(t)
+	testdb.Exec(t, u.db, shop.Schema)
+	return u
+}
+
+func (u *shopUpgrade) runBaseline(flags ...string) *bytes.Buffer {
+	flags = append(flags, "-driver", u.database.Driver.Name, "-dsn", u.database.DSN, "-ledger", u.ledger.DSN)
+	cmd := exec.CommandContext(u.t.Context(), filepath.Join(u.source, "populate"), flags...)
+	var stdout, stderr bytes.Buffer
+	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+	require.NoError(u.t, cmd.Run(), "%s", &stderr)
+	return &stdout
+}
+
+// requireRowsInEveryTable takes the list of tables from the baseline's schema files.
+func (u *shopUpgrade) requireRowsInEveryTable() {
+	createTable := regexp.MustCompile(`CREATE TABLE IF NOT EXISTS \{?(\w+)`)
+	files := testdb.Must(filepath.Glob(filepath.Join(u.source, "*/*/schema", string(u.database.Driver.Dialect)+".sql")))(u.t)
+	require.NotEmpty(u.t, files)
+	for _, file := range files {
+		for _, match := range createTable.FindAllSubmatch(testdb.Must(os.ReadFile(file))(u.t), -1) {
+			db, table := u.db, string(match[1])
+			if table == "external_effects" {
+				db = u.ledgerDB
+			}
+			require.Positive(u.t, testdb.Count(u.t, db, "SELECT COUNT(*) FROM "+table), "rows in %s", table)
+		}
+	}
+}
+
+func (u *shopUpgrade) continueTraffic() {
+	t, s := u.t, u.shop
+	duplicates := []shop.Event{{Name: "done-1"}, {Name: "done-2", ID: shop.LongID}, {Name: "held-2"}, {Name: "skipped-1"}}
+	require.NoError(t, s.Deliver(shop.Stock, duplicates...))
+	require.NoError(t, s.Deliver(shop.Stock,
+		shop.Event{Name: "done-3"}, shop.Event{Name: "held-4"}, shop.Event{Name: "parked-2"}, shop.Event{Name: "suspect-1"},
+		shop.Event{Name: "conflict-1", ID: "done-1"}))
+	require.NoError(t, s.Deliver(shop.Accounts, shop.Event{Name: "gap-1", ID: "another key"}, shop.Event{Name: "gap-2"}))
+	require.NoError(t, s.Deliver(shop.Status, shop.Event{Name: "status-4"}, shop.Event{Name: "status-6"}))
+
+	replayed := shop.Event{Name: "stamped-1"}.Message()
+	replayed.Metadata = u.handover.Stamped
+	replayed.Metadata.Set("id", "another key")
+	require.NoError(t, s.Input.Publish(shop.Audit, replayed))
+	restarted := testdb.Must(producer.New(t.Context(), s.Store, "till"))(t)
+	require.NoError(t, restarted.Publisher(s.Input, nil).Publish(shop.Audit, shop.Event{Name: "stamped-2"}.Message()))
+}
+
+func (u *shopUpgrade) continueOperations() {
+	t, ctx, store := u.t, u.t.Context(), u.shop.Store
+	actions := testdb.Must(operate.Deeds(ctx, store, 10))(t)
+	require.Len(t, actions, 1)
+	require.Equal(t, "cancelled by phone", actions[0].Note)
+	require.Len(t, testdb.Must(operate.Entity(ctx, store, "done"))(t), 3, "the trail has the events of both versions")
+
+	parked := testdb.Must(operate.Held(ctx, store, operate.Filter{Reason: deduplicator.Permanent}, 0))(t)
+	require.Len(t, parked, 1)
+	_, tries, _, err := operate.Show(ctx, store, parked[0].ID)
+	require.NoError(t, err)
+	require.NotEmpty(t, tries)
+	require.Contains(t, tries[0].Error, "invalid quantity")
+
+	do := func(action operate.Action, filter operate.Filter) {
+		changed, _, err := operate.Do(ctx, store, testdb.Must(operate.Preview(ctx, store, action, filter))(t), "operator", "fixed")
+		require.NoError(t, err)
+		require.Equal(t, 1, changed, "%s %v", action, filter)
+	}
+	do(operate.Retry, operate.Filter{IDs: []int64{parked[0].ID}})
+	do(operate.Restore, operate.Filter{Entity: "skipped", Skipped: true})
+	do(operate.Erase, operate.Filter{Reason: deduplicator.Conflict})
+}
+
+func (u *shopUpgrade) checkResults() {
+	t := u.t
+	testdb.Await(t, u.db, 0, "SELECT COUNT(*) FROM held_messages")
+	testdb.Await(t, u.db, 0, "SELECT COUNT(*) FROM output_messages")
+	want := map[string][]string{
+		"done":    {"done-1", "done-2", "done-3"},
+		"held":    {"held-1", "held-2", "held-3", "held-4"},
+		"parked":  {"parked-1", "parked-2"},
+		"skipped": {"skipped-1"},
+		"suspect": {"suspect-1"},
+		"gap":     {"gap-1", "gap-2", "gap-3"},
+		"status":  {"status-5", "status-6"},
+		"stamped": {"stamped-1", "stamped-2"},
+		"paid":    {"paid-1"},
+		"unsure":  {"unsure-1"},
+	}
+	effects := map[string][]string{}
+	rows := testdb.Must(u.db.QueryContext(t.Context(), "SELECT entity, event FROM effects ORDER BY place"))(t)
+	defer rows.Close()
+	for rows.Next() {
+		var entity, event string
+		require.NoError(t, rows.Scan(&entity, &event))
+		effects[entity] = append(effects[entity], event)
+	}
+	require.NoError(t, rows.Err())
+	require.Equal(t, want, effects)
+
+	want["outbox"] = []string{"outbox-1", "outbox-2"}
+	outputs := map[string][]string{}
+	for _, msg := range u.shop.Outputs() {
+		require.True(t, shop.Intact(msg), "output %s", msg.UUID)
+		if entity := msg.Metadata.Get("entity"); !slices.Contains(outputs[entity], msg.UUID) {
+			outputs[entity] = append(outputs[entity], msg.UUID)
+		}
+	}
+	require.Equal(t, want, outputs)
+
+	charges := u.shop.Charges()
+	require.Len(t, charges, 1, "only the charge without a response is repeated")
+	require.Equal(t, "unsure-1", charges[0].Event)
+	require.Contains(t, u.handover.Charges, charges[0], "it keeps its idempotency key")
+}
+
+func (u *shopUpgrade) continueTopic() {
+	t, config := u.t, sqlshard.Config{DB: u.database.Open(u.t), Group: "shop"}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	publisher, subscriber := testdb.Must(sqlshard.NewPublisher(config, nil))(t), testdb.Must(sqlshard.NewSubscriber(config, nil))(t)
+	defer func() { require.NoError(t, subscriber.Close()) }()
+	require.NoError(t, publisher.Publish("queue", shop.Event{Name: "queued-3"}.Message()))
+	require.NoError(t, publisher.Close())
+	messages := testdb.Must(subscriber.Subscribe(ctx, "queue"))(t)
+	for _, want := range []string{"queued-2", "queued-3"} {
+		msg, open := <-messages
+		require.True(t, open, "%s was not delivered", want)
+		msg.Ack()
+		require.Equal(t, want, msg.UUID)
+		require.True(t, shop.Intact(msg))
+	}
+}

@@ -1,0 +1,51 @@
+// Package baseline gives tests the source of the commit that the module stays compatible with.
+package baseline
+
+import (
+	"archive/zip"
+	"bytes"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Commit is the baseline: programs written against it and data written by it must keep working.
+const Commit = "6722ff1"
+
+// Checkout extracts the baseline into a temporary directory. It needs a clone with the full history.
+func Checkout(t testing.TB) (dir string) {
+	t.Helper()
+	git := exec.CommandContext(t.Context(), "git", "archive", "--format=zip", "-0", Commit)
+	git.Dir = CurrentRoot(t)
+	archive, err := git.Output()
+	require.NoError(t, err, "cannot read commit %s; in a shallow clone, run git fetch --unshallow", Commit)
+	files, err := zip.NewReader(bytes.NewReader(archive), int64(len(archive)))
+	require.NoError(t, err)
+	dir = t.TempDir()
+	require.NoError(t, os.CopyFS(dir, files))
+	return dir
+}
+
+// Module is the path of the library's module.
+const Module = "github.com/watermillidempotent/watermill-idempotent"
+
+// CurrentRoot returns the directory of the library under test.
+func CurrentRoot(t testing.TB) string {
+	t.Helper()
+	return strings.TrimSpace(Go(t, ".", "list", "-m", "-f", "{{.Dir}}", Module))
+}
+
+// Go runs the go command in dir and returns its standard output. It ends the test if the command fails.
+func Go(t testing.TB, dir string, args ...string) string {
+	t.Helper()
+	var stderr bytes.Buffer
+	cmd := exec.CommandContext(t.Context(), "go", args...)
+	cmd.Dir, cmd.Stderr = dir, &stderr
+	cmd.Env = append(cmd.Environ(), "GOWORK=auto") // An inherited workspace would mix the two versions.
+	output, err := cmd.Output()
+	require.NoError(t, err, "go %s\n%s", strings.Join(args, " "), &stderr)
+	return string(output)
+}
