@@ -1,9 +1,13 @@
 # Everything here works from a fresh clone with Go 1.26 or newer. CONTRIBUTING.md says where the servers come from.
 
 STATICCHECK = go run honnef.co/go/tools/cmd/staticcheck@v0.8.2
-GOLANGCI    = go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 GOVULNCHECK = go run golang.org/x/vuln/cmd/govulncheck@v1.9.0
 SERVICES    = go run ./tests/services
+
+# Building golangci-lint takes minutes, so one in PATH is used if it has this version.
+GOLANGCI_VERSION = 2.15.0
+GOLANGCI = $(if $(filter $(GOLANGCI_VERSION),$(shell golangci-lint version --short 2>/dev/null)),golangci-lint,\
+	go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v$(GOLANGCI_VERSION))
 
 PACKAGES = ./... ./examples/... ./examples/querylayers/... ./tests/...
 SERVERS  = postgres mariadb amqp amqp4 kafka redis chromium
@@ -78,6 +82,10 @@ test-fast:
 sim: export SIM_SCHEDULES ?= 20000
 sim:
 	go test -count=1 -timeout 0 -v ./tests/sim
+
+## compat: the API, the examples and the stored data of earlier versions against today's code (needs the git history)
+compat:
+	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb -- go test -count=1 -parallel 8 ./tests/compat/...
 
 ## bench: the speed of protected handlers relative to bare ones, also with RabbitMQ and Kafka, with many keys (BENCH_KEYS), with a transaction open elsewhere
 ## (BENCH_MESSAGES), and at 1 ms more per round trip; that of other libraries; deleting old keys; the choice of a shard; how long people wait when 100,000 messages are held
