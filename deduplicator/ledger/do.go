@@ -126,6 +126,9 @@ const maxTurns = 10
 
 // run returns the encoded result.
 func (e *execution) run(ctx context.Context, call func(context.Context) (any, error)) ([]byte, error) {
+	if err := e.useLegacyKey(ctx); err != nil {
+		return nil, e.unavailable(ctx, err)
+	}
 	since := time.Now()
 	mine, err := e.exec(ctx, &e.queries.insert,
 		e.key, sqldb.EncodeKey(e.id.handler), sqldb.EncodeKey(e.id.message), sqldb.EncodeKey(e.id.name), e.token, e.arguments)

@@ -87,7 +87,10 @@ func (id identity) key() string {
 		buffer = binary.BigEndian.AppendUint64(buffer, uint64(len(part)))
 		buffer = append(buffer, part...)
 	}
-	sum := sha256.Sum256(buffer)
+	return formatKey(sha256.Sum256(buffer))
+}
+
+func formatKey(sum [sha256.Size]byte) string {
 	sum[6] = sum[6]&0x0f | 0x80
 	sum[8] = sum[8]&0x3f | 0x80
 	text := hex.EncodeToString(sum[:16])

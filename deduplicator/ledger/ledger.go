@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -19,6 +20,8 @@ type Ledger struct {
 	store   *sqldb.Database
 	lease   time.Duration
 	queries queries
+
+	legacyKeys bool // the table may have rows of commit 08c0709
 }
 
 const (
@@ -69,6 +72,11 @@ func open(ctx context.Context, store *deduplicator.Store, db *sql.DB, lease time
 		if err := l.checkFile(ctx); err != nil {
 			return nil, err
 		}
+	}
+	var err error
+	l.legacyKeys, err = legacy.HasEffects(ctx, l.db)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", deduplicator.ErrUnavailable, err)
 	}
 	l.queries = newQueries(l.db, lease)
 	if err := sqldb.Prepare(ctx, db, l.db.Dialect, &l.queries.insert, &l.queries.finish); err != nil {

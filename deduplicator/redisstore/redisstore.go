@@ -14,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -175,7 +176,7 @@ func (p *plugin) claim(ctx context.Context, key, token string) (known bool, err 
 			return false, ctx.Err()
 		case !answered || value == token:
 			return false, nil
-		case value == done:
+		case value == done, legacy.RedisDone(value):
 			return true, nil
 		}
 		if !sqldb.Pause(ctx, pause) {

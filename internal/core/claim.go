@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -235,7 +236,7 @@ func (s *Store) take(ctx context.Context, tx *sql.Tx, claim Claim) (bool, error)
 		if n, err := result.RowsAffected(); n == 0 || err != nil {
 			return false, err
 		}
-		if claim.Held.Key == sqldb.EncodeKey(claim.Key) { // claimed when it was held; as old as the effect from now on
+		if claim.Held.claimed(claim.Key) { // claimed when it was held; as old as the effect from now on
 			if _, err := tx.ExecContext(ctx, s.claims.renew, claim.args()...); err != nil {
 				return false, s.unavailable(ctx, err)
 			}
@@ -389,7 +390,7 @@ func (s *Store) ended(ctx context.Context, tx *sql.Tx) (bool, error) {
 // kept reports whether all claims are durable although their transaction failed, or may be. One alone can be that of a copy.
 func (s *Store) kept(ctx context.Context, tx *sql.Tx, claims ...Claim) bool {
 	return !slices.ContainsFunc(claims, func(claim Claim) bool {
-		if claim.Held == nil || claim.Held.Key != sqldb.EncodeKey(claim.Key) {
+		if claim.Held == nil || !claim.Held.claimed(claim.Key) {
 			recorded, err := s.recorded(ctx, tx, claim)
 			return !recorded && err == nil
 		}
@@ -453,7 +454,8 @@ func (s *Store) commitFailed(ctx context.Context, claim Claim, cause error) (boo
 
 // matches reports whether a recorded fingerprint is not that of another message.
 func (c Claim) matches(stored []byte) bool {
-	return len(stored) == 0 || len(c.Fingerprint) == 0 || bytes.Equal(stored, c.Fingerprint)
+	return len(stored) == 0 || len(c.Fingerprint) == 0 || bytes.Equal(stored, c.Fingerprint) ||
+		legacy.SameFingerprint(stored, c.Fingerprint)
 }
 
 func (c Claim) args() []any { return []any{sqldb.EncodeKey(c.Handler), sqldb.EncodeKey(c.Key)} }

@@ -190,7 +190,7 @@ func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
 	key := sqldb.EncodeKey(claim.Key)
 	query, args := s.db.Bind("UPDATE {held_messages} SET message_key = ?, entity = ?, position = ? WHERE id = ?"), []any{key, sqldb.EncodeKey(h.Entity), h.Position, h.ID}
-	if h.Key == key { // which is recorded
+	if h.claimed(claim.Key) { // which is recorded
 		_, err := s.db.ExecContext(ctx, query, args...)
 		return err
 	}

@@ -86,7 +86,7 @@ func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err e
 		s.db.Dialect.DeleteOldest(s.db.Table("trail"), "done_at", end, own, cleanRows, "entity", "done_at", "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("processed_messages"), "processed_at", s.db.Dialect.FromNow(-s.deletedAfter()), unheld, cleanRows, "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("external_effects"), "first_tried_at", end,
-			" AND state NOT IN ('started', 'unknown')"+unheld, cleanRows, "idempotency_key"),
+			" AND state NOT IN ('started', 'unknown')"+unheld+s.db.Bind(noImportedMessages), cleanRows, "idempotency_key"),
 	} {
 		n, err := s.cleanTable(ctx, statement, sqldb.EncodeKey(handler))
 		if deleted += n; err != nil {

@@ -65,8 +65,13 @@ func (s *Store) recordedStep(ctx context.Context) (int, error) {
 
 // applyFirstStep provides the tables without which the store cannot work.
 func (s *Store) applyFirstStep(ctx context.Context, step schemaStep, recorded int) error {
+	plan, err := s.planImport(ctx)
+	if err != nil {
+		return err
+	}
 	tables := step.tables()
-	found, err := s.surveyFirstStep(ctx, tables, recorded)
+	current := slices.DeleteFunc(slices.Clone(tables), func(t schemaTable) bool { return plan.Includes(t.name) })
+	found, err := s.surveyFirstStep(ctx, current, recorded)
 	if err != nil {
 		return schemaError("inspect the tables", err)
 	}
@@ -88,6 +93,10 @@ func (s *Store) applyFirstStep(ctx context.Context, step schemaStep, recorded in
 		if denied != nil && !sqldb.PermissionDenied(denied) {
 			return schemaError("schema step 1", denied)
 		}
+	}
+	if err := plan.Run(ctx); err != nil {
+		return schemaError("import the data of commit 08c0709, which needs permission to create and alter tables "+
+			"and continues at the next start (see docs/upgrading.md)", err, denied)
 	}
 	if err := s.probe(ctx, tables); err != nil {
 		return schemaError("the service needs SELECT, INSERT, UPDATE and DELETE on the tables that deduplicator.Open "+

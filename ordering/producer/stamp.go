@@ -8,6 +8,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 )
 
 // ErrInvalidStamp says that a message carries a producer's number that no [Producer] wrote.
@@ -36,6 +37,9 @@ func parse(msg *message.Message) (s stamp, ok bool, err error) {
 		return s, false, nil
 	}
 	if err := json.Unmarshal([]byte(text), &s); err != nil || s.Producer == "" || s.Epoch < 1 || s.Number < 1 {
+		if old, valid := legacy.ParseStamp(msg.Metadata); valid {
+			return stamp(old), old.Message == msg.UUID, nil
+		}
 		return s, false, fmt.Errorf("%w: metadata field %q must be as producer.Producer writes it", ErrInvalidStamp, envelope.Producer)
 	}
 	return s, s.Message == msg.UUID, nil

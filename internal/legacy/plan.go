@@ -1,0 +1,167 @@
+package legacy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// ErrUnsupported says that the old tables have data that this release cannot represent. Nothing has been changed.
+var ErrUnsupported = errors.New("data of commit 08c0709 cannot be imported")
+
+// Config is what an import needs from the store.
+type Config struct {
+	DB *sqldb.Database
+
+	// Cause returns the value by which held messages with this error are grouped.
+	Cause func(errorText string) string
+
+	// Warn reports data that is left behind.
+	Warn func(text string)
+}
+
+// Plan is the part of the import that remains to be done. In most databases it is empty.
+type Plan struct {
+	config Config
+	tables []table
+
+	// leftovers says that a later release may have been running beside the old tables. They must then not keep the
+	// service from starting, so what cannot be imported is only a warning.
+	leftovers bool
+}
+
+// Inspect finds the old tables and checks their data. It changes nothing. It returns [ErrUnsupported] with all
+// obstacles, or the database's error.
+func Inspect(ctx context.Context, config Config) (*Plan, error) {
+	p := &Plan{config: config}
+	found, err := findTables(ctx, config.DB)
+	if err != nil {
+		return nil, err
+	}
+	current, err := config.DB.Catalog().Columns(ctx, config.DB.Table("held_messages"))
+	if err != nil {
+		return nil, err
+	}
+	if len(found) == 0 && len(current) == 0 {
+		return p, p.checkPrefix(ctx)
+	}
+	p.leftovers = len(current) > 0 && !slices.ContainsFunc(found, func(t table) bool { return t.current != "" })
+	var obstacles []string
+	for _, t := range found {
+		obstacle, err := p.add(ctx, t)
+		switch {
+		case p.leftovers && sqldb.PermissionDenied(err):
+			p.leave(t, err.Error())
+		case err != nil:
+			return nil, fmt.Errorf("table %s: %w", config.DB.Prefix+t.name, err)
+		case obstacle != "" && p.leftovers:
+			p.leave(t, obstacle)
+		case obstacle != "":
+			obstacles = append(obstacles, "table "+config.DB.Prefix+t.name+": "+obstacle)
+		}
+	}
+	if len(obstacles) > 0 {
+		return nil, fmt.Errorf("%w, and nothing was changed; docs/upgrading.md has the remedies:\n%s",
+			ErrUnsupported, strings.Join(obstacles, "\n"))
+	}
+	return p, nil
+}
+
+// checkPrefix warns about a new store whose prefix hides old tables. They may also be another service's.
+func (p *Plan) checkPrefix(ctx context.Context) error {
+	db := p.config.DB
+	if db.Prefix == "" {
+		return nil
+	}
+	found, err := findTables(ctx, &sqldb.Database{DB: db.DB, Dialect: db.Dialect})
+	if len(found) > 0 {
+		p.config.Warn(fmt.Sprintf("the tables of commit 08c0709 lack the prefix %q and are not imported; if they are this "+
+			"service's, remove deduplicator.Prefix, or processed messages take effect again", db.Prefix))
+	}
+	return err
+}
+
+// add puts a table into the plan, unless it is done or has an obstacle.
+func (p *Plan) add(ctx context.Context, t table) (obstacle string, err error) {
+	db := p.config.DB
+	if t.emptied {
+		var hasRows bool
+		err := sqldb.Retry(ctx, 30*time.Second, func() error {
+			return db.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM "+db.Table(t.name)+")").Scan(&hasRows)
+		})
+		if err != nil || !hasRows {
+			return "", err
+		}
+	}
+	if t.check != nil {
+		err = p.withTable(ctx, t, func(s session) (err error) {
+			obstacle, err = t.check(s, ctx)
+			return err
+		})
+	}
+	if err == nil && obstacle == "" {
+		p.tables = append(p.tables, t)
+	}
+	return obstacle, err
+}
+
+// Includes reports whether Run imports the table of that name.
+func (p *Plan) Includes(name string) bool {
+	return slices.ContainsFunc(p.tables, func(t table) bool { return t.name == name })
+}
+
+// Run imports the tables. Schema step 1 must have been applied. Several instances may call it at once; each returns
+// when all is imported.
+func (p *Plan) Run(ctx context.Context) error {
+	for _, t := range p.tables {
+		err := p.importTable(ctx, t)
+		switch {
+		case p.leftovers && sqldb.PermissionDenied(err):
+			p.leave(t, err.Error())
+		case err != nil:
+			return fmt.Errorf("table %s: %w", p.config.DB.Prefix+t.name, err)
+		}
+	}
+	return nil
+}
+
+func (p *Plan) importTable(ctx context.Context, t table) error {
+	for {
+		more := false
+		err := p.withTable(ctx, t, func(s session) (err error) {
+			more, err = t.advance(s, ctx)
+			return err
+		})
+		if err != nil || !more {
+			return err
+		}
+	}
+}
+
+// session is one migration of the import.
+type session struct {
+	sqldb.Migration
+	db    *sqldb.Database // for names only: statements go through the migration
+	cause func(errorText string) string
+}
+
+// withTable calls do under the migration lock, unless another instance has converted the table meanwhile.
+func (p *Plan) withTable(ctx context.Context, t table, do func(session) error) error {
+	return p.config.DB.Migrate(ctx, func(m sqldb.Migration) error {
+		old, err := t.exists(ctx, m.Catalog(), p.config.DB)
+		if err != nil || !old {
+			return err
+		}
+		return do(session{Migration: m, db: p.config.DB, cause: p.config.Cause})
+	})
+}
+
+func (p *Plan) leave(t table, why string) {
+	p.config.Warn(fmt.Sprintf("table %s of commit 08c0709 is not imported: %s; see docs/upgrading.md",
+		p.config.DB.Prefix+t.name, why))
+}
