@@ -21,6 +21,8 @@ type Store = core.Store
 // or upgrades its tables; where the service may not do that, it checks them and names what
 // is missing. Instances of the version before go on working. Closing db ends the store.
 //
+// Open also imports the tables of commit 08c0709, whose instances must be stopped first: see docs/upgrading.md.
+//
 // It returns [ErrInvalidOption], also for settings of db with which effects could be lost,
 // [ErrSchema] or [ErrUnavailable].
 func Open(ctx context.Context, db *sql.DB, opts ...Option) (*Store, error) {
