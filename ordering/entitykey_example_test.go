@@ -28,5 +28,5 @@ func ExampleLane() {
 		lanes[lane] = append(lanes[lane], order)
 	}
 	fmt.Println(lanes)
-	// Output: ?
+	// Output: [[b c] [a d a]]
 }

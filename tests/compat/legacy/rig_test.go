@@ -32,7 +32,7 @@ const build = `git archive -o "$1/source.tar" 08c0709
 tar -xf "$1/source.tar" -C "$1"
 cp -R go.mod go.sum tests/compat/legacy/testdata/service "$1"
 cd "$1"
-GOWORK=off go build -mod=mod -buildvcs=false -o old ./service`
+GOWORK=off go build -mod=mod -buildvcs=false -ldflags=-s -o old ./service`
 
 var oldProgram string
 
