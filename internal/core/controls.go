@@ -21,7 +21,6 @@ type Controls struct {
 
 type controlsCache struct {
 	lock      chan struct{} // not a mutex, so that a caller can stop waiting for another caller's query
-	hasTable  bool
 	readAt    time.Time
 	byHandler map[string]Controls
 }
@@ -29,6 +28,9 @@ type controlsCache struct {
 // Controls returns a handler's controls as of at most half a second ago. They are zero while the schema lacks
 // [ControlsStep]. After an error, keep the last known values. It is safe for concurrent use.
 func (s *Store) Controls(ctx context.Context, handler string) (Controls, error) {
+	if s.SchemaStep() < ControlsStep {
+		return Controls{}, nil
+	}
 	cache := &s.controls
 	select {
 	case cache.lock <- struct{}{}:
@@ -37,37 +39,17 @@ func (s *Store) Controls(ctx context.Context, handler string) (Controls, error) 
 		return Controls{}, ctx.Err()
 	}
 	if time.Since(cache.readAt) >= controlsMaxAge {
-		if err := cache.refresh(ctx, s.db); err != nil {
+		all, err := readControls(ctx, s.db)
+		if err != nil {
 			return Controls{}, err
 		}
+		cache.byHandler, cache.readAt = all, time.Now()
 	}
 	return cache.byHandler[sqldb.EncodeKey(handler)], nil
 }
 
-func (c *controlsCache) refresh(ctx context.Context, db *sqldb.Database) (err error) {
-	if !c.hasTable {
-		c.hasTable, err = HasControls(ctx, db)
-	}
-	if c.hasTable {
-		c.byHandler, err = ReadControls(ctx, db)
-	}
-	if err == nil {
-		c.readAt = time.Now()
-	}
-	return err
-}
-
-// HasControls reports whether [ControlsStep] is applied. It asks the database, because an administrator can apply the
-// step while instances are running, and these must then obey a pause.
-func HasControls(ctx context.Context, db *sqldb.Database) (bool, error) {
-	var found int
-	query := db.Bind("SELECT COUNT(*) FROM {schema_steps} WHERE step = ?")
-	err := db.QueryRowContext(ctx, query, ControlsStep).Scan(&found)
-	return found > 0, err
-}
-
-// ReadControls returns the controls of all handlers that have any, by their stored names.
-func ReadControls(ctx context.Context, db *sqldb.Database) (map[string]Controls, error) {
+// readControls returns the controls of all handlers that have any, by their stored names.
+func readControls(ctx context.Context, db *sqldb.Database) (map[string]Controls, error) {
 	all := map[string]Controls{}
 	rows, err := db.QueryContext(ctx, db.Bind("SELECT consumer_name, paused, breaker_resets FROM {handler_controls}"))
 	err = sqldb.EachRow(rows, err, func() error {

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -21,13 +22,13 @@ const (
 	wakeLimit = 64
 
 	heldSize = "LENGTH(payload) + LENGTH(metadata)"
-
-	// entityOrder names all columns of the index, because otherwise MySQL sorts all messages of the entity.
-	entityOrder = " ORDER BY b.consumer_name, b.entity, b.position, b.id"
 )
 
 // errDamaged marks a row that can't be decoded. It does not keep other rows from being read.
 var errDamaged = errors.New("is damaged")
+
+// RiskyReasons are those for which a retry may repeat an effect or crash the process.
+var RiskyReasons = []Reason{TooOld, Unknown, Conflict, Crashing}
 
 // ManualDueAt is the SQL for the due_at of a manual retry: the present time, mirrored at 1970. It sorts before every
 // scheduled retry and every earlier manual one, and its absolute value still says when the retry was requested.
@@ -42,8 +43,17 @@ func FirstHeld(d sqldb.Dialect, handler, entity string) string {
 
 // fromEntity completes a query for an entity's held messages, in the order in which they are retried.
 func fromEntity(d sqldb.Dialect, handler, entity string) string {
+	// To follow the index instead of sorting the entity's messages, MySQL needs the columns that are compared with an
+	// outer query in ORDER BY, and MariaDB must not have those that are compared with a parameter.
+	order := "b.position, b.id"
+	if entity != "?" {
+		order = "b.entity, " + order
+	}
+	if handler != "?" {
+		order = "b.consumer_name, " + order
+	}
 	return " FROM {held_messages} b" + d.IndexHint("held_messages_entity") +
-		" WHERE b.consumer_name = " + handler + " AND b.entity = " + entity + entityOrder
+		" WHERE b.consumer_name = " + handler + " AND b.entity = " + entity + " ORDER BY " + order
 }
 
 // dueAt is the SQL for the next attempt of a held message. NULL parks it until an operator retries it.
@@ -82,13 +92,16 @@ func (tx *Tx) Wake(ctx context.Context, entity string) error {
 
 // Postpone records that a held message failed again, for h.Reason and h.Error, and makes it due after pause. A negative
 // pause, or a reason that is not retried, parks it until an operator retries it. A message that was woken or retried
-// manually since the attempt began, took ago, stays due.
+// manually since the attempt began, took ago, stays due, unless it has now failed for one of [RiskyReasons].
 func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration) error {
 	d := s.db.Dialect
 	tries := s.failed(&h, took)
 	woken := "due_at > " + d.FromNow(-took) + " AND due_at <= " + d.FromNow(0)
 	retried := "due_at < " + mirrored(d, d.FromNow(-took))
-	due := "CASE WHEN " + woken + " OR " + retried + " THEN due_at ELSE " + s.dueAt(h.Reason, pause) + " END"
+	due := s.dueAt(h.Reason, pause)
+	if !slices.Contains(RiskyReasons, h.Reason) {
+		due = "CASE WHEN " + woken + " OR " + retried + " THEN due_at ELSE " + due + " END"
+	}
 	return s.db.Write(ctx,
 		"UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = "+due+" WHERE id = ?",
 		h.Attempts+1, string(h.Reason), text.Cut(h.Error), causeOf(h), tries, h.ID)

@@ -99,6 +99,9 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	return s, nil
 }
 
+// ConfigOf returns the options that a store was opened with. As a method it would be public API.
+func ConfigOf(s *Store) Config { return s.config }
+
 // Database returns the pool of the store, for this module's other packages.
 func (s *Store) Database() *sqldb.Database { return s.db }
 

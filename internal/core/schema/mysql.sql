@@ -151,3 +151,13 @@ CREATE TABLE IF NOT EXISTS {external_effects} (
     PRIMARY KEY (idempotency_key),
     INDEX {index:external_effects_age} (first_tried_at)
 ) ENGINE = InnoDB;
+
+-- step 2
+CREATE TABLE IF NOT EXISTS {handler_controls} (
+    consumer_name  varbinary(255) NOT NULL,
+    paused         boolean NOT NULL,
+    paused_at      datetime(6),
+    paused_by      blob NOT NULL,
+    breaker_resets bigint NOT NULL,
+    PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB;

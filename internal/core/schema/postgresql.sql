@@ -151,3 +151,13 @@ CREATE TABLE IF NOT EXISTS {external_effects} (
     PRIMARY KEY (idempotency_key)
 );
 CREATE INDEX IF NOT EXISTS {index:external_effects_age} ON {external_effects} (first_tried_at);
+
+-- step 2
+CREATE TABLE IF NOT EXISTS {handler_controls} (
+    consumer_name  text COLLATE "C" NOT NULL,
+    paused         boolean NOT NULL,
+    paused_at      timestamptz,
+    paused_by      text NOT NULL,
+    breaker_resets bigint NOT NULL,
+    PRIMARY KEY (consumer_name)
+);

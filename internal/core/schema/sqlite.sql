@@ -151,3 +151,13 @@ CREATE TABLE IF NOT EXISTS {external_effects} (
     PRIMARY KEY (idempotency_key)
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS {index:external_effects_age} ON {external_effects} (first_tried_at);
+
+-- step 2
+CREATE TABLE IF NOT EXISTS {handler_controls} (
+    consumer_name  TEXT NOT NULL,
+    paused         INTEGER NOT NULL,
+    paused_at      TEXT,
+    paused_by      TEXT NOT NULL,
+    breaker_resets INTEGER NOT NULL,
+    PRIMARY KEY (consumer_name)
+) WITHOUT ROWID;
