@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -24,7 +25,7 @@ type Action string
 // The actions. None of them publishes anything or runs a handler: the instances that run the
 // handlers do the rest, within a second.
 const (
-	// Retry makes messages due now. Those behind them follow by themselves.
+	// Retry makes messages due now, ahead of all others. Those behind them follow by themselves.
 	Retry Action = "retry"
 
 	// Skip gives messages up: their effects never happen, and their entities go on. One that
@@ -51,6 +52,8 @@ func (a Action) signed(person, note string) error {
 		return fmt.Errorf("%w: %s needs the name of who does it", ErrRefused, a)
 	case a.needsNote() && strings.TrimSpace(note) == "":
 		return fmt.Errorf("%w: %s needs a note that says why", ErrRefused, a)
+	case !storable(person) || !storable(note):
+		return fmt.Errorf("%w: name and note must be UTF-8 text without NUL characters", ErrRefused)
 	}
 	return nil
 }
@@ -62,6 +65,7 @@ type Plan struct {
 	Count    int       // of these; above 10,000 there may be more
 	Messages []Message // the first ones
 	Alike    int       // more messages that are held for the same cause as the first one
+	Excluded int       // messages that match but are left out for their reason, up to 10,001: see [Preview]
 }
 
 // many is how many messages an action changes at most, but for Retry, and how far pages count.
@@ -74,6 +78,9 @@ var ErrRefused = errors.New("operate: refused")
 // messages of the filter; Retry, which gives up nothing, takes all. It returns [ErrRefused] for an action that can't be done with these
 // messages, and [ErrNotFound] if there is none with the filter's ids. Erase looks for these among
 // the skipped ones too.
+//
+// Running a message that is held as too_old, effect_unknown, conflict or crashing may repeat an effect or crash the
+// process. Retry and Restore take such messages only if the filter has their ids or their reason.
 func Preview(ctx context.Context, store *deduplicator.Store, action Action, f Filter) (Plan, error) {
 	if !slices.Contains([]Action{Retry, Skip, Drop, Restore, Erase}, action) {
 		return Plan{}, fmt.Errorf("%w: action %q must be retry, skip, drop, restore or erase", ErrRefused, action)
@@ -84,6 +91,9 @@ func Preview(ctx context.Context, store *deduplicator.Store, action Action, f Fi
 	f.Skipped = f.Skipped || action == Restore
 	p := Plan{Action: action, Filter: f}
 	db := store.Database()
+	if err := p.excludeRisky(ctx, db); err != nil {
+		return p, err
+	}
 	limit := many
 	if action == Retry {
 		limit++
@@ -103,9 +113,7 @@ func Preview(ctx context.Context, store *deduplicator.Store, action Action, f Fi
 	if p.Count <= many {
 		p.Filter.IDs = ids
 	}
-	first := p
-	first.Filter.IDs = ids[:min(p.Count, 20)]
-	where, args := first.where(db)
+	where, args := Filter{IDs: ids[:min(p.Count, 20)]}.where(db.Dialect)
 	if p.Messages, err = list(ctx, db, f, where+" ORDER BY h.id", args...); err != nil || f.Skipped || len(p.Messages) == 0 {
 		return p, err
 	}
@@ -116,6 +124,23 @@ func Preview(ctx context.Context, store *deduplicator.Store, action Action, f Fi
 	p.Alike, err = alike.count(ctx, db)
 	p.Alike = max(p.Alike-p.Count, 0)
 	return p, err
+}
+
+// excludeRisky narrows a plan that would run messages to those that are safe to run, unless it names the others.
+func (p *Plan) excludeRisky(ctx context.Context, db *sqldb.Database) error {
+	if p.Action != Retry && p.Action != Restore || len(p.Filter.IDs) > 0 || p.Filter.Reason != "" {
+		return nil
+	}
+	p.Filter.safeOnly = false
+	where, args, err := p.where(ctx, db)
+	if err != nil {
+		return err
+	}
+	risky, reasons := in(core.RiskyReasons)
+	query := "SELECT h.id FROM " + p.Filter.table() + " h WHERE h.reason" + risky + " AND " + where + " LIMIT ?"
+	ids, err := read(ctx, db, column[int64], query, append(append(reasons, args...), many+1)...)
+	p.Excluded, p.Filter.safeOnly = len(ids), true
+	return err
 }
 
 func (p Plan) count(ctx context.Context, db *sqldb.Database) (int, error) {
@@ -138,11 +163,12 @@ func (p Plan) explain(ctx context.Context, store *deduplicator.Store) error {
 	if p.Action == Drop && held[0].Event == 0 {
 		return fmt.Errorf("%w: message %d has no number by which another one could take its place; skip it", ErrRefused, held[0].ID)
 	}
-	first, err := list(ctx, store.Database(), Filter{}, "h.consumer_name = ? AND h.entity = ? AND "+isFirst, held[0].Handler, held[0].Entity)
+	db := store.Database()
+	first, err := list(ctx, db, Filter{capped: true}, "h.id = "+core.FirstHeld(db.Dialect, "?", "?"), held[0].Handler, held[0].Entity)
 	if err != nil || len(first) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: message %d waits behind %d of %s; see to that one", ErrRefused, held[0].ID, first[0].ID, held[0].Entity)
+	return fmt.Errorf("%w: message %d is blocked by %d of %s; handle that one first", ErrRefused, held[0].ID, first[0].ID, held[0].Entity)
 }
 
 // inRow reports whether an action can change several held messages of an entity: those that were chosen one by one.
@@ -151,15 +177,13 @@ func (p Plan) inRow() bool {
 }
 
 // where is the filter's condition, and that of the action. Without one the messages are only counted.
-func (p Plan) where(db *sqldb.Database) (string, []any) {
-	where, args := p.Filter.where(db.Dialect)
-	if p.Filter.onlyFirst() || p.Action != "" && !p.Filter.Skipped && !p.inRow() {
-		where += " AND " + isFirst
-	}
+func (p Plan) where(ctx context.Context, db *sqldb.Database) (string, []any, error) {
+	firstOnly := p.Filter.onlyFirst() || p.Action != "" && !p.Filter.Skipped && !p.inRow()
+	where, args, err := p.Filter.indexed(ctx, db, firstOnly)
 	if p.Action == Drop {
 		where += " AND h.position > 0"
 	}
-	return where, args
+	return where, args, err
 }
 
 // batch is how many messages are changed in a transaction.
@@ -206,9 +230,12 @@ func newID() string { return fmt.Sprintf("%015x-%s", time.Now().UnixMilli(), ran
 
 // ids returns the first messages of a plan.
 func (p Plan) ids(ctx context.Context, db *sqldb.Database, limit int) ([]int64, error) {
-	where, args := p.where(db)
+	where, args, err := p.where(ctx, db)
+	if err != nil {
+		return nil, err
+	}
 	if p.inRow() {
-		rows, err := read(ctx, db, scanRow, p.rows()+where+inTurn, args...)
+		rows, err := read(ctx, db, scanRow, p.rows(db.Dialect)+where+inTurn, args...)
 		var ids []int64
 		for _, r := range p.unbroken(rows) {
 			ids = append(ids, r.id)
@@ -268,7 +295,8 @@ func (d *deed) begin(ctx context.Context) (err error) {
 // finish makes messages due and commits.
 func (d *deed) finish(ctx context.Context, due []int64, changed int) error {
 	if len(due) > 0 {
-		if err := d.exec(ctx, d.db.Dialect.ChangeRows("{held_messages}", "id", "due_at = "+d.db.Dialect.FromNow(0)), d.db.Dialect.Numbers(due)); err != nil {
+		retry := d.db.Dialect.ChangeRows("{held_messages}", "id", "due_at = "+core.ManualDueAt(d.db.Dialect))
+		if err := d.exec(ctx, retry, d.db.Dialect.Numbers(due)); err != nil {
 			return err
 		}
 	}
@@ -294,6 +322,11 @@ func (d *deed) transaction(ctx context.Context, ids []int64) (changed int, err e
 	if changed == 0 || err != nil {
 		return 0, err
 	}
+	if d.Action == Restore || d.Action != Retry && !d.Filter.Skipped {
+		if err := d.wake(ctx, chosen); err != nil {
+			return 0, err
+		}
+	}
 	return changed, d.finish(ctx, due, changed)
 }
 
@@ -315,11 +348,13 @@ func scanRow(scan func(...any) error) (r row, err error) {
 const inTurn = " ORDER BY h.consumer_name, h.entity, h.position, h.id"
 
 // rows selects rows of the plan's table, up to the condition.
-func (p Plan) rows() string {
+func (p Plan) rows(d deduplicator.Dialect) string {
 	before := "0"
 	if !p.Filter.Skipped {
-		before = "CASE WHEN h.entity = '' THEN 0 ELSE (SELECT COUNT(*) FROM {held_messages} b WHERE b.consumer_name = h.consumer_name AND b.entity = h.entity" +
-			" AND (b.position < h.position OR b.position = h.position AND b.id < h.id)) END"
+		// Two ranges, because with OR the database reads all messages of the entity.
+		const count = "(SELECT COUNT(*) FROM {held_messages} b WHERE b.consumer_name = h.consumer_name AND b.entity = h.entity AND "
+		before = "CASE WHEN " + isFirst(d) + " THEN 0 ELSE " +
+			count + "b.position < h.position) + " + count + "b.position = h.position AND b.id < h.id) END"
 	}
 	return "SELECT h.id, h.consumer_name, h.entity, h.position, h.reason, " + before + " FROM " + p.Filter.table() + " h WHERE "
 }
@@ -348,14 +383,16 @@ func (p Plan) unbroken(rows []row) []row {
 // lock takes those of the messages that nobody has: a running handler has the one that it tries, and those behind it stay too.
 func (d *deed) lock(ctx context.Context, ids []int64) (chosen []row, err error) {
 	among, args := in(ids)
-	query := d.rows() + "h.id" + among + inTurn
+	query := d.rows(d.db.Dialect) + "h.id" + among + inTurn
 	if d.db.Dialect != deduplicator.SQLite {
 		query += " FOR UPDATE SKIP LOCKED"
 	}
 	rows, err := d.tx.QueryContext(ctx, d.db.Bind(query), args...)
 	err = sqldb.EachRow(rows, err, func() error {
 		r, err := scanRow(rows.Scan)
-		chosen = append(chosen, r)
+		if !d.Filter.safeOnly || !slices.Contains(core.RiskyReasons, r.reason) { // The reason may have just changed.
+			chosen = append(chosen, r)
+		}
 		return err
 	})
 	return d.unbroken(chosen), err
@@ -386,7 +423,7 @@ func (d *deed) change(ctx context.Context, chosen []row) (due []int64, changed i
 	if d.Action == Restore { // the last event first: an entity goes back step by step
 		slices.SortFunc(chosen, func(a, b row) int { return cmp.Compare(b.number, a.number) })
 	}
-	var gone []int64
+	var gone, unpassed []int64
 	for _, r := range chosen {
 		switch {
 		case d.Action == Retry:
@@ -399,13 +436,17 @@ func (d *deed) change(ctx context.Context, chosen []row) (due []int64, changed i
 			}
 		case d.Filter.Skipped, d.Action == Drop, r.number == 0: // nothing waits for its number
 		case d.handled(r):
-			if err := d.pass(ctx, r, 0, r.number-1); err != nil {
+			if _, err := d.pass(ctx, r, 0, r.number-1); err != nil {
 				return nil, 0, err
 			}
 			due = append(due, r.id)
 			continue
 		default:
-			err = d.pass(ctx, r, r.number-1, r.number) // those before it may still come
+			var passed bool
+			passed, err = d.pass(ctx, r, r.number-1, r.number) // those before it may still come
+			if !passed {
+				unpassed = append(unpassed, r.id)
+			}
 		}
 		if err != nil {
 			return nil, 0, err
@@ -422,34 +463,86 @@ func (d *deed) change(ctx context.Context, chosen []row) (due []int64, changed i
 			return nil, 0, err
 		}
 	}
+	if err := d.recordAsDropped(ctx, unpassed); err != nil {
+		return nil, 0, err
+	}
 	return due, changed, d.exec(ctx, d.db.Dialect.ChangeRows(d.Filter.table(), "id", ""), d.db.Dialect.Numbers(gone))
 }
 
 // pass lets the sequence of the message's entity go on after number, if it has come to from at
-// least, and what waits for that be tried now.
-func (d *deed) pass(ctx context.Context, r row, from, number int64) error {
-	if err := d.exec(ctx, "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number >= ? AND last_number < ?", number, r.handler, r.entity, from, number); err != nil {
+// least. It reports whether the sequence has advanced.
+func (d *deed) pass(ctx context.Context, r row, from, number int64) (bool, error) {
+	result, err := d.tx.ExecContext(ctx, d.db.Bind("UPDATE {entity_sequences} SET last_number = ?"+
+		" WHERE consumer_name = ? AND entity = ? AND last_number >= ? AND last_number < ?"),
+		number, r.handler, r.entity, from, number)
+	if err != nil {
+		return false, err
+	}
+	changed, err := result.RowsAffected()
+	return changed > 0, err
+}
+
+// recordAsDropped is for skipped events that did not advance their sequence: another event has taken their number, or
+// still can. Restoring a skipped event rewinds the sequence, which would apply that number twice; restoring a dropped
+// event never does.
+func (d *deed) recordAsDropped(ctx context.Context, ids []int64) error {
+	if d.Action != Skip || len(ids) == 0 {
+		return nil
+	}
+	drop := newID()
+	err := d.exec(ctx, "INSERT INTO {actions} (id, acted_at, person, action, selection, messages, note)"+
+		" VALUES (?, "+d.db.Dialect.Now()+", ?, ?, ?, 0, ?)",
+		drop, d.person, string(Drop), "skipped out of sequence: "+short(Filter{IDs: ids}.String(), 200), d.note)
+	if err != nil {
 		return err
 	}
-	now := d.db.Dialect.FromNow(0)
-	return d.exec(ctx, "UPDATE {held_messages} SET due_at = "+now+" WHERE consumer_name = ? AND entity = ? AND due_at > "+now, r.handler, r.entity)
+	among, args := in(ids)
+	return d.exec(ctx, "UPDATE {skipped_messages} SET action = ? WHERE id"+among, append([]any{drop}, args...)...)
+}
+
+// wake makes the first held message of each row's entity due now, unless it is parked or retried manually. One that
+// is due already gets the new time too, because the instances have passed its old one while it was blocked.
+func (d *deed) wake(ctx context.Context, changed []row) error {
+	dialect, woken := d.db.Dialect, map[queueKey]bool{}
+	var heads []int64
+	for _, r := range changed {
+		queue := queueKey{r.handler, r.entity}
+		if r.entity == "" || woken[queue] {
+			continue
+		}
+		woken[queue] = true
+		var head sql.NullInt64
+		query := d.db.Bind("SELECT " + core.FirstHeld(dialect, "?", "?"))
+		if err := d.tx.QueryRowContext(ctx, query, r.handler, r.entity).Scan(&head); err != nil {
+			return err
+		}
+		if head.Valid {
+			heads = append(heads, head.Int64)
+		}
+	}
+	if len(heads) == 0 {
+		return nil
+	}
+	set := "due_at = CASE WHEN " + dialect.Epoch("due_at") + " > 0 THEN " + dialect.FromNow(0) + " ELSE due_at END"
+	return d.exec(ctx, dialect.ChangeRows("{held_messages}", "id", set), dialect.Numbers(heads))
 }
 
 // restore holds a message again, unless its entity went past its number.
 func (d *deed) restore(ctx context.Context, r row) error {
 	if r.number > 0 {
 		var last int64
-		var action Action
-		err := d.tx.QueryRowContext(ctx, d.db.Bind("SELECT q.last_number, a.action FROM {entity_sequences} q, {skipped_messages} s, {actions} a"+
-			" WHERE q.consumer_name = ? AND q.entity = ? AND s.id = ? AND a.id = s.action"), r.handler, r.entity, r.id).Scan(&last, &action)
+		var action sql.NullString
+		err := d.tx.QueryRowContext(ctx, d.db.Bind("SELECT last_number,"+
+			" (SELECT a.action FROM {skipped_messages} s JOIN {actions} a ON a.id = s.action WHERE s.id = ?)"+
+			" FROM {entity_sequences} WHERE consumer_name = ? AND entity = ?"), r.id, r.handler, r.entity).Scan(&last, &action)
 		if errors.Is(err, sql.ErrNoRows) {
 			err = nil
 		}
 		if err != nil {
 			return err
 		}
-		if last > r.number || last == r.number && action == Drop {
-			return fmt.Errorf("%w: message %d is event %d of %s, which has gone on to %d", ErrRefused, r.id, r.number, r.entity, last)
+		if last > r.number || last == r.number && Action(action.String) != Skip {
+			return fmt.Errorf("%w: message %d is event %d of %s, whose sequence is already at %d", ErrRefused, r.id, r.number, r.entity, last)
 		}
 		if err := d.exec(ctx, "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number = ?", r.number-1, r.handler, r.entity, r.number); err != nil {
 			return err
@@ -466,7 +559,7 @@ func (d *deed) restore(ctx context.Context, r row) error {
 var outcomes = map[string]string{
 	"worked": "It is no longer held.",
 	"failed": "It has failed again.",
-	"waits":  "Nobody has tried it yet. The doctor's checks may say why.",
+	"waits":  "No instance has retried it yet; held doctor may say why.",
 }
 
 // outcome waits a moment for what becomes of the message of a plan that has made it due. It says
@@ -480,6 +573,7 @@ func (p Plan) outcome(ctx context.Context, store *deduplicator.Store) string {
 	if m.Entity != "" { // with those behind it
 		f = Filter{Handler: m.Handler, Entity: m.Entity}
 	}
+	f.capped = true
 	for range 10 {
 		if !sqldb.Pause(ctx, 200*time.Millisecond) {
 			return ""

@@ -21,30 +21,44 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-const usage = `held shows what is held, and lets you decide what becomes of it.
+const usage = `held inspects and repairs held messages: those that were acknowledged and stored instead of processed.
 
-  held                       why messages are held
-  held list                  which ones: the first of each entity
-  held show ID               one message: its error and its tries (--payload)
-  held retry  [ID…]          try them again now
-  held skip   [ID…]          give them up, their entities go on (--note)
-  held drop   [ID…]          make room for a corrected event of the same number (--note)
-  held restore ID…           hold a skipped or dropped message again
-  held erase  ID…            give up and delete what it says (--note)
-  held settle ID             an effect took place (--happened --result JSON) or did not (--not-happened)
-  held export [ID…]          one line of JSON each, with metadata and payload
-  held follow                tell what becomes of held messages
-  held doctor                find out why nothing is handled (--strict: warnings count too)
+Inspect
+  held                     held messages and failed outputs, grouped by cause
+  held list                the first held message of each entity (--limit N; 0 lists all)
+  held show ID             one message with its error and attempts (--payload)
+  held find KEY            whether a key is processed, held, skipped or unknown; also takes a UUID or an entity
+  held export [ID…]        JSON lines with metadata and payload
+  held follow              print changes until no selected message is held
+  held doctor              diagnose why messages are not processed (--strict: fail on warnings too)
 
-Choose messages by ids or --handler, --entity, --reason, --cause, --error TEXT, --before TIME, --skipped.
-All take --json; what changes something takes --dry-run, --yes and --as NAME. held list --limit 0 lists all.
-held retry --output NUMBER and held skip --output NUMBER are for outputs that are refused.
+Repair
+  held retry [ID…]         retry now; too_old, effect_unknown, conflict and crashing only by ID or --reason
+  held skip [ID…]          never process them, and unblock their entities (--note)
+  held drop [ID…]          free the sequence number for a corrected event (--note)
+  held restore ID…         hold and retry a skipped or dropped message
+  held erase ID…           skip, and delete payload and metadata permanently (--note)
+  held settle ID           record an external effect as --happened --result JSON or --not-happened (--effect NAME)
+  held retry|skip --output NUMBER    retry or discard an output that failed to publish
+
+Control a handler on all instances (--handler NAME)
+  held pause               stop processing its messages
+  held resume              end the pause
+  held reset-breaker       close its circuit breaker
+
+Tools
+  held serve               run the web console, read-only on 127.0.0.1:8080 (--listen HOST:PORT, --payload, --act)
+  held schema              print the migration SQL (--from STEP, --dialect, --prefix, --retention, --partitions)
+
+Select messages by ID or with --handler, --entity, --reason, --cause, --error TEXT, --before TIME, --skipped.
+Commands other than the tools take --json. Those that change something take --dry-run, --yes and --as NAME.
 `
 
 // Command runs the command held: see "held help". It returns the exit code: 0 if it has done
 // what it was told, 1 if not, 2 for a wrong command line or a question that nobody could answer,
 // and 3 if doctor has found an error. It has the rights of the store's database user. What people
 // do is recorded under --as, HELD_USER or the name of the system's user.
+// For help and schema, store may be nil.
 func Command(ctx context.Context, store *deduplicator.Store, args []string) int {
 	t := terminal{store: store, in: os.Stdin, out: os.Stdout, err: os.Stderr}
 	if info, err := os.Stdin.Stat(); err == nil {
@@ -61,7 +75,9 @@ type terminal struct {
 	interactive bool
 
 	options
-	now time.Time
+	serving serveOptions
+	schema  schemaOptions
+	now     time.Time
 }
 
 type options struct {
@@ -85,17 +101,25 @@ func (t *terminal) run(ctx context.Context, args []string) int {
 	}
 	verbs := map[string]func(context.Context) error{
 		"": t.overview, "list": t.list, "show": t.show, "export": t.export, "follow": t.follow, "doctor": t.doctor, "settle": t.settle,
+		"find": t.find, "serve": t.serve, "schema": t.printSchema,
 		"help": func(context.Context) error { t.print(usage); return nil },
 	}
 	for _, action := range []Action{Retry, Skip, Drop, Restore, Erase} {
 		verbs[string(action)] = func(ctx context.Context) error { return t.act(ctx, action) }
 	}
+	for _, action := range []Action{Pause, Resume, ResetBreaker} {
+		verbs[string(action)] = func(ctx context.Context) error { return t.changeHandler(ctx, action) }
+	}
 	do, known := verbs[verb]
-	err := t.parse(args)
+	err := t.parse(verb, args)
 	if !known {
 		err = fmt.Errorf("%w: there is no command %q; see held help", errUsage, verb)
 	}
-	if err == nil && verb != "help" && verb != "doctor" { // which says itself what is wrong with the database
+	needsStore := verb != "help" && verb != "schema"
+	if err == nil && needsStore && t.store == nil {
+		err = errors.New("only help and schema work without a store")
+	}
+	if err == nil && needsStore && verb != "doctor" { // which says itself what is wrong with the database
 		t.now, err = t.store.Database().Now(ctx)
 	}
 	if err == nil {
@@ -115,7 +139,7 @@ func (t *terminal) run(ctx context.Context, args []string) int {
 }
 
 // parse reads options and ids in any order.
-func (t *terminal) parse(args []string) error {
+func (t *terminal) parse(verb string, args []string) error {
 	flags := flag.NewFlagSet("held", flag.ContinueOnError)
 	flags.SetOutput(io.Discard)
 	flags.Usage = func() { t.print(usage) }
@@ -155,6 +179,12 @@ func (t *terminal) parse(args []string) error {
 	flags.StringVar(&t.result, "result", "", "")
 	flags.StringVar(&t.effect, "effect", "", "")
 	flags.StringVar(&t.as, "as", os.Getenv("HELD_USER"), "")
+	switch verb {
+	case "serve":
+		t.serving.define(flags)
+	case "schema":
+		t.schema.define(flags, t.store)
+	}
 	for {
 		if err := flags.Parse(args); errors.Is(err, flag.ErrHelp) {
 			return err
@@ -164,9 +194,13 @@ func (t *terminal) parse(args []string) error {
 		if args = flags.Args(); len(args) == 0 {
 			break
 		}
+		if verb == "find" && t.Find == "" {
+			t.Find, args = args[0], args[1:]
+			continue
+		}
 		id, err := strconv.ParseInt(args[0], 10, 64)
 		if err != nil {
-			return fmt.Errorf("%w: %q is no id of a message", errUsage, args[0])
+			return fmt.Errorf("%w: %q is not a message id", errUsage, args[0])
 		}
 		t.IDs, args = append(t.IDs, id), args[1:]
 	}
@@ -208,7 +242,7 @@ func (t *terminal) table(head string, rows func(row func(cells ...any))) {
 
 func (t *terminal) overview(ctx context.Context) error {
 	if t.Filter.String() != "all" {
-		return fmt.Errorf("%w: held alone shows everything and makes no choice; held list takes it", errUsage)
+		return fmt.Errorf("%w: the overview takes no selection; use held list", errUsage)
 	}
 	causes, err := Causes(ctx, t.store)
 	if err != nil {
@@ -228,15 +262,24 @@ func (t *terminal) overview(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	held, behind := total(causes)
-	t.print("%s%s. %s\n", headline(held, behind), andRefused(outputs), flow(held, aMinute(instances, "")))
-	if held == 0 {
+	paused, err := pauses(ctx, t.store)
+	if err != nil {
+		return err
+	}
+	all := total(causes, noLimit, "")
+	t.print("%s%s. %s\n", all.headline(), andRefused(outputs), flow(aMinute(instances, "")))
+	for _, h := range handlerRows(instances, nil, paused) {
+		if notice := h.Notice(); notice != "" {
+			t.print("%s\n", notice)
+		}
+	}
+	if all.Held.N == 0 {
 		t.outputs(refused)
 		return nil
 	}
 	t.print("\n")
 	causes, more := firstCauses(slices.DeleteFunc(causes, func(c Cause) bool { return c.Reason == deduplicator.Behind }))
-	t.table("HANDLER REASON HELD SINCE NEXT_TRY ERROR", func(row func(...any)) {
+	t.table("HANDLER REASON HELD SINCE NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, c := range causes {
 			row(c.Handler, c.Reason, c.Held, clock(c.Since, t.now), next(c.Reason, c.NextTry, t.now), c.Error)
 		}
@@ -253,38 +296,15 @@ func (t *terminal) outputs(refused []refusal) {
 	if len(refused) == 0 {
 		return
 	}
-	t.print("\nRefused outputs: held retry or skip --output NUMBER\n")
+	t.print("\nFailed outputs: held retry or skip --output NUMBER\n")
 	refused, more := firstCauses(refused)
-	t.table("HANDLER TOPIC REFUSED FIRST_NUMBER NEXT_TRY ERROR", func(row func(...any)) {
+	t.table("HANDLER TOPIC FAILED FIRST_NUMBER NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, o := range refused {
 			row(o.Handler, o.Topic, o.Count, o.Number, next(deduplicator.Failed, o.NextTry, t.now), o.Error)
 		}
 	})
 	if more > 0 {
 		t.print("and %s\n", count(more, "more cause"))
-	}
-}
-
-// each calls do for the messages of a filter, up to limit; 0 is without limit.
-func each(ctx context.Context, store *deduplicator.Store, f Filter, limit int, do func(Message) error) error {
-	after := int64(0)
-	for n := 0; ; {
-		page, err := Held(ctx, store, f, after)
-		if err != nil {
-			return err
-		}
-		for _, m := range page {
-			if n++; limit > 0 && n > limit {
-				return nil
-			}
-			if err := do(m); err != nil {
-				return err
-			}
-			after = m.ID
-		}
-		if len(page) < pageSize {
-			return nil
-		}
 	}
 }
 
@@ -303,7 +323,7 @@ func (t *terminal) list(ctx context.Context) error {
 		t.print("no message matches\n")
 		return nil
 	}
-	t.table("ID HANDLER MESSAGE BEHIND RETRIES SINCE NEXT_TRY ERROR", func(row func(...any)) {
+	t.table("ID HANDLER MESSAGE BLOCKS RETRIES SINCE NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, m := range all {
 			try := next(m.Reason, m.NextTry, t.now)
 			if m.Action != "" {
@@ -360,12 +380,12 @@ func (t *terminal) show(ctx context.Context) error {
 	field("reason", "%s", m.Reason)
 	field("error", "%s", line(m.Error))
 	if m.Action == "" {
-		field("next try", "%s", next(m.Reason, m.NextTry, t.now))
-		field("behind", "%s", count(m.Behind, "later event"))
+		field("retry", "%s", next(m.Reason, m.NextTry, t.now))
+		field("blocks", "%s", count(m.Behind, "later event"))
 	}
 	for i, try := range slices.Backward(tries) {
 		if i == len(tries)-1 || try.Error != tries[i+1].Error {
-			field("tried", "%s on %s: %s", clock(try.At, t.now), line(try.Host), line(try.Error))
+			field("attempt", "%s on %s: %s", clock(try.At, t.now), line(try.Host), line(try.Error))
 		}
 	}
 	field("topic", "%s", line(m.Topic))
@@ -399,7 +419,7 @@ func (t *terminal) export(ctx context.Context) error {
 func export(ctx context.Context, store *deduplicator.Store, f Filter, limit int, write func(any) error) error {
 	f.behind = true // or those would be missing where somebody keeps the file
 	return each(ctx, store, f, limit, func(m Message) error {
-		m, _, content, err := Show(ctx, store, m.ID)
+		_, content, err := readContent(ctx, store.Database(), f, &m)
 		if errors.Is(err, ErrNotFound) { // it was done in between
 			return nil
 		}
@@ -442,6 +462,7 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 	if action != Retry && t.Filter.String() == "all" { // as after a script's empty list of ids
 		return fmt.Errorf("%w: %s needs ids, or --handler for all messages of a handler", errUsage, action)
 	}
+	t.capped = true
 	plan, err := Preview(ctx, t.store, action, t.Filter)
 	if errors.Is(err, ErrNotFound) && action != Restore {
 		if m, _, _, _ := Show(ctx, t.store, t.IDs[0]); m.Action != "" {
@@ -451,11 +472,16 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 	if err != nil {
 		return err
 	}
+	if risk := plan.risk(); risk != "" {
+		_, _ = fmt.Fprintln(t.err, risk)
+	}
 	if plan.Count == 0 {
 		return t.done(action, 0, 0, "no message matches")
 	}
 	if action.needsNote() && plan.Count < len(t.IDs) { // nobody must think that the others are given up
-		return fmt.Errorf("%w: only %d of these %s can be %s together; the others wait behind one that is not given up, or are not held: see to them one id at a time", ErrRefused, plan.Count, count(len(t.IDs), "message"), action.past())
+		return fmt.Errorf("%w: only %d of these %s can be %s together; "+
+			"the others are blocked by a message that stays, or are not held: handle them one id at a time",
+			ErrRefused, plan.Count, count(len(t.IDs), "message"), action.past())
 	}
 	if !t.json {
 		for _, m := range plan.Messages[:min(len(plan.Messages), 5)] {
@@ -466,7 +492,7 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 		}
 		t.print("%s\n", plan.consequence())
 		if action.needsNote() && plan.Alike >= outage {
-			t.print("%s are held for the same error: it looks like an outage, not like these messages.\n", count(plan.Alike, "more message"))
+			t.print("%s are held for the same error: this looks like an outage rather than bad messages.\n", count(plan.Alike, "more message"))
 		}
 	}
 	if sure, err := t.sure(action, size(plan.Count)); !sure {
@@ -478,7 +504,7 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 	}
 	says := fmt.Sprintf("done: %s %s", thousands(changed), action.past())
 	if err == nil && left > 0 {
-		says += fmt.Sprintf(", %s being handled now and left alone", thousands(left)+verb(left, " is", " are"))
+		says += fmt.Sprintf(", %s in flight and unchanged", thousands(left)+verb(left, " is", " are"))
 	}
 	if err == nil && changed > 0 && !t.json {
 		says += ". " + outcomes[plan.outcome(ctx, t.store)]
@@ -494,7 +520,7 @@ func (t *terminal) sure(action Action, what string) (bool, error) {
 	if strings.TrimSpace(t.as) == "" { // a container's user may have no name
 		return false, fmt.Errorf("%w: %s needs your name; give it with --as or HELD_USER", errUsage, action)
 	}
-	if t.yes || action == Retry || action == Restore {
+	if t.yes || action == Retry || action == Restore || action.changesHandler() {
 		return true, nil
 	}
 	answer := ""
@@ -503,7 +529,7 @@ func (t *terminal) sure(action Action, what string) (bool, error) {
 		answer, _ = bufio.NewReader(t.in).ReadString('\n')
 	}
 	if answer == "" {
-		return false, fmt.Errorf("%w: nobody can answer the question whether to %s %s; add --yes", errUsage, action, what)
+		return false, fmt.Errorf("%w: there is no terminal to confirm: %s %s; add --yes", errUsage, action, what)
 	}
 	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
 		return false, errors.New("nothing changed")
@@ -543,9 +569,9 @@ func (t *terminal) settle(ctx context.Context) error {
 	if len(effects) != 1 {
 		return fmt.Errorf("%w: message %d has %s; if there are several, choose one with --effect", ErrRefused, id, count(len(effects), "unknown effect"))
 	}
-	what, then := "took place", "goes on after it"
+	what, then := "happened", "continues after it"
 	if t.notHappened {
-		what, then = "did not take place", "does it now"
+		what, then = "did not happen", "performs it now"
 	}
 	effect := "effect " + line(effects[0].Name)
 	if !t.json {
@@ -566,6 +592,7 @@ const look = 500 * time.Millisecond
 // follow tells what becomes of the chosen messages until none is held, or ctx ends.
 func (t *terminal) follow(ctx context.Context) error {
 	var before map[int64]Message
+	t.capped = !t.json
 	db := t.store.Database()
 	for {
 		where, args := t.where(db.Dialect)

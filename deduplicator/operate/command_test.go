@@ -45,7 +45,7 @@ func TestCommand(t *testing.T) {
 	r.run(middleware.KeepOrder(byOrder))
 	r.publish("a", 1, "a1", "a2")
 	r.publish("b "+hostile, 1, "b1")
-	r.held(0, "2 messages are held, 1 waits behind", "")
+	r.held(0, "2 messages are held, 1 is blocked", "")
 	r.held(0, "no such product", "", "list", "--handler", "stock", "--error", "product")
 	r.held(0, "503 <script>alert(1)</script> ⟨202E⟩gnp.exe ⟨001B⟩[2J", "", "show", fmt.Sprint(r.id("b1")), "--payload")
 
@@ -68,7 +68,7 @@ func TestCommand(t *testing.T) {
 	r.held(2, "needs your name; give it with --as or HELD_USER", "", "retry", a1, "--as", " ")
 	r.held(2, "--note", "", "skip", a1)
 	r.held(2, "all that match", "", "retry", "--limit", "1")
-	r.held(2, "nobody can answer", "", "skip", a1, "--note", "a test order")
+	r.held(2, "no terminal to confirm", "", "skip", a1, "--note", "a test order")
 	r.held(0, "nothing changed", "", "skip", a1, "--note", "a test order", "--dry-run")
 	r.held(0, `"changed":0`, "", "skip", a1, "--note", "a test order", "--dry-run", "--json")
 	r.held(1, "nothing changed", "n\n", "skip", a1, "--note", "a test order")
@@ -90,7 +90,7 @@ func TestCommand(t *testing.T) {
 	r.held(2, `there is no reason "late"`, "", "list", "--reason", "late")
 	r.held(2, `there is no command "reset"`, "", "reset")
 	r.held(2, "flag provided but not defined", "", "list", "--all")
-	r.held(2, "held list takes it", "", "--handler", "stock") // which looked as if this handler had all that is held
+	r.held(2, "use held list", "", "--handler", "stock") // which looked as if this handler had all that is held
 	r.held(0, "held doctor", "", "help")
 }
 
@@ -185,12 +185,12 @@ func TestSettle(t *testing.T) {
 		r.held(2, "--happened or --not-happened", "", "settle", "1")
 		r.held(1, "must be JSON", "", "settle", "1", "--happened", "--result", "{", "--yes")
 		r.held(1, "must be JSON", "", "settle", "1", "--happened", "--yes") // the handler would go on with an empty result
-		r.held(0, "stock does it now", "", "settle", "1", "--not-happened", "--dry-run")
-		r.held(2, "nobody can answer", "", "settle", "1", "--not-happened")
+		r.held(0, "stock performs it now", "", "settle", "1", "--not-happened", "--dry-run")
+		r.held(2, "no terminal to confirm", "", "settle", "1", "--not-happened")
 		if err := operate.SettleEffect(t.Context(), r.store, 1, "key 2", false, nil, "ann", ""); !errors.Is(err, operate.ErrRefused) {
 			t.Errorf("the effect of another message is settled: error %v", err)
 		}
-		r.held(0, "stock goes on after it", "y\n", "settle", "1", "--happened", "--result", `{"charge": 1}`)
+		r.held(0, "stock continues after it", "y\n", "settle", "1", "--happened", "--result", `{"charge": 1}`)
 		r.held(0, "done: 1 settled", "", "settle", "2", "--not-happened", "--note", "asked them", "--yes")
 		r.held(1, "0 unknown effects", "", "settle", "2", "--not-happened")
 		r.want(2, "SELECT COUNT(*) FROM external_effects WHERE state = 'succeeded' AND LENGTH(result) = 13 OR state = 'planned'")
@@ -228,8 +228,8 @@ func TestRefusedOutputs(t *testing.T) {
 	r.hold("a", 1, deduplicator.Permanent)
 	v := r.mount(operate.Act)
 	for _, number := range []string{"0", "-1", "", "x"} { // which must not mean all held messages
-		r.held(2, "is no number of an output", "", "skip", "--output", number, "--note", "a test", "--yes")
-		v.page(409, "is no number of an output", "do", url.Values{"output": {number}, "do": {"skip"}, "note": {"a test"}})
+		r.held(2, "is not an output number", "", "skip", "--output", number, "--note", "a test", "--yes")
+		v.page(400, "is not an output number", "do", url.Values{"output": {number}, "do": {"skip"}, "note": {"a test"}})
 	}
 	r.held(2, "-entity: it is empty", "", "skip", "--entity", "", "--note", "a test", "--yes")
 	r.held(2, "skip needs ids", "", "skip", "--note", "the script's list of ids was empty", "--yes")
@@ -238,8 +238,8 @@ func TestRefusedOutputs(t *testing.T) {
 	r.exec("INSERT INTO output_messages (number, consumer_name, entity, topic, uuid, metadata, payload, error, stored_at, due_at)" +
 		" VALUES (13, 'stock', '', 'sold', '', '{}', '', '', " + now + ", " + now + ")")
 	r.held(1, "no refused output 13", "", "skip", "--output", "13", "--note", "a slip of the finger", "--yes") // it is about to leave
-	r.held(0, "It will never be sent", "", "skip", "--output", "12", "--note", "a test", "--dry-run")
-	r.held(2, "nobody can answer", "", "skip", "--output", "12", "--note", "a test")
+	r.held(0, "It will never be published", "", "skip", "--output", "12", "--note", "a test", "--dry-run")
+	r.held(2, "no terminal to confirm", "", "skip", "--output", "12", "--note", "a test")
 	r.held(0, "done", "y\n", "skip", "--output", "12", "--note", "a test")
 	r.held(1, "there is no refused output 12", "", "retry", "--output", "12")
 }
@@ -264,8 +264,8 @@ func TestManyRefusedOutputs(t *testing.T) {
 		}
 		r.refuse("paid", "no exchange for message 303", 303)
 		v := r.mount(operate.Act)
-		said := r.held(0, "Nothing is held, 303 outputs are refused.", "")
-		page := v.page(200, "<h1>Nothing is held, 303 outputs are refused</h1>", "", nil)
+		said := r.held(0, "Nothing is held, 303 outputs failed to publish.", "")
+		page := v.page(200, "<h1>Nothing is held, 303 outputs failed to publish</h1>", "", nil)
 		if strings.Count(said, "no exchange") != 2 || strings.Count(page, `<span class="err">no exchange`) != 2 {
 			r.Errorf("want one line for each topic:\n%s\n%s", said, page)
 		}

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // Right is what a [User] may do, besides seeing counts, ids, times and errors.
@@ -147,7 +148,7 @@ func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		c.fail(w, http.StatusForbidden, "You may not do this", "You can look at ids, times and errors.")
 		return
 	case method != p.method && (p.method != "" || method != http.MethodGet):
-		c.fail(w, http.StatusMethodNotAllowed, "This page can't be opened like that", "")
+		c.fail(w, http.StatusMethodNotAllowed, "Method not allowed", "")
 		return
 	}
 	ctx := r.Context()
@@ -157,13 +158,14 @@ func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		ctx = limited
 	}
 	r = r.WithContext(ctx)
-	r.Body = http.MaxBytesReader(w, r.Body, 1<<20)
 	f := &frame{Service: c.service, Page: name, User: user, MayRead: user.May&Read != 0, MayAct: user.May&Act != 0}
-	if f.Now, err = c.store.Database().Now(ctx); err == nil {
-		err = c.store.Database().QueryRowContext(ctx, c.store.Database().Bind("SELECT COUNT(*) FROM {held_messages} WHERE reason <> ?"), deduplicator.Behind).Scan(&f.Held)
+	err = parseForm(w, r)
+	if err == nil {
+		f.Now, err = c.store.Database().Now(ctx)
 	}
 	if err == nil {
-		err = r.ParseForm()
+		f.reasons, err = countReasons(ctx, c.store.Database())
+		f.Backlog = total(f.reasons, countLimit, "")
 	}
 	if err == nil {
 		f.did(r.Form)
@@ -172,16 +174,20 @@ func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case err == nil:
 	case errors.Is(err, ErrNotFound):
-		c.fail(w, http.StatusNotFound, "This message is not held", "It is done, was erased, or has changed since you looked.")
-	case errors.Is(err, ErrRefused), errors.Is(err, errRequest):
+		c.fail(w, http.StatusNotFound, "This message is not held", "It was processed or erased, or has changed since you looked.")
+	case errors.Is(err, errTooLarge):
+		c.fail(w, http.StatusRequestEntityTooLarge, "Nothing has changed", plain(err))
+	case errors.Is(err, errRequest), sqldb.DataError(err):
+		c.fail(w, http.StatusBadRequest, "Nothing has changed", plain(err))
+	case errors.Is(err, ErrRefused):
 		c.fail(w, http.StatusConflict, "Nothing has changed", plain(err))
 	default:
-		c.fail(w, http.StatusServiceUnavailable, "The database does not answer this now", line(err.Error()))
+		c.fail(w, http.StatusServiceUnavailable, "The database is unavailable", line(err.Error()))
 	}
 }
 
 // errRequest is about what no page of the console sends.
-var errRequest = errors.New("the request makes no sense")
+var errRequest = errors.New("invalid request")
 
 // frame is what all pages have.
 type frame struct {
@@ -189,7 +195,8 @@ type frame struct {
 	User                                         User
 	MayRead, MayAct                              bool
 	Now                                          time.Time // by the database's clock
-	Held                                         int       // messages, without those behind them
+	Backlog                                      backlog
+	reasons                                      []Cause // from countReasons
 }
 
 type stamp struct{ ISO, Text string }
@@ -205,18 +212,24 @@ func (f *frame) did(form url.Values) {
 	if action.past() == "" {
 		return
 	}
+	if action.changesHandler() {
+		f.Done = "Done. " + Plan{Action: action}.consequence()
+		return
+	}
 	changed, _ := strconv.Atoi(form.Get("changed"))
 	left, _ := strconv.Atoi(form.Get("left"))
 	f.Done = strings.TrimSpace(fmt.Sprintf("Done: %s %s. %s", thousands(changed), action.past(), outcomes[form.Get("came")]))
 	if left > 0 {
-		f.Done += fmt.Sprintf(" %s being handled at the time and left alone.", thousands(left)+verb(left, " was", " were"))
+		f.Done += fmt.Sprintf(" %s in flight and unchanged.", thousands(left)+verb(left, " was", " were"))
 	}
 }
 
 var templates = template.Must(template.New("").Funcs(template.FuncMap{
 	"thousands": thousands, "line": line, "visible": visible, "next": next, "who": Message.who, "event": Message.event, "past": Action.past, "count": count,
 	"since":    func(now, t time.Time) string { return brief(now.Sub(t)) },
-	"reasonOf": reasonOf, "flow": flow,
+	"reasonOf": reasonOf, "flow": flow, "changesHandler": Action.changesHandler,
+	"capped":      func(n int) tally { return upTo(countLimit, n) },
+	"cappedCause": func(n int) tally { return upTo(overviewLimit, n) },
 }).ParseFS(files, "console/pages.html"))
 
 func (c *console) render(w http.ResponseWriter, status int, name string, view any) error {
@@ -240,15 +253,16 @@ func (c *console) fail(w http.ResponseWriter, status int, title, problem string)
 func filterFrom(form url.Values) (f Filter, err error) {
 	for _, ids := range form["id"] {
 		for _, text := range strings.Split(ids, " ") {
-			id, parsed := strconv.ParseInt(text, 10, 64)
-			if parsed != nil {
-				return f, fmt.Errorf("%w: %q is no id", errRequest, text)
+			id, err := parseID(text)
+			if err != nil {
+				return f, err
 			}
 			f.IDs = append(f.IDs, id)
 		}
 	}
 	f.Handler, f.Entity, f.Reason = form.Get("handler"), form.Get("entity"), deduplicator.Reason(form.Get("reason"))
 	f.Cause, f.Error, f.Find, f.Skipped = form.Get("cause"), form.Get("error"), strings.TrimSpace(form.Get("find")), form.Get("skipped") == "true"
+	f.safeOnly, f.capped = form.Get("safe") == "true", true
 	return f, nil
 }
 
@@ -261,6 +275,9 @@ func fields(f Filter) (all []field) {
 		if one.Value != "" {
 			all = append(all, one)
 		}
+	}
+	if f.safeOnly {
+		all = append(all, field{"safe", "true"})
 	}
 	if f.Skipped {
 		all = append(all, field{"skipped", "true"})
@@ -281,11 +298,11 @@ func (c *console) payload(w http.ResponseWriter, r *http.Request, f *frame) erro
 
 // one returns the message that a request names, and logs that its content is seen.
 func (c *console) one(r *http.Request, f *frame) (Message, Content, error) {
-	id, err := strconv.ParseInt(r.Form.Get("id"), 10, 64)
+	id, err := parseID(r.Form.Get("id"))
 	if err != nil {
-		return Message{}, Content{}, ErrNotFound
+		return Message{}, Content{}, err
 	}
-	m, _, content, err := Show(r.Context(), c.store, id)
+	m, _, content, err := show(r.Context(), c.store, Filter{IDs: []int64{id}, capped: true})
 	if err == nil {
 		slog.InfoContext(r.Context(), "Payload of a held message is shown", "user", f.User.Name, "message", m.ID)
 	}
@@ -297,6 +314,7 @@ func (c *console) export(w http.ResponseWriter, r *http.Request, f *frame) error
 	if err != nil {
 		return err
 	}
+	filter.capped = false
 	slog.InfoContext(r.Context(), "Payloads of held messages are exported", "user", f.User.Name, "messages", filter.String())
 	w.Header().Set("Content-Type", "application/jsonl")
 	w.Header().Set("Content-Disposition", `attachment; filename="held.jsonl"`)
@@ -314,6 +332,8 @@ func (c *console) do(w http.ResponseWriter, r *http.Request, f *frame) error {
 	action, note := Action(r.PostForm.Get("do")), r.PostForm.Get("note")
 	changed, left, back, came := 1, 0, "held?", ""
 	switch {
+	case action.changesHandler():
+		return c.changeHandler(w, r, f, action)
 	case r.PostForm.Has("output"):
 		output, err := outputNumber(r.PostForm.Get("output"))
 		if err != nil {
@@ -336,6 +356,10 @@ func (c *console) do(w http.ResponseWriter, r *http.Request, f *frame) error {
 			back = "entity?id=" + url.QueryEscape(plan.Messages[0].Entity) + "&"
 		}
 		changed, left, err = Do(r.Context(), c.store, plan, f.User.Name, note)
+		if errors.Is(err, ErrRefused) && changed > 0 {
+			c.fail(w, http.StatusConflict, "Only "+count(changed, "message")+" "+action.past(), plain(err))
+			return nil
+		}
 		if err == nil && changed > 0 {
 			came = plan.outcome(r.Context(), c.store)
 		}

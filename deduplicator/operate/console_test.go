@@ -93,20 +93,20 @@ func TestConsole(t *testing.T) {
 		}
 		return form
 	}
-	v.page(200, "1 message is held, 2 wait behind", "", nil)
+	v.page(200, "1 message is held, 2 are blocked", "", nil)
 	v.page(200, "<h1>1 message matches", "held?handler=stock&reason=permanent", nil)
 	v.page(200, "<h1>2 messages match", "held?reason=behind", nil)
 	v.page(200, "No message matches", "held?handler=billing", nil)
-	v.page(200, "It waits for you. 2 later events wait behind it.", "message?id="+id, nil)
+	v.page(200, "It waits for an operator. It blocks 2 later events.", "message?id="+id, nil)
 	v.page(200, "&#34;a1&#34;", "message?id="+id, nil)
-	v.page(200, "Where it comes from", "held?find=a1", nil)
-	v.page(200, "Where it comes from", "held?find=a2", nil) // it waits behind that one
+	v.page(200, "Source", "held?find=a1", nil)
+	v.page(200, "Source", "held?find=a2", nil) // it waits behind that one
 	v.page(200, `{"id": "a1"}`, "payload?id="+id, nil)
 	v.page(200, `"key":"a1"`, "export", nil)
-	v.page(200, "1 message is held, 2 wait behind", "entity?id="+url.QueryEscape("a"+hostile), nil)
+	v.page(200, "1 message is held, 2 are blocked", "entity?id="+url.QueryEscape("a"+hostile), nil)
 	var stored string // a hash, as no text column takes this name
 	noError(t, r.db.QueryRowContext(t.Context(), "SELECT entity FROM held_messages").Scan(&stored))
-	v.page(200, "1 message is held, 2 wait behind", "entity?id="+url.QueryEscape(stored), nil)
+	v.page(200, "1 message is held, 2 are blocked", "entity?id="+url.QueryEscape(stored), nil)
 	v.page(404, "not held", "message?id=99", nil)
 	v.page(404, "no such page", "nothing", nil)
 	v.page(200, "color-scheme", "console.css", nil)

@@ -11,5 +11,6 @@
 //
 // Both use the other functions of this package, and so can a page of your own: [Causes] and
 // [Held] list messages, [Preview] says what an action would change and [Do] does it, and
-// [Findings] looks for what keeps messages from being handled.
+// [Findings] looks for what keeps messages from being handled. [Find] looks up a key, and
+// [ChangeHandler] pauses a handler.
 package operate

@@ -47,6 +47,10 @@ var checks = []struct {
 	look func(context.Context, *checkup) ([]Finding, error)
 }{
 	{"instances", checkInstances},
+	{"paused", checkPaused},
+	{"breaker", checkBreakers},
+	{"retries", checkRetries},
+	{"warnings", checkWarnings},
 	{"topics", checkTopics},
 	{"arrival", checkArrival},
 	{"standby", checkStandby},
@@ -71,7 +75,7 @@ func Findings(ctx context.Context, store *deduplicator.Store) []Finding {
 	if err := c.prepare(ctx); err != nil {
 		return []Finding{{
 			"database", Error, err.Error(),
-			"messages wait until it answers and can be written to; after a failover, see that the address leads to the new primary",
+			"messages wait until it is available and writable; after a failover, check that the address points to the new primary",
 		}}
 	}
 	var all []Finding
@@ -80,7 +84,10 @@ func Findings(ctx context.Context, store *deduplicator.Store) []Finding {
 		found, err := check.look(limited, c)
 		cancel()
 		if err != nil {
-			found = append(found, Finding{Level: Note, Says: "not checked: " + err.Error(), Remedy: "the database's user may lack a right, or it is too busy"})
+			found = append(found, Finding{
+				Level: Note, Says: "not checked: " + err.Error(),
+				Remedy: "the database user may lack a permission, or the database is overloaded",
+			})
 		}
 		for _, f := range found {
 			f.Check = check.name
@@ -98,10 +105,10 @@ func (c *checkup) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, databaseLimit)
 	defer cancel()
 	if err := c.PingContext(ctx); err != nil {
-		return fmt.Errorf("it does not answer: %w", err)
+		return fmt.Errorf("it is unavailable: %w", err)
 	}
 	if _, err := c.ExecContext(ctx, c.Bind("UPDATE {actions} SET note = note WHERE 1 = 0")); err != nil {
-		return fmt.Errorf("it can't be written to: %w", err)
+		return fmt.Errorf("it is not writable: %w", err)
 	}
 	var err error
 	if c.now, err = c.Now(ctx); err != nil {
@@ -118,7 +125,7 @@ func (c *checkup) prepare(ctx context.Context) error {
 			c.gone = append(c.gone, i)
 		}
 	}
-	c.causes, err = Causes(ctx, c.store)
+	c.causes, err = countReasons(ctx, c.Database)
 	return err
 }
 
@@ -130,23 +137,22 @@ func checkInstances(_ context.Context, c *checkup) (found []Finding, _ error) {
 	if len(c.instances) == 0 {
 		found = append(found, Finding{
 			Level: Error, Says: "no instance runs a handler on these tables",
-			Remedy: "start the service; if it runs, see that its router has the plugin middleware.Deduplicate, on this database and with the same deduplicator.Prefix",
+			Remedy: "start the service; if it is running, check that its router has the plugin middleware.Deduplicate, " +
+				"on this database and with the same deduplicator.Prefix",
 		})
 	}
-	held := map[string]int{}
-	for _, cause := range c.causes {
-		held[cause.Handler] += cause.Held
-	}
-	for _, handler := range slices.Sorted(maps.Keys(held)) {
+	for _, handler := range handlersOf(c.causes) {
 		if !c.runs(handler) {
-			says := fmt.Sprintf("%s has %s, and no instance runs it", handler, count(held[handler], "held message"))
+			b := total(c.causes, countLimit, handler)
+			says := fmt.Sprintf("%s has %s, and no instance runs it", handler, b.Held.plus(b.Behind).Of("held message"))
 			for _, i := range c.gone {
 				if i.Handler == handler {
 					says += fmt.Sprintf("; %s was seen %v ago", i.Host, i.Age.Round(time.Second))
 				}
 			}
-			found = append(found, Finding{Level: Error, Says: says, Remedy: "start an instance with a handler of that name; if it has another name now, take its messages along, as docs/live.md says under Later; " +
-				"only if nobody wants their effects, skip them, and drop those whose predecessor is missing, until none is left"})
+			found = append(found, Finding{Level: Error, Says: says, Remedy: "start an instance with a handler of that name; " +
+				"if it was renamed, move its rows as docs/adopting.md describes; " +
+				"only if their effects are unwanted, skip them all, and drop those whose predecessor is missing"})
 		}
 	}
 	return found, nil
@@ -158,7 +164,7 @@ func checkTopics(_ context.Context, c *checkup) (found []Finding, _ error) {
 		if other >= 0 && !slices.ContainsFunc(found, func(f Finding) bool { return strings.HasPrefix(f.Says, i.Handler+" ") }) {
 			found = append(found, Finding{
 				Level: Warning, Says: fmt.Sprintf("%s reads topic %q on %s and %q on %s", i.Handler, i.Topic, i.Host, c.instances[other].Topic, c.instances[other].Host),
-				Remedy: "two handlers need two names, or each takes the other's keys for copies; during a deploy it goes by itself",
+				Remedy: "give each handler its own name, or each ignores the other's keys as duplicates; harmless while a topic is renamed",
 			})
 		}
 	}
@@ -182,7 +188,7 @@ func checkArrival(_ context.Context, c *checkup) (found []Finding, _ error) {
 	for _, handler := range slices.Sorted(maps.Keys(began)) {
 		if since := c.now.Sub(began[handler]); since >= quiet && !got[handler] {
 			found = append(found, Finding{
-				Level: Note, Says: fmt.Sprintf("%s has got no message since it began, %v ago", handler, since.Round(time.Second)),
+				Level: Note, Says: fmt.Sprintf("%s has received no message since it started, %v ago", handler, since.Round(time.Second)),
 				Remedy: "if there should be some, compare topic and consumer group with the producer's; a new group may begin at the newest message, and a queue gets only what is published after it is bound",
 			})
 		}
@@ -199,8 +205,9 @@ func checkStandby(_ context.Context, c *checkup) (found []Finding, _ error) {
 		busy := slices.IndexFunc(c.instances, func(o core.Instance) bool { return o.Handler == i.Handler && o.Last.After(i.Began) })
 		if busy >= 0 {
 			found = append(found, Finding{
-				Level: Note, Says: fmt.Sprintf("%s on %s has got no message since it began, while %s has", i.Handler, i.Host, c.instances[busy].Host),
-				Remedy: "it stands by, and takes over when another instance ends; if it should work now, the topic needs more shards or partitions",
+				Level: Note, Says: fmt.Sprintf("%s on %s has received no message since it started, while %s has",
+					i.Handler, i.Host, c.instances[busy].Host),
+				Remedy: "it is a standby and takes over when another instance stops; to share the load, the topic needs more shards or partitions",
 			})
 		}
 	}
@@ -213,8 +220,9 @@ func checkWaits(ctx context.Context, c *checkup) (found []Finding, err error) {
 			continue
 		}
 		f := Finding{
-			Level: Error, Says: fmt.Sprintf("%s on %s waits since %s: %s", i.Handler, i.Host, i.WaitsSince.UTC().Format(time.TimeOnly), i.Waiting),
-			Remedy: "messages go on by themselves when this is over; it is no fault of theirs",
+			Level: Error, Says: fmt.Sprintf("%s on %s has been waiting since %s: %s",
+				i.Handler, i.Host, i.WaitsSince.UTC().Format(time.TimeOnly), i.Waiting),
+			Remedy: "processing resumes automatically once the cause is gone",
 		}
 		if c.Dialect == deduplicator.PostgreSQL {
 			var pid int
@@ -236,7 +244,7 @@ func checkPool(_ context.Context, c *checkup) (found []Finding, _ error) {
 			seen[i.Host] = true
 			found = append(found, Finding{
 				Level: Warning, Says: fmt.Sprintf("%s: messages waited %d times for one of %d connections in the last minute", i.Host, i.PoolWaits, i.MaxOpen),
-				Remedy: fmt.Sprintf("db.SetMaxOpenConns(%d), if the database has room for them", 2*i.MaxOpen),
+				Remedy: fmt.Sprintf("db.SetMaxOpenConns(%d), if the database's connection limit allows it", 2*i.MaxOpen),
 			})
 		}
 	}
@@ -262,20 +270,23 @@ func checkClock(_ context.Context, c *checkup) (found []Finding, _ error) {
 var forgotten = time.Minute
 
 func checkOutputs(ctx context.Context, c *checkup) (found []Finding, _ error) {
-	waiting, err := read(ctx, c.Database, func(scan func(...any) error) (w struct {
-		handler    string
-		count, age int64
-	}, err error) {
-		err = scan(&w.handler, &w.count, &w.age)
-		return w, err
-	}, "SELECT consumer_name, COUNT(*), "+c.Dialect.Age("MIN(stored_at)")+" FROM {output_messages} GROUP BY consumer_name ORDER BY consumer_name")
+	handlers, err := outputQueues.handlers(ctx, c.Database)
 	if err != nil {
 		return nil, err
 	}
-	for _, w := range waiting {
-		if age := time.Duration(w.age) * time.Microsecond; age >= forgotten && !c.runs(w.handler) {
+	query := c.Bind("SELECT COUNT(*), COALESCE(" + c.Dialect.Age("MIN(stored_at)") + ", 0)" +
+		" FROM (" + outputQueues.query(c.Dialect, withinHandler, "stored_at", "consumer_name = ?") + ") AS o")
+	for _, handler := range slices.DeleteFunc(handlers, c.runs) {
+		var stored int
+		var micros int64
+		if err := c.QueryRowContext(ctx, query, handler, countLimit+1).Scan(&stored, &micros); err != nil {
+			return nil, err
+		}
+		if age := time.Duration(micros) * time.Microsecond; age >= forgotten {
 			found = append(found, Finding{
-				Level: Error, Says: fmt.Sprintf("%s has %s, the oldest for %v, and no instance sends them", w.handler, count(int(w.count), "stored output"), age.Round(time.Second)),
+				Level: Error,
+				Says: fmt.Sprintf("%s has %s, and no instance has published them for %v",
+					handler, upTo(countLimit, stored).Of("stored output"), age.Round(time.Second)),
 				Remedy: "start an instance with a handler of that name; an outbox needs router.AddPlugin(outbox.Plugin), or outbox.Run",
 			})
 		}
@@ -286,11 +297,13 @@ func checkOutputs(ctx context.Context, c *checkup) (found []Finding, _ error) {
 	}
 	for n, o := range refused {
 		if n == 3 {
-			return append(found, Finding{Level: Warning, Says: "more outputs are refused", Remedy: "held shows them"}), nil
+			return append(found, Finding{Level: Warning, Says: "more outputs failed to publish", Remedy: "run held to list them"}), nil
 		}
 		found = append(found, Finding{
-			Level: Warning, Says: fmt.Sprintf("output %d of %s for topic %s was refused %d times: %s", o.Number, o.Handler, o.Topic, o.Tried, o.Error),
-			Remedy: "it is sent when its publisher takes it, and later ones of its entity wait for that; to give it up: held skip --output " + fmt.Sprint(o.Number) + " --note WHY",
+			Level: Warning, Says: fmt.Sprintf("output %d of %s for topic %s failed to publish %d times: %s",
+				o.Number, o.Handler, o.Topic, o.Tried, o.Error),
+			Remedy: "it is retried with backoff and blocks later outputs of its entity; " +
+				"to discard it: held skip --output " + fmt.Sprint(o.Number) + " --note WHY",
 		})
 	}
 	return found, nil
@@ -317,7 +330,7 @@ func checkTransactions(ctx context.Context, c *checkup) ([]Finding, error) {
 		if age := time.Duration(t.age) * time.Microsecond; age >= long {
 			found = append(found, Finding{
 				Level: Warning, Says: fmt.Sprintf("process %d of the database has a transaction open for %v", t.process, age.Round(time.Second)),
-				Remedy: "end it: nothing that was deleted since can be cleaned up, so tables grow and become slow",
+				Remedy: "end it: the database can't reclaim rows deleted since it began, so tables bloat and slow down",
 			})
 		}
 	}

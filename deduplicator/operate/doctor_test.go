@@ -57,7 +57,7 @@ func TestDoctor(t *testing.T) {
 		r.finds("instances", operate.Error, "renamed has 1 held message,")
 
 		member := r.join(r.store, "stock", "orders")
-		r.finds("arrival", operate.Note, "stock has got no message")
+		r.finds("arrival", operate.Note, "stock has received no message")
 		member.Done(true)
 		member.Waits(errors.New("the row is locked"), patience)
 		r.finds("waits", operate.Error, "the row is locked")
@@ -136,9 +136,9 @@ func TestDoctorFindsADatabaseThatTakesNoWrites(t *testing.T) {
 		r.exec(map[deduplicator.Dialect]string{
 			deduplicator.PostgreSQL: "SET default_transaction_read_only = on", deduplicator.MySQL: "SET SESSION TRANSACTION READ ONLY", deduplicator.SQLite: "PRAGMA query_only = 1",
 		}[r.store.Database().Dialect])
-		r.finds("database", operate.Error, "can't be written to")
+		r.finds("database", operate.Error, "not writable")
 		_ = r.db.Close()
-		r.finds("database", operate.Error, "does not answer")
+		r.finds("database", operate.Error, "unavailable")
 	})
 }
 

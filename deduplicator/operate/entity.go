@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // Step is what became of an event of an entity in one handler.
@@ -27,7 +28,7 @@ type Step struct {
 func Entity(ctx context.Context, store *deduplicator.Store, entity string) ([]Step, error) {
 	db := store.Database()
 	var all []Step
-	for _, f := range []Filter{{Entity: entity}, {Entity: entity, Skipped: true}} {
+	for _, f := range []Filter{{Entity: entity, capped: true}, {Entity: entity, Skipped: true}} {
 		messages, err := entityMessages(ctx, store, f)
 		if err != nil {
 			return nil, err
@@ -46,10 +47,32 @@ func Entity(ctx context.Context, store *deduplicator.Store, entity string) ([]St
 	return all, err
 }
 
+// firstOfEntity returns a page of an entity's messages, by handler and in the order in which they are processed.
+func firstOfEntity(ctx context.Context, db *sqldb.Database, f Filter) ([]Message, error) {
+	if !f.Skipped && f.Entity != "" {
+		handlers, err := heldQueues.handlers(ctx, db)
+		if err != nil {
+			return nil, err
+		}
+		query := heldQueues.query(db.Dialect, withinQueue, "id", "consumer_name = ? AND entity = ?")
+		for _, handler := range handlers {
+			ids, err := seek(ctx, db, column[int64], query, handler, key(f.Entity), pageSize-len(f.IDs))
+			if err != nil {
+				return nil, err
+			}
+			f.IDs = append(f.IDs, ids...)
+		}
+		if len(f.IDs) == 0 {
+			return nil, nil
+		}
+	}
+	where, args := f.where(db.Dialect)
+	return list(ctx, db, f, where+inTurn+" LIMIT ?", append(args, pageSize)...)
+}
+
 func entityMessages(ctx context.Context, store *deduplicator.Store, f Filter) ([]Step, error) {
 	db := store.Database()
-	where, args := f.where(db.Dialect)
-	messages, err := list(ctx, db, f, where+" ORDER BY h.consumer_name, h.position, h.id LIMIT ?", append(args, pageSize)...)
+	messages, err := firstOfEntity(ctx, db, f)
 	if err != nil {
 		return nil, err
 	}

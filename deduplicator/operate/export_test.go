@@ -3,6 +3,7 @@ package operate
 import (
 	"bytes"
 	"context"
+	"io"
 	"strings"
 	"time"
 
@@ -18,4 +19,10 @@ func Run(ctx context.Context, store *deduplicator.Store, answer string, args ...
 	t := terminal{store: store, in: strings.NewReader(answer), out: &b, err: &b, interactive: answer != ""}
 	code = t.run(ctx, args)
 	return code, b.String()
+}
+
+// RunTo is Command for output that is read while it runs.
+func RunTo(ctx context.Context, store *deduplicator.Store, out io.Writer, args ...string) int {
+	t := terminal{store: store, out: out, err: out}
+	return t.run(ctx, args)
 }

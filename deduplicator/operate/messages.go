@@ -7,10 +7,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
-
-	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -56,7 +55,9 @@ type Filter struct {
 	Find    string    // an entity, key or UUID
 	Skipped bool      // those that were skipped or dropped, instead of the held ones
 
-	behind bool // those behind others too
+	behind   bool // those behind others too
+	safeOnly bool // none that is held for a risky reason
+	capped   bool // Message.Behind is counted only up to countLimit + 1
 }
 
 // String says in a few words what the filter chooses.
@@ -86,11 +87,16 @@ func (f Filter) table() string {
 }
 
 // isFirst is true for the held message of an entity that is to be handled next.
-const isFirst = "(h.entity = '' OR h.id = (SELECT b.id FROM {held_messages} b WHERE b.consumer_name = h.consumer_name AND b.entity = h.entity ORDER BY b.position, b.id LIMIT 1))"
+func isFirst(d deduplicator.Dialect) string {
+	return "(h.entity = '' OR h.id = " + core.FirstHeld(d, "h.consumer_name", "h.entity") + ")"
+}
 
-// behind is how many messages of its entity wait for a held one.
-const behind = "CASE WHEN h.entity = '' THEN 0 ELSE (SELECT COUNT(*) FROM {held_messages} c WHERE c.consumer_name = h.consumer_name AND c.entity = h.entity" +
-	" AND (c.position > h.position OR c.position = h.position AND c.id > h.id)) END"
+// blocksOthers is 1 for a held message that is not the last of its entity, and otherwise 0.
+func blocksOthers(d deduplicator.Dialect) string {
+	return "CASE WHEN h.entity = '' OR h.id = (SELECT b.id FROM {held_messages} b" + d.IndexHint("held_messages_entity") +
+		" WHERE b.consumer_name = h.consumer_name AND b.entity = h.entity" +
+		" ORDER BY b.consumer_name DESC, b.entity DESC, b.position DESC, b.id DESC LIMIT 1) THEN 0 ELSE 1 END"
+}
 
 var likeEscaper = strings.NewReplacer("!", "!!", "%", "!%", "_", "!_")
 
@@ -118,9 +124,34 @@ func (f Filter) where(d deduplicator.Dialect) (condition string, args []any) {
 	add(f.Cause != "", "h.cause = ?", text.Cut(f.Cause))
 	add(f.Error != "", "h.error LIKE ? ESCAPE '!'", "%"+likeEscaper.Replace(text.Cut(f.Error))+"%")
 	add(!f.Before.IsZero(), d.Epoch("h.held_at")+" < ?", f.Before.UnixMicro())
+	risky, reasons := in(core.RiskyReasons)
+	add(f.safeOnly, "h.reason NOT"+risky, reasons...)
 	find := key(f.Find)
 	add(f.Find != "", "(h.entity = ? OR h.message_key = ? OR h.uuid = ?)", find, find, text.Cut(f.Find))
 	return strings.Join(all, " AND "), args
+}
+
+// indexed is where, with conditions that let the database find the rows without reading the blocked backlog. With
+// firstOnly it selects only the first held message of each entity.
+func (f Filter) indexed(ctx context.Context, db *sqldb.Database, firstOnly bool) (string, []any, error) {
+	where, args := f.where(db.Dialect)
+	if firstOnly {
+		where += " AND " + isFirst(db.Dialect)
+	}
+	switch {
+	case f.Skipped || len(f.IDs) > 0:
+	case firstOnly:
+		among, heads, err := heldQueues.amongHeads(ctx, db)
+		return where + " AND " + among, append(args, heads...), err
+	case f.Handler == "" && f.Entity != "": // Every index starts with the handler.
+		handlers, err := heldQueues.handlers(ctx, db)
+		if len(handlers) == 0 {
+			return where, args, err
+		}
+		among, names := in(handlers)
+		return where + " AND h.consumer_name" + among, append(args, names...), err
+	}
+	return where, args, nil
 }
 
 // onlyFirst reports whether only the first held message of each entity is listed.
@@ -136,27 +167,71 @@ const pageSize = 100
 // [deduplicator.Behind].
 func Held(ctx context.Context, store *deduplicator.Store, f Filter, after int64) ([]Message, error) {
 	db := store.Database()
-	where, args := f.where(db.Dialect)
-	if f.onlyFirst() {
-		where += " AND " + isFirst
+	where, args, err := f.indexed(ctx, db, f.onlyFirst())
+	if err != nil {
+		return nil, err
 	}
 	return list(ctx, db, f, where+" AND h.id > ? ORDER BY h.id LIMIT ?", append(args, after, pageSize)...)
 }
 
+// each calls do for the messages of a filter, up to limit; 0 is without limit. It selects their ids once, because a
+// database may sort all matching rows for every page.
+func each(ctx context.Context, store *deduplicator.Store, f Filter, limit int, do func(Message) error) error {
+	db, counter := store.Database(), f.newCounter()
+	ids, err := Plan{Filter: f}.ids(ctx, db, cmp.Or(limit, noLimit))
+	if err != nil {
+		return err
+	}
+	for part := range slices.Chunk(ids, batch) {
+		where := db.Dialect.Among("h.id") + " AND h.id BETWEEN ? AND ? ORDER BY h.id" // The range rules out a table scan.
+		page, err := listWith(ctx, db, f, counter, where, db.Dialect.Numbers(part), part[0], part[len(part)-1])
+		if err != nil {
+			return err
+		}
+		for _, m := range page {
+			if err := do(m); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (f Filter) newCounter() *behindCounter {
+	c := &behindCounter{limit: noLimit, queues: map[queueKey][]queuePlace{}}
+	if f.capped {
+		c.limit = countLimit
+	}
+	return c
+}
+
 func list(ctx context.Context, db *sqldb.Database, f Filter, where string, args ...any) ([]Message, error) {
-	due, action, behind := db.Dialect.Epoch("h.due_at"), "''", behind
+	return listWith(ctx, db, f, f.newCounter(), where, args...)
+}
+
+func listWith(ctx context.Context, db *sqldb.Database, f Filter, counter *behindCounter, where string, args ...any) ([]Message, error) {
+	due, action, behind := db.Dialect.Epoch("h.due_at"), "''", blocksOthers(db.Dialect)
 	if f.Skipped {
 		due, action, behind = "NULL", "h.action", "0"
 	}
-	return read(ctx, db, func(scan func(...any) error) (m Message, err error) {
+	all, err := read(ctx, db, func(scan scanFunc) (m Message, err error) {
 		var held int64
 		var next sql.NullInt64
 		err = scan(&m.ID, &m.Handler, &m.Key, &m.Entity, &m.Event, &m.Reason, &m.Cause, &m.Error, &m.Tried, &m.Topic, &m.UUID, &held, &next, &m.Action, &m.Behind)
-		m.HeldAt, m.NextTry = when(held), when(next.Int64)
+		m.HeldAt, m.NextTry = when(held), nextAttempt(next)
 		return m, err
 	}, "SELECT h.id, h.consumer_name, h.message_key, h.entity, h.position, h.reason, h.cause, h.error, h.attempts, h.topic, h.uuid, "+
 		db.Dialect.Epoch("h.held_at")+", "+due+", "+action+", "+behind+" FROM "+f.table()+" h WHERE "+where, args...)
+	for i, m := range all {
+		if m.Behind > 0 && err == nil {
+			all[i].Behind, err = counter.count(ctx, db, m)
+		}
+	}
+	return all, err
 }
+
+// nextAttempt returns the time of a due_at in microseconds. That of a manual retry is negated: see [core.ManualDueAt].
+func nextAttempt(due sql.NullInt64) time.Time { return when(max(due.Int64, -due.Int64)) }
 
 // when returns the time of a number of microseconds since 1970; 0 is no time.
 func when(micros int64) time.Time {
@@ -174,29 +249,42 @@ type Try = core.Try
 
 // Show returns one message, held or skipped, with the tries that failed and its content.
 func Show(ctx context.Context, store *deduplicator.Store, id int64) (m Message, tries []Try, c Content, err error) {
-	db := store.Database()
-	for _, f := range []Filter{{IDs: []int64{id}}, {IDs: []int64{id}, Skipped: true}} {
+	return show(ctx, store, Filter{IDs: []int64{id}})
+}
+
+func show(ctx context.Context, store *deduplicator.Store, f Filter) (Message, []Try, Content, error) {
+	for _, f.Skipped = range []bool{false, true} {
 		found, err := Held(ctx, store, f, 0)
 		if err != nil {
-			return m, nil, c, err
+			return Message{}, nil, Content{}, err
 		}
 		if len(found) == 0 {
 			continue
 		}
-		var failed, metadata, payload []byte
-		err = db.QueryRowContext(ctx, db.Bind("SELECT tries, metadata, payload FROM "+f.table()+" WHERE id = ?"), id).Scan(&failed, &metadata, &payload)
-		if errors.Is(err, sql.ErrNoRows) { // it was done in between
-			continue
+		tries, content, err := readContent(ctx, store.Database(), f, &found[0])
+		if !errors.Is(err, ErrNotFound) {
+			return found[0], tries, content, err
 		}
-		if err == nil {
-			_ = json.Unmarshal(failed, &tries) // there may be none
-			var msg *message.Message
-			msg, err = core.Decode(found[0].UUID, metadata, payload)
-			found[0].UUID, c.Metadata, c.Payload = msg.UUID, msg.Metadata, []byte(msg.Payload)
-		}
-		return found[0], tries, c, err
 	}
-	return m, nil, c, ErrNotFound
+	return Message{}, nil, Content{}, ErrNotFound
+}
+
+// readContent reads what a list leaves out, and gives m its exact UUID. It returns ErrNotFound if m is gone.
+func readContent(ctx context.Context, db *sqldb.Database, f Filter, m *Message) ([]Try, Content, error) {
+	var failed, metadata, payload []byte
+	query := db.Bind("SELECT tries, metadata, payload FROM " + f.table() + " WHERE id = ?")
+	err := db.QueryRowContext(ctx, query, m.ID).Scan(&failed, &metadata, &payload)
+	if errors.Is(err, sql.ErrNoRows) {
+		err = ErrNotFound
+	}
+	if err != nil {
+		return nil, Content{}, err
+	}
+	var tries []Try
+	_ = json.Unmarshal(failed, &tries) // There may be none.
+	msg, err := core.Decode(m.UUID, metadata, payload)
+	m.UUID = msg.UUID
+	return tries, Content{Metadata: msg.Metadata, Payload: msg.Payload}, err
 }
 
 // Cause is what several messages are held for.
@@ -218,7 +306,7 @@ func Causes(ctx context.Context, store *deduplicator.Store) ([]Cause, error) {
 		var since int64
 		var next sql.NullInt64
 		err = scan(&c.Handler, &c.Reason, &c.Cause, &c.Error, &c.Held, &since, &next)
-		c.Since, c.NextTry = when(since), when(next.Int64)
+		c.Since, c.NextTry = when(since), nextAttempt(next)
 		return c, err
 	}, "SELECT h.consumer_name, h.reason, h.cause, h.error, g.messages, "+db.Dialect.Epoch("h.held_at")+", "+db.Dialect.Epoch("h.due_at")+
 		// The groups come from an index, and the rest from the oldest message of each.
@@ -240,12 +328,17 @@ type Output struct {
 // Outputs returns the first outputs that were refused. They are sent again by themselves.
 func Outputs(ctx context.Context, store *deduplicator.Store) ([]Output, error) {
 	db := store.Database()
+	among, heads, err := outputQueues.amongHeads(ctx, db)
+	if err != nil {
+		return nil, err
+	}
 	return read(ctx, db, func(scan func(...any) error) (o Output, err error) {
 		var next int64
 		err = scan(&o.Number, &o.Handler, &o.Entity, &o.Topic, &o.Tried, &o.Error, &next)
 		o.NextTry = when(next)
 		return o, err
-	}, "SELECT number, consumer_name, entity, topic, attempts, error, "+db.Dialect.Epoch("due_at")+" FROM {output_messages} WHERE attempts > 0 ORDER BY number LIMIT ?", pageSize)
+	}, "SELECT number, consumer_name, entity, topic, attempts, error, "+db.Dialect.Epoch("due_at")+
+		" FROM {output_messages} WHERE attempts > 0 AND "+among+" ORDER BY number LIMIT ?", append(heads, pageSize)...)
 }
 
 // refusal is what several outputs were refused for.
@@ -257,6 +350,11 @@ type refusal struct {
 // refusals groups refused outputs by topic and cause, and returns how many they are.
 func refusals(ctx context.Context, store *deduplicator.Store, condition string, args ...any) (all []refusal, outputs int, err error) {
 	db := store.Database()
+	among, heads, err := outputQueues.amongHeads(ctx, db) // The others wait for their turn.
+	if err != nil {
+		return nil, 0, err
+	}
+	condition, args = condition+" AND "+among, append(args, heads...)
 	same, err := read(ctx, db, func(scan func(...any) error) (r refusal, err error) {
 		var next int64
 		err = scan(&r.Number, &r.Handler, &r.Topic, &r.Tried, &r.Error, &next, &r.Count)

@@ -9,7 +9,6 @@ import (
 	"maps"
 	"math"
 	"net/http"
-	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
@@ -22,9 +21,23 @@ import (
 
 // handlerRow is a handler with all its instances.
 type handlerRow struct {
-	Name, Topic                      string
-	Line                             string // of an SVG path
-	AMinute, Held, Behind, Instances int
+	Name, Topic        string
+	Line               string // of an SVG path
+	AMinute, Instances int
+	Backlog            backlog
+	Paused             bool
+	OpenBreakers       int // instances
+}
+
+// Notice says why the handler does not run at full speed, or is empty.
+func (h handlerRow) Notice() string {
+	switch {
+	case h.Paused:
+		return line(h.Name) + " is paused."
+	case h.OpenBreakers > 0:
+		return "The circuit breaker of " + line(h.Name) + " is open on " + count(h.OpenBreakers, "instance") + "."
+	}
+	return ""
 }
 
 type findingRow struct {
@@ -35,33 +48,35 @@ type findingRow struct {
 func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) error {
 	view := struct {
 		*frame
-		Causes                  []Cause
-		More                    int // causes
-		Behind, Copies, AMinute int
-		Oldest                  time.Time
-		Outputs                 []refusal
-		Refused, MoreOutputs    int // outputs, and causes that are not listed
-		Handlers                []handlerRow
-		Findings                []findingRow
-		Deeds                   []Deed
+		Causes               []Cause
+		More                 int // causes
+		Copies, AMinute      int
+		Oldest               time.Time
+		Outputs              []refusal
+		Refused, MoreOutputs int // outputs, and causes that are not listed
+		Handlers             []handlerRow
+		Findings             []findingRow
+		Deeds                []Deed
 	}{frame: f}
 	f.Page = "overview"
 	ctx := r.Context()
 	var instances []core.Instance
-	var errs [4]error
-	view.Causes, errs[0] = Causes(ctx, c.store)
+	var paused []pause
+	var errs [5]error
+	view.Causes, errs[0] = countCauses(ctx, c.store.Database(), overviewLimit)
 	instances, errs[1] = c.store.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
 	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
+	paused, errs[4] = pauses(ctx, c.store)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()
 	}
 	if errs[0] == nil {
-		f.Held, view.Behind = total(view.Causes)
+		f.Backlog = total(view.Causes, overviewLimit, "")
 	}
-	f.Title = headline(f.Held, view.Behind) + andRefused(view.Refused)
+	f.Title = f.Backlog.headline() + andRefused(view.Refused)
 	view.Outputs, view.MoreOutputs = firstCauses(view.Outputs)
-	view.Handlers = handlerRows(instances, view.Causes)
+	view.Handlers = handlerRows(instances, view.Causes, paused)
 	view.Causes = slices.DeleteFunc(view.Causes, func(c Cause) bool { return c.Reason == deduplicator.Behind })
 	for _, cause := range view.Causes {
 		if view.Oldest.IsZero() || cause.Since.Before(view.Oldest) {
@@ -81,7 +96,7 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	return c.render(w, http.StatusOK, "overview", view)
 }
 
-func handlerRows(instances []core.Instance, causes []Cause) (all []handlerRow) {
+func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all []handlerRow) {
 	minutes := map[string][]int{}
 	for _, i := range instances {
 		if i.Topic == "" || !i.Alive() {
@@ -97,16 +112,20 @@ func handlerRows(instances []core.Instance, causes []Cause) (all []handlerRow) {
 		}
 		minutes[i.Handler] = sum
 		all[len(all)-1].Instances++ // they come by handler
-	}
-	for n := range all {
-		all[n].Line = spark(minutes[all[n].Name])
-		for _, cause := range causes {
-			if cause.Handler == all[n].Name && cause.Reason == deduplicator.Behind {
-				all[n].Behind += cause.Held
-			} else if cause.Handler == all[n].Name {
-				all[n].Held += cause.Held
-			}
+		if i.Breaker.Open {
+			all[len(all)-1].OpenBreakers++
 		}
+	}
+	for _, p := range paused {
+		if minutes[p.handler] == nil { // It can be resumed although no instance runs it.
+			minutes[p.handler] = make([]int, 60)
+			all = append(all, handlerRow{Name: p.handler})
+		}
+	}
+	for n, h := range all {
+		all[n].Line = spark(minutes[h.Name])
+		all[n].Backlog = total(causes, overviewLimit, h.Name)
+		all[n].Paused = slices.ContainsFunc(paused, func(p pause) bool { return p.handler == h.Name })
 	}
 	return all
 }
@@ -127,31 +146,11 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 	if err != nil {
 		return err
 	}
-	filter.behind = filter.Find != ""
+	if filter.Find != "" {
+		return c.search(w, r, f, filter.Find)
+	}
 	after, _ := strconv.ParseInt(r.Form.Get("after"), 10, 64)
 	messages, err := Held(ctx, c.store, filter, after)
-	if err != nil {
-		return err
-	}
-	if filter.Find != "" { // to the page of what was found
-		if len(messages) == 0 {
-			filter.Skipped = true
-			if messages, err = Held(ctx, c.store, filter, after); err != nil {
-				return err
-			}
-		}
-		target := "entity?id=" + url.QueryEscape(filter.Find)
-		ofEntity := len(messages) > 0 && messages[0].Entity == key(filter.Find)
-		if len(messages) == 1 && !ofEntity {
-			target = fmt.Sprint("message?id=", messages[0].ID)
-		}
-		if len(messages) < 2 || ofEntity {
-			w.Header().Set("Location", target)
-			w.WriteHeader(http.StatusSeeOther)
-			return nil
-		}
-	}
-	causes, err := Causes(ctx, c.store)
 	if err != nil {
 		return err
 	}
@@ -166,12 +165,8 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 		Numbered bool
 	}{frame: f, Filter: filter, Fields: fields(filter), Messages: messages, Reasons: reasons}
 	view.Numbered = slices.ContainsFunc(messages, func(m Message) bool { return m.Event > 0 })
-	names := map[string]bool{}
-	for _, cause := range causes {
-		names[cause.Handler] = true
-	}
-	view.Names = slices.Sorted(maps.Keys(names))
-	if filter.Handler != "" && !names[filter.Handler] {
+	view.Names = handlersOf(f.reasons)
+	if filter.Handler != "" && !slices.Contains(view.Names, filter.Handler) {
 		view.Names = append(view.Names, filter.Handler)
 	}
 	if len(messages) == pageSize {
@@ -179,9 +174,9 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 	}
 	switch n := len(messages); {
 	case filter.Skipped:
-		f.Title = "Messages that were skipped"
+		f.Title = "Skipped messages"
 	case filter.String() == "all":
-		f.Title = headline(total(causes))
+		f.Title = f.Backlog.headline()
 	default:
 		if n == pageSize || after > 0 {
 			if n, err = (Plan{Filter: filter}).count(ctx, c.store.Database()); err != nil {
@@ -208,8 +203,11 @@ type piece struct{ Class, Text string }
 
 func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) error {
 	ctx := r.Context()
-	id, _ := strconv.ParseInt(r.Form.Get("id"), 10, 64)
-	m, tries, content, err := Show(ctx, c.store, id)
+	id, err := parseID(r.Form.Get("id"))
+	if err != nil {
+		return err
+	}
+	m, tries, content, err := show(ctx, c.store, Filter{IDs: []int64{id}, capped: true})
 	if err != nil {
 		return err
 	}
@@ -418,11 +416,12 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 	view.Trail = states["done"]+states["stale"] > 0
 	switch {
 	case states["held"] > 0:
-		view.Lead = headline(states["held"], states["behind"]) + "."
+		blocked := tally{N: states["behind"], More: states["held"]+states["behind"] >= pageSize}
+		view.Lead = backlog{Held: tally{N: states["held"]}, Behind: blocked}.headline() + "."
 	case len(steps) == 0:
-		view.Lead = "Nothing of it is held or was skipped."
+		view.Lead = "It has no held or skipped messages."
 	default:
-		view.Lead = "Nothing of it is held."
+		view.Lead = "It has no held messages."
 	}
 	return c.render(w, http.StatusOK, "entity", view)
 }
@@ -441,27 +440,28 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 	action := Action(r.PostForm.Get("do"))
 	view := struct {
 		*frame
-		Plan                      Plan
-		Verb, Consequence, Button string
-		Fields                    []field
-		More, Outage, Note        bool
+		Plan                            Plan
+		Verb, Consequence, Button, Risk string
+		Fields                          []field
+		More, Outage, Note              bool
 	}{frame: f, Note: action.needsNote()}
 	what := ""
-	if r.PostForm.Has("output") {
+	switch {
+	case action.changesHandler():
+		what, view.Consequence = short(filter.Handler, 50), Plan{Action: action}.consequence()
+		view.Fields, view.Note = []field{{"handler", filter.Handler}}, action == Pause
+	case r.PostForm.Has("output"):
 		output := r.PostForm.Get("output")
 		what, view.Consequence = "output "+line(output), neverSent
 		view.Fields = []field{{"output", output}}
-	} else {
+	default:
 		if view.Plan, err = Preview(r.Context(), c.store, action, filter); err != nil {
 			return err
 		}
 		what, view.Consequence = size(view.Plan.Count), view.Plan.consequence()
-		view.Fields = fields(view.Plan.Filter)
+		view.Fields, view.Risk = fields(view.Plan.Filter), view.Plan.risk()
 		view.More = view.Plan.Count > len(view.Plan.Messages)
 		view.Outage = view.Note && view.Plan.Alike >= outage
-	}
-	if action.past() == "" {
-		return fmt.Errorf("%w: there is no action %q", errRequest, action)
 	}
 	view.Fields = append(view.Fields, field{"do", string(action)})
 	view.Verb = strings.ToUpper(string(action[:1])) + string(action[1:])

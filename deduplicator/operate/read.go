@@ -18,7 +18,9 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 			return nil, err
 		}
 		defer tx.Rollback() //nolint:errcheck // it has changed nothing
-		if _, err := tx.ExecContext(ctx, "SET LOCAL jit = off"); err != nil {
+		// A generic plan would not know that one entity has most of the rows.
+		const settings = "SELECT set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_custom_plan', true)"
+		if _, err := tx.ExecContext(ctx, settings); err != nil {
 			return nil, err
 		}
 		ask = tx.QueryContext

@@ -99,7 +99,7 @@ func (d *deed) one(ctx context.Context, due []int64, gone, query string, args ..
 func outputNumber(s string) (int64, error) {
 	number, err := strconv.ParseInt(s, 10, 64)
 	if err != nil || number < 1 {
-		return 0, fmt.Errorf("%q is no number of an output", s)
+		return 0, fmt.Errorf("%.50q is not an output number", s)
 	}
 	return number, nil
 }

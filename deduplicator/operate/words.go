@@ -24,13 +24,13 @@ type reason struct {
 var reasons = []reason{
 	{deduplicator.Failed, "Handler failed", "bad"},
 	{deduplicator.Missing, "Predecessor missing", "warn"},
-	{deduplicator.Behind, "Behind another", "warn"},
-	{deduplicator.Permanent, "Can't be handled", "bad"},
-	{deduplicator.Crashing, "Ends its process", "bad"},
+	{deduplicator.Behind, "Blocked", "warn"},
+	{deduplicator.Permanent, "Permanent error", "bad"},
+	{deduplicator.Crashing, "Crashes the process", "bad"},
 	{deduplicator.Unknown, "Effect unknown", "warn"},
 	{deduplicator.NoKey, "No key", "bad"},
 	{deduplicator.NoEntity, "No entity", "bad"},
-	{deduplicator.Conflict, "Key taken", "bad"},
+	{deduplicator.Conflict, "Key conflict", "bad"},
 	{deduplicator.TooOld, "Too old", "bad"},
 }
 
@@ -46,23 +46,45 @@ func reasonOf(r deduplicator.Reason) reason {
 // consequence says what becomes of the messages of a plan.
 func (p Plan) consequence() string {
 	if p.Action == Skip && slices.ContainsFunc(p.Messages, func(m Message) bool { return m.Reason == deduplicator.Missing }) {
-		return "Where earlier events are missing, all of them are given up, and the message is handled now; drop it instead if its number is wrong. Others are never handled, and what waits behind them goes on."
+		return "Where earlier events are missing, all of them are given up, and the message is processed now; " +
+			"drop it instead if its number is wrong. Other messages are never processed, and their entities continue."
 	}
 	return map[Action]string{
-		Retry:   "The handler gets them again now. What waits behind follows by itself.",
-		Skip:    "They are never handled, and what waits behind goes on. You can restore them later.",
-		Drop:    "They are never handled. What waits behind stays there until a corrected event with the same number arrives.",
-		Restore: "They are held again, and the handler gets them now.",
-		Erase:   "They are never handled, and what they say is deleted for good. What waits behind goes on.",
+		Retry:   "They are retried now, ahead of other held messages. Messages blocked behind them follow.",
+		Skip:    "They are never processed, and their entities continue. You can restore them later.",
+		Drop:    "They are never processed. Their entities stay blocked until a corrected event with the same number arrives.",
+		Restore: "They are held again and retried now, even if later events without sequence numbers were processed meanwhile.",
+		Erase:   "They are never processed, and their payload and metadata are deleted permanently. Their entities continue.",
+
+		Pause:        "All instances finish the handler's messages in flight and start no more until it is resumed.",
+		Resume:       "All instances continue to process the handler's messages.",
+		ResetBreaker: "The circuit breaker closes on all instances. It opens again if the failures continue.",
 	}[p.Action]
 }
 
+// risk says which messages a plan leaves out for their reason, or what running them may do. It is usually empty.
+func (p Plan) risk() string {
+	const danger = "Retrying a message held as too_old, effect_unknown, conflict or crashing " +
+		"may repeat an effect or crash the process."
+	risky := slices.ContainsFunc(p.Messages, func(m Message) bool { return slices.Contains(core.RiskyReasons, m.Reason) })
+	switch {
+	case p.Excluded > 0:
+		return "Left out: " + size(p.Excluded) + ". " + danger + " Select such messages by id or by reason."
+	case risky && (p.Action == Retry || p.Action == Restore):
+		return danger
+	}
+	return ""
+}
+
 // neverSent is the consequence for an output that is skipped.
-const neverSent = "It will never be sent. The effect of its message stays, and later outputs of its entity leave."
+const neverSent = "It will never be published. The effect of its message stays, and later outputs of its entity follow."
 
 // past says that an action is done.
 func (a Action) past() string {
-	return map[Action]string{Retry: "retried", Skip: "skipped", Drop: "dropped", Restore: "restored", Erase: "erased", Settle: "settled"}[a]
+	return map[Action]string{
+		Retry: "retried", Skip: "skipped", Drop: "dropped", Restore: "restored", Erase: "erased", Settle: "settled",
+		Pause: "paused", Resume: "resumed", ResetBreaker: "reset the circuit breaker of",
+	}[a]
 }
 
 func count(n int, one string) string {
@@ -88,18 +110,6 @@ func thousands(n int) string {
 	return digits
 }
 
-// total is how many messages are held for a cause of their own, and how many behind them.
-func total(causes []Cause) (held, behind int) {
-	for _, c := range causes {
-		if c.Reason == deduplicator.Behind {
-			behind += c.Held
-		} else {
-			held += c.Held
-		}
-	}
-	return held, behind
-}
-
 // firstCauses returns what an overview lists, and how many more there are: where errors have names in them,
 // each message is held for a cause of its own.
 func firstCauses[T Cause | refusal](all []T) (listed []T, more int) {
@@ -107,13 +117,13 @@ func firstCauses[T Cause | refusal](all []T) (listed []T, more int) {
 	return all[:n], len(all) - n
 }
 
-func headline(held, behind int) string {
-	if held+behind == 0 {
+func (b backlog) headline() string {
+	if b.Held.N+b.Behind.N == 0 {
 		return "Nothing is held"
 	}
-	says := count(held, "message") + verb(held, " is held", " are held")
-	if behind > 0 {
-		says += ", " + thousands(behind) + verb(behind, " waits behind", " wait behind")
+	says := b.Held.Of("message") + verb(b.Held.N, " is held", " are held")
+	if b.Behind.N > 0 {
+		says += ", " + b.Behind.String() + verb(b.Behind.N, " is blocked", " are blocked")
 	}
 	return says
 }
@@ -123,18 +133,15 @@ func andRefused(outputs int) string {
 	if outputs == 0 {
 		return ""
 	}
-	return ", " + count(outputs, "output") + verb(outputs, " is refused", " are refused")
+	return ", " + count(outputs, "output") + " failed to publish"
 }
 
 // flow says whether other messages are handled.
-func flow(held, aMinute int) string {
-	switch {
-	case aMinute == 0:
-		return "No message was handled in the last minute."
-	case held == 0:
-		return count(aMinute, "message") + " a minute."
+func flow(aMinute int) string {
+	if aMinute == 0 {
+		return "No message was processed in the last minute."
 	}
-	return "Everything else flows: " + count(aMinute, "message") + " a minute."
+	return "Throughput: " + count(aMinute, "message") + " a minute."
 }
 
 // verb returns the form that agrees with n.
@@ -149,20 +156,22 @@ func verb(n int, one, more string) string {
 func (m Message) prospect(now time.Time) string {
 	var says []string
 	if m.Tried > 0 {
-		says = append(says, "It was tried again "+count(m.Tried, "time")+".")
+		says = append(says, "It was retried "+count(m.Tried, "time")+".")
 	}
 	switch try := next(m.Reason, m.NextTry, now); {
-	case m.Reason == deduplicator.Missing:
-		says = append(says, "It goes on when the missing event has arrived.")
-	case m.Reason == deduplicator.Behind:
-		says = append(says, "It goes on after those before it.")
+	case m.NextTry.IsZero() && m.Reason == deduplicator.Failed:
+		says = append(says, "It has no retries left and waits for an operator.")
 	case m.NextTry.IsZero():
-		says = append(says, "It waits for you.")
+		says = append(says, "It waits for an operator.")
+	case m.Reason == deduplicator.Missing:
+		says = append(says, "It is processed when the missing event has arrived.")
+	case m.Reason == deduplicator.Behind:
+		says = append(says, "It is processed after the earlier events of its entity.")
 	default:
-		says = append(says, "The next try is "+try+".")
+		says = append(says, "The next retry is "+try+".")
 	}
 	if m.Behind > 0 {
-		says = append(says, count(m.Behind, "later event")+verb(m.Behind, " waits behind it.", " wait behind it."))
+		says = append(says, "It blocks "+upTo(countLimit, m.Behind).Of("later event")+".")
 	}
 	return strings.Join(says, " ")
 }
@@ -240,12 +249,12 @@ func clock(t, now time.Time) string {
 
 func next(reason deduplicator.Reason, try, now time.Time) string {
 	switch {
-	case reason == deduplicator.Missing:
-		return "when it arrives"
-	case reason == deduplicator.Behind:
-		return "in its turn"
 	case try.IsZero():
-		return "waits for you"
+		return "needs an operator"
+	case reason == deduplicator.Missing:
+		return "after the gap"
+	case reason == deduplicator.Behind:
+		return "when unblocked"
 	case try.Sub(now) < time.Second:
 		return "now"
 	}

@@ -6,6 +6,7 @@
 //
 // HELD_DSN is postgres://…, a DSN of go-sql-driver/mysql such as root@tcp(127.0.0.1:3306)/shop,
 // or file:… for SQLite. HELD_PREFIX is what the service gives to deduplicator.Prefix.
+// Help and schema do not connect to the database.
 package main
 
 import (
@@ -28,26 +29,50 @@ import (
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
-	defer stop()
-	store, err := open(ctx, os.Getenv("HELD_DSN"), os.Getenv("HELD_PREFIX"))
+	code := run(ctx, os.Getenv("HELD_DSN"), os.Getenv("HELD_PREFIX"), os.Args[1:])
+	stop()
+	os.Exit(code)
+}
+
+func run(ctx context.Context, dsn, prefix string, args []string) int {
+	if len(args) > 0 {
+		switch args[0] {
+		case "help", "-h", "-help", "--help":
+			return operate.Command(ctx, nil, args)
+		case "schema": // Opening the store would apply the steps that are to be printed.
+			defaults := []string{"schema", "--dialect", string(dialectOf(dsn)), "--prefix", prefix}
+			return operate.Command(ctx, nil, append(defaults, args[1:]...))
+		}
+	}
+	store, err := open(ctx, dsn, prefix)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1) //nolint:gocritic // nothing is to be stopped
+		return 1
 	}
-	os.Exit(operate.Command(ctx, store, os.Args[1:]))
+	return operate.Command(ctx, store, args)
+}
+
+var drivers = map[deduplicator.Dialect]string{
+	deduplicator.PostgreSQL: "pgx", deduplicator.MySQL: "mysql", deduplicator.SQLite: "sqlite",
+}
+
+func dialectOf(dsn string) deduplicator.Dialect {
+	switch {
+	case dsn == "":
+		return ""
+	case strings.HasPrefix(dsn, "postgres"):
+		return deduplicator.PostgreSQL
+	case strings.HasPrefix(dsn, "file:"):
+		return deduplicator.SQLite
+	}
+	return deduplicator.MySQL
 }
 
 func open(ctx context.Context, dsn, prefix string) (*deduplicator.Store, error) {
-	driver := "mysql"
-	switch {
-	case dsn == "":
+	if dsn == "" {
 		return nil, errors.New("held: set HELD_DSN to the address of the service's database")
-	case strings.HasPrefix(dsn, "postgres"):
-		driver = "pgx"
-	case strings.HasPrefix(dsn, "file:"):
-		driver = "sqlite"
 	}
-	db, err := sql.Open(driver, dsn)
+	db, err := sql.Open(drivers[dialectOf(dsn)], dsn)
 	if err != nil {
 		return nil, err
 	}

@@ -22,3 +22,23 @@ func TestHeldFindsTheDatabase(t *testing.T) {
 		_ = store.Database().Close()
 	})
 }
+
+func TestHelpAndSchemaNeedNoDatabase(t *testing.T) {
+	t.Parallel()
+	missing := "file:" + t.TempDir() + "/missing/shop.db"
+	for _, c := range []struct {
+		dsn  string
+		args []string
+		want int
+	}{
+		{"", []string{"help"}, 0},
+		{"", []string{"schema"}, 2},
+		{"", []string{"schema", "--dialect", "postgres", "--from", "2"}, 0},
+		{missing, []string{"schema", "--from", "2"}, 0},
+		{missing, []string{"list"}, 1},
+	} {
+		if got := run(t.Context(), c.dsn, "", c.args); got != c.want {
+			t.Errorf("held %v: exit code %d, want %d", c.args, got, c.want)
+		}
+	}
+}

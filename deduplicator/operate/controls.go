@@ -1,0 +1,123 @@
+package operate
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// The actions of [ChangeHandler].
+const (
+	// Pause stops a handler from starting on messages, new or held, until Resume. It outlasts restarts. Messages in
+	// flight finish, and stored outputs are still published.
+	Pause Action = "pause"
+
+	// Resume ends a pause.
+	Resume Action = "resume"
+
+	// ResetBreaker closes a handler's circuit breaker. It opens again if the failures continue.
+	ResetBreaker Action = "reset-breaker"
+)
+
+func (a Action) changesHandler() bool { return a == Pause || a == Resume || a == ResetBreaker }
+
+// ChangeHandler applies [Pause], [Resume] or [ResetBreaker] to a handler on all instances, which obey within about two
+// seconds. The handler need not be running. The action is recorded under person and the optional note.
+//
+// It returns [ErrRefused] for any other action, and together with [deduplicator.ErrSchema] if the schema lacks the
+// table handler_controls. Nothing has changed then.
+func ChangeHandler(ctx context.Context, store *deduplicator.Store, action Action, handler, person, note string) error {
+	if !action.changesHandler() {
+		return fmt.Errorf("%w: action %q must be pause, resume or reset-breaker", ErrRefused, action)
+	}
+	if handler == "" {
+		return fmt.Errorf("%w: %s needs the name of a handler", ErrRefused, action)
+	}
+	if err := action.signed(person, note); err != nil {
+		return err
+	}
+	db := store.Database()
+	if store.SchemaStep() < core.ControlsStep {
+		return fmt.Errorf("%w: %s needs the table handler_controls; apply the SQL of \"held schema --from %d\", "+
+			"grant the service access to that table and restart it (%w)",
+			ErrRefused, action, core.ControlsStep, deduplicator.ErrSchema)
+	}
+	create := db.Upsert("INSERT INTO {handler_controls} (consumer_name, paused, paused_by, breaker_resets)"+
+		" VALUES (?, FALSE, '', 0)", "consumer_name", "paused = old.paused", "")
+	d := deed{Plan: Plan{Action: action}, db: db, id: newID(), person: person, note: note, selection: short(handler, 200)}
+	return sqldb.Retry(ctx, time.Minute, func() error {
+		if err := d.begin(ctx); err != nil {
+			return err
+		}
+		defer d.tx.Rollback() //nolint:errcheck // After Commit it does nothing.
+		if err := d.exec(ctx, create, key(handler)); err != nil {
+			return err
+		}
+		if err := d.setControl(ctx, key(handler)); err != nil {
+			return err
+		}
+		return d.tx.Commit()
+	})
+}
+
+func (d *deed) setControl(ctx context.Context, handler string) error {
+	const update, where = "UPDATE {handler_controls} SET ", " WHERE consumer_name = ?"
+	switch d.Action {
+	case Pause:
+		set := "paused = TRUE, paused_by = ?, paused_at = " + d.db.Dialect.Now()
+		return d.exec(ctx, update+set+where+" AND NOT paused", d.person, handler)
+	case Resume:
+		return d.exec(ctx, update+"paused = FALSE, paused_by = '', paused_at = NULL"+where, handler)
+	default:
+		return d.exec(ctx, update+"breaker_resets = breaker_resets + 1"+where, handler)
+	}
+}
+
+// pause says who has paused a handler, and when.
+type pause struct {
+	handler, person string
+	since           time.Time
+}
+
+// pauses returns the handlers that are paused, sorted.
+func pauses(ctx context.Context, store *deduplicator.Store) ([]pause, error) {
+	if store.SchemaStep() < core.ControlsStep {
+		return nil, nil
+	}
+	db := store.Database()
+	return seek(ctx, db, func(scan scanFunc) (p pause, err error) {
+		var since sql.NullInt64
+		err = scan(&p.handler, &p.person, &since)
+		p.since = when(since.Int64)
+		return p, err
+	}, "SELECT consumer_name, paused_by, "+db.Dialect.Epoch("paused_at")+
+		" FROM {handler_controls} WHERE paused ORDER BY consumer_name")
+}
+
+// checkHandlerName refuses a handler that is neither running nor paused: a misspelled name would pause nothing.
+func checkHandlerName(ctx context.Context, store *deduplicator.Store, handler string) error {
+	instances, err := store.Instances(ctx)
+	if err != nil {
+		return err
+	}
+	paused, err := pauses(ctx, store)
+	if err != nil {
+		return err
+	}
+	var names []string
+	for _, row := range handlerRows(instances, nil, paused) {
+		names = append(names, row.Name)
+	}
+	if slices.Contains(names, key(handler)) {
+		return nil
+	}
+	return fmt.Errorf("%w: handler %q is not among those that are running or paused (%s)",
+		ErrRefused, short(handler, 200), short(strings.Join(names, ", "), 500))
+}

@@ -1,0 +1,88 @@
+package operate
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// Match is the state of a message in one handler.
+type Match struct {
+	Handler string `json:"handler"`
+	Key     string `json:"key"`
+
+	// State is "held", "skipped" (also for a dropped message) or "processed". Processed means that the key is recorded
+	// and the message is not stored, which is also true of a stale event and an erased message.
+	State string    `json:"state"`
+	At    time.Time `json:"at"`           // when it entered this state
+	ID    int64     `json:"id,omitempty"` // of a held or skipped message, for [Show]
+}
+
+// The states of a Match.
+const (
+	stateHeld      = "held"
+	stateSkipped   = "skipped"
+	stateProcessed = "processed"
+)
+
+// Find returns the state of a deduplication key in every handler that has recorded it, sorted by handler. If none has,
+// it returns up to 100 held and 100 skipped messages with that UUID. No match means that the message has not been
+// processed, or that [deduplicator.Retention] has deleted its key.
+func Find(ctx context.Context, store *deduplicator.Store, keyOrUUID string) ([]Match, error) {
+	if keyOrUUID == "" {
+		return nil, nil
+	}
+	db := store.Database()
+	recorded, err := read(ctx, db, scanMatch, "SELECT consumer_name, message_key, '"+stateProcessed+"', "+
+		db.Dialect.Epoch("processed_at")+", 0 FROM {processed_messages} WHERE message_key = ?", key(keyOrUUID))
+	if err != nil {
+		return nil, err
+	}
+	var all []Match
+	for _, m := range recorded { // Holding a message records its key too.
+		stored, err := findStored(ctx, db, "consumer_name = ? AND message_key = ?", m.Handler, m.Key)
+		if err != nil {
+			return nil, err
+		}
+		if len(stored) == 0 {
+			stored = []Match{m}
+		}
+		all = append(all, stored...)
+	}
+	if len(all) == 0 { // UUIDs have no index.
+		all, err = findStored(ctx, db, "uuid = ? OR message_key = ?", text.Cut(keyOrUUID), key(keyOrUUID))
+	}
+	slices.SortFunc(all, func(a, b Match) int { return cmp.Or(cmp.Compare(a.Handler, b.Handler), cmp.Compare(a.ID, b.ID)) })
+	return all, err
+}
+
+// findStored reads held and skipped messages in one statement, so that it misses none that moves between the two.
+func findStored(ctx context.Context, db *sqldb.Database, where, first, second string) ([]Match, error) {
+	from := func(table, state, at string) string {
+		return "SELECT * FROM (SELECT consumer_name, message_key, '" + state + "' AS state, " + db.Dialect.Epoch(at) +
+			" AS since, id FROM " + table + " WHERE " + where + " LIMIT ?) AS m"
+	}
+	query := from("{held_messages}", stateHeld, "held_at") + " UNION ALL " +
+		from("{skipped_messages}", stateSkipped, "skipped_at")
+	return read(ctx, db, scanMatch, query, first, second, pageSize, first, second, pageSize)
+}
+
+func scanMatch(scan scanFunc) (m Match, err error) {
+	var at int64
+	err = scan(&m.Handler, &m.Key, &m.State, &at, &m.ID)
+	m.At = when(at)
+	return m, err
+}
+
+// What the console and the command say about a search.
+const (
+	unknownKey = "No handler has recorded this key, and no held or skipped message has it as its UUID or entity. " +
+		"The message has not been processed, or Retention has deleted its key. Keys are compared byte for byte."
+	processedKey = "Processed means that the key is recorded, so duplicates are ignored. " +
+		"That includes stale events and erased messages."
+)

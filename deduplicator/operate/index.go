@@ -1,0 +1,187 @@
+package operate
+
+// The queries in this file seek past long runs of equal index entries, so that their cost does not depend on how
+// many messages are blocked. Only some versions of the databases would do that by themselves.
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// scanFunc is the Scan method of a row.
+type scanFunc = func(...any) error
+
+// seek is [read] for short index lookups, which need no planner settings and so take one round trip.
+func seek[T any](ctx context.Context, db *sqldb.Database, scan func(scanFunc) (T, error), query string, args ...any) ([]T, error) {
+	var all []T
+	rows, err := db.QueryContext(ctx, db.Bind(query), args...)
+	err = sqldb.EachRow(rows, err, func() error {
+		one, err := scan(rows.Scan)
+		all = append(all, one)
+		return err
+	})
+	return all, err
+}
+
+// column scans a row that has one column.
+func column[T any](scan scanFunc) (value T, err error) {
+	err = scan(&value)
+	return value, err
+}
+
+// startingAt is the condition that a row sorts at or after values, in a form that the database can seek.
+func startingAt[T any](d sqldb.Dialect, columns []string, values ...T) (condition string, args []any) {
+	if d != sqldb.MySQL {
+		_, args = in(values)
+		return "(" + strings.Join(columns, ", ") + ") >= (?" + strings.Repeat(", ?", len(values)-1) + ")", args
+	}
+	if len(columns) == 1 {
+		return columns[0] + " >= ?", []any{values[0]}
+	}
+	rest, args := startingAt(d, columns[1:], values[1:]...)
+	return "(" + columns[0] + " > ? OR " + columns[0] + " = ? AND " + rest + ")", append([]any{values[0], values[0]}, args...)
+}
+
+// successor is the first text that sorts after s. Stored names contain no NUL.
+func successor(s string) string { return s + "\x01" }
+
+// queueTable is a table whose rows form a queue per handler and entity.
+type queueTable struct {
+	name  string
+	index string // on consumer_name, entity and order
+	id    string
+	order string
+}
+
+var (
+	heldQueues   = queueTable{name: "{held_messages}", index: "held_messages_entity", id: "id", order: "position, id"}
+	outputQueues = queueTable{name: "{output_messages}", index: "output_messages_entity", id: "number", order: "number"}
+)
+
+// queueKey names a queue as it is stored.
+type queueKey struct{ handler, entity string }
+
+// The columns of the index that vary among the rows of a query. MariaDB sorts all matching rows if ORDER BY names a
+// column that is compared with a parameter.
+const (
+	acrossHandlers = "consumer_name, entity, "
+	withinHandler  = "entity, "
+	withinQueue    = ""
+)
+
+// query selects rows in the order of the index. Its last parameter is the limit.
+func (t queueTable) query(d sqldb.Dialect, varying, columns, where string) string {
+	return "SELECT " + columns + " FROM " + t.name + d.IndexHint(t.index) + " WHERE " + where +
+		" ORDER BY " + varying + t.order + " LIMIT ?"
+}
+
+// handlers returns the handlers that have rows, sorted.
+func (t queueTable) handlers(ctx context.Context, db *sqldb.Database) ([]string, error) {
+	var all []string
+	for from := ""; ; from = successor(all[len(all)-1]) {
+		next, err := seek(ctx, db, column[string], t.query(db.Dialect, acrossHandlers, "consumer_name", "consumer_name >= ?"), from, 1)
+		if err != nil || len(next) == 0 {
+			return all, err
+		}
+		all = append(all, next[0])
+	}
+}
+
+// With more queues than this, listing their heads costs more than a scan that stops when its page is full.
+const (
+	maxHeads = 5000
+	maxSeeks = 250
+)
+
+// amongHeads returns a condition that narrows a query to the first row of each entity and the rows without an entity.
+// If these are too many to list, the condition is true for every row.
+func (t queueTable) amongHeads(ctx context.Context, db *sqldb.Database) (condition string, args []any, err error) {
+	type entry struct {
+		queue queueKey
+		id    int64
+	}
+	d, heads := db.Dialect, []int64{}
+	var from queueKey
+	for size, seeks := pageSize, 0; seeks < maxSeeks && len(heads) <= maxHeads; seeks++ {
+		where, args := startingAt(d, []string{"consumer_name", "entity"}, from.handler, from.entity)
+		page, err := seek(ctx, db, func(scan scanFunc) (e entry, err error) {
+			err = scan(&e.queue.handler, &e.queue.entity, &e.id)
+			return e, err
+		}, t.query(d, acrossHandlers, "consumer_name, entity, "+t.id, where), append(args, size)...)
+		if err != nil {
+			return "", nil, err
+		}
+		atEnd := len(page) < size
+		page = slices.CompactFunc(page, func(a, b entry) bool { return a.queue == b.queue && a.queue.entity != "" })
+		for _, e := range page {
+			heads = append(heads, e.id)
+		}
+		if atEnd {
+			return d.Among(t.id), []any{d.Numbers(heads)}, nil
+		}
+		last := page[len(page)-1].queue
+		if last.entity == "" {
+			query := t.query(d, withinQueue, t.id, "consumer_name = ? AND entity = ''")
+			unordered, err := seek(ctx, db, column[int64], query, last.handler, maxHeads)
+			if err != nil {
+				return "", nil, err
+			}
+			heads = append(heads, unordered...)
+		}
+		// Pages grow while queues are short, and shrink while they are long.
+		from, size = queueKey{last.handler, successor(last.entity)}, min(16*len(page), maxHeads)
+	}
+	return "1 = 1", nil, nil
+}
+
+// Prefixes of the index held_messages_cause.
+var (
+	byReason = []string{"consumer_name", "reason"}
+	byCause  = []string{"consumer_name", "reason", "cause"}
+)
+
+// heldGroup is the held messages that agree in some columns.
+type heldGroup struct {
+	values []string
+	count  int
+	oldest int64 // the lowest id of those that were counted
+}
+
+// heldGroups groups held messages byReason or byCause. It counts each group up to limit + 1.
+func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit int) ([]heldGroup, error) {
+	names := strings.Join(columns, ", ")
+	scanGroup := func(scan scanFunc) (heldGroup, error) {
+		g := heldGroup{values: make([]string, len(columns))}
+		into := []any{&g.count, &g.oldest}
+		for i := range g.values {
+			into = append(into, &g.values[i])
+		}
+		err := scan(into...)
+		return g, err
+	}
+	var all []heldGroup
+	for from := make([]string, len(columns)); ; {
+		where, args := startingAt(db.Dialect, columns, from...)
+		entries := "SELECT id, " + names + " FROM {held_messages}" + db.Dialect.IndexHint("held_messages_cause") +
+			" WHERE " + where + " ORDER BY consumer_name, reason, cause, id LIMIT ?"
+		query := "SELECT COUNT(*), MIN(id), " + names + " FROM (" + entries + ") AS e GROUP BY " + names + " ORDER BY " + names
+		page, err := read(ctx, db, scanGroup, query, append(args, limit+1)...)
+		rows := 0
+		for _, g := range page {
+			rows += g.count
+		}
+		if err != nil || rows <= limit {
+			return append(all, page...), err
+		}
+		from = slices.Clone(page[len(page)-1].values)
+		if len(page) == 1 {
+			from[len(from)-1] = successor(from[len(from)-1])
+		} else {
+			page = page[:len(page)-1] // The page may have cut the last group, so the next one starts with it.
+		}
+		all = append(all, page...)
+	}
+}

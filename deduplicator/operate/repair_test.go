@@ -1,0 +1,84 @@
+package operate_test
+
+import (
+	"fmt"
+	"net/url"
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+const countDue = "SELECT COUNT(due_at) FROM held_messages"
+
+func TestManualRetryGoesFirst(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		for _, order := range []string{"a", "b", "c"} {
+			r.hold(order, 0, deduplicator.Failed)
+		}
+		r.act(operate.Retry, 1, "b-0")
+		if first := must(r.store.Due(r.Context(), "stock", 1))(r)[0]; first.Key != "b-0" {
+			r.Errorf("%s is first, want b-0", first.Key)
+		}
+		m := must(operate.Held(r.Context(), r.store, operate.Filter{Entity: "b"}, 0))(r)[0]
+		if time.Since(m.NextTry).Abs() > time.Hour {
+			r.Errorf("its next retry is at %v, want now", m.NextTry)
+		}
+	})
+}
+
+func TestRiskyReasonsRunOnlyWhenNamed(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		for _, reason := range []deduplicator.Reason{
+			deduplicator.Permanent, deduplicator.TooOld, deduplicator.Unknown, deduplicator.Conflict, deduplicator.Crashing,
+		} {
+			r.hold(string(reason), 0, reason)
+		}
+		r.mount(operate.Act).page(200, "Left out: 4 messages", "preview", url.Values{"do": {"retry"}, "scope": {"all"}})
+		r.held(0, "Left out: 4 messages", "", "retry", "--handler", "stock", "--json")
+		r.want(1, countDue)
+		r.held(0, "may repeat an effect", "", "retry", "--reason", "too_old", "--json")
+		r.held(0, "may repeat an effect", "", "retry", fmt.Sprint(r.id("crashing-0")), "--json")
+		r.want(3, countDue)
+		r.some(operate.Skip, operate.Filter{})
+		r.some(operate.Restore, operate.Filter{})
+		r.want(1, countDue)
+	})
+}
+
+func TestRetryLeavesAMessageThatBecameRisky(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.hold("a", 0, deduplicator.Failed)
+	r.hold("b", 0, deduplicator.Failed)
+	plan := must(operate.Preview(t.Context(), r.store, operate.Retry, operate.Filter{}))(t)
+	for _, h := range must(r.store.Due(t.Context(), "stock", 2))(t) { // One fails before the retry, one after it.
+		h.Reason = deduplicator.TooOld
+		noError(t, r.store.Postpone(t.Context(), h, time.Hour, 0))
+		_, _, err := operate.Do(t.Context(), r.store, plan, "ann", "")
+		noError(t, err)
+	}
+	r.want(0, countDue)
+}
+
+func TestRestoreIsRefusedAfterAnotherEventTookTheNumber(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.hold("a", 1, deduplicator.Permanent)
+		r.hold("b", 2, deduplicator.Permanent)
+		r.hold("c", 1, deduplicator.Permanent)
+		r.run(middleware.Sequence(byOrder, byNumber))
+		r.publish("a", 1, "corrected before the skip")
+		r.act(operate.Skip, 3, "a-1", "b-2", "c-1")
+		r.publish("b", 1, "b1", "corrected after the skip")
+		r.refused(operate.Restore, "a-1")
+		r.refused(operate.Restore, "b-2")
+		r.act(operate.Restore, 1, "c-1")
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.want(4, "SELECT COUNT(*) FROM effects")
+	})
+}
