@@ -11,24 +11,24 @@ tests:
       - {series: 'idempotent_held_messages{job="shop",instance="a",handler="mail",reason="failed"}', values: '9x90'}
     alert_rule_test:
       - {eval_time: 22m, alertname: MessagesAreHeld, exp_alerts: []}
-      - {eval_time: 26m, alertname: MessagesAreHeld, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing holds 14 more messages than 10 minutes ago", description: "The handler fails, or what it depends on is down. Mend that; failed messages are tried again by themselves. The console and the command held say why."}}]}
+      - {eval_time: 26m, alertname: MessagesAreHeld, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing holds 14 more messages than 10 minutes ago", description: "The handler or one of its dependencies is failing. Failed messages are retried with backoff. Run held to see the causes."}}]}
       - {eval_time: 40m, alertname: MessagesAreHeld, exp_alerts: []}
       - {eval_time: 79m, alertname: HeldTooLong, exp_alerts: []}
-      - {eval_time: 82m, alertname: HeldTooLong, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: billing}, exp_annotations: {summary: "billing has a message that is held for 1h 2m 0s", description: "It did not mend itself within an hour. Later events of its entity may wait behind it. The console and the command held say why."}}]}
-  - name: an outage goes on, the others wait while one message is tried for half a minute, and again after a minute
+      - {eval_time: 82m, alertname: HeldTooLong, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: billing}, exp_annotations: {summary: "billing has a message that has been held for 1h 2m 0s", description: "It may block later events of its entity. Run held to see the cause."}}]}
+  - name: the backlog grows slowly
     interval: 90s
     input_series:
       - {series: 'idempotent_held_messages{job="shop",instance="a",handler="billing",reason="failed"}', values: '0x10 10+1x60'}
     alert_rule_test:
-      - {eval_time: 60m, alertname: MessagesAreHeld, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing holds 7 more messages than 10 minutes ago", description: "The handler fails, or what it depends on is down. Mend that; failed messages are tried again by themselves. The console and the command held say why."}}]}
+      - {eval_time: 60m, alertname: MessagesAreHeld, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing holds 7 more messages than 10 minutes ago", description: "The handler or one of its dependencies is failing. Failed messages are retried with backoff. Run held to see the causes."}}]}
   - name: another instance begins to report what is in the tables, both do for a while
     interval: 1m
     input_series:
       - {series: 'idempotent_held_messages{job="shop",instance="a",handler="billing",reason="effect_unknown"}', values: '2x5 stale'}
       - {series: 'idempotent_held_messages{job="shop",instance="b",handler="billing",reason="effect_unknown"}', values: '_x4 2x20'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: nobody knows whether an effect took place (2)", description: "A process ended during a payment, shipment or the like. Nothing is tried until somebody has looked at the provider and decided."}}]}
-      - {eval_time: 12m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: nobody knows whether an effect took place (2)", description: "A process ended during a payment, shipment or the like. Nothing is tried until somebody has looked at the provider and decided."}}]}
+      - {eval_time: 5m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Check with the provider, then run held settle."}}]}
+      - {eval_time: 12m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Check with the provider, then run held settle."}}]}
   - name: messages wait, outputs wait, effects are late
     interval: 1m
     input_series:
@@ -40,7 +40,41 @@ tests:
       - {series: 'idempotent_effect_delay_seconds_bucket{job="shop",instance="a",handler="stock",le="+Inf"}', values: '0+100x90'}
     alert_rule_test:
       - {eval_time: 5m, alertname: MessageWaits, exp_alerts: []}
-      - {eval_time: 6m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock is in work for 6m 0s", description: "It waits for the database, for a row that another transaction has locked, or for a handler that hangs. The log says for which."}}]}
+      - {eval_time: 6m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock has been in flight for 6m 0s", description: "It waits for the database, for a row that another transaction has locked, or for a handler that hangs. The log says for which."}}]}
       - {eval_time: 3m, alertname: OutputsAreNotPublished, exp_alerts: []}
-      - {eval_time: 5m, alertname: OutputsAreNotPublished, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Outputs of stock wait for 5m 0s", description: "Their effects are committed, but other services don't hear of them. The column error of output_messages says what the broker refuses."}}]}
+      - {eval_time: 5m, alertname: OutputsAreNotPublished, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Outputs of stock wait for 5m 0s", description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."}}]}
       - {eval_time: 30m, alertname: EffectsAreLate, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: stock}, exp_annotations: {summary: "Half of the effects of stock come 2m 46s after their event", description: "The handler does not keep up. Compare its duration with the rate, then add shards, instances or connections."}}]}
+  - name: one of two stores needs attention
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_breaker_open{job="shop",store="eu",handler="stock"}', values: '1x70'}
+      - {series: 'idempotent_breaker_open{job="shop",store="us",handler="stock"}', values: '0x70'}
+      - {series: 'idempotent_parked_messages{job="shop",store="eu",handler="stock"}', values: '1x70'}
+      - {series: 'idempotent_parked_messages{job="shop",store="us",handler="stock"}', values: '0x70'}
+      - {series: 'idempotent_handler_paused{job="shop",store="eu",handler="stock"}', values: '1x70'}
+      - {series: 'idempotent_handler_paused{job="shop",store="us",handler="stock"}', values: '0x70'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: CircuitBreakerIsOpen, exp_alerts: []}
+      - eval_time: 65m
+        alertname: CircuitBreakerIsOpen
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, store: eu, handler: stock}
+            exp_annotations:
+              summary: "The circuit breaker of stock is open"
+              description: "Messages are rate-limited because many failed for one cause. Run held doctor to see it."
+      - {eval_time: 1m, alertname: MessagesNeedAnOperator, exp_alerts: []}
+      - eval_time: 65m
+        alertname: MessagesNeedAnOperator
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, store: eu, handler: stock}
+            exp_annotations:
+              summary: "stock has held messages that are not retried"
+              description: "Fix the cause, then retry or skip them with held or the console."
+      - {eval_time: 1m, alertname: HandlerIsPaused, exp_alerts: []}
+      - eval_time: 65m
+        alertname: HandlerIsPaused
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, store: eu, handler: stock}
+            exp_annotations:
+              summary: "stock has been paused for over an hour"
+              description: "Its messages accumulate at the broker and may expire there. Run held resume."

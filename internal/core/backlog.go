@@ -2,7 +2,9 @@ package core
 
 import (
 	"context"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -12,6 +14,7 @@ import (
 type Backlog struct {
 	Handler   string
 	Held      map[Reason]int64 // always with Failed, so that whoever compares sees it begin
+	Parked    int64            // held messages that wait for an operator
 	HeldAge   time.Duration    // of the message that is held for longest; 0 if there is none
 	Outputs   int64            // that are not sent yet
 	OutputAge time.Duration    // of the one that is stored for longest; 0 if there is none
@@ -20,27 +23,43 @@ type Backlog struct {
 // Backlogs returns the backlog of each handler and outbox whose background work this process
 // does. So of several instances one asks the database.
 func (s *Store) Backlogs(ctx context.Context) ([]Backlog, error) {
+	return s.countBacklogs(ctx, s.ledHandlers())
+}
+
+// ledHandlers returns the handlers and outboxes of which this process is the leader, sorted.
+func (s *Store) ledHandlers() []string {
+	var handlers []string
+	for _, m := range s.registry.Members() {
+		if m.IsLeader() {
+			handlers = append(handlers, m.Handler())
+		}
+	}
+	slices.Sort(handlers)
+	return slices.Compact(handlers)
+}
+
+func (s *Store) countBacklogs(ctx context.Context, handlers []string) ([]Backlog, error) {
 	var all []Backlog
 	var names []any
 	place := map[string]int{}
-	for _, m := range s.registry.Members() {
-		name := sqldb.EncodeKey(m.Handler())
-		if _, again := place[name]; m.IsLeader() && !again {
-			place[name] = len(all)
-			names, all = append(names, name), append(all, Backlog{Handler: m.Handler(), Held: map[Reason]int64{Failed: 0}})
-		}
+	for i, handler := range handlers {
+		name := sqldb.EncodeKey(handler)
+		place[name] = i
+		names, all = append(names, name), append(all, Backlog{Handler: handler, Held: map[Reason]int64{Failed: 0}})
 	}
 	if len(all) == 0 {
 		return nil, nil
 	}
 	of := " WHERE consumer_name IN (?" + strings.Repeat(", ?", len(names)-1) + ") GROUP BY consumer_name"
-	rows, err := s.db.QueryContext(ctx, s.db.Bind("SELECT consumer_name, reason, COUNT(*), "+s.db.Dialect.Age("MIN(held_at)")+" FROM {held_messages}"+of+", reason"+
-		" UNION ALL SELECT consumer_name, '', COUNT(*), "+s.db.Dialect.Age("MIN(stored_at)")+" FROM {output_messages}"+of), append(names, names...)...)
+	const counts = "COUNT(*), COUNT(due_at), "
+	held := "SELECT consumer_name, reason, " + counts + s.db.Dialect.Age("MIN(held_at)") + " FROM {held_messages}" + of
+	outputs := "SELECT consumer_name, '', " + counts + s.db.Dialect.Age("MIN(stored_at)") + " FROM {output_messages}" + of
+	rows, err := s.db.QueryContext(ctx, s.db.Bind(held+", reason UNION ALL "+outputs), append(names, names...)...)
 	err = sqldb.EachRow(rows, err, func() error {
 		var name string
 		var reason Reason
-		var count, micros int64
-		if err := rows.Scan(&name, &reason, &count, &micros); err != nil {
+		var count, scheduled, micros int64
+		if err := rows.Scan(&name, &reason, &count, &scheduled, &micros); err != nil {
 			return err
 		}
 		b, age := &all[place[name]], time.Duration(micros)*time.Microsecond
@@ -48,8 +67,64 @@ func (s *Store) Backlogs(ctx context.Context) ([]Backlog, error) {
 			b.Outputs, b.OutputAge = count, age
 		} else {
 			b.Held[reason], b.HeldAge = count, max(b.HeldAge, age)
+			b.Parked += count - scheduled
 		}
 		return nil
 	})
 	return all, err
+}
+
+// Exact counts read every row, so a large backlog is counted less often the larger it is.
+const (
+	largeBacklog  = 10_000
+	reusePerRow   = 500 * time.Microsecond
+	maxBacklogAge = 2 * time.Minute
+)
+
+// BacklogSampler is [Store.Backlogs] for a caller that asks periodically. The zero value is ready for use with one
+// store, and is safe for concurrent use.
+type BacklogSampler struct {
+	mu      sync.Mutex
+	samples map[string]backlogSample // by handler; replaced, never modified
+}
+
+type backlogSample struct {
+	backlog Backlog
+	expires time.Time
+}
+
+// Sample returns the backlogs, which must not be modified. One of more than 10,000 rows may be up to two minutes old.
+func (c *BacklogSampler) Sample(ctx context.Context, store *Store) ([]Backlog, error) {
+	c.mu.Lock()
+	previous := c.samples
+	c.mu.Unlock()
+	samples := map[string]backlogSample{}
+	var reused []Backlog
+	var expired []string
+	for _, handler := range store.ledHandlers() {
+		if sample := previous[handler]; time.Now().Before(sample.expires) {
+			samples[handler] = sample
+			reused = append(reused, sample.backlog)
+		} else {
+			expired = append(expired, handler)
+		}
+	}
+	counted, err := store.countBacklogs(ctx, expired)
+	if err != nil {
+		return nil, err
+	}
+	for _, b := range counted {
+		rows := b.Outputs
+		for _, n := range b.Held {
+			rows += n
+		}
+		if rows > largeBacklog {
+			lifetime := min(time.Duration(rows)*reusePerRow, maxBacklogAge)
+			samples[b.Handler] = backlogSample{backlog: b, expires: time.Now().Add(lifetime)}
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.samples = samples
+	return append(counted, reused...), nil
 }

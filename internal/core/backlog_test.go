@@ -4,12 +4,14 @@ import (
 	"database/sql"
 	"maps"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // Of several instances one reports what waits, or a sum over them would be wrong.
@@ -44,6 +46,27 @@ func TestBacklogs(t *testing.T) {
 		b, want := all[0], map[deduplicator.Reason]int64{deduplicator.Failed: 2, deduplicator.TooOld: 1}
 		if b.Handler != "stock" || !maps.Equal(b.Held, want) || b.Outputs != 1 || b.HeldAge.Round(time.Minute) != time.Hour || b.OutputAge.Round(time.Minute) != time.Hour {
 			t.Errorf("the backlog is %+v", b)
+		}
+	})
+}
+
+func TestOnlyALargeBacklogIsCountedLessOften(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		db := testdb.Open(t, testdb.SQLite)
+		r := dueRig{t: t, db: db, dialect: deduplicator.SQLite, store: open(t, db)}
+		defer must(r.store.Join(t.Context(), "stock", "orders"))(t).Leave()
+		var sampler core.BacklogSampler
+		for _, step := range []struct {
+			add  int
+			wait time.Duration
+			want int64
+		}{{1, 0, 1}, {1, 0, 2}, {10_000, 0, 10_002}, {1, 0, 10_002}, {1, 5500 * time.Millisecond, 10_004}} {
+			r.insert("key", "", "NULL", step.add)
+			time.Sleep(step.wait)
+			if got := must(sampler.Sample(t.Context(), r.store))(t); len(got) != 1 || got[0].Parked != step.want {
+				t.Fatalf("the backlogs are %+v, want %d parked messages", got, step.want)
+			}
 		}
 	})
 }

@@ -9,14 +9,17 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 	"go.opentelemetry.io/otel/semconv/v1.45.0/messagingconv"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // create creates the instruments. What is counted in the process is noted by the observer's
 // methods; what is in the tables is read when somebody collects.
 func (o *observer) create(meter metric.Meter) error {
-	var errs [9]error
+	var errs [12]error
 	deliveries, err := meter.Int64ObservableCounter("idempotent.deliveries", metric.WithUnit("{delivery}"),
-		metric.WithDescription("Deliveries by what became of them"))
+		metric.WithDescription("Delivery attempts by outcome"))
 	errs[0] = err
 	o.duration, errs[1] = messagingconv.NewProcessDuration(meter, metric.WithExplicitBucketBoundaries(
 		0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
@@ -28,12 +31,17 @@ func (o *observer) create(meter metric.Meter) error {
 		g, *err = meter.Float64ObservableGauge(name, metric.WithUnit(unit), metric.WithDescription(description))
 		return g
 	}
-	inWork := gauge(&errs[3], "idempotent.deliveries.age", "s", "How long the oldest delivery is in work that this instance has not finished")
+	inWork := gauge(&errs[3], "idempotent.deliveries.age", "s", "Age of the oldest delivery in flight on this instance")
 	held := gauge(&errs[4], "idempotent.held.messages", "{message}", "Held messages by reason")
-	heldAge := gauge(&errs[5], "idempotent.held.age", "s", "How long the oldest held message is held")
+	heldAge := gauge(&errs[5], "idempotent.held.age", "s", "Age of the oldest held message")
 	outputs := gauge(&errs[6], "idempotent.outputs.messages", "{message}", "Stored outputs that are not published yet")
-	outputAge := gauge(&errs[7], "idempotent.outputs.age", "s", "How long the oldest of them is stored")
-	_, errs[8] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
+	outputAge := gauge(&errs[7], "idempotent.outputs.age", "s", "Age of the oldest unpublished output")
+	parked := gauge(&errs[8], "idempotent.parked.messages", "{message}", "Held messages that wait for an operator")
+	states := stateGauges{
+		paused:   gauge(&errs[9], "idempotent.handler.paused", "{handler}", "1 while an operator has paused the handler"),
+		breakers: gauge(&errs[10], "idempotent.breaker.open", "{instance}", "Instances whose circuit breaker is open"),
+	}
+	_, errs[11] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
 		o.handlers.Range(func(_, value any) bool {
 			h := value.(*handler) //nolint:forcetypeassert // there is nothing else
 			h.mu.Lock()
@@ -42,15 +50,15 @@ func (o *observer) create(meter metric.Meter) error {
 			for _, began := range h.inWork {
 				oldest = max(oldest, time.Since(began))
 			}
-			observer.ObserveFloat64(inWork, oldest.Seconds(), metric.WithAttributes(h.name))
+			observer.ObserveFloat64(inWork, oldest.Seconds(), o.with(h.name))
 			for outcome, n := range h.deliveries {
-				observer.ObserveInt64(deliveries, n, metric.WithAttributes(h.name, attribute.String("outcome", outcome)))
+				observer.ObserveInt64(deliveries, n, o.with(h.name, attribute.String("outcome", outcome)))
 			}
 			return true
 		})
 		ctx, cancel := context.WithTimeout(ctx, readTimeout)
 		defer cancel()
-		backlogs, err := o.store.Backlogs(ctx)
+		backlogs, err := o.backlogs.Sample(ctx, o.store)
 		if err != nil {
 			otel.Handle(err) // if it were returned, a periodic reader would send no metric at all
 			return nil
@@ -58,15 +66,53 @@ func (o *observer) create(meter metric.Meter) error {
 		for _, b := range backlogs {
 			of := attribute.String("handler", b.Handler)
 			for reason, n := range b.Held {
-				observer.ObserveFloat64(held, float64(n), metric.WithAttributes(of, attribute.String("reason", string(reason))))
+				observer.ObserveFloat64(held, float64(n), o.with(of, attribute.String("reason", string(reason))))
 			}
-			observer.ObserveFloat64(heldAge, b.HeldAge.Seconds(), metric.WithAttributes(of))
-			observer.ObserveFloat64(outputs, float64(b.Outputs), metric.WithAttributes(of))
-			observer.ObserveFloat64(outputAge, b.OutputAge.Seconds(), metric.WithAttributes(of))
+			observer.ObserveFloat64(parked, float64(b.Parked), o.with(of))
+			observer.ObserveFloat64(heldAge, b.HeldAge.Seconds(), o.with(of))
+			observer.ObserveFloat64(outputs, float64(b.Outputs), o.with(of))
+			observer.ObserveFloat64(outputAge, b.OutputAge.Seconds(), o.with(of))
+		}
+		if err := o.observeStates(ctx, observer, states, backlogs); err != nil {
+			otel.Handle(err)
 		}
 		return nil
-	}, deliveries, inWork, held, heldAge, outputs, outputAge)
+	}, deliveries, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
 	return errors.Join(errs[:]...)
+}
+
+// stateGauges show what keeps a handler from running at full speed.
+type stateGauges struct{ paused, breakers metric.Float64ObservableGauge }
+
+// observeStates reports the state, on all instances, of the handlers whose backlogs this process reports.
+func (o *observer) observeStates(ctx context.Context, observer metric.Observer, gauges stateGauges, led []core.Backlog) error {
+	if len(led) == 0 {
+		return nil
+	}
+	instances, err := o.store.Instances(ctx)
+	if err != nil {
+		return err
+	}
+	open := map[string]float64{}
+	for _, i := range instances {
+		if i.Alive() && i.Breaker.Open {
+			open[i.Handler]++
+		}
+	}
+	for _, b := range led {
+		controls, err := o.store.Controls(ctx, b.Handler)
+		if err != nil {
+			return err
+		}
+		var paused float64
+		if controls.Paused {
+			paused = 1
+		}
+		of := o.with(attribute.String("handler", b.Handler))
+		observer.ObserveFloat64(gauges.paused, paused, of)
+		observer.ObserveFloat64(gauges.breakers, open[sqldb.EncodeKey(b.Handler)], of)
+	}
+	return nil
 }
 
 // readTimeout leaves time for the rest where Prometheus waits 10 s for an answer.

@@ -6,9 +6,11 @@ package telemetry
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"go.opentelemetry.io/otel/attribute"
@@ -19,6 +21,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -33,10 +36,24 @@ func Report(meters metric.MeterProvider, tracers trace.TracerProvider) middlewar
 	})
 }
 
-func newObserver(store *deduplicator.Store, meters metric.MeterProvider, tracers trace.TracerProvider) (*observer, error) {
-	o := &observer{store: store}
+// ReportStore is [Report] for a process with several stores, such as one per database shard or tenant. Every metric and
+// span has name as its attribute "store". Router.Run returns [deduplicator.ErrInvalidOption] if name is empty or not UTF-8.
+func ReportStore(name string, meters metric.MeterProvider, tracers trace.TracerProvider) middleware.Option {
+	return middleware.Observe(func(store *deduplicator.Store) (middleware.Observer, error) {
+		if name == "" || !utf8.ValidString(name) {
+			return nil, fmt.Errorf("%w: telemetry.ReportStore: name %q must be non-empty UTF-8; use Report for a single store",
+				deduplicator.ErrInvalidOption, name)
+		}
+		return newObserver(store, meters, tracers, attribute.String("store", name))
+	})
+}
+
+func newObserver(
+	store *deduplicator.Store, meters metric.MeterProvider, tracers trace.TracerProvider, common ...attribute.KeyValue,
+) (*observer, error) {
+	o := &observer{store: store, common: common}
 	if tracers != nil {
-		o.tracing = newTracing(tracers)
+		o.tracing = newTracing(tracers, common)
 	}
 	if meters == nil {
 		meters = noop.NewMeterProvider()
@@ -47,11 +64,18 @@ func newObserver(store *deduplicator.Store, meters metric.MeterProvider, tracers
 // observer implements middleware.Observer.
 type observer struct {
 	store    *deduplicator.Store
-	tracing  *tracing // nil if there is none
-	handlers sync.Map // by name
+	tracing  *tracing             // nil if there is none
+	handlers sync.Map             // by name
+	common   []attribute.KeyValue // of every metric
+	backlogs core.BacklogSampler
 
 	duration messagingconv.ProcessDuration
 	delay    metric.Float64Histogram
+}
+
+// with returns the attributes of a measurement: its own and the common ones.
+func (o *observer) with(own ...attribute.KeyValue) metric.MeasurementOption {
+	return metric.WithAttributes(append(own, o.common...)...)
 }
 
 // handler is what is known of one handler.
@@ -75,14 +99,14 @@ func (o *observer) handler(ctx context.Context) *handler {
 		name: attribute.String("handler", name), topic: semconv.MessagingDestinationName(message.SubscribeTopicFromCtx(ctx)),
 		system: system(message.SubscriberNameFromCtx(ctx)), inWork: map[*message.Message]time.Time{}, deliveries: map[string]int64{},
 	}
-	h.plain, h.called = []metric.RecordOption{metric.WithAttributes(h.name)}, h.call()
+	h.plain, h.called = []metric.RecordOption{o.with(h.name)}, o.call(h)
 	known, _ := o.handlers.LoadOrStore(name, h)
 	return known.(*handler) //nolint:forcetypeassert // there is nothing else
 }
 
 // call returns what the conventions ask for.
-func (h *handler) call(failure ...attribute.KeyValue) []metric.RecordOption {
-	return []metric.RecordOption{metric.WithAttributes(append(failure, h.name, h.topic, h.system, semconv.MessagingOperationName("process"))...)}
+func (o *observer) call(h *handler, failure ...attribute.KeyValue) []metric.RecordOption {
+	return []metric.RecordOption{o.with(append(failure, h.name, h.topic, h.system, semconv.MessagingOperationName("process"))...)}
 }
 
 // system returns the conventions' name for the broker behind a Pub/Sub, such as amqp.Subscriber.
@@ -143,7 +167,7 @@ func (o *observer) Handler(handle message.HandlerFunc) message.HandlerFunc {
 			h := o.handler(ctx)
 			attributes := h.called
 			if err != nil {
-				attributes = h.call(semconv.ErrorType(err))
+				attributes = o.call(h, semconv.ErrorType(err))
 			}
 			o.duration.Float64Histogram.Record(ctx, time.Since(began).Seconds(), attributes...)
 		}()

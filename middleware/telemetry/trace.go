@@ -18,15 +18,16 @@ import (
 type tracing struct {
 	trace.Tracer
 	propagator propagation.TextMapPropagator
-	fields     []string // in which the context of a trace travels
+	fields     []string             // in which the context of a trace travels
+	common     []attribute.KeyValue // of every span
 }
 
-func newTracing(tracers trace.TracerProvider) *tracing {
+func newTracing(tracers trace.TracerProvider, common []attribute.KeyValue) *tracing {
 	propagator := otel.GetTextMapPropagator()
 	if len(propagator.Fields()) == 0 { // nobody has set one, and traces would end at each message
 		propagator = propagation.TraceContext{}
 	}
-	return &tracing{tracers.Tracer(scope, trace.WithSchemaURL(semconv.SchemaURL)), propagator, propagator.Fields()}
+	return &tracing{tracers.Tracer(scope, trace.WithSchemaURL(semconv.SchemaURL)), propagator, propagator.Fields(), common}
 }
 
 // start begins a span about one message: below the span that ctx has, otherwise below the one in
@@ -43,7 +44,7 @@ func (t *tracing) start(ctx context.Context, msg *message.Message, kind trace.Sp
 	}
 	name := operation.Value.AsString()
 	options := []trace.SpanStartOption{
-		trace.WithSpanKind(kind), trace.WithAttributes(more...),
+		trace.WithSpanKind(kind), trace.WithAttributes(more...), trace.WithAttributes(t.common...),
 		trace.WithAttributes(operation, semconv.MessagingOperationName(name), topic, semconv.MessagingMessageID(msg.UUID)),
 	}
 	if created.IsValid() && !created.Equal(around) {
