@@ -169,3 +169,14 @@ func TestDueReadsAreBoundedInBytesAndPassDamagedRows(t *testing.T) {
 		t.Errorf("%d messages and error %v, want the second message and an error about the first", len(held), err)
 	}
 }
+
+func TestDueScannerPassesMessagesOfOtherTopics(t *testing.T) {
+	t.Parallel()
+	withBlockedBacklog(t, func(t *testing.T, r dueRig) {
+		r.insert("foreign", "", r.dialect.FromNow(0), 100)
+		r.insert("own", "", r.dialect.FromNow(0), 1)
+		exec(t, r.db, "UPDATE held_messages SET topic = 'refunds' WHERE message_key = 'own'")
+		r.scanner.AcceptTopic = func(topic string) bool { return topic == "refunds" }
+		r.wantNext(16, "own")
+	})
+}

@@ -31,6 +31,10 @@ const (
 // backlog at every poll. The scanner keeps cursors on the index (due_at, id) instead. A row only names a queue to
 // look at: what is returned is always the present head of that queue.
 type DueScanner struct {
+	// AcceptTopic, if set, leaves out the messages of topics that another instance retries. If the caller discarded
+	// them instead, they would fill every result.
+	AcceptTopic func(topic string) bool
+
 	store   *Store
 	handler string
 
@@ -274,13 +278,16 @@ func (s *DueScanner) dueHeads(ctx context.Context, of []dueRow) ([]dueRow, error
 		return nil, err
 	}
 	db := s.store.db
-	query := "SELECT id, entity, " + heldSize + fromDueIDs(db.Dialect)
+	query := "SELECT id, entity, topic, " + heldSize + fromDueIDs(db.Dialect)
 	rows, err := db.QueryContext(ctx, db.Bind(query), db.Dialect.Numbers(slices.Sorted(maps.Values(first))))
 	due := map[int64]dueRow{}
 	err = sqldb.EachRow(rows, err, func() error {
 		var head dueRow
-		err := rows.Scan(&head.id, &head.entity, &head.size)
-		due[head.id] = head
+		var topic string
+		err := rows.Scan(&head.id, &head.entity, &topic, &head.size)
+		if s.AcceptTopic == nil || s.AcceptTopic(topic) {
+			due[head.id] = head
+		}
 		return err
 	})
 	var heads []dueRow
