@@ -27,6 +27,7 @@ import (
 type Reader struct {
 	timeout atomic.Int64
 	window  atomic.Int64
+	expired atomic.Int64
 	warn    atomic.Pointer[func(text string)]
 
 	mu      sync.Mutex // guards what follows

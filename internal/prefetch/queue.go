@@ -2,6 +2,7 @@ package prefetch
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -12,8 +13,11 @@ import (
 )
 
 const (
-	// Window is how many messages of a shard a [Reader] has before the first is acknowledged.
+	// Window is how many messages of a shard a [Reader] has by default before the first is acknowledged.
 	Window = 100
+
+	// DefaultBytes limits the read-ahead of a shard on brokers that can limit it in bytes.
+	DefaultBytes = 4 << 20
 
 	// While a nacked message waits, its shard waits: short, but no spin.
 	nackPause = 100 * time.Millisecond
@@ -29,6 +33,10 @@ type Queue[T any] struct {
 	Over    <-chan struct{} // closed when another instance can have the shard as soon as the reader has none of its messages; may be nil
 	message func(T) *message.Message
 	acked   func(T)
+
+	// Modified is for subscribers whose messages share their payload with a T. If it reports a change after a nack, Run
+	// returns, and the subscriber must get the messages from the broker again. It may be nil.
+	Modified func(T) bool
 
 	mu    sync.Mutex // guards added
 	added []T
@@ -64,6 +72,9 @@ func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
 	for q.run(ctx, release) {
 		select {
 		case <-time.After(nackPause):
+			if q.Modified != nil && slices.ContainsFunc(q.waiting, q.Modified) {
+				return
+			}
 		case <-release:
 			return
 		case <-ctx.Done():
@@ -133,6 +144,7 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 		case <-acked:
 			for len(out) > 0 && drain.IsClosed(out[0].Acked()) { // several often come together
 				q.done(out[0])
+				clear(out[:1])
 				out, late = out[1:], false
 			}
 			limit.Reset(q.Timeout)
@@ -175,6 +187,7 @@ func (q *Queue[T]) next(ctx context.Context, read T) handed {
 // done takes the acknowledgement of the first message that waits.
 func (q *Queue[T]) done(h handed) {
 	q.acked(q.waiting[0])
+	clear(q.waiting[:1]) // The backing array would keep the payload alive.
 	q.waiting = q.waiting[1:]
 	h.end(nil)
 }

@@ -23,6 +23,8 @@ type Subscription struct {
 	Timeout  time.Duration // for the handler of one message; 0 is none
 	Patience time.Duration // with running handlers, when their shard is given away or the subscription ends
 	Logger   watermill.LoggerAdapter
+
+	warned *warnings
 }
 
 // Run calls read until ctx ends, but for the times when the reader stands aside: read's context
@@ -92,6 +94,7 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 		t.reader.timeout.Store(int64(timeout))
 	}
 	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message, room), Timeout: timeout}
+	sub.warned = &warnings{}
 	sub.Missing = func(what error) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
