@@ -12,7 +12,10 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -59,6 +62,10 @@ type Config struct {
 	// come again. 30s if 0.
 	CloseTimeout time.Duration
 
+	// PrefetchBytes limits read-ahead: a partition is not fetched while its unacknowledged records exceed this size.
+	// The last fetch can overshoot it; docs/kafka.md has the formula. 4 MiB if 0.
+	PrefetchBytes int
+
 	// Options are passed on to the client: kgo.DialTLSConfig, kgo.SASL or kgo.SessionTimeout, for
 	// example, or kgo.WithLogger to find out what it does. Those that would break a promise of this
 	// package are refused. A hook of kprom is for one client, so for one publisher: a subscriber has a
@@ -71,6 +78,7 @@ func (c Config) withDefaults() Config {
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
 	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
+	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, prefetch.DefaultBytes)
 	return c
 }
 
@@ -86,6 +94,7 @@ func (c Config) validate() error {
 	require(c.PublishTimeout >= 0, "PublishTimeout", c.PublishTimeout, "positive, or 0 for the default")
 	require(c.HandlerTimeout >= 0, "HandlerTimeout", c.HandlerTimeout, "positive, or 0 for the default")
 	require(c.CloseTimeout >= 0, "CloseTimeout", c.CloseTimeout, "positive, or 0 for the default")
+	require(c.PrefetchBytes >= 0, "PrefetchBytes", c.PrefetchBytes, "positive, or 0 for the default")
 	if err := c.Partitioner.Validate(); err != nil {
 		problems = append(problems, fmt.Errorf("kafkashard.Config.Partitioner: %w", err))
 	}
@@ -101,6 +110,7 @@ var fixed = map[string]any{
 	"DisableIdempotentWrite":             kgo.DisableIdempotentWrite,
 	"AllowIdempotentProduceCancellation": kgo.AllowIdempotentProduceCancellation,
 	"RecordPartitioner":                  kgo.RecordPartitioner,
+	"DefaultProduceTopicAlways":          kgo.DefaultProduceTopicAlways,
 	"ManualFlushing":                     kgo.ManualFlushing,
 	"TransactionalID":                    kgo.TransactionalID,
 	"ConsumerGroup":                      kgo.ConsumerGroup,
@@ -108,6 +118,8 @@ var fixed = map[string]any{
 	"ConsumePartitions":                  kgo.ConsumePartitions,
 	"ConsumeRegex":                       kgo.ConsumeRegex,
 	"ConsumeResetOffset":                 kgo.ConsumeResetOffset,
+	"ConsumeStartOffset":                 kgo.ConsumeStartOffset,
+	"AdjustFetchOffsetsFn":               kgo.AdjustFetchOffsetsFn,
 	"FetchIsolationLevel":                kgo.FetchIsolationLevel,
 	"BlockRebalanceOnPoll":               kgo.BlockRebalanceOnPoll,
 	"AutoCommitMarks":                    kgo.AutoCommitMarks,
@@ -153,11 +165,32 @@ func (c Config) options(shards *shards) ([]kgo.Opt, error) {
 	defer changed.Close()
 	var problems []error
 	for name, option := range fixed {
+		if c.Group == "" && (name == "ConsumeStartOffset" || name == "AdjustFetchOffsetsFn") {
+			continue // They are harmless to a publisher.
+		}
 		if !reflect.DeepEqual(plain.OptValue(option), changed.OptValue(option)) {
 			problems = append(problems, fmt.Errorf("%w: kafkashard.Config.Options: leave out kgo.%s, which this package sets itself", ordering.ErrInvalidOption, name))
 		}
 	}
-	return all, errors.Join(problems...)
+	problems = append(problems, checkVersions(changed))
+	return append(all, frequentMetadata(changed)), errors.Join(problems...)
+}
+
+// checkVersions refuses protocol versions with which the client silently drops headers, idempotence and isolation.
+func checkVersions(client *kgo.Client) error {
+	versions, _ := client.OptValue(kgo.MaxVersions).(*kversion.Versions)
+	if versions == nil || versions.HasKey(kmsg.InitProducerID.Int16()) {
+		return nil
+	}
+	return fmt.Errorf("%w: kafkashard.Config.Options: kgo.MaxVersions is below Kafka 0.11, which added headers and "+
+		"idempotent writes; leave it out", ordering.ErrInvalidOption)
+}
+
+// frequentMetadata makes a client notice added partitions within seconds, as far as kgo.MetadataMinAge allows.
+func frequentMetadata(client *kgo.Client) kgo.Opt {
+	minAge, _ := client.OptValue(kgo.MetadataMinAge).(time.Duration)
+	maxAge, _ := client.OptValue(kgo.MetadataMaxAge).(time.Duration)
+	return kgo.MetadataMaxAge(max(minAge, min(maxAge, watchInterval)))
 }
 
 // asMember returns the options that a client has only as a member of a group.

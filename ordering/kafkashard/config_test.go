@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
@@ -33,6 +34,12 @@ func TestConfigIsRefused(t *testing.T) {
 		"kgo.TransactionalID":        options(kgo.TransactionalID("x")),
 		"kgo.AllowAutoTopicCreation": options(kgo.AllowAutoTopicCreation()),
 		"kgo.ConsumeResetOffset":     options(kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd())),
+		"kgo.ConsumeStartOffset":     options(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd())),
+		"kgo.AdjustFetchOffsetsFn":   options(kgo.AdjustFetchOffsetsFn(dropOffsets)),
+		"ProduceTopicAlways":         options(kgo.DefaultProduceTopic("other"), kgo.DefaultProduceTopicAlways()),
+		"kgo.MaxVersions":            options(kgo.MaxVersions(kversion.V0_10_2())),
+		"ShareGroup":                 options(kgo.ShareGroup("shared")),
+		"PrefetchBytes is -1":        func(c *kafkashard.Config) { c.PrefetchBytes = -1 },
 		"autocommitting":             options(kgo.DisableAutoCommit()),
 		"revoked":                    options(kgo.OnPartitionsRevoked(func(context.Context, *kgo.Client, map[string][]int32) {})),
 		"session timeout":            options(kgo.SessionTimeout(1)),
@@ -47,6 +54,10 @@ func TestConfigIsRefused(t *testing.T) {
 			}
 		})
 	}
+}
+
+func dropOffsets(context.Context, map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
+	return map[string]map[int32]kgo.Offset{}, nil
 }
 
 // metrics are like those of franz-go's kprom, which ended the process when a topic was subscribed.

@@ -2,6 +2,7 @@ package kafkashard
 
 import (
 	"bytes"
+	"encoding/base64"
 	"fmt"
 	"strconv"
 	"strings"
@@ -22,11 +23,30 @@ const (
 	PartitionMetadata = metadataPrefix + "partition"
 	// OffsetMetadata is the offset in the partition, a decimal number.
 	OffsetMetadata = metadataPrefix + "offset"
+	// KeyMetadata is the record's key in standard base64, because a key can be binary. It is absent if the key is null
+	// or empty. [RecordKey] decodes it.
+	KeyMetadata = metadataPrefix + "key"
 
 	metadataPrefix = "kafkashard_"
 )
 
 const uuidHeader = kafka.UUIDHeaderKey
+
+var errNoRecordKey = fmt.Errorf("%w: it is not a Kafka record with a key", ordering.ErrNoEntity)
+
+// RecordKey returns the key of a received record byte for byte, whatever its length and encoding. Use it as the entity
+// when other producers write binary or long keys, or change the key and pass [ordering.PartitionKeyMetadata] on.
+// It returns [ordering.ErrNoEntity] if the record has no key.
+func RecordKey(msg *message.Message) (string, error) {
+	key, err := base64.StdEncoding.DecodeString(msg.Metadata.Get(KeyMetadata))
+	if err != nil {
+		return "", fmt.Errorf("%w: metadata field %s: %w", ordering.ErrNoEntity, KeyMetadata, err)
+	}
+	if len(key) == 0 {
+		return "", errNoRecordKey
+	}
+	return string(key), nil
+}
 
 // toRecord returns the record of a message: the payload is the value, the metadata are
 // headers, the UUID is the header of watermill-kafka's own marshaler, and the partition key is
@@ -41,12 +61,18 @@ func toRecord(topic string, msg *message.Message) (*kgo.Record, error) {
 		return nil, fmt.Errorf("%w: message %q has the metadata field %s, which is reserved for the UUID", ordering.ErrInvalidMessage, msg.UUID, uuidHeader)
 	}
 	record := &kgo.Record{Topic: topic, Key: []byte(key), Value: msg.Payload, Timestamp: time.Now()}
-	record.Headers = append(make([]kgo.RecordHeader, 0, len(msg.Metadata)+1), kgo.RecordHeader{Key: uuidHeader, Value: []byte(msg.UUID)})
+	record.Headers = append(make([]kgo.RecordHeader, 0, len(msg.Metadata)+2), kgo.RecordHeader{Key: uuidHeader, Value: []byte(msg.UUID)})
 	for field, value := range msg.Metadata {
-		if !strings.HasPrefix(field, metadataPrefix) {
+		if !strings.HasPrefix(field, metadataPrefix) && field != ordering.PublishedAtMetadata {
 			record.Headers = append(record.Headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
 		}
 	}
+	// Replay tools copy a record's headers but give it a new timestamp.
+	published := msg.Metadata.Get(ordering.PublishedAtMetadata)
+	if published == "" {
+		published = record.Timestamp.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano)
+	}
+	record.Headers = append(record.Headers, kgo.RecordHeader{Key: ordering.PublishedAtMetadata, Value: []byte(published)})
 	return record, nil
 }
 
@@ -62,7 +88,9 @@ func toRecord(topic string, msg *message.Message) (*kgo.Record, error) {
 //   - The record's timestamp becomes [ordering.PublishedAtMetadata] if there is no
 //     such header.
 func toMessage(record *kgo.Record) *message.Message {
+	const addedFields = 3 // key, partition and offset
 	msg := message.NewMessage("", bytes.Clone(record.Value))
+	msg.Metadata = make(message.Metadata, len(record.Headers)+addedFields)
 	for _, header := range record.Headers {
 		switch {
 		case header.Key == uuidHeader:
@@ -76,9 +104,13 @@ func toMessage(record *kgo.Record) *message.Message {
 	if key := string(record.Key); msg.Metadata.Get(ordering.PartitionKeyMetadata) == "" && ordering.CheckKey(key) == "" {
 		msg.Metadata.Set(ordering.PartitionKeyMetadata, key)
 	}
+	if len(record.Key) > 0 {
+		msg.Metadata.Set(KeyMetadata, base64.StdEncoding.EncodeToString(record.Key))
+	}
 	msg.Metadata.Set(PartitionMetadata, strconv.FormatInt(int64(record.Partition), 10))
 	msg.Metadata.Set(OffsetMetadata, strconv.FormatInt(record.Offset, 10))
-	if msg.Metadata.Get(ordering.PublishedAtMetadata) == "" && !record.Timestamp.IsZero() {
+	hasTimestamp := record.Timestamp.Unix() >= 0 // Kafka encodes a missing one as -1 ms.
+	if msg.Metadata.Get(ordering.PublishedAtMetadata) == "" && hasTimestamp {
 		msg.Metadata.Set(ordering.PublishedAtMetadata, record.Timestamp.UTC().Format(time.RFC3339Nano))
 	}
 	return msg

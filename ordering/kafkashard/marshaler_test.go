@@ -84,6 +84,11 @@ func TestUnmarshal(t *testing.T) {
 			if msg.UUID != test.uuid || string(msg.Payload) != test.payload || (msg.Payload == nil) != (test.record.Value == nil) {
 				t.Errorf("UUID %q, payload %#v, want %q, %q", msg.UUID, msg.Payload, test.uuid, test.payload)
 			}
+			key, err := kafkashard.RecordKey(msg)
+			if key != string(test.record.Key) || errors.Is(err, ordering.ErrNoEntity) != (key == "") {
+				t.Errorf("record key %q (%v), want %q", key, err, test.record.Key)
+			}
+			delete(msg.Metadata, kafkashard.KeyMetadata)
 			want := maps.Clone(place)
 			maps.Copy(want, test.metadata)
 			if !maps.Equal(msg.Metadata, want) {
@@ -94,9 +99,11 @@ func TestUnmarshal(t *testing.T) {
 
 	t.Run("no timestamp", func(t *testing.T) {
 		t.Parallel()
-		msg, err := kafkashard.Marshaler{}.Unmarshal(&sarama.ConsumerMessage{})
-		if _, has := msg.Metadata[ordering.PublishedAtMetadata]; err != nil || has {
-			t.Errorf("metadata %q, error %v", msg.Metadata, err)
+		for _, none := range []time.Time{{}, time.UnixMilli(-1)} {
+			msg, err := kafkashard.Marshaler{}.Unmarshal(&sarama.ConsumerMessage{Timestamp: none})
+			if _, has := msg.Metadata[ordering.PublishedAtMetadata]; err != nil || has {
+				t.Errorf("metadata %q, error %v", msg.Metadata, err)
+			}
 		}
 	})
 }
@@ -170,6 +177,9 @@ func FuzzMarshaler(f *testing.F) {
 		if err != nil || msg == nil || string(msg.Payload) != value {
 			t.Fatalf("record became %+v, %v", msg, err)
 		}
+		if got, _ := kafkashard.RecordKey(msg); got != key {
+			t.Fatalf("record key %q became %q", key, got)
+		}
 
 		record, err := kafkashard.Marshaler{}.Marshal("topic", msg)
 		if ordering.CheckKey(msg.Metadata.Get(ordering.PartitionKeyMetadata)) != "" {
@@ -189,6 +199,11 @@ func FuzzMarshaler(f *testing.F) {
 			again.Headers = append(again.Headers, &h)
 		}
 		twin, err := kafkashard.Marshaler{}.Unmarshal(again)
+		// Publishing makes the partition key the record's key, and sets a time where there was none.
+		msg.Metadata[kafkashard.KeyMetadata] = twin.Metadata[kafkashard.KeyMetadata]
+		if msg.Metadata[ordering.PublishedAtMetadata] == "" {
+			msg.Metadata[ordering.PublishedAtMetadata] = twin.Metadata[ordering.PublishedAtMetadata]
+		}
 		if err != nil || !twin.Equals(msg) {
 			t.Fatalf("%+v became %+v (%v), payload %s", msg, twin, err, hex.EncodeToString(twin.Payload))
 		}

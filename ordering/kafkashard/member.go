@@ -16,10 +16,9 @@ import (
 )
 
 const (
-	// A partition is read until so many bytes wait here, and again when half of them are left:
-	// enough for the time until the next fetch.
-	enough    = 4 << 20
-	fetchWait = 500 * time.Millisecond
+	// A resumed partition waits for the fetch in flight, which the broker holds this long if the other partitions are
+	// idle. The records that are left must last until then.
+	fetchWait = 100 * time.Millisecond
 
 	leaveTimeout = 5 * time.Second  // when brokers don't answer
 	retryAfter   = time.Second      // an error
@@ -33,6 +32,9 @@ type member struct {
 	topic  string
 	values context.Context //nolint:containedctx // of the subscription, for its messages; it does not end
 
+	prefetchBytes int
+	monitor       *monitor
+
 	failing bool      // the last fetch
 	told    time.Time // of it
 
@@ -43,36 +45,11 @@ type member struct {
 	idle       *time.Timer // runs while it has none
 }
 
-// partition is one that the member has.
-type partition struct {
-	*prefetch.Queue[*kgo.Record]
-	pause, resume func()
-	release, lose func()
-	done          chan struct{}
-
-	mu      sync.Mutex // guards what follows
-	waiting int        // bytes
-	paused  bool
-}
-
-// count adds or takes away a record that waits.
-func (p *partition) count(r *kgo.Record, sign int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.waiting += sign * (len(r.Key) + len(r.Value) + 200)
-	switch {
-	case !p.paused && p.waiting > enough:
-		p.paused = true
-		p.pause()
-	case p.paused && p.waiting < enough/2:
-		p.paused = false
-		p.resume()
-	}
-}
-
 // join reads topic as a member of the group until ctx ends. Then it leaves in order.
 func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscription) {
 	m := &member{Subscription: sub, topic: topic, values: context.WithoutCancel(ctx), partitions: map[int32]*partition{}}
+	m.prefetchBytes, m.monitor = s.config.PrefetchBytes, newMonitor(sub, s.client, topic)
+	defer sqldb.Background(ctx, m.monitor.run)()
 	m.idle = time.AfterFunc(idleAfter, func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -86,6 +63,7 @@ func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscr
 	alive, end := context.WithCancel(m.values)
 	options := slices.Concat(s.config.asMember(), s.options, []kgo.Opt{
 		kgo.WithContext(alive), kgo.ConsumeTopics(topic),
+		kgo.KeepControlRecords(), kgo.AdjustFetchOffsetsFn(m.monitor.assigned),
 		kgo.OnPartitionsAssigned(m.assigned), kgo.OnPartitionsRevoked(m.revoked), kgo.OnPartitionsLost(m.lost),
 	})
 	if id, _ := s.client.OptValue(kgo.InstanceID).(string); id != "" { // members with one id shut each other out
@@ -95,6 +73,7 @@ func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscr
 	if m.client, err = kgo.NewClient(options...); err != nil {
 		panic(err) // NewSubscriber has tried the options
 	}
+	m.monitor.checkRebalanceTimeout(m.client)
 	for ctx.Err() == nil {
 		again := m.failing
 		err := m.read(ctx)
@@ -131,18 +110,21 @@ func (m *member) read(ctx context.Context) (failure error) {
 	fetches := m.client.PollFetches(polling) // and no rebalance until AllowRebalance
 	defer m.client.AllowRebalance()
 	fetches.EachError(func(_ string, _ int32, err error) {
-		if polling.Err() == nil {
+		if loss, ok := errors.AsType[*kgo.ErrDataLoss](err); ok { // The client has already moved on.
+			m.monitor.truncated(loss)
+		} else if polling.Err() == nil {
 			failure = err
 		}
 	})
 	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
 		if len(p.Records) > 0 {
+			m.monitor.fetched(p.FetchPartition)
 			m.add(p.Partition, p.Records)
 		}
 	})
 	if failure != nil {
 		m.complain(failure)
-	} else if m.failing {
+	} else if m.failing || !fetches.Empty() { // An error can be polled after the group has recovered from it.
 		m.Missing(nil)
 	}
 	session := (*kgo.ErrGroupSession)(nil) // it is over when there are partitions again
@@ -167,34 +149,7 @@ func (m *member) add(number int32, records []*kgo.Record) {
 		p = m.begin(number)
 		m.partitions[number] = p
 	}
-	for _, r := range records {
-		p.count(r, 1)
-	}
-	p.Add(records...)
-}
-
-// begin hands out the records of a partition.
-func (m *member) begin(number int32) *partition {
-	name := map[string][]int32{m.topic: {number}}
-	p := &partition{
-		pause:  func() { m.client.PauseFetchPartitions(name) },
-		resume: func() { m.client.ResumeFetchPartitions(name) },
-		done:   make(chan struct{}),
-	}
-	p.Queue = prefetch.NewQueue(m.Subscription, toMessage, func(r *kgo.Record) {
-		m.client.MarkCommitRecords(r)
-		p.count(r, -1)
-	})
-	release, ctx := make(chan struct{}), context.Context(nil)
-	p.release = func() { close(release) }
-	ctx, p.lose = context.WithCancel(m.values)
-	go func() {
-		defer close(p.done)
-		defer p.lose()
-		p.Run(ctx, release)
-		p.resume() // it may come back
-	}()
-	return p
+	p.add(records)
 }
 
 func (m *member) assigned(_ context.Context, _ *kgo.Client, got map[string][]int32) {
@@ -225,6 +180,7 @@ func (m *member) lost(_ context.Context, _ *kgo.Client, gone map[string][]int32)
 }
 
 func (m *member) end(numbers []int32, how func(*partition)) {
+	m.monitor.revoked(numbers)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.owned -= len(numbers); m.owned == 0 && len(numbers) > 0 {

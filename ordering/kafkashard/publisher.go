@@ -18,10 +18,10 @@ import (
 // Publisher sends the messages of an entity to one partition, in order. It is safe for
 // concurrent use.
 type Publisher struct {
-	config Config
-	client *kgo.Client
-	shards shards
-	turn   chan struct{} // a client has one transaction at a time
+	config   Config
+	producer producer
+	shards   shards
+	turn     chan struct{} // a client has one transaction at a time
 
 	sending sync.RWMutex // held by each Publish, and by Close
 	closed  bool
@@ -34,13 +34,17 @@ func NewPublisher(config Config, _ watermill.LoggerAdapter) (*Publisher, error) 
 		return nil, err
 	}
 	p := &Publisher{config: config.withDefaults(), turn: make(chan struct{}, 1)}
+	config.Group = "" // Only a subscriber has one.
 	options, err := config.options(&p.shards)
 	if err != nil {
 		return nil, err
 	}
-	if p.client, err = config.connect(options); err != nil {
+	client, err := config.connect(options)
+	if err != nil {
 		return nil, err
 	}
+	p.producer.options = options
+	p.producer.current.Store(client)
 	return p, nil
 }
 
@@ -118,6 +122,7 @@ func (p *Publisher) Publish(topic string, messages ...*message.Message) error {
 		records = records[len(batch):]
 		if failed := p.send(ctx, topic, batch); failed != nil {
 			failed.Unsent = append(failed.Unsent, uuids(records)...)
+			p.producer.repair(ctx, failed)
 			return failed
 		}
 	}
@@ -129,15 +134,25 @@ func (p *Publisher) Close() error {
 	p.sending.Lock()
 	defer p.sending.Unlock()
 	p.closed = true
-	p.client.Close()
+	p.producer.client().Close()
 	return nil
 }
 
 func (p *Publisher) initialize(ctx context.Context, topic string) error {
-	if _, known := p.shards.first.Load(topic); known {
-		return p.shards.check(topic)
+	if first, known := p.shards.first.Load(topic); known {
+		changed := p.shards.check(topic)
+		if changed == nil {
+			return nil
+		}
+		count, err := partitions(ctx, p.producer.client(), topic)
+		restored := missing(err) || err == nil && count == first // An operator has deleted or recreated the topic.
+		if !restored {
+			return changed
+		}
+		p.producer.client().PurgeTopicsFromProducing(topic)
+		p.shards.forget(topic)
 	}
-	count, err := ensure(ctx, p.client, topic, p.config.Shards)
+	count, err := ensure(ctx, p.producer.client(), topic, p.config.Shards)
 	if err == nil {
 		p.shards.first.Store(topic, count)
 	}
@@ -160,29 +175,32 @@ func distinct(records []*kgo.Record) []*kgo.Record {
 // send returns nil when all records are stored.
 func (p *Publisher) send(ctx context.Context, topic string, records []*kgo.Record) *ordering.PublishError {
 	type result struct {
-		record *kgo.Record
-		err    error
+		index int
+		err   error
 	}
 	results := make(chan result, len(records))
-	for _, r := range records {
-		p.client.Produce(ctx, r, func(r *kgo.Record, err error) { results <- result{r, err} })
+	client := p.producer.client()
+	for i, r := range records {
+		client.Produce(ctx, r, func(_ *kgo.Record, err error) { results <- result{i, err} })
 	}
 	failed, gone := &ordering.PublishError{Topic: topic}, false
 	defer func() {
 		if gone {
-			p.client.PurgeTopicsFromProducing(topic)
+			p.producer.client().PurgeTopicsFromProducing(topic)
 			p.shards.forget(topic)
 		}
 	}()
-	for open := slices.Clone(records); len(open) > 0; {
+	open := slices.Clone(records)
+	for range records {
 		var r result
 		select {
 		case r = <-results:
 		case <-ctx.Done(): // the client waits on for the answer to what it has sent
+			open = slices.DeleteFunc(open, func(r *kgo.Record) bool { return r == nil })
 			failed.Unknown, failed.Err = append(failed.Unknown, uuids(open)...), errors.Join(failed.Err, ctx.Err())
 			return failed
 		}
-		open = slices.DeleteFunc(open, func(other *kgo.Record) bool { return other == r.record })
+		open[r.index] = nil
 		if r.err == nil {
 			continue
 		}
@@ -198,7 +216,7 @@ func (p *Publisher) send(ctx context.Context, topic string, records []*kgo.Recor
 				r.err = fmt.Errorf("%w: %w", ordering.ErrInvalidMessage, answer)
 			}
 		}
-		*list = append(*list, uuids([]*kgo.Record{r.record})...)
+		*list = append(*list, uuids(records[r.index:r.index+1])...)
 		if failed.Err == nil {
 			failed.Err = r.err
 		}
@@ -212,19 +230,33 @@ func (p *Publisher) send(ctx context.Context, topic string, records []*kgo.Recor
 // transact sends records in one transaction. Its error has all of them in Unsent, or in
 // Unknown if the answer to the commit was lost.
 func (p *Publisher) transact(ctx context.Context, topic string, records []*kgo.Record) error {
-	unsent := func(err error) error {
-		return &ordering.PublishError{Topic: topic, Unsent: uuids(records), Err: err}
-	}
 	select {
 	case p.turn <- struct{}{}:
 		defer func() { <-p.turn }()
 	case <-ctx.Done():
-		return unsent(ctx.Err())
+		return &ordering.PublishError{Topic: topic, Unsent: uuids(records), Err: ctx.Err()}
+	}
+	for retried := false; ; retried = true {
+		failed := p.transactOnce(ctx, topic, records)
+		if failed == nil {
+			return nil
+		}
+		p.producer.repair(ctx, failed)
+		idExpired := errors.Is(failed, kerr.InvalidProducerIDMapping) && len(failed.Unknown) == 0
+		if retried || !idExpired || ctx.Err() != nil {
+			return failed
+		}
+	}
+}
+
+func (p *Publisher) transactOnce(ctx context.Context, topic string, records []*kgo.Record) *ordering.PublishError {
+	unsent := func(err error) *ordering.PublishError {
+		return &ordering.PublishError{Topic: topic, Unsent: uuids(records), Err: err}
 	}
 	if err := p.abort(ctx); err != nil { // the last one, if the brokers were away when it was to end
 		return unsent(err)
 	}
-	if err := p.client.BeginTransaction(); err != nil {
+	if err := p.producer.client().BeginTransaction(); err != nil {
 		return unsent(err)
 	}
 	giveUp := func(cause error) error { // or consumers would wait for Kafka's own timeout
@@ -235,7 +267,7 @@ func (p *Publisher) transact(ctx context.Context, topic string, records []*kgo.R
 	if failed := p.send(ctx, topic, records); failed != nil {
 		return unsent(giveUp(failed.Err)) // nobody but this function commits
 	}
-	if err := p.client.EndTransaction(ctx, kgo.TryCommit); err != nil {
+	if err := p.producer.client().EndTransaction(ctx, kgo.TryCommit); err != nil {
 		return &ordering.PublishError{Topic: topic, Unknown: uuids(records), Err: giveUp(err)}
 	}
 	return nil
@@ -243,10 +275,10 @@ func (p *Publisher) transact(ctx context.Context, topic string, records []*kgo.R
 
 // abort ends the client's transaction, if it has one.
 func (p *Publisher) abort(ctx context.Context) error {
-	if err := p.client.AbortBufferedRecords(ctx); err != nil { // they would be sent in the next transaction
+	if err := p.producer.client().AbortBufferedRecords(ctx); err != nil { // they would be sent in the next transaction
 		return err
 	}
-	return p.client.EndTransaction(ctx, kgo.TryAbort)
+	return p.producer.client().EndTransaction(ctx, kgo.TryAbort)
 }
 
 func uuids(records []*kgo.Record) []string {

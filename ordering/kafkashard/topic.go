@@ -46,19 +46,26 @@ func missing(err error) bool {
 
 // partitions returns how many partitions topic has, also those whose brokers are away: the client waits for these alone.
 func partitions(ctx context.Context, client *kgo.Client, topic string) (int, error) {
+	found, err := describePartitions(ctx, client, topic)
+	return len(found), err
+}
+
+func describePartitions(
+	ctx context.Context, client *kgo.Client, topic string,
+) ([]kmsg.MetadataResponseTopicPartition, error) {
 	request := kmsg.NewPtrMetadataRequest()
 	asked := kmsg.NewMetadataRequestTopic()
 	asked.Topic = &topic
 	request.Topics = append(request.Topics, asked)
 	response, err := request.RequestWith(ctx, client)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	if len(response.Topics) != 1 {
-		return 0, kerr.UnknownServerError
+		return nil, kerr.UnknownServerError
 	}
 	found := response.Topics[0]
-	return len(found.Partitions), kerr.ErrorForCode(found.ErrorCode)
+	return found.Partitions, kerr.ErrorForCode(found.ErrorCode)
 }
 
 func create(ctx context.Context, client *kgo.Client, topic string, shards int) error {
@@ -79,4 +86,56 @@ func create(ctx context.Context, client *kgo.Client, topic string, shards int) e
 		}
 	}
 	return nil
+}
+
+// topicSettings returns a topic's effective configuration, including the brokers' defaults.
+func topicSettings(ctx context.Context, client *kgo.Client, topic string) (map[string]string, error) {
+	request := kmsg.NewPtrDescribeConfigsRequest()
+	request.Resources = []kmsg.DescribeConfigsRequestResource{
+		{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: topic},
+	}
+	response, err := request.RequestWith(ctx, client)
+	if err != nil {
+		return nil, err
+	}
+	settings := map[string]string{}
+	for _, resource := range response.Resources {
+		if err := kerr.ErrorForCode(resource.ErrorCode); err != nil {
+			return nil, err
+		}
+		for _, setting := range resource.Configs {
+			if setting.Value != nil {
+				settings[setting.Name] = *setting.Value
+			}
+		}
+	}
+	return settings, nil
+}
+
+// logStarts returns the oldest retained offset of those partitions whose leaders respond in time.
+func logStarts(ctx context.Context, client *kgo.Client, topic string, numbers []int32) map[int32]int64 {
+	const earliest = -2
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	asked := kmsg.ListOffsetsRequestTopic{Topic: topic}
+	for _, number := range numbers {
+		p := kmsg.NewListOffsetsRequestTopicPartition()
+		p.Partition, p.Timestamp = number, earliest
+		asked.Partitions = append(asked.Partitions, p)
+	}
+	request := kmsg.NewPtrListOffsetsRequest()
+	request.Topics = append(request.Topics, asked)
+	response, _ := request.RequestWith(ctx, client) // An error can come with the responses of the other leaders.
+	if response == nil {
+		return nil
+	}
+	starts := map[int32]int64{}
+	for _, t := range response.Topics {
+		for _, p := range t.Partitions {
+			if p.ErrorCode == 0 {
+				starts[p.Partition] = p.Offset
+			}
+		}
+	}
+	return starts
 }

@@ -1,0 +1,171 @@
+package kafkashard
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+const (
+	watchInterval    = 3 * time.Second // for added partitions and expired records
+	settingsInterval = 5 * time.Minute
+)
+
+// monitor warns of topic settings and events that lose or reorder records without causing an error.
+type monitor struct {
+	sub    prefetch.Subscription
+	client *kgo.Client
+	topic  string
+
+	mu          sync.Mutex      // guards what follows
+	next        map[int32]int64 // the first offset not fetched yet, for assigned partitions where it is known
+	keyMismatch bool            // was reported
+}
+
+func newMonitor(sub prefetch.Subscription, client *kgo.Client, topic string) *monitor {
+	return &monitor{sub: sub, client: client, topic: topic, next: map[int32]int64{}}
+}
+
+func (m *monitor) warn(text string) { m.sub.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, text)) }
+
+// run polls the brokers until ctx ends. It skips a round if they are unavailable, which the consumer reports.
+func (m *monitor) run(ctx context.Context) {
+	var known int
+	var settingsChecked time.Time
+	for more := true; more; more = sqldb.Pause(ctx, watchInterval) {
+		found, err := describePartitions(ctx, m.client, m.topic)
+		if err != nil || len(found) == 0 {
+			continue
+		}
+		if known != 0 && len(found) != known {
+			m.warn(fmt.Sprintf("it had %d partitions and has %d now, so an entity's new records can overtake its old ones; "+
+				"stop the publishers until the lag is 0 (docs/kafka.md)", known, len(found)))
+		}
+		known = len(found)
+		if time.Since(settingsChecked) > settingsInterval {
+			settingsChecked = time.Now()
+			m.checkSettings(ctx, len(found[0].Replicas))
+		}
+		m.checkLogStarts(ctx)
+	}
+}
+
+func (m *monitor) checkSettings(ctx context.Context, replicas int) {
+	settings, err := topicSettings(ctx, m.client, m.topic)
+	if err != nil && ctx.Err() == nil {
+		m.sub.Logger.Info("Topic settings were not checked; this needs the DescribeConfigs permission",
+			watermill.LogFields{"topic": m.topic, "error": err.Error()})
+	}
+	if strings.Contains(settings["cleanup.policy"], "compact") {
+		m.warn("cleanup.policy includes compact, which deletes all but the last record of an entity, read or not; " +
+			"set cleanup.policy=delete unless each record holds the entity's whole state")
+	}
+	if replicas > 1 && settings["unclean.leader.election.enable"] == "true" {
+		m.warn("unclean.leader.election.enable=true lets a replica that lacks confirmed records lead; set it to false")
+	}
+	if replicas > 1 && settings["min.insync.replicas"] == "1" {
+		m.warn("min.insync.replicas=1 confirms records that only one broker has; set it to 2, with 3 replicas")
+	}
+}
+
+func (m *monitor) checkRebalanceTimeout(consumer *kgo.Client) {
+	timeout, _ := consumer.OptValue(kgo.RebalanceTimeout).(time.Duration)
+	if timeout < m.sub.Patience {
+		m.warn(fmt.Sprintf("kgo.RebalanceTimeout (%s) is below Config.CloseTimeout (%s), so a partition can move while "+
+			"its handler runs; leave the option out", timeout, m.sub.Patience))
+	}
+}
+
+// checkLogStarts finds expired records on partitions from which no fetch arrives, because they are empty or paused.
+func (m *monitor) checkLogStarts(ctx context.Context) {
+	m.mu.Lock()
+	assigned := slices.Collect(maps.Keys(m.next))
+	m.mu.Unlock()
+	if len(assigned) == 0 {
+		return
+	}
+	starts := logStarts(ctx, m.client, m.topic, assigned)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for number, start := range starts {
+		m.checkExpired(number, start)
+	}
+}
+
+// checkExpired reports the unread offsets below a partition's log start. The caller holds mu.
+func (m *monitor) checkExpired(number int32, start int64) {
+	next, known := m.next[number]
+	if !known || start <= next {
+		return
+	}
+	m.next[number] = start
+	m.sub.CountExpired(start - next)
+	m.warn(fmt.Sprintf("partition %d: offsets %d to %d were deleted before the group read them; "+
+		"publish them again, and raise retention.ms and retention.bytes", number, next, start-1))
+}
+
+type groupOffsets = map[string]map[int32]kgo.Offset
+
+// assigned notes the committed offsets of newly assigned partitions, and returns them unchanged.
+func (m *monitor) assigned(_ context.Context, offsets groupOffsets) (groupOffsets, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for number, offset := range offsets[m.topic] {
+		delete(m.next, number)
+		if committed := offset.EpochOffset().Offset; committed >= 0 {
+			m.next[number] = committed
+		}
+	}
+	return offsets, nil
+}
+
+func (m *monitor) revoked(numbers []int32) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, number := range numbers {
+		delete(m.next, number)
+	}
+}
+
+// fetched inspects a fetch that has at least one record.
+func (m *monitor) fetched(p kgo.FetchPartition) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.checkExpired(p.Partition, min(p.LogStartOffset, p.Records[0].Offset))
+	m.next[p.Partition] = p.Records[len(p.Records)-1].Offset + 1
+	if m.keyMismatch {
+		return
+	}
+	if i := slices.IndexFunc(p.Records, keyDiffersFromHeader); i >= 0 {
+		m.keyMismatch = true
+		m.warn(fmt.Sprintf("partition %d, offset %d: the record's key differs from its %s header, which takes precedence; "+
+			"drop the header where the key is changed, or use kafkashard.RecordKey as the entity",
+			p.Partition, p.Records[i].Offset, ordering.PartitionKeyMetadata))
+	}
+}
+
+func keyDiffersFromHeader(r *kgo.Record) bool {
+	for _, header := range slices.Backward(r.Headers) {
+		if header.Key == ordering.PartitionKeyMetadata {
+			return len(header.Value) > 0 && !bytes.Equal(header.Value, r.Key)
+		}
+	}
+	return false
+}
+
+func (m *monitor) truncated(loss *kgo.ErrDataLoss) {
+	m.warn(fmt.Sprintf("partition %d: the brokers lost records, and reading resumes at offset %d instead of %d; "+
+		"check unclean.leader.election.enable and min.insync.replicas", loss.Partition, loss.ResetTo, loss.ConsumedTo))
+}

@@ -1,0 +1,98 @@
+package kafkashard
+
+import (
+	"context"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+// partition buffers the records of an assigned partition, and marks their offsets as they are acknowledged.
+type partition struct {
+	queue    *prefetch.Queue[*kgo.Record]
+	client   *kgo.Client
+	name     map[string][]int32 // as the client's pause and resume calls take it
+	maxBytes int
+
+	release func() // ends delivery after the running handlers
+	lose    func() // ends delivery at once
+	done    chan struct{}
+
+	mu     sync.Mutex // guards what follows
+	bytes  int        // of unacknowledged records
+	paused bool
+	marker *kgo.Record // a transaction marker that follows all buffered records
+}
+
+// begin starts delivering the records of a partition.
+func (m *member) begin(number int32) *partition {
+	ctx, lose := context.WithCancel(m.values)
+	released := make(chan struct{})
+	p := &partition{
+		client: m.client, name: map[string][]int32{m.topic: {number}}, maxBytes: m.prefetchBytes,
+		release: func() { close(released) }, lose: lose, done: make(chan struct{}),
+	}
+	p.queue = prefetch.NewQueue(m.Subscription, toMessage, p.acked)
+	go func() {
+		defer close(p.done)
+		defer lose()
+		p.queue.Run(ctx, released)
+		p.client.ResumeFetchPartitions(p.name) // The partition may be assigned again.
+	}()
+	return p
+}
+
+func (p *partition) add(fetched []*kgo.Record) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	records := make([]*kgo.Record, 0, len(fetched))
+	for _, r := range fetched {
+		if r.Attrs.IsControl() {
+			p.marker = r
+			continue
+		}
+		p.marker = nil
+		p.bytes += recordSize(r)
+		records = append(records, r)
+	}
+	p.passMarker()
+	if !p.paused && p.bytes > p.maxBytes {
+		p.paused = true
+		p.client.PauseFetchPartitions(p.name)
+	}
+	p.queue.Add(records...)
+}
+
+// acked is called in offset order, so no offset is marked past an unfinished record.
+func (p *partition) acked(r *kgo.Record) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.client.MarkCommitRecords(r)
+	p.bytes -= recordSize(r)
+	p.passMarker()
+	if p.paused && p.bytes <= p.maxBytes/4*3 {
+		p.paused = false
+		p.client.ResumeFetchPartitions(p.name)
+	}
+}
+
+// passMarker moves the offset past a trailing transaction marker. Otherwise the marker would count as lag, and as an
+// unread record when it expires.
+func (p *partition) passMarker() {
+	if p.marker != nil && p.bytes == 0 {
+		p.client.MarkCommitRecords(p.marker)
+		p.marker = nil
+	}
+}
+
+// recordSize estimates the memory that a record occupies. It is never 0.
+func recordSize(r *kgo.Record) int {
+	const recordOverhead, headerOverhead = 200, 40
+	size := recordOverhead + len(r.Key) + len(r.Value)
+	for _, header := range r.Headers {
+		size += headerOverhead + len(header.Key) + len(header.Value)
+	}
+	return size
+}

@@ -1,0 +1,135 @@
+package kafka_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+func clusterAdmin(t *testing.T, config kafkashard.Config) sarama.ClusterAdmin {
+	t.Helper()
+	return brokers.Open(sarama.NewClusterAdmin(config.Brokers, nil))(t)
+}
+
+func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
+	t.Parallel()
+	for name, logStart := range map[string]int64{"some": 8, "all": 10} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			config, topic := config(t), unique("topic")
+			produce(t, config, topic, numbered(10, 0)...)
+			before := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+			brokers.AckBackward(before.Expect(1, 3))
+			before.Stop()
+			require.Empty(t, before.Warnings())
+			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: logStart}))
+
+			after := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", logStart-1))
+			after.Expect(int(logStart)+1, 10)
+			require.Equal(t, logStart-3, after.Expired())
+		})
+	}
+}
+
+func TestExpiredTransactionMarkerIsNoLoss(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	config.Shards, config.TransactionalID = 1, unique("id")
+	pub, admin := publisher(t, config), clusterAdmin(t, config)
+	require.NoError(t, pub.Publish(topic, event("a", "1")))
+	before := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+	brokers.AckBackward(before.Expect(1, 1))
+	require.Eventually(t, func() bool {
+		offsets, err := admin.ListConsumerGroupOffsets(config.Group, map[string][]int32{topic: {0}})
+		return err == nil && offsets.GetBlock(topic, 0).Offset == 2
+	}, patience, 100*time.Millisecond)
+	before.Stop()
+	require.NoError(t, admin.DeleteRecords(topic, map[int32]int64{0: 2}))
+	require.NoError(t, pub.Publish(topic, event("a", "2")))
+
+	for _, config.Group = range []string{config.Group, unique("new")} {
+		after := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+		after.Expect(2, 2)
+		require.Empty(t, after.Warnings())
+	}
+}
+
+func TestCompactedTopicIsReported(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	require.NoError(t, clusterAdmin(t, config).CreateTopic(topic, &sarama.TopicDetail{
+		NumPartitions: 4, ReplicationFactor: 1, ConfigEntries: map[string]*string{"cleanup.policy": new("delete,compact")},
+	}, false))
+	brokers.ReadAhead(t, subscriber(t, config), topic, 0).AwaitWarning("set cleanup.policy=delete")
+}
+
+func TestUnsafeClusterSettingsAreReported(t *testing.T) {
+	t.Parallel()
+	cluster, err := kfake.NewCluster(kfake.NumBrokers(3))
+	require.NoError(t, err)
+	t.Cleanup(cluster.Close)
+	require.NoError(t, cluster.CreateTopic("orders", 4, map[string]string{"min.insync.replicas": "1"}))
+	config := configFor(cluster.ListenAddrs())
+	config.Options = append(config.Options, kgo.RebalanceTimeout(time.Second))
+	r := brokers.ReadAhead(t, subscriber(t, config), "orders", 0)
+	r.AwaitWarning("min.insync.replicas=1")
+	r.AwaitWarning("kgo.RebalanceTimeout (1s)")
+}
+
+func TestAddedPartitionsAreNoticedByDefault(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	pub, admin := publisher(t, config), clusterAdmin(t, config)
+	require.NoError(t, pub.Publish(topic, event("a", "1")))
+	r := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+	r.Expect(1, 1)
+	require.NoError(t, admin.CreatePartitions(topic, 8, nil, false))
+	publishes := func() bool { return pub.Publish(topic, event("a", "")) == nil }
+	require.Eventually(t, func() bool { return !publishes() }, patience, 100*time.Millisecond)
+	require.ErrorIs(t, pub.Publish(topic, event("a", "")), ordering.ErrShards)
+	r.AwaitWarning("had 4 partitions and has 8 now")
+	r.Stop()
+
+	require.NoError(t, admin.DeleteTopic(topic))
+	require.Eventually(t, publishes, patience, 100*time.Millisecond)
+}
+
+func TestPropagatedPartitionHeaderIsReported(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	produce(t, config, topic, &kgo.Record{
+		Key: []byte("payment\xff"), Value: []byte("1"),
+		Headers: []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("order")}},
+	})
+	r := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+	msg := r.Expect(1, 1)[0]
+	require.Contains(t, r.Warnings(), "kafkashard.RecordKey")
+	require.Equal(t, "order", msg.Metadata[ordering.PartitionKeyMetadata])
+	key, err := kafkashard.RecordKey(msg)
+	require.NoError(t, err)
+	require.Equal(t, "payment\xff", key)
+}
+
+func TestReplayedRecordKeepsItsFirstPublishTime(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	require.NoError(t, publisher(t, config).Publish(topic, event("a", "1")))
+	tool, err := kgo.NewClient(kgo.SeedBrokers(config.Brokers...), kgo.ConsumeTopics(topic))
+	require.NoError(t, err)
+	defer tool.Close()
+	old := tool.PollRecords(t.Context(), 1).Records()[0]
+	produce(t, config, topic, &kgo.Record{Key: old.Key, Headers: old.Headers, Timestamp: old.Timestamp.Add(time.Minute)})
+	for _, msg := range take(t, subscribe(t, config, topic), 2) {
+		require.Equal(t, old.Timestamp.UTC().Format(time.RFC3339Nano), msg.Metadata[ordering.PublishedAtMetadata])
+	}
+}
