@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	_ "embed"
 	"errors"
 	"fmt"
 	"math"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -53,6 +53,10 @@ type Config struct {
 	// CloseTimeout is how long running handlers are waited for when a subscription ends.
 	// Then the contexts of their messages end, and these come again. 30s if 0.
 	CloseTimeout time.Duration
+
+	// PrefetchBytes limits the payloads and metadata that are read ahead for one shard. A larger message is read
+	// alone. 4 MiB if 0.
+	PrefetchBytes int
 }
 
 func (c Config) validate() error {
@@ -69,6 +73,7 @@ func (c Config) validate() error {
 	require(c.PublishTimeout >= 0, "PublishTimeout", c.PublishTimeout, "positive, or 0 for the default")
 	require(c.HandlerTimeout >= 0, "HandlerTimeout", c.HandlerTimeout, "positive, or 0 for the default")
 	require(c.CloseTimeout >= 0, "CloseTimeout", c.CloseTimeout, "positive, or 0 for the default")
+	require(c.PrefetchBytes >= 0, "PrefetchBytes", c.PrefetchBytes, "positive, or 0 for the default")
 	return errors.Join(problems...)
 }
 
@@ -77,12 +82,6 @@ func storable(s string) bool { return utf8.ValidString(s) && !strings.ContainsRu
 
 // connectTimeout bounds what a constructor and SubscribeInitialize wait for the database.
 const connectTimeout = 10 * time.Second
-
-//go:embed schema/postgresql.sql
-var forPostgreSQL string
-
-//go:embed schema/mysql.sql
-var forMySQL string
 
 // open checks the config, and creates the tables if they are missing.
 func open(c Config) (*topics, error) {
@@ -93,6 +92,7 @@ func open(c Config) (*topics, error) {
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
 	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
+	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, prefetch.DefaultBytes)
 	ctx, cancel := context.WithTimeout(context.Background(), connectTimeout) //nolint:forbidigo // a constructor of Watermill gets no context
 	defer cancel()
 	if err := sqldb.Ping(ctx, c.DB); err != nil {
@@ -105,13 +105,13 @@ func open(c Config) (*topics, error) {
 	if err != nil {
 		return nil, fmt.Errorf("sqlshard: %w", err)
 	}
-	tables := forPostgreSQL
-	if dialect == sqldb.MySQL {
-		tables = forMySQL
+	tables, err := Schema(dialect)
+	if err != nil {
+		return nil, err
 	}
 	if _, err := c.DB.ExecContext(ctx, "SELECT 1 FROM sqlshard_messages, sqlshard_groups, sqlshard_shards WHERE 1 = 0"); err != nil { // so that most instances need no right to create tables
 		if err := sqldb.Apply(ctx, c.DB, dialect, tables); err != nil {
-			return nil, fmt.Errorf("sqlshard: create the tables of ordering/sqlshard/schema: %w", err)
+			return nil, fmt.Errorf("sqlshard: create the tables (sqlshard.Schema returns the statements): %w", err)
 		}
 	}
 	t := &topics{Config: c, dialect: dialect, largest: math.MaxInt}

@@ -81,8 +81,8 @@ func (p *Publisher) Publish(topic string, messages ...*message.Message) error {
 		if rows[i], err = newRow(msg); err != nil {
 			return err
 		}
-		if size := len(rows[i].payload) + len(rows[i].metadata); size > p.largest-1024 { // for the rest of the statement
-			return fmt.Errorf("%w: message %q has %d bytes, and the server's max_allowed_packet is %d: raise that", ordering.ErrInvalidMessage, msg.UUID, size, p.largest)
+		if err := p.checkSize(msg.Context(), rows[i]); err != nil {
+			return err
 		}
 		uuids[i] = msg.UUID
 	}
@@ -113,6 +113,22 @@ func (p *Publisher) Publish(topic string, messages ...*message.Message) error {
 	return &ordering.PublishError{Topic: topic, Unsent: uuids, Err: err}
 }
 
+// checkSize refuses a message that does not fit into one MySQL packet.
+func (p *Publisher) checkSize(ctx context.Context, r row) error {
+	const restOfStatement = 1024
+	limit := p.largest
+	if r.size()+restOfStatement > limit { // An operator may have raised the limit since start-up.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), p.PublishTimeout)
+		defer cancel()
+		_ = p.DB.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit) // Otherwise the old one applies.
+	}
+	if r.size()+restOfStatement > limit {
+		return fmt.Errorf("%w: message %q has %d bytes, and the server's max_allowed_packet is %d: raise that",
+			ordering.ErrInvalidMessage, r.uuid, r.size(), limit)
+	}
+	return nil
+}
+
 // Close waits for each Publish that runs. It can be repeated. The database stays open.
 func (p *Publisher) Close() error {
 	p.sending.Lock()
@@ -127,6 +143,8 @@ type row struct {
 	uuid, metadata string
 	payload        []byte
 }
+
+func (r row) size() int { return len(r.payload) + len(r.metadata) }
 
 func newRow(msg *message.Message) (row, error) {
 	refuse := func(problem string) (row, error) {
@@ -223,7 +241,7 @@ func (p *Publisher) append(ctx context.Context, tx *sql.Tx, topic string, shard 
 func batch(rows []row) int {
 	size := 0
 	for i, r := range rows {
-		size += len(r.payload) + len(r.metadata)
+		size += r.size()
 		if i == maxRows || i > 0 && size > maxBytes {
 			return i
 		}

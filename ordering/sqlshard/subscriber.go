@@ -132,7 +132,7 @@ type reader struct {
 	prefetch.Subscription
 	topic  string
 	number int      // of shards
-	limits sync.Map // shard to number of messages that its next turn asks for
+	limits sync.Map // shard to number of messages that its next read measures
 }
 
 // read begins with each shard that has messages for the group, until ctx ends.

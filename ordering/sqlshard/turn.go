@@ -9,7 +9,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -48,82 +47,22 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	next, err := r.after(ctx, tx, shard, acked)
-	if err != nil || len(next) == 0 && acked >= last {
+	f := newFeed(r, tx, shard, acked)
+	found, err := f.read(ctx, f.window)
+	if err != nil || found == 0 && acked >= last {
 		return 0, err
 	}
-	if len(next) == 0 {
-		acked = last // the messages were deleted before the group came
+	if found == 0 {
+		f.acked = last // the messages were deleted before the group came
+	} else if err := f.deliver(alive, ctx.Done()); err != nil {
+		return 0, err
 	}
-
-	messages := prefetch.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, func(m row) { acked, count = m.offset, count+1 })
-	messages.Add(next...)
-	messages.End()
-	if r.Reader == nil {
-		soon, cancel := context.WithTimeout(ctx, turnTime)
-		defer cancel()
-		messages.Over = soon.Done()
+	defer time.AfterFunc(connectTimeout, lost).Stop()
+	update := "UPDATE sqlshard_groups SET acked_offset = ? WHERE consumer_group = ? AND topic = ? AND shard = ?"
+	if _, err := tx.ExecContext(alive, r.dialect.Rebind(update), f.acked, r.Group, r.topic, shard); err != nil {
+		return 0, err
 	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		messages.Run(alive, ctx.Done())
-	}()
-	ticker := time.NewTicker(aliveEvery)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-done:
-			defer time.AfterFunc(connectTimeout, lost).Stop()
-			_, err = tx.ExecContext(alive, r.dialect.Rebind("UPDATE sqlshard_groups SET acked_offset = ? WHERE consumer_group = ? AND topic = ? AND shard = ?"),
-				acked, r.Group, r.topic, shard)
-			if err == nil {
-				err = tx.Commit()
-			}
-			return count, err
-		case <-ticker.C:
-			answer, cancel := context.WithTimeout(alive, aliveEvery)
-			_, err := tx.ExecContext(answer, "SELECT 1")
-			cancel()
-			if err != nil {
-				lost() // another instance may have begun with the same messages
-				<-done
-				return 0, err
-			}
-		}
-	}
-}
-
-// after returns the messages behind an offset, as many as are handed out at a time, and not much more than maxBytes.
-//
-// A driver reads all rows that a query finds, also those that nobody takes. So where maxBytes was reached, the next turn asks for no
-// more messages than were taken, and later ones for twice as many each.
-func (r *reader) after(ctx context.Context, tx *sql.Tx, shard int, offset int64) (found []row, err error) {
-	limit := prefetch.Window
-	if known, ok := r.limits.Load(shard); ok {
-		limit = known.(int) //nolint:forcetypeassert // nothing else is stored
-	}
-	rows, err := tx.QueryContext(ctx, r.dialect.Rebind(`SELECT message_offset, uuid, metadata, payload FROM sqlshard_messages
-		WHERE topic = ? AND shard = ? AND message_offset > ? ORDER BY message_offset LIMIT ?`), r.topic, shard, offset, limit)
-	if err != nil {
-		return nil, err
-	}
-	defer rows.Close() //nolint:errcheck // rows.Err has the error of reading
-	size := 0
-	for size < maxBytes && rows.Next() {
-		var m row
-		if err := rows.Scan(&m.offset, &m.uuid, &m.metadata, &m.payload); err != nil {
-			return nil, err
-		}
-		size += len(m.payload) + len(m.metadata)
-		found = append(found, m)
-	}
-	limit = min(2*limit, prefetch.Window)
-	if size >= maxBytes {
-		limit = len(found)
-	}
-	r.limits.Store(shard, limit)
-	return found, rows.Err()
+	return f.ackedCount, tx.Commit()
 }
 
 // toMessage never fails for what a row holds, because the shard would stand still: one whose

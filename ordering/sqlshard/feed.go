@@ -1,0 +1,197 @@
+package sqlshard
+
+import (
+	"context"
+	"database/sql"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// feed reads ahead for one turn with a shard, in the transaction that holds the shard's lock.
+type feed struct {
+	reader *reader
+	tx     *sql.Tx
+	shard  int
+	window int
+	queue  *prefetch.Queue[row]
+
+	began    time.Time
+	offset   int64 // of the last message read
+	caughtUp bool  // the last read reached the end of the shard, or a message that does not fit yet
+	overtime int   // messages that may still be read after turnTime
+
+	pending      atomic.Int64 // messages read and not acknowledged
+	pendingBytes atomic.Int64
+	progress     chan struct{} // signals an acknowledgement
+
+	// The queue's goroutine owns these until deliver returns.
+	acked      int64 // the offset up to which every message is acknowledged
+	ackedCount int
+}
+
+func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
+	window := max(prefetch.Window, r.Reader.Window())
+	f := &feed{
+		reader: r, tx: tx, shard: shard, window: window, overtime: window,
+		began: time.Now(), offset: acked, acked: acked, progress: make(chan struct{}, 1),
+	}
+	f.queue = prefetch.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, f.ack)
+	return f
+}
+
+func (f *feed) ack(m row) {
+	f.acked = m.offset
+	f.ackedCount++
+	f.pendingBytes.Add(-int64(m.size()))
+	f.pending.Add(-1)
+	select {
+	case f.progress <- struct{}{}:
+	default:
+	}
+}
+
+// deliver returns when all that was read is acknowledged, or when release is closed and the handlers have finished.
+// An error means that the lock may be lost, so it ends the contexts of all messages.
+func (f *feed) deliver(ctx context.Context, release <-chan struct{}) error {
+	ctx, abort := context.WithCancel(ctx)
+	if f.reader.Reader == nil {
+		turn, cancel := context.WithTimeout(ctx, turnTime)
+		defer cancel()
+		f.queue.Over = turn.Done()
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		f.queue.Run(ctx, release)
+	}()
+	err := f.supply(ctx, done)
+	abort()
+	<-done
+	return err
+}
+
+// supply refills the queue and keeps the lock alive until done is closed.
+func (f *feed) supply(ctx context.Context, done <-chan struct{}) (err error) {
+	poll, keepAlive := time.NewTicker(f.reader.PollInterval), time.NewTicker(aliveEvery)
+	defer poll.Stop()
+	defer keepAlive.Stop()
+	end := sync.OnceFunc(f.queue.End)
+	for stalled := true; err == nil; {
+		select {
+		case <-done:
+			return nil
+		case <-f.progress:
+			stalled = false
+			if f.pending.Load() == 0 {
+				end()
+			} else if !f.caughtUp {
+				err = f.refill(ctx, stalled)
+			}
+		case <-poll.C:
+			err = f.refill(ctx, stalled)
+			stalled = true
+		case <-keepAlive.C:
+			err = f.ping(ctx)
+		}
+	}
+	return err
+}
+
+func (f *feed) ping(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, aliveEvery)
+	defer cancel()
+	_, err := f.tx.ExecContext(ctx, "SELECT 1")
+	return err
+}
+
+// refill reads the next window while the current one is being handled. After turnTime it lets the queue drain, because
+// the offset can only be stored by giving up the lock. If a slow message stalls the drain, it reads up to one more
+// window, so that other entities keep moving.
+func (f *feed) refill(ctx context.Context, stalled bool) error {
+	pending := int(f.pending.Load())
+	full := pending > f.window || f.pendingBytes.Load() > int64(f.reader.PrefetchBytes/2)
+	if f.reader.Reader == nil || pending == 0 || full {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	if time.Since(f.began) < turnTime {
+		_, err := f.read(ctx, f.window)
+		return err
+	}
+	limit := min(f.overtime, f.window-pending)
+	if !stalled || limit == 0 {
+		return nil
+	}
+	found, err := f.read(ctx, limit)
+	f.overtime -= found
+	return err
+}
+
+// read queues up to limit further messages, within Config.PrefetchBytes, and returns their number.
+func (f *feed) read(ctx context.Context, limit int) (int, error) {
+	count, err := f.measure(ctx, limit)
+	if err != nil || count == 0 {
+		return 0, err
+	}
+	found := make([]row, 0, count)
+	rows, err := f.query(ctx, "message_offset, uuid, metadata, payload", count)
+	err = sqldb.EachRow(rows, err, func() error {
+		var m row
+		if err := rows.Scan(&m.offset, &m.uuid, &m.metadata, &m.payload); err != nil {
+			return err
+		}
+		f.offset = m.offset
+		f.pendingBytes.Add(int64(m.size()))
+		found = append(found, m)
+		return nil
+	})
+	if err != nil {
+		return 0, err
+	}
+	f.pending.Add(int64(len(found)))
+	f.queue.Add(found...)
+	return len(found), nil
+}
+
+// measure returns how many of the next messages fit. It asks for their sizes first, because a driver downloads every
+// row of a result, used or not.
+func (f *feed) measure(ctx context.Context, limit int) (int, error) {
+	// MySQL reads a payload to measure it, so after large messages the limit starts low and doubles.
+	stored, _ := f.reader.limits.LoadOrStore(f.shard, f.window)
+	ceiling, _ := stored.(int)
+	limit = min(limit, ceiling)
+
+	empty := f.pending.Load() == 0
+	room := int64(f.reader.PrefetchBytes) - f.pendingBytes.Load()
+	var seen, fitting int
+	rows, err := f.query(ctx, "OCTET_LENGTH(metadata) + OCTET_LENGTH(payload)", limit)
+	err = sqldb.EachRow(rows, err, func() error {
+		var size int64
+		err := rows.Scan(&size)
+		room -= size
+		if room >= 0 || empty && seen == 0 {
+			fitting++
+		}
+		seen++
+		return err
+	})
+	if fitting < seen {
+		ceiling = fitting + 1
+	}
+	f.reader.limits.Store(f.shard, min(2*ceiling, f.window))
+	f.caughtUp = fitting == 0 || fitting == seen && seen < limit
+	return fitting, err
+}
+
+func (f *feed) query(ctx context.Context, columns string, limit int) (*sql.Rows, error) {
+	query := "SELECT " + columns + ` FROM sqlshard_messages
+		WHERE topic = ? AND shard = ? AND message_offset > ? ORDER BY message_offset LIMIT ?`
+	return f.tx.QueryContext(ctx, f.reader.dialect.Rebind(query), f.reader.topic, f.shard, f.offset, limit)
+}

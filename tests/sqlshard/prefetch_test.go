@@ -1,0 +1,71 @@
+package sqlshard_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+func TestReadAheadFollowsTheWindow(t *testing.T) {
+	t.Parallel()
+	onEach(t, func(k *kit) {
+		const window = 1000
+		require.NoError(k, k.publisher(k.config("")).Publish(topic, series("a", 2*window)...))
+		brokers.SlidingWindow(k.T, func() message.Subscriber { return k.subscriber(k.config("group")) }, topic, window)
+	})
+}
+
+func TestReadAheadIsBoundedInBytes(t *testing.T) {
+	t.Parallel()
+	onEach(t, func(k *kit) {
+		config, messages := k.config("group"), series("a", 5)
+		config.PrefetchBytes = 35_000
+		for i, size := range []int{10_000, 10_000, 10_000, 50_000, 10} {
+			messages[i].Metadata.Set("padding", strings.Repeat("x", size))
+		}
+		require.NoError(k, k.publisher(config).Publish(topic, messages...))
+		r := brokers.ReadAhead(k, k.subscriber(config), topic, 1000)
+		for _, together := range [][2]int{{1, 3}, {4, 4}, {5, 5}} {
+			inFlight := r.Expect(together[0], together[1])
+			r.ExpectNothing()
+			brokers.AckBackward(inFlight)
+		}
+	})
+}
+
+func TestSlowMessageDoesNotDelayLaterOnes(t *testing.T) {
+	t.Parallel()
+	onEach(t, func(k *kit) {
+		publisher := k.publisher(k.config(""))
+		r := brokers.ReadAhead(k, k.subscriber(k.config("group")), topic, 0)
+		for i, msg := range series("a", 3) {
+			require.NoError(k, publisher.Publish(topic, msg))
+			r.Expect(i+1, i+1)
+			time.Sleep(600 * time.Millisecond) // The last one is published after the turn's first second.
+		}
+	})
+}
+
+func TestSchemaCreatesTheTables(t *testing.T) {
+	t.Parallel()
+	_, err := sqlshard.Schema(sqldb.SQLite)
+	require.ErrorIs(t, err, ordering.ErrInvalidOption)
+	onEach(t, func(k *kit) {
+		schema, err := sqlshard.Schema(k.driver.Dialect)
+		require.NoError(k, err)
+		for statement := range strings.SplitSeq(strings.TrimSuffix(schema+schema, ";\n"), ";") {
+			k.exec(statement)
+		}
+		require.Zero(k, k.count("SELECT COUNT(*) FROM sqlshard_messages, sqlshard_groups, sqlshard_shards"))
+		require.NoError(k, k.publisher(k.config("")).Publish(topic, event("a", "1")))
+		require.Equal(k, []string{"1"}, k.take(k.subscribe("group"), 1))
+	})
+}
