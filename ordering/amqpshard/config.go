@@ -23,6 +23,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -33,7 +34,7 @@ type Config struct {
 	URLs []string
 
 	// Connection has settings of amqp091-go: TLSClientConfig, for example, or SASL with an
-	// Authentication that returns the present token. Heartbeat is 3s if 0.
+	// Authentication that returns the present token. Heartbeat is 3s if 0. Recovery is ignored.
 	Connection amqp.Config
 
 	// Group is the name of the consumer group, without ".". Each group gets every message.
@@ -51,20 +52,37 @@ type Config struct {
 	PublishTimeout time.Duration
 
 	// HandlerTimeout is how long the handler of a message may run. Then the message's context
-	// ends, the log says so, and the message is delivered again. 5m if 0. It must be shorter than
-	// the broker's consumer_timeout, which is 30m by default.
+	// ends, the log says so, and the message is delivered again. 5m if 0. Before RabbitMQ 4.3 it must be
+	// shorter than the broker's consumer_timeout, which is 30m by default.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends or a
 	// shard goes to another instance. Then the contexts of their messages end, and these come
 	// again. 30s if 0.
 	CloseTimeout time.Duration
+
+	// Prefetch is how many unacknowledged messages the broker delivers per shard: 1 to 2,000, and 100 if 0. They take
+	// up to 1.25 × (Shards + 1) × Prefetch × message size of memory per topic.
+	//
+	// Unequal values within a group reorder messages, so an instance does not start consuming while it sees one with
+	// another value. docs/rabbitmq.md has the procedure for a change.
+	Prefetch int
+
+	// ManagementURL is the optional address of the management plugin, such as https://rabbitmq:15671. With it a
+	// subscriber checks its queues once a minute, and warns of policies that drop or reorder messages. If it has no
+	// credentials, those of URLs[0] are used. The user needs the management tag.
+	ManagementURL string
 }
 
-const maxShards = 256
+const (
+	maxShards   = 256
+	maxPrefetch = 2000
+)
 
 func (c Config) withDefaults() Config {
 	c.Shards = cmp.Or(c.Shards, 8)
+	c.Prefetch = cmp.Or(c.Prefetch, prefetch.Window)
+	c.Connection.Recovery = nil // This package reconnects by itself.
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
 	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
@@ -106,6 +124,13 @@ func (c Config) validateGroup() error {
 	}
 	if c.Shards < 1 || c.Shards > maxShards || c.Shards&(c.Shards-1) != 0 {
 		problems = append(problems, invalidOption("Shards is %d, it must be a power of two from 1 to %d", c.Shards, maxShards))
+	}
+	if c.Prefetch < 1 || c.Prefetch > maxPrefetch {
+		problems = append(problems, invalidOption("Prefetch is %d, it must be from 1 to %d", c.Prefetch, maxPrefetch))
+	}
+	if c.ManagementURL != "" {
+		_, err := parseManagementURL(c.ManagementURL)
+		problems = append(problems, err)
 	}
 	return errors.Join(problems...)
 }

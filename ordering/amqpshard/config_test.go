@@ -22,6 +22,8 @@ func TestConfigIsRefused(t *testing.T) {
 		"dot in group":         {func(c *amqpshard.Config) { c.Group = "a.b" }, []string{`Group is "a.b"`}},
 		"too many shards":      {func(c *amqpshard.Config) { c.Shards = 512 }, []string{"Shards is 512", "1 to 256"}},
 		"odd shards":           {func(c *amqpshard.Config) { c.Shards = 12 }, []string{"Shards is 12", "power of two"}},
+		"prefetch":             {func(c *amqpshard.Config) { c.Prefetch = 2001 }, []string{"Prefetch is 2001", "1 to 2000"}},
+		"management":           {func(c *amqpshard.Config) { c.ManagementURL = "u:secret@h" }, []string{"ManagementURL"}},
 		"timeouts": {
 			func(c *amqpshard.Config) { c.Shards, c.PublishTimeout, c.CloseTimeout = -1, -1, -1 },
 			[]string{"Shards is -1", "PublishTimeout is -1ns", "CloseTimeout is -1ns"},

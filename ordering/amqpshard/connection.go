@@ -101,3 +101,21 @@ func (c *connection) closeChannel(ch *amqp.Channel) {
 	defer c.within(closeTimeout)()
 	_ = ch.Close()
 }
+
+// withChannel calls do with a channel of its own, because a refusal closes the channel.
+func (c *connection) withChannel(do func(*amqp.Channel) error) error {
+	ch, err := c.Channel()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = ch.Close() }()
+	return do(ch)
+}
+
+// frameMax returns the negotiated frame size, up to the default, which other connections may have.
+func (c *connection) frameMax() int {
+	if c.Config.FrameSize <= 0 {
+		return defaultFrameMax
+	}
+	return min(c.Config.FrameSize, defaultFrameMax)
+}

@@ -88,7 +88,7 @@ func (t hashTopology) ExchangeDeclare(ch *amqp.Channel, topic string, config sto
 	}
 	err := ch.ExchangeDeclarePassive(topic, config.Exchange.Type, true, true, false, false, nil)
 	if isRefused(err, amqp.NotFound, "") {
-		return fmt.Errorf("amqpshard: topic %q: %w", topic, errNoGroup)
+		return fmt.Errorf("amqpshard: topic %q: %w", topic, ErrNoGroup)
 	}
 	return err
 }
@@ -134,7 +134,7 @@ func (t hashTopology) BuildTopology(ch *amqp.Channel, queue, topic string, confi
 			return declareError(name, err)
 		}
 		if err := ch.QueueBind(name, "1", g.exchange(), false, nil); err != nil { // the key is the weight
-			return declareError(name, err)
+			return bindError(g.exchange(), name, err)
 		}
 	}
 	if !first {
@@ -143,7 +143,7 @@ func (t hashTopology) BuildTopology(ch *amqp.Channel, queue, topic string, confi
 	if err := t.declareTopic(ch, topic, config); err != nil {
 		return err
 	}
-	return declareError(topic, ch.ExchangeBind(g.exchange(), "", topic, false, nil))
+	return bindError(topic, g.exchange(), ch.ExchangeBind(g.exchange(), "", topic, false, nil))
 }
 
 // NewConsistentHashSubscriber returns a subscriber that reads all shards of a topic. Each shard is

@@ -27,6 +27,11 @@ func (g group) unrouted() string       { return g.exchange() + ".unrouted" }
 // how many shards a group has, and a group needs one binding for each.
 func routingKey(entity string) string { return bits(ordering.Shard(entity, maxShards), maxShards) }
 
+// isShardKey reports whether key has the form that routingKey returns.
+func isShardKey(key string) bool {
+	return len(key) == len("0.0.0.0.0.0.0.0") && strings.Count(key, ".") == 7 && strings.Trim(key, "01.") == ""
+}
+
 // bits returns the lowest eight bits of number, with a * for those that don't matter below limit.
 func bits(number, limit int) string {
 	words := make([]byte, 0, 15)
@@ -76,6 +81,7 @@ func (g group) declare(conn *connection) error {
 		return fmt.Errorf("%w: group %q has not %d shards on topic %q: %w", ordering.ErrShards, g.name, g.shards, g.topic, err)
 	}
 	if err != nil {
+		err = needs(needs(err, "configure and read", g.exchange()), "write", unrouted)
 		return declareError(g.exchange(), err)
 	}
 	for shard := range g.shards {
@@ -83,7 +89,7 @@ func (g group) declare(conn *connection) error {
 			return err
 		}
 		if err := ch.QueueBind(g.queue(shard), bits(shard, g.shards), g.exchange(), false, nil); err != nil {
-			return declareError(g.exchange(), err)
+			return bindError(g.exchange(), g.queue(shard), err)
 		}
 	}
 	if err := ch.ExchangeDeclare(unrouted, amqp.ExchangeFanout, true, false, false, false, nil); err != nil {
@@ -93,19 +99,38 @@ func (g group) declare(conn *connection) error {
 		return err
 	}
 	if err := ch.QueueBind(g.unrouted(), "", unrouted, false, nil); err != nil {
-		return declareError(g.unrouted(), err)
+		return bindError(unrouted, g.unrouted(), err)
 	}
 
-	// The topic's exchange goes with its last group, so that a publisher learns that nobody
-	// reads the topic. One that another service keeps is taken as it is.
-	err = ch.ExchangeDeclare(g.topic, amqp.ExchangeFanout, true, true, false, false, nil)
-	if isRefused(err, amqp.PreconditionFailed, "'auto_delete'") {
-		ch, err = conn.Channel()
+	return g.bindToTopic(conn)
+}
+
+// bindToTopic declares the topic's exchange and binds the group to it. The exchange is deleted with its last group, so
+// that a publisher learns that nobody reads the topic. One that another service owns is used as it is.
+func (g group) bindToTopic(conn *connection) error {
+	declared := conn.withChannel(func(ch *amqp.Channel) error {
+		return ch.ExchangeDeclare(g.topic, amqp.ExchangeFanout, true, true, false, false, nil)
+	})
+	key := ""
+	switch {
+	case isRefused(declared, amqp.AccessRefused, ""):
+		key = "#" // The type is unverified. This key matches everything on a topic exchange too.
+	case declared != nil && !isRefused(declared, amqp.PreconditionFailed, "'auto_delete'"):
+		return declareError(g.topic, declared)
 	}
+	err := conn.withChannel(func(ch *amqp.Channel) error { return ch.ExchangeBind(g.exchange(), key, g.topic, false, nil) })
+	if declared != nil && isRefused(err, amqp.NotFound, "") {
+		err = needs(declared, "configure", g.topic)
+	}
+	return bindError(g.topic, g.exchange(), err)
+}
+
+func bindError(source, destination string, err error) error {
 	if err == nil {
-		err = ch.ExchangeBind(g.exchange(), "", g.topic, false, nil)
+		return nil
 	}
-	return declareError(g.topic, err)
+	err = needs(needs(err, "read", source), "write", destination)
+	return fmt.Errorf("amqpshard: bind %q to %q: %w", destination, source, err)
 }
 
 func declareQueue(ch *amqp.Channel, name string) error {
@@ -127,7 +152,7 @@ func declareError(name string, err error) error {
 	if isRefused(err, amqp.PreconditionFailed, "") {
 		err = fmt.Errorf("it exists with other settings, and was left as it is: %w", err)
 	}
-	return fmt.Errorf("amqpshard: declare %q: %w", name, err)
+	return fmt.Errorf("amqpshard: declare %q: %w", name, needs(err, "configure", name))
 }
 
 // isRefused reports whether the broker has refused something with this code, for a reason that

@@ -46,13 +46,13 @@ type Marshaler struct{}
 // Marshal returns msg as a persistent publishing with the present time. Metadata
 // fields become string headers. The UUID becomes a header and, up to 255 bytes, the
 // message-id property. Fields that the broker or Unmarshal wrote are left out: those of
-// this package, and x-death and the like.
+// this package, and x-death and the like. [ordering.PublishedAtMetadata] is set if it is missing.
 //
 // It returns [ordering.ErrInvalidMessage] for metadata with which the broker would close the
 // connection or channel: a field name of more than 255 bytes, fields of more than some
 // 126 KiB together, or the fields CC and BCC, which the broker reads as routing keys.
 func (Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
-	headers := make(amqp.Table, len(msg.Metadata)+1)
+	headers := make(amqp.Table, len(msg.Metadata)+2)
 	for field, value := range msg.Metadata {
 		switch {
 		case isReserved(field):
@@ -72,6 +72,10 @@ func (Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
 	if size := headerFrameSize(publishing) + brokerHeaders; size > defaultFrameMax {
 		return amqp.Publishing{}, invalid(msg, "its metadata takes %d bytes with what the broker adds, the limit is %d", size, defaultFrameMax)
 	}
+	// Replay tools and broker plugins overwrite the timestamp property. The reserve has room for this header.
+	if msg.Metadata[ordering.PublishedAtMetadata] == "" {
+		headers[ordering.PublishedAtMetadata] = plain(publishing.Timestamp)
+	}
 	return publishing, nil
 }
 
@@ -83,7 +87,8 @@ func invalid(msg *message.Message, format string, args ...any) error {
 // plain form: numbers in decimal, timestamps in RFC 3339, null as "". Arrays and tables
 // become JSON. The UUID is the header that Marshal and watermill-amqp set, else the
 // message-id property, else empty. The timestamp property becomes
-// [ordering.PublishedAtMetadata] if there is no such header.
+// [ordering.PublishedAtMetadata] if there is no such header, and other properties become
+// [TypeMetadata] and the like.
 //
 // It returns an error for the empty delivery that watermill-amqp makes of a deleted
 // queue or a lost connection. watermill-amqp then subscribes again.
@@ -100,9 +105,12 @@ func (Marshaler) Unmarshal(delivery amqp.Delivery) (*message.Message, error) {
 		switch header {
 		case stock.DefaultMessageUUIDHeaderKey, RedeliveredMetadata, "CC":
 		default:
-			msg.Metadata[header] = plain(value)
+			if !isProperty(header) {
+				msg.Metadata[header] = plain(value)
+			}
 		}
 	}
+	copyProperties(msg.Metadata, &delivery)
 	if delivery.Redelivered {
 		msg.Metadata[RedeliveredMetadata] = "true"
 	}
@@ -118,7 +126,7 @@ func isReserved(field string) bool {
 	case RedeliveredMetadata, DeliveryCountMetadata, "x-acquired-count", "x-death":
 		return true
 	}
-	return strings.HasPrefix(field, "x-first-death-") || strings.HasPrefix(field, "x-last-death-")
+	return isProperty(field) || strings.HasPrefix(field, "x-first-death-") || strings.HasPrefix(field, "x-last-death-")
 }
 
 // plain returns a header value as text.
@@ -195,10 +203,13 @@ const (
 	// later (x-delivery-count, x-death): a frame that came to exceed frame_max
 	// would end each connection that it is delivered to.
 	brokerHeaders = 2048
+
+	// deliveryHeaders is the part of that space which the timestamp and the counters of a redelivery need.
+	deliveryHeaders = 64
 )
 
 // headerFrameSize returns the size of the frame that holds the headers and
-// properties which Marshal sets (AMQP 0-9-1, sections 2.3.5.2 and 4.2.6.1). The
+// properties which this package sets (AMQP 0-9-1, sections 2.3.5.2 and 4.2.6.1). The
 // broker closes the connection when it exceeds frame_max.
 func headerFrameSize(p amqp.Publishing) int {
 	const (
@@ -208,6 +219,11 @@ func headerFrameSize(p amqp.Publishing) int {
 		field      = 1 + 1 + 4     // length of name, type, length of value
 	)
 	size := frame + content + 4 + properties + len(p.MessageId)
+	for _, property := range [...]string{p.Type, p.CorrelationId, p.ContentType, p.ContentEncoding, p.ReplyTo, p.AppId} {
+		if property != "" {
+			size += 1 + len(property)
+		}
+	}
 	for name, value := range p.Headers {
 		text, _ := value.(string) // Marshal writes strings only
 		size += field + len(name) + len(text)

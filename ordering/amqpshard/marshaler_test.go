@@ -114,6 +114,7 @@ func TestUnmarshalProperties(t *testing.T) {
 func TestMarshalLeavesOutWhatReceivingWrote(t *testing.T) {
 	t.Parallel()
 	received, err := unmarshal(amqp.Delivery{
+		Type: "OrderPaid", RoutingKey: "order.paid",
 		MessageId: "id", Redelivered: true, Timestamp: time.Unix(1, 0), Body: []byte("body"),
 		Headers: amqp.Table{
 			watermillamqp.DefaultMessageUUIDHeaderKey: "u", "kept": "value", "x-kept": int32(1), "CC": []any{"key"},
@@ -230,4 +231,20 @@ func FuzzUnmarshal(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestFirstPublishTimeSurvivesANewTimestamp(t *testing.T) {
+	t.Parallel()
+	sent, err := amqpshard.Marshaler{}.Marshal(message.NewMessage("u", nil))
+	if err != nil {
+		t.Fatal(err)
+	}
+	replayed, err := unmarshal(amqp.Delivery{Headers: sent.Headers, Timestamp: sent.Timestamp.Add(time.Hour)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := sent.Timestamp.UTC().Format(time.RFC3339)
+	if got := replayed.Metadata[ordering.PublishedAtMetadata]; got != want {
+		t.Errorf("published at %s, want %s", got, want)
+	}
 }

@@ -3,6 +3,7 @@ package amqpshard
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"maps"
 	"slices"
@@ -11,6 +12,7 @@ import (
 
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -22,6 +24,7 @@ const (
 	// What instances say. Each has a queue of its own at the group's exchange.
 	hello, here, bye = "hello", "here", "bye"
 	membersKey       = "members"
+	prefetchHeader   = "prefetch"
 )
 
 // members are the instances of a group, by hearsay. Order never depends on it: the broker lets
@@ -34,15 +37,22 @@ type members struct {
 	ch       *amqp.Channel
 	exchange string
 	id       string
+	prefetch int64
 	heard    <-chan amqp.Delivery
 	blocked  <-chan amqp.Blocking
 
 	joined time.Time
 	spoke  time.Time
-	seen   map[string]time.Time // this instance too
+	seen   map[string]heartbeat // this instance too
 	asked  bool                 // a newcomer wants to know who is there
 	aside  bool                 // this instance can't work, and does not count
 	mute   bool                 // the broker does not listen
+}
+
+// heartbeat is the last one received from an instance.
+type heartbeat struct {
+	at       time.Time
+	prefetch int64
 }
 
 func join(ctx context.Context, config Config, url string, g group, id string) (*members, error) {
@@ -53,8 +63,9 @@ func join(ctx context.Context, config Config, url string, g group, id string) (*
 	}
 	defer conn.within(answerTimeout)()
 	m := &members{
-		conn: conn, exchange: g.exchange(), id: id, joined: time.Now(), seen: map[string]time.Time{},
-		blocked: conn.NotifyBlocked(make(chan amqp.Blocking, 10)),
+		conn: conn, exchange: g.exchange(), id: id, joined: time.Now(), seen: map[string]heartbeat{},
+		prefetch: int64(config.Prefetch),
+		blocked:  conn.NotifyBlocked(make(chan amqp.Blocking, 10)),
 	}
 	if err := m.listen(); err != nil {
 		conn.close()
@@ -65,24 +76,38 @@ func join(ctx context.Context, config Config, url string, g group, id string) (*
 }
 
 func (m *members) listen() (err error) {
+	// A name under the group's prefix needs no further permission. A user who is limited to exact names may have
+	// permission for server-named queues instead.
+	err = m.listenOn(m.exchange + ".m." + rand.Text()[:10])
+	if isRefused(err, amqp.AccessRefused, "") && m.listenOn("") == nil {
+		return nil
+	}
+	return err
+}
+
+func (m *members) listenOn(name string) (err error) {
 	if m.ch, err = m.conn.Channel(); err != nil {
 		return err
 	}
-	queue, err := m.ch.QueueDeclare("", false, true, true, false, amqp.Table{"x-message-ttl": int32(lostAfter / time.Millisecond)})
+	queue, err := m.ch.QueueDeclare(name, false, true, true, false, amqp.Table{
+		amqp.QueueTypeArg: amqp.QueueTypeClassic, "x-message-ttl": int32(lostAfter / time.Millisecond),
+	})
 	if err != nil {
-		return err
+		return needs(err, "configure", name)
 	}
 	if err = m.ch.QueueBind(queue.Name, membersKey, m.exchange, false, nil); err != nil {
-		return err
+		return bindError(m.exchange, name, err)
 	}
 	m.heard, err = m.ch.Consume(queue.Name, "", true, true, false, false, nil)
-	return err
+	return needs(err, "read", name)
 }
 
 func (m *members) say(what string) {
 	m.spoke = time.Now()
 	if !m.mute { // an error ends the connection, which is noticed
-		_ = m.ch.Publish(m.exchange, membersKey, false, false, amqp.Publishing{Type: what, CorrelationId: m.id})
+		_ = m.ch.Publish(m.exchange, membersKey, false, false, amqp.Publishing{
+			Type: what, CorrelationId: m.id, Headers: amqp.Table{prefetchHeader: m.prefetch},
+		})
 	}
 }
 
@@ -95,13 +120,25 @@ func (m *members) hear(said amqp.Delivery) {
 		m.asked = m.asked || said.CorrelationId != m.id
 	}
 	if said.CorrelationId != "" {
-		m.seen[said.CorrelationId] = time.Now()
+		announced, _ := said.Headers[prefetchHeader].(int64) // Releases without the setting announce nothing.
+		m.seen[said.CorrelationId] = heartbeat{at: time.Now(), prefetch: cmp.Or(announced, prefetch.Window)}
 	}
+}
+
+// checkPrefetch returns an error while another instance has a different prefetch.
+func (m *members) checkPrefetch() error {
+	for _, other := range m.seen {
+		if other.prefetch != m.prefetch {
+			return fmt.Errorf("this instance has Config.Prefetch %d and another has %d, which can reorder messages; "+
+				"stop all instances to change it (docs/rabbitmq.md)", m.prefetch, other.prefetch)
+		}
+	}
+	return nil
 }
 
 // talk says what the others must know now, and forgets those of which nothing is heard.
 func (m *members) talk(now time.Time, aside bool) {
-	maps.DeleteFunc(m.seen, func(_ string, last time.Time) bool { return now.Sub(last) > lostAfter })
+	maps.DeleteFunc(m.seen, func(_ string, last heartbeat) bool { return now.Sub(last.at) > lostAfter })
 	switch {
 	case aside && !m.aside:
 		m.say(bye)

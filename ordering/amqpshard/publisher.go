@@ -213,6 +213,9 @@ func (l *link) send(ctx context.Context, topic string, publishings []amqp.Publis
 	if err := l.check(topic); err != nil {
 		return nil, err
 	}
+	if err := l.checkFrames(publishings); err != nil {
+		return nil, err
+	}
 	for _, publishing := range publishings {
 		key, _ := publishing.Headers[ordering.PartitionKeyMetadata].(string)
 		confirmation, err := l.ch.PublishWithDeferredConfirm(topic, routingKey(key), true, false, publishing)
@@ -223,6 +226,21 @@ func (l *link) send(ctx context.Context, topic string, publishings []amqp.Publis
 		}
 	}
 	return sent, nil
+}
+
+// checkFrames refuses metadata that exceeds a lowered frame_max. The broker would close the connection for all callers.
+func (l *link) checkFrames(publishings []amqp.Publishing) error {
+	limit := l.conn.frameMax()
+	if limit == defaultFrameMax {
+		return nil // Marshal has checked it.
+	}
+	for _, p := range publishings {
+		if size := headerFrameSize(p) + deliveryHeaders; size > limit {
+			return fmt.Errorf("%w: message %q: its metadata takes %d bytes, and the connection's frame_max is %d",
+				ordering.ErrInvalidMessage, p.MessageId, size, limit)
+		}
+	}
+	return nil
 }
 
 // check asks whether a group can read the topic. A message to an exchange that does not exist would
@@ -243,7 +261,7 @@ func (l *link) check(topic string) error {
 	}
 	switch {
 	case isRefused(err, amqp.NotFound, ""), isRefused(err, amqp.PreconditionFailed, "'type'"):
-		return errNoGroup
+		return ErrNoGroup
 	case isRefused(err, amqp.PreconditionFailed, ""), isRefused(err, amqp.AccessRefused, ""):
 		err = nil // another service keeps it, or the user may only publish
 	}
@@ -252,14 +270,15 @@ func (l *link) check(topic string) error {
 }
 
 var (
-	errNoGroup = errors.New("no group reads the topic: start a subscriber first, or call its SubscribeInitialize")
+	// ErrNoGroup is wrapped by the error of a Publish to a topic that no group has subscribed to. Nothing was stored.
+	ErrNoGroup = errors.New("no group reads the topic: start a subscriber first, or call its SubscribeInitialize")
 	errRefused = errors.New("the broker refused a message: a queue is full, or most of its nodes are away")
 )
 
 // wait returns nil when the message is stored, and otherwise whether the broker has refused it.
 func (l *link) wait(ctx context.Context, topic string, msg *message.Message, confirmation *amqp.DeferredConfirmation) (refused bool, err error) {
 	defer func() {
-		if err != nil && !errors.Is(err, errNoGroup) {
+		if err != nil && !errors.Is(err, ErrNoGroup) {
 			l.failed.Store(true)
 		}
 	}()
@@ -269,7 +288,7 @@ func (l *link) wait(ctx context.Context, topic string, msg *message.Message, con
 	stored, err := confirmation.WaitContext(ctx)
 	switch {
 	case stored && l.wasReturned(delivery{topic, msg.UUID}):
-		return true, errNoGroup
+		return true, ErrNoGroup
 	case stored:
 		return false, nil
 	case err != nil:
@@ -279,7 +298,7 @@ func (l *link) wait(ctx context.Context, topic string, msg *message.Message, con
 		if isRefused(err, amqp.PreconditionFailed, fmt.Sprintf("message size %d is larger than", len(msg.Payload))) {
 			return true, invalid(msg, "%v", err)
 		}
-		return false, err
+		return false, needs(err, "write", topic)
 	}
 	return true, errRefused
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -26,7 +27,7 @@ const (
 	// there again by then, it delivers to nobody.
 	repairPause = time.Second
 
-	lookPause = 5 * time.Second // for messages in an old queue
+	lookPause = 5 * time.Second // for messages in an old queue, and for a deleted exchange
 )
 
 var (
@@ -46,6 +47,9 @@ type subscription struct {
 	unread sync.Map       // why a taken shard is not read, by its number
 	shared string         // who has which, as it was logged last
 
+	admitted     bool        // it has started to consume
+	policiesSafe atomic.Bool // the management API shows no harmful policy
+
 	logging sync.Mutex // guards logged
 	logged  map[string]time.Time
 }
@@ -57,6 +61,13 @@ type taken struct {
 
 // run works until ctx ends, and connects as often as that takes.
 func (s *subscription) run(ctx context.Context, conn *connection) {
+	if s.config.ManagementURL != "" {
+		defer sqldb.Background(ctx, s.watchPolicies)()
+	}
+	if wanted := s.Reader.Window(); wanted > max(s.config.Prefetch, prefetch.Window) {
+		s.Logger.Info("Config.Prefetch limits the handler's read-ahead; docs/rabbitmq.md shows how to raise it",
+			watermill.LogFields{"prefetch": s.config.Prefetch, "wanted": wanted})
+	}
 	for conn != nil {
 		err := s.connected(ctx, conn)
 		conn.close()
@@ -76,13 +87,17 @@ func (s *subscription) connected(ctx context.Context, conn *connection) error {
 	if err != nil {
 		return err
 	}
-	var sorting sync.WaitGroup
-	looking, stop := context.WithCancel(ctx)
-	sorting.Go(func() { s.sortOut(ctx, m.conn) })
-	sorting.Go(func() { s.findUnread(looking, m.conn) })
-	defer sorting.Wait()
-	defer m.conn.close()
-	defer stop()
+	var tasks sync.WaitGroup
+	background, stop := context.WithCancel(ctx)
+	startRerouting := sync.OnceFunc(func() { tasks.Go(func() { s.reroute(background, m.conn) }) })
+	tasks.Go(func() { s.findUnread(background, m.conn) })
+	tasks.Go(func() { s.watchTopic(background, m.conn) })
+	defer func() {
+		stop()
+		defer m.conn.within(closeTimeout)()
+		tasks.Wait() // A batch that is being rerouted would otherwise be delivered twice.
+		m.conn.close()
+	}()
 	lost, tick := conn.NotifyClose(make(chan *amqp.Error, 1)), time.NewTicker(answer)
 	defer tick.Stop()
 	for {
@@ -99,17 +114,40 @@ func (s *subscription) connected(ctx context.Context, conn *connection) error {
 			if !ok {
 				return errDeaf
 			}
+			if said.Exchange != m.exchange {
+				s.warn(`a message was lost because its routing key is "members", which heartbeats use; choose another key`)
+				continue
+			}
 			m.hear(said)
 		case shard := <-s.ended:
 			delete(s.taken, shard)
 		case now := <-tick.C:
-			aside, _ := s.Reader.Aside()
-			if m.talk(now, aside); now.Sub(m.joined) > 2*answer { // the others have answered
+			if s.heartbeat(m, now) {
+				startRerouting()
 				s.balance(ctx, conn, m, now)
 				s.Missing(s.missing())
 			}
 		}
 	}
+}
+
+// heartbeat announces this instance and reports whether it may consume. A new instance stays out of a group that has
+// another prefetch.
+func (s *subscription) heartbeat(m *members, now time.Time) bool {
+	aside, _ := s.Reader.Aside()
+	mismatch := m.checkPrefetch()
+	if mismatch != nil {
+		s.warn(mismatch.Error())
+	}
+	excluded := mismatch != nil && !s.admitted
+	m.talk(now, aside || excluded)
+	if excluded {
+		s.Missing(mismatch)
+		m.joined = now // It joins again when the others have left.
+	}
+	othersResponded := now.Sub(m.joined) > 2*answer
+	s.admitted = s.admitted || othersResponded
+	return othersResponded
 }
 
 // balance takes the shards of this instance, and gives up those of others.
@@ -192,6 +230,9 @@ func (s *subscription) complain(text string, err error, fields watermill.LogFiel
 	defer s.logging.Unlock()
 	if now := time.Now(); now.Sub(s.logged[text]) > time.Minute {
 		s.logged[text] = now
+		if isRefused(err, amqp.AccessRefused, "") {
+			s.warn(err.Error())
+		}
 		s.Logger.Error(text, err, fields)
 		return
 	}

@@ -3,9 +3,9 @@ package amqpshard
 import (
 	"context"
 	"errors"
-	"maps"
+	"sync"
 
-	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
@@ -15,61 +15,143 @@ import (
 
 var errUnrouted = errors.New("its publisher has set no routing key, or a queue was deleted: it may come later than others of its entity")
 
-var errUnread = errors.New("nobody reads it: publish with amqpshard.NewPublisher, and run the old subscriber until it is empty")
-
-// sortOut takes messages that found no shard to theirs. It ends with the connection.
-func (s *subscription) sortOut(ctx context.Context, conn *connection) {
+// reroute moves messages that matched no shard to the shard of their entity, until ctx or the connection ends.
+func (s *subscription) reroute(ctx context.Context, conn *connection) {
 	for {
-		err := s.sortAll(conn)
+		err := s.consumeUnrouted(ctx, conn)
 		if ctx.Err() != nil || conn.IsClosed() {
 			return
 		}
 		s.complain("Messages without a shard wait", err, nil)
-		sqldb.Pause(ctx, repairPause)
+		if !sqldb.Pause(ctx, repairPause) {
+			return
+		}
+		if isRefused(err, amqp.NotFound, "") || errors.Is(err, errCancelled) {
+			s.redeclare(conn)
+		}
 	}
 }
 
-func (s *subscription) sortAll(conn *connection) error {
-	ch, err := conn.Channel()
+func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) error {
+	ch, deliveries, err := s.consume(conn, s.group.unrouted())
 	if err != nil {
 		return err
 	}
+	// The client's channel is unbuffered, so it cannot tell how many deliveries are ready for a batch.
+	ready := make(chan *amqp.Delivery, s.config.Prefetch)
+	var buffering sync.WaitGroup
+	defer buffering.Wait()
 	defer conn.closeChannel(ch)
-	if err := errors.Join(ch.Confirm(false), ch.Qos(1, 0, false)); err != nil {
+	buffering.Go(func() {
+		defer close(ready)
+		for d := range deliveries {
+			ready <- &d
+		}
+	})
+	if err := ch.Confirm(false); err != nil {
 		return err
 	}
-	deliveries, err := ch.Consume(s.group.unrouted(), "", false, false, false, false, nil)
-	if err != nil {
-		return err
-	}
-	for d := range deliveries {
-		msg, err := Marshaler{}.Unmarshal(d)
-		if err != nil {
-			return err
+	// Batches start at one message. While a full queue refuses it, no later one is sent that could overtake it.
+	for limit := 1; ctx.Err() == nil; limit = min(2*limit, s.config.Prefetch) {
+		batch := nextBatch(ctx, ready, limit)
+		if len(batch) == 0 {
+			return errCancelled
 		}
-		entity := s.entity(msg)
-		publishing, err := Marshaler{}.Marshal(msg)
-		if err != nil { // there is no room for another header: it goes on as it came
-			maps.DeleteFunc(d.Headers, func(header string, _ any) bool { return header == "CC" || isReserved(header) })
-			publishing = amqp.Publishing{Headers: d.Headers, MessageId: d.MessageId, Timestamp: d.Timestamp, DeliveryMode: d.DeliveryMode, Body: d.Body}
-		}
-		queue := s.group.queue(ordering.Shard(entity, s.group.shards))
-		if _, err := ch.QueueDeclarePassive(queue, true, false, false, false, nil); err != nil { // it is declared again soon
-			return err
-		}
-		stored, err := ch.PublishWithDeferredConfirm("", queue, false, false, publishing)
-		if err != nil {
-			return err
-		}
-		if !stored.Wait() {
-			return errRefused
-		}
-		if err := d.Ack(false); err != nil {
+		if err := s.forward(conn, ch, batch); err != nil {
 			return err
 		}
 		s.complain("Message without a shard was taken to its own", errUnrouted, nil)
 	}
-	return errCancelled
+	return ctx.Err()
+}
+
+// nextBatch waits for one delivery and adds those that are ready. It returns none if ctx or the consumer has ended.
+func nextBatch(ctx context.Context, ready <-chan *amqp.Delivery, limit int) (batch []*amqp.Delivery) {
+	for len(batch) == 0 || len(batch) < limit && len(ready) > 0 {
+		select {
+		case d, open := <-ready:
+			if !open {
+				return nil
+			}
+			batch = append(batch, d)
+		case <-ctx.Done():
+			return nil
+		}
+	}
+	return batch
+}
+
+// forward publishes a batch to its shards in order, and acknowledges what the broker has confirmed.
+func (s *subscription) forward(conn *connection, ch *amqp.Channel, batch []*amqp.Delivery) error {
+	keys, publishings := make([]string, len(batch)), make([]amqp.Publishing, len(batch))
+	shards, bounced := map[int]bool{}, false
+	for i, d := range batch {
+		s.inspect(d)
+		msg, err := Marshaler{}.Unmarshal(*d)
+		if err != nil {
+			return err
+		}
+		entity := s.entity(msg)
+		keys[i], publishings[i] = routingKey(entity), republishing(d, msg, conn.frameMax())
+		shards[ordering.Shard(entity, s.group.shards)] = true
+		bounced = bounced || d.Exchange == s.group.exchange() && isShardKey(d.RoutingKey)
+	}
+	for shard := range shards { // Without its queue a message would come back, behind later ones.
+		if _, err := ch.QueueDeclarePassive(s.group.queue(shard), true, false, false, false, nil); err != nil {
+			return err
+		}
+	}
+	if bounced { // The queue exists, so its binding is missing.
+		if err := s.group.declare(conn); err != nil {
+			return err
+		}
+	}
+	confirmations := make([]*amqp.DeferredConfirmation, len(batch))
+	for i, publishing := range publishings {
+		var err error
+		confirmations[i], err = ch.PublishWithDeferredConfirm(s.group.exchange(), keys[i], false, false, publishing)
+		if err != nil {
+			return err
+		}
+	}
+	return ackConfirmed(batch, confirmations)
+}
+
+// ackConfirmed acknowledges a batch up to the first message that the broker has refused.
+func ackConfirmed(batch []*amqp.Delivery, confirmations []*amqp.DeferredConfirmation) (err error) {
+	confirmed := 0
+	for confirmed < len(batch) && confirmations[confirmed].Wait() {
+		confirmed++
+	}
+	if confirmed > 0 {
+		err = batch[confirmed-1].Ack(true)
+	}
+	if err == nil && confirmed < len(batch) {
+		return errRefused
+	}
+	return err
+}
+
+// republishing returns a delivery with the metadata of msg. A missing time stays missing. It drops priority and
+// expiration, which reorder and lose messages, and the user id, which the broker accepts only from that user.
+func republishing(d *amqp.Delivery, msg *message.Message, frameMax int) amqp.Publishing {
+	p := amqp.Publishing{
+		Headers: amqp.Table{stock.DefaultMessageUUIDHeaderKey: msg.UUID}, Body: d.Body, DeliveryMode: amqp.Persistent,
+		MessageId: d.MessageId, Timestamp: d.Timestamp, Type: d.Type, CorrelationId: d.CorrelationId,
+		ContentType: d.ContentType, ContentEncoding: d.ContentEncoding, ReplyTo: d.ReplyTo, AppId: d.AppId,
+	}
+	for field, value := range msg.Metadata {
+		p.Headers[field] = value
+	}
+	if headerFrameSize(p)+brokerHeaders > frameMax { // There is no room for more headers.
+		p.Headers = d.Headers
+	}
+	for header := range p.Headers {
+		if header == "CC" || header == "BCC" || isReserved(header) && header != RoutingKeyMetadata {
+			delete(p.Headers, header)
+		}
+	}
+	return p
 }
 
 // entity returns the entity of a message, or else its UUID: then there is no order to keep.
@@ -80,27 +162,4 @@ func (s *subscription) entity(msg *message.Message) (entity string) {
 		entity = msg.Metadata.Get(ordering.PartitionKeyMetadata)
 	}
 	return entity
-}
-
-// findUnread says once that messages wait in a queue that is named after the topic, and that nobody reads it. There a
-// publisher of watermill-amqp may send them.
-func (s *subscription) findUnread(ctx context.Context, conn *connection) {
-	for {
-		ch, err := conn.Channel()
-		if err != nil {
-			return
-		}
-		queue, err := ch.QueueDeclarePassive(s.group.topic, true, false, false, false, nil)
-		if err != nil { // there is none, and the broker has closed the channel
-			return
-		}
-		conn.closeChannel(ch)
-		if queue.Messages > 0 && queue.Consumers == 0 {
-			s.Logger.Error("Messages wait in an old queue", errUnread, watermill.LogFields{"queue": queue.Name, "messages": queue.Messages})
-			return
-		}
-		if !sqldb.Pause(ctx, lookPause) {
-			return
-		}
-	}
 }

@@ -106,6 +106,9 @@ func testMemoryAlarm(f *fixture, server *services.Instance) {
 // A handler takes longer than the broker's consumer_timeout: its context ends, and the message comes again. Then the
 // database is away until that timeout, of CONSUMER_TIMEOUT seconds, has passed CONSUMER_TIMEOUTS times for each shard.
 func testConsumerTimeout(f *fixture, server *services.Instance) {
+	if f.atLeast(4, 3) {
+		f.Skip("the subscriber overrides the timeout from RabbitMQ 4.3 on: see TestOrderSurvivesLongDatabaseOutage")
+	}
 	set := func(limit time.Duration) {
 		ctl(f, server, "eval", fmt.Sprintf("application:set_env(rabbit, consumer_timeout, %d), application:set_env(rabbit, channel_tick_interval, %d).",
 			limit.Milliseconds(), limit.Milliseconds()/10))

@@ -84,7 +84,7 @@ func TestReturnedMoreThanTwentyTimesB46B48(t *testing.T) {
 				select {
 				case delivery := <-deliveries:
 					require.Equal(f, "bad", string(delivery.Body))
-					require.NoError(f, delivery.Nack(false, true))
+					require.NoError(f, delivery.Reject(true)) // RabbitMQ 4.3 does not count a nack.
 				case <-time.After(timeout):
 					require.Fail(f, "dropped")
 				}

@@ -1,0 +1,77 @@
+package amqpshard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/ThreeDotsLabs/watermill"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// manyRequeues is more than one rolling deploy usually causes.
+const manyRequeues = 3
+
+var errUnread = errors.New("nobody reads it: publish with amqpshard.NewPublisher, and run the old subscriber until it is empty")
+
+func (s *subscription) warn(text string) {
+	s.Warn(fmt.Sprintf("RabbitMQ topic %q, group %q: %s", s.group.topic, s.group.name, text))
+}
+
+// inspect warns if a delivery shows that the broker may drop or reorder messages.
+func (s *subscription) inspect(d *amqp.Delivery) {
+	requeues, _ := d.Headers[DeliveryCountMetadata].(int64)
+	if requeues >= manyRequeues && !s.policiesSafe.Load() {
+		s.warn(fmt.Sprintf("messages were requeued %d times or more, and a delivery-limit policy would drop them "+
+			"unhandled; override it (docs/rabbitmq.md), and set Config.ManagementURL to check for one", manyRequeues))
+	}
+	if d.Priority != 0 {
+		s.warn("a producer sets the priority property, by which RabbitMQ 4 reorders messages; publish without it")
+	}
+	if d.Expiration != "" {
+		s.warn("a producer sets the expiration property, so messages in a backlog are dropped; publish without it")
+	}
+}
+
+// watchTopic restores the topic's exchange if it is deleted. The broker does not tell consumers about that.
+func (s *subscription) watchTopic(ctx context.Context, conn *connection) {
+	for sqldb.Pause(ctx, lookPause) {
+		err := conn.withChannel(func(ch *amqp.Channel) error {
+			return ch.ExchangeDeclarePassive(s.group.topic, amqp.ExchangeFanout, true, true, false, false, nil)
+		})
+		if isRefused(err, amqp.NotFound, "") {
+			s.redeclare(conn)
+		}
+	}
+}
+
+func (s *subscription) redeclare(conn *connection) {
+	if err := s.group.declare(conn); err != nil && !conn.IsClosed() {
+		s.complain("Cannot restore a deleted exchange or queue, retrying", err, nil)
+	}
+}
+
+// findUnread says once that messages wait in a queue that is named after the topic, and that nobody reads it. There a
+// publisher of watermill-amqp may send them.
+func (s *subscription) findUnread(ctx context.Context, conn *connection) {
+	for {
+		ch, err := conn.Channel()
+		if err != nil {
+			return
+		}
+		queue, err := ch.QueueDeclarePassive(s.group.topic, true, false, false, false, nil)
+		if err != nil { // there is none, and the broker has closed the channel
+			return
+		}
+		conn.closeChannel(ch)
+		if queue.Messages > 0 && queue.Consumers == 0 {
+			s.Logger.Error("Messages wait in an old queue", errUnread, watermill.LogFields{"queue": queue.Name, "messages": queue.Messages})
+			return
+		}
+		if !sqldb.Pause(ctx, lookPause) {
+			return
+		}
+	}
+}

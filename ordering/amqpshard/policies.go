@@ -1,0 +1,171 @@
+package amqpshard
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"regexp"
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	policyInterval = time.Minute
+	maxPolicyBytes = 4 << 20 // of one response
+
+	// unreachableLimit is a delivery limit that restarts and rebalances do not reach in practice.
+	unreachableLimit = 1_000_000
+)
+
+var errNoPolicies = errors.New("the management API does not report the policies of all queues")
+
+// policy is the part of a queue's effective policy that affects delivery and order.
+type policy struct {
+	DeliveryLimit  *int64 `json:"delivery-limit"`
+	MaxLength      *int64 `json:"max-length"`
+	MaxLengthBytes *int64 `json:"max-length-bytes"`
+	Overflow       string `json:"overflow"`
+	MessageTTL     *int64 `json:"message-ttl"`
+	Expires        *int64 `json:"expires"`
+	DelayedRetry   string `json:"delayed-retry-type"`
+	Upstream       string `json:"federation-upstream"`
+	UpstreamSet    string `json:"federation-upstream-set"`
+}
+
+// UnmarshalJSON also accepts an empty array, which is how Erlang can encode an empty policy.
+func (p *policy) UnmarshalJSON(data []byte) error {
+	if string(data) == "[]" {
+		return nil
+	}
+	type fields policy
+	return json.Unmarshal(data, (*fields)(p))
+}
+
+// hazards describes each setting that drops or reorders messages.
+func (p *policy) hazards() (found []string) {
+	if limit := p.DeliveryLimit; limit != nil && *limit >= 0 && *limit < unreachableLimit {
+		found = append(found, fmt.Sprintf("delivery-limit %d drops prefetched messages after restarts", *limit))
+	}
+	dropsOldest := p.Overflow != "reject-publish"
+	if p.MaxLength != nil && dropsOldest {
+		found = append(found, fmt.Sprintf("max-length %d without overflow reject-publish drops messages", *p.MaxLength))
+	}
+	if limit := p.MaxLengthBytes; limit != nil && dropsOldest {
+		found = append(found, fmt.Sprintf("max-length-bytes %d without overflow reject-publish drops messages", *limit))
+	}
+	if p.MessageTTL != nil {
+		found = append(found, fmt.Sprintf("message-ttl %d drops messages in a backlog", *p.MessageTTL))
+	}
+	if p.Expires != nil {
+		found = append(found, fmt.Sprintf("expires %d deletes the queues while the service is stopped", *p.Expires))
+	}
+	if p.DelayedRetry != "" && p.DelayedRetry != "disabled" {
+		found = append(found, fmt.Sprintf("delayed-retry-type %q reorders messages at a restart", p.DelayedRetry))
+	}
+	if p.Upstream != "" || p.UpstreamSet != "" {
+		found = append(found, "federation-upstream splits a shard between two brokers' consumers")
+	}
+	return found
+}
+
+// watchPolicies warns of harmful policies until ctx ends. AMQP cannot show them, so it uses the management API.
+func (s *subscription) watchPolicies(ctx context.Context) {
+	began := time.Now()
+	for pause := time.Duration(0); sqldb.Pause(ctx, pause); {
+		policies, err := fetchPolicies(ctx, s.config, s.group)
+		pause = policyInterval
+		switch {
+		case errors.Is(err, errNoPolicies) && time.Since(began) < policyInterval:
+			pause = time.Second // The API lags some seconds behind new queues.
+		case err != nil && ctx.Err() == nil:
+			s.warn("policies were not checked; verify Config.ManagementURL and the user's management tag: " + err.Error())
+		}
+		safe := err == nil
+		for _, p := range policies {
+			for _, hazard := range p.hazards() {
+				safe = false
+				s.warn("the policy setting " + hazard + "; override the policy for the group's queues (docs/rabbitmq.md)")
+			}
+		}
+		s.policiesSafe.Store(safe)
+	}
+}
+
+// fetchPolicies returns the effective policies of a group's queues. With errNoPolicies it returns those it has found.
+func fetchPolicies(ctx context.Context, config Config, g group) ([]*policy, error) {
+	request, err := queuesRequest(ctx, config, g)
+	if err != nil {
+		return nil, err
+	}
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}
+	if own := config.Connection.TLSClientConfig; own != nil {
+		transport.TLSClientConfig = &tls.Config{RootCAs: own.RootCAs, Certificates: own.Certificates}
+	}
+	response, err := (&http.Client{Transport: transport, Timeout: answerTimeout}).Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = response.Body.Close() }()
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("the management API responded with status %d", response.StatusCode)
+	}
+	var queues struct {
+		Items []struct {
+			Policy *policy `json:"effective_policy_definition"`
+		} `json:"items"`
+	}
+	if err := json.NewDecoder(io.LimitReader(response.Body, maxPolicyBytes)).Decode(&queues); err != nil {
+		return nil, fmt.Errorf("decode the management API's response: %w", err)
+	}
+	var policies []*policy
+	for _, queue := range queues.Items {
+		if queue.Policy != nil {
+			policies = append(policies, queue.Policy)
+		}
+	}
+	if len(policies) <= g.shards {
+		return policies, errNoPolicies
+	}
+	return policies, nil
+}
+
+// queuesRequest lists a group's shards and its queue of unrouted messages.
+func queuesRequest(ctx context.Context, config Config, g group) (*http.Request, error) {
+	address, err := parseManagementURL(config.ManagementURL)
+	if err != nil {
+		return nil, err
+	}
+	broker, _ := amqp.ParseURI(config.URLs[0]) // NewSubscriber has validated it.
+	user := cmp.Or(address.User, url.UserPassword(broker.Username, broker.Password))
+	address = address.JoinPath("api", "queues", url.PathEscape(cmp.Or(config.Connection.Vhost, broker.Vhost)))
+	address.User = nil // Errors quote the URL.
+	address.RawQuery = url.Values{
+		"name": {"^" + regexp.QuoteMeta(g.exchange()) + `\.(\d{3}|unrouted)$`}, "use_regex": {"true"},
+		"page": {"1"}, "page_size": {"500"}, "columns": {"name,effective_policy_definition"},
+	}.Encode()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address.String(), http.NoBody)
+	if err != nil {
+		return nil, err
+	}
+	password, _ := user.Password()
+	request.SetBasicAuth(user.Username(), password)
+	return request, nil
+}
+
+func parseManagementURL(text string) (*url.URL, error) {
+	address, err := url.Parse(text) // Its error would show the password.
+	if err != nil || address.Host == "" || address.Scheme != "http" && address.Scheme != "https" {
+		return nil, invalidOption("ManagementURL is no http:// or https:// URL; " +
+			"special characters of a password must be percent-encoded")
+	}
+	return address, nil
+}

@@ -1,0 +1,92 @@
+package amqp_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+// manage calls the management API of the fixture's broker.
+func (f *fixture) manage(method, path, body string) {
+	f.Helper()
+	ctx := context.WithoutCancel(f.Context()) // Cleanups call it too.
+	request, err := http.NewRequestWithContext(ctx, method, f.managementURL()+"/api/"+path, strings.NewReader(body))
+	require.NoError(f, err)
+	request.Header.Set("Content-Type", "application/json")
+	request.Close = true
+	response, err := http.DefaultClient.Do(request)
+	require.NoError(f, err)
+	defer func() { _ = response.Body.Close() }()
+	text, err := io.ReadAll(response.Body)
+	require.NoError(f, err)
+	require.Less(f, response.StatusCode, http.StatusMultipleChoices, "%s %s: %s", method, path, text)
+}
+
+func (f *fixture) managementURL() string {
+	variable := "TEST_AMQP_MANAGEMENT_URL"
+	if f.url == os.Getenv("TEST_AMQP4_URL") {
+		variable = "TEST_AMQP4_MANAGEMENT_URL"
+	}
+	require.NotEmpty(f, os.Getenv(variable), "set %s, or run the tests through tests/services", variable)
+	return os.Getenv(variable)
+}
+
+func (f *fixture) vhost() string { return url.PathEscape(f.raw.Config.Vhost) }
+
+// policy applies a definition to the queues of the fixture's topic alone.
+func (f *fixture) policy(priority int, definition string) {
+	f.Helper()
+	path := fmt.Sprintf("policies/%s/%s-%d", f.vhost(), f.topic, priority)
+	f.manage(http.MethodPut, path,
+		fmt.Sprintf(`{"pattern":%q,"apply-to":"queues","priority":%d,"definition":%s}`, "^"+f.topic, priority, definition))
+	f.Cleanup(func() { f.manage(http.MethodDelete, path, "") })
+}
+
+// permissions are regular expressions, in which TOPIC stands for the fixture's topic.
+type permissions struct{ configure, write, read string }
+
+// user makes a config connect as a new user.
+func (f *fixture) user(p permissions) func(*amqpshard.Config) {
+	f.Helper()
+	name := watermill.NewShortUUID()
+	f.manage(http.MethodPut, "users/"+name, `{"password":"test","tags":"management"}`)
+	f.Cleanup(func() { f.manage(http.MethodDelete, "users/"+name, "") })
+	body := fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, p.configure, p.write, p.read)
+	f.manage(http.MethodPut, "permissions/"+f.vhost()+"/"+name, strings.ReplaceAll(body, "TOPIC", f.topic))
+	address, err := url.Parse(f.url)
+	require.NoError(f, err)
+	address.User = url.UserPassword(name, "test")
+	return func(c *amqpshard.Config) { c.URLs = []string{address.String()} }
+}
+
+// atLeast reports whether the broker has this version or a later one.
+func (f *fixture) atLeast(major, minor int) bool {
+	var hasMajor, hasMinor int
+	_, err := fmt.Sscanf(fmt.Sprint(f.raw.Properties["version"]), "%d.%d", &hasMajor, &hasMinor)
+	require.NoError(f, err)
+	return hasMajor > major || hasMajor == major && hasMinor >= minor
+}
+
+func (f *fixture) readAhead(config amqpshard.Config) *brokers.Reader {
+	f.Helper()
+	return brokers.ReadAhead(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f), f.topic, 1000)
+}
+
+// backlog declares the group and publishes a series of n messages.
+func (f *fixture) backlog(config amqpshard.Config, n int) {
+	f.Helper()
+	f.subscriber(config)
+	require.NoError(f, f.publisher(config).Publish(f.topic, brokers.Series("a", n)...))
+}
+
+func oneShard(c *amqpshard.Config) { c.Shards = 1 }

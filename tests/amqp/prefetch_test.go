@@ -1,0 +1,92 @@
+package amqp_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+func withPrefetch(n int) func(*amqpshard.Config) {
+	return func(c *amqpshard.Config) { c.Shards, c.Prefetch = 1, n }
+}
+
+func TestReadAheadFollowsThePrefetch(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const window = 300
+		config := f.config(withPrefetch(window))
+		f.backlog(config, 2*window)
+		brokers.SlidingWindow(f.T, func() message.Subscriber { return f.subscriber(config) }, f.topic, window)
+	})
+}
+
+// The procedure is that of docs/rabbitmq.md, with a backlog.
+func TestChangingThePrefetchKeepsOrder(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f.backlog(f.config(oneShard), 400)
+		initial := f.readAhead(f.config(oneShard))
+		inFlight := initial.Expect(1, 100)
+		initial.ExpectNothing() // The reader's larger window does not change the prefetch.
+		brokers.AckBackward(inFlight[:10])
+		initial.Stop()
+
+		raised := f.readAhead(f.config(withPrefetch(200)))
+		raised.Expect(11, 210)
+		raised.Stop()
+
+		lowered := f.readAhead(f.config(withPrefetch(20)))
+		for n := 11; n <= 210; n++ { // One instance works through the old prefetch.
+			lowered.Expect(n, n)[0].Ack()
+		}
+		lowered.Stop()
+		f.readAhead(f.config(withPrefetch(20))).Expect(211, 230)
+	})
+}
+
+func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.config(withPrefetch(10))
+		f.backlog(config, 1)
+		subscriber := f.subscriber(config)
+		stop := sqldb.Background(f.Context(), func(ctx context.Context) { // an instance that predates the setting
+			f.with(func(ch *amqp.Channel) {
+				for sqldb.Pause(ctx, poll) {
+					_ = ch.Publish(f.topic+".group", "members", false, false, amqp.Publishing{Type: "here", CorrelationId: "old"})
+				}
+			})
+		})
+		defer stop()
+		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		r.AwaitWarning("Config.Prefetch 10 and another has 100")
+		for range 3 {
+			r.ExpectNothing()
+		}
+		require.ErrorContains(f, subscriber.Ready(f.Context()), "Config.Prefetch")
+		stop()
+		r.Expect(1, 1)
+
+		f.readAhead(f.config(oneShard)).AwaitWarning("Config.Prefetch 100 and another has 10,")
+	})
+}
+
+func TestPrefetchedPayloadIsNotCopiedAndSurvivesChanges(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.config(oneShard)
+		f.backlog(config, 1)
+		r := f.readAhead(config)
+		first := r.Expect(1, 1)[0]
+		first.Nack()
+		second := r.Expect(1, 1)[0]
+		require.Same(f, &first.Payload[0], &second.Payload[0])
+
+		second.Payload[0] = 'x' // as a decorator that decrypts in place
+		second.Nack()
+		r.Expect(1, 1)
+	})
+}

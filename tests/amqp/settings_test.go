@@ -1,0 +1,116 @@
+package amqp_test
+
+import (
+	"fmt"
+	"net/url"
+	"strings"
+	"testing"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+// The permissions of docs/rabbitmq.md.
+const (
+	groupOnly     = `^TOPIC\.group(\.|$)`
+	groupAndTopic = `^TOPIC(\.group(\.|$)|$)`
+)
+
+func TestLeastPermissions(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted.*)?)?|amq\.gen.*)$`
+		publisher := f.publisher(f.config(f.user(permissions{"^$", "^TOPIC$", "^$"})))
+		for _, p := range []permissions{
+			{groupAndTopic, groupOnly, groupAndTopic},
+			{groupOnly, groupOnly, groupAndTopic}, // The topic's exchange exists by now.
+			{exactNames, exactNames, exactNames},
+		} {
+			r := f.readAhead(f.config(oneShard, f.user(p)))
+			require.NoError(f, publisher.Publish(f.topic, newMessage("a", "1")))
+			f.foreign(amqp.Publishing{Body: []byte("2")})
+			brokers.AckBackward(r.Expect(1, 2))
+			r.Stop()
+			require.Empty(f, r.Warnings())
+		}
+	})
+}
+
+func TestMissingPermissionIsNamed(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		for _, test := range []struct {
+			has               permissions
+			missing, resource string
+		}{
+			{permissions{groupOnly, groupOnly, groupAndTopic}, "configure", f.topic},
+			{permissions{groupAndTopic, groupOnly, groupOnly}, "read", f.topic},
+			{permissions{groupAndTopic, "unrouted", groupAndTopic}, "write", f.topic + ".group.000"},
+		} {
+			subscriber := brokers.Open(amqpshard.NewSubscriber(f.config(oneShard, f.user(test.has)), nil))(f)
+			_, err := subscriber.Subscribe(f.Context(), f.topic)
+			require.ErrorContains(f, err, fmt.Sprintf("needs %s permission on %q", test.missing, test.resource))
+		}
+		config := f.config(oneShard, f.user(permissions{groupAndTopic, groupOnly, `^TOPIC(\.group(\.[mu].*)?)?$`}))
+		f.readAhead(config).AwaitWarning(fmt.Sprintf("needs read permission on %q", f.topic+".group.000"))
+		require.ErrorContains(f, f.publisher(config).Publish(f.topic, newMessage("a", "")), "needs write permission")
+	})
+}
+
+func TestHarmfulPoliciesAreReported(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		settings := []string{
+			`"delivery-limit":3`, `"max-length":10`, `"max-length-bytes":999`, `"message-ttl":60000`, `"expires":600000`,
+		}
+		if f.atLeast(4, 3) {
+			settings = append(settings, `"delayed-retry-type":"all","delayed-retry-min":5000`)
+		}
+		f.policy(0, "{"+strings.Join(settings, ",")+"}")
+		address, err := url.Parse(f.managementURL())
+		require.NoError(f, err)
+		address.User = nil
+		config := f.config(oneShard, f.user(permissions{groupAndTopic, groupOnly, groupAndTopic}))
+		config.ManagementURL = address.String()
+		r := f.readAhead(config)
+		for _, setting := range settings {
+			r.AwaitWarning("the policy setting " + strings.Split(setting, `"`)[1] + " ")
+		}
+
+		address.User = url.UserPassword(f.topic, "mistyped")
+		config.ManagementURL = address.String()
+		r = f.readAhead(config)
+		r.AwaitWarning("status 401")
+		require.NotContains(f, r.Warnings(), "mistyped")
+	})
+}
+
+// The overriding policy is that of docs/rabbitmq.md.
+func TestOverridingPolicyKeepsABacklogThroughRestarts(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f.policy(0, `{"delivery-limit":1,"max-length":10}`)
+		f.policy(100, `{"overflow":"reject-publish"}`)
+		config := f.config(oneShard)
+		f.backlog(config, 50)
+		for restarts := range 4 {
+			r := f.readAhead(config)
+			r.Expect(1, 50)
+			r.Stop()
+			require.Equal(f, restarts == 3, strings.Contains(r.Warnings(), "delivery-limit"), "after %d restarts", restarts)
+		}
+	})
+}
+
+func TestMetadataAboveALoweredFrameMaxIsRefused(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.config(oneShard, func(c *amqpshard.Config) { c.Connection.FrameSize = 8192 })
+		f.subscriber(config)
+		publisher, large := f.publisher(config), newMessage("a", "1")
+		large.Metadata.Set("note", strings.Repeat("x", 10_000))
+		err := publisher.Publish(f.topic, large)
+		require.ErrorIs(f, err, ordering.ErrInvalidMessage)
+		require.ErrorContains(f, err, "frame_max is 8192")
+		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "2")))
+	})
+}
