@@ -20,6 +20,8 @@ type OutboxOption func(*outboxConfig)
 type outboxConfig struct {
 	name   string
 	logger watermill.LoggerAdapter
+
+	propagators []outbox.Propagator
 }
 
 // OutboxName names an outbox, instead of "outbox". Two publishers are two outboxes, and so
@@ -32,6 +34,22 @@ func OutboxLogger(logger watermill.LoggerAdapter) OutboxOption {
 	return func(c *outboxConfig) { c.logger = logger }
 }
 
+// OutboxContext carries context values, such as a trace or a tenant, from [Outbox.Publish] to the publisher, which may
+// run later and in another process. Save writes them to metadata that is stored and published with the message; fields
+// that the message has already take precedence. Restore builds the context that the publisher sees. Either may be nil,
+// and both must be safe for concurrent use. The option can be repeated.
+//
+// Watermill's delay.WithContext needs no option, and neither do traces when a Router of the same store uses
+// telemetry.Report.
+func OutboxContext(
+	save func(ctx context.Context, metadata message.Metadata),
+	restore func(ctx context.Context, metadata message.Metadata) context.Context,
+) OutboxOption {
+	return func(c *outboxConfig) {
+		c.propagators = append(c.propagators, outbox.Propagator{Save: save, Restore: restore})
+	}
+}
+
 // NewOutbox returns an outbox that sends through publisher. Run it in each instance, with
 // [Outbox.Plugin] or [Outbox.Run]: one at a time sends.
 func NewOutbox(store *Store, publisher message.Publisher, opts ...OutboxOption) *Outbox {
@@ -41,7 +59,11 @@ func NewOutbox(store *Store, publisher message.Publisher, opts ...OutboxOption) 
 			opt(&c)
 		}
 	}
-	return &Outbox{outbox.New(store, c.name, publisher, c.logger)}
+	o := outbox.New(store, c.name, publisher, c.logger)
+	for _, p := range c.propagators {
+		o.KeepContext(p)
+	}
+	return &Outbox{o}
 }
 
 // Transaction is what [Outbox.Publish] stores messages in: a [sql.Tx], or one of pgx by

@@ -314,6 +314,11 @@ func (d *delivery) event() core.Event {
 
 // publish says that the message is done, and lets the Router publish its outputs.
 func (d *delivery) publish(outputs []core.Output) {
+	for _, out := range outputs {
+		if !out.First {
+			d.outbox.Release(d.context, out)
+		}
+	}
 	if d.outcome == Duplicate {
 		d.logger.Debug("Message is a copy and is dropped", d.fields())
 	}

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 )
 
 var (
@@ -29,7 +31,7 @@ var (
 
 	// ErrInvalidMessage says that the broker can't carry a message. Nothing was sent, and
 	// trying again can't help.
-	ErrInvalidMessage = errors.New("ordering: message can't be sent")
+	ErrInvalidMessage = errs.ErrInvalidMessage
 )
 
 // PublishError says what became of the messages of a Publish that failed. Those that are in

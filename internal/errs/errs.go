@@ -9,3 +9,6 @@ var (
 	ErrHandlerTaken  = errors.New("deduplicator: handler name is taken by another service")
 	ErrUnavailable   = errors.New("deduplicator: database is not available")
 )
+
+// ErrInvalidMessage is ordering.ErrInvalidMessage.
+var ErrInvalidMessage = errors.New("ordering: message can't be sent")

@@ -1,8 +1,27 @@
 package outbox
 
-import "time"
+import (
+	"context"
+	"errors"
+	"time"
+)
 
-func init() { hanging = 2 * time.Second }
+func init() { hangTimeout = 2 * time.Second }
 
 // Remind runs the check that an instance relays the outbox.
 func (o *Outbox) Remind() { o.remind() }
+
+// Poller returns a function that does the reads of one second of a relay: it scans until nothing is new, and reads the
+// head of the given entity. The function returns the numbers that the scanner found.
+func (o *Outbox) Poller(entity string) func(context.Context) ([]int64, error) {
+	s, now := scanner{table: o.table, consumer: o.consumer}, time.Now()
+	return func(ctx context.Context) (numbers []int64, err error) {
+		now = now.Add(sweepInterval)
+		for more := true; more && err == nil; {
+			more, err = s.poll(ctx, now, func(h header) { numbers = append(numbers, h.number) })
+		}
+		_, headErr := o.table.readHeads(ctx, o.consumer, []laneKey{{entity: entity}, {entity: "absent"}})
+		_, entityErr := o.table.readEntity(ctx, o.consumer, entity, laneDepth)
+		return numbers, errors.Join(err, headErr, entityErr)
+	}
+}

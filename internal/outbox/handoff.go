@@ -2,85 +2,134 @@ package outbox
 
 import (
 	"context"
+	"slices"
+	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
-// Handoff carries the committed outputs of one message through the Router. A nil Handoff is valid and empty.
+// Handoff carries the committed outputs of one message through the Router's middlewares to the publisher. A nil Handoff
+// is valid and empty. It is safe for concurrent use.
 type Handoff struct {
-	outbox    *Outbox
-	outputs   []Output
-	published bool // Guarded by the outbox's mutex.
+	outbox       *Outbox
+	outputs      []Output
+	predecessors map[string]*Handoff // By entity, the previous handoff of the transaction with an output for it.
+
+	// Whichever of publish and Finish claims the handoff first decides about its outputs, and then closes done.
+	claimed atomic.Bool
+	done    chan struct{}
+	queued  map[string]bool // The entities with an output that is left to the relay. Others read it after done.
 }
 
-// Handoff returns one handoff for each message of a committed transaction.
+// Context keys. They name the outbox, because GoChannel can pass a message's context on to the next handler.
+type (
+	handoffKey struct{ outbox *Outbox }   // The value is the *Handoff.
+	outputKey  struct{ handoff *Handoff } // The value is an index into its outputs.
+)
+
+// Handoff returns a handoff for each message of a committed transaction, given its outputs as [Outbox.Store] left
+// them. The outputs stay reserved until they reach [Outbox.Intercept] or [Handoff.Finish] is called.
 func (o *Outbox) Handoff(ctx context.Context, perMessage [][]Output) []*Handoff {
 	handoffs := make([]*Handoff, len(perMessage))
-	owner := map[string]*Handoff{}
+	latest := map[string]*Handoff{}
 	for i, outputs := range perMessage {
-		h := &Handoff{outbox: o}
-		for _, out := range outputs {
-			switch {
-			case !out.First:
-			case out.Entity != "" && owner[out.Entity] != nil && owner[out.Entity] != h:
-				o.Release(ctx, out)
-			default:
-				owner[out.Entity], handoffs[i] = h, h
-				h.outputs = append(h.outputs, out)
-				out.Message.SetContext(context.WithValue(out.Message.Context(), handoffKey{}, h))
-			}
+		if len(outputs) == 0 {
+			continue
 		}
+		h := &Handoff{
+			outbox: o, outputs: outputs,
+			predecessors: map[string]*Handoff{}, done: make(chan struct{}), queued: map[string]bool{},
+		}
+		for _, out := range outputs {
+			if previous := latest[out.Entity]; out.Entity != "" && previous != nil && previous != h {
+				h.predecessors[out.Entity] = previous
+			}
+			latest[out.Entity] = h
+		}
+		o.track(ctx, func(t *tracker) {
+			for _, out := range outputs {
+				t.unsettled[out.Number] = time.Now()
+			}
+		})
+		handoffs[i] = h
 	}
 	return handoffs
 }
 
-type handoffKey struct{}
-
-// Messages returns what the handler returns to the Router's middlewares.
+// Messages returns new copies of all outputs, for the Router's middlewares.
 func (h *Handoff) Messages() []*message.Message {
 	if h == nil {
 		return nil
 	}
-	var messages []*message.Message
-	for _, out := range h.outputs {
-		messages = append(messages, out.Message)
+	messages := make([]*message.Message, len(h.outputs))
+	for i, out := range h.outputs {
+		messages[i] = clone(context.WithValue(out.Message.Context(), outputKey{h}, i), out.Message)
 	}
+	h.tag(messages)
 	return messages
 }
 
-// Finish leaves what was not published to the relay.
-func (h *Handoff) Finish(ctx context.Context) {
-	if h == nil {
-		return
-	}
-	h.outbox.mu.Lock()
-	published := h.published
-	h.outbox.mu.Unlock()
-	if published {
-		h.outbox.Sent(ctx, h.outputs...)
-	} else {
-		h.outbox.Release(ctx, h.outputs...)
+// Returned takes what the outermost middleware has returned, so that [Outbox.Intercept] also recognizes messages that
+// a middleware has built anew.
+func (h *Handoff) Returned(messages []*message.Message) {
+	if h != nil {
+		h.tag(messages)
 	}
 }
 
-// Intercept returns the publisher that the Router must use for the handler.
-func (o *Outbox) Intercept() message.Publisher { return interceptor{o.publisher, o} }
-
-type interceptor struct {
-	message.Publisher
-	outbox *Outbox
-}
-
-func (p interceptor) Publish(topic string, messages ...*message.Message) error {
-	if err := p.Publisher.Publish(topic, messages...); err != nil {
-		return err
-	}
-	p.outbox.mu.Lock()
-	defer p.outbox.mu.Unlock()
+func (h *Handoff) tag(messages []*message.Message) {
 	for _, msg := range messages {
-		if h, ok := msg.Context().Value(handoffKey{}).(*Handoff); ok {
-			h.published = true
+		if msg != nil && h.outbox.handoffOf(msg) != h {
+			msg.SetContext(context.WithValue(msg.Context(), handoffKey{h.outbox}, h))
 		}
 	}
-	return nil
+}
+
+func (o *Outbox) handoffOf(msg *message.Message) *Handoff {
+	h, _ := msg.Context().Value(handoffKey{o}).(*Handoff)
+	return h
+}
+
+// Finish leaves the outputs to the relay unless they have reached the publisher. It does not block.
+func (h *Handoff) Finish(ctx context.Context) {
+	if h == nil || h.claimed.Swap(true) {
+		return
+	}
+	h.complete(ctx, &delivery{dropped: h.outputs})
+}
+
+// complete has published outputs deleted and all others released, and lets the next handoffs proceed.
+func (h *Handoff) complete(ctx context.Context, d *delivery) {
+	defer close(h.done)
+	h.outbox.track(ctx, func(t *tracker) {
+		allDurable := true
+		for _, it := range d.items {
+			if !it.published {
+				h.queued[it.output.Entity] = true
+				allDurable = allDurable && !it.unsaved
+			}
+			switch {
+			case it.added:
+			case it.published:
+				t.markPublished(it.output)
+			case it.unsaved:
+				t.markRewriteFailed(rewrite{it.output, it.final})
+			default:
+				t.markReleased(it.output)
+			}
+		}
+		released := d.dropped
+		if allDurable {
+			for _, out := range d.merged {
+				t.markSuperseded(out)
+			}
+		} else {
+			released = slices.Concat(released, d.merged)
+		}
+		for _, out := range released {
+			h.queued[out.Entity] = true
+			t.markReleased(out)
+		}
+	})
 }

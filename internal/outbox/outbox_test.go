@@ -565,35 +565,3 @@ func TestOutputThatCantBeDeletedIsSentOnce(t *testing.T) {
 		}
 	})
 }
-
-// While one handler had many outputs that could not be sent, all others went through these with each look for their own.
-func TestOthersOutputsCostNothing(t *testing.T) {
-	t.Parallel()
-	plain := testdb.Open(t, testdb.PGX)
-	looks := make(chan string, 1)
-	db := testdb.Hook(t, plain, func(_ context.Context, e sqlhook.Event) error {
-		if strings.Contains(e.Query, "MAX(number)") {
-			select {
-			case looks <- strings.ReplaceAll(e.Query, "$1", "'idle'"):
-			default:
-			}
-		}
-		return nil
-	})
-	store := open(t, db)
-	exec(t, plain, "INSERT INTO output_messages (consumer_name, entity, topic, uuid, metadata, payload, stored_at, due_at)"+
-		" SELECT CASE WHEN i % 50 = 0 THEN 'idle' ELSE 'busy' END, i, 'orders', '', '', '', now(), now() FROM "+testdb.Numbers(20_000))
-	exec(t, plain, "ANALYZE output_messages")
-	exec(t, plain, "DELETE FROM output_messages WHERE consumer_name = 'idle'")
-	run(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxName("idle")))
-	rows := must(plain.QueryContext(t.Context(), "EXPLAIN ANALYZE "+<-looks))(t)
-	defer rows.Close() //nolint:errcheck // rows.Err has the error of reading
-	for rows.Next() {
-		var line string
-		noError(t, rows.Scan(&line))
-		if strings.Contains(line, "Rows Removed by Filter") {
-			t.Error(line)
-		}
-	}
-	noError(t, rows.Err())
-}

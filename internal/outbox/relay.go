@@ -2,295 +2,141 @@ package outbox
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"slices"
-	"sync"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
+// The interval between polls doubles from minPoll while nothing happens.
 const (
-	minLook = 100 * time.Millisecond // the pauses between two looks for stored outputs
-	maxLook = time.Second
-
-	listed     = 1000            // outputs that are looked at, or deleted, together
-	loaded     = 8 << 20         // bytes of the payloads that are read together
-	atATime    = 8               // lanes of a topic
-	longWait   = time.Second     // for them; then the other topics have their turn
-	maxRefused = 5 * time.Minute // between two tries of an output
+	minPoll            = 10 * time.Millisecond
+	commitPoll         = 40 * time.Millisecond  // The limit while a local transaction has outputs.
+	standaloneIdlePoll = 250 * time.Millisecond // The limit where all messages take the relay.
+	handlerIdlePoll    = time.Second            // The limit where the relay is the exception.
+	errorPause         = time.Second
 )
 
-// hanging is when a publish that does not return is reported.
-var hanging = 30 * time.Second
-
-// lane is a row of outputs that are sent one after the other: those of an entity, or those of a
-// topic that have none.
-type lane struct{ entity, topic string }
-
-func (out *stored) lane() lane {
-	if out.Entity != "" {
-		return lane{entity: out.Entity}
-	}
-	return lane{topic: out.Topic}
-}
-
-// sender sends stored outputs. Several lanes go at a time, and a look for more does not wait for
-// them: who refuses an output, or takes long, keeps back no other lane.
-type sender struct {
-	*Outbox
-	member *membership.Member
-	places map[string]chan struct{} // by topic
-	busy   map[lane]bool            // until settle, so that what was read before is not sent again
-
-	lanes sync.WaitGroup
-	mu    sync.Mutex // guards what follows
-	sent  []Output   // not yet deleted
-	ended []lane
-}
-
-// Relay sends what is stored until ctx ends, while member leads.
+// Relay publishes stored outputs while member is the leader. When ctx is cancelled, it waits for the publishes in
+// flight, deletes what they published, and returns.
 func (o *Outbox) Relay(ctx context.Context, member *membership.Member) {
-	s := &sender{Outbox: o, member: member, places: map[string]chan struct{}{}, busy: map[lane]bool{}}
-	for pause := minLook; sqldb.Pause(ctx, pause); pause = min(2*pause, maxLook) {
-		moved, settled := s.settle(ctx)
-		if settled && member.IsLeader() {
-			began, err := s.pass(ctx)
-			if err != nil && ctx.Err() == nil {
-				o.logger.Error("Can't read stored outputs", err, watermill.LogFields{"outbox": o.name})
-			}
-			moved += began
-		}
-		if moved > 0 {
-			pause = minLook / 4
-		}
-	}
-	s.lanes.Wait()
-	s.settle(ctx)
+	newRelay(o, member, handlerIdlePoll).run(ctx)
 }
 
-// settle deletes what was sent, and then lets the lanes that have ended begin again.
-func (s *sender) settle(ctx context.Context) (moved int, ok bool) {
-	s.mu.Lock()
-	sent, ended := s.sent, s.ended
-	s.mu.Unlock()
-	if !s.forget(ctx, sent) {
-		return 0, false
-	}
-	s.mu.Lock()
-	s.sent, s.ended = s.sent[len(sent):], s.ended[len(ended):]
-	s.mu.Unlock()
-	for _, l := range ended {
-		delete(s.busy, l)
-	}
-	return len(sent), true
+// relay is the event loop that owns the scanner and the queue, and starts the jobs.
+type relay struct {
+	outbox   *Outbox
+	member   *membership.Member
+	scanner  scanner
+	queue    *queue
+	outcomes chan outcome
+
+	idlePoll time.Duration
+	interval time.Duration
+	nextPoll time.Time
+	retryAt  time.Time // After an error of the database.
 }
 
-// pass goes through the stored outputs, in the order of their numbers, until some lanes have begun.
-func (s *sender) pass(ctx context.Context) (began int, err error) {
-	// An output that commits during the pass may be on a page that is read already. Those that
-	// follow it have higher numbers than any output that is stored now.
-	var last int64
-	err = s.from.db.QueryRowContext(ctx, s.from.db.Bind("SELECT COALESCE(MAX(number), 0) FROM {output_messages}")).Scan(&last)
-	if err != nil {
-		return 0, err
-	}
-	behind, waited := map[lane]bool{}, map[string]time.Duration{}
-	for after, full := int64(0), last > 0; full && began == 0 && ctx.Err() == nil; {
-		outputs, err := s.list(ctx, after, last)
-		if err != nil {
-			return 0, err
-		}
-		full = len(outputs) == listed
-		var free []stored
-		for _, out := range outputs {
-			after = out.Number
-			switch l := out.lane(); {
-			case s.busy[l] || behind[l]:
-			case len(s.places[out.Topic]) == atATime: // it is slow
-				behind[l] = true
-			case out.due:
-				free = append(free, out)
-			case out.Entity != "":
-				behind[l] = true
-			}
-		}
-		if began, err = s.begin(ctx, free, waited); err != nil {
-			return began, err
-		}
-		for _, out := range free { // there was no place for some
-			behind[out.lane()] = true
-		}
-	}
-	return began, nil
+func newRelay(o *Outbox, member *membership.Member, idlePoll time.Duration) *relay {
+	o.member.Store(member)
+	r := &relay{outbox: o, member: member, outcomes: make(chan outcome), idlePoll: idlePoll, interval: idlePoll}
+	r.reset()
+	return r
 }
 
-// stored is an output as it was read.
-type stored struct {
-	Output
-	size     int64 // of the payload, in bytes
-	due      bool
-	attempts int
-	damaged  error // somebody has changed its row
+// reset forgets all that was read. Another leader is changing the table, or the database may be failing over.
+func (r *relay) reset() {
+	r.scanner, r.queue = scanner{table: r.outbox.table, consumer: r.outbox.consumer}, newQueue()
 }
 
-// list returns outputs without their messages.
-func (s *sender) list(ctx context.Context, after, last int64) ([]stored, error) {
-	rows, err := s.from.db.QueryContext(ctx, s.from.db.Bind("SELECT number, entity, topic, LENGTH(payload), attempts, due_at <= "+s.from.db.Dialect.FromNow(0)+
-		" FROM {output_messages} WHERE consumer_name = ? AND number > ? AND number <= ? ORDER BY number LIMIT ?"), sqldb.EncodeKey(s.name), after, last, listed)
-	var all []stored
-	err = sqldb.EachRow(rows, err, func() error {
-		var out stored
-		err := rows.Scan(&out.Number, &out.Entity, &out.Topic, &out.size, &out.attempts, &out.due)
-		all = append(all, out)
-		return err
-	})
-	return all, err
+func (r *relay) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		wakeAt := r.step(ctx)
+		select {
+		case o := <-r.outcomes:
+			r.finish(o)
+		case <-r.outbox.wakeup.signal:
+			r.pollSoon()
+		case <-time.After(time.Until(wakeAt)):
+		case <-ctx.Done():
+		}
+	}
+	for r.queue.jobs > 0 {
+		r.finish(<-r.outcomes)
+	}
 }
 
-// begin reads the messages of the first outputs, and begins to send their lanes.
-func (s *sender) begin(ctx context.Context, outputs []stored, waited map[string]time.Duration) (began int, err error) {
-	size, n := int64(0), 0
-	for ; n < len(outputs) && (n == 0 || size+outputs[n].size <= loaded); n++ {
-		size += outputs[n].size
-	}
-	var order []lane
-	lanes := map[lane][]stored{}
-	for part := range slices.Chunk(outputs[:n], page) {
-		if err := s.load(ctx, part); err != nil {
-			return 0, err
+// step reads what is due to be read, starts jobs, and returns when it must be called again.
+func (r *relay) step(ctx context.Context) time.Time {
+	if !r.member.IsLeader() {
+		if r.queue.jobs == 0 {
+			r.reset()
 		}
-		for _, out := range part {
-			if out.Message == nil {
-				continue // somebody has deleted it
-			}
-			l := out.lane()
-			if lanes[l] == nil {
-				order = append(order, l)
-			}
-			lanes[l] = append(lanes[l], out)
+		return time.Now().Add(r.idlePoll)
+	}
+	if time.Now().Before(r.retryAt) {
+		return r.retryAt
+	}
+	if err := r.read(ctx); err != nil {
+		if ctx.Err() == nil {
+			r.outbox.log.error("Can't read stored outputs", err)
+		}
+		r.retryAt = time.Now().Add(errorPause)
+		return r.retryAt
+	}
+	if topic := r.outbox.direct.takeAccepted(); topic != nil && r.queue.topics[*topic] != nil {
+		r.queue.topics[*topic].health.accept(1)
+	}
+	now := time.Now()
+	for _, a := range r.queue.next(now) {
+		go newJob(r.outbox, r.member, a).run(ctx, r.outcomes)
+	}
+	for _, t := range r.queue.topics {
+		if t.needsRefill() {
+			return now
 		}
 	}
-	for _, l := range order {
-		place := s.enter(ctx, lanes[l][0].Topic, waited)
-		if place == nil {
+	return r.queue.wakeAt(now, r.nextPoll)
+}
+
+func (r *relay) read(ctx context.Context) error {
+	for name, t := range r.queue.topics {
+		if !t.needsRefill() {
 			continue
 		}
-		s.busy[l] = true
-		began++
-		s.lanes.Go(func() {
-			s.send(ctx, l, lanes[l])
-			<-place
-		})
-	}
-	return began, nil
-}
-
-// load reads the messages of up to a page of outputs.
-func (s *sender) load(ctx context.Context, outputs []stored) error {
-	place, numbers := map[int64]*stored{}, make([]int64, len(outputs))
-	for i := range outputs {
-		place[outputs[i].Number], numbers[i] = &outputs[i], outputs[i].Number
-	}
-	rows, err := s.from.db.QueryContext(ctx, s.from.db.Bind("SELECT number, uuid, metadata, payload FROM {output_messages} WHERE "+s.from.db.Dialect.Among("number")), s.from.db.Dialect.Numbers(numbers))
-	return sqldb.EachRow(rows, err, func() error {
-		var number int64
-		var uuid string
-		var metadata, payload []byte
-		if err := rows.Scan(&number, &uuid, &metadata, &payload); err != nil {
+		page, err := r.outbox.table.readFrom(ctx, t.overflow.from, tailPage)
+		if err != nil {
 			return err
 		}
-		out := place[number]
-		out.Message, out.damaged = envelope.DecodeMessage(uuid, metadata, payload)
+		r.queue.refill(r.outbox.consumer, name, page, time.Now())
+	}
+	now := time.Now()
+	if now.Before(r.nextPoll) {
 		return nil
-	})
-}
-
-// enter takes one of the topic's places, or returns nil. In a pass it waits for longWait at most.
-func (s *sender) enter(ctx context.Context, topic string, waited map[string]time.Duration) chan struct{} {
-	place := s.places[topic]
-	if place == nil {
-		place = make(chan struct{}, atATime)
-		s.places[topic] = place
 	}
-	select {
-	case place <- struct{}{}:
-		return place
-	default:
+	more, err := r.scanner.poll(ctx, now, func(h header) { r.queue.add(h, now) })
+	if more || err != nil {
+		return err
 	}
-	began := time.Now()
-	defer func() { waited[topic] += time.Since(began) }()
-	select {
-	case place <- struct{}{}:
-		return place
-	case <-time.After(longWait - waited[topic]):
-	case <-ctx.Done():
+	r.interval = min(2*r.interval, r.idlePoll)
+	if r.outbox.wakeup.expectsCommit() {
+		r.interval = min(r.interval, commitPoll)
 	}
+	r.nextPoll = time.Now().Add(r.interval)
 	return nil
 }
 
-// send sends outputs of a lane. One that is refused keeps back those of its entity.
-func (s *sender) send(ctx context.Context, l lane, outputs []stored) {
-	for _, out := range outputs {
-		if ctx.Err() != nil || !s.member.IsLeader() {
-			break
-		}
-		if s.publish(ctx, out) {
-			s.mu.Lock()
-			s.sent = append(s.sent, out.Output)
-			s.mu.Unlock()
-		} else if l.entity != "" {
-			break
-		}
+func (r *relay) finish(o outcome) {
+	r.queue.finish(o, time.Now())
+	if o.published > 0 {
+		r.outbox.wakeup.published(o.published)
+		r.outbox.direct.reset()
+		r.pollSoon()
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.ended = append(s.ended, l)
 }
 
-// publish publishes one output, or notes why that can't be done now.
-func (s *sender) publish(ctx context.Context, out stored) bool {
-	fields := watermill.LogFields{"outbox": s.name, "output": out.Number, "topic": out.Topic, "message_uuid": out.Message.UUID}
-	var resume func()
-	done := s.member.IfSlow(hanging, func() error {
-		cause := errors.New("its publisher does not return")
-		s.logger.Error("Stored output waits", cause, fields)
-		resume = s.member.Yield() // so another instance leads, if there is one: its publisher may work
-		return fmt.Errorf("output %d for topic %s: %w", out.Number, out.Topic, cause)
-	})
-	err := out.damaged
-	if err == nil {
-		out.Message.SetContext(ctx)
-		err = s.attempt(out)
+func (r *relay) pollSoon() {
+	r.interval = minPoll
+	if time.Until(r.nextPoll) > minPoll {
+		r.nextPoll = time.Now().Add(minPoll)
 	}
-	if done() {
-		resume()
-	}
-	if err == nil || ctx.Err() != nil {
-		return err == nil
-	}
-	reason := text.Cut(err.Error())
-	s.logger.Error("Output is refused; it stays stored and is tried again", err, fields.Add(watermill.LogFields{"attempts": out.attempts + 1}))
-	pause := min(time.Second<<min(out.attempts, 10), maxRefused)
-	_, err = s.from.db.ExecContext(context.WithoutCancel(ctx), s.from.db.Bind("UPDATE {output_messages} SET attempts = attempts + 1, error = ?, due_at = "+
-		s.from.db.Dialect.FromNow(pause)+" WHERE number = ?"), reason, out.Number)
-	if err != nil {
-		s.logger.Error("Can't note a refused output", err, fields)
-	}
-	return false
-}
-
-func (s *sender) attempt(out stored) (err error) {
-	defer func() {
-		if r := recover(); r != nil {
-			err = fmt.Errorf("publisher panicked: %v", r)
-		}
-	}()
-	return s.publisher.Publish(out.Topic, out.Message)
 }

@@ -54,6 +54,7 @@ func newObserver(
 	o := &observer{store: store, common: common}
 	if tracers != nil {
 		o.tracing = newTracing(tracers, common)
+		store.OutputTable().SetTracing(o.tracing.outboxPropagator())
 	}
 	if meters == nil {
 		meters = noop.NewMeterProvider()

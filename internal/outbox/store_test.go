@@ -29,13 +29,13 @@ func FuzzOutputs(f *testing.F) {
 		}
 		exec(t, store.Database().DB, "DELETE FROM processed_messages")
 		must(store.Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, tx *core.Tx) error {
-			return tx.Store(ctx, outbox.New(store, "stock", nil, nil), outputs)
+			return outbox.New(store, "stock", nil, nil).Store(ctx, tx.Tx, outputs)
 		}))(t)
 		for _, out := range outputs {
 			var uuid string
 			var metadata, payload []byte
-			noError(t, store.Database().QueryRowContext(t.Context(), "SELECT uuid, metadata, payload FROM output_messages WHERE number = $1 AND entity = $2 AND (due_at > stored_at) = $3",
-				out.Number, sqldb.EncodeKey(text), out.First).Scan(&uuid, &metadata, &payload))
+			noError(t, store.Database().QueryRowContext(t.Context(), "SELECT uuid, metadata, payload FROM output_messages WHERE number = $1 AND entity = $2 AND due_at > stored_at",
+				out.Number, sqldb.EncodeKey(text)).Scan(&uuid, &metadata, &payload))
 			if got := must(core.Decode(uuid, metadata, payload))(t); !got.Equals(out.Message) || !reflect.DeepEqual(got.Payload, out.Message.Payload) {
 				t.Errorf("got %+v, want %+v", got, out.Message)
 			}

@@ -1,0 +1,169 @@
+package outbox
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// predecessorWait is how long a handoff waits for earlier ones before it leaves the affected outputs to the relay.
+const predecessorWait = 2 * time.Second
+
+const (
+	warnChanged = "a middleware changes the messages that the handler returns; if the process crashes or a middleware " +
+		"fails right after the commit, they are published without the change: " +
+		"encrypt or sign in a publisher decorator or in the handler"
+	warnDropped = "a middleware dropped messages that the handler returned; they were committed with its effect, " +
+		"so they are published as it returned them: filter in the handler or in a publisher decorator"
+)
+
+// Intercept returns the publisher that the Router must use for the handler. It wraps the outbox's publisher. An output
+// that is refused or must queue is no error, because the relay publishes it.
+func (o *Outbox) Intercept() message.Publisher { return interceptor{o.publisher, o} }
+
+type interceptor struct {
+	message.Publisher
+	outbox *Outbox
+}
+
+func (p interceptor) Publish(topic string, messages ...*message.Message) error {
+	for _, msg := range messages {
+		if h := p.outbox.handoffOf(msg); h != nil {
+			return h.publish(msg.Context(), topic, messages)
+		}
+	}
+	// Only middlewares produced these. Of several messages in one call, a broker may accept only a later one.
+	for _, msg := range messages {
+		if err := p.Publisher.Publish(topic, msg); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (h *Handoff) publish(ctx context.Context, topic string, messages []*message.Message) error {
+	d := h.match(topic, messages)
+	if h.claimed.Swap(true) { // The Router was given up on, and the relay has the outputs.
+		return nil
+	}
+	defer h.complete(ctx, d)
+	h.storeChanges(ctx, d)
+	h.findQueued(d)
+	h.publishDirectly(topic, d)
+	return h.storeAdditions(ctx, d)
+}
+
+// storeChanges stores what the middlewares changed before it is published, so that every resend has the same form.
+func (h *Handoff) storeChanges(ctx context.Context, d *delivery) {
+	o := h.outbox
+	if len(d.dropped) > 0 {
+		o.warn(warnDropped)
+	}
+	var err error
+	for _, it := range d.items {
+		if it.unsaved {
+			o.warn(warnChanged)
+		}
+		if it.unsaved && !it.added && err == nil {
+			err = o.table.rewrite(ctx, it.output, it.final)
+			it.unsaved = err != nil // The flusher retries it, unless the publish succeeds.
+		}
+		if !it.unsaved {
+			o.tracker.settle(it.output.Number)
+		}
+	}
+}
+
+// findQueued finds the entities that have an earlier output which is not published.
+func (h *Handoff) findQueued(d *delivery) {
+	for _, out := range d.dropped {
+		h.queued[out.Entity] = out.Entity != ""
+	}
+	for _, out := range h.outputs {
+		if !out.First {
+			h.queued[out.Entity] = true
+		}
+	}
+	deadline := time.Now().Add(predecessorWait)
+	for entity, predecessor := range h.predecessors {
+		if h.queued[entity] {
+			continue
+		}
+		select {
+		case <-predecessor.done:
+			h.queued[entity] = predecessor.queued[entity]
+		case <-time.After(time.Until(deadline)):
+			h.queued[entity] = true
+		}
+	}
+}
+
+// publishDirectly publishes in order until the first refusal.
+func (h *Handoff) publishDirectly(topic string, d *delivery) {
+	o := h.outbox
+	items := slices.DeleteFunc(slices.Clone(d.items), func(it *item) bool { return h.queued[it.output.Entity] })
+	for sent := 0; sent < len(items) && o.direct.allow(); {
+		batch := distinctEntities(items[sent:], min(max(1, sent-warmUp), maxBatch))
+		messages := make([]*message.Message, len(batch))
+		for i, it := range batch {
+			messages[i] = clone(untagged{it.final.Context()}, it.final)
+		}
+		started := time.Now()
+		if refusal := o.publish(topic, messages); refusal != nil {
+			o.direct.refuse(time.Since(started))
+			o.log.outputError(logRefused, refusal, header{number: batch[0].output.Number, topic: topic}, batch[0].final.UUID)
+			return
+		}
+		o.direct.accept(topic)
+		for _, it := range batch {
+			it.published = true
+		}
+		sent += len(batch)
+	}
+}
+
+// untagged hides the handoff from a published message's context, which can come back to the same handler.
+type untagged struct{ context.Context }
+
+func (c untagged) Value(key any) any {
+	if _, isTag := key.(handoffKey); isTag {
+		return nil
+	}
+	return c.Context.Value(key)
+}
+
+// distinctEntities returns up to limit leading items, no two of which have the same entity.
+func distinctEntities(items []*item, limit int) []*item {
+	seen := map[string]bool{}
+	for i, it := range items {
+		if i == limit || seen[it.output.Entity] {
+			return items[:i]
+		}
+		seen[it.output.Entity] = it.output.Entity != ""
+	}
+	return items
+}
+
+// storeAdditions stores the unpublished messages that middlewares added.
+func (h *Handoff) storeAdditions(ctx context.Context, d *delivery) error {
+	var additions []Output
+	for _, it := range d.items {
+		if it.added && !it.published {
+			additions = append(additions, it.output)
+		}
+	}
+	o := h.outbox
+	for chunk := range insertChunks(additions) {
+		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
+		if err := o.table.write(ctx, &sqldb.Statement{Text: query}, args...); err != nil {
+			return fmt.Errorf("deduplicator: store messages that a middleware added: %w", err)
+		}
+		o.wakeup.wake()
+	}
+	return nil
+}

@@ -1,0 +1,266 @@
+package outbox
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	jobBytes = 1 << 20     // A job loads at most this much, or one output.
+	jobTime  = time.Second // A job starts no publish after this long, so that what it has published gets deleted.
+
+	// A job with few lanes reads several outputs of each, or a busy entity would cost four statements per output.
+	maxDeepLanes = 32
+	laneDepth    = 64
+
+	// maxJobRefusals in a row end a job and leave the decision to the topic's breaker.
+	maxJobRefusals = 3
+)
+
+// hangTimeout is how long a publish may take before the instance yields the leadership.
+var hangTimeout = 30 * time.Second
+
+// job publishes the next outputs of some lanes to one topic. It alone keeps the order in the relay: it reads each lane
+// from its oldest row, and publishes an output only after the broker has accepted the one before.
+type job struct {
+	outbox  *Outbox
+	member  *membership.Member
+	outcome outcome
+
+	contents  map[int64]content
+	deadline  time.Time
+	published []int64
+	refusals  int   // In a row.
+	recordErr error // A refusal could not be recorded.
+}
+
+func newJob(o *Outbox, member *membership.Member, a assignment) *job {
+	j := &job{outbox: o, member: member}
+	j.outcome = outcome{assignment: a, heads: make(map[laneKey]header, len(a.lanes)), refused: map[laneKey]bool{}}
+	for _, l := range a.lanes {
+		j.outcome.heads[l.head.lane()] = l.head
+	}
+	return j
+}
+
+func (j *job) run(ctx context.Context, outcomes chan<- outcome) {
+	err := errors.New("the publisher called runtime.Goexit")
+	defer func() {
+		if err != nil && ctx.Err() == nil {
+			j.outbox.log.error("Can't relay stored outputs", err)
+			sqldb.Pause(ctx, errorPause)
+		}
+		outcomes <- j.outcome
+	}()
+	err = j.work(ctx)
+}
+
+func (j *job) work(ctx context.Context) error {
+	if err := j.readHeads(ctx); err != nil {
+		return err
+	}
+	rounds, err := j.plan(ctx)
+	if err != nil || len(rounds) == 0 {
+		return err
+	}
+	var numbers []int64
+	for _, h := range slices.Concat(rounds...) {
+		numbers = append(numbers, h.number)
+	}
+	j.contents, err = j.outbox.table.readContents(ctx, numbers)
+	if err != nil {
+		return err
+	}
+	j.deadline = time.Now().Add(jobTime)
+	for _, round := range rounds {
+		j.publishRound(ctx, round)
+	}
+	j.outcome.published = len(j.published)
+	j.outcome.tooLarge = j.outcome.tooLarge || time.Now().After(j.deadline)
+	j.deletePublished(ctx)
+	return errors.Join(j.recordErr, j.readHeads(ctx))
+}
+
+func (j *job) readHeads(ctx context.Context) error {
+	heads, err := j.outbox.table.readHeads(ctx, j.outbox.consumer, slices.Collect(maps.Keys(j.outcome.heads)))
+	if err != nil {
+		return err
+	}
+	clear(j.outcome.heads)
+	for _, h := range heads {
+		if j.outbox.tracker.isUnsettled(h.number) {
+			h.wait = reservation
+		}
+		j.outcome.heads[h.lane()] = h
+	}
+	return nil
+}
+
+// plan returns the outputs to publish. Round n has the nth output of each lane.
+func (j *job) plan(ctx context.Context) ([][]header, error) {
+	a := j.outcome.assignment
+	var rounds [][]header
+	var size int64
+	for _, l := range a.lanes {
+		head, exists := j.outcome.heads[l.head.lane()]
+		if !exists || !j.canPublish(head) {
+			continue
+		}
+		outputs := []header{head}
+		if l.long && head.attempts == 0 && len(a.lanes) <= maxDeepLanes {
+			var err error
+			outputs, err = j.outbox.table.readEntity(ctx, j.outbox.consumer, head.entity, laneDepth)
+			if err != nil {
+				return nil, err
+			}
+		}
+		for n, h := range outputs {
+			if !j.canPublish(h) {
+				break
+			}
+			size += h.size
+			if size > jobBytes && len(rounds) > 0 {
+				j.outcome.tooLarge = true
+				return rounds, nil
+			}
+			if n == len(rounds) {
+				rounds = append(rounds, nil)
+			}
+			rounds[n] = append(rounds[n], h)
+		}
+	}
+	return rounds, nil
+}
+
+func (j *job) canPublish(h header) bool {
+	return h.due() && h.topic == j.outcome.assignment.topic && !j.outbox.tracker.isUnsettled(h.number)
+}
+
+// publishRound publishes outputs of different lanes: new ones together, and those that were refused before one by one.
+func (j *job) publishRound(ctx context.Context, round []header) {
+	var batch, singles []header
+	for _, h := range round {
+		_, blocked := j.outcome.refused[h.lane()]
+		_, exists := j.contents[h.number]
+		switch {
+		case blocked || !exists:
+		case h.attempts > 0:
+			singles = append(singles, h)
+		default:
+			batch = append(batch, h)
+		}
+	}
+	if len(batch) > 1 && j.mayContinue(ctx) {
+		if j.publish(ctx, batch) == nil {
+			batch = nil
+		} else {
+			j.outcome.tooLarge = true
+		}
+	}
+	for _, h := range append(batch, singles...) {
+		if !j.mayContinue(ctx) {
+			return
+		}
+		if refusal := j.publish(ctx, []header{h}); refusal != nil && ctx.Err() == nil {
+			j.refuse(ctx, h, refusal)
+		}
+	}
+}
+
+// mayContinue reports whether the job may start a publish. Once false it stays false, or a later round would overtake
+// the outputs that were skipped.
+func (j *job) mayContinue(ctx context.Context) bool {
+	if ctx.Err() != nil || !j.member.IsLeader() || j.refusals >= maxJobRefusals {
+		j.deadline = time.Time{}
+	}
+	return time.Now().Before(j.deadline)
+}
+
+// publish makes one call of the publisher. It decodes the messages anew, because a failed call may have changed them.
+func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
+	messages := make([]*message.Message, len(outputs))
+	for i, h := range outputs {
+		c := j.contents[h.number]
+		msg, err := envelope.DecodeMessage(c.uuid, c.metadata, bytes.Clone(c.payload))
+		if err == nil {
+			err = j.outbox.restoreContext(ctx, msg)
+		}
+		if err != nil {
+			refusal := newRefusal(err)
+			refusal.invalid = true
+			return refusal
+		}
+		messages[i] = msg
+	}
+	defer j.watch(outputs[0])()
+	if refusal := j.outbox.publish(j.outcome.assignment.topic, messages); refusal != nil {
+		return refusal
+	}
+	j.refusals = 0
+	for _, h := range outputs {
+		j.published = append(j.published, h.number)
+	}
+	return nil
+}
+
+// watch yields the leadership while a publish hangs, because another instance's connection may work.
+func (j *job) watch(h header) (stop func()) {
+	var resume func()
+	done := j.member.IfSlow(hangTimeout, func() error {
+		cause := errors.New("its publisher does not return")
+		j.log("Stored output waits", cause, h)
+		resume = j.member.Yield()
+		return fmt.Errorf("output %d for topic %s: %w", h.number, h.topic, cause)
+	})
+	return func() {
+		if done() {
+			resume()
+		}
+	}
+}
+
+func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
+	j.refusals++
+	j.outcome.refused[h.lane()] = refusal.invalid
+	j.log(logRefused, refusal, h)
+
+	strikes := h.attempts
+	if !refusal.invalid {
+		lanes := j.outcome.assignment.lanes
+		at := slices.IndexFunc(lanes, func(l lane) bool { return l.head.lane() == h.lane() })
+		strikes = min(strikes, lanes[at].strikes)
+	}
+	if err := j.outbox.table.recordRefusal(ctx, h.number, refusal.text, backoff(h.attempts, strikes)); err != nil {
+		j.recordErr = err
+	}
+}
+
+// deletePublished retries until shutdown. The lanes stay in flight meanwhile, or a database that serves only reads
+// would have the same outputs published at every poll.
+func (j *job) deletePublished(ctx context.Context) {
+	for pause := minPoll; ; pause = min(2*pause, errorPause) {
+		err := j.outbox.table.delete(ctx, j.published)
+		if err == nil {
+			return
+		}
+		j.outbox.log.error(logNotDeleted, err)
+		if !sqldb.Pause(ctx, pause) {
+			return
+		}
+	}
+}
+
+func (j *job) log(msg string, err error, h header) {
+	j.outbox.log.outputError(msg, err, h, j.contents[h.number].uuid)
+}

@@ -1,0 +1,117 @@
+package outbox
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"reflect"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// Transaction is deduplicator.Transaction.
+type Transaction interface {
+	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
+	Commit() error
+}
+
+var errNilStore = fmt.Errorf("%w: NewOutbox: store is nil", errs.ErrInvalidOption)
+
+// Publish stores messages in tx for the relay. See deduplicator.Outbox.Publish.
+func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, messages ...*message.Message) error {
+	tx = unwrapTx(tx)
+	switch {
+	case o.table == nil:
+		return errNilStore
+	case tx == nil || tx == (*sql.Tx)(nil):
+		return fmt.Errorf("%w: outbox %q: the transaction is nil", errs.ErrInvalidOption, o.name)
+	case topic == "":
+		return fmt.Errorf("%w: outbox %q: the topic is empty", errs.ErrInvalidOption, o.name)
+	}
+	o.reminder.Do(func() { time.AfterFunc(reminderDelay, o.remind) })
+	outputs := make([]Output, len(messages))
+	for i, msg := range messages {
+		if msg == nil {
+			return o.nilMessageError(i, topic)
+		}
+		// If the publisher is decorated, the decorator may still add what the key is made of.
+		if err := StampKey(o.publisher, topic, msg); err != nil && Stamps(o.publisher) {
+			return err
+		}
+		envelope.Stamp(msg, o.table.now())
+		stored := msg.Copy() // The caller may publish msg again with another context.
+		o.saveContext(msg.Context(), stored)
+		o.saveContext(ctx, stored)
+		outputs[i] = Output{Entity: msg.Metadata.Get(envelope.PartitionKey), Topic: topic, Message: stored}
+	}
+	for chunk := range insertChunks(outputs) {
+		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
+		if _, err := tx.ExecContext(ctx, query, args...); err != nil {
+			return fmt.Errorf("deduplicator: store messages for topic %q; "+
+				"the transaction must be one on the store's database: %w", topic, err)
+		}
+	}
+	o.wakeup.expectCommit(len(outputs))
+	return nil
+}
+
+func (o *Outbox) nilMessageError(index int, topic string) error {
+	return fmt.Errorf("%w: outbox %q: message %d for topic %q is nil", errs.ErrInvalidOption, o.name, index+1, topic)
+}
+
+// unwrapTx returns the *sql.Tx that another library's transaction embeds. Bun's does not pass arguments on.
+func unwrapTx(tx Transaction) Transaction {
+	value := reflect.Indirect(reflect.ValueOf(tx))
+	if value.Kind() != reflect.Struct {
+		return tx
+	}
+	field := value.FieldByName("Tx")
+	if !field.IsValid() || !field.CanInterface() {
+		return tx
+	}
+	if embedded, ok := field.Interface().(*sql.Tx); ok {
+		return embedded
+	}
+	return tx
+}
+
+// Publisher returns a publisher that stores each message in the transaction of its context.
+func (o *Outbox) Publisher() message.Publisher { return txPublisher{o} }
+
+type txPublisher struct{ outbox *Outbox }
+
+func (p txPublisher) Publish(topic string, messages ...*message.Message) error {
+	for i, msg := range messages {
+		if msg == nil {
+			return p.outbox.nilMessageError(i, topic)
+		}
+		tx, ok := msg.Context().Value(sqldb.TxKey{}).(Transaction)
+		if !ok {
+			return fmt.Errorf("%w: outbox %q: the message does not have the context of a protected handler: "+
+				"set it, or use Outbox.Publish with your transaction", errs.ErrInvalidOption, p.outbox.name)
+		}
+		if err := p.outbox.Publish(msg.Context(), tx, topic, msg); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (txPublisher) Close() error { return nil }
+
+// IsForHandlers reports whether publisher is, or decorates, one of [Outbox.Publisher]. The Router cannot use it,
+// because a handler's transaction has ended when the Router publishes.
+func IsForHandlers(publisher message.Publisher) bool {
+	for inner := range routerbind.Publishers(publisher) {
+		if _, ok := inner.(txPublisher); ok {
+			return true
+		}
+	}
+	return false
+}

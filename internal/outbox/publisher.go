@@ -1,0 +1,78 @@
+package outbox
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// keyStamper is a publisher that gives messages their partition key.
+type keyStamper interface {
+	StampKey(topic string, msg *message.Message) error
+}
+
+// Stamps reports whether publisher itself, not one that it decorates, gives messages their partition key.
+func Stamps(publisher message.Publisher) bool {
+	_, ok := publisher.(keyStamper)
+	return ok
+}
+
+// StampKey lets publisher, or one that it decorates, give msg its partition key. The key decides the order, so it must
+// be known when the message is stored.
+func StampKey(publisher message.Publisher, topic string, msg *message.Message) error {
+	for inner := range routerbind.Publishers(publisher) {
+		if stamper, ok := inner.(keyStamper); ok {
+			return stamper.StampKey(topic, msg)
+		}
+	}
+	return nil
+}
+
+// refusalError is a failed publish. Unlike the publisher's own error, it is safe to store and log.
+type refusalError struct {
+	text    string
+	cause   error
+	invalid bool // The publisher blames a message, not the topic or the broker.
+}
+
+func (e *refusalError) Error() string { return e.text }
+func (e *refusalError) Unwrap() error { return e.cause }
+
+var lineBreaks = strings.NewReplacer("\n", `\n`, "\r", `\r`)
+
+func newRefusal(err error) *refusalError {
+	return &refusalError{
+		text:    lineBreaks.Replace(text.Cut(err.Error())),
+		cause:   err,
+		invalid: errors.Is(err, errs.ErrInvalidMessage),
+	}
+}
+
+// publish calls the publisher. A panic, also one in a method of its error, counts as a refusal.
+func (o *Outbox) publish(topic string, messages []*message.Message) (refusal *refusalError) {
+	defer func() {
+		if value := recover(); value != nil {
+			refusal = newRefusal(fmt.Errorf("publisher panicked: %v", value))
+		}
+	}()
+	if err := o.publisher.Publish(topic, messages...); err != nil {
+		return newRefusal(err)
+	}
+	return nil
+}
+
+// clone copies msg with its payload, which a middleware or a publisher may encrypt in place.
+func clone(ctx context.Context, msg *message.Message) *message.Message {
+	own := msg.Copy()
+	own.Payload = bytes.Clone(msg.Payload)
+	own.SetContext(ctx)
+	return own
+}

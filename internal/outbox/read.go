@@ -1,0 +1,182 @@
+package outbox
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// header is a stored output without its message.
+type header struct {
+	number   int64
+	consumer string
+	entity   string // As it is stored.
+	topic    string
+	attempts int
+	wait     time.Duration // Until it is due.
+	size     int64         // Of payload and metadata, in bytes. Scans leave it 0, because MySQL would read the blobs.
+	isHead   bool          // It is known to be the oldest output of its lane.
+}
+
+func (h header) due() bool { return h.wait <= 0 }
+
+// reserved reports whether the process that stored the output may still publish it directly.
+func (h header) reserved() bool { return h.attempts == 0 && !h.due() }
+
+// Expressions for header.size.
+const (
+	withSize    = "LENGTH(o.payload) + LENGTH(o.metadata)"
+	withoutSize = "0"
+)
+
+func (t *Table) selectHeaders(size string) string {
+	return "SELECT o.number, o.consumer_name, o.entity, o.topic, o.attempts, " +
+		t.db.Dialect.Age("o.due_at") + " AS overdue, " + size + " AS size FROM "
+}
+
+func (t *Table) readHeaders(ctx context.Context, query string, args ...any) ([]header, error) {
+	var headers []header
+	err := t.read(ctx, func(rows *sql.Rows) error {
+		var h header
+		var overdue int64
+		err := rows.Scan(&h.number, &h.consumer, &h.entity, &h.topic, &h.attempts, &overdue, &h.size)
+		h.wait = -time.Duration(overdue) * time.Microsecond
+		headers = append(headers, h)
+		return err
+	}, query, args...)
+	return headers, err
+}
+
+// The table goes from empty to huge faster than its statistics, so the queries leave the planner little choice.
+
+// limit returns a LIMIT clause. If PostgreSQL expects fewer rows than the limit, it reads and sorts all of them. With a
+// limit that it cannot see, it follows the index.
+func (t *Table) limit(rows int) string {
+	if t.db.Dialect == sqldb.PostgreSQL {
+		return " LIMIT (SELECT " + strconv.Itoa(rows) + ")"
+	}
+	return " LIMIT " + strconv.Itoa(rows)
+}
+
+// ofEntity completes a SELECT of an entity's outputs, oldest first. Its first parameter is the consumer.
+func (t *Table) ofEntity(entity string) string {
+	from := t.byEntityIndex() + " WHERE o.consumer_name = ? AND o.entity "
+	if t.db.Dialect == sqldb.PostgreSQL {
+		// With "=", the primary key would give the order too, and be searched through the whole backlog.
+		return from + "BETWEEN " + entity + " AND " + entity + " ORDER BY o.entity, o.number"
+	}
+	return from + "= " + entity + " ORDER BY o.number"
+}
+
+// readFrom returns the outputs of all consumers from a number on, in order.
+func (t *Table) readFrom(ctx context.Context, number int64, limit int) ([]header, error) {
+	query := t.selectHeaders(withoutSize) + "{output_messages} o WHERE o.number >= ? ORDER BY o.number" + t.limit(limit)
+	return t.readHeaders(ctx, query, number)
+}
+
+// readSpans returns unreserved outputs of all consumers within spans, in any order.
+func (t *Table) readSpans(ctx context.Context, spans []span, limit int) ([]header, error) {
+	dialect := t.db.Dialect
+	unreserved := t.selectHeaders(withoutSize) + "{output_messages} o WHERE (o.attempts > 0 OR o.due_at <= " +
+		dialect.FromNow(0) + ") AND "
+	if dialect == sqldb.PostgreSQL {
+		var from, to []int64
+		for _, s := range spans {
+			from, to = append(from, s.from), append(to, s.to)
+		}
+		query := "SELECT f.* FROM unnest(CAST(? AS bigint[]), CAST(? AS bigint[])) AS s (low, high), LATERAL (" +
+			unreserved + "o.number BETWEEN s.low AND s.high ORDER BY o.number" + t.limit(limit) + ") f" + t.limit(limit)
+		return t.readHeaders(ctx, query, dialect.Numbers(from), dialect.Numbers(to))
+	}
+	ranges := make([]string, len(spans))
+	for i, s := range spans {
+		ranges[i] = fmt.Sprintf("o.number BETWEEN %d AND %d", s.from, s.to)
+	}
+	return t.readHeaders(ctx, unreserved+"("+strings.Join(ranges, " OR ")+")"+t.limit(limit))
+}
+
+// readSweep returns up to limit outputs without an entity, and as many with one, that follow a position in the entity
+// index. They are sorted by entity and number.
+func (t *Table) readSweep(ctx context.Context, consumer string, after sweepPosition, limit int) ([]header, error) {
+	page := func(condition string) string {
+		return "SELECT * FROM (" + t.selectHeaders(withoutSize) + t.byEntityIndex() + " WHERE o.consumer_name = ? AND " +
+			condition + " ORDER BY o.entity, o.number" + t.limit(limit) + ") page"
+	}
+	keyless := "o.entity = '' AND o.number > ?"
+	switch t.db.Dialect {
+	case sqldb.MySQL: // With "=" alone, MariaDB reads and sorts all outputs without an entity.
+		keyless = "(o.entity < '' OR " + keyless + ")"
+	case sqldb.PostgreSQL: // See ofEntity.
+		keyless = "o.entity <= '' AND (o.entity, o.number) > ('', ?)"
+	}
+	query := page(keyless) + " UNION ALL " + page("o.entity > ?") + " ORDER BY entity, number"
+	return t.readHeaders(ctx, query, consumer, after.number, consumer, after.entity)
+}
+
+func (t *Table) byEntityIndex() string {
+	if t.db.Dialect == sqldb.MySQL {
+		return "{output_messages} o IGNORE INDEX (PRIMARY)"
+	}
+	return "{output_messages} o"
+}
+
+// readHeads returns the oldest output of each lane that has one. Either all lanes have an entity or none has.
+func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey) ([]header, error) {
+	dialect := t.db.Dialect
+	numbers, entities := make([]int64, len(lanes)), make([]sqldb.Row, len(lanes))
+	for i, lane := range lanes {
+		numbers[i], entities[i].Key = lane.number, lane.entity
+	}
+	if lanes[0].entity == "" {
+		query := t.selectHeaders(withSize) + "{output_messages} o WHERE " + dialect.Among("o.number")
+		return t.readHeaders(ctx, query, dialect.Numbers(numbers))
+	}
+	oldest := t.ofEntity("r.k") + " LIMIT 1"
+	query := t.selectHeaders(withSize) + dialect.From()
+	switch dialect {
+	case sqldb.PostgreSQL:
+		// The limit never applies. It gives each order of magnitude its own cached plan, so that a plan made for a
+		// nearly empty table does not scan a backlog once per entity.
+		magnitude := strings.Repeat("9", len(strconv.Itoa(len(lanes))))
+		query += ", LATERAL (SELECT o.* FROM " + oldest + ") o LIMIT " + magnitude
+	case sqldb.MySQL:
+		query += " STRAIGHT_JOIN {output_messages} o ON o.number = (SELECT o.number FROM " + oldest + ")"
+	case sqldb.SQLite:
+		query += " CROSS JOIN {output_messages} o ON o.number = (SELECT o.number FROM " + oldest + ")"
+	}
+	return t.readHeaders(ctx, query, dialect.Rows(entities), consumer)
+}
+
+// readEntity returns the oldest outputs of an entity, in order.
+func (t *Table) readEntity(ctx context.Context, consumer, entity string, limit int) ([]header, error) {
+	parameter := "?"
+	if t.db.Dialect == sqldb.PostgreSQL {
+		parameter = "$2" // It appears twice.
+	}
+	return t.readHeaders(ctx, t.selectHeaders(withSize)+t.ofEntity(parameter)+t.limit(limit), consumer, entity)
+}
+
+// content is a message as it is stored.
+type content struct {
+	uuid              string
+	metadata, payload []byte
+}
+
+// readContents returns the messages of outputs by number. Deleted ones are missing.
+func (t *Table) readContents(ctx context.Context, numbers []int64) (map[int64]content, error) {
+	contents := make(map[int64]content, len(numbers))
+	query := "SELECT number, uuid, metadata, payload FROM {output_messages} WHERE " + t.db.Dialect.Among("number")
+	err := t.read(ctx, func(rows *sql.Rows) error {
+		var number int64
+		var c content
+		err := rows.Scan(&number, &c.uuid, &c.metadata, &c.payload)
+		contents[number] = c
+		return err
+	}, query, t.db.Dialect.Numbers(numbers))
+	return contents, err
+}

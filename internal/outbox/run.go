@@ -1,0 +1,101 @@
+package outbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+)
+
+// SubscriberName is what the Router calls the subscriber of the handler that [Outbox.Plugin] adds.
+const SubscriberName = "deduplicator.Outbox"
+
+// reminderDelay is how long after the first Publish the outbox checks that some instance relays it.
+const reminderDelay = 30 * time.Second
+
+// Run joins the outbox's instances and relays until ctx is cancelled. See deduplicator.Outbox.Run.
+func (o *Outbox) Run(ctx context.Context) error {
+	member, err := o.join(ctx)
+	if err != nil {
+		o.log.error("Outbox does not run", err) // "go outbox.Run(ctx)" discards the error.
+		return err
+	}
+	o.relayAndLeave(ctx, member)
+	return nil
+}
+
+// Plugin runs the outbox as a handler of router. See deduplicator.Outbox.Plugin.
+func (o *Outbox) Plugin(router *message.Router) error {
+	o.log.setDefault(router.Logger())
+	if router.Handlers()[o.name] != nil {
+		return fmt.Errorf("%w: the router has a handler or outbox %q already; give this one another name with OutboxName",
+			errs.ErrInvalidOption, o.name)
+	}
+	router.AddConsumerHandler(o.name, "", relaySubscriber{o}, func(*message.Message) error { return nil })
+	return nil
+}
+
+// relaySubscriber delivers no messages. It runs the relay for as long as its subscription lasts.
+type relaySubscriber struct{ outbox *Outbox }
+
+func (relaySubscriber) String() string { return SubscriberName }
+
+func (s relaySubscriber) Subscribe(ctx context.Context, _ string) (<-chan *message.Message, error) {
+	member, err := s.outbox.join(ctx)
+	if err != nil {
+		return nil, err
+	}
+	messages := make(chan *message.Message)
+	go func() {
+		defer close(messages)
+		s.outbox.relayAndLeave(ctx, member)
+	}()
+	return messages, nil
+}
+
+// Close does nothing: the Router cancels the subscription's context and waits for its channel.
+func (relaySubscriber) Close() error { return nil }
+
+func (o *Outbox) join(ctx context.Context) (*membership.Member, error) {
+	switch {
+	case o.table == nil:
+		return nil, errNilStore
+	case o.publisher == nil:
+		return nil, fmt.Errorf("%w: NewOutbox: publisher is nil", errs.ErrInvalidOption)
+	case o.name == "":
+		return nil, fmt.Errorf("%w: OutboxName: name is empty", errs.ErrInvalidOption)
+	}
+	running, _ := o.table.running.LoadOrStore(o.name, o)
+	if running != o {
+		return nil, fmt.Errorf("%w: this process runs another outbox %q, which would send the messages of both: "+
+			"give this one another name with OutboxName", errs.ErrInvalidOption, o.name)
+	}
+	member, err := o.table.registry.Join(ctx, o.name, "")
+	if err != nil {
+		o.table.running.Delete(o.name)
+	}
+	return member, err
+}
+
+func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member) {
+	defer o.table.running.Delete(o.name)
+	defer member.Leave()
+	newRelay(o, member, standaloneIdlePoll).run(ctx)
+}
+
+// remind logs an error if no instance relays the outbox.
+func (o *Outbox) remind() {
+	ctx, cancel := context.WithTimeout(context.Background(), writeTimeout) //nolint:forbidigo // That of Publish has ended.
+	defer cancel()
+	instances, err := o.table.registry.InstancesOf(ctx, o.name)
+	if err == nil && !slices.ContainsFunc(instances, membership.Instance.Alive) {
+		o.log.error("Messages are stored, and no instance sends them: add router.AddPlugin(outbox.Plugin), or call outbox.Run",
+			errors.New("outbox does not run"))
+	}
+}

@@ -1,0 +1,87 @@
+package outbox_test
+
+import (
+	"database/sql"
+	"slices"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// fill stores n due outputs. Entity is an SQL expression of the row's index i.
+func fill(t *testing.T, db *sql.DB, consumer, topic, entity string, n int) {
+	t.Helper()
+	exec(t, db, "INSERT INTO output_messages (consumer_name, entity, topic, uuid, metadata, payload, error, stored_at, due_at)"+
+		" SELECT '"+consumer+"', "+entity+", '"+topic+"', CONCAT('u', i), '{}', '', '', '2020-01-01', '2020-01-01' FROM "+
+		testdb.Numbers(n)+" ORDER BY i")
+}
+
+// rowsRead returns how many rows the server reads during do. The pool must have a single connection.
+func rowsRead(t *testing.T, db *sqldb.Database, do func()) int {
+	t.Helper()
+	counter := "SELECT SUM(variable_value) FROM information_schema.session_status WHERE variable_name IN " +
+		"('HANDLER_READ_KEY', 'HANDLER_READ_NEXT', 'HANDLER_READ_RND_NEXT')"
+	if db.Dialect == sqldb.PostgreSQL {
+		counter = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relid = 'output_messages'::regclass"
+	}
+	read := func() int {
+		if db.Dialect == sqldb.PostgreSQL {
+			exec(t, db.DB, "SELECT pg_stat_force_next_flush()")
+		}
+		return count(t, db.DB, counter)
+	}
+	before := read()
+	do()
+	return read() - before
+}
+
+func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
+	t.Parallel()
+	const backlog, limit = 6000, 2500 // MariaDB counts a row again for each temporary table.
+	testdb.On(t, []testdb.Driver{testdb.PGX, testdb.MySQLParseTime}, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		store := open(t, db)
+		db.SetMaxOpenConns(1)
+		analyze := "ANALYZE TABLE output_messages"
+		if store.Database().Dialect == sqldb.PostgreSQL {
+			analyze = "ANALYZE output_messages"
+		}
+		for _, c := range []struct{ name, consumer, entity string }{
+			{"one entity", "outbox", "'e1'"},
+			{"many entities", "outbox", "CONCAT('e', i)"},
+			{"no entity", "outbox", "''"},
+			{"another outbox", "other", "CONCAT('e', i)"},
+		} {
+			exec(t, db, "TRUNCATE output_messages")
+			fill(t, db, c.consumer, "orders", c.entity, backlog)
+			poll := outbox.New(store, "outbox", nil, nil).Poller("e1")
+			must(poll(t.Context()))(t)
+			for _, statistics := range []string{"stale", "fresh"} {
+				rows := rowsRead(t, store.Database(), func() { must(poll(t.Context()))(t) })
+				if rows > limit {
+					t.Errorf("%s, %s statistics: a poll read %d rows of %d", c.name, statistics, rows, backlog)
+				}
+				exec(t, db, analyze)
+			}
+		}
+	})
+}
+
+func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		store := open(t, db)
+		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
+		fill(t, db, "outbox", "broken", "CONCAT('e', i)", 2000)
+		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
+		must(poll(t.Context()))(t)
+		noError(t, late.Commit())
+		if !slices.Contains(must(poll(t.Context()))(t), 1) {
+			t.Error("the first poll after the commit missed the output")
+		}
+	})
+}

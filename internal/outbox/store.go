@@ -1,0 +1,220 @@
+package outbox
+
+import (
+	"context"
+	"database/sql"
+	"iter"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// reservation is how long the relay leaves a handler's output to the process that stored it.
+	reservation = 5 * time.Second
+
+	rowsPerInsert  = 100
+	bytesPerInsert = 4 << 20 // MariaDB accepts 16 MiB by default, after escaping.
+
+	insertInto = "INSERT INTO {output_messages} " +
+		"(consumer_name, entity, topic, uuid, metadata, payload, error, stored_at, due_at) "
+)
+
+type insertQueries struct {
+	dueRow, reservedRow string // Rows of a VALUES list.
+
+	one            sqldb.Statement // On PostgreSQL it also returns whether the output is first.
+	isQueued       sqldb.Statement // Elsewhere this asks: in MySQL's INSERT, a subquery would lock what it reads.
+	queuedEntities sqldb.Statement // Empty on MySQL, which unlike MariaDB cannot return the numbers of several rows.
+	fromArrays     string          // PostgreSQL only.
+}
+
+func newInsertQueries(config TableConfig) insertQueries {
+	db, dialect := config.DB, config.DB.Dialect
+	unpublished := func(entity, watermark string) string {
+		return "SELECT 1 FROM {output_messages} w WHERE w.consumer_name = ? AND w.entity = " + entity +
+			" AND w.number > " + watermark + " LIMIT 1" + config.Locking
+	}
+	defaults := func(due time.Duration) string { return "'', " + dialect.Now() + ", " + dialect.FromNow(due) }
+	q := insertQueries{
+		dueRow:      "(?, ?, ?, ?, ?, ?, " + defaults(0) + ")",
+		reservedRow: "(?, ?, ?, ?, ?, ?, " + defaults(reservation) + ")",
+	}
+	one := insertInto + "VALUES " + q.reservedRow
+	if dialect == sqldb.PostgreSQL {
+		one += " RETURNING number, entity = '' OR NOT EXISTS (" + unpublished("?", "?") + ")"
+		q.fromArrays = db.Bind(insertInto +
+			"SELECT ?, entity, topic, uuid, substr(content, start, payload - start), substr(content, payload, size), " +
+			defaults(reservation) + " FROM (SELECT CAST(? AS bytea) AS content) AS c, unnest(" +
+			"CAST(? AS text[]), CAST(? AS text[]), CAST(? AS text[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[])" +
+			") AS o (entity, topic, uuid, start, payload, size)")
+	} else {
+		q.isQueued.Text = db.Bind("SELECT EXISTS (" + unpublished("?", "?") + ")")
+	}
+	q.one.Text = db.Bind(one)
+	if dialect != sqldb.MySQL || config.MariaDB {
+		q.queuedEntities.Text = db.Bind("SELECT r.k FROM " + dialect.From() +
+			" WHERE (" + unpublished("r.k", "r.n") + ") IS NOT NULL")
+	}
+	return q
+}
+
+// Store inserts outputs in order, and fills in Number and First. It must be the last thing that tx does, so that
+// whatever an output depends on has a lower number.
+//
+// The outputs are reserved for five seconds. After the commit, pass them to [Outbox.Handoff] or [Outbox.Release].
+func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error {
+	for _, out := range outputs {
+		envelope.Stamp(out.Message, o.table.now())
+		o.saveContext(out.Message.Context(), out.Message)
+	}
+	if len(outputs) > 2 && o.table.inserts.queuedEntities.Text != "" {
+		return o.storeMany(ctx, tx, outputs)
+	}
+	first := map[string]bool{}
+	for i := range outputs {
+		out := &outputs[i]
+		if err := o.storeOne(ctx, tx, out); err != nil {
+			return err
+		}
+		// An output of the same transaction does not count as one to queue behind.
+		if wasFirst, seen := first[out.Entity]; seen {
+			out.First = wasFirst
+		}
+		first[out.Entity] = out.First
+	}
+	return nil
+}
+
+func (o *Outbox) storeOne(ctx context.Context, tx *sql.Tx, out *Output) error {
+	q := &o.table.inserts
+	predecessors := []any{o.consumer, sqldb.EncodeKey(out.Entity), o.tracker.watermark(out.Entity)}
+	if q.isQueued.Text == "" {
+		return q.one.ScanTx(ctx, tx, append(o.rowValues(*out), predecessors...), &out.Number, &out.First)
+	}
+	queued := false
+	if out.Entity != "" {
+		if err := q.isQueued.ScanTx(ctx, tx, predecessors, &queued); err != nil {
+			return err
+		}
+	}
+	result, err := q.one.ExecTx(ctx, tx, o.rowValues(*out)...)
+	if err != nil {
+		return err
+	}
+	out.First = !queued
+	out.Number, err = result.LastInsertId()
+	return err
+}
+
+func (o *Outbox) storeMany(ctx context.Context, tx *sql.Tx, outputs []Output) error {
+	queued, err := o.queuedEntities(ctx, tx, outputs)
+	if err != nil {
+		return err
+	}
+	for chunk := range insertChunks(outputs) {
+		query, args := o.reserveStatement(chunk)
+		numbers, err := queryColumn[int64](ctx, tx, &sqldb.Statement{Text: query + " RETURNING number"}, args...)
+		if err != nil {
+			return err
+		}
+		slices.Sort(numbers) // They are assigned in the order of the rows, but may be returned in any.
+		for i := range chunk {
+			chunk[i].Number, chunk[i].First = numbers[i], !queued[sqldb.EncodeKey(chunk[i].Entity)]
+		}
+	}
+	return nil
+}
+
+// queuedEntities returns the encoded entities of outputs that have unpublished outputs in the table.
+func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Output) (map[string]bool, error) {
+	queued := map[string]bool{}
+	var entities []sqldb.Row
+	for _, out := range outputs {
+		key := sqldb.EncodeKey(out.Entity)
+		if _, seen := queued[key]; !seen && key != "" {
+			queued[key] = false
+			entities = append(entities, sqldb.Row{Key: key, Number: o.tracker.watermark(out.Entity)})
+		}
+	}
+	if len(entities) == 0 {
+		return queued, nil
+	}
+	keys, err := queryColumn[string](ctx, tx, &o.table.inserts.queuedEntities, o.table.db.Dialect.Rows(entities), o.consumer)
+	for _, key := range keys {
+		queued[key] = true
+	}
+	return queued, err
+}
+
+func (o *Outbox) rowValues(out Output) []any {
+	uuid, metadata, payload := envelope.EncodeMessage(out.Message.UUID, out.Message.Metadata, out.Message.Payload)
+	return []any{o.consumer, sqldb.EncodeKey(out.Entity), out.Topic, uuid, metadata, payload}
+}
+
+// insertStatement returns the statement that inserts one of [insertChunks], with row as the template of its rows.
+func (o *Outbox) insertStatement(outputs []Output, row string) (query string, args []any) {
+	for _, out := range outputs {
+		args = append(args, o.rowValues(out)...)
+	}
+	return o.table.db.Bind(insertInto + "VALUES " + row + strings.Repeat(", "+row, len(outputs)-1)), args
+}
+
+// reserveStatement is insertStatement for reserved rows. On PostgreSQL its text does not depend on the number of rows,
+// or each connection would plan and cache a statement per size. Arrays are sent as text, so the bytes of all messages
+// travel in one parameter beside them.
+func (o *Outbox) reserveStatement(outputs []Output) (query string, args []any) {
+	if o.table.inserts.fromArrays == "" {
+		return o.insertStatement(outputs, o.table.inserts.reservedRow)
+	}
+	n := len(outputs)
+	entities, topics, uuids := make([]string, n), make([]string, n), make([]string, n)
+	starts, payloadStarts, sizes := make([]int64, n), make([]int64, n), make([]int64, n)
+	content, offset := make([][]byte, 0, 2*n), int64(1)
+	for i, out := range outputs {
+		uuid, metadata, payload := envelope.EncodeMessage(out.Message.UUID, out.Message.Metadata, out.Message.Payload)
+		entities[i], topics[i], uuids[i] = sqldb.EncodeKey(out.Entity), out.Topic, uuid
+		starts[i], payloadStarts[i], sizes[i] = offset, offset+int64(len(metadata)), int64(len(payload))
+		content, offset = append(content, metadata, payload), payloadStarts[i]+sizes[i]
+	}
+	numbers := sqldb.PostgreSQL.Numbers
+	return o.table.inserts.fromArrays, []any{
+		o.consumer, slices.Concat(content...), sqldb.Texts(entities), sqldb.Texts(topics), sqldb.Texts(uuids),
+		numbers(starts), numbers(payloadStarts), numbers(sizes),
+	}
+}
+
+// insertChunks splits outputs into what one statement can insert.
+func insertChunks(outputs []Output) iter.Seq[[]Output] {
+	return func(yield func([]Output) bool) {
+		start, size := 0, 0
+		for i, out := range outputs {
+			full := i-start == rowsPerInsert || size+len(out.Message.Payload) > bytesPerInsert
+			if full && i > start {
+				if !yield(outputs[start:i]) {
+					return
+				}
+				start, size = i, 0
+			}
+			size += len(out.Message.Payload)
+		}
+		if start < len(outputs) {
+			yield(outputs[start:])
+		}
+	}
+}
+
+func queryColumn[T int64 | string](ctx context.Context, tx *sql.Tx, query *sqldb.Statement, args ...any) ([]T, error) {
+	var values []T
+	rows, err := query.QueryTx(ctx, tx, args...)
+	err = sqldb.EachRow(rows, err, func() error {
+		var value T
+		err := rows.Scan(&value)
+		values = append(values, value)
+		return err
+	})
+	return values, err
+}

@@ -1,0 +1,148 @@
+package outbox
+
+import (
+	"slices"
+	"time"
+)
+
+const (
+	jobsPerTopic = 8
+	maxReady     = 2 * tailPage
+	maxWaiting   = 10_000
+)
+
+// topicQueue holds the lanes whose next output is for one topic. Topics share no capacity, so one that refuses or hangs
+// delays only itself.
+type topicQueue struct {
+	ready   []*lane // Sorted by number.
+	waiting map[*lane]struct{}
+	nextDue time.Time // No waiting lane is due before it.
+
+	overflow *span   // Covers the due outputs for which ready had no room. They are read again when it has.
+	newest   *header // The last output of overflow, until it is probed.
+
+	jobs            int
+	keylessInFlight bool
+	health          topicHealth
+}
+
+func newTopicQueue() *topicQueue {
+	return &topicQueue{waiting: map[*lane]struct{}{}, health: topicHealth{tolerance: minTolerance}}
+}
+
+func (t *topicQueue) idle() bool {
+	return t.jobs == 0 && len(t.ready) == 0 && len(t.waiting) == 0 && t.overflow == nil
+}
+
+func (t *topicQueue) needsRefill() bool {
+	return t.overflow != nil && len(t.ready) <= maxReady-tailPage
+}
+
+// admit adds a lane, and returns the lane that was dropped for lack of room, if any.
+func (t *topicQueue) admit(l *lane, now time.Time) (dropped *lane) {
+	switch {
+	case !l.head.due() && len(t.waiting) >= maxWaiting:
+		return l // The sweep finds it again.
+	case !l.head.due():
+		t.wait(l, now.Add(l.head.wait))
+		return nil
+	case t.overflow != nil && l.head.number >= t.overflow.from:
+		t.spill(l.head)
+		return l
+	}
+	t.makeReady(l)
+	if len(t.ready) <= maxReady {
+		return nil
+	}
+	dropped = t.takeAt(len(t.ready) - 1)
+	t.spill(dropped.head)
+	return dropped
+}
+
+func (t *topicQueue) spill(h header) {
+	switch {
+	case t.overflow == nil:
+		t.overflow, t.newest = &span{h.number, h.number}, &h
+	case h.number > t.overflow.to:
+		t.overflow.to, t.newest = h.number, &h
+	default:
+		t.overflow.from = min(t.overflow.from, h.number)
+	}
+}
+
+func (t *topicQueue) makeReady(l *lane) {
+	at, _ := slices.BinarySearchFunc(t.ready, l, func(a, b *lane) int { return byNumber(a.head, b.head) })
+	l.state, t.ready = laneReady, slices.Insert(t.ready, at, l)
+}
+
+func (t *topicQueue) wait(l *lane, until time.Time) {
+	if len(t.waiting) == 0 || until.Before(t.nextDue) {
+		t.nextDue = until
+	}
+	l.state, l.dueAt, t.waiting[l] = laneWaiting, until, struct{}{}
+}
+
+func (t *topicQueue) remove(l *lane) {
+	delete(t.waiting, l)
+	if at := slices.Index(t.ready, l); at >= 0 {
+		t.takeAt(at)
+	}
+}
+
+func (t *topicQueue) takeAt(index int) *lane {
+	l := t.ready[index]
+	t.ready = slices.Delete(t.ready, index, index+1)
+	return l
+}
+
+// promote makes waiting lanes ready when they are due. While the breaker is open, no output is probed again before all
+// others have been.
+func (t *topicQueue) promote(now time.Time) {
+	othersFirst := t.health.isOpen() && len(t.ready) > 0
+	if len(t.waiting) == 0 || now.Before(t.nextDue) || othersFirst {
+		return
+	}
+	t.nextDue = now.Add(maxBackoff)
+	for l := range t.waiting {
+		if !l.dueAt.After(now) {
+			delete(t.waiting, l)
+			t.makeReady(l)
+		} else if l.dueAt.Before(t.nextDue) {
+			t.nextDue = l.dueAt
+		}
+	}
+}
+
+// takeBatch removes the lanes for one job. Entities are spread over the free jobs, because many publishers send a
+// batch one message at a time. Outputs without an entity use one job, which keeps their order while none is refused.
+func (t *topicQueue) takeBatch() []*lane {
+	first := slices.IndexFunc(t.ready, func(l *lane) bool { return l.head.entity != "" || !t.keylessInFlight })
+	if first < 0 || t.jobs == jobsPerTopic {
+		return nil
+	}
+	keyless, size := t.ready[first].head.entity == "", t.health.batchSize()
+	if !keyless {
+		size = min(size, (len(t.ready)-1)/(jobsPerTopic-t.jobs)+1)
+	}
+	var batch []*lane
+	t.ready = slices.DeleteFunc(t.ready, func(l *lane) bool {
+		fits := len(batch) < size && (l.head.entity == "") == keyless
+		if fits {
+			batch = append(batch, l)
+		}
+		return fits
+	})
+	return batch
+}
+
+// takeProbe removes the newest or the oldest ready lane.
+func (t *topicQueue) takeProbe(newest bool) []*lane {
+	switch {
+	case len(t.ready) == 0:
+		return nil
+	case newest:
+		return []*lane{t.takeAt(len(t.ready) - 1)}
+	default:
+		return []*lane{t.takeAt(0)}
+	}
+}

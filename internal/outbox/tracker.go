@@ -1,0 +1,136 @@
+package outbox
+
+import (
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// tracker knows what has become of the outputs that this process has committed, until the table says the same.
+// It is safe for concurrent use.
+type tracker struct {
+	mu sync.Mutex
+
+	// unsettled has the outputs whose stored form may not be final, with the time of their last reservation.
+	unsettled map[int64]time.Time
+
+	published map[string]int64     // By entity, the highest number that is published but not yet deleted.
+	released  map[string]time.Time // By entity, when an output was last left to the relay.
+	prunedAt  time.Time
+
+	pending  pendingWrites
+	flushed  chan struct{} // Closed when the flusher exits; nil if none runs.
+	hurry    chan struct{}
+	draining bool
+}
+
+// pendingWrites is what the flusher has to write.
+type pendingWrites struct {
+	deletes  []Output
+	releases []int64
+	rewrites []rewrite // Failed ones. Their outputs are released when they succeed.
+}
+
+// rewrite is a stored output and the message that the middlewares made of it.
+type rewrite struct {
+	output Output
+	final  *message.Message
+}
+
+func newTracker() tracker {
+	return tracker{
+		unsettled: map[int64]time.Time{},
+		published: map[string]int64{},
+		released:  map[string]time.Time{},
+		hurry:     make(chan struct{}, 1),
+	}
+}
+
+// watermark returns the number up to which the stored outputs of an entity are known to be published.
+func (t *tracker) watermark(entity string) int64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	// Two concurrent transactions store outputs 1 and 2 of an entity. If 2 is published and 1 is released, the next
+	// output must still queue behind 1.
+	if _, recently := t.released[entity]; recently {
+		return 0
+	}
+	return t.published[entity]
+}
+
+func (t *tracker) isUnsettled(number int64) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	_, unsettled := t.unsettled[number]
+	return unsettled
+}
+
+// settle notes that the stored form of an output is final, and lets its reservation run out.
+func (t *tracker) settle(number int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.unsettled, number)
+}
+
+// The methods below are called with the mutex held; see [Outbox.track].
+
+func (t *tracker) markPublished(out Output) {
+	t.published[out.Entity] = max(t.published[out.Entity], out.Number)
+	t.markSuperseded(out)
+}
+
+// markSuperseded has an output deleted without raising its entity's watermark.
+func (t *tracker) markSuperseded(out Output) {
+	delete(t.unsettled, out.Number)
+	t.pending.deletes = append(t.pending.deletes, Output{Number: out.Number, Entity: out.Entity})
+}
+
+func (t *tracker) markReleased(out Output) {
+	delete(t.unsettled, out.Number)
+	t.released[out.Entity] = time.Now()
+	t.pending.releases = append(t.pending.releases, out.Number)
+	select {
+	case t.hurry <- struct{}{}:
+	default:
+	}
+}
+
+func (t *tracker) markRewriteFailed(r rewrite) {
+	t.released[r.output.Entity] = time.Now()
+	t.pending.rewrites = append(t.pending.rewrites, r)
+}
+
+func (t *tracker) markDeleted(out Output) {
+	if t.published[out.Entity] == out.Number {
+		delete(t.published, out.Entity)
+	}
+}
+
+// expiring returns the unsettled outputs whose reservation must be renewed now.
+func (t *tracker) expiring(now time.Time) []int64 {
+	var numbers []int64
+	for number, reservedAt := range t.unsettled {
+		if now.Sub(reservedAt) > reservation/5 {
+			t.unsettled[number] = now
+			numbers = append(numbers, number)
+		}
+	}
+	return numbers
+}
+
+func (t *tracker) pruneReleased(now time.Time) {
+	if now.Sub(t.prunedAt) < reservation {
+		return
+	}
+	t.prunedAt = now
+	maps.DeleteFunc(t.released, func(entity string, at time.Time) bool {
+		return now.Sub(at) > reservation && t.published[entity] == 0
+	})
+}
+
+func (t *tracker) hasWork() bool {
+	awaitsHandoffs := len(t.unsettled) > 0 && !t.draining
+	return awaitsHandoffs || len(t.pending.deletes)+len(t.pending.releases)+len(t.pending.rewrites) > 0
+}
