@@ -193,7 +193,7 @@ func (u *shopUpgrade) checkResults() {
 }
 
 func (u *shopUpgrade) continueTopic() {
-	t, config := u.t, sqlshard.Config{DB: u.database.Open(u.t), Group: "shop"}
+	t, config := u.t, sqlshard.Config{DB: u.database.Open(u.t), Group: "shop", Shards: 2}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	publisher, subscriber := testdb.Must(sqlshard.NewPublisher(config, nil))(t), testdb.Must(sqlshard.NewSubscriber(config, nil))(t)

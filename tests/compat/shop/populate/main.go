@@ -64,7 +64,7 @@ func main() {
 
 // consumePartOfTopic leaves an sqlshard topic with one acknowledged message and one that is not.
 func consumePartOfTopic(ctx context.Context, db *sql.DB) {
-	config := sqlshard.Config{DB: db, Group: "shop"}
+	config := sqlshard.Config{DB: db, Group: "shop", Shards: 2}
 	publisher, subscriber := must(sqlshard.NewPublisher(config, nil)), must(sqlshard.NewSubscriber(config, nil))
 	messages := must(subscriber.Subscribe(ctx, "queue"))
 	check(publisher.Publish("queue", shop.Event{Name: "queued-1"}.Message(), shop.Event{Name: "queued-2"}.Message()))
