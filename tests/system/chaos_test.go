@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -36,8 +37,10 @@ func TestChaos(t *testing.T) {
 				if (i+round)%2 == 1 {
 					server, driver = services.MariaDB, testdb.MySQL
 				}
-				t.Run(fmt.Sprint(protection, " on ", server), func(t *testing.T) {
+				modes := modesOfRound(t, round)
+				t.Run(fmt.Sprint(protection, " on ", server, " ", modes), func(t *testing.T) {
 					c := &chaos{broker: broker, server: services.NewInstance(t, server), random: rand.New(rand.NewPCG(seed, uint64(3*round+i)))}
+					c.modes, c.started = modes, i
 					c.run(t, driver, protection)
 				})
 			}
@@ -51,15 +54,19 @@ type chaos struct {
 	broker, server           *services.Instance
 	brokerProxy, serverProxy *proxy.Proxy
 	random                   *rand.Rand
+	modes                    []mode // that workers take in turn
+	started                  int    // workers
 }
 
 func (c *chaos) run(t *testing.T, driver testdb.Driver, protection protection) {
 	database := &testdb.Database{Driver: driver, DSN: c.server.Value()}
-	names := make([]string, 30)
+	events := int(env.Number(t, "CHAOS_EVENTS", 1000))
+	names := make([]string, max(30, events/100))
 	for i := range names {
 		names[i] = fmt.Sprint("entity-", i)
 	}
 	c.trial = newTrial(t, database, brokers.Broker{Name: c.broker.Name(), Value: c.broker.Value()}, names...)
+	c.createSharedRows()
 	c.brokerProxy = proxy.New(t, c.broker.Addr())
 	c.DSN = database.Through(t, func(upstream string) string {
 		c.serverProxy = proxy.New(t, upstream)
@@ -70,35 +77,75 @@ func (c *chaos) run(t *testing.T, driver testdb.Driver, protection protection) {
 		c.start(name)
 	}
 
-	traffic := newTraffic(c.random, protection, names, int(env.Number(t, "CHAOS_EVENTS", 1000))/len(names))
-	faults := []func(){c.killWorker, c.replaceWorker, c.freezeWorker, c.brokerProxy.Cut, c.serverProxy.Cut, c.loseAnswers, c.killBroker, c.killDatabase}
-	order := c.random.Perm(len(faults))
+	traffic := newTraffic(c.random, protection, names, events/len(names))
 	var sent atomic.Int64
 	produced := make(chan error, 1)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer func() { cancel(); <-produced }()
 	go func() {
 		defer close(produced)
-		for _, msg := range traffic {
-			if err := c.send(ctx, msg); err != nil {
+		for burst := range slices.Chunk(traffic, max(20, events/500)) {
+			if err := c.send(ctx, burst...); err != nil {
 				produced <- err
 				return
 			}
-			sent.Add(1)
-			time.Sleep(10 * time.Millisecond) // or all of it came before the second fault
+			sent.Add(int64(len(burst)))
+			time.Sleep(200 * time.Millisecond) // or all of it came before the second fault
 		}
 	}()
-	for i, fault := range order {
+	faults := c.planFaults(events)
+	for i, fault := range faults {
 		c.await("traffic", func() error {
 			if n, want := int(sent.Load()), (i+1)*len(traffic)/(len(faults)+1); n < want {
 				return fmt.Errorf("%d of %d messages are published", n, want)
 			}
 			return nil
 		})
-		faults[fault]()
+		c.awaitProgress((i+1)*events/(len(faults)+1) - maxLag)
+		fault()
 	}
 	c.must(<-produced)
 	c.finish()
+	c.checkSharedRows()
+	if len(c.modes) == 1 {
+		c.checkUsage(c.modes[0])
+	}
+}
+
+const (
+	// maxLag is how many events the workers may be behind when a fault strikes. It spreads the faults of a long run
+	// over all of its work, and still lets those of a short run overlap.
+	maxLag = 1000
+
+	eventsPerFaultCycle = 25_000
+)
+
+// planFaults returns each kind of fault at least once, in random order.
+func (c *chaos) planFaults(events int) []func() {
+	faults := slices.Repeat([]func(){
+		c.killWorker, c.replaceWorker, c.freezeWorker, c.brokerProxy.Cut, c.serverProxy.Cut, c.loseAnswers,
+		c.killBroker, c.killDatabase,
+	}, max(1, events/eventsPerFaultCycle))
+	c.random.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
+	return faults
+}
+
+func (c *chaos) awaitProgress(events int) {
+	c.await("progress", func() error {
+		var done int
+		err := c.db.QueryRowContext(c.Context(), "SELECT SUM(number) FROM entities").Scan(&done)
+		if err == nil && done < events {
+			err = fmt.Errorf("%d of %d events are done", done, events)
+		}
+		return err
+	})
+}
+
+// start starts a worker in the next mode.
+func (c *chaos) start(name string) {
+	c.Mode = c.modes[c.started%len(c.modes)]
+	c.started++
+	c.trial.start(name)
 }
 
 // newTraffic returns the events of each entity, 1 to last. Some come again, some late, some

@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -56,6 +57,7 @@ type trial struct {
 	left      map[string][]string // by entity, the outputs in the order of their first copies
 	failing   map[string]bool     // events whose handler fails at first
 	busy      string              // the worker that has got the last message
+	used      []string            // features that workers have seen in action
 }
 
 func newTrial(t *testing.T, database *testdb.Database, broker brokers.Broker, entities ...string) *trial {
@@ -110,11 +112,18 @@ func (tr *trial) exec(statement string) { tr.Helper(); testdb.Exec(tr, tr.db, st
 // start starts a worker with the trial's settings.
 func (tr *trial) start(name string) *child.Process {
 	tr.Helper()
-	tr.workers[name] = child.Spawn(tr.T, &tr.worker, func(line string) {
+	return tr.startBinary(name, check(os.Executable())(tr))
+}
+
+func (tr *trial) startBinary(name, path string) *child.Process {
+	tr.Helper()
+	tr.workers[name] = child.SpawnBinary(tr.T, path, &tr.worker, func(line string) {
+		tr.mu.Lock()
+		defer tr.mu.Unlock()
 		if strings.HasPrefix(line, got) {
-			tr.mu.Lock()
-			defer tr.mu.Unlock()
 			tr.busy = name
+		} else if feature, ok := strings.CutPrefix(line, uses); ok {
+			tr.used = append(tr.used, feature)
 		}
 	})
 	return tr.workers[name]
@@ -160,21 +169,23 @@ func (tr *trial) publish(messages ...*message.Message) {
 	}
 }
 
-// send publishes a message until the broker has confirmed it.
-func (tr *trial) send(ctx context.Context, msg *message.Message) error {
-	number, err := strconv.Atoi(msg.Metadata.Get("number"))
-	if err != nil {
-		return err
+// send publishes messages until the broker has confirmed them.
+func (tr *trial) send(ctx context.Context, messages ...*message.Message) error {
+	for _, msg := range messages {
+		number, err := strconv.Atoi(msg.Metadata.Get("number"))
+		if err != nil {
+			return err
+		}
+		tr.mu.Lock()
+		entity := msg.Metadata.Get("entity")
+		tr.published[entity] = max(tr.published[entity], number)
+		if msg.Metadata.Get("fails") != "" {
+			tr.failing[msg.Metadata.Get("event_id")] = true
+		}
+		tr.mu.Unlock()
 	}
-	tr.mu.Lock()
-	entity := msg.Metadata.Get("entity")
-	tr.published[entity] = max(tr.published[entity], number)
-	if msg.Metadata.Get("fails") != "" {
-		tr.failing[msg.Metadata.Get("event_id")] = true
-	}
-	tr.mu.Unlock()
 	for {
-		err := tr.publisher.Publish(tr.Topic, msg)
+		err := tr.publisher.Publish(tr.Topic, messages...)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}

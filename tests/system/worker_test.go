@@ -10,6 +10,7 @@ import (
 	"os/signal"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -67,14 +68,20 @@ type worker struct {
 	Broker     brokers.Broker
 	Topic      string
 	Protection protection
+	Mode       mode
+
+	SharedRows  bool  // some events also update a row that all entities share
+	RefuseEvery int64 // every so many publishes fail, which leaves their outputs to the outbox
 
 	// Halt is when the process stops itself by SIGSTOP, once, with the event HaltIn.
 	Halt   moment
 	HaltIn string
 
-	db     *sql.DB
-	report func(line string)
-	halted sync.Once
+	db        *sql.DB
+	report    func(line string)
+	halted    sync.Once
+	publishes atomic.Int64
+	usage     usage
 }
 
 // What it reports, with the event behind it.
@@ -132,7 +139,8 @@ func (w *worker) run(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), w.Protection.options()...))
+		options := append(w.Protection.options(), w.Mode.options()...)
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), options...))
 	}
 	router.AddHandler("effects", w.Topic, subscriber, w.outputs(), haltingPublisher{publisher, w}, w.handle)
 	return router.Run(ctx)
@@ -180,6 +188,9 @@ type haltingPublisher struct {
 }
 
 func (p haltingPublisher) Publish(topic string, messages ...*message.Message) error {
+	if every := p.worker.RefuseEvery; every > 0 && p.worker.publishes.Add(1)%every == 0 {
+		return errPlanned
+	}
 	err := p.Publisher.Publish(topic, messages...)
 	for _, msg := range messages {
 		p.worker.reached(sent, msg.Metadata.Get("event_id"))
@@ -203,6 +214,7 @@ func (w *worker) handle(msg *message.Message) ([]*message.Message, error) {
 		}
 		return returned, tx.Commit()
 	}
+	defer w.usage.observe(middleware.Tx(ctx), w.report)()
 	returned, err := w.write(ctx, middleware.Tx(ctx), msg)
 	if err != nil {
 		return nil, err
@@ -227,6 +239,11 @@ func (w *worker) write(ctx context.Context, tx *sql.Tx, msg *message.Message) ([
 		"INSERT INTO history (entity, place, number, output) SELECT entity, place, number, '" + output.UUID + "' FROM entities WHERE entity = '" + entity + "'",
 	} {
 		if _, err := tx.ExecContext(ctx, statement); err != nil {
+			return nil, err
+		}
+	}
+	if w.SharedRows {
+		if err := updateSharedRow(ctx, tx, entity, msg.Metadata.Get("number")); err != nil {
 			return nil, err
 		}
 	}

@@ -69,14 +69,23 @@ type Process struct {
 // The caller kills it.
 func Spawn(t *testing.T, settings any, listeners ...func(line string)) *Process {
 	t.Helper()
+	self, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return SpawnBinary(t, self, settings, listeners...)
+}
+
+// SpawnBinary is Spawn for another test binary that calls Main.
+func SpawnBinary[S any](t *testing.T, path string, settings S, listeners ...func(line string)) *Process {
+	t.Helper()
 	encoded, err1 := json.Marshal(settings)
-	self, err2 := os.Executable()
-	p := &Process{t: t, cmd: exec.Command(self), grown: make(chan struct{}, 1), ended: make(chan struct{})}
+	p := &Process{t: t, cmd: exec.Command(path), grown: make(chan struct{}, 1), ended: make(chan struct{})}
 	p.cmd.Env = append(os.Environ(), variable+"="+string(encoded))
 	p.cmd.Stderr = &p.stderr
-	stdin, err3 := p.cmd.StdinPipe()
-	stdout, err4 := p.cmd.StdoutPipe()
-	if err := errors.Join(err1, err2, err3, err4, p.cmd.Start()); err != nil {
+	stdin, err2 := p.cmd.StdinPipe()
+	stdout, err3 := p.cmd.StdoutPipe()
+	if err := errors.Join(err1, err2, err3, p.cmd.Start()); err != nil {
 		t.Fatal(err)
 	}
 	p.stdin = stdin
