@@ -85,7 +85,7 @@ sim:
 
 ## compat: the API, the examples and the stored data of earlier versions against today's code (needs the git history)
 compat:
-	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb -- go test -count=1 -parallel 8 ./tests/compat/...
+	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
 ## bench: the speed of protected handlers relative to bare ones, also with RabbitMQ and Kafka, with many keys (BENCH_KEYS), with a transaction open elsewhere
 ## (BENCH_MESSAGES), and at 1 ms more per round trip; that of other libraries; deleting old keys; the choice of a shard; how long people wait when 100,000 messages are held
