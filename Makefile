@@ -92,7 +92,7 @@ compat:
 bench:
 	$(SERVICES) run postgres mariadb amqp kafka -- go test -run '^$$' -bench 'Plugin|Brokers|Others' -benchtime 10x -timeout 30m ./tests/bench
 	$(SERVICES) run postgres -- go test -run '^$$' -bench Tables -benchtime 100x -timeout 30m ./tests/bench
-	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench ManyHeld -benchtime 3x ./deduplicator/operate
+	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'ManyHeld|BlockedBacklog' -benchtime 3x ./deduplicator/operate
 	BENCH_LATENCY=1 $(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin/(pgx|mysql)' -benchtime 5x ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench Retention -benchtime 3x ./tests/bench
 	go test -run '^$$' -bench Routing ./ordering

@@ -216,7 +216,8 @@ func checkStandby(_ context.Context, c *checkup) (found []Finding, _ error) {
 
 func checkWaits(ctx context.Context, c *checkup) (found []Finding, err error) {
 	for _, i := range c.instances {
-		if i.Waiting == "" {
+		shownAsBreaker := i.Breaker.Open && strings.HasSuffix(i.Waiting, ": "+i.Breaker.Cause)
+		if i.Waiting == "" || shownAsBreaker {
 			continue
 		}
 		f := Finding{

@@ -75,8 +75,10 @@ func TestPages(t *testing.T) {
 		{"message", "order-3", func() { p.open(site + "held?handler=billing&entity=order-3"); p.load(click("tbody th a")) }, true},
 		{"preview", "Skip 1 message?", func() { p.load(click("button[value=skip]")) }, false},
 		{"entity", "order-3", func() { p.open(site + "entity?id=order-3") }, true},
+		{"search", "3-paid", func() { p.open(site + "held?find=3-paid") }, false},
 		{"quiet overview", "Nothing is held", func() { p.site = quiet.site; p.open(quiet.site) }, false},
 		{"unknown effect", "order-7", func() { quiet.hold(t); p.open(quiet.site + "message?id=1") }, false},
+		{"paused and failing", "held", func() { quiet.trouble(t); p.open(quiet.site) }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {

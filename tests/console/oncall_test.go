@@ -1,0 +1,81 @@
+package console_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// trouble opens the circuit breaker of billing and pauses mail.
+func (q *quiet) trouble(t *testing.T) {
+	t.Helper()
+	testdb.NoError(t, operate.ChangeHandler(t.Context(), q.store, operate.Pause, "mail", "bob", ""))
+	member := testdb.Must(q.store.Join(t.Context(), "billing", "orders"))(t)
+	t.Cleanup(member.Leave)
+	member.SetBreaker(membership.Breaker{Open: true, Cause: "503 " + hostile, Since: time.Now()})
+	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
+		instances := testdb.Must(q.store.Instances(t.Context()))(t)
+		if slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.Breaker.Open }) {
+			return
+		}
+	}
+	t.Fatal("no heartbeat reports the circuit breaker")
+}
+
+// submit runs a script that leads to another page, and checks a part of that page's text.
+func (p *tab) submit(script, want string) {
+	p.Helper()
+	p.load(func() { p.run(script, nil) })
+	var text string
+	p.run("document.querySelector('main').innerText", &text)
+	if !strings.Contains(text, want) {
+		p.Fatalf("after %s the page lacks %q:\n%s", script, want, text)
+	}
+}
+
+func (p *tab) typeInto(selector, text string) {
+	p.Helper()
+	p.run("document.querySelector(`"+selector+"`).focus()", nil)
+	p.call("Input.insertText", fields{"text": text})
+}
+
+func TestOnCallActions(t *testing.T) {
+	t.Parallel()
+	q := newQuiet(t)
+	p, db := openTab(t, q.site), q.store.Database().DB
+	q.trouble(t)
+	click := func(selector, want string) {
+		t.Helper()
+		p.submit("document.querySelector(`"+selector+"`).click()", want)
+	}
+	const billing = "SELECT COUNT(*) FROM handler_controls WHERE consumer_name = 'billing' AND "
+
+	p.open(q.site)
+	click("button[value=reset-breaker]", "ann reset the circuit breaker of billing")
+	testdb.Want(t, db, 1, billing+"breaker_resets = 1")
+	click("button[value=pause]", "Pause billing?")
+	testdb.Want(t, db, 0, billing+"paused")
+	p.typeInto("textarea", "provider maintenance")
+	click(".confirm button", "ann paused billing: “provider maintenance”")
+	testdb.Want(t, db, 1, billing+"paused")
+	click("button[value=resume]", "ann resumed billing")
+	testdb.Want(t, db, 0, billing+"paused")
+
+	q.hold(t)
+	claim := core.Claim{Handler: "billing", Key: "6"}
+	testdb.Must(q.store.Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t)
+	for key, want := range map[string]string{"6": "billing\tprocessed", "7": "has held it since", "<b>8": "<b>8 is unknown"} {
+		p.typeInto("#find", key)
+		p.submit("document.querySelector('#find').form.requestSubmit()", want)
+	}
+	for _, problem := range p.problems {
+		t.Error(problem)
+	}
+}
