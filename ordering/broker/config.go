@@ -1,0 +1,123 @@
+package broker
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+)
+
+// Config holds the settings that do not depend on the deployment. The zero value can publish but not subscribe.
+type Config struct {
+	// Group is the consumer group: up to 80 ASCII letters, digits, ".", "_" and "-". Every group receives every
+	// message, and the instances of a group share its shards. Leave it empty to publish only.
+	Group string
+
+	// Shards is the number of shards of a topic, up to 256. On RabbitMQ it is rounded up to a power of two. Zero means
+	// 8, or whatever number of partitions an existing Kafka topic has.
+	Shards int
+
+	// Key returns the partition key of a message that is published without [ordering.PartitionKeyMetadata]. If Key is
+	// nil, every message must have that field.
+	Key func(*message.Message) (string, error)
+
+	// Topics maps topics to the groups that read them. Open creates them, so these groups receive everything that is
+	// published afterwards, even before they first subscribe. RabbitMQ keeps a group's messages until they are read:
+	// list only groups that exist.
+	Topics map[string][]string
+
+	// PublishTimeout limits the wait for the broker's confirmation. The default is 30 seconds.
+	PublishTimeout time.Duration
+
+	// HandlerTimeout limits the handling of one message, which is then redelivered. The default is 5 minutes.
+	HandlerTimeout time.Duration
+
+	// CloseTimeout limits the wait for running handlers at shutdown or in a rebalance. The default is 30 seconds.
+	CloseTimeout time.Duration
+
+	// TLS is the base configuration that the URL's TLS parameters are applied to. Open does not modify it. It is an
+	// error to set TLS for a URL without encryption.
+	TLS *tls.Config
+
+	// RabbitMQ adjusts settings that only RabbitMQ has, such as the prefetch. It is not called for a Kafka URL.
+	// Set the group in Group, not here.
+	RabbitMQ func(*amqpshard.Config)
+
+	// Kafka adjusts settings that only Kafka has, such as OAuth. It is not called for a RabbitMQ URL. Append to
+	// Options, which already holds TLS and SASL. Set the group in Group, not here.
+	Kafka func(*kafkashard.Config)
+}
+
+const (
+	maxShards = 256
+
+	// Topic, group and amqpshard's suffixes must fit in the 255 bytes of an AMQP name.
+	maxTopicLength = 160
+	maxGroupLength = 80
+)
+
+// nameSyntax is Kafka's rule for topics, which is the stricter of the two brokers.
+var nameSyntax = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
+
+func (c Config) validate() error {
+	problems := []error{
+		checkTimeout("PublishTimeout", c.PublishTimeout),
+		checkTimeout("HandlerTimeout", c.HandlerTimeout),
+		checkTimeout("CloseTimeout", c.CloseTimeout),
+	}
+	if c.Group != "" {
+		problems = append(problems, checkName("Config.Group", c.Group, maxGroupLength))
+	}
+	if c.Shards < 0 || c.Shards > maxShards {
+		problems = append(problems,
+			invalid(fmt.Sprintf("Config.Shards is %d: use 1 to %d, or 0 for the default", c.Shards, maxShards)))
+	}
+	for _, topic := range slices.Sorted(maps.Keys(c.Topics)) {
+		field := fmt.Sprintf("Config.Topics[%.200q]", topic)
+		problems = append(problems, checkTopic(topic))
+		if len(c.Topics[topic]) == 0 {
+			problems = append(problems, invalid(field+" is empty: list the groups that read the topic"))
+		}
+		for _, group := range c.Topics[topic] {
+			problems = append(problems, checkName("a group in "+field, group, maxGroupLength))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+func checkTimeout(field string, timeout time.Duration) error {
+	if timeout >= 0 {
+		return nil
+	}
+	return invalid(fmt.Sprintf("Config.%s is %s: use a positive duration, or 0 for the default", field, timeout))
+}
+
+func checkTopic(topic string) error {
+	// RabbitMQ reserves the prefix "amq.", which the queues of a topic "amq" would have too.
+	reserved := topic == "." || topic == ".." || topic == "amq" || strings.HasPrefix(topic, "amq.")
+	if reserved {
+		return invalid(fmt.Sprintf("topic %.200q is reserved by Kafka or RabbitMQ: choose another name", topic))
+	}
+	return checkName("topic", topic, maxTopicLength)
+}
+
+func checkName(what, name string, maxLength int) error {
+	if len(name) <= maxLength && nameSyntax.MatchString(name) {
+		return nil
+	}
+	return invalid(fmt.Sprintf(`%s is %.200q: use 1 to %d ASCII letters, digits, ".", "_" and "-"`, what, name, maxLength))
+}
+
+func invalid(problem string) error {
+	return fmt.Errorf("%w: broker: %s", ordering.ErrInvalidOption, problem)
+}

@@ -1,0 +1,161 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+)
+
+const (
+	defaultPublishTimeout = 30 * time.Second
+
+	// The brokers of a cluster learn of a new topic one by one, so the first "unknown topic" is not final.
+	topicLookups     = 5
+	topicLookupPause = 100 * time.Millisecond
+)
+
+type kafka struct{ config kafkashard.Config }
+
+func newKafka(e endpoint, c Config) (backend, error) {
+	config := kafkashard.Config{
+		Brokers: e.hosts, Shards: c.Shards, Key: c.Key,
+		PublishTimeout: c.PublishTimeout, HandlerTimeout: c.HandlerTimeout, CloseTimeout: c.CloseTimeout,
+	}
+	if c.TLS != nil {
+		config.Options = append(config.Options, kgo.DialTLSConfig(c.TLS))
+	}
+	name, err := e.mechanism("plain", "scram-sha-256", "scram-sha-512", "external")
+	if err != nil {
+		return nil, err
+	}
+	if e.user != nil { // With "external" there is none: Kafka takes the identity from the TLS handshake.
+		password, _ := e.user.Password()
+		config.Options = append(config.Options, kgo.SASL(kafkaMechanism(name, e.user.Username(), password)))
+	}
+	if c.Kafka != nil {
+		c.Kafka(&config)
+	}
+	return kafka{config: config}, nil
+}
+
+func kafkaMechanism(name, user, password string) sasl.Mechanism {
+	switch name {
+	case "scram-sha-256":
+		return scram.Auth{User: user, Pass: password}.AsSha256Mechanism()
+	case "scram-sha-512":
+		return scram.Auth{User: user, Pass: password}.AsSha512Mechanism()
+	default:
+		return plain.Auth{User: user, Pass: password}.AsMechanism()
+	}
+}
+
+func (k kafka) newSubscriber(group string, logger watermill.LoggerAdapter) (shardSubscriber, error) {
+	config := k.config
+	config.Group = group
+	return kafkashard.NewSubscriber(config, logger)
+}
+
+func (k kafka) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, error) {
+	publisher, err := kafkashard.NewPublisher(k.config, logger)
+	if err != nil {
+		return nil, err
+	}
+	metadata, err := newMetadataClient(append(slices.Clip(k.config.Options), kgo.SeedBrokers(k.config.Brokers...)))
+	if err != nil {
+		return nil, errors.Join(err, publisher.Close())
+	}
+	timeout := cmp.Or(k.config.PublishTimeout, defaultPublishTimeout)
+	return &kafkaPublisher{Publisher: publisher, metadata: metadata, timeout: timeout}, nil
+}
+
+// newMetadataClient turns the panic of a hook that supports only one client, such as kprom's, into an error.
+func newMetadataClient(options []kgo.Opt) (client *kgo.Client, err error) {
+	defer func() {
+		reason := recover()
+		if reason != nil {
+			err = invalid(fmt.Sprint("Config.Kafka: use only hooks that support several clients: ", reason))
+		}
+	}()
+	return kgo.NewClient(options...)
+}
+
+// kafkaPublisher refuses a topic that does not exist, as RabbitMQ does. On its own, kafkashard would create it.
+type kafkaPublisher struct {
+	*kafkashard.Publisher
+
+	metadata *kgo.Client
+	timeout  time.Duration
+	existing sync.Map // the set of topics that were found
+	closed   atomic.Bool
+}
+
+func (p *kafkaPublisher) Publish(topic string, messages ...*message.Message) error {
+	err := p.requireTopic(context.WithoutCancel(messages[0].Context()), topic)
+	if p.closed.Load() {
+		return ordering.ErrClosed
+	}
+	if err != nil {
+		failed := &ordering.PublishError{Topic: topic, Err: err}
+		for _, msg := range messages {
+			failed.Unsent = append(failed.Unsent, msg.UUID)
+		}
+		return failed
+	}
+	err = p.Publisher.Publish(topic, messages...)
+	if err != nil {
+		p.existing.Delete(topic) // The topic may have been deleted.
+	}
+	return err
+}
+
+func (p *kafkaPublisher) requireTopic(ctx context.Context, topic string) error {
+	_, found := p.existing.Load(topic)
+	if found {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, p.timeout)
+	defer cancel()
+	for range topicLookups {
+		request := kmsg.NewPtrMetadataRequest()
+		request.Topics = []kmsg.MetadataRequestTopic{{Topic: &topic}}
+		response, err := request.RequestWith(ctx, p.metadata)
+		if err != nil {
+			return fmt.Errorf("look up the topic: %w", err)
+		}
+		// Any other error code, such as a missing permission, is left for kafkashard to report.
+		if len(response.Topics) == 1 && response.Topics[0].ErrorCode != kerr.UnknownTopicOrPartition.Code {
+			p.existing.Store(topic, struct{}{})
+			return nil
+		}
+		select {
+		case <-time.After(topicLookupPause):
+		case <-ctx.Done():
+			return ErrUnknownTopic
+		}
+	}
+	return ErrUnknownTopic
+}
+
+func (p *kafkaPublisher) Close() error {
+	if !p.closed.Swap(true) {
+		p.metadata.Close()
+	}
+	return p.Publisher.Close()
+}

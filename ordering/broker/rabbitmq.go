@@ -1,0 +1,84 @@
+package broker
+
+import (
+	"errors"
+	"net/url"
+	"strconv"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+type rabbitMQ struct{ config amqpshard.Config }
+
+func newRabbitMQ(e endpoint, c Config) (backend, error) {
+	config := amqpshard.Config{
+		Shards: roundUpToPowerOfTwo(c.Shards), Key: c.Key, Connection: amqp.Config{TLSClientConfig: c.TLS},
+		PublishTimeout: c.PublishTimeout, HandlerTimeout: c.HandlerTimeout, CloseTimeout: c.CloseTimeout,
+	}
+	mechanism, err := e.mechanism("plain", "external")
+	if err != nil {
+		return nil, err
+	}
+	if mechanism == "external" {
+		config.Connection.SASL = []amqp.Authentication{&amqp.ExternalAuth{}}
+	}
+	tuning := url.Values{}
+	for _, name := range amqpTuningParams {
+		if !e.params.Has(name) {
+			continue
+		}
+		if _, err := strconv.ParseUint(e.params.Get(name), 10, 16); err != nil {
+			return nil, e.invalidParam(name, "use a number from 0 to 65535")
+		}
+		tuning[name] = e.params[name]
+	}
+	for _, host := range e.hosts {
+		node := url.URL{Scheme: e.scheme, User: e.user, Host: host, Path: "/" + e.vhost, RawQuery: tuning.Encode()}
+		config.URLs = append(config.URLs, node.String())
+	}
+	if c.RabbitMQ != nil {
+		c.RabbitMQ(&config)
+	}
+	return rabbitMQ{config: config}, nil
+}
+
+// roundUpToPowerOfTwo keeps 0, which stands for the default.
+func roundUpToPowerOfTwo(n int) int {
+	power := min(n, 1)
+	for power < n {
+		power *= 2
+	}
+	return power
+}
+
+func (r rabbitMQ) newSubscriber(group string, logger watermill.LoggerAdapter) (shardSubscriber, error) {
+	// In queue names a dot separates topic and group. No valid group has a colon, so two groups never collide.
+	config := r.config
+	config.Group = strings.ReplaceAll(group, ".", ":")
+	return amqpshard.NewSubscriber(config, logger)
+}
+
+func (r rabbitMQ) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, error) {
+	publisher, err := amqpshard.NewPublisher(r.config, logger)
+	if err != nil {
+		return nil, err
+	}
+	return rabbitMQPublisher{publisher}, nil
+}
+
+type rabbitMQPublisher struct{ *amqpshard.Publisher }
+
+func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) error {
+	err := p.Publisher.Publish(topic, messages...)
+	var failed *ordering.PublishError
+	if errors.As(err, &failed) && errors.Is(failed.Err, amqpshard.ErrNoGroup) {
+		failed.Err = ErrUnknownTopic
+	}
+	return err
+}

@@ -1,0 +1,173 @@
+package broker
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+const (
+	schemeAMQP  = "amqp"
+	schemeAMQPS = "amqps"
+	schemeKafka = "kafka"
+)
+
+// The query parameters have the names that RabbitMQ's clients use, on both brokers.
+const (
+	paramCAFile     = "cacertfile"
+	paramCertFile   = "certfile"
+	paramKeyFile    = "keyfile"
+	paramServerName = "server_name_indication"
+	paramMechanism  = "auth_mechanism"
+	paramTLS        = "tls"
+)
+
+var (
+	defaultPorts = map[string]string{schemeAMQP: "5672", schemeAMQPS: "5671", schemeKafka: "9092"}
+	tlsParams    = []string{paramCAFile, paramCertFile, paramKeyFile, paramServerName}
+
+	// amqpTuningParams are passed on to the client.
+	amqpTuningParams = []string{"heartbeat", "channel_max"}
+)
+
+// endpoint is a parsed broker URL.
+type endpoint struct {
+	scheme    string
+	user      *url.Userinfo // nil without credentials
+	hosts     []string      // each with a port
+	vhost     string
+	params    url.Values
+	encrypted bool
+}
+
+// parseURL splits the URL itself because net/url does not accept a list of hosts. Its errors quote nothing before the
+// query, and wrap no error of net/url: in a malformed URL, any of that may be part of the password.
+func parseURL(raw string) (endpoint, error) {
+	scheme, rest, found := strings.Cut(strings.TrimSpace(raw), "://")
+	e := endpoint{scheme: strings.ToLower(scheme)}
+	if !found || defaultPorts[e.scheme] == "" {
+		return endpoint{}, invalid("the URL must begin with amqp://, amqps:// or kafka://")
+	}
+	var credentials string
+	at := strings.LastIndexByte(rest, '@')
+	if at >= 0 {
+		credentials, rest = rest[:at], rest[at+1:]
+	}
+	rest, query, _ := strings.Cut(rest, "?")
+	hosts, path, _ := strings.Cut(rest, "/")
+
+	var err error
+	e.user, err = parseCredentials(credentials)
+	if err != nil {
+		return endpoint{}, err
+	}
+	e.hosts, err = parseHosts(hosts, defaultPorts[e.scheme])
+	if err != nil {
+		return endpoint{}, err
+	}
+	e.vhost, err = url.PathUnescape(path)
+	if err != nil || strings.Contains(path+query, "#") {
+		return endpoint{}, invalid(`the URL's path or query is malformed: percent-encode "%" and "#"`)
+	}
+	if e.scheme == schemeKafka && path != "" {
+		return endpoint{}, invalid("a kafka:// URL has no path: pass the topic to Publish and Subscribe")
+	}
+	e.params, err = parseParams(query, e.scheme)
+	if err != nil {
+		return endpoint{}, err
+	}
+	e.encrypted = e.scheme == schemeAMQPS
+	if e.params.Has(paramTLS) {
+		e.encrypted, err = strconv.ParseBool(e.params.Get(paramTLS))
+		if err != nil {
+			return endpoint{}, e.invalidParam(paramTLS, "use true or false")
+		}
+	}
+	return e, nil
+}
+
+func parseCredentials(text string) (user *url.Userinfo, err error) {
+	escapedName, escapedPassword, _ := strings.Cut(text, ":")
+	name, nameErr := url.PathUnescape(escapedName)
+	password, passwordErr := url.PathUnescape(escapedPassword)
+	if nameErr != nil || passwordErr != nil || strings.ContainsAny(text, "/?#") {
+		return nil, invalid(`the URL is ambiguous: percent-encode "/", "?", "#" and "%" in the user and password, ` +
+			`and "@" after the host`)
+	}
+	if text != "" {
+		user = url.UserPassword(name, password)
+	}
+	return user, nil
+}
+
+func parseHosts(list, defaultPort string) ([]string, error) {
+	var hosts []string
+	for i, text := range strings.Split(list, ",") {
+		host, ok := parseHost(strings.TrimSpace(text), defaultPort)
+		if !ok {
+			return nil, invalid(fmt.Sprintf("host %d of the URL is malformed: use host, host:port or [IPv6]:port", i+1))
+		}
+		hosts = append(hosts, host)
+	}
+	return hosts, nil
+}
+
+func parseHost(text, defaultPort string) (address string, ok bool) {
+	parsed, err := url.Parse("//" + text)
+	if err != nil || parsed.Host != text {
+		return "", false
+	}
+	host, port := parsed.Hostname(), cmp.Or(parsed.Port(), defaultPort)
+	isIPv6 := strings.HasPrefix(text, "[") && net.ParseIP(host) != nil
+	number, err := strconv.ParseUint(port, 10, 16)
+	return net.JoinHostPort(host, port), err == nil && number > 0 && (isIPv6 || nameSyntax.MatchString(host))
+}
+
+// parseParams rejects unknown parameters, because a misspelled one could silently turn off encryption.
+func parseParams(query, scheme string) (url.Values, error) {
+	params, err := url.ParseQuery(query)
+	if err != nil {
+		return nil, invalid(`the URL's query is malformed: use percent-encoded name=value pairs joined by "&"`)
+	}
+	specific := amqpTuningParams
+	if scheme == schemeKafka {
+		specific = []string{paramTLS}
+	}
+	known := slices.Concat(specific, tlsParams, []string{paramMechanism})
+	for _, name := range slices.Sorted(maps.Keys(params)) {
+		if !slices.Contains(known, name) {
+			return nil, invalid(fmt.Sprintf("unknown URL parameter %.40q: use %s", name, strings.Join(known, ", ")))
+		}
+		if len(params[name]) > 1 || params.Get(name) == "" {
+			return nil, invalid("URL parameter " + name + " needs exactly one value")
+		}
+	}
+	return params, nil
+}
+
+// mechanism returns the SASL mechanism in lower case, or "" if the URL has neither a mechanism nor credentials.
+func (e endpoint) mechanism(supported ...string) (string, error) {
+	name := strings.ToLower(e.params.Get(paramMechanism))
+	switch {
+	case name == "" && e.user == nil:
+		return "", nil
+	case name == "":
+		return "plain", nil
+	case !slices.Contains(supported, name):
+		return "", e.invalidParam(paramMechanism, "use one of "+strings.Join(supported, ", "))
+	case name == "external" && (!e.encrypted || e.user != nil):
+		return "", e.invalidParam(paramMechanism, "it needs TLS with a client certificate, and no user or password")
+	case name != "external" && e.user == nil:
+		return "", e.invalidParam(paramMechanism, "add user:password@ before the host")
+	}
+	return name, nil
+}
+
+func (e endpoint) invalidParam(name, remedy string) error {
+	return invalid(fmt.Sprintf("URL parameter %s is %.200q: %s", name, e.params.Get(name), remedy))
+}
