@@ -8,6 +8,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"flag"
@@ -58,10 +59,12 @@ type transaction func(ctx context.Context, work func(*sql.Tx) error) error
 func main() {
 	beWorker()
 	var s shop
-	flag.StringVar(&s.Broker, "broker", "", "`address` of a Kafka (127.0.0.1:9092) or RabbitMQ (amqp://guest:guest@127.0.0.1/) instead of the Kafka in this process")
+	flag.StringVar(&s.Broker, "broker", "",
+		"kafka://, amqp:// or amqps:// `URL` of the broker (default $BROKER_URL, or else an in-process Kafka)")
 	flag.StringVar(&s.Database, "db", "", "`DSN` of a PostgreSQL (postgres://…) or MySQL (root@tcp(127.0.0.1:3306)/) instead of SQLite; the databases orders_plain and orders_protected are dropped and created there")
 	flag.BoolVar(&s.Verbose, "v", false, "show what Watermill and the plugin log")
 	flag.Parse()
+	s.Broker = cmp.Or(s.Broker, os.Getenv("BROKER_URL")) // As the flag's default, -help would show the password.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	plain, protected, err := demonstrate(ctx, s)

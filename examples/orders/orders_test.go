@@ -7,6 +7,10 @@ import (
 
 func TestMain(m *testing.M) {
 	beWorker()
+	if os.Getenv(mainVariable) != "" {
+		main()
+		return
+	}
 	os.Exit(m.Run())
 }
 

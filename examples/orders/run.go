@@ -10,14 +10,14 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
 // shop is one run. A process of its own, the worker, has the handlers, so that it can die.
 type shop struct {
 	Name     string // of its topics and its database
 	Plugin   bool
-	Broker   string // address
+	Broker   string // URL
 	Database string // DSN, empty for SQLite
 	Dir      string // for SQLite, and to remember which troubles it had
 	Verbose  bool
@@ -52,17 +52,17 @@ func (s shop) run(ctx context.Context) (d damage, err error) {
 		return d, err
 	}
 	defer db.Close() //nolint:errcheck // it has only read
-	defer s.deleteTopics()
-	for _, h := range s.handlers() { // from now on the broker keeps messages for them
-		subscriber, err := s.subscriber(h)
-		if err != nil {
-			return d, err
-		}
-		if err := subscriber.(message.SubscribeInitializer).SubscribeInitialize(h.from); err != nil {
-			return d, err
-		}
-		_ = subscriber.Close()
+	// Declaring the groups makes the broker keep the messages that are published before the worker subscribes.
+	topics := map[string][]string{}
+	for _, h := range s.handlers() {
+		topics[h.from] = append(topics[h.from], s.group(h))
 	}
+	publisher, _, err := s.connect(broker.Config{Topics: topics})
+	if err != nil {
+		return d, err
+	}
+	defer s.deleteTopics(context.WithoutCancel(ctx))
+	defer publisher.Close() //nolint:errcheck // Everything it published is confirmed.
 
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	ctx, fail := context.WithCancelCause(ctx)
@@ -70,11 +70,6 @@ func (s shop) run(ctx context.Context) (d damage, err error) {
 	go func() { defer close(ended); fail(s.employ(ctx)) }()
 	defer func() { cancel(); <-ended }()
 
-	publisher, err := s.publisher()
-	if err != nil {
-		return d, err
-	}
-	defer publisher.Close() //nolint:errcheck // what it has published is confirmed
 	// Messages come in their order, so what is before an order is done when the order is.
 	for order := 1; order <= orders; order++ {
 		for _, e := range traffic(order) {
@@ -153,9 +148,9 @@ func report(out io.Writer, plain, protected damage) {
 		_, _ = fmt.Fprintf(table, "%s\t%v\t%v\n", what, plain, protected)
 	}
 	line(fmt.Sprintf("%d orders", orders), "plain", "with the plugin")
-	line("lost: goods that never left the stock", plain.lost, protected.lost)
-	line("doubled: goods or invoices that left again", plain.doubled, protected.doubled)
-	line("set back: orders that show an older status", plain.setBack, protected.setBack)
-	line("missing: invoices that were never sent", plain.missing, protected.missing)
+	line("lost updates (stock never deducted)", plain.lost, protected.lost)
+	line("duplicate effects (stock or invoice)", plain.doubled, protected.doubled)
+	line("stale updates (status overwritten)", plain.setBack, protected.setBack)
+	line("lost outputs (invoice never published)", plain.missing, protected.missing)
 	_ = table.Flush()
 }

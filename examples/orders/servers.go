@@ -10,82 +10,79 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/IBM/sarama"
-	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	amqp091 "github.com/rabbitmq/amqp091-go"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 	_ "modernc.org/sqlite"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
 // startBroker starts a Kafka in this process, unless there is another broker.
 func (s *shop) startBroker() (stop func(), err error) {
 	if s.Broker != "" {
+		if !strings.Contains(s.Broker, "://") {
+			s.Broker = "kafka://" + s.Broker
+		}
 		return func() {}, nil
 	}
 	cluster, err := kfake.NewCluster(kfake.NumBrokers(1))
 	if err != nil {
 		return nil, err
 	}
-	s.Broker = cluster.ListenAddrs()[0]
+	s.Broker = "kafka://" + cluster.ListenAddrs()[0]
 	return cluster.Close, nil
 }
 
 // topic returns a name that no other run has.
 func (s shop) topic(name string) string { return filepath.Base(s.Dir) + "-" + s.Name + "-" + name }
 
-func (s shop) isRabbitMQ() bool { return strings.HasPrefix(s.Broker, "amqp") }
+// group returns the handler's consumer group, which no other run has.
+func (s shop) group(h handler) string { return s.topic(h.name) }
 
-func (s shop) rabbitMQ(group string) amqpshard.Config {
-	return amqpshard.Config{URLs: []string{s.Broker}, Group: group, Shards: 1, Key: ordering.FromMetadata("order_id")}
+// connect opens whichever broker the URL names.
+func (s shop) connect(config broker.Config) (*broker.Publisher, *broker.Subscriber, error) {
+	config.Shards, config.Key = 1, ordering.FromMetadata("order_id")
+	// With a static membership, the next worker replaces a crashed one without waiting for its session to expire.
+	config.Kafka = func(c *kafkashard.Config) { c.Options = append(c.Options, kgo.InstanceID("worker")) }
+	return broker.Open(s.Broker, config, s.logger())
 }
 
-func (s shop) publisher() (message.Publisher, error) {
-	if s.isRabbitMQ() {
-		return amqpshard.NewPublisher(s.rabbitMQ(""), s.logger())
-	}
-	return kafkashard.NewPublisher(s.kafka(""), s.logger())
-}
-
-func (s shop) subscriber(h handler) (message.Subscriber, error) {
-	if s.isRabbitMQ() {
-		return amqpshard.NewSubscriber(s.rabbitMQ(h.name), s.logger())
-	}
-	return kafkashard.NewSubscriber(s.kafka(h.name), s.logger())
-}
-
-// kafka returns a configuration with which the next worker takes the dead one's place at once.
-func (s shop) kafka(group string) kafkashard.Config {
-	return kafkashard.Config{
-		Brokers: []string{s.Broker}, Group: s.topic(group), Shards: 1, Key: ordering.FromMetadata("order_id"),
-		Options: []kgo.Opt{kgo.InstanceID("worker")},
+// deleteTopics cleans up after a run, as far as it can. A service has no need for this, so it takes the brokers' own
+// clients, with the connection settings that package broker derives from the URL.
+func (s shop) deleteTopics(ctx context.Context) {
+	publisher, _, err := broker.Open(s.Broker, broker.Config{
+		RabbitMQ: s.deleteQueues,
+		Kafka:    func(c *kafkashard.Config) { s.deleteKafkaTopics(ctx, c) },
+	}, nil)
+	if err == nil {
+		_ = publisher.Close()
 	}
 }
 
-func (s shop) deleteTopics() {
-	if s.isRabbitMQ() {
-		s.deleteQueues()
-		return
-	}
-	admin, err := sarama.NewClusterAdmin([]string{s.Broker}, sarama.NewConfig())
+func (s shop) deleteKafkaTopics(ctx context.Context, config *kafkashard.Config) {
+	client, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(config.Brokers...)}, config.Options...)...)
 	if err != nil {
 		return
 	}
-	defer admin.Close() //nolint:errcheck // nobody minds
-	for _, name := range []string{"orders", "invoices"} {
-		_ = admin.DeleteTopic(s.topic(name))
+	defer client.Close()
+	request := kmsg.NewPtrDeleteTopicsRequest()
+	request.TopicNames = []string{s.topic("orders"), s.topic("invoices")}
+	for _, topic := range request.TopicNames {
+		request.Topics = append(request.Topics, kmsg.DeleteTopicsRequestTopic{Topic: &topic})
 	}
+	_, _ = request.RequestWith(ctx, client)
 }
 
-func (s shop) deleteQueues() {
-	conn, err := amqp091.Dial(s.Broker)
+func (s shop) deleteQueues(config *amqpshard.Config) {
+	conn, err := amqp091.DialConfig(config.URLs[0], config.Connection)
 	if err != nil {
 		return
 	}
@@ -95,7 +92,7 @@ func (s shop) deleteQueues() {
 		return
 	}
 	for _, h := range s.handlers() { // the exchange of a topic goes with its last group
-		group := h.from + "." + h.name
+		group := h.from + "." + s.group(h)
 		_, _ = ch.ExchangeDelete(group, false, false), ch.ExchangeDelete(group+".unrouted.1", false, false)
 		for _, queue := range []string{".000", ".unrouted"} {
 			_, _ = ch.QueueDelete(group+queue, false, false, false)
@@ -161,7 +158,10 @@ func (s shop) openDatabase() (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	return sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(db), loseAnswers())), nil
+	pool := sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(db), loseAnswers()))
+	pool.SetMaxOpenConns(20)
+	pool.SetMaxIdleConns(20)
+	return pool, nil
 }
 
 func (s shop) driver() string {

@@ -12,6 +12,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
 const (
@@ -72,11 +74,7 @@ func (s shop) runHandlers(ctx context.Context) error {
 		}
 	}
 	for _, h := range s.handlers() {
-		subscriber, err := s.subscriber(h)
-		if err != nil {
-			return err
-		}
-		publisher, err := s.publisher()
+		publisher, subscriber, err := s.connect(broker.Config{Group: s.group(h)})
 		if err != nil {
 			return err
 		}

@@ -1,0 +1,43 @@
+package main
+
+import (
+	"os"
+	"os/exec"
+	"regexp"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// mainVariable makes the test binary run as the program.
+const mainVariable = "ORDERS_MAIN"
+
+// reportRow captures the two counts of a row: without and with the plugin.
+var reportRow = regexp.MustCompile(`(?m)\) +(\d+) +(\d+)$`)
+
+func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
+	t.Parallel()
+	for _, server := range []struct{ name, prefix, variable string }{
+		{"rabbitmq", "", "TEST_AMQP4_URL"},
+		{"kafka", "kafka://", "TEST_KAFKA_BROKERS"},
+	} {
+		t.Run(server.name, func(t *testing.T) {
+			t.Parallel()
+			url := server.prefix + testdb.Server(t, server.variable)
+			program := exec.CommandContext(t.Context(), testdb.Must(os.Executable())(t))
+			program.Env = append(os.Environ(), mainVariable+"=1", "BROKER_URL="+url)
+			out, err := program.CombinedOutput()
+			t.Logf("\n%s", out)
+			rows := reportRow.FindAllStringSubmatch(string(out), -1)
+			if err != nil || len(rows) != 4 {
+				t.Fatalf("got %d rows and error %v, want a report with 4 rows", len(rows), err)
+			}
+			for i, row := range rows {
+				// Plain Watermill suffers every kind of damage except the first, lost updates.
+				if row[2] != "0" || (row[1] == "0") != (i == 0) {
+					t.Errorf("row %d: %s without the plugin, %s with it", i+1, row[1], row[2])
+				}
+			}
+		})
+	}
+}
