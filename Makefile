@@ -45,9 +45,10 @@ compile:
 test-library:
 	$(GOTEST) -race -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
 
-# The slowest packages are named first so that they start first.
+# The slowest packages are named first so that they start first. make compat runs tests/compat.
 test-integration:
-	$(GOTEST) -p $(JOBS) ./tests/system ./tests/amqp ./tests/kafka $(filter-out ./...,$(PACKAGES))
+	$(GOTEST) -p $(JOBS) ./tests/system ./tests/amqp ./tests/kafka \
+		$$(go list $(filter-out ./...,$(PACKAGES)) | grep -v /tests/compat)
 
 ## test-long: more of what is random: instances, brokers and databases killed under load (CHAOS_ROUNDS of CHAOS_EVENTS,
 ## CHAOS_SEED; RULES_RUNS of RULES_EVENTS, RULES_SEED; FAILOVER_EVENTS; GALERA_MESSAGES), the code without one of its rules each, the whole model, keys (FUZZ_TIME)
