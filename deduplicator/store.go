@@ -112,6 +112,14 @@ func Retention(d time.Duration, published ...TimeFunc) Option {
 // without them, or if the service may not truncate them: see docs/databases.md.
 func Partitions() Option { return func(c *config) { c.Partitions = true } }
 
+// MaxTransactions limits how many transactions of messages run at once, over all handlers of the store. Further
+// messages wait in the order of their arrival, and a slow handler cannot take all slots from the others.
+//
+// The default, also for 0, is the size of the pool less two connections (less one, below a size of 8), which heartbeats,
+// the outbox and polls for held messages need. For a pool without a size it is two fifths of the connections that the
+// server allows, and at most 128. Set it when more than two instances share a server and their pools have no size.
+func MaxTransactions(n int) Option { return func(c *config) { c.MaxTransactions = n } }
+
 // longest is the longest Retention: the database's times must not overflow.
 const longest = 50 * 365 * 24 * time.Hour
 
@@ -133,6 +141,9 @@ func newConfig(opts []Option) (core.Config, error) {
 	}
 	if c.limited && (c.Retention < time.Hour || c.Retention > longest) {
 		errs = append(errs, fmt.Errorf("Retention: %v must be at least %v and at most %v", c.Retention, time.Hour, longest))
+	}
+	if c.MaxTransactions < 0 {
+		errs = append(errs, fmt.Errorf("MaxTransactions: %d must be positive, or 0 for the default", c.MaxTransactions))
 	}
 	if c.Partitions && !c.limited {
 		errs = append(errs, errors.New("Partitions: it needs a Retention, which says when keys are old"))

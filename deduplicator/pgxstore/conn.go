@@ -26,6 +26,19 @@ func (c connector) Connect(ctx context.Context) (driver.Conn, error) {
 	return &conn{Conn: inner.(*stdlib.Conn), pool: c.pool}, nil //nolint:forcetypeassert // it is documented
 }
 
+func (c connector) Driver() driver.Driver { return poolDriver{c.Connector.Driver(), c.pool} }
+
+// poolDriver tells the store about the pool, whose other users database/sql does not see.
+type poolDriver struct {
+	driver.Driver
+	pool *pgxpool.Pool
+}
+
+func (d poolDriver) PoolUsage() (inUse, size int) {
+	stat := d.pool.Stat()
+	return int(stat.AcquiredConns()), int(stat.MaxConns())
+}
+
 // conn sends BEGIN together with the transaction's first statement, which is the claim. That
 // saves a round trip for each transaction.
 type conn struct {
@@ -33,6 +46,9 @@ type conn struct {
 	pool     *pgxpool.Pool
 	deferred bool // BEGIN is yet to be sent
 }
+
+// PgConn lets the store read what the server has reported about the session.
+func (c *conn) PgConn() *pgconn.PgConn { return c.Conn.Conn().PgConn() }
 
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	if opts != (driver.TxOptions{}) {
@@ -58,6 +74,9 @@ func (c *conn) begin(ctx context.Context) error {
 // beginWith sends BEGIN and a statement together.
 func (c *conn) beginWith(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	c.deferred = false
+	if len(args) == 0 { // It may be several statements, which a batch does not take.
+		return c.Conn.ExecContext(ctx, "begin; "+query, nil)
+	}
 	values := make([]any, len(args))
 	for i, arg := range args {
 		values[i] = arg.Value
@@ -111,7 +130,7 @@ func (t *sqlTx) end(how string) error {
 	switch {
 	case err == nil && tag.String() != how:
 		return pgx.ErrTxCommitRollback
-	case err != nil && conn.PgConn().TxStatus() != 'I':
+	case err != nil && (conn.PgConn().TxStatus() != 'I' || t.ctx.Err() != nil): // Nobody could reset its session.
 		now, cancel := context.WithCancel(context.Background())
 		cancel()
 		_ = conn.Close(now)

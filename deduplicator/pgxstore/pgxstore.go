@@ -24,8 +24,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// Open is [deduplicator.Open] on a pool of pgx. As many messages are handled at once as the pool
-// has connections, and the others wait; what else uses the pool has its share. Closing the pool
+// Open is [deduplicator.Open] on a pool of pgx. The pool's size sets how many messages are handled
+// at once (see [deduplicator.MaxTransactions]); what else uses the pool has its share. Closing the pool
 // ends the store. A transaction takes one round trip less than with database/sql's own connections.
 func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) (*deduplicator.Store, error) {
 	if pool == nil {
@@ -46,18 +46,51 @@ func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) 
 // nil: do not end it. Results are read completely before a method returns, and CopyFrom must not
 // read from the transaction. There are no LargeObjects.
 //
-// It panics if no handler that middleware.Deduplicate protects is running with ctx, or if the
-// store is not one of [Open].
+// It also returns the transaction of [WithTx]. It panics if ctx has no transaction, or if the store is not one of
+// [Open]; [TxFrom] does not.
 func Tx(ctx context.Context) pgx.Tx {
-	sqlTx, ok := sqldb.TxFromContext(ctx)
-	if !ok {
-		panic("pgxstore.Tx: no transaction; the context must be that of a message in a handler that middleware.Deduplicate protects")
-	}
-	t := &tx{sql: sqlTx}
-	if err := t.do(ctx, func(conn *pgx.Conn) error { t.conn = conn; return nil }); err != nil && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) {
-		panic(fmt.Sprintf("pgxstore.Tx: the store must be one of pgxstore.Open: %v", err))
+	t, err := txFrom(ctx)
+	if err != nil {
+		panic("pgxstore.Tx: " + err.Error())
 	}
 	return t
+}
+
+// TxFrom is [Tx] for code that also runs outside a transaction: it reports false if ctx has none, and never panics.
+// If the store is not one of [Open], it returns a transaction whose statements fail, so that the caller does not fall
+// back to its pool and write unprotected.
+func TxFrom(ctx context.Context) (pgx.Tx, bool) {
+	t, _ := txFrom(ctx)
+	return t, t != nil
+}
+
+// WithTx returns a context in which [Tx], [TxFrom] and the publisher of [deduplicator.Outbox.Publisher] use tx. So HTTP
+// handlers and tests can share repositories with message handlers. The caller commits or rolls back tx, and nothing is
+// deduplicated. It hides a transaction that ctx already has, also from middleware.Tx; with a nil tx there is none.
+func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
+	if tx == nil {
+		return context.WithValue(ctx, sqldb.TxKey{}, nil)
+	}
+	return context.WithValue(ctx, sqldb.TxKey{}, transaction{tx})
+}
+
+var errNoTx = errors.New("no transaction; the context must be that of a message in a handler that " +
+	"middleware.Deduplicate protects, or come from pgxstore.WithTx")
+
+func txFrom(ctx context.Context) (pgx.Tx, error) {
+	if given, ok := ctx.Value(sqldb.TxKey{}).(transaction); ok {
+		return given.Tx, nil
+	}
+	sqlTx, ok := sqldb.TxFromContext(ctx)
+	if !ok {
+		return nil, errNoTx
+	}
+	t := &tx{sql: sqlTx}
+	err := t.do(ctx, func(conn *pgx.Conn) error { t.conn = conn; return nil })
+	if err != nil && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) {
+		t.unusable = fmt.Errorf("the store must be one of pgxstore.Open: %w", err)
+	}
+	return t, t.unusable
 }
 
 // Transaction is tx for [deduplicator.Outbox.Publish], in code that is no handler of a Router:

@@ -15,10 +15,15 @@ type tx struct {
 	sql    *sql.Tx
 	conn   *pgx.Conn
 	points int // savepoints so far
+
+	unusable error // The transaction is not on a connection of this package.
 }
 
 // do calls use while nobody else has the connection.
 func (t *tx) do(ctx context.Context, work func(*pgx.Conn) error) (err error) {
+	if t.unusable != nil {
+		return t.unusable
+	}
 	_, failed := t.sql.ExecContext(ctx, "-- pgxstore", use(func(conn *pgx.Conn) { err = work(conn) }))
 	if failed != nil {
 		return failed

@@ -10,6 +10,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -27,6 +28,8 @@ import (
 // about 15 seconds.
 func Test(t *testing.T, db *sql.DB, opts ...deduplicator.Option) {
 	t.Helper()
+	// The promises need two transactions at once, also on a pool of two.
+	opts = append(slices.Clone(opts), deduplicator.MaxTransactions(16))
 	s := &suite{opts: opts}
 	s.store = scratch.Open(t, db, func(_ context.Context, e sqlhook.Event) error {
 		if fault := s.fault.Load(); fault != nil && e.Step == *fault {

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 const (
@@ -104,7 +103,7 @@ func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration)
 	}
 	return s.db.Write(ctx,
 		"UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = "+due+" WHERE id = ?",
-		h.Attempts+1, string(h.Reason), text.Cut(h.Error), causeOf(h), tries, h.ID)
+		h.Attempts+1, string(h.Reason), s.storableText(ctx, h.Error), causeOf(h), tries, h.ID)
 }
 
 // Due returns up to limit held messages of a handler that can be retried now: of each entity only the first. It may

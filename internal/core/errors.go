@@ -3,8 +3,10 @@ package core
 import (
 	"errors"
 
+	"fmt"
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"slices"
+	"strconv"
 )
 
 // Package deduplicator says what they mean.
@@ -44,4 +46,13 @@ func Raised(err, sentinel error) bool {
 		return slices.ContainsFunc(e.Unwrap(), func(part error) bool { return Raised(part, sentinel) })
 	}
 	return false
+}
+
+// quote escapes and truncates a key or name for the text of an error.
+func quote(text string) string {
+	const longest = 100
+	if len(text) <= longest {
+		return strconv.Quote(text)
+	}
+	return fmt.Sprintf("%q... (%d bytes)", text[:longest], len(text))
 }

@@ -5,7 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -18,106 +18,97 @@ var (
 	ErrAlone = errors.New("deduplicator: the message needs a transaction of its own; return this error, and the handler gets it again in one")
 )
 
-// briefly is how long a transaction of a group waits for a lock: PostgreSQL looks for
-// deadlocks only after a second, and a group holds many locks itself.
-const briefly = "30ms"
-
-type groupQueries struct {
-	claim   sqldb.Statement // not on MySQL
-	values  [2]string       // there it is this, with the rows between the two: JSON takes the server a third longer
-	unclaim string
+// groupState is what a store keeps for groups.
+type groupState struct {
+	queries groupQueries
+	newSeal func(*Tx) seal
+	used    handlerSet // handlers that have run a group
+	barred  handlerSet // handlers that have committed one, where the seal cannot prevent it
 }
 
-func newGroupQueries(db *sqldb.Database, server server) groupQueries {
-	rows := db.Dialect.From()
-	if db.Dialect == sqldb.PostgreSQL {
-		rows += ", (SELECT set_config('lock_timeout', '" + briefly + "', true)) AS t"
-	}
-	unclaim := "DELETE FROM {processed_messages} WHERE message_key IN (SELECT r.k FROM " + db.Dialect.From() + ") AND consumer_name = ?"
-	if db.Dialect == sqldb.PostgreSQL { // or it may read the whole table
-		unclaim = sqldb.DeleteFound("{processed_messages}", db.Dialect.Find("tableoid, ctid", "{processed_messages}", "message_key"))
-	}
-	var q groupQueries
-	if db.Dialect == sqldb.MySQL { // see newClaimQueries; a row that is there counts as 2
-		insert := "INSERT INTO {processed_messages} (message_key, fingerprint, processed_at, consumer_name) VALUES "
-		if server.mariaDB {
-			insert = "SET STATEMENT innodb_lock_wait_timeout = 1 FOR " + insert
-		}
-		q.values = [2]string{db.Bind(insert), " ON DUPLICATE KEY UPDATE processed_at = processed_at + INTERVAL 1 SECOND"}
-		unclaim = "DELETE p FROM " + db.Dialect.From() + " STRAIGHT_JOIN {processed_messages} p ON p.message_key = r.k AND p.consumer_name = ?"
-	} else {
-		q.claim.Text = db.Bind("INSERT INTO {processed_messages} (consumer_name, message_key, fingerprint, processed_at) SELECT ?, r.k, r.b, " + db.Dialect.Now() + " FROM " + rows +
-			" WHERE true" + server.skipKnown())
-	}
-	q.unclaim = db.Bind(unclaim)
-	return q
+// handlerSet is a set of handler names that is safe for concurrent use.
+type handlerSet struct{ names sync.Map }
+
+func (h *handlerSet) add(name string) { h.names.LoadOrStore(name, true) }
+
+func (h *handlerSet) has(name string) bool {
+	_, found := h.names.Load(name)
+	return found
 }
 
-// ProcessGroup is [Store.Process] for several messages with different keys, in one
-// transaction: all have their effect, or none. Work returns how many of them it has begun,
-// from the first on. The others are left as if they had never come.
+// ProcessGroup is [Store.Process] for several messages of one handler with different keys, in one sealed transaction:
+// all have their effect, or none. Work returns how many of them it has begun, from the first on, also with an error.
+// The others are left as if they had never come.
 //
-// It returns [ErrRecorded] if a claim was recorded before, and runs nothing again. After any
-// error process the messages one by one, which also finds out what became of a commit whose
-// answer was lost. Only after [ErrTxEnded] those that had begun must not be processed again: a
-// handler has committed their claims, or ignored an error that undid a part, as a deadlock on MySQL.
+// It retries nothing, and returns [ErrRecorded] if a claim was recorded before. After an error nothing is durable, or
+// the response to the commit was lost: process the messages again in smaller batches, which finds that out.
+//
+// The exception is a raised [ErrTxEnded], where the database allows no complete seal. Then the messages that had begun
+// may have had their effect and must not run again; with [ErrRolledBack] that goes only for the last handler call.
 func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *Tx) (begun int, err error)) error {
-	sqlTx, end, err := s.begin(ctx)
+	handler := claims[0].Handler
+	release, err := s.limiter.acquire(ctx, handler)
 	if err != nil {
 		return err
 	}
-	defer func() { end() }()
-	defer sqlTx.Rollback() //nolint:errcheck // after Commit it does nothing
-	wait, cancel := s.bound(ctx)
-	result, err := s.claimAll(wait, sqlTx, claims)
-	cancel()
-	if err != nil {
-		return s.unavailable(ctx, err)
+	defer release()
+	if s.groups.barred.has(handler) {
+		return ErrAlone
 	}
-	if n, err := result.RowsAffected(); err != nil || n != int64(len(claims)) {
-		return errors.Join(ErrRecorded, err)
-	}
-	for _, c := range claims {
-		if err := s.CheckAge(c.Published); err != nil {
+	s.groups.used.add(handler)
+
+	tx := &Tx{store: s, claim: claims[0], shared: true}
+	tx.session = &sealedSession{tx: tx, seal: s.groups.newSeal(tx)}
+	var rest []Claim // of the messages that did not begin
+	claim := func(ctx context.Context) error { return tx.claimAll(ctx, claims) }
+	err = tx.run(ctx, claim, func(ctx context.Context) error {
+		begun, err := work(tx)
+		rest = claims[begun:]
+		if err != nil {
 			return err
 		}
+		return tx.finishGroup(ctx, rest)
+	})
+	sqldb.LeaveReadOnly(ctx, s.db.DB, err)
+	if err == nil || !tx.committedEarly {
+		return err
 	}
-	tx := &Tx{Tx: sqlTx, store: s, claim: claims[0], group: new(atomic.Bool)}
-	begun, err := work(tx)
-	if err == nil && tx.group.Load() {
-		err = ErrAlone
+	if !Raised(err, ErrTxEnded) { // The commit of the remainder has failed.
+		err = fmt.Errorf("%w: %w", ErrTxEnded, err)
 	}
-	rest := claims[begun:]
-	if err == nil && s.db.Dialect != sqldb.PostgreSQL {
-		var ended bool
-		if ended, err = s.ended(ctx, sqlTx); ended && !s.kept(ctx, sqlTx, claims...) { // as they are if a handler has committed
-			return fmt.Errorf("%w: a handler has ignored an error that undid a part of the group", ErrTxEnded)
-		}
-	}
-	if err == nil && len(rest) > 0 {
-		err = s.unclaim(ctx, sqlTx, rest)
-	}
-	if err == nil && ctx.Err() != nil {
-		return ctx.Err()
-	}
-	if err != nil {
-		err = s.undo(ctx, sqlTx, err, claims...)
-	} else if err = commit(sqlTx, &end); errors.Is(err, sql.ErrTxDone) && ctx.Err() == nil && s.kept(ctx, nil, claims...) {
-		err = ErrTxEnded
-	}
-	if Raised(err, ErrTxEnded) && len(rest) > 0 {
+	if len(rest) > 0 {
 		err = errors.Join(err, s.takeBack(ctx, rest, tx.ifEnded))
 	}
 	return err
 }
 
-// IfEnded sets what corrects, in another transaction, what this one has written for messages
-// that had no turn. It is needed if a handler commits.
-func (tx *Tx) IfEnded(correct func(ctx context.Context, tx *sql.Tx) error) { tx.ifEnded = correct }
+// finishGroup follows work that succeeded. It withdraws the claims of the messages that did not begin.
+func (tx *Tx) finishGroup(ctx context.Context, rest []Claim) error {
+	if tx.wantsAlone.Load() {
+		return ErrAlone
+	}
+	if len(rest) == 0 {
+		return nil
+	}
+	if err := tx.Restore(ctx); err != nil {
+		return err
+	}
+	return tx.store.unclaim(ctx, tx.Tx, rest)
+}
 
-// takeBack undoes what a handler has committed for messages that had no turn.
+// noteEarlyCommit records that a handler has committed its group. It gets no more groups, since a crash right after
+// such a commit would lose the messages that have not run yet.
+func (tx *Tx) noteEarlyCommit() {
+	tx.committedEarly = true
+	tx.store.groups.barred.add(tx.claim.Handler)
+	tx.store.Warn(fmt.Sprintf("handler %s committed the transaction of a group, which this database cannot prevent; "+
+		"its messages now run one at a time. Remove the commit, DDL or procedure call, or call deduplicator.Alone before it",
+		quote(tx.claim.Handler)))
+}
+
+// takeBack undoes what a handler has committed for messages that did not begin.
 func (s *Store) takeBack(ctx context.Context, claims []Claim, correct func(context.Context, *sql.Tx) error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute) // or they would be taken for copies
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute) // Otherwise they would pass for duplicates.
 	defer cancel()
 	for pauses := sqldb.Pauses(); ; {
 		err := sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
@@ -130,65 +121,4 @@ func (s *Store) takeBack(ctx context.Context, claims []Claim, correct func(conte
 			return err
 		}
 	}
-}
-
-func (s *Store) claimAll(ctx context.Context, tx *sql.Tx, claims []Claim) (sql.Result, error) {
-	handler, rows := sqldb.EncodeKey(claims[0].Handler), rowsOf(claims)
-	if s.db.Dialect == sqldb.MySQL {
-		return tx.ExecContext(ctx, s.groups.values[0]+sqldb.Values(rows, s.db.Dialect.Now(), handler)+s.groups.values[1])
-	}
-	return s.groups.claim.ExecTx(ctx, tx, handler, s.db.Dialect.Rows(rows))
-}
-
-// unclaim deletes claims of messages that had no effect.
-func (s *Store) unclaim(ctx context.Context, tx *sql.Tx, claims []Claim) error {
-	_, err := tx.ExecContext(ctx, s.groups.unclaim, s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
-	return err
-}
-
-func rowsOf(claims []Claim) []sqldb.Row {
-	rows := make([]sqldb.Row, len(claims))
-	for i, c := range claims {
-		rows[i] = sqldb.Row{Key: sqldb.EncodeKey(c.Key), Bytes: c.Fingerprint}
-	}
-	return rows
-}
-
-// Recorded reports for each claim of a handler whether it is recorded, with the same content.
-func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
-	stored := map[string][]byte{}
-	rows, err := s.db.QueryContext(ctx, s.db.Bind(s.db.Dialect.Find("message_key, fingerprint", "{processed_messages}", "message_key")), s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
-	if err != nil {
-		return nil, err
-	}
-	defer rows.Close() //nolint:errcheck // rows.Err has the error of reading
-	for rows.Next() {
-		var key string
-		var fingerprint []byte
-		if err := rows.Scan(&key, &fingerprint); err != nil {
-			return nil, err
-		}
-		stored[key] = fingerprint
-	}
-	recorded := make([]bool, len(claims))
-	for i, c := range claims {
-		fingerprint, known := stored[sqldb.EncodeKey(c.Key)]
-		recorded[i] = known && c.matches(fingerprint)
-	}
-	return recorded, rows.Err()
-}
-
-// Alone is deduplicator.Alone.
-func Alone(ctx context.Context) error {
-	c, ok := ctx.Value(claimKey{}).(*txContext)
-	if !ok || c.tx.group == nil {
-		return nil
-	}
-	c.tx.group.Store(true)
-	return ErrAlone
-}
-
-// Context returns ctx with the transaction, for the handler of one of its messages.
-func (tx *Tx) Context(ctx context.Context, claim *Claim) context.Context {
-	return &txContext{ctx, tx, claim}
 }

@@ -100,26 +100,29 @@ func OwnKey(msg *message.Message) string {
 // returns the errors of [Store.Process].
 func (s *Store) Hold(ctx context.Context, claim Claim, h Held, pause time.Duration) error {
 	claim.anyAge = true
-	_, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error { return tx.hold(ctx, h, pause) })
-	return err
+	h.Error = s.storableText(ctx, h.Error)
+	row := s.newHeldRow(ctx, h)
+	return s.withinSizeLimit(ctx, row, func() error {
+		_, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error { return tx.hold(ctx, h, row, pause) })
+		return err
+	})
 }
 
-func (tx *Tx) hold(ctx context.Context, h Held, pause time.Duration) error {
-	if h.Key != "" { // what had recorded it may be undone, and a copy would have another effect
-		if _, err := tx.store.insert(ctx, tx.Tx, Claim{Handler: tx.claim.Handler, Key: h.Key}); err != nil {
+func (tx *Tx) hold(ctx context.Context, h Held, row heldRow, pause time.Duration) error {
+	if row.key != "" { // what had recorded it may be undone, and a copy would have another effect
+		if _, err := tx.insert(ctx, Claim{Handler: tx.claim.Handler, Key: row.key}); err != nil {
 			return err
 		}
 	}
 	due := tx.store.dueAt(h.Reason, pause)
-	uuid, metadata, payload := encode(h.Message.UUID, h.Message.Metadata, h.Message.Payload)
 	var tries []byte
 	if h.Reason != Behind && h.Reason != Missing { // otherwise it was not its turn
 		tries = tx.store.failed(&h, 0)
 	}
 	_, err := tx.ExecContext(ctx, tx.store.db.Bind("INSERT INTO {held_messages} (consumer_name, message_key, entity, position, reason, error, attempts, held_at, due_at,"+
 		" topic, uuid, metadata, payload, cause, tries) VALUES (?, ?, ?, ?, ?, ?, ?, "+tx.store.db.Dialect.Now()+", "+due+", ?, ?, ?, ?, ?, ?)"),
-		sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(cmp.Or(h.Key, tx.claim.Key)), sqldb.EncodeKey(h.Entity), h.Position, string(h.Reason), text.Cut(h.Error), h.Attempts,
-		h.Topic, uuid, metadata, payload, causeOf(h), tries)
+		sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(cmp.Or(row.key, tx.claim.Key)), row.entity, h.Position,
+		string(h.Reason), h.Error, h.Attempts, row.topic, row.uuid, row.metadata, row.payload, causeOf(h), tries)
 	return err
 }
 

@@ -31,6 +31,7 @@ func (s *Store) newRegistry() *membership.Registry {
 
 // Join registers this process as an instance of handler until Leave. It returns [ErrHandlerTaken] or [ErrUnavailable].
 func (s *Store) Join(ctx context.Context, handler, topic string) (*Member, error) {
+	s.limiter.register(handler)
 	return s.registry.Join(ctx, handler, topic)
 }
 

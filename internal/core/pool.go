@@ -1,5 +1,11 @@
 package core
 
+import (
+	"context"
+	"fmt"
+	"time"
+)
+
 const (
 	// sqliteTransactions is the default limit on SQLite, where all but one transaction wait for the write lock.
 	sqliteTransactions = 40
@@ -33,4 +39,44 @@ func defaultTransactions(pool, server int) int {
 		spare = 1
 	}
 	return max(1, pool-spare)
+}
+
+// poolTimeout is how long a transaction that has a slot waits for a connection.
+const poolTimeout = 30 * time.Second
+
+// poolPatience is how long it waits before it warns of an exhausted pool.
+const poolPatience = 3 * time.Second
+
+// awaitConnection calls connect, and cancel if that takes too long.
+func (s *Store) awaitConnection(cancel context.CancelFunc, connect func() error) error {
+	warning := time.AfterFunc(poolPatience, s.checkPool)
+	defer warning.Stop()
+	timeout := time.AfterFunc(poolTimeout, cancel)
+	err := connect()
+	if !timeout.Stop() {
+		inUse, size := s.poolUsage()
+		return fmt.Errorf("no connection was free within %v; %d of %d are in use", poolTimeout, inUse, size)
+	}
+	return err
+}
+
+// checkPool warns if the pool is exhausted although the store's transactions alone cannot exhaust it.
+func (s *Store) checkPool() {
+	inUse, size := s.poolUsage()
+	if size == 0 || inUse < size || s.MaxTransactions() > size {
+		return
+	}
+	s.Warn(fmt.Sprintf("the connection pool is exhausted: all %d connections are in use and messages wait for one. "+
+		"Other code may hold them, such as watermill-sql, which keeps one for each subscription; "+
+		"enlarge the pool (SetMaxOpenConns, pool_max_conns) or give the store its own", size))
+}
+
+// poolUsage returns how many connections are in use, and how many the pool allows.
+func (s *Store) poolUsage() (inUse, size int) {
+	// Package pgxstore has a pool below database/sql, which other code uses directly.
+	if inner, ok := s.db.Driver().(interface{ PoolUsage() (inUse, size int) }); ok {
+		return inner.PoolUsage()
+	}
+	stats := s.db.Stats()
+	return stats.InUse, stats.MaxOpenConnections
 }

@@ -16,11 +16,13 @@ import (
 // server is what the store knows of the database's settings.
 type server struct {
 	mariaDB  bool
+	galera   bool
 	readOnly bool
 	ring     bool   // processed_messages has this module's partitions
 	level    string // of transactions that don't say one, in small letters
 
 	role           string // that connections to PostgreSQL have taken; "none" for that of the login
+	narrowEncoding bool   // PostgreSQL's encoding is not UTF-8
 	maxConnections int    // that the server allows this user; 0 on SQLite
 
 	// lockWait is how long its connections let a statement wait for a lock; 0 is without end.
@@ -84,8 +86,9 @@ func ask(ctx context.Context, db *sqldb.Database) (s server, err error) {
 	case sqldb.PostgreSQL:
 		var wait int64
 		err = db.QueryRowContext(ctx, "SELECT current_setting('default_transaction_isolation'), current_setting('transaction_read_only')::bool, "+
-			"current_setting('role'), "+postgresMaxConnections+", setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").
-			Scan(&s.level, &s.readOnly, &s.role, &s.maxConnections, &wait)
+			"current_setting('role'), current_setting('server_encoding') <> 'UTF8', "+
+			postgresMaxConnections+", setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").
+			Scan(&s.level, &s.readOnly, &s.role, &s.narrowEncoding, &s.maxConnections, &wait)
 		s.lockWait = time.Duration(wait) * time.Millisecond
 	case sqldb.MySQL:
 		// Some names are MariaDB's, some those of MySQL 8, and some of both.
@@ -104,7 +107,8 @@ func ask(ctx context.Context, db *sqldb.Database) (s server, err error) {
 		for _, name := range []string{"read_only", "tx_read_only", "transaction_read_only"} {
 			s.readOnly = s.readOnly || cmp.Or(found[name], "OFF") != "OFF" // MariaDB 12 has more values than ON
 		}
-		if found["wsrep_on"] == "ON" {
+		s.galera = found["wsrep_on"] == "ON"
+		if s.galera {
 			if err := sqldb.CheckGalera(ctx, db.DB); err != nil {
 				return s, err
 			}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -23,9 +24,13 @@ type Store struct {
 	server server
 	schema schemaState
 	claims claimQueries
-	groups groupQueries
+	groups groupState
 	clock  atomic.Int64 // nanoseconds by which the database's clock is ahead of this process's
 	host   string       // name of this process's machine
+
+	limiter      *limiter
+	lastTag      atomic.Int64 // see tag.go
+	restoresRole atomic.Bool  // see Tx.Restore
 
 	controls controlsCache
 
@@ -64,6 +69,8 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	}
 	s := &Store{db: &sqldb.Database{DB: db, Prefix: cfg.Prefix}, config: cfg}
 	s.controls.lock = make(chan struct{}, 1)
+	s.limiter = newLimiter(s.MaxTransactions)
+	s.lastTag.Store(rand.Int64N(tagCount)) //nolint:gosec // It is no secret.
 	s.host, _ = os.Hostname()
 	s.registry = s.newRegistry()
 	var err error
@@ -84,9 +91,13 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	if err := s.findRing(ctx); err != nil {
 		return nil, err
 	}
-	s.claims = newClaimQueries(s.db, s.server, s.config.Isolation)
-	s.groups = newGroupQueries(s.db, s.server)
-	if err := sqldb.Prepare(ctx, db, s.db.Dialect, &s.claims.insert, &s.groups.claim); err != nil {
+	s.claims = newClaimQueries(s.db, s.server)
+	s.groups.queries = newGroupQueries(s.db, s.server)
+	s.groups.newSeal, err = s.chooseSeal(ctx)
+	if err != nil {
+		return nil, unusable(err)
+	}
+	if err := sqldb.Prepare(ctx, db, s.db.Dialect, &s.claims.insert, &s.groups.queries.claim); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 	s.outputs, err = s.openOutputs(ctx)

@@ -14,10 +14,21 @@ const (
 	noPayload = "\x00nil"  // the payload is nil: on Kafka that is a tombstone, and an empty one is not
 )
 
+// maxUUIDColumn is how many bytes the uuid columns take on MySQL.
+const maxUUIDColumn = 1<<16 - 1
+
+// WithRawUUID returns a copy of fields that carries a UUID which its column cannot store. [DecodeMessage] restores it.
+func WithRawUUID(fields message.Metadata, id string) message.Metadata {
+	all := message.Metadata{}
+	maps.Copy(all, fields)
+	all[rawUUID] = id
+	return all
+}
+
 // EncodeMessage returns a message as it is stored. All its bytes come back.
 func EncodeMessage(id string, fields message.Metadata, payload message.Payload) (uuid string, metadata, content []byte) {
 	own := message.Metadata{}
-	if !utf8.ValidString(id) || strings.ContainsRune(id, 0) {
+	if len(id) > maxUUIDColumn || !utf8.ValidString(id) || strings.ContainsRune(id, 0) {
 		own[rawUUID], id = id, ""
 	}
 	if payload == nil {

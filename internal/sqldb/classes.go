@@ -38,3 +38,28 @@ func mysqlState(err error) string {
 	state, _ := reflect.TypeAssert[[5]byte](field)
 	return string(state[:])
 }
+
+// Unstorable reports whether the database refused a value for its encoding or size.
+func Unstorable(err error) bool {
+	return walk(err, func(state string, number uint16, code int) bool {
+		switch state {
+		case "22001", "22021", "22P05": // string_data_right_truncation, character_not_in_repertoire, untranslatable_character
+			return true
+		}
+		switch number {
+		case 1153, 1300, 1406: // ER_NET_PACKET_TOO_LARGE, ER_INVALID_CHARACTER_STRING, ER_DATA_TOO_LONG
+			return true
+		}
+		return code == sqliteTooBig
+	})
+}
+
+// NoCursor reports whether PostgreSQL did not find a cursor.
+func NoCursor(err error) bool {
+	return walk(err, func(state string, _ uint16, _ int) bool { return state == "34000" }) // invalid_cursor_name
+}
+
+// NoSavepoint reports whether MySQL did not find a savepoint.
+func NoSavepoint(err error) bool {
+	return walk(err, func(_ string, number uint16, _ int) bool { return number == 1305 }) // ER_SP_DOES_NOT_EXIST
+}

@@ -1,0 +1,120 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"strconv"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// groupLockTimeout is how long the transaction of a group waits for a lock: PostgreSQL looks for deadlocks only after
+// a second, and a group holds many locks itself.
+const groupLockTimeout = "30ms"
+
+type groupQueries struct {
+	claim   sqldb.Statement // not on MySQL
+	insert  string          // on MySQL, before a list of values, which the server reads faster than JSON
+	unclaim string
+}
+
+func newGroupQueries(db *sqldb.Database, server server) groupQueries {
+	const into = "INSERT INTO {processed_messages} "
+	rows := db.Dialect.From()
+	unclaim := "DELETE FROM {processed_messages} WHERE message_key IN (SELECT r.k FROM " + rows + ") AND consumer_name = ?"
+	switch db.Dialect {
+	case sqldb.MySQL:
+		insert := into + "(message_key, fingerprint, processed_at, consumer_name) VALUES "
+		if server.mariaDB {
+			insert = "SET STATEMENT innodb_lock_wait_timeout = 1 FOR " + insert
+		}
+		unclaim = "DELETE p FROM " + rows +
+			" STRAIGHT_JOIN {processed_messages} p ON p.message_key = r.k AND p.consumer_name = ?"
+		return groupQueries{insert: db.Bind(insert), unclaim: db.Bind(unclaim)}
+	case sqldb.PostgreSQL:
+		rows += ", (SELECT set_config('lock_timeout', '" + groupLockTimeout + "', true)) AS t"
+		// A plain DELETE may read the whole table.
+		found := db.Dialect.Find("tableoid, ctid", "{processed_messages}", "message_key")
+		unclaim = sqldb.DeleteFound("{processed_messages}", found)
+	case sqldb.SQLite:
+	}
+	claim := into + "(consumer_name, message_key, fingerprint, processed_at)" +
+		" SELECT ?, r.k, r.b, " + db.Dialect.Now() + " FROM " + rows + " WHERE true" + server.skipKnown()
+	return groupQueries{claim: sqldb.Statement{Text: db.Bind(claim)}, unclaim: db.Bind(unclaim)}
+}
+
+// claimAll records the claims of a group in one statement, or returns ErrRecorded.
+func (tx *Tx) claimAll(ctx context.Context, claims []Claim) error {
+	inserted, err := rowsAffected(tx.insertAll(ctx, claims))
+	if err != nil {
+		return tx.store.unavailable(ctx, err)
+	}
+	if inserted != int64(len(claims)) {
+		return ErrRecorded
+	}
+	for _, claim := range claims {
+		if err := tx.store.CheckAge(claim.Published); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (tx *Tx) insertAll(ctx context.Context, claims []Claim) (sql.Result, error) {
+	ctx, cancel := tx.store.bound(ctx)
+	defer cancel()
+	dialect, queries := tx.store.db.Dialect, &tx.store.groups.queries
+	handler, rows := sqldb.EncodeKey(claims[0].Handler), rowsOf(claims)
+	if dialect == sqldb.MySQL {
+		now := taggedNow(strconv.FormatInt(tx.tag, 10))
+		return tx.ExecContext(ctx, queries.insert+sqldb.Values(rows, now, handler)+countKnown)
+	}
+	return queries.claim.ExecTx(ctx, tx.Tx, handler, dialect.Rows(rows))
+}
+
+func rowsAffected(result sql.Result, err error) (int64, error) {
+	if err != nil {
+		return 0, err
+	}
+	return result.RowsAffected()
+}
+
+// unclaim deletes claims of messages that had no effect.
+func (s *Store) unclaim(ctx context.Context, tx *sql.Tx, claims []Claim) error {
+	_, err := tx.ExecContext(ctx, s.groups.queries.unclaim,
+		s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
+	return err
+}
+
+func rowsOf(claims []Claim) []sqldb.Row {
+	rows := make([]sqldb.Row, len(claims))
+	for i, c := range claims {
+		rows[i] = sqldb.Row{Key: sqldb.EncodeKey(c.Key), Bytes: c.Fingerprint}
+	}
+	return rows
+}
+
+// Recorded reports for each claim of a handler whether it is recorded, with the same content.
+func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
+	stored := map[string][]byte{}
+	query := s.db.Bind(s.db.Dialect.Find("message_key, fingerprint", "{processed_messages}", "message_key"))
+	rows, err := s.db.QueryContext(ctx, query, s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close() //nolint:errcheck // rows.Err has the error of reading
+	for rows.Next() {
+		var key string
+		var fingerprint []byte
+		if err := rows.Scan(&key, &fingerprint); err != nil {
+			return nil, err
+		}
+		stored[key] = fingerprint
+	}
+	recorded := make([]bool, len(claims))
+	for i, c := range claims {
+		fingerprint, known := stored[sqldb.EncodeKey(c.Key)]
+		recorded[i] = known && c.matches(fingerprint)
+	}
+	return recorded, rows.Err()
+}

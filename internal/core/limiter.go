@@ -1,0 +1,144 @@
+package core
+
+import (
+	"container/list"
+	"context"
+	"sync"
+)
+
+// limiter bounds the transactions of a store. The waiters of one handler are served in order of arrival. Between
+// handlers, a free slot goes to the one that has the fewest, and some slots are kept for those that have none. So a
+// slow handler with a long queue does not stop the others.
+type limiter struct {
+	limit func() int
+
+	mu       sync.Mutex
+	handlers map[string]*handlerSlots
+	queued   map[*handlerSlots]struct{} // those with waiters
+	running  int                        // slots in use
+	active   int                        // handlers that have one
+	arrivals uint64
+}
+
+type handlerSlots struct {
+	running int
+	waiters list.List // of *slotRequest
+}
+
+type slotRequest struct {
+	arrival uint64
+	granted chan struct{}
+	place   *list.Element // in the queue; nil once it is granted
+}
+
+func newLimiter(limit func() int) *limiter {
+	return &limiter{limit: limit, handlers: map[string]*handlerSlots{}, queued: map[*handlerSlots]struct{}{}}
+}
+
+// register announces a handler, so that a slot is kept for its first message.
+func (l *limiter) register(handler string) *handlerSlots {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	slots := l.handlers[handler]
+	if slots == nil {
+		slots = &handlerSlots{}
+		l.handlers[handler] = slots
+	}
+	return slots
+}
+
+// acquire waits for a slot. The slot is freed by release or when ctx ends, which also ends the transaction.
+func (l *limiter) acquire(ctx context.Context, handler string) (release func(), err error) {
+	slots := l.register(handler)
+	request := l.enqueue(slots)
+	select {
+	case <-request.granted:
+	case <-ctx.Done():
+		l.leave(slots, request)
+		return nil, ctx.Err()
+	}
+	stop := context.AfterFunc(ctx, func() { l.leave(slots, request) })
+	return func() {
+		if stop() {
+			l.leave(slots, request)
+		}
+	}, nil
+}
+
+func (l *limiter) enqueue(slots *handlerSlots) *slotRequest {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.arrivals++
+	request := &slotRequest{arrival: l.arrivals, granted: make(chan struct{})}
+	request.place = slots.waiters.PushBack(request)
+	l.queued[slots] = struct{}{}
+	l.grant()
+	return request
+}
+
+// leave withdraws a request, or frees its slot if it has one.
+func (l *limiter) leave(slots *handlerSlots, request *slotRequest) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if request.place != nil {
+		l.dequeue(slots, request)
+		return
+	}
+	l.running--
+	slots.running--
+	if slots.running == 0 {
+		l.active--
+	}
+	l.grant()
+}
+
+func (l *limiter) dequeue(slots *handlerSlots, request *slotRequest) {
+	slots.waiters.Remove(request.place)
+	request.place = nil
+	if slots.waiters.Len() == 0 {
+		delete(l.queued, slots)
+	}
+}
+
+// grant hands out the free slots.
+func (l *limiter) grant() {
+	for len(l.queued) > 0 {
+		limit := l.limit()
+		if l.running >= limit {
+			return
+		}
+		slots := l.next()
+		// Each idle handler has a slot kept for it, up to an eighth of all slots.
+		reserved := min(len(l.handlers)-l.active, max(1, limit/8))
+		if slots.running > 0 && l.running >= limit-reserved {
+			return
+		}
+		if slots.running == 0 {
+			l.active++
+		}
+		l.running++
+		slots.running++
+		request := slots.first()
+		l.dequeue(slots, request)
+		close(request.granted)
+	}
+}
+
+// next returns the waiting handler with the fewest slots, and among equals the one that has waited longest.
+func (l *limiter) next() *handlerSlots {
+	var best *handlerSlots
+	for slots := range l.queued {
+		switch {
+		case best == nil, slots.running < best.running:
+			best = slots
+		case slots.running == best.running && slots.first().arrival < best.first().arrival:
+			best = slots
+		}
+	}
+	return best
+}
+
+func (h *handlerSlots) first() *slotRequest {
+	request, _ := h.waiters.Front().Value.(*slotRequest)
+	return request
+}

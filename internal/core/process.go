@@ -1,0 +1,121 @@
+package core
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// txRetries is how often work runs again after a deadlock or serialization failure.
+	txRetries = 10
+
+	// recheckTimeout bounds the question whether a commit took place, beyond the claim timeout.
+	recheckTimeout = 5 * time.Second
+)
+
+var (
+	// errNotCommitted is about a commit that certainly did not take place. No error tells for sure who is to
+	// blame: a connection also ends because a handler is slow, or has ignored that a statement failed.
+	errNotCommitted = errors.New("deduplicator: transaction was not committed" + ignoredErrorHint)
+
+	// errNotRecorded is what the work of a recheck returns.
+	errNotRecorded = errors.New("the claim is not recorded")
+)
+
+type workFunc = func(ctx context.Context, tx *Tx) error
+
+// Process runs work in a transaction that also records the claim. It reports false if the claim was recorded before:
+// the message is a duplicate, and work is not called. It also reports false if the response to the commit was lost and
+// the claim is recorded, whether by this transaction or by that of a duplicate.
+//
+// It first waits for one of the [Store.MaxTransactions] slots, as long as ctx allows. Work runs again in a new
+// transaction after a deadlock or a serialization failure, and once after a failed commit, so it must keep no state
+// between calls. Its context carries the transaction, which it must not end.
+//
+// When Process returns an error nothing is durable, except for [ErrOutcomeUnknown] and [ErrTxEnded]. An error of work
+// comes back as it was. Others are [ErrConflict], [ErrTooOld], [ErrUnstorable] and [ErrUnavailable]; test for them with
+// [Raised]. A panic of work rolls back and propagates.
+func (s *Store) Process(
+	ctx context.Context, claim Claim, work func(ctx context.Context, tx *Tx) error,
+) (isNew bool, err error) {
+	release, err := s.limiter.acquire(ctx, claim.Handler)
+	if err != nil {
+		return false, err
+	}
+	defer release()
+	started := time.Now()
+	pauses := sqldb.Pauses()
+	for retries := 0; ; retries++ {
+		err := s.attempt(ctx, claim, work)
+		if Raised(err, errNotAdmitted) {
+			claim.Guarded = nil
+			err = s.attempt(ctx, claim, work)
+		}
+		if err == nil || Raised(err, errDuplicate) {
+			return err == nil, nil
+		}
+		sqldb.LeaveReadOnly(ctx, s.db.DB, err)
+		busy := Raised(err, errBusy)
+		switch {
+		case !retriable(err, retries):
+			return false, err
+		case busy && time.Since(started) > claimTimeout, !busy && retries >= txRetries:
+			return false, fmt.Errorf("%w: %w", ErrUnavailable, err)
+		case !sqldb.Pause(ctx, pauses.NextBackOff()):
+			return false, errors.Join(ctx.Err(), err)
+		}
+	}
+}
+
+// retriable reports whether a transaction failed through no fault of its message, and another one may succeed at once.
+func retriable(err error, retries int) bool {
+	if Raised(err, ErrUnavailable) || Raised(err, ErrTxEnded) {
+		return false
+	}
+	// The connection may have ended before the commit, as at a failover. If that happens twice, suspect the message.
+	firstFailedCommit := Raised(err, errNotCommitted) && retries == 0
+	return firstFailedCommit || Raised(err, errRoleChanged) || sqldb.Transient(err)
+}
+
+// attempt is one transaction of a message.
+func (s *Store) attempt(ctx context.Context, claim Claim, work workFunc) error {
+	tx := &Tx{store: s, claim: claim}
+	tx.session = &plainSession{tx: tx}
+	err := tx.run(ctx, tx.claimOne, func(ctx context.Context) error {
+		if err := work(tx.Context(ctx, &tx.claim), tx); err != nil || claim.Held == nil {
+			return err
+		}
+		if err := tx.Restore(ctx); err != nil {
+			return err
+		}
+		_, err := tx.ExecContext(ctx, s.claims.done, claim.Held.ID)
+		return err
+	})
+	if failed, ok := err.(*commitError); ok { //nolint:errorlint // A wrapped one would be the work's.
+		return s.recheck(ctx, claim, failed.cause)
+	}
+	return err
+}
+
+// recheck finds out what became of a commit that returned an error, since its response may be lost while the commit is
+// not. It claims again: that waits for a commit that is still in flight, which a read would miss.
+func (s *Store) recheck(ctx context.Context, claim Claim, cause error) error {
+	if sqldb.Transient(cause) { // The database has responded.
+		return cause
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), claimTimeout+recheckTimeout)
+	defer cancel()
+	claim.Guarded = nil
+	err := s.attempt(ctx, claim, func(context.Context, *Tx) error { return errNotRecorded })
+	switch {
+	case Raised(err, errDuplicate), Raised(err, ErrConflict):
+		return err
+	case Raised(err, errNotRecorded), Raised(err, ErrTooOld):
+		return fmt.Errorf("%w %w", errNotCommitted, cause)
+	}
+	return fmt.Errorf("%w: %w", ErrOutcomeUnknown, errors.Join(cause, err))
+}

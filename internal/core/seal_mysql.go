@@ -1,0 +1,119 @@
+package core
+
+import (
+	"context"
+	"crypto/rand"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// xaSeal is the seal on MySQL and MariaDB. Within an XA transaction the server refuses COMMIT, ROLLBACK, START
+// TRANSACTION and DDL, and all writes after a deadlock. It is never prepared, so it ends with its connection.
+type xaSeal struct {
+	tx  *Tx
+	xid string
+}
+
+func newXASeal(tx *Tx) *xaSeal { return &xaSeal{tx: tx, xid: newXID()} }
+
+func newXID() string { return "'" + sealName + "_" + rand.Text() + "'" }
+
+// supportsXA tries an XA transaction, since Galera and some proxies have none.
+func (s *Store) supportsXA(ctx context.Context) (bool, error) {
+	if s.server.galera {
+		return false, nil
+	}
+	conn, err := sqldb.Reserve(ctx, s.db.DB)
+	if err != nil {
+		return false, err
+	}
+	xid := newXID()
+	err = conn.Exec(ctx, "XA START "+xid, "XA END "+xid, "XA ROLLBACK "+xid)
+	if err == nil {
+		conn.Release()
+		return true, nil
+	}
+	conn.Discard()
+	if sqldb.Answered(err) {
+		return false, nil
+	}
+	return false, err
+}
+
+func (x *xaSeal) begin(ctx context.Context, conn *sqldb.Conn) (err error) {
+	// Handlers need a sql.Tx, and the driver starts an ordinary transaction for it. XA takes its place.
+	x.tx.Tx, err = conn.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	statements := []string{"COMMIT"}
+	if options := x.tx.store.server.txOptions; options != nil {
+		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+strings.ToUpper(options.Isolation.String()))
+	}
+	return x.tx.execAll(ctx, append(statements, "XA START "+x.xid)...)
+}
+
+func (x *xaSeal) verify(context.Context, *sqldb.Conn) error { return nil }
+
+func (x *xaSeal) lift(ctx context.Context) error { return x.tx.execAll(ctx, "XA END "+x.xid) }
+
+func (x *xaSeal) commit(ctx context.Context, _ *sqldb.Conn) error {
+	if err := x.tx.execAll(ctx, "XA COMMIT "+x.xid+" ONE PHASE"); err != nil {
+		return err
+	}
+	return x.tx.Commit()
+}
+
+func (x *xaSeal) reset(ctx context.Context, conn *sqldb.Conn) error {
+	_ = conn.Exec(ctx, "XA END "+x.xid) // It is refused after a deadlock, and after lift.
+	if err := conn.Exec(ctx, "XA ROLLBACK "+x.xid); !sqldb.Answered(err) {
+		return err
+	}
+	return conn.Exec(ctx, "ROLLBACK") // It succeeds if the XA transaction is gone.
+}
+
+func (x *xaSeal) bypassed(context.Context) (bool, error) { return false, nil }
+
+// savepointSeal stands in where there is no XA. It cannot prevent the end of the transaction, but notices it by a
+// savepoint that is gone. Autocommit is off meanwhile, so that later writes can still be rolled back.
+type savepointSeal struct{ tx *Tx }
+
+func (s *savepointSeal) begin(ctx context.Context, conn *sqldb.Conn) (err error) {
+	s.tx.Tx, err = conn.BeginTx(ctx, s.tx.store.server.txOptions)
+	if err != nil {
+		return err
+	}
+	return s.tx.execAll(ctx, "SET autocommit = 0", "SAVEPOINT "+sealName)
+}
+
+func (s *savepointSeal) verify(context.Context, *sqldb.Conn) error { return nil }
+
+func (s *savepointSeal) lift(ctx context.Context) error {
+	err := s.tx.execAll(ctx, "RELEASE SAVEPOINT "+sealName)
+	if !sqldb.NoSavepoint(err) {
+		return err
+	}
+	committed, err := s.tx.tagVisible(ctx, s.tx.Tx)
+	if err != nil || !committed {
+		return errGroupRolledBack
+	}
+	// Every handler has succeeded, so committing the remainder completes the group.
+	s.tx.noteEarlyCommit()
+	return nil
+}
+
+func (s *savepointSeal) commit(ctx context.Context, conn *sqldb.Conn) error {
+	if err := s.tx.Commit(); err != nil {
+		return err
+	}
+	return conn.Exec(ctx, "SET autocommit = 1")
+}
+
+func (s *savepointSeal) reset(ctx context.Context, conn *sqldb.Conn) error {
+	return conn.Exec(ctx, "ROLLBACK", "SET autocommit = 1") // The latter would commit what is still open.
+}
+
+func (s *savepointSeal) bypassed(ctx context.Context) (bool, error) {
+	return s.tx.tagVisible(ctx, s.tx.store.db)
+}

@@ -1,0 +1,106 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// plainSession is the transaction of one message. It has no seal: a handler that ends it harms no other message, and
+// is found out afterwards.
+type plainSession struct {
+	tx     *Tx
+	cancel context.CancelFunc
+}
+
+func (p *plainSession) begin(ctx context.Context) error {
+	store := p.tx.store
+	ctx, p.cancel = context.WithCancel(ctx)
+	err := store.awaitConnection(p.cancel, func() (err error) {
+		p.tx.Tx, err = store.db.BeginTx(ctx, store.server.txOptions)
+		return err
+	})
+	if err != nil {
+		p.cancel()
+	}
+	return err
+}
+
+// verify notices a ROLLBACK statement, after which the handler's writes were committed without a claim. That takes a
+// round trip, which only handlers with groups pay: their single messages include those that broke a group.
+func (p *plainSession) verify(ctx context.Context) error {
+	store, claim := p.tx.store, p.tx.claim
+	if claim.recordedByHold() || !store.groups.used.has(claim.Handler) {
+		return nil
+	}
+	var visible bool
+	err := p.tx.Restore(ctx)
+	if err == nil {
+		visible, err = p.claimVisible(ctx, p.tx.Tx)
+	}
+	switch {
+	case sqldb.Answered(err): // Galera reports an abort only once, so no error of the server may be dropped.
+		return err
+	case err == nil && !visible:
+		return errRollbackStatement
+	}
+	return nil // The connection may be busy with open rows, which the commit closes. If it is lost, the commit fails.
+}
+
+func (p *plainSession) prepare(context.Context) error { return nil }
+
+func (p *plainSession) commit(context.Context) error { return awaitCommit(p.tx.Commit, p.cancel) }
+
+func (p *plainSession) rollback() {
+	_ = p.tx.Rollback()
+	p.cancel()
+}
+
+func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, err error) {
+	defer p.cancel()
+	db := p.tx.store.db
+	if db.Dialect == sqldb.MySQL { // The tag tells, even after a deadlock or a timeout.
+		rollbackErr := p.tx.Rollback()
+		ctx, cancel := cleanupContext(ctx)
+		defer cancel()
+		committed, err = p.claimVisible(ctx, db)
+		return committed, errors.Join(rollbackErr, err)
+	}
+	// Here a durable claim may be that of a duplicate, so it only counts if the transaction had ended early.
+	conflict := sqldb.Transient(cause) && !sqldb.LockTimeout(cause)
+	ended := !conflict && p.endedByStatement(ctx)
+	err = p.tx.Rollback()
+	ended = ended || errors.Is(err, sql.ErrTxDone)
+	if !ended || ctx.Err() != nil {
+		return false, err
+	}
+	committed, readErr := p.claimVisible(ctx, db)
+	return committed || readErr != nil, err
+}
+
+// endedByStatement reports whether PostgreSQL or SQLite has ended the transaction without the driver's knowledge.
+func (p *plainSession) endedByStatement(ctx context.Context) bool {
+	if p.tx.store.db.Dialect == sqldb.PostgreSQL {
+		_, err := p.tx.ExecContext(ctx, "SAVEPOINT ended")
+		return sqldb.NoTransaction(err)
+	}
+	_, err := p.tx.ExecContext(ctx, "BEGIN") // It fails within a transaction.
+	return err == nil
+}
+
+// claimVisible reports whether db sees what the claim stage wrote.
+func (p *plainSession) claimVisible(ctx context.Context, db rowQuerier) (visible bool, err error) {
+	store, claim := p.tx.store, p.tx.claim
+	if store.db.Dialect == sqldb.MySQL {
+		return p.tx.tagVisible(ctx, db)
+	}
+	query, args := "SELECT COUNT(*) > 0 FROM {processed_messages}"+whereKey, claim.args()
+	if claim.recordedByHold() {
+		query = "SELECT COUNT(*) = 0 FROM {held_messages} WHERE id = ? AND attempts = ?"
+		args = []any{claim.Held.ID, claim.Held.Attempts}
+	}
+	err = db.QueryRowContext(ctx, store.db.Bind(query), args...).Scan(&visible)
+	return visible, err
+}

@@ -1,0 +1,107 @@
+package core
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"unicode"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// heldRow has the columns of a held message that come from outside, in a form that the database can store. Holding is
+// the way out for a message that fails, so it must not fail on that message's content.
+type heldRow struct {
+	key               string // "" for that of the claim
+	entity            string
+	topic             string
+	uuid              string
+	metadata, payload []byte
+}
+
+func (s *Store) newHeldRow(ctx context.Context, h Held) heldRow {
+	row := heldRow{entity: sqldb.EncodeKey(h.Entity), topic: s.storableText(ctx, h.Topic)}
+	if s.canStore(ctx, sqldb.EncodeKey(h.Key)) {
+		row.key = h.Key
+	}
+	if !s.canStore(ctx, row.entity) {
+		row.entity = sqldb.EncodeKey("\x00" + h.Entity) // The NUL makes it a hash.
+	}
+	id, fields := h.Message.UUID, h.Message.Metadata
+	if !s.canStore(ctx, id) {
+		id, fields = "", envelope.WithRawUUID(fields, id)
+	}
+	row.uuid, row.metadata, row.payload = encode(id, fields, h.Message.Payload)
+	return row
+}
+
+// canStore reports whether the database's encoding has all characters of value. If the database does not respond, it
+// reports true, and the statement that stores the value has the last word.
+func (s *Store) canStore(ctx context.Context, value string) bool {
+	if !s.server.narrowEncoding || !strings.ContainsFunc(value, isWide) {
+		return true
+	}
+	_, err := s.db.ExecContext(ctx, "SELECT CAST($1 AS text)", value)
+	return !sqldb.Unstorable(err)
+}
+
+func isWide(r rune) bool { return r > unicode.MaxASCII }
+
+// storableText truncates a text that people read, and escapes it if the database's encoding requires that.
+func (s *Store) storableText(ctx context.Context, value string) string {
+	value = text.Cut(value)
+	if s.canStore(ctx, value) {
+		return value
+	}
+	quoted := strconv.QuoteToASCII(value)
+	return quoted[1 : len(quoted)-1]
+}
+
+const (
+	// smallRow is a size that every usable server takes, even with each byte escaped.
+	smallRow = 256 << 10
+
+	// rowOverhead is more than the statement and the short columns of a row take.
+	rowOverhead = 32 << 10
+)
+
+// withinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server drops the connection over
+// such a statement, which would pass for an outage.
+func (s *Store) withinSizeLimit(ctx context.Context, row heldRow, insert func() error) error {
+	size := len(row.uuid) + len(row.metadata) + len(row.payload)
+	if size < smallRow {
+		return insert()
+	}
+	limit, remedy, err := s.sizeLimit(ctx)
+	if err != nil {
+		return s.unavailable(ctx, err)
+	}
+	tooLarge := fmt.Errorf("%w: it has %d bytes, and a statement may have %d; %s", ErrUnstorable, size, limit, remedy)
+	if max(len(row.metadata), len(row.payload)) > limit {
+		return tooLarge
+	}
+	// Near the limit it depends on the driver, which may escape each byte or send the columns separately.
+	err = insert()
+	nearLimit := 2*size+rowOverhead > limit
+	refused := sqldb.Unstorable(err) || !sqldb.Answered(err) && !Raised(err, ErrUnavailable) && !Raised(err, ErrConflict)
+	if err != nil && nearLimit && refused && ctx.Err() == nil {
+		return fmt.Errorf("%w: %w", tooLarge, err)
+	}
+	return err
+}
+
+// sizeLimit returns the bytes that one statement may have. It asks each time, so that raising it needs no restart.
+func (s *Store) sizeLimit(ctx context.Context) (limit int, remedy string, err error) {
+	switch s.db.Dialect {
+	case sqldb.MySQL:
+		err = s.db.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit)
+		return limit, "raise max_allowed_packet on the server", err
+	case sqldb.PostgreSQL:
+		return 1 << 30, "publish smaller messages", nil
+	default:
+		return 1_000_000_000, "publish smaller messages", nil // SQLITE_MAX_LENGTH
+	}
+}
