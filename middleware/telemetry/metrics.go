@@ -17,7 +17,7 @@ import (
 // create creates the instruments. What is counted in the process is noted by the observer's
 // methods; what is in the tables is read when somebody collects.
 func (o *observer) create(meter metric.Meter) error {
-	var errs [12]error
+	var errs [13]error
 	deliveries, err := meter.Int64ObservableCounter("idempotent.deliveries", metric.WithUnit("{delivery}"),
 		metric.WithDescription("Delivery attempts by outcome"))
 	errs[0] = err
@@ -41,7 +41,10 @@ func (o *observer) create(meter metric.Meter) error {
 		paused:   gauge(&errs[9], "idempotent.handler.paused", "{handler}", "1 while an operator has paused the handler"),
 		breakers: gauge(&errs[10], "idempotent.breaker.open", "{instance}", "Instances whose circuit breaker is open"),
 	}
-	_, errs[11] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
+	expired, err := meter.Int64ObservableCounter("idempotent.messages.expired", metric.WithUnit("{message}"),
+		metric.WithDescription("Messages that the broker deleted before they were read"))
+	errs[11] = err
+	_, errs[12] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
 		o.handlers.Range(func(_, value any) bool {
 			h := value.(*handler) //nolint:forcetypeassert // there is nothing else
 			h.mu.Lock()
@@ -54,6 +57,11 @@ func (o *observer) create(meter metric.Meter) error {
 			for outcome, n := range h.deliveries {
 				observer.ObserveInt64(deliveries, n, o.with(h.name, attribute.String("outcome", outcome)))
 			}
+			var lost int64
+			for _, reader := range h.readers {
+				lost += reader.Expired()
+			}
+			observer.ObserveInt64(expired, lost, o.with(h.name))
 			return true
 		})
 		ctx, cancel := context.WithTimeout(ctx, readTimeout)
@@ -77,7 +85,7 @@ func (o *observer) create(meter metric.Meter) error {
 			otel.Handle(err)
 		}
 		return nil
-	}, deliveries, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
+	}, deliveries, expired, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
 	return errors.Join(errs[:]...)
 }
 

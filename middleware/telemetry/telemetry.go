@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -23,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -88,7 +90,8 @@ type handler struct {
 
 	mu         sync.Mutex // guards what follows
 	inWork     map[*message.Message]time.Time
-	deliveries map[string]int64 // by outcome
+	deliveries map[string]int64   // by outcome
+	readers    []*prefetch.Reader // one for each time the handler was started
 }
 
 func (o *observer) handler(ctx context.Context) *handler {
@@ -123,8 +126,11 @@ func system(name string) attribute.KeyValue {
 }
 
 func (o *observer) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
-	h := o.handler(ctx)
+	h, reader := o.handler(ctx), prefetch.ReaderFrom(ctx)
 	h.mu.Lock()
+	if reader != nil && !slices.Contains(h.readers, reader) {
+		h.readers = append(h.readers, reader)
+	}
 	h.inWork[msg] = time.Now()
 	h.mu.Unlock()
 	ctx, span := o.tracing.start(ctx, msg, trace.SpanKindConsumer, semconv.MessagingOperationTypeProcess, h.topic, h.system, h.name)

@@ -23,6 +23,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -114,6 +115,21 @@ func TestMetricsK7(t *testing.T) {
 		if age := values[name]; age <= 0 || age > 60 {
 			t.Errorf("%s is %v s", name, age)
 		}
+	}
+}
+
+func TestExpiredMessagesAreCounted(t *testing.T) {
+	t.Parallel()
+	reader := metric.NewManualReader()
+	meters := metric.NewMeterProvider(metric.WithReader(reader))
+	publish := start(t, meters, sdk.NewTracerProvider(), new(publisher), func(msg *message.Message) ([]*message.Message, error) {
+		prefetch.Subscription{Reader: prefetch.ReaderFrom(msg.Context())}.CountExpired(7)
+		return nil, nil
+	})
+	publish("1", nil)
+	publish("2", nil)
+	if got := collect(t, reader)["idempotent.messages.expired"]; got != 14 {
+		t.Errorf("%v messages have expired, want 14", got)
 	}
 }
 
