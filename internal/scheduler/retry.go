@@ -1,0 +1,109 @@
+package scheduler
+
+import (
+	"maps"
+	"time"
+)
+
+// RetryPolicy is middleware.RetryPolicy with its defaults filled in.
+type RetryPolicy struct {
+	ImmediateAttempts int
+	ImmediateBackoff  time.Duration
+	InitialBackoff    time.Duration
+	MaxBackoff        time.Duration
+	MaxAttempts       int
+}
+
+const (
+	// MaxImmediateBackoff caps the delay between attempts that keep their shard waiting.
+	MaxImmediateBackoff = 10 * time.Second
+
+	// The backoff of a task while the database is unavailable.
+	firstStallBackoff = 50 * time.Millisecond
+	maxStallBackoff   = 5 * time.Second
+)
+
+// fail decides whether a task is retried in place or held.
+func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure) {
+	if failure.Class == OutOfTurn {
+		s.hold(task, failure)
+		return
+	}
+	task.Attempts++
+	task.Cause = failure.Cause
+	isLive := !task.source.Origin.isHeld()
+	canRetryInPlace := isLive && failure.Class != Permanent && failure.RetryAfter <= 0 && !failure.TimedOut
+	if canRetryInPlace && !s.exhausted.contains(now, failure.Cause) && !s.breaker.open {
+		policy := s.config.Retry
+		if task.Attempts < policy.ImmediateAttempts && !s.isOutOfAttempts(task) {
+			s.delay(task, now.Add(s.withJitter(backoff(policy.ImmediateBackoff, MaxImmediateBackoff, 3, task.Attempts-1))))
+			return
+		}
+		s.exhausted.add(now, failure.Cause)
+	}
+	// Held messages are known to fail, so they say nothing about an outage. A stalled task was counted before.
+	if isLive && failure.Class.mayBeOutage() && task.stalls == 0 {
+		s.breaker.recordFailure(now, failure)
+	}
+	s.hold(task, failure)
+}
+
+func (s *Scheduler[T]) hold(task *Task[T], failure Failure) {
+	policy := s.config.Retry
+	switch {
+	case failure.Class == Permanent, failure.Class != OutOfTurn && s.isOutOfAttempts(task):
+		task.RetryIn = Never
+	case failure.RetryAfter > 0:
+		task.RetryIn = failure.RetryAfter
+	default:
+		task.RetryIn = s.withJitter(backoff(policy.InitialBackoff, policy.MaxBackoff, 2, task.Retries))
+	}
+	task.state, task.mustHold = ready, true
+	s.toHold = append(s.toHold, task)
+}
+
+func (s *Scheduler[T]) isOutOfAttempts(task *Task[T]) bool {
+	return s.config.Retry.MaxAttempts > 0 && task.Attempts >= s.config.Retry.MaxAttempts
+}
+
+// backoff returns first multiplied by factor for each step, up to limit.
+func backoff(first, limit time.Duration, factor, steps int) time.Duration {
+	for ; steps > 0 && first < limit; steps-- {
+		first *= time.Duration(factor)
+	}
+	return min(first, limit)
+}
+
+// withJitter returns between half and one and a half times d, so that what failed together is not retried together.
+func (s *Scheduler[T]) withJitter(d time.Duration) time.Duration {
+	return d/2 + time.Duration(s.jitter.Int64N(max(1, int64(d))))
+}
+
+const (
+	// exhaustedFor is how long a cause counts as exhausted, unless a retry for it succeeds earlier.
+	exhaustedFor = time.Minute
+
+	// With this many exhausted causes, the error text probably differs for each message, and any cause counts.
+	maxExhausted = 10
+)
+
+// exhaustedCauses remembers the causes for which immediate retries did not help. Further messages with such a cause
+// are held after one attempt, so that their backoff does not idle the shard.
+type exhaustedCauses struct {
+	until map[string]time.Time
+}
+
+func (e *exhaustedCauses) add(now time.Time, cause string) {
+	if e.until == nil {
+		e.until = map[string]time.Time{}
+	}
+	e.until[cause] = now.Add(exhaustedFor)
+}
+
+func (e *exhaustedCauses) contains(now time.Time, cause string) bool {
+	maps.DeleteFunc(e.until, func(_ string, until time.Time) bool { return !now.Before(until) })
+	_, found := e.until[cause]
+	return found || len(e.until) >= maxExhausted
+}
+
+func (e *exhaustedCauses) forget(cause string) { delete(e.until, cause) }

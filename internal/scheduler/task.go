@@ -1,0 +1,155 @@
+package scheduler
+
+import "time"
+
+// Task is one message. The caller sets the exported fields before [Scheduler.Add], and may read them while the task
+// is in a running batch.
+type Task[T any] struct {
+	Payload T
+
+	// PartitionKey orders the task under [Config.Concurrency]. A task without one is ordered against all others.
+	PartitionKey string
+
+	// Followed says that the source's next task is about to be added, so a batch may linger for it.
+	Followed bool
+
+	// Attempts counts the failed attempts so far, and Retries those made since the message was held.
+	Attempts, Retries int
+
+	// Cause identifies the last failure. It is empty if there was none.
+	Cause string
+
+	// RetryIn is set by the scheduler for a [Hold] batch: the delay before the next attempt, or [Never].
+	RetryIn time.Duration
+
+	source    *Source[T]
+	sequence  uint64
+	state     taskState
+	mustHold  bool // The next step is to store the message, not to run it.
+	solo      bool // The task has failed or waited, and shares no transaction any more.
+	stalls    int  // Consecutive outcomes that were the database's fault.
+	notBefore time.Time
+
+	// The ordering graph: a task runs after the previous task of each of its keys.
+	keys         []orderKey
+	predecessors int
+	successors   []*Task[T]
+	batched      int // Predecessors in the batch that is being formed.
+}
+
+// IsDelayed reports whether the task waits for a backoff to end.
+func (t *Task[T]) IsDelayed() bool { return t.state == delayed }
+
+// Never is the [Task.RetryIn] of a message that waits for an operator.
+const Never time.Duration = -1
+
+type taskState uint8
+
+const (
+	unidentified taskState = iota // Its entities are not known yet.
+	identifying                   // It is in an Identify batch.
+	identified                    // It waits for earlier tasks to be admitted to the ordering graph.
+	blocked                       // It waits for predecessors.
+	delayed                       // It waits for a backoff to end.
+	ready
+	running
+	removed
+)
+
+// Action is what the caller does with a [Batch].
+type Action uint8
+
+const (
+	// Run executes the tasks in order, and reports each with [Scheduler.Report].
+	Run Action = iota
+
+	// Hold stores the only task as a held message, and reports it with [Scheduler.Report].
+	Hold
+
+	// Identify finds out the entities of the tasks, and reports each with [Scheduler.Identified].
+	Identify
+)
+
+// Batch is the work of one worker. It ends with [Scheduler.Finish].
+type Batch[T any] struct {
+	Action Action
+	Tasks  []*Task[T]
+
+	// Suspect says that the only task may have crashed a process, so its attempt must be recorded beforehand.
+	Suspect bool
+
+	started time.Time
+	probe   bool // It has used the budget of an open circuit breaker.
+}
+
+// Status is what happened to a task in a batch.
+type Status uint8
+
+const (
+	// Deferred means that the task was not reached, or was rolled back through no fault of its own.
+	Deferred Status = iota
+
+	// Processed means that the handler's effects are committed.
+	Processed
+
+	// Skipped means that the task is complete without an effect: it was a duplicate, stale or filtered out.
+	Skipped
+
+	// Stored means that the message is held in the database.
+	Stored
+
+	// Unavailable means that the step could not be done now. The task runs again later and uses up no attempt.
+	Unavailable
+
+	// Failed means that an attempt has failed, as [Outcome.Failure] describes.
+	Failed
+
+	// Rejected means that the message goes back to its broker, and so does the rest of its source.
+	Rejected
+)
+
+// Outcome is the result of one task.
+type Outcome struct {
+	Status  Status
+	Failure Failure
+}
+
+// Failure describes a failed attempt.
+type Failure struct {
+	Class Class
+
+	// Cause is equal for errors that differ only in their ids and numbers.
+	Cause string
+
+	// RetryAfter, if positive, replaces the backoff. The message is held at once.
+	RetryAfter time.Duration
+
+	// TimedOut says that the delivery has no time left for another attempt.
+	TimedOut bool
+}
+
+// Class says who is to blame for a failure.
+type Class uint8
+
+const (
+	// Opaque errors can mean a bad message or an outage of a dependency.
+	Opaque Class = iota
+
+	// Network errors most likely mean an outage.
+	Network
+
+	// Data errors are the message's fault, and never open the circuit breaker.
+	Data
+
+	// Permanent errors are not retried.
+	Permanent
+
+	// OutOfTurn means that the message must wait for another event of its entity. It is not an attempt.
+	OutOfTurn
+)
+
+// Verdict tells the caller to ack or nack a task, which the scheduler has forgotten.
+type Verdict[T any] struct {
+	Payload T
+	Ack     bool
+}
