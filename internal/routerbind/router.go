@@ -1,0 +1,145 @@
+package routerbind
+
+import (
+	"errors"
+	"reflect"
+	"runtime"
+	"sync"
+	"unsafe"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// Router gives access to the handlers and middlewares of a Watermill Router.
+type Router struct {
+	router *message.Router
+	fields reflect.Value
+
+	// The handlers and their publishers before the current one was decorated. Guarded by the Router's handlersLock,
+	// which it holds while it calls decorators.
+	candidates []candidate
+}
+
+type candidate struct {
+	handler   reflect.Value
+	publisher *interfaceWords
+	before    interfaceWords
+}
+
+// interfaceWords is an interface value, compared by identity. Comparing the values would panic for some types.
+type interfaceWords [2]unsafe.Pointer
+
+// Bind returns an error that names the supported versions of Watermill if the Router's private layout is unknown.
+func Bind(router *message.Router) (*Router, error) {
+	fields := reflect.ValueOf(router).Elem()
+	if err := checkLayout(fields.Type()); err != nil {
+		return nil, err
+	}
+	return &Router{router: router, fields: fields}, nil
+}
+
+// HasHandler reports whether the Router has a handler of that name. It must not be called from a decorator.
+func (r *Router) HasHandler(name string) bool {
+	lock := *fieldOf[*sync.RWMutex](r.fields, "handlersLock")
+	lock.RLock()
+	defer lock.RUnlock()
+	return r.fields.FieldByName("handlers").MapIndex(reflect.ValueOf(name)).IsValid()
+}
+
+// AddOutermostMiddleware adds a middleware that runs outside all others, for handlers that have not started yet.
+func (r *Router) AddOutermostMiddleware(middleware message.HandlerMiddleware) {
+	// The entry comes from a scratch Router, because its type is private and Router.AddMiddleware takes no lock.
+	scratch := message.NewDefaultRouter(nil)
+	scratch.AddMiddleware(middleware)
+
+	lock := *fieldOf[*sync.RWMutex](r.fields, "middlewaresLock")
+	lock.Lock()
+	defer lock.Unlock()
+	all := middlewaresOf(r.fields)
+	all.Set(reflect.AppendSlice(middlewaresOf(reflect.ValueOf(scratch).Elem()), all))
+}
+
+func middlewaresOf(router reflect.Value) reflect.Value {
+	private := router.FieldByName("middlewares")
+	return reflect.NewAt(private.Type(), private.Addr().UnsafePointer()).Elem()
+}
+
+// Extensions returns the function names of the Router's publisher decorators and middlewares, including the
+// middlewares of each handler for which include is true.
+func (r *Router) Extensions(include func(handler string) bool) []string {
+	var names []string
+	add := func(function reflect.Value) { names = append(names, runtime.FuncForPC(function.Pointer()).Name()) }
+
+	lock := *fieldOf[*sync.RWMutex](r.fields, "middlewaresLock")
+	lock.RLock()
+	defer lock.RUnlock()
+	for _, middleware := range middlewaresOf(r.fields).Seq2() {
+		handler := middleware.FieldByName("HandlerName").String()
+		if handler == "" || include(handler) {
+			add(middleware.FieldByName("Handler"))
+		}
+	}
+	for _, decorator := range r.fields.FieldByName("publisherDecorators").Seq2() {
+		add(decorator)
+	}
+	return names
+}
+
+// Decorate adds a publisher decorator, and a subscriber decorator that is told which handler is starting.
+// The publisher decorator must return a new value each time: the handler is the one whose publisher has changed.
+func (r *Router) Decorate(
+	publisher message.PublisherDecorator,
+	subscriber func(Handler, message.Subscriber) (message.Subscriber, error),
+) {
+	r.router.AddPublisherDecorators(func(pub message.Publisher) (message.Publisher, error) {
+		r.notePublishers()
+		return publisher(pub)
+	})
+	r.router.AddSubscriberDecorators(func(sub message.Subscriber) (message.Subscriber, error) {
+		for _, c := range r.candidates {
+			if *c.publisher != c.before {
+				return subscriber(handlerOf(c.handler), sub)
+			}
+		}
+		return nil, unsupported(errors.New("the starting handler is unknown; does a publisher decorator discard its input?"))
+	})
+}
+
+func (r *Router) notePublishers() {
+	handlers := r.fields.FieldByName("handlers")
+	declared, _ := handlers.Type().Elem().Elem().FieldByName("publisher")
+	r.candidates = r.candidates[:0]
+	for entry := handlers.MapRange(); entry.Next(); {
+		handler := entry.Value().Elem()
+		publisher := (*interfaceWords)(handler.FieldByIndex(declared.Index).Addr().UnsafePointer())
+		r.candidates = append(r.candidates, candidate{handler: handler, publisher: publisher, before: *publisher})
+	}
+}
+
+// Handler is a handler that is about to start. Its pointers may be written until it has subscribed.
+type Handler struct {
+	Route Route
+
+	// Subscriber is the handler's subscriber without the Router's decorators.
+	Subscriber message.Subscriber
+
+	// Publisher is the handler's publisher with all decorators.
+	Publisher *message.Publisher
+
+	// Func is the handler's function, inside all middlewares. The pointer also identifies the handler.
+	Func *message.HandlerFunc
+}
+
+func handlerOf(fields reflect.Value) Handler {
+	text := func(name string) string { return fields.FieldByName(name).String() }
+	return Handler{
+		Route: Route{
+			Handler:    text("name"),
+			Subscriber: text("subscriberName"), SubscribeTopic: text("subscribeTopic"),
+			Publisher: text("publisherName"), PublishTopic: text("publishTopic"),
+		},
+		Subscriber: *fieldOf[message.Subscriber](fields, "subscriber"),
+		Publisher:  fieldOf[message.Publisher](fields, "publisher"),
+		Func:       fieldOf[message.HandlerFunc](fields, "handlerFunc"),
+	}
+}
