@@ -130,13 +130,13 @@ func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 	})
 }
 
-// MySQL and SQLite can undo a transaction without its handler's knowledge, as after a deadlock whose error
+// SQLite can undo a transaction without its handler's knowledge, as after a deadlock whose error
 // it ignores. What others had written was lost.
 func TestGroupThatIsUndone(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		if r.store.Database().Dialect == "postgresql" {
-			return // it refuses all further statements
+		if r.store.Database().Dialect != "sqlite" {
+			return // the others have the seal
 		}
 		r.group(aheadtest.New(1), 8, func(msg *message.Message) error {
 			if msg.Metadata["event_id"] == "c" {
@@ -169,7 +169,10 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 			case "d":
 				undo.Do(func() {
 					if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "ROLLBACK"); err != nil { // as a deadlock does
-						r.Error(err)
+						if r.store.Database().Dialect != "mysql" { // whose seal refuses it
+							r.Error(err)
+						}
+						return
 					}
 					broker.Add(1, event("b"))
 					r.await(1, "SELECT COUNT(*) FROM effects WHERE id = 'b'")
@@ -186,7 +189,7 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 // handler. The first stopped the shard.
 func TestGroupsAndOtherMiddlewares(t *testing.T) {
 	t.Parallel()
-	places, last := make(chan struct{}, 2), make(chan struct{})
+	places := make(chan struct{}, 2)
 	for name, tt := range map[string]struct {
 		middleware message.HandlerMiddleware
 		effects    int
@@ -208,11 +211,8 @@ func TestGroupsAndOtherMiddlewares(t *testing.T) {
 		}, 15},
 		"early ack": {func(h message.HandlerFunc) message.HandlerFunc {
 			return func(msg *message.Message) ([]*message.Message, error) {
-				if msg.Ack(); msg.Metadata["event_id"] != "t" { // the others go on when their groups are over
-					<-last
-				} else {
-					close(last)
-				}
+				msg.Ack()
+				time.Sleep(time.Millisecond)
 				if err := msg.Context().Err(); err != nil { // as a rate limiter does
 					return nil, err
 				}

@@ -35,40 +35,55 @@ const (
 	Returned  = "returned"  // it must wait, and comes again, here or in another process
 )
 
-// Observe sets who learns what becomes of messages; package telemetry has an option that does it.
-// Observer is called when the router starts, and Run returns its error.
+// Observe adds an [Observer]; package telemetry has an option that does it. Several observers all run, the first
+// outermost. The function is called when the router starts, and Run returns its error.
 func Observe(observer func(*deduplicator.Store) (Observer, error)) Option {
-	return func(c *config) { c.observe = observer }
+	return func(c *config) {
+		if observer != nil {
+			c.observers = append(c.observers, observer)
+		}
+	}
 }
 
-// nobody is who observes by default.
-type nobody struct{}
+func newObserver(store *deduplicator.Store, factories []func(*deduplicator.Store) (Observer, error)) (Observer, error) {
+	if len(factories) == 0 {
+		return nopObserver{}, nil
+	}
+	outer, err := factories[0](store)
+	if err != nil || len(factories) == 1 {
+		return outer, err
+	}
+	inner, err := newObserver(store, factories[1:])
+	return nestedObservers{outer: outer, inner: inner}, err
+}
 
-func (nobody) Try(ctx context.Context, _ *message.Message) (context.Context, func(string, error)) {
+type nopObserver struct{}
+
+func (nopObserver) Try(ctx context.Context, _ *message.Message) (context.Context, func(string, error)) {
 	return ctx, func(string, error) {}
 }
-func (nobody) Handler(h message.HandlerFunc) message.HandlerFunc { return h }
-func (nobody) Send(_, _ string, _ *message.Message) func(error)  { return func(error) {} }
+func (nopObserver) Handler(h message.HandlerFunc) message.HandlerFunc { return h }
+func (nopObserver) Send(_, _ string, _ *message.Message) func(error)  { return func(error) {} }
 
-// observed is handle, and tells the observer.
-func (d *delivery) observed(ctx context.Context, msg *message.Message, h message.HandlerFunc) (s state, err error) {
-	ctx, ended := d.observer.Try(ctx, msg)
-	s, err = failed, errGoexit // unless handle returns
-	defer func() {
-		switch s {
-		case settled:
-			d.member.Done(d.outcome != Duplicate)
-			ended(d.outcome, nil)
-		case failed:
-			ended(string(reasonFor(err)), err)
-		default:
-			ended(Returned, nil)
-		}
-	}()
-	if d.turn != nil {
-		s, err = d.join(ctx, msg, h)
-	} else {
-		s, err = d.handle(ctx, msg, h)
+type nestedObservers struct{ outer, inner Observer }
+
+func (o nestedObservers) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
+	ctx, endOuter := o.outer.Try(ctx, msg)
+	ctx, endInner := o.inner.Try(ctx, msg)
+	return ctx, func(outcome string, err error) {
+		endInner(outcome, err)
+		endOuter(outcome, err)
 	}
-	return s, err
+}
+
+func (o nestedObservers) Handler(h message.HandlerFunc) message.HandlerFunc {
+	return o.outer.Handler(o.inner.Handler(h))
+}
+
+func (o nestedObservers) Send(publisher, topic string, msg *message.Message) func(error) {
+	endOuter, endInner := o.outer.Send(publisher, topic, msg), o.inner.Send(publisher, topic, msg)
+	return func(err error) {
+		endInner(err)
+		endOuter(err)
+	}
 }

@@ -1,14 +1,16 @@
 package middleware
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
@@ -17,60 +19,29 @@ import (
 type Option func(*config)
 
 type config struct {
-	store        *deduplicator.Store
-	key          finder
-	fingerprint  func(*message.Message) []byte
-	guards       []ordering.Guard
-	entity       finder               // of KeepOrder or Sequence, else of RejectStale
-	finders      map[string]finder    // the service's own, by the field for what they have found
-	keepOrder    int                  // how often one of the two was given
-	number       ordering.VersionFunc // of Sequence
-	handlers     []string
-	some         bool // Handlers was given
-	returnErrors bool
-	grouped      bool // Groups was given
-	most         int  // messages of a transaction
-	observe      func(*deduplicator.Store) (Observer, error)
-	trail        bool
+	execution     executor.Policy
+	orderOptions  int // How often KeepOrder or Sequence was given.
+	handlers      []string
+	hasHandlers   bool
+	returnErrors  bool
+	reportErrors  bool
+	groupSize     int
+	hasGroups     bool
+	concurrency   int
+	retry         RetryPolicy
+	breaker       BreakerPolicy
+	ackDeadline   time.Duration
+	inTransaction []message.HandlerMiddleware
+	observers     []func(*deduplicator.Store) (Observer, error)
+
+	problems []error
 }
 
-// finder finds the key or an entity of a message.
-type finder = func(*message.Message) (string, error)
-
-// remember makes find work for a held message too: find may read the context, which the broker's subscriber has filled, and
-// which is not held.
-func (c *config) remember(field string, find finder) finder {
-	if find == nil {
-		return nil
+// check records a problem for validate unless ok.
+func (c *config) check(ok bool, format string, args ...any) {
+	if !ok {
+		c.problems = append(c.problems, fmt.Errorf(format, args...))
 	}
-	c.finders[field] = find
-	return func(msg *message.Message) (string, error) {
-		if found := msg.Metadata[field]; found != "" {
-			return found, nil
-		}
-		return find(msg)
-	}
-}
-
-// toStore returns the message as it is held, with what can't be found in it again.
-func (c *config) toStore(msg *message.Message) *message.Message {
-	stored := message.NewMessage(msg.UUID, msg.Payload)
-	stored.Metadata = msg.Metadata
-	for field, find := range c.finders {
-		if found := ask(find, msg); found != "" && found != ask(find, stored) {
-			envelope.Set(stored, field, found)
-		}
-	}
-	return stored
-}
-
-// ask returns "" for a message that find does not know: it is made for what the broker delivers, and may panic.
-func ask(find finder, msg *message.Message) (found string) {
-	defer func() { _ = recover() }()
-	if id, err := find(msg); err == nil {
-		found = id
-	}
-	return found
 }
 
 // RejectStale drops events that are not newer than what their entity has seen, such as an
@@ -81,11 +52,9 @@ func ask(find finder, msg *message.Message) (found string) {
 // "quantity - 1" would be lost when it comes late: use [KeepOrder] for these.
 func RejectStale(entity func(*message.Message) (string, error), version ordering.VersionFunc) Option {
 	return func(c *config) {
-		entity := c.remember(envelope.HeldState, entity)
-		if c.keepOrder == 0 {
-			c.entity = entity
-		}
-		c.guards = append(c.guards, ordering.RejectStale(entity, version))
+		c.check(entity != nil && version != nil, "RejectStale: entity and version must not be nil")
+		c.execution.Extractors.VersionedEntity, c.execution.Extractors.Version = entity, version
+		c.execution.Guards = append(c.execution.Guards, ordering.RejectStale(executor.VersionedEntity, executor.Version))
 	}
 }
 
@@ -94,8 +63,9 @@ func RejectStale(entity func(*message.Message) (string, error), version ordering
 // [RejectStale]. It needs a broker that delivers an entity's events in order.
 func KeepOrder(entity func(*message.Message) (string, error)) Option {
 	return func(c *config) {
-		c.entity = c.remember(envelope.HeldEntity, entity)
-		c.keepOrder++
+		c.check(entity != nil, "KeepOrder: entity is nil")
+		c.execution.Extractors.Entity = entity
+		c.orderOptions++
 	}
 }
 
@@ -104,9 +74,11 @@ func KeepOrder(entity func(*message.Message) (string, error)) Option {
 // did to the order.
 func Sequence(entity func(*message.Message) (string, error), number ordering.VersionFunc) Option {
 	return func(c *config) {
-		c.entity, c.number = c.remember(envelope.HeldEntity, entity), number
-		c.keepOrder++
-		c.guards = slices.Insert(c.guards, 0, ordering.Sequence(c.entity, number)) // what others drop has its number too
+		c.check(entity != nil && number != nil, "Sequence: entity and number must not be nil")
+		c.execution.Extractors.Entity, c.execution.Extractors.Position = entity, number
+		c.orderOptions++
+		// It comes first, because an event that another guard drops still takes its number.
+		c.execution.Guards = slices.Insert(c.execution.Guards, 0, ordering.Sequence(executor.Entity, executor.Position))
 	}
 }
 
@@ -114,69 +86,89 @@ func Sequence(entity func(*message.Message) (string, error), number ordering.Ver
 // another key, and holds what a producer publishes after another process took its name. It
 // needs a broker that delivers an entity's events in order.
 func RejectReplayed() Option {
-	return func(c *config) { c.guards = append(c.guards, producer.RejectReplayed()) }
+	return func(c *config) { c.execution.Guards = append(c.execution.Guards, producer.RejectReplayed()) }
 }
 
 // Fingerprint sets what messages with one key must have in common, instead of the payload:
 // for producers that build it anew when they send again, with another time for example. Nil
 // compares nothing.
 func Fingerprint(fingerprint func(*message.Message) []byte) Option {
-	return func(c *config) { c.fingerprint = fingerprint }
+	return func(c *config) { c.execution.Extractors.Fingerprint = fingerprint }
 }
 
 // Handlers limits the plugin to some of the router's handlers. A second plugin may have
 // others.
 func Handlers(names ...string) Option {
-	return func(c *config) { c.handlers, c.some = append(c.handlers, names...), true }
+	return func(c *config) { c.handlers, c.hasHandlers = append(c.handlers, names...), true }
 }
 
 // ReturnErrors holds no message. Errors go to the router's other middlewares, such as
 // Watermill's Retry and PoisonQueue, and a message that still fails goes back to its broker.
 func ReturnErrors() Option { return func(c *config) { c.returnErrors = true } }
 
-// Groups handles up to most messages of a shard in one transaction, so that the handler may run
-// again for a message although it has succeeded: when another one of the group fails, all are
-// rolled back and the others run again. A group takes what the subscriber has, and never waits for
-// the broker. It has as many messages as handlers usually manage in 50 ms, and ends after 100 ms.
-// Nothing else changes: each message has its effect once, or its own error.
+// ReportErrors retries and holds failed messages as usual, and also returns an error to the router's other middlewares
+// for each attempt that did not commit. Use it if one of them commits, counts or logs on a nil error. A message that
+// only has to wait gets an error that wraps [context.Canceled].
 //
-// It needs a subscriber that delivers ahead, as those of amqpshard, kafkashard and sqlshard do, and
-// a handler whose effects are in its transaction; one that uses package ledger runs alone. 50 is a
-// good value for most. Groups pause where transactions of several shards update the same rows.
+// Remove Watermill's Retry, which would only get the same error again, and its PoisonQueue, which would get every
+// failed attempt of a message that is retried anyway.
+func ReportErrors() Option { return func(c *config) { c.reportErrors = true } }
+
+// AckDeadline says after how long the subscriber gives up on a message, for one that would then lose it. The deadline
+// of NATS JetStream is found without this option, and so is any that is set on the message's context. By default
+// messages wait as long as necessary, which keeps their order.
 //
-// Messages of a group share what belongs to a transaction: now(), SET LOCAL, advisory locks and
-// temporary tables. On PostgreSQL a statement waits for a lock for 30 ms, and then the message runs
-// alone, unless its handler goes on after the error. A handler that commits, runs DDL on MySQL, or
-// ignores the error of a statement can have all of its group held as effect_unknown. A commit records
-// the keys of the whole group: if the shard is lost right then, the later messages come back as copies.
-func Groups(most int) Option { return func(c *config) { c.most, c.grouped = most, true } }
+// At 80% of d a waiting message is nacked, and a running handler is cancelled and its message held. Retries of held
+// messages have no deadline. The option has no effect on amqpshard, kafkashard and sqlshard, unless [ReturnErrors] is set.
+func AckDeadline(d time.Duration) Option {
+	return func(c *config) {
+		c.check(d >= time.Millisecond, "AckDeadline: d is %v, must be at least 1ms; leave it out for no deadline", d)
+		c.ackDeadline = d
+	}
+}
+
+// KeepContext stores a value of a message's context with the message when it is held, and restores it before the
+// middlewares run for a retry. Use it for what a subscriber or its decorator puts there, such as a tenant.
+//
+// Save returns "" if there is no value. The name is stored, so keep it when the code changes. Values are stored in
+// clear text and shown in the console.
+func KeepContext(
+	name string, save func(ctx context.Context) string, restore func(ctx context.Context, value string) context.Context,
+) Option {
+	return func(c *config) {
+		isTaken := slices.ContainsFunc(c.execution.ContextValues, func(v executor.ContextValue) bool { return v.Name == name })
+		c.check(name != "" && !isTaken, "KeepContext: name %q is empty or given twice; give each value its own", name)
+		c.check(save != nil && restore != nil, "KeepContext: save and restore of %q must not be nil", name)
+		value := executor.ContextValue{Name: name, Save: save, Restore: restore}
+		c.execution.ContextValues = append(c.execution.ContextValues, value)
+	}
+}
 
 // Trail records each event of an entity when it is done, so that the console of package operate
 // can show what has happened to an order, say. It costs one more statement for each message,
 // and a row that is kept for as long as the message's key.
-func Trail() Option { return func(c *config) { c.trail = true } }
+func Trail() Option { return func(c *config) { c.execution.Trail = true } }
 
 func (c *config) validate() error {
-	var errs []error
-	check := func(ok bool, format string, args ...any) {
-		if !ok {
-			errs = append(errs, fmt.Errorf(format, args...))
-		}
+	guardKinds := map[string]bool{}
+	for _, guard := range c.execution.Guards {
+		guardKinds[fmt.Sprintf("%T", guard)] = true
 	}
-	check(c.store != nil, "store is nil")
-	check(c.key != nil, "key is nil")
-	check(c.keepOrder == 0 || c.entity != nil, "KeepOrder: entity is nil")
-	check(c.keepOrder < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
-	kinds := map[string]bool{}
-	for _, guard := range c.guards {
-		kinds[fmt.Sprintf("%T", guard)] = true
+	c.check(c.execution.Store != nil, "store is nil")
+	c.check(c.execution.Extractors.Key != nil, "key is nil")
+	c.check(c.orderOptions < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
+	c.check(len(guardKinds) == len(c.execution.Guards),
+		"RejectStale, Sequence and RejectReplayed: give each once; a second one would drop every event as seen")
+	c.check(!c.hasHandlers || len(c.handlers) > 0, "Handlers: no names")
+	c.check(!c.hasGroups || c.groupSize >= 2 && c.groupSize <= 1000, "Groups: most is %d, must be 2 to 1000", c.groupSize)
+	if c.returnErrors {
+		const conflict = "%s, ReturnErrors holds none: leave one of them out"
+		c.check(c.orderOptions == 0, conflict, "KeepOrder and Sequence hold messages")
+		c.check(!c.hasGroups, conflict, "Groups needs messages that are held when they fail")
+		c.check(!c.reportErrors, conflict, "ReportErrors holds messages")
+		c.check(c.retry == RetryPolicy{}, conflict, "Retry retries and holds messages")
 	}
-	check(len(kinds) == len(c.guards), "RejectStale, Sequence and RejectReplayed: give each once; a second one would drop every event as seen")
-	check(!c.some || len(c.handlers) > 0, "Handlers: no names")
-	check(c.keepOrder == 0 || !c.returnErrors, "KeepOrder and Sequence hold messages, ReturnErrors holds none: leave one of them out")
-	check(!c.grouped || c.most >= 2 && c.most <= 1000, "Groups: most is %d, must be 2 to 1000", c.most)
-	check(!c.grouped || !c.returnErrors, "Groups needs messages that are held when they fail, ReturnErrors holds none: leave one of them out")
-	if err := errors.Join(errs...); err != nil {
+	if err := errors.Join(c.problems...); err != nil {
 		return fmt.Errorf("middleware: Deduplicate: %w", err)
 	}
 	return nil

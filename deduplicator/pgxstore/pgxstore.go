@@ -22,6 +22,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // Open is [deduplicator.Open] on a pool of pgx. The pool's size sets how many messages are handled
@@ -71,7 +72,8 @@ func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
 	if tx == nil {
 		return context.WithValue(ctx, sqldb.TxKey{}, nil)
 	}
-	return context.WithValue(ctx, sqldb.TxKey{}, transaction{tx})
+	scope := &txscope.Scope{Commit: tx.Commit}
+	return scope.Context(context.WithValue(ctx, sqldb.TxKey{}, transaction{tx}))
 }
 
 var errNoTx = errors.New("no transaction; the context must be that of a message in a handler that " +

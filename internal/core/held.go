@@ -114,6 +114,13 @@ func (tx *Tx) hold(ctx context.Context, h Held, row heldRow, pause time.Duration
 			return err
 		}
 	}
+	claim := tx.claim
+	claim.Key = cmp.Or(row.key, claim.Key)
+	return tx.insertHeld(ctx, claim, h, row, pause)
+}
+
+// insertHeld stores a message whose claim is recorded.
+func (tx *Tx) insertHeld(ctx context.Context, claim Claim, h Held, row heldRow, pause time.Duration) error {
 	due := tx.store.dueAt(h.Reason, pause)
 	var tries []byte
 	if h.Reason != Behind && h.Reason != Missing { // otherwise it was not its turn
@@ -121,7 +128,7 @@ func (tx *Tx) hold(ctx context.Context, h Held, row heldRow, pause time.Duration
 	}
 	_, err := tx.ExecContext(ctx, tx.store.db.Bind("INSERT INTO {held_messages} (consumer_name, message_key, entity, position, reason, error, attempts, held_at, due_at,"+
 		" topic, uuid, metadata, payload, cause, tries) VALUES (?, ?, ?, ?, ?, ?, ?, "+tx.store.db.Dialect.Now()+", "+due+", ?, ?, ?, ?, ?, ?)"),
-		sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(cmp.Or(row.key, tx.claim.Key)), row.entity, h.Position,
+		sqldb.EncodeKey(claim.Handler), sqldb.EncodeKey(claim.Key), row.entity, h.Position,
 		string(h.Reason), h.Error, h.Attempts, row.topic, row.uuid, row.metadata, row.payload, causeOf(h), tries)
 	return err
 }
@@ -190,19 +197,17 @@ func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 
 // Identify gives a message that was held without a key, an entity or a position those that it has
 // now, since an option was mended. It does nothing where a copy has the key: the next try finds out.
+//
+// Deprecated: The engine uses RekeyHeld and MoveHeld.
 func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
-	key := sqldb.EncodeKey(claim.Key)
-	query, args := s.db.Bind("UPDATE {held_messages} SET message_key = ?, entity = ?, position = ? WHERE id = ?"), []any{key, sqldb.EncodeKey(h.Entity), h.Position, h.ID}
-	if h.claimed(claim.Key) { // which is recorded
-		_, err := s.db.ExecContext(ctx, query, args...)
+	claimed, err := s.RekeyHeld(ctx, claim, h)
+	if errors.Is(err, errRowChanged) {
+		return nil
+	}
+	if !claimed {
 		return err
 	}
-	claim.Held, claim.anyAge = nil, true
-	_, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error {
-		_, err := tx.ExecContext(ctx, query, args...)
-		return err
-	})
-	return err
+	return s.MoveHeld(ctx, Held{ID: h.ID, Position: -1}, h.Entity, h.Position)
 }
 
 // Drop deletes a held message that somebody else has taken over, and its claim: it may come back.
@@ -220,27 +225,4 @@ func (s *Store) Drop(ctx context.Context, h Held) error {
 			return err
 		})
 	})
-}
-
-// Suspect notes, before a message is handled, that it may kill this process. It returns
-// how often that was noted without a [Store.Clear] after it.
-func (s *Store) Suspect(ctx context.Context, claim Claim) (times int, err error) {
-	count := s.db.Upsert("INSERT INTO {suspect_messages} (consumer_name, message_key, attempts) VALUES (?, ?, 1)", "consumer_name, message_key", "attempts = old.attempts + 1", "")
-	err = sqldb.Retry(ctx, claimTimeout, func() error {
-		if _, err := s.db.ExecContext(ctx, count, claim.args()...); err != nil {
-			return err
-		}
-		return s.db.QueryRowContext(ctx, s.db.Bind("SELECT attempts FROM {suspect_messages} WHERE consumer_name = ? AND message_key = ?"), claim.args()...).Scan(&times)
-	})
-	if err != nil { // the message is not handled now, so nothing may be left of it
-		err = errors.Join(err, s.Clear(ctx, claim))
-	}
-	return times, err
-}
-
-// Clear notes that this process has survived a message, even if ctx has ended.
-func (s *Store) Clear(ctx context.Context, claim Claim) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), claimTimeout)
-	defer cancel()
-	return s.db.Write(ctx, "DELETE FROM {suspect_messages} WHERE consumer_name = ? AND message_key = ?", claim.args()...)
 }

@@ -69,7 +69,7 @@ func (c *txContext) Value(key any) any {
 // ClaimFromContext returns the claim of the message that ctx belongs to, in a handler.
 func ClaimFromContext(ctx context.Context) (Claim, bool) {
 	c, ok := ctx.Value(claimKey{}).(*txContext)
-	if !ok {
+	if !ok || c.claim == nil {
 		return Claim{}, false
 	}
 	return *c.claim, true

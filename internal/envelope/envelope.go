@@ -32,6 +32,9 @@ const (
 	HeldEntity = "ordering_held_entity" // of KeepOrder or Sequence
 	HeldState  = "ordering_held_state"  // the entity of RejectStale
 
+	// HeldRecord has what else was known about a message when it was held. Only the stored message has it.
+	HeldRecord = "ordering_held_record"
+
 	// Redelivered is "true" where the broker says that it has delivered a message before.
 	Redelivered = "amqpshard_redelivered"
 )
@@ -42,7 +45,7 @@ const handled = "ordering_handled"
 // ForHandler returns a copy of msg for the handler: of this module's fields it has the
 // partition key alone.
 func ForHandler(msg *message.Message) *message.Message {
-	own := copyWithout(msg, Redelivered, Producer, PublishedAt, HeldKey, HeldEntity, HeldState)
+	own := copyWithout(msg, Redelivered, Producer, PublishedAt, HeldKey, HeldEntity, HeldState, HeldRecord)
 	own.Metadata[handled] = own.Metadata[PartitionKey]
 	return own
 }
@@ -68,7 +71,7 @@ func ForOutput(out, of message.Metadata) (key string) {
 
 // WithoutDelivery returns a copy of msg without what is true of one delivery only.
 func WithoutDelivery(msg *message.Message) *message.Message {
-	return copyWithout(msg, Redelivered, Producer)
+	return copyWithout(msg, Redelivered, Producer, HeldRecord)
 }
 
 // copyWithout copies the payload too, unlike msg.Copy: a middleware may decrypt it in its place.

@@ -11,6 +11,9 @@ type Member struct {
 	// OtherTopic is a different topic that a live instance of the handler was reading when this one joined.
 	OtherTopic string
 
+	// SharesProcess says that this process was already running the handler when this member joined.
+	SharesProcess bool
+
 	registry *Registry
 	handler  string
 	topic    string
@@ -20,6 +23,7 @@ type Member struct {
 	left        atomic.Bool
 	leaseEnd    atomic.Int64 // A duration since joined, so that it follows the monotonic clock.
 	recentCrash atomic.Bool
+	topics      topicOwners
 	yielding    atomic.Int32
 	status      status
 	warnings    warningSet
@@ -60,6 +64,7 @@ func (m *Member) observe(instances []Instance, sentAt time.Time) {
 	yields := m.yielding.Load() > 0
 	justJoined := time.Since(m.joined) < livenessTimeout
 	isLeader, recentCrash := true, false
+	otherTopics, leadsOwnTopic := map[string]bool{}, true
 	for _, peer := range instances {
 		if peer.Name == m.instance {
 			continue
@@ -70,11 +75,16 @@ func (m *Member) observe(instances []Instance, sentAt time.Time) {
 		}
 		if peer.Alive() && outranks {
 			isLeader = false
+			leadsOwnTopic = leadsOwnTopic && peer.Topic != m.topic
+		}
+		if peer.Alive() && peer.Topic != m.topic {
+			otherTopics[peer.Topic] = true
 		}
 		if !peer.Alive() || justJoined {
 			recentCrash = true
 		}
 	}
+	m.topics.update(otherTopics, leadsOwnTopic)
 	m.recentCrash.Store(recentCrash)
 	if isLeader {
 		m.leaseEnd.Store(int64(sentAt.Add(livenessTimeout).Sub(m.joined)))

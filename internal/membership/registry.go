@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -53,11 +54,14 @@ func NewRegistry(config Config) *Registry {
 	return &Registry{config: config, host: host}
 }
 
+// processTag ends the names of all instances in this process.
+var processTag = rand.Text()[:6]
+
 // Join registers this process as an instance of handler until [Member.Leave]. Its cost does not depend on the number
 // of other handlers. It returns [errs.ErrHandlerTaken] or [errs.ErrUnavailable].
 func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, error) {
 	m := &Member{registry: r, handler: handler, topic: topic, joined: time.Now()}
-	m.instance = fmt.Sprintf("%015x-%s", m.joined.Add(r.config.ClockOffset()).UnixMilli(), rand.Text()[:8])
+	m.instance = fmt.Sprintf("%015x-%s%s", m.joined.Add(r.config.ClockOffset()).UnixMilli(), rand.Text()[:8], processTag)
 	if err := r.register(ctx, m); err != nil {
 		r.deleteRow(ctx, m)
 		if !errors.Is(err, errs.ErrHandlerTaken) {
@@ -93,6 +97,7 @@ func (r *Registry) register(ctx context.Context, m *Member) error {
 				"deduplicator.OutboxName or deduplicator.Prefix, or the same deduplicator.Service if they are one",
 				errs.ErrHandlerTaken, m.handler, peer.Service, r.config.Service)
 		}
+		m.SharesProcess = m.SharesProcess || strings.HasSuffix(peer.Name, processTag)
 		if peer.Topic != m.topic {
 			m.OtherTopic = peer.Topic
 		}

@@ -92,6 +92,7 @@ func (r *Reader) Aside() (on bool, changed <-chan struct{}) {
 
 // Shard is one shard, for as long as one subscriber has it without a break.
 type Shard struct {
+	id       uint64
 	released chan struct{}
 	once     sync.Once
 }
@@ -99,7 +100,12 @@ type Shard struct {
 type shardKey struct{}
 
 // NewShard returns a shard that begins now.
-func NewShard() *Shard { return &Shard{released: make(chan struct{})} }
+func NewShard() *Shard { return &Shard{id: shardIDs.Add(1), released: make(chan struct{})} }
+
+var shardIDs atomic.Uint64
+
+// ID is positive, and differs between the shards of a subscription unless [Queue.ShardID] says otherwise.
+func (s *Shard) ID() uint64 { return s.id }
 
 // Context returns the context of the shard's messages.
 func (s *Shard) Context(ctx context.Context) context.Context {

@@ -30,6 +30,11 @@ const (
 // Queue hands out the messages of one shard, in order. T is what the broker's client reads.
 type Queue[T any] struct {
 	Subscription
+
+	// ShardID, if positive, is the ID of the queue's shards. A subscriber that takes turns sets it, so that the reader
+	// does not treat every turn as a takeover.
+	ShardID uint64
+
 	Over    <-chan struct{} // closed when another instance can have the shard as soon as the reader has none of its messages; may be nil
 	message func(T) *message.Message
 	acked   func(T)
@@ -94,6 +99,9 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	shard, window := NewShard(), 1
+	if q.ShardID > 0 {
+		shard.id = q.ShardID
+	}
 	if q.Reader != nil {
 		window, ctx = q.Reader.Window(), shard.Context(ctx)
 	}

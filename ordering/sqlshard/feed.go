@@ -42,6 +42,7 @@ func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
 		began: time.Now(), offset: acked, acked: acked, progress: make(chan struct{}, 1),
 	}
 	f.queue = prefetch.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, f.ack)
+	f.queue.ShardID = uint64(shard) + 1 //nolint:gosec // Shard numbers are not negative.
 	return f
 }
 

@@ -1,0 +1,67 @@
+package consumer
+
+import (
+	"context"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+)
+
+type (
+	task   = scheduler.Task[*delivery]
+	batch  = scheduler.Batch[*delivery]
+	source = scheduler.Source[*delivery]
+)
+
+// delivery is a message from its arrival until its ack. It belongs to the event loop, and to a worker while it is in
+// that worker's batch.
+type delivery struct {
+	input  executor.Input
+	task   task
+	source *source
+	shard  *prefetch.Shard // Nil if the message was not prefetched.
+
+	ctx     context.Context //nolint:containedctx // It is the message's, and ends when the subscriber takes that back.
+	unwatch func()          // Stops the timers on ctx; may be nil.
+
+	// pass is the trip through the Router that has not been evaluated yet, or nil.
+	pass *pass
+	// parkedUntil is when a pass that was started only to identify the message is dismissed. Only the loop uses it.
+	parkedUntil time.Time
+
+	// reached says that an earlier pass has come as far as the handler, and job is that of the last one.
+	reached bool
+	job     *executor.Job
+
+	failure   *executor.Failure
+	started   time.Time // of the last attempt
+	waitSince time.Time // when the database was first unavailable
+
+	// successor is the next held message of the entity, once this held message is done.
+	successor *core.Held
+}
+
+func newDelivery(ctx context.Context, input executor.Input) *delivery {
+	d := &delivery{input: input, ctx: ctx}
+	d.task.Payload = d
+	return d
+}
+
+// isRevoked reports whether the subscriber wants the message back, so that no attempt may begin.
+func (d *delivery) isRevoked() bool {
+	return d.ctx.Err() != nil || d.shard != nil && drain.IsClosed(d.shard.Released())
+}
+
+// endPass lets the current pass return from the Router, and ends its context.
+func (d *delivery) endPass() {
+	if d.pass != nil {
+		d.pass.dismiss()
+		d.pass.cancel(nil)
+		d.reached = d.reached || d.pass.state().reached
+		d.pass = nil
+	}
+}

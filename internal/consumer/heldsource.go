@@ -1,0 +1,172 @@
+package consumer
+
+import (
+	"context"
+	"maps"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// pollInterval is how often the table is read while nothing is due, or while nothing finishes.
+	pollInterval = 500 * time.Millisecond
+
+	// The next page is read when the last one is half done. Pages grow while they are used up quickly, so that a fast
+	// handler needs few queries, and a slow one does not work from rows that were read long ago.
+	minHeldPage = 16
+	maxHeldPage = 256
+
+	// These bound what is in memory when messages keep waiting.
+	maxHeldMessages = 2 * maxHeldPage
+	maxHeldBytes    = 16 << 20
+)
+
+// heldSource feeds due held messages to the scheduler, one per entity at a time. It belongs to the event loop.
+type heldSource struct {
+	consumer  *consumer
+	scheduler *scheduler.Scheduler[*delivery]
+
+	// Queries end with the subscription, and messages DrainTimeout later, so that running handlers can finish.
+	queryCtx   context.Context //nolint:containedctx // It spans the life of the source.
+	messageCtx context.Context //nolint:containedctx // Likewise.
+	cancel     func()
+
+	enabled bool
+	scanner *core.DueScanner // Nil while another instance retries held messages.
+	active  map[heldLane]*delivery
+	bytes   int
+
+	polled   chan []core.Held
+	polling  bool
+	lastPoll time.Time
+	draining bool // The last poll has found messages.
+	page     int
+}
+
+// heldLane is an entity, or a message without one.
+type heldLane struct {
+	entity string
+	id     int64
+}
+
+func laneOf(id int64, entity string) heldLane {
+	if entity != "" {
+		return heldLane{entity: entity}
+	}
+	return heldLane{id: id}
+}
+
+func newHeldSource(ctx context.Context, c *consumer, s *scheduler.Scheduler[*delivery]) *heldSource {
+	queryCtx, cancelQueries := context.WithCancel(ctx)
+	messageCtx, cancelMessages := context.WithCancel(context.WithoutCancel(ctx))
+	stopDrain := context.AfterFunc(ctx, func() {
+		sqldb.Pause(messageCtx, DrainTimeout)
+		cancelMessages()
+	})
+	return &heldSource{
+		consumer: c, scheduler: s, queryCtx: queryCtx, messageCtx: messageCtx,
+		cancel: func() { stopDrain(); cancelQueries(); cancelMessages() },
+		active: map[heldLane]*delivery{}, polled: make(chan []core.Held, 1), lastPoll: time.Now(), page: minHeldPage,
+	}
+}
+
+func (h *heldSource) close() {
+	h.cancel()
+	if h.polling {
+		<-h.polled
+	}
+}
+
+func (h *heldSource) setEnabled(enabled bool) {
+	h.enabled = enabled
+	if !enabled {
+		h.reset()
+	}
+}
+
+// reset forgets the messages that have not started. They stay due in the table.
+func (h *heldSource) reset() {
+	h.scanner, h.draining = nil, false
+	for _, d := range h.active {
+		h.scheduler.Revoke(d.source)
+	}
+}
+
+// poll starts a query if there is room for more messages. It returns when it wants to be called again.
+func (h *heldSource) poll(now time.Time) (again time.Time) {
+	if h.polling || !h.enabled {
+		return time.Time{}
+	}
+	hasRoom := len(h.active) < maxHeldMessages && h.bytes < maxHeldBytes
+	isHungry := h.draining && hasRoom && len(h.active) <= h.page/2+minHeldPage
+	isTime := now.Sub(h.lastPoll) >= pollInterval
+	if !isHungry && !isTime {
+		return h.lastPoll.Add(pollInterval)
+	}
+	h.lastPoll, h.page = now, min(2*h.page, maxHeldPage)
+	if isTime {
+		h.page = minHeldPage
+	}
+
+	e := h.consumer.executor
+	if !e.Member.RetriesTopic(e.Route.SubscribeTopic) {
+		h.reset()
+		return now.Add(pollInterval)
+	}
+	if h.scanner == nil {
+		h.scanner = e.Policy.Store.NewDueScanner(e.Route.Handler)
+		h.scanner.AcceptTopic = e.Member.RetriesTopic
+	}
+	if hasRoom {
+		h.polling = true
+		go h.query(h.scanner, h.page, maps.Clone(h.active))
+	}
+	return now.Add(pollInterval)
+}
+
+// query runs on its own goroutine.
+func (h *heldSource) query(scanner *core.DueScanner, limit int, busy map[heldLane]*delivery) {
+	ctx, cancel := context.WithTimeout(h.queryCtx, queryTimeout)
+	defer cancel()
+	due, err := scanner.Next(ctx, limit, func(id int64, entity string) bool { return busy[laneOf(id, entity)] != nil })
+	if err != nil && h.queryCtx.Err() == nil {
+		h.consumer.config.Logger.Error("Can't read held messages", err, h.consumer.fields())
+	}
+	h.polled <- due
+}
+
+func (h *heldSource) accept(due []core.Held) {
+	h.polling = false
+	h.draining = h.add(due) > 0
+}
+
+// add gives messages to the scheduler, and returns how many of them were this instance's to retry.
+func (h *heldSource) add(messages []core.Held) (added int) {
+	for _, held := range messages {
+		lane := laneOf(held.ID, held.Entity)
+		if h.scanner == nil || h.active[lane] != nil || !h.consumer.executor.Member.RetriesTopic(held.Topic) {
+			continue
+		}
+		d := newDelivery(h.messageCtx, executor.HeldInput(&held))
+		d.task.Attempts, d.task.Retries, d.task.Cause = d.input.FailedAttempts(), held.Attempts+1, d.input.Cause()
+		d.source = &source{Origin: scheduler.Held}
+		if held.Manual {
+			d.source.Origin = scheduler.Manual
+		}
+		h.active[lane] = d
+		h.bytes += len(held.Message.Payload)
+		h.scheduler.Add(d.source, &d.task)
+		added++
+	}
+	return added
+}
+
+func (h *heldSource) remove(d *delivery) {
+	held := d.input.Held
+	delete(h.active, laneOf(held.ID, held.Entity))
+	h.bytes -= len(held.Message.Payload)
+}

@@ -1,0 +1,147 @@
+package consumer
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+)
+
+// Plugin protects some handlers of one Router.
+type Plugin struct {
+	Config Config
+
+	// Handlers are the names of the protected handlers. If it is empty, all are protected that can have effects.
+	Handlers []string
+
+	// ObserveSend is middleware.Observer's Send.
+	ObserveSend func(publisher, topic string, msg *message.Message) func(error)
+
+	router *routerbind.Router
+	state  *routerState
+
+	// publisher is that of the handler that is starting: the Router decorates its subscriber next.
+	publisher *observedPublisher
+}
+
+// Install adds the plugin to a Router that is about to run.
+func (p *Plugin) Install(router *message.Router) (err error) {
+	p.router, err = routerbind.Bind(router)
+	if err != nil {
+		return fmt.Errorf("middleware: Deduplicate: %w", err)
+	}
+	for _, name := range p.Handlers {
+		if !p.router.HasHandler(name) {
+			return fmt.Errorf("middleware: Handlers: the router has no handler %q", name)
+		}
+	}
+	if err := p.checkMiddlewares(func(name string) bool { return p.covers(routerbind.Route{Handler: name}) }); err != nil {
+		return err
+	}
+	var isFirst bool
+	p.state, isFirst = stateOf(router)
+	if isFirst {
+		p.router.AddOutermostMiddleware(outermost)
+	}
+	p.router.Decorate(p.decoratePublisher, p.decorateSubscriber)
+	return nil
+}
+
+func (p *Plugin) covers(route routerbind.Route) bool {
+	if len(p.Handlers) > 0 {
+		return slices.Contains(p.Handlers, route.Handler)
+	}
+	// These only pass messages on, and the same message may pass them many times.
+	return route.Handler != "events_forwarder" && route.Handler != "requeuer" && route.Subscriber != outbox.SubscriberName
+}
+
+// conflicting has Watermill's middlewares that contradict the plugin, by a part of their function's name.
+var conflicting = map[string]string{
+	"watermill/message/router/middleware.InstantAck":                 "InstantAck",
+	"watermill/message/router/middleware.(*Deduplicator).Middleware": "Deduplicator",
+	"(*Deduplicator).PublisherDecorator":                             "Deduplicator", // It is inlined into its caller.
+}
+
+func (p *Plugin) checkMiddlewares(ofHandler func(name string) bool) error {
+	for _, extension := range p.router.Extensions(ofHandler) {
+		for function, name := range conflicting {
+			if strings.Contains(extension, function) {
+				return fmt.Errorf("middleware: Deduplicate: another middleware loses each message whose first attempt "+
+					"fails: remove Watermill's %s", name)
+			}
+		}
+	}
+	return nil
+}
+
+func (p *Plugin) decoratePublisher(pub message.Publisher) (message.Publisher, error) {
+	if pub == nil {
+		pub = routerbind.NoPublisher("")
+	}
+	if outbox.IsForHandlers(pub) {
+		return nil, errors.New("middleware: a handler has Outbox.Publisher() as its publisher, which is for calls " +
+			"within handlers: add it with the broker's, and what it returns is stored with its effect")
+	}
+	p.publisher = &observedPublisher{inner: pub, state: p.state}
+	return p.publisher, nil
+}
+
+var errClosed = errors.New("middleware: subscriber is closed")
+
+func (p *Plugin) decorateSubscriber(handler routerbind.Handler, sub message.Subscriber) (message.Subscriber, error) {
+	name := handler.Route.Handler
+	owner := p.state.ownerOf(handler)
+	switch {
+	case owner == p: // RunHandlers is called again after an error.
+		return sub, nil
+	case !p.covers(handler.Route):
+		return drain.After(&p.state.subscribed, sub), nil
+	case owner != nil:
+		return nil, fmt.Errorf("middleware: handler %q is protected by two plugins; "+
+			"add Deduplicate once, or limit each with Handlers", name)
+	}
+	// The handler may have been added while the router runs.
+	if err := p.checkMiddlewares(func(other string) bool { return other == name }); err != nil {
+		return nil, err
+	}
+	p.state.setOwner(handler, p)
+	return p.protect(handler, sub), nil
+}
+
+// protect puts the transaction right around the handler's function, so that no middleware can retry inside it.
+func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *consumer {
+	config, route := &p.Config, handler.Route
+	p.publisher.observe = func(topic string, msg *message.Message) func(error) {
+		return p.ObserveSend(route.Publisher, topic, msg)
+	}
+	outputs := outbox.New(config.Execution.Store, route.Handler, *handler.Publisher, config.Logger)
+	traits := inspectSubscriber(handler.Subscriber, config)
+	c := &consumer{
+		config:  config,
+		plugins: p.state,
+		inner:   drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed),
+		traits:  traits,
+		executor: &executor.Executor{
+			Policy:    config.Execution,
+			Route:     route,
+			Handler:   config.InTransaction(*handler.Func),
+			Observe:   config.Observer.Handler,
+			Publisher: p.publisher.inner,
+			Decorated: *handler.Publisher != message.Publisher(p.publisher),
+			Outbox:    outputs,
+			Logger:    config.Logger,
+			Grace:     traits.grace(),
+		},
+		toRouter: make(chan *message.Message),
+		stopped:  make(chan struct{}),
+	}
+	*handler.Func, *handler.Publisher = c.innermost, outputs.Intercept()
+	return c
+}

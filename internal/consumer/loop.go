@@ -1,0 +1,306 @@
+package consumer
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+)
+
+const (
+	// releaseCheckInterval is how soon waiting messages are nacked when the subscriber asks for their shard.
+	releaseCheckInterval = 100 * time.Millisecond
+
+	// maxParkTime is how long an identified message waits for its turn inside the middlewares, where it may hold a
+	// semaphore and uses up its deadline. After that it gets a new pass when its turn comes.
+	maxParkTime = 50 * time.Millisecond
+)
+
+// loop is the event loop of a consumer. Only its goroutine uses its fields, apart from the channels.
+type loop struct {
+	consumer  *consumer
+	scheduler *scheduler.Scheduler[*delivery]
+	held      *heldSource
+
+	shards    map[*prefetch.Shard]*source // Those with messages.
+	unordered map[*delivery]bool
+	parked    []*delivery // By parkedUntil.
+
+	reports        chan report
+	expiries       chan expiry
+	controlUpdates chan core.Controls
+
+	timer        *time.Timer
+	wakeAt       time.Time // of the timer; zero if it is not set
+	releaseCheck time.Time
+
+	controls     core.Controls
+	breaker      scheduler.BreakerState
+	stopping     bool
+	sawUnordered bool
+	waitLoggedAt time.Time
+}
+
+// expiry says that the context of a message that was not prefetched has ended.
+type expiry struct {
+	delivery *delivery
+
+	// overdue says that the ack deadline is about to pass.
+	overdue bool
+}
+
+func newLoop(ctx context.Context, c *consumer, controls core.Controls) *loop {
+	config := c.config.Scheduling
+	config.Seed = rand.Uint64() //nolint:gosec // Jitter is no secret.
+	l := &loop{
+		consumer:       c,
+		scheduler:      scheduler.New[*delivery](config),
+		shards:         map[*prefetch.Shard]*source{},
+		unordered:      map[*delivery]bool{},
+		reports:        make(chan report, 64),
+		expiries:       make(chan expiry),
+		controlUpdates: make(chan core.Controls),
+		timer:          time.NewTimer(0),
+	}
+	l.held = newHeldSource(ctx, c, l.scheduler)
+	l.applyControls(controls)
+	return l
+}
+
+// run returns when incoming is closed and all workers have finished.
+func (l *loop) run(incoming <-chan *message.Message) {
+	defer l.timer.Stop()
+	defer l.held.close()
+	closing := l.consumer.closing
+	for incoming != nil || l.scheduler.Running() > 0 {
+		select {
+		case msg, open := <-incoming:
+			if open {
+				l.receive(msg)
+			} else {
+				incoming = nil
+				l.stop()
+			}
+		case r := <-l.reports:
+			l.apply(r)
+		case e := <-l.expiries:
+			l.expire(e)
+		case due := <-l.held.polled:
+			l.held.accept(due)
+		case controls := <-l.controlUpdates:
+			l.applyControls(controls)
+		case <-closing:
+			closing = nil
+			l.stop()
+		case <-l.timer.C:
+			l.wakeAt = time.Time{}
+		}
+		l.advance(time.Now())
+	}
+}
+
+// advance carries out whatever the last event, or the time, has made possible.
+func (l *loop) advance(now time.Time) {
+	l.checkReleases(now)
+	l.settle()
+	l.scheduler.SetRecentCrash(l.consumer.executor.Member.RecentCrash())
+	for {
+		next, wakeAt := l.scheduler.Next(now)
+		if next == nil {
+			l.wake(now, wakeAt)
+			break
+		}
+		for _, t := range next.Tasks {
+			t.Payload.parkedUntil = time.Time{}
+		}
+		go runBatch(l.consumer, next, l.reports)
+	}
+	l.dismissParked(now)
+	l.publishBreaker()
+	l.wake(now, l.held.poll(now))
+}
+
+// wake makes sure that the loop runs again no later than at, unless that is zero.
+func (l *loop) wake(now, at time.Time) {
+	if !at.IsZero() && (l.wakeAt.IsZero() || at.Before(l.wakeAt)) {
+		l.wakeAt = at
+		l.timer.Reset(at.Sub(now))
+	}
+}
+
+func (l *loop) receive(msg *message.Message) {
+	d := newDelivery(msg.Context(), executor.Input{Message: msg})
+	d.shard = prefetch.ShardFrom(d.ctx)
+	if l.stopping || d.isRevoked() || isClosedChannelNotice(msg) {
+		acknowledge(d, false)
+		return
+	}
+	if d.shard == nil {
+		l.receiveUnordered(d)
+		return
+	}
+	if l.shards[d.shard] == nil {
+		l.shards[d.shard] = &source{Origin: scheduler.Shard, ShardID: d.shard.ID()}
+	}
+	d.source = l.shards[d.shard]
+	d.task.PartitionKey, d.task.Followed = msg.Metadata[envelope.PartitionKey], prefetch.Followed(d.ctx)
+	l.scheduler.Add(d.source, &d.task)
+}
+
+// receiveUnordered adds a message as a source of its own, and watches its context and its ack deadline.
+func (l *loop) receiveUnordered(d *delivery) {
+	if !l.sawUnordered {
+		l.sawUnordered = true
+		l.consumer.warnAboutPrefetch()
+	}
+	notify := func(overdue bool) {
+		select {
+		case l.expiries <- expiry{delivery: d, overdue: overdue}:
+		case <-l.consumer.stopped:
+		}
+	}
+	stopDeadline := func() {}
+	if traits := l.consumer.traits; traits.ackDeadline > 0 {
+		ctx, cancel := context.WithTimeout(d.ctx, traits.cancelAfter())
+		timer := time.AfterFunc(traits.nackAfter(), func() { notify(true) })
+		d.ctx, stopDeadline = ctx, func() { timer.Stop(); cancel() }
+	}
+	stopWatching := context.AfterFunc(d.ctx, func() { notify(false) })
+	d.unwatch = func() { stopWatching(); stopDeadline() }
+
+	d.source, l.unordered[d] = &source{Origin: scheduler.Unordered}, true
+	l.scheduler.Add(d.source, &d.task)
+}
+
+func (l *loop) expire(e expiry) {
+	switch d := e.delivery; {
+	case !l.unordered[d]:
+	case e.overdue: // If its worker still succeeds, the redelivery is a duplicate.
+		acknowledge(d, false)
+	case executor.TimedOut(d.ctx):
+		l.scheduler.Expire(d.source)
+	default:
+		l.scheduler.Revoke(d.source)
+	}
+}
+
+// apply passes a worker's report to the scheduler.
+func (l *loop) apply(r report) {
+	now := time.Now()
+	for _, item := range r.items {
+		d := item.delivery
+		if r.batch.Action == scheduler.Identify {
+			d.parkedUntil = now.Add(maxParkTime)
+			l.parked = append(l.parked, d)
+			l.scheduler.Identified(&d.task, item.entities)
+			continue
+		}
+		l.scheduler.Report(now, r.batch, &d.task, item.outcome)
+		l.logOutcome(now, item)
+	}
+	if r.isLast {
+		l.scheduler.Finish(r.batch, r.stats)
+	}
+}
+
+// settle carries out the scheduler's verdicts.
+func (l *loop) settle() {
+	var successors []core.Held
+	verdicts := l.scheduler.Verdicts()
+	for _, verdict := range verdicts {
+		d := verdict.Payload
+		d.endPass()
+		switch {
+		case d.input.Held != nil:
+			l.held.remove(d)
+			if d.successor != nil {
+				successors = append(successors, *d.successor)
+			}
+			continue
+		case d.shard == nil:
+			d.unwatch()
+			delete(l.unordered, d)
+		case d.source.Len() == 0:
+			delete(l.shards, d.shard)
+		}
+		acknowledge(d, verdict.Ack)
+	}
+	clear(verdicts)
+	l.held.add(successors)
+}
+
+// acknowledge is the only place where a subscriber's message is acked, or nacked by the engine.
+func acknowledge(d *delivery, ack bool) {
+	if ack {
+		d.input.Message.Ack()
+		return
+	}
+	if d.shard != nil {
+		d.shard.Release() // Later messages of the shard must not overtake this one.
+	}
+	d.input.Message.Nack()
+}
+
+// checkReleases revokes the shards that the subscriber has asked for. Workers check that too, before each transaction.
+func (l *loop) checkReleases(now time.Time) {
+	if len(l.shards) == 0 {
+		return
+	}
+	if !now.Before(l.releaseCheck) {
+		l.releaseCheck = now.Add(releaseCheckInterval)
+		for shard, source := range l.shards {
+			if drain.IsClosed(shard.Released()) {
+				l.scheduler.Revoke(source)
+			}
+		}
+	}
+	l.wake(now, l.releaseCheck)
+}
+
+func (l *loop) dismissParked(now time.Time) {
+	for len(l.parked) > 0 {
+		d := l.parked[0]
+		if now.Before(d.parkedUntil) {
+			l.wake(now, d.parkedUntil)
+			return
+		}
+		if !d.parkedUntil.IsZero() && d.pass != nil {
+			d.pass.dismiss()
+		}
+		l.parked[0], l.parked = nil, l.parked[1:]
+	}
+}
+
+func (l *loop) applyControls(controls core.Controls) {
+	if controls.BreakerResets != l.controls.BreakerResets {
+		l.scheduler.ResetBreaker()
+	}
+	if controls.Paused != l.controls.Paused {
+		fields := l.consumer.fields().Add(watermill.LogFields{"paused": controls.Paused})
+		l.consumer.config.Logger.Info("An operator has paused or resumed the handler", fields)
+	}
+	l.controls = controls
+	l.scheduler.SetPaused(controls.Paused)
+	l.held.setEnabled(!controls.Paused && !l.stopping)
+}
+
+// stop gives back all waiting messages. Running ones finish.
+func (l *loop) stop() {
+	l.stopping = true
+	l.held.setEnabled(false)
+	for _, source := range l.shards {
+		l.scheduler.Revoke(source)
+	}
+	for d := range l.unordered {
+		l.scheduler.Revoke(d.source)
+	}
+}

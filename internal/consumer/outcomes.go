@@ -1,0 +1,162 @@
+package consumer
+
+import (
+	"cmp"
+	"errors"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// Each function here gives the worker's first pending delivery its outcome.
+
+func (w *worker) conclude(status scheduler.Status) *reportItem {
+	w.report.items = append(w.report.items, reportItem{delivery: w.pending[0], outcome: scheduler.Outcome{Status: status}})
+	w.pending, w.gathered = w.pending[1:], max(0, w.gathered-1)
+	return &w.report.items[len(w.report.items)-1]
+}
+
+// concludeDurable waits until the Router has published the outputs of a committed message.
+func (w *worker) concludeDurable(r *reply) {
+	d, status := w.pending[0], r.result.Status
+	d.pass.await(w.watchdog.abandoned, nil)
+	r.handoff.Finish(w.watchdog.ctx)
+	err := d.pass.state().err
+	d.endPass()
+	w.report.stats.Messages++
+	if status == executor.Held {
+		w.conclude(scheduler.Stored)
+		return
+	}
+
+	w.executor.Member.Done(status != executor.Duplicate)
+	switch {
+	case d.input.Held != nil:
+		w.executor.Logger.Info("Held message is done", w.executor.Fields(&d.input, d.job))
+		w.findSuccessor(d)
+	case err != nil && w.consumer.config.Errors == ReturnErrors:
+		w.conclude(scheduler.Rejected)
+		return
+	case status == executor.Duplicate:
+		w.executor.Logger.Debug("Message is a duplicate and is dropped", w.executor.Fields(&d.input, d.job))
+	}
+	if err != nil {
+		w.repeatMiddlewares(d, err)
+	}
+	if status == executor.Processed {
+		w.conclude(scheduler.Processed)
+	} else {
+		w.conclude(scheduler.Skipped)
+	}
+}
+
+// repeatMiddlewares lets middlewares that failed after the commit see the message again, as a duplicate.
+func (w *worker) repeatMiddlewares(d *delivery, err error) {
+	for range extraPasses {
+		if !w.dispatch(d, &reply{result: executor.Result{Status: executor.Duplicate}}) {
+			break
+		}
+		d.pass.await(w.watchdog.abandoned, nil)
+		succeeded := d.pass.isAcked()
+		d.endPass()
+		if succeeded {
+			return
+		}
+	}
+	w.executor.Logger.Error("Message is acknowledged all the same: its effects are committed, and its outputs are stored",
+		text.Loggable(err), w.executor.Fields(&d.input, d.job))
+}
+
+// findSuccessor reads the next held message of an entity. It runs at once, because it has only waited for this one.
+func (w *worker) findSuccessor(d *delivery) {
+	held := d.input.Held
+	if held.Entity == "" {
+		return
+	}
+	next, err := w.executor.Policy.Store.HeldOf(w.watchdog.ctx, held.Handler, held.Entity, 1)
+	if err != nil || len(next) == 0 || next[0].Parked { // After an error, polling finds it.
+		return
+	}
+	if next[0].Reason == core.Behind || next[0].Reason == core.Missing {
+		d.successor = &next[0]
+	}
+}
+
+// concludeFailed shows a failure to the middlewares. It returns true if one of them retries, as with ReturnErrors.
+func (w *worker) concludeFailed(result executor.Result) bool {
+	d, returnsErrors := w.pending[0], w.consumer.config.Errors == ReturnErrors
+	d.pass.answer(&reply{result: result, repeatable: returnsErrors && !result.Failure.EndedTransaction()})
+	d.pass.await(w.watchdog.abandoned, nil)
+	if d.pass.job() != nil {
+		return true
+	}
+	failure := result.Failure
+	if err := d.pass.state().err; err != nil && failure.Reason == core.Failed && errors.Is(err, failure.Err) {
+		failure = executor.MiddlewareFailure(err) // A middleware may have marked it as permanent.
+	}
+	if returnsErrors && d.pass.isAcked() {
+		w.concludeTakenOver()
+	} else {
+		w.fail(failure)
+	}
+	return false
+}
+
+// concludeBypassed is for a message that has not reached the handler. It reports whether later ones may run.
+func (w *worker) concludeBypassed() bool {
+	d, ctx := w.pending[0], w.watchdog.ctx
+	switch {
+	case w.isFiltered(d), d.pass.isAcked() && d.input.Held != nil && w.consumer.config.Errors == ReturnErrors:
+		w.concludeTakenOver()
+		return true
+	case executor.TimedOut(ctx) && len(w.report.batch.Tasks) == 1:
+		w.fail(executor.TimeoutFailure(ctx))
+	case ctx.Err() != nil:
+		w.postpone(scheduler.Unavailable)
+	default:
+		w.fail(executor.MiddlewareFailure(cmp.Or(d.pass.state().err, errBypassed)))
+	}
+	return false
+}
+
+// concludeTakenOver is for a message that a middleware has dealt with, by sending it to a poison queue for example.
+func (w *worker) concludeTakenOver() {
+	d := w.pending[0]
+	d.endPass()
+	if d.input.Held != nil && w.executor.Policy.Store.Drop(d.ctx, *d.input.Held) != nil {
+		w.conclude(scheduler.Unavailable)
+		return
+	}
+	w.conclude(scheduler.Skipped)
+}
+
+func (w *worker) fail(failure *executor.Failure) {
+	d := w.pending[0]
+	d.endPass()
+	if w.consumer.config.Errors == ReturnErrors && d.input.Held == nil {
+		w.conclude(scheduler.Rejected)
+		return
+	}
+	d.failure = failure
+	retry := failure.Retry
+	retry.TimedOut = executor.TimedOut(w.watchdog.ctx) || executor.TimedOut(d.ctx)
+	w.conclude(scheduler.Failed).outcome.Failure = retry
+}
+
+// postpone is for a message that has had no attempt. It gets status, unless its subscriber wants it back.
+func (w *worker) postpone(status scheduler.Status) {
+	d := w.pending[0]
+	if d.pass != nil {
+		d.pass.dismiss()
+	}
+	switch {
+	case d.failure != nil && executor.TimedOut(d.ctx): // Its redelivery would count attempts from zero.
+		w.fail(d.failure)
+	case w.isRevoked(d):
+		w.conclude(scheduler.Rejected)
+	default:
+		w.conclude(status)
+	}
+}

@@ -1,0 +1,274 @@
+package consumer
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// maxGatherTime is how long a batch waits for its messages to come through the middlewares.
+	maxGatherTime = 200 * time.Millisecond
+
+	// lateHoldTimeout is the time for holding a message whose own time is up.
+	lateHoldTimeout = 15 * time.Second
+
+	// extraPasses is how often middlewares that fail after the commit get another chance.
+	extraPasses = 2
+)
+
+var errBypassed = errors.New("middleware: another middleware kept the message from its handler")
+
+// report is a worker's message to the event loop. It hands the deliveries back.
+type report struct {
+	batch  *batch
+	items  []reportItem
+	isLast bool
+	stats  scheduler.Stats
+}
+
+type reportItem struct {
+	delivery *delivery
+	outcome  scheduler.Outcome
+	waitsFor error    // Why it is Unavailable.
+	entities []string // The result of an Identify batch.
+}
+
+// worker carries out one batch.
+type worker struct {
+	consumer *consumer
+	executor *executor.Executor
+	watchdog *watchdog
+	reports  chan<- report
+
+	// pending has the deliveries without an outcome. The first gathered of them wait at the handler or have bypassed it.
+	pending  []*delivery
+	gathered int
+	report   report
+}
+
+func runBatch(c *consumer, b *batch, reports chan<- report) {
+	sqldb.GrowStack()
+	w := &worker{consumer: c, executor: c.executor, reports: reports, report: report{batch: b}}
+	w.pending = make([]*delivery, len(b.Tasks))
+	for i, t := range b.Tasks {
+		w.pending[i] = t.Payload
+	}
+	w.watchdog = newWatchdog(w.pending[0].ctx, c.executor.Grace)
+	switch b.Action {
+	case scheduler.Identify:
+		w.identify()
+	case scheduler.Run:
+		w.run()
+	case scheduler.Hold:
+		w.hold()
+	}
+	w.watchdog.stop()
+	w.report.isLast = true
+	reports <- w.report
+}
+
+// identify lets the messages pass the middlewares, and leaves them waiting at the handler.
+func (w *worker) identify() {
+	w.gather()
+	for i, d := range w.pending {
+		item := reportItem{delivery: d}
+		if i < w.gathered {
+			if job := d.pass.job(); job != nil {
+				item.entities = job.Entities()
+			} else if w.isFiltered(d) {
+				item.entities = []string{}
+			}
+		}
+		w.report.items = append(w.report.items, item)
+	}
+}
+
+func (w *worker) hold() {
+	d := w.pending[0]
+	ctx := d.ctx
+	if executor.TimedOut(ctx) || d.failure.EndedTransaction() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), lateHoldTimeout)
+		defer cancel()
+	}
+	err := w.executor.Hold(ctx, executor.Hold{
+		Input: &d.input, Job: d.job, Failure: d.failure, Attempts: d.task.Attempts, Started: d.started, RetryIn: d.task.RetryIn,
+	})
+	switch {
+	case err == nil:
+		w.conclude(scheduler.Stored)
+	case d.failure.EndedTransaction(): // Only a held message gets here. Its handler has committed it as not due.
+		w.conclude(scheduler.Rejected)
+	default:
+		w.conclude(scheduler.Unavailable)
+	}
+}
+
+func (w *worker) run() {
+	first, isShared := w.pending[0], len(w.pending) > 1
+	if reader := w.consumer.reader; first.input.Held != nil && reader != nil && reader.Timeout() > 0 {
+		defer time.AfterFunc(reader.Timeout(), func() { w.watchdog.interrupt(prefetch.ErrTimeout) }).Stop()
+	}
+	w.gather()
+	for w.gathered > 0 && w.step() && w.gathered > 0 && !w.report.stats.Contended {
+		// Ack what is committed, so that the subscriber starts the next message's timeout.
+		w.watchdog.unwatch()
+		w.reports <- w.report
+		w.report.items = nil
+		w.watchdog.watch(w.pending)
+	}
+	for len(w.pending) > 0 {
+		w.postpone(scheduler.Deferred)
+	}
+	if !isShared {
+		w.report.stats = scheduler.Stats{}
+	}
+}
+
+// gather sends the messages through the middlewares, and waits until they reach the handler or bypass it.
+func (w *worker) gather() {
+	started := time.Now()
+	w.watchdog.watch(w.pending)
+	for _, d := range w.pending {
+		d.started = started
+		w.resumePass(d)
+	}
+	dispatched := 0
+	for _, d := range w.pending {
+		if w.isRevoked(d) || d.pass == nil && !w.dispatch(d, nil) {
+			break
+		}
+		dispatched++
+	}
+
+	var late <-chan time.Time
+	if dispatched > 1 {
+		late = time.After(maxGatherTime)
+	}
+	for w.gathered < dispatched && w.pending[w.gathered].pass.await(w.watchdog.abandoned, late) {
+		w.gathered++
+	}
+	w.report.stats.Gathering = time.Since(started)
+	if w.gathered == dispatched {
+		return
+	}
+	// A middleware may admit only a few messages at a time, and later ones may have taken the places.
+	w.report.stats.Contended = true
+	w.gathered = max(w.gathered, 1)
+	for _, d := range w.pending[w.gathered:dispatched] {
+		d.pass.dismiss()
+	}
+	w.pending[0].pass.await(w.watchdog.abandoned, nil)
+}
+
+// resumePass takes over the pass that an earlier batch has left, if it can still be used. A pass that never reached
+// the handler is kept, because a middleware may have dealt with the message and must not see it again.
+func (w *worker) resumePass(d *delivery) {
+	p := d.pass
+	if p == nil {
+		return
+	}
+	wasInterrupted := p.ctx.Err() != nil
+	w.watchdog.cover(p)
+	if job := p.job(); job != nil && !job.Expired() {
+		return
+	}
+	p.dismiss()
+	p.await(w.watchdog.abandoned, nil)
+	if p.state().reached || wasInterrupted && !p.isAcked() {
+		d.endPass()
+	}
+}
+
+// dispatch starts a pass. If its reply is given, it does not wait at the handler.
+func (w *worker) dispatch(d *delivery, r *reply) bool {
+	p := newPass(w.consumer, d)
+	p.shared.reply = r
+	w.watchdog.cover(p)
+	select {
+	case w.consumer.toRouter <- p.carrier:
+		d.pass = p
+		return true
+	case <-w.consumer.closing:
+	case <-w.watchdog.ctx.Done():
+	}
+	p.cancel(nil)
+	return false
+}
+
+// step executes the leading messages. It reports whether those after them may run.
+func (w *worker) step() bool {
+	jobs := make([]*executor.Job, 0, w.gathered)
+	owners := make([]*delivery, 0, w.gathered)
+	for _, d := range w.pending[:w.gathered] {
+		job := d.pass.job()
+		if job == nil && len(jobs) == 0 {
+			return w.concludeBypassed()
+		}
+		if w.isRevoked(d) || job == nil && !w.isFiltered(d) {
+			break
+		}
+		if job != nil {
+			job.Suspect = w.report.batch.Suspect
+			d.job, jobs, owners = job, append(jobs, job), append(owners, d)
+		}
+	}
+	if len(jobs) == 0 {
+		return false
+	}
+
+	results := w.executor.Execute(w.watchdog.ctx, jobs, &w.report.stats)
+	replies := w.answerDurable(owners, results)
+	for i, result := range results {
+		for w.pending[0] != owners[i] {
+			w.concludeBypassed()
+		}
+		switch result.Status {
+		case executor.Failed:
+			return w.concludeFailed(result)
+		case executor.Unavailable: // The pass goes on waiting at the handler, so middlewares see one long attempt.
+			w.conclude(scheduler.Unavailable).waitsFor = result.Err
+			return false
+		case executor.Interrupted:
+			w.postpone(scheduler.Unavailable)
+			return false
+		default:
+			w.concludeDurable(&replies[i])
+		}
+	}
+	return true
+}
+
+// answerDurable lets the passes of all committed messages return at once, with their outputs.
+func (w *worker) answerDurable(owners []*delivery, results []executor.Result) []reply {
+	outputs := make([][]outbox.Output, len(results))
+	for i, result := range results {
+		outputs[i] = result.Outputs
+	}
+	replies := make([]reply, len(results))
+	for i, handoff := range w.executor.Outbox.Handoff(w.watchdog.ctx, outputs) {
+		replies[i] = reply{result: results[i], handoff: handoff}
+		if results[i].Status.IsDurable() {
+			owners[i].pass.answer(&replies[i])
+		}
+	}
+	return replies
+}
+
+func (w *worker) isRevoked(d *delivery) bool {
+	return d.isRevoked() || drain.IsClosed(w.consumer.closing)
+}
+
+// isFiltered reports whether a middleware has dealt with a message instead of the handler. That is not believed of one
+// that has been at the handler: a middleware that remembers messages would take the retry for a duplicate.
+func (w *worker) isFiltered(d *delivery) bool {
+	return d.pass.isAcked() && !d.reached && d.input.Held == nil
+}

@@ -1,0 +1,118 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"maps"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// Statements that update a held message with what has been learnt since it was stored.
+
+// RekeyHeld claims a key for a held message. It reports false if a duplicate has the key.
+func (s *Store) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed bool, err error) {
+	query, key := s.db.Bind("UPDATE {held_messages} SET message_key = ? WHERE id = ?"), sqldb.EncodeKey(claim.Key)
+	if h.claimed(claim.Key) {
+		_, err := s.db.ExecContext(ctx, query, key, h.ID)
+		return err == nil, err
+	}
+	claim.Held, claim.anyAge = nil, true
+	return s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error {
+		return requireRow(tx.ExecContext(ctx, query, key, h.ID))
+	})
+}
+
+var errRowChanged = errors.New("deduplicator: the held message has been changed by somebody else")
+
+func requireRow(result sql.Result, err error) error {
+	if err != nil {
+		return err
+	}
+	if rows, err := result.RowsAffected(); err != nil || rows > 0 {
+		return err
+	}
+	return errRowChanged
+}
+
+// AnnotateHeld sets metadata fields of a held message, unless it has been retried or replaced since h was read.
+func (s *Store) AnnotateHeld(ctx context.Context, h Held, fields message.Metadata) error {
+	annotated := message.NewMessage(h.Message.UUID, h.Message.Payload)
+	maps.Copy(annotated.Metadata, h.Message.Metadata)
+	maps.Copy(annotated.Metadata, fields)
+	if maps.Equal(annotated.Metadata, h.Message.Metadata) {
+		return nil
+	}
+	row := s.newHeldRow(ctx, Held{Message: annotated})
+	return s.db.Write(ctx, "UPDATE {held_messages} SET metadata = ? WHERE id = ? AND attempts = ?",
+		row.metadata, h.ID, h.Attempts)
+}
+
+// SetFingerprint replaces the fingerprint of a claim that is recorded.
+func (tx *Tx) SetFingerprint(ctx context.Context, claim Claim) error {
+	query := "UPDATE {processed_messages} SET fingerprint = ? WHERE consumer_name = ? AND message_key = ?"
+	_, err := tx.ExecContext(ctx, tx.store.db.Bind(query),
+		claim.Fingerprint, sqldb.EncodeKey(claim.Handler), sqldb.EncodeKey(claim.Key))
+	return err
+}
+
+// ClaimAlias records a second key for the transaction's message. It reports whether a duplicate has recorded it before.
+func (tx *Tx) ClaimAlias(ctx context.Context, claim Claim) (isDuplicate bool, err error) {
+	isNew, err := tx.insert(ctx, claim)
+	if isNew || err != nil {
+		return false, err
+	}
+	isDuplicate, err = tx.store.recorded(ctx, tx.Tx, claim)
+	if errors.Is(err, ErrConflict) { // It belongs to another message, and this one has a key of its own.
+		return false, nil
+	}
+	return isDuplicate, err
+}
+
+// Original is the held or skipped message that has recorded a key. Its payload is not read.
+type Original struct {
+	Held    Held
+	Skipped bool
+}
+
+// Originals returns the held and skipped messages that have the keys of claims, which belong to one handler.
+func (s *Store) Originals(ctx context.Context, claims []Claim) ([]Original, error) {
+	const columns = "id, topic, reason, error, attempts, metadata"
+	d, handler := s.db.Dialect, sqldb.EncodeKey(claims[0].Handler)
+	query := d.Find("0 AS skipped, "+columns, "{held_messages}", "message_key") + " UNION ALL " +
+		d.Find("1 AS skipped, "+columns, "{skipped_messages}", "message_key")
+	keys := d.Rows(rowsOf(claims))
+	rows, err := s.db.QueryContext(ctx, s.db.Bind(query), keys, handler, keys, handler)
+	var originals []Original
+	err = sqldb.EachRow(rows, err, func() error {
+		var o Original
+		var metadata []byte
+		h := &o.Held
+		err := rows.Scan(&o.Skipped, &h.ID, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
+		h.Message, _ = Decode("", metadata, nil) // Damaged metadata reads as none.
+		originals = append(originals, o)
+		return err
+	})
+	return originals, err
+}
+
+// ReplaceOriginal stores h instead of original. A held original keeps its place in the order and becomes due.
+// A skipped one is held again.
+func (s *Store) ReplaceOriginal(ctx context.Context, claim Claim, original Original, h Held) error {
+	row, id := s.newHeldRow(ctx, h), original.Held.ID
+	if !original.Skipped {
+		return requireRow(s.db.ExecContext(ctx, s.db.Bind("UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?,"+
+			" entity = ?, position = ?, reason = ?, error = ?, cause = ?, attempts = attempts + 1,"+
+			" due_at = "+s.dueAt(h.Reason, 0)+" WHERE id = ?"),
+			row.uuid, row.metadata, row.payload, row.entity, h.Position, string(h.Reason), h.Error, causeOf(h), id))
+	}
+	return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
+		if err := requireRow(sqlTx.ExecContext(ctx, s.db.Bind("DELETE FROM {skipped_messages} WHERE id = ?"), id)); err != nil {
+			return err
+		}
+		return (&Tx{Tx: sqlTx, store: s}).insertHeld(ctx, claim, h, row, 0)
+	})
+}

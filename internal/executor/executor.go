@@ -1,0 +1,263 @@
+// Package executor runs messages in transactions: claim, hold check, guards, handlers, outputs, commit.
+//
+// A single message is a batch of one, and a held message is a message like any other. The executor classifies what
+// went wrong and stores failed messages, but never decides when to retry, and never acks.
+package executor
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// Policy is what the handlers of one plugin have in common. Call [Policy.Prepare] before use.
+type Policy struct {
+	Store      *core.Store
+	Extractors Extractors
+
+	// Guards read a message through [Entity], [Position], [VersionedEntity] and [Version].
+	Guards []ordering.Guard
+
+	ContextValues []ContextValue
+	Trail         bool
+
+	// NoHold leaves failed messages to the Router's middlewares and the broker.
+	NoHold bool
+
+	// NoSetBased gives a set-based handler one message per call, because middlewares must surround each.
+	NoSetBased bool
+
+	// SlowAfter is when a handler that has not returned is reported.
+	SlowAfter time.Duration
+
+	// fusedClaim claims a message and asks the only guard in one statement. It is nil if that is impossible.
+	fusedClaim *sqldb.Statement
+	fusedArgs  func(*message.Message) ([]any, error)
+	isolation  isolationGate
+}
+
+// Prepare prepares the statements of the guards.
+func (p *Policy) Prepare(ctx context.Context) error {
+	for _, guard := range p.Guards {
+		if err := guard.Prepare(ctx, p.Store.Database()); err != nil {
+			return err
+		}
+	}
+	if len(p.Guards) == 1 && p.Extractors.Entity == nil {
+		statement, args := p.Guards[0].Claiming()
+		p.fusedClaim, p.fusedArgs = p.Store.Guarded(statement), args
+	}
+	return nil
+}
+
+// Executor runs the messages of one handler. It is safe for concurrent use once its fields are set.
+type Executor struct {
+	Policy *Policy
+	Route  routerbind.Route
+
+	// Handler is the user's function, and Observe wraps it for telemetry.
+	Handler message.HandlerFunc
+	Observe message.HandlerMiddleware
+
+	// Publisher is the handler's own publisher, which may assign partition keys. Decorated says that
+	// decorators run before it.
+	Publisher message.Publisher
+	Decorated bool
+
+	Outbox *outbox.Outbox
+	Member *membership.Member
+	Logger watermill.LoggerAdapter
+
+	// Grace is how long user code may ignore a cancelled context before it is abandoned.
+	Grace time.Duration
+
+	observeOnce sync.Once
+	observed    message.HandlerFunc
+	setBased    atomic.Bool
+	lookups     atomic.Int32 // The number of coming batches whose keys are looked up before they are claimed.
+}
+
+// A claim that meets a duplicate is rolled back, so after one, this many batches look up their keys first.
+const lookupsAfterDuplicate = 4
+
+// Execute runs a prefix of jobs and commits at most one transaction. It returns a result for each job of that prefix,
+// and at least one. Only the last can be [Failed], [Unavailable] or [Interrupted].
+//
+// A batch that fails is rolled back and split until the job to blame runs alone, so a failure is always the job's own.
+// The splits are remembered in the jobs: call Execute again with those that are left.
+func (e *Executor) Execute(ctx context.Context, jobs []*Job, stats *scheduler.Stats) []Result {
+	if failure := jobs[0].identity.failure; failure != nil {
+		return []Result{{Status: Failed, Failure: failure}}
+	}
+	survived, failure := e.trackCrash(ctx, jobs[0])
+	if failure != nil {
+		return []Result{{Status: Failed, Failure: failure}}
+	}
+	defer survived()
+
+	for {
+		firstNew := slices.IndexFunc(jobs, func(job *Job) bool { return !job.duplicate })
+		if firstNew >= 0 && jobs[firstNew].uncertain != nil {
+			return e.holdUncertain(ctx, jobs)
+		}
+		batch := nextBatch(jobs)
+		if ctx.Err() != nil || batch[0].ctx.Err() != nil {
+			// A timeout middleware starts all deadlines of a batch at once, and a subscriber's timeout may have been
+			// used up by any of its jobs. Only running them alone tells.
+			stats.Contended = stats.Contended || len(jobs) > 1 && (ctx.Err() == nil || TimedOut(ctx))
+			return []Result{{Status: Interrupted}}
+		}
+		if len(batch) > 1 && e.lookups.Load() > 0 && !batch[0].lookedUp {
+			e.lookups.Add(-1)
+			e.markDuplicates(ctx, batch)
+		}
+		t := newTransaction(e, batch)
+		err := t.run(ctx)
+		stats.SetBased = e.setBased.Load()
+
+		switch {
+		case err == nil && t.completed() > 0:
+			stats.Handling += t.progress.took
+			return e.committed(ctx, t)
+		case err == nil:
+			batch[0].alone = true
+		case core.Raised(err, core.ErrTxEnded) && t.progress.begun.Load() > 0 && !e.Policy.NoHold && batch[0].Held == nil:
+			t.markUncertain(err)
+		case t.shared:
+			e.split(ctx, t, err, stats)
+		case t.progress.reason == reasonStale && isWorkError(err) && !batch[0].stale:
+			batch[0].stale = true // What the handler wrote is rolled back, and the event still counts as done.
+		default:
+			return []Result{t.failed(ctx, err)}
+		}
+	}
+}
+
+// nextBatch returns the leading jobs that may share a transaction.
+func nextBatch(jobs []*Job) []*Job {
+	size := 1
+	for !jobs[0].alone && size < len(jobs) && !jobs[size].alone && !jobs[size].startsBatch {
+		size++
+	}
+	return jobs[:size]
+}
+
+// split decides how to go on after a shared transaction was rolled back.
+func (e *Executor) split(ctx context.Context, t *transaction, err error, stats *scheduler.Stats) {
+	batch := t.jobs
+	switch {
+	case ctx.Err() != nil:
+	case core.Raised(err, core.ErrRecorded) && e.markDuplicates(ctx, batch):
+	case sqldb.Transient(err), errors.Is(err, core.ErrAlone):
+		stats.Contended = true
+		batch[0].alone = true
+	case core.Raised(err, core.ErrUnavailable):
+		batch[0].alone = true
+	case t.progress.culprit != nil:
+		t.progress.culprit.alone = true
+	default:
+		batch[len(batch)/2].startsBatch = true
+	}
+}
+
+// markDuplicates looks up the keys of jobs, and reports whether it found a duplicate that was not known.
+func (e *Executor) markDuplicates(ctx context.Context, jobs []*Job) (found bool) {
+	recorded, err := e.Policy.Store.Recorded(ctx, claimsOf(jobs))
+	if err != nil {
+		return false
+	}
+	var duplicates []*Job
+	for i, job := range jobs {
+		job.lookedUp = true
+		if recorded[i] && !job.duplicate {
+			duplicates = append(duplicates, job)
+		}
+	}
+	if len(duplicates) == 0 {
+		return false
+	}
+	e.lookups.Store(lookupsAfterDuplicate)
+	originals, err := e.unreadOriginals(ctx, duplicates)
+	if err != nil || len(originals) > 0 { // A correction is applied when it runs alone.
+		return false
+	}
+	for _, job := range duplicates {
+		job.duplicate = true
+	}
+	return true
+}
+
+// committed returns the results of a transaction that has succeeded, and runs its AfterCommit functions.
+func (e *Executor) committed(ctx context.Context, t *transaction) []Result {
+	results := make([]Result, t.completed())
+	for i := range results {
+		results[i].Status = Duplicate
+	}
+	if t.duplicate {
+		// The handler may have run, if the reply to the commit was lost and nobody knows whose commit took place.
+		// Its outputs pass the middlewares, but only the relay can tell whether they are stored.
+		for _, step := range t.progress.steps {
+			for _, output := range step.outputs {
+				output.First = false
+				results[0].Outputs = append(results[0].Outputs, output)
+			}
+		}
+		if err := e.applyCorrection(ctx, t.jobs[0]); err != nil {
+			return []Result{{Status: Unavailable, Err: err}}
+		}
+		return results
+	}
+	for _, step := range t.progress.steps[:t.progress.done] {
+		results[step.index] = Result{Status: step.status, Outputs: step.outputs, Failure: step.failure}
+		e.logStep(step)
+		e.runHooks(ctx, step)
+	}
+	return results
+}
+
+// markUncertain notes the jobs whose effects are unknown because a handler ended the transaction.
+func (t *transaction) markUncertain(err error) {
+	failure := newFailure(core.Unknown, err)
+	failure.keyRecorded = true
+	begun := int(t.progress.begun.Load())
+	suspects := t.claimed[:begun]
+	if core.Raised(err, core.ErrRolledBack) && t.progress.done < begun { // Earlier handlers have left nothing.
+		suspects = suspects[t.progress.done:]
+	}
+	for _, index := range suspects {
+		t.jobs[index].uncertain, t.jobs[index].alone = failure, true
+	}
+}
+
+// holdUncertain holds the marked jobs, even if ctx has ended. Their keys may be recorded, so that a redelivery would be
+// dropped as a duplicate: they cannot wait for the scheduler.
+func (e *Executor) holdUncertain(ctx context.Context, jobs []*Job) []Result {
+	var results []Result
+	for _, job := range jobs {
+		switch {
+		case job.uncertain != nil && e.holdPersistently(ctx, job, job.uncertain):
+			results = append(results, Result{Status: Held, Failure: job.uncertain})
+		case job.uncertain != nil:
+			return append(results, Result{Status: Interrupted})
+		case job.duplicate || slices.ContainsFunc(jobs[:len(results)], job.isDuplicateOf):
+			results = append(results, Result{Status: Duplicate})
+		default:
+			return results
+		}
+	}
+	return results
+}

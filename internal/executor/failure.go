@@ -1,0 +1,222 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
+)
+
+// Failure is a failed attempt, classified.
+type Failure struct {
+	Err    error
+	Reason core.Reason
+
+	// Retry is what the scheduler needs to know.
+	Retry scheduler.Failure
+
+	keyRecorded bool // A handler has committed the claim.
+}
+
+// EndedTransaction reports whether the handler has committed the claim, so that another attempt would be a duplicate.
+func (f *Failure) EndedTransaction() bool { return f.keyRecorded }
+
+// RetryAfterError is an error with the delay before the next attempt.
+type RetryAfterError struct {
+	Err   error
+	Delay time.Duration
+}
+
+func (e *RetryAfterError) Error() string { return e.Err.Error() }
+func (e *RetryAfterError) Unwrap() error { return e.Err }
+
+// These are what a handler can say besides a reason for holding its message.
+const (
+	reasonStale core.Reason = "stale"
+	reasonWait  core.Reason = "wait"
+)
+
+var (
+	errBehind   = errors.New("middleware: an earlier event of its entity is held")
+	errCrashing = errors.New("middleware: the process has died each time while it handled this message")
+)
+
+// MiddlewareFailure classifies the error of one of the Router's middlewares.
+func MiddlewareFailure(err error) *Failure { return newFailure(markedReason(err), err) }
+
+// TimeoutFailure is the failure of user code that was running when ctx [TimedOut].
+func TimeoutFailure(ctx context.Context) *Failure {
+	err := context.Cause(ctx)
+	if !errors.Is(err, prefetch.ErrTimeout) {
+		err = fmt.Errorf("middleware: the message was not done within its subscriber's ack deadline: %w", err)
+	}
+	failure := newFailure(core.Failed, err)
+	failure.Retry.TimedOut = true
+	return failure
+}
+
+// TimedOut reports whether the context of a delivery has ended because its time is up, not because it was revoked.
+func TimedOut(ctx context.Context) bool {
+	cause := context.Cause(ctx)
+	return errors.Is(cause, prefetch.ErrTimeout) || errors.Is(cause, context.DeadlineExceeded)
+}
+
+func newFailure(reason core.Reason, err error) *Failure {
+	if work, ok := err.(*core.WorkError); ok { //nolint:errorlint // Only the outermost wrapper can be removed.
+		err = work.Err
+	}
+	failure := &Failure{Err: err, Reason: reason}
+	failure.Retry = scheduler.Failure{Class: classOf(reason, err), Cause: causeOf(err.Error())}
+	if after, ok := errors.AsType[*RetryAfterError](err); ok {
+		failure.Retry.RetryAfter = after.Delay
+	}
+	return failure
+}
+
+// causeOf takes an error's text, or its description.
+func causeOf(description string) string {
+	withoutFrames, _, _ := strings.Cut(description, "\n\n")
+	return text.Cause(withoutFrames)
+}
+
+func classOf(reason core.Reason, err error) scheduler.Class {
+	switch {
+	case reason == core.Behind, reason == core.Missing:
+		return scheduler.OutOfTurn
+	case reason != core.Failed:
+		return scheduler.Permanent
+	case wraps[*net.OpError](err), wraps[*net.DNSError](err), isHTTPTransportError(err):
+		return scheduler.Network
+	case sqldb.DataError(err), wraps[*json.SyntaxError](err), wraps[*json.UnmarshalTypeError](err):
+		return scheduler.Data
+	}
+	return scheduler.Opaque
+}
+
+func isHTTPTransportError(err error) bool {
+	failed, ok := errors.AsType[*url.Error](err)
+	return ok && (failed.Timeout() || errors.Is(failed, io.EOF))
+}
+
+func wraps[E error](err error) bool {
+	_, found := errors.AsType[E](err)
+	return found
+}
+
+func isWorkError(err error) bool { return wraps[*core.WorkError](err) }
+
+// markedReason honours the marks that any user code can put on an error.
+func markedReason(err error) core.Reason {
+	switch {
+	case sqldb.Any(err, func(e interface{ EffectUnknown() bool }) bool { return e.EffectUnknown() }):
+		return core.Unknown
+	case sqldb.Any(err, func(e interface{ Permanent() bool }) bool { return e.Permanent() }):
+		return core.Permanent
+	}
+	return core.Failed
+}
+
+// reasonIf returns reason for the one sentinel that has a meaning at a stage.
+func reasonIf(err, sentinel error, reason core.Reason) core.Reason {
+	if errors.Is(err, sentinel) {
+		return reason
+	}
+	return markedReason(err)
+}
+
+// handlerReason knows only the errors that are documented for handlers to return. Package ledger returns
+// ErrUnavailable for an effect that is in progress elsewhere.
+func handlerReason(err error) core.Reason {
+	switch marked := markedReason(err); {
+	case isStale(err):
+		return reasonStale
+	case marked != core.Failed, wraps[*RetryAfterError](err):
+		return marked
+	case errors.Is(err, core.ErrUnavailable):
+		return reasonWait
+	case wraps[*ordering.GapError](err):
+		return core.Missing
+	}
+	return core.Failed
+}
+
+// isStale reports whether err says that the event is stale and nothing else: an error joined to it must not be lost.
+func isStale(err error) bool {
+	switch e := err.(type) { //nolint:errorlint // This function is the walk over the chain.
+	case interface{ Unwrap() []error }:
+		return !slices.ContainsFunc(e.Unwrap(), func(part error) bool { return !isStale(part) })
+	case interface{ Unwrap() error }:
+		return isStale(e.Unwrap())
+	}
+	return errors.Is(err, ordering.ErrStale)
+}
+
+func guardReason(err error) core.Reason {
+	switch {
+	case wraps[*ordering.GapError](err):
+		return core.Missing
+	case errors.Is(err, ordering.ErrInvalidVersion), isProducerRefusal(err):
+		return core.Permanent
+	}
+	return core.Failed
+}
+
+func isProducerRefusal(err error) bool {
+	return errors.Is(err, producer.ErrFenced) || errors.Is(err, producer.ErrInvalidStamp)
+}
+
+// failed classifies the error of a job that ran alone.
+func (t *transaction) failed(ctx context.Context, err error) Result {
+	reason := core.Failed
+	if isWorkError(err) {
+		reason = cmp.Or(t.progress.reason, core.Failed)
+	}
+	called := t.handlerCalled.Load()
+	var failure *Failure
+	switch {
+	case core.Raised(err, core.ErrTxEnded):
+		failure = newFailure(core.Unknown, err)
+		failure.keyRecorded = true
+	case TimedOut(ctx) && called:
+		failure = TimeoutFailure(ctx)
+	case ctx.Err() != nil, t.jobs[0].Expired() && !called:
+		return Result{Status: Interrupted}
+	case core.Raised(err, core.ErrUnavailable), core.Raised(err, core.ErrOutcomeUnknown), reason == reasonWait:
+		return Result{Status: Unavailable, Err: err}
+	case core.Raised(err, core.ErrConflict):
+		failure = newFailure(core.Conflict, err)
+	case core.Raised(err, core.ErrTooOld):
+		failure = newFailure(core.TooOld, err)
+	case core.Raised(err, core.ErrUnstorable):
+		failure = newFailure(core.Permanent, err)
+	default:
+		failure = newFailure(reason, err)
+	}
+	return Result{Status: Failed, Failure: failure}
+}
+
+// description is what is stored of a failure: its text, and the innermost frames of a panic.
+func (f *Failure) description() string {
+	panicked, ok := errors.AsType[*PanicError](f.Err)
+	if !ok {
+		return f.Err.Error()
+	}
+	_, frames, _ := strings.Cut(string(panicked.Stack), "\npanic(")
+	lines := strings.Split(frames, "\n")
+	return f.Err.Error() + "\n\n" + strings.Join(lines[min(2, len(lines)):min(8, len(lines))], "\n")
+}

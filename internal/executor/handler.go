@@ -1,0 +1,48 @@
+package executor
+
+import (
+	"context"
+	"errors"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+)
+
+var errNacked = errors.New("middleware: the handler has nacked the message")
+
+// callHandler is the one place that calls the user's handler. It gets a private copy of the message.
+func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err error) {
+	defer Recover(&err)
+	job := step.job
+	ctx := step.scope.Context(tx.Context(job.ctx, &job.claim))
+	set.current = step
+	msg := envelope.ForHandler(job.msg)
+	msg.SetContext(context.WithValue(ctx, collectorKey{}, set))
+
+	e.observeOnce.Do(func() { e.observed = e.Observe(e.Handler) })
+	handler := e.observed
+	if set.enabled && e.setBased.Load() {
+		handler = e.Handler // This call only collects the message. The observer sees the call for the whole set.
+	}
+	returned, err := handler(msg)
+	switch {
+	case err != nil:
+		return err
+	case drain.IsClosed(msg.Nacked()):
+		return errNacked
+	case !set.isEmpty() && set.steps[len(set.steps)-1] != step:
+		return errMixedBatch
+	}
+	step.outputs, err = e.toOutputs(job, returned)
+	return err
+}
+
+func (e *Executor) runHooks(ctx context.Context, step *step) {
+	for _, hook := range step.scope.TakeHooks() {
+		err := e.supervise(ctx, func() error { hook(); return nil })
+		if err != nil {
+			e.Logger.Error("AfterCommit function failed; the transaction is committed", err, e.Fields(step.job.Input, step.job))
+		}
+	}
+}

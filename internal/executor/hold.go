@@ -1,0 +1,163 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// Hold describes a message that is to be stored after a failure.
+type Hold struct {
+	Input *Input
+
+	// Job is the last attempt that passed the middlewares, or nil.
+	Job *Job
+
+	Failure  *Failure
+	Attempts int
+	Started  time.Time // of the last attempt
+
+	// RetryIn is the delay before the next attempt. If it is negative, the message waits for an operator.
+	RetryIn time.Duration
+}
+
+// Hold stores a message from the broker, or records the failure of one that is held already. After an error the
+// message must not be acked.
+func (e *Executor) Hold(ctx context.Context, h Hold) error {
+	store := e.insertHeld
+	if h.Input.Held != nil {
+		store = e.updateHeld
+	}
+	if h.Failure.Reason == core.Behind {
+		h.RetryIn = 0 // It runs as soon as it is the first of its entity.
+	}
+	err := store(ctx, h)
+	e.logHold(h, err)
+	return err
+}
+
+// insertHeld claims the message and stores it. Nothing is stored if it turns out to be a duplicate.
+func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
+	msg := h.Input.Message
+	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
+	snap.record.Attempts = h.Attempts
+	row := e.newRow(&snap, msg, h.Failure)
+
+	if snap.identity.key != "" && h.Failure.Reason != core.Conflict && !h.Failure.keyRecorded {
+		claim := core.Claim{Handler: e.Route.Handler, Key: snap.identity.key, Fingerprint: snap.identity.fingerprint}
+		err := e.Policy.Store.Hold(ctx, claim, row, h.RetryIn)
+		if !errors.Is(err, core.ErrConflict) && !errors.Is(err, core.ErrUnstorable) {
+			return err
+		}
+		snap.record.AgeUnchecked = true
+		row.Message = snap.message(msg)
+	}
+	// The key is missing, taken or unusable, so a surrogate keeps redeliveries from being held twice.
+	if h.Failure.keyRecorded {
+		row.Key = snap.identity.key
+	}
+	return e.Policy.Store.Hold(ctx, core.Claim{Handler: e.Route.Handler, Key: core.OwnKey(msg)}, row, h.RetryIn)
+}
+
+func (e *Executor) newRow(snap *snapshot, msg *message.Message, failure *Failure) core.Held {
+	row := core.Held{
+		Topic: e.Route.SubscribeTopic, Reason: failure.Reason, Error: failure.description(), Message: snap.message(msg),
+	}
+	row.Entity, row.Position = e.laneFor(&snap.identity, msg, failure)
+	return row
+}
+
+// updateHeld records what a retry has found out, and schedules the next one.
+func (e *Executor) updateHeld(ctx context.Context, h Hold) error {
+	row := *h.Input.Held
+	if h.Job != nil {
+		if err := e.updateIdentity(ctx, h); err != nil {
+			return err
+		}
+	}
+	row.Reason, row.Error = h.Failure.Reason, h.Failure.description()
+	return e.Policy.Store.Postpone(ctx, row, time.Since(h.Started), h.RetryIn)
+}
+
+func (e *Executor) updateIdentity(ctx context.Context, h Hold) error {
+	store, row, reason := e.Policy.Store, h.Input.Held, h.Failure.Reason
+	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
+	snap.record.Attempts = h.Attempts - (row.Attempts + 1)
+	lane, position := e.laneFor(&snap.identity, row.Message, h.Failure)
+	isIdentified := lane != "" && lane == snap.identity.entity
+	if isIdentified && e.Policy.Extractors.Position == nil && sqldb.EncodeKey(lane) == row.Entity {
+		position = row.Position // It may have been held under Sequence.
+	}
+
+	// The key comes first: until the record is updated, the key in the row counts as provisional.
+	key := h.Job.claim.Key
+	hasKey := key != "" && sqldb.EncodeKey(key) == row.Key
+	if !hasKey && key != "" && reason != core.Conflict {
+		var err error
+		hasKey, err = store.RekeyHeld(ctx, h.Job.claim, *row)
+		if err != nil && !errors.Is(err, core.ErrConflict) && !errors.Is(err, core.ErrUnstorable) {
+			return err
+		}
+	}
+	if !hasKey {
+		snap.record.Unreached, snap.record.AgeUnchecked = h.Input.record.Unreached, h.Input.mayBeTooOld()
+	}
+	if err := store.AnnotateHeld(ctx, *row, snap.fields()); err != nil {
+		return err
+	}
+	// A message keeps its place unless its entity is known, or it turns out not to be a new event at all.
+	if !isIdentified && reason != core.TooOld && reason != core.Conflict {
+		return nil
+	}
+	return store.MoveHeld(ctx, *row, lane, position)
+}
+
+// holdBehind stores a message behind the held ones of its lane, in the transaction that has claimed it.
+func (e *Executor) holdBehind(ctx context.Context, tx *core.Tx, step *step) error {
+	job := step.job
+	snap := e.takeSnapshot(ctx, job.Input, job, step.failure)
+	row := e.newRow(&snap, job.Message, step.failure)
+	row.Entity = step.blockedBy
+	return tx.HoldLast(ctx, job.claim, row)
+}
+
+// persistence is how long holdPersistently goes on after its context has ended.
+const persistence = 15 * time.Second
+
+// holdPersistently retries until the message is held, and reports whether it is.
+func (e *Executor) holdPersistently(ctx context.Context, job *Job, failure *Failure) bool {
+	detached, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(persistence, cancel) })()
+	hold := Hold{Input: job.Input, Job: job, Failure: failure, Attempts: 1, RetryIn: scheduler.Never}
+	for e.Hold(detached, hold) != nil {
+		if !sqldb.Pause(detached, time.Second) {
+			return false
+		}
+	}
+	return true
+}
+
+// reclaim updates the claim of a held message with what has changed since it was held.
+func (e *Executor) reclaim(ctx context.Context, tx *core.Tx, step *step) error {
+	job := step.job
+	if job.record.Unreached { // Its fingerprint was taken before a middleware could decode it.
+		return tx.SetFingerprint(ctx, job.claim)
+	}
+	if job.newKey == "" {
+		return nil
+	}
+	// A duplicate that arrives after the key function has changed is known by its new key.
+	claim := core.Claim{Handler: job.claim.Handler, Key: job.newKey, Fingerprint: job.claim.Fingerprint}
+	isDuplicate, err := tx.ClaimAlias(ctx, claim)
+	if isDuplicate {
+		step.status = Duplicate
+	}
+	return err
+}

@@ -1,0 +1,130 @@
+package executor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+)
+
+// Input is a message as it came from the broker or from the table of held messages.
+type Input struct {
+	Message *message.Message
+
+	// Held is nil for a message from the broker.
+	Held *core.Held
+
+	record heldRecord
+
+	// uncertain is set if the message's handler may have written outside its transaction, and must not run again.
+	uncertain *Failure
+}
+
+// Job is one attempt at a message that has passed the Router's middlewares.
+type Job struct {
+	*Input
+
+	// Suspect says that the message may have crashed a process. Such a job must be executed alone.
+	Suspect bool
+
+	ctx      context.Context //nolint:containedctx // It is the message's, with the deadlines that middlewares have set.
+	msg      *message.Message
+	identity identity
+	claim    core.Claim
+
+	// newKey is what the key function returns now, if a held message was stored under another key.
+	newKey string
+
+	alone       bool // It shares no transaction.
+	startsBatch bool // It shares none with the jobs before it.
+	lookedUp    bool
+	duplicate   bool
+	stale       bool // Its handler has said so.
+}
+
+// NewJob identifies msg, which is what the middlewares have made of input. It calls the user's extractors.
+func (e *Executor) NewJob(ctx context.Context, input *Input, msg *message.Message) *Job {
+	job := &Job{Input: input, ctx: ctx, msg: msg, identity: input.known()}
+	e.extract(msg, &job.identity, input.mayBeTooOld())
+	job.claim = core.Claim{
+		Handler:     e.Route.Handler,
+		Key:         job.identity.key,
+		Fingerprint: job.identity.fingerprint,
+		Published:   job.identity.published,
+		Held:        input.Held,
+		CheckAge:    input.Held != nil && input.mayBeTooOld(),
+	}
+	if input.hasStoredKey() && input.Message.Metadata[envelope.HeldKey] == "" {
+		key, err := call(e.Policy.Extractors.Key, msg)
+		if err == nil && key != job.claim.Key {
+			job.newKey = key
+		}
+	}
+	job.alone = job.identity.failure != nil || input.uncertain != nil
+	return job
+}
+
+// Entities returns the entities under which the job must stay in order, one for each kind of guard.
+func (j *Job) Entities() []string { return []string{j.identity.entity, j.identity.versionedEntity} }
+
+// Expired reports whether a middleware's deadline for the job has passed.
+func (j *Job) Expired() bool { return j.ctx.Err() != nil }
+
+// subject is the entity that the trail and the outputs attribute the job to.
+func (j *Job) subject() string {
+	return cmp.Or(j.identity.entity, j.identity.versionedEntity, j.msg.Metadata[envelope.PartitionKey])
+}
+
+func (j *Job) isDuplicateOf(other *Job) bool {
+	return j.claim.Key == other.claim.Key && bytes.Equal(j.claim.Fingerprint, other.claim.Fingerprint)
+}
+
+func claimsOf(jobs []*Job) []core.Claim {
+	claims := make([]core.Claim, len(jobs))
+	for i, job := range jobs {
+		claims[i] = job.claim
+	}
+	return claims
+}
+
+// Status is what became of a job.
+type Status uint8
+
+const (
+	// Interrupted means that the job's context ended before its handler could fail or succeed, or that it had no turn.
+	Interrupted Status = iota
+
+	// Unavailable means that the job must wait for the database or another transaction, as [Result.Err] says.
+	Unavailable
+
+	// Failed means that the attempt is rolled back, for [Result.Failure].
+	Failed
+
+	// Processed means that the handler's effects and [Result.Outputs] are committed.
+	Processed
+
+	// Duplicate means that the key was recorded before.
+	Duplicate
+
+	// Stale means that the key is recorded without an effect, because a newer event had one.
+	Stale
+
+	// Held means that the message is stored, for [Result.Failure].
+	Held
+)
+
+// IsDurable reports whether the message may be acked.
+func (s Status) IsDurable() bool { return s >= Processed }
+
+// Result is the result of one job.
+type Result struct {
+	Status  Status
+	Outputs []outbox.Output
+	Failure *Failure
+	Err     error
+}

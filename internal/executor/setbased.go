@@ -1,0 +1,90 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+)
+
+// SetFunc is a set-based handler: it handles several messages with one call.
+type SetFunc func(ctx context.Context, msgs []*message.Message) error
+
+// MessageError is the error of a [SetFunc] that knows which message is to blame.
+type MessageError struct {
+	Message *message.Message
+	Err     error
+}
+
+func (e *MessageError) Error() string { return e.Err.Error() }
+func (e *MessageError) Unwrap() error { return e.Err }
+
+// errMixedBatch splits a batch whose handler passes some messages to a SetFunc and others elsewhere. Those would take
+// effect before earlier messages that are only collected so far.
+var errMixedBatch = errors.New("middleware: the message does not belong to the batch before it")
+
+// collector gathers the messages of a transaction for one call of a [SetFunc].
+type collector struct {
+	enabled  bool
+	current  *step // The step whose handler is being called.
+	handler  *SetFunc
+	messages []*message.Message
+	steps    []*step
+}
+
+type collectorKey struct{}
+
+func (c *collector) isEmpty() bool { return len(c.messages) == 0 }
+
+// SetBased returns a handler that collects its message in a shared transaction, and otherwise calls handler at once.
+func SetBased(handler SetFunc) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		set, _ := msg.Context().Value(collectorKey{}).(*collector)
+		if set == nil || !set.enabled {
+			return handler(msg.Context(), []*message.Message{msg})
+		}
+		if !set.isEmpty() && set.handler != &handler {
+			return errMixedBatch
+		}
+		set.handler = &handler
+		set.messages = append(set.messages, msg)
+		set.steps = append(set.steps, set.current)
+		return nil
+	}
+}
+
+// flush calls the set-based handler with the collected messages. With an error it returns the job to blame, if known.
+func (e *Executor) flush(ctx context.Context, tx *core.Tx, set *collector) (culprit *Job, err error) {
+	if set.isEmpty() {
+		return nil, nil
+	}
+	e.setBased.Store(true)
+	set.enabled = false // A set-based handler may call another one.
+
+	// The context has no claim, so that no idempotency key for the whole set is derived from its first message.
+	first := set.steps[0]
+	observed := envelope.ForHandler(first.job.msg)
+	observed.SetContext(first.scope.Context(tx.Context(first.job.ctx, nil)))
+	_, err = call(e.Observe(func(msg *message.Message) ([]*message.Message, error) {
+		return nil, (*set.handler)(msg.Context(), slices.Clone(set.messages))
+	}), observed)
+
+	blamed, _ := errors.AsType[*MessageError](err)
+	for i, msg := range set.messages {
+		if blamed != nil && blamed.Message == msg {
+			return set.steps[i].job, &core.WorkError{Err: err}
+		}
+		if err == nil && drain.IsClosed(msg.Nacked()) {
+			return set.steps[i].job, errNacked
+		}
+	}
+	if err != nil {
+		return nil, &core.WorkError{Err: err}
+	}
+	return nil, tx.Verify(ctx)
+}

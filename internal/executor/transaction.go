@@ -1,0 +1,313 @@
+package executor
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// maxBatchTime is when a batch stops calling handlers and commits, so that it does not hold its locks for long.
+const maxBatchTime = 100 * time.Millisecond
+
+// transaction is one try at committing a batch.
+type transaction struct {
+	executor *Executor
+	jobs     []*Job
+	shared   bool
+
+	// claimed has the indexes of the jobs that are not known to be duplicates.
+	claimed []int
+
+	progress      *progress
+	duplicate     bool // The only job's key was recorded before.
+	handlerCalled atomic.Bool
+}
+
+// progress is the state of one run of the handlers. The store repeats a run after a deadlock. While the handlers run,
+// it belongs to their goroutine, and if that is abandoned only begun may be read.
+type progress struct {
+	steps []*step
+	begun atomic.Int32 // Steps that may have written something.
+	done  int          // Steps that have succeeded.
+	took  time.Duration
+
+	culprit *Job // Nil if it is not known who failed.
+	reason  core.Reason
+}
+
+// step is one job within a transaction.
+type step struct {
+	job     *Job
+	index   int
+	standIn *message.Message // What guards get.
+
+	// blockedBy is the lane whose held messages come first, or empty.
+	blockedBy string
+	// wake says that held events of the entity may be waiting for this one.
+	wake bool
+
+	status  Status
+	failure *Failure
+	outputs []outbox.Output
+	scope   txscope.Scope
+}
+
+func newTransaction(e *Executor, jobs []*Job) *transaction {
+	t := &transaction{executor: e, jobs: jobs, progress: &progress{}, claimed: make([]int, 0, len(jobs))}
+	first := make(map[string]*Job, len(jobs))
+	for i, job := range jobs {
+		original := first[job.claim.Key]
+		if original != nil && !job.isDuplicateOf(original) {
+			job.alone, t.jobs = true, jobs[:i] // It is a conflict once the original is committed.
+			break
+		}
+		if original == nil && !job.duplicate {
+			first[job.claim.Key] = job
+			t.claimed = append(t.claimed, i)
+		}
+	}
+	t.shared = len(t.jobs) > 1
+	return t
+}
+
+// completed returns how many jobs, from the first on, a commit has settled.
+func (t *transaction) completed() int {
+	if t.duplicate || t.progress.done == len(t.claimed) {
+		return len(t.jobs)
+	}
+	return t.claimed[t.progress.done]
+}
+
+// run claims the jobs, does the work and commits. Only the SQL differs between one job and several.
+func (t *transaction) run(ctx context.Context) error {
+	policy := t.executor.Policy
+	if len(t.claimed) == 0 {
+		return nil
+	}
+	if t.shared {
+		claims := make([]core.Claim, len(t.claimed))
+		for i, index := range t.claimed {
+			claims[i] = t.jobs[index].claim
+		}
+		return policy.Store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+			err := t.work(ctx, ctx, tx)
+			return int(t.progress.begun.Load()), err
+		})
+	}
+
+	job := t.jobs[0]
+	claim := job.claim
+	if policy.fusedClaim != nil && job.Held == nil {
+		if args, err := policy.fusedArgs(job.forGuards()); err == nil { // Otherwise the guard reports it.
+			claim.Guarded, claim.GuardArgs = policy.fusedClaim, args
+		}
+	}
+	isNew, err := policy.Store.Process(job.ctx, claim, func(txCtx context.Context, tx *core.Tx) error {
+		return t.work(txCtx, ctx, tx)
+	})
+	t.duplicate = !isNew
+	return err
+}
+
+// work is everything between the claim and the commit. Handlers are abandoned some time after delivery has ended.
+func (t *transaction) work(ctx, delivery context.Context, tx *core.Tx) error {
+	p := t.restart()
+	if err := t.executor.reclaim(ctx, tx, p.steps[0]); err != nil {
+		return err
+	}
+	if err := t.executor.checkHolds(ctx, tx, p.steps); err != nil {
+		return err
+	}
+	judges, err := t.judges(ctx, tx)
+	if err != nil {
+		return err
+	}
+	saveGuards := func(ctx context.Context, tx *sql.Tx) error {
+		for _, judge := range judges {
+			if err := judge.Save(ctx, tx); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	tx.IfEnded(saveGuards)
+
+	stopReporting := t.executor.Member.IfSlow(t.executor.Policy.SlowAfter, func() error {
+		return t.executor.reportSlow(p.steps[max(0, p.begun.Load()-1)].job)
+	})
+	err = t.executor.supervise(delivery, func() error { return t.runSteps(ctx, tx, p, judges) })
+	stopReporting()
+	if errors.Is(err, errAbandoned) {
+		t.progress = &progress{}
+		t.progress.begun.Store(p.begun.Load())
+	}
+	if err != nil {
+		return err
+	}
+	if err := tx.Restore(ctx); err != nil {
+		return err
+	}
+	if err := saveGuards(ctx, tx.Tx); err != nil {
+		return err
+	}
+	return t.record(ctx, tx, p.steps[:p.done])
+}
+
+func (t *transaction) restart() *progress {
+	steps := make([]step, len(t.claimed))
+	t.progress = &progress{steps: make([]*step, len(steps))}
+	for i, index := range t.claimed {
+		steps[i].job, steps[i].index, steps[i].status = t.jobs[index], index, Processed
+		t.progress.steps[i] = &steps[i]
+	}
+	return t.progress
+}
+
+// judges lets the guards read what they need for the steps that are not blocked.
+func (t *transaction) judges(ctx context.Context, tx *core.Tx) (judges []ordering.Judge, err error) {
+	guards, handler := t.executor.Policy.Guards, t.executor.Route.Handler
+	if len(guards) == 0 || tx.Admitted() {
+		return nil, nil
+	}
+	standIns := make([]*message.Message, 0, len(t.progress.steps))
+	for _, step := range t.progress.steps {
+		if step.blockedBy == "" {
+			step.standIn = step.job.forGuards()
+			standIns = append(standIns, step.standIn)
+		}
+	}
+	for _, guard := range guards {
+		judge := ordering.OneByOne(guard, tx.Tx, handler)
+		if t.shared {
+			judge, err = guard.Together(ctx, tx.Tx, handler, standIns)
+			if err != nil {
+				return nil, err
+			}
+		}
+		judges = append(judges, judge)
+	}
+	return judges, nil
+}
+
+// runSteps runs the steps in order, until one fails or the batch is out of time.
+func (t *transaction) runSteps(ctx context.Context, tx *core.Tx, p *progress, judges []ordering.Judge) error {
+	started := time.Now()
+	set := &collector{enabled: t.shared && !t.executor.Policy.NoSetBased}
+	for i, step := range p.steps {
+		outOfTime := set.isEmpty() && time.Since(started) > maxBatchTime
+		if i > 0 && (outOfTime || step.job.Expired()) {
+			break
+		}
+		p.culprit = step.job
+		if err := t.admit(ctx, tx, p, step, judges); err != nil {
+			return err
+		}
+		p.begun.Add(1)
+		if step.status == Processed {
+			t.handlerCalled.Store(true)
+			if err := t.executor.callHandler(tx, step, set); err != nil {
+				p.reason = handlerReason(err)
+				return &core.WorkError{Err: err}
+			}
+		}
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if step.status == Processed && set.isEmpty() {
+			if err := tx.Verify(ctx); err != nil {
+				return err
+			}
+		}
+		if set.isEmpty() {
+			p.done++
+		}
+	}
+	var err error
+	p.culprit = nil
+	if p.culprit, err = t.executor.flush(ctx, tx, set); err != nil {
+		return err
+	}
+	p.done, p.took = int(p.begun.Load()), time.Since(started)
+	return nil
+}
+
+// admit decides whether the handler is called for a step, and otherwise sets its status.
+func (t *transaction) admit(ctx context.Context, tx *core.Tx, p *progress, step *step, judges []ordering.Judge) error {
+	job := step.job
+	switch {
+	case step.status == Duplicate:
+		return nil
+	case step.blockedBy != "" && job.Held != nil:
+		p.reason = core.Behind
+		return &core.WorkError{Err: errBehind}
+	case step.blockedBy != "":
+		step.status, step.failure = Held, &Failure{Err: errBehind, Reason: core.Behind}
+		return nil
+	case len(judges) > 0 && p.begun.Load() > 0:
+		if err := tx.Restore(ctx); err != nil {
+			return err
+		}
+	}
+	for _, judge := range judges {
+		switch err := judge.Admit(ctx, step.standIn); {
+		case err == nil:
+		case job.Held != nil && isProducerRefusal(err): // It was not fenced when it arrived, or an operator wants it.
+		case errors.Is(err, ordering.ErrStale):
+			step.status = Stale
+			return nil
+		case guardReason(err) == core.Failed: // It is the database's error, which the store classifies.
+			return err
+		default:
+			p.reason = guardReason(err)
+			return &core.WorkError{Err: err}
+		}
+	}
+	if job.stale {
+		step.status = Stale
+	}
+	return nil
+}
+
+// record writes what follows from the steps. Outputs come last, so that whatever they depend on has a lower number.
+func (t *transaction) record(ctx context.Context, tx *core.Tx, steps []*step) error {
+	var events []core.Event
+	var outputs []outbox.Output
+	for _, step := range steps {
+		job := step.job
+		if step.wake {
+			if err := tx.Wake(ctx, job.identity.entity); err != nil {
+				return err
+			}
+		}
+		if step.status == Held {
+			if err := t.executor.holdBehind(ctx, tx, step); err != nil {
+				return err
+			}
+		}
+		if t.executor.Policy.Trail && (step.status == Processed || step.status == Stale) {
+			events = append(events, core.Event{
+				Key: job.claim.Key, Entity: job.subject(), Number: job.identity.sequenceNumber(), Stale: step.status == Stale,
+			})
+		}
+		outputs = append(outputs, step.outputs...)
+	}
+	if err := tx.Trail(ctx, events...); err != nil {
+		return err
+	}
+	if err := t.executor.Outbox.Store(ctx, tx.Tx, outputs); err != nil {
+		return err
+	}
+	for _, step := range steps { // Store has filled in their numbers.
+		step.outputs, outputs = outputs[:len(step.outputs)], outputs[len(step.outputs):]
+	}
+	return nil
+}

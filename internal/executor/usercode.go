@@ -1,0 +1,87 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// PanicError is middleware.PanicError.
+type PanicError struct {
+	Value any
+	Stack []byte // as runtime/debug.Stack returns it
+}
+
+func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
+
+// Unwrap returns the panic's value if it is an error.
+func (e *PanicError) Unwrap() error {
+	err, _ := e.Value.(error)
+	return err
+}
+
+// ErrorType is the name by which OpenTelemetry reports the error.
+func (e *PanicError) ErrorType() string { return "*middleware.PanicError" }
+
+// ErrGoexit stands for user code that called runtime.Goexit.
+var ErrGoexit = errors.New("middleware: the handler has ended its goroutine")
+
+var errAbandoned = errors.New("middleware: the handler ignores that its context has ended, and was abandoned")
+
+// Recover turns a panic into an error, and replaces an error whose methods panic, such as a nil pointer in an error
+// interface. Defer it directly in every function that calls user code.
+func Recover(err *error) {
+	if value := recover(); value != nil {
+		*err = &PanicError{Value: value, Stack: debug.Stack()}
+	}
+	if *err != nil {
+		*err = usable(*err)
+	}
+}
+
+// usable calls every method that the engine will call on err and on what it wraps.
+func usable(err error) (checked error) {
+	defer func() {
+		if value := recover(); value != nil {
+			checked = fmt.Errorf("middleware: an error of type %T panics when it is used; is it a nil pointer? %v", err, value)
+		}
+	}()
+	newFailure(handlerReason(err), err)
+	sqldb.Transient(err)
+	return err
+}
+
+func call[T any](userFunc func(*message.Message) (T, error), msg *message.Message) (_ T, err error) {
+	defer Recover(&err)
+	return userFunc(msg)
+}
+
+// supervise runs user code on a goroutine of its own, so that the caller survives a panic, a Goexit and a hang.
+// When ctx has been done for the grace period it returns errAbandoned, and run may still be running.
+func (e *Executor) supervise(ctx context.Context, run func() error) error {
+	done := make(chan error, 1)
+	go func() {
+		err := ErrGoexit
+		defer func() { done <- err }()
+		defer Recover(&err)
+		sqldb.GrowStack()
+		err = run()
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+	}
+	select {
+	case err := <-done:
+		return err
+	case <-time.After(e.Grace):
+		return errAbandoned
+	}
+}

@@ -1,0 +1,271 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// scenario is something that can happen to a message, and what must come of it on every path through the engine.
+type scenario struct {
+	// prepare changes the message, middleware runs before the transaction, and handle after the handler's write.
+	prepare    func(msg *message.Message)
+	middleware func(msg *message.Message) error
+	handle     func(msg *message.Message) error
+
+	applied bool                // It has its effect, its output and its AfterCommit call.
+	reason  deduplicator.Reason // It ends up held.
+	text    string              // A part of the stored error.
+	blocks  bool                // The next event of its entity waits.
+}
+
+type nilError struct{ text string }
+
+func (e *nilError) Error() string { return e.text }
+
+type expireKey struct{}
+
+func returning(err error) func(*message.Message) error {
+	return func(*message.Message) error { return err }
+}
+
+func setting(field, value string) func(*message.Message) {
+	return func(msg *message.Message) { msg.Metadata.Set(field, value) }
+}
+
+func scenarios() map[string]scenario {
+	const failed, permanent = deduplicator.Failed, deduplicator.Permanent
+	fails := func(text string, handle func(*message.Message) error) scenario {
+		return scenario{handle: handle, reason: failed, text: text, blocks: true}
+	}
+	failsOutside := func(text string, middleware func(*message.Message) error) scenario {
+		return scenario{middleware: middleware, reason: failed, text: text, blocks: true}
+	}
+	var typedNil *nilError
+	boom := errors.New("boom")
+	panics := func(*message.Message) error { panic("boom") }
+	exits := func(*message.Message) error { runtime.Goexit(); return nil }
+	nacks := func(msg *message.Message) error { msg.Nack(); return nil }
+	acks := func(msg *message.Message) error { msg.Ack(); return nil }
+	wrapsSentinels := errors.Join(boom, deduplicator.ErrNoKey, ordering.ErrNoEntity, deduplicator.ErrConflict,
+		deduplicator.ErrTooOld, deduplicator.ErrTxEnded, deduplicator.ErrOutcomeUnknown, ordering.ErrStale)
+
+	return map[string]scenario{
+		"success":   {applied: true},
+		"alone":     {handle: func(msg *message.Message) error { return deduplicator.Alone(msg.Context()) }, applied: true},
+		"error":     fails("boom", returning(boom)),
+		"sentinels": fails("boom", returning(wrapsSentinels)),
+		"later":     fails("boom", returning(middleware.RetryAfter(boom, time.Hour))),
+		"typed nil": fails("nilError", returning(typedNil)),
+		"panic":     fails("contract_test.go", panics),
+		"nil panic": fails("", func(*message.Message) error { panic(typedNil) }),
+		"goexit":    fails("goroutine", exits),
+		"nack":      fails("nacked", nacks),
+		"rollback":  fails("", func(msg *message.Message) error { return middleware.Tx(msg.Context()).Rollback() }),
+		"constraint": fails("", func(msg *message.Message) error {
+			_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO effects VALUES (NULL, 1)")
+			return err
+		}),
+		"deadline": fails("canceled", func(msg *message.Message) error {
+			expire, _ := msg.Context().Value(expireKey{}).(context.CancelFunc)
+			expire()
+			return msg.Context().Err()
+		}),
+		"permanent": {handle: returning(middleware.Permanent(boom)), reason: permanent, text: "boom", blocks: true},
+
+		"middleware error":     failsOutside("boom", returning(wrapsSentinels)),
+		"middleware typed nil": failsOutside("nilError", returning(typedNil)),
+		"middleware panic":     failsOutside("boom", panics),
+		"middleware goexit":    failsOutside("goroutine", exits),
+		"middleware permanent": {middleware: returning(middleware.Permanent(boom)), reason: permanent, text: "boom", blocks: true},
+		"early ack":            {middleware: acks, handle: returning(boom), reason: failed, text: "boom", blocks: true},
+
+		"stale":            {prepare: setting("version", "1")},
+		"stale by handler": {handle: returning(ordering.ErrStale)},
+		"invalid version":  {prepare: setting("version", "x"), reason: permanent, blocks: true},
+		"version not JSON": {prepare: setting("version", "json"), reason: failed, blocks: true},
+		"no entity":        {prepare: setting("order_id", ""), reason: deduplicator.NoEntity},
+		"too old":          {prepare: setting("at", "2001-01-01T00:00:00Z"), reason: deduplicator.TooOld},
+	}
+}
+
+// path is a way through the engine.
+type path struct {
+	options []middleware.Option
+	batch   bool
+	heldBy  string // Who makes the message be held first: "handler", "middleware" or nobody.
+}
+
+func TestEveryPathHasTheSameOutcome(t *testing.T) {
+	t.Parallel()
+	groups := []middleware.Option{middleware.Groups(50)}
+	for name, p := range map[string]path{
+		"alone":                {},
+		"group":                {options: groups},
+		"batch":                {options: groups, batch: true},
+		"concurrent":           {options: []middleware.Option{middleware.Concurrency(2)}},
+		"held by its handler":  {heldBy: "handler"},
+		"held by a middleware": {heldBy: "middleware"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			on(t, func(r *rig) { runContract(r, p) })
+		})
+	}
+}
+
+// contractRun is one scenario on one path. Each has its own handler, so that none sees another's cooldown or breaker.
+type contractRun struct {
+	name     string
+	scenario scenario
+	path     path
+	broker   *aheadtest.Broker
+	retrying atomic.Bool
+	commits  atomic.Int32
+	out      topic
+}
+
+var errHeldFirst = middleware.Permanent(errors.New("held first"))
+
+func runContract(r *rig, p path) {
+	retention := deduplicator.Retention(time.Hour, deduplicator.TimeFromMetadata("at"))
+	r.store = must(deduplicator.Open(r.Context(), r.db, retention))(r)
+	version := func(msg *message.Message) (int64, error) {
+		if msg.Metadata.Get("version") == "json" {
+			_, err := deduplicator.FromJSON("missing")(msg)
+			return 0, err
+		}
+		return ordering.VersionFromMetadata("version")(msg)
+	}
+	r.router = message.NewDefaultRouter(nil)
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append([]middleware.Option{
+		middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, version),
+		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Hour}),
+	}, p.options...)...))
+	var runs []*contractRun
+	for name, s := range scenarios() {
+		run := &contractRun{name: name, scenario: s, path: p, broker: aheadtest.New(1)}
+		r.router.AddHandler(name, "orders", run.broker, "out", &run.out, run.handler()).AddMiddleware(run.middleware)
+		runs = append(runs, run)
+	}
+	r.run(r.router)
+	var publishing sync.WaitGroup
+	for _, run := range runs {
+		publishing.Go(run.publish)
+	}
+	publishing.Wait()
+	r.exec("UPDATE held_messages SET due_at = held_at WHERE error = 'held first'")
+	r.await(0, "SELECT COUNT(*) FROM held_messages WHERE error = 'held first'")
+	for _, run := range runs {
+		run.check(r)
+	}
+}
+
+func (c *contractRun) publish() {
+	next := func(id, entity, version string) *message.Message {
+		return event(id, "order_id", entity, ordering.PartitionKeyMetadata, entity, "version", version,
+			"at", time.Now().Format(time.RFC3339))
+	}
+	subject := next(c.name, "a", "2")
+	if c.scenario.prepare != nil {
+		c.scenario.prepare(subject)
+	}
+	if subject.Metadata.Get("order_id") == "" {
+		delete(subject.Metadata, ordering.PartitionKeyMetadata)
+	}
+	c.broker.Add(0, next(c.name+" before", "a", "1"), subject, next(c.name+" other", "b", "1"),
+		subject.Copy(), next(c.name+" after", "a", "3"))
+	c.broker.Wait()
+	c.retrying.Store(true)
+}
+
+// act is what a stage does with a message: nothing, unless it is the subject.
+func (c *contractRun) act(stage string, msg *message.Message, do func(*message.Message) error) error {
+	switch {
+	case msg.Metadata.Get("event_id") != c.name:
+	case c.path.heldBy == stage && !c.retrying.Load():
+		return errHeldFirst
+	case do != nil:
+		return do(msg)
+	}
+	return nil
+}
+
+func (c *contractRun) middleware(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		ctx, expire := context.WithCancel(msg.Context())
+		defer expire()
+		msg.SetContext(context.WithValue(ctx, expireKey{}, expire))
+		if err := c.act("middleware", msg, c.scenario.middleware); err != nil {
+			return nil, err
+		}
+		return next(msg)
+	}
+}
+
+func (c *contractRun) handler() message.HandlerFunc {
+	one := func(msg *message.Message) error {
+		middleware.AfterCommit(msg.Context(), func() { c.commits.Add(1) })
+		if err := effect(msg); err != nil {
+			return err
+		}
+		return c.act("handler", msg, c.scenario.handle)
+	}
+	handle := one
+	if c.path.batch {
+		handle = middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
+			for _, msg := range msgs {
+				if err := one(msg); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	return func(msg *message.Message) ([]*message.Message, error) {
+		return []*message.Message{event(msg.Metadata.Get("event_id"))}, handle(msg)
+	}
+}
+
+func (c *contractRun) check(r *rig) {
+	s, held := c.scenario, "SELECT COUNT(*) FROM held_messages WHERE consumer_name = '"+c.name+"'"
+	applied, wantHeld := []string{c.name + " before", c.name + " other"}, 0
+	if s.applied {
+		applied = append(applied, c.name)
+	}
+	if s.reason != "" {
+		wantHeld++
+		r.want(1, held+fmt.Sprintf(" AND message_key = '%s' AND reason = '%s' AND error LIKE '%%%s%%'", c.name, s.reason, s.text))
+	}
+	if s.blocks {
+		wantHeld++
+		r.want(1, held+" AND reason = 'behind'")
+	} else {
+		applied = append(applied, c.name+" after")
+	}
+	r.await(wantHeld, held)
+	r.await(0, "SELECT COUNT(*) FROM output_messages WHERE consumer_name = '"+c.name+"'")
+	for _, id := range []string{c.name + " before", c.name, c.name + " other", c.name + " after"} {
+		effects := r.count("SELECT COUNT(*) FROM effects WHERE id = '" + id + "'")
+		want, published := slices.Contains(applied, id), slices.Contains(c.out.ids(), id)
+		if effects > 1 || (effects == 1) != want || published != want {
+			r.Errorf("%q has %d effects and published: %t, want applied: %t", id, effects, published, want)
+		}
+	}
+	if got := int(c.commits.Load()); got != len(applied) {
+		r.Errorf("%s: %d AfterCommit calls, want %d", c.name, got, len(applied))
+	}
+}

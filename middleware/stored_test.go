@@ -1,0 +1,225 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// A held message is the same message as the live one, also after a deploy.
+
+var (
+	byVersion  = ordering.VersionFromMetadata("version")
+	errNotYet  = errors.New("not yet")
+	manualOnly = middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1})
+)
+
+// retryAll makes all held messages due.
+func (r *rig) retryAll() { r.Helper(); r.exec("UPDATE held_messages SET due_at = held_at") }
+
+// redeploy stops the router, and gives the rig a new one.
+func (r *rig) redeploy(stop func()) {
+	stop()
+	r.router = newRouter(r.T)
+	r.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
+}
+
+func (r *rig) wantOrder(want string) {
+	r.Helper()
+	if got := strings.Join(r.order(), " "); got != want {
+		r.Errorf("effects are %q, want %q", got, want)
+	}
+}
+
+// before is a middleware that calls do before the handler.
+func before(do func(*message.Message) error) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			if err := do(msg); err != nil {
+				return nil, err
+			}
+			return next(msg)
+		}
+	}
+}
+
+// decodeEntity is the work of a middleware without which the entity, the first letter of the id, cannot be read.
+func decodeEntity(msg *message.Message) error {
+	msg.Metadata.Set("order_id", msg.Metadata.Get("event_id")[:1])
+	return nil
+}
+
+func TestHeldMessageKeepsVersionAndValuesOfItsContext(t *testing.T) {
+	t.Parallel()
+	type offsetKey struct{}
+	type tenantKey struct{}
+	offset := func(msg *message.Message) (int64, error) {
+		value, _ := msg.Context().Value(offsetKey{}).(int64)
+		return value, nil
+	}
+	tenant := func(ctx context.Context) string { value, _ := ctx.Value(tenantKey{}).(string); return value }
+	withTenant := func(ctx context.Context, value string) context.Context {
+		return context.WithValue(ctx, tenantKey{}, value)
+	}
+	for _, guard := range []middleware.Option{middleware.RejectStale(byOrder, offset), middleware.Sequence(byOrder, offset)} {
+		r := sqliteRig(t)
+		var offsets atomic.Int64
+		r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
+			msg.SetContext(withTenant(context.WithValue(msg.Context(), offsetKey{}, offsets.Add(1)), "acme\xff"))
+		}))
+		r.handle(func(msg *message.Message) error {
+			if got := tenant(msg.Context()); got != "acme\xff" {
+				t.Errorf("the tenant is %q", got)
+			}
+			if msg.Metadata.Get("event_id") == "2" && middleware.Attempt(msg.Context()) <= 2 {
+				return middleware.RetryAfter(errNotYet, time.Millisecond)
+			}
+			return effect(msg)
+		}, guard, middleware.KeepContext("tenant", tenant, withTenant))
+		r.publish("orders", event("1", "order_id", "a"), event("2", "order_id", "a"))
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.onlyEffects(2)
+	}
+}
+
+func TestStoredKeyAppliesAfterTheKeyFunctionChanges(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var changed atomic.Bool
+		var paymentKeys sync.Map
+		r.router.AddPlugin(middleware.Deduplicate(r.store, func(msg *message.Message) (string, error) {
+			return fmt.Sprint(changed.Load(), msg.Metadata.Get("event_id"), msg.Metadata.Get("padding")), nil
+		}, manualOnly))
+		r.router.AddConsumerHandler("stock", "orders", r.broker, func(msg *message.Message) error {
+			id, key := msg.Metadata.Get("event_id"), ledger.KeyFor(msg.Context(), "pay")
+			if first, _ := paymentKeys.LoadOrStore(id, key); first != key {
+				r.Errorf("event %s is paid under a second key", id)
+			}
+			return failsUntil(&changed, id, effect)(msg)
+		})
+		r.run(r.router)
+		r.publish("orders", event("short"), event("hashed", "padding", strings.Repeat("x", 300)))
+		changed.Store(true)
+		r.retryAll()
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.publish("orders", event("short"))
+		r.onlyEffects(2)
+	})
+}
+
+func TestKeepOrderTakesOverEarlierHeldMessages(t *testing.T) {
+	t.Parallel()
+	for name, earlier := range map[string]middleware.Option{
+		"no order":       nil,
+		"Sequence":       middleware.Sequence(byOrder, byVersion),
+		"another entity": middleware.KeepOrder(byID),
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			on(t, func(r *rig) {
+				write := r.logged()
+				stop := r.handle(returning(errNotYet), earlier, manualOnly)
+				r.publish("orders", event("a1", "order_id", "a", "version", "1"))
+				r.redeploy(stop)
+				r.handle(write, middleware.KeepOrder(byOrder))
+				r.publish("orders", event("a2", "order_id", "a"), event("b1", "order_id", "b"))
+				r.retryAll()
+				r.await(0, "SELECT COUNT(*) FROM held_messages")
+				r.wantOrder("b1 a1 a2")
+			})
+		})
+	}
+}
+
+func TestRunSaysWhatToDrainBeforeKeepOrder(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	r.leaveHeld()
+	r.refused("retry or skip the handler's held messages", middleware.Deduplicate(r.store, byID, middleware.KeepOrder(byOrder)))
+}
+
+func TestUndecodedMessageBlocksItsPartitionKey(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var decodes, handles atomic.Bool
+		r.router.AddMiddleware(before(failsUntil(&decodes, "a1", decodeEntity)))
+		r.handle(failsUntil(&handles, "b1", r.logged()), middleware.KeepOrder(byOrder), manualOnly)
+		for _, id := range strings.Fields("b1 a1 b2 a2") {
+			r.publish("orders", event(id, ordering.PartitionKeyMetadata, "c"))
+		}
+		r.publish("orders", event("c1", ordering.PartitionKeyMetadata, "another"))
+		r.wantOrder("c1")
+
+		decodes.Store(true)
+		r.exec("UPDATE held_messages SET due_at = held_at WHERE message_key = 'a1'")
+		r.await(2, "SELECT COUNT(*) FROM held_messages")
+		handles.Store(true)
+		r.retryAll()
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.wantOrder("c1 a1 a2 b1 b2")
+	})
+}
+
+func TestCorrectedResendTakesThePlaceOfTheHeldMessage(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		r.group(broker, 0, r.logged(), middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, byVersion))
+		broker.Add(0, event("a1", "order_id", "a"), event("a2", "order_id", "a", "version", "2"))
+		broker.Wait()
+		corrected := event("a1", "order_id", "a", "version", "1")
+		broker.Add(0, event("b1", "order_id", "b", "version", "1"), corrected, corrected.Copy())
+		broker.Wait()
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.wantOrder("b1 a1 a2")
+	})
+}
+
+func TestCorrectedResendOfASkippedMessageIsHeldVisibly(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.handle(effect, middleware.RejectStale(byOrder, byVersion))
+		r.publish("orders", event("1", "order_id", "a"))
+		plan := must(operate.Preview(r.Context(), r.store, operate.Skip, operate.Filter{Handler: "stock"}))(r)
+		_, _, err := operate.Do(r.Context(), r.store, plan, "test", "no version")
+		noError(r, err)
+		r.publish("orders", event("1", "order_id", "a", "version", "1"))
+		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%resent%'")
+		r.want(0, "SELECT COUNT(*) FROM skipped_messages")
+		r.retryAll()
+		r.await(1, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestHeldMessagePrefersAHandlerOfItsTopic(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	var charges atomic.Int32
+	r.handle(func(*message.Message) error { charges.Add(1); return nil })
+	r.redeploy(func() {})
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddConsumerHandler("stock", "refunds", r.broker, returning(middleware.RetryAfter(errNotYet, time.Millisecond)))
+	stop := r.run(r.router)
+	r.publish("refunds", event("1"))
+	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE attempts > 2")
+	if charges.Load() > 0 {
+		t.Fatal("the refund has run in the other topic's handler")
+	}
+	stop() // From here on it looks as if the topic was renamed.
+	r.await(0, "SELECT COUNT(*) FROM held_messages")
+}

@@ -1,0 +1,65 @@
+package middleware
+
+import (
+	"context"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+)
+
+// Groups handles up to most messages of a shard in one transaction, 2 to 1000. It speeds up short handlers; 50 is a
+// good value, or 500 with [Batch]. A group takes what the subscriber has prefetched and never waits for the broker. It
+// is sized for 50 ms of handler time and ends after 100 ms. When a message fails, the group is rolled back and the
+// others run again, so each message still has its effect once, or its own error.
+//
+// It needs the subscriber of amqpshard, kafkashard or sqlshard. A handler that uses package ledger runs alone, and
+// groups pause while transactions of several shards contend for the same rows.
+//
+// Messages of a group share what belongs to a transaction: now(), SET LOCAL, advisory locks, temporary tables and
+// deferred constraints, which are checked under the last message's settings. On PostgreSQL a statement waits for a lock
+// for only 30 ms, so a handler must return that error and not recover from it with a savepoint. Package handlertest
+// compares a grouped run with a single one. See docs/groups.md for handlers that end the transaction.
+func Groups(most int) Option { return func(c *config) { c.groupSize, c.hasGroups = most, true } }
+
+// Concurrency runs up to n transactions of each handler at a time, 1 to 1000, even on a single shard. Use it for
+// handlers that wait, for another service for example. By default each shard runs one transaction at a time.
+//
+// Messages with the same partition key stay in order, and one without a partition key stays in order with all others
+// of its shard. Under [KeepOrder], [Sequence] and [RejectStale] so do messages with the same entity. The entity is
+// known only after the router's middlewares, so a message that must then wait for more than 50 ms passes them again.
+//
+// It needs the subscriber of amqpshard, kafkashard or sqlshard, and a pool with more than n connections. Otherwise a
+// warning says so, and n is only an upper limit.
+func Concurrency(n int) Option {
+	return func(c *config) {
+		c.check(n >= 1 && n <= 1000, "Concurrency: n is %d, must be 1 to 1000", n)
+		c.concurrency = n
+	}
+}
+
+// Batch returns a handler for Router.AddConsumerHandler that handles several messages with one call, so that it can
+// use set-based statements. [Groups] sets the largest size. Without it, with a subscriber that does not prefetch, with
+// [InTransaction] and for held messages, a batch has one message. A batch never waits to fill up.
+//
+// Handle gets only new messages that are not stale, from any of the instance's shards, in order per entity. It writes
+// through [Tx] and publishes through the outbox. Each message has passed the router's middlewares and has its own
+// context; ctx has the values and the deadline of the first. Several calls can run at a time.
+//
+// After an error the transaction is rolled back, and halves of the batch run again until the bad message fails alone.
+// It is then retried and held like any other. [FailMessage] saves that search. Batch panics if handle is nil.
+func Batch(handle func(ctx context.Context, msgs []*message.Message) error) message.NoPublishHandlerFunc {
+	if handle == nil {
+		panic("middleware.Batch: handle is nil")
+	}
+	return executor.SetBased(handle)
+}
+
+// FailMessage marks err as caused by msg, one of the messages that a [Batch] handler was given. That message runs
+// again alone, so naming the wrong one costs only time. FailMessage(msg, nil) is nil.
+func FailMessage(msg *message.Message, err error) error {
+	if err == nil {
+		return nil
+	}
+	return &executor.MessageError{Message: msg, Err: err}
+}

@@ -1,0 +1,141 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// keyed is an event whose entity is the first letter of its id.
+func keyed(id, partitionKey string) *message.Message {
+	return event(id, ordering.PartitionKeyMetadata, partitionKey)
+}
+
+// Event a2 is queued behind b1 by its partition key. Event a3 has a free partition key, and must still wait for a2,
+// whose entity only a middleware reveals. Event b1 returns only when c1 has overtaken it.
+func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		r, broker := newRig(t, database), aheadtest.New(1)
+		write, overtaken := r.logged(), make(chan struct{})
+		r.router.AddMiddleware(before(decodeEntity))
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(3), middleware.KeepOrder(byOrder)))
+		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
+			switch msg.Metadata.Get("event_id") {
+			case "b1":
+				<-overtaken
+			case "c1":
+				middleware.AfterCommit(msg.Context(), func() { close(overtaken) })
+			}
+			return write(msg)
+		})
+		broker.Add(0, keyed("b1", "x"), keyed("a2", "x"), keyed("a3", "y"), keyed("c1", "z"), event("d1"), keyed("e1", "w"))
+		r.run(r.router)
+		r.await(6, "SELECT COUNT(*) FROM log_of_effects")
+		r.wantOrder("c1 b1 a2 a3 d1 e1")
+	})
+}
+
+func TestConcurrencyGetsPastAMiddlewareThatAdmitsOneMessage(t *testing.T) {
+	t.Parallel()
+	r, broker := sqliteRig(t), aheadtest.New(1)
+	var mutex sync.Mutex
+	r.router.AddMiddleware(before(decodeEntity), func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			mutex.Lock()
+			defer mutex.Unlock()
+			return next(msg)
+		}
+	})
+	for _, id := range strings.Fields("a1 a2 a3 a4 a5 a6") {
+		broker.Add(0, keyed(id, id))
+	}
+	r.group(broker, 0, r.logged(), middleware.Concurrency(3), middleware.KeepOrder(byOrder))
+	r.wantOrder("a1 a2 a3 a4 a5 a6")
+}
+
+func TestConcurrencyWarnsOfPoolAndSubscriber(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, testdb.Create(t, testdb.PGX))
+	logged := r.captureErrors()
+	r.handle(effect, middleware.Concurrency(32))
+	r.publish("orders", event("1"))
+	if log := logged(); !strings.Contains(log, "SetMaxOpenConns") || !strings.Contains(log, "one message at a time") {
+		t.Errorf("the log has %s", log)
+	}
+}
+
+// batchLog has the batches that a handler was given, as strings of event ids.
+type batchLog []string
+
+func (l *batchLog) handler(fail func(msg *message.Message) error) message.NoPublishHandlerFunc {
+	return middleware.Batch(func(_ context.Context, msgs []*message.Message) (err error) {
+		ids := ""
+		for _, msg := range msgs {
+			ids += msg.Metadata.Get("event_id")
+			err = errors.Join(err, effect(msg), fail(msg))
+		}
+		*l = append(*l, ids)
+		return err
+	})
+}
+
+func TestBatchFindsTheBadMessage(t *testing.T) {
+	t.Parallel()
+	for named, want := range map[bool]string{false: "[abcdefgh abcd efgh ef e f gh]", true: "[abcdefgh abcde f gh]"} {
+		virtual(t, func(r *rig) {
+			var batches batchLog
+			r.group(aheadtest.New(1), 8, batches.handler(func(msg *message.Message) (err error) {
+				if msg.Metadata.Get("event_id") == "f" {
+					err = middleware.Permanent(errNotYet)
+				}
+				if named {
+					return middleware.FailMessage(msg, err)
+				}
+				return err
+			}))
+			r.onlyEffects(7)
+			if got := fmt.Sprint(batches); got != want || r.held() != "permanent" {
+				r.Errorf("batches are %s, want %s; held for %q", got, want, r.held())
+			}
+		})
+	}
+}
+
+func TestBatchGetsOnlyNewMessages(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		var batches batchLog
+		broker := aheadtest.New(1)
+		r.group(broker, 2, batches.handler(returning(nil)), middleware.Sequence(byOrder, byVersion))
+		next := func(id, entity, number string) *message.Message {
+			return event(id, "order_id", entity, "version", number)
+		}
+		broker.Add(0, next("c", "a", "2"), next("a", "a", "1"), next("s", "b", "1"), next("c", "a", "2"), next("d", "a", "3"))
+		broker.Wait()
+		if got := fmt.Sprint(batches); got != "[ab cd]" {
+			r.Errorf("batches are %s", got)
+		}
+	})
+}
+
+func TestBatchBesideOtherCodeKeepsTheOrder(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		write := r.logged()
+		first, second := new(batchLog).handler(write), new(batchLog).handler(write)
+		handlers := map[string]message.NoPublishHandlerFunc{"a": first, "b": write, "c": first, "d": second, "e": first}
+		r.group(aheadtest.New(1), 5, func(msg *message.Message) error { return handlers[msg.Metadata.Get("event_id")](msg) })
+		r.wantOrder("a b c d e")
+	})
+}
