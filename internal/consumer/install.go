@@ -138,6 +138,8 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 			Outbox:    outputs,
 			Logger:    config.Logger,
 			Grace:     traits.grace(),
+
+			SubscriberHasTx: traits.hasTx,
 		},
 		toRouter: make(chan *message.Message),
 		stopped:  make(chan struct{}),

@@ -16,6 +16,7 @@ type subscriberTraits struct {
 	// ackDeadline is when the subscriber gives up on a message without saying so in its context. Zero is never.
 	ackDeadline time.Duration
 	warnings    []string
+	hasTx       bool
 
 	// readiness is nil if the subscriber cannot say why no messages arrive.
 	readiness readiness
@@ -27,7 +28,11 @@ type readiness interface {
 
 func inspectSubscriber(sub message.Subscriber, config *Config) subscriberTraits {
 	known := routerbind.Inspect(sub)
-	traits := subscriberTraits{ackDeadline: cmp.Or(config.AckDeadline, known.AckDeadline), warnings: known.Warnings}
+	traits := subscriberTraits{
+		ackDeadline: cmp.Or(config.AckDeadline, known.AckDeadline),
+		warnings:    known.Warnings,
+		hasTx:       known.HasTx,
+	}
 	traits.readiness, _ = sub.(readiness)
 	return traits
 }

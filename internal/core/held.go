@@ -56,6 +56,9 @@ type Held struct {
 	// These are set when a message is read, and ignored when it is stored.
 	Parked bool // it has no next attempt and waits for an operator
 	Manual bool // an operator has requested this attempt
+
+	// StartsSequence makes Hold call [Tx.StartSequence], so that later events wait for this one. It is not stored.
+	StartsSequence bool
 }
 
 // Try is an attempt to handle a held message.
@@ -121,6 +124,11 @@ func (tx *Tx) hold(ctx context.Context, h Held, row heldRow, pause time.Duration
 
 // insertHeld stores a message whose claim is recorded.
 func (tx *Tx) insertHeld(ctx context.Context, claim Claim, h Held, row heldRow, pause time.Duration) error {
+	if h.StartsSequence {
+		if err := tx.StartSequence(ctx, h.Entity, h.Position); err != nil {
+			return err
+		}
+	}
 	due := tx.store.dueAt(h.Reason, pause)
 	var tries []byte
 	if h.Reason != Behind && h.Reason != Missing { // otherwise it was not its turn

@@ -54,6 +54,9 @@ type txContext struct {
 
 type claimKey struct{}
 
+// IsTxKey reports whether a context is asked for its transaction, or for its claim, as the ledger does.
+func IsTxKey(key any) bool { return key == sqldb.TxKey{} || key == claimKey{} }
+
 func (c *txContext) Value(key any) any {
 	switch key.(type) {
 	case sqldb.TxKey:

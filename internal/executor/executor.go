@@ -35,6 +35,9 @@ type Policy struct {
 	ContextValues []ContextValue
 	Trail         bool
 
+	// StartAtFirstSeen starts an entity's sequence at its first event, whatever number that has.
+	StartAtFirstSeen bool
+
 	// NoHold leaves failed messages to the Router's middlewares and the broker.
 	NoHold bool
 
@@ -85,6 +88,10 @@ type Executor struct {
 	// Grace is how long user code may ignore a cancelled context before it is abandoned.
 	Grace time.Duration
 
+	// SubscriberHasTx says that the subscriber offers a transaction of its own, which the handler must not use.
+	SubscriberHasTx bool
+
+	txUsage     txUsage
 	observeOnce sync.Once
 	observed    message.HandlerFunc
 	setBased    atomic.Bool

@@ -20,10 +20,11 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 	msg := envelope.ForHandler(job.msg)
 	msg.SetContext(context.WithValue(ctx, collectorKey{}, set))
 
-	e.observeOnce.Do(func() { e.observed = e.Observe(e.Handler) })
+	e.observeOnce.Do(func() { e.observed = e.Observe(e.watchTx(e.Handler)) })
 	handler := e.observed
 	if set.enabled && e.setBased.Load() {
-		handler = e.Handler // This call only collects the message. The observer sees the call for the whole set.
+		// This call only collects the message. The observer sees the call for the whole set.
+		handler = e.watchTx(e.Handler)
 	}
 	returned, err := handler(msg)
 	switch {

@@ -70,6 +70,7 @@ func (e *Executor) newRow(snap *snapshot, msg *message.Message, failure *Failure
 		Topic: e.Route.SubscribeTopic, Reason: failure.Reason, Error: failure.description(), Message: snap.message(msg),
 	}
 	row.Entity, row.Position = e.laneFor(&snap.identity, msg, failure)
+	row.StartsSequence = e.Policy.StartAtFirstSeen && row.Position > 0
 	return row
 }
 

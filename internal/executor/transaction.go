@@ -257,6 +257,11 @@ func (t *transaction) admit(ctx context.Context, tx *core.Tx, p *progress, step 
 			return err
 		}
 	}
+	if t.executor.Policy.StartAtFirstSeen && job.identity.sequenceNumber() > 0 {
+		if err := tx.StartSequence(ctx, job.identity.entity, job.identity.sequenceNumber()); err != nil {
+			return err
+		}
+	}
 	for _, judge := range judges {
 		switch err := judge.Admit(ctx, step.standIn); {
 		case err == nil:

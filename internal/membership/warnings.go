@@ -49,3 +49,15 @@ func encodedSize(warning string) int {
 // Warn adds a warning to the member's report. It reports whether the warning is new, so that the caller logs it once.
 // A warning is truncated to 1 KiB, and the oldest ones are dropped beyond 12 KiB.
 func (m *Member) Warn(warning string) (isNew bool) { return m.warnings.add(warning) }
+
+// Retract removes a warning that no longer applies from the member's report.
+func (m *Member) Retract(warning string) { m.warnings.remove(text.Cut(warning)) }
+
+func (s *warningSet) remove(warning string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if i := slices.Index(s.warnings, warning); i >= 0 {
+		s.warnings = slices.Delete(s.warnings, i, i+1)
+		s.bytes -= encodedSize(warning)
+	}
+}

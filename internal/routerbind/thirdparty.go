@@ -34,6 +34,9 @@ type Traits struct {
 	// Such a message must be nacked earlier. Zero means that messages may wait.
 	AckDeadline time.Duration
 
+	// HasTx says that messages carry a transaction of the subscriber, under a key that [IsSubscriberTxKey] knows.
+	HasTx bool
+
 	// Warnings name the settings under which the subscriber loses messages, each with its remedy.
 	Warnings []string
 }
@@ -108,9 +111,9 @@ func sqlTraits(sub reflect.Value) Traits {
 	waitsForever := deadline.CanInt() && deadline.Int() == 0
 	readsOneRow := batchSize.CanInt() && batchSize.Int() == 1
 	if isQueue && !waitsForever && !readsOneRow {
-		return Traits{Warnings: []string{warnQueueBatch}}
+		return Traits{HasTx: true, Warnings: []string{warnQueueBatch}}
 	}
-	return Traits{}
+	return Traits{HasTx: true}
 }
 
 // innerSubscriber returns the first field of a decorator that holds a subscriber, or the zero Value.
