@@ -117,11 +117,15 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 	if len(s.live) == 0 || s.breaker.open && !s.reached(now, s.breaker.nextProbe) {
 		return nil
 	}
-	// Identified tasks wait inside the Router's middlewares, so they start before more are identified.
+	// Identified tasks wait inside the Router's middlewares, so they start before more are identified. Only a source
+	// with nothing identified takes its turn anyway, or a busy one would starve it.
 	var toIdentify *Source[T]
 	hasReady := false
 	for _, source := range s.live {
 		if len(source.ready) == 0 {
+			if source.size == len(source.incoming) && source.lookAhead == 0 {
+				return s.startIdentify(source)
+			}
 			if toIdentify == nil {
 				toIdentify = source
 			}
@@ -136,8 +140,12 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 	if toIdentify == nil || hasReady {
 		return nil
 	}
-	batch := &Batch[T]{Action: Identify, Tasks: toIdentify.takeUnidentified(s.batchLimit(toIdentify))}
-	s.rotate(toIdentify)
+	return s.startIdentify(toIdentify)
+}
+
+func (s *Scheduler[T]) startIdentify(source *Source[T]) *Batch[T] {
+	batch := &Batch[T]{Action: Identify, Tasks: source.takeUnidentified(s.batchLimit(source))}
+	s.rotate(source)
 	return batch
 }
 
