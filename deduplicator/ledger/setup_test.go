@@ -149,7 +149,7 @@ func (k *kit) later(d time.Duration) {
 	column := func(name string) string {
 		switch k.databases[1].Driver.Dialect {
 		case deduplicator.PostgreSQL:
-			return fmt.Sprintf("%[1]s = %[1]s - interval '%[2]d microseconds'", name, d.Microseconds())
+			return fmt.Sprintf("%[1]s = %[1]s - %[2]d * interval '1 microsecond'", name, d.Microseconds())
 		case deduplicator.MySQL:
 			return fmt.Sprintf("%[1]s = %[1]s - INTERVAL %[2]d MICROSECOND", name, d.Microseconds())
 		}

@@ -60,6 +60,7 @@ func Test(t *testing.T, db *sql.DB, opts ...deduplicator.Option) {
 		{"what is too old to be proven new is refused", ages},
 		{"a held message has its effect once", held},
 		{"an entity's held messages are tried in order", heldInOrder},
+		{"stored messages are numbered in ascending order", numbers},
 		{"outputs are sent in order", outputs},
 		{"a handler belongs to one service and has one leader", members},
 		{"a message that kills its process is counted", suspects},

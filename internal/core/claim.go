@@ -40,7 +40,8 @@ type Claim struct {
 	Guarded   *sqldb.Statement
 	GuardArgs []any
 
-	anyAge bool // The message is claimed in order to hold it.
+	anyAge     bool // The message is claimed in order to hold it.
+	skipVerify bool // A commit has failed, perhaps because Verify met open rows, which costs MySQL the connection.
 }
 
 // matches reports whether a recorded fingerprint is not that of another message.

@@ -45,12 +45,14 @@ func clean(t *testing.T, store *deduplicator.Store, deleted int64, left int) {
 
 func TestStoreWithPartitions(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	storetest.Test(t, testdb.Open(t, testdb.PGX), partitioned...)
 }
 
 // Keys of one time share a partition, whatever their form. The ring comes round after two retentions at the earliest.
 func TestPartitionsFollowTheTimeInKeys(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	for _, retention := range []time.Duration{time.Hour, day, 3 * day, 7 * day, 14 * day, 30 * day, 50 * 365 * day} {
 		db := testdb.Open(t, testdb.PGX)
 		store := open(t, db, deduplicator.Retention(retention), deduplicator.Partitions())
@@ -74,6 +76,7 @@ func TestPartitionsFollowTheTimeInKeys(t *testing.T) {
 
 func TestPartitionStaysWhileAKeyIsNeeded(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Open(t, testdb.PGX)
 	store := open(t, db, partitioned...)
 	defer must(store.Join(t.Context(), "Mail", "orders"))(t).Leave()
@@ -106,6 +109,7 @@ func TestPartitionStaysWhileAKeyIsNeeded(t *testing.T) {
 
 func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Create(t, testdb.PGX).With(t, "default_transaction_isolation", "serializable").Open(t)
 	other := open(t, db, partitioned...)
 	addKeys(t, db, "stock", 2000, 11)
@@ -120,6 +124,7 @@ func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
 // pg_dump takes its snapshot before its locks, and a truncated table is empty for older snapshots too.
 func TestBackupHasTheYoungKeys(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Open(t, testdb.PGX)
 	store := open(t, db, partitioned...)
 	addKeys(t, db, "stock", 2000, 11)
@@ -137,6 +142,7 @@ func TestBackupHasTheYoungKeys(t *testing.T) {
 // A logical replica that does not learn of a truncation keeps the keys, and stops when one of them is inserted again.
 func TestPartitionsThatArePublished(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	for publication, left := range map[string]int{
 		"TABLE processed_messages":                                                  0,
 		"TABLE held_messages WITH (publish = 'insert')":                             0,
@@ -157,6 +163,7 @@ func TestPartitionsThatArePublished(t *testing.T) {
 
 func TestPartitionsWithQuotedNamesAndAnotherColumn(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Create(t, testdb.PGX).With(t, "quote_all_identifiers", "on").Open(t)
 	store := open(t, db, partitioned...)
 	exec(t, db, "ALTER TABLE processed_messages ADD COLUMN note text")
@@ -167,6 +174,7 @@ func TestPartitionsWithQuotedNamesAndAnotherColumn(t *testing.T) {
 // Where a partition can't be truncated, its keys are deleted later.
 func TestPartitionThatIsInUse(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Open(t, testdb.PGX)
 	store := open(t, db, partitioned...)
 	addKeys(t, db, "stock", 2000, 11)
@@ -184,6 +192,7 @@ func TestPartitionThatIsInUse(t *testing.T) {
 // Rows were deleted by their ctid, which rows of other partitions have too: young keys went with old ones.
 func TestDeletesStayInTheirPartition(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Open(t, testdb.PGX)
 	store := open(t, db, partitioned...)
 	addKeys(t, db, "stock", 1, 16)
@@ -195,6 +204,7 @@ func TestDeletesStayInTheirPartition(t *testing.T) {
 // A table without partitions is refused, until its keys are moved as the documents say.
 func TestPartitionsForAnExistingTable(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Open(t, testdb.PGX)
 	open(t, db, deduplicator.Retention(day))
 	addKeys(t, db, "stock", 3, 0)
@@ -208,6 +218,7 @@ func TestPartitionsForAnExistingTable(t *testing.T) {
 
 func TestPartitionsAreRefused(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	database := testdb.Create(t, testdb.PGX)
 	open(t, database.Open(t), partitioned...)
 	for want, tt := range map[string]struct {
@@ -227,6 +238,7 @@ func TestPartitionsAreRefused(t *testing.T) {
 // Other tables with partitions can be locked for long, or be dropped at any time.
 func TestOpenLeavesOtherPartitionsAlone(t *testing.T) {
 	t.Parallel()
+	needPartitions(t)
 	db := testdb.Create(t, testdb.PGX).With(t, "enable_indexscan", "off").With(t, "enable_bitmapscan", "off").With(t, "lock_timeout", "30s").Open(t) // the plan for a small catalog
 	exec(t, db, "CREATE TABLE sales (year integer PRIMARY KEY) PARTITION BY LIST (year); CREATE TABLE sales_all PARTITION OF sales DEFAULT")
 	migration := must(db.BeginTx(t.Context(), nil))(t)

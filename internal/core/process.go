@@ -59,6 +59,7 @@ func (s *Store) Process(
 			return err == nil, nil
 		}
 		sqldb.LeaveReadOnly(ctx, s.db.DB, err)
+		claim.skipVerify = claim.skipVerify || Raised(err, errNotCommitted)
 		busy := Raised(err, errBusy)
 		switch {
 		case !retriable(err, retries):

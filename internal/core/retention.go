@@ -64,7 +64,8 @@ const (
 
 // Clean deletes the keys of a handler that are older than the [Retention], and the external effects
 // of package ledger, in small batches with pauses between them. It returns how many. Skipped
-// messages and trails go as well. What a held message refers to stays, and so does an effect of
+// messages, trails, orphaned crash marks and old actions of operators go as well.
+// What a held message refers to stays, and so does an effect of
 // which nobody knows whether it took place. Without a Retention it does nothing. One of the
 // instances of the handler calls it once a minute. Each batch is durable by itself.
 //
@@ -82,6 +83,7 @@ func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err e
 	end, own, unheld := s.db.Dialect.FromNow(-s.config.Retention-cleanMargin), s.db.Bind(ownRows), s.db.Bind(unheldRows)
 	// An effect is tried after its message was accepted, so what is said above holds for it too.
 	for _, statement := range []string{
+		s.deleteOrphanedSuspects(), // It needs the keys, so it comes first.
 		s.db.Dialect.DeleteOldest(s.db.Table("skipped_messages"), "skipped_at", end, own, cleanRows, "id"),
 		s.db.Dialect.DeleteOldest(s.db.Table("trail"), "done_at", end, own, cleanRows, "entity", "done_at", "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("processed_messages"), "processed_at", s.db.Dialect.FromNow(-s.deletedAfter()), unheld, cleanRows, "consumer_name", "message_key"),
@@ -93,7 +95,27 @@ func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err e
 			return deleted, errors.Join(truncating, err)
 		}
 	}
-	return deleted, truncating
+	n, err := s.cleanTable(ctx, s.deleteOldActions())
+	return deleted + n, errors.Join(truncating, err)
+}
+
+// deleteOrphanedSuspects returns the statement that deletes the crash marks of messages that were processed a while
+// ago. A process leaves such a mark if it dies for another reason, and the message succeeds where nobody clears marks.
+func (s *Store) deleteOrphanedSuspects() string {
+	processed := "(SELECT h.processed_at FROM {processed_messages" + sameMessage
+	return s.db.Bind(s.db.Dialect.DeleteOldest("{suspect_messages}", processed, s.db.Dialect.FromNow(-cleanMargin),
+		unheldRows, cleanRows, "consumer_name", "message_key"))
+}
+
+// minActionAge keeps the operators' audit log, which all handlers share, when the retention is short.
+const minActionAge = 90 * 24 * time.Hour
+
+// deleteOldActions returns the statement that deletes old actions that no skipped message or external effect refers to.
+func (s *Store) deleteOldActions() string {
+	const unused = " AND NOT EXISTS (SELECT 1 FROM {skipped_messages} s WHERE s.action = p.id)" +
+		" AND NOT EXISTS (SELECT 1 FROM {external_effects} e WHERE e.token = p.id)"
+	end := s.db.Dialect.FromNow(-max(s.config.Retention+cleanMargin, minActionAge))
+	return s.db.Bind(s.db.Dialect.DeleteOldest("{actions}", "acted_at", end, unused, cleanRows, "id"))
 }
 
 // deletedAfter is the age at which the row of a key is deleted.
@@ -124,12 +146,12 @@ func (s *Store) CleaningBehind(ctx context.Context, i Instance) (time.Duration, 
 	return time.Duration(age)*time.Microsecond - end, err
 }
 
-func (s *Store) cleanTable(ctx context.Context, statement, handler string) (deleted int64, err error) {
+func (s *Store) cleanTable(ctx context.Context, statement string, args ...any) (deleted int64, err error) {
 	for {
 		var n int64
 		began := time.Now()
 		err := sqldb.Retry(ctx, claimTimeout, func() (err error) {
-			n, err = sqldb.DeleteBatch(ctx, s.db.DB, s.db.Dialect, statement, handler)
+			n, err = sqldb.DeleteBatch(ctx, s.db.DB, s.db.Dialect, statement, args...)
 			return err
 		})
 		if err != nil {

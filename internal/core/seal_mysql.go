@@ -47,7 +47,7 @@ func (x *xaSeal) begin(ctx context.Context, conn *sqldb.Conn) (err error) {
 	if err != nil {
 		return err
 	}
-	statements := []string{"COMMIT"}
+	statements := []string{"COMMIT NO RELEASE"}
 	if options := x.tx.store.server.txOptions; options != nil {
 		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+strings.ToUpper(options.Isolation.String()))
 	}

@@ -32,7 +32,7 @@ func (p *plainSession) begin(ctx context.Context) error {
 // round trip, which only handlers with groups pay: their single messages include those that broke a group.
 func (p *plainSession) verify(ctx context.Context) error {
 	store, claim := p.tx.store, p.tx.claim
-	if claim.recordedByHold() || !store.groups.used.has(claim.Handler) {
+	if claim.skipVerify || claim.recordedByHold() || !store.groups.used.has(claim.Handler) {
 		return nil
 	}
 	var visible bool

@@ -80,6 +80,9 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 	if err := s.inspect(ctx); err != nil {
 		return nil, err
 	}
+	if err := s.checkSettings(ctx); err != nil {
+		return nil, unusable(err)
+	}
 	if err := s.migrate(ctx, schemaSteps(s.db.Dialect)); err != nil {
 		return nil, err
 	}
@@ -87,6 +90,9 @@ func Open(ctx context.Context, db *sql.DB, cfg Config) (*Store, error) {
 		if err := sqldb.CheckMemory(ctx, db); err != nil {
 			return nil, unusable(err)
 		}
+	}
+	if err := s.checkStorage(ctx); err != nil {
+		return nil, err
 	}
 	if err := s.findRing(ctx); err != nil {
 		return nil, err

@@ -52,7 +52,11 @@ func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, mess
 	}
 	for chunk := range insertChunks(outputs) {
 		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
-		if _, err := tx.ExecContext(ctx, query, args...); err != nil {
+		err := sqldb.AsStore(ctx, func() error {
+			_, err := tx.ExecContext(ctx, query, args...)
+			return err
+		})
+		if err != nil {
 			return fmt.Errorf("deduplicator: store messages for topic %q; "+
 				"the transaction must be one on the store's database: %w", topic, err)
 		}

@@ -20,8 +20,8 @@ func (d Dialect) Now() string {
 // row.
 func (d Dialect) FromNow(duration time.Duration) string {
 	switch d {
-	case PostgreSQL:
-		return fmt.Sprintf("(statement_timestamp() + interval '%d microseconds')", duration.Microseconds())
+	case PostgreSQL: // Before version 15, a field of an interval literal has 32 bits: 35 minutes in microseconds.
+		return fmt.Sprintf("(statement_timestamp() + %d * interval '1 microsecond')", duration.Microseconds())
 	case MySQL:
 		return fmt.Sprintf("(UTC_TIMESTAMP(6) + INTERVAL %d MICROSECOND)", duration.Microseconds())
 	default:

@@ -1,0 +1,81 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// ErrEntityHeld is deduplicator.ErrEntityHeld.
+var ErrEntityHeld = errors.New("deduplicator: the entity has held messages")
+
+const whereEntity = " WHERE consumer_name = ? AND entity = ?"
+
+// ForgetEntity is deduplicator.ForgetEntity, with valid arguments.
+func ForgetEntity(ctx context.Context, s *Store, handler, entity string) error {
+	err := sqldb.Retry(ctx, claimTimeout, func() error {
+		return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+			return s.forget(ctx, tx, sqldb.EncodeKey(handler), sqldb.EncodeKey(entity))
+		})
+	})
+	if err == nil {
+		return nil
+	}
+	if !errors.Is(err, ErrEntityHeld) {
+		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
+	}
+	return fmt.Errorf("forget entity %s of handler %s: %w", quote(entity), quote(handler), err)
+}
+
+// forget deletes first and looks for held messages afterwards: the deletes wait for events that are in flight.
+func (s *Store) forget(ctx context.Context, tx *sql.Tx, handler, entity string) error {
+	versions, err := rowsAffected(tx.ExecContext(ctx, s.db.Bind("DELETE FROM {entity_versions}"+whereEntity), handler, entity))
+	if err != nil {
+		return err
+	}
+	for _, table := range []string{"{entity_sequences}", "{trail}"} {
+		if _, err := tx.ExecContext(ctx, s.db.Bind("DELETE FROM "+table+whereEntity), handler, entity); err != nil {
+			return err
+		}
+	}
+	streams, err := s.forgetStreams(ctx, tx, handler, entity)
+	if err != nil {
+		return err
+	}
+
+	const anyHeld = "EXISTS (SELECT 1 FROM {held_messages}" + whereEntity + ")"
+	var held, anonymous bool
+	err = tx.QueryRowContext(ctx, s.db.Bind("SELECT "+anyHeld+", "+anyHeld), handler, entity, handler, "").
+		Scan(&held, &anonymous)
+	switch {
+	case err != nil:
+		return err
+	case held:
+		return fmt.Errorf("%w; retry or skip them first", ErrEntityHeld)
+	case anonymous && versions+streams > 0:
+		return fmt.Errorf("%w, or may have: some of the handler's are stored without an entity, as they are without "+
+			"KeepOrder; retry or skip them first", ErrEntityHeld)
+	}
+	return nil
+}
+
+// forgetStreams goes from producer to producer, because the primary key has the producer before the entity.
+func (s *Store) forgetStreams(ctx context.Context, tx *sql.Tx, handler, entity string) (deleted int64, err error) {
+	next := s.db.Bind("SELECT MIN(producer) FROM {producer_streams} WHERE consumer_name = ? AND producer > ?")
+	remove := s.db.Bind("DELETE FROM {producer_streams}" + whereEntity + " AND producer = ?")
+	var producer sql.NullString
+	for {
+		err := tx.QueryRowContext(ctx, next, handler, producer.String).Scan(&producer)
+		if err != nil || !producer.Valid {
+			return deleted, err
+		}
+		rows, err := rowsAffected(tx.ExecContext(ctx, remove, handler, entity, producer.String))
+		if err != nil {
+			return deleted, err
+		}
+		deleted += rows
+	}
+}
