@@ -102,6 +102,10 @@ func (m matrix) runRow(ctx context.Context, r row) (passed int, err error) {
 	env := append([]string{need.RequireVariable + "=1", need.OnlyVariable + "=" + strings.Join(only, ",")}, r.env...)
 	var failures []error
 	for _, s := range r.suites {
+		if ctx.Err() != nil {
+			failures = append(failures, ctx.Err())
+			break
+		}
 		binary := filepath.Join(m.dir, "bin", filepath.Base(s.dir)+".test")
 		program := append([]string{binary, "-test.v", "-test.parallel=6", "-test.timeout=15m"}, s.flags...)
 		cmd := commandWith(ctx, manager, servers, program)

@@ -111,6 +111,7 @@ func table() []*definition {
 		stop:    syscall.SIGTERM,
 		init:    func(in *Instance) []string { return mariadbInit(in, in.at.find("mariadb-install-db")) },
 		files:   mysqlFiles,
+		env:     mysqlEnv,
 		command: func(in *Instance) []string { return mysqlCommand(in, in.at.find("mariadbd")) },
 	}
 
@@ -123,7 +124,11 @@ func table() []*definition {
 	mysql.init = func(in *Instance) []string {
 		return []string{in.at.find("mysqld"), "--no-defaults", "--initialize-insecure", "--user=" + in.account(), "--datadir=" + in.data()}
 	}
-	mysql.command = func(in *Instance) []string { return mysqlCommand(in, in.at.find("mysqld"), "--mysqlx=OFF") }
+	mysql.command = func(in *Instance) []string {
+		// The tests create thousands of tables, which takes most of their time with MySQL's defaults.
+		return mysqlCommand(in, in.at.find("mysqld"), "--mysqlx=OFF", "--innodb-file-per-table=OFF", "--sync-binlog=0",
+			"--innodb-doublewrite=OFF", "--innodb-log-writer-threads=OFF", "--innodb-log-spin-cpu-pct-hwm=0")
+	}
 
 	return []*definition{
 		&postgres,
@@ -251,6 +256,10 @@ func mariadbInit(in *Instance, program string) []string {
 		program, "--no-defaults", "--user=" + in.account(), "--auth-root-authentication-method=normal", "--skip-test-db", "--datadir=" + in.data(),
 	}
 }
+
+// mysqlEnv gives the server and its initialization a private folder for temporary tables. At start-up, MySQL and
+// MariaDB delete all such tables that they find, which crashes another server that shares the folder.
+func mysqlEnv(in *Instance) []string { return []string{"TMPDIR=" + in.temp()} }
 
 func mysqlFiles(*Instance) map[string]string {
 	return map[string]string{"init.sql": "CREATE DATABASE IF NOT EXISTS test;\n"}

@@ -175,8 +175,11 @@ func (in *Instance) Resume() error { return in.signal(syscall.SIGCONT) }
 // Tool runs a program of the server's package, such as rabbitmqctl, as part of
 // in and returns what it printed.
 func (in *Instance) Tool(ctx context.Context, program string, args ...string) (string, error) {
-	program = in.at.find(program)
-	cmd, closeLog, err := in.prepared(ctx, append([]string{program}, args...))
+	path := in.at.find(program)
+	if path == "" {
+		return "", fmt.Errorf("services: %s does not include %s", in.def.id(), program)
+	}
+	cmd, closeLog, err := in.prepared(ctx, append([]string{path}, args...))
 	if err != nil {
 		return "", fmt.Errorf("services: %s: %w", program, err)
 	}
@@ -230,6 +233,7 @@ func (in *Instance) destroy() error {
 
 func (in *Instance) path(name string) string { return filepath.Join(in.dir, name) }
 func (in *Instance) data() string            { return in.path("data") }
+func (in *Instance) temp() string            { return in.path("tmp") }
 func (in *Instance) port(i int) string       { return strconv.Itoa(in.ports[i]) }
 
 func (in *Instance) environment() []string {
@@ -251,7 +255,7 @@ func (in *Instance) initialize(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := os.MkdirAll(in.data(), 0o750); err != nil {
+	if err := errors.Join(os.MkdirAll(in.data(), 0o750), os.MkdirAll(in.temp(), 0o750)); err != nil {
 		return err
 	}
 	if in.def.files != nil {

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -73,6 +74,13 @@ func TestInstanceSurvivesFaults(t *testing.T) {
 			t.Errorf("%s: moved to %s", fault.name, in.Addr())
 		}
 	}
+}
+
+// Servers that share a temporary folder delete each other's tables when they start.
+func TestMariaDBHasItsOwnTemporaryFolder(t *testing.T) {
+	t.Parallel()
+	db := (&testdb.Database{Driver: testdb.MySQL, DSN: services.NewInstance(t, services.MariaDB).Value()}).Open(t)
+	testdb.Want(t, db, 1, "SELECT @@tmpdir LIKE '%/throwaway/mariadb-%/tmp'")
 }
 
 // A server did not start because "another program" listened on its port: that was a program that another test

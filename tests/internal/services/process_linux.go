@@ -109,6 +109,9 @@ func (in *Instance) confine(cmd *exec.Cmd) error {
 			cmd.SysProcAttr.AmbientCaps = []uintptr{capDACOverride}
 		}
 	}
+	if err := os.Chown(in.temp(), uid, gid); err != nil {
+		return err
+	}
 	return filepath.WalkDir(in.data(), func(path string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err
