@@ -27,10 +27,13 @@ const patience = 2 * time.Minute
 func TestDashboardAndAlerts(t *testing.T) {
 	t.Parallel()
 	server := services.NewInstance(t, services.Prometheus)
-	rules, err := filepath.Abs(filepath.Join(grafana, "alerts_test.yml"))
-	require.NoError(t, err)
-	_, err = server.Tool(t.Context(), "promtool", "test", "rules", rules)
-	require.NoError(t, err)
+	t.Run("alerts", func(t *testing.T) {
+		server.NeedTool(t, "promtool")
+		rules, err := filepath.Abs(filepath.Join(grafana, "alerts_test.yml"))
+		require.NoError(t, err)
+		_, err = server.Tool(t.Context(), "promtool", "test", "rules", rules)
+		require.NoError(t, err)
+	})
 
 	serve(t, server.Variables()[1].Value)
 	for _, query := range queries(t) {

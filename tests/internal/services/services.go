@@ -117,6 +117,15 @@ func NewInstance(t testing.TB, name Name, others ...*Instance) *Instance {
 	return in
 }
 
+// NeedTool ends the test, as [need.Missing] describes, unless [Instance.Tool] can run the program. The Prometheus of
+// conda-forge has no promtool, for example.
+func (in *Instance) NeedTool(t testing.TB, program string) {
+	t.Helper()
+	if in.at.find(program) == "" {
+		need.Missing(t, program, fmt.Errorf("%s and %s are not both in PATH", program, in.def.software.programs[0]))
+	}
+}
+
 func newInstance(ctx context.Context, t testing.TB, name Name) *Instance {
 	t.Helper()
 	need.Selected(t, string(name.Server()))
