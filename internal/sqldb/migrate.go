@@ -86,7 +86,12 @@ func (d *Database) migrateMySQL(ctx context.Context, change func(Migration) erro
 	if err != nil {
 		return err
 	}
-	defer discard(conn) // Ending the session releases the lock and the setting.
+	defer conn.Close() //nolint:errcheck // It only returns the connection to the pool.
+	var lockWait int64
+	if err := conn.QueryRowContext(ctx, "SELECT @@SESSION.lock_wait_timeout").Scan(&lockWait); err != nil {
+		return err
+	}
+	defer restoreMySQL(ctx, conn, schemaOf(d.Prefix), lockWait)
 	if err := lockMySQL(ctx, conn, schemaOf(d.Prefix)); err != nil {
 		return err
 	}
@@ -96,11 +101,25 @@ func (d *Database) migrateMySQL(ctx context.Context, change func(Migration) erro
 	return change(Migration{conn, MySQL})
 }
 
+// mysqlLockName takes the schema as its parameter, since named locks are server-wide.
+const mysqlLockName = "CONCAT('watermill-idempotent ', CRC32(COALESCE(NULLIF(?, ''), DATABASE(), '')))"
+
+// restoreMySQL releases the lock and resets the timeout. Closing the connection is only the last resort: behind
+// another pool or a proxy, that does not end the session.
+func restoreMySQL(ctx context.Context, conn *sql.Conn, schema string, lockWait int64) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	defer cancel()
+	_, unlockErr := conn.ExecContext(ctx, "DO RELEASE_LOCK("+mysqlLockName+")", schema)
+	_, resetErr := conn.ExecContext(ctx, fmt.Sprintf("SET SESSION lock_wait_timeout = %d", lockWait))
+	if unlockErr != nil || resetErr != nil {
+		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	}
+}
+
 func lockMySQL(ctx context.Context, conn *sql.Conn, schema string) error {
-	const lock = "SELECT GET_LOCK(CONCAT('watermill-idempotent ', CRC32(COALESCE(NULLIF(?, ''), DATABASE(), ''))), 1)"
 	for {
 		var locked sql.NullBool
-		err := conn.QueryRowContext(ctx, lock, schema).Scan(&locked)
+		err := conn.QueryRowContext(ctx, "SELECT GET_LOCK("+mysqlLockName+", 1)", schema).Scan(&locked)
 		if isMySQL(err, mysqlNotSupported) { // Some versions of Galera have no named locks. The cluster orders DDL.
 			return nil
 		}
@@ -133,9 +152,6 @@ func inTransaction(ctx context.Context, conn Querier, begin string, do func() er
 	}
 	return err
 }
-
-// discard closes a connection instead of returning it to the pool.
-func discard(conn *sql.Conn) { _ = conn.Raw(func(any) error { return driver.ErrBadConn }) }
 
 // Catalog returns the catalog as the migration sees it.
 func (m Migration) Catalog() Catalog { return Catalog{Querier: m.Querier, Dialect: m.dialect} }

@@ -1,0 +1,26 @@
+package sqldb_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// A session outlives its connection where that is borrowed from another pool, as in storetest.
+func TestMigrationLeavesNothingInTheSession(t *testing.T) {
+	t.Parallel()
+	db := testdb.Create(t, testdb.MySQL).With(t, "lock_wait_timeout", "77").Open(t)
+	db.SetMaxOpenConns(1)
+	borrowed := testdb.Hook(t, db, func(context.Context, sqlhook.Event) error { return nil })
+	for script, fails := range map[string]bool{"CREATE TABLE a (id integer)": false, "DROP TABLE missing": true} {
+		err := sqldb.Apply(t.Context(), borrowed, sqldb.MySQL, script)
+		if (err != nil) != fails {
+			t.Errorf("%s: error %v", script, err)
+		}
+		testdb.Want(t, borrowed, 0, "SELECT RELEASE_ALL_LOCKS()")
+		testdb.Want(t, borrowed, 77, "SELECT @@lock_wait_timeout")
+	}
+}
