@@ -62,7 +62,7 @@ type Config struct {
 	CloseTimeout time.Duration
 
 	// Prefetch is how many unacknowledged messages the broker delivers per shard: 1 to 2,000, and 100 if 0. They take
-	// up to 1.25 × (Shards + 1) × Prefetch × message size of memory per topic.
+	// up to 1.25 × (Shards + 4) × Prefetch × message size of memory per topic.
 	//
 	// Unequal values within a group reorder messages, so an instance does not start consuming while it sees one with
 	// another value. docs/rabbitmq.md has the procedure for a change.

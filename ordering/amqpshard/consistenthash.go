@@ -43,6 +43,7 @@ import (
 //
 // A message that is nacked comes back first in its shard, as often as it is nacked. To
 // limit that, set x-delivery-limit and x-dead-letter-exchange in config.Queue.Arguments.
+// RabbitMQ 4.3 does not count nacks towards that limit.
 func ConsistentHash(url, group string, shards int) stock.Config {
 	topology := hashTopology{name: group, shards: shards}
 	config := stock.NewDurablePubSubConfig(url, func(topic string) string { return topology.group(topic).exchange() })

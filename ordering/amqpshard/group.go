@@ -77,8 +77,14 @@ func (g group) declare(conn *connection) error {
 	// it: so it refuses another number.
 	unrouted := fmt.Sprintf("%s.%d", g.unrouted(), g.shards)
 	err = ch.ExchangeDeclare(g.exchange(), amqp.ExchangeTopic, true, false, false, false, amqp.Table{"alternate-exchange": unrouted})
-	if isRefused(err, amqp.PreconditionFailed, g.unrouted()) {
+	// The broker cuts its reason at 255 bytes, which can be before a long name.
+	truncated := isRefused(err, amqp.PreconditionFailed, "'alternate-exchange'") &&
+		isRefused(err, amqp.PreconditionFailed, "...")
+	if truncated || isRefused(err, amqp.PreconditionFailed, g.unrouted()) {
 		return fmt.Errorf("%w: group %q has not %d shards on topic %q: %w", ordering.ErrShards, g.name, g.shards, g.topic, err)
+	}
+	if isRefused(err, amqp.PreconditionFailed, "'type'") {
+		err = fmt.Errorf("%w; if ConsistentHash or commit 08c0709 declared it, move to a new group (docs/upgrading.md)", err)
 	}
 	if err != nil {
 		err = needs(needs(err, "configure and read", g.exchange()), "write", unrouted)

@@ -23,7 +23,7 @@ var errNoDelivery = errors.New("amqpshard: no delivery: the queue was deleted or
 const (
 	// DeliveryCountMetadata is the metadata field that says how often a quorum queue
 	// took the message back before, as a decimal number. It is absent at the first
-	// delivery.
+	// delivery. RabbitMQ 4.3 counts nacks only in x-acquired-count.
 	DeliveryCountMetadata = "x-delivery-count"
 
 	// RedeliveredMetadata is the metadata field that is "true" if the message may

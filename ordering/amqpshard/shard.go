@@ -25,7 +25,7 @@ var errCancelled = errors.New("the broker ended the consumer, or its queue was d
 // read delivers the messages of a shard until ctx ends and the reader has settled what it has.
 func (s *subscription) read(ctx context.Context, conn *connection, shard int) error {
 	responded := conn.within(answerTimeout)
-	ch, deliveries, err := s.consume(conn, s.group.queue(shard))
+	ch, deliveries, err := consume(conn, s.group.queue(shard), s.config.Prefetch)
 	responded()
 	if err != nil {
 		return err
@@ -67,12 +67,12 @@ func (s *subscription) read(ctx context.Context, conn *connection, shard int) er
 
 // consume starts a consumer on a new channel. The prefetch must be equal on all instances: RabbitMQ delivers requeued
 // messages first, and a consumer with a smaller prefetch would take a part of them and requeue it behind the rest.
-func (s *subscription) consume(conn *connection, queue string) (*amqp.Channel, <-chan amqp.Delivery, error) {
+func consume(conn *connection, queue string, window int) (*amqp.Channel, <-chan amqp.Delivery, error) {
 	ch, err := conn.Channel()
 	if err != nil {
 		return nil, nil, fmt.Errorf("open channel: %w", err)
 	}
-	if err = ch.Qos(s.config.Prefetch, 0, false); err == nil {
+	if err = ch.Qos(window, 0, false); err == nil {
 		var deliveries <-chan amqp.Delivery
 		arguments := amqp.Table{"x-consumer-timeout": consumerTimeout.Milliseconds()}
 		if deliveries, err = ch.Consume(queue, "", false, false, false, false, arguments); err == nil {

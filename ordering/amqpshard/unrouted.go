@@ -15,6 +15,10 @@ import (
 
 var errUnrouted = errors.New("its publisher has set no routing key, or a queue was deleted: it may come later than others of its entity")
 
+// unroutedWindows is the prefetch of the unrouted queue in multiples of Config.Prefetch. That one queue feeds all
+// shards, and each batch waits for two commits of the broker.
+const unroutedWindows = 4
+
 // reroute moves messages that matched no shard to the shard of their entity, until ctx or the connection ends.
 func (s *subscription) reroute(ctx context.Context, conn *connection) {
 	for {
@@ -33,12 +37,13 @@ func (s *subscription) reroute(ctx context.Context, conn *connection) {
 }
 
 func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) error {
-	ch, deliveries, err := s.consume(conn, s.group.unrouted())
+	window := unroutedWindows * s.config.Prefetch
+	ch, deliveries, err := consume(conn, s.group.unrouted(), window)
 	if err != nil {
 		return err
 	}
 	// The client's channel is unbuffered, so it cannot tell how many deliveries are ready for a batch.
-	ready := make(chan *amqp.Delivery, s.config.Prefetch)
+	ready := make(chan *amqp.Delivery, window)
 	var buffering sync.WaitGroup
 	defer buffering.Wait()
 	defer conn.closeChannel(ch)
@@ -52,7 +57,7 @@ func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) er
 		return err
 	}
 	// Batches start at one message. While a full queue refuses it, no later one is sent that could overtake it.
-	for limit := 1; ctx.Err() == nil; limit = min(2*limit, s.config.Prefetch) {
+	for limit := 1; ctx.Err() == nil; limit = min(2*limit, window) {
 		batch := nextBatch(ctx, ready, limit)
 		if len(batch) == 0 {
 			return errCancelled

@@ -65,10 +65,14 @@ func TestMarshalerAlone(t *testing.T) {
 
 		publisher := f.stockPublisher(config)
 		require.NoError(f, publisher.Publish(f.topic, message.NewMessage("u", []byte("first"))))
+		counter := amqpshard.DeliveryCountMetadata
+		if f.atLeast(4, 3) {
+			counter = "x-acquired-count"
+		}
 		for _, count := range []string{"", "1", "2"} {
 			msg := f.receive(messages)
 			require.Equal(f, "u", msg.UUID)
-			require.Equal(f, count, msg.Metadata.Get(amqpshard.DeliveryCountMetadata))
+			require.Equal(f, count, msg.Metadata.Get(counter))
 			require.Equal(f, count != "", msg.Metadata.Get(amqpshard.RedeliveredMetadata) == "true")
 			require.NotEmpty(f, msg.Metadata.Get(ordering.PublishedAtMetadata))
 			if count == "2" {

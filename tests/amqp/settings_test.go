@@ -114,3 +114,14 @@ func TestMetadataAboveALoweredFrameMaxIsRefused(t *testing.T) {
 		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "2")))
 	})
 }
+
+func TestLongestTopicName(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f.topic += strings.Repeat("x", 242-len(f.topic+".group"))
+		config := f.config(oneShard)
+		f.backlog(config, 1)
+		f.readAhead(config).Expect(1, 1)
+		config.Shards = 2
+		require.ErrorIs(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f).SubscribeInitialize(f.topic), ordering.ErrShards)
+	})
+}
