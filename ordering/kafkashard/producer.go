@@ -18,8 +18,8 @@ type producer struct {
 	options []kgo.Opt
 	current atomic.Pointer[kgo.Client]
 
-	mu     sync.Mutex // serializes repairs
-	fenced bool       // another process has the transactional id, and a new client would take it back
+	mu     sync.Mutex  // serializes repairs
+	fenced atomic.Bool // another process has the transactional id, and a new client would take it back
 }
 
 func (p *producer) client() *kgo.Client { return p.current.Load() }
@@ -31,8 +31,10 @@ func (p *producer) repair(ctx context.Context, failure error) {
 		return // A concurrent publish is repairing it.
 	}
 	defer p.mu.Unlock()
-	p.fenced = p.fenced || errors.Is(failure, kerr.ProducerFenced)
-	if p.fenced || ctx.Err() != nil || !p.needsNewClient(ctx) {
+	if errors.Is(failure, kerr.ProducerFenced) {
+		p.fenced.Store(true)
+	}
+	if p.fenced.Load() || ctx.Err() != nil || !p.needsNewClient(ctx) {
 		return
 	}
 	p.client().Close() // Some hooks serve only one client at a time.
@@ -59,7 +61,7 @@ func (p *producer) needsNewClient(ctx context.Context) bool {
 	if !errors.Is(err, kerr.ProducerFenced) {
 		err = reclaim(ctx, client, transactionalID, id, epoch)
 	}
-	p.fenced = errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch)
+	p.fenced.Store(errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch))
 	return err == nil || errors.Is(err, kerr.InvalidProducerIDMapping)
 }
 

@@ -242,6 +242,10 @@ func (p *Publisher) transact(ctx context.Context, topic string, records []*kgo.R
 			return nil
 		}
 		p.producer.repair(ctx, failed)
+		if p.producer.fenced.Load() {
+			failed.Err = fmt.Errorf("this publisher is fenced; give each process its own Config.TransactionalID: %w", failed.Err)
+			return failed
+		}
 		idExpired := errors.Is(failed, kerr.InvalidProducerIDMapping) && len(failed.Unknown) == 0
 		if retried || !idExpired || ctx.Err() != nil {
 			return failed

@@ -226,6 +226,7 @@ func TestTransactionalIDFencesTheOther(t *testing.T) {
 		require.ErrorAs(t, first.Publish(topic, event("a", "zombie")), &failed)
 		require.Empty(t, failed.Unknown)
 	}
+	require.ErrorContains(t, first.Publish(topic, event("a", "zombie")), "this publisher is fenced")
 	require.NoError(t, second.Publish(topic, event("a", "goes on")))
 	require.Equal(t, []string{"first", "second", "goes on"}, payloads(take(t, subscribe(t, config, topic), 3)))
 }
