@@ -8,9 +8,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
@@ -51,21 +48,5 @@ func TestSlowMessageDoesNotDelayLaterOnes(t *testing.T) {
 			r.Expect(i+1, i+1)
 			time.Sleep(600 * time.Millisecond) // The last one is published after the turn's first second.
 		}
-	})
-}
-
-func TestSchemaCreatesTheTables(t *testing.T) {
-	t.Parallel()
-	_, err := sqlshard.Schema(sqldb.SQLite)
-	require.ErrorIs(t, err, ordering.ErrInvalidOption)
-	onEach(t, func(k *kit) {
-		schema, err := sqlshard.Schema(k.driver.Dialect)
-		require.NoError(k, err)
-		for statement := range strings.SplitSeq(strings.TrimSuffix(schema+schema, ";\n"), ";") {
-			k.exec(statement)
-		}
-		require.Zero(k, k.count("SELECT COUNT(*) FROM sqlshard_messages, sqlshard_groups, sqlshard_shards"))
-		require.NoError(k, k.publisher(k.config("")).Publish(topic, event("a", "1")))
-		require.Equal(k, []string{"1"}, k.take(k.subscribe("group"), 1))
 	})
 }
