@@ -28,7 +28,7 @@ import (
 //
 // NewMessage returns another event each time. Effect is a query for one whole number, such as a
 // count or a sum, which each event changes by the same amount. A handler that returns messages
-// fits with a function around it.
+// fits with a function around it. One of [middleware.Batch] gets one message at a time: use [TestGroups] as well.
 //
 // What the handler writes stays in db; the tables of the deduplicator are dropped at the end.
 func Test(t testing.TB, db *sql.DB, handler message.NoPublishHandlerFunc, newMessage func() *message.Message, effect string) {
@@ -38,12 +38,18 @@ func Test(t testing.TB, db *sql.DB, handler message.NoPublishHandlerFunc, newMes
 	defer r.end()
 	r.store = scratch.Open(t, db, r.hook, nil)
 
-	router, err := message.NewRouter(message.RouterConfig{}, watermill.NopLogger{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromMetadata(keyField)))
-	router.AddConsumerHandler("handlertest", "handlertest", r.broker, r.handle)
+	r.withRouter(t, r.broker, r.handle, r.run)
+}
+
+// withRouter calls check while a router runs handler, and reports its error.
+func (r *rig) withRouter(
+	t testing.TB, sub message.Subscriber, handler message.NoPublishHandlerFunc, check func(context.Context) error,
+	opts ...middleware.Option,
+) {
+	t.Helper()
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromMetadata(keyField), opts...))
+	router.AddConsumerHandler("handlertest", "handlertest", sub, handler)
 	ended := make(chan error, 1)
 	go func() { ended <- router.Run(context.WithoutCancel(t.Context())) }()
 	select {
@@ -51,7 +57,7 @@ func Test(t testing.TB, db *sql.DB, handler message.NoPublishHandlerFunc, newMes
 	case err := <-ended:
 		t.Fatal(err)
 	}
-	if err := errors.Join(r.run(t.Context()), router.Close(), <-ended); err != nil {
+	if err := errors.Join(check(t.Context()), router.Close(), <-ended); err != nil {
 		t.Error(err)
 	}
 }
