@@ -3,16 +3,12 @@ package bench_test
 import (
 	"context"
 	"database/sql"
+	"errors"
+	"fmt"
 	"testing"
-	"time"
 
 	watermillsql "github.com/ThreeDotsLabs/watermill-sql/v3/pkg/sql"
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
-	"github.com/riverqueue/river"
-	"github.com/riverqueue/river/riverdriver/riverpgxv5"
-	"github.com/riverqueue/river/rivermigrate"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -27,10 +23,8 @@ import (
 //	groups         Deduplicate, RejectStale and Groups(50)
 //	sqlshard       the same, read with sqlshard
 //	watermill-sql  v3.1.0 with 16 topics and its defaults: it reads 100 messages in a transaction, in which the handler writes
-//	river          v0.51.2 with riverpgxv5, 100 workers, and a FetchCooldown of 2ms as in its own benchmark. They complete
-//	               a job in the transaction of its effect (JobCompleteTx). It keeps no order.
 //
-// watermill-sql and River take a message that is published twice for two.
+// watermill-sql takes a message that is published twice for two.
 func BenchmarkOthers(b *testing.B) {
 	r := newRig(b, testdb.PGX, 16)
 	one := r.insert()
@@ -53,7 +47,6 @@ func BenchmarkOthers(b *testing.B) {
 		tx, _ := watermillsql.TxFromContext(msg.Context())
 		return nil, one(msg.Context(), tx, msg)
 	})
-	addRiver(r)
 	r.compare()
 }
 
@@ -79,57 +72,31 @@ func fromWatermillSQL(r *rig) source {
 	return from
 }
 
-// sale is a job of River.
-type sale struct{ UUID string }
+// from closes publisher and subscriber at the end.
+func (r *rig) from(topic string, publisher message.Publisher, subscriber message.Subscriber) source {
+	r.Cleanup(func() { r.check(errors.Join(publisher.Close(), subscriber.Close())) })
+	return source{Subscriber: subscriber, topics: []string{topic}, publish: func(messages []*message.Message) error { return publisher.Publish(topic, messages...) }}
+}
 
-func (sale) Kind() string { return "sale" }
-
-func addRiver(r *rig) {
-	config, err := pgxpool.ParseConfig(r.database.DSN)
-	r.check(err)
-	config.MaxConns = int32(r.shards + 4)
-	pool, err := pgxpool.NewWithConfig(r.Context(), config)
-	r.check(err)
-	r.Cleanup(pool.Close)
-	migrator, err := rivermigrate.New(riverpgxv5.New(pool), nil)
-	r.check(err)
-	_, err = migrator.Migrate(r.Context(), rivermigrate.DirectionUp, nil)
-	r.check(err)
-
-	var client *river.Client[pgx.Tx]
-	v := r.add("river", "bare", source{topics: []string{"sale"}, publish: func(messages []*message.Message) error {
-		jobs := make([]river.InsertManyParams, len(messages))
-		for i, msg := range messages {
-			jobs[i].Args = sale{msg.UUID}
+// fromEach is for subscribers that know no shards: each has a topic of its own.
+func (r *rig) fromEach(name string, publisher message.Publisher, subscriber message.Subscriber) source {
+	from := r.from("", publisher, subscriber)
+	from.topics = make([]string, r.shards)
+	for shard := range r.shards {
+		from.topics[shard] = fmt.Sprintf("%s.%03d", name, shard)
+	}
+	from.publish = func(messages []*message.Message) error {
+		shards := make([][]*message.Message, r.shards)
+		for _, msg := range messages {
+			shard := ordering.Shard(msg.Metadata.Get("entity"), r.shards)
+			shards[shard] = append(shards[shard], msg)
 		}
-		if _, err := client.InsertManyFast(r.Context(), jobs); err != nil {
-			return err
+		for shard, messages := range shards {
+			if err := publisher.Publish(from.topics[shard], messages...); err != nil {
+				return err
+			}
 		}
-		_, err := pool.Exec(r.Context(), "ANALYZE river_job") // as autovacuum would soon
-		return err
-	}})
-	workers := river.NewWorkers()
-	river.AddWorker(workers, river.WorkFunc(func(ctx context.Context, job *river.Job[sale]) error {
-		msg := message.NewMessage(job.Args.UUID, nil)
-		v.hold(msg)
-		tx, err := pool.Begin(ctx)
-		if err != nil {
-			return err
-		}
-		defer tx.Rollback(ctx) //nolint:errcheck // after Commit it does nothing
-		if _, err := tx.Exec(ctx, "INSERT INTO effects (id) VALUES ($1)", job.Args.UUID); err != nil {
-			return err
-		}
-		if _, err := river.JobCompleteTx[*riverpgxv5.Driver](ctx, tx, job); err != nil {
-			return err
-		}
-		defer msg.Ack()
-		return tx.Commit(ctx)
-	}))
-	client, err = river.NewClient(riverpgxv5.New(pool), &river.Config{
-		FetchCooldown: 2 * time.Millisecond, Queues: map[string]river.QueueConfig{river.QueueDefault: {MaxWorkers: 100}}, Workers: workers,
-	})
-	r.check(err)
-	r.check(client.Start(r.Context()))
-	r.Cleanup(func() { r.check(client.Stop(context.WithoutCancel(r.Context()))) })
+		return nil
+	}
+	return from
 }

@@ -27,7 +27,13 @@ import (
 )
 
 // TestMain is without goleak: drivers end their connections after the pools are closed.
-func TestMain(m *testing.M) { os.Exit(m.Run()) }
+func TestMain(m *testing.M) {
+	m.Run()
+	_ = os.RemoveAll(buildDir)
+}
+
+// buildDir has the programs that benchmarks have built, if any.
+var buildDir string
 
 // rig is a database with the table effects, and the variants that are compared on it. They take turns,
 // so that all of them suffer from what else the machine does. It reports medians over the blocks:

@@ -2,6 +2,7 @@ package bench_test
 
 import (
 	"database/sql"
+	"net/url"
 	"testing"
 	"time"
 
@@ -28,26 +29,26 @@ func BenchmarkTables(b *testing.B) {
 	add := func(name, baseline string, store *deduplicator.Store, key deduplicator.KeyFunc, opts ...middleware.Option) *message.Router {
 		return r.route(name, baseline, memory(name, 1), middleware.Deduplicate(store, key, append(opts, stale)...), protected(r.insert(), 0))
 	}
-	add("empty", "", r.store, deduplicator.FromUUID())
+	add("empty", "", openAlone(b), deduplicator.FromUUID())
 
-	full := r.open(deduplicator.Prefix("full_"))
-	r.exec(full.Database().Bind("INSERT INTO {processed_messages} (consumer_name, message_key, processed_at) SELECT 'random', md5(i::text) AS k, now() FROM " +
-		testdb.Numbers(int(env.Number(b, "BENCH_KEYS", 1_000_000))) + " ORDER BY k"))
-	r.exec(full.Database().Bind("VACUUM ANALYZE {processed_messages}"))
+	full := openAlone(b)
+	testdb.Exec(b, full.Database().DB, full.Database().Bind("INSERT INTO {processed_messages} (consumer_name, message_key, processed_at) SELECT 'random', md5(i::text) AS k, now() FROM "+
+		testdb.Numbers(int(env.Number(b, "BENCH_KEYS", 1_000_000)))+" ORDER BY k"))
+	testdb.Exec(b, full.Database().DB, full.Database().Bind("VACUUM ANALYZE {processed_messages}"))
 	add("random", "empty", full, deduplicator.FromUUID())
 	add("growing", "empty", full, deduplicator.FromMetadata("ulid"))
 
 	ulid := deduplicator.FromMetadata("ulid")
 	retention := deduplicator.Retention(30*24*time.Hour, deduplicator.TimeFromULID(ulid))
-	add("retention", "empty", r.open(deduplicator.Prefix("aging_"), retention), ulid)
-	add("ring", "retention", r.open(deduplicator.Prefix("ring_"), retention, deduplicator.Partitions()), ulid)
+	add("retention", "empty", openAlone(b, retention), ulid)
+	add("ring", "retention", openAlone(b, retention, deduplicator.Partitions()), ulid)
 
 	for _, v := range r.variants { // so all variants update versions, and none inserts them
 		r.run(v, r.entities)
 	}
 
-	old := r.open(deduplicator.Prefix("old_"))
-	snapshot, err := r.db.BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
+	old := openAlone(b)
+	snapshot, err := old.Database().BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
 	r.check(err)
 	defer snapshot.Rollback() //nolint:errcheck // it has written nothing
 	var n int
@@ -60,4 +61,20 @@ func BenchmarkTables(b *testing.B) {
 	r.variants = r.variants[:len(r.variants)-1]
 	add("snapshot", "empty", old, deduplicator.FromUUID())
 	r.compare()
+}
+
+// openAlone returns a store in a new PostgreSQL database. A schema would not do: an open transaction keeps dead rows in
+// all tables of its database, and would slow down the baseline too.
+func openAlone(b *testing.B, opts ...deduplicator.Option) *deduplicator.Store {
+	database := testdb.Create(b, testdb.PGX)
+	admin := database.Open(b)
+	testdb.Exec(b, admin, "CREATE DATABASE "+database.Name)
+	b.Cleanup(func() { testdb.Must(admin.Exec("DROP DATABASE " + database.Name + " WITH (FORCE)"))(b) })
+	dsn := testdb.Must(url.Parse(database.DSN))(b)
+	dsn.Path = database.Name
+	database.DSN = dsn.String()
+	db := database.Open(b)
+	testdb.Exec(b, db, "CREATE SCHEMA "+database.Name)
+	testdb.Exec(b, db, "CREATE TABLE effects (id varchar(40) PRIMARY KEY)")
+	return testdb.Must(deduplicator.Open(b.Context(), db, opts...))(b)
 }

@@ -1,0 +1,117 @@
+package main
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
+)
+
+var entityOf = ordering.FromMetadata("entity")
+
+func (s *service) runPlugin(ctx context.Context) {
+	c := s.config
+	var options []middleware.Option
+	if c.Groups > 0 {
+		options = append(options, middleware.Groups(c.Groups))
+	}
+	if c.Concurrency > 0 {
+		options = append(options, concurrency(c.Concurrency))
+	}
+	if c.KeepOrder {
+		options = append(options, middleware.KeepOrder(entityOf))
+	}
+	if c.RejectStale {
+		options = append(options, middleware.RejectStale(entityOf, ordering.VersionFromMetadata("version")))
+		// A service that has run for a while updates versions and does not insert them.
+		must(s.db.ExecContext(ctx, "INSERT INTO entity_versions (consumer_name, entity, version)"+
+			" SELECT 'stock', CONCAT(id, ''), 0 FROM stock"))
+	}
+	handler := func(msg *message.Message) error { return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg) }
+	if c.Batch {
+		handler = batch(s.sellAll)
+	}
+	router := s.newRouter()
+	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
+	router.AddConsumerHandler("stock", c.Topic.Name, s.shardSubscriber(), handler)
+	check(router.Run(ctx))
+}
+
+func (s *service) shardSubscriber() message.Subscriber {
+	topic := s.config.Topic
+	if topic.AMQP != "" {
+		config := amqpshard.Config{URLs: []string{topic.AMQP}, Group: workload.AMQPGroup, Shards: topic.Shards}
+		return must(amqpshard.NewSubscriber(config, nil))
+	}
+	config := kafkashard.Config{Brokers: topic.Kafka, Group: s.config.Group, Shards: topic.Shards}
+	return must(kafkashard.NewSubscriber(config, nil))
+}
+
+func (s *service) runPlain(ctx context.Context) {
+	handler := func(msg *message.Message) error {
+		return sqldb.InTx(msg.Context(), s.db, nil, func(tx *sql.Tx) error { return s.sell(msg.Context(), tx, msg) })
+	}
+	router, topic := s.newRouter(), s.config.Topic
+	if topic.AMQP == "" {
+		subscriber := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(topic.Kafka, s.config.Group), watermill.NopLogger{}))
+		router.AddConsumerHandler("stock", topic.Name, subscriber, handler)
+	} else {
+		config := amqp.NewDurableQueueConfig(topic.AMQP)
+		config.Consume.Qos.PrefetchCount = 100
+		subscriber := must(amqp.NewSubscriber(config, watermill.NopLogger{}))
+		for shard := range topic.Shards {
+			router.AddConsumerHandler(topic.Queue(shard), topic.Queue(shard), subscriber, handler)
+		}
+	}
+	check(router.Run(ctx))
+}
+
+func (s *service) newRouter() *message.Router {
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	if s.config.PrintLatency {
+		router.AddMiddleware(printLatency)
+	}
+	return router
+}
+
+// printLatency is outside the transaction, like every middleware.
+func printLatency(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		outputs, err := next(msg)
+		sent := must(time.Parse(time.RFC3339Nano, msg.Metadata["sent"]))
+		fmt.Println(time.Since(sent).Seconds() * 1000)
+		return outputs, err
+	}
+}
+
+// runCeiling gives each worker entities of its own, so that none ever waits for another.
+func (s *service) runCeiling(ctx context.Context) {
+	each := int64(workload.Entities / s.config.Concurrency)
+	var workers sync.WaitGroup
+	for worker := range int64(s.config.Concurrency) {
+		workers.Go(func() {
+			for i := int64(0); ; i++ {
+				msg := workload.Sale{Entity: 1 + worker*each + i%each, Version: 1 + i/each}.Message()
+				check(sqldb.InTx(ctx, s.db, nil, func(tx *sql.Tx) error {
+					must(tx.ExecContext(ctx, "INSERT INTO done VALUES ($1) ON CONFLICT DO NOTHING", msg.UUID))
+					return s.sell(ctx, tx, msg)
+				}))
+			}
+		})
+	}
+	workers.Wait()
+}

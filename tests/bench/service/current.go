@@ -1,0 +1,10 @@
+//go:build !baseline
+
+package main
+
+import "github.com/watermillidempotent/watermill-idempotent/middleware"
+
+var (
+	concurrency = middleware.Concurrency
+	batch       = middleware.Batch
+)

@@ -1,0 +1,89 @@
+package main
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
+)
+
+// The upserts add to gaps whenever a version does not follow the one before.
+const (
+	upsertPostgres = " ON CONFLICT (id) DO UPDATE SET gaps = stock.gaps + abs(stock.version + excluded.sold - excluded.version)," +
+		" sold = stock.sold + excluded.sold, version = excluded.version"
+	upsertMariaDB = " ON DUPLICATE KEY UPDATE gaps = gaps + abs(version + VALUES(sold) - VALUES(version))," +
+		" sold = sold + VALUES(sold), version = VALUES(version)"
+)
+
+var errUnknownProduct = errors.New("unknown product")
+
+func (s *service) decode(msg *message.Message) (workload.Sale, error) {
+	var sale workload.Sale
+	check(json.Unmarshal(msg.Payload, &sale))
+	fails := sale.Bad || s.config.Broken && !s.fixed.Load()
+	switch {
+	case !fails:
+		return sale, nil
+	case s.config.Permanent:
+		return sale, middleware.Permanent(errUnknownProduct)
+	default:
+		return sale, errUnknownProduct
+	}
+}
+
+// sell handles one message with one statement.
+func (s *service) sell(ctx context.Context, tx *sql.Tx, msg *message.Message) error {
+	sale, err := s.decode(msg)
+	if err != nil {
+		return err
+	}
+	time.Sleep(s.config.Wait)
+	query := "INSERT INTO stock VALUES ($1, 1, $2, 0)" + upsertPostgres
+	if s.config.MariaDB {
+		query = "INSERT INTO stock VALUES (?, 1, ?, 0)" + upsertMariaDB
+	}
+	_, err = tx.ExecContext(ctx, query, sale.Entity, sale.Version)
+	return err
+}
+
+// sellAll handles a batch with one statement. It does not name a bad message, so that bisection is measured.
+func (s *service) sellAll(ctx context.Context, messages []*message.Message) error {
+	type total struct{ sold, version int64 }
+	totals := make(map[int64]total, len(messages)) // A statement can change a row only once.
+	for _, msg := range messages {
+		sale, err := s.decode(msg)
+		if err != nil {
+			return err
+		}
+		before, seen := totals[sale.Entity]
+		if seen && sale.Version != before.version+1 {
+			check(fmt.Errorf("entity %d: version %d follows %d", sale.Entity, sale.Version, before.version))
+		}
+		totals[sale.Entity] = total{before.sold + 1, sale.Version}
+	}
+	tx, ids := middleware.Tx(ctx), slices.Sorted(maps.Keys(totals))
+	if s.config.MariaDB {
+		var rows []byte
+		for _, id := range ids {
+			rows = fmt.Appendf(rows, ",(%d,%d,%d,0)", id, totals[id].sold, totals[id].version)
+		}
+		_, err := tx.ExecContext(ctx, "INSERT INTO stock VALUES "+string(rows[1:])+upsertMariaDB)
+		return err
+	}
+	sold, versions := make([]int64, len(ids)), make([]int64, len(ids))
+	for i, id := range ids {
+		sold[i], versions[i] = totals[id].sold, totals[id].version
+	}
+	const insert = "INSERT INTO stock SELECT *, 0 FROM unnest($1::bigint[], $2::bigint[], $3::bigint[])"
+	_, err := tx.ExecContext(ctx, insert+upsertPostgres, ids, sold, versions)
+	return err
+}

@@ -1,0 +1,101 @@
+// Command service is the process that the benchmarks measure. Its argument is a workload.Config. With the build tag
+// "baseline" it compiles against the baseline commit, so that both versions run the same program.
+package main
+
+import (
+	"bufio"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"fmt"
+	"log"
+	"os"
+	"runtime"
+	"sync/atomic"
+
+	_ "github.com/go-sql-driver/mysql"
+	_ "github.com/jackc/pgx/v5/stdlib"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
+)
+
+type service struct {
+	config workload.Config
+	db     *sql.DB
+	store  *deduplicator.Store
+	fixed  atomic.Bool
+}
+
+func main() {
+	if len(os.Args) != 2 {
+		log.Fatal("usage: service CONFIG; the benchmarks in tests/bench start it")
+	}
+	ctx, s := context.Background(), &service{}
+	check(json.Unmarshal([]byte(os.Args[1]), &s.config))
+	driver := "pgx"
+	if s.config.MariaDB {
+		driver = "mysql"
+	}
+	s.db = must(sql.Open(driver, s.config.DSN))
+	pool := max(16, s.config.Concurrency) + 8
+	s.db.SetMaxOpenConns(pool)
+	s.db.SetMaxIdleConns(pool)
+	s.store = must(deduplicator.Open(ctx, s.db))
+
+	go s.run(ctx)
+	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); { // The input ends with the benchmark.
+		fmt.Println(s.execute(ctx, commands.Text()))
+	}
+}
+
+func (s *service) run(ctx context.Context) {
+	switch s.config.Mode {
+	case workload.Plugin:
+		s.runPlugin(ctx)
+	case workload.Plain:
+		s.runPlain(ctx)
+	case workload.Ceiling:
+		s.runCeiling(ctx)
+	case workload.OutboxThroughput:
+		fmt.Println(s.newOutboxRig().throughput(ctx))
+	case workload.OutboxRefused:
+		fmt.Println(s.newOutboxRig().delayBehindRefused(ctx))
+	case workload.OutboxLatency:
+		fmt.Println(s.newOutboxRig().idleLatency(ctx))
+	case workload.OutboxRowsRead:
+		fmt.Println(s.newOutboxRig().rowsRead(ctx))
+	default:
+		log.Fatalf("unknown mode %q", s.config.Mode)
+	}
+}
+
+func (s *service) execute(ctx context.Context, command string) float64 {
+	switch command {
+	case workload.CommandHeap:
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return float64(stats.HeapAlloc) / (1 << 20)
+	case workload.CommandRetry:
+		s.fixed.Store(true)
+		plan := must(operate.Preview(ctx, s.store, operate.Retry, operate.Filter{}))
+		_, _, err := operate.Do(ctx, s.store, plan, "benchmark", "")
+		check(err)
+	default:
+		log.Fatalf("unknown command %q", command)
+	}
+	return 0
+}
+
+func check(err error) {
+	if err != nil {
+		log.Panic(err)
+	}
+}
+
+func must[V any](value V, err error) V {
+	check(err)
+	return value
+}

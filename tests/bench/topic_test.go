@@ -1,0 +1,106 @@
+//go:build unix
+
+package bench_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+const shards = 16
+
+// topic is a topic on a real broker, which is deleted after the benchmark.
+type topic struct {
+	address workload.Topic
+	publish func(...*message.Message)
+	healthy int // The number of healthy messages that fill has published.
+}
+
+func (t *topic) fill(stream *workload.Stream, healthy int) *topic {
+	const chunk = 10_000
+	for left := healthy; left > 0; left -= chunk {
+		t.publish(stream.Next(min(left, chunk))...)
+	}
+	t.healthy += healthy
+	return t
+}
+
+// newKafkaTopic returns a topic that any number of runs can read, each as a new consumer group.
+func newKafkaTopic(b *testing.B, partitions int) *topic {
+	brokers, name := strings.Split(services.Value(b, services.Kafka), ","), "bench-"+watermill.NewShortUUID()
+	client := testdb.Must(kgo.NewClient(kgo.SeedBrokers(brokers...), kgo.DefaultProduceTopic(name), kgo.ProducerLinger(0),
+		kgo.ProducerBatchMaxBytes(32<<10), kgo.ProducerBatchCompression(kgo.NoCompression())))(b)
+	subscriber := testdb.Must(kafkashard.NewSubscriber(kafkashard.Config{Brokers: brokers, Group: name, Shards: partitions}, nil))(b)
+	require.NoError(b, errors.Join(subscriber.SubscribeInitialize(name), subscriber.Close()))
+	b.Cleanup(func() {
+		defer client.Close()
+		request := kmsg.NewPtrDeleteTopicsRequest()
+		request.Topics = []kmsg.DeleteTopicsRequestTopic{{Topic: &name}}
+		testdb.Must(request.RequestWith(context.WithoutCancel(b.Context()), client))(b)
+	})
+	publish := func(messages ...*message.Message) {
+		records := make([]*kgo.Record, len(messages))
+		for i, msg := range messages {
+			headers := []kgo.RecordHeader{{Key: kafka.UUIDHeaderKey, Value: []byte(msg.UUID)}}
+			for field, value := range msg.Metadata {
+				headers = append(headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
+			}
+			records[i] = &kgo.Record{Key: []byte(msg.Metadata["entity"]), Value: msg.Payload, Headers: headers}
+		}
+		require.NoError(b, client.ProduceSync(b.Context(), records...).FirstErr())
+	}
+	return &topic{address: workload.Topic{Kafka: brokers, Name: name, Shards: partitions}, publish: publish}
+}
+
+// newRabbitTopic returns a topic for one run. A plain run gets Watermill's default: durable classic queues.
+func newRabbitTopic(b *testing.B, mode workload.Mode) *topic {
+	address := workload.Topic{AMQP: services.Value(b, services.AMQP4), Name: "bench-" + watermill.NewShortUUID(), Shards: shards}
+	connection := testdb.Must(amqp091.Dial(address.AMQP))(b)
+	b.Cleanup(func() {
+		rabbitmq.Drop(b, address.AMQP, address.Name, shards, workload.AMQPGroup)
+		require.NoError(b, connection.Close())
+	})
+	channel := testdb.Must(connection.Channel())(b)
+	require.NoError(b, channel.Confirm(false))
+	if mode == workload.Plain {
+		for shard := range shards {
+			testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
+		}
+	} else {
+		config := amqpshard.Config{URLs: []string{address.AMQP}, Group: workload.AMQPGroup, Shards: shards}
+		subscriber := testdb.Must(amqpshard.NewSubscriber(config, nil))(b)
+		require.NoError(b, errors.Join(subscriber.SubscribeInitialize(address.Name), subscriber.Close()))
+	}
+	publish := func(messages ...*message.Message) {
+		confirmations := make([]*amqp091.DeferredConfirmation, len(messages))
+		for i, msg := range messages {
+			msg.Metadata[ordering.PartitionKeyMetadata] = msg.Metadata["entity"]
+			queue := address.Queue(ordering.Shard(msg.Metadata["entity"], shards))
+			publishing := testdb.Must(amqp.DefaultMarshaler{}.Marshal(msg))(b)
+			confirmations[i] = testdb.Must(channel.PublishWithDeferredConfirm("", queue, false, false, publishing))(b)
+		}
+		for _, confirmation := range confirmations {
+			require.True(b, confirmation.Wait(), "RabbitMQ refused a message")
+		}
+	}
+	return &topic{address: address, publish: publish}
+}

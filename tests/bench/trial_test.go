@@ -1,0 +1,165 @@
+//go:build unix
+
+package bench_test
+
+import (
+	"cmp"
+	"database/sql"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
+)
+
+const (
+	warmUp       = 500 * time.Millisecond
+	shortWindow  = 1500 * time.Millisecond
+	pollInterval = 50 * time.Millisecond
+)
+
+// versions names the two builds in metrics, by workload.Config.Baseline.
+var versions = map[bool]string{false: "current", true: "baseline"}
+
+// scaled applies BENCH_PERCENT, which shrinks the benchmarks to check that they work.
+func scaled[N int | time.Duration](b *testing.B, n N) N {
+	percent := env.Number(b, "BENCH_PERCENT", 100)
+	if percent != 100 {
+		b.ReportMetric(float64(percent), "percent") // The report refuses such results.
+	}
+	return max(1, n*N(percent)/100)
+}
+
+func rounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 3))) }
+
+// trial is one run of the service, on new tables and as a new consumer group.
+type trial struct {
+	b       *testing.B
+	config  workload.Config
+	topic   *topic
+	db      *sql.DB
+	service *process
+}
+
+func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
+	b.ReportMetric(0, "ns/op")
+	var database *testdb.Database
+	storage := ""
+	if config.MariaDB {
+		database = testdb.Create(b, testdb.MySQLParseTime).With(b, "tx_isolation", "'READ-COMMITTED'")
+	} else {
+		database, storage = testdb.Create(b, testdb.PGX), " WITH (fillfactor = 50)"
+	}
+	config.Mode = cmp.Or(config.Mode, workload.Plugin)
+	config.DSN, config.Group, config.Topic = database.DSN, database.Name, from.address
+	db := database.Open(b)
+	testdb.Exec(b, db, "CREATE TABLE stock (id bigint PRIMARY KEY, sold bigint NOT NULL, version bigint NOT NULL, gaps bigint NOT NULL)"+storage)
+	testdb.Exec(b, db, "INSERT INTO stock SELECT i, 0, 0, 0 FROM "+testdb.Numbers(workload.Entities))
+	testdb.Exec(b, db, "CREATE TABLE done (id varchar(40) PRIMARY KEY)")
+	return &trial{b: b, config: config, topic: from, db: db}
+}
+
+func startTrial(b *testing.B, from *topic, config workload.Config) *trial {
+	t := newTrial(b, from, config)
+	t.service = startService(b, t.config)
+	return t
+}
+
+// stop kills the service and checks that each entity has had its events once and in order.
+func (t *trial) stop() {
+	t.service.kill()
+	wrong := t.count("SELECT COUNT(*) FROM stock WHERE gaps <> 0 OR sold <> version")
+	require.Zero(t.b, wrong, "entities with a lost, doubled or reordered effect (%s)", versions[t.config.Baseline])
+}
+
+func (t *trial) count(query string) int { return testdb.Count(t.b, t.db, query) }
+
+const countEffects = "SELECT SUM(sold) FROM stock"
+
+// sample is the result of a counting query at one time.
+type sample struct {
+	at    time.Time
+	count int
+}
+
+func (s sample) rateSince(first sample) float64 {
+	return float64(s.count-first.count) / s.at.Sub(first.at).Seconds()
+}
+
+// poll runs query until it returns at least want, or the time is over.
+func (t *trial) poll(query string, want int, limit time.Duration) sample {
+	deadline := time.Now().Add(limit)
+	for {
+		s := sample{time.Now(), t.count(query)}
+		if s.count >= want || s.at.After(deadline) || t.b.Failed() {
+			return s
+		}
+		time.Sleep(pollInterval)
+	}
+}
+
+func (t *trial) await(query string, want int) sample {
+	s := t.poll(query, want, patience)
+	require.GreaterOrEqual(t.b, s.count, want, query)
+	return s
+}
+
+// rate returns the committed effects a second for the backlog that follows the first done messages. It leaves out a
+// warm-up, and the last tenth, in which shards run empty.
+func (t *trial) rate(done int, window time.Duration) float64 {
+	backlog := t.topic.healthy - done
+	t.await(countEffects, done+1)
+	first := t.poll(countEffects, done+backlog/5, warmUp)
+	return t.poll(countEffects, done+backlog*9/10, window).rateSince(first)
+}
+
+func measureRate(b *testing.B, from *topic, config workload.Config, window time.Duration) float64 {
+	t := startTrial(b, from, config)
+	defer t.stop()
+	return t.rate(0, window)
+}
+
+// contender is one of several set-ups whose rates are compared.
+type contender struct {
+	name, against string
+	rate          func() float64
+}
+
+// compareRates lets the contenders take turns, in alternating order. It reports the medians of "NAME/s" and of
+// "x-NAME", the ratio to the other contender in the same round.
+func compareRates(b *testing.B, rounds int, contenders ...contender) {
+	rates := map[string][]float64{}
+	for range rounds {
+		for _, c := range contenders {
+			rates[c.name] = append(rates[c.name], c.rate())
+		}
+		slices.Reverse(contenders)
+	}
+	for _, c := range contenders {
+		b.ReportMetric(median(slices.Clone(rates[c.name])), c.name+"/s")
+		var ratios []float64
+		for round, other := range rates[c.against] {
+			ratios = append(ratios, rates[c.name][round]/other)
+		}
+		if len(ratios) > 0 {
+			b.ReportMetric(median(ratios), "x-"+c.name)
+		}
+	}
+}
+
+func consuming(b *testing.B, from *topic, config workload.Config, window time.Duration) func() float64 {
+	return func() float64 { return measureRate(b, from, config, window) }
+}
+
+// reportDelay reports "s-NAME", or "over-s-NAME" if the wait was given up.
+func reportDelay(b *testing.B, name string, seconds float64, limit time.Duration) {
+	if seconds >= limit.Seconds() {
+		b.ReportMetric(limit.Seconds(), "over-s-"+name)
+	} else {
+		b.ReportMetric(seconds, "s-"+name)
+	}
+}

@@ -1,0 +1,135 @@
+// Package workload defines the messages and settings that the benchmarks share with the service that they measure.
+package workload
+
+import (
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// Entities is the number of entities in a [Stream].
+const Entities = 10_000
+
+// Mode is what the service does.
+type Mode string
+
+// The modes that consume. They run until the process is killed.
+const (
+	Plugin  Mode = "plugin"  // Deduplicate, read with kafkashard or amqpshard.
+	Plain   Mode = "plain"   // One unprotected transaction per message, read with Watermill's own subscriber.
+	Ceiling Mode = "ceiling" // Hand-written deduplication, without a broker or a Router.
+)
+
+// The modes that measure the outbox. They print one number.
+const (
+	OutboxThroughput Mode = "outbox throughput" // Outputs a second, for a backlog of Size.
+	OutboxRefused    Mode = "outbox refused"    // Seconds until an output behind Size refused ones is published.
+	OutboxLatency    Mode = "outbox latency"    // The median of Size times from commit to publish, in milliseconds.
+	OutboxRowsRead   Mode = "outbox rows read"  // Rows read a second, with Size outputs behind a refused one.
+)
+
+// Config is the service's argument, in JSON.
+type Config struct {
+	Mode     Mode
+	Baseline bool // Run the build that uses the baseline commit.
+
+	MariaDB bool
+	DSN     string
+	Topic   Topic
+	Group   string
+
+	Groups      int
+	Concurrency int
+	Batch       bool
+	KeepOrder   bool
+	RejectStale bool
+
+	Wait         time.Duration // What the handler waits in its transaction.
+	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
+	Broken       bool          // All messages fail until [CommandRetry].
+	PrintLatency bool          // Print the milliseconds from publish to commit for each message.
+
+	Size  int
+	Limit time.Duration // Of OutboxRefused.
+}
+
+// Topic is a topic on Kafka, or on RabbitMQ if AMQP is set.
+type Topic struct {
+	Kafka  []string
+	AMQP   string
+	Name   string
+	Shards int
+}
+
+// AMQPGroup is the consumer group on RabbitMQ, where each run has a topic of its own.
+const AMQPGroup = "stock"
+
+// Queue returns the name of a shard's queue on RabbitMQ.
+func (t Topic) Queue(shard int) string { return fmt.Sprintf("%s.%s.%03d", t.Name, AMQPGroup, shard) }
+
+// Commands are lines on a consuming service's standard input. It answers each with a number.
+const (
+	CommandHeap  = "heap"  // The live heap in MiB.
+	CommandRetry = "retry" // Fix the handler and retry all held messages.
+)
+
+// Sale is a message's payload. The versions of an entity count up from 1, so its row shows any loss, duplicate or
+// reordering.
+type Sale struct {
+	Entity  int64 `json:"entity"`
+	Version int64 `json:"version"`
+	Bad     bool  `json:"bad,omitempty"`
+}
+
+// Message returns the sale as a new message.
+func (s Sale) Message() *message.Message {
+	payload, _ := json.Marshal(s) // Numbers can always be encoded.
+	msg := message.NewMessage(watermill.NewUUID(), payload)
+	msg.Metadata = message.Metadata{"entity": strconv.FormatInt(s.Entity, 10), "version": strconv.FormatInt(s.Version, 10)}
+	return msg
+}
+
+// Stream generates the same sequence of sales in every run. The zero value has uniform keys and no faults.
+type Stream struct {
+	Zipf       bool    // With exponent 1, which gives the first entity about a tenth of the messages.
+	Bad        float64 // The share of additional bad messages. Each has an entity of its own.
+	Duplicates float64 // The share of additional duplicates, of any of the last 5,000 messages.
+
+	random   *rand.Rand
+	versions [Entities + 1]int64
+	count    int64
+}
+
+// Next returns n healthy messages, with the faulty ones in between.
+func (s *Stream) Next(n int) []*message.Message {
+	if s.random == nil {
+		s.random = rand.New(rand.NewPCG(1, 2))
+	}
+	zipf := rand.NewZipf(s.random, 1.0001, 1, Entities-1)
+	var messages []*message.Message
+	for range n {
+		entity := 1 + s.random.Int64N(Entities)
+		if s.Zipf {
+			entity = 1 + int64(zipf.Uint64())
+		}
+		s.count++
+		s.versions[entity]++
+		messages = append(messages, Sale{Entity: entity, Version: s.versions[entity]}.Message())
+		if s.random.Float64() < s.Duplicates {
+			messages = append(messages, messages[max(0, len(messages)-1-s.random.IntN(5000))].Copy())
+		}
+		if s.random.Float64() < s.Bad {
+			messages = append(messages, Sale{Entity: Entities + s.count, Version: 1, Bad: true}.Message())
+		}
+	}
+	return messages
+}
+
+// HottestShare returns the busiest entity's share of the healthy messages so far.
+func (s *Stream) HottestShare() float64 { return float64(slices.Max(s.versions[:])) / float64(s.count) }
