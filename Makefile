@@ -30,7 +30,7 @@ GOTEST = go test -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
 JOBS  ?= 3
 
 .PHONY: compile test-library test-integration
-.PHONY: test test-long test-matrix test-cluster test-fast sim compat bench screenshots services services-stop lint lint-static lint-new vuln orders
+.PHONY: test test-long test-matrix test-cluster test-fast sim compat bench bench-database bench-more screenshots services services-stop lint lint-static lint-new vuln orders
 
 ## test: all tests on real servers. TESTFLAGS go to go test; JOBS is how many integration packages run at once.
 test: compile
@@ -88,11 +88,20 @@ sim:
 compat:
 	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
-## bench: the speed of protected handlers relative to bare ones, also with RabbitMQ and Kafka, with many keys (BENCH_KEYS), with a transaction open elsewhere
-## (BENCH_MESSAGES), and at 1 ms more per round trip; that of other libraries; deleting old keys; the choice of a shard; how long people wait when 100,000 messages are held
+## bench: failures, Concurrency, Batch and the outbox on real brokers, beside the baseline commit (BENCH, BENCH_ROUNDS)
+BENCH ?= BadDay|Outbox|Concurrency|Brokers|BatchFaults|Latency|Heap
 bench:
-	$(SERVICES) run postgres mariadb amqp kafka -- go test -run '^$$' -bench 'Plugin|Brokers|Others' -benchtime 10x -timeout 30m ./tests/bench
-	$(SERVICES) run postgres -- go test -run '^$$' -bench Tables -benchtime 100x -timeout 30m ./tests/bench
+	$(SERVICES) run postgres mariadb amqp4 kafka -- go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 1h ./tests/bench
+
+## bench-database: blocked backlogs, the plugin's own cost, and large tables (BENCH_KEYS, BENCH_MESSAGES)
+bench-database:
+	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'BlockedBacklog//(poll|list|overview)' -benchtime 10x ./deduplicator/operate
+	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin//16' -benchtime 3x ./tests/bench
+	$(SERVICES) run postgres -- go test -run '^$$' -bench Tables -benchtime 30x -timeout 1h ./tests/bench
+
+## bench-more: one shard, SQLite, other libraries, the console, 1 ms more per round trip, deleting old keys, choosing a shard
+bench-more:
+	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin|Others' -benchtime 10x -timeout 30m ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'ManyHeld|BlockedBacklog' -benchtime 3x ./deduplicator/operate
 	BENCH_LATENCY=1 $(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin/(pgx|mysql)' -benchtime 5x ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench Retention -benchtime 3x ./tests/bench

@@ -1,0 +1,55 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+const docs = "../../../docs"
+
+func read(t *testing.T, dir, name string) string {
+	t.Helper()
+	content, err := os.ReadFile(filepath.Join(dir, name))
+	require.NoError(t, err)
+	return string(content)
+}
+
+func TestPublishedFiguresMatchTheResults(t *testing.T) {
+	r, err := parse(read(t, docs, "performance.txt"))
+	require.NoError(t, err)
+	page, err := fillPage(read(t, docs, "performance.md"), r)
+	require.NoError(t, err)
+	const remedy = "run: go run ./tests/bench/report < /dev/null"
+	require.Equal(t, page, read(t, docs, "performance.md"), remedy)
+	require.Equal(t, chart(r), read(t, docs, "performance.svg"), remedy)
+}
+
+func TestLaterRunsReplaceOnlyTheirOwnResults(t *testing.T) {
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "performance.md"), []byte(read(t, docs, "performance.md")), 0o600))
+	report := func(output string) error { return run(dir, strings.NewReader(output)) }
+	require.NoError(t, report("BenchmarkOutbox/refused-2 \t 1\t 15.00 over-s-baseline\t 0.25 s-current\n"+
+		"BenchmarkOutbox/throughput-2 1 100 baseline/s 200 current/s\n"))
+	require.NoError(t, report("BenchmarkOutbox/throughput-8 1 12345 current/s\n"))
+	require.ErrorContains(t, report("BenchmarkOutbox/refused-2 1 5 percent 9 s-current\n"), "BENCH_PERCENT")
+
+	require.Contains(t, read(t, dir, "performance.md"), "| over 15 | 0.25 |")
+	require.Contains(t, read(t, dir, "performance.md"), "| not measured | 12,345 |")
+}
+
+func FuzzResultsSurviveBeingStored(f *testing.F) {
+	f.Add("cpu: x\nBenchmarkHeap-2 \t1\t 3.5 MiB\nBenchmarkHeap 1 2 us-latency\nBenchmarkHeap\nPASS")
+	f.Fuzz(func(t *testing.T, output string) {
+		r, err := parse(output)
+		if err != nil {
+			return
+		}
+		again, err := parse(r.String())
+		require.NoError(t, err)
+		require.Equal(t, r, again)
+	})
+}

@@ -1,0 +1,93 @@
+package main
+
+import (
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+const notMeasured = "not measured"
+
+// results has the last line of each benchmark, by its name without "Benchmark" and the number of processors.
+type results struct {
+	cpu   string
+	lines map[string][]string
+}
+
+var resultLine = regexp.MustCompile(`^Benchmark(\S+?)(?:-\d+)? \d+(?: [\d.]+ \S+)+$`)
+
+func parse(output string) (results, error) {
+	r := results{cpu: notMeasured, lines: map[string][]string{}}
+	for line := range strings.Lines(output) {
+		fields := strings.Fields(line)
+		line = strings.Join(fields, " ")
+		if cpu, ok := strings.CutPrefix(line, "cpu: "); ok {
+			r.cpu = cpu
+		}
+		match := resultLine.FindStringSubmatch(line)
+		if match == nil {
+			continue
+		}
+		if slices.Contains(fields, "percent") {
+			return r, fmt.Errorf("%s ran with BENCH_PERCENT; measure it at full size", fields[0])
+		}
+		name := match[1]
+		if slices.Contains(fields, "us-latency") { // The same benchmark, run with BENCH_LATENCY.
+			name += "/distant"
+		}
+		r.lines[name] = fields
+	}
+	return r, nil
+}
+
+// String returns the results in the format of go test.
+func (r results) String() string {
+	lines := []string{"cpu: " + r.cpu}
+	for _, name := range slices.Sorted(maps.Keys(r.lines)) {
+		lines = append(lines, strings.Join(r.lines[name], " "))
+	}
+	return strings.Join(lines, "\n") + "\n"
+}
+
+func (r results) value(benchmark, unit string) (float64, bool) {
+	at := slices.Index(r.lines[benchmark], unit)
+	if at < 1 {
+		return 0, false
+	}
+	value, err := strconv.ParseFloat(r.lines[benchmark][at-1], 64)
+	return value, err == nil
+}
+
+var placeholder = regexp.MustCompile(`\{\S+ \S+\}`)
+
+// expand replaces {cpu} and each {BENCHMARK UNIT} in template.
+func (r results) expand(template string) string {
+	expanded := placeholder.ReplaceAllStringFunc(template, func(match string) string {
+		benchmark, unit, _ := strings.Cut(strings.Trim(match, "{}"), " ")
+		if limit, ok := r.value(benchmark, "over-"+unit); ok {
+			return "over " + format(limit)
+		}
+		if value, ok := r.value(benchmark, unit); ok {
+			return format(value)
+		}
+		return notMeasured
+	})
+	return strings.ReplaceAll(expanded, "{cpu}", r.cpu)
+}
+
+func format(value float64) string {
+	switch {
+	case value < 0.1:
+		return strconv.FormatFloat(value, 'f', 3, 64)
+	case value < 10:
+		return strconv.FormatFloat(value, 'f', 2, 64)
+	}
+	digits := strconv.FormatFloat(value, 'f', 0, 64)
+	for at := len(digits) - 3; at > 0; at -= 3 {
+		digits = digits[:at] + "," + digits[at:]
+	}
+	return digits
+}

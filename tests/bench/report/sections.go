@@ -1,0 +1,91 @@
+package main
+
+// sections has the generated parts of the page by name. See [results.expand] for the placeholders.
+var sections = map[string]string{
+	"hardware": `
+Processor: {cpu}.`,
+
+	"brokers": `
+|  | plain, effects/s | Groups(50), times plain | Batch of 500, times plain |
+|---|---:|---:|---:|
+| Kafka, PostgreSQL | {Brokers/kafka-postgres plain/s} | {Brokers/kafka-postgres x-groups} | {Brokers/kafka-postgres x-batch} |
+| Kafka, MariaDB | {Brokers/kafka-mariadb plain/s} | {Brokers/kafka-mariadb x-groups} | {Brokers/kafka-mariadb x-batch} |
+| RabbitMQ, PostgreSQL | {Brokers/rabbitmq-postgres plain/s} | {Brokers/rabbitmq-postgres x-groups} | {Brokers/rabbitmq-postgres x-batch} |
+| RabbitMQ, MariaDB | {Brokers/rabbitmq-mariadb plain/s} | {Brokers/rabbitmq-mariadb x-groups} | {Brokers/rabbitmq-mariadb x-batch} |`,
+
+	"faults": `
+| Batches with | share of the clean rate |
+|---|---:|
+| 0.1% permanent errors | {BatchFaults x-errors} |
+| 1% duplicates | {BatchFaults x-duplicates} |`,
+
+	"concurrency": `
+|  | uniform keys | Zipf keys |
+|---|---:|---:|
+| ceiling, effects/s | {Concurrency/uniform ceiling/s} | {Concurrency/zipf ceiling/s} |
+| Concurrency(32), effects/s | {Concurrency/uniform current/s} | {Concurrency/zipf current/s} |
+| Concurrency(32), share of the ceiling | {Concurrency/uniform x-current} | {Concurrency/zipf x-current} |
+| 6722ff1, share of the ceiling | {Concurrency/uniform x-baseline} | {Concurrency/zipf x-baseline} |`,
+
+	"latency": `
+|  | p50, ms | p99, ms |
+|---|---:|---:|
+| single messages | {Latency/single ms-p50} | {Latency/single ms-p99} |
+| Concurrency(32) | {Latency/concurrency ms-p50} | {Latency/concurrency ms-p99} |
+| Batch of 500 | {Latency/batch ms-p50} | {Latency/batch ms-p99} |`,
+
+	"heap": `
+| Live heap, MiB | 100,000 messages waiting | 1,000,000 |
+|---|---:|---:|
+| Concurrency(32) | {Heap MiB-concurrency-1x} | {Heap MiB-concurrency-10x} |
+| Batch of 500 | {Heap MiB-batch-1x} | {Heap MiB-batch-10x} |`,
+
+	"bad days": `
+|  | 6722ff1 | current |
+|---|---:|---:|
+| delay behind 30 bad messages, s | {BadDay/delay s-baseline-30} | {BadDay/delay s-current-30} |
+| delay behind 1,000 bad messages, s | {BadDay/delay s-baseline-1000} | {BadDay/delay s-current-1000} |
+| 1% failing, share of the clean rate | {BadDay/failing-single x-baseline} | {BadDay/failing-single x-current} |
+| the same with Groups(50) | {BadDay/failing-groups x-baseline} | {BadDay/failing-groups x-current} |
+| draining 20,000 held messages, effects/s | {BadDay/drain baseline/s} | {BadDay/drain current/s} |
+| the same, share of the live rate | {BadDay/drain x-baseline} | {BadDay/drain x-current} |
+| Groups(50) 30 s after a kill, share of the rate before | {BadDay/kill x-baseline} | {BadDay/kill x-current} |
+| healthy traffic, relative | 1 | {BadDay/healthy-single x-current} |
+| the same with Groups(50) | 1 | {BadDay/healthy-groups x-current} |`,
+
+	"held backlog": `
+| Rows read at 10 times the backlog, relative | PostgreSQL | MariaDB |
+|---|---:|---:|
+| idle poll for held messages | {BlockedBacklog/pgx/poll ratio} | {BlockedBacklog/mysql/poll ratio} |
+| console list page | {BlockedBacklog/pgx/list ratio} | {BlockedBacklog/mysql/list ratio} |
+| console overview | {BlockedBacklog/pgx/overview ratio} | {BlockedBacklog/mysql/overview ratio} |`,
+
+	"outbox": `
+|  | 6722ff1 | current |
+|---|---:|---:|
+| throughput, outputs/s | {Outbox/throughput baseline/s} | {Outbox/throughput current/s} |
+| throughput, relative | 1 | {Outbox/throughput x-current} |
+| median from a local commit to publish, ms | {Outbox/latency ms-baseline} | {Outbox/latency ms-current} |
+| delay behind 20,000 refused outputs, s | {Outbox/refused s-baseline} | {Outbox/refused s-current} |
+| rows read a second with 20,000 blocked outputs | {Outbox/rows rows/s-baseline} | {Outbox/rows rows/s-current} |
+| with 200,000, relative | {Outbox/rows x-baseline} | {Outbox/rows x-current} |`,
+
+	"plugin": `
+| Times a plain transaction | PostgreSQL | with pgxstore | MariaDB |
+|---|---:|---:|---:|
+| Deduplicate | {Plugin/pgx/shards_16 x-deduplicate} | {Plugin/pgx/shards_16 x-deduplicate-pgx} | {Plugin/mysql_parseTime/shards_16 x-deduplicate} |
+| and RejectStale | {Plugin/pgx/shards_16 x-stale} | {Plugin/pgx/shards_16 x-stale-pgx} | {Plugin/mysql_parseTime/shards_16 x-stale} |
+| and Groups(50) | {Plugin/pgx/shards_16 x-groups} | {Plugin/pgx/shards_16 x-groups-pgx} | {Plugin/mysql_parseTime/shards_16 x-groups} |
+| and a returned message | {Plugin/pgx/shards_16 x-groups-output} |  | {Plugin/mysql_parseTime/shards_16 x-groups-output} |
+| ceiling | {Plugin/pgx/shards_16 x-ceiling} |  | {Plugin/mysql_parseTime/shards_16 x-ceiling} |
+| ceiling with keys | {Plugin/pgx/shards_16 x-ceiling-with-keys} |  | {Plugin/mysql_parseTime/shards_16 x-ceiling-with-keys} |`,
+
+	"tables": `
+|  | share of the speed with empty tables |
+|---|---:|
+| a million keys, new ones grow with time | {Tables x-growing} |
+| a million keys, new ones are random | {Tables x-random} |
+| Retention | {Tables x-retention} |
+| Partitions, relative to Retention | {Tables x-ring} |
+| a transaction open elsewhere for 10 events of each entity | {Tables x-snapshot} |`,
+}
