@@ -85,11 +85,11 @@ func (r *outboxRig) throughput(ctx context.Context) float64 {
 	r.analyze(ctx)
 	r.start(ctx)
 	<-r.published
-	started := time.Now()
-	for range r.config.Size - 1 {
+	started, count := time.Now(), 0
+	for ; count < r.config.Size-1 && time.Since(started) < 5*time.Second; count++ {
 		<-r.published
 	}
-	return float64(r.config.Size-1) / time.Since(started).Seconds()
+	return float64(count) / time.Since(started).Seconds()
 }
 
 func (r *outboxRig) delayBehindRefused(ctx context.Context) float64 {
