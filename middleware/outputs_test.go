@@ -360,8 +360,12 @@ func TestV15_CopiesPublishNothing(t *testing.T) {
 func TestOutputLeavesAtOnceAfterALostAnswer(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		var lose, lost atomic.Bool
+		var lose, lost, released atomic.Bool
+		release := "SET due_at = " + r.store.Database().Dialect.FromNow(0)
 		db := testdb.Hook(t, r.db, func(_ context.Context, e sqlhook.Event) error {
+			if strings.Contains(e.Query, "output_messages") && strings.Contains(e.Query, release) {
+				released.Store(true)
+			}
 			if e.Step == sqlhook.CommitDone && lose.CompareAndSwap(true, false) {
 				lost.Store(true)
 				return sqlhook.ErrCut
@@ -375,11 +379,11 @@ func TestOutputLeavesAtOnceAfterALostAnswer(t *testing.T) {
 			return confirm(msg)
 		})
 		r.publish("orders", event("1"))
-		if n := r.count("SELECT COUNT(*) FROM output_messages WHERE due_at > " + r.store.Database().Dialect.FromNow(0)); n != 0 || !lost.Load() {
-			t.Errorf("%d outputs must wait, want 0; answer lost: %v", n, lost.Load())
-		}
 		if got := out.await(t, 1); !slices.Equal(got, []string{"confirmed 1"}) {
 			t.Errorf("published %v", got)
+		}
+		if !lost.Load() || !released.Load() {
+			t.Errorf("answer lost: %v; released before its reservation ran out: %v", lost.Load(), released.Load())
 		}
 	})
 }

@@ -48,6 +48,9 @@ func outermost(next message.HandlerFunc) message.HandlerFunc {
 		if err == nil && drain.IsClosed(msg.Nacked()) {
 			return nil, errNacked
 		}
+		if r := p.state().reply; r != nil && err == nil {
+			r.handoff.Returned(outputs)
+		}
 		return outputs, err
 	}
 }

@@ -70,12 +70,16 @@ func (h *Handoff) Messages() []*message.Message {
 	return messages
 }
 
-// Returned takes what the outermost middleware has returned, so that [Outbox.Intercept] also recognizes messages that
-// a middleware has built anew.
+// Returned takes what the outermost middleware has returned without an error, so that [Outbox.Intercept] also
+// recognizes messages that a middleware has built anew.
 func (h *Handoff) Returned(messages []*message.Message) {
-	if h != nil {
-		h.tag(messages)
+	if h == nil {
+		return
 	}
+	if len(messages) == 0 {
+		h.outbox.warn(warnDropped)
+	}
+	h.tag(messages)
 }
 
 func (h *Handoff) tag(messages []*message.Message) {

@@ -120,7 +120,7 @@ func TestOutputsAreResentAsTheMiddlewaresReturnedThem(t *testing.T) {
 		"replaced":  {replaceWith("x", "y"), "x y", 1},
 		"split":     {replaceWith("x", "y", "z"), "x y z", 1},
 		"merged":    {replaceWith("x"), "x", 1},
-		"failed":    {replaceWith(), "a1 a2", 0},
+		"failed":    {replaceWith(), "a1 a2", 1},
 		"dropped":   {func(m []*message.Message) []*message.Message { return m[1:] }, "a1 a2", 1},
 	} {
 		for _, down := range []bool{false, true} {

@@ -3,17 +3,17 @@ package outbox
 import (
 	"errors"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 const (
 	logWindow      = time.Minute
 	linesPerWindow = 5 // For each message and topic.
-	maxLoggedID    = 200
 
 	logRefused    = "Output is refused; it stays stored and is tried again"
 	logNotDeleted = "Can't delete published outputs; they may be sent again"
@@ -46,8 +46,8 @@ func (l *errorLog) error(msg string, err error) { l.write(logKey{msg: msg}, err,
 func (l *errorLog) outputError(msg string, err error, h header, uuid string) {
 	l.write(logKey{msg, h.topic}, err, watermill.LogFields{
 		"output":       h.number,
-		"topic":        logID(h.topic),
-		"message_uuid": logID(uuid),
+		"topic":        text.ID(h.topic),
+		"message_uuid": text.ID(uuid),
 		"attempts":     h.attempts + 1,
 	})
 }
@@ -66,7 +66,7 @@ func (l *errorLog) write(key logKey, err error, fields watermill.LogFields) {
 	if logger == nil {
 		logger = watermill.NewSlogLogger(nil)
 	}
-	logger.Error(key.msg, err, fields.Add(watermill.LogFields{"outbox": l.outbox}))
+	logger.Error(key.msg, text.Loggable(err), fields.Add(watermill.LogFields{"outbox": l.outbox}))
 }
 
 // warn adds a warning to the instance's report, and logs it the first time.
@@ -83,13 +83,4 @@ func (o *Outbox) warn(warning string) {
 	if isNew {
 		o.log.error("Check the handler's middlewares", errors.New(warning))
 	}
-}
-
-// logID truncates and escapes an identifier.
-func logID(id string) string {
-	if len(id) > maxLoggedID {
-		id = id[:maxLoggedID] + "…"
-	}
-	quoted := strconv.Quote(id)
-	return quoted[1 : len(quoted)-1]
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -36,7 +35,7 @@ func StampKey(publisher message.Publisher, topic string, msg *message.Message) e
 	return nil
 }
 
-// refusalError is a failed publish. Unlike the publisher's own error, it is safe to store and log.
+// refusalError is a failed publish. Unlike the publisher's own error, its text is bounded and cannot panic.
 type refusalError struct {
 	text    string
 	cause   error
@@ -46,11 +45,9 @@ type refusalError struct {
 func (e *refusalError) Error() string { return e.text }
 func (e *refusalError) Unwrap() error { return e.cause }
 
-var lineBreaks = strings.NewReplacer("\n", `\n`, "\r", `\r`)
-
 func newRefusal(err error) *refusalError {
 	return &refusalError{
-		text:    lineBreaks.Replace(text.Cut(err.Error())),
+		text:    text.Cut(err.Error()),
 		cause:   err,
 		invalid: errors.Is(err, errs.ErrInvalidMessage),
 	}

@@ -100,22 +100,32 @@ func (t *Table) readSpans(ctx context.Context, spans []span, limit int) ([]heade
 	return t.readHeaders(ctx, unreserved+"("+strings.Join(ranges, " OR ")+")"+t.limit(limit))
 }
 
-// readSweep returns up to limit outputs without an entity, and as many with one, that follow a position in the entity
-// index. They are sorted by entity and number.
-func (t *Table) readSweep(ctx context.Context, consumer string, after sweepPosition, limit int) ([]header, error) {
-	page := func(condition string) string {
-		return "SELECT * FROM (" + t.selectHeaders(withoutSize) + t.byEntityIndex() + " WHERE o.consumer_name = ? AND " +
-			condition + " ORDER BY o.entity, o.number" + t.limit(limit) + ") page"
-	}
-	keyless := "o.entity = '' AND o.number > ?"
+// The entity index is read with plain SELECTs: a UNION or derived table with a blob costs MariaDB a temporary file.
+func (t *Table) inEntityOrder(condition string, limit int) string {
+	return t.selectHeaders(withoutSize) + t.byEntityIndex() + " WHERE o.consumer_name = ?" + condition +
+		" ORDER BY o.entity, o.number" + t.limit(limit)
+}
+
+// readFirst returns a consumer's first outputs, sorted by entity and number.
+func (t *Table) readFirst(ctx context.Context, consumer string, limit int) ([]header, error) {
+	return t.readHeaders(ctx, t.inEntityOrder("", limit), consumer)
+}
+
+// readEntitiesAfter returns the outputs of the entities that follow one, sorted by entity and number.
+func (t *Table) readEntitiesAfter(ctx context.Context, consumer, entity string, limit int) ([]header, error) {
+	return t.readHeaders(ctx, t.inEntityOrder(" AND o.entity > ?", limit), consumer, entity)
+}
+
+// readKeylessAfter returns the outputs without an entity that follow a number, in order.
+func (t *Table) readKeylessAfter(ctx context.Context, consumer string, number int64, limit int) ([]header, error) {
+	condition := "o.entity = '' AND o.number > ?"
 	switch t.db.Dialect {
 	case sqldb.MySQL: // With "=" alone, MariaDB reads and sorts all outputs without an entity.
-		keyless = "(o.entity < '' OR " + keyless + ")"
+		condition = "(o.entity < '' OR " + condition + ")"
 	case sqldb.PostgreSQL: // See ofEntity.
-		keyless = "o.entity <= '' AND (o.entity, o.number) > ('', ?)"
+		condition = "o.entity <= '' AND (o.entity, o.number) > ('', ?)"
 	}
-	query := page(keyless) + " UNION ALL " + page("o.entity > ?") + " ORDER BY entity, number"
-	return t.readHeaders(ctx, query, consumer, after.number, consumer, after.entity)
+	return t.readHeaders(ctx, t.inEntityOrder(" AND "+condition, limit), consumer, number)
 }
 
 func (t *Table) byEntityIndex() string {

@@ -54,15 +54,21 @@ type scanner struct {
 
 // poll calls found for outputs that may need the relay, and reports whether there are more to read at once.
 func (s *scanner) poll(ctx context.Context, now time.Time, found func(header)) (more bool, err error) {
+	if !s.large {
+		headers, err := s.table.readFirst(ctx, s.consumer, smallBacklog)
+		if err != nil {
+			return false, err
+		}
+		reportHeads(headers, found)
+		s.large, s.nextSweep = len(headers) == smallBacklog, now
+		return s.large, nil
+	}
 	gapAge := recentGap
-	if !s.large || !now.Before(s.nextSweep) {
+	if !now.Before(s.nextSweep) {
 		if err := s.sweep(ctx, found); err != nil {
 			return false, err
 		}
 		s.nextSweep, gapAge = now.Add(sweepInterval), gapLifetime
-	}
-	if !s.large {
-		return false, nil
 	}
 	moreInGaps, err := s.readGaps(ctx, now, gapAge, found)
 	if err != nil {
@@ -73,33 +79,36 @@ func (s *scanner) poll(ctx context.Context, now time.Time, found func(header)) (
 }
 
 func (s *scanner) sweep(ctx context.Context, found func(header)) error {
-	limit := smallBacklog
-	if s.large {
-		limit = sweepPage
-	}
-	headers, err := s.table.readSweep(ctx, s.consumer, s.position, limit)
+	keyless, err := s.table.readKeylessAfter(ctx, s.consumer, s.position.number, sweepPage)
 	if err != nil {
 		return err
 	}
-	keyless := 0
+	keyed, err := s.table.readEntitiesAfter(ctx, s.consumer, s.position.entity, sweepPage)
+	if err != nil {
+		return err
+	}
+	reportHeads(keyless, found)
+	reportHeads(keyed, found)
+
+	s.large = len(keyless)+len(keyed) >= smallBacklog || s.position != sweepPosition{}
+	s.position = sweepPosition{}
+	if len(keyless) == sweepPage {
+		s.position.number = keyless[sweepPage-1].number
+	}
+	if len(keyed) == sweepPage { // The next page skips the rest of the last entity.
+		s.position.entity = keyed[sweepPage-1].entity
+	}
+	return nil
+}
+
+// reportHeads calls found for the first output of each lane. Headers are sorted by entity and number.
+func reportHeads(headers []header, found func(header)) {
 	for i, h := range headers {
-		if h.entity == "" {
-			keyless++
-		}
-		h.isHead = h.entity == "" || i == 0 || h.entity != headers[i-1].entity
+		h.isHead = i == 0 || h.lane() != headers[i-1].lane()
 		if h.isHead {
 			found(h)
 		}
 	}
-	s.large = len(headers) >= smallBacklog || s.position != sweepPosition{}
-	s.position = sweepPosition{}
-	if keyless == limit {
-		s.position.number = headers[keyless-1].number
-	}
-	if len(headers)-keyless == limit { // The next page skips the rest of the last entity.
-		s.position.entity = headers[len(headers)-1].entity
-	}
-	return nil
 }
 
 func (s *scanner) readTail(ctx context.Context, now time.Time, found func(header)) (more bool, err error) {

@@ -22,17 +22,20 @@ func fill(t *testing.T, db *sql.DB, consumer, topic, entity string, n int) {
 // rowsRead returns how many rows the server reads during do. The pool must have a single connection.
 func rowsRead(t *testing.T, db *sqldb.Database, do func()) int {
 	t.Helper()
-	counter := "SELECT SUM(variable_value) FROM information_schema.session_status WHERE variable_name IN " +
-		"('HANDLER_READ_KEY', 'HANDLER_READ_NEXT', 'HANDLER_READ_RND_NEXT')"
-	if db.Dialect == sqldb.PostgreSQL {
-		counter = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relid = 'output_messages'::regclass"
-	}
-	read := func() int {
+	read := func() (total int) {
 		if db.Dialect == sqldb.PostgreSQL {
-			exec(t, db.DB, "SELECT pg_stat_force_next_flush()")
+			return count(t, db.DB, "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"+
+				" WHERE relid = 'output_messages'::regclass")
 		}
-		return count(t, db.DB, counter)
+		for _, counter := range []string{"key", "next", "rnd_next"} {
+			var n int
+			noError(t, db.QueryRowContext(t.Context(), "SHOW SESSION STATUS LIKE 'Handler_read_"+counter+"'").Scan(new(string), &n))
+			total += n
+		}
+		return total
 	}
+	exec(t, db.DB, "BEGIN") // PostgreSQL's counters are exact only within a transaction.
+	defer exec(t, db.DB, "COMMIT")
 	before := read()
 	do()
 	return read() - before
@@ -40,7 +43,7 @@ func rowsRead(t *testing.T, db *sqldb.Database, do func()) int {
 
 func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 	t.Parallel()
-	const backlog, limit = 6000, 2500 // MariaDB counts a row again for each temporary table.
+	const backlog, limit = 5000, 1500
 	testdb.On(t, []testdb.Driver{testdb.PGX, testdb.MySQLParseTime}, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
 		store := open(t, db)
@@ -61,7 +64,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 			must(poll(t.Context()))(t)
 			for _, statistics := range []string{"stale", "fresh"} {
 				rows := rowsRead(t, store.Database(), func() { must(poll(t.Context()))(t) })
-				if rows > limit {
+				if rows > limit || rows == 0 && c.consumer == "outbox" {
 					t.Errorf("%s, %s statistics: a poll read %d rows of %d", c.name, statistics, rows, backlog)
 				}
 				exec(t, db, analyze)
@@ -84,4 +87,22 @@ func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
 			t.Error("the first poll after the commit missed the output")
 		}
 	})
+}
+
+func TestPollCreatesNoTemporaryFilesOnMariaDB(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.MySQL)
+	poll := outbox.New(open(t, db), "outbox", nil, nil).Poller("e1")
+	db.SetMaxOpenConns(1)
+	fill(t, db, "outbox", "orders", "CONCAT('e', i)", 200)
+	files := func() (n int) {
+		noError(t, db.QueryRowContext(t.Context(), "SHOW SESSION STATUS LIKE 'Created_tmp_disk_tables'").Scan(new(string), &n))
+		return n
+	}
+	before := files()
+	must(poll(t.Context()))(t)
+	must(poll(t.Context()))(t)
+	if created := files() - before; created != 0 {
+		t.Errorf("%d temporary tables were created on disk", created)
+	}
 }
