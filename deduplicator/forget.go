@@ -19,8 +19,8 @@ var ErrEntityHeld = core.ErrEntityHeld
 // middleware.Sequence expects the first number. So call it only when no event of the entity can arrive any more.
 //
 // It runs in a transaction of its own, and is safe to repeat. It returns [ErrEntityHeld] if the entity has held
-// messages, or if it has a version or producer numbers and the handler has held messages that are stored without an
-// entity. Other errors are [ErrUnavailable] and [ErrInvalidOption], the latter also within a handler's transaction,
+// messages, or if the handler has held messages that are stored without an entity, as all are without KeepOrder or
+// Sequence. Other errors are [ErrUnavailable] and [ErrInvalidOption], the latter also within a handler's transaction,
 // whose locks it would wait for.
 func ForgetEntity(ctx context.Context, store *Store, handler, entity string) error {
 	_, inHandler := core.ClaimFromContext(ctx)

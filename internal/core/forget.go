@@ -12,6 +12,9 @@ import (
 // ErrEntityHeld is deduplicator.ErrEntityHeld.
 var ErrEntityHeld = errors.New("deduplicator: the entity has held messages")
 
+// PartitionLanePrefix and a partition key take the place of the entity for a held message whose entity is not known.
+const PartitionLanePrefix = "partition key: "
+
 const whereEntity = " WHERE consumer_name = ? AND entity = ?"
 
 // ForgetEntity is deduplicator.ForgetEntity, with valid arguments.
@@ -32,14 +35,13 @@ func ForgetEntity(ctx context.Context, s *Store, handler, entity string) error {
 
 // forget deletes first and looks for held messages afterwards: the deletes wait for events that are in flight.
 func (s *Store) forget(ctx context.Context, tx *sql.Tx, handler, entity string) error {
-	versions, err := rowsAffected(tx.ExecContext(ctx, s.db.Bind("DELETE FROM {entity_versions}"+whereEntity), handler, entity))
-	if err != nil {
-		return err
-	}
-	for _, table := range []string{"{entity_sequences}", "{trail}"} {
-		if _, err := tx.ExecContext(ctx, s.db.Bind("DELETE FROM "+table+whereEntity), handler, entity); err != nil {
+	var deleted int64
+	for _, table := range []string{"{entity_sequences}", "{entity_versions}", "{trail}"} {
+		rows, err := rowsAffected(tx.ExecContext(ctx, s.db.Bind("DELETE FROM "+table+whereEntity), handler, entity))
+		if err != nil {
 			return err
 		}
+		deleted += rows
 	}
 	streams, err := s.forgetStreams(ctx, tx, handler, entity)
 	if err != nil {
@@ -47,15 +49,17 @@ func (s *Store) forget(ctx context.Context, tx *sql.Tx, handler, entity string) 
 	}
 
 	const anyHeld = "EXISTS (SELECT 1 FROM {held_messages}" + whereEntity + ")"
+	const anyUnread = "EXISTS (SELECT 1 FROM {held_messages} WHERE consumer_name = ?" +
+		" AND entity LIKE '" + PartitionLanePrefix + "%')"
 	var held, anonymous bool
-	err = tx.QueryRowContext(ctx, s.db.Bind("SELECT "+anyHeld+", "+anyHeld), handler, entity, handler, "").
-		Scan(&held, &anonymous)
+	query := s.db.Bind("SELECT " + anyHeld + ", " + anyHeld + " OR " + anyUnread)
+	err = tx.QueryRowContext(ctx, query, handler, entity, handler, "", handler).Scan(&held, &anonymous)
 	switch {
 	case err != nil:
 		return err
 	case held:
 		return fmt.Errorf("%w; retry or skip them first", ErrEntityHeld)
-	case anonymous && versions+streams > 0:
+	case anonymous && deleted+streams > 0:
 		return fmt.Errorf("%w, or may have: some of the handler's are stored without an entity, as they are without "+
 			"KeepOrder; retry or skip them first", ErrEntityHeld)
 	}

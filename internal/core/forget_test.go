@@ -36,8 +36,10 @@ func TestForgetEntity(t *testing.T) {
 		}))(t)
 		heldClaim(t, store, "a")
 		forget(t.Context(), deduplicator.ErrEntityHeld, 12)
-		exec(t, db, "UPDATE held_messages SET entity = ''")
-		forget(t.Context(), deduplicator.ErrEntityHeld, 12)
+		for _, unknown := range []string{"", core.PartitionLanePrefix + "k"} {
+			exec(t, db, "UPDATE held_messages SET entity = '"+unknown+"'")
+			forget(t.Context(), deduplicator.ErrEntityHeld, 12)
+		}
 		exec(t, db, "UPDATE held_messages SET entity = 'b'")
 		forget(t.Context(), nil, 8)
 		forget(t.Context(), nil, 8)

@@ -105,7 +105,7 @@ func (s *Store) Hold(ctx context.Context, claim Claim, h Held, pause time.Durati
 	claim.anyAge = true
 	h.Error = s.storableText(ctx, h.Error)
 	row := s.newHeldRow(ctx, h)
-	return s.withinSizeLimit(ctx, row, func() error {
+	return s.withinSizeLimit(ctx, s.db, row, func() error {
 		_, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error { return tx.hold(ctx, h, row, pause) })
 		return err
 	})
@@ -124,7 +124,7 @@ func (tx *Tx) hold(ctx context.Context, h Held, row heldRow, pause time.Duration
 
 // insertHeld stores a message whose claim is recorded.
 func (tx *Tx) insertHeld(ctx context.Context, claim Claim, h Held, row heldRow, pause time.Duration) error {
-	if h.StartsSequence {
+	if h.StartsSequence && row.entity == sqldb.EncodeKey(h.Entity) { // An unstorable entity can have no sequence.
 		if err := tx.StartSequence(ctx, h.Entity, h.Position); err != nil {
 			return err
 		}

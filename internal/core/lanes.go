@@ -59,7 +59,7 @@ func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held) error {
 		return err
 	}
 	row := tx.store.newHeldRow(ctx, h)
-	return tx.store.withinSizeLimit(ctx, row, func() error { return tx.insertHeld(ctx, claim, h, row, 0) })
+	return tx.store.withinSizeLimit(ctx, tx.Tx, row, func() error { return tx.insertHeld(ctx, claim, h, row, 0) })
 }
 
 // MoveHeld puts a held message into another lane, or into none.

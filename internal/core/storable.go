@@ -44,6 +44,8 @@ func (s *Store) canStore(ctx context.Context, value string) bool {
 	if !s.server.narrowEncoding || !strings.ContainsFunc(value, isWide) {
 		return true
 	}
+	ctx, cancel := context.WithTimeout(ctx, claimTimeout) // The caller's transaction may have the only connection.
+	defer cancel()
 	_, err := s.db.ExecContext(ctx, "SELECT CAST($1 AS text)", value)
 	return !sqldb.Unstorable(err)
 }
@@ -70,12 +72,12 @@ const (
 
 // withinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server drops the connection over
 // such a statement, which would pass for an outage.
-func (s *Store) withinSizeLimit(ctx context.Context, row heldRow, insert func() error) error {
+func (s *Store) withinSizeLimit(ctx context.Context, db rowQuerier, row heldRow, insert func() error) error {
 	size := len(row.uuid) + len(row.metadata) + len(row.payload)
 	if size < smallRow {
 		return insert()
 	}
-	limit, remedy, err := s.sizeLimit(ctx)
+	limit, remedy, err := s.sizeLimit(ctx, db)
 	if err != nil {
 		return s.unavailable(ctx, err)
 	}
@@ -94,10 +96,10 @@ func (s *Store) withinSizeLimit(ctx context.Context, row heldRow, insert func() 
 }
 
 // sizeLimit returns the bytes that one statement may have. It asks each time, so that raising it needs no restart.
-func (s *Store) sizeLimit(ctx context.Context) (limit int, remedy string, err error) {
+func (s *Store) sizeLimit(ctx context.Context, db rowQuerier) (limit int, remedy string, err error) {
 	switch s.db.Dialect {
 	case sqldb.MySQL:
-		err = s.db.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit)
+		err = db.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit)
 		return limit, "raise max_allowed_packet on the server", err
 	case sqldb.PostgreSQL:
 		return 1 << 30, "publish smaller messages", nil

@@ -43,6 +43,7 @@ func TestTextOutsideTheDatabaseEncodingIsHeld(t *testing.T) {
 	for _, entity := range []string{city, "Köln"} {
 		msg := message.NewMessage(city, []byte(entity))
 		h := core.Held{Key: city, Entity: entity, Topic: city, Error: city, Reason: core.Failed, Message: msg}
+		h.StartsSequence, h.Position = true, 5
 		noError(t, store.Hold(t.Context(), claimOf(core.OwnKey(msg)), h, 0))
 	}
 	testdb.Want(t, db, 2, "SELECT COUNT(*) FROM held_messages")

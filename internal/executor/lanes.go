@@ -19,7 +19,7 @@ import (
 // Held messages wait in lanes, which the column entity names. A lane is an entity, or under KeepOrder a partition key:
 // a message whose entity cannot be read blocks all messages with its partition key. Each of those moves to the lane of
 // its entity if it is held again. An entity's lane therefore always has older messages than its partition key's lane.
-const partitionLanePrefix = "partition key: "
+const partitionLanePrefix = core.PartitionLanePrefix
 
 func partitionLane(msg *message.Message) string {
 	if key := msg.Metadata[envelope.PartitionKey]; key != "" {
