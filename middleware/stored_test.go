@@ -14,9 +14,12 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -173,6 +176,37 @@ func TestUndecodedMessageBlocksItsPartitionKey(t *testing.T) {
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.wantOrder("c1 a1 a2 b1 b2")
 	})
+}
+
+// Event b2 fails before it can find out that b1 waits behind the undecoded a1.
+func TestFailedMessageQueuesBehindItsPartitionKey(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	var fixed atomic.Bool
+	r.router.AddMiddleware(before(failsUntil(&fixed, "a1", failsUntil(&fixed, "b2", decodeEntity))))
+	r.handle(r.logged(), middleware.KeepOrder(byOrder), manualOnly)
+	r.publish("orders", keyed("a1", "k"), keyed("b1", "k"), event("b2", ordering.PartitionKeyMetadata, "k", "order_id", "b"))
+	r.want(1, "SELECT COUNT(DISTINCT entity) FROM held_messages")
+	fixed.Store(true)
+	r.retryAll()
+	r.await(0, "SELECT COUNT(*) FROM held_messages")
+	r.wantOrder("a1 b1 b2")
+}
+
+func TestLostConnectionBeforeTheHandlerUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	var cut atomic.Bool
+	r.store = must(deduplicator.Open(t.Context(), testdb.Hook(t, r.db, func(_ context.Context, e sqlhook.Event) error {
+		if e.InTx && strings.Contains(e.Query, "held_messages") && cut.Swap(false) {
+			return sqlhook.ErrCut
+		}
+		return nil
+	})))(t)
+	r.handle(effect, middleware.KeepOrder(byOrder), manualOnly)
+	cut.Store(true)
+	r.publish("orders", event("1", "order_id", "a"))
+	r.onlyEffects(1)
 }
 
 func TestCorrectedResendTakesThePlaceOfTheHeldMessage(t *testing.T) {

@@ -105,9 +105,10 @@ func (s *Store) ReplaceOriginal(ctx context.Context, claim Claim, original Origi
 	row, id := s.newHeldRow(ctx, h), original.Held.ID
 	if !original.Skipped {
 		return requireRow(s.db.ExecContext(ctx, s.db.Bind("UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?,"+
-			" entity = ?, position = ?, reason = ?, error = ?, cause = ?, attempts = attempts + 1,"+
+			" position = CASE WHEN entity = '' THEN ? ELSE position END, entity = CASE WHEN entity = '' THEN ? ELSE entity END,"+
+			" reason = ?, error = ?, cause = ?, attempts = attempts + 1,"+
 			" due_at = "+s.dueAt(h.Reason, 0)+" WHERE id = ?"),
-			row.uuid, row.metadata, row.payload, row.entity, h.Position, string(h.Reason), h.Error, causeOf(h), id))
+			row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error, causeOf(h), id))
 	}
 	return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
 		if err := requireRow(sqlTx.ExecContext(ctx, s.db.Bind("DELETE FROM {skipped_messages} WHERE id = ?"), id)); err != nil {

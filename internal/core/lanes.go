@@ -19,7 +19,7 @@ func (tx *Tx) OccupiedLanes(ctx context.Context, lanes []string) (occupied map[s
 	case 1:
 		found[0], err = tx.OnHold(ctx, lanes[0])
 	case 2: // A single message has two, and this is faster than passing a list.
-		exists := "EXISTS (SELECT 1" + tx.ofLane("") + ")"
+		exists := "EXISTS (SELECT 1" + tx.store.ofLane("") + ")"
 		handler := sqldb.EncodeKey(tx.claim.Handler)
 		err = tx.QueryRowContext(ctx, tx.store.db.Bind("SELECT "+exists+", "+exists),
 			handler, sqldb.EncodeKey(lanes[0]), handler, sqldb.EncodeKey(lanes[1])).Scan(&found[0], &found[1])
@@ -37,25 +37,37 @@ func (tx *Tx) OccupiedLanes(ctx context.Context, lanes []string) (occupied map[s
 }
 
 // ofLane completes a query for one committed row of a lane. Its arguments are handler and lane.
-func (tx *Tx) ofLane(rest string) string {
-	db := tx.store.db
-	return " FROM {held_messages}" + db.Dialect.IndexHint("held_messages_entity") +
-		" WHERE consumer_name = ? AND entity = ?" + rest + " LIMIT 1" + locking(db, tx.store.config.Isolation)
+func (s *Store) ofLane(rest string) string {
+	return " FROM {held_messages}" + s.db.Dialect.IndexHint("held_messages_entity") +
+		" WHERE consumer_name = ? AND entity = ?" + rest + " LIMIT 1" + locking(s.db, s.config.Isolation)
 }
 
 // HeldBefore reports whether a lane has a message that was held before the one with id.
 func (tx *Tx) HeldBefore(ctx context.Context, lane string, id int64) (found bool, err error) {
-	query := tx.store.db.Bind("SELECT EXISTS (SELECT 1" + tx.ofLane(" AND id < ?") + ")")
+	query := tx.store.db.Bind("SELECT EXISTS (SELECT 1" + tx.store.ofLane(" AND id < ?") + ")")
 	err = tx.QueryRowContext(ctx, query, sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(lane), id).Scan(&found)
 	return found, err
 }
 
+// LaneEnd returns the position of the last message in a lane, if there is one.
+func (s *Store) LaneEnd(ctx context.Context, handler, lane string) (position int64, occupied bool, err error) {
+	if !s.canStore(ctx, sqldb.EncodeKey(lane)) {
+		return 0, false, nil
+	}
+	return s.laneEnd(ctx, s.db, handler, lane)
+}
+
+func (s *Store) laneEnd(ctx context.Context, db rowQuerier, handler, lane string) (int64, bool, error) {
+	var position sql.NullInt64
+	query := s.db.Bind("SELECT (SELECT position" + s.ofLane(" ORDER BY consumer_name DESC, entity DESC, position DESC") + ")")
+	err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(handler), sqldb.EncodeKey(lane)).Scan(&position)
+	return position.Int64, position.Valid, err
+}
+
 // HoldLast stores a message that tx has claimed at the end of its lane, which may have positions from Sequence.
-func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held) error {
-	last := "SELECT position" + tx.ofLane(" ORDER BY consumer_name DESC, entity DESC, position DESC")
-	err := tx.QueryRowContext(ctx, tx.store.db.Bind(last), sqldb.EncodeKey(claim.Handler), sqldb.EncodeKey(h.Entity)).
-		Scan(&h.Position)
-	if err != nil && !errors.Is(err, sql.ErrNoRows) {
+func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held) (err error) {
+	h.Position, _, err = tx.store.laneEnd(ctx, tx.Tx, claim.Handler, h.Entity)
+	if err != nil {
 		return err
 	}
 	row := tx.store.newHeldRow(ctx, h)

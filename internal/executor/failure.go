@@ -204,6 +204,8 @@ func (t *transaction) failed(ctx context.Context, err error) Result {
 		failure = newFailure(core.TooOld, err)
 	case core.Raised(err, core.ErrUnstorable):
 		failure = newFailure(core.Permanent, err)
+	case !called && !isWorkError(err) && !sqldb.DataError(err): // One of the engine's own statements has failed.
+		return Result{Status: Unavailable, Err: err}
 	default:
 		failure = newFailure(reason, err)
 	}

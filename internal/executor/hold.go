@@ -48,6 +48,9 @@ func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
 	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
 	snap.record.Attempts = h.Attempts
 	row := e.newRow(&snap, msg, h.Failure)
+	if err := e.queueBehind(ctx, &row); err != nil {
+		return err
+	}
 
 	if snap.identity.key != "" && h.Failure.Reason != core.Conflict && !h.Failure.keyRecorded {
 		claim := core.Claim{Handler: e.Route.Handler, Key: snap.identity.key, Fingerprint: snap.identity.fingerprint}

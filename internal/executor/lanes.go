@@ -46,6 +46,25 @@ func (e *Executor) laneFor(id *identity, msg *message.Message, failure *Failure)
 	return partitionLane(msg), 0
 }
 
+// queueBehind puts a new row behind the held messages that must come first. Its attempt may have failed before the
+// hold check. Earlier messages are all stored by now, and a lane that empties meanwhile is still a correct place.
+func (e *Executor) queueBehind(ctx context.Context, row *core.Held) error {
+	if row.Entity == "" || e.Policy.Extractors.Position != nil {
+		return nil
+	}
+	for _, lane := range slices.Compact([]string{cmp.Or(partitionLane(row.Message), row.Entity), row.Entity}) {
+		position, occupied, err := e.Policy.Store.LaneEnd(ctx, e.Route.Handler, lane)
+		if err != nil {
+			return err
+		}
+		if occupied {
+			row.Entity, row.Position = lane, position
+			break
+		}
+	}
+	return nil
+}
+
 // blocksNothing reports whether a message held for reason is not known to be a new event.
 func blocksNothing(reason core.Reason) bool {
 	return reason == core.NoKey || reason == core.Conflict || reason == core.TooOld

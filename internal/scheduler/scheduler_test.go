@@ -95,7 +95,7 @@ func TestBreakerBoundsTheDelayBehindFailures(t *testing.T) {
 		failures    int
 		class       scheduler.Class
 		disabled    bool
-		least, most time.Duration // in seconds
+		least, most float64 // in seconds
 	}{
 		"30 opaque errors":     {30, scheduler.Opaque, false, 2, 4},
 		"1,000 opaque errors":  {1000, scheduler.Opaque, false, 20, 24},
@@ -109,8 +109,8 @@ func TestBreakerBoundsTheDelayBehindFailures(t *testing.T) {
 		config.Breaker.Disabled = tt.disabled
 		d := newDriver(config)
 		d.add(&source{}, tt.failures)
-		if took := d.drain(always(failed(tt.class, "cause"))); took < tt.least*time.Second || took > tt.most*time.Second {
-			t.Errorf("%s took %v, want %d to %d s", name, took, tt.least, tt.most)
+		if took := d.drain(always(failed(tt.class, "cause"))); took.Seconds() < tt.least || took.Seconds() > tt.most {
+			t.Errorf("%s took %v, want %v to %v s", name, took, tt.least, tt.most)
 		}
 		d.add(&source{}, 1000)
 		if took := d.drain(always(processed)); took > time.Second || d.Breaker().Open {
