@@ -59,7 +59,7 @@ test-long: export RULES_RUNS ?= 10
 test-long: export FAILOVER_EVENTS ?= 12000
 test-long: export GALERA_MESSAGES ?= 3000
 test-long: FUZZ_TIME ?= 2m
-test-long:
+test-long: test-pubsubs fuzz-extractors
 	RULES_WEAKER=1 $(SERVICES) run postgres mariadb amqp -- go test -count=1 -timeout 180m -v ./tests/system
 	MODEL_LONG=1 $(SERVICES) run postgres mariadb -- go test -count=1 -timeout 30m -v ./tests/model
 	BROKER_KILL=1 CONSUMER_TIMEOUTS=25 CREW_ROUNDS=5 PUBSUB_LONG=1 $(SERVICES) run postgres amqp amqp4 -- go test -race -count=1 -timeout 60m -v ./tests/amqp
@@ -70,6 +70,18 @@ test-long:
 ## as in ROWS="postgres@14 mysql". RabbitMQ 4.3 and MariaDB 11.8 need root and debootstrap.
 test-matrix:
 	$(SERVICES) matrix -jobs $(JOBS) $(ROWS)
+
+## test-pubsubs: the compatibility table of docs/pubsubs.md on each Watermill version in WATERMILL; test has only the first
+.PHONY: test-pubsubs fuzz-extractors
+WATERMILL ?= v1.5.1 v1.5.2
+test-pubsubs:
+	$(SERVICES) run postgres mariadb amqp amqp4 kafka redis -- tests/pubsubs/on-watermill.sh $(WATERMILL)
+
+## fuzz-extractors: each parser of keys, times and versions for FUZZ_TIME
+fuzz-extractors: FUZZ_TIME ?= 1m
+fuzz-extractors:
+	for f in FromJSON Normalize Time; do go test -run '^$$' -fuzz Fuzz$$f -fuzztime $(FUZZ_TIME) ./deduplicator || exit 1; done
+	for f in ParseVersion VersionFromJSON; do go test -run '^$$' -fuzz Fuzz$$f -fuzztime $(FUZZ_TIME) ./ordering || exit 1; done
 
 ## test-cluster: nodes of clusters are killed, stand still and are restarted under load
 test-cluster:

@@ -1,0 +1,120 @@
+package pubsubs_test
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
+	amqp2 "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp3 "github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill-redisstream/pkg/redisstream"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/rabbitmq/amqp091-go"
+	"github.com/redis/go-redis/v9"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+// queueArguments lets RabbitMQ delete a queue that has been unused for two minutes.
+func queueArguments(queueType string) amqp091.Table {
+	return amqp091.Table{"x-queue-type": queueType, "x-expires": (2 * time.Minute).Milliseconds()}
+}
+
+func amqpV2(queueType string) opener {
+	return func(t *testing.T, _ ...string) pubSub {
+		config := amqp2.NewDurableQueueConfig(testdb.Server(t, "TEST_AMQP_URL"))
+		config.Queue.Arguments = queueArguments(queueType)
+		config.Publish.ConfirmDelivery = true
+		if queueType == "quorum" {
+			config.Marshaler = amqpshard.Marshaler{}
+		}
+		return pubSub{
+			publisher:  func() (message.Publisher, error) { return amqp2.NewPublisher(config, watermill.NopLogger{}) },
+			subscriber: func() (message.Subscriber, error) { return amqp2.NewSubscriber(config, watermill.NopLogger{}) },
+		}
+	}
+}
+
+func amqpV3(queueType string) opener {
+	return func(t *testing.T, _ ...string) pubSub {
+		config := amqp3.NewDurableQueueConfig(testdb.Server(t, "TEST_AMQP4_URL"))
+		config.Queue.Arguments = queueArguments(queueType)
+		config.Publish.ConfirmDelivery = true
+		if queueType == "quorum" {
+			config.Marshaler = amqpshard.Marshaler{}
+		}
+		return pubSub{
+			publisher:  func() (message.Publisher, error) { return amqp3.NewPublisher(config, watermill.NopLogger{}) },
+			subscriber: func() (message.Subscriber, error) { return amqp3.NewSubscriber(config, watermill.NopLogger{}) },
+		}
+	}
+}
+
+func kafkaGroup(t *testing.T, topics ...string) pubSub {
+	brokers := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
+	consumer, producer := kafka.DefaultSaramaSubscriberConfig(), kafka.DefaultSaramaSyncPublisherConfig()
+	consumer.Version, producer.Version = sarama.V3_6_0_0, sarama.V3_6_0_0
+	consumer.Consumer.Offsets.Initial = sarama.OffsetOldest
+	consumer.Consumer.Group.Heartbeat.Interval = 200 * time.Millisecond // Members learn of a rebalance by heartbeat.
+	producer.Producer.RequiredAcks = sarama.WaitForAll
+
+	admin := testdb.Must(sarama.NewClusterAdmin(brokers, consumer))(t)
+	closeAtEnd(t, admin)
+	for _, topic := range topics {
+		require.NoError(t, admin.CreateTopic(topic, &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1}, false))
+		t.Cleanup(func() { assert.NoError(t, admin.DeleteTopic(topic)) })
+	}
+	return pubSub{
+		publisher: func() (message.Publisher, error) {
+			return kafka.NewPublisher(kafka.PublisherConfig{
+				Brokers: brokers, Marshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: producer,
+			}, nil)
+		},
+		subscriber: func() (message.Subscriber, error) {
+			return kafka.NewSubscriber(kafka.SubscriberConfig{
+				Brokers: brokers, Unmarshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: consumer,
+				ConsumerGroup: topics[0],
+			}, nil)
+		},
+	}
+}
+
+func redisStreams(t *testing.T, topics ...string) pubSub {
+	address := testdb.Server(t, "TEST_REDIS_ADDR")
+	connect := func() *redis.Client { return redis.NewClient(&redis.Options{Addr: address}) }
+	admin := connect()
+	closeAtEnd(t, admin)
+	t.Cleanup(func() { assert.NoError(t, admin.Del(context.Background(), topics...).Err()) })
+	return pubSub{
+		publisher: func() (message.Publisher, error) {
+			return redisstream.NewPublisher(redisstream.PublisherConfig{Client: connect()}, nil)
+		},
+		subscriber: func() (message.Subscriber, error) {
+			return redisstream.NewSubscriber(redisstream.SubscriberConfig{
+				Client: connect(), ConsumerGroup: "service", MaxIdleTime: ackDeadline, ClaimInterval: ackDeadline / 2,
+			}, nil)
+		},
+	}
+}
+
+// sharedChannel outlives the routers that close it, as a broker does.
+type sharedChannel struct{ *gochannel.GoChannel }
+
+func (sharedChannel) Close() error { return nil }
+
+func goChannel(t *testing.T, _ ...string) pubSub {
+	channel := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	closeAtEnd(t, channel)
+	return pubSub{
+		publisher:  func() (message.Publisher, error) { return sharedChannel{channel}, nil },
+		subscriber: func() (message.Subscriber, error) { return sharedChannel{channel}, nil },
+	}
+}

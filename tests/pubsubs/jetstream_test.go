@@ -1,0 +1,90 @@
+package pubsubs_test
+
+import (
+	"testing"
+	"time"
+
+	wnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/nats-io/nats-server/v2/server"
+	"github.com/nats-io/nats.go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+const (
+	jetStreamDefaultPending = 1000
+	durableName             = "service"
+
+	// Under automatic acks, a nack that comes late loses its message. This leaves room for a busy machine.
+	autoAckDeadline = 4 * time.Second
+)
+
+// startNATS runs an embedded server until the end of the test and returns its URL.
+func startNATS(t *testing.T) string {
+	t.Helper()
+	embedded := testdb.Must(server.NewServer(&server.Options{
+		Host: "127.0.0.1", Port: server.RANDOM_PORT, JetStream: true, StoreDir: t.TempDir(), NoSigs: true,
+	}))(t)
+	embedded.Start()
+	t.Cleanup(func() {
+		embedded.Shutdown()
+		embedded.WaitForShutdown()
+	})
+	require.True(t, embedded.ReadyForConnections(time.Minute))
+	return embedded.ClientURL()
+}
+
+// jetStream creates its consumers in advance. The client deletes those that it created when it unsubscribes, and
+// the replay that follows would hide a message lost at shutdown.
+func jetStream(maxAckPending int) opener {
+	return func(t *testing.T, topics ...string) pubSub {
+		url := startNATS(t)
+		conn := testdb.Must(nats.Connect(url))(t)
+		defer conn.Close()
+		admin := testdb.Must(conn.JetStream())(t)
+		for _, topic := range topics {
+			testdb.Must(admin.AddStream(&nats.StreamConfig{Name: topic}))(t)
+			testdb.Must(admin.AddConsumer(topic, &nats.ConsumerConfig{
+				Durable: durableName, DeliverGroup: durableName, DeliverSubject: nats.NewInbox(),
+				AckPolicy: nats.AckExplicitPolicy, AckWait: ackDeadline, MaxAckPending: maxAckPending,
+			}))(t)
+		}
+		return natsClients(url, ackDeadline, nats.ManualAck())
+	}
+}
+
+// jetStreamAutoAck has the options of Watermill's example, under which the client acks every message that the
+// subscriber abandons.
+func jetStreamAutoAck(t *testing.T, _ ...string) pubSub {
+	return natsClients(startNATS(t), autoAckDeadline, nats.DeliverAll(), nats.AckExplicit())
+}
+
+func natsClients(url string, deadline time.Duration, options ...nats.SubOpt) pubSub {
+	config := wnats.JetStreamConfig{AutoProvision: true, DurablePrefix: durableName, SubscribeOptions: options}
+	return pubSub{
+		publisher: func() (message.Publisher, error) {
+			return wnats.NewPublisher(wnats.PublisherConfig{URL: url, JetStream: config}, nil)
+		},
+		subscriber: func() (message.Subscriber, error) {
+			return wnats.NewSubscriber(wnats.SubscriberConfig{
+				URL: url, JetStream: config, QueueGroupPrefix: durableName, AckWaitTimeout: deadline,
+			}, nil)
+		},
+	}
+}
+
+func TestJetStreamWithoutManualAckLosesNothingWhileRunning(t *testing.T) {
+	t.Parallel()
+	for name, scenario := range map[string]func(*service, *testing.T){
+		"pause":                 (*service).testPause,
+		"database outage":       (*service).testOutage,
+		"unresponsive database": (*service).testUnresponsiveDatabase,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			scenario(startService(t, row{open: jetStreamAutoAck, deadline: autoAckDeadline}), t)
+		})
+	}
+}

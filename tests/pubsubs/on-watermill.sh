@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Runs the Pub/Sub contract and the adoption recipes on each given Watermill version, leaving go.mod as it is.
+set -euo pipefail
+: "${1:?usage: on-watermill.sh VERSION...}"
+cd "$(dirname "$0")/.."
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+export GOWORK=off
+
+for version in "$@"; do
+	cp go.mod go.sum "$scratch"
+	go get -modfile "$scratch/go.mod" "github.com/ThreeDotsLabs/watermill@$version"
+	go list -modfile "$scratch/go.mod" -m github.com/ThreeDotsLabs/watermill
+	go test -modfile "$scratch/go.mod" -mod=mod -count=1 -vet=off -parallel 6 ./pubsubs ./adoption
+done

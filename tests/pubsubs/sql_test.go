@@ -1,0 +1,88 @@
+package pubsubs_test
+
+import (
+	"testing"
+	"time"
+
+	sql3 "github.com/ThreeDotsLabs/watermill-sql/v3/pkg/sql"
+	sql4 "github.com/ThreeDotsLabs/watermill-sql/v4/pkg/sql"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// The subscribers have a database of their own, so they keep delivering while the store's is down.
+
+const pollInterval = 50 * time.Millisecond
+
+func sqlV3(driver testdb.Driver) opener {
+	return func(t *testing.T, _ ...string) pubSub {
+		db := testdb.Open(t, driver)
+		config := sql3.SubscriberConfig{
+			SchemaAdapter: sql3.DefaultPostgreSQLSchema{}, OffsetsAdapter: sql3.DefaultPostgreSQLOffsetsAdapter{},
+			InitializeSchema: true, AckDeadline: new(ackDeadline), PollInterval: pollInterval, ResendInterval: pollInterval,
+		}
+		if driver == testdb.MySQL {
+			config.SchemaAdapter, config.OffsetsAdapter = sql3.DefaultMySQLSchema{}, sql3.DefaultMySQLOffsetsAdapter{}
+		}
+		return pubSub{
+			publisher: func() (message.Publisher, error) {
+				return sql3.NewPublisher(db, sql3.PublisherConfig{SchemaAdapter: config.SchemaAdapter}, nil)
+			},
+			subscriber: func() (message.Subscriber, error) { return sql3.NewSubscriber(db, config, nil) },
+		}
+	}
+}
+
+func sqlV4(driver testdb.Driver) opener {
+	if driver == testdb.MySQL {
+		return sqlV4With(driver, sql4.DefaultMySQLSchema{}, sql4.DefaultMySQLOffsetsAdapter{}, ackDeadline)
+	}
+	return sqlV4With(driver, sql4.DefaultPostgreSQLSchema{}, sql4.DefaultPostgreSQLOffsetsAdapter{}, ackDeadline)
+}
+
+func sqlQueue(batchSize int, deadline time.Duration) opener {
+	schema := sql4.PostgreSQLQueueSchema{SubscribeBatchSize: batchSize}
+	return sqlV4With(testdb.PGX, schema, sql4.PostgreSQLQueueOffsetsAdapter{DeleteOnAck: true}, deadline)
+}
+
+func sqlV4With(driver testdb.Driver, schema sql4.SchemaAdapter, acks sql4.OffsetsAdapter, deadline time.Duration) opener {
+	return func(t *testing.T, _ ...string) pubSub {
+		db := sql4.BeginnerFromStdSQL(testdb.Open(t, driver))
+		return pubSub{
+			publisher: func() (message.Publisher, error) {
+				return sql4.NewPublisher(db, sql4.PublisherConfig{SchemaAdapter: schema}, nil)
+			},
+			subscriber: func() (message.Subscriber, error) {
+				return sql4.NewSubscriber(db, sql4.SubscriberConfig{
+					SchemaAdapter: schema, OffsetsAdapter: acks, InitializeSchema: true,
+					AckDeadline: &deadline, PollInterval: pollInterval, ResendInterval: pollInterval,
+				}, nil)
+			},
+		}
+	}
+}
+
+func sqlDelayed(deadline time.Duration) opener {
+	shortDelay := func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) { return delay.For(pollInterval), nil }
+	override := func(config *sql4.SubscriberConfig) error {
+		config.AckDeadline, config.PollInterval, config.ResendInterval = &deadline, pollInterval, pollInterval
+		return nil
+	}
+	return func(t *testing.T, _ ...string) pubSub {
+		db := sql4.BeginnerFromStdSQL(testdb.Open(t, testdb.PGX))
+		return pubSub{
+			publisher: func() (message.Publisher, error) {
+				return sql4.NewDelayedPostgreSQLPublisher(db, sql4.DelayedPostgreSQLPublisherConfig{
+					DelayPublisherConfig: delay.PublisherConfig{DefaultDelayGenerator: shortDelay},
+				})
+			},
+			subscriber: func() (message.Subscriber, error) {
+				return sql4.NewDelayedPostgreSQLSubscriber(db, sql4.DelayedPostgreSQLSubscriberConfig{
+					DeleteOnAck: true, OverrideSubscriberConfig: override,
+				})
+			},
+		}
+	}
+}

@@ -1,0 +1,62 @@
+package pubsubs_test
+
+import (
+	"context"
+	"testing"
+
+	sql3 "github.com/ThreeDotsLabs/watermill-sql/v3/pkg/sql"
+	sql4 "github.com/ThreeDotsLabs/watermill-sql/v4/pkg/sql"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		open  opener
+		write func(context.Context) error
+	}{
+		"v3, taken for granted": {sqlV3(testdb.MySQL), func(ctx context.Context) error {
+			tx, _ := sql3.TxFromContext(ctx)
+			_, err := tx.ExecContext(ctx, "SELECT 1")
+			return err
+		}},
+		"v4, skipped if missing": {sqlQueue(1, 0), func(ctx context.Context) (err error) {
+			if tx, ok := sql4.TxFromContext(ctx); ok {
+				_, err = tx.ExecContext(ctx, "SELECT 1")
+			}
+			return err
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			const held = "SELECT count(*) FROM held_messages WHERE reason = 'permanent' AND error LIKE '%TxFromContext%'"
+			s := startService(t, row{open: tt.open})
+			s.on("order", 1, func(msg *message.Message) ([]*message.Message, error) { return nil, tt.write(msg.Context()) })
+			s.publish(t, "order", 1)
+			testdb.Await(t, s.DB, 1, held)
+
+			s.Operate(t, operate.Retry) // The code is not fixed yet.
+			testdb.Await(t, s.DB, 1, held+" AND due_at IS NULL")
+			require.Empty(t, s.Effects(t, "order"))
+
+			s.on("order", 1, nil)
+			s.Operate(t, operate.Retry)
+			s.wantEffects(t, "order", 1)
+		})
+	}
+}
+
+func TestSharedCodeMayLookForTheTransactionUnderOtherSubscribers(t *testing.T) {
+	t.Parallel()
+	s := startService(t, row{open: goChannel})
+	s.on("order", 1, func(msg *message.Message) ([]*message.Message, error) {
+		sql4.TxFromContext(msg.Context())
+		return nil, nil
+	})
+	s.publish(t, "order", 1)
+	s.wantEffects(t, "order", 1)
+}
