@@ -14,7 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// docs/live.md: while old instances with a table of keys of their own still run, a message
+// While old instances with a table of keys of their own still run, a message
 // that one of them has handled is a copy for the new ones, and the other way round. Then the
 // keys are taken over.
 func TestTakeoverFromATableOfKeys(t *testing.T) {

@@ -159,7 +159,7 @@ var handlersTable = regexp.MustCompile(`CREATE TABLE IF NOT EXISTS \{(\w+)\} \([
 // Who renames a handler must take along all that belongs to its name: replays passed again.
 func TestRenamedHandlerTakesAllAlong(t *testing.T) {
 	t.Parallel()
-	_, rename, _ := strings.Cut(read(t, "docs/live.md"), "**Another handler name**")
+	_, rename, _ := strings.Cut(read(t, "docs/adopting.md"), "**Another handler name**")
 	rename, _, _ = strings.Cut(rename, "\n- ")
 	for _, table := range handlersTable.FindAllStringSubmatch(read(t, "internal/core/schema/postgresql.sql"), -1) {
 		if table[1] != "handler_instances" && table[1] != "suspect_messages" { // they are about processes
