@@ -188,7 +188,7 @@ func checkArrival(_ context.Context, c *checkup) (found []Finding, _ error) {
 	for _, handler := range slices.Sorted(maps.Keys(began)) {
 		if since := c.now.Sub(began[handler]); since >= quiet && !got[handler] {
 			found = append(found, Finding{
-				Level: Note, Says: fmt.Sprintf("%s has received no message since it started, %v ago", handler, since.Round(time.Second)),
+				Level: Note, Says: fmt.Sprintf("%s has processed no message since it started, %v ago", handler, since.Round(time.Second)),
 				Remedy: "if there should be some, compare topic and consumer group with the producer's; a new group may begin at the newest message, and a queue gets only what is published after it is bound",
 			})
 		}
@@ -205,7 +205,7 @@ func checkStandby(_ context.Context, c *checkup) (found []Finding, _ error) {
 		busy := slices.IndexFunc(c.instances, func(o core.Instance) bool { return o.Handler == i.Handler && o.Last.After(i.Began) })
 		if busy >= 0 {
 			found = append(found, Finding{
-				Level: Note, Says: fmt.Sprintf("%s on %s has received no message since it started, while %s has",
+				Level: Note, Says: fmt.Sprintf("%s on %s has processed no message since it started, while %s has",
 					i.Handler, i.Host, c.instances[busy].Host),
 				Remedy: "it is a standby and takes over when another instance stops; to share the load, the topic needs more shards or partitions",
 			})

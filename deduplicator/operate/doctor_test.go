@@ -57,7 +57,7 @@ func TestDoctor(t *testing.T) {
 		r.finds("instances", operate.Error, "renamed has 1 held message,")
 
 		member := r.join(r.store, "stock", "orders")
-		r.finds("arrival", operate.Note, "stock has received no message")
+		r.finds("arrival", operate.Note, "stock has processed no message")
 		member.Done(true)
 		member.Waits(errors.New("the row is locked"), patience)
 		r.finds("waits", operate.Error, "the row is locked")

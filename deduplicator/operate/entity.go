@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -24,11 +25,12 @@ type Step struct {
 
 // Entity returns what has happened to an entity, the latest first: the events that are held or
 // were skipped, and those that are done if its handlers have middleware.Trail. It returns up to
-// 200 steps.
+// 100 steps of each kind.
 func Entity(ctx context.Context, store *deduplicator.Store, entity string) ([]Step, error) {
 	db := store.Database()
 	var all []Step
-	for _, f := range []Filter{{Entity: entity, capped: true}, {Entity: entity, Skipped: true}} {
+	unreadable := Filter{Entity: core.PartitionLanePrefix + entity, capped: true} // The partition key is usually the entity.
+	for _, f := range []Filter{{Entity: entity, capped: true}, unreadable, {Entity: entity, Skipped: true}} {
 		messages, err := entityMessages(ctx, store, f)
 		if err != nil {
 			return nil, err

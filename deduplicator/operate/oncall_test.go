@@ -124,6 +124,8 @@ func TestSearchTellsProcessedFromUnknown(t *testing.T) {
 		}
 		r.held(0, `"state":"processed"`, "", "find", "42", "--json")
 		r.held(0, "a-1", "", "find", "a")
+		r.hold(core.PartitionLanePrefix+"c", 0, deduplicator.Permanent)
+		r.held(0, "c-0", "", "find", "c")
 		r.held(1, `"43" is unknown`, "", "find", "43")
 		r.held(2, "one key", "", "find", "42", "43")
 		v := r.mount(0)

@@ -1,0 +1,74 @@
+package operate_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// inVirtualTime runs a test with a router, and then lets the router's timers run out.
+func inVirtualTime(t *testing.T, test func(r *rig)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		t.Cleanup(func() { time.Sleep(5 * time.Minute) })
+		test(onSQLite(t))
+	})
+}
+
+// startInstance runs another instance on the same database, with a broker whose Publish does not wait for the ack.
+func (r *rig) startInstance() *rig {
+	r.Helper()
+	broker := gochannel.NewGoChannel(gochannel.Config{}, nil)
+	other := &rig{T: r.T, db: r.db, store: must(deduplicator.Open(r.Context(), r.db))(r), broker: broker, subscriber: broker}
+	other.run()
+	return other
+}
+
+func TestPauseReachesRunningAndLaterInstances(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(r *rig) {
+		running := r.startInstance()
+		r.held(0, "done", "", "pause", "--handler", "stock")
+		time.Sleep(2 * time.Second)
+		running.publish("a", 1, "a1")
+		r.startInstance().publish("b", 1, "b1")
+		r.hold("c", 0, deduplicator.Failed)
+		time.Sleep(10 * time.Second)
+		r.want(0, "SELECT COUNT(*) FROM effects")
+		r.held(0, "done", "", "resume", "--handler", "stock")
+		r.await(3, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestOperatorSeesAndResetsTheCircuitBreaker(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(r *rig) {
+		r.run(middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3}),
+			middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1}))
+		for i := range 4 {
+			r.broken.Store(fmt.Sprint(i), errors.New("the provider is down"))
+			r.publish("a", 1, fmt.Sprint(i))
+		}
+		time.Sleep(5 * time.Second)
+		if out := r.held(3, "circuit breaker of stock", "", "doctor"); strings.Count(out, "the provider is down") != 1 {
+			r.Errorf("want the cause once:\n%s", out)
+		}
+		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		time.Sleep(6 * time.Second)
+		for _, f := range operate.Findings(r.Context(), r.store) {
+			if strings.Contains(f.Says, "the provider is down") {
+				r.Errorf("after the reset the doctor says: %s", f.Says)
+			}
+		}
+		r.finds("retries", operate.Warning, "4 failed messages with no retries left")
+	})
+}
