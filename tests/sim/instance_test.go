@@ -28,7 +28,7 @@ type instance struct {
 
 	running      atomic.Bool // the Router has started; faults spare the instance until then
 	dead         atomic.Bool
-	offlineUntil atomic.Int64 // a time of the world; the database is unreachable until then
+	offlineUntil atomic.Int64 // Unix nanoseconds; the database is unreachable until then
 }
 
 // run is the main function of the service.
@@ -43,7 +43,14 @@ func (i *instance) run(ctx context.Context) (err error) {
 	}
 	router := message.NewDefaultRouter(logger{instance: i})
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), i.world.scenario.service.options()...))
-	router.AddHandler("stock", "events", i.subscriber, "outputs", publisher{i}, i.handle)
+	router.AddMiddleware(i.decode)
+	if i.world.scenario.service.batch {
+		outbox := deduplicator.NewOutbox(store, publisher{i})
+		router.AddPlugin(outbox.Plugin)
+		router.AddConsumerHandler("stock", "events", i.subscriber, i.batchHandler(outbox))
+	} else {
+		router.AddHandler("stock", "events", i.subscriber, "outputs", publisher{i}, i.handle)
+	}
 	i.world.goroutines.Go(func() {
 		select {
 		case <-router.Running():
@@ -61,7 +68,7 @@ func (i *instance) crash() {
 }
 
 func (i *instance) isCutOff() bool {
-	return i.dead.Load() || i.world.now() < time.Duration(i.offlineUntil.Load())
+	return i.dead.Load() || time.Now().UnixNano() < i.offlineUntil.Load()
 }
 
 // suffers decides whether a fault happens now, and records it.

@@ -12,11 +12,19 @@ import (
 // retryParked does what an operator would do once the faults are over. It retries only messages that have a reason to
 // wait for a person: any other that is never retried must show as a stall.
 func (w *world) retryParked(ctx context.Context) (err error) {
-	if w.crashes.Load() < 3 {
-		return nil
+	expected := "reason = 'permanent' AND error LIKE '%" + errPermanent.Error() + "%'"
+	if w.scenario.service.retry.MaxAttempts > 0 {
+		expected += " OR reason = 'failed'"
 	}
-	w.dbLock <- struct{}{}
-	ids := column[int64](w.db, "SELECT id FROM held_messages WHERE due_at IS NULL AND reason = 'crashing'")
+	if w.crashes.Load() >= 3 {
+		expected += " OR reason = 'crashing'"
+	}
+	select {
+	case w.dbLock <- struct{}{}:
+	default:
+		return nil // The next step looks again.
+	}
+	ids := column[int64](w.db, "SELECT id FROM held_messages WHERE due_at IS NULL AND ("+expected+")")
 	<-w.dbLock
 	if len(ids) == 0 {
 		return nil

@@ -3,6 +3,7 @@ package sim_test
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 )
@@ -71,29 +72,39 @@ func (o outcome) checkEntityOrder() error {
 	return nil
 }
 
-// checkDeliveryOrder checks that only held messages are overtaken, whatever the guard.
+// checkDeliveryOrder checks that, whatever the guard, a message is overtaken only if it is held or Concurrency allows it.
 func (o outcome) checkDeliveryOrder() error {
-	position := map[*event]int{}
-	for i, p := range slices.Backward(o.scenario.traffic) {
-		position[p.event] = i
-	}
-	furthest := map[lane]*event{}
-	for _, c := range o.effects {
-		lane := o.scenario.service.laneOf(c.event)
-		switch ahead := furthest[lane]; {
-		case ahead == nil || position[ahead] <= position[c.event]:
-			furthest[lane] = c.event
-		case !o.everHeld[c.event]:
-			return fmt.Errorf("%w: %v overtook %v, which was never held", errEffectOrder, ahead, c)
+	service := o.scenario.service
+	for earlier, later := range o.overtakings() {
+		keysDiffer := earlier.partitionKey != later.partitionKey && earlier.partitionKey != "" && later.partitionKey != ""
+		sameGuardedEntity := service.guard != noGuard && earlier.entity == later.entity
+		if service.concurrency <= 1 || !keysDiffer || sameGuardedEntity {
+			return fmt.Errorf("%w: %v overtook %v, which was never held", errEffectOrder, later, earlier)
 		}
 	}
 	return nil
 }
 
-// lane identifies messages that take effect in the order of their delivery.
-type lane struct{ shard int }
-
-func (s service) laneOf(e *event) lane { return lane{shard: e.shard} }
+// overtakings yields each event that was never held, with each later one of its shard that took effect before it.
+func (o outcome) overtakings() iter.Seq2[*event, *event] {
+	position := map[*event]int{}
+	for i, p := range slices.Backward(o.scenario.traffic) {
+		position[p.event] = i
+	}
+	return func(yield func(earlier, later *event) bool) {
+		for i, c := range o.effects {
+			if o.everHeld[c.event] {
+				continue
+			}
+			for _, before := range o.effects[:i] {
+				overtook := before.event.shard == c.event.shard && position[before.event] > position[c.event]
+				if overtook && !yield(c.event, before.event) {
+					return
+				}
+			}
+		}
+	}
+}
 
 // checkOutputs checks that, apart from duplicates, each entity's outputs are those of the effects, in their order.
 func (o outcome) checkOutputs() error {

@@ -24,6 +24,7 @@ const (
 type scenario struct {
 	seed      uint64
 	instances int
+	warmUp    time.Duration // how long instances run undisturbed before time 0
 	service   service
 	rates     rates
 	traffic   []publication // in the order of time
@@ -34,6 +35,12 @@ type scenario struct {
 type service struct {
 	guard        guard
 	groups       int  // 0 is off
+	concurrency  int  // 0 is off
+	batch        bool // the handler is a middleware.Batch, and publishes through an Outbox
+	retry        middleware.RetryPolicy
+	breaker      middleware.BreakerPolicy
+	keys         partitioning
+	decodes      bool // the entity can be read only after a middleware
 	noPrefetch   bool // the subscriber delivers one message of a shard at a time, as Watermill's own do
 	sharedOutput bool // each effect has a second output, for an entity that all shards share
 }
@@ -47,14 +54,24 @@ const (
 	rejectStale guard = "RejectStale"
 )
 
+// partitioning is how the producer chooses partition keys. An entity's events always go to one shard.
+type partitioning string
+
+const (
+	keyPerEntity  partitioning = "per entity"
+	keyPerShard   partitioning = "per shard"
+	arbitraryKeys partitioning = "arbitrary" // they differ within an entity, and some events have none
+)
+
 // rates are the probabilities of faults, per opportunity.
-type rates struct{ cut, crash, stall, handler, publish, disturbance float64 }
+type rates struct{ cut, crash, stall, handler, middleware, publish, disturbance float64 }
 
 type event struct {
 	id, entity   string
 	number       int // within its entity, from 1
 	shard        int
 	partitionKey string
+	encoded      bool
 	failsUntil   time.Duration
 	failure      error // what the handler returns until then
 }
@@ -77,7 +94,9 @@ func (e *event) String() string { return e.id }
 
 func (e *event) message() *message.Message {
 	msg := message.NewMessage(e.id, []byte(e.id))
-	msg.Metadata.Set("entity", e.entity)
+	if !e.encoded {
+		msg.Metadata.Set("entity", e.entity)
+	}
 	msg.Metadata.Set("number", strconv.Itoa(e.number))
 	if e.partitionKey != "" {
 		msg.Metadata.Set(ordering.PartitionKeyMetadata, e.partitionKey)
@@ -90,7 +109,7 @@ func (s scenario) String() string {
 }
 
 func (s service) options() []middleware.Option {
-	var options []middleware.Option
+	options := []middleware.Option{middleware.Retry(s.retry), middleware.CircuitBreaker(s.breaker)}
 	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
 	switch s.guard {
 	case keepOrder:
@@ -103,6 +122,9 @@ func (s service) options() []middleware.Option {
 	if s.groups > 0 {
 		options = append(options, middleware.Groups(s.groups))
 	}
+	if s.concurrency > 0 {
+		options = append(options, middleware.Concurrency(s.concurrency))
+	}
 	return options
 }
 
@@ -114,21 +136,53 @@ func randomScenario(seed uint64) scenario {
 	rate := func(highest float64) float64 { return oneOf(random, 0, highest/2, highest) }
 	s := scenario{
 		seed:      seed,
-		instances: 2,
+		instances: oneOf(random, 1, 2, 2, 2),
 		calmAfter: faultPeriod,
 		rates: rates{
 			cut: rate(0.12), crash: rate(0.01), stall: rate(0.06),
-			handler: rate(0.2), publish: rate(0.3), disturbance: rate(0.3),
+			handler: rate(0.2), middleware: rate(0.1), publish: rate(0.3), disturbance: rate(0.3),
 		},
 		service: service{
-			guard:        oneOf(random, noGuard, keepOrder, keepOrder, sequence, rejectStale),
-			groups:       oneOf(random, 0, 0, 3, 8),
+			guard:       oneOf(random, noGuard, keepOrder, keepOrder, sequence, rejectStale),
+			groups:      oneOf(random, 0, 0, 3, 8, 50),
+			concurrency: oneOf(random, 0, 0, 0, 1, 2, 2, 8),
+			batch:       random.IntN(4) == 0,
+			retry: middleware.RetryPolicy{
+				ImmediateAttempts: oneOf(random, 0, 0, 1, 2),
+				MaxBackoff:        oneOf(random, 0, 500*time.Millisecond, 2*time.Second),
+				MaxAttempts:       oneOf(random, 0, 0, 0, 1, 4),
+			},
+			breaker:      middleware.BreakerPolicy{Threshold: oneOf(random, 0, 1, 2)},
+			keys:         oneOf(random, keyPerEntity, keyPerEntity, keyPerShard, arbitraryKeys),
 			noPrefetch:   random.IntN(8) == 0,
 			sharedOutput: random.IntN(4) == 0,
 		},
 	}
+	// If decoding fails, only the partition key can keep the order.
+	s.service.decodes = s.service.keys != arbitraryKeys && random.IntN(3) == 0
+	// An instance that joins others assumes a crash at first, and forms no groups.
+	if s.instances > 1 && (s.service.groups > 0 || random.IntN(2) == 0) {
+		s.warmUp = 6 * time.Second
+	}
 	s.traffic = randomTraffic(random, s.service)
 	return s
+}
+
+func randomEvent(random *rand.Rand, service service, entity, number int) *event {
+	e := newEvent(entity, number)
+	e.encoded = service.decodes
+	switch shard := strconv.Itoa(e.shard); service.keys {
+	case keyPerShard:
+		e.partitionKey = shard
+	case arbitraryKeys:
+		e.partitionKey = oneOf(random, "", shard+"a", shard+"b", shard+"c", shard+"d")
+	}
+	if random.IntN(8) == 0 {
+		e.failsUntil = time.Duration(random.Int64N(int64(faultPeriod)))
+		e.failure = oneOf(random, errHandler, errHandler, errNetwork, errData,
+			middleware.RetryAfter(errHandler, time.Second), middleware.Permanent(errPermanent))
+	}
+	return e
 }
 
 // randomTraffic returns bursts of events with duplicates. They are out of order unless the guard relies on the broker.
@@ -138,11 +192,7 @@ func randomTraffic(random *rand.Rand, service service) []publication {
 	for _, n := range random.Perm(entityCount * eventsPerEntity) {
 		entity := n % entityCount
 		last[entity]++
-		e := newEvent(entity, last[entity])
-		if random.IntN(8) == 0 {
-			e.failsUntil, e.failure = time.Duration(random.Int64N(int64(faultPeriod))), errHandler
-		}
-		events = append(events, e)
+		events = append(events, randomEvent(random, service, entity, last[entity]))
 		if random.IntN(5) == 0 {
 			events = append(events, oneOf(random, events...))
 		}

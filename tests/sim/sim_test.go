@@ -30,14 +30,18 @@ func TestMain(m *testing.M) {
 
 func TestRandomSchedules(t *testing.T) {
 	first, count := env.Number(t, "SIM_SEED", 1), env.Number(t, "SIM_SCHEDULES", 300)
-	processes := min(count, env.Number(t, "SIM_PROCESSES", uint64(runtime.NumCPU())))
+	processes := min(count/minSchedules, env.Number(t, "SIM_PROCESSES", uint64(runtime.NumCPU())))
 	if processes > 1 {
 		distribute(t, first, count, processes)
 		return
 	}
 	db := newDatabase(t)
+	reached := coverage{}
 	for seed := first; seed < first+count; seed++ {
-		t.Run(fmt.Sprint("SIM_SEED=", seed), func(t *testing.T) { simulate(t, db, randomScenario(seed)) })
+		t.Run(fmt.Sprint("SIM_SEED=", seed), func(t *testing.T) { reached.add(simulate(t, db, randomScenario(seed))) })
+	}
+	if count >= minSchedules && !t.Failed() {
+		reached.check(t)
 	}
 }
 

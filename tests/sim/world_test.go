@@ -2,6 +2,7 @@ package sim_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"math/rand/v2"
 	"strconv"
@@ -13,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 const (
@@ -42,7 +44,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T, db *database, s scenario, h *history) *world {
-	h.start = time.Now()
+	h.start = time.Now().Add(s.warmUp)
 	w := &world{
 		t: t, scenario: s, events: map[string]*event{}, dice: newDice(s.seed),
 		history: h, broker: &broker{history: h}, db: db, dbLock: make(chan struct{}, 1),
@@ -54,12 +56,12 @@ func newWorld(t *testing.T, db *database, s scenario, h *history) *world {
 }
 
 func (w *world) now() time.Duration { return time.Since(w.history.start) }
-func (w *world) isCalm() bool       { return w.now() >= w.scenario.calmAfter }
+func (w *world) isCalm() bool       { return w.now() < 0 || w.now() >= w.scenario.calmAfter }
 
-func (w *world) recordCall(msg *message.Message) call {
+func (w *world) recordCall(tx *sql.Tx, msg *message.Message) call {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c := call{id: len(w.calls), event: w.events[msg.UUID], at: w.now()}
+	c := call{id: len(w.calls), event: w.events[msg.UUID], at: w.now(), tx: tx, attempt: middleware.Attempt(msg.Context())}
 	w.calls = append(w.calls, c)
 	return c
 }
@@ -69,6 +71,7 @@ func (w *world) run() outcome {
 	for range w.scenario.instances {
 		w.instances = append(w.instances, w.startInstance())
 	}
+	time.Sleep(w.scenario.warmUp)
 	random := rand.New(rand.NewPCG(w.scenario.seed, 1))
 	for _, p := range w.scenario.traffic {
 		for w.now() < p.at {
@@ -132,7 +135,7 @@ func (w *world) disturb(random *rand.Rand) {
 	case kind == 2:
 		outage := w.dice.upTo(maxStall, decision{who: victim.name, what: "outage"})
 		w.history.add("FAULT", victim.name, "loses the database for", outage.String())
-		victim.offlineUntil.Store(int64(w.now() + outage))
+		victim.offlineUntil.Store(time.Now().Add(outage).UnixNano())
 	}
 }
 

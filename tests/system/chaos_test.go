@@ -37,7 +37,7 @@ func TestChaos(t *testing.T) {
 				if (i+round)%2 == 1 {
 					server, driver = services.MariaDB, testdb.MySQL
 				}
-				modes := modesOfRound(t, round)
+				modes := modesOfRound(t, i, round)
 				t.Run(fmt.Sprint(protection, " on ", server, " ", modes), func(t *testing.T) {
 					c := &chaos{broker: broker, server: services.NewInstance(t, server), random: rand.New(rand.NewPCG(seed, uint64(3*round+i)))}
 					c.modes, c.started = modes, i

@@ -70,7 +70,8 @@ func newDeploy(t *testing.T, driver testdb.Driver, broker brokers.Broker) *deplo
 }
 
 func (d *deploy) run(oldWorker, newWorker string) {
-	modes := map[string]mode{"a": single, "b": grouped, "c": grouped}
+	// The baseline ignores Concurrency, so for worker c it comes and goes with the new version.
+	modes := map[string]mode{"a": single, "b": grouped, "c": {Groups: 50, Concurrency: 6}}
 	start := func(name, binary string) *child.Process {
 		d.Mode = modes[name]
 		return d.startBinary(name, binary)

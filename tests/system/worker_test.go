@@ -107,8 +107,8 @@ func runWorker(settings []byte, report func(string)) error {
 	if w.Halt != "" {
 		w.db = sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(db), w.inTransaction))
 	}
-	w.db.SetMaxOpenConns(2 * brokers.Shards)
-	w.db.SetMaxIdleConns(2 * brokers.Shards)
+	w.db.SetMaxOpenConns(2*brokers.Shards + w.Mode.Concurrency)
+	w.db.SetMaxIdleConns(2*brokers.Shards + w.Mode.Concurrency)
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	for ctx.Err() == nil {
@@ -141,6 +141,10 @@ func (w *worker) run(ctx context.Context) error {
 		}
 		options := append(w.Protection.options(), w.Mode.options()...)
 		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), options...))
+		if w.Mode.Batch {
+			w.addBatchHandler(router, store, subscriber, haltingPublisher{publisher, w})
+			return router.Run(ctx)
+		}
 	}
 	router.AddHandler("effects", w.Topic, subscriber, w.outputs(), haltingPublisher{publisher, w}, w.handle)
 	return router.Run(ctx)
@@ -214,7 +218,12 @@ func (w *worker) handle(msg *message.Message) ([]*message.Message, error) {
 		}
 		return returned, tx.Commit()
 	}
-	defer w.usage.observe(middleware.Tx(ctx), w.report)()
+	if claim, _ := core.ClaimFromContext(ctx); claim.Held == nil { // Held messages run in parallel in any mode.
+		defer w.usage.observe(middleware.Tx(ctx), w.report)()
+	}
+	if w.Mode.Concurrency > 0 && w.Mode.Groups == 0 {
+		time.Sleep(5 * time.Millisecond) // Concurrency is for handlers that wait.
+	}
 	returned, err := w.write(ctx, middleware.Tx(ctx), msg)
 	if err != nil {
 		return nil, err
