@@ -60,7 +60,7 @@ test-long: export FAILOVER_EVENTS ?= 12000
 test-long: export GALERA_MESSAGES ?= 3000
 test-long: FUZZ_TIME ?= 2m
 test-long: test-pubsubs fuzz-extractors
-	RULES_WEAKER=1 $(SERVICES) run postgres mariadb amqp -- go test -count=1 -timeout 180m -v ./tests/system
+	RULES_WEAKER=1 DEPLOY_ROUNDS=4 DEPLOY_STAGE_EVENTS=1000 $(SERVICES) run postgres mariadb amqp kafka -- go test -count=1 -timeout 180m -v ./tests/system
 	MODEL_LONG=1 $(SERVICES) run postgres mariadb -- go test -count=1 -timeout 30m -v ./tests/model
 	BROKER_KILL=1 CONSUMER_TIMEOUTS=25 CREW_ROUNDS=5 PUBSUB_LONG=1 $(SERVICES) run postgres amqp amqp4 -- go test -race -count=1 -timeout 60m -v ./tests/amqp
 	PUBSUB_LONG=1 $(SERVICES) run postgres mariadb amqp amqp4 kafka -- go test -race -count=1 -timeout 60m ./tests/kafka ./tests/sqlshard ./tests/system

@@ -63,7 +63,6 @@ func TestBreakerBoundsTheDelayBehindBadMessages(t *testing.T) {
 			bound   time.Duration
 		}{
 			{name: "30 opaque errors", bad: 30, failure: errHandler, bound: 6 * time.Second},
-			{name: "1000 opaque errors", bad: 1000, failure: errHandler, bound: 30 * time.Second},
 			{name: "data errors", bad: 100, failure: errData, bound: 3 * time.Second},
 			{name: "disabled", bad: 100, failure: errNetwork, breaker: middleware.BreakerPolicy{Disabled: true}, bound: 3 * time.Second},
 		} {
@@ -73,6 +72,11 @@ func TestBreakerBoundsTheDelayBehindBadMessages(t *testing.T) {
 			})
 		}
 	})
+}
+
+func TestBreakerBoundsTheDelayBehindALongRun(t *testing.T) {
+	const bound = 30 * time.Second
+	require.Less(t, delayOfHealthyEvent(t, newDatabase(t), failingRun(service{}, 1000, errHandler, bound), 0, 0), bound)
 }
 
 func TestOpenBreakerProbesEveryShard(t *testing.T) {

@@ -1,6 +1,8 @@
 package system_test
 
 import (
+	"bufio"
+	"bytes"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -8,13 +10,18 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 )
 
 var breaks = regexp.MustCompile(`(?m)^Breaks: (.+)$`)
 
-// TestWeakerRules takes one rule after the other out of a copy of the code, and expects
-// TestRules to miss it. Without RULES_WEAKER=1 it only checks that the patches still apply, and build.
+var patchedPackage = regexp.MustCompile(`(?m)^\+\+\+ b/(.+)/\w+\.go$`)
+
+// TestWeakerRules takes one rule after the other out of a copy of the code, and expects the simulator or
+// TestRules to notice. Without RULES_WEAKER=1 it only checks that the patches still apply, and build.
 func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the processors from TestRules
 	patches, err := filepath.Glob("weaker/*.patch")
 	if err != nil || len(patches) == 0 {
@@ -47,28 +54,66 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 			}
 			apply(t, dir, patch)
 			defer apply(t, dir, patch, "--reverse")
-			if env.Number(t, "RULES_WEAKER", 0) == 0 {
-				build := exec.CommandContext(t.Context(), "go", "build", "./middleware")
-				build.Dir, build.Env = dir, append(os.Environ(), "GOWORK=off")
-				if output, err := build.CombinedOutput(); err != nil {
-					t.Errorf("the code without the rule does not build: %v\n%s", err, output)
-				}
-				return
-			}
-			test := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-failfast", "-timeout=30m", "-run=^TestRules$", "./system")
-			test.Dir = filepath.Join(dir, "tests")
-			test.Env = append(os.Environ(), "GOWORK=off", "RULES_EVENTS=1000", "RULES_RUNS=5", "RULES_SEED=")
-			output, err := test.CombinedOutput()
+			tests := filepath.Join(dir, "tests")
 			switch {
-			case err == nil:
-				t.Errorf("no promise is broken, want %q", promise[1])
-			case !strings.Contains(string(output), string(promise[1])):
-				t.Errorf("want %q, got\n%s", promise[1], output)
+			case env.Number(t, "RULES_WEAKER", 0) == 0:
+				for _, match := range patchedPackage.FindAllSubmatch(patch, -1) {
+					baseline.Go(t, tests, "build", "-gcflags=-N -l", baseline.Module+"/"+string(match[1]))
+				}
+			case bytes.Contains(patch, []byte("\nNeeds: overlapping transactions\n")):
+				expectViolation(t, tests, string(promise[1]), realServers)
 			default:
-				t.Logf("%s", output)
+				expectViolation(t, tests, string(promise[1]), simulator)
 			}
 		})
 	}
+}
+
+// suite is a randomized test that can catch a patch.
+type suite struct {
+	pkg        string
+	flags, env []string
+}
+
+var (
+	simulator = suite{
+		pkg:   "./sim",
+		flags: []string{"-test.run=^TestRandomSchedules$"},
+		env:   []string{"SIM_PROCESSES=1", "SIM_SCHEDULES=2000", "SIM_SEED=1"},
+	}
+	realServers = suite{
+		pkg:   "./system",
+		flags: []string{"-test.run=^TestRules$", "-test.failfast"},
+		env:   []string{"RULES_EVENTS=1000", "RULES_RUNS=5", "RULES_SEED="},
+	}
+)
+
+// expectViolation builds a suite in the module at dir, and runs it until it reports the promise as broken.
+func expectViolation(t *testing.T, dir, promise string, s suite) {
+	binary := filepath.Join(t.TempDir(), "suite")
+	baseline.Go(t, dir, "test", "-c", "-vet=off", "-ldflags=-s", "-o", binary, s.pkg)
+	cmd := exec.CommandContext(t.Context(), binary, append([]string{"-test.v", "-test.timeout=30m"}, s.flags...)...)
+	cmd.Dir, cmd.Env, cmd.Stderr = filepath.Join(dir, s.pkg), append(os.Environ(), s.env...), t.Output()
+	lines := bufio.NewScanner(check(cmd.StdoutPipe())(t))
+	require.NoError(t, cmd.Start())
+
+	test, caught := "", false
+	for lines.Scan() {
+		line := strings.TrimSpace(lines.Text())
+		if strings.HasPrefix(line, "=== ") {
+			test = line[strings.LastIndexByte(line, ' ')+1:]
+		}
+		if !caught && strings.Contains(line, promise) {
+			caught = true
+			t.Logf("caught by %s: %s", test, line)
+			if s.pkg == simulator.pkg { // The other suite must live to drop its databases.
+				_ = cmd.Process.Kill()
+			}
+		}
+	}
+	require.NoError(t, lines.Err())
+	err := cmd.Wait()
+	require.True(t, caught, "%s never reported %q; its result was %v", s.pkg, promise, err)
 }
 
 func apply(t *testing.T, dir string, patch []byte, flags ...string) {
