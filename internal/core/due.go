@@ -26,9 +26,6 @@ const (
 // errDamaged marks a row that can't be decoded. It does not keep other rows from being read.
 var errDamaged = errors.New("is damaged")
 
-// PartitionLanePrefix and a partition key stand in for the entity of a held message whose own could not be read.
-const PartitionLanePrefix = "partition key: "
-
 // RiskyReasons are those for which a retry may repeat an effect or crash the process.
 var RiskyReasons = []Reason{TooOld, Unknown, Conflict, Crashing}
 
