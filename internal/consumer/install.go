@@ -126,7 +126,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 	c := &consumer{
 		config:  config,
 		plugins: p.state,
-		inner:   drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed),
+		inner:   drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed).CloseFirst(traits.closeFirst),
 		traits:  traits,
 		executor: &executor.Executor{
 			Policy:    config.Execution,

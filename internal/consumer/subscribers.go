@@ -16,6 +16,7 @@ type subscriberTraits struct {
 	// ackDeadline is when the subscriber gives up on a message without saying so in its context. Zero is never.
 	ackDeadline time.Duration
 	warnings    []string
+	closeFirst  bool
 	hasTx       bool
 
 	// readiness is nil if the subscriber cannot say why no messages arrive.
@@ -32,6 +33,7 @@ func inspectSubscriber(sub message.Subscriber, config *Config) subscriberTraits 
 		ackDeadline: cmp.Or(config.AckDeadline, known.AckDeadline),
 		warnings:    known.Warnings,
 		hasTx:       known.HasTx,
+		closeFirst:  known.CloseFirst,
 	}
 	traits.readiness, _ = sub.(readiness)
 	return traits

@@ -50,6 +50,8 @@ type Subscriber struct {
 	subscriptions sync.WaitGroup
 	cut           atomic.Int64 // messages that were still running at the deadline
 	closeOnce     func() error
+	closeInner    func() error
+	closeFirst    bool
 }
 
 // New returns inner with an orderly stop that takes up to timeout. A timeout of
@@ -57,6 +59,7 @@ type Subscriber struct {
 func New(inner message.Subscriber, timeout time.Duration, errClosed error) *Subscriber {
 	s := &Subscriber{inner: inner, timeout: timeout, errClosed: errClosed, closing: make(chan struct{}), together: new(sync.RWMutex)}
 	s.closeOnce = sync.OnceValue(s.close)
+	s.closeInner = sync.OnceValue(func() error { return After(s.together, s.inner).Close() })
 	return s
 }
 
@@ -106,7 +109,8 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 
 	innerCtx, cancel := context.WithCancel(context.WithValue(context.WithoutCancel(ctx), subscriberKey{s}, true))
 	s.together.RLock()
-	context.AfterFunc(innerCtx, s.together.RUnlock)
+	release := sync.OnceFunc(s.together.RUnlock)
+	context.AfterFunc(innerCtx, release)
 	in, err := s.inner.Subscribe(innerCtx, topic)
 	if err != nil {
 		cancel()
@@ -119,6 +123,10 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 		defer close(out)
 		running, waiting := s.handOut(ctx, in, out)
 		s.cut.Add(int64(await(running, s.timeout)))
+		if s.closeFirst && s.awaitClose() {
+			release()
+			s.closeAndDiscard(in, cancel)
+		}
 		cancel()
 		if waiting != nil {
 			waiting.Nack()
@@ -147,7 +155,7 @@ func (s *Subscriber) close() error {
 	if n := s.cut.Load(); n > 0 {
 		late = fmt.Errorf("drain: %d messages were still running after %s", n, s.timeout)
 	}
-	return errors.Join(late, After(s.together, s.inner).Close())
+	return errors.Join(late, s.closeInner())
 }
 
 // subscriberKey is in the contexts of messages that their subscriber derives from its own.

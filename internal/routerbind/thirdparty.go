@@ -37,6 +37,9 @@ type Traits struct {
 	// HasTx says that messages carry a transaction of the subscriber, under a key that [IsSubscriberTxKey] knows.
 	HasTx bool
 
+	// CloseFirst says that the subscriber can panic if a subscription's context ends before Close is called.
+	CloseFirst bool
+
 	// Warnings name the settings under which the subscriber loses messages, each with its remedy.
 	Warnings []string
 }
@@ -69,10 +72,10 @@ func IsSubscriberTxKey(key any) bool {
 func natsTraits(sub reflect.Value) Traits {
 	jetStream := nestedField(sub, "config", "JetStream")
 	if disabled := nestedField(jetStream, "Disabled"); disabled.IsValid() && !disabled.IsZero() {
-		return Traits{} // Core NATS never redelivers, so a nack would only drop the message sooner.
+		return Traits{CloseFirst: true} // Core NATS never redelivers, so a nack would only drop the message sooner.
 	}
 
-	traits := Traits{AckDeadline: defaultNATSAckWait}
+	traits := Traits{AckDeadline: defaultNATSAckWait, CloseFirst: true}
 	ackWait := nestedField(sub, "config", "AckWaitTimeout") // package nats
 	if !ackWait.IsValid() {
 		ackWait = nestedField(sub, "ackWait") // package jetstream

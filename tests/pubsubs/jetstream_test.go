@@ -1,16 +1,21 @@
 package pubsubs_test
 
 import (
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/jetstream"
 	wnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
 const (
@@ -41,17 +46,43 @@ func startNATS(t *testing.T) string {
 func jetStream(maxAckPending int) opener {
 	return func(t *testing.T, topics ...string) pubSub {
 		url := startNATS(t)
-		conn := testdb.Must(nats.Connect(url))(t)
-		defer conn.Close()
-		admin := testdb.Must(conn.JetStream())(t)
-		for _, topic := range topics {
-			testdb.Must(admin.AddStream(&nats.StreamConfig{Name: topic}))(t)
-			testdb.Must(admin.AddConsumer(topic, &nats.ConsumerConfig{
+		createConsumers(t, url, topics, func(string) *nats.ConsumerConfig {
+			return &nats.ConsumerConfig{
 				Durable: durableName, DeliverGroup: durableName, DeliverSubject: nats.NewInbox(),
 				AckPolicy: nats.AckExplicitPolicy, AckWait: ackDeadline, MaxAckPending: maxAckPending,
-			}))(t)
-		}
+			}
+		})
 		return natsClients(url, ackDeadline, nats.ManualAck())
+	}
+}
+
+// jetStreamPull uses the newer package jetstream.
+func jetStreamPull(t *testing.T, topics ...string) pubSub {
+	url := startNATS(t)
+	createConsumers(t, url, topics, func(topic string) *nats.ConsumerConfig {
+		return &nats.ConsumerConfig{Durable: "watermill__" + topic, AckPolicy: nats.AckExplicitPolicy, AckWait: ackDeadline}
+	})
+	return pubSub{
+		publisher: func() (message.Publisher, error) {
+			return jetstream.NewPublisher(jetstream.PublisherConfig{URL: url, Logger: watermill.NopLogger{}})
+		},
+		subscriber: func() (message.Subscriber, error) {
+			return jetstream.NewSubscriber(jetstream.SubscriberConfig{
+				URL: url, Logger: watermill.NopLogger{}, AckWaitTimeout: ackDeadline,
+				ResourceInitializer: jetstream.ExistingConsumer(nil, ""),
+			})
+		},
+	}
+}
+
+func createConsumers(t *testing.T, url string, topics []string, config func(topic string) *nats.ConsumerConfig) {
+	t.Helper()
+	conn := testdb.Must(nats.Connect(url))(t)
+	defer conn.Close()
+	admin := testdb.Must(conn.JetStream())(t)
+	for _, topic := range topics {
+		testdb.Must(admin.AddStream(&nats.StreamConfig{Name: topic}))(t)
+		testdb.Must(admin.AddConsumer(topic, config(topic)))(t)
 	}
 }
 
@@ -87,4 +118,30 @@ func TestJetStreamWithoutManualAckLosesNothingWhileRunning(t *testing.T) {
 			scenario(startService(t, row{open: jetStreamAutoAck, deadline: autoAckDeadline}), t)
 		})
 	}
+}
+
+func TestJetStreamShutsDownWithABacklog(t *testing.T) {
+	t.Parallel()
+	s := startService(t, row{open: jetStreamPull, deadline: ackDeadline})
+	s.stop()
+	numbers := make([]int, 50)
+	for i := range numbers {
+		numbers[i] = i + 1
+	}
+	s.publish(t, "order", numbers...)
+
+	var inFlight atomic.Bool
+	router, shared := s.Router(t, s.Plugin()), testdb.Must(s.clients.subscriber())(t)
+	router.AddConsumerHandler("idle", s.out, shared, s.Handle)
+	router.AddConsumerHandler(handlerName, s.in, shared, func(msg *message.Message) error {
+		inFlight.Store(true)
+		time.Sleep(ackDeadline / 5)
+		return s.Handle(msg)
+	})
+	stop := routers.Run(t, router)
+	app.Await(t, "the handler", inFlight.Load)
+	stop()
+
+	s.start(t)
+	s.wantEffects(t, "order", numbers...)
 }

@@ -32,6 +32,7 @@ type row struct {
 var table = []row{
 	{name: "jetstream", open: jetStream(jetStreamDefaultPending), deadline: ackDeadline},
 	{name: "jetstream one pending", open: jetStream(1), ordered: true, deadline: ackDeadline},
+	{name: "jetstream pull", open: jetStreamPull, deadline: ackDeadline},
 	{name: "sql v3 postgresql", open: sqlV3(testdb.PGX), ordered: true, deadline: ackDeadline},
 	{name: "sql v3 mysql", open: sqlV3(testdb.MySQL), ordered: true, deadline: ackDeadline},
 	{name: "sql v4 postgresql", open: sqlV4(testdb.PGX), ordered: true, deadline: ackDeadline},
