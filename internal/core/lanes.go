@@ -59,7 +59,7 @@ func (s *Store) LaneEnd(ctx context.Context, handler, lane string) (position int
 
 func (s *Store) laneEnd(ctx context.Context, db rowQuerier, handler, lane string) (int64, bool, error) {
 	var position sql.NullInt64
-	query := s.db.Bind("SELECT (SELECT position" + s.ofLane(" ORDER BY consumer_name DESC, entity DESC, position DESC") + ")")
+	query := s.db.Bind("SELECT (SELECT position" + s.ofLane(" ORDER BY position DESC") + ")")
 	err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(handler), sqldb.EncodeKey(lane)).Scan(&position)
 	return position.Int64, position.Valid, err
 }
@@ -86,7 +86,7 @@ func (s *Store) MoveHeld(ctx context.Context, h Held, lane string, position int6
 // HeldAtEnds returns the first message of a handler's first lane and the last of its last lane, if there are any.
 func (s *Store) HeldAtEnds(ctx context.Context, handler string) ([]Held, error) {
 	var ends []Held
-	for _, order := range []string{"consumer_name, entity", "consumer_name DESC, entity DESC"} {
+	for _, order := range []string{"entity", "entity DESC"} {
 		from := " FROM {held_messages} WHERE consumer_name = ? AND entity > '' ORDER BY " + order + " LIMIT 1"
 		found, err := s.readHeld(ctx, handler, from, sqldb.EncodeKey(handler))
 		if err != nil && !errors.Is(err, errDamaged) {
