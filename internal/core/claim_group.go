@@ -66,7 +66,10 @@ func (tx *Tx) insertAll(ctx context.Context, claims []Claim) (sql.Result, error)
 	dialect, queries := tx.store.db.Dialect, &tx.store.groups.queries
 	handler, rows := sqldb.EncodeKey(claims[0].Handler), rowsOf(claims)
 	if dialect == sqldb.MySQL {
-		now := taggedNow(strconv.FormatInt(tx.tag, 10))
+		now := dialect.Now()
+		if !tx.store.server.xa { // Under XA nobody reads the tag, and the server would compute it for each row.
+			now = taggedNow(strconv.FormatInt(tx.tag, 10))
+		}
 		return tx.ExecContext(ctx, queries.insert+sqldb.Values(rows, now, handler)+countKnown)
 	}
 	return queries.claim.ExecTx(ctx, tx.Tx, handler, dialect.Rows(rows))
@@ -102,7 +105,7 @@ func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer rows.Close() //nolint:errcheck // rows.Err has the error of reading
+	defer rows.Close()
 	for rows.Next() {
 		var key string
 		var fingerprint []byte

@@ -51,8 +51,8 @@ func (s *Store) chooseSeal(ctx context.Context) (newSeal func(*Tx) seal, err err
 		readOnly, err := s.mayChangeSession(ctx)
 		return func(tx *Tx) seal { return &cursorSeal{tx: tx, readOnlySession: readOnly} }, err
 	case sqldb.MySQL:
-		supported, err := s.supportsXA(ctx)
-		if !supported {
+		s.server.xa, err = s.supportsXA(ctx)
+		if !s.server.xa {
 			return func(tx *Tx) seal { return &savepointSeal{tx: tx} }, err
 		}
 		return func(tx *Tx) seal { return newXASeal(tx) }, err
