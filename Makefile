@@ -117,6 +117,8 @@ bench-more:
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'ManyHeld|BlockedBacklog' -benchtime 3x ./deduplicator/operate
 	BENCH_LATENCY=1 $(SERVICES) run postgres mariadb -- go test -run '^$$' -bench 'Plugin/(pgx|mysql)' -benchtime 5x ./tests/bench
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -bench Retention -benchtime 3x ./tests/bench
+	$(SERVICES) run amqp amqp4 -- go test -run '^$$' -bench ForeignRoutingKey -benchtime 3x ./tests/amqp
+	$(SERVICES) run kafka -- go test -run '^$$' -bench ReadAhead -benchtime 300000x ./tests/kafka
 	go test -run '^$$' -bench Routing ./ordering
 
 ## screenshots: the console's pages as the documents show them, from a real browser
