@@ -312,7 +312,7 @@ func TestMessageTooLargeToBeHeld(t *testing.T) {
 
 // V20, V21: a row that was locked for long, and a database that was away, used up the attempts
 // of a message, which was parked or dead-lettered.
-func TestV20V21_WaitingIsNotFailing(t *testing.T) {
+func TestWaitingIsNotFailing(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		short := database.With(t, "lock_timeout", "100")

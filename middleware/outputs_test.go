@@ -127,7 +127,7 @@ func TestManyOutputs(t *testing.T) {
 // V10, V12: a message that its broker refuses was tried for ever by its input, whose shard
 // stood still. Now the input is done, other entities go on, the refused output says why it is
 // still there, and later outputs of its entity wait for it.
-func TestV10V12_RefusedOutputKeepsBackItsEntityOnly(t *testing.T) {
+func TestRefusedOutputBlocksOnlyItsEntity(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		out := &topic{refuse: func(msg *message.Message) error {
@@ -333,7 +333,7 @@ func TestV14_LateOutputKeepsItsTime(t *testing.T) {
 
 // V15: 100 messages that came twice in a row published up to 168 outputs, since the second
 // one found what the first had stored.
-func TestV15_CopiesPublishNothing(t *testing.T) {
+func TestDuplicatesPublishNothing(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		out := &topic{refuse: func(*message.Message) error { // the outbox must not send what is being sent here

@@ -181,7 +181,7 @@ func TestInstanceID(t *testing.T) {
 
 // B66: while members come and go, every message is seen, and none before all
 // earlier ones of its entity. The first is one of watermill-kafka's own, as in a rolling deploy.
-func TestRebalanceKeepsOrderB66(t *testing.T) {
+func TestRebalanceKeepsOrder(t *testing.T) {
 	t.Parallel()
 	const entities = 20
 	config, topic := config(t), unique("topic")

@@ -41,12 +41,13 @@ func TestCoreDependencies(t *testing.T) {
 	}
 }
 
-// The README's first program is one that tests run.
+// The README's first snippet is an excerpt of a program that tests run.
 func TestReadmeShowsTheProgram(t *testing.T) {
 	t.Parallel()
 	_, rest, _ := strings.Cut(read(t, "README.md"), "```go\n")
-	program, _, _ := strings.Cut(rest, "```")
-	require.Equal(t, read(t, "examples/deduplicate/main.go"), program)
+	excerpt, _, _ := strings.Cut(rest, "```")
+	require.Contains(t, excerpt, "middleware.Deduplicate(")
+	require.Contains(t, strings.ReplaceAll(read(t, "examples/deduplicate/main.go"), "\n\t", "\n"), excerpt)
 }
 
 var (
@@ -73,7 +74,7 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 		require.False(t, state && change && !strings.Contains(sample, "middleware.Handlers("), name)
 	}
 	require.True(t, states && changes, "there are samples of both")
-	require.Contains(t, read(t, "README.md"), "**Never use it for a change such as `quantity - 1`**")
+	require.Contains(t, read(t, "docs/ordering.md"), "**Never use it for a change such as `quantity - 1`**")
 }
 
 var (
@@ -81,8 +82,7 @@ var (
 	testName = regexp.MustCompile("`((?:Test|Fuzz)[A-Za-z0-9_]*)(?:/([^`]*))?`")
 )
 
-// Each requirement and each failure has one row, which names tests or says open. Where a failure
-// of the first version has a test, the id is in its name.
+// Each requirement and each failure has one row, which names tests or says open.
 func TestRequirements(t *testing.T) {
 	t.Parallel()
 	rows := map[string]string{}
@@ -101,13 +101,9 @@ func TestRequirements(t *testing.T) {
 			require.Contains(t, rows, fmt.Sprintf(ids.format, n))
 		}
 	}
-	names, _ := tests(t)
-	names += read(t, "Makefile") // which has the one of V62
 	for id, text := range rows {
-		open, tested := strings.Contains(text, "| open"), testName.MatchString(text)
-		if id[0] == 'V' {
-			tested = strings.Contains(names, id)
-		}
+		open := strings.Contains(text, "| open")
+		tested := testName.MatchString(text) || strings.Contains(text, "`make test` fails")
 		require.NotEqual(t, open, tested, "%s must either have a test or be open", id)
 	}
 }
@@ -118,8 +114,9 @@ func TestDocumentsNameTests(t *testing.T) {
 	names, code := tests(t)
 	for path, text := range documents(t) {
 		for _, match := range testName.FindAllStringSubmatch(text, -1) {
-			require.Contains(t, names, " "+match[1]+" ", path)
-			require.Contains(t, code, match[2], "%s names a subtest of %s", path, match[1])
+			if !strings.Contains(names, " "+match[1]+" ") || !strings.Contains(code, match[2]) {
+				t.Errorf("%s names %s, which does not exist", path, match[0])
+			}
 		}
 	}
 }
@@ -185,13 +182,14 @@ func tests(t *testing.T) (names, code string) {
 // documents are the texts that users and developers read, by their paths.
 func documents(t *testing.T) map[string]string {
 	t.Helper()
-	paths, err := filepath.Glob(filepath.Join(root, "docs", "*.md"))
-	require.NoError(t, err)
-	require.NotEmpty(t, paths)
-	all := map[string]string{"README.md": read(t, "README.md"), "tests/REQUIREMENTS.md": read(t, "tests/REQUIREMENTS.md")}
-	for _, path := range paths {
-		name := "docs/" + filepath.Base(path)
-		all[name] = read(t, name)
+	all := map[string]string{}
+	for _, pattern := range []string{"*.md", "docs/*.md", "tests/*.md", "tests/*/*.md", "examples/*/*.md"} {
+		paths, err := fs.Glob(os.DirFS(root), pattern)
+		require.NoError(t, err)
+		require.NotEmpty(t, paths, pattern)
+		for _, path := range paths {
+			all[path] = read(t, path)
+		}
 	}
 	return all
 }

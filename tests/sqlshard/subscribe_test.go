@@ -195,7 +195,7 @@ func TestHandlerOutlivesItsTurn(t *testing.T) {
 
 // V52: on MariaDB each message cost a look at all that were acknowledged before. Now they are
 // not even read, and deleted when all groups have acknowledged them.
-func TestAcknowledgedMessagesCostNothingV52(t *testing.T) {
+func TestAcknowledgedMessagesCostNothing(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {
 		const old = 20_000
