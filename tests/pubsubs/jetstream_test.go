@@ -7,7 +7,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/jetstream"
-	wnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
+	wmnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
@@ -93,13 +93,13 @@ func jetStreamAutoAck(t *testing.T, _ ...string) pubSub {
 }
 
 func natsClients(url string, deadline time.Duration, options ...nats.SubOpt) pubSub {
-	config := wnats.JetStreamConfig{AutoProvision: true, DurablePrefix: durableName, SubscribeOptions: options}
+	config := wmnats.JetStreamConfig{AutoProvision: true, DurablePrefix: durableName, SubscribeOptions: options}
 	return pubSub{
 		publisher: func() (message.Publisher, error) {
-			return wnats.NewPublisher(wnats.PublisherConfig{URL: url, JetStream: config}, nil)
+			return wmnats.NewPublisher(wmnats.PublisherConfig{URL: url, JetStream: config}, nil)
 		},
 		subscriber: func() (message.Subscriber, error) {
-			return wnats.NewSubscriber(wnats.SubscriberConfig{
+			return wmnats.NewSubscriber(wmnats.SubscriberConfig{
 				URL: url, JetStream: config, QueueGroupPrefix: durableName, AckWaitTimeout: deadline,
 			}, nil)
 		},

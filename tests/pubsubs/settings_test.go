@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/jetstream"
-	wnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
+	wmnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -34,11 +34,11 @@ func TestSettingsThatLoseMessagesAreReported(t *testing.T) {
 func TestNATSAckDeadlineIsFoundBehindDecorators(t *testing.T) {
 	t.Parallel()
 	url := startNATS(t)
-	coreNATS := wnats.JetStreamConfig{Disabled: true}
+	coreNATS := wmnats.JetStreamConfig{Disabled: true}
 	for want, subscriber := range map[time.Duration]message.Subscriber{
-		0:                testdb.Must(wnats.NewSubscriber(wnats.SubscriberConfig{URL: url, JetStream: coreNATS}, nil))(t),
-		30 * time.Second: testdb.Must(wnats.NewSubscriber(wnats.SubscriberConfig{URL: url}, nil))(t),
-		time.Minute:      testdb.Must(wnats.NewSubscriber(wnats.SubscriberConfig{URL: url, AckWaitTimeout: time.Minute}, nil))(t),
+		0:                testdb.Must(wmnats.NewSubscriber(wmnats.SubscriberConfig{URL: url, JetStream: coreNATS}, nil))(t),
+		30 * time.Second: testdb.Must(wmnats.NewSubscriber(wmnats.SubscriberConfig{URL: url}, nil))(t),
+		time.Minute:      testdb.Must(wmnats.NewSubscriber(wmnats.SubscriberConfig{URL: url, AckWaitTimeout: time.Minute}, nil))(t),
 		time.Hour:        testdb.Must(jetstream.NewSubscriber(jetstream.SubscriberConfig{URL: url, AckWaitTimeout: time.Hour}))(t),
 	} {
 		closeAtEnd(t, subscriber)
