@@ -10,7 +10,7 @@ import (
 
 // V50: the first instance got all shards. Here instances come, leave, are killed and stand still,
 // CREW_ROUNDS times.
-func TestInstancesShareTheShardsV50(t *testing.T) {
+func TestInstancesShareTheShards(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		c := newCrew(f.T, []string{f.url}, 64, load.AsPublished)
 		f.Cleanup(func() { rabbitmq.Drop(f, f.url, c.Topic, shards, load.AsPublished) })

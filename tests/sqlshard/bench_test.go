@@ -17,7 +17,7 @@ import (
 
 // V52: how fast messages are published and handled in an empty database, and in one with 1,000,000 that the group has
 // acknowledged and another group has not. They take turns, so that both have the same machine.
-func BenchmarkAcknowledgedV52(b *testing.B) {
+func BenchmarkAcknowledged(b *testing.B) {
 	for _, driver := range []testdb.Driver{testdb.PGX, testdb.MySQL} {
 		b.Run(driver.Name, func(b *testing.B) {
 			handle := []func() time.Duration{acknowledged(b, driver, 0), acknowledged(b, driver, 1_000_000)}
