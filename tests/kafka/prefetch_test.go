@@ -1,6 +1,7 @@
 package kafka_test
 
 import (
+	"math"
 	"strconv"
 	"testing"
 
@@ -53,10 +54,17 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 	r.Expect(4, 6)
 }
 
-// BenchmarkReadAhead drains one partition beside three idle ones, acknowledging batches out of order.
+// BenchmarkReadAhead drains one partition beside three idle ones, acknowledging batches out of order. The run
+// without a byte limit never pauses the partition, so the ratio shows what pausing costs.
 func BenchmarkReadAhead(b *testing.B) {
+	b.Run("default", func(b *testing.B) { benchmarkReadAhead(b, 0) })
+	b.Run("unlimited", func(b *testing.B) { benchmarkReadAhead(b, math.MaxInt) })
+}
+
+func benchmarkReadAhead(b *testing.B, prefetchBytes int) {
 	const batch = 500
 	config, topic := config(b), unique("topic")
+	config.PrefetchBytes = prefetchBytes
 	produce(b, config, topic, numbered(b.N+1, 200)...)
 	r := brokers.ReadAhead(b, subscriber(b, config), topic, 4*batch)
 	take(b, r.Messages, 1)
