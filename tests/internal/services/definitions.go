@@ -58,7 +58,7 @@ var definitions = table()
 
 func table() []*definition {
 	rabbit := definition{
-		limit:        90 * time.Second,
+		limit:        3 * time.Minute,
 		value:        address("amqp://guest:guest@127.0.0.1:%d/", 0),
 		ports:        4, // AMQP, management, distribution, epmd
 		probe:        probeAMQP,
@@ -81,7 +81,7 @@ func table() []*definition {
 	amqp4.software.accepts, amqp4.software.conda = ` 4\.`, []string{"rabbitmq-server=4.2"}
 
 	postgres := definition{
-		name: Postgres, limit: 60 * time.Second, variable: "TEST_POSTGRES_DSN",
+		name: Postgres, limit: 3 * time.Minute, variable: "TEST_POSTGRES_DSN",
 		value:        address("postgres://postgres@127.0.0.1:%d/postgres?sslmode=disable", 0),
 		ports:        1,
 		probe:        probePostgres,
@@ -99,7 +99,7 @@ func table() []*definition {
 	}
 
 	mariadb := definition{
-		name: MariaDB, limit: 60 * time.Second, variable: "TEST_MARIADB_DSN",
+		name: MariaDB, limit: 3 * time.Minute, variable: "TEST_MARIADB_DSN",
 		value:        address("root@tcp(127.0.0.1:%d)/test?parseTime=true", 0),
 		ports:        1,
 		probe:        probeMySQL,
@@ -135,7 +135,7 @@ func table() []*definition {
 		&mariadb,
 		&amqp,
 		{
-			name: Kafka, limit: 90 * time.Second, variable: "TEST_KAFKA_BROKERS",
+			name: Kafka, limit: 3 * time.Minute, variable: "TEST_KAFKA_BROKERS",
 			value: address("127.0.0.1:%d", 0),
 			ports: 2, // clients, controller
 			probe: probeKafka,
@@ -180,7 +180,7 @@ func table() []*definition {
 			},
 		},
 		{
-			name: Prometheus, limit: 60 * time.Second, variable: "TEST_PROMETHEUS_URL",
+			name: Prometheus, limit: 3 * time.Minute, variable: "TEST_PROMETHEUS_URL",
 			value:    address("http://127.0.0.1:%d", 0),
 			extras:   []extra{{"TEST_PROMETHEUS_TARGET", address("127.0.0.1:%d", 1)}},
 			ports:    2,
@@ -196,7 +196,7 @@ func table() []*definition {
 			},
 		},
 		{
-			name: Chromium, limit: 60 * time.Second, variable: "TEST_CHROMIUM_URL",
+			name: Chromium, limit: 3 * time.Minute, variable: "TEST_CHROMIUM_URL",
 			value: address("http://127.0.0.1:%d", 0),
 			ports: 1,
 			probe: probeChromium,

@@ -23,7 +23,7 @@ const (
 	stopLimit = 20 * time.Second // an orderly shutdown, before SIGKILL
 	killLimit = 10 * time.Second // until the kernel has removed killed processes
 	portLimit = 2 * time.Second  // until it has closed their sockets
-	initLimit = 90 * time.Second
+	initLimit = 3 * time.Minute
 	pollEvery = 50 * time.Millisecond
 	tailLines = 20
 )
