@@ -168,9 +168,7 @@ func (q *queue) assign(topic string, lanes []*lane) assignment {
 	}
 	q.jobs++
 	t.jobs++
-	if lanes[0].head.entity == "" {
-		t.keylessInFlight = true
-	}
+	t.jobsOfKind[lanes[0].kind()]++
 	return a
 }
 
@@ -188,9 +186,7 @@ func (q *queue) finish(o outcome, now time.Time) {
 	t := q.topics[o.assignment.topic]
 	q.jobs--
 	t.jobs--
-	if o.assignment.lanes[0].head.entity == "" {
-		t.keylessInFlight = false
-	}
+	t.jobsOfKind[o.assignment.lanes[0].kind()]--
 	unexplained := 0
 	for _, assigned := range o.assignment.lanes {
 		key := assigned.head.lane()

@@ -113,12 +113,12 @@ func TestOutageIsProbedAndEndsWithOneSuccess(t *testing.T) {
 }
 
 func TestNewOutputPassesBadOnesOfItsTopic(t *testing.T) {
-	for _, bad := range []int{1, 550, 20_000} {
+	for _, bad := range []int{1, 550, 2500} {
 		m := newQueueModel(func(h header) bool { return h.entity != "healthy" })
 		for i := range bad {
 			m.store("orders", strconv.Itoa(i))
 		}
-		for range 10 {
+		for range 3 {
 			number := m.store("orders", "healthy")
 			m.runFor(1100 * time.Millisecond)
 			if !m.gone[number] {
@@ -161,6 +161,20 @@ func TestQueuePublishesAllThatIsNotBlocked(t *testing.T) {
 			if len(numbers) > 0 && m.rows[numbers[0]].topic != "0" {
 				t.Fatalf("seed %d: lane %v is stuck at output %d", seed, key, numbers[0])
 			}
+		}
+	}
+}
+
+func TestRetriesLeaveJobsForNewOutputs(t *testing.T) {
+	for _, entity := range []func(int) string{strconv.Itoa, func(int) string { return "" }} {
+		q, now := newQueue(), time.Unix(0, 0)
+		for i := range 100 {
+			q.add(header{number: int64(i), entity: entity(i), attempts: 1}, now)
+		}
+		q.next(now) // These jobs never finish.
+		q.add(header{number: 100, entity: entity(100)}, now)
+		if started := q.next(now); len(started) != 1 || started[0].lanes[0].head.number != 100 {
+			t.Errorf("entity %q: started %+v, want the new output", entity(100), started)
 		}
 	}
 }

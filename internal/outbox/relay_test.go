@@ -119,8 +119,8 @@ func TestBatchesKeepTheOrderOfEachEntityAcrossTopics(t *testing.T) {
 
 func TestOutputsWithoutAnEntityKeepTheirOrder(t *testing.T) {
 	t.Parallel()
-	const backlog = 3500
-	db, b := testdb.Open(t, testdb.SQLite), &broker{}
+	const backlog = 2500
+	db, b := testdb.Open(t, testdb.PGX), &broker{}
 	outbox := deduplicator.NewOutbox(open(t, db), b)
 	fill(t, db, "outbox", "orders", "''", backlog)
 	run(t, outbox)

@@ -24,7 +24,8 @@ func rowsRead(t *testing.T, db *sqldb.Database, do func()) int {
 	t.Helper()
 	read := func() (total int) {
 		if db.Dialect == sqldb.PostgreSQL {
-			return count(t, db.DB, "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"+
+			exec(t, db.DB, "SELECT pg_stat_force_next_flush()")
+			return count(t, db.DB, "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables"+
 				" WHERE relid = 'output_messages'::regclass")
 		}
 		for _, counter := range []string{"key", "next", "rnd_next"} {
@@ -34,8 +35,6 @@ func rowsRead(t *testing.T, db *sqldb.Database, do func()) int {
 		}
 		return total
 	}
-	exec(t, db.DB, "BEGIN") // PostgreSQL's counters are exact only within a transaction.
-	defer exec(t, db.DB, "COMMIT")
 	before := read()
 	do()
 	return read() - before
@@ -50,6 +49,9 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 		db.SetMaxOpenConns(1)
 		analyze := "ANALYZE TABLE output_messages"
 		if store.Database().Dialect == sqldb.PostgreSQL {
+			if count(t, db, "SHOW server_version_num") < 150000 {
+				t.Skip("row counters can be flushed only from PostgreSQL 15 on")
+			}
 			analyze = "ANALYZE output_messages"
 		}
 		for _, c := range []struct{ name, consumer, entity string }{

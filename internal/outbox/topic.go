@@ -11,6 +11,34 @@ const (
 	maxWaiting   = 10_000
 )
 
+// jobKind separates the lanes that do not share a job.
+type jobKind uint8
+
+const (
+	entityJob jobKind = iota
+	keylessJob
+	entityRetryJob
+	keylessRetryJob
+)
+
+// jobLimits bounds a topic's concurrent jobs of each kind. Outputs without an entity use one job, which keeps their
+// order while none is refused. Retries are older than all else, so without a limit slow refusals would take every job.
+var jobLimits = [...]int{entityJob: jobsPerTopic, keylessJob: 1, entityRetryJob: 2, keylessRetryJob: 1}
+
+func (l *lane) kind() jobKind {
+	keyless, retry := l.head.entity == "", l.head.attempts > 0
+	switch {
+	case keyless && retry:
+		return keylessRetryJob
+	case retry:
+		return entityRetryJob
+	case keyless:
+		return keylessJob
+	default:
+		return entityJob
+	}
+}
+
 // topicQueue holds the lanes whose next output is for one topic. Topics share no capacity, so one that refuses or hangs
 // delays only itself.
 type topicQueue struct {
@@ -21,9 +49,9 @@ type topicQueue struct {
 	overflow *span   // Covers the due outputs for which ready had no room. They are read again when it has.
 	newest   *header // The last output of overflow, until it is probed.
 
-	jobs            int
-	keylessInFlight bool
-	health          topicHealth
+	jobs       int
+	jobsOfKind [len(jobLimits)]int
+	health     topicHealth
 }
 
 func newTopicQueue() *topicQueue {
@@ -114,19 +142,19 @@ func (t *topicQueue) promote(now time.Time) {
 }
 
 // takeBatch removes the lanes for one job. Entities are spread over the free jobs, because many publishers send a
-// batch one message at a time. Outputs without an entity use one job, which keeps their order while none is refused.
+// batch one message at a time.
 func (t *topicQueue) takeBatch() []*lane {
-	first := slices.IndexFunc(t.ready, func(l *lane) bool { return l.head.entity != "" || !t.keylessInFlight })
+	first := slices.IndexFunc(t.ready, func(l *lane) bool { return t.jobsOfKind[l.kind()] < jobLimits[l.kind()] })
 	if first < 0 || t.jobs == jobsPerTopic {
 		return nil
 	}
-	keyless, size := t.ready[first].head.entity == "", t.health.batchSize()
-	if !keyless {
+	kind, size := t.ready[first].kind(), t.health.batchSize()
+	if kind == entityJob {
 		size = min(size, (len(t.ready)-1)/(jobsPerTopic-t.jobs)+1)
 	}
 	var batch []*lane
 	t.ready = slices.DeleteFunc(t.ready, func(l *lane) bool {
-		fits := len(batch) < size && (l.head.entity == "") == keyless
+		fits := len(batch) < size && l.kind() == kind
 		if fits {
 			batch = append(batch, l)
 		}
