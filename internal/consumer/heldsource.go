@@ -2,7 +2,9 @@ package consumer
 
 import (
 	"context"
+	"errors"
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -20,7 +22,7 @@ const (
 	minHeldPage = 16
 	maxHeldPage = 256
 
-	// These bound what is in memory when messages keep waiting.
+	// These bound what is in memory when messages keep waiting. Manual retries get another page and as many bytes.
 	maxHeldMessages = 2 * maxHeldPage
 	maxHeldBytes    = 16 << 20
 )
@@ -39,12 +41,29 @@ type heldSource struct {
 	scanner *core.DueScanner // Nil while another instance retries held messages.
 	active  map[heldLane]*delivery
 	bytes   int
+	manual  int // Manual retries among the active messages.
 
-	polled   chan []core.Held
+	polled   chan heldPoll
 	polling  bool
 	lastPoll time.Time
 	draining bool // The last poll has found messages.
 	page     int
+}
+
+// heldQuery says what a poll reads.
+type heldQuery struct {
+	scanner *core.DueScanner
+	limit   int
+	busy    map[heldLane]*delivery
+
+	findRequests bool // Messages are waiting in memory, and an operator may have asked for one of them.
+	onlyManual   bool // There is no room for others.
+}
+
+// heldPoll is the result of a heldQuery.
+type heldPoll struct {
+	due       []core.Held
+	requested []int64 // The ids of the latest manual retries.
 }
 
 // heldLane is an entity, or a message without one.
@@ -70,7 +89,7 @@ func newHeldSource(ctx context.Context, c *consumer, s *scheduler.Scheduler[*del
 	return &heldSource{
 		consumer: c, scheduler: s, queryCtx: queryCtx, messageCtx: messageCtx,
 		cancel: func() { stopDrain(); cancelQueries(); cancelMessages() },
-		active: map[heldLane]*delivery{}, polled: make(chan []core.Held, 1), lastPoll: time.Now(), page: minHeldPage,
+		active: map[heldLane]*delivery{}, polled: make(chan heldPoll, 1), lastPoll: time.Now(), page: minHeldPage,
 	}
 }
 
@@ -121,27 +140,48 @@ func (h *heldSource) poll(now time.Time) (again time.Time) {
 		h.scanner = e.Policy.Store.NewDueScanner(e.Route.Handler)
 		h.scanner.AcceptTopic = e.Member.RetriesTopic
 	}
-	if hasRoom {
+	hasRoomForManual := h.manual < minHeldPage && h.bytes < 2*maxHeldBytes
+	if hasRoom || hasRoomForManual {
 		h.polling = true
-		go h.query(h.scanner, h.page, maps.Clone(h.active))
+		go h.query(heldQuery{
+			scanner: h.scanner, limit: h.page, busy: maps.Clone(h.active),
+			findRequests: isTime && len(h.active) > 0, onlyManual: !hasRoom,
+		})
 	}
 	return now.Add(pollInterval)
 }
 
 // query runs on its own goroutine.
-func (h *heldSource) query(scanner *core.DueScanner, limit int, busy map[heldLane]*delivery) {
+func (h *heldSource) query(q heldQuery) {
 	ctx, cancel := context.WithTimeout(h.queryCtx, queryTimeout)
 	defer cancel()
-	due, err := scanner.Next(ctx, limit, func(id int64, entity string) bool { return busy[laneOf(id, entity)] != nil })
-	if err != nil && h.queryCtx.Err() == nil {
+	var poll heldPoll
+	var requestsErr, dueErr error
+	if e := h.consumer.executor; q.findRequests {
+		poll.requested, requestsErr = e.Policy.Store.ManualRetries(ctx, e.Route.Handler, maxHeldPage)
+	}
+	if q.onlyManual {
+		q.limit = min(q.limit, len(poll.requested))
+	}
+	isBusy := func(id int64, entity string) bool { return q.busy[laneOf(id, entity)] != nil }
+	poll.due, dueErr = q.scanner.Next(ctx, q.limit, isBusy)
+	if q.onlyManual {
+		poll.due = slices.DeleteFunc(poll.due, func(held core.Held) bool { return !held.Manual })
+	}
+	if err := errors.Join(requestsErr, dueErr); err != nil && h.queryCtx.Err() == nil {
 		h.consumer.config.Logger.Error("Can't read held messages", err, h.consumer.fields())
 	}
-	h.polled <- due
+	h.polled <- poll
 }
 
-func (h *heldSource) accept(due []core.Held) {
+func (h *heldSource) accept(poll heldPoll) {
+	for _, d := range h.active {
+		if held := d.input.Held; !held.Manual && slices.Contains(poll.requested, held.ID) {
+			h.scheduler.Revoke(d.source) // The next poll reads it as a manual retry.
+		}
+	}
 	h.polling = false
-	h.draining = h.add(due) > 0
+	h.draining = h.add(poll.due) > 0
 }
 
 // add gives messages to the scheduler, and returns how many of them were this instance's to retry.
@@ -151,11 +191,13 @@ func (h *heldSource) add(messages []core.Held) (added int) {
 		if h.scanner == nil || h.active[lane] != nil || !h.consumer.executor.Member.RetriesTopic(held.Topic) {
 			continue
 		}
+		held.IfUnchanged = true // Before its turn, another instance may retry it, or a resend may replace it.
 		d := newDelivery(h.messageCtx, executor.HeldInput(&held))
 		d.task.Attempts, d.task.Retries, d.task.Cause = d.input.FailedAttempts(), held.Attempts+1, d.input.Cause()
 		d.source = &source{Origin: scheduler.Held}
 		if held.Manual {
 			d.source.Origin = scheduler.Manual
+			h.manual++
 		}
 		h.active[lane] = d
 		h.bytes += len(held.Message.Payload)
@@ -169,4 +211,7 @@ func (h *heldSource) remove(d *delivery) {
 	held := d.input.Held
 	delete(h.active, laneOf(held.ID, held.Entity))
 	h.bytes -= len(held.Message.Payload)
+	if held.Manual {
+		h.manual--
+	}
 }

@@ -86,7 +86,7 @@ func (c *consumer) attempt(p *pass, msg *message.Message) (r *reply) {
 	defer func() { ended(observation(r.result)) }()
 	r = p.submit(c.executor.NewJob(ctx, p.input, msg))
 	if r == bypassed {
-		r = c.runDetached(context.WithoutCancel(ctx), p.input, msg)
+		r = c.runDetached(context.WithoutCancel(ctx), p.input.Detached(), msg)
 	}
 	return r
 }

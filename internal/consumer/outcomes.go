@@ -2,7 +2,6 @@ package consumer
 
 import (
 	"cmp"
-	"errors"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
@@ -93,8 +92,11 @@ func (w *worker) concludeFailed(result executor.Result) bool {
 		return true
 	}
 	failure := result.Failure
-	if err := d.pass.state().err; err != nil && failure.Reason == core.Failed && errors.Is(err, failure.Err) {
-		failure = executor.MiddlewareFailure(err) // A middleware may have marked it as permanent.
+	if err := d.pass.state().err; err != nil && failure.Reason == core.Failed && w.consumer.config.Errors != HideErrors {
+		// A middleware may have marked the error. The two errors are not compared, which panics for some types.
+		if marked := executor.MiddlewareFailure(err); marked.Reason != core.Failed || marked.Retry.RetryAfter > 0 {
+			failure = marked
+		}
 	}
 	if returnsErrors && d.pass.isAcked() {
 		w.concludeTakenOver()
@@ -102,6 +104,22 @@ func (w *worker) concludeFailed(result executor.Result) bool {
 		w.fail(failure)
 	}
 	return false
+}
+
+// concludeUnavailable is for a message that must wait. Its pass stays at the handler, so that middlewares see one long
+// attempt, unless workers are limited: the pass may hold a middleware's semaphore, all workers would wait for that, and
+// none would be left to resume it.
+func (w *worker) concludeUnavailable(cause error) {
+	d := w.pending[0]
+	isHeld := d.input.Held != nil
+	if isHeld && core.Raised(cause, core.ErrHeldChanged) { // Polling reads it again if it is still due.
+		w.conclude(scheduler.Rejected)
+		return
+	}
+	if isHeld || w.consumer.config.Scheduling.Concurrency > 0 {
+		d.pass.dismiss()
+	}
+	w.conclude(scheduler.Unavailable).waitsFor = cause
 }
 
 // concludeBypassed is for a message that has not reached the handler. It reports whether later ones may run.

@@ -234,8 +234,8 @@ func (w *worker) step() bool {
 		switch result.Status {
 		case executor.Failed:
 			return w.concludeFailed(result)
-		case executor.Unavailable: // The pass goes on waiting at the handler, so middlewares see one long attempt.
-			w.conclude(scheduler.Unavailable).waitsFor = result.Err
+		case executor.Unavailable:
+			w.concludeUnavailable(result.Err)
 			return false
 		case executor.Interrupted:
 			w.postpone(scheduler.Unavailable)

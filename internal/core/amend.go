@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"maps"
+	"math"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -12,6 +13,33 @@ import (
 )
 
 // Statements that update a held message with what has been learnt since it was stored.
+
+// ErrHeldChanged says that a held message has been retried or replaced since it was read. Nothing is durable.
+var ErrHeldChanged = errors.New("deduplicator: the held message has been changed by somebody else")
+
+// whereHeld selects the row of a held message. Each retry and replacement raises attempts, so that is its version.
+const whereHeld = " WHERE id = ? AND attempts BETWEEN ? AND ?"
+
+// whereArgs appends the arguments of whereHeld to those of the statement before it.
+func (h Held) whereArgs(args ...any) []any {
+	if h.IfUnchanged {
+		return append(args, h.ID, h.Attempts, h.Attempts)
+	}
+	return append(args, h.ID, math.MinInt32, math.MaxInt32)
+}
+
+// whyNotTaken tells a held message that is gone from one that has changed.
+func (tx *Tx) whyNotTaken(ctx context.Context) error {
+	var exists bool
+	query := tx.store.db.Bind("SELECT EXISTS (SELECT 1 FROM {held_messages} WHERE id = ?)")
+	if err := tx.QueryRowContext(ctx, query, tx.claim.Held.ID).Scan(&exists); err != nil {
+		return tx.store.unavailable(ctx, err)
+	}
+	if exists {
+		return ErrHeldChanged
+	}
+	return errDuplicate
+}
 
 // RekeyHeld claims a key for a held message. It reports false if a duplicate has the key.
 func (s *Store) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed bool, err error) {
@@ -26,8 +54,6 @@ func (s *Store) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed boo
 	})
 }
 
-var errRowChanged = errors.New("deduplicator: the held message has been changed by somebody else")
-
 func requireRow(result sql.Result, err error) error {
 	if err != nil {
 		return err
@@ -35,10 +61,10 @@ func requireRow(result sql.Result, err error) error {
 	if rows, err := result.RowsAffected(); err != nil || rows > 0 {
 		return err
 	}
-	return errRowChanged
+	return ErrHeldChanged
 }
 
-// AnnotateHeld sets metadata fields of a held message, unless it has been retried or replaced since h was read.
+// AnnotateHeld sets metadata fields of a held message.
 func (s *Store) AnnotateHeld(ctx context.Context, h Held, fields message.Metadata) error {
 	annotated := message.NewMessage(h.Message.UUID, h.Message.Payload)
 	maps.Copy(annotated.Metadata, h.Message.Metadata)
@@ -47,8 +73,7 @@ func (s *Store) AnnotateHeld(ctx context.Context, h Held, fields message.Metadat
 		return nil
 	}
 	row := s.newHeldRow(ctx, Held{Message: annotated})
-	return s.db.Write(ctx, "UPDATE {held_messages} SET metadata = ? WHERE id = ? AND attempts = ?",
-		row.metadata, h.ID, h.Attempts)
+	return s.db.Write(ctx, "UPDATE {held_messages} SET metadata = ?"+whereHeld, h.whereArgs(row.metadata)...)
 }
 
 // SetFingerprint replaces the fingerprint of a claim that is recorded.
@@ -107,8 +132,9 @@ func (s *Store) ReplaceOriginal(ctx context.Context, claim Claim, original Origi
 		return requireRow(s.db.ExecContext(ctx, s.db.Bind("UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?,"+
 			" position = CASE WHEN entity = '' THEN ? ELSE position END, entity = CASE WHEN entity = '' THEN ? ELSE entity END,"+
 			" reason = ?, error = ?, cause = ?, attempts = attempts + 1,"+
-			" due_at = "+s.dueAt(h.Reason, 0)+" WHERE id = ?"),
-			row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error, causeOf(h), id))
+			" due_at = "+s.dueAt(h.Reason, 0)+" WHERE id = ? AND attempts = ?"),
+			row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error, causeOf(h),
+			id, original.Held.Attempts))
 	}
 	return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
 		if err := requireRow(sqlTx.ExecContext(ctx, s.db.Bind("DELETE FROM {skipped_messages} WHERE id = ?"), id)); err != nil {

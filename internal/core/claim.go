@@ -113,7 +113,7 @@ func newClaimQueries(db *sqldb.Database, server server) claimQueries {
 		text:      insert,
 		unbounded: db.Dialect != sqldb.SQLite && !server.mariaDB && waitsLong,
 		stored:    db.Bind("SELECT fingerprint FROM {processed_messages}" + whereKey),
-		take:      db.Bind("UPDATE {held_messages} SET attempts = attempts + 1, due_at = NULL WHERE id = ?"),
+		take:      db.Bind("UPDATE {held_messages} SET attempts = attempts + 1, due_at = NULL" + whereHeld),
 		done:      db.Bind("DELETE FROM {held_messages} WHERE id = ?"),
 		renew:     db.Bind("UPDATE {processed_messages} SET processed_at = " + now + whereKey),
 	}
@@ -154,20 +154,21 @@ func (tx *Tx) claimOne(ctx context.Context) error {
 	return tx.store.CheckAge(claim.Published) // After the claim: a known duplicate may have any age.
 }
 
-// takeHeld locks the held message, or returns errDuplicate if it is gone.
+// takeHeld locks the held message, or returns errDuplicate if it is gone, or ErrHeldChanged.
 func (tx *Tx) takeHeld(ctx context.Context) error {
-	result, err := tx.ExecContext(ctx, tx.store.claims.take, tx.claim.Held.ID)
+	result, err := tx.ExecContext(ctx, tx.store.claims.take, tx.claim.Held.whereArgs()...)
 	if err != nil {
 		return tx.store.unavailable(ctx, err)
 	}
 	rows, err := result.RowsAffected()
 	if err == nil && rows == 0 {
-		return errDuplicate
+		return tx.whyNotTaken(ctx)
 	}
 	return err
 }
 
 // dropDuplicate returns errDuplicate or ErrConflict for a key that is recorded. A held duplicate is deleted.
+// It returns nil if the key was that of a duplicate which only waited behind the held message.
 func (tx *Tx) dropDuplicate(ctx context.Context) error {
 	if _, err := tx.store.recorded(ctx, tx.Tx, tx.claim); err != nil {
 		return err
@@ -175,7 +176,14 @@ func (tx *Tx) dropDuplicate(ctx context.Context) error {
 	if tx.claim.Held == nil {
 		return errDuplicate
 	}
-	_, err := tx.ExecContext(ctx, tx.store.claims.done, tx.claim.Held.ID)
+	tookOver, err := tx.takeOverKey(ctx)
+	if err != nil {
+		return tx.store.unavailable(ctx, err)
+	}
+	if tookOver {
+		return nil
+	}
+	_, err = tx.ExecContext(ctx, tx.store.claims.done, tx.claim.Held.ID)
 	if err == nil {
 		err = tx.session.commit(ctx)
 	}

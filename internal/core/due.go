@@ -102,14 +102,28 @@ func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration)
 		due = "CASE WHEN " + woken + " OR " + retried + " THEN due_at ELSE " + due + " END"
 	}
 	return s.db.Write(ctx,
-		"UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = "+due+" WHERE id = ?",
-		h.Attempts+1, string(h.Reason), s.storableText(ctx, h.Error), causeOf(h), tries, h.ID)
+		"UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = "+due+whereHeld,
+		h.whereArgs(h.Attempts+1, string(h.Reason), s.storableText(ctx, h.Error), causeOf(h), tries)...)
 }
 
 // Due returns up to limit held messages of a handler that can be retried now: of each entity only the first. It may
 // read the whole backlog, so use a [DueScanner] to poll.
 func (s *Store) Due(ctx context.Context, handler string, limit int) ([]Held, error) {
 	return s.NewDueScanner(handler).Next(ctx, limit, nil)
+}
+
+// ManualRetries returns the ids of up to limit held messages whose retry an operator has requested, the latest first.
+func (s *Store) ManualRetries(ctx context.Context, handler string, limit int) ([]int64, error) {
+	d := s.db.Dialect
+	query := "SELECT id FROM {held_messages}" + d.IndexHint("held_messages_due") +
+		" WHERE consumer_name = ? AND due_at < " + d.FromEpoch("0") + " ORDER BY due_at, id LIMIT ?"
+	rows, err := s.db.QueryContext(ctx, s.db.Bind(query), sqldb.EncodeKey(handler), limit)
+	var ids []int64
+	err = sqldb.EachRow(rows, err, func() error {
+		ids = append(ids, 0)
+		return rows.Scan(&ids[len(ids)-1])
+	})
+	return ids, err
 }
 
 // HeldOf returns the first held messages of an entity, given as it is stored, in the order in which they are to be

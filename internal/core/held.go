@@ -57,6 +57,9 @@ type Held struct {
 	Parked bool // it has no next attempt and waits for an operator
 	Manual bool // an operator has requested this attempt
 
+	// IfUnchanged limits Process and updates to the row as it was read: see [ErrHeldChanged]. It is not stored.
+	IfUnchanged bool
+
 	// StartsSequence makes Hold call [Tx.StartSequence], so that later events wait for this one. It is not stored.
 	StartsSequence bool
 }
@@ -209,7 +212,7 @@ func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 // Deprecated: The engine uses RekeyHeld and MoveHeld.
 func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
 	claimed, err := s.RekeyHeld(ctx, claim, h)
-	if errors.Is(err, errRowChanged) {
+	if errors.Is(err, ErrHeldChanged) {
 		return nil
 	}
 	if !claimed {

@@ -74,13 +74,32 @@ func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held) (err error) {
 	return tx.store.withinSizeLimit(ctx, tx.Tx, row, func() error { return tx.insertHeld(ctx, claim, h, row, 0) })
 }
 
+// takeOverKey deletes a duplicate that waits behind the transaction's held message, and reports whether there was one.
+// That happens if the key could not be read when the message was held. Dropping the earlier of the two instead would
+// let the events between them overtake it.
+func (tx *Tx) takeOverKey(ctx context.Context) (bool, error) {
+	held := tx.claim.Held
+	if held.Entity == "" {
+		return false, nil
+	}
+	query := tx.store.db.Bind("DELETE FROM {held_messages}" + whereKey + " AND id > ? AND reason = ?")
+	err := requireRow(tx.ExecContext(ctx, query, append(tx.claim.args(), held.ID, string(Behind))...))
+	if errors.Is(err, ErrHeldChanged) {
+		return false, nil
+	}
+	if err == nil {
+		_, err = tx.ExecContext(ctx, tx.store.claims.renew, tx.tagged(tx.claim.args())...)
+	}
+	return err == nil, err
+}
+
 // MoveHeld puts a held message into another lane, or into none.
 func (s *Store) MoveHeld(ctx context.Context, h Held, lane string, position int64) error {
 	lane = sqldb.EncodeKey(lane)
 	if lane == h.Entity && position == h.Position || !s.canStore(ctx, lane) {
 		return nil
 	}
-	return s.db.Write(ctx, "UPDATE {held_messages} SET entity = ?, position = ? WHERE id = ?", lane, position, h.ID)
+	return s.db.Write(ctx, "UPDATE {held_messages} SET entity = ?, position = ?"+whereHeld, h.whereArgs(lane, position)...)
 }
 
 // HeldAtEnds returns the first message of a handler's first lane and the last of its last lane, if there are any.

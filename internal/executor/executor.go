@@ -215,25 +215,32 @@ func (e *Executor) committed(ctx context.Context, t *transaction) []Result {
 		results[i].Status = Duplicate
 	}
 	if t.duplicate {
-		// The handler may have run, if the reply to the commit was lost and nobody knows whose commit took place.
-		// Its outputs pass the middlewares, but only the relay can tell whether they are stored.
-		for _, step := range t.progress.steps {
-			for _, output := range step.outputs {
-				output.First = false
-				results[0].Outputs = append(results[0].Outputs, output)
-			}
-		}
 		if err := e.applyCorrection(ctx, t.jobs[0]); err != nil {
 			return []Result{{Status: Unavailable, Err: err}}
 		}
-		return results
+	} else {
+		for _, step := range t.progress.steps[:t.progress.done] {
+			results[step.index] = Result{Status: step.status, Outputs: step.outputs, Failure: step.failure}
+			e.logStep(step)
+			e.runHooks(ctx, step)
+		}
 	}
-	for _, step := range t.progress.steps[:t.progress.done] {
-		results[step.index] = Result{Status: step.status, Outputs: step.outputs, Failure: step.failure}
-		e.logStep(step)
-		e.runHooks(ctx, step)
+	for i := range results {
+		if results[i].Status == Duplicate {
+			results[i].Outputs = forRelay(t.jobs[i].unconfirmed)
+		}
 	}
 	return results
+}
+
+// forRelay returns outputs that pass the middlewares without being published. Nobody knows whose commit took place, so
+// only the relay can tell whether they are stored.
+func forRelay(outputs []outbox.Output) (queued []outbox.Output) {
+	for _, output := range outputs {
+		output.First = false
+		queued = append(queued, output)
+	}
+	return queued
 }
 
 // markUncertain notes the jobs whose effects are unknown because a handler ended the transaction.

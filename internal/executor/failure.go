@@ -192,6 +192,8 @@ func (t *transaction) failed(ctx context.Context, err error) Result {
 	case core.Raised(err, core.ErrTxEnded):
 		failure = newFailure(core.Unknown, err)
 		failure.keyRecorded = true
+	case core.Raised(err, core.ErrHeldChanged):
+		return Result{Status: Unavailable, Err: err}
 	case TimedOut(ctx) && called:
 		failure = TimeoutFailure(ctx)
 	case ctx.Err() != nil, t.jobs[0].Expired() && !called:

@@ -52,7 +52,9 @@ func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
 		return err
 	}
 
-	if snap.identity.key != "" && h.Failure.Reason != core.Conflict && !h.Failure.keyRecorded {
+	// Before the middlewares, different messages may seem to have one key, and only a fingerprint tells them apart.
+	isIdentified := snap.identity.key != "" && (h.Job != nil || snap.identity.fingerprint != nil)
+	if isIdentified && h.Failure.Reason != core.Conflict && !h.Failure.keyRecorded {
 		claim := core.Claim{Handler: e.Route.Handler, Key: snap.identity.key, Fingerprint: snap.identity.fingerprint}
 		err := e.Policy.Store.Hold(ctx, claim, row, h.RetryIn)
 		if !errors.Is(err, core.ErrConflict) && !errors.Is(err, core.ErrUnstorable) {
@@ -80,8 +82,11 @@ func (e *Executor) newRow(snap *snapshot, msg *message.Message, failure *Failure
 // updateHeld records what a retry has found out, and schedules the next one.
 func (e *Executor) updateHeld(ctx context.Context, h Hold) error {
 	row := *h.Input.Held
+	if h.Failure.Reason == core.Unknown { // It must be parked in any case, and a handler's commit has changed the row.
+		row.IfUnchanged = false
+	}
 	if h.Job != nil {
-		if err := e.updateIdentity(ctx, h); err != nil {
+		if err := e.updateIdentity(ctx, h, &row); err != nil {
 			return err
 		}
 	}
@@ -89,8 +94,8 @@ func (e *Executor) updateHeld(ctx context.Context, h Hold) error {
 	return e.Policy.Store.Postpone(ctx, row, time.Since(h.Started), h.RetryIn)
 }
 
-func (e *Executor) updateIdentity(ctx context.Context, h Hold) error {
-	store, row, reason := e.Policy.Store, h.Input.Held, h.Failure.Reason
+func (e *Executor) updateIdentity(ctx context.Context, h Hold, row *core.Held) error {
+	store, reason := e.Policy.Store, h.Failure.Reason
 	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
 	snap.record.Attempts = h.Attempts - (row.Attempts + 1)
 	lane, position := e.laneFor(&snap.identity, row.Message, h.Failure)

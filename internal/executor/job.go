@@ -23,6 +23,22 @@ type Input struct {
 
 	// uncertain is set if the message's handler may have written outside its transaction, and must not run again.
 	uncertain *Failure
+
+	// unconfirmed has the outputs of the last run that came as far as its commit. If the reply to that is lost, the
+	// message later looks like a duplicate.
+	unconfirmed []outbox.Output
+}
+
+// Detached returns a copy for an attempt that outlives its delivery. By then the delivery has counted as a failed
+// attempt at a held message, and so has changed its row.
+func (in *Input) Detached() *Input {
+	detached := &Input{Message: in.Message, record: in.record}
+	if in.Held != nil {
+		held := *in.Held
+		held.IfUnchanged = false
+		detached.Held = &held
+	}
+	return detached
 }
 
 // Job is one attempt at a message that has passed the Router's middlewares.

@@ -313,6 +313,7 @@ func (t *transaction) record(ctx context.Context, tx *core.Tx, steps []*step) er
 	}
 	for _, step := range steps { // Store has filled in their numbers.
 		step.outputs, outputs = outputs[:len(step.outputs)], outputs[len(step.outputs):]
+		step.job.unconfirmed = step.outputs
 	}
 	return nil
 }
