@@ -238,3 +238,15 @@ func TestOutputsOfAGroupPassMiddlewaresAfterALostCommitReply(t *testing.T) {
 		}
 	})
 }
+
+func TestCorrectedResendTakesEffectBeforeNewerVersions(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.handle(r.logged(), middleware.RejectStale(byOrder, byVersion))
+		corrected := event("a1", "order_id", "a", "version", "1")
+		r.publish("orders", event("a1", "order_id", "a"), corrected, corrected.Copy())
+		r.publish("orders", event("a2", "order_id", "a", "version", "2"))
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.wantOrder("a1 a2")
+	})
+}

@@ -225,7 +225,7 @@ func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
 func (s *Store) Drop(ctx context.Context, h Held) error {
 	return sqldb.Retry(ctx, claimTimeout, func() error {
 		return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
-			result, err := tx.ExecContext(ctx, s.claims.done, h.ID)
+			result, err := tx.ExecContext(ctx, s.db.Bind("DELETE FROM {held_messages}"+whereHeld), h.whereArgs()...)
 			if err != nil {
 				return err
 			}

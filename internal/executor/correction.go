@@ -10,10 +10,13 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // A message that cannot be identified, for lack of a version for example, is held under its key. If its producer
 // resends it with corrected metadata, the claim takes that for a duplicate. It replaces the stored message instead.
+
+const logCorrected = "Resent message replaces the unreadable one with its key"
 
 var (
 	errCorrected = errors.New("middleware: the message was resent in readable form, and is due")
@@ -23,23 +26,42 @@ var (
 // unreadOriginals returns the stored messages that have the key of one of the jobs and could not be identified.
 func (e *Executor) unreadOriginals(ctx context.Context, jobs []*Job) ([]core.Original, error) {
 	originals, err := e.Policy.Store.Originals(ctx, claimsOf(jobs))
-	return slices.DeleteFunc(originals, func(o core.Original) bool { return !HeldInput(&o.Held).record.Unread }), err
+	return slices.DeleteFunc(originals, func(o core.Original) bool {
+		// An older release changes the reason after a retry, but not the record.
+		return !HeldInput(&o.Held).record.Unread || o.Held.Reason == core.Unknown
+	}), err
 }
 
-// applyCorrection replaces the unreadable original of a duplicate, if it has one.
-func (e *Executor) applyCorrection(ctx context.Context, job *Job) error {
+// applyCorrection replaces the unreadable original of a duplicate, if it has one. It reports whether it has released the
+// key instead, so that the job must run again.
+func (e *Executor) applyCorrection(ctx context.Context, job *Job) (released bool, err error) {
 	if job.Held != nil {
-		return nil
+		return false, nil
 	}
 	originals, err := e.unreadOriginals(ctx, []*Job{job})
 	if err != nil || len(originals) == 0 {
-		return err
+		return false, err
 	}
 	original := originals[0]
 	// Without fingerprints, the correction may be in the payload.
 	if job.claim.Fingerprint != nil && !differs(job.Message, original.Held.Message) {
-		return nil
+		return false, nil
 	}
+	if original.Skipped || e.Policy.Extractors.Entity != nil {
+		return false, e.replaceOriginal(ctx, job, original)
+	}
+	// Nothing waits behind the original, so newer versions would make a stored correction stale before its retry.
+	// A crash from here on loses nothing, because the correction is not acked yet.
+	row := original.Held
+	row.Handler, row.Key, row.IfUnchanged = job.claim.Handler, sqldb.EncodeKey(job.claim.Key), true
+	if err := e.Policy.Store.Drop(ctx, row); err != nil {
+		return false, err
+	}
+	e.Logger.Info(logCorrected, e.Fields(job.Input, job))
+	return true, nil
+}
+
+func (e *Executor) replaceOriginal(ctx context.Context, job *Job, original core.Original) error {
 	failure := &Failure{Err: errCorrected, Reason: core.Failed}
 	if original.Skipped {
 		failure = &Failure{Err: errUnskipped, Reason: core.Permanent}
@@ -51,7 +73,7 @@ func (e *Executor) applyCorrection(ctx context.Context, job *Job) error {
 	if err := e.Policy.Store.ReplaceOriginal(ctx, job.claim, original, row); err != nil {
 		return err
 	}
-	e.Logger.Info("Resent message replaces the unreadable one with its key", e.Fields(job.Input, job))
+	e.Logger.Info(logCorrected, e.Fields(job.Input, job))
 	return nil
 }
 

@@ -137,6 +137,14 @@ func (e *Executor) Execute(ctx context.Context, jobs []*Job, stats *scheduler.St
 		stats.SetBased = e.setBased.Load()
 
 		switch {
+		case err == nil && t.duplicate:
+			released, err := e.applyCorrection(ctx, batch[0])
+			if err != nil {
+				return []Result{{Status: Unavailable, Err: err}}
+			}
+			if !released {
+				return e.committed(ctx, t)
+			}
 		case err == nil && t.completed() > 0:
 			stats.Handling += t.progress.took
 			return e.committed(ctx, t)
@@ -214,11 +222,7 @@ func (e *Executor) committed(ctx context.Context, t *transaction) []Result {
 	for i := range results {
 		results[i].Status = Duplicate
 	}
-	if t.duplicate {
-		if err := e.applyCorrection(ctx, t.jobs[0]); err != nil {
-			return []Result{{Status: Unavailable, Err: err}}
-		}
-	} else {
+	if !t.duplicate {
 		for _, step := range t.progress.steps[:t.progress.done] {
 			results[step.index] = Result{Status: step.status, Outputs: step.outputs, Failure: step.failure}
 			e.logStep(step)
