@@ -431,6 +431,13 @@ func TestGroupWhoseDeadlinePasses(t *testing.T) {
 // Behind a Timeout and a Throttle, deadlines passed in each group. So each message passed the Throttle several times.
 func TestGroupsPauseWhereDeadlinesPass(t *testing.T) {
 	t.Parallel()
+	for _, burst := range []int{2, 100} { // With 2, only the last message of the first group is late.
+		testDeadlinesInGroups(t, burst)
+	}
+}
+
+func testDeadlinesInGroups(t *testing.T, firstBurst int) {
+	t.Helper()
 	const events = 100
 	r := newRig(t, testdb.Create(t, testdb.SQLite))
 	var passes atomic.Int64
@@ -445,7 +452,8 @@ func TestGroupsPauseWhereDeadlinesPass(t *testing.T) {
 			return h(msg)
 		}
 	})
-	r.group(aheadtest.New(1), events, func(msg *message.Message) error {
+	broker := aheadtest.New(1)
+	r.group(broker, firstBurst, func(msg *message.Message) error {
 		for id, cancel := range deadlines.Range {
 			if id != msg.Metadata["event_id"] {
 				cancel.(context.CancelFunc)()
@@ -453,6 +461,10 @@ func TestGroupsPauseWhereDeadlinesPass(t *testing.T) {
 		}
 		return effect(msg)
 	})
+	for i := firstBurst; i < events; i++ {
+		broker.Add(0, event(string(rune('a'+i))))
+	}
+	broker.Wait()
 	r.onlyEffects(events)
 	if n := passes.Load(); n > events+8 { // the first group has 8
 		t.Errorf("%d events passed the middleware %d times", events, n)

@@ -125,7 +125,7 @@ func (e *Executor) Execute(ctx context.Context, jobs []*Job, stats *scheduler.St
 		if ctx.Err() != nil || batch[0].ctx.Err() != nil {
 			// A timeout middleware starts all deadlines of a batch at once, and a subscriber's timeout may have been
 			// used up by any of its jobs. Only running them alone tells.
-			stats.Contended = stats.Contended || len(jobs) > 1 && (ctx.Err() == nil || TimedOut(ctx))
+			stats.Contended = stats.Contended || ctx.Err() == nil || TimedOut(ctx)
 			return []Result{{Status: Interrupted}}
 		}
 		if len(batch) > 1 && e.lookups.Load() > 0 && !batch[0].lookedUp {
