@@ -559,13 +559,21 @@ func (d *deed) restore(ctx context.Context, r row) error {
 var outcomes = map[string]string{
 	"worked": "It is no longer held.",
 	"failed": "It has failed again.",
+	"paused": "Messages of a paused handler wait until it is resumed.",
 	"waits":  "No instance has retried it yet; held doctor may say why.",
 }
 
 // outcome waits a moment for what becomes of the message of a plan that has made it due. It says
-// nothing about several.
+// nothing about several, unless a handler is paused.
 func (p Plan) outcome(ctx context.Context, store *deduplicator.Store) string {
-	if len(p.Messages) != 1 || p.Action != Retry && p.Action != Restore {
+	if p.Action != Retry && p.Action != Restore {
+		return ""
+	}
+	paused, err := pauses(ctx, store)
+	if err == nil && slices.ContainsFunc(p.Messages, func(m Message) bool { return isPaused(paused, m.Handler) }) {
+		return "paused"
+	}
+	if len(p.Messages) != 1 {
 		return ""
 	}
 	m, gone := p.Messages[0], false

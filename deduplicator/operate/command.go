@@ -51,6 +51,7 @@ Tools
   held schema              print the migration SQL (--from STEP, --dialect, --prefix, --retention, --partitions)
 
 Select messages by ID or with --handler, --entity, --reason, --cause, --error TEXT, --before TIME, --skipped.
+An ID is the number in held list. --cause takes the field cause of held --json. TIME is UTC, as in '2026-12-17 15:04'.
 Commands other than the tools take --json. Those that change something take --dry-run, --yes and --as NAME.
 `
 

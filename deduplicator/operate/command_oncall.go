@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 // changeHandler is pause, resume and reset-breaker.
@@ -20,6 +22,15 @@ func (t *terminal) changeHandler(ctx context.Context, action Action) error {
 		}
 		if err != nil {
 			return err
+		}
+	}
+	if action == Resume && t.store.SchemaStep() >= core.ControlsStep {
+		paused, err := pauses(ctx, t.store)
+		if err != nil {
+			return err
+		}
+		if !isPaused(paused, t.Handler) {
+			return t.done(action, 0, 0, line(t.Handler)+" is not paused; nothing changed")
 		}
 	}
 	if !t.json {

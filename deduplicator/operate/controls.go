@@ -101,6 +101,20 @@ func pauses(ctx context.Context, store *deduplicator.Store) ([]pause, error) {
 		" FROM {handler_controls} WHERE paused ORDER BY consumer_name")
 }
 
+// note returns the note of the person's latest pause of the handler, if the audit log still has it.
+func (p pause) note(ctx context.Context, db *sqldb.Database) (string, error) {
+	notes, err := read(ctx, db, column[string], "SELECT note FROM {actions} WHERE action = ? AND selection = ? AND person = ?"+
+		" ORDER BY id DESC LIMIT 1", string(Pause), short(p.handler, 200), p.person)
+	if len(notes) == 0 {
+		return "", err
+	}
+	return notes[0], err
+}
+
+func isPaused(paused []pause, handler string) bool {
+	return slices.ContainsFunc(paused, func(p pause) bool { return p.handler == key(handler) })
+}
+
 // checkHandlerName refuses a handler that is neither running nor paused: a misspelled name would pause nothing.
 func checkHandlerName(ctx context.Context, store *deduplicator.Store, handler string) error {
 	instances, err := store.Instances(ctx)

@@ -50,6 +50,7 @@ var checks = []struct {
 	{"paused", checkPaused},
 	{"breaker", checkBreakers},
 	{"retries", checkRetries},
+	{"held", checkHeld},
 	{"warnings", checkWarnings},
 	{"topics", checkTopics},
 	{"arrival", checkArrival},

@@ -2,6 +2,7 @@ package operate
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -18,9 +19,15 @@ func checkPaused(ctx context.Context, c *checkup) ([]Finding, error) {
 	paused, err := pauses(ctx, c.store)
 	var found []Finding
 	for _, p := range paused {
+		says := fmt.Sprintf("%s was paused by %s at %s", p.handler, p.person, clock(p.since, c.now))
+		note, noteErr := p.note(ctx, c.Database)
+		err = errors.Join(err, noteErr)
+		if note != "" {
+			says += ": " + short(note, 200)
+		}
 		found = append(found, Finding{
 			Level:  Warning,
-			Says:   fmt.Sprintf("%s was paused by %s at %s", p.handler, p.person, clock(p.since, c.now)),
+			Says:   says,
 			Remedy: "its messages wait at the broker until: held resume --handler " + shellWord(p.handler),
 		})
 		for _, i := range c.instances {
@@ -71,6 +78,23 @@ func checkRetries(ctx context.Context, c *checkup) (found []Finding, _ error) {
 				Remedy: "fix the cause, then: held retry --reason failed --handler " + shellWord(cause.Handler),
 			})
 		}
+	}
+	return found, nil
+}
+
+// checkHeld finds messages whose reason is never retried automatically. They are notes, because scripts rely on
+// "held doctor --strict" passing while such messages are held.
+func checkHeld(_ context.Context, c *checkup) (found []Finding, _ error) {
+	for _, cause := range c.causes {
+		if cause.Reason.Retried() {
+			continue
+		}
+		found = append(found, Finding{
+			Level: Note,
+			Says: fmt.Sprintf("%s has %s held as %s, waiting for an operator",
+				cause.Handler, upTo(countLimit, cause.Held).Of("message"), cause.Reason),
+			Remedy: fmt.Sprintf("see: held list --reason %s --handler %s", cause.Reason, shellWord(cause.Handler)),
+		})
 	}
 	return found, nil
 }

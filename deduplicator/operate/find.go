@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -33,6 +35,8 @@ const (
 // Find returns the state of a deduplication key in every handler that has recorded it, sorted by handler. If none has,
 // it returns up to 100 held and 100 skipped messages with that UUID. No match means that the message has not been
 // processed, or that [deduplicator.Retention] has deleted its key.
+//
+// Messages that are held or skipped as a [deduplicator.Conflict] with the key are further matches.
 func Find(ctx context.Context, store *deduplicator.Store, keyOrUUID string) ([]Match, error) {
 	if keyOrUUID == "" {
 		return nil, nil
@@ -52,13 +56,35 @@ func Find(ctx context.Context, store *deduplicator.Store, keyOrUUID string) ([]M
 		if len(stored) == 0 {
 			stored = []Match{m}
 		}
-		all = append(all, stored...)
+		conflicts, err := findConflicts(ctx, db, m, keyOrUUID)
+		if err != nil {
+			return nil, err
+		}
+		all = slices.Concat(all, stored, conflicts)
 	}
 	if len(all) == 0 { // UUIDs have no index.
 		all, err = findStored(ctx, db, "uuid = ? OR message_key = ?", text.Cut(keyOrUUID), key(keyOrUUID))
 	}
 	slices.SortFunc(all, func(a, b Match) int { return cmp.Or(cmp.Compare(a.Handler, b.Handler), cmp.Compare(a.ID, b.ID)) })
 	return all, err
+}
+
+// findConflicts finds the messages that reuse a recorded key. They are stored under a surrogate key, and only their
+// error quotes the real one, or the start of a long one.
+func findConflicts(ctx context.Context, db *sqldb.Database, recorded Match, rawKey string) ([]Match, error) {
+	const quotedBytes = 100
+	quoted := strconv.Quote(rawKey)
+	if len(rawKey) > quotedBytes {
+		quoted = strings.TrimSuffix(strconv.Quote(rawKey[:quotedBytes]), `"`)
+	}
+	// Unlike LIKE, REPLACE is case-sensitive on every database.
+	const where = "consumer_name = ? AND reason = '" + string(deduplicator.Conflict) + "' AND REPLACE(error, ?, '') <> error"
+	found, err := findStored(ctx, db, where, recorded.Handler, " with key "+quoted)
+	found = slices.DeleteFunc(found, func(m Match) bool { return m.Key == recorded.Key }) // Find has these already.
+	for i := range found {
+		found[i].Key = recorded.Key
+	}
+	return found, err
 }
 
 // findStored reads held and skipped messages in one statement, so that it misses none that moves between the two.
@@ -82,7 +108,8 @@ func scanMatch(scan scanFunc) (m Match, err error) {
 // What the console and the command say about a search.
 const (
 	unknownKey = "No handler has recorded this key, and no held or skipped message has it as its UUID or entity. " +
-		"The message has not been processed, or Retention has deleted its key. Keys are compared byte for byte."
+		"If it is a key, its message has not been processed, or Retention has deleted it. Keys are compared byte for byte. " +
+		"Processed messages are not found by UUID, and by entity only with middleware.Trail."
 	processedKey = "Processed means that the key is recorded, so duplicates are ignored. " +
 		"That includes stale events and erased messages."
 )
