@@ -51,9 +51,10 @@ type Config struct {
 	// PublishTimeout is how long Publish waits for the broker's confirmation. 30s if 0.
 	PublishTimeout time.Duration
 
-	// HandlerTimeout is how long the handler of a message may run. Then the message's context
-	// ends, the log says so, and the message is delivered again. 5m if 0. Before RabbitMQ 4.3 it must be
-	// shorter than the broker's consumer_timeout, which is 30m by default.
+	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
+	// rolls it back and holds it. It is redelivered instead if it only waited, or without that plugin.
+	// The default is 5 minutes.
+	// Before RabbitMQ 4.3 it must be shorter than the broker's consumer_timeout, which is 30m by default.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends or a

@@ -39,7 +39,9 @@ type Config struct {
 	// PublishTimeout limits the wait for the broker's confirmation. The default is 30 seconds.
 	PublishTimeout time.Duration
 
-	// HandlerTimeout limits the handling of one message, which is then redelivered. The default is 5 minutes.
+	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
+	// rolls it back and holds it. It is redelivered instead if it only waited, or without that plugin.
+	// The default is 5 minutes.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout limits the wait for running handlers at shutdown or in a rebalance. The default is 30 seconds.

@@ -46,8 +46,9 @@ type Config struct {
 	// PublishTimeout bounds one Publish. 30s if 0.
 	PublishTimeout time.Duration
 
-	// HandlerTimeout is how long the handler of a message may run. Then the message's
-	// context ends, the log says so, and the message is delivered again. 5m if 0.
+	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
+	// rolls it back and holds it. It is redelivered instead if it only waited, or without that plugin.
+	// The default is 5 minutes.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends.
