@@ -43,7 +43,7 @@ func TestInterruptedNoteIsCleared(t *testing.T) {
 	plain := testdb.Open(t, testdb.SQLite)
 	ctx, cancel := context.WithCancel(t.Context())
 	db := testdb.Hook(t, plain, func(_ context.Context, e sqlhook.Event) error {
-		if strings.HasPrefix(e.Query, "SELECT attempts") {
+		if strings.HasPrefix(e.Query, "SELECT COALESCE(MAX(attempts)") {
 			cancel()
 			return context.Canceled
 		}
