@@ -123,7 +123,7 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 	hasReady := false
 	for _, source := range s.live {
 		if len(source.ready) == 0 {
-			if source.size == len(source.incoming) && source.lookAhead == 0 {
+			if source.graphIsEmpty() && source.lookAhead == 0 {
 				return s.startIdentify(source)
 			}
 			if toIdentify == nil {

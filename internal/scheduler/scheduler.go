@@ -103,9 +103,14 @@ func (s *Scheduler[T]) Identified(task *Task[T], entities []string) {
 			task.keys = append(task.keys, orderKey{kind: i + 1, value: entity})
 		}
 	}
+	source := task.source
+	wasIdle := source.graphIsEmpty()
 	task.state = identified
-	task.source.admit()
-	s.list(task.source)
+	source.admit()
+	if wasIdle && len(source.ready) > 0 { // It has waited for its turn already, to be identified.
+		s.live, source.listed = slices.Insert(without(s.live, source), 0, source), true
+	}
+	s.list(source)
 }
 
 // Report gives the outcome of a task. The tasks of a batch are reported in order, and those after one that is not

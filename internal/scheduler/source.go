@@ -58,14 +58,15 @@ type orderKey struct {
 // Len returns the number of tasks that have no verdict yet.
 func (q *Source[T]) Len() int { return q.size }
 
+func (q *Source[T]) graphIsEmpty() bool { return q.size == len(q.incoming) }
+
 // admit moves tasks into the ordering graph, strictly in order of arrival. A task without keys could belong to any
 // entity, so tasks with and without keys are never in the graph together.
 func (q *Source[T]) admit() {
 	for len(q.incoming) > 0 {
 		task := q.incoming[0]
 		keyless := len(task.keys) == 0
-		graphIsEmpty := q.size == len(q.incoming)
-		if task.state != identified || !graphIsEmpty && keyless != q.keyless {
+		if task.state != identified || !q.graphIsEmpty() && keyless != q.keyless {
 			return
 		}
 		q.incoming = dropFirst(q.incoming)
