@@ -425,7 +425,7 @@ func TestPoolsAreRefusedB91(t *testing.T) {
 func TestAsManyHandlersAsConnectionsB91(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-		k := newKit(t, database, ledger.Lease)
+		k := newKit(t, database, ledger.Lease, deduplicator.MaxTransactions(testdb.PoolSize))
 		k.db.SetMaxOpenConns(1)
 		var inside, all sync.WaitGroup
 		inside.Add(testdb.PoolSize)
