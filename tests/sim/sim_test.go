@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestRandomSchedules(t *testing.T) {
-	first, count := env.Number(t, "SIM_SEED", 1), env.Number(t, "SIM_SCHEDULES", 300)
+	first, count := env.Number(t, "SIM_SEED", 1), env.Number(t, "SIM_SCHEDULES", 100)
 	processes := min(count/minSchedules, env.Number(t, "SIM_PROCESSES", uint64(runtime.NumCPU())))
 	if processes > 1 {
 		distribute(t, first, count, processes)

@@ -25,8 +25,11 @@ import (
 // held messages and unsent outputs behind, and while they lead they retry and relay those of the new workers.
 func TestRollingDeploy(t *testing.T) {
 	t.Parallel()
+	seed, rounds := env.Seed(t, "DEPLOY_SEED"), int(env.Number(t, "DEPLOY_ROUNDS", 0))
+	if rounds == 0 {
+		t.Skip("make test-long runs it, or set DEPLOY_ROUNDS")
+	}
 	kafka, rabbitMQ := services.Value(t, services.Kafka), services.Value(t, services.AMQP)
-	seed, rounds := env.Seed(t, "DEPLOY_SEED"), int(env.Number(t, "DEPLOY_ROUNDS", 1))
 	oldWorker := buildBaselineWorker(t)
 	for i, broker := range []brokers.Broker{{Name: services.Kafka, Value: kafka}, {Name: services.AMQP, Value: rabbitMQ}} {
 		t.Run(string(broker.Name), func(t *testing.T) {

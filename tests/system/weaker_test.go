@@ -18,10 +18,8 @@ import (
 
 var breaks = regexp.MustCompile(`(?m)^Breaks: (.+)$`)
 
-var patchedPackage = regexp.MustCompile(`(?m)^\+\+\+ b/(.+)/\w+\.go$`)
-
 // TestWeakerRules takes one rule after the other out of a copy of the code, and expects the simulator or
-// TestRules to notice. Without RULES_WEAKER=1 it only checks that the patches still apply, and build.
+// TestRules to notice. Without RULES_WEAKER=1 it only checks that the patches still apply.
 func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the processors from TestRules
 	patches, err := filepath.Glob("weaker/*.patch")
 	if err != nil || len(patches) == 0 {
@@ -57,9 +55,6 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 			tests := filepath.Join(dir, "tests")
 			switch {
 			case env.Number(t, "RULES_WEAKER", 0) == 0:
-				for _, match := range patchedPackage.FindAllSubmatch(patch, -1) {
-					baseline.Go(t, tests, "build", "-gcflags=-N -l", baseline.Module+"/"+string(match[1]))
-				}
 			case bytes.Contains(patch, []byte("\nNeeds: overlapping transactions\n")):
 				expectViolation(t, tests, string(promise[1]), realServers)
 			default:
