@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"runtime"
 	"slices"
 	"sync"
@@ -143,6 +144,13 @@ var errHeldFirst = middleware.Permanent(errors.New("held first"))
 func runContract(r *rig, p path) {
 	retention := deduplicator.Retention(time.Hour, deduplicator.TimeFromMetadata("at"))
 	r.store = must(deduplicator.Open(r.Context(), r.db, retention))(r)
+	// Each handler polls the database, so only a few run at a time.
+	for names := range slices.Chunk(slices.Sorted(maps.Keys(scenarios())), 4) {
+		runScenarios(r, p, names)
+	}
+}
+
+func runScenarios(r *rig, p path, names []string) {
 	version := func(msg *message.Message) (int64, error) {
 		if msg.Metadata.Get("version") == "json" {
 			_, err := deduplicator.FromJSON("missing")(msg)
@@ -156,12 +164,12 @@ func runContract(r *rig, p path) {
 		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Hour}),
 	}, p.options...)...))
 	var runs []*contractRun
-	for name, s := range scenarios() {
-		run := &contractRun{name: name, scenario: s, path: p, broker: aheadtest.New(1)}
+	for _, name := range names {
+		run := &contractRun{name: name, scenario: scenarios()[name], path: p, broker: aheadtest.New(1)}
 		r.router.AddHandler(name, "orders", run.broker, "out", &run.out, run.handler()).AddMiddleware(run.middleware)
 		runs = append(runs, run)
 	}
-	r.run(r.router)
+	defer r.run(r.router)()
 	var publishing sync.WaitGroup
 	for _, run := range runs {
 		publishing.Go(run.publish)

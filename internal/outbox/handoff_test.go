@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -57,7 +58,9 @@ func (r *handoffRig) commit(messages ...string) []*outbox.Handoff {
 		outputs = append(outputs, outbox.Output{Entity: id[:1], Topic: "out", Message: message.NewMessage(id, []byte(id))})
 	}
 	ctx := r.t.Context()
-	noError(r.t, sqldb.InTx(ctx, r.db, nil, func(tx *sql.Tx) error { return r.outbox.Store(ctx, tx, outputs) }))
+	noError(r.t, sqldb.Retry(ctx, time.Minute, func() error { // On SQLite the outbox's own writes can get in the way.
+		return sqldb.InTx(ctx, r.db, nil, func(tx *sql.Tx) error { return r.outbox.Store(ctx, tx, outputs) })
+	}))
 	perMessage := make([][]outbox.Output, len(messages))
 	for i, ids := range messages {
 		n := len(strings.Fields(ids))
