@@ -21,7 +21,7 @@ type outboxConfig struct {
 	name   string
 	logger watermill.LoggerAdapter
 
-	propagators []outbox.Propagator
+	propagators *[]outbox.Propagator // A pointer keeps the type comparable, as it was released.
 }
 
 // OutboxName names an outbox, instead of "outbox". Two publishers are two outboxes, and so
@@ -46,21 +46,21 @@ func OutboxContext(
 	restore func(ctx context.Context, metadata message.Metadata) context.Context,
 ) OutboxOption {
 	return func(c *outboxConfig) {
-		c.propagators = append(c.propagators, outbox.Propagator{Save: save, Restore: restore})
+		*c.propagators = append(*c.propagators, outbox.Propagator{Save: save, Restore: restore})
 	}
 }
 
 // NewOutbox returns an outbox that sends through publisher. Run it in each instance, with
 // [Outbox.Plugin] or [Outbox.Run]: one at a time sends.
 func NewOutbox(store *Store, publisher message.Publisher, opts ...OutboxOption) *Outbox {
-	c := outboxConfig{name: "outbox"}
+	c := outboxConfig{name: "outbox", propagators: new([]outbox.Propagator)}
 	for _, opt := range opts {
 		if opt != nil {
 			opt(&c)
 		}
 	}
 	o := outbox.New(store, c.name, publisher, c.logger)
-	for _, p := range c.propagators {
+	for _, p := range *c.propagators {
 		o.KeepContext(p)
 	}
 	return &Outbox{o}

@@ -1,6 +1,10 @@
 package middleware
 
-import "github.com/watermillidempotent/watermill-idempotent/internal/executor"
+import (
+	"fmt"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+)
 
 // Permanent marks err as one that a retry cannot fix, such as a payload that cannot be decoded. The message is held
 // at once and waits for an operator. Handlers and middlewares can return it. Permanent(nil) is nil.
@@ -20,6 +24,21 @@ func (e *permanentError) Unwrap() error { return e.err }
 // their own, as package ledger does.
 func (e *permanentError) Permanent() bool { return true }
 
-// PanicError is a panic of a handler, a middleware or an option's function. Its field Value is what was passed to
-// panic, and Stack is as [runtime/debug.Stack] returns it. Unwrap returns Value if that is an error.
-type PanicError = executor.PanicError
+// PanicError is a panic of a handler, a middleware or an option's function.
+type PanicError struct {
+	Value any
+	Stack []byte // as runtime/debug.Stack returns it
+}
+
+func newPanic(value any, stack []byte) executor.Panic { return &PanicError{Value: value, Stack: stack} }
+
+func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
+
+// Unwrap returns the panic's value if it is an error.
+func (e *PanicError) Unwrap() error {
+	err, _ := e.Value.(error)
+	return err
+}
+
+// PanicStack returns Stack, for packages that do not import this one.
+func (e *PanicError) PanicStack() []byte { return e.Stack }

@@ -17,8 +17,8 @@ func members(k *kit) {
 		return member
 	}
 	one, two := join(k.store), join(k.store)
-	k.eventually("one of two instances to lead", func() bool { return one.Leads() != two.Leads() })
-	if two.Leads() {
+	k.eventually("one of two instances to lead", func() bool { return one.IsLeader() != two.IsLeader() })
+	if two.IsLeader() {
 		one, two = two, one
 	}
 	other, err := deduplicator.Open(k.Context(), k.db.DB, append(k.opts, deduplicator.Prefix(k.db.Prefix), deduplicator.Service("another service"))...)
@@ -29,7 +29,7 @@ func members(k *kit) {
 		k.Errorf("another service joins: error %v, want %v", err, deduplicator.ErrHandlerTaken)
 	}
 	one.Leave()
-	k.eventually("the other instance to lead", two.Leads)
+	k.eventually("the other instance to lead", two.IsLeader)
 	two.Leave()
 	join(other).Leave()
 }
@@ -42,7 +42,10 @@ func suspects(k *kit) {
 				k.Error(err)
 			}
 		}
-		if times, err := k.store.Suspect(k.Context(), claim); times != want || err != nil {
+		if err := k.store.MarkSuspect(k.Context(), claim); err != nil {
+			k.Error(err)
+		}
+		if times, err := k.store.Crashes(k.Context(), claim); times != want || err != nil {
 			k.Errorf("suspected %d times, want %d; error %v", times, want, err)
 		}
 	}

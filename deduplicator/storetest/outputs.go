@@ -49,7 +49,7 @@ func outputs(k *kit) {
 	outbox := outbox.New(k.store, k.handler, publisher, nil)
 	store := func(result error, outputs ...core.Output) work {
 		return func(ctx context.Context, tx *core.Tx) error {
-			if err := tx.Store(ctx, outbox, outputs); err != nil {
+			if err := outbox.Store(ctx, tx.Tx, outputs); err != nil {
 				return err
 			}
 			return result

@@ -39,7 +39,7 @@ func outermost(next message.HandlerFunc) message.HandlerFunc {
 				carrier.Nack()
 			}
 		}()
-		defer executor.Recover(&err)
+		defer p.consumer.executor.Recover(&err)
 
 		msg := message.NewMessage(carrier.UUID, carrier.Payload)
 		msg.Metadata = carrier.Metadata

@@ -29,7 +29,6 @@ var (
 	noError = testdb.NoError
 	exec    = testdb.Exec
 	count   = testdb.Count
-	await   = testdb.Await
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

@@ -44,6 +44,9 @@ type Policy struct {
 	// NoSetBased gives a set-based handler one message per call, because middlewares must surround each.
 	NoSetBased bool
 
+	// NewPanic makes the error for a recovered panic. Its type is part of the public API.
+	NewPanic func(value any, stack []byte) Panic
+
 	// SlowAfter is when a handler that has not returned is reported.
 	SlowAfter time.Duration
 

@@ -216,11 +216,11 @@ func (t *transaction) failed(ctx context.Context, err error) Result {
 
 // description is what is stored of a failure: its text, and the innermost frames of a panic.
 func (f *Failure) description() string {
-	panicked, ok := errors.AsType[*PanicError](f.Err)
+	panicked, ok := errors.AsType[Panic](f.Err)
 	if !ok {
 		return f.Err.Error()
 	}
-	_, frames, _ := strings.Cut(string(panicked.Stack), "\npanic(")
+	_, frames, _ := strings.Cut(string(panicked.PanicStack()), "\npanic(")
 	lines := strings.Split(frames, "\n")
 	return f.Err.Error() + "\n\n" + strings.Join(lines[min(2, len(lines)):min(8, len(lines))], "\n")
 }

@@ -13,7 +13,7 @@ var errNacked = errors.New("middleware: the handler has nacked the message")
 
 // callHandler is the one place that calls the user's handler. It gets a private copy of the message.
 func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err error) {
-	defer Recover(&err)
+	defer e.Recover(&err)
 	job := step.job
 	ctx := step.scope.Context(tx.Context(job.ctx, &job.claim))
 	set.current = step

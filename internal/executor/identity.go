@@ -51,10 +51,10 @@ const fingerprintSize = 4
 func (e *Executor) extract(msg *message.Message, id *identity, withTime bool) {
 	extractors := &e.Policy.Extractors
 	if id.key == "" {
-		id.key = id.readName(extractors.Key, msg, core.NoKey, deduplicator.ErrNoKey)
+		id.key = e.readName(id, extractors.Key, msg, core.NoKey, deduplicator.ErrNoKey)
 	}
 	if extractors.Fingerprint != nil {
-		content, err := call(func(msg *message.Message) ([]byte, error) { return extractors.Fingerprint(msg), nil }, msg)
+		content, err := call(e, func(msg *message.Message) ([]byte, error) { return extractors.Fingerprint(msg), nil }, msg)
 		if err == nil {
 			sum := sha256.Sum256(content)
 			id.fingerprint = sum[:fingerprintSize]
@@ -62,34 +62,34 @@ func (e *Executor) extract(msg *message.Message, id *identity, withTime bool) {
 		id.fail(core.Failed, err)
 	}
 	if extractors.Entity != nil && id.entity == "" {
-		id.entity = id.readName(extractors.Entity, msg, core.NoEntity, ordering.ErrNoEntity)
+		id.entity = e.readName(id, extractors.Entity, msg, core.NoEntity, ordering.ErrNoEntity)
 	}
 	if withTime && id.published.IsZero() {
 		var err error
-		id.published, err = call(e.Policy.Store.PublishedAt, msg)
+		id.published, err = call(e, e.Policy.Store.PublishedAt, msg)
 		id.fail(reasonIf(err, core.ErrTooOld, core.TooOld), err)
 	}
 	if extractors.Position != nil && id.position == nil {
-		id.position = id.readNumber(extractors.Position, msg)
+		id.position = e.readNumber(id, extractors.Position, msg)
 	}
 	if extractors.VersionedEntity != nil && id.versionedEntity == "" {
-		id.versionedEntity = id.readName(extractors.VersionedEntity, msg, core.NoEntity, ordering.ErrNoEntity)
+		id.versionedEntity = e.readName(id, extractors.VersionedEntity, msg, core.NoEntity, ordering.ErrNoEntity)
 	}
 	if extractors.Version != nil && id.version == nil {
-		id.version = id.readNumber(extractors.Version, msg)
+		id.version = e.readNumber(id, extractors.Version, msg)
 	}
 }
 
-func (id *identity) readName(
-	extractor func(*message.Message) (string, error), msg *message.Message, reason core.Reason, missing error,
+func (e *Executor) readName(
+	id *identity, extractor func(*message.Message) (string, error), msg *message.Message, reason core.Reason, missing error,
 ) string {
-	name, err := call(extractor, msg)
+	name, err := call(e, extractor, msg)
 	switch {
 	case err == nil && name != "":
 		return name
 	case err == nil:
 		id.fail(reason, fmt.Errorf("%w: it is empty", missing))
-	case wraps[*PanicError](err):
+	case wraps[Panic](err):
 		id.fail(core.Failed, err)
 	case errors.Is(err, missing):
 		id.fail(reason, err)
@@ -99,8 +99,8 @@ func (id *identity) readName(
 	return ""
 }
 
-func (id *identity) readNumber(extractor ordering.VersionFunc, msg *message.Message) *int64 {
-	number, err := call(extractor, msg)
+func (e *Executor) readNumber(id *identity, extractor ordering.VersionFunc, msg *message.Message) *int64 {
+	number, err := call(e, extractor, msg)
 	if err != nil {
 		id.fail(reasonIf(err, ordering.ErrInvalidVersion, core.Permanent), err)
 		return nil

@@ -76,7 +76,7 @@ func (e *Executor) NewJob(ctx context.Context, input *Input, msg *message.Messag
 		CheckAge:    input.Held != nil && input.mayBeTooOld(),
 	}
 	if input.hasStoredKey() && input.Message.Metadata[envelope.HeldKey] == "" {
-		key, err := call(e.Policy.Extractors.Key, msg)
+		key, err := call(e, e.Policy.Extractors.Key, msg)
 		if err == nil && key != job.claim.Key {
 			job.newKey = key
 		}

@@ -70,7 +70,7 @@ func (e *Executor) flush(ctx context.Context, tx *core.Tx, set *collector) (culp
 	first := set.steps[0]
 	observed := envelope.ForHandler(first.job.msg)
 	observed.SetContext(first.scope.Context(tx.Context(first.job.ctx, nil)))
-	_, err = call(e.Observe(e.watchTx(func(msg *message.Message) ([]*message.Message, error) {
+	_, err = call(e, e.Observe(e.watchTx(func(msg *message.Message) ([]*message.Message, error) {
 		return nil, (*set.handler)(msg.Context(), slices.Clone(set.messages))
 	})), observed)
 

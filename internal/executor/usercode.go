@@ -12,22 +12,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// PanicError is middleware.PanicError.
-type PanicError struct {
-	Value any
-	Stack []byte // as runtime/debug.Stack returns it
+// Panic is a middleware.PanicError.
+type Panic interface {
+	error
+	PanicStack() []byte
 }
-
-func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
-
-// Unwrap returns the panic's value if it is an error.
-func (e *PanicError) Unwrap() error {
-	err, _ := e.Value.(error)
-	return err
-}
-
-// ErrorType is the name by which OpenTelemetry reports the error.
-func (e *PanicError) ErrorType() string { return "*middleware.PanicError" }
 
 // ErrGoexit stands for user code that called runtime.Goexit.
 var ErrGoexit = errors.New("middleware: the handler has ended its goroutine")
@@ -36,9 +25,9 @@ var errAbandoned = errors.New("middleware: the handler ignores that its context 
 
 // Recover turns a panic into an error, and replaces an error whose methods panic, such as a nil pointer in an error
 // interface. Defer it directly in every function that calls user code.
-func Recover(err *error) {
+func (e *Executor) Recover(err *error) {
 	if value := recover(); value != nil {
-		*err = &PanicError{Value: value, Stack: debug.Stack()}
+		*err = e.Policy.NewPanic(value, debug.Stack())
 	}
 	if *err != nil {
 		*err = usable(*err)
@@ -57,8 +46,8 @@ func usable(err error) (checked error) {
 	return err
 }
 
-func call[T any](userFunc func(*message.Message) (T, error), msg *message.Message) (_ T, err error) {
-	defer Recover(&err)
+func call[T any](e *Executor, userFunc func(*message.Message) (T, error), msg *message.Message) (_ T, err error) {
+	defer e.Recover(&err)
 	return userFunc(msg)
 }
 
@@ -69,7 +58,7 @@ func (e *Executor) supervise(ctx context.Context, run func() error) error {
 	go func() {
 		err := ErrGoexit
 		defer func() { done <- err }()
-		defer Recover(&err)
+		defer e.Recover(&err)
 		sqldb.GrowStack()
 		err = run()
 	}()

@@ -24,7 +24,7 @@ const usage = `usage: go run ./tests/services COMMAND
   matrix [-jobs N] [ROW...]   test all supported versions, or those whose names begin with ROW
 
 NAME is postgres, mariadb, amqp, kafka, redis (these five by default), amqp4, mysql, prometheus or chromium.
-SQL databases and RabbitMQ take a version, as in postgres@14, mysql@8.0 or amqp4@4.3.`
+SQL databases and RabbitMQ take a version: postgres@14, mysql@8.0, amqp4@4.3`
 
 func main() {
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
