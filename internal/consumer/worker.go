@@ -57,6 +57,7 @@ type worker struct {
 func runBatch(c *consumer, b *batch, reports chan<- report) {
 	sqldb.GrowStack()
 	w := &worker{consumer: c, executor: c.executor, reports: reports, report: report{batch: b}}
+	w.report.items = make([]reportItem, 0, len(b.Tasks))
 	w.pending = make([]*delivery, len(b.Tasks))
 	for i, t := range b.Tasks {
 		w.pending[i] = t.Payload

@@ -42,6 +42,8 @@ type DueScanner struct {
 	trailing dueCursor // reads each row again after commitLag, because rows do not commit in the order of due_at
 	sweep    dueCursor // cycles through all due rows, a page per poll, for changes that nothing else reveals
 
+	hasBacklog bool // The last poll did not see all due rows at once.
+
 	// watched has a row of each queue that the cursors have passed and that may still be runnable: it was returned,
 	// was busy, or did not fit.
 	watched []dueRow
@@ -116,6 +118,7 @@ func (p *duePoll) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	s.hasBacklog = !atEnd
 	if atEnd { // The usual case: few rows are due, and this poll has seen them all.
 		s.leading, s.trailing, s.sweep, s.watched = dueCursor{}, dueCursor{}, dueCursor{}, nil
 		return nil
@@ -139,7 +142,7 @@ func (p *duePoll) run(ctx context.Context) error {
 
 // scan visits pages of rows that have been due for lag, until the poll is full, the rows end or more reports false.
 func (p *duePoll) scan(ctx context.Context, at *dueCursor, lag time.Duration, more func() bool) (atEnd bool, err error) {
-	for size := minDuePage; !p.full(); size = min(2*size, maxDuePage) {
+	for size := min(max(minDuePage, 2*p.limit), maxDuePage); !p.full(); size = min(2*size, maxDuePage) {
 		page, err := p.scanner.page(ctx, at, lag, size)
 		if err != nil {
 			return false, err
@@ -255,15 +258,29 @@ func (s *DueScanner) page(ctx context.Context, at *dueCursor, lag time.Duration,
 		}
 	}
 	query := "SELECT id, entity, " + d.Epoch("due_at") + " FROM (" + source + ") AS due ORDER BY due_at, id"
-	rows, err := db.QueryContext(ctx, db.Bind(query), args...)
 	var page []dueRow
 	last := *at
-	err = sqldb.EachRow(rows, err, func() error {
-		var entity string
-		err := rows.Scan(&last.id, &entity, &last.dueAt)
-		page = append(page, dueRow{id: last.id, entity: entity})
-		return err
-	})
+	read := func(rows *sql.Rows, err error) error {
+		return sqldb.EachRow(rows, err, func() error {
+			var entity string
+			err := rows.Scan(&last.id, &entity, &last.dueAt)
+			page = append(page, dueRow{id: last.id, entity: entity})
+			return err
+		})
+	}
+	var err error
+	if d == sqldb.PostgreSQL && (s.hasBacklog || *at != dueCursor{}) {
+		// A backlog appears faster than its statistics, and without them PostgreSQL sorts all of it for each page.
+		// The comment keeps this statement from sharing a cached plan with the other one.
+		err = sqldb.InTx(ctx, db.DB, nil, func(tx *sql.Tx) error {
+			if _, err := tx.ExecContext(ctx, "SET LOCAL enable_sort = off"); err != nil {
+				return err
+			}
+			return read(tx.QueryContext(ctx, db.Bind(query+" /* by index */"), args...))
+		})
+	} else {
+		err = read(db.QueryContext(ctx, db.Bind(query), args...))
+	}
 	if err != nil {
 		return nil, err
 	}
