@@ -201,6 +201,19 @@ func TestOnlyTheFrontOfAShardIsSuspect(t *testing.T) {
 	})
 }
 
+func TestAShardOwnedSinceBeforeTheCrashIsNotSuspect(t *testing.T) {
+	t.Parallel()
+	d := newDriver(defaults())
+	d.add(&source{ShardID: 1}, 100)
+	d.drain(always(processed))
+	d.SetRecentCrash(true)
+	d.add(&source{ShardID: 1}, 1)
+	d.add(&source{ShardID: 2}, 1)
+	if batches := d.start(); batches[0].Suspect || !batches[1].Suspect {
+		t.Errorf("the old shard is suspect: %t, the new one: %t", batches[0].Suspect, batches[1].Suspect)
+	}
+}
+
 func TestHalfOfManyShardsRunAGroupUntilTheseStall(t *testing.T) {
 	t.Parallel()
 	config := defaults()
