@@ -30,6 +30,7 @@ type loop struct {
 	consumer  *consumer
 	scheduler *scheduler.Scheduler[*delivery]
 	held      *heldSource
+	workers   *workerPool
 
 	shards    map[*prefetch.Shard]*source // Those with messages.
 	unordered map[*delivery]bool
@@ -72,6 +73,7 @@ func newLoop(ctx context.Context, c *consumer, controls core.Controls) *loop {
 		timer:          time.NewTimer(0),
 	}
 	l.held = newHeldSource(ctx, c, l.scheduler)
+	l.workers = newWorkerPool(func(b *batch) { runBatch(c, b, l.reports) })
 	l.applyControls(controls)
 	return l
 }
@@ -80,6 +82,7 @@ func newLoop(ctx context.Context, c *consumer, controls core.Controls) *loop {
 func (l *loop) run(incoming <-chan *message.Message) {
 	defer l.timer.Stop()
 	defer l.held.close()
+	defer l.workers.close()
 	closing := l.consumer.closing
 	for incoming != nil || l.scheduler.Running() > 0 {
 		select {
@@ -122,7 +125,7 @@ func (l *loop) advance(now time.Time) {
 		for _, t := range next.Tasks {
 			t.Payload.parkedUntil = time.Time{}
 		}
-		go runBatch(l.consumer, next, l.reports)
+		l.workers.start(next)
 	}
 	l.dismissParked(now)
 	l.publishBreaker()

@@ -10,7 +10,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -55,7 +54,6 @@ type worker struct {
 }
 
 func runBatch(c *consumer, b *batch, reports chan<- report) {
-	sqldb.GrowStack()
 	w := &worker{consumer: c, executor: c.executor, reports: reports, report: report{batch: b}}
 	w.report.items = make([]reportItem, 0, len(b.Tasks))
 	w.pending = make([]*delivery, len(b.Tasks))
