@@ -115,7 +115,7 @@ func (l *loop) run(incoming <-chan *message.Message) {
 func (l *loop) advance(now time.Time) {
 	l.checkReleases(now)
 	l.settle()
-	l.scheduler.SetRecentCrash(l.consumer.executor.Member.RecentCrash())
+	l.scheduler.SetRecentCrash(now, l.consumer.executor.Member.RecentCrash())
 	for {
 		next, wakeAt := l.scheduler.Next(now)
 		if next == nil {
@@ -153,6 +153,9 @@ func (l *loop) receive(msg *message.Message) {
 	}
 	if l.shards[d.shard] == nil {
 		l.shards[d.shard] = &source{Origin: scheduler.Shard, ShardID: d.shard.ID()}
+		if published, err := time.Parse(time.RFC3339Nano, msg.Metadata[envelope.PublishedAt]); err == nil {
+			l.scheduler.NoteFront(time.Now(), l.shards[d.shard], published)
+		}
 	}
 	d.source = l.shards[d.shard]
 	d.task.PartitionKey, d.task.Followed = msg.Metadata[envelope.PartitionKey], prefetch.Followed(d.ctx)

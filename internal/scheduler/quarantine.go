@@ -1,5 +1,7 @@
 package scheduler
 
+import "time"
+
 // suspectsPerShard is how many messages at the front of a shard are suspects after a crash. If the message to blame
 // is further back, every restart gets this much closer to it.
 const suspectsPerShard = 100
@@ -12,6 +14,7 @@ const maxTrackedShards = 10_000
 // them at any time.
 type quarantine struct {
 	recentCrash bool
+	noticedAt   time.Time
 	cleared     map[uint64]int // Messages processed here, by shard.
 }
 
@@ -19,11 +22,20 @@ type quarantine struct {
 const heldShard = 0
 
 // SetRecentCrash says whether an instance of the handler has crashed recently.
-func (s *Scheduler[T]) SetRecentCrash(recent bool) {
+func (s *Scheduler[T]) SetRecentCrash(now time.Time, recent bool) {
 	if recent && !s.quarantine.recentCrash {
+		s.quarantine.noticedAt = now
 		delete(s.quarantine.cleared, heldShard)
 	}
 	s.quarantine.recentCrash = recent
+}
+
+// NoteFront says when the oldest unacked message of a shard was published. If that was after the crash, nothing in the
+// shard was in flight then. A time in the future proves nothing.
+func (s *Scheduler[T]) NoteFront(now time.Time, source *Source[T], published time.Time) {
+	if q := &s.quarantine; q.recentCrash && published.After(q.noticedAt) && !published.After(now) {
+		q.cleared[source.ShardID] = suspectsPerShard
+	}
 }
 
 func (q *quarantine) suspects(origin Origin, shard uint64) bool {
@@ -34,8 +46,8 @@ func (q *quarantine) survived(origin Origin, shard uint64) {
 	if origin == Unordered {
 		return
 	}
-	if q.cleared == nil || len(q.cleared) > maxTrackedShards {
-		q.cleared = map[uint64]int{}
+	if len(q.cleared) > maxTrackedShards {
+		clear(q.cleared)
 	}
 	q.cleared[shard]++
 }

@@ -59,10 +59,11 @@ type Scheduler[T any] struct {
 // New returns a scheduler without tasks.
 func New[T any](config Config) *Scheduler[T] {
 	return &Scheduler[T]{
-		config:  config,
-		jitter:  rand.New(rand.NewPCG(config.Seed, 0)), //nolint:gosec // Jitter is no secret.
-		sizer:   batchSizer{maxBatch: config.MaxBatch},
-		breaker: circuitBreaker{policy: config.Breaker},
+		config:     config,
+		jitter:     rand.New(rand.NewPCG(config.Seed, 0)), //nolint:gosec // Jitter is no secret.
+		sizer:      batchSizer{maxBatch: config.MaxBatch},
+		quarantine: quarantine{cleared: map[uint64]int{}},
+		breaker:    circuitBreaker{policy: config.Breaker},
 	}
 }
 

@@ -188,7 +188,7 @@ func TestOnlyTheFrontOfAShardIsSuspect(t *testing.T) {
 	config := defaults()
 	config.MaxBatch = 8
 	d := newDriver(config)
-	d.SetRecentCrash(true)
+	d.SetRecentCrash(d.now, true)
 	d.add(&source{ShardID: 1}, 230)
 	d.drain(func(b *batch, task *task) scheduler.Outcome {
 		if suspect := task.Payload < 150; b.Suspect != suspect || (len(b.Tasks) == 1) != suspect {
@@ -206,11 +206,24 @@ func TestAShardOwnedSinceBeforeTheCrashIsNotSuspect(t *testing.T) {
 	d := newDriver(defaults())
 	d.add(&source{ShardID: 1}, 100)
 	d.drain(always(processed))
-	d.SetRecentCrash(true)
+	d.SetRecentCrash(d.now, true)
 	d.add(&source{ShardID: 1}, 1)
 	d.add(&source{ShardID: 2}, 1)
 	if batches := d.start(); batches[0].Suspect || !batches[1].Suspect {
 		t.Errorf("the old shard is suspect: %t, the new one: %t", batches[0].Suspect, batches[1].Suspect)
+	}
+}
+
+func TestMessagesPublishedAfterTheCrashAreNotSuspect(t *testing.T) {
+	t.Parallel()
+	for sinceCrash, want := range map[time.Duration]bool{-time.Second: true, time.Second: false, time.Hour: true} {
+		d, shard := newDriver(defaults()), &source{ShardID: 1}
+		d.SetRecentCrash(epoch, true)
+		d.NoteFront(epoch.Add(time.Minute), shard, epoch.Add(sinceCrash))
+		d.add(shard, 1)
+		if got := d.start()[0].Suspect; got != want {
+			t.Errorf("a message published %v after the crash is suspect: %t", sinceCrash, got)
+		}
 	}
 }
 
