@@ -106,9 +106,8 @@ func drainHeldMessages(b *testing.B) {
 }
 
 // groupsAfterAKill compares an instance's rate before a second one joins, and 30 s after that one was killed under load.
-// One version is set up while the other waits.
+// The versions run one after the other: a takeover in one would take processors from the measurement of the other.
 func groupsAfterAKill(b *testing.B) {
-	var afterwards []func()
 	for _, baseline := range []bool{false, true} {
 		name, stream := versions[baseline], &workload.Stream{}
 		t := startTrial(b, newKafkaTopic(b, shards).fill(stream, scaled(b, 5000)), workload.Config{Groups: 50, Baseline: baseline})
@@ -121,18 +120,13 @@ func groupsAfterAKill(b *testing.B) {
 		victim.kill()
 		killed := time.Now()
 
-		afterwards = append(afterwards, func() {
-			time.Sleep(time.Until(killed.Add(scaled(b, 30*time.Second))))
-			t.await(countEffects, t.topic.healthy)
-			b.ReportMetric(time.Since(killed).Seconds(), "s-since-kill-"+name)
-			after := t.rateOfBurst(stream)
-			t.stop()
-			b.ReportMetric(after, name+"/s")
-			b.ReportMetric(after/before, "x-"+name)
-		})
-	}
-	for _, measure := range afterwards {
-		measure()
+		time.Sleep(time.Until(killed.Add(scaled(b, 30*time.Second))))
+		t.await(countEffects, t.topic.healthy)
+		b.ReportMetric(time.Since(killed).Seconds(), "s-since-kill-"+name)
+		after := t.rateOfBurst(stream)
+		t.stop()
+		b.ReportMetric(after, name+"/s")
+		b.ReportMetric(after/before, "x-"+name)
 	}
 }
 
