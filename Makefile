@@ -29,9 +29,6 @@ endif
 GOTEST = go test -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
 JOBS  ?= 3
 
-# SQLite is transpiled C. Instrumenting it finds no race of ours, and would take most of the time.
-RACE = -race -gcflags=modernc.org/...=-race=false
-
 .PHONY: compile test-library test-integration
 .PHONY: test test-long test-matrix test-cluster test-fast sim compat bench bench-database bench-more screenshots services services-stop lint lint-static lint-new vuln orders
 
@@ -42,11 +39,11 @@ test: compile
 # Compiling first keeps the compiler from starving tests that wait with a timeout.
 compile:
 	go list -export -test $(PACKAGES) > /dev/null
-	go list -export -test $(RACE) ./... > /dev/null
+	go list -export -test -race ./... > /dev/null
 
 # Coverage is enforced only where no server may be missing.
 test-library:
-	$(GOTEST) $(RACE) -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
+	$(GOTEST) -race -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
 
 # The slowest packages are named first so that they start first. make compat runs tests/compat.
 test-integration:
