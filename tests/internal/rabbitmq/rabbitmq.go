@@ -5,6 +5,7 @@ package rabbitmq
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	amqp "github.com/rabbitmq/amqp091-go"
 )
@@ -13,10 +14,23 @@ import (
 // them any more. What is not there is no error.
 func Drop(t testing.TB, url, topic string, shards int, groups ...string) {
 	t.Helper()
+	// A busy RabbitMQ 4 can answer the deletion of a quorum queue with INTERNAL_ERROR.
+	const attempts = 5
+	var err error
+	for range attempts {
+		err = drop(url, topic, shards, groups)
+		if err == nil {
+			return
+		}
+		time.Sleep(time.Second)
+	}
+	t.Errorf("rabbitmq: delete topic %s: %v", topic, err)
+}
+
+func drop(url, topic string, shards int, groups []string) error {
 	conn, err := amqp.Dial(url)
 	if err != nil {
-		t.Errorf("rabbitmq: delete topic %s: %v", topic, err)
-		return
+		return err
 	}
 	defer conn.Close() //nolint:errcheck // nothing is left to do
 	ch, err := conn.Channel()
@@ -40,7 +54,5 @@ func Drop(t testing.TB, url, topic string, shards int, groups ...string) {
 		}
 	}
 	exchange(topic)
-	if err != nil {
-		t.Errorf("rabbitmq: delete topic %s: %v", topic, err)
-	}
+	return err
 }
