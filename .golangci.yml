@@ -18,6 +18,7 @@ linters:
     - durationcheck
     - errname
     - errorlint
+    - forbidigo
     - gocheckcompilerdirectives
     - gocognit
     - misspell
@@ -29,6 +30,10 @@ linters:
     errcheck:
       exclude-functions:
         - (*database/sql.Rows).Close # Rows.Err reports the error.
+    forbidigo:
+      forbid:
+        - pattern: NewCaptureLogger
+          msg: reading it races with logging; use logs.NewRecorder
     gocognit:
       min-complexity: 30
     nolintlint:

@@ -10,10 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -27,9 +27,9 @@ func virtual(t *testing.T, test func(r *rig)) {
 
 // captureErrors gives the rig a router whose errors can be read, with their fields.
 func (r *rig) captureErrors() (logged func() string) {
-	logger := watermill.NewCaptureLogger()
+	logger := logs.NewRecorder()
 	r.router = message.NewDefaultRouter(logger)
-	return func() string { return fmt.Sprint(logger.Captured()[watermill.ErrorLogLevel]) }
+	return func() string { return fmt.Sprint(logger.Errors()) }
 }
 
 func TestMessageWaitsForAnOperatorAfterMaxAttempts(t *testing.T) {

@@ -3,7 +3,6 @@ package middleware_test
 import (
 	"database/sql"
 	"errors"
-	"fmt"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -51,7 +51,7 @@ func newRig(t *testing.T, database *testdb.Database) *rig {
 
 func newRouter(t *testing.T) *message.Router {
 	t.Helper()
-	return must(message.NewRouter(message.RouterConfig{}, testLogger{t: t}))(t)
+	return must(message.NewRouter(message.RouterConfig{}, logs.ToTest(t)))(t)
 }
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }
@@ -128,17 +128,3 @@ func (r *rig) publish(topic string, messages ...*message.Message) {
 		noError(r, r.broker.Publish(topic, msg))
 	}
 }
-
-// testLogger writes errors to the test's log.
-type testLogger struct {
-	watermill.NopLogger
-	t *testing.T
-}
-
-func (l testLogger) Error(msg string, err error, fields watermill.LogFields) {
-	if l.t.Context().Err() == nil {
-		l.t.Log(msg, fmt.Sprint(err), fields)
-	}
-}
-
-func (l testLogger) With(watermill.LogFields) watermill.LoggerAdapter { return l }

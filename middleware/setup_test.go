@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -343,7 +344,7 @@ func TestRunRefusesWhatLosesMessages(t *testing.T) {
 func TestRunHandlersRefusesWhatLosesMessages(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)
-	router := must(message.NewRouter(message.RouterConfig{CloseTimeout: time.Millisecond}, testLogger{t: t}))(t) // it waits for handlers that never began
+	router := must(message.NewRouter(message.RouterConfig{CloseTimeout: time.Millisecond}, logs.ToTest(t)))(t) // it waits for handlers that never began
 	router.AddPlugin(middleware.Deduplicate(r.store, byID))
 	done := make(chan error, 1)
 	go func() { done <- router.Run(context.WithoutCancel(t.Context())) }()

@@ -11,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -32,7 +33,7 @@ func TestFanIn(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)
 	r.handle(effectAndFail())
-	merge := must(fanin.NewFanIn(r.broker, r.broker, fanin.Config{SourceTopics: []string{"web", "shops"}, TargetTopic: "orders"}, testLogger{t: t}))(t)
+	merge := must(fanin.NewFanIn(r.broker, r.broker, fanin.Config{SourceTopics: []string{"web", "shops"}, TargetTopic: "orders"}, logs.ToTest(t)))(t)
 	routers.Run(t, merge)
 	r.publish("web", event("1"), event("2"))
 	r.publish("shops", event("1"))
@@ -49,10 +50,10 @@ func TestWatermillSQL(t *testing.T) {
 		if database.Driver.Dialect == sqldb.PostgreSQL {
 			schema, offsets = watermillsql.DefaultPostgreSQLSchema{}, watermillsql.DefaultPostgreSQLOffsetsAdapter{}
 		}
-		pub := must(watermillsql.NewPublisher(r.db, watermillsql.PublisherConfig{SchemaAdapter: schema, AutoInitializeSchema: true}, testLogger{t: t}))(t)
+		pub := must(watermillsql.NewPublisher(r.db, watermillsql.PublisherConfig{SchemaAdapter: schema, AutoInitializeSchema: true}, logs.ToTest(t)))(t)
 		sub := must(watermillsql.NewSubscriber(r.db, watermillsql.SubscriberConfig{
 			SchemaAdapter: schema, OffsetsAdapter: offsets, InitializeSchema: true, PollInterval: 10 * time.Millisecond,
-		}, testLogger{t: t}))(t)
+		}, logs.ToTest(t)))(t)
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
 		r.router.AddConsumerHandler("stock", "orders", sub, effectAndFail())
 		r.run(r.router)

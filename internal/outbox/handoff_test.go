@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -29,14 +30,14 @@ type handoffRig struct {
 	db     *sql.DB
 	store  *deduplicator.Store
 	outbox *outbox.Outbox
-	logger *watermill.CaptureLoggerAdapter
+	logger *logs.Recorder
 	broker *broker // It records payloads in place of UUIDs.
 	down   atomic.Bool
 	calls  atomic.Int32
 }
 
 func newHandoffRig(t *testing.T, db *sql.DB) *handoffRig {
-	r := &handoffRig{t: t, db: db, store: open(t, db), logger: watermill.NewCaptureLogger()}
+	r := &handoffRig{t: t, db: db, store: open(t, db), logger: logs.NewRecorder()}
 	r.broker = &broker{do: func(_ string, msg *message.Message) error {
 		r.calls.Add(1)
 		if r.down.Load() {
@@ -133,7 +134,7 @@ func TestOutputsAreResentAsTheMiddlewaresReturnedThem(t *testing.T) {
 				r.down.Store(down)
 				r.route(r.commit("a1 a2")[0], c.middleware)
 				r.wantAfterRelay(c.want)
-				if got := strings.Count(fmt.Sprint(r.logger.Captured()), "Check the handler's"); got != c.warnings {
+				if got := strings.Count(fmt.Sprint(r.logger.Errors()), "Check the handler's"); got != c.warnings {
 					t.Errorf("%d warnings, want %d", got, c.warnings)
 				}
 			})

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -409,7 +410,7 @@ func TestOutboxesNeedTwoNames(t *testing.T) {
 func TestOutboxWrongUse(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
-	store, logger := open(t, db, nil), watermill.NewCaptureLogger()
+	store, logger := open(t, db, nil), logs.NewRecorder()
 	unrun := outbox.New(store, "outbox", &broker{}, logger)
 	outbox := deduplicator.NewOutbox(store, &broker{}, nil)
 	tx := must(db.BeginTx(t.Context(), nil))(t)
@@ -427,14 +428,14 @@ func TestOutboxWrongUse(t *testing.T) {
 		}
 	}
 	unrun.Remind()
-	if n := len(logger.Captured()[watermill.ErrorLogLevel]); n != 1 {
+	if n := len(logger.Errors()); n != 1 {
 		t.Errorf("%d errors are logged, want that nobody runs the outbox", n)
 	}
 
 	run(t, deduplicator.NewOutbox(open(t, db), &broker{})) // in another process: many services only store messages
 	await(t, db, 1, "SELECT COUNT(*) FROM handler_instances")
 	unrun.Remind()
-	if n := len(logger.Captured()[watermill.ErrorLogLevel]); n != 1 {
+	if n := len(logger.Errors()); n != 1 {
 		t.Error("it is said that nobody sends the messages, and another instance does")
 	}
 }

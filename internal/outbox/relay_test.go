@@ -19,6 +19,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -38,14 +39,14 @@ func TestRefusingTopicIsProbedAndDelaysOnlyItself(t *testing.T) {
 			}
 			return nil
 		}}
-		logger := watermill.NewCaptureLogger()
+		logger := logs.NewRecorder()
 		outbox := deduplicator.NewOutbox(open(t, db), b, deduplicator.OutboxLogger(logger))
 		fill(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
 		publish(t, db, outbox, "orders", newMessage("healthy", "z"))
 		run(t, outbox)
 		b.await(t, 1)
 		await(t, db, 1, "SELECT CASE WHEN SUM(attempts) > 23 THEN 1 ELSE 0 END FROM output_messages") // A probe has run.
-		lines := len(logger.Captured()[watermill.ErrorLogLevel])
+		lines := len(logger.Errors())
 		if refusals.Load() > 150 || lines > 20 {
 			t.Errorf("%d publishes were refused and %d lines logged", refusals.Load(), lines)
 		}
@@ -161,7 +162,7 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 
 func TestRefusalsAreSafeToLog(t *testing.T) {
 	t.Parallel()
-	db, logger := testdb.Open(t, testdb.SQLite), watermill.NewCaptureLogger()
+	db, logger := testdb.Open(t, testdb.SQLite), logs.NewRecorder()
 	outbox := deduplicator.NewOutbox(open(t, db), &broker{do: func(_ string, msg *message.Message) error {
 		if msg.UUID == "typed nil" {
 			return (*ordering.PublishError)(nil)
@@ -171,7 +172,7 @@ func TestRefusalsAreSafeToLog(t *testing.T) {
 	publish(t, db, outbox, "two\nlines", newMessage(strings.Repeat("forged line\n", 10_000), "7"), newMessage("typed nil", "8"))
 	run(t, outbox)
 	await(t, db, 2, "SELECT COUNT(*) FROM output_messages WHERE attempts > 0")
-	for _, entry := range logger.Captured()[watermill.ErrorLogLevel][:2] {
+	for _, entry := range logger.Errors()[:2] {
 		line := fmt.Sprint(entry.Err, entry.Fields)
 		if len(line) > 2000 || strings.Contains(line, "\n") {
 			t.Errorf("logged %d bytes: %.100q", len(line), line)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -145,7 +146,7 @@ func TestDeletedQueuesB58(t *testing.T) {
 func TestBrokerIsAway(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		p, through := f.through(f)
-		config, log := f.config(through), watermill.NewCaptureLogger()
+		config, log := f.config(through), logs.NewRecorder()
 		publisher := f.publisher(config)
 		subscriber := brokers.Open(amqpshard.NewSubscriber(config, log))(f)
 		messages := f.subscribe(subscriber)
@@ -165,7 +166,7 @@ func TestBrokerIsAway(t *testing.T) {
 		again.Ack()
 		f.receive(messages).Ack()
 		require.NoError(f, subscriber.Close())
-		require.Len(f, log.Captured()[watermill.ErrorLogLevel], 1)
+		require.Len(f, log.Errors(), 1)
 	})
 }
 

@@ -9,11 +9,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -66,12 +66,12 @@ func TestWaitingForATurnIsNoError(t *testing.T) {
 		case database.Driver == testdb.PGX: // MySQL has a limit for SELECT alone
 			k.server = database.With(t, "statement_timeout", "500")
 		}
-		log := watermill.NewCaptureLogger()
+		log := logs.NewRecorder()
 		_, err := brokers.Open(sqlshard.NewSubscriber(k.config("group"), log))(k).Subscribe(t.Context(), topic)
 		require.NoError(k, err)
 		time.Sleep(2 * time.Second)
 		msg.Ack()
-		require.Empty(k, log.Captured()[watermill.ErrorLogLevel])
+		require.Empty(k, log.Errors())
 	})
 }
 
