@@ -89,7 +89,8 @@ type BreakerPolicy struct {
 	// Disabled holds failing messages as fast as they arrive.
 	Disabled bool
 
-	// Threshold is the number of messages in a row that opens the breaker, 10 by default.
+	// Threshold is the number of messages with one error, and no success between them, that opens the breaker.
+	// It is 10 by default.
 	Threshold int
 
 	// MaxProbeRate is the highest number of attempts a second while it is open, 50 by default.

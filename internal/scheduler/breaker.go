@@ -36,6 +36,9 @@ const (
 
 	// A breaker that has seen no failure for this long has had no traffic to close it.
 	breakerExpiry = 10 * time.Minute
+
+	// maxCountedCauses bounds the memory for errors that all differ.
+	maxCountedCauses = 1000
 )
 
 // circuitBreaker limits the rate of attempts while all messages fail for one cause. A run of bad messages and an
@@ -43,7 +46,8 @@ const (
 type circuitBreaker struct {
 	policy BreakerPolicy
 
-	failures    int // Messages held in a row.
+	failures    int            // Messages held in a row.
+	byCause     map[string]int // The same for each cause, because those of one outage can alternate.
 	cause       string
 	class       Class
 	lastFailure time.Time
@@ -56,12 +60,13 @@ type circuitBreaker struct {
 func (c Class) mayBeOutage() bool { return c == Opaque || c == Network }
 
 func (b *circuitBreaker) recordFailure(now time.Time, failure Failure) {
-	if failure.Cause != b.cause && !b.open {
-		b.failures = 0
+	if b.byCause == nil || len(b.byCause) > maxCountedCauses {
+		b.byCause = map[string]int{}
 	}
+	b.byCause[failure.Cause]++
 	b.failures++
 	b.cause, b.class, b.lastFailure = failure.Cause, failure.Class, now
-	if !b.open && !b.policy.Disabled && b.failures >= b.policy.Threshold {
+	if !b.open && !b.policy.Disabled && b.byCause[failure.Cause] >= b.policy.Threshold {
 		b.open, b.openedAt = true, now
 		b.takeProbe(now)
 	}
@@ -70,7 +75,7 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure) {
 // isFailing reports whether the next message is likely to fail, and would only roll back a group.
 func (b *circuitBreaker) isFailing() bool { return b.open || b.failures > 2 }
 
-func (b *circuitBreaker) close() { b.open, b.failures = false, 0 }
+func (b *circuitBreaker) close() { b.open, b.failures, b.byCause = false, 0, nil }
 
 func (b *circuitBreaker) expire(now time.Time) {
 	if b.failures > 0 && now.Sub(b.lastFailure) > breakerExpiry {

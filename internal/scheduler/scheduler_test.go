@@ -119,6 +119,21 @@ func TestBreakerBoundsTheDelayBehindFailures(t *testing.T) {
 	}
 }
 
+// A dependency that is down may answer in several ways, such as 502 and 503.
+func TestBreakerOpensWhenCausesAlternate(t *testing.T) {
+	t.Parallel()
+	for causes, wantOpen := range map[int]bool{2: true, 5: true, 100: false} {
+		d := newDriver(defaults())
+		d.add(&source{}, 100)
+		d.drain(func(_ *batch, t *task) scheduler.Outcome {
+			return failed(scheduler.Opaque, strconv.Itoa(t.Payload%causes))
+		})
+		if d.Breaker().Open != wantOpen {
+			t.Errorf("after 100 failures with %d causes the breaker is %+v", causes, d.Breaker())
+		}
+	}
+}
+
 func openBreaker() *driver {
 	d := newDriver(defaults())
 	d.add(&source{}, 10)
