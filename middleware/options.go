@@ -154,7 +154,7 @@ func (c *config) validate() error {
 	for _, guard := range c.execution.Guards {
 		guardKinds[fmt.Sprintf("%T", guard)] = true
 	}
-	c.check(c.execution.Store != nil, "store is nil")
+	c.check(c.execution.Store.Store != nil, "store is nil")
 	c.check(c.execution.Extractors.Key != nil, "key is nil")
 	c.check(c.orderOptions < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
 	c.check(len(guardKinds) == len(c.execution.Guards),

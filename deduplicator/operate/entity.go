@@ -29,7 +29,8 @@ type Step struct {
 func Entity(ctx context.Context, store *deduplicator.Store, entity string) ([]Step, error) {
 	db := store.Database()
 	var all []Step
-	unreadable := Filter{Entity: core.PartitionLanePrefix + entity, capped: true} // The partition key is usually the entity.
+	// The partition key is usually the entity.
+	unreadable := Filter{Entity: core.EngineOf(store).PartitionLane(entity), capped: true}
 	for _, f := range []Filter{{Entity: entity, capped: true}, unreadable, {Entity: entity, Skipped: true}} {
 		messages, err := entityMessages(ctx, store, f)
 		if err != nil {

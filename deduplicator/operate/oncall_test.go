@@ -23,7 +23,7 @@ import (
 func (r *rig) awaitControls(want core.Controls) {
 	r.Helper()
 	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		got := must(r.store.Controls(r.Context(), "stock"))(r)
+		got := must(core.EngineOf(r.store).Controls(r.Context(), "stock"))(r)
 		if got == want {
 			return
 		}

@@ -42,10 +42,10 @@ func suspects(k *kit) {
 				k.Error(err)
 			}
 		}
-		if err := k.store.MarkSuspect(k.Context(), claim); err != nil {
+		if err := core.EngineOf(k.store).MarkSuspect(k.Context(), claim); err != nil {
 			k.Error(err)
 		}
-		if times, err := k.store.Crashes(k.Context(), claim); times != want || err != nil {
+		if times, err := core.EngineOf(k.store).Crashes(k.Context(), claim); times != want || err != nil {
 			k.Errorf("suspected %d times, want %d; error %v", times, want, err)
 		}
 	}

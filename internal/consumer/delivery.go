@@ -24,6 +24,7 @@ type delivery struct {
 	task   task
 	source *source
 	shard  *prefetch.Shard // Nil if the message was not prefetched.
+	size   int             // What a held message counts towards the limit in bytes.
 
 	ctx     context.Context //nolint:containedctx // It is the message's, and ends when the subscriber takes that back.
 	unwatch func()          // Stops the timers on ctx; may be nil.

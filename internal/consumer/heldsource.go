@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -39,7 +41,7 @@ type heldSource struct {
 
 	enabled bool
 	scanner *core.DueScanner // Nil while another instance retries held messages.
-	active  map[heldLane]*delivery
+	active  map[core.QueueID]*delivery
 	bytes   int
 	manual  int // Manual retries among the active messages.
 
@@ -54,7 +56,7 @@ type heldSource struct {
 type heldQuery struct {
 	scanner *core.DueScanner
 	limit   int
-	busy    map[heldLane]*delivery
+	busy    map[core.QueueID]*delivery
 
 	findRequests bool // Messages are waiting in memory, and an operator may have asked for one of them.
 	onlyManual   bool // There is no room for others.
@@ -64,19 +66,6 @@ type heldQuery struct {
 type heldPoll struct {
 	due       []core.Held
 	requested []int64 // The ids of the latest manual retries.
-}
-
-// heldLane is an entity, or a message without one.
-type heldLane struct {
-	entity string
-	id     int64
-}
-
-func laneOf(id int64, entity string) heldLane {
-	if entity != "" {
-		return heldLane{entity: entity}
-	}
-	return heldLane{id: id}
 }
 
 func newHeldSource(ctx context.Context, c *consumer, s *scheduler.Scheduler[*delivery]) *heldSource {
@@ -89,7 +78,7 @@ func newHeldSource(ctx context.Context, c *consumer, s *scheduler.Scheduler[*del
 	return &heldSource{
 		consumer: c, scheduler: s, queryCtx: queryCtx, messageCtx: messageCtx,
 		cancel: func() { stopDrain(); cancelQueries(); cancelMessages() },
-		active: map[heldLane]*delivery{}, polled: make(chan heldPoll, 1), lastPoll: time.Now(), page: minHeldPage,
+		active: map[core.QueueID]*delivery{}, polled: make(chan heldPoll, 1), lastPoll: time.Now(), page: minHeldPage,
 	}
 }
 
@@ -163,7 +152,7 @@ func (h *heldSource) query(q heldQuery) {
 	if q.onlyManual {
 		q.limit = min(q.limit, len(poll.requested))
 	}
-	isBusy := func(id int64, entity string) bool { return q.busy[laneOf(id, entity)] != nil }
+	isBusy := func(id int64, entity string) bool { return q.busy[core.QueueOf(id, entity)] != nil }
 	poll.due, dueErr = q.scanner.Next(ctx, q.limit, isBusy)
 	if q.onlyManual {
 		poll.due = slices.DeleteFunc(poll.due, func(held core.Held) bool { return !held.Manual })
@@ -187,7 +176,7 @@ func (h *heldSource) accept(poll heldPoll) {
 // add gives messages to the scheduler, and returns how many of them were this instance's to retry.
 func (h *heldSource) add(messages []core.Held) (added int) {
 	for _, held := range messages {
-		lane := laneOf(held.ID, held.Entity)
+		lane := core.QueueOf(held.ID, held.Entity)
 		if h.scanner == nil || h.active[lane] != nil || !h.consumer.executor.Member.RetriesTopic(held.Topic) {
 			continue
 		}
@@ -200,7 +189,8 @@ func (h *heldSource) add(messages []core.Held) (added int) {
 			h.manual++
 		}
 		h.active[lane] = d
-		h.bytes += len(held.Message.Payload)
+		d.size = sizeOf(held.Message)
+		h.bytes += d.size
 		h.scheduler.Add(d.source, &d.task)
 		added++
 	}
@@ -209,9 +199,17 @@ func (h *heldSource) add(messages []core.Held) (added int) {
 
 func (h *heldSource) remove(d *delivery) {
 	held := d.input.Held
-	delete(h.active, laneOf(held.ID, held.Entity))
-	h.bytes -= len(held.Message.Payload)
+	delete(h.active, core.QueueOf(held.ID, held.Entity))
+	h.bytes -= d.size
 	if held.Manual {
 		h.manual--
 	}
+}
+
+func sizeOf(msg *message.Message) int {
+	size := len(msg.UUID) + len(msg.Payload)
+	for field, value := range msg.Metadata {
+		size += len(field) + len(value)
+	}
+	return size
 }

@@ -42,7 +42,7 @@ func (tx *Tx) whyNotTaken(ctx context.Context) error {
 }
 
 // RekeyHeld claims a key for a held message. It reports false if a duplicate has the key.
-func (s *Store) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed bool, err error) {
+func (s Engine) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed bool, err error) {
 	query, key := s.db.Bind("UPDATE {held_messages} SET message_key = ? WHERE id = ?"), sqldb.EncodeKey(claim.Key)
 	if h.claimed(claim.Key) {
 		_, err := s.db.ExecContext(ctx, query, key, h.ID)
@@ -65,7 +65,7 @@ func requireRow(result sql.Result, err error) error {
 }
 
 // AnnotateHeld sets metadata fields of a held message.
-func (s *Store) AnnotateHeld(ctx context.Context, h Held, fields message.Metadata) error {
+func (s Engine) AnnotateHeld(ctx context.Context, h Held, fields message.Metadata) error {
 	annotated := message.NewMessage(h.Message.UUID, h.Message.Payload)
 	maps.Copy(annotated.Metadata, h.Message.Metadata)
 	maps.Copy(annotated.Metadata, fields)
@@ -104,7 +104,7 @@ type Original struct {
 }
 
 // Originals returns the held and skipped messages that have the keys of claims, which belong to one handler.
-func (s *Store) Originals(ctx context.Context, claims []Claim) ([]Original, error) {
+func (s Engine) Originals(ctx context.Context, claims []Claim) ([]Original, error) {
 	const columns = "id, topic, reason, error, attempts, metadata"
 	d, handler := s.db.Dialect, sqldb.EncodeKey(claims[0].Handler)
 	query := d.Find("0 AS skipped, "+columns, "{held_messages}", "message_key") + " UNION ALL " +
@@ -126,7 +126,7 @@ func (s *Store) Originals(ctx context.Context, claims []Claim) ([]Original, erro
 
 // ReplaceOriginal stores h instead of original. A held original keeps its place in the order and becomes due.
 // A skipped one is held again.
-func (s *Store) ReplaceOriginal(ctx context.Context, claim Claim, original Original, h Held) error {
+func (s Engine) ReplaceOriginal(ctx context.Context, claim Claim, original Original, h Held) error {
 	row, id := s.newHeldRow(ctx, h), original.Held.ID
 	if !original.Skipped {
 		return requireRow(s.db.ExecContext(ctx, s.db.Bind("UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?,"+
@@ -140,6 +140,6 @@ func (s *Store) ReplaceOriginal(ctx context.Context, claim Claim, original Origi
 		if err := requireRow(sqlTx.ExecContext(ctx, s.db.Bind("DELETE FROM {skipped_messages} WHERE id = ?"), id)); err != nil {
 			return err
 		}
-		return (&Tx{Tx: sqlTx, store: s}).insertHeld(ctx, claim, h, row, 0)
+		return (&Tx{Tx: sqlTx, store: s.Store}).insertHeld(ctx, claim, h, row, 0)
 	})
 }

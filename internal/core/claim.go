@@ -151,7 +151,7 @@ func (tx *Tx) claimOne(ctx context.Context) error {
 	case claim.anyAge, claim.Held != nil && !claim.CheckAge:
 		return nil
 	}
-	return tx.store.CheckAge(claim.Published) // After the claim: a known duplicate may have any age.
+	return EngineOf(tx.store).CheckAge(claim.Published) // After the claim: a known duplicate may have any age.
 }
 
 // takeHeld locks the held message, or returns errDuplicate if it is gone, or ErrHeldChanged.

@@ -53,7 +53,7 @@ func (tx *Tx) claimAll(ctx context.Context, claims []Claim) error {
 		return ErrRecorded
 	}
 	for _, claim := range claims {
-		if err := tx.store.CheckAge(claim.Published); err != nil {
+		if err := EngineOf(tx.store).CheckAge(claim.Published); err != nil {
 			return err
 		}
 	}

@@ -27,7 +27,7 @@ type controlsCache struct {
 
 // Controls returns a handler's controls as of at most half a second ago. They are zero while the schema lacks
 // [ControlsStep]. After an error, keep the last known values. It is safe for concurrent use.
-func (s *Store) Controls(ctx context.Context, handler string) (Controls, error) {
+func (s Engine) Controls(ctx context.Context, handler string) (Controls, error) {
 	if s.SchemaStep() < ControlsStep {
 		return Controls{}, nil
 	}

@@ -109,11 +109,11 @@ func (s *Store) Postpone(ctx context.Context, h Held, took, pause time.Duration)
 // Due returns up to limit held messages of a handler that can be retried now: of each entity only the first. It may
 // read the whole backlog, so use a [DueScanner] to poll.
 func (s *Store) Due(ctx context.Context, handler string, limit int) ([]Held, error) {
-	return s.NewDueScanner(handler).Next(ctx, limit, nil)
+	return EngineOf(s).NewDueScanner(handler).Next(ctx, limit, nil)
 }
 
 // ManualRetries returns the ids of up to limit held messages whose retry an operator has requested, the latest first.
-func (s *Store) ManualRetries(ctx context.Context, handler string, limit int) ([]int64, error) {
+func (s Engine) ManualRetries(ctx context.Context, handler string, limit int) ([]int64, error) {
 	d := s.db.Dialect
 	query := "SELECT id FROM {held_messages}" + d.IndexHint("held_messages_due") +
 		" WHERE consumer_name = ? AND due_at < " + d.FromEpoch("0") + " ORDER BY due_at, id LIMIT ?"

@@ -32,7 +32,7 @@ func withBlockedBacklog(t *testing.T, test func(t *testing.T, r dueRig)) {
 	t.Helper()
 	on(t, func(t *testing.T, db *sql.DB) {
 		store := open(t, db)
-		r := dueRig{t: t, db: db, dialect: store.Database().Dialect, store: store, scanner: store.NewDueScanner("stock")}
+		r := dueRig{t: t, db: db, dialect: store.Database().Dialect, store: store, scanner: core.EngineOf(store).NewDueScanner("stock")}
 		r.insert("parked", "blocked", "NULL", 1)
 		r.insert("behind", "blocked", r.dialect.FromNow(-time.Hour), blockedRows)
 		r.wantNext(10)
@@ -190,7 +190,7 @@ func BenchmarkDueScanner(b *testing.B) {
 			const messages, idlePolls = 20_000, 20
 			db, d := testdb.Open(b, driver), driver.Dialect
 			r := dueRig{t: b, db: db, dialect: d, store: must(deduplicator.Open(b.Context(), db))(b)}
-			r.scanner = r.store.NewDueScanner("stock")
+			r.scanner = core.EngineOf(r.store).NewDueScanner("stock")
 			r.insert("parked", "blocked", "NULL", 1)
 			r.insert("behind", "blocked", d.FromNow(-time.Hour), 100_000)
 			var spent time.Duration

@@ -56,18 +56,21 @@ type dueRow struct {
 	size   int64 // in bytes; known only for the head of a queue
 }
 
-// queueID identifies messages that are retried in order: those of an entity, or one message without an entity.
-type queueID struct {
+// QueueID identifies messages that are retried in order: those of an entity, or one message without an entity.
+type QueueID struct {
 	entity string
 	id     int64
 }
 
-func (r dueRow) queue() queueID {
-	if r.entity != "" {
-		return queueID{entity: r.entity}
+// QueueOf returns the queue of a held message, whose entity is given as it is stored.
+func QueueOf(id int64, entity string) QueueID {
+	if entity != "" {
+		return QueueID{entity: entity}
 	}
-	return queueID{id: r.id}
+	return QueueID{id: id}
 }
+
+func (r dueRow) queue() QueueID { return QueueOf(r.id, r.entity) }
 
 // dueCursor is the last row that was read. The zero value is before the first row.
 type dueCursor struct {
@@ -76,8 +79,8 @@ type dueCursor struct {
 }
 
 // NewDueScanner returns a scanner for a handler. Its first poll may read the whole backlog; later ones do not.
-func (s *Store) NewDueScanner(handler string) *DueScanner {
-	return &DueScanner{store: s, handler: handler}
+func (s Engine) NewDueScanner(handler string) *DueScanner {
+	return &DueScanner{store: s.Store, handler: handler}
 }
 
 // Next returns up to limit due messages, and fewer if they exceed 8 MiB. Each is the first of its entity or has none.
@@ -89,7 +92,7 @@ func (s *DueScanner) Next(ctx context.Context, limit int, busy func(id int64, en
 	if limit <= 0 {
 		return nil, nil
 	}
-	poll := duePoll{scanner: s, limit: limit, busy: busy, seen: map[queueID]bool{}}
+	poll := duePoll{scanner: s, limit: limit, busy: busy, seen: map[QueueID]bool{}}
 	err := poll.run(ctx)
 	poll.keep = append(poll.keep, poll.unseen(s.watched)...)
 	s.watched = poll.keep[:min(len(poll.keep), maxWatched)]
@@ -102,7 +105,7 @@ type duePoll struct {
 	limit   int
 	busy    func(id int64, entity string) bool
 
-	seen    map[queueID]bool
+	seen    map[QueueID]bool
 	keep    []dueRow // to be watched after this poll
 	found   []Held
 	bytes   int64
@@ -318,8 +321,8 @@ func (s *DueScanner) dueHeads(ctx context.Context, of []dueRow) ([]dueRow, error
 }
 
 // headIDs returns the id of the first message of each row's queue.
-func (s *DueScanner) headIDs(ctx context.Context, of []dueRow) (map[queueID]int64, error) {
-	ids := map[queueID]int64{}
+func (s *DueScanner) headIDs(ctx context.Context, of []dueRow) (map[QueueID]int64, error) {
+	ids := map[QueueID]int64{}
 	var entities []sqldb.Row
 	for _, row := range of {
 		if row.entity == "" {
@@ -339,7 +342,7 @@ func (s *DueScanner) headIDs(ctx context.Context, of []dueRow) (map[queueID]int6
 		var entity string
 		err := rows.Scan(&entity, &id)
 		if id.Valid {
-			ids[queueID{entity: entity}] = id.Int64
+			ids[QueueID{entity: entity}] = id.Int64
 		}
 		return err
 	})

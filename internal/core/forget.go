@@ -12,9 +12,6 @@ import (
 // ErrEntityHeld is deduplicator.ErrEntityHeld.
 var ErrEntityHeld = errors.New("deduplicator: the entity has held messages")
 
-// PartitionLanePrefix and a partition key take the place of the entity for a held message whose entity is not known.
-const PartitionLanePrefix = "partition key: "
-
 const whereEntity = " WHERE consumer_name = ? AND entity = ?"
 
 // ForgetEntity is deduplicator.ForgetEntity, with valid arguments.
@@ -36,7 +33,11 @@ func ForgetEntity(ctx context.Context, s *Store, handler, entity string) error {
 // forget deletes first and looks for held messages afterwards: the deletes wait for events that are in flight.
 func (s *Store) forget(ctx context.Context, tx *sql.Tx, handler, entity string) error {
 	var deleted int64
-	for _, table := range []string{"{entity_sequences}", "{entity_versions}", "{trail}"} {
+	tables := []string{"{entity_sequences}", "{entity_versions}", "{trail}"}
+	if s.SchemaStep() >= linksStep {
+		tables = append(tables, "{entity_lanes}")
+	}
+	for _, table := range tables {
 		rows, err := rowsAffected(tx.ExecContext(ctx, s.db.Bind("DELETE FROM "+table+whereEntity), handler, entity))
 		if err != nil {
 			return err

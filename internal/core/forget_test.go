@@ -65,10 +65,15 @@ func TestCleanDeletesOrphanedMarksAndOldActions(t *testing.T) {
 			" (9, 'mail', '', '', 0, '', '', 0, "+now+", '', '', '', '', '', NULL, "+now+", 'skip')")
 		exec(t, db, "INSERT INTO external_effects VALUES"+
 			" ('k', 'mail', '', '', 'succeeded', 'settle', "+now+", 1, NULL, NULL, NULL, "+now+")")
-
-		if deleted := must(store.Clean(t.Context(), "stock"))(t); deleted != 3 {
-			t.Errorf("%d rows are deleted, want a key, its mark and an action", deleted)
+		exec(t, db, "UPDATE held_messages SET entity = 'occupied'")
+		for lane, at := range map[string]string{"occupied": old, "empty": old, "about to be used": now} {
+			exec(t, db, "INSERT INTO entity_lanes VALUES ('stock', 'a', '"+lane+"', "+at+")")
 		}
+
+		if deleted := must(store.Clean(t.Context(), "stock"))(t); deleted != 4 {
+			t.Errorf("%d rows are deleted, want a key, its mark, a link and an action", deleted)
+		}
+		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM entity_lanes WHERE lane = 'empty'")
 		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM suspect_messages WHERE message_key = 'done'")
 		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM actions WHERE id = 'old'")
 	})

@@ -211,14 +211,14 @@ func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 //
 // Deprecated: The engine uses RekeyHeld and MoveHeld.
 func (s *Store) Identify(ctx context.Context, claim Claim, h Held) error {
-	claimed, err := s.RekeyHeld(ctx, claim, h)
+	claimed, err := EngineOf(s).RekeyHeld(ctx, claim, h)
 	if errors.Is(err, ErrHeldChanged) {
 		return nil
 	}
 	if !claimed {
 		return err
 	}
-	return s.MoveHeld(ctx, Held{ID: h.ID, Position: -1}, h.Entity, h.Position)
+	return EngineOf(s).MoveHeld(ctx, Held{ID: h.ID, Position: -1}, h.Entity, h.Position)
 }
 
 // Drop deletes a held message that somebody else has taken over, and its claim: it may come back.

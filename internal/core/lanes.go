@@ -1,77 +1,81 @@
 package core
 
 import (
+	"cmp"
 	"context"
-	"database/sql"
 	"errors"
-	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // Statements about the order of held messages. A lane is a value of the column entity.
 
-// OccupiedLanes returns those of lanes that have a held message. Ask after the claim: a statement that began earlier
+// LaneState is what may block a message. The zero value means that nothing does.
+type LaneState struct {
+	Entity    bool // The lane of its entity has messages.
+	Partition bool // The lane of its partition key has messages.
+	Linked    bool // Its entity is linked to other lanes, which [Tx.PlaceOf] looks at.
+}
+
+// LaneStates returns the state for each waiter, in one statement. Ask after the claim: a statement that began earlier
 // may miss what a duplicate's transaction has held meanwhile.
-func (tx *Tx) OccupiedLanes(ctx context.Context, lanes []string) (occupied map[string]bool, err error) {
-	found := make([]bool, len(lanes))
-	switch len(lanes) {
-	case 1:
-		found[0], err = tx.OnHold(ctx, lanes[0])
-	case 2: // A single message has two, and this is faster than passing a list.
-		exists := "EXISTS (SELECT 1" + tx.store.ofLane("") + ")"
-		handler := sqldb.EncodeKey(tx.claim.Handler)
-		err = tx.QueryRowContext(ctx, tx.store.db.Bind("SELECT "+exists+", "+exists),
-			handler, sqldb.EncodeKey(lanes[0]), handler, sqldb.EncodeKey(lanes[1])).Scan(&found[0], &found[1])
-	default:
-		found, err = tx.AnyOnHold(ctx, lanes)
+func (tx *Tx) LaneStates(ctx context.Context, waiters []Waiter) ([]LaneState, error) {
+	s, handler := tx.store, sqldb.EncodeKey(tx.claim.Handler)
+	states := make([]LaneState, len(waiters))
+	if len(waiters) == 1 { // This is faster than passing a list.
+		w, state, entity := waiters[0], &states[0], sqldb.EncodeKey(waiters[0].Entity)
+		query := s.db.Bind("SELECT " + s.isOccupied("?") + ", " + s.isLinked("?") + ", " + s.isOccupied("?"))
+		err := tx.QueryRowContext(ctx, query, handler, cmp.Or(w.PartitionLane, entity), handler, entity, handler, entity).
+			Scan(&state.Partition, &state.Linked, &state.Entity)
+		state.Partition = state.Partition && w.PartitionLane != ""
+		return states, err
 	}
-	if err != nil || !slices.Contains(found, true) {
-		return nil, err
+
+	// Each row has the number of its waiter, negated for a partition key.
+	lanes := make([]sqldb.Row, 0, 2*len(waiters))
+	for i, w := range waiters {
+		lanes = append(lanes, sqldb.Row{Key: sqldb.EncodeKey(w.Entity), Number: int64(i + 1)})
+		if w.PartitionLane != "" {
+			lanes = append(lanes, sqldb.Row{Key: w.PartitionLane, Number: -int64(i + 1)})
+		}
 	}
-	occupied = map[string]bool{}
-	for i, lane := range lanes {
-		occupied[lane] = found[i]
-	}
-	return occupied, nil
+	linked := "(r.n > 0 AND " + s.isLinked("r.k") + ")"
+	query := "SELECT r.n, " + s.isOccupied("r.k") + ", " + linked + " FROM " + s.db.Dialect.From() +
+		" WHERE " + s.isOccupied("r.k") + " OR " + linked
+	rows, err := tx.QueryContext(ctx, s.db.Bind(query), handler, handler, s.db.Dialect.Rows(lanes), handler, handler)
+	return states, sqldb.EachRow(rows, err, func() error {
+		var number int
+		var occupied, linked bool
+		if err := rows.Scan(&number, &occupied, &linked); err != nil {
+			return err
+		}
+		if number < 0 {
+			states[-number-1].Partition = occupied
+		} else {
+			states[number-1].Entity, states[number-1].Linked = occupied, linked
+		}
+		return nil
+	})
 }
 
-// ofLane completes a query for one committed row of a lane. Its arguments are handler and lane.
-func (s *Store) ofLane(rest string) string {
+// ofLane completes a query for one committed row of a lane, which is an expression. The handler is a parameter.
+func (s *Store) ofLane(lane, rest string) string {
 	return " FROM {held_messages}" + s.db.Dialect.IndexHint("held_messages_entity") +
-		" WHERE consumer_name = ? AND entity = ?" + rest + " LIMIT 1" + locking(s.db, s.config.Isolation)
+		" WHERE consumer_name = ? AND entity = " + lane + rest + " LIMIT 1" + locking(s.db, s.config.Isolation)
 }
 
-// HeldBefore reports whether a lane has a message that was held before the one with id.
-func (tx *Tx) HeldBefore(ctx context.Context, lane string, id int64) (found bool, err error) {
-	query := tx.store.db.Bind("SELECT EXISTS (SELECT 1" + tx.store.ofLane(" AND id < ?") + ")")
-	err = tx.QueryRowContext(ctx, query, sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(lane), id).Scan(&found)
-	return found, err
+// isOccupied is the SQL for whether a lane has messages. With EXISTS, PostgreSQL might hash the whole table.
+func (s *Store) isOccupied(lane string) string {
+	return "(SELECT 1" + s.ofLane(lane, "") + ") IS NOT NULL"
 }
 
-// LaneEnd returns the position of the last message in a lane, if there is one.
-func (s *Store) LaneEnd(ctx context.Context, handler, lane string) (position int64, occupied bool, err error) {
-	if !s.canStore(ctx, sqldb.EncodeKey(lane)) {
-		return 0, false, nil
+// isLinked is the SQL for whether an entity has links. It has the same parameters without the table of links.
+func (s *Store) isLinked(entity string) string {
+	if s.SchemaStep() < linksStep {
+		return "(SELECT 1" + s.ofLane(entity, " AND 1 = 0") + ") IS NOT NULL"
 	}
-	return s.laneEnd(ctx, s.db, handler, lane)
-}
-
-func (s *Store) laneEnd(ctx context.Context, db rowQuerier, handler, lane string) (int64, bool, error) {
-	var position sql.NullInt64
-	query := s.db.Bind("SELECT (SELECT position" + s.ofLane(" ORDER BY position DESC") + ")")
-	err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(handler), sqldb.EncodeKey(lane)).Scan(&position)
-	return position.Int64, position.Valid, err
-}
-
-// HoldLast stores a message that tx has claimed at the end of its lane, which may have positions from Sequence.
-func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held) (err error) {
-	h.Position, _, err = tx.store.laneEnd(ctx, tx.Tx, claim.Handler, h.Entity)
-	if err != nil {
-		return err
-	}
-	row := tx.store.newHeldRow(ctx, h)
-	return tx.store.withinSizeLimit(ctx, tx.Tx, row, func() error { return tx.insertHeld(ctx, claim, h, row, 0) })
+	return "(SELECT 1 FROM {entity_lanes} WHERE consumer_name = ? AND entity = " + entity + " LIMIT 1" +
+		locking(s.db, s.config.Isolation) + ") IS NOT NULL"
 }
 
 // takeOverKey deletes a duplicate that waits behind the transaction's held message, and reports whether there was one.
@@ -94,7 +98,7 @@ func (tx *Tx) takeOverKey(ctx context.Context) (bool, error) {
 }
 
 // MoveHeld puts a held message into another lane, or into none.
-func (s *Store) MoveHeld(ctx context.Context, h Held, lane string, position int64) error {
+func (s Engine) MoveHeld(ctx context.Context, h Held, lane string, position int64) error {
 	lane = sqldb.EncodeKey(lane)
 	if lane == h.Entity && position == h.Position || !s.canStore(ctx, lane) {
 		return nil
@@ -103,7 +107,7 @@ func (s *Store) MoveHeld(ctx context.Context, h Held, lane string, position int6
 }
 
 // HeldAtEnds returns the first message of a handler's first lane and the last of its last lane, if there are any.
-func (s *Store) HeldAtEnds(ctx context.Context, handler string) ([]Held, error) {
+func (s Engine) HeldAtEnds(ctx context.Context, handler string) ([]Held, error) {
 	var ends []Held
 	for _, order := range []string{"entity", "entity DESC"} {
 		from := " FROM {held_messages} WHERE consumer_name = ? AND entity > '' ORDER BY " + order + " LIMIT 1"
@@ -118,7 +122,7 @@ func (s *Store) HeldAtEnds(ctx context.Context, handler string) ([]Held, error) 
 
 // EachHeld visits, oldest first, the held messages of a handler that are new events and in no lane, or in any lane
 // too if withLanes is set. Visit may use the database.
-func (s *Store) EachHeld(ctx context.Context, handler string, withLanes bool, visit func(Held) error) error {
+func (s Engine) EachHeld(ctx context.Context, handler string, withLanes bool, visit func(Held) error) error {
 	query := "SELECT id FROM {held_messages} WHERE consumer_name = ? AND reason NOT IN (?, ?, ?, ?)"
 	if !withLanes {
 		query += " AND entity = ''"

@@ -35,7 +35,7 @@ func (s *Store) PublishedAt(msg *message.Message) (time.Time, error) {
 
 // CheckAge returns [ErrTooOld] if a message first published at that time cannot be proven new, because its key may
 // have been deleted. Without a retention it returns nil.
-func (s *Store) CheckAge(published time.Time) error {
+func (s Engine) CheckAge(published time.Time) error {
 	keep := s.config.Retention
 	if keep == 0 {
 		return nil
@@ -82,14 +82,18 @@ func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err e
 	}
 	end, own, unheld := s.db.Dialect.FromNow(-s.config.Retention-cleanMargin), s.db.Bind(ownRows), s.db.Bind(unheldRows)
 	// An effect is tried after its message was accepted, so what is said above holds for it too.
-	for _, statement := range []string{
+	statements := []string{
 		s.deleteOrphanedSuspects(), // It needs the keys, so it comes first.
 		s.db.Dialect.DeleteOldest(s.db.Table("skipped_messages"), "skipped_at", end, own, cleanRows, "id"),
 		s.db.Dialect.DeleteOldest(s.db.Table("trail"), "done_at", end, own, cleanRows, "entity", "done_at", "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("processed_messages"), "processed_at", s.db.Dialect.FromNow(-s.deletedAfter()), unheld, cleanRows, "consumer_name", "message_key"),
 		s.db.Dialect.DeleteOldest(s.db.Table("external_effects"), "first_tried_at", end,
 			" AND state NOT IN ('started', 'unknown')"+unheld+s.db.Bind(noImportedMessages), cleanRows, "idempotency_key"),
-	} {
+	}
+	if s.SchemaStep() >= linksStep {
+		statements = append(statements, s.deleteUnusedLinks())
+	}
+	for _, statement := range statements {
 		n, err := s.cleanTable(ctx, statement, sqldb.EncodeKey(handler))
 		if deleted += n; err != nil {
 			return deleted, errors.Join(truncating, err)

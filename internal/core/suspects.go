@@ -8,14 +8,14 @@ import (
 )
 
 // MarkSuspect records that a message is about to run. The mark outlasts a crash, and [Store.Clear] removes it.
-func (s *Store) MarkSuspect(ctx context.Context, claim Claim) error {
+func (s Engine) MarkSuspect(ctx context.Context, claim Claim) error {
 	mark := s.db.Upsert("INSERT INTO {suspect_messages} (consumer_name, message_key, attempts) VALUES (?, ?, 1)",
 		"consumer_name, message_key", "attempts = old.attempts + 1", "")
 	return s.db.Write(ctx, mark, claim.args()...)
 }
 
 // Crashes returns how often a message was marked and not cleared.
-func (s *Store) Crashes(ctx context.Context, claim Claim) (marks int, err error) {
+func (s Engine) Crashes(ctx context.Context, claim Claim) (marks int, err error) {
 	query := s.db.Bind("SELECT COALESCE(MAX(attempts), 0) FROM {suspect_messages} WHERE consumer_name = ? AND message_key = ?")
 	err = sqldb.Retry(ctx, claimTimeout, func() error { return s.db.QueryRowContext(ctx, query, claim.args()...).Scan(&marks) })
 	return marks, err
@@ -25,9 +25,9 @@ func (s *Store) Crashes(ctx context.Context, claim Claim) (marks int, err error)
 //
 // Deprecated: The engine uses Crashes and MarkSuspect.
 func (s *Store) Suspect(ctx context.Context, claim Claim) (times int, err error) {
-	err = s.MarkSuspect(ctx, claim)
+	err = EngineOf(s).MarkSuspect(ctx, claim)
 	if err == nil {
-		times, err = s.Crashes(ctx, claim)
+		times, err = EngineOf(s).Crashes(ctx, claim)
 	}
 	if err != nil {
 		return 0, errors.Join(err, s.Clear(ctx, claim))

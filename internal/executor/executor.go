@@ -26,7 +26,7 @@ import (
 
 // Policy is what the handlers of one plugin have in common. Call [Policy.Prepare] before use.
 type Policy struct {
-	Store      *core.Store
+	Store      core.Engine
 	Extractors Extractors
 
 	// Guards read a message through [Entity], [Position], [VersionedEntity] and [Version].

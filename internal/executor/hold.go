@@ -48,9 +48,12 @@ func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
 	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
 	snap.record.Attempts = h.Attempts
 	row := e.newRow(&snap, msg, h.Failure)
-	if err := e.queueBehind(ctx, &row); err != nil {
+	waiter := core.Waiter{Entity: snap.identity.entity, PartitionLane: e.partitionLane(msg)}
+	place, err := e.queueBehind(ctx, waiter, core.Place{Lane: row.Entity, Position: row.Position})
+	if err != nil {
 		return err
 	}
+	row.Entity, row.Position = place.Lane, place.Position
 
 	// Before the middlewares, different messages may seem to have one key, and only a fingerprint tells them apart.
 	isIdentified := snap.identity.key != "" && (h.Job != nil || snap.identity.fingerprint != nil)
@@ -74,7 +77,8 @@ func (e *Executor) newRow(snap *snapshot, msg *message.Message, failure *Failure
 	row := core.Held{
 		Topic: e.Route.SubscribeTopic, Reason: failure.Reason, Error: failure.description(), Message: snap.message(msg),
 	}
-	row.Entity, row.Position = e.laneFor(&snap.identity, msg, failure)
+	place := e.placeFor(&snap.identity, msg, failure)
+	row.Entity, row.Position = place.Lane, place.Position
 	row.StartsSequence = e.Policy.StartAtFirstSeen && row.Position > 0
 	return row
 }
@@ -98,11 +102,6 @@ func (e *Executor) updateIdentity(ctx context.Context, h Hold, row *core.Held) e
 	store, reason := e.Policy.Store, h.Failure.Reason
 	snap := e.takeSnapshot(ctx, h.Input, h.Job, h.Failure)
 	snap.record.Attempts = h.Attempts - (row.Attempts + 1)
-	lane, position := e.laneFor(&snap.identity, row.Message, h.Failure)
-	isIdentified := lane != "" && lane == snap.identity.entity
-	if isIdentified && e.Policy.Extractors.Position == nil && sqldb.EncodeKey(lane) == row.Entity {
-		position = row.Position // It may have been held under Sequence.
-	}
 
 	// The key comes first: until the record is updated, the key in the row counts as provisional.
 	key := h.Job.claim.Key
@@ -120,11 +119,24 @@ func (e *Executor) updateIdentity(ctx context.Context, h Hold, row *core.Held) e
 	if err := store.AnnotateHeld(ctx, *row, snap.fields()); err != nil {
 		return err
 	}
-	// A message keeps its place unless its entity is known, or it turns out not to be a new event at all.
-	if !isIdentified && reason != core.TooOld && reason != core.Conflict {
+	return e.updatePlace(ctx, row, &snap.identity, h.Failure)
+}
+
+// updatePlace moves a held message once its entity is known, or it turns out not to be a new event at all.
+func (e *Executor) updatePlace(ctx context.Context, row *core.Held, id *identity, failure *Failure) error {
+	place := e.placeFor(id, row.Message, failure)
+	isIdentified := place.Lane != "" && place.Lane == id.entity
+	if !isIdentified && failure.Reason != core.TooOld && failure.Reason != core.Conflict {
 		return nil
 	}
-	return store.MoveHeld(ctx, *row, lane, position)
+	if isIdentified && e.Policy.Extractors.Position == nil && sqldb.EncodeKey(place.Lane) == row.Entity {
+		return nil // It keeps its position too, which may be from Sequence.
+	}
+	place, err := e.queueBehind(ctx, core.Waiter{Entity: id.entity, ID: row.ID}, place)
+	if err != nil {
+		return err
+	}
+	return e.Policy.Store.MoveHeld(ctx, *row, place.Lane, place.Position)
 }
 
 // holdBehind stores a message behind the held ones of its lane, in the transaction that has claimed it.
@@ -132,8 +144,7 @@ func (e *Executor) holdBehind(ctx context.Context, tx *core.Tx, step *step) erro
 	job := step.job
 	snap := e.takeSnapshot(ctx, job.Input, job, step.failure)
 	row := e.newRow(&snap, job.Message, step.failure)
-	row.Entity = step.blockedBy
-	return tx.HoldLast(ctx, job.claim, row)
+	return tx.HoldLast(ctx, job.claim, row, step.blockedBy)
 }
 
 // persistence is how long holdPersistently goes on after its context has ended.

@@ -17,52 +17,39 @@ import (
 )
 
 // Held messages wait in lanes, which the column entity names. A lane is an entity, or under KeepOrder a partition key:
-// a message whose entity cannot be read blocks all messages with its partition key. Each of those moves to the lane of
-// its entity if it is held again. An entity's lane therefore always has older messages than its partition key's lane.
-const partitionLanePrefix = core.PartitionLanePrefix
+// a message whose entity cannot be read blocks all messages with its partition key, and those block their entities.
+// The first message of a partition key's lane is checked again, and moves to the next lane that has older messages.
 
-func partitionLane(msg *message.Message) string {
-	if key := msg.Metadata[envelope.PartitionKey]; key != "" {
-		return partitionLanePrefix + key
-	}
-	return ""
+func (e *Executor) partitionLane(msg *message.Message) string {
+	return e.Policy.Store.PartitionLane(msg.Metadata[envelope.PartitionKey])
 }
 
-// laneFor returns the lane that a failed message blocks, or "" for none, and its position there.
-func (e *Executor) laneFor(id *identity, msg *message.Message, failure *Failure) (lane string, position int64) {
+// placeFor returns the lane that a failed message blocks, if any, and its position there.
+func (e *Executor) placeFor(id *identity, msg *message.Message, failure *Failure) core.Place {
 	extractors := &e.Policy.Extractors
 	switch {
 	case extractors.Entity == nil, blocksNothing(failure.Reason):
-		return "", 0
+		return core.Place{}
 	case failure.Reason == core.Permanent && errors.Is(failure.Err, producer.ErrFenced): // Its successor goes on.
-		return "", 0
+		return core.Place{}
 	case extractors.Position != nil && id.sequenceNumber() < 1: // Later events wait for its number anyway.
-		return "", 0
+		return core.Place{}
 	case extractors.Position != nil:
-		return id.entity, id.sequenceNumber()
+		return core.Place{Lane: id.entity, Position: id.sequenceNumber()}
 	case id.entity != "", failure.Reason == core.NoEntity:
-		return id.entity, 0
+		return core.Place{Lane: id.entity}
 	}
-	return partitionLane(msg), 0
+	return core.Place{Lane: e.partitionLane(msg)}
 }
 
-// queueBehind puts a new row behind the held messages that must come first. Its attempt may have failed before the
-// hold check. Earlier messages are all stored by now, and a lane that empties meanwhile is still a correct place.
-func (e *Executor) queueBehind(ctx context.Context, row *core.Held) error {
-	if row.Entity == "" || e.Policy.Extractors.Position != nil {
-		return nil
+// queueBehind returns the place of a failed message: behind the held ones that must come first, or else fallback.
+// Its attempt may have failed before the hold check.
+func (e *Executor) queueBehind(ctx context.Context, waiter core.Waiter, fallback core.Place) (core.Place, error) {
+	if fallback.Lane == "" || e.Policy.Extractors.Position != nil {
+		return fallback, nil
 	}
-	for _, lane := range slices.Compact([]string{cmp.Or(partitionLane(row.Message), row.Entity), row.Entity}) {
-		position, occupied, err := e.Policy.Store.LaneEnd(ctx, e.Route.Handler, lane)
-		if err != nil {
-			return err
-		}
-		if occupied {
-			row.Entity, row.Position = lane, position
-			break
-		}
-	}
-	return nil
+	place, err := e.Policy.Store.ReservePlace(ctx, e.Route.Handler, waiter)
+	return cmp.Or(place, fallback), err
 }
 
 // blocksNothing reports whether a message held for reason is not known to be a new event.
@@ -82,36 +69,54 @@ func (e *Executor) checkHolds(ctx context.Context, tx *core.Tx, steps []*step) e
 			return nil // Only the first message of a lane is retried.
 		}
 		if !isSequence {
-			blocked, err := tx.HeldBefore(ctx, entity, first.job.Held.ID)
-			if blocked {
-				first.blockedBy = entity
-			}
+			place, err := tx.PlaceOf(ctx, core.Waiter{Entity: entity, ID: first.job.Held.ID})
+			first.blockedBy = place.Lane
 			return err
 		}
 	}
 
-	lanes := make([]string, 0, 2*len(steps))
-	for _, step := range steps {
-		lanes = append(lanes, step.job.identity.entity)
-		if lane := partitionLane(step.job.Message); lane != "" && !isSequence {
-			lanes = append(lanes, lane)
+	waiters := make([]core.Waiter, len(steps))
+	for i, step := range steps {
+		waiters[i].Entity = step.job.identity.entity
+		if !isSequence {
+			waiters[i].PartitionLane = e.partitionLane(step.job.Message)
 		}
 	}
-	occupied, err := tx.OccupiedLanes(ctx, lanes)
-	if err != nil || len(occupied) == 0 {
+	states, err := tx.LaneStates(ctx, waiters)
+	if err != nil {
 		return err
 	}
-	for _, step := range steps {
-		switch entity, partition := step.job.identity.entity, partitionLane(step.job.Message); {
-		case isSequence: // The numbers decide.
-			step.wake = occupied[entity]
-		case occupied[partition]:
-			step.blockedBy = partition
-		case occupied[entity]:
-			step.blockedBy = entity
+	queued := map[string]string{} // The lane of each entity's last blocked step, which is not stored yet.
+	for i, step := range steps {
+		if isSequence { // The numbers decide.
+			step.wake = states[i].Entity
+			continue
+		}
+		step.blockedBy, err = blockingLane(ctx, tx, waiters[i], states[i], queued[waiters[i].Entity])
+		if err != nil {
+			return err
+		}
+		if step.blockedBy != "" {
+			queued[waiters[i].Entity] = step.blockedBy
 		}
 	}
 	return nil
+}
+
+// blockingLane returns the lane in which a message from the broker must wait, or "".
+func blockingLane(ctx context.Context, tx *core.Tx, w core.Waiter, state core.LaneState, queued string) (string, error) {
+	switch {
+	case state.Partition:
+		return w.PartitionLane, nil
+	case queued != "":
+		return queued, nil
+	case state.Linked:
+		place, err := tx.PlaceOf(ctx, core.Waiter{Entity: w.Entity})
+		return place.Lane, err
+	case state.Entity:
+		return w.Entity, nil
+	}
+	return "", nil
 }
 
 // AssignLanes gives a lane to the messages that were held before the handler had KeepOrder, or had it with this entity
@@ -137,10 +142,10 @@ func (e *Executor) AssignLanes(ctx context.Context) error {
 func (e *Executor) assignLane(ctx context.Context, row *core.Held) error {
 	record := HeldInput(row).record
 	hasNoLaneOnPurpose := row.Entity == "" && (record.Ordered || strings.Contains(row.Error, producer.ErrFenced.Error()))
-	if hasNoLaneOnPurpose || row.Entity != "" && row.Entity == sqldb.EncodeKey(partitionLane(row.Message)) {
+	if hasNoLaneOnPurpose || strings.HasPrefix(row.Entity, core.PartitionLanePrefix) {
 		return nil
 	}
-	if lane := cmp.Or(e.storedEntity(ctx, row), partitionLane(row.Message)); lane != "" {
+	if lane := cmp.Or(e.storedEntity(ctx, row), e.partitionLane(row.Message)); lane != "" {
 		return e.Policy.Store.MoveHeld(ctx, *row, lane, 0)
 	}
 	const remedy = "KeepOrder cannot tell the entity of messages that were held before it was added, so later events " +

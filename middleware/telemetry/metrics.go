@@ -108,7 +108,7 @@ func (o *observer) observeStates(ctx context.Context, observer metric.Observer, 
 		}
 	}
 	for _, b := range led {
-		controls, err := o.store.Controls(ctx, b.Handler)
+		controls, err := core.EngineOf(o.store).Controls(ctx, b.Handler)
 		if err != nil {
 			return err
 		}

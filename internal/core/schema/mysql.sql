@@ -161,3 +161,11 @@ CREATE TABLE IF NOT EXISTS {handler_controls} (
     breaker_resets bigint NOT NULL,
     PRIMARY KEY (consumer_name)
 ) ENGINE = InnoDB;
+
+CREATE TABLE IF NOT EXISTS {entity_lanes} (
+    consumer_name varbinary(255) NOT NULL,
+    entity        varbinary(255) NOT NULL,
+    lane          varbinary(255) NOT NULL,
+    linked_at     datetime(6) NOT NULL,
+    PRIMARY KEY (consumer_name, entity, lane)
+) ENGINE = InnoDB;

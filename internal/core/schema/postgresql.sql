@@ -161,3 +161,11 @@ CREATE TABLE IF NOT EXISTS {handler_controls} (
     breaker_resets bigint NOT NULL,
     PRIMARY KEY (consumer_name)
 );
+
+CREATE TABLE IF NOT EXISTS {entity_lanes} (
+    consumer_name text COLLATE "C" NOT NULL,
+    entity        text COLLATE "C" NOT NULL,
+    lane          text COLLATE "C" NOT NULL,
+    linked_at     timestamptz NOT NULL,
+    PRIMARY KEY (consumer_name, entity, lane)
+);

@@ -161,3 +161,11 @@ CREATE TABLE IF NOT EXISTS {handler_controls} (
     breaker_resets INTEGER NOT NULL,
     PRIMARY KEY (consumer_name)
 ) WITHOUT ROWID;
+
+CREATE TABLE IF NOT EXISTS {entity_lanes} (
+    consumer_name TEXT NOT NULL,
+    entity        TEXT NOT NULL,
+    lane          TEXT NOT NULL,
+    linked_at     TEXT NOT NULL,
+    PRIMARY KEY (consumer_name, entity, lane)
+) WITHOUT ROWID;
