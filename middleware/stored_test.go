@@ -257,3 +257,26 @@ func TestHeldMessagePrefersAHandlerOfItsTopic(t *testing.T) {
 	stop() // From here on it looks as if the topic was renamed.
 	r.await(0, "SELECT COUNT(*) FROM held_messages")
 }
+
+// Without the middleware, the messages of all tenants have the same key and payload.
+func TestMessagesThatOnlyAFailingMiddlewareTellsApartAllTakeEffect(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var works atomic.Bool
+		r.router.AddMiddleware(before(failsUntil(&works, "1", func(msg *message.Message) error {
+			msg.Metadata.Set("event_id", msg.Metadata.Get("tenant")+"/1")
+			return nil
+		})))
+		r.handle(effect, manualOnly)
+		for _, tenants := range []string{"a a b b", "a c", "d"} {
+			works.Store(false)
+			for _, tenant := range strings.Fields(tenants) {
+				r.publish("orders", event("1", "tenant", tenant))
+			}
+			works.Store(true)
+			r.retryAll()
+			r.await(0, "SELECT COUNT(*) FROM held_messages")
+		}
+		r.onlyEffects(4)
+	})
+}

@@ -50,8 +50,21 @@ func (s Engine) RekeyHeld(ctx context.Context, claim Claim, h Held) (claimed boo
 	}
 	claim.Held, claim.anyAge = nil, true
 	return s.Process(ctx, claim, func(ctx context.Context, tx *Tx) error {
-		return requireRow(tx.ExecContext(ctx, query, key, h.ID))
+		if err := requireRow(tx.ExecContext(ctx, query, key, h.ID)); err != nil {
+			return err
+		}
+		return tx.releaseProvisionalKey(ctx, h)
 	})
+}
+
+// releaseProvisionalKey deletes the key under which h was held, if the transaction's claim replaces it.
+func (tx *Tx) releaseProvisionalKey(ctx context.Context, h Held) error {
+	if !tx.claim.HeldProvisionally || h.claimed(tx.claim.Key) {
+		return nil
+	}
+	query := tx.store.db.Bind("DELETE FROM {processed_messages}" + whereKey)
+	_, err := tx.ExecContext(ctx, query, sqldb.EncodeKey(tx.claim.Handler), h.Key)
+	return err
 }
 
 func requireRow(result sql.Result, err error) error {

@@ -35,6 +35,10 @@ type Claim struct {
 	// CheckAge checks Published although Held is set: the message was held before its age could be checked.
 	CheckAge bool
 
+	// HeldProvisionally says that the key of Held was read before the middlewares. If it is not Key it is released,
+	// because other messages may seem to have it too.
+	HeldProvisionally bool
+
 	// Guarded claims the message and runs its guard in one statement: see [Store.Guarded]. GuardArgs are for the
 	// guard's part. If it changes no row, the message is claimed again without it, and the guard runs separately.
 	Guarded   *sqldb.Statement
@@ -134,6 +138,9 @@ func (tx *Tx) claimOne(ctx context.Context) error {
 	if claim.Held != nil {
 		if err := tx.takeHeld(ctx); err != nil {
 			return err
+		}
+		if err := tx.releaseProvisionalKey(ctx, *claim.Held); err != nil {
+			return tx.store.unavailable(ctx, err)
 		}
 	}
 	isNew := true

@@ -3,11 +3,13 @@ package executor
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -55,11 +57,17 @@ func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
 	}
 	row.Entity, row.Position = place.Lane, place.Position
 
+	surrogate := core.OwnKey(msg)
+
 	// Before the middlewares, different messages may seem to have one key, and only a fingerprint tells them apart.
 	isIdentified := snap.identity.key != "" && (h.Job != nil || snap.identity.fingerprint != nil)
 	if isIdentified && h.Failure.Reason != core.Conflict && !h.Failure.keyRecorded {
 		claim := core.Claim{Handler: e.Route.Handler, Key: snap.identity.key, Fingerprint: snap.identity.fingerprint}
 		err := e.Policy.Store.Hold(ctx, claim, row, h.RetryIn)
+		if err == nil && h.Job == nil {
+			err = e.checkProvisionalKey(ctx, claim, msg)
+			surrogate += fmt.Sprintf("%q", envelope.ForHandler(msg).Metadata) // It may be all that differs.
+		}
 		if !errors.Is(err, core.ErrConflict) && !errors.Is(err, core.ErrUnstorable) {
 			return err
 		}
@@ -70,7 +78,28 @@ func (e *Executor) insertHeld(ctx context.Context, h Hold) error {
 	if h.Failure.keyRecorded {
 		row.Key = snap.identity.key
 	}
-	return e.Policy.Store.Hold(ctx, core.Claim{Handler: e.Route.Handler, Key: core.OwnKey(msg)}, row, h.RetryIn)
+	return e.Policy.Store.Hold(ctx, core.Claim{Handler: e.Route.Handler, Key: surrogate}, row, h.RetryIn)
+}
+
+// checkProvisionalKey returns ErrConflict if the key that msg seems to have before the middlewares is, or has just
+// been, the provisional key of a message with other metadata. The middlewares may give the two different keys.
+func (e *Executor) checkProvisionalKey(ctx context.Context, claim core.Claim, msg *message.Message) error {
+	originals, err := e.Policy.Store.Originals(ctx, []core.Claim{claim})
+	if err != nil {
+		return err
+	}
+	if len(originals) > 0 {
+		original := HeldInput(&originals[0].Held)
+		if original.record.Unreached && differs(msg, original.Message) {
+			return core.ErrConflict
+		}
+		return nil
+	}
+	recorded, err := e.Policy.Store.Recorded(ctx, []core.Claim{claim})
+	if err == nil && !recorded[0] {
+		return core.ErrConflict
+	}
+	return err
 }
 
 func (e *Executor) newRow(snap *snapshot, msg *message.Message, failure *Failure) core.Held {

@@ -74,6 +74,8 @@ func (e *Executor) NewJob(ctx context.Context, input *Input, msg *message.Messag
 		Published:   job.identity.published,
 		Held:        input.Held,
 		CheckAge:    input.Held != nil && input.mayBeTooOld(),
+
+		HeldProvisionally: input.record.Unreached && !input.record.inferred,
 	}
 	if input.hasStoredKey() && input.Message.Metadata[envelope.HeldKey] == "" {
 		key, err := call(e, e.Policy.Extractors.Key, msg)
