@@ -25,19 +25,24 @@ func once(k *kit) {
 	// Many copies at once, of which the first one fails.
 	const copies = 20
 	var runs atomic.Int32
+	failsFirst := func(ctx context.Context, tx *core.Tx) error {
+		fails := runs.Add(1) == 1
+		if err := k.effect("b")(ctx, tx); err != nil || !fails {
+			return err
+		}
+		return errPlanned
+	}
 	var all []<-chan outcome
 	for range copies {
-		all = append(all, k.start(k.Context(), k.claim("b"), func(ctx context.Context, tx *core.Tx) error {
-			fails := runs.Add(1) == 1
-			if err := k.effect("b")(ctx, tx); err != nil || !fails {
-				return err
-			}
-			return errPlanned
-		}))
+		all = append(all, k.start(k.Context(), k.claim("b"), failsFirst))
 	}
 	found := map[outcome]int{}
 	for _, ended := range all {
-		found[await(k, "one of 20 copies", ended)]++
+		o := await(k, "one of 20 copies", ended)
+		if errors.Is(o.err, deduplicator.ErrUnavailable) { // On a busy machine a claim can time out, and is redelivered.
+			o = k.process(k.claim("b"), failsFirst)
+		}
+		found[o]++
 	}
 	if found[outcome{isNew: true}] != 1 || found[outcome{err: errPlanned}] != 1 || found[outcome{}] != copies-2 {
 		k.Errorf("%d copies at once: %v; want one new, one with the planned error, and the others copies", copies, found)

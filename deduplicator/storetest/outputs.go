@@ -12,7 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
 
-// sent is a publisher that refuses the first message of an entity once.
+// sent is a publisher that refuses the first message of an entity, for the last time once it has taken two others.
 type sent struct {
 	mu       sync.Mutex
 	refuses  string // a UUID
@@ -22,13 +22,13 @@ type sent struct {
 func (s *sent) Publish(_ string, messages ...*message.Message) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, msg := range messages {
-		if msg.UUID == s.refuses {
+	if slices.ContainsFunc(messages, func(msg *message.Message) bool { return msg.UUID == s.refuses }) {
+		if len(s.messages) >= 2 {
 			s.refuses = ""
-			return errPlanned
 		}
-		s.messages = append(s.messages, msg)
+		return errPlanned
 	}
+	s.messages = append(s.messages, messages...)
 	return nil
 }
 
