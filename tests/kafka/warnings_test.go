@@ -78,11 +78,14 @@ func TestUnsafeClusterSettingsAreReported(t *testing.T) {
 	cluster, err := kfake.NewCluster(kfake.NumBrokers(3))
 	require.NoError(t, err)
 	t.Cleanup(cluster.Close)
-	require.NoError(t, cluster.CreateTopic("orders", 4, map[string]string{"min.insync.replicas": "1"}))
+	require.NoError(t, cluster.CreateTopic("orders", 4, map[string]string{
+		"min.insync.replicas": "1", "unclean.leader.election.enable": "true",
+	}))
 	config := configFor(cluster.ListenAddrs())
 	config.Options = append(config.Options, kgo.RebalanceTimeout(time.Second))
 	r := brokers.ReadAhead(t, subscriber(t, config), "orders", 0)
 	r.AwaitWarning("min.insync.replicas=1")
+	r.AwaitWarning("unclean.leader.election.enable=true")
 	r.AwaitWarning("kgo.RebalanceTimeout (1s)")
 }
 
