@@ -27,28 +27,37 @@ endif
 
 # Most tests wait for a server or a timer, so more run at once than there are processors. The lint targets run vet.
 GOTEST = go test -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
-JOBS  ?= 3
 
-.PHONY: compile test-library test-integration
+# How many packages run at once. More than there are processors only starves tests that wait with a timeout.
+JOBS ?= $(shell getconf _NPROCESSORS_ONLN)
+
+# Each of these runs several servers and workers, and keeps two processors busy by itself.
+HEAVY = tests/system tests/amqp
+
+# The pointer checks that come with the race detector double the time that SQLite's translated C code takes.
+RACE = -race -gcflags=modernc.org/...=-d=checkptr=0
+
+.PHONY: compile test-library test-integration test-heavy
 .PHONY: test test-long test-matrix test-cluster test-fast sim compat bench bench-database bench-more screenshots services services-stop lint lint-static lint-new vuln orders
 
-## test: all tests on real servers. TESTFLAGS go to go test; JOBS is how many integration packages run at once.
+## test: all tests on real servers. TESTFLAGS go to go test; JOBS is how many packages run at once.
 test: compile
-	$(SERVICES) run $(SERVERS) -- $(MAKE) --no-print-directory --keep-going -j2 test-library test-integration
+	$(SERVICES) run $(SERVERS) -- $(MAKE) --no-print-directory --keep-going -j1 test-library test-integration test-heavy
 
 # Compiling first keeps the compiler from starving tests that wait with a timeout.
 compile:
 	go list -export -test $(PACKAGES) > /dev/null
-	go list -export -test -race ./... > /dev/null
 
 # Coverage is enforced only where no server may be missing.
 test-library:
-	$(GOTEST) -race -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
+	$(GOTEST) -p $(JOBS) $(RACE) -cover ./... $(if $(TEST_REQUIRE_SERVERS),| awk '$(COVERED)')
 
-# The slowest packages are named first so that they start first. make compat runs tests/compat.
+# make compat runs tests/compat.
 test-integration:
-	$(GOTEST) -p $(JOBS) ./tests/system ./tests/amqp ./tests/kafka \
-		$$(go list $(filter-out ./...,$(PACKAGES)) | grep -v /tests/compat)
+	$(GOTEST) -p $(JOBS) $$(go list $(filter-out ./...,$(PACKAGES)) | grep -v -e /tests/compat $(HEAVY:%=-e /%))
+
+test-heavy:
+	$(GOTEST) -p $$((($(JOBS) + 1) / 2)) $(HEAVY:%=./%)
 
 ## test-long: more of what is random: instances, brokers and databases killed under load (CHAOS_ROUNDS of CHAOS_EVENTS,
 ## CHAOS_SEED; RULES_RUNS of RULES_EVENTS, RULES_SEED; FAILOVER_EVENTS; GALERA_MESSAGES), the code without one of its rules each, the whole model, keys (FUZZ_TIME)
