@@ -70,7 +70,11 @@ func (t *Table) ofEntity(entity string) string {
 		// With "=", the primary key would give the order too, and be searched through the whole backlog.
 		return from + "BETWEEN " + entity + " AND " + entity + " ORDER BY o.entity, o.number"
 	}
-	return from + "= " + entity + " ORDER BY o.number"
+	if entity == "?" {
+		return from + "= ? ORDER BY o.number"
+	}
+	// MySQL sorts the entity's outputs unless the order includes the column that is compared with the outer query.
+	return from + "= " + entity + " ORDER BY o.entity, o.number"
 }
 
 // readFrom returns the outputs of all consumers from a number on, in order.
@@ -129,10 +133,7 @@ func (t *Table) readKeylessAfter(ctx context.Context, consumer string, number in
 }
 
 func (t *Table) byEntityIndex() string {
-	if t.db.Dialect == sqldb.MySQL {
-		return "{output_messages} o IGNORE INDEX (PRIMARY)"
-	}
-	return "{output_messages} o"
+	return "{output_messages} o" + t.db.Dialect.IndexHint("output_messages_entity")
 }
 
 // readHeads returns the oldest output of each lane that has one. Either all lanes have an entity or none has.

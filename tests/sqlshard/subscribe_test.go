@@ -274,8 +274,12 @@ func (k *kit) rowsRead(query string, args ...any) (rows int) {
 		return rows
 	}
 	reads := func() (sum int) {
-		require.NoError(k, conn.QueryRowContext(k.Context(), `SELECT SUM(variable_value) FROM information_schema.session_status
-			WHERE variable_name IN ('HANDLER_READ_NEXT', 'HANDLER_READ_KEY', 'HANDLER_READ_PREV', 'HANDLER_READ_RND_NEXT')`).Scan(&sum))
+		for _, counter := range []string{"next", "key", "prev", "rnd_next"} {
+			var n int
+			status := conn.QueryRowContext(k.Context(), "SHOW SESSION STATUS LIKE 'Handler_read_"+counter+"'")
+			require.NoError(k, status.Scan(new(string), &n))
+			sum += n
+		}
 		return sum
 	}
 	idle := reads()
