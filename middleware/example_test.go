@@ -54,7 +54,7 @@ func ExampleDeduplicate() {
 func tenApples() (db *sql.DB, remove func()) {
 	folder, err := os.MkdirTemp("", "")
 	if err == nil {
-		db, err = sql.Open("sqlite", "file:"+filepath.Join(folder, "shop.db"))
+		db, err = sql.Open("sqlite", "file:"+filepath.Join(folder, "shop.db")+"?_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)")
 	}
 	if err == nil {
 		_, err = db.Exec("CREATE TABLE stock (product text PRIMARY KEY, quantity integer); INSERT INTO stock VALUES ('apple', 10)")
