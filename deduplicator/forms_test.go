@@ -3,6 +3,7 @@ package deduplicator_test
 import (
 	"encoding/binary"
 	"errors"
+	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -121,7 +122,7 @@ func TestNormalize(t *testing.T) {
 	}
 	for _, id := range []string{
 		"Order-7", "007", "12e3", "1.000", "1.10", "1.25e+01", "1e+999999999", "9007199254740993", `"`, `"a","b"`, "{a}",
-		"\x00\x00\x00\x09", "\x00\x00\x00\x0a", "\xff ",
+		"\x00\x00\x00\x09", "\x00\x00\x00\x0a", "\xff ", "'a'",
 	} {
 		checkKey(t, key, withHeader(id), id)
 	}
@@ -140,6 +141,28 @@ func TestTimeSpellingsWithAnOffsetAreRead(t *testing.T) {
 		if err != nil || !got.Equal(want) {
 			t.Errorf("%q: got %v, %v", spelling, got, err)
 		}
+	}
+}
+
+// An AMQP timestamp is in seconds, but many producers fill it with their platform's milliseconds.
+func TestTimestampInASmallerUnitThanSecondsIsRead(t *testing.T) {
+	t.Parallel()
+	read := deduplicator.TimeFromMetadata("value")
+	asSeconds := func(count int64) *message.Message { return withHeader(time.Unix(count, 0).UTC().Format(time.RFC3339)) }
+	forSeeds(t, func(random *rand.Rand) {
+		at := time.Unix(4e8+random.Int64N(6e9), random.Int64N(1e9))
+		for _, unit := range []time.Duration{time.Millisecond, time.Microsecond, time.Nanosecond} {
+			got, err := read(asSeconds(at.UnixNano() / int64(unit)))
+			if err != nil || !got.Equal(at.Truncate(unit)) {
+				t.Errorf("%v in units of %v: got %v, %v", at, unit, got, err)
+			}
+		}
+	})
+	for _, msg := range []*message.Message{
+		asSeconds(3e13), withHeader("58134-02-30T10:00:00Z"), withHeader("999999999999-01-01T00:00:00Z"),
+	} {
+		_, err := read(msg)
+		wantError(t, err, deduplicator.ErrTooOld, "year")
 	}
 }
 

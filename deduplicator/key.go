@@ -115,7 +115,7 @@ func fromPath(path extract.Path) KeyFunc {
 // are compared as bytes. It
 //
 //   - removes surrounding white space, a byte order mark and one pair of double quotes;
-//   - writes a UUID in lower case with hyphens, without braces or "urn:uuid:";
+//   - writes a UUID in lower case with hyphens, without single quotes, braces or "urn:uuid:";
 //   - writes a whole floating-point number, such as 7.0 or 1.000001e+06, as an integer.
 //
 // Everything else is kept, including leading zeros and the case of other ids. A blank id is an error, and so is a

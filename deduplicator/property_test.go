@@ -117,7 +117,9 @@ func TestSpellingsOfOneIDShareAKey(t *testing.T) {
 	forSeeds(t, func(random *rand.Rand) {
 		digits := fmt.Sprintf("%016x%016x", random.Uint64(), random.Uint64())
 		uuid := strings.Join([]string{digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]}, "-")
-		for _, spelling := range []string{uuid, digits, "{" + uuid + "}", "urn:uuid:" + uuid, `"` + uuid + `"`} {
+		for _, spelling := range []string{
+			uuid, digits, "{" + uuid + "}", "urn:uuid:" + uuid, `"` + uuid + `"`, "'" + uuid + "'",
+		} {
 			checkKey(t, key, withHeader(spelling), uuid)
 			checkKey(t, key, withHeader(strings.ToUpper(spelling)), uuid)
 		}

@@ -23,6 +23,9 @@ type TimeFunc func(msg *message.Message) (time.Time, error)
 // TimeFromMetadata returns a TimeFunc that reads a metadata field in RFC 3339, or in another common spelling
 // with a UTC offset, such as "2026-03-01 10:00:00+00" or an HTTP date.
 // The time is zero where the field is missing or empty.
+//
+// A year after 9999 is what an AMQP timestamp in milliseconds, microseconds or nanoseconds turns into. It is read in
+// the one unit that gives a time from 1980 to 2200.
 func TimeFromMetadata(field string) TimeFunc {
 	return func(msg *message.Message) (time.Time, error) {
 		value := msg.Metadata.Get(field)

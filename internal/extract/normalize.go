@@ -44,13 +44,21 @@ func Normalize(id string) (string, error) {
 func trimPadding(text string) string { return strings.Trim(text, jsonSpace+byteOrderMark+"\u00a0") }
 
 func canonicalUUID(text string) (string, bool) {
-	text = strings.TrimPrefix(strings.ToLower(text), "urn:uuid:")
-	if strings.HasPrefix(text, "{") && strings.HasSuffix(text, "}") {
-		text = text[1 : len(text)-1]
-	}
+	text = strings.TrimPrefix(strings.ToLower(unenclosed(text, "'", "'")), "urn:uuid:")
+	text = unenclosed(text, "{", "}")
 	groups := uuidDigits.FindStringSubmatch(text)
 	if groups == nil {
 		return "", false
 	}
 	return strings.Join(groups[1:], "-"), true
+}
+
+// unenclosed removes opening and closing if text has both.
+func unenclosed(text, opening, closing string) string {
+	inner, opened := strings.CutPrefix(text, opening)
+	inner, closed := strings.CutSuffix(inner, closing)
+	if opened && closed {
+		return inner
+	}
+	return text
 }

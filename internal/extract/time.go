@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/big"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -29,10 +30,14 @@ var (
 	// zoneName matches what Java's ZonedDateTime and Go's Time.String print after the offset.
 	zoneName = regexp.MustCompile(`\[[\w/+:-]+\]$|( [+-]\d{4}) [A-Z\d+-]+( M=[+-][\d.]+)?$`)
 
+	// longYear matches a time in RFC 3339 but for a year after 9999, which package time formats and does not parse.
+	longYear = regexp.MustCompile(`^([1-9]\d{4,11})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)Z$`)
+
 	localTime = regexp.MustCompile(`^\d{4}-\d\d-\d\d([T ][\d:.,]+)?$`)
 )
 
-// Time parses RFC 3339 and the other common spellings that include a UTC offset. It guesses neither zone nor unit.
+// Time parses RFC 3339 and the other common spellings that include a UTC offset. It guesses no zone, and refuses a
+// bare number.
 func Time(text string) (time.Time, error) {
 	const maxLength = 100
 	if parsed, err := time.Parse(time.RFC3339Nano, text); err == nil {
@@ -51,12 +56,32 @@ func Time(text string) (time.Time, error) {
 	}
 
 	switch {
+	case longYear.MatchString(text):
+		return rescaledTime(text)
 	case decimal.MatchString(text):
 		return time.Time{}, errors.New("it is a number: give its unit with deduplicator.TimeFromUnix")
 	case localTime.MatchString(text):
 		return time.Time{}, errors.New("it has no UTC offset: give its time zone with deduplicator.TimeFromLayout")
 	}
 	return time.Time{}, errors.New("give its layout and time zone with deduplicator.TimeFromLayout")
+}
+
+// rescaledTime recovers a Unix time in a smaller unit that was formatted as if it were in seconds. That happens when
+// a producer puts milliseconds into the AMQP timestamp property. Text must match longYear.
+func rescaledTime(text string) (time.Time, error) {
+	var fields [6]int
+	for i, digits := range longYear.FindStringSubmatch(text)[1:] {
+		fields[i], _ = strconv.Atoi(digits) // An overflow fails the comparison below.
+	}
+	formatted := time.Date(fields[0], time.Month(fields[1]), fields[2], fields[3], fields[4], fields[5], 0, time.UTC)
+	if formatted.Format(time.RFC3339) == text {
+		for unit := range unitNames {
+			if instant, ok := plausibleTime(big.NewRat(formatted.Unix(), 1), unit); ok {
+				return instant, nil
+			}
+		}
+	}
+	return time.Time{}, errors.New("its year is after 9999: the producer must send its timestamp in seconds since 1970")
 }
 
 // The end of the plausible range is less than 1,000 times its start, so a timestamp is plausible in one unit at most.
