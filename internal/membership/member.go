@@ -36,7 +36,7 @@ func (m *Member) Handler() string { return m.handler }
 func (m *Member) Leave() {
 	m.left.Store(true)
 	m.registry.remove(m)
-	m.registry.deleteRow(context.Background(), m) //nolint:forbidigo // It runs at shutdown, when contexts are cancelled.
+	m.registry.deleteRow(context.Background(), m) // It runs at shutdown, when contexts are cancelled.
 }
 
 // IsLeader reports whether this instance does the handler's background work: retrying held messages, relaying outputs

@@ -91,7 +91,7 @@ func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member) {
 
 // remind logs an error if no instance relays the outbox.
 func (o *Outbox) remind() {
-	ctx, cancel := context.WithTimeout(context.Background(), writeTimeout) //nolint:forbidigo // That of Publish has ended.
+	ctx, cancel := context.WithTimeout(context.Background(), writeTimeout) // That of Publish has ended.
 	defer cancel()
 	instances, err := o.table.registry.InstancesOf(ctx, o.name)
 	if err == nil && !slices.ContainsFunc(instances, membership.Instance.Alive) {
