@@ -111,24 +111,39 @@ func (g group) declare(conn *connection) error {
 	return g.bindToTopic(conn)
 }
 
-// bindToTopic declares the topic's exchange and binds the group to it. The exchange is deleted with its last group, so
-// that a publisher learns that nobody reads the topic. One that another service owns is used as it is.
+// bindToTopic declares the topic's exchange and binds the group to it. An exchange that another service owns is used as
+// it is.
 func (g group) bindToTopic(conn *connection) error {
-	declared := conn.withChannel(func(ch *amqp.Channel) error {
-		return ch.ExchangeDeclare(g.topic, amqp.ExchangeFanout, true, true, false, false, nil)
-	})
-	key := ""
-	switch {
-	case isRefused(declared, amqp.AccessRefused, ""):
-		key = "#" // The type is unverified. This key matches everything on a topic exchange too.
-	case declared != nil && !isRefused(declared, amqp.PreconditionFailed, "'auto_delete'"):
+	declared := g.declareTopic(conn)
+	foreign := isRefused(declared, amqp.AccessRefused, "") || isRefused(declared, amqp.PreconditionFailed, "'auto_delete'")
+	if declared != nil && !foreign {
 		return declareError(g.topic, declared)
 	}
-	err := conn.withChannel(func(ch *amqp.Channel) error { return ch.ExchangeBind(g.exchange(), key, g.topic, false, nil) })
+	err := g.bind(conn, topicBindingKey(declared))
 	if declared != nil && isRefused(err, amqp.NotFound, "") {
 		err = needs(declared, "configure", g.topic)
 	}
 	return bindError(g.topic, g.exchange(), err)
+}
+
+// declareTopic declares an exchange that is deleted with its last group, so that a publisher learns that nobody reads
+// the topic.
+func (g group) declareTopic(conn *connection) error {
+	return conn.withChannel(func(ch *amqp.Channel) error {
+		return ch.ExchangeDeclare(g.topic, amqp.ExchangeFanout, true, true, false, false, nil)
+	})
+}
+
+// topicBindingKey returns the key that binds a group to its topic, given the result of [group.declareTopic].
+func topicBindingKey(declared error) string {
+	if isRefused(declared, amqp.AccessRefused, "") {
+		return "#" // The type is unverified. This key matches everything on a topic exchange too.
+	}
+	return ""
+}
+
+func (g group) bind(conn *connection, key string) error {
+	return conn.withChannel(func(ch *amqp.Channel) error { return ch.ExchangeBind(g.exchange(), key, g.topic, false, nil) })
 }
 
 func bindError(source, destination string, err error) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"github.com/ThreeDotsLabs/watermill"
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -35,13 +36,16 @@ func (s *subscription) inspect(d *amqp.Delivery) {
 	}
 }
 
-// watchTopic restores the topic's exchange if it is deleted. The broker does not tell consumers about that.
+// watchTopic restores the topic's exchange and the group's binding to it, whose deletion the broker does not report.
+// Finding the exchange proves nothing: its owner or another group may have declared it again, without the binding.
+// AMQP cannot list bindings, so this binds again. That is a write on the broker, so only one instance does it.
 func (s *subscription) watchTopic(ctx context.Context, conn *connection) {
+	key := sync.OnceValue(func() string { return topicBindingKey(s.group.declareTopic(conn)) })
 	for sqldb.Pause(ctx, lookPause) {
-		err := conn.withChannel(func(ch *amqp.Channel) error {
-			return ch.ExchangeDeclarePassive(s.group.topic, amqp.ExchangeFanout, true, true, false, false, nil)
-		})
-		if isRefused(err, amqp.NotFound, "") {
+		if !s.hasFirstShard.Load() {
+			continue
+		}
+		if err := s.group.bind(conn, key()); isRefused(err, amqp.NotFound, "") {
 			s.redeclare(conn)
 		}
 	}

@@ -47,8 +47,9 @@ type subscription struct {
 	unread sync.Map       // why a taken shard is not read, by its number
 	shared string         // who has which, as it was logged last
 
-	admitted     bool        // it has started to consume
-	policiesSafe atomic.Bool // the management API shows no harmful policy
+	hasFirstShard atomic.Bool // it is the instance that watches the topic's exchange
+	admitted      bool        // it has started to consume
+	policiesSafe  atomic.Bool // the management API shows no harmful policy
 
 	logging sync.Mutex // guards logged
 	logged  map[string]time.Time
@@ -153,6 +154,7 @@ func (s *subscription) heartbeat(m *members, now time.Time) bool {
 // balance takes the shards of this instance, and gives up those of others.
 func (s *subscription) balance(ctx context.Context, conn *connection, m *members, now time.Time) {
 	mine := m.shards(s.group.shards)
+	s.hasFirstShard.Store(slices.Contains(mine, 0))
 	for shard := range s.group.shards {
 		has := s.taken[shard]
 		switch {

@@ -147,3 +147,19 @@ func TestDeletedTopologyIsRestored(t *testing.T) {
 		r.Expect(2, 2)
 	})
 }
+
+// The exchange's owner, or another group's subscriber, can declare it before this subscriber finds it missing.
+func TestGroupIsBoundToATopicThatAnotherClientRecreated(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.config(oneShard)
+		r, publisher := f.readAhead(config), f.publisher(config)
+		f.with(func(ch *amqp.Channel) {
+			require.NoError(f, ch.ExchangeDelete(f.topic, false, false))
+			require.NoError(f, ch.ExchangeDeclare(f.topic, amqp.ExchangeFanout, true, true, false, false, nil))
+		})
+		require.Eventually(f, func() bool {
+			return publisher.Publish(f.topic, newMessage("a", "1")) == nil
+		}, timeout, 200*time.Millisecond)
+		r.Expect(1, 1)
+	})
+}
