@@ -1,6 +1,7 @@
 package amqpshard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -163,8 +164,13 @@ func republishing(d *amqp.Delivery, msg *message.Message, frameMax int) amqp.Pub
 func (s *subscription) entity(msg *message.Message) (entity string) {
 	entity = msg.UUID
 	defer func() { _ = recover() }() // Config.Key may panic on what another program sends
-	if ordering.StampKey(s.group.topic, msg, s.config.Key) == nil {
-		entity = msg.Metadata.Get(ordering.PartitionKeyMetadata)
+	stamped := ordering.StampKey(s.group.topic, msg, s.config.Key) == nil
+	key := msg.Metadata.Get(ordering.PartitionKeyMetadata)
+	if !stamped && key == "" && s.config.Key != nil {
+		// An id that is binary or too long cannot be a partition key, but its messages still belong in one shard.
+		if id, err := s.config.Key(msg); err == nil {
+			key = id
+		}
 	}
-	return entity
+	return cmp.Or(key, entity)
 }

@@ -3,6 +3,7 @@ package amqp_test
 import (
 	"fmt"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -69,6 +71,28 @@ func TestPropertiesReachTheHandlerAndAMissingTimeStaysMissing(t *testing.T) {
 		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
 		for _, cause := range []string{"priority property", "expiration property", `routing key is "members"`} {
 			r.AwaitWarning(cause)
+		}
+	})
+}
+
+func TestEntityThatCannotBeAPartitionKeyIsReroutedToOneShard(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const events = 12
+		binary, long := "\xff\xfe\x00\x07", strings.Repeat("x", ordering.MaxKeyLength+1)
+		r := f.readAhead(f.config())
+		for _, headers := range []amqp.Table{
+			{"entity": []byte(binary)}, {"entity": long}, {ordering.PartitionKeyMetadata: long},
+		} {
+			publishings := numbered(events, 1)
+			for i := range publishings {
+				publishings[i].Headers, publishings[i].MessageId = headers, strconv.Itoa(i)
+			}
+			publishRaw(f, f.raw, f.topic, "order.paid", publishings...)
+			received := r.Expect(1, events)
+			for _, msg := range received {
+				require.Same(f, prefetch.ShardFrom(received[0].Context()), prefetch.ShardFrom(msg.Context()))
+			}
+			brokers.AckBackward(received)
 		}
 	})
 }
