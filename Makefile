@@ -4,8 +4,8 @@ STATICCHECK = go run honnef.co/go/tools/cmd/staticcheck@v0.8.2
 GOVULNCHECK = go run golang.org/x/vuln/cmd/govulncheck@v1.9.0
 SERVICES    = go run ./tests/services
 
-# Building golangci-lint takes minutes, so one in PATH is used if it has this version.
-GOLANGCI_VERSION = 2.15.0
+# Building golangci-lint takes minutes, so one in PATH is used if it has this version. GOLANGCI names any other.
+GOLANGCI_VERSION = 2.12.2
 GOLANGCI = $(if $(filter $(GOLANGCI_VERSION),$(shell golangci-lint version --short 2>/dev/null)),golangci-lint,\
 	go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v$(GOLANGCI_VERSION))
 
@@ -13,7 +13,7 @@ PACKAGES = ./... ./examples/... ./examples/querylayers/... ./tests/...
 SERVERS  = postgres mariadb amqp amqp4 kafka redis chromium
 MODULES  = . examples examples/querylayers tests
 
-# V62: most tests were in other folders than what they test. The core's own ones cover 70 % of it or more.
+# The tests in each core package must cover at least 70 % of it by themselves.
 COVERED = { print; fflush() } /(core|middleware|deduplicator|ordering)\t.*coverage: [0-6]?[0-9]\./ { low = 1 } END { if (low) print "FAIL: tests beside the core cover less than 70 % of it"; exit low }
 test-library: SHELL = /bin/bash -o pipefail
 
