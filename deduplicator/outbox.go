@@ -83,13 +83,14 @@ func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, mess
 	return o.outbox.Publish(ctx, tx, topic, messages...)
 }
 
-// Publisher returns a publisher for use within handlers that middleware.Deduplicate protects, such as that
-// of a cqrs.EventBus: a message is stored in the transaction of the handler whose context it has, and sent
-// after the commit. Publish returns [ErrInvalidOption] for a message with another context.
+// Publisher returns a publisher, for a cqrs.EventBus for example, that stores each message in the transaction of its
+// context and sends it after the commit. The context is that of a handler that middleware.Deduplicate protects, or
+// comes from middleware.WithTx. Publish returns [ErrInvalidOption] for a message with another context.
 func (o *Outbox) Publisher() message.Publisher { return o.outbox.Publisher() }
 
 // Plugin runs the outbox as a handler of a Router: router.AddPlugin(outbox.Plugin). The
 // Router's Run returns what [Outbox.Run] returns when it can't begin, and Close waits for it.
+// It starts to publish when the Router's other handlers have subscribed.
 func (o *Outbox) Plugin(router *message.Router) error { return o.outbox.Plugin(router) }
 
 // Run sends what is stored until ctx ends, and then returns nil. It returns

@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -32,7 +33,12 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 		})
 	}
 	c.plugins.logStoreWarnings(c)
-	background.Go(func() { c.executor.Outbox.Relay(ctx, c.executor.Member) })
+	background.Go(func() {
+		c.executor.Outbox.Relay(ctx, c.executor.Member, func() {
+			routerbind.AwaitSubscriptions(ctx, c.router)
+			c.routerStarted.Store(true)
+		})
+	})
 	every(cleanInterval, func() { c.clean(ctx) })
 	every(statusInterval, func() { c.readControls(ctx, controls) })
 	every(statusInterval, func() { // These need no connection, so they go on when the pool is exhausted.

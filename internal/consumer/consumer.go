@@ -8,6 +8,7 @@ package consumer
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -70,6 +71,7 @@ type Config struct {
 // consumer is the subscriber of one protected handler.
 type consumer struct {
 	config   *Config
+	router   *message.Router
 	plugins  *routerState
 	inner    message.Subscriber
 	traits   subscriberTraits
@@ -79,6 +81,8 @@ type consumer struct {
 	toRouter chan *message.Message
 	// stopped is closed when nothing is handled or published any more.
 	stopped chan struct{}
+	// routerStarted says that the other handlers have subscribed too, so that stored messages may be processed.
+	routerStarted atomic.Bool
 
 	// These are set by Subscribe.
 	closing <-chan struct{}

@@ -121,7 +121,7 @@ func (h *heldSource) poll(now time.Time) (again time.Time) {
 	}
 
 	e := h.consumer.executor
-	if !e.Member.RetriesTopic(e.Route.SubscribeTopic) {
+	if !h.consumer.routerStarted.Load() || !e.Member.RetriesTopic(e.Route.SubscribeTopic) {
 		h.reset()
 		return now.Add(pollInterval)
 	}

@@ -125,6 +125,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 	traits := inspectSubscriber(handler.Subscriber, config)
 	c := &consumer{
 		config:  config,
+		router:  p.router.Watermill(),
 		plugins: p.state,
 		inner:   drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed).CloseFirst(traits.closeFirst),
 		traits:  traits,

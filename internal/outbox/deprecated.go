@@ -9,7 +9,9 @@ import (
 // Send publishes stored outputs until ctx is cancelled.
 //
 // Deprecated: Use [Outbox.Relay].
-func (o *Outbox) Send(ctx context.Context, member *membership.Member) { o.Relay(ctx, member) }
+func (o *Outbox) Send(ctx context.Context, member *membership.Member) {
+	o.Relay(ctx, member, func() {})
+}
 
 // Leave leaves outputs to the relay.
 //

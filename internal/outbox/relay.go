@@ -16,10 +16,12 @@ const (
 	errorPause         = time.Second
 )
 
-// Relay publishes stored outputs while member is the leader. When ctx is cancelled, it waits for the publishes in
-// flight, deletes what they published, and returns.
-func (o *Outbox) Relay(ctx context.Context, member *membership.Member) {
-	newRelay(o, member, handlerIdlePoll).run(ctx)
+// Relay publishes stored outputs while member is the leader, starting when awaitStart has returned. When ctx is
+// cancelled, it waits for the publishes in flight, deletes what they published, and returns.
+func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
+	r := newRelay(o, member, handlerIdlePoll)
+	awaitStart()
+	r.run(ctx)
 }
 
 // relay is the event loop that owns the scanner and the queue, and starts the jobs.

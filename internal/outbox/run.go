@@ -11,6 +11,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
 // SubscriberName is what the Router calls the subscriber of the handler that [Outbox.Plugin] adds.
@@ -26,7 +27,7 @@ func (o *Outbox) Run(ctx context.Context) error {
 		o.log.error("Outbox does not run", err) // "go outbox.Run(ctx)" discards the error.
 		return err
 	}
-	o.relayAndLeave(ctx, member)
+	o.relayAndLeave(ctx, member, func() {})
 	return nil
 }
 
@@ -37,12 +38,15 @@ func (o *Outbox) Plugin(router *message.Router) error {
 		return fmt.Errorf("%w: the router has a handler or outbox %q already; give this one another name with OutboxName",
 			errs.ErrInvalidOption, o.name)
 	}
-	router.AddConsumerHandler(o.name, "", relaySubscriber{o}, func(*message.Message) error { return nil })
+	router.AddConsumerHandler(o.name, "", relaySubscriber{o, router}, func(*message.Message) error { return nil })
 	return nil
 }
 
 // relaySubscriber delivers no messages. It runs the relay for as long as its subscription lasts.
-type relaySubscriber struct{ outbox *Outbox }
+type relaySubscriber struct {
+	outbox *Outbox
+	router *message.Router
+}
 
 func (relaySubscriber) String() string { return SubscriberName }
 
@@ -54,7 +58,7 @@ func (s relaySubscriber) Subscribe(ctx context.Context, _ string) (<-chan *messa
 	messages := make(chan *message.Message)
 	go func() {
 		defer close(messages)
-		s.outbox.relayAndLeave(ctx, member)
+		s.outbox.relayAndLeave(ctx, member, func() { routerbind.AwaitSubscriptions(ctx, s.router) })
 	}()
 	return messages, nil
 }
@@ -83,10 +87,12 @@ func (o *Outbox) join(ctx context.Context) (*membership.Member, error) {
 	return member, err
 }
 
-func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member) {
+func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member, awaitStart func()) {
 	defer o.table.running.Delete(o.name)
 	defer member.Leave()
-	newRelay(o, member, standaloneIdlePoll).run(ctx)
+	r := newRelay(o, member, standaloneIdlePoll)
+	awaitStart()
+	r.run(ctx)
 }
 
 // remind logs an error if no instance relays the outbox.

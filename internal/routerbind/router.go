@@ -38,6 +38,9 @@ func Bind(router *message.Router) (*Router, error) {
 	return &Router{router: router, fields: fields}, nil
 }
 
+// Watermill returns the Router that r is bound to.
+func (r *Router) Watermill() *message.Router { return r.router }
+
 // HasHandler reports whether the Router has a handler of that name. It must not be called from a decorator.
 func (r *Router) HasHandler(name string) bool {
 	lock := *fieldOf[*sync.RWMutex](r.fields, "handlersLock")
