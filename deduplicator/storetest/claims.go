@@ -38,16 +38,21 @@ func once(k *kit) {
 	}
 	found := map[outcome]int{}
 	for _, ended := range all {
-		o := await(k, "one of 20 copies", ended)
-		if errors.Is(o.err, deduplicator.ErrUnavailable) { // On a busy machine a claim can time out, and is redelivered.
-			o = k.process(k.claim("b"), failsFirst)
-		}
-		found[o]++
+		found[k.redeliverIfUnavailable(await(k, "one of 20 copies", ended), "b", failsFirst)]++
 	}
 	if found[outcome{isNew: true}] != 1 || found[outcome{err: errPlanned}] != 1 || found[outcome{}] != copies-2 {
 		k.Errorf("%d copies at once: %v; want one new, one with the planned error, and the others copies", copies, found)
 	}
 	k.effects("b", 1)
+}
+
+// redeliverIfUnavailable does what a broker would after a timeout. Concurrent claims can time out on a busy machine, and
+// on SQLite without WAL a waiting claim can make the other's commit fail.
+func (k *kit) redeliverIfUnavailable(o outcome, key string, do work) outcome {
+	if errors.Is(o.err, deduplicator.ErrUnavailable) {
+		return k.process(k.claim(key), do)
+	}
+	return o
 }
 
 func failures(k *kit) {
@@ -134,6 +139,7 @@ func waits(k *kit) {
 	}
 	ended := k.start(k.Context(), k.claim("m"), k.effect("m"))
 	first, second := finish(), await(k, "the copy to return", ended)
+	first, second = k.redeliverIfUnavailable(first, "m", k.effect("m")), k.redeliverIfUnavailable(second, "m", k.effect("m"))
 	if first.err != nil || second.err != nil || first.isNew == second.isNew {
 		k.Errorf("the message %v, its copy %v; want one of them new", first, second)
 	}
