@@ -163,12 +163,21 @@ func (p Plan) explain(ctx context.Context, store *deduplicator.Store) error {
 	if p.Action == Drop && held[0].Event == 0 {
 		return fmt.Errorf("%w: message %d has no number by which another one could take its place; skip it", ErrRefused, held[0].ID)
 	}
-	db := store.Database()
-	first, err := list(ctx, db, Filter{capped: true}, "h.id = "+core.FirstHeld(db.Dialect, "?", "?"), held[0].Handler, held[0].Entity)
-	if err != nil || len(first) == 0 {
+	first, err := firstHeldID(ctx, store, held[0])
+	if err != nil || first == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: message %d is blocked by %d of %s; handle that one first", ErrRefused, held[0].ID, first[0].ID, held[0].Entity)
+	return fmt.Errorf("%w: message %d is blocked by %d of %s; handle that one first", ErrRefused, held[0].ID, first, held[0].Entity)
+}
+
+// firstHeldID returns the id of the first held message of m's entity, or 0 if there is none.
+func firstHeldID(ctx context.Context, store *deduplicator.Store, m Message) (int64, error) {
+	db := store.Database()
+	first, err := list(ctx, db, Filter{capped: true}, "h.id = "+core.FirstHeld(db.Dialect, "?", "?"), m.Handler, m.Entity)
+	if err != nil || len(first) == 0 {
+		return 0, err
+	}
+	return first[0].ID, nil
 }
 
 // inRow reports whether an action can change several held messages of an entity: those that were chosen one by one.

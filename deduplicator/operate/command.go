@@ -143,7 +143,6 @@ func (t *terminal) run(ctx context.Context, args []string) int {
 func (t *terminal) parse(verb string, args []string) error {
 	flags := flag.NewFlagSet("held", flag.ContinueOnError)
 	flags.SetOutput(io.Discard)
-	flags.Usage = func() { t.print(usage) }
 	for name, value := range map[string]*string{"handler": &t.Handler, "entity": &t.Entity, "reason": (*string)(&t.Reason), "cause": &t.Cause, "error": &t.Error} {
 		flags.Func(name, "", func(s string) error {
 			if *value = s; s == "" { // as a script's variable may be: all messages would match
@@ -188,11 +187,12 @@ func (t *terminal) parse(verb string, args []string) error {
 	}
 	for {
 		if err := flags.Parse(args); errors.Is(err, flag.ErrHelp) {
+			t.print(usage)
 			return err
 		} else if err != nil {
-			return fmt.Errorf("%w: %w", errUsage, err)
+			return fmt.Errorf("%w: %w; see held help", errUsage, err)
 		}
-		if args = flags.Args(); len(args) == 0 {
+		if args = flags.Args(); len(args) == 0 || verb == "help" {
 			break
 		}
 		if verb == "find" && t.Find == "" {
@@ -201,17 +201,38 @@ func (t *terminal) parse(verb string, args []string) error {
 		}
 		id, err := strconv.ParseInt(args[0], 10, 64)
 		if err != nil {
-			return fmt.Errorf("%w: %q is not a message id", errUsage, args[0])
+			return fmt.Errorf("%w: %q is not a message id; %s", errUsage, args[0], argumentHint(verb))
 		}
 		t.IDs, args = append(t.IDs, id), args[1:]
 	}
 	if t.Reason != "" && !slices.ContainsFunc(reasons, func(r reason) bool { return r.Reason == t.Reason }) {
-		return fmt.Errorf("%w: there is no reason %q; held shows those there are", errUsage, t.Reason)
+		return fmt.Errorf("%w: there is no reason %q; use one of %s", errUsage, t.Reason, reasonNames())
 	}
 	if current, err := user.Current(); t.as == "" && err == nil {
 		t.as = current.Username
 	}
 	return nil
+}
+
+// argumentHint says what a command takes instead of an argument that is no message id.
+func argumentHint(verb string) string {
+	switch verb {
+	case string(Pause), string(Resume), string(ResetBreaker):
+		return "give --handler NAME"
+	case "find":
+		return "find takes one key, UUID or entity"
+	case "", "schema", "serve", "doctor":
+		return "see held help"
+	}
+	return "held find shows the id for a key, UUID or entity"
+}
+
+func reasonNames() string {
+	names := make([]string, len(reasons))
+	for i, r := range reasons {
+		names[i] = string(r.Reason)
+	}
+	return strings.Join(names, ", ")
 }
 
 func (t *terminal) print(format string, args ...any) {

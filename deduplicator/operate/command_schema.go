@@ -3,6 +3,7 @@ package operate
 import (
 	"cmp"
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"time"
@@ -29,7 +30,14 @@ func (o *schemaOptions) define(flags *flag.FlagSet, store *deduplicator.Store) {
 	flags.IntVar(&o.from, "from", 1, "")
 	flags.StringVar(&o.dialect, "dialect", string(dialect), "")
 	flags.StringVar(&o.prefix, "prefix", config.Prefix, "")
-	flags.DurationVar(&o.retention, "retention", config.Retention, "")
+	o.retention = config.Retention
+	flags.Func("retention", "", func(value string) (err error) {
+		o.retention, err = time.ParseDuration(value)
+		if err != nil {
+			return errors.New("give it in hours, such as 720h for 30 days")
+		}
+		return nil
+	})
 	flags.BoolVar(&o.partitions, "partitions", config.Partitions, "")
 }
 

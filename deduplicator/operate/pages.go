@@ -215,6 +215,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		*frame
 		Message  Message
 		Prospect string
+		Blocker  int64 // The id of the message that must be handled first, or 0.
 		Tries    []tryRow
 		Dots     []dot
 		Effects  []Effect
@@ -244,6 +245,15 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		}
 	} else {
 		view.Dots = dots(tries, m.NextTry, f)
+	}
+	if m.Action == "" && m.Entity != "" {
+		first, err := firstHeldID(ctx, c.store, m)
+		if err != nil {
+			return err
+		}
+		if first != m.ID {
+			view.Blocker = first
+		}
 	}
 	if m.Reason == deduplicator.Unknown || m.Reason == deduplicator.Permanent {
 		if view.Effects, err = Effects(ctx, c.store, m); err != nil {

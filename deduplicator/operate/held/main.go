@@ -68,13 +68,27 @@ func dialectOf(dsn string) deduplicator.Dialect {
 	return deduplicator.MySQL
 }
 
+const dsnForms = "postgres://…, user:password@tcp(host:3306)/database for MySQL, or file:… for SQLite"
+
+// withoutCreate keeps SQLite from creating the file that a mistyped DSN names.
+func withoutCreate(dsn string) string {
+	_, query, hasQuery := strings.Cut(dsn, "?")
+	switch {
+	case dialectOf(dsn) != deduplicator.SQLite, strings.Contains("&"+query, "&mode="):
+		return dsn
+	case hasQuery:
+		return dsn + "&mode=rw"
+	}
+	return dsn + "?mode=rw"
+}
+
 func open(ctx context.Context, dsn, prefix string) (*deduplicator.Store, error) {
 	if dsn == "" {
-		return nil, errors.New("held: set HELD_DSN to the address of the service's database")
+		return nil, errors.New("held: set HELD_DSN to the address of the service's database: " + dsnForms)
 	}
-	db, err := sql.Open(drivers[dialectOf(dsn)], dsn)
+	db, err := sql.Open(drivers[dialectOf(dsn)], withoutCreate(dsn))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("held: HELD_DSN must be %s: %w", dsnForms, err)
 	}
 	// Open would create the tables, and then nothing is held.
 	dialect, err := sqldb.DialectOf(ctx, db)

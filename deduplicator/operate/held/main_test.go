@@ -1,6 +1,9 @@
 package main
 
 import (
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -39,6 +42,21 @@ func TestHelpAndSchemaNeedNoDatabase(t *testing.T) {
 	} {
 		if got := run(t.Context(), c.dsn, "", c.args); got != c.want {
 			t.Errorf("held %v: exit code %d, want %d", c.args, got, c.want)
+		}
+	}
+}
+
+func TestWrongDSNNamesTheFormsAndCreatesNoFile(t *testing.T) {
+	t.Parallel()
+	_, err := open(t.Context(), "shop.db", "")
+	if err == nil || !strings.Contains(err.Error(), "HELD_DSN") || !strings.Contains(err.Error(), "file:") {
+		t.Errorf("the error is %v", err)
+	}
+	path := filepath.Join(t.TempDir(), "typo.db")
+	for _, dsn := range []string{"file:" + path, "file:" + path + "?_pragma=busy_timeout(1000)"} {
+		_, err := open(t.Context(), dsn, "")
+		if _, missing := os.Stat(path); err == nil || missing == nil {
+			t.Errorf("%s: the error is %v, and that of looking for the file %v", dsn, err, missing)
 		}
 	}
 }
