@@ -68,7 +68,7 @@ func (s *Store) checkMySQLSettings(ctx context.Context) error {
 		return sqldb.Refusal("sql_mode has EMPTY_STRING_IS_NULL, with which failed messages and outputs cannot be stored; " +
 			"set sql_mode without it in the DSN")
 	case found["sql_safe_updates"] == "ON" && s.server.mariaDB:
-		return sqldb.Refusal("sql_safe_updates is ON, with which MariaDB refuses statements of the store; " +
+		return sqldb.Refusal("sql_safe_updates is ON, and in safe update mode MariaDB refuses statements of the store; " +
 			"add sql_safe_updates=0 to the DSN")
 	case logsStatements && s.config.Isolation == sql.LevelReadCommitted:
 		return sqldb.Refusal("binlog_format is STATEMENT, with which InnoDB refuses all writes at read committed; " +
