@@ -280,3 +280,33 @@ func TestMessagesThatOnlyAFailingMiddlewareTellsApartAllTakeEffect(t *testing.T)
 		r.onlyEffects(4)
 	})
 }
+
+func TestConnectionLostOnceInTheHandlerUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		r := newRig(t, database)
+		session, kill := "SELECT pg_backend_pid()", "SELECT pg_terminate_backend(%d)"
+		if database.Driver.Dialect == deduplicator.MySQL {
+			session, kill = "SELECT CONNECTION_ID()", "KILL %d"
+		}
+		var lost atomic.Bool
+		r.handle(func(msg *message.Message) error {
+			if msg.Metadata.Get("event_id") == "once" && lost.Swap(true) {
+				return effect(msg)
+			}
+			var id int
+			tx := middleware.Tx(msg.Context())
+			err := tx.QueryRow(session).Scan(&id)
+			if err == nil {
+				_, err = r.db.Exec(fmt.Sprintf(kill, id))
+			}
+			for err == nil { // The server ends the session a little later.
+				_, err = tx.Exec("SELECT 1")
+			}
+			return err
+		}, manualOnly)
+		r.publish("orders", event("once"), event("always"))
+		r.want(1, "SELECT COUNT(*) FROM effects WHERE id = 'once'")
+		r.want(1, "SELECT COUNT(*) FROM held_messages")
+	})
+}

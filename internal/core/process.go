@@ -22,6 +22,9 @@ var (
 	// blame: a connection also ends because a handler is slow, or has ignored that a statement failed.
 	errNotCommitted = errors.New("deduplicator: transaction was not committed" + ignoredErrorHint)
 
+	// errConnectionLost is about a transaction whose rollback got no response, although the database is available.
+	errConnectionLost = errors.New("deduplicator: the transaction has lost its connection")
+
 	// errNotRecorded is what the work of a recheck returns.
 	errNotRecorded = errors.New("the claim is not recorded")
 )
@@ -33,8 +36,8 @@ type workFunc = func(ctx context.Context, tx *Tx) error
 // the claim is recorded, whether by this transaction or by that of a duplicate.
 //
 // It first waits for one of the [Store.MaxTransactions] slots, as long as ctx allows. Work runs again in a new
-// transaction after a deadlock or a serialization failure, and once after a failed commit, so it must keep no state
-// between calls. Its context carries the transaction, which it must not end.
+// transaction after a deadlock or a serialization failure, and once after a failed commit or a lost connection, so it
+// must keep no state between calls. Its context carries the transaction, which it must not end.
 //
 // When Process returns an error nothing is durable, except for [ErrOutcomeUnknown] and [ErrTxEnded]. An error of work
 // comes back as it was. Others are [ErrConflict], [ErrTooOld], [ErrUnstorable] and [ErrUnavailable]; test for them with
@@ -48,7 +51,7 @@ func (s *Store) Process(
 	}
 	defer release()
 	started := time.Now()
-	pauses := sqldb.Pauses()
+	pauses, interruptions := sqldb.Pauses(), 0
 	for retries := 0; ; retries++ {
 		err := s.attempt(ctx, claim, work)
 		if Raised(err, errNotAdmitted) {
@@ -60,9 +63,12 @@ func (s *Store) Process(
 		}
 		sqldb.LeaveReadOnly(ctx, s.db.DB, err)
 		claim.skipVerify = claim.skipVerify || Raised(err, errNotCommitted)
+		if isInterruption(err) {
+			interruptions++
+		}
 		busy := Raised(err, errBusy)
 		switch {
-		case !retriable(err, retries):
+		case !retriable(err, interruptions):
 			return false, err
 		case busy && time.Since(started) > claimTimeout, !busy && retries >= txRetries:
 			return false, fmt.Errorf("%w: %w", ErrUnavailable, err)
@@ -73,13 +79,17 @@ func (s *Store) Process(
 }
 
 // retriable reports whether a transaction failed through no fault of its message, and another one may succeed at once.
-func retriable(err error, retries int) bool {
+func retriable(err error, interruptions int) bool {
 	if Raised(err, ErrUnavailable) || Raised(err, ErrTxEnded) {
 		return false
 	}
-	// The connection may have ended before the commit, as at a failover. If that happens twice, suspect the message.
-	firstFailedCommit := Raised(err, errNotCommitted) && retries == 0
-	return firstFailedCommit || Raised(err, errRoleChanged) || sqldb.Transient(err)
+	// A connection can end at any time, as at a failover. If that happens twice, suspect the message.
+	firstInterruption := isInterruption(err) && interruptions == 1
+	return firstInterruption || Raised(err, errRoleChanged) || sqldb.Transient(err)
+}
+
+func isInterruption(err error) bool {
+	return Raised(err, errNotCommitted) || Raised(err, errConnectionLost)
 }
 
 // attempt is one transaction of a message.

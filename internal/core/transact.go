@@ -129,7 +129,10 @@ func (tx *Tx) fail(ctx context.Context, cause error) error {
 	case sqldb.Spoilt(cause):
 		return fmt.Errorf("%w%s", cause, ignoredErrorHint)
 	case errors.Is(cause, driver.ErrBadConn): // Drivers also say that of a connection that is busy.
-		return fmt.Errorf("%w; did the handler leave the rows of a query open?", cause)
+		cause = fmt.Errorf("%w; did the handler leave the rows of a query open?", cause)
+	}
+	if err != nil && !errors.Is(err, sql.ErrTxDone) && !sqldb.Answered(err) && !tx.shared {
+		return fmt.Errorf("%w: %w", errConnectionLost, cause)
 	}
 	return cause
 }
