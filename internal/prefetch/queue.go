@@ -211,6 +211,8 @@ func (q *Queue[T]) settle(ctx context.Context, shard *Shard, out []handed) {
 		case <-h.Acked():
 			if all {
 				q.done(h)
+			} else {
+				h.end(nil) // It will be redelivered, but a shutdown must not wait for its ack to be taken.
 			}
 		case <-h.Nacked():
 			all = false

@@ -82,3 +82,29 @@ func TestReaderLearnsTheTimeout(t *testing.T) {
 		t.Errorf("the reader knows %v, the subscription %v", reader.Timeout(), sub.Timeout)
 	}
 }
+
+// A graceful shutdown waits until the context of each acked message has ended. It reads no further messages meanwhile.
+func TestAckBehindANackEndsItsContextAndCommitsNothing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, reader := prefetch.NewReader(t.Context())
+		messages := make(chan *message.Message, prefetch.Window)
+		subscription := prefetch.Subscription{
+			Reader: reader, Messages: messages, Timeout: time.Hour, Patience: time.Minute, Logger: watermill.NopLogger{},
+		}
+		q := prefetch.NewQueue(subscription,
+			func(payload string) *message.Message { return message.NewMessage("", []byte(payload)) },
+			func(payload string) { t.Errorf("%q is committed past a nacked message", payload) })
+		q.Add("waiting", "running", "unread")
+		go q.Run(ctx, nil)
+
+		waiting, running := <-messages, <-messages
+		synctest.Wait()
+		waiting.Nack()
+		running.Ack()
+		synctest.Wait()
+		if running.Context().Err() == nil {
+			t.Error("the context of the acked message has not ended")
+		}
+	})
+}
