@@ -329,6 +329,7 @@ func rabbitCommand(in *Instance) []string { return []string{in.at.find("rabbitmq
 func kafkaJava(in *Instance, class string, args ...string) []string {
 	return append([]string{
 		in.at.find("java"), "-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
+		"-Djava.io.tmpdir=" + in.path("."), "-XX:-UsePerfData", // A killed broker would leave files in /tmp.
 		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dorg.slf4j.simpleLogger.showDateTime=true",
 		"-cp", filepath.Join(in.cache, kafkaFolder, "*"), class,
 	}, args...)
