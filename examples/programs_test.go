@@ -16,7 +16,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
-	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -110,7 +109,7 @@ func TestKafka(t *testing.T) {
 	defer alone.Close() //nolint:errcheck // and so unlocks
 	must(alone.ExecContext(t.Context(), "SELECT pg_advisory_lock(hashtext('examples/kafka'))"))(t)
 	p := start(t, "kafka", "KAFKA_BROKER="+broker)
-	p.writeHistory(must(kafka.NewPublisher(kafkashard.PublisherConfig([]string{broker}), watermill.NopLogger{}))(t))
+	p.writeHistory(must(kafkashard.NewPublisher(kafkashard.Config{Brokers: []string{broker}}, nil))(t))
 }
 
 // program is a process with a schema on PostgreSQL and a virtual host on RabbitMQ of its own.

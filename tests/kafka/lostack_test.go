@@ -31,6 +31,7 @@ func TestLostAck(t *testing.T) {
 			var lost atomic.Bool
 			config := config(t)
 			require.NoError(t, subscriber(t, config).SubscribeInitialize(topic))
+			brokers.AwaitLeaders(t, config.Brokers, topic)
 			publish := bareProducer(t, address, topic, dialer{&lost})
 			if idempotent {
 				config.Options = append(config.Options, kgo.Dialer(func(_ context.Context, network, address string) (net.Conn, error) {

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
 // B57: records of other clients, whatever they hold, are delivered, and the partition goes on.
@@ -226,6 +227,7 @@ func TestRebalanceKeepsOrder(t *testing.T) {
 			}
 		}
 	}
+	brokers.AwaitLeaders(t, config.Brokers, topic)
 	stock, err := kafka.NewSubscriber(kafkashard.SubscriberConfig(config.Brokers, config.Group), watermill.NopLogger{})
 	require.NoError(t, err)
 	subs := []message.Subscriber{stock, subscriber(t, config), subscriber(t, config), subscriber(t, config)}

@@ -21,6 +21,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
 // queueArguments lets RabbitMQ delete a queue that has been unused for two minutes.
@@ -59,28 +60,29 @@ func amqpV3(queueType string) opener {
 }
 
 func kafkaGroup(t *testing.T, topics ...string) pubSub {
-	brokers := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
+	addresses := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
 	consumer, producer := kafka.DefaultSaramaSubscriberConfig(), kafka.DefaultSaramaSyncPublisherConfig()
 	consumer.Version, producer.Version = sarama.V3_6_0_0, sarama.V3_6_0_0
 	consumer.Consumer.Offsets.Initial = sarama.OffsetOldest
 	consumer.Consumer.Group.Heartbeat.Interval = 200 * time.Millisecond // Members learn of a rebalance by heartbeat.
 	producer.Producer.RequiredAcks = sarama.WaitForAll
 
-	admin := testdb.Must(sarama.NewClusterAdmin(brokers, consumer))(t)
+	admin := testdb.Must(sarama.NewClusterAdmin(addresses, consumer))(t)
 	closeAtEnd(t, admin)
 	for _, topic := range topics {
 		require.NoError(t, admin.CreateTopic(topic, &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1}, false))
 		t.Cleanup(func() { assert.NoError(t, admin.DeleteTopic(topic)) })
+		brokers.AwaitLeaders(t, addresses, topic)
 	}
 	return pubSub{
 		publisher: func() (message.Publisher, error) {
 			return kafka.NewPublisher(kafka.PublisherConfig{
-				Brokers: brokers, Marshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: producer,
+				Brokers: addresses, Marshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: producer,
 			}, nil)
 		},
 		subscriber: func() (message.Subscriber, error) {
 			return kafka.NewSubscriber(kafka.SubscriberConfig{
-				Brokers: brokers, Unmarshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: consumer,
+				Brokers: addresses, Unmarshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: consumer,
 				ConsumerGroup: topics[0],
 			}, nil)
 		},

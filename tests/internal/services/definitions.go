@@ -329,7 +329,7 @@ func rabbitCommand(in *Instance) []string { return []string{in.at.find("rabbitmq
 func kafkaJava(in *Instance, class string, args ...string) []string {
 	return append([]string{
 		in.at.find("java"), "-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
-		"-Djava.io.tmpdir=" + in.path("."), "-XX:-UsePerfData", // A killed broker would leave files in /tmp.
+		"-Djava.io.tmpdir=" + in.temp(), "-XX:-UsePerfData", // A killed broker would leave files in /tmp.
 		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dorg.slf4j.simpleLogger.showDateTime=true",
 		"-cp", filepath.Join(in.cache, kafkaFolder, "*"), class,
 	}, args...)
@@ -376,6 +376,8 @@ func kafkaFiles(in *Instance) map[string]string {
 		"transaction.state.log.replication.factor=" + replicas,
 		"transaction.state.log.min.isr=" + inSync,
 		"group.initial.rebalance.delay.ms=0",
+		// Automatic creation is asynchronous, so a test that relied on it would fail only on a busy machine.
+		"auto.create.topics.enable=false",
 		// Tests stop consumers for longer than their sessions last: 6s by default.
 		"group.min.session.timeout.ms=1000",
 		// A killed broker may come back when its session has ended, and in a cluster another one leads then: 9s by default.
