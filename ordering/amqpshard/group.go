@@ -1,6 +1,7 @@
 package amqpshard
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -21,6 +22,7 @@ type group struct {
 func (g group) exchange() string       { return g.topic + "." + g.name }
 func (g group) queue(shard int) string { return fmt.Sprintf("%s.%03d", g.exchange(), shard) }
 func (g group) unrouted() string       { return g.exchange() + ".unrouted" }
+func (g group) bypass() string         { return g.unrouted() + ".m" }
 
 // routingKey is that of an entity's messages: the lowest eight bits of its hash as words, the
 // lowest first. A shard's queue is bound with the bits of its number. So publishers need not know
@@ -119,11 +121,31 @@ func (g group) bindToTopic(conn *connection) error {
 	if declared != nil && !foreign {
 		return declareError(g.topic, declared)
 	}
-	err := g.bind(conn, topicBindingKey(declared))
+	key := topicBindingKey(declared)
+	bypass := g.bindBypass(conn, key)
+	if isRefused(bypass, amqp.AccessRefused, "") {
+		bypass = nil // Permissions for exact names can predate it. The subscription warns if a message needs it.
+	}
+	err := g.bind(conn, key)
 	if declared != nil && isRefused(err, amqp.NotFound, "") {
 		err = needs(declared, "configure", g.topic)
 	}
-	return bindError(g.topic, g.exchange(), err)
+	return cmp.Or(bindError(g.topic, g.exchange(), err), bypass)
+}
+
+// bindBypass routes a producer's messages with the heartbeats' routing key from the topic to the unrouted queue. At the
+// group's exchange they match only the instances' transient queues, so the alternate exchange does not get them.
+// The bypass is deleted with the unrouted queue.
+func (g group) bindBypass(conn *connection, key string) error {
+	return conn.withChannel(func(ch *amqp.Channel) error {
+		if err := ch.ExchangeDeclare(g.bypass(), amqp.ExchangeDirect, true, true, false, false, nil); err != nil {
+			return declareError(g.bypass(), err)
+		}
+		if err := ch.QueueBind(g.unrouted(), membersKey, g.bypass(), false, nil); err != nil {
+			return bindError(g.bypass(), g.unrouted(), err)
+		}
+		return bindError(g.topic, g.bypass(), ch.ExchangeBind(g.bypass(), key, g.topic, false, nil))
+	})
 }
 
 // declareTopic declares an exchange that is deleted with its last group, so that a publisher learns that nobody reads

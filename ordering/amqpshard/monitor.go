@@ -41,14 +41,29 @@ func (s *subscription) inspect(d *amqp.Delivery) {
 // AMQP cannot list bindings, so this binds again. That is a write on the broker, so only one instance does it.
 func (s *subscription) watchTopic(ctx context.Context, conn *connection) {
 	key := sync.OnceValue(func() string { return topicBindingKey(s.group.declareTopic(conn)) })
+	bypassDenied := false // The broker logs every denied request.
 	for sqldb.Pause(ctx, lookPause) {
 		if !s.hasFirstShard.Load() {
 			continue
+		}
+		if !bypassDenied {
+			bypassDenied = isRefused(s.group.bindBypass(conn, key()), amqp.AccessRefused, "")
 		}
 		if err := s.group.bind(conn, key()); isRefused(err, amqp.NotFound, "") {
 			s.redeclare(conn)
 		}
 	}
+}
+
+// checkBypass returns why the group cannot receive messages that have the heartbeats' routing key, or nil.
+func (s *subscription) checkBypass(conn *connection) error {
+	defer conn.within(declareTimeout)()
+	err := s.group.bindBypass(conn, topicBindingKey(s.group.declareTopic(conn)))
+	if !isRefused(err, amqp.AccessRefused, "") {
+		return nil
+	}
+	return fmt.Errorf("messages with the routing key %q are lost unless another user has declared %q: %w",
+		membersKey, s.group.bypass(), err)
 }
 
 func (s *subscription) redeclare(conn *connection) {

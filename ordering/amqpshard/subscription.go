@@ -99,6 +99,7 @@ func (s *subscription) connected(ctx context.Context, conn *connection) error {
 		tasks.Wait() // A batch that is being rerouted would otherwise be delivered twice.
 		m.conn.close()
 	}()
+	checkBypass := sync.OnceValue(func() error { return s.checkBypass(conn) })
 	lost, tick := conn.NotifyClose(make(chan *amqp.Error, 1)), time.NewTicker(answer)
 	defer tick.Stop()
 	for {
@@ -115,11 +116,11 @@ func (s *subscription) connected(ctx context.Context, conn *connection) error {
 			if !ok {
 				return errDeaf
 			}
-			if said.Exchange != m.exchange {
-				s.warn(`a message was lost because its routing key is "members", which heartbeats use; choose another key`)
-				continue
+			if said.Exchange == m.exchange {
+				m.hear(said)
+			} else if err := checkBypass(); err != nil { // It is a producer's message, and no heartbeat.
+				s.warn(err.Error())
 			}
-			m.hear(said)
 		case shard := <-s.ended:
 			delete(s.taken, shard)
 		case now := <-tick.C:

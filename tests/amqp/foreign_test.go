@@ -68,10 +68,37 @@ func TestPropertiesReachTheHandlerAndAMissingTimeStaysMissing(t *testing.T) {
 		require.Empty(f, r.Warnings())
 
 		f.foreign(amqp.Publishing{Priority: 5, Expiration: "600000"})
-		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
-		for _, cause := range []string{"priority property", "expiration property", `routing key is "members"`} {
+		for _, cause := range []string{"priority property", "expiration property"} {
 			r.AwaitWarning(cause)
 		}
+	})
+}
+
+func TestRoutingKeyOfHeartbeatsIsDeliveredLikeAnyOther(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const total = 6
+		publishings := numbered(total, 1)
+		subscriber := f.subscriber(f.config(oneShard))
+		publishRaw(f, f.raw, f.topic, "members", publishings[:2]...) // No instance has a heartbeat queue yet.
+		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		brokers.AckBackward(r.Expect(1, 2))
+		publishRaw(f, f.raw, f.topic, "members", publishings[2:]...)
+		for _, msg := range r.Expect(3, total) {
+			require.Equal(f, "members", msg.Metadata.Get(amqpshard.RoutingKeyMetadata))
+		}
+		require.Empty(f, r.Warnings())
+	})
+}
+
+func TestRoutingKeyOfHeartbeatsWithoutPermissionIsReported(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted(\.1)?)?)?|amq\.gen.*)$`
+		r := f.readAhead(f.config(oneShard, f.user(permissions{exactNames, exactNames, exactNames})))
+		publishRaw(f, f.raw, f.topic, "order.paid", numbered(1, 1)...)
+		r.Expect(1, 1)
+		require.Empty(f, r.Warnings())
+		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
+		r.AwaitWarning(fmt.Sprintf("needs configure permission on %q", f.topic+".group.unrouted.m"))
 	})
 }
 
