@@ -21,7 +21,7 @@ const PartitionKeyMetadata = "ordering_partition_key"
 // of sqlshard when it stores the message; it is kept
 // by retries, forwarders and the poison queue, so that a message that comes back
 // from there after weeks does not look new. It is missing if the broker has no
-// timestamp for the message.
+// timestamp for the message, and empty if a message without one has passed a poison queue.
 const PublishedAtMetadata = "ordering_published_at"
 
 // MaxKeyLength is the longest partition key in bytes: an AMQP short string and

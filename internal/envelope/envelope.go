@@ -99,3 +99,26 @@ func Stamp(msg *message.Message, now time.Time) {
 		Set(msg, PublishedAt, now.UTC().Format(time.RFC3339Nano))
 	}
 }
+
+// poisoned is the field that Watermill's PoisonQueue adds to a message before it publishes it again.
+const poisoned = "reason_poisoned"
+
+// PublishTime returns the value of [PublishedAt] that a broker's publisher writes: the message's own, or else now.
+// A poisoned message was published before, so a time that it lacks stays empty, which means unknown.
+func PublishTime(metadata message.Metadata, now string) string {
+	_, republished := metadata[poisoned]
+	_, handlersCopy := metadata[handled]
+	if own := metadata[PublishedAt]; own != "" || republished && !handlersCopy {
+		return own
+	}
+	return now
+}
+
+// DefaultPublishTime gives a received message the broker's timestamp, unless its publisher wrote [PublishedAt].
+func DefaultPublishTime(metadata message.Metadata, timestamp time.Time) {
+	own, written := metadata[PublishedAt]
+	_, republished := metadata[poisoned]
+	if unknown := written && republished; own == "" && !unknown {
+		metadata[PublishedAt] = timestamp.UTC().Format(time.RFC3339Nano)
+	}
+}

@@ -15,6 +15,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -46,7 +47,8 @@ type Marshaler struct{}
 // Marshal returns msg as a persistent publishing with the present time. Metadata
 // fields become string headers. The UUID becomes a header and, up to 255 bytes, the
 // message-id property. Fields that the broker or Unmarshal wrote are left out: those of
-// this package, and x-death and the like. [ordering.PublishedAtMetadata] is set if it is missing.
+// this package, and x-death and the like. [ordering.PublishedAtMetadata] is set if it is missing,
+// except for a message from Watermill's PoisonQueue.
 //
 // It returns [ordering.ErrInvalidMessage] for metadata with which the broker would close the
 // connection or channel: a field name of more than 255 bytes, fields of more than some
@@ -73,9 +75,7 @@ func (Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
 		return amqp.Publishing{}, invalid(msg, "its metadata takes %d bytes with what the broker adds, the limit is %d", size, defaultFrameMax)
 	}
 	// Replay tools and broker plugins overwrite the timestamp property. The reserve has room for this header.
-	if msg.Metadata[ordering.PublishedAtMetadata] == "" {
-		headers[ordering.PublishedAtMetadata] = plain(publishing.Timestamp)
-	}
+	headers[ordering.PublishedAtMetadata] = envelope.PublishTime(msg.Metadata, plain(publishing.Timestamp))
 	return publishing, nil
 }
 
@@ -114,8 +114,8 @@ func (Marshaler) Unmarshal(delivery amqp.Delivery) (*message.Message, error) {
 	if delivery.Redelivered {
 		msg.Metadata[RedeliveredMetadata] = "true"
 	}
-	if msg.Metadata[ordering.PublishedAtMetadata] == "" && !delivery.Timestamp.IsZero() {
-		msg.Metadata[ordering.PublishedAtMetadata] = plain(delivery.Timestamp)
+	if !delivery.Timestamp.IsZero() {
+		envelope.DefaultPublishTime(msg.Metadata, delivery.Timestamp)
 	}
 	return msg, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -68,10 +69,8 @@ func toRecord(topic string, msg *message.Message) (*kgo.Record, error) {
 		}
 	}
 	// Replay tools copy a record's headers but give it a new timestamp.
-	published := msg.Metadata.Get(ordering.PublishedAtMetadata)
-	if published == "" {
-		published = record.Timestamp.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano)
-	}
+	now := record.Timestamp.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano)
+	published := envelope.PublishTime(msg.Metadata, now)
 	record.Headers = append(record.Headers, kgo.RecordHeader{Key: ordering.PublishedAtMetadata, Value: []byte(published)})
 	return record, nil
 }
@@ -109,9 +108,8 @@ func toMessage(record *kgo.Record) *message.Message {
 	}
 	msg.Metadata.Set(PartitionMetadata, strconv.FormatInt(int64(record.Partition), 10))
 	msg.Metadata.Set(OffsetMetadata, strconv.FormatInt(record.Offset, 10))
-	hasTimestamp := record.Timestamp.Unix() >= 0 // Kafka encodes a missing one as -1 ms.
-	if msg.Metadata.Get(ordering.PublishedAtMetadata) == "" && hasTimestamp {
-		msg.Metadata.Set(ordering.PublishedAtMetadata, record.Timestamp.UTC().Format(time.RFC3339Nano))
+	if record.Timestamp.Unix() >= 0 { // Kafka encodes a missing one as -1 ms.
+		envelope.DefaultPublishTime(msg.Metadata, record.Timestamp)
 	}
 	return msg
 }

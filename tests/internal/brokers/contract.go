@@ -9,8 +9,10 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -33,6 +35,7 @@ func Contract(t *testing.T,
 		"a reader that keeps the order reads ahead":        (*contract).readsAhead,
 		"a reader that stands aside gives its shards away": (*contract).standsAside,
 		"an instance says what it needs to be ready":       (*contract).ready,
+		"a poison queue gives no message a publish time":   (*contract).poisonedTime,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -92,6 +95,25 @@ func (c *contract) refusals() {
 
 	_, err = subscriber.Subscribe(c.Context(), c.topic)
 	require.ErrorIs(c, err, ordering.ErrSubscribed)
+}
+
+// With a new time, an old duplicate that is requeued would pass the age check of Retention.
+func (c *contract) poisonedTime() {
+	const firstPublish = "2026-05-04T01:02:01Z"
+	messages := c.subscribe(c.Context(), c.initialize("group"))
+	relay := func(msg *message.Message) *message.Message {
+		require.NoError(c, c.publisher.Publish(c.topic, msg))
+		return Take(c, messages, 1)[0].Copy()
+	}
+	undated, dated := event("a", 1), event("a", 2)
+	undated.Metadata.Set(middleware.ReasonForPoisonedKey, "too old")
+	dated.Metadata.Set(middleware.ReasonForPoisonedKey, "failed")
+	dated.Metadata.Set(ordering.PublishedAtMetadata, firstPublish)
+	output := envelope.ForHandler(undated).Copy()
+
+	require.Empty(c, relay(relay(undated)).Metadata.Get(ordering.PublishedAtMetadata))
+	require.Equal(c, firstPublish, relay(relay(dated)).Metadata.Get(ordering.PublishedAtMetadata))
+	require.NotEmpty(c, relay(output).Metadata.Get(ordering.PublishedAtMetadata), "a handler's copy is a new message")
 }
 
 // V54: brokers behaved differently after Close.
