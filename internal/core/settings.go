@@ -16,6 +16,9 @@ func (s *Store) checkSettings(ctx context.Context) error {
 		s.Warn(fmt.Sprintf("MaxTransactions is %d and the pool has %d connections, so heartbeats and the outbox starve "+
 			"under load; give the pool two connections more than that", s.config.MaxTransactions, size))
 	}
+	if err := s.checkDurability(ctx); err != nil {
+		return err
+	}
 	switch s.db.Dialect {
 	case sqldb.PostgreSQL:
 		return s.checkPostgresSettings(ctx)
@@ -26,16 +29,18 @@ func (s *Store) checkSettings(ctx context.Context) error {
 	}
 }
 
-func (s *Store) warnNotDurable(setting, value, safe string) {
-	s.Warn(fmt.Sprintf("%s is %s: a crash of the database can lose the effects of acknowledged messages; set it to %s",
-		setting, value, safe))
+func (s *Store) checkDurability(ctx context.Context) error {
+	settings, err := sqldb.UnsafeSettings(ctx, s.db.DB, s.db.Dialect)
+	for _, setting := range settings {
+		s.Warn(fmt.Sprintf("%s is %s: a crash of the database can lose the effects of acknowledged messages; set it to %s",
+			setting.Name, setting.Value, setting.Safe))
+	}
+	return err
 }
 
 func (s *Store) checkPostgresSettings(ctx context.Context) error {
 	var major int
-	var fsync, synchronous string
-	err := s.db.QueryRowContext(ctx, "SELECT current_setting('server_version_num')::int / 10000,"+
-		" current_setting('fsync'), current_setting('synchronous_commit')").Scan(&major, &fsync, &synchronous)
+	err := s.db.QueryRowContext(ctx, "SELECT current_setting('server_version_num')::int / 10000").Scan(&major)
 	if err != nil {
 		return err
 	}
@@ -43,19 +48,12 @@ func (s *Store) checkPostgresSettings(ctx context.Context) error {
 		return sqldb.Refusal(fmt.Sprintf("Partitions: it needs PostgreSQL 15 or newer, got %d; "+
 			"leave the option out, and Retention deletes old keys", major))
 	}
-	if fsync == "off" {
-		s.warnNotDurable("fsync", fsync, "on")
-	}
-	if synchronous == "off" {
-		s.warnNotDurable("synchronous_commit", synchronous, "on")
-	}
 	return nil
 }
 
 func (s *Store) checkMySQLSettings(ctx context.Context) error {
-	const flush = "innodb_flush_log_at_trx_commit"
 	found, err := sqldb.Variables(ctx, s.db.DB,
-		"log_bin", "sql_log_bin", "binlog_format", "completion_type", "sql_mode", "sql_safe_updates", flush)
+		"log_bin", "sql_log_bin", "binlog_format", "completion_type", "sql_mode", "sql_safe_updates")
 	if err != nil {
 		return err
 	}
@@ -82,9 +80,6 @@ func (s *Store) checkMySQLSettings(ctx context.Context) error {
 	if found["sql_safe_updates"] == "ON" {
 		s.Warn("sql_safe_updates is on: the server may refuse to delete sent outputs, which are then sent again, " +
 			"and old keys; add sql_safe_updates=0 to the DSN")
-	}
-	if lazy := found[flush] == "0" || found[flush] == "2"; lazy && !s.server.galera { // There, other nodes have it.
-		s.warnNotDurable(flush, found[flush], "1")
 	}
 	return nil
 }

@@ -33,21 +33,16 @@ func (s *Store) checkStorage(ctx context.Context) error {
 // checkEngines looks for tables that cannot roll back. Those of the application are harmless if no handler writes them.
 func (s *Store) checkEngines(ctx context.Context) error {
 	schema := strings.TrimSuffix(strings.TrimSuffix(s.db.Prefix, sqldb.Base(s.db.Prefix)), ".")
-	rows, err := s.db.QueryContext(ctx, `SELECT t.table_schema, t.table_name, t.engine
-		FROM information_schema.tables t JOIN information_schema.engines e ON e.engine = t.engine
-		WHERE t.table_schema IN (DATABASE(), ?) AND e.transactions <> 'YES' ORDER BY t.table_name`, schema)
+	tables, err := sqldb.NonTransactionalTables(ctx, s.db, schema)
 	var own, others []string
-	err = sqldb.EachRow(rows, err, func() error {
-		var schema, table, engine string
-		err := rows.Scan(&schema, &table, &engine)
-		isOwn := func(name string) bool { return s.db.Table(name) == s.db.Dialect.Quote(schema+"."+table) }
+	for _, table := range tables {
+		isOwn := func(name string) bool { return s.db.Table(name) == s.db.Dialect.Quote(table.Schema+"."+table.Name) }
 		if slices.ContainsFunc(transactionalTables, isOwn) {
-			own = append(own, table+" ("+engine+")")
+			own = append(own, table.Name+" ("+table.Engine+")")
 		} else {
-			others = append(others, quote(table)+" ("+engine+")")
+			others = append(others, quote(table.Name)+" ("+table.Engine+")")
 		}
-		return err
-	})
+	}
 	const remedy = "run ALTER TABLE ... ENGINE = InnoDB"
 	switch {
 	case err != nil:
@@ -65,13 +60,7 @@ func (s *Store) checkUnlogged(ctx context.Context) error {
 	for _, name := range transactionalTables {
 		names = append(names, s.db.Table(name))
 	}
-	rows, err := s.db.QueryContext(ctx, "SELECT relname FROM unnest(CAST($1 AS text[])) AS name"+
-		" JOIN pg_class ON oid = to_regclass(name) WHERE relpersistence = 'u' ORDER BY relname", sqldb.Texts(names))
-	var unlogged []string
-	err = sqldb.EachRow(rows, err, func() error {
-		unlogged = append(unlogged, "")
-		return rows.Scan(&unlogged[len(unlogged)-1])
-	})
+	unlogged, err := sqldb.UnloggedTables(ctx, s.db, names)
 	if err != nil {
 		return unusable(err)
 	}

@@ -119,61 +119,13 @@ func open(c Config) (*topics, error) {
 		}
 	}
 	t := &topics{Config: c, dialect: dialect, largest: math.MaxInt}
+	if t.warnings, err = durabilityWarnings(ctx, c.DB, dialect); err != nil {
+		t.warnings = append(t.warnings, "sqlshard: cannot check that commits are durable: "+err.Error())
+	}
 	if dialect == sqldb.MySQL {
 		if err := c.DB.QueryRowContext(ctx, "SELECT @@max_allowed_packet").Scan(&t.largest); err != nil {
 			return nil, fmt.Errorf("sqlshard: %w", err)
 		}
 	}
 	return t, nil
-}
-
-// checkLocks refuses a database in which two instances can lock the same row (V52).
-func checkLocks(ctx context.Context, db *sql.DB, dialect sqldb.Dialect) error {
-	if dialect == sqldb.SQLite {
-		return fmt.Errorf("%w: Config.DB is SQLite, where the lock of one shard would stop every handler; use PostgreSQL, MySQL or MariaDB", ordering.ErrInvalidOption)
-	}
-	if dialect == sqldb.PostgreSQL {
-		return nil
-	}
-	found, err := sqldb.Variables(ctx, db, "wsrep_on", "group_replication_single_primary_mode")
-	for name, value := range map[string]string{"wsrep_on": "ON", "group_replication_single_primary_mode": "OFF"} {
-		if found[name] == value {
-			return fmt.Errorf("%w: Config.DB is a cluster in which several nodes write (%s is %s), and a lock holds on one of them alone; use a database with one writer, Kafka or RabbitMQ",
-				ordering.ErrInvalidOption, name, value)
-		}
-	}
-	return err
-}
-
-// checkCommits refuses MySQL connections that keep a transaction open between statements. A group's rows would not be
-// committed, so its messages could be deleted unread.
-func checkCommits(ctx context.Context, db *sql.DB) error {
-	found, err := sqldb.Variables(ctx, db, "autocommit", "completion_type")
-	switch {
-	case found["autocommit"] == "OFF":
-		return fmt.Errorf("%w: Config.DB has autocommit off, so new groups are not stored and polls miss new messages; "+
-			"add autocommit=1 to the DSN", ordering.ErrInvalidOption)
-	case found["completion_type"] == "CHAIN":
-		return fmt.Errorf("%w: Config.DB has completion_type CHAIN, so each commit opens a transaction that nobody ends; "+
-			"add completion_type=NO_CHAIN to the DSN", ordering.ErrInvalidOption)
-	}
-	return err
-}
-
-// checkEngines refuses MySQL tables without transactions. Two instances would read one shard, and a subscriber that
-// sees a publisher's new offset before its messages would skip them.
-func checkEngines(ctx context.Context, db *sql.DB) error {
-	var table, engine string
-	err := db.QueryRowContext(ctx, `SELECT t.table_name, t.engine
-		FROM information_schema.tables t JOIN information_schema.engines e ON e.engine = t.engine
-		WHERE t.table_schema = DATABASE() AND e.transactions <> 'YES'
-		AND t.table_name IN ('sqlshard_shards', 'sqlshard_messages', 'sqlshard_groups') LIMIT 1`).Scan(&table, &engine)
-	switch {
-	case errors.Is(err, sql.ErrNoRows):
-		return nil
-	case err != nil:
-		return err
-	}
-	return fmt.Errorf("%w: table %s of Config.DB uses %s, which has no transactions, so messages can be lost or "+
-		"reordered; run ALTER TABLE %[2]s ENGINE = InnoDB", ordering.ErrInvalidOption, table, engine)
 }

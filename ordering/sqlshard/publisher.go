@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -46,10 +47,15 @@ type Publisher struct {
 
 // NewPublisher creates the tables if they are missing. It returns an [ordering.ErrInvalidOption] for
 // a config that contradicts itself, and for a database on which shards can't be locked.
-func NewPublisher(config Config, _ watermill.LoggerAdapter) (*Publisher, error) {
+func NewPublisher(config Config, logger watermill.LoggerAdapter) (*Publisher, error) {
 	t, err := open(config)
 	if err != nil {
 		return nil, err
+	}
+	if logger != nil {
+		for _, text := range t.warnings {
+			logger.Error("Delivery or order is at risk", errors.New(text), nil)
+		}
 	}
 	return &Publisher{topics: t}, nil
 }
@@ -153,7 +159,7 @@ func newRow(msg *message.Message) (row, error) {
 	if len(msg.UUID) > sqldb.MaxKeyBytes || !storable(msg.UUID) {
 		return refuse("its UUID has more than 255 bytes, a NUL, or is not UTF-8")
 	}
-	metadata := message.Metadata{ordering.PublishedAtMetadata: time.Now().UTC().Format(time.RFC3339Nano)}
+	metadata := make(message.Metadata, len(msg.Metadata)+1)
 	for field, value := range msg.Metadata {
 		if !utf8.ValidString(field) || !utf8.ValidString(value) { // JSON would replace what is not
 			return refuse(fmt.Sprintf("metadata field %q is not UTF-8", field))
@@ -162,6 +168,7 @@ func newRow(msg *message.Message) (row, error) {
 			metadata[field] = value
 		}
 	}
+	metadata[ordering.PublishedAtMetadata] = envelope.PublishTime(msg.Metadata, time.Now().UTC().Format(time.RFC3339Nano))
 	text, err := json.Marshal(metadata)
 	if err != nil {
 		return refuse(err.Error())

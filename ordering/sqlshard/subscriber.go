@@ -83,6 +83,9 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 		return nil, fmt.Errorf("sqlshard: subscribe to topic %q: %w", topic, err)
 	}
 	sub.Patience, sub.Logger = s.CloseTimeout, s.logger
+	for _, text := range s.warnings {
+		sub.Warn(text)
+	}
 	r := &reader{topics: s.topics, topic: topic, number: shards, Subscription: sub}
 	go func() {
 		defer sub.Close()

@@ -18,6 +18,8 @@ type topics struct {
 	dialect sqldb.Dialect
 	largest int      // statement that the server takes, in bytes
 	shards  sync.Map // topic to number of shards, where that is known
+
+	warnings []string // about the database's settings
 }
 
 func (t *topics) exec(ctx context.Context, query string, args ...any) error {

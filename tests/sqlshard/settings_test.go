@@ -3,11 +3,13 @@ package sqlshard_test
 import (
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
 // The broker can have a database of its own, which deduplicator.Open never checks.
@@ -30,4 +32,30 @@ func TestSettingsThatVoidTransactionsAreRefused(t *testing.T) {
 	refused(database.With(t, "completion_type", "'CHAIN'"), "completion_type")
 	testdb.Exec(t, db, "ALTER TABLE sqlshard_groups ENGINE = MyISAM")
 	refused(database, "sqlshard_groups")
+}
+
+func TestSettingsThatLoseMessagesInACrashAreReported(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	warnings := func(database *testdb.Database) (ofPublisher, ofSubscriber string) {
+		t.Helper()
+		config, logger := sqlshard.Config{DB: database.Open(t), Group: "group", Shards: 1}, watermill.NewCaptureLogger()
+		brokers.Open(sqlshard.NewPublisher(config, logger))(t)
+		for _, line := range logger.Captured()[watermill.ErrorLogLevel] {
+			ofPublisher += line.Err.Error()
+		}
+		r := brokers.ReadAhead(t, brokers.Open(sqlshard.NewSubscriber(config, nil))(t), topic, 0)
+		defer r.Stop()
+		return ofPublisher, r.Warnings()
+	}
+	ofPublisher, ofSubscriber := warnings(database)
+	require.NotContains(t, ofPublisher+ofSubscriber, "synchronous_commit")
+	require.NotContains(t, ofPublisher+ofSubscriber, "unlogged")
+
+	testdb.Exec(t, database.Open(t), "ALTER TABLE sqlshard_messages SET UNLOGGED")
+	ofPublisher, ofSubscriber = warnings(database.With(t, "synchronous_commit", "off"))
+	for _, cause := range []string{"synchronous_commit is off", "ALTER TABLE sqlshard_messages SET LOGGED"} {
+		require.Contains(t, ofPublisher, cause)
+		require.Contains(t, ofSubscriber, cause)
+	}
 }
