@@ -51,7 +51,9 @@ func (p *plainSession) verify(ctx context.Context) error {
 
 func (p *plainSession) prepare(context.Context) error { return nil }
 
-func (p *plainSession) commit(context.Context) error { return awaitCommit(p.tx.Commit, p.cancel) }
+func (p *plainSession) commit(context.Context) error {
+	return p.tx.store.awaitCommit(p.tx.Commit, p.cancel)
+}
 
 func (p *plainSession) rollback() {
 	_ = p.tx.Rollback()

@@ -68,7 +68,7 @@ func (s *sealedSession) commit(ctx context.Context) error {
 		return ctx.Err()
 	}
 	stop := context.AfterFunc(ctx, s.cancel)
-	return awaitCommit(func() error {
+	return s.tx.store.awaitCommit(func() error {
 		defer stop()
 		if err := s.seal.commit(s.life, s.conn); err != nil {
 			s.end()

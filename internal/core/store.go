@@ -29,6 +29,7 @@ type Store struct {
 	host   string       // name of this process's machine
 
 	limiter      *limiter
+	committers   goroutinePool
 	lastTag      atomic.Int64 // see tag.go
 	restoresRole atomic.Bool  // see Tx.Restore
 

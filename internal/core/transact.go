@@ -158,9 +158,9 @@ var silence = 30 * time.Second
 
 // awaitCommit runs commit and then release, or returns an error when no response comes. In that case the connection is
 // left alone until the message's context ends: a server that waits for its standby would give that up, and commit.
-func awaitCommit(commit func() error, release func()) error {
+func (s *Store) awaitCommit(commit func() error, release func()) error {
 	done := make(chan error, 1)
-	go func() { sqldb.GrowStack(); done <- commit() }()
+	s.committers.start(func() { done <- commit() })
 	timer := time.NewTimer(silence)
 	defer timer.Stop()
 	select {
