@@ -203,7 +203,7 @@ func table() []*definition {
 			// The browser tests get their accessibility checks with npm.
 			software: software{programs: []string{"chromium", "npm"}, debian: "chromium npm"},
 			process:  "chromium",
-			stop:     syscall.SIGTERM,
+			stop:     syscall.SIGINT, // After SIGTERM it leaves its socket's folder in /tmp.
 			command:  chromiumCommand,
 		},
 	}
