@@ -37,12 +37,6 @@ func (s *slowStart) Publish(_ string, messages ...*message.Message) error {
 	return nil
 }
 
-// unreachable is a publisher whose broker is down.
-type unreachable struct{}
-
-func (unreachable) Publish(string, ...*message.Message) error { return errors.New("broker is down") }
-func (unreachable) Close() error                              { return nil }
-
 // GoChannel drops or reorders what is published before its subscriber exists.
 func TestStoredMessagesWaitUntilAllHandlersHaveSubscribed(t *testing.T) {
 	t.Parallel()
@@ -61,7 +55,7 @@ func TestStoredMessagesWaitUntilAllHandlersHaveSubscribed(t *testing.T) {
 		}
 		return r.run(r.router)
 	}
-	stop := start(r.broker, unreachable{})
+	stop := start(r.broker, &topic{refuse: func(*message.Message) error { return errors.New("broker is down") }})
 	r.publish("orders", event("held"), event("unsent"))
 	stop()
 	r.exec("UPDATE held_messages SET due_at = held_at")
