@@ -211,7 +211,7 @@ func TestEmptyMessageIsAMessage(t *testing.T) {
 	go func() { published <- r.broker.Publish("orders", message.NewMessage("", nil)) }()
 	select {
 	case <-published:
-	case <-time.After(5 * time.Second):
+	case <-time.After(patience):
 		t.Fatal("it stands still")
 	}
 	if got := r.held(); got != "no_key" {

@@ -3,9 +3,9 @@ package sqlshard_test
 import (
 	"testing"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -39,9 +39,9 @@ func TestSettingsThatLoseMessagesInACrashAreReported(t *testing.T) {
 	database := testdb.Create(t, testdb.PGX)
 	warnings := func(database *testdb.Database) (ofPublisher, ofSubscriber string) {
 		t.Helper()
-		config, logger := sqlshard.Config{DB: database.Open(t), Group: "group", Shards: 1}, watermill.NewCaptureLogger()
+		config, logger := sqlshard.Config{DB: database.Open(t), Group: "group", Shards: 1}, logs.NewRecorder()
 		brokers.Open(sqlshard.NewPublisher(config, logger))(t)
-		for _, line := range logger.Captured()[watermill.ErrorLogLevel] {
+		for _, line := range logger.Errors() {
 			ofPublisher += line.Err.Error()
 		}
 		r := brokers.ReadAhead(t, brokers.Open(sqlshard.NewSubscriber(config, nil))(t), topic, 0)
