@@ -15,7 +15,13 @@ import (
 
 func TestAPIHasNoIncompatibleChange(t *testing.T) {
 	t.Parallel()
-	released, current := publicPackages(t, baseline.Checkout(t)), publicPackages(t, baseline.CurrentRoot(t))
+	current := publicPackages(t, baseline.CurrentRoot(t))
+	baseline.Each(t, func(t *testing.T, release baseline.Release) {
+		requireCompatible(t, publicPackages(t, release.Checkout(t)), current)
+	})
+}
+
+func requireCompatible(t *testing.T, released, current map[string]*types.Package) {
 	reachable := newTypeComparison()
 	for path, before := range released {
 		after := current[path]
@@ -28,7 +34,7 @@ func TestAPIHasNoIncompatibleChange(t *testing.T) {
 		reachable.comparePackages(before, after)
 	}
 	require.Empty(t, reachable.problems)
-	require.Contains(t, reachable.successors, baseline.Module+"/internal/core.Member", "Store's methods were not followed")
+	require.Contains(t, reachable.successors, baseline.Module+"/internal/core.Held", "Store's methods were not followed")
 }
 
 func publicPackages(t *testing.T, root string) map[string]*types.Package {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"encoding/gob"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -27,9 +28,15 @@ import (
 // The baseline runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
 func TestBaselineDataIsContinued(t *testing.T) {
 	t.Parallel()
-	source := baseline.Checkout(t)
-	require.NoError(t, os.CopyFS(filepath.Join(source, "tests/compat/shop"), os.DirFS("shop")))
-	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "populate", "./tests/compat/shop/populate")
+	baseline.Each(t, continueData)
+}
+
+func continueData(t *testing.T, release baseline.Release) {
+	source := release.Checkout(t)
+	shopDir := filepath.Join(source, "tests/compat/shop")
+	require.NoError(t, os.RemoveAll(shopDir))
+	require.NoError(t, os.CopyFS(shopDir, os.DirFS("shop")))
+	baseline.Go(t, source, "build", "-tags", "release_"+string(release), "-ldflags=-s", "-o", "populate", "./tests/compat/shop/populate")
 
 	for _, variant := range []struct {
 		name     string
@@ -51,6 +58,9 @@ func TestBaselineDataIsContinued(t *testing.T) {
 
 				u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
 				defer func() { require.NoError(t, u.shop.Close()) }()
+				if release != baseline.Format2 {
+					u.continueFormat3()
+				}
 				u.continueTraffic()
 				u.continueOperations()
 				u.checkResults()
@@ -69,6 +79,7 @@ type shopUpgrade struct {
 	db, ledgerDB     *sql.DB
 	handover         shop.Handover
 	shop             *shop.Shop
+	laterEffects     map[string][]string // of the data that only later releases leave
 }
 
 func newShopUpgrade(t *testing.T, source string, database *testdb.Database) *shopUpgrade {
@@ -107,6 +118,20 @@ func (u *shopUpgrade) requireRowsInEveryTable() {
 	}
 }
 
+// continueFormat3 finds a paused handler, and an entity that waits behind a blocked partition key.
+func (u *shopUpgrade) continueFormat3() {
+	t, ctx, s := u.t, u.t.Context(), u.shop
+	findings := operate.Findings(ctx, s.Store)
+	require.True(t, slices.ContainsFunc(findings, func(f operate.Finding) bool { return f.Check == "paused" }), "%v", findings)
+
+	require.NoError(t, s.Deliver(shop.Stock, shop.Event{Name: "linked-2"}))
+	require.NoError(t, operate.ChangeHandler(ctx, s.Store, operate.Resume, shop.Audit, "operator", ""))
+	retry := testdb.Must(operate.Preview(ctx, s.Store, operate.Retry, operate.Filter{Find: "encoded-1"}))(t)
+	_, _, err := operate.Do(ctx, s.Store, retry, "operator", "")
+	require.NoError(t, err)
+	u.laterEffects = map[string][]string{"encoded": {"encoded-1"}, "linked": {"linked-1", "linked-2"}}
+}
+
 func (u *shopUpgrade) continueTraffic() {
 	t, s := u.t, u.shop
 	duplicates := []shop.Event{{Name: "done-1"}, {Name: "done-2", ID: shop.LongID}, {Name: "held-2"}, {Name: "skipped-1"}}
@@ -128,11 +153,12 @@ func (u *shopUpgrade) continueTraffic() {
 func (u *shopUpgrade) continueOperations() {
 	t, ctx, store := u.t, u.t.Context(), u.shop.Store
 	actions := testdb.Must(operate.Deeds(ctx, store, 10))(t)
+	actions = slices.DeleteFunc(actions, func(a operate.Deed) bool { return a.Action != operate.Skip })
 	require.Len(t, actions, 1)
 	require.Equal(t, "cancelled by phone", actions[0].Note)
 	require.Len(t, testdb.Must(operate.Entity(ctx, store, "done"))(t), 3, "the trail has the events of both versions")
 
-	parked := testdb.Must(operate.Held(ctx, store, operate.Filter{Reason: deduplicator.Permanent}, 0))(t)
+	parked := testdb.Must(operate.Held(ctx, store, operate.Filter{Reason: deduplicator.Permanent, Entity: "parked"}, 0))(t)
 	require.Len(t, parked, 1)
 	_, tries, _, err := operate.Show(ctx, store, parked[0].ID)
 	require.NoError(t, err)
@@ -165,6 +191,7 @@ func (u *shopUpgrade) checkResults() {
 		"paid":    {"paid-1"},
 		"unsure":  {"unsure-1"},
 	}
+	maps.Copy(want, u.laterEffects)
 	effects := map[string][]string{}
 	rows := testdb.Must(u.db.QueryContext(t.Context(), "SELECT entity, event FROM effects ORDER BY place"))(t)
 	defer rows.Close()

@@ -21,7 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// Three workers of the baseline are replaced one by one under load, with a rollback and a kill on the way. They leave
+// Three workers of a release are replaced one by one under load, with a rollback and a kill on the way. They leave
 // held messages and unsent outputs behind, and while they lead they retry and relay those of the new workers.
 func TestRollingDeploy(t *testing.T) {
 	t.Parallel()
@@ -29,8 +29,13 @@ func TestRollingDeploy(t *testing.T) {
 	if rounds == 0 {
 		t.Skip("make test-long runs it, or set DEPLOY_ROUNDS")
 	}
+	baseline.Each(t, func(t *testing.T, release baseline.Release) {
+		deployOver(t, buildReleasedWorker(t, release), seed, rounds)
+	})
+}
+
+func deployOver(t *testing.T, oldWorker string, seed uint64, rounds int) {
 	kafka, rabbitMQ := services.Value(t, services.Kafka), services.Value(t, services.AMQP)
-	oldWorker := buildBaselineWorker(t)
 	for i, broker := range []brokers.Broker{{Name: services.Kafka, Value: kafka}, {Name: services.AMQP, Value: rabbitMQ}} {
 		t.Run(string(broker.Name), func(t *testing.T) {
 			t.Parallel()
@@ -46,9 +51,9 @@ func TestRollingDeploy(t *testing.T) {
 	}
 }
 
-func buildBaselineWorker(t *testing.T) (path string) {
-	source := baseline.Checkout(t)
-	apply(t, source, check(os.ReadFile("testdata/baseline_worker.patch"))(t))
+func buildReleasedWorker(t *testing.T, release baseline.Release) (path string) {
+	source := release.Checkout(t)
+	apply(t, source, check(os.ReadFile("testdata/worker_"+string(release)+".patch"))(t))
 	baseline.Go(t, source, "test", "-c", "-vet=off", "-ldflags=-s", "-o", "worker", "./tests/system")
 	return filepath.Join(source, "worker")
 }
@@ -73,7 +78,7 @@ func newDeploy(t *testing.T, driver testdb.Driver, broker brokers.Broker) *deplo
 }
 
 func (d *deploy) run(oldWorker, newWorker string) {
-	// The baseline ignores Concurrency, so for worker c it comes and goes with the new version.
+	// 6722ff1 ignores Concurrency, so for worker c it then comes and goes with the new version.
 	modes := map[string]mode{"a": single, "b": grouped, "c": {Groups: 50, Concurrency: 6}}
 	start := func(name, binary string) *child.Process {
 		d.Mode = modes[name]

@@ -17,7 +17,8 @@ const (
 	Fails            Fault = "fails"
 	FailsPermanently Fault = "fails permanently"
 	ProviderTimesOut Fault = "provider times out"
-	Exits            Fault = "exits" // the process ends inside the handler
+	Undecodable      Fault = "undecodable" // a middleware fails before the entity is known
+	Exits            Fault = "exits"       // the process ends inside the handler
 )
 
 // Content that a careless encoding would damage.
@@ -34,6 +35,8 @@ type Event struct {
 	Name  string // entity-number
 	ID    string // what duplicates have in common; the default is Name
 	Fault Fault
+
+	PartitionKey string // the default is the entity
 }
 
 // Message returns a new message whose UUID is the event's name.
@@ -42,7 +45,10 @@ func (e Event) Message() *message.Message {
 	msg := message.NewMessage(e.Name, []byte(e.Name+awkwardBytes))
 	msg.Metadata = message.Metadata{
 		"tenant": "a:b/c", "id": cmp.Or(e.ID, e.Name), "entity": entity, "number": number,
-		"fault": string(e.Fault), "note": awkwardText, ordering.PartitionKeyMetadata: entity,
+		"fault": string(e.Fault), "note": awkwardText, ordering.PartitionKeyMetadata: cmp.Or(e.PartitionKey, entity),
+	}
+	if e.Fault == Undecodable {
+		delete(msg.Metadata, "entity")
 	}
 	return msg
 }

@@ -78,6 +78,7 @@ func Start(ctx context.Context, config Config) (*Shop, error) {
 	}
 	s.Outbox = deduplicator.NewOutbox(store, broker{s})
 	s.router.AddPlugin(s.Outbox.Plugin)
+	s.router.AddMiddleware(s.decode)
 
 	key := deduplicator.FromParts(deduplicator.FromMetadata("tenant"), deduplicator.FromMetadata("id"))
 	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
@@ -125,6 +126,21 @@ func (s *Shop) Charges() []Charge {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.charges)
+}
+
+// decode supplies the entity of an Undecodable event, unless the shop is faulty.
+func (s *Shop) decode(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		if Fault(msg.Metadata.Get("fault")) != Undecodable {
+			return next(msg)
+		}
+		if s.faulty {
+			return nil, middleware.Permanent(errors.New("unknown encoding"))
+		}
+		entity, _, _ := strings.Cut(msg.UUID, "-")
+		msg.Metadata.Set("entity", entity)
+		return next(msg)
+	}
 }
 
 func (s *Shop) handle(msg *message.Message) ([]*message.Message, error) {

@@ -1,4 +1,4 @@
-// Package baseline gives tests the source of the commit that the module stays compatible with.
+// Package baseline gives tests the source of the releases that the module stays compatible with.
 package baseline
 
 import (
@@ -12,16 +12,35 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Commit is the baseline: programs written against it and data written by it must keep working.
-const Commit = "6722ff1"
+// Release is a released commit. Programs written against it and data written by it must keep working.
+type Release string
 
-// Checkout extracts the baseline into a temporary directory. It needs a clone with the full history.
-func Checkout(t testing.TB) (dir string) {
+// The releases, named after the format of their stored data. Format 1 is imported: see tests/compat/legacy.
+const (
+	Format2 Release = "6722ff1"
+	Format3 Release = "f711f4e"
+
+	// Latest is the release that benchmarks compare with.
+	Latest = Format3
+)
+
+// Each runs test as a parallel subtest for every release.
+func Each(t *testing.T, test func(t *testing.T, release Release)) {
+	for _, release := range []Release{Format2, Format3} {
+		t.Run(string(release), func(t *testing.T) {
+			t.Parallel()
+			test(t, release)
+		})
+	}
+}
+
+// Checkout extracts the release into a temporary directory. It needs a clone with the full history.
+func (r Release) Checkout(t testing.TB) (dir string) {
 	t.Helper()
-	git := exec.CommandContext(t.Context(), "git", "archive", "--format=zip", "-0", Commit)
+	git := exec.CommandContext(t.Context(), "git", "archive", "--format=zip", "-0", string(r))
 	git.Dir = CurrentRoot(t)
 	archive, err := git.Output()
-	require.NoError(t, err, "cannot read commit %s; in a shallow clone, run git fetch --unshallow", Commit)
+	require.NoError(t, err, "cannot read commit %s; in a shallow clone, run git fetch --unshallow", r)
 	files, err := zip.NewReader(bytes.NewReader(archive), int64(len(archive)))
 	require.NoError(t, err)
 	dir = t.TempDir()

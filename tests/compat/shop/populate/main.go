@@ -52,6 +52,8 @@ func main() {
 	stamped := shop.Event{Name: "stamped-1"}.Message()
 	check(must(producer.New(ctx, s.Store, "till")).Publisher(s.Input, nil).Publish(shop.Audit, stamped))
 
+	populateLaterTables(ctx, s)
+
 	tx := must(db.BeginTx(ctx, nil))
 	check(s.Outbox.Publish(ctx, tx, "outputs", shop.Event{Name: "outbox-1"}.Message(), shop.Event{Name: "outbox-2"}.Message()))
 	check(tx.Commit())
