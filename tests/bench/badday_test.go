@@ -14,11 +14,12 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings, for today's code and the baseline.
-// Run it with -benchtime 1x. docs/performance.md describes each row.
+// BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings, and compares healthy traffic with
+// the latest release. Run it with -benchtime 1x. docs/performance.md describes each row.
 func BenchmarkBadDay(b *testing.B) {
-	b.Run("healthy-single", func(b *testing.B) { healthyTraffic(b, 0) })
-	b.Run("healthy-groups", func(b *testing.B) { healthyTraffic(b, 50) })
+	b.Run("healthy-single", func(b *testing.B) { healthyTraffic(b, workload.Config{}) })
+	b.Run("healthy-groups", func(b *testing.B) { healthyTraffic(b, workload.Config{Groups: 50}) })
+	b.Run("healthy-batch", func(b *testing.B) { healthyTraffic(b, batched) })
 	b.Run("failing-single", func(b *testing.B) { failingTraffic(b, 0) })
 	b.Run("failing-groups", func(b *testing.B) { failingTraffic(b, 50) })
 	b.Run("delay", delayBehindBadMessages)
@@ -26,11 +27,13 @@ func BenchmarkBadDay(b *testing.B) {
 	b.Run("kill", groupsAfterAKill)
 }
 
-func healthyTraffic(b *testing.B, groups int) {
-	from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 80_000))
+func healthyTraffic(b *testing.B, config workload.Config) {
+	from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 130_000))
+	released := config
+	released.Baseline = true
 	compareRates(b, rounds(b),
-		contender{"baseline", "", consuming(b, from, workload.Config{Groups: groups, Baseline: true}, shortWindow)},
-		contender{"current", "baseline", consuming(b, from, workload.Config{Groups: groups}, shortWindow)},
+		contender{"baseline", "", consuming(b, from, released, shortWindow)},
+		contender{"current", "baseline", consuming(b, from, config, shortWindow)},
 	)
 }
 
@@ -38,13 +41,11 @@ func failingTraffic(b *testing.B, groups int) {
 	window := scaled(b, 4*time.Second) // Long enough for retries of held messages to compete.
 	clean := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 130_000))
 	failing := newKafkaTopic(b, shards).fill(&workload.Stream{Bad: 0.01}, clean.healthy)
-	for baseline, name := range versions {
-		config := workload.Config{Groups: groups, Baseline: baseline}
-		compareRates(b, 1,
-			contender{name + "-clean", "", consuming(b, clean, config, window)},
-			contender{name, name + "-clean", consuming(b, failing, config, window)},
-		)
-	}
+	config := workload.Config{Groups: groups}
+	compareRates(b, 1,
+		contender{"clean", "", consuming(b, clean, config, window)},
+		contender{"current", "clean", consuming(b, failing, config, window)},
+	)
 }
 
 // distinctSales returns n messages, each of a new entity.
@@ -56,17 +57,15 @@ func distinctSales(n int, bad bool) []*message.Message {
 	return messages
 }
 
-// delayBehindBadMessages runs its four trials at the same time, because they mostly wait.
+// delayBehindBadMessages runs its trials at the same time, because they mostly wait.
 func delayBehindBadMessages(b *testing.B) {
 	limit := scaled(b, 65*time.Second)
 	trials, backlogs := map[string]*trial{}, map[string][]*message.Message{}
-	for baseline, version := range versions {
-		for _, bad := range []int{30, 1000} {
-			name, stream := fmt.Sprint(version, "-", bad), &workload.Stream{}
-			trials[name] = startTrial(b, newKafkaTopic(b, 1).fill(stream, 1), workload.Config{Baseline: baseline})
-			trials[name].await(countEffects, 1)
-			backlogs[name] = append(distinctSales(bad, true), stream.Next(1)...)
-		}
+	for _, bad := range []int{30, 1000} {
+		name, stream := fmt.Sprint("current-", bad), &workload.Stream{}
+		trials[name] = startTrial(b, newKafkaTopic(b, 1).fill(stream, 1), workload.Config{})
+		trials[name].await(countEffects, 1)
+		backlogs[name] = append(distinctSales(bad, true), stream.Next(1)...)
 	}
 	published := time.Now()
 	for name, t := range trials {
@@ -88,46 +87,41 @@ func drainHeldMessages(b *testing.B) {
 	from := newKafkaTopic(b, shards)
 	from.healthy = scaled(b, 20_000)
 	from.publish(distinctSales(from.healthy, false)...)
-	for baseline, name := range versions {
-		drain := func() float64 {
-			t := startTrial(b, from, workload.Config{Baseline: baseline, Broken: true, Permanent: true})
-			defer t.stop()
-			t.service.ask(workload.CommandHeap) // It answers once its tables exist.
-			t.await("SELECT COUNT(*) FROM held_messages", from.healthy)
-			t.service.ask(workload.CommandRetry)
-			first := t.poll(countEffects, 0, 0)
-			return t.poll(countEffects, from.healthy, 10*time.Second).rateSince(first)
-		}
-		compareRates(b, 1,
-			contender{name + "-live", "", consuming(b, from, workload.Config{Baseline: baseline}, shortWindow)},
-			contender{name, name + "-live", drain},
-		)
+	drain := func() float64 {
+		t := startTrial(b, from, workload.Config{Broken: true, Permanent: true})
+		defer t.stop()
+		t.service.ask(workload.CommandHeap) // It answers once its tables exist.
+		t.await("SELECT COUNT(*) FROM held_messages", from.healthy)
+		t.service.ask(workload.CommandRetry)
+		first := t.poll(countEffects, 0, 0)
+		return t.poll(countEffects, from.healthy, 10*time.Second).rateSince(first)
 	}
+	compareRates(b, 1,
+		contender{"live", "", consuming(b, from, workload.Config{}, shortWindow)},
+		contender{"current", "live", drain},
+	)
 }
 
 // groupsAfterAKill compares an instance's rate before a second one joins, and 30 s after that one was killed under load.
-// The versions run one after the other: a takeover in one would take processors from the measurement of the other.
 func groupsAfterAKill(b *testing.B) {
-	for _, baseline := range []bool{false, true} {
-		name, stream := versions[baseline], &workload.Stream{}
-		t := startTrial(b, newKafkaTopic(b, shards).fill(stream, scaled(b, 5000)), workload.Config{Groups: 50, Baseline: baseline})
-		before := t.rateOfBurst(stream)
+	stream := &workload.Stream{}
+	t := startTrial(b, newKafkaTopic(b, shards).fill(stream, scaled(b, 5000)), workload.Config{Groups: 50})
+	before := t.rateOfBurst(stream)
 
-		victim := startService(b, t.config)
-		t.await("SELECT COUNT(*) FROM handler_instances", 2)
-		time.Sleep(4 * time.Second) // Kafka rebalances in two rounds of heartbeats.
-		t.topic.fill(stream, scaled(b, 5000))
-		victim.kill()
-		killed := time.Now()
+	victim := startService(b, t.config)
+	t.await("SELECT COUNT(*) FROM handler_instances", 2)
+	time.Sleep(4 * time.Second) // Kafka rebalances in two rounds of heartbeats.
+	t.topic.fill(stream, scaled(b, 5000))
+	victim.kill()
+	killed := time.Now()
 
-		time.Sleep(time.Until(killed.Add(scaled(b, 30*time.Second))))
-		t.await(countEffects, t.topic.healthy)
-		b.ReportMetric(time.Since(killed).Seconds(), "s-since-kill-"+name)
-		after := t.rateOfBurst(stream)
-		t.stop()
-		b.ReportMetric(after, name+"/s")
-		b.ReportMetric(after/before, "x-"+name)
-	}
+	time.Sleep(time.Until(killed.Add(scaled(b, 30*time.Second))))
+	t.await(countEffects, t.topic.healthy)
+	b.ReportMetric(time.Since(killed).Seconds(), "s-since-kill")
+	after := t.rateOfBurst(stream)
+	t.stop()
+	b.ReportMetric(after, "current/s")
+	b.ReportMetric(after/before, "x-current")
 }
 
 // rateOfBurst suspends the service while it publishes a backlog, so that publishing is not part of the rate.

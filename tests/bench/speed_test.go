@@ -32,7 +32,6 @@ func BenchmarkConcurrency(b *testing.B) {
 	}
 	compare := func(b *testing.B, from *topic, ceiling, current func() float64) {
 		compareRates(b, 1,
-			contender{"baseline", "ceiling", slow(b, from, workload.Config{KeepOrder: true, Baseline: true})},
 			contender{"ceiling", "", ceiling},
 			contender{"current", "ceiling", current},
 		)

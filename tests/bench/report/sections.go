@@ -24,8 +24,7 @@ Processor: {cpu}.`,
 |---|---:|---:|
 | ceiling, effects/s | {Concurrency/uniform ceiling/s} | {Concurrency/zipf ceiling/s} |
 | Concurrency(32), effects/s | {Concurrency/uniform current/s} | {Concurrency/zipf current/s} |
-| Concurrency(32), share of the ceiling | {Concurrency/uniform x-current} | {Concurrency/zipf x-current} |
-| 6722ff1, share of the ceiling | {Concurrency/uniform x-baseline} | {Concurrency/zipf x-baseline} |`,
+| Concurrency(32), share of the ceiling | {Concurrency/uniform x-current} | {Concurrency/zipf x-current} |`,
 
 	"latency": `
 |  | p50, ms | p99, ms |
@@ -41,17 +40,18 @@ Processor: {cpu}.`,
 | Batch of 500 | {Heap MiB-batch-1x} | {Heap MiB-batch-10x} |`,
 
 	"bad days": `
-|  | 6722ff1 | current |
-|---|---:|---:|
-| delay behind 30 bad messages, s | {BadDay/delay s-baseline-30} | {BadDay/delay s-current-30} |
-| delay behind 1,000 bad messages, s | {BadDay/delay s-baseline-1000} | {BadDay/delay s-current-1000} |
-| 1% failing, share of the clean rate | {BadDay/failing-single x-baseline} | {BadDay/failing-single x-current} |
-| the same with Groups(50) | {BadDay/failing-groups x-baseline} | {BadDay/failing-groups x-current} |
-| draining 20,000 held messages, effects/s | {BadDay/drain baseline/s} | {BadDay/drain current/s} |
-| the same, share of the live rate | {BadDay/drain x-baseline} | {BadDay/drain x-current} |
-| Groups(50) 30 s after a kill, share of the rate before | {BadDay/kill x-baseline} | {BadDay/kill x-current} |
-| healthy traffic, relative | 1 | {BadDay/healthy-single x-current} |
-| the same with Groups(50) | 1 | {BadDay/healthy-groups x-current} |`,
+|  | result |
+|---|---:|
+| delay behind 30 bad messages, s | {BadDay/delay s-current-30} |
+| delay behind 1,000 bad messages, s | {BadDay/delay s-current-1000} |
+| 1% failing, share of the clean rate | {BadDay/failing-single x-current} |
+| the same with Groups(50) | {BadDay/failing-groups x-current} |
+| draining 20,000 held messages, effects/s | {BadDay/drain current/s} |
+| the same, share of the live rate | {BadDay/drain x-current} |
+| Groups(50) 30 s after a kill, share of the rate before | {BadDay/kill x-current} |
+| healthy traffic, relative to the previous release | {BadDay/healthy-single x-current} |
+| the same with Groups(50) | {BadDay/healthy-groups x-current} |
+| the same with Batch of 500 | {BadDay/healthy-batch x-current} |`,
 
 	"held backlog": `
 | Rows read at 10 times the backlog, relative | PostgreSQL | MariaDB |
@@ -61,14 +61,13 @@ Processor: {cpu}.`,
 | console overview | {BlockedBacklog/pgx/overview ratio} | {BlockedBacklog/mysql/overview ratio} |`,
 
 	"outbox": `
-|  | 6722ff1 | current |
-|---|---:|---:|
-| throughput, outputs/s | {Outbox/throughput baseline/s} | {Outbox/throughput current/s} |
-| throughput, relative | 1 | {Outbox/throughput x-current} |
-| median from a local commit to publish, ms | {Outbox/latency ms-baseline} | {Outbox/latency ms-current} |
-| delay behind 20,000 refused outputs, s | {Outbox/refused s-baseline} | {Outbox/refused s-current} |
-| rows read a second with 20,000 blocked outputs | {Outbox/rows rows/s-baseline} | {Outbox/rows rows/s-current} |
-| with 200,000, relative | {Outbox/rows x-baseline} | {Outbox/rows x-current} |`,
+|  | result |
+|---|---:|
+| throughput, outputs/s | {Outbox/throughput current/s} |
+| median from a local commit to publish, ms | {Outbox/latency ms-current} |
+| delay behind 20,000 refused outputs, s | {Outbox/refused s-current} |
+| rows read a second with 20,000 blocked outputs | {Outbox/rows rows/s-current} |
+| with 200,000, relative | {Outbox/rows x-current} |`,
 
 	"plugin": `
 | Times a plain transaction | PostgreSQL | with pgxstore | MariaDB |

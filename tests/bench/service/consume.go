@@ -30,7 +30,7 @@ func (s *service) runPlugin(ctx context.Context) {
 		options = append(options, middleware.Groups(c.Groups))
 	}
 	if c.Concurrency > 0 {
-		options = append(options, concurrency(c.Concurrency))
+		options = append(options, middleware.Concurrency(c.Concurrency))
 	}
 	if c.KeepOrder {
 		options = append(options, middleware.KeepOrder(entityOf))
@@ -43,7 +43,7 @@ func (s *service) runPlugin(ctx context.Context) {
 	}
 	handler := func(msg *message.Message) error { return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg) }
 	if c.Batch {
-		handler = batch(s.sellAll)
+		handler = middleware.Batch(s.sellAll)
 	}
 	router := s.newRouter()
 	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))

@@ -37,7 +37,7 @@ const (
 // Config is the service's argument, in JSON.
 type Config struct {
 	Mode     Mode
-	Baseline bool // Run the build that uses the baseline commit.
+	Baseline bool // Run the build that uses the latest release.
 
 	MariaDB bool
 	DSN     string
