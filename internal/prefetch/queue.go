@@ -1,6 +1,7 @@
 package prefetch
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -43,6 +44,12 @@ type Queue[T any] struct {
 	// returns, and the subscriber must get the messages from the broker again. It may be nil.
 	Modified func(T) bool
 
+	// Context adds a T's values to the context of its message. It may be nil.
+	Context func(context.Context, T) context.Context
+
+	// NackPause is the delay before a nacked message is redelivered: 100 ms if 0, and none if negative.
+	NackPause time.Duration
+
 	mu    sync.Mutex // guards added
 	added []T
 	more  chan struct{} // closed by End
@@ -76,7 +83,7 @@ func (q *Queue[T]) End() { close(q.more) }
 func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
 	for q.run(ctx, release) {
 		select {
-		case <-time.After(nackPause):
+		case <-time.After(cmp.Or(q.NackPause, nackPause)):
 			if q.Modified != nil && slices.ContainsFunc(q.waiting, q.Modified) {
 				return
 			}
@@ -187,6 +194,9 @@ func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool
 
 func (q *Queue[T]) next(ctx context.Context, read T) handed {
 	msg := q.message(read)
+	if q.Context != nil {
+		ctx = q.Context(ctx, read)
+	}
 	ctx, end := context.WithCancelCause(ctx)
 	msg.SetContext(ctx)
 	return handed{msg, end}
