@@ -35,7 +35,7 @@ func column[T any](scan scanFunc) (value T, err error) {
 // startingAt is the condition that a row sorts at or after values, in a form that the database can seek.
 func startingAt[T any](d sqldb.Dialect, columns []string, values ...T) (condition string, args []any) {
 	if d != sqldb.MySQL {
-		_, args = in(values)
+		_, args = sqldb.In(values)
 		return "(" + strings.Join(columns, ", ") + ") >= (?" + strings.Repeat(", ?", len(values)-1) + ")", args
 	}
 	if len(columns) == 1 {

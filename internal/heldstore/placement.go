@@ -1,4 +1,4 @@
-package core
+package heldstore
 
 import (
 	"context"
@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"strings"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -14,19 +15,19 @@ import (
 // entities queue behind it. A link, which is a row of entity_lanes, says that an entity may have messages in such a
 // lane, so that its events with other partition keys find them. A link to an empty lane has no effect.
 
-// linksStep is the schema step that adds the table entity_lanes.
-const linksStep = 2
+// LinksStep is the schema step that adds the table entity_lanes.
+const LinksStep = 2
 
 // PartitionLanePrefix begins the name of a partition key's lane.
 const PartitionLanePrefix = "partition key: "
 
 // PartitionLane returns the lane of a partition key, or "" without one. The name is stored as it is.
-func (s Engine) PartitionLane(key string) string {
+func (t *Table) PartitionLane(key string) string {
 	if key == "" {
 		return ""
 	}
 	lane := PartitionLanePrefix + key
-	if sqldb.EncodeKey(lane) != lane || s.server.narrowEncoding && strings.ContainsFunc(key, isWide) {
+	if sqldb.EncodeKey(lane) != lane || t.config.NarrowEncoding && strings.ContainsFunc(key, isWide) {
 		return PartitionLanePrefix + sqldb.EncodeKey("\x00"+key) // The NUL makes it a hash.
 	}
 	return lane
@@ -48,63 +49,63 @@ type Place struct {
 }
 
 // PlaceOf returns the place of a message that tx has claimed. It stores nothing.
-func (tx *Tx) PlaceOf(ctx context.Context, w Waiter) (Place, error) {
-	return tx.store.placeOf(ctx, tx.Tx, tx.claim.Handler, w)
+func (tx Tx) PlaceOf(ctx context.Context, w Waiter) (Place, error) {
+	return tx.table.placeOf(ctx, tx.Tx, tx.handler, w)
 }
 
 // ReservePlace returns the place of a message, and links its entity to that lane. A lane that empties before the
 // message is stored is still a correct place.
-func (s Engine) ReservePlace(ctx context.Context, handler string, w Waiter) (Place, error) {
-	if !s.canStore(ctx, sqldb.EncodeKey(w.Entity)) {
+func (t *Table) ReservePlace(ctx context.Context, handler string, w Waiter) (Place, error) {
+	if !t.canStore(ctx, sqldb.EncodeKey(w.Entity)) {
 		w.Entity = ""
 	}
-	place, err := s.placeOf(ctx, s.db, handler, w)
-	if err == nil && s.needsLink(w.Entity, place.Lane) {
-		err = s.db.Write(ctx, s.insertLink(), sqldb.EncodeKey(handler), sqldb.EncodeKey(w.Entity), place.Lane)
+	place, err := t.placeOf(ctx, t.db, handler, w)
+	if err == nil && t.needsLink(w.Entity, place.Lane) {
+		err = t.db.Write(ctx, t.insertLink(), sqldb.EncodeKey(handler), sqldb.EncodeKey(w.Entity), place.Lane)
 	}
 	return place, err
 }
 
 // HoldLast stores a message that tx has claimed at the end of lane, which may have positions from Sequence.
-func (tx *Tx) HoldLast(ctx context.Context, claim Claim, h Held, lane string) error {
-	s := tx.store
-	end, err := s.laneEnd(ctx, tx.Tx, claim.Handler, lane, math.MaxInt64)
-	if err == nil && s.needsLink(h.Entity, lane) {
-		_, err = tx.ExecContext(ctx, s.insertLink(), sqldb.EncodeKey(claim.Handler), sqldb.EncodeKey(h.Entity), lane)
+func (tx Tx) HoldLast(ctx context.Context, key string, h Message, lane string) error {
+	t := tx.table
+	end, err := t.laneEnd(ctx, tx.Tx, tx.handler, lane, math.MaxInt64)
+	if err == nil && t.needsLink(h.Entity, lane) {
+		_, err = tx.ExecContext(ctx, t.insertLink(), sqldb.EncodeKey(tx.handler), sqldb.EncodeKey(h.Entity), lane)
 	}
 	if err != nil {
 		return err
 	}
 	h.Entity, h.Position = lane, end.Position
-	row := s.newHeldRow(ctx, h)
-	return s.withinSizeLimit(ctx, tx.Tx, row, func() error { return tx.insertHeld(ctx, claim, h, row, 0) })
+	row := t.NewRow(ctx, h)
+	return t.WithinSizeLimit(ctx, tx.Tx, row, func() error { return tx.Insert(ctx, key, h, row, 0) })
 }
 
 // placeOf looks at lanes in the order in which messages move through them, so it misses none that moves meanwhile.
 // The entity's own lane is last: its first message runs without another check.
-func (s *Store) placeOf(ctx context.Context, db rowQuerier, handler string, w Waiter) (place Place, err error) {
+func (t *Table) placeOf(ctx context.Context, db rowQuerier, handler string, w Waiter) (place Place, err error) {
 	before := w.ID
 	if before == 0 {
 		before = math.MaxInt64
 	}
 	if w.PartitionLane != "" {
-		place, err = s.laneEnd(ctx, db, handler, w.PartitionLane, before)
+		place, err = t.laneEnd(ctx, db, handler, w.PartitionLane, before)
 	}
 	if err != nil || place.Lane != "" || w.Entity == "" {
 		return place, err
 	}
-	place.Lane, err = s.linkedLane(ctx, db, handler, w.Entity, before)
+	place.Lane, err = t.linkedLane(ctx, db, handler, w.Entity, before)
 	if err != nil || place.Lane != "" {
 		return place, err
 	}
-	return s.laneEnd(ctx, db, handler, w.Entity, before)
+	return t.laneEnd(ctx, db, handler, w.Entity, before)
 }
 
 // laneEnd returns the place behind the messages of a lane whose ids are below before.
-func (s *Store) laneEnd(ctx context.Context, db rowQuerier, handler, lane string, before int64) (Place, error) {
+func (t *Table) laneEnd(ctx context.Context, db rowQuerier, handler, lane string, before int64) (Place, error) {
 	var position sql.NullInt64
 	// The sum keeps planners from reading all older messages by the primary key.
-	query := s.db.Bind("SELECT (SELECT position" + s.ofLane("?", " AND id + 0 < ? ORDER BY position DESC") + ")")
+	query := t.db.Bind("SELECT (SELECT position" + t.ofLane("?", " AND id + 0 < ? ORDER BY position DESC") + ")")
 	err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(handler), sqldb.EncodeKey(lane), before).Scan(&position)
 	if !position.Valid {
 		return Place{}, err
@@ -113,38 +114,39 @@ func (s *Store) laneEnd(ctx context.Context, db rowQuerier, handler, lane string
 }
 
 // linkedLane returns a lane that entity is linked to and that has a message whose id is below before, or "".
-func (s *Store) linkedLane(ctx context.Context, db rowQuerier, handler, entity string, before int64) (string, error) {
-	if s.SchemaStep() < linksStep {
+func (t *Table) linkedLane(ctx context.Context, db rowQuerier, handler, entity string, before int64) (string, error) {
+	if !t.config.HasLinks {
 		return "", nil
 	}
-	lock, name := locking(s.db, s.config.Isolation), sqldb.EncodeKey(handler)
-	first := "(SELECT b.id" + fromEntity(s.db.Dialect, "?", "l.lane") + " LIMIT 1" + lock + ")"
+	lock, name := t.config.Locking, sqldb.EncodeKey(handler)
+	first := "(SELECT b.id" + fromEntity(t.db.Dialect, "?", "l.lane") + " LIMIT 1" + lock + ")"
 	query := "SELECT l.lane FROM {entity_lanes} l" + whereEntity + " AND " + first + " < ? LIMIT 1" + lock
 	var lane string
-	err := db.QueryRowContext(ctx, s.db.Bind(query), name, sqldb.EncodeKey(entity), name, before).Scan(&lane)
+	err := db.QueryRowContext(ctx, t.db.Bind(query), name, sqldb.EncodeKey(entity), name, before).Scan(&lane)
 	if errors.Is(err, sql.ErrNoRows) {
 		return "", nil
 	}
 	return lane, err
 }
 
-func (s *Store) needsLink(entity, lane string) bool {
-	return entity != "" && lane != "" && lane != entity && s.SchemaStep() >= linksStep
+func (t *Table) needsLink(entity, lane string) bool {
+	return entity != "" && lane != "" && lane != entity && t.config.HasLinks
 }
 
 // insertLink returns the statement that stores a link. It renews one that exists, so that Clean does not delete it
 // while its message is being stored.
-func (s *Store) insertLink() string {
+func (t *Table) insertLink() string {
 	insert := "INSERT INTO {entity_lanes} (consumer_name, entity, lane, linked_at) VALUES (?, ?, ?, " +
-		s.db.Dialect.Now() + ")"
-	return s.db.Upsert(insert, "consumer_name, entity, lane", "linked_at = new.linked_at", "")
+		t.db.Dialect.Now() + ")"
+	return t.db.Upsert(insert, "consumer_name, entity, lane", "linked_at = new.linked_at", "")
 }
 
-// deleteUnusedLinks returns the statement that deletes a handler's old links to lanes that are empty.
-func (s *Store) deleteUnusedLinks() string {
-	const unused = ownRows + " AND NOT EXISTS (SELECT 1 FROM {held_messages} h" +
+// DeleteUnusedLinks returns the statement that deletes up to limit links that are older than age and lead to an empty
+// lane. Its parameter is the handler.
+func (t *Table) DeleteUnusedLinks(age time.Duration, limit int) string {
+	const unused = " AND p.consumer_name = ? AND NOT EXISTS (SELECT 1 FROM {held_messages} h" +
 		" WHERE h.consumer_name = p.consumer_name AND h.entity = p.lane)"
-	end := s.db.Dialect.FromNow(-cleanMargin)
-	return s.db.Bind(s.db.Dialect.DeleteOldest("{entity_lanes}", "linked_at", end, unused, cleanRows,
+	end := t.db.Dialect.FromNow(-age)
+	return t.db.Bind(t.db.Dialect.DeleteOldest("{entity_lanes}", "linked_at", end, unused, limit,
 		"consumer_name", "entity", "lane"))
 }

@@ -1,4 +1,4 @@
-package core
+package heldstore
 
 import (
 	"cmp"
@@ -35,7 +35,7 @@ type DueScanner struct {
 	// them instead, they would fill every result.
 	AcceptTopic func(topic string) bool
 
-	store   *Store
+	table   *Table
 	handler string
 
 	leading  dueCursor // reads each row once, when it becomes due
@@ -79,8 +79,8 @@ type dueCursor struct {
 }
 
 // NewDueScanner returns a scanner for a handler. Its first poll may read the whole backlog; later ones do not.
-func (s Engine) NewDueScanner(handler string) *DueScanner {
-	return &DueScanner{store: s.Store, handler: handler}
+func (t *Table) NewDueScanner(handler string) *DueScanner {
+	return &DueScanner{table: t, handler: handler}
 }
 
 // Next returns up to limit due messages, and fewer if they exceed 8 MiB. Each is the first of its entity or has none.
@@ -88,7 +88,7 @@ func (s Engine) NewDueScanner(handler string) *DueScanner {
 //
 // Busy, which may be nil, reports whether the caller is working on a message or its entity, given as it is stored. A
 // message that is still due is returned again as soon as it is not busy. Messages that come with an error are valid.
-func (s *DueScanner) Next(ctx context.Context, limit int, busy func(id int64, entity string) bool) ([]Held, error) {
+func (s *DueScanner) Next(ctx context.Context, limit int, busy func(id int64, entity string) bool) ([]Message, error) {
 	if limit <= 0 {
 		return nil, nil
 	}
@@ -107,7 +107,7 @@ type duePoll struct {
 
 	seen    map[QueueID]bool
 	keep    []dueRow // to be watched after this poll
-	found   []Held
+	found   []Message
 	bytes   int64
 	damaged error
 }
@@ -206,8 +206,8 @@ func (p *duePoll) visit(ctx context.Context, rows []dueRow) error {
 
 // load reads as many of the messages as fit. Those that are damaged or no longer due take no room.
 func (p *duePoll) load(ctx context.Context, heads []dueRow) error {
-	store := p.scanner.store
-	d := store.db.Dialect
+	table := p.scanner.table
+	d := table.db.Dialect
 	for len(heads) > 0 && !p.full() {
 		var ids []int64
 		index := map[int64]int{}
@@ -217,12 +217,12 @@ func (p *duePoll) load(ctx context.Context, heads []dueRow) error {
 			ids = append(ids, head.id)
 			bytes += head.size
 		}
-		held, err := store.readHeld(ctx, p.scanner.handler, fromDueIDs(d), d.Numbers(ids))
+		held, err := table.read(ctx, p.scanner.handler, fromDueIDs(d), d.Numbers(ids))
 		if err != nil && !errors.Is(err, errDamaged) {
 			return err
 		}
 		p.damaged = errors.Join(p.damaged, err)
-		slices.SortFunc(held, func(a, b Held) int { return cmp.Compare(index[a.ID], index[b.ID]) })
+		slices.SortFunc(held, func(a, b Message) int { return cmp.Compare(index[a.ID], index[b.ID]) })
 		for _, h := range held {
 			p.bytes += heads[index[h.ID]].size
 		}
@@ -239,7 +239,7 @@ func fromDueIDs(d sqldb.Dialect) string {
 
 // page reads the next rows that have been due for lag, and advances the cursor unless it fails.
 func (s *DueScanner) page(ctx context.Context, at *dueCursor, lag time.Duration, size int) ([]dueRow, error) {
-	db, name := s.store.db, sqldb.EncodeKey(s.handler)
+	db, name := s.table.db, sqldb.EncodeKey(s.handler)
 	d := db.Dialect
 	from := "SELECT id, entity, due_at FROM {held_messages}" + d.IndexHint("held_messages_due") +
 		" WHERE consumer_name = ? AND due_at <= " + d.FromNow(-lag)
@@ -297,7 +297,7 @@ func (s *DueScanner) dueHeads(ctx context.Context, of []dueRow) ([]dueRow, error
 	if err != nil || len(first) == 0 {
 		return nil, err
 	}
-	db := s.store.db
+	db := s.table.db
 	query := "SELECT id, entity, topic, " + heldSize + fromDueIDs(db.Dialect)
 	rows, err := db.QueryContext(ctx, db.Bind(query), db.Dialect.Numbers(slices.Sorted(maps.Values(first))))
 	due := map[int64]dueRow{}
@@ -334,7 +334,7 @@ func (s *DueScanner) headIDs(ctx context.Context, of []dueRow) (map[QueueID]int6
 	if len(entities) == 0 {
 		return ids, nil
 	}
-	db := s.store.db
+	db := s.table.db
 	query := "SELECT r.k, " + FirstHeld(db.Dialect, "?", "r.k") + " FROM " + db.Dialect.From()
 	rows, err := db.QueryContext(ctx, db.Bind(query), sqldb.EncodeKey(s.handler), db.Dialect.Rows(entities))
 	err = sqldb.EachRow(rows, err, func() error {

@@ -1,4 +1,4 @@
-package core
+package heldstore
 
 import (
 	"context"
@@ -10,8 +10,8 @@ import (
 
 // StartSequence makes number the next one of an entity whose sequence has not started. If a lower number of the
 // entity is held, the sequence starts there: otherwise that event would be dropped as stale.
-func (tx *Tx) StartSequence(ctx context.Context, entity string, number int64) error {
-	db, handler, entity := tx.store.db, sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(entity)
+func (tx Tx) StartSequence(ctx context.Context, entity string, number int64) error {
+	db, handler, entity := tx.table.db, sqldb.EncodeKey(tx.handler), sqldb.EncodeKey(entity)
 
 	insert := db.Upsert("INSERT INTO {entity_sequences} (consumer_name, entity, last_number) VALUES (?, ?, ?)",
 		"consumer_name, entity", "last_number = old.last_number + KEEP", "false")

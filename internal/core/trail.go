@@ -1,0 +1,33 @@
+package core
+
+import (
+	"context"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// Event is a message as the trail of its entity has it.
+type Event struct {
+	Key    string
+	Entity string
+	Number int64 // under Sequence
+	Stale  bool  // it came too late to have an effect
+}
+
+// Trail notes that events are done, so that people can follow what happened to an entity. Those
+// without one leave no trail.
+func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
+	row, rows, args := "(?, ?, ?, ?, ?, "+tx.store.db.Dialect.Now()+")", []string(nil), []any(nil)
+	for _, e := range events {
+		if e.Entity != "" {
+			rows = append(rows, row)
+			args = append(args, sqldb.EncodeKey(e.Entity), sqldb.EncodeKey(tx.claim.Handler), sqldb.EncodeKey(e.Key), e.Number, e.Stale)
+		}
+	}
+	if len(rows) == 0 {
+		return nil
+	}
+	_, err := tx.ExecContext(ctx, tx.store.db.Bind("INSERT INTO {trail} (entity, consumer_name, message_key, number, stale, done_at) VALUES "+strings.Join(rows, ", ")), args...)
+	return err
+}

@@ -1,0 +1,116 @@
+package heldstore
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// maxHeldBytes bounds the payloads and metadata that one call reads. The message that crosses the bound is
+	// included, so a message of any size can be read.
+	maxHeldBytes = 8 << 20
+
+	heldSize = "LENGTH(payload) + LENGTH(metadata)"
+)
+
+// errDamaged marks a row that can't be decoded. It does not keep other rows from being read.
+var errDamaged = errors.New("is damaged")
+
+// AtLaneEnds returns the first message of a handler's first lane and the last of its last lane, if there are any.
+func (t *Table) AtLaneEnds(ctx context.Context, handler string) ([]Message, error) {
+	var ends []Message
+	for _, order := range []string{"entity", "entity DESC"} {
+		from := " FROM {held_messages} WHERE consumer_name = ? AND entity > '' ORDER BY " + order + " LIMIT 1"
+		found, err := t.read(ctx, handler, from, sqldb.EncodeKey(handler))
+		if err != nil && !errors.Is(err, errDamaged) {
+			return nil, err
+		}
+		ends = append(ends, found...)
+	}
+	return ends, nil
+}
+
+// EachNewEvent visits, oldest first, the held messages of a handler that are new events and in no lane, or in any lane
+// too if withLanes is set. Visit may use the database.
+func (t *Table) EachNewEvent(ctx context.Context, handler string, withLanes bool, visit func(Message) error) error {
+	query := "SELECT id FROM {held_messages} WHERE consumer_name = ? AND reason NOT IN (?, ?, ?, ?)"
+	if !withLanes {
+		query += " AND entity = ''"
+	}
+	rows, err := t.db.QueryContext(ctx, t.db.Bind(query+" ORDER BY id"), sqldb.EncodeKey(handler),
+		string(NoKey), string(NoEntity), string(Conflict), string(TooOld))
+	ids, err := sqldb.Column[int64](rows, err)
+	if err != nil {
+		return err
+	}
+	for _, id := range ids {
+		found, err := t.read(ctx, handler, " FROM {held_messages} WHERE id = ?", id)
+		if len(found) > 0 {
+			err = visit(found[0])
+		}
+		if err != nil && !errors.Is(err, errDamaged) {
+			return err
+		}
+	}
+	return nil
+}
+
+// Lane returns the first held messages of an entity, given as it is stored, in the order in which they are to be
+// retried: up to limit, and fewer if they exceed 8 MiB. It includes messages that are parked or not due.
+func (t *Table) Lane(ctx context.Context, handler, entity string, limit int) ([]Message, error) {
+	from, name := fromEntity(t.db.Dialect, "?", "?")+" LIMIT ?", sqldb.EncodeKey(handler)
+	rows, err := t.db.QueryContext(ctx, t.db.Bind("SELECT "+heldSize+from), name, entity, limit)
+	var fitting, bytes int64
+	err = sqldb.EachRow(rows, err, func() error {
+		var size int64
+		err := rows.Scan(&size)
+		if bytes < maxHeldBytes {
+			fitting++
+			bytes += size
+		}
+		return err
+	})
+	if err != nil || fitting == 0 {
+		return nil, err
+	}
+	return t.read(ctx, handler, from, name, entity, fitting)
+}
+
+// read reads whole messages; from is the query after its columns. With errDamaged it returns the intact ones.
+func (t *Table) read(ctx context.Context, handler, from string, args ...any) ([]Message, error) {
+	query := "SELECT id, message_key, entity, position, reason, error, attempts, " + t.db.Dialect.Epoch("due_at") +
+		", tries, topic, uuid, metadata, payload" + from
+	rows, err := t.db.QueryContext(ctx, t.db.Bind(query), args...)
+	var all []Message
+	var damaged []error
+	err = sqldb.EachRow(rows, err, func() error {
+		h := Message{Handler: handler}
+		var due sql.NullInt64
+		var uuid string
+		var tries, metadata, payload []byte
+		err := rows.Scan(&h.ID, &h.Key, &h.Entity, &h.Position, &h.Reason, &h.Error, &h.Attempts, &due,
+			&tries, &h.Topic, &uuid, &metadata, &payload)
+		if err != nil {
+			return err
+		}
+		h.Parked, h.Manual = !due.Valid, due.Int64 < 0
+		_ = json.Unmarshal(tries, &h.Tries) // The history is only informational.
+		h.Message, err = envelope.DecodeMessage(uuid, metadata, payload)
+		if err != nil {
+			damaged = append(damaged, fmt.Errorf("held message %d %w: %w", h.ID, errDamaged, err))
+		} else {
+			all = append(all, h)
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return all, errors.Join(damaged...)
+}
