@@ -10,6 +10,8 @@ const (
 	Standby   Name = "standby"   // of a PostgreSQL, until it is told SELECT pg_promote()
 	PgBouncer Name = "pgbouncer" // before a PostgreSQL, in transaction mode
 	Galera    Name = "galera"    // a node of MariaDB; the first one belongs to none
+
+	MariaDBSource Name = "mariadb-source" // a MariaDB with a binary log, and no replica
 )
 
 var clustered = []*definition{standby(), {
@@ -25,7 +27,7 @@ var clustered = []*definition{standby(), {
 		}
 	},
 	command: func(in *Instance) []string { return []string{in.at.find("pgbouncer"), in.path("pgbouncer.ini")} },
-}, galera()}
+}, galera(), mariadbSource()}
 
 var postgres, mariadb = definitions[0], definitions[1]
 
@@ -53,6 +55,15 @@ func galera() *definition {
 			"--wsrep-on=ON", "--wsrep-provider="+in.at.find("libgalera_smm.so"), "--wsrep-node-address=127.0.0.1", "--wsrep-cluster-address="+group,
 			"--wsrep-sst-method=rsync", "--wsrep-sst-receive-address=127.0.0.1:"+in.port(3),
 			"--wsrep-provider-options=gmcast.listen_addr=tcp://127.0.0.1:"+in.port(1)+";ist.recv_addr=127.0.0.1:"+in.port(2))
+	}
+	return &def
+}
+
+func mariadbSource() *definition {
+	def := *mariadb
+	def.name = MariaDBSource
+	def.command = func(in *Instance) []string {
+		return mysqlCommand(in, in.at.find("mariadbd"), "--innodb-buffer-pool-size=128M", "--log-bin", "--server-id=1")
 	}
 	return &def
 }
