@@ -2,7 +2,10 @@ package kafkashard
 
 import (
 	"bytes"
+	"context"
+	"crypto/sha256"
 	"encoding/base64"
+	"encoding/hex"
 	"fmt"
 	"strconv"
 	"strings"
@@ -14,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -68,11 +72,30 @@ func toRecord(topic string, msg *message.Message) (*kgo.Record, error) {
 			record.Headers = append(record.Headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
 		}
 	}
-	// Replay tools copy a record's headers but give it a new timestamp.
-	now := record.Timestamp.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano)
-	published := envelope.PublishTime(msg.Metadata, now)
+	published := publishTime(msg, record.Timestamp)
 	record.Headers = append(record.Headers, kgo.RecordHeader{Key: ordering.PublishedAtMetadata, Value: []byte(published)})
 	return record, nil
+}
+
+// publishTime returns the value of the header [ordering.PublishedAtMetadata]. The record's timestamp would not do:
+// replay tools copy a record's headers but give it a new one.
+func publishTime(msg *message.Message, now time.Time) string {
+	return envelope.PublishTime(msg.Metadata, now.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano))
+}
+
+// orderKey returns a record key in a form that is valid as a partition key: the key itself, or its hash if it is binary
+// or too long. It returns "" for a missing key.
+func orderKey(raw []byte) string {
+	if key := string(raw); key == "" || ordering.CheckKey(key) == "" {
+		return key
+	}
+	sum := sha256.Sum256(raw)
+	return "sha256:" + hex.EncodeToString(sum[:])
+}
+
+// withPosition tells the plugin the partition and the key of a record.
+func withPosition(ctx context.Context, partition int32, key []byte) context.Context {
+	return (&prefetch.Position{Partition: partition, OrderKey: orderKey(key)}).Context(ctx)
 }
 
 // toMessage returns the message of a record, whatever that holds, because the partition would
@@ -87,9 +110,8 @@ func toRecord(topic string, msg *message.Message) (*kgo.Record, error) {
 //   - The record's timestamp becomes [ordering.PublishedAtMetadata] if there is no
 //     such header.
 func toMessage(record *kgo.Record) *message.Message {
-	const addedFields = 3 // key, partition and offset
 	msg := message.NewMessage("", bytes.Clone(record.Value))
-	msg.Metadata = make(message.Metadata, len(record.Headers)+addedFields)
+	msg.Metadata = make(message.Metadata, len(record.Headers)+originFields)
 	for _, header := range record.Headers {
 		switch {
 		case header.Key == uuidHeader:
@@ -100,18 +122,25 @@ func toMessage(record *kgo.Record) *message.Message {
 			msg.Metadata.Set(header.Key, string(header.Value))
 		}
 	}
-	if key := string(record.Key); msg.Metadata.Get(ordering.PartitionKeyMetadata) == "" && ordering.CheckKey(key) == "" {
-		msg.Metadata.Set(ordering.PartitionKeyMetadata, key)
-	}
-	if len(record.Key) > 0 {
-		msg.Metadata.Set(KeyMetadata, base64.StdEncoding.EncodeToString(record.Key))
-	}
-	msg.Metadata.Set(PartitionMetadata, strconv.FormatInt(int64(record.Partition), 10))
-	msg.Metadata.Set(OffsetMetadata, strconv.FormatInt(record.Offset, 10))
-	if record.Timestamp.Unix() >= 0 { // Kafka encodes a missing one as -1 ms.
-		envelope.DefaultPublishTime(msg.Metadata, record.Timestamp)
-	}
+	addOrigin(msg.Metadata, record.Key, record.Partition, record.Offset, record.Timestamp)
 	return msg
+}
+
+const originFields = 3 // key, partition and offset
+
+// addOrigin adds the fields that come from a record itself and not from its headers.
+func addOrigin(metadata message.Metadata, rawKey []byte, partition int32, offset int64, timestamp time.Time) {
+	if key := string(rawKey); metadata.Get(ordering.PartitionKeyMetadata) == "" && ordering.CheckKey(key) == "" {
+		metadata.Set(ordering.PartitionKeyMetadata, key)
+	}
+	if len(rawKey) > 0 {
+		metadata.Set(KeyMetadata, base64.StdEncoding.EncodeToString(rawKey))
+	}
+	metadata.Set(PartitionMetadata, strconv.FormatInt(int64(partition), 10))
+	metadata.Set(OffsetMetadata, strconv.FormatInt(offset, 10))
+	if timestamp.Unix() >= 0 { // Kafka encodes a missing one as -1 ms.
+		envelope.DefaultPublishTime(metadata, timestamp)
+	}
 }
 
 // Marshaler is for watermill-kafka's own publisher and subscriber, which can share topics with

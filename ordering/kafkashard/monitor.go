@@ -159,7 +159,7 @@ func (m *monitor) fetched(p kgo.FetchPartition) {
 func keyDiffersFromHeader(r *kgo.Record) bool {
 	for _, header := range slices.Backward(r.Headers) {
 		if header.Key == ordering.PartitionKeyMetadata {
-			return len(header.Value) > 0 && !bytes.Equal(header.Value, r.Key)
+			return len(header.Value) > 0 && !bytes.Equal(header.Value, r.Key) && string(header.Value) != orderKey(r.Key)
 		}
 	}
 	return false

@@ -35,6 +35,9 @@ func (m *member) begin(number int32) *partition {
 		release: func() { close(released) }, lose: lose, done: make(chan struct{}),
 	}
 	p.queue = prefetch.NewQueue(m.Subscription, toMessage, p.acked)
+	p.queue.Context = func(ctx context.Context, r *kgo.Record) context.Context {
+		return withPosition(ctx, r.Partition, r.Key)
+	}
 	go func() {
 		defer close(p.done)
 		defer lose()
@@ -87,9 +90,11 @@ func (p *partition) passMarker() {
 	}
 }
 
+// What a record and each of its headers occupy beyond their contents, in bytes.
+const recordOverhead, headerOverhead = 200, 40
+
 // recordSize estimates the memory that a record occupies. It is never 0.
 func recordSize(r *kgo.Record) int {
-	const recordOverhead, headerOverhead = 200, 40
 	size := recordOverhead + len(r.Key) + len(r.Value)
 	for _, header := range r.Headers {
 		size += headerOverhead + len(header.Key) + len(header.Value)

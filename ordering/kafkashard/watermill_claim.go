@@ -1,0 +1,160 @@
+package kafkashard
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// The backoff for a record that cannot be unmarshalled. The cause may be temporary, such as a schema registry's outage.
+const (
+	minUnmarshalBackoff = 100 * time.Millisecond
+	maxUnmarshalBackoff = 30 * time.Second
+)
+
+// deliverer hands out the records of one partition, like [prefetch.Queue].
+type deliverer interface {
+	Add(records ...*record)
+	Run(ctx context.Context, release <-chan struct{})
+}
+
+// claim buffers the records of a partition for one assignment, and marks their offsets as they are acknowledged.
+type claim struct {
+	member    *groupMember
+	session   sarama.ConsumerGroupSession
+	partition int32
+
+	// Only the reading goroutine uses these.
+	undecoded []*sarama.ConsumerMessage
+	backoff   time.Duration // It is 0 unless the first of undecoded has failed.
+
+	mu     sync.Mutex // guards what follows
+	bytes  int        // of unacknowledged records
+	paused bool
+}
+
+func (c *claim) newDeliverer() deliverer {
+	m := c.member
+	newQueue := func(acked func(*record)) *prefetch.Queue[*record] {
+		queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, acked)
+		queue.Context = withRecord
+		if m.Reader == nil {
+			queue.NackPause = m.subscriber.config.NackResendSleep
+		}
+		return queue
+	}
+	if limit := m.subscriber.options.Parallel; limit > 1 && m.Reader == nil {
+		return newParallelQueue(limit, newQueue, c.acked)
+	}
+	return newQueue(c.acked)
+}
+
+// read passes records to the queue until the partition is revoked. It never stops receiving, and pauses the fetches
+// instead: a cooperative rebalance revokes a partition only by closing its channel, behind the buffered records.
+func (c *claim) read(records <-chan *sarama.ConsumerMessage, queue deliverer) {
+	ended := c.session.Context().Done()
+	var retry <-chan time.Time
+	for first := true; ; first = false {
+		select {
+		case raw, open := <-records:
+			if !open {
+				return
+			}
+			if first {
+				c.startAt(raw.Offset)
+			}
+			c.addBytes(rawSize(raw))
+			c.undecoded = append(c.undecoded, raw)
+		case <-retry:
+			retry = nil
+		case <-ended:
+			return
+		}
+		if retry == nil && !c.decode(queue) {
+			retry = time.After(c.backoff)
+		}
+	}
+}
+
+// decode unmarshals the waiting records in order. It returns false at the first that fails.
+func (c *claim) decode(queue deliverer) bool {
+	for i, raw := range c.undecoded {
+		r, err := unmarshal(c.member.subscriber.config.Unmarshaler, raw)
+		if err != nil {
+			c.undecoded = c.undecoded[i:]
+			c.reportFailure(raw.Offset, err)
+			return false
+		}
+		if c.backoff > 0 {
+			c.backoff = 0
+			c.member.Logger.Info("The record was unmarshalled, and its partition continues", c.fields(raw.Offset))
+		}
+		if grown := r.size - rawSize(raw); grown > 0 {
+			c.addBytes(grown)
+		}
+		c.undecoded[i] = nil
+		queue.Add(r)
+	}
+	c.undecoded = c.undecoded[:0]
+	return true
+}
+
+func (c *claim) reportFailure(offset int64, err error) {
+	c.backoff = min(max(2*c.backoff, minUnmarshalBackoff), maxUnmarshalBackoff)
+	switch c.backoff {
+	case minUnmarshalBackoff:
+		c.member.Warn(fmt.Sprintf("Kafka topic %q: partition %d stopped at offset %d, which cannot be unmarshalled and is "+
+			"retried with backoff; if the record is invalid, make the Unmarshaler return a message for it, or move the "+
+			"group's offset past it: %v", c.member.topic, c.partition, offset, text.Loggable(err)))
+	case maxUnmarshalBackoff:
+		c.member.Logger.Error("The record still cannot be unmarshalled", text.Loggable(err), c.fields(offset))
+	}
+}
+
+func (c *claim) fields(offset int64) watermill.LogFields {
+	return c.member.fields().Add(watermill.LogFields{"kafka_partition": c.partition, "kafka_partition_offset": offset})
+}
+
+// acked is called in offset order, so no offset is marked past an unfinished record.
+func (c *claim) acked(r *record) {
+	c.session.MarkMessage(r.raw, "")
+	c.commitIfManual()
+	c.addBytes(-r.size)
+}
+
+// startAt stores the offset of the first record. The group may have none, or one beyond the end of a recreated topic,
+// and the next owner would then skip what is unfinished here.
+func (c *claim) startAt(offset int64) {
+	c.session.MarkOffset(c.member.topic, c.partition, offset, "")  // It only raises the offset,
+	c.session.ResetOffset(c.member.topic, c.partition, offset, "") // and this only lowers it.
+	c.commitIfManual()
+}
+
+func (c *claim) commitIfManual() {
+	if !c.member.settings.Consumer.Offsets.AutoCommit.Enable {
+		c.session.Commit()
+	}
+}
+
+// addBytes changes the size of the buffer, and pauses or resumes fetching accordingly.
+func (c *claim) addBytes(n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.bytes += n
+	limit := c.member.subscriber.options.PrefetchBytes
+	switch {
+	case !c.paused && c.bytes > limit:
+		c.paused = true
+		c.member.group.Pause(map[string][]int32{c.member.topic: {c.partition}})
+	case c.paused && c.bytes <= limit/4*3:
+		c.paused = false
+		c.member.group.Resume(map[string][]int32{c.member.topic: {c.partition}})
+	}
+}

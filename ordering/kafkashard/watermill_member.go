@@ -1,0 +1,151 @@
+package kafkashard
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// minReconnectPause applies under kafka.NoSleep, so that a permanent error is not retried in a busy loop.
+const minReconnectPause = 10 * time.Millisecond
+
+// groupMember reads one topic for a [WatermillSubscriber]. It is sarama's group handler.
+type groupMember struct {
+	prefetch.Subscription
+	subscriber *WatermillSubscriber
+	settings   sarama.Config
+	topic      string
+	ctx        context.Context //nolint:containedctx // Sarama's callbacks need to know that the member is leaving.
+
+	// These change only between sessions.
+	loggedAt time.Time
+	group    sarama.ConsumerGroup
+	session  context.Context //nolint:containedctx // Its cause is the only account of why the last session ended.
+}
+
+func newGroupMember(ctx context.Context, s *WatermillSubscriber, sub prefetch.Subscription, topic string) *groupMember {
+	m := &groupMember{Subscription: sub, subscriber: s, settings: *s.config.OverwriteSaramaConfig, topic: topic, ctx: ctx}
+	if sub.Reader != nil {
+		// The alternative is a round trip per message, only to avoid duplicates that the plugin drops anyway.
+		m.settings.Consumer.Offsets.AutoCommit.Enable = true
+	}
+	return m
+}
+
+// run stays in the group, reconnecting after errors, until the member's context ends.
+func (m *groupMember) run() {
+	config := m.subscriber.config
+	for m.ctx.Err() == nil {
+		group, err := sarama.NewConsumerGroup(config.Brokers, config.ConsumerGroup, &m.settings)
+		if err != nil {
+			m.backOff(m.subscriber.connectError(err))
+			continue
+		}
+		m.group = group
+		var logging sync.WaitGroup
+		logging.Go(func() {
+			for err := range group.Errors() {
+				m.Logger.Error("Sarama internal error", err, m.fields())
+			}
+		})
+		m.consume()
+		m.leave()
+		logging.Wait()
+	}
+}
+
+// consume runs one session after the other. It asks for a new client only when joining has failed for a whole session
+// timeout: a new client has a new member id, and the group would stall until the old one has expired.
+func (m *groupMember) consume() {
+	var handler sarama.ConsumerGroupHandler = m
+	if tracer := m.subscriber.config.Tracer; tracer != nil {
+		handler = tracer.WrapConsumerGroupHandler(handler)
+	}
+	lastSession := time.Now()
+	for m.ctx.Err() == nil && time.Since(lastSession) < m.settings.Consumer.Group.Session.Timeout {
+		m.session = nil
+		err := m.group.Consume(m.ctx, []string{m.topic}, handler)
+		if m.session != nil {
+			lastSession = time.Now()
+			if cause := context.Cause(m.session); err == nil && !isRebalance(cause) {
+				err = cause
+			}
+		}
+		if err != nil {
+			m.backOff(err)
+		}
+	}
+}
+
+// backOff reports an error, but logs at most one a minute, and waits before the next try.
+func (m *groupMember) backOff(err error) {
+	if m.ctx.Err() != nil {
+		return
+	}
+	m.Missing(err)
+	if time.Since(m.loggedAt) > time.Minute {
+		m.loggedAt = time.Now()
+		m.Logger.Error("Can't read from Kafka; retrying", err, m.fields())
+	}
+	sqldb.Pause(m.ctx, max(m.subscriber.config.ReconnectRetrySleep, minReconnectPause))
+}
+
+func (m *groupMember) leave() {
+	if err := m.group.Close(); err != nil {
+		m.Logger.Info("Left the group with an error", m.fields().Add(watermill.LogFields{"error": err.Error()}))
+	}
+}
+
+func (m *groupMember) fields() watermill.LogFields {
+	return watermill.LogFields{"topic": m.topic, "consumer_group": m.subscriber.config.ConsumerGroup}
+}
+
+func isRebalance(cause error) bool {
+	return errors.Is(cause, sarama.ErrRebalanceInProgress) || errors.Is(cause, sarama.ErrSessionPartitionCountChanged)
+}
+
+// hasLost reports whether a session has ended in such a way that another instance may have its partitions already.
+// Otherwise sarama keeps sending heartbeats until all claims have returned.
+func (m *groupMember) hasLost(session context.Context) bool {
+	cause := context.Cause(session)
+	isOrderly := cause == nil || m.ctx.Err() != nil || isRebalance(cause)
+	return !isOrderly && !errors.Is(cause, sarama.ErrSessionConsumeClaimExited)
+}
+
+func (m *groupMember) Setup(session sarama.ConsumerGroupSession) error {
+	m.session = session.Context()
+	m.Missing(nil)
+	return nil
+}
+
+func (m *groupMember) Cleanup(sarama.ConsumerGroupSession) error { return nil }
+
+// ConsumeClaim returns when the partition is revoked and its running handlers have finished.
+func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned sarama.ConsumerGroupClaim) error {
+	c := &claim{member: m, session: session, partition: assigned.Partition()}
+	queue := c.newDeliverer()
+	handling, lose := context.WithCancel(context.WithoutCancel(m.ctx))
+	defer lose()
+	released := make(chan struct{})
+	var delivering sync.WaitGroup
+	delivering.Go(func() { queue.Run(handling, released) })
+
+	records := assigned.Messages()
+	c.read(records, queue)
+	if m.hasLost(session.Context()) {
+		lose()
+	}
+	close(released)
+	delivering.Wait()
+	lose()              // Handlers that have outlasted CloseTimeout must not wait for the draining.
+	for range records { //nolint:revive // A tracer's forwarding goroutine would block for ever.
+	}
+	return nil
+}

@@ -1,0 +1,147 @@
+package kafkashard
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// WatermillPublisher is watermill-kafka's publisher with a record key on every message, so that the messages of an
+// entity go to one partition. It is safe for concurrent use.
+type WatermillPublisher struct {
+	publisher *kafka.Publisher
+	marshaler kafka.Marshaler // the user's
+	key       func(*message.Message) (string, error)
+
+	sending sync.RWMutex // held by each Publish, and by Close
+	closed  bool
+}
+
+// NewWatermillPublisher takes the place of kafka.NewPublisher. It keeps the config's brokers, security settings,
+// marshaler, partitioner and tracer, and does not modify it.
+//
+// Key returns the entity of a message that does not carry [ordering.PartitionKeyMetadata] yet. That becomes the record
+// key, unless the marshaler sets one. With a nil key, each message needs that field or a key from the marshaler.
+//
+// Two of sarama's defaults are replaced: Producer.RequiredAcks becomes WaitForAll, and Net.MaxOpenRequests 1. Other
+// values that can lose or reorder records are kept, and logged as a warning.
+//
+// It returns an [ordering.ErrInvalidOption] for an invalid config, and Watermill's error if no broker responds.
+func NewWatermillPublisher(
+	config kafka.PublisherConfig, key func(*message.Message) (string, error), logger watermill.LoggerAdapter,
+) (*WatermillPublisher, error) {
+	if logger == nil {
+		logger = watermill.NopLogger{}
+	}
+	config.OverwriteSaramaConfig = producerSettings(config.OverwriteSaramaConfig, func(warning string) {
+		logger.Error("Delivery or order is at risk", errors.New(warning), nil)
+	})
+	if err := errors.Join(config.Validate(), config.OverwriteSaramaConfig.Validate()); err != nil {
+		return nil, fmt.Errorf("%w: kafka.PublisherConfig: %w", ordering.ErrInvalidOption, err)
+	}
+	p := &WatermillPublisher{marshaler: config.Marshaler, key: key}
+	config.Marshaler = keyingMarshaler{config.Marshaler}
+	publisher, err := kafka.NewPublisher(config, logger)
+	if err != nil {
+		return nil, fmt.Errorf("kafkashard: %w", err)
+	}
+	p.publisher = publisher
+	return p, nil
+}
+
+// StampKey lets an outbox know the key when it stores the message.
+func (p *WatermillPublisher) StampKey(topic string, msg *message.Message) error {
+	if p.key != nil {
+		return ordering.StampKey(topic, msg, p.key)
+	}
+	return ordering.StampKey(topic, msg, func(msg *message.Message) (string, error) {
+		record, err := p.marshaler.Marshal(topic, msg)
+		if err != nil || record.Key == nil {
+			return "", err
+		}
+		raw, err := record.Key.Encode()
+		return orderKey(raw), err
+	})
+}
+
+// Publish sends the messages one after the other, as Watermill does, and returns nil when the brokers have confirmed
+// all. An [ordering.KeyError] or [ordering.ErrClosed] says that nothing was sent, and an [ordering.PublishError] what
+// became of each message. When one fails, later ones of the call are not sent.
+func (p *WatermillPublisher) Publish(topic string, messages ...*message.Message) error {
+	p.sending.RLock()
+	defer p.sending.RUnlock()
+	if p.closed {
+		return ordering.ErrClosed
+	}
+	for _, msg := range messages {
+		if err := p.StampKey(topic, msg); err != nil {
+			return err
+		}
+	}
+	for i, msg := range messages {
+		if err := p.publisher.Publish(topic, msg); err != nil {
+			return publishError(topic, messages[i:], err)
+		}
+	}
+	return nil
+}
+
+// Close waits for running calls of Publish, and disconnects. It can be repeated.
+func (p *WatermillPublisher) Close() error {
+	p.sending.Lock()
+	defer p.sending.Unlock()
+	p.closed = true
+	return p.publisher.Close()
+}
+
+// publishError describes a Publish in which the first of the remaining messages has failed.
+func publishError(topic string, remaining []*message.Message, err error) *ordering.PublishError {
+	failed := &ordering.PublishError{Topic: topic, Err: err}
+	_, rejectedByClient := errors.AsType[sarama.ConfigurationError](err) // such as for Producer.MaxMessageBytes
+	code, _ := errors.AsType[sarama.KError](err)
+	list := &failed.Unknown
+	switch {
+	case errors.Is(err, errMarshal):
+		list = &failed.Unsent
+	case rejectedByClient || code == sarama.ErrMessageSizeTooLarge || code == sarama.ErrInvalidRecord:
+		list, failed.Err = &failed.Refused, fmt.Errorf("%w: %w", ordering.ErrInvalidMessage, err)
+	case code == sarama.ErrTopicAuthorizationFailed || code == sarama.ErrInvalidTopic:
+		list = &failed.Refused
+	}
+	*list = append(*list, remaining[0].UUID)
+	for _, msg := range remaining[1:] {
+		failed.Unsent = append(failed.Unsent, msg.UUID)
+	}
+	return failed
+}
+
+var errMarshal = errors.New("the marshaler failed")
+
+// keyingMarshaler gives the user's marshaler the metadata that [Publisher] writes, and adds a missing record key.
+type keyingMarshaler struct{ inner kafka.Marshaler }
+
+func (m keyingMarshaler) Marshal(topic string, msg *message.Message) (*sarama.ProducerMessage, error) {
+	own := message.NewMessageWithContext(msg.Context(), msg.UUID, msg.Payload)
+	maps.Copy(own.Metadata, msg.Metadata)
+	maps.DeleteFunc(own.Metadata, func(field, _ string) bool { return strings.HasPrefix(field, metadataPrefix) })
+	own.Metadata[ordering.PublishedAtMetadata] = publishTime(msg, time.Now())
+
+	record, err := m.inner.Marshal(topic, own)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", errMarshal, err)
+	}
+	if record.Key == nil || record.Key.Length() == 0 {
+		record.Key = sarama.StringEncoder(msg.Metadata[ordering.PartitionKeyMetadata])
+	}
+	return record, nil
+}

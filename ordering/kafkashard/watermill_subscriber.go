@@ -1,0 +1,151 @@
+package kafkashard
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// WatermillOptions has the settings of a [WatermillSubscriber] that kafka.SubscriberConfig lacks. The zero value is
+// ready to use.
+type WatermillOptions struct {
+	// HandlerTimeout limits the handling of one message, like [Config.HandlerTimeout]. 5 minutes if 0.
+	HandlerTimeout time.Duration
+
+	// CloseTimeout is how long running handlers are waited for at shutdown and in a rebalance. Then the contexts of
+	// their messages are cancelled, and the messages are redelivered. 30s if 0.
+	CloseTimeout time.Duration
+
+	// PrefetchBytes limits read-ahead: a partition is not fetched while its unacknowledged records exceed this size.
+	// Fetches in flight can overshoot it; docs/kafka.md has the formula. 4 MiB if 0.
+	PrefetchBytes int
+
+	// Parallel is how many messages of a partition are delivered at once to a handler that middleware.Deduplicate does
+	// not protect, or protects with ReturnErrors. Messages that share their record key or their partition key are still
+	// delivered one after the other. A message with neither waits for all earlier ones, and blocks later ones.
+	// 1 if 0. Other protected handlers use middleware.Concurrency instead.
+	Parallel int
+}
+
+func (o WatermillOptions) validate() error {
+	var problems []error
+	require := func(ok bool, field string, value any) {
+		if !ok {
+			problems = append(problems, fmt.Errorf("%w: kafkashard.WatermillOptions.%s is %v, must be positive, or 0 for "+
+				"the default", ordering.ErrInvalidOption, field, value))
+		}
+	}
+	require(o.HandlerTimeout >= 0, "HandlerTimeout", o.HandlerTimeout)
+	require(o.CloseTimeout >= 0, "CloseTimeout", o.CloseTimeout)
+	require(o.PrefetchBytes >= 0, "PrefetchBytes", o.PrefetchBytes)
+	require(o.Parallel >= 0, "Parallel", o.Parallel)
+	return errors.Join(problems...)
+}
+
+func (o WatermillOptions) withDefaults() WatermillOptions {
+	shared := Config{HandlerTimeout: o.HandlerTimeout, CloseTimeout: o.CloseTimeout, PrefetchBytes: o.PrefetchBytes}
+	shared = shared.withDefaults()
+	o.HandlerTimeout, o.CloseTimeout, o.PrefetchBytes = shared.HandlerTimeout, shared.CloseTimeout, shared.PrefetchBytes
+	return o
+}
+
+// WatermillSubscriber reads topics with a configuration of watermill-kafka, and delivers the messages of a partition
+// in parallel without reordering those of an entity. It is safe for concurrent use.
+type WatermillSubscriber struct {
+	config        kafka.SubscriberConfig // with defaults, and sarama settings of its own
+	options       WatermillOptions
+	logger        watermill.LoggerAdapter
+	warnings      []string // about the settings
+	subscriptions prefetch.Subscriptions
+}
+
+// NewWatermillSubscriber takes the place of kafka.NewSubscriber. It keeps the config's brokers, security settings,
+// group, unmarshaler and tracer, and does not modify it. The consume loop is this package's, so that the Concurrency,
+// Groups and Batch of package middleware work. Records of aborted Kafka transactions are not delivered.
+//
+// It does not connect yet. It returns an [ordering.ErrInvalidOption] for an invalid config, or one without a
+// ConsumerGroup.
+func NewWatermillSubscriber(
+	config kafka.SubscriberConfig, options WatermillOptions, logger watermill.LoggerAdapter,
+) (*WatermillSubscriber, error) {
+	if err := options.validate(); err != nil {
+		return nil, err
+	}
+	if logger == nil {
+		logger = watermill.NopLogger{}
+	}
+	s := &WatermillSubscriber{options: options.withDefaults(), logger: logger}
+	config.OverwriteSaramaConfig, s.warnings = consumerSettings(config.OverwriteSaramaConfig, s.options.CloseTimeout)
+	err := errors.Join(config.Validate(), config.OverwriteSaramaConfig.Validate())
+	if config.ConsumerGroup == "" {
+		err = errors.Join(err, errors.New("ConsumerGroup is empty, must be the group that stores the offsets"))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: kafka.SubscriberConfig: %w", ordering.ErrInvalidOption, err)
+	}
+	if config.OTELEnabled && config.Tracer == nil { //nolint:staticcheck // Watermill still honours the field.
+		config.Tracer = kafka.NewOTELSaramaTracer()
+	}
+	config.ReconnectRetrySleep = cmp.Or(config.ReconnectRetrySleep, retryAfter)
+	s.config = config
+	return s, nil
+}
+
+// SubscribeInitialize creates a missing topic with the config's InitializeTopicDetails, and waits for its partitions
+// to serve requests. It never changes an existing topic. It returns an error if the topic is missing and those
+// details are nil.
+func (s *WatermillSubscriber) SubscribeInitialize(topic string) error {
+	if s.subscriptions.Closed() {
+		return ordering.ErrClosed
+	}
+	return s.initialize(context.Background(), topic)
+}
+
+// Subscribe joins the group and returns the messages of the partitions that it is assigned. Their contexts have
+// Watermill's values, such as kafka.MessageKeyFromCtx, and their metadata the fields that [Subscriber] adds. A missing
+// topic is created if the config has InitializeTopicDetails, and otherwise left to the brokers, as Watermill does.
+//
+// A nacked message is redelivered after NackResendSleep, before later ones of its key. No offset is committed past an
+// unfinished message. A record that cannot be unmarshalled stops its partition with a warning, and is retried with
+// backoff.
+//
+// It returns an [ordering.ErrSubscribed] for a topic that this subscriber reads already, [ordering.ErrClosed], and an
+// error if no broker responds or the topic may not be read.
+func (s *WatermillSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
+	ctx, sub, err := s.subscriptions.Begin(ctx, topic, s.options.HandlerTimeout)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.initialize(ctx, topic); err != nil && !errors.Is(err, errNoTopicDetails) {
+		sub.Close()
+		return nil, err
+	}
+	sub.Patience, sub.Logger = s.options.CloseTimeout, s.logger
+	for _, warning := range s.warnings {
+		sub.Warn(fmt.Sprintf("Kafka topic %q: %s", topic, warning))
+	}
+	go func() {
+		defer sub.Close()
+		sub.Run(ctx, func(ctx context.Context) { newGroupMember(ctx, s, sub, topic).run() })
+	}()
+	return sub.Messages, nil
+}
+
+// Ready returns nil while every subscription is a member of the group, with or without partitions. Otherwise it says
+// what is missing. It sends no request: a lost connection shows when the group's heartbeats fail.
+func (s *WatermillSubscriber) Ready(context.Context) error { return s.subscriptions.Ready() }
+
+// Close ends all subscriptions. Running handlers have CloseTimeout to finish. It can be repeated.
+func (s *WatermillSubscriber) Close() error {
+	s.subscriptions.Close()
+	return nil
+}

@@ -1,0 +1,301 @@
+package kafka_test
+
+import (
+	"errors"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+)
+
+func TestWatermillClientsPassTheContract(t *testing.T) {
+	t.Parallel()
+	brokers.Contract(t,
+		func(t testing.TB) message.Publisher { return stockConfigs(t, brokers.Shards).publisher(t) },
+		func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
+			stock := stockConfigs(t, brokers.Shards)
+			stock.reading.ConsumerGroup = topic + "." + group
+			broker := stock.throughProxy(t)
+			return stock.subscriber(t), broker
+		})
+}
+
+func TestWatermillSubscriberMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	produce(t, topic.own(), topic.name, numbered(20, 0)...)
+	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	inFlight := first.Expect(1, 20)
+	brokers.AckBackward(inFlight[8:])
+	brokers.AckBackward(inFlight[:7])
+	first.Stop()
+
+	brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0).Expect(8, 20)
+	require.Empty(t, first.Warnings())
+}
+
+func TestWatermillSubscriberKeepsUnfinishedMessagesOfAGroupThatStartsAtTheNewest(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.settings.Consumer.Offsets.Initial = sarama.OffsetNewest
+	publisher := topic.publisher(t)
+	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	first.AwaitWarning("set it to sarama.OffsetOldest")
+	var unfinished *message.Message
+	for n := 0; unfinished == nil; n++ {
+		require.NoError(t, publisher.Publish(topic.name, event("a", strconv.Itoa(n))))
+		select {
+		case unfinished = <-first.Messages:
+		case <-time.After(quiet):
+		}
+	}
+	unfinished.Nack()
+	first.Stop()
+
+	require.Equal(t, unfinished.UUID, take(t, topic.subscribe(t), 1)[0].UUID)
+}
+
+func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
+	t.Parallel()
+	const records, size = 40, 100_000
+	topic := newStockTopic(t, 1)
+	topic.options.PrefetchBytes, topic.settings.Consumer.Fetch.Default = 3*size, size+1000
+	publisher := topic.publisher(t)
+	for _, msg := range series("a", records) {
+		msg.Metadata.Set("padding", strings.Repeat("x", size))
+		require.NoError(t, publisher.Publish(topic.name, msg))
+	}
+	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 1000)
+	inFlight := r.Expect(1, 3)
+	for more := true; more; {
+		select {
+		case msg := <-r.Messages:
+			inFlight = append(inFlight, msg)
+		case <-time.After(quiet):
+			more = false
+		}
+	}
+	brokers.AckBackward(inFlight)
+	require.Less(t, len(inFlight), records/2)
+	for n := len(inFlight) + 1; n <= records; n++ {
+		r.Expect(n, n)[0].Ack()
+	}
+}
+
+func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
+	t.Parallel()
+	for name, strategy := range map[string]func() sarama.BalanceStrategy{
+		"eager": sarama.NewBalanceStrategyRange, "cooperative": sarama.NewBalanceStrategyCooperativeSticky,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			topic := newStockTopic(t, 2)
+			topic.options.PrefetchBytes, topic.options.CloseTimeout = 1000, 100*time.Millisecond
+			topic.settings.Version, topic.settings.Consumer.Group.Rebalance.Timeout = sarama.V2_8_0_0, 10*time.Minute
+			records := numbered(2000, 0)
+			for i, r := range records {
+				r.Partition = int32(i % 2)
+			}
+			produce(t, topic.own(), topic.name, records...)
+			start := func() <-chan *message.Message {
+				settings := *topic.settings
+				settings.Consumer.Group.Rebalance.GroupStrategies = []sarama.BalanceStrategy{strategy()}
+				topic.reading.OverwriteSaramaConfig = &settings
+				return topic.subscribe(t)
+			}
+			stuck := start()
+			receive(t, stuck)
+			receive(t, stuck)
+
+			require.Contains(t, []string{"1", "2"}, string(receive(t, start()).Payload))
+		})
+	}
+}
+
+func TestWatermillSubscriberCancelsHandlersWhenItLosesTheGroup(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.CloseTimeout = time.Hour
+	broker := topic.throughProxy(t)
+	topic.publish(t, event("a", "1"))
+	messages := topic.subscribe(t)
+	running := receive(t, messages)
+
+	broker.Refuse(true)
+	brokers.Await(t, running.Context().Done(), "the handler is cancelled")
+	broker.Refuse(false)
+	require.Equal(t, running.UUID, take(t, messages, 1)[0].UUID)
+}
+
+func TestWatermillSubscriberKeepsWatermillsContextValues(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 2)
+	key, written := []byte{0, 0xff}, time.Now().Truncate(time.Millisecond)
+	produce(t, topic.own(), topic.name,
+		&kgo.Record{Partition: 1, Value: []byte("1")},
+		&kgo.Record{Partition: 1, Value: []byte("2"), Key: key, Timestamp: written})
+	msg := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0).Expect(1, 2)[1]
+
+	partition, _ := kafka.MessagePartitionFromCtx(msg.Context())
+	offset, _ := kafka.MessagePartitionOffsetFromCtx(msg.Context())
+	timestamp, _ := kafka.MessageTimestampFromCtx(msg.Context())
+	rawKey, _ := kafka.MessageKeyFromCtx(msg.Context())
+	entity, err := kafkashard.RecordKey(msg)
+	require.NoError(t, err)
+	require.EqualValues(t, 1, partition)
+	require.EqualValues(t, 1, offset)
+	require.True(t, written.Equal(timestamp))
+	require.Equal(t, key, rawKey)
+	require.Equal(t, string(key), entity)
+	require.NotNil(t, prefetch.ShardFrom(msg.Context()))
+}
+
+type unmarshalerFunc func(*sarama.ConsumerMessage) (*message.Message, error)
+
+func (f unmarshalerFunc) Unmarshal(raw *sarama.ConsumerMessage) (*message.Message, error) {
+	return f(raw)
+}
+
+func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
+	t.Parallel()
+	for name, fail := range map[string]func() error{
+		"error": func() error { return errors.New("unknown schema") },
+		"panic": func() error { panic("unknown schema") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var fixed atomic.Bool
+			var failures atomic.Int32
+			topic := newStockTopic(t, 2)
+			topic.reading.Unmarshaler = unmarshalerFunc(func(raw *sarama.ConsumerMessage) (*message.Message, error) {
+				if string(raw.Value) == "2" && !fixed.Load() {
+					failures.Add(1)
+					return nil, fail()
+				}
+				return kafka.DefaultMarshaler{}.Unmarshal(raw)
+			})
+			produce(t, topic.own(), topic.name, numbered(3, 0)...)
+			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+			r.Expect(1, 1)[0].Ack()
+			r.AwaitWarning("partition 0 stopped at offset 1")
+			require.Contains(t, r.Warnings(), "unknown schema")
+
+			produce(t, topic.own(), topic.name, &kgo.Record{Partition: 1, Value: []byte("9")})
+			r.Expect(9, 9)[0].Ack()
+			r.ExpectNothing()
+			fixed.Store(true)
+			r.Expect(2, 3)
+			require.Less(t, failures.Load(), int32(15), "the retries back off")
+		})
+	}
+}
+
+func TestWatermillSubscriberCommitsEachAckIfAutoCommitIsOff(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.settings.Consumer.Offsets.AutoCommit.Enable = false
+	topic.publish(t, series("a", 3)...)
+	first := topic.subscriber(t)
+	messages, err := first.Subscribe(t.Context(), topic.name)
+	require.NoError(t, err)
+	take(t, messages, 2)
+	receive(t, messages).Nack()
+	go func() {
+		for msg := range messages {
+			msg.Nack()
+		}
+	}()
+	require.NoError(t, first.Close())
+
+	require.Equal(t, []string{"3"}, payloads(take(t, topic.subscribe(t), 1)))
+}
+
+// keyed returns records with the values 1, 2, … and the given keys.
+func keyed(keys ...string) []*kgo.Record {
+	records := numbered(len(keys), 0)
+	for i, key := range keys {
+		records[i].Key = nil
+		if key != "" {
+			records[i].Key = []byte(key)
+		}
+	}
+	return records
+}
+
+// expectOnly receives exactly the given payloads, in any order, and returns their messages.
+func expectOnly(t *testing.T, messages <-chan *message.Message, want ...string) map[string]*message.Message {
+	t.Helper()
+	got := map[string]*message.Message{}
+	for range want {
+		msg := receive(t, messages)
+		require.Contains(t, want, string(msg.Payload))
+		got[string(msg.Payload)] = msg
+	}
+	require.Len(t, got, len(want))
+	expectNothing(t, messages)
+	return got
+}
+
+func TestWatermillSubscriberDeliversOneAtATimeByDefault(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	produce(t, topic.own(), topic.name, keyed("a", "b")...)
+	messages := topic.subscribe(t)
+	expectOnly(t, messages, "1")["1"].Ack()
+	expectOnly(t, messages, "2")["2"].Ack()
+}
+
+func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.Parallel = 3
+	records := keyed("a", "a", "\xff", "c", "d", "", "e", "f", "g")
+	records[8].Headers = []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("e")}}
+	produce(t, topic.own(), topic.name, records...)
+	messages := topic.subscribe(t)
+
+	first := expectOnly(t, messages, "1", "3", "4")
+	first["1"].Nack()
+	expectOnly(t, messages, "1")["1"].Ack()
+	expectOnly(t, messages, "2")["2"].Ack()
+	expectOnly(t, messages, "5")["5"].Ack()
+	first["3"].Ack()
+	expectNothing(t, messages) // A record without a key waits for all earlier ones,
+	first["4"].Ack()
+	expectOnly(t, messages, "6")["6"].Ack() // and blocks later ones.
+	last := expectOnly(t, messages, "7", "8")
+	last["8"].Ack()
+	last["7"].Ack()
+	expectOnly(t, messages, "9")["9"].Ack()
+}
+
+func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.Parallel, topic.options.CloseTimeout = 3, time.Second
+	produce(t, topic.own(), topic.name, keyed("a", "b", "c")...)
+	first := topic.subscriber(t)
+	messages, err := first.Subscribe(t.Context(), topic.name)
+	require.NoError(t, err)
+	inFlight := expectOnly(t, messages, "1", "2", "3")
+	inFlight["3"].Ack()
+	inFlight["1"].Ack()
+	require.NoError(t, first.Close())
+	require.Error(t, inFlight["2"].Context().Err())
+
+	topic.options.Parallel = 0
+	require.Equal(t, []string{"2", "3"}, payloads(take(t, topic.subscribe(t), 2)))
+}
