@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -14,6 +15,25 @@ const wakeLimit = 64
 // ManualDueAt is the SQL for the due_at of a manual retry: the present time, mirrored at 1970. It sorts before every
 // scheduled retry and every earlier manual one, and its absolute value still says when the retry was requested.
 func ManualDueAt(d sqldb.Dialect) string { return mirrored(d, d.FromNow(0)) }
+
+// setManualRetry is the assignment of every manual retry.
+func setManualRetry(d sqldb.Dialect) string { return "due_at = " + ManualDueAt(d) }
+
+// RetryNow makes held messages due ahead of all others. Tx must have read their ids itself.
+func RetryNow(ctx context.Context, tx audit.Tx, ids []int64) error {
+	if len(ids) == 0 {
+		return nil
+	}
+	d := tx.DB.Dialect
+	return tx.Write(ctx, d.ChangeRows("{held_messages}", "id", setManualRetry(d)), d.Numbers(ids))
+}
+
+// RetryUnknownNow is [RetryNow] for the message with a key, if it is held as [Unknown]. Handler and key are given as
+// they are stored.
+func RetryUnknownNow(ctx context.Context, db *sqldb.Database, handler, key string) error {
+	query := "UPDATE {held_messages} SET " + setManualRetry(db.Dialect) + whereKey + " AND reason = ?"
+	return db.Write(ctx, query, handler, key, string(Unknown))
+}
 
 func mirrored(d sqldb.Dialect, at string) string { return d.FromEpoch("-" + d.Epoch(at)) }
 
@@ -49,6 +69,32 @@ func (tx Tx) Wake(ctx context.Context, entity string) error {
 	set := "due_at = CASE WHEN due_at > " + now + " THEN " + now + " ELSE due_at END"
 	_, err = tx.ExecContext(ctx, db.Bind(db.Dialect.ChangeRows("{held_messages}", "id", set)), db.Dialect.Numbers(ids))
 	return err
+}
+
+// wakeLanes makes the first message of each candidate's lane due now, unless it is parked or retried manually. One that
+// is due already gets the new time too, because the scanners have passed its old one while it was blocked.
+func wakeLanes(ctx context.Context, tx audit.Tx, changed []Candidate) error {
+	d, woken := tx.DB.Dialect, map[laneID]bool{}
+	var heads []int64
+	for _, c := range changed {
+		if c.entity == "" || woken[c.laneID] {
+			continue
+		}
+		woken[c.laneID] = true
+		var head sql.NullInt64
+		query := tx.DB.Bind("SELECT " + FirstHeld(d, "?", "?"))
+		if err := tx.QueryRowContext(ctx, query, c.handler, c.entity).Scan(&head); err != nil {
+			return err
+		}
+		if head.Valid {
+			heads = append(heads, head.Int64)
+		}
+	}
+	if len(heads) == 0 {
+		return nil
+	}
+	set := "due_at = CASE WHEN " + d.Epoch("due_at") + " > 0 THEN " + d.FromNow(0) + " ELSE due_at END"
+	return tx.Write(ctx, d.ChangeRows("{held_messages}", "id", set), d.Numbers(heads))
 }
 
 // Postpone records that a held message failed again, for h.Reason and h.Error, and makes it due after pause. A negative

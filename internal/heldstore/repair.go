@@ -3,7 +3,6 @@ package heldstore
 import (
 	"cmp"
 	"context"
-	"database/sql"
 	"errors"
 	"slices"
 
@@ -162,39 +161,4 @@ func restore(ctx context.Context, tx audit.Tx, c Candidate) error {
 		into += "OVERRIDING SYSTEM VALUE "
 	}
 	return tx.Write(ctx, into+"SELECT "+storedColumns+", "+d.FromNow(0)+" FROM {skipped_messages} WHERE id = ?", c.id)
-}
-
-// RetryNow makes held messages due ahead of all others.
-func RetryNow(ctx context.Context, tx audit.Tx, ids []int64) error {
-	if len(ids) == 0 {
-		return nil
-	}
-	d := tx.DB.Dialect
-	return tx.Write(ctx, d.ChangeRows("{held_messages}", "id", "due_at = "+ManualDueAt(d)), d.Numbers(ids))
-}
-
-// wakeLanes makes the first message of each candidate's lane due now, unless it is parked or retried manually. One that
-// is due already gets the new time too, because the scanners have passed its old one while it was blocked.
-func wakeLanes(ctx context.Context, tx audit.Tx, changed []Candidate) error {
-	d, woken := tx.DB.Dialect, map[laneID]bool{}
-	var heads []int64
-	for _, c := range changed {
-		if c.entity == "" || woken[c.laneID] {
-			continue
-		}
-		woken[c.laneID] = true
-		var head sql.NullInt64
-		query := tx.DB.Bind("SELECT " + FirstHeld(d, "?", "?"))
-		if err := tx.QueryRowContext(ctx, query, c.handler, c.entity).Scan(&head); err != nil {
-			return err
-		}
-		if head.Valid {
-			heads = append(heads, head.Int64)
-		}
-	}
-	if len(heads) == 0 {
-		return nil
-	}
-	set := "due_at = CASE WHEN " + d.Epoch("due_at") + " > 0 THEN " + d.FromNow(0) + " ELSE due_at END"
-	return tx.Write(ctx, d.ChangeRows("{held_messages}", "id", set), d.Numbers(heads))
 }
