@@ -6,7 +6,6 @@ import (
 	"errors"
 	"math"
 	"strings"
-	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -139,14 +138,4 @@ func (t *Table) insertLink() string {
 	insert := "INSERT INTO {entity_lanes} (consumer_name, entity, lane, linked_at) VALUES (?, ?, ?, " +
 		t.db.Dialect.Now() + ")"
 	return t.db.Upsert(insert, "consumer_name, entity, lane", "linked_at = new.linked_at", "")
-}
-
-// DeleteUnusedLinks returns the statement that deletes up to limit links that are older than age and lead to an empty
-// lane. Its parameter is the handler.
-func (t *Table) DeleteUnusedLinks(age time.Duration, limit int) string {
-	const unused = " AND p.consumer_name = ? AND NOT EXISTS (SELECT 1 FROM {held_messages} h" +
-		" WHERE h.consumer_name = p.consumer_name AND h.entity = p.lane)"
-	end := t.db.Dialect.FromNow(-age)
-	return t.db.Bind(t.db.Dialect.DeleteOldest("{entity_lanes}", "linked_at", end, unused, limit,
-		"consumer_name", "entity", "lane"))
 }
