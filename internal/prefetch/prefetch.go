@@ -6,13 +6,14 @@
 // The two promise one another:
 //
 //   - Messages of a shard come in its order, each with [Shard.Context] as its context.
-//   - The reader acknowledges them in any order. The subscriber tells the broker of an
-//     acknowledgement when all messages before it are acknowledged too.
+//   - The reader acknowledges them in any order. No offset or cumulative acknowledgement passes a
+//     message that is not acknowledged.
 //   - A nack gives the shard back: what is not acknowledged by then comes again, in order, as
 //     messages of another Shard, here or in another process.
 //   - [Shard.Release] asks for the shard. The reader begins with no more of its messages,
 //     nacks them, and ends what it has begun.
 //   - When the context of a message ends, nothing that is done for it may take effect.
+//   - The subscriber times a shard's oldest message, unless the reader has called [Reader.Supervise].
 package prefetch
 
 import (
@@ -30,9 +31,13 @@ type Reader struct {
 	expired atomic.Int64
 	warn    atomic.Pointer[func(text string)]
 
+	supervises atomic.Bool
+	beats      atomic.Uint64
+
 	mu      sync.Mutex // guards what follows
 	aside   bool
 	changed chan struct{}
+	shards  []*Shard // that may have messages in transit, oldest first
 }
 
 type readerKey struct{}
@@ -95,6 +100,9 @@ type Shard struct {
 	id       uint64
 	released chan struct{}
 	once     sync.Once
+
+	reader  *Reader // nil unless it supervises
+	transit transit
 }
 
 type shardKey struct{}
@@ -130,6 +138,6 @@ func (s *Shard) Release() { s.once.Do(func() { close(s.released) }) }
 // Released is closed by [Shard.Release].
 func (s *Shard) Released() <-chan struct{} { return s.released }
 
-// ErrTimeout is the cause with which a subscriber ends the context of a message that is not done within its HandlerTimeout.
+// ErrTimeout is the cause with which the context of a message ends that is not done within its subscriber's HandlerTimeout.
 // It counts as a failure of the message, unless that only waited, as for the database.
 var ErrTimeout = errors.New("message was not done within HandlerTimeout")

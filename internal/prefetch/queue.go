@@ -7,15 +7,16 @@ import (
 	"sync"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 )
 
 const (
-	// Window is how many messages of a shard a [Reader] has by default before the first is acknowledged.
+	// Window is how many unacknowledged messages of a shard a [Reader] has by default.
 	Window = 100
+
+	// MaxAhead is how far delivery gets beyond a shard's oldest unacknowledged message. It bounds the offsets in memory,
+	// and the duplicates after a crash.
+	MaxAhead = 50_000
 
 	// DefaultBytes limits the read-ahead of a shard on brokers that can limit it in bytes.
 	DefaultBytes = 4 << 20
@@ -44,6 +45,17 @@ type Queue[T any] struct {
 	// returns, and the subscriber must get the messages from the broker again. It may be nil.
 	Modified func(T) bool
 
+	// Finished is called for a message that is acknowledged while an earlier one is not. It returns what the queue keeps
+	// in its place, which should be no more than its offset, and passes to acked once all earlier ones are acknowledged.
+	// The message no longer counts against the window, and is not redelivered after a nack.
+	//
+	// If Finished is nil, such a message stays in the window. It is called on the goroutine of Run, as acked is.
+	Finished func(T) T
+
+	// Nacked, if set and there is no Reader, takes a nacked message instead of redelivering it, and acked is not called
+	// for it. A nack after the release is not passed on.
+	Nacked func(T)
+
 	// Context adds a T's values to the context of its message. It may be nil.
 	Context func(context.Context, T) context.Context
 
@@ -54,8 +66,15 @@ type Queue[T any] struct {
 	added []T
 	more  chan struct{} // closed by End
 
-	waiting []T // not acknowledged
-	ended   bool
+	waiting    []entry[T] // from the oldest unacknowledged message on
+	front      int        // the position of waiting[0] among all that were added
+	unfinished int        // entries of waiting
+	ended      bool
+}
+
+type entry[T any] struct {
+	read     T
+	finished bool
 }
 
 // NewQueue returns a queue that calls message for each delivery, and acked for what is
@@ -81,10 +100,10 @@ func (q *Queue[T]) End() { close(q.more) }
 // Run returns when all is acknowledged after End, or when release is closed and what was handed
 // out is settled, or between two messages after Over, or at once when ctx ends.
 func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
-	for q.run(ctx, release) {
+	for q.deliver(ctx, release) {
 		select {
 		case <-time.After(cmp.Or(q.NackPause, nackPause)):
-			if q.Modified != nil && slices.ContainsFunc(q.waiting, q.Modified) {
+			if q.wasModified() {
 				return
 			}
 		case <-release:
@@ -95,139 +114,39 @@ func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
 	}
 }
 
-// handed is a message that the reader has.
-type handed struct {
-	*message.Message
-	end context.CancelCauseFunc
+// wasModified reports whether a message that is to be redelivered has been changed.
+func (q *Queue[T]) wasModified() bool {
+	return q.Modified != nil && slices.ContainsFunc(q.waiting, func(e entry[T]) bool { return !e.finished && q.Modified(e.read) })
 }
 
-// run is the life of one [Shard]. It reports whether what was not acknowledged is to come again.
-func (q *Queue[T]) run(ctx context.Context, release <-chan struct{}) (again bool) {
-	ctx, end := context.WithCancel(ctx)
-	defer end()
-	shard, window := NewShard(), 1
-	if q.ShardID > 0 {
-		shard.id = q.ShardID
+// takeAdded moves what Add has brought to the end of waiting.
+func (q *Queue[T]) takeAdded() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, read := range q.added {
+		q.waiting = append(q.waiting, entry[T]{read: read})
 	}
-	if q.Reader != nil {
-		window, ctx = q.Reader.Window(), shard.Context(ctx)
-	}
-	followed := context.WithValue(ctx, followedKey{}, true)
-	var out []handed // the first ones of waiting
-	var next handed  // comes after them
-	limit := time.NewTimer(q.Timeout)
-	defer limit.Stop()
-	for late := false; !q.ended || len(q.waiting) > 0; {
-		more := q.more
-		if q.ended {
-			more = nil
-		}
-		var acked, nacked <-chan struct{}
-		over := q.Over
-		if len(out) > 0 {
-			acked, nacked, over = out[0].Acked(), out[0].Nacked(), nil
-		}
-		var to chan<- *message.Message
-		if left := min(window, len(q.waiting)) - len(out); left > 0 {
-			switch to = q.Messages; {
-			case next.Message != nil:
-			case left > 1:
-				next = q.next(followed, q.waiting[len(out)])
-			default:
-				next = q.next(ctx, q.waiting[len(out)])
-			}
-			if len(out) > 0 { // the window fills without the large select, which costs more than a message
-				select {
-				case to <- next.Message:
-					out, next = append(out, next), handed{}
-					continue
-				default:
-				}
-			}
-		}
-		select {
-		case _, open := <-more:
-			q.ended = !open
-			q.mu.Lock()
-			q.waiting, q.added = append(q.waiting, q.added...), nil
-			q.mu.Unlock()
-		case to <- next.Message:
-			if out = append(out, next); len(out) == 1 {
-				limit.Reset(q.Timeout)
-			}
-			next = handed{}
-		case <-acked:
-			for len(out) > 0 && drain.IsClosed(out[0].Acked()) { // several often come together
-				q.done(out[0])
-				clear(out[:1])
-				out, late = out[1:], false
-			}
-			limit.Reset(q.Timeout)
-		case <-limit.C:
-			switch {
-			case len(out) == 0:
-			case late: // it does not even notice the end of its context
-				shard.Release()
-				return true
-			default:
-				q.Logger.Error("Message takes too long: its context ends", ErrTimeout,
-					watermill.LogFields{"message_uuid": out[0].UUID, "timeout": q.Timeout.String()})
-				out[0].end(ErrTimeout)
-				late = true
-				limit.Reset(overtime)
-			}
-		case <-nacked:
-			q.settle(ctx, shard, out)
-			return true
-		case <-release:
-			q.settle(ctx, shard, out)
-			return false
-		case <-over:
-			return false
-		case <-ctx.Done():
-			shard.Release()
-			return false
-		}
-	}
-	return false
+	q.unfinished += len(q.added)
+	q.added = nil
 }
 
-func (q *Queue[T]) next(ctx context.Context, read T) handed {
-	msg := q.message(read)
-	if q.Context != nil {
-		ctx = q.Context(ctx, read)
+// finish takes the ack of the message at a position, and reports all that are acknowledged without a gap.
+func (q *Queue[T]) finish(position int) {
+	e := &q.waiting[position-q.front]
+	e.finished = true
+	q.unfinished--
+	if position > q.front {
+		e.read = q.Finished(e.read)
+		return
 	}
-	ctx, end := context.WithCancelCause(ctx)
-	msg.SetContext(ctx)
-	return handed{msg, end}
+	for len(q.waiting) > 0 && q.waiting[0].finished {
+		q.acked(q.waiting[0].read)
+		q.dropFront()
+	}
 }
 
-// done takes the acknowledgement of the first message that waits.
-func (q *Queue[T]) done(h handed) {
-	q.acked(q.waiting[0])
+func (q *Queue[T]) dropFront() {
 	clear(q.waiting[:1]) // The backing array would keep the payload alive.
 	q.waiting = q.waiting[1:]
-	h.end(nil)
-}
-
-// settle asks for the shard and waits for what the reader has begun.
-func (q *Queue[T]) settle(ctx context.Context, shard *Shard, out []handed) {
-	shard.Release()
-	ctx, cancel := context.WithTimeout(ctx, q.Patience)
-	defer cancel()
-	all := true // before this one are acknowledged
-	for _, h := range out {
-		select {
-		case <-h.Acked():
-			if all {
-				q.done(h)
-			} else {
-				h.end(nil) // It will be redelivered, but a shutdown must not wait for its ack to be taken.
-			}
-		case <-h.Nacked():
-			all = false
-		case <-ctx.Done():
-			return
-		}
-	}
+	q.front++
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 
+	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -11,8 +12,10 @@ import (
 
 // partition buffers the records of an assigned partition, and marks their offsets as they are acknowledged.
 type partition struct {
-	queue    *prefetch.Queue[*kgo.Record]
+	queue    *prefetch.Queue[buffered]
 	client   *kgo.Client
+	topic    string
+	number   int32
 	name     map[string][]int32 // as the client's pause and resume calls take it
 	maxBytes int
 
@@ -26,17 +29,26 @@ type partition struct {
 	marker *kgo.Record // a transaction marker that follows all buffered records
 }
 
+// buffered is a record until its offset is marked.
+type buffered struct {
+	record *kgo.Record // nil once it is acknowledged ahead of an earlier one
+	offset int64
+	epoch  int32
+}
+
 // begin starts delivering the records of a partition.
 func (m *member) begin(number int32) *partition {
 	ctx, lose := context.WithCancel(m.values)
 	released := make(chan struct{})
 	p := &partition{
-		client: m.client, name: map[string][]int32{m.topic: {number}}, maxBytes: m.prefetchBytes,
+		client: m.client, topic: m.topic, number: number,
+		name: map[string][]int32{m.topic: {number}}, maxBytes: m.prefetchBytes,
 		release: func() { close(released) }, lose: lose, done: make(chan struct{}),
 	}
-	p.queue = prefetch.NewQueue(m.Subscription, toMessage, p.acked)
-	p.queue.Context = func(ctx context.Context, r *kgo.Record) context.Context {
-		return withPosition(ctx, r.Partition, r.Key)
+	p.queue = prefetch.NewQueue(m.Subscription, func(b buffered) *message.Message { return toMessage(b.record) }, p.acked)
+	p.queue.Finished = p.finished
+	p.queue.Context = func(ctx context.Context, b buffered) context.Context {
+		return withPosition(ctx, number, b.record.Key)
 	}
 	go func() {
 		defer close(p.done)
@@ -50,7 +62,7 @@ func (m *member) begin(number int32) *partition {
 func (p *partition) add(fetched []*kgo.Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	records := make([]*kgo.Record, 0, len(fetched))
+	records := make([]buffered, 0, len(fetched))
 	for _, r := range fetched {
 		if r.Attrs.IsControl() {
 			p.marker = r
@@ -58,7 +70,7 @@ func (p *partition) add(fetched []*kgo.Record) {
 		}
 		p.marker = nil
 		p.bytes += recordSize(r)
-		records = append(records, r)
+		records = append(records, buffered{record: r, offset: r.Offset, epoch: r.LeaderEpoch})
 	}
 	p.passMarker()
 	if !p.paused && p.bytes > p.maxBytes {
@@ -69,12 +81,30 @@ func (p *partition) add(fetched []*kgo.Record) {
 }
 
 // acked is called in offset order, so no offset is marked past an unfinished record.
-func (p *partition) acked(r *kgo.Record) {
+func (p *partition) acked(b buffered) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.client.MarkCommitRecords(r)
-	p.bytes -= recordSize(r)
+	if b.record == nil {
+		p.client.MarkCommitRecords(&kgo.Record{Topic: p.topic, Partition: p.number, Offset: b.offset, LeaderEpoch: b.epoch})
+		return
+	}
+	p.client.MarkCommitRecords(b.record)
+	p.free(b.record)
 	p.passMarker()
+}
+
+// finished keeps only the offset of a record that has overtaken an earlier one.
+func (p *partition) finished(b buffered) buffered {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.free(b.record)
+	b.record = nil
+	return b
+}
+
+// free takes a record out of the byte limit.
+func (p *partition) free(r *kgo.Record) {
+	p.bytes -= recordSize(r)
 	if p.paused && p.bytes <= p.maxBytes/4*3 {
 		p.paused = false
 		p.client.ResumeFetchPartitions(p.name)

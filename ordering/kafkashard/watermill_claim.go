@@ -44,7 +44,7 @@ func (c *claim) newDeliverer() deliverer {
 	m := c.member
 	newQueue := func(acked func(*record)) *prefetch.Queue[*record] {
 		queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, acked)
-		queue.Context = withRecord
+		queue.Context, queue.Finished = withRecord, c.finished
 		if m.Reader == nil {
 			queue.NackPause = m.subscriber.config.NackResendSleep
 		}
@@ -127,6 +127,12 @@ func (c *claim) acked(r *record) {
 	c.session.MarkMessage(r.raw, "")
 	c.commitIfManual()
 	c.addBytes(-r.size)
+}
+
+// finished keeps only the offset of a record that has overtaken an earlier one.
+func (c *claim) finished(r *record) *record {
+	c.addBytes(-r.size)
+	return &record{raw: &sarama.ConsumerMessage{Topic: r.raw.Topic, Partition: r.raw.Partition, Offset: r.raw.Offset}}
 }
 
 // startAt stores the offset of the first record. The group may have none, or one beyond the end of a recreated topic,

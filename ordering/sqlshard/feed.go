@@ -19,7 +19,7 @@ type feed struct {
 	tx     *sql.Tx
 	shard  int
 	window int
-	queue  *prefetch.Queue[row]
+	queue  *prefetch.Queue[queued]
 
 	began    time.Time
 	offset   int64 // of the last message read
@@ -28,27 +28,55 @@ type feed struct {
 
 	pending      atomic.Int64 // messages read and not acknowledged
 	pendingBytes atomic.Int64
+	overtakers   atomic.Int64  // acknowledged messages whose offset waits for an earlier one
+	ackedCount   atomic.Int64  // messages up to acked
 	progress     chan struct{} // signals an acknowledgement
 
-	// The queue's goroutine owns these until deliver returns.
-	acked      int64 // the offset up to which every message is acknowledged
-	ackedCount int
+	// The last poll that found ackedCount changed.
+	advancedAt time.Time
+	advancedTo int64
+
+	// The queue's goroutine owns this until deliver returns.
+	acked int64 // the offset up to which every message is acknowledged
+}
+
+// queued is a message until the offset passes it.
+type queued struct {
+	offset int64
+	row    *row // nil once it is acknowledged ahead of an earlier one
 }
 
 func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
 	window := max(prefetch.Window, r.Reader.Window())
 	f := &feed{
 		reader: r, tx: tx, shard: shard, window: window, overtime: window,
-		began: time.Now(), offset: acked, acked: acked, progress: make(chan struct{}, 1),
+		began: time.Now(), advancedAt: time.Now(), offset: acked, acked: acked, progress: make(chan struct{}, 1),
 	}
-	f.queue = prefetch.NewQueue(r.Subscription, func(m row) *message.Message { return toMessage(m, shard) }, f.ack)
+	f.queue = prefetch.NewQueue(r.Subscription, func(m queued) *message.Message { return toMessage(*m.row, shard) }, f.ack)
+	f.queue.Finished = f.finished
 	f.queue.ShardID = uint64(shard) + 1 //nolint:gosec // Shard numbers are not negative.
 	return f
 }
 
-func (f *feed) ack(m row) {
+func (f *feed) ack(m queued) {
 	f.acked = m.offset
-	f.ackedCount++
+	f.ackedCount.Add(1)
+	if m.row == nil {
+		f.overtakers.Add(-1)
+		return
+	}
+	f.free(m.row)
+}
+
+// finished keeps only the offset of a message that has overtaken an earlier one.
+func (f *feed) finished(m queued) queued {
+	f.overtakers.Add(1)
+	f.free(m.row)
+	return queued{offset: m.offset}
+}
+
+// free makes room for another message.
+func (f *feed) free(m *row) {
 	f.pendingBytes.Add(-int64(m.size()))
 	f.pending.Add(-1)
 	select {
@@ -94,7 +122,10 @@ func (f *feed) supply(ctx context.Context, done <-chan struct{}) (err error) {
 			} else if !f.caughtUp {
 				err = f.refill(ctx, stalled)
 			}
-		case <-poll.C:
+		case now := <-poll.C:
+			if count := f.ackedCount.Load(); count != f.advancedTo {
+				f.advancedAt, f.advancedTo = now, count
+			}
 			err = f.refill(ctx, stalled)
 			stalled = true
 		case <-keepAlive.C:
@@ -113,7 +144,7 @@ func (f *feed) ping(ctx context.Context) error {
 
 // refill reads the next window while the current one is being handled. After turnTime it lets the queue drain, because
 // the offset can only be stored by giving up the lock. If a slow message stalls the drain, it reads up to one more
-// window, so that other entities keep moving.
+// window, to find out whether other entities can overtake it.
 func (f *feed) refill(ctx context.Context, stalled bool) error {
 	pending := int(f.pending.Load())
 	full := pending > f.window || f.pendingBytes.Load() > int64(f.reader.PrefetchBytes/2)
@@ -122,7 +153,7 @@ func (f *feed) refill(ctx context.Context, stalled bool) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	if time.Since(f.began) < turnTime {
+	if time.Since(f.began) < turnTime || f.isHeldUp() {
 		_, err := f.read(ctx, f.window)
 		return err
 	}
@@ -135,13 +166,22 @@ func (f *feed) refill(ctx context.Context, stalled bool) error {
 	return err
 }
 
+// isHeldUp reports whether the turn cannot end soon anyway, because its oldest message hangs: many others have overtaken
+// it, or it has taken longer than the turn before it. Messages that are all slow meet neither condition.
+func (f *feed) isHeldUp() bool {
+	acked := f.ackedCount.Load()
+	isOvertaken := f.overtakers.Load() >= prefetch.Window && acked < prefetch.MaxAhead
+	isStuck := acked == f.advancedTo && time.Since(f.advancedAt) > max(turnTime, f.advancedAt.Sub(f.began))
+	return isOvertaken || isStuck
+}
+
 // read queues up to limit further messages, within Config.PrefetchBytes, and returns their number.
 func (f *feed) read(ctx context.Context, limit int) (int, error) {
 	count, err := f.measure(ctx, limit)
 	if err != nil || count == 0 {
 		return 0, err
 	}
-	found := make([]row, 0, count)
+	found := make([]queued, 0, count)
 	rows, err := f.query(ctx, "message_offset, uuid, metadata, payload", count)
 	err = sqldb.EachRow(rows, err, func() error {
 		var m row
@@ -150,7 +190,7 @@ func (f *feed) read(ctx context.Context, limit int) (int, error) {
 		}
 		f.offset = m.offset
 		f.pendingBytes.Add(int64(m.size()))
-		found = append(found, m)
+		found = append(found, queued{offset: m.offset, row: &m})
 		return nil
 	})
 	if err != nil {

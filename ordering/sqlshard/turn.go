@@ -62,7 +62,7 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	if _, err := tx.ExecContext(alive, r.dialect.Rebind(update), f.acked, r.Group, r.topic, shard); err != nil {
 		return 0, err
 	}
-	return f.ackedCount, tx.Commit()
+	return int(f.ackedCount.Load()), tx.Commit()
 }
 
 // toMessage never fails for what a row holds, because the shard would stand still: one whose

@@ -88,6 +88,7 @@ func (b *broker) assign(s *shard, owner *subscriber) {
 			s.offset++
 		}
 	})
+	l.queue.Finished = func(e *event) *event { return e }
 	l.queue.Add(s.log[s.offset:]...)
 	s.lease = l
 	owner.leases.Go(func() {

@@ -121,6 +121,7 @@ func (s *shard) read(ctx context.Context, sub prefetch.Subscription) {
 		s.log = s.log[1:]
 		s.changed.Broadcast()
 	})
+	queue.Finished = func(*message.Message) *message.Message { return nil }
 	s.mu.Lock()
 	queue.Add(s.log...)
 	s.queue, s.release, s.lose = queue, release, lose

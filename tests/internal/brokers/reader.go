@@ -113,11 +113,12 @@ func SlidingWindow(t *testing.T, newSubscriber func() message.Subscriber, topic 
 	r.ExpectNothing()
 
 	finished := window / 2
-	AckBackward(inFlight[finished+1:])
 	AckBackward(inFlight[:finished])
-	AckBackward(r.Expect(window+1, window+finished))
+	later := r.Expect(window+1, window+finished)
 	r.ExpectNothing()
+	AckBackward(later)
+	AckBackward(inFlight[finished+1:])
 	r.Stop()
 
-	ReadAhead(t, newSubscriber(), topic, window).Expect(finished+1, finished+window)
+	ReadAhead(t, newSubscriber(), topic, window).Expect(finished+1, finished+1)
 }

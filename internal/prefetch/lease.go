@@ -1,0 +1,307 @@
+package prefetch
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+)
+
+// A select can wait for the ack of the oldest message only, so those of later ones are polled. The interval halves
+// while a poll finds at least worthPolling of them, and doubles otherwise.
+const (
+	minPollInterval = time.Millisecond
+	maxPollInterval = 100 * time.Millisecond
+	worthPolling    = 4
+)
+
+var errNotTaken = errors.New("the handler's plugin has not received the message, or no longer responds; " +
+	"a subscriber decorator must pass on, ack or nack each message")
+
+// lease is the life of one [Shard]. It belongs to the goroutine of [Queue.Run].
+type lease[T any] struct {
+	*Queue[T]
+	shard  *Shard
+	window int
+
+	ctx, followed context.Context //nolint:containedctx // They are the parents of the messages' contexts.
+
+	out    []handed // unacknowledged, oldest first
+	next   handed   // comes after them
+	cursor int      // the position from which the next message is taken
+
+	limit *time.Timer // times out[0]; nil if the reader does, or there is no timeout
+	late  bool        // limit has ended the context of out[0]
+
+	poll         *time.Timer
+	polling      bool
+	pollInterval time.Duration
+	lastSign     signOfLife
+}
+
+// handed is a message that the reader has.
+type handed struct {
+	*message.Message
+	position int
+	end      context.CancelCauseFunc
+}
+
+// signOfLife is when a supervising reader was last known to look after the oldest message.
+type signOfLife struct {
+	at    time.Time
+	front *message.Message
+	beats uint64
+}
+
+// deliver runs one lease. It reports whether what was not acknowledged is to be redelivered.
+func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again bool) {
+	ctx, end := context.WithCancel(ctx)
+	defer end()
+	l := &lease[T]{Queue: q, shard: NewShard(), window: q.Reader.Window(), cursor: q.front, pollInterval: minPollInterval}
+	if q.ShardID > 0 {
+		l.shard.id = q.ShardID
+	}
+	if q.Reader != nil {
+		ctx = l.shard.Context(ctx)
+	}
+	l.ctx, l.followed = ctx, context.WithValue(ctx, followedKey{}, true)
+	if q.Reader != nil && q.Reader.supervises.Load() {
+		q.Reader.register(l.shard)
+		defer func() { l.shard.transit.close(l.next.Message) }()
+	} else if q.Timeout > 0 {
+		l.limit = time.NewTimer(q.Timeout)
+		defer l.limit.Stop()
+	}
+	l.poll = time.NewTimer(maxPollInterval)
+	defer l.poll.Stop()
+	return l.run(release)
+}
+
+func (l *lease[T]) run(release <-chan struct{}) (again bool) {
+	var expired <-chan time.Time
+	if l.limit != nil {
+		expired = l.limit.C
+	}
+	for !l.ended || len(l.waiting) > 0 {
+		to := l.fill()
+		more := l.more
+		if l.ended {
+			more = nil
+		}
+		var acked, nacked <-chan struct{}
+		over := l.Over
+		if len(l.out) > 0 {
+			acked, nacked, over = l.out[0].Acked(), l.out[0].Nacked(), nil
+		}
+		select {
+		case _, open := <-more:
+			l.ended = !open
+			l.takeAdded()
+		case to <- l.next.Message:
+			l.sent()
+		case <-acked:
+			l.takeLeadingAcks()
+		case <-l.pollTimer():
+			if l.polled() {
+				l.shard.Release()
+				return true
+			}
+		case <-expired:
+			if l.expire() {
+				l.shard.Release()
+				return true
+			}
+		case <-nacked:
+			if l.Nacked != nil && l.Reader == nil && !drain.IsClosed(release) && l.ctx.Err() == nil {
+				l.passNackOn()
+				continue
+			}
+			l.settle()
+			return true
+		case <-release:
+			l.settle()
+			return false
+		case <-over:
+			return false
+		case <-l.ctx.Done():
+			l.shard.Release()
+			return false
+		}
+	}
+	return false
+}
+
+// fill hands over messages without the large select, which costs more than a message. It returns the channel on which
+// l.next is still to be sent, or nil if there is no message or no room for it.
+func (l *lease[T]) fill() chan<- *message.Message {
+	for l.next.Message != nil || l.prepareNext() {
+		if len(l.out) == 0 { // Over and release must get their chance between two messages.
+			return l.Messages
+		}
+		select {
+		case l.Messages <- l.next.Message:
+			l.sent()
+		default:
+			return l.Messages
+		}
+	}
+	return nil
+}
+
+func (l *lease[T]) prepareNext() bool {
+	left := min(l.window, l.unfinished) - len(l.out)
+	if left <= 0 {
+		return false
+	}
+	l.cursor = max(l.cursor, l.front)
+	for l.waiting[l.cursor-l.front].finished { // under an earlier lease
+		l.cursor++
+	}
+	if l.cursor-l.front > MaxAhead {
+		return false
+	}
+	ctx, read := l.ctx, l.waiting[l.cursor-l.front].read
+	if left > 1 {
+		ctx = l.followed
+	}
+	msg := l.message(read)
+	if l.Context != nil {
+		ctx = l.Context(ctx, read)
+	}
+	ctx, end := context.WithCancelCause(ctx)
+	msg.SetContext(ctx)
+	if l.shard.reader != nil {
+		l.shard.transit.add(msg)
+	}
+	l.next = handed{Message: msg, position: l.cursor, end: end}
+	l.cursor++
+	return true
+}
+
+func (l *lease[T]) sent() {
+	l.out, l.next = append(l.out, l.next), handed{}
+	if len(l.out) == 1 {
+		l.restartLimit()
+	}
+}
+
+func (l *lease[T]) restartLimit() {
+	if l.limit != nil {
+		l.late = false
+		l.limit.Reset(l.Timeout)
+	}
+}
+
+func (l *lease[T]) done(h handed) {
+	l.finish(h.position)
+	h.end(nil)
+}
+
+func (l *lease[T]) takeLeadingAcks() {
+	for len(l.out) > 0 && drain.IsClosed(l.out[0].Acked()) { // several often come together
+		l.done(l.out[0])
+		clear(l.out[:1])
+		l.out = l.out[1:]
+	}
+	l.restartLimit()
+}
+
+// passNackOn gives up the only message that is out.
+func (l *lease[T]) passNackOn() {
+	l.Nacked(l.waiting[0].read)
+	l.dropFront()
+	l.unfinished--
+	l.out[0].end(nil)
+	l.out = nil
+}
+
+// takeLaterAcks takes the acks of the messages behind the oldest, and returns their number.
+func (l *lease[T]) takeLaterAcks() int {
+	before := len(l.out)
+	if l.Finished == nil || before < 2 {
+		return 0
+	}
+	later := slices.DeleteFunc(l.out[1:], func(h handed) bool {
+		isAcked := drain.IsClosed(h.Acked())
+		if isAcked {
+			l.done(h)
+		}
+		return isAcked
+	})
+	l.out = l.out[:1+len(later)]
+	return before - len(l.out)
+}
+
+// pollTimer returns nil while there is nothing to poll.
+func (l *lease[T]) pollTimer() <-chan time.Time {
+	if l.Reader == nil || len(l.out) == 0 {
+		return nil
+	}
+	if !l.polling {
+		l.polling = true
+		l.poll.Reset(l.pollInterval)
+	}
+	return l.poll.C
+}
+
+// polled reports whether the shard must be redelivered.
+func (l *lease[T]) polled() (giveUp bool) {
+	l.polling = false
+	if l.takeLaterAcks() >= worthPolling {
+		l.pollInterval = max(minPollInterval, l.pollInterval/2)
+	} else {
+		l.pollInterval = min(maxPollInterval, 2*l.pollInterval)
+	}
+	if l.shard.reader == nil || l.Timeout == 0 {
+		return false
+	}
+	front, beats := l.out[0].Message, l.Reader.beats.Load()
+	if front != l.lastSign.front || beats != l.lastSign.beats && !l.shard.transit.has(front) {
+		l.lastSign = signOfLife{at: time.Now(), front: front, beats: beats}
+	}
+	if time.Since(l.lastSign.at)-overtime < l.Timeout {
+		return false
+	}
+	l.Logger.Error("Message is neither acked nor nacked, and is redelivered", errNotTaken,
+		watermill.LogFields{"message_uuid": front.UUID})
+	return true
+}
+
+// expire ends the context of the oldest message. It reports whether its handler has not even noticed that.
+func (l *lease[T]) expire() (giveUp bool) {
+	if len(l.out) == 0 || l.late {
+		return len(l.out) > 0
+	}
+	l.Logger.Error("Message takes too long: its context ends", ErrTimeout,
+		watermill.LogFields{"message_uuid": l.out[0].UUID, "timeout": l.Timeout.String()})
+	l.out[0].end(ErrTimeout)
+	l.late = true
+	l.limit.Reset(overtime)
+	return false
+}
+
+// settle asks for the shard and waits for what the reader has begun.
+func (l *lease[T]) settle() {
+	l.shard.Release()
+	l.takeLaterAcks()
+	ctx, cancel := context.WithTimeout(l.ctx, l.Patience)
+	defer cancel()
+	for _, h := range l.out {
+		select {
+		case <-h.Acked():
+			if h.position == l.front || l.Finished != nil {
+				l.done(h)
+			} else {
+				h.end(nil) // It will be redelivered, but a shutdown must not wait for its ack to be taken.
+			}
+		case <-h.Nacked():
+		case <-ctx.Done():
+			return
+		}
+	}
+}

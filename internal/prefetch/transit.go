@@ -1,0 +1,165 @@
+package prefetch
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+)
+
+// Supervise says that the reader times each message itself, from when it runs. Call it before Subscribe, pass every
+// message to [Reader.Receive], and call [Reader.Beat] at least once a second while any is unacknowledged.
+//
+// The subscriber then only guards against a reader that has vanished: it redelivers a shard whose oldest message has
+// been without a beat, or has not been received, for 30 s more than its timeout.
+func (r *Reader) Supervise() { r.supervises.Store(true) }
+
+// Beat tells the subscriber that the reader still looks after the messages that it has received.
+func (r *Reader) Beat() { r.beats.Add(1) }
+
+// Receipt is what a supervising reader knows of a message, whatever subscriber decorators have done to it.
+type Receipt struct {
+	// Shard is nil if the message was not prefetched, or if it is Untraceable.
+	Shard *Shard
+
+	// Context has the values of the message's context, and ends as the subscriber's does.
+	Context context.Context //nolint:containedctx // It is a result.
+
+	// Untraceable says that the message may have been prefetched, but that a decorator has replaced its context and the
+	// message itself, and has left no UUID to know it by.
+	Untraceable bool
+
+	// BehindNack says that a decorator has nacked an earlier message of the shard. This one must be nacked too.
+	BehindNack bool
+}
+
+// Receive finds the shard of a message. A nil reader finds none.
+func (r *Reader) Receive(msg *message.Message) Receipt {
+	ctx := msg.Context()
+	shard := ShardFrom(ctx)
+	if shard != nil && (shard.reader == nil || shard.reader == r) {
+		_, behindNack := shard.transit.take(msg, sameMessage, sameUUID, unsettled)
+		return Receipt{Shard: shard, Context: ctx, BehindNack: behindNack}
+	}
+	if r == nil || ReaderFrom(ctx) == r { // The context is intact, so the message is of a subscriber that does not prefetch.
+		return Receipt{Context: ctx}
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, matches := range []matcher{sameMessage, sameUUID} {
+		for _, shard := range r.shards {
+			if original, behindNack := shard.transit.take(msg, matches); original != nil {
+				restored := restoredContext{Context: original, values: context.WithoutCancel(ctx)}
+				return Receipt{Shard: shard, Context: restored, BehindNack: behindNack}
+			}
+		}
+	}
+	return Receipt{Context: ctx, Untraceable: len(r.shards) > 0}
+}
+
+func (r *Reader) register(shard *Shard) {
+	shard.reader = r
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.shards = append(slices.DeleteFunc(r.shards, func(s *Shard) bool { return s.transit.isOver() }), shard)
+}
+
+// restoredContext is the subscriber's context of a message, with the values of the one that has replaced it.
+type restoredContext struct {
+	context.Context                 //nolint:containedctx // It is a context.
+	values          context.Context //nolint:containedctx // Likewise.
+}
+
+func (c restoredContext) Value(key any) any {
+	if value := c.values.Value(key); value != nil {
+		return value
+	}
+	return c.Context.Value(key)
+}
+
+// transit has the messages of a shard that are on their way through the subscriber decorators, oldest first.
+type transit struct {
+	mu      sync.Mutex
+	tickets []ticket
+	nacked  bool // by a decorator
+	closed  bool
+}
+
+// ticket is a message as the subscriber has sent it.
+type ticket struct {
+	msg  *message.Message
+	uuid string
+	ctx  context.Context //nolint:containedctx // It is the message's.
+}
+
+func (t ticket) isAcked() bool  { return drain.IsClosed(t.msg.Acked()) }
+func (t ticket) isNacked() bool { return drain.IsClosed(t.msg.Nacked()) }
+
+// matcher reports whether a message that has arrived stands for a ticket.
+type matcher func(ticket, *message.Message) bool
+
+func sameMessage(t ticket, msg *message.Message) bool { return t.msg == msg }
+func sameUUID(t ticket, msg *message.Message) bool {
+	return t.uuid != "" && t.uuid == msg.UUID && unsettled(t, msg)
+}
+func unsettled(t ticket, _ *message.Message) bool { return !t.isAcked() && !t.isNacked() }
+
+func (t *transit) add(msg *message.Message) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for len(t.tickets) > 0 && t.tickets[0].isAcked() { // A decorator has dropped it.
+		t.remove(0)
+	}
+	t.tickets = append(t.tickets, ticket{msg: msg, uuid: msg.UUID, ctx: msg.Context()})
+}
+
+// take removes the oldest ticket that the first successful matcher accepts. It returns its context, or nil.
+func (t *transit) take(msg *message.Message, matchers ...matcher) (original context.Context, behindNack bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, matches := range matchers {
+		at := slices.IndexFunc(t.tickets, func(candidate ticket) bool { return matches(candidate, msg) })
+		if at >= 0 {
+			t.nacked = t.nacked || slices.ContainsFunc(t.tickets[:at], ticket.isNacked)
+			original = t.tickets[at].ctx
+			t.remove(at)
+			break
+		}
+	}
+	return original, t.nacked
+}
+
+func (t *transit) remove(at int) {
+	if at > 0 {
+		t.tickets = slices.Delete(t.tickets, at, at+1)
+		return
+	}
+	clear(t.tickets[:1])
+	t.tickets = t.tickets[1:]
+}
+
+func (t *transit) has(msg *message.Message) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.ContainsFunc(t.tickets, func(candidate ticket) bool { return candidate.msg == msg })
+}
+
+// close says that no more messages are sent. Unsent was added last, or is nil.
+func (t *transit) close(unsent *message.Message) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.closed = true
+	t.tickets = slices.DeleteFunc(t.tickets, func(candidate ticket) bool { return candidate.msg == unsent })
+}
+
+// isOver reports whether no message of the shard can arrive any more. One that a decorator has swallowed never does,
+// but that cannot be told from a slow decorator, so a closed transit is kept for as long as it has such a message.
+func (t *transit) isOver() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.closed && !slices.ContainsFunc(t.tickets, func(candidate ticket) bool { return unsettled(candidate, nil) })
+}
