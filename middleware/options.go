@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -15,7 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
 
-// Option configures [Deduplicate].
+// Option configures [Deduplicate], [NewDeduplication], [NewStaleRejection] or [NewPartitioning]. Each refuses by name
+// the options that it cannot honour.
 type Option func(*config)
 
 type config struct {
@@ -33,6 +35,11 @@ type config struct {
 	ackDeadline   time.Duration
 	inTransaction []message.HandlerMiddleware
 	observers     []func(*deduplicator.Store) (Observer, error)
+	logger        watermill.LoggerAdapter
+
+	// These are for the plain middlewares.
+	outbox *deduplicator.Outbox
+	lanes  int
 
 	problems []error
 }
@@ -96,8 +103,8 @@ func Fingerprint(fingerprint func(*message.Message) []byte) Option {
 	return func(c *config) { c.execution.Extractors.Fingerprint = fingerprint }
 }
 
-// Handlers limits the plugin to some of the router's handlers. A second plugin may have
-// others.
+// Handlers limits the plugin or a plain middleware to some of the router's handlers. Another one may have others.
+// Only the plugin can check that the names exist.
 func Handlers(names ...string) Option {
 	return func(c *config) { c.handlers, c.hasHandlers = append(c.handlers, names...), true }
 }
@@ -149,17 +156,25 @@ func KeepContext(
 // and a row that is kept for as long as the message's key.
 func Trail() Option { return func(c *config) { c.execution.Trail = true } }
 
-func (c *config) validate() error {
+// checkCommon records the problems that the plugin and the plain middlewares have in common.
+func (c *config) checkCommon() {
 	guardKinds := map[string]bool{}
 	for _, guard := range c.execution.Guards {
 		guardKinds[fmt.Sprintf("%T", guard)] = true
 	}
-	c.check(c.execution.Store.Store != nil, "store is nil")
-	c.check(c.execution.Extractors.Key != nil, "key is nil")
-	c.check(c.orderOptions < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
 	c.check(len(guardKinds) == len(c.execution.Guards),
 		"RejectStale, Sequence and RejectReplayed: give each once; a second one would drop every event as seen")
 	c.check(!c.hasHandlers || len(c.handlers) > 0, "Handlers: no names")
+}
+
+func (c *config) validate() error {
+	c.check(c.execution.Store.Store != nil, "store is nil")
+	c.check(c.execution.Extractors.Key != nil, "key is nil")
+	c.check(c.orderOptions < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
+	c.checkCommon()
+	c.check(c.lanes == 0, "Lanes is an option of NewPartitioning: use Concurrency")
+	c.check(c.outbox == nil, "Outbox is an option of the plain middlewares: leave it out, since the plugin stores "+
+		"returned messages itself; keep the outbox running for those that it still has")
 	c.check(!c.hasGroups || c.groupSize >= 2 && c.groupSize <= 1000, "Groups: most is %d, must be 2 to 1000", c.groupSize)
 	if c.returnErrors {
 		const conflict = "%s, ReturnErrors holds none: leave one of them out"

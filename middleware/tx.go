@@ -17,7 +17,7 @@ func Tx(ctx context.Context) *sql.Tx {
 	tx, ok := TxFrom(ctx)
 	if !ok {
 		panic("middleware.Tx: no transaction; the context must be that of a message in a handler that " +
-			"middleware.Deduplicate protects, or come from middleware.WithTx")
+			"middleware.Deduplicate protects, or NewDeduplication or NewStaleRejection, or come from middleware.WithTx")
 	}
 	return tx
 }

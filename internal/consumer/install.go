@@ -58,8 +58,7 @@ func (p *Plugin) covers(route routerbind.Route) bool {
 	if len(p.Handlers) > 0 {
 		return slices.Contains(p.Handlers, route.Handler)
 	}
-	// These only pass messages on, and the same message may pass them many times.
-	return route.Handler != "events_forwarder" && route.Handler != "requeuer" && route.Subscriber != outbox.SubscriberName
+	return !routerbind.OnlyForwards(route.Handler) && route.Subscriber != outbox.SubscriberName
 }
 
 // conflicting has Watermill's middlewares that contradict the plugin, by a part of their function's name.

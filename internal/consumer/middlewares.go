@@ -83,28 +83,12 @@ func (c *consumer) innermost(msg *message.Message) ([]*message.Message, error) {
 func (c *consumer) attempt(p *pass, msg *message.Message) (r *reply) {
 	ctx, ended := c.config.Observer.Try(msg.Context(), msg)
 	r = dismissed // An extractor may end the goroutine.
-	defer func() { ended(observation(r.result)) }()
+	defer func() { ended(r.result.Observation()) }()
 	r = p.submit(c.executor.NewJob(ctx, p.input, msg))
 	if r == bypassed {
 		r = c.runDetached(context.WithoutCancel(ctx), p.input.Detached(), msg)
 	}
 	return r
-}
-
-// observation returns the outcome as middleware.Observer documents it.
-func observation(result executor.Result) (outcome string, err error) {
-	switch result.Status {
-	case executor.Processed:
-		return "processed", nil
-	case executor.Duplicate:
-		return "duplicate", nil
-	case executor.Stale:
-		return "stale", nil
-	case executor.Failed, executor.Held:
-		return string(result.Failure.Reason), result.Failure.Err
-	default:
-		return "returned", nil
-	}
 }
 
 // runDetached handles a message whose middleware has returned and calls the handler from another goroutine. That looks

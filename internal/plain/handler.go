@@ -1,0 +1,181 @@
+package plain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// gracePeriod is how long a handler may ignore a cancelled context before it is abandoned.
+const gracePeriod = 5 * time.Second
+
+var errContextLost = errors.New("middleware: an Observer has replaced the message's context; " +
+	"derive the new one from msg.Context()")
+
+// handler is what a [Transactional] keeps for one of the Router's handlers.
+type handler struct {
+	*Transactional
+	executor *executor.Executor
+	checks   checks
+	loops    loopDetector
+}
+
+func (t *Transactional) newHandler(route routerbind.Route) *handler {
+	h := &handler{Transactional: t}
+	h.executor = &executor.Executor{
+		Policy:  t.Policy,
+		Route:   route,
+		Handler: callNext,
+		Observe: func(next message.HandlerFunc) message.HandlerFunc { return h.storeOutputs(t.Observer.Handler(next)) },
+		Outbox:  outbox.New(t.Policy.Store, route.Handler, nil, t.Logger), // It gets no outputs.
+		Member:  &membership.Member{},                                     // It joins nothing, and sends no heartbeat.
+		Logger:  t.Logger,
+		Grace:   gracePeriod,
+
+		SubscriberHasTx: route.Subscriber == "sql.Subscriber",
+	}
+	if t.Outbox != nil {
+		h.executor.Publisher, _ = outbox.Behind(t.Outbox.Publisher())
+	}
+	return h
+}
+
+func callNext(msg *message.Message) ([]*message.Message, error) {
+	c := callFrom(msg.Context())
+	if c == nil {
+		return nil, errContextLost
+	}
+	return c.next(msg)
+}
+
+// storeOutputs is the outermost function within the transaction. It moves what next returns into the outbox.
+func (h *handler) storeOutputs(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		ctx := msg.Context()
+		c := callFrom(ctx)
+		c.tx, _ = sqldb.TxFromContext(ctx)
+		c.versioned = nil
+		returned, err := next(msg)
+		if err != nil || len(returned) == 0 {
+			return nil, err
+		}
+		if h.Outbox == nil {
+			return nil, h.refuse(problemNoOutbox)
+		}
+		outputs, err := h.executor.Outputs(c.job, returned, c.stampKey)
+		if err != nil {
+			return nil, err
+		}
+		return nil, h.Outbox.Publish(ctx, c.tx, h.executor.Route.PublishTopic, outputs...)
+	}
+}
+
+// stampKey gives an output the partition key of the entity that a middleware inside or outside has read, if any.
+func (c *call) stampKey(output *message.Message) {
+	source := c.versioned
+	if c.lane != nil {
+		source = &c.lane.entity
+	}
+	if source != nil {
+		source.stamp(output, c.job.Message)
+	}
+}
+
+// handle runs next in a transaction. It returns nil if the message may be acked.
+func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
+	if drain.IsClosed(msg.Acked()) {
+		return h.rescue(msg, next)
+	}
+	if err := expiredRetry(msg); err != nil {
+		return err
+	}
+	if h.checks.isDue() {
+		h.check(msg.Context())
+	}
+	_, _, err := h.attempt(msg.Context(), msg, next)
+	if err != nil {
+		h.loops.note(h.Logger, msg, err)
+		rememberFailure(msg, err)
+	}
+	return err
+}
+
+// rescue refuses a message that is acked already. The broker will not redeliver it, so it first gets its attempt, and
+// is held if that fails. A subscriber cancels the context of an acked message.
+func (h *handler) rescue(msg *message.Message, next message.HandlerFunc) error {
+	ctx, started := context.WithoutCancel(msg.Context()), time.Now()
+	job, result, err := h.attempt(ctx, msg, next)
+	if err != nil {
+		failure := cmp.Or(result.Failure, executor.MiddlewareFailure(err))
+		hold := executor.Hold{Input: job.Input, Job: job, Failure: failure, Attempts: 1, Started: started}
+		err = errors.Join(err, h.executor.HoldForPlugin(ctx, hold))
+	}
+	return errors.Join(h.refuse(problemAcked), err)
+}
+
+// attempt executes the message, and tells the observer what became of it. The message and its context stay unchanged.
+func (h *handler) attempt(
+	ctx context.Context, msg *message.Message, next message.HandlerFunc,
+) (job *executor.Job, result executor.Result, err error) {
+	ctx, ended := h.Observer.Try(ctx, msg)
+	c := &call{Context: ctx, handler: h, identity: identityOf(msg), next: next, lane: enclosingLane(msg)}
+	defer func() {
+		c.ended.Store(true)
+		ended(observation(result, err))
+	}()
+	if h.hasKey() {
+		c.job = h.executor.NewJob(c, &executor.Input{Message: msg}, msg)
+	} else {
+		c.job = h.executor.NewVersionJob(c, msg)
+	}
+	result = h.executor.Execute(c, []*executor.Job{c.job}, new(scheduler.Stats))[0]
+	return c.job, result, h.errorFor(c, result)
+}
+
+// errorFor returns what the Router's middlewares see of a result.
+func (h *handler) errorFor(c *call, result executor.Result) error {
+	switch {
+	case result.Status.IsDurable():
+		return nil
+	case result.Status == executor.Unavailable && errors.Is(result.Err, core.ErrUnavailable):
+		return &blamelessError{result.Err}
+	case result.Status == executor.Unavailable:
+		return &blamelessError{fmt.Errorf("%w: %w", core.ErrUnavailable, result.Err)}
+	case result.Status == executor.Interrupted:
+		return interrupted(c)
+	case result.Failure.Retry.TimedOut:
+		return fmt.Errorf("middleware: the handler was not done in time: %w", context.Cause(c))
+	}
+	if panicked, ok := errors.AsType[executor.Panic](result.Failure.Err); ok { // The Router logs only the error's text.
+		fields := h.executor.Fields(c.job.Input, c.job)
+		fields["stack"] = string(panicked.PanicStack())
+		h.Logger.Error("Handler panicked", panicked, fields)
+	}
+	return errorOf(result.Failure)
+}
+
+func interrupted(ctx context.Context) error {
+	cause := cmp.Or(ctx.Err(), context.Canceled)
+	return &blamelessError{fmt.Errorf("middleware: the message was interrupted: %w", cause)}
+}
+
+// observation is [executor.Result.Observation] with the reasons of a stale rejection that has joined.
+func observation(result executor.Result, err error) (outcome string, _ error) {
+	if permanent, ok := errors.AsType[*permanentError](err); ok && result.Status == executor.Failed {
+		return string(permanent.reason), err
+	}
+	return result.Observation()
+}

@@ -1,0 +1,205 @@
+package plain
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// Partitioning is the partitioning middleware. It is safe for concurrent use once its fields are set.
+type Partitioning struct {
+	Common
+	Entity func(*message.Message) (string, error)
+	Lanes  int
+
+	// Each handler has its own lanes, or one that publishes to another and waits for the ack could wait for itself.
+	handlers lazyMap[string, handlerLanes]
+}
+
+type handlerLanes struct {
+	locks []chan struct{} // A lane is taken by a send, so its waiters are served in order of arrival.
+	loops loopDetector
+}
+
+func (p *Partitioning) newLanes(string) *handlerLanes {
+	lanes := &handlerLanes{locks: make([]chan struct{}, p.Lanes)}
+	for i := range lanes.locks {
+		lanes.locks[i] = make(chan struct{}, 1)
+	}
+	return lanes
+}
+
+// Middleware is a [message.HandlerMiddleware].
+func (p *Partitioning) Middleware(next message.HandlerFunc) message.HandlerFunc {
+	return partitionedFunc(&partitioned{Partitioning: p, next: next})
+}
+
+// partitioned is a handler function on lanes.
+type partitioned struct {
+	*Partitioning
+	next message.HandlerFunc
+}
+
+// partitionedFunc is not inlined, so that all functions that it returns have the same code.
+//
+//go:noinline
+func partitionedFunc(p *partitioned) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		if asked, ok := msg.Context().(*probe); ok {
+			asked.answer = p
+			return nil, nil
+		}
+		return p.handle(msg)
+	}
+}
+
+// probe is the context of a message that asks a function of [partitionedFunc] what it wraps.
+type probe struct {
+	context.Context //nolint:containedctx // It is a context.
+	answer          *partitioned
+}
+
+// asPartitioned returns what [Partitioning.Middleware] has made handler of, or nil if it is another function.
+func asPartitioned(handler message.HandlerFunc) *partitioned {
+	if codeOf(handler) != codeOf(partitionedFunc(nil)) {
+		return nil
+	}
+	asked := &probe{Context: context.Background()}
+	_, _ = handler(message.NewMessageWithContext(asked, "", nil))
+	return asked.answer
+}
+
+func (p *partitioned) handle(msg *message.Message) ([]*message.Message, error) {
+	ctx, identity := msg.Context(), identityOf(msg)
+	switch outer := enclosingLane(msg); {
+	case !p.covers(identity.handler):
+		return p.next(msg)
+	case consumer.Protects(ctx):
+		return nil, p.refuse(problemPlugin)
+	case enclosingCall(msg) != nil:
+		return nil, p.refuse(problemLaneInside)
+	case outer != nil && outer.owner == p.Partitioning:
+		return nil, p.refuse(problemTwoLanes)
+	}
+	lanes := p.handlers.get(identity.handler, p.newLanes)
+	id, err := ordering.EntityOf(msg, p.Entity)
+	if err != nil {
+		err = &permanentError{error: fmt.Errorf("middleware: %w", err), reason: heldstore.NoEntity}
+		lanes.loops.note(p.Logger, msg, err)
+		return nil, err
+	}
+	if err := expiredRetry(msg); err != nil {
+		return nil, err
+	}
+
+	lock := lanes.locks[ordering.Lane(id, len(lanes.locks))]
+	if !acquire(lock, msg) {
+		return nil, interrupted(ctx)
+	}
+	defer func() { <-lock }()
+	l := &lane{Context: ctx, owner: p.Partitioning, identity: identity, entity: entity{id: id, find: p.Entity}}
+	outputs, err := l.run(msg, p.next)
+	if err != nil {
+		rememberFailure(msg, err)
+	}
+	for _, output := range outputs {
+		l.entity.stamp(output, msg)
+	}
+	return outputs, err
+}
+
+// acquire waits for a lane, and reports false if the message's context has ended first.
+func acquire(lock chan<- struct{}, msg *message.Message) bool {
+	ctx := msg.Context()
+	if ctx.Err() == nil {
+		select {
+		case lock <- struct{}{}:
+			return true
+		case <-ctx.Done():
+		}
+	}
+	select {
+	case <-msg.Acked(): // The ack has ended the context, and the message would be lost.
+		lock <- struct{}{}
+		return true
+	default:
+		return false
+	}
+}
+
+// lane is the context of a message that has its lane.
+type lane struct {
+	context.Context //nolint:containedctx // It is a context.
+
+	owner    *Partitioning
+	identity identity
+	entity   entity
+	released atomic.Bool
+}
+
+type laneKey struct{}
+
+func (l *lane) Value(key any) any {
+	if key == (laneKey{}) {
+		return l
+	}
+	return l.Context.Value(key)
+}
+
+// run calls next, and gives the message its context back for a retry.
+func (l *lane) run(msg *message.Message, next message.HandlerFunc) ([]*message.Message, error) {
+	msg.SetContext(l)
+	defer msg.SetContext(l.Context)
+	defer l.released.Store(true)
+	return next(msg)
+}
+
+// enclosingLane returns the lane that msg has, or nil.
+func enclosingLane(msg *message.Message) *lane {
+	l, _ := msg.Context().Value(laneKey{}).(*lane)
+	if l != nil && l.identity == identityOf(msg) && !l.released.Load() {
+		return l
+	}
+	return nil
+}
+
+// entity is what a message is about, and the function that has read it.
+type entity struct {
+	id   string
+	find func(*message.Message) (string, error)
+}
+
+// stamp gives an output a partition key: its own entity, or else that of its input. A key that it has is kept, unless
+// it may be a copy of the input's and the output is about another entity.
+func (e entity) stamp(output, input *message.Message) {
+	if output == nil {
+		return
+	}
+	key := output.Metadata[envelope.PartitionKey]
+	if key != "" && key != input.Metadata[envelope.PartitionKey] {
+		return
+	}
+	id := e.of(output)
+	if id == e.id && key != "" {
+		return
+	}
+	envelope.Set(output, envelope.PartitionKey, executor.PartitionKeyOf(id))
+}
+
+// of returns the entity of an output, or e's if it has none.
+func (e entity) of(output *message.Message) (id string) {
+	id = e.id
+	defer func() { _ = recover() }() // The function is written for inputs, and may not cope with an output.
+	if own, err := e.find(output); err == nil && own != "" {
+		id = own
+	}
+	return id
+}

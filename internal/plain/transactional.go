@@ -1,0 +1,123 @@
+package plain
+
+import (
+	"context"
+	"database/sql"
+	"sync"
+	"sync/atomic"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// Transactional is the deduplication middleware, or stale rejection if its policy has no key. It is safe for
+// concurrent use once its fields are set.
+type Transactional struct {
+	Common
+	Policy *executor.Policy
+
+	// Outbox stores what handlers return. It may be nil.
+	Outbox *deduplicator.Outbox
+
+	InTransaction message.HandlerMiddleware
+	Observer      consumer.Observer
+
+	handlers      lazyMap[routerbind.Route, handler]
+	storeWarnings sync.Map // Those that are logged.
+}
+
+func (t *Transactional) hasKey() bool { return t.Policy.Extractors.Key != nil }
+
+// Middleware is a [message.HandlerMiddleware].
+func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc {
+	// A lane must be held until the commit, and no transaction should wait for one. So the two change places.
+	if inner := asPartitioned(next); inner != nil {
+		return inner.Middleware(t.Middleware(inner.next))
+	}
+	problem, inside := problemWithNext(next), t.InTransaction(next)
+	return func(msg *message.Message) ([]*message.Message, error) {
+		ctx := msg.Context()
+		route := routeOf(ctx)
+		switch {
+		case route.Handler == "":
+			return nil, t.refuse(problemNoName)
+		case !t.covers(route.Handler):
+			return next(msg)
+		case problem != "":
+			return nil, t.refuse(problem)
+		case consumer.Protects(ctx):
+			return nil, t.refuse(problemPlugin)
+		}
+		h := t.handlers.get(route, t.newHandler)
+		if outer := enclosingCall(msg); outer != nil {
+			return h.join(outer, msg, inside)
+		}
+		return nil, h.handle(msg, inside)
+	}
+}
+
+// call is one message on its way through a transaction, and the context that says so.
+type call struct {
+	context.Context //nolint:containedctx // It is a context.
+
+	handler  *handler
+	identity identity
+	job      *executor.Job
+	next     message.HandlerFunc
+	lane     *lane // Nil without partitioning.
+	ended    atomic.Bool
+
+	// These belong to one run of the handler. The store repeats it after a deadlock.
+	tx        *sql.Tx
+	versioned *entity // Set when stale rejection has joined.
+}
+
+type callKey struct{}
+
+func (c *call) Value(key any) any {
+	switch key.(type) {
+	case callKey:
+		return c
+	case sqldb.ProtectedKey: // Otherwise the middleware of redisstore would record a key before the commit.
+		return true
+	}
+	return c.Context.Value(key)
+}
+
+func callFrom(ctx context.Context) *call {
+	c, _ := ctx.Value(callKey{}).(*call)
+	return c
+}
+
+// enclosingCall returns the call in whose transaction msg is being handled, or nil.
+func enclosingCall(msg *message.Message) *call {
+	if c := callFrom(msg.Context()); c != nil && c.identity == identityOf(msg) && !c.ended.Load() {
+		return c
+	}
+	return nil
+}
+
+// join compares the message's version in the transaction of the deduplication.
+func (h *handler) join(outer *call, msg *message.Message, next message.HandlerFunc) ([]*message.Message, error) {
+	switch policy := outer.handler.Policy; {
+	case h.hasKey() && outer.handler.hasKey():
+		return nil, h.refuse(problemTwoKeys)
+	case h.hasKey():
+		return nil, h.refuse(problemOrder)
+	case policy.Extractors.Version != nil, outer.versioned != nil:
+		return nil, h.refuse(problemTwoVersions)
+	case policy.Store != h.Policy.Store:
+		return nil, h.refuse(problemTwoStores)
+	}
+	job := h.executor.NewVersionJob(msg.Context(), msg)
+	outer.versioned = &entity{id: job.Subject(), find: h.Policy.Extractors.VersionedEntity}
+	if failure := h.executor.Admit(outer.tx, job); failure != nil {
+		return nil, errorOf(failure) // After ErrStale the executor rolls back, and records only the key.
+	}
+	return next(msg)
+}

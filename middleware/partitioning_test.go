@@ -1,0 +1,128 @@
+package middleware_test
+
+import (
+	"context"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+func takesASecond(*message.Message) ([]*message.Message, error) {
+	time.Sleep(time.Second)
+	return nil, nil
+}
+
+func TestLanesRunInParallelAndEachRunsOneMessageAtATime(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const lanes = 4
+		var running [lanes]atomic.Int32
+		var perLane [lanes]int
+		handler := must(middleware.NewPartitioning(byOrder, middleware.Lanes(lanes)))(t)(
+			func(msg *message.Message) ([]*message.Message, error) {
+				lane := &running[ordering.Lane(msg.Metadata.Get("order_id"), lanes)]
+				wantEqual(t, 1, lane.Add(1))
+				defer lane.Add(-1)
+				return takesASecond(msg)
+			})
+
+		var all sync.WaitGroup
+		started := time.Now()
+		for i := range 40 {
+			order := strconv.Itoa(i / 2)
+			perLane[ordering.Lane(order, lanes)]++
+			all.Go(func() {
+				_, err := handler(event("1", "order_id", order))
+				wantErrorIs(t, err, nil)
+			})
+		}
+		all.Wait()
+		wantEqual(t, time.Duration(max(perLane[0], perLane[1], perLane[2], perLane[3]))*time.Second, time.Since(started))
+	})
+}
+
+func TestMessageThatWaitsForItsLaneHonoursItsContext(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		handler := must(middleware.NewPartitioning(byOrder))(t)(takesASecond)
+		var first sync.WaitGroup
+		defer first.Wait()
+		first.Go(func() { _, _ = handler(event("1", "order_id", "a")) })
+		synctest.Wait()
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		waiting, started := event("2", "order_id", "a"), time.Now()
+		waiting.SetContext(ctx)
+		_, err := handler(waiting)
+		wantErrorIs(t, err, context.DeadlineExceeded)
+		wantEqual(t, false, middleware.IsPoison(err))
+		wantEqual(t, time.Millisecond, time.Since(started))
+	})
+}
+
+func TestPanicReleasesTheLane(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		handler := must(middleware.NewPartitioning(byOrder))(t)(func(*message.Message) ([]*message.Message, error) { panic("boom") })
+		for range 2 {
+			_, err := watermillmw.Recoverer(handler)(event("1", "order_id", "a"))
+			wantErrorText(t, err, "boom")
+		}
+	})
+}
+
+func TestLaneIsHeldUntilTheCommitInEitherOrder(t *testing.T) {
+	t.Parallel()
+	for _, lanesFirst := range []bool{true, false} {
+		virtual(t, func(base *rig) {
+			r := asPlain(base)
+			middlewares := chain{r.deduplication(), r.staleRejection(), r.partitioning(middleware.Lanes(1))}
+			if lanesFirst {
+				middlewares = chain{middlewares[2], middlewares[0], middlewares[1]}
+			}
+			var running atomic.Int32
+			r.consume(func(msg *message.Message) error {
+				wantEqual(r, 1, running.Add(1))
+				middleware.AfterCommit(msg.Context(), func() {
+					time.Sleep(time.Minute)
+					running.Add(-1)
+				})
+				return effect(msg)
+			}, middlewares...)
+
+			var all sync.WaitGroup
+			for _, id := range []string{"1", "2", "3"} {
+				all.Go(func() { wantErrorIs(r, r.deliver(orderEvent(id, id, "1")), nil) })
+			}
+			all.Wait()
+			r.want(3, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestPartitioningGivesReturnedMessagesAPartitionKey(t *testing.T) {
+	t.Parallel()
+	const field = ordering.PartitionKeyMetadata
+	handler := must(middleware.NewPartitioning(byOrder))(t)(func(msg *message.Message) ([]*message.Message, error) {
+		redirected := msg.Copy()
+		redirected.Metadata.Set("order_id", "d")
+		long := event("long", "order_id", strings.Repeat("x", 300))
+		return []*message.Message{{}, event("own", "order_id", "b"), event("keyed", field, "c"), msg.Copy(), redirected, long}, nil
+	})
+	outputs := must(handler(event("1", "order_id", "a", field, "shard of a")))(t)
+	for i, want := range []string{"a", "b", "c", "shard of a", "d"} {
+		wantEqual(t, want, outputs[i].Metadata.Get(field))
+	}
+	wantEqual(t, "", ordering.CheckKey(outputs[5].Metadata.Get(field)))
+}

@@ -1,0 +1,249 @@
+package middleware_test
+
+import (
+	"errors"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+)
+
+type chain = []message.HandlerMiddleware
+
+func passOn(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) { return next(msg) }
+}
+
+func TestUnsafePlainSetUpIsRefusedAndLosesNothing(t *testing.T) {
+	t.Parallel()
+	retry := watermillmw.Retry{MaxRetries: 1}.Middleware
+	for name, test := range map[string]struct {
+		chain  func(r *plainRig) chain
+		remedy string
+	}{
+		"Retry inside": {func(r *plainRig) chain { return chain{r.deduplication(), retry} }, "Retry would run inside"},
+		"inlined Retry inside": {func(r *plainRig) chain {
+			return chain{r.deduplication(), func(h message.HandlerFunc) message.HandlerFunc {
+				return watermillmw.Retry{}.Middleware(h)
+			}}
+		}, "Retry would run inside"},
+		"PoisonQueue inside": {func(r *plainRig) chain {
+			return chain{r.staleRejection(), r.poisonQueue(&topic{})}
+		}, "PoisonQueue would run inside"},
+		"IgnoreErrors inside": {func(r *plainRig) chain {
+			return chain{r.deduplication(), watermillmw.NewIgnoreErrors(nil).Middleware}
+		}, "IgnoreErrors would run inside"},
+		"Retry after all three": {func(r *plainRig) chain {
+			return chain{r.deduplication(), r.staleRejection(), r.partitioning(), retry}
+		}, "add it first"},
+		"stale rejection first": {func(r *plainRig) chain {
+			return chain{r.staleRejection(), r.deduplication()}
+		}, "add NewDeduplication first"},
+		"two deduplications": {func(r *plainRig) chain { return chain{r.deduplication(), r.deduplication()} }, "not to both"},
+		"two stale rejections": {func(r *plainRig) chain {
+			return chain{r.deduplication(), r.staleRejection(), r.staleRejection()}
+		}, "keep one"},
+		"stale rejection as option too": {func(r *plainRig) chain {
+			return chain{r.deduplication(middleware.RejectStale(byOrder, orderVersion)), r.staleRejection()}
+		}, "keep one"},
+		"two stores": {func(r *plainRig) chain {
+			first := r.deduplication()
+			r.store = must(deduplicator.Open(r.Context(), r.db))(r)
+			return chain{first, r.staleRejection()}
+		}, "the same store"},
+		"lane within the transaction": {func(r *plainRig) chain {
+			return chain{r.deduplication(), passOn, r.partitioning()}
+		}, "add it before NewDeduplication"},
+		"one lane twice": {func(r *plainRig) chain {
+			partitioning := r.partitioning()
+			return chain{partitioning, partitioning, r.deduplication()}
+		}, "not to both"},
+		"outputs without an outbox": {func(r *plainRig) chain { return chain{r.deduplication()} }, "middleware.Outbox"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r, poisoned := newPlainRig(t), &topic{}
+			direct := r.produce(func(msg *message.Message) ([]*message.Message, error) {
+				return []*message.Message{event("output")}, effect(msg)
+			}, append(chain{r.poisonQueue(poisoned)}, test.chain(r)...)...)
+
+			err := r.deliver(orderEvent("1", "a", "1"))
+			wantErrorIs(t, err, deduplicator.ErrInvalidOption)
+			wantErrorText(t, err, test.remedy)
+			wantEqual(t, nil, append(poisoned.ids(), direct.ids()...))
+			r.want(0, "SELECT (SELECT COUNT(*) FROM effects) + (SELECT COUNT(*) FROM processed_messages)"+
+				" + (SELECT COUNT(*) FROM entity_versions)")
+		})
+	}
+}
+
+func TestPlainMiddlewareRefusesAMessageWithoutHandlerName(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	r.router.AddConsumerHandler("", "orders", r.source, effect).AddMiddleware(r.deduplication())
+	r.run(r.router)
+	wantErrorText(t, r.deliver(event("1")), "a name that is not empty")
+	r.want(0, "SELECT COUNT(*) FROM processed_messages")
+}
+
+func TestPlainMiddlewareUnderThePluginHasItsMessagesHeld(t *testing.T) {
+	t.Parallel()
+	for name, build := range map[string]func(*plainRig, ...middleware.Option) message.HandlerMiddleware{
+		"deduplication": (*plainRig).deduplication, "stale": (*plainRig).staleRejection, "lanes": (*plainRig).partitioning,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newPlainRig(t)
+			r.router.AddMiddleware(build(r))
+			r.handle(effect, middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1}))
+			r.publish("orders", orderEvent("1", "a", "1"))
+			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%protects this handler already%'")
+			r.want(0, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestMessageThatIsAckedAlreadyIsRefusedButNotLost(t *testing.T) {
+	t.Parallel()
+	for name, build := range map[string]func(*plainRig, ...middleware.Option) message.HandlerMiddleware{
+		"deduplication": (*plainRig).deduplication, "stale rejection": (*plainRig).staleRejection,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newPlainRig(t)
+			r.consume(failsUntil(new(atomic.Bool), "2", effect), watermillmw.InstantAck, r.partitioning(), build(r))
+			wantErrorText(t, r.deliver(orderEvent("1", "a", "1")), "remove Watermill's InstantAck")
+			wantErrorText(t, r.deliver(orderEvent("2", "a", "2")), "remove Watermill's InstantAck")
+			r.want(1, "SELECT COUNT(*) FROM effects")
+
+			r.router = newRouter(t)
+			r.handle(effect, middleware.RejectStale(byOrder, orderVersion))
+			r.await(0, "SELECT COUNT(*) FROM held_messages")
+			r.want(1, "SELECT COUNT(*) FROM effects WHERE id = '2'")
+		})
+	}
+}
+
+func TestOptionThatNeedsThePluginIsRefusedByName(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	for name, option := range map[string]middleware.Option{
+		"KeepOrder":             middleware.KeepOrder(byOrder),
+		"Sequence":              middleware.Sequence(byOrder, orderVersion),
+		"SequenceFromFirstSeen": middleware.SequenceFromFirstSeen(byOrder, orderVersion),
+		"Groups":                middleware.Groups(50),
+		"Concurrency":           middleware.Concurrency(8),
+		"Retry":                 middleware.Retry(middleware.RetryPolicy{}),
+		"CircuitBreaker":        middleware.CircuitBreaker(middleware.BreakerPolicy{}),
+		"ReportErrors":          middleware.ReportErrors(),
+		"AckDeadline":           middleware.AckDeadline(time.Second),
+		"KeepContext":           middleware.KeepContext("tenant", nil, nil),
+	} {
+		_, deduplication := middleware.NewDeduplication(r.store, byID, option)
+		_, stale := middleware.NewStaleRejection(r.store, byOrder, orderVersion, option)
+		_, partitioning := middleware.NewPartitioning(byOrder, option)
+		for _, err := range []error{deduplication, stale, partitioning} {
+			wantErrorIs(t, err, deduplicator.ErrInvalidOption)
+			wantErrorText(t, err, ": "+name+" needs the plugin")
+		}
+	}
+	outbox, _ := r.outbox()
+	r.deduplication(outbox, middleware.Fingerprint(nil), middleware.RejectStale(byOrder, orderVersion), middleware.Trail(),
+		middleware.RejectReplayed(), middleware.InTransaction(passOn), middleware.Handlers("stock"),
+		middleware.ReturnErrors(), telemetry.Report(nil, nil), nil)
+}
+
+func TestInvalidArgumentOfAPlainMiddlewareIsNamed(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	errorOf := func(_ message.HandlerMiddleware, err error) error { return err }
+	foreign := deduplicator.NewOutbox(newPlainRig(t).store, &topic{})
+	stale := middleware.RejectStale(byOrder, orderVersion)
+	for text, err := range map[string]error{
+		"store is nil":            errorOf(middleware.NewDeduplication(nil, byID, middleware.Outbox(foreign))),
+		"key is nil":              errorOf(middleware.NewDeduplication(r.store, nil)),
+		"must not be nil":         errorOf(middleware.NewStaleRejection(r.store, byOrder, nil)),
+		"entity is nil":           errorOf(middleware.NewPartitioning(nil)),
+		"Lanes: n is 0":           errorOf(middleware.NewPartitioning(byOrder, middleware.Lanes(0))),
+		"outbox is nil":           errorOf(middleware.NewDeduplication(r.store, byID, middleware.Outbox(nil))),
+		"another store":           errorOf(middleware.NewDeduplication(r.store, byID, middleware.Outbox(foreign))),
+		"logger is nil":           errorOf(middleware.NewPartitioning(byOrder, middleware.Logger(nil))),
+		"Handlers: no names":      errorOf(middleware.NewPartitioning(byOrder, middleware.Handlers())),
+		"give each once":          errorOf(middleware.NewDeduplication(r.store, byID, stale, stale)),
+		"of NewPartitioning":      errorOf(middleware.NewDeduplication(r.store, byID, middleware.Lanes(2))),
+		"Trail is an option of N": errorOf(middleware.NewStaleRejection(r.store, byOrder, orderVersion, middleware.Trail())),
+	} {
+		wantErrorIs(t, err, deduplicator.ErrInvalidOption)
+		wantErrorText(t, err, text)
+	}
+}
+
+func TestPluginRefusesTheOptionsOfThePlainMiddlewares(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	outbox, _ := r.outbox()
+	install := func(option middleware.Option) error {
+		return middleware.Deduplicate(r.store, byID, option)(message.NewDefaultRouter(watermill.NopLogger{}))
+	}
+	wantErrorText(t, install(middleware.Lanes(4)), "use Concurrency")
+	wantErrorText(t, install(outbox), "Outbox is an option of the plain middlewares")
+
+	r.handle(func(*message.Message) error { return middleware.Permanent(errors.New("boom")) }, middleware.Logger(r.log))
+	r.publish("orders", event("1"))
+	wantEqual(t, 1, r.warnings("boom"))
+}
+
+func TestRedeliveredPermanentErrorIsWarnedOfOnce(t *testing.T) {
+	t.Parallel()
+	const warning = "redelivered for ever"
+	for name, test := range map[string]struct {
+		chain func(r *plainRig) chain
+		want  int
+	}{
+		"no key":    {func(r *plainRig) chain { return chain{r.deduplication()} }, 1},
+		"no entity": {func(r *plainRig) chain { return chain{r.partitioning()} }, 1},
+		"poison queue": {func(r *plainRig) chain {
+			return chain{r.poisonQueue(&topic{}), watermillmw.Retry{MaxRetries: 2}.Middleware, r.deduplication()}
+		}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newPlainRig(t)
+			r.consume(effect, test.chain(r)...)
+			for range 3 { // Each of these is nacked once, as with a dead letter queue.
+				_ = r.deliver(event(""))
+			}
+			wantEqual(t, 0, r.warnings(warning))
+			looping := event("")
+			for range 3 {
+				_ = r.deliver(looping.Copy())
+			}
+			wantEqual(t, test.want, r.warnings(warning))
+		})
+	}
+}
+
+func TestPlainMiddlewareWarnsOfMessagesThatThePluginHasHeld(t *testing.T) {
+	t.Parallel()
+	on(t, func(base *rig) {
+		base.leaveHeld()
+		r := asPlain(base)
+		other := &oneShot{messages: make(chan *message.Message)}
+		r.router.AddConsumerHandler("other", "orders", other, effect)
+		r.consume(effect, r.deduplication())
+		r.accept(event("1"), event("2"))
+		r.source = other
+		r.accept(event("3"))
+
+		wantEqual(r, 1, r.warnings("has held messages"))
+		r.want(0, "SELECT COUNT(*) FROM effects WHERE id = '1'")
+		r.want(1, "SELECT COUNT(*) FROM held_messages")
+	})
+}
