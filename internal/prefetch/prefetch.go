@@ -31,6 +31,8 @@ type Reader struct {
 	expired atomic.Int64
 	warn    atomic.Pointer[func(text string)]
 
+	obstacle atomic.Pointer[Obstacle]
+
 	supervises atomic.Bool
 	beats      atomic.Uint64
 
