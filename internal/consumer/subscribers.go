@@ -59,7 +59,8 @@ func isClosedChannelNotice(msg *message.Message) bool {
 
 // warnAboutPrefetch is called for the first message that was not prefetched.
 func (c *consumer) warnAboutPrefetch() {
-	const why = "the subscriber delivers one message at a time; those of amqpshard, kafkashard and sqlshard prefetch"
+	const why = "the subscriber delivers one message at a time; pass its config to NewWatermillSubscriber of " +
+		"kafkashard or amqpshard, which prefetches, as do those packages' own subscribers and sqlshard's"
 	if c.config.Scheduling.MaxBatch > 1 {
 		c.config.Logger.Info("Groups has no effect: "+why, watermill.LogFields{"topic": c.executor.Route.SubscribeTopic})
 	}
