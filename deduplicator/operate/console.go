@@ -263,7 +263,8 @@ func filterFrom(form url.Values) (f Filter, err error) {
 	f.Handler, f.Entity, f.Reason = form.Get("handler"), form.Get("entity"), deduplicator.Reason(form.Get("reason"))
 	f.Cause, f.Error, f.Find, f.Skipped = form.Get("cause"), form.Get("error"), strings.TrimSpace(form.Get("find")), form.Get("skipped") == "true"
 	f.safeOnly, f.capped = form.Get("safe") == "true", true
-	return f, nil
+	f.seen, err = parseSeen(form.Get("seen"))
+	return f, err
 }
 
 type field struct{ Name, Value string }
@@ -275,6 +276,9 @@ func fields(f Filter) (all []field) {
 		if one.Value != "" {
 			all = append(all, one)
 		}
+	}
+	if len(f.seen) > 0 {
+		all = append(all, field{"seen", f.seen.String()})
 	}
 	if f.safeOnly {
 		all = append(all, field{"safe", "true"})

@@ -154,6 +154,7 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 	if err != nil {
 		return err
 	}
+	filter.seen = seenMessages(messages...)
 	view := struct {
 		*frame
 		Filter   Filter
@@ -214,6 +215,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 	view := struct {
 		*frame
 		Message  Message
+		Seen     seen
 		Prospect string
 		Blocker  int64 // The id of the message that must be handled first, or 0.
 		Tries    []tryRow
@@ -225,7 +227,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Payload  []piece
 		Metadata []field
 	}{frame: f, Message: m, Prospect: m.prospect(f.Now), Size: len(content.Payload), Cut: len(content.Payload) > shown}
-	f.Title = m.title()
+	f.Title, view.Seen = m.title(), seenMessages(m)
 	above := m.Error
 	for _, try := range slices.Backward(tries) {
 		row := tryRow{Try: try, Lasted: "–", Same: try.Error == above}
@@ -443,7 +445,7 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 	}
 	switch scope := r.PostForm.Get("scope"); {
 	case scope == "all":
-		filter.IDs = nil
+		filter.IDs, filter.seen = nil, nil
 	case scope == "picked" && len(filter.IDs) == 0:
 		return fmt.Errorf("%w: choose some messages, or all that match", ErrRefused)
 	}

@@ -15,8 +15,8 @@ import (
 
 // Rekey sets the key of a message, and reports whether that changed a row.
 func (t *Table) Rekey(ctx context.Context, db Execer, h Message, key string) (bool, error) {
-	query := t.db.Bind("UPDATE {held_messages} SET message_key = ? WHERE id = ?")
-	return changedRow(db.ExecContext(ctx, query, sqldb.EncodeKey(key), h.ID))
+	query := t.db.Bind("UPDATE {held_messages} SET message_key = ?" + whereIdentity(t.db.Dialect))
+	return changedRow(db.ExecContext(ctx, query, h.identityArgs(sqldb.EncodeKey(key))...))
 }
 
 // Annotate sets metadata fields of a held message.
@@ -28,7 +28,8 @@ func (t *Table) Annotate(ctx context.Context, h Message, fields message.Metadata
 		return nil
 	}
 	row := t.NewRow(ctx, Message{Message: annotated})
-	return t.db.Write(ctx, "UPDATE {held_messages} SET metadata = ?"+whereHeld, h.whereArgs(row.metadata)...)
+	query := "UPDATE {held_messages} SET metadata = ?" + whereVersion(t.db.Dialect)
+	return t.db.Write(ctx, query, h.versionArgs(row.metadata)...)
 }
 
 // Original is the held or skipped message that has recorded a key. Its payload is not read.
@@ -39,8 +40,8 @@ type Original struct {
 
 // Originals returns the held and skipped messages of a handler that have one of the wanted keys.
 func (t *Table) Originals(ctx context.Context, name string, wanted []sqldb.Row) ([]Original, error) {
-	const columns = "id, topic, reason, error, attempts, metadata"
 	d, handler := t.db.Dialect, sqldb.EncodeKey(name)
+	columns := IdentityColumns(d) + ", topic, reason, error, attempts, metadata"
 	query := d.Find("0 AS skipped, "+columns, "{held_messages}", "message_key") + " UNION ALL " +
 		d.Find("1 AS skipped, "+columns, "{skipped_messages}", "message_key")
 	keys := d.Rows(wanted)
@@ -50,7 +51,7 @@ func (t *Table) Originals(ctx context.Context, name string, wanted []sqldb.Row) 
 		var o Original
 		var metadata []byte
 		h := &o.Held
-		err := rows.Scan(&o.Skipped, &h.ID, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
+		err := rows.Scan(&o.Skipped, &h.ID, &h.HeldAt, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
 		h.Message, _ = envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
 		originals = append(originals, o)
 		return err
@@ -61,19 +62,22 @@ func (t *Table) Originals(ctx context.Context, name string, wanted []sqldb.Row) 
 // ReplaceOriginal stores h instead of original. A held original keeps its place in the order and becomes due.
 // A skipped one is held again.
 func (t *Table) ReplaceOriginal(ctx context.Context, handler, key string, original Original, h Message) error {
-	row, id := t.NewRow(ctx, h), original.Held.ID
+	row, old := t.NewRow(ctx, h), original.Held
 	if !original.Skipped {
-		return requireRow(t.db.ExecContext(ctx, t.db.Bind("UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?,"+
-			" position = CASE WHEN entity = '' THEN ? ELSE position END, entity = CASE WHEN entity = '' THEN ? ELSE entity END,"+
-			" reason = ?, error = ?, cause = ?, attempts = attempts + 1,"+
-			" due_at = "+t.dueAt(h.Reason, 0)+" WHERE id = ? AND attempts = ?"),
-			row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error, CauseOf(h.Error),
-			id, original.Held.Attempts))
+		old.IfUnchanged = true
+		query := "UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?," +
+			" position = CASE WHEN entity = '' THEN ? ELSE position END," +
+			" entity = CASE WHEN entity = '' THEN ? ELSE entity END," +
+			" reason = ?, error = ?, cause = ?, attempts = attempts + 1, due_at = " + t.dueAt(h.Reason, 0)
+		args := old.versionArgs(row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error,
+			CauseOf(h.Error))
+		return requireRow(t.db.ExecContext(ctx, t.db.Bind(query+whereVersion(t.db.Dialect)), args...))
 	}
-	return sqldb.InTx(ctx, t.db.DB, t.db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
-		if err := requireRow(sqlTx.ExecContext(ctx, t.db.Bind("DELETE FROM {skipped_messages} WHERE id = ?"), id)); err != nil {
+	return sqldb.InTx(ctx, t.db.DB, t.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+		query := t.db.Bind("DELETE FROM {skipped_messages}" + whereIdentity(t.db.Dialect))
+		if err := requireRow(tx.ExecContext(ctx, query, old.identityArgs()...)); err != nil {
 			return err
 		}
-		return t.In(sqlTx, handler).Insert(ctx, key, h, row, 0)
+		return t.In(tx, handler).Insert(ctx, key, h, row, 0)
 	})
 }

@@ -109,9 +109,9 @@ func (t *Table) Postpone(ctx context.Context, h Message, took, pause time.Durati
 	if !h.Reason.Risky() {
 		due = "CASE WHEN " + woken + " OR " + retried + " THEN due_at ELSE " + due + " END"
 	}
-	return t.db.Write(ctx,
-		"UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = "+due+whereHeld,
-		h.whereArgs(h.Attempts+1, string(h.Reason), t.StorableText(ctx, h.Error), CauseOf(h.Error), tries)...)
+	query := "UPDATE {held_messages} SET attempts = ?, reason = ?, error = ?, cause = ?, tries = ?, due_at = " + due
+	return t.db.Write(ctx, query+whereVersion(d),
+		h.versionArgs(h.Attempts+1, string(h.Reason), t.StorableText(ctx, h.Error), CauseOf(h.Error), tries)...)
 }
 
 // ManualRetries returns the ids of up to limit held messages whose retry an operator has requested, the latest first.

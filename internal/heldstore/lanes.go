@@ -143,5 +143,6 @@ func (t *Table) Move(ctx context.Context, h Message, lane string, position int64
 	if lane == h.Entity && position == h.Position || !t.canStore(ctx, lane) {
 		return nil
 	}
-	return t.db.Write(ctx, "UPDATE {held_messages} SET entity = ?, position = ?"+whereHeld, h.whereArgs(lane, position)...)
+	query := "UPDATE {held_messages} SET entity = ?, position = ?" + whereVersion(t.db.Dialect)
+	return t.db.Write(ctx, query, h.versionArgs(lane, position)...)
 }

@@ -16,7 +16,7 @@ import (
 
 // Message is a message that can't be processed now.
 type Message struct {
-	ID       int64
+	Identity
 	Handler  string
 	Key      string // as it is stored: long ones are hashed
 	Topic    string // that it came from

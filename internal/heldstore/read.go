@@ -39,18 +39,24 @@ func (t *Table) AtLaneEnds(ctx context.Context, handler string) ([]Message, erro
 // EachNewEvent visits, oldest first, the held messages of a handler that are new events and in no lane, or in any lane
 // too if withLanes is set. Visit may use the database.
 func (t *Table) EachNewEvent(ctx context.Context, handler string, withLanes bool, visit func(Message) error) error {
-	query := "SELECT id FROM {held_messages} WHERE consumer_name = ? AND reason NOT IN (?, ?, ?, ?)"
+	query := "SELECT " + IdentityColumns(t.db.Dialect) +
+		" FROM {held_messages} WHERE consumer_name = ? AND reason NOT IN (?, ?, ?, ?)"
 	if !withLanes {
 		query += " AND entity = ''"
 	}
 	rows, err := t.db.QueryContext(ctx, t.db.Bind(query+" ORDER BY id"), sqldb.EncodeKey(handler),
 		string(NoKey), string(NoEntity), string(Conflict), string(TooOld))
-	ids, err := sqldb.Column[int64](rows, err)
+	var listed []Identity
+	err = sqldb.EachRow(rows, err, func() error {
+		identity, err := ScanIdentity(rows.Scan)
+		listed = append(listed, identity)
+		return err
+	})
 	if err != nil {
 		return err
 	}
-	for _, id := range ids {
-		found, err := t.read(ctx, handler, " FROM {held_messages} WHERE id = ?", id)
+	for _, identity := range listed {
+		found, err := t.read(ctx, handler, " FROM {held_messages}"+whereIdentity(t.db.Dialect), identity.identityArgs()...)
 		if len(found) > 0 {
 			err = visit(found[0])
 		}
@@ -84,8 +90,8 @@ func (t *Table) Lane(ctx context.Context, handler, entity string, limit int) ([]
 
 // read reads whole messages; from is the query after its columns. With errDamaged it returns the intact ones.
 func (t *Table) read(ctx context.Context, handler, from string, args ...any) ([]Message, error) {
-	query := "SELECT id, message_key, entity, position, reason, error, attempts, " + t.db.Dialect.Epoch("due_at") +
-		", tries, topic, uuid, metadata, payload" + from
+	query := "SELECT " + IdentityColumns(t.db.Dialect) + ", message_key, entity, position, reason, error, attempts, " +
+		t.db.Dialect.Epoch("due_at") + ", tries, topic, uuid, metadata, payload" + from
 	rows, err := t.db.QueryContext(ctx, t.db.Bind(query), args...)
 	var all []Message
 	var damaged []error
@@ -94,7 +100,7 @@ func (t *Table) read(ctx context.Context, handler, from string, args ...any) ([]
 		var due sql.NullInt64
 		var uuid string
 		var tries, metadata, payload []byte
-		err := rows.Scan(&h.ID, &h.Key, &h.Entity, &h.Position, &h.Reason, &h.Error, &h.Attempts, &due,
+		err := rows.Scan(&h.ID, &h.HeldAt, &h.Key, &h.Entity, &h.Position, &h.Reason, &h.Error, &h.Attempts, &due,
 			&tries, &h.Topic, &uuid, &metadata, &payload)
 		if err != nil {
 			return err

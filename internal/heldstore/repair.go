@@ -56,8 +56,8 @@ func (r Repair) changesLanes() bool { return r.Action == Restore || r.Action != 
 func (r Repair) changesSequences() bool { return r.changesLanes() && r.Action != Drop }
 
 // Apply changes messages within tx. It leaves out those that are in flight, and those behind a message that stays.
-func (r Repair) Apply(ctx context.Context, tx audit.Tx, ids []int64) (Repaired, error) {
-	chosen, err := r.lock(ctx, tx, ids)
+func (r Repair) Apply(ctx context.Context, tx audit.Tx, messages []Identity) (Repaired, error) {
+	chosen, err := r.lock(ctx, tx, messages)
 	if err == nil && len(chosen) > 0 && r.changesSequences() {
 		chosen, err = r.lockSequences(ctx, tx, chosen)
 	}
@@ -101,26 +101,26 @@ func (r Repair) decide(ctx context.Context, tx audit.Tx, chosen []Candidate) (fa
 		var err error
 		switch {
 		case r.Action == Retry:
-			fate.due = append(fate.due, c.id)
+			fate.due = append(fate.due, c.ID)
 		case r.Action == Restore:
 			err = restore(ctx, tx, c)
 			if refusal, ok := errors.AsType[*SequenceError](err); ok {
 				fate.refused = append(fate.refused, refusal)
 				continue
 			}
-			fate.gone = append(fate.gone, c.id)
+			fate.gone = append(fate.gone, c.ID)
 		case r.Skipped, r.Action == Drop, c.number == 0: // No sequence advances.
-			fate.gone = append(fate.gone, c.id)
+			fate.gone = append(fate.gone, c.ID)
 		case r.skipsPredecessor(c):
 			_, err = advanceSequence(ctx, tx, c, 0, c.number-1)
-			fate.due = append(fate.due, c.id)
+			fate.due = append(fate.due, c.ID)
 		default:
 			var advanced bool
 			advanced, err = advanceSequence(ctx, tx, c, c.number-1, c.number) // Earlier events may still arrive.
 			if !advanced {
-				fate.outOfSequence = append(fate.outOfSequence, c.id)
+				fate.outOfSequence = append(fate.outOfSequence, c.ID)
 			}
-			fate.gone = append(fate.gone, c.id)
+			fate.gone = append(fate.gone, c.ID)
 		}
 		if err != nil {
 			return fates{}, err
@@ -160,5 +160,5 @@ func restore(ctx context.Context, tx audit.Tx, c Candidate) error {
 	if d == sqldb.PostgreSQL {
 		into += "OVERRIDING SYSTEM VALUE "
 	}
-	return tx.Write(ctx, into+"SELECT "+storedColumns+", "+d.FromNow(0)+" FROM {skipped_messages} WHERE id = ?", c.id)
+	return tx.Write(ctx, into+"SELECT "+storedColumns+", "+d.FromNow(0)+" FROM {skipped_messages} WHERE id = ?", c.ID)
 }

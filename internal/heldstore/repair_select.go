@@ -15,8 +15,8 @@ type laneID struct{ handler, entity string }
 
 // Candidate is a message that a repair may change.
 type Candidate struct {
+	Identity
 	laneID
-	id     int64
 	number int64 // in its sequence, or 0
 	reason Reason
 	ahead  int // held messages before it in its lane
@@ -24,7 +24,7 @@ type Candidate struct {
 
 // ScanCandidate reads a row of [Repair.Candidates].
 func ScanCandidate(scan func(...any) error) (c Candidate, err error) {
-	err = scan(&c.id, &c.handler, &c.entity, &c.number, &c.reason, &c.ahead)
+	err = scan(&c.ID, &c.HeldAt, &c.handler, &c.entity, &c.number, &c.reason, &c.ahead)
 	return c, err
 }
 
@@ -38,12 +38,14 @@ func (r Repair) Candidates(d sqldb.Dialect, condition string) string {
 		ahead = "CASE WHEN " + IsFirst(d) + " THEN 0 ELSE " +
 			count + "b.position < h.position) + " + count + "b.position = h.position AND b.id < h.id) END"
 	}
-	return "SELECT h.id, h.consumer_name, h.entity, h.position, h.reason, " + ahead + " FROM " + r.table() +
-		" h WHERE " + condition + InLaneOrder
+	return "SELECT " + IdentityColumns(d) + ", h.consumer_name, h.entity, h.position, h.reason, " + ahead +
+		" FROM " + r.table() + " h WHERE " + condition + InLaneOrder
 }
 
-// Eligible returns the ids of the candidates before which no message of their lane would stay.
-func (r Repair) Eligible(candidates []Candidate) []int64 { return idsOf(r.eligible(candidates)) }
+// Eligible returns the candidates before which no message of their lane would stay.
+func (r Repair) Eligible(candidates []Candidate) []Identity {
+	return identitiesOf(r.eligible(candidates))
+}
 
 func (r Repair) eligible(candidates []Candidate) []Candidate {
 	gone := map[laneID]int{}
@@ -64,8 +66,8 @@ func (r Repair) skipsPredecessor(c Candidate) bool {
 }
 
 // lock locks and returns the eligible messages. One that is in flight is locked already, and stays with those behind it.
-func (r Repair) lock(ctx context.Context, tx audit.Tx, ids []int64) ([]Candidate, error) {
-	among, args := sqldb.In(ids)
+func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]Candidate, error) {
+	among, args := sqldb.In(IDs(messages))
 	query := r.Candidates(tx.DB.Dialect, "h.id"+among)
 	if tx.DB.Dialect != sqldb.SQLite {
 		query += " FOR UPDATE SKIP LOCKED"
@@ -74,7 +76,8 @@ func (r Repair) lock(ctx context.Context, tx audit.Tx, ids []int64) ([]Candidate
 	var locked []Candidate
 	err = sqldb.EachRow(rows, err, func() error {
 		c, err := ScanCandidate(rows.Scan)
-		if !r.SafeOnly || !c.reason.Risky() { // The reason may have just changed.
+		isTooRisky := r.SafeOnly && c.reason.Risky() // The reason may have just changed.
+		if !isTooRisky && slices.Contains(messages, c.Identity) {
 			locked = append(locked, c)
 		}
 		return err
@@ -82,10 +85,10 @@ func (r Repair) lock(ctx context.Context, tx audit.Tx, ids []int64) ([]Candidate
 	return r.eligible(locked), err
 }
 
-func idsOf(candidates []Candidate) []int64 {
-	var ids []int64
+func identitiesOf(candidates []Candidate) []Identity {
+	var identities []Identity
 	for _, c := range candidates {
-		ids = append(ids, c.id)
+		identities = append(identities, c.Identity)
 	}
-	return ids
+	return identities
 }

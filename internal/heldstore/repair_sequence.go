@@ -27,8 +27,8 @@ func (e *SequenceError) Error() string {
 // lockSequences locks the sequences of the messages' entities, and returns the messages that are still eligible:
 // meanwhile, another operator may have restored one before them, or advanced the sequence.
 func (r Repair) lockSequences(ctx context.Context, tx audit.Tx, chosen []Candidate) ([]Candidate, error) {
-	ids := idsOf(chosen)
-	among, args := sqldb.In(ids)
+	messages := identitiesOf(chosen)
+	among, args := sqldb.In(IDs(messages))
 	insert := "INSERT INTO {entity_sequences} (consumer_name, entity, last_number)" +
 		" SELECT DISTINCT consumer_name, entity, 0 FROM " + r.table() + " WHERE position > 0 AND id" + among +
 		" ORDER BY 1, 2"
@@ -36,7 +36,7 @@ func (r Repair) lockSequences(ctx context.Context, tx audit.Tx, chosen []Candida
 	if err := tx.Write(ctx, lock, args...); err != nil {
 		return nil, err
 	}
-	return r.lock(ctx, tx, ids)
+	return r.lock(ctx, tx, messages)
 }
 
 // advanceSequence sets the sequence of a message's entity to number, if it has reached from but not number. It reports
@@ -55,13 +55,13 @@ func rewindSequence(ctx context.Context, tx audit.Tx, c Candidate) error {
 		" FROM {entity_sequences} WHERE consumer_name = ? AND entity = ?"
 	var last int64
 	var action sql.NullString
-	err := tx.QueryRowContext(ctx, tx.DB.Bind(query), c.id, c.handler, c.entity).Scan(&last, &action)
+	err := tx.QueryRowContext(ctx, tx.DB.Bind(query), c.ID, c.handler, c.entity).Scan(&last, &action)
 	if err != nil && !errors.Is(err, sql.ErrNoRows) {
 		return err
 	}
 	isTakenByAnother := last == c.number && Action(action.String) != Skip
 	if last > c.number || isTakenByAnother {
-		return &SequenceError{ID: c.id, Entity: c.entity, Number: c.number, Last: last}
+		return &SequenceError{ID: c.ID, Entity: c.entity, Number: c.number, Last: last}
 	}
 	const rewind = "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number = ?"
 	return tx.Write(ctx, rewind, c.number-1, c.handler, c.entity, c.number)

@@ -53,7 +53,10 @@ type DueScanner struct {
 type dueRow struct {
 	id     int64
 	entity string
-	size   int64 // in bytes; known only for the head of a queue
+
+	// These are known only for the head of a queue.
+	heldAt int64 // see [Identity]
+	size   int64 // in bytes
 }
 
 // QueueID identifies messages that are retried in order: those of an entity, or one message without an entity.
@@ -222,6 +225,7 @@ func (p *duePoll) load(ctx context.Context, heads []dueRow) error {
 			return err
 		}
 		p.damaged = errors.Join(p.damaged, err)
+		held = slices.DeleteFunc(held, func(h Message) bool { return h.HeldAt != heads[index[h.ID]].heldAt })
 		slices.SortFunc(held, func(a, b Message) int { return cmp.Compare(index[a.ID], index[b.ID]) })
 		for _, h := range held {
 			p.bytes += heads[index[h.ID]].size
@@ -298,14 +302,16 @@ func (s *DueScanner) dueHeads(ctx context.Context, of []dueRow) ([]dueRow, error
 		return nil, err
 	}
 	db := s.table.db
-	query := "SELECT id, entity, topic, " + heldSize + fromDueIDs(db.Dialect)
+	query := "SELECT " + IdentityColumns(db.Dialect) + ", consumer_name, entity, topic, " + heldSize + fromDueIDs(db.Dialect)
 	rows, err := db.QueryContext(ctx, db.Bind(query), db.Dialect.Numbers(slices.Sorted(maps.Values(first))))
 	due := map[int64]dueRow{}
 	err = sqldb.EachRow(rows, err, func() error {
 		var head dueRow
-		var topic string
-		err := rows.Scan(&head.id, &head.entity, &topic, &head.size)
-		if s.AcceptTopic == nil || s.AcceptTopic(topic) {
+		var handler, topic string
+		err := rows.Scan(&head.id, &head.heldAt, &handler, &head.entity, &topic, &head.size)
+		// After a failover, a watched id may be another handler's. A condition in SQL could change the query's plan.
+		isOwn := handler == sqldb.EncodeKey(s.handler)
+		if isOwn && (s.AcceptTopic == nil || s.AcceptTopic(topic)) {
 			due[head.id] = head
 		}
 		return err

@@ -45,7 +45,7 @@ func NewTable(config Config) *Table {
 	db := config.DB
 	return &Table{
 		db: db, config: config,
-		take:   db.Bind("UPDATE {held_messages} SET attempts = attempts + 1, due_at = NULL" + whereHeld),
+		take:   db.Bind("UPDATE {held_messages} SET attempts = attempts + 1, due_at = NULL" + whereVersion(db.Dialect)),
 		remove: db.Bind("DELETE FROM {held_messages} WHERE id = ?"),
 	}
 }

@@ -1,0 +1,103 @@
+package operate_test
+
+import (
+	"fmt"
+	"html"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// holdBeforeFailover parks the message lost-0 and returns its id. It removes all other messages.
+func (r *rig) holdBeforeFailover() int64 {
+	r.Helper()
+	for _, table := range []string{"held_messages", "skipped_messages", "processed_messages"} {
+		r.exec("DELETE FROM " + table)
+	}
+	r.hold("lost", 0, deduplicator.Permanent)
+	r.exec("UPDATE held_messages SET held_at = " + r.store.Database().Dialect.FromNow(-time.Second))
+	return r.id("lost-0")
+}
+
+// failOver loses the message with an id, and parks the message new-0 under that id.
+func (r *rig) failOver(id int64) {
+	r.Helper()
+	r.exec("DELETE FROM held_messages")
+	r.exec("DELETE FROM skipped_messages")
+	r.hold("new", 0, deduplicator.Permanent)
+	testdb.RenumberHeld(r, r.store.Database(), r.id("new-0"), id)
+}
+
+const newMessageIsParked = "SELECT COUNT(*) FROM held_messages WHERE message_key = 'new-0' AND due_at IS NULL"
+
+func TestPlanSparesAnotherMessageWithTheSameID(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		for _, action := range []operate.Action{operate.Retry, operate.Skip, operate.Erase, operate.Restore} {
+			id := r.holdBeforeFailover()
+			untouched := newMessageIsParked
+			if action == operate.Restore {
+				r.act(operate.Skip, 1, "lost-0")
+			}
+			plan := must(operate.Preview(r.Context(), r.store, action, operate.Filter{Handler: "stock"}))(r)
+			r.failOver(id)
+			if action == operate.Restore {
+				r.act(operate.Skip, 1, "new-0")
+				untouched = "SELECT COUNT(*) FROM skipped_messages"
+			}
+
+			changed, left, err := operate.Do(r.Context(), r.store, plan, "ann", "because")
+			if plan.Count != 1 || changed != 0 || left != 0 || err != nil || r.count(untouched) != 1 {
+				r.Errorf("%s: %d planned, %d changed and %d left, want 1, 0 and 0; error %v", action, plan.Count, changed, left, err)
+			}
+		}
+	})
+}
+
+var formInput = regexp.MustCompile(`<input type="(?:hidden|checkbox)" name="(\w+)" value="([^"]*)"`)
+
+// lastForm returns what a browser sends from the last form of a page, with every box checked.
+func lastForm(page string) url.Values {
+	form := url.Values{}
+	for _, input := range formInput.FindAllStringSubmatch(page[strings.LastIndex(page, "<form"):], -1) {
+		form.Add(input[1], html.UnescapeString(input[2]))
+	}
+	return form
+}
+
+func TestOldPageSparesAnotherMessageWithTheSameID(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		v := r.mount(operate.Act)
+		for _, page := range []string{"held?", "message?id=%d"} {
+			id := r.holdBeforeFailover()
+			choice := lastForm(v.page(http.StatusOK, "lost", strings.Replace(page, "%d", fmt.Sprint(id), 1), nil))
+			choice.Set("do", "skip")
+			confirmation := lastForm(v.page(http.StatusOK, "Skip 1 message?", "preview", choice))
+			confirmation.Set("note", "because")
+			r.failOver(id)
+
+			v.page(http.StatusNotFound, "has changed since you looked", "preview", choice)
+			v.page(http.StatusNotFound, "has changed since you looked", "do", confirmation)
+			r.want(1, newMessageIsParked)
+		}
+	})
+}
+
+func TestConsoleRefusesAMalformedIdentity(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	id := fmt.Sprint(r.holdBeforeFailover())
+	for _, seen := range []string{id, id + ".", "x.1", id + ".1.2"} {
+		form := url.Values{"do": {"skip"}, "note": {"because"}, "id": {id}, "seen": {seen}}
+		r.mount(operate.Act).page(http.StatusBadRequest, "Nothing has changed", "do", form)
+	}
+	r.want(1, "SELECT COUNT(*) FROM held_messages")
+}
