@@ -107,6 +107,7 @@ func scenarios() map[string]scenario {
 type path struct {
 	options []middleware.Option
 	batch   bool
+	plain   bool   // The plain middlewares take the plugin's place.
 	heldBy  string // Who makes the message be held first: "handler", "middleware" or nobody.
 }
 
@@ -118,6 +119,7 @@ func TestEveryPathHasTheSameOutcome(t *testing.T) {
 		"group":                {options: groups},
 		"batch":                {options: groups, batch: true},
 		"concurrent":           {options: []middleware.Option{middleware.Concurrency(2)}},
+		"plain middlewares":    {plain: true},
 		"held by its handler":  {heldBy: "handler"},
 		"held by a middleware": {heldBy: "middleware"},
 	} {
@@ -146,21 +148,26 @@ func runContract(r *rig, p path) {
 	r.store = must(deduplicator.Open(r.Context(), r.db, retention))(r)
 	// Each handler polls the database, so only a few run at a time.
 	for names := range slices.Chunk(slices.Sorted(maps.Keys(scenarios())), 4) {
-		runScenarios(r, p, names)
+		if p.plain {
+			runPlainScenarios(r, names)
+		} else {
+			runScenarios(r, p, names)
+		}
 	}
 }
 
-func runScenarios(r *rig, p path, names []string) {
-	version := func(msg *message.Message) (int64, error) {
-		if msg.Metadata.Get("version") == "json" {
-			_, err := deduplicator.FromJSON("missing")(msg)
-			return 0, err
-		}
-		return ordering.VersionFromMetadata("version")(msg)
+func contractVersion(msg *message.Message) (int64, error) {
+	if msg.Metadata.Get("version") == "json" {
+		_, err := deduplicator.FromJSON("missing")(msg)
+		return 0, err
 	}
+	return ordering.VersionFromMetadata("version")(msg)
+}
+
+func runScenarios(r *rig, p path, names []string) {
 	r.router = message.NewDefaultRouter(nil)
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append([]middleware.Option{
-		middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, version),
+		middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, contractVersion),
 		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Hour}),
 	}, p.options...)...))
 	var runs []*contractRun
@@ -266,6 +273,11 @@ func (c *contractRun) check(r *rig) {
 	}
 	r.await(wantHeld, held)
 	r.await(0, "SELECT COUNT(*) FROM output_messages WHERE consumer_name = '"+c.name+"'")
+	c.checkApplied(r, applied)
+}
+
+// checkApplied wants one effect, one output and one AfterCommit call for each of these events, and none for others.
+func (c *contractRun) checkApplied(r *rig, applied []string) {
 	for _, id := range []string{c.name + " before", c.name, c.name + " other", c.name + " after"} {
 		effects := r.count("SELECT COUNT(*) FROM effects WHERE id = '" + id + "'")
 		want, published := slices.Contains(applied, id), slices.Contains(c.out.ids(), id)

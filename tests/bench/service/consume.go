@@ -62,9 +62,28 @@ func (s *service) shardSubscriber() message.Subscriber {
 }
 
 func (s *service) runPlain(ctx context.Context) {
-	handler := func(msg *message.Message) error {
+	s.runOnWatermillsClient(ctx, func(msg *message.Message) error {
 		return sqldb.InTx(msg.Context(), s.db, nil, func(tx *sql.Tx) error { return s.sell(msg.Context(), tx, msg) })
+	})
+}
+
+// deduplicateByHand is the usual idempotent consumer: it inserts the key first, and does the work if that added a row.
+func (s *service) deduplicateByHand(msg *message.Message) error {
+	const into = " INTO processed_messages (consumer_name, message_key, processed_at) VALUES "
+	ctx, insert := msg.Context(), "INSERT"+into+"($1, $2, now()) ON CONFLICT DO NOTHING"
+	if s.config.MariaDB {
+		insert = "INSERT IGNORE" + into + "(?, ?, now())"
 	}
+	return sqldb.InTx(ctx, s.db, nil, func(tx *sql.Tx) error {
+		result, err := tx.ExecContext(ctx, insert, "stock", msg.UUID)
+		if err != nil || must(result.RowsAffected()) == 0 {
+			return err
+		}
+		return s.sell(ctx, tx, msg)
+	})
+}
+
+func (s *service) runOnWatermillsClient(ctx context.Context, handler message.NoPublishHandlerFunc) {
 	router, topic := s.newRouter(), s.config.Topic
 	if topic.AMQP == "" {
 		subscriber := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(topic.Kafka, s.config.Group), watermill.NopLogger{}))

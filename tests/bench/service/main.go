@@ -56,6 +56,10 @@ func (s *service) run(ctx context.Context) {
 		s.runPlugin(ctx)
 	case workload.Plain:
 		s.runPlain(ctx)
+	case workload.Middleware:
+		s.runOnWatermillsClient(ctx, s.withDeduplication())
+	case workload.HandWritten:
+		s.runOnWatermillsClient(ctx, s.deduplicateByHand)
 	case workload.Ceiling:
 		s.runCeiling(ctx)
 	case workload.OutboxThroughput:

@@ -24,6 +24,9 @@ const (
 	Plugin  Mode = "plugin"  // Deduplicate, read with kafkashard or amqpshard.
 	Plain   Mode = "plain"   // One unprotected transaction per message, read with Watermill's own subscriber.
 	Ceiling Mode = "ceiling" // Hand-written deduplication, without a broker or a Router.
+
+	Middleware  Mode = "middleware"   // NewDeduplication, read with Watermill's own subscriber.
+	HandWritten Mode = "hand-written" // The handler inserts the key itself, read with Watermill's own subscriber.
 )
 
 // The modes that measure the outbox. They print one number.
