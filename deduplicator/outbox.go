@@ -84,7 +84,7 @@ func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, mess
 }
 
 // Publisher returns a publisher, for a cqrs.EventBus for example, that stores each message in the transaction of its
-// context and sends it after the commit. The context is that of a handler that middleware.Deduplicate protects, or
+// context and sends it after the commit. The context is that of a handler that package middleware protects, or
 // comes from middleware.WithTx. Publish returns [ErrInvalidOption] for a message with another context.
 func (o *Outbox) Publisher() message.Publisher { return o.outbox.Publisher() }
 

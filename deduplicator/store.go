@@ -14,7 +14,8 @@ import (
 )
 
 // Store keeps in a SQL database which messages had their effect, which ones are held, and what is
-// to be sent. It is safe for concurrent use. Its methods are for this module's other packages.
+// to be sent. It is safe for concurrent use. A service with middleware.NewDeduplication calls its method Clean to
+// delete old keys; the other methods are for this module's packages.
 type Store = core.Store
 
 // Open returns the store on db, a pool of PostgreSQL, MySQL, MariaDB or SQLite. It creates

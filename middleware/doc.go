@@ -10,6 +10,17 @@
 // with exponential backoff. Later messages overtake it, unless [KeepOrder] or [Sequence] keeps those of its entity
 // behind it. See [Retry] and [CircuitBreaker], and for throughput [Groups], [Concurrency] and [Batch].
 //
+// # Plain middlewares
+//
+// [NewDeduplication], [NewStaleRejection] and [NewPartitioning] return ordinary Watermill middlewares. They use the
+// plugin's tables and transactions, but hold no message and leave errors to Watermill's Retry and PoisonQueue:
+//
+//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+//	router.AddMiddleware(poisonQueue, retry.Middleware, deduplication)
+//
+// Add them last, since what follows them runs inside the transaction, and filter the poison queue with [IsPoison].
+// See docs/middlewares.md.
+//
 // # What a handler must know
 //
 // It may run more than once for a message, since a failed attempt is rolled back. So it must write through [Tx] alone,
@@ -20,7 +31,7 @@
 // It gets its own copy of the message. A held message keeps its UUID, metadata, payload, key, entity and version, but
 // other values of the subscriber's context only with [KeepContext].
 //
-// # Other middlewares
+// # Other middlewares under the plugin
 //
 // They run outside the transaction, in whatever order they were added, once or more for each attempt. They see the
 // handler's errors only with [ReportErrors] or [ReturnErrors]. Their changes to returned messages are lost if the

@@ -2,6 +2,8 @@ package middleware_test
 
 import (
 	"errors"
+	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -226,6 +228,7 @@ func TestRedeliveredPermanentErrorIsWarnedOfOnce(t *testing.T) {
 				_ = r.deliver(looping.Copy())
 			}
 			wantEqual(t, test.want, r.warnings(warning))
+			wantEqual(t, name == "no key", strings.Contains(fmt.Sprint(r.store.Warnings()), warning))
 		})
 	}
 }
@@ -245,5 +248,17 @@ func TestPlainMiddlewareWarnsOfMessagesThatThePluginHasHeld(t *testing.T) {
 		wantEqual(r, 1, r.warnings("has held messages"))
 		r.want(0, "SELECT COUNT(*) FROM effects WHERE id = '1'")
 		r.want(1, "SELECT COUNT(*) FROM held_messages")
+	})
+}
+
+func TestHandlerThatCommitsUnderAPlainMiddlewareIsLoggedAndDoesNotRunAgain(t *testing.T) {
+	t.Parallel()
+	onPlain(t, func(r *plainRig) {
+		r.consume(func(msg *message.Message) error {
+			return errors.Join(effect(msg), middleware.Tx(msg.Context()).Commit())
+		}, watermillmw.Retry{MaxRetries: 1}.Middleware, r.deduplication())
+		r.accept(event("1"))
+		r.want(1, "SELECT COUNT(*) FROM effects")
+		wantEqual(r, 1, r.warnings(deduplicator.ErrTxEnded.Error()))
 	})
 }

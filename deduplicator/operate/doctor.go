@@ -139,7 +139,8 @@ func checkInstances(_ context.Context, c *checkup) (found []Finding, _ error) {
 		found = append(found, Finding{
 			Level: Error, Says: "no instance runs a handler on these tables",
 			Remedy: "start the service; if it is running, check that its router has the plugin middleware.Deduplicate, " +
-				"on this database and with the same deduplicator.Prefix",
+				"on this database and with the same deduplicator.Prefix; " +
+				"a service with only plain middlewares sends no heartbeats, and needs no action",
 		})
 	}
 	for _, handler := range handlersOf(c.causes) {
@@ -151,7 +152,7 @@ func checkInstances(_ context.Context, c *checkup) (found []Finding, _ error) {
 					says += fmt.Sprintf("; %s was seen %v ago", i.Host, i.Age.Round(time.Second))
 				}
 			}
-			found = append(found, Finding{Level: Error, Says: says, Remedy: "start an instance with a handler of that name; " +
+			found = append(found, Finding{Level: Error, Says: says, Remedy: "start an instance with a handler of that name, under the plugin; " +
 				"if it was renamed, move its rows as docs/adopting.md describes; " +
 				"only if their effects are unwanted, skip them all, and drop those whose predecessor is missing"})
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // gracePeriod is how long a handler may ignore a cancelled context before it is abandoned.
@@ -102,12 +103,13 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 	if err := expiredRetry(msg); err != nil {
 		return err
 	}
+	sqldb.GrowStack() // The Router starts a goroutine for each message.
 	if h.checks.isDue() {
 		h.check(msg.Context())
 	}
 	_, _, err := h.attempt(msg.Context(), msg, next)
 	if err != nil {
-		h.loops.note(h.Logger, msg, err)
+		h.noteFailure(msg, err)
 		rememberFailure(msg, err)
 	}
 	return err
@@ -159,12 +161,20 @@ func (h *handler) errorFor(c *call, result executor.Result) error {
 	case result.Failure.Retry.TimedOut:
 		return fmt.Errorf("middleware: the handler was not done in time: %w", context.Cause(c))
 	}
-	if panicked, ok := errors.AsType[executor.Panic](result.Failure.Err); ok { // The Router logs only the error's text.
-		fields := h.executor.Fields(c.job.Input, c.job)
-		fields["stack"] = string(panicked.PanicStack())
-		h.Logger.Error("Handler panicked", panicked, fields)
-	}
+	h.logFailure(c.job, result.Failure)
 	return errorOf(result.Failure)
+}
+
+// logFailure logs what the Router's own log line would miss.
+func (h *handler) logFailure(job *executor.Job, failure *executor.Failure) {
+	if panicked, ok := errors.AsType[executor.Panic](failure.Err); ok {
+		fields := h.executor.Fields(job.Input, job)
+		fields["stack"] = string(panicked.PanicStack())
+		h.Logger.Error("Handler panicked", text.Loggable(panicked), fields)
+	}
+	if failure.EndedTransaction() { // A retry finds the key and succeeds, so the Router may never see this error.
+		h.Logger.Error("Handler's effect may be incomplete", text.Loggable(failure.Err), h.executor.Fields(job.Input, job))
+	}
 }
 
 func interrupted(ctx context.Context) error {

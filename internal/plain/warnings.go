@@ -41,16 +41,16 @@ type loopDetector struct {
 	warned bool
 }
 
-// note takes the result of a delivery, and logs the warning once.
-func (d *loopDetector) note(logger watermill.LoggerAdapter, msg *message.Message, err error) {
-	if err == nil || !IsPermanent(err) {
-		return
+// note takes the error of a delivery. It logs the warning once, and reports whether it has done so now.
+func (d *loopDetector) note(logger watermill.LoggerAdapter, msg *message.Message, err error) (warned bool) {
+	if !IsPermanent(err) {
+		return false
 	}
 	id := xxhash.Sum64String(msg.UUID) ^ xxhash.Sum64(msg.Payload)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.warned {
-		return
+		return false
 	}
 	if drain.IsClosed(d.nacks[id]) {
 		d.warned, d.nacks = true, nil
@@ -59,12 +59,22 @@ func (d *loopDetector) note(logger watermill.LoggerAdapter, msg *message.Message
 			"message_uuid": text.ID(msg.UUID),
 			"cause":        text.Loggable(err).Error(),
 		})
-		return
+		return true
 	}
 	if d.nacks == nil || len(d.nacks) >= maxFailures {
 		d.nacks = map[uint64]<-chan struct{}{}
 	}
 	d.nacks[id] = msg.Nacked()
+	return false
+}
+
+// noteFailure warns of a loop. Held doctor learns of it in this process, or from the heartbeats of an outbox.
+func (h *handler) noteFailure(msg *message.Message, err error) {
+	if h.loops.note(h.Logger, msg, err) {
+		warning := "handler " + text.ID(h.executor.Route.Handler) + ": " + warnLoop
+		h.storeWarnings.Store(warning, true)
+		h.Policy.Store.Warn(warning)
+	}
 }
 
 // checks is the state of a handler's periodic checks. They run on the path of a message, because a middleware has no

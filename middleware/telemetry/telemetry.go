@@ -30,8 +30,8 @@ import (
 
 const scope = "github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 
-// Report returns an option for [middleware.Deduplicate] that reports metrics to meters and traces
-// to tracers. Nil leaves one of them out.
+// Report returns an option for [middleware.Deduplicate] or [middleware.NewDeduplication] that reports metrics to
+// meters and traces to tracers. Nil leaves one of them out.
 func Report(meters metric.MeterProvider, tracers trace.TracerProvider) middleware.Option {
 	return middleware.Observe(func(store *deduplicator.Store) (middleware.Observer, error) {
 		return newObserver(store, meters, tracers)
