@@ -45,6 +45,12 @@ func TestUnsafePlainSetUpIsRefusedAndLosesNothing(t *testing.T) {
 		"Retry after all three": {func(r *plainRig) chain {
 			return chain{r.deduplication(), r.staleRejection(), r.partitioning(), retry}
 		}, "add it first"},
+		"Retry behind another middleware": {func(r *plainRig) chain {
+			return chain{r.deduplication(), watermillmw.CorrelationID, retry, watermillmw.Recoverer}
+		}, "Retry would run inside"},
+		"PoisonQueue before a stale rejection that joins": {func(r *plainRig) chain {
+			return chain{r.deduplication(), passOn, r.poisonQueue(&topic{}), r.staleRejection()}
+		}, "PoisonQueue would run inside"},
 		"stale rejection first": {func(r *plainRig) chain {
 			return chain{r.staleRejection(), r.deduplication()}
 		}, "add NewDeduplication first"},

@@ -225,7 +225,7 @@ func TestStaleRejectionJoinsTheDeduplicationsTransaction(t *testing.T) {
 		copies := func(next message.HandlerFunc) message.HandlerFunc {
 			return func(msg *message.Message) ([]*message.Message, error) { return next(msg.CopyWithContext()) }
 		}
-		r.consume(effect, r.deduplication(), copies, r.staleRejection())
+		r.consume(effect, r.deduplication(middleware.Trail()), copies, r.staleRejection())
 		begun.Store(0)
 		r.accept(orderEvent("new", "a", "2"))
 		wantEqual(r, 1, begun.Load())
@@ -233,6 +233,7 @@ func TestStaleRejectionJoinsTheDeduplicationsTransaction(t *testing.T) {
 		r.accept(orderEvent("old", "a", "1"))
 		r.want(1, "SELECT COUNT(*) FROM effects")
 		r.want(2, "SELECT COUNT(*) FROM processed_messages")
+		r.want(2, "SELECT COUNT(*) FROM trail WHERE entity = 'a'")
 	})
 }
 

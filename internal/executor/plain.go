@@ -36,6 +36,11 @@ func (e *Executor) NewVersionJob(ctx context.Context, msg *message.Message) *Job
 // Subject returns the entity that the job is about, or "".
 func (j *Job) Subject() string { return j.subject() }
 
+// TakeVersion gives the job the entity and version that another job has read from its message, for logs and the trail.
+func (j *Job) TakeVersion(other *Job) {
+	j.identity.versionedEntity, j.identity.version = other.identity.versionedEntity, other.identity.version
+}
+
 // Admit asks the guards about a job within the transaction of another executor's handler, which is to return the
 // failure's error. It returns nil if the job may take effect.
 func (e *Executor) Admit(tx *sql.Tx, job *Job) *Failure {

@@ -3,9 +3,6 @@ package plain
 import (
 	"context"
 	"fmt"
-	"reflect"
-	"runtime"
-	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 )
@@ -33,32 +30,6 @@ const (
 	problemTwoLanes = "the handler has this middleware twice, and would wait for itself: " +
 		"add it to the router or to the handler, not to both"
 )
-
-// unsafeInside has Watermill's middlewares that repeat a call or hide its failure, by their source file. The name of a
-// closure depends on where it was inlined.
-var unsafeInside = map[string]string{
-	"retry.go":         "Retry",
-	"poison.go":        "PoisonQueue",
-	"ignore_errors.go": "IgnoreErrors",
-	"deduplicator.go":  "Deduplicator",
-}
-
-func codeOf(handler message.HandlerFunc) uintptr { return reflect.ValueOf(handler).Pointer() }
-
-// problemWithNext returns why next must not run inside a transaction, or "".
-func problemWithNext(next message.HandlerFunc) string {
-	code := codeOf(next)
-	function := runtime.FuncForPC(code)
-	if function == nil {
-		return ""
-	}
-	path, _ := function.FileLine(code)
-	module, file, _ := strings.Cut(path, "/message/router/middleware/")
-	if name := unsafeInside[file]; name != "" && strings.Contains(module, "watermill") {
-		return fmt.Sprintf(problemInside, name)
-	}
-	return ""
-}
 
 // Watermill's Timeout leaves its cancelled context on the message. Unless a Retry around it resets the context, every
 // later attempt is interrupted, and that error would hide the failure from the log and from a PoisonQueue.

@@ -39,7 +39,8 @@ func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc
 	if inner := asPartitioned(next); inner != nil {
 		return inner.Middleware(t.Middleware(inner.next))
 	}
-	problem, inside := problemWithNext(next), t.InTransaction(next)
+	inside := newInside(&t.Common, next)
+	work := t.InTransaction(inside.call)
 	return func(msg *message.Message) ([]*message.Message, error) {
 		ctx := msg.Context()
 		route := routeOf(ctx)
@@ -48,16 +49,16 @@ func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc
 			return nil, t.refuse(problemNoName)
 		case !t.covers(route.Handler):
 			return next(msg)
-		case problem != "":
-			return nil, t.refuse(problem)
+		case inside.refusal() != nil:
+			return nil, inside.refusal()
 		case consumer.Protects(ctx):
 			return nil, t.refuse(problemPlugin)
 		}
 		h := t.handlers.get(route, t.newHandler)
 		if outer := enclosingCall(msg); outer != nil {
-			return h.join(outer, msg, inside)
+			return h.join(outer, msg, work)
 		}
-		return nil, h.handle(msg, inside)
+		return nil, h.handle(msg, work)
 	}
 }
 
@@ -115,6 +116,7 @@ func (h *handler) join(outer *call, msg *message.Message, next message.HandlerFu
 		return nil, h.refuse(problemTwoStores)
 	}
 	job := h.executor.NewVersionJob(msg.Context(), msg)
+	outer.job.TakeVersion(job)
 	outer.versioned = &entity{id: job.Subject(), find: h.Policy.Extractors.VersionedEntity}
 	if failure := h.executor.Admit(outer.tx, job); failure != nil {
 		return nil, errorOf(failure) // After ErrStale the executor rolls back, and records only the key.
