@@ -315,7 +315,7 @@ func (e *execution) read(ctx context.Context) (r row, err error) {
 		var age int64
 		err := e.db.QueryRowContext(ctx, e.queries.read, e.key).Scan(&r.state, &r.token, &r.leased, &r.arguments, &r.result, &r.reason, &age)
 		r.age = time.Duration(age) * time.Microsecond
-		return err
+		return sqldb.Confirmed(ctx, err)
 	})
 	return r, err
 }

@@ -46,7 +46,7 @@ func (e *Entry) Record(ctx context.Context, db *sqldb.Database, work func(Tx) er
 		e.id = newID()
 	}
 	err := sqldb.Retry(ctx, retryFor, func() error {
-		return sqldb.InTx(ctx, db.DB, db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
+		return sqldb.InTx(ctx, db, db.Dialect.ReadCommitted(), func(sqlTx *sql.Tx) error {
 			tx := Tx{Tx: sqlTx, DB: db, EntryID: e.id, entry: e}
 			// Write first: on SQLite, a transaction that has read cannot wait for the write lock.
 			if err := tx.write(ctx, e); err != nil {

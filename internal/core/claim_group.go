@@ -32,7 +32,7 @@ func newGroupQueries(db *sqldb.Database, server server) groupQueries {
 			" STRAIGHT_JOIN {processed_messages} p ON p.message_key = r.k AND p.consumer_name = ?"
 		return groupQueries{insert: db.Bind(insert), unclaim: db.Bind(unclaim)}
 	case sqldb.PostgreSQL:
-		rows += ", (SELECT set_config('lock_timeout', '" + groupLockTimeout + "', true)) AS t"
+		rows += ", (SELECT set_config('lock_timeout', '" + groupLockTimeout + "', true), " + takeTagLock + ") AS t"
 		// A plain DELETE may read the whole table.
 		found := db.Dialect.Find("tableoid, ctid", "{processed_messages}", "message_key")
 		unclaim = sqldb.DeleteFound("{processed_messages}", found)
@@ -45,13 +45,15 @@ func newGroupQueries(db *sqldb.Database, server server) groupQueries {
 
 // claimAll records the claims of a group in one statement, or returns ErrRecorded.
 func (tx *Tx) claimAll(ctx context.Context, claims []Claim) error {
-	inserted, err := rowsAffected(tx.insertAll(ctx, claims))
+	result, err := tx.insertAll(ctx, claims)
+	inserted, err := rowsAffected(result, err)
 	if err != nil {
 		return tx.store.unavailable(ctx, err)
 	}
 	if inserted != int64(len(claims)) {
 		return ErrRecorded
 	}
+	tx.noteMark(result)
 	for _, claim := range claims {
 		if err := EngineOf(tx.store).CheckAge(claim.Published); err != nil {
 			return err
@@ -65,14 +67,26 @@ func (tx *Tx) insertAll(ctx context.Context, claims []Claim) (sql.Result, error)
 	defer cancel()
 	dialect, queries := tx.store.db.Dialect, &tx.store.groups.queries
 	handler, rows := sqldb.EncodeKey(claims[0].Handler), rowsOf(claims)
-	if dialect == sqldb.MySQL {
-		now := dialect.Now()
-		if !tx.store.server.xa { // Under XA nobody reads the tag, and the server would compute it for each row.
-			now = taggedNow(strconv.FormatInt(tx.tag, 10))
-		}
-		return tx.ExecContext(ctx, queries.insert+sqldb.Values(rows, now, handler)+countKnown)
+	switch dialect {
+	case sqldb.MySQL:
+		return tx.ExecContext(ctx, queries.insert+sqldb.Values(rows, tx.timeOfClaim(), handler)+countKnown)
+	case sqldb.PostgreSQL:
+		return queries.claim.ExecTx(ctx, tx.Tx, handler, dialect.Rows(rows), tx.tag)
+	default:
+		return queries.claim.ExecTx(ctx, tx.Tx, handler, dialect.Rows(rows))
 	}
-	return queries.claim.ExecTx(ctx, tx.Tx, handler, dialect.Rows(rows))
+}
+
+// timeOfClaim returns MySQL's expressions for the times of a group's claims. The first one marks the transaction.
+func (tx *Tx) timeOfClaim() func(sqldb.Row) string {
+	tag, firstKey := strconv.FormatInt(tx.tag, 10), sqldb.EncodeKey(tx.claim.Key)
+	first, others := taggedNow(tag+" + "+reportSession), sqldb.MySQL.Now()
+	return func(row sqldb.Row) string {
+		if row.Key == firstKey {
+			return first
+		}
+		return others
+	}
 }
 
 func rowsAffected(result sql.Result, err error) (int64, error) {
@@ -95,29 +109,4 @@ func rowsOf(claims []Claim) []sqldb.Row {
 		rows[i] = sqldb.Row{Key: sqldb.EncodeKey(c.Key), Bytes: c.Fingerprint}
 	}
 	return rows
-}
-
-// Recorded reports for each claim of a handler whether it is recorded, with the same content.
-func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
-	stored := map[string][]byte{}
-	query := s.db.Bind(s.db.Dialect.Find("message_key, fingerprint", "{processed_messages}", "message_key"))
-	rows, err := s.db.QueryContext(ctx, query, s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
-	if err != nil {
-		return nil, err
-	}
-	defer rows.Close()
-	for rows.Next() {
-		var key string
-		var fingerprint []byte
-		if err := rows.Scan(&key, &fingerprint); err != nil {
-			return nil, err
-		}
-		stored[key] = fingerprint
-	}
-	recorded := make([]bool, len(claims))
-	for i, c := range claims {
-		fingerprint, known := stored[sqldb.EncodeKey(c.Key)]
-		recorded[i] = known && c.matches(fingerprint)
-	}
-	return recorded, rows.Err()
 }

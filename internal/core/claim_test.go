@@ -241,11 +241,13 @@ func TestPendingCommitIsLeftAlone(t *testing.T) {
 		if isNew || !errors.Is(err, deduplicator.ErrOutcomeUnknown) {
 			t.Errorf("new %v, error %v, want %v", isNew, err, deduplicator.ErrOutcomeUnknown)
 		}
-		close(release)
-		<-done
-		if connection := <-began; connection.Err() != nil {
+		connection := <-began
+		if connection.Err() != nil {
 			t.Error("the connection was ended during the commit")
 		}
+		began <- connection
+		close(release)
+		<-done
 		if isNew, err := store.Process(t.Context(), claimOf("works"), nothing); isNew || err != nil {
 			t.Errorf("the next attempt: new %v, error %v, want a copy", isNew, err)
 		}

@@ -57,8 +57,8 @@ func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *
 	}
 	s.groups.used.add(handler)
 
-	tx := &Tx{store: s, claim: claims[0], shared: true}
-	tx.session = &sealedSession{tx: tx, seal: s.groups.newSeal(tx)}
+	tx := &Tx{store: s, claim: claims[0], shared: true, freeSlot: release}
+	tx.session = &sealedSession{lifetime: lifetime{tx: tx}, seal: s.groups.newSeal(tx)}
 	var rest []Claim // of the messages that did not begin
 	claim := func(ctx context.Context) error { return tx.claimAll(ctx, claims) }
 	err = tx.run(ctx, claim, func(ctx context.Context) error {
@@ -111,7 +111,7 @@ func (s *Store) takeBack(ctx context.Context, claims []Claim, correct func(conte
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute) // Otherwise they would pass for duplicates.
 	defer cancel()
 	for pauses := sqldb.Pauses(); ; {
-		err := sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+		err := sqldb.InTx(ctx, s.db, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 			if err := s.unclaim(ctx, tx, claims); err != nil || correct == nil {
 				return err
 			}

@@ -66,7 +66,7 @@ func (tx *Tx) hold(ctx context.Context, h heldstore.Message, row heldstore.Row, 
 // DropHeld deletes a held message that somebody else has taken over. It deletes its claim too, since it may come back.
 func (s Engine) DropHeld(ctx context.Context, h heldstore.Message) error {
 	return sqldb.Retry(ctx, claimTimeout, func() error {
-		return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+		return sqldb.InTx(ctx, s.db, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 			deleted, err := s.held.In(tx, h.Handler).Delete(ctx, h)
 			if !deleted || err != nil {
 				return err
@@ -145,6 +145,6 @@ func (tx *Tx) takeOverKey(ctx context.Context) (bool, error) {
 	if !deleted {
 		return false, err
 	}
-	_, err = tx.ExecContext(ctx, tx.store.claims.renew, tx.tagged(tx.claim.args())...)
+	err = tx.renew(ctx)
 	return err == nil, err
 }

@@ -9,6 +9,9 @@ import (
 // limiter bounds the transactions of a store. The waiters of one handler are served in order of arrival. Between
 // handlers, a free slot goes to the one that has the fewest, and some slots are kept for those that have none. So a
 // slow handler with a long queue does not stop the others.
+//
+// Statements outside those transactions count too. One of them always runs, since a transaction or its handler may be
+// waiting for it. Further ones take free slots before transactions do, but at most half of all.
 type limiter struct {
 	limit func() int
 
@@ -18,6 +21,8 @@ type limiter struct {
 	running  int                        // slots in use
 	active   int                        // handlers that have one
 	arrivals uint64
+
+	statements handlerSlots // They are not in handlers, queued, running or active.
 }
 
 type handlerSlots struct {
@@ -29,6 +34,7 @@ type slotRequest struct {
 	arrival uint64
 	granted chan struct{}
 	place   *list.Element // in the queue; nil once it is granted
+	left    bool
 }
 
 func newLimiter(limit func() int) *limiter {
@@ -47,22 +53,26 @@ func (l *limiter) register(handler string) *handlerSlots {
 	return slots
 }
 
-// acquire waits for a slot. The slot is freed by release or when ctx ends, which also ends the transaction.
+// acquire waits for a slot for a transaction. Release may be called more than once, and concurrently.
 func (l *limiter) acquire(ctx context.Context, handler string) (release func(), err error) {
-	slots := l.register(handler)
+	return l.await(ctx, l.register(handler))
+}
+
+// acquireStatement is acquire for a statement outside the transactions of messages.
+func (l *limiter) acquireStatement(ctx context.Context) (release func(), err error) {
+	return l.await(ctx, &l.statements)
+}
+
+func (l *limiter) await(ctx context.Context, slots *handlerSlots) (release func(), err error) {
 	request := l.enqueue(slots)
+	release = func() { l.leave(slots, request) }
 	select {
 	case <-request.granted:
+		return release, nil
 	case <-ctx.Done():
-		l.leave(slots, request)
+		release()
 		return nil, ctx.Err()
 	}
-	stop := context.AfterFunc(ctx, func() { l.leave(slots, request) })
-	return func() {
-		if stop() {
-			l.leave(slots, request)
-		}
-	}, nil
 }
 
 func (l *limiter) enqueue(slots *handlerSlots) *slotRequest {
@@ -71,7 +81,9 @@ func (l *limiter) enqueue(slots *handlerSlots) *slotRequest {
 	l.arrivals++
 	request := &slotRequest{arrival: l.arrivals, granted: make(chan struct{})}
 	request.place = slots.waiters.PushBack(request)
-	l.queued[slots] = struct{}{}
+	if slots != &l.statements {
+		l.queued[slots] = struct{}{}
+	}
 	l.grant()
 	return request
 }
@@ -80,14 +92,20 @@ func (l *limiter) enqueue(slots *handlerSlots) *slotRequest {
 func (l *limiter) leave(slots *handlerSlots, request *slotRequest) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if request.left {
+		return
+	}
+	request.left = true
 	if request.place != nil {
 		l.dequeue(slots, request)
 		return
 	}
-	l.running--
 	slots.running--
-	if slots.running == 0 {
-		l.active--
+	if slots != &l.statements {
+		l.running--
+		if slots.running == 0 {
+			l.active--
+		}
 	}
 	l.grant()
 }
@@ -102,8 +120,9 @@ func (l *limiter) dequeue(slots *handlerSlots, request *slotRequest) {
 
 // grant hands out the free slots.
 func (l *limiter) grant() {
+	l.grantStatements()
 	for len(l.queued) > 0 {
-		limit := l.limit()
+		limit := l.limit() - max(0, l.statements.running-1)
 		if l.running >= limit {
 			return
 		}
@@ -117,6 +136,22 @@ func (l *limiter) grant() {
 			l.active++
 		}
 		l.running++
+		slots.running++
+		request := slots.first()
+		l.dequeue(slots, request)
+		close(request.granted)
+	}
+}
+
+func (l *limiter) grantStatements() {
+	slots := &l.statements
+	for slots.waiters.Len() > 0 {
+		if borrowed := slots.running; borrowed > 0 { // That many slots they would have, with the next one.
+			limit := l.limit()
+			if borrowed > limit/2 || l.running+borrowed > limit {
+				return
+			}
+		}
 		slots.running++
 		request := slots.first()
 		l.dequeue(slots, request)

@@ -21,9 +21,10 @@ func queue(ctx context.Context, l *limiter, handler string, n int) (started chan
 			started <- i
 			select {
 			case <-finish:
-				release()
-			case <-ctx.Done(): // Like a hung handler, it never releases.
+			case <-ctx.Done():
+				release() // The rollback does that, and the caller again.
 			}
+			release()
 		}()
 		synctest.Wait()
 	}
@@ -80,6 +81,33 @@ func TestLimiterSharesSlotsWithASlowHandler(t *testing.T) {
 		}
 		if len(fast) != 4 {
 			t.Errorf("the second handler has %d of 8 slots, want half", len(fast))
+		}
+	})
+}
+
+func TestLimiterLendsHalfOfItsSlotsToStatements(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newLimiter(func() int { return 8 })
+		transactions, finish := queue(t.Context(), l, "stock", 100)
+		statements := make(chan struct{}, 100)
+		for range cap(statements) {
+			go func() {
+				if _, err := l.acquireStatement(t.Context()); err == nil {
+					statements <- struct{}{}
+				}
+			}()
+		}
+		synctest.Wait()
+		if len(statements) != 1 {
+			t.Fatalf("%d statements run while all slots are taken, want 1", len(statements))
+		}
+		const finished = 10
+		for range finished {
+			finish <- struct{}{}
+			synctest.Wait()
+		}
+		if running := len(transactions) - finished; running != 4 || len(statements) != 5 {
+			t.Errorf("%d transactions and %d statements run, want 4 and 5", running, len(statements))
 		}
 	})
 }

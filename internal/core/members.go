@@ -22,10 +22,11 @@ type (
 
 func (s *Store) newRegistry() *membership.Registry {
 	return membership.NewRegistry(membership.Config{
-		DB:          s.db,
-		Service:     s.config.Service,
-		ClockOffset: func() time.Duration { return time.Duration(s.clock.Load()) },
-		SyncClock:   s.compareClocks,
+		DB:             s.db,
+		Service:        s.config.Service,
+		ClockOffset:    func() time.Duration { return time.Duration(s.clock.Load()) },
+		SyncClock:      s.compareClocks,
+		WatchHeartbeat: s.watchHeartbeat,
 	})
 }
 

@@ -80,7 +80,7 @@ func (s *Store) truncateOld(ctx context.Context, handler string) error {
 	handlers = slices.Compact(handlers)
 	for n := range partitions {
 		err := sqldb.Retry(ctx, 2*time.Second, func() error {
-			return sqldb.InTx(ctx, s.db.DB, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+			return sqldb.InTx(ctx, s.db, s.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 				return s.truncate(ctx, tx, partition(n), sqldb.Texts(handlers))
 			})
 		})

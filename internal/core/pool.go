@@ -23,6 +23,11 @@ func (s *Store) MaxTransactions() int {
 	return defaultTransactions(s.db.Stats().MaxOpenConnections, s.server.maxConnections)
 }
 
+// freeTransactions is MaxTransactions less the commits that nobody waits for and that still have their connections.
+func (s *Store) freeTransactions() int {
+	return max(1, s.MaxTransactions()-int(s.overdueCommits.Load()))
+}
+
 // defaultTransactions derives the limit from the connections that the pool and the server allow; 0 is unlimited.
 func defaultTransactions(pool, server int) int {
 	switch {
@@ -33,7 +38,7 @@ func defaultTransactions(pool, server int) int {
 	case server > 0:
 		pool = min(pool, server*9/10)
 	}
-	// Heartbeats, the outbox, polls for held messages and the ledger use the spare connections.
+	// One spare connection is for heartbeats, and one for other statements. In a small pool they share it.
 	spare := 2
 	if pool < 8 {
 		spare = 1

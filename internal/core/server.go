@@ -22,6 +22,8 @@ type server struct {
 	ring     bool   // processed_messages has this module's partitions
 	level    string // of transactions that don't say one, in small letters
 
+	semiSync sqldb.SemiSync
+
 	role           string // that connections to PostgreSQL have taken; "none" for that of the login
 	narrowEncoding bool   // PostgreSQL's encoding is not UTF-8
 	maxConnections int    // that the server allows this user; 0 on SQLite
@@ -53,6 +55,9 @@ func (s *Store) inspect(ctx context.Context) error {
 	s.server, err = ask(ctx, s.db)
 	if err == nil && s.db.Dialect == sqldb.PostgreSQL {
 		err = sqldb.CheckSession(ctx, s.db.DB)
+	}
+	if err == nil && s.db.Dialect == sqldb.MySQL {
+		s.server.semiSync, err = sqldb.InspectSemiSync(ctx, s.db.DB, s.server.mariaDB)
 	}
 	switch {
 	case err != nil:

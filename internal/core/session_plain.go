@@ -10,22 +10,14 @@ import (
 
 // plainSession is the transaction of one message. It has no seal: a handler that ends it harms no other message, and
 // is found out afterwards.
-type plainSession struct {
-	tx     *Tx
-	cancel context.CancelFunc
-}
+type plainSession struct{ lifetime }
 
 func (p *plainSession) begin(ctx context.Context) error {
-	store := p.tx.store
-	ctx, p.cancel = context.WithCancel(ctx)
-	err := store.awaitConnection(p.cancel, func() (err error) {
-		p.tx.Tx, err = store.db.BeginTx(ctx, store.server.txOptions)
+	connect := func() (err error) {
+		p.tx.Tx, err = p.tx.store.db.BeginTx(p.ctx, p.tx.store.server.txOptions)
 		return err
-	})
-	if err != nil {
-		p.cancel()
 	}
-	return err
+	return p.start(ctx, connect, func() error { return p.tx.Rollback() })
 }
 
 // verify notices a ROLLBACK statement, after which the handler's writes were committed without a claim. That takes a
@@ -51,20 +43,12 @@ func (p *plainSession) verify(ctx context.Context) error {
 
 func (p *plainSession) prepare(context.Context) error { return nil }
 
-func (p *plainSession) commit(context.Context) error {
-	return p.tx.store.awaitCommit(p.tx.Commit, p.cancel)
-}
-
-func (p *plainSession) rollback() {
-	_ = p.tx.Rollback()
-	p.cancel()
-}
+func (p *plainSession) commit(ctx context.Context) error { return p.runCommit(ctx, p.tx.Commit) }
 
 func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, err error) {
-	defer p.cancel()
 	db := p.tx.store.db
 	if db.Dialect == sqldb.MySQL { // The tag tells, even after a deadlock or a timeout.
-		rollbackErr := p.tx.Rollback()
+		rollbackErr := p.awaitRollback()
 		ctx, cancel := cleanupContext(ctx)
 		defer cancel()
 		committed, err = p.claimVisible(ctx, db)
@@ -73,12 +57,12 @@ func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, 
 	// Here a durable claim may be that of a duplicate, so it only counts if the transaction had ended early.
 	conflict := sqldb.Transient(cause) && !sqldb.LockTimeout(cause)
 	ended := !conflict && p.endedByStatement(ctx)
-	err = p.tx.Rollback()
+	err = p.awaitRollback()
 	ended = ended || errors.Is(err, sql.ErrTxDone)
 	if !ended || ctx.Err() != nil {
 		return false, err
 	}
-	committed, readErr := p.claimVisible(ctx, db)
+	committed, readErr := p.claimVisible(sqldb.Unlimited(ctx), db) // It uses the transaction's slot.
 	return committed || readErr != nil, err
 }
 

@@ -74,6 +74,10 @@ func (s *Store) checkMySQLSettings(ctx context.Context) error {
 	case logsStatements:
 		s.Warn("binlog_format is STATEMENT: Retention and the actions of operators fail; set it to ROW or MIXED")
 	}
+	if waitPoint := s.server.semiSync.EarlyWaitPoint; waitPoint != "" {
+		s.Warn(waitPoint + " is AFTER_COMMIT: the outbox can publish an output before a replica has its transaction, " +
+			"which a failover then takes back; set it to AFTER_SYNC")
+	}
 	if found["completion_type"] == "RELEASE" {
 		s.Warn("completion_type is RELEASE: each commit closes its connection; add completion_type=NO_CHAIN to the DSN")
 	}

@@ -2,6 +2,7 @@ package core
 
 import (
 	"context"
+	"math/rand/v2"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -13,14 +14,19 @@ import (
 // tagCount is the number of different tags. A collision between processes holds a duplicate for an operator.
 const tagCount = 1_000_000
 
-func (s *Store) nextTag() int64 { return s.lastTag.Add(1) % tagCount }
+func (s *Store) nextTag() int64 {
+	if s.db.Dialect == sqldb.PostgreSQL { // There it names a lock, and must be unique on the server.
+		return rand.Int64() //nolint:gosec // It is no secret.
+	}
+	return s.lastTag.Add(1) % tagCount
+}
 
 // taggedNow is MySQL's current second, with tag as its fraction.
 func taggedNow(tag string) string { return "UTC_TIMESTAMP() + INTERVAL " + tag + " MICROSECOND" }
 
-// tagged puts the argument of taggedNow before args, where the database uses it.
+// tagged puts the argument of markingNow before args, where the database uses it.
 func (tx *Tx) tagged(args []any) []any {
-	if tx.store.db.Dialect != sqldb.MySQL {
+	if tx.store.db.Dialect == sqldb.SQLite {
 		return args
 	}
 	return append([]any{tx.tag}, args...)

@@ -13,7 +13,7 @@ import (
 
 // A session begins and ends one transaction: a plainSession that of a message, a sealedSession that of a group.
 type session interface {
-	// begin starts the transaction. It is rolled back when ctx ends.
+	// begin starts the transaction. It is rolled back if ctx ends before the commit begins.
 	begin(ctx context.Context) error
 
 	// verify is [Tx.Verify].
@@ -59,6 +59,7 @@ func (tx *Tx) run(ctx context.Context, claim, work func(context.Context) error) 
 		tx.session.rollback()
 		return err
 	}
+	tx.store.noteResponse(nil)
 	err := tx.call(ctx, work)
 	if err == nil {
 		err = tx.prepare(ctx)
@@ -75,7 +76,9 @@ func (tx *Tx) run(ctx context.Context, claim, work func(context.Context) error) 
 // call runs work, and rolls back if it panics or ends its goroutine.
 func (tx *Tx) call(ctx context.Context, work func(context.Context) error) error {
 	returned := false
+	tx.store.activity.startWork(tx)
 	defer func() {
+		tx.store.activity.endWork(tx)
 		if returned {
 			return
 		}
@@ -139,7 +142,7 @@ func (tx *Tx) fail(ctx context.Context, cause error) error {
 
 // isDown reports whether the database does not respond on another connection either, or takes no writes.
 func (s *Store) isDown(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	ctx, cancel := context.WithTimeout(sqldb.Unlimited(ctx), time.Second) // It uses the failed transaction's slot.
 	defer cancel()
 	server, err := ask(ctx, s.db)
 	return err != nil || server.readOnly
@@ -148,26 +151,7 @@ func (s *Store) isDown(ctx context.Context) bool {
 // cleanupTimeout bounds the statements that must run even though the message's context has ended.
 const cleanupTimeout = 5 * time.Second
 
+// cleanupContext is for statements that follow a rollback. They use the slot of its transaction.
 func cleanupContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
-}
-
-// silence is how long a commit may take. Where the database's machine has vanished, the driver would wait for a
-// quarter of an hour.
-var silence = 30 * time.Second
-
-// awaitCommit runs commit and then release, or returns an error when no response comes. In that case the connection is
-// left alone until the message's context ends: a server that waits for its standby would give that up, and commit.
-func (s *Store) awaitCommit(commit func() error, release func()) error {
-	done := make(chan error, 1)
-	s.committers.start(func() { done <- commit() })
-	timer := time.NewTimer(silence)
-	defer timer.Stop()
-	select {
-	case err := <-done:
-		release()
-		return err
-	case <-timer.C:
-		return fmt.Errorf("the database has not answered to the commit for %v", silence)
-	}
+	return context.WithTimeout(sqldb.Unlimited(context.WithoutCancel(ctx)), cleanupTimeout)
 }

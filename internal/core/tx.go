@@ -17,6 +17,10 @@ type Tx struct {
 	tag     int64 // see tag.go
 	role    roleState
 
+	freeSlot func()                      // gives its slot of the limiter back; it may be called again
+	mark     atomic.Pointer[sessionMark] // see serversession.go
+	probing  atomic.Bool                 // see Store.waitsForHandler
+
 	shared         bool // It belongs to a group.
 	committedEarly bool // A handler has committed the group.
 	wantsAlone     atomic.Bool

@@ -73,7 +73,7 @@ func (t *Table) ReplaceOriginal(ctx context.Context, handler, key string, origin
 			CauseOf(h.Error))
 		return requireRow(t.db.ExecContext(ctx, t.db.Bind(query+whereVersion(t.db.Dialect)), args...))
 	}
-	return sqldb.InTx(ctx, t.db.DB, t.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+	return sqldb.InTx(ctx, t.db, t.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
 		query := t.db.Bind("DELETE FROM {skipped_messages}" + whereIdentity(t.db.Dialect))
 		if err := requireRow(tx.ExecContext(ctx, query, old.identityArgs()...)); err != nil {
 			return err

@@ -279,7 +279,7 @@ func (s *DueScanner) page(ctx context.Context, at *dueCursor, lag time.Duration,
 	if d == sqldb.PostgreSQL && (s.hasBacklog || *at != dueCursor{}) {
 		// A backlog appears faster than its statistics, and without them PostgreSQL sorts all of it for each page.
 		// The comment keeps this statement from sharing a cached plan with the other one.
-		err = sqldb.InTx(ctx, db.DB, nil, func(tx *sql.Tx) error {
+		err = sqldb.InTx(ctx, db, nil, func(tx *sql.Tx) error {
 			if _, err := tx.ExecContext(ctx, "SET LOCAL enable_sort = off"); err != nil {
 				return err
 			}

@@ -34,6 +34,10 @@ type Config struct {
 
 	// SyncClock measures that offset again. It is called with every heartbeat.
 	SyncClock func(context.Context) error
+
+	// WatchHeartbeat is called before each heartbeat. If that fails, isBusy tells a full pool from a database that
+	// does not respond.
+	WatchHeartbeat func() (isBusy func() bool)
 }
 
 // Registry sends the heartbeats of all members that one process runs on one store. It is safe for concurrent use.
@@ -131,17 +135,15 @@ func (r *Registry) Warn(warning string) { r.warnings.add(warning) }
 func (r *Registry) Warnings() []string { return r.warnings.list() }
 
 func (r *Registry) runHeartbeat(ctx context.Context) {
+	ctx = sqldb.Unlimited(ctx) // Heartbeats have a connection of their own.
 	db := r.config.DB
 	lastSuccess := time.Now()
 	for sqldb.Pause(ctx, heartbeatInterval) {
 		members := r.Members()
 		bounded, cancel := context.WithTimeout(ctx, livenessTimeout)
+		isBusy := r.config.WatchHeartbeat()
 		err := r.heartbeat(bounded, members)
-
-		// A heartbeat that could not get a connection says nothing about the database.
-		pool := db.Stats()
-		poolExhausted := pool.MaxOpenConnections > 0 && pool.InUse >= pool.MaxOpenConnections
-		if err == nil || poolExhausted {
+		if err == nil || ctx.Err() == nil && isBusy() {
 			lastSuccess = time.Now()
 		}
 		r.unavailable.Store(time.Since(lastSuccess) > livenessTimeout)

@@ -63,3 +63,10 @@ func NoCursor(err error) bool {
 func NoSavepoint(err error) bool {
 	return walk(err, func(_ string, number uint16, _ int) bool { return number == 1305 }) // ER_SP_DOES_NOT_EXIST
 }
+
+// MayNotEndSession reports whether the server refused to end a session for lack of permission.
+func MayNotEndSession(err error) bool {
+	return PermissionDenied(err) || walk(err, func(_ string, number uint16, _ int) bool {
+		return number == 1095 // ER_KILL_DENIED_ERROR
+	})
+}

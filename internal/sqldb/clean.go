@@ -51,7 +51,7 @@ func (d Dialect) ReadCommitted() *sql.TxOptions {
 
 // DeleteBatch runs a statement of DeleteOldest at read committed: MySQL's default
 // would also lock the gaps between the rows. args are those of its condition.
-func DeleteBatch(ctx context.Context, db *sql.DB, d Dialect, statement string, args ...any) (rows int64, err error) {
+func DeleteBatch(ctx context.Context, db Pool, d Dialect, statement string, args ...any) (rows int64, err error) {
 	err = InTx(ctx, db, d.ReadCommitted(), func(tx *sql.Tx) error {
 		result, err := tx.ExecContext(ctx, statement, args...)
 		if err == nil {

@@ -14,6 +14,7 @@ type Database struct {
 	Dialect Dialect
 	Prefix  string // of this module's tables
 	schema  string // in which they are, with a dot
+	gate    Gate   // nil: statements are not limited
 }
 
 // Table returns the quoted name of one of this module's tables.

@@ -49,8 +49,8 @@ func (d Dialect) Rows(rows []Row) string {
 	return string(append(text, ']'))
 }
 
-// Values returns rows as an INSERT of MySQL has them: the key, the bytes, and then an expression and a key that all have.
-func Values(rows []Row, expression, key string) string {
+// Values returns rows as an INSERT of MySQL has them: the key, the bytes, an expression, and a key that all have.
+func Values(rows []Row, expression func(Row) string, key string) string {
 	text := make([]byte, 0, 144*len(rows)) // enough for UUIDs
 	for _, r := range inOrder(rows) {
 		text = hex.AppendEncode(append(text, ",(x'"...), []byte(r.Key))
@@ -59,7 +59,7 @@ func Values(rows []Row, expression, key string) string {
 		} else {
 			text = append(hex.AppendEncode(append(text, "',x'"...), r.Bytes), "',"...)
 		}
-		text = append(hex.AppendEncode(append(append(text, expression...), ",x'"...), []byte(key)), "')"...)
+		text = append(hex.AppendEncode(append(append(text, expression(r)...), ",x'"...), []byte(key)), "')"...)
 	}
 	return string(text[1:])
 }

@@ -39,7 +39,7 @@ func TestValues(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQL)
 	testdb.Exec(t, db, "CREATE TABLE t (k varbinary(255), b varbinary(255), n int, c varbinary(255))")
-	testdb.Exec(t, db, "INSERT INTO t VALUES "+sqldb.Values([]sqldb.Row{{Key: "b'\\"}, {Key: "a", Bytes: []byte{0, 255}}}, "1 + 1", "ü"))
+	testdb.Exec(t, db, "INSERT INTO t VALUES "+sqldb.Values([]sqldb.Row{{Key: "b'\\"}, {Key: "a", Bytes: []byte{0, 255}}}, func(sqldb.Row) string { return "1 + 1" }, "ü"))
 	var got string
 	err := db.QueryRowContext(t.Context(), "SELECT GROUP_CONCAT(CONCAT_WS(' ', HEX(k), COALESCE(HEX(b), 'null'), n, HEX(c)) ORDER BY k) FROM t").Scan(&got)
 	if want := "61 00FF 2 C3BC,62275C null 2 C3BC"; err != nil || got != want {

@@ -1,0 +1,101 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"time"
+)
+
+// statementGrace is how long a statement may outlast its message's context before its session is ended.
+const statementGrace = time.Second
+
+var errRollbackTimeout = errors.New("the rollback did not finish in time")
+
+// lifetime decides how a transaction ends. Until the commit begins, the end of the message's context rolls it back,
+// even if a handler hangs. From then on it belongs to the store, and the message's context cannot touch it.
+type lifetime struct {
+	tx *Tx
+
+	// ctx is the context of the sql.Tx. Drivers cancel a commit when that ends, so it is not the message's.
+	ctx        context.Context //nolint:containedctx // See above.
+	disconnect context.CancelFunc
+
+	end        func()      // rolls back; unwatch decides who calls it, so it runs once
+	unwatch    func() bool // stops the rollback at the end of the message's context
+	committing bool
+	ended      chan struct{} // closed after the rollback
+	endErr     error         // of the rollback
+}
+
+// start calls connect, which begins the transaction with l.ctx. Undo rolls it back.
+func (l *lifetime) start(ctx context.Context, connect, undo func() error) error {
+	l.ctx, l.disconnect = context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, l.disconnect)
+	err := l.tx.store.awaitConnection(l.disconnect, connect)
+	stop()
+	if err != nil {
+		l.disconnect()
+		return err
+	}
+	l.ended = make(chan struct{})
+	l.end = func() { l.runRollback(ctx, undo) }
+	l.unwatch = context.AfterFunc(ctx, l.end)
+	return nil
+}
+
+// runRollback calls undo. If that fails or hangs, the server may still be running a statement and keep the claim, so
+// that the message could be neither retried nor held. Then it ends the server's session.
+func (l *lifetime) runRollback(ctx context.Context, undo func() error) {
+	defer close(l.ended)
+	abandoned, patience := ctx.Err() != nil, cleanupTimeout
+	if abandoned {
+		patience = statementGrace
+	}
+	finished := make(chan struct{})
+	finish := func(endSession bool) {
+		defer close(finished)
+		if endSession {
+			l.tx.endSession(ctx)
+		}
+		l.disconnect()
+		if abandoned { // Its handler may never return.
+			l.tx.freeSlot()
+		}
+	}
+	overdue := time.AfterFunc(patience, func() { finish(true) })
+	l.endErr = undo()
+	if overdue.Stop() {
+		finish(l.endErr != nil && !errors.Is(l.endErr, sql.ErrTxDone))
+	}
+	<-finished
+}
+
+// awaitRollback rolls back, and waits only for a while: the database may be silent.
+func (l *lifetime) awaitRollback() error {
+	if l.committing {
+		return nil
+	}
+	if l.unwatch() {
+		l.tx.store.workers.start(l.end)
+	}
+	timeout := time.NewTimer(cleanupTimeout)
+	defer timeout.Stop()
+	select {
+	case <-l.ended:
+		return l.endErr
+	case <-timeout.C:
+		return errRollbackTimeout
+	}
+}
+
+func (l *lifetime) rollback() { _ = l.awaitRollback() }
+
+// runCommit calls commit, unless the rollback has begun.
+func (l *lifetime) runCommit(ctx context.Context, commit func() error) error {
+	if !l.unwatch() {
+		return ctx.Err()
+	}
+	l.committing = true
+	return l.tx.awaitCommit(ctx, commit, l.disconnect)
+}

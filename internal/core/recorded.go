@@ -1,0 +1,105 @@
+package core
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// A recorded key lets a duplicate be acked, so it counts only once the server's synchronous replica has it. Whoever
+// finds one commits a write on that server first: see [sqldb.Replicated].
+
+var errKeyVanished = errors.New("a recorded key was deleted or lost while it was read")
+
+type recordedQueries struct {
+	one   string // selects the fingerprint, and whether commits wait for a replica
+	many  string // selects key and fingerprint, and whether touch must follow
+	touch string // MySQL only
+}
+
+func newRecordedQueries(db *sqldb.Database, server server) recordedQueries {
+	const table = "{processed_messages}"
+	semiSync := cmp.Or(server.semiSync.Condition, "1 = 0")
+	replicated := sqldb.Replicated(db.Dialect, table, "consumer_name", "message_key")
+	waits, found := semiSync, table
+	if db.Dialect == sqldb.PostgreSQL {
+		waits, found = sqldb.HasSynchronousStandby, "(SELECT * FROM "+table+" WHERE true"+replicated+") AS p"
+	}
+	return recordedQueries{
+		one:  db.Bind("SELECT fingerprint, " + waits + " FROM " + table + whereKey + replicated),
+		many: db.Bind(db.Dialect.Find("message_key, fingerprint, "+semiSync, found, "message_key")),
+		touch: db.Bind("UPDATE " + db.Dialect.From() + " STRAIGHT_JOIN " + table +
+			" ON consumer_name = ? AND message_key = r.k SET " + touchKey),
+	}
+}
+
+// recordedKey is what a transaction finds out about a key that it could not claim.
+type recordedKey struct {
+	exists bool
+
+	// mustCommit says that only the transaction's commit shows that the replica has the key.
+	mustCommit bool
+}
+
+// recorded reads a claim. It returns ErrConflict if that is another message's.
+func (tx *Tx) recorded(ctx context.Context, claim Claim) (recordedKey, error) {
+	var stored []byte
+	key := recordedKey{exists: true}
+	err := tx.QueryRowContext(ctx, tx.store.claims.recorded.one, claim.args()...).Scan(&stored, &key.mustCommit)
+	switch {
+	case errors.Is(err, sql.ErrNoRows):
+		return recordedKey{}, nil
+	case err != nil:
+		return recordedKey{}, tx.store.unavailable(ctx, err)
+	case !claim.matches(stored):
+		return key, fmt.Errorf("%w: handler %s has handled another message with key %s",
+			ErrConflict, quote(claim.Handler), quote(claim.Key))
+	}
+	return key, nil
+}
+
+// Recorded reports for each claim of a handler whether it is recorded, with the same content. If the server has a
+// synchronous replica, it waits until that has the recorded ones.
+func (s *Store) Recorded(ctx context.Context, claims []Claim) ([]bool, error) {
+	queries, handler := &s.claims.recorded, sqldb.EncodeKey(claims[0].Handler)
+	stored := map[string][]byte{}
+	mustTouch := false
+	rows, err := s.db.QueryContext(ctx, queries.many, s.db.Dialect.Rows(rowsOf(claims)), handler)
+	err = sqldb.EachRow(rows, err, func() error {
+		var key string
+		var fingerprint []byte
+		err := rows.Scan(&key, &fingerprint, &mustTouch)
+		stored[key] = fingerprint
+		return err
+	})
+	if err == nil && mustTouch {
+		err = s.touchKeys(ctx, handler, stored)
+	}
+	if err := sqldb.Confirmed(ctx, err); err != nil {
+		return nil, err
+	}
+	recorded := make([]bool, len(claims))
+	for i, c := range claims {
+		fingerprint, known := stored[sqldb.EncodeKey(c.Key)]
+		recorded[i] = known && c.matches(fingerprint)
+	}
+	return recorded, nil
+}
+
+// touchKeys changes recorded keys on MySQL, where a lock is not logged. The count shows that the server which commits
+// the change has them all, even after a failover.
+func (s *Store) touchKeys(ctx context.Context, handler string, stored map[string][]byte) error {
+	keys := make([]sqldb.Row, 0, len(stored))
+	for key := range stored {
+		keys = append(keys, sqldb.Row{Key: key})
+	}
+	touched, err := rowsAffected(s.db.ExecContext(ctx, s.claims.recorded.touch, s.db.Dialect.Rows(keys), handler))
+	if err == nil && touched != int64(len(keys)) {
+		return errKeyVanished
+	}
+	return err
+}
