@@ -10,7 +10,7 @@
 // through one shard, a queue that one instance reads at a time. docs/rabbitmq.md shows what is
 // on the broker, and tells how to operate it.
 //
-// Users of watermill-amqp can keep it: see [ConsistentHash] and [Marshaler].
+// Users of watermill-amqp can keep it: see [NewWatermillPublisher] and [NewWatermillSubscriber].
 package amqpshard
 
 import (

@@ -1,11 +1,10 @@
 package amqpshard
 
 import (
-	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
-	"sync"
 
 	"github.com/ThreeDotsLabs/watermill"
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
@@ -16,13 +15,13 @@ import (
 )
 
 // ConsistentHash returns a configuration of watermill-amqp that keeps the order of each
-// entity's messages by an exchange of type x-consistent-hash. [NewPublisher] and [NewSubscriber]
-// are better for new services: there all instances work, and no key moves. Publish with
-// watermill-amqp's own publisher, and read with [NewConsistentHashSubscriber]:
+// entity's messages by an exchange of type x-consistent-hash. With [NewPublisher] and
+// [NewSubscriber] no key ever moves, and the broker needs no plugin. To shard a configuration
+// that you have, use [WithConsistentHash].
 //
 //	config := amqpshard.ConsistentHash(url, "stock", 8)
-//	publisher, err := amqp.NewPublisher(config, logger)
-//	subscriber, err := amqpshard.NewConsistentHashSubscriber(config, logger)
+//	publisher, err := amqpshard.NewWatermillPublisher(config, ordering.FromMetadata("order_id"), logger)
+//	subscriber, err := amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, logger)
 //
 // Each group gets every message of a topic. Within a group, messages with the same
 // [ordering.PartitionKeyMetadata] go through one shard, in order. Publish refuses a
@@ -41,43 +40,85 @@ import (
 // services declare the topic with amqp.NewDurablePubSubConfig, or if nobody has to read
 // it. The broker then drops what no group reads, and Publish returns nil.
 //
-// A message that is nacked comes back first in its shard, as often as it is nacked. To
-// limit that, set x-delivery-limit and x-dead-letter-exchange in config.Queue.Arguments.
-// RabbitMQ 4.3 does not count nacks towards that limit.
+// Without middleware.Deduplicate, a message that is nacked comes back first in its shard, as often
+// as it is nacked. To limit that, set x-delivery-limit and x-dead-letter-exchange in
+// config.Queue.Arguments. RabbitMQ 4.3 does not count nacks towards that limit.
 func ConsistentHash(url, group string, shards int) stock.Config {
-	topology := hashTopology{name: group, shards: shards}
-	config := stock.NewDurablePubSubConfig(url, func(topic string) string { return topology.group(topic).exchange() })
-	config.Marshaler = keyMarshaler{}
+	config := stock.NewDurablePubSubConfig(url, nil)
+	config.Marshaler = Marshaler{}
 	config.Publish.ConfirmDelivery = true
 	// The topic goes with its last group. So the broker refuses what nobody reads.
 	config.Exchange.AutoDeleted = true
-	config.Queue.Arguments = amqp.Table{
-		amqp.QueueTypeArg:            amqp.QueueTypeQuorum,
-		amqp.SingleActiveConsumerArg: true,
-		// RabbitMQ 4 drops a message after 20 deliveries if there is no limit, and
-		// RabbitMQ 3 puts a nacked one last.
-		"x-delivery-limit": int32(math.MaxInt32),
+	return WithConsistentHash(config, group, shards)
+}
+
+// WithConsistentHash returns config with the shards of [ConsistentHash] in place of its queue. It keeps the
+// connection, the marshaler, the exchange and the settings for publishing and consuming. The group is bound to the
+// exchange as the queue was, so existing publishers can stay if they set [ordering.PartitionKeyMetadata].
+//
+// The shards are quorum queues with config.Queue.Arguments and a single active consumer. Of a custom
+// config.TopologyBuilder only ExchangeDeclare is used. The default exchange cannot be bound to, so a topic of
+// amqp.NewDurableQueueConfig gets a fanout exchange as with ConsistentHash, and its publishers need the new
+// configuration too. The old queue is left as it is.
+func WithConsistentHash(config stock.Config, group string, shards int) stock.Config {
+	topology := hashTopology{name: group, shards: shards, base: config.TopologyBuilder, oldQueue: config.Queue.GenerateName}
+	if sharded, ok := config.TopologyBuilder.(hashTopology); ok {
+		topology.base, topology.oldQueue = sharded.base, sharded.oldQueue
+	}
+	if topology.base == nil {
+		topology.base = &stock.DefaultTopologyBuilder{}
+	}
+	if topology.oldQueue == nil {
+		topology.oldQueue = stock.GenerateQueueNameTopicName
+	}
+	if config.Exchange.Type == "" {
+		config.Exchange = stock.ExchangeConfig{
+			GenerateName: func(topic string) string { return topic },
+			Type:         amqp.ExchangeFanout, Durable: true, AutoDeleted: true,
+		}
+	}
+	if config.Marshaler != nil { // Otherwise the constructors report it.
+		config.Marshaler = keyMarshaler{config.Marshaler}
+	}
+	// RabbitMQ 4 drops a message after 20 deliveries if there is no limit, and RabbitMQ 3 puts a nacked one last.
+	arguments := amqp.Table{deliveryLimitArg: int32(math.MaxInt32)}
+	maps.Copy(arguments, config.Queue.Arguments)
+	arguments[amqp.QueueTypeArg], arguments[amqp.SingleActiveConsumerArg] = amqp.QueueTypeQuorum, true
+	config.Queue = stock.QueueConfig{
+		GenerateName: func(topic string) string { return topology.group(topic).exchange() },
+		Durable:      true, Arguments: arguments,
 	}
 	config.TopologyBuilder = topology
 	return config
 }
 
-// keyMarshaler refuses messages without a partition key: the exchange would send
-// all of them to one shard.
-type keyMarshaler struct{ Marshaler }
+// keyMarshaler puts the partition key into the header that the exchange hashes, wherever the inner marshaler puts
+// metadata. It refuses messages without one: the exchange would send all of them to one shard.
+type keyMarshaler struct{ stock.Marshaler }
 
 func (m keyMarshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
-	if msg.Metadata.Get(ordering.PartitionKeyMetadata) == "" {
+	key := msg.Metadata.Get(ordering.PartitionKeyMetadata)
+	if key == "" {
 		return amqp.Publishing{}, invalid(msg, "it has no partition key: set its metadata field %q to the id of its entity", ordering.PartitionKeyMetadata)
 	}
-	return m.Marshaler.Marshal(msg)
+	publishing, err := m.Marshaler.Marshal(msg)
+	if err == nil && publishing.Headers[ordering.PartitionKeyMetadata] != key {
+		headers := amqp.Table{}
+		maps.Copy(headers, publishing.Headers)
+		headers[ordering.PartitionKeyMetadata] = key
+		publishing.Headers = headers
+	}
+	return publishing, err
 }
 
 // hashTopology declares the objects of [ConsistentHash].
 type hashTopology struct {
-	stock.DefaultTopologyBuilder
 	name   string
 	shards int
+
+	// These are from the configuration before it was sharded.
+	base     stock.TopologyBuilder
+	oldQueue stock.QueueNameGenerator
 }
 
 func (t hashTopology) group(topic string) group { return group{topic, t.name, t.shards} }
@@ -95,42 +136,43 @@ func (t hashTopology) ExchangeDeclare(ch *amqp.Channel, topic string, config sto
 }
 
 func (t hashTopology) declareTopic(ch *amqp.Channel, topic string, config stock.Config) error {
-	err := t.DefaultTopologyBuilder.ExchangeDeclare(ch, topic, config)
+	err := t.base.ExchangeDeclare(ch, topic, config)
 	if isRefused(err, amqp.PreconditionFailed, "'auto_delete'") {
 		err = fmt.Errorf("another service declared it: set config.Exchange.AutoDeleted to %t: %w", !config.Exchange.AutoDeleted, err)
 	}
 	return declareError(topic, err)
 }
 
-// BuildTopology is what each subscription calls when it begins, and after a connection or
-// queue was lost. The one of the first shard declares everything, and binds the group to
-// the topic last: no message finds a ring that is not complete. The others repair their
-// own queue.
+// BuildTopology is what watermill-amqp's own subscriber calls. That can read only one queue.
 func (t hashTopology) BuildTopology(ch *amqp.Channel, queue, topic string, config stock.Config, _ watermill.LoggerAdapter) error {
-	g := t.group(topic)
-	if queue == g.exchange() {
+	if queue == t.group(topic).exchange() || topic != config.Exchange.GenerateName(topic) {
 		return errors.New("amqpshard: a configuration of ConsistentHash has several queues for a topic: " +
-			"use amqpshard.NewConsistentHashSubscriber in place of amqp.NewSubscriber")
+			"use amqpshard.NewConsistentHashSubscriber or NewWatermillSubscriber in place of amqp.NewSubscriber")
 	}
+	return t.declare(ch, topic, config)
+}
+
+// declare creates what the group lacks on a topic. It binds the group to the topic last, so that no message finds a
+// ring that is not complete.
+func (t hashTopology) declare(ch *amqp.Channel, topic string, config stock.Config) error {
+	g := t.group(topic)
 	// The alternate exchange does not exist. It is the one argument of an exchange
 	// that the broker compares, so it refuses another number of shards.
-	err := ch.ExchangeDeclare(g.exchange(), "x-consistent-hash", true, false, false, false, amqp.Table{
-		"alternate-exchange": fmt.Sprintf("%s has %d shards", g.exchange(), g.shards), "hash-header": ordering.PartitionKeyMetadata,
+	alternate := fmt.Sprintf("%s has %d shards", g.exchange(), g.shards)
+	err := ch.ExchangeDeclare(g.exchange(), hashExchangeType, true, false, false, false, amqp.Table{
+		"alternate-exchange": alternate, "hash-header": ordering.PartitionKeyMetadata,
 	})
+	truncated := isRefused(err, amqp.PreconditionFailed, "'alternate-exchange'") &&
+		isRefused(err, amqp.PreconditionFailed, "...")
 	switch {
-	case isRefused(err, amqp.PreconditionFailed, " shards'"):
+	case truncated || isRefused(err, amqp.PreconditionFailed, " shards'"):
 		return fmt.Errorf("%w: %w", ordering.ErrShards, err)
-	case isRefused(err, amqp.CommandInvalid, "unknown exchange type"):
-		return fmt.Errorf("amqpshard: run `rabbitmq-plugins enable rabbitmq_consistent_hash_exchange` on every node of the broker: %w", err)
+	case isRefused(err, amqp.PreconditionFailed, "'type'"):
+		return declareError(g.exchange(), fmt.Errorf("%w; if NewSubscriber declared it, move to a new group", err))
 	case err != nil:
-		return declareError(g.exchange(), err)
+		return declareError(g.exchange(), needs(explainMissingPlugin(err), "write", alternate))
 	}
-	first := queue == g.queue(0)
-	for shard := range g.shards {
-		name := g.queue(shard)
-		if !first && name != queue {
-			continue
-		}
+	for _, name := range g.queues() {
 		if _, err := ch.QueueDeclare(name, true, false, false, false, config.Queue.Arguments); err != nil {
 			return declareError(name, err)
 		}
@@ -138,104 +180,43 @@ func (t hashTopology) BuildTopology(ch *amqp.Channel, queue, topic string, confi
 			return bindError(g.exchange(), name, err)
 		}
 	}
-	if !first {
-		return nil
-	}
-	if err := t.declareTopic(ch, topic, config); err != nil {
+	exchange, key := config.Exchange.GenerateName(topic), ""
+	if err := t.declareTopic(ch, exchange, config); err != nil {
 		return err
 	}
-	return bindError(topic, g.exchange(), ch.ExchangeBind(g.exchange(), "", topic, false, nil))
+	if config.QueueBind.GenerateRoutingKey != nil {
+		key = config.QueueBind.GenerateRoutingKey(t.oldQueue(topic))
+	}
+	err = ch.ExchangeBind(g.exchange(), key, exchange, false, config.QueueBind.Arguments)
+	return bindError(exchange, g.exchange(), err)
 }
 
-// NewConsistentHashSubscriber returns a subscriber that reads all shards of a topic. Each shard is
-// a subscription of watermill-amqp, which delivers the next message when the last one
-// was acked or nacked. Several instances may subscribe in one group: the broker
-// chooses one of them for each shard, mostly the first, and the others stand by.
-//
-// Handlers that read the same topic need a group each, or one of them gets nothing.
+const hashExchangeType = "x-consistent-hash"
+
+// explainMissingPlugin names the plugin if the broker does not know its exchange type. RabbitMQ's versions differ in
+// the error's code, and say "unknown" or "invalid".
+func explainMissingPlugin(err error) error {
+	const reason = "exchange type '" + hashExchangeType + "'"
+	if !isRefused(err, amqp.CommandInvalid, reason) && !isRefused(err, amqp.PreconditionFailed, reason) {
+		return err
+	}
+	return fmt.Errorf("run `rabbitmq-plugins enable rabbitmq_consistent_hash_exchange` on every node of the broker: %w", err)
+}
+
+// NewConsistentHashSubscriber is [NewWatermillSubscriber] with the default options, but no HandlerTimeout. All
+// instances of a group share its shards. Handlers that read the same topic need a group each.
 //
 // The subscriber is also a [message.SubscribeInitializer]: SubscribeInitialize declares
 // a topic for the group without reading it, such as the topic of a poison queue.
 //
 // It returns [ordering.ErrInvalidOption] if config is not one of [ConsistentHash].
 func NewConsistentHashSubscriber(config stock.Config, logger watermill.LoggerAdapter) (message.Subscriber, error) {
-	topology, ok := config.TopologyBuilder.(hashTopology)
-	if !ok {
+	if _, ok := config.TopologyBuilder.(hashTopology); !ok {
 		return nil, fmt.Errorf("%w: TopologyBuilder is not the one of ConsistentHash", ordering.ErrInvalidOption)
 	}
-	if topology.name == "" || topology.shards < 1 {
-		return nil, invalidOption("ConsistentHash has group %q and %d shards, it needs a name and one shard", topology.name, topology.shards)
-	}
-	if logger == nil {
-		logger = watermill.NopLogger{}
-	}
-	conn, err := stock.NewConnection(config.Connection, logger)
+	subscriber, err := NewWatermillSubscriber(config, WatermillOptions{HandlerTimeout: consumerTimeout}, logger)
 	if err != nil {
 		return nil, err
 	}
-	s := &shardsSubscriber{conn: conn}
-	s.closing, s.close = context.WithCancel(context.Background())
-	for shard := range topology.shards {
-		config.Queue.GenerateName = func(topic string) string { return topology.group(topic).queue(shard) }
-		subscriber, err := stock.NewSubscriberWithConnection(config, logger, conn)
-		if err != nil {
-			return nil, errors.Join(err, conn.Close())
-		}
-		s.shards = append(s.shards, subscriber)
-	}
-	return s, nil
-}
-
-// shardsSubscriber merges the subscriptions of all shards.
-type shardsSubscriber struct {
-	conn    *stock.ConnectionWrapper
-	shards  []*stock.Subscriber
-	closing context.Context
-	close   context.CancelFunc // ends closing
-}
-
-func (s *shardsSubscriber) SubscribeInitialize(topic string) error {
-	return s.shards[0].SubscribeInitialize(topic)
-}
-
-func (s *shardsSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	context.AfterFunc(s.closing, cancel)
-	out := make(chan *message.Message)
-	var open sync.WaitGroup
-	for _, shard := range s.shards {
-		messages, err := shard.Subscribe(ctx, topic)
-		if err != nil {
-			cancel()
-			open.Wait()
-			return nil, err
-		}
-		open.Go(func() {
-			for msg := range messages {
-				select {
-				case out <- msg:
-				case <-msg.Context().Done(): // the subscription ends, and nobody may read out
-					msg.Nack()
-				}
-			}
-		})
-	}
-	go func() {
-		open.Wait()
-		cancel()
-		close(out)
-	}()
-	return out, nil
-}
-
-// Close ends all subscriptions, and then the connection. While the broker is away,
-// watermill-amqp's own Close waits for it, unless the context of Subscribe ends.
-func (s *shardsSubscriber) Close() error {
-	s.close()
-	var closing sync.WaitGroup
-	for _, shard := range s.shards {
-		closing.Go(func() { _ = shard.Close() }) // it returns nil
-	}
-	closing.Wait()
-	return s.conn.Close()
+	return subscriber, nil
 }

@@ -24,6 +24,16 @@ func (g group) queue(shard int) string { return fmt.Sprintf("%s.%03d", g.exchang
 func (g group) unrouted() string       { return g.exchange() + ".unrouted" }
 func (g group) bypass() string         { return g.unrouted() + ".m" }
 
+func (g group) String() string { return fmt.Sprintf("topic %q, group %q", g.topic, g.name) }
+
+func (g group) queues() []string {
+	queues := make([]string, g.shards)
+	for shard := range queues {
+		queues[shard] = g.queue(shard)
+	}
+	return queues
+}
+
 // routingKey is that of an entity's messages: the lowest eight bits of its hash as words, the
 // lowest first. A shard's queue is bound with the bits of its number. So publishers need not know
 // how many shards a group has, and a group needs one binding for each.

@@ -1,6 +1,7 @@
 package amqpshard
 
 import (
+	"cmp"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -42,7 +43,15 @@ const (
 // handler again. And when a queue is deleted the handler gets an empty message.
 //
 // It is safe for concurrent use.
-type Marshaler struct{}
+type Marshaler struct {
+	// MessageUUIDHeaderKey is the header that carries the UUID, as in watermill-amqp's DefaultMarshaler. If it is
+	// empty, or a delivery has no such header, watermill-amqp's default header is used.
+	MessageUUIDHeaderKey string
+}
+
+func (m Marshaler) uuidHeader() string {
+	return cmp.Or(m.MessageUUIDHeaderKey, stock.DefaultMessageUUIDHeaderKey)
+}
 
 // Marshal returns msg as a persistent publishing with the present time. Metadata
 // fields become string headers. The UUID becomes a header and, up to 255 bytes, the
@@ -53,7 +62,7 @@ type Marshaler struct{}
 // It returns [ordering.ErrInvalidMessage] for metadata with which the broker would close the
 // connection or channel: a field name of more than 255 bytes, fields of more than some
 // 126 KiB together, or the fields CC and BCC, which the broker reads as routing keys.
-func (Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
+func (m Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
 	headers := make(amqp.Table, len(msg.Metadata)+2)
 	for field, value := range msg.Metadata {
 		switch {
@@ -66,7 +75,7 @@ func (Marshaler) Marshal(msg *message.Message) (amqp.Publishing, error) {
 		}
 		headers[field] = value
 	}
-	headers[stock.DefaultMessageUUIDHeaderKey] = msg.UUID
+	headers[m.uuidHeader()] = msg.UUID
 	publishing := amqp.Publishing{Headers: headers, DeliveryMode: amqp.Persistent, Timestamp: time.Now(), Body: msg.Payload}
 	if len(msg.UUID) <= maxShortString {
 		publishing.MessageId = msg.UUID
@@ -92,18 +101,19 @@ func invalid(msg *message.Message, format string, args ...any) error {
 //
 // It returns an error for the empty delivery that watermill-amqp makes of a deleted
 // queue or a lost connection. watermill-amqp then subscribes again.
-func (Marshaler) Unmarshal(delivery amqp.Delivery) (*message.Message, error) {
+func (m Marshaler) Unmarshal(delivery amqp.Delivery) (*message.Message, error) {
 	if delivery.DeliveryTag == 0 { // the broker counts from 1
 		return nil, errNoDelivery
 	}
-	uuid := plain(delivery.Headers[stock.DefaultMessageUUIDHeaderKey])
+	uuidHeader := m.uuidHeader()
+	uuid := plain(delivery.Headers[uuidHeader])
 	if uuid == "" {
-		uuid = delivery.MessageId
+		uuid = cmp.Or(plain(delivery.Headers[stock.DefaultMessageUUIDHeaderKey]), delivery.MessageId)
 	}
 	msg := message.NewMessage(uuid, delivery.Body)
 	for header, value := range delivery.Headers {
 		switch header {
-		case stock.DefaultMessageUUIDHeaderKey, RedeliveredMetadata, "CC":
+		case uuidHeader, stock.DefaultMessageUUIDHeaderKey, RedeliveredMetadata, "CC":
 		default:
 			if !isProperty(header) {
 				msg.Metadata[header] = plain(value)

@@ -33,9 +33,9 @@ const (
 // It has a connection of its own. The broker does not read from one that publishes while memory
 // or disk is short, and acknowledgements must get through.
 type members struct {
-	conn     *connection
-	ch       *amqp.Channel
-	exchange string
+	conn *connection
+	ch   *amqp.Channel
+	meeting
 	id       string
 	prefetch int64
 	heard    <-chan amqp.Delivery
@@ -55,7 +55,18 @@ type heartbeat struct {
 	prefetch int64
 }
 
-func join(ctx context.Context, config Config, url string, g group, id string) (*members, error) {
+// meeting is where the instances of a group exchange heartbeats.
+type meeting struct {
+	group    group
+	exchange string
+
+	// dedicated says that the exchange carries only heartbeats. The first member declares it, and it is deleted with
+	// the last.
+	dedicated bool
+}
+
+func join(ctx context.Context, config Config, url string, at meeting, id string) (*members, error) {
+	g := at.group
 	config.URLs = []string{url}
 	conn, err := dial(ctx, config, "members of "+g.exchange())
 	if err != nil {
@@ -63,7 +74,7 @@ func join(ctx context.Context, config Config, url string, g group, id string) (*
 	}
 	defer conn.within(answerTimeout)()
 	m := &members{
-		conn: conn, exchange: g.exchange(), id: id, joined: time.Now(), seen: map[string]heartbeat{},
+		conn: conn, meeting: at, id: id, joined: time.Now(), seen: map[string]heartbeat{},
 		prefetch: int64(config.Prefetch),
 		blocked:  conn.NotifyBlocked(make(chan amqp.Blocking, 10)),
 	}
@@ -78,7 +89,7 @@ func join(ctx context.Context, config Config, url string, g group, id string) (*
 func (m *members) listen() (err error) {
 	// A name under the group's prefix needs no further permission. A user who is limited to exact names may have
 	// permission for server-named queues instead.
-	err = m.listenOn(m.exchange + ".m." + rand.Text()[:10])
+	err = m.listenOn(m.group.exchange() + ".m." + rand.Text()[:10])
 	if isRefused(err, amqp.AccessRefused, "") && m.listenOn("") == nil {
 		return nil
 	}
@@ -88,6 +99,11 @@ func (m *members) listen() (err error) {
 func (m *members) listenOn(name string) (err error) {
 	if m.ch, err = m.conn.Channel(); err != nil {
 		return err
+	}
+	if m.dedicated {
+		if err := m.ch.ExchangeDeclare(m.exchange, amqp.ExchangeDirect, true, true, false, false, nil); err != nil {
+			return needs(err, "configure", m.exchange)
+		}
 	}
 	queue, err := m.ch.QueueDeclare(name, false, true, true, false, amqp.Table{
 		amqp.QueueTypeArg: amqp.QueueTypeClassic, "x-message-ttl": int32(lostAfter / time.Millisecond),
@@ -135,6 +151,18 @@ func (m *members) checkPrefetch() error {
 	}
 	return nil
 }
+
+// lowestPrefetch returns the lowest prefetch of all instances.
+func (m *members) lowestPrefetch() int {
+	lowest := m.prefetch
+	for _, other := range m.seen {
+		lowest = min(lowest, max(1, other.prefetch))
+	}
+	return int(lowest)
+}
+
+// othersResponded reports whether the other instances have had the time to respond to this one's first heartbeat.
+func (m *members) othersResponded(now time.Time) bool { return now.Sub(m.joined) > 2*answer }
 
 // talk says what the others must know now, and forgets those of which nothing is heard.
 func (m *members) talk(now time.Time, aside bool) {

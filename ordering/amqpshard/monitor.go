@@ -17,16 +17,14 @@ const manyRequeues = 3
 
 var errUnread = errors.New("nobody reads it: publish with amqpshard.NewPublisher, and run the old subscriber until it is empty")
 
-func (s *subscription) warn(text string) {
-	s.Warn(fmt.Sprintf("RabbitMQ topic %q, group %q: %s", s.group.topic, s.group.name, text))
-}
+func (s *session) warn(text string) { s.Warn("RabbitMQ " + s.name + ": " + text) }
 
 // inspect warns if a delivery shows that the broker may drop or reorder messages.
-func (s *subscription) inspect(d *amqp.Delivery) {
+func (s *session) inspect(d *amqp.Delivery) {
 	requeues, _ := d.Headers[DeliveryCountMetadata].(int64)
 	if requeues >= manyRequeues && !s.policiesSafe.Load() {
 		s.warn(fmt.Sprintf("messages were requeued %d times or more, and a delivery-limit policy would drop them "+
-			"unhandled; override it (docs/rabbitmq.md), and set Config.ManagementURL to check for one", manyRequeues))
+			"unhandled; override it (docs/rabbitmq.md), and set ManagementURL to check for one", manyRequeues))
 	}
 	if d.Priority != 0 {
 		s.warn("a producer sets the priority property, by which RabbitMQ 4 reorders messages; publish without it")

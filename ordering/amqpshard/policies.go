@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"strings"
 	"time"
 
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -78,10 +79,10 @@ func (p *policy) hazards() (found []string) {
 }
 
 // watchPolicies warns of harmful policies until ctx ends. AMQP cannot show them, so it uses the management API.
-func (s *subscription) watchPolicies(ctx context.Context) {
+func (s *session) watchPolicies(ctx context.Context) {
 	began := time.Now()
 	for pause := time.Duration(0); sqldb.Pause(ctx, pause); {
-		policies, err := fetchPolicies(ctx, s.config, s.group)
+		policies, err := fetchPolicies(ctx, s.config, s.source.queues())
 		pause = policyInterval
 		switch {
 		case errors.Is(err, errNoPolicies) && time.Since(began) < policyInterval:
@@ -100,9 +101,9 @@ func (s *subscription) watchPolicies(ctx context.Context) {
 	}
 }
 
-// fetchPolicies returns the effective policies of a group's queues. With errNoPolicies it returns those it has found.
-func fetchPolicies(ctx context.Context, config Config, g group) ([]*policy, error) {
-	request, err := queuesRequest(ctx, config, g)
+// fetchPolicies returns the effective policies of the named queues. With errNoPolicies it returns those it has found.
+func fetchPolicies(ctx context.Context, config Config, names []string) ([]*policy, error) {
+	request, err := queuesRequest(ctx, config, names)
 	if err != nil {
 		return nil, err
 	}
@@ -132,14 +133,14 @@ func fetchPolicies(ctx context.Context, config Config, g group) ([]*policy, erro
 			policies = append(policies, queue.Policy)
 		}
 	}
-	if len(policies) <= g.shards {
+	if len(policies) < len(names) {
 		return policies, errNoPolicies
 	}
 	return policies, nil
 }
 
-// queuesRequest lists a group's shards and its queue of unrouted messages.
-func queuesRequest(ctx context.Context, config Config, g group) (*http.Request, error) {
+// queuesRequest lists one queue, or those of a group, whose names differ only after the last dot.
+func queuesRequest(ctx context.Context, config Config, names []string) (*http.Request, error) {
 	address, err := parseManagementURL(config.ManagementURL)
 	if err != nil {
 		return nil, err
@@ -148,8 +149,12 @@ func queuesRequest(ctx context.Context, config Config, g group) (*http.Request, 
 	user := cmp.Or(address.User, url.UserPassword(broker.Username, broker.Password))
 	address = address.JoinPath("api", "queues", url.PathEscape(cmp.Or(config.Connection.Vhost, broker.Vhost)))
 	address.User = nil // Errors quote the URL.
+	pattern := regexp.QuoteMeta(names[0])
+	if len(names) > 1 {
+		pattern = regexp.QuoteMeta(names[0][:strings.LastIndex(names[0], ".")]) + `\.(\d{3}|unrouted)`
+	}
 	address.RawQuery = url.Values{
-		"name": {"^" + regexp.QuoteMeta(g.exchange()) + `\.(\d{3}|unrouted)$`}, "use_regex": {"true"},
+		"name": {"^" + pattern + "$"}, "use_regex": {"true"},
 		"page": {"1"}, "page_size": {"500"}, "columns": {"name,effective_policy_definition"},
 	}.Encode()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address.String(), http.NoBody)

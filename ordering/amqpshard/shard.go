@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"maps"
 	"sync"
 	"time"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
@@ -20,83 +22,151 @@ import (
 // Config.HandlerTimeout and heartbeats cover consumers that hang.
 const consumerTimeout = 365 * 24 * time.Hour
 
-var errCancelled = errors.New("the broker ended the consumer, or its queue was deleted")
+var (
+	errCancelled = errors.New("the broker ended the consumer, or its queue was deleted")
+	errExclusive = errors.New("another consumer has the queue exclusively")
+)
+
+// intake says how a queue is read.
+type intake struct {
+	queue      string
+	prefetch   int
+	readsAhead bool // If it is false, even the plugin gets one message at a time.
+
+	// These are for a WatermillSubscriber.
+	marshaler   stock.Marshaler
+	consume     stock.ConsumeConfig
+	passesNacks bool // The broker gets them. Otherwise a nacked message is redelivered from memory.
+}
 
 // read delivers the messages of a shard until ctx ends and the reader has settled what it has.
-func (s *subscription) read(ctx context.Context, conn *connection, shard int) error {
+func (s *session) read(ctx context.Context, conn *connection, shard int) error {
+	in := s.source.intake(shard)
 	responded := conn.within(answerTimeout)
-	ch, deliveries, err := consume(conn, s.group.queue(shard), s.config.Prefetch)
+	ch, deliveries, err := consume(conn, in)
 	responded()
 	if err != nil {
 		return err
 	}
 	s.unread.Delete(shard)
+	var feeding sync.WaitGroup
+	defer feeding.Wait()
 	// This hands the shard over, after the last acknowledgement. After basic.cancel the next
 	// consumer would begin behind what was delivered ahead.
 	defer conn.closeChannel(ch)
-	acked := make(chan uint64, s.config.Prefetch)
-	queue := prefetch.NewQueue(s.Subscription, s.toMessage, func(p *prefetched) { acked <- p.DeliveryTag })
-	queue.Modified = (*prefetched).modified
-	var acknowledging sync.WaitGroup
-	acknowledging.Go(func() { // once for all that are there
-		for tag := range acked {
-			for len(acked) > 0 {
-				tag = <-acked
-			}
-			_ = ch.Ack(tag, true) // an error closes the channel
-		}
-	})
+	acks := startAcks(ch, in.prefetch)
+	defer acks.stop()
+	queue := s.newQueue(in, acks)
+
 	handling, lose := context.WithCancelCause(context.WithoutCancel(ctx))
 	closed := ch.NotifyClose(make(chan *amqp.Error, 1))
-	go func() { // until the channel is closed
+	arrived := make(chan *amqp.Delivery, in.prefetch) // A slow marshaler must not hide the end of the consumer.
+	feeding.Go(func() {                               // until the channel is closed
+		defer close(arrived)
 		for d := range deliveries {
-			s.inspect(&d)
-			queue.Add(&prefetched{Delivery: d, checksum: crc32.ChecksumIEEE(d.Body)})
+			arrived <- &d
 		}
 		reason := errCancelled
 		if ch.IsClosed() {
 			reason = closedError(<-closed)
 		}
 		lose(reason)
-	}()
+	})
+	feeding.Go(func() {
+		for d := range arrived {
+			if p := s.prefetched(handling, shard, in, d, acks); p != nil {
+				queue.Add(p)
+			}
+		}
+	})
 	queue.Run(handling, ctx.Done())
-	close(acked)
-	acknowledging.Wait()
 	return context.Cause(handling)
+}
+
+func (s *session) newQueue(in intake, acks *acks) *prefetch.Queue[*prefetched] {
+	shared := s.Subscription
+	if !in.readsAhead {
+		shared.Reader = nil
+	}
+	toMessage := func(p *prefetched) *message.Message { return p.message(shared.Reader != nil) }
+	queue := prefetch.NewQueue(shared, toMessage, func(p *prefetched) {
+		if p != nil {
+			acks.ack(p.DeliveryTag)
+		}
+	})
+	// A message that overtakes an unfinished one is acked at once, or it would keep its place in the broker's prefetch.
+	queue.Finished = func(p *prefetched) *prefetched {
+		acks.ack(p.DeliveryTag)
+		return nil
+	}
+	queue.Modified = (*prefetched).modified
+	if in.passesNacks {
+		queue.Nacked = func(p *prefetched) { acks.nack(p.DeliveryTag, !in.consume.NoRequeueOnNack) }
+	}
+	return queue
+}
+
+// prefetched returns nil for a delivery that is not to be handled.
+func (s *session) prefetched(ctx context.Context, shard int, in intake, d *amqp.Delivery, acks *acks) *prefetched {
+	if ctx.Err() != nil {
+		return nil
+	}
+	if in.readsAhead {
+		s.inspect(d)
+	}
+	p := &prefetched{Delivery: d}
+	if in.marshaler != nil {
+		if p.decoded = s.decode(ctx, shard, in, d, acks); p.decoded == nil {
+			return nil
+		}
+		p.Body = p.decoded.Payload
+	}
+	p.checksum = crc32.ChecksumIEEE(p.Body)
+	return p
 }
 
 // consume starts a consumer on a new channel. The prefetch must be equal on all instances: RabbitMQ delivers requeued
 // messages first, and a consumer with a smaller prefetch would take a part of them and requeue it behind the rest.
-func consume(conn *connection, queue string, window int) (*amqp.Channel, <-chan amqp.Delivery, error) {
+func consume(conn *connection, in intake) (*amqp.Channel, <-chan amqp.Delivery, error) {
 	ch, err := conn.Channel()
 	if err != nil {
 		return nil, nil, fmt.Errorf("open channel: %w", err)
 	}
-	if err = ch.Qos(window, 0, false); err == nil {
+	if err = ch.Qos(in.prefetch, 0, false); err == nil {
 		var deliveries <-chan amqp.Delivery
 		arguments := amqp.Table{"x-consumer-timeout": consumerTimeout.Milliseconds()}
-		if deliveries, err = ch.Consume(queue, "", false, false, false, false, arguments); err == nil {
+		maps.Copy(arguments, in.consume.Arguments)
+		deliveries, err = ch.Consume(in.queue, in.consume.Consumer, false, in.consume.Exclusive, false, false, arguments)
+		if err == nil {
 			return ch, deliveries, nil
 		}
 	}
 	_ = ch.Close()
-	return nil, nil, fmt.Errorf("consume: %w", needs(err, "read", queue))
+	if isRefused(err, amqp.AccessRefused, "in exclusive use") {
+		return nil, nil, errExclusive
+	}
+	return nil, nil, fmt.Errorf("consume: %w", needs(err, "read", in.queue))
 }
 
 // prefetched is a delivery that waits for its acknowledgement.
 type prefetched struct {
-	amqp.Delivery
-	checksum uint32 // of the body as it arrived
+	*amqp.Delivery
+	decoded  *message.Message // by the user's marshaler, if there is one; Body is then its payload
+	checksum uint32           // of the body as it arrived
 }
 
 func (p *prefetched) modified() bool { return crc32.ChecksumIEEE(p.Body) != p.checksum }
 
-// toMessage returns a new message each time, because a handler may change it and then fail. A prefetching reader holds
+// message returns a new message each time, because a handler may change it and then fail. A prefetching reader holds
 // the whole window and copies a payload when it handles it, so it gets the body itself. A subscriber decorator could
 // still change that in place, which the checksum reveals.
-func (s *subscription) toMessage(p *prefetched) *message.Message {
-	msg, _ := Marshaler{}.Unmarshal(p.Delivery) // an error is for a delivery without a tag
-	if s.Reader == nil {
+func (p *prefetched) message(sharesBody bool) (msg *message.Message) {
+	if p.decoded != nil {
+		msg = p.decoded.Copy()
+	} else {
+		msg, _ = Marshaler{}.Unmarshal(*p.Delivery) // an error is for a delivery without a tag
+	}
+	if !sharesBody {
 		msg.Payload = bytes.Clone(msg.Payload)
 	}
 	return msg

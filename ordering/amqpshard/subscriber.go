@@ -2,10 +2,7 @@ package amqpshard
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
-	"fmt"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -41,7 +38,11 @@ func (s *Subscriber) SubscribeInitialize(topic string) error {
 	if s.subscriptions.Closed() {
 		return ordering.ErrClosed
 	}
-	conn, err := open(context.Background(), s.config, topic)
+	g := s.config.group(topic)
+	if err := g.checkTopic(); err != nil {
+		return err
+	}
+	conn, err := open(context.Background(), s.config, g.String(), g.declare)
 	if err == nil {
 		conn.close()
 	}
@@ -59,24 +60,20 @@ func (s *Subscriber) SubscribeInitialize(topic string) error {
 // handlers have Config.CloseTimeout to finish. Then the contexts of their messages end, and these
 // come again, here or there. After a lost connection they end at once.
 func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
+	g := s.config.group(topic)
+	if err := g.checkTopic(); err != nil {
+		return nil, err
+	}
 	ctx, shared, err := s.subscriptions.Begin(ctx, topic, s.config.HandlerTimeout)
 	if err != nil {
 		return nil, err
 	}
-	conn, err := open(ctx, s.config, topic)
-	if err != nil {
-		shared.Close()
+	logger := s.logger.With(watermill.LogFields{"topic": topic, "group": s.config.Group})
+	sub := &subscription{session: newSession(shared, s.config, g.String(), logger), group: g}
+	sub.source = sub
+	if err := sub.start(ctx); err != nil {
 		return nil, err
 	}
-	shared.Patience, shared.Logger = s.config.CloseTimeout, s.logger.With(watermill.LogFields{"topic": topic, "group": s.config.Group})
-	sub := &subscription{
-		Subscription: shared, config: s.config, group: s.config.group(topic), id: rand.Text(),
-		taken: map[int]*taken{}, ended: make(chan int, s.config.Shards), logged: map[string]time.Time{},
-	}
-	go func() {
-		defer sub.Close()
-		sub.run(ctx, conn)
-	}()
 	return sub.Messages, nil
 }
 
@@ -88,25 +85,4 @@ func (s *Subscriber) Ready(context.Context) error { return s.subscriptions.Ready
 func (s *Subscriber) Close() error {
 	s.subscriptions.Close()
 	return nil
-}
-
-// open returns a connection of a group that is complete on the topic.
-func open(ctx context.Context, config Config, topic string) (*connection, error) {
-	g := config.group(topic)
-	if err := g.checkTopic(); err != nil {
-		return nil, err
-	}
-	conn, err := dial(ctx, config, "subscriber "+g.exchange())
-	if err != nil {
-		return nil, err
-	}
-	unwatch := context.AfterFunc(ctx, func() { _ = conn.socket.Close() })
-	if err = g.declare(conn); !unwatch() {
-		err = fmt.Errorf("amqpshard: declare topic %q: %w", topic, ctx.Err())
-	}
-	if err != nil {
-		conn.close()
-		return nil, err
-	}
-	return conn, nil
 }

@@ -39,7 +39,7 @@ func (s *subscription) reroute(ctx context.Context, conn *connection) {
 
 func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) error {
 	window := unroutedWindows * s.config.Prefetch
-	ch, deliveries, err := consume(conn, s.group.unrouted(), window)
+	ch, deliveries, err := consume(conn, intake{queue: s.group.unrouted(), prefetch: window})
 	if err != nil {
 		return err
 	}

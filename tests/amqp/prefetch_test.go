@@ -26,6 +26,31 @@ func TestReadAheadFollowsThePrefetch(t *testing.T) {
 	})
 }
 
+// The broker's prefetch counts unacked messages, so those behind an unfinished one must be acked singly.
+func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
+	t.Parallel()
+	const events = 350
+	for name, open := range map[string]func(f *fixture) message.Subscriber{
+		"Subscriber":          func(f *fixture) message.Subscriber { return f.subscriber(f.config(oneShard)) },
+		"WatermillSubscriber": func(f *fixture) message.Subscriber { return f.watermillSubscriber(f.plain(nil)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				r, publisher := brokers.ReadAhead(f, open(f), f.topic, 0), f.publisher(f.config(oneShard))
+				require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", events)...))
+				r.Expect(1, 1)
+				for n := 2; n <= events; n++ {
+					r.Expect(n, n)[0].Ack()
+				}
+				r.Stop()
+
+				// Duplicates may follow it: a busy quorum queue drops the last acks of a channel that closes.
+				brokers.ReadAhead(f, open(f), f.topic, 0).Expect(1, 1)
+			})
+		})
+	}
+}
+
 // The procedure is that of docs/rabbitmq.md, with a backlog.
 func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {

@@ -1,0 +1,176 @@
+package amqpshard
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"reflect"
+	"strconv"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+const (
+	deliveryLimitArg = "x-delivery-limit"
+
+	// defaultDeliveryLimit is that of quorum queues from RabbitMQ 4 on. Earlier versions have none.
+	defaultDeliveryLimit = 20
+)
+
+// layout is the queues that a watermill-amqp configuration has for a topic.
+type layout interface {
+	fmt.Stringer
+	queues() []string
+
+	// declare creates what is missing, and returns why the queues cannot be read ahead, or nil.
+	declare(conn *connection) (*prefetch.Obstacle, error)
+}
+
+// hashedQueues is the layout of [ConsistentHash].
+type hashedQueues struct {
+	group
+	topology hashTopology
+	config   stock.Config
+}
+
+func (h hashedQueues) declare(conn *connection) (*prefetch.Obstacle, error) {
+	defer conn.within(declareTimeout)()
+	err := conn.withChannel(func(ch *amqp.Channel) error { return h.topology.declare(ch, h.topic, h.config) })
+	return findObstacle(h.String(), h.config, conn.majorVersion()), err
+}
+
+// singleQueue is the layout of any other configuration.
+type singleQueue struct {
+	topic, name string
+	config      stock.Config
+	logger      watermill.LoggerAdapter
+}
+
+func (q singleQueue) String() string   { return fmt.Sprintf("topic %q, queue %q", q.topic, q.name) }
+func (q singleQueue) queues() []string { return []string{q.name} }
+
+// declare tries the arguments that allow read-ahead first. AMQP cannot show a queue's arguments, but the broker refuses
+// a declaration that differs from an existing queue, and leaves that queue as it is.
+func (q singleQueue) declare(conn *connection) (*prefetch.Obstacle, error) {
+	defer conn.within(declareTimeout)()
+	var err error
+	for _, arguments := range q.candidates() {
+		config := q.config
+		config.Queue.Arguments = arguments
+		err = conn.withChannel(func(ch *amqp.Channel) error {
+			return config.TopologyBuilder.BuildTopology(ch, q.name, config.Exchange.GenerateName(q.topic), config, q.logger)
+		})
+		if err == nil {
+			config.Queue.Arguments = q.verifiedArguments(conn)
+			return findObstacle(q.String(), config, conn.majorVersion()), nil
+		}
+		if !isRefused(err, amqp.PreconditionFailed, "") {
+			break
+		}
+	}
+	return nil, declareError(q.name, explainMissingPlugin(err))
+}
+
+// candidates returns the configured arguments last, and before them those that add what read-ahead needs. They never
+// override a configured argument.
+func (q singleQueue) candidates() []amqp.Table {
+	configured := q.config.Queue.Arguments
+	// A dead-letter exchange for requeued messages relies on the broker's default limit.
+	_, deadLetters := configured["x-dead-letter-exchange"]
+	needsLimit := deadLetters && !q.config.Consume.NoRequeueOnNack
+	queueType := configured[amqp.QueueTypeArg] // Without one, the virtual host's default applies.
+	mayBeQuorum := queueType == nil || queueType == amqp.QueueTypeQuorum
+
+	var candidates []amqp.Table
+	add := func(defaults amqp.Table) {
+		maps.Copy(defaults, configured)
+		isNew := len(candidates) == 0 || len(defaults) < len(candidates[len(candidates)-1])
+		if isNew && len(defaults) > len(configured) {
+			candidates = append(candidates, defaults)
+		}
+	}
+	if mayBeQuorum && !needsLimit {
+		add(amqp.Table{amqp.SingleActiveConsumerArg: true, deliveryLimitArg: int32(math.MaxInt32)})
+	}
+	add(amqp.Table{amqp.SingleActiveConsumerArg: true})
+	return append(candidates, configured)
+}
+
+// verifiedArguments returns the arguments that the queue really has. A custom TopologyBuilder may have declared it with
+// others than it was given, or not at all.
+func (q singleQueue) verifiedArguments(conn *connection) amqp.Table {
+	settings := q.config.Queue
+	probe := func(arguments amqp.Table) error {
+		return conn.withChannel(func(ch *amqp.Channel) error {
+			if _, err := ch.QueueDeclarePassive(q.name, false, false, false, false, nil); err != nil {
+				return err
+			}
+			_, err := ch.QueueDeclare(q.name, settings.Durable, settings.AutoDelete, settings.Exclusive, false, arguments)
+			return err
+		})
+	}
+	for _, arguments := range q.candidates() {
+		err := probe(arguments)
+		if isRefused(err, amqp.PreconditionFailed, "") {
+			continue
+		}
+		if err != nil { // Without the permission to compare, the configuration is all that is known.
+			return settings.Arguments
+		}
+		if arguments[amqp.QueueTypeArg] != nil || arguments[deliveryLimitArg] != nil {
+			return arguments
+		}
+		typed := amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeClassic}
+		maps.Copy(typed, arguments)
+		if isRefused(probe(typed), amqp.PreconditionFailed, "'quorum'") {
+			typed[amqp.QueueTypeArg] = amqp.QueueTypeQuorum
+		}
+		return typed
+	}
+	return nil
+}
+
+// findObstacle returns what queues with the settings of config lack for read-ahead, or nil. Several consumers break
+// the order, and a closed channel counts against the delivery limit of every prefetched message.
+func findObstacle(name string, config stock.Config, brokerVersion int) *prefetch.Obstacle {
+	arguments := config.Queue.Arguments
+	isQuorum := arguments[amqp.QueueTypeArg] == amqp.QueueTypeQuorum
+	exclusive := config.Queue.Exclusive || config.Consume.Exclusive && !isQuorum // Quorum queues ignore the flag.
+	shared := arguments[amqp.SingleActiveConsumerArg] != true && !exclusive
+
+	var lacks []string
+	if shared {
+		lacks = append(lacks, "has no single active consumer ("+amqp.SingleActiveConsumerArg+")")
+	}
+	limit := reflect.ValueOf(arguments[deliveryLimitArg]) // It may be of any integer type.
+	switch {
+	case limit.CanInt() && limit.Int() < 0 && brokerVersion >= 4: // unlimited
+	case limit.CanInt() && limit.Int() < unreachableLimit, limit.CanUint() && limit.Uint() < unreachableLimit:
+		lacks = append(lacks, fmt.Sprintf("has a delivery limit of %v (%s)", limit, deliveryLimitArg))
+	case !limit.IsValid() && isQuorum && brokerVersion >= 4:
+		lacks = append(lacks, fmt.Sprintf("has the default delivery limit of %d (%s)", defaultDeliveryLimit, deliveryLimitArg))
+	}
+	if len(lacks) == 0 {
+		return nil
+	}
+	return &prefetch.Obstacle{
+		Shared: shared,
+		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/rabbitmq.md)",
+			name, strings.Join(lacks, " and ")),
+	}
+}
+
+// majorVersion returns that of the broker. One that does not tell counts as the latest, which has more limits.
+func (c *connection) majorVersion() int {
+	text, _, _ := strings.Cut(plain(c.Properties["version"]), ".")
+	version, err := strconv.Atoi(text)
+	if err != nil {
+		return math.MaxInt
+	}
+	return version
+}

@@ -1,0 +1,282 @@
+package amqpshard
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	reconnectPause = 300 * time.Millisecond
+
+	// A shard that has become another instance's is given up after this time. The other one
+	// stands in line by then, and gets it at once.
+	handOver = 500 * time.Millisecond
+
+	// RabbitMQ 3 tells a consumer 10 to 30 ms late that its queue was deleted. If the queue is
+	// there again by then, it delivers to nobody.
+	repairPause = time.Second
+)
+
+var (
+	errDeaf    = errors.New("amqpshard: the instances have lost their queue or connection")
+	errOpening = errors.New("its queue is being opened")
+)
+
+// source is the part of a subscription that depends on its topology: the shards of a [Subscriber], or the shards or
+// the single queue of a [WatermillSubscriber].
+type source interface {
+	// declare creates what is missing on the broker, and changes nothing that exists.
+	declare(conn *connection) error
+
+	// connected reads this instance's shards until ctx or the connection ends.
+	connected(ctx context.Context, conn *connection) error
+
+	// backoff returns the pause before a reconnect, after so many have failed.
+	backoff(failures int) time.Duration
+
+	intake(shard int) intake
+	queues() []string
+}
+
+// session reads the queues of one topic, across connections. Both subscribers build on it.
+type session struct {
+	prefetch.Subscription
+	source source
+	config Config
+	name   string // of the topic and its group or queue, for warnings
+	id     string // the same after a lost connection, so that no shard moves
+
+	taken  map[int]*taken // shards for which this instance stands in line
+	ended  chan int       // shards that were given up
+	unread sync.Map       // why a taken shard is not read, by its number
+	shared string         // who has which, as it was logged last
+
+	policiesSafe atomic.Bool // the management API shows no harmful policy
+
+	logging sync.Mutex // guards logged
+	logged  map[string]time.Time
+}
+
+type taken struct {
+	giveUp  context.CancelFunc
+	foreign time.Time // another instance's, since
+}
+
+// newSession returns a session whose source is still to be set.
+func newSession(shared prefetch.Subscription, config Config, name string, logger watermill.LoggerAdapter) *session {
+	shared.Patience, shared.Logger = config.CloseTimeout, logger
+	return &session{
+		Subscription: shared, config: config, name: name, id: rand.Text(),
+		taken: map[int]*taken{}, ended: make(chan int, config.Shards), logged: map[string]time.Time{},
+	}
+}
+
+// start connects, and then works in the background until ctx ends. The subscriber's Close waits for that.
+func (s *session) start(ctx context.Context) error {
+	conn, err := open(ctx, s.config, s.name, s.source.declare)
+	if err != nil {
+		s.Close()
+		return err
+	}
+	go func() {
+		defer s.Close()
+		s.run(ctx, conn)
+	}()
+	return nil
+}
+
+// open returns a connection on which declare has succeeded.
+func open(ctx context.Context, config Config, name string, declare func(*connection) error) (*connection, error) {
+	conn, err := dial(ctx, config, "subscriber of "+name)
+	if err != nil {
+		return nil, err
+	}
+	unwatch := context.AfterFunc(ctx, func() { _ = conn.socket.Close() })
+	if err = declare(conn); !unwatch() {
+		err = fmt.Errorf("amqpshard: declare %s: %w", name, ctx.Err())
+	}
+	if err != nil {
+		conn.close()
+		return nil, err
+	}
+	return conn, nil
+}
+
+// run works until ctx ends, and connects as often as that takes.
+func (s *session) run(ctx context.Context, conn *connection) {
+	if s.config.ManagementURL != "" {
+		defer sqldb.Background(ctx, s.watchPolicies)()
+	}
+	if wanted := s.Reader.Window(); wanted > max(s.config.Prefetch, prefetch.Window) {
+		s.Logger.Info("Config.Prefetch limits the handler's read-ahead; docs/rabbitmq.md shows how to raise it",
+			watermill.LogFields{"prefetch": s.config.Prefetch, "wanted": wanted})
+	}
+	for conn != nil {
+		err := s.source.connected(ctx, conn)
+		conn.close()
+		conn = nil
+		for failures := 0; conn == nil && ctx.Err() == nil; failures++ {
+			s.Missing(err)
+			s.complain("Connection lost, it is made again", err, nil)
+			sqldb.Pause(ctx, s.source.backoff(failures))
+			conn, err = open(ctx, s.config, s.name, s.source.declare)
+		}
+	}
+	s.finish() // readers of lost connections
+}
+
+// share calls hear for each heartbeat and tick at short intervals, until ctx or one of the connections ends. Without
+// members it only ticks.
+func (s *session) share(
+	ctx context.Context, conn *connection, m *members, hear func(amqp.Delivery), tick func(now time.Time),
+) error {
+	var heard <-chan amqp.Delivery
+	var blocked <-chan amqp.Blocking
+	if m != nil {
+		heard, blocked = m.heard, m.blocked
+	}
+	lost, ticker := conn.NotifyClose(make(chan *amqp.Error, 1)), time.NewTicker(answer)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			if m != nil {
+				m.say(bye) // before the shards are free
+			}
+			s.finish()
+			return nil
+		case reason := <-lost:
+			return closedError(reason)
+		case state := <-blocked:
+			m.mute = state.Active
+		case said, ok := <-heard:
+			if !ok {
+				return errDeaf
+			}
+			hear(said)
+		case shard := <-s.ended:
+			delete(s.taken, shard)
+		case now := <-ticker.C:
+			tick(now)
+		}
+	}
+}
+
+// assigned returns the shards of this instance, and logs them when they change.
+func (s *session) assigned(m *members) []int {
+	mine := m.shards(s.config.Shards)
+	if shared := fmt.Sprint(mine, len(m.seen)); shared != s.shared {
+		s.shared = shared
+		text := "This instance has shards"
+		switch {
+		case len(mine) == 0:
+			text = "This instance stands by: the others have all shards"
+		case m.aside: // there is nobody to take them
+			text = "No instance can work now: this one keeps its shards"
+		}
+		s.Logger.Info(text, watermill.LogFields{"shards": mine, "instances": len(m.seen)})
+	}
+	return mine
+}
+
+// balance takes the shards of this instance, gives up those of others, and updates the readiness.
+func (s *session) balance(ctx context.Context, conn *connection, mine []int, now time.Time) {
+	for shard := range s.config.Shards {
+		has := s.taken[shard]
+		switch {
+		case slices.Contains(mine, shard) && has == nil:
+			s.take(ctx, conn, shard)
+		case slices.Contains(mine, shard):
+			has.foreign = time.Time{}
+		case has != nil && has.foreign.IsZero():
+			has.foreign = now
+		case has != nil && now.Sub(has.foreign) >= handOver:
+			has.giveUp()
+		}
+	}
+	s.Missing(s.missing())
+}
+
+// take reads a shard until it is given up or the connection ends.
+func (s *session) take(ctx context.Context, conn *connection, shard int) {
+	ctx, giveUp := context.WithCancel(ctx)
+	s.taken[shard] = &taken{giveUp: giveUp}
+	s.unread.Store(shard, errOpening)
+	go func() {
+		defer func() { s.ended <- shard }()
+		defer s.unread.Delete(shard)
+		defer giveUp()
+		for ctx.Err() == nil {
+			err := s.read(ctx, conn, shard)
+			if err == nil || conn.IsClosed() {
+				return
+			}
+			if errors.Is(err, errExclusive) { // This instance stands by.
+				s.unread.Delete(shard)
+				sqldb.Pause(ctx, repairPause)
+				continue
+			}
+			s.unread.Store(shard, err)
+			s.complain("Shard interrupted, it is read again", err, watermill.LogFields{"shard": shard})
+			sqldb.Pause(ctx, repairPause)
+			if err := s.source.declare(conn); err != nil && ctx.Err() == nil { // its queue may be gone
+				s.complain("Shard interrupted, it is read again", err, watermill.LogFields{"shard": shard})
+			}
+		}
+	}()
+}
+
+// missing returns why taken shards are not read.
+func (s *session) missing() error {
+	var problems []error
+	for shard := range s.config.Shards {
+		if reason, unread := s.unread.Load(shard); unread {
+			problems = append(problems, fmt.Errorf("shard %d is not read: %w", shard, reason.(error)))
+		}
+	}
+	return errors.Join(problems...)
+}
+
+// finish gives up all shards, and waits for them.
+func (s *session) finish() {
+	for _, shard := range s.taken {
+		shard.giveUp()
+	}
+	for len(s.taken) > 0 {
+		delete(s.taken, <-s.ended)
+	}
+}
+
+// complain logs an error. What is said again within a minute is for level debug.
+func (s *session) complain(text string, err error, fields watermill.LogFields) {
+	s.logging.Lock()
+	defer s.logging.Unlock()
+	if now := time.Now(); now.Sub(s.logged[text]) > time.Minute {
+		s.logged[text] = now
+		if isRefused(err, amqp.AccessRefused, "") {
+			s.warn(err.Error())
+		}
+		s.Logger.Error(text, err, fields)
+		return
+	}
+	s.Logger.Debug(text, fields.Add(watermill.LogFields{"err": err.Error()}))
+}
+
+func closedError(reason *amqp.Error) error {
+	if reason == nil {
+		return amqp.ErrClosed
+	}
+	return reason
+}

@@ -1,0 +1,208 @@
+package amqpshard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// WatermillPublisher is watermill-amqp's publisher with a partition key on every message. It is safe for concurrent
+// use.
+type WatermillPublisher struct {
+	inner  *stock.Publisher
+	config stock.Config
+	key    func(*message.Message) (string, error)
+	logger watermill.LoggerAdapter
+
+	transient sync.Once // warns of the first message that is not persistent
+}
+
+// NewWatermillPublisher connects with watermill-amqp's publisher, which keeps the connection, marshaler, exchange and
+// routing key of config. With a config of [ConsistentHash] or [WithConsistentHash], each entity's messages go to one
+// shard. With any other, the key lets middleware.Concurrency tell the entities of a queue apart.
+//
+// The key function finds the entity of a message that has no [ordering.PartitionKeyMetadata]. If it is nil, messages
+// must have that field. Settings that lose messages are logged as errors; a nil logger logs nothing. An incomplete
+// config is an [ordering.ErrInvalidOption].
+func NewWatermillPublisher(
+	config stock.Config, key func(*message.Message) (string, error), logger watermill.LoggerAdapter,
+) (*WatermillPublisher, error) {
+	if err := validateWatermill(config, config.ValidatePublisher()); err != nil {
+		return nil, err
+	}
+	if config.Publish.ConfirmDelivery && config.Publish.Transactional {
+		return nil, fmt.Errorf("%w: amqp.Config.Publish has ConfirmDelivery and Transactional, "+
+			"and the broker allows only one: keep ConfirmDelivery", ordering.ErrInvalidOption)
+	}
+	if logger == nil {
+		logger = watermill.NopLogger{}
+	}
+	if _, sharded := config.TopologyBuilder.(hashTopology); sharded {
+		config.Marshaler = keyMarshaler{config.Marshaler} // The user may have replaced it.
+	}
+	p := &WatermillPublisher{config: config, key: key, logger: logger}
+	config.Marshaler = preparedMarshaler{config.Marshaler}
+	var err error
+	if p.inner, err = stock.NewPublisher(config, logger); err != nil {
+		return nil, fmt.Errorf("amqpshard: %w", err)
+	}
+	if !config.Publish.ConfirmDelivery && !config.Publish.Transactional {
+		p.warn("Publish does not wait for the broker, so a lost connection loses messages: " +
+			"set config.Publish.ConfirmDelivery")
+	}
+	if config.Exchange.Type != "" && !config.Exchange.Durable {
+		p.warn("a restart of the broker deletes the exchange and its bindings: set config.Exchange.Durable")
+	}
+	return p, nil
+}
+
+// Publish sends the messages one after the other, and stops at the first failure. With ConfirmDelivery it returns nil
+// when the broker has confirmed all. Like watermill-amqp it has no timeout, and returns nil for a message that an
+// existing exchange routes to no queue.
+//
+// If a message has no key or cannot be marshalled, nothing is sent: see [ordering.KeyError] and
+// [ordering.ErrInvalidMessage]. After Close it returns [ordering.ErrClosed]. All other errors are an
+// [ordering.PublishError], which wraps [ErrNoGroup] if no group reads a topic of [ConsistentHash].
+func (p *WatermillPublisher) Publish(topic string, messages ...*message.Message) error {
+	if p.inner.Closed() {
+		return ordering.ErrClosed
+	}
+	batch, carriers := make([]prepared, len(messages)), make([]*message.Message, len(messages))
+	for i, msg := range messages {
+		if err := p.StampKey(topic, msg); err != nil {
+			return err
+		}
+		publishing, err := p.marshal(msg)
+		if err != nil {
+			return fmt.Errorf("publish to topic %q: %w", topic, err)
+		}
+		batch[i] = prepared{uuid: msg.UUID, publishing: publishing}
+		carriers[i] = message.NewMessage(msg.UUID, nil)
+		carriers[i].SetContext(context.WithValue(context.Background(), preparedKey{}, &batch[i]))
+	}
+	if len(messages) == 0 {
+		return nil
+	}
+	if err := p.inner.Publish(topic, carriers...); err != nil {
+		return p.failure(topic, batch, err)
+	}
+	return nil
+}
+
+// StampKey lets an outbox know the key when it stores the message.
+func (p *WatermillPublisher) StampKey(topic string, msg *message.Message) error {
+	return ordering.StampKey(topic, msg, p.key)
+}
+
+// Close waits for calls of Publish, and then closes the connection. It returns nil, and can be repeated.
+func (p *WatermillPublisher) Close() error { return p.inner.Close() }
+
+// marshal gives the user's marshaler a copy of msg that has a publish time, and nothing of an earlier delivery.
+func (p *WatermillPublisher) marshal(msg *message.Message) (amqp.Publishing, error) {
+	own := msg.Copy()
+	own.SetContext(msg.Context())
+	maps.DeleteFunc(own.Metadata, func(field, _ string) bool { return isReserved(field) })
+	now := time.Now().UTC().Format(time.RFC3339Nano)
+	own.Metadata[ordering.PublishedAtMetadata] = envelope.PublishTime(msg.Metadata, now)
+	publishing, err := p.config.Marshaler.Marshal(own)
+	if err != nil {
+		return publishing, err // It may be transient, as with a schema registry.
+	}
+	if err := checkHeaders(msg, publishing); err != nil {
+		return publishing, err
+	}
+	_, sharded := p.config.TopologyBuilder.(hashTopology)
+	isQuorum := sharded || p.config.Queue.Arguments[amqp.QueueTypeArg] == amqp.QueueTypeQuorum
+	if publishing.DeliveryMode != amqp.Persistent && !isQuorum {
+		p.transient.Do(func() {
+			p.warn("messages are not persistent, so a restart of the broker deletes them from classic queues: " +
+				"unset the marshaler's NotPersistentDeliveryMode")
+		})
+	}
+	return publishing, nil
+}
+
+// checkHeaders refuses headers with which the broker would close the channel, or the connection of all callers.
+func checkHeaders(msg *message.Message, publishing amqp.Publishing) error {
+	for name, value := range publishing.Headers {
+		_, isList := value.([]any)
+		if (name == "CC" || name == "BCC") && !isList {
+			return invalid(msg, "metadata field %q is an instruction to the broker: give it another name", name)
+		}
+		if len(name) > maxShortString {
+			return invalid(msg, "the name of header %.20q… has %d bytes, the limit is %d", name, len(name), maxShortString)
+		}
+	}
+	if size := headerFrameSize(publishing) + deliveryHeaders; size > defaultFrameMax {
+		return invalid(msg, "its headers take %d bytes, the limit is %d", size, defaultFrameMax)
+	}
+	return nil
+}
+
+// failure sorts a batch by how far watermill-amqp got. With confirms it takes a message only when the previous one is
+// stored.
+func (p *WatermillPublisher) failure(topic string, batch []prepared, err error) error {
+	if !errors.Is(err, ErrNoGroup) && p.lostItsGroups(topic) {
+		err = fmt.Errorf("%w: %w", ErrNoGroup, err)
+	}
+	failed := &ordering.PublishError{Topic: topic, Err: err}
+	for i := range batch {
+		confirmed := p.config.Publish.ConfirmDelivery && i+1 < len(batch) && batch[i+1].taken
+		switch {
+		case !batch[i].taken:
+			failed.Unsent = append(failed.Unsent, batch[i].uuid)
+		case !confirmed:
+			failed.Unknown = append(failed.Unknown, batch[i].uuid)
+		}
+	}
+	return failed
+}
+
+// lostItsGroups reports whether a topic of ConsistentHash was deleted with its last group. watermill-amqp checks an
+// exchange only once, and later reports a missing confirmation.
+func (p *WatermillPublisher) lostItsGroups(topic string) bool {
+	topology, sharded := p.config.TopologyBuilder.(hashTopology)
+	if !sharded || !p.config.Exchange.AutoDeleted || p.inner.Closed() || !p.inner.IsConnected() {
+		return false
+	}
+	conn := connection{Connection: p.inner.Connection()}
+	return errors.Is(conn.withChannel(func(ch *amqp.Channel) error {
+		return topology.ExchangeDeclare(ch, p.config.Exchange.GenerateName(topic), p.config)
+	}), ErrNoGroup)
+}
+
+func (p *WatermillPublisher) warn(text string) {
+	p.logger.Error("Delivery or order is at risk", errors.New("RabbitMQ publisher: "+text), nil)
+}
+
+// prepared is a message that was marshalled before any of its batch was sent.
+type prepared struct {
+	uuid       string
+	publishing amqp.Publishing
+	taken      bool // watermill-amqp has begun to send it
+}
+
+type preparedKey struct{}
+
+// preparedMarshaler hands watermill-amqp the publishing that a message's context carries.
+type preparedMarshaler struct{ stock.Marshaler }
+
+func (m preparedMarshaler) Marshal(carrier *message.Message) (amqp.Publishing, error) {
+	p, ok := carrier.Context().Value(preparedKey{}).(*prepared)
+	if !ok {
+		return m.Marshaler.Marshal(carrier)
+	}
+	p.taken = true
+	return p.publishing, nil
+}

@@ -1,0 +1,133 @@
+package amqpshard
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// watermillSubscription is one topic of a WatermillSubscriber.
+type watermillSubscription struct {
+	*session
+	stock  stock.Config
+	layout layout
+
+	readsAhead atomic.Bool  // The plugin reads, and the queues allow it.
+	agreed     atomic.Int64 // The lowest prefetch in a group of ConsistentHash, or 0.
+}
+
+func (s *watermillSubscription) queues() []string { return s.layout.queues() }
+
+func (s *watermillSubscription) declare(conn *connection) error {
+	obstacle, err := s.layout.declare(conn)
+	if err != nil {
+		return err
+	}
+	s.readsAhead.Store(s.Reader != nil && obstacle == nil)
+	s.Reader.SetObstacle(obstacle)
+	if queue := s.stock.Queue; !queue.Durable || queue.AutoDelete || queue.Exclusive {
+		s.warn("the queue is deleted with its messages when its consumer or the broker stops; " +
+			"use one that is Durable, and neither AutoDelete nor Exclusive")
+	}
+	return nil
+}
+
+// backoff follows config.Connection.Reconnect, if that is set.
+func (s *watermillSubscription) backoff(failures int) time.Duration {
+	settings := s.stock.Connection.Reconnect
+	if settings == nil || settings.BackoffInitialInterval <= 0 {
+		return reconnectPause
+	}
+	initial := float64(settings.BackoffInitialInterval)
+	pause := initial * math.Pow(max(1, settings.BackoffMultiplier), float64(failures))
+	pause = min(pause, max(initial, float64(settings.BackoffMaxInterval)))
+	jitter := settings.BackoffRandomizationFactor * (2*rand.Float64() - 1) //nolint:gosec // Jitter is no secret.
+	return time.Duration(pause * (1 + jitter))
+}
+
+func (s *watermillSubscription) intake(shard int) intake {
+	in := intake{
+		queue: s.queues()[shard], prefetch: s.prefetch(), readsAhead: s.readsAhead.Load(),
+		consume: s.stock.Consume, marshaler: s.stock.Marshaler, passesNacks: s.Reader == nil,
+	}
+	if agreed := s.agreed.Load(); agreed > 0 {
+		in.prefetch = int(agreed)
+	}
+	return in
+}
+
+// prefetch returns what this instance would use on its own. A configuration without a limit gets that of the options.
+func (s *watermillSubscription) prefetch() int {
+	if configured := s.stock.Consume.Qos.PrefetchCount; configured > 0 && !s.readsAhead.Load() {
+		return min(configured, math.MaxUint16)
+	}
+	return s.config.Prefetch
+}
+
+func (s *watermillSubscription) connected(ctx context.Context, conn *connection) error {
+	hashed, sharded := s.layout.(hashedQueues)
+	if !sharded {
+		return s.readAll(ctx, conn)
+	}
+	// A queue that is bound to the group's exchange would join the hash ring, so heartbeats need their own.
+	at := meeting{group: hashed.group, exchange: hashed.exchange() + ".m", dedicated: true}
+	config := s.config
+	config.Prefetch = s.prefetch()
+	m, err := join(ctx, config, conn.url, at, s.id)
+	if isRefused(err, amqp.AccessRefused, "") {
+		s.warn("instances cannot share the shards, so one usually gets all: " + err.Error())
+		return s.readAll(ctx, conn)
+	}
+	if err != nil {
+		return err
+	}
+	defer m.conn.close()
+	return s.share(ctx, conn, m, m.hear, func(now time.Time) {
+		aside, _ := s.Reader.Aside()
+		m.talk(now, aside)
+		if m.othersResponded(now) {
+			s.agree(m.lowestPrefetch())
+			s.balance(ctx, conn, s.assigned(m), now)
+		}
+	})
+}
+
+// agree reopens the shards with the group's lowest prefetch. A consumer with a lower one than its predecessor could
+// reorder what that has requeued. Values differ in a rolling deploy that adds the plugin, which must not stall.
+func (s *watermillSubscription) agree(lowest int) {
+	previous := int(s.agreed.Swap(int64(lowest)))
+	if lowest == previous {
+		return
+	}
+	if lowest < previous {
+		s.warn(fmt.Sprintf("an instance with a prefetch of %d has joined those with %d, which can reorder messages; "+
+			"stop all instances to lower it (docs/rabbitmq.md)", lowest, previous))
+	}
+	for _, shard := range s.taken {
+		shard.giveUp()
+	}
+}
+
+// readAll consumes every queue, and leaves it to the broker to choose among the instances.
+func (s *watermillSubscription) readAll(ctx context.Context, conn *connection) error {
+	all := make([]int, s.config.Shards)
+	for shard := range all {
+		all[shard] = shard
+	}
+	tick := func(now time.Time) {
+		// An auto-delete queue would be deleted with its last consumer.
+		if aside, _ := s.Reader.Aside(); aside && !s.stock.Queue.AutoDelete {
+			s.balance(ctx, conn, nil, now)
+		} else {
+			s.balance(ctx, conn, all, now)
+		}
+	}
+	tick(time.Now())
+	return s.share(ctx, conn, nil, nil, tick)
+}

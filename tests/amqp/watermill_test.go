@@ -1,0 +1,521 @@
+package amqp_test
+
+import (
+	"bytes"
+	"errors"
+	"math"
+	"net"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+)
+
+var byEntity = ordering.FromMetadata("entity")
+
+// plainConfig has watermill-amqp's defaults with confirms. Its queue is named like a group's first shard.
+func plainConfig(url, group string) stock.Config {
+	config := stock.NewDurablePubSubConfig(url, func(topic string) string { return topic + "." + group + ".000" })
+	config.Publish.ConfirmDelivery = true
+	return config
+}
+
+// plain returns a plainConfig whose queue has the arguments, and is deleted at the end.
+func (f *fixture) plain(arguments amqp.Table) stock.Config {
+	f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 1, "group") })
+	config := plainConfig(f.url, "group")
+	config.Queue.Arguments = arguments
+	return config
+}
+
+func (f *fixture) plainQueue() string { return f.queues("group", 1)[0] }
+
+func quorum() amqp.Table { return amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum} }
+
+// existing declares the queue with watermill-amqp's own subscriber.
+func (f *fixture) existing(config stock.Config) stock.Config {
+	f.Helper()
+	subscriber := brokers.Open(stock.NewSubscriber(config, watermill.NopLogger{}))(f)
+	require.NoError(f, subscriber.SubscribeInitialize(f.topic))
+	return config
+}
+
+func (f *fixture) watermillPublisher(config stock.Config) *amqpshard.WatermillPublisher {
+	f.Helper()
+	return brokers.Open(amqpshard.NewWatermillPublisher(config, byEntity, nil))(f)
+}
+
+// watermillSubscriber has declared the topic.
+func (f *fixture) watermillSubscriber(config stock.Config) *amqpshard.WatermillSubscriber {
+	f.Helper()
+	subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
+	require.NoError(f, subscriber.SubscribeInitialize(f.topic))
+	return subscriber
+}
+
+// proxied returns a proxy before the broker, and its URL.
+func (f *fixture) proxied(t testing.TB) (*proxy.Proxy, string) {
+	var config amqpshard.Config
+	network, through := f.through(t)
+	through(&config)
+	return network, config.URLs[0]
+}
+
+// deadLetters returns the arguments that send rejected messages to a new queue, and that queue.
+func (f *fixture) deadLetters() (amqp.Table, string) {
+	name := f.topic + ".dead"
+	f.with(func(ch *amqp.Channel) {
+		_, err := ch.QueueDeclare(name, true, false, false, false, nil)
+		require.NoError(f, err)
+	})
+	f.Cleanup(func() { f.with(func(ch *amqp.Channel) { _, _ = ch.QueueDelete(name, false, false, false) }) })
+	return amqp.Table{"x-dead-letter-exchange": "", "x-dead-letter-routing-key": name}, name
+}
+
+func errorsOf(recorder *logs.Recorder) string {
+	var text strings.Builder
+	for _, entry := range recorder.Errors() {
+		if entry.Err != nil {
+			text.WriteString(entry.Err.Error() + "\n")
+		}
+	}
+	return text.String()
+}
+
+func TestWatermillClientsKeepTheContract(t *testing.T) {
+	t.Parallel()
+	const shards = 2
+	for name, configure := range map[string]func(url, group string) stock.Config{
+		"ConsistentHash": func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) },
+		"one queue":      plainConfig,
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				brokers.Contract(f.T, func(t testing.TB) message.Publisher {
+					return brokers.Open(amqpshard.NewWatermillPublisher(configure(f.url, ""), byEntity, nil))(t)
+				}, func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
+					network, url := f.proxied(t)
+					t.Cleanup(func() { rabbitmq.Drop(t, f.url, topic, shards, group) })
+					options := amqpshard.WatermillOptions{}
+					return brokers.Open(amqpshard.NewWatermillSubscriber(configure(url, group), options, nil))(t), network
+				})
+			})
+		})
+	}
+}
+
+func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
+	t.Parallel()
+	const single, limit = amqp.SingleActiveConsumerArg, "x-delivery-limit"
+	const kind, ofQuorum = amqp.QueueTypeArg, amqp.QueueTypeQuorum
+	for name, row := range map[string]struct {
+		arguments     amqp.Table
+		exists        bool
+		lacks, lacks4 string // on every version, and from RabbitMQ 4 on
+	}{
+		"new classic queue": {},
+		"new quorum queue":  {arguments: quorum()},
+		"opted out":         {arguments: amqp.Table{single: false}, lacks: single},
+		"existing, plain":   {exists: true, lacks: single},
+		"existing, single":  {exists: true, arguments: amqp.Table{single: true}},
+		"default limit":     {exists: true, arguments: amqp.Table{kind: ofQuorum, single: true}, lacks4: "limit of 20"},
+		"low limit":         {arguments: amqp.Table{kind: ofQuorum, limit: 5}, lacks: "limit of 5"},
+		"unreachable limit": {exists: true, arguments: amqp.Table{kind: ofQuorum, single: true, limit: math.MaxInt32}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				config, lacks := f.plain(row.arguments), row.lacks
+				if row.exists {
+					f.existing(config)
+				}
+				if row.lacks4 != "" && f.atLeast(4, 0) {
+					lacks = row.lacks4
+				}
+				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
+				first := r.Expect(1, 1)[0]
+				if lacks == "" {
+					require.Nil(f, r.Obstacle())
+				} else {
+					require.Contains(f, r.Obstacle().Text, lacks)
+					r.ExpectNothing()
+					first.Ack()
+				}
+				r.Expect(2, 2)
+				require.Empty(f, r.Warnings())
+				if row.exists {
+					f.existing(config) // The broker would refuse it if the arguments had changed.
+				}
+			})
+		})
+	}
+}
+
+// fixedArguments declares its queue without arguments, whatever it is given.
+type fixedArguments struct{ stock.DefaultTopologyBuilder }
+
+func (b *fixedArguments) BuildTopology(
+	ch *amqp.Channel, queue, exchange string, config stock.Config, logger watermill.LoggerAdapter,
+) error {
+	config.Queue.Arguments = nil
+	return b.DefaultTopologyBuilder.BuildTopology(ch, queue, exchange, config, logger)
+}
+
+func TestWatermillSubscriberChecksTheQueueOfACustomTopology(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(nil)
+		config.TopologyBuilder = &fixedArguments{}
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		require.True(f, r.Obstacle().Shared)
+	})
+}
+
+func TestWatermillSubscriberSeesThatQuorumIsTheDefaultQueueType(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		if !f.atLeast(4, 0) {
+			return // Only later versions have a default limit.
+		}
+		vhost := "vhosts/" + f.topic
+		f.manage("PUT", vhost, `{"default_queue_type":"quorum"}`)
+		f.Cleanup(func() { f.manage("DELETE", vhost, "") })
+		address, err := url.Parse(f.url)
+		require.NoError(f, err)
+		address.Path = "/" + f.topic
+
+		old := plainConfig(address.String(), "old")
+		old.Queue.Arguments = amqp.Table{amqp.SingleActiveConsumerArg: true}
+		r := brokers.ReadAhead(f, f.watermillSubscriber(f.existing(old)), f.topic, 0)
+		require.Contains(f, r.Obstacle().Text, "limit of 20")
+		r = brokers.ReadAhead(f, f.watermillSubscriber(plainConfig(address.String(), "new")), f.topic, 0)
+		require.Nil(f, r.Obstacle())
+	})
+}
+
+func TestWatermillSubscriberBoundsItsReadAhead(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(nil)
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{Prefetch: 10}, nil))(f)
+		r := brokers.ReadAhead(f, subscriber, f.topic, 1000)
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 30)...))
+		r.Expect(1, 10)
+		r.ExpectNothing()
+		require.Equal(f, 20, f.depth(f.plainQueue()))
+	})
+}
+
+func TestWatermillSubscriberPassesNacksOnWithoutThePlugin(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		arguments, dead := f.deadLetters()
+		config := f.plain(arguments)
+		config.Consume.NoRequeueOnNack, config.Consume.Qos.PrefetchCount = true, 10
+		messages := f.subscribe(f.watermillSubscriber(config))
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+		f.receive(messages).Ack()
+		f.receive(messages).Nack()
+		require.Equal(f, []string{"3"}, brokers.Payloads(brokers.Take(f, messages, 1)))
+		require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
+	})
+}
+
+// The plugin nacks only to give a message back, as at shutdown.
+func TestNacksOfThePluginNeverDropAMessage(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.existing(f.plain(nil))
+		config.Consume.NoRequeueOnNack = true
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 1)...))
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		r.Expect(1, 1)[0].Nack()
+		r.Expect(1, 1)
+		r.Stop()
+		f.eventually(f.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 1 })
+	})
+}
+
+func TestWatermillClientsKeepTheMarshalerOnQuorumQueues(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(quorum())
+		config.Marshaler = stock.DefaultMarshaler{MessageUUIDHeaderKey: "x-message-id"}
+		messages, sent := f.subscribe(f.watermillSubscriber(config)), newMessage("a", "1")
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, sent))
+		f.receive(messages).Nack()
+		redelivered := brokers.Take(f, messages, 1)[0] // It has a counter, which is not a string.
+		require.Equal(f, sent.UUID, redelivered.UUID)
+		require.Equal(f, "a", redelivered.Metadata.Get(ordering.PartitionKeyMetadata))
+	})
+}
+
+// pickyMarshaler cannot read the payload "2" while it is broken.
+type pickyMarshaler struct {
+	stock.DefaultMarshaler
+	fixed *atomic.Bool
+}
+
+func (m pickyMarshaler) Unmarshal(d amqp.Delivery) (*message.Message, error) {
+	if string(d.Body) == "2" && !m.fixed.Load() {
+		return nil, errors.New("unknown schema")
+	}
+	return m.DefaultMarshaler.Unmarshal(d)
+}
+
+func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config, fixed := f.plain(nil), new(atomic.Bool)
+		config.Marshaler = pickyMarshaler{fixed: fixed}
+		subscriber := f.watermillSubscriber(config)
+		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+		r.Expect(1, 1)[0].Ack()
+		r.AwaitWarning("holds up its queue")
+		r.ExpectNothing()
+		require.Eventually(f, func() bool {
+			err := subscriber.Ready(f.Context())
+			return err != nil && strings.Contains(err.Error(), "unknown schema")
+		}, timeout, poll)
+		fixed.Store(true)
+		r.Expect(2, 3)
+	})
+}
+
+func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		arguments, dead := f.deadLetters()
+		config := f.plain(arguments)
+		config.Marshaler, config.Consume.NoRequeueOnNack = pickyMarshaler{fixed: new(atomic.Bool)}, true
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+		r.Expect(1, 1)
+		r.Expect(3, 3)
+		require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
+	})
+}
+
+func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(quorum())
+		publisher := f.watermillPublisher(config)
+		network, url := f.proxied(f)
+		config.Connection = stock.ConnectionConfig{AmqpURI: url, Reconnect: stock.DefaultReconnectConfig()}
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 3)...))
+		cut := r.Expect(1, 3)
+		network.Cut()
+		await(f, cut[0].Context().Done(), "the context of a message ends with its connection")
+		brokers.AckBackward(r.Expect(1, 3))
+
+		f.deleteQueues(f.plainQueue())
+		f.eventually(f.plainQueue(), isConsumed)
+		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "4")))
+		r.Expect(4, 4)
+	})
+}
+
+func TestExclusiveConsumerReadsAheadAndOthersStandBy(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.existing(f.plain(nil))
+		config.Consume.Exclusive = true
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
+		first := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		first.Expect(1, 2)
+		standby := f.watermillSubscriber(config)
+		second := brokers.ReadAhead(f, standby, f.topic, 0)
+		require.Eventually(f, func() bool { return standby.Ready(f.Context()) == nil }, timeout, poll)
+		first.Stop()
+		second.Expect(1, 2)
+		require.Empty(f, second.Warnings())
+	})
+}
+
+// Two topics share one exchange, which routes by their names.
+func TestWithConsistentHashKeepsExchangeBindingAndMarshaler(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		exchange := f.topic + ".events"
+		f.Cleanup(func() { rabbitmq.Drop(f, f.url, exchange, 0) })
+		f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 2, "group") })
+		old := stock.NewDurablePubSubConfig(f.url, stock.GenerateQueueNameTopicNameWithSuffix("old"))
+		old.Marshaler, old.Publish.ConfirmDelivery = stock.CorrelatingMarshaler{}, true
+		old.Exchange.Type, old.Exchange.GenerateName = amqp.ExchangeTopic, func(string) string { return exchange }
+		old.Publish.GenerateRoutingKey = func(topic string) string { return topic }
+		old.QueueBind.GenerateRoutingKey = func(queue string) string { return strings.TrimSuffix(queue, "_old") }
+		config := amqpshard.WithConsistentHash(old, "group", 2)
+
+		messages, publisher := f.subscribe(f.watermillSubscriber(config)), f.watermillPublisher(config)
+		require.NoError(f, publisher.Publish("another", newMessage("a", "of another topic")))
+		sent := []*message.Message{event("a", "old publisher"), newMessage("a", "new publisher")}
+		require.NoError(f, f.stockPublisher(old).Publish(f.topic, sent[0]))
+		require.NoError(f, publisher.Publish(f.topic, sent[1]))
+		for i, msg := range brokers.Take(f, messages, 2) {
+			require.Equal(f, sent[i].UUID, msg.UUID)
+		}
+	})
+}
+
+func TestWithConsistentHashShardsAQueueConfig(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 2, "group") })
+		config := amqpshard.WithConsistentHash(stock.NewDurableQueueConfig(f.url), "group", 2)
+		config.Publish.ConfirmDelivery = true
+		f.watermillSubscriber(config)
+		publisher := f.watermillPublisher(config)
+		for entity := range 40 {
+			require.NoError(f, publisher.Publish(f.topic, newMessage(strconv.Itoa(entity), "")))
+		}
+		for _, queue := range f.queues("group", 2) {
+			f.eventually(queue, func(state amqp.Queue) bool { return state.Messages > 0 })
+		}
+	})
+}
+
+// bothWork publishes until each subscription has received a message.
+func (f *fixture) bothWork(publisher message.Publisher, first, second <-chan *message.Message) {
+	f.Helper()
+	for deadline, entity, served := time.Now().Add(timeout), 0, 0; served != 0b11; entity++ {
+		require.True(f, time.Now().Before(deadline), "only one instance gets messages")
+		require.NoError(f, publisher.Publish(f.topic, newMessage(strconv.Itoa(entity), "")))
+		select {
+		case msg := <-first:
+			served |= 0b01
+			msg.Ack()
+		case msg := <-second:
+			served |= 0b10
+			msg.Ack()
+		case <-time.After(timeout):
+		}
+		time.Sleep(poll)
+	}
+}
+
+func TestConsistentHashInstancesShareTheShards(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.hashing("group")
+		first := f.read(config)
+		for _, queue := range f.queues("group", 3) {
+			f.eventually(queue, isConsumed)
+		}
+		f.bothWork(f.watermillPublisher(config), first, f.read(config))
+	})
+}
+
+// The instance without the plugin has watermill-amqp's prefetch of 1.
+func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.hashing("group")
+		old, publisher := f.watermillSubscriber(config), f.watermillPublisher(config)
+		messages := f.subscribe(old)
+		f.eventually(f.queues("group", 3)[0], isConsumed)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		f.bothWork(publisher, messages, r.Messages)
+		require.NoError(f, old.Close())
+		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 2)...))
+		for msg := f.receive(r.Messages); string(msg.Payload) != "2"; msg = f.receive(r.Messages) {
+			// The second message arrives only by read-ahead, since the first is never acked.
+			go func() {
+				select {
+				case <-prefetch.ShardFrom(msg.Context()).Released():
+				case <-msg.Context().Done():
+				}
+				msg.Nack()
+			}()
+		}
+		require.Empty(f, r.Warnings())
+	})
+}
+
+func TestConsistentHashWorksWithoutPermissionForHeartbeats(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const exactNames = `^TOPIC([.]group([.][0-9]{3}| has 3 shards)?)?$`
+		config, user := f.hashing("group"), amqpshard.Config{}
+		f.user(permissions{exactNames, exactNames, exactNames})(&user)
+		config.Connection.AmqpURI = user.URLs[0]
+		r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, 0)
+		r.AwaitWarning("instances cannot share the shards")
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
+		r.Expect(1, 2)
+	})
+}
+
+// unknownType renames the exchange type on the wire, so that the broker responds as it does without the plugin.
+type unknownType struct{ net.Conn }
+
+const realType, fakeType = "x-consistent-hash", "x-nonexistent-one"
+
+func (c unknownType) Write(p []byte) (int, error) {
+	return c.Conn.Write(bytes.ReplaceAll(p, []byte(realType), []byte(fakeType)))
+}
+
+func (c unknownType) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	copy(p, bytes.ReplaceAll(p[:n], []byte(fakeType), []byte(realType)))
+	return n, err
+}
+
+func TestMissingPluginIsNamed(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.hashing("group")
+		config.Connection.AmqpConfig = &amqp.Config{Dial: func(network, address string) (net.Conn, error) {
+			conn, err := new(net.Dialer).DialContext(f.Context(), network, address)
+			return unknownType{conn}, err
+		}}
+		_, err := f.shardsSubscriber(config).Subscribe(f.Context(), f.topic)
+		require.ErrorContains(f, err, "rabbitmq-plugins enable rabbitmq_consistent_hash_exchange")
+	})
+}
+
+func TestWatermillPublisherSaysWhatWasNotStored(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.existing(f.plain(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
+		publisher, batch := f.watermillPublisher(config), brokers.Series("a", 3)
+		invalid := newMessage("a", "")
+		invalid.Metadata.Set("CC", "x")
+		require.ErrorIs(f, publisher.Publish(f.topic, batch[0], invalid), ordering.ErrInvalidMessage)
+
+		var failed *ordering.PublishError
+		require.ErrorAs(f, publisher.Publish(f.topic, batch...), &failed)
+		require.Equal(f, []string{batch[1].UUID}, failed.Unknown)
+		require.Equal(f, []string{batch[2].UUID}, failed.Unsent)
+	})
+}
+
+func TestWatermillPublisherRefusesWhatNobodyReads(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.hashing("group")
+		publisher := f.watermillPublisher(config)
+		require.ErrorIs(f, publisher.Publish(f.topic, newMessage("a", "early")), amqpshard.ErrNoGroup)
+		f.watermillSubscriber(config)
+		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "stored")))
+		f.with(func(ch *amqp.Channel) { require.NoError(f, ch.ExchangeDelete(f.topic+".group", false, false)) })
+		require.ErrorIs(f, publisher.Publish(f.topic, newMessage("a", "late")), amqpshard.ErrNoGroup)
+	})
+}
+
+func TestWatermillPublisherWarnsOfSettingsThatLoseMessages(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		warnings := func(config stock.Config, topic string) string {
+			f.Cleanup(func() { rabbitmq.Drop(f, f.url, topic, 0) })
+			recorder := logs.NewRecorder()
+			publisher := brokers.Open(amqpshard.NewWatermillPublisher(config, byEntity, recorder))(f)
+			require.NoError(f, publisher.Publish(topic, newMessage("a", "")))
+			return errorsOf(recorder)
+		}
+		require.Empty(f, warnings(plainConfig(f.url, "group"), f.topic))
+		logged := warnings(stock.NewNonDurablePubSubConfig(f.url, nil), f.topic+".transient")
+		for _, remedy := range []string{"ConfirmDelivery", "Exchange.Durable", "NotPersistentDeliveryMode"} {
+			require.Contains(f, logged, remedy)
+		}
+	})
+}
