@@ -32,7 +32,7 @@ func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 		}
 		t.pruneReleased(time.Now())
 	})
-	_ = o.table.setDue(ctx, numbersOf(outputs), 0) // Otherwise the reservation runs out.
+	_ = o.table.setDue(ctx, idsOf(outputs), 0) // Otherwise the reservation runs out.
 	o.wakeup.wake()
 }
 
@@ -91,7 +91,7 @@ func (o *Outbox) flush(ctx context.Context) {
 	t.mu.Unlock()
 
 	_ = o.table.setDue(ctx, expiring, reservation) // It is repeated in a second.
-	if err := o.table.delete(ctx, numbersOf(writes.deletes)); err != nil {
+	if _, err := o.table.delete(ctx, idsOf(writes.deletes)); err != nil {
 		o.log.error(logNotDeleted, err)
 	}
 	_ = o.table.setDue(ctx, writes.releases, 0) // Otherwise the reservation runs out.

@@ -49,7 +49,7 @@ func (o *Outbox) Handoff(ctx context.Context, perMessage [][]Output) []*Handoff 
 		}
 		o.track(ctx, func(t *tracker) {
 			for _, out := range outputs {
-				t.unsettled[out.Number] = time.Now()
+				t.unsettled[out.id()] = time.Now()
 			}
 		})
 		handoffs[i] = h

@@ -74,7 +74,7 @@ func (h *Handoff) storeChanges(ctx context.Context, d *delivery) {
 			it.unsaved = err != nil // The flusher retries it, unless the publish succeeds.
 		}
 		if !it.unsaved {
-			o.tracker.settle(it.output.Number)
+			o.tracker.settle(it.output.id())
 		}
 	}
 }
@@ -160,7 +160,7 @@ func (h *Handoff) storeAdditions(ctx context.Context, d *delivery) error {
 	o := h.outbox
 	for chunk := range insertChunks(additions) {
 		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
-		if err := o.table.write(ctx, &sqldb.Statement{Text: query}, args...); err != nil {
+		if _, err := o.table.write(ctx, &sqldb.Statement{Text: query}, args...); err != nil {
 			return fmt.Errorf("deduplicator: store messages that a middleware added: %w", err)
 		}
 		o.wakeup.wake()

@@ -38,9 +38,9 @@ type job struct {
 	member  *membership.Member
 	outcome outcome
 
-	contents  map[int64]content
+	contents  map[rowID]content
 	deadline  time.Time
-	published []int64
+	published []rowID
 	refusals  int   // In a row.
 	recordErr error // A refusal could not be recorded.
 }
@@ -99,7 +99,7 @@ func (j *job) readHeads(ctx context.Context) error {
 	}
 	clear(j.outcome.heads)
 	for _, h := range heads {
-		if j.outbox.tracker.isUnsettled(h.number) {
+		if j.outbox.tracker.isUnsettled(h.id()) {
 			h.wait = reservation
 		}
 		j.outcome.heads[h.lane()] = h
@@ -144,7 +144,7 @@ func (j *job) plan(ctx context.Context) ([][]header, error) {
 }
 
 func (j *job) canPublish(h header) bool {
-	return h.due() && h.topic == j.outcome.assignment.topic && !j.outbox.tracker.isUnsettled(h.number)
+	return h.due() && h.topic == j.outcome.assignment.topic && !j.outbox.tracker.isUnsettled(h.id())
 }
 
 // publishRound publishes outputs of different lanes: new ones together, and those that were refused before one by one.
@@ -152,7 +152,7 @@ func (j *job) publishRound(ctx context.Context, round []header) {
 	var batch, singles []header
 	for _, h := range round {
 		_, blocked := j.outcome.refused[h.lane()]
-		_, exists := j.contents[h.number]
+		_, exists := j.contents[h.id()]
 		switch {
 		case blocked || !exists:
 		case h.attempts > 0:
@@ -191,7 +191,7 @@ func (j *job) mayContinue(ctx context.Context) bool {
 func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 	messages := make([]*message.Message, len(outputs))
 	for i, h := range outputs {
-		c := j.contents[h.number]
+		c := j.contents[h.id()]
 		msg, err := envelope.DecodeMessage(c.uuid, c.metadata, bytes.Clone(c.payload))
 		if err == nil {
 			err = j.outbox.restoreContext(ctx, msg)
@@ -209,7 +209,7 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 	}
 	j.refusals = 0
 	for _, h := range outputs {
-		j.published = append(j.published, h.number)
+		j.published = append(j.published, h.id())
 	}
 	return nil
 }
@@ -241,7 +241,7 @@ func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
 		at := slices.IndexFunc(lanes, func(l lane) bool { return l.head.lane() == h.lane() })
 		strikes = min(strikes, lanes[at].strikes)
 	}
-	if err := j.outbox.table.recordRefusal(ctx, h.number, refusal.text, backoff(h.attempts, strikes)); err != nil {
+	if err := j.outbox.table.recordRefusal(ctx, h.id(), refusal.text, backoff(h.attempts, strikes)); err != nil {
 		j.recordErr = err
 	}
 }
@@ -250,7 +250,7 @@ func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
 // would have the same outputs published at every poll.
 func (j *job) deletePublished(ctx context.Context) {
 	for pause := minPoll; ; pause = min(2*pause, errorPause) {
-		err := j.outbox.table.delete(ctx, j.published)
+		_, err := j.outbox.table.delete(ctx, j.published)
 		if err == nil {
 			return
 		}
@@ -262,5 +262,5 @@ func (j *job) deletePublished(ctx context.Context) {
 }
 
 func (j *job) log(msg string, err error, h header) {
-	j.outbox.log.outputError(msg, err, h, j.contents[h.number].uuid)
+	j.outbox.log.outputError(msg, err, h, j.contents[h.id()].uuid)
 }

@@ -31,6 +31,8 @@ type Output struct {
 	// First reports that no earlier transaction's output of the entity was unpublished when this one was stored, so
 	// that it may be published directly.
 	First bool
+
+	stamp int64 // See [rowID].
 }
 
 // Outbox stores and publishes the outputs of one handler, or of one deduplicator.Outbox. It is safe for concurrent use.

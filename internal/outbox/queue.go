@@ -68,7 +68,7 @@ func (q *queue) add(h header, now time.Time) {
 		return
 	}
 	l.lastDue = max(l.lastDue, h.number)
-	isNewHead := h.number < l.head.number || h.isHead && h.number != l.head.number
+	isNewHead := h.number < l.head.number || h.isHead && h.id() != l.head.id()
 	switch {
 	case l.state == laneInFlight:
 		l.missed = &h
@@ -211,7 +211,7 @@ func (q *queue) finish(o outcome, now time.Time) {
 }
 
 func (l *lane) advance(head header) {
-	if head.number != l.head.number {
+	if head.id() != l.head.id() {
 		l.strikes, l.long = 0, true
 	}
 	if head.reserved() {

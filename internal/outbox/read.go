@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 // header is a stored output without its message.
 type header struct {
 	number   int64
+	stamp    int64 // See [rowID].
 	consumer string
 	entity   string // As it is stored.
 	topic    string
@@ -28,6 +30,16 @@ func (h header) due() bool { return h.wait <= 0 }
 // reserved reports whether the process that stored the output may still publish it directly.
 func (h header) reserved() bool { return h.attempts == 0 && !h.due() }
 
+// longestWait returns how far ahead the due time of an output can be. One beyond it shows that the database's clock has
+// been set back, and counts as reached. The margin is for a read that has waited for a lock since it took the time.
+func longestWait(attempts int) time.Duration {
+	const margin = 5 * time.Second
+	if attempts == 0 {
+		return reservation + margin
+	}
+	return backoff(attempts, attempts) + margin
+}
+
 // Expressions for header.size.
 const (
 	withSize    = "LENGTH(o.payload) + LENGTH(o.metadata)"
@@ -35,7 +47,7 @@ const (
 )
 
 func (t *Table) selectHeaders(size string) string {
-	return "SELECT o.number, o.consumer_name, o.entity, o.topic, o.attempts, " +
+	return "SELECT o.number, " + stampOf(t.db.Dialect, "o") + " AS stamp, o.consumer_name, o.entity, o.topic, o.attempts, " +
 		t.db.Dialect.Age("o.due_at") + " AS overdue, " + size + " AS size FROM "
 }
 
@@ -44,8 +56,11 @@ func (t *Table) readHeaders(ctx context.Context, query string, args ...any) ([]h
 	err := t.read(ctx, func(rows *sql.Rows) error {
 		var h header
 		var overdue int64
-		err := rows.Scan(&h.number, &h.consumer, &h.entity, &h.topic, &h.attempts, &overdue, &h.size)
+		err := rows.Scan(&h.number, &h.stamp, &h.consumer, &h.entity, &h.topic, &h.attempts, &overdue, &h.size)
 		h.wait = -time.Duration(overdue) * time.Microsecond
+		if h.wait > longestWait(h.attempts) {
+			h.wait = 0
+		}
 		headers = append(headers, h)
 		return err
 	}, query, args...)
@@ -83,25 +98,40 @@ func (t *Table) readFrom(ctx context.Context, number int64, limit int) ([]header
 	return t.readHeaders(ctx, query, number)
 }
 
-// readSpans returns unreserved outputs of all consumers within spans, in any order.
+// readTail is readFrom, preceded by the last output before that number if there is one.
+func (t *Table) readTail(ctx context.Context, number int64, limit int) ([]header, error) {
+	previous := "(SELECT COALESCE(MAX(p.number), 0) FROM {output_messages} p WHERE p.number < ?)"
+	query := t.selectHeaders(withoutSize) + "{output_messages} o WHERE o.number >= " + previous + " ORDER BY o.number"
+	return t.readHeaders(ctx, query+t.limit(limit), number)
+}
+
+// lastNumber returns the highest number of all consumers, or 0.
+func (t *Table) lastNumber(ctx context.Context) (number int64, err error) {
+	scan := func(rows *sql.Rows) error { return rows.Scan(&number) }
+	err = t.read(ctx, scan, "SELECT COALESCE(MAX(number), 0) FROM {output_messages}")
+	return number, err
+}
+
+// readSpans returns the first outputs of all consumers within ascending spans, in order.
 func (t *Table) readSpans(ctx context.Context, spans []span, limit int) ([]header, error) {
 	dialect := t.db.Dialect
-	unreserved := t.selectHeaders(withoutSize) + "{output_messages} o WHERE (o.attempts > 0 OR o.due_at <= " +
-		dialect.FromNow(0) + ") AND "
+	selection := t.selectHeaders(withoutSize) + "{output_messages} o WHERE "
 	if dialect == sqldb.PostgreSQL {
 		var from, to []int64
 		for _, s := range spans {
 			from, to = append(from, s.from), append(to, s.to)
 		}
-		query := "SELECT f.* FROM unnest(CAST(? AS bigint[]), CAST(? AS bigint[])) AS s (low, high), LATERAL (" +
-			unreserved + "o.number BETWEEN s.low AND s.high ORDER BY o.number" + t.limit(limit) + ") f" + t.limit(limit)
+		// A lateral join is a nested loop, so the rows come in the order of the spans, and the limit ends it early.
+		query := "SELECT f.* FROM unnest(CAST(? AS bigint[]), CAST(? AS bigint[])) AS s (low, high), " +
+			"LATERAL (" + selection + "o.number BETWEEN s.low AND s.high ORDER BY o.number" + t.limit(limit) + ") f" +
+			t.limit(limit)
 		return t.readHeaders(ctx, query, dialect.Numbers(from), dialect.Numbers(to))
 	}
 	ranges := make([]string, len(spans))
 	for i, s := range spans {
 		ranges[i] = fmt.Sprintf("o.number BETWEEN %d AND %d", s.from, s.to)
 	}
-	return t.readHeaders(ctx, unreserved+"("+strings.Join(ranges, " OR ")+")"+t.limit(limit))
+	return t.readHeaders(ctx, selection+strings.Join(ranges, " OR ")+" ORDER BY o.number"+t.limit(limit))
 }
 
 // The entity index is read with plain SELECTs: a UNION or derived table with a blob costs MariaDB a temporary file.
@@ -145,7 +175,9 @@ func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey)
 	}
 	if lanes[0].entity == "" {
 		query := t.selectHeaders(withSize) + "{output_messages} o WHERE " + dialect.Among("o.number")
-		return t.readHeaders(ctx, query, dialect.Numbers(numbers))
+		heads, err := t.readHeaders(ctx, query, dialect.Numbers(numbers))
+		isForeign := func(h header) bool { return h.consumer != consumer || h.entity != "" } // Its number was reused.
+		return slices.DeleteFunc(heads, isForeign), err
 	}
 	oldest := t.ofEntity("r.k") + " LIMIT 1"
 	query := t.selectHeaders(withSize) + dialect.From()
@@ -178,15 +210,16 @@ type content struct {
 	metadata, payload []byte
 }
 
-// readContents returns the messages of outputs by number. Deleted ones are missing.
-func (t *Table) readContents(ctx context.Context, numbers []int64) (map[int64]content, error) {
-	contents := make(map[int64]content, len(numbers))
-	query := "SELECT number, uuid, metadata, payload FROM {output_messages} WHERE " + t.db.Dialect.Among("number")
+// readContents returns the messages of the outputs with those numbers. Deleted ones are missing.
+func (t *Table) readContents(ctx context.Context, numbers []int64) (map[rowID]content, error) {
+	contents := make(map[rowID]content, len(numbers))
+	query := "SELECT number, " + stampOf(t.db.Dialect, "o") + ", uuid, metadata, payload FROM {output_messages} o WHERE " +
+		t.db.Dialect.Among("number")
 	err := t.read(ctx, func(rows *sql.Rows) error {
-		var number int64
+		var id rowID
 		var c content
-		err := rows.Scan(&number, &c.uuid, &c.metadata, &c.payload)
-		contents[number] = c
+		err := rows.Scan(&id.number, &id.stamp, &c.uuid, &c.metadata, &c.payload)
+		contents[id] = c
 		return err
 	}, query, t.db.Dialect.Numbers(numbers))
 	return contents, err

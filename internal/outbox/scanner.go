@@ -3,7 +3,6 @@ package outbox
 import (
 	"cmp"
 	"context"
-	"slices"
 	"time"
 )
 
@@ -13,19 +12,10 @@ const (
 	sweepPage     = 500
 	sweepInterval = time.Second
 
-	maxGaps     = 128
-	recentGap   = 2 * time.Second // Older gaps are read once per sweepInterval, not at every poll.
-	gapLifetime = time.Minute
+	// The tail starts this far back, and at least minLookBack numbers, to learn the gaps of open transactions.
+	lookBack    = time.Minute
+	minLookBack = 4 * tailPage
 )
-
-// span is an inclusive range of output numbers.
-type span struct{ from, to int64 }
-
-// gap is a span that the tail has passed without seeing its rows: they were deleted, reserved or not yet committed.
-type gap struct {
-	span  span
-	since time.Time
-}
 
 // sweepPosition is where the sweep continues, for outputs without an entity and with one.
 type sweepPosition struct {
@@ -38,18 +28,28 @@ type sweepPosition struct {
 //
 //   - The tail reads each new row once, by number.
 //   - Numbers are assigned before the commit, so rows can appear behind the tail. Its gaps are read again for a while.
-//   - The sweep cycles through the entities, one page a second. It finds everything else, such as an operator's retry.
+//   - The sweep cycles through the consumer's entities: once at full speed, and then one page a second. It finds
+//     everything else, such as rows from before the tail's start and an operator's retry.
 //
 // What the scanner finds is only a hint. The order of outputs does not depend on it; see [job].
 type scanner struct {
 	table    *Table
 	consumer string
+	large    bool
 
-	large     bool
 	position  sweepPosition
 	nextSweep time.Time
-	tail      int64 // The next number to read.
-	gaps      []gap // In ascending order.
+	sweeps    int
+
+	// The sweep's first cycle has not ended, for outputs without an entity and with one.
+	unreadKeyless, unreadKeyed bool
+
+	tail      int64     // The next number to read.
+	tailRead  time.Time // When it was last read.
+	tailStamp int64     // No row behind the tail has a later stamp, unless its number was reused.
+
+	gaps   gapList
+	review *span // The numbers that remain of a pass through the older gaps.
 }
 
 // poll calls found for outputs that may need the relay, and reports whether there are more to read at once.
@@ -63,42 +63,87 @@ func (s *scanner) poll(ctx context.Context, now time.Time, found func(header)) (
 		s.large, s.nextSweep = len(headers) == smallBacklog, now
 		return s.large, nil
 	}
-	gapAge := recentGap
-	if !now.Before(s.nextSweep) {
-		if err := s.sweep(ctx, found); err != nil {
+	if now.Sub(s.tailRead) > lookBack {
+		if err := s.start(ctx, now); err != nil {
 			return false, err
 		}
-		s.nextSweep, gapAge = now.Add(sweepInterval), gapLifetime
 	}
-	moreInGaps, err := s.readGaps(ctx, now, gapAge, found)
-	if err != nil {
+	if err := s.sweep(ctx, now, found); err != nil {
 		return false, err
 	}
-	more, err = s.readTail(ctx, now, found)
-	return more || moreInGaps, err
+	seen := func(h header) {
+		// An output without an entity would overtake the older ones that the sweep has yet to reach.
+		leftToSweep := h.entity == "" && s.unreadKeyless && h.number > s.position.number
+		if h.consumer == s.consumer && !leftToSweep {
+			found(h)
+		}
+	}
+	if err := s.readGaps(ctx, now, seen); err != nil {
+		return false, err
+	}
+	more, err = s.readTail(ctx, now, seen)
+	return more || s.review != nil || s.unreadKeyless || s.unreadKeyed, err
 }
 
-func (s *scanner) sweep(ctx context.Context, found func(header)) error {
-	keyless, err := s.table.readKeylessAfter(ctx, s.consumer, s.position.number, sweepPage)
+// start puts the tail near the end of the table, so that it does not read the backlogs of other consumers.
+func (s *scanner) start(ctx context.Context, now time.Time) error {
+	last, err := s.table.lastNumber(ctx)
 	if err != nil {
 		return err
 	}
-	keyed, err := s.table.readEntitiesAfter(ctx, s.consumer, s.position.entity, sweepPage)
-	if err != nil {
-		return err
+	stamp, distance := s.table.now().UnixMicro(), int64(minLookBack)
+	for ; distance < last; distance *= 2 {
+		headers, err := s.table.readFrom(ctx, last-distance, 1)
+		if err != nil {
+			return err
+		}
+		if len(headers) == 0 || stamp-headers[0].stamp > lookBack.Microseconds() {
+			break
+		}
 	}
-	reportHeads(keyless, found)
-	reportHeads(keyed, found)
-
-	s.large = len(keyless)+len(keyed) >= smallBacklog || s.position != sweepPosition{}
-	s.position = sweepPosition{}
-	if len(keyless) == sweepPage {
-		s.position.number = keyless[sweepPage-1].number
-	}
-	if len(keyed) == sweepPage { // The next page skips the rest of the last entity.
-		s.position.entity = keyed[sweepPage-1].entity
+	*s = scanner{
+		table: s.table, consumer: s.consumer, large: true, nextSweep: now, unreadKeyless: true, unreadKeyed: true,
+		tail: max(0, last-distance), tailRead: now, tailStamp: stamp,
 	}
 	return nil
+}
+
+// sweep reads the next pages if they are due. Once a second it also schedules the older gaps.
+func (s *scanner) sweep(ctx context.Context, now time.Time, found func(header)) (err error) {
+	isTime, wasAtStart := !now.Before(s.nextSweep), s.position == sweepPosition{}
+	var keyless, keyed []header
+	if isTime || s.unreadKeyless {
+		keyless, err = s.table.readKeylessAfter(ctx, s.consumer, s.position.number, sweepPage)
+		if err != nil {
+			return err
+		}
+		reportHeads(keyless, found)
+		s.position.number = continuation(keyless).number
+		s.unreadKeyless = s.unreadKeyless && len(keyless) == sweepPage
+	}
+	if isTime || s.unreadKeyed {
+		keyed, err = s.table.readEntitiesAfter(ctx, s.consumer, s.position.entity, sweepPage)
+		if err != nil {
+			return err
+		}
+		reportHeads(keyed, found)
+		s.position.entity = continuation(keyed).entity // The next page skips the rest of that entity.
+		s.unreadKeyed = s.unreadKeyed && len(keyed) == sweepPage
+	}
+	if isTime {
+		s.large = len(keyless)+len(keyed) >= smallBacklog || !wasAtStart
+		s.nextSweep = now.Add(sweepInterval)
+		s.scheduleReview(now)
+	}
+	return nil
+}
+
+// continuation returns the output after which the sweep continues. It is empty at the end of a cycle.
+func continuation(page []header) header {
+	if len(page) < sweepPage {
+		return header{}
+	}
+	return page[sweepPage-1]
 }
 
 // reportHeads calls found for the first output of each lane. Headers are sorted by entity and number.
@@ -111,59 +156,73 @@ func reportHeads(headers []header, found func(header)) {
 	}
 }
 
-func (s *scanner) readTail(ctx context.Context, now time.Time, found func(header)) (more bool, err error) {
-	headers, err := s.table.readFrom(ctx, s.tail, tailPage)
-	if err != nil || len(headers) == 0 {
-		return false, err
-	}
-	last := headers[len(headers)-1].number
-	s.gaps = append(s.gaps, gap{span{s.tail, last}, now})
-	s.tail = last + 1
-	s.markSeen(headers, now, found)
-	return len(headers) == tailPage, nil
-}
-
-func (s *scanner) readGaps(ctx context.Context, now time.Time, maxAge time.Duration, found func(header)) (bool, error) {
-	var spans []span
-	for _, g := range s.gaps {
-		if now.Sub(g.since) <= maxAge {
-			spans = append(spans, g.span)
-		}
-	}
-	if len(spans) == 0 {
-		return false, nil
-	}
-	headers, err := s.table.readSpans(ctx, spans, tailPage)
+func (s *scanner) readTail(ctx context.Context, now time.Time, seen func(header)) (more bool, err error) {
+	headers, err := s.table.readTail(ctx, s.tail, tailPage)
 	if err != nil {
 		return false, err
 	}
-	slices.SortFunc(headers, byNumber)
-	s.markSeen(headers, now, found)
+	s.tailRead = now
+	if len(headers) == 0 {
+		return false, nil
+	}
+	if first := headers[0]; first.number < s.tail && first.stamp > s.tailStamp {
+		// It was stored after the tail had passed its number, so a failover or a restore has set the numbers back.
+		s.tail = max(0, first.number-tailPage)
+		s.gaps = s.gaps.before(s.tail)
+		return true, nil
+	}
+	last := headers[len(headers)-1].number
+	if last < s.tail {
+		return false, nil
+	}
+	s.tailStamp = max(s.tailStamp, s.table.now().UnixMicro())
+	for _, h := range headers {
+		s.tailStamp = max(s.tailStamp, h.stamp)
+	}
+	s.gaps = append(s.gaps, gap{span{s.tail, last}, now}).fill(headers, seen).newest(maxGaps)
+	s.tail = last + 1
 	return len(headers) == tailPage, nil
 }
 
-// markSeen reports headers, which are sorted and lie within gaps, and cuts their numbers out of the gaps.
-func (s *scanner) markSeen(headers []header, now time.Time, found func(header)) {
-	var remaining []gap
-	for _, g := range s.gaps {
-		for ; len(headers) > 0 && headers[0].number <= g.span.to; headers = headers[1:] {
-			h := headers[0]
-			if h.reserved() {
-				continue
-			}
-			if h.consumer == s.consumer {
-				found(h)
-			}
-			if h.number > g.span.from {
-				remaining = append(remaining, gap{span{g.span.from, h.number - 1}, now})
-			}
-			g = gap{span{h.number + 1, g.span.to}, now}
-		}
-		if g.span.from <= g.span.to && now.Sub(g.since) <= gapLifetime {
-			remaining = append(remaining, g)
-		}
+func (s *scanner) scheduleReview(now time.Time) {
+	if s.review != nil {
+		return
 	}
-	s.gaps = remaining[max(0, len(remaining)-maxGaps):]
+	s.sweeps++
+	s.gaps = s.gaps.since(now.Add(-gapLifetime))
+	if due := s.gaps.since(now.Add(-gapAge(s.sweeps))); len(due) > 0 {
+		s.review = &span{due[0].span.from, s.tail}
+	}
+}
+
+// readGaps reads the next page of the review, or else the newest gaps.
+func (s *scanner) readGaps(ctx context.Context, now time.Time, seen func(header)) error {
+	review := s.review
+	if review == nil {
+		recent := s.gaps.since(now.Add(-recentGap)).newest(maxRecentGaps)
+		if len(recent) == 0 {
+			return nil
+		}
+		review = &span{recent[0].span.from, s.tail}
+	}
+	spans := s.gaps.spans(review.from)
+	if len(spans) == 0 {
+		s.review = nil
+		return nil
+	}
+	headers, err := s.table.readSpans(ctx, spans, tailPage)
+	if err != nil {
+		return err
+	}
+	s.gaps = s.gaps.fill(headers, seen)
+	review.from = spans[len(spans)-1].to + 1
+	if len(headers) == tailPage {
+		review.from = headers[tailPage-1].number + 1
+	}
+	if review.from >= review.to || s.gaps.index(review.from) == len(s.gaps) {
+		s.review = nil
+	}
+	return nil
 }
 
 func byNumber(a, b header) int { return cmp.Compare(a.number, b.number) }

@@ -108,3 +108,53 @@ func TestPollCreatesNoTemporaryFilesOnMariaDB(t *testing.T) {
 		t.Errorf("%d temporary tables were created on disk", created)
 	}
 }
+
+// Every other number is a gap, as when handlers publish their outputs themselves.
+func TestLateCommitIsFoundAmongManyGaps(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		store := open(t, db)
+		fill(t, db, "outbox", "broken", "CONCAT('e', i)", 6000)
+		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
+		must(poll(t.Context()))(t)
+		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
+		fill(t, db, "outbox", "broken", "CONCAT('f', i)", 3000)
+		var published []int64
+		last := int64(count(t, db, "SELECT MAX(number) FROM output_messages"))
+		for i := range int64(1400) {
+			published = append(published, last-2*i)
+		}
+		dialect := store.Database().Dialect
+		exec(t, db, dialect.Rebind(dialect.ChangeRows("output_messages", "number", "")), dialect.Numbers(published))
+		for range 6 {
+			must(poll(t.Context()))(t)
+		}
+		noError(t, late.Commit())
+		number := count(t, db, "SELECT number FROM output_messages WHERE uuid = 'late'")
+		if !slices.Contains(must(poll(t.Context()))(t), int64(number)) {
+			t.Error("the first poll after the commit missed the output")
+		}
+	})
+}
+
+func TestFirstPollSkipsTheBacklogOfAnotherOutbox(t *testing.T) {
+	t.Parallel()
+	const others, own = 20_000, 1200
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db)
+	if count(t, db, "SHOW server_version_num") < 150000 {
+		t.Skip("row counters can be flushed only from PostgreSQL 15 on")
+	}
+	db.SetMaxOpenConns(1)
+	fill(t, db, "outbox", "orders", "CONCAT('e', i)", own)
+	fill(t, db, "other", "broken", "CONCAT('e', i)", others)
+	var found []int64
+	rows := rowsRead(t, store.Database(), func() {
+		found = must(outbox.New(store, "outbox", nil, nil).Poller("e1")(t.Context()))(t)
+	})
+	slices.Sort(found)
+	if found = slices.Compact(found); len(found) != own || rows > others/2 {
+		t.Errorf("found %d of %d outputs, and read %d rows", len(found), own, rows)
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"iter"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -24,7 +25,7 @@ const (
 )
 
 type insertQueries struct {
-	dueRow, reservedRow string // Rows of a VALUES list.
+	dueRow, reservedRow string // Rows of a VALUES list. The latter also takes the stamp.
 
 	one            sqldb.Statement // On PostgreSQL it also returns whether the output is first.
 	isQueued       sqldb.Statement // Elsewhere this asks: in MySQL's INSERT, a subquery would lock what it reads.
@@ -34,30 +35,37 @@ type insertQueries struct {
 
 func newInsertQueries(config TableConfig) insertQueries {
 	db, dialect := config.DB, config.DB.Dialect
-	unpublished := func(entity, watermark string) string {
+	unpublished := func(entity, number, stamp string) string {
+		// The watermark counts only while its row exists. If a failover has lost it, lower numbers are in use again.
+		watermark := "COALESCE((SELECT p.number FROM {output_messages} p WHERE p.number = " + number +
+			" AND " + stampOf(dialect, "p") + " = " + stamp + "), 0)"
 		return "SELECT 1 FROM {output_messages} w WHERE w.consumer_name = ? AND w.entity = " + entity +
 			" AND w.number > " + watermark + " LIMIT 1" + config.Locking
 	}
-	defaults := func(due time.Duration) string { return "'', " + dialect.Now() + ", " + dialect.FromNow(due) }
+	reserved := "'', " + stampParameter(dialect) + ", " + dialect.FromNow(reservation)
 	q := insertQueries{
-		dueRow:      "(?, ?, ?, ?, ?, ?, " + defaults(0) + ")",
-		reservedRow: "(?, ?, ?, ?, ?, ?, " + defaults(reservation) + ")",
+		dueRow:      "(?, ?, ?, ?, ?, ?, '', " + dialect.Now() + ", " + dialect.FromNow(0) + ")",
+		reservedRow: "(?, ?, ?, ?, ?, ?, " + reserved + ")",
 	}
 	one := insertInto + "VALUES " + q.reservedRow
 	if dialect == sqldb.PostgreSQL {
-		one += " RETURNING number, entity = '' OR NOT EXISTS (" + unpublished("?", "?") + ")"
+		one += " RETURNING number, entity = '' OR NOT EXISTS (" + unpublished("?", "?", "?") + ")"
 		q.fromArrays = db.Bind(insertInto +
 			"SELECT ?, entity, topic, uuid, substr(content, start, payload - start), substr(content, payload, size), " +
-			defaults(reservation) + " FROM (SELECT CAST(? AS bytea) AS content) AS c, unnest(" +
+			reserved + " FROM (SELECT CAST(? AS bytea) AS content) AS c, unnest(" +
 			"CAST(? AS text[]), CAST(? AS text[]), CAST(? AS text[]), CAST(? AS int[]), CAST(? AS int[]), CAST(? AS int[])" +
 			") AS o (entity, topic, uuid, start, payload, size)")
 	} else {
-		q.isQueued.Text = db.Bind("SELECT EXISTS (" + unpublished("?", "?") + ")")
+		q.isQueued.Text = db.Bind("SELECT EXISTS (" + unpublished("?", "?", "?") + ")")
 	}
 	q.one.Text = db.Bind(one)
 	if dialect != sqldb.MySQL || config.MariaDB {
+		stamp := "CAST(r.b AS INTEGER)" // The bytes are its decimal digits.
+		if dialect == sqldb.PostgreSQL {
+			stamp = "CAST(encode(r.b, 'escape') AS bigint)"
+		}
 		q.queuedEntities.Text = db.Bind("SELECT r.k FROM " + dialect.From() +
-			" WHERE (" + unpublished("r.k", "r.n") + ") IS NOT NULL")
+			" WHERE (" + unpublished("r.k", "r.n", stamp) + ") IS NOT NULL")
 	}
 	return q
 }
@@ -67,8 +75,14 @@ func newInsertQueries(config TableConfig) insertQueries {
 //
 // The outputs are reserved for five seconds. After the commit, pass them to [Outbox.Handoff] or [Outbox.Release].
 func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error {
-	for _, out := range outputs {
-		envelope.Stamp(out.Message, o.table.now())
+	if len(outputs) == 0 {
+		return nil
+	}
+	now := o.table.now()
+	stamp := o.table.stamps.next(now)
+	for i, out := range outputs {
+		outputs[i].stamp = stamp
+		envelope.Stamp(out.Message, now)
 		o.saveContext(out.Message.Context(), out.Message)
 	}
 	if len(outputs) > 2 && o.table.inserts.queuedEntities.Text != "" {
@@ -91,7 +105,8 @@ func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error 
 
 func (o *Outbox) storeOne(ctx context.Context, tx *sql.Tx, out *Output) error {
 	q := &o.table.inserts
-	predecessors := []any{o.consumer, sqldb.EncodeKey(out.Entity), o.tracker.watermark(out.Entity)}
+	watermark := o.tracker.watermark(out.Entity)
+	predecessors := []any{o.consumer, sqldb.EncodeKey(out.Entity), watermark.number, watermark.stamp}
 	if q.isQueued.Text == "" {
 		return q.one.ScanTx(ctx, tx, append(o.rowValues(*out), predecessors...), &out.Number, &out.First)
 	}
@@ -137,7 +152,9 @@ func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Outpu
 		key := sqldb.EncodeKey(out.Entity)
 		if _, seen := queued[key]; !seen && key != "" {
 			queued[key] = false
-			entities = append(entities, sqldb.Row{Key: key, Number: o.tracker.watermark(out.Entity)})
+			watermark := o.tracker.watermark(out.Entity)
+			stamp := strconv.AppendInt(nil, watermark.stamp, 10)
+			entities = append(entities, sqldb.Row{Key: key, Number: watermark.number, Bytes: stamp})
 		}
 	}
 	if len(entities) == 0 {
@@ -152,7 +169,11 @@ func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Outpu
 
 func (o *Outbox) rowValues(out Output) []any {
 	uuid, metadata, payload := envelope.EncodeMessage(out.Message.UUID, out.Message.Metadata, out.Message.Payload)
-	return []any{o.consumer, sqldb.EncodeKey(out.Entity), out.Topic, uuid, metadata, payload}
+	values := []any{o.consumer, sqldb.EncodeKey(out.Entity), out.Topic, uuid, metadata, payload}
+	if out.stamp != 0 { // It is reserved.
+		values = append(values, stampValue(out.stamp))
+	}
+	return values
 }
 
 // insertStatement returns the statement that inserts one of [insertChunks], with row as the template of its rows.
@@ -182,7 +203,8 @@ func (o *Outbox) reserveStatement(outputs []Output) (query string, args []any) {
 	}
 	numbers := sqldb.PostgreSQL.Numbers
 	return o.table.inserts.fromArrays, []any{
-		o.consumer, slices.Concat(content...), sqldb.Texts(entities), sqldb.Texts(topics), sqldb.Texts(uuids),
+		o.consumer, stampValue(outputs[0].stamp), slices.Concat(content...),
+		sqldb.Texts(entities), sqldb.Texts(topics), sqldb.Texts(uuids),
 		numbers(starts), numbers(payloadStarts), numbers(sizes),
 	}
 }

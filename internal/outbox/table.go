@@ -20,9 +20,9 @@ const (
 	// maxConnections bounds the connections that all outboxes of a store use outside their callers' transactions.
 	maxConnections = 4
 
-	readTimeout     = 30 * time.Second
-	writeTimeout    = 5 * time.Second
-	numbersPerWrite = 1000
+	readTimeout  = 30 * time.Second
+	writeTimeout = 5 * time.Second
+	rowsPerWrite = 1000
 )
 
 // TableConfig is what a [Table] needs from its store.
@@ -42,6 +42,7 @@ type Table struct {
 
 	inserts insertQueries
 	remove  sqldb.Statement
+	stamps  stamper
 
 	connections chan struct{}
 	tracing     atomic.Pointer[Propagator]
@@ -56,7 +57,7 @@ func OpenTable(ctx context.Context, config TableConfig) (*Table, error) {
 		registry:    config.Registry,
 		now:         config.Now,
 		inserts:     newInsertQueries(config),
-		remove:      sqldb.Statement{Text: db.Bind(db.Dialect.ChangeRows("{output_messages}", "number", ""))},
+		remove:      sqldb.Statement{Text: db.Bind(changeRows(db.Dialect, ""))},
 		connections: make(chan struct{}, maxConnections),
 	}
 	q := &t.inserts
@@ -87,62 +88,61 @@ func (t *Table) read(ctx context.Context, scan func(*sql.Rows) error, query stri
 	})
 }
 
-// write runs a statement even if ctx is cancelled, because it records what has already happened.
-func (t *Table) write(ctx context.Context, statement *sqldb.Statement, args ...any) error {
-	return t.withConnection(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context) error {
+// write runs a statement even if ctx is cancelled, because it records what has already happened. It returns the number
+// of changed rows.
+func (t *Table) write(ctx context.Context, statement *sqldb.Statement, args ...any) (rows int64, err error) {
+	err = t.withConnection(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context) error {
 		return sqldb.Retry(ctx, writeTimeout, func() error {
-			_, err := statement.Exec(ctx, t.db.DB, args...)
+			result, err := statement.Exec(ctx, t.db.DB, args...)
+			if err == nil {
+				rows, err = result.RowsAffected()
+			}
 			return err
 		})
 	})
+	return rows, err
 }
 
-func (t *Table) writeRows(ctx context.Context, statement *sqldb.Statement, numbers []int64) error {
-	for chunk := range slices.Chunk(numbers, numbersPerWrite) {
-		if err := t.write(ctx, statement, t.db.Dialect.Numbers(chunk)); err != nil {
-			return err
+func (t *Table) writeRows(ctx context.Context, statement *sqldb.Statement, ids []rowID) (total int64, err error) {
+	for chunk := range slices.Chunk(ids, rowsPerWrite) {
+		rows, err := t.write(ctx, statement, idArguments(t.db.Dialect, chunk)...)
+		if err != nil {
+			return total, err
 		}
+		total += rows
 	}
-	return nil
+	return total, nil
 }
 
 func (t *Table) statement(query string) *sqldb.Statement {
 	return &sqldb.Statement{Text: t.db.Bind(query)}
 }
 
-func (t *Table) delete(ctx context.Context, numbers []int64) error {
-	return t.writeRows(ctx, &t.remove, numbers)
+// delete returns how many of the rows still existed.
+func (t *Table) delete(ctx context.Context, ids []rowID) (int64, error) {
+	return t.writeRows(ctx, &t.remove, ids)
 }
 
 // setDue lets the relay publish outputs after a delay.
-func (t *Table) setDue(ctx context.Context, numbers []int64, after time.Duration) error {
-	query := t.db.Dialect.ChangeRows("{output_messages}", "number", "due_at = "+t.db.Dialect.FromNow(after))
-	return t.writeRows(ctx, t.statement(query), numbers)
+func (t *Table) setDue(ctx context.Context, ids []rowID, after time.Duration) error {
+	_, err := t.writeRows(ctx, t.statement(changeRows(t.db.Dialect, "due_at = "+t.db.Dialect.FromNow(after))), ids)
+	return err
 }
 
-func (t *Table) recordRefusal(ctx context.Context, number int64, reason string, backoff time.Duration) error {
-	update := t.statement("UPDATE {output_messages} SET attempts = attempts + 1, error = ?, due_at = " +
-		t.db.Dialect.FromNow(backoff) + " WHERE number = ?")
-	err := t.write(ctx, update, reason, number)
+func (t *Table) recordRefusal(ctx context.Context, id rowID, reason string, backoff time.Duration) error {
+	dialect := t.db.Dialect
+	update := t.statement(changeRow(dialect, "attempts = attempts + 1, error = ?, due_at = "+dialect.FromNow(backoff)))
+	_, err := t.write(ctx, update, reason, id.number, id.stamp)
 	if sqldb.DataError(err) { // The database's encoding lacks a character.
-		return t.write(ctx, update, strconv.QuoteToASCII(reason), number)
+		_, err = t.write(ctx, update, strconv.QuoteToASCII(reason), id.number, id.stamp)
 	}
 	return err
 }
 
-// rewrite replaces the message of a stored output. It also compares the UUID, because after a lost commit reply the
-// row may have been rolled back, and SQLite then reuses its number.
+// rewrite replaces the message of a stored output.
 func (t *Table) rewrite(ctx context.Context, out Output, msg *message.Message) error {
-	oldUUID, _, _ := envelope.EncodeMessage(out.Message.UUID, nil, nil)
 	uuid, metadata, payload := envelope.EncodeMessage(msg.UUID, msg.Metadata, msg.Payload)
-	update := t.statement("UPDATE {output_messages} SET uuid = ?, metadata = ?, payload = ? WHERE number = ? AND uuid = ?")
-	return t.write(ctx, update, uuid, metadata, payload, out.Number, oldUUID)
-}
-
-func numbersOf(outputs []Output) []int64 {
-	numbers := make([]int64, len(outputs))
-	for i, out := range outputs {
-		numbers[i] = out.Number
-	}
-	return numbers
+	update := t.statement(changeRow(t.db.Dialect, "uuid = ?, metadata = ?, payload = ?"))
+	_, err := t.write(ctx, update, uuid, metadata, payload, out.Number, out.stamp)
+	return err
 }

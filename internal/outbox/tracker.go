@@ -14,9 +14,9 @@ type tracker struct {
 	mu sync.Mutex
 
 	// unsettled has the outputs whose stored form may not be final, with the time of their last reservation.
-	unsettled map[int64]time.Time
+	unsettled map[rowID]time.Time
 
-	published map[string]int64     // By entity, the highest number that is published but not yet deleted.
+	published map[string]rowID     // By entity, the last output that is published but not yet deleted.
 	released  map[string]time.Time // By entity, when an output was last left to the relay.
 	prunedAt  time.Time
 
@@ -29,7 +29,7 @@ type tracker struct {
 // pendingWrites is what the flusher has to write.
 type pendingWrites struct {
 	deletes  []Output
-	releases []int64
+	releases []rowID
 	rewrites []rewrite // Failed ones. Their outputs are released when they succeed.
 }
 
@@ -41,56 +41,58 @@ type rewrite struct {
 
 func newTracker() tracker {
 	return tracker{
-		unsettled: map[int64]time.Time{},
-		published: map[string]int64{},
+		unsettled: map[rowID]time.Time{},
+		published: map[string]rowID{},
 		released:  map[string]time.Time{},
 		hurry:     make(chan struct{}, 1),
 	}
 }
 
-// watermark returns the number up to which the stored outputs of an entity are known to be published.
-func (t *tracker) watermark(entity string) int64 {
+// watermark returns the row up to which the stored outputs of an entity are known to be published.
+func (t *tracker) watermark(entity string) rowID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	// Two concurrent transactions store outputs 1 and 2 of an entity. If 2 is published and 1 is released, the next
 	// output must still queue behind 1.
 	if _, recently := t.released[entity]; recently {
-		return 0
+		return rowID{}
 	}
 	return t.published[entity]
 }
 
-func (t *tracker) isUnsettled(number int64) bool {
+func (t *tracker) isUnsettled(id rowID) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, unsettled := t.unsettled[number]
+	_, unsettled := t.unsettled[id]
 	return unsettled
 }
 
 // settle notes that the stored form of an output is final, and lets its reservation run out.
-func (t *tracker) settle(number int64) {
+func (t *tracker) settle(id rowID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.unsettled, number)
+	delete(t.unsettled, id)
 }
 
 // The methods below are called with the mutex held; see [Outbox.track].
 
 func (t *tracker) markPublished(out Output) {
-	t.published[out.Entity] = max(t.published[out.Entity], out.Number)
+	if out.Number >= t.published[out.Entity].number {
+		t.published[out.Entity] = out.id()
+	}
 	t.markSuperseded(out)
 }
 
 // markSuperseded has an output deleted without raising its entity's watermark.
 func (t *tracker) markSuperseded(out Output) {
-	delete(t.unsettled, out.Number)
-	t.pending.deletes = append(t.pending.deletes, Output{Number: out.Number, Entity: out.Entity})
+	delete(t.unsettled, out.id())
+	t.pending.deletes = append(t.pending.deletes, Output{Number: out.Number, Entity: out.Entity, stamp: out.stamp})
 }
 
 func (t *tracker) markReleased(out Output) {
-	delete(t.unsettled, out.Number)
+	delete(t.unsettled, out.id())
 	t.released[out.Entity] = time.Now()
-	t.pending.releases = append(t.pending.releases, out.Number)
+	t.pending.releases = append(t.pending.releases, out.id())
 	select {
 	case t.hurry <- struct{}{}:
 	default:
@@ -103,21 +105,21 @@ func (t *tracker) markRewriteFailed(r rewrite) {
 }
 
 func (t *tracker) markDeleted(out Output) {
-	if t.published[out.Entity] == out.Number {
+	if t.published[out.Entity] == out.id() {
 		delete(t.published, out.Entity)
 	}
 }
 
 // expiring returns the unsettled outputs whose reservation must be renewed now.
-func (t *tracker) expiring(now time.Time) []int64 {
-	var numbers []int64
-	for number, reservedAt := range t.unsettled {
+func (t *tracker) expiring(now time.Time) []rowID {
+	var ids []rowID
+	for id, reservedAt := range t.unsettled {
 		if now.Sub(reservedAt) > reservation/5 {
-			t.unsettled[number] = now
-			numbers = append(numbers, number)
+			t.unsettled[id] = now
+			ids = append(ids, id)
 		}
 	}
-	return numbers
+	return ids
 }
 
 func (t *tracker) pruneReleased(now time.Time) {
@@ -126,7 +128,7 @@ func (t *tracker) pruneReleased(now time.Time) {
 	}
 	t.prunedAt = now
 	maps.DeleteFunc(t.released, func(entity string, at time.Time) bool {
-		return now.Sub(at) > reservation && t.published[entity] == 0
+		return now.Sub(at) > reservation && t.published[entity] == rowID{}
 	})
 }
 
