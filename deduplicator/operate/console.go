@@ -339,11 +339,11 @@ func (c *console) do(w http.ResponseWriter, r *http.Request, f *frame) error {
 	case action.changesHandler():
 		return c.changeHandler(w, r, f, action)
 	case r.PostForm.Has("output"):
-		output, err := outputNumber(r.PostForm.Get("output"))
+		output, err := outputFrom(r.PostForm)
 		if err != nil {
-			return fmt.Errorf("%w: %w", errRequest, err)
+			return err
 		}
-		if err := ChangeOutput(r.Context(), c.store, action, output, f.User.Name, note); err != nil {
+		if err := changeOutput(r.Context(), c.store, action, output, f.User.Name, note); err != nil {
 			return err
 		}
 		back = "./?"

@@ -1,12 +1,16 @@
 package operate
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
 
 const (
@@ -47,8 +51,8 @@ func parseForm(w http.ResponseWriter, r *http.Request) error {
 		return nil
 	}
 	if r.PostForm.Has("output") {
-		if _, err := outputNumber(r.PostForm.Get("output")); err != nil {
-			return fmt.Errorf("%w: %w", errRequest, err)
+		if _, err := outputFrom(r.PostForm); err != nil {
+			return err
 		}
 	}
 	action, happened := Action(r.PostForm.Get("do")), r.PostForm.Get("happened")
@@ -61,6 +65,19 @@ func parseForm(w http.ResponseWriter, r *http.Request) error {
 		return fmt.Errorf("%w: %s needs a handler", errRequest, action)
 	}
 	return nil
+}
+
+// outputFrom reads the fields output and stored. It returns errRequest.
+func outputFrom(form url.Values) (outbox.Refused, error) {
+	number, err := outputNumber(form.Get("output"))
+	if err != nil {
+		return outbox.Refused{}, fmt.Errorf("%w: %w", errRequest, err)
+	}
+	storedAt, err := strconv.ParseInt(cmp.Or(form.Get("stored"), "0"), 10, 64)
+	if err != nil {
+		return outbox.Refused{}, fmt.Errorf("%w: %.50q is not a time; reload the page", errRequest, form.Get("stored"))
+	}
+	return outbox.Refused{Number: number, StoredAt: storedAt}, nil
 }
 
 func parseID(text string) (int64, error) {

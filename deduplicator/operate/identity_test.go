@@ -101,3 +101,42 @@ func TestConsoleRefusesAMalformedIdentity(t *testing.T) {
 	}
 	r.want(1, "SELECT COUNT(*) FROM held_messages")
 }
+
+// refuseOutput stores a refused output with the number 7, in place of all others.
+func (r *rig) refuseOutput(age time.Duration) {
+	r.Helper()
+	d, overriding := r.store.Database().Dialect, ""
+	if d == deduplicator.PostgreSQL {
+		overriding = " OVERRIDING SYSTEM VALUE"
+	}
+	r.exec("DELETE FROM output_messages")
+	r.exec("INSERT INTO output_messages (number, consumer_name, entity, topic, uuid, metadata, payload, attempts, error," +
+		" stored_at, due_at)" + overriding + " VALUES (7, 'stock', 'a', 'shipments', '', '{}', '', 1, 'no such topic', " +
+		d.FromNow(-age) + ", " + d.FromNow(time.Hour) + ")")
+}
+
+func TestOldPageSparesAnotherOutputWithTheSameNumber(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		v := r.mount(operate.Act)
+		forms := func() (retry, skip url.Values) {
+			retry = lastForm(v.page(http.StatusOK, "no such topic", "entity?id=a", nil))
+			retry.Set("do", "skip")
+			skip = lastForm(v.page(http.StatusOK, "Skip output 7?", "preview", retry))
+			skip.Set("note", "because")
+			retry.Set("do", "retry")
+			return retry, skip
+		}
+		r.refuseOutput(time.Minute)
+		retry, skip := forms()
+		r.refuseOutput(0)
+		v.page(http.StatusConflict, "there is no refused output 7", "do", retry)
+		v.page(http.StatusConflict, "there is no refused output 7", "do", skip)
+		r.want(1, "SELECT COUNT(*) FROM output_messages WHERE due_at > "+r.store.Database().Dialect.FromNow(time.Minute))
+
+		retry, skip = forms()
+		v.page(http.StatusOK, "Done: 1 retried", "do", retry)
+		v.page(http.StatusOK, "Done: 1 skipped", "do", skip)
+		r.want(0, "SELECT COUNT(*) FROM output_messages")
+	})
+}

@@ -465,7 +465,7 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 	case r.PostForm.Has("output"):
 		output := r.PostForm.Get("output")
 		what, view.Consequence = "output "+line(output), neverSent
-		view.Fields = []field{{"output", output}}
+		view.Fields = []field{{"output", output}, {"stored", r.PostForm.Get("stored")}}
 	default:
 		if view.Plan, err = Preview(r.Context(), c.store, action, filter); err != nil {
 			return err
