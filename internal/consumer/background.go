@@ -44,6 +44,7 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 	every(statusInterval, func() { // These need no connection, so they go on when the pool is exhausted.
 		c.plugins.logStoreWarnings(c)
 		c.yieldShards()
+		c.checkQueue()
 	})
 	if c.traits.readiness != nil {
 		every(readinessInterval, func() { c.checkReadiness(ctx) })

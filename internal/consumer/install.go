@@ -122,6 +122,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 	}
 	outputs := outbox.New(config.Execution.Store, route.Handler, *handler.Publisher, config.Logger)
 	traits := inspectSubscriber(handler.Subscriber, config)
+	traits.warnings = append(traits.warnings, routerbind.PublisherWarnings(p.publisher.inner)...)
 	c := &consumer{
 		config:  config,
 		router:  p.router.Watermill(),

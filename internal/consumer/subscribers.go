@@ -18,6 +18,7 @@ type subscriberTraits struct {
 	warnings    []string
 	closeFirst  bool
 	hasTx       bool
+	sharedQueue bool
 
 	// readiness is nil if the subscriber cannot say why no messages arrive.
 	readiness readiness
@@ -34,6 +35,7 @@ func inspectSubscriber(sub message.Subscriber, config *Config) subscriberTraits 
 		warnings:    known.Warnings,
 		hasTx:       known.HasTx,
 		closeFirst:  known.CloseFirst,
+		sharedQueue: known.SharedQueue,
 	}
 	traits.readiness, _ = sub.(readiness)
 	return traits
@@ -59,6 +61,9 @@ func isClosedChannelNotice(msg *message.Message) bool {
 
 // warnAboutPrefetch is called for the first message that was not prefetched.
 func (c *consumer) warnAboutPrefetch() {
+	if c.reader.Obstacle() != nil {
+		return // checkQueue names the cause.
+	}
 	const why = "the subscriber delivers one message at a time; pass its config to NewWatermillSubscriber of " +
 		"kafkashard or amqpshard, which prefetches, as do those packages' own subscribers and sqlshard's"
 	if c.config.Scheduling.MaxBatch > 1 {

@@ -23,6 +23,7 @@ type Member struct {
 	left        atomic.Bool
 	leaseEnd    atomic.Int64 // A duration since joined, so that it follows the monotonic clock.
 	recentCrash atomic.Bool
+	sharesTopic atomic.Bool
 	topics      topicOwners
 	yielding    atomic.Int32
 	status      status
@@ -49,6 +50,10 @@ func (m *Member) IsLeader() bool {
 // first five seconds after joining beside other instances, because one that has just crashed still looks alive.
 func (m *Member) RecentCrash() bool { return m.recentCrash.Load() }
 
+// SharesTopic reports whether another instance of the handler reads the same topic. One that crashed before this one
+// joined does not count, although it looks alive for a while.
+func (m *Member) SharesTopic() bool { return m.sharesTopic.Load() }
+
 // DatabaseUnavailable reports whether heartbeats have been failing for five seconds.
 func (m *Member) DatabaseUnavailable() bool { return m.registry.unavailable.Load() }
 
@@ -63,7 +68,7 @@ func (m *Member) Yield() (resume func()) {
 func (m *Member) observe(instances []Instance, sentAt time.Time) {
 	yields := m.yielding.Load() > 0
 	justJoined := time.Since(m.joined) < livenessTimeout
-	isLeader, recentCrash := true, false
+	isLeader, recentCrash, sharesTopic := true, false, false
 	otherTopics, leadsOwnTopic := map[string]bool{}, true
 	for _, peer := range instances {
 		if peer.Name == m.instance {
@@ -80,12 +85,16 @@ func (m *Member) observe(instances []Instance, sentAt time.Time) {
 		if peer.Alive() && peer.Topic != m.topic {
 			otherTopics[peer.Topic] = true
 		}
+		if peer.Alive() && peer.Topic == m.topic && peer.Age.Abs() < sentAt.Sub(m.joined) {
+			sharesTopic = true
+		}
 		if !peer.Alive() || justJoined {
 			recentCrash = true
 		}
 	}
 	m.topics.update(otherTopics, leadsOwnTopic)
 	m.recentCrash.Store(recentCrash)
+	m.sharesTopic.Store(sharesTopic)
 	if isLeader {
 		m.leaseEnd.Store(int64(sentAt.Add(livenessTimeout).Sub(m.joined)))
 	}

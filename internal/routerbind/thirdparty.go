@@ -40,6 +40,9 @@ type Traits struct {
 	// CloseFirst says that the subscriber can panic if a subscription's context ends before Close is called.
 	CloseFirst bool
 
+	// SharedQueue says that the broker spreads one queue's messages over all instances, in no order.
+	SharedQueue bool
+
 	// Warnings name the settings under which the subscriber loses messages, each with its remedy.
 	Warnings []string
 }
@@ -56,8 +59,10 @@ func Inspect(sub message.Subscriber) Traits {
 			return natsTraits(current)
 		case strings.HasPrefix(path, sqlModule):
 			return sqlTraits(current)
+		case strings.HasPrefix(path, amqpModule):
+			return amqpTraits(current)
 		}
-		current = innerSubscriber(current)
+		current = decorated[message.Subscriber](current)
 	}
 	return Traits{}
 }
@@ -119,11 +124,10 @@ func sqlTraits(sub reflect.Value) Traits {
 	return Traits{HasTx: true}
 }
 
-// innerSubscriber returns the first field of a decorator that holds a subscriber, or the zero Value.
-func innerSubscriber(decorator reflect.Value) reflect.Value {
-	subscriber := reflect.TypeFor[message.Subscriber]()
+// decorated returns the first field of a decorator that implements the interface I, or the zero Value.
+func decorated[I any](decorator reflect.Value) reflect.Value {
 	for i := range decorator.NumField() {
-		if inner := decorator.Field(i); inner.Type().Implements(subscriber) {
+		if inner := decorator.Field(i); inner.Type().Implements(reflect.TypeFor[I]()) {
 			return concreteValue(inner)
 		}
 	}

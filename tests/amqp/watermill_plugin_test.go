@@ -1,0 +1,270 @@
+package amqp_test
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// service runs instances of the handler "stock" under the plugin, with one store and one log.
+type service struct {
+	*fixture
+	store *deduplicator.Store
+	log   *logs.Recorder
+}
+
+// onService runs test on one version only, because the plugin's behaviour does not depend on it.
+func onService(t *testing.T, test func(s *service)) {
+	t.Helper()
+	t.Parallel()
+	f := connect(t, services.Value(t, services.AMQP4))
+	db := testdb.Open(t, testdb.PGX)
+	db.SetMaxOpenConns(12)
+	store, err := deduplicator.Open(t.Context(), db)
+	require.NoError(t, err)
+	test(&service{fixture: f, store: store, log: logs.NewRecorder()})
+}
+
+func (s *service) router(options ...middleware.Option) *message.Router {
+	router := message.NewDefaultRouter(s.log)
+	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
+	return router
+}
+
+func (s *service) start(
+	subscriber message.Subscriber, handler message.NoPublishHandlerFunc, options ...middleware.Option,
+) (stop func()) {
+	router := s.router(options...)
+	router.AddConsumerHandler("stock", s.topic, subscriber, handler)
+	return routers.Run(s, router)
+}
+
+// backlog publishes rounds of one event per entity. The payload is the round.
+func (s *service) backlog(config stock.Config, entities, rounds int) {
+	s.Helper()
+	var batch []*message.Message
+	for n := range entities * rounds {
+		batch = append(batch, newMessage(strconv.Itoa(n%entities), strconv.Itoa(n/entities)))
+	}
+	require.NoError(s, s.watermillPublisher(config).Publish(s.topic, batch...))
+}
+
+func (s *service) awaitWarning(text string) {
+	s.Helper()
+	require.Eventually(s, func() bool {
+		return strings.Contains(errorsOf(s.log), text) &&
+			strings.Contains(fmt.Sprint(operate.Findings(s.Context(), s.store)), text)
+	}, timeout, 200*time.Millisecond, "neither log nor doctor may lack %q", text)
+}
+
+func ignore(*message.Message) error { return nil }
+
+// tally counts events, and those that were not the next of their entity.
+type tally struct {
+	mu         sync.Mutex
+	next       map[string]int
+	all, wrong int
+}
+
+func (t *tally) handle(msg *message.Message) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.next == nil {
+		t.next = map[string]int{}
+	}
+	entity := msg.Metadata.Get("entity")
+	if string(msg.Payload) != strconv.Itoa(t.next[entity]) {
+		t.wrong++
+	}
+	t.next[entity]++
+	t.all++
+	return nil
+}
+
+func (t *tally) await(s *service, events int) {
+	s.Helper()
+	require.Eventually(s, func() bool {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		return t.all >= events
+	}, timeout, poll)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	require.Equal(s, events, t.all)
+	require.Zero(s, t.wrong, "events out of order")
+}
+
+func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
+	onService(t, func(s *service) {
+		const workers = 6
+		config := s.plain(nil)
+		subscriber := s.watermillSubscriber(config)
+		s.backlog(config, workers, 5)
+		var seen tally
+		var entered atomic.Int32
+		allRun := make(chan struct{})
+		s.start(subscriber, func(msg *message.Message) error {
+			if entered.Add(1) == workers {
+				close(allRun)
+			}
+			select {
+			case <-allRun:
+				return seen.handle(msg)
+			case <-s.Context().Done():
+				return s.Context().Err()
+			}
+		}, middleware.KeepOrder(byEntity), middleware.Concurrency(workers))
+		seen.await(s, workers*5)
+		require.NotContains(s, errorsOf(s.log), "one message")
+	})
+}
+
+func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.plain(nil)
+		subscriber := s.watermillSubscriber(config)
+		s.backlog(config, 20, 1)
+		var seen tally
+		var running, overlaps atomic.Int32
+		s.start(subscriber, func(msg *message.Message) error {
+			overlaps.Add(running.Add(1) - 1)
+			time.Sleep(poll)
+			running.Add(-1)
+			return seen.handle(msg)
+		})
+		seen.await(s, 20)
+		require.Zero(s, overlaps.Load())
+	})
+}
+
+func TestBatchGetsSeveralMessagesOfOneQueue(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.plain(nil)
+		subscriber := s.watermillSubscriber(config)
+		s.backlog(config, 10, 10)
+		var seen tally
+		var batches atomic.Int32
+		s.start(subscriber, middleware.Batch(func(_ context.Context, batch []*message.Message) error {
+			batches.Add(1)
+			for _, msg := range batch {
+				_ = seen.handle(msg)
+			}
+			return nil
+		}), middleware.Groups(50))
+		seen.await(s, 100)
+		require.Less(s, batches.Load(), int32(100))
+	})
+}
+
+func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.hashing("group")
+		subscriber := s.watermillSubscriber(config)
+		s.backlog(config, 30, 2)
+		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
+		s.start(subscriber, ignore, middleware.KeepOrder(byEntity))
+		for _, queue := range s.queues("group", 3) {
+			s.eventually(queue, func(state amqp.Queue) bool { return isConsumed(state) && state.Messages == 0 })
+		}
+		other := brokers.ReadAhead(s, s.watermillSubscriber(config), s.topic, 0)
+		select {
+		case msg := <-other.Messages:
+			msg.Nack()
+			require.Equal(s, "0", string(msg.Payload))
+		case <-time.After(timeout / 3): // less than CloseTimeout, after which any shard is handed over
+			require.Fail(s, "the paused instance keeps its shards")
+		}
+	})
+}
+
+func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.existing(s.plain(nil))
+		s.backlog(config, 2, 2)
+		var seen tally
+		s.start(s.watermillSubscriber(config), seen.handle, middleware.Concurrency(4))
+		seen.await(s, 4)
+		s.awaitWarning("has no single active consumer")
+		require.NotContains(s, errorsOf(s.log), "only an upper limit")
+	})
+}
+
+func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
+	t.Parallel()
+	const warning = "KeepOrder cannot keep the order"
+	for name, open := range map[string]func(s *service, config stock.Config) message.Subscriber{
+		"WatermillSubscriber": func(s *service, config stock.Config) message.Subscriber {
+			return s.watermillSubscriber(config)
+		},
+		"watermill-amqp": func(s *service, config stock.Config) message.Subscriber {
+			return brokers.Open(stock.NewSubscriber(config, watermill.NopLogger{}))(s)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onService(t, func(s *service) {
+				shared, single := s.existing(s.plain(nil)), s.plain(amqp.Table{amqp.SingleActiveConsumerArg: true})
+				single.Queue.GenerateName = func(string) string { return s.queues("group", 2)[1] }
+				s.Cleanup(func() { rabbitmq.Drop(s, s.url, s.topic, 2, "group") })
+
+				// These set-ups are correct, and run for longer than the one that is not.
+				correct := *s
+				correct.log = logs.NewRecorder()
+				run := func(handler string, config stock.Config, options ...middleware.Option) {
+					router := correct.router(options...)
+					router.AddConsumerHandler(handler, s.topic, open(s, config), ignore)
+					routers.Run(s, router)
+				}
+				run("alone", shared, middleware.KeepOrder(byEntity))
+				for range 2 {
+					run("unordered", shared)
+					run("single active", single, middleware.KeepOrder(byEntity))
+				}
+
+				for range 2 {
+					s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
+				}
+				s.awaitWarning(warning)
+				require.NotContains(s, errorsOf(correct.log), "consumer")
+			})
+		})
+	}
+}
+
+func TestHandlerWhosePublisherHasNoConfirmsIsReported(t *testing.T) {
+	onService(t, func(s *service) {
+		const warning = "set Publish.ConfirmDelivery"
+		config := s.plain(nil)
+		run := func(handler string) {
+			router := s.router()
+			router.AddHandler(handler, s.topic, s.watermillSubscriber(config), "outputs", s.watermillPublisher(config),
+				message.PassthroughHandler)
+			routers.Run(s, router)
+		}
+		run("confirmed")
+		require.NotContains(s, errorsOf(s.log), warning)
+		config.Publish.ConfirmDelivery = false
+		run("unconfirmed")
+		s.awaitWarning(warning)
+	})
+}
