@@ -32,7 +32,7 @@ func methodsBehindStore(t *testing.T, root string) []string {
 	return slices.Sorted(maps.Keys(walk.methods))
 }
 
-// typeWalk collects the exported methods of the internal types that a program can reach from a type.
+// typeWalk collects the exported methods, promoted ones too, of the internal types that are reachable from a type.
 type typeWalk struct {
 	visited map[*types.Named]bool
 	methods map[string]bool
@@ -71,7 +71,7 @@ func (w typeWalk) visitNamed(typ *types.Named) {
 	w.visit(typ.Underlying())
 	for _, receiver := range []types.Type{typ, types.NewPointer(typ)} {
 		for selection := range types.NewMethodSet(receiver).Methods() {
-			if method := selection.Obj(); method.Exported() && isOurs(method.Pkg()) {
+			if method := selection.Obj(); method.Exported() {
 				w.methods[typ.Obj().Name()+"."+method.Name()] = true
 				w.visit(method.Type())
 			}
