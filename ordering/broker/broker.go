@@ -6,7 +6,7 @@
 //
 // Every group receives every message of a topic, in order per key. The package accepts only the names and metadata
 // that both brokers can carry. It links both clients; a service that needs one can use [amqpshard] or [kafkashard]
-// directly. See docs/brokers.md.
+// directly. With Config.WatermillClients it builds on watermill-amqp and watermill-kafka. See docs/brokers.md.
 package broker
 
 import (
@@ -83,10 +83,16 @@ func newBackend(url string, config Config) (backend, error) {
 	if err != nil {
 		return nil, err
 	}
-	if endpoint.scheme == schemeKafka {
+	switch isKafka := endpoint.scheme == schemeKafka; {
+	case isKafka && config.WatermillClients:
+		return newWatermillKafka(endpoint, config)
+	case isKafka:
 		return newKafka(endpoint, config)
+	case config.WatermillClients:
+		return newWatermillAMQP(endpoint, config)
+	default:
+		return newRabbitMQ(endpoint, config)
 	}
-	return newRabbitMQ(endpoint, config)
 }
 
 func declareTopics(backend backend, topics map[string][]string, logger watermill.LoggerAdapter) error {

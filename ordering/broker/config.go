@@ -10,6 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/IBM/sarama"
+	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -36,7 +38,8 @@ type Config struct {
 	// list only groups that exist.
 	Topics map[string][]string
 
-	// PublishTimeout limits the wait for the broker's confirmation. The default is 30 seconds.
+	// PublishTimeout limits the wait for the broker's confirmation. The default is 30 seconds. With WatermillClients
+	// it limits each request to Kafka, and does not apply to RabbitMQ.
 	PublishTimeout time.Duration
 
 	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
@@ -58,10 +61,21 @@ type Config struct {
 	// Kafka adjusts settings that only Kafka has, such as OAuth. It is not called for a RabbitMQ URL. Append to
 	// Options, which already holds TLS and SASL. Set the group in Group, not here.
 	Kafka func(*kafkashard.Config)
+
+	// WatermillClients builds on watermill-kafka and watermill-amqp instead of this module's own clients. Kafka then
+	// partitions by the record key, and RabbitMQ by an x-consistent-hash exchange with quorum queues, which needs the
+	// plugin rabbitmq_consistent_hash_exchange. On RabbitMQ an existing group cannot change this setting.
+	WatermillClients bool
+
+	// WatermillAMQP and WatermillKafka take the place of RabbitMQ and Kafka under WatermillClients. Each is called once,
+	// with settings that already hold the URL's. Keep the topology and the partitioner.
+	WatermillAMQP  func(*stockamqp.Config)
+	WatermillKafka func(*sarama.Config)
 }
 
 const (
-	maxShards = 256
+	defaultShards = 8
+	maxShards     = 256
 
 	// Topic, group and amqpshard's suffixes must fit in the 255 bytes of an AMQP name.
 	maxTopicLength = 160

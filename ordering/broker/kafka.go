@@ -6,12 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
-	"sync/atomic"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -19,16 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
-)
-
-const (
-	defaultPublishTimeout = 30 * time.Second
-
-	// The brokers of a cluster learn of a new topic one by one, so the first "unknown topic" is not final.
-	topicLookups     = 5
-	topicLookupPause = 100 * time.Millisecond
 )
 
 type kafka struct{ config kafkashard.Config }
@@ -41,7 +28,7 @@ func newKafka(e endpoint, c Config) (backend, error) {
 	if c.TLS != nil {
 		config.Options = append(config.Options, kgo.DialTLSConfig(c.TLS))
 	}
-	name, err := e.mechanism("plain", "scram-sha-256", "scram-sha-512", "external")
+	name, err := e.mechanism(kafkaMechanisms...)
 	if err != nil {
 		return nil, err
 	}
@@ -54,6 +41,8 @@ func newKafka(e endpoint, c Config) (backend, error) {
 	}
 	return kafka{config: config}, nil
 }
+
+var kafkaMechanisms = []string{"plain", "scram-sha-256", "scram-sha-512", "external"}
 
 func kafkaMechanism(name, user, password string) sasl.Mechanism {
 	switch name {
@@ -82,7 +71,7 @@ func (k kafka) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, err
 		return nil, errors.Join(err, publisher.Close())
 	}
 	timeout := cmp.Or(k.config.PublishTimeout, defaultPublishTimeout)
-	return &kafkaPublisher{Publisher: publisher, metadata: metadata, timeout: timeout}, nil
+	return &kafkaPublisher{shardPublisher: publisher, topics: franzTopics{metadata}, timeout: timeout}, nil
 }
 
 // newMetadataClient turns the panic of a hook that supports only one client, such as kprom's, into an error.
@@ -96,66 +85,17 @@ func newMetadataClient(options []kgo.Opt) (client *kgo.Client, err error) {
 	return kgo.NewClient(options...)
 }
 
-// kafkaPublisher refuses a topic that does not exist, as RabbitMQ does. On its own, kafkashard would create it.
-type kafkaPublisher struct {
-	*kafkashard.Publisher
+// franzTopics is the [topicFinder] of this module's client.
+type franzTopics struct{ client *kgo.Client }
 
-	metadata *kgo.Client
-	timeout  time.Duration
-	existing sync.Map // the set of topics that were found
-	closed   atomic.Bool
-}
-
-func (p *kafkaPublisher) Publish(topic string, messages ...*message.Message) error {
-	err := p.requireTopic(context.WithoutCancel(messages[0].Context()), topic)
-	if p.closed.Load() {
-		return ordering.ErrClosed
-	}
+func (f franzTopics) exists(ctx context.Context, topic string) (bool, error) {
+	request := kmsg.NewPtrMetadataRequest()
+	request.Topics = []kmsg.MetadataRequestTopic{{Topic: &topic}}
+	response, err := request.RequestWith(ctx, f.client)
 	if err != nil {
-		failed := &ordering.PublishError{Topic: topic, Err: err}
-		for _, msg := range messages {
-			failed.Unsent = append(failed.Unsent, msg.UUID)
-		}
-		return failed
+		return false, err
 	}
-	err = p.Publisher.Publish(topic, messages...)
-	if err != nil {
-		p.existing.Delete(topic) // The topic may have been deleted.
-	}
-	return err
+	return len(response.Topics) == 1 && response.Topics[0].ErrorCode != kerr.UnknownTopicOrPartition.Code, nil
 }
 
-func (p *kafkaPublisher) requireTopic(ctx context.Context, topic string) error {
-	_, found := p.existing.Load(topic)
-	if found {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, p.timeout)
-	defer cancel()
-	for range topicLookups {
-		request := kmsg.NewPtrMetadataRequest()
-		request.Topics = []kmsg.MetadataRequestTopic{{Topic: &topic}}
-		response, err := request.RequestWith(ctx, p.metadata)
-		if err != nil {
-			return fmt.Errorf("look up the topic: %w", err)
-		}
-		// Any other error code, such as a missing permission, is left for kafkashard to report.
-		if len(response.Topics) == 1 && response.Topics[0].ErrorCode != kerr.UnknownTopicOrPartition.Code {
-			p.existing.Store(topic, struct{}{})
-			return nil
-		}
-		select {
-		case <-time.After(topicLookupPause):
-		case <-ctx.Done():
-			return ErrUnknownTopic
-		}
-	}
-	return ErrUnknownTopic
-}
-
-func (p *kafkaPublisher) Close() error {
-	if !p.closed.Swap(true) {
-		p.metadata.Close()
-	}
-	return p.Publisher.Close()
-}
+func (f franzTopics) close() { f.client.Close() }

@@ -17,13 +17,24 @@ import (
 type rabbitMQ struct{ config amqpshard.Config }
 
 func newRabbitMQ(e endpoint, c Config) (backend, error) {
+	config, err := rabbitMQConfig(e, c)
+	if err != nil {
+		return nil, err
+	}
+	if c.RabbitMQ != nil {
+		c.RabbitMQ(&config)
+	}
+	return rabbitMQ{config: config}, nil
+}
+
+func rabbitMQConfig(e endpoint, c Config) (amqpshard.Config, error) {
 	config := amqpshard.Config{
 		Shards: roundUpToPowerOfTwo(c.Shards), Key: c.Key, Connection: amqp.Config{TLSClientConfig: c.TLS},
 		PublishTimeout: c.PublishTimeout, HandlerTimeout: c.HandlerTimeout, CloseTimeout: c.CloseTimeout,
 	}
 	mechanism, err := e.mechanism("plain", "external")
 	if err != nil {
-		return nil, err
+		return amqpshard.Config{}, err
 	}
 	if mechanism == "external" {
 		config.Connection.SASL = []amqp.Authentication{&amqp.ExternalAuth{}}
@@ -34,7 +45,7 @@ func newRabbitMQ(e endpoint, c Config) (backend, error) {
 			continue
 		}
 		if _, err := strconv.ParseUint(e.params.Get(name), 10, 16); err != nil {
-			return nil, e.invalidParam(name, "use a number from 0 to 65535")
+			return amqpshard.Config{}, e.invalidParam(name, "use a number from 0 to 65535")
 		}
 		tuning[name] = e.params[name]
 	}
@@ -42,10 +53,7 @@ func newRabbitMQ(e endpoint, c Config) (backend, error) {
 		node := url.URL{Scheme: e.scheme, User: e.user, Host: host, Path: "/" + e.vhost, RawQuery: tuning.Encode()}
 		config.URLs = append(config.URLs, node.String())
 	}
-	if c.RabbitMQ != nil {
-		c.RabbitMQ(&config)
-	}
-	return rabbitMQ{config: config}, nil
+	return config, nil
 }
 
 // roundUpToPowerOfTwo keeps 0, which stands for the default.
@@ -57,10 +65,13 @@ func roundUpToPowerOfTwo(n int) int {
 	return power
 }
 
+// queueGroup returns a group's name in queue names, where a dot separates topic and group. No valid group has a colon,
+// so two groups never collide.
+func queueGroup(group string) string { return strings.ReplaceAll(group, ".", ":") }
+
 func (r rabbitMQ) newSubscriber(group string, logger watermill.LoggerAdapter) (shardSubscriber, error) {
-	// In queue names a dot separates topic and group. No valid group has a colon, so two groups never collide.
 	config := r.config
-	config.Group = strings.ReplaceAll(group, ".", ":")
+	config.Group = queueGroup(group)
 	return amqpshard.NewSubscriber(config, logger)
 }
 
@@ -72,10 +83,10 @@ func (r rabbitMQ) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, 
 	return rabbitMQPublisher{publisher}, nil
 }
 
-type rabbitMQPublisher struct{ *amqpshard.Publisher }
+type rabbitMQPublisher struct{ shardPublisher }
 
 func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) error {
-	err := p.Publisher.Publish(topic, messages...)
+	err := p.shardPublisher.Publish(topic, messages...)
 	var failed *ordering.PublishError
 	if errors.As(err, &failed) && errors.Is(failed.Err, amqpshard.ErrNoGroup) {
 		failed.Err = ErrUnknownTopic

@@ -18,7 +18,24 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-func onEachBroker(t *testing.T, test func(t *testing.T, url string)) {
+// server is a broker's URL, and the choice of clients.
+type server struct {
+	url       string
+	watermill bool
+}
+
+// withEachClient runs a parallel subtest on this module's clients and one on Watermill's.
+func withEachClient(t *testing.T, test func(t *testing.T, watermill bool)) {
+	t.Helper()
+	for name, watermill := range map[string]bool{"own": false, "watermill": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, watermill)
+		})
+	}
+}
+
+func onEachBroker(t *testing.T, test func(t *testing.T, s server)) {
 	t.Helper()
 	for _, name := range []services.Name{services.AMQP, services.AMQP4, services.Kafka} {
 		t.Run(string(name), func(t *testing.T) {
@@ -27,7 +44,7 @@ func onEachBroker(t *testing.T, test func(t *testing.T, url string)) {
 			if name == services.Kafka {
 				url = "kafka://" + url
 			}
-			test(t, url)
+			withEachClient(t, func(t *testing.T, watermill bool) { test(t, server{url: url, watermill: watermill}) })
 		})
 	}
 }
@@ -43,10 +60,10 @@ func newTopic(t *testing.T, url string, length, shards int) (topic, group string
 	return topic, group
 }
 
-func open(t *testing.T, url string, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
+func open(t *testing.T, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
 	t.Helper()
-	config.Key = ordering.FromMetadata("entity")
-	publisher, subscriber, err := broker.Open(url, config, nil)
+	config.Key, config.WatermillClients = ordering.FromMetadata("entity"), s.watermill
+	publisher, subscriber, err := broker.Open(s.url, config, nil)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, publisher.Close())
@@ -75,10 +92,10 @@ func receive(t *testing.T, messages <-chan *message.Message) *message.Message {
 
 func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) {
 	t.Parallel()
-	onEachBroker(t, func(t *testing.T, url string) {
+	onEachBroker(t, func(t *testing.T, s server) {
 		const events = 60
-		topic, group := newTopic(t, url, 30, 16)
-		publisher, _ := open(t, url, broker.Config{Shards: 12, Topics: map[string][]string{topic: {group}}})
+		topic, group := newTopic(t, s.url, 30, 16)
+		publisher, _ := open(t, s, broker.Config{Shards: 12, Topics: map[string][]string{topic: {group}}})
 		want, got := map[string][]string{}, map[string][]string{}
 		for i := range events {
 			entity, id := strconv.Itoa(i%20), strconv.Itoa(i)
@@ -86,7 +103,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 			want[entity] = append(want[entity], id)
 		}
 
-		_, subscriber := open(t, url, broker.Config{Shards: 12, Group: group})
+		_, subscriber := open(t, s, broker.Config{Shards: 12, Group: group})
 		messages, err := subscriber.Subscribe(t.Context(), topic)
 		require.NoError(t, err)
 		for range events {
@@ -99,16 +116,16 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 
 		_, err = subscriber.Subscribe(t.Context(), topic)
 		require.ErrorIs(t, err, ordering.ErrSubscribed)
-		_, resized := open(t, url, broker.Config{Shards: 4, Group: group})
+		_, resized := open(t, s, broker.Config{Shards: 4, Group: group})
 		require.ErrorIs(t, resized.SubscribeInitialize(topic), ordering.ErrShards)
 	})
 }
 
 func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 	t.Parallel()
-	onEachBroker(t, func(t *testing.T, url string) {
-		topic, group := newTopic(t, url, 160, 1) // These are the longest valid names.
-		publisher, subscriber := open(t, url, broker.Config{Shards: 1, Group: group})
+	onEachBroker(t, func(t *testing.T, s server) {
+		topic, group := newTopic(t, s.url, 160, 1) // These are the longest valid names.
+		publisher, subscriber := open(t, s, broker.Config{Shards: 1, Group: group})
 		want := &ordering.PublishError{Topic: topic, Unsent: []string{"early"}, Err: broker.ErrUnknownTopic}
 		require.Equal(t, want, publisher.Publish(topic, event("a", "early")))
 
@@ -121,8 +138,8 @@ func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 
 func TestWhatEitherBrokerRejectsIsRefusedOnBoth(t *testing.T) {
 	t.Parallel()
-	onEachBroker(t, func(t *testing.T, url string) {
-		publisher, subscriber := open(t, url, broker.Config{})
+	onEachBroker(t, func(t *testing.T, s server) {
+		publisher, subscriber := open(t, s, broker.Config{})
 		for _, topic := range []string{"", "new orders", "amq.orders", "..", strings.Repeat("t", 161)} {
 			require.ErrorIs(t, publisher.Publish(topic, event("a", "1")), ordering.ErrInvalidOption)
 			require.ErrorContains(t, subscriber.SubscribeInitialize(topic), fmt.Sprintf("%q", topic))

@@ -6,11 +6,13 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
+	"fmt"
 	"io"
 	"net"
 	"net/url"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -19,6 +21,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -27,36 +30,50 @@ func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
 	for _, mechanism := range []string{"PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"} {
 		t.Run(mechanism, func(t *testing.T) {
 			t.Parallel()
-			const password = "p@ss/w:rd?#%"
-			server, params := mutualTLS(t)
-			cluster, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.TLS(server),
-				kfake.EnableSASL(), kfake.Superuser(mechanism, "app", password))
-			require.NoError(t, err)
-			t.Cleanup(cluster.Close)
-			params.Set("tls", "true")
-			params.Set("auth_mechanism", mechanism)
-			address := url.URL{Scheme: "kafka", User: url.UserPassword("app", password), Host: cluster.ListenAddrs()[0]}
-			checkSecured(t, address, params, "orders", "stock")
+			withEachClient(t, func(t *testing.T, watermill bool) {
+				const password = "p@ss/w:rd?#%"
+				encryption, params := mutualTLS(t)
+				cluster, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.TLS(encryption),
+					kfake.EnableSASL(), kfake.Superuser(mechanism, "app", password))
+				require.NoError(t, err)
+				t.Cleanup(cluster.Close)
+				params.Set("tls", "true")
+				params.Set("auth_mechanism", mechanism)
+				address := url.URL{Scheme: "kafka", User: url.UserPassword("app", password), Host: cluster.ListenAddrs()[0]}
+				checkSecured(t, address, params, watermill, "orders", "stock")
+			})
 		})
 	}
 }
 
 func TestRabbitMQWithMutualTLS(t *testing.T) {
 	t.Parallel()
-	direct := services.Value(t, services.AMQP4)
-	topic, group := newTopic(t, direct, 30, 1)
-	address, err := url.Parse(direct)
-	require.NoError(t, err)
-	server, params := mutualTLS(t)
-	address.Scheme, address.Host = "amqps", terminateTLS(t, server, address.Host)
-	checkSecured(t, *address, params, topic, group)
+	for _, nodes := range []int{1, 2} {
+		t.Run(fmt.Sprint(nodes, " nodes"), func(t *testing.T) {
+			t.Parallel()
+			withEachClient(t, func(t *testing.T, watermill bool) {
+				direct := services.Value(t, services.AMQP4)
+				topic, group := newTopic(t, direct, 30, 1)
+				address, err := url.Parse(direct)
+				require.NoError(t, err)
+				encryption, params := mutualTLS(t)
+				address.Scheme, address.Host = "amqps", terminateTLS(t, encryption, address.Host)
+				if nodes == 2 { // The first one is down.
+					down := proxy.New(t, address.Host)
+					down.Refuse(true)
+					address.Host = down.Address + "," + address.Host
+				}
+				checkSecured(t, *address, params, watermill, topic, group)
+			})
+		})
+	}
 }
 
 // checkSecured sends a message through the broker, and checks that a wrong password or an untrusted server fails.
-func checkSecured(t *testing.T, address url.URL, params url.Values, topic, group string) {
+func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bool, topic, group string) {
 	t.Helper()
 	address.RawQuery = params.Encode()
-	publisher, subscriber := open(t, address.String(), broker.Config{Group: group, Shards: 1})
+	publisher, subscriber := open(t, server{url: address.String(), watermill: watermill}, broker.Config{Group: group, Shards: 1})
 	messages, err := subscriber.Subscribe(t.Context(), topic)
 	require.NoError(t, err)
 	require.NoError(t, publisher.Publish(topic, event("a", "1")))
@@ -64,13 +81,13 @@ func checkSecured(t *testing.T, address url.URL, params url.Values, topic, group
 
 	mistyped := address
 	mistyped.User = url.UserPassword(address.User.Username(), "mistyped")
-	_, _, err = broker.Open(mistyped.String(), broker.Config{}, nil)
-	require.ErrorContains(t, err, address.Host)
+	_, _, err = broker.Open(mistyped.String(), broker.Config{WatermillClients: watermill}, nil)
+	require.ErrorContains(t, err, address.Host[strings.LastIndex(address.Host, ",")+1:])
 	require.NotContains(t, err.Error(), "mistyped")
 
 	params.Del("cacertfile")
 	address.RawQuery = params.Encode()
-	_, _, err = broker.Open(address.String(), broker.Config{}, nil)
+	_, _, err = broker.Open(address.String(), broker.Config{WatermillClients: watermill}, nil)
 	require.ErrorContains(t, err, "certificate")
 }
 

@@ -1,0 +1,69 @@
+package broker_test
+
+import (
+	"strconv"
+	"testing"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+func TestBothKafkaClientsPutAnEntityOnTheSamePartition(t *testing.T) {
+	t.Parallel()
+	url := "kafka://" + services.Value(t, services.Kafka)
+	topic, group := newTopic(t, url, 30, 0)
+	stock, subscriber := open(t, server{url: url, watermill: true}, broker.Config{Group: group})
+	own, _ := open(t, server{url: url}, broker.Config{})
+	messages, err := subscriber.Subscribe(t.Context(), topic)
+	require.NoError(t, err)
+
+	const entities = 20
+	for i := range entities {
+		require.NoError(t, own.Publish(topic, event(strconv.Itoa(i), "own")))
+		require.NoError(t, stock.Publish(topic, event(strconv.Itoa(i), "stock")))
+	}
+	for range 2 * entities {
+		msg := receive(t, messages)
+		want := ordering.Shard(msg.Metadata.Get("entity"), 8)
+		require.Equal(t, strconv.Itoa(want), msg.Metadata.Get(kafkashard.PartitionMetadata))
+	}
+}
+
+func TestARabbitMQGroupCannotChangeItsClients(t *testing.T) {
+	t.Parallel()
+	withEachClient(t, func(t *testing.T, watermill bool) {
+		url := services.Value(t, services.AMQP4)
+		topic, group := newTopic(t, url, 30, 1)
+		_, before := open(t, server{url: url, watermill: watermill}, broker.Config{Group: group, Shards: 1})
+		_, after := open(t, server{url: url, watermill: !watermill}, broker.Config{Group: group, Shards: 1})
+		require.NoError(t, before.SubscribeInitialize(topic))
+		require.ErrorContains(t, after.SubscribeInitialize(topic), "new group")
+	})
+}
+
+func TestSettingsOfTheOtherClientsAreNotDroppedSilently(t *testing.T) {
+	t.Parallel()
+	onEachBroker(t, func(t *testing.T, s server) {
+		var applied []string
+		config := broker.Config{
+			WatermillClients: true,
+			RabbitMQ:         func(*amqpshard.Config) { applied = append(applied, "own") },
+			Kafka:            func(*kafkashard.Config) { applied = append(applied, "own") },
+		}
+		_, _, err := broker.Open(s.url, config, nil)
+		require.ErrorIs(t, err, ordering.ErrInvalidOption)
+		require.ErrorContains(t, err, "move its settings to Watermill")
+
+		config.WatermillAMQP = func(*amqp.Config) { applied = append(applied, "watermill") }
+		config.WatermillKafka = func(*sarama.Config) { applied = append(applied, "watermill") }
+		open(t, s, config)
+		require.Equal(t, []string{map[bool]string{false: "own", true: "watermill"}[s.watermill]}, applied)
+	})
+}
