@@ -27,10 +27,14 @@ import (
 func TestChaos(t *testing.T) {
 	t.Parallel()
 	seed, rounds := env.Seed(t, "CHAOS_SEED"), env.Number(t, "CHAOS_ROUNDS", 1)
-	for i, name := range []services.Name{services.Kafka, services.AMQP, services.AMQP4} {
-		t.Run(string(name), func(t *testing.T) {
+	for i, clients := range []brokers.Broker{
+		{Name: services.Kafka}, {Name: services.AMQP}, {Name: services.AMQP4},
+		{Name: services.Kafka, Watermill: true}, {Name: services.AMQP4, Watermill: true},
+	} {
+		t.Run(clients.String(), func(t *testing.T) {
 			t.Parallel()
-			broker := services.NewInstance(t, name)
+			broker := services.NewInstance(t, clients.Name)
+			clients.Value = broker.Value()
 			for round := range int(rounds) {
 				protection := []protection{keptOrder, newestWins, sequence}[(i+round)%3]
 				server, driver := services.Postgres, testdb.PGX
@@ -39,9 +43,9 @@ func TestChaos(t *testing.T) {
 				}
 				modes := modesOfRound(t, i, round)
 				t.Run(fmt.Sprint(protection, " on ", server, " ", modes), func(t *testing.T) {
-					c := &chaos{broker: broker, server: services.NewInstance(t, server), random: rand.New(rand.NewPCG(seed, uint64(3*round+i)))}
+					c := &chaos{broker: broker, server: services.NewInstance(t, server), random: rand.New(rand.NewPCG(seed, uint64(5*round+i)))}
 					c.modes, c.started = modes, i
-					c.run(t, driver, protection)
+					c.run(t, clients, driver, protection)
 				})
 			}
 		})
@@ -58,14 +62,14 @@ type chaos struct {
 	started                  int    // workers
 }
 
-func (c *chaos) run(t *testing.T, driver testdb.Driver, protection protection) {
+func (c *chaos) run(t *testing.T, clients brokers.Broker, driver testdb.Driver, protection protection) {
 	database := &testdb.Database{Driver: driver, DSN: c.server.Value()}
 	events := int(env.Number(t, "CHAOS_EVENTS", 1000))
 	names := make([]string, max(30, events/100))
 	for i := range names {
 		names[i] = fmt.Sprint("entity-", i)
 	}
-	c.trial = newTrial(t, database, brokers.Broker{Name: c.broker.Name(), Value: c.broker.Value()}, names...)
+	c.trial = newTrial(t, database, clients, names...)
 	c.createSharedRows()
 	c.brokerProxy = proxy.New(t, c.broker.Addr())
 	c.DSN = database.Through(t, func(upstream string) string {
@@ -107,9 +111,19 @@ func (c *chaos) run(t *testing.T, driver testdb.Driver, protection protection) {
 	c.must(<-produced)
 	c.finish()
 	c.checkSharedRows()
+	c.logSharing()
 	if len(c.modes) == 1 {
 		c.checkUsage(c.modes[0])
 	}
+}
+
+// logSharing says how many effects have shared their transaction. Only PostgreSQL keeps that with the row.
+func (c *chaos) logSharing() {
+	if c.server.Name() != services.Postgres {
+		return
+	}
+	shared := c.count("SELECT COALESCE(SUM(n), 0) FROM (SELECT COUNT(*) n FROM history GROUP BY xmin::text) t WHERE n > 1")
+	c.Logf("%d of %d effects shared a transaction", shared, c.rows("history"))
 }
 
 const (

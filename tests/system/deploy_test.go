@@ -159,8 +159,6 @@ func (d *deploy) burst(number int) []*message.Message {
 	return burst
 }
 
-func (d *deploy) rows(from string) int { return d.count("SELECT COUNT(*) FROM " + from) }
-
 func (d *deploy) awaitRows(want int, from string) {
 	d.await("rows in "+from, func() error {
 		if n := d.rows(from); n < want {

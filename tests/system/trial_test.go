@@ -209,6 +209,8 @@ func (tr *trial) await(what string, condition func() error) {
 
 func (tr *trial) count(query string) int { tr.Helper(); return testdb.Count(tr, tr.db, query) }
 
+func (tr *trial) rows(from string) int { return tr.count("SELECT COUNT(*) FROM " + from) }
+
 // finish waits until all is done, and fails the test if a promise is broken.
 func (tr *trial) finish() {
 	tr.Helper()

@@ -27,6 +27,15 @@ type Broker struct {
 	Name  services.Name
 	Value string // its URL or address
 	Proxy string // host and port where to find it instead; "" is none
+
+	Watermill bool // use watermill-kafka or watermill-amqp instead of this module's own clients
+}
+
+func (b Broker) String() string {
+	if b.Watermill {
+		return "watermill-" + string(b.Name)
+	}
+	return string(b.Name)
 }
 
 // noticed is after what time the server gives up on a consumer of which it hears nothing.
@@ -34,6 +43,10 @@ const noticed = 2 * time.Second
 
 // Publisher opens a publisher.
 func (b Broker) Publisher() (message.Publisher, error) {
+	if b.Watermill {
+		publisher, _, err := b.openWatermill("")
+		return publisher, err
+	}
 	if b.Name != services.Kafka {
 		return amqpshard.NewPublisher(b.amqp(""), nil)
 	}
@@ -43,6 +56,13 @@ func (b Broker) Publisher() (message.Publisher, error) {
 // Subscriber opens a subscriber that is also a message.SubscribeInitializer. Each group gets
 // every message.
 func (b Broker) Subscriber(group string) (message.Subscriber, error) {
+	if b.Watermill {
+		publisher, subscriber, err := b.openWatermill(group)
+		if err != nil {
+			return nil, err
+		}
+		return subscriber, publisher.Close()
+	}
 	if b.Name != services.Kafka {
 		return amqpshard.NewSubscriber(b.amqp(group), nil)
 	}
