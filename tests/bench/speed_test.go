@@ -20,6 +20,7 @@ const (
 
 var (
 	concurrent = workload.Config{KeepOrder: true, Concurrency: workers}
+	grouped    = workload.Config{RejectStale: true, Groups: 50}
 	batched    = workload.Config{RejectStale: true, Groups: 500, Batch: true}
 )
 
@@ -65,7 +66,7 @@ func BenchmarkBrokers(b *testing.B) {
 				return func() float64 { return measureRate(b, from(config), config, shortWindow) }
 			}
 			compareRates(b, rounds,
-				contender{"groups", "plain", rate(workload.Config{RejectStale: true, Groups: 50})},
+				contender{"groups", "plain", rate(grouped)},
 				contender{"plain", "", rate(workload.Config{Mode: workload.Plain})},
 				contender{"batch", "plain", rate(batched)},
 			)
@@ -133,14 +134,18 @@ func BenchmarkHeap(b *testing.B) {
 	for _, times := range []int{1, 10} {
 		from.fill(stream, times*unit-from.healthy)
 		for name, config := range map[string]workload.Config{"concurrency": concurrent, "batch": batched} {
-			t, peak := startTrial(b, from, config), 0.0
-			t.await(countEffects, 1)
-			for range 5 {
-				time.Sleep(200 * time.Millisecond)
-				peak = max(peak, t.service.ask(workload.CommandHeap))
-			}
-			t.stop()
-			b.ReportMetric(peak, fmt.Sprintf("MiB-%s-%dx", name, times))
+			b.ReportMetric(peakHeap(b, from, config), fmt.Sprintf("MiB-%s-%dx", name, times))
 		}
 	}
+}
+
+func peakHeap(b *testing.B, from *topic, config workload.Config) (mebibytes float64) {
+	t := startTrial(b, from, config)
+	defer t.stop()
+	t.await(countEffects, 1)
+	for range 5 {
+		time.Sleep(200 * time.Millisecond)
+		mebibytes = max(mebibytes, t.service.ask(workload.CommandHeap))
+	}
+	return mebibytes
 }

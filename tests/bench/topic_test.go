@@ -73,6 +73,28 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 
 // newRabbitTopic returns a topic for one run. A plain run gets Watermill's default: durable classic queues.
 func newRabbitTopic(b *testing.B, mode workload.Mode) *topic {
+	return declareRabbitTopic(b, shards, func(address workload.Topic, channel *amqp091.Channel) {
+		if mode == workload.Plain {
+			for shard := range shards {
+				testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
+			}
+			return
+		}
+		config := amqpshard.Config{URLs: []string{address.AMQP}, Group: workload.AMQPGroup, Shards: shards}
+		subscriber := testdb.Must(amqpshard.NewSubscriber(config, nil))(b)
+		require.NoError(b, errors.Join(subscriber.SubscribeInitialize(address.Name), subscriber.Close()))
+	})
+}
+
+// newRabbitQueue returns a topic for one run, with one queue as amqpshard declares it for a config of watermill-amqp.
+func newRabbitQueue(b *testing.B) *topic {
+	return declareRabbitTopic(b, 1, func(address workload.Topic, _ *amqp091.Channel) {
+		subscriber := testdb.Must(amqpshard.NewWatermillSubscriber(address.QueueConfig(), amqpshard.WatermillOptions{}, nil))(b)
+		require.NoError(b, errors.Join(subscriber.SubscribeInitialize(address.Name), subscriber.Close()))
+	})
+}
+
+func declareRabbitTopic(b *testing.B, shards int, declare func(workload.Topic, *amqp091.Channel)) *topic {
 	address := workload.Topic{AMQP: services.Value(b, services.AMQP4), Name: "bench-" + watermill.NewShortUUID(), Shards: shards}
 	connection := testdb.Must(amqp091.Dial(address.AMQP))(b)
 	b.Cleanup(func() {
@@ -81,15 +103,7 @@ func newRabbitTopic(b *testing.B, mode workload.Mode) *topic {
 	})
 	channel := testdb.Must(connection.Channel())(b)
 	require.NoError(b, channel.Confirm(false))
-	if mode == workload.Plain {
-		for shard := range shards {
-			testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
-		}
-	} else {
-		config := amqpshard.Config{URLs: []string{address.AMQP}, Group: workload.AMQPGroup, Shards: shards}
-		subscriber := testdb.Must(amqpshard.NewSubscriber(config, nil))(b)
-		require.NoError(b, errors.Join(subscriber.SubscribeInitialize(address.Name), subscriber.Close()))
-	}
+	declare(address, channel)
 	publish := func(messages ...*message.Message) {
 		confirmations := make([]*amqp091.DeferredConfirmation, len(messages))
 		for i, msg := range messages {

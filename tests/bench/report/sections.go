@@ -26,6 +26,22 @@ Processor: {cpu}.`,
 | Concurrency(32), effects/s | {Concurrency/uniform current/s} | {Concurrency/zipf current/s} |
 | Concurrency(32), share of the ceiling | {Concurrency/uniform x-current} | {Concurrency/zipf x-current} |`,
 
+	"watermill": `
+|  | ratio |
+|---|---:|
+| Concurrency(32) on one Kafka partition, of kafkashard's rate | {Watermill/concurrency-kafka x-watermill} |
+| Concurrency(32) on one RabbitMQ queue, times sequential | {Watermill/concurrency-rabbitmq x-concurrency} |
+| Groups(50) on Kafka, times plain | {Watermill/groups-kafka x-groups} |
+| Batch of 500 on Kafka, times plain | {Watermill/groups-kafka x-batch} |
+| the deduplication middleware, of hand-written deduplication | {Middleware/postgres x-middleware} |
+| the same on MariaDB | {Middleware/mariadb x-middleware} |`,
+
+	"watermill heap": `
+| Live heap, MiB | backlog | ten times the backlog |
+|---|---:|---:|
+| Kafka, 100,000 messages | {Watermill/heap MiB-kafka-1x} | {Watermill/heap MiB-kafka-10x} |
+| RabbitMQ, 10,000 messages | {Watermill/heap MiB-rabbitmq-1x} | {Watermill/heap MiB-rabbitmq-10x} |`,
+
 	"latency": `
 |  | p50, ms | p99, ms |
 |---|---:|---:|

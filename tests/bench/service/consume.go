@@ -52,6 +52,9 @@ func (s *service) runPlugin(ctx context.Context) {
 }
 
 func (s *service) shardSubscriber() message.Subscriber {
+	if s.config.WatermillClients {
+		return s.watermillSubscriber()
+	}
 	topic := s.config.Topic
 	if topic.AMQP != "" {
 		config := amqpshard.Config{URLs: []string{topic.AMQP}, Group: workload.AMQPGroup, Shards: topic.Shards}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
@@ -47,6 +48,8 @@ type Config struct {
 	Topic   Topic
 	Group   string
 
+	WatermillClients bool // Read with a config of watermill-kafka or watermill-amqp, the latter from one queue.
+
 	Groups      int
 	Concurrency int
 	Batch       bool
@@ -72,6 +75,13 @@ type Topic struct {
 
 // AMQPGroup is the consumer group on RabbitMQ, where each run has a topic of its own.
 const AMQPGroup = "stock"
+
+// QueueConfig returns a config of watermill-amqp that reads the topic's first queue.
+func (t Topic) QueueConfig() amqp.Config {
+	config := amqp.NewDurableQueueConfig(t.AMQP)
+	config.Queue.GenerateName = amqp.GenerateQueueNameConstant(t.Queue(0))
+	return config
+}
 
 // Queue returns the name of a shard's queue on RabbitMQ.
 func (t Topic) Queue(shard int) string { return fmt.Sprintf("%s.%s.%03d", t.Name, AMQPGroup, shard) }
