@@ -110,7 +110,7 @@ compat:
 	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
 ## bench: failures, Concurrency, Batch and the outbox on real brokers, beside the baseline commit (BENCH, BENCH_ROUNDS)
-BENCH ?= BadDay|Outbox|Concurrency|Brokers|BatchFaults|Latency|Heap
+BENCH ?= Watermill|Middleware|BadDay|Outbox|Concurrency|Brokers|BatchFaults|Latency|Heap
 bench:
 	$(SERVICES) run postgres mariadb amqp4 kafka -- go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 1h ./tests/bench
 
@@ -140,9 +140,12 @@ services:
 services-stop:
 	$(SERVICES) down
 
-## orders: the demonstration on the four pairs of real servers
+## orders: the demonstration on the four pairs of real servers, with this module's clients and with Watermill's
 orders:
-	$(SERVICES) run -- sh -ec 'for b in "kafka://$$TEST_KAFKA_BROKERS" "$$TEST_AMQP_URL"; do for d in "$$TEST_POSTGRES_DSN" "$$TEST_MARIADB_DSN"; do BROKER_URL="$$b" go run ./examples/orders -db "$$d"; done; done'
+	$(SERVICES) run -- sh -ec 'for w in false true; do for b in "kafka://$$TEST_KAFKA_BROKERS" "$$TEST_AMQP_URL"; do \
+		for d in "$$TEST_POSTGRES_DSN" "$$TEST_MARIADB_DSN"; do echo "$${b%%:*}, $${d%%[:@]*}, -watermill=$$w"; \
+		BROKER_URL="$$b" go run ./examples/orders -db "$$d" -watermill=$$w; done; done; done; \
+		go test -count=1 -v -run TestMiddlewaresAndPlugin ./examples'
 
 ## lint: gofmt, vet, staticcheck, golangci-lint, tidy go.mod files, known vulnerabilities
 lint: lint-static vuln

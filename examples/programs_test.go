@@ -116,38 +116,69 @@ func TestKafka(t *testing.T) {
 type program struct {
 	*testing.T
 	db  *sql.DB
+	dsn string
 	url string // of RabbitMQ
 }
 
 func start(t *testing.T, name string, environment ...string) *program {
 	t.Helper()
+	p := prepare(t, name)
+	p.launch(build(t, name), environment)
+	return p
+}
+
+// prepare creates the tables that the package comment of a program lists.
+func prepare(t *testing.T, name string) *program {
+	t.Helper()
 	database := testdb.Create(t, testdb.PGX)
-	p := &program{T: t, db: database.Open(t), url: virtualHost(t, database.Name)}
+	p := &program{T: t, db: database.Open(t), dsn: database.DSN, url: virtualHost(t, database.Name)}
 	source := string(must(os.ReadFile(filepath.Join(name, "main.go")))(t))
 	for _, line := range regexp.MustCompile(`(?m)^//\t(.*)$`).FindAllStringSubmatch(source, -1) {
-		p.exec(line[1]) // the package comment says which tables the program needs
+		p.exec(line[1])
 	}
+	return p
+}
 
-	binary := filepath.Join(t.TempDir(), name)
+func build(t *testing.T, name string) (binary string) {
+	t.Helper()
+	binary = filepath.Join(t.TempDir(), name)
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, "./"+name).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+	return binary
+}
+
+// process is one instance of a program.
+type process struct {
+	cmd    *exec.Cmd
+	killed bool
+}
+
+func (p *process) kill() {
+	p.killed = true
+	_ = p.cmd.Process.Kill()
+}
+
+// launch starts an instance. Unless it is killed, it must shut down gracefully at the end of the test.
+func (p *program) launch(binary string, environment []string, args ...string) *process {
+	p.Helper()
 	var log strings.Builder
-	process := exec.CommandContext(context.WithoutCancel(t.Context()), binary) //nolint:gosec // it was built here
-	process.Env = append(os.Environ(), append(environment, "POSTGRES_DSN="+database.DSN, "AMQP_URL="+p.url)...)
-	process.Stdout, process.Stderr = &log, &log
-	if err := process.Start(); err != nil {
-		t.Fatal(err)
+	cmd := exec.CommandContext(context.WithoutCancel(p.Context()), binary, args...)
+	cmd.Env = append(os.Environ(), append(environment, "POSTGRES_DSN="+p.dsn, "AMQP_URL="+p.url)...)
+	cmd.Stdout, cmd.Stderr = &log, &log
+	if err := cmd.Start(); err != nil {
+		p.Fatal(err)
 	}
-	t.Cleanup(func() {
-		hanging := time.AfterFunc(patience, func() { _ = process.Process.Kill() })
+	instance := &process{cmd: cmd}
+	p.Cleanup(func() {
+		hanging := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
 		defer hanging.Stop()
-		_ = process.Process.Signal(syscall.SIGTERM)
-		if err := process.Wait(); err != nil || t.Failed() {
-			t.Errorf("the program ends with %v\n%s", err, &log)
+		_ = cmd.Process.Signal(syscall.SIGTERM)
+		if err := cmd.Wait(); err != nil && !instance.killed || p.Failed() {
+			p.Errorf("the program ends with %v\n%s", err, &log)
 		}
 	})
-	return p
+	return instance
 }
 
 // virtualHost returns the URL of a new one.

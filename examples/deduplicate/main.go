@@ -34,8 +34,9 @@ func main() {
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
 
 	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
-		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
-		_, err := tx.Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
+		ctx := msg.Context()
+		tx := middleware.Tx(ctx) // committed after the handler returns nil
+		_, err := tx.ExecContext(ctx, "UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
 		return err
 	})
 	if err := router.Run(ctx); err != nil {

@@ -62,6 +62,7 @@ func main() {
 	flag.StringVar(&s.Broker, "broker", "",
 		"kafka://, amqp:// or amqps:// `URL` of the broker (default $BROKER_URL, or else an in-process Kafka)")
 	flag.StringVar(&s.Database, "db", "", "`DSN` of a PostgreSQL (postgres://…) or MySQL (root@tcp(127.0.0.1:3306)/) instead of SQLite; the databases orders_plain and orders_protected are dropped and created there")
+	flag.BoolVar(&s.WatermillClients, "watermill", false, "use watermill-kafka or watermill-amqp instead of this module's clients")
 	flag.BoolVar(&s.Verbose, "v", false, "show what Watermill and the plugin log")
 	flag.Parse()
 	s.Broker = cmp.Or(s.Broker, os.Getenv("BROKER_URL")) // As the flag's default, -help would show the password.

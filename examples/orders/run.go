@@ -21,6 +21,8 @@ type shop struct {
 	Database string // DSN, empty for SQLite
 	Dir      string // for SQLite, and to remember which troubles it had
 	Verbose  bool
+
+	WatermillClients bool
 }
 
 // demonstrate runs the shop without and with the plugin, at the same time.

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/IBM/sarama"
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	amqp091 "github.com/rabbitmq/amqp091-go"
@@ -52,6 +53,8 @@ func (s shop) connect(config broker.Config) (*broker.Publisher, *broker.Subscrib
 	config.Shards, config.Key = 1, ordering.FromMetadata("order_id")
 	// With a static membership, the next worker replaces a crashed one without waiting for its session to expire.
 	config.Kafka = func(c *kafkashard.Config) { c.Options = append(c.Options, kgo.InstanceID("worker")) }
+	config.WatermillKafka = func(c *sarama.Config) { c.Consumer.Group.InstanceId = "worker" }
+	config.WatermillClients = s.WatermillClients
 	return broker.Open(s.Broker, config, s.logger())
 }
 

@@ -68,7 +68,7 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 	eachSource(t, "examples", func(path, text string) { samples[filepath.Dir(path)] += text })
 	states, changes := false, false
 	for name, sample := range samples {
-		state := strings.Contains(sample, "middleware.RejectStale(")
+		state := strings.Contains(sample, "middleware.RejectStale(") || strings.Contains(sample, "middleware.NewStaleRejection(")
 		change := slices.ContainsFunc(relativeChange.FindAllStringSubmatch(sample, -1), func(m []string) bool { return m[1] == m[2] })
 		states, changes = states || state, changes || change
 		require.False(t, state && change && !strings.Contains(sample, "middleware.Handlers("), name)
