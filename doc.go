@@ -10,11 +10,13 @@
 // messages that the handler returns commit together. A duplicate is acked without effect. A message that keeps failing
 // is held: stored in the database, acked, and retried with exponential backoff.
 //
+// For Router.AddMiddleware, package middleware also has NewDeduplication, NewStaleRejection and NewPartitioning.
+//
 // # Core packages
 //
 // They link no broker client, database driver or telemetry.
 //
-//   - [github.com/watermillidempotent/watermill-idempotent/middleware]: the plugin, its options and the transaction
+//   - [github.com/watermillidempotent/watermill-idempotent/middleware]: the plugin, the plain middlewares and the transaction
 //   - [github.com/watermillidempotent/watermill-idempotent/deduplicator]: the store, key extractors and the outbox
 //   - [github.com/watermillidempotent/watermill-idempotent/ordering]: entities, versions and partition keys
 //
@@ -28,7 +30,8 @@
 //   - deduplicator/redisstore: best-effort deduplication without SQL
 //   - deduplicator/storetest: tests the store on your database
 //   - deduplicator/write: naturally idempotent writes
-//   - ordering/amqpshard, kafkashard and sqlshard: publishers and subscribers that keep each entity in order
+//   - ordering/amqpshard, kafkashard and sqlshard: publishers and subscribers that keep each entity in order, also
+//     for configs of watermill-amqp and watermill-kafka
 //   - ordering/broker: RabbitMQ or Kafka, chosen by URL
 //   - ordering/producer: idempotent producers with fencing
 //
