@@ -210,11 +210,13 @@ type content struct {
 	metadata, payload []byte
 }
 
-// readContents returns the messages of the outputs with those numbers. Deleted ones are missing.
+// readContents returns the messages of the outputs with those numbers. Deleted ones are missing. It waits until
+// a synchronous standby has them, so that no failover takes back what is published.
 func (t *Table) readContents(ctx context.Context, numbers []int64) (map[rowID]content, error) {
 	contents := make(map[rowID]content, len(numbers))
-	query := "SELECT number, " + stampOf(t.db.Dialect, "o") + ", uuid, metadata, payload FROM {output_messages} o WHERE " +
-		t.db.Dialect.Among("number")
+	const table = "{output_messages}"
+	query := "SELECT number, " + stampOf(t.db.Dialect, table) + ", uuid, metadata, payload FROM " + table + " WHERE " +
+		t.db.Dialect.Among("number") + sqldb.Replicated(t.db.Dialect, table, "number")
 	err := t.read(ctx, func(rows *sql.Rows) error {
 		var id rowID
 		var c content

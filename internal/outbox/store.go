@@ -31,16 +31,17 @@ type insertQueries struct {
 	isQueued       sqldb.Statement // Elsewhere this asks: in MySQL's INSERT, a subquery would lock what it reads.
 	queuedEntities sqldb.Statement // Empty on MySQL, which unlike MariaDB cannot return the numbers of several rows.
 	fromArrays     string          // PostgreSQL only.
+
+	// oldest takes the place of isQueued and queuedEntities where reads lock gaps: see markFirst.
+	oldest sqldb.Statement
 }
+
+func (q *insertQueries) asksAfterwards() bool { return q.oldest.Text != "" }
 
 func newInsertQueries(config TableConfig) insertQueries {
 	db, dialect := config.DB, config.DB.Dialect
 	unpublished := func(entity, number, stamp string) string {
-		// The watermark counts only while its row exists. If a failover has lost it, lower numbers are in use again.
-		watermark := "COALESCE((SELECT p.number FROM {output_messages} p WHERE p.number = " + number +
-			" AND " + stampOf(dialect, "p") + " = " + stamp + "), 0)"
-		return "SELECT 1 FROM {output_messages} w WHERE w.consumer_name = ? AND w.entity = " + entity +
-			" AND w.number > " + watermark + " LIMIT 1" + config.Locking
+		return "SELECT 1 FROM {output_messages} w" + whereUnpublished(dialect, entity, number, stamp) + " LIMIT 1"
 	}
 	reserved := "'', " + stampParameter(dialect) + ", " + dialect.FromNow(reservation)
 	q := insertQueries{
@@ -67,7 +68,20 @@ func newInsertQueries(config TableConfig) insertQueries {
 		q.queuedEntities.Text = db.Bind("SELECT r.k FROM " + dialect.From() +
 			" WHERE (" + unpublished("r.k", "r.n", stamp) + ") IS NOT NULL")
 	}
+	if config.Locking != "" { // MySQL sorts unless the order includes the entity.
+		q.oldest.Text = db.Bind("SELECT r.k, (SELECT w.number FROM {output_messages} w" +
+			dialect.IndexHint("output_messages_entity") + whereUnpublished(dialect, "r.k", "r.n", "r.m") +
+			" ORDER BY w.entity, w.number LIMIT 1" + config.Locking + ") FROM " + dialect.From())
+	}
 	return q
+}
+
+// whereUnpublished selects the outputs w of an entity that follow a watermark. Its first parameter is the consumer.
+func whereUnpublished(dialect sqldb.Dialect, entity, number, stamp string) string {
+	// The watermark counts only while its row exists. If a failover has lost it, lower numbers are in use again.
+	watermark := "COALESCE((SELECT p.number FROM {output_messages} p WHERE p.number = " + number +
+		" AND " + stampOf(dialect, "p") + " = " + stamp + "), 0)"
+	return " WHERE w.consumer_name = ? AND w.entity = " + entity + " AND w.number > " + watermark
 }
 
 // Store inserts outputs in order, and fills in Number and First. It must be the last thing that tx does, so that
@@ -85,6 +99,13 @@ func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error 
 		envelope.Stamp(out.Message, now)
 		o.saveContext(out.Message.Context(), out.Message)
 	}
+	if err := o.insertReserved(ctx, tx, outputs); err != nil || !o.table.inserts.asksAfterwards() {
+		return err
+	}
+	return o.markFirst(ctx, tx, outputs)
+}
+
+func (o *Outbox) insertReserved(ctx context.Context, tx *sql.Tx, outputs []Output) error {
 	if len(outputs) > 2 && o.table.inserts.queuedEntities.Text != "" {
 		return o.storeMany(ctx, tx, outputs)
 	}
@@ -111,7 +132,7 @@ func (o *Outbox) storeOne(ctx context.Context, tx *sql.Tx, out *Output) error {
 		return q.one.ScanTx(ctx, tx, append(o.rowValues(*out), predecessors...), &out.Number, &out.First)
 	}
 	queued := false
-	if out.Entity != "" {
+	if out.Entity != "" && !q.asksAfterwards() {
 		if err := q.isQueued.ScanTx(ctx, tx, predecessors, &queued); err != nil {
 			return err
 		}
@@ -157,7 +178,7 @@ func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Outpu
 			entities = append(entities, sqldb.Row{Key: key, Number: watermark.number, Bytes: stamp})
 		}
 	}
-	if len(entities) == 0 {
+	if len(entities) == 0 || o.table.inserts.asksAfterwards() {
 		return queued, nil
 	}
 	keys, err := queryColumn[string](ctx, tx, &o.table.inserts.queuedEntities, o.table.db.Dialect.Rows(entities), o.consumer)

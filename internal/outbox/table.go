@@ -61,7 +61,8 @@ func OpenTable(ctx context.Context, config TableConfig) (*Table, error) {
 		connections: make(chan struct{}, maxConnections),
 	}
 	q := &t.inserts
-	if err := sqldb.Prepare(ctx, db.DB, db.Dialect, &q.one, &q.isQueued, &q.queuedEntities, &t.remove); err != nil {
+	err := sqldb.Prepare(ctx, db.DB, db.Dialect, &q.one, &q.isQueued, &q.queuedEntities, &q.oldest, &t.remove)
+	if err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -84,7 +85,7 @@ func (t *Table) withConnection(ctx context.Context, timeout time.Duration, do fu
 func (t *Table) read(ctx context.Context, scan func(*sql.Rows) error, query string, args ...any) error {
 	return t.withConnection(ctx, readTimeout, func(ctx context.Context) error {
 		rows, err := t.db.QueryContext(ctx, t.db.Bind(query), args...)
-		return sqldb.EachRow(rows, err, func() error { return scan(rows) })
+		return sqldb.Confirmed(ctx, sqldb.EachRow(rows, err, func() error { return scan(rows) }))
 	})
 }
 
@@ -93,7 +94,7 @@ func (t *Table) read(ctx context.Context, scan func(*sql.Rows) error, query stri
 func (t *Table) write(ctx context.Context, statement *sqldb.Statement, args ...any) (rows int64, err error) {
 	err = t.withConnection(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context) error {
 		return sqldb.Retry(ctx, writeTimeout, func() error {
-			result, err := statement.Exec(ctx, t.db.DB, args...)
+			result, err := sqldb.Exec(ctx, t.db, statement, args...)
 			if err == nil {
 				rows, err = result.RowsAffected()
 			}

@@ -195,7 +195,7 @@ func (p *Publisher) store(ctx context.Context, topic string, byShard map[int][]r
 			return false, err
 		}
 	}
-	err = tx.Commit()
+	err = sqldb.Confirmed(ctx, tx.Commit())
 	return err != nil && !sqldb.Transient(err), err
 }
 
