@@ -60,7 +60,7 @@ test-heavy:
 	$(GOTEST) -p $$((($(JOBS) + 1) / 2)) $(HEAVY:%=./%)
 
 ## test-long: more of what is random: instances, brokers and databases killed under load (CHAOS_ROUNDS of CHAOS_EVENTS,
-## CHAOS_SEED; RULES_RUNS of RULES_EVENTS, RULES_SEED; FAILOVER_EVENTS; GALERA_MESSAGES), the code without one of its rules each, the whole model, keys (FUZZ_TIME)
+## CHAOS_SEED; RULES_RUNS of RULES_EVENTS, RULES_SEED; FAILOVER_EVENTS; PROMOTIONS; GALERA_MESSAGES), the code without one of its rules each, the whole model, keys (FUZZ_TIME)
 test-long: export CHAOS_ROUNDS ?= 10
 test-long: export CHAOS_EVENTS ?= 10000
 test-long: export RULES_EVENTS ?= 3000
@@ -68,12 +68,18 @@ test-long: export RULES_RUNS ?= 10
 test-long: export FAILOVER_EVENTS ?= 12000
 test-long: export GALERA_MESSAGES ?= 3000
 test-long: FUZZ_TIME ?= 2m
-test-long: test-pubsubs fuzz-extractors
+test-long: test-promotions test-pubsubs fuzz-extractors
 	RULES_WEAKER=1 DEPLOY_ROUNDS=4 DEPLOY_STAGE_EVENTS=1000 $(SERVICES) run postgres mariadb amqp kafka -- go test -count=1 -timeout 180m -v ./tests/system
 	MODEL_LONG=1 $(SERVICES) run postgres mariadb -- go test -count=1 -timeout 30m -v ./tests/model
 	BROKER_KILL=1 CONSUMER_TIMEOUTS=25 CREW_ROUNDS=5 PUBSUB_LONG=1 $(SERVICES) run postgres amqp amqp4 -- go test -race -count=1 -timeout 60m -v ./tests/amqp
 	PUBSUB_LONG=1 $(SERVICES) run postgres mariadb amqp amqp4 kafka -- go test -race -count=1 -timeout 60m ./tests/kafka ./tests/sqlshard ./tests/system
 	$(SERVICES) run postgres mariadb -- go test -run '^$$' -fuzz FuzzKeys -fuzztime $(FUZZ_TIME) -fuzzminimizetime 10x ./internal/core
+
+## test-promotions: PROMOTIONS of a synchronous PostgreSQL standby under load, and as many of an asynchronous one
+.PHONY: test-promotions
+test-promotions: export PROMOTIONS ?= 20
+test-promotions:
+	$(SERVICES) run postgres -- go test -count=1 -parallel 2 -timeout 30m -v -run Promotion ./tests/failover
 
 ## test-matrix: every supported version of the databases and RabbitMQ, JOBS at a time. ROWS selects some by prefix,
 ## as in ROWS="postgres@14 mysql". RabbitMQ 4.3 and MariaDB 11.8 need root and debootstrap.

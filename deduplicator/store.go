@@ -114,10 +114,11 @@ func Retention(d time.Duration, published ...TimeFunc) Option {
 func Partitions() Option { return func(c *config) { c.Partitions = true } }
 
 // MaxTransactions limits how many transactions of messages run at once, over all handlers of the store. Further
-// messages wait in the order of their arrival, and a slow handler cannot take all slots from the others.
+// messages wait in the order of their arrival, and a slow handler cannot take all slots from the others. The store's other
+// statements count too, except for heartbeats and one at a time, so it needs n + 2 connections.
 //
-// The default, also for 0, is the size of the pool less two connections (less one, below a size of 8), which heartbeats,
-// the outbox and polls for held messages need. For a pool without a size it is two fifths of the connections that the
+// The default, also for 0, is the size of the pool less two connections (less one, below a size of 8).
+// For a pool without a size it is two fifths of the connections that the
 // server allows, and at most 128. Set it when more than two instances share a server and their pools have no size.
 func MaxTransactions(n int) Option { return func(c *config) { c.MaxTransactions = n } }
 

@@ -2,10 +2,14 @@ package core_test
 
 import (
 	"context"
+	"strconv"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -71,4 +75,53 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, pass
 		t.Errorf("the next attempt: new %v, error %v", isNew, err)
 	}
 	noError(t, job.Commit()) // No other session was ended.
+}
+
+// After a reconnect or a failover, the id of a lost session may be somebody else's.
+func TestSessionWithoutItsTransactionIsNotEnded(t *testing.T) {
+	t.Parallel()
+	side := testdb.Open(t, testdb.MySQL)
+	var checks, kills atomic.Int32
+	store := open(t, testdb.Hook(t, side, func(_ context.Context, e sqlhook.Event) error {
+		switch {
+		case strings.HasPrefix(e.Query, "KILL"):
+			kills.Add(1)
+		case e.InTx && strings.Contains(e.Query, "MICROSECOND(processed_at)"):
+			checks.Add(1)
+		}
+		return nil
+	}))
+	_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+		var id int
+		noError(t, tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
+		exec(t, side, "KILL "+strconv.Itoa(id))
+		testdb.Await(t, side, 0, "SELECT COUNT(*) FROM information_schema.processlist WHERE id = "+strconv.Itoa(id))
+		return errHandler
+	})
+	if err == nil || checks.Load() == 0 || kills.Load() > 0 {
+		t.Errorf("error %v after %d checks and %d kills, want checks and no kill", err, checks.Load(), kills.Load())
+	}
+}
+
+// The response to a commit never comes, as when the primary's machine has vanished.
+func TestConnectionOfALostCommitIsGivenUp(t *testing.T) {
+	t.Parallel()
+	var silent atomic.Bool
+	givenUp := make(chan struct{})
+	store := open(t, testdb.Hook(t, testdb.Open(t, testdb.PGX), func(ctx context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.CommitDone && silent.CompareAndSwap(true, false) {
+			<-ctx.Done()
+			close(givenUp)
+		}
+		return nil
+	}))
+	must(store.Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
+		silent.Store(true)
+		return nil
+	}))(t)
+	select {
+	case <-givenUp:
+	case <-time.After(patience):
+		t.Error("the commit still has its connection")
+	}
 }

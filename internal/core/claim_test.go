@@ -222,14 +222,11 @@ func TestPendingCommitIsLeftAlone(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has no standby
 		var pending atomic.Bool
-		began, release, done := make(chan context.Context, 1), make(chan struct{}), make(chan struct{})
+		began, release := make(chan context.Context, 1), make(chan struct{})
 		db := testdb.Hook(t, database.Open(t), func(ctx context.Context, e sqlhook.Event) error {
-			switch {
-			case e.Step == sqlhook.Commit && pending.CompareAndSwap(true, false):
+			if e.Step == sqlhook.Commit && pending.CompareAndSwap(true, false) {
 				began <- ctx
 				<-release
-			case e.Step == sqlhook.CommitDone && len(began) == 1:
-				close(done)
 			}
 			return nil
 		})
@@ -245,9 +242,8 @@ func TestPendingCommitIsLeftAlone(t *testing.T) {
 		if connection.Err() != nil {
 			t.Error("the connection was ended during the commit")
 		}
-		began <- connection
 		close(release)
-		<-done
+		<-connection.Done() // The commit has returned.
 		if isNew, err := store.Process(t.Context(), claimOf("works"), nothing); isNew || err != nil {
 			t.Errorf("the next attempt: new %v, error %v, want a copy", isNew, err)
 		}

@@ -1,0 +1,198 @@
+package failover_test
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	routermiddleware "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/standby"
+)
+
+const (
+	shards       = 4
+	entities     = 5 * shards
+	eventsInWave = 2 * entities
+	timeout      = 500 * time.Millisecond
+)
+
+var modes = map[string][]middleware.Option{
+	"single":      nil,
+	"groups":      {middleware.Groups(10), middleware.KeepOrder(ordering.FromMetadata("entity"))},
+	"concurrency": {middleware.Concurrency(4)},
+}
+
+// The standby is cut off under load, for longer than the messages' timeouts, and then takes over.
+// PROMOTIONS is the number of rounds. They take turns in the driver and in who sets the timeout.
+func TestPromotionLosesNoAcknowledgedEffect(t *testing.T) {
+	t.Parallel()
+	eachPromotion(t, standby.Synchronous, func(t *testing.T, s *service) {
+		s.sendWave()
+		await(t, "commits that wait for the standby", func() bool {
+			return testdb.Count(t, s.pair.Primary, "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") > 3
+		})
+		time.Sleep(3 * timeout)
+		s.promoteAndDrain()
+
+		db := s.pair.Standby
+		testdb.Want(t, db, s.sent*len(modes), "SELECT COUNT(*) FROM effects")
+		committed := map[any]bool{}
+		for _, uuid := range column(t, db, "SELECT output FROM effects") {
+			committed[uuid] = true
+		}
+		for uuid := range s.published.uuids.Range {
+			if !committed[uuid] {
+				t.Errorf("output %s was published, and the failover took its transaction back", uuid)
+			}
+		}
+	})
+}
+
+// The new primary lacks the last commits and gives their row numbers out again. It must lose none of its own.
+func TestAsynchronousPromotionLosesNothingOfTheNewPrimary(t *testing.T) {
+	t.Parallel()
+	eachPromotion(t, standby.Asynchronous, func(t *testing.T, s *service) {
+		lostFrom := s.sent
+		s.sendWave()
+		s.awaitAcks()
+		s.sendWave()
+		lostTo := s.sent
+		s.promoteAndDrain()
+
+		db, count := s.pair.Standby, "SELECT COUNT(*) FROM effects WHERE event "
+		testdb.Want(t, db, lostFrom*len(modes), count+"< "+strconv.Itoa(lostFrom))
+		testdb.Want(t, db, 0, count+fmt.Sprintf("BETWEEN %d AND %d", lostFrom, lostFrom+eventsInWave-1))
+		testdb.Want(t, db, (s.sent-lostTo)*len(modes), count+">= "+strconv.Itoa(lostTo))
+		testdb.Want(t, db, 0, "SELECT (SELECT COUNT(*) FROM processed_messages) - COUNT(*) FROM effects")
+
+		s.send(0, s.sent) // The documented replay.
+		s.drain()
+		testdb.Want(t, db, s.sent*len(modes), "SELECT COUNT(*) FROM effects")
+	})
+}
+
+// eachPromotion calls test when a new service has handled some events and its standby is cut off.
+func eachPromotion(t *testing.T, replication standby.Replication, test func(*testing.T, *service)) {
+	t.Helper()
+	for round := range int(env.Number(t, "PROMOTIONS", 1)) {
+		t.Run(strconv.Itoa(round), func(t *testing.T) {
+			s := newService(t, standby.New(t, replication), round)
+			s.sendWave()
+			s.awaitAcks()
+			s.pair.AwaitReplay()
+			s.pair.Cut()
+			test(t, s)
+		})
+	}
+}
+
+// service has a handler for each mode. Each event writes a row and returns an output, and some are held first.
+type service struct {
+	t         *testing.T
+	pair      *standby.Pair
+	brokers   []*aheadtest.Broker
+	published *sink
+	sent      int
+	failing   atomic.Bool
+}
+
+func newService(t *testing.T, pair *standby.Pair, round int) *service {
+	t.Helper()
+	s := &service{t: t, pair: pair, published: &sink{}}
+	s.failing.Store(true)
+	testdb.Exec(t, pair.Primary, "CREATE TABLE effects (handler text, event int, output text)")
+	retry := middleware.Retry(middleware.RetryPolicy{InitialBackoff: 10 * time.Millisecond, MaxBackoff: time.Second})
+	for name, options := range modes {
+		store := openStore(t, drivers[round%len(drivers)], pair.DSN)
+		router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(options, retry)...))
+		broker := aheadtest.New(shards)
+		if round%2 == 0 {
+			router.AddMiddleware(routermiddleware.Timeout(timeout))
+		} else {
+			broker.Timeout = timeout
+		}
+		router.AddHandler(name, "events", broker, "outputs", s.published, s.handle)
+		routers.Run(t, router)
+		s.brokers = append(s.brokers, broker)
+	}
+	return s
+}
+
+func (s *service) handle(msg *message.Message) ([]*message.Message, error) {
+	if s.failing.Load() && msg.Metadata["fails"] != "" {
+		return nil, middleware.RetryAfter(errors.New("not yet"), 2*time.Second)
+	}
+	ctx, output := msg.Context(), message.NewMessage(watermill.NewUUID(), nil)
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO effects VALUES ($1, $2, $3)",
+		message.HandlerNameFromCtx(ctx), msg.UUID, output.UUID)
+	return []*message.Message{output}, err
+}
+
+func (s *service) sendWave() {
+	s.send(s.sent, s.sent+eventsInWave)
+	s.sent += eventsInWave
+}
+
+func (s *service) send(from, to int) {
+	for event := from; event < to; event++ {
+		entity := strconv.Itoa(event % entities)
+		msg := message.NewMessage(strconv.Itoa(event), nil)
+		msg.Metadata["entity"], msg.Metadata[ordering.PartitionKeyMetadata] = entity, entity
+		if event%17 == 16 {
+			msg.Metadata["fails"] = "yes"
+		}
+		for _, broker := range s.brokers {
+			broker.Add(event%shards, msg.Copy())
+		}
+	}
+}
+
+func (s *service) awaitAcks() {
+	s.t.Helper()
+	var acked atomic.Bool
+	go func() { // It ends with the last ack.
+		for _, broker := range s.brokers {
+			broker.Wait()
+		}
+		acked.Store(true)
+	}()
+	await(s.t, "all acks", acked.Load)
+}
+
+// promoteAndDrain fails over, sends more events, and lets the held ones succeed.
+func (s *service) promoteAndDrain() {
+	s.t.Helper()
+	s.pair.Promote()
+	s.sendWave()
+	s.awaitAcks()
+	s.failing.Store(false)
+	s.drain()
+}
+
+// drain waits until nothing is left to do, and checks that each effect is there once and has its output published.
+func (s *service) drain() {
+	s.t.Helper()
+	db := s.pair.Standby
+	s.awaitAcks()
+	testdb.Await(s.t, db, 0, "SELECT (SELECT COUNT(*) FROM held_messages) + COUNT(*) FROM output_messages")
+	testdb.Want(s.t, db, 0, "SELECT COUNT(*) - COUNT(DISTINCT (handler, event)) FROM effects")
+	for _, uuid := range column(s.t, db, "SELECT output FROM effects") {
+		if !s.published.has(uuid) {
+			s.t.Errorf("output %s is committed and was never published", uuid)
+		}
+	}
+}
