@@ -161,8 +161,9 @@ func TestScannerIgnoresAnotherHandlersMessageWithAWatchedID(t *testing.T) {
 		id := r.holdEarlier("lost")
 		d := r.store.Database().Dialect
 		testdb.Exec(r, r.db, "INSERT INTO held_messages (consumer_name, message_key, entity, position, reason, error,"+
-			" attempts, held_at, due_at, topic, uuid, metadata, payload) SELECT 'stock', 'backlog', 'order', 0, 'behind', '',"+
-			" 0, "+d.Now()+", "+d.FromNow(0)+", '', '', '{}', '' FROM "+testdb.Numbers(200))
+			" attempts, held_at, due_at, topic, uuid, metadata, payload)"+
+			" SELECT 'stock', 'backlog', 'order', 0, 'behind', '', 0,"+
+			" "+d.Now()+", "+d.FromNow(0)+", '', '', '{}', '' FROM "+testdb.Numbers(200))
 		scanner := r.table.NewDueScanner("stock")
 		testdb.Must(scanner.Next(r.Context(), 10, nil))(r)
 		r.reuse(id, "billing")

@@ -67,7 +67,8 @@ func libraryPackages(t *testing.T) map[string][]*ast.File {
 	for _, folder := range []string{"deduplicator", "internal", "middleware", "ordering"} {
 		eachSource(t, folder, func(path, text string) {
 			dir := strings.TrimPrefix(filepath.Dir(path), root+"/")
-			if strings.HasSuffix(path, "_test.go") || strings.HasPrefix(dir, "internal/testutil") {
+			isTestHelper := strings.HasPrefix(dir, "internal/testutil") || strings.Contains(dir, "/testdata")
+			if isTestHelper || strings.HasSuffix(path, "_test.go") {
 				return
 			}
 			file, err := parser.ParseFile(token.NewFileSet(), path, text, parser.SkipObjectResolution)
