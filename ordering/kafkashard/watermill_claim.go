@@ -124,7 +124,11 @@ func (c *claim) fields(offset int64) watermill.LogFields {
 
 // acked is called in offset order, so no offset is marked past an unfinished record.
 func (c *claim) acked(r *record) {
-	c.session.MarkMessage(r.raw, "")
+	if r.raw != nil {
+		c.session.MarkMessage(r.raw, "")
+	} else {
+		c.session.MarkOffset(c.member.topic, c.partition, r.offset+1, "")
+	}
 	c.commitIfManual()
 	c.addBytes(-r.size)
 }
@@ -132,7 +136,7 @@ func (c *claim) acked(r *record) {
 // finished keeps only the offset of a record that has overtaken an earlier one.
 func (c *claim) finished(r *record) *record {
 	c.addBytes(-r.size)
-	return &record{raw: &sarama.ConsumerMessage{Topic: r.raw.Topic, Partition: r.raw.Partition, Offset: r.raw.Offset}}
+	return &record{offset: r.offset}
 }
 
 // startAt stores the offset of the first record. The group may have none, or one beyond the end of a recreated topic,

@@ -156,8 +156,8 @@ func (o *keyOrder) finish(t *turn, passed func(*record)) {
 	for _, next := range t.successors {
 		next.predecessors--
 		if next.predecessors == 0 {
-			at, _ := slices.BinarySearchFunc(o.ready, next.record.raw.Offset, func(other *turn, offset int64) int {
-				return cmp.Compare(other.record.raw.Offset, offset)
+			at, _ := slices.BinarySearchFunc(o.ready, next.record.offset, func(other *turn, offset int64) int {
+				return cmp.Compare(other.record.offset, offset)
 			})
 			o.ready = slices.Insert(o.ready, at, next)
 		}

@@ -12,8 +12,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
-// record is a Kafka record together with what the user's unmarshaler has made of it.
+// record is a Kafka record together with what the user's unmarshaler has made of it. Once it is acknowledged
+// ahead of an earlier one, it has only its offset.
 type record struct {
+	offset  int64
 	raw     *sarama.ConsumerMessage
 	decoded *message.Message
 	size    int // It is at least the raw size, and counts towards PrefetchBytes.
@@ -34,7 +36,7 @@ func unmarshal(unmarshaler kafka.Unmarshaler, raw *sarama.ConsumerMessage) (_ *r
 		return nil, errors.New("the Unmarshaler returned neither a message nor an error")
 	}
 	size += max(0, len(decoded.Payload)-len(raw.Value)) // The unmarshaler may decompress.
-	return &record{raw: raw, decoded: decoded, size: size}, nil
+	return &record{offset: raw.Offset, raw: raw, decoded: decoded, size: size}, nil
 }
 
 // rawSize is [recordSize] for sarama.

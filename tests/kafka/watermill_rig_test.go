@@ -36,6 +36,7 @@ func stockConfigs(t testing.TB, partitions int32) *stockTopic {
 	settings.Consumer.Offsets.Initial = sarama.OffsetOldest
 	// The rest only shortens the tests.
 	settings.Consumer.Group.Heartbeat.Interval = 200 * time.Millisecond
+	settings.Consumer.Group.Session.Timeout = 6 * time.Second
 	settings.Consumer.MaxWaitTime = 100 * time.Millisecond
 	settings.Metadata.Full, settings.Metadata.Retry.Backoff = false, 50*time.Millisecond
 	return &stockTopic{

@@ -2,6 +2,7 @@ package kafka_test
 
 import (
 	"errors"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -298,4 +299,58 @@ func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 
 	topic.options.Parallel = 0
 	require.Equal(t, []string{"2", "3"}, payloads(take(t, topic.subscribe(t), 2)))
+}
+
+func TestWatermillSubscriberSkipsAbortedTransactions(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	client, err := kgo.NewClient(kgo.SeedBrokers(topic.reading.Brokers...), kgo.DefaultProduceTopic(topic.name),
+		kgo.TransactionalID(unique("producer")))
+	require.NoError(t, err)
+	defer client.Close()
+	for i, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
+		require.NoError(t, client.BeginTransaction())
+		require.NoError(t, client.ProduceSync(t.Context(), numbered(2, 0)[i]).FirstErr())
+		require.NoError(t, client.EndTransaction(t.Context(), end))
+	}
+	require.Equal(t, []string{"2"}, payloads(take(t, topic.subscribe(t), 1)))
+	require.Equal(t, sarama.ReadUncommitted, topic.settings.Consumer.IsolationLevel, "the user's config is unchanged")
+}
+
+func TestWatermillSubscriberNamesAMissingTopicAndAnUnreachableBroker(t *testing.T) {
+	t.Parallel()
+	topic := stockConfigs(t, 1)
+	topic.reading.InitializeTopicDetails = nil
+	broker := topic.throughProxy(t)
+	require.ErrorContains(t, topic.subscriber(t).SubscribeInitialize(topic.name), "set InitializeTopicDetails")
+
+	broker.Refuse(true)
+	_, err := topic.subscriber(t).Subscribe(t.Context(), topic.name)
+	require.ErrorContains(t, err, "connect to "+topic.reading.Brokers[0])
+}
+
+// BenchmarkWatermillBacklogHeap reports how much the heap grows while nothing is acknowledged. Both backlogs exceed
+// PrefetchBytes, so the figures should be equal.
+func BenchmarkWatermillBacklogHeap(b *testing.B) {
+	heap := func() float64 {
+		runtime.GC()
+		runtime.GC() // The first run only demotes the contents of pools.
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		return float64(stats.HeapAlloc) / (1 << 20)
+	}
+	for _, backlog := range []int{10_000, 100_000} {
+		b.Run(strconv.Itoa(backlog), func(b *testing.B) {
+			topic := newStockTopic(b, 1)
+			produce(b, topic.own(), topic.name, numbered(backlog, 1000)...)
+			for b.Loop() {
+				before := heap()
+				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, 0)
+				r.Expect(1, prefetch.Window)
+				time.Sleep(2 * time.Second) // Fetching stops without an event.
+				b.ReportMetric(heap()-before, "heap-MiB")
+				r.Stop()
+			}
+		})
+	}
 }

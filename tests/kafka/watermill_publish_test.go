@@ -1,0 +1,208 @@
+package kafka_test
+
+import (
+	"errors"
+	"reflect"
+	"strconv"
+	"testing"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+func keyedBy(key string) kafka.Marshaler {
+	return kafka.NewWithPartitioningMarshaler(func(string, *message.Message) (string, error) { return key, nil })
+}
+
+func recordKey(msg *message.Message) string {
+	key, _ := kafka.MessageKeyFromCtx(msg.Context())
+	return string(key)
+}
+
+func TestWatermillPublisherSetsOnlyAMissingRecordKey(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	for _, marshaler := range []kafka.Marshaler{kafka.DefaultMarshaler{}, keyedBy(""), keyedBy("tenant")} {
+		topic.publishing.Marshaler = marshaler
+		topic.publish(t, event("order", "1"))
+	}
+	for i, msg := range take(t, topic.subscribe(t), 3) {
+		require.Equal(t, []string{"order", "order", "tenant"}[i], recordKey(msg))
+		require.Equal(t, "order", msg.Metadata.Get(ordering.PartitionKeyMetadata))
+	}
+}
+
+func TestWatermillPublisherWithoutAKeyFunctionUsesTheMarshalersKey(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	publish := func(marshaler kafka.Marshaler) (*message.Message, error) {
+		topic.publishing.Marshaler = marshaler
+		msg := event("ignored", "1")
+		return msg, brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, nil, nil))(t).Publish(topic.name, msg)
+	}
+	_, err := publish(kafka.DefaultMarshaler{})
+	require.ErrorIs(t, err, ordering.ErrInvalidKey)
+
+	messages := topic.subscribe(t)
+	for _, key := range []string{"tenant", "\xff\x00"} {
+		sent, err := publish(keyedBy(key))
+		require.NoError(t, err)
+		require.NotEmpty(t, sent.Metadata.Get(ordering.PartitionKeyMetadata), "an outbox orders by it")
+		require.Equal(t, key, recordKey(take(t, messages, 1)[0]))
+	}
+}
+
+func TestWatermillPublisherKeepsThePartitioner(t *testing.T) {
+	t.Parallel()
+	const partitions, entities = 8, 10
+	topic := newStockTopic(t, partitions)
+	messages := topic.subscribe(t)
+	java := kafka.DefaultSaramaSyncPublisherConfig()
+	java.Producer.Partitioner = sarama.NewMurmur2Partitioner
+	var javaDefault ordering.Partitioner
+	for want, settings := range map[ordering.Partitioner]*sarama.Config{ordering.FNV1aPartitioner: nil, javaDefault: java} {
+		topic.publishing.OverwriteSaramaConfig = settings
+		topic.publish(t, history(entities, 1)...)
+		for _, msg := range take(t, messages, entities) {
+			require.Equal(t, strconv.Itoa(want.Shard(recordKey(msg), partitions)), msg.Metadata[kafkashard.PartitionMetadata])
+		}
+	}
+}
+
+// spyTracer reports what passes through its wrappers, and keeps the producer's settings.
+type spyTracer struct {
+	kafka.OTELSaramaTracer
+	settings *sarama.Config
+	sent     chan string
+	marked   chan int64
+}
+
+func newSpyTracer() *spyTracer {
+	return &spyTracer{sent: make(chan string, 10), marked: make(chan int64, 10)}
+}
+
+func (s *spyTracer) WrapSyncProducer(settings *sarama.Config, inner sarama.SyncProducer) sarama.SyncProducer {
+	s.settings = settings
+	return spyProducer{inner, s}
+}
+
+func (s *spyTracer) WrapConsumerGroupHandler(inner sarama.ConsumerGroupHandler) sarama.ConsumerGroupHandler {
+	return spyHandler{inner, s}
+}
+
+type spyProducer struct {
+	sarama.SyncProducer
+	spy *spyTracer
+}
+
+func (p spyProducer) SendMessage(record *sarama.ProducerMessage) (int32, int64, error) {
+	key, _ := record.Key.Encode()
+	p.spy.sent <- string(key)
+	return p.SyncProducer.SendMessage(record)
+}
+
+type spyHandler struct {
+	sarama.ConsumerGroupHandler
+	spy *spyTracer
+}
+
+func (h spyHandler) ConsumeClaim(session sarama.ConsumerGroupSession, claim sarama.ConsumerGroupClaim) error {
+	return h.ConsumerGroupHandler.ConsumeClaim(spySession{session, h.spy}, claim)
+}
+
+type spySession struct {
+	sarama.ConsumerGroupSession
+	spy *spyTracer
+}
+
+func (s spySession) MarkMessage(record *sarama.ConsumerMessage, metadata string) {
+	s.spy.marked <- record.Offset
+	s.ConsumerGroupSession.MarkMessage(record, metadata)
+}
+
+func TestWatermillClientsUseTheUsersTracer(t *testing.T) {
+	t.Parallel()
+	topic, spy := newStockTopic(t, 1), newSpyTracer()
+	topic.publishing.Tracer, topic.reading.Tracer = spy, spy
+	topic.publish(t, event("a", "1"))
+	reader := topic.subscriber(t)
+	messages, err := reader.Subscribe(t.Context(), topic.name)
+	require.NoError(t, err)
+	take(t, messages, 1)
+	require.NoError(t, reader.Close())
+
+	require.Len(t, spy.sent, 1)
+	require.Equal(t, "a", <-spy.sent)
+	require.Len(t, spy.marked, 1)
+}
+
+func TestWatermillPublisherMakesDefaultsSafeInACopy(t *testing.T) {
+	t.Parallel()
+	topic, spy, log := newStockTopic(t, 1), newSpyTracer(), logs.NewRecorder()
+	given := kafka.DefaultSaramaSyncPublisherConfig()
+	topic.publishing.OverwriteSaramaConfig, topic.publishing.Tracer = given, spy
+	publisher := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log))(t)
+	require.NoError(t, publisher.Publish(topic.name, event("a", "1")))
+
+	require.Equal(t, sarama.WaitForAll, spy.settings.Producer.RequiredAcks)
+	require.Equal(t, 1, spy.settings.Net.MaxOpenRequests)
+	require.Empty(t, log.Errors())
+	require.Equal(t, sarama.WaitForLocal, given.Producer.RequiredAcks)
+	require.Equal(t, 5, given.Net.MaxOpenRequests)
+	require.Equal(t, reflect.ValueOf(sarama.NewHashPartitioner).Pointer(), reflect.ValueOf(given.Producer.Partitioner).Pointer())
+}
+
+func TestWatermillPublisherWarnsOfUnsafeSettings(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	for setting, change := range map[string]func(*sarama.Config){
+		"Producer.RequiredAcks": func(c *sarama.Config) { c.Producer.RequiredAcks = sarama.NoResponse },
+		"Net.MaxOpenRequests":   func(c *sarama.Config) { c.Net.MaxOpenRequests = 10 },
+		"Producer.Partitioner":  func(c *sarama.Config) { c.Producer.Partitioner = sarama.NewRoundRobinPartitioner },
+	} {
+		log := logs.NewRecorder()
+		topic.publishing.OverwriteSaramaConfig = kafka.DefaultSaramaSyncPublisherConfig()
+		change(topic.publishing.OverwriteSaramaConfig)
+		publisher := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log))(t)
+		require.NoError(t, publisher.Publish(topic.name, series("a", 3)...))
+		require.Len(t, log.Errors(), 1, setting)
+		require.ErrorContains(t, log.Errors()[0].Err, setting)
+	}
+}
+
+func TestWatermillPublisherSaysWhatBecameOfEachMessage(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	errRegistry := errors.New("the schema registry is down")
+	topic.publishing.Marshaler = kafka.NewWithPartitioningMarshaler(func(_ string, msg *message.Message) (string, error) {
+		if string(msg.Payload) == "unknown schema" {
+			return "", errRegistry
+		}
+		return "a", nil
+	})
+	publisher := topic.publisher(t)
+	var failed *ordering.PublishError
+
+	large := series("a", 3)
+	large[1].Payload = make([]byte, 2<<20)
+	require.ErrorAs(t, publisher.Publish(topic.name, large...), &failed)
+	require.ErrorIs(t, failed, ordering.ErrInvalidMessage)
+	require.Equal(t, uuids(large[1]), failed.Refused)
+	require.Equal(t, uuids(large[2]), failed.Unsent)
+
+	unmarshallable := []*message.Message{event("a", "unknown schema"), event("a", "5")}
+	require.ErrorAs(t, publisher.Publish(topic.name, unmarshallable...), &failed)
+	require.ErrorIs(t, failed, errRegistry)
+	require.NotErrorIs(t, failed, ordering.ErrInvalidMessage)
+	require.Equal(t, uuids(unmarshallable...), failed.Unsent)
+
+	require.NoError(t, publisher.Publish(topic.name, event("a", "6")))
+	require.Equal(t, []string{"1", "6"}, payloads(take(t, topic.subscribe(t), 2)))
+}
