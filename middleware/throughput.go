@@ -13,8 +13,9 @@ import (
 // is sized for 50 ms of handler time and ends after 100 ms. When a message fails, the group is rolled back and the
 // others run again, so each message still has its effect once, or its own error.
 //
-// It needs the subscriber of amqpshard, kafkashard or sqlshard. A handler that uses package ledger runs alone, and
-// groups pause while transactions of several shards contend for the same rows.
+// It needs a prefetching subscriber: that of amqpshard, kafkashard or sqlshard, or a Watermill config passed to
+// NewWatermillSubscriber of the first two. A handler that uses package ledger runs alone, and groups pause while
+// transactions of several shards contend for the same rows.
 //
 // Messages of a group share what belongs to a transaction: now(), SET LOCAL, advisory locks, temporary tables and
 // deferred constraints, which are checked under the last message's settings. On PostgreSQL a statement waits for a lock
@@ -25,11 +26,13 @@ func Groups(most int) Option { return func(c *config) { c.groupSize, c.hasGroups
 // Concurrency runs up to n transactions of each handler at a time, 1 to 1000, even on a single shard. Use it for
 // handlers that wait, for another service for example. By default each shard runs one transaction at a time.
 //
-// Messages with the same partition key stay in order, and one without a partition key stays in order with all others
-// of its shard. Under [KeepOrder], [Sequence] and [RejectStale] so do messages with the same entity. The entity is
+// Messages with the same partition key stay in order. A Kafka record without one is ordered by its record key. A message
+// with neither stays in order with all others of its shard, and causes a warning.
+//
+// Under [KeepOrder], [Sequence] and [RejectStale], messages with the same entity stay in order too. The entity is
 // known only after the router's middlewares, so a message that must then wait for more than 50 ms passes them again.
 //
-// It needs the subscriber of amqpshard, kafkashard or sqlshard, and a pool with more than n connections. Otherwise a
+// It needs a prefetching subscriber, as [Groups] does, and a pool with more than n connections. Otherwise a
 // warning says so, and n is only an upper limit.
 func Concurrency(n int) Option {
 	return func(c *config) {

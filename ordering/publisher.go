@@ -7,7 +7,8 @@ import (
 // NewPublisher returns pub with the partition key stamped on every message (see
 // [StampKey]). Publish sends nothing and returns a [KeyError] if one of its
 // messages has no usable key. The publishers of amqpshard, kafkashard and
-// sqlshard do this already; use it around another one, such as watermill-sql's.
+// sqlshard do this already; use it around another one, such as watermill-sql's. It sets only
+// metadata: for watermill-kafka, whose partitions follow the record key, use kafkashard.NewWatermillPublisher.
 func NewPublisher(pub message.Publisher, key func(*message.Message) (string, error)) message.Publisher {
 	return stampingPublisher{pub, key}
 }
