@@ -214,9 +214,10 @@ func NewConsistentHashSubscriber(config stock.Config, logger watermill.LoggerAda
 	if _, ok := config.TopologyBuilder.(hashTopology); !ok {
 		return nil, fmt.Errorf("%w: TopologyBuilder is not the one of ConsistentHash", ordering.ErrInvalidOption)
 	}
-	subscriber, err := NewWatermillSubscriber(config, WatermillOptions{HandlerTimeout: consumerTimeout}, logger)
+	subscriber, err := NewWatermillSubscriber(config, WatermillOptions{}, logger)
 	if err != nil {
 		return nil, err
 	}
+	subscriber.config.HandlerTimeout = 0 // Programs that use this constructor cannot configure one.
 	return subscriber, nil
 }

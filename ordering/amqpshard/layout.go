@@ -69,11 +69,13 @@ func (q singleQueue) declare(conn *connection) (*prefetch.Obstacle, error) {
 			config.Queue.Arguments = q.verifiedArguments(conn)
 			return findObstacle(q.String(), config, conn.majorVersion()), nil
 		}
-		if !isRefused(err, amqp.PreconditionFailed, "") {
+		anotherMayFit := isRefused(err, amqp.PreconditionFailed, "'"+amqp.SingleActiveConsumerArg+"'") ||
+			isRefused(err, amqp.PreconditionFailed, "'"+deliveryLimitArg+"'")
+		if !anotherMayFit {
 			break
 		}
 	}
-	return nil, declareError(q.name, explainMissingPlugin(err))
+	return nil, fmt.Errorf("amqpshard: declare %s: %w", q, explainMissingPlugin(err))
 }
 
 // candidates returns the configured arguments last, and before them those that add what read-ahead needs. They never

@@ -167,6 +167,16 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 	}
 }
 
+func TestWatermillSubscriberNamesTheSettingThatConflicts(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(nil)
+		f.watermillSubscriber(config)
+		config.Exchange.Type = amqp.ExchangeTopic
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
+		require.ErrorContains(f, subscriber.SubscribeInitialize(f.topic), "'type' for exchange")
+	})
+}
+
 // fixedArguments declares its queue without arguments, whatever it is given.
 type fixedArguments struct{ stock.DefaultTopologyBuilder }
 
