@@ -410,9 +410,27 @@ func (f *fixture) bothWork(publisher message.Publisher, first, second <-chan *me
 	}
 }
 
+// declareAsReleased declares the group with the names and arguments that existing deployments have.
+func (f *fixture) declareAsReleased(ch *amqp.Channel) {
+	group := f.topic + ".group"
+	require.NoError(f, ch.ExchangeDeclare(group, "x-consistent-hash", true, false, false, false, amqp.Table{
+		"alternate-exchange": group + " has 3 shards", "hash-header": "ordering_partition_key",
+	}))
+	for _, queue := range f.queues("group", 3) {
+		_, err := ch.QueueDeclare(queue, true, false, false, false, amqp.Table{
+			"x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": int32(math.MaxInt32),
+		})
+		require.NoError(f, err)
+		require.NoError(f, ch.QueueBind(queue, "1", group, false, nil))
+	}
+	require.NoError(f, ch.ExchangeDeclare(f.topic, "fanout", true, true, false, false, nil))
+	require.NoError(f, ch.ExchangeBind(group, "", f.topic, false, nil))
+}
+
 func TestConsistentHashInstancesShareTheShards(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.hashing("group")
+		f.with(f.declareAsReleased)
 		first := f.read(config)
 		for _, queue := range f.queues("group", 3) {
 			f.eventually(queue, isConsumed)
