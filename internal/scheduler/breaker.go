@@ -1,6 +1,9 @@
 package scheduler
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 // BreakerPolicy is middleware.BreakerPolicy with its defaults filled in.
 type BreakerPolicy struct {
@@ -39,6 +42,9 @@ const (
 
 	// maxCountedCauses bounds the memory for errors that all differ.
 	maxCountedCauses = 1000
+
+	// The first entity or key with this many untried messages under an open breaker is no longer paced.
+	exemptAfter = 3
 )
 
 // circuitBreaker limits the rate of attempts while all messages fail for one cause. A run of bad messages and an
@@ -46,8 +52,10 @@ const (
 type circuitBreaker struct {
 	policy BreakerPolicy
 
-	failures    int            // Messages held in a row.
-	byCause     map[string]int // The same for each cause, because those of one outage can alternate.
+	failures    int             // Messages held in a row.
+	byCause     map[string]int  // The same for each cause, because those of one outage can alternate.
+	keys        map[string]bool // The breaker keys among them. Each key's own breaker deals with its messages.
+	suspicious  int             // Like failures, but each key counts once.
 	cause       string
 	class       Class
 	lastFailure time.Time
@@ -55,27 +63,48 @@ type circuitBreaker struct {
 	open      bool
 	openedAt  time.Time
 	nextProbe time.Time
+
+	// A message that is held untried, as behind an earlier event, says nothing about the outage but still takes a row.
+	// It delays the next live message, and leaves its probe to the held ones, which alone can close the breaker if all
+	// entities are blocked.
+	nextUntried time.Time
+	untried     map[string]int
+	exempt      string // One blocked entity or key must not delay the others.
 }
 
 func (c Class) mayBeOutage() bool { return c == Opaque || c == Network }
 
-func (b *circuitBreaker) recordFailure(now time.Time, failure Failure) {
-	if b.byCause == nil || len(b.byCause) > maxCountedCauses {
-		b.byCause = map[string]int{}
+func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key string) {
+	if b.byCause == nil || len(b.byCause)+len(b.keys) > max(maxCountedCauses, b.policy.Threshold) {
+		b.byCause, b.keys = map[string]int{}, map[string]bool{}
 	}
-	b.byCause[failure.Cause]++
 	b.failures++
+	if !b.keys[key] {
+		b.suspicious++
+	}
 	b.cause, b.class, b.lastFailure = failure.Cause, failure.Class, now
-	if !b.open && !b.policy.Disabled && b.byCause[failure.Cause] >= b.policy.Threshold {
+	var isOutage bool
+	if key == "" {
+		b.byCause[failure.Cause]++
+		isOutage = b.byCause[failure.Cause] >= b.policy.Threshold
+	} else { // Causes are not compared, because they often name the host.
+		b.keys[key] = true
+		isOutage = len(b.keys) >= max(2, b.policy.Threshold) || b.failures >= outageFailures
+	}
+	if isOutage && !b.open && !b.policy.Disabled {
 		b.open, b.openedAt = true, now
 		b.takeProbe(now)
 	}
 }
 
 // isFailing reports whether the next message is likely to fail, and would only roll back a group.
-func (b *circuitBreaker) isFailing() bool { return b.open || b.failures > 2 }
+func (b *circuitBreaker) isFailing() bool { return b.open || b.suspicious > 2 }
 
-func (b *circuitBreaker) close() { b.open, b.failures, b.byCause = false, 0, nil }
+func (b *circuitBreaker) close() {
+	if b.failures > 0 {
+		*b = circuitBreaker{policy: b.policy}
+	}
+}
 
 func (b *circuitBreaker) expire(now time.Time) {
 	if b.failures > 0 && now.Sub(b.lastFailure) > breakerExpiry {
@@ -85,13 +114,40 @@ func (b *circuitBreaker) expire(now time.Time) {
 
 // takeProbe uses up the budget for one attempt. Probes are paced by time alone, so one that hangs blocks no other.
 func (b *circuitBreaker) takeProbe(now time.Time) {
-	rate := 1
-	if b.class != Network && b.failures < outageFailures {
-		doublings := min(int(now.Sub(b.openedAt)/time.Second), 20)
-		rate = min(firstProbeRate<<doublings, b.policy.MaxProbeRate)
-	}
-	b.nextProbe = now.Add(time.Second / time.Duration(rate))
+	b.nextProbe = now.Add(b.policy.probeInterval(b.class, b.failures, now.Sub(b.openedAt)))
 }
 
-// refundProbe returns the budget of a probe that told nothing about the cause, such as a duplicate.
-func (b *circuitBreaker) refundProbe() { b.nextProbe = time.Time{} }
+func (p BreakerPolicy) probeInterval(class Class, failures int, openFor time.Duration) time.Duration {
+	if class == Network || failures >= outageFailures {
+		return time.Second
+	}
+	doublings := min(int(openFor/time.Second), 20)
+	return time.Second / time.Duration(min(firstProbeRate<<doublings, p.MaxProbeRate))
+}
+
+// settleProbe returns the budget of a probe that told nothing about the cause, such as a duplicate.
+func (b *circuitBreaker) settleProbe(now time.Time, outcome *Outcome, isLive bool) {
+	reachedDependency := outcome.Status == Failed && outcome.Failure.Class.mayBeOutage()
+	if reachedDependency || !b.open {
+		return
+	}
+	if isLive && outcome.isUntried() && !b.isExempt(cmp.Or(outcome.BreakerKey, outcome.Entity)) {
+		b.nextUntried = now.Add(b.policy.probeInterval(b.class, b.failures, now.Sub(b.openedAt)))
+		b.lastFailure = now
+	}
+	b.nextProbe = time.Time{}
+}
+
+// isExempt counts an untried message of an entity or key, and reports whether that is the one that is not paced.
+func (b *circuitBreaker) isExempt(name string) bool {
+	if b.exempt == "" && name != "" {
+		if b.untried == nil || len(b.untried) > maxCountedCauses {
+			b.untried = map[string]int{}
+		}
+		b.untried[name]++
+		if b.untried[name] == exemptAfter {
+			b.exempt, b.untried = name, nil
+		}
+	}
+	return name != "" && name == b.exempt
+}

@@ -9,9 +9,6 @@ const (
 	// linger is how long a batch waits for tasks that the subscriber has already prefetched.
 	linger = 10 * time.Millisecond
 
-	// heldWorkers is how many held messages are retried at a time, unless Concurrency allows more.
-	heldWorkers = 16
-
 	// A busy database is faster with few large groups, and a distant one needs many. So half of the active shards
 	// run a group at a time, but at least minGroups. Set-based handlers fill a batch from all shards and need fewer.
 	minGroups      = 16
@@ -27,6 +24,7 @@ func (s *Scheduler[T]) Next(now time.Time) (batch *Batch[T], wakeAt time.Time) {
 	s.wakeAt = time.Time{}
 	s.endBackoffs(now)
 	s.breaker.expire(now)
+	s.updateShare(now)
 	batch = s.choose(now)
 	if batch == nil {
 		return nil, s.wakeAt
@@ -39,12 +37,13 @@ func (s *Scheduler[T]) Next(now time.Time) (batch *Batch[T], wakeAt time.Time) {
 		s.runningHeld++
 	}
 	if batch.Action == Run {
-		s.heldIsNext = !source.Origin.isHeld()
+		s.passGate(now, batch.Tasks[0])
 		batch.Suspect = s.quarantine.suspects(source.Origin, source.ShardID)
 		if len(batch.Tasks) > 1 {
 			s.groups = append(s.groups, batch)
 		}
 	}
+	s.updateShare(now)
 	return batch, time.Time{}
 }
 
@@ -62,7 +61,7 @@ func (s *Scheduler[T]) choose(now time.Time) *Batch[T] {
 	if s.paused {
 		return nil
 	}
-	if s.heldIsNext && !s.breaker.open {
+	if s.heldGoesFirst() {
 		if batch := s.nextHeld(now); batch != nil {
 			return batch
 		}
@@ -77,11 +76,18 @@ func (s *Scheduler[T]) endBackoffs(now time.Time) {
 	for len(s.delayed) > 0 && s.reached(now, s.delayed[0].notBefore) {
 		task := s.delayed[0]
 		s.delayed = dropFirst(s.delayed)
-		if task.state == delayed { // Otherwise its source was revoked meanwhile.
+		gate := s.gateOf(task.source)
+		switch {
+		case task.state != delayed: // Its source was revoked meanwhile.
+		case task.stalls > 0 && gate.engaged():
+			gate.waiting = append(gate.waiting, task)
+		default:
 			s.resume(task)
 			s.list(task.source)
 		}
 	}
+	s.releaseStalled(now, &s.liveGate)
+	s.releaseStalled(now, &s.heldGate)
 }
 
 // reached reports whether it is at least deadline, and otherwise asks to be woken then.
@@ -96,25 +102,26 @@ func (s *Scheduler[T]) reached(now, deadline time.Time) bool {
 }
 
 func (s *Scheduler[T]) nextHeld(now time.Time) *Batch[T] {
-	if s.runningHeld >= max(heldWorkers, s.config.Concurrency) {
+	if len(s.held) == 0 || !s.hasRoomForHeld(now) {
 		return nil
 	}
 	for _, source := range s.held {
 		isProbe := s.breaker.open && source.Origin == Held && source.ready[0].Cause == s.breaker.cause
-		if isProbe && !s.reached(now, s.breaker.nextProbe) {
+		if isProbe && !s.reached(now, s.breaker.nextProbe) || s.mustAwaitGate(now, source) {
 			continue
 		}
 		if isProbe {
 			s.breaker.takeProbe(now)
 		}
 		s.held, source.listed = without(s.held, source), false
-		return &Batch[T]{Tasks: source.take(nil, 1), probe: isProbe}
+		return &Batch[T]{Tasks: source.take(nil, s.batchLimit(source)), probe: isProbe}
 	}
 	return nil
 }
 
 func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
-	if len(s.live) == 0 || s.breaker.open && !s.reached(now, s.breaker.nextProbe) {
+	isPaced := s.breaker.open && len(s.live) > 0
+	if isPaced && (!s.reached(now, s.breaker.nextUntried) || !s.reached(now, s.breaker.nextProbe)) {
 		return nil
 	}
 	// Identified tasks wait inside the Router's middlewares, so they start before more are identified. Only a source
@@ -132,6 +139,9 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 			continue
 		}
 		hasReady = true
+		if s.mustAwaitGate(now, source) {
+			continue
+		}
 		limit := s.batchLimit(source)
 		if limit == 1 || s.hasGroupSlot(now) && s.isGathered(now, source, limit) {
 			return s.startRun(now, source, limit)
@@ -176,7 +186,8 @@ func (s *Scheduler[T]) rotate(source *Source[T]) {
 // batchLimit returns the size of the source's next batch.
 func (s *Scheduler[T]) batchLimit(source *Source[T]) int {
 	nextIsSolo := len(source.ready) > 0 && source.ready[0].solo
-	if source.Origin != Shard || nextIsSolo || s.breaker.isFailing() || s.quarantine.suspects(Shard, source.ShardID) {
+	isFailing := s.breaker.isFailing() || s.gateOf(source).engaged()
+	if source.Origin == Unordered || nextIsSolo || isFailing || s.quarantine.suspects(source.Origin, source.ShardID) {
 		return 1
 	}
 	limit := s.sizer.size()

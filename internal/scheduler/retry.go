@@ -24,16 +24,17 @@ const (
 )
 
 // fail decides whether a task is retried in place or held.
-func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure) {
+func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure, breakerKey string) {
+	isLive := !task.source.Origin.isHeld()
 	if failure.Class == OutOfTurn {
 		s.hold(task, failure)
 		return
 	}
 	task.Attempts++
 	task.Cause = failure.Cause
-	isLive := !task.source.Origin.isHeld()
 	canRetryInPlace := isLive && failure.Class != Permanent && failure.RetryAfter <= 0 && !failure.TimedOut
-	if canRetryInPlace && !s.exhausted.contains(now, failure.Cause) && !s.breaker.open {
+	rests := failure.Rest > 0 // The rest limits the rate, and the shard waits anyway.
+	if canRetryInPlace && (rests || !s.exhausted.contains(now, failure.Cause) && !s.breaker.open) {
 		policy := s.config.Retry
 		if task.Attempts < policy.ImmediateAttempts && !s.isOutOfAttempts(task) {
 			s.delay(task, now.Add(s.withJitter(backoff(policy.ImmediateBackoff, MaxImmediateBackoff, 3, task.Attempts-1))))
@@ -42,8 +43,8 @@ func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure) {
 		s.exhausted.add(now, failure.Cause)
 	}
 	// Held messages are known to fail, so they say nothing about an outage. A stalled task was counted before.
-	if isLive && failure.Class.mayBeOutage() && task.stalls == 0 {
-		s.breaker.recordFailure(now, failure)
+	if isLive && failure.Class.mayBeOutage() && task.stalls == 0 && !rests {
+		s.breaker.recordFailure(now, failure, breakerKey)
 	}
 	s.hold(task, failure)
 }

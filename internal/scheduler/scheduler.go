@@ -42,6 +42,12 @@ type Scheduler[T any] struct {
 	paused     bool
 	sequence   uint64
 
+	slots  int
+	demand Demand
+	share  timeShare
+
+	liveGate, heldGate stallGate[T]
+
 	// Run queues. Only what can start is in them, so waiting tasks cost nothing.
 	live    []*Source[T] // Least recently served first.
 	held    []*Source[T] // Manual retries first.
@@ -51,7 +57,6 @@ type Scheduler[T any] struct {
 	running     int
 	runningHeld int
 	groups      []*Batch[T] // Running batches of several tasks, oldest first.
-	heldIsNext  bool        // Live and held messages take turns when workers are scarce.
 	wakeAt      time.Time
 	verdicts    []Verdict[T]
 }
@@ -119,13 +124,22 @@ func (s *Scheduler[T]) Identified(task *Task[T], entities []string) {
 func (s *Scheduler[T]) Report(now time.Time, batch *Batch[T], task *Task[T], outcome Outcome) {
 	source := task.source
 	source.inFlight--
+	s.gateOf(source).record(task, outcome.Status)
 	switch outcome.Status {
 	case Processed:
 		s.breaker.close()
 		s.exhausted.forget(task.Cause)
 		s.quarantine.survived(source.Origin, source.ShardID)
 		s.conclude(task, true)
-	case Skipped, Stored:
+	case Skipped:
+		s.conclude(task, true)
+	case Stored:
+		if outcome.Refused {
+			s.breaker.recordFailure(now, outcome.Failure, outcome.BreakerKey)
+		}
+		if source.Origin.isHeld() { // It is still the first of its lane.
+			s.Revoke(source)
+		}
 		s.conclude(task, true)
 	case Deferred:
 		s.resume(task)
@@ -134,14 +148,13 @@ func (s *Scheduler[T]) Report(now time.Time, batch *Batch[T], task *Task[T], out
 		s.delay(task, now.Add(s.withJitter(backoff(firstStallBackoff, maxStallBackoff, 2, task.stalls))))
 		task.stalls++
 	case Failed:
-		s.fail(now, task, outcome.Failure)
+		s.fail(now, task, outcome.Failure, outcome.BreakerKey)
 	case Rejected:
 		s.Revoke(source)
 		s.conclude(task, false)
 	}
-	reachedDependency := outcome.Status == Failed && outcome.Failure.Class.mayBeOutage()
-	if batch.probe && !reachedDependency {
-		s.breaker.refundProbe()
+	if batch.probe {
+		s.breaker.settleProbe(now, &outcome, !source.Origin.isHeld())
 	}
 	s.list(source)
 }

@@ -16,7 +16,7 @@ const (
 	// Unordered is a single message of a subscriber that does not prefetch.
 	Unordered
 
-	// Held is a single held message that is due.
+	// Held is a held message that is due, and perhaps those that follow it in its lane.
 	Held
 
 	// Manual is a single held message whose retry an operator has requested.

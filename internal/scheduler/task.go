@@ -30,6 +30,8 @@ type Task[T any] struct {
 	stalls    int  // Consecutive outcomes that were the database's fault.
 	notBefore time.Time
 
+	stalledSince uint64 // The streak of a stallGate that has counted the task.
+
 	// The ordering graph: a task runs after the previous task of each of its keys.
 	keys         []orderKey
 	predecessors int
@@ -112,6 +114,20 @@ const (
 type Outcome struct {
 	Status  Status
 	Failure Failure
+
+	// Entity is that of KeepOrder or Sequence, if it is known.
+	Entity string
+
+	// BreakerKey is the message's key for [KeyBreakers], if it has one.
+	BreakerKey string
+
+	// Refused says that a [Stored] message got no attempt because its key's breaker is open, for Failure.
+	Refused bool
+}
+
+// isUntried reports whether a live message is held, or is to be held, without a call of its handler.
+func (o *Outcome) isUntried() bool {
+	return o.Status == Stored || o.Status == Failed && o.Failure.Class == OutOfTurn
 }
 
 // Failure describes a failed attempt.
@@ -123,6 +139,9 @@ type Failure struct {
 
 	// RetryAfter, if positive, replaces the backoff. The message is held at once.
 	RetryAfter time.Duration
+
+	// Rest, if positive, is how long the caller pauses the whole handler.
+	Rest time.Duration
 
 	// TimedOut says that the delivery has no time left for another attempt.
 	TimedOut bool
@@ -144,7 +163,8 @@ const (
 	// Permanent errors are not retried.
 	Permanent
 
-	// OutOfTurn means that the message must wait for another event of its entity. It is not an attempt.
+	// OutOfTurn means that the message must wait for another event of its entity, or for its key's breaker.
+	// It is not an attempt.
 	OutOfTurn
 )
 
