@@ -172,6 +172,7 @@ func (c *config) validate() error {
 	c.check(c.execution.Extractors.Key != nil, "key is nil")
 	c.check(c.orderOptions < 2, "give KeepOrder or Sequence, and only once: the order is kept for one kind of entity")
 	c.checkCommon()
+	c.validateBreakerKey()
 	c.check(c.lanes == 0, "Lanes is an option of NewPartitioning: use Concurrency")
 	c.check(c.outbox == nil, "Outbox is an option of the plain middlewares: leave it out, since the plugin stores "+
 		"returned messages itself; keep the outbox running for those that it still has")

@@ -5,6 +5,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
 	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -60,14 +62,35 @@ func Retry(policy RetryPolicy) Option {
 	}
 }
 
-// RetryAfter marks err with the delay before the next attempt, as the Retry-After header of a 429 response gives it.
-// The message is held at once and retried after d, a year at most. The attempt counts towards
-// [RetryPolicy.MaxAttempts]. If d is not positive the usual backoff applies. RetryAfter(nil, d) is nil.
+// RetryAfter marks err with the delay before the next attempt at this message. The message is held at once and retried
+// after d, a year at most, and other messages continue: for a limit that applies to all of them use [RestHandler].
+// The attempt counts towards [RetryPolicy.MaxAttempts]. If d is not positive the usual backoff applies.
+// RetryAfter(nil, d) is nil.
 func RetryAfter(err error, d time.Duration) error {
 	if err == nil {
 		return nil
 	}
 	return &executor.RetryAfterError{Err: err, Delay: min(d, longestBackoff)}
+}
+
+// longestRest keeps a wrong header from stopping a handler for days.
+const longestRest = time.Hour
+
+// RestHandler marks err as a reason to start none of the handler's messages for d, as the Retry-After header of a 429
+// response asks. The rest lasts an hour at most. It begins at once on this instance and within about two seconds on the
+// others, and outlasts restarts. Messages in flight finish, and the others wait unacked, as in an operator's pause.
+// "held resume" and the console end it early.
+//
+// For the message it is an ordinary failed attempt: it is retried after the rest, and held once it has used up
+// [RetryPolicy.ImmediateAttempts]. Handlers and middlewares can return it. If d is not positive there is no rest.
+// RestHandler(nil, d) is nil.
+//
+// Without the table handler_rests only this instance rests, and a warning says so.
+func RestHandler(err error, d time.Duration) error {
+	if err == nil {
+		return nil
+	}
+	return &executor.RestError{Err: err, Duration: min(d, longestRest)}
 }
 
 // Attempt returns the number of the current attempt at the message that ctx belongs to, starting at 1. It returns 0
@@ -109,5 +132,30 @@ func CircuitBreaker(policy BreakerPolicy) Option {
 		c.check(policy.Threshold >= 0, negative, "Threshold", policy.Threshold)
 		c.check(policy.MaxProbeRate >= 0, negative, "MaxProbeRate", policy.MaxProbeRate)
 		c.breaker = policy
+	}
+}
+
+// BreakerKey gives each value of key, such as a tenant or a host, a circuit breaker of its own, so that one failing
+// dependency does not slow down the messages for the others. Key gets the message after the router's middlewares, may
+// be called concurrently, and returns "" for a message that has none. The value appears in logs and stored errors.
+//
+// A key's breaker opens when [BreakerPolicy.Threshold] of its messages fail in a row, other than by data errors. Its
+// messages are then held without a call of the handler, in order under [KeepOrder] and [Sequence], and use up no
+// attempt. Their retries probe the key at the rates of [BreakerPolicy], and the first success closes its breaker.
+// The handler's own breaker opens when as many keys as the threshold fail with no success between them.
+//
+// Each handler tracks up to 10,000 failing keys on each instance. BreakerKey cannot be combined with [ReturnErrors] or
+// [BreakerPolicy.Disabled].
+func BreakerKey(key func(*message.Message) string) Option {
+	return func(c *config) {
+		c.check(key != nil, "BreakerKey: key is nil")
+		c.execution.Extractors.BreakerKey = key
+	}
+}
+
+func (c *config) validateBreakerKey() {
+	if c.execution.Extractors.BreakerKey != nil {
+		c.check(!c.returnErrors, "BreakerKey holds messages, ReturnErrors holds none: leave one of them out")
+		c.check(!c.breaker.Disabled, "BreakerKey needs the circuit breaker, which is Disabled: leave one of them out")
 	}
 }

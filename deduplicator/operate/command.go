@@ -43,7 +43,7 @@ Repair
 
 Control a handler on all instances (--handler NAME)
   held pause               stop processing its messages
-  held resume              end the pause
+  held resume              end the pause, or a rest that an error has asked for
   held reset-breaker       close its circuit breaker
 
 Tools

@@ -19,6 +19,10 @@ func checkPaused(ctx context.Context, c *checkup) ([]Finding, error) {
 	paused, err := pauses(ctx, c.store)
 	var found []Finding
 	for _, p := range paused {
+		if p.isRest() {
+			found = append(found, p.restFinding())
+			continue
+		}
 		says := fmt.Sprintf("%s was paused by %s at %s", p.handler, p.person, clock(p.since, c.now))
 		note, noteErr := p.note(ctx, c.Database)
 		err = errors.Join(err, noteErr)

@@ -30,6 +30,7 @@ type report struct {
 	batch  *batch
 	items  []reportItem
 	isLast bool
+	rest   *executor.Failure // A failure that asks for a rest, or nil.
 	stats  scheduler.Stats
 }
 
@@ -216,7 +217,7 @@ func (w *worker) step() bool {
 			break
 		}
 		if job != nil {
-			job.Suspect = w.report.batch.Suspect
+			job.Suspect, job.Attempts = w.report.batch.Suspect, d.task.Attempts
 			d.job, jobs, owners = job, append(jobs, job), append(owners, d)
 		}
 	}

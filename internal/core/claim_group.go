@@ -45,6 +45,9 @@ func newGroupQueries(db *sqldb.Database, server server) groupQueries {
 
 // claimAll records the claims of a group in one statement, or returns ErrRecorded.
 func (tx *Tx) claimAll(ctx context.Context, claims []Claim) error {
+	if claims[0].Held != nil {
+		return tx.takeAll(ctx, claims)
+	}
 	result, err := tx.insertAll(ctx, claims)
 	inserted, err := rowsAffected(result, err)
 	if err != nil {
@@ -98,6 +101,9 @@ func rowsAffected(result sql.Result, err error) (int64, error) {
 
 // unclaim deletes claims of messages that had no effect.
 func (s *Store) unclaim(ctx context.Context, tx *sql.Tx, claims []Claim) error {
+	if claims[0].Held != nil {
+		return s.held.In(tx, claims[0].Handler).PutBack(ctx, heldIDs(claims))
+	}
 	_, err := tx.ExecContext(ctx, s.groups.queries.unclaim,
 		s.db.Dialect.Rows(rowsOf(claims)), sqldb.EncodeKey(claims[0].Handler))
 	return err

@@ -13,10 +13,13 @@ const ControlsStep = 2
 // controlsMaxAge is how long one query serves all handlers of a store.
 const controlsMaxAge = 500 * time.Millisecond
 
-// Controls is what operators have set for a handler, on all instances.
+// Controls is what operators and errors have set for a handler, on all instances.
 type Controls struct {
 	Paused        bool
 	BreakerResets int64 // grows by one with each request to close the circuit breaker
+
+	RestsUntil time.Time // by this process's clock; zero if the handler does not rest
+	Resumes    int64     // grows by one with each request to end a rest
 }
 
 type controlsCache struct {
@@ -39,7 +42,7 @@ func (s Engine) Controls(ctx context.Context, handler string) (Controls, error) 
 		return Controls{}, ctx.Err()
 	}
 	if time.Since(cache.readAt) >= controlsMaxAge {
-		all, err := readControls(ctx, s.db)
+		all, err := s.readControls(ctx)
 		if err != nil {
 			return Controls{}, err
 		}
@@ -49,13 +52,24 @@ func (s Engine) Controls(ctx context.Context, handler string) (Controls, error) 
 }
 
 // readControls returns the controls of all handlers that have any, by their stored names.
-func readControls(ctx context.Context, db *sqldb.Database) (map[string]Controls, error) {
+func (s Engine) readControls(ctx context.Context) (map[string]Controls, error) {
+	query := "SELECT consumer_name, paused, breaker_resets, 0, 0 FROM {handler_controls}"
+	if s.SchemaStep() >= RestsStep {
+		query += " UNION ALL SELECT consumer_name, FALSE, 0, " + s.db.Dialect.Age("rests_until") +
+			", resumes FROM {handler_rests}"
+	}
 	all := map[string]Controls{}
-	rows, err := db.QueryContext(ctx, db.Bind("SELECT consumer_name, paused, breaker_resets FROM {handler_controls}"))
+	rows, err := s.db.QueryContext(ctx, s.db.Bind(query))
 	err = sqldb.EachRow(rows, err, func() error {
 		var handler string
-		var c Controls
-		err := rows.Scan(&handler, &c.Paused, &c.BreakerResets)
+		var paused bool
+		var resets, microsSinceRest, resumes int64
+		err := rows.Scan(&handler, &paused, &resets, &microsSinceRest, &resumes)
+		c := all[handler]
+		c.Paused, c.BreakerResets, c.Resumes = c.Paused || paused, c.BreakerResets+resets, c.Resumes+resumes
+		if microsSinceRest < 0 {
+			c.RestsUntil = time.Now().Add(time.Duration(-microsSinceRest) * time.Microsecond)
+		}
 		all[handler] = c
 		return err
 	})

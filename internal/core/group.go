@@ -40,6 +40,8 @@ func (h *handlerSet) has(name string) bool {
 // all have their effect, or none. Work returns how many of them it has begun, from the first on, also with an error.
 // The others are left as if they had never come.
 //
+// The claims may all be of held messages whose keys are recorded. Work must then check that they are unchanged.
+//
 // It retries nothing, and returns [ErrRecorded] if a claim was recorded before. After an error nothing is durable, or
 // the response to the commit was lost: process the messages again in smaller batches, which finds that out.
 //
@@ -64,6 +66,9 @@ func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *
 	err = tx.run(ctx, claim, func(ctx context.Context) error {
 		begun, err := work(tx)
 		rest = claims[begun:]
+		if err == nil && claims[0].Held != nil {
+			err = tx.removeAll(ctx, claims[:begun])
+		}
 		if err != nil {
 			return err
 		}

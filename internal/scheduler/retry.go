@@ -18,6 +18,10 @@ const (
 	// MaxImmediateBackoff caps the delay between attempts that keep their shard waiting.
 	MaxImmediateBackoff = 10 * time.Second
 
+	// FirstOutOfTurnRetry is when an event that has come too early is first retried. Its predecessor may be committing,
+	// and then does not know of it.
+	FirstOutOfTurnRetry = 200 * time.Millisecond
+
 	// The backoff of a task while the database is unavailable.
 	firstStallBackoff = 50 * time.Millisecond
 	maxStallBackoff   = 5 * time.Second
@@ -56,6 +60,8 @@ func (s *Scheduler[T]) hold(task *Task[T], failure Failure) {
 		task.RetryIn = Never
 	case failure.RetryAfter > 0:
 		task.RetryIn = failure.RetryAfter
+	case failure.Class == OutOfTurn && !task.source.Origin.isHeld():
+		task.RetryIn = min(FirstOutOfTurnRetry, policy.InitialBackoff)
 	default:
 		task.RetryIn = s.withJitter(backoff(policy.InitialBackoff, policy.MaxBackoff, 2, task.Retries))
 	}

@@ -169,3 +169,12 @@ CREATE TABLE IF NOT EXISTS {entity_lanes} (
     linked_at     datetime(6) NOT NULL,
     PRIMARY KEY (consumer_name, entity, lane)
 ) ENGINE = InnoDB;
+
+-- step 3
+CREATE TABLE IF NOT EXISTS {handler_rests} (
+    consumer_name varbinary(255) NOT NULL,
+    rests_until   datetime(6) NOT NULL,
+    error         blob NOT NULL,
+    resumes       bigint NOT NULL,
+    PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB;

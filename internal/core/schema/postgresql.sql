@@ -169,3 +169,12 @@ CREATE TABLE IF NOT EXISTS {entity_lanes} (
     linked_at     timestamptz NOT NULL,
     PRIMARY KEY (consumer_name, entity, lane)
 );
+
+-- step 3
+CREATE TABLE IF NOT EXISTS {handler_rests} (
+    consumer_name text COLLATE "C" NOT NULL,
+    rests_until   timestamptz NOT NULL,
+    error         text NOT NULL,
+    resumes       bigint NOT NULL,
+    PRIMARY KEY (consumer_name)
+);

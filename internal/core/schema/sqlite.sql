@@ -169,3 +169,12 @@ CREATE TABLE IF NOT EXISTS {entity_lanes} (
     linked_at     TEXT NOT NULL,
     PRIMARY KEY (consumer_name, entity, lane)
 ) WITHOUT ROWID;
+
+-- step 3
+CREATE TABLE IF NOT EXISTS {handler_rests} (
+    consumer_name TEXT NOT NULL,
+    rests_until   TEXT NOT NULL,
+    error         TEXT NOT NULL,
+    resumes       INTEGER NOT NULL,
+    PRIMARY KEY (consumer_name)
+) WITHOUT ROWID;

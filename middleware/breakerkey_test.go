@@ -1,0 +1,147 @@
+package middleware_test
+
+import (
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+var byTenant = middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("tenant") })
+
+// isNotAttempted selects the held messages that the breaker of their key has refused.
+const isNotAttempted = "reason = 'failed' AND due_at IS NOT NULL AND error LIKE '%not attempted%'"
+
+func TestOpenKeyIsHeldWithoutCallsAndRecoversInOrder(t *testing.T) {
+	t.Parallel()
+	for name, options := range map[string][]middleware.Option{
+		"KeepOrder":   {middleware.KeepOrder(byOrder), middleware.Groups(50)},
+		"Sequence":    {middleware.Sequence(byOrder, byVersion), middleware.Groups(50)},
+		"RejectStale": {middleware.RejectStale(byOrder, byVersion)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			on(t, func(r *rig) { testOpenKey(r, name != "RejectStale", options) })
+		})
+	}
+}
+
+func testOpenKey(r *rig, isOrdered bool, options []middleware.Option) {
+	write, broker := r.logged(), aheadtest.New(1)
+	var recovered atomic.Bool
+	var calls, laterAttempts atomic.Int32
+	r.consume(broker, func(msg *message.Message) error {
+		if msg.Metadata.Get("tenant") == "dead" && !recovered.Load() {
+			calls.Add(1)
+			return middleware.RetryAfter(errRefused, time.Hour)
+		}
+		if middleware.Attempt(msg.Context()) > 1 {
+			laterAttempts.Add(1)
+		}
+		return write(msg)
+	}, append(options, byTenant, middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 2}),
+		middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))...)
+	broker.Add(0, firstEvents("x", 2, "tenant", "dead")...)
+	broker.Wait()
+	opened := time.Now()
+	calls.Store(0)
+
+	lane := numbered("a", 1, 1, "tenant", "dead")
+	if isOrdered { // The last has another key, and must wait all the same.
+		lane = append(numbered("a", 1, 3, "tenant", "dead"), numbered("a", 4, 4, "tenant", "other")...)
+	}
+	broker.Add(0, lane...)
+	broker.Add(0, append(numbered("b", 1, 2, "tenant", "other"), lane[0])...)
+	broker.Wait()
+	r.wantOrder("b1 b2")
+	r.want(2+len(lane), "SELECT COUNT(*) FROM held_messages")
+	if mayHaveProbed := time.Since(opened) > 5*time.Second; !mayHaveProbed {
+		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE "+isNotAttempted)
+		if calls.Load() > 0 {
+			r.Errorf("%d calls for the open key", calls.Load())
+		}
+	}
+
+	recovered.Store(true)
+	manual := r.store.Database().Dialect.FromEpoch("-1000000")
+	r.exec("UPDATE held_messages SET due_at = " + manual + " WHERE message_key LIKE 'x%'")
+	r.await(len(lane), "SELECT COUNT(*) FROM held_messages")
+	r.retryAll()
+	r.await(0, "SELECT COUNT(*) FROM held_messages")
+	if order := strings.Join(r.order()[4:], " "); order != idsOf(lane) || laterAttempts.Load() > 2+calls.Load() {
+		r.Errorf("effects are %q, and %d messages had used an attempt", order, laterAttempts.Load())
+	}
+}
+
+func TestDeadKeyDelaysNoOtherAndItsRetriesShareProbes(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker, began := aheadtest.New(1), time.Now()
+		var calls atomic.Int32
+		r.consume(broker, func(msg *message.Message) error {
+			if msg.Metadata.Get("tenant") == "dead" {
+				calls.Add(1)
+				return errRefused
+			}
+			return effect(msg)
+		}, byTenant, middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: time.Hour, MaxAttempts: 2}))
+		broker.Add(0, append(firstEvents("x", 50, "tenant", "dead"), event("healthy"))...)
+		broker.Wait()
+		if took := time.Since(began); took > time.Second || calls.Load() != 10 {
+			r.Errorf("the healthy message waited for %v of virtual time and %d calls", took, calls.Load())
+		}
+		for range 3 {
+			r.exec("UPDATE held_messages SET due_at = held_at WHERE " + isNotAttempted)
+			time.Sleep(2 * time.Second)
+		}
+		// Only a probe uses an attempt, so no message has run out of them.
+		r.want(50, "SELECT COUNT(*) FROM held_messages WHERE due_at > "+r.store.Database().Dialect.FromNow(time.Minute))
+		if probes := calls.Load() - 10; probes < 1 || probes > 6 {
+			r.Errorf("%d probes in 6 s", probes)
+		}
+	})
+}
+
+func TestOutageOfManyKeysOpensTheHandlersBreaker(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		for tenant := range 12 {
+			name := string(rune('a' + tenant))
+			broker.Add(0, firstEvents(name, 12, "tenant", name)...)
+		}
+		r.consume(broker, returning(errRefused), byTenant)
+		time.Sleep(10 * time.Second)
+		if held := r.count("SELECT COUNT(*) FROM held_messages"); held > 9*12+1+10 {
+			r.Errorf("%d messages are held, want those of nine keys and then one a second", held)
+		}
+	})
+}
+
+func TestPanicOfTheBreakerKeyFailsOnlyItsMessage(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		r.group(aheadtest.New(1), 3, effect, middleware.BreakerKey(func(msg *message.Message) string {
+			if msg.Metadata.Get("event_id") == "b" {
+				panic("no tenant")
+			}
+			return ""
+		}))
+		r.onlyEffects(2)
+		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'failed' AND error LIKE '%no tenant%'")
+	})
+}
+
+func TestBreakerKeyRefusesWhatCannotWork(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	r.refused("BreakerKey: key is nil", middleware.Deduplicate(r.store, byID, middleware.BreakerKey(nil)))
+	r.refused("BreakerKey holds messages", middleware.Deduplicate(r.store, byID, byTenant, middleware.ReturnErrors()))
+	disabled := middleware.CircuitBreaker(middleware.BreakerPolicy{Disabled: true})
+	r.refused("which is Disabled", middleware.Deduplicate(r.store, byID, byTenant, disabled))
+}

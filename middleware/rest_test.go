@@ -1,0 +1,102 @@
+package middleware_test
+
+import (
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+var errRateLimited = errors.New("429 Too Many Requests")
+
+func TestRestAppliesToAllInstancesUntilAnOperatorEndsIt(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var limited atomic.Bool
+		limited.Store(true)
+		handler := func(msg *message.Message) error {
+			id, attempt := msg.Metadata.Get("event_id"), middleware.Attempt(msg.Context())
+			if id == "first" && attempt == 1 {
+				return middleware.RestHandler(errRateLimited, 24*time.Hour)
+			}
+			if limited.Load() {
+				r.Errorf("attempt %d of %s runs during the rest", attempt, id)
+			}
+			return effect(msg)
+		}
+		here, there := aheadtest.New(1), aheadtest.New(1)
+		here.Add(0, event("first"), event("second"))
+		r.consume(here, handler)
+		in := r.store.Database().Dialect.FromNow
+		r.await(1, "SELECT COUNT(*) FROM handler_rests WHERE error LIKE '429%' AND rests_until BETWEEN "+
+			in(55*time.Minute)+" AND "+in(time.Hour+time.Minute))
+
+		other := *r
+		other.router, other.store = newRouter(r.T), must(deduplicator.Open(r.Context(), r.db))(r)
+		there.Add(0, event("third"))
+		other.consume(there, handler)
+		r.await(2, "SELECT COUNT(*) FROM handler_instances")
+		time.Sleep(200 * time.Millisecond) // Nothing may happen.
+		r.want(0, "SELECT COUNT(*) FROM held_messages")
+		r.want(0, "SELECT COUNT(*) FROM handler_controls WHERE paused")
+
+		limited.Store(false)
+		noError(r, operate.ChangeHandler(r.Context(), r.store, operate.Resume, "stock", "ann", ""))
+		r.await(3, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+// Without the table no time is stored, so the whole rest passes in virtual time.
+func TestRestWithoutItsTableRestsThisInstanceAndCountsAsAnAttempt(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		option       middleware.Option
+		inMiddleware bool
+		held         int
+	}{
+		"handler":      {middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2}), false, 1},
+		"middleware":   {middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2}), true, 1},
+		"ReturnErrors": {middleware.ReturnErrors(), false, 0},
+	} {
+		database := testdb.Create(t, testdb.SQLite)
+		testdb.Exec(t, database.Open(t), "CREATE TABLE handler_rests (of_the_application text)")
+		synctest.Test(t, func(t *testing.T) {
+			r, broker := newRig(t, database), aheadtest.New(1)
+			logged := r.captureErrors()
+			var calls atomic.Int32
+			handler := func(*message.Message) error {
+				if calls.Add(1) > 2 {
+					return nil
+				}
+				return middleware.RestHandler(errRateLimited, 20*time.Second)
+			}
+			if tt.inMiddleware {
+				r.router.AddMiddleware(before(handler))
+				handler = effect
+			}
+			broker.Add(0, event("1"), event("2"))
+			r.consume(broker, handler, tt.option)
+			for _, want := range []int32{1, 2} {
+				time.Sleep(19 * time.Second)
+				if calls.Load() != want {
+					t.Errorf("%s: %d calls before rest %d is over", name, calls.Load(), want)
+				}
+			}
+			broker.Wait()
+			r.want(tt.held, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NULL")
+			if log := logged(); strings.Count(log, "RestHandler rests only the instance") != 1 {
+				t.Errorf("%s: the log has %s", name, log)
+			}
+		})
+	}
+}
