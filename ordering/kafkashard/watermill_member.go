@@ -145,7 +145,7 @@ func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned
 	close(released)
 	delivering.Wait()
 	lose()              // Handlers that have outlasted CloseTimeout must not wait for the draining.
-	for range records { //nolint:revive // A tracer's forwarding goroutine would block for ever.
+	for range records { // A tracer's forwarding goroutine would block for ever.
 	}
 	return nil
 }
