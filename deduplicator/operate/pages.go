@@ -26,7 +26,8 @@ type handlerRow struct {
 	AMinute, Instances int
 	Backlog            backlog
 	Paused             bool
-	OpenBreakers       int // instances
+	Rest               string // until when and why it rests, or empty
+	OpenBreakers       int    // instances
 }
 
 // Notice says why the handler does not run at full speed, or is empty.
@@ -34,6 +35,8 @@ func (h handlerRow) Notice() string {
 	switch {
 	case h.Paused:
 		return line(h.Name) + " is paused."
+	case h.Rest != "":
+		return line(h.Name) + " " + h.Rest + "."
 	case h.OpenBreakers > 0:
 		return "The circuit breaker of " + line(h.Name) + " is open on " + count(h.OpenBreakers, "instance") + "."
 	}
@@ -125,7 +128,15 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 	for n, h := range all {
 		all[n].Line = spark(minutes[h.Name])
 		all[n].Backlog = total(causes, overviewLimit, h.Name)
-		all[n].Paused = slices.ContainsFunc(paused, func(p pause) bool { return p.handler == h.Name })
+		for _, p := range paused {
+			switch {
+			case p.handler != h.Name:
+			case p.isRest():
+				all[n].Rest = p.describeRest()
+			default:
+				all[n].Paused = true
+			}
+		}
 	}
 	return all
 }
