@@ -49,7 +49,7 @@ func (h *handlerSet) has(name string) bool {
 // may have had their effect and must not run again; with [ErrRolledBack] that goes only for the last handler call.
 func (s *Store) ProcessGroup(ctx context.Context, claims []Claim, work func(tx *Tx) (begun int, err error)) error {
 	handler := claims[0].Handler
-	release, err := s.limiter.acquire(ctx, handler)
+	release, err := s.limiter.acquireFor(ctx, &claims[0])
 	if err != nil {
 		return err
 	}

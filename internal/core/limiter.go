@@ -22,12 +22,14 @@ type limiter struct {
 	active   int                        // handlers that have one
 	arrivals uint64
 
+	retries    retrySlots   // They are in running, but not in handlers, queued or active.
 	statements handlerSlots // They are not in handlers, queued, running or active.
 }
 
 type handlerSlots struct {
-	running int
-	waiters list.List // of *slotRequest
+	running    int
+	waiters    list.List // of *slotRequest
+	forRetries bool
 }
 
 type slotRequest struct {
@@ -38,7 +40,10 @@ type slotRequest struct {
 }
 
 func newLimiter(limit func() int) *limiter {
-	return &limiter{limit: limit, handlers: map[string]*handlerSlots{}, queued: map[*handlerSlots]struct{}{}}
+	return &limiter{
+		limit: limit, handlers: map[string]*handlerSlots{}, queued: map[*handlerSlots]struct{}{},
+		retries: retrySlots{handlers: map[string]*handlerSlots{}, queued: map[*handlerSlots]struct{}{}},
+	}
 }
 
 // register announces a handler, so that a slot is kept for its first message.
@@ -81,7 +86,9 @@ func (l *limiter) enqueue(slots *handlerSlots) *slotRequest {
 	l.arrivals++
 	request := &slotRequest{arrival: l.arrivals, granted: make(chan struct{})}
 	request.place = slots.waiters.PushBack(request)
-	if slots != &l.statements {
+	if slots.forRetries {
+		l.retries.queued[slots] = struct{}{}
+	} else if slots != &l.statements {
 		l.queued[slots] = struct{}{}
 	}
 	l.grant()
@@ -103,7 +110,9 @@ func (l *limiter) leave(slots *handlerSlots, request *slotRequest) {
 	slots.running--
 	if slots != &l.statements {
 		l.running--
-		if slots.running == 0 {
+		if slots.forRetries {
+			l.retries.running--
+		} else if slots.running == 0 {
 			l.active--
 		}
 	}
@@ -115,32 +124,43 @@ func (l *limiter) dequeue(slots *handlerSlots, request *slotRequest) {
 	request.place = nil
 	if slots.waiters.Len() == 0 {
 		delete(l.queued, slots)
+		delete(l.retries.queued, slots)
 	}
 }
 
 // grant hands out the free slots.
 func (l *limiter) grant() {
 	l.grantStatements()
+	l.grantRetries()
 	for len(l.queued) > 0 {
-		limit := l.limit() - max(0, l.statements.running-1)
+		limit := l.transactionLimit()
 		if l.running >= limit {
 			return
 		}
-		slots := l.next()
-		// Each idle handler has a slot kept for it, up to an eighth of all slots.
-		reserved := min(len(l.handlers)-l.active, max(1, limit/8))
-		if slots.running > 0 && l.running >= limit-reserved {
+		slots := neediest(l.queued)
+		if slots.running > 0 && l.running >= limit-l.reserved(limit) {
 			return
 		}
 		if slots.running == 0 {
 			l.active++
 		}
 		l.running++
-		slots.running++
-		request := slots.first()
-		l.dequeue(slots, request)
-		close(request.granted)
+		l.start(slots)
 	}
+	l.grantRetries() // They no longer have to yield.
+}
+
+func (l *limiter) transactionLimit() int { return l.limit() - max(0, l.statements.running-1) }
+
+// reserved keeps a slot for each idle handler, up to an eighth of all slots.
+func (l *limiter) reserved(limit int) int { return min(len(l.handlers)-l.active, max(1, limit/8)) }
+
+// start grants the first request.
+func (l *limiter) start(slots *handlerSlots) {
+	slots.running++
+	request := slots.first()
+	l.dequeue(slots, request)
+	close(request.granted)
 }
 
 func (l *limiter) grantStatements() {
@@ -152,17 +172,14 @@ func (l *limiter) grantStatements() {
 				return
 			}
 		}
-		slots.running++
-		request := slots.first()
-		l.dequeue(slots, request)
-		close(request.granted)
+		l.start(slots)
 	}
 }
 
-// next returns the waiting handler with the fewest slots, and among equals the one that has waited longest.
-func (l *limiter) next() *handlerSlots {
+// neediest returns the waiting handler with the fewest slots, and among equals the one that has waited longest.
+func neediest(queued map[*handlerSlots]struct{}) *handlerSlots {
 	var best *handlerSlots
-	for slots := range l.queued {
+	for slots := range queued {
 		switch {
 		case best == nil, slots.running < best.running:
 			best = slots
