@@ -450,13 +450,12 @@ func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
 		f.bothWork(publisher, messages, r.Messages)
 		require.NoError(f, old.Close())
 		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 2)...))
-		for msg := f.receive(r.Messages); string(msg.Payload) != "2"; msg = f.receive(r.Messages) {
-			// The second message arrives only by read-ahead, since the first is never acked.
+		// The second message arrives only by read-ahead, since the first is never acked.
+		for payload := ""; payload != "2"; {
+			msg := f.receive(r.Messages)
+			payload = string(msg.Payload)
 			go func() {
-				select {
-				case <-prefetch.ShardFrom(msg.Context()).Released():
-				case <-msg.Context().Done():
-				}
+				<-prefetch.ShardFrom(msg.Context()).Released()
 				msg.Nack()
 			}()
 		}
