@@ -9,6 +9,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -20,11 +22,24 @@ const (
 
 	// queryTimeout ends a background query on a connection that no longer answers.
 	queryTimeout = 30 * time.Second
+	cleanTimeout = 10 * time.Minute
 )
 
-// startBackground starts the work that is not driven by messages. It ends with ctx.
-func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Controls) *sync.WaitGroup {
-	var background sync.WaitGroup
+// background is the work that is not driven by messages.
+type background struct {
+	sync.WaitGroup
+	drained chan struct{}
+}
+
+// Wait must be called when no message is handled any more. It returns after the relay's last pass.
+func (b *background) Wait() {
+	close(b.drained)
+	b.WaitGroup.Wait()
+}
+
+// startBackground starts the background work. It ends with ctx.
+func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Controls) *background {
+	background := &background{drained: make(chan struct{})}
 	every := func(interval time.Duration, do func()) {
 		background.Go(func() {
 			for sqldb.Pause(ctx, interval) {
@@ -33,13 +48,26 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 		})
 	}
 	c.plugins.logStoreWarnings(c)
+	started := make(chan struct{})
 	background.Go(func() {
-		c.executor.Outbox.Relay(ctx, c.executor.Member, func() {
-			routerbind.AwaitSubscriptions(ctx, c.router)
-			c.routerStarted.Store(true)
+		outbox.RelayHandler(ctx, c.executor.Outbox, c.executor.Member, outbox.Lifecycle{
+			AwaitStart: func() {
+				routerbind.AwaitSubscriptions(ctx, c.router)
+				c.routerStarted.Store(true)
+				close(started)
+			},
+			AwaitEnd: func() {
+				<-background.drained
+				c.executor.Outbox.Wait()
+			},
 		})
 	})
-	every(cleanInterval, func() { c.clean(ctx) })
+	if c.config.Execution.Store.Cleans() {
+		background.Go(func() {
+			<-started
+			c.cleanWhileLeader(ctx)
+		})
+	}
 	every(statusInterval, func() { c.readControls(ctx, controls) })
 	every(statusInterval, func() { // These need no connection, so they go on when the pool is exhausted.
 		c.plugins.logStoreWarnings(c)
@@ -49,15 +77,27 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 	if c.traits.readiness != nil {
 		every(readinessInterval, func() { c.checkReadiness(ctx) })
 	}
-	return &background
+	return background
+}
+
+// cleanWhileLeader deletes old keys as soon as the instance leads, because it may not live for a whole interval.
+func (c *consumer) cleanWhileLeader(ctx context.Context) {
+	for ctx.Err() == nil {
+		pause := statusInterval
+		if c.executor.Member.IsLeader() {
+			c.clean(ctx)
+			pause = cleanInterval
+		}
+		sqldb.Pause(ctx, pause)
+	}
 }
 
 func (c *consumer) clean(ctx context.Context) {
-	if !c.executor.Member.IsLeader() {
-		return
-	}
-	_, err := c.config.Execution.Store.Clean(ctx, c.executor.Route.Handler)
-	if err != nil && ctx.Err() == nil {
+	bounded, cancel := context.WithTimeout(ctx, cleanTimeout)
+	defer cancel()
+	deleted, err := c.config.Execution.Store.Clean(bounded, c.executor.Route.Handler)
+	isUnfinished := bounded.Err() != nil && deleted > 0
+	if err != nil && ctx.Err() == nil && !isUnfinished {
 		c.config.Logger.Error("Can't delete old keys", err, c.fields())
 	}
 }
@@ -65,10 +105,13 @@ func (c *consumer) clean(ctx context.Context) {
 func (c *consumer) readControls(ctx context.Context, updates chan<- core.Controls) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	role := membership.RoleOf(c.executor.Member)
+	role.Attempt(membership.Querying)
 	controls, err := c.config.Execution.Store.Controls(ctx, c.executor.Route.Handler)
 	if err != nil {
 		return // The last known controls stay in force.
 	}
+	role.Succeed(membership.Querying)
 	select {
 	case updates <- controls:
 	case <-ctx.Done():

@@ -135,7 +135,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 			Handler:   config.InTransaction(*handler.Func),
 			Observe:   config.Observer.Handler,
 			Publisher: p.publisher.inner,
-			Decorated: *handler.Publisher != message.Publisher(p.publisher),
+			Decorated: outbox.Unguarded(*handler.Publisher) != message.Publisher(p.publisher),
 			Outbox:    outputs,
 			Logger:    config.Logger,
 			Grace:     traits.grace(),

@@ -26,6 +26,7 @@ type Member struct {
 	sharesTopic atomic.Bool
 	topics      topicOwners
 	yielding    atomic.Int32
+	role        Role
 	status      status
 	warnings    warningSet
 }
@@ -40,8 +41,9 @@ func (m *Member) Leave() {
 	m.registry.deleteRow(context.Background(), m) // It runs at shutdown, when contexts are cancelled.
 }
 
-// IsLeader reports whether this instance does the handler's background work: retrying held messages, relaying outputs
-// and deleting old keys. Two instances can be leaders for a few seconds, so that work must tolerate it.
+// IsLeader reports whether this instance does the handler's background work: retrying held messages, deleting old keys
+// and, as a rule, relaying outputs: see [Role].
+// Two instances can be leaders for a few seconds, so that work must tolerate it.
 func (m *Member) IsLeader() bool {
 	return !m.left.Load() && time.Since(m.joined) < time.Duration(m.leaseEnd.Load())
 }
@@ -66,7 +68,8 @@ func (m *Member) Yield() (resume func()) {
 // observe updates leadership and crash detection from the handler's instances. The leader is the oldest live
 // instance that does not yield. Its lease counts from sentAt, the start of the heartbeat.
 func (m *Member) observe(instances []Instance, sentAt time.Time) {
-	yields := m.yielding.Load() > 0
+	m.role.observe(instances, sentAt)
+	yields := m.role.yields()
 	justJoined := time.Since(m.joined) < livenessTimeout
 	isLeader, recentCrash, sharesTopic := true, false, false
 	otherTopics, leadsOwnTopic := map[string]bool{}, true

@@ -65,6 +65,7 @@ var processTag = rand.Text()[:6]
 // of other handlers. It returns [errs.ErrHandlerTaken] or [errs.ErrUnavailable].
 func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, error) {
 	m := &Member{registry: r, handler: handler, topic: topic, joined: time.Now()}
+	m.role.member = m
 	m.instance = fmt.Sprintf("%015x-%s%s", m.joined.Add(r.config.ClockOffset()).UnixMilli(), rand.Text()[:8], processTag)
 	if err := r.register(ctx, m); err != nil {
 		r.deleteRow(ctx, m)

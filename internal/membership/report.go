@@ -10,6 +10,8 @@ type Instance struct {
 	Topic   string        // Empty for an outbox.
 	Age     time.Duration // Time since the last heartbeat.
 	Report
+
+	relay *relayReport // Nil for an earlier release.
 }
 
 // Alive reports whether the instance has sent a heartbeat in the last five seconds.
@@ -27,7 +29,7 @@ type Report struct {
 	PoolWaits  int           `json:"pool_waits,omitempty"` // Waits for a connection in this minute and the previous.
 	Waiting    string        `json:"waiting,omitempty"`    // Why messages are waiting now.
 	WaitsSince time.Time     `json:"waits_since,omitzero"`
-	Hangs      bool          `json:"hangs,omitempty"`    // A publish hangs, so the instance yields the leadership.
+	Hangs      bool          `json:"hangs,omitempty"`    // The instance yields the leadership.
 	Warnings   []string      `json:"warnings,omitempty"` // Those of the store, then those of the handler.
 	Breaker    Breaker       `json:"breaker,omitzero"`
 }

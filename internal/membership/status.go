@@ -109,7 +109,7 @@ func (m *Member) report() Report {
 		Began:    onDatabaseClock(m.joined),
 		Clock:    offset,
 		MaxOpen:  pool.MaxOpenConnections,
-		Hangs:    m.yielding.Load() > 0,
+		Hangs:    m.role.yields(),
 		Warnings: append(m.registry.Warnings(), m.warnings.list()...),
 	}
 

@@ -25,7 +25,7 @@ func (r *Registry) writeRows(ctx context.Context, members []*Member) error {
 			row + strings.Repeat(", "+row, len(chunk)-1)
 		var args []any
 		for _, m := range chunk {
-			report, err := json.Marshal(m.report())
+			report, err := json.Marshal(storedReport{m.report(), m.role.report()})
 			if err != nil {
 				return err
 			}
@@ -82,7 +82,9 @@ func (r *Registry) scanInstances(ctx context.Context, rows *sql.Rows) ([]Instanc
 		if err := rows.Scan(&i.Handler, &i.Name, &i.Service, &i.Topic, &report, &micros); err != nil {
 			return err
 		}
-		_ = json.Unmarshal(report, &i.Report) // Another version may use another format.
+		var stored storedReport
+		_ = json.Unmarshal(report, &stored) // Another version may use another format.
+		i.Report, i.relay = stored.Report, stored.Relay
 		i.Age = time.Duration(micros) * time.Microsecond
 		if i.Age > crashRetention {
 			anyExpired = true

@@ -12,7 +12,7 @@ const (
 
 	probeInterval = 500 * time.Millisecond
 
-	// A publisher does not say which part of a failed batch arrived, so all of it is published again. To keep such
+	// Unless a publisher says which part of a failed batch arrived, all of it is published again. To keep such
 	// duplicates rare, batches begin only after a run of successes, and then grow with it.
 	warmUp   = 16
 	maxBatch = 250

@@ -116,7 +116,11 @@ func (h *Handoff) publishDirectly(topic string, d *delivery) {
 		started := time.Now()
 		if refusal := o.publish(topic, messages); refusal != nil {
 			o.direct.refuse(time.Since(started))
-			o.log.outputError(logRefused, refusal, header{number: batch[0].output.Number, topic: topic}, batch[0].final.UUID)
+			for i, it := range batch {
+				it.published = refusal.hasAccepted(i)
+			}
+			refused := batch[slices.IndexFunc(batch, func(it *item) bool { return !it.published })]
+			o.log.outputError(logRefused, refusal, header{number: refused.output.Number, topic: topic}, refused.final.UUID)
 			return
 		}
 		o.direct.accept(topic)

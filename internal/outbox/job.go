@@ -12,7 +12,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
-	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -35,7 +34,7 @@ var hangTimeout = 30 * time.Second
 // from its oldest row, and publishes an output only after the broker has accepted the one before.
 type job struct {
 	outbox  *Outbox
-	member  *membership.Member
+	relay   *relay
 	outcome outcome
 
 	contents  map[rowID]content
@@ -45,8 +44,8 @@ type job struct {
 	recordErr error // A refusal could not be recorded.
 }
 
-func newJob(o *Outbox, member *membership.Member, a assignment) *job {
-	j := &job{outbox: o, member: member}
+func newJob(r *relay, a assignment) *job {
+	j := &job{outbox: r.outbox, relay: r}
 	j.outcome = outcome{assignment: a, heads: make(map[laneKey]header, len(a.lanes)), refused: map[laneKey]bool{}}
 	for _, l := range a.lanes {
 		j.outcome.heads[l.head.lane()] = l.head
@@ -54,14 +53,17 @@ func newJob(o *Outbox, member *membership.Member, a assignment) *job {
 	return j
 }
 
-func (j *job) run(ctx context.Context, outcomes chan<- outcome) {
+func (j *job) run(ctx context.Context) {
 	err := errors.New("the publisher called runtime.Goexit")
 	defer func() {
 		if err != nil && ctx.Err() == nil {
 			j.outbox.log.error("Can't relay stored outputs", err)
 			sqldb.Pause(ctx, errorPause)
 		}
-		outcomes <- j.outcome
+		select {
+		case j.relay.outcomes <- j.outcome:
+		case <-j.relay.stopped:
+		}
 	}()
 	err = j.work(ctx)
 }
@@ -99,6 +101,7 @@ func (j *job) readHeads(ctx context.Context) error {
 	}
 	clear(j.outcome.heads)
 	for _, h := range heads {
+		h = j.relay.withOwnBackoff(h)
 		if j.outbox.tracker.isUnsettled(h.id()) {
 			h.wait = reservation
 		}
@@ -144,7 +147,12 @@ func (j *job) plan(ctx context.Context) ([][]header, error) {
 }
 
 func (j *job) canPublish(h header) bool {
-	return h.due() && h.topic == j.outcome.assignment.topic && !j.outbox.tracker.isUnsettled(h.id())
+	a := j.outcome.assignment
+	isDue := h.due()
+	if a.trial { // The relay retries as soon as a backoff ends, so a trial would never find the output due.
+		isDue = h.id() == a.lanes[0].head.id() && !h.reserved()
+	}
+	return isDue && h.topic == a.topic && !j.outbox.tracker.isUnsettled(h.id())
 }
 
 // publishRound publishes outputs of different lanes: new ones together, and those that were refused before one by one.
@@ -162,11 +170,9 @@ func (j *job) publishRound(ctx context.Context, round []header) {
 		}
 	}
 	if len(batch) > 1 && j.mayContinue(ctx) {
-		if j.publish(ctx, batch) == nil {
-			batch = nil
-		} else {
-			j.outcome.tooLarge = true
-		}
+		refusal := j.publish(ctx, batch)
+		j.outcome.tooLarge = j.outcome.tooLarge || refusal != nil
+		_, batch = splitAccepted(batch, refusal)
 	}
 	for _, h := range append(batch, singles...) {
 		if !j.mayContinue(ctx) {
@@ -178,10 +184,23 @@ func (j *job) publishRound(ctx context.Context, round []header) {
 	}
 }
 
+// splitAccepted sorts the outputs of a call by whether the broker is known to have them.
+func splitAccepted(outputs []header, refusal *refusalError) (accepted, remaining []header) {
+	for i, h := range outputs {
+		if refusal == nil || refusal.hasAccepted(i) {
+			accepted = append(accepted, h)
+		} else {
+			remaining = append(remaining, h)
+		}
+	}
+	return accepted, remaining
+}
+
 // mayContinue reports whether the job may start a publish. Once false it stays false, or a later round would overtake
 // the outputs that were skipped.
 func (j *job) mayContinue(ctx context.Context) bool {
-	if ctx.Err() != nil || !j.member.IsLeader() || j.refusals >= maxJobRefusals {
+	mayPublish := j.outcome.assignment.trial || j.relay.isActive()
+	if ctx.Err() != nil || !mayPublish || j.refusals >= maxJobRefusals {
 		j.deadline = time.Time{}
 	}
 	return time.Now().Before(j.deadline)
@@ -204,23 +223,25 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 		messages[i] = msg
 	}
 	defer j.watch(outputs[0])()
-	if refusal := j.outbox.publish(j.outcome.assignment.topic, messages); refusal != nil {
-		return refusal
+	failures := &j.relay.failures
+	failures.begin(outputs[0])
+	refusal := j.outbox.publish(j.outcome.assignment.topic, messages)
+	failures.end(outputs[0], refusal)
+	accepted, _ := splitAccepted(outputs, refusal)
+	for _, h := range accepted {
+		failures.end(h, nil)
+		j.published, j.refusals = append(j.published, h.id()), 0
 	}
-	j.refusals = 0
-	for _, h := range outputs {
-		j.published = append(j.published, h.id())
-	}
-	return nil
+	return refusal
 }
 
 // watch yields the leadership while a publish hangs, because another instance's connection may work.
 func (j *job) watch(h header) (stop func()) {
 	var resume func()
-	done := j.member.IfSlow(hangTimeout, func() error {
+	done := j.relay.member.IfSlow(hangTimeout, func() error {
 		cause := errors.New("its publisher does not return")
 		j.log("Stored output waits", cause, h)
-		resume = j.member.Yield()
+		resume = j.relay.member.Yield()
 		return fmt.Errorf("output %d for topic %s: %w", h.number, h.topic, cause)
 	})
 	return func() {
@@ -232,7 +253,11 @@ func (j *job) watch(h header) (stop func()) {
 
 func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
 	j.refusals++
+	j.relay.failures.end(h, refusal)
 	j.outcome.refused[h.lane()] = refusal.invalid
+	if j.outcome.assignment.trial {
+		return
+	}
 	j.log(logRefused, refusal, h)
 
 	strikes := h.attempts
@@ -250,8 +275,9 @@ func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
 // would have the same outputs published at every poll.
 func (j *job) deletePublished(ctx context.Context) {
 	for pause := minPoll; ; pause = min(2*pause, errorPause) {
-		_, err := j.outbox.table.delete(ctx, j.published)
+		deleted, err := j.outbox.table.delete(ctx, j.published)
 		if err == nil {
+			j.outcome.collided = deleted < int64(len(j.published))
 			return
 		}
 		j.outbox.log.error(logNotDeleted, err)

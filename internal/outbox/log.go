@@ -43,6 +43,16 @@ func (l *errorLog) setDefault(logger watermill.LoggerAdapter) {
 
 func (l *errorLog) error(msg string, err error) { l.write(logKey{msg: msg}, err, nil) }
 
+func (l *errorLog) info(msg string) {
+	l.mu.Lock()
+	logger := l.logger
+	l.mu.Unlock()
+	if logger == nil {
+		logger = watermill.NewSlogLogger(nil)
+	}
+	logger.Info(msg, watermill.LogFields{"outbox": l.outbox})
+}
+
 func (l *errorLog) outputError(msg string, err error, h header, uuid string) {
 	l.write(logKey{msg, h.topic}, err, watermill.LogFields{
 		"output":       h.number,

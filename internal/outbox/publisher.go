@@ -40,6 +40,12 @@ type refusalError struct {
 	text    string
 	cause   error
 	invalid bool // The publisher blames a message, not the topic or the broker.
+
+	accepted []bool // By message, if the broker is known to have a part of the call.
+}
+
+func (e *refusalError) hasAccepted(index int) bool {
+	return index < len(e.accepted) && e.accepted[index]
 }
 
 func (e *refusalError) Error() string { return e.text }
@@ -61,7 +67,9 @@ func (o *Outbox) publish(topic string, messages []*message.Message) (refusal *re
 		}
 	}()
 	if err := o.publisher.Publish(topic, messages...); err != nil {
-		return newRefusal(err)
+		refusal = newRefusal(err)
+		refusal.accepted = acceptedPart(o.publisher, messages, err)
+		return refusal
 	}
 	return nil
 }

@@ -114,6 +114,7 @@ type assignment struct {
 	topic string
 	lanes []lane // Copies, because the job runs on another goroutine.
 	probe bool
+	trial bool // See [relay.standBy].
 }
 
 // next returns the jobs to start now.
@@ -178,6 +179,7 @@ type outcome struct {
 	heads      map[laneKey]header // The oldest output of each lane that is not empty now.
 	published  int
 	refused    map[laneKey]bool // The value is true if the output itself is known to be at fault.
+	collided   bool             // Another instance had deleted a published output already.
 	tooLarge   bool             // The batch failed as a whole, or exceeded its limit of bytes or time.
 }
 

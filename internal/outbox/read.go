@@ -166,6 +166,19 @@ func (t *Table) byEntityIndex() string {
 	return "{output_messages} o" + t.db.Dialect.IndexHint("output_messages_entity")
 }
 
+// readNumbers returns those of a consumer's outputs that have one of the numbers.
+func (t *Table) readNumbers(ctx context.Context, consumer string, numbers []int64) ([]header, error) {
+	query := t.selectHeaders(withSize) + "{output_messages} o WHERE " + t.db.Dialect.Among("o.number")
+	headers, err := t.readHeaders(ctx, query, t.db.Dialect.Numbers(numbers))
+	return slices.DeleteFunc(headers, func(h header) bool { return h.consumer != consumer }), err
+}
+
+// readRefused returns refused outputs that have been stored for a while. It may read the consumer's whole backlog.
+func (t *Table) readRefused(ctx context.Context, consumer string, age time.Duration, limit int) ([]header, error) {
+	condition := " AND o.attempts > 0 AND o.stored_at < " + t.db.Dialect.FromNow(-age)
+	return t.readHeaders(ctx, t.inEntityOrder(condition, limit), consumer)
+}
+
 // readHeads returns the oldest output of each lane that has one. Either all lanes have an entity or none has.
 func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey) ([]header, error) {
 	dialect := t.db.Dialect
@@ -174,10 +187,8 @@ func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey)
 		numbers[i], entities[i].Key = lane.number, lane.entity
 	}
 	if lanes[0].entity == "" {
-		query := t.selectHeaders(withSize) + "{output_messages} o WHERE " + dialect.Among("o.number")
-		heads, err := t.readHeaders(ctx, query, dialect.Numbers(numbers))
-		isForeign := func(h header) bool { return h.consumer != consumer || h.entity != "" } // Its number was reused.
-		return slices.DeleteFunc(heads, isForeign), err
+		heads, err := t.readNumbers(ctx, consumer, numbers)
+		return slices.DeleteFunc(heads, func(h header) bool { return h.entity != "" }), err // Its number was reused.
 	}
 	oldest := t.ofEntity("r.k") + " LIMIT 1"
 	query := t.selectHeaders(withSize) + dialect.From()

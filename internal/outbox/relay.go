@@ -2,6 +2,7 @@ package outbox
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
@@ -16,31 +17,57 @@ const (
 	errorPause         = time.Second
 )
 
-// Relay publishes stored outputs while member is the leader, starting when awaitStart has returned. When ctx is
-// cancelled, it waits for the publishes in flight, deletes what they published, and returns.
+// Lifecycle ties a relay to the handlers of its process.
+type Lifecycle struct {
+	// AwaitStart returns when outputs may be published. It may be nil.
+	AwaitStart func()
+
+	// AwaitEnd is called when the relay's context is cancelled, and returns when no handler stores outputs any more.
+	// It may be nil.
+	AwaitEnd func()
+}
+
+// RelayHandler publishes the stored outputs of a handler while it is member's turn. When ctx is cancelled and life has
+// ended, it makes a last pass, and returns within four seconds.
+func RelayHandler(ctx context.Context, o *Outbox, member *membership.Member, life Lifecycle) {
+	newRelay(o, member, handlerIdlePoll).run(ctx, life)
+}
+
+// Relay is [RelayHandler], starting when awaitStart has returned.
 func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
-	r := newRelay(o, member, handlerIdlePoll)
-	awaitStart()
-	r.run(ctx)
+	RelayHandler(ctx, o, member, Lifecycle{AwaitStart: awaitStart})
 }
 
 // relay is the event loop that owns the scanner and the queue, and starts the jobs.
 type relay struct {
-	outbox   *Outbox
-	member   *membership.Member
-	scanner  scanner
-	queue    *queue
-	outcomes chan outcome
+	// Jobs use these too.
+	outbox     *Outbox
+	member     *membership.Member
+	role       *membership.Role
+	failures   failures
+	inLastPass atomic.Bool
+	outcomes   chan outcome
+	stopped    chan struct{}
 
-	idlePoll time.Duration
-	interval time.Duration
-	nextPoll time.Time
-	retryAt  time.Time // After an error of the database.
+	scanner scanner
+	queue   *queue
+	trials  map[string]time.Time // By topic, when the running trial started.
+
+	idlePoll   time.Duration
+	interval   time.Duration
+	nextPoll   time.Time
+	nextTrial  time.Time
+	nextReport time.Time
+	retryAt    time.Time // After an error of the database.
 }
 
 func newRelay(o *Outbox, member *membership.Member, idlePoll time.Duration) *relay {
 	o.member.Store(member)
-	r := &relay{outbox: o, member: member, outcomes: make(chan outcome), idlePoll: idlePoll, interval: idlePoll}
+	r := &relay{
+		outbox: o, member: member, role: membership.RoleOf(member), failures: failures{outputs: map[rowID]failure{}},
+		outcomes: make(chan outcome), stopped: make(chan struct{}), trials: map[string]time.Time{},
+		idlePoll: idlePoll, interval: idlePoll,
+	}
 	r.reset()
 	return r
 }
@@ -50,7 +77,16 @@ func (r *relay) reset() {
 	r.scanner, r.queue = scanner{table: r.outbox.table, consumer: r.outbox.consumer}, newQueue()
 }
 
-func (r *relay) run(ctx context.Context) {
+func (r *relay) awaitStart(life Lifecycle) {
+	if life.AwaitStart != nil {
+		r.role.Attempt(membership.Starting)
+		life.AwaitStart()
+		r.role.Succeed(membership.Starting)
+	}
+}
+
+// loop returns the time that it receives from ended.
+func (r *relay) loop(ctx context.Context, ended <-chan time.Time) time.Time {
 	for ctx.Err() == nil {
 		wakeAt := r.step(ctx)
 		select {
@@ -59,25 +95,31 @@ func (r *relay) run(ctx context.Context) {
 		case <-r.outbox.wakeup.signal:
 			r.pollSoon()
 		case <-time.After(time.Until(wakeAt)):
-		case <-ctx.Done():
+		case at := <-ended:
+			return at
 		}
 	}
-	for r.queue.jobs > 0 {
-		r.finish(<-r.outcomes)
-	}
+	return <-ended
 }
+
+func (r *relay) isActive() bool { return r.inLastPass.Load() || r.role.Relays() }
+
+func (r *relay) start(ctx context.Context, a assignment) { go newJob(r, a).run(ctx) }
 
 // step reads what is due to be read, starts jobs, and returns when it must be called again.
 func (r *relay) step(ctx context.Context) time.Time {
-	if !r.member.IsLeader() {
+	r.reportStuck()
+	if !r.isActive() {
 		if r.queue.jobs == 0 {
 			r.reset()
 		}
+		r.standBy(ctx)
 		return time.Now().Add(r.idlePoll)
 	}
 	if time.Now().Before(r.retryAt) {
 		return r.retryAt
 	}
+	r.role.Attempt(membership.ReadingOutputs)
 	if err := r.read(ctx); err != nil {
 		if ctx.Err() == nil {
 			r.outbox.log.error("Can't read stored outputs", err)
@@ -85,12 +127,13 @@ func (r *relay) step(ctx context.Context) time.Time {
 		r.retryAt = time.Now().Add(errorPause)
 		return r.retryAt
 	}
+	r.role.Succeed(membership.ReadingOutputs)
 	if topic := r.outbox.direct.takeAccepted(); topic != nil && r.queue.topics[*topic] != nil {
 		r.queue.topics[*topic].health.accept(1)
 	}
 	now := time.Now()
 	for _, a := range r.queue.next(now) {
-		go newJob(r.outbox, r.member, a).run(ctx, r.outcomes)
+		r.start(ctx, a)
 	}
 	for _, t := range r.queue.topics {
 		if t.needsRefill() {
@@ -109,13 +152,16 @@ func (r *relay) read(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		for i, h := range page {
+			page[i] = r.withOwnBackoff(h)
+		}
 		r.queue.refill(r.outbox.consumer, name, page, time.Now())
 	}
 	now := time.Now()
 	if now.Before(r.nextPoll) {
 		return nil
 	}
-	more, err := r.scanner.poll(ctx, now, func(h header) { r.queue.add(h, now) })
+	more, err := r.scanner.poll(ctx, now, func(h header) { r.queue.add(r.withOwnBackoff(h), now) })
 	if more || err != nil {
 		return err
 	}
@@ -128,8 +174,16 @@ func (r *relay) read(ctx context.Context) error {
 }
 
 func (r *relay) finish(o outcome) {
-	r.queue.finish(o, time.Now())
+	if o.assignment.trial {
+		r.finishTrial(o)
+	} else {
+		r.queue.finish(o, time.Now())
+	}
+	if o.collided {
+		r.role.Collided()
+	}
 	if o.published > 0 {
+		r.role.Published()
 		r.outbox.wakeup.published(o.published)
 		r.outbox.direct.reset()
 		r.pollSoon()

@@ -27,7 +27,7 @@ func (o *Outbox) Run(ctx context.Context) error {
 		o.log.error("Outbox does not run", err) // "go outbox.Run(ctx)" discards the error.
 		return err
 	}
-	o.relayAndLeave(ctx, member, func() {})
+	o.relayAndLeave(ctx, member, Lifecycle{})
 	return nil
 }
 
@@ -38,7 +38,8 @@ func (o *Outbox) Plugin(router *message.Router) error {
 		return fmt.Errorf("%w: the router has a handler or outbox %q already; give this one another name with OutboxName",
 			errs.ErrInvalidOption, o.name)
 	}
-	router.AddConsumerHandler(o.name, "", relaySubscriber{o, router}, func(*message.Message) error { return nil })
+	subscriber := relaySubscriber{o, router, linkTo(router)}
+	router.AddConsumerHandler(o.name, "", subscriber, func(*message.Message) error { return nil })
 	return nil
 }
 
@@ -46,6 +47,7 @@ func (o *Outbox) Plugin(router *message.Router) error {
 type relaySubscriber struct {
 	outbox *Outbox
 	router *message.Router
+	link   *routerLink
 }
 
 func (relaySubscriber) String() string { return SubscriberName }
@@ -56,9 +58,14 @@ func (s relaySubscriber) Subscribe(ctx context.Context, _ string) (<-chan *messa
 		return nil, err
 	}
 	messages := make(chan *message.Message)
+	stopped := s.link.started(ctx)
 	go func() {
 		defer close(messages)
-		s.outbox.relayAndLeave(ctx, member, func() { routerbind.AwaitSubscriptions(ctx, s.router) })
+		defer stopped()
+		s.outbox.relayAndLeave(ctx, member, Lifecycle{
+			AwaitStart: func() { routerbind.AwaitSubscriptions(ctx, s.router) },
+			AwaitEnd:   s.link.awaitHandlers,
+		})
 	}()
 	return messages, nil
 }
@@ -87,12 +94,10 @@ func (o *Outbox) join(ctx context.Context) (*membership.Member, error) {
 	return member, err
 }
 
-func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member, awaitStart func()) {
+func (o *Outbox) relayAndLeave(ctx context.Context, member *membership.Member, life Lifecycle) {
 	defer o.table.running.Delete(o.name)
 	defer member.Leave()
-	r := newRelay(o, member, standaloneIdlePoll)
-	awaitStart()
-	r.run(ctx)
+	newRelay(o, member, standaloneIdlePoll).run(ctx, life)
 }
 
 // remind logs an error if no instance relays the outbox.

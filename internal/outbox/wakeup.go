@@ -2,6 +2,7 @@ package outbox
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -11,6 +12,7 @@ const commitPatience = 10 * time.Second
 // wakeup tells the relay about outputs of its own process. It is safe for concurrent use.
 type wakeup struct {
 	signal chan struct{}
+	used   atomic.Bool // This process has left an output to the relay.
 
 	mu       sync.Mutex
 	expected int
@@ -18,6 +20,7 @@ type wakeup struct {
 }
 
 func (w *wakeup) wake() {
+	w.used.Store(true)
 	select {
 	case w.signal <- struct{}{}:
 	default:

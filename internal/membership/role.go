@@ -1,0 +1,191 @@
+package membership
+
+import (
+	"slices"
+	"sync"
+	"time"
+)
+
+// Patience is how long an instance may fail at the leader's work before others get a chance.
+const Patience = 15 * time.Second
+
+// Duty is a step that the leader's work depends on.
+type Duty uint8
+
+// The duties.
+const (
+	Starting       Duty = iota // Waiting for the Router's other handlers.
+	ReadingOutputs             // The relay's polls.
+	Querying                   // A handler's background queries, which stand for those on held messages and keys.
+	duties
+)
+
+// relayReport is the part of a heartbeat that decides who relays outputs. Earlier releases send none.
+type relayReport struct {
+	// Term is positive if the instance has published an output that the relay before it could not. The highest wins.
+	Term int64 `json:"term,omitempty"`
+
+	// Stuck has the numbers of some outputs that the instance fails to publish, for the others to try.
+	Stuck []int64 `json:"stuck,omitempty"`
+}
+
+// storedReport is a heartbeat as it is stored.
+type storedReport struct {
+	Report
+	Relay *relayReport `json:"relay,omitempty"`
+}
+
+// Role decides whether a member is fit to lead. The leadership moves on evidence that another instance does better, so
+// it stays in place while all fail alike. Others learn the verdict from [Report.Hangs], which earlier releases obey.
+// A Role is safe for concurrent use.
+type Role struct {
+	member *Member
+
+	mu           sync.Mutex
+	own          relayReport
+	failsToRelay bool // It outlasts own.Stuck, until a publish succeeds.
+	pendingSince [duties]time.Time
+
+	// These follow from the last heartbeat.
+	leaseEnd       time.Time
+	peerTerm       int64
+	peersStuck     []int64
+	hasEarlierPeer bool
+	stepsBack      bool
+}
+
+// RoleOf returns the role of a member.
+func RoleOf(m *Member) *Role { return &m.role }
+
+// Relays reports whether this instance publishes stored outputs. That is the leader, unless an instance has taken over.
+// Beside a leader of an earlier release, which does not step back, both do.
+func (r *Role) Relays() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.own.Term > 0 {
+		return !r.member.left.Load() && time.Now().Before(r.leaseEnd)
+	}
+	return r.peerTerm == 0 && r.member.IsLeader()
+}
+
+// TakeOver makes this instance the relay, and the leader, until it leaves or another one takes over.
+func (r *Role) TakeOver() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.own.Term, r.failsToRelay = max(r.own.Term, r.peerTerm+1), false
+}
+
+// HasTakenOver reports whether [Role.TakeOver] is in force.
+func (r *Role) HasTakenOver() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.own.Term > 0
+}
+
+// Collided notes that another instance has published an output too. If that is a leader of an earlier release, it works
+// again, and this instance stops relaying beside it.
+func (r *Role) Collided() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.hasEarlierPeer && !r.member.IsLeader() {
+		r.own.Term = 0
+	}
+}
+
+// SetStuck names outputs that this instance has failed to publish for [Patience].
+func (r *Role) SetStuck(numbers []int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.own.Stuck, r.failsToRelay = numbers, r.failsToRelay || len(numbers) > 0
+}
+
+// Published notes a successful publish.
+func (r *Role) Published() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.failsToRelay = len(r.own.Stuck) > 0
+}
+
+// StuckElsewhere returns the outputs that other instances fail to publish. Unreported says that an instance of an
+// earlier release may be the relay, so that only the table shows its failures.
+func (r *Role) StuckElsewhere() (numbers []int64, unreported bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.peersStuck, r.hasEarlierPeer && r.peerTerm == 0
+}
+
+// Attempt starts the clock of a duty unless it runs already. Without [Role.Succeed] within [Patience], the member
+// yields the leadership. So a failure and a call that hangs count alike.
+func (r *Role) Attempt(duty Duty) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.pendingSince[duty].IsZero() {
+		r.pendingSince[duty] = time.Now()
+	}
+}
+
+// Succeed stops the clock of a duty.
+func (r *Role) Succeed(duty Duty) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.pendingSince[duty] = time.Time{}
+}
+
+// IsPending reports whether a duty has not succeeded since its last attempt.
+func (r *Role) IsPending(duty Duty) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.pendingSince[duty].IsZero()
+}
+
+// observe takes in a heartbeat that was sent at sentAt.
+func (r *Role) observe(instances []Instance, sentAt time.Time) {
+	m := r.member
+	m.status.mu.Lock()
+	breaker := m.status.breaker
+	m.status.mu.Unlock()
+	failsToHandle := breaker.Open && time.Since(breaker.Since) > Patience
+	failingSince := breaker.Since.Add(m.registry.config.ClockOffset())
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	isOverdue := slices.ContainsFunc(r.pendingSince[:], func(since time.Time) bool {
+		return !since.IsZero() && time.Since(since) > Patience
+	})
+	if isOverdue {
+		r.own.Term = 0
+	}
+	r.leaseEnd, r.peerTerm, r.peersStuck, r.hasEarlierPeer = sentAt.Add(livenessTimeout), 0, nil, false
+	peerHandles := false
+	for _, peer := range instances {
+		if peer.Name == m.instance || !peer.Alive() {
+			continue
+		}
+		peerHandles = peerHandles || peer.Topic == m.topic && !peer.Breaker.Open && peer.Last.After(failingSince)
+		if peer.relay == nil {
+			r.hasEarlierPeer = true
+			continue
+		}
+		r.peerTerm, r.peersStuck = max(r.peerTerm, peer.relay.Term), append(r.peersStuck, peer.relay.Stuck...)
+		if peer.relay.Term > r.own.Term || peer.relay.Term == r.own.Term && peer.Name < m.instance {
+			r.own.Term = 0
+		}
+	}
+	isReplaced := r.own.Term == 0 && r.peerTerm > 0
+	// An earlier release does not try stuck outputs, so it gets the leadership without evidence.
+	r.stepsBack = isOverdue || isReplaced || failsToHandle && peerHandles || r.failsToRelay && r.hasEarlierPeer
+}
+
+// yields reports whether the member leads only if all others yield too.
+func (r *Role) yields() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.stepsBack || r.member.yielding.Load() > 0
+}
+
+func (r *Role) report() *relayReport {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	own := r.own
+	return &own
+}
