@@ -61,7 +61,7 @@ func ExampleRetry() {
 
 func ExampleRetryAfter() {
 	sell(func(*message.Message) error {
-		return middleware.RetryAfter(errors.New("429 Too Many Requests"), time.Minute)
+		return middleware.RetryAfter(errors.New("the order is being edited"), time.Minute)
 	})
 	// Output: 10 apples, 1 held
 }

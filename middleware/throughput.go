@@ -43,7 +43,8 @@ func Concurrency(n int) Option {
 
 // Batch returns a handler for Router.AddConsumerHandler that handles several messages with one call, so that it can
 // use set-based statements. [Groups] sets the largest size. Without it, with a subscriber that does not prefetch, with
-// [InTransaction] and for held messages, a batch has one message. A batch never waits to fill up.
+// [InTransaction] and for held messages, a batch has one message, but the held events that waited behind another of
+// their entity come together. A batch never waits to fill up.
 //
 // Handle gets only new messages that are not stale, from any of the instance's shards, in order per entity. It writes
 // through [Tx] and publishes through the outbox. Each message has passed the router's middlewares and has its own
