@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"time"
 
@@ -20,25 +19,42 @@ type schemaOptions struct {
 	partitions      bool
 }
 
-// define takes the defaults from the store, if there is one.
-func (o *schemaOptions) define(flags *flag.FlagSet, store *deduplicator.Store) {
-	var config core.Config
-	var dialect deduplicator.Dialect
-	if store != nil {
-		config, dialect = core.ConfigOf(store), store.Database().Dialect
+var schemaCommand = command{
+	name: "schema", section: tools, summary: "print the migration SQL",
+	details:   "It does not connect. Inside a service, the flags default to the options of deduplicator.Open.",
+	arguments: noArguments("schema takes no arguments; give the first step with --from"),
+	flags: []flagSpec{
+		valueFlag("from", "STEP", "the first step (default 1)", func(o *options, value string) (err error) {
+			o.schema.from, err = parseInt(value)
+			return err
+		}),
+		textFlag("dialect", "NAME", "postgresql, mysql or sqlite", func(o *options) *string { return &o.schema.dialect }),
+		textFlag("prefix", "TEXT", "as deduplicator.Prefix", func(o *options) *string { return &o.schema.prefix }),
+		valueFlag("retention", "DURATION", "as deduplicator.Retention, such as 720h", setRetention),
+		boolFlag("partitions", "as deduplicator.Partitions", func(o *options) *bool { return &o.schema.partitions }),
+	},
+	defaults: (*terminal).schemaDefaults,
+	needs:    nothing,
+	run:      (*terminal).printSchema,
+}
+
+// schemaDefaults takes the defaults from the store, if there is one.
+func (t *terminal) schemaDefaults() {
+	t.schema.from = 1
+	if t.store == nil {
+		return
 	}
-	flags.IntVar(&o.from, "from", 1, "")
-	flags.StringVar(&o.dialect, "dialect", string(dialect), "")
-	flags.StringVar(&o.prefix, "prefix", config.Prefix, "")
-	o.retention = config.Retention
-	flags.Func("retention", "", func(value string) (err error) {
-		o.retention, err = time.ParseDuration(value)
-		if err != nil {
-			return errors.New("give it in hours, such as 720h for 30 days")
-		}
-		return nil
-	})
-	flags.BoolVar(&o.partitions, "partitions", config.Partitions, "")
+	config := core.ConfigOf(t.store)
+	t.schema.dialect, t.schema.prefix = string(t.store.Database().Dialect), config.Prefix
+	t.schema.retention, t.schema.partitions = config.Retention, config.Partitions
+}
+
+func setRetention(o *options, value string) (err error) {
+	o.schema.retention, err = time.ParseDuration(value)
+	if err != nil {
+		return errors.New("give it in hours, such as 720h for 30 days")
+	}
+	return nil
 }
 
 var dialectAliases = map[string]deduplicator.Dialect{
@@ -48,9 +64,6 @@ var dialectAliases = map[string]deduplicator.Dialect{
 // printSchema needs no database.
 func (t *terminal) printSchema(context.Context) error {
 	o := t.schema
-	if len(t.IDs) > 0 {
-		return fmt.Errorf("%w: schema takes no arguments; give the first step with --from", errUsage)
-	}
 	if o.dialect == "" {
 		return fmt.Errorf("%w: schema needs --dialect postgresql, mysql or sqlite", errUsage)
 	}

@@ -3,7 +3,6 @@ package operate
 import (
 	"cmp"
 	"context"
-	"flag"
 	"fmt"
 	"net"
 	"net/http"
@@ -17,9 +16,21 @@ type serveOptions struct {
 	act    bool
 }
 
-func (o *serveOptions) define(flags *flag.FlagSet) {
-	flags.StringVar(&o.listen, "listen", "127.0.0.1:8080", "")
-	flags.BoolVar(&o.act, "act", false, "")
+const defaultListen = "127.0.0.1:8080"
+
+var serveCommand = command{
+	name: "serve", section: tools, summary: "run the web console, read-only on " + defaultListen,
+	details: "It has no login. Prefer an SSH tunnel or kubectl port-forward to a public address.",
+	flags: []flagSpec{
+		textFlag("listen", "HOST:PORT", "the address (default "+defaultListen+")",
+			func(o *options) *string { return &o.serving.listen }),
+		payloadFlag,
+		boolFlag("act", "allow changes", func(o *options) *bool { return &o.serving.act }),
+		asFlag,
+	},
+	defaults: func(t *terminal) { t.serving.listen = defaultListen },
+	changes:  func(o *options) bool { return o.serving.act },
+	run:      (*terminal).serve,
 }
 
 // serve runs the console until ctx ends.

@@ -26,3 +26,21 @@ func RunTo(ctx context.Context, store *deduplicator.Store, out io.Writer, args .
 	t := terminal{store: store, out: out, err: out}
 	return t.run(ctx, args)
 }
+
+// RunSplit is Command with its two outputs apart.
+func RunSplit(ctx context.Context, store *deduplicator.Store, stdout, stderr io.Writer, args ...string) int {
+	t := terminal{store: store, out: stdout, err: stderr}
+	return t.run(ctx, args)
+}
+
+// CommandFlags returns the names of each command's flags.
+func CommandFlags() map[string][]string {
+	all := map[string][]string{}
+	for _, c := range commands() {
+		all[c.name] = nil
+		for _, f := range c.flags {
+			all[c.name] = append(all[c.name], f.name)
+		}
+	}
+	return all
+}

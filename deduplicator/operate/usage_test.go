@@ -24,8 +24,8 @@ func TestUsageErrorsNameTheRemedyAndPrintNoHelp(t *testing.T) {
 			t.Errorf("held %s prints more than its error:\n%s", args, out)
 		}
 	}
-	r.held(0, "held doctor", "", "help", "retry")
-	r.held(0, "held doctor", "", "list", "--help")
+	r.held(0, "held doctor", "", "help", "no-such-command")
+	r.held(0, "held doctor", "", "--help")
 }
 
 func TestBlockedMessageLinksToItsBlockerInsteadOfOfferingActions(t *testing.T) {

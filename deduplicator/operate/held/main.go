@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 
 	_ "github.com/go-sql-driver/mysql"
@@ -35,14 +36,12 @@ func main() {
 }
 
 func run(ctx context.Context, dsn, prefix string, args []string) int {
-	if len(args) > 0 {
-		switch args[0] {
-		case "help", "-h", "-help", "--help":
-			return operate.Command(ctx, nil, args)
-		case "schema": // Opening the store would apply the steps that are to be printed.
-			defaults := []string{"schema", "--dialect", string(dialectOf(dsn)), "--prefix", prefix}
-			return operate.Command(ctx, nil, append(defaults, args[1:]...))
-		}
+	if asksForHelp(args) {
+		return operate.Command(ctx, nil, args)
+	}
+	if len(args) > 0 && args[0] == "schema" { // Opening the store would apply the steps that are to be printed.
+		defaults := []string{"schema", "--dialect", string(dialectOf(dsn)), "--prefix", prefix}
+		return operate.Command(ctx, nil, append(defaults, args[1:]...))
 	}
 	store, err := open(ctx, dsn, prefix)
 	if err != nil {
@@ -50,6 +49,15 @@ func run(ctx context.Context, dsn, prefix string, args []string) int {
 		return 1
 	}
 	return operate.Command(ctx, store, args)
+}
+
+// asksForHelp looks only at the first flag, since a later --help may be the value of another one.
+func asksForHelp(args []string) bool {
+	if len(args) > 0 && args[0] == "help" {
+		return true
+	}
+	first := slices.IndexFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "-") })
+	return first >= 0 && slices.Contains([]string{"-h", "-help", "--help"}, args[first])
 }
 
 var drivers = map[deduplicator.Dialect]string{

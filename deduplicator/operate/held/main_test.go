@@ -35,6 +35,7 @@ func TestHelpAndSchemaNeedNoDatabase(t *testing.T) {
 		want int
 	}{
 		{"", []string{"help"}, 0},
+		{"", []string{"skip", "--help"}, 0},
 		{"", []string{"schema"}, 2},
 		{"", []string{"schema", "--dialect", "postgres", "--from", "2"}, 0},
 		{missing, []string{"schema", "--from", "2"}, 0},

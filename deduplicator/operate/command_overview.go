@@ -1,0 +1,81 @@
+package operate
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+)
+
+var overviewCommand = command{
+	section: inspect, summary: "held messages and failed outputs, grouped by cause",
+	flags:       []flagSpec{jsonFlag},
+	noSelection: "the overview takes no selection; use held list",
+	run:         (*terminal).overview,
+}
+
+func (t *terminal) overview(ctx context.Context) error {
+	causes, err := Causes(ctx, t.store)
+	if err != nil {
+		return err
+	}
+	if t.json {
+		for _, c := range causes {
+			err = errors.Join(err, t.object(c))
+		}
+		return err
+	}
+	instances, err := t.store.Instances(ctx)
+	if err != nil {
+		return err
+	}
+	refused, outputs, err := refusals(ctx, t.store, "")
+	if err != nil {
+		return err
+	}
+	paused, err := pauses(ctx, t.store)
+	if err != nil {
+		return err
+	}
+	all := total(causes, noLimit, "")
+	t.print("%s%s. %s\n", all.headline(), andRefused(outputs), flow(aMinute(instances, "")))
+	for _, h := range handlerRows(instances, nil, paused) {
+		if notice := h.Notice(); notice != "" {
+			t.print("%s\n", notice)
+		}
+	}
+	if all.Held.N == 0 {
+		t.outputs(refused)
+		return nil
+	}
+	t.print("\n")
+	causes, more := firstCauses(slices.DeleteFunc(causes, func(c Cause) bool { return c.Reason == deduplicator.Behind }))
+	t.table("HANDLER REASON HELD SINCE NEXT_RETRY ERROR", func(row func(...any)) {
+		for _, c := range causes {
+			row(c.Handler, c.Reason, c.Held, clock(c.Since, t.now), next(c.Reason, c.NextTry, t.now), c.Error)
+		}
+	})
+	if more > 0 {
+		t.print("and %s: held list shows their messages\n", count(more, "more cause"))
+	}
+	t.outputs(refused)
+	return nil
+}
+
+// outputs lists why some were refused.
+func (t *terminal) outputs(refused []refusal) {
+	if len(refused) == 0 {
+		return
+	}
+	t.print("\nFailed outputs: held retry or skip --output NUMBER\n")
+	refused, more := firstCauses(refused)
+	t.table("HANDLER TOPIC FAILED FIRST_NUMBER NEXT_RETRY ERROR", func(row func(...any)) {
+		for _, o := range refused {
+			row(o.Handler, o.Topic, o.Count, o.Number, next(deduplicator.Failed, o.NextTry, t.now), o.Error)
+		}
+	})
+	if more > 0 {
+		t.print("and %s\n", count(more, "more cause"))
+	}
+}
