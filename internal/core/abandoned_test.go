@@ -125,3 +125,32 @@ func TestConnectionOfALostCommitIsGivenUp(t *testing.T) {
 		t.Error("the commit still has its connection")
 	}
 }
+
+func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	store := open(t, db)
+	db.SetMaxOpenConns(2)
+	spare := must(db.Conn(t.Context()))(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	result := make(chan error, 1)
+	go func() {
+		_, err := store.Process(ctx, claimOf("slow"), func(_ context.Context, tx *core.Tx) error {
+			time.AfterFunc(200*time.Millisecond, cancel)
+			_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT pg_sleep(90)")
+			return err
+		})
+		result <- err
+	}()
+	// The wait of the first try is counted when that gives up.
+	for db.Stats().WaitDuration == 0 && len(result) == 0 {
+		time.Sleep(50 * time.Millisecond)
+	}
+	noError(t, spare.Close())
+	select {
+	case <-result:
+	case <-time.After(patience):
+		t.Error("the statement is still running")
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -24,6 +25,11 @@ const (
 	// reportSession is 0. It makes the session's id the statement's insert id.
 	reportSession = "0 * LAST_INSERT_ID(CONNECTION_ID())"
 )
+
+// endSessionPatience is how long the store tries to end a session while it gets no response.
+const endSessionPatience = 15 * time.Minute
+
+var errNoResponse = errors.New("no connection was free, or the database did not respond")
 
 // markingNow is the time of a claim, in an expression that also marks its transaction. See [Tx.tagged].
 func markingNow(dialect sqldb.Dialect) string {
@@ -54,11 +60,22 @@ func (tx *Tx) noteMark(result sql.Result) {
 }
 
 // endSession ends the server's session of a transaction that the store will not commit, if that is still open.
+// If the pool is exhausted or the network silent, it goes on trying in the background: nothing else frees the claim.
 func (tx *Tx) endSession(ctx context.Context) {
 	mark := tx.mark.Load()
-	if mark == nil {
+	if mark == nil || !errors.Is(tx.tryEndSession(ctx, mark), errNoResponse) {
 		return
 	}
+	tx.store.workers.start(func() {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endSessionPatience)
+		defer cancel()
+		for err := errNoResponse; errors.Is(err, errNoResponse) && sqldb.Pause(ctx, sqldb.Jitter(time.Second)); {
+			err = tx.tryEndSession(ctx, mark)
+		}
+	})
+}
+
+func (tx *Tx) tryEndSession(ctx context.Context, mark *sessionMark) error {
 	err := tx.store.intervene(ctx, func(ctx context.Context, other *sql.Tx) error {
 		if tx.store.db.Dialect == sqldb.PostgreSQL {
 			return tx.terminateBackend(ctx, other)
@@ -74,6 +91,7 @@ func (tx *Tx) endSession(ctx context.Context) {
 			"The message and its shard wait until the statement ends; let the service's user end its own sessions, "+
 			"or limit statements with statement_timeout or max_statement_time", err))
 	}
+	return err
 }
 
 func (tx *Tx) terminateBackend(ctx context.Context, other *sql.Tx) error {
@@ -118,21 +136,23 @@ func (tx *Tx) locksItsClaim(ctx context.Context, other *sql.Tx) (bool, error) {
 }
 
 // intervene runs do in a transaction, which keeps a pooler on one server. Interventions free what other statements wait
-// for, so they do not queue behind those. They run one at a time instead.
+// for, so they do not queue behind those. They run one at a time instead. After a timeout it returns errNoResponse.
 func (s *Store) intervene(ctx context.Context, do func(context.Context, *sql.Tx) error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), poolTimeout)
-	defer cancel()
 	select {
 	case s.intervention <- struct{}{}:
 		defer func() { <-s.intervention }()
-	case <-ctx.Done():
-		return ctx.Err()
+	case <-time.After(cleanupTimeout):
+		return errNoResponse
 	}
-	ctx, cancel = context.WithTimeout(ctx, cleanupTimeout)
+	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
 	var options *sql.TxOptions
 	if s.db.Dialect == sqldb.MySQL {
 		options = &sql.TxOptions{Isolation: sql.LevelReadUncommitted}
 	}
-	return sqldb.InTx(ctx, s.db.DB, options, func(other *sql.Tx) error { return do(ctx, other) })
+	err := sqldb.InTx(ctx, s.db, options, func(other *sql.Tx) error { return do(ctx, other) })
+	if err != nil && ctx.Err() != nil {
+		return errNoResponse
+	}
+	return err
 }

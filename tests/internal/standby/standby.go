@@ -23,7 +23,7 @@ const (
 
 // Pair is a primary and its standby. Both end with the test. Its methods are not safe for concurrent use.
 type Pair struct {
-	// DSN names both servers and asks for the one that takes writes. Only pgx and lib/pq 1.11 or newer read it.
+	// DSN names both servers and asks for the one that takes writes.
 	DSN string
 
 	// Primary and Standby are pools on one server each, for the test's own statements. They keep their names after a
@@ -40,7 +40,9 @@ func New(t testing.TB, replication Replication) *Pair {
 	t.Helper()
 	primary := services.NewInstance(t, services.Postgres)
 	standby := services.NewInstance(t, services.Standby, primary)
-	both := strings.Replace(primary.Value(), primary.Addr(), primary.Addr()+","+standby.Addr(), 1)
+	// This form of a list of servers is the one that both pgx and lib/pq read.
+	ports := strings.ReplaceAll(primary.Addr()+","+standby.Addr(), "127.0.0.1:", "")
+	both := strings.Replace(primary.Value(), primary.Addr(), "", 1) + "&host=127.0.0.1,127.0.0.1&port=" + ports
 	p := &Pair{
 		DSN:     both + "&target_session_attrs=read-write",
 		Primary: Open(t, "pgx", primary.Value()),
