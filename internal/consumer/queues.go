@@ -1,5 +1,7 @@
 package consumer
 
+import "github.com/watermillidempotent/watermill-idempotent/internal/membership"
+
 const warnSharedQueue = "several instances consume one RabbitMQ queue that has no single active consumer, so KeepOrder " +
 	"cannot keep the order: move to a queue with x-single-active-consumer, or to amqpshard.WithConsistentHash " +
 	"(docs/rabbitmq.md)"
@@ -18,7 +20,7 @@ func (c *consumer) checkQueue() {
 	if !needsOrder || !isShared {
 		return
 	}
-	if c.executor.Member.SharesTopic() {
+	if membership.SharesTopic(c.executor.Member) {
 		c.executor.Warn(warnSharedQueue)
 	} else {
 		c.executor.Member.Retract(warnSharedQueue)

@@ -54,7 +54,7 @@ func (m *Member) RecentCrash() bool { return m.recentCrash.Load() }
 
 // SharesTopic reports whether another instance of the handler reads the same topic. One that crashed before this one
 // joined does not count, although it looks alive for a while.
-func (m *Member) SharesTopic() bool { return m.sharesTopic.Load() }
+func SharesTopic(m *Member) bool { return m.sharesTopic.Load() }
 
 // DatabaseUnavailable reports whether heartbeats have been failing for five seconds.
 func (m *Member) DatabaseUnavailable() bool { return m.registry.unavailable.Load() }
