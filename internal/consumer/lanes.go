@@ -1,6 +1,7 @@
 package consumer
 
 import (
+	"context"
 	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -26,7 +27,9 @@ func (w *worker) findSuccessors(d *delivery) {
 	if held.Entity == "" || d.laneRead == 0 {
 		return
 	}
-	next, err := w.executor.Policy.Store.Held().Lane(w.watchdog.ctx, held.Handler, held.Entity, d.laneRead)
+	ctx, cancel := context.WithTimeout(w.watchdog.ctx, queryTimeout)
+	defer cancel()
+	next, err := w.executor.Policy.Store.Held().Lane(ctx, held.Handler, held.Entity, d.laneRead)
 	if err != nil { // Polling finds them.
 		return
 	}

@@ -9,6 +9,8 @@ import (
 
 // MarkSuspect records that a message is about to run. The mark outlasts a crash, and [Store.Clear] removes it.
 func (s Engine) MarkSuspect(ctx context.Context, claim Claim) error {
+	ctx, cancel := context.WithTimeout(ctx, poolTimeout)
+	defer cancel()
 	mark := s.db.Upsert("INSERT INTO {suspect_messages} (consumer_name, message_key, attempts) VALUES (?, ?, 1)",
 		"consumer_name, message_key", "attempts = old.attempts + 1", "")
 	return s.db.Write(ctx, mark, claim.args()...)
@@ -16,6 +18,8 @@ func (s Engine) MarkSuspect(ctx context.Context, claim Claim) error {
 
 // Crashes returns how often a message was marked and not cleared.
 func (s Engine) Crashes(ctx context.Context, claim Claim) (marks int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, poolTimeout)
+	defer cancel()
 	query := s.db.Bind("SELECT COALESCE(MAX(attempts), 0) FROM {suspect_messages} WHERE consumer_name = ? AND message_key = ?")
 	err = sqldb.Retry(ctx, claimTimeout, func() error { return s.db.QueryRowContext(ctx, query, claim.args()...).Scan(&marks) })
 	return marks, err
