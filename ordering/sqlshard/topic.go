@@ -3,6 +3,7 @@ package sqlshard
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"fmt"
 	"regexp"
 	"strings"
@@ -93,12 +94,31 @@ const deleteBatch = 1000
 
 // clean deletes what all groups have acknowledged of a shard.
 func (t *topics) clean(ctx context.Context, topic string, shard int) error {
-	var first, acked int64
-	err := t.DB.QueryRowContext(ctx, t.dialect.Rebind(`SELECT COALESCE((SELECT MIN(message_offset) FROM sqlshard_messages WHERE topic = ? AND shard = ?), 0),
-		COALESCE((SELECT MIN(acked_offset) FROM sqlshard_groups WHERE topic = ? AND shard = ?), 0)`), topic, shard, topic, shard).Scan(&first, &acked)
-	for ; err == nil && first > 0 && first <= acked; first += deleteBatch {
-		err = t.exec(ctx, "DELETE FROM sqlshard_messages WHERE topic = ? AND shard = ? AND message_offset BETWEEN ? AND ?",
-			topic, shard, first, min(acked, first+deleteBatch-1))
+	for {
+		first, acked, err := t.deletable(ctx, t.DB, topic, shard)
+		if err != nil || first == 0 || first > acked {
+			return err
+		}
+		// The range is read again in the transaction that deletes it, because a failover gives offsets out again.
+		err = sqldb.InTx(ctx, t.DB, t.dialect.ReadCommitted(), func(tx *sql.Tx) error {
+			first, acked, err := t.deletable(ctx, tx, topic, shard)
+			if err != nil {
+				return err
+			}
+			const remove = "DELETE FROM sqlshard_messages WHERE topic = ? AND shard = ? AND message_offset BETWEEN ? AND ?"
+			_, err = tx.ExecContext(ctx, t.dialect.Rebind(remove), topic, shard, first, min(acked, first+deleteBatch-1))
+			return err
+		})
+		if err != nil || first+deleteBatch > acked {
+			return err
+		}
 	}
-	return err
+}
+
+// deletable returns the offset of a shard's first message, or 0, and the offset that all groups have acknowledged.
+func (t *topics) deletable(ctx context.Context, db sqldb.Querier, topic string, shard int) (first, acked int64, err error) {
+	const query = `SELECT COALESCE((SELECT MIN(message_offset) FROM sqlshard_messages WHERE topic = ? AND shard = ?), 0),
+		COALESCE((SELECT MIN(acked_offset) FROM sqlshard_groups WHERE topic = ? AND shard = ?), 0)`
+	err = db.QueryRowContext(ctx, t.dialect.Rebind(query), topic, shard, topic, shard).Scan(&first, &acked)
+	return first, acked, err
 }
