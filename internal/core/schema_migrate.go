@@ -2,6 +2,7 @@ package core
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -146,6 +147,31 @@ func (s *Store) createAgeIndex(ctx context.Context) error {
 	if err != nil {
 		return schemaError("Retention needs an index", err)
 	}
+	return s.checkAgeIndex(ctx)
+}
+
+// checkAgeIndex warns of the invalid index that an interrupted CREATE INDEX CONCURRENTLY leaves on PostgreSQL.
+func (s *Store) checkAgeIndex(ctx context.Context) error {
+	if s.db.Dialect != sqldb.PostgreSQL {
+		return nil
+	}
+	const query = "SELECT indexrelid::regclass::text, relkind = 'I' FROM pg_index JOIN pg_class c ON c.oid = indexrelid" +
+		" WHERE indrelid = to_regclass($1) AND lower(relname) = lower($2) AND NOT indisvalid"
+	var index string
+	var partitioned bool
+	err := s.db.QueryRowContext(ctx, query, s.db.Table("processed_messages"), sqldb.Base(s.db.Prefix+"processed_messages_age")).
+		Scan(&index, &partitioned)
+	if errors.Is(err, sql.ErrNoRows) {
+		return nil
+	}
+	if err != nil {
+		return unusable(err)
+	}
+	remedy := "unless it is still being built, run REINDEX INDEX CONCURRENTLY " + index
+	if partitioned {
+		remedy = "attach a valid index of each partition to it with ALTER INDEX " + index + " ATTACH PARTITION"
+	}
+	s.Warn("index " + index + " is invalid, so each deletion of old keys reads the whole table; " + remedy)
 	return nil
 }
 
