@@ -3,6 +3,7 @@ package ordering
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
@@ -42,6 +43,16 @@ type PublishError struct {
 	Unknown []string // sent and not confirmed: stored or not. Publish them again, with the same UUIDs
 	Unsent  []string // not stored
 	Err     error    // the first cause
+}
+
+func init() {
+	errs.NamedByPublishError = func(err error) []string {
+		var failed *PublishError
+		if !errors.As(err, &failed) || failed == nil {
+			return nil
+		}
+		return slices.Concat(failed.Refused, failed.Unknown, failed.Unsent)
+	}
 }
 
 func (e *PublishError) Error() string {

@@ -1,33 +1,32 @@
 package outbox
 
 import (
-	"errors"
 	"reflect"
 	"slices"
 	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // acceptedPart returns, for each message of a failed call, whether the broker is known to have it all the same.
 func acceptedPart(publisher message.Publisher, messages []*message.Message, err error) []bool {
-	var failed *ordering.PublishError
-	if len(messages) == 1 || !errors.As(err, &failed) || failed == nil || !passesCallsOn(publisher) {
+	named := errs.NamedByPublishError(err)
+	if len(named) == 0 || !passesCallsOn(publisher) {
 		return nil
 	}
 	matched := map[string]bool{}
-	for _, uuid := range slices.Concat(failed.Refused, failed.Unknown, failed.Unsent) {
+	for _, uuid := range named {
 		matched[uuid] = false
 	}
 	accepted := make([]bool, len(messages))
 	for i, msg := range messages {
-		if _, named := matched[msg.UUID]; named {
+		if _, isNamed := matched[msg.UUID]; isNamed {
 			matched[msg.UUID] = true
 		} else {
-			accepted[i] = len(matched) > 0
+			accepted[i] = true
 		}
 	}
 	for _, inCall := range matched {
@@ -38,7 +37,7 @@ func acceptedPart(publisher message.Publisher, messages []*message.Message, err 
 	return accepted
 }
 
-// passesCallsOn reports whether an [ordering.PublishError] of publisher is about the whole call. An application's
+// passesCallsOn reports whether an ordering.PublishError of publisher is about the whole call. An application's
 // decorator may publish one by one, or to two topics, and return at the first error. The messages that this error does
 // not name were then never sent.
 func passesCallsOn(publisher message.Publisher) bool {
@@ -55,7 +54,7 @@ func isKnownPublisher(publisher reflect.Type) bool {
 	if publisher.Kind() == reflect.Pointer {
 		publisher = publisher.Elem()
 	}
-	module := strings.TrimSuffix(reflect.TypeFor[ordering.PublishError]().PkgPath(), "ordering")
+	module := strings.TrimSuffix(reflect.TypeFor[Outbox]().PkgPath(), "internal/outbox")
 	hasPrefix := func(prefix string) bool { return strings.HasPrefix(publisher.PkgPath(), prefix) }
 	known := []string{"github.com/ThreeDotsLabs/watermill/", module + "ordering", module + "internal/"}
 	return slices.ContainsFunc(known, hasPrefix) && !strings.HasSuffix(publisher.PkgPath(), "_test")
