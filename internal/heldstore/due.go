@@ -114,6 +114,14 @@ func (t *Table) Postpone(ctx context.Context, h Message, took, pause time.Durati
 		h.versionArgs(h.Attempts+1, string(h.Reason), t.StorableText(ctx, h.Error), CauseOf(h.Error), tries)...)
 }
 
+// Reschedule makes a message that has had no attempt due after pause. One that an operator has retried or that is
+// parked stays as it is.
+func (t *Table) Reschedule(ctx context.Context, h Message, pause time.Duration) error {
+	d := t.db.Dialect
+	query := "UPDATE {held_messages} SET due_at = " + d.FromNow(pause) + whereVersion(d) + " AND due_at > " + d.FromEpoch("0")
+	return t.db.Write(ctx, query, h.versionArgs()...)
+}
+
 // ManualRetries returns the ids of up to limit held messages whose retry an operator has requested, the latest first.
 func (t *Table) ManualRetries(ctx context.Context, handler string, limit int) ([]int64, error) {
 	d := t.db.Dialect

@@ -15,6 +15,10 @@ const (
 
 	// After a failed live probe, no key gets one for this many times as long as it took.
 	liveProbeSpacing = 10
+
+	// Each refusal adds refusalSpacing to the backoff of the key's messages, so that postponing a large backlog again
+	// and again does not take the database from healthy traffic.
+	refusalSpacing = 5 * time.Millisecond
 )
 
 // KeyBreakers has a circuit breaker for each failing key, such as a tenant. Unlike the handler's breaker it delays
@@ -30,6 +34,7 @@ type KeyBreakers struct {
 
 type keyBreaker struct {
 	failures    int // Different messages in a row.
+	refusals    int
 	last        Failure
 	lastFailure time.Time
 	openedAt    time.Time // Zero while it is closed.
@@ -46,8 +51,8 @@ type Refusal struct {
 	// Last is the key's last failure.
 	Last Failure
 
-	// RetryIn is as long as the breaker has been open, within the limits of the retry policy. So all messages of a key
-	// share one exponential backoff, and a new one does not start from the beginning.
+	// RetryIn is as long as the breaker has been open, or longer for a large backlog, within the limits of the retry
+	// policy. So all messages of a key share one exponential backoff, and a new one does not start from the beginning.
 	RetryIn time.Duration
 }
 
@@ -68,7 +73,9 @@ func (k *KeyBreakers) Probe(now time.Time, key string, isHeld bool) *Refusal {
 		interval = k.policy.probeInterval(b.last.Class, b.failures, openFor)
 	}
 	if now.Sub(b.lastProbe) < interval || !isHeld && now.Before(k.nextLiveProbe) {
-		return &Refusal{Last: b.last, RetryIn: min(max(openFor, k.retry.InitialBackoff), k.retry.MaxBackoff)}
+		b.refusals++
+		retryIn := max(k.retry.InitialBackoff, openFor, time.Duration(b.refusals)*refusalSpacing)
+		return &Refusal{Last: b.last, RetryIn: min(retryIn, k.retry.MaxBackoff)}
 	}
 	b.lastProbe = now
 	if !isHeld {

@@ -58,6 +58,18 @@ func TestMessagesOfAKeyShareItsProbes(t *testing.T) {
 	}
 }
 
+func TestLargeBacklogOfAKeyIsSpreadOut(t *testing.T) {
+	t.Parallel()
+	keys := openKeys(scheduler.NewKeyBreakers(defaults()), "dead")
+	var last *scheduler.Refusal
+	for range 4000 {
+		last = keys.Probe(epoch, "dead", false)
+	}
+	if last.RetryIn != 20*time.Second {
+		t.Errorf("the last of 4,000 messages is held for %v", last.RetryIn)
+	}
+}
+
 func TestSlowLiveProbeDelaysThoseOfAllKeys(t *testing.T) {
 	t.Parallel()
 	keys, now := openKeys(scheduler.NewKeyBreakers(defaults()), "a", "b"), epoch.Add(time.Minute)
