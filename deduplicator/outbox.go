@@ -90,9 +90,12 @@ func (o *Outbox) Publisher() message.Publisher { return o.outbox.Publisher() }
 
 // Plugin runs the outbox as a handler of a Router: router.AddPlugin(outbox.Plugin). The
 // Router's Run returns what [Outbox.Run] returns when it can't begin, and Close waits for it.
-// It starts to publish when the Router's other handlers have subscribed.
+// It starts to publish when the Router's other handlers have subscribed, and makes its last pass when they have
+// finished, before the Router closes their publishers.
 func (o *Outbox) Plugin(router *message.Router) error { return o.outbox.Plugin(router) }
 
-// Run sends what is stored until ctx ends, and then returns nil. It returns
-// [ErrInvalidOption], [ErrHandlerTaken] or [ErrUnavailable] when it can't begin.
+// Run sends what is stored until ctx ends. It then publishes what is still due, unless the publisher is a GoChannel,
+// and returns nil within four seconds.
+//
+// It returns [ErrInvalidOption], [ErrHandlerTaken] or [ErrUnavailable] when it can't begin.
 func (o *Outbox) Run(ctx context.Context) error { return o.outbox.Run(ctx) }
