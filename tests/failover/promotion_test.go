@@ -1,9 +1,12 @@
 package failover_test
 
 import (
+	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -13,6 +16,7 @@ import (
 	routermiddleware "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -45,7 +49,8 @@ func TestPromotionLosesNoAcknowledgedEffect(t *testing.T) {
 			return testdb.Count(t, s.pair.Primary, "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") > 3
 		})
 		time.Sleep(3 * timeout)
-		s.promoteAndDrain()
+		s.pair.Promote()
+		s.finish()
 
 		db := s.pair.Standby
 		testdb.Want(t, db, s.sent*len(modes), "SELECT COUNT(*) FROM effects")
@@ -70,7 +75,25 @@ func TestAsynchronousPromotionLosesNothingOfTheNewPrimary(t *testing.T) {
 		s.awaitAcks()
 		s.sendWave()
 		lostTo := s.sent
-		s.promoteAndDrain()
+
+		// The relay has lost outputs at the broker while the new primary stores others under their numbers.
+		broker := &stalledSink{reached: make(chan struct{}, 1), resumed: make(chan struct{})}
+		store := openStore(t, "pgx", s.pair.DSN)
+		outbox := deduplicator.NewOutbox(store, broker, deduplicator.OutboxLogger(watermill.NopLogger{}))
+		defer sqldb.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })()
+		resume := sync.OnceFunc(func() { close(broker.resumed) })
+		defer resume()
+		storeOutputs(t, s.pair.Primary, outbox, eventsInWave)
+		await(t, "outputs at the broker", func() bool { return len(broker.reached) > 0 })
+		s.pair.Promote()
+		stored := storeOutputs(t, s.pair.Standby, outbox, 10*eventsInWave)
+		resume()
+		s.finish()
+		for _, uuid := range stored {
+			if !broker.has(uuid) {
+				t.Errorf("output %s is committed on the new primary and was never published", uuid)
+			}
+		}
 
 		db, count := s.pair.Standby, "SELECT COUNT(*) FROM effects WHERE event "
 		testdb.Want(t, db, lostFrom*len(modes), count+"< "+strconv.Itoa(lostFrom))
@@ -82,6 +105,35 @@ func TestAsynchronousPromotionLosesNothingOfTheNewPrimary(t *testing.T) {
 		s.drain()
 		testdb.Want(t, db, s.sent*len(modes), "SELECT COUNT(*) FROM effects")
 	})
+}
+
+// storeOutputs commits n outputs outside any handler, and returns their UUIDs.
+func storeOutputs(t *testing.T, db *sql.DB, outbox *deduplicator.Outbox, n int) (uuids []string) {
+	t.Helper()
+	var outputs []*message.Message
+	for i := range n {
+		uuids = append(uuids, watermill.NewUUID())
+		outputs = append(outputs, message.NewMessage(uuids[i], nil))
+	}
+	testdb.NoError(t, sqldb.InTx(t.Context(), db, nil, func(tx *sql.Tx) error {
+		return outbox.Publish(t.Context(), tx, "requests", outputs...)
+	}))
+	return uuids
+}
+
+// stalledSink confirms nothing until it is resumed.
+type stalledSink struct {
+	sink
+	reached, resumed chan struct{}
+}
+
+func (s *stalledSink) Publish(topic string, messages ...*message.Message) error {
+	select {
+	case s.reached <- struct{}{}:
+	default:
+	}
+	<-s.resumed
+	return s.sink.Publish(topic, messages...)
 }
 
 // eachPromotion calls test when a new service has handled some events and its standby is cut off.
@@ -173,10 +225,9 @@ func (s *service) awaitAcks() {
 	await(s.t, "all acks", acked.Load)
 }
 
-// promoteAndDrain fails over, sends more events, and lets the held ones succeed.
-func (s *service) promoteAndDrain() {
+// finish sends more events to the new primary, and lets the held ones succeed.
+func (s *service) finish() {
 	s.t.Helper()
-	s.pair.Promote()
 	s.sendWave()
 	s.awaitAcks()
 	s.failing.Store(false)
