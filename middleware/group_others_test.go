@@ -260,7 +260,10 @@ func TestGroupPassesMiddlewaresAgain(t *testing.T) {
 	r.group(broker, 1, func(msg *message.Message) error {
 		switch msg.Metadata["event_id"] {
 		case "a":
-			comeBehind(broker, "b", "c", "d", "poison", "e")
+			for _, id := range []string{"b", "c", "d", "poison", "e"} {
+				broker.Add(0, keyed(id, id))
+			}
+			comeBehind(broker)
 		case "c":
 			return errors.New("no")
 		}

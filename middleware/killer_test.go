@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -66,4 +67,52 @@ func mayDie(t *testing.T, dsn string) {
 	r.await(1, "SELECT COUNT(*) FROM held_messages")
 	r.await(3, "SELECT COUNT(*) FROM effects")
 	fmt.Println("survived")
+}
+
+func TestMessageThatKillsTheProcessInAMiddlewareIsHeld(t *testing.T) {
+	t.Parallel()
+	for name, options := range map[string][]middleware.Option{
+		"in_its_turn":         nil,
+		"while_it_identifies": {keepOrder, middleware.Concurrency(4)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if dsn := os.Getenv(databaseOfChild); dsn != "" {
+				mayDieInAMiddleware(t, dsn, options)
+				return
+			}
+			t.Parallel()
+			database := testdb.Create(t, testdb.SQLite)
+			r := newRig(t, database)
+			for start := 1; ; start++ {
+				child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+				child.Env = append(os.Environ(), databaseOfChild+"="+database.DSN)
+				output, err := child.CombinedOutput()
+				if err == nil {
+					break
+				}
+				if start > 10 {
+					t.Fatalf("process %d has died too, and said\n%s", start, output)
+				}
+			}
+			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'crashing' AND message_key = 'killer'")
+			r.onlyEffects(3)
+		})
+	}
+}
+
+// mayDieInAMiddleware gets the same four messages at each start.
+func mayDieInAMiddleware(t *testing.T, dsn string, options []middleware.Option) {
+	db := must(sql.Open("sqlite", dsn))(t)
+	r := &rig{T: t, db: db, store: must(deduplicator.Open(t.Context(), db))(t), router: newRouter(t)}
+	r.router.AddMiddleware(before(func(msg *message.Message) error {
+		if msg.Metadata["event_id"] == "killer" {
+			os.Exit(1)
+		}
+		return nil
+	}))
+	broker := aheadtest.New(1)
+	for _, id := range []string{"1", "2", "killer", "3"} {
+		broker.Add(0, ofOrder(id, id, id))
+	}
+	r.workOff(broker, effect, options...)
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -290,8 +291,11 @@ func TestMiddlewareKeepsTheNextAttempt(t *testing.T) {
 	})
 	r.handle(effectAndFail())
 	r.publish("orders", event("1"))
-	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE attempts > 0")
+	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'permanent'")
 	forgets.Store(true)
+	plan := must(operate.Preview(r.Context(), r.store, operate.Retry, operate.Filter{Handler: "stock"}))(r)
+	_, _, err := operate.Do(r.Context(), r.store, plan, "test", "the middleware is fixed")
+	noError(r, err)
 	r.await(1, "SELECT COUNT(*) FROM effects")
 }
 

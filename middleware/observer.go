@@ -6,6 +6,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
 )
 
 // Observer learns what becomes of messages: package telemetry makes metrics and traces of it.
@@ -78,6 +79,14 @@ func (o nestedObservers) Try(ctx context.Context, msg *message.Message) (context
 
 func (o nestedObservers) Handler(h message.HandlerFunc) message.HandlerFunc {
 	return o.outer.Handler(o.inner.Handler(h))
+}
+
+func (o nestedObservers) Split(ctx context.Context) {
+	for _, observer := range []Observer{o.outer, o.inner} {
+		if splits, ok := observer.(consumer.SplitObserver); ok {
+			splits.Split(ctx)
+		}
+	}
 }
 
 func (o nestedObservers) Send(publisher, topic string, msg *message.Message) func(error) {

@@ -27,7 +27,7 @@ const (
 	// gracePeriod is how long user code may ignore a cancelled context before it is abandoned.
 	gracePeriod = 5 * time.Second
 
-	// prefetchPerWorker keeps workers busy while a slow message or a hot key holds back the shard's oldest offset.
+	// prefetchPerWorker keeps workers busy while messages of a hot key wait in the window.
 	prefetchPerWorker = 64
 	maxPrefetch       = 8192
 )
@@ -50,6 +50,12 @@ const (
 type Observer interface {
 	Try(ctx context.Context, msg *message.Message) (context.Context, func(outcome string, err error))
 	Handler(h message.HandlerFunc) message.HandlerFunc
+}
+
+// SplitObserver is an [Observer] that also learns of each shared transaction that is rolled back and split. It gets the
+// context of the first message.
+type SplitObserver interface {
+	Split(ctx context.Context)
 }
 
 // Config is what the handlers of one plugin have in common.
@@ -84,9 +90,15 @@ type consumer struct {
 	// routerStarted says that the other handlers have subscribed too, so that stored messages may be processed.
 	routerStarted atomic.Bool
 
+	// paused tells workers to begin no further transaction of their batch.
+	paused atomic.Bool
+	// congestedAt is when a pass was last slow to come through the middlewares.
+	congestedAt atomic.Pointer[time.Time]
+
 	// These are set by Subscribe.
-	closing <-chan struct{}
-	reader  *prefetch.Reader // Nil if the subscriber is not asked to prefetch.
+	handlerTimeout prefetch.HandlerTimeout
+	closing        <-chan struct{}
+	reader         *prefetch.Reader // Nil if the subscriber is not asked to prefetch.
 }
 
 // Subscribe starts the handler. The Router calls it once, or again after an error.
@@ -102,6 +114,9 @@ func (c *consumer) Subscribe(ctx context.Context, topic string) (_ <-chan *messa
 		}
 	}()
 	c.executor.Member, c.closing = member, ctx.Done()
+	if observer, ok := c.config.Observer.(SplitObserver); ok {
+		c.executor.ObserveSplit = observer.Split
+	}
 	c.warnAboutSetUp()
 
 	if err := c.executor.AssignLanes(ctx); err != nil {
@@ -129,10 +144,12 @@ func (c *consumer) Close() error { return c.inner.Close() }
 
 // withReader asks this module's subscribers to prefetch. Messages that may be nacked cannot be prefetched in order.
 func (c *consumer) withReader(ctx context.Context) context.Context {
+	ctx = c.handlerTimeout.Context(ctx)
 	if c.config.Errors == ReturnErrors {
 		return ctx
 	}
 	ctx, c.reader = prefetch.NewReader(ctx)
+	c.reader.Supervise()
 	scheduling := c.config.Scheduling
 	c.reader.SetWindow(min(maxPrefetch, max(2*scheduling.MaxBatch, prefetchPerWorker*scheduling.Concurrency)))
 	c.reader.OnWarning(func(warning string) { c.executor.Member.Warn(warning) })

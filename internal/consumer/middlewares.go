@@ -8,6 +8,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -101,6 +102,11 @@ func (c *consumer) runDetached(ctx context.Context, input *executor.Input, msg *
 		started := time.Now()
 		result := c.executor.Execute(ctx, []*executor.Job{job}, new(scheduler.Stats))[0]
 		c.executor.Outbox.Release(ctx, result.Outputs...)
+		if input.Held != nil && input.NeverPassed() && core.Raised(result.Err, core.ErrHeldChanged) {
+			input = &executor.Input{Message: input.Message} // It was taken for filtered, and is no longer held.
+			job = c.executor.NewJob(ctx, input, msg)
+			continue
+		}
 		isSafe := result.Status.IsDurable()
 		if result.Status == executor.Failed {
 			retryIn := c.config.Scheduling.Retry.InitialBackoff

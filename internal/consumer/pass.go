@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -30,6 +31,10 @@ type pass struct {
 
 	// arrived is signalled when a call begins to wait.
 	arrived chan struct{}
+
+	// These belong to the worker, and matter only if the pass does not reach the handler. See verdicts.go.
+	early    bool
+	entities []string
 
 	mu     sync.Mutex
 	shared passState
@@ -69,7 +74,11 @@ func newPass(c *consumer, d *delivery) *pass {
 	p := &pass{consumer: c, input: &d.input, attempt: d.task.Attempts + 1, arrived: make(chan struct{}, 1)}
 	// The worker ends the context. The message's own would end with its ack, and misses a timeout of its batch.
 	p.ctx.pass = p
-	p.ctx.Context, p.cancel = context.WithCancelCause(context.WithoutCancel(d.ctx))
+	values := context.WithoutCancel(d.ctx)
+	if held := d.input.Held; held != nil && held.Topic != "" && held.Topic != c.executor.Route.SubscribeTopic {
+		values = routerbind.WithSubscribeTopic(values, held.Topic)
+	}
+	p.ctx.Context, p.cancel = context.WithCancelCause(values)
 	p.carrier = envelope.WithoutDelivery(d.input.Message)
 	p.carrier.SetContext(&p.ctx)
 	return p

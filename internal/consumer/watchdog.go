@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // watchdog ends the contexts of a batch when a subscriber takes one of its messages back or their time is up, and
@@ -18,6 +20,10 @@ type watchdog struct {
 
 	watches []func() bool
 
+	// clock interrupts the batch when allowance has passed since its last restart. It is nil without a timeout.
+	clock     *time.Timer
+	allowance time.Duration
+
 	mu     sync.Mutex
 	passes []*pass
 }
@@ -28,7 +34,21 @@ func newWatchdog(values context.Context, grace time.Duration) *watchdog {
 	return w
 }
 
-// watch follows the oldest of the deliveries from each source, since a subscriber times only that one.
+// startClock does nothing if timeout is 0.
+func (w *watchdog) startClock(timeout time.Duration) {
+	if timeout > 0 {
+		w.allowance, w.clock = timeout, time.AfterFunc(timeout, func() { w.interrupt(prefetch.ErrTimeout) })
+	}
+}
+
+// Restart implements [executor.Clock].
+func (w *watchdog) Restart() {
+	if w.clock != nil {
+		w.clock.Reset(w.allowance)
+	}
+}
+
+// watch follows the oldest of the deliveries from each source, since a subscriber takes back a whole shard.
 // Call unwatch before one of them can be acked: that also ends its context.
 func (w *watchdog) watch(deliveries []*delivery) {
 	for i, d := range deliveries {
@@ -71,6 +91,9 @@ func (w *watchdog) interrupt(cause error) {
 // stop ends the batch's context. Passes that are still waiting keep theirs.
 func (w *watchdog) stop() {
 	w.unwatch()
+	if w.clock != nil {
+		w.clock.Stop()
+	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.cancel(nil)

@@ -1,14 +1,12 @@
 package consumer
 
 import (
-	"context"
-	"errors"
+	"slices"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
-	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 )
 
@@ -22,8 +20,6 @@ const (
 	// extraPasses is how often middlewares that fail after the commit get another chance.
 	extraPasses = 2
 )
-
-var errBypassed = errors.New("middleware: another middleware kept the message from its handler")
 
 // report is a worker's message to the event loop. It hands the deliveries back.
 type report struct {
@@ -77,12 +73,17 @@ func runBatch(c *consumer, b *batch, reports chan<- report) {
 
 // identify lets the messages pass the middlewares, and leaves them waiting at the handler.
 func (w *worker) identify() {
-	w.gather()
+	defer w.trackCrash()()
+	if w.pending[0].crashing == nil {
+		w.gather()
+	}
 	for i, d := range w.pending {
 		item := reportItem{delivery: d}
 		if i < w.gathered {
 			if job := d.pass.job(); job != nil {
 				item.entities = job.Entities()
+			} else if w.isFiltered(d) && d.pass.early {
+				item.entities = d.pass.entities
 			} else if w.isFiltered(d) {
 				item.entities = []string{}
 			}
@@ -93,12 +94,8 @@ func (w *worker) identify() {
 
 func (w *worker) hold() {
 	d := w.pending[0]
-	ctx := d.ctx
-	if executor.TimedOut(ctx) || d.failure.EndedTransaction() {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), lateHoldTimeout)
-		defer cancel()
-	}
+	ctx, cancel := w.holdContext(d)
+	defer cancel()
 	err := w.executor.Hold(ctx, executor.Hold{
 		Input: &d.input, Job: d.job, Failure: d.failure, Attempts: d.task.Attempts, Started: d.started, RetryIn: d.task.RetryIn,
 	})
@@ -114,16 +111,22 @@ func (w *worker) hold() {
 
 func (w *worker) run() {
 	first, isShared := w.pending[0], len(w.pending) > 1
-	if reader := w.consumer.reader; first.input.Held != nil && reader != nil && reader.Timeout() > 0 {
-		defer time.AfterFunc(reader.Timeout(), func() { w.watchdog.interrupt(prefetch.ErrTimeout) }).Stop()
+	defer w.trackCrash()()
+	if first.crashing != nil {
+		w.concludeCrashing()
+	} else {
+		w.gather()
 	}
-	w.gather()
-	for w.gathered > 0 && w.step() && w.gathered > 0 && !w.report.stats.Contended {
-		// Ack what is committed, so that the subscriber starts the next message's timeout.
+	if !isShared { // The middlewares' time is part of the attempt. In a group it is not known whose it was.
+		w.watchdog.allowance -= w.report.stats.Gathering
+	}
+	for w.gathered > 0 && w.step() && w.mayContinue() {
+		// Ack what is committed, since the next transaction may take long.
 		w.watchdog.unwatch()
 		w.reports <- w.report
 		w.report.items = nil
 		w.watchdog.watch(w.pending)
+		w.watchdog.Restart()
 	}
 	for len(w.pending) > 0 {
 		w.postpone(scheduler.Deferred)
@@ -133,10 +136,17 @@ func (w *worker) run() {
 	}
 }
 
+// mayContinue reports whether the batch begins another transaction.
+func (w *worker) mayContinue() bool {
+	return w.gathered > 0 && !w.report.stats.Contended && !w.consumer.paused.Load()
+}
+
 // gather sends the messages through the middlewares, and waits until they reach the handler or bypass it.
 func (w *worker) gather() {
 	started := time.Now()
+	defer w.consumer.watchCongestion()()
 	w.watchdog.watch(w.pending)
+	w.watchdog.startClock(w.consumer.timeout(w.pending[0]))
 	for _, d := range w.pending {
 		d.started = started
 		w.resumePass(d)
@@ -157,12 +167,17 @@ func (w *worker) gather() {
 		w.gathered++
 	}
 	w.report.stats.Gathering = time.Since(started)
-	if w.gathered == dispatched {
-		return
+	w.markEarlyVerdicts(w.pending[:dispatched])
+	if w.gathered < dispatched {
+		w.yieldPlaces(w.gathered, dispatched)
 	}
-	// A middleware may admit only a few messages at a time, and later ones may have taken the places.
+}
+
+// yieldPlaces is called when the pass of a pending delivery is late. A middleware may admit only a few messages at a
+// time, and later ones may have taken the places.
+func (w *worker) yieldPlaces(late, dispatched int) {
 	w.report.stats.Contended = true
-	w.gathered = max(w.gathered, 1)
+	w.gathered = max(late, 1)
 	for _, d := range w.pending[w.gathered:dispatched] {
 		d.pass.dismiss()
 	}
@@ -208,8 +223,15 @@ func (w *worker) dispatch(d *delivery, r *reply) bool {
 func (w *worker) step() bool {
 	jobs := make([]*executor.Job, 0, w.gathered)
 	owners := make([]*delivery, 0, w.gathered)
-	for _, d := range w.pending[:w.gathered] {
+	for i := 0; i < w.gathered; i++ {
+		d := w.pending[i]
 		job := d.pass.job()
+		if job == nil && d.pass.early {
+			if slices.ContainsFunc(owners, d.dependsOn) || !w.repeatPass(i) {
+				break
+			}
+			job = d.pass.job()
+		}
 		if job == nil && len(jobs) == 0 {
 			return w.concludeBypassed()
 		}
@@ -217,7 +239,7 @@ func (w *worker) step() bool {
 			break
 		}
 		if job != nil {
-			job.Suspect, job.Attempts = w.report.batch.Suspect, d.task.Attempts
+			job.Suspect, job.Attempts, job.Clock = w.report.batch.Suspect, d.task.Attempts, w.watchdog
 			d.job, jobs, owners = job, append(jobs, job), append(owners, d)
 		}
 	}
@@ -265,10 +287,4 @@ func (w *worker) answerDurable(owners []*delivery, results []executor.Result) []
 
 func (w *worker) isRevoked(d *delivery) bool {
 	return d.isRevoked() || drain.IsClosed(w.consumer.closing)
-}
-
-// isFiltered reports whether a middleware has dealt with a message instead of the handler. That is not believed of one
-// that has been at the handler: a middleware that remembers messages would take the retry for a duplicate.
-func (w *worker) isFiltered(d *delivery) bool {
-	return d.pass.isAcked() && !d.reached && d.input.Held == nil
 }

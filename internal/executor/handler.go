@@ -16,9 +16,8 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 	defer e.Recover(&err)
 	job := step.job
 	ctx := step.scope.Context(tx.Context(job.ctx, &job.claim))
-	set.current = step
 	msg := envelope.ForHandler(job.msg)
-	msg.SetContext(context.WithValue(ctx, collectorKey{}, set))
+	msg.SetContext(set.contextFor(ctx, step))
 
 	e.observeOnce.Do(func() { e.observed = e.Observe(e.watchTx(e.Handler)) })
 	handler := e.observed
@@ -32,8 +31,6 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 		return err
 	case drain.IsClosed(msg.Nacked()):
 		return errNacked
-	case !set.isEmpty() && set.steps[len(set.steps)-1] != step:
-		return errMixedBatch
 	}
 	step.outputs, err = e.toOutputs(job, returned)
 	return err

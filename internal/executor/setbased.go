@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -24,8 +25,8 @@ type MessageError struct {
 func (e *MessageError) Error() string { return e.Err.Error() }
 func (e *MessageError) Unwrap() error { return e.Err }
 
-// errMixedBatch splits a batch whose handler passes some messages to a SetFunc and others elsewhere. Those would take
-// effect before earlier messages that are only collected so far.
+// errMixedBatch repeats a batch whose handler passes some messages to a SetFunc, and uses the transaction or another
+// SetFunc for others. Those have taken effect before earlier messages that were only collected.
 var errMixedBatch = errors.New("middleware: the message does not belong to the batch before it")
 
 // collector gathers the messages of a transaction for one call of a [SetFunc].
@@ -35,11 +36,55 @@ type collector struct {
 	handler  *SetFunc
 	messages []*message.Message
 	steps    []*step
+
+	askedForTx atomic.Bool // by the handler of the current step
+
+	// mixed says that the transaction will be rolled back with errMixedBatch. It goes on only to find all jobs that
+	// must follow a set, so that one repetition is enough.
+	mixed bool
 }
 
 type collectorKey struct{}
 
+// collectorContext leads a handler to the collector, and notes whether it looks up the transaction.
+type collectorContext struct {
+	context.Context //nolint:containedctx // It is a context.
+	set             *collector
+}
+
+func (c *collectorContext) Value(key any) any {
+	if key == (collectorKey{}) {
+		return c.set
+	}
+	if core.IsTxKey(key) {
+		c.set.askedForTx.Store(true)
+	}
+	return c.Context.Value(key)
+}
+
+// contextFor returns the context for the next call of the handler.
+func (c *collector) contextFor(ctx context.Context, step *step) context.Context {
+	c.current = step
+	c.askedForTx.Store(false)
+	return &collectorContext{Context: ctx, set: c}
+}
+
 func (c *collector) isEmpty() bool { return len(c.messages) == 0 }
+
+func (c *collector) clear() { c.messages, c.steps = nil, nil }
+
+// checkOrder is called after the handler. A message that it has ignored leaves the set whole.
+func (c *collector) checkOrder() {
+	if !c.isEmpty() && c.steps[len(c.steps)-1] != c.current && c.askedForTx.Load() {
+		c.noteOvertaken()
+	}
+}
+
+// noteOvertaken says that the current step does not wait for the collected ones, although it must.
+func (c *collector) noteOvertaken() {
+	c.current.job.followsSet, c.mixed = true, true
+	c.clear()
+}
 
 // SetBased returns a handler that collects its message in a shared transaction, and otherwise calls handler at once.
 func SetBased(handler SetFunc) message.NoPublishHandlerFunc {
@@ -49,7 +94,7 @@ func SetBased(handler SetFunc) message.NoPublishHandlerFunc {
 			return handler(msg.Context(), []*message.Message{msg})
 		}
 		if !set.isEmpty() && set.handler != &handler {
-			return errMixedBatch
+			set.noteOvertaken()
 		}
 		set.handler = &handler
 		set.messages = append(set.messages, msg)
@@ -65,6 +110,7 @@ func (e *Executor) flush(ctx context.Context, tx *core.Tx, set *collector) (culp
 	}
 	e.setBased.Store(true)
 	set.enabled = false // A set-based handler may call another one.
+	defer func() { set.enabled = true }()
 
 	// The context has no claim, so that no idempotency key for the whole set is derived from its first message.
 	first := set.steps[0]

@@ -21,12 +21,10 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
-	"time"
 )
 
 // Reader is who reads a subscription.
 type Reader struct {
-	timeout atomic.Int64
 	window  atomic.Int64
 	expired atomic.Int64
 	warn    atomic.Pointer[func(text string)]
@@ -55,9 +53,6 @@ func ReaderFrom(ctx context.Context) *Reader {
 	r, _ := ctx.Value(readerKey{}).(*Reader)
 	return r
 }
-
-// Timeout is how long the subscriber lets a handler have a message; 0 if it sets no limit.
-func (r *Reader) Timeout() time.Duration { return time.Duration(r.timeout.Load()) }
 
 // SetWindow asks for up to n unacknowledged messages per shard. Call it before Subscribe. Kafka and SQL honour it within
 // their byte limit; RabbitMQ keeps its configured prefetch. The default, and the minimum, is [Window].

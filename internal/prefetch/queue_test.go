@@ -71,15 +71,15 @@ func TestHangingMessageIsHeldFirst(t *testing.T) {
 // Held messages on RabbitMQ had no time limit: its subscriber never told the plugin.
 func TestReaderLearnsTheTimeout(t *testing.T) {
 	t.Parallel()
-	ctx, reader := prefetch.NewReader(t.Context())
+	var told prefetch.HandlerTimeout
 	var subscriptions prefetch.Subscriptions
-	_, sub, err := subscriptions.Begin(ctx, "orders", time.Minute)
+	_, sub, err := subscriptions.Begin(told.Context(t.Context()), "orders", time.Minute)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer sub.Close()
-	if reader.Timeout() != time.Minute || sub.Timeout != time.Minute {
-		t.Errorf("the reader knows %v, the subscription %v", reader.Timeout(), sub.Timeout)
+	if told.Get() != time.Minute || sub.Timeout != time.Minute {
+		t.Errorf("the reader knows %v, the subscription %v", told.Get(), sub.Timeout)
 	}
 }
 

@@ -91,8 +91,8 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 	room := 0
 	if t.reader != nil {
 		room = Window // so a shard hands over many messages at a time
-		t.reader.timeout.Store(int64(timeout))
 	}
+	tellTimeout(ctx, timeout)
 	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message, room), Timeout: timeout}
 	sub.warned = &warnings{}
 	sub.Missing = func(what error) {

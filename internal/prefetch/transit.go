@@ -18,7 +18,12 @@ import (
 func (r *Reader) Supervise() { r.supervises.Store(true) }
 
 // Beat tells the subscriber that the reader still looks after the messages that it has received.
-func (r *Reader) Beat() { r.beats.Add(1) }
+// It does nothing for a nil reader.
+func (r *Reader) Beat() {
+	if r != nil {
+		r.beats.Add(1)
+	}
+}
 
 // Receipt is what a supervising reader knows of a message, whatever subscriber decorators have done to it.
 type Receipt struct {

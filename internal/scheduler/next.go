@@ -36,9 +36,9 @@ func (s *Scheduler[T]) Next(now time.Time) (batch *Batch[T], wakeAt time.Time) {
 	if source.Origin.isHeld() {
 		s.runningHeld++
 	}
+	batch.Suspect = batch.Action != Hold && s.quarantine.suspects(source.Origin, source.ShardID)
 	if batch.Action == Run {
 		s.passGate(now, batch.Tasks[0])
-		batch.Suspect = s.quarantine.suspects(source.Origin, source.ShardID)
 		if len(batch.Tasks) > 1 {
 			s.groups = append(s.groups, batch)
 		}

@@ -13,6 +13,9 @@ type Stats struct {
 	// Contended says that sharing did harm: the batch met another transaction's locks, or middlewares delayed it.
 	Contended bool
 
+	// Failed says that the batch has ended with the failure of a message.
+	Failed bool
+
 	// SetBased says that the handler takes a whole batch in one call.
 	SetBased bool
 }
@@ -34,12 +37,23 @@ type batchSizer struct {
 	setBased bool
 	pace     time.Duration // Moving average of the time per message.
 
+	// ceiling is what the last failed batch had completed, and doubles with each that succeeds. So the work that
+	// failures waste is proportional to the work that is done. It is 0 until a batch fails.
+	ceiling int
+
 	cooldown        int
 	nextCooldown    int
 	sinceContention int // Messages in batches.
 }
 
 func (b *batchSizer) size() int {
+	if b.ceiling > 0 {
+		return min(b.ceiling, b.sizeByTime())
+	}
+	return b.sizeByTime()
+}
+
+func (b *batchSizer) sizeByTime() int {
 	switch {
 	case b.cooldown > 0:
 		return 1
@@ -62,6 +76,11 @@ func (b *batchSizer) started() {
 
 func (b *batchSizer) record(stats Stats) {
 	b.setBased = b.setBased || stats.SetBased
+	if stats.Failed {
+		b.ceiling = max(2, stats.Messages) // A single message reports no stats, and so could not raise it again.
+	} else if b.ceiling > 0 {
+		b.ceiling = max(b.ceiling, 2*stats.Messages)
+	}
 	if stats.Messages > 0 {
 		// Not the sum, since gathering holds no locks. A set-based handler gets no faster with smaller batches.
 		took := stats.Gathering

@@ -17,7 +17,7 @@ import (
 // create creates the instruments. What is counted in the process is noted by the observer's
 // methods; what is in the tables is read when somebody collects.
 func (o *observer) create(meter metric.Meter) error {
-	var errs [13]error
+	var errs [14]error
 	deliveries, err := meter.Int64ObservableCounter("idempotent.deliveries", metric.WithUnit("{delivery}"),
 		metric.WithDescription("Delivery attempts by outcome"))
 	errs[0] = err
@@ -44,7 +44,10 @@ func (o *observer) create(meter metric.Meter) error {
 	expired, err := meter.Int64ObservableCounter("idempotent.messages.expired", metric.WithUnit("{message}"),
 		metric.WithDescription("Messages that the broker deleted before they were read"))
 	errs[11] = err
-	_, errs[12] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
+	splits, err := meter.Int64ObservableCounter("idempotent.group.splits", metric.WithUnit("{transaction}"),
+		metric.WithDescription("Transactions of several messages that were rolled back and split"))
+	errs[12] = err
+	_, errs[13] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
 		o.handlers.Range(func(_, value any) bool {
 			h := value.(*handler) //nolint:forcetypeassert // there is nothing else
 			h.mu.Lock()
@@ -57,6 +60,7 @@ func (o *observer) create(meter metric.Meter) error {
 			for outcome, n := range h.deliveries {
 				observer.ObserveInt64(deliveries, n, o.with(h.name, attribute.String("outcome", outcome)))
 			}
+			observer.ObserveInt64(splits, h.splits, o.with(h.name))
 			var lost int64
 			for _, reader := range h.readers {
 				lost += reader.Expired()
@@ -85,7 +89,7 @@ func (o *observer) create(meter metric.Meter) error {
 			otel.Handle(err)
 		}
 		return nil
-	}, deliveries, expired, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
+	}, deliveries, expired, splits, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
 	return errors.Join(errs[:]...)
 }
 

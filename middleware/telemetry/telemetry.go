@@ -90,7 +90,8 @@ type handler struct {
 
 	mu         sync.Mutex // guards what follows
 	inWork     map[*message.Message]time.Time
-	deliveries map[string]int64   // by outcome
+	deliveries map[string]int64 // by outcome
+	splits     int64
 	readers    []*prefetch.Reader // one for each time the handler was started
 }
 
@@ -146,6 +147,14 @@ func (o *observer) Try(ctx context.Context, msg *message.Message) (context.Conte
 		}
 		end(span, err, attribute.String("outcome", outcome))
 	}
+}
+
+// Split counts a shared transaction that was rolled back and is split.
+func (o *observer) Split(ctx context.Context) {
+	h := o.handler(ctx)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.splits++
 }
 
 // publishedAt returns the zero time if nobody knows when msg was first published.

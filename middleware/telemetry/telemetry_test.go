@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -24,6 +25,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -131,6 +133,32 @@ func TestExpiredMessagesAreCounted(t *testing.T) {
 	if got := collect(t, reader)["idempotent.messages.expired"]; got != 14 {
 		t.Errorf("%v messages have expired, want 14", got)
 	}
+}
+
+func TestSplitsAreCounted(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.SQLite)
+	synctest.Test(t, func(t *testing.T) {
+		reader, broker := metric.NewManualReader(), aheadtest.New(1)
+		store := must(deduplicator.Open(t.Context(), database.Open(t)))(t)
+		router := message.NewDefaultRouter(watermill.NopLogger{})
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.Groups(50),
+			telemetry.Report(nil, nil), telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil)))
+		router.AddConsumerHandler("stock", "orders", broker, middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
+			if len(msgs) > 1 {
+				return errors.New("cannot affect row a second time")
+			}
+			return nil
+		}))
+		for _, id := range []string{"a", "b", "c", "d"} {
+			broker.Add(0, message.NewMessage(id, nil))
+		}
+		routers.Run(t, router)
+		broker.Wait()
+		if got := collect(t, reader)["idempotent.group.splits"]; got != 3 {
+			t.Errorf("%v splits, want 3", got)
+		}
+	})
 }
 
 // collect returns values, and the counts of histograms, by the name of the metric and the attribute

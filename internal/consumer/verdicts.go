@@ -1,0 +1,120 @@
+package consumer
+
+import (
+	"slices"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+)
+
+// A middleware gives a verdict when it keeps a message from the handler, with or without an error. It may have read
+// state for that, so a verdict that is early, given while an earlier event of the key was unfinished, does not count.
+// The message passes the middlewares again in its turn.
+
+// lastOfKey has the newest unfinished delivery of each partition key. It belongs to the event loop, and is nil unless
+// messages are identified ahead of their turn.
+type lastOfKey map[sourceKey]*delivery
+
+type sourceKey struct {
+	source *source
+	key    string
+}
+
+func (m lastOfKey) add(d *delivery) {
+	if m != nil {
+		own := sourceKey{d.source, d.task.PartitionKey}
+		d.waitsFor = [2]*delivery{m[own], m[sourceKey{source: d.source}]}
+		m[own] = d
+	}
+}
+
+func (m lastOfKey) remove(d *delivery) {
+	d.finished, d.waitsFor = true, [2]*delivery{}
+	if own := (sourceKey{d.source, d.task.PartitionKey}); m[own] == d {
+		delete(m, own)
+	}
+}
+
+// noteOvertaking is called by the event loop when a delivery is about to be identified.
+func (d *delivery) noteOvertaking() {
+	d.overtakesKey = slices.ContainsFunc(d.waitsFor[:], func(earlier *delivery) bool { return earlier != nil && !earlier.finished })
+	d.overtakesShard = d.source.Len() > 1
+}
+
+// markEarlyVerdicts is called once the deliveries have been sent through the middlewares together.
+func (w *worker) markEarlyVerdicts(deliveries []*delivery) {
+	for i, d := range deliveries {
+		p := d.pass
+		if p.job() != nil || i == 0 && !d.overtakesShard {
+			continue
+		}
+		p.entities = w.executor.EntitiesBeforeMiddlewares(w.watchdog.ctx, &d.input)
+		// An entity that is not the partition key can have earlier events under other keys.
+		keyIsEntity := slices.Contains(p.entities, d.task.PartitionKey) &&
+			!slices.ContainsFunc(p.entities, func(entity string) bool { return entity != "" && entity != d.task.PartitionKey })
+		p.early = p.early || d.overtakesKey || d.overtakesShard && !keyIsEntity ||
+			slices.ContainsFunc(deliveries[:i], func(earlier *delivery) bool {
+				return d.dependsOn(earlier) && (earlier.pass.early || !w.isFiltered(earlier))
+			})
+	}
+}
+
+// dependsOn reports whether the effect of an earlier delivery may bear on the verdict for d. Both have a pass.
+func (d *delivery) dependsOn(earlier *delivery) bool {
+	theirs := earlier.pass.entities
+	if job := earlier.pass.job(); job != nil {
+		theirs = job.Entities()
+	}
+	entitiesDiffer := false
+	for i, entity := range d.pass.entities {
+		if entity == "" || i >= len(theirs) || theirs[i] == "" {
+			continue
+		}
+		if entity == theirs[i] {
+			return true
+		}
+		entitiesDiffer = true
+	}
+	if d.task.PartitionKey != "" && earlier.task.PartitionKey != "" {
+		return d.task.PartitionKey == earlier.task.PartitionKey
+	}
+	return d.source == earlier.source && !entitiesDiffer
+}
+
+// repeatPass replaces the early verdict for the i-th pending delivery, whose earlier events are done. It reports whether
+// the delivery is gathered again.
+func (w *worker) repeatPass(i int) bool {
+	d := w.pending[i]
+	if w.isRevoked(d) || w.watchdog.ctx.Err() != nil {
+		return false
+	}
+	entities := d.pass.entities
+	d.endPass()
+	if !w.dispatch(d, nil) {
+		w.gathered = i
+		return false
+	}
+	d.pass.entities = entities
+	if !d.pass.await(w.watchdog.abandoned, time.After(maxGatherTime)) {
+		w.yieldPlaces(i, w.gathered)
+	}
+	return i < w.gathered
+}
+
+// isFiltered reports whether a middleware has dealt with a message from the broker instead of the handler.
+func (w *worker) isFiltered(d *delivery) bool { return d.input.Held == nil && d.isFiltered() }
+
+// isFiltered is not believed of a message that has been at the handler: a middleware that remembers messages would take
+// the retry for a duplicate.
+func (d *delivery) isFiltered() bool { return d.pass.isAcked() && d.input.NeverPassed() }
+
+// bypassFailure says why a message that has not reached the handler is not done.
+func (d *delivery) bypassFailure() *executor.Failure {
+	switch err := d.pass.state().err; {
+	case err != nil:
+		return executor.MiddlewareFailure(err)
+	case d.pass.isAcked():
+		return executor.FilteredFailure()
+	}
+	return executor.MiddlewareFailure(executor.ErrBypassed)
+}
