@@ -21,6 +21,7 @@ type Proxy struct {
 	conns   []net.Conn
 	refuses bool
 	stalled chan struct{} // open while requests are held back; nil: they are not
+	silent  bool          // the stall holds back answers and closes too
 	loses   bool
 }
 
@@ -69,13 +70,22 @@ func (p *Proxy) Stall() {
 	}
 }
 
-// Release ends a Stall.
+// Silence is a Stall in both directions, as when a network drops all packets: neither side even learns that the other
+// has closed its connection.
+func (p *Proxy) Silence() {
+	p.Stall()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.silent = true
+}
+
+// Release ends a Stall or a Silence.
 func (p *Proxy) Release() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.stalled != nil {
 		close(p.stalled)
-		p.stalled = nil
+		p.stalled, p.silent = nil, false
 	}
 }
 
@@ -104,24 +114,34 @@ func (p *Proxy) accept(listener net.Listener) {
 			_, _ = client.Close(), server.Close()
 		}
 		p.mu.Unlock()
-		p.running.Go(func() { pipe(server, client, p.request) })
-		p.running.Go(func() { pipe(client, server, p.answer) })
+		p.running.Go(func() { p.pipe(server, client, p.request) })
+		p.running.Go(func() { p.pipe(client, server, p.answer) })
 	}
 }
 
 // pipe copies until a connection ends, or pass does not let something through.
-func pipe(to, from net.Conn, pass func(bytes int) bool) {
+func (p *Proxy) pipe(to, from net.Conn, pass func(bytes int) bool) {
 	defer to.Close()   //nolint:errcheck // both may be closed
 	defer from.Close() //nolint:errcheck
 	buffer := make([]byte, 32<<10)
 	for {
 		n, err := from.Read(buffer)
+		p.waitWhileSilent()
 		if err != nil || !pass(n) {
 			return
 		}
 		if _, err := to.Write(buffer[:n]); err != nil {
 			return
 		}
+	}
+}
+
+func (p *Proxy) waitWhileSilent() {
+	p.mu.Lock()
+	stalled, silent := p.stalled, p.silent
+	p.mu.Unlock()
+	if silent && stalled != nil {
+		<-stalled
 	}
 }
 
