@@ -18,7 +18,7 @@ import (
 func TestStatementThatOutlastsItsMessageIsEnded(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-		for _, path := range []string{"single", "held", "group"} {
+		for _, path := range []string{"single", "held", "group", "held group"} {
 			for _, method := range []string{"Exec", "ExecContext"} {
 				t.Run(path+"/"+method, func(t *testing.T) {
 					t.Parallel()
@@ -37,9 +37,9 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, pass
 	exec(t, side, "INSERT INTO locked VALUES (0)")
 	job := must(side.BeginTx(t.Context(), nil))(t)
 	must(job.ExecContext(t.Context(), "UPDATE locked SET n = 1"))(t)
-	claim := claimOf("slow")
-	if path == "held" {
-		claim = heldClaim(t, store, "slow")
+	claim, other := claimOf("slow"), claimOf("other")
+	if strings.Contains(path, "held") {
+		claim, other = heldClaim(t, store, "slow"), heldClaim(t, store, "other")
 	}
 
 	ctx, timeOut := context.WithCancelCause(t.Context())
@@ -55,8 +55,8 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, pass
 	}
 	result := make(chan error, 1)
 	go func() {
-		if path == "group" {
-			claims := []core.Claim{claim, claimOf("other")}
+		if strings.Contains(path, "group") {
+			claims := []core.Claim{claim, other}
 			result <- store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) { return 1, work(ctx, tx) })
 			return
 		}
