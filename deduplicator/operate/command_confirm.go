@@ -20,7 +20,7 @@ func (t *terminal) sure(action Action, what string) (bool, error) {
 	}
 	answer := ""
 	if t.interactive { // or stdin is /dev/null
-		t.print("%s %s? [y/N] ", strings.ToUpper(string(action[:1]))+string(action[1:]), what)
+		t.print("%s %s? [y/N] ", action.capitalized(), what)
 		answer, _ = bufio.NewReader(t.in).ReadString('\n')
 	}
 	if answer == "" {

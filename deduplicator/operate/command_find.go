@@ -60,7 +60,7 @@ func (t *terminal) find(ctx context.Context) error {
 			if m.ID > 0 {
 				id = strconv.FormatInt(m.ID, 10)
 			}
-			row(m.Handler, m.State, clock(m.At, t.now), id, m.Key)
+			row(m.Handler, term(m.State), clock(m.At, t.now), id, m.Key)
 		}
 	})
 	if slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }) {

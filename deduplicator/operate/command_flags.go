@@ -22,6 +22,8 @@ type options struct {
 	output                int64
 	happened, notHappened bool
 	result, effect        string
+	topic                 string
+	failed                bool
 	serving               serveOptions
 	schema                schemaOptions
 	helpOn                []string

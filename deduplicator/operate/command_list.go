@@ -45,9 +45,13 @@ func (t *terminal) list(ctx context.Context) error {
 		t.print("no message matches\n")
 		return nil
 	}
+	outlook, err := readOutlook(ctx, t.store, t.now)
+	if err != nil {
+		return err
+	}
 	t.table("ID HANDLER MESSAGE BLOCKS RETRIES SINCE NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, m := range all {
-			try := next(m.Reason, m.NextTry, t.now)
+			try := outlook.Next(m.Handler, m.Reason, m.NextTry)
 			if m.Action != "" {
 				try = "never"
 			}

@@ -51,9 +51,10 @@ func (t *terminal) overview(ctx context.Context) error {
 	}
 	t.print("\n")
 	causes, more := firstCauses(slices.DeleteFunc(causes, func(c Cause) bool { return c.Reason == deduplicator.Behind }))
+	outlook := outlook{now: t.now, paused: paused}
 	t.table("HANDLER REASON HELD SINCE NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, c := range causes {
-			row(c.Handler, c.Reason, c.Held, clock(c.Since, t.now), next(c.Reason, c.NextTry, t.now), c.Error)
+			row(c.Handler, c.Reason, c.Held, clock(c.Since, t.now), outlook.Next(c.Handler, c.Reason, c.NextTry), c.Error)
 		}
 	})
 	if more > 0 {
@@ -68,7 +69,7 @@ func (t *terminal) outputs(refused []refusal) {
 	if len(refused) == 0 {
 		return
 	}
-	t.print("\nFailed outputs: held retry or skip --output NUMBER\n")
+	t.print("\nFailed outputs: held outputs lists them, with those that are queued\n")
 	refused, more := firstCauses(refused)
 	t.table("HANDLER TOPIC FAILED FIRST_NUMBER NEXT_RETRY ERROR", func(row func(...any)) {
 		for _, o := range refused {

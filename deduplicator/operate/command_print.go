@@ -1,7 +1,6 @@
 package operate
 
 import (
-	"encoding/json"
 	"fmt"
 	"strings"
 	"text/tabwriter"
@@ -13,7 +12,7 @@ func (t *terminal) print(format string, args ...any) {
 
 // object prints one line of JSON.
 func (t *terminal) object(v any) error {
-	return json.NewEncoder(t.out).Encode(v)
+	return writeJSON(t.out, v)
 }
 
 // table prints rows in columns. One long name must not push the others apart.

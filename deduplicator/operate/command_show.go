@@ -52,7 +52,11 @@ func (t *terminal) show(ctx context.Context) error {
 	field("reason", "%s", m.Reason)
 	field("error", "%s", line(m.Error))
 	if m.Action == "" {
-		field("retry", "%s", next(m.Reason, m.NextTry, t.now))
+		outlook, err := readOutlook(ctx, t.store, t.now)
+		if err != nil {
+			return err
+		}
+		field("retry", "%s", outlook.Next(m.Handler, m.Reason, m.NextTry))
 		field("blocks", "%s", count(m.Behind, "later event"))
 	}
 	for i, try := range slices.Backward(tries) {

@@ -14,6 +14,7 @@ func commands() []command {
 	return []command{
 		overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand,
 		retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand,
+		outputsCommand, exportOutputsCommand, retryOutputsCommand, skipOutputsCommand,
 		pauseCommand, resumeCommand, resetBreakerCommand,
 		serveCommand, schemaCommand, helpCommand(),
 	}
@@ -25,6 +26,7 @@ type section string
 const (
 	inspect section = "Inspect"
 	repair  section = "Repair"
+	outputs section = "Outputs (--handler, --topic, --entity, --failed)"
 	control section = "Control a handler on all instances"
 	tools   section = "Tools"
 )

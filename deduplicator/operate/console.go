@@ -118,10 +118,15 @@ var pages = map[string]struct {
 	"held":    {serve: (*console).held},
 	"message": {serve: (*console).message},
 	"entity":  {serve: (*console).entity},
+	"outputs": {serve: (*console).outputs},
 	"payload": {serve: (*console).payload, needs: Read},
 	"export":  {serve: (*console).export, needs: Read, slow: true},
 	"preview": {serve: (*console).preview, needs: Act, method: http.MethodPost},
 	"do":      {serve: (*console).do, needs: Act, method: http.MethodPost, slow: true},
+
+	"export-outputs":  {serve: (*console).exportOutputs, needs: Read, slow: true},
+	"preview-outputs": {serve: (*console).previewOutputs, needs: Act, method: http.MethodPost},
+	"change-outputs":  {serve: (*console).changeOutputs, needs: Act, method: http.MethodPost, slow: true},
 }
 
 func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -131,7 +136,7 @@ func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		c.fail(w, http.StatusForbidden, "You may not see this", "Ask somebody who runs this service.")
 		return
 	}
-	if strings.Contains(name, ".") && name != "pages.html" {
+	if strings.Contains(name, ".") && path.Ext(name) != ".html" {
 		http.ServeFileFS(w, r, files, "console/"+name)
 		return
 	}
@@ -168,6 +173,9 @@ func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		f.Backlog = total(f.reasons, countLimit, "")
 	}
 	if err == nil {
+		f.Outlook, err = readOutlook(ctx, c.store, f.Now)
+	}
+	if err == nil {
 		f.did(r.Form)
 		err = p.serve(c, w, r, f)
 	}
@@ -196,6 +204,7 @@ type frame struct {
 	MayRead, MayAct                              bool
 	Now                                          time.Time // by the database's clock
 	Backlog                                      backlog
+	Outlook                                      outlook
 	reasons                                      []Cause // from countReasons
 }
 
@@ -227,10 +236,10 @@ func (f *frame) did(form url.Values) {
 var templates = template.Must(template.New("").Funcs(template.FuncMap{
 	"thousands": thousands, "line": line, "visible": visible, "next": next, "who": Message.who, "event": Message.event, "past": Action.past, "count": count,
 	"since":    func(now, t time.Time) string { return brief(now.Sub(t)) },
-	"reasonOf": reasonOf, "flow": flow, "changesHandler": Action.changesHandler,
+	"reasonOf": reasonOf, "flow": flow, "term": term, "changesHandler": Action.changesHandler,
 	"capped":      func(n int) tally { return upTo(countLimit, n) },
 	"cappedCause": func(n int) tally { return upTo(overviewLimit, n) },
-}).ParseFS(files, "console/pages.html"))
+}).ParseFS(files, "console/*.html"))
 
 func (c *console) render(w http.ResponseWriter, status int, name string, view any) error {
 	var b bytes.Buffer // so that an error leaves no half page
@@ -322,7 +331,7 @@ func (c *console) export(w http.ResponseWriter, r *http.Request, f *frame) error
 	slog.InfoContext(r.Context(), "Payloads of held messages are exported", "user", f.User.Name, "messages", filter.String())
 	w.Header().Set("Content-Type", "application/jsonl")
 	w.Header().Set("Content-Disposition", `attachment; filename="held.jsonl"`)
-	if err := export(r.Context(), c.store, filter, 0, json.NewEncoder(w).Encode); err != nil {
+	if err := export(r.Context(), c.store, filter, 0, func(v any) error { return writeJSON(w, v) }); err != nil {
 		panic(http.ErrAbortHandler) // so that nobody takes a part for the whole
 	}
 	return nil

@@ -37,7 +37,7 @@ func parseForm(w http.ResponseWriter, r *http.Request) error {
 	case len(r.Form.Get("note")) > maxNoteBytes:
 		return fmt.Errorf("%w: a note may have %s", errTooLarge, count(maxNoteBytes, "byte"))
 	}
-	for _, name := range []string{"note", "reason", "key"} { // Other texts are hashed or sanitized.
+	for _, name := range []string{"note", "reason", "key", "topic"} { // Other texts are hashed or sanitized.
 		if !storable(r.Form.Get(name)) {
 			return fmt.Errorf("%w: %s must be UTF-8 text without NUL characters", errRequest, name)
 		}

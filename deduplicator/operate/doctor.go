@@ -300,7 +300,7 @@ func checkOutputs(ctx context.Context, c *checkup) (found []Finding, _ error) {
 	}
 	for n, o := range refused {
 		if n == 3 {
-			return append(found, Finding{Level: Warning, Says: "more outputs failed to publish", Remedy: "run held to list them"}), nil
+			return append(found, Finding{Level: Warning, Says: "more outputs failed to publish", Remedy: "see: held outputs --failed"}), nil
 		}
 		found = append(found, Finding{
 			Level: Warning, Says: fmt.Sprintf("output %d of %s for topic %s failed to publish %d times: %s",

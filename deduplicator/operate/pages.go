@@ -27,6 +27,7 @@ type handlerRow struct {
 	Backlog            backlog
 	Paused             bool
 	Rest               string // until when and why it rests, or empty
+	Waiting            int    // instances whose messages wait, for a lock for example
 	OpenBreakers       int    // instances
 }
 
@@ -39,6 +40,8 @@ func (h handlerRow) Notice() string {
 		return line(h.Name) + " " + h.Rest + "."
 	case h.OpenBreakers > 0:
 		return "The circuit breaker of " + line(h.Name) + " is open on " + count(h.OpenBreakers, "instance") + "."
+	case h.Waiting > 0:
+		return "Messages of " + line(h.Name) + " are waiting on " + count(h.Waiting, "instance") + "."
 	}
 	return ""
 }
@@ -64,13 +67,11 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	f.Page = "overview"
 	ctx := r.Context()
 	var instances []core.Instance
-	var paused []pause
-	var errs [5]error
+	var errs [4]error
 	view.Causes, errs[0] = countCauses(ctx, c.store.Database(), overviewLimit)
 	instances, errs[1] = c.store.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
 	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
-	paused, errs[4] = pauses(ctx, c.store)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()
 	}
@@ -79,7 +80,7 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	}
 	f.Title = f.Backlog.headline() + andRefused(view.Refused)
 	view.Outputs, view.MoreOutputs = firstCauses(view.Outputs)
-	view.Handlers = handlerRows(instances, view.Causes, paused)
+	view.Handlers = handlerRows(instances, view.Causes, f.Outlook.paused)
 	view.Causes = slices.DeleteFunc(view.Causes, func(c Cause) bool { return c.Reason == deduplicator.Behind })
 	for _, cause := range view.Causes {
 		if view.Oldest.IsZero() || cause.Since.Before(view.Oldest) {
@@ -115,6 +116,9 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 		}
 		minutes[i.Handler] = sum
 		all[len(all)-1].Instances++ // they come by handler
+		if i.Waiting != "" {
+			all[len(all)-1].Waiting++
+		}
 		if i.Breaker.Open {
 			all[len(all)-1].OpenBreakers++
 		}
@@ -237,7 +241,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Cut      bool
 		Payload  []piece
 		Metadata []field
-	}{frame: f, Message: m, Prospect: m.prospect(f.Now), Size: len(content.Payload), Cut: len(content.Payload) > shown}
+	}{frame: f, Message: m, Prospect: m.prospect(f.Outlook), Size: len(content.Payload), Cut: len(content.Payload) > shown}
 	f.Title, view.Seen = m.title(), seenMessages(m)
 	above := m.Error
 	for _, try := range slices.Backward(tries) {
@@ -487,7 +491,7 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 		view.Outage = view.Note && view.Plan.Alike >= outage
 	}
 	view.Fields = append(view.Fields, field{"do", string(action)})
-	view.Verb = strings.ToUpper(string(action[:1])) + string(action[1:])
+	view.Verb = action.capitalized()
 	view.Button = view.Verb + " " + what
 	f.Title = view.Button + "?"
 	return c.render(w, http.StatusOK, "preview", view)

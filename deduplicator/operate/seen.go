@@ -13,6 +13,7 @@ import (
 
 // seen has the time at which each message that an operator has chosen was held, in milliseconds since 1970, by its id.
 // It keeps an action from changing another message that has got the same id since: see [heldstore.Identity].
+// For outputs it has the stamp of each number.
 type seen map[int64]int64
 
 func seenIdentities(messages []heldstore.Identity) seen {

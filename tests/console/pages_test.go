@@ -79,6 +79,11 @@ func TestPages(t *testing.T) {
 		{"quiet overview", "Nothing is held", func() { p.site = quiet.site; p.open(quiet.site) }, false},
 		{"unknown effect", "order-7", func() { quiet.hold(t); p.open(quiet.site + "message?id=1") }, false},
 		{"paused and failing", "held", func() { quiet.trouble(t); p.open(quiet.site) }, false},
+		{"outputs", "3 outputs", func() { quiet.refuse(t, "odrers", 3); p.open(quiet.site + "outputs") }, false},
+		{"preview of outputs", "Skip 1 output?", func() {
+			click("tbody input")()
+			p.load(click("button[value=skip]"))
+		}, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {

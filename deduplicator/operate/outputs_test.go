@@ -1,0 +1,171 @@
+package operate_test
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+	"unicode"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// brokerWithout accepts all topics but one, until it is told to accept that one too.
+type brokerWithout struct {
+	topic     string
+	repaired  atomic.Bool
+	published sync.Map // by UUID
+}
+
+func (b *brokerWithout) Close() error { return nil }
+
+func (b *brokerWithout) Publish(topic string, messages ...*message.Message) error {
+	if topic == b.topic && !b.repaired.Load() {
+		return errors.New("no such topic")
+	}
+	for _, msg := range messages {
+		b.published.Store(msg.UUID, true)
+	}
+	return nil
+}
+
+// storeOutputs stores n outputs of up to 100 entities, with the UUIDs topic-0, topic-1 and so on.
+func (r *rig) storeOutputs(outbox *deduplicator.Outbox, topic string, n int) {
+	r.Helper()
+	messages := make([]*message.Message, n)
+	for i := range messages {
+		messages[i] = message.NewMessage(fmt.Sprint(topic, "-", i), []byte(fmt.Sprint("payload ", i)))
+		messages[i].Metadata.Set(ordering.PartitionKeyMetadata, fmt.Sprint("order-", i%100))
+	}
+	tx := must(r.db.BeginTx(r.Context(), nil))(r)
+	noError(r, outbox.Publish(r.Context(), tx, topic, messages...))
+	noError(r, tx.Commit())
+}
+
+func (r *rig) relay(outbox *deduplicator.Outbox) {
+	r.Helper()
+	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(r)
+	router.AddPlugin(outbox.Plugin)
+	routers.Run(r, router)
+}
+
+func TestOutputsOfAMisspelledTopicAreListedExportedAndSkipped(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		broker := &brokerWithout{topic: "odrers"}
+		outbox := deduplicator.NewOutbox(r.store, broker)
+		r.storeOutputs(outbox, "odrers", 501)
+		r.storeOutputs(outbox, "orders", 3) // They are queued behind those of their entities.
+		r.storeOutputs(deduplicator.NewOutbox(r.store, broker, deduplicator.OutboxName("other")), "odrers", 2)
+		r.relay(outbox)
+		r.await(1, "SELECT COUNT(DISTINCT topic) FROM output_messages WHERE attempts > 0")
+
+		selection := []string{"--handler", "outbox", "--topic", "odrers"}
+		held := func(code int, want, line string) string {
+			r.Helper()
+			return r.held(code, want, "", append(strings.Fields(line), selection...)...)
+		}
+		held(0, "501 outputs in all", "outputs")
+		held(0, "no such topic", "outputs --failed")
+		if lines := strings.Count(held(0, `"uuid":"odrers-500"`, "outputs --json"), "\n"); lines != 501 {
+			r.Errorf("%d outputs are listed as JSON", lines)
+		}
+		var exported struct {
+			UUID    string
+			Payload []byte
+		}
+		noError(r, json.Unmarshal([]byte(held(0, "", "outputs export --entity order-7 --limit 1")), &exported))
+		if exported.UUID != "odrers-7" || string(exported.Payload) != "payload 7" {
+			r.Errorf("exported: %+v", exported)
+		}
+
+		r.held(2, "needs numbers, --handler, --topic or --entity", "", "outputs", "skip", "--note", "why", "--yes")
+		held(2, "--note", "outputs skip --yes")
+		held(2, "--reason is a flag of", "outputs skip --note why --yes --reason failed")
+		held(2, "--topic is a flag of outputs", "skip --note why --yes")
+		held(2, "no terminal to confirm: skip 501 outputs", "outputs skip --note why")
+		held(0, "have not failed", "outputs skip --note why --dry-run")
+		r.want(506, "SELECT COUNT(*) FROM output_messages")
+
+		held(0, "done: 501 skipped", "outputs skip --note misspelled --as ann --yes")
+		r.await(0, "SELECT COUNT(*) FROM output_messages WHERE consumer_name = 'outbox'")
+		r.want(2, "SELECT COUNT(*) FROM output_messages")
+		r.want(501, "SELECT messages FROM actions WHERE selection = 'outputs of outbox to odrers' AND person = 'ann'")
+		if _, ok := broker.published.Load("orders-2"); !ok {
+			r.Error("an output that was queued behind the skipped ones is not published")
+		}
+	})
+}
+
+func TestRetryOfOutputsEndsOnlyTheBackoffOfTheSelectedOnes(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		d := r.store.Database().Dialect
+		r.refuse("sold", "down", 1, 2, 3)
+		r.refuse("paid", "down", 4)
+		r.exec("UPDATE output_messages SET due_at = " + d.FromNow(time.Hour))
+		r.exec("UPDATE output_messages SET attempts = 0 WHERE number = 3") // It is reserved for its process.
+		r.held(0, "done: 2 retried", "", "outputs", "retry", "--topic", "sold")
+		r.want(3, "SELECT SUM(number) FROM output_messages WHERE due_at < "+d.FromNow(time.Minute))
+		r.held(0, "no output matches", "", "outputs", "retry", "--topic", "Sold")
+	})
+}
+
+func TestConsoleChangesOnlyTheOutputsThatItHasShown(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.refuse("sold", "down", 1, 2, 3)
+		r.refuse("paid", "down", 4)
+		v := r.mount(operate.Act | operate.Read)
+		v.page(200, "3 outputs match", "outputs?topic=sold", nil)
+		v.page(200, `"number":4`, "export-outputs?topic=paid", nil)
+		v.page(409, "by handler, topic, entity or number", "preview-outputs", url.Values{"do": {"skip"}, "scope": {"all"}})
+		form := url.Values{"do": {"skip"}, "scope": {"all"}, "topic": {"sold"}, "note": {"why"}}
+		v.page(409, "choose some outputs", "change-outputs", form) // Only a preview takes all.
+		preview := v.page(200, "Skip 3 outputs?", "preview-outputs", form)
+		form.Set("pick", regexp.MustCompile(`name="pick" value="([^"]+)"`).FindStringSubmatch(preview)[1])
+
+		// A new output arrives, and after a failover another one gets the number 2.
+		r.refuse("sold", "down", 5)
+		r.exec("UPDATE output_messages SET stored_at = " + r.store.Database().Dialect.FromNow(time.Second) + " WHERE number = 2")
+		r.mount(operate.Read).page(403, "You may not", "change-outputs", form)
+		r.mount(operate.Act).page(403, "You may not", "export-outputs", nil)
+		v.page(200, "Done: 2 skipped", "change-outputs", form)
+		r.want(2+4+5, "SELECT SUM(number) FROM output_messages")
+	})
+}
+
+func TestJSONHasNoCharactersThatSteerATerminal(t *testing.T) {
+	t.Parallel()
+	const odd = "é\u009b2J\u202e\u2066\u200b\u007f\u0085\U000e0041"
+	r := onSQLite(t)
+	r.hold(odd, 1, deduplicator.Permanent)
+	r.refuse(odd, odd, 1)
+	v := r.mount(operate.Read)
+	printed := []string{v.page(200, "", "export", nil), v.page(200, "", "export-outputs", nil)}
+	for _, line := range []string{"export", "list --json", "show 1 --json", "doctor --json", "outputs --json", "outputs export"} {
+		_, out := operate.Run(t.Context(), r.store, "", strings.Fields(line)...)
+		printed = append(printed, out)
+	}
+	for _, out := range printed {
+		if strings.ContainsFunc(out, func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }) {
+			t.Errorf("not escaped: %q", out)
+		}
+	}
+	var m operate.Message
+	if err := json.Unmarshal([]byte(printed[0]), &m); err != nil || m.Entity != odd {
+		t.Errorf("the entity decodes to %q, error %v", m.Entity, err)
+	}
+}
