@@ -101,9 +101,11 @@ func TestDeadKeyDelaysNoOtherAndItsRetriesShareProbes(t *testing.T) {
 		}
 		// Only a probe uses an attempt, so no message has run out of them.
 		r.want(50, "SELECT COUNT(*) FROM held_messages WHERE due_at > "+r.store.Database().Dialect.FromNow(time.Minute))
-		if probes := calls.Load() - 10; probes < 1 || probes > 6 {
+		probes := int(calls.Load()) - 10
+		if probes < 1 || probes > 6 {
 			r.Errorf("%d probes in 6 s", probes)
 		}
+		r.want(probes, "SELECT SUM(attempts) FROM held_messages")
 	})
 }
 

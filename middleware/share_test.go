@@ -213,6 +213,49 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 	}
 }
 
+// The lane changes after its messages have been read, as when an operator restores an earlier one.
+func TestLaneDoesNotOvertakeAMessageThatBecomesItsFirst(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var moved atomic.Bool
+		r.router.AddMiddleware(before(func(msg *message.Message) error {
+			if msg.Metadata.Get("event_id") == "a2" && r.count("SELECT COUNT(*) FROM log_of_effects") > 0 && !moved.Swap(true) {
+				r.exec("UPDATE held_messages SET position = -1 WHERE message_key = 'a5'")
+			}
+			return nil
+		}))
+		r.holdLane(numbered("a", 1, 5), r.logged(), middleware.KeepOrder(byOrder))
+		r.retryFirst()
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		if order := r.order(); len(order) != 5 || order[3] != "a3" || order[4] != "a4" {
+			r.Errorf("effects are %v, want a5 before a3 and a4", order)
+		}
+	})
+}
+
+// With this schema SQLite's seal only notices a commit.
+func TestHandlerThatCommitsALanesGroupRepeatsNoEffect(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		r.exec("CREATE TABLE children (parent text REFERENCES effects (id))")
+		r.holdLane(numbered("a", 1, 6), func(msg *message.Message) error {
+			err := effect(msg)
+			if msg.Metadata.Get("event_id") == "a3" {
+				_, err = middleware.Tx(msg.Context()).ExecContext(msg.Context(), "COMMIT")
+				err = errors.Join(err, errNotYet)
+			}
+			return err
+		}, middleware.KeepOrder(byOrder))
+		r.retryFirst()
+		time.Sleep(10 * time.Second)
+		r.onlyEffects(3)
+		r.want(3, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL AND attempts = 0")
+		if held := r.held(); held != "effect_unknown effect_unknown behind behind behind" {
+			r.Errorf("held for %q", held)
+		}
+	})
+}
+
 func TestSequenceContinuesWhenARunningPredecessorCommits(t *testing.T) {
 	t.Parallel()
 	r, broker := newRig(t, testdb.Create(t, testdb.PGX)), aheadtest.New(2)
