@@ -43,7 +43,7 @@ func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
 				stop := runUntilStopped(t, p.Outbox)
 				storeOutputs(t, db, p, "orders", 5)
 				stop()
-				wantEmptyAfter(t, db, 0)
+				wantEmptyWithin(t, db, 0)
 				if name == "beside a leader" && len(p.broker.has()) > 0 {
 					t.Error("the instance competed with a leader that works")
 				}
@@ -134,7 +134,7 @@ func TestHandlerMakesALastPass(t *testing.T) {
 		fill(t, db, "stock", "out", "''", 3)
 		exec(t, db, "UPDATE output_messages SET due_at = "+sqldb.SQLite.Now())
 		stop()
-		wantEmptyAfter(t, db, 0)
+		wantEmptyWithin(t, db, 0)
 	})
 }
 

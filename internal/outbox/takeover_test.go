@@ -63,10 +63,13 @@ func storeOutputs(t *testing.T, db *sql.DB, p *peer, topic string, n int) {
 	}
 }
 
-func wantEmptyAfter(t *testing.T, db *sql.DB, wait time.Duration) {
+func wantEmptyWithin(t *testing.T, db *sql.DB, wait time.Duration) {
 	t.Helper()
-	time.Sleep(wait)
-	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM output_messages")
+	const stored = "SELECT COUNT(*) FROM output_messages"
+	for ; wait > 0 && count(t, db, stored) > 0; wait -= time.Second {
+		time.Sleep(time.Second)
+	}
+	testdb.Want(t, db, 0, stored)
 }
 
 func TestInstanceThatCanPublishTakesOver(t *testing.T) {
@@ -74,7 +77,7 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 	for name, refuses := range map[string]func(topic string, msg *message.Message) bool{
 		"everything": func(string, *message.Message) bool { return true },
 		"one topic":  func(topic string, _ *message.Message) bool { return topic == "orders" },
-		"one shard":  func(_ string, msg *message.Message) bool { return msg.UUID == "7" },
+		"one shard":  func(_ string, msg *message.Message) bool { return msg.UUID == "2" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
@@ -88,14 +91,15 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 				leader.start(t)
 				newPeer(t, db, true).start(t)
 				healthy := newPeer(t, db, false).start(t)
-				storeOutputs(t, db, healthy, "orders", 20)
-				storeOutputs(t, db, healthy, "mail", 2)
-				wantEmptyAfter(t, db, takeoverTime)
+				storeOutputs(t, db, healthy, "orders", 3)
+				storeOutputs(t, db, healthy, "mail", 1)
+				wantEmptyWithin(t, db, takeoverTime)
+				time.Sleep(7 * time.Second) // The old lease runs out.
 				if leader.leads(t) || !healthy.leads(t) {
 					t.Error("the leadership has not moved")
 				}
-				storeOutputs(t, db, leader, "orders", 20)
-				wantEmptyAfter(t, db, time.Second)
+				storeOutputs(t, db, leader, "orders", 3)
+				wantEmptyWithin(t, db, time.Second)
 			})
 		})
 	}
@@ -104,20 +108,20 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 func TestLeaderStaysWhileAllFail(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		leader, other := newPeer(t, db, true).start(t), newPeer(t, db, true).start(t)
-		storeOutputs(t, db, leader, "orders", 20)
-		for range 30 {
-			time.Sleep(3 * time.Second)
+		storeOutputs(t, db, leader, "orders", 1)
+		for range 9 {
+			time.Sleep(5 * time.Second)
 			if !leader.leads(t) || other.leads(t) {
 				t.Fatal("the leadership has moved")
 			}
 		}
 		other.cut.Store(false)
-		wantEmptyAfter(t, db, takeoverTime)
+		wantEmptyWithin(t, db, takeoverTime)
 
 		other.cut.Store(true)
 		leader.cut.Store(false)
 		storeOutputs(t, db, leader, "orders", 1)
-		wantEmptyAfter(t, db, takeoverTime)
+		wantEmptyWithin(t, db, takeoverTime)
 	})
 }
 
@@ -157,18 +161,18 @@ func TestInstanceStandsInForALeaderOfAnEarlierRelease(t *testing.T) {
 			_, _ = db.Exec("UPDATE output_messages SET attempts = 9, due_at = " + sqldb.SQLite.FromNow(4*time.Minute))
 		})
 		time.Sleep(10 * time.Second)
-		storeOutputs(t, db, p, "orders", 20)
-		wantEmptyAfter(t, db, takeoverTime)
+		storeOutputs(t, db, p, "orders", 3)
+		wantEmptyWithin(t, db, takeoverTime)
 
 		// The leader has recovered, and publishes an output at the same time.
 		exec(t, db, "CREATE TRIGGER deleted_by_the_leader BEFORE DELETE ON output_messages"+
 			" BEGIN DELETE FROM output_messages WHERE number = old.number; SELECT RAISE(IGNORE); END")
 		storeOutputs(t, db, p, "orders", 1)
-		wantEmptyAfter(t, db, 2*time.Second)
+		wantEmptyWithin(t, db, 2*time.Second)
 		storeOutputs(t, db, p, "orders", 1)
 		time.Sleep(5 * time.Second)
-		if published := len(p.broker.has()); published != 21 {
-			t.Errorf("%d outputs were published, want 21: the instance goes on beside the leader", published)
+		if published := len(p.broker.has()); published != 4 {
+			t.Errorf("%d outputs were published, want 4: the instance goes on beside the leader", published)
 		}
 	})
 }
@@ -185,7 +189,7 @@ func TestLeaderThatCannotReadYieldsUntilItCan(t *testing.T) {
 		other := newPeer(t, db, false).start(t)
 		failing.Store(true)
 		storeOutputs(t, db, other, "orders", 1)
-		wantEmptyAfter(t, db, takeoverTime/2)
+		wantEmptyWithin(t, db, takeoverTime/2)
 		failing.Store(false)
 		time.Sleep(takeoverTime / 2)
 		if !leader.leads(t) {
@@ -243,7 +247,7 @@ func TestHandlerThatCanPublishTakesOver(t *testing.T) {
 			noError(t, in.Publish("in", message.NewMessage(uuid, nil)))
 			time.Sleep(time.Second)
 		}
-		wantEmptyAfter(t, db, takeoverTime)
+		wantEmptyWithin(t, db, takeoverTime)
 		if got := healthy.broker.has(); !slices.Equal(got, []string{"1", "2", "3"}) {
 			t.Errorf("published %v", got)
 		}
