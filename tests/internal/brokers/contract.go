@@ -33,6 +33,7 @@ func Contract(t *testing.T,
 		"a message without an entity is refused":           (*contract).refusals,
 		"an instance that closes ends its handlers first":  (*contract).closes,
 		"a reader that keeps the order reads ahead":        (*contract).readsAhead,
+		"later messages pass one that hangs":               (*contract).passesHung,
 		"a reader that stands aside gives its shards away": (*contract).standsAside,
 		"an instance says what it needs to be ready":       (*contract).ready,
 		"a poison queue gives no message a publish time":   (*contract).poisonedTime,
@@ -188,6 +189,36 @@ func (c *contract) readsAhead() {
 	}
 	require.NoError(c, <-closed)
 	c.take(c.subscribe(c.Context(), next), 7, 8, 9)
+}
+
+// More messages pass than the window and the default byte limit allow, and no acknowledgement passes the one that hangs.
+func (c *contract) passesHung() {
+	const later, size = 300, 16 << 10
+	subscriber, next := c.initialize("group"), c.newSubscriber("group")
+	require.NoError(c, c.publisher.Publish(c.topic, event("a", 0)))
+	ctx, _ := prefetch.NewReader(c.Context())
+	messages := c.subscribe(ctx, subscriber)
+	shard, hung := c.readShard(messages, 0, 1)
+	for n := 1; n <= later; {
+		batch := make([]*message.Message, 50)
+		for i := range batch {
+			batch[i] = event("a", n)
+			batch[i].Metadata.Set("padding", strings.Repeat("x", size))
+			n++
+		}
+		require.NoError(c, c.publisher.Publish(c.topic, batch...))
+		_, got := c.readShard(messages, n-len(batch), n)
+		for _, msg := range got {
+			msg.Ack()
+		}
+	}
+
+	closed := make(chan error, 1)
+	go func() { closed <- subscriber.Close() }()
+	Await(c, shard.Released(), "the shard is asked for")
+	hung[0].Nack()
+	require.NoError(c, <-closed)
+	c.take(c.subscribe(c.Context(), next), 0)
 }
 
 // V22: an instance without a database kept its shards from healthy ones.
