@@ -277,8 +277,7 @@ func TestGroupPassesMiddlewaresAgain(t *testing.T) {
 	}
 }
 
-// The subscriber limits the time of the first message that is not acknowledged. A later one of a group had no
-// limit.
+// A later message of a group has a time limit too.
 func TestGroupGivesEachItsTime(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, testdb.Create(t, testdb.SQLite))

@@ -51,8 +51,9 @@ type Config struct {
 	// PublishTimeout is how long Publish waits for the broker's confirmation. 30s if 0.
 	PublishTimeout time.Duration
 
-	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
-	// rolls it back and holds it. It is redelivered instead if it only waited, or without that plugin.
+	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
+	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
+	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
 	// The default is 5 minutes.
 	// Before RabbitMQ 4.3 it must be shorter than the broker's consumer_timeout, which is 30m by default.
 	HandlerTimeout time.Duration

@@ -42,8 +42,9 @@ type Config struct {
 	// it limits each request to Kafka, and does not apply to RabbitMQ.
 	PublishTimeout time.Duration
 
-	// HandlerTimeout limits the handling of one message. Then its context is cancelled, and middleware.Deduplicate
-	// rolls it back and holds it. It is redelivered instead if it only waited, or without that plugin.
+	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
+	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
+	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
 	// The default is 5 minutes.
 	HandlerTimeout time.Duration
 
