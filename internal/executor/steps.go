@@ -53,7 +53,9 @@ func (t *transaction) runStep(
 		stop := t.abortAtDeadline(step.job)
 		err := t.executor.callHandler(tx, step, set)
 		stop()
-		set.checkOrder()
+		if ctx.Err() == nil { // After an abandonment the job may be in another transaction.
+			set.checkOrder()
+		}
 		if err != nil {
 			p.reason = handlerReason(err)
 			return &core.WorkError{Err: err}

@@ -54,6 +54,11 @@ func call[T any](e *Executor, userFunc func(*message.Message) (T, error), msg *m
 // supervise runs user code on a goroutine of its own, so that the caller survives a panic, a Goexit and a hang.
 // When ctx has been done for the grace period it returns errAbandoned, and run may still be running.
 func (e *Executor) supervise(ctx context.Context, run func() error) error {
+	return e.superviseUntil(ctx.Done(), nil, run)
+}
+
+// superviseUntil is supervise with a grace period that begins when either channel is closed.
+func (e *Executor) superviseUntil(ended, alsoEnded <-chan struct{}, run func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		err := ErrGoexit
@@ -65,7 +70,8 @@ func (e *Executor) supervise(ctx context.Context, run func() error) error {
 	select {
 	case err := <-done:
 		return err
-	case <-ctx.Done():
+	case <-ended:
+	case <-alsoEnded:
 	}
 	select {
 	case err := <-done:
