@@ -109,6 +109,26 @@ func TestDeadKeyDelaysNoOtherAndItsRetriesShareProbes(t *testing.T) {
 	})
 }
 
+func TestKeyWhoseCallsHangIsOpenedByTheirTimeouts(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker, began := aheadtest.New(1), time.Now()
+		broker.Timeout = time.Second
+		broker.Add(0, append(firstEvents("x", 50, "tenant", "dead"), event("healthy"))...)
+		r.consume(broker, func(msg *message.Message) error {
+			if msg.Metadata.Get("tenant") == "dead" {
+				<-msg.Context().Done()
+			}
+			return effect(msg)
+		}, byTenant, middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))
+		broker.Wait()
+		r.want(40, "SELECT COUNT(*) FROM held_messages WHERE "+isNotAttempted)
+		if took := time.Since(began); took > 12*time.Second {
+			r.Errorf("the healthy message waited for %v of virtual time, want ten timeouts", took)
+		}
+	})
+}
+
 func TestOutageOfManyKeysOpensTheHandlersBreaker(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {

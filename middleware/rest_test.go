@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"sync/atomic"
@@ -53,6 +54,24 @@ func TestRestAppliesToAllInstancesUntilAnOperatorEndsIt(t *testing.T) {
 		limited.Store(false)
 		noError(r, operate.ChangeHandler(r.Context(), r.store, operate.Resume, "stock", "ann", ""))
 		r.await(3, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestRestOfABatchCostsOneCallPerHalving(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		broker.Add(0, firstEvents("x", 100)...)
+		var calls atomic.Int32
+		r.consume(broker, middleware.Batch(func(context.Context, []*message.Message) error {
+			calls.Add(1)
+			return middleware.RestHandler(errRateLimited, time.Hour)
+		}), middleware.Groups(64))
+		time.Sleep(12 * time.Second)
+		r.want(0, "SELECT COUNT(*) FROM held_messages")
+		if calls.Load() > 7 {
+			r.Errorf("%d calls", calls.Load())
+		}
 	})
 }
 
