@@ -2,7 +2,6 @@ package sim_test
 
 import (
 	"context"
-	"errors"
 	"strconv"
 	"sync"
 	"time"
@@ -12,18 +11,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
-const (
-	handlerTimeout = 30 * time.Second
-	releaseTimeout = 10 * time.Second
-)
+const releaseTimeout = 10 * time.Second
 
-// broker has a log with a committed offset for each shard of the input topic, and one log of outputs.
+// broker has a log with a committed offset for each shard of the input topic.
 type broker struct {
 	history *history
 
-	mu      sync.Mutex
-	shards  [shardCount]shard
-	outputs []output
+	mu     sync.Mutex
+	shards [shardCount]shard
 }
 
 type shard struct {
@@ -38,12 +33,6 @@ type lease struct {
 	queue   *prefetch.Queue[*event]
 	release context.CancelFunc // lets running handlers finish
 	revoke  context.CancelFunc // cancels them
-}
-
-// output is a message that a handler call produced.
-type output struct {
-	entity string
-	call   int
 }
 
 func (b *broker) publish(e *event) {
@@ -88,7 +77,7 @@ func (b *broker) assign(s *shard, owner *subscriber) {
 			s.offset++
 		}
 	})
-	l.queue.Finished = func(e *event) *event { return e }
+	passFinished(l.queue)
 	l.queue.Add(s.log[s.offset:]...)
 	s.lease = l
 	owner.leases.Go(func() {
@@ -103,22 +92,13 @@ func (b *broker) assign(s *shard, owner *subscriber) {
 	})
 }
 
-// rebalance is a way in which a shard loses its owner.
-type rebalance string
-
-const (
-	graceful rebalance = "graceful rebalance"
-	abrupt   rebalance = "abrupt rebalance"
-	silent   rebalance = "silent rebalance" // the old owner is not told, and goes on with what it has prefetched
-	rewind   rebalance = "offset rewind"
-)
-
-func (b *broker) rebalance(number int, kind rebalance) {
+// rebalance takes a shard from its owner, and reports whether it had one.
+func (b *broker) rebalance(number int, kind situation) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := &b.shards[number]
 	if s.lease == nil {
-		return
+		return false
 	}
 	b.history.add("FAULT", string(kind), "of shard", strconv.Itoa(number))
 	switch kind {
@@ -126,12 +106,23 @@ func (b *broker) rebalance(number int, kind rebalance) {
 		s.lease.release()
 	case abrupt:
 		s.lease.revoke()
-	case silent:
+	case silent: // The old owner is not told, and goes on with what it has prefetched.
 		s.lease = nil
 	case rewind:
 		s.lease.revoke()
 		s.lease, s.offset = nil, s.offset/2
 	}
+	return true
+}
+
+// owner returns the instance that has a shard, or nil.
+func (b *broker) owner(number int) *instance {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if l := b.shards[number].lease; l != nil {
+		return l.owner.instance
+	}
+	return nil
 }
 
 // unacknowledged describes the first such event of each shard.
@@ -158,12 +149,17 @@ type subscriber struct {
 }
 
 func (s *subscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
-	ctx, subscription, err := s.subscriptions.Begin(ctx, topic, handlerTimeout)
+	service := s.instance.world.scenario.service
+	timeout := service.handlerTimeout()
+	if service.noTimeout {
+		timeout = noHandlerTimeout
+	}
+	ctx, subscription, err := s.subscriptions.Begin(ctx, topic, timeout)
 	if err != nil {
 		return nil, err
 	}
 	subscription.Patience, subscription.Logger = releaseTimeout, logger{instance: s.instance}
-	if s.instance.world.scenario.service.noPrefetch {
+	if service.noPrefetch {
 		subscription.Reader = nil
 	}
 	s.ctx, s.subscription = ctx, subscription
@@ -186,37 +182,11 @@ func (s *subscriber) setOpen(open bool) {
 }
 
 func (s *subscriber) wantsShards() bool {
-	if !s.open || !s.instance.running.Load() {
-		return false
-	}
-	aside, _ := s.subscription.Reader.Aside()
-	return !aside
+	return s.open && s.instance.running.Load() && !s.standsAside()
 }
 
-// publisher may refuse an output, or store it and lose the confirmation.
-type publisher struct{ instance *instance }
-
-func (p publisher) Close() error { return nil }
-
-func (p publisher) Publish(_ string, msgs ...*message.Message) error {
-	i, w := p.instance, p.instance.world
-	for _, msg := range msgs {
-		entity := msg.Metadata.Get("entity")
-		call, err := strconv.Atoi(string(msg.Payload))
-		if err != nil {
-			return err
-		}
-		i.delay(context.Background(), "before publish")
-		if i.dead.Load() || i.suffers("refused output of", entity, w.scenario.rates.publish) {
-			return errors.New("publish refused")
-		}
-		w.history.add(i.name, "publishes", msg.UUID)
-		w.broker.mu.Lock()
-		w.broker.outputs = append(w.broker.outputs, output{entity, call})
-		w.broker.mu.Unlock()
-		if i.suffers("unconfirmed output of", entity, w.scenario.rates.publish/2) {
-			return errors.New("publish not confirmed")
-		}
-	}
-	return nil
+// standsAside may be called once the instance is running.
+func (s *subscriber) standsAside() bool {
+	aside, _ := s.subscription.Reader.Aside()
+	return aside
 }

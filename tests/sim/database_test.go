@@ -31,8 +31,12 @@ func init() {
 
 const applicationSchema = `
 	CREATE TABLE effects (call INTEGER NOT NULL);
-	CREATE TABLE ever_held (uuid TEXT NOT NULL);
-	CREATE TRIGGER record_hold AFTER INSERT ON held_messages BEGIN INSERT INTO ever_held VALUES (new.uuid); END`
+	CREATE TABLE ever_held (uuid TEXT NOT NULL, unix_millis INTEGER NOT NULL);
+	CREATE TRIGGER record_hold AFTER INSERT ON held_messages BEGIN
+		INSERT INTO ever_held VALUES (new.uuid, CAST(unixepoch(virtual_now(), 'subsec') * 1000 AS INTEGER));
+	END`
+
+const insertEffect = "INSERT INTO effects (call) VALUES (?)"
 
 // maxPrepared bounds the statement cache: backoff delays are literals in the SQL text.
 const maxPrepared = 2000
@@ -118,6 +122,12 @@ func (db *database) exec(query string, args []driver.NamedValue) (driver.Result,
 		return nil, err
 	}
 	return statement.ExecContext(context.Background(), args)
+}
+
+func (db *database) mustExec(query string) {
+	if _, err := db.exec(query, nil); err != nil {
+		panic(fmt.Errorf("%s: %w", query, err))
+	}
 }
 
 // query reads the whole result, so that the connection is free when it returns.

@@ -23,11 +23,10 @@ const (
 )
 
 var (
-	errHandler          = errors.New("unknown product")
-	errPermanent        = errors.New("invalid quantity")
-	errMiddleware       = errors.New("schema registry is busy")
-	errNetwork    error = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
-	errData             = json.Unmarshal([]byte("{"), &struct{}{})
+	errHandler         = errors.New("unknown product")
+	errPermanent       = errors.New("invalid quantity")
+	errNetwork   error = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+	errData            = json.Unmarshal([]byte("{"), &struct{}{})
 )
 
 // call is one run of the handler for an event. Effects and outputs carry its id, which tells those of a committed call
@@ -38,6 +37,12 @@ type call struct {
 	at      time.Duration
 	attempt int
 	tx      *sql.Tx
+
+	took      time.Duration
+	gaveUp    bool // It returned nil halfway, after its context had ended.
+	committed bool
+	confirmed bool // Its instance learned of the commit at once.
+	callbacks int  // runs of its AfterCommit function
 }
 
 func (c call) String() string { return c.event.id + "#" + strconv.Itoa(c.id) }
@@ -46,39 +51,37 @@ func (i *instance) handle(msg *message.Message) ([]*message.Message, error) {
 	return i.apply(msg.Context(), msg)
 }
 
-// batchHandler may name the message that failed, the wrong one, or none.
+// batchHandler may name the message that failed, the wrong one, or none. A wrapper keeps some events from it.
 func (i *instance) batchHandler(outbox *deduplicator.Outbox) message.NoPublishHandlerFunc {
-	return middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+	w := i.world
+	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+		sleep(ctx, w.scenario.callTime)
 		var all []*message.Message
 		for _, msg := range msgs {
 			outputs, err := i.apply(ctx, msg)
 			if err != nil {
-				choices := []error{err, err, middleware.FailMessage(msg, err), middleware.FailMessage(msgs[0], err)}
-				return choices[int(i.world.dice.roll(decision{i.name, "blame", msg.UUID})*float64(len(choices)))]
+				return i.blame(msgs, msg, err)
 			}
 			all = append(all, outputs...)
 		}
 		return outbox.Publish(ctx, middleware.Tx(ctx), "outputs", all...)
 	})
+	return func(msg *message.Message) error {
+		w.observe(func(o *observations) { o.batchTransactions[middleware.Tx(msg.Context())] = true })
+		if w.events[msg.UUID].ignoredBy == theWrapper {
+			w.reach(ignoredAroundBatch)
+			return nil
+		}
+		return batch(msg)
+	}
 }
 
-// decode is a Router middleware that makes the entity readable. It can fail before and after the handler.
-func (i *instance) decode(next message.HandlerFunc) message.HandlerFunc {
-	return func(msg *message.Message) ([]*message.Message, error) {
-		rate := i.world.scenario.rates.middleware
-		if i.suffers("slow middleware before", msg.UUID, rate) {
-			sleep(msg.Context(), i.world.dice.upTo(slowHandler, decision{i.name, "decoding", msg.UUID}))
-		}
-		if i.suffers("middleware error before", msg.UUID, rate) {
-			return nil, errMiddleware
-		}
-		msg.Metadata.Set("entity", i.world.events[msg.UUID].entity)
-		outputs, err := next(msg)
-		if i.suffers("middleware error after", msg.UUID, rate/2) {
-			return nil, errMiddleware
-		}
-		return outputs, err
+func (i *instance) blame(msgs []*message.Message, failed *message.Message, err error) error {
+	if i.world.scenario.service.blamesRightly {
+		return middleware.FailMessage(failed, err)
 	}
+	choices := []error{err, err, middleware.FailMessage(failed, err), middleware.FailMessage(msgs[0], err)}
+	return choices[int(i.world.dice.roll(decision{i.name, "blame", failed.UUID})*float64(len(choices)))]
 }
 
 // apply writes the effect first and fails afterwards, so that a missing rollback shows.
@@ -86,22 +89,13 @@ func (i *instance) apply(ctx context.Context, msg *message.Message) ([]*message.
 	w := i.world
 	c := w.recordCall(middleware.Tx(ctx), msg)
 	w.history.add(i.name, "handles", c.String())
-	if _, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO effects (call) VALUES (?)", c.id); err != nil {
+	defer w.update([]int{c.id}, func(c *call) { c.took = w.now() - c.at })
+	if _, err := c.tx.ExecContext(ctx, insertEffect, c.id); err != nil {
 		return nil, err
 	}
-	rate := w.scenario.rates.handler
-	switch {
-	case c.at < c.event.failsUntil:
-		return nil, c.event.failure
-	case i.suffers("error in", c.event.id, rate):
-		return nil, errHandler
-	case i.suffers("panic in", c.event.id, rate/4):
-		panic("handler bug")
-	case i.suffers("slowness in", c.event.id, rate):
-		sleep(ctx, slowHandler)
-	case i.suffers("hang in", c.event.id, rate/100):
-		sleep(ctx, 2*handlerTimeout)
-		return nil, errors.Join(errHandler, ctx.Err())
+	middleware.AfterCommit(ctx, func() { i.afterCommit(c) })
+	if err := i.work(ctx, c); err != nil {
+		return nil, err
 	}
 
 	var outputs []*message.Message
@@ -112,6 +106,66 @@ func (i *instance) apply(ctx context.Context, msg *message.Message) ([]*message.
 		outputs = append(outputs, out)
 	}
 	return outputs, nil
+}
+
+// work is the part of a call that may be slow or fail.
+func (i *instance) work(ctx context.Context, c call) error {
+	w, e := i.world, c.event
+	planned := e.takes
+	if c.attempt > 1 {
+		planned = max(planned, e.retriesTake)
+	}
+	if planned > 0 && !w.isCalm() {
+		i.record(slowCall, e.id)
+		if i.wait(ctx, c.tx, planned); ctx.Err() != nil {
+			return ctx.Err()
+		}
+	}
+
+	service, rate := w.scenario.service, w.scenario.rates.handler
+	hangRate := rate / 100 // A hang is expensive, unless a short timeout ends it.
+	if service.timeout > 0 || service.deadline > 0 {
+		hangRate = rate / 4
+	}
+	switch {
+	case c.at < e.failsUntil:
+		w.reach(plannedFailure)
+		return e.failure
+	case i.suffers(handlerError, e.id, rate):
+		return errHandler
+	case i.suffers(handlerPanic, e.id, rate/4):
+		panic("handler bug")
+	case i.suffers(slowCall, e.id, rate):
+		i.wait(ctx, c.tx, slowHandler)
+	case i.suffers(hungCall, e.id, hangRate/2):
+		i.wait(ctx, c.tx, 2*service.handlerTimeout())
+		return errors.Join(errHandler, ctx.Err())
+	case e.givesUp && c.attempt == 1 && !w.isCalm(), i.suffers(swallowedTimeout, e.id, hangRate):
+		w.reach(swallowedTimeout)
+		i.wait(ctx, c.tx, 2*service.handlerTimeout())
+		w.update([]int{c.id}, func(c *call) { c.gaveUp = ctx.Err() != nil })
+	}
+	return nil
+}
+
+// afterCommit is a call's AfterCommit function. It may be slow or panic.
+func (i *instance) afterCommit(c call) {
+	w := i.world
+	w.update([]int{c.id}, func(c *call) {
+		c.callbacks++
+		if !c.committed {
+			w.t.Errorf("%v: that of %v ran without a commit", errCallback, c)
+		}
+	})
+	switch rate := w.scenario.rates.handler; {
+	case c.event.closesRouter:
+		i.record(shutdown, "after "+c.event.id)
+		i.shutDown()
+	case i.suffers(slowCallback, c.event.id, rate/2):
+		time.Sleep(slowHandler)
+	case i.suffers(callbackPanic, c.event.id, rate/4):
+		panic("callback bug")
+	}
 }
 
 func (s service) outputEntities(e *event) []string {

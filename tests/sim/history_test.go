@@ -69,6 +69,9 @@ func (l logger) With(watermill.LogFields) watermill.LoggerAdapter { return l }
 
 func (l logger) Error(text string, err error, fields watermill.LogFields) {
 	if !l.instance.dead.Load() {
+		if l.instance.world.now() >= 0 { // Warnings about the set-up come earlier.
+			l.instance.world.reach(errorLogged)
+		}
 		l.instance.world.history.addEntry(entry{words: []string{l.instance.name, "logs", text}, err: err, fields: fields})
 	}
 }

@@ -4,10 +4,13 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -25,26 +28,37 @@ type instance struct {
 	name       string
 	subscriber *subscriber
 	shutDown   context.CancelFunc
+	crashed    chan struct{}
+	crashOnce  sync.Once
 
-	running      atomic.Bool // the Router has started; faults spare the instance until then
-	dead         atomic.Bool
-	offlineUntil atomic.Int64 // Unix nanoseconds; the database is unreachable until then
+	running     atomic.Bool // the Router has started; faults spare the instance until then
+	dead        atomic.Bool
+	connections atomic.Int64 // in use
+
+	// Until these times, in Unix nanoseconds, the database refuses it or is silent, or it cannot publish.
+	offlineUntil, silentUntil, noBrokerUntil atomic.Int64
 }
 
 // run is the main function of the service.
 func (i *instance) run(ctx context.Context) (err error) {
 	defer i.dead.Store(true)
 	i.delay(ctx, "at start")
+	service := i.world.scenario.service
 	db := sql.OpenDB(connector{i})
+	db.SetMaxOpenConns(service.pool)
 	defer func() { err = errors.Join(err, db.Close()) }()
-	store, err := deduplicator.Open(ctx, db)
+	store, err := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(service.maxTransactions))
 	if err != nil {
 		return err
 	}
 	router := message.NewDefaultRouter(logger{instance: i})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), i.world.scenario.service.options()...))
-	router.AddMiddleware(i.decode)
-	if i.world.scenario.service.batch {
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), service.options()...))
+	i.addMiddlewares(router)
+	for n := range service.idleHandlers {
+		router.AddConsumerHandler("idle"+strconv.Itoa(n), "nothing", gochannel.NewGoChannel(gochannel.Config{}, nil),
+			func(*message.Message) error { return nil })
+	}
+	if service.batch {
 		outbox := deduplicator.NewOutbox(store, publisher{i})
 		router.AddPlugin(outbox.Plugin)
 		router.AddConsumerHandler("stock", "events", i.subscriber, i.batchHandler(outbox))
@@ -64,6 +78,7 @@ func (i *instance) run(ctx context.Context) (err error) {
 func (i *instance) crash() {
 	i.world.crashes.Add(1)
 	i.dead.Store(true)
+	i.crashOnce.Do(func() { close(i.crashed) })
 	i.shutDown()
 }
 
@@ -72,13 +87,24 @@ func (i *instance) isCutOff() bool {
 }
 
 // suffers decides whether a fault happens now, and records it.
-func (i *instance) suffers(fault, where string, probability float64) bool {
+func (i *instance) suffers(fault situation, where string, probability float64) bool {
 	spared := probability == 0 || !i.running.Load() || i.dead.Load() || i.world.isCalm()
-	if spared || i.world.dice.roll(decision{i.name, fault, where}) >= probability {
+	if spared || i.world.dice.roll(decision{i.name, string(fault), where}) >= probability {
 		return false
 	}
-	i.world.history.add("FAULT", i.name, fault, where)
+	i.record(fault, where)
 	return true
+}
+
+func (i *instance) record(fault situation, detail string) {
+	i.world.history.add("FAULT", i.name, string(fault), detail)
+	i.world.reach(fault)
+}
+
+// lose records a fault that lasts for d, and stores its end in until.
+func (i *instance) lose(fault situation, until *atomic.Int64, d time.Duration) {
+	i.record(fault, "for "+d.String())
+	until.Store(time.Now().Add(d).UnixNano())
 }
 
 // delay is network latency. It lets the seed, rather than Go's scheduler, decide most races.
@@ -88,12 +114,15 @@ func (i *instance) delay(ctx context.Context, where string) {
 }
 
 func (i *instance) maybeStall(ctx context.Context, where string, weight float64) {
-	if i.suffers("stall", where, weight*i.world.scenario.rates.stall) {
+	if i.suffers(stall, where, weight*i.world.scenario.rates.stall) {
 		sleep(ctx, i.world.dice.upTo(maxStall, decision{i.name, "length of stall", where}))
 	}
 }
 
 func sleep(ctx context.Context, d time.Duration) {
+	if d == 0 {
+		return
+	}
 	select {
 	case <-time.After(d):
 	case <-ctx.Done():

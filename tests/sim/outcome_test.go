@@ -6,6 +6,7 @@ import (
 	"iter"
 	"slices"
 	"strings"
+	"time"
 )
 
 // The guarantees. The patches in tests/system/weaker refer to them by these texts.
@@ -16,16 +17,33 @@ var (
 	errOutputLost    = errors.New("an output was not published")
 	errOutputOrder   = errors.New("an output is out of order")
 	errOutputPhantom = errors.New("an output left of an effect that was rolled back")
+	errHalfEffect    = errors.New("an effect was committed after its context had ended")
+	errCallback      = errors.New("an AfterCommit function did not run once after the commit")
 )
 
 // outcome is the result of one schedule.
 type outcome struct {
+	observations
 	scenario scenario
 	pending  []string
-	calls    []call
 	effects  []call // the committed calls, in order
-	outputs  []output
 	everHeld map[*event]bool
+	holds    []time.Duration // when rows were added to held_messages
+}
+
+// outcome may be called once all instances have stopped.
+func (w *world) outcome(pending []string) outcome {
+	o := outcome{observations: w.seen, scenario: w.scenario, pending: pending, everHeld: map[*event]bool{}}
+	for _, id := range column[int64](w.db, "SELECT call FROM effects ORDER BY rowid") {
+		o.effects = append(o.effects, o.calls[id])
+	}
+	for _, id := range column[string](w.db, "SELECT uuid FROM ever_held") {
+		o.everHeld[w.events[id]] = true
+	}
+	for _, millis := range column[int64](w.db, "SELECT unix_millis FROM ever_held") {
+		o.holds = append(o.holds, time.UnixMilli(millis).Sub(w.history.start))
+	}
+	return o
 }
 
 // check returns the guarantees that were violated.
@@ -34,7 +52,33 @@ func (o outcome) check() error {
 	if len(o.pending) > 0 {
 		stalled = fmt.Errorf("%w: %s", errStalled, strings.Join(o.pending, ", "))
 	}
-	return errors.Join(stalled, o.checkExactlyOnce(), o.checkEntityOrder(), o.checkDeliveryOrder(), o.checkOutputs())
+	return errors.Join(stalled, o.checkExactlyOnce(), o.checkEntityOrder(), o.checkDeliveryOrder(), o.checkOutputs(),
+		o.checkCalls(), o.checkBudgets())
+}
+
+func (o outcome) checkCalls() error {
+	for _, c := range o.calls {
+		switch {
+		case c.gaveUp && c.committed:
+			return fmt.Errorf("%w: %v", errHalfEffect, c)
+		case c.callbacks > 1, c.callbacks == 0 && c.confirmed:
+			return fmt.Errorf("%w: that of %v ran %d times", errCallback, c, c.callbacks)
+		}
+	}
+	return nil
+}
+
+// isFilteredByRight reports whether the filter has dropped an event because the first one of its entity was held, or
+// arrived later: it cannot wait for those. Such an event has no key, so a duplicate may take effect at any time.
+func (o outcome) isFilteredByRight(e *event) bool {
+	if !o.filtered[e] {
+		return false
+	}
+	earliest := slices.IndexFunc(o.scenario.traffic, func(p publication) bool {
+		return p.event == e || p.event.entity == e.entity && p.event.number == 1
+	})
+	first := o.scenario.traffic[earliest].event
+	return first == e || o.everHeld[first]
 }
 
 func (o outcome) checkExactlyOnce() error {
@@ -49,7 +93,8 @@ func (o outcome) checkExactlyOnce() error {
 		e := p.event
 		late := e.number < newestPublished[e.entity] || o.everHeld[e]
 		stale := o.scenario.service.guard == rejectStale && late && e.number < newestApplied[e.entity]
-		lost := effects[e] == 0 && !stale && len(o.pending) == 0
+		dropped := stale || e.ignoredBy != nobody || o.isFilteredByRight(e)
+		lost := effects[e] == 0 && !dropped && len(o.pending) == 0
 		if lost || effects[e] > 1 {
 			return fmt.Errorf("%w: %v has %d", errNotOnce, e, effects[e])
 		}
@@ -64,6 +109,9 @@ func (o outcome) checkEntityOrder() error {
 	}
 	last := map[string]int{}
 	for _, c := range o.effects {
+		if o.isFilteredByRight(c.event) {
+			continue
+		}
 		if c.event.number < last[c.event.entity] {
 			return fmt.Errorf("%w: %v came after number %d", errEffectOrder, c, last[c.event.entity])
 		}
@@ -93,7 +141,7 @@ func (o outcome) overtakings() iter.Seq2[*event, *event] {
 	}
 	return func(yield func(earlier, later *event) bool) {
 		for i, c := range o.effects {
-			if o.everHeld[c.event] {
+			if o.everHeld[c.event] || o.isFilteredByRight(c.event) {
 				continue
 			}
 			for _, before := range o.effects[:i] {

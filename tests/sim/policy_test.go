@@ -39,10 +39,6 @@ func delayOfHealthyEvent(t *testing.T, db *database, s scenario, shard int, at t
 	return delay
 }
 
-func (o outcome) callsBetween(from, to time.Duration) []call {
-	return slices.DeleteFunc(slices.Clone(o.calls), func(c call) bool { return c.at < from || c.at >= to })
-}
-
 func inEachMode(t *testing.T, test func(t *testing.T, db *database, service service)) {
 	db := newDatabase(t)
 	modes := map[string]service{

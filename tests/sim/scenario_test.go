@@ -1,6 +1,7 @@
 package sim_test
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -29,6 +31,17 @@ type scenario struct {
 	rates     rates
 	traffic   []publication // in the order of time
 	calmAfter time.Duration // when faults and planned failures are over
+
+	statementTime time.Duration // the longest that a statement takes
+	callTime      time.Duration // what each call of a Batch handler takes, whatever its size
+	dialTime      time.Duration // what a publish takes to fail without the broker
+	overlaps      bool          // other transactions run while a handler waits
+
+	dropsStatement int // the connection goes silent at the nth different statement outside transactions
+
+	incident string   // empty for a schedule of random faults
+	script   []action // in the order of time
+	budgets  []budget
 }
 
 // service is how all instances are configured.
@@ -43,7 +56,22 @@ type service struct {
 	decodes      bool // the entity can be read only after a middleware
 	noPrefetch   bool // the subscriber delivers one message of a shard at a time, as Watermill's own do
 	sharedOutput bool // each effect has a second output, for an entity that all shards share
+
+	pool            int           // 0 is unlimited
+	maxTransactions int           // 0 is the default
+	idleHandlers    int           // further ones, without traffic
+	timeout         time.Duration // the subscriber's HandlerTimeout; 0 is 30 s
+	noTimeout       bool          // the subscriber has no HandlerTimeout after all
+	deadline        time.Duration // of Watermill's Timeout middleware; 0 is off
+	breakerKey      bool          // each customer has a circuit breaker
+	filters         bool          // a middleware drops the events of an entity that has had no first one
+	remembers       bool          // a middleware lets each event pass once, until the faults are over
+	decorator       decorator
+	blamesRightly   bool // a Batch handler always names the message that failed
+	itemizes        bool // the publisher's errors say what became of each message
 }
+
+func (s service) handlerTimeout() time.Duration { return cmp.Or(s.timeout, 30*time.Second) }
 
 type guard string
 
@@ -64,7 +92,7 @@ const (
 )
 
 // rates are the probabilities of faults, per opportunity.
-type rates struct{ cut, crash, stall, handler, middleware, publish, disturbance float64 }
+type rates struct{ cut, silence, crash, stall, handler, middleware, publish, disturbance float64 }
 
 type event struct {
 	id, entity   string
@@ -74,6 +102,15 @@ type event struct {
 	encoded      bool
 	failsUntil   time.Duration
 	failure      error // what the handler returns until then
+
+	customer      string
+	takes         time.Duration // each call, until the faults are over
+	retriesTake   time.Duration // the same, for all attempts but the first
+	ignoredBy     ignorer
+	kills         bool  // the process, in a middleware, until the faults are over
+	givesUp       bool  // its first call waits for the end of its context, and returns nil
+	closesRouter  bool  // once it is committed
+	outputFailure error // of the first attempt to publish its output
 }
 
 // publication puts an event on the broker. An event with several of them has duplicates.
@@ -86,7 +123,7 @@ func newEvent(entity, number int) *event {
 	name := "e" + strconv.Itoa(entity)
 	return &event{
 		id: name + "-" + strconv.Itoa(number), entity: name, number: number,
-		shard: entity % shardCount, partitionKey: name,
+		shard: entity % shardCount, partitionKey: name, customer: name,
 	}
 }
 
@@ -98,6 +135,7 @@ func (e *event) message() *message.Message {
 		msg.Metadata.Set("entity", e.entity)
 	}
 	msg.Metadata.Set("number", strconv.Itoa(e.number))
+	msg.Metadata.Set("customer", e.customer)
 	if e.partitionKey != "" {
 		msg.Metadata.Set(ordering.PartitionKeyMetadata, e.partitionKey)
 	}
@@ -105,7 +143,8 @@ func (e *event) message() *message.Message {
 }
 
 func (s scenario) String() string {
-	return fmt.Sprintf("seed %d, %d instances, service %+v, rates %+v", s.seed, s.instances, s.service, s.rates)
+	return fmt.Sprintf("seed %d, %s, %d instances, service %+v, rates %+v, statements up to %v, overlaps %v",
+		s.seed, cmp.Or(s.incident, "random faults"), s.instances, s.service, s.rates, s.statementTime, s.overlaps)
 }
 
 func (s service) options() []middleware.Option {
@@ -125,6 +164,9 @@ func (s service) options() []middleware.Option {
 	if s.concurrency > 0 {
 		options = append(options, middleware.Concurrency(s.concurrency))
 	}
+	if s.breakerKey {
+		options = append(options, breakerPerCustomer())
+	}
 	return options
 }
 
@@ -138,8 +180,11 @@ func randomScenario(seed uint64) scenario {
 		seed:      seed,
 		instances: oneOf(random, 1, 2, 2, 2),
 		calmAfter: faultPeriod,
+
+		statementTime: oneOf(random, 0, time.Millisecond, 5*time.Millisecond),
+		overlaps:      random.IntN(2) == 0,
 		rates: rates{
-			cut: rate(0.12), crash: rate(0.01), stall: rate(0.06),
+			cut: rate(0.12), silence: oneOf(random, 0, 0, 0, 0.02), crash: rate(0.01), stall: rate(0.06),
 			handler: rate(0.2), middleware: rate(0.1), publish: rate(0.3), disturbance: rate(0.3),
 		},
 		service: service{
@@ -156,8 +201,20 @@ func randomScenario(seed uint64) scenario {
 			keys:         oneOf(random, keyPerEntity, keyPerEntity, keyPerShard, arbitraryKeys),
 			noPrefetch:   random.IntN(8) == 0,
 			sharedOutput: random.IntN(4) == 0,
+
+			pool:            oneOf(random, 0, 0, 2, 4, 10),
+			maxTransactions: oneOf(random, 0, 0, 0, 1, 2),
+			timeout:         oneOf(random, 0, 2*time.Second, 2*time.Second),
+			noTimeout:       random.IntN(8) == 0,
+			deadline:        oneOf(random, 0, 0, 0, time.Second),
+			breakerKey:      random.IntN(4) == 0,
+			decorator:       oneOf(random, noDecorator, noDecorator, derivesContext, replacesContext),
+			itemizes:        random.IntN(2) == 0,
 		},
 	}
+	// A dropped event would be a gap in a sequence. And a filter relies on some order among an entity's events.
+	hasOrder := s.service.guard != noGuard || s.service.keys != arbitraryKeys
+	s.service.filters = s.service.guard != sequence && hasOrder && random.IntN(3) == 0
 	// If decoding fails, only the partition key can keep the order.
 	s.service.decodes = s.service.keys != arbitraryKeys && random.IntN(3) == 0
 	// An instance that joins others assumes a crash at first, and forms no groups.
@@ -180,7 +237,16 @@ func randomEvent(random *rand.Rand, service service, entity, number int) *event 
 	if random.IntN(8) == 0 {
 		e.failsUntil = time.Duration(random.Int64N(int64(faultPeriod)))
 		e.failure = oneOf(random, errHandler, errHandler, errNetwork, errData,
-			middleware.RetryAfter(errHandler, time.Second), middleware.Permanent(errPermanent))
+			middleware.RetryAfter(errHandler, time.Second), middleware.Permanent(errPermanent),
+			restHandler(errHandler, time.Second), deduplicator.ErrUnavailable)
+	}
+	if number > 1 && random.IntN(8) == 0 {
+		switch {
+		case service.filters:
+			e.ignoredBy = theFilter
+		case service.batch && service.guard != rejectStale: // There it would count as the newest version.
+			e.ignoredBy = theWrapper
+		}
 	}
 	return e
 }

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -29,7 +30,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestRandomSchedules(t *testing.T) {
-	first, count := env.Number(t, "SIM_SEED", 1), env.Number(t, "SIM_SCHEDULES", 100)
+	first, count := env.Number(t, "SIM_SEED", 1), env.Number(t, "SIM_SCHEDULES", minSchedules)
 	processes := min(count/minSchedules, env.Number(t, "SIM_PROCESSES", uint64(runtime.NumCPU())))
 	if processes > 1 {
 		distribute(t, first, count, processes)
@@ -38,11 +39,24 @@ func TestRandomSchedules(t *testing.T) {
 	db := newDatabase(t)
 	reached := coverage{}
 	for seed := first; seed < first+count; seed++ {
-		t.Run(fmt.Sprint("SIM_SEED=", seed), func(t *testing.T) { reached.add(simulate(t, db, randomScenario(seed))) })
+		t.Run(fmt.Sprint("SIM_SEED=", seed), func(t *testing.T) { reached.add(simulate(t, db, scenarioOf(t, seed))) })
 	}
-	if count >= minSchedules && !t.Failed() {
+	if count >= minSchedules && !t.Failed() && os.Getenv("SIM_INCIDENT") == "" {
 		reached.check(t)
 	}
+}
+
+// scenarioOf gives the incidents every eighth seed, in turn. SIM_INCIDENT gives all seeds to one of them.
+func scenarioOf(t *testing.T, seed uint64) scenario {
+	if name := os.Getenv("SIM_INCIDENT"); name != "" {
+		n := slices.IndexFunc(incidents, func(i incident) bool { return i.name == name })
+		require.GreaterOrEqual(t, n, 0, "SIM_INCIDENT: %q is none of the incidents in README.md", name)
+		return incidents[n].scenario(seed)
+	}
+	if seed%incidentInterval == 0 {
+		return incidents[seed/incidentInterval%uint64(len(incidents))].scenario(seed)
+	}
+	return randomScenario(seed)
 }
 
 // distribute splits the seeds among processes, and stops at the first failure. Threads would contend for SQLite's

@@ -2,7 +2,6 @@ package sim_test
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"math/rand/v2"
 	"strconv"
@@ -11,13 +10,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill/message"
-
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 const (
+	startGap      = 100 * time.Millisecond // between the instances of an incident, so that the first is the leader
 	maxStep       = 300 * time.Millisecond
 	recoveryLimit = 5 * time.Minute // for all work to be done, from the last fault
 	shutdownLimit = 2 * time.Minute // for routers to stop, and again for the goroutines that they leave behind
@@ -39,8 +36,11 @@ type world struct {
 	goroutines sync.WaitGroup
 	crashes    atomic.Int64
 
-	mu    sync.Mutex
-	calls []call // indexed by id
+	script   []action      // what is left of the scenario's
+	resumeAt time.Duration // when the operator ends a pause; 0 if there is none
+
+	mu   sync.Mutex
+	seen observations
 }
 
 func newWorld(t *testing.T, db *database, s scenario, h *history) *world {
@@ -48,6 +48,7 @@ func newWorld(t *testing.T, db *database, s scenario, h *history) *world {
 	w := &world{
 		t: t, scenario: s, events: map[string]*event{}, dice: newDice(s.seed),
 		history: h, broker: &broker{history: h}, db: db, dbLock: make(chan struct{}, 1),
+		script: s.script, seen: newObservations(),
 	}
 	for _, p := range s.traffic {
 		w.events[p.event.id] = p.event
@@ -58,50 +59,41 @@ func newWorld(t *testing.T, db *database, s scenario, h *history) *world {
 func (w *world) now() time.Duration { return time.Since(w.history.start) }
 func (w *world) isCalm() bool       { return w.now() < 0 || w.now() >= w.scenario.calmAfter }
 
-func (w *world) recordCall(tx *sql.Tx, msg *message.Message) call {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	c := call{id: len(w.calls), event: w.events[msg.UUID], at: w.now(), tx: tx, attempt: middleware.Attempt(msg.Context())}
-	w.calls = append(w.calls, c)
-	return c
-}
-
 // run plays the scenario until all work is done or overdue.
 func (w *world) run() outcome {
 	for range w.scenario.instances {
 		w.instances = append(w.instances, w.startInstance())
+		if w.scenario.incident != "" {
+			time.Sleep(startGap)
+		}
 	}
-	time.Sleep(w.scenario.warmUp)
+	time.Sleep(-w.now())
 	random := rand.New(rand.NewPCG(w.scenario.seed, 1))
 	for _, p := range w.scenario.traffic {
 		for w.now() < p.at {
 			w.step(random)
 		}
+		w.noteArrival(p.event)
 		w.broker.publish(p.event)
 	}
 	deadline := max(w.now(), w.scenario.calmAfter) + recoveryLimit
 	pending := w.pending()
-	for len(pending) > 0 && w.now() < deadline && !w.t.Failed() {
+	for len(pending)+len(w.script) > 0 && w.now() < deadline && !w.t.Failed() {
 		w.step(random)
 		pending = w.pending()
 	}
 	w.stopInstances()
-
-	result := outcome{
-		scenario: w.scenario, pending: pending, calls: w.calls, outputs: w.broker.outputs, everHeld: map[*event]bool{},
-	}
-	for _, id := range column[int64](w.db, "SELECT call FROM effects ORDER BY rowid") {
-		result.effects = append(result.effects, w.calls[id])
-	}
-	for _, id := range column[string](w.db, "SELECT uuid FROM ever_held") {
-		result.everHeld[w.events[id]] = true
-	}
-	return result
+	return w.outcome(pending)
 }
 
 // step lets some time pass, and then acts as the environment: supervisor, group coordinator and operator.
 func (w *world) step(random *rand.Rand) {
 	time.Sleep(time.Duration(random.Int64N(int64(maxStep))))
+	for len(w.script) > 0 && w.script[0].at <= w.now() {
+		w.script[0].do(w)
+		w.script = w.script[1:]
+	}
+	w.resumeIfDue()
 	if w.isCalm() {
 		time.Sleep(maxStep)
 		if err := w.retryParked(w.t.Context()); err != nil {
@@ -113,6 +105,8 @@ func (w *world) step(random *rand.Rand) {
 	for n, i := range w.instances {
 		if i.dead.Load() {
 			w.instances[n] = w.startInstance()
+		} else if i.running.Load() && i.subscriber.standsAside() {
+			w.reach(standsAside)
 		}
 	}
 	for shard := range shardCount {
@@ -121,33 +115,42 @@ func (w *world) step(random *rand.Rand) {
 }
 
 func (w *world) disturb(random *rand.Rand) {
-	victim, kind := oneOf(random, w.instances...), random.IntN(8)
+	victim := oneOf(random, w.instances...)
+	kind := oneOf(random, graceful, abrupt, silent, silent, rewind, crash, shutdown, databaseOutage, silentDatabase, noBroker, pause)
+	duration := w.dice.upTo(maxStall, decision{who: victim.name, what: string(kind)})
 	switch {
-	case kind > 2:
-		w.broker.rebalance(random.IntN(shardCount), oneOf(random, graceful, abrupt, silent, silent, rewind))
+	case kind == graceful, kind == abrupt, kind == silent, kind == rewind:
+		if w.broker.rebalance(random.IntN(shardCount), kind) {
+			w.reach(kind)
+		}
 	case !victim.running.Load():
-	case kind == 0:
-		w.history.add("FAULT", victim.name, "crash")
+	case kind == crash:
+		victim.record(crash, "")
 		victim.crash()
-	case kind == 1:
-		w.history.add("FAULT", victim.name, "graceful shutdown")
+	case kind == shutdown:
+		victim.record(shutdown, "")
 		victim.shutDown()
-	case kind == 2:
-		outage := w.dice.upTo(maxStall, decision{who: victim.name, what: "outage"})
-		w.history.add("FAULT", victim.name, "loses the database for", outage.String())
-		victim.offlineUntil.Store(time.Now().Add(outage).UnixNano())
+	case kind == databaseOutage:
+		victim.lose(kind, &victim.offlineUntil, duration)
+	case kind == silentDatabase:
+		victim.lose(kind, &victim.silentUntil, duration)
+	case kind == noBroker:
+		victim.lose(kind, &victim.noBrokerUntil, duration)
+	case kind == pause:
+		w.pause(duration / 2)
 	}
 }
 
 func (w *world) startInstance() *instance {
 	w.started++
 	ctx, shutDown := context.WithCancel(w.t.Context())
-	i := &instance{world: w, name: "i" + strconv.Itoa(w.started), shutDown: shutDown}
+	i := &instance{world: w, name: "i" + strconv.Itoa(w.started), shutDown: shutDown, crashed: make(chan struct{})}
 	i.subscriber = &subscriber{instance: i}
 	w.goroutines.Go(func() {
 		defer shutDown()
 		err := i.run(ctx)
 		w.history.addEntry(entry{words: []string{i.name, "exits"}, err: err})
+		w.reach(instanceExits)
 		if ctx.Err() == nil && !errors.Is(err, deduplicator.ErrUnavailable) {
 			w.t.Errorf("%s stopped by itself: %v", i.name, err)
 		}
@@ -175,12 +178,10 @@ func (w *world) pending() []string {
 	if events := w.broker.unacknowledged(); len(events) > 0 {
 		return events
 	}
-	select {
-	case w.dbLock <- struct{}{}:
-		defer func() { <-w.dbLock }()
-	default:
+	if !w.tryLockDatabase() {
 		return []string{"a transaction is open"}
 	}
+	defer w.unlockDatabase()
 	return column[string](w.db, `SELECT uuid || ' is held as ' || reason FROM held_messages
 		UNION ALL SELECT uuid || ' is in the outbox' FROM output_messages`)
 }
