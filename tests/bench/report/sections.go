@@ -76,6 +76,19 @@ Processor: {cpu}.`,
 | console list page | {BlockedBacklog/pgx/list ratio} | {BlockedBacklog/mysql/list ratio} |
 | console overview | {BlockedBacklog/pgx/overview ratio} | {BlockedBacklog/mysql/overview ratio} |`,
 
+	"slow dependencies": `
+|  | result |
+|---|---:|
+| healthy throughput beside slow retries, 16 shards, share of the clean rate | {SlowRetries/shards x-held} |
+| the same on one shard with Concurrency(8) | {SlowRetries/concurrency x-held} |
+| healthy throughput beside a dead customer, share of the clean rate | {DeadCustomer/single x-dead} |
+| the same with Groups(50) | {DeadCustomer/groups x-dead} |
+| messages that pass a hung call: kafkashard, and with Watermill's config | {HungCall/kafka passed}; {HungCall/watermill-kafka passed} |
+| amqpshard, and with Watermill's config | {HungCall/rabbitmq passed}; {HungCall/watermill-amqp passed} |
+| sqlshard | {HungCall/sql passed} |
+| passes through the middlewares per message, for permanent errors in a Batch | {Passes/permanent passes/message} |
+| the same for gaps in a Sequence | {Passes/gaps passes/message} |`,
+
 	"outbox": `
 |  | result |
 |---|---:|
