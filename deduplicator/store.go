@@ -91,6 +91,7 @@ func Isolation(level sql.IsolationLevel) Option { return func(c *config) { c.Iso
 // A message that was first published before that can't be proven new: it is held, and so is
 // one whose age is not known. Published says where the time of the first publish is, such
 // as [TimeFromUUIDv7]. The default is the field that this module's subscribers set.
+// A new handler that starts with older messages needs [ReadHistory].
 //
 // It needs an index, which [Open] creates. On a large table create it before, without stopping
 // the handlers: CREATE INDEX CONCURRENTLY processed_messages_age ON processed_messages (consumer_name, processed_at).
@@ -134,7 +135,7 @@ func newConfig(opts []Option) (core.Config, error) {
 			opt(&c)
 		}
 	}
-	var errs []error
+	errs := c.checkHistory()
 	if !prefixPattern.MatchString(c.Prefix) {
 		errs = append(errs, fmt.Errorf("Prefix: %q must be up to 31 letters, digits and underscores, optionally after a schema and a dot", c.Prefix))
 	}

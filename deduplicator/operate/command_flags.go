@@ -26,6 +26,7 @@ type options struct {
 	failed                bool
 	serving               serveOptions
 	schema                schemaOptions
+	names                 []string
 	helpOn                []string
 }
 

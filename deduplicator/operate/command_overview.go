@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 var overviewCommand = command{
@@ -39,8 +40,16 @@ func (t *terminal) overview(ctx context.Context) error {
 		return err
 	}
 	all := total(causes, noLimit, "")
-	t.print("%s%s. %s\n", all.headline(), andRefused(outputs), flow(aMinute(instances, "")))
-	for _, h := range handlerRows(instances, nil, paused) {
+	isPlain, err := core.EngineOf(t.store).IsPlain(ctx)
+	if err != nil {
+		return err
+	}
+	handlers, throughput := handlerRows(instances, nil, paused), flow(aMinute(instances, ""))
+	if isPlain && len(handlers) == 0 {
+		throughput = "The plain middlewares report no throughput."
+	}
+	t.print("%s%s. %s\n", all.headline(), andRefused(outputs), throughput)
+	for _, h := range handlers {
 		if notice := h.Notice(); notice != "" {
 			t.print("%s\n", notice)
 		}

@@ -15,7 +15,7 @@ func commands() []command {
 		overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand,
 		retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand,
 		outputsCommand, exportOutputsCommand, retryOutputsCommand, skipOutputsCommand,
-		pauseCommand, resumeCommand, resetBreakerCommand,
+		pauseCommand, resumeCommand, resetBreakerCommand, renameCommand,
 		serveCommand, schemaCommand, helpCommand(),
 	}
 }

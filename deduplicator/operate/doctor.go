@@ -47,6 +47,7 @@ var checks = []struct {
 	look func(context.Context, *checkup) ([]Finding, error)
 }{
 	{"instances", checkInstances},
+	{"renames", checkRenames},
 	{"paused", checkPaused},
 	{"breaker", checkBreakers},
 	{"retries", checkRetries},
@@ -108,10 +109,11 @@ func (c *checkup) prepare(ctx context.Context) error {
 	if err := c.PingContext(ctx); err != nil {
 		return fmt.Errorf("it is unavailable: %w", err)
 	}
-	if _, err := c.ExecContext(ctx, c.Bind("UPDATE {actions} SET note = note WHERE 1 = 0")); err != nil {
+	_, err := c.ExecContext(ctx, c.Bind("UPDATE {actions} SET note = note WHERE 1 = 0"))
+	mayOnlyRead := core.EngineOf(c.store).IsForReading() && sqldb.PermissionDenied(err) // unlike the service
+	if err != nil && !mayOnlyRead {
 		return fmt.Errorf("it is not writable: %w", err)
 	}
-	var err error
 	if c.now, err = c.Now(ctx); err != nil {
 		return err
 	}
@@ -134,13 +136,16 @@ func (c *checkup) runs(handler string) bool {
 	return slices.ContainsFunc(c.instances, func(i core.Instance) bool { return i.Handler == handler })
 }
 
-func checkInstances(_ context.Context, c *checkup) (found []Finding, _ error) {
-	if len(c.instances) == 0 {
+func checkInstances(ctx context.Context, c *checkup) (found []Finding, _ error) {
+	isPlain, err := core.EngineOf(c.store).IsPlain(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if len(c.instances) == 0 && !isPlain {
 		found = append(found, Finding{
 			Level: Error, Says: "no instance runs a handler on these tables",
 			Remedy: "start the service; if it is running, check that its router has the plugin middleware.Deduplicate, " +
-				"on this database and with the same deduplicator.Prefix; " +
-				"a service with only plain middlewares sends no heartbeats, and needs no action",
+				"on this database and with the same deduplicator.Prefix",
 		})
 	}
 	for _, handler := range handlersOf(c.causes) {
@@ -153,7 +158,7 @@ func checkInstances(_ context.Context, c *checkup) (found []Finding, _ error) {
 				}
 			}
 			found = append(found, Finding{Level: Error, Says: says, Remedy: "start an instance with a handler of that name, under the plugin; " +
-				"if it was renamed, move its rows as docs/adopting.md describes; " +
+				"if it was renamed, move its rows with held rename-handler; " +
 				"only if their effects are unwanted, skip them all, and drop those whose predecessor is missing"})
 		}
 	}

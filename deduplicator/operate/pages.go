@@ -61,17 +61,19 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 		Outputs              []refusal
 		Refused, MoreOutputs int // outputs, and causes that are not listed
 		Handlers             []handlerRow
+		IsPlain              bool
 		Findings             []findingRow
 		Deeds                []Deed
 	}{frame: f}
 	f.Page = "overview"
 	ctx := r.Context()
 	var instances []core.Instance
-	var errs [4]error
+	var errs [5]error
 	view.Causes, errs[0] = countCauses(ctx, c.store.Database(), overviewLimit)
 	instances, errs[1] = c.store.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
 	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
+	view.IsPlain, errs[4] = core.EngineOf(c.store).IsPlain(ctx)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()
 	}

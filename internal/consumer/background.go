@@ -68,6 +68,10 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 			c.cleanWhileLeader(ctx)
 		})
 	}
+	background.Go(func() {
+		<-started
+		c.watchOrphans(ctx)
+	})
 	every(statusInterval, func() { c.readControls(ctx, controls) })
 	every(statusInterval, func() { // These need no connection, so they go on when the pool is exhausted.
 		c.plugins.logStoreWarnings(c)

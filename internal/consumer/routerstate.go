@@ -21,6 +21,8 @@ type routerState struct {
 	running map[*consumer]bool
 	owners  map[string]ownership // By handler name.
 	logged  map[string]bool      // Warnings of stores.
+
+	orphans orphanWatch
 }
 
 // ownership says which plugin protects a handler. Its pointers are weak, because both lead to the Router.

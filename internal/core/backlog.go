@@ -21,9 +21,19 @@ type Backlog struct {
 }
 
 // Backlogs returns the backlog of each handler and outbox whose background work this process
-// does. So of several instances one asks the database.
+// does. So of several instances one asks the database. One process also returns those that no instance runs.
 func (s *Store) Backlogs(ctx context.Context) ([]Backlog, error) {
-	return s.countBacklogs(ctx, s.ledHandlers())
+	handlers, err := s.reportedHandlers(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return s.countBacklogs(ctx, handlers)
+}
+
+// reportedHandlers includes orphans, so that their alerts do not clear when a handler is renamed or removed.
+func (s *Store) reportedHandlers(ctx context.Context) ([]string, error) {
+	orphans, err := EngineOf(s).Orphans(ctx)
+	return append(s.ledHandlers(), orphans...), err
 }
 
 // ledHandlers returns the handlers and outboxes of which this process is the leader, sorted.
@@ -43,7 +53,7 @@ func (s *Store) countBacklogs(ctx context.Context, handlers []string) ([]Backlog
 	var names []any
 	place := map[string]int{}
 	for i, handler := range handlers {
-		name := sqldb.EncodeKey(handler)
+		name := sqldb.StoredKey(handler)
 		place[name] = i
 		names, all = append(names, name), append(all, Backlog{Handler: handler, Held: map[Reason]int64{Failed: 0}})
 	}
@@ -95,13 +105,17 @@ type backlogSample struct {
 
 // Sample returns the backlogs, which must not be modified. One of more than 10,000 rows may be up to two minutes old.
 func (c *BacklogSampler) Sample(ctx context.Context, store *Store) ([]Backlog, error) {
+	handlers, err := store.reportedHandlers(ctx)
+	if err != nil {
+		return nil, err
+	}
 	c.mu.Lock()
 	previous := c.samples
 	c.mu.Unlock()
 	samples := map[string]backlogSample{}
 	var reused []Backlog
 	var expired []string
-	for _, handler := range store.ledHandlers() {
+	for _, handler := range handlers {
 		if sample := previous[handler]; time.Now().Before(sample.expires) {
 			samples[handler] = sample
 			reused = append(reused, sample.backlog)

@@ -58,7 +58,7 @@ func (tx *Tx) claimAll(ctx context.Context, claims []Claim) error {
 	}
 	tx.noteMark(result)
 	for _, claim := range claims {
-		if err := EngineOf(tx.store).CheckAge(claim.Published); err != nil {
+		if err := EngineOf(tx.store).CheckAge(claim.Handler, claim.Published); err != nil {
 			return err
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 )
 
 // These types appear in the signatures of released methods of [Store].
@@ -30,10 +31,11 @@ func (s *Store) newRegistry() *membership.Registry {
 	})
 }
 
-// Join registers this process as an instance of handler until Leave. It returns [ErrHandlerTaken] or [ErrUnavailable].
+// Join registers this process as an instance of handler until Leave. It returns [ErrHandlerTaken], [ErrUnavailable], or
+// an error that names an unfinished rename.
 func (s *Store) Join(ctx context.Context, handler, topic string) (*Member, error) {
 	s.limiter.register(handler)
-	return s.registry.Join(ctx, handler, topic)
+	return rename.Join(ctx, s.db, s.registry, handler, topic)
 }
 
 // Instances returns the instances of all handlers and outboxes, including those that crashed in the last ten minutes.

@@ -98,5 +98,8 @@ func (r *Registry) scanInstances(ctx context.Context, rows *sql.Rows) ([]Instanc
 	}
 	db := r.config.DB
 	_, err = db.ExecContext(ctx, db.Bind("DELETE FROM {handler_instances} WHERE seen_at < "+db.Dialect.FromNow(-crashRetention)))
+	if sqldb.PermissionDenied(err) { // An operator's role may only read.
+		return instances, nil
+	}
 	return instances, err
 }

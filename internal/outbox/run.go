@@ -11,6 +11,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
@@ -87,7 +88,7 @@ func (o *Outbox) join(ctx context.Context) (*membership.Member, error) {
 		return nil, fmt.Errorf("%w: this process runs another outbox %q, which would send the messages of both: "+
 			"give this one another name with OutboxName", errs.ErrInvalidOption, o.name)
 	}
-	member, err := o.table.registry.Join(ctx, o.name, "")
+	member, err := rename.Join(ctx, o.table.db, o.table.registry, o.name, "")
 	if err != nil {
 		o.table.running.Delete(o.name)
 	}

@@ -31,6 +31,7 @@ type handler struct {
 	*Transactional
 	executor *executor.Executor
 	checks   checks
+	renames  renameGate
 	loops    loopDetector
 }
 
@@ -104,6 +105,9 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 		return err
 	}
 	sqldb.GrowStack() // The Router starts a goroutine for each message.
+	if err := h.renames.pass(msg.Context(), h.Policy.Store.Database(), h.executor.Route.Handler); err != nil {
+		return err
+	}
 	if h.checks.isDue() {
 		h.check(msg.Context())
 	}

@@ -151,20 +151,6 @@ func TestDocumentsLink(t *testing.T) {
 	}
 }
 
-var handlersTable = regexp.MustCompile(`CREATE TABLE IF NOT EXISTS \{(\w+)\} \([^;]*consumer_name`)
-
-// Who renames a handler must take along all that belongs to its name: replays passed again.
-func TestRenamedHandlerTakesAllAlong(t *testing.T) {
-	t.Parallel()
-	_, rename, _ := strings.Cut(read(t, "docs/adopting.md"), "**Another handler name**")
-	rename, _, _ = strings.Cut(rename, "\n- ")
-	for _, table := range handlersTable.FindAllStringSubmatch(read(t, "internal/core/schema/postgresql.sql"), -1) {
-		if table[1] != "handler_instances" && table[1] != "suspect_messages" { // they are about processes
-			require.Contains(t, rename, table[1])
-		}
-	}
-}
-
 var testFunc = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(`)
 
 // tests returns the names of all tests, between spaces, and the code in which they are.

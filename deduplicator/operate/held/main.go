@@ -6,7 +6,7 @@
 //
 // HELD_DSN is postgres://…, a DSN of go-sql-driver/mysql such as root@tcp(127.0.0.1:3306)/shop,
 // or file:… for SQLite. HELD_PREFIX is what the service gives to deduplicator.Prefix.
-// Help and schema do not connect to the database.
+// To inspect, its user needs only SELECT. Help and schema do not connect to the database.
 package main
 
 import (
@@ -25,6 +25,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -106,5 +107,9 @@ func open(ctx context.Context, dsn, prefix string) (*deduplicator.Store, error) 
 	if err != nil {
 		return nil, fmt.Errorf("held: HELD_DSN and HELD_PREFIX lead to no tables of a service: %w", err)
 	}
-	return deduplicator.Open(ctx, db, deduplicator.Prefix(prefix))
+	store, err := deduplicator.Open(ctx, db, deduplicator.Prefix(prefix))
+	if sqldb.PermissionDenied(err) {
+		return core.OpenForReading(ctx, db, prefix)
+	}
+	return store, err
 }

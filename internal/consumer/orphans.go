@@ -1,0 +1,59 @@
+package consumer
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	// orphanDelay lets the other handlers of a deployment start before their rows count as orphaned.
+	orphanDelay    = 5 * time.Second
+	orphanInterval = time.Minute
+)
+
+// watchOrphans warns of rows that no instance will process, until ctx ends. Held doctor finds them by itself.
+func (c *consumer) watchOrphans(ctx context.Context) {
+	for pause := orphanDelay; sqldb.Pause(ctx, pause); pause = orphanInterval {
+		c.plugins.orphans.check(ctx, c.config)
+	}
+}
+
+// orphanWatch is shared by the handlers of a Router, so that one of them checks in each interval.
+type orphanWatch struct {
+	mu      sync.Mutex
+	byStore map[*core.Store]*storeOrphans
+}
+
+type storeOrphans struct {
+	checkedAt time.Time
+	known     map[string]bool
+}
+
+func (w *orphanWatch) check(ctx context.Context, config *Config) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	store := config.Execution.Store
+	if w.byStore == nil {
+		w.byStore = map[*core.Store]*storeOrphans{}
+	}
+	state := w.byStore[store.Store]
+	if state == nil {
+		state = &storeOrphans{known: map[string]bool{}}
+		w.byStore[store.Store] = state
+	}
+	if time.Since(state.checkedAt) < orphanInterval/2 {
+		return
+	}
+	state.checkedAt = time.Now()
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	warnings, _ := store.OrphanWarnings(ctx, state.known) // The heartbeats report an outage.
+	for _, warning := range warnings {
+		config.Logger.Error("Check the set-up", errors.New(warning), nil)
+	}
+}
