@@ -68,7 +68,7 @@ test-long: export RULES_RUNS ?= 10
 test-long: export FAILOVER_EVENTS ?= 12000
 test-long: export GALERA_MESSAGES ?= 3000
 test-long: FUZZ_TIME ?= 2m
-test-long: test-promotions test-pubsubs fuzz-extractors
+test-long: test-promotions test-half-failures test-pubsubs fuzz-extractors
 	RULES_WEAKER=1 DEPLOY_ROUNDS=4 DEPLOY_STAGE_EVENTS=1000 $(SERVICES) run postgres mariadb amqp kafka -- go test -count=1 -timeout 180m -v ./tests/system
 	MODEL_LONG=1 $(SERVICES) run postgres mariadb -- go test -count=1 -timeout 30m -v ./tests/model
 	BROKER_KILL=1 CONSUMER_TIMEOUTS=25 CREW_ROUNDS=5 PUBSUB_LONG=1 $(SERVICES) run postgres amqp amqp4 -- go test -race -count=1 -timeout 60m -v ./tests/amqp
@@ -80,6 +80,11 @@ test-long: test-promotions test-pubsubs fuzz-extractors
 test-promotions: export PROMOTIONS ?= 20
 test-promotions:
 	$(SERVICES) run postgres -- go test -count=1 -parallel 2 -timeout 30m -v -run Promotion ./tests/failover
+
+## test-half-failures: every pair of an option and a slow or half-failed dependency; test has one case for each fault
+.PHONY: test-half-failures
+test-half-failures:
+	HALF_FAILURES_ALL=1 $(SERVICES) run postgres mariadb amqp4 kafka -- go test -count=1 -parallel 12 -timeout 30m -v ./tests/halffailure
 
 ## test-matrix: every supported version of the databases and RabbitMQ, JOBS at a time. ROWS selects some by prefix,
 ## as in ROWS="postgres@14 mysql". RabbitMQ 4.3 and MariaDB 11.8 need root and debootstrap.

@@ -28,7 +28,7 @@ type Broker struct {
 	Value string // its URL or address
 	Proxy string // host and port where to find it instead; "" is none
 
-	HandlerTimeout time.Duration // 0 is the subscriber's default
+	HandlerTimeout, CloseTimeout time.Duration // 0 is the subscriber's default
 
 	Watermill bool // use watermill-kafka or watermill-amqp instead of this module's own clients
 }
@@ -76,7 +76,7 @@ func (b Broker) kafka(group string) kafkashard.Config {
 		kgo.SessionTimeout(6 * time.Second), // the least that Kafka takes
 		kgo.HeartbeatInterval(noticed / 10),
 	}}
-	config.HandlerTimeout = b.HandlerTimeout
+	config.HandlerTimeout, config.CloseTimeout = b.HandlerTimeout, b.CloseTimeout
 	if b.Proxy != "" { // whatever address Kafka has said it is at
 		config.Options = append(config.Options, kgo.Dialer(func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, b.Proxy)
@@ -94,7 +94,10 @@ func (b Broker) amqp(group string) amqpshard.Config {
 	if b.Proxy != "" {
 		address.Host = b.Proxy
 	}
-	return amqpshard.Config{URLs: []string{address.String()}, Group: group, Shards: Shards, HandlerTimeout: b.HandlerTimeout}
+	return amqpshard.Config{
+		URLs: []string{address.String()}, Group: group, Shards: Shards,
+		HandlerTimeout: b.HandlerTimeout, CloseTimeout: b.CloseTimeout,
+	}
 }
 
 // Drop deletes what RabbitMQ has for a topic and its group, once nobody uses it.

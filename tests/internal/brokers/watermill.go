@@ -12,7 +12,8 @@ import (
 
 // openWatermill opens Watermill's clients as a service does, with the timeouts that the module's own get here.
 func (b Broker) openWatermill(group string) (*broker.Publisher, *broker.Subscriber, error) {
-	config := broker.Config{WatermillClients: true, Group: group, Shards: Shards, HandlerTimeout: b.HandlerTimeout}
+	config := broker.Config{WatermillClients: true, Group: group, Shards: Shards}
+	config.HandlerTimeout, config.CloseTimeout = b.HandlerTimeout, b.CloseTimeout
 	if b.Name != services.Kafka {
 		return broker.Open(b.amqp(group).URLs[0], config, nil)
 	}

@@ -1,0 +1,276 @@
+package halffailure_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"net/url"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/standby"
+)
+
+const (
+	// patience is for what must happen.
+	patience     = 3 * time.Minute
+	pollInterval = 200 * time.Millisecond
+	waveInterval = 2 * time.Second
+)
+
+// service is a case's two instances, with their servers, the producer and the consumer of their outputs.
+type service struct {
+	testCase
+	t     *testing.T
+	log   *logs.Recorder
+	db    *sql.DB // The test's own pool, on the primary.
+	topic string  // It is also the name of the group.
+
+	// The leader starts first. Only it connects through the links.
+	leader, follower         *instance
+	databaseLink, brokerLink *proxy.Proxy
+	pair                     *standby.Pair
+
+	traffic  *traffic
+	producer message.Publisher
+	sending  atomic.Bool
+
+	mu           sync.Mutex
+	traps        map[event]trap
+	transactions map[*sql.Tx]bool
+	sharedOne    bool            // A transaction has had several messages.
+	poisoned     map[string]bool // by key
+	outputs      map[string]int  // The position of each UUID's first arrival.
+}
+
+func newService(t *testing.T, c testCase) *service {
+	s := &service{
+		testCase: c, t: t, log: logs.NewRecorder(), topic: "half-" + watermill.NewShortUUID(), traffic: newTraffic(c),
+		traps: map[event]trap{}, transactions: map[*sql.Tx]bool{}, poisoned: map[string]bool{}, outputs: map[string]int{},
+	}
+	broker, linkedBroker := s.setUpBroker()
+	dsn, linkedDSN := s.setUpDatabase()
+	s.leader = s.start("leader", linkedDSN, linkedBroker)
+	s.follower = s.start("follower", dsn, broker)
+	t.Cleanup(s.logFailure)
+	return s
+}
+
+func (s *service) setUpDatabase() (dsn, linkedDSN string) {
+	const create = "CREATE TABLE effects (id serial PRIMARY KEY, entity text, number int, in_order boolean, output text)"
+	if s.has(cutOffStandby) {
+		s.pair = standby.New(s.t, standby.Synchronous)
+		s.db = s.pair.Primary
+		testdb.Exec(s.t, s.db, create)
+		return s.pair.DSN, s.pair.DSN
+	}
+	driver, idleTimeout, idleLimit := testdb.PGX, "idle_in_transaction_session_timeout", "8s"
+	if s.has(mariaDB) {
+		driver, idleTimeout, idleLimit = testdb.MySQL, "idle_transaction_timeout", "8"
+	}
+	database := testdb.Create(s.t, driver)
+	s.db = database.Open(s.t)
+	testdb.Exec(s.t, s.db, create)
+	if !s.has(silentDatabase) {
+		return database.DSN, database.DSN
+	}
+	// Only the server can end the transactions of an instance that it no longer hears from.
+	linked := database.With(s.t, idleTimeout, idleLimit).Through(s.t, func(upstream string) string {
+		s.databaseLink = proxy.New(s.t, upstream)
+		return s.databaseLink.Address
+	})
+	return database.DSN, linked.DSN
+}
+
+func (s *service) setUpBroker() (broker, linked brokers.Broker) {
+	broker = brokers.Broker{Name: services.AMQP4, Watermill: s.has(watermillAMQP, watermillKafka)}
+	if s.has(kafka, watermillKafka) {
+		broker.Name = services.Kafka
+	}
+	broker.Value = services.Value(s.t, broker.Name)
+	s.createTopic(broker, s.topic)
+	if !s.has(noOutputs) {
+		s.createTopic(broker, s.outputTopic())
+		s.readOutputs(broker)
+	}
+	s.producer = brokers.Open(broker.Publisher())(s.t)
+
+	linked = broker
+	if s.has(lostBroker) {
+		address := broker.Value
+		if broker.Name != services.Kafka {
+			address = testdb.Must(url.Parse(address))(s.t).Host
+		}
+		s.brokerLink = proxy.New(s.t, address)
+		linked.Proxy = s.brokerLink.Address
+	}
+	return broker, linked
+}
+
+func (s *service) outputTopic() string { return s.topic + "-out" }
+
+// createTopic creates a topic and a group of the same name.
+func (s *service) createTopic(broker brokers.Broker, topic string) {
+	s.t.Cleanup(func() { broker.Drop(s.t, topic, topic) })
+	subscriber := testdb.Must(broker.Subscriber(topic))(s.t)
+	require.NoError(s.t, subscriber.(message.SubscribeInitializer).SubscribeInitialize(topic))
+	require.NoError(s.t, subscriber.Close())
+}
+
+func (s *service) readOutputs(broker brokers.Broker) {
+	var reader sync.WaitGroup
+	s.t.Cleanup(reader.Wait)
+	subscriber := brokers.Open(broker.Subscriber(s.outputTopic()))(s.t)
+	outputs := testdb.Must(subscriber.Subscribe(s.t.Context(), s.outputTopic()))(s.t)
+	reader.Go(func() {
+		for msg := range outputs {
+			s.mu.Lock()
+			if _, isDuplicate := s.outputs[msg.UUID]; !isDuplicate {
+				s.outputs[msg.UUID] = len(s.outputs)
+			}
+			s.mu.Unlock()
+			msg.Ack()
+		}
+	})
+}
+
+func (s *service) setTrap(e event, trap trap) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.traps[e] = trap
+}
+
+// noteCall records a call of the handler, and returns the event's trap or nil.
+func (s *service) noteCall(tx *sql.Tx, e event) trap {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.sharedOne = s.sharedOne || s.transactions[tx]
+	s.transactions[tx] = true
+	return s.traps[e]
+}
+
+func (s *service) notePoisoned(key string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.poisoned[key] = true
+}
+
+// isSetAside reports whether an event is held, or has been poisoned.
+func (s *service) isSetAside(e event) bool {
+	if !s.has(plain) {
+		return testdb.Count(s.t, s.db, s.leader.bind("SELECT COUNT(*) FROM held_messages WHERE message_key = ?"), e.key()) > 0
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.poisoned[e.key()]
+}
+
+// send publishes the entities' events in parallel. Watermill's publishers wait for each message, so a single call would
+// be slower than the handlers, and no transactions would overlap.
+func (s *service) send(events []event) {
+	byEntity := map[string][]*message.Message{}
+	for i, msg := range s.traffic.messages(events) {
+		entity := ""
+		if s.has(watermillAMQP, watermillKafka) {
+			entity = events[i].entity
+		}
+		byEntity[entity] = append(byEntity[entity], msg)
+	}
+	s.sending.Store(true)
+	defer s.sending.Store(false)
+	results := make(chan error, len(byEntity))
+	for _, messages := range byEntity {
+		go func() { results <- s.producer.Publish(s.topic, messages...) }()
+	}
+	var err error
+	for range byEntity {
+		err = errors.Join(err, <-results)
+	}
+	require.NoError(s.t, err)
+}
+
+func (s *service) sendWave() { s.send(s.traffic.wave(entitiesInWave, eventsInWave)) }
+
+// sendUntil sends a wave now and then, with some events of each entity, until something has happened.
+func (s *service) sendUntil(what string, perEntity int, happened func() bool) {
+	s.t.Helper()
+	var sentAt time.Time
+	s.await(what, func() bool {
+		if happened() {
+			return true
+		}
+		if time.Since(sentAt) > waveInterval {
+			s.send(s.traffic.wave(entitiesInWave, perEntity))
+			sentAt = time.Now()
+		}
+		return false
+	})
+}
+
+func (s *service) sendUntilWorks(in *instance) {
+	s.t.Helper()
+	before := in.commits.Load()
+	s.sendUntil("a commit by the "+in.name, eventsInWave, func() bool { return in.commits.Load() > before })
+}
+
+func (s *service) sendUntilBothInstancesWork() {
+	s.t.Helper()
+	leader, follower := s.leader.commits.Load(), s.follower.commits.Load()
+	s.sendUntil("commits by both instances", eventsInWave, func() bool {
+		return s.leader.commits.Load() > leader && s.follower.commits.Load() > follower
+	})
+}
+
+// requireSharedTransaction keeps a case from passing because its groups never formed. Its waves are large, because
+// one slow pass through the middlewares lets the next 1,000 messages run alone.
+func (s *service) requireSharedTransaction() {
+	s.t.Helper()
+	if !s.has(groups, batch, concurrentGroups) {
+		return
+	}
+	buildBacklog := func(context.Context) {
+		if s.sending.Load() {
+			time.Sleep(timeout / 10)
+		}
+	}
+	s.follower.afterWrite.Store(&buildBacklog)
+	defer s.follower.afterWrite.Store(nil)
+	s.sendUntil("a transaction with several messages", 8*eventsInWave, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return s.sharedOne
+	})
+}
+
+func (s *service) await(what string, happened func() bool) {
+	s.t.Helper()
+	started := time.Now()
+	for !happened() {
+		if time.Since(started) > patience {
+			s.t.Fatalf("timed out waiting for %s", what)
+		}
+		time.Sleep(pollInterval)
+	}
+	s.t.Logf("waited %v for %s", time.Since(started).Round(pollInterval), what)
+}
+
+func (s *service) logFailure() {
+	if !s.t.Failed() {
+		return
+	}
+	entries := s.log.Errors()
+	for _, entry := range entries[max(0, len(entries)-30):] {
+		s.t.Log(entry.Msg, entry.Err, entry.Fields)
+	}
+}
