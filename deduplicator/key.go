@@ -68,16 +68,24 @@ func FromParts(parts ...KeyFunc) KeyFunc {
 // has: for producers that don't all set the preferred one. Copies of a message must
 // agree on which they have, so never fall back from an event id to a broker's
 // message id for messages that their producer may send again.
+//
+// If none is found, the error has the text of every failure and wraps the last one.
 func FirstOf(keys ...KeyFunc) KeyFunc {
 	return func(msg *message.Message) (string, error) {
-		err := fmt.Errorf("%w: FirstOf has no keys", ErrNoKey)
-		for _, key := range keys {
-			var value string
-			if value, err = key(msg); err == nil && value != "" {
+		if len(keys) == 0 {
+			return "", fmt.Errorf("%w: FirstOf has no keys", ErrNoKey)
+		}
+		var failures []error
+		for i, key := range keys {
+			value, err := key(msg)
+			switch {
+			case err != nil:
+				failures = append(failures, err)
+			case value != "" || i == len(keys)-1:
 				return value, nil
 			}
 		}
-		return "", err
+		return "", extract.Alternatives(failures)
 	}
 }
 

@@ -41,15 +41,17 @@ func TimeFromMetadata(field string) TimeFunc {
 }
 
 // TimeFromJSON returns a TimeFunc that finds a value like [FromWrappedJSON] and parses it like [TimeFromMetadata].
-// A missing value is an error. For a number, use [TimeFromUnix].
+// It also reads an object of seconds and nanoseconds, such as a Protobuf timestamp. A missing value is an error. For a
+// number, use [TimeFromUnix].
 func TimeFromJSON(field string) TimeFunc {
-	return parsedTime(FromWrappedJSON(field), func(text string) (time.Time, error) {
-		parsed, err := extract.Time(text)
+	path := extract.WrappedPath(field)
+	return func(msg *message.Message) (time.Time, error) {
+		parsed, err := path.Time(msg.Payload)
 		if err != nil {
-			return time.Time{}, fmt.Errorf("the payload at %q is not in RFC 3339: %w", field, err)
+			return time.Time{}, extract.Failure(ErrTooOld, err)
 		}
 		return parsed, nil
-	})
+	}
 }
 
 // TimeFromUnix returns a TimeFunc that reads value as a decimal number of units since 1970, with or without a

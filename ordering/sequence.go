@@ -55,7 +55,8 @@ func (g *sequence) Admit(ctx context.Context, tx *sql.Tx, handler string, msg *m
 		return err
 	}
 	if number < 1 {
-		return fmt.Errorf("%w: the first event of a sequence is 1, got %d", ErrInvalidVersion, number)
+		return fmt.Errorf("%w: the first event of a sequence is 1, got %d: add 1 if the producer counts from 0",
+			ErrInvalidVersion, number)
 	}
 	row := []any{sqldb.EncodeKey(handler), sqldb.EncodeKey(entity)}
 	var result sql.Result

@@ -116,6 +116,9 @@ func parseDigits(text string) (int64, bool) {
 
 var startsWithDate = regexp.MustCompile(`^\d{4}-\d\d-\d\d`)
 
+// logPosition matches the sequence numbers of Kinesis, SQS and S3, the ids of Redis Streams, and LSNs.
+var logPosition = regexp.MustCompile(`^([[:xdigit:]]{16,}|[[:xdigit:]]+([-/:][[:xdigit:]]+){1,2})$`)
+
 // explainVersion states the rule that text breaks, and names the function that reads it if there is one.
 func explainVersion(text string) string {
 	const rule = "must be a decimal integer from 0 to 2^62"
@@ -126,6 +129,12 @@ func explainVersion(text string) string {
 		if _, ok := parseDigits(normalized); ok {
 			return rule + ": read this spelling with ordering.VersionFrom and deduplicator.Normalize"
 		}
+	}
+	switch {
+	case extract.IsBinary(text):
+		return rule + ": decode it with encoding/binary in your own VersionFunc"
+	case logPosition.MatchString(text):
+		return rule + ": for a position in a log, use middleware.KeepOrder instead"
 	}
 	return rule
 }

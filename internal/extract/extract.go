@@ -13,17 +13,33 @@ import (
 
 // Failure returns an error that matches kind alone and has the text of cause. If cause is itself a Failure, its kind
 // is replaced: a version that is read by a key function is an invalid version, not a missing key.
-func Failure(kind, cause error) error {
-	if inner, ok := cause.(*failure); ok { //nolint:errorlint // A wrapper's own text must be kept.
-		cause = inner.cause
+func Failure(kind, cause error) error { return &failure{kind: kind, cause: causeOf(cause)} }
+
+func causeOf(err error) error {
+	if inner, ok := err.(*failure); ok { //nolint:errorlint // A wrapper's own text must be kept.
+		return inner.cause
 	}
-	return &failure{kind: kind, cause: cause}
+	return err
 }
 
 type failure struct{ kind, cause error }
 
 func (f *failure) Error() string { return fmt.Sprintf("%v: %v", f.kind, f.cause) }
 func (f *failure) Unwrap() error { return f.kind }
+
+// Alternatives returns an error with the text of all failures, of which there is at least one. It matches what the last
+// one matches.
+func Alternatives(failures []error) error {
+	last := failures[len(failures)-1]
+	var earlier strings.Builder
+	for _, err := range failures[:len(failures)-1] {
+		fmt.Fprintf(&earlier, "%v; or ", causeOf(err))
+	}
+	if inner, ok := last.(*failure); ok { //nolint:errorlint // A wrapper's own text must be kept.
+		return Failure(inner.kind, fmt.Errorf("%s%w", earlier.String(), inner.cause))
+	}
+	return fmt.Errorf("%s%w", earlier.String(), last)
+}
 
 // MissingField describes a metadata field that is missing or empty.
 func MissingField(metadata message.Metadata, field string) error {

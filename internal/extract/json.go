@@ -53,17 +53,22 @@ func WrappedPath(field string) Path {
 
 // Read returns the value at the path.
 func (p Path) Read(payload []byte) (Value, error) {
-	node, err := p.root(payload)
+	node, err := p.find(payload)
 	if err != nil {
 		return Value{}, err
 	}
-	for _, token := range p.tokens {
-		node, err = p.child(node, token)
-		if err != nil {
-			return Value{}, err
-		}
-	}
 	return p.scalar(node)
+}
+
+func (p Path) find(payload []byte) (json.RawMessage, error) {
+	node, err := p.root(payload)
+	for i := 0; err == nil && i < len(p.tokens); i++ {
+		node, err = p.child(node, p.tokens[i])
+	}
+	if err != nil {
+		return nil, withTrueCause(payload, err)
+	}
+	return node, nil
 }
 
 func (p Path) root(payload []byte) (json.RawMessage, error) {

@@ -36,6 +36,8 @@ var (
 	localTime = regexp.MustCompile(`^\d{4}-\d\d-\d\d([T ][\d:.,]+)?$`)
 )
 
+var errBinary = errors.New("it is binary: decode it with encoding/binary in a function of your own")
+
 // Time parses RFC 3339 and the other common spellings that include a UTC offset. It guesses no zone, and refuses a
 // bare number.
 func Time(text string) (time.Time, error) {
@@ -47,7 +49,11 @@ func Time(text string) (time.Time, error) {
 		return time.Time{}, fmt.Errorf("it has %d bytes", len(text))
 	}
 
+	isBinary := IsBinary(text)
 	text = strings.ToUpper(strings.Trim(trimPadding(text), `"`))
+	if parsed, ok := frameworkTime(text); ok {
+		return parsed, nil
+	}
 	text = zoneName.ReplaceAllString(text, "$1")
 	for _, layout := range zonedLayouts {
 		if parsed, err := time.Parse(layout, text); err == nil {
@@ -56,10 +62,12 @@ func Time(text string) (time.Time, error) {
 	}
 
 	switch {
+	case isBinary:
+		return time.Time{}, errBinary
 	case longYear.MatchString(text):
 		return rescaledTime(text)
 	case decimal.MatchString(text):
-		return time.Time{}, errors.New("it is a number: give its unit with deduplicator.TimeFromUnix")
+		return time.Time{}, explainNumber(text)
 	case localTime.MatchString(text):
 		return time.Time{}, errors.New("it has no UTC offset: give its time zone with deduplicator.TimeFromLayout")
 	}
@@ -104,12 +112,18 @@ func UnixTime(text string, unit time.Duration) (time.Time, error) {
 		return time.Time{}, fmt.Errorf("the unit is %v: give time.Second, Millisecond, Microsecond or Nanosecond", unit)
 	}
 	count, ok := parseDecimal(trimPadding(text))
+	if !ok && IsBinary(text) {
+		return time.Time{}, errBinary
+	}
 	if !ok {
 		return time.Time{}, errors.New("the Unix time is not a decimal number: " +
 			"read a date with deduplicator.TimeFromMetadata or TimeFromJSON")
 	}
 	if instant, ok := plausibleTime(count, unit); ok {
 		return instant, nil
+	}
+	if err := explainTicks(count); err != nil {
+		return time.Time{}, err
 	}
 	for other, actual := range unitNames {
 		if _, ok := plausibleTime(count, other); ok {

@@ -10,7 +10,6 @@ import (
 	"io"
 	"strings"
 	"unicode/utf16"
-	"unicode/utf8"
 )
 
 const (
@@ -81,16 +80,15 @@ var signatures = []struct{ prefix, format string }{
 	{"eyJ", "encoded in base64"},
 }
 
+const decodeFirst = ": decode it in a middleware, or in a function of your own"
+
 // describePayload says why decoding failed with err. Document and form are the results of unwrapPayload.
 func describePayload(document []byte, form wrapping, err error) string {
-	const decodeFirst = ": decode it in a middleware, or in a function of your own"
 	switch {
 	case len(document) == 0:
 		return "it is empty, like a Kafka tombstone: filter it out in a middleware, or read the metadata instead"
 	case form != notWrapped && json.Valid(document):
 		return fmt.Sprintf("it is %s: %s", form, useWrapped)
-	case form == registryFrame:
-		return "it looks like Avro or Protobuf " + string(form) + decodeFirst
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return "it is truncated"
 	}
@@ -99,7 +97,7 @@ func describePayload(document []byte, form wrapping, err error) string {
 			return "it is " + signature.format + decodeFirst
 		}
 	}
-	if !utf8.Valid(document) || bytes.ContainsFunc(document, isControl) {
+	if IsBinary(string(document)) {
 		return "it is binary, such as Protobuf or Avro" + decodeFirst
 	}
 	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {

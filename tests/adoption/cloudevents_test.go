@@ -15,19 +15,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
-// attribute reads a CloudEvents attribute in binary or structured mode.
-func attribute(name string) deduplicator.KeyFunc {
-	structured := deduplicator.FromWrappedJSON(name)
-	return func(msg *message.Message) (string, error) {
-		for _, prefix := range []string{"ce_", "ce-", "cloudEvents_", "cloudEvents:"} {
-			if msg.Metadata.Get(prefix+"specversion") != "" {
-				return deduplicator.FromMetadata(prefix + name)(msg)
-			}
-		}
-		return structured(msg)
-	}
-}
-
 type cloudEvent struct {
 	source, id string
 	sequence   int
@@ -53,7 +40,7 @@ func (e cloudEvent) binary(prefix string) *message.Message {
 
 func TestCloudEventsRecipe(t *testing.T) {
 	t.Parallel()
-	key := deduplicator.FromParts(attribute("source"), attribute("id"))
+	key, attribute := deduplicator.FromCloudEvent(), deduplicator.FromCloudEventAttribute
 	entity := deduplicator.FromParts(attribute("source"), attribute("subject"))
 	version := ordering.VersionFrom(attribute("sequence"))
 	published := deduplicator.TimeFromLayout(attribute("time"), time.RFC3339, time.UTC)
@@ -70,7 +57,7 @@ func TestCloudEventsRecipe(t *testing.T) {
 
 	now := time.Now()
 	first := cloudEvent{"/shop", "a", 9, now}
-	q.send(t, first.structured(), first.binary("ce_"), first.binary("ce-"), first.binary("cloudEvents:"))
+	q.send(t, first.structured(), first.binary("ce_"), first.binary("Ce-"), first.binary(""), first.binary("cloudEvents:"))
 	testdb.Want(t, a.DB, 1, "SELECT count(*) FROM processed_messages")
 
 	q.send(t,

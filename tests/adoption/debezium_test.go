@@ -29,8 +29,7 @@ func skipTombstones(next message.HandlerFunc) message.HandlerFunc {
 
 func TestDebeziumRecipe(t *testing.T) {
 	t.Parallel()
-	row := deduplicator.FirstOf(change("/after/id"), change("/before/id"))
-	key := deduplicator.FromParts(change("/source/lsn"), change("/op"), row)
+	key, row := deduplicator.FromDebezium("id"), deduplicator.FromDebeziumRow("id")
 
 	for converter, format := range map[string]string{
 		"plain":           "%s",
@@ -60,13 +59,14 @@ func TestDebeziumRecipe(t *testing.T) {
 				q.send(t,
 					event("r", `null`, `{"id":1}`, 100), // The rows of a snapshot share a position.
 					event("r", `null`, `{"id":2}`, 100),
-					event("u", `null`, `{"id":1}`, 90),  // written before the snapshot and committed after it
-					event("d", `{"id":2}`, `null`, 120), // A new primary key is a delete, a tombstone and a create.
+					event("r", `null`, `{"id":2,"tenant":"b"}`, 100), // The extractors were not told of this column.
+					event("u", `null`, `{"id":1}`, 90),               // written before the snapshot and committed after it
+					event("d", `{"id":2}`, `null`, 120),              // A new primary key is a delete, a tombstone and a create.
 					message.NewMessage("", nil),
 					event("c", `null`, `{"id":3}`, 120),
 				)
 			}
-			require.Equal(t, []int{100, 100, 90, 120, 120}, a.Effects(t, "orders"))
+			require.Equal(t, []int{100, 100, 100, 90, 120, 120}, a.Effects(t, "orders"))
 			a.AwaitHeld(t, 0)
 		})
 	}

@@ -1,0 +1,96 @@
+package extract
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// bindingPrefixes start the names of attributes in binary mode: on Kafka; on HTTP, NATS and Google Pub/Sub; and in the
+// two spellings of AMQP. MQTT has no prefix.
+var bindingPrefixes = []string{"ce_", "ce-", "cloudEvents_", "cloudEvents:"}
+
+var specVersionPath = WrappedPath("specversion")
+
+// CloudEventAttribute returns a context attribute of a CloudEvent. It never reads the event's data.
+func CloudEventAttribute(msg *message.Message, name string) (string, error) {
+	if hasContentType(msg.Metadata, "application/cloudevents-batch") {
+		return "", errors.New("the message is a batch of CloudEvents: publish one event per message")
+	}
+
+	// The content type decides first, because a service may have copied the headers from the event that it consumed.
+	if !hasContentType(msg.Metadata, "application/cloudevents+json") {
+		if prefixes := prefixesInUse(msg.Metadata); len(prefixes) > 0 {
+			return binaryAttribute(msg.Metadata, prefixes, name)
+		}
+	}
+
+	// Without this check, the data of a binary event whose headers were lost could pass for the attributes.
+	if _, err := specVersionPath.Read(msg.Payload); err != nil {
+		return "", fmt.Errorf("the message is not a CloudEvent: it needs a header such as ce-specversion, which the "+
+			"subscriber must copy into the metadata, or the structured mode in JSON, but %w", err)
+	}
+	value, err := WrappedPath(name).Read(msg.Payload)
+	return value.Text, err
+}
+
+func hasContentType(metadata message.Metadata, mediaType string) bool {
+	for field, value := range metadata {
+		isContentType := strings.EqualFold(withoutSeparators.Replace(field), "contenttype")
+		if isContentType && strings.HasPrefix(strings.ToLower(strings.TrimSpace(value)), mediaType) {
+			return true
+		}
+	}
+	return false
+}
+
+// prefixesInUse returns the prefixes under which a message has a specversion. The empty one counts only if there is no
+// other, because applications have headers such as "id" of their own.
+func prefixesInUse(metadata message.Metadata) []string {
+	has := func(name string) bool {
+		value, err := header(metadata, name)
+		return value != "" || err != nil
+	}
+	var prefixes []string
+	for _, prefix := range bindingPrefixes {
+		if has(prefix + "specversion") {
+			prefixes = append(prefixes, prefix)
+		}
+	}
+	if len(prefixes) == 0 && has("specversion") {
+		return []string{""}
+	}
+	return prefixes
+}
+
+func binaryAttribute(metadata message.Metadata, prefixes []string, name string) (string, error) {
+	names := make([]string, len(prefixes))
+	for i, prefix := range prefixes {
+		names[i] = prefix + name
+	}
+	value, err := header(metadata, names...)
+	if err != nil || value != "" {
+		return value, err
+	}
+	return "", fmt.Errorf("the CloudEvent is in binary mode, and its header %q is missing or empty", names[0])
+}
+
+// header returns the value that a message has under any of names, in any case, or "". Several values are an error.
+func header(metadata message.Metadata, names ...string) (string, error) {
+	var found string
+	for field, value := range metadata {
+		for _, name := range names {
+			if value == "" || !strings.EqualFold(field, name) {
+				continue
+			}
+			if found != "" && found != value {
+				return "", fmt.Errorf("the header %q has different values in different spellings: "+
+					"the producer must not copy it from another message", names[0])
+			}
+			found = value
+		}
+	}
+	return found, nil
+}

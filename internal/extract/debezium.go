@@ -1,0 +1,154 @@
+package extract
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+// object is a JSON object whose values are as they were sent, so that no number is rounded.
+type object map[string]json.RawMessage
+
+func (o object) has(field string) bool { return o[field] != nil && string(o[field]) != "null" }
+
+// text returns the field if it is a string, and "" otherwise.
+func (o object) text(field string) string {
+	var text string
+	_ = json.Unmarshal(o[field], &text) // Any other type leaves it empty.
+	return text
+}
+
+// child returns the field if it is an object, and nil otherwise.
+func (o object) child(field string) object {
+	var child object
+	_ = json.Unmarshal(o[field], &child) // Any other type leaves it nil.
+	return child
+}
+
+// Change is a Debezium change event.
+type Change struct {
+	envelope, source object
+}
+
+// ParseChange reads a change event in JSON, with or without Kafka Connect's schema envelope.
+func ParseChange(payload []byte) (Change, error) {
+	root, err := WrappedPath("").root(payload)
+	if err != nil {
+		return Change{}, withTrueCause(payload, err)
+	}
+	var envelope object
+	if json.Unmarshal(root, &envelope) != nil || !utf8.Valid(root) {
+		return Change{}, withTrueCause(payload, errors.New("the payload is not a JSON object in UTF-8"))
+	}
+	if envelope["payload"] != nil && envelope["op"] == nil {
+		envelope = envelope.child("payload")
+	}
+	change := Change{envelope: envelope, source: envelope.child("source")}
+	switch {
+	case envelope == nil:
+		return Change{}, errors.New("the payload has no event, like a Kafka tombstone: filter it out in a middleware")
+	case envelope.text("op") == "" || change.source == nil:
+		return Change{}, errors.New(`the payload is not a Debezium change event, which has "op" and "source": ` +
+			"remove transformations that flatten it, such as ExtractNewRecordState, or filter out other events")
+	}
+	return change, nil
+}
+
+// Row returns the values of the primary key. One column gives its value, and several are joined like
+// deduplicator.FromParts.
+func (c Change) Row(primaryKey []string) (string, error) {
+	if len(primaryKey) == 0 {
+		return "", errors.New("no primary key is given: pass the names of its columns to the Debezium extractor")
+	}
+	row := c.envelope.child("after")
+	if row == nil {
+		row = c.envelope.child("before")
+	}
+	if row == nil {
+		return "", errors.New("the change event has no row, like a truncate: handle it by hand, or filter it out")
+	}
+	var joined strings.Builder
+	for _, column := range primaryKey {
+		if !row.has(column) {
+			return "", fmt.Errorf("the row has no value in the primary key column %q%s", column, spellingHint(row, column))
+		}
+		value := row.text(column)
+		if value == "" || strings.ContainsRune(value, utf8.RuneError) {
+			var compact bytes.Buffer
+			_ = json.Compact(&compact, row[column]) // It has been parsed already.
+			value = compact.String()
+		}
+		if len(primaryKey) == 1 {
+			return value, nil
+		}
+		fmt.Fprintf(&joined, "%d:%s", len(value), value)
+	}
+	return joined.String(), nil
+}
+
+// logPositions has the fields of "source" that locate a change in the log of each supported connector.
+var logPositions = map[string][]string{
+	"postgresql": {"lsn"},
+	"mysql":      {"file", "pos", "row"},
+	"mariadb":    {"file", "pos", "row"},
+}
+
+// identifying are the fields of "source" that go into a key. Others, such as "version" and "sequence", can differ when
+// a restarted connector resends a change. "ts_ms" is the database's time here, and tells a reused position apart.
+var identifying = []string{"name", "db", "schema", "table", "ts_ms", "lsn", "server_id", "file", "pos", "row"}
+
+// Key returns the idempotency key of the change. Keys are stored, so its rules must never change.
+//
+// A position alone is not enough: the rows of a snapshot, of a COPY and of a compressed MySQL transaction share one.
+// So the key covers the row's content too, which also keeps rows apart if primaryKey lacks a column.
+func (c Change) Key(primaryKey []string) (string, error) {
+	op := c.envelope.text("op")
+	if op != "t" || len(primaryKey) == 0 { // A truncate has no row.
+		if _, err := c.Row(primaryKey); err != nil {
+			return "", err
+		}
+	}
+	hasPosition, err := c.hasPosition()
+	if err != nil {
+		return "", err
+	}
+	if !hasPosition && op != "r" {
+		return "", errors.New(`the change event has no log position: its "source" must keep "lsn", or "file", "pos" and "row"`)
+	}
+
+	identity := object{"op": c.envelope["op"]}
+	for _, field := range identifying {
+		if c.source.has(field) {
+			identity[field] = c.source[field]
+		}
+	}
+	// An incremental snapshot has no position of its own, so only the time of reading tells two of them apart.
+	if op == "r" && (!hasPosition || c.source.text("snapshot") == "incremental") {
+		identity["read_at"] = c.envelope["ts_ms"]
+	}
+	canonical, err := json.Marshal([]object{identity, c.envelope.child("before"), c.envelope.child("after")})
+	if err != nil {
+		return "", fmt.Errorf("encode the change event: %w", err)
+	}
+	return fmt.Sprintf("debezium:%x", sha256.Sum256(canonical)), nil
+}
+
+func (c Change) hasPosition() (bool, error) {
+	connector := c.source.text("connector")
+	if connector != "" && logPositions[connector] == nil {
+		return false, fmt.Errorf("the Debezium connector %.32q is not supported, only postgresql, mysql and mariadb: "+
+			"build a key from its log position and the primary key with deduplicator.FromParts", connector)
+	}
+	isMissing := func(field string) bool { return !c.source.has(field) || string(c.source[field]) == `""` }
+	for name, fields := range logPositions {
+		if (connector == "" || connector == name) && !slices.ContainsFunc(fields, isMissing) {
+			return true, nil
+		}
+	}
+	return false, nil
+}
