@@ -100,7 +100,7 @@ test-pubsubs:
 ## fuzz-extractors: each parser of keys, times and versions for FUZZ_TIME
 fuzz-extractors: FUZZ_TIME ?= 1m
 fuzz-extractors:
-	for f in FromJSON Normalize Time; do go test -run '^$$' -fuzz Fuzz$$f -fuzztime $(FUZZ_TIME) ./deduplicator || exit 1; done
+	for f in FromJSON Normalize Time CloudEvent Debezium; do go test -run '^$$' -fuzz Fuzz$$f -fuzztime $(FUZZ_TIME) ./deduplicator || exit 1; done
 	for f in ParseVersion VersionFromJSON; do go test -run '^$$' -fuzz Fuzz$$f -fuzztime $(FUZZ_TIME) ./ordering || exit 1; done
 
 ## test-cluster: nodes of clusters are killed, stand still and are restarted under load
