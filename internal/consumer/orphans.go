@@ -35,7 +35,9 @@ type storeOrphans struct {
 }
 
 func (w *orphanWatch) check(ctx context.Context, config *Config) {
-	w.mu.Lock()
+	if !w.mu.TryLock() { // Another handler is checking.
+		return
+	}
 	defer w.mu.Unlock()
 	store := config.Execution.Store
 	if w.byStore == nil {
