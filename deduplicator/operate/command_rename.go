@@ -54,6 +54,10 @@ func (t *terminal) rename(ctx context.Context) error {
 	if !t.json {
 		t.printRename(plan)
 	}
+	_, _ = fmt.Fprint(t.err, renameCaveats) // also with --json
+	for _, host := range plan.Silent {
+		_, _ = fmt.Fprintf(t.err, "  - The instance on %s has ended. It stopped its heartbeats without shutting down.\n", line(host))
+	}
 	if sure, err := t.sure(renameHandler, line(plan.String())); !sure {
 		return err
 	}
@@ -75,16 +79,12 @@ func (t *terminal) printRename(plan core.RenamePlan) {
 			row(table.Table, thousands(table.Rows))
 		}
 	})
-	t.print(renameCaveats)
-	for _, host := range plan.Silent {
-		t.print("  - The instance on %s has ended. It stopped its heartbeats without shutting down.\n", line(host))
-	}
 }
 
 // nothingToRename tells a repeated command from a misspelled name, after which the service would start without its keys.
 func (t *terminal) nothingToRename(ctx context.Context, names rename.Names) error {
-	earlier, err := read(ctx, t.store.Database(), column[string], "SELECT id FROM {actions} WHERE action = ? AND selection = ? LIMIT 1",
-		string(renameHandler), names.String())
+	earlier, err := read(ctx, t.store.Database(), column[string],
+		"SELECT id FROM {actions} WHERE action = ? AND selection = ? LIMIT 1", string(renameHandler), names.String())
 	if err != nil {
 		return err
 	}

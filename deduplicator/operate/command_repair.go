@@ -73,16 +73,7 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 			ErrRefused, plan.Count, count(len(t.IDs), "message"), action.past())
 	}
 	if !t.json {
-		for _, m := range plan.Messages[:min(len(plan.Messages), 5)] {
-			t.print("%s of %s: %s\n", short(m.title(), 50), line(m.Handler), short(m.Error, 150))
-		}
-		if plan.Count > 5 {
-			t.print("%s in all\n", size(plan.Count))
-		}
-		t.print("%s\n", plan.consequence())
-		if action.needsNote() && plan.Alike >= outage {
-			t.print("%s are held for the same error: this looks like an outage rather than bad messages.\n", count(plan.Alike, "more message"))
-		}
+		t.printPlan(plan)
 	}
 	if sure, err := t.sure(action, size(plan.Count)); !sure {
 		return err
@@ -99,6 +90,20 @@ func (t *terminal) act(ctx context.Context, action Action) error {
 		says += ". " + outcomes[plan.outcome(ctx, t.store)]
 	}
 	return errors.Join(err, t.done(action, changed, left, says))
+}
+
+func (t *terminal) printPlan(plan Plan) {
+	for _, m := range plan.Messages[:min(len(plan.Messages), 5)] {
+		t.print("%s of %s: %s\n", short(m.title(), 50), line(m.Handler), short(m.Error, 150))
+	}
+	if plan.Count > 5 {
+		t.print("%s in all\n", size(plan.Count))
+	}
+	t.print("%s\n", plan.consequence())
+	if plan.Action.needsNote() && plan.Alike >= outage {
+		t.print("%s are held for the same error: this looks like an outage rather than bad messages.\n",
+			count(plan.Alike, "more message"))
+	}
 }
 
 // actOnOutput retries or skips the output that --output names.

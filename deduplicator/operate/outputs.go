@@ -110,7 +110,8 @@ func (f outputFilter) count(ctx context.Context, db *sqldb.Database, limit int) 
 // outputs keep arriving.
 func (f outputFilter) each(ctx context.Context, db *sqldb.Database, limit int, do func(storedOutput) error) error {
 	from, args := f.from(db.Dialect)
-	numbers, err := read(ctx, db, column[int64], "SELECT o.number"+from+" ORDER BY o.number LIMIT ?", append(args, cmp.Or(limit, noLimit))...)
+	query := "SELECT o.number" + from + " ORDER BY o.number LIMIT ?"
+	numbers, err := read(ctx, db, column[int64], query, append(args, cmp.Or(limit, noLimit))...)
 	if err != nil {
 		return err
 	}
@@ -130,7 +131,8 @@ func (f outputFilter) each(ctx context.Context, db *sqldb.Database, limit int, d
 
 // export writes outputs with their content, as JSON lines. It holds one payload at a time.
 func (f outputFilter) export(ctx context.Context, db *sqldb.Database, limit int, w io.Writer) error {
-	query := db.Bind("SELECT " + outbox.IdentityColumns(db.Dialect) + ", o.metadata, o.payload FROM {output_messages} o WHERE o.number = ?")
+	query := db.Bind("SELECT " + outbox.IdentityColumns(db.Dialect) + ", o.metadata, o.payload" +
+		" FROM {output_messages} o WHERE o.number = ?")
 	return f.each(ctx, db, limit, func(o storedOutput) error {
 		var present outbox.Identity
 		var metadata, payload []byte

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -83,15 +82,15 @@ func mergeHazards(names rename.Names) []renameHazard {
 	// A stored message runs although its key is recorded, because holding it has recorded the key. An imported one does
 	// not say what its key is, so it may be any.
 	for _, stored := range storedMessages {
-		from := "SELECT h.message_key FROM " + stored.table + " h WHERE h.consumer_name = ? AND "
+		from := " FROM " + stored.table + " h WHERE h.consumer_name = ? AND "
 		const recorded = "EXISTS (SELECT 1 FROM {processed_messages} p WHERE p.consumer_name = ?"
 		for _, args := range [][]any{{names.From, names.To}, {names.To, names.From}} {
 			hazards = append(hazards, renameHazard{
-				query: from + recorded + " AND p.message_key = h.message_key)", args: args,
+				query: "SELECT h.message_key" + from + recorded + " AND p.message_key = h.message_key)", args: args,
 				problem: "key %s is " + stored.state + " under one name and recorded under the other, so its effect could " +
 					"be repeated; see held find, and " + stored.remedy,
 			}, renameHazard{
-				query: strings.Replace(from, "h.message_key", "h.uuid", 1) + "h.message_key = '" + legacy.UnknownKey + "' AND " + recorded + ")",
+				query: "SELECT h.uuid" + from + "h.message_key = '" + legacy.UnknownKey + "' AND " + recorded + ")",
 				args:  args,
 				problem: "the imported message %s is " + stored.state + " under one name, and the other may have processed it; " +
 					"see held find, and " + stored.remedy,

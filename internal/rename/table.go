@@ -68,8 +68,8 @@ func (b batch) start(alias string) (condition string, args []any) {
 
 func (b *batch) findLast(ctx context.Context, db *sqldb.Database) error {
 	start, args := b.start("a")
-	query := fmt.Sprintf("SELECT MAX(c) FROM (SELECT a.%s AS c FROM %s a WHERE a.consumer_name = ?%s ORDER BY a.%[1]s LIMIT %[4]d) AS n",
-		b.Cursor, b.table(), start, batchRows)
+	query := fmt.Sprintf("SELECT MAX(c) FROM (SELECT a.%s AS c FROM %s a WHERE a.consumer_name = ?%s"+
+		" ORDER BY a.%[1]s LIMIT %[4]d) AS n", b.Cursor, b.table(), start, batchRows)
 	return db.QueryRowContext(ctx, db.Bind(query), append([]any{b.From}, args...)...).Scan(&b.last)
 }
 
