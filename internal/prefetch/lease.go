@@ -83,10 +83,7 @@ func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again 
 }
 
 func (l *lease[T]) run(release <-chan struct{}) (again bool) {
-	var expired <-chan time.Time
-	if l.limit != nil {
-		expired = l.limit.C
-	}
+	expired := l.expired()
 	for !l.ended || len(l.waiting) > 0 {
 		to := l.fill()
 		more := l.more
@@ -292,6 +289,15 @@ func (l *lease[T]) settle() {
 	ctx, cancel := context.WithTimeout(l.ctx, l.Patience)
 	defer cancel()
 	for _, h := range l.out {
+		if !l.awaitSettled(ctx, h) {
+			return
+		}
+	}
+}
+
+// awaitSettled reports whether a message was acked or nacked in time. Its timeout goes on meanwhile.
+func (l *lease[T]) awaitSettled(ctx context.Context, h handed) bool {
+	for expired := l.expired(); ; expired = nil {
 		select {
 		case <-h.Acked():
 			if h.position == l.front || l.Finished != nil {
@@ -299,9 +305,21 @@ func (l *lease[T]) settle() {
 			} else {
 				h.end(nil) // It will be redelivered, but a shutdown must not wait for its ack to be taken.
 			}
+			return true
 		case <-h.Nacked():
+			return true
+		case <-expired:
+			l.expire()
 		case <-ctx.Done():
-			return
+			return false
 		}
 	}
+}
+
+// expired returns nil if the lease times no message.
+func (l *lease[T]) expired() <-chan time.Time {
+	if l.limit == nil {
+		return nil
+	}
+	return l.limit.C
 }

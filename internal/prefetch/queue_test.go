@@ -108,3 +108,21 @@ func TestAckBehindANackEndsItsContextAndCommitsNothing(t *testing.T) {
 		}
 	})
 }
+
+func TestTimeoutAlsoAppliesWhileTheShardIsReleased(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		messages, release := make(chan *message.Message), make(chan struct{})
+		subscription := prefetch.Subscription{Messages: messages, Timeout: time.Second, Patience: time.Minute, Logger: watermill.NopLogger{}}
+		q := prefetch.NewQueue(subscription, func(id string) *message.Message { return message.NewMessage(id, nil) }, func(string) {})
+		q.Add("hangs")
+		go q.Run(t.Context(), release)
+
+		began, hangs := time.Now(), <-messages
+		close(release)
+		<-hangs.Context().Done()
+		if took, cause := time.Since(began), context.Cause(hangs.Context()); took != time.Second || !errors.Is(cause, prefetch.ErrTimeout) {
+			t.Errorf("the context ended after %v: %v", took, cause)
+		}
+	})
+}
