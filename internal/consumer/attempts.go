@@ -31,7 +31,7 @@ func (w *worker) holdContext(d *delivery) (context.Context, context.CancelFunc) 
 	if timeout := w.consumer.timeout(d); timeout > 0 {
 		return context.WithTimeout(d.ctx, max(timeout, lateHoldTimeout))
 	}
-	return d.ctx, func() {}
+	return context.WithCancel(d.ctx)
 }
 
 func (w *worker) logTimeout(d *delivery) {

@@ -1,7 +1,6 @@
 package consumer
 
 import (
-	"context"
 	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -27,9 +26,7 @@ func (w *worker) findSuccessors(d *delivery) {
 	if held.Entity == "" || d.laneRead == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(w.watchdog.ctx, queryTimeout)
-	defer cancel()
-	next, err := w.executor.Policy.Store.Held().Lane(ctx, held.Handler, held.Entity, d.laneRead)
+	next, err := w.executor.Policy.Store.Held().Lane(w.watchdog.ctx, held.Handler, held.Entity, d.laneRead)
 	if err != nil { // Polling finds them.
 		return
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // watchdog ends the contexts of a batch when a subscriber takes one of its messages back or their time is up, and
@@ -30,7 +31,7 @@ type watchdog struct {
 
 func newWatchdog(values context.Context, grace time.Duration) *watchdog {
 	w := &watchdog{grace: grace, abandoned: make(chan struct{})}
-	w.ctx, w.cancel = context.WithCancelCause(context.WithoutCancel(values))
+	w.ctx, w.cancel = context.WithCancelCause(sqldb.Bounded(context.WithoutCancel(values)))
 	return w
 }
 

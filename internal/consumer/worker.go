@@ -8,6 +8,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -96,7 +97,7 @@ func (w *worker) hold() {
 	d := w.pending[0]
 	ctx, cancel := w.holdContext(d)
 	defer cancel()
-	err := w.executor.Hold(ctx, executor.Hold{
+	err := w.executor.Hold(sqldb.Bounded(ctx), executor.Hold{
 		Input: &d.input, Job: d.job, Failure: d.failure, Attempts: d.task.Attempts, Started: d.started, RetryIn: d.task.RetryIn,
 	})
 	switch {

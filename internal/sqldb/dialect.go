@@ -180,7 +180,7 @@ const pingLimit = 30 * time.Second
 // InTx runs do in a transaction, and commits it if do returns nil. On a [Database] it counts as one statement, so do
 // must not use db. See also [Confirmed].
 func InTx(ctx context.Context, db Pool, opts *sql.TxOptions, do func(tx *sql.Tx) error) error {
-	return withTurn(ctx, db, func() error {
+	return withTurn(ctx, db, func(ctx context.Context) error {
 		tx, err := db.BeginTx(ctx, opts)
 		if err != nil {
 			return err

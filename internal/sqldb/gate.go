@@ -3,6 +3,7 @@ package sqldb
 import (
 	"context"
 	"database/sql"
+	"time"
 )
 
 // Gate limits how many statements of a [Database] run at once.
@@ -22,6 +23,25 @@ func Unlimited(ctx context.Context) context.Context {
 	return context.WithValue(ctx, unlimitedKey{}, true)
 }
 
+// statementTimeout is how long a statement of a context from [Bounded] may take, with the wait for its turn.
+const statementTimeout = 30 * time.Second
+
+type boundedKey struct{}
+
+// Bounded returns a context in which each statement that passes a [Gate] has a deadline. On a connection that has gone
+// silent it would otherwise wait for TCP's timeout, and keep its turn. Cancel ctx afterwards, to release the timers.
+func Bounded(ctx context.Context) context.Context { return context.WithValue(ctx, boundedKey{}, true) }
+
+// forStatement returns the context for one statement. It outlasts the call, because a query's rows are read later.
+func forStatement(ctx context.Context) context.Context {
+	if ctx.Value(boundedKey{}) == nil {
+		return ctx
+	}
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	_ = cancel // The caller of Bounded cancels its parent.
+	return ctx
+}
+
 // Pool is a [sql.DB] or a [Database].
 type Pool interface {
 	BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error)
@@ -29,23 +49,26 @@ type Pool interface {
 }
 
 // withTurn calls do when the gate of pool, if it has one, lets it.
-func withTurn(ctx context.Context, pool Pool, do func() error) (err error) {
+func withTurn(ctx context.Context, pool Pool, do func(context.Context) error) (err error) {
 	db, ok := pool.(*Database)
 	if !ok || db.gate == nil || ctx.Value(unlimitedKey{}) != nil {
-		return do()
+		return do(ctx)
 	}
+	ctx = forStatement(ctx)
 	leave, err := db.gate.Enter(ctx)
 	if err != nil {
 		return err
 	}
 	defer func() { leave(err) }()
-	return do()
+	return do(ctx)
 }
 
 // execWithTurn runs a statement that commits by itself.
-func execWithTurn(ctx context.Context, pool Pool, exec func() (sql.Result, error)) (result sql.Result, err error) {
-	err = withTurn(ctx, pool, func() (err error) {
-		result, err = exec()
+func execWithTurn(
+	ctx context.Context, pool Pool, exec func(context.Context) (sql.Result, error),
+) (result sql.Result, err error) {
+	err = withTurn(ctx, pool, func(ctx context.Context) (err error) {
+		result, err = exec(ctx)
 		return Confirmed(ctx, err)
 	})
 	return result, err
@@ -53,13 +76,15 @@ func execWithTurn(ctx context.Context, pool Pool, exec func() (sql.Result, error
 
 // ExecContext is [sql.DB.ExecContext] within the limit. See also [Confirmed].
 func (d *Database) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	return execWithTurn(ctx, d, func() (sql.Result, error) { return d.DB.ExecContext(ctx, query, args...) })
+	return execWithTurn(ctx, d, func(ctx context.Context) (sql.Result, error) {
+		return d.DB.ExecContext(ctx, query, args...)
+	})
 }
 
 // QueryContext is [sql.DB.QueryContext] within the limit. Its turn ends when the rows begin to arrive: a query waits
 // for locks before that.
 func (d *Database) QueryContext(ctx context.Context, query string, args ...any) (rows *sql.Rows, err error) {
-	err = withTurn(ctx, d, func() (err error) {
+	err = withTurn(ctx, d, func(ctx context.Context) (err error) {
 		rows, err = d.DB.QueryContext(ctx, query, args...)
 		return err
 	})
@@ -68,12 +93,14 @@ func (d *Database) QueryContext(ctx context.Context, query string, args ...any) 
 
 // QueryRowContext is [Database.QueryContext] for one row.
 func (d *Database) QueryRowContext(ctx context.Context, query string, args ...any) (row *sql.Row) {
-	_ = withTurn(ctx, d, func() error {
+	_ = withTurn(ctx, d, func(ctx context.Context) error {
 		row = d.DB.QueryRowContext(ctx, query, args...)
 		return row.Err()
 	})
 	if row == nil { // The context has ended, and only database/sql can put its error into a row.
-		return d.DB.QueryRowContext(ctx, query, args...)
+		ended, cancel := context.WithDeadline(ctx, time.Time{}) // It may have been that of the statement alone.
+		defer cancel()
+		return d.DB.QueryRowContext(ended, query, args...)
 	}
 	return row
 }

@@ -12,16 +12,23 @@ import (
 // does that to each of the store's statements in turn. There is no HandlerTimeout that could end the wait instead.
 func TestEveryStatementGivesUpASilentConnection(t *testing.T) {
 	db := newDatabase(t)
+	for _, guard := range []guard{keepOrder, rejectStale} {
+		t.Run(string(guard), func(t *testing.T) { dropEachStatement(t, db, guard) })
+	}
+}
+
+func dropEachStatement(t *testing.T, db *database, guard guard) {
 	s := scenario{
 		seed: 1, instances: 1, calmAfter: 2 * time.Second,
-		service: service{guard: keepOrder, groups: 8, noTimeout: true},
+		service: service{guard: guard, groups: 8, noTimeout: true},
 		script:  []action{{time.Second, func(w *world) { w.instances[0].crash() }}},
 	}
-	// An event is held with others behind it. The crash makes their retries suspects.
+	// An event is held with others behind it. The crash makes their retries suspects. The last one has a duplicate.
 	for n := range 3 {
 		s.traffic = append(s.traffic, publication{event: newEvent(0, n+1)})
 	}
 	s.traffic[0].event.failure, s.traffic[0].event.failsUntil = errHandler, s.calmAfter
+	s.traffic = append(s.traffic, publication{s.calmAfter, s.traffic[2].event})
 	s.traffic[1].event.outputFailure = errRefused
 
 	for dropped := true; dropped; {
