@@ -21,6 +21,8 @@ type outboxConfig struct {
 	name   string
 	logger watermill.LoggerAdapter
 
+	passDelays bool
+
 	propagators *[]outbox.Propagator // A pointer keeps the type comparable, as it was released.
 }
 
@@ -60,6 +62,9 @@ func NewOutbox(store *Store, publisher message.Publisher, opts ...OutboxOption) 
 		}
 	}
 	o := outbox.New(store, c.name, publisher, c.logger)
+	if c.passDelays {
+		outbox.PassDelays(o)
+	}
 	for _, p := range *c.propagators {
 		o.KeepContext(p)
 	}
@@ -77,6 +82,9 @@ type Transaction interface {
 // sent after tx is committed, those with the same [ordering.PartitionKeyMetadata] in their
 // order. Call it as the last thing in tx: then events of an entity leave in the order in which
 // they took effect. When it returns an error, roll tx back.
+//
+// A message with Watermill's delay, in its metadata, its context or ctx, is published when that has passed. Until then
+// it blocks no other message, and [CancelScheduled] can cancel it.
 //
 // [ordering.PartitionKeyMetadata]: https://pkg.go.dev/github.com/watermillidempotent/watermill-idempotent/ordering#PartitionKeyMetadata
 func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, messages ...*message.Message) error {

@@ -69,7 +69,7 @@ func TestResentOutputKeepsItsDelay(t *testing.T) {
 		reminder := event("reminder")
 		reminder.SetContext(delay.WithContext(msg.Context(), delay.For(time.Hour)))
 		return []*message.Message{reminder}, effect(msg)
-	})
+	}, middleware.PassDelays())
 	r.publish("orders", event("1"))
 	out.await(t, 1)
 	if got := out.messages()[0].Metadata[delay.DelayedForKey]; got != time.Hour.String() {

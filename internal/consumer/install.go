@@ -145,6 +145,12 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 		toRouter: make(chan *message.Message),
 		stopped:  make(chan struct{}),
 	}
+	if config.Execution.PassDelays {
+		outbox.PassDelays(outputs)
+	}
+	if c.executor.Decorated {
+		p.publisher.admit = outbox.Gate(outputs)
+	}
 	*handler.Func, *handler.Publisher = c.innermost, outputs.Intercept()
 	return c
 }

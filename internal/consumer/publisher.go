@@ -9,11 +9,19 @@ type observedPublisher struct {
 
 	// observe is nil if the plugin does not protect the handler.
 	observe func(topic string, msg *message.Message) (ended func(error))
+
+	// admit stops messages that a decorator has delayed. It is nil if there is no decorator.
+	admit func([]*message.Message) error
 }
 
 func (p *observedPublisher) Publish(topic string, messages ...*message.Message) error {
 	if p.observe == nil {
 		return p.inner.Publish(topic, messages...)
+	}
+	if p.admit != nil {
+		if err := p.admit(messages); err != nil {
+			return err
+		}
 	}
 	observations := make([]func(error), len(messages))
 	for i, msg := range messages {

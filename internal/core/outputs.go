@@ -14,6 +14,9 @@ type (
 	Output = outbox.Output
 )
 
+// ScheduledStep is the schema step that adds the table scheduled_messages.
+const ScheduledStep = 4
+
 func (s *Store) openOutputs(ctx context.Context) (*outbox.Table, error) {
 	return outbox.OpenTable(ctx, outbox.TableConfig{
 		DB:       s.db,
@@ -21,6 +24,8 @@ func (s *Store) openOutputs(ctx context.Context) (*outbox.Table, error) {
 		Now:      s.now,
 		MariaDB:  s.server.mariaDB,
 		Locking:  locking(s.db, s.config.Isolation),
+
+		HasSchedule: s.schema.step >= ScheduledStep,
 	})
 }
 

@@ -15,6 +15,13 @@ var transactionalTables = []string{
 	"entity_versions", "entity_sequences", "producer_streams",
 }
 
+func (s *Store) transactionalTables() []string {
+	if s.schema.step < ScheduledStep { // A table of that name may be the application's.
+		return transactionalTables
+	}
+	return append(slices.Clip(transactionalTables), "scheduled_messages")
+}
+
 // checkStorage refuses or warns of tables that are stored in a way that voids a guarantee.
 func (s *Store) checkStorage(ctx context.Context) error {
 	switch s.db.Dialect {
@@ -37,7 +44,7 @@ func (s *Store) checkEngines(ctx context.Context) error {
 	var own, others []string
 	for _, table := range tables {
 		isOwn := func(name string) bool { return s.db.Table(name) == s.db.Dialect.Quote(table.Schema+"."+table.Name) }
-		if slices.ContainsFunc(transactionalTables, isOwn) {
+		if slices.ContainsFunc(s.transactionalTables(), isOwn) {
 			own = append(own, table.Name+" ("+table.Engine+")")
 		} else {
 			others = append(others, quote(table.Name)+" ("+table.Engine+")")
@@ -57,7 +64,7 @@ func (s *Store) checkEngines(ctx context.Context) error {
 
 func (s *Store) checkUnlogged(ctx context.Context) error {
 	names := []string{s.db.Table("external_effects")}
-	for _, name := range transactionalTables {
+	for _, name := range s.transactionalTables() {
 		names = append(names, s.db.Table(name))
 	}
 	unlogged, err := sqldb.UnloggedTables(ctx, s.db, names)

@@ -50,6 +50,12 @@ func ForHandler(msg *message.Message) *message.Message {
 	return own
 }
 
+// Copied reports whether a message was copied from the one that a handler sees.
+func Copied(metadata message.Metadata) bool {
+	_, copied := metadata[handled]
+	return copied
+}
+
 // Inherited reports whether a message was copied from the one that a handler sees, and has its partition key.
 func Inherited(metadata message.Metadata) bool {
 	key, copied := metadata[handled]

@@ -7,6 +7,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
 
 var errNacked = errors.New("middleware: the handler has nacked the message")
@@ -16,6 +17,7 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 	defer e.Recover(&err)
 	job := step.job
 	ctx := step.scope.Context(tx.Context(job.ctx, &job.claim))
+	ctx = outbox.DelayOfInput(job.Message, job.msg).Context(ctx)
 	msg := envelope.ForHandler(job.msg)
 	msg.SetContext(set.contextFor(ctx, step))
 

@@ -46,6 +46,9 @@ func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
 	metadata := message.Metadata{} // Several outputs can share one map.
 	maps.Copy(metadata, msg.Metadata)
 	msg.Metadata = metadata
+	if err := outbox.DelayOfInput(job.Message, job.msg).Prepare(e.Outbox, msg); err != nil {
+		return err
+	}
 	inherited := envelope.ForOutput(metadata, job.Message.Metadata)
 	if id := job.Message.Metadata[correlationID]; id != "" && metadata[correlationID] == "" {
 		metadata[correlationID] = id

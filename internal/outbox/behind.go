@@ -10,3 +10,9 @@ func Behind(publisher message.Publisher) (message.Publisher, *Table) {
 	}
 	return nil, nil
 }
+
+// Of returns the outbox behind a publisher of [Outbox.Publisher], or nil.
+func Of(publisher message.Publisher) *Outbox {
+	p, _ := publisher.(txPublisher)
+	return p.outbox
+}

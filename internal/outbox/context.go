@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
@@ -35,7 +34,10 @@ func (o *Outbox) allPropagators() []Propagator {
 
 // saveContext adds to the metadata of msg what would be lost with ctx.
 func (o *Outbox) saveContext(ctx context.Context, msg *message.Message) {
-	saved := delayOf(ctx)
+	if fields, ok := o.contextDelay(ctx); ok && fieldsOf(msg.Metadata).until == "" {
+		fields.applyTo(msg)
+	}
+	saved := message.Metadata{}
 	for _, p := range o.allPropagators() {
 		if p.Save != nil {
 			p.Save(ctx, saved)
@@ -63,18 +65,3 @@ func (o *Outbox) restoreContext(ctx context.Context, msg *message.Message) (err 
 	}
 	return nil
 }
-
-// delayOf returns the metadata for the delay.WithContext of ctx, if any. Only Watermill's delay publisher can read the
-// private context key, so a blank message is passed through it. With AllowNoDelay neither call can fail.
-func delayOf(ctx context.Context) message.Metadata {
-	blank := &message.Message{Metadata: message.Metadata{}}
-	blank.SetContext(ctx)
-	reader, _ := delay.NewPublisher(nopPublisher{}, delay.PublisherConfig{AllowNoDelay: true})
-	_ = reader.Publish("", blank)
-	return blank.Metadata
-}
-
-type nopPublisher struct{}
-
-func (nopPublisher) Publish(string, ...*message.Message) error { return nil }
-func (nopPublisher) Close() error                              { return nil }

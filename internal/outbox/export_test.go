@@ -25,3 +25,9 @@ func (o *Outbox) Poller(entity string) func(context.Context) ([]int64, error) {
 		return numbers, errors.Join(err, headErr, entityErr)
 	}
 }
+
+// MoveDue makes one pass through the scheduled messages that are due.
+func MoveDue(ctx context.Context, o *Outbox) error {
+	_, err := o.moveDue(ctx)
+	return err
+}

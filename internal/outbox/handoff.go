@@ -20,6 +20,8 @@ type Handoff struct {
 	claimed atomic.Bool
 	done    chan struct{}
 	queued  map[string]bool // The entities with an output that is left to the relay. Others read it after done.
+
+	stopReserving func() // See keepReserved.
 }
 
 // Context keys. They name the outbox, because GoChannel can pass a message's context on to the next handler.
@@ -41,14 +43,19 @@ func (o *Outbox) Handoff(ctx context.Context, perMessage [][]Output) []*Handoff 
 			outbox: o, outputs: outputs,
 			predecessors: map[string]*Handoff{}, done: make(chan struct{}), queued: map[string]bool{},
 		}
-		for _, out := range outputs {
+		h.stopReserving = h.keepReserved(ctx)
+		immediate := outputs
+		if slices.ContainsFunc(outputs, Output.isScheduled) {
+			immediate = slices.DeleteFunc(slices.Clone(outputs), Output.isScheduled)
+		}
+		for _, out := range immediate {
 			if previous := latest[out.Entity]; out.Entity != "" && previous != nil && previous != h {
 				h.predecessors[out.Entity] = previous
 			}
 			latest[out.Entity] = h
 		}
 		o.track(ctx, func(t *tracker) {
-			for _, out := range outputs {
+			for _, out := range immediate {
 				t.unsettled[out.id()] = time.Now()
 			}
 		})
@@ -95,12 +102,13 @@ func (o *Outbox) handoffOf(msg *message.Message) *Handoff {
 	return h
 }
 
-// Finish leaves the outputs to the relay unless they have reached the publisher. It does not block.
+// Finish leaves the outputs to the relay unless they have reached the publisher. It waits for no publish.
 func (h *Handoff) Finish(ctx context.Context) {
 	if h == nil || h.claimed.Swap(true) {
 		return
 	}
 	h.complete(ctx, &delivery{dropped: h.outputs})
+	h.stopReserving()
 }
 
 // complete has published outputs deleted and all others released, and lets the next handoffs proceed.

@@ -28,7 +28,11 @@ func idsOf(outputs []Output) []rowID {
 
 // stampOf returns the expression for the stamp of the row with that alias.
 func stampOf(dialect sqldb.Dialect, alias string) string {
-	column := alias + ".stored_at"
+	return microsOf(dialect, alias+".stored_at")
+}
+
+// microsOf is [sqldb.Dialect.Epoch] without rounding.
+func microsOf(dialect sqldb.Dialect, column string) string {
 	if dialect == sqldb.SQLite { // Its date functions round to milliseconds.
 		return "(strftime('%s', substr(" + column + ", 1, 19)) * 1000000 + " +
 			"CAST(substr(substr(" + column + ", 21) || '000000', 1, 6) AS INTEGER))"

@@ -39,7 +39,7 @@ func (p interceptor) Publish(topic string, messages ...*message.Message) error {
 	}
 	// Only middlewares produced these. Of several messages in one call, a broker may accept only a later one.
 	for _, msg := range messages {
-		if err := p.Publisher.Publish(topic, msg); err != nil {
+		if err := p.outbox.publishUnstored(topic, msg); err != nil {
 			return err
 		}
 	}
@@ -52,9 +52,11 @@ func (h *Handoff) publish(ctx context.Context, topic string, messages []*message
 		return nil
 	}
 	defer h.complete(ctx, d)
+	h.settleScheduled(ctx, d)
 	h.storeChanges(ctx, d)
 	h.findQueued(d)
-	h.publishDirectly(topic, d)
+	h.publishDirectly(ctx, topic, d)
+	h.deleteMerged(ctx, d)
 	return h.storeAdditions(ctx, d)
 }
 
@@ -104,7 +106,7 @@ func (h *Handoff) findQueued(d *delivery) {
 }
 
 // publishDirectly publishes in order until the first refusal.
-func (h *Handoff) publishDirectly(topic string, d *delivery) {
+func (h *Handoff) publishDirectly(ctx context.Context, topic string, d *delivery) {
 	o := h.outbox
 	items := slices.DeleteFunc(slices.Clone(d.items), func(it *item) bool { return h.queued[it.output.Entity] })
 	for sent := 0; sent < len(items) && o.direct.allow(); {
@@ -114,7 +116,15 @@ func (h *Handoff) publishDirectly(topic string, d *delivery) {
 			messages[i] = clone(untagged{it.final.Context()}, it.final)
 		}
 		started := time.Now()
-		if refusal := o.publish(topic, messages); refusal != nil {
+		refusal := o.publish(topic, messages)
+		if delayed := refusal.notDue(); delayed != nil {
+			if !h.postpone(ctx, batch, delayed) {
+				return
+			}
+			sent++
+			continue
+		}
+		if refusal != nil {
 			o.direct.refuse(time.Since(started))
 			for i, it := range batch {
 				it.published = refusal.hasAccepted(i)

@@ -210,8 +210,7 @@ func (j *job) mayContinue(ctx context.Context) bool {
 func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 	messages := make([]*message.Message, len(outputs))
 	for i, h := range outputs {
-		c := j.contents[h.id()]
-		msg, err := envelope.DecodeMessage(c.uuid, c.metadata, bytes.Clone(c.payload))
+		msg, err := j.contents[h.id()].decode()
 		if err == nil {
 			err = j.outbox.restoreContext(ctx, msg)
 		}
@@ -227,12 +226,19 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 	failures.begin(outputs[0])
 	refusal := j.outbox.publish(j.outcome.assignment.topic, messages)
 	failures.end(outputs[0], refusal)
+	if delayed := refusal.notDue(); delayed != nil && len(outputs) == 1 {
+		return j.postpone(ctx, outputs[0], delayed)
+	}
 	accepted, _ := splitAccepted(outputs, refusal)
 	for _, h := range accepted {
 		failures.end(h, nil)
 		j.published, j.refusals = append(j.published, h.id()), 0
 	}
 	return refusal
+}
+
+func (c content) decode() (*message.Message, error) {
+	return envelope.DecodeMessage(c.uuid, c.metadata, bytes.Clone(c.payload))
 }
 
 // watch yields the leadership while a publish hangs, because another instance's connection may work.

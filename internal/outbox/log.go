@@ -80,7 +80,9 @@ func (l *errorLog) write(key logKey, err error, fields watermill.LogFields) {
 }
 
 // warn adds a warning to the instance's report, and logs it the first time.
-func (o *Outbox) warn(warning string) {
+func (o *Outbox) warn(warning string) { o.warnOf("Check the handler's middlewares", warning) }
+
+func (o *Outbox) warnOf(subject, warning string) {
 	if member := o.member.Load(); member != nil {
 		member.Warn(warning)
 	}
@@ -91,6 +93,6 @@ func (o *Outbox) warn(warning string) {
 	}
 	o.log.mu.Unlock()
 	if isNew {
-		o.log.error("Check the handler's middlewares", errors.New(warning))
+		o.log.error(subject, errors.New(warning))
 	}
 }

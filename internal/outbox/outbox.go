@@ -5,16 +5,21 @@
 // middlewares in a [Handoff], and is published directly by the process that committed it. Everything else is published
 // by the relay, which runs on the leader: messages of [Outbox.Publish], outputs that were refused or had to queue
 // behind another one, and outputs whose reservation expired because their process crashed.
+//
+// An output with a delay first waits in the schedule, a table of its own, until a mover puts it into the outbox.
 package outbox
 
 import (
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -32,7 +37,8 @@ type Output struct {
 	// that it may be published directly.
 	First bool
 
-	stamp int64 // See [rowID].
+	stamp int64     // See [rowID].
+	due   time.Time // Set if it is stored in the schedule, where it has no number.
 }
 
 // Outbox stores and publishes the outputs of one handler, or of one deduplicator.Outbox. It is safe for concurrent use.
@@ -42,6 +48,10 @@ type Outbox struct {
 	consumer    string // The name as it is stored.
 	publisher   message.Publisher
 	propagators []Propagator
+
+	passesDelays bool
+	defaultDelay func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) // Nil if the publisher has none.
+	gate         *gate                                                        // Nil without publisher decorators.
 
 	log      errorLog
 	member   atomic.Pointer[membership.Member] // Set by Relay.
@@ -63,5 +73,8 @@ func New(store Store, name string, publisher message.Publisher, logger watermill
 		log:       errorLog{outbox: name, logger: logger},
 		tracker:   newTracker(),
 		wakeup:    wakeup{signal: make(chan struct{}, 1)},
+
+		passesDelays: routerbind.DelaysMessages(publisher),
+		defaultDelay: routerbind.DelayConfig(publisher).DefaultDelayGenerator,
 	}
 }

@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -46,22 +47,32 @@ func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, mess
 		}
 		envelope.Stamp(msg, o.table.now())
 		stored := msg.Copy() // The caller may publish msg again with another context.
+		if err := cmp.Or(inputDelayOf(ctx), inputDelayOf(msg.Context())).Prepare(o, stored); err != nil {
+			return fmt.Errorf("outbox %q: message %d for topic %q: %w", o.name, i+1, topic, err)
+		}
 		o.saveContext(msg.Context(), stored)
 		o.saveContext(ctx, stored)
 		outputs[i] = Output{Entity: msg.Metadata.Get(envelope.PartitionKey), Topic: topic, Message: stored}
 	}
-	for chunk := range insertChunks(outputs) {
+	if err := sqldb.AsStore(ctx, func() error { return o.insertDue(ctx, tx, outputs) }); err != nil {
+		return fmt.Errorf("deduplicator: store messages for topic %q; "+
+			"the transaction must be one on the store's database: %w", topic, err)
+	}
+	return nil
+}
+
+func (o *Outbox) insertDue(ctx context.Context, tx Transaction, outputs []Output) error {
+	immediate, err := o.schedule(ctx, tx, outputs, false)
+	if err != nil || len(immediate) == 0 {
+		return err
+	}
+	for chunk := range insertChunks(immediate) {
 		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
-		err := sqldb.AsStore(ctx, func() error {
-			_, err := tx.ExecContext(ctx, query, args...)
+		if _, err := tx.ExecContext(ctx, query, args...); err != nil {
 			return err
-		})
-		if err != nil {
-			return fmt.Errorf("deduplicator: store messages for topic %q; "+
-				"the transaction must be one on the store's database: %w", topic, err)
 		}
 	}
-	o.wakeup.expectCommit(len(outputs))
+	o.wakeup.expectCommit(len(immediate))
 	return nil
 }
 

@@ -140,7 +140,7 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 		published <- msg
 		return nil
 	}}, delay.PublisherConfig{AllowNoDelay: true}))(t)
-	outbox := deduplicator.NewOutbox(open(t, db), publisher, deduplicator.OutboxContext(
+	outbox := deduplicator.NewOutbox(open(t, db), publisher, deduplicator.OutboxPassDelays(), deduplicator.OutboxContext(
 		func(ctx context.Context, metadata message.Metadata) {
 			metadata["tenant"], _ = ctx.Value(tenantKey{}).(string)
 		},

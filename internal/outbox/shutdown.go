@@ -27,6 +27,9 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 	defer stopWork()
 	defer close(r.stopped)
 	r.awaitStart(life)
+	if r.outbox.table.hasSchedule { // Also if it passes delays on: the option may be new.
+		defer sqldb.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()
+	}
 
 	ended := make(chan time.Time, 1)
 	stopWatching := sqldb.Background(work, func(watching context.Context) {

@@ -99,6 +99,20 @@ func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error 
 		envelope.Stamp(out.Message, now)
 		o.saveContext(out.Message.Context(), out.Message)
 	}
+	immediate, err := o.schedule(ctx, tx, outputs, true)
+	if err != nil || len(immediate) == 0 {
+		return err
+	}
+	err = o.storeImmediate(ctx, tx, immediate)
+	for i := range outputs {
+		if !outputs[i].isScheduled() {
+			outputs[i], immediate = immediate[0], immediate[1:]
+		}
+	}
+	return err
+}
+
+func (o *Outbox) storeImmediate(ctx context.Context, tx *sql.Tx, outputs []Output) error {
 	if err := o.insertReserved(ctx, tx, outputs); err != nil || !o.table.inserts.asksAfterwards() {
 		return err
 	}

@@ -32,6 +32,8 @@ type TableConfig struct {
 	Now      func() time.Time // The database's clock.
 	MariaDB  bool
 	Locking  string // The clause that makes a SELECT in a handler's transaction see the latest commits.
+
+	HasSchedule bool // The store can use the table scheduled_messages.
 }
 
 // Table is the table output_messages, shared by all outboxes of a store. It is safe for concurrent use.
@@ -43,6 +45,9 @@ type Table struct {
 	inserts insertQueries
 	remove  sqldb.Statement
 	stamps  stamper
+
+	hasSchedule bool
+	fronts      fronts
 
 	connections chan struct{}
 	tracing     atomic.Pointer[Propagator]
@@ -58,6 +63,8 @@ func OpenTable(ctx context.Context, config TableConfig) (*Table, error) {
 		now:         config.Now,
 		inserts:     newInsertQueries(config),
 		remove:      sqldb.Statement{Text: db.Bind(changeRows(db.Dialect, ""))},
+		hasSchedule: config.HasSchedule,
+		fronts:      newFronts(),
 		connections: make(chan struct{}, maxConnections),
 	}
 	q := &t.inserts
@@ -142,6 +149,9 @@ func (t *Table) recordRefusal(ctx context.Context, id rowID, reason string, back
 
 // rewrite replaces the message of a stored output.
 func (t *Table) rewrite(ctx context.Context, out Output, msg *message.Message) error {
+	if out.isScheduled() {
+		return t.rewriteScheduled(ctx, out, msg)
+	}
 	uuid, metadata, payload := envelope.EncodeMessage(msg.UUID, msg.Metadata, msg.Payload)
 	update := t.statement(changeRow(t.db.Dialect, "uuid = ?, metadata = ?, payload = ?"))
 	_, err := t.write(ctx, update, uuid, metadata, payload, out.Number, out.stamp)

@@ -51,6 +51,7 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 	}
 	if t.Outbox != nil {
 		h.executor.Publisher, _ = outbox.Behind(t.Outbox.Publisher())
+		h.executor.Outbox = outbox.Of(t.Outbox.Publisher()) // It decides about their delays.
 	}
 	return h
 }

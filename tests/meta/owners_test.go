@@ -16,10 +16,11 @@ import (
 
 // owners has the only package that may write each table.
 var owners = map[string]string{
-	"held_messages":    "internal/heldstore",
-	"skipped_messages": "internal/heldstore",
-	"entity_lanes":     "internal/heldstore",
-	"output_messages":  "internal/outbox",
+	"held_messages":      "internal/heldstore",
+	"skipped_messages":   "internal/heldstore",
+	"entity_lanes":       "internal/heldstore",
+	"output_messages":    "internal/outbox",
+	"scheduled_messages": "internal/outbox",
 }
 
 // mayWriteAnyTable are the importer of old data, and the contract suite, which sets states up directly.

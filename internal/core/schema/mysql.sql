@@ -178,3 +178,21 @@ CREATE TABLE IF NOT EXISTS {handler_rests} (
     resumes       bigint NOT NULL,
     PRIMARY KEY (consumer_name)
 ) ENGINE = InnoDB;
+
+-- step 4
+CREATE TABLE IF NOT EXISTS {scheduled_messages} (
+    id             bigint NOT NULL AUTO_INCREMENT,
+    consumer_name  varbinary(255) NOT NULL,
+    entity         varbinary(255) NOT NULL,
+    topic          blob NOT NULL,
+    message_key    varbinary(255) NOT NULL,
+    uuid           blob NOT NULL,
+    metadata       longblob NOT NULL,
+    payload        longblob NOT NULL,
+    stored_at      datetime(6) NOT NULL,
+    due_at         datetime(6) NOT NULL,
+    reserved_until datetime(6),
+    PRIMARY KEY (message_key, id),
+    INDEX {index:scheduled_messages_id} (id),
+    INDEX {index:scheduled_messages_due} (consumer_name, due_at, id)
+) ENGINE = InnoDB;

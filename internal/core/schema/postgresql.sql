@@ -178,3 +178,20 @@ CREATE TABLE IF NOT EXISTS {handler_rests} (
     resumes       bigint NOT NULL,
     PRIMARY KEY (consumer_name)
 );
+
+-- step 4
+CREATE TABLE IF NOT EXISTS {scheduled_messages} (
+    id             bigint GENERATED ALWAYS AS IDENTITY,
+    consumer_name  text COLLATE "C" NOT NULL,
+    entity         text COLLATE "C" NOT NULL,
+    topic          text NOT NULL,
+    message_key    text COLLATE "C" NOT NULL,
+    uuid           text NOT NULL,
+    metadata       bytea NOT NULL,
+    payload        bytea NOT NULL,
+    stored_at      timestamptz NOT NULL,
+    due_at         timestamptz NOT NULL,
+    reserved_until timestamptz,
+    PRIMARY KEY (message_key, id)
+);
+CREATE INDEX IF NOT EXISTS {index:scheduled_messages_due} ON {scheduled_messages} (consumer_name, due_at, id);

@@ -178,3 +178,20 @@ CREATE TABLE IF NOT EXISTS {handler_rests} (
     resumes       INTEGER NOT NULL,
     PRIMARY KEY (consumer_name)
 ) WITHOUT ROWID;
+
+-- step 4
+CREATE TABLE IF NOT EXISTS {scheduled_messages} (
+    id             INTEGER PRIMARY KEY AUTOINCREMENT,
+    consumer_name  TEXT NOT NULL,
+    entity         TEXT NOT NULL,
+    topic          TEXT NOT NULL,
+    message_key    TEXT NOT NULL,
+    uuid           TEXT NOT NULL,
+    metadata       BLOB NOT NULL,
+    payload        BLOB NOT NULL,
+    stored_at      TEXT NOT NULL,
+    due_at         TEXT NOT NULL,
+    reserved_until TEXT
+);
+CREATE INDEX IF NOT EXISTS {index:scheduled_messages_key} ON {scheduled_messages} (message_key);
+CREATE INDEX IF NOT EXISTS {index:scheduled_messages_due} ON {scheduled_messages} (consumer_name, due_at, id);

@@ -1,0 +1,163 @@
+package outbox
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// This file stores and cancels scheduled messages. They wait in scheduled_messages, which earlier releases ignore, until
+// a [mover] puts them into the outbox.
+
+// unreserved is the value of reserved_until for a message that has its final form.
+const unreserved = "NULL"
+
+// latestDue is the last time that the columns of all databases can hold.
+var latestDue = time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC)
+
+// scheduledRow is a scheduled message in the form of its columns.
+type scheduledRow struct {
+	entity, topic string
+	key           string // The encoded UUID. With the stamp it identifies the row.
+	stamp         int64
+	due           int64 // In microseconds since 1970.
+	content
+}
+
+func (out Output) isScheduled() bool { return !out.due.IsZero() }
+
+func (t *Table) newScheduledRow(entity, topic string, msg *message.Message, due time.Time) scheduledRow {
+	metadata := maps.Clone(msg.Metadata)
+	delete(metadata, envelope.PublishedAt) // The move sets it.
+	delete(metadata, envelope.Producer)    // By then its producer may be replaced, and consumers would fence it off.
+	row := scheduledRow{
+		entity: entity, topic: topic, key: sqldb.EncodeKey(msg.UUID), stamp: t.stamps.next(t.now()),
+		due: min(due.Add(time.Microsecond-1).UnixMicro(), latestDue.UnixMicro()),
+	}
+	row.uuid, row.metadata, row.payload = envelope.EncodeMessage(msg.UUID, metadata, msg.Payload)
+	return row
+}
+
+func (t *Table) insertScheduled(consumer string, rows []scheduledRow, reservedUntil string) (query string, args []any) {
+	for _, r := range rows {
+		args = append(args, consumer, r.entity, r.topic, r.key, r.uuid, r.metadata, r.payload,
+			stampValue(r.stamp), stampValue(r.due))
+	}
+	timestamp := stampParameter(t.db.Dialect)
+	values := "(?, ?, ?, ?, ?, ?, ?, " + timestamp + ", " + timestamp + ", " + reservedUntil + ")"
+	return t.db.Bind("INSERT INTO {scheduled_messages} " +
+		"(consumer_name, entity, topic, message_key, uuid, metadata, payload, stored_at, due_at, reserved_until) VALUES " +
+		values + strings.Repeat(", "+values, len(rows)-1)), args
+}
+
+// schedule inserts the outputs that are delayed and marks them. It returns the others, which is outputs itself if
+// there are no delays.
+func (o *Outbox) schedule(ctx context.Context, tx Transaction, outputs []Output, reserve bool) ([]Output, error) {
+	var delayed []Output
+	for i := range outputs {
+		out := &outputs[i]
+		out.due = o.dueTime(out.Topic, out.Message)
+		if out.isScheduled() {
+			out.stamp, out.First = o.table.stamps.next(o.table.now()), true
+			delayed = append(delayed, *out)
+		}
+	}
+	if len(delayed) == 0 {
+		return outputs, nil
+	}
+	reservedUntil := unreserved
+	if reserve {
+		reservedUntil = o.table.db.Dialect.FromNow(reservation)
+	}
+	for chunk := range insertChunks(delayed) {
+		rows := make([]scheduledRow, len(chunk))
+		for i, out := range chunk {
+			rows[i] = o.table.newScheduledRow(sqldb.EncodeKey(out.Entity), out.Topic, out.Message, out.due)
+			rows[i].stamp = out.stamp
+		}
+		query, args := o.table.insertScheduled(o.consumer, rows, reservedUntil)
+		if _, err := tx.ExecContext(ctx, query, args...); err != nil {
+			return nil, err
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(outputs), Output.isScheduled), nil
+}
+
+// changeScheduled completes an UPDATE or DELETE for the row of a scheduled output, and runs it.
+func (t *Table) changeScheduled(ctx context.Context, out Output, statement string, args ...any) error {
+	statement += " WHERE message_key = ? AND stored_at = " + stampParameter(t.db.Dialect)
+	_, err := t.write(ctx, t.statement(statement), append(args, sqldb.EncodeKey(out.Message.UUID), stampValue(out.stamp))...)
+	return err
+}
+
+// rewriteScheduled replaces the message of a scheduled output and ends its reservation. A message without a delay, such
+// as an envelope around the original, keeps the due time.
+func (t *Table) rewriteScheduled(ctx context.Context, out Output, msg *message.Message) error {
+	due, err := fieldsOf(msg.Metadata).due()
+	if err != nil {
+		due = out.due
+	} else if now := t.now(); !due.Equal(out.due) && due.Before(now) {
+		due = now
+	}
+	r := t.newScheduledRow("", "", msg, due)
+	update := "UPDATE {scheduled_messages} SET message_key = ?, uuid = ?, metadata = ?, payload = ?, " +
+		"reserved_until = NULL, due_at = " + stampParameter(t.db.Dialect)
+	return t.changeScheduled(ctx, out, update, r.key, r.uuid, r.metadata, r.payload, stampValue(r.due))
+}
+
+// transact runs do in a transaction within the limit on connections, and again after a transient error.
+func (t *Table) transact(ctx context.Context, timeout time.Duration, do func(context.Context, *sql.Tx) error) error {
+	return t.withConnection(ctx, timeout, func(ctx context.Context) error {
+		return sqldb.Retry(ctx, timeout, func() error {
+			return sqldb.InTx(ctx, t.db, t.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error { return do(ctx, tx) })
+		})
+	})
+}
+
+// HasSchedule reports whether the store can use the table of scheduled messages.
+func HasSchedule(store Store) bool { return store.OutputTable().hasSchedule }
+
+const deleteScheduled = "DELETE FROM {scheduled_messages} WHERE message_key = ?"
+
+// Cancel is deduplicator.CancelScheduled.
+func Cancel(ctx context.Context, store Store, tx Transaction, uuid string) (cancelled bool, err error) {
+	t, tx := store.OutputTable(), unwrapTx(tx)
+	switch {
+	case t == nil:
+		return false, fmt.Errorf("%w: CancelScheduled: store is nil", errs.ErrInvalidOption)
+	case tx == nil || tx == (*sql.Tx)(nil):
+		return false, fmt.Errorf("%w: CancelScheduled: the transaction is nil", errs.ErrInvalidOption)
+	case uuid == "":
+		return false, fmt.Errorf("%w: CancelScheduled: the UUID is empty; give a message one to cancel it", errs.ErrInvalidOption)
+	case !t.hasSchedule:
+		return false, nil
+	}
+	var deleted int64
+	err = sqldb.AsStore(ctx, func() error {
+		result, err := tx.ExecContext(ctx, t.db.Bind(deleteScheduled), sqldb.EncodeKey(uuid))
+		if err == nil {
+			deleted, err = result.RowsAffected()
+		}
+		return err
+	})
+	if err != nil {
+		return false, fmt.Errorf("deduplicator: cancel a scheduled message: %w", err)
+	}
+	return deleted > 0, nil
+}
+
+// CancelByOperator deletes the scheduled messages with a UUID, and returns how many there were.
+func CancelByOperator(ctx context.Context, tx audit.Tx, uuid string) (int, error) {
+	return tx.Count(ctx, deleteScheduled, sqldb.EncodeKey(uuid))
+}

@@ -1,0 +1,184 @@
+package outbox_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/components/delay"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+const countScheduled = "SELECT COUNT(*) FROM scheduled_messages"
+
+func delayedMessage(uuid, order string, until time.Time) *message.Message {
+	msg := newMessage(uuid, order)
+	delay.Message(msg, delay.Until(until))
+	return msg
+}
+
+// makeDue lets the time of all scheduled messages come.
+func makeDue(t *testing.T, db *sql.DB) {
+	t.Helper()
+	exec(t, db, "UPDATE scheduled_messages SET due_at = '2020-01-01 00:00:00.000000', metadata = '{}'")
+}
+
+func cancel(t *testing.T, db *sql.DB, store *deduplicator.Store, uuid string) (*sql.Tx, bool) {
+	t.Helper()
+	tx := must(db.BeginTx(t.Context(), nil))(t)
+	t.Cleanup(func() { _ = tx.Rollback() })
+	return tx, must(deduplicator.CancelScheduled(t.Context(), store, tx, uuid))(t)
+}
+
+func TestScheduledMessagesArePublishedWhenDueByAnotherProcess(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		writer := deduplicator.NewOutbox(open(t, db), &broker{})
+		due := time.Now().Add(4 * time.Second).Truncate(time.Second)
+		binary, empty := delayedMessage("\xff", strings.Repeat("long", 100), due), delayedMessage("empty", "7", due)
+		empty.Payload = nil
+		publish(t, db, writer, "orders",
+			delayedMessage("never", "7", time.Date(9999, 12, 31, 23, 0, 0, 0, time.FixedZone("", -5*3600))),
+			newMessage("now", "7"), delayedMessage("passed", "7", time.Now().Add(-time.Second)),
+			delayedMessage("last", "7", due.Add(time.Second)), delayedMessage("z", "7", due), empty, binary)
+		noError(t, uncommitted(t, db, writer, "orders", delayedMessage("rolled back", "7", due)).Rollback())
+
+		b := &broker{do: func(_ string, msg *message.Message) error {
+			until, _ := time.Parse(time.RFC3339, msg.Metadata[delay.DelayedUntilKey])
+			published, _ := time.Parse(time.RFC3339, msg.Metadata["ordering_published_at"])
+			if time.Now().Before(until) || published.Before(until.Add(-time.Second)) || until.IsZero() != (msg.UUID == "now") {
+				t.Errorf("%q is published at %v with %v", msg.UUID, time.Now(), msg.Metadata)
+			}
+			if (msg.Payload == nil) != (msg.UUID == "empty") {
+				t.Errorf("%q has the payload %q", msg.UUID, msg.Payload)
+			}
+			return nil
+		}}
+		run(t, deduplicator.NewOutbox(open(t, db), b))
+		got := slices.DeleteFunc(b.await(t, 6), func(uuid string) bool { return uuid == binary.UUID })
+		if !slices.Equal(got, []string{"now", "passed", "z", "empty", "last"}) {
+			t.Errorf("published %q", got)
+		}
+		await(t, db, 1, countScheduled)
+	})
+}
+
+func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		const total = 700
+		store := open(t, db)
+		var messages []*message.Message
+		for i := range total {
+			messages = append(messages, delayedMessage(fmt.Sprint(total-i), fmt.Sprint(i%7), time.Now().Add(time.Hour)))
+		}
+		publish(t, db, deduplicator.NewOutbox(store, &broker{}), "orders", messages...)
+		makeDue(t, db)
+		results := make(chan error)
+		for range 3 {
+			go func() { results <- outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)) }()
+		}
+		noError(t, errors.Join(<-results, <-results, <-results))
+		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+		testdb.Want(t, db, 0, countScheduled)
+		testdb.Want(t, db, total, "SELECT COUNT(*) FROM output_messages")
+		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM output_messages a JOIN output_messages b ON a.entity = b.entity "+
+			"AND a.number < b.number AND CAST(a.uuid AS decimal) < CAST(b.uuid AS decimal)")
+	})
+}
+
+func TestCancellationSaysWhetherItWasInTime(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		store, b, later := open(t, db), &broker{}, time.Now().Add(time.Hour)
+		box := deduplicator.NewOutbox(store, b)
+		publish(t, db, box, "orders", delayedMessage("cancelled", "7", later), delayedMessage("kept", "7", later))
+		expect := func(uuid string, want bool, end func(*sql.Tx) error) {
+			tx, inTime := cancel(t, db, store, uuid)
+			if inTime != want {
+				t.Errorf("cancelling %q returned %v", uuid, inTime)
+			}
+			noError(t, end(tx))
+		}
+		expect("kept", true, (*sql.Tx).Rollback)
+		expect("cancelled", true, (*sql.Tx).Commit)
+		expect("cancelled", false, (*sql.Tx).Commit)
+		expect("KEPT", false, (*sql.Tx).Commit)
+		makeDue(t, db)
+		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+		expect("kept", false, (*sql.Tx).Commit)
+		run(t, box)
+		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
+		if got := b.has(); !slices.Equal(got, []string{"kept"}) {
+			t.Errorf("published %q", got)
+		}
+	})
+}
+
+func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		store, b, later := open(t, db), &broker{}, time.Now().Add(time.Hour)
+		box := deduplicator.NewOutbox(store, b)
+		publish(t, db, box, "orders",
+			delayedMessage("first", "7", later), delayedMessage("second", "7", later), delayedMessage("other", "8", later))
+		makeDue(t, db)
+		tx, _ := cancel(t, db, store, "first")
+		if store.Database().Dialect != deduplicator.SQLite { // There the transaction blocks all writers.
+			noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
+		}
+		noError(t, tx.Rollback())
+		run(t, box)
+		if got := b.await(t, 3); slices.Index(got, "first") > slices.Index(got, "second") {
+			t.Errorf("published %q", got)
+		}
+	})
+}
+
+func TestDelayedOutputOfAnEarlierReleaseIsScheduled(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		store, b := open(t, db), &broker{}
+		publish(t, db, deduplicator.NewOutbox(store, b, deduplicator.OutboxPassDelays()), "orders",
+			delayedMessage("later", "7", time.Now().Add(time.Hour)), newMessage("now", "7"))
+		run(t, deduplicator.NewOutbox(store, b))
+		if got := b.await(t, 1); got[0] != "now" {
+			t.Errorf("published %q", got)
+		}
+		testdb.Want(t, db, 1, countScheduled)
+	})
+}
+
+func TestSchedulingRefusesBadInput(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	store, tx := open(t, db), must(db.BeginTx(t.Context(), nil))(t)
+	defer func() { _ = tx.Rollback() }()
+	msg := newMessage("1", "7")
+	msg.Metadata[delay.DelayedUntilKey] = "tomorrow"
+	err := deduplicator.NewOutbox(store, &broker{}).Publish(t.Context(), tx, "orders", msg)
+	if !errors.Is(err, ordering.ErrInvalidMessage) || !strings.Contains(err.Error(), `"tomorrow"`) {
+		t.Errorf("an unreadable delay: %v", err)
+	}
+	for name, call := range map[string]func(context.Context) (bool, error){
+		"store":       func(ctx context.Context) (bool, error) { return deduplicator.CancelScheduled(ctx, nil, tx, "1") },
+		"transaction": func(ctx context.Context) (bool, error) { return deduplicator.CancelScheduled(ctx, store, nil, "1") },
+		"UUID":        func(ctx context.Context) (bool, error) { return deduplicator.CancelScheduled(ctx, store, tx, "") },
+	} {
+		if _, err := call(t.Context()); !errors.Is(err, deduplicator.ErrInvalidOption) || !strings.Contains(err.Error(), name) {
+			t.Errorf("without a %s: %v", name, err)
+		}
+	}
+}

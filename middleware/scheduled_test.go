@@ -1,0 +1,218 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/components/delay"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+const countScheduled = "SELECT COUNT(*) FROM scheduled_messages"
+
+// punctualTopic fails the test for a message that is published before due.
+func punctualTopic(t *testing.T, due time.Time) *topic {
+	return &topic{refuse: func(msg *message.Message) error {
+		if early := time.Until(due); early > 0 {
+			t.Errorf("%s was published %v early", msg.Metadata["event_id"], early)
+		}
+		return nil
+	}}
+}
+
+func delayed(msg *message.Message, d delay.Delay) *message.Message {
+	delay.Message(msg, d)
+	return msg
+}
+
+func afterHandler(change func(*message.Message)) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			outputs, err := next(msg)
+			for _, output := range outputs {
+				change(output)
+			}
+			return outputs, err
+		}
+	}
+}
+
+func TestDelayedOutputIsPublishedWhenDueWhoeverSetsTheDelay(t *testing.T) {
+	t.Parallel()
+	type setUp func(r *rig, out message.Publisher, d delay.Delay)
+	inContext := func(d delay.Delay) func(*message.Message) {
+		return func(msg *message.Message) { msg.SetContext(delay.WithContext(msg.Context(), d)) }
+	}
+	for name, start := range map[string]setUp{
+		"handler": func(r *rig, out message.Publisher, d delay.Delay) {
+			r.answer(out, afterHandler(inContext(d))(confirm))
+		},
+		"plain middleware": func(r *rig, out message.Publisher, d delay.Delay) {
+			outbox := deduplicator.NewOutbox(r.store, out)
+			r.router.AddPlugin(outbox.Plugin)
+			r.router.AddHandler("confirm", "orders", r.broker, "confirmed", out, afterHandler(inContext(d))(confirm)).
+				AddMiddleware(must(middleware.NewDeduplication(r.store, byID, middleware.Outbox(outbox)))(r))
+			r.run(r.router)
+		},
+		"router middleware": func(r *rig, out message.Publisher, d delay.Delay) {
+			r.router.AddMiddleware(afterHandler(inContext(d)))
+			r.answer(out, confirm)
+		},
+		"middleware that replaces the outputs": func(r *rig, out message.Publisher, d delay.Delay) {
+			r.router.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
+				return func(msg *message.Message) ([]*message.Message, error) {
+					_, err := next(msg)
+					return []*message.Message{delayed(event("confirmed 1"), d)}, err
+				}
+			})
+			r.answer(out, func(msg *message.Message) ([]*message.Message, error) { return nil, effect(msg) })
+		},
+		"publisher decorator": func(r *rig, out message.Publisher, d delay.Delay) {
+			r.router.AddPublisherDecorators(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
+				if msg.Metadata[delay.DelayedUntilKey] != "" {
+					d = delay.For(time.Hour) // It must not wait a second time.
+				}
+				delay.Message(msg, d)
+			}))
+			r.answer(out, confirm)
+		},
+		"default delay": func(r *rig, out message.Publisher, d delay.Delay) {
+			generate := func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) { return d, nil }
+			r.answer(must(delay.NewPublisher(out, delay.PublisherConfig{DefaultDelayGenerator: generate}))(r), confirm)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := sqliteRig(t)
+			due := time.Now().Add(3 * time.Second).Truncate(time.Second)
+			out := punctualTopic(t, due)
+			start(r, out, delay.Until(due))
+			r.publish("orders", event("1"))
+			out.await(t, 1)
+			r.await(0, "SELECT COUNT(*) FROM output_messages")
+			r.want(0, countScheduled)
+			if got := out.ids(); !slices.Equal(got, []string{"confirmed 1"}) {
+				t.Errorf("published %q", got)
+			}
+		})
+	}
+}
+
+func TestScheduledOutputCommitsWithTheEffectAndBlocksNothing(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		out := &topic{}
+		r.answer(out, func(msg *message.Message) ([]*message.Message, error) {
+			id := msg.Metadata["event_id"]
+			timeout := delayed(message.NewMessage("timeout "+id, nil), delay.For(time.Hour))
+			if id == "2" {
+				cancelled, err := deduplicator.CancelScheduled(msg.Context(), r.store, middleware.Tx(msg.Context()), "timeout 1")
+				if err == nil && !cancelled {
+					r.Error("the first timeout was not cancelled")
+				}
+			}
+			return []*message.Message{event("before " + id), timeout, event("after " + id)}, effect(msg)
+		}, middleware.KeepOrder(ordering.FromMetadata("order_id")))
+		r.publish("orders", event("1", "order_id", "7"), event("2", "order_id", "7"))
+		if got := out.await(r.T, 4); !slices.Equal(got, []string{"before 1", "after 1", "before 2", "after 2"}) {
+			r.Errorf("published %q", got)
+		}
+		r.want(1, countScheduled)
+		r.want(1, countScheduled+" WHERE uuid = 'timeout 2'")
+	})
+}
+
+func TestScheduledOutputIsPublishedAsASlowMiddlewareLeftIt(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		out := &topic{}
+		r.router.AddMiddleware(afterHandler(func(msg *message.Message) {
+			time.Sleep(6 * time.Second) // Beyond the due time and the first reservation.
+			msg.Payload = []byte("sealed")
+		}))
+		r.answer(out, afterHandler(func(msg *message.Message) { delay.Message(msg, delay.For(3*time.Second)) })(confirm))
+		r.publish("orders", event("1"))
+		out.await(r.T, 1)
+		if got := string(out.messages()[0].Payload); got != "sealed" {
+			r.Errorf("published %q", got)
+		}
+	})
+}
+
+func TestDelayOfTheInputIsNotInherited(t *testing.T) {
+	t.Parallel()
+	r, out := sqliteRig(t), &topic{}
+	outbox := deduplicator.NewOutbox(r.store, out)
+	r.router.AddPlugin(outbox.Plugin)
+	inherited := delay.For(time.Hour)
+	subscriber := must(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
+		msg.SetContext(delay.WithContext(msg.Context(), inherited)) // As GoChannel does with PreserveContext.
+	})(r.broker))(t)
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddHandler("confirm", "orders", subscriber, "confirmed", out, func(msg *message.Message) ([]*message.Message, error) {
+		ctx := msg.Context()
+		outputs := func() []*message.Message {
+			withContext, renewed := event("context"), msg.Copy()
+			withContext.SetContext(ctx)
+			renewed.SetContext(delay.WithContext(ctx, delay.For(2*time.Hour)))
+			return []*message.Message{msg.Copy(), withContext, renewed}
+		}
+		return outputs(), outbox.Publish(ctx, middleware.Tx(ctx), "confirmed", outputs()...)
+	})
+	r.run(r.router)
+	r.publish("orders", delayed(event("1"), inherited))
+	out.await(t, 4)
+	r.want(2, countScheduled)
+	r.want(2, countScheduled+" WHERE due_at > datetime('now', '+90 minutes')")
+}
+
+func TestPassDelaysLeavesTheDelayToThePublisher(t *testing.T) {
+	t.Parallel()
+	r, out := sqliteRig(t), &topic{}
+	r.answer(out, afterHandler(func(msg *message.Message) {
+		msg.SetContext(delay.WithContext(context.Background(), delay.For(time.Hour)))
+	})(confirm), middleware.PassDelays())
+	r.publish("orders", event("1"))
+	out.await(t, 1)
+	if got := out.messages()[0].Metadata[delay.DelayedForKey]; got != time.Hour.String() {
+		t.Errorf("the delay is %q", got)
+	}
+}
+
+func TestDelayWithoutItsTableIsPassedOnWithAWarning(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.SQLite)
+	testdb.Exec(t, database.Open(t), "CREATE TABLE scheduled_messages (of_the_application text)")
+	r, out := newRig(t, database), &topic{}
+	logged := r.captureErrors()
+	r.answer(out, func(msg *message.Message) ([]*message.Message, error) {
+		cancelled, err := deduplicator.CancelScheduled(msg.Context(), r.store, middleware.Tx(msg.Context()), "timeout")
+		if cancelled {
+			t.Error("a message was cancelled")
+		}
+		return []*message.Message{delayed(event("timeout"), delay.For(time.Hour))}, errors.Join(err, effect(msg))
+	})
+	r.publish("orders", event("1"), event("2"))
+	out.await(t, 2)
+	if log := logged(); strings.Count(log, "scheduling needs schema step 4") != 1 {
+		t.Errorf("the log has %s", log)
+	}
+}
+
+func TestOutputWithAnUnreadableDelayIsRolledBack(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	r.answer(&topic{}, afterHandler(func(msg *message.Message) { msg.Metadata[delay.DelayedUntilKey] = "tomorrow" })(confirm))
+	r.publish("orders", event("1"))
+	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'permanent' AND error LIKE '%tomorrow%'")
+	r.want(0, "SELECT COUNT(*) FROM effects")
+}
