@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // ErrEntityHeld says that [ForgetEntity] has changed nothing, because held messages still need the entity's state.
@@ -23,14 +22,12 @@ var ErrEntityHeld = core.ErrEntityHeld
 // Sequence. Other errors are [ErrUnavailable] and [ErrInvalidOption], the latter also within a handler's transaction,
 // whose locks it would wait for.
 func ForgetEntity(ctx context.Context, store *Store, handler, entity string) error {
-	_, inHandler := core.ClaimFromContext(ctx)
-	tx, _ := sqldb.TxFromContext(ctx)
 	switch {
 	case store == nil:
 		return fmt.Errorf("%w: ForgetEntity: store is nil", ErrInvalidOption)
 	case handler == "" || entity == "":
 		return fmt.Errorf("%w: ForgetEntity: handler and entity must not be empty", ErrInvalidOption)
-	case inHandler && tx != nil && !sqldb.Ended(tx):
+	case core.InHandler(ctx):
 		return fmt.Errorf("%w: ForgetEntity: it would wait for the handler's own transaction; call it after the commit",
 			ErrInvalidOption)
 	}

@@ -78,6 +78,9 @@ func Service(name string) Option { return func(c *config) { c.Service = name } }
 
 // Isolation sets the isolation level of the handlers' transactions: read committed (the
 // default), repeatable read or serializable. SQLite has only the last.
+//
+// The default also replaces a stricter one of the server, such as MySQL's repeatable read. Handlers that need
+// different levels get a store each, and a repository can require its level with middleware.JoinTx.
 func Isolation(level sql.IsolationLevel) Option { return func(c *config) { c.Isolation = level } }
 
 // Retention deletes keys that are older than d, at least an hour, by the database's clock.

@@ -127,6 +127,7 @@ func (c *plainConfig) transactional(store *deduplicator.Store) (message.HandlerM
 		return nil, fmt.Errorf("middleware: %s: %w", c.constructor, err)
 	}
 	policy.Store.SetPlain(ctx, true)
+	policy.Store.WarnOfLoweredIsolation()
 	observer, err := newObserver(store, c.observers)
 	if err != nil {
 		return nil, fmt.Errorf("middleware: Observe: %w", err)

@@ -22,6 +22,8 @@ type server struct {
 	ring     bool   // processed_messages has this module's partitions
 	level    string // of transactions that don't say one, in small letters
 
+	levelChosen bool // The option Isolation was given.
+
 	semiSync sqldb.SemiSync
 
 	role           string // that connections to PostgreSQL have taken; "none" for that of the login
@@ -50,9 +52,10 @@ func (s *Store) inspect(ctx context.Context) error {
 	case isolation != sql.LevelSerializable && s.db.Dialect == sqldb.SQLite:
 		return fmt.Errorf("%w: Isolation: SQLite has only %v, got %v", ErrInvalidOption, sql.LevelSerializable, isolation)
 	}
-	s.config.Isolation = isolation
 	var err error
 	s.server, err = ask(ctx, s.db)
+	s.server.levelChosen = s.config.Isolation != sql.LevelDefault
+	s.config.Isolation = isolation
 	if err == nil && s.db.Dialect == sqldb.PostgreSQL {
 		err = sqldb.CheckSession(ctx, s.db.DB)
 	}
