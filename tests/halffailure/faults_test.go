@@ -20,6 +20,7 @@ var faults = map[level]func(*service){
 	runawayStatement: (*service).runAway,
 	silentDatabase:   (*service).silenceDatabase,
 	lostBroker:       (*service).loseBroker,
+	silentBroker:     (*service).loseBroker,
 	cutOffStandby:    (*service).cutOffAndPromote,
 }
 
@@ -144,19 +145,25 @@ func (s *service) silenceDatabase() {
 	s.databaseLink.Release()
 }
 
-// loseBroker disconnects the leader from the broker after a commit, before the ack and the outputs.
+// loseBroker disconnects the leader from the broker after a commit, before the ack and the outputs. Its connections
+// are refused, or else their packets are dropped, so that publishes hang.
 func (s *service) loseBroker() {
-	s.t.Cleanup(func() { s.brokerLink.Refuse(false) })
+	begin, end := s.brokerLink.Silence, s.brokerLink.Release
+	if s.has(lostBroker) {
+		begin, end = func() { s.brokerLink.Refuse(true) }, sync.OnceFunc(func() { s.brokerLink.Refuse(false) })
+	}
+	s.t.Cleanup(end)
+	begin = sync.OnceFunc(begin) // A commit that is late must not start the fault again.
 	s.strikeLeader(func(ctx context.Context, struck func()) {
 		middleware.AfterCommit(ctx, func() {
-			s.brokerLink.Refuse(true)
+			begin()
 			struck()
 		})
 	})
 	s.sendWave()
 	s.awaitEffects("the other instance to take over", s.traffic.events())
 	s.awaitOutputs()
-	s.brokerLink.Refuse(false)
+	end()
 }
 
 // cutOffAndPromote lets commits wait for the standby for several timeouts, and then fails over to it. What was acked or

@@ -107,7 +107,7 @@ func (s *service) setUpBroker() (broker, linked brokers.Broker) {
 	s.producer = brokers.Open(broker.Publisher())(s.t)
 
 	linked = broker
-	if s.has(lostBroker) {
+	if s.has(lostBroker, silentBroker) {
 		address := broker.Value
 		if broker.Name != services.Kafka {
 			address = testdb.Must(url.Parse(address))(s.t).Host
