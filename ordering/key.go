@@ -72,19 +72,25 @@ func CheckKey(key string) string {
 // handler has copied it with the message that it handles.
 // It returns a [KeyError] for a message without a usable key and leaves it as it was. A nil
 // find accepts only messages that carry their key.
+//
+// A message from Watermill's PoisonQueue may have failed for lack of an entity, and would be redelivered for ever if it
+// were refused. It gets the key "ordering_no_entity", which is replaced when it is published again with an entity.
 func StampKey(topic string, msg *message.Message, find func(*message.Message) (string, error)) error {
 	value := msg.Metadata.Get(PartitionKeyMetadata)
-	if find != nil && (value == "" || envelope.Inherited(msg.Metadata)) {
+	if find != nil && (value == "" || value == envelope.NoEntity || envelope.Inherited(msg.Metadata)) {
 		own, err := find(msg)
 		switch {
 		case err == nil && own != "":
 			value = own
-		case err != nil && value == "":
+		case err != nil && value == "" && !envelope.IsPoisoned(msg.Metadata):
 			return &KeyError{Topic: topic, UUID: msg.UUID, Reason: "key function failed", Err: err}
 		}
 	}
 	if reason := CheckKey(value); reason != "" {
-		return &KeyError{Topic: topic, UUID: msg.UUID, Reason: reason}
+		if !envelope.IsPoisoned(msg.Metadata) {
+			return &KeyError{Topic: topic, UUID: msg.UUID, Reason: reason}
+		}
+		value = envelope.NoEntity
 	}
 	if msg.Metadata[PartitionKeyMetadata] != value {
 		envelope.Set(msg, PartitionKeyMetadata, value)

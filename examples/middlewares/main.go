@@ -46,7 +46,7 @@ func main() {
 	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
 		WatermillClients: true,
 		Group:            *topic,
-		Key:              deduplicator.FirstOf(orderID, deduplicator.FromUUID()), // A poisoned message may have no order.
+		Key:              orderID,
 		Topics:           map[string][]string{poisonTopic: {"operators"}},
 	}, logger)
 	if err != nil {

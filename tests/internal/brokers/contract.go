@@ -37,6 +37,7 @@ func Contract(t *testing.T,
 		"a reader that stands aside gives its shards away": (*contract).standsAside,
 		"an instance says what it needs to be ready":       (*contract).ready,
 		"a poison queue gives no message a publish time":   (*contract).poisonedTime,
+		"a poison queue takes a message without an entity": (*contract).poisonedWithoutEntity,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -115,6 +116,23 @@ func (c *contract) poisonedTime() {
 	require.Empty(c, relay(relay(undated)).Metadata.Get(ordering.PublishedAtMetadata))
 	require.Equal(c, firstPublish, relay(relay(dated)).Metadata.Get(ordering.PublishedAtMetadata))
 	require.NotEmpty(c, relay(output).Metadata.Get(ordering.PublishedAtMetadata), "a handler's copy is a new message")
+}
+
+// Otherwise the message that failed for lack of an entity would be nacked for ever, and stop its shard.
+func (c *contract) poisonedWithoutEntity() {
+	messages := c.subscribe(c.Context(), c.initialize("group"))
+	for _, entity := range []string{"", strings.Repeat("x", ordering.MaxKeyLength+1)} {
+		poisoned := event(entity, 1)
+		poisoned.Metadata.Set(middleware.ReasonForPoisonedKey, "no entity")
+		require.ErrorIs(c, c.publisher.Publish(c.topic, envelope.ForHandler(poisoned)), ordering.ErrInvalidKey,
+			"a handler's copy is a new message")
+		require.NoError(c, c.publisher.Publish(c.topic, poisoned))
+
+		repaired := Take(c, messages, 1)[0].Copy()
+		repaired.Metadata.Set("entity", "a")
+		require.NoError(c, c.publisher.Publish(c.topic, repaired))
+		require.Equal(c, "a", Take(c, messages, 1)[0].Metadata.Get(ordering.PartitionKeyMetadata))
+	}
 }
 
 // V54: brokers behaved differently after Close.
