@@ -1,7 +1,6 @@
 package kafkashard
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -15,7 +14,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 const (
@@ -150,19 +148,16 @@ func (m *monitor) fetched(p kgo.FetchPartition) {
 	}
 	if i := slices.IndexFunc(p.Records, keyDiffersFromHeader); i >= 0 {
 		m.keyMismatch = true
-		m.warn(fmt.Sprintf("partition %d, offset %d: the record's key differs from its %s header, which takes precedence; "+
-			"drop the header where the key is changed, or use kafkashard.RecordKey as the entity",
-			p.Partition, p.Records[i].Offset, ordering.PartitionKeyMetadata))
+		m.warn(keyMismatchWarning(p.Partition, p.Records[i].Offset))
 	}
 }
 
 func keyDiffersFromHeader(r *kgo.Record) bool {
-	for _, header := range slices.Backward(r.Headers) {
-		if header.Key == ordering.PartitionKeyMetadata {
-			return len(header.Value) > 0 && !bytes.Equal(header.Value, r.Key) && string(header.Value) != orderKey(r.Key)
-		}
+	var headers keyHeaders
+	for _, header := range r.Headers {
+		headers.add(header.Key, header.Value)
 	}
-	return false
+	return headers.contradict(r.Key)
 }
 
 func (m *monitor) truncated(loss *kgo.ErrDataLoss) {

@@ -70,6 +70,7 @@ func (c *claim) read(records <-chan *sarama.ConsumerMessage, queue deliverer) {
 			if first {
 				c.startAt(raw.Offset)
 			}
+			c.checkKey(raw)
 			c.addBytes(rawSize(raw))
 			c.undecoded = append(c.undecoded, raw)
 		case <-retry:
@@ -80,6 +81,24 @@ func (c *claim) read(records <-chan *sarama.ConsumerMessage, queue deliverer) {
 		if retry == nil && !c.decode(queue) {
 			retry = time.After(c.backoff)
 		}
+	}
+}
+
+// checkKey warns of the first record whose partition key would make Concurrency ignore its record key. A record without
+// a key has no order to lose, and [WatermillOptions.Parallel] respects both keys.
+func (c *claim) checkKey(raw *sarama.ConsumerMessage) {
+	m := c.member
+	if m.Reader == nil || len(raw.Key) == 0 || m.keyMismatch.Load() {
+		return
+	}
+	var headers keyHeaders
+	for _, header := range raw.Headers {
+		if header != nil {
+			headers.add(string(header.Key), header.Value)
+		}
+	}
+	if headers.contradict(raw.Key) && !m.keyMismatch.Swap(true) {
+		m.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, keyMismatchWarning(c.partition, raw.Offset)))
 	}
 }
 

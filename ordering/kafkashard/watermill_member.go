@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/IBM/sarama"
@@ -23,6 +24,8 @@ type groupMember struct {
 	settings   sarama.Config
 	topic      string
 	ctx        context.Context //nolint:containedctx // Sarama's callbacks need to know that the member is leaving.
+
+	keyMismatch atomic.Bool // It has been reported.
 
 	// These change only between sessions.
 	loggedAt time.Time

@@ -50,7 +50,7 @@ func NewWatermillPublisher(
 		return nil, fmt.Errorf("%w: kafka.PublisherConfig: %w", ordering.ErrInvalidOption, err)
 	}
 	p := &WatermillPublisher{marshaler: config.Marshaler, key: key}
-	config.Marshaler = keyingMarshaler{config.Marshaler}
+	config.Marshaler = keyingMarshaler{inner: config.Marshaler, key: key}
 	publisher, err := kafka.NewPublisher(config, logger)
 	if err != nil {
 		return nil, fmt.Errorf("kafkashard: %w", err)
@@ -128,7 +128,10 @@ func publishError(topic string, remaining []*message.Message, err error) *orderi
 var errMarshal = errors.New("the marshaler failed")
 
 // keyingMarshaler gives the user's marshaler the metadata that [Publisher] writes, and adds a missing record key.
-type keyingMarshaler struct{ inner kafka.Marshaler }
+type keyingMarshaler struct {
+	inner kafka.Marshaler
+	key   func(*message.Message) (string, error) // It may be nil.
+}
 
 func (m keyingMarshaler) Marshal(topic string, msg *message.Message) (*sarama.ProducerMessage, error) {
 	own := message.NewMessageWithContext(msg.Context(), msg.UUID, msg.Payload)
@@ -142,6 +145,24 @@ func (m keyingMarshaler) Marshal(topic string, msg *message.Message) (*sarama.Pr
 	}
 	if record.Key == nil || record.Key.Length() == 0 {
 		record.Key = sarama.StringEncoder(msg.Metadata[ordering.PartitionKeyMetadata])
+	} else if m.key != nil {
+		m.markIntendedKey(record, msg)
 	}
 	return record, nil
+}
+
+// markIntendedKey keeps subscribers from warning of a record key that the marshaler has chosen beside the entity.
+func (m keyingMarshaler) markIntendedKey(record *sarama.ProducerMessage, msg *message.Message) {
+	var headers keyHeaders
+	for _, header := range record.Headers {
+		headers.add(string(header.Key), header.Value)
+	}
+	recordKey, err := record.Key.Encode()
+	if err != nil || !headers.contradict(recordKey) {
+		return
+	}
+	if entity, err := m.key(msg); err == nil && entity == string(headers.partitionKey) {
+		mark := sarama.RecordHeader{Key: []byte(intendedKeyHeader), Value: []byte(orderKey(recordKey))}
+		record.Headers = append(record.Headers, mark)
+	}
 }

@@ -206,3 +206,29 @@ func TestWatermillPublisherSaysWhatBecameOfEachMessage(t *testing.T) {
 	require.NoError(t, publisher.Publish(topic.name, event("a", "6")))
 	require.Equal(t, []string{"1", "6"}, payloads(take(t, topic.subscribe(t), 2)))
 }
+
+// A service that copies metadata to its outputs passes its input's partition key on, which Concurrency would order by.
+func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
+	t.Parallel()
+	const warning = "the record's key differs"
+	for name, subscribe := range map[string]func(*testing.T, *stockTopic) message.Subscriber{
+		"WatermillSubscriber": func(t *testing.T, topic *stockTopic) message.Subscriber { return topic.subscriber(t) },
+		"Subscriber":          func(t *testing.T, topic *stockTopic) message.Subscriber { return subscriber(t, topic.own()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			topic := newStockTopic(t, 1)
+			topic.publishing.Marshaler = keyedBy("tenant")
+			topic.publish(t, event("order", "1"))
+			r := brokers.ReadAhead(t, subscribe(t, topic), topic.name, 0)
+			r.Expect(1, 1)
+			require.NotContains(t, r.Warnings(), warning)
+
+			copied := event("payment", "2")
+			copied.Metadata.Set(ordering.PartitionKeyMetadata, "order")
+			topic.publish(t, copied)
+			r.Expect(2, 2)
+			require.Contains(t, r.Warnings(), warning)
+		})
+	}
+}
