@@ -15,9 +15,10 @@ const rememberedEntities = 4096
 const (
 	warnKeyless = "Concurrency has no effect on messages without a partition key, which run one at a time per shard: " +
 		"make the producer set a Kafka record key, or the metadata field " + envelope.PartitionKey
-	warnSpread = "events of one entity arrived on several partitions, so KeepOrder cannot keep their order: make the " +
-		"entity the record key in every producer, as kafkashard.NewWatermillPublisher does, and use one partitioner; " +
-		"this is also seen for a while after keys or partitions were added (docs/kafka.md)"
+	warnSpread = "events of one entity arrived on several partitions or shards, so KeepOrder cannot keep their order: " +
+		"make the entity the key in every producer, as NewWatermillPublisher of kafkashard or amqpshard does, and use " +
+		"one partitioner; this is also seen for a while after keys or partitions were added (docs/kafka.md), or after " +
+		"x-consistent-hash has moved keys (docs/rabbitmq.md)"
 )
 
 // partitionWatch warns of messages that are partitioned in a way that defeats the handler's options. It belongs to the

@@ -78,12 +78,46 @@ func join(ctx context.Context, config Config, url string, at meeting, id string)
 		prefetch: int64(config.Prefetch),
 		blocked:  conn.NotifyBlocked(make(chan amqp.Blocking, 10)),
 	}
-	if err := m.listen(); err != nil {
+	if err = m.listen(); err == nil {
+		err = m.greet()
+	}
+	if err != nil {
 		conn.close()
 		return nil, fmt.Errorf("amqpshard: join the instances of %s: %w", g.exchange(), err)
 	}
-	m.say(hello)
 	return m, nil
+}
+
+// greet sends the first heartbeat. A dedicated exchange may lack the write permission, and the broker reports that only
+// by closing the channel. During an alarm the heartbeat neither returns nor fails.
+func (m *members) greet() error {
+	if !m.dedicated {
+		m.say(hello)
+		return nil
+	}
+	closed := m.ch.NotifyClose(make(chan *amqp.Error, 1))
+	m.say(hello)
+	heard, limit := m.heard, time.After(lostAfter)
+	for {
+		select {
+		case reason := <-closed:
+			return needs(closedError(reason), "write", m.exchange)
+		case said, open := <-heard:
+			if !open {
+				heard = nil // The reason follows.
+				continue
+			}
+			m.hear(said)
+			if said.CorrelationId == m.id {
+				return nil
+			}
+		case state := <-m.blocked:
+			m.mute = state.Active
+			return nil
+		case <-limit:
+			return nil
+		}
+	}
 }
 
 func (m *members) listen() (err error) {

@@ -34,6 +34,7 @@ type intake struct {
 	readsAhead bool // If it is false, even the plugin gets one message at a time.
 
 	// These are for a WatermillSubscriber.
+	position    *prefetch.Position // nil unless the topic has several queues
 	marshaler   stock.Marshaler
 	consume     stock.ConsumeConfig
 	passesNacks bool // The broker gets them. Otherwise a nacked message is redelivered from memory.
@@ -100,6 +101,9 @@ func (s *session) newQueue(in intake, acks *acks) *prefetch.Queue[*prefetched] {
 		return nil
 	}
 	queue.Modified = (*prefetched).modified
+	if in.position != nil {
+		queue.Context = func(ctx context.Context, _ *prefetched) context.Context { return in.position.Context(ctx) }
+	}
 	if in.passesNacks {
 		queue.Nacked = func(p *prefetched) { acks.nack(p.DeliveryTag, !in.consume.NoRequeueOnNack) }
 	}

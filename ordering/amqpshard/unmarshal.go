@@ -2,7 +2,9 @@ package amqpshard
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
@@ -13,14 +15,17 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
+var errNoMessage = errors.New("it returned neither a message nor an error")
+
 // decode returns a delivery as the user's marshaler reads it. It returns nil if it has nacked an unreadable one, or if
 // ctx has ended. Where messages are read ahead, later ones would overtake a requeued one, so it retries instead.
 func (s *session) decode(ctx context.Context, shard int, in intake, d *amqp.Delivery, acks *acks) *message.Message {
 	for {
 		msg, err := unmarshal(in.marshaler, *d)
-		if err == nil {
+		if err == nil && msg != nil {
 			return msg
 		}
+		err = cmp.Or(err, errNoMessage)
 		err = fmt.Errorf("the marshaler cannot read a message: %w", text.Loggable(err))
 		s.complain("Cannot unmarshal a message", err, nil)
 		if in.consume.NoRequeueOnNack {

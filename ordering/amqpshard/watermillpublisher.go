@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -20,12 +21,19 @@ import (
 // WatermillPublisher is watermill-amqp's publisher with a partition key on every message. It is safe for concurrent
 // use.
 type WatermillPublisher struct {
-	inner  *stock.Publisher
+	// PublishTimeout limits the wait for each message's confirm, and for a channel of the pool. A broker that exceeds it
+	// is disconnected, which also fails concurrent calls. The default is 30 seconds. Do not change it while Publish runs.
+	PublishTimeout time.Duration
+
+	inner  *stock.Publisher // It owns the connection.
+	conn   stockConnection
+	pool   channelPool // nil without config.Publish.ChannelPoolSize
 	config stock.Config
 	key    func(*message.Message) (string, error)
 	logger watermill.LoggerAdapter
 
-	transient sync.Once // warns of the first message that is not persistent
+	sending   sync.RWMutex // held by each Publish, and by Close
+	transient sync.Once    // warns of the first message that is not persistent
 }
 
 // NewWatermillPublisher connects with watermill-amqp's publisher, which keeps the connection, marshaler, exchange and
@@ -53,9 +61,15 @@ func NewWatermillPublisher(
 	}
 	p := &WatermillPublisher{config: config, key: key, logger: logger}
 	config.Marshaler = preparedMarshaler{config.Marshaler}
+	config.Connection = p.conn.follow(config.Connection)
+	unpooled := config
+	unpooled.Publish.ChannelPoolSize = 0
 	var err error
-	if p.inner, err = stock.NewPublisher(config, logger); err != nil {
+	if p.inner, err = stock.NewPublisher(unpooled, logger); err != nil {
 		return nil, fmt.Errorf("amqpshard: %w", err)
+	}
+	if config.Publish.ChannelPoolSize > 0 {
+		p.pool = newChannelPool(config, p.inner.ConnectionWrapper, logger)
 	}
 	if !config.Publish.ConfirmDelivery && !config.Publish.Transactional {
 		p.warn("Publish does not wait for the broker, so a lost connection loses messages: " +
@@ -68,17 +82,19 @@ func NewWatermillPublisher(
 }
 
 // Publish sends the messages one after the other, and stops at the first failure. With ConfirmDelivery it returns nil
-// when the broker has confirmed all. Like watermill-amqp it has no timeout, and returns nil for a message that an
-// existing exchange routes to no queue.
+// when the broker has confirmed all. Like watermill-amqp it fails while it reconnects, and returns nil for a message
+// that an existing exchange routes to no queue.
 //
 // If a message has no key or cannot be marshalled, nothing is sent: see [ordering.KeyError] and
 // [ordering.ErrInvalidMessage]. After Close it returns [ordering.ErrClosed]. All other errors are an
 // [ordering.PublishError], which wraps [ErrNoGroup] if no group reads a topic of [ConsistentHash].
 func (p *WatermillPublisher) Publish(topic string, messages ...*message.Message) error {
+	p.sending.RLock()
+	defer p.sending.RUnlock()
 	if p.inner.Closed() {
 		return ordering.ErrClosed
 	}
-	batch, carriers := make([]prepared, len(messages)), make([]*message.Message, len(messages))
+	batch := make([]prepared, len(messages))
 	for i, msg := range messages {
 		if err := p.StampKey(topic, msg); err != nil {
 			return err
@@ -88,16 +104,62 @@ func (p *WatermillPublisher) Publish(topic string, messages ...*message.Message)
 			return fmt.Errorf("publish to topic %q: %w", topic, err)
 		}
 		batch[i] = prepared{uuid: msg.UUID, publishing: publishing}
-		carriers[i] = message.NewMessage(msg.UUID, nil)
-		carriers[i].SetContext(context.WithValue(context.Background(), preparedKey{}, &batch[i]))
 	}
 	if len(messages) == 0 {
 		return nil
 	}
-	if err := p.inner.Publish(topic, carriers...); err != nil {
+	if err := p.send(topic, batch); err != nil {
 		return p.failure(topic, batch, err)
 	}
 	return nil
+}
+
+// send passes a batch to watermill-amqp, which takes no context. Closing the socket is the only way to end its wait.
+func (p *WatermillPublisher) send(topic string, batch []prepared) error {
+	timeout := p.PublishTimeout
+	if timeout <= 0 {
+		timeout = Config{}.withDefaults().PublishTimeout
+	}
+	var pooled *pooledChannel
+	if p.pool != nil {
+		select {
+		case pooled = <-p.pool:
+			defer func() { p.pool <- pooled }()
+		case <-time.After(timeout):
+			return fmt.Errorf("all channels of config.Publish.ChannelPoolSize were busy for %s", timeout)
+		}
+	}
+	conn, err := p.conn.current(p.inner.ConnectionWrapper)
+	if err != nil {
+		return err
+	}
+	var expired atomic.Bool
+	limit := time.AfterFunc(timeout, func() {
+		expired.Store(true)
+		_ = conn.socket.Close()
+	})
+	defer limit.Stop()
+
+	carriers := make([]*message.Message, len(batch))
+	for i := range batch {
+		batch[i].onTaken = func() { limit.Reset(timeout) }
+		ctx := context.WithValue(context.Background(), preparedKey{}, &batch[i])
+		carriers[i] = message.NewMessageWithContext(ctx, batch[i].uuid, nil)
+	}
+	if pooled != nil {
+		err = pooled.publish(conn.Connection, topic, carriers)
+	} else {
+		err = p.inner.Publish(topic, carriers...)
+	}
+	switch {
+	case err == nil || errors.Is(err, ErrNoGroup):
+		return err
+	case expired.Load():
+		return fmt.Errorf("not confirmed within %s: %w", timeout, err)
+	case p.lostItsGroups(conn, topic):
+		return fmt.Errorf("%w: %w", ErrNoGroup, err)
+	}
+	return err
 }
 
 // StampKey lets an outbox know the key when it stores the message.
@@ -106,7 +168,11 @@ func (p *WatermillPublisher) StampKey(topic string, msg *message.Message) error 
 }
 
 // Close waits for calls of Publish, and then closes the connection. It returns nil, and can be repeated.
-func (p *WatermillPublisher) Close() error { return p.inner.Close() }
+func (p *WatermillPublisher) Close() error {
+	p.sending.Lock()
+	defer p.sending.Unlock()
+	return p.conn.close(p.inner.Close)
+}
 
 // marshal gives the user's marshaler a copy of msg that has a publish time, and nothing of an earlier delivery.
 func (p *WatermillPublisher) marshal(msg *message.Message) (amqp.Publishing, error) {
@@ -135,6 +201,10 @@ func (p *WatermillPublisher) marshal(msg *message.Message) (amqp.Publishing, err
 
 // checkHeaders refuses headers with which the broker would close the channel, or the connection of all callers.
 func checkHeaders(msg *message.Message, publishing amqp.Publishing) error {
+	// In a transaction, watermill-amqp would roll back after the client's refusal, and then return nil.
+	if err := publishing.Headers.Validate(); err != nil {
+		return invalid(msg, "the marshaler has set a header that AMQP cannot carry: %v", err)
+	}
 	for name, value := range publishing.Headers {
 		_, isList := value.([]any)
 		if (name == "CC" || name == "BCC") && !isList {
@@ -153,9 +223,6 @@ func checkHeaders(msg *message.Message, publishing amqp.Publishing) error {
 // failure sorts a batch by how far watermill-amqp got. With confirms it takes a message only when the previous one is
 // stored.
 func (p *WatermillPublisher) failure(topic string, batch []prepared, err error) error {
-	if !errors.Is(err, ErrNoGroup) && p.lostItsGroups(topic) {
-		err = fmt.Errorf("%w: %w", ErrNoGroup, err)
-	}
 	failed := &ordering.PublishError{Topic: topic, Err: err}
 	for i := range batch {
 		confirmed := p.config.Publish.ConfirmDelivery && i+1 < len(batch) && batch[i+1].taken
@@ -171,12 +238,11 @@ func (p *WatermillPublisher) failure(topic string, batch []prepared, err error) 
 
 // lostItsGroups reports whether a topic of ConsistentHash was deleted with its last group. watermill-amqp checks an
 // exchange only once, and later reports a missing confirmation.
-func (p *WatermillPublisher) lostItsGroups(topic string) bool {
+func (p *WatermillPublisher) lostItsGroups(conn *connection, topic string) bool {
 	topology, sharded := p.config.TopologyBuilder.(hashTopology)
-	if !sharded || !p.config.Exchange.AutoDeleted || p.inner.Closed() || !p.inner.IsConnected() {
+	if !sharded || !p.config.Exchange.AutoDeleted {
 		return false
 	}
-	conn := connection{Connection: p.inner.Connection()}
 	return errors.Is(conn.withChannel(func(ch *amqp.Channel) error {
 		return topology.ExchangeDeclare(ch, p.config.Exchange.GenerateName(topic), p.config)
 	}), ErrNoGroup)
@@ -191,6 +257,7 @@ type prepared struct {
 	uuid       string
 	publishing amqp.Publishing
 	taken      bool // watermill-amqp has begun to send it
+	onTaken    func()
 }
 
 type preparedKey struct{}
@@ -204,5 +271,6 @@ func (m preparedMarshaler) Marshal(carrier *message.Message) (amqp.Publishing, e
 		return m.Marshaler.Marshal(carrier)
 	}
 	p.taken = true
+	p.onTaken()
 	return p.publishing, nil
 }

@@ -10,6 +10,8 @@ import (
 
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // watermillSubscription is one topic of a WatermillSubscriber.
@@ -55,6 +57,9 @@ func (s *watermillSubscription) intake(shard int) intake {
 	in := intake{
 		queue: s.queues()[shard], prefetch: s.prefetch(), readsAhead: s.readsAhead.Load(),
 		consume: s.stock.Consume, marshaler: s.stock.Marshaler, passesNacks: s.Reader == nil,
+	}
+	if s.config.Shards > 1 { // It lets the plugin see that an entity has moved, or that a producer sets no key.
+		in.position = &prefetch.Position{Partition: int32(shard)}
 	}
 	if agreed := s.agreed.Load(); agreed > 0 {
 		in.prefetch = int(agreed)

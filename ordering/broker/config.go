@@ -39,7 +39,7 @@ type Config struct {
 	Topics map[string][]string
 
 	// PublishTimeout limits the wait for the broker's confirmation. The default is 30 seconds. With WatermillClients
-	// it limits each request to Kafka, and does not apply to RabbitMQ.
+	// it applies to each request to Kafka, and to each message to RabbitMQ.
 	PublishTimeout time.Duration
 
 	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of

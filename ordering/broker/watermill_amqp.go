@@ -33,6 +33,8 @@ type watermillAMQP struct {
 	shards  int
 	key     func(*message.Message) (string, error)
 	options amqpshard.WatermillOptions
+
+	publishTimeout time.Duration
 }
 
 func newWatermillAMQP(e endpoint, c Config) (backend, error) {
@@ -44,7 +46,7 @@ func newWatermillAMQP(e endpoint, c Config) (backend, error) {
 		return nil, err
 	}
 	w := watermillAMQP{
-		hosts: e.hosts, shards: cmp.Or(own.Shards, defaultShards), key: c.Key,
+		hosts: e.hosts, shards: cmp.Or(own.Shards, defaultShards), key: c.Key, publishTimeout: c.PublishTimeout,
 		options: amqpshard.WatermillOptions{HandlerTimeout: c.HandlerTimeout, CloseTimeout: c.CloseTimeout},
 	}
 	url, connection := own.URLs[0], own.Connection
@@ -73,6 +75,7 @@ func (w watermillAMQP) newPublisher(logger watermill.LoggerAdapter) (shardPublis
 	if err != nil {
 		return nil, fmt.Errorf("broker: publisher for %s: %w", strings.Join(w.hosts, ", "), err)
 	}
+	publisher.PublishTimeout = w.publishTimeout
 	return rabbitMQPublisher{publisher}, nil
 }
 

@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -265,6 +266,26 @@ func TestHandlerWhosePublisherHasNoConfirmsIsReported(t *testing.T) {
 		require.NotContains(s, errorsOf(s.log), warning)
 		config.Publish.ConfirmDelivery = false
 		run("unconfirmed")
+		s.awaitWarning(warning)
+	})
+}
+
+func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
+	onService(t, func(s *service) {
+		const warning, events = "arrived on several", 30
+		config := s.hashing("group")
+		var seen tally
+		s.start(s.watermillSubscriber(config), seen.handle, middleware.KeepOrder(byEntity))
+		s.backlog(config, 10, 3)
+		seen.await(s, 30)
+		require.NotContains(s, errorsOf(s.log), warning)
+
+		publisher := s.watermillPublisher(config)
+		for n := range events {
+			msg := newMessage("spread", "")
+			msg.Metadata.Set(ordering.PartitionKeyMetadata, strconv.Itoa(n))
+			require.NoError(s, publisher.Publish(s.topic, msg))
+		}
 		s.awaitWarning(warning)
 	})
 }

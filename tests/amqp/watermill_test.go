@@ -302,17 +302,34 @@ func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 	})
 }
 
+// silentMarshaler returns no message for the payload "2", and no error either.
+type silentMarshaler struct{ stock.DefaultMarshaler }
+
+func (m silentMarshaler) Unmarshal(d amqp.Delivery) (msg *message.Message, err error) {
+	if string(d.Body) != "2" {
+		msg, err = m.DefaultMarshaler.Unmarshal(d)
+	}
+	return msg, err
+}
+
 func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
-	onBoth(t, func(f *fixture) {
-		arguments, dead := f.deadLetters()
-		config := f.plain(arguments)
-		config.Marshaler, config.Consume.NoRequeueOnNack = pickyMarshaler{fixed: new(atomic.Bool)}, true
-		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
-		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
-		r.Expect(1, 1)
-		r.Expect(3, 3)
-		require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
-	})
+	t.Parallel()
+	for name, marshaler := range map[string]stock.Marshaler{
+		"an error": pickyMarshaler{fixed: new(atomic.Bool)}, "no message": silentMarshaler{},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				arguments, dead := f.deadLetters()
+				config := f.plain(arguments)
+				config.Marshaler, config.Consume.NoRequeueOnNack = marshaler, true
+				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+				r.Expect(1, 1)
+				r.Expect(3, 3)
+				require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
+			})
+		})
+	}
 }
 
 func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T) {
@@ -464,16 +481,25 @@ func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
 }
 
 func TestConsistentHashWorksWithoutPermissionForHeartbeats(t *testing.T) {
-	onBoth(t, func(f *fixture) {
-		const exactNames = `^TOPIC([.]group([.][0-9]{3}| has 3 shards)?)?$`
-		config, user := f.hashing("group"), amqpshard.Config{}
-		f.user(permissions{exactNames, exactNames, exactNames})(&user)
-		config.Connection.AmqpURI = user.URLs[0]
-		r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, 0)
-		r.AwaitWarning("instances cannot share the shards")
-		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-		r.Expect(1, 2)
-	})
+	t.Parallel()
+	const exactNames = `^TOPIC([.]group([.][0-9]{3}| has 3 shards)?)?$`
+	for name, granted := range map[string]permissions{
+		"to declare": {exactNames, exactNames, exactNames},
+		"to listen":  {".*", ".*", exactNames},
+		"to publish": {".*", exactNames + "|^amq[.]gen", ".*"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				config, user := f.hashing("group"), amqpshard.Config{}
+				f.user(granted)(&user)
+				config.Connection.AmqpURI = user.URLs[0]
+				r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, 0)
+				r.AwaitWarning("instances cannot share the shards")
+				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
+				r.Expect(1, 2)
+			})
+		})
+	}
 }
 
 // unknownType renames the exchange type on the wire, so that the broker responds as it does without the plugin.

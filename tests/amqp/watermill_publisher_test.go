@@ -1,0 +1,93 @@
+package amqp_test
+
+import (
+	"testing"
+	"time"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+)
+
+// proxiedPublisher returns a publisher that has published once, and the proxy before its broker.
+func (f *fixture) proxiedPublisher(channels int) (*amqpshard.WatermillPublisher, *proxy.Proxy) {
+	f.Helper()
+	network, url := f.proxied(f)
+	config := f.existing(f.plain(nil))
+	config.Connection.AmqpURI, config.Publish.ChannelPoolSize = url, channels
+	publisher := f.watermillPublisher(config)
+	require.NoError(f, publisher.Publish(f.topic, newMessage("a", "first")))
+	return publisher, network
+}
+
+func (f *fixture) result(results <-chan error) error {
+	f.Helper()
+	select {
+	case err := <-results:
+		return err
+	case <-time.After(timeout):
+		require.FailNow(f, "the call hangs")
+		return nil
+	}
+}
+
+func TestWatermillPublisherKeepsItsChannelPoolWhenTheConnectionIsCut(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const callers = 4
+		publisher, network := f.proxiedPublisher(1)
+		network.Stall()
+		results := make(chan error, callers)
+		for range callers {
+			go func() { results <- publisher.Publish(f.topic, newMessage("a", "cut")) }()
+		}
+		require.Never(f, func() bool { return len(results) > 0 }, 20*poll, poll) // Three wait for the channel.
+		network.Refuse(true)
+		network.Release()
+		for range callers {
+			require.Error(f, f.result(results))
+		}
+		network.Refuse(false)
+		f.publish(publisher, newMessage("a", "reconnected"))
+	})
+}
+
+func TestWatermillPublisherGivesUpOnABrokerThatDoesNotRead(t *testing.T) {
+	t.Parallel()
+	for name, channels := range map[string]int{"without a pool": 0, "with a pool": 2} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				publisher, network := f.proxiedPublisher(channels)
+				publisher.PublishTimeout = time.Second
+				network.Stall() // as under a memory alarm: the broker's heartbeats still arrive
+				results := make(chan error, 1)
+				go func() { results <- publisher.Publish(f.topic, newMessage("a", "blocked")) }()
+				var failed *ordering.PublishError
+				require.ErrorAs(f, f.result(results), &failed)
+				require.ErrorContains(f, failed, "not confirmed within 1s")
+				network.Release()
+				f.publish(publisher, newMessage("a", "reconnected"))
+
+				network.Stall()
+				go func() { results <- publisher.Close() }()
+				require.NoError(f, f.result(results))
+			})
+		})
+	}
+}
+
+// In a transaction, watermill-amqp rolls back after such an error, and then reports the success of an empty commit.
+func TestWatermillPublisherRefusesAHeaderThatTheClientCannotEncode(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.existing(f.plain(nil))
+		config.Publish.ConfirmDelivery, config.Publish.Transactional = false, true
+		config.Marshaler = stock.DefaultMarshaler{PostprocessPublishing: func(p amqp.Publishing) amqp.Publishing {
+			p.Headers["tags"] = []string{"not", "a", "list", "of", "AMQP"}
+			return p
+		}}
+		require.ErrorIs(f, f.watermillPublisher(config).Publish(f.topic, newMessage("a", "")), ordering.ErrInvalidMessage)
+	})
+}
