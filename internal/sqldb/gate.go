@@ -74,17 +74,19 @@ func execWithTurn(
 	return result, err
 }
 
+// These methods have value receivers, because the promoted ones that they replace are released API of the value too.
+
 // ExecContext is [sql.DB.ExecContext] within the limit. See also [Confirmed].
-func (d *Database) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	return execWithTurn(ctx, d, func(ctx context.Context) (sql.Result, error) {
+func (d Database) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	return execWithTurn(ctx, &d, func(ctx context.Context) (sql.Result, error) {
 		return d.DB.ExecContext(ctx, query, args...)
 	})
 }
 
 // QueryContext is [sql.DB.QueryContext] within the limit. Its turn ends when the rows begin to arrive: a query waits
 // for locks before that.
-func (d *Database) QueryContext(ctx context.Context, query string, args ...any) (rows *sql.Rows, err error) {
-	err = withTurn(ctx, d, func(ctx context.Context) (err error) {
+func (d Database) QueryContext(ctx context.Context, query string, args ...any) (rows *sql.Rows, err error) {
+	err = withTurn(ctx, &d, func(ctx context.Context) (err error) {
 		rows, err = d.DB.QueryContext(ctx, query, args...)
 		return err
 	})
@@ -92,8 +94,8 @@ func (d *Database) QueryContext(ctx context.Context, query string, args ...any) 
 }
 
 // QueryRowContext is [Database.QueryContext] for one row.
-func (d *Database) QueryRowContext(ctx context.Context, query string, args ...any) (row *sql.Row) {
-	_ = withTurn(ctx, d, func(ctx context.Context) error {
+func (d Database) QueryRowContext(ctx context.Context, query string, args ...any) (row *sql.Row) {
+	_ = withTurn(ctx, &d, func(ctx context.Context) error {
 		row = d.DB.QueryRowContext(ctx, query, args...)
 		return row.Err()
 	})
