@@ -23,7 +23,8 @@ type options struct {
 	happened, notHappened bool
 	result, effect        string
 	topic                 string
-	failed                bool
+	failed, late          bool
+	uuid                  string
 	serving               serveOptions
 	schema                schemaOptions
 	names                 []string

@@ -54,6 +54,9 @@ func (t *terminal) overview(ctx context.Context) error {
 			t.print("%s\n", notice)
 		}
 	}
+	if err := t.scheduleLine(ctx); err != nil {
+		return err
+	}
 	if all.Held.N == 0 {
 		t.outputs(refused)
 		return nil

@@ -15,6 +15,7 @@ func commands() []command {
 		overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand,
 		retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand,
 		outputsCommand, exportOutputsCommand, retryOutputsCommand, skipOutputsCommand,
+		scheduledCommand, cancelScheduledCommand,
 		pauseCommand, resumeCommand, resetBreakerCommand, renameCommand,
 		serveCommand, schemaCommand, helpCommand(),
 	}
@@ -24,11 +25,12 @@ func commands() []command {
 type section string
 
 const (
-	inspect section = "Inspect"
-	repair  section = "Repair"
-	outputs section = "Outputs (--handler, --topic, --entity, --failed)"
-	control section = "Control a handler on all instances"
-	tools   section = "Tools"
+	inspect  section = "Inspect"
+	repair   section = "Repair"
+	outputs  section = "Outputs (--handler, --topic, --entity, --failed)"
+	schedule section = "Scheduled messages"
+	control  section = "Control a handler on all instances"
+	tools    section = "Tools"
 )
 
 // command is one command of held.

@@ -127,6 +127,10 @@ var pages = map[string]struct {
 	"export-outputs":  {serve: (*console).exportOutputs, needs: Read, slow: true},
 	"preview-outputs": {serve: (*console).previewOutputs, needs: Act, method: http.MethodPost},
 	"change-outputs":  {serve: (*console).changeOutputs, needs: Act, method: http.MethodPost, slow: true},
+
+	"scheduled":        {serve: (*console).scheduled},
+	"preview-cancel":   {serve: (*console).previewCancel, needs: Act, method: http.MethodPost},
+	"cancel-scheduled": {serve: (*console).cancelScheduled, needs: Act, method: http.MethodPost},
 }
 
 func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {

@@ -60,6 +60,7 @@ var checks = []struct {
 	{"pool", checkPool},
 	{"clock", checkClock},
 	{"outputs", checkOutputs},
+	{"scheduled", checkSchedule},
 	{"transactions", checkTransactions},
 	{"cleaning", checkCleaning},
 }

@@ -43,6 +43,14 @@ groups:
           summary: "Outputs of {{ $labels.handler }} wait for {{ $value | humanizeDuration }}"
           description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."
 
+      - alert: ScheduledMessagesAreLate
+        expr: max by (job, store, handler) (idempotent_scheduled_overdue_seconds) > 60
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Scheduled messages of {{ $labels.handler }} are {{ $value | humanizeDuration }} late"
+          description: "They are due, and no instance moves them to the outbox. Run held doctor."
+
       - alert: EffectsAreLate
         expr: histogram_quantile(0.5, sum by (job, store, handler, le) (rate(idempotent_effect_delay_seconds_bucket[10m]))) > 60
         for: 10m

@@ -44,6 +44,13 @@ tests:
       - {eval_time: 3m, alertname: OutputsAreNotPublished, exp_alerts: []}
       - {eval_time: 5m, alertname: OutputsAreNotPublished, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Outputs of stock wait for 5m 0s", description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."}}]}
       - {eval_time: 30m, alertname: EffectsAreLate, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: stock}, exp_annotations: {summary: "Half of the effects of stock come 2m 46s after their event", description: "The handler does not keep up. Compare its duration with the rate, then add shards, instances or connections."}}]}
+  - name: scheduled messages are late
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_scheduled_overdue_seconds{job="shop",instance="a",handler="stock"}', values: '0+60x30'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: ScheduledMessagesAreLate, exp_alerts: []}
+      - {eval_time: 5m, alertname: ScheduledMessagesAreLate, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Scheduled messages of stock are 5m 0s late", description: "They are due, and no instance moves them to the outbox. Run held doctor."}}]}
   - name: one of two stores needs attention
     interval: 1m
     input_series:

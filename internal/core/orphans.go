@@ -7,12 +7,13 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// Orphans returns the handlers and outboxes that have held messages or outputs, and that no instance runs, as after a
+// Orphans returns the handlers and outboxes that have held, scheduled or output messages, and that no instance runs, as after a
 // rename. They are named as they are stored. So that one process of a service reports them, it returns none unless
 // this one leads the first of its own handlers.
 func (s Engine) Orphans(ctx context.Context) ([]string, error) {
@@ -51,12 +52,16 @@ func (s *Store) reportsOrphans() bool {
 // handlersWithBacklog seeks from name to name, so its cost does not depend on the backlog.
 func (s *Store) handlersWithBacklog(ctx context.Context) ([]string, error) {
 	const next = "SELECT MIN(consumer_name) AS name FROM "
-	query := s.db.Bind("SELECT MIN(name) FROM (" + next + "{held_messages} WHERE consumer_name > ? UNION ALL " +
-		next + "{output_messages} WHERE consumer_name > ?) AS n")
+	tables := []string{"{held_messages}", "{output_messages}"}
+	if s.schema.step >= ScheduledStep {
+		tables = append(tables, "{scheduled_messages}")
+	}
+	const after = " WHERE consumer_name > ?"
+	query := s.db.Bind("SELECT MIN(name) FROM (" + next + strings.Join(tables, after+" UNION ALL "+next) + after + ") AS n")
 	var names []string
 	var name sql.NullString
 	for {
-		err := s.db.QueryRowContext(ctx, query, name.String, name.String).Scan(&name)
+		err := s.db.QueryRowContext(ctx, query, slices.Repeat([]any{name.String}, len(tables))...).Scan(&name)
 		if err != nil || !name.Valid {
 			return names, err
 		}

@@ -157,7 +157,7 @@ func Cancel(ctx context.Context, store Store, tx Transaction, uuid string) (canc
 	return deleted > 0, nil
 }
 
-// CancelByOperator deletes the scheduled messages with a UUID, and returns how many there were.
-func CancelByOperator(ctx context.Context, tx audit.Tx, uuid string) (int, error) {
-	return tx.Count(ctx, deleteScheduled, sqldb.EncodeKey(uuid))
+// CancelByOperator deletes the scheduled messages with a message_key, and returns how many there were.
+func CancelByOperator(ctx context.Context, tx audit.Tx, key string) (int, error) {
+	return tx.Count(ctx, deleteScheduled, key)
 }

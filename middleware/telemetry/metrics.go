@@ -47,6 +47,7 @@ func (o *observer) create(meter metric.Meter) error {
 	splits, err := meter.Int64ObservableCounter("idempotent.group.splits", metric.WithUnit("{transaction}"),
 		metric.WithDescription("Transactions of several messages that were rolled back and split"))
 	errs[12] = err
+	schedule, scheduleErr := newScheduleGauges(meter)
 	_, errs[13] = meter.RegisterCallback(func(ctx context.Context, observer metric.Observer) error {
 		o.handlers.Range(func(_, value any) bool {
 			h := value.(*handler) //nolint:forcetypeassert // there is nothing else
@@ -85,12 +86,16 @@ func (o *observer) create(meter metric.Meter) error {
 			observer.ObserveFloat64(outputs, float64(b.Outputs), o.with(of))
 			observer.ObserveFloat64(outputAge, b.OutputAge.Seconds(), o.with(of))
 		}
+		if err := o.observeSchedules(ctx, observer, schedule, backlogs); err != nil {
+			otel.Handle(err)
+		}
 		if err := o.observeStates(ctx, observer, states, backlogs); err != nil {
 			otel.Handle(err)
 		}
 		return nil
-	}, deliveries, expired, splits, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers)
-	return errors.Join(errs[:]...)
+	}, deliveries, expired, splits, inWork, held, heldAge, outputs, outputAge, parked, states.paused, states.breakers,
+		schedule.messages, schedule.late, schedule.overdue)
+	return errors.Join(append(errs[:], scheduleErr)...)
 }
 
 // stateGauges show what keeps a handler from running at full speed.

@@ -84,6 +84,8 @@ func TestPages(t *testing.T) {
 			click("tbody input")()
 			p.load(click("button[value=skip]"))
 		}, false},
+		{"scheduled", "3 scheduled messages", func() { quiet.schedule(t); p.open(quiet.site + "scheduled") }, false},
+		{"preview of a cancellation", "Cancel 1 scheduled", func() { p.load(click("tbody button")) }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {

@@ -1,0 +1,45 @@
+package telemetry_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"go.opentelemetry.io/otel/sdk/metric"
+	sdk "go.opentelemetry.io/otel/sdk/trace"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+)
+
+func TestLateMessagesOfAnOutboxThatDoesNotRunAreCounted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		db, reader := database.Open(t), metric.NewManualReader()
+		store := must(deduplicator.Open(t.Context(), db))(t)
+		tx := must(db.BeginTx(t.Context(), nil))(t)
+		outbox := deduplicator.NewOutbox(store, nil, deduplicator.OutboxName("stock"))
+		noError(t, outbox.Publish(delay.WithContext(t.Context(), delay.For(time.Hour)), tx,
+			"timeouts", message.NewMessage("late", nil), message.NewMessage("waiting", nil)))
+		noError(t, tx.Commit())
+		testdb.Exec(t, db, "UPDATE scheduled_messages SET due_at = "+store.Database().Dialect.FromNow(-time.Hour)+" WHERE uuid = 'late'")
+
+		router := message.NewDefaultRouter(watermill.NopLogger{})
+		report := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), sdk.NewTracerProvider())
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report))
+		router.AddConsumerHandler("mails", "orders", gochannel.NewGoChannel(gochannel.Config{}, nil), func(*message.Message) error { return nil })
+		routers.Run(t, router)
+
+		values := collect(t, reader)
+		overdue := time.Duration(values["idempotent.scheduled.overdue"]) * time.Second
+		if values["idempotent.scheduled.messages"] != 2 || values["idempotent.scheduled.late"] != 1 || overdue.Round(time.Hour) != time.Hour {
+			t.Errorf("the metrics are %v", values)
+		}
+	})
+}

@@ -1,0 +1,45 @@
+package console_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// schedule stores a message that is late, one with a hostile UUID, and one that is due in three days.
+func (q *quiet) schedule(t *testing.T) {
+	t.Helper()
+	db := q.store.Database()
+	for uuid, wait := range map[string]time.Duration{"timeout-7": -time.Hour, hostile: time.Hour, "reminder-7": 73 * time.Hour} {
+		testdb.NoError(t, db.Write(t.Context(), "INSERT INTO scheduled_messages"+
+			" (consumer_name, entity, topic, message_key, uuid, metadata, payload, stored_at, due_at)"+
+			" VALUES ('billing', 'order-7', 'timeouts', ?, ?, '{}', '', "+db.Dialect.FromNow(-2*time.Hour)+", "+db.Dialect.FromNow(wait)+")",
+			uuid, uuid))
+	}
+}
+
+func TestOperatorCancelsAScheduledMessage(t *testing.T) {
+	t.Parallel()
+	q := newQuiet(t)
+	p, db := openTab(t, q.site), q.store.Database().DB
+	q.schedule(t)
+	click := func(selector, want string) {
+		t.Helper()
+		p.submit("document.querySelector(`"+selector+"`).click()", want)
+	}
+
+	p.open(q.site)
+	click("nav a[href=scheduled]", "3 scheduled messages, 1 late")
+	click("tbody tr:nth-child(2) button", "Cancel 1 scheduled message?")
+	testdb.Want(t, db, 3, "SELECT COUNT(*) FROM scheduled_messages")
+	p.typeInto("textarea", "paid by phone")
+	click(".confirm button", "Done: 1 cancelled")
+	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM scheduled_messages WHERE uuid LIKE '<script>%'")
+
+	p.run("document.querySelector('[name=late]').value = 'true'", nil)
+	click(".filter button", "1 scheduled message, 1 late")
+	for _, problem := range p.problems {
+		t.Error(problem)
+	}
+}
