@@ -16,11 +16,11 @@ import (
 // returns messages needs [Outbox]. Old keys are deleted only when the service calls store.Clean.
 //
 // Its options are [Outbox], [Fingerprint], [RejectStale], [RejectReplayed], [InTransaction], [Trail], [Observe],
-// [Handlers] and [Logger]. Another option or an invalid argument returns [deduplicator.ErrInvalidOption]. So does each
-// message of a handler that is set up unsafely: see docs/middlewares.md.
+// [Handlers], [ExceptHandlers], [NoDatabaseEffects] and [Logger]. Another option or an invalid argument returns
+// [deduplicator.ErrInvalidOption]. So does each message of a handler that is set up unsafely: see docs/middlewares.md.
 func NewDeduplication(store *deduplicator.Store, key deduplicator.KeyFunc, opts ...Option) (message.HandlerMiddleware, error) {
 	c := newPlainConfig("NewDeduplication", "Outbox", "Fingerprint", "RejectStale", "RejectReplayed", "InTransaction",
-		"Trail", "Observe")
+		"Trail", "Observe", "NoDatabaseEffects")
 	c.execution.Extractors = executor.Extractors{Key: key, Fingerprint: payload}
 	c.apply(opts)
 	c.check(key != nil, "key is nil")

@@ -37,6 +37,8 @@ type config struct {
 	observers     []func(*deduplicator.Store) (Observer, error)
 	logger        watermill.LoggerAdapter
 
+	exceptHandlers []string
+
 	// These are for the plain middlewares.
 	outbox *deduplicator.Outbox
 	lanes  int
@@ -165,6 +167,7 @@ func (c *config) checkCommon() {
 	c.check(len(guardKinds) == len(c.execution.Guards),
 		"RejectStale, Sequence and RejectReplayed: give each once; a second one would drop every event as seen")
 	c.check(!c.hasHandlers || len(c.handlers) > 0, "Handlers: no names")
+	c.check(!c.hasHandlers || len(c.exceptHandlers) == 0, "give Handlers or ExceptHandlers, not both")
 }
 
 func (c *config) validate() error {

@@ -22,8 +22,8 @@ const (
 // that of the handled message.
 //
 // Add it before [NewDeduplication] and [NewStaleRejection], or directly after them: either way it holds the lane until
-// their commit. Its options are [Lanes], [Handlers] and [Logger]. Another option or an invalid argument returns
-// deduplicator.ErrInvalidOption.
+// their commit. Its options are [Lanes], [Handlers], [ExceptHandlers] and [Logger]. Another option or an invalid
+// argument returns deduplicator.ErrInvalidOption.
 func NewPartitioning(entity func(*message.Message) (string, error), opts ...Option) (message.HandlerMiddleware, error) {
 	c := newPlainConfig("NewPartitioning", "Lanes")
 	c.apply(opts)

@@ -51,19 +51,20 @@ type plainConfig struct {
 }
 
 func newPlainConfig(constructor string, accepted ...string) *plainConfig {
-	return &plainConfig{constructor: constructor, accepted: append(accepted, "Handlers", "Logger")}
+	return &plainConfig{constructor: constructor, accepted: append(accepted, "Handlers", "ExceptHandlers", "Logger")}
 }
 
 // optionOwners says where the options belong that only some plain middlewares take. The rest need the plugin.
 var optionOwners = map[string]string{
-	"Lanes":          "NewPartitioning",
-	"Fingerprint":    "NewDeduplication",
-	"RejectStale":    "NewDeduplication",
-	"RejectReplayed": "NewDeduplication",
-	"Trail":          "NewDeduplication",
-	"Outbox":         "NewDeduplication or NewStaleRejection",
-	"InTransaction":  "NewDeduplication or NewStaleRejection",
-	"Observe":        "NewDeduplication or NewStaleRejection",
+	"Lanes":             "NewPartitioning",
+	"Fingerprint":       "NewDeduplication",
+	"RejectStale":       "NewDeduplication",
+	"RejectReplayed":    "NewDeduplication",
+	"Trail":             "NewDeduplication",
+	"Outbox":            "NewDeduplication or NewStaleRejection",
+	"InTransaction":     "NewDeduplication or NewStaleRejection",
+	"NoDatabaseEffects": "NewDeduplication or NewStaleRejection",
+	"Observe":           "NewDeduplication or NewStaleRejection",
 }
 
 // apply takes the accepted options and refuses all others by name, so that none is silently without effect.
@@ -105,7 +106,8 @@ func (c *plainConfig) err() error {
 }
 
 func (c *plainConfig) common() plain.Common {
-	return plain.Common{Name: c.constructor, Handlers: c.handlers, Logger: cmp.Or(c.logger, watermill.NewSlogLogger(nil))}
+	logger := cmp.Or(c.logger, watermill.NewSlogLogger(nil))
+	return plain.Common{Name: c.constructor, Handlers: c.handlers, Except: c.exceptHandlers, Logger: logger}
 }
 
 // transactional returns the middleware that runs messages in transactions of store.

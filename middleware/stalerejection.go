@@ -15,12 +15,12 @@ import (
 // Alone it begins its own, which [Tx] returns, and stores no keys: a duplicate is dropped because its version is not
 // newer. Errors and returned messages are treated as by NewDeduplication.
 //
-// Its options are [InTransaction], [Handlers], [Logger], and for its own transaction [Outbox] and [Observe]. Another
-// option or an invalid argument returns [deduplicator.ErrInvalidOption].
+// Its options are [InTransaction], [Handlers], [ExceptHandlers], [Logger], and for its own transaction [Outbox],
+// [Observe] and [NoDatabaseEffects]. Another option or an invalid argument returns [deduplicator.ErrInvalidOption].
 func NewStaleRejection(
 	store *deduplicator.Store, entity func(*message.Message) (string, error), version ordering.VersionFunc, opts ...Option,
 ) (message.HandlerMiddleware, error) {
-	c := newPlainConfig("NewStaleRejection", "Outbox", "InTransaction", "Observe")
+	c := newPlainConfig("NewStaleRejection", "Outbox", "InTransaction", "NoDatabaseEffects", "Observe")
 	RejectStale(entity, version)(&c.config)
 	c.apply(opts)
 	return c.transactional(store)

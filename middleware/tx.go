@@ -40,7 +40,8 @@ func WithTx(ctx context.Context, tx *sql.Tx) context.Context {
 }
 
 // AfterCommit calls f after the transaction of ctx has committed, and never for an attempt that is rolled back. Use it
-// to invalidate a cache or to count. If ctx has no transaction, f is called at once.
+// to invalidate a cache or to count. If ctx has no transaction, f is called at once. One that is registered by another
+// such function runs after those that are waiting, and one that is registered when all have run is called at once.
 //
 // In a handler, functions run in order before the message is acked, and a panic is logged. They run at most once: not
 // after a crash, nor if the reply to the commit is lost. What must happen belongs in the outbox.
@@ -53,7 +54,8 @@ func AfterCommit(ctx context.Context, f func()) {
 }
 
 // Commit commits the transaction that was given to [WithTx] or pgxstore.WithTx, and then calls its [AfterCommit]
-// functions. It returns the error of the commit, and an error without doing anything for any other context.
+// functions. It returns the error of the commit, and an error without doing anything for any other context. If a
+// function panics, the others still run before the panic propagates.
 func Commit(ctx context.Context) error {
 	scope := txscope.From(ctx)
 	if scope == nil || scope.Commit == nil {
@@ -62,9 +64,7 @@ func Commit(ctx context.Context) error {
 	if err := scope.Commit(ctx); err != nil {
 		return err
 	}
-	for _, hook := range scope.TakeHooks() {
-		hook()
-	}
+	scope.RunHooks(func(hook func()) { hook() })
 	return nil
 }
 

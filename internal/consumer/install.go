@@ -21,6 +21,9 @@ type Plugin struct {
 	// Handlers are the names of the protected handlers. If it is empty, all are protected that can have effects.
 	Handlers []string
 
+	// Except are the names of handlers that are not protected.
+	Except []string
+
 	// ObserveSend is middleware.Observer's Send.
 	ObserveSend func(publisher, topic string, msg *message.Message) func(error)
 
@@ -37,10 +40,10 @@ func (p *Plugin) Install(router *message.Router) (err error) {
 	if err != nil {
 		return fmt.Errorf("middleware: Deduplicate: %w", err)
 	}
-	for _, name := range p.Handlers {
-		if !p.router.HasHandler(name) {
-			return fmt.Errorf("middleware: Handlers: the router has no handler %q", name)
-		}
+	err = errors.Join(p.checkNames("Handlers", p.Handlers), p.checkNames("ExceptHandlers", p.Except),
+		p.checkNames("NoDatabaseEffects", p.Config.Execution.NoDatabaseEffects))
+	if err != nil {
+		return err
 	}
 	if err := p.checkMiddlewares(func(name string) bool { return p.covers(routerbind.Route{Handler: name}) }); err != nil {
 		return err
@@ -54,7 +57,19 @@ func (p *Plugin) Install(router *message.Router) (err error) {
 	return nil
 }
 
+func (p *Plugin) checkNames(option string, handlers []string) error {
+	for _, name := range handlers {
+		if !p.router.HasHandler(name) {
+			return fmt.Errorf("middleware: %s: the router has no handler %q", option, name)
+		}
+	}
+	return nil
+}
+
 func (p *Plugin) covers(route routerbind.Route) bool {
+	if slices.Contains(p.Except, route.Handler) {
+		return false
+	}
 	if len(p.Handlers) > 0 {
 		return slices.Contains(p.Handlers, route.Handler)
 	}
@@ -123,6 +138,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 	outputs := outbox.New(config.Execution.Store, route.Handler, *handler.Publisher, config.Logger)
 	traits := inspectSubscriber(handler.Subscriber, config)
 	traits.warnings = append(traits.warnings, routerbind.PublisherWarnings(p.publisher.inner)...)
+	traits.warnings = append(traits.warnings, p.idleMiddlewares(route.Handler)...)
 	c := &consumer{
 		config:  config,
 		router:  p.router.Watermill(),

@@ -39,10 +39,10 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 }
 
 func (e *Executor) runHooks(ctx context.Context, step *step) {
-	for _, hook := range step.scope.TakeHooks() {
+	step.scope.RunHooks(func(hook func()) {
 		err := e.supervise(ctx, func() error { hook(); return nil })
 		if err != nil {
 			e.Logger.Error("AfterCommit function failed; the transaction is committed", err, e.Fields(step.job.Input, step.job))
 		}
-	}
+	})
 }

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -15,7 +16,7 @@ import (
 const callsBeforeWarning = 20
 
 const warnUnusedTx = "the handler has not used its transaction so far, and writes through any other connection can " +
-	"be lost or doubled: write through middleware.Tx, or leave the handler out with middleware.Handlers"
+	"be lost or doubled: write through middleware.Tx, or declare with middleware.NoDatabaseEffects that it writes nothing"
 
 // subscriberTxError fails a handler that asks for the transaction of watermill-sql's subscriber. That one commits
 // after the key. If it is rolled back, the redelivery is dropped as a duplicate and the effect is lost.
@@ -89,7 +90,7 @@ func (e *Executor) noteTxUsage(used bool, err error) {
 	defer usage.mu.Unlock()
 	switch {
 	case usage.used.Load():
-	case used:
+	case used || slices.Contains(e.Policy.NoDatabaseEffects, e.Route.Handler):
 		usage.used.Store(true)
 		e.Member.Retract(warnUnusedTx)
 	case err != nil:

@@ -22,6 +22,9 @@ type Common struct {
 	// can have effects.
 	Handlers []string
 
+	// Except are the names of handlers that it does not apply to.
+	Except []string
+
 	Logger watermill.LoggerAdapter
 }
 
@@ -29,7 +32,7 @@ func (c *Common) covers(handler string) bool {
 	if len(c.Handlers) > 0 {
 		return slices.Contains(c.Handlers, handler)
 	}
-	return !routerbind.OnlyForwards(handler)
+	return !routerbind.OnlyForwards(handler) && !slices.Contains(c.Except, handler)
 }
 
 // identity recognizes a message in a context that it has passed. A context alone does not tell, since GoChannel can

@@ -11,8 +11,9 @@ type Scope struct {
 	// Commit commits a caller's own transaction. It is nil in a handler.
 	Commit func(ctx context.Context) error
 
-	mu    sync.Mutex
-	hooks []func()
+	mu       sync.Mutex
+	hooks    []func()
+	finished bool // The transaction has committed, and all hooks have been called.
 }
 
 type scopeKey struct{}
@@ -28,18 +29,41 @@ func From(ctx context.Context) *Scope {
 	return scope
 }
 
-// AfterCommit registers a function.
+// AfterCommit registers a function, or calls it at once if [Scope.RunHooks] has finished.
 func (s *Scope) AfterCommit(hook func()) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.hooks = append(s.hooks, hook)
+	finished := s.finished
+	if !finished {
+		s.hooks = append(s.hooks, hook)
+	}
+	s.mu.Unlock()
+	if finished {
+		hook()
+	}
 }
 
-// TakeHooks returns the registered functions in order, once.
-func (s *Scope) TakeHooks() []func() {
+// RunHooks passes each registered function to call, once and in order, including those that are registered meanwhile.
+// Call it after the commit. A panic propagates once the remaining functions have run.
+func (s *Scope) RunHooks(call func(hook func())) {
+	returned := false
+	defer func() {
+		if !returned {
+			s.RunHooks(call)
+		}
+	}()
+	for hook, ok := s.nextHook(); ok; hook, ok = s.nextHook() {
+		call(hook)
+	}
+	returned = true
+}
+
+func (s *Scope) nextHook() (hook func(), ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hooks := s.hooks
-	s.hooks = nil
-	return hooks
+	if len(s.hooks) == 0 {
+		s.hooks, s.finished = nil, true
+		return nil, false
+	}
+	hook, s.hooks = s.hooks[0], s.hooks[1:]
+	return hook, true
 }
