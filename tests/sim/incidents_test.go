@@ -112,7 +112,10 @@ func networkOutage(p *plan) {
 		all = append(all, p.failing(errNetwork, p.entity(anyShard, each)))
 	}
 	for n := range each {
-		at := min(time.Duration(n), 1) * open // The first events open the breaker.
+		at := open
+		if n == 0 { // The first events open the breaker.
+			at = 0
+		}
 		for _, events := range all {
 			p.publish(at, at, events[n:n+1])
 		}
@@ -151,15 +154,15 @@ func busyEntity(p *plan) {
 func badBatch(p *plan) {
 	p.service.batch, p.service.groups, p.service.blamesRightly = true, 500, true
 	p.calmAfter = 4 * time.Second
-	bad := p.failing(middleware.Permanent(errPermanent), p.distinct(0, 50))
-	if p.service.guard == sequence { // All but one wait behind a gap.
-		bad = p.entity(0, 20)
-		p.failing(middleware.Permanent(errPermanent), bad[:1])
-		for _, e := range bad {
+	if p.service.guard != sequence {
+		p.publish(0, 0, p.failing(middleware.Permanent(errPermanent), p.distinct(0, 50)))
+	} else { // Every fourth event is of an entity whose first one is late.
+		late := p.entity(0, 20)
+		p.publish(p.calmAfter, p.calmAfter, late[:1])
+		for _, e := range late[1:] {
 			p.publish(0, 0, append([]*event{e}, p.distinct(0, 3)...))
 		}
-	} else {
-		p.publish(0, 0, bad)
+		p.publish(0, 0, p.failing(middleware.Permanent(errPermanent), p.distinct(0, 1)))
 	}
 	p.expect(passesAtMost(4))
 }
