@@ -63,7 +63,7 @@ var randomSituations = []situation{
 	crash, shutdown, stall, pause, cut, silentConnection, databaseOutage, silentDatabase, graceful, abrupt, silent, rewind,
 	noBroker, refusedOutput, lostOutput, unconfirmedOutput, plannedFailure, handlerError, handlerPanic, slowCall, hungCall,
 	swallowedTimeout, slowCallback, callbackPanic, slowMiddleware, errorBeforeHandler, errorAfterHandler, replacedContext,
-	ignoredAroundBatch, standsAside,
+	ignoredAroundBatch, standsAside, cancelledInTime, cancelledTooLate,
 }
 
 // coverage counts the schedules that reach each situation. Without it, a change that kept groups from forming in the

@@ -43,6 +43,7 @@ type call struct {
 	committed bool
 	confirmed bool // Its instance learned of the commit at once.
 	callbacks int  // runs of its AfterCommit function
+	reminder  reminder
 }
 
 func (c call) String() string { return c.event.id + "#" + strconv.Itoa(c.id) }
@@ -98,7 +99,10 @@ func (i *instance) apply(ctx context.Context, msg *message.Message) ([]*message.
 		return nil, err
 	}
 
-	var outputs []*message.Message
+	outputs, err := i.remind(ctx, c)
+	if err != nil {
+		return nil, err
+	}
 	for _, entity := range w.scenario.service.outputEntities(c.event) {
 		out := message.NewMessage(c.String()+">"+entity, []byte(strconv.Itoa(c.id)))
 		out.Metadata.Set("entity", entity)

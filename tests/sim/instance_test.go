@@ -27,6 +27,7 @@ type instance struct {
 	world      *world
 	name       string
 	subscriber *subscriber
+	store      *deduplicator.Store
 	shutDown   context.CancelFunc
 	crashed    chan struct{}
 	crashOnce  sync.Once
@@ -51,6 +52,7 @@ func (i *instance) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	i.store = store
 	router := message.NewDefaultRouter(logger{instance: i})
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), service.options()...))
 	i.addMiddlewares(router)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -12,6 +13,10 @@ import (
 // This file has all that f711f4e lacks. Replace it to run the simulator on that release.
 
 const noHandlerTimeout = 0
+
+const hasScheduling = true
+
+var cancelScheduled = deduplicator.CancelScheduled
 
 func breakerPerCustomer() middleware.Option {
 	return middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("customer") })

@@ -53,7 +53,7 @@ func (o outcome) check() error {
 		stalled = fmt.Errorf("%w: %s", errStalled, strings.Join(o.pending, ", "))
 	}
 	return errors.Join(stalled, o.checkExactlyOnce(), o.checkEntityOrder(), o.checkDeliveryOrder(), o.checkOutputs(),
-		o.checkCalls(), o.checkBudgets())
+		o.checkReminders(), o.checkCalls(), o.checkBudgets())
 }
 
 func (o outcome) checkCalls() error {

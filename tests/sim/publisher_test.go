@@ -82,7 +82,9 @@ func (p publisher) send(msg *message.Message, entity string) error {
 		return errUnconfirmed
 	}
 	w.history.add(i.name, "publishes", msg.UUID)
-	w.noteOutput(output{entity, call})
+	if !w.noteReminder(msg, call) {
+		w.noteOutput(output{entity, call})
+	}
 	if i.suffers(unconfirmedOutput, entity, rate/2) {
 		return errUnconfirmed
 	}

@@ -182,6 +182,6 @@ func (w *world) pending() []string {
 		return []string{"a transaction is open"}
 	}
 	defer w.unlockDatabase()
-	return column[string](w.db, `SELECT uuid || ' is held as ' || reason FROM held_messages
-		UNION ALL SELECT uuid || ' is in the outbox' FROM output_messages`)
+	return append(w.pendingReminders(), column[string](w.db, `SELECT uuid || ' is held as ' || reason FROM held_messages
+		UNION ALL SELECT uuid || ' is in the outbox' FROM output_messages`)...)
 }
