@@ -77,6 +77,8 @@ func (c *plainConfig) apply(opts []Option) {
 		case slices.Contains(c.accepted, name):
 			opt(&c.config)
 		case name == "ReturnErrors": // That is what a plain middleware does.
+		case name == "PassDelays":
+			c.check(false, "PassDelays is for the plugin: give the outbox deduplicator.OutboxPassDelays instead")
 		case optionOwners[name] != "":
 			c.check(false, "%s is an option of %s: move it there", name, optionOwners[name])
 		default:
