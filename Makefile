@@ -121,7 +121,7 @@ compat:
 	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
 ## bench: failures, Concurrency, Batch and the outbox on real brokers, beside the baseline commit (BENCH, BENCH_ROUNDS)
-BENCH ?= Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Concurrency|Brokers|BatchFaults|Latency|Heap
+BENCH ?= Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap
 bench:
 	$(SERVICES) run postgres mariadb amqp4 kafka -- go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 1h ./tests/bench
 

@@ -95,7 +95,29 @@ func (o *Outbox) movePage(ctx context.Context, tx *sql.Tx, page []dueMessage, pa
 	if len(moving) == 0 {
 		return 0, nil
 	}
-	now := t.now()
+	if t.db.Dialect == sqldb.PostgreSQL {
+		return len(moving), t.moveWithinServer(ctx, tx, moving, locked)
+	}
+	return len(moving), o.insertAndDelete(ctx, tx, moving, locked)
+}
+
+// moveWithinServer takes one statement, and no payload leaves PostgreSQL.
+func (t *Table) moveWithinServer(ctx context.Context, tx *sql.Tx, moving []dueMessage, locked map[int64]scheduledRow) error {
+	dialect, now := t.db.Dialect, t.now()
+	rows := make([]sqldb.Row, len(moving))
+	for i, m := range moving {
+		rows[i] = sqldb.Row{Key: m.key, Number: m.id, Bytes: withPublishTime(locked[m.id].metadata, now)}
+	}
+	move := "WITH moved AS (DELETE FROM {scheduled_messages} s USING " + dialect.From() +
+		" WHERE s.message_key = r.k AND s.id = r.n RETURNING s.*, r.b) " + insertInto +
+		"SELECT consumer_name, entity, topic, uuid, COALESCE(b, metadata), payload, '', " + dialect.Now() + ", " +
+		dialect.FromNow(0) + " FROM moved ORDER BY moved.due_at, moved.id"
+	_, err := tx.ExecContext(ctx, t.db.Bind(move), dialect.Rows(rows))
+	return err
+}
+
+func (o *Outbox) insertAndDelete(ctx context.Context, tx *sql.Tx, moving []dueMessage, locked map[int64]scheduledRow) error {
+	t, now := o.table, o.table.now()
 	for chunk := range slices.Chunk(moving, rowsPerInsert) {
 		var args []any
 		for _, m := range chunk {
@@ -104,18 +126,19 @@ func (o *Outbox) movePage(ctx context.Context, tx *sql.Tx, page []dueMessage, pa
 		}
 		insert := insertInto + "VALUES " + t.inserts.dueRow + strings.Repeat(", "+t.inserts.dueRow, len(chunk)-1)
 		if _, err := tx.ExecContext(ctx, t.db.Bind(insert), args...); err != nil {
-			return 0, err
+			return err
 		}
 	}
-	remove := "DELETE FROM {scheduled_messages} WHERE (message_key, id) IN (SELECT r.k, r.n FROM " + t.db.Dialect.From() + ")"
+	remove := "DELETE FROM {scheduled_messages} WHERE id IN (SELECT r.n FROM " + t.db.Dialect.From() + ")"
 	if t.db.Dialect == sqldb.MySQL {
 		remove = "DELETE s FROM " + t.joinByKey()
 	}
-	_, err = tx.ExecContext(ctx, t.db.Bind(remove), t.keysOf(moving))
-	return len(moving), err
+	_, err := tx.ExecContext(ctx, t.db.Bind(remove), t.keysOf(moving))
+	return err
 }
 
-// lockDue returns, by id, the messages of a page that it could lock and that may still be moved.
+// lockDue returns, by id, the messages of a page that it could lock and that may still be moved. On PostgreSQL it
+// reads only their metadata.
 func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page []dueMessage) (map[int64]scheduledRow, error) {
 	const columns = "SELECT s.id, s.topic, s.uuid, s.metadata, s.payload FROM "
 	dialect := t.db.Dialect
@@ -124,7 +147,7 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 	var query string
 	switch dialect {
 	case sqldb.PostgreSQL: // IS TRUE keeps the planner from reading all that is due.
-		query = "SELECT f.* FROM " + dialect.From() + ", LATERAL (" + columns + "{scheduled_messages} s" +
+		query = "SELECT f.* FROM " + dialect.From() + ", LATERAL (SELECT s.id, '', '', s.metadata, '' FROM {scheduled_messages} s" +
 			" WHERE s.message_key = r.k AND s.id = r.n AND (" + movable + ") IS TRUE FOR UPDATE SKIP LOCKED) f"
 	case sqldb.MySQL:
 		query = columns + t.joinByKey() + " WHERE " + movable + " FOR UPDATE SKIP LOCKED"
