@@ -93,6 +93,8 @@ func (c testCase) has(levels ...level) bool {
 
 func (c testCase) isOrdered() bool { return !c.has(unordered) }
 
+func (c testCase) hasGroups() bool { return c.has(groups, batch, concurrentGroups) }
+
 func (c testCase) String() string {
 	options := make([]string, len(c)-1)
 	for i, l := range c[1:] {

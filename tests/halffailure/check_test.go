@@ -37,13 +37,13 @@ func (s *service) awaitEffects(what string, events []event) {
 				missing[:min(10, len(missing))], testdb.Count(s.t, s.db, "SELECT COUNT(*) FROM held_messages"))
 		}
 	}()
-	s.await(what, func() bool {
+	s.awaitNone(what, func() int {
 		done := map[event]bool{}
 		for _, e := range s.effects() {
 			done[e.event] = true
 		}
 		missing = slices.DeleteFunc(missing, func(e event) bool { return done[e] })
-		return len(missing) == 0
+		return len(missing)
 	})
 }
 
@@ -59,14 +59,14 @@ func (s *service) awaitOutputs() {
 			s.t.Logf("%d effects have no output, such as %v", len(missing), missing[0])
 		}
 	}()
-	s.await("the outputs", func() bool {
+	s.awaitNone("the outputs", func() int {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		missing = slices.DeleteFunc(missing, func(e effect) bool {
 			_, arrived := s.outputs[e.output]
 			return arrived
 		})
-		return len(missing) == 0
+		return len(missing)
 	})
 }
 

@@ -55,9 +55,9 @@ func (s *service) runAway() {
 	lock := testdb.Must(s.db.BeginTx(s.t.Context(), nil))(s.t)
 	testdb.Must(lock.ExecContext(s.t.Context(), update))(s.t)
 
-	sleep := "SELECT pg_sleep(240)"
+	sleep := "SELECT pg_sleep(600)"
 	if s.has(mariaDB) {
-		sleep = "DO SLEEP(240)"
+		sleep = "DO SLEEP(600)"
 	}
 	var ended atomic.Bool
 	statement := func(query string) trap {

@@ -141,7 +141,7 @@ func (in *instance) options() []middleware.Option {
 	if s.has(concurrency, concurrentGroups) {
 		options = append(options, middleware.Concurrency(workers))
 	}
-	if s.has(groups, batch, concurrentGroups) {
+	if s.hasGroups() {
 		options = append(options, middleware.Groups(groupSize))
 	}
 	if s.has(keepOrder) {

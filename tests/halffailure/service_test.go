@@ -27,6 +27,9 @@ const (
 	patience     = 3 * time.Minute
 	pollInterval = 200 * time.Millisecond
 	waveInterval = 2 * time.Second
+
+	// maxBacklog keeps the producer from burying a slow server under its waves.
+	maxBacklog = 200
 )
 
 // service is a case's two instances, with their servers, the producer and the consumer of their outputs.
@@ -61,6 +64,9 @@ func newService(t *testing.T, c testCase) *service {
 	}
 	broker, linkedBroker := s.setUpBroker()
 	dsn, linkedDSN := s.setUpDatabase()
+	if s.hasGroups() { // The first batches are shared, before anything can have made the groups pause.
+		s.send(s.traffic.wave(entitiesInWave, 3*eventsInWave))
+	}
 	s.leader = s.start("leader", linkedDSN, linkedBroker)
 	s.follower = s.start("follower", dsn, broker)
 	t.Cleanup(s.logFailure)
@@ -210,12 +216,16 @@ func (s *service) sendUntil(what string, perEntity int, happened func() bool) {
 		if happened() {
 			return true
 		}
-		if time.Since(sentAt) > waveInterval {
+		if time.Since(sentAt) > waveInterval && s.backlog() < maxBacklog {
 			s.send(s.traffic.wave(entitiesInWave, perEntity))
 			sentAt = time.Now()
 		}
 		return false
 	})
+}
+
+func (s *service) backlog() int {
+	return len(s.traffic.events()) - testdb.Count(s.t, s.db, "SELECT COUNT(*) FROM effects")
 }
 
 func (s *service) sendUntilWorks(in *instance) {
@@ -236,7 +246,7 @@ func (s *service) sendUntilBothInstancesWork() {
 // one slow pass through the middlewares lets the next 1,000 messages run alone.
 func (s *service) requireSharedTransaction() {
 	s.t.Helper()
-	if !s.has(groups, batch, concurrentGroups) {
+	if !s.hasGroups() {
 		return
 	}
 	buildBacklog := func(context.Context) {
@@ -255,12 +265,26 @@ func (s *service) requireSharedTransaction() {
 
 func (s *service) await(what string, happened func() bool) {
 	s.t.Helper()
+	s.awaitNone(what, func() int {
+		if happened() {
+			return 0
+		}
+		return 1
+	})
+}
+
+// awaitNone returns when nothing is left. It is patient for as long as the number falls, so speed does not matter.
+func (s *service) awaitNone(what string, left func() int) {
+	s.t.Helper()
 	started := time.Now()
-	for !happened() {
-		if time.Since(started) > patience {
+	for fewest, progress := left(), started; fewest > 0; {
+		if time.Since(progress) > patience {
 			s.t.Fatalf("timed out waiting for %s", what)
 		}
 		time.Sleep(pollInterval)
+		if n := left(); n < fewest {
+			fewest, progress = n, time.Now()
+		}
 	}
 	s.t.Logf("waited %v for %s", time.Since(started).Round(pollInterval), what)
 }
