@@ -15,7 +15,7 @@ import (
 // so exactly one of the two succeeds.
 
 const (
-	rowsPerMove = 500
+	rowsPerMove = 1000
 	maxPassed   = 10_000 // A pass ends when it has had to leave this many entities behind.
 )
 

@@ -76,7 +76,7 @@ func TestScheduledMessagesArePublishedWhenDueByAnotherProcess(t *testing.T) {
 func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		const total = 700
+		const total = 1100 // More than one transaction moves.
 		store := open(t, db)
 		var messages []*message.Message
 		for i := range total {
