@@ -33,6 +33,8 @@ type outcome struct {
 
 // outcome may be called once all instances have stopped.
 func (w *world) outcome(pending []string) outcome {
+	w.mu.Lock() // A commit can outlast its Router, and sleeping until it has ended is no synchronization.
+	defer w.mu.Unlock()
 	o := outcome{observations: w.seen, scenario: w.scenario, pending: pending, everHeld: map[*event]bool{}}
 	for _, id := range column[int64](w.db, "SELECT call FROM effects ORDER BY rowid") {
 		o.effects = append(o.effects, o.calls[id])
