@@ -181,9 +181,12 @@ func (c *claim) addBytes(n int) {
 	switch {
 	case !c.paused && c.bytes > limit:
 		c.paused = true
-		c.member.group.Pause(map[string][]int32{c.member.topic: {c.partition}})
+		c.member.group.Pause(c.name())
 	case c.paused && c.bytes <= limit/4*3:
 		c.paused = false
-		c.member.group.Resume(map[string][]int32{c.member.topic: {c.partition}})
+		c.member.group.Resume(c.name())
 	}
 }
+
+// name identifies the partition to sarama.
+func (c *claim) name() map[string][]int32 { return map[string][]int32{c.member.topic: {c.partition}} }

@@ -133,6 +133,7 @@ func (m *groupMember) Cleanup(sarama.ConsumerGroupSession) error { return nil }
 // ConsumeClaim returns when the partition is revoked and its running handlers have finished.
 func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned sarama.ConsumerGroupClaim) error {
 	c := &claim{member: m, session: session, partition: assigned.Partition()}
+	m.group.Resume(c.name()) // Sarama keeps a partition paused if its buffer was full when the last claim ended.
 	queue := c.newDeliverer()
 	handling, lose := context.WithCancel(context.WithoutCancel(m.ctx))
 	defer lose()

@@ -126,6 +126,22 @@ func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
 	}
 }
 
+func TestWatermillSubscriberFetchesAgainWhatWasPausedBeforeARebalance(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.PrefetchBytes, topic.options.CloseTimeout = 1, 100*time.Millisecond
+	topic.publish(t, event("a", "1"))
+	messages := topic.subscribe(t)
+	unfinished := receive(t, messages)
+
+	other := topic.subscriber(t)
+	_, err := other.Subscribe(t.Context(), topic.name)
+	require.NoError(t, err)
+	brokers.Await(t, unfinished.Context().Done(), "the rebalance revokes the partition")
+	require.NoError(t, other.Close())
+	require.Equal(t, unfinished.UUID, receive(t, messages).UUID)
+}
+
 func TestWatermillSubscriberCancelsHandlersWhenItLosesTheGroup(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 1)
