@@ -17,8 +17,8 @@ type (
 // ScheduledStep is the schema step that adds the table scheduled_messages.
 const ScheduledStep = 4
 
-func (s *Store) openOutputs(ctx context.Context) (*outbox.Table, error) {
-	return outbox.OpenTable(ctx, outbox.TableConfig{
+func (s *Store) outputsConfig() outbox.TableConfig {
+	return outbox.TableConfig{
 		DB:       s.db,
 		Registry: s.registry,
 		Now:      s.now,
@@ -26,7 +26,7 @@ func (s *Store) openOutputs(ctx context.Context) (*outbox.Table, error) {
 		Locking:  locking(s.db, s.config.Isolation),
 
 		HasSchedule: s.schema.step >= ScheduledStep,
-	})
+	}
 }
 
 // OutputTable returns the table of outputs, for this module's other packages. It is nil for a nil store.

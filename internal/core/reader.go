@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"strings"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -28,7 +29,7 @@ func OpenForReading(ctx context.Context, db *sql.DB, prefix string) (*Store, err
 		}
 		s.schema.step = step.number
 	}
-	s.held = s.newHeldTable()
+	s.held, s.outputs = s.newHeldTable(), outbox.NewTable(s.outputsConfig())
 	if err := s.compareClocks(ctx); err != nil {
 		return nil, unusable(err)
 	}

@@ -56,8 +56,19 @@ type Table struct {
 
 // OpenTable prepares the table's statements.
 func OpenTable(ctx context.Context, config TableConfig) (*Table, error) {
+	t := NewTable(config)
+	q := &t.inserts
+	err := sqldb.Prepare(ctx, t.db.DB, t.db.Dialect, &q.one, &q.isQueued, &q.queuedEntities, &q.oldest, &t.remove)
+	if err != nil {
+		return nil, err
+	}
+	return t, nil
+}
+
+// NewTable is [OpenTable] without preparing statements, which MySQL refuses to a role that may only select.
+func NewTable(config TableConfig) *Table {
 	db := config.DB
-	t := &Table{
+	return &Table{
 		db:          db,
 		registry:    config.Registry,
 		now:         config.Now,
@@ -67,12 +78,6 @@ func OpenTable(ctx context.Context, config TableConfig) (*Table, error) {
 		fronts:      newFronts(),
 		connections: make(chan struct{}, maxConnections),
 	}
-	q := &t.inserts
-	err := sqldb.Prepare(ctx, db.DB, db.Dialect, &q.one, &q.isQueued, &q.queuedEntities, &q.oldest, &t.remove)
-	if err != nil {
-		return nil, err
-	}
-	return t, nil
 }
 
 // withConnection runs do within the limit on connections.

@@ -62,7 +62,8 @@ func TestRoleWithOnlySelectCanInspect(t *testing.T) {
 		store := testdb.Must(open(ctx, readerOf(t, database, admin), ""))(t)
 		t.Cleanup(func() { _ = store.Database().Close() })
 		for line, want := range map[string]int{
-			"": 0, "list": 0, "show 1": 0, "find 1": 0, "export": 0, "outputs": 0, "skip 1 --note why --as ann --yes": 1,
+			"": 0, "list": 0, "show 1": 0, "find 1": 0, "export": 0, "outputs": 0, "scheduled": 0,
+			"skip 1 --note why --as ann --yes": 1,
 		} {
 			if code := operate.Command(ctx, store, strings.Fields(line)); code != want {
 				t.Errorf("held %s: exit code %d, want %d", line, code, want)
