@@ -98,6 +98,15 @@ Processor: {cpu}.`,
 | rows read a second with 20,000 blocked outputs | {Outbox/rows rows/s-current} |
 | with 200,000, relative | {Outbox/rows x-current} |`,
 
+	"scheduled": `
+|  | result |
+|---|---:|
+| rows read by an idle service at ten times the messages, relative | {Scheduled/idle x-rows} |
+| its heap, relative | {Scheduled/idle x-heap} |
+| lateness at low load, p50 and p99, ms | {Scheduled/lateness ms-p50}; {Scheduled/lateness ms-p99} |
+| rate of a burst, share of the outbox's | {Scheduled/burst x-outbox} |
+| longest wait of another topic's output, s | {Scheduled/burst s-other-topic} |`,
+
 	"plugin": `
 | Times a plain transaction | PostgreSQL | with pgxstore | MariaDB |
 |---|---:|---:|---:|
