@@ -102,7 +102,7 @@ func TestWriteAfterAReadSparesAnotherMessageWithTheSameID(t *testing.T) {
 		},
 		"identify": func(r *rig, lost heldstore.Message, _ heldstore.Original) error {
 			lost.Entity = "order"
-			return r.store.Identify(r.Context(), claim, *core.HeldFrom(&lost)) //nolint:staticcheck // It is released.
+			return r.store.Identify(r.Context(), claim, *core.HeldFrom(&lost)) //lint:ignore SA1019 It is released.
 		},
 		"replace": func(r *rig, lost heldstore.Message, original heldstore.Original) error {
 			return r.table.ReplaceOriginal(r.Context(), claim.Handler, claim.Key, original, lost)

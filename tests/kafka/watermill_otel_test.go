@@ -25,7 +25,7 @@ func TestWatermillClientsHonourOTELEnabled(t *testing.T) {
 	otel.SetTextMapPropagator(propagation.TraceContext{})
 
 	topic := newStockTopic(t, 1)
-	topic.publishing.OTELEnabled, topic.reading.OTELEnabled = true, true //nolint:staticcheck // Services still set it.
+	topic.publishing.OTELEnabled, topic.reading.OTELEnabled = true, true //lint:ignore SA1019 Services still set it.
 	topic.publish(t, series("a", 3)...)
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
 	first := r.Expect(1, 3)[0]
