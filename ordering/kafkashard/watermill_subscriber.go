@@ -92,7 +92,8 @@ func NewWatermillSubscriber(
 	if err != nil {
 		return nil, fmt.Errorf("%w: kafka.SubscriberConfig: %w", ordering.ErrInvalidOption, err)
 	}
-	if config.OTELEnabled && config.Tracer == nil { //lint:ignore SA1019 Watermill still honours the field.
+	//lint:ignore SA1019 Watermill still honours the field.
+	if config.OTELEnabled && config.Tracer == nil {
 		config.Tracer = kafka.NewOTELSaramaTracer()
 	}
 	config.ReconnectRetrySleep = cmp.Or(config.ReconnectRetrySleep, retryAfter)
