@@ -59,10 +59,10 @@ func continueData(t *testing.T, release baseline.Release) {
 
 				u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
 				defer func() { require.NoError(t, u.shop.Close()) }()
-				if release != baseline.Format2 {
+				if release.AtLeast(baseline.Format3) {
 					u.continueFormat3()
 				}
-				if release == baseline.Format4 {
+				if release.AtLeast(baseline.Format4) {
 					u.continueFormat4()
 				}
 				u.continueTraffic()

@@ -3,12 +3,10 @@ package system_test
 import (
 	"context"
 	"fmt"
-	"maps"
 	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -62,7 +60,7 @@ func deployOver(t *testing.T, old releasedBuild, seed uint64, rounds int) {
 type releasedBuild struct {
 	release baseline.Release
 	worker  string
-	held    string // Empty unless it can rename a handler.
+	held    string // Only for format 4, whose rename-handler cannot see the heartbeats of later releases.
 }
 
 func buildRelease(t *testing.T, release baseline.Release) releasedBuild {
@@ -120,12 +118,17 @@ func (d *deploy) run(old releasedBuild, newWorker string) {
 			what, d.rows("history"), d.rows("held_messages"), d.rows("output_messages"))
 		d.end(name, stop)
 		start(name, binary).Await("message", func(line string) bool { return strings.HasPrefix(line, done) })
-		newWorkers := len(slices.DeleteFunc(slices.Collect(maps.Values(binaries)), func(b string) bool { return b != newWorker }))
-		d.awaitHeartbeats(newWorkers, len(modes)-newWorkers, kills)
+		oldWorkers := 0 // Those with the heartbeats of format 4 and earlier.
+		for _, binary := range binaries {
+			if binary == old.worker && !old.release.AtLeast(baseline.Format5) {
+				oldWorkers++
+			}
+		}
+		d.awaitHeartbeats(len(modes)-oldWorkers, oldWorkers, kills)
 		d.awaitRows(d.rows("history")+d.stageEffects, "history")
 	}
 	replace("first upgrade", "c", newWorker, terminate)
-	if old.release != baseline.Format2 {
+	if old.release.AtLeast(baseline.Format3) {
 		d.pauseAndResume()
 	}
 	replace("rollback", "c", old.worker, terminate)
@@ -159,7 +162,7 @@ func (d *deploy) run(old releasedBuild, newWorker string) {
 }
 
 // awaitHeartbeats waits until each version finds exactly the running workers in the table that it reads, and no crash
-// but the kills, which are all of old workers. Once those have ended, new workers must leave nothing in their table.
+// but the kills. Once the old workers have ended, new workers must leave nothing in their table.
 func (d *deploy) awaitHeartbeats(newWorkers, oldWorkers, kills int) {
 	dialect, err := sqldb.DialectOf(d.Context(), d.db)
 	d.must(err)
@@ -176,10 +179,15 @@ func (d *deploy) awaitHeartbeats(newWorkers, oldWorkers, kills int) {
 		if crashes > kills {
 			d.Fatalf("%d workers have been taken for crashed for %v, and %d were killed", crashes, tolerated, kills)
 		}
-		silent := count("handler_instances", crashedAfter)
-		got := [3]int{d.rows("process_heartbeats"), d.rows("handler_reports"), d.rows("handler_instances") - silent}
+		silentProcesses, silentRows := count("process_heartbeats", crashedAfter), count("handler_instances", crashedAfter)
+		silent := silentProcesses + silentRows
+		got := [3]int{
+			d.rows("process_heartbeats") - silentProcesses,
+			d.rows("handler_reports") - silentProcesses,
+			d.rows("handler_instances") - silentRows,
+		}
 		if got != want || silent > kills {
-			return fmt.Errorf("processes, reports and live rows for old workers are %v, want %v; %d are silent", got, want, silent)
+			return fmt.Errorf("live processes, their reports and live rows for old workers are %v, want %v; %d are silent", got, want, silent)
 		}
 		return nil
 	})

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,11 +21,19 @@ const (
 	Format2 Release = "6722ff1"
 	Format3 Release = "f711f4e"
 	Format4 Release = "e8b984e"
+	Format5 Release = "f7e8cf0"
 )
+
+var releases = []Release{Format2, Format3, Format4, Format5}
+
+// AtLeast reports whether r is the other release or a later one.
+func (r Release) AtLeast(other Release) bool {
+	return slices.Index(releases, r) >= slices.Index(releases, other)
+}
 
 // Each runs test as a parallel subtest for every release.
 func Each(t *testing.T, test func(t *testing.T, release Release)) {
-	for _, release := range []Release{Format2, Format3, Format4} {
+	for _, release := range releases {
 		t.Run(string(release), func(t *testing.T) {
 			t.Parallel()
 			test(t, release)

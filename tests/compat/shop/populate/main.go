@@ -10,6 +10,7 @@ import (
 	"flag"
 	"log"
 	"os"
+	"time"
 
 	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -54,6 +55,7 @@ func main() {
 
 	populateLaterTables(ctx, s)
 	populateFormat4(ctx, s, db)
+	populateOldHeartbeats(ctx, s, db)
 
 	tx := must(db.BeginTx(ctx, nil))
 	check(s.Outbox.Publish(ctx, tx, "outputs", shop.Event{Name: "outbox-1"}.Message(), shop.Event{Name: "outbox-2"}.Message()))
@@ -63,6 +65,18 @@ func main() {
 		consumePartOfTopic(ctx, db)
 	}
 	check(gob.NewEncoder(os.Stdout).Encode(shop.Handover{Charges: s.Charges(), Stamped: stamped.Metadata}))
+}
+
+// populateOldHeartbeats fills handler_instances. From format 5 on, a release writes that table only while an instance
+// of an earlier release is alive, so this function sends the heartbeats of such an instance until the shop has answered.
+func populateOldHeartbeats(ctx context.Context, s *shop.Shop, db *sql.DB) {
+	now := s.Store.Database().Dialect.Now()
+	must(db.ExecContext(ctx, "INSERT INTO handler_instances (consumer_name, instance, service, topic, report, seen_at) "+
+		"VALUES ('retired', 'earlier', 'shop', 'retired', '{}', "+now+")"))
+	for rows := 0; rows == 0; time.Sleep(20 * time.Millisecond) {
+		must(db.ExecContext(ctx, "UPDATE handler_instances SET seen_at = "+now+" WHERE instance = 'earlier'"))
+		check(db.QueryRowContext(ctx, "SELECT COUNT(*) FROM handler_instances WHERE instance <> 'earlier'").Scan(&rows))
+	}
 }
 
 // consumePartOfTopic leaves an sqlshard topic with one acknowledged message and one that is not.
