@@ -17,8 +17,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-func claimOf(key string) core.Claim { return core.Claim{Handler: "stock", Key: key} }
-
 // DDL commits on MySQL, the claim with it, and the driver does not know. A handler that fails
 // afterwards must not be answered as a copy the next time without anybody knowing.
 func TestDDLInTheHandler(t *testing.T) {

@@ -31,15 +31,6 @@ func claimsOf(prefix string, n int) []core.Claim {
 	return claims
 }
 
-// heldClaim holds a message and returns the claim for its retry.
-func heldClaim(t *testing.T, store *core.Store, key string) core.Claim {
-	t.Helper()
-	claim := claimOf(key)
-	noError(t, store.Hold(t.Context(), claim, core.Held{Entity: key, Reason: core.Failed, Message: message.NewMessage(key, nil)}, 0))
-	claim.Held = &must(store.HeldOf(t.Context(), claim.Handler, key, 1))(t)[0]
-	return claim
-}
-
 func TestHandlerErrorsAreNotTheStores(t *testing.T) {
 	t.Parallel()
 	store := open(t, testdb.Open(t, testdb.SQLite))

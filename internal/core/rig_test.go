@@ -1,36 +1,30 @@
 package core_test
 
 import (
-	"context"
-	"database/sql"
 	"testing"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 )
+
+const day = 24 * time.Hour
 
 // patience is for what must happen.
 const patience = 30 * time.Second
 
-func open(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
-	t.Helper()
-	return must(deduplicator.Open(t.Context(), db, opts...))(t)
-}
-
-// on runs a test on each kind of database.
-func on(t *testing.T, test func(t *testing.T, db *sql.DB)) {
-	t.Helper()
-	testdb.Each(t, func(t *testing.T, database *testdb.Database) { test(t, database.Open(t)) })
-}
-
 var (
-	noError = testdb.NoError
-	exec    = testdb.Exec
-	count   = testdb.Count
+	open      = teststore.Open
+	on        = teststore.OnEach
+	works     = teststore.Works
+	refused   = teststore.Refused
+	warned    = teststore.Warned
+	claimOf   = teststore.Claim
+	heldClaim = teststore.HeldClaim
+	nothing   = teststore.Nothing
+	noError   = testdb.NoError
+	exec      = testdb.Exec
+	count     = testdb.Count
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }
-
-func nothing(context.Context, *core.Tx) error { return nil }

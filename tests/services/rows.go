@@ -26,6 +26,9 @@ type suite struct {
 var databaseSuites = []suite{
 	{dir: "internal/sqldb"},
 	{dir: "internal/core"},
+	{dir: "internal/schema"},
+	{dir: "internal/preflight"},
+	{dir: "internal/retention"},
 	{dir: "internal/outbox"},
 	{dir: "internal/membership"},
 	{dir: "deduplicator"},

@@ -1,0 +1,60 @@
+package retention_test
+
+import (
+	"database/sql"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+const week = 7 * 24 * time.Hour
+
+func TestHistoryIsAdmittedOnlyWhileNoKeyCanHaveBeenDeleted(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	store := open(t, testdb.Open(t, testdb.SQLite), deduplicator.Retention(week),
+		deduplicator.ReadHistory("new", now.Add(-week+time.Hour)), deduplicator.ReadHistory("past", now.Add(-week)))
+	for i, c := range []struct {
+		handler   string
+		published time.Time
+		admitted  bool
+	}{
+		{"new", now.AddDate(-1, 0, 0), true},
+		{"new", time.Time{}, true},
+		{"new", now.Add(week), false}, // Its duplicate would look young when its key is deleted.
+		{"past", now.AddDate(-1, 0, 0), false},
+		{"past", time.Time{}, false},
+		{"past", now, true},
+		{"without keys", now.AddDate(-1, 0, 0), false},
+	} {
+		_, err := store.Process(t.Context(), core.Claim{Handler: c.handler, Key: fmt.Sprint(i), Published: c.published}, nothing)
+		if c.admitted && err != nil || !c.admitted && !errors.Is(err, deduplicator.ErrTooOld) {
+			t.Errorf("%+v: error %v", c, err)
+		}
+	}
+}
+
+func TestFirstStartThatIsEvidentlyWrongIsRefused(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		now, dialect := time.Now(), open(t, db).Database().Dialect
+		exec(t, db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES ('list', '1', "+dialect.FromNow(-48*time.Hour)+")")
+		for problem, option := range map[string]deduplicator.Option{
+			"has recorded a key": deduplicator.ReadHistory("list", now),
+			"in the future":      deduplicator.ReadHistory("other", now.Add(time.Hour)),
+			"time of its first":  deduplicator.ReadHistory("other", time.Time{}),
+		} {
+			_, err := deduplicator.Open(t.Context(), db, deduplicator.Retention(week), option)
+			if !errors.Is(err, deduplicator.ErrInvalidOption) || !strings.Contains(err.Error(), problem) {
+				t.Errorf("want an error with %q, got %v", problem, err)
+			}
+		}
+		open(t, db, deduplicator.Retention(week), deduplicator.ReadHistory("list", now.Add(-49*time.Hour)))
+	})
+}
