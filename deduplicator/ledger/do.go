@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
@@ -294,8 +295,8 @@ func (e *execution) hold(ctx context.Context, of *execution, do func(context.Con
 // keepLease renews the lease every third of it, and cancels the call when the lease is lost.
 // stop waits until it is at rest.
 func (e *execution) keepLease(ctx context.Context, cancel context.CancelCauseFunc) (stop func()) {
-	return sqldb.Background(context.WithoutCancel(ctx), func(ctx context.Context) { // a call may go on after ctx ends
-		for sqldb.Pause(ctx, e.lease/3) { // after an error too: the database may be back in time
+	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) { // a call may go on after ctx ends
+		for async.Pause(ctx, e.lease/3) { // after an error too: the database may be back in time
 			if renewed, err := e.exec(ctx, &sqldb.Statement{Text: e.queries.renew}, e.key, e.token); err == nil && !renewed {
 				cancel(e.fenced())
 				return
@@ -349,7 +350,7 @@ func (e *execution) finish(ctx context.Context, o outcome) error {
 			}
 			err = readErr
 		}
-		if !sqldb.Pause(ctx, pauses.NextBackOff()) {
+		if !async.Pause(ctx, pauses.NextBackOff()) {
 			return e.error(deduplicator.ErrUnavailable, false, "can't record that it is %s: %v", o.state, err)
 		}
 	}

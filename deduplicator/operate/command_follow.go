@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 var followCommand = command{
@@ -66,7 +66,7 @@ func (t *terminal) follow(ctx context.Context) error {
 			}
 			return nil
 		}
-		if !sqldb.Pause(ctx, look) {
+		if !async.Pause(ctx, look) {
 			return nil
 		}
 	}

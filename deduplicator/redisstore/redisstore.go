@@ -13,7 +13,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -114,7 +114,7 @@ func (p *plugin) middleware(next message.HandlerFunc) message.HandlerFunc {
 		if err != nil {
 			return nil, fmt.Errorf("redisstore: %w", err)
 		}
-		if drain.IsClosed(msg.Acked()) { // by Watermill's InstantAck: that has ended the context, and the message never comes again
+		if async.IsClosed(msg.Acked()) { // by Watermill's InstantAck: that has ended the context, and the message never comes again
 			ctx = context.WithoutCancel(ctx)
 		}
 		token := rand.Text()
@@ -182,7 +182,7 @@ func (p *plugin) claim(ctx context.Context, key, token string) (known bool, err 
 		case value == done, legacy.RedisDone(value):
 			return true, nil
 		}
-		if !sqldb.Pause(ctx, pause) {
+		if !async.Pause(ctx, pause) {
 			return false, ctx.Err()
 		}
 	}
@@ -203,8 +203,8 @@ func (p *plugin) take(ctx context.Context, key, token string) (string, error) {
 
 // keepLease renews the lease until the returned function is called.
 func (p *plugin) keepLease(ctx context.Context, key, token string) (stop func()) {
-	return sqldb.Background(ctx, func(ctx context.Context) {
-		for sqldb.Pause(ctx, p.lease/3) {
+	return async.Background(ctx, func(ctx context.Context) {
+		for async.Pause(ctx, p.lease/3) {
 			p.setLease(ctx, key, token, p.lease)
 		}
 	})

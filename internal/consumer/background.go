@@ -8,11 +8,11 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -43,7 +43,7 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 	background := &background{drained: make(chan struct{})}
 	every := func(interval time.Duration, do func()) {
 		background.Go(func() {
-			for sqldb.Pause(ctx, interval) {
+			for async.Pause(ctx, interval) {
 				do()
 			}
 		})
@@ -97,7 +97,7 @@ func (c *consumer) cleanWhileLeader(ctx context.Context) {
 			}
 			pause, idlePause = idlePause, min(2*idlePause, idleCleanInterval)
 		}
-		sqldb.Pause(ctx, pause)
+		async.Pause(ctx, pause)
 	}
 }
 

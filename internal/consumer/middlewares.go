@@ -8,8 +8,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 )
@@ -49,7 +49,7 @@ func outermost(next message.HandlerFunc) message.HandlerFunc {
 		if p.consumer.traits.servesHTTP {
 			p.keepStatus(msg)
 		}
-		if err == nil && drain.IsClosed(msg.Nacked()) {
+		if err == nil && async.IsClosed(msg.Nacked()) {
 			return nil, errNacked
 		}
 		if r := p.state().reply; r != nil && err == nil {

@@ -7,8 +7,8 @@ import (
 	"time"
 	"weak"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -19,7 +19,7 @@ const (
 
 // watchOrphans warns of rows that no instance will process, until ctx ends. Held doctor finds them by itself.
 func (c *consumer) watchOrphans(ctx context.Context) {
-	for pause := orphanDelay; sqldb.Pause(ctx, pause); pause = orphanInterval {
+	for pause := orphanDelay; async.Pause(ctx, pause); pause = orphanInterval {
 		c.plugins.orphans.check(ctx, c.config)
 	}
 }

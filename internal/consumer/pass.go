@@ -8,7 +8,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
@@ -155,7 +155,7 @@ func (p *pass) leave(err error) {
 	}
 }
 
-func (p *pass) isAcked() bool { return drain.IsClosed(p.carrier.Acked()) }
+func (p *pass) isAcked() bool { return async.IsClosed(p.carrier.Acked()) }
 
 // isFiltered reports whether the pass was acked without a call of the handler. A dismissed call can be acked too.
 func (p *pass) isFiltered() bool {

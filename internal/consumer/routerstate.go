@@ -9,7 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
@@ -99,7 +99,7 @@ func (s *routerState) awaitClosing() {
 	running := slices.Collect(maps.Keys(s.running))
 	s.mu.Unlock()
 	for _, c := range running {
-		if drain.IsClosed(c.closing) {
+		if async.IsClosed(c.closing) {
 			<-c.stopped
 		}
 	}

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -295,5 +295,5 @@ func (w *worker) answerDurable(owners []*delivery, results []executor.Result) []
 }
 
 func (w *worker) isRevoked(d *delivery) bool {
-	return d.isRevoked() || drain.IsClosed(w.consumer.closing)
+	return d.isRevoked() || async.IsClosed(w.consumer.closing)
 }

@@ -4,7 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 const maxIdleWorkers = 32
@@ -31,7 +31,7 @@ func (p *workerPool) start(b *batch) {
 }
 
 func (p *workerPool) work(b *batch) {
-	sqldb.GrowStack()
+	async.GrowStack()
 	for b != nil {
 		p.run(b)
 		b = nil

@@ -3,7 +3,7 @@ package core
 import (
 	"sync"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // goroutinePool reuses goroutines whose stacks have grown to what a driver needs. It keeps them only while some
@@ -31,7 +31,7 @@ func (p *goroutinePool) start(f func()) {
 }
 
 func (p *goroutinePool) work(f func()) {
-	sqldb.GrowStack()
+	async.GrowStack()
 	next := make(chan func(), 1)
 	for ; f != nil; f = <-next {
 		f()

@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // Subscriber is a message.Subscriber that stops in order. When the context of
@@ -166,7 +168,7 @@ func (s *Subscriber) handOut(ctx context.Context, in <-chan *message.Message, ou
 	for most := 0; ; {
 		// Checked alone first: select picks at random, and must not prefer
 		// a message.
-		if ctx.Err() != nil || IsClosed(s.closing) {
+		if ctx.Err() != nil || async.IsClosed(s.closing) {
 			return running, nil
 		}
 		var msg *message.Message
@@ -210,7 +212,7 @@ type handed struct {
 }
 
 func (h handed) settled() bool {
-	return IsClosed(h.msg.Nacked()) || IsClosed(h.msg.Acked()) && (h.taken == nil || IsClosed(h.taken))
+	return async.IsClosed(h.msg.Nacked()) || async.IsClosed(h.msg.Acked()) && (h.taken == nil || async.IsClosed(h.taken))
 }
 
 // await waits until all messages are settled and returns how many were not
@@ -240,14 +242,4 @@ func await(running []handed, timeout time.Duration) (late int) {
 
 func unsettled(running []handed) int {
 	return len(slices.DeleteFunc(running, handed.settled))
-}
-
-// IsClosed reports whether c, on which nothing is sent, is closed.
-func IsClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }

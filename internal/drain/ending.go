@@ -4,6 +4,8 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // KeepsChannels says that the inner subscriber is known to close its channels only in Close, as that of watermill-http
@@ -31,7 +33,7 @@ func (s *Subscriber) awaitEnd(in <-chan *message.Message) {
 		return
 	case <-time.After(closeLag):
 	}
-	if s.keepsChannels && !IsClosed(s.closing) {
+	if s.keepsChannels && !async.IsClosed(s.closing) {
 		return
 	}
 	for closing, timeout := s.closing, time.After(s.timeout); ; closing = nil {

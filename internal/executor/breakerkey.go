@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -96,7 +97,7 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 			Err: fmt.Errorf("middleware: not attempted, because the circuit breaker of key %q is open: %s",
 				state.key, refusal.Last.Cause),
 			Reason:  heldstore.Failed,
-			Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: sqldb.Jitter(refusal.RetryIn)},
+			Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: async.Jitter(refusal.RetryIn)},
 			refused: true,
 		}
 	}

@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
@@ -34,7 +34,7 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 	switch {
 	case err != nil:
 		return err
-	case drain.IsClosed(msg.Nacked()):
+	case async.IsClosed(msg.Nacked()):
 		return errNacked
 	}
 	step.outputs, err = e.toOutputs(job, returned)

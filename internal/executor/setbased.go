@@ -8,8 +8,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 )
@@ -135,7 +135,7 @@ func (e *Executor) flush(ctx context.Context, tx *core.Tx, set *collector) (culp
 		if blamed != nil && blamed.Message == msg {
 			return set.steps[i].job, &core.WorkError{Err: err}
 		}
-		if err == nil && drain.IsClosed(msg.Nacked()) {
+		if err == nil && async.IsClosed(msg.Nacked()) {
 			return set.steps[i].job, errNacked
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -64,7 +65,7 @@ func (e *Executor) superviseUntil(ended, alsoEnded <-chan struct{}, run func() e
 		err := ErrGoexit
 		defer func() { done <- err }()
 		defer e.Recover(&err)
-		sqldb.GrowStack()
+		async.GrowStack()
 		err = run()
 	}()
 	select {

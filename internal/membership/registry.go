@@ -17,6 +17,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -91,7 +92,7 @@ func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, er
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.members) == 0 {
-		r.stopHeartbeat = sqldb.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
+		r.stopHeartbeat = async.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
 			r.runHeartbeat(ctx, m.process)
 		})
 	}
@@ -184,7 +185,7 @@ func (r *Registry) runHeartbeat(ctx context.Context, p *process) {
 		beat = newPulse(p).beat
 	}
 	lastSuccess := time.Now()
-	for sqldb.Pause(ctx, heartbeatInterval) {
+	for async.Pause(ctx, heartbeatInterval) {
 		// While this goroutine is being stopped, a later process may have begun.
 		members := slices.DeleteFunc(r.Members(), func(m *Member) bool { return m.process != p })
 		bounded, cancel := context.WithTimeout(ctx, livenessTimeout)

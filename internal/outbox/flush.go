@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // flushInterval is how long published outputs wait to be deleted together. A crash meanwhile publishes them again.
@@ -67,7 +67,7 @@ func (o *Outbox) runFlusher(ctx context.Context) {
 		select {
 		case <-time.After(flushInterval):
 		case <-t.hurry:
-			sqldb.Pause(ctx, minPoll) // Linger so that the outputs of a transaction share a statement.
+			async.Pause(ctx, minPoll) // Linger so that the outputs of a transaction share a statement.
 		}
 		o.flush(ctx)
 

@@ -11,8 +11,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -58,7 +58,7 @@ func (j *job) run(ctx context.Context) {
 	defer func() {
 		if err != nil && ctx.Err() == nil {
 			j.outbox.log.error("Can't relay stored outputs", err)
-			sqldb.Pause(ctx, errorPause)
+			async.Pause(ctx, errorPause)
 		}
 		select {
 		case j.relay.outcomes <- j.outcome:
@@ -287,7 +287,7 @@ func (j *job) deletePublished(ctx context.Context) {
 			return
 		}
 		j.outbox.log.error(logNotDeleted, err)
-		if !sqldb.Pause(ctx, pause) {
+		if !async.Pause(ctx, pause) {
 			return
 		}
 	}

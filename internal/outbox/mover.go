@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -49,17 +50,17 @@ func (m *mover) run(ctx context.Context) {
 			if ctx.Err() == nil && m.isRelay() {
 				o.log.error("Can't move scheduled messages to the outbox", err)
 			}
-			sqldb.Pause(ctx, errorPause)
+			async.Pause(ctx, errorPause)
 		case moved > 0:
 			backoff = minPoll
-			sqldb.Pause(ctx, minPoll)
+			async.Pause(ctx, minPoll)
 		case front.due.After(time.Now()) && front.due.Before(nextRead):
 			backoff = minPoll
-			sqldb.Pause(ctx, time.Until(front.due))
+			async.Pause(ctx, time.Until(front.due))
 		case front.due.IsZero() || time.Until(front.due) > scheduleHorizon:
 			backoff, isStale = minPoll, sleep(ctx, watch)
 		default:
-			sqldb.Pause(ctx, time.Until(nextRead))
+			async.Pause(ctx, time.Until(nextRead))
 		}
 	}
 }

@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // A scheduled output that a handler returns passes the Router's middlewares like any other. Its row is reserved
@@ -30,8 +30,8 @@ func (h *Handoff) keepReserved(ctx context.Context) (stop func()) {
 	if !slices.ContainsFunc(h.outputs, Output.isScheduled) {
 		return func() {}
 	}
-	return sqldb.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
-		for sqldb.Pause(ctx, reservation/5) && !h.claimed.Load() {
+	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
+		for async.Pause(ctx, reservation/5) && !h.claimed.Load() {
 			for _, out := range h.outputs {
 				if o.isDueSoon(out) && ctx.Err() == nil {
 					o.reserveScheduled(ctx, out, o.table.db.Dialect.FromNow(reservation))

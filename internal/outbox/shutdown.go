@@ -8,8 +8,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -30,11 +30,11 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 	defer r.outbox.table.poller.Start(ctx)() // Every handler has a relay, so this serves their other watches too.
 	defer r.watch.Wake()
 	if r.outbox.table.hasSchedule { // Also if it passes delays on: the option may be new.
-		defer sqldb.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()
+		defer async.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()
 	}
 
 	ended := make(chan time.Time, 1)
-	stopWatching := sqldb.Background(work, func(watching context.Context) {
+	stopWatching := async.Background(work, func(watching context.Context) {
 		defer stopWork()
 		<-ctx.Done()
 		if losesMessagesAtShutdown(r.outbox.publisher) {
@@ -43,7 +43,7 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 			life.AwaitEnd()
 		}
 		ended <- time.Now()
-		sqldb.Pause(watching, lastPassTime)
+		async.Pause(watching, lastPassTime)
 	})
 	endedAt := r.loop(work, ended)
 	r.lastPass(work)
@@ -101,7 +101,7 @@ func (r *relay) isLeftAlone(ctx context.Context) bool {
 		return false
 	}
 	var awaited []header
-	for progress := time.Now(); !r.role.Relays(); sqldb.Pause(ctx, leaderPoll) {
+	for progress := time.Now(); !r.role.Relays(); async.Pause(ctx, leaderPoll) {
 		stored, err := r.outbox.table.readFirst(ctx, r.outbox.consumer, smallBacklog)
 		if err != nil {
 			return false

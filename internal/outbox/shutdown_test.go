@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -20,7 +21,7 @@ import (
 )
 
 func runUntilStopped(t *testing.T, outbox *deduplicator.Outbox) (stop func()) {
-	stop = sqldb.Background(t.Context(), func(ctx context.Context) {
+	stop = async.Background(t.Context(), func(ctx context.Context) {
 		if err := outbox.Run(ctx); err != nil {
 			t.Error(err)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -127,8 +128,8 @@ func TestLeaderStaysWhileAllFail(t *testing.T) {
 
 // runEarlierRelease sends the heartbeats of an instance of 6722ff1 or f711f4e, and calls work after each.
 func runEarlierRelease(t *testing.T, db *sql.DB, name string, work func()) {
-	t.Cleanup(sqldb.Background(context.WithoutCancel(t.Context()), func(ctx context.Context) {
-		for ok := true; ok; ok = sqldb.Pause(ctx, time.Second) {
+	t.Cleanup(async.Background(context.WithoutCancel(t.Context()), func(ctx context.Context) {
+		for ok := true; ok; ok = async.Pause(ctx, time.Second) {
 			_, err := db.ExecContext(context.WithoutCancel(ctx), "REPLACE INTO handler_instances"+
 				" (consumer_name, instance, service, topic, report, seen_at)"+
 				" SELECT 'outbox', ?, service, '', '{}', "+sqldb.SQLite.Now()+" FROM handler_reports LIMIT 1", name)

@@ -9,8 +9,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
@@ -102,13 +102,13 @@ func (c *call) stampKey(output *message.Message) {
 
 // handle runs next in a transaction. It returns nil if the message may be acked.
 func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
-	if drain.IsClosed(msg.Acked()) {
+	if async.IsClosed(msg.Acked()) {
 		return h.rescue(msg, next)
 	}
 	if err := expiredRetry(msg); err != nil {
 		return err
 	}
-	sqldb.GrowStack() // The Router starts a goroutine for each message.
+	async.GrowStack() // The Router starts a goroutine for each message.
 	if err := h.renames.pass(msg.Context(), h.Policy.Store.Database(), h.executor.Route.Handler); err != nil {
 		return err
 	}

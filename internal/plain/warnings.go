@@ -11,7 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
@@ -62,7 +62,7 @@ func (d *loopDetector) note(logger watermill.LoggerAdapter, msg *message.Message
 	if d.warned {
 		return false
 	}
-	if drain.IsClosed(d.nacks[id]) {
+	if async.IsClosed(d.nacks[id]) {
 		d.warned, d.nacks = true, nil
 		logWarning(logger, warnLoop, watermill.LogFields{
 			"handler":      message.HandlerNameFromCtx(msg.Context()),

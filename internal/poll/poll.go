@@ -15,6 +15,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -71,7 +72,7 @@ func (p *Poller) Start(ctx context.Context) (stop func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.users++; p.users == 1 {
-		p.stop = sqldb.Background(context.WithoutCancel(ctx), p.run)
+		p.stop = async.Background(context.WithoutCancel(ctx), p.run)
 	}
 	return func() {
 		p.mu.Lock()
@@ -103,11 +104,11 @@ func (p *Poller) run(ctx context.Context) {
 }
 
 func (p *Poller) pause(ctx context.Context) bool {
-	if !sqldb.Pause(ctx, ShortInterval) {
+	if !async.Pause(ctx, ShortInterval) {
 		return false
 	}
 	isUrgent := slices.ContainsFunc(p.sleepers(), func(w *Watch) bool { return w.Urgent })
-	return isUrgent || sqldb.Pause(ctx, Interval-ShortInterval)
+	return isUrgent || async.Pause(ctx, Interval-ShortInterval)
 }
 
 func (p *Poller) sleepers() []*Watch {

@@ -9,7 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // A select can wait for the ack of the oldest message only, so those of later ones are polled. The interval halves
@@ -114,7 +114,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 				return true
 			}
 		case <-nacked:
-			if l.Nacked != nil && l.Reader == nil && !drain.IsClosed(release) && l.ctx.Err() == nil {
+			if l.Nacked != nil && l.Reader == nil && !async.IsClosed(release) && l.ctx.Err() == nil {
 				l.passNackOn()
 				continue
 			}
@@ -200,7 +200,7 @@ func (l *lease[T]) done(h handed) {
 }
 
 func (l *lease[T]) takeLeadingAcks() {
-	for len(l.out) > 0 && drain.IsClosed(l.out[0].Acked()) { // several often come together
+	for len(l.out) > 0 && async.IsClosed(l.out[0].Acked()) { // several often come together
 		l.done(l.out[0])
 		clear(l.out[:1])
 		l.out = l.out[1:]
@@ -224,7 +224,7 @@ func (l *lease[T]) takeLaterAcks() int {
 		return 0
 	}
 	later := slices.DeleteFunc(l.out[1:], func(h handed) bool {
-		isAcked := drain.IsClosed(h.Acked())
+		isAcked := async.IsClosed(h.Acked())
 		if isAcked {
 			l.done(h)
 		}

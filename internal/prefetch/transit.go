@@ -7,7 +7,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // Supervise says that the reader times each message itself, from when it runs. Call it before Subscribe, pass every
@@ -101,8 +101,8 @@ type ticket struct {
 	ctx  context.Context //nolint:containedctx // It is the message's.
 }
 
-func (t ticket) isAcked() bool  { return drain.IsClosed(t.msg.Acked()) }
-func (t ticket) isNacked() bool { return drain.IsClosed(t.msg.Nacked()) }
+func (t ticket) isAcked() bool  { return async.IsClosed(t.msg.Acked()) }
+func (t ticket) isNacked() bool { return async.IsClosed(t.msg.Nacked()) }
 
 // matcher reports whether a message that has arrived stands for a ticket.
 type matcher func(ticket, *message.Message) bool

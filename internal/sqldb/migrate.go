@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // DDL that waits for a table lock makes all later statements on that table wait too. So a migration waits briefly,
@@ -55,9 +57,9 @@ func (d *Database) Migrate(ctx context.Context, change func(Migration) error) er
 		if !Transient(err) {
 			return err
 		}
-		pause := Jitter(2 * timeout)
+		pause := async.Jitter(2 * timeout)
 		waited += timeout + pause
-		if waited > migrationPatience || !Pause(ctx, pause) {
+		if waited > migrationPatience || !async.Pause(ctx, pause) {
 			return fmt.Errorf("another transaction keeps a table locked; end it and start again: %w",
 				errors.Join(err, ctx.Err()))
 		}

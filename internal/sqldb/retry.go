@@ -3,7 +3,6 @@ package sqldb
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
@@ -31,26 +30,4 @@ func Retry(ctx context.Context, limit time.Duration, do func() error) error {
 		return permanent.Unwrap()
 	}
 	return err
-}
-
-// Jitter returns a duration from half of d to one and a half: what has failed together is not
-// tried again together.
-func Jitter(d time.Duration) time.Duration { return d/2 + rand.N(max(d, 1)) } //nolint:gosec // it is no secret
-
-// Pause waits for d or until ctx ends, and reports whether d passed.
-func Pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
-// Background runs run in a goroutine. Stop ends its context, and waits until it has returned.
-func Background(ctx context.Context, run func(ctx context.Context)) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	done := make(chan struct{})
-	go func() { defer close(done); run(ctx) }()
-	return func() { cancel(); <-done }
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/testdata/sqlite3"
@@ -135,16 +134,4 @@ func FuzzEncodeKey(f *testing.F) {
 			t.Errorf("%q does not fit its column", ea)
 		}
 	})
-}
-
-func TestJitterSpreadsFromHalfToOneAndAHalf(t *testing.T) {
-	t.Parallel()
-	least, most := time.Hour, time.Duration(0)
-	for range 1000 {
-		d := sqldb.Jitter(time.Second)
-		least, most = min(least, d), max(most, d)
-	}
-	if least < 500*time.Millisecond || least > 600*time.Millisecond || most < 1400*time.Millisecond || most >= 1500*time.Millisecond {
-		t.Errorf("from %v to %v", least, most)
-	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // manyRequeues is more than one rolling deploy usually causes.
@@ -40,7 +40,7 @@ func (s *session) inspect(d *amqp.Delivery) {
 func (s *subscription) watchTopic(ctx context.Context, conn *connection) {
 	key := sync.OnceValue(func() string { return topicBindingKey(s.group.declareTopic(conn)) })
 	bypassDenied := false // The broker logs every denied request.
-	for sqldb.Pause(ctx, lookPause) {
+	for async.Pause(ctx, lookPause) {
 		if !s.hasFirstShard.Load() {
 			continue
 		}
@@ -87,7 +87,7 @@ func (s *subscription) findUnread(ctx context.Context, conn *connection) {
 			s.Logger.Error("Messages wait in an old queue", errUnread, watermill.LogFields{"queue": queue.Name, "messages": queue.Messages})
 			return
 		}
-		if !sqldb.Pause(ctx, lookPause) {
+		if !async.Pause(ctx, lookPause) {
 			return
 		}
 	}

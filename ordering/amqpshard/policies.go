@@ -15,7 +15,7 @@ import (
 
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 const (
@@ -80,7 +80,7 @@ func (p *policy) hazards() (found []string) {
 // watchPolicies warns of harmful policies until ctx ends. AMQP cannot show them, so it uses the management API.
 func (s *session) watchPolicies(ctx context.Context) {
 	began := time.Now()
-	for pause := time.Duration(0); sqldb.Pause(ctx, pause); {
+	for pause := time.Duration(0); async.Pause(ctx, pause); {
 		policies, err := fetchPolicies(ctx, s.config, s.source.queues())
 		pause = policyInterval
 		switch {

@@ -13,8 +13,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -117,7 +117,7 @@ func open(ctx context.Context, config Config, name string, declare func(*connect
 // run works until ctx ends, and connects as often as that takes.
 func (s *session) run(ctx context.Context, conn *connection) {
 	if s.config.ManagementURL != "" {
-		defer sqldb.Background(ctx, s.watchPolicies)()
+		defer async.Background(ctx, s.watchPolicies)()
 	}
 	if wanted := s.Reader.Window(); wanted > max(s.config.Prefetch, prefetch.Window) {
 		s.Logger.Info("Prefetch limits the handler's read-ahead; docs/rabbitmq.md shows how to raise it",
@@ -130,7 +130,7 @@ func (s *session) run(ctx context.Context, conn *connection) {
 		for failures := 0; conn == nil && ctx.Err() == nil; failures++ {
 			s.Missing(err)
 			s.complain("Connection lost, it is made again", err, nil)
-			sqldb.Pause(ctx, s.source.backoff(failures))
+			async.Pause(ctx, s.source.backoff(failures))
 			conn, err = open(ctx, s.config, s.name, s.source.declare)
 		}
 	}
@@ -225,12 +225,12 @@ func (s *session) take(ctx context.Context, conn *connection, shard int) {
 			}
 			if errors.Is(err, errExclusive) { // This instance stands by.
 				s.unread.Delete(shard)
-				sqldb.Pause(ctx, repairPause)
+				async.Pause(ctx, repairPause)
 				continue
 			}
 			s.unread.Store(shard, err)
 			s.complain("Shard interrupted, it is read again", err, watermill.LogFields{"shard": shard})
-			sqldb.Pause(ctx, repairPause)
+			async.Pause(ctx, repairPause)
 			if err := s.source.declare(conn); err != nil && ctx.Err() == nil { // its queue may be gone
 				s.complain("Shard interrupted, it is read again", err, watermill.LogFields{"shard": shard})
 			}

@@ -11,7 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -37,7 +37,7 @@ func (s *session) decode(ctx context.Context, shard int, in intake, d *amqp.Deli
 		s.warn("a message that the marshaler cannot read holds up its queue; the log has the error. Fix the marshaler, " +
 			"or set config.Consume.NoRequeueOnNack and a dead-letter exchange")
 		s.unread.Store(shard, err)
-		retry := sqldb.Pause(ctx, repairPause)
+		retry := async.Pause(ctx, repairPause)
 		s.unread.CompareAndDelete(shard, err)
 		if !retry {
 			return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -28,7 +28,7 @@ func (s *subscription) reroute(ctx context.Context, conn *connection) {
 			return
 		}
 		s.complain("Messages without a shard wait", err, nil)
-		if !sqldb.Pause(ctx, repairPause) {
+		if !async.Pause(ctx, repairPause) {
 			return
 		}
 		if isRefused(err, amqp.NotFound, "") || errors.Is(err, errCancelled) {

@@ -10,7 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 const (
@@ -141,7 +141,7 @@ func (l *longPoller) awaitChange(ctx context.Context, client *kgo.Client, leader
 func (l *longPoller) watch(ctx context.Context, client *kgo.Client, broker int32, numbers []int32) {
 	for {
 		before := l.monitor.positions(numbers)
-		if !sqldb.Pause(ctx, quietAfter) {
+		if !async.Pause(ctx, quietAfter) {
 			return
 		}
 		paused := client.PauseFetchPartitions(nil)[l.topic]

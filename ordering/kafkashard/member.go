@@ -11,8 +11,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -75,8 +75,8 @@ func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscr
 		panic(err) // NewSubscriber has tried the options
 	}
 	m.monitor.checkRebalanceTimeout(m.client)
-	defer sqldb.Background(ctx, func(ctx context.Context) { m.monitor.run(ctx, m.unchanged) })()
-	defer sqldb.Background(ctx, func(ctx context.Context) { m.poller.run(ctx, m.client) })()
+	defer async.Background(ctx, func(ctx context.Context) { m.monitor.run(ctx, m.unchanged) })()
+	defer async.Background(ctx, func(ctx context.Context) { m.poller.run(ctx, m.client) })()
 	for ctx.Err() == nil {
 		again := m.failing
 		err := m.read(ctx)
@@ -88,7 +88,7 @@ func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscr
 			m.client.AddConsumeTopics(topic)
 		}
 		if err != nil {
-			sqldb.Pause(ctx, retryAfter)
+			async.Pause(ctx, retryAfter)
 		}
 	}
 	m.mu.Lock()

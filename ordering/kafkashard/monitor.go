@@ -12,8 +12,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -43,7 +43,7 @@ func (m *monitor) warn(text string) { m.sub.Warn(fmt.Sprintf("Kafka topic %q: %s
 func (m *monitor) run(ctx context.Context, unchanged func(partitions int) bool) {
 	var known int
 	var settingsChecked time.Time
-	for more := true; more; more = sqldb.Pause(ctx, watchInterval) {
+	for more := true; more; more = async.Pause(ctx, watchInterval) {
 		if time.Since(settingsChecked) <= settingsInterval && unchanged(known) {
 			continue
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -33,7 +33,7 @@ func ensure(ctx context.Context, client *kgo.Client, topic string, shards int) (
 		case !kerr.IsRetriable(err):
 			return 0, fmt.Errorf("topic %q: %w", topic, err)
 		}
-		if !sqldb.Pause(ctx, 50*time.Millisecond) {
+		if !async.Pause(ctx, 50*time.Millisecond) {
 			return 0, fmt.Errorf("topic %q: %w", topic, errors.Join(ctx.Err(), err))
 		}
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // minReconnectPause applies under kafka.NoSleep, so that a permanent error is not retried in a busy loop.
@@ -109,7 +109,7 @@ func (m *groupMember) backOff(err error) {
 		m.loggedAt = time.Now()
 		m.Logger.Error("Can't read from Kafka; retrying", err, m.fields())
 	}
-	sqldb.Pause(m.ctx, max(m.subscriber.config.ReconnectRetrySleep, minReconnectPause))
+	async.Pause(m.ctx, max(m.subscriber.config.ReconnectRetrySleep, minReconnectPause))
 }
 
 func (m *groupMember) leave() {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -55,7 +55,7 @@ func (q *parallelQueue) Run(ctx context.Context, release <-chan struct{}) {
 			order.finish(r.turn, q.acked)
 		}
 	}
-	for ctx.Err() == nil && !drain.IsClosed(release) {
+	for ctx.Err() == nil && !async.IsClosed(release) {
 		for ; inFlight < q.limit && len(order.ready) > 0; inFlight++ {
 			next := order.takeReady()
 			go func() { results <- result{turn: next, acked: q.deliver(ctx, release, next.record)} }()

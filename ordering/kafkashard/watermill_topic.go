@@ -9,7 +9,7 @@ import (
 
 	"github.com/IBM/sarama"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // initialize looks the topic up before it creates it, because that needs fewer permissions.
@@ -53,7 +53,7 @@ func (s *WatermillSubscriber) create(ctx context.Context, client sarama.Client, 
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	for waiting := true; waiting && !hasLeaders(client, topic); {
-		waiting = sqldb.Pause(ctx, 50*time.Millisecond)
+		waiting = async.Pause(ctx, 50*time.Millisecond)
 	}
 	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -146,7 +147,7 @@ func (r *reader) read(ctx context.Context) {
 	defer all.Wait()
 	all.Go(func() { r.cleanUp(ctx) })
 	var busy sync.Map
-	for more := true; more; more = sqldb.Pause(ctx, r.PollInterval) {
+	for more := true; more; more = async.Pause(ctx, r.PollInterval) {
 		asking, cancel := context.WithTimeout(ctx, connectTimeout)
 		rows, err := r.DB.QueryContext(asking, behind, r.Group, r.topic)
 		err = sqldb.EachRow(rows, err, func() error {
@@ -192,7 +193,7 @@ func (r *reader) readShard(ctx context.Context, shard int) {
 
 // cleanUp deletes what all groups have acknowledged, until ctx ends.
 func (r *reader) cleanUp(ctx context.Context) {
-	for sqldb.Pause(ctx, sqldb.Jitter(cleanEvery)) {
+	for async.Pause(ctx, async.Jitter(cleanEvery)) {
 		for shard := range r.number {
 			r.report(ctx, r.clean(ctx, r.topic, shard))
 		}

@@ -8,7 +8,7 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
@@ -79,9 +79,9 @@ func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 		config := f.config(withPrefetch(10))
 		f.backlog(config, 1)
 		subscriber := f.subscriber(config)
-		stop := sqldb.Background(f.Context(), func(ctx context.Context) { // an instance that predates the setting
+		stop := async.Background(f.Context(), func(ctx context.Context) { // an instance that predates the setting
 			f.with(func(ch *amqp.Channel) {
-				for sqldb.Pause(ctx, poll) {
+				for async.Pause(ctx, poll) {
 					_ = ch.Publish(f.topic+".group", "members", false, false, amqp.Publishing{Type: "here", CorrelationId: "old"})
 				}
 			})

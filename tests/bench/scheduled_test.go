@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -130,7 +131,7 @@ func (r *scheduleRig) fill(first, last int, due string) {
 }
 
 func (r *scheduleRig) start() (stop func()) {
-	return sqldb.Background(r.b.Context(), func(ctx context.Context) {
+	return async.Background(r.b.Context(), func(ctx context.Context) {
 		if err := r.outbox.Run(ctx); err != nil {
 			r.b.Error(err)
 		}

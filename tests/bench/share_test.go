@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -90,7 +90,7 @@ func (s sharing) rate(b *testing.B) float64 {
 			return middleware.Permanent(errConnectionRefused)
 		case customer == "slow":
 			retries.Add(1)
-			sqldb.Pause(ctx, 3*time.Second)
+			async.Pause(ctx, 3*time.Second)
 			return context.DeadlineExceeded
 		case customer == "dead":
 			return errConnectionRefused

@@ -11,6 +11,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -158,7 +159,7 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 	t.Run("the relay waits", func(t *testing.T) {
 		published := &sink{}
 		outbox := deduplicator.NewOutbox(store, published)
-		defer sqldb.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })()
+		defer async.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })()
 		publish := func(uuid string) {
 			testdb.NoError(t, sqldb.InTx(t.Context(), server.admin, nil, func(tx *sql.Tx) error {
 				return outbox.Publish(t.Context(), tx, "orders", message.NewMessage(uuid, nil))

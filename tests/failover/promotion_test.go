@@ -16,6 +16,7 @@ import (
 	routermiddleware "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -101,7 +102,7 @@ func TestAsynchronousPromotionLosesNothingOfTheNewPrimary(t *testing.T) {
 		broker := &stalledSink{reached: make(chan struct{}, 1), resumed: make(chan struct{})}
 		store := openStore(t, "pgx", s.pair.DSN)
 		outbox := deduplicator.NewOutbox(store, broker, deduplicator.OutboxLogger(watermill.NopLogger{}))
-		defer sqldb.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })()
+		defer async.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })()
 		resume := sync.OnceFunc(func() { close(broker.resumed) })
 		defer resume()
 		storeOutputs(t, s.pair.Primary, outbox, eventsInWave)

@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -36,7 +36,7 @@ func TestOutboxResendsOnlyRefusedRecords(t *testing.T) {
 	require.NoError(t, outbox.Publish(t.Context(), tx, topic, messages...))
 	require.NoError(t, tx.Commit())
 
-	stop := sqldb.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })
+	stop := async.Background(t.Context(), func(ctx context.Context) { _ = outbox.Run(ctx) })
 	defer stop()
 	testdb.Await(t, db, refused, "SELECT COUNT(*) FROM output_messages")
 	last := event("last", "")

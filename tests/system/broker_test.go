@@ -9,7 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
@@ -187,7 +187,7 @@ func (s subscriber) readAhead(ctx context.Context, shard int, messages chan<- *m
 		}
 	}()
 	for log := s.broker.shards[shard].log; at < len(log); {
-		for len(sent) == 0 || len(sent) < 30 && at+len(sent) < len(log) && drain.IsClosed(log[at+len(sent)].published) {
+		for len(sent) == 0 || len(sent) < 30 && at+len(sent) < len(log) && async.IsClosed(log[at+len(sent)].published) {
 			next := log[at+len(sent)]
 			select {
 			case <-next.published:

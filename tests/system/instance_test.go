@@ -18,8 +18,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -98,7 +98,7 @@ func (s *system) connector() (driver.Connector, error) {
 
 // pause waits up to d. It returns false if ctx ended or the instance has died.
 func (i *instance) pause(ctx context.Context, d time.Duration) bool {
-	return sqldb.Pause(ctx, i.chance.upTo(d)) && !i.dead.Load()
+	return async.Pause(ctx, i.chance.upTo(d)) && !i.dead.Load()
 }
 
 // mortal gives a dead instance no connections.

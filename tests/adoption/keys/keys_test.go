@@ -22,6 +22,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -191,8 +192,8 @@ func startTraffic(t *testing.T, first instance) *traffic {
 	t.Helper()
 	random := rand.New(rand.NewPCG(env.Seed(t, "ADOPTION_SEED"), 0))
 	load := &traffic{instances: []instance{first}}
-	load.stop = sqldb.Background(t.Context(), func(ctx context.Context) {
-		for sqldb.Pause(ctx, time.Millisecond) {
+	load.stop = async.Background(t.Context(), func(ctx context.Context) {
+		for async.Pause(ctx, time.Millisecond) {
 			load.mu.Lock()
 			next := load.events.Add(1)
 			var round sync.WaitGroup

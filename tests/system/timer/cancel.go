@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -36,7 +37,7 @@ func (s *service) cancelOne(ctx context.Context) error {
 		}
 		update := fmt.Sprintf("UPDATE timeouts SET state = '%s' WHERE uuid = '%s' AND state <> 'cancelled'", state, uuid)
 		_, err = tx.ExecContext(ctx, update)
-		time.Sleep(sqldb.Jitter(20 * time.Millisecond))
+		time.Sleep(async.Jitter(20 * time.Millisecond))
 		if rand.IntN(4) == 0 { //nolint:gosec // It is no secret.
 			return errors.New("rolled back")
 		}

@@ -14,6 +14,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
+	"sync"
 	"syscall"
 	"time"
 
@@ -52,7 +53,7 @@ func main() {
 		s.db.SetMaxIdleConns(6)
 		ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 		defer stop()
-		for sqldb.Pause(ctx, 100*time.Millisecond) { // As a supervisor would.
+		for pause(ctx, 100*time.Millisecond) { // As a supervisor would.
 			fmt.Fprintln(os.Stderr, "ended:", s.run(ctx))
 		}
 		return ctx.Err()
@@ -71,7 +72,7 @@ func (s *service) run(ctx context.Context) (err error) {
 		timeout, err := newTimeout(msg.Context(), middleware.Tx(msg.Context()))
 		return []*message.Message{timeout}, err
 	})
-	defer sqldb.Background(ctx, func(ctx context.Context) {
+	defer background(ctx, func(ctx context.Context) {
 		select {
 		case <-router.Running():
 			s.work(ctx, orders)
@@ -83,7 +84,7 @@ func (s *service) run(ctx context.Context) (err error) {
 
 // work goes on until the test inserts a row into finished. It ignores errors, because the table says what was committed.
 func (s *service) work(ctx context.Context, orders message.Publisher) {
-	for sqldb.Pause(ctx, 100*time.Millisecond) {
+	for pause(ctx, 100*time.Millisecond) {
 		if s.db.QueryRowContext(ctx, "SELECT 1 FROM finished").Scan(new(int)) == nil {
 			return
 		}
@@ -122,3 +123,20 @@ func (s *service) Publish(_ string, messages ...*message.Message) error {
 }
 
 func (*service) Close() error { return nil }
+
+// pause and background stand in for the functions of internal/async, because this program is also built against a
+// release that has no such package.
+func pause(ctx context.Context, d time.Duration) (isAlive bool) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+func background(ctx context.Context, run func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() { run(ctx) })
+	return func() { cancel(); running.Wait() }
+}
