@@ -2,6 +2,7 @@ package deduplicator
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -143,5 +144,63 @@ func Normalize(key KeyFunc) KeyFunc {
 			return "", extract.Failure(ErrNoKey, err)
 		}
 		return id, nil
+	}
+}
+
+// FromCloudEvent returns a KeyFunc that identifies a CloudEvent by its source and id, joined like [FromParts]. It reads
+// them with [FromCloudEventAttribute], so an event has the same key in every mode and binding. Add
+// middleware.Fingerprint(nil) if one event can arrive in both modes, since the payloads differ.
+func FromCloudEvent() KeyFunc {
+	return FromParts(FromCloudEventAttribute("source"), FromCloudEventAttribute("id"))
+}
+
+// FromCloudEventAttribute returns a KeyFunc that reads a context attribute of a CloudEvent, such as "subject" or an
+// extension. It never takes a field of the event's data for an attribute.
+//
+// In binary mode it reads the header with the prefix ce_, ce-, cloudEvents_ or cloudEvents:, or with none as on MQTT,
+// in any case. The value is not percent-decoded. In structured mode it reads the JSON payload. The content type
+// application/cloudevents+json means structured mode, and otherwise a specversion header means binary mode.
+//
+// It returns [ErrNoKey] for a missing attribute, for headers that disagree, for a batch, and for a message that has
+// no specversion.
+func FromCloudEventAttribute(name string) KeyFunc {
+	return func(msg *message.Message) (string, error) {
+		value, err := extract.CloudEventAttribute(msg, name)
+		if err != nil {
+			return "", extract.Failure(ErrNoKey, err)
+		}
+		return value, nil
+	}
+}
+
+// FromDebezium returns a KeyFunc for the change events of Debezium's PostgreSQL, MySQL and MariaDB connectors, in JSON
+// with or without a schema. PrimaryKey names the columns of the table's primary key.
+//
+// The key is a digest of the table, the operation, the log position and the row's content. A change that a restarted
+// connector resends has the same key but another processing time, so add middleware.Fingerprint(nil). A repeated
+// snapshot has new keys: handle its rows as upserts.
+//
+// It returns [ErrNoKey] for what it cannot identify: a tombstone, a flattened event, another connector, a change
+// without a log position, a snapshot read with neither a position nor a time of its own, or a row without a value in a
+// column of primaryKey.
+func FromDebezium(primaryKey ...string) KeyFunc { return fromChange(extract.Change.Key, primaryKey) }
+
+// FromDebeziumRow returns the row of a Debezium change event as an entity, for middleware.KeepOrder. That is the value
+// of the primary key's column, or the values of several joined like [FromParts]. It does not include the table. An
+// event without a row, such as a truncate, is [ErrNoKey].
+func FromDebeziumRow(primaryKey ...string) KeyFunc { return fromChange(extract.Change.Row, primaryKey) }
+
+func fromChange(read func(extract.Change, []string) (string, error), primaryKey []string) KeyFunc {
+	primaryKey = slices.Clone(primaryKey)
+	return func(msg *message.Message) (string, error) {
+		change, err := extract.ParseChange(msg.Payload)
+		if err != nil {
+			return "", extract.Failure(ErrNoKey, err)
+		}
+		value, err := read(change, primaryKey)
+		if err != nil {
+			return "", extract.Failure(ErrNoKey, err)
+		}
+		return value, nil
 	}
 }

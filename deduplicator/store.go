@@ -10,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -195,4 +196,80 @@ func newConfig(opts []Option) (core.Config, error) {
 		errs = append(errs, fmt.Errorf("Isolation: %v must be %v, %v or %v", c.Isolation, sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable))
 	}
 	return c.Config, errors.Join(errs...)
+}
+
+// SchemaFrom returns a migration file that applies the given schema step and all later ones. Steps begin at 1; for a
+// database at step n (see Store.SchemaStep), pass n+1. The file works unchanged in goose, golang-migrate (on MySQL
+// with multiStatements=true) and the databases' own clients.
+//
+// Pass the options that [Open] gets. [Prefix] names the tables; [Partitions] and the index of [Retention] are part of
+// step 1. SchemaFrom returns [ErrInvalidOption], also for a step that does not exist.
+func SchemaFrom(dialect Dialect, step int, opts ...Option) (string, error) {
+	cfg, err := newConfig(opts)
+	err = errors.Join(err, dialect.Validate(), cfg.Check(dialect))
+	latest := schema.Latest()
+	if step < 1 || step > latest {
+		err = errors.Join(err, fmt.Errorf("schema step %d does not exist, must be from 1 to %d", step, latest))
+	}
+	if err != nil {
+		return "", fmt.Errorf("%w: %w", ErrInvalidOption, err)
+	}
+	return "-- +goose Up\n" + core.Schema(dialect, step, cfg), nil
+}
+
+// ReadHistory lets a new handler process messages that are older than the [Retention], or of unknown age, as when it
+// builds a read model from a topic's history. That is safe until firstStart plus the retention, because none of its keys
+// is deleted before. From then on the option has no effect, and such messages are held as too_old. Without a Retention
+// it is not needed. Give it once for each such handler.
+//
+// FirstStart must be a constant that is not after the first time that a handler of this name ran on these tables, such as
+// the day of its deployment. Never pass time.Now(): duplicates of deleted keys would take effect again. To rebuild a read
+// model, give the handler a new name.
+//
+// [Open] returns [ErrInvalidOption] if firstStart is more than 30 minutes after the database's time or after the
+// handler's oldest key.
+func ReadHistory(handler string, firstStart time.Time) Option {
+	return func(c *config) {
+		if c.FirstStarts == nil {
+			c.FirstStarts = map[string]time.Time{}
+		}
+		c.FirstStarts[handler] = firstStart
+	}
+}
+
+func (c *config) checkHistory() (errs []error) {
+	for handler, firstStart := range c.FirstStarts {
+		if handler == "" || firstStart.IsZero() {
+			errs = append(errs, fmt.Errorf("ReadHistory: it needs a handler's name and the time of its first start, got %q and %v",
+				handler, firstStart))
+		}
+	}
+	return errs
+}
+
+// ErrEntityHeld says that [ForgetEntity] has changed nothing, because held messages still need the entity's state.
+var ErrEntityHeld = core.ErrEntityHeld
+
+// ForgetEntity deletes what a handler remembers about a finished entity: its version, its sequence number, the numbers
+// of its producers and its trail. The first three never expire by themselves. Keys of messages are not affected, and an
+// unknown entity is no error.
+//
+// Afterwards the entity counts as new. A late event whose key is not recorded applies again although it is stale, and
+// middleware.Sequence expects the first number. So call it only when no event of the entity can arrive any more.
+//
+// It runs in a transaction of its own, and is safe to repeat. It returns [ErrEntityHeld] if the entity has held
+// messages, or if the handler has held messages that are stored without an entity, as all are without KeepOrder or
+// Sequence. Other errors are [ErrUnavailable] and [ErrInvalidOption], the latter also within a handler's transaction,
+// whose locks it would wait for.
+func ForgetEntity(ctx context.Context, store *Store, handler, entity string) error {
+	switch {
+	case store == nil:
+		return fmt.Errorf("%w: ForgetEntity: store is nil", ErrInvalidOption)
+	case handler == "" || entity == "":
+		return fmt.Errorf("%w: ForgetEntity: handler and entity must not be empty", ErrInvalidOption)
+	case core.InHandler(ctx):
+		return fmt.Errorf("%w: ForgetEntity: it would wait for the handler's own transaction; call it after the commit",
+			ErrInvalidOption)
+	}
+	return core.ForgetEntity(ctx, store, handler, entity)
 }

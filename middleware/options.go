@@ -200,3 +200,44 @@ func (c *config) validate() error {
 	}
 	return nil
 }
+
+// ExceptHandlers applies the plugin or a plain middleware to all handlers but the named ones, so that a handler that is
+// added later is protected without being listed. It cannot be combined with [Handlers]. Only the plugin can check that
+// the names exist.
+func ExceptHandlers(names ...string) Option {
+	return func(c *config) { c.exceptHandlers = append(c.exceptHandlers, names...) }
+}
+
+// NoDatabaseEffects declares that the named handlers write nothing to the database, for example because they only call
+// an API. That turns off the warning about a handler that never uses its transaction, and nothing else: duplicates are
+// still dropped, and failures handled as before.
+//
+// Such a handler runs again if the process crashes before the key is committed. Use package ledger for a call that
+// must not be repeated. Only the plugin can check that the names exist.
+func NoDatabaseEffects(handlers ...string) Option {
+	return func(c *config) {
+		c.check(len(handlers) > 0, "NoDatabaseEffects: no names; give those of the handlers that write nothing")
+		c.execution.NoDatabaseEffects = append(c.execution.NoDatabaseEffects, handlers...)
+	}
+}
+
+// SequenceFromFirstSeen is [Sequence] for a handler that joins a stream midway. An entity's sequence starts at the
+// first number that the handler reads for it, even if that event fails, instead of at 1. Sequences that have started
+// are not affected. It costs one more statement per message, except on PostgreSQL for an event that continues its
+// sequence in a transaction of its own, with no second guard such as [RejectStale].
+//
+// Lower numbers are dropped as stale, so the first event to arrive must be the oldest one that needs handling. That
+// also goes for new entities: if event 2 can overtake event 1, store the last numbers and use Sequence instead.
+func SequenceFromFirstSeen(entity func(*message.Message) (string, error), number ordering.VersionFunc) Option {
+	return func(c *config) {
+		Sequence(entity, number)(c)
+		c.execution.StartAtFirstSeen = true
+	}
+}
+
+// PassDelays publishes a returned message with Watermill's delay at once, for a publisher or broker that holds it back
+// itself. Such a message cannot be cancelled with deduplicator.CancelScheduled. By default it is stored until it is due,
+// except with watermill-sql's delayed publishers and on RabbitMQ's x-delayed-message exchanges.
+//
+// An outbox, also that of a plain middleware, has deduplicator.OutboxPassDelays instead.
+func PassDelays() Option { return func(c *config) { c.execution.PassDelays = true } }

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/plain"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // Outbox stores the messages that a handler returns in outbox, within the transaction of [NewDeduplication] or
@@ -144,3 +145,88 @@ func (c *plainConfig) transactional(store *deduplicator.Store) (message.HandlerM
 		Observer:      observer,
 	}).Middleware, nil
 }
+
+// NewDeduplication returns a middleware that runs each message in a transaction, which [Tx] returns, and records its
+// key there. A duplicate is acked and does not reach the handler. Keys belong to the handler's name and are those of
+// the plugin [Deduplicate], so a handler can move between the two.
+//
+// Errors roll back and go to the middlewares before it, and then to the broker as a nack. Add it after Watermill's
+// Retry and PoisonQueue, and filter the latter with [IsPoison]. A panic is returned as a [PanicError]. A handler that
+// returns messages needs [Outbox]. Old keys are deleted only when the service calls store.Clean.
+//
+// Its options are [Outbox], [Fingerprint], [RejectStale], [RejectReplayed], [InTransaction], [Trail], [Observe],
+// [Handlers], [ExceptHandlers], [NoDatabaseEffects] and [Logger]. Another option or an invalid argument returns
+// [deduplicator.ErrInvalidOption]. So does each message of a handler that is set up unsafely: see docs/middlewares.md.
+func NewDeduplication(store *deduplicator.Store, key deduplicator.KeyFunc, opts ...Option) (message.HandlerMiddleware, error) {
+	c := newPlainConfig("NewDeduplication", "Outbox", "Fingerprint", "RejectStale", "RejectReplayed", "InTransaction",
+		"Trail", "Observe", "NoDatabaseEffects")
+	c.execution.Extractors = executor.Extractors{Key: key, Fingerprint: payload}
+	c.apply(opts)
+	c.check(key != nil, "key is nil")
+	return c.transactional(store)
+}
+
+// NewStaleRejection returns a middleware that acks and drops events that are not newer than the last one that the
+// handler has applied to their entity. Entity and version are as for [RejectStale], whose versions it shares. Use it
+// for events that carry the whole state of their entity.
+//
+// After [NewDeduplication] it joins that transaction, which must be of the same store; the other order is refused.
+// Alone it begins its own, which [Tx] returns, and stores no keys: a duplicate is dropped because its version is not
+// newer. Errors and returned messages are treated as by NewDeduplication.
+//
+// Its options are [InTransaction], [Handlers], [ExceptHandlers], [Logger], and for its own transaction [Outbox],
+// [Observe] and [NoDatabaseEffects]. Another option or an invalid argument returns [deduplicator.ErrInvalidOption].
+func NewStaleRejection(
+	store *deduplicator.Store, entity func(*message.Message) (string, error), version ordering.VersionFunc, opts ...Option,
+) (message.HandlerMiddleware, error) {
+	c := newPlainConfig("NewStaleRejection", "Outbox", "InTransaction", "NoDatabaseEffects", "Observe")
+	RejectStale(entity, version)(&c.config)
+	c.apply(opts)
+	return c.transactional(store)
+}
+
+const (
+	defaultLanes = 256
+	maxLanes     = 1 << 16
+)
+
+// NewPartitioning returns a middleware that lets one message of an entity at a time into each handler of this process.
+// A consistent hash, ordering.Lane, assigns each entity one of the handler's lanes, which run in parallel. A message
+// waits for its lane until its context ends. One without an entity gets a permanent error.
+//
+// Lanes exclude; they cannot restore the order of messages that the subscriber has delivered concurrently. Order comes
+// from the broker's shards, so each returned message gets a partition key unless it has one: its own entity, or else
+// that of the handled message.
+//
+// Add it before [NewDeduplication] and [NewStaleRejection], or directly after them: either way it holds the lane until
+// their commit. Its options are [Lanes], [Handlers], [ExceptHandlers] and [Logger]. Another option or an invalid
+// argument returns deduplicator.ErrInvalidOption.
+func NewPartitioning(entity func(*message.Message) (string, error), opts ...Option) (message.HandlerMiddleware, error) {
+	c := newPlainConfig("NewPartitioning", "Lanes")
+	c.apply(opts)
+	c.check(entity != nil, "entity is nil")
+	if err := c.err(); err != nil {
+		return nil, err
+	}
+	return (&plain.Partitioning{Common: c.common(), Entity: entity, Lanes: cmp.Or(c.lanes, defaultLanes)}).Middleware, nil
+}
+
+// Lanes sets the number of lanes that [NewPartitioning] has for each handler, 1 to 65,536 and 256 by default. It bounds
+// how many messages run at a time. With more lanes, fewer entities share one and wait for each other.
+func Lanes(n int) Option {
+	return func(c *config) {
+		c.check(n >= 1 && n <= maxLanes, "Lanes: n is %d, must be 1 to %d", n, maxLanes)
+		c.lanes = n
+	}
+}
+
+// IsPoison reports whether the error of a plain middleware is the failure of its message. It is the filter for
+// Watermill's PoisonQueueWithFilter, and keeps the poison queue from filling with healthy messages. It is false for an
+// unavailable database, a cancelled context, a deadline that passed before the handler ran or between retries, and a
+// set-up that is refused.
+func IsPoison(err error) bool { return plain.IsPoison(err) }
+
+// IsPermanent reports whether a retry cannot fix the error of a plain middleware: a missing key, entity or version, the
+// same key with other content, a message that is too old, an unknown effect, or an error marked with [Permanent].
+// Use it in the ShouldRetry of Watermill's Retry, or instead of [IsPoison] to have all other failures redelivered.
+func IsPermanent(err error) bool { return plain.IsPermanent(err) }

@@ -5,11 +5,15 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"math"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // Effect is something that a handler does outside its database: its name, and what [Do] does
@@ -95,4 +99,63 @@ func formatKey(sum [sha256.Size]byte) string {
 	sum[8] = sum[8]&0x3f | 0x80
 	text := hex.EncodeToString(sum[:16])
 	return text[:8] + "-" + text[8:12] + "-" + text[12:16] + "-" + text[16:20] + "-" + text[20:]
+}
+
+var (
+	// ErrNotDone marks the error of a call that certainly had no effect: the provider was not
+	// reached, or said "not now". The next attempt calls again, whatever the effect's rule is.
+	//
+	//	return "", fmt.Errorf("%w: %w", ledger.ErrNotDone, err)
+	ErrNotDone = errors.New("the effect did not take place")
+
+	// ErrFailed says that the provider has refused the effect for good, now or at an earlier
+	// attempt: the call returned an error that was marked by middleware.Permanent.
+	ErrFailed = errors.New("the effect has failed for good")
+)
+
+// effectError is an error of Do. Of its cause it has only the text: that is all there is at the
+// next attempt, and what the cause says of another transaction or of itself must not be taken
+// for something about this message.
+type effectError struct {
+	text  string
+	kind  error // ErrNotDone, ErrFailed, deduplicator.ErrUnavailable or errUnknown; nil for a mistake
+	final bool  // trying again can't help
+}
+
+var errUnknown = errors.New("nobody knows whether the effect took place")
+
+func (e *effectError) Error() string { return e.text }
+func (e *effectError) Unwrap() error { return e.kind }
+
+// Permanent and EffectUnknown tell package middleware whether to hold the message at once, and
+// why.
+func (e *effectError) Permanent() bool     { return e.final }
+func (e *effectError) EffectUnknown() bool { return e.final && e.kind == errUnknown } //nolint:errorlint // it is never wrapped
+
+// error returns an error of this effect.
+func (e *execution) error(kind error, final bool, format string, args ...any) error {
+	return &effectError{
+		text: fmt.Sprintf("ledger: effect %q of message %q, key %s: ", text.Cut(e.effect.name), text.Cut(e.id.message), e.key) + fmt.Sprintf(format, args...),
+		kind: kind, final: final,
+	}
+}
+
+// useLegacyKey switches to the idempotency key of commit 08c0709 if the effect is recorded only under that key: it is
+// the one that the provider knows. No row is ever added under such a key, so all instances decide alike.
+func (e *execution) useLegacyKey(ctx context.Context) error {
+	if !e.legacyKeys {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, statementLimit)
+	defer cancel()
+	const recorded = "EXISTS (SELECT 1 FROM {external_effects} WHERE idempotency_key = ?)"
+	old := formatKey(legacy.EffectHash(e.id.handler, e.id.message, e.id.name))
+	var onlyOld bool
+	err := sqldb.Retry(ctx, statementLimit, func() error {
+		return e.db.QueryRowContext(ctx, e.db.Bind("SELECT "+recorded+" AND NOT "+recorded), old, e.key).Scan(&onlyOld)
+	})
+	if onlyOld {
+		e.key = old
+	}
+	return err
 }

@@ -1,12 +1,22 @@
 package operate
 
 import (
+	"bufio"
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
+	"fmt"
 	"io"
 	"os"
+	"slices"
+	"strings"
+	"text/tabwriter"
 	"time"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 )
@@ -77,4 +87,241 @@ func (t *terminal) execute(ctx context.Context, args []string) error {
 		}
 	}
 	return c.run(t, ctx)
+}
+
+// commands is the table of all commands, in the order of held help. Each is defined in a file command_*.go, together
+// with the flags that only it has.
+func commands() []command {
+	return []command{
+		overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand,
+		retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand,
+		outputsCommand, exportOutputsCommand, retryOutputsCommand, skipOutputsCommand,
+		scheduledCommand, cancelScheduledCommand,
+		pauseCommand, resumeCommand, resetBreakerCommand, renameCommand,
+		serveCommand, schemaCommand, versionCommand, helpCommand(),
+	}
+}
+
+// section is a heading of held help.
+type section string
+
+const (
+	inspect  section = "Inspect"
+	repair   section = "Repair"
+	outputs  section = "Outputs (--handler, --topic, --entity, --failed)"
+	schedule section = "Scheduled messages"
+	control  section = "Control a handler on all instances"
+	tools    section = "Tools"
+)
+
+// command is one command of held.
+type command struct {
+	name    string // one or two words; empty for the overview
+	section section
+	summary string // its line in held help
+	details string // further sentences for its own help; optional
+
+	arguments arguments
+	flags     []flagSpec
+	defaults  func(*terminal) // runs before the flags are parsed; optional
+
+	// changes reports whether the command line may change data. A flag of another command is then refused, and otherwise
+	// ignored with a warning. It is nil for a command that only reads.
+	changes func(*options) bool
+
+	// noSelection, if set, is the error for a flag that selects messages and is not among flags.
+	noSelection string
+
+	needs requirement
+	run   func(*terminal, context.Context) error
+}
+
+// requirement is what must be there before a command runs.
+type requirement int
+
+const (
+	database  requirement = iota // a store whose database responds
+	storeOnly                    // a store, even if its database is unavailable
+	nothing
+)
+
+// unlessDryRun is [command.changes] for a command with [dryRunFlag].
+func unlessDryRun(o *options) bool { return !o.dryRun }
+
+// title is the command's name in a sentence.
+func (c command) title() string { return cmp.Or(c.name, "the overview") }
+
+func (c command) hasFlag(name string) bool {
+	return slices.ContainsFunc(c.flags, func(f flagSpec) bool { return f.name == name })
+}
+
+// lookUpCommand returns the command with the longest name that starts a command line, and the rest of the line.
+func lookUpCommand(args []string) (command, []string, error) {
+	found, length := overviewCommand, 0
+	for _, c := range commands() {
+		words := strings.Fields(c.name)
+		if len(words) > length && len(words) <= len(args) && slices.Equal(words, args[:len(words)]) {
+			found, length = c, len(words)
+		}
+	}
+	switch {
+	case length > 0 || len(args) == 0 || strings.HasPrefix(args[0], "-"):
+		return found, args[length:], nil
+	case args[0] == "":
+		return found, args[1:], nil
+	}
+	return command{}, nil, fmt.Errorf("%w: there is no command %q; see held help", errUsage, args[0])
+}
+
+// helpCommand is a function because a variable could not refer to the table that contains it.
+func helpCommand() command {
+	return command{
+		name: "help", section: tools, summary: "the flags of a command",
+		arguments: arguments{usage: "COMMAND", add: func(o *options, word string) error {
+			o.helpOn = append(o.helpOn, word)
+			return nil
+		}},
+		needs: nothing,
+		run: func(t *terminal, _ context.Context) error {
+			c, _, _ := lookUpCommand(t.helpOn) // For an unknown name, the list of commands is the best answer.
+			t.printHelp(c)
+			return nil
+		},
+	}
+}
+
+const (
+	helpIntroduction = "held inspects and repairs held messages: those that were acknowledged and stored instead of processed.\n"
+	helpConclusion   = `
+Select messages by ID or with --handler, --entity, --reason, --cause, --error TEXT, --before TIME, --skipped.
+An ID is the number in held list. Commands other than the tools take --json.
+Those that change something take --note, --as, --yes and --dry-run.
+`
+)
+
+// helpLine is the command line that prints the command's help.
+func (c command) helpLine() string { return strings.TrimSpace("held help " + c.name) }
+
+func (c command) synopsis() string { return line("held " + c.name + " " + c.arguments.usage) }
+
+// printHelp prints a command's flags. For the overview it lists all commands.
+func (t *terminal) printHelp(c command) {
+	if c.name == "" {
+		t.printCommands()
+		return
+	}
+	t.print("Usage: %s [flags]\n  %s\n", c.synopsis(), c.summary)
+	if c.details != "" {
+		t.print("\n%s\n", c.details)
+	}
+	if len(c.flags) > 0 {
+		t.print("\nFlags\n")
+	}
+	for _, f := range c.flags {
+		t.print("  %-22s %s\n", "--"+f.name+" "+f.value, f.help)
+	}
+}
+
+func (t *terminal) printCommands() {
+	t.print(helpIntroduction)
+	all, width := commands(), 0
+	for _, c := range all {
+		width = max(width, utf8.RuneCountInString(c.synopsis()))
+	}
+	for i, c := range all {
+		if i == 0 || c.section != all[i-1].section {
+			t.print("\n%s\n", c.section)
+		}
+		t.print("  %-*s  %s\n", width, c.synopsis(), c.summary)
+	}
+	t.print(helpConclusion)
+}
+
+// sure returns whether something is to change. It asks about what can't be undone easily.
+func (t *terminal) sure(action Action, what string) (bool, error) {
+	if t.dryRun {
+		return false, t.done(action, 0, 0, "nothing changed")
+	}
+	if strings.TrimSpace(t.as) == "" { // a container's user may have no name
+		return false, fmt.Errorf("%w: %s needs your name; give it with --as or HELD_USER", errUsage, action)
+	}
+	if t.yes || action == Retry || action == Restore || action.changesHandler() {
+		return true, nil
+	}
+	answer := ""
+	if t.interactive { // or stdin is /dev/null
+		t.print("%s %s? [y/N] ", action.capitalized(), what)
+		answer, _ = bufio.NewReader(t.in).ReadString('\n')
+	}
+	if answer == "" {
+		return false, fmt.Errorf("%w: there is no terminal to confirm: %s %s; add --yes", errUsage, action, what)
+	}
+	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+		return false, errors.New("nothing changed")
+	}
+	return true, nil
+}
+
+// done says what was done.
+func (t *terminal) done(action Action, changed, left int, says string) error {
+	if t.json {
+		return t.object(map[string]any{"action": action, "changed": changed, "left_alone": left})
+	}
+	t.print("%s\n", strings.TrimRight(says, ". "))
+	return nil
+}
+
+func (t *terminal) print(format string, args ...any) {
+	_, _ = fmt.Fprintf(t.out, format, args...)
+}
+
+// object prints one line of JSON.
+func (t *terminal) object(v any) error {
+	return writeJSON(t.out, v)
+}
+
+// table prints rows in columns. One long name must not push the others apart.
+func (t *terminal) table(head string, rows func(row func(cells ...any))) {
+	w := tabwriter.NewWriter(t.out, 0, 0, 2, ' ', 0)
+	_, _ = fmt.Fprintln(w, strings.ReplaceAll(strings.Join(strings.Fields(head), "\t"), "_", " "))
+	rows(func(cells ...any) {
+		for i, cell := range cells {
+			limit := 50
+			if i == len(cells)-1 {
+				limit = 150
+			}
+			if i > 0 {
+				_, _ = fmt.Fprint(w, "\t")
+			}
+			_, _ = fmt.Fprint(w, short(fmt.Sprint(cell), limit))
+		}
+		_, _ = fmt.Fprintln(w)
+	})
+	_ = w.Flush()
+}
+
+// warn prints a line on stderr, where it does not disturb a script that reads JSON.
+func (t *terminal) warn(says string) {
+	_, _ = fmt.Fprintln(t.err, "held: "+says)
+}
+
+// writeJSON writes v as one line. It escapes what [visible] replaces: encoding/json leaves C1 controls and direction
+// marks as they are, and they would steer the terminal of whoever reads the output. The decoded value is the same.
+func writeJSON(w io.Writer, v any) error {
+	encoded, err := json.Marshal(v)
+	if err != nil {
+		return err
+	}
+	escaped := make([]byte, 0, len(encoded)+1)
+	for _, r := range string(encoded) {
+		if unicode.IsGraphic(r) {
+			escaped = utf8.AppendRune(escaped, r)
+			continue
+		}
+		for _, unit := range utf16.AppendRune(nil, r) {
+			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
+		}
+	}
+	_, err = w.Write(append(escaped, '\n'))
+	return err
 }

@@ -2,8 +2,14 @@ package operate
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
+	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 )
 
 var (
@@ -121,4 +127,209 @@ func (t *terminal) actOnOutput(ctx context.Context, action Action) error {
 		return err
 	}
 	return t.done(action, 1, 0, "done")
+}
+
+var settleCommand = command{
+	name: "settle", section: repair, arguments: messageIDs("ID"),
+	summary: "record whether an external effect has happened",
+	details: "Check with the provider first. held show prints the effect's idempotency key.",
+	flags: append([]flagSpec{
+		boolFlag("happened", "the handler continues after the effect", func(o *options) *bool { return &o.happened }),
+		textFlag("result", "JSON", "with --happened: what the handler's call returns, or null",
+			func(o *options) *string { return &o.result }),
+		boolFlag("not-happened", "the handler performs the effect", func(o *options) *bool { return &o.notHappened }),
+		textFlag("effect", "NAME", "the effect, if several are unknown", func(o *options) *string { return &o.effect }),
+	}, changeFlags(Settle)...),
+	changes: unlessDryRun,
+	run:     (*terminal).settle,
+}
+
+func (t *terminal) settle(ctx context.Context) error {
+	id, err := t.one()
+	if err != nil {
+		return err
+	}
+	if t.happened == t.notHappened {
+		return fmt.Errorf("%w: settle needs --happened or --not-happened", errUsage)
+	}
+	m, _, _, err := Show(ctx, t.store, id)
+	if err != nil {
+		return err
+	}
+	effects, err := Effects(ctx, t.store, m)
+	if err != nil {
+		return err
+	}
+	effects = slices.DeleteFunc(effects, func(e Effect) bool { return t.effect != "" && e.Name != t.effect })
+	if len(effects) != 1 {
+		return fmt.Errorf("%w: message %d has %s; if there are several, choose one with --effect", ErrRefused, id, count(len(effects), "unknown effect"))
+	}
+	what, then := "happened", "continues after it"
+	if t.notHappened {
+		what, then = "did not happen", "performs it now"
+	}
+	effect := "effect " + line(effects[0].Name)
+	if !t.json {
+		t.print("%s, %s: it %s. %s %s.\n", m.who(), effect, what, line(m.Handler), then)
+	}
+	if sure, err := t.sure(Settle, effect); !sure {
+		return err
+	}
+	if err := SettleEffect(ctx, t.store, id, effects[0].Key, t.happened, json.RawMessage(t.result), t.as, t.note); err != nil {
+		return err
+	}
+	return t.done(Settle, 1, 0, "done: 1 settled")
+}
+
+var (
+	pauseCommand        = handlerCommand(Pause, "stop processing its messages")
+	resumeCommand       = handlerCommand(Resume, "end the pause")
+	resetBreakerCommand = handlerCommand(ResetBreaker, "close its circuit breaker")
+)
+
+const wholeHandler = "applies to a whole handler; give --handler NAME and no other selection"
+
+func handlerCommand(action Action, summary string) command {
+	return command{
+		name: string(action), section: control, summary: summary, details: Plan{Action: action}.consequence(),
+		flags: []flagSpec{
+			handlerFlag.withHelp("the handler (required)"), noteFlag, asFlag,
+			yesFlag.withHelp("accept a handler that is not running"), dryRunFlag, jsonFlag,
+		},
+		arguments:   noArguments(string(action) + " " + wholeHandler),
+		noSelection: string(action) + " " + wholeHandler,
+		changes:     unlessDryRun,
+		run:         func(t *terminal, ctx context.Context) error { return t.changeHandler(ctx, action) },
+	}
+}
+
+// changeHandler is pause, resume and reset-breaker.
+func (t *terminal) changeHandler(ctx context.Context, action Action) error {
+	if t.Handler == "" {
+		return fmt.Errorf("%w: %s %s", errUsage, action, wholeHandler)
+	}
+	if !t.yes {
+		err := checkHandlerName(ctx, t.store, t.Handler)
+		if errors.Is(err, ErrRefused) {
+			return fmt.Errorf("%w; add --yes if the name is right", err)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if action == Resume && t.store.SchemaStep() >= schema.Controls {
+		paused, err := pauses(ctx, t.store)
+		if err != nil {
+			return err
+		}
+		if !isPaused(paused, t.Handler) {
+			return t.done(action, 0, 0, line(t.Handler)+" is not paused; nothing changed")
+		}
+	}
+	if !t.json {
+		t.print("%s\n", Plan{Action: action}.consequence())
+	}
+	if sure, err := t.sure(action, line(t.Handler)); !sure {
+		return err
+	}
+	if err := ChangeHandler(ctx, t.store, action, t.Handler, t.as, t.note); err != nil {
+		return err
+	}
+	return t.done(action, 1, 0, "done: "+action.past()+" "+line(t.Handler))
+}
+
+const renameHandler Action = rename.Action
+
+var renameCommand = command{
+	name: string(renameHandler), section: control,
+	summary: "move its keys, held messages and all other rows to another name",
+	details: "Stop both names first. It refuses if an effect could be repeated. After an interruption neither name starts\n" +
+		"until the command is run again. It also renames an outbox.",
+	arguments: arguments{usage: "OLD NEW", add: func(o *options, name string) error {
+		o.names = append(o.names, name)
+		return nil
+	}},
+	flags:   changeFlags(renameHandler),
+	changes: unlessDryRun,
+	run:     (*terminal).rename,
+}
+
+// renameCaveats are what the tables cannot show, and what the operator therefore confirms.
+const renameCaveats = `Confirm what cannot be checked from here:
+  - No process runs either name with the plain middlewares, which send no heartbeat.
+  - No unfinished message has called a provider with ledger.KeyFor, or with a ledger in another database.
+    Idempotency keys change with the name.
+`
+
+func (t *terminal) rename(ctx context.Context) error {
+	if len(t.names) != 2 {
+		return fmt.Errorf("%w: rename-handler takes the old name and the new one", errUsage)
+	}
+	store := core.EngineOf(t.store)
+	plan, err := store.Renamer().Plan(ctx, t.names[0], t.names[1])
+	if errors.Is(err, rename.ErrRefused) && plan.HasBegun && !t.dryRun { // It must not lock the names for good.
+		return errors.Join(err, store.Renamer().Cancel(ctx, plan.Names))
+	}
+	if err != nil {
+		return err
+	}
+	if len(plan.Rows) == 0 && !plan.HasBegun {
+		return t.nothingToRename(ctx, plan.Names)
+	}
+	rows := 0
+	for _, table := range plan.Rows {
+		rows += table.Rows
+	}
+	if !t.json {
+		t.printRename(plan)
+	}
+	_, _ = fmt.Fprint(t.err, renameCaveats) // also with --json
+	for _, host := range plan.Silent {
+		_, _ = fmt.Fprintf(t.err, "  - The instance on %s has ended. It stopped its heartbeats without shutting down.\n", line(host))
+	}
+	if sure, err := t.sure(renameHandler, line(plan.String())); !sure {
+		return err
+	}
+	if err := renameHandler.signed(t.as, t.note); err != nil {
+		return err
+	}
+	if err := store.Renamer().Rename(ctx, plan, t.as, t.note); err != nil {
+		return err
+	}
+	return t.done(renameHandler, rows, 0, fmt.Sprintf("done: renamed %s, with %s", line(plan.String()), count(rows, "row")))
+}
+
+func (t *terminal) printRename(plan rename.Plan) {
+	if plan.HasBegun {
+		t.print("This continues a rename that was interrupted.\n")
+	}
+	t.table("TABLE ROWS", func(row func(...any)) {
+		for _, table := range plan.Rows {
+			row(table.Table, thousands(table.Rows))
+		}
+	})
+}
+
+// nothingToRename tells a repeated command from a misspelled name, after which the service would start without its keys.
+func (t *terminal) nothingToRename(ctx context.Context, names rename.Names) error {
+	earlier, err := read(ctx, t.store.Database(), column[string],
+		"SELECT id FROM {actions} WHERE action = ? AND selection = ? LIMIT 1", string(renameHandler), names.String())
+	if err != nil {
+		return err
+	}
+	if len(earlier) == 0 {
+		return fmt.Errorf("%w: handler %q has no rows in these tables; check its spelling", ErrRefused, names.From)
+	}
+	return t.done(renameHandler, 0, 0, line(names.From)+" is renamed already; nothing changed")
+}
+
+func checkRenames(ctx context.Context, c *checkup) (found []Finding, _ error) {
+	locks, err := rename.Unfinished(ctx, c.Database)
+	for _, l := range locks {
+		found = append(found, Finding{
+			Level: Error, Says: "the rename of " + l.String() + " is unfinished, so neither name can start",
+			Remedy: "unless it is still running: held rename-handler " + shellWord(l.From) + " " + shellWord(l.To),
+		})
+	}
+	return found, err
 }

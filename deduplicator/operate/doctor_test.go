@@ -11,10 +11,12 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -166,4 +168,48 @@ func TestDoctorFindsAWrongClock(t *testing.T) {
 		defer member.Leave()
 		r.finds("clock", operate.Error, "differ by")
 	})
+}
+
+func TestDoctorNamesTheEngine(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		name := map[sqldb.Dialect]string{sqldb.PostgreSQL: "PostgreSQL 1", sqldb.MySQL: "MySQL ", sqldb.SQLite: "SQLite 3."}
+		if testdb.IsMariaDB(database.Driver) {
+			name[sqldb.MySQL] = "MariaDB 1"
+		}
+		out := newRig(t, database.Open(t)).held(3, "engine   "+name[database.Driver.Dialect], "", "doctor")
+		if strings.Contains(out, "untested") || strings.Contains(out, "(experimental)") != testdb.OnCitus() {
+			t.Errorf("the doctor misjudges how far the engine is tested:\n%s", out)
+		}
+	})
+}
+
+func TestDoctorSaysThatAnEngineIsUntested(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	db := database.With(t, "search_path", database.Name+",pg_catalog").Open(t) // The function below hides the server's.
+	testdb.Exec(t, db, "CREATE FUNCTION version() RETURNS text RETURN 'PostgreSQL 15.12-YB-2025.1.0.0-b0 on x86_64'")
+	r := newRig(t, db)
+	firstLine, _, _ := strings.Cut(r.held(3, "engine   YugabyteDB 15.12-YB-2025.1.0.0-b0", "", "doctor"), "\n")
+	if !strings.HasSuffix(firstLine, "(untested)") {
+		t.Errorf("the doctor begins with %q, want it to say that the engine is untested", firstLine)
+	}
+	r.finds("engine", operate.Note, "which is untested")
+	r.finds("warnings", operate.Warning, "YugabyteDB, which is untested: its cached sequences")
+}
+
+func TestDoctorShowsTheSealOfEachInstance(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, testdb.Open(t, testdb.MySQL))
+	withoutXA := must(deduplicator.Open(t.Context(), r.db, deduplicator.NoXA()))(t)
+	for handler, store := range map[string]*deduplicator.Store{"stock": r.store, "audit": withoutXA} {
+		claims := []core.Claim{{Handler: handler, Key: "a"}}
+		noError(t, store.ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return 1, nil }))
+		t.Cleanup(must(store.Join(t.Context(), handler, "orders"))(t).Leave)
+	}
+	t.Cleanup(must(r.store.Join(t.Context(), "ungrouped", "orders"))(t).Leave)
+
+	out := r.held(0, "seal     XA transaction: stock on ", "", "doctor")
+	require.Contains(t, out, "seal     savepoint, because of deduplicator.NoXA: audit on ")
+	require.NotContains(t, out, "ungrouped on ")
 }

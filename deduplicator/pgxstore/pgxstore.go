@@ -24,6 +24,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
@@ -113,3 +114,51 @@ func (t transaction) ExecContext(ctx context.Context, query string, args ...any)
 }
 
 func (t transaction) Commit() error { return t.Tx.Commit(context.Background()) }
+
+// OpenDB takes the place of [stdlib.OpenDB], or of sql.Open with the driver "pgx", in a service that uses database/sql.
+// Pass the result to deduplicator.Open. A protected message then takes no more round trips than an ordinary transaction,
+// as with [Open], and handlers can use both middleware.Tx and [Tx].
+//
+// Other code can share the pool, and its statements and transactions go to pgx unchanged. Only the argument of
+// [sql.Conn.Raw] differs: it is no *stdlib.Conn, so assert it to interface{ Conn() *pgx.Conn }.
+//
+// The config must come from [pgx.ParseConfig]. OpenDB does not connect. The caller sizes and closes the pool.
+func OpenDB(config pgx.ConnConfig, opts ...stdlib.OptionOpenDB) *sql.DB {
+	inner := stdlib.GetConnector(config, append([]stdlib.OptionOpenDB{stdlib.OptionResetSession(keepSession)}, opts...)...)
+	return sql.OpenDB(connector{Connector: inner, hook: hookOfConnector(inner)})
+}
+
+// JoinTx returns the transaction of ctx if its isolation level is at least level, like middleware.JoinTx. An empty
+// level accepts any. The caller must not end the transaction.
+//
+// It returns middleware.ErrNoTx if ctx has none, and middleware.ErrIsolation for a weaker level. Under [WithTx] the
+// check costs one statement.
+func JoinTx(ctx context.Context, level pgx.TxIsoLevel) (pgx.Tx, error) {
+	required := txscope.ParseIsolation(string(level))
+	if required == sql.LevelDefault && level != "" {
+		return nil, fmt.Errorf("%w: pgxstore.JoinTx: level is %q, must be one of pgx's, such as pgx.RepeatableRead",
+			deduplicator.ErrInvalidOption, level)
+	}
+	tx, err := txFrom(ctx)
+	if tx == nil {
+		err = txscope.ErrNoTx
+	}
+	if err == nil && level != "" {
+		err = requireIsolation(ctx, tx, required)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("pgxstore.JoinTx: %w", err)
+	}
+	return tx, nil
+}
+
+func requireIsolation(ctx context.Context, tx pgx.Tx, required sql.IsolationLevel) error {
+	if isolation, ok := core.HandlerIsolation(ctx); ok {
+		return isolation.Require(required)
+	}
+	var name string
+	if err := tx.QueryRow(ctx, txscope.PostgresIsolation).Scan(&name); err != nil {
+		return fmt.Errorf("read the isolation level: %w", err)
+	}
+	return txscope.Isolation{Level: txscope.ParseIsolation(name)}.Require(required)
+}

@@ -9,18 +9,23 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/storetest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }
@@ -303,4 +308,111 @@ func TestContextEndsWhileTheHandlerReads(t *testing.T) {
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("error %v", err)
 	}
+}
+
+// openDB returns a pool of OpenDB on a database with the table effects.
+func openDB(t *testing.T, database *testdb.Database, configure ...func(*pgx.ConnConfig)) *sql.DB {
+	t.Helper()
+	config := must(pgx.ParseConfig(database.DSN))(t)
+	for _, change := range configure {
+		change(config)
+	}
+	db := pgxstore.OpenDB(*config)
+	t.Cleanup(func() { _ = db.Close() })
+	db.SetMaxOpenConns(testdb.PoolSize)
+	db.SetMaxIdleConns(testdb.PoolSize)
+	testdb.Exec(t, db, "CREATE TABLE effects (id text)")
+	return db
+}
+
+func TestOpenDBIsAnOrdinaryPoolForOtherCode(t *testing.T) {
+	t.Parallel()
+	db := openDB(t, testdb.Create(t, testdb.PGX))
+	db.SetMaxOpenConns(1)
+	insert := must(db.PrepareContext(t.Context(), "INSERT INTO effects VALUES ($1)"))(t)
+	defer func() { noError(t, insert.Close()) }()
+	tx := must(db.BeginTx(t.Context(), nil))(t)
+	must(tx.StmtContext(t.Context(), insert).ExecContext(t.Context(), "a"))(t)
+	noError(t, tx.Rollback())
+	if testdb.Count(t, db, "SELECT COUNT(*) FROM effects") != 0 {
+		t.Error("a prepared statement ran outside its transaction")
+	}
+
+	if _, ok := db.Driver().(*stdlib.Driver); !ok {
+		t.Errorf("the driver is a %T", db.Driver())
+	}
+	conn := must(db.Conn(t.Context()))(t)
+	defer func() { noError(t, conn.Close()) }()
+	noError(t, conn.Raw(func(driverConn any) error {
+		return driverConn.(interface{ Conn() *pgx.Conn }).Conn().Ping(t.Context())
+	}))
+}
+
+func TestLateBeginKeepsTheIsolationLevel(t *testing.T) {
+	t.Parallel()
+	db := openDB(t, testdb.Create(t, testdb.PGX).With(t, "default_transaction_isolation", "serializable"))
+	for _, level := range []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable} {
+		store := must(deduplicator.Open(t.Context(), db, deduplicator.Isolation(level)))(t)
+		claim := core.Claim{Handler: "stock", Key: level.String()}
+		must(store.Process(t.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
+			var got string
+			err := pgxstore.Tx(ctx).QueryRow(ctx, "SHOW transaction_isolation").Scan(&got)
+			if !strings.EqualFold(got, level.String()) {
+				t.Errorf("the handler runs at the wrong isolation level: %s, want %s", got, level)
+			}
+			return err
+		}))(t)
+	}
+}
+
+func TestStatementThatOutlastsAnOpenedMessageIsEnded(t *testing.T) {
+	t.Parallel()
+	if testdb.OnCitus() {
+		t.Skip("Citus has no opening statement")
+	}
+	store := must(deduplicator.Open(t.Context(), openDB(t, testdb.Create(t, testdb.PGX))))(t)
+	claim := core.EngineOf(store).NewOpening("", true).Of(core.Claim{Handler: "stock", Key: "a"}, heldstore.Waiter{Entity: "a"}, nil)
+	ctx, expire := context.WithCancel(t.Context())
+	defer expire()
+	var ended error
+	_, _ = store.Process(ctx, claim, func(_ context.Context, tx *core.Tx) error {
+		time.AfterFunc(100*time.Millisecond, expire)
+		_, ended = tx.ExecContext(t.Context(), "SELECT pg_sleep(30)")
+		return ended
+	})
+	if ended == nil {
+		t.Error("the session of an abandoned transaction was not ended")
+	}
+	if !must(store.Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t) {
+		t.Error("the abandoned transaction has recorded its key")
+	}
+}
+
+func TestJoinTxRequiresALevel(t *testing.T) {
+	t.Parallel()
+	store, pool := open(t, 4)
+	_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
+		must(pgxstore.JoinTx(ctx, pgx.ReadCommitted))(t)
+		_, err := pgxstore.JoinTx(ctx, pgx.RepeatableRead)
+		require.ErrorIs(t, err, middleware.ErrIsolation)
+		_, err = pgxstore.JoinTx(ctx, "repeatable")
+		require.ErrorIs(t, err, deduplicator.ErrInvalidOption)
+
+		// The caller's own transaction hides that of the handler, and so does its level.
+		own := must(pool.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.RepeatableRead}))(t)
+		defer func() { noError(t, own.Rollback(ctx)) }()
+		require.Same(t, own, must(pgxstore.JoinTx(pgxstore.WithTx(ctx, own), pgx.RepeatableRead))(t))
+		_, err = pgxstore.JoinTx(pgxstore.WithTx(ctx, own), pgx.Serializable)
+		require.ErrorIs(t, err, middleware.ErrIsolation)
+		return nil
+	})
+	require.NoError(t, err)
+}
+
+func ExampleJoinTx() {
+	_, err := pgxstore.JoinTx(context.Background(), pgx.RepeatableRead)
+	if errors.Is(err, middleware.ErrNoTx) {
+		fmt.Println("outside a handler, the repository begins its own transaction")
+	}
+	// Output: outside a handler, the repository begins its own transaction
 }

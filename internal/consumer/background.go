@@ -2,9 +2,11 @@ package consumer
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
+	"weak"
 
 	"github.com/ThreeDotsLabs/watermill"
 
@@ -151,4 +153,88 @@ func (c *consumer) checkReadiness(ctx context.Context) {
 
 func (c *consumer) fields() watermill.LogFields {
 	return watermill.LogFields{"handler": c.executor.Route.Handler}
+}
+
+const (
+	// orphanDelay lets the other handlers of a deployment start before their rows count as orphaned.
+	orphanDelay    = 5 * time.Second
+	orphanInterval = time.Minute
+)
+
+// watchOrphans warns of rows that no instance will process, until ctx ends. Held doctor finds them by itself.
+func (c *consumer) watchOrphans(ctx context.Context) {
+	for pause := orphanDelay; async.Pause(ctx, pause); pause = orphanInterval {
+		c.plugins.orphans.check(ctx, c.config)
+	}
+}
+
+// orphanWatch is shared by the handlers of a Router, so that one of them checks in each interval.
+type orphanWatch struct {
+	mu sync.Mutex
+
+	// The keys are weak, because a store can lead to the Router, whose state would then never be dropped.
+	byStore map[weak.Pointer[core.Store]]*storeOrphans
+}
+
+type storeOrphans struct {
+	checkedAt time.Time
+	known     map[string]bool
+}
+
+func (w *orphanWatch) stateOf(store *core.Store) *storeOrphans {
+	if w.byStore == nil {
+		w.byStore = map[weak.Pointer[core.Store]]*storeOrphans{}
+	}
+	key := weak.Make(store)
+	if w.byStore[key] == nil {
+		w.byStore[key] = &storeOrphans{known: map[string]bool{}}
+	}
+	return w.byStore[key]
+}
+
+func (w *orphanWatch) check(ctx context.Context, config *Config) {
+	if !w.mu.TryLock() { // Another handler is checking.
+		return
+	}
+	defer w.mu.Unlock()
+	store := config.Execution.Store
+	state := w.stateOf(store.Store)
+	if time.Since(state.checkedAt) < orphanInterval/2 {
+		return
+	}
+	state.checkedAt = time.Now()
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	warnings, _ := store.OrphanWarnings(ctx, state.known) // The heartbeats report an outage.
+	for _, warning := range warnings {
+		config.Logger.Error("Check the set-up", errors.New(warning), nil)
+	}
+}
+
+const warnSharedQueue = "several instances consume one RabbitMQ queue that has no single active consumer, so KeepOrder " +
+	"cannot keep the order: move to a queue with x-single-active-consumer, or to amqpshard.WithConsistentHash " +
+	"(docs/rabbitmq.md)"
+
+// checkQueue warns if the handler's options need more than its queue offers.
+func (c *consumer) checkQueue() {
+	obstacle, scheduling := c.reader.Obstacle(), c.config.Scheduling
+	if obstacle != nil && scheduling.Chains {
+		c.executor.Warn("ChainTransactions has no effect: " + obstacle.Text)
+	}
+	if obstacle != nil && (scheduling.Concurrency > 1 || scheduling.MaxBatch > 1 && !scheduling.Chains) {
+		c.executor.Warn("Concurrency, Groups and Batch get one message of a queue at a time: " + obstacle.Text)
+	}
+
+	// Sequence restores the order by itself.
+	extractors := c.config.Execution.Extractors
+	needsOrder := extractors.Entity != nil && extractors.Position == nil
+	isShared := c.traits.sharedQueue || obstacle != nil && obstacle.Shared
+	if !needsOrder || !isShared {
+		return
+	}
+	if membership.SharesTopic(c.executor.Member) {
+		c.executor.Warn(warnSharedQueue)
+	} else {
+		c.executor.Member.Retract(warnSharedQueue)
+	}
 }

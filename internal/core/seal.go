@@ -4,8 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // A seal keeps the handlers of a group from ending its transaction. The claims of all messages are written first, so
@@ -52,4 +56,150 @@ func (tx *Tx) execAll(ctx context.Context, statements ...string) error {
 		}
 	}
 	return nil
+}
+
+// sealKind is one way to seal a group.
+type sealKind struct {
+	description string // for held doctor
+	create      func(*Tx) seal
+}
+
+var (
+	sealByCursor       = &sealKind{"cursor, in a read-only session", newCursorSeal(true)}
+	sealByPooledCursor = &sealKind{"cursor, as behind a pooler", newCursorSeal(false)}
+	sealByForeignKey   = &sealKind{"deferred foreign key", func(tx *Tx) seal { return &foreignKeySeal{tx: tx} }}
+	sealByXA           = &sealKind{"XA transaction", newXASeal}
+	sealWithNoXA       = &sealKind{"savepoint, because of deduplicator.NoXA", newSavepointSeal}
+	sealOnGalera       = &sealKind{"savepoint, because Galera has no XA", newSavepointSeal}
+	sealWhileXARefused = &sealKind{"savepoint, because XA is refused", newSavepointSeal}
+)
+
+func newCursorSeal(readOnlySession bool) func(*Tx) seal {
+	return func(tx *Tx) seal { return &cursorSeal{tx: tx, readOnlySession: readOnlySession} }
+}
+
+// xaProbeInterval is how long a refusal of XA is believed.
+const xaProbeInterval = time.Minute
+
+// sealChoice is the seal that a store's groups get. It changes only from sealWhileXARefused to sealByXA.
+type sealChoice struct {
+	kind      atomic.Pointer[sealKind]
+	nextProbe atomic.Pointer[time.Time] // Nil until a group has met the refusal too.
+}
+
+// chooseSeal finds the strongest seal that the database and the options allow.
+func (s *Store) chooseSeal(ctx context.Context) error {
+	kind, err := s.strongestSeal(ctx)
+	s.groups.seal.kind.Store(kind)
+	return err
+}
+
+func (s *Store) strongestSeal(ctx context.Context) (*sealKind, error) {
+	switch {
+	case s.db.Dialect == sqldb.SQLite:
+		return sealByForeignKey, nil
+	case s.db.Dialect == sqldb.PostgreSQL:
+		isDirect, err := s.mayChangeSession(ctx)
+		if isDirect {
+			return sealByCursor, err
+		}
+		return sealByPooledCursor, err
+	case s.server.Galera:
+		return sealOnGalera, nil
+	case s.config.NoXA:
+		return sealWithNoXA, nil
+	}
+	err := s.probeXA(ctx)
+	if sqldb.Answered(err) {
+		return sealWhileXARefused, nil
+	}
+	return sealByXA, err
+}
+
+// sealForGroup returns the seal for a group that is about to begin. Proxies refuse XA with codes of their own, so a
+// refusal cannot be told from a transient error. The first group therefore probes again, and then one every minute.
+func (s *Store) sealForGroup(ctx context.Context) (*sealKind, error) {
+	choice := &s.groups.seal
+	kind, nextProbe := choice.kind.Load(), choice.nextProbe.Load()
+	if kind != sealWhileXARefused || nextProbe != nil && time.Now().Before(*nextProbe) {
+		return kind, nil
+	}
+	err := s.probeXA(ctx)
+	if err == nil {
+		choice.kind.Store(sealByXA)
+		return sealByXA, nil
+	}
+	if !sqldb.Answered(err) {
+		return nil, s.unavailable(ctx, err)
+	}
+	isFirstRefusal := choice.nextProbe.Swap(new(time.Now().Add(xaProbeInterval))) == nil
+	if isFirstRefusal {
+		s.Warn("the database has refused an XA transaction. Until it accepts one, groups notice a handler's commit but " +
+			"cannot prevent it (docs/groups.md); if it has no XA, pass deduplicator.NoXA. The error is: " + err.Error())
+	}
+	return kind, nil
+}
+
+// describeSeal returns the seal of a handler's groups, or "" if it has run none.
+func (s *Store) describeSeal(handler string) string {
+	if !s.groups.used.has(handler) {
+		return ""
+	}
+	return s.groups.seal.kind.Load().description
+}
+
+const (
+	// maxRefusedGroups is how many groups in a row must fail by a refused statement before their handler runs alone.
+	// A rare message with such a statement costs only its own group.
+	maxRefusedGroups = 3
+
+	// refusedGroupsPause is how long the handler then gets no group.
+	refusedGroupsPause = time.Minute
+)
+
+// refusedGroups finds handlers whose statements work only outside an XA transaction, such as those on temporary
+// tables. Each of their messages would otherwise run twice: in a group, and then alone.
+type refusedGroups struct {
+	mu      sync.Mutex
+	streaks map[string]refusalStreak // by handler
+}
+
+type refusalStreak struct {
+	groups int
+	last   time.Time
+}
+
+// mustRunAlone reports whether handler gets no group at the moment.
+func (r *refusedGroups) mustRunAlone(handler string, now time.Time) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	streak := r.streaks[handler]
+	return streak.groups >= maxRefusedGroups && now.Sub(streak.last) < refusedGroupsPause
+}
+
+// record takes the result of a group. Only a success ends a streak, so after a pause one refusal starts the next.
+func (r *refusedGroups) record(handler string, err error, now time.Time) {
+	isRefused := sqldb.RefusedInXA(err)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case err == nil:
+		delete(r.streaks, handler)
+	case isRefused:
+		if r.streaks == nil {
+			r.streaks = map[string]refusalStreak{}
+		}
+		r.streaks[handler] = refusalStreak{groups: r.streaks[handler].groups + 1, last: now}
+	}
+}
+
+// noteGroupResult records how a group has ended, and warns if its handler now runs alone.
+func (s *Store) noteGroupResult(handler string, err error) {
+	now := time.Now()
+	s.groups.refused.record(handler, err, now)
+	if err != nil && s.groups.refused.mustRunAlone(handler, now) {
+		s.Warn(fmt.Sprintf("the database refuses statements of handler %s in the XA transaction of a group, so its "+
+			"messages run one at a time. For temporary tables on MySQL, add xa_detach_on_prepare=OFF to the DSN; "+
+			"remove DDL and commits, or leave out Groups", text.Quote(handler)))
+	}
 }

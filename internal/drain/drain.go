@@ -243,3 +243,93 @@ func await(running []handed, timeout time.Duration) (late int) {
 func unsettled(running []handed) int {
 	return len(slices.DeleteFunc(running, handed.settled))
 }
+
+// closeLag is how long after the end of a subscription's context Close is still expected. A Router that closes does
+// both, on different goroutines.
+const closeLag = time.Second
+
+// CloseFirst makes Close close the inner subscriber before it ends the inner subscriptions' contexts, if enabled.
+// Running handlers are still awaited first. Call it before Subscribe.
+//
+// The subscribers of watermill-nats need this. When only the context ends, they close their channel and then panic
+// by sending a buffered message on it.
+func (s *Subscriber) CloseFirst(enabled bool) *Subscriber {
+	s.closeFirst = enabled
+	return s
+}
+
+// awaitClose returns false if only one subscription is ending, so that the inner subscriber must stay open.
+func (s *Subscriber) awaitClose() bool {
+	select {
+	case <-s.closing:
+		return true
+	case <-time.After(closeLag):
+		return false
+	}
+}
+
+// closeAndDiscard reads in while the inner subscriber closes, because its decorators wait for that. It nacks
+// nothing: a nack would start the next delivery just as the channel is closed.
+func (s *Subscriber) closeAndDiscard(in <-chan *message.Message, cancel func()) {
+	var closer sync.WaitGroup
+	closer.Go(func() {
+		// A decorator may ignore Close, or wait in it for the context.
+		defer cancel()
+		defer time.AfterFunc(s.timeout+closeLag, cancel).Stop()
+		_ = s.closeInner() // Close returns the error.
+	})
+	for range in {
+	}
+	closer.Wait()
+}
+
+// KeepsChannels says that the inner subscriber is known to close its channels only in Close, as that of watermill-http
+// does, so that a subscription whose context ends need not wait for that. Call it before Subscribe.
+func (s *Subscriber) KeepsChannels(known bool) *Subscriber {
+	s.keepsChannels = known
+	return s
+}
+
+// awaitEnd nacks what an inner subscription emits after its context has ended, and waits for its channel to close.
+//
+// Most subscribers close it at once, or when they have committed their offsets. Others leave that to their Close, which
+// would in turn wait for this subscription. So after closeLag the inner subscriber is closed without waiting any longer.
+// If it must stay open for other subscriptions, the wait ends at the timeout.
+func (s *Subscriber) awaitEnd(in <-chan *message.Message) {
+	ended := make(chan struct{})
+	go func() { // It outlives the wait if the channel does: a sender would block without it.
+		defer close(ended)
+		for msg := range in {
+			msg.Nack()
+		}
+	}()
+	select {
+	case <-ended:
+		return
+	case <-time.After(closeLag):
+	}
+	if s.keepsChannels && !async.IsClosed(s.closing) {
+		return
+	}
+	for closing, timeout := s.closing, time.After(s.timeout); ; closing = nil {
+		select {
+		case <-ended:
+			return
+		case <-timeout:
+			return
+		case <-closing:
+			_ = s.closeInner() // Close returns the error.
+		}
+	}
+}
+
+// closeInnerLast closes the inner subscriber when all subscriptions that may share it have ended.
+func (s *Subscriber) closeInnerLast() error {
+	if !s.keepsChannels {
+		return After(s.together, s.inner).Close()
+	}
+	// Each handler closes the subscriber, and two concurrent calls of watermill-http's Close can close a channel twice.
+	s.together.Lock()
+	defer s.together.Unlock()
+	return s.inner.Close()
+}

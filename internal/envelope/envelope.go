@@ -6,9 +6,13 @@ package envelope
 import (
 	"bytes"
 	"cmp"
+	"encoding/json"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 )
@@ -140,4 +144,110 @@ func DefaultPublishTime(metadata message.Metadata, timestamp time.Time) {
 	if unknown := written && republished; own == "" && !unknown {
 		metadata[PublishedAt] = timestamp.UTC().Format(time.RFC3339Nano)
 	}
+}
+
+// NoEntity is the [PartitionKey] of a poisoned message that has no usable one.
+const NoEntity = "ordering_no_entity"
+
+// IsPoisoned reports whether Watermill's PoisonQueue has taken the message. A handler's copy of it is a new message.
+func IsPoisoned(metadata message.Metadata) bool {
+	_, republished := metadata[poisoned]
+	_, handlersCopy := metadata[handled]
+	return republished && !handlersCopy
+}
+
+// Metadata fields of a stored message, for what its columns can't hold.
+const (
+	rawUUID   = "\x00uuid" // a UUID that no text column takes
+	noPayload = "\x00nil"  // the payload is nil: on Kafka that is a tombstone, and an empty one is not
+)
+
+// maxUUIDColumn is how many bytes the uuid columns take on MySQL.
+const maxUUIDColumn = 1<<16 - 1
+
+// WithRawUUID returns a copy of fields that carries a UUID which its column cannot store. [DecodeMessage] restores it.
+func WithRawUUID(fields message.Metadata, id string) message.Metadata {
+	all := message.Metadata{}
+	maps.Copy(all, fields)
+	all[rawUUID] = id
+	return all
+}
+
+// EncodeMessage returns a message as it is stored. All its bytes come back.
+func EncodeMessage(id string, fields message.Metadata, payload message.Payload) (uuid string, metadata, content []byte) {
+	own := message.Metadata{}
+	if len(id) > maxUUIDColumn || !utf8.ValidString(id) || strings.ContainsRune(id, 0) {
+		own[rawUUID], id = id, ""
+	}
+	if payload == nil {
+		own[noPayload], payload = "", message.Payload{}
+	}
+	if len(own) > 0 {
+		maps.Copy(own, fields)
+		fields = own
+	}
+	return id, Encode(fields), payload
+}
+
+// DecodeMessage returns a message from its columns.
+func DecodeMessage(uuid string, metadata, payload []byte) (*message.Message, error) {
+	fields, err := Decode(metadata)
+	if raw, ok := fields[rawUUID]; ok {
+		uuid = raw
+		delete(fields, rawUUID)
+	}
+	if _, ok := fields[noPayload]; ok {
+		payload = nil
+		delete(fields, noPayload)
+	} else if payload == nil { // as a driver reads an empty one
+		payload = message.Payload{}
+	}
+	msg := message.NewMessage(uuid, payload)
+	msg.Metadata = fields
+	return msg, err
+}
+
+// binaryMark begins metadata that is not UTF-8, whose values JSON would change.
+// It is followed by JSON with values in base64.
+const binaryMark = "binary:"
+
+// Encode returns metadata as it is stored in a column of bytes: every byte comes back,
+// which JSON strings would not promise.
+func Encode(metadata map[string]string) []byte {
+	if len(metadata) == 0 {
+		return []byte("{}")
+	}
+	text := true
+	for k, v := range metadata {
+		text = text && utf8.ValidString(k) && utf8.ValidString(v)
+	}
+	if text {
+		encoded, _ := json.Marshal(metadata) // strings can always be encoded, and so can bytes
+		return encoded
+	}
+	pairs := make([][2][]byte, 0, len(metadata))
+	for k, v := range metadata {
+		pairs = append(pairs, [2][]byte{[]byte(k), []byte(v)})
+	}
+	encoded, _ := json.Marshal(pairs)
+	return append([]byte(binaryMark), encoded...)
+}
+
+// Decode returns what Encode was given; an empty map for nil.
+func Decode(encoded []byte) (map[string]string, error) {
+	metadata := make(map[string]string)
+	if rest, ok := strings.CutPrefix(string(encoded), binaryMark); ok {
+		var pairs [][2][]byte
+		if err := json.Unmarshal([]byte(rest), &pairs); err != nil {
+			return nil, fmt.Errorf("metadata: %w", err)
+		}
+		for _, pair := range pairs {
+			metadata[string(pair[0])] = string(pair[1])
+		}
+		return metadata, nil
+	}
+	if err := json.Unmarshal(encoded, &metadata); err != nil {
+		return nil, fmt.Errorf("metadata: %w", err)
+	}
+	return metadata, nil
 }

@@ -1,13 +1,24 @@
 package executor
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"maps"
+	"runtime/debug"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 var errNacked = errors.New("middleware: the handler has nacked the message")
@@ -48,4 +59,209 @@ func (e *Executor) runHooks(ctx context.Context, step *step) {
 			e.Logger.Error("AfterCommit function failed; the transaction is committed", err, e.Fields(step.job.Input, step.job))
 		}
 	})
+}
+
+// Panic is a middleware.PanicError.
+type Panic interface {
+	error
+	PanicStack() []byte
+}
+
+// ErrGoexit stands for user code that called runtime.Goexit.
+var ErrGoexit = errors.New("middleware: the handler has ended its goroutine")
+
+var errAbandoned = errors.New("middleware: the handler ignores that its context has ended, and was abandoned")
+
+// Recover turns a panic into an error, and replaces an error whose methods panic, such as a nil pointer in an error
+// interface. Defer it directly in every function that calls user code.
+func (e *Executor) Recover(err *error) {
+	if value := recover(); value != nil {
+		*err = e.Policy.NewPanic(value, debug.Stack())
+	}
+	if *err != nil {
+		*err = usable(*err)
+	}
+}
+
+// usable calls every method that the engine will call on err and on what it wraps.
+func usable(err error) (checked error) {
+	defer func() {
+		if value := recover(); value != nil {
+			checked = fmt.Errorf("middleware: an error of type %T panics when it is used; is it a nil pointer? %v", err, value)
+		}
+	}()
+	newFailure(handlerReason(err), err)
+	sqldb.Transient(err)
+	return err
+}
+
+func call[T any](e *Executor, userFunc func(*message.Message) (T, error), msg *message.Message) (_ T, err error) {
+	defer e.Recover(&err)
+	return userFunc(msg)
+}
+
+// supervise runs user code on a goroutine of its own, so that the caller survives a panic, a Goexit and a hang.
+// When ctx has been done for the grace period it returns errAbandoned, and run may still be running.
+func (e *Executor) supervise(ctx context.Context, run func() error) error {
+	return e.superviseUntil(ctx.Done(), nil, run)
+}
+
+// superviseUntil is supervise with a grace period that begins when either channel is closed.
+func (e *Executor) superviseUntil(ended, alsoEnded <-chan struct{}, run func() error) error {
+	done := make(chan error, 1)
+	go func() {
+		err := ErrGoexit
+		defer func() { done <- err }()
+		defer e.Recover(&err)
+		async.GrowStack()
+		err = run()
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ended:
+	case <-alsoEnded:
+	}
+	select {
+	case err := <-done:
+		return err
+	case <-time.After(e.Grace):
+		return errAbandoned
+	}
+}
+
+var (
+	errCalledTwice = errors.New("middleware: a middleware of InTransaction has called the handler twice, which would " +
+		"double its effects; add it to the router instead")
+	errNotFinished = errors.New("the handler has panicked or is still running")
+	errContextLost = errors.New("middleware: a middleware of InTransaction has replaced the message's context; " +
+		"derive the new one from msg.Context()")
+)
+
+// InTransaction chains middlewares so that none of them can make a failed or repeated call commit.
+func InTransaction(middlewares []message.HandlerMiddleware) message.HandlerMiddleware {
+	return func(handler message.HandlerFunc) message.HandlerFunc {
+		for _, middleware := range slices.Backward(middlewares) {
+			handler = audited(middleware, handler)
+		}
+		return handler
+	}
+}
+
+// audit records what one middleware has done with the handler that it wraps.
+type audit struct {
+	calls  atomic.Int32
+	result atomic.Pointer[error] // Nil until the first call has returned.
+}
+
+func audited(middleware message.HandlerMiddleware, next message.HandlerFunc) message.HandlerFunc {
+	key := new(audit) // Each layer has its own context key.
+	wrapped := middleware(func(msg *message.Message) ([]*message.Message, error) {
+		a, ok := msg.Context().Value(key).(*audit)
+		if !ok {
+			return nil, errContextLost
+		}
+		if a.calls.Add(1) > 1 {
+			return nil, errCalledTwice
+		}
+		outputs, err := next(msg)
+		a.result.Store(&err)
+		return outputs, err
+	})
+	return func(msg *message.Message) ([]*message.Message, error) {
+		a := new(audit)
+		msg.SetContext(context.WithValue(msg.Context(), key, a))
+		outputs, err := wrapped(msg)
+
+		calls, inner := a.calls.Load(), errNotFinished
+		if result := a.result.Load(); result != nil {
+			inner = *result
+		}
+		switch {
+		case calls > 1:
+			return nil, errors.Join(inner, errCalledTwice)
+		case calls == 1 && inner != nil && err == nil:
+			return nil, fmt.Errorf("middleware: a middleware of InTransaction has swallowed an error: %w", inner)
+		}
+		return outputs, err
+	}
+}
+
+// correlationID is the metadata field of Watermill's CorrelationID middleware.
+const correlationID = "correlation_id"
+
+// unpublishable is an output that would be refused after every commit, so retrying its handler is pointless.
+type unpublishable struct{ error }
+
+func (unpublishable) Permanent() bool { return true }
+func (e unpublishable) Unwrap() error { return e.error }
+
+// toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it.
+func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Output, error) {
+	if len(returned) > 0 && !e.Route.HasPublisher() {
+		return nil, unpublishable{message.ErrOutputInNoPublisherHandler}
+	}
+	outputs := make([]outbox.Output, len(returned))
+	for i, msg := range returned {
+		if msg == nil {
+			return nil, fmt.Errorf("middleware: message %d that the handler has returned is nil", i+1)
+		}
+		if err := e.prepareOutput(job, msg); err != nil {
+			return nil, unpublishable{fmt.Errorf("middleware: message %d that the handler has returned: %w", i+1, err)}
+		}
+		entity := cmp.Or(msg.Metadata[envelope.PartitionKey], job.subject())
+		outputs[i] = outbox.Output{Entity: entity, Topic: e.Route.PublishTopic, Message: msg}
+	}
+	return outputs, nil
+}
+
+// prepareOutput gives msg its correlation id and partition key, which must be known when it is stored.
+func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
+	metadata := message.Metadata{} // Several outputs can share one map.
+	maps.Copy(metadata, msg.Metadata)
+	msg.Metadata = metadata
+	delays := outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}
+	if err := delays.Prepare(e.Outbox, msg); err != nil {
+		return err
+	}
+	inherited := envelope.ForOutput(metadata, job.Message.Metadata)
+	if id := job.Message.Metadata[correlationID]; id != "" && metadata[correlationID] == "" {
+		metadata[correlationID] = id
+	}
+
+	refusal := outbox.StampKey(e.Publisher, e.Route.PublishTopic, msg)
+	if msg.Metadata[envelope.PartitionKey] != "" {
+		return nil
+	}
+	key := e.entityOfOutput(msg)
+	if key == "" && refusal != nil {
+		key = cmp.Or(inherited, job.subject())
+	}
+	if key != "" {
+		if ordering.CheckKey(key) != "" { // An entity can be binary or long, and publishers would refuse that.
+			key = sqldb.EncodeKey(key)
+		}
+		msg.Metadata[envelope.PartitionKey] = key
+		return nil
+	}
+	if e.Decorated || !outbox.Stamps(e.Publisher) { // A decorator may still add what the publisher needs.
+		return nil
+	}
+	return refusal
+}
+
+func (e *Executor) entityOfOutput(msg *message.Message) string {
+	extractor := e.Policy.Extractors.Entity
+	if extractor == nil {
+		extractor = e.Policy.Extractors.VersionedEntity
+	}
+	if extractor == nil {
+		return ""
+	}
+	defer func() { _ = recover() }() // The extractor is written for inputs, and may not cope with an output.
+	entity, err := extractor(msg)
+	if err != nil {
+		return ""
+	}
+	return entity
 }

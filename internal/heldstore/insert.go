@@ -2,11 +2,21 @@ package heldstore
 
 import (
 	"context"
+	"database/sql"
+	"fmt"
+	"maps"
 	"math/bits"
+	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // maxInsertRows is how many messages share a statement. Fewer are sent in powers of two, so that there are few
@@ -78,4 +88,179 @@ func (tx Tx) insert(ctx context.Context, messages []Claimed) error {
 		" held_at, due_at, topic, uuid, metadata, payload, cause, tries) VALUES" + strings.Repeat(values, len(messages))[1:]
 	_, err := tx.ExecContext(ctx, db.Bind(query), args...)
 	return err
+}
+
+// encodingCheckTimeout bounds the wait for a second connection.
+const encodingCheckTimeout = 5 * time.Second
+
+// Row has the columns of a held message that come from outside, in a form that the database can store. Holding is
+// the way out for a message that fails, so it must not fail on that message's content.
+type Row struct {
+	Key               string // "" for that of the claim
+	entity            string
+	topic             string
+	uuid              string
+	metadata, payload []byte
+}
+
+func (r Row) size() int { return len(r.uuid) + len(r.metadata) + len(r.payload) }
+
+// NewRow encodes a message.
+func (t *Table) NewRow(ctx context.Context, h Message) Row {
+	row := Row{entity: sqldb.EncodeKey(h.Entity), topic: t.StorableText(ctx, h.Topic)}
+	if t.canStore(ctx, sqldb.EncodeKey(h.Key)) {
+		row.Key = h.Key
+	}
+	if !t.canStore(ctx, row.entity) {
+		row.entity = sqldb.EncodeKey("\x00" + h.Entity) // The NUL makes it a hash.
+	}
+	id, fields := h.Message.UUID, h.Message.Metadata
+	if !t.canStore(ctx, id) {
+		id, fields = "", envelope.WithRawUUID(fields, id)
+	}
+	row.uuid, row.metadata, row.payload = envelope.EncodeMessage(id, fields, h.Message.Payload)
+	return row
+}
+
+// canStore reports whether the database's encoding has all characters of value. If the database does not respond, it
+// reports true, and the statement that stores the value has the last word.
+func (t *Table) canStore(ctx context.Context, value string) bool {
+	if !t.config.NarrowEncoding || !strings.ContainsFunc(value, isWide) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, encodingCheckTimeout) // The caller's transaction may have the only connection.
+	defer cancel()
+	_, err := t.db.ExecContext(ctx, "SELECT CAST($1 AS text)", value)
+	return !sqldb.Unstorable(err)
+}
+
+func isWide(r rune) bool { return r > unicode.MaxASCII }
+
+// StorableText truncates a text that people read, and escapes it if the database's encoding requires that.
+func (t *Table) StorableText(ctx context.Context, value string) string {
+	value = text.Cut(value)
+	if t.canStore(ctx, value) {
+		return value
+	}
+	quoted := strconv.QuoteToASCII(value)
+	return quoted[1 : len(quoted)-1]
+}
+
+const (
+	// smallRow is a size that every usable server takes, even with each byte escaped.
+	smallRow = 256 << 10
+
+	// rowOverhead is more than the statement and the short columns of a row take.
+	rowOverhead = 32 << 10
+)
+
+// WithinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server drops the connection over
+// such a statement, which would pass for an outage.
+func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, insert func() error) error {
+	size := row.size()
+	if size < smallRow {
+		return insert()
+	}
+	limit, remedy, err := t.sizeLimit(ctx, db)
+	if err != nil {
+		return t.config.Classify(ctx, err)
+	}
+	tooLarge := fmt.Errorf("%w: it has %d bytes, and a statement may have %d; %s", errs.ErrUnstorable, size, limit, remedy)
+	if max(len(row.metadata), len(row.payload)) > limit {
+		return tooLarge
+	}
+	// Near the limit it depends on the driver, which may escape each byte or send the columns separately.
+	err = insert()
+	nearLimit := 2*size+rowOverhead > limit
+	refused := sqldb.Unstorable(err) || !sqldb.Answered(err) && !t.config.IsClassified(err)
+	if err != nil && nearLimit && refused && ctx.Err() == nil {
+		return fmt.Errorf("%w: %w", tooLarge, err)
+	}
+	return err
+}
+
+// sizeLimit returns the bytes that one statement may have. It asks each time, so that raising it needs no restart.
+func (t *Table) sizeLimit(ctx context.Context, db rowQuerier) (limit int, remedy string, err error) {
+	switch t.db.Dialect {
+	case sqldb.MySQL:
+		err = db.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit)
+		return limit, "raise max_allowed_packet on the server", err
+	case sqldb.PostgreSQL:
+		return 1 << 30, "publish smaller messages", nil
+	default:
+		return 1_000_000_000, "publish smaller messages", nil // SQLITE_MAX_LENGTH
+	}
+}
+
+// Statements that update a held message with what has been learnt since it was stored.
+
+// Rekey sets the key of a message, and reports whether that changed a row.
+func (t *Table) Rekey(ctx context.Context, db Execer, h Message, key string) (bool, error) {
+	query := t.db.Bind("UPDATE {held_messages} SET message_key = ?" + whereIdentity(t.db.Dialect))
+	return changedRow(db.ExecContext(ctx, query, h.identityArgs(sqldb.EncodeKey(key))...))
+}
+
+// Annotate sets metadata fields of a held message.
+func (t *Table) Annotate(ctx context.Context, h Message, fields message.Metadata) error {
+	annotated := message.NewMessage(h.Message.UUID, h.Message.Payload)
+	maps.Copy(annotated.Metadata, h.Message.Metadata)
+	maps.Copy(annotated.Metadata, fields)
+	if maps.Equal(annotated.Metadata, h.Message.Metadata) {
+		return nil
+	}
+	row := t.NewRow(ctx, Message{Message: annotated})
+	query := "UPDATE {held_messages} SET metadata = ?" + whereVersion(t.db.Dialect)
+	return t.db.Write(ctx, query, h.versionArgs(row.metadata)...)
+}
+
+// Original is the held or skipped message that has recorded a key. Its payload is not read.
+type Original struct {
+	Held    Message
+	Skipped bool
+}
+
+func selectOriginals(d sqldb.Dialect) string {
+	columns := IdentityColumns(d) + ", topic, reason, error, attempts, metadata"
+	return d.Find("0 AS skipped, "+columns, "{held_messages}", "message_key") + " UNION ALL " +
+		d.Find("1 AS skipped, "+columns, "{skipped_messages}", "message_key")
+}
+
+// Originals returns the held and skipped messages of a handler that have one of the wanted keys.
+func (t *Table) Originals(ctx context.Context, name string, wanted []sqldb.Row) ([]Original, error) {
+	handler, keys := sqldb.EncodeKey(name), t.db.Dialect.Rows(wanted)
+	rows, err := sqldb.Query(ctx, t.db, &t.originals, keys, handler, keys, handler)
+	var originals []Original
+	err = sqldb.EachRow(rows, err, func() error {
+		var o Original
+		var metadata []byte
+		h := &o.Held
+		err := rows.Scan(&o.Skipped, &h.ID, &h.HeldAt, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
+		h.Message, _ = envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
+		originals = append(originals, o)
+		return err
+	})
+	return originals, err
+}
+
+// ReplaceOriginal stores h instead of original. A held original keeps its place in the order and becomes due.
+// A skipped one is held again.
+func (t *Table) ReplaceOriginal(ctx context.Context, handler, key string, original Original, h Message) error {
+	row, old := t.NewRow(ctx, h), original.Held
+	if !original.Skipped {
+		old.IfUnchanged = true
+		query := "UPDATE {held_messages} SET uuid = ?, metadata = ?, payload = ?," +
+			" position = CASE WHEN entity = '' THEN ? ELSE position END," +
+			" entity = CASE WHEN entity = '' THEN ? ELSE entity END," +
+			" reason = ?, error = ?, cause = ?, attempts = attempts + 1, due_at = " + sqldb.FromNowParameter(t.db.Dialect)
+		args := old.versionArgs(row.uuid, row.metadata, row.payload, h.Position, row.entity, string(h.Reason), h.Error,
+			CauseOf(h.Error), dueIn(h.Reason, 0))
+		return requireRow(t.db.ExecContext(ctx, t.db.Bind(query+whereVersion(t.db.Dialect)), args...))
+	}
+	return sqldb.InTx(ctx, t.db, t.db.Dialect.ReadCommitted(), func(tx *sql.Tx) error {
+		query := t.db.Bind("DELETE FROM {skipped_messages}" + whereIdentity(t.db.Dialect))
+		if err := requireRow(tx.ExecContext(ctx, query, old.identityArgs()...)); err != nil {
+			return err
+		}
+		return t.In(tx, handler).Insert(ctx, key, h, row, 0)
+	})
 }

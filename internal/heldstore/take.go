@@ -2,6 +2,8 @@ package heldstore
 
 import (
 	"context"
+	"database/sql"
+	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -37,4 +39,76 @@ func (tx Tx) DeleteDuplicateBehind(ctx context.Context, h Message, key string) (
 	query := tx.table.db.Bind("DELETE FROM {held_messages}" + whereKey + " AND id > ? AND reason = ?")
 	handler := sqldb.EncodeKey(tx.handler)
 	return changedRow(tx.ExecContext(ctx, query, handler, sqldb.EncodeKey(key), h.ID, string(Behind)))
+}
+
+// Statements about the first messages of a lane, which can be retried in one transaction.
+
+// TakeAll is [Tx.Take] for several messages. It does not compare them with their rows: call [Tx.CheckFront] next.
+func (tx Tx) TakeAll(ctx context.Context, ids []int64) error {
+	return tx.changeRows(ctx, ids, "attempts = attempts + 1, due_at = NULL")
+}
+
+// PutBack undoes [Tx.TakeAll] for messages that have not run. It may be repeated. They become due as of when they were
+// held, because [Table.Postpone] would take the present time for a wake-up.
+func (tx Tx) PutBack(ctx context.Context, ids []int64) error {
+	return tx.changeRows(ctx, ids,
+		"attempts = CASE WHEN due_at IS NULL THEN attempts - 1 ELSE attempts END, due_at = held_at")
+}
+
+// RemoveAll deletes messages that tx has taken.
+func (tx Tx) RemoveAll(ctx context.Context, ids []int64) error { return tx.changeRows(ctx, ids, "") }
+
+func (tx Tx) changeRows(ctx context.Context, ids []int64, set string) error {
+	db := tx.table.db
+	_, err := tx.ExecContext(ctx, db.Bind(db.Dialect.ChangeRows("{held_messages}", "id", set)), db.Dialect.Numbers(ids))
+	return err
+}
+
+// CheckFront returns [ErrChanged] unless the messages that tx has taken were as they had been read, and are the first
+// of their lane, in this order.
+func (tx Tx) CheckFront(ctx context.Context, taken []*Message) error {
+	type version struct {
+		Identity
+		attempts int
+	}
+	db := tx.table.db
+	query := "SELECT " + IdentityColumns(db.Dialect) + ", attempts" + fromEntity(db.Dialect, "?", "?") + " LIMIT ?" +
+		tx.table.config.Locking
+	rows, err := tx.QueryContext(ctx, db.Bind(query), sqldb.EncodeKey(tx.handler), taken[0].Entity, len(taken))
+	var front []version
+	err = sqldb.EachRow(rows, err, func() error {
+		var v version
+		err := rows.Scan(&v.ID, &v.HeldAt, &v.attempts)
+		front = append(front, v)
+		return err
+	})
+	isTaken := func(v version, h *Message) bool { return v == version{h.Identity, h.Attempts + 1} }
+	if err == nil && !slices.EqualFunc(front, taken, isTaken) {
+		return ErrChanged
+	}
+	return err
+}
+
+// WakeFirst makes the first message of each entity due now if it waits for a predecessor. It also updates one that is
+// due already, so that [Table.Postpone] leaves it due if a retry that began too early is in flight.
+func (t *Table) WakeFirst(ctx context.Context, handler string, entities []string) error {
+	d := t.db.Dialect
+	lanes := make([]sqldb.Row, len(entities))
+	for i, entity := range entities {
+		lanes[i].Key = sqldb.EncodeKey(entity)
+	}
+	query := t.db.Bind("SELECT " + FirstHeld(d, "?", "r.k") + " FROM " + d.From())
+	first, err := sqldb.Column[sql.NullInt64](t.db.QueryContext(ctx, query, sqldb.EncodeKey(handler), d.Rows(lanes)))
+	var ids []int64
+	for _, id := range first {
+		if id.Valid {
+			ids = append(ids, id.Int64)
+		}
+	}
+	if err != nil || len(ids) == 0 {
+		return err
+	}
+	isWaiting := "reason = '" + string(Missing) + "' AND due_at > " + d.FromEpoch("0")
+	set := "due_at = " + sqldb.Conditional(t.db, "CASE WHEN "+isWaiting+" THEN "+d.FromNow(0)+" ELSE due_at END")
+	return t.db.Write(ctx, d.ChangeRows("{held_messages}", "id", set), d.Numbers(ids))
 }

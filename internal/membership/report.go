@@ -1,6 +1,14 @@
 package membership
 
-import "time"
+import (
+	"encoding/json"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
 
 // Instance is a process that runs a handler or an outbox, as of its last heartbeat.
 type Instance struct {
@@ -42,4 +50,98 @@ type Breaker struct {
 	Open  bool      `json:"open,omitempty"`
 	Cause string    `json:"cause,omitempty"`
 	Since time.Time `json:"since,omitzero"`
+}
+
+// clockTolerance is how far the clocks must drift for a report to count as changed. Each measurement differs a little.
+const clockTolerance = time.Second
+
+// snapshot is a report with its times by this process's clock, so that it stays the same while nothing happens.
+type snapshot storedReport
+
+func (s snapshot) encode() ([]byte, error) {
+	for _, t := range []*time.Time{&s.Began, &s.Last, &s.WaitsSince, &s.Breaker.Since, &s.Minute} {
+		if !t.IsZero() {
+			*t = t.Add(s.Clock)
+		}
+	}
+	return json.Marshal(storedReport(s))
+}
+
+// decodeReport returns a report whose Minutes end at now, which is by the database's clock.
+func decodeReport(encoded []byte, now time.Time) storedReport {
+	var r storedReport
+	_ = json.Unmarshal(encoded, &r) // Another version may use another format.
+	if !r.Minute.IsZero() && now.After(r.Minute) {
+		passed := min(int(now.Sub(r.Minute)/time.Minute), len(r.Minutes))
+		r.Minutes = append(r.Minutes[passed:], make([]int, passed)...)
+	}
+	return r
+}
+
+// hasStanding reports whether the snapshot agrees with a report in all that other instances act on.
+func (s snapshot) hasStanding(r Report, relay *relayReport) bool {
+	return s.Hangs == r.Hangs && s.Breaker.Open == r.Breaker.Open && reflect.DeepEqual(s.Relay, relay)
+}
+
+// saysTheSame reports whether a reader would learn nothing from s that the earlier snapshot does not tell.
+func (s snapshot) saysTheSame(earlier snapshot) bool {
+	if (s.Clock - earlier.Clock).Abs() < clockTolerance {
+		s.Clock = earlier.Clock
+	}
+	s.Minute, s.Minutes = earlier.Minute, earlier.Minutes // Readers advance them, and a new message also changes Last.
+	return reflect.DeepEqual(s, earlier)
+}
+
+// maxWarningBytes bounds a set's size in JSON. A report has two sets, is written every second, and must fit into
+// MySQL's 64 KiB blob.
+const maxWarningBytes = 12 << 10
+
+// warningSet keeps the most recent distinct warnings. It is safe for concurrent use.
+type warningSet struct {
+	mu       sync.Mutex
+	warnings []string
+	bytes    int
+}
+
+func (s *warningSet) add(warning string) (isNew bool) {
+	warning = text.Cut(warning)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if slices.Contains(s.warnings, warning) {
+		return false
+	}
+	s.warnings = append(s.warnings, warning)
+	s.bytes += encodedSize(warning)
+	for s.bytes > maxWarningBytes {
+		s.bytes -= encodedSize(s.warnings[0])
+		s.warnings = s.warnings[1:]
+	}
+	return true
+}
+
+func (s *warningSet) list() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.warnings)
+}
+
+func encodedSize(warning string) int {
+	encoded, _ := json.Marshal(warning) // Every string can be encoded.
+	return len(encoded)
+}
+
+// Warn adds a warning to the member's report. It reports whether the warning is new, so that the caller logs it once.
+// A warning is truncated to 1 KiB, and the oldest ones are dropped beyond 12 KiB.
+func (m *Member) Warn(warning string) (isNew bool) { return m.warnings.add(warning) }
+
+// Retract removes a warning that no longer applies from the member's report.
+func (m *Member) Retract(warning string) { m.warnings.remove(text.Cut(warning)) }
+
+func (s *warningSet) remove(warning string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if i := slices.Index(s.warnings, warning); i >= 0 {
+		s.warnings = slices.Delete(s.warnings, i, i+1)
+		s.bytes -= encodedSize(warning)
+	}
 }

@@ -10,6 +10,10 @@
 package outbox
 
 import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,9 +22,11 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // Store is implemented by *core.Store.
@@ -80,3 +86,157 @@ func New(store Store, name string, publisher message.Publisher, logger watermill
 		defaultDelay: routerbind.DelayConfig(publisher).DefaultDelayGenerator,
 	}
 }
+
+// Propagator carries context values through the table, in a message's metadata. Either function may be nil.
+type Propagator struct {
+	// Save writes values of ctx to an empty map. They are added to the message, whose own fields take precedence.
+	Save func(ctx context.Context, metadata message.Metadata)
+
+	// Restore returns the context with which the relay publishes the message.
+	Restore func(ctx context.Context, metadata message.Metadata) context.Context
+}
+
+// KeepContext adds a propagator. It must be called before the outbox is used.
+func (o *Outbox) KeepContext(p Propagator) { o.propagators = append(o.propagators, p) }
+
+// SetTracing sets the propagator of trace contexts for all outboxes of the table. It may be called at any time.
+func (t *Table) SetTracing(p Propagator) { t.tracing.Store(&p) }
+
+func (o *Outbox) allPropagators() []Propagator {
+	if tracing := o.table.tracing.Load(); tracing != nil {
+		return append(slices.Clip(o.propagators), *tracing)
+	}
+	return o.propagators
+}
+
+// saveContext adds to the metadata of msg what would be lost with ctx.
+func (o *Outbox) saveContext(ctx context.Context, msg *message.Message) {
+	if fields, ok := o.contextDelay(ctx); ok && fieldsOf(msg.Metadata).until == "" {
+		fields.applyTo(msg)
+	}
+	saved := message.Metadata{}
+	for _, p := range o.allPropagators() {
+		if p.Save != nil {
+			p.Save(ctx, saved)
+		}
+	}
+	for field, value := range saved {
+		if msg.Metadata[field] == "" {
+			envelope.Set(msg, field, value)
+		}
+	}
+}
+
+// restoreContext gives msg a context that is derived from ctx and has the saved values.
+func (o *Outbox) restoreContext(ctx context.Context, msg *message.Message) (err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			err = fmt.Errorf("restoring the context panicked: %v", value)
+		}
+	}()
+	msg.SetContext(ctx)
+	for _, p := range o.allPropagators() {
+		if p.Restore != nil {
+			msg.SetContext(p.Restore(msg.Context(), msg.Metadata))
+		}
+	}
+	return nil
+}
+
+const (
+	logWindow      = time.Minute
+	linesPerWindow = 5 // For each message and topic.
+
+	logRefused    = "Output is refused; it stays stored and is tried again"
+	logNotDeleted = "Can't delete published outputs; they may be sent again"
+)
+
+// errorLog limits the rate of repeated errors. It is safe for concurrent use.
+type errorLog struct {
+	outbox string
+
+	mu          sync.Mutex
+	logger      watermill.LoggerAdapter
+	windowStart time.Time
+	lines       map[logKey]int
+	warned      []string
+}
+
+type logKey struct{ msg, topic string }
+
+// setDefault sets the logger unless there is one.
+func (l *errorLog) setDefault(logger watermill.LoggerAdapter) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.logger == nil {
+		l.logger = logger
+	}
+}
+
+func (l *errorLog) error(msg string, err error) { l.write(logKey{msg: msg}, err, nil) }
+
+func (l *errorLog) info(msg string) {
+	l.mu.Lock()
+	logger := l.logger
+	l.mu.Unlock()
+	if logger == nil {
+		logger = watermill.NewSlogLogger(nil)
+	}
+	logger.Info(msg, watermill.LogFields{"outbox": l.outbox})
+}
+
+func (l *errorLog) outputError(msg string, err error, h header, uuid string) {
+	l.write(logKey{msg, h.topic}, err, watermill.LogFields{
+		"output":       h.number,
+		"topic":        text.ID(h.topic),
+		"message_uuid": text.ID(uuid),
+		"attempts":     h.attempts + 1,
+	})
+}
+
+func (l *errorLog) write(key logKey, err error, fields watermill.LogFields) {
+	l.mu.Lock()
+	if time.Since(l.windowStart) > logWindow {
+		l.windowStart, l.lines = time.Now(), map[logKey]int{}
+	}
+	l.lines[key]++
+	logger, suppressed := l.logger, l.lines[key] > linesPerWindow
+	l.mu.Unlock()
+	if suppressed {
+		return
+	}
+	if logger == nil {
+		logger = watermill.NewSlogLogger(nil)
+	}
+	logger.Error(key.msg, text.Loggable(err), fields.Add(watermill.LogFields{"outbox": l.outbox}))
+}
+
+// warn adds a warning to the instance's report, and logs it the first time.
+func (o *Outbox) warn(warning string) { o.warnOf("Check the handler's middlewares", warning) }
+
+func (o *Outbox) warnOf(subject, warning string) {
+	if member := o.member.Load(); member != nil {
+		member.Warn(warning)
+	}
+	o.log.mu.Lock()
+	isNew := !slices.Contains(o.log.warned, warning)
+	if isNew {
+		o.log.warned = append(o.log.warned, warning)
+	}
+	o.log.mu.Unlock()
+	if isNew {
+		o.log.error(subject, errors.New(warning))
+	}
+}
+
+// Send publishes stored outputs until ctx is cancelled.
+//
+// Deprecated: Use [Outbox.Relay].
+func (o *Outbox) Send(ctx context.Context, member *membership.Member) {
+	o.Relay(ctx, member, func() {})
+}
+
+// Leave leaves outputs to the relay.
+//
+// Deprecated: Use [Outbox.Release].
+func (o *Outbox) Leave(ctx context.Context, outputs ...Output) { o.Release(ctx, outputs...) }

@@ -3,6 +3,7 @@ package outbox
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"slices"
 	"strconv"
 	"sync"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
@@ -165,4 +167,168 @@ func (t *Table) rewrite(ctx context.Context, out Output, msg *message.Message) e
 	update := t.statement(changeRow(t.db.Dialect, "uuid = ?, metadata = ?, payload = ?"))
 	_, err := t.write(ctx, update, uuid, metadata, payload, out.Number, out.stamp)
 	return err
+}
+
+// rowID identifies a stored output. Its number alone does not: a failover or a restore gives the numbers of lost rows
+// out again, and SQLite those of a rollback. UUIDs need not be unique, and middlewares can replace them.
+type rowID struct {
+	number int64
+	stamp  int64 // The column stored_at, in microseconds since 1970.
+}
+
+func (h header) id() rowID   { return rowID{h.number, h.stamp} }
+func (out Output) id() rowID { return rowID{out.Number, out.stamp} }
+
+func idsOf(outputs []Output) []rowID {
+	ids := make([]rowID, len(outputs))
+	for i, out := range outputs {
+		ids[i] = out.id()
+	}
+	return ids
+}
+
+// stampOf returns the expression for the stamp of the row with that alias.
+func stampOf(dialect sqldb.Dialect, alias string) string {
+	return microsOf(dialect, alias+".stored_at")
+}
+
+// microsOf is [sqldb.Dialect.Epoch] without rounding.
+func microsOf(dialect sqldb.Dialect, column string) string {
+	if dialect == sqldb.SQLite { // Its date functions round to milliseconds.
+		return "(strftime('%s', substr(" + column + ", 1, 19)) * 1000000 + " +
+			"CAST(substr(substr(" + column + ", 21) || '000000', 1, 6) AS INTEGER))"
+	}
+	return dialect.Epoch(column)
+}
+
+// stampParameter returns the placeholder for a [stampValue].
+func stampParameter(dialect sqldb.Dialect) string {
+	if dialect == sqldb.PostgreSQL {
+		return "CAST(CAST(? AS text) || '+00' AS timestamptz)"
+	}
+	return "?"
+}
+
+func stampValue(stamp int64) string {
+	return time.UnixMicro(stamp).UTC().Format("2006-01-02 15:04:05.000000")
+}
+
+// stamper chooses the stamps of outputs that this process may publish directly, because MySQL cannot return a stamp
+// that it has chosen itself. It is safe for concurrent use.
+type stamper struct {
+	mu   sync.Mutex
+	last int64
+}
+
+// next returns now, or a little more if that could repeat a recent stamp.
+func (s *stamper) next(now time.Time) int64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	stamp := now.UnixMicro()
+	if behind := s.last - stamp; behind >= 0 && behind < time.Second.Microseconds() {
+		stamp = s.last + 1
+	}
+	s.last = stamp
+	return stamp
+}
+
+// changeRows returns the statement that sets columns of the rows given by [idArguments], or deletes them if set is empty.
+func changeRows(dialect sqldb.Dialect, set string) string {
+	stamp := stampOf(dialect, "o")
+	if dialect == sqldb.MySQL { // Without the hints it scans a small table, and waits for each locked row.
+		join := "JSON_TABLE(?, '$[*]' COLUMNS (n bigint PATH '$[0]', s bigint PATH '$[1]')) AS r" +
+			" STRAIGHT_JOIN {output_messages} o FORCE INDEX (PRIMARY) ON o.number = r.n"
+		if set == "" {
+			return "DELETE o FROM " + join + " WHERE " + stamp + " = r.s"
+		}
+		return "UPDATE " + join + " SET " + set + " WHERE " + stamp + " = r.s"
+	}
+	pairs := "SELECT value ->> 0, value ->> 1 FROM json_each(?)"
+	if dialect == sqldb.PostgreSQL {
+		pairs = "SELECT * FROM unnest(CAST(? AS bigint[]), CAST(? AS bigint[]))"
+	}
+	// IS TRUE makes the pairs a hashed filter. As a join, they could be compared with each row in a nested loop.
+	where := " WHERE " + dialect.Among("o.number") + " AND ((o.number, " + stamp + ") IN (" + pairs + ")) IS TRUE"
+	if set == "" {
+		return "DELETE FROM {output_messages} AS o" + where
+	}
+	return "UPDATE {output_messages} AS o SET " + set + where
+}
+
+func idArguments(dialect sqldb.Dialect, ids []rowID) []any {
+	numbers, stamps, pairs := make([]int64, len(ids)), make([]int64, len(ids)), make([][2]int64, len(ids))
+	for i, id := range ids {
+		numbers[i], stamps[i], pairs[i] = id.number, id.stamp, [2]int64{id.number, id.stamp}
+	}
+	among := dialect.Numbers(numbers)
+	if dialect == sqldb.PostgreSQL {
+		return []any{among, among, dialect.Numbers(stamps)}
+	}
+	encoded, _ := json.Marshal(pairs) // Numbers can always be encoded.
+	if dialect == sqldb.MySQL {
+		return []any{string(encoded)}
+	}
+	return []any{among, string(encoded)}
+}
+
+// changeRow returns the statement that sets columns of one row. Its last parameters are the number and the stamp.
+func changeRow(dialect sqldb.Dialect, set string) string {
+	return "UPDATE {output_messages} AS o SET " + set + " WHERE o.number = ? AND " + stampOf(dialect, "o") + " = ?"
+}
+
+// What operators do with outputs.
+
+// Refused names an output that its publisher has refused.
+type Refused struct {
+	Number int64
+
+	// StoredAt tells it from another output that has got its number after a failover. It is [sqldb.Dialect.Epoch] of the
+	// column stored_at, or 0 for any.
+	StoredAt int64
+}
+
+// Retry makes the output due now. It returns 1, or 0 if there is no such output.
+func (r Refused) Retry(ctx context.Context, tx audit.Tx) (int, error) {
+	return r.change(ctx, tx, "UPDATE {output_messages} SET due_at = "+tx.DB.Dialect.FromNow(0))
+}
+
+// Skip deletes the output. It returns 1, or 0 if there is no such output.
+func (r Refused) Skip(ctx context.Context, tx audit.Tx) (int, error) {
+	return r.change(ctx, tx, "DELETE FROM {output_messages}")
+}
+
+func (r Refused) change(ctx context.Context, tx audit.Tx, statement string) (int, error) {
+	statement += " WHERE number = ? AND attempts > 0"
+	if r.StoredAt == 0 {
+		return tx.Count(ctx, statement, r.Number)
+	}
+	return tx.Count(ctx, statement+" AND "+tx.DB.Dialect.Epoch("stored_at")+" = ?", r.Number, r.StoredAt)
+}
+
+// Identity names a stored output for an operator's action. See [rowID] for why its number does not suffice.
+type Identity struct {
+	Number int64
+	Stamp  int64 // When it was stored, in microseconds since 1970.
+}
+
+// IdentityColumns selects the fields of an [Identity] from the row with the alias o.
+func IdentityColumns(dialect sqldb.Dialect) string { return "o.number, " + stampOf(dialect, "o") }
+
+// RetryAll makes outputs due now, and returns how many of them still exist. They must have been refused before: a new
+// output may be reserved for the process that has stored it.
+func RetryAll(ctx context.Context, tx audit.Tx, outputs []Identity) (int, error) {
+	return changeAll(ctx, tx, outputs, "due_at = "+tx.DB.Dialect.FromNow(0))
+}
+
+// SkipAll deletes outputs, and returns how many of them still existed. A publish that has begun is not called back.
+func SkipAll(ctx context.Context, tx audit.Tx, outputs []Identity) (int, error) {
+	return changeAll(ctx, tx, outputs, "")
+}
+
+func changeAll(ctx context.Context, tx audit.Tx, outputs []Identity, set string) (int, error) {
+	ids := make([]rowID, len(outputs))
+	for i, out := range outputs {
+		ids[i] = rowID{number: out.Number, stamp: out.Stamp}
+	}
+	return tx.Count(ctx, changeRows(tx.DB.Dialect, set), idArguments(tx.DB.Dialect, ids)...)
 }

@@ -18,9 +18,14 @@ package prefetch
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"sync"
 	"sync/atomic"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // Reader is who reads a subscription.
@@ -138,3 +143,92 @@ func (s *Shard) Released() <-chan struct{} { return s.released }
 // ErrTimeout is the cause with which the context of a message ends that is not done within its subscriber's HandlerTimeout.
 // It counts as a failure of the message, unless that only waited, as for the database.
 var ErrTimeout = errors.New("message was not done within HandlerTimeout")
+
+// Obstacle is why a subscriber that can read ahead delivers one message at a time. The reader knows whether its handler
+// needs more, so it is the one to warn.
+type Obstacle struct {
+	// Text names the queue, what it lacks, and the remedy.
+	Text string
+
+	// Shared says that the broker spreads the queue's messages over all of its consumers, in no order.
+	Shared bool
+}
+
+// SetObstacle records the present obstacle, or nil for none. A nil reader ignores it.
+func (r *Reader) SetObstacle(obstacle *Obstacle) {
+	if r != nil {
+		r.obstacle.Store(obstacle)
+	}
+}
+
+// Obstacle returns what [Reader.SetObstacle] has recorded last. A nil reader has none.
+func (r *Reader) Obstacle() *Obstacle {
+	if r == nil {
+		return nil
+	}
+	return r.obstacle.Load()
+}
+
+// Position says where a message of a partitioned topic was read. It travels in the context, because metadata would be
+// copied to other topics.
+type Position struct {
+	Partition int32
+
+	// RecordKey stands in for the partition key of a message that has none: see [OrderKey]. It may be empty.
+	RecordKey []byte
+}
+
+// OrderKey returns a record key in a form that is valid as a partition key: the key itself, or its hash if it is binary
+// or too long. It returns "" for a missing key.
+func OrderKey(raw []byte) string {
+	if key := string(raw); key == "" || ordering.CheckKey(key) == "" {
+		return key
+	}
+	sum := sha256.Sum256(raw)
+	return "sha256:" + hex.EncodeToString(sum[:])
+}
+
+type positionKey struct{}
+
+// Context returns ctx with the position.
+func (p Position) Context(ctx context.Context) context.Context {
+	return &positionContext{Context: ctx, position: p}
+}
+
+// positionContext saves each message an allocation over context.WithValue.
+type positionContext struct {
+	context.Context //nolint:containedctx // It is a context.
+	position        Position
+}
+
+func (c *positionContext) Value(key any) any {
+	if _, ok := key.(positionKey); ok {
+		return &c.position
+	}
+	return c.Context.Value(key)
+}
+
+// PositionFrom returns nil if the subscriber reports no positions.
+func PositionFrom(ctx context.Context) *Position {
+	p, _ := ctx.Value(positionKey{}).(*Position)
+	return p
+}
+
+// HandlerTimeout is where a subscriber tells its caller how long a handler may take, whether or not that is a [Reader].
+type HandlerTimeout struct{ value atomic.Int64 }
+
+type timeoutKey struct{}
+
+// Context returns a context for Subscribe.
+func (t *HandlerTimeout) Context(ctx context.Context) context.Context {
+	return context.WithValue(ctx, timeoutKey{}, t)
+}
+
+// Get returns 0 if the subscriber sets no limit, or is not of this module.
+func (t *HandlerTimeout) Get() time.Duration { return time.Duration(t.value.Load()) }
+
+func tellTimeout(ctx context.Context, timeout time.Duration) {
+	if t, ok := ctx.Value(timeoutKey{}).(*HandlerTimeout); ok {
+		t.value.Store(int64(timeout))
+	}
+}

@@ -1,10 +1,20 @@
+// Package routerbind is the only package that reads or writes private fields of Watermill, and the only one that
+// imports unsafe.
+//
+// Watermill's public API does not tell a decorator which handler it decorates, and cannot put a middleware inside or
+// outside all others. [Bind] checks the name and type of every field that this package uses, so that an incompatible
+// Watermill fails at start-up instead of running handlers unprotected.
 package routerbind
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"reflect"
 	"runtime"
+	"slices"
 	"sync"
+	"time"
 	"unsafe"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -145,4 +155,105 @@ func handlerOf(fields reflect.Value) Handler {
 		Publisher:  fieldOf[message.Publisher](fields, "publisher"),
 		Func:       fieldOf[message.HandlerFunc](fields, "handlerFunc"),
 	}
+}
+
+// supportedVersions are the releases of Watermill that the tests run against.
+const supportedVersions = "v1.5.1 to v1.5.3"
+
+// checkLayout returns an error unless router, the type of Watermill's Router, has the expected private fields.
+func checkLayout(router reflect.Type) error {
+	handler := elementOf(router, "handlers", reflect.Map, reflect.Pointer)
+	middleware := elementOf(router, "middlewares", reflect.Slice)
+	err := errors.Join(
+		checkFields[*sync.RWMutex](router, "handlersLock", "middlewaresLock"),
+		checkFields[[]message.PublisherDecorator](router, "publisherDecorators"),
+		checkFields[message.HandlerMiddleware](middleware, "Handler"),
+		checkFields[string](middleware, "HandlerName"),
+		checkFields[string](handler, "name", "subscriberName", "subscribeTopic", "publisherName", "publishTopic"),
+		checkFields[message.Subscriber](handler, "subscriber"),
+		checkFields[message.Publisher](handler, "publisher"),
+		checkFields[message.HandlerFunc](handler, "handlerFunc"),
+	)
+	if err != nil {
+		return unsupported(err)
+	}
+	return nil
+}
+
+func unsupported(cause error) error {
+	return fmt.Errorf("cannot bind to this version of Watermill's Router; use Watermill %s, or update this module: %w",
+		supportedVersions, cause)
+}
+
+// elementOf returns the struct type that a field holds inside containers of the given kinds, or an empty struct.
+func elementOf(owner reflect.Type, name string, containers ...reflect.Kind) reflect.Type {
+	declared, found := owner.FieldByName(name)
+	element := declared.Type
+	for _, kind := range containers {
+		found = found && element.Kind() == kind
+		if found {
+			element = element.Elem()
+		}
+	}
+	if !found || element.Kind() != reflect.Struct {
+		return reflect.TypeFor[struct{}]()
+	}
+	return element
+}
+
+func checkFields[T any](owner reflect.Type, names ...string) error {
+	for _, name := range names {
+		declared, found := owner.FieldByName(name)
+		if !found || declared.Type != reflect.TypeFor[T]() {
+			return fmt.Errorf("no field %s of type %v", name, reflect.TypeFor[T]())
+		}
+	}
+	return nil
+}
+
+// fieldOf returns a pointer to a private field that checkLayout has verified.
+func fieldOf[T any](owner reflect.Value, name string) *T {
+	return (*T)(owner.FieldByName(name).Addr().UnsafePointer())
+}
+
+const (
+	startPollInterval = 10 * time.Millisecond
+
+	// maxStartWait keeps a subscription that hangs from stopping the other handlers' background work.
+	maxStartWait = time.Minute
+)
+
+// AwaitSubscriptions returns when router has started the handlers that it is starting now, or when ctx is done.
+// Stored messages must wait for that: a Pub/Sub such as GoChannel drops or reorders what has no subscriber yet.
+func AwaitSubscriptions(ctx context.Context, router *message.Router) {
+	hasStarted := router.IsRunning // It misses handlers that are added later.
+	if bound, err := Bind(router); err == nil {
+		hasStarted = bound.isIdle
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxStartWait)
+	defer cancel()
+	for !hasStarted() {
+		select {
+		case <-time.After(startPollInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// isIdle reports whether RunHandlers is not running. It must not block: Close holds the same lock while it waits for
+// the handlers, and so for the caller.
+func (r *Router) isIdle() bool {
+	lock := *fieldOf[*sync.RWMutex](r.fields, "handlersLock")
+	if !lock.TryRLock() {
+		return false
+	}
+	lock.RUnlock()
+	return true
+}
+
+// AddOutermostPublisherDecorator adds a decorator that wraps all others. It must be called from a plugin.
+func (r *Router) AddOutermostPublisherDecorator(decorator message.PublisherDecorator) {
+	all := fieldOf[[]message.PublisherDecorator](r.fields, "publisherDecorators")
+	*all = slices.Insert(slices.Clone(*all), 0, decorator)
 }

@@ -1,6 +1,7 @@
 package routerbind
 
 import (
+	"context"
 	"reflect"
 	"runtime"
 	"slices"
@@ -190,4 +191,190 @@ func concreteValue(value reflect.Value) reflect.Value {
 		value = value.Elem()
 	}
 	return value
+}
+
+const (
+	amqpModule = "github.com/ThreeDotsLabs/watermill-amqp/"
+
+	warnNoConfirms = "the handler's watermill-amqp publisher does not wait for the broker, so a lost connection " +
+		"loses the messages that the handler returns: set Publish.ConfirmDelivery in its config"
+)
+
+// amqpTraits takes a queue to be shared only if the config shows it. A custom topology builder may declare a single
+// active consumer itself, and an auto-delete queue usually belongs to one instance.
+func amqpTraits(sub reflect.Value) Traits {
+	config := nestedField(sub, "config")
+	builder, arguments := nestedField(config, "TopologyBuilder"), nestedField(config, "Queue", "Arguments")
+	if !builder.IsValid() || !strings.HasPrefix(builder.Type().PkgPath(), amqpModule) || arguments.Kind() != reflect.Map {
+		return Traits{}
+	}
+	hasOneConsumer := isTrue(concreteValue(arguments.MapIndex(reflect.ValueOf("x-single-active-consumer")))) ||
+		isTrue(nestedField(config, "Consume", "Exclusive")) ||
+		isTrue(nestedField(config, "Queue", "Exclusive")) || isTrue(nestedField(config, "Queue", "AutoDelete"))
+	return Traits{SharedQueue: !hasOneConsumer}
+}
+
+// PublisherWarnings names the settings under which pub, or the publisher that it decorates, loses messages.
+func PublisherWarnings(pub message.Publisher) []string {
+	current := concreteValue(reflect.ValueOf(pub))
+	for range maxDecorators {
+		if current.Kind() != reflect.Struct {
+			break
+		}
+		if strings.HasPrefix(current.Type().PkgPath(), amqpModule) {
+			settings := nestedField(current, "config", "Publish")
+			waits := isTrue(nestedField(settings, "ConfirmDelivery")) || isTrue(nestedField(settings, "Transactional"))
+			if settings.IsValid() && !waits {
+				return []string{warnNoConfirms}
+			}
+			break
+		}
+		current = decorated[message.Publisher](current)
+	}
+	return nil
+}
+
+func isTrue(value reflect.Value) bool { return value.Kind() == reflect.Bool && value.Bool() }
+
+// The tests in tests/cloud check the field names against the real packages.
+const (
+	awsModule    = "github.com/ThreeDotsLabs/watermill-aws/"
+	googleModule = "github.com/ThreeDotsLabs/watermill-googlecloud"
+
+	warnPausedKeys = "after one refused publish, the watermill-googlecloud publisher refuses that ordering key until " +
+		"the process restarts: set EnableMessageOrderingAutoResumePublishOnError in its config"
+	warnReceiveCount = "with an ack deadline, SQS delivers message after message during a database outage, until its " +
+		"redrive policy moves them to the dead-letter queue: remove middleware.AckDeadline"
+)
+
+// PublisherTraits is what an outbox needs to know about a third-party publisher.
+type PublisherTraits struct {
+	// RefusesEmpty says that the broker refuses a message with an empty metadata value.
+	RefusesEmpty bool
+
+	// MaxAttributes is how many message attributes the broker takes, where each metadata field and the UUID become one.
+	// It is 0 if there is no limit, or if a custom marshaler decides about the attributes.
+	MaxAttributes int
+
+	// Parameters are metadata fields that do not become attributes.
+	Parameters []string
+
+	// Warnings name the settings under which stored messages get stuck, each with its remedy.
+	Warnings []string
+}
+
+// InspectPublisher returns the traits of pub, or of the publisher that it decorates. An unknown publisher has none.
+func InspectPublisher(pub message.Publisher) PublisherTraits {
+	current := concreteValue(reflect.ValueOf(pub))
+	for range maxPublisherDepth {
+		if current.Kind() != reflect.Struct {
+			break
+		}
+		if traits, known := publisherTraits(current.Type().PkgPath(), current); known {
+			return traits
+		}
+		current = decorated[message.Publisher](current)
+	}
+	return PublisherTraits{}
+}
+
+func publisherTraits(path string, pub reflect.Value) (traits PublisherTraits, known bool) {
+	config := nestedField(pub, "config")
+	switch {
+	case strings.HasPrefix(path, awsModule):
+		traits.RefusesEmpty = true
+		marshaler := nestedField(config, "Marshaler")
+		if marshaler.IsValid() && marshaler.Type().PkgPath() == pub.Type().PkgPath() {
+			traits.MaxAttributes = 10 // SNS has that limit for raw delivery to SQS, which Watermill's subscriber needs.
+		}
+		if path == awsModule+"sns" {
+			traits.Parameters = []string{"MessageGroupId", "MessageDeduplicationId"}
+		}
+	case strings.HasPrefix(path, googleModule):
+		resumes := isTrue(nestedField(config, "EnableMessageOrderingAutoResumePublishOnError"))
+		if isTrue(nestedField(config, "EnableMessageOrdering")) && !resumes {
+			traits.Warnings = []string{warnPausedKeys}
+		}
+	default:
+		return traits, false
+	}
+	return traits, true
+}
+
+const (
+	httpModule = "github.com/ThreeDotsLabs/watermill-http"
+
+	// HTTPSubscriber is what the Router calls the subscriber of watermill-http.
+	HTTPSubscriber = "http.Subscriber"
+
+	firstErrorStatus = 400
+)
+
+// HTTPStatus is a status that was given to watermill-http's SetResponseStatusCode. That function puts it into the
+// context of a message, but handlers get a copy of the one that the subscriber looks at. The zero value is no status.
+type HTTPStatus struct {
+	key  any
+	code int
+}
+
+// HTTPStatusOf returns the status that was last set on msg. The context key is private, so it is recognized by its
+// package and by its value, an int.
+func HTTPStatusOf(msg *message.Message) HTTPStatus {
+	current := concreteValue(reflect.ValueOf(msg.Context()))
+	for range maxContextDepth {
+		if current.Kind() != reflect.Struct {
+			break
+		}
+		key, value := nestedField(current, "key"), nestedField(current, "val") // as context.WithValue names them
+		if key.Kind() == reflect.Struct && strings.HasPrefix(key.Type().PkgPath(), httpModule) && value.Kind() == reflect.Int {
+			return HTTPStatus{key: reflect.Zero(key.Type()).Interface(), code: int(value.Int())}
+		}
+		current = parentContext(current)
+	}
+	return HTTPStatus{}
+}
+
+// Set sets the status on msg. Unless the message is safe, it sets only an error status: a handler reports success
+// before its transaction is committed, and a sender that is told so does not send the message again.
+func (s HTTPStatus) Set(msg *message.Message, isSafe bool) {
+	if s.key != nil && (isSafe || s.code >= firstErrorStatus) {
+		msg.SetContext(context.WithValue(msg.Context(), s.key, s.code))
+	}
+}
+
+const (
+	kafkaModule = "github.com/ThreeDotsLabs/watermill-kafka/"
+
+	maxContextDepth = 256 // also ends the search in a cycle of contexts
+)
+
+// KafkaPartitionKey returns the key under which watermill-kafka has put a message's partition into ctx, or nil if the
+// message is not from there. The key is private, so it is recognized by its package and by its value, an int32. It is
+// the same for all messages.
+func KafkaPartitionKey(ctx context.Context) any {
+	current := concreteValue(reflect.ValueOf(ctx))
+	for range maxContextDepth {
+		if current.Kind() != reflect.Struct {
+			break
+		}
+		key, value := nestedField(current, "key"), nestedField(current, "val") // as context.WithValue names them
+		if key.CanInt() && strings.HasPrefix(key.Type().PkgPath(), kafkaModule) && value.Kind() == reflect.Int32 {
+			usable := reflect.New(key.Type()).Elem() // A value from a private field cannot become an interface.
+			usable.SetInt(key.Int())
+			return usable.Interface()
+		}
+		current = parentContext(current)
+	}
+	return nil
+}
+
+// parentContext returns the first context among the fields of a struct and of those that it embeds, or the zero Value.
+func parentContext(ctx reflect.Value) reflect.Value {
+	for _, field := range reflect.VisibleFields(ctx.Type()) {
+		if field.Type == reflect.TypeFor[context.Context]() {
+			parent, _ := ctx.FieldByIndexErr(field.Index) // It is the zero Value behind a nil pointer.
+			return concreteValue(parent)
+		}
+	}
+	return reflect.Value{}
 }

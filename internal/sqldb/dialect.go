@@ -192,3 +192,143 @@ func InTx(ctx context.Context, db Pool, opts *sql.TxOptions, do func(tx *sql.Tx)
 		return Confirmed(ctx, tx.Commit())
 	})
 }
+
+// Now is the database's clock at the time of the statement, in the form of the
+// time columns: timestamptz, datetime(6) in UTC, or SQLite's text in UTC.
+func (d Dialect) Now() string {
+	return map[Dialect]string{
+		PostgreSQL: "clock_timestamp()",
+		MySQL:      "UTC_TIMESTAMP(6)",
+		SQLite:     "strftime('%Y-%m-%d %H:%M:%f', 'now')",
+	}[d]
+}
+
+// FromNow is Now and duration, which may be negative. An index can be searched for
+// it: that is why it is not clock_timestamp, which PostgreSQL would ask for each
+// row.
+func (d Dialect) FromNow(duration time.Duration) string {
+	switch d {
+	case PostgreSQL: // Before version 15, a field of an interval literal has 32 bits: 35 minutes in microseconds.
+		return fmt.Sprintf("(statement_timestamp() + %d * interval '1 microsecond')", duration.Microseconds())
+	case MySQL:
+		return fmt.Sprintf("(UTC_TIMESTAMP(6) + INTERVAL %d MICROSECOND)", duration.Microseconds())
+	default:
+		return fmt.Sprintf("strftime('%%Y-%%m-%%d %%H:%%M:%%f', 'now', '%+.3f seconds')", duration.Seconds())
+	}
+}
+
+// FromNowParameter is [Dialect.FromNow] for a duration that varies, such as a backoff: its parameter is in microseconds,
+// and NULL gives NULL. Drivers cache prepared statements by their text, so a literal would cost each statement a further
+// round trip, and evict the handler's own.
+func FromNowParameter(d Dialect) string {
+	switch d {
+	case PostgreSQL:
+		return "(statement_timestamp() + CAST(? AS bigint) * interval '1 microsecond')"
+	case MySQL:
+		return "(UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND)"
+	default:
+		return "strftime('%Y-%m-%d %H:%M:%f', 'now', round(? / 1000000.0, 3) || ' seconds')"
+	}
+}
+
+// Age is the microseconds from a time column's value to now.
+func (d Dialect) Age(column string) string {
+	return "(" + d.Epoch(d.FromNow(0)) + " - " + d.Epoch(column) + ")"
+}
+
+// Epoch is the microseconds from 1970 to a time, such as Now or a column.
+func (d Dialect) Epoch(time string) string {
+	switch d {
+	case PostgreSQL: // Only the EXTRACT of an interval is immutable, as Citus requires in an UPDATE or DELETE.
+		return "CAST(EXTRACT(EPOCH FROM (" + time + ") - timestamptz 'epoch') * 1000000 AS bigint)"
+	case MySQL:
+		return "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', " + time + ")"
+	default:
+		return "CAST((julianday(" + time + ") - 2440587.5) * 86400000000 AS INTEGER)"
+	}
+}
+
+// FromEpoch is the inverse of [Dialect.Epoch]: the time that lies an expression's number of microseconds after 1970.
+// The number may be negative.
+func (d Dialect) FromEpoch(micros string) string {
+	switch d {
+	case PostgreSQL:
+		return "to_timestamp(CAST(" + micros + " AS bigint) / 1000000.0)"
+	case MySQL:
+		return "(CAST('1970-01-01' AS datetime(6)) + INTERVAL (" + micros + ") MICROSECOND)"
+	default:
+		return "strftime('%Y-%m-%d %H:%M:%f', (" + micros + ") / 1000000.0, 'unixepoch')"
+	}
+}
+
+// IndexHint follows a table's name or alias and makes MySQL use one of this module's indexes. Without it, MySQL may
+// choose another index with the same first column and sort all matching rows to return the first few.
+func (d Dialect) IndexHint(index string) string {
+	if d != MySQL {
+		return ""
+	}
+	return " FORCE INDEX ({index:" + index + "})"
+}
+
+// StoredKey is [EncodeKey] for a name that may have been read from a table, or copied from a listing: a hash stays as it is.
+func StoredKey(name string) string {
+	if strings.HasPrefix(name, hashMark) && len(name) == len(hashMark)+2*sha256.Size {
+		return name
+	}
+	return EncodeKey(name)
+}
+
+// DeleteOldest returns the statement that deletes a batch of rows of a quoted table
+// whose time column is before end, oldest first, by the index on that column. A
+// condition on the rows, which are p there, begins with AND. key is the table's
+// primary key.
+func (d Dialect) DeleteOldest(table, column, end, condition string, rows int, key ...string) string {
+	batch := column + " < " + end + condition + fmt.Sprintf(" ORDER BY %s LIMIT %d", column, rows)
+	columns := strings.Join(key, ", ")
+	switch d {
+	case PostgreSQL:
+		// Rows that another cleaner is at are skipped, not waited for. Those that are
+		// locked here stay where they are, so that ctid finds them.
+		return DeleteFound(table, "SELECT tableoid, ctid FROM "+table+" p WHERE "+batch+" FOR UPDATE OF p SKIP LOCKED")
+	case MySQL:
+		// A DELETE with ORDER BY and LIMIT would read and lock the whole table where
+		// the optimizer thinks that most rows are due. Inside a DELETE, MySQL locks what
+		// a subquery reads, shared: two cleaners would then wait for each other. So it is
+		// locked for update, and another cleaner's rows are skipped.
+		same := make([]string, len(key))
+		for i, column := range key {
+			same[i] = "d." + column + " = b." + column
+		}
+		return "DELETE d FROM (SELECT " + columns + " FROM " + table + " p WHERE " + batch + " FOR UPDATE SKIP LOCKED) b STRAIGHT_JOIN " + table +
+			" d ON " + strings.Join(same, " AND ")
+	default:
+		return "DELETE FROM " + table + " WHERE (" + columns + ") IN (SELECT " + columns + " FROM " + table + " p WHERE " + batch + ")"
+	}
+}
+
+// DeleteFound returns PostgreSQL's statement that deletes the rows whose tableoid and ctid a query selects.
+// A ctid alone names a row in each partition. IS TRUE keeps the planner from a join, which may read the whole table.
+func DeleteFound(table, query string) string {
+	return "WITH found AS (" + query + ") DELETE FROM " + table + " WHERE ctid = ANY (ARRAY(SELECT ctid FROM found)) AND ((tableoid, ctid) IN (SELECT * FROM found)) IS TRUE"
+}
+
+// ReadCommitted returns the options of a transaction in which each statement sees all that was committed before it.
+func (d Dialect) ReadCommitted() *sql.TxOptions {
+	if d == SQLite { // it has one writer
+		return nil
+	}
+	return &sql.TxOptions{Isolation: sql.LevelReadCommitted}
+}
+
+// DeleteBatch runs a statement of DeleteOldest at read committed: MySQL's default
+// would also lock the gaps between the rows. args are those of its condition.
+func DeleteBatch(ctx context.Context, db Pool, d Dialect, statement string, args ...any) (rows int64, err error) {
+	err = InTx(ctx, db, d.ReadCommitted(), func(tx *sql.Tx) error {
+		result, err := tx.ExecContext(ctx, statement, args...)
+		if err == nil {
+			rows, err = result.RowsAffected()
+		}
+		return err
+	})
+	return rows, err
+}

@@ -67,3 +67,79 @@ func WithLateBegin(ctx context.Context) context.Context {
 
 // AllowsLateBegin reports whether ctx comes from [WithLateBegin].
 func AllowsLateBegin(ctx context.Context) bool { return ctx.Value(lateBeginKey{}) != nil }
+
+// Step is a statement with its arguments and the destination of its result, so that its sender can choose when and how
+// it travels.
+type Step struct {
+	Text string
+	Args []any
+
+	// Scan is called for each row. If it is nil, Affected is set instead.
+	Scan     func(row RowScanner) error
+	Affected int64
+}
+
+// RowScanner is the current row of a result.
+type RowScanner interface{ Scan(dest ...any) error }
+
+// Run executes steps with a round trip for each, until one fails. It works with any driver.
+func Run(ctx context.Context, tx *sql.Tx, steps ...*Step) error {
+	for _, step := range steps {
+		if err := step.run(ctx, tx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Step) run(ctx context.Context, tx *sql.Tx) error {
+	if s.Scan != nil {
+		rows, err := tx.QueryContext(ctx, s.Text, s.Args...)
+		return EachRow(rows, err, func() error { return s.Scan(rows) })
+	}
+	result, err := tx.ExecContext(ctx, s.Text, s.Args...)
+	if err == nil {
+		s.Affected, err = result.RowsAffected()
+	}
+	return err
+}
+
+// Successor is a transaction that begins in the round trip of another's commit, with the same options.
+type Successor struct {
+	Steps []*Step
+
+	// Begun says that the commit has succeeded and the connection is in the new transaction. Its next BeginTx continues
+	// that, and must follow before it returns to the pool. Err is the error of a step, after which it must be rolled back.
+	Begun bool
+	Err   error
+
+	// Lost says that the connection is closed, and the server may have run the steps.
+	Lost bool
+}
+
+// CommitAndBegin commits tx, which must be on a [Conn] of a pool without a [ChainObstacle], and sends next behind the
+// COMMIT. It returns the error of the commit. After one, whatever next has done is rolled back, unless it is Lost.
+func CommitAndBegin(ctx context.Context, tx *sql.Tx, next *Successor) error {
+	_, _ = tx.ExecContext(ctx, "-- successor", next) // If the driver does not get it, it is not Begun.
+	return tx.Commit()
+}
+
+// Chainer is a [Pipeliner] that takes a [Successor], unless it names an obstacle.
+type Chainer interface{ ChainObstacle() string }
+
+// ChainObstacle says why the connections of db take no [Successor], and what to do about it. It is empty if they do.
+func ChainObstacle(ctx context.Context, db *sql.DB) (obstacle string, err error) {
+	conn, err := db.Conn(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Close() //nolint:errcheck // It only returns the connection.
+	obstacle = "it needs PostgreSQL through pgxstore.Open, or a *sql.DB of pgxstore.OpenDB that no other driver wraps"
+	err = conn.Raw(func(driverConn any) error {
+		if chainer, ok := driverConn.(Chainer); ok {
+			obstacle = chainer.ChainObstacle()
+		}
+		return nil
+	})
+	return obstacle, err
+}

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net"
+	"reflect"
 	"time"
 
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -126,3 +127,31 @@ func (c *connection) frameMax() int {
 	}
 	return min(c.Config.FrameSize, defaultFrameMax)
 }
+
+// disableRecovery turns amqp091-go's automatic recovery off, because this package reconnects by itself. The field is
+// looked up by name so that a service that holds the client below 1.12 with a replace directive still compiles.
+func disableRecovery(config *amqp.Config) {
+	if field := reflect.ValueOf(config).Elem().FieldByName("Recovery"); field.IsValid() {
+		field.SetZero()
+	}
+}
+
+// needs names the missing permission if the broker has denied access to the resource. RabbitMQ 3.10 does not.
+func needs(err error, permission, resource string) error {
+	_, named := errors.AsType[*permissionError](err)
+	if named || !isRefused(err, amqp.AccessRefused, "'"+resource+"'") {
+		return err
+	}
+	return &permissionError{permission: permission, resource: resource, cause: err}
+}
+
+type permissionError struct {
+	permission, resource string
+	cause                error
+}
+
+func (e *permissionError) Error() string {
+	return fmt.Sprintf("the RabbitMQ user needs %s permission on %q: %v", e.permission, e.resource, e.cause)
+}
+
+func (e *permissionError) Unwrap() error { return e.cause }

@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 )
 
@@ -29,4 +31,12 @@ func TestDialKeepsTheURLsConnectionTimeout(t *testing.T) {
 			time.Sleep(time.Minute) // The client's own goroutines end.
 		})
 	}
+}
+
+func TestClientsOwnRecoveryIsTurnedOffInACopy(t *testing.T) {
+	t.Parallel()
+	given := amqp.Config{Recovery: new(amqp.Recovery)}
+	require.Nil(t, Config{Connection: given}.withDefaults().Connection.Recovery)
+	require.Nil(t, WatermillOptions{}.config(stock.ConnectionConfig{AmqpConfig: &given}).Connection.Recovery)
+	require.NotNil(t, given.Recovery)
 }

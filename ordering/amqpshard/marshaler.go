@@ -1,7 +1,9 @@
 package amqpshard
 
 import (
+	"bytes"
 	"cmp"
+	"context"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -16,7 +18,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -239,4 +243,105 @@ func headerFrameSize(p amqp.Publishing) int {
 		size += field + len(name) + len(text)
 	}
 	return size
+}
+
+// Metadata fields with the AMQP properties of a received message. A field is absent if its property is empty. They
+// describe the received message only, so publishing leaves them out.
+const (
+	TypeMetadata            = "amqpshard_type"
+	CorrelationIDMetadata   = "amqpshard_correlation_id"
+	ContentTypeMetadata     = "amqpshard_content_type"
+	ContentEncodingMetadata = "amqpshard_content_encoding"
+	ReplyToMetadata         = "amqpshard_reply_to"
+	AppIDMetadata           = "amqpshard_app_id"
+
+	// RoutingKeyMetadata is the routing key that another producer chose. It is absent for the keys that select a shard.
+	RoutingKeyMetadata = "amqpshard_routing_key"
+)
+
+func isProperty(field string) bool {
+	switch field {
+	case TypeMetadata, CorrelationIDMetadata, ContentTypeMetadata, ContentEncodingMetadata, ReplyToMetadata,
+		AppIDMetadata, RoutingKeyMetadata:
+		return true
+	}
+	return false
+}
+
+func copyProperties(metadata message.Metadata, d *amqp.Delivery) {
+	key := d.RoutingKey
+	if isShardKey(key) {
+		key = plain(d.Headers[RoutingKeyMetadata]) // Rerouting keeps the original key in this header.
+	}
+	for _, property := range [...]struct{ field, value string }{
+		{TypeMetadata, d.Type},
+		{CorrelationIDMetadata, d.CorrelationId},
+		{ContentTypeMetadata, d.ContentType},
+		{ContentEncodingMetadata, d.ContentEncoding},
+		{ReplyToMetadata, d.ReplyTo},
+		{AppIDMetadata, d.AppId},
+		{RoutingKeyMetadata, key},
+	} {
+		if property.value != "" {
+			metadata[property.field] = property.value
+		}
+	}
+}
+
+var errNoMessage = errors.New("it returned neither a message nor an error")
+
+// decode returns a delivery as the user's marshaler reads it. It returns nil if it has nacked an unreadable one, or if
+// ctx has ended. Where messages are read ahead, later ones would overtake a requeued one, so it retries instead.
+func (s *session) decode(ctx context.Context, shard int, in intake, d *amqp.Delivery, acks *acks) *message.Message {
+	for {
+		msg, err := unmarshal(in.marshaler, *d)
+		if err == nil && msg != nil {
+			return msg
+		}
+		err = cmp.Or(err, errNoMessage)
+		err = fmt.Errorf("the marshaler cannot read a message: %w", text.Loggable(err))
+		s.complain("Cannot unmarshal a message", err, nil)
+		if in.consume.NoRequeueOnNack {
+			s.warn("messages that the marshaler cannot read are rejected, and lost unless the queue has a dead-letter " +
+				"exchange; the log has the error")
+			acks.nack(d.DeliveryTag, false)
+			return nil
+		}
+		s.warn("a message that the marshaler cannot read holds up its queue; the log has the error. Fix the marshaler, " +
+			"or set config.Consume.NoRequeueOnNack and a dead-letter exchange")
+		s.unread.Store(shard, err)
+		retry := async.Pause(ctx, repairPause)
+		s.unread.CompareAndDelete(shard, err)
+		if !retry {
+			return nil
+		}
+		if !in.readsAhead {
+			acks.nack(d.DeliveryTag, true)
+			return nil
+		}
+	}
+}
+
+// unmarshal falls back to headers as text. watermill-amqp's marshalers refuse all others, such as the counter that a
+// quorum queue adds to a redelivered message.
+func unmarshal(marshaler stock.Marshaler, d amqp.Delivery) (*message.Message, error) {
+	attempt := d
+	attempt.Body = bytes.Clone(d.Body) // A marshaler may decrypt in place, and then fail.
+	msg, err := marshaler.Unmarshal(attempt)
+	if err == nil {
+		return msg, nil
+	}
+	attempt.Headers, attempt.Body = make(amqp.Table, len(d.Headers)), bytes.Clone(d.Body)
+	changed := false
+	for name, value := range d.Headers {
+		_, isText := value.(string)
+		changed = changed || !isText
+		if isText || !isReserved(name) || name == DeliveryCountMetadata {
+			attempt.Headers[name] = plain(value)
+		}
+	}
+	if !changed {
+		return nil, err
+	}
+	return marshaler.Unmarshal(attempt)
 }

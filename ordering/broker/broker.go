@@ -16,6 +16,9 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
 // backend creates the clients of one kind of broker.
@@ -109,3 +112,89 @@ func declareTopics(backend backend, topics map[string][]string, logger watermill
 	}
 	return nil
 }
+
+// ErrUnknownTopic is matched by the error for publishing to a topic that nobody has subscribed to or declared. The
+// messages are not stored, and publishing succeeds once the topic exists.
+var ErrUnknownTopic = errors.New("broker: unknown topic: subscribe to it first, or list it in Config.Topics")
+
+// Publisher is a [message.Publisher] that sends all messages of a key to one shard. It is safe for concurrent use.
+type Publisher struct{ shards shardPublisher }
+
+// Publish returns nil once the broker has stored all messages.
+//
+// Nothing was sent if the error is an [ordering.KeyError], [ordering.ErrInvalidOption] (the topic's name),
+// [ordering.ErrInvalidMessage] (metadata that either broker rejects) or [ordering.ErrClosed]. An
+// [ordering.PublishError] tells the outcome of each message, and may wrap [ErrUnknownTopic].
+func (p *Publisher) Publish(topic string, messages ...*message.Message) error {
+	if err := checkTopic(topic); err != nil {
+		return err
+	}
+	if len(messages) == 0 {
+		return nil
+	}
+	for _, msg := range messages {
+		if err := p.StampKey(topic, msg); err != nil {
+			return err
+		}
+		if err := checkMessage(topic, msg); err != nil {
+			return fmt.Errorf("broker: publish to topic %q: %w", topic, err)
+		}
+	}
+	return p.shards.Publish(topic, messages...)
+}
+
+// checkMessage applies the rules of both brokers, so that a message that works today still works after a switch.
+func checkMessage(topic string, msg *message.Message) error {
+	_, rabbitErr := amqpshard.Marshaler{}.Marshal(msg)
+	_, kafkaErr := kafkashard.Marshaler{}.Marshal(topic, msg)
+	return errors.Join(rabbitErr, kafkaErr)
+}
+
+// StampKey sets [ordering.PartitionKeyMetadata] from Config.Key. The outbox calls it before it stores a message.
+func (p *Publisher) StampKey(topic string, msg *message.Message) error {
+	return p.shards.StampKey(topic, msg)
+}
+
+// Close waits for messages in flight and disconnects. It may be called more than once.
+func (p *Publisher) Close() error { return p.shards.Close() }
+
+// Subscriber is a [message.Subscriber] for one consumer group. It is safe for concurrent use.
+type Subscriber struct{ shards shardSubscriber }
+
+// Subscribe does what [Subscriber.SubscribeInitialize] does, and delivers the messages of this instance's shards, each
+// shard in order. Subscribing to a topic twice gives [ordering.ErrSubscribed]: two handlers of a topic need two groups.
+func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
+	if err := checkTopic(topic); err != nil {
+		return nil, err
+	}
+	return s.shards.Subscribe(ctx, topic)
+}
+
+// SubscribeInitialize creates the topic if it is missing, and makes the broker keep its messages for the group. It
+// returns [ordering.ErrShards] if the number of shards differs from that on the broker, and
+// [ordering.ErrInvalidOption] for an invalid topic or an empty Config.Group.
+func (s *Subscriber) SubscribeInitialize(topic string) error {
+	if err := checkTopic(topic); err != nil {
+		return err
+	}
+	return s.shards.SubscribeInitialize(topic)
+}
+
+// Ready returns nil while every subscription has its shards or is on standby. Use it in a readiness check.
+func (s *Subscriber) Ready(ctx context.Context) error { return s.shards.Ready(ctx) }
+
+// Close gives running handlers Config.CloseTimeout to finish, and disconnects. It may be called more than once.
+func (s *Subscriber) Close() error { return s.shards.Close() }
+
+// publishOnly is the subscriber of a Config without a group.
+type publishOnly struct{}
+
+var errNoGroup = invalid("Config.Group is empty: set it to subscribe")
+
+func (publishOnly) Subscribe(context.Context, string) (<-chan *message.Message, error) {
+	return nil, errNoGroup
+}
+
+func (publishOnly) SubscribeInitialize(string) error { return errNoGroup }
+func (publishOnly) Ready(context.Context) error      { return nil }
+func (publishOnly) Close() error                     { return nil }

@@ -1,8 +1,13 @@
 package kafkashard
 
 import (
+	"fmt"
+	"time"
+
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // PublisherConfig returns a configuration of watermill-kafka's own publisher. Messages with
@@ -37,4 +42,101 @@ func stockConfig() *sarama.Config {
 	config.Consumer.Offsets.Initial = sarama.OffsetOldest
 	config.Consumer.IsolationLevel = sarama.ReadCommitted
 	return config
+}
+
+// rebalanceMargin is the time for committing offsets and rejoining, after the handlers have finished.
+const rebalanceMargin = 30 * time.Second
+
+// producerSettings returns a copy of the user's settings, or of Watermill's if those are nil, with safe values in place
+// of sarama's defaults. It warns of unsafe values that the user has chosen.
+func producerSettings(given *sarama.Config, warn func(string)) *sarama.Config {
+	defaults := kafka.DefaultSaramaSyncPublisherConfig()
+	if given == nil {
+		given = defaults
+	}
+	settings := *given
+	if settings.Producer.RequiredAcks == defaults.Producer.RequiredAcks {
+		settings.Producer.RequiredAcks = sarama.WaitForAll
+	}
+	if settings.Net.MaxOpenRequests == defaults.Net.MaxOpenRequests {
+		settings.Net.MaxOpenRequests = 1
+	}
+
+	if acks := settings.Producer.RequiredAcks; acks != sarama.WaitForAll {
+		warn(fmt.Sprintf("Producer.RequiredAcks is %d, so Publish can succeed for a record that is lost; "+
+			"set it to sarama.WaitForAll", acks))
+	}
+	if open := settings.Net.MaxOpenRequests; open > 1 && settings.Producer.Retry.Max > 0 {
+		warn(fmt.Sprintf("Net.MaxOpenRequests is %d, so a retried record can be stored after later ones; set it to 1", open))
+	}
+	if given.Producer.Partitioner != nil {
+		settings.Producer.Partitioner = func(topic string) sarama.Partitioner {
+			partitioner := given.Producer.Partitioner(topic)
+			if ignoresKeys(partitioner) {
+				warn(fmt.Sprintf("Kafka topic %q: Producer.Partitioner ignores record keys, so the messages of an entity "+
+					"overtake one another; use a hash partitioner, such as sarama's default", topic))
+			}
+			return partitioner
+		}
+	}
+	return &settings
+}
+
+func ignoresKeys(partitioner sarama.Partitioner) bool {
+	_, decidesPerRecord := partitioner.(sarama.DynamicConsistencyPartitioner)
+	return !decidesPerRecord && !partitioner.RequiresConsistency()
+}
+
+// consumerSettings is like [producerSettings], for a subscriber whose handlers have closeTimeout to finish.
+func consumerSettings(given *sarama.Config, closeTimeout time.Duration) (_ *sarama.Config, warnings []string) {
+	defaults := kafka.DefaultSaramaSubscriberConfig()
+	if given == nil {
+		given = defaults
+	}
+	settings := *given
+	settings.Consumer.Return.Errors = true // They are logged.
+	if settings.Version.IsAtLeast(sarama.V0_11_0_0) {
+		settings.Consumer.IsolationLevel = sarama.ReadCommitted // Records of aborted transactions must have no effect.
+	}
+	rebalance := &settings.Consumer.Group.Rebalance
+	if rebalance.Timeout == defaults.Consumer.Group.Rebalance.Timeout {
+		rebalance.Timeout = max(rebalance.Timeout, closeTimeout+rebalanceMargin)
+	}
+
+	if rebalance.Timeout < closeTimeout {
+		warnings = append(warnings, fmt.Sprintf("Consumer.Group.Rebalance.Timeout (%s) is below "+
+			"WatermillOptions.CloseTimeout (%s), so a partition can move while its handler runs; raise the former or "+
+			"lower the latter", rebalance.Timeout, closeTimeout))
+	}
+	if settings.Consumer.Offsets.Initial == sarama.OffsetNewest {
+		warnings = append(warnings, "Consumer.Offsets.Initial is sarama.OffsetNewest, so the group skips the records of "+
+			"a partition for which it has no valid offset; set it to sarama.OffsetOldest")
+	}
+	return &settings, warnings
+}
+
+// javaPartitioner places records as the Java client does. sarama has such a partitioner only in recent versions.
+type javaPartitioner struct{ keyless sarama.Partitioner }
+
+func newJavaPartitioner(topic string) sarama.Partitioner {
+	return javaPartitioner{keyless: sarama.NewRandomPartitioner(topic)}
+}
+
+func (p javaPartitioner) Partition(record *sarama.ProducerMessage, partitions int32) (int32, error) {
+	if record.Key == nil {
+		return p.keyless.Partition(record, partitions)
+	}
+	key, err := record.Key.Encode()
+	if err != nil {
+		return -1, err
+	}
+	return int32(ordering.Shard(string(key), int(partitions))), nil //nolint:gosec // It is below partitions.
+}
+
+// RequiresConsistency keeps a key on its partition while that has no leader.
+func (javaPartitioner) RequiresConsistency() bool { return true }
+
+// MessageRequiresConsistency lets a record without a key avoid a partition that has no leader.
+func (javaPartitioner) MessageRequiresConsistency(record *sarama.ProducerMessage) bool {
+	return record.Key != nil
 }

@@ -1,0 +1,438 @@
+package operate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+)
+
+var overviewCommand = command{
+	section: inspect, summary: "held messages and failed outputs, grouped by cause",
+	flags:       []flagSpec{jsonFlag},
+	noSelection: "the overview takes no selection; use held list",
+	run:         (*terminal).overview,
+}
+
+func (t *terminal) overview(ctx context.Context) error {
+	causes, err := Causes(ctx, t.store)
+	if err != nil {
+		return err
+	}
+	if t.json {
+		for _, c := range causes {
+			err = errors.Join(err, t.object(c))
+		}
+		return err
+	}
+	instances, err := t.store.Instances(ctx)
+	if err != nil {
+		return err
+	}
+	refused, outputs, err := refusals(ctx, t.store, "")
+	if err != nil {
+		return err
+	}
+	paused, err := pauses(ctx, t.store)
+	if err != nil {
+		return err
+	}
+	all := total(causes, noLimit, "")
+	isPlain, err := core.EngineOf(t.store).IsPlain(ctx)
+	if err != nil {
+		return err
+	}
+	handlers, throughput := handlerRows(instances, nil, paused), flow(aMinute(instances, ""))
+	if isPlain && len(handlers) == 0 {
+		throughput = "The plain middlewares report no throughput."
+	}
+	t.print("%s%s. %s\n", all.headline(), andRefused(outputs), throughput)
+	for _, h := range handlers {
+		if notice := h.Notice(); notice != "" {
+			t.print("%s\n", notice)
+		}
+	}
+	if err := t.scheduleLine(ctx); err != nil {
+		return err
+	}
+	if all.Held.N == 0 {
+		t.outputs(refused)
+		return nil
+	}
+	t.print("\n")
+	causes, more := firstCauses(slices.DeleteFunc(causes, func(c Cause) bool { return c.Reason == deduplicator.Behind }))
+	outlook := outlook{now: t.now, paused: paused}
+	t.table("HANDLER REASON HELD SINCE NEXT_RETRY ERROR", func(row func(...any)) {
+		for _, c := range causes {
+			row(c.Handler, c.Reason, c.Held, clock(c.Since, t.now), outlook.Next(c.Handler, c.Reason, c.NextTry), c.Error)
+		}
+	})
+	if more > 0 {
+		t.print("and %s: held list shows their messages\n", count(more, "more cause"))
+	}
+	t.outputs(refused)
+	return nil
+}
+
+// outputs lists why some were refused.
+func (t *terminal) outputs(refused []refusal) {
+	if len(refused) == 0 {
+		return
+	}
+	t.print("\nFailed outputs: held outputs lists them, with those that are queued\n")
+	refused, more := firstCauses(refused)
+	t.table("HANDLER TOPIC FAILED FIRST_NUMBER NEXT_RETRY ERROR", func(row func(...any)) {
+		for _, o := range refused {
+			row(o.Handler, o.Topic, o.Count, o.Number, next(deduplicator.Failed, o.NextTry, t.now), o.Error)
+		}
+	})
+	if more > 0 {
+		t.print("and %s\n", count(more, "more cause"))
+	}
+}
+
+var listCommand = command{
+	name: "list", section: inspect, arguments: messageIDs("[ID…]"),
+	summary: "the first held message of each entity",
+	details: "With ids, --entity or --reason behind, it also lists the messages that are blocked.",
+	flags:   withSelection(listLimitFlag, jsonFlag),
+	run:     (*terminal).list,
+}
+
+var exportCommand = command{
+	name: "export", section: inspect, arguments: messageIDs("[ID…]"),
+	summary: "JSON lines with metadata and payload",
+	details: "It includes the messages that are blocked. Payloads are in base64.",
+	flags:   withSelection(exportLimitFlag, alwaysJSONFlag),
+	run:     (*terminal).export,
+}
+
+// listedByDefault is how many rows a table has without --limit.
+const listedByDefault = 50
+
+var (
+	listLimitFlag   = limitFlag("list at most N; 0 lists all (default 50, and all with --json)")
+	exportLimitFlag = limitFlag("export at most N (default all)")
+	alwaysJSONFlag  = jsonFlag.withHelp("has no effect: an export is always JSON")
+)
+
+func (t *terminal) list(ctx context.Context) error {
+	if t.json {
+		return each(ctx, t.store, t.Filter, t.limit.or(0), func(m Message) error { return t.object(m) })
+	}
+	limit := t.limit.or(listedByDefault)
+	var all []Message
+	if err := each(ctx, t.store, t.Filter, limit, func(m Message) error { all = append(all, m); return nil }); err != nil {
+		return err
+	}
+	if len(all) == 0 {
+		t.print("no message matches\n")
+		return nil
+	}
+	outlook, err := readOutlook(ctx, t.store, t.now)
+	if err != nil {
+		return err
+	}
+	t.table("ID HANDLER MESSAGE BLOCKS RETRIES SINCE NEXT_RETRY ERROR", func(row func(...any)) {
+		for _, m := range all {
+			try := outlook.Next(m.Handler, m.Reason, m.NextTry)
+			if m.Action != "" {
+				try = "never"
+			}
+			row(m.ID, m.Handler, m.title(), m.Behind, m.Tried, clock(m.HeldAt, t.now), try, m.Error)
+		}
+	})
+	if len(all) == limit {
+		t.print("there may be more: --limit 0 lists all\n")
+	}
+	return nil
+}
+
+func (t *terminal) export(ctx context.Context) error {
+	return export(ctx, t.store, t.Filter, t.limit.or(0), t.object)
+}
+
+// export writes messages with their content.
+func export(ctx context.Context, store *deduplicator.Store, f Filter, limit int, write func(any) error) error {
+	f.behind = true // or those would be missing where somebody keeps the file
+	return each(ctx, store, f, limit, func(m Message) error {
+		_, content, err := readContent(ctx, store.Database(), f, &m)
+		if errors.Is(err, ErrNotFound) { // it was done in between
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		return write(struct {
+			Message
+			Content
+		}{m, content})
+	})
+}
+
+var showCommand = command{
+	name: "show", section: inspect, arguments: messageIDs("ID"),
+	summary: "one message with its error and attempts",
+	flags:   []flagSpec{payloadFlag, jsonFlag},
+	run:     (*terminal).show,
+}
+
+var payloadFlag = boolFlag("payload", "show payload and metadata too", func(o *options) *bool { return &o.payload })
+
+func (t *terminal) show(ctx context.Context) error {
+	id, err := t.one()
+	if err != nil {
+		return err
+	}
+	m, tries, content, err := Show(ctx, t.store, id)
+	if err != nil {
+		return err
+	}
+	if t.json {
+		shown := struct {
+			Message
+			Tries []Try `json:"tries"`
+			*Content
+		}{Message: m, Tries: tries}
+		if t.payload {
+			shown.Content = &content
+		}
+		return t.object(shown)
+	}
+	t.print("%s, held by %s since %s (%s)\n", m.title(), line(m.Handler), clock(m.HeldAt, t.now), brief(t.now.Sub(m.HeldAt)))
+	field := func(name, format string, args ...any) { t.print("%-9s %s\n", name, fmt.Sprintf(format, args...)) }
+	if m.Action != "" {
+		deeds, err := Deeds(ctx, t.store, 1, m.Action)
+		if err != nil {
+			return err
+		}
+		for _, d := range deeds {
+			field(d.Action.past(), "%s by %s: %s", clock(d.At, t.now), line(d.Person), line(d.Note))
+		}
+	}
+	field("reason", "%s", m.Reason)
+	field("error", "%s", line(m.Error))
+	if m.Action == "" {
+		outlook, err := readOutlook(ctx, t.store, t.now)
+		if err != nil {
+			return err
+		}
+		field("retry", "%s", outlook.Next(m.Handler, m.Reason, m.NextTry))
+		field("blocks", "%s", count(m.Behind, "later event"))
+	}
+	for i, try := range slices.Backward(tries) {
+		if i == len(tries)-1 || try.Error != tries[i+1].Error {
+			field("attempt", "%s on %s: %s", clock(try.At, t.now), line(try.Host), line(try.Error))
+		}
+	}
+	field("topic", "%s", line(m.Topic))
+	field("key", "%s", line(m.Key))
+	field("uuid", "%s", line(m.UUID))
+	if m.Reason == deduplicator.Unknown || m.Reason == deduplicator.Permanent {
+		effects, err := Effects(ctx, t.store, m)
+		if err != nil {
+			return err
+		}
+		for _, e := range effects {
+			field("effect", "%s, since %s: look for %s at the provider, then held settle %d", line(e.Name), clock(e.Started, t.now), line(e.Key), m.ID)
+		}
+	}
+	if !t.payload {
+		field("payload", "%s, shown with --payload", count(len(content.Payload), "byte"))
+		return nil
+	}
+	for _, name := range slices.Sorted(maps.Keys(content.Metadata)) {
+		field("metadata", "%s: %s", line(name), line(content.Metadata[name]))
+	}
+	t.print("\n%s\n", visible(string(content.Payload)))
+	return nil
+}
+
+// one returns the only id of the command line.
+func (t *terminal) one() (int64, error) {
+	if len(t.IDs) != 1 {
+		return 0, fmt.Errorf("%w: give one id of a message; held list shows them", errUsage)
+	}
+	return t.IDs[0], nil
+}
+
+var findCommand = command{
+	name: "find", section: inspect, arguments: arguments{usage: "KEY", add: addSearchTerm},
+	summary:     "whether a key is processed, held, skipped or unknown; also takes a UUID or an entity",
+	details:     "The exit code is 1 if it is unknown. Put -- before a key that starts with a hyphen.",
+	flags:       []flagSpec{jsonFlag},
+	noSelection: findTakesOne,
+	run:         (*terminal).find,
+}
+
+const findTakesOne = "find takes one key, UUID or entity, and no other selection"
+
+func addSearchTerm(o *options, term string) error {
+	if o.Find != "" {
+		return errors.New(findTakesOne)
+	}
+	o.Find = term
+	return nil
+}
+
+// find prints the state of a key or UUID, or else the events of an entity. Finding nothing is an error.
+func (t *terminal) find(ctx context.Context) error {
+	if t.Find == "" {
+		return fmt.Errorf("%w: %s", errUsage, findTakesOne)
+	}
+	matches, err := Find(ctx, t.store, t.Find)
+	if err != nil {
+		return err
+	}
+	if len(matches) == 0 {
+		steps, err := Entity(ctx, t.store, t.Find)
+		if err != nil {
+			return err
+		}
+		for _, s := range steps {
+			matches = append(matches, Match{Handler: s.Handler, Key: s.Key, State: s.State, At: s.At, ID: s.ID})
+		}
+	}
+	if len(matches) == 0 {
+		return fmt.Errorf("%q is unknown. %s", short(t.Find, 200), unknownKey)
+	}
+	if t.json {
+		for _, m := range matches {
+			err = errors.Join(err, t.object(m))
+		}
+		return err
+	}
+	t.table("HANDLER STATE SINCE ID KEY", func(row func(...any)) {
+		for _, m := range matches {
+			id := "-"
+			if m.ID > 0 {
+				id = strconv.FormatInt(m.ID, 10)
+			}
+			row(m.Handler, term(m.State), clock(m.At, t.now), id, m.Key)
+		}
+	})
+	if slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }) {
+		t.print("%s\n", processedKey)
+	}
+	return nil
+}
+
+var followCommand = command{
+	name: "follow", section: inspect, arguments: messageIDs("[ID…]"),
+	summary: "print changes until no selected message is held",
+	flags:   withSelection(jsonFlag),
+	run:     (*terminal).follow,
+}
+
+// look is how often follow asks.
+const look = 500 * time.Millisecond
+
+// follow tells what becomes of the chosen messages until none is held, or ctx ends.
+func (t *terminal) follow(ctx context.Context) error {
+	var before map[int64]Message
+	t.capped = !t.json
+	db := t.store.Database()
+	for {
+		where, args := t.where(db.Dialect)
+		all, err := list(ctx, db, t.Filter, where+" ORDER BY h.id LIMIT 10000", args...)
+		if ctx.Err() != nil {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		if t.now, err = db.Now(ctx); err != nil {
+			return err
+		}
+		held := map[int64]Message{}
+		tell := func(what string, m Message, more string) {
+			if t.json {
+				_ = t.object(struct {
+					At   time.Time `json:"at"`
+					What string    `json:"what"`
+					Message
+				}{t.now, what, m})
+				return
+			}
+			t.print("%s  %-8s  %s  %s\n", t.now.Format(time.TimeOnly), what, m.title(), more)
+		}
+		for _, m := range all {
+			held[m.ID] = m
+			if old, known := before[m.ID]; before != nil && (!known || old.Tried != m.Tried) {
+				tell("held", m, line(m.Error))
+			}
+		}
+		for _, id := range slices.Sorted(maps.Keys(before)) {
+			if _, still := held[id]; !still {
+				m := before[id]
+				tell("gone on", m, "after "+brief(t.now.Sub(m.HeldAt)))
+			}
+		}
+		if before = held; len(held) == 0 {
+			if !t.json {
+				t.print("nothing is held\n")
+			}
+			return nil
+		}
+		if !async.Pause(ctx, look) {
+			return nil
+		}
+	}
+}
+
+var doctorCommand = command{
+	name: "doctor", section: inspect, summary: "diagnose why messages are not processed",
+	details: "The exit code is 3 if it finds an error.",
+	flags: []flagSpec{
+		boolFlag("strict", "exit with 3 for warnings too", func(o *options) *bool { return &o.strict }),
+		jsonFlag,
+	},
+	needs: storeOnly, // An unavailable database is one of its findings.
+	run:   (*terminal).doctor,
+}
+
+// errFound exits with 3. The findings are already printed.
+var errFound = errors.New("doctor has found an error")
+
+func (t *terminal) doctor(ctx context.Context) error {
+	found, failed := Findings(ctx, t.store), false
+	bad := map[string]bool{}
+	if !t.json {
+		t.print("%-8s %s\n", "engine", line(describeEngine(t.store.Database())))
+		for _, seal := range describeSeals(ctx, t.store) {
+			t.print("%-8s %s\n", "seal", line(seal))
+		}
+	}
+	for _, f := range found {
+		bad[f.Check] = true
+		failed = failed || f.Level == Error || t.strict && f.Level == Warning
+		if t.json {
+			if err := t.object(f); err != nil {
+				return err
+			}
+			continue
+		}
+		t.print("%-8s %-13s %s\n%22s → %s\n", strings.ReplaceAll(string(f.Level), "error", "ERROR"), f.Check, line(f.Says), "", line(f.Remedy))
+	}
+	if !t.json && !bad["database"] {
+		good := []string{"database"}
+		for _, check := range checks {
+			if !bad[check.name] && (check.name != "cleaning" || t.store.Cleans()) { // the program held does not know the service's Retention
+				good = append(good, check.name)
+			}
+		}
+		t.print("%-8s %s\n", "ok", strings.Join(good, ", "))
+	}
+	if failed {
+		return errFound
+	}
+	return nil
+}

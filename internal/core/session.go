@@ -1,0 +1,174 @@
+package core
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// plainSession is the transaction of one message. It has no seal: a handler that ends it harms no other message, and
+// is found out afterwards.
+type plainSession struct{ lifetime }
+
+func (p *plainSession) begin(ctx context.Context) error {
+	connect := func() (err error) {
+		p.tx.Tx, err = p.tx.store.db.BeginTx(p.ctx, p.tx.store.server.TxOptions)
+		return err
+	}
+	return p.start(ctx, connect, func() error { return p.tx.Rollback() })
+}
+
+// verify notices a ROLLBACK statement, after which the handler's writes were committed without a claim. That takes a
+// round trip, which only handlers with groups pay: their single messages include those that broke a group.
+func (p *plainSession) verify(ctx context.Context) error {
+	store, claim := p.tx.store, p.tx.claim
+	if claim.skipVerify || claim.recordedByHold() || !store.groups.used.has(claim.Handler) {
+		return nil
+	}
+	var visible bool
+	err := p.tx.Restore(ctx)
+	if err == nil {
+		visible, err = p.claimVisible(ctx, p.tx.Tx)
+	}
+	switch {
+	case sqldb.Answered(err): // Galera reports an abort only once, so no error of the server may be dropped.
+		return err
+	case err == nil && !visible:
+		return errRollbackStatement
+	}
+	return nil // The connection may be busy with open rows, which the commit closes. If it is lost, the commit fails.
+}
+
+func (p *plainSession) prepare(ctx context.Context) error { return p.tx.checkNotFailed(ctx) }
+
+func (p *plainSession) commit(ctx context.Context) error { return p.runCommit(ctx, p.tx.Commit) }
+
+func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, err error) {
+	db := p.tx.store.db
+	if db.Dialect == sqldb.MySQL { // The tag tells, even after a deadlock or a timeout.
+		rollbackErr := p.awaitRollback()
+		ctx, cancel := cleanupContext(ctx)
+		defer cancel()
+		committed, err = p.claimVisible(ctx, db)
+		return committed, errors.Join(rollbackErr, err)
+	}
+	// Here a durable claim may be that of a duplicate, so it only counts if the transaction had ended early.
+	conflict := sqldb.Transient(cause) && !sqldb.LockTimeout(cause)
+	var ended, failed bool
+	if !conflict {
+		ended, failed = p.probe(ctx)
+	}
+	err = p.awaitRollback()
+	if failed && errors.Is(err, driver.ErrBadConn) { // pgdriver closes the connection when the probe gets that response.
+		err = nil
+	}
+	ended = ended || errors.Is(err, sql.ErrTxDone)
+	if !ended || ctx.Err() != nil {
+		return false, err
+	}
+	committed, readErr := p.claimVisible(sqldb.Unlimited(ctx), db) // It uses the transaction's slot.
+	return committed || readErr != nil, err
+}
+
+// probe reports whether PostgreSQL or SQLite has ended the transaction without the driver's knowledge, and whether it is
+// open but a statement has failed it.
+func (p *plainSession) probe(ctx context.Context) (ended, failed bool) {
+	if p.tx.store.db.Dialect == sqldb.PostgreSQL {
+		_, err := p.tx.ExecContext(ctx, "SAVEPOINT ended")
+		return sqldb.NoTransaction(err), sqldb.Spoilt(err)
+	}
+	_, err := p.tx.ExecContext(ctx, "BEGIN") // It fails within a transaction.
+	return err == nil, false
+}
+
+// claimVisible reports whether db sees what the claim stage wrote.
+func (p *plainSession) claimVisible(ctx context.Context, db rowQuerier) (visible bool, err error) {
+	store, claim := p.tx.store, p.tx.claim
+	if store.db.Dialect == sqldb.MySQL {
+		return p.tx.tagVisible(ctx, db)
+	}
+	query, args := "SELECT COUNT(*) > 0 FROM {processed_messages}"+whereKey, claim.args()
+	if claim.recordedByHold() {
+		query = "SELECT COUNT(*) = 0 FROM {held_messages} WHERE id = ? AND attempts = ?"
+		args = []any{claim.Held.ID, claim.Held.Attempts}
+	}
+	err = db.QueryRowContext(ctx, store.db.Bind(query), args...).Scan(&visible)
+	return visible, err
+}
+
+// sealedSession is the transaction of a group. It reserves a connection, because the seal changes the connection's
+// state, and that must be undone before the pool hands it to anyone else.
+type sealedSession struct {
+	lifetime
+	seal seal
+	conn *sqldb.Conn
+}
+
+func (s *sealedSession) begin(ctx context.Context) error {
+	err := s.start(ctx, s.connect, s.release)
+	if err != nil && s.conn != nil {
+		_ = s.release()
+	}
+	return err
+}
+
+// connect begins the sealed transaction. Like database/sql, it skips pooled connections that turn out to be dead.
+func (s *sealedSession) connect() (err error) {
+	const attempts = 3
+	for attempt := 1; ; attempt++ {
+		s.conn, err = sqldb.Reserve(s.ctx, s.tx.store.db.DB)
+		if err != nil {
+			return err
+		}
+		err = s.seal.begin(s.ctx, s.conn)
+		if !errors.Is(err, driver.ErrBadConn) || attempt == attempts {
+			return err
+		}
+		_ = s.release()
+	}
+}
+
+func (s *sealedSession) verify(ctx context.Context) error { return s.seal.verify(ctx, s.conn) }
+
+func (s *sealedSession) prepare(ctx context.Context) error { return s.seal.lift(ctx) }
+
+func (s *sealedSession) commit(ctx context.Context) error {
+	return s.runCommit(ctx, func() error {
+		if err := s.seal.commit(s.ctx, s.conn); err != nil {
+			_ = s.release()
+			return err
+		}
+		s.conn.Release()
+		return nil
+	})
+}
+
+func (s *sealedSession) abort(ctx context.Context, _ error) (committed bool, err error) {
+	endErr := s.awaitRollback()
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	committed, err = s.seal.bypassed(ctx)
+	if committed {
+		s.tx.noteEarlyCommit()
+	}
+	return committed, errors.Join(endErr, err)
+}
+
+// release rolls back and returns the connection to the pool as it was, or closes it.
+func (s *sealedSession) release() error {
+	if s.tx.Tx != nil {
+		// This also locks out a handler that is still running. The seal may refuse the statement itself.
+		_ = s.tx.Rollback()
+	}
+	ctx, cancel := cleanupContext(s.ctx)
+	defer cancel()
+	if err := s.seal.reset(ctx, s.conn); err != nil {
+		s.conn.Discard()
+		return err
+	}
+	s.conn.Release()
+	return nil
+}

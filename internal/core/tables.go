@@ -1,0 +1,157 @@
+package core
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
+	"github.com/watermillidempotent/watermill-idempotent/internal/retention"
+	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
+)
+
+// These types appear in the signatures of released methods of [Store].
+type (
+	// Member is one instance of a handler.
+	Member = membership.Member
+	// Instance is a member as of its last heartbeat.
+	Instance = membership.Instance
+	// Report is the status of an instance.
+	Report = membership.Report
+)
+
+func (s *Store) newRegistry() *membership.Registry {
+	return membership.NewRegistry(membership.Config{
+		DB:             s.db,
+		Service:        s.config.Service,
+		ClockOffset:    func() time.Duration { return time.Duration(s.clock.Load()) },
+		SetClockOffset: func(offset time.Duration) { s.clock.Store(int64(offset)) },
+		HasProcesses:   func() bool { return s.SchemaStep() >= schema.Processes },
+		WatchHeartbeat: s.watchHeartbeat,
+		Seal:           s.describeSeal,
+	})
+}
+
+// Join registers this process as an instance of handler until Leave. It returns [ErrHandlerTaken], [ErrUnavailable], or
+// an error that names an unfinished rename.
+func (s *Store) Join(ctx context.Context, handler, topic string) (*Member, error) {
+	s.limiter.Register(handler)
+	return rename.Join(ctx, s.db, s.registry, handler, topic)
+}
+
+// Instances returns the instances of all handlers and outboxes, including those that crashed in the last ten minutes.
+func (s *Store) Instances(ctx context.Context) ([]Instance, error) { return s.registry.Instances(ctx) }
+
+// Warn records a warning about the store's set-up. It appears in the report of every handler.
+func (s *Store) Warn(text string) { s.registry.Warn(text) }
+
+// Warnings returns the warnings about the store's set-up, oldest first.
+func (s *Store) Warnings() []string { return s.registry.Warnings() }
+
+// MainPackage is the path of the program's main package.
+func MainPackage() string {
+	if info, ok := debug.ReadBuildInfo(); ok && info.Path != "" && info.Path != "command-line-arguments" {
+		return info.Path
+	}
+	return filepath.Base(os.Args[0]) // go run file.go
+}
+
+// Renamer returns what renames the store's handlers.
+func (s Engine) Renamer() rename.Renamer {
+	return rename.Renamer{DB: s.db, Registry: s.registry, Step: s.step}
+}
+
+// These types appear in the signature of the released method [Tx.Store].
+type (
+	// Outbox stores and relays outputs.
+	Outbox = outbox.Outbox
+	// Output is a message that is stored until it is published.
+	Output = outbox.Output
+)
+
+func (s *Store) outputsConfig() outbox.TableConfig {
+	return outbox.TableConfig{
+		DB:       s.db,
+		Registry: s.registry,
+		Poller:   s.poller,
+		Now:      s.now,
+		MariaDB:  s.server.MariaDB,
+		Locking:  locking(s.db, s.config.Isolation),
+
+		HasSchedule: s.step >= schema.Scheduled,
+	}
+}
+
+// OutputTable returns the table of outputs, for this module's other packages. It is nil for a nil store.
+func (s *Store) OutputTable() *outbox.Table {
+	if s == nil {
+		return nil
+	}
+	return s.outputs
+}
+
+// Store stores outputs in the transaction.
+//
+// Deprecated: Return messages from the handler, or use deduplicator.Outbox.Publish.
+func (tx *Tx) Store(ctx context.Context, o *Outbox, outputs []Output) error {
+	return o.Store(ctx, tx.Tx, outputs)
+}
+
+// PublishedAt returns when msg was first published, or the zero time if that is not known.
+func (s *Store) PublishedAt(msg *message.Message) (time.Time, error) {
+	if s.config.Retention == 0 {
+		return time.Time{}, nil
+	}
+	return s.config.Published(msg)
+}
+
+// Cleans reports whether the store has a Retention.
+func (s *Store) Cleans() bool { return s.config.Retention > 0 }
+
+// Clean is [retention.Policy.Clean].
+func (s *Store) Clean(ctx context.Context, handler string) (deleted int64, err error) {
+	return s.retention.Clean(ctx, s.held, handler)
+}
+
+// CleaningBehind is [retention.Policy.Overdue] for an instance's handler. It is 0 if another service decides.
+func (s *Store) CleaningBehind(ctx context.Context, i Instance) (time.Duration, error) {
+	if i.Service != s.config.Service {
+		return 0, nil
+	}
+	return s.retention.Overdue(ctx, i.Handler)
+}
+
+// Retention returns the policy that decides which messages are too old.
+func (s Engine) Retention() *retention.Policy { return s.retention }
+
+// SetPlain records whether the service that started last on these tables has only plain middlewares, which send no
+// heartbeats. Only the doctor depends on it, so a failure is ignored.
+func (s Engine) SetPlain(ctx context.Context, isPlain bool) {
+	wasPlain, err := s.IsPlain(ctx)
+	switch {
+	case err != nil, wasPlain == isPlain:
+	case isPlain:
+		_ = audit.PlainMiddlewares.Set(ctx, s.db, "")
+	default:
+		_ = audit.PlainMiddlewares.Clear(ctx, s.db, "")
+	}
+}
+
+// IsPlain returns what [Engine.SetPlain] has recorded.
+func (s Engine) IsPlain(ctx context.Context) (bool, error) {
+	_, isPlain, err := audit.PlainMiddlewares.Get(ctx, s.db)
+	return isPlain, err
+}
+
+// Decode returns a message from its columns.
+func Decode(uuid string, metadata, payload []byte) (*message.Message, error) {
+	return envelope.DecodeMessage(uuid, metadata, payload)
+}

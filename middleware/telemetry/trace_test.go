@@ -1,0 +1,109 @@
+package telemetry_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/sdk/metric"
+	"go.opentelemetry.io/otel/sdk/metric/metricdata"
+	sdk "go.opentelemetry.io/otel/sdk/trace"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+	"go.opentelemetry.io/otel/trace"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+)
+
+func TestTraceContinuesThroughTheOutbox(t *testing.T) {
+	t.Parallel()
+	store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+	broker := gochannel.NewGoChannel(gochannel.Config{}, nil)
+	published := testdb.Must(broker.Subscribe(t.Context(), "payments"))(t)
+	outbox := deduplicator.NewOutbox(store, broker)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	report := telemetry.Report(nil, sdktrace.NewTracerProvider())
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report), outbox.Plugin)
+	traces := make(chan trace.TraceID, 1)
+	router.AddConsumerHandler("pay", "orders", broker, func(msg *message.Message) error {
+		ctx := msg.Context()
+		traces <- trace.SpanContextFromContext(ctx).TraceID()
+		return outbox.Publish(ctx, middleware.Tx(ctx), "payments", message.NewMessage("2", nil))
+	})
+	routers.Run(t, router)
+	testdb.NoError(t, broker.Publish("orders", message.NewMessage("1", nil)))
+
+	msg, want := <-published, <-traces
+	msg.Ack()
+	if got := msg.Metadata["traceparent"]; !strings.Contains(got, want.String()) {
+		t.Errorf("traceparent is %q, want trace %s", got, want)
+	}
+}
+
+type namedError string
+
+func (namedError) Error() string       { return "named" }
+func (e namedError) ErrorType() string { return string(e) }
+
+// Dashboards and alerts select by these names, so no version of OpenTelemetry may change them.
+func TestConventionalNamesStayAsReleased(t *testing.T) {
+	t.Parallel()
+	const (
+		schema = "https://opentelemetry.io/schemas/1.45.0"
+		here   = "github.com/watermillidempotent/watermill-idempotent/middleware/telemetry_test"
+	)
+	for want, failure := range map[string]error{
+		"*errors.errorString":           errors.New("plain"),
+		"context.deadlineExceededError": fmt.Errorf("a: %w", errors.Join(fmt.Errorf("b: %w", context.DeadlineExceeded))),
+		"*errors.joinError":             errors.Join(context.Canceled, context.DeadlineExceeded),
+		"*fmt.wrapErrors":               fmt.Errorf("%w: %w", context.Canceled, context.DeadlineExceeded),
+		"*fs.PathError":                 &fs.PathError{Err: context.Canceled},
+		"out_of_stock":                  &fs.PathError{Err: namedError("out_of_stock")},
+		here + ".namedError":            namedError(""),
+	} {
+		t.Run(want, func(t *testing.T) {
+			t.Parallel()
+			reader, spans := metric.NewManualReader(), tracetest.NewSpanRecorder()
+			meters, tracers := metric.NewMeterProvider(metric.WithReader(reader)), sdk.NewTracerProvider(sdk.WithSpanProcessor(spans))
+			start(t, meters, tracers, new(publisher), func(*message.Message) ([]*message.Message, error) { return nil, failure })("1", nil)
+
+			var collected metricdata.ResourceMetrics
+			require.NoError(t, reader.Collect(t.Context(), &collected))
+			require.Equal(t, schema, collected.ScopeMetrics[0].Scope.SchemaURL)
+			metrics := map[string]metricdata.Metrics{}
+			for _, m := range collected.ScopeMetrics[0].Metrics {
+				metrics[m.Name] = m
+			}
+			duration := metrics["messaging.process.duration"]
+			require.Equal(t, "s", duration.Unit)
+			require.Equal(t, "Duration of processing operation.", duration.Description)
+			histogram, ok := duration.Data.(metricdata.Histogram[float64])
+			require.True(t, ok)
+			common := []attribute.KeyValue{
+				attribute.String("handler", "stock"), attribute.String("messaging.destination.name", "orders"),
+				attribute.String("messaging.operation.name", "process"), attribute.String("messaging.system.name", "gochannel"),
+			}
+			require.ElementsMatch(t, append(common, attribute.String("error.type", want)), histogram.DataPoints[0].Attributes.ToSlice())
+
+			span := spans.Ended()[0]
+			require.Equal(t, "process orders", span.Name())
+			require.Equal(t, schema, span.InstrumentationScope().SchemaURL)
+			require.Subset(t, span.Attributes(), append(common, attribute.String("messaging.operation.type", "process")))
+			attributes := attribute.NewSet(span.Attributes()...)
+			require.True(t, attributes.HasValue("messaging.message.id"))
+			require.True(t, attributes.HasValue("error.type"))
+		})
+	}
+}

@@ -1,0 +1,384 @@
+package amqpshard
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// WatermillPublisher is watermill-amqp's publisher with a partition key on every message. It is safe for concurrent
+// use.
+type WatermillPublisher struct {
+	// PublishTimeout limits the wait for each message's confirm, and for a channel of the pool. A broker that exceeds it
+	// is disconnected, which also fails concurrent calls. The default is 30 seconds. Do not change it while Publish runs.
+	PublishTimeout time.Duration
+
+	inner  *stock.Publisher // It owns the connection.
+	conn   stockConnection
+	pool   channelPool // nil without config.Publish.ChannelPoolSize
+	config stock.Config
+	key    func(*message.Message) (string, error)
+	logger watermill.LoggerAdapter
+
+	sending   sync.RWMutex // held by each Publish, and by Close
+	transient sync.Once    // warns of the first message that is not persistent
+}
+
+// NewWatermillPublisher connects with watermill-amqp's publisher, which keeps the connection, marshaler, exchange and
+// routing key of config. With a config of [ConsistentHash] or [WithConsistentHash], each entity's messages go to one
+// shard. With any other, the key lets middleware.Concurrency tell the entities of a queue apart.
+//
+// The key function finds the entity of a message that has no [ordering.PartitionKeyMetadata]. If it is nil, messages
+// must have that field. Settings that lose messages are logged as errors; a nil logger logs nothing. An incomplete
+// config is an [ordering.ErrInvalidOption].
+func NewWatermillPublisher(
+	config stock.Config, key func(*message.Message) (string, error), logger watermill.LoggerAdapter,
+) (*WatermillPublisher, error) {
+	if err := validateWatermill(config, config.ValidatePublisher()); err != nil {
+		return nil, err
+	}
+	if config.Publish.ConfirmDelivery && config.Publish.Transactional {
+		return nil, fmt.Errorf("%w: amqp.Config.Publish has ConfirmDelivery and Transactional, "+
+			"and the broker allows only one: keep ConfirmDelivery", ordering.ErrInvalidOption)
+	}
+	if logger == nil {
+		logger = watermill.NopLogger{}
+	}
+	if _, sharded := config.TopologyBuilder.(hashTopology); sharded {
+		config.Marshaler = keyMarshaler{config.Marshaler} // The user may have replaced it.
+	}
+	p := &WatermillPublisher{config: config, key: key, logger: logger}
+	config.Marshaler = preparedMarshaler{config.Marshaler}
+	config.Connection = p.conn.follow(config.Connection)
+	unpooled := config
+	unpooled.Publish.ChannelPoolSize = 0
+	var err error
+	if p.inner, err = stock.NewPublisher(unpooled, logger); err != nil {
+		return nil, fmt.Errorf("amqpshard: %w", err)
+	}
+	if config.Publish.ChannelPoolSize > 0 {
+		p.pool = newChannelPool(config, p.inner.ConnectionWrapper, logger)
+	}
+	if !config.Publish.ConfirmDelivery && !config.Publish.Transactional {
+		p.warn("Publish does not wait for the broker, so a lost connection loses messages: " +
+			"set config.Publish.ConfirmDelivery")
+	}
+	if config.Exchange.Type != "" && !config.Exchange.Durable {
+		p.warn("a restart of the broker deletes the exchange and its bindings: set config.Exchange.Durable")
+	}
+	return p, nil
+}
+
+// Publish sends the messages one after the other, and stops at the first failure. With ConfirmDelivery it returns nil
+// when the broker has confirmed all. Like watermill-amqp it fails while it reconnects, and returns nil for a message
+// that an existing exchange routes to no queue.
+//
+// If a message has no key or cannot be marshalled, nothing is sent: see [ordering.KeyError] and
+// [ordering.ErrInvalidMessage]. After Close it returns [ordering.ErrClosed]. All other errors are an
+// [ordering.PublishError], which wraps [ErrNoGroup] if no group reads a topic of [ConsistentHash].
+func (p *WatermillPublisher) Publish(topic string, messages ...*message.Message) error {
+	p.sending.RLock()
+	defer p.sending.RUnlock()
+	if p.inner.Closed() {
+		return ordering.ErrClosed
+	}
+	batch := make([]prepared, len(messages))
+	for i, msg := range messages {
+		if err := p.StampKey(topic, msg); err != nil {
+			return err
+		}
+		publishing, err := p.marshal(msg)
+		if err != nil {
+			return fmt.Errorf("publish to topic %q: %w", topic, err)
+		}
+		batch[i] = prepared{uuid: msg.UUID, publishing: publishing}
+	}
+	if len(messages) == 0 {
+		return nil
+	}
+	if err := p.send(topic, batch); err != nil {
+		return p.failure(topic, batch, err)
+	}
+	return nil
+}
+
+// send passes a batch to watermill-amqp, which takes no context. Closing the socket is the only way to end its wait.
+func (p *WatermillPublisher) send(topic string, batch []prepared) error {
+	timeout := p.PublishTimeout
+	if timeout <= 0 {
+		timeout = Config{}.withDefaults().PublishTimeout
+	}
+	var pooled *pooledChannel
+	if p.pool != nil {
+		select {
+		case pooled = <-p.pool:
+			defer func() { p.pool <- pooled }()
+		case <-time.After(timeout):
+			return fmt.Errorf("all channels of config.Publish.ChannelPoolSize were busy for %s", timeout)
+		}
+	}
+	conn, err := p.conn.current(p.inner.ConnectionWrapper)
+	if err != nil {
+		return err
+	}
+	var expired atomic.Bool
+	limit := time.AfterFunc(timeout, func() {
+		expired.Store(true)
+		_ = conn.socket.Close()
+	})
+	defer limit.Stop()
+
+	carriers := make([]*message.Message, len(batch))
+	for i := range batch {
+		batch[i].onTaken = func() { limit.Reset(timeout) }
+		ctx := context.WithValue(context.Background(), preparedKey{}, &batch[i])
+		carriers[i] = message.NewMessageWithContext(ctx, batch[i].uuid, nil)
+	}
+	if pooled != nil {
+		err = pooled.publish(conn.Connection, topic, carriers)
+	} else {
+		err = p.inner.Publish(topic, carriers...)
+	}
+	switch {
+	case err == nil || errors.Is(err, ErrNoGroup):
+		return err
+	case expired.Load():
+		return fmt.Errorf("not confirmed within %s: %w", timeout, err)
+	case p.lostItsGroups(conn, topic):
+		return fmt.Errorf("%w: %w", ErrNoGroup, err)
+	}
+	return err
+}
+
+// StampKey lets an outbox know the key when it stores the message.
+func (p *WatermillPublisher) StampKey(topic string, msg *message.Message) error {
+	return ordering.StampKey(topic, msg, p.key)
+}
+
+// Close waits for calls of Publish, and then closes the connection. It returns nil, and can be repeated.
+func (p *WatermillPublisher) Close() error {
+	p.sending.Lock()
+	defer p.sending.Unlock()
+	return p.conn.close(p.inner.Close)
+}
+
+// marshal gives the user's marshaler a copy of msg that has a publish time, and nothing of an earlier delivery.
+func (p *WatermillPublisher) marshal(msg *message.Message) (amqp.Publishing, error) {
+	own := msg.Copy()
+	own.SetContext(msg.Context())
+	maps.DeleteFunc(own.Metadata, func(field, _ string) bool { return isReserved(field) })
+	now := time.Now().UTC().Format(time.RFC3339Nano)
+	own.Metadata[ordering.PublishedAtMetadata] = envelope.PublishTime(msg.Metadata, now)
+	publishing, err := p.config.Marshaler.Marshal(own)
+	if err != nil {
+		return publishing, err // It may be transient, as with a schema registry.
+	}
+	if err := checkHeaders(msg, publishing); err != nil {
+		return publishing, err
+	}
+	_, sharded := p.config.TopologyBuilder.(hashTopology)
+	isQuorum := sharded || p.config.Queue.Arguments[amqp.QueueTypeArg] == amqp.QueueTypeQuorum
+	if publishing.DeliveryMode != amqp.Persistent && !isQuorum {
+		p.transient.Do(func() {
+			p.warn("messages are not persistent, so a restart of the broker deletes them from classic queues: " +
+				"unset the marshaler's NotPersistentDeliveryMode")
+		})
+	}
+	return publishing, nil
+}
+
+// checkHeaders refuses headers with which the broker would close the channel, or the connection of all callers.
+func checkHeaders(msg *message.Message, publishing amqp.Publishing) error {
+	// In a transaction, watermill-amqp would roll back after the client's refusal, and then return nil.
+	if err := publishing.Headers.Validate(); err != nil {
+		return invalid(msg, "the marshaler has set a header that AMQP cannot carry: %v", err)
+	}
+	for name, value := range publishing.Headers {
+		_, isList := value.([]any)
+		if (name == "CC" || name == "BCC") && !isList {
+			return invalid(msg, "metadata field %q is an instruction to the broker: give it another name", name)
+		}
+		if len(name) > maxShortString {
+			return invalid(msg, "the name of header %.20q… has %d bytes, the limit is %d", name, len(name), maxShortString)
+		}
+	}
+	if size := headerFrameSize(publishing) + deliveryHeaders; size > defaultFrameMax {
+		return invalid(msg, "its headers take %d bytes, the limit is %d", size, defaultFrameMax)
+	}
+	return nil
+}
+
+// failure sorts a batch by how far watermill-amqp got. With confirms it takes a message only when the previous one is
+// stored.
+func (p *WatermillPublisher) failure(topic string, batch []prepared, err error) error {
+	failed := &ordering.PublishError{Topic: topic, Err: err}
+	for i := range batch {
+		confirmed := p.config.Publish.ConfirmDelivery && i+1 < len(batch) && batch[i+1].taken
+		switch {
+		case !batch[i].taken:
+			failed.Unsent = append(failed.Unsent, batch[i].uuid)
+		case !confirmed:
+			failed.Unknown = append(failed.Unknown, batch[i].uuid)
+		}
+	}
+	return failed
+}
+
+// lostItsGroups reports whether a topic of ConsistentHash was deleted with its last group. watermill-amqp checks an
+// exchange only once, and later reports a missing confirmation.
+func (p *WatermillPublisher) lostItsGroups(conn *connection, topic string) bool {
+	topology, sharded := p.config.TopologyBuilder.(hashTopology)
+	if !sharded || !p.config.Exchange.AutoDeleted {
+		return false
+	}
+	return errors.Is(conn.withChannel(func(ch *amqp.Channel) error {
+		return topology.ExchangeDeclare(ch, p.config.Exchange.GenerateName(topic), p.config)
+	}), ErrNoGroup)
+}
+
+func (p *WatermillPublisher) warn(text string) {
+	p.logger.Error("Delivery or order is at risk", errors.New("RabbitMQ publisher: "+text), nil)
+}
+
+// prepared is a message that was marshalled before any of its batch was sent.
+type prepared struct {
+	uuid       string
+	publishing amqp.Publishing
+	taken      bool // watermill-amqp has begun to send it
+	onTaken    func()
+}
+
+type preparedKey struct{}
+
+// preparedMarshaler hands watermill-amqp the publishing that a message's context carries.
+type preparedMarshaler struct{ stock.Marshaler }
+
+func (m preparedMarshaler) Marshal(carrier *message.Message) (amqp.Publishing, error) {
+	p, ok := carrier.Context().Value(preparedKey{}).(*prepared)
+	if !ok {
+		return m.Marshaler.Marshal(carrier)
+	}
+	p.taken = true
+	p.onTaken()
+	return p.publishing, nil
+}
+
+// stockDialTimeout is amqp091-go's default.
+const stockDialTimeout = 30 * time.Second
+
+var errReconnecting = errors.New("the connection is lost, and watermill-amqp is reconnecting")
+
+// stockConnection follows the connection that watermill-amqp keeps for a publisher, by dialing for it.
+type stockConnection struct {
+	mu       sync.Mutex // guards what follows
+	socket   net.Conn
+	known    *amqp.Connection // nil from a dial until its connection is seen
+	isClosed bool
+}
+
+// follow returns settings with which watermill-amqp connects as before, but through c.
+func (c *stockConnection) follow(given stock.ConnectionConfig) stock.ConnectionConfig {
+	settings := amqp.Config{}
+	if given.AmqpConfig != nil {
+		settings = *given.AmqpConfig
+	}
+	// amqp091-go writes to these two, which the config's subscriber shares.
+	settings.TLSClientConfig = cmp.Or(settings.TLSClientConfig, given.TLSConfig).Clone()
+	settings.Properties = maps.Clone(settings.Properties)
+	dial := settings.Dial
+	if dial == nil {
+		uri, _ := amqp.ParseURI(given.AmqpURI) // It is validated.
+		dial = amqp.DefaultDial(cmp.Or(time.Duration(uri.ConnectionTimeout)*time.Millisecond, stockDialTimeout))
+	}
+	settings.Dial = func(network, address string) (net.Conn, error) {
+		socket, err := dial(network, address)
+		if err != nil {
+			return nil, err
+		}
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.isClosed { // watermill-amqp would keep a connection that it completes after Close.
+			return nil, errors.Join(ordering.ErrClosed, socket.Close())
+		}
+		c.socket, c.known = socket, nil
+		return socket, nil
+	}
+	given.AmqpConfig, given.TLSConfig = &settings, nil
+	return given
+}
+
+// current returns the open connection, or errReconnecting. watermill-amqp replaces the fields of wrapper without a lock
+// when a connection ends, so they are not read between that and the next dial.
+func (c *stockConnection) current(wrapper *stock.ConnectionWrapper) (*connection, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.known == nil && wrapper.IsConnected() {
+		c.known = wrapper.Connection()
+	}
+	if c.known == nil || c.known.IsClosed() {
+		return nil, errReconnecting
+	}
+	return &connection{Connection: c.known, socket: c.socket}, nil
+}
+
+// close refuses further dials, and calls disconnect, which a broker that does not read would block.
+func (c *stockConnection) close(disconnect func() error) error {
+	c.mu.Lock()
+	c.isClosed = true
+	last := connection{socket: c.socket}
+	c.mu.Unlock()
+	defer last.within(closeTimeout)()
+	return disconnect()
+}
+
+// channelPool takes the place of config.Publish.ChannelPoolSize. watermill-amqp's pool loses each channel that it fails
+// to reopen, as when callers wait for one while the connection is cut, and blocks for ever once it has none. So each
+// channel here has a publisher of its own, which can be replaced.
+type channelPool chan *pooledChannel
+
+type pooledChannel struct {
+	open      func() (*stock.Publisher, error)
+	publisher *stock.Publisher
+	conn      *amqp.Connection // on which publisher has its channel; nil if it has none
+}
+
+func newChannelPool(config stock.Config, conn *stock.ConnectionWrapper, logger watermill.LoggerAdapter) channelPool {
+	pool := make(channelPool, config.Publish.ChannelPoolSize)
+	config.Publish.ChannelPoolSize = 1
+	open := func() (*stock.Publisher, error) { return stock.NewPublisherWithConnection(config, logger, conn) }
+	for range cap(pool) {
+		pool <- &pooledChannel{open: open}
+	}
+	return pool
+}
+
+// publish never closes a publisher that it replaces: that has no channel left, and its Close can panic.
+func (c *pooledChannel) publish(conn *amqp.Connection, topic string, messages []*message.Message) error {
+	if c.conn != conn {
+		publisher, err := c.open()
+		if err != nil {
+			return err
+		}
+		c.publisher, c.conn = publisher, conn
+	}
+	err := c.publisher.Publish(topic, messages...)
+	if err != nil && strings.HasPrefix(err.Error(), "cannot open channel") {
+		c.conn = nil
+	}
+	return err
+}

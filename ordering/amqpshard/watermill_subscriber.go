@@ -1,0 +1,315 @@
+package amqpshard
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// WatermillOptions are the settings of a [WatermillSubscriber] that watermill-amqp does not have. All are optional.
+type WatermillOptions struct {
+	// HandlerTimeout limits the handling of one message, as in [Config]. The default is 5 minutes.
+	HandlerTimeout time.Duration
+
+	// CloseTimeout is how long running handlers are waited for when a subscription ends or a shard goes to another
+	// instance. The default is 30 seconds.
+	CloseTimeout time.Duration
+
+	// Prefetch is how many unacknowledged messages of a queue middleware.Deduplicate reads ahead: 1 to 2,000, and 100
+	// by default. It should be equal on all instances. Without read-ahead, config.Consume.Qos applies instead.
+	Prefetch int
+
+	// ManagementURL is the optional address of the management plugin, for the check of policies that [Config]
+	// describes.
+	ManagementURL string
+}
+
+// WatermillSubscriber reads the queues of a watermill-amqp configuration. It is safe for concurrent use.
+type WatermillSubscriber struct {
+	stock         stock.Config
+	config        Config
+	logger        watermill.LoggerAdapter
+	subscriptions prefetch.Subscriptions
+}
+
+// NewWatermillSubscriber takes the place of watermill-amqp's NewSubscriber. It keeps the connection settings, topology,
+// queue and marshaler of config, and replaces the consume loop, so that middleware.Concurrency, Groups and Batch work
+// in order. With a config of [ConsistentHash] or [WithConsistentHash], all instances share the shards.
+//
+// Those options need a queue with a single active consumer and no delivery limit. A queue that does not exist yet is
+// declared so, unless config.Queue.Arguments says otherwise. An existing queue is never changed: its messages are
+// delivered one at a time, and a warning says what it lacks.
+//
+// It checks that the broker can be reached, and returns [ordering.ErrInvalidOption] for an invalid setting. A nil
+// logger logs nothing.
+func NewWatermillSubscriber(
+	config stock.Config, options WatermillOptions, logger watermill.LoggerAdapter,
+) (*WatermillSubscriber, error) {
+	if err := errors.Join(validateWatermill(config, config.ValidateSubscriber()), options.validate()); err != nil {
+		return nil, err
+	}
+	s := &WatermillSubscriber{stock: config, config: options.config(config.Connection), logger: logger}
+	if topology, sharded := config.TopologyBuilder.(hashTopology); sharded {
+		if topology.name == "" || topology.shards < 1 {
+			return nil, fmt.Errorf("%w: ConsistentHash has group %q and %d shards, it needs a name and one shard",
+				ordering.ErrInvalidOption, topology.name, topology.shards)
+		}
+		s.config.Shards = topology.shards
+	}
+	if logger == nil {
+		s.logger = watermill.NopLogger{}
+	}
+	// Only a response shows that a declaration was refused.
+	s.stock.Exchange.NoWait, s.stock.Queue.NoWait, s.stock.QueueBind.NoWait = false, false, false
+	conn, err := dial(context.Background(), s.config, "subscriber")
+	if err != nil {
+		return nil, err
+	}
+	conn.close()
+	return s, nil
+}
+
+// SubscribeInitialize declares the topic's exchange, queues and bindings without reading them. It returns
+// [ordering.ErrShards] if a group of [ConsistentHash] has another number of shards there.
+func (s *WatermillSubscriber) SubscribeInitialize(topic string) error {
+	if s.subscriptions.Closed() {
+		return ordering.ErrClosed
+	}
+	layout := s.layout(topic)
+	conn, err := open(context.Background(), s.config, layout.String(), func(conn *connection) error {
+		_, err := layout.declare(conn)
+		return err
+	})
+	if err == nil {
+		conn.close()
+	}
+	return err
+}
+
+// Subscribe does what SubscribeInitialize does, and then delivers messages. It reconnects, restores a deleted queue and
+// ends as [Subscriber.Subscribe] does, and returns the same errors.
+//
+// Without middleware.Deduplicate, a queue's next message follows the ack or nack of the last one, and nacks go to the
+// broker as config.Consume.NoRequeueOnNack says. So does a message that the marshaler cannot read, except that a queue
+// which is read ahead waits for it instead of requeueing it.
+func (s *WatermillSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
+	ctx, shared, err := s.subscriptions.Begin(ctx, topic, s.config.HandlerTimeout)
+	if err != nil {
+		return nil, err
+	}
+	layout := s.layout(topic)
+	logger := s.logger.With(watermill.LogFields{"topic": topic, "queue": s.stock.Queue.GenerateName(topic)})
+	sub := &watermillSubscription{
+		session: newSession(shared, s.config, layout.String(), logger), stock: s.stock, layout: layout,
+	}
+	sub.source = sub
+	if err := sub.start(ctx); err != nil {
+		return nil, err
+	}
+	return sub.Messages, nil
+}
+
+// Ready returns nil while the subscriptions consume their queues or stand by. Otherwise it says what is missing. It is
+// for a readiness check such as /readyz.
+func (s *WatermillSubscriber) Ready(context.Context) error { return s.subscriptions.Ready() }
+
+// Close ends all subscriptions, and waits for them. It returns nil, and can be repeated.
+func (s *WatermillSubscriber) Close() error {
+	s.subscriptions.Close()
+	return nil
+}
+
+func (s *WatermillSubscriber) layout(topic string) layout {
+	if topology, sharded := s.stock.TopologyBuilder.(hashTopology); sharded {
+		return hashedQueues{group: topology.group(topic), topology: topology, config: s.stock}
+	}
+	return singleQueue{topic: topic, name: s.stock.Queue.GenerateName(topic), config: s.stock, logger: s.logger}
+}
+
+// config returns the options and watermill-amqp's connection settings as those of a group with one shard.
+func (o WatermillOptions) config(connection stock.ConnectionConfig) Config {
+	config := Config{
+		URLs: []string{connection.AmqpURI}, Shards: 1, Prefetch: o.Prefetch,
+		HandlerTimeout: o.HandlerTimeout, CloseTimeout: o.CloseTimeout, ManagementURL: o.ManagementURL,
+	}.withDefaults()
+	config.Connection = amqp.Config{}
+	if connection.AmqpConfig != nil {
+		config.Connection = *connection.AmqpConfig
+	}
+	config.Connection.TLSClientConfig = cmp.Or(config.Connection.TLSClientConfig, connection.TLSConfig)
+	disableRecovery(&config.Connection)
+	return config
+}
+
+func (o WatermillOptions) validate() error {
+	var problems []error
+	check := func(ok bool, problem string) {
+		if !ok {
+			problems = append(problems, fmt.Errorf("%w: amqpshard.WatermillOptions.%s", ordering.ErrInvalidOption, problem))
+		}
+	}
+	check(o.HandlerTimeout >= 0, fmt.Sprintf("HandlerTimeout is %s, it must be positive", o.HandlerTimeout))
+	check(o.CloseTimeout >= 0, fmt.Sprintf("CloseTimeout is %s, it must be positive", o.CloseTimeout))
+	check(o.Prefetch >= 0 && o.Prefetch <= maxPrefetch,
+		fmt.Sprintf("Prefetch is %d, it must be from 1 to %d", o.Prefetch, maxPrefetch))
+	if o.ManagementURL != "" {
+		_, err := parseManagementURL(o.ManagementURL)
+		check(err == nil, "ManagementURL is no http:// or https:// URL")
+	}
+	return errors.Join(problems...)
+}
+
+// validateWatermill adds to the result of watermill-amqp's validation what that would find later, or not at all.
+func validateWatermill(config stock.Config, validated error) error {
+	connection, problem := config.Connection, ""
+	_, uriErr := amqp.ParseURI(connection.AmqpURI) // Its text has the password.
+	switch {
+	case validated != nil:
+		return fmt.Errorf("%w: amqp.Config: %w", ordering.ErrInvalidOption, validated)
+	case uriErr != nil:
+		problem = "Connection.AmqpURI is no amqp:// or amqps:// URL; special characters of a password must be percent-encoded"
+	case connection.TLSConfig != nil && connection.AmqpConfig != nil && connection.AmqpConfig.TLSClientConfig != nil:
+		problem = "Connection has both TLSConfig and AmqpConfig.TLSClientConfig; keep one"
+	case config.TopologyBuilder == nil:
+		problem = "TopologyBuilder is nil; set it to &amqp.DefaultTopologyBuilder{}"
+	default:
+		return nil
+	}
+	return fmt.Errorf("%w: amqp.Config.%s", ordering.ErrInvalidOption, problem)
+}
+
+// watermillSubscription is one topic of a WatermillSubscriber.
+type watermillSubscription struct {
+	*session
+	stock  stock.Config
+	layout layout
+
+	readsAhead atomic.Bool  // The plugin reads, and the queues allow it.
+	agreed     atomic.Int64 // The lowest prefetch in a group of ConsistentHash, or 0.
+}
+
+func (s *watermillSubscription) queues() []string { return s.layout.queues() }
+
+func (s *watermillSubscription) declare(conn *connection) error {
+	obstacle, err := s.layout.declare(conn)
+	if err != nil {
+		return err
+	}
+	s.readsAhead.Store(s.Reader != nil && obstacle == nil)
+	s.Reader.SetObstacle(obstacle)
+	if queue := s.stock.Queue; !queue.Durable || queue.AutoDelete || queue.Exclusive {
+		s.warn("the queue is deleted with its messages when its consumer or the broker stops; " +
+			"use one that is Durable, and neither AutoDelete nor Exclusive")
+	}
+	return nil
+}
+
+// backoff follows config.Connection.Reconnect, if that is set.
+func (s *watermillSubscription) backoff(failures int) time.Duration {
+	settings := s.stock.Connection.Reconnect
+	if settings == nil || settings.BackoffInitialInterval <= 0 {
+		return reconnectPause
+	}
+	initial := float64(settings.BackoffInitialInterval)
+	pause := initial * math.Pow(max(1, settings.BackoffMultiplier), float64(failures))
+	pause = min(pause, max(initial, float64(settings.BackoffMaxInterval)))
+	jitter := settings.BackoffRandomizationFactor * (2*rand.Float64() - 1) //nolint:gosec // Jitter is no secret.
+	return time.Duration(pause * (1 + jitter))
+}
+
+func (s *watermillSubscription) intake(shard int) intake {
+	in := intake{
+		queue: s.queues()[shard], prefetch: s.prefetch(), readsAhead: s.readsAhead.Load(),
+		consume: s.stock.Consume, marshaler: s.stock.Marshaler, passesNacks: s.Reader == nil,
+	}
+	if s.config.Shards > 1 { // It lets the plugin see that an entity has moved, or that a producer sets no key.
+		in.position = &prefetch.Position{Partition: int32(shard)}
+	}
+	if agreed := s.agreed.Load(); agreed > 0 {
+		in.prefetch = int(agreed)
+	}
+	return in
+}
+
+// prefetch returns what this instance would use on its own. A configuration without a limit gets that of the options.
+func (s *watermillSubscription) prefetch() int {
+	if configured := s.stock.Consume.Qos.PrefetchCount; configured > 0 && !s.readsAhead.Load() {
+		return min(configured, math.MaxUint16)
+	}
+	return s.config.Prefetch
+}
+
+func (s *watermillSubscription) connected(ctx context.Context, conn *connection) error {
+	hashed, sharded := s.layout.(hashedQueues)
+	if !sharded {
+		return s.readAll(ctx, conn)
+	}
+	// A queue that is bound to the group's exchange would join the hash ring, so heartbeats need their own.
+	at := meeting{group: hashed.group, exchange: hashed.exchange() + ".m", dedicated: true}
+	config := s.config
+	config.Prefetch = s.prefetch()
+	m, err := join(ctx, config, conn.url, at, s.id)
+	if isRefused(err, amqp.AccessRefused, "") {
+		s.warn("instances cannot share the shards, so one usually gets all: " + err.Error())
+		return s.readAll(ctx, conn)
+	}
+	if err != nil {
+		return err
+	}
+	defer m.conn.close()
+	return s.share(ctx, conn, m, m.hear, func(now time.Time) {
+		aside, _ := s.Reader.Aside()
+		m.talk(now, aside)
+		if m.othersResponded(now) {
+			s.agree(m.lowestPrefetch())
+			s.balance(ctx, conn, s.assigned(m), now)
+		}
+	})
+}
+
+// agree reopens the shards with the group's lowest prefetch. A consumer with a lower one than its predecessor could
+// reorder what that has requeued. Values differ in a rolling deploy that adds the plugin, which must not stall.
+func (s *watermillSubscription) agree(lowest int) {
+	previous := int(s.agreed.Swap(int64(lowest)))
+	if lowest == previous {
+		return
+	}
+	if lowest < previous {
+		s.warn(fmt.Sprintf("an instance with a prefetch of %d has joined those with %d, which can reorder messages; "+
+			"stop all instances to lower it (docs/rabbitmq.md)", lowest, previous))
+	}
+	for _, shard := range s.taken {
+		shard.giveUp()
+	}
+}
+
+// readAll consumes every queue, and leaves it to the broker to choose among the instances.
+func (s *watermillSubscription) readAll(ctx context.Context, conn *connection) error {
+	all := make([]int, s.config.Shards)
+	for shard := range all {
+		all[shard] = shard
+	}
+	tick := func(now time.Time) {
+		// An auto-delete queue would be deleted with its last consumer.
+		if aside, _ := s.Reader.Aside(); aside && !s.stock.Queue.AutoDelete {
+			s.balance(ctx, conn, nil, now)
+		} else {
+			s.balance(ctx, conn, all, now)
+		}
+	}
+	tick(time.Now())
+	return s.share(ctx, conn, nil, nil, tick)
+}
