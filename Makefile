@@ -110,7 +110,7 @@ test-install:
 test-matrix:
 	$(SERVICES) matrix -jobs $(JOBS) $(ROWS)
 
-## test-pubsubs: the compatibility table of docs/pubsubs.md on each Watermill version in WATERMILL, then test-cloud
+## test-pubsubs: the compatibility table of docs/brokers/other.md on each Watermill version in WATERMILL, then test-cloud
 ## test-cloud: its rows for Google Pub/Sub, SQS and SNS, on local stand-ins
 .PHONY: test-pubsubs test-cloud fuzz-extractors
 WATERMILL ?= v1.5.1 v1.5.2 v1.5.3

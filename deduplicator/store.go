@@ -47,7 +47,7 @@ type Store = core.Store
 // or upgrades its tables; where the service may not do that, it checks them and names what
 // is missing. Instances of the version before go on working. Closing db ends the store.
 //
-// Open also imports the tables of the first release, whose instances must be stopped first: see docs/importing.md.
+// Open also imports the tables of the first release, whose instances must be stopped first: see docs/operations/importing.md.
 //
 // It returns [ErrInvalidOption], also for settings of db with which effects could be lost,
 // [ErrSchema] or [ErrUnavailable].
@@ -139,7 +139,7 @@ func Retention(d time.Duration, published ...TimeFunc) Option {
 // partition with a key that must stay for so long, such as that of a held message.
 //
 // [Open] creates processed_messages with 16 partitions. It returns [ErrSchema] if the table exists
-// without them, or if the service may not truncate them: see docs/storage.md.
+// without them, or if the service may not truncate them: see docs/operations/storage.md.
 func Partitions() Option { return func(c *config) { c.Partitions = true } }
 
 // MaxTransactions limits how many transactions of messages run at once, over all handlers of the store. Further
@@ -156,7 +156,7 @@ func MaxTransactions(n int) Option { return func(c *config) { c.MaxTransactions 
 //
 // XA keeps a handler from committing its group's transaction. Without it the commit is only noticed, and a crash at that
 // moment loses the group's remaining messages. So handlers must not commit, run DDL or call a procedure that controls
-// transactions. See docs/groups.md.
+// transactions. See docs/guides/throughput.md.
 func NoXA() Option { return func(c *config) { c.NoXA = true } }
 
 // longest is the longest Retention: the database's times must not overflow.

@@ -19,7 +19,7 @@
 //	router.AddMiddleware(poisonQueue, retry.Middleware, deduplication)
 //
 // Add them last, since what follows them runs inside the transaction, and filter the poison queue with [IsPoison].
-// See docs/middlewares.md.
+// See docs/guides/middlewares.md.
 //
 // # What a handler must know
 //

@@ -21,7 +21,7 @@ import (
 // Messages of a group share what belongs to a transaction: now(), SET LOCAL, advisory locks, temporary tables and
 // deferred constraints, which are checked under the last message's settings. On PostgreSQL a statement waits for a lock
 // for only 30 ms, so a handler must return that error and not recover from it with a savepoint. Package handlertest
-// compares a grouped run with a single one. See docs/groups.md for handlers that end the transaction.
+// compares a grouped run with a single one. See docs/guides/throughput.md for handlers that end the transaction.
 func Groups(most int) Option { return func(c *config) { c.groupSize, c.hasGroups = most, true } }
 
 // Concurrency runs up to n transactions of each handler at a time, 1 to 1000, even on a single shard. Use it for
@@ -32,7 +32,7 @@ func Groups(most int) Option { return func(c *config) { c.groupSize, c.hasGroups
 //
 // Under [KeepOrder], [Sequence] and [RejectStale], messages with the same entity stay in order too. The entity is
 // known only after the router's middlewares, so these run ahead of earlier events. A message that they filter then, or
-// that must wait for long, passes them again; see docs/router-middlewares.md. Up to 50,000 messages of a shard
+// that must wait for long, passes them again; see docs/guides/middlewares.md. Up to 50,000 messages of a shard
 // pass a slow one.
 //
 // It needs a prefetching subscriber, as [Groups] does, and a pool with more than n connections. Otherwise a
@@ -83,7 +83,7 @@ const chainLength = 64
 //
 // Up to 64 messages pass the router's middlewares before the first of them runs, as in a group. A transaction may begin
 // up to 100 ms before its handler, so now() can be that early. A chain returns its connection to the pool with the
-// first commit after 100 ms. See docs/chaining.md.
+// first commit after 100 ms. See docs/guides/throughput.md.
 func ChainTransactions() Option { return func(c *config) { c.chains = true } }
 
 // configureChains decides whether the handlers chain, once the store is known.

@@ -1,5 +1,5 @@
 // Tenants serves several tenants from Kafka, each with its own PostgreSQL database. An outage of one database stops
-// only that tenant. See docs/scaling.md.
+// only that tenant. See docs/operations/scaling.md.
 //
 //	export BROKER_URL=kafka://localhost:9092 DSN_eu=postgres://db1/shop DSN_us=postgres://db2/shop
 //	go run ./examples/tenants eu us

@@ -14,7 +14,7 @@ import (
 
 // A seal keeps the handlers of a group from ending its transaction. The claims of all messages are written first, so
 // an early commit would lose the messages that have not run yet, and after an early rollback their writes would be
-// committed without claims. docs/internals.md says what each seal prevents. A seal serves one transaction.
+// committed without claims. docs/reference/limits.md says what each seal prevents. A seal serves one transaction.
 type seal interface {
 	// begin starts the sealed transaction.
 	begin(ctx context.Context, conn *sqldb.Conn) error
@@ -135,7 +135,7 @@ func (s *Store) sealForGroup(ctx context.Context) (*sealKind, error) {
 	isFirstRefusal := choice.nextProbe.Swap(new(time.Now().Add(xaProbeInterval))) == nil
 	if isFirstRefusal {
 		s.Warn("the database has refused an XA transaction. Until it accepts one, groups notice a handler's commit but " +
-			"cannot prevent it (docs/groups.md); if it has no XA, pass deduplicator.NoXA. The error is: " + err.Error())
+			"cannot prevent it (docs/guides/throughput.md); if it has no XA, pass deduplicator.NoXA. The error is: " + err.Error())
 	}
 	return kind, nil
 }

@@ -20,7 +20,7 @@ import (
 // This file decides whether an output has a delay, and until when.
 
 const warnNoSchedule = "an output has a delay and goes to the publisher at once, because scheduling needs schema step 4: " +
-	"apply the SQL of deduplicator.SchemaFrom and restart (see docs/upgrading.md)"
+	"apply the SQL of deduplicator.SchemaFrom and restart (see docs/operations/upgrading.md)"
 
 // PassDelays makes o leave delays to its publisher. It must be called before o is used.
 func PassDelays(o *Outbox) { o.passesDelays = true }

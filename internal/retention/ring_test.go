@@ -208,10 +208,10 @@ func TestPartitionsForAnExistingTable(t *testing.T) {
 	db := testdb.Open(t, testdb.PGX)
 	open(t, db, deduplicator.Retention(day))
 	addKeys(t, db, "stock", 3, 0)
-	if _, err := deduplicator.Open(t.Context(), db, partitioned...); !errors.Is(err, deduplicator.ErrSchema) || !strings.Contains(err.Error(), "docs/storage.md") {
+	if _, err := deduplicator.Open(t.Context(), db, partitioned...); !errors.Is(err, deduplicator.ErrSchema) || !strings.Contains(err.Error(), "docs/operations/storage.md") {
 		t.Fatalf("Open returned %v, want the remedy", err)
 	}
-	script := regexp.MustCompile(`(?s)BEGIN;.*COMMIT;`).Find(must(os.ReadFile("../../docs/storage.md"))(t))
+	script := regexp.MustCompile(`(?s)BEGIN;.*COMMIT;`).Find(must(os.ReadFile("../../docs/operations/storage.md"))(t))
 	exec(t, db, regexp.MustCompile(`--.*`).ReplaceAllLiteralString(string(script), must(deduplicator.Schema(deduplicator.PostgreSQL, partitioned...))(t)))
 	clean(t, open(t, db, partitioned...), 0, 3)
 }

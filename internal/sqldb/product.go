@@ -67,7 +67,7 @@ type release [2]int
 
 const anyMinor = 1 << 16
 
-// testedReleases has the oldest and the newest release of each engine that docs/databases.md lists.
+// testedReleases has the oldest and the newest release of each engine that docs/operations/databases.md lists.
 var testedReleases = map[ProductName]struct{ oldest, newest release }{
 	PostgreSQLServer: {release{14, 0}, release{18, anyMinor}},
 	MySQLServer:      {release{8, 0}, release{9, anyMinor}},

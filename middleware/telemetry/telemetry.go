@@ -1,5 +1,5 @@
 // Package telemetry tells OpenTelemetry what the handlers that package middleware protects do:
-// docs/metrics.md has its metrics and spans, and a dashboard and alerts for them. Only who
+// docs/operations/metrics.md has its metrics and spans, and a dashboard and alerts for them. Only who
 // imports it links OpenTelemetry.
 package telemetry
 

@@ -7,7 +7,7 @@
 //	subscriber, err := amqpshard.NewSubscriber(config, logger)
 //
 // Each group gets every message of a topic. Within a group the messages of an entity go
-// through one shard, a queue that one instance reads at a time. docs/rabbitmq.md shows what is
+// through one shard, a queue that one instance reads at a time. docs/brokers/rabbitmq.md shows what is
 // on the broker, and tells how to operate it.
 //
 // Users of watermill-amqp can keep it: see [NewWatermillPublisher] and [NewWatermillSubscriber].
@@ -41,7 +41,7 @@ type Config struct {
 	Group string
 
 	// Shards is the number of the group's shards on each topic: 1, 2, 4, 8 and so on up to 256,
-	// 8 if 0. At most so many instances have work at a time. docs/rabbitmq.md tells how to change it.
+	// 8 if 0. At most so many instances have work at a time. docs/brokers/rabbitmq.md tells how to change it.
 	Shards int
 
 	// Key finds the entity of a message that is published without ordering.PartitionKeyMetadata.
@@ -67,7 +67,7 @@ type Config struct {
 	// up to 1.25 × (Shards + 4) × Prefetch × message size of memory per topic.
 	//
 	// Unequal values within a group reorder messages, so an instance does not start consuming while it sees one with
-	// another value. docs/rabbitmq.md has the procedure for a change.
+	// another value. docs/brokers/rabbitmq.md has the procedure for a change.
 	Prefetch int
 
 	// ManagementURL is the optional address of the management plugin, such as https://rabbitmq:15671. With it a

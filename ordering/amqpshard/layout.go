@@ -162,7 +162,7 @@ func findObstacle(name string, config stock.Config, brokerVersion int) *prefetch
 	}
 	return &prefetch.Obstacle{
 		Shared: shared,
-		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/rabbitmq.md)",
+		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/brokers/rabbitmq.md)",
 			name, strings.Join(lacks, " and ")),
 	}
 }

@@ -182,7 +182,7 @@ func (m *members) checkPrefetch() error {
 	for _, other := range m.seen {
 		if other.prefetch != m.prefetch {
 			return fmt.Errorf("this instance has Config.Prefetch %d and another has %d, which can reorder messages; "+
-				"stop all instances to change it (docs/rabbitmq.md)", m.prefetch, other.prefetch)
+				"stop all instances to change it (docs/brokers/rabbitmq.md)", m.prefetch, other.prefetch)
 		}
 	}
 	return nil

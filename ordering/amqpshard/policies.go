@@ -99,7 +99,7 @@ func (s *session) watchPolicies(ctx context.Context) {
 		for _, p := range policies {
 			for _, hazard := range p.hazards() {
 				safe = false
-				s.warn("the policy setting " + hazard + "; override the policy for the group's queues (docs/rabbitmq.md)")
+				s.warn("the policy setting " + hazard + "; override the policy for the group's queues (docs/brokers/rabbitmq.md)")
 			}
 		}
 		s.policiesSafe.Store(safe)
@@ -242,7 +242,7 @@ func (s *session) inspect(d *amqp.Delivery) {
 	requeues, _ := d.Headers[DeliveryCountMetadata].(int64)
 	if requeues >= manyRequeues && !s.policiesSafe.Load() {
 		s.warn(fmt.Sprintf("messages were requeued %d times or more, and a delivery-limit policy would drop them "+
-			"unhandled; override it (docs/rabbitmq.md), and set ManagementURL to check for one", manyRequeues))
+			"unhandled; override it (docs/brokers/rabbitmq.md), and set ManagementURL to check for one", manyRequeues))
 	}
 	if d.Priority != 0 {
 		s.warn("a producer sets the priority property, by which RabbitMQ 4 reorders messages; publish without it")

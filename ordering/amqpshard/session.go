@@ -120,7 +120,7 @@ func (s *session) run(ctx context.Context, conn *connection) {
 		defer async.Background(ctx, s.watchPolicies)()
 	}
 	if wanted := s.Reader.Window(); wanted > max(s.config.Prefetch, prefetch.Window) {
-		s.Logger.Info("Prefetch limits the handler's read-ahead; docs/rabbitmq.md shows how to raise it",
+		s.Logger.Info("Prefetch limits the handler's read-ahead; docs/brokers/rabbitmq.md shows how to raise it",
 			watermill.LogFields{"prefetch": s.config.Prefetch, "wanted": wanted})
 	}
 	for conn != nil {

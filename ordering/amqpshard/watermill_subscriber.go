@@ -289,7 +289,7 @@ func (s *watermillSubscription) agree(lowest int) {
 	}
 	if lowest < previous {
 		s.warn(fmt.Sprintf("an instance with a prefetch of %d has joined those with %d, which can reorder messages; "+
-			"stop all instances to lower it (docs/rabbitmq.md)", lowest, previous))
+			"stop all instances to lower it (docs/brokers/rabbitmq.md)", lowest, previous))
 	}
 	for _, shard := range s.taken {
 		shard.giveUp()

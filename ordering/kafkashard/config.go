@@ -65,7 +65,7 @@ type Config struct {
 	CloseTimeout time.Duration
 
 	// PrefetchBytes limits read-ahead: a partition is not fetched while its unacknowledged records exceed this size.
-	// The last fetch can overshoot it; docs/kafka.md has the formula. 4 MiB if 0.
+	// The last fetch can overshoot it; docs/brokers/kafka.md has the formula. 4 MiB if 0.
 	PrefetchBytes int
 
 	// Options are passed on to the client: kgo.DialTLSConfig, kgo.SASL or kgo.SessionTimeout, for

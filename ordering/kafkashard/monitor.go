@@ -54,7 +54,7 @@ func (m *monitor) run(ctx context.Context, unchanged func(partitions int) bool) 
 		}
 		if known != 0 && len(found) != known {
 			m.warn(fmt.Sprintf("it had %d partitions and has %d now, so an entity's new records can overtake its old ones; "+
-				"stop the publishers until the lag is 0 (docs/kafka.md)", known, len(found)))
+				"stop the publishers until the lag is 0 (docs/brokers/kafka.md)", known, len(found)))
 		}
 		known = len(found)
 		if time.Since(settingsChecked) > settingsInterval {

@@ -51,7 +51,7 @@ func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
 	}
 }
 
-// The procedure is that of docs/rabbitmq.md, with a backlog.
+// The procedure is that of docs/brokers/rabbitmq.md, with a backlog.
 func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		f.backlog(f.config(oneShard), 400)

@@ -14,7 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// The permissions of docs/rabbitmq.md.
+// The permissions of docs/brokers/rabbitmq.md.
 const (
 	groupOnly     = `^TOPIC\.group(\.|$)`
 	groupAndTopic = `^TOPIC(\.group(\.|$)|$)`
@@ -86,7 +86,7 @@ func TestHarmfulPoliciesAreReported(t *testing.T) {
 	})
 }
 
-// The overriding policy is that of docs/rabbitmq.md.
+// The overriding policy is that of docs/brokers/rabbitmq.md.
 func TestOverridingPolicyKeepsABacklogThroughRestarts(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		f.policy(0, `{"delivery-limit":1,"max-length":10}`)

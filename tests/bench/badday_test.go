@@ -15,7 +15,7 @@ import (
 )
 
 // BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings, and compares healthy traffic with
-// the release of format 3. Run it with -benchtime 1x. docs/performance.md describes each row.
+// the release of format 3. Run it with -benchtime 1x. docs/reference/performance.md describes each row.
 func BenchmarkBadDay(b *testing.B) {
 	b.Run("healthy-single", func(b *testing.B) { healthyTraffic(b, workload.Config{}) })
 	b.Run("healthy-groups", func(b *testing.B) { healthyTraffic(b, workload.Config{Groups: 50}) })

@@ -33,7 +33,7 @@ type idleBuild struct {
 }
 
 // BenchmarkIdle counts what idle instances cost PostgreSQL, beside f711f4e. The log is the whole server's, so nothing
-// else may use that. Run it with -benchtime 1x. docs/performance.md describes each figure.
+// else may use that. Run it with -benchtime 1x. docs/reference/performance.md describes each figure.
 func BenchmarkIdle(b *testing.B) {
 	builds := buildIdleServices(b)
 	for _, handlers := range []int{20, 200} {

@@ -59,7 +59,7 @@ type rig struct {
 // BENCH_ENTITIES how many entities there are, and BENCH_BLOCK how many messages of a shard wait when the clock starts.
 func newRig(b *testing.B, driver testdb.Driver, shards int) *rig {
 	r := &rig{B: b, shards: shards, block: int(env.Number(b, "BENCH_BLOCK", 200)), entities: int(env.Number(b, "BENCH_ENTITIES", 100)), database: testdb.Create(b, driver)}
-	if driver.Dialect == sqldb.MySQL { // as docs/databases.md recommends
+	if driver.Dialect == sqldb.MySQL { // as docs/operations/databases.md recommends
 		r.database = r.database.With(b, "tx_isolation", "'READ-COMMITTED'")
 	}
 	if driver.Dialect != sqldb.SQLite {

@@ -12,7 +12,7 @@ import (
 const longWindow = 5 * time.Second
 
 // BenchmarkSingle compares the ways to run one transaction per message, on Kafka and PostgreSQL. Run it with
-// -benchtime 1x. docs/performance.md describes each row.
+// -benchtime 1x. docs/reference/performance.md describes each row.
 func BenchmarkSingle(b *testing.B) {
 	type setup struct {
 		name, against string

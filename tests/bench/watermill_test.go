@@ -11,7 +11,7 @@ import (
 )
 
 // BenchmarkWatermill runs the plugin on configs of watermill-kafka and watermill-amqp. Run it with -benchtime 1x.
-// docs/performance.md describes each row.
+// docs/reference/performance.md describes each row.
 func BenchmarkWatermill(b *testing.B) {
 	const window = 3 * time.Second
 	onWatermill := func(config workload.Config) workload.Config {

@@ -1,4 +1,4 @@
-// Package cloud_test runs the rows of docs/pubsubs.md that need a cloud's SDK, on local stand-ins. It is a module of its
+// Package cloud_test runs the rows of docs/brokers/other.md that need a cloud's SDK, on local stand-ins. It is a module of its
 // own, outside the workspace, because the SDKs are slow to compile. make test-pubsubs runs it.
 package cloud_test
 

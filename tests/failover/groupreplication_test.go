@@ -29,7 +29,7 @@ import (
 )
 
 const (
-	// readsLatest is the parameter that docs/databases.md prescribes for several primaries.
+	// readsLatest is the parameter that docs/operations/databases.md prescribes for several primaries.
 	readsLatest = "&group_replication_consistency=%27BEFORE%27"
 
 	// reachesAll also makes a commit wait until all members have it.

@@ -13,7 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
-// plainChain is the set-up of docs/middlewares.md. Its poison queue is the end of the topic, so no operator is needed.
+// plainChain is the set-up of docs/guides/middlewares.md. Its poison queue is the end of the topic, so no operator is needed.
 func (in *instance) plainChain(
 	publisher message.Publisher, logger watermill.LoggerAdapter, users []message.HandlerMiddleware,
 ) []message.HandlerMiddleware {

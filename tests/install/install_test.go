@@ -16,7 +16,7 @@ import (
 
 const library = "github.com/watermillidempotent/watermill-idempotent"
 
-// clients are the service's versions before and after. docs/dependencies.md names the advisory for each that moves.
+// clients are the service's versions before and after. docs/reference/limits.md names the advisory for each that moves.
 var clients = map[string]struct{ pinned, after string }{
 	"github.com/IBM/sarama":        {"v1.43.3", "v1.43.3"},
 	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.7.3"},

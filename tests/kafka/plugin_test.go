@@ -188,7 +188,7 @@ func TestGuardsThatNeedNoDeliveryOrderDoNotWarnOfSeveralPartitions(t *testing.T)
 	require.NotContains(t, s.Log(), warningOfSpread)
 }
 
-// This is the set-up of docs/pubsubs.md.
+// This is the set-up of docs/brokers/other.md.
 func TestWatermillPublisherKeepsOrderAcrossPartitions(t *testing.T) {
 	t.Parallel()
 	for name, newSubscriber := range map[string]subscriberOf{"watermill": watermillSubscriber, "plain": plainSubscriber} {

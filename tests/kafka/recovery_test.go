@@ -78,7 +78,7 @@ func TestSubscriberRecoversWhenGroupPermissionIsGranted(t *testing.T) {
 	require.Eventually(t, func() bool { return sub.Ready(t.Context()) == nil }, patience, 10*time.Millisecond)
 }
 
-// The ACLs are those of docs/kafka.md.
+// The ACLs are those of docs/brokers/kafka.md.
 func TestLeastPermissions(t *testing.T) {
 	t.Parallel()
 	allow := func(operation kmsg.ACLOperation, resource kmsg.ACLResourceType, name string) kfake.ACL {

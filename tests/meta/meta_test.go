@@ -74,7 +74,7 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 		require.False(t, state && change && !strings.Contains(sample, "middleware.Handlers("), name)
 	}
 	require.True(t, states && changes, "there are samples of both")
-	require.Contains(t, read(t, "docs/ordering.md"), "**Never use it for a change such as `quantity - 1`**")
+	require.Contains(t, read(t, "docs/guides/ordering.md"), "**Never use it for a change such as `quantity - 1`**")
 }
 
 var (
@@ -137,18 +137,40 @@ func TestDocumentsLink(t *testing.T) {
 			if match[1] != "" {
 				target = filepath.Join(filepath.Dir(path), match[1])
 			}
-			_, err := os.Stat(filepath.Join(root, target))
-			require.NoError(t, err, "%s: %s", path, match[0])
-			if match[2] == "" {
-				continue
+			if _, err := os.Stat(filepath.Join(root, target)); err != nil {
+				t.Errorf("%s: %s leads to no file", path, match[0])
+			} else if match[2] != "" && !slices.Contains(anchorsOf(all[target]), match[2]) {
+				t.Errorf("%s: %s leads to no heading", path, match[0])
 			}
-			var anchors []string
-			for _, title := range heading.FindAllStringSubmatch(all[target], -1) {
-				anchors = append(anchors, strings.ReplaceAll(notInLink.ReplaceAllString(strings.ToLower(title[1]), ""), " ", "-"))
-			}
-			require.Contains(t, anchors, match[2], "%s: %s", path, match[0])
 		}
 	}
+}
+
+var pageInSource = regexp.MustCompile(`docs/[\w/-]+\.md(#[\w-]+)?`)
+
+// Errors, warnings, comments, the console and the alerts send their readers to pages of the manual.
+func TestPagesThatTheSourceNamesExist(t *testing.T) {
+	t.Parallel()
+	pages, named := documents(t), 0
+	eachFile(t, ".", []string{".go", ".html", ".js", ".yml", ".yaml", ".json", ".sh", ".sql", "Makefile"}, func(path, text string) {
+		for _, reference := range pageInSource.FindAllString(text, -1) {
+			named++
+			page, anchor, hasAnchor := strings.Cut(reference, "#")
+			if content, exists := pages[page]; !exists || hasAnchor && !slices.Contains(anchorsOf(content), anchor) {
+				t.Errorf("%s names %s, which does not exist", path, reference)
+			}
+		}
+	})
+	require.Positive(t, named)
+}
+
+// anchorsOf returns the anchors that GitHub gives the headings of a page.
+func anchorsOf(page string) []string {
+	var anchors []string
+	for _, title := range heading.FindAllStringSubmatch(page, -1) {
+		anchors = append(anchors, strings.ReplaceAll(notInLink.ReplaceAllString(strings.ToLower(title[1]), ""), " ", "-"))
+	}
+	return anchors
 }
 
 var testFunc = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\(`)
@@ -169,7 +191,7 @@ func tests(t *testing.T) (names, code string) {
 func documents(t *testing.T) map[string]string {
 	t.Helper()
 	all := map[string]string{}
-	for _, pattern := range []string{"*.md", "docs/*.md", "tests/*.md", "tests/*/*.md", "examples/*/*.md"} {
+	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md", "tests/*.md", "tests/*/*.md", "examples/*/*.md"} {
 		paths, err := fs.Glob(os.DirFS(root), pattern)
 		require.NoError(t, err)
 		require.NotEmpty(t, paths, pattern)
@@ -183,11 +205,18 @@ func documents(t *testing.T) map[string]string {
 // eachSource reads the Go files of a folder.
 func eachSource(t *testing.T, folder string, do func(path, text string)) {
 	t.Helper()
+	eachFile(t, folder, []string{".go"}, do)
+}
+
+// eachFile reads the files of a folder whose names end with one of the suffixes.
+func eachFile(t *testing.T, folder string, suffixes []string, do func(path, text string)) {
+	t.Helper()
 	require.NoError(t, filepath.WalkDir(filepath.Join(root, folder), func(path string, entry fs.DirEntry, err error) error {
-		if path != root && err == nil && entry.IsDir() && strings.HasPrefix(entry.Name(), ".") {
-			return filepath.SkipDir // the data of running servers changes under our eyes
+		if path != root && err == nil && entry.IsDir() && isForeign(entry.Name()) {
+			return filepath.SkipDir
 		}
-		if err != nil || entry.IsDir() || !strings.HasSuffix(path, ".go") {
+		hasSuffix := func(suffix string) bool { return strings.HasSuffix(path, suffix) }
+		if err != nil || entry.IsDir() || !slices.ContainsFunc(suffixes, hasSuffix) {
 			return err
 		}
 		text, err := os.ReadFile(path)
@@ -195,6 +224,9 @@ func eachSource(t *testing.T, folder string, do func(path, text string)) {
 		return err
 	}))
 }
+
+// isForeign reports whether a folder has files that are not the project's, such as the data of running servers.
+func isForeign(folder string) bool { return strings.HasPrefix(folder, ".") || folder == "node_modules" }
 
 func read(t *testing.T, path string) string {
 	t.Helper()

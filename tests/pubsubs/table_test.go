@@ -1,4 +1,4 @@
-// Package pubsubs_test runs one contract on the rows of docs/pubsubs.md that need no cloud SDK.
+// Package pubsubs_test runs one contract on the rows of docs/brokers/other.md that need no cloud SDK.
 package pubsubs_test
 
 import (

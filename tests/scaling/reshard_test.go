@@ -22,7 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// These tests follow docs/resharding.md.
+// These tests follow docs/operations/resharding.md.
 
 // topicLayout is a topic with a number of shards.
 type topicLayout struct {

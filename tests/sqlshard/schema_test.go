@@ -20,7 +20,7 @@ func TestSchemaRefusesSQLite(t *testing.T) {
 	require.ErrorIs(t, err, ordering.ErrInvalidOption)
 }
 
-// The permissions are those of docs/sql.md.
+// The permissions are those of docs/brokers/sql.md.
 func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {

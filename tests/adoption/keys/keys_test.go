@@ -1,4 +1,4 @@
-// Package keys_test follows docs/adopting-keys.md under load, with the SQL of that page.
+// Package keys_test follows docs/start/adopting.md under load, with the SQL of that page.
 package keys_test
 
 import (
@@ -84,7 +84,7 @@ func TestServiceWithItsOwnInboxMovesUnderLoad(t *testing.T) {
 // documented returns the first group of pattern in the page.
 func documented(t *testing.T, pattern string) string {
 	t.Helper()
-	match := regexp.MustCompile(pattern).FindSubmatch(testdb.Must(os.ReadFile("../../../docs/adopting-keys.md"))(t))
+	match := regexp.MustCompile(pattern).FindSubmatch(testdb.Must(os.ReadFile("../../../docs/start/adopting.md"))(t))
 	require.NotNil(t, match, pattern)
 	return string(match[1])
 }

@@ -1,4 +1,4 @@
-// Package readmodel_test follows docs/read-models.md.
+// Package readmodel_test follows docs/guides/read-models.md.
 package readmodel_test
 
 import (

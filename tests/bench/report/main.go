@@ -1,8 +1,8 @@
-// Command report writes the tables and the chart of docs/performance.md from benchmark output:
+// Command report writes the tables and the chart of docs/reference/performance.md from benchmark output:
 //
 //	make bench | go run ./tests/bench/report
 //
-// It merges its input into docs/performance.txt, so a single benchmark can be measured again. Run it in the
+// It merges its input into docs/reference/performance.txt, so a single benchmark can be measured again. Run it in the
 // repository's root.
 package main
 
@@ -16,7 +16,7 @@ import (
 )
 
 func main() {
-	if err := run("docs", io.TeeReader(os.Stdin, os.Stdout)); err != nil {
+	if err := run("docs/reference", io.TeeReader(os.Stdin, os.Stdout)); err != nil {
 		fmt.Fprintln(os.Stderr, "report:", err)
 		os.Exit(1)
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const docs = "../../../docs"
+const docs = "../../../docs/reference"
 
 func read(t *testing.T, dir, name string) string {
 	t.Helper()

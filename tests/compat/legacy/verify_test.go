@@ -20,7 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// service is the old program, ported as docs/importing.md says.
+// service is the old program, ported as docs/operations/importing.md says.
 type service struct {
 	store    *deduplicator.Store
 	broker   *gochannel.GoChannel

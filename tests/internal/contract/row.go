@@ -1,4 +1,4 @@
-// Package contract is what every row of the compatibility table in docs/pubsubs.md must pass. The rows are in
+// Package contract is what every row of the compatibility table in docs/brokers/other.md must pass. The rows are in
 // tests/pubsubs and tests/cloud.
 package contract
 
