@@ -3,6 +3,8 @@ package executor
 import (
 	"context"
 	"fmt"
+	"net/url"
+	"strings"
 	"sync"
 	"time"
 
@@ -42,9 +44,38 @@ func (k *KeyBreakers) Reset() {
 	k.state.Reset()
 }
 
+// Open returns how many breakers are open, and up to limit of them, the oldest first. K may be nil.
+func (k *KeyBreakers) Open(limit int) (count int, oldest []scheduler.OpenKey) {
+	if k == nil {
+		return 0, nil
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	open := k.state.Open(time.Now())
+	return len(open), open[:min(limit, len(open))]
+}
+
+const breakerKeyLabel = "breaker key '"
+
+// BreakerKeySelector returns the text that the stored error of each held message of a key contains, so that an operator
+// can select them with --error. It is ASCII, can stand between a shell's double quotes, and is no part of another
+// key's selector.
+func BreakerKeySelector(key string) string {
+	return breakerKeyLabel + sqldb.EncodeKey(url.QueryEscape(key)) + "'"
+}
+
+// withBreakerKey appends the selector of key to an error's description, which it cuts so that the column keeps both.
+func withBreakerKey(description, key string) string {
+	if key == "" {
+		return description
+	}
+	suffix := " [" + BreakerKeySelector(key) + "]"
+	description = text.Cut(description)
+	return strings.ToValidUTF8(description[:min(len(description), text.Max-len(suffix))], "") + suffix
+}
+
 // keyState is what a job has to do with the breaker of its key.
 type keyState struct {
-	key     string // As it would be stored, so that its length is bounded.
 	isProbe bool
 
 	// refusal is set if the job gets no attempt, and cause is then its key's last failure.
@@ -60,13 +91,13 @@ func (e *Executor) readBreakerKey(job *Job) {
 	key, err := call(e, func(msg *message.Message) (string, error) { return extractor(msg), nil }, job.msg)
 	job.identity.fail(heldstore.Failed, err)
 	if key != "" {
-		job.breaker.key = sqldb.EncodeKey(key)
+		job.identity.breakerKey = sqldb.EncodeKey(key)
 	}
 }
 
 // Attribute adds to the outcome of a job what the handler's circuit breaker needs to know.
 func (j *Job) Attribute(outcome *scheduler.Outcome) {
-	outcome.Entity, outcome.BreakerKey = j.identity.entity, j.breaker.key
+	outcome.Entity, outcome.BreakerKey = j.identity.entity, j.identity.breakerKey
 	if outcome.Status == scheduler.Stored && j.breaker.refusal != nil && j.Held == nil {
 		outcome.Refused, outcome.Failure = true, j.breaker.cause
 	}
@@ -80,14 +111,14 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 	for i, job := range jobs {
 		state, isHeld := &job.breaker, job.Held != nil
 		isDecided := state.isProbe || state.refusal != nil
-		if isDecided || isHeld && job.Held.Manual || !k.state.IsOpen(now, state.key) {
+		if isDecided || isHeld && job.Held.Manual || !k.state.IsOpen(now, job.identity.breakerKey) {
 			continue
 		}
 		if isHeld && i > 0 { // The message before it may close the breaker.
 			job.startsBatch = true
 			break
 		}
-		refusal := k.state.Probe(now, state.key, isHeld)
+		refusal := k.state.Probe(now, job.identity.breakerKey, isHeld)
 		if refusal == nil {
 			state.isProbe, job.alone = true, true
 			continue
@@ -95,7 +126,7 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 		state.cause = refusal.Last
 		state.refusal = &Failure{
 			Err: fmt.Errorf("middleware: not attempted, because the circuit breaker of key %q is open: %s",
-				state.key, refusal.Last.Cause),
+				job.identity.breakerKey, refusal.Last.Cause),
 			Reason:  heldstore.Failed,
 			Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: async.Jitter(refusal.RetryIn)},
 			refused: true,
@@ -112,14 +143,14 @@ func (e *Executor) recordKeys(jobs []*Job, results []Result, started time.Time) 
 	now := time.Now()
 	for i, result := range results {
 		job := jobs[i]
-		if job.breaker.key == "" {
+		if job.identity.breakerKey == "" {
 			continue
 		}
 		opened, closed := e.Keys.record(now, job, result, now.Sub(started))
 		if !opened && !closed {
 			continue
 		}
-		fields := watermill.LogFields{"handler": e.Route.Handler, "breaker_key": text.ID(job.breaker.key)}
+		fields := watermill.LogFields{"handler": e.Route.Handler, "breaker_key": text.ID(job.identity.breakerKey)}
 		if opened {
 			e.Logger.Error("Circuit breaker of a key is open: its messages are held", text.Loggable(result.Failure.Err), fields)
 		} else {
@@ -132,7 +163,7 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if result.Status == Processed {
-		return false, k.state.Succeeded(job.breaker.key)
+		return false, k.state.Succeeded(job.identity.breakerKey)
 	}
 	if result.Status != Failed {
 		return false, false
@@ -140,7 +171,7 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 	if job.breaker.isProbe && job.Held == nil {
 		k.state.LiveProbeFailed(now, took)
 	}
-	return k.state.Failed(now, job.breaker.key, result.Failure.Retry, job.Attempts == 0), false
+	return k.state.Failed(now, job.identity.breakerKey, result.Failure.Retry, job.Attempts == 0), false
 }
 
 // markRefused finds the steps that are held instead of run because of their key. It follows the hold check.

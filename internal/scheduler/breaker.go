@@ -3,6 +3,7 @@ package scheduler
 import (
 	"cmp"
 	"maps"
+	"slices"
 	"time"
 )
 
@@ -208,6 +209,28 @@ type Refusal struct {
 func (k *KeyBreakers) IsOpen(now time.Time, key string) bool {
 	b := k.keys[key]
 	return b != nil && !b.openedAt.IsZero() && !b.expired(now)
+}
+
+// OpenKey describes the open breaker of a key.
+type OpenKey struct {
+	Key   string
+	Cause string // Of its last failure.
+	Since time.Time
+
+	// NextProbe is the earliest time of the next attempt. It may have passed, if no message of the key has been due.
+	NextProbe time.Time
+}
+
+// Open returns the open breakers, the oldest first.
+func (k *KeyBreakers) Open(now time.Time) []OpenKey {
+	var open []OpenKey
+	for key, b := range k.keys {
+		if k.IsOpen(now, key) {
+			open = append(open, OpenKey{Key: key, Cause: b.last.Cause, Since: b.openedAt, NextProbe: b.lastProbe})
+		}
+	}
+	slices.SortFunc(open, func(a, b OpenKey) int { return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Key, b.Key)) })
+	return open
 }
 
 func (b *keyBreaker) expired(now time.Time) bool { return now.Sub(b.lastFailure) > breakerExpiry }
