@@ -1,0 +1,32 @@
+# The long suites behind the manual's claims about versions, Pub/Subs, clusters and vulnerabilities.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-matrix, test-oldest, test-install, test-pubsubs, test-cluster, vuln]
+    runs-on: ubuntu-latest
+    container:
+      image: golang:1.26-bookworm
+      options: --init --shm-size=1g --privileged # Two rows of test-matrix run in a chroot.
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: bash .ci/install-packages debootstrap python3-venv
+      - run: make "$TARGET"
+        env:
+          TARGET: ${{ matrix.target }}
