@@ -10,8 +10,19 @@ GOLANGCI = $(if $(filter $(GOLANGCI_VERSION),$(shell golangci-lint version --sho
 	go run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v$(GOLANGCI_VERSION))
 
 PACKAGES = ./... ./examples/... ./examples/querylayers/... ./tests/...
-SERVERS  = postgres mariadb amqp amqp4 kafka redis chromium
+SERVERS  = postgres $(MYSQL) amqp amqp4 kafka redis chromium
 MODULES  = . examples examples/querylayers tests
+
+# What make test runs: the library, the checks of the manual, and the program of Getting started.
+QUICK_PACKAGES = ./... ./tests/meta
+QUICK_SERVERS  = postgres redis amqp kafka
+
+# conda-forge has no MariaDB. Where it is neither installed nor given, MySQL stands in for that dialect.
+HAS_MARIADB := $(or $(TEST_MARIADB_DSN),$(shell PATH="$$PATH:/usr/sbin"; command -v mariadbd))
+MYSQL ?= $(if $(HAS_MARIADB),mariadb,mysql)
+ifeq ($(MYSQL),mysql)
+export TEST_MATRIX ?= mysql
+endif
 
 # This module is outside the workspace, because the clouds' SDKs are slow to compile.
 CLOUD = tests/cloud
@@ -20,16 +31,17 @@ CLOUD = tests/cloud
 COVERED = { print; fflush() } /(core|middleware|deduplicator|ordering)\t.*coverage: [0-6]?[0-9]\./ { low = 1 } END { if (low) print "FAIL: tests beside the core cover less than 70 % of it"; exit low }
 test-library: SHELL = /bin/bash -o pipefail
 
-# A missing server is a failure, except for make test outside CI, which lists what it skipped.
+# A missing server is a failure, except for make test-all outside CI, which lists what it skipped.
 REQUIRE = 1
-test: REQUIRE = $(filter-out false 0,$(CI))
+test-all: REQUIRE = $(filter-out false 0,$(CI))
 test-fast: REQUIRE =
 ifeq ($(origin TEST_REQUIRE_SERVERS),undefined)
 export TEST_REQUIRE_SERVERS = $(REQUIRE)
 endif
 
 # Most tests wait for a server or a timer, so more run at once than there are processors. The lint targets run vet.
-GOTEST = go test -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
+GOTEST_FLAGS = -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
+GOTEST       = go test $(GOTEST_FLAGS)
 
 # How many packages run at once. More than there are processors only starves tests that wait with a timeout.
 JOBS ?= $(shell getconf _NPROCESSORS_ONLN)
@@ -40,11 +52,20 @@ HEAVY = tests/system tests/amqp
 # The pointer checks that come with the race detector double the time that SQLite's translated C code takes.
 RACE = -race -gcflags=modernc.org/...=-d=checkptr=0
 
-.PHONY: compile test-library test-integration test-heavy
-.PHONY: test test-long test-matrix test-cluster test-fast sim compat bench bench-database bench-more screenshots services services-stop lint lint-static lint-new vuln orders
+.PHONY: test test-all lint compat bench orders
+.PHONY: compile test-library test-integration test-heavy test-long test-matrix test-cluster test-fast sim
+.PHONY: bench-database bench-more screenshots services services-stop lint-static lint-new vuln
 
-## test: all tests on real servers. TESTFLAGS go to go test; JOBS is how many packages run at once.
-test: compile
+# make help lists these targets first.
+EVERYDAY = test test-all lint compat bench orders
+
+## test: the library on SQLite, PostgreSQL and Redis, the manual, and a program on RabbitMQ and Kafka; a few minutes
+# Without the race detector most tests wait, so twice as many packages run as there are processors. GOGC is for the compiler.
+test:
+	GOGC=300 $(SERVICES) quick $(QUICK_SERVERS) -- $(GOTEST_FLAGS) -p $$((2 * $(JOBS))) $(QUICK_PACKAGES)
+
+## test-all: all tests on real servers, with the race detector. TESTFLAGS go to go test; JOBS is how many packages run at once
+test-all: compile
 	$(SERVICES) run $(SERVERS) -- $(MAKE) --no-print-directory --keep-going -j1 test-library test-integration test-heavy
 
 # Compiling first keeps the compiler from starving tests that wait with a timeout.
@@ -91,15 +112,15 @@ test-paths: export CHAOS_PATH_ROUNDS ?= 1
 test-paths:
 	$(SERVICES) run -- go test -count=1 -timeout 120m -v -run TestChaosOnEachPath ./tests/system
 
-## test-half-failures: every pair of an option and a slow or half-failed dependency; test has one case for each fault
+## test-half-failures: every pair of an option and a slow or half-failed dependency; test-all has one case for each fault
 .PHONY: test-half-failures
 test-half-failures:
 	HALF_FAILURES_ALL=1 $(SERVICES) run postgres mariadb amqp4 kafka -- go test -count=1 -parallel 12 -timeout 30m -v ./tests/halffailure
 
-## test-oldest: test on the versions in the library's go.mod, instead of the newer ones that the workspace selects
+## test-oldest: test-all on the versions in the library's go.mod, instead of the newer ones that the workspace selects
 .PHONY: test-oldest test-install
 test-oldest:
-	tests/oldest.sh $(MAKE) --no-print-directory test PACKAGES='./... ./tests/...' REQUIRE=1
+	tests/oldest.sh $(MAKE) --no-print-directory test-all PACKAGES='./... ./tests/...' REQUIRE=1
 
 ## test-install: the README's commands add the library to a service with older clients, from git and from a module zip
 test-install:
@@ -154,7 +175,7 @@ sim:
 # It compiles each release several times, which is faster without optimization.
 compat: export GOFLAGS := $(shell go env GOFLAGS) '-gcflags=github.com/watermillidempotent/...=-dwarf=false -N -l'
 compat:
-	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres mariadb amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
+	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres $(MYSQL) amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
 ## bench: failures, Concurrency, Batch and the outbox on real brokers, beside the baseline commit (BENCH, BENCH_ROUNDS)
 BENCH ?= Single|BatchConsumers|Usage|Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap
@@ -228,4 +249,9 @@ vuln:
 ## help: this list
 .PHONY: help
 help:
-	@awk '!sub(/^## /, "") { next } match($$0, /^[a-z, -]+: /) { print substr($$0, 1, RLENGTH - 2); $$0 = substr($$0, RLENGTH + 1) } { print "    " $$0 }' Makefile
+	@awk -v everyday='$(EVERYDAY)' '!sub(/^## /, "") { next } \
+		match($$0, /^[a-z, -]+: /) { name = order[++n] = substr($$0, 1, RLENGTH - 2); $$0 = substr($$0, RLENGTH + 1) } \
+		{ text[name] = text[name] "    " $$0 "\n" } \
+		function show(name) { if (name in text) printf "%s\n%s", name, text[name]; delete text[name] } \
+		END { for (i = 1; i <= split(everyday, first); i++) show(first[i]); \
+			print "\nLong suites and tools:\n"; for (i = 1; i <= n; i++) show(order[i]) }' Makefile

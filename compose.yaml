@@ -6,7 +6,7 @@
 #   export TEST_AMQP_URL=amqp://guest:guest@127.0.0.1:5672/ TEST_AMQP_MANAGEMENT_URL=http://guest:guest@127.0.0.1:15672
 #   export TEST_AMQP4_URL=amqp://guest:guest@127.0.0.1:5673/ TEST_AMQP4_MANAGEMENT_URL=http://guest:guest@127.0.0.1:15673
 #   export TEST_KAFKA_BROKERS=127.0.0.1:9092 TEST_REDIS_ADDR=127.0.0.1:6379
-#   make test
+#   make test-all
 #
 # make test-citus takes its cluster from four variables on every system. The last two are shell commands, which get a
 # worker's host and port, as the coordinator knows them, as $1 and $2:

@@ -21,6 +21,7 @@ const usage = `usage: go run ./tests/services COMMAND
   status [NAME...]            show what is running
   install [NAME...]           download servers without starting them
   run [NAME...] -- PROGRAM    start servers, run PROGRAM, stop them and list what was skipped
+  quick [NAME...] -- ARGS     start servers, run go test ARGS on only those, stop them and print the totals
   matrix [-jobs N] [ROW...]   test all supported versions, or those whose names begin with ROW
 
 NAME is postgres, mariadb, amqp, kafka, redis (these five by default), amqp4, mysql, prometheus, moto or chromium.
@@ -51,7 +52,7 @@ func command(ctx context.Context, args []string) error {
 		return runMatrix(ctx, m, args)
 	}
 	var program []string
-	if verb == "run" {
+	if verb == "run" || verb == "quick" {
 		i := slices.Index(args, "--")
 		if i < 0 || i == len(args)-1 {
 			return errors.New(usage)
@@ -82,6 +83,8 @@ func command(ctx context.Context, args []string) error {
 		return m.Install(ctx, names...)
 	case "run":
 		return run(ctx, m, names, program, os.Stdout)
+	case "quick":
+		return runQuick(ctx, m, names, program)
 	default:
 		return errors.New(usage)
 	}

@@ -63,7 +63,7 @@ func runMatrix(ctx context.Context, manager *services.Manager, args []string) er
 	return errors.Join(errors.Join(failures...), ctx.Err())
 }
 
-// build compiles each suite once, without the race detector: make test has that, and it does not depend on a version.
+// build compiles each suite once, without the race detector: make test-all has that, and it does not depend on a version.
 func (m matrix) build(ctx context.Context, rows []row) error {
 	args := []string{"test", "-c", "-vet=off", "-o", filepath.Join(m.dir, "bin") + "/"}
 	for _, r := range rows {
@@ -95,7 +95,7 @@ func (m matrix) runRow(ctx context.Context, r row) (passed int, err error) {
 		return 0, err
 	}
 
-	var only []string
+	only := []string{"pgbouncer"} // Tests start it themselves, in front of a selected PostgreSQL.
 	for _, name := range r.servers() {
 		only = append(only, string(name.Server()))
 	}

@@ -43,7 +43,7 @@ func TestChaos(t *testing.T) {
 				if modes[0].Chained {
 					via.driver = []string{stores.OpenDB, stores.Pool}[(i+round)%2]
 				} else if (i+round)%2 == 1 {
-					server, driver = services.MariaDB, testdb.MySQL
+					server, driver = services.MySQLDialect(), testdb.MySQL
 				}
 				t.Run(fmt.Sprint(protection, " on ", server, " ", modes), func(t *testing.T) {
 					c := &chaos{broker: broker, server: services.NewInstance(t, server), random: rand.New(rand.NewPCG(seed, uint64(5*round+i)))}

@@ -127,7 +127,7 @@ func newFaultySchedule(t *testing.T, driver testdb.Driver, killsServer bool) (s 
 	if killsServer {
 		name := services.Postgres
 		if driver.Dialect == sqldb.MySQL {
-			name = services.MariaDB
+			name = services.MySQLDialect()
 		}
 		server := services.NewInstance(t, name)
 		database = &testdb.Database{Driver: driver, DSN: server.Value()}

@@ -22,6 +22,7 @@ import (
 // with the test. Its DSN is a URL with a query, to which a driver's settings for poolers can be appended.
 func (database *Database) ThroughPgBouncer(t testing.TB) *Database {
 	t.Helper()
+	need.Selected(t, "pgbouncer")
 	program, err := exec.LookPath("pgbouncer")
 	if err != nil {
 		program, err = exec.LookPath("/usr/sbin/pgbouncer")

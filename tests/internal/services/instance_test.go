@@ -79,8 +79,8 @@ func TestInstanceSurvivesFaults(t *testing.T) {
 // Servers that share a temporary folder delete each other's tables when they start.
 func TestMariaDBHasItsOwnTemporaryFolder(t *testing.T) {
 	t.Parallel()
-	db := (&testdb.Database{Driver: testdb.MySQL, DSN: services.NewInstance(t, services.MariaDB).Value()}).Open(t)
-	testdb.Want(t, db, 1, "SELECT @@tmpdir LIKE '%/throwaway/mariadb-%/tmp'")
+	db := (&testdb.Database{Driver: testdb.MySQL, DSN: services.NewInstance(t, services.MySQLDialect()).Value()}).Open(t)
+	testdb.Want(t, db, 1, "SELECT @@tmpdir LIKE '%/throwaway/"+string(services.MySQLDialect())+"-%/tmp'")
 }
 
 // A server did not start because "another program" listened on its port: that was a program that another test

@@ -53,6 +53,14 @@ const (
 	Prometheus Name = "prometheus"
 )
 
+// MySQLDialect returns the server on which the tests run the MySQL dialect: MariaDB, or MySQL with TEST_MATRIX=mysql.
+func MySQLDialect() Name {
+	if os.Getenv("TEST_MATRIX") == string(MySQL) {
+		return MySQL
+	}
+	return MariaDB
+}
+
 // Default returns the servers that are meant when none is named.
 func Default() []Name { return []Name{Postgres, MariaDB, AMQP, Kafka, Redis} }
 
