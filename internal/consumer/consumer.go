@@ -157,6 +157,7 @@ func (c *consumer) withReader(ctx context.Context) context.Context {
 	ctx, c.reader = prefetch.NewReader(ctx)
 	c.reader.Supervise()
 	scheduling := c.config.Scheduling
+	c.reader.SetAcksInOrder(scheduling.Concurrency <= 1)
 	c.reader.SetWindow(min(maxPrefetch, max(2*scheduling.MaxBatch, prefetchPerWorker*scheduling.Concurrency)))
 	c.reader.OnWarning(func(warning string) { c.executor.Member.Warn(warning) })
 	return ctx

@@ -36,11 +36,11 @@ type lease[T any] struct {
 	cursor int      // the position from which the next message is taken
 
 	limit *time.Timer // times out[0]; nil if the reader does, or there is no timeout
-	late  bool        // limit has ended the context of out[0]
 
 	poll         *time.Timer
 	polling      bool
 	pollInterval time.Duration
+	polledFront  int // the position of the oldest message at the last poll
 	lastSign     signOfLife
 }
 
@@ -79,7 +79,11 @@ func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again 
 	}
 	l.poll = time.NewTimer(maxPollInterval)
 	defer l.poll.Stop()
-	return l.run(release)
+	again = l.run(release)
+	if q.Reader == nil && len(l.out) > 0 && !isSettled(l.out[0].Message) {
+		q.abandoned.add(q.Number, l.out[0].Message)
+	}
+	return again
 }
 
 func (l *lease[T]) run(release <-chan struct{}) (again bool) {
@@ -109,10 +113,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 				return true
 			}
 		case <-expired:
-			if l.expire() {
-				l.shard.Release()
-				return true
-			}
+			l.expire()
 		case <-nacked:
 			if l.Nacked != nil && l.Reader == nil && !async.IsClosed(release) && l.ctx.Err() == nil {
 				l.passNackOn()
@@ -189,7 +190,6 @@ func (l *lease[T]) sent() {
 
 func (l *lease[T]) restartLimit() {
 	if l.limit != nil {
-		l.late = false
 		l.limit.Reset(l.Timeout)
 	}
 }
@@ -249,7 +249,10 @@ func (l *lease[T]) pollTimer() <-chan time.Time {
 // polled reports whether the shard must be redelivered.
 func (l *lease[T]) polled() (giveUp bool) {
 	l.polling = false
-	if l.takeLaterAcks() >= worthPolling {
+	// While acks come in order, a scan would only race with takeLeadingAcks.
+	flows := l.Reader.inOrder.Load() && l.front != l.polledFront
+	l.polledFront = l.front
+	if !flows && l.takeLaterAcks() >= worthPolling {
 		l.pollInterval = max(minPollInterval, l.pollInterval/2)
 	} else {
 		l.pollInterval = min(maxPollInterval, 2*l.pollInterval)
@@ -269,17 +272,15 @@ func (l *lease[T]) polled() (giveUp bool) {
 	return true
 }
 
-// expire ends the context of the oldest message. It reports whether its handler has not even noticed that.
-func (l *lease[T]) expire() (giveUp bool) {
-	if len(l.out) == 0 || l.late {
-		return len(l.out) > 0
+// expire ends the context of the oldest message. The shard still waits for its ack or nack, because a handler may
+// ignore its context, and must not be started beside itself.
+func (l *lease[T]) expire() {
+	if len(l.out) == 0 {
+		return
 	}
 	l.Logger.Error("Message takes too long: its context ends", ErrTimeout,
 		watermill.LogFields{"message_uuid": l.out[0].UUID, "timeout": l.Timeout.String()})
 	l.out[0].end(ErrTimeout)
-	l.late = true
-	l.limit.Reset(overtime)
-	return false
 }
 
 // settle asks for the shard and waits for what the reader has begun.
@@ -297,7 +298,7 @@ func (l *lease[T]) settle() {
 
 // awaitSettled reports whether a message was acked or nacked in time. Its timeout goes on meanwhile.
 func (l *lease[T]) awaitSettled(ctx context.Context, h handed) bool {
-	for expired := l.expired(); ; expired = nil {
+	for {
 		select {
 		case <-h.Acked():
 			if h.position == l.front || l.Finished != nil {
@@ -308,7 +309,7 @@ func (l *lease[T]) awaitSettled(ctx context.Context, h handed) bool {
 			return true
 		case <-h.Nacked():
 			return true
-		case <-expired:
+		case <-l.expired():
 			l.expire()
 		case <-ctx.Done():
 			return false

@@ -37,6 +37,7 @@ type Reader struct {
 	obstacle atomic.Pointer[Obstacle]
 
 	supervises atomic.Bool
+	inOrder    atomic.Bool
 	beats      atomic.Uint64
 
 	mu      sync.Mutex // guards what follows
@@ -62,6 +63,10 @@ func ReaderFrom(ctx context.Context) *Reader {
 // SetWindow asks for up to n unacknowledged messages per shard. Call it before Subscribe. Kafka and SQL honour it within
 // their byte limit; RabbitMQ keeps its configured prefetch. The default, and the minimum, is [Window].
 func (r *Reader) SetWindow(n int) { r.window.Store(int64(n)) }
+
+// SetAcksInOrder says whether the reader usually acknowledges a shard's messages in order. The subscriber then looks for
+// the acks of later messages only while the oldest one is slow. Call it before Subscribe.
+func (r *Reader) SetAcksInOrder(on bool) { r.inOrder.Store(on) }
 
 // Window returns how many unacknowledged messages of a shard the reader accepts. A nil reader accepts one.
 func (r *Reader) Window() int {

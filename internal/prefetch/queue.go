@@ -21,17 +21,28 @@ const (
 	// DefaultBytes limits the read-ahead of a shard on brokers that can limit it in bytes.
 	DefaultBytes = 4 << 20
 
+	// DefaultPatience is the subscribers' default CloseTimeout. It ends well before the 30 s after which a Router's Close
+	// fails, so that a handler which waits for its context, as Watermill's Retry does, can still return in time.
+	DefaultPatience = 20 * time.Second
+
+	// WatermillPatience is that default for the subscribers that take the configs of Watermill's clients. Those cancel a
+	// running handler at once, and Watermill's test suite for Pub/Subs allows 15 s.
+	WatermillPatience = 10 * time.Second
+
 	// While a nacked message waits, its shard waits: short, but no spin.
 	nackPause = 100 * time.Millisecond
 
-	// A message comes again when its handler ignores the end of its context for so long. A [Reader]
-	// has given up the handler by then, and keeps the message elsewhere.
+	// overtime is how much longer than the timeout a supervising [Reader] may be silent before its shard is redelivered.
 	overtime = 30 * time.Second
 )
 
 // Queue hands out the messages of one shard, in order. T is what the broker's client reads.
 type Queue[T any] struct {
 	Subscription
+
+	// Number is that of the partition or shard within its topic. A queue waits for the handlers that earlier queues with
+	// its number have left running.
+	Number int
 
 	// ShardID, if positive, is the ID of the queue's shards. A subscriber that takes turns sets it, so that the reader
 	// does not treat every turn as a takeover.
@@ -80,6 +91,9 @@ type entry[T any] struct {
 // NewQueue returns a queue that calls message for each delivery, and acked for what is
 // acknowledged, in order.
 func NewQueue[T any](s Subscription, message func(T) *message.Message, acked func(T)) *Queue[T] {
+	if s.abandoned == nil { // The subscription is not from Begin.
+		s.abandoned = &abandoned{}
+	}
 	return &Queue[T]{Subscription: s, message: message, acked: acked, more: make(chan struct{}, 1)}
 }
 
@@ -100,6 +114,9 @@ func (q *Queue[T]) End() { close(q.more) }
 // Run returns when all is acknowledged after End, or when release is closed and what was handed
 // out is settled, or between two messages after Over, or at once when ctx ends.
 func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
+	if !q.awaitAbandoned(ctx, release) {
+		return
+	}
 	for q.deliver(ctx, release) {
 		select {
 		case <-time.After(cmp.Or(q.NackPause, nackPause)):

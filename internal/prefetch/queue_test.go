@@ -3,6 +3,7 @@ package prefetch_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,39 +14,114 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
-// V24: a handler that does not even notice the end of its context holds up its shard no longer.
-func TestHandlerNeverReturnsV24(t *testing.T) {
+// unordered is a subscription without a [prefetch.Reader]. Use it in a synctest bubble.
+type unordered struct {
+	prefetch.Subscription
+	acked []string // Read it after synctest.Wait.
+}
+
+func subscribeUnordered(t *testing.T) *unordered {
+	t.Helper()
+	_, sub, err := new(prefetch.Subscriptions).Begin(t.Context(), "orders", time.Minute)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sub.Patience, sub.Logger = time.Second, watermill.NopLogger{}
+	return &unordered{Subscription: sub}
+}
+
+// run delivers messages with these UUIDs from a shard. The channel is closed when Run has returned.
+func (u *unordered) run(ctx context.Context, release <-chan struct{}, shard int, uuids ...string) <-chan struct{} {
+	q := prefetch.NewQueue(u.Subscription,
+		func(uuid string) *message.Message { return message.NewMessage(uuid, nil) },
+		func(uuid string) { u.acked = append(u.acked, uuid) })
+	q.Number = shard
+	q.Add(uuids...)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		q.Run(ctx, release)
+	}()
+	return done
+}
+
+// expect waits an hour for the next message, which must have this UUID. "" expects none.
+func (u *unordered) expect(t *testing.T, uuid string) *message.Message {
+	t.Helper()
+	select {
+	case msg := <-u.Messages:
+		if msg.UUID != uuid {
+			t.Fatalf("got message %q, want %q", msg.UUID, uuid)
+		}
+		return msg
+	case <-time.After(time.Hour):
+		if uuid != "" {
+			t.Fatalf("message %q was not delivered", uuid)
+		}
+		return nil
+	}
+}
+
+func TestHandlerThatOutlastsItsTimeoutIsAwaitedAndItsAckCounts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		messages := make(chan *message.Message)
-		var acked []string
-		q := prefetch.NewQueue(prefetch.Subscription{Messages: messages, Timeout: time.Minute, Patience: time.Second, Logger: watermill.NopLogger{}},
-			func(payload string) *message.Message { return message.NewMessage("", []byte(payload)) },
-			func(payload string) { acked = append(acked, payload) })
-		q.Add("1", "2")
-		q.End()
-		done := make(chan struct{})
-		go func() {
-			defer close(done)
-			q.Run(t.Context(), nil)
-		}()
-		begin, hangs := time.Now(), <-messages
-		<-hangs.Context().Done()
-		if took := time.Since(begin); took != time.Minute || !errors.Is(context.Cause(hangs.Context()), prefetch.ErrTimeout) {
-			t.Errorf("context ended after %s: %v", took, context.Cause(hangs.Context()))
+		u := subscribeUnordered(t)
+		u.run(t.Context(), nil, 0, "1", "2")
+		began, slow := time.Now(), u.expect(t, "1")
+		<-slow.Context().Done()
+		took, cause := time.Since(began), context.Cause(slow.Context())
+		if took != time.Minute || !errors.Is(cause, prefetch.ErrTimeout) {
+			t.Errorf("the context ended after %s: %v", took, cause)
 		}
-		for _, want := range []string{"1", "2"} {
-			msg := <-messages
-			if string(msg.Payload) != want {
-				t.Errorf("got %q, want %q", msg.Payload, want)
-			}
-			msg.Ack()
-		}
-		<-done
-		if len(acked) != 2 {
-			t.Errorf("acked %q", acked)
+		u.expect(t, "")
+		slow.Ack()
+		u.expect(t, "2")
+		if !slices.Equal(u.acked, []string{"1"}) {
+			t.Errorf("acked %q", u.acked)
 		}
 	})
+}
+
+func TestShardThatComesBackWaitsForItsLastHandler(t *testing.T) {
+	t.Parallel()
+	for _, interruption := range []string{"lost connection", "rebalance"} {
+		t.Run(interruption, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				u := subscribeUnordered(t)
+				connection, cut := context.WithCancel(t.Context())
+				defer cut()
+				release := make(chan struct{})
+				done := u.run(connection, release, 3, "1", "2")
+				began, running := time.Now(), u.expect(t, "1")
+				if interruption == "rebalance" {
+					close(release)
+				} else {
+					cut()
+				}
+				<-done
+				if took := time.Since(began); took > u.Patience || running.Context().Err() == nil {
+					t.Errorf("the shard was given up after %s, with the context's error %v", took, running.Context().Err())
+				}
+
+				// A wait for that handler delays no rebalance, and no other shard.
+				release = make(chan struct{})
+				done = u.run(t.Context(), release, 3, "1", "2")
+				u.expect(t, "")
+				close(release)
+				<-done
+				u.run(t.Context(), nil, 3, "1", "2")
+				u.run(t.Context(), nil, 4, "other")
+				u.expect(t, "other")
+				u.expect(t, "")
+
+				running.Ack()
+				u.expect(t, "1")
+				if len(u.acked) > 0 {
+					t.Errorf("acked %q", u.acked)
+				}
+			})
+		})
+	}
 }
 
 // With a CloseTimeout of a few seconds, a message whose handler ignored its context came again before the plugin could

@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -25,7 +25,8 @@ type Subscription struct {
 	Patience time.Duration // with running handlers, when their shard is given away or the subscription ends
 	Logger   watermill.LoggerAdapter
 
-	warned *warnings
+	warned    *quiet.Once
+	abandoned *abandoned
 }
 
 // Run calls read until ctx ends, but for the times when the reader stands aside: read's context
@@ -95,7 +96,7 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 	}
 	tellTimeout(ctx, timeout)
 	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message, room), Timeout: timeout}
-	sub.warned = &warnings{}
+	sub.warned, sub.abandoned = &quiet.Once{}, &abandoned{}
 	sub.Missing = func(what error) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -153,31 +154,10 @@ func (s *Subscriptions) Closed() bool {
 	return s.closed
 }
 
-const rememberedWarnings = 64
-
-// warnings holds a subscription's most recent warnings, to suppress repeats.
-type warnings struct {
-	mu     sync.Mutex
-	recent []string
-}
-
-func (w *warnings) add(text string) (isNew bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if slices.Contains(w.recent, text) {
-		return false
-	}
-	if len(w.recent) == rememberedWarnings {
-		w.recent = w.recent[1:]
-	}
-	w.recent = append(w.recent, text)
-	return true
-}
-
 // Warn logs a cause and its remedy, and passes the text to the reader. Repeats are dropped. The subscription must come
 // from [Subscriptions.Begin].
 func (s Subscription) Warn(text string) {
-	if !s.warned.add(text) {
+	if !s.warned.First(text) {
 		return
 	}
 	s.Logger.Error("Delivery or order is at risk", errors.New(text), nil)

@@ -111,7 +111,7 @@ func sameMessage(t ticket, msg *message.Message) bool { return t.msg == msg }
 func sameUUID(t ticket, msg *message.Message) bool {
 	return t.uuid != "" && t.uuid == msg.UUID && unsettled(t, msg)
 }
-func unsettled(t ticket, _ *message.Message) bool { return !t.isAcked() && !t.isNacked() }
+func unsettled(t ticket, _ *message.Message) bool { return !isSettled(t.msg) }
 
 func (t *transit) add(msg *message.Message) {
 	t.mu.Lock()

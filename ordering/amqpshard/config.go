@@ -53,14 +53,14 @@ type Config struct {
 
 	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
 	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
-	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
-	// The default is 5 minutes.
+	// message that exceeds it. Without the plugin the time counts from delivery, and the shard waits until the handler
+	// has returned. The default is 5 minutes.
 	// Before RabbitMQ 4.3 it must be shorter than the broker's consumer_timeout, which is 30m by default.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends or a
 	// shard goes to another instance. Then the contexts of their messages end, and these come
-	// again. 30s if 0.
+	// again. 20s if 0. Keep it below the Router's CloseTimeout, which is 30s by default.
 	CloseTimeout time.Duration
 
 	// Prefetch is how many unacknowledged messages the broker delivers per shard: 1 to 2,000, and 100 if 0. They take
@@ -87,7 +87,7 @@ func (c Config) withDefaults() Config {
 	disableRecovery(&c.Connection)
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
-	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
+	c.CloseTimeout = cmp.Or(c.CloseTimeout, prefetch.DefaultPatience)
 	c.Connection.Heartbeat = cmp.Or(c.Connection.Heartbeat, 3*time.Second)
 	return c
 }

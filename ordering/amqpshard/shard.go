@@ -59,6 +59,7 @@ func (s *session) read(ctx context.Context, conn *connection, shard int) error {
 	acks := startAcks(ch, in.prefetch)
 	defer acks.stop()
 	queue := s.newQueue(in, acks)
+	queue.Number = shard
 
 	handling, lose := context.WithCancelCause(context.WithoutCancel(ctx))
 	closed := ch.NotifyClose(make(chan *amqp.Error, 1))

@@ -25,7 +25,7 @@ type WatermillOptions struct {
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends or a shard goes to another
-	// instance. The default is 30 seconds.
+	// instance. The default is 10 seconds. Keep it below the Router's CloseTimeout, which is 30 seconds by default.
 	CloseTimeout time.Duration
 
 	// Prefetch is how many unacknowledged messages of a queue middleware.Deduplicate reads ahead: 1 to 2,000, and 100
@@ -143,7 +143,8 @@ func (s *WatermillSubscriber) layout(topic string) layout {
 func (o WatermillOptions) config(connection stock.ConnectionConfig) Config {
 	config := Config{
 		URLs: []string{connection.AmqpURI}, Shards: 1, Prefetch: o.Prefetch,
-		HandlerTimeout: o.HandlerTimeout, CloseTimeout: o.CloseTimeout, ManagementURL: o.ManagementURL,
+		HandlerTimeout: o.HandlerTimeout, ManagementURL: o.ManagementURL,
+		CloseTimeout: cmp.Or(o.CloseTimeout, prefetch.WatermillPatience),
 	}.withDefaults()
 	config.Connection = amqp.Config{}
 	if connection.AmqpConfig != nil {

@@ -48,7 +48,8 @@ type Config struct {
 	// The default is 5 minutes.
 	HandlerTimeout time.Duration
 
-	// CloseTimeout limits the wait for running handlers at shutdown or in a rebalance. The default is 30 seconds.
+	// CloseTimeout limits the wait for running handlers at shutdown or in a rebalance. The default is 20 seconds, and
+	// 10 under WatermillClients. Keep it below the Router's CloseTimeout, which is 30 seconds by default.
 	CloseTimeout time.Duration
 
 	// TLS is the base configuration that the URL's TLS parameters are applied to. Open does not modify it. It is an

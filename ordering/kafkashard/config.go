@@ -55,13 +55,14 @@ type Config struct {
 
 	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
 	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
-	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
-	// The default is 5 minutes.
+	// message that exceeds it. Without the plugin the time counts from delivery, and the shard waits until the handler
+	// has returned. The default is 5 minutes.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends, or
 	// a partition goes to another instance. Then the contexts of their messages end, and these
-	// come again. 30s if 0.
+	// come again. 20s if 0.
+	// Keep it below the Router's CloseTimeout, which is 30s by default.
 	CloseTimeout time.Duration
 
 	// PrefetchBytes limits read-ahead: a partition is not fetched while its unacknowledged records exceed this size.
@@ -79,7 +80,7 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
-	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
+	c.CloseTimeout = cmp.Or(c.CloseTimeout, prefetch.DefaultPatience)
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, prefetch.DefaultBytes)
 	return c
 }

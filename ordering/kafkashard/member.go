@@ -247,7 +247,7 @@ func (m *member) begin(number int32) *partition {
 		release: func() { close(released) }, lose: lose, done: make(chan struct{}),
 	}
 	p.queue = prefetch.NewQueue(m.Subscription, func(b buffered) *message.Message { return toMessage(b.record) }, p.acked)
-	p.queue.Finished = p.finished
+	p.queue.Number, p.queue.Finished = int(number), p.finished
 	p.queue.Context = func(ctx context.Context, b buffered) context.Context {
 		return withPosition(ctx, number, b.record.Key)
 	}

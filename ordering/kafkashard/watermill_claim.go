@@ -49,7 +49,7 @@ func (c *claim) newDeliverer() deliverer {
 	m := c.member
 	newQueue := func(acked func(*record)) *prefetch.Queue[*record] {
 		queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, acked)
-		queue.Context, queue.Finished = withRecord, c.finished
+		queue.Number, queue.Context, queue.Finished = int(c.partition), withRecord, c.finished
 		if m.Reader == nil {
 			queue.NackPause = m.subscriber.config.NackResendSleep
 		}

@@ -25,7 +25,8 @@ type WatermillOptions struct {
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for at shutdown and in a rebalance. Then the contexts of
-	// their messages are cancelled, and the messages are redelivered. 30s if 0.
+	// their messages are cancelled, and the messages are redelivered. 10s if 0.
+	// Keep it below the Router's CloseTimeout, which is 30s by default.
 	CloseTimeout time.Duration
 
 	// PrefetchBytes limits read-ahead: a partition is not fetched while its unacknowledged records exceed this size.
@@ -55,6 +56,7 @@ func (o WatermillOptions) validate() error {
 }
 
 func (o WatermillOptions) withDefaults() WatermillOptions {
+	o.CloseTimeout = cmp.Or(o.CloseTimeout, prefetch.WatermillPatience)
 	shared := Config{HandlerTimeout: o.HandlerTimeout, CloseTimeout: o.CloseTimeout, PrefetchBytes: o.PrefetchBytes}
 	shared = shared.withDefaults()
 	o.HandlerTimeout, o.CloseTimeout, o.PrefetchBytes = shared.HandlerTimeout, shared.CloseTimeout, shared.PrefetchBytes

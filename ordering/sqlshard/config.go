@@ -48,12 +48,13 @@ type Config struct {
 
 	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
 	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
-	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
-	// The default is 5 minutes.
+	// message that exceeds it. Without the plugin the time counts from delivery, and the shard waits until the handler
+	// has returned. The default is 5 minutes.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout is how long running handlers are waited for when a subscription ends.
-	// Then the contexts of their messages end, and these come again. 30s if 0.
+	// Then the contexts of their messages end, and these come again. 20s if 0.
+	// Keep it below the Router's CloseTimeout, which is 30s by default.
 	CloseTimeout time.Duration
 
 	// PrefetchBytes limits the payloads and metadata that are read ahead for one shard. A larger message is read
@@ -93,7 +94,7 @@ func open(c Config) (*topics, error) {
 	c.PollInterval = cmp.Or(c.PollInterval, 200*time.Millisecond)
 	c.PublishTimeout = cmp.Or(c.PublishTimeout, 30*time.Second)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, 5*time.Minute)
-	c.CloseTimeout = cmp.Or(c.CloseTimeout, 30*time.Second)
+	c.CloseTimeout = cmp.Or(c.CloseTimeout, prefetch.DefaultPatience)
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, prefetch.DefaultBytes)
 	ctx, cancel := context.WithTimeout(context.Background(), connectTimeout) //nolint:forbidigo // a constructor of Watermill gets no context
 	defer cancel()

@@ -55,7 +55,7 @@ func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
 		began: time.Now(), advancedAt: time.Now(), offset: acked, acked: acked, progress: make(chan struct{}, 1),
 	}
 	f.queue = prefetch.NewQueue(r.Subscription, func(m queued) *message.Message { return toMessage(*m.row, shard) }, f.ack)
-	f.queue.Finished = f.finished
+	f.queue.Number, f.queue.Finished = shard, f.finished
 	f.queue.ShardID = uint64(shard) + 1 //nolint:gosec // Shard numbers are not negative.
 	return f
 }
