@@ -177,12 +177,17 @@ compat: export GOFLAGS := $(shell go env GOFLAGS) '-gcflags=github.com/seed-2f56
 compat:
 	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres $(MYSQL) amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
 
-## bench: failures, Concurrency, Batch and the outbox on real brokers, beside the baseline commit (BENCH, BENCH_ROUNDS)
+## bench: failures, Concurrency, Batch and the outbox on real brokers (BENCH, BENCH_ROUNDS)
 BENCH ?= Single|BatchConsumers|Usage|Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap
 bench:
 	$(SERVICES) run postgres mariadb amqp4 kafka -- go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 1h ./tests/bench
 
-## bench-idle: the statements, rows, log and blocks of idle instances, beside format 3. Nothing else may use the server.
+## bench-release: today's rate and processor time, relative to an earlier release (BENCH_RELEASE, BENCH_ROUNDS)
+.PHONY: bench-release
+bench-release:
+	$(SERVICES) run postgres kafka -- go test -run '^$$' -bench '^BenchmarkRelease$$' -benchtime 1x -timeout 1h ./tests/bench
+
+## bench-idle: the statements, rows, log and blocks of idle instances. Nothing else may use the server.
 .PHONY: bench-idle
 bench-idle:
 	$(SERVICES) run postgres -- go test -run '^$$' -bench '^BenchmarkIdle$$' -benchtime 1x -timeout 30m ./tests/bench

@@ -14,27 +14,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings, and compares healthy traffic with
-// the release of format 3. Run it with -benchtime 1x. docs/reference/performance.md describes each row.
+// BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings. Run it with -benchtime 1x.
+// docs/reference/performance.md describes each row.
 func BenchmarkBadDay(b *testing.B) {
-	b.Run("healthy-single", func(b *testing.B) { healthyTraffic(b, workload.Config{}) })
-	b.Run("healthy-groups", func(b *testing.B) { healthyTraffic(b, workload.Config{Groups: 50}) })
-	b.Run("healthy-batch", func(b *testing.B) { healthyTraffic(b, batched) })
 	b.Run("failing-single", func(b *testing.B) { failingTraffic(b, 0) })
 	b.Run("failing-groups", func(b *testing.B) { failingTraffic(b, 50) })
 	b.Run("delay", delayBehindBadMessages)
 	b.Run("drain", drainHeldMessages)
 	b.Run("kill", groupsAfterAKill)
-}
-
-func healthyTraffic(b *testing.B, config workload.Config) {
-	from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 130_000))
-	released := config
-	released.Baseline = true
-	compareRates(b, rounds(b),
-		contender{"baseline", "", consuming(b, from, released, shortWindow)},
-		contender{"current", "baseline", consuming(b, from, config, shortWindow)},
-	)
 }
 
 func failingTraffic(b *testing.B, groups int) {
@@ -132,5 +119,5 @@ func (t *trial) rateOfBurst(stream *workload.Stream) float64 {
 	t.topic.publish(burst...)
 	t.topic.healthy += len(burst)
 	require.NoError(t.b, t.service.cmd.Process.Signal(syscall.SIGCONT))
-	return t.rate(done, 2*time.Second)
+	return t.steadyRate(done, 2*time.Second)
 }

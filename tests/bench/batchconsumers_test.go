@@ -18,12 +18,11 @@ var (
 
 // BenchmarkBatchConsumers compares Batch with hand-written batch consumers, on Kafka and PostgreSQL.
 func BenchmarkBatchConsumers(b *testing.B) {
-	from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 800_000))
-	const window = 3 * time.Second
-	compareRates(b, rounds(b),
-		contender{"by-hand", "batch", consuming(b, from, batchesByHand, window)},
-		contender{"batch", "", consuming(b, from, batched, window)},
-		contender{"unprotected", "batch", consuming(b, from, unprotectedBatches, window)},
+	from := kafkaBacklog(b, shards, 150_000)
+	compareRates(b, headlineRounds(b),
+		contender{"batch", "by-hand", draining(b, from, batched)},
+		contender{"by-hand", "", draining(b, from, batchesByHand)},
+		contender{"unprotected", "by-hand", draining(b, from, unprotectedBatches)},
 	)
 }
 
@@ -31,12 +30,9 @@ func BenchmarkBatchConsumers(b *testing.B) {
 // directory, it writes their profiles there.
 func BenchmarkUsage(b *testing.B) {
 	from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 400_000))
-	released := batched
-	released.Baseline = true
 	for name, config := range map[string]workload.Config{
 		"hand-written": {Mode: workload.HandWritten}, "middleware": {Mode: workload.Middleware},
-		"single": {}, "single-baseline": {Baseline: true},
-		"batch": batched, "batch-baseline": released, "batch-by-hand": batchesByHand,
+		"single": {}, "batch": batched, "batch-by-hand": batchesByHand,
 	} {
 		b.Run(name, func(b *testing.B) {
 			t := startTrial(b, from, config)

@@ -5,7 +5,6 @@ package bench_test
 import (
 	"database/sql"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strconv"
 	"testing"
@@ -24,57 +23,27 @@ const (
 	snapshotAge = 2 * time.Hour
 )
 
-// idleBuild is the idle service, compiled against one version.
-type idleBuild struct {
-	suffix     string // Of its metrics.
-	program    string
-	heartbeats string // The table whose rows are all renewed every second,
-	key        string // and its primary key.
-}
-
-// BenchmarkIdle counts what idle instances cost PostgreSQL, beside f711f4e. The log is the whole server's, so nothing
-// else may use that. Run it with -benchtime 1x. docs/reference/performance.md describes each figure.
+// BenchmarkIdle counts what idle instances cost PostgreSQL. The log is the whole server's, so nothing else may use
+// that. Run it with -benchtime 1x. docs/reference/performance.md describes each figure.
 func BenchmarkIdle(b *testing.B) {
-	builds := buildIdleServices(b)
+	program := filepath.Join(b.TempDir(), "idle")
+	baseline.Go(b, ".", "build", "-o", program, "./idle")
 	for _, handlers := range []int{20, 200} {
 		b.Run(fmt.Sprint(handlers, "x10"), func(b *testing.B) {
-			var wal []float64
-			for _, build := range builds {
-				f := startFleet(b, build, handlers, 10)
-				rates := f.measure()
-				for _, name := range []string{"statements", "rows", "wal-bytes"} {
-					b.ReportMetric(rates[name], name+"/s"+build.suffix)
-				}
-				wal = append(wal, rates["wal-bytes"])
-				f.stop()
+			rates := startFleet(b, program, handlers, 10).measure()
+			for _, name := range []string{"statements", "rows", "wal-bytes"} {
+				b.ReportMetric(rates[name], name+"/s")
 			}
-			b.ReportMetric(wal[0]/wal[1], "x-wal")
 		})
 	}
 	b.Run("20x3-snapshot", func(b *testing.B) {
-		for _, build := range builds {
-			f := startFleet(b, build, 20, 3)
-			release := f.ageSnapshot(build, int(scaled(b, snapshotAge).Seconds()))
-			rates := f.measure()
-			b.ReportMetric(rates["blocks"], "blocks/s"+build.suffix)
-			b.ReportMetric(rates["aside"], "aside"+build.suffix)
-			release()
-			f.stop()
-		}
+		f := startFleet(b, program, 20, 3)
+		release := f.ageSnapshot(int(scaled(b, snapshotAge).Seconds()))
+		defer release()
+		rates := f.measure()
+		b.ReportMetric(rates["blocks"], "blocks/s")
+		b.ReportMetric(rates["aside"], "aside")
 	})
-}
-
-// buildIdleServices returns today's build first, so that it is not charged with the vacuuming of the other's tables.
-func buildIdleServices(b *testing.B) []idleBuild {
-	current, old := filepath.Join(b.TempDir(), "idle"), filepath.Join(b.TempDir(), "idle")
-	baseline.Go(b, ".", "build", "-o", current, "./idle")
-	dir := filepath.Join(baseline.Format3.Checkout(b), "tests", "bench", "idle")
-	require.NoError(b, os.CopyFS(dir, os.DirFS("idle")))
-	baseline.Go(b, dir, "build", "-o", old, ".")
-	return []idleBuild{
-		{"", current, "process_heartbeats", "process"},
-		{"-baseline", old, "handler_instances", "consumer_name, instance"},
-	}
 }
 
 // fleet is the instances of one idle service, on new tables.
@@ -84,22 +53,16 @@ type fleet struct {
 	instances []*process
 }
 
-func startFleet(b *testing.B, build idleBuild, handlers, instances int) *fleet {
+func startFleet(b *testing.B, program string, handlers, instances int) *fleet {
 	b.ReportMetric(0, "ns/op")
 	database := testdb.Create(b, testdb.PGX)
 	f := &fleet{b: b, db: database.Open(b)}
 	for range instances {
-		instance := startProcess(b, build.program, database.DSN, strconv.Itoa(handlers))
+		instance := startProcess(b, program, database.DSN, strconv.Itoa(handlers))
 		instance.number()
 		f.instances = append(f.instances, instance)
 	}
 	return f
-}
-
-func (f *fleet) stop() {
-	for _, instance := range f.instances {
-		instance.kill()
-	}
 }
 
 // measure returns each counter's rate a second, for all instances together.
@@ -137,7 +100,7 @@ func (f *fleet) takeCounts() map[string]float64 {
 
 // ageSnapshot takes a snapshot, as pg_dump does, and writes the row versions of that many heartbeats behind it. The
 // primary key is built afterwards, since each update would otherwise search all earlier versions.
-func (f *fleet) ageSnapshot(build idleBuild, heartbeats int) (release func()) {
+func (f *fleet) ageSnapshot(heartbeats int) (release func()) {
 	snapshot := testdb.Must(f.db.BeginTx(f.b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead}))(f.b)
 	testdb.Must(snapshot.ExecContext(f.b.Context(), "SELECT 1"))(f.b)
 	testdb.Exec(f.b, f.db, fmt.Sprintf(`DO $$ DECLARE places tid[]; BEGIN
@@ -149,6 +112,6 @@ func (f *fleet) ageSnapshot(build idleBuild, heartbeats int) (release func()) {
 			SELECT array_agg(place) INTO places FROM renewed;
 		END LOOP;
 		ALTER TABLE %[1]s ADD PRIMARY KEY (%[2]s);
-	END $$`, build.heartbeats, build.key, heartbeats))
+	END $$`, "process_heartbeats", "process", heartbeats))
 	return func() { require.NoError(f.b, snapshot.Rollback()) }
 }

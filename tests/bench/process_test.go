@@ -26,24 +26,32 @@ import (
 // patience bounds the waits that are not measured.
 const patience = 3 * time.Minute
 
-// binaries has the builds of the service, by whether they use the baseline. TestMain deletes them.
+// binaries has the builds of the service, by whether they use the earlier release. TestMain deletes them.
 var binaries = map[bool]string{}
 
-// buildServices compiles the service against today's code and against the baseline, once.
-func buildServices(b *testing.B) {
-	if len(binaries) > 0 {
-		return
+// serviceBinary compiles the service against today's code or against the earlier release, once.
+func serviceBinary(b *testing.B, isReleased bool) string {
+	if binaries[isReleased] != "" {
+		return binaries[isReleased]
 	}
-	buildDir = testdb.Must(os.MkdirTemp("", "bench"))(b)
-	current, old := filepath.Join(buildDir, "current"), filepath.Join(buildDir, "baseline")
-	baseline.Go(b, ".", "build", "-o", current, "./service")
-	dir := filepath.Join(baseline.Format3.Checkout(b), "tests", "bench")
-	for _, pkg := range []string{"service", "workload", "distant"} {
-		require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
-		require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
+	if buildDir == "" {
+		buildDir = testdb.Must(os.MkdirTemp("", "bench"))(b)
 	}
-	baseline.Go(b, dir, "build", "-tags", "baseline", "-o", old, "./service")
-	binaries[false], binaries[true] = current, old
+	dir, tags, path := ".", "", filepath.Join(buildDir, versions[isReleased])
+	if isReleased {
+		release := earlierRelease()
+		dir = filepath.Join(release.Checkout(b), "tests", "bench")
+		for _, pkg := range []string{"service", "workload", "distant"} {
+			require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
+			require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
+		}
+		if !release.AtLeast(baseline.Format5) {
+			tags = "baseline"
+		}
+	}
+	baseline.Go(b, dir, "build", "-tags", tags, "-o", path, "./service")
+	binaries[isReleased] = path
+	return path
 }
 
 // process is a running service.
@@ -56,8 +64,7 @@ type process struct {
 }
 
 func startService(b *testing.B, config workload.Config) *process {
-	buildServices(b)
-	return startProcess(b, binaries[config.Baseline], string(testdb.Must(json.Marshal(config))(b)))
+	return startProcess(b, serviceBinary(b, config.Baseline), string(testdb.Must(json.Marshal(config))(b)))
 }
 
 func startProcess(b *testing.B, program string, args ...string) *process {

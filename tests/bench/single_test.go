@@ -9,44 +9,52 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-const longWindow = 5 * time.Second
-
-// BenchmarkSingle compares the ways to run one transaction per message, on Kafka and PostgreSQL. Run it with
-// -benchtime 1x. docs/reference/performance.md describes each row.
+// BenchmarkSingle compares the ways to run one transaction per message with hand-written deduplication, on Kafka and
+// PostgreSQL. Run it with -benchtime 1x. docs/reference/performance.md describes each row.
 func BenchmarkSingle(b *testing.B) {
-	type setup struct {
-		name, against string
-		config        workload.Config
-	}
-	compare := func(b *testing.B, from *topic, distance time.Duration, setups ...setup) {
-		contenders := make([]contender, len(setups))
-		for i, s := range setups {
-			s.config.Distance = distance
-			contenders[i] = contender{s.name, s.against, consuming(b, from, s.config, scaled(b, longWindow))}
+	const handWritten = "hand-written"
+	for _, place := range []struct {
+		name                string
+		distance            time.Duration
+		partitions, backlog int
+	}{
+		{"distant", time.Millisecond, 4, 2000}, // With more partitions, the processors would be the limit.
+		{"loopback", 0, shards, 10_000},
+	} {
+		setups := func(b *testing.B) func(name, against string, config workload.Config) contender {
+			from := kafkaBacklog(b, place.partitions, place.backlog)
+			return func(name, against string, config workload.Config) contender {
+				config.Distance = place.distance
+				return contender{name, against, draining(b, from, config)}
+			}
 		}
-		compareRates(b, rounds(b), contenders...)
+		b.Run(place.name, func(b *testing.B) {
+			setup := setups(b)
+			compareRates(b, headlineRounds(b),
+				setup("unprotected", handWritten, workload.Config{Mode: workload.Plain}),
+				setup("middleware-pgx", handWritten, workload.Config{Mode: workload.Middleware}),
+				setup("middleware", handWritten, workload.Config{Mode: workload.Middleware, Pipelined: true}),
+				setup(handWritten, "", workload.Config{Mode: workload.HandWritten}),
+				setup("plugin", handWritten, workload.Config{Pipelined: true}),
+				setup("plugin-pgx", handWritten, workload.Config{}),
+				setup("chained", handWritten, workload.Config{Pipelined: true, Chained: true}),
+			)
+		})
+		b.Run("ordered-"+place.name, func(b *testing.B) {
+			setup := setups(b)
+			compareRates(b, rounds(b),
+				setup("unordered", "", workload.Config{Pipelined: true}),
+				setup("ordered", "unordered", workload.Config{Pipelined: true, KeepOrder: true}),
+			)
+		})
 	}
-	setups := []setup{
-		{"plain-pipelined", "plain", workload.Config{Mode: workload.Plain, Pipelined: true}},
-		{"default", "plain", workload.Config{}},
-		{"ordered", "plain", workload.Config{KeepOrder: true}},
-		{"plain", "", workload.Config{Mode: workload.Plain}},
-		{"pipelined", "plain", workload.Config{Pipelined: true}},
-		{"pipelined-ordered", "plain", workload.Config{Pipelined: true, KeepOrder: true}},
-		{"chained", "plain", workload.Config{Pipelined: true, Chained: true}},
-		{"chained-ordered", "plain", workload.Config{Pipelined: true, Chained: true, KeepOrder: true}},
-	}
-	b.Run("distant", func(b *testing.B) { // With more partitions, the processors would be the limit and not the distance.
-		compare(b, newKafkaTopic(b, 4).fill(&workload.Stream{}, scaled(b, 20_000)), time.Millisecond, setups...)
-	})
-	b.Run("loopback", func(b *testing.B) {
-		compare(b, newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 80_000)), 0, setups...)
-	})
-	b.Run("release", func(b *testing.B) {
-		compare(b, newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 80_000)), 0,
-			setup{"pipelined", "baseline", workload.Config{Pipelined: true}},
-			setup{"baseline", "", workload.Config{Baseline: true}},
-			setup{"chained", "baseline", workload.Config{Pipelined: true, Chained: true}},
-		)
-	})
+}
+
+// BenchmarkMiddlewareOnMariaDB compares NewDeduplication with a handler that inserts its key itself.
+func BenchmarkMiddlewareOnMariaDB(b *testing.B) {
+	from := kafkaBacklog(b, shards, 10_000)
+	compareRates(b, rounds(b),
+		contender{"hand-written", "", draining(b, from, workload.Config{Mode: workload.HandWritten, MariaDB: true})},
+		contender{"middleware", "hand-written", draining(b, from, workload.Config{Mode: workload.Middleware, MariaDB: true})},
+	)
 }

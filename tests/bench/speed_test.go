@@ -24,60 +24,69 @@ var (
 	batched    = workload.Config{RejectStale: true, Groups: 500, Batch: true}
 )
 
-// BenchmarkConcurrency runs a handler that waits 10 ms, on one Kafka partition.
+// The backlogs last a few seconds each, so the faster set-ups get larger ones.
+const (
+	singleBacklog  = 12_000
+	groupedBacklog = 25_000
+	batchedBacklog = 80_000
+)
+
+// BenchmarkConcurrency runs a handler that waits 10 ms, on one Kafka partition. A ceiling has no backlog, so it is
+// measured in a window.
 func BenchmarkConcurrency(b *testing.B) {
-	const window = 3 * time.Second
-	slow := func(b *testing.B, from *topic, config workload.Config) func() float64 {
-		config.Wait = handlerWait
-		return consuming(b, from, config, window)
-	}
-	compare := func(b *testing.B, from *topic, ceiling, current func() float64) {
-		compareRates(b, 1,
-			contender{"ceiling", "", ceiling},
-			contender{"current", "ceiling", current},
-		)
+	slow := concurrent
+	slow.Wait = handlerWait
+	ceiling := func(b *testing.B, from *topic, workers int) func() float64 {
+		config := workload.Config{Mode: workload.Ceiling, Concurrency: workers, Wait: handlerWait}
+		return consuming(b, from, config, shortWindow)
 	}
 	b.Run("uniform", func(b *testing.B) {
-		from := newKafkaTopic(b, 1).fill(&workload.Stream{}, scaled(b, 20_000))
-		compare(b, from, slow(b, from, workload.Config{Mode: workload.Ceiling, Concurrency: workers}), slow(b, from, concurrent))
+		from, sequential := kafkaBacklog(b, 1, 6000), workload.Config{KeepOrder: true, Wait: handlerWait}
+		compareRates(b, headlineRounds(b),
+			contender{"sequential", "", draining(b, kafkaBacklog(b, 1, 150), sequential)},
+			contender{"current", "sequential", draining(b, from, slow)},
+			contender{"ceiling", "current", ceiling(b, from, workers)},
+		)
 	})
 	b.Run("zipf", func(b *testing.B) {
 		stream := &workload.Stream{Zipf: true}
 		from := newKafkaTopic(b, 1).fill(stream, scaled(b, 4000))
-		serial := slow(b, from, workload.Config{Mode: workload.Ceiling, Concurrency: 1})
-		toTheEnd := func() float64 { // Read-ahead lets other keys run early, so a part would flatter the result.
-			config := concurrent
-			config.Wait = handlerWait
-			t := startTrial(b, from, config)
-			defer t.stop()
-			first := t.await(countEffects, 1)
-			return t.await(countEffects, from.healthy).rateSince(first)
-		}
-		compare(b, from, func() float64 { return serial() / stream.HottestShare() }, toTheEnd)
+		serial := ceiling(b, from, 1)
+		compareRates(b, rounds(b),
+			contender{"current", "", draining(b, from, slow)},
+			contender{"ceiling", "current", func() float64 { return serial() / stream.HottestShare() }},
+		)
 	})
 }
 
-// BenchmarkBrokers compares the plugin with plain transactions, on 16 shards.
+// BenchmarkBrokers compares Groups and Batch with hand-written deduplication, on 16 shards.
 func BenchmarkBrokers(b *testing.B) {
 	for _, database := range []string{"postgres", "mariadb"} {
-		compare := func(b *testing.B, rounds int, from func(workload.Config) *topic) {
-			rate := func(config workload.Config) func() float64 {
+		compare := func(b *testing.B, rounds int, run func(config workload.Config, backlog int) func() float64) {
+			on := func(config workload.Config) workload.Config {
 				config.MariaDB = database == "mariadb"
-				return func() float64 { return measureRate(b, from(config), config, shortWindow) }
+				return config
 			}
 			compareRates(b, rounds,
-				contender{"groups", "plain", rate(grouped)},
-				contender{"plain", "", rate(workload.Config{Mode: workload.Plain})},
-				contender{"batch", "plain", rate(batched)},
+				contender{"groups", "hand-written", run(on(grouped), groupedBacklog)},
+				contender{"hand-written", "", run(on(workload.Config{Mode: workload.HandWritten}), singleBacklog)},
+				contender{"batch", "hand-written", run(on(batched), batchedBacklog)},
 			)
 		}
 		b.Run("kafka-"+database, func(b *testing.B) {
-			from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 130_000))
-			compare(b, rounds(b), func(workload.Config) *topic { return from })
+			n := rounds(b)
+			if database == "postgres" {
+				n = headlineRounds(b)
+			}
+			compare(b, n, func(config workload.Config, backlog int) func() float64 {
+				return draining(b, kafkaBacklog(b, shards, backlog), config)
+			})
 		})
 		b.Run("rabbitmq-"+database, func(b *testing.B) { // Each run must fill its queues, so there are fewer.
-			compare(b, max(1, rounds(b)/3), func(config workload.Config) *topic {
-				return newRabbitTopic(b, config.Mode).fill(&workload.Stream{}, scaled(b, 40_000))
+			compare(b, max(1, rounds(b)/3), func(config workload.Config, backlog int) func() float64 {
+				return func() float64 {
+					return draining(b, newRabbitTopic(b, config.Mode).fill(&workload.Stream{}, scaled(b, backlog/2)), config)()
+				}
 			})
 		})
 	}
@@ -88,7 +97,7 @@ func BenchmarkBatchFaults(b *testing.B) {
 	config := batched
 	config.Permanent = true
 	rate := func(stream *workload.Stream) func() float64 {
-		return consuming(b, newKafkaTopic(b, shards).fill(stream, scaled(b, 130_000)), config, shortWindow)
+		return draining(b, newKafkaTopic(b, shards).fill(stream, scaled(b, batchedBacklog)), config)
 	}
 	compareRates(b, rounds(b),
 		contender{"errors", "clean", rate(&workload.Stream{Bad: 0.001})},

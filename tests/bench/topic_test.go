@@ -44,6 +44,11 @@ func (t *topic) fill(stream *workload.Stream, healthy int) *topic {
 	return t
 }
 
+// kafkaBacklog returns a topic with that many healthy messages of uniform keys.
+func kafkaBacklog(b *testing.B, partitions, messages int) *topic {
+	return newKafkaTopic(b, partitions).fill(&workload.Stream{}, scaled(b, messages))
+}
+
 // newKafkaTopic returns a topic that any number of runs can read, each as a new consumer group.
 func newKafkaTopic(b *testing.B, partitions int) *topic {
 	brokers, name := strings.Split(services.Value(b, services.Kafka), ","), "bench-"+watermill.NewShortUUID()
@@ -71,10 +76,10 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 	return &topic{address: workload.Topic{Kafka: brokers, Name: name, Shards: partitions}, publish: publish}
 }
 
-// newRabbitTopic returns a topic for one run. A plain run gets Watermill's default: durable classic queues.
+// newRabbitTopic returns a topic for one run. A hand-written consumer gets Watermill's default: durable classic queues.
 func newRabbitTopic(b *testing.B, mode workload.Mode) *topic {
 	return declareRabbitTopic(b, shards, func(address workload.Topic, channel *amqp091.Channel) {
-		if mode == workload.Plain {
+		if mode == workload.HandWritten {
 			for shard := range shards {
 				testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
 			}

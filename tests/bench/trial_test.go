@@ -5,6 +5,7 @@ package bench_test
 import (
 	"cmp"
 	"database/sql"
+	"math"
 	"slices"
 	"testing"
 	"time"
@@ -35,6 +36,10 @@ func scaled[N int | time.Duration](b *testing.B, n N) N {
 }
 
 func rounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 3))) }
+
+// headlineRounds is for the figures that the README repeats. Nine rounds are the fewest whose interval leaves out the
+// best and the worst one.
+func headlineRounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 9))) }
 
 // trial is one run of the service, on new tables and as a new consumer group.
 type trial struct {
@@ -108,19 +113,38 @@ func (t *trial) await(query string, want int) sample {
 	return s
 }
 
-// rate returns the committed effects a second for the backlog that follows the first done messages. It leaves out a
-// warm-up, and the last tenth, in which shards run empty.
-func (t *trial) rate(done int, window time.Duration) float64 {
+// drain waits for the effects of the whole backlog, and returns their rate from the first one to the last.
+func (t *trial) drain() float64 {
+	first := t.await(countEffects, 1)
+	return t.await(countEffects, t.topic.healthy).rateSince(first)
+}
+
+// steadyRate returns the committed effects a second during a window of the backlog that follows the first done
+// messages. It leaves out a warm-up, and the last tenth, in which shards run empty. Prefer [trial.drain]: a window is
+// for set-ups that change over time, such as one with retries.
+func (t *trial) steadyRate(done int, window time.Duration) float64 {
 	backlog := t.topic.healthy - done
 	t.await(countEffects, done+1)
 	first := t.poll(countEffects, done+backlog/5, warmUp)
 	return t.poll(countEffects, done+backlog*9/10, window).rateSince(first)
 }
 
-func measureRate(b *testing.B, from *topic, config workload.Config, window time.Duration) float64 {
-	t := startTrial(b, from, config)
-	defer t.stop()
-	return t.rate(0, window)
+// draining returns a function that times one run over the whole backlog of a topic.
+func draining(b *testing.B, from *topic, config workload.Config) func() float64 {
+	return func() float64 {
+		t := startTrial(b, from, config)
+		defer t.stop()
+		return t.drain()
+	}
+}
+
+// consuming is [draining] for a [trial.steadyRate].
+func consuming(b *testing.B, from *topic, config workload.Config, window time.Duration) func() float64 {
+	return func() float64 {
+		t := startTrial(b, from, config)
+		defer t.stop()
+		return t.steadyRate(0, window)
+	}
 }
 
 // contender is one of several set-ups whose rates are compared.
@@ -129,8 +153,8 @@ type contender struct {
 	rate          func() float64
 }
 
-// compareRates lets the contenders take turns, in alternating order. It reports the medians of "NAME/s" and of
-// "x-NAME", the ratio to the other contender in the same round, whose range is "low-NAME" to "high-NAME".
+// compareRates lets the contenders take turns, in alternating order. It reports the median rate as "NAME/s", and the
+// ratio to the other contender in the same round as [reportRatio] does.
 func compareRates(b *testing.B, rounds int, contenders ...contender) {
 	rates := map[string][]float64{}
 	for range rounds {
@@ -141,20 +165,44 @@ func compareRates(b *testing.B, rounds int, contenders ...contender) {
 	}
 	for _, c := range contenders {
 		b.ReportMetric(median(slices.Clone(rates[c.name])), c.name+"/s")
-		var ratios []float64
-		for round, other := range rates[c.against] {
-			ratios = append(ratios, rates[c.name][round]/other)
-		}
-		if len(ratios) > 0 {
-			b.ReportMetric(median(ratios), "x-"+c.name)
-			b.ReportMetric(slices.Min(ratios), "low-"+c.name)
-			b.ReportMetric(slices.Max(ratios), "high-"+c.name)
+		if c.against != "" {
+			reportRatio(b, c.name, rates[c.name], rates[c.against])
 		}
 	}
 }
 
-func consuming(b *testing.B, from *topic, config workload.Config, window time.Duration) func() float64 {
-	return func() float64 { return measureRate(b, from, config, window) }
+// reportRatio divides the results of each round. It reports the median of those ratios as "x-NAME", and the interval
+// of that median as "low-NAME" and "high-NAME".
+func reportRatio(b *testing.B, name string, results, others []float64) {
+	ratios := make([]float64, len(results))
+	for round := range results {
+		ratios[round] = results[round] / others[round]
+	}
+	slices.Sort(ratios)
+	outliers := outsideOfInterval(len(ratios))
+	b.ReportMetric(ratios[outliers], "low-"+name)
+	b.ReportMetric(ratios[len(ratios)-1-outliers], "high-"+name)
+	b.ReportMetric(median(ratios), "x-"+name)
+}
+
+// outsideOfInterval returns how many of the sorted rounds can be dropped at each end, so that the rest still enclose the
+// true median with 95% confidence. This is the sign test, which assumes nothing about the distribution. Below six
+// rounds no interval has that confidence, and the whole range is used.
+func outsideOfInterval(rounds int) int {
+	exactly := math.Pow(0.5, float64(rounds)) // the probability that exactly k rounds are below the true median
+	for k, atMost := 0, exactly; ; k++ {
+		if 2*atMost > 0.05 {
+			return max(k-1, 0)
+		}
+		exactly *= float64(rounds-k) / float64(k+1)
+		atMost += exactly
+	}
+}
+
+func TestIntervalOfTheMedianFollowsTheSignTest(t *testing.T) {
+	for rounds, want := range map[int]int{1: 0, 3: 0, 8: 0, 9: 1, 12: 2, 15: 3, 20: 5} {
+		require.Equal(t, want, outsideOfInterval(rounds), "%d rounds", rounds)
+	}
 }
 
 // reportDelay reports "s-NAME", or "over-s-NAME" if the wait was given up.

@@ -5,7 +5,6 @@ package bench_test
 import (
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
@@ -13,7 +12,6 @@ import (
 // BenchmarkWatermill runs the plugin on configs of watermill-kafka and watermill-amqp. Run it with -benchtime 1x.
 // docs/reference/performance.md describes each row.
 func BenchmarkWatermill(b *testing.B) {
-	const window = 3 * time.Second
 	onWatermill := func(config workload.Config) workload.Config {
 		config.WatermillClients = true
 		return config
@@ -22,29 +20,29 @@ func BenchmarkWatermill(b *testing.B) {
 	slow.Wait = handlerWait
 
 	b.Run("concurrency-kafka", func(b *testing.B) {
-		from := newKafkaTopic(b, 1).fill(&workload.Stream{}, scaled(b, 20_000))
+		from := kafkaBacklog(b, 1, 6000)
 		compareRates(b, rounds(b),
-			contender{"kafkashard", "", consuming(b, from, slow, window)},
-			contender{"watermill", "kafkashard", consuming(b, from, onWatermill(slow), window)},
+			contender{"kafkashard", "", draining(b, from, slow)},
+			contender{"watermill", "kafkashard", draining(b, from, onWatermill(slow))},
 		)
 	})
 	b.Run("concurrency-rabbitmq", func(b *testing.B) {
 		rate := func(config workload.Config, backlog int) func() float64 {
 			return func() float64 {
-				return measureRate(b, newRabbitQueue(b).fill(&workload.Stream{}, scaled(b, backlog)), onWatermill(config), window)
+				return draining(b, newRabbitQueue(b).fill(&workload.Stream{}, scaled(b, backlog)), onWatermill(config))()
 			}
 		}
 		compareRates(b, rounds(b),
-			contender{"sequential", "", rate(sequential, 1000)},
-			contender{"concurrency", "sequential", rate(slow, 20_000)},
+			contender{"sequential", "", rate(sequential, 150)},
+			contender{"concurrency", "sequential", rate(slow, 6000)},
 		)
 	})
 	b.Run("groups-kafka", func(b *testing.B) {
-		from := newKafkaTopic(b, shards).fill(&workload.Stream{}, scaled(b, 130_000))
+		handWritten := workload.Config{Mode: workload.HandWritten}
 		compareRates(b, rounds(b),
-			contender{"groups", "plain", consuming(b, from, onWatermill(grouped), shortWindow)},
-			contender{"plain", "", consuming(b, from, workload.Config{Mode: workload.Plain}, shortWindow)},
-			contender{"batch", "plain", consuming(b, from, onWatermill(batched), shortWindow)},
+			contender{"groups", "hand-written", draining(b, kafkaBacklog(b, shards, groupedBacklog), onWatermill(grouped))},
+			contender{"hand-written", "", draining(b, kafkaBacklog(b, shards, singleBacklog), handWritten)},
+			contender{"batch", "hand-written", draining(b, kafkaBacklog(b, shards, batchedBacklog), onWatermill(batched))},
 		)
 	})
 	b.Run("heap", func(b *testing.B) { // Even the smaller backlogs exceed the read-ahead.

@@ -1,5 +1,5 @@
-// Command service is the process that the benchmarks measure. Its argument is a workload.Config. With the build tag
-// "baseline" it compiles against the release of format 3, so that both versions run the same program.
+// Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
+// earlier releases, so that two versions can run the same program. Before format 5, that takes the build tag "baseline".
 package main
 
 import (

@@ -44,7 +44,7 @@ const (
 // Config is the service's argument, in JSON.
 type Config struct {
 	Mode     Mode
-	Baseline bool // Run the build that uses the release of format 3.
+	Baseline bool // Run the build that uses an earlier release.
 
 	MariaDB bool
 	DSN     string
