@@ -20,7 +20,8 @@ import (
 
 // ThroughPgBouncer returns a PostgreSQL database as it is reached through a PgBouncer in transaction mode, which ends
 // with the test. Its DSN is a URL with a query, to which a driver's settings for poolers can be appended.
-func (database *Database) ThroughPgBouncer(t testing.TB) *Database {
+// Settings are further lines of pgbouncer.ini.
+func (database *Database) ThroughPgBouncer(t testing.TB, settings ...string) *Database {
 	t.Helper()
 	need.Selected(t, "pgbouncer")
 	program, err := exec.LookPath("pgbouncer")
@@ -38,7 +39,7 @@ func (database *Database) ThroughPgBouncer(t testing.TB) *Database {
 	}
 	for range 3 { // Another process can take the port before PgBouncer binds it.
 		var address string
-		if address, err = startPgBouncer(t, program, upstream); err == nil {
+		if address, err = startPgBouncer(t, program, upstream, settings); err == nil {
 			dsn := url.URL{Scheme: "postgres", User: url.User(server.User), Host: address, Path: "test", RawQuery: "sslmode=disable"}
 			return &Database{Driver: database.Driver, Name: database.Name, DSN: dsn.String()}
 		}
@@ -47,7 +48,7 @@ func (database *Database) ThroughPgBouncer(t testing.TB) *Database {
 	return nil
 }
 
-func startPgBouncer(t testing.TB, program, upstream string) (address string, err error) {
+func startPgBouncer(t testing.TB, program, upstream string, settings []string) (address string, err error) {
 	t.Helper()
 	free := Must(net.Listen("tcp", "127.0.0.1:0"))(t)
 	address = free.Addr().String()
@@ -58,6 +59,7 @@ func startPgBouncer(t testing.TB, program, upstream string) (address string, err
 	if os.Getuid() == 0 { // It refuses to run as root.
 		config += "user = nobody\n"
 	}
+	config += strings.Join(settings, "\n") + "\n"
 	path := filepath.Join(t.TempDir(), "pgbouncer.ini")
 	NoError(t, os.WriteFile(path, []byte(config), 0o600))
 
