@@ -28,7 +28,9 @@ func (e *Executor) callHandler(tx *core.Tx, step *step, set *collector) (err err
 	defer e.Recover(&err)
 	job := step.job
 	ctx := step.scope.Context(tx.Context(job.ctx, &job.claim))
-	ctx = outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}.Context(ctx)
+	if job.hasDelay {
+		ctx = outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}.Context(ctx)
+	}
 	msg := envelope.ForHandler(job.msg)
 	msg.SetContext(set.contextFor(ctx, step))
 

@@ -24,7 +24,7 @@ var errUnreadVersion = errors.New("middleware: the event's entity or version can
 // NewVersionJob is [Executor.NewJob] for a policy without a key. The job records no claim, so its age does not matter.
 // Its entity and version stand in for the key in logs and in the ledger.
 func (e *Executor) NewVersionJob(ctx context.Context, msg *message.Message) *Job {
-	job := &Job{Input: &Input{Message: msg}, ctx: ctx, msg: msg}
+	job := &Job{Input: &Input{Message: msg}, ctx: ctx, msg: msg, hasDelay: outbox.DelayOfInput(msg, msg).IsSet()}
 	id, extractors := &job.identity, &e.Policy.Extractors
 	id.versionedEntity = e.readName(id, extractors.VersionedEntity, msg, heldstore.NoEntity, ordering.ErrNoEntity)
 	id.version = e.readNumber(id, extractors.Version, msg)

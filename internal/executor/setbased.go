@@ -76,6 +76,9 @@ func (c *collector) clear() { c.messages, c.steps = nil, nil }
 
 // delays returns what the outputs of the set must not inherit.
 func (c *collector) delays() outbox.InputDelays {
+	if !slices.ContainsFunc(c.steps, func(s *step) bool { return s.job.hasDelay }) {
+		return nil
+	}
 	delays := make(outbox.InputDelays, len(c.steps))
 	for i, step := range c.steps {
 		delays[i] = outbox.DelayOfInput(step.job.Message, step.job.msg)

@@ -88,11 +88,12 @@ func DelayOfInput(received, passed *message.Message) InputDelay {
 	return InputDelay{uuid: passed.UUID, fields: fieldsOf(passed.Metadata), inContext: inContext}
 }
 
-func (in InputDelay) isSet() bool { return in.fields != delayFields{} || !in.inContext.IsZero() }
+// IsSet reports whether the input has a delay.
+func (in InputDelay) IsSet() bool { return in.fields != delayFields{} || !in.inContext.IsZero() }
 
 // Context returns the context for the inputs' handler.
 func (ins InputDelays) Context(ctx context.Context) context.Context {
-	if !slices.ContainsFunc(ins, InputDelay.isSet) {
+	if !slices.ContainsFunc(ins, InputDelay.IsSet) {
 		return ctx
 	}
 	return context.WithValue(ctx, inputDelayKey{}, slices.Clone(ins)) // So ins stays on the stack of the usual call.
