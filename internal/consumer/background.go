@@ -53,7 +53,7 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 	c.plugins.logStoreWarnings(c)
 	started := make(chan struct{})
 	background.Go(func() {
-		outbox.RelayHandler(ctx, c.executor.Outbox, c.executor.Member, outbox.Lifecycle{
+		outbox.RelayHandler(ctx, c.executor.Outbox, c.member, outbox.Lifecycle{
 			AwaitStart: func() {
 				routerbind.AwaitSubscriptions(ctx, c.router)
 				c.routerStarted.Store(true)
@@ -93,7 +93,7 @@ func (c *consumer) cleanWhileLeader(ctx context.Context) {
 	mayBackOff := !core.ConfigOf(c.config.Execution.Store.Store).Partitions
 	for idlePause := cleanInterval; ctx.Err() == nil; {
 		pause := statusInterval
-		if c.executor.Member.IsLeader() {
+		if c.member.IsLeader() {
 			if wasIdle := c.clean(ctx); !wasIdle || !mayBackOff {
 				idlePause = cleanInterval
 			}
@@ -117,7 +117,7 @@ func (c *consumer) clean(ctx context.Context) (wasIdle bool) {
 func (c *consumer) readControls(ctx context.Context, updates chan<- core.Controls) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	role := membership.RoleOf(c.executor.Member)
+	role := membership.RoleOf(c.member)
 	role.Attempt(membership.Querying)
 	controls, err := c.config.Execution.Store.Controls(ctx, c.executor.Route.Handler)
 	if err != nil {
@@ -135,7 +135,7 @@ func (c *consumer) yieldShards() {
 	if c.reader == nil {
 		return
 	}
-	unavailable := c.executor.Member.DatabaseUnavailable()
+	unavailable := c.member.DatabaseUnavailable()
 	if yielded, _ := c.reader.Aside(); unavailable && !yielded {
 		c.config.Logger.Error("Instance stands aside: it can't reach its database", core.ErrUnavailable, c.fields())
 	}
@@ -147,7 +147,7 @@ func (c *consumer) checkReadiness(ctx context.Context) {
 	asked := time.Now()
 	err := c.traits.readiness.Ready(ctx)
 	if err != nil && ctx.Err() == nil {
-		c.executor.Member.Waits(fmt.Errorf("its subscriber is not ready: %w", err), time.Since(asked)+2*readinessInterval)
+		c.member.Waits(fmt.Errorf("its subscriber is not ready: %w", err), time.Since(asked)+2*readinessInterval)
 	}
 }
 
@@ -232,9 +232,9 @@ func (c *consumer) checkQueue() {
 	if !needsOrder || !isShared {
 		return
 	}
-	if membership.SharesTopic(c.executor.Member) {
+	if membership.SharesTopic(c.member) {
 		c.executor.Warn(warnSharedQueue)
 	} else {
-		c.executor.Member.Retract(warnSharedQueue)
+		c.member.Retract(warnSharedQueue)
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
@@ -49,13 +50,7 @@ const (
 	ReturnErrors
 )
 
-// Observer is the part of middleware.Observer that concerns incoming messages.
-type Observer interface {
-	Try(ctx context.Context, msg *message.Message) (context.Context, func(outcome string, err error))
-	Handler(h message.HandlerFunc) message.HandlerFunc
-}
-
-// SplitObserver is an [Observer] that also learns of each shared transaction that is rolled back and split. It gets the
+// SplitObserver is an [executor.Observer] that also learns of each shared transaction that is rolled back and split. It gets the
 // context of the first message.
 type SplitObserver interface {
 	Split(ctx context.Context)
@@ -76,7 +71,7 @@ type Config struct {
 	// Warning is about the options, and is given for each handler unless it is empty.
 	Warning string
 
-	Observer Observer
+	Observer executor.Observer
 	Logger   watermill.LoggerAdapter
 }
 
@@ -102,6 +97,7 @@ type consumer struct {
 	congestedAt atomic.Pointer[time.Time]
 
 	// These are set by Subscribe.
+	member         *membership.Member
 	handlerTimeout prefetch.HandlerTimeout
 	closing        <-chan struct{}
 	reader         *prefetch.Reader // Nil if the subscriber is not asked to prefetch.
@@ -119,7 +115,7 @@ func (c *consumer) Subscribe(ctx context.Context, topic string) (_ <-chan *messa
 			member.Leave()
 		}
 	}()
-	c.executor.Member, c.closing = member, ctx.Done()
+	c.member, c.executor.Member, c.closing = member, member, ctx.Done()
 	if observer, ok := c.config.Observer.(SplitObserver); ok {
 		c.executor.ObserveSplit = observer.Split
 	}
@@ -159,7 +155,7 @@ func (c *consumer) withReader(ctx context.Context) context.Context {
 	scheduling := c.config.Scheduling
 	c.reader.SetAcksInOrder(scheduling.Concurrency <= 1)
 	c.reader.SetWindow(min(maxPrefetch, max(2*scheduling.MaxBatch, prefetchPerWorker*scheduling.Concurrency)))
-	c.reader.OnWarning(func(warning string) { c.executor.Member.Warn(warning) })
+	c.reader.OnWarning(func(warning string) { c.member.Warn(warning) })
 	return ctx
 }
 
@@ -173,14 +169,14 @@ func (c *consumer) run(ctx context.Context, incoming <-chan *message.Message, co
 	stop()
 	background.Wait()
 	c.executor.Outbox.Wait()
-	c.executor.Member.Leave()
+	c.member.Leave()
 	c.plugins.setRunning(c, false)
 	close(c.stopped)
 	close(c.toRouter)
 }
 
 func (c *consumer) warnAboutSetUp() {
-	member, warn := c.executor.Member, c.executor.Warn
+	member, warn := c.member, c.executor.Warn
 	const remedy = "handlers with one name share their keys and held messages, so give different handlers different names"
 	if member.OtherTopic != "" {
 		warn(fmt.Sprintf("another instance of this handler reads another topic, %q: %s", member.OtherTopic, remedy))

@@ -199,6 +199,8 @@ func (c *passContext) Value(key any) any {
 	switch key.(type) {
 	case passKey:
 		return c.pass
+	case executor.PluginKey:
+		return c.pass.consumer.executor.Route.Handler
 	case sqldb.ProtectedKey:
 		return true
 	}
@@ -332,13 +334,6 @@ func (c *consumer) runDetached(ctx context.Context, input *executor.Input, msg *
 			return dismissed
 		}
 	}
-}
-
-// Protects reports whether ctx is that of a message of a handler that the plugin protects. The handler is compared
-// because GoChannel can hand a protected handler's context to another one.
-func Protects(ctx context.Context) bool {
-	p := passFrom(ctx)
-	return p != nil && p.consumer.executor.Route.Handler == message.HandlerNameFromCtx(ctx)
 }
 
 // An HTTP status returns through each copy of a message: from the handler's to the middlewares', and from there to the

@@ -439,7 +439,7 @@ func (w *worker) concludeDurable(r *reply) {
 		return
 	}
 
-	w.executor.Member.Done(status != executor.Duplicate)
+	w.consumer.member.Done(status != executor.Duplicate)
 	switch {
 	case d.input.Held != nil:
 		w.executor.Logger.Info("Held message is done", w.executor.Fields(&d.input, d.job))

@@ -19,6 +19,16 @@ import (
 
 // This file has what only the plain middlewares need.
 
+// PluginKey is the context key under which the plugin gives the name of the handler that it protects.
+type PluginKey struct{}
+
+// PluginProtects reports whether ctx is that of a message of a handler that the plugin protects. The name is compared
+// because GoChannel can hand a protected handler's context to another handler.
+func PluginProtects(ctx context.Context) bool {
+	handler, ok := ctx.Value(PluginKey{}).(string)
+	return ok && handler == message.HandlerNameFromCtx(ctx)
+}
+
 var errUnreadVersion = errors.New("middleware: the event's entity or version cannot be read")
 
 // NewVersionJob is [Executor.NewJob] for a policy without a key. The job records no claim, so its age does not matter.

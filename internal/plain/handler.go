@@ -16,8 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -47,8 +47,7 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 		Route:   route,
 		Handler: callNext,
 		Observe: func(next message.HandlerFunc) message.HandlerFunc { return h.storeOutputs(t.Observer.Handler(next)) },
-		Outbox:  outbox.New(t.Policy.Store, route.Handler, nil, t.Logger), // It gets no outputs.
-		Member:  &membership.Member{},                                     // It joins nothing, and sends no heartbeat.
+		Member:  &logOnly{},
 		Logger:  t.Logger,
 		Grace:   gracePeriod,
 
@@ -59,6 +58,17 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 		h.executor.Outbox = outbox.Of(t.Outbox.Publisher()) // It decides about their delays.
 	}
 	return h
+}
+
+// logOnly is the [executor.Reporter] of a handler that sends no heartbeats.
+type logOnly struct{ warnings quiet.Once }
+
+func (r *logOnly) Warn(warning string) (isNew bool) { return r.warnings.First(warning) }
+func (*logOnly) Retract(string)                     {}
+func (*logOnly) Waits(error, time.Duration)         {}
+
+func (*logOnly) IfSlow(after time.Duration, report func() error) (done func() bool) {
+	return time.AfterFunc(after, func() { _ = report() }).Stop // It has logged the error that it returns.
 }
 
 func callNext(msg *message.Message) ([]*message.Message, error) {

@@ -7,7 +7,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -86,7 +85,7 @@ func (p *partitioned) handle(msg *message.Message) ([]*message.Message, error) {
 	switch outer := enclosingLane(msg); {
 	case !p.covers(identity.handler):
 		return p.next(msg)
-	case consumer.Protects(ctx):
+	case executor.PluginProtects(ctx):
 		return nil, p.refuse(problemPlugin)
 	case enclosingCall(msg) != nil:
 		return nil, p.refuse(problemLaneInside)

@@ -9,7 +9,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -25,7 +24,7 @@ type Transactional struct {
 	Outbox *deduplicator.Outbox
 
 	InTransaction message.HandlerMiddleware
-	Observer      consumer.Observer
+	Observer      executor.Observer
 
 	handlers      lazyMap[routerbind.Route, handler]
 	storeWarnings sync.Map // Those that are logged.
@@ -54,7 +53,7 @@ func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc
 			return next(msg)
 		case inside.refusal() != nil:
 			return nil, inside.refusal()
-		case consumer.Protects(ctx):
+		case executor.PluginProtects(ctx):
 			return nil, t.refuse(problemPlugin)
 		}
 		h := t.handlers.get(route, t.newHandler)
