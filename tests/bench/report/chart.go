@@ -14,7 +14,7 @@ func chart(r results) string {
 		{"RabbitMQ, MariaDB", "Brokers/rabbitmq-mariadb"},
 	}
 	series := []struct{ label, unit, color string }{
-		{"plain, unprotected", "plain/s", "#8c959f"},
+		{"hand-written", "hand-written/s", "#8c959f"},
 		{"Groups(50)", "groups/s", "#54aeff"},
 		{"Batch of 500", "batch/s", "#0550ae"},
 	}

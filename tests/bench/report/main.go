@@ -1,4 +1,5 @@
-// Command report writes the tables and the chart of docs/reference/performance.md from benchmark output:
+// Command report writes the tables and the chart of docs/reference/performance.md, and the README's figures, from
+// benchmark output:
 //
 //	make bench | go run ./tests/bench/report
 //
@@ -16,19 +17,20 @@ import (
 )
 
 func main() {
-	if err := run("docs/reference", io.TeeReader(os.Stdin, os.Stdout)); err != nil {
+	if err := run(".", io.TeeReader(os.Stdin, os.Stdout)); err != nil {
 		fmt.Fprintln(os.Stderr, "report:", err)
 		os.Exit(1)
 	}
 }
 
-func run(dir string, input io.Reader) error {
-	base := filepath.Join(dir, "performance")
-	page, err := os.ReadFile(base + ".md")
-	if err != nil {
-		return err
-	}
-	stored, err := os.ReadFile(base + ".txt")
+// base is the path of the page, its chart and the stored results, without the extension.
+const base = "docs/reference/performance"
+
+// pages has the generated sections of each page.
+var pages = map[string]map[string]string{base + ".md": sections, "README.md": readmeSections}
+
+func run(root string, input io.Reader) error {
+	stored, err := os.ReadFile(filepath.Join(root, base+".txt"))
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
@@ -40,12 +42,12 @@ func run(dir string, input io.Reader) error {
 	if err != nil {
 		return err
 	}
-	updated, err := fillPage(string(page), r)
+	files, err := render(root, r)
 	if err != nil {
 		return err
 	}
-	for extension, content := range map[string]string{".txt": r.String(), ".md": updated, ".svg": chart(r)} {
-		if err := os.WriteFile(base+extension, []byte(content), 0o644); err != nil {
+	for path, content := range files {
+		if err := os.WriteFile(filepath.Join(root, path), []byte(content), 0o644); err != nil {
 			return err
 		}
 	}
@@ -55,8 +57,23 @@ func run(dir string, input io.Reader) error {
 	return nil
 }
 
+// render returns the content that the results give each file, by its path.
+func render(root string, r results) (map[string]string, error) {
+	files := map[string]string{base + ".txt": r.String(), base + ".svg": chart(r)}
+	for path, sections := range pages {
+		page, err := os.ReadFile(filepath.Join(root, path))
+		if err != nil {
+			return nil, err
+		}
+		if files[path], err = fillPage(string(page), sections, r); err != nil {
+			return nil, fmt.Errorf("%s: %w", path, err)
+		}
+	}
+	return files, nil
+}
+
 // fillPage replaces what is between the comments "generated NAME" and "end".
-func fillPage(page string, r results) (string, error) {
+func fillPage(page string, sections map[string]string, r results) (string, error) {
 	const end = "<!-- end -->"
 	for name, template := range sections {
 		start := "<!-- generated " + name + " -->"

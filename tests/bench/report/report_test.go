@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const docs = "../../../docs/reference"
+const root = "../../.."
 
 func read(t *testing.T, dir, name string) string {
 	t.Helper()
@@ -19,27 +19,30 @@ func read(t *testing.T, dir, name string) string {
 }
 
 func TestPublishedFiguresMatchTheResults(t *testing.T) {
-	r, err := parse(read(t, docs, "performance.txt"))
+	r, err := parse(read(t, root, base+".txt"))
 	require.NoError(t, err)
-	page, err := fillPage(read(t, docs, "performance.md"), r)
+	files, err := render(root, r)
 	require.NoError(t, err)
-	const remedy = "run: go run ./tests/bench/report < /dev/null"
-	require.Equal(t, page, read(t, docs, "performance.md"), remedy)
-	require.Equal(t, chart(r), read(t, docs, "performance.svg"), remedy)
+	for path, content := range files {
+		require.Equal(t, content, read(t, root, path), "%s is out of date; run: go run ./tests/bench/report < /dev/null", path)
+	}
 }
 
 func TestLaterRunsReplaceOnlyTheirOwnResults(t *testing.T) {
 	dir := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "performance.md"), []byte(read(t, docs, "performance.md")), 0o600))
+	require.NoError(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(base)), 0o700))
+	for path := range pages {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, path), []byte(read(t, root, path)), 0o600))
+	}
 	report := func(output string) error { return run(dir, strings.NewReader(output)) }
 	require.NoError(t, report("BenchmarkOutbox/refused-2 \t 1\t 15.00 over-s-current\n"+
 		"BenchmarkOutbox/throughput-2 1 100 baseline/s 200 current/s\n"))
 	require.NoError(t, report("BenchmarkOutbox/throughput-8 1 12345 current/s\n"))
 	require.ErrorContains(t, report("BenchmarkOutbox/refused-2 1 5 percent 9 s-current\n"), "BENCH_PERCENT")
 
-	require.Contains(t, read(t, dir, "performance.md"), "| over 15 |")
-	require.Contains(t, read(t, dir, "performance.md"), "| 12,345 |")
-	require.Contains(t, read(t, dir, "performance.md"), "| not measured |")
+	require.Contains(t, read(t, dir, base+".md"), "| over 15 |")
+	require.Contains(t, read(t, dir, base+".md"), "| 12,345 |")
+	require.Contains(t, read(t, dir, base+".md"), "| not measured |")
 }
 
 func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {

@@ -28,7 +28,7 @@ func parse(output string) (results, error) {
 			r.cpu = cpu
 		}
 		match := resultLine.FindStringSubmatch(line)
-		if match == nil {
+		if match == nil || strings.HasPrefix(match[1], "Release/") { // Comparisons with earlier releases are not published.
 			continue
 		}
 		if slices.Contains(fields, "percent") {
@@ -63,7 +63,7 @@ func (r results) value(benchmark, unit string) (float64, bool) {
 
 var placeholder = regexp.MustCompile(`\{\S+ \S+\}`)
 
-// expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with the range of its rounds.
+// expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with its interval.
 func (r results) expand(template string) string {
 	expanded := placeholder.ReplaceAllStringFunc(template, func(match string) string {
 		benchmark, unit, _ := strings.Cut(strings.Trim(match, "{}"), " ")
@@ -78,7 +78,7 @@ func (r results) expand(template string) string {
 		}
 		return notMeasured
 	})
-	return strings.ReplaceAll(expanded, "{cpu}", r.cpu)
+	return strings.NewReplacer("{cpu}", r.cpu, "~", "`").Replace(expanded)
 }
 
 func (r results) ratioWithRange(benchmark, name string) string {

@@ -6,32 +6,27 @@ var sections = map[string]string{
 Processor: {cpu}.`,
 
 	"single": `
-| Times plain | 1 ms more per round trip | loopback |
+| Rate, relative to hand-written deduplication | loopback | database 1 ms away |
 |---|---:|---:|
-| plain, effects/s | {Single/distant plain/s} | {Single/loopback plain/s} |
-| plain on pgxstore.OpenDB | {Single/distant range-plain-pipelined} | {Single/loopback range-plain-pipelined} |
-| Deduplicate on the driver pgx | {Single/distant range-default} | {Single/loopback range-default} |
-| and KeepOrder | {Single/distant range-ordered} | {Single/loopback range-ordered} |
-| Deduplicate on pgxstore.OpenDB | {Single/distant range-pipelined} | {Single/loopback range-pipelined} |
-| and KeepOrder | {Single/distant range-pipelined-ordered} | {Single/loopback range-pipelined-ordered} |
-| Deduplicate on pgxstore.OpenDB with ChainTransactions | {Single/distant range-chained} | {Single/loopback range-chained} |
-| and KeepOrder | {Single/distant range-chained-ordered} | {Single/loopback range-chained-ordered} |`,
+| no protection | {Single/loopback range-unprotected} | {Single/distant range-unprotected} |
+| hand-written deduplication | 1, or {Single/loopback hand-written/s} a second | 1, or {Single/distant hand-written/s} a second |
+| plain middleware, driver pgx | {Single/loopback range-middleware-pgx} | {Single/distant range-middleware-pgx} |
+| plain middleware, pgxstore.OpenDB | {Single/loopback range-middleware} | {Single/distant range-middleware} |
+| plugin, driver pgx | {Single/loopback range-plugin-pgx} | {Single/distant range-plugin-pgx} |
+| plugin, pgxstore.OpenDB | {Single/loopback range-plugin} | {Single/distant range-plugin} |
+| the same with ChainTransactions | {Single/loopback range-chained} | {Single/distant range-chained} |
+
+| Further comparisons | loopback | database 1 ms away |
+|---|---:|---:|
+| KeepOrder, relative to the plugin without it | {Single/ordered-loopback range-ordered} | {Single/ordered-distant range-ordered} |
+| plain middleware on MariaDB, relative to hand-written deduplication | {MiddlewareOnMariaDB range-middleware} | |`,
 
 	"batch consumers": `
-| Times Batch of 500 | rate | the service's µs per message | its allocations |
+| Batches of 500 | relative rate | the service's µs per message | its allocations |
 |---|---:|---:|---:|
-| Batch of 500 | 1 | {Usage/batch us/message} | {Usage/batch allocs/message} |
-| batch consumer that writes keys and versions | {BatchConsumers range-by-hand} | {Usage/batch-by-hand us/message} | {Usage/batch-by-hand allocs/message} |
+| hand-written batch consumer that writes keys and versions | 1 | {Usage/batch-by-hand us/message} | {Usage/batch-by-hand allocs/message} |
+| Batch | {BatchConsumers range-batch} | {Usage/batch us/message} | {Usage/batch allocs/message} |
 | batch consumer without protection | {BatchConsumers range-unprotected} | | |`,
-
-	"release": `
-| Times the release of format 3 | rate |
-|---|---:|
-| single messages on the driver pgx | {BadDay/healthy-single range-current} |
-| on pgxstore.OpenDB | {Single/release range-pipelined} |
-| with ChainTransactions | {Single/release range-chained} |
-| Groups(50) | {BadDay/healthy-groups range-current} |
-| Batch of 500 | {BadDay/healthy-batch range-current} |`,
 
 	"key size": `
 | Bytes of a key on disk | new keys grow with time | random |
@@ -40,12 +35,12 @@ Processor: {cpu}.`,
 | with Retention | {KeySize bytes-growing-retention} | {KeySize bytes-random-retention} |`,
 
 	"brokers": `
-|  | plain, effects/s | Groups(50), times plain | Batch of 500, times plain |
+|  | hand-written, effects/s | Groups(50), relative | Batch of 500, relative |
 |---|---:|---:|---:|
-| Kafka, PostgreSQL | {Brokers/kafka-postgres plain/s} | {Brokers/kafka-postgres range-groups} | {Brokers/kafka-postgres range-batch} |
-| Kafka, MariaDB | {Brokers/kafka-mariadb plain/s} | {Brokers/kafka-mariadb range-groups} | {Brokers/kafka-mariadb range-batch} |
-| RabbitMQ, PostgreSQL | {Brokers/rabbitmq-postgres plain/s} | {Brokers/rabbitmq-postgres range-groups} | {Brokers/rabbitmq-postgres range-batch} |
-| RabbitMQ, MariaDB | {Brokers/rabbitmq-mariadb plain/s} | {Brokers/rabbitmq-mariadb range-groups} | {Brokers/rabbitmq-mariadb range-batch} |`,
+| Kafka, PostgreSQL | {Brokers/kafka-postgres hand-written/s} | {Brokers/kafka-postgres range-groups} | {Brokers/kafka-postgres range-batch} |
+| Kafka, MariaDB | {Brokers/kafka-mariadb hand-written/s} | {Brokers/kafka-mariadb range-groups} | {Brokers/kafka-mariadb range-batch} |
+| RabbitMQ, PostgreSQL | {Brokers/rabbitmq-postgres hand-written/s} | {Brokers/rabbitmq-postgres range-groups} | {Brokers/rabbitmq-postgres range-batch} |
+| RabbitMQ, MariaDB | {Brokers/rabbitmq-mariadb hand-written/s} | {Brokers/rabbitmq-mariadb range-groups} | {Brokers/rabbitmq-mariadb range-batch} |`,
 
 	"faults": `
 | Batches with | share of the clean rate |
@@ -56,19 +51,17 @@ Processor: {cpu}.`,
 	"concurrency": `
 |  | uniform keys | Zipf keys |
 |---|---:|---:|
-| ceiling, effects/s | {Concurrency/uniform ceiling/s} | {Concurrency/zipf ceiling/s} |
 | Concurrency(32), effects/s | {Concurrency/uniform current/s} | {Concurrency/zipf current/s} |
-| Concurrency(32), share of the ceiling | {Concurrency/uniform x-current} | {Concurrency/zipf x-current} |`,
+| Concurrency(32), times one message at a time | {Concurrency/uniform range-current} | |
+| the ceiling, times Concurrency(32) | {Concurrency/uniform range-ceiling} | {Concurrency/zipf range-ceiling} |`,
 
 	"watermill": `
 |  | ratio |
 |---|---:|
 | Concurrency(32) on one Kafka partition, of kafkashard's rate | {Watermill/concurrency-kafka range-watermill} |
 | Concurrency(32) on one RabbitMQ queue, times sequential | {Watermill/concurrency-rabbitmq range-concurrency} |
-| Groups(50) on Kafka, times plain | {Watermill/groups-kafka range-groups} |
-| Batch of 500 on Kafka, times plain | {Watermill/groups-kafka range-batch} |
-| the deduplication middleware, of hand-written deduplication | {Middleware/postgres range-middleware} |
-| the same on MariaDB | {Middleware/mariadb range-middleware} |`,
+| Groups(50) on Kafka, times hand-written deduplication | {Watermill/groups-kafka range-groups} |
+| Batch of 500 on Kafka, times hand-written deduplication | {Watermill/groups-kafka range-batch} |`,
 
 	"watermill heap": `
 | Live heap, MiB | backlog | ten times the backlog |
@@ -139,14 +132,14 @@ Processor: {cpu}.`,
 | longest wait of another topic's output, s | {Scheduled/burst s-other-topic} |`,
 
 	"idle": `
-| Handlers × instances | this release | format 3 |
-|---|---:|---:|
-| statements a second, 20 × 10 | {Idle/20x10 statements/s} | {Idle/20x10 statements/s-baseline} |
-| statements a second, 200 × 10 | {Idle/200x10 statements/s} | {Idle/200x10 statements/s-baseline} |
-| rows returned a second, 200 × 10 | {Idle/200x10 rows/s} | {Idle/200x10 rows/s-baseline} |
-| write-ahead log, bytes a second, 200 × 10 | {Idle/200x10 wal-bytes/s} | {Idle/200x10 wal-bytes/s-baseline} |
-| blocks read a second beside an old snapshot, 20 × 3 | {Idle/20x3-snapshot blocks/s} | {Idle/20x3-snapshot blocks/s-baseline} |
-| handlers that stand aside meanwhile, on average | {Idle/20x3-snapshot aside} | {Idle/20x3-snapshot aside-baseline} |`,
+| Handlers × instances | result |
+|---|---:|
+| statements a second, 20 × 10 | {Idle/20x10 statements/s} |
+| statements a second, 200 × 10 | {Idle/200x10 statements/s} |
+| rows returned a second, 200 × 10 | {Idle/200x10 rows/s} |
+| write-ahead log, bytes a second, 200 × 10 | {Idle/200x10 wal-bytes/s} |
+| blocks read a second beside an old snapshot, 20 × 3 | {Idle/20x3-snapshot blocks/s} |
+| handlers that stand aside meanwhile, on average | {Idle/20x3-snapshot aside} |`,
 
 	"plugin": `
 | Times a plain transaction | PostgreSQL | with pgxstore | MariaDB |
@@ -166,4 +159,22 @@ Processor: {cpu}.`,
 | Retention | {Tables x-retention} |
 | Partitions, relative to Retention | {Tables x-ring} |
 | a transaction open elsewhere for 10 events of each entity | {Tables x-snapshot} |`,
+}
+
+// readmeSections repeats the headline figures in the README, without their intervals. A tilde is a backquote.
+var readmeSections = map[string]string{
+	"headline": `
+| Rate, relative to hand-written deduplication | loopback | database 1 ms away |
+|---|---:|---:|
+| no protection | {Single/loopback x-unprotected} | {Single/distant x-unprotected} |
+| hand-written deduplication | 1 | 1 |
+| plain middleware, driver pgx | {Single/loopback x-middleware-pgx} | {Single/distant x-middleware-pgx} |
+| plain middleware, ~pgxstore.OpenDB~ | {Single/loopback x-middleware} | {Single/distant x-middleware} |
+| plugin, driver pgx | {Single/loopback x-plugin-pgx} | {Single/distant x-plugin-pgx} |
+| plugin, ~pgxstore.OpenDB~ | {Single/loopback x-plugin} | {Single/distant x-plugin} |
+| the same with ~ChainTransactions~ | {Single/loopback x-chained} | {Single/distant x-chained} |
+
+- ~Groups~, which commits 50 messages together, has {Brokers/kafka-postgres x-groups} times the hand-written rate on loopback.
+- ~Batch~, which gives a handler 500 messages at once, has {Brokers/kafka-postgres x-batch} times that rate, and {BatchConsumers x-batch} of a hand-written batch consumer's.
+- ~Concurrency(32)~ makes a handler that waits 10 ms {Concurrency/uniform x-current} times as fast on one Kafka partition.`,
 }
