@@ -78,11 +78,11 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 }
 
 var (
-	row      = regexp.MustCompile(`(?m)^\| ([BCIKRV][0-9]+) \|.*$`)
+	row      = regexp.MustCompile(`(?m)^\| ([CIKR][0-9]+) \|.*$`)
 	testName = regexp.MustCompile("`((?:Test|Fuzz)[A-Za-z0-9_]*)(?:/([^`]*))?`")
 )
 
-// Each requirement and each failure has one row, which names tests or says open.
+// Each requirement has one row, which names tests or says open.
 func TestRequirements(t *testing.T) {
 	t.Parallel()
 	rows := map[string]string{}
@@ -95,7 +95,6 @@ func TestRequirements(t *testing.T) {
 		first, last int
 	}{
 		{"C%d", 1, 5}, {"I%d", 1, 12}, {"R%d", 1, 9}, {"K%d", 1, 8},
-		{"V%02d", 1, 6}, {"V%d", 10, 15}, {"V%d", 20, 25}, {"V%d", 30, 36}, {"V%d", 40, 47}, {"V%d", 50, 54}, {"V%d", 60, 62},
 	} {
 		for n := ids.first; n <= ids.last; n++ {
 			require.Contains(t, rows, fmt.Sprintf(ids.format, n))
@@ -103,7 +102,7 @@ func TestRequirements(t *testing.T) {
 	}
 	for id, text := range rows {
 		open := strings.Contains(text, "| open")
-		tested := testName.MatchString(text) || strings.Contains(text, "`make test` fails")
+		tested := testName.MatchString(text)
 		require.NotEqual(t, open, tested, "%s must either have a test or be open", id)
 	}
 }

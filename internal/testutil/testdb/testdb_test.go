@@ -7,7 +7,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-// make test-matrix must not run MariaDB again, nor make test something else.
+// make test-matrix must not run MariaDB again, nor make test-all something else.
 func TestMySQLServer(t *testing.T) {
 	t.Parallel()
 	var version string

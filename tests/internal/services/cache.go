@@ -42,7 +42,7 @@ func (c cache) entry(ctx context.Context, name string, fill func(path string) er
 		return path, nil
 	}
 	if !c.download {
-		return "", fmt.Errorf("%s is not installed: run make test, or set %s=1", name, DownloadVariable)
+		return "", fmt.Errorf("%s is not installed: run make test-all, or set %s=1", name, DownloadVariable)
 	}
 	unlock, err := lockFile(ctx, path+".lock")
 	if err != nil {
