@@ -113,10 +113,7 @@ func FromWrappedJSON(field string) KeyFunc { return fromPath(extract.WrappedPath
 func fromPath(path extract.Path) KeyFunc {
 	return func(msg *message.Message) (string, error) {
 		value, err := path.Read(msg.Payload)
-		if err != nil {
-			return "", extract.Failure(ErrNoKey, err)
-		}
-		return value.Text, nil
+		return value.Text, extract.Failure(ErrNoKey, err)
 	}
 }
 
@@ -140,16 +137,16 @@ func Normalize(key KeyFunc) KeyFunc {
 			return "", err
 		}
 		id, err = extract.Normalize(id)
-		if err != nil {
-			return "", extract.Failure(ErrNoKey, err)
-		}
-		return id, nil
+		return id, extract.Failure(ErrNoKey, err)
 	}
 }
 
 // FromCloudEvent returns a KeyFunc that identifies a CloudEvent by its source and id, joined like [FromParts]. It reads
-// them with [FromCloudEventAttribute], so an event has the same key in every mode and binding. Add
-// middleware.Fingerprint(nil) if one event can arrive in both modes, since the payloads differ.
+// them with [FromCloudEventAttribute], so an event has the same key in every mode and binding.
+//
+// Do not add middleware.Fingerprint(nil): only the fingerprint reveals a producer that gives several events one id, as
+// Debezium's CloudEvents converter does. If one event can arrive in both modes, whose payloads differ, pass a fingerprint
+// of the event's data: see docs/guides/keys.md#cloudevents.
 func FromCloudEvent() KeyFunc {
 	return FromParts(FromCloudEventAttribute("source"), FromCloudEventAttribute("id"))
 }
@@ -159,17 +156,15 @@ func FromCloudEvent() KeyFunc {
 //
 // In binary mode it reads the header with the prefix ce_, ce-, cloudEvents_ or cloudEvents:, or with none as on MQTT,
 // in any case. The value is not percent-decoded. In structured mode it reads the JSON payload. The content type
-// application/cloudevents+json means structured mode, and otherwise a specversion header means binary mode.
+// application/cloudevents+json, as a header or as amqpshard.ContentTypeMetadata, means structured mode. Otherwise a
+// specversion header means binary mode.
 //
 // It returns [ErrNoKey] for a missing attribute, for headers that disagree, for a batch, and for a message that has
 // no specversion.
 func FromCloudEventAttribute(name string) KeyFunc {
 	return func(msg *message.Message) (string, error) {
 		value, err := extract.CloudEventAttribute(msg, name)
-		if err != nil {
-			return "", extract.Failure(ErrNoKey, err)
-		}
-		return value, nil
+		return value, extract.Failure(ErrNoKey, err)
 	}
 }
 
@@ -198,9 +193,6 @@ func fromChange(read func(extract.Change, []string) (string, error), primaryKey 
 			return "", extract.Failure(ErrNoKey, err)
 		}
 		value, err := read(change, primaryKey)
-		if err != nil {
-			return "", extract.Failure(ErrNoKey, err)
-		}
-		return value, nil
+		return value, extract.Failure(ErrNoKey, err)
 	}
 }

@@ -199,6 +199,15 @@ func TestCloudEventModeIsNeverGuessed(t *testing.T) {
 		"copied headers": {message.Metadata{
 			"ce_specversion": "1.0", "ce_id": "outer", "Content-Type": "Application/CloudEvents+JSON; charset=utf-8",
 		}, structured, "inner", ""},
+		"copied headers, and the content type as an AMQP property": {message.Metadata{
+			"cloudEvents_specversion": "1.0", "cloudEvents_id": "outer", "amqpshard_content_type": "application/cloudevents+json",
+		}, structured, "inner", ""},
+		"a binary event with the AMQP property of the message that caused it": {message.Metadata{
+			"ce_specversion": "1.0", "ce_id": "outer", "amqpshard_content_type": "application/cloudevents+json",
+		}, dataLikeAttributes, "outer", ""},
+		"copied headers, and a batch on AMQP": {message.Metadata{
+			"ce_specversion": "1.0", "ce_id": "outer", "amqpshard_content_type": "application/cloudevents-batch+json",
+		}, "[" + structured + "]", "", "batch"},
 		"the application's own id": {
 			message.Metadata{"ce_specversion": "1.0", "ce_id": "a", "specversion": "1.0", "id": "b"}, "", "a", "",
 		},
@@ -335,6 +344,11 @@ func TestDebeziumEventThatCannotBeIdentifiedHasNoKey(t *testing.T) {
 	for payload, cause := range map[string]string{
 		``:                               "tombstone",
 		`{"schema":null,"payload":null}`: "tombstone",
+		`null`:                           "tombstone",
+		`default`:                        "tombstone",
+		`{"id":1,"payload":"text"}`:      "ExtractNewRecordState",
+		`{"id":1,"payload":null}`:        "ExtractNewRecordState",
+		`{"id":1,"status":"paid"}`:       "ExtractNewRecordState",
 		`{"id":1,"__op":"c"}`:            "ExtractNewRecordState",
 		"\x00\x00\x00\x00\x2a\x00\x02":   "Avro",
 
@@ -343,6 +357,16 @@ func TestDebeziumEventThatCannotBeIdentifiedHasNoKey(t *testing.T) {
 		`{"op":"r","after":{"id":1},"source":{"connector":"oracle"}}`:     "not supported",
 		`{"op":"c","after":{"ID":1,"note":"secret"},"source":{"lsn":5}}`:  `there is a field "ID"`,
 		`{"op":"d","before":{"id":null},"after":null,"source":{"lsn":5}}`: "no value",
+
+		`{"ts_ms":9}`:                         "heartbeat",
+		`{"schema":{},"payload":{"ts_ms":9}}`: "heartbeat",
+		`{"status":"END","id":"571:53","event_count":2,"data_collections":[]}`:              "transaction's boundary",
+		`{"source":{"connector":"mysql"},"ddl":"DROP TABLE t","tableChanges":[]}`:           "schema change",
+		`{"specversion":"1.0","id":"name:shop;lsn:5","source":"/debezium/postgresql/shop"}`: "JsonConverter",
+		`{"op":"c","after":"{\"_id\":1}","source":{"connector":"mongodb"}}`:                 `"mongodb" is not supported`,
+		`{"op":"c","after":{"ID":1},"source":{"connector":"sqlserver"}}`:                    `"sqlserver" is not supported`,
+		`{"op":"m","message":{"prefix":"p"},"source":{"lsn":5}}`:                            "logical decoding message",
+		`{"op":"d","before":null,"after":null,"source":{"lsn":5}}`:                          "REPLICA IDENTITY",
 
 		// A later snapshot could read the same content again, after the row has had another.
 		`{"op":"r","after":{"id":1},"source":{"table":"t"}}`:                                "must keep",
@@ -360,6 +384,11 @@ func TestDebeziumEventThatCannotBeIdentifiedHasNoKey(t *testing.T) {
 	wantError(t, err, deduplicator.ErrNoKey, "truncate")
 	_, err = deduplicator.FromDebezium()(truncate)
 	wantError(t, err, deduplicator.ErrNoKey, "no primary key")
+
+	rowOf := deduplicator.FromDebeziumRow("id")
+	checkKey(t, rowOf, withPayload(`{"op":"c","after":{"id":1},"source":{"connector":"oracle"}}`), "1")
+	_, err = rowOf(withPayload(`{"op":"c","after":"{\"id\":1}","source":{"connector":"mongodb"}}`))
+	wantError(t, err, deduplicator.ErrNoKey, `"mongodb" is not supported`)
 }
 
 func FuzzDebezium(f *testing.F) {

@@ -47,10 +47,7 @@ func TimeFromJSON(field string) TimeFunc {
 	path := extract.WrappedPath(field)
 	return func(msg *message.Message) (time.Time, error) {
 		parsed, err := path.Time(msg.Payload)
-		if err != nil {
-			return time.Time{}, extract.Failure(ErrTooOld, err)
-		}
-		return parsed, nil
+		return parsed, extract.Failure(ErrTooOld, err)
 	}
 }
 
@@ -84,10 +81,7 @@ func parsedTime(value KeyFunc, parse func(text string) (time.Time, error)) TimeF
 			return time.Time{}, extract.Failure(ErrTooOld, err)
 		}
 		parsed, err := parse(text)
-		if err != nil {
-			return time.Time{}, extract.Failure(ErrTooOld, err)
-		}
-		return parsed, nil
+		return parsed, extract.Failure(ErrTooOld, err)
 	}
 }
 

@@ -1,6 +1,7 @@
 package extract
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"strings"
@@ -16,12 +17,12 @@ var specVersionPath = WrappedPath("specversion")
 
 // CloudEventAttribute returns a context attribute of a CloudEvent. It never reads the event's data.
 func CloudEventAttribute(msg *message.Message, name string) (string, error) {
-	if hasContentType(msg.Metadata, "application/cloudevents-batch") {
+	if hasContentType(msg, "application/cloudevents-batch") {
 		return "", errors.New("the message is a batch of CloudEvents: publish one event per message")
 	}
 
 	// The content type decides first, because a service may have copied the headers from the event that it consumed.
-	if !hasContentType(msg.Metadata, "application/cloudevents+json") {
+	if !hasContentType(msg, "application/cloudevents+json") {
 		if prefixes := prefixesInUse(msg.Metadata); len(prefixes) > 0 {
 			return binaryAttribute(msg.Metadata, prefixes, name)
 		}
@@ -36,10 +37,20 @@ func CloudEventAttribute(msg *message.Message, name string) (string, error) {
 	return value.Text, err
 }
 
-func hasContentType(metadata message.Metadata, mediaType string) bool {
-	for field, value := range metadata {
-		isContentType := strings.EqualFold(withoutSeparators.Replace(field), "contenttype")
-		if isContentType && strings.HasPrefix(strings.ToLower(strings.TrimSpace(value)), mediaType) {
+// amqpContentType is amqpshard.ContentTypeMetadata, the field into which that subscriber copies the AMQP property.
+const amqpContentType = "amqpshard_content_type"
+
+// hasContentType reports whether a header or the AMQP property gives the message one of CloudEvents' media types.
+//
+// A service that copies its input's metadata can pass the AMQP property on to a binary event for another broker. So
+// the property counts only if the payload can be a structured event or a batch.
+func hasContentType(msg *message.Message, mediaType string) bool {
+	for field, value := range msg.Metadata {
+		if !strings.HasPrefix(strings.ToLower(strings.TrimSpace(value)), mediaType) {
+			continue
+		}
+		isHeader := strings.EqualFold(withoutSeparators.Replace(field), "contenttype")
+		if isHeader || field == amqpContentType && bytes.Contains(msg.Payload, []byte(`"specversion"`)) {
 			return true
 		}
 	}

@@ -2,10 +2,12 @@ package extract
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -35,28 +37,54 @@ type Change struct {
 	envelope, source object
 }
 
+// tombstone matches the record that follows a delete event, unless its payload is empty. Converters write null, alone or
+// in a schema envelope, and Debezium Server's sinks for RabbitMQ and Redis write "default".
+var tombstone = regexp.MustCompile(`(?s)^\s*(null|default|\{\s*"schema"\s*:.*,\s*"payload"\s*:\s*null\s*\})\s*$`)
+
 // ParseChange reads a change event in JSON, with or without Kafka Connect's schema envelope.
 func ParseChange(payload []byte) (Change, error) {
-	root, err := WrappedPath("").root(payload)
-	if err != nil {
-		return Change{}, withTrueCause(payload, err)
-	}
 	var envelope object
-	if json.Unmarshal(root, &envelope) != nil || !utf8.Valid(root) {
-		return Change{}, withTrueCause(payload, errors.New("the payload is not a JSON object in UTF-8"))
+	root, err := WrappedPath("").root(payload)
+	if err == nil && (json.Unmarshal(root, &envelope) != nil || !utf8.Valid(root)) {
+		err = errors.New("the payload is not a JSON object in UTF-8")
 	}
 	if envelope["payload"] != nil && envelope["op"] == nil {
 		envelope = envelope.child("payload")
 	}
 	change := Change{envelope: envelope, source: envelope.child("source")}
 	switch {
-	case envelope == nil:
+	case err == nil && envelope.text("op") != "" && change.source != nil:
+		return change, nil
+	case tombstone.Match(payload):
 		return Change{}, errors.New("the payload has no event, like a Kafka tombstone: filter it out in a middleware")
-	case envelope.text("op") == "" || change.source == nil:
-		return Change{}, errors.New(`the payload is not a Debezium change event, which has "op" and "source": ` +
-			"remove transformations that flatten it, such as ExtractNewRecordState, or filter out other events")
+	case err != nil:
+		return Change{}, withTrueCause(payload, err)
 	}
-	return change, nil
+	return Change{}, fmt.Errorf(`the payload is not a Debezium change event, which has "op" and "source": %s`,
+		otherRecordHint(envelope))
+}
+
+// otherRecordHint says what a connector's record is, if it is no change event, and what to do about it.
+func otherRecordHint(record object) string {
+	switch {
+	case record.has("specversion"):
+		return "it is a CloudEvent, and Debezium gives several changes the same CloudEvents id: " +
+			"set the connector's value.converter to org.apache.kafka.connect.json.JsonConverter"
+	case record.has("ts_ms") && len(record) == 1:
+		return "it is a heartbeat: filter it out in a middleware"
+	case record["ddl"] != nil || record["tableChanges"] != nil:
+		return "it is a schema change: filter it out in a middleware"
+	case record.has("status") && record["data_collections"] != nil:
+		return "it marks a transaction's boundary: filter it out in a middleware"
+	}
+	return "remove transformations that flatten it, such as ExtractNewRecordState, or filter out other events"
+}
+
+// withoutRow says why an event has neither "before" nor "after", by its "op".
+var withoutRow = map[string]string{
+	"t": "it is a truncate: handle it by hand, or filter it out",
+	"m": "it is a logical decoding message: filter it out in a middleware",
+	"d": "it is a delete, so check that the table's REPLICA IDENTITY includes its primary key",
 }
 
 // Row returns the values of the primary key. One column gives its value, and several are joined like
@@ -70,7 +98,8 @@ func (c Change) Row(primaryKey []string) (string, error) {
 		row = c.envelope.child("before")
 	}
 	if row == nil {
-		return "", errors.New("the change event has no row, like a truncate: handle it by hand, or filter it out")
+		cause := cmp.Or(withoutRow[c.envelope.text("op")], "a transformation may have removed it")
+		return "", cmp.Or(c.checkConnector(), fmt.Errorf("the change event has no row: %s", cause))
 	}
 	var joined strings.Builder
 	for _, column := range primaryKey {
@@ -107,15 +136,14 @@ var identifying = []string{"name", "db", "schema", "table", "ts_ms", "lsn", "ser
 // A position alone is not enough: the rows of a snapshot, of a COPY and of a compressed MySQL transaction share one.
 // So the key covers the row's content too, which also keeps rows apart if primaryKey lacks a column.
 func (c Change) Key(primaryKey []string) (string, error) {
-	op := c.envelope.text("op")
+	if err := c.checkConnector(); err != nil {
+		return "", err
+	}
+	op, hasPosition := c.envelope.text("op"), c.hasPosition()
 	if op != "t" || len(primaryKey) == 0 { // A truncate has no row.
 		if _, err := c.Row(primaryKey); err != nil {
 			return "", err
 		}
-	}
-	hasPosition, err := c.hasPosition()
-	if err != nil {
-		return "", err
 	}
 	if !hasPosition && op != "r" {
 		return "", errors.New(`the change event has no log position: its "source" must keep "lsn", or "file", "pos" and "row"`)
@@ -144,17 +172,22 @@ func (c Change) Key(primaryKey []string) (string, error) {
 	return fmt.Sprintf("debezium:%x", sha256.Sum256(canonical)), nil
 }
 
-func (c Change) hasPosition() (bool, error) {
-	connector := c.source.text("connector")
-	if connector != "" && logPositions[connector] == nil {
-		return false, fmt.Errorf("the Debezium connector %.32q is not supported, only postgresql, mysql and mariadb: "+
+// checkConnector returns an error if the event comes from a connector whose log positions are not known.
+func (c Change) checkConnector() error {
+	if connector := c.source.text("connector"); connector != "" && logPositions[connector] == nil {
+		return fmt.Errorf("the Debezium connector %.32q is not supported, only postgresql, mysql and mariadb: "+
 			"build a key from its log position and the primary key with deduplicator.FromParts", connector)
 	}
+	return nil
+}
+
+func (c Change) hasPosition() bool {
+	connector := c.source.text("connector")
 	isMissing := func(field string) bool { return !c.source.has(field) || string(c.source[field]) == `""` }
 	for name, fields := range logPositions {
 		if (connector == "" || connector == name) && !slices.ContainsFunc(fields, isMissing) {
-			return true, nil
+			return true
 		}
 	}
-	return false, nil
+	return false
 }

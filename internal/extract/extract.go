@@ -17,8 +17,14 @@ import (
 )
 
 // Failure returns an error that matches kind alone and has the text of cause. If cause is itself a Failure, its kind
-// is replaced: a version that is read by a key function is an invalid version, not a missing key.
-func Failure(kind, cause error) error { return &failure{kind: kind, cause: causeOf(cause)} }
+// is replaced: a version that is read by a key function is an invalid version, not a missing key. It returns nil for a
+// nil cause.
+func Failure(kind, cause error) error {
+	if cause == nil {
+		return nil
+	}
+	return &failure{kind: kind, cause: causeOf(cause)}
+}
 
 func causeOf(err error) error {
 	if inner, ok := err.(*failure); ok { //nolint:errorlint // A wrapper's own text must be kept.

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -93,10 +94,8 @@ func describePayload(document []byte, form wrapping, err error) string {
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return "it is truncated"
 	}
-	for _, signature := range signatures {
-		if hasPrefix(document, signature.prefix) {
-			return "it is " + signature.format + decodeFirst
-		}
+	if format := formatBySignature(document); format != "" {
+		return "it is " + format + decodeFirst
 	}
 	if IsBinary(string(document)) {
 		return "it is binary, such as Protobuf or Avro" + decodeFirst
@@ -110,12 +109,7 @@ func describePayload(document []byte, form wrapping, err error) string {
 func isControl(r rune) bool { return r < ' ' && !strings.ContainsRune(jsonSpace, r) }
 
 func hasPrefix(data []byte, prefixes ...string) bool {
-	for _, prefix := range prefixes {
-		if bytes.HasPrefix(data, []byte(prefix)) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return bytes.HasPrefix(data, []byte(prefix)) })
 }
 
 const (
@@ -153,7 +147,7 @@ func foreignFormat(payload []byte) string {
 		return ""
 	case hasPrefix(payload, "<") && !bytes.ContainsFunc(payload, isControl):
 		return "" // XML can be in any encoding.
-	case hasSignature(payload) && !hasPrefix(payload, "<"):
+	case formatBySignature(payload) != "" && !hasPrefix(payload, "<"):
 		return ""
 	case IsBinary(string(payload)) || isProtobufText(payload):
 		return "is binary, such as Protobuf or Avro"
@@ -163,13 +157,14 @@ func foreignFormat(payload []byte) string {
 
 func isObject(data []byte) bool { return hasPrefix(data, "{") && json.Valid(data) }
 
-func hasSignature(payload []byte) bool {
+// formatBySignature names the format that a payload's first bytes announce, or returns "".
+func formatBySignature(payload []byte) string {
 	for _, signature := range signatures {
 		if hasPrefix(payload, signature.prefix) {
-			return true
+			return signature.format
 		}
 	}
-	return false
+	return ""
 }
 
 // isProtobufText recognizes a message whose only field is a string. Its tag is a line feed, so all of it can be text.
