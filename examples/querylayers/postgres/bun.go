@@ -29,12 +29,17 @@ func (contextResolver) ResolveConn(ctx context.Context, _ bun.Query) bun.IConn {
 
 func (contextResolver) Close() error { return nil }
 
-// InBun replaces RunInTx for a database from [NewBun]: work uses db with the context that it gets. A handler must return
-// the error, or the writes of work commit.
+// InBun replaces RunInTx for a database from [NewBun]: work uses db with the context that it gets, also for nested
+// calls. An error of work undoes its writes. In a handler, parallel calls run one at a time.
 func InBun(ctx context.Context, db *bun.DB, level sql.IsolationLevel, work func(context.Context) error) error {
-	_, err := middleware.JoinTx(ctx, level)
+	joined, err := middleware.JoinTx(ctx, level)
 	if err == nil {
-		return work(ctx)
+		step, endTurn, err := awaitTurn(ctx, joined)
+		if err != nil {
+			return err
+		}
+		defer endTurn()
+		return inSavepoint(step, joined, func() error { return work(step) })
 	}
 	if !errors.Is(err, middleware.ErrNoTx) {
 		return err

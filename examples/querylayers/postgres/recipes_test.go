@@ -107,23 +107,6 @@ func TestFailedAttemptUndoesTheRepositorysWrites(t *testing.T) {
 	})
 }
 
-func TestHandlerCanCarryOnAfterASavepointIsRolledBack(t *testing.T) {
-	t.Parallel()
-	eachLayer(t, func(t *testing.T, l layer, b bank) {
-		s := l.open(t, b)
-		consume(t, s.store, func(ctx context.Context) error {
-			assert.NoError(t, s.deposit(ctx, script{}))
-			assert.ErrorIs(t, s.deposit(ctx, script{result: errPlanned}), errPlanned)
-			return s.deposit(ctx, script{})
-		})("1")
-		want := 3
-		if l.hasSavepoints {
-			want = 2
-		}
-		require.Equal(t, want, b.balance(t))
-	})
-}
-
 func TestTransactionManagerKeepsItsPropagationRules(t *testing.T) {
 	t.Parallel()
 	type deposit = func(context.Context) error

@@ -8,10 +8,12 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 	"github.com/uptrace/bun/driver/pgdriver"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -40,6 +42,14 @@ func newBank(t *testing.T) bank {
 func (b bank) balance(t *testing.T) int {
 	t.Helper()
 	return testdb.Count(t, b.pool, "SELECT balance FROM accounts")
+}
+
+func (b bank) openDB(t *testing.T) *sql.DB {
+	t.Helper()
+	db := pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(b.DSN))(t))
+	db.SetMaxOpenConns(testdb.PoolSize)
+	t.Cleanup(func() { require.NoError(t, db.Close()) })
+	return db
 }
 
 func openPGDriver(t *testing.T, database *testdb.Database) *sql.DB {

@@ -17,11 +17,11 @@ func init() { sqlx.BindDriver("", sqlx.DOLLAR) }
 // asSQLX wraps tx with the field mapping of db. If db is Unsafe, call Unsafe on the result too.
 func asSQLX(tx *sql.Tx, db *sqlx.DB) *sqlx.Tx { return &sqlx.Tx{Tx: tx, Mapper: db.Mapper} }
 
-// InSQLX runs work in a transaction. A handler must return its error, or the writes of work commit.
+// InSQLX replaces BeginTxx, Commit and Rollback. An error of work undoes its writes.
 func InSQLX(ctx context.Context, db *sqlx.DB, level sql.IsolationLevel, work func(*sqlx.Tx) error) error {
 	joined, err := middleware.JoinTx(ctx, level)
 	if err == nil {
-		return work(asSQLX(joined, db))
+		return inSavepoint(ctx, joined, func() error { return work(asSQLX(joined, db)) })
 	}
 	if !errors.Is(err, middleware.ErrNoTx) {
 		return err

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"sync"
 
 	trmsql "github.com/avito-tech/go-transaction-manager/drivers/sql/v2"
 	trmsqlx "github.com/avito-tech/go-transaction-manager/drivers/sqlx/v2"
@@ -15,10 +16,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// This recipe for go-transaction-manager also needs init and asSQLX from sqlx.go.
+// This recipe for go-transaction-manager also needs savepoint.go, and init and asSQLX from sqlx.go.
 
 // JoiningFactory replaces trmsqlx.NewDefaultFactory. In a handler, the manager's transaction is a savepoint in the
 // message's, so an error still undoes the writes of its Do. The level in the manager's settings is required.
+// Parallel calls of Do run one at a time, so a Do within another must use the context that the outer one passes.
 func JoiningFactory(db *sqlx.DB) trm.TrFactory {
 	own := trmsqlx.NewDefaultFactory(db)
 	return func(ctx context.Context, settings trm.Settings) (context.Context, trm.Transaction, error) {
@@ -36,7 +38,7 @@ func JoiningFactory(db *sqlx.DB) trm.TrFactory {
 		if err != nil {
 			return ctx, nil, err
 		}
-		return newSavepoint(asSQLX(tx, db)).Begin(ctx, settings)
+		return beginStep(ctx, asSQLX(tx, db))
 	}
 }
 
@@ -59,40 +61,50 @@ func (m messageFallback) Default(ctx context.Context) trm.Transaction {
 		return current
 	}
 	if tx, ok := middleware.TxFrom(ctx); ok {
-		return newSavepoint(asSQLX(tx, m.db)) // The getter only unwraps it.
+		return step{tx: asSQLX(tx, m.db)} // The getter only unwraps it.
 	}
 	return nil
 }
 
-// savepoint is a trm.Transaction within the message's transaction. Nested ones share a name, of which PostgreSQL uses
-// the most recent.
-type savepoint struct {
+// step is a trm.Transaction within the message's transaction.
+type step struct {
 	*drivers.IsClosed
-	tx *sqlx.Tx
+	tx      *sqlx.Tx
+	point   savepoint
+	endTurn func()
 }
 
-func newSavepoint(tx *sqlx.Tx) savepoint { return savepoint{drivers.NewIsClosed(), tx} }
-
-func (s savepoint) Transaction() any { return s.tx }
-
-// Begin also serves PropagationNested.
-func (s savepoint) Begin(ctx context.Context, _ trm.Settings) (context.Context, trm.Transaction, error) {
-	_, err := s.tx.ExecContext(ctx, "SAVEPOINT trm")
-	return ctx, newSavepoint(s.tx), err
-}
-
-func (s savepoint) Commit(ctx context.Context) error {
-	_, err := s.tx.ExecContext(ctx, "RELEASE SAVEPOINT trm")
-	if err != nil { // A statement has failed. The savepoint must go, or an enclosing Do would take it for its own.
-		return errors.Join(err, s.Rollback(ctx))
+func beginStep(ctx context.Context, tx *sqlx.Tx) (context.Context, trm.Transaction, error) {
+	ctx, endTurn, err := awaitTurn(ctx, tx.Tx)
+	if err != nil {
+		return ctx, nil, err
 	}
-	s.Close()
-	return nil
+	point, err := beginSavepoint(ctx, tx.Tx)
+	if err != nil {
+		endTurn()
+		return ctx, nil, err
+	}
+	return ctx, step{drivers.NewIsClosed(), tx, point, sync.OnceFunc(endTurn)}, nil
 }
 
-// Rollback also runs after a timeout of the Do, since the message's transaction may outlive that and commit.
-func (s savepoint) Rollback(ctx context.Context) error {
-	defer s.Close()
-	_, err := s.tx.ExecContext(context.WithoutCancel(ctx), "ROLLBACK TO SAVEPOINT trm; RELEASE SAVEPOINT trm")
-	return err
+func (s step) Transaction() any { return s.tx }
+
+// Begin serves PropagationNested.
+func (s step) Begin(ctx context.Context, _ trm.Settings) (context.Context, trm.Transaction, error) {
+	return beginStep(ctx, s.tx)
+}
+
+func (s step) Commit(ctx context.Context) error {
+	defer s.end()
+	return s.point.release(ctx)
+}
+
+func (s step) Rollback(ctx context.Context) error {
+	defer s.end()
+	return s.point.rollback(ctx)
+}
+
+func (s step) end() {
+	s.Close()
+	s.endTurn()
 }

@@ -1,0 +1,202 @@
+package postgres_test
+
+import (
+	"context"
+	"database/sql"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/postgres"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+)
+
+// failingSteps each deposit, and then fail in their own way.
+var failingSteps = map[string]func(context.Context, service) error{
+	"an error": func(ctx context.Context, s service) error {
+		return s.deposit(ctx, script{result: errPlanned})
+	},
+	"its context ends, and it returns that error": func(ctx context.Context, s service) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		return s.deposit(ctx, script{afterWrite: func(context.Context) error { cancel(); return ctx.Err() }})
+	},
+	"its context ends, and it returns nil": func(ctx context.Context, s service) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		return s.deposit(ctx, script{afterWrite: func(context.Context) error { cancel(); return nil }})
+	},
+	"a panic": func(ctx context.Context, s service) (err error) {
+		defer func() { err, _ = recover().(error) }()
+		return s.deposit(ctx, script{afterWrite: func(context.Context) error { panic(errPlanned) }})
+	},
+	"a nested step fails": func(ctx context.Context, s service) error {
+		return s.deposit(ctx, script{afterWrite: func(ctx context.Context) error {
+			return s.deposit(ctx, script{result: errPlanned})
+		}})
+	},
+	"an error after a nested step has succeeded": func(ctx context.Context, s service) error {
+		return s.deposit(ctx, script{afterWrite: func(ctx context.Context) error {
+			if err := s.deposit(ctx, script{}); err != nil {
+				return nil // The test notices that the step has not failed.
+			}
+			return errPlanned
+		}})
+	},
+}
+
+func TestFailedStepIsUndoneAlthoughTheHandlerIgnoresItsError(t *testing.T) {
+	t.Parallel()
+	eachLayer(t, func(t *testing.T, l layer, b bank) {
+		s, steps := l.open(t, b), make(chan func(context.Context, service) error, 1)
+		deliver := consume(t, s.store, func(ctx context.Context) error {
+			assert.NoError(t, s.deposit(ctx, script{}))
+			assert.Error(t, (<-steps)(ctx, s))
+			return s.deposit(ctx, script{})
+		}, oneAttempt)
+		for name, step := range failingSteps {
+			before := b.balance(t)
+			steps <- step
+			deliver(name)
+			assert.Equal(t, before+2, b.balance(t), name)
+		}
+	})
+}
+
+func TestStepThatHidesAFailedStatementIsUndone(t *testing.T) {
+	t.Parallel()
+	eachLayer(t, func(t *testing.T, l layer, b bank) {
+		s := l.open(t, b)
+		consume(t, s.store, func(ctx context.Context) error {
+			assert.Error(t, s.deposit(ctx, script{afterWrite: func(ctx context.Context) error {
+				_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
+				return nil
+			}}))
+			return s.deposit(ctx, script{})
+		}, oneAttempt)("1")
+
+		// pgdriver closes its connection at the failed RELEASE, which fails the message.
+		held := testdb.Count(t, b.pool, "SELECT COUNT(*) FROM held_messages")
+		require.Equal(t, 1, b.balance(t)+held)
+	})
+}
+
+func TestMessageFailsIfItsStepCannotBeUndone(t *testing.T) {
+	t.Parallel()
+	b := newBank(t)
+	db := b.Open(t)
+	consume(t, openStore(t, db), func(ctx context.Context) error {
+		var unread *sql.Rows // Open rows keep the connection from running another statement.
+		assert.Error(t, postgres.InTx(ctx, db, sql.LevelDefault, func(tx *sql.Tx) (err error) {
+			if _, err := tx.ExecContext(ctx, increment); err != nil {
+				return err
+			}
+			if unread, err = tx.QueryContext(ctx, "SELECT generate_series(1, 3)"); err != nil {
+				return err
+			}
+			return errPlanned
+		}))
+		_ = unread.Close()
+		return nil
+	}, oneAttempt)("1")
+	require.Zero(t, b.balance(t))
+	testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages")
+}
+
+func TestStepInACallersOwnPGXTransactionIsUndoneWhenItsContextEnds(t *testing.T) {
+	t.Parallel()
+	b := newBank(t)
+	pool := testdb.Must(pgxpool.New(t.Context(), b.DSN))(t)
+	defer pool.Close()
+	require.NoError(t, pgx.BeginFunc(t.Context(), pool, func(tx pgx.Tx) error {
+		ctx, cancel := context.WithCancel(pgxstore.WithTx(t.Context(), tx))
+		defer cancel()
+		assert.Error(t, postgres.InPGX(ctx, pool, pgx.ReadCommitted, func(tx pgx.Tx) error {
+			defer cancel()
+			_, err := tx.Exec(ctx, increment)
+			return err
+		}))
+		return nil
+	}))
+	require.Zero(t, b.balance(t))
+}
+
+func TestFailedStepKeepsTheWritesOfAParallelOne(t *testing.T) {
+	t.Parallel()
+	for name, l := range layers {
+		if !l.takesTurns {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			b := newBank(t)
+			s := l.open(t, b)
+			consume(t, s.store, func(ctx context.Context) error {
+				required := make(chan error, 1)
+				assert.ErrorIs(t, s.deposit(ctx, script{afterWrite: func(context.Context) error {
+					finished := make(chan struct{})
+					go func() {
+						defer close(finished)
+						required <- s.deposit(ctx, script{})
+					}()
+					select { // The other step gets time to write inside this one's savepoint, if it can.
+					case <-finished:
+					case <-time.After(300 * time.Millisecond):
+					}
+					return errPlanned
+				}}), errPlanned)
+				return <-required
+			}, oneAttempt)("1")
+			require.Equal(t, 1, b.balance(t))
+		})
+	}
+}
+
+// In a transaction group, a statement waits only 30 ms for a lock.
+func TestOptionalStepIsNotSkippedForTheShortLockWaitOfAGroup(t *testing.T) {
+	t.Parallel()
+	eachLayer(t, func(t *testing.T, l layer, b bank) {
+		const deposits = 10
+		s, logger := l.open(t, b), watermill.NopLogger{}
+		config := sqlshard.Config{DB: b.Open(t), Group: "bank", Shards: 1, Key: deduplicator.FromUUID()}
+		subscriber := testdb.Must(sqlshard.NewSubscriber(config, logger))(t)
+		require.NoError(t, subscriber.SubscribeInitialize("deposits"))
+		publisher := testdb.Must(sqlshard.NewPublisher(config, logger))(t)
+		defer func() { assert.NoError(t, publisher.Close()) }()
+		for i := range deposits {
+			require.NoError(t, publisher.Publish("deposits", message.NewMessage(strconv.Itoa(i), nil)))
+		}
+
+		blocker := testdb.Must(b.pool.BeginTx(t.Context(), nil))(t)
+		unlock := sync.OnceFunc(func() { _ = blocker.Rollback() })
+		defer unlock()
+		testdb.Must(blocker.ExecContext(t.Context(), "SELECT 1 FROM accounts FOR UPDATE"))(t)
+
+		router := message.NewDefaultRouter(logger)
+		router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), middleware.Groups(deposits)))
+		router.AddConsumerHandler("deposits", "deposits", subscriber, func(msg *message.Message) error {
+			if number, _ := strconv.Atoi(msg.UUID); number < deposits/2 {
+				return nil // The first transactions may be too small to be groups.
+			}
+			time.AfterFunc(500*time.Millisecond, unlock)
+			_ = s.deposit(msg.Context(), script{})
+			return nil
+		})
+		routers.Run(t, router)
+		testdb.Await(t, b.pool, deposits, "SELECT COUNT(*) FROM processed_messages")
+		require.Equal(t, deposits/2, b.balance(t))
+	})
+}
