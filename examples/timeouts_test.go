@@ -6,6 +6,38 @@ import (
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 )
 
+// makeTimeoutsDue ends each delay, and leaves only the event id in the metadata.
+const makeTimeoutsDue = `UPDATE scheduled_messages SET due_at = now(), metadata =
+	convert_to(json_build_object('event_id', convert_from(metadata, 'UTF8')::json -> 'event_id')::text, 'UTF8')`
+
+func TestTimeoutThatIsMovedAfterItHasLeftTakesEffectAtItsNewTime(t *testing.T) {
+	t.Parallel()
+	p := start(t, "timeouts", "PAYMENT_TIME=1h")
+	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "orders")
+	p.publish(pub, "orders", event("placed", "7"))
+	p.await("1", "SELECT COUNT(*) FROM scheduled_messages")
+
+	// The amendment and then the first timeout wait for the order's row.
+	lock := must(p.db.BeginTx(t.Context(), nil))(t)
+	defer func() { _ = lock.Rollback() }()
+	must(lock.ExecContext(t.Context(), "SELECT 1 FROM orders FOR UPDATE"))(t)
+	p.publish(pub, "orders", event("amended", "7"))
+	p.await("1", waitingForOrders)
+	p.exec(makeTimeoutsDue)
+	p.await("2", waitingForOrders)
+	if err := lock.Rollback(); err != nil {
+		t.Fatal(err)
+	}
+	p.await("3", "SELECT COUNT(*) FROM processed_messages")
+	p.await("unpaid", "SELECT status FROM orders")
+
+	p.exec(makeTimeoutsDue)
+	p.await("cancelled", "SELECT status FROM orders")
+}
+
+const waitingForOrders = "SELECT COUNT(DISTINCT pid) FROM pg_locks WHERE NOT granted AND pid IN " +
+	"(SELECT pid FROM pg_locks WHERE relation = 'orders'::regclass)"
+
 func TestTimeouts(t *testing.T) {
 	t.Parallel()
 	p := start(t, "timeouts", "PAYMENT_TIME=1h")
@@ -28,12 +60,10 @@ func TestTimeouts(t *testing.T) {
 	lock := must(p.db.BeginTx(t.Context(), nil))(t)
 	defer func() { _ = lock.Rollback() }()
 	must(lock.ExecContext(t.Context(), "SELECT 1 FROM orders WHERE id = 'racing' FOR UPDATE"))(t)
-	const waiting = "SELECT COUNT(DISTINCT pid) FROM pg_locks WHERE NOT granted AND pid IN " +
-		"(SELECT pid FROM pg_locks WHERE relation = 'orders'::regclass)"
 	pay("racing")
-	p.await("1", waiting)
-	p.exec(`UPDATE scheduled_messages SET due_at = now(), metadata = convert_to('{"event_id": "' || uuid || '"}', 'UTF8')`)
-	p.await("2", waiting)
+	p.await("1", waitingForOrders)
+	p.exec(makeTimeoutsDue)
+	p.await("2", waitingForOrders)
 	if err := lock.Rollback(); err != nil {
 		t.Fatal(err)
 	}

@@ -1,14 +1,13 @@
-// Timeouts cancels an order that is still unpaid after PAYMENT_TIME, 15 minutes by default. A payment that comes too late
-// is refunded.
+// Timeouts cancels an order that is still unpaid after PAYMENT_TIME, 15 minutes by default. Placing an unpaid order again
+// moves its timeout. A payment that comes too late is refunded.
 //
-//	CREATE TABLE orders (id text PRIMARY KEY, status text NOT NULL);
+//	CREATE TABLE orders (id text PRIMARY KEY, status text NOT NULL, timeout_event text);
 //	CREATE TABLE refunds (order_id text NOT NULL);
 package main
 
 import (
 	"cmp"
 	"context"
-	"database/sql"
 	"log"
 	"os"
 	"time"
@@ -18,9 +17,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -31,12 +31,19 @@ type shop struct {
 
 // place stores an order and schedules its timeout, in one transaction. The payload of each message is the order's id.
 func (s shop) place(msg *message.Message) ([]*message.Message, error) {
-	order := string(msg.Payload)
-	_, err := middleware.Tx(msg.Context()).Exec("INSERT INTO orders VALUES ($1, 'unpaid')", order)
-	timeout := message.NewMessage("timeout-"+order, msg.Payload) // The payment can derive this UUID.
-	timeout.Metadata.Set("event_id", timeout.UUID)
+	ctx, tx, order := msg.Context(), middleware.Tx(msg.Context()), string(msg.Payload)
+	timer, eventID := "timeout-"+order, watermill.NewUUID()
+	if _, err := tx.Exec(`INSERT INTO orders VALUES ($1, 'unpaid', $2)
+		ON CONFLICT (id) DO UPDATE SET timeout_event = excluded.timeout_event`, order, eventID); err != nil {
+		return nil, err
+	}
+	if _, err := deduplicator.CancelScheduled(ctx, s.store, tx, timer); err != nil {
+		return nil, err
+	}
+	timeout := message.NewMessage(timer, msg.Payload) // The UUID names the timer, so that others can cancel it.
+	timeout.Metadata.Set("event_id", eventID)         // With a repeated id, a second timeout would be a duplicate.
 	delay.Message(timeout, delay.For(s.paymentTime))
-	return []*message.Message{timeout}, err
+	return []*message.Message{timeout}, nil
 }
 
 // pay races with expire. The order's row decides: whichever locks it first finds it unpaid.
@@ -61,15 +68,16 @@ func (s shop) pay(msg *message.Message) error {
 	return err
 }
 
+// expire does nothing if the order has been paid, or its timeout moved, too late to cancel this message.
 func (shop) expire(msg *message.Message) error {
-	const cancel = "UPDATE orders SET status = 'cancelled' WHERE id = $1 AND status = 'unpaid'"
-	_, err := middleware.Tx(msg.Context()).Exec(cancel, string(msg.Payload))
+	const cancel = "UPDATE orders SET status = 'cancelled' WHERE id = $1 AND status = 'unpaid' AND timeout_event = $2"
+	_, err := middleware.Tx(msg.Context()).Exec(cancel, string(msg.Payload), msg.Metadata.Get("event_id"))
 	return err
 }
 
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	config := amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL"))
