@@ -18,9 +18,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -78,7 +78,7 @@ func openSchema(ctx context.Context, dsn, tenant string) (*sql.DB, error) {
 	schema := pgx.Identifier{tenant}.Sanitize()
 	config.RuntimeParams["search_path"] = schema
 	config.RuntimeParams["citus.enable_schema_based_sharding"] = "on" // New schemas are distributed.
-	db := stdlib.OpenDB(*config)
+	db := pgxstore.OpenDB(*config)
 	db.SetMaxOpenConns(10)
 	db.SetMaxIdleConns(10)
 	for _, statement := range []string{

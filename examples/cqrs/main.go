@@ -6,7 +6,6 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"log"
 	"os"
 
@@ -15,9 +14,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -25,7 +25,7 @@ type Sold struct{ EventID, Product string }
 
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	router := message.NewDefaultRouter(logger)

@@ -5,16 +5,16 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"log"
 	"os"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
@@ -22,7 +22,7 @@ import (
 
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	sub := must(kafkashard.NewSubscriber(kafkashard.Config{Brokers: []string{os.Getenv("KAFKA_BROKER")}, Group: "shop"}, logger))

@@ -7,7 +7,6 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"flag"
 	"log"
 	"os"
@@ -17,9 +16,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -37,7 +37,7 @@ func main() {
 	flag.Parse()
 
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	store := must(deduplicator.Open(ctx, db))

@@ -7,7 +7,6 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"log"
 	"os"
 
@@ -16,15 +15,16 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db := must(sql.Open("pgx", os.Getenv("POSTGRES_DSN")))
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	config := amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL"))

@@ -2,16 +2,16 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"log/slog"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
-	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5"
 	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -41,10 +41,11 @@ func (t tenant) serve(ctx context.Context, meters *metric.MeterProvider) {
 }
 
 func (t tenant) run(ctx context.Context, meters *metric.MeterProvider, logger watermill.LoggerAdapter) error {
-	db, err := sql.Open("pgx", t.dsn)
+	config, err := pgx.ParseConfig(t.dsn)
 	if err != nil {
 		return err
 	}
+	db := pgxstore.OpenDB(*config)
 	defer func() { _ = db.Close() }()
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20)
