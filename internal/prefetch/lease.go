@@ -115,8 +115,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 		case <-expired:
 			l.expire()
 		case <-nacked:
-			if l.Nacked != nil && l.Reader == nil && !async.IsClosed(release) && l.ctx.Err() == nil {
-				l.passNackOn()
+			if !async.IsClosed(release) && l.passNackOn() {
 				continue
 			}
 			l.settle()
@@ -208,13 +207,16 @@ func (l *lease[T]) takeLeadingAcks() {
 	l.restartLimit()
 }
 
-// passNackOn gives up the only message that is out.
-func (l *lease[T]) passNackOn() {
-	l.Nacked(l.waiting[0].read)
+// passNackOn offers the only message that is out to [Queue.Nacked], and reports whether that has taken it.
+func (l *lease[T]) passNackOn() bool {
+	if l.Nacked == nil || l.Reader != nil || l.ctx.Err() != nil || !l.Nacked(l.waiting[0].read) {
+		return false
+	}
 	l.dropFront()
 	l.unfinished--
 	l.out[0].end(nil)
 	l.out = nil
+	return true
 }
 
 // takeLaterAcks takes the acks of the messages behind the oldest, and returns their number.

@@ -63,9 +63,9 @@ type Queue[T any] struct {
 	// If Finished is nil, such a message stays in the window. It is called on the goroutine of Run, as acked is.
 	Finished func(T) T
 
-	// Nacked, if set and there is no Reader, takes a nacked message instead of redelivering it, and acked is not called
-	// for it. A nack after the release is not passed on.
-	Nacked func(T)
+	// Nacked, if set and there is no Reader, is offered a nacked message. If it takes the message, the queue neither
+	// redelivers it nor calls acked for it. A nack after the release is not offered.
+	Nacked func(T) (taken bool)
 
 	// Context adds a T's values to the context of its message. It may be nil.
 	Context func(context.Context, T) context.Context

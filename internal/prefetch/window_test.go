@@ -190,7 +190,10 @@ func TestNackIsPassedOnWithoutAReader(t *testing.T) {
 		q := prefetch.NewQueue(prefetch.Subscription{Messages: messages, Patience: time.Second, Logger: watermill.NopLogger{}},
 			func(id string) *message.Message { return message.NewMessage(id, nil) },
 			func(id string) { told = append(told, "ack "+id) })
-		q.Nacked = func(id string) { told = append(told, "nack "+id) }
+		q.Nacked = func(id string) bool {
+			told = append(told, "nack "+id)
+			return true
+		}
 		q.Add("1", "2", "3")
 		go q.Run(t.Context(), release)
 		first := <-messages

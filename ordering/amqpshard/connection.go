@@ -110,14 +110,20 @@ func (c *connection) closeChannel(ch *amqp.Channel) {
 	_ = ch.Close()
 }
 
-// withChannel calls do with a channel of its own, because a refusal closes the channel.
+// withChannel calls do with a channel of its own, because a refusal closes the channel. An error of do always wraps
+// that refusal, even if a user's TopologyBuilder has replaced it.
 func (c *connection) withChannel(do func(*amqp.Channel) error) error {
 	ch, err := c.Channel()
 	if err != nil {
 		return err
 	}
 	defer func() { _ = ch.Close() }()
-	return do(ch)
+	closed := ch.NotifyClose(make(chan *amqp.Error, 1))
+	err = do(ch)
+	if _, wrapped := errors.AsType[*amqp.Error](err); err != nil && !wrapped && len(closed) > 0 {
+		return fmt.Errorf("%w: %w", err, <-closed)
+	}
+	return err
 }
 
 // frameMax returns the negotiated frame size, up to the default, which other connections may have.

@@ -36,13 +36,14 @@ import (
 // the broker restarts.
 //
 // A topic exists while a group has it. Until then Publish stores nothing and returns an
-// error. Set config.Exchange.AutoDeleted to false if other
-// services declare the topic with amqp.NewDurablePubSubConfig, or if nobody has to read
+// error. An exchange that exists is used as it is. Set config.Exchange.AutoDeleted to false if other
+// services may declare the topic later with amqp.NewDurablePubSubConfig, or if nobody has to read
 // it. The broker then drops what no group reads, and Publish returns nil.
 //
 // Without middleware.Deduplicate, a message that is nacked comes back first in its shard, as often
 // as it is nacked. To limit that, set x-delivery-limit and x-dead-letter-exchange in
-// config.Queue.Arguments. RabbitMQ 4.3 does not count nacks towards that limit.
+// config.Queue.Arguments, and keep the prefetch at 1: see [WatermillSubscriber.Subscribe]. RabbitMQ 4.3 does not count
+// nacks towards that limit.
 func ConsistentHash(url, group string, shards int) stock.Config {
 	config := stock.NewDurablePubSubConfig(url, nil)
 	config.Marshaler = Marshaler{}
@@ -135,10 +136,12 @@ func (t hashTopology) ExchangeDeclare(ch *amqp.Channel, topic string, config sto
 	return err
 }
 
+var errForeignTopic = errors.New("another service declared it")
+
 func (t hashTopology) declareTopic(ch *amqp.Channel, topic string, config stock.Config) error {
 	err := t.base.ExchangeDeclare(ch, topic, config)
 	if isRefused(err, amqp.PreconditionFailed, "'auto_delete'") {
-		err = fmt.Errorf("another service declared it: set config.Exchange.AutoDeleted to %t: %w", !config.Exchange.AutoDeleted, err)
+		err = fmt.Errorf("%w: set config.Exchange.AutoDeleted to %t: %w", errForeignTopic, !config.Exchange.AutoDeleted, err)
 	}
 	return declareError(topic, err)
 }
@@ -162,10 +165,8 @@ func (t hashTopology) declare(ch *amqp.Channel, topic string, config stock.Confi
 	err := ch.ExchangeDeclare(g.exchange(), hashExchangeType, true, false, false, false, amqp.Table{
 		"alternate-exchange": alternate, "hash-header": ordering.PartitionKeyMetadata,
 	})
-	truncated := isRefused(err, amqp.PreconditionFailed, "'alternate-exchange'") &&
-		isRefused(err, amqp.PreconditionFailed, "...")
 	switch {
-	case truncated || isRefused(err, amqp.PreconditionFailed, " shards'"):
+	case hasOtherShards(err, " shards'"):
 		return fmt.Errorf("%w: %w", ordering.ErrShards, err)
 	case isRefused(err, amqp.PreconditionFailed, "'type'"):
 		return declareError(g.exchange(), fmt.Errorf("%w; if NewSubscriber declared it, move to a new group", err))
@@ -180,15 +181,19 @@ func (t hashTopology) declare(ch *amqp.Channel, topic string, config stock.Confi
 			return bindError(g.exchange(), name, err)
 		}
 	}
-	exchange, key := config.Exchange.GenerateName(topic), ""
-	if err := t.declareTopic(ch, exchange, config); err != nil {
+	if err := t.declareTopic(ch, config.Exchange.GenerateName(topic), config); err != nil {
 		return err
 	}
+	return t.bind(ch, topic, config)
+}
+
+// bind binds the group's exchange to the topic's, as the config's queue was bound.
+func (t hashTopology) bind(ch *amqp.Channel, topic string, config stock.Config) error {
+	source, destination, key := config.Exchange.GenerateName(topic), t.group(topic).exchange(), ""
 	if config.QueueBind.GenerateRoutingKey != nil {
 		key = config.QueueBind.GenerateRoutingKey(t.oldQueue(topic))
 	}
-	err = ch.ExchangeBind(g.exchange(), key, exchange, false, config.QueueBind.Arguments)
-	return bindError(exchange, g.exchange(), err)
+	return bindError(source, destination, ch.ExchangeBind(destination, key, source, false, config.QueueBind.Arguments))
 }
 
 const hashExchangeType = "x-consistent-hash"

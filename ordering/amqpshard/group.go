@@ -89,10 +89,7 @@ func (g group) declare(conn *connection) error {
 	// it: so it refuses another number.
 	unrouted := fmt.Sprintf("%s.%d", g.unrouted(), g.shards)
 	err = ch.ExchangeDeclare(g.exchange(), amqp.ExchangeTopic, true, false, false, false, amqp.Table{"alternate-exchange": unrouted})
-	// The broker cuts its reason at 255 bytes, which can be before a long name.
-	truncated := isRefused(err, amqp.PreconditionFailed, "'alternate-exchange'") &&
-		isRefused(err, amqp.PreconditionFailed, "...")
-	if truncated || isRefused(err, amqp.PreconditionFailed, g.unrouted()) {
+	if hasOtherShards(err, g.unrouted()) {
 		return fmt.Errorf("%w: group %q has not %d shards on topic %q: %w", ordering.ErrShards, g.name, g.shards, g.topic, err)
 	}
 	if isRefused(err, amqp.PreconditionFailed, "'type'") {
@@ -122,6 +119,15 @@ func (g group) declare(conn *connection) error {
 	}
 
 	return g.bindToTopic(conn)
+}
+
+// hasOtherShards reports whether a group's exchange was refused because it exists with another number of shards. That
+// number is in the name of its alternate exchange, which contains marker.
+func hasOtherShards(err error, marker string) bool {
+	// The broker cuts its reason at 255 bytes, which can be before a long name.
+	truncated := isRefused(err, amqp.PreconditionFailed, "'alternate-exchange'") &&
+		isRefused(err, amqp.PreconditionFailed, "...")
+	return truncated || isRefused(err, amqp.PreconditionFailed, marker)
 }
 
 // bindToTopic declares the topic's exchange and binds the group to it. An exchange that another service owns is used as

@@ -1,6 +1,7 @@
 package amqpshard
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -27,8 +28,8 @@ type layout interface {
 	fmt.Stringer
 	queues() []string
 
-	// declare creates what is missing, and returns why the queues cannot be read ahead, or nil.
-	declare(conn *connection) (*prefetch.Obstacle, error)
+	// declare creates what is missing, and returns the traits of the queues.
+	declare(conn *connection) (queueTraits, error)
 }
 
 // hashedQueues is the layout of [ConsistentHash].
@@ -38,10 +39,15 @@ type hashedQueues struct {
 	config   stock.Config
 }
 
-func (h hashedQueues) declare(conn *connection) (*prefetch.Obstacle, error) {
+// declare uses an existing topic whether or not it is auto-deleted, because its producers may be other services. The
+// broker compares the type and durability first, so those match if it refuses only that flag.
+func (h hashedQueues) declare(conn *connection) (queueTraits, error) {
 	defer conn.within(declareTimeout)()
 	err := conn.withChannel(func(ch *amqp.Channel) error { return h.topology.declare(ch, h.topic, h.config) })
-	return findObstacle(h.String(), h.config, conn.majorVersion()), err
+	if errors.Is(err, errForeignTopic) {
+		err = conn.withChannel(func(ch *amqp.Channel) error { return h.topology.bind(ch, h.topic, h.config) })
+	}
+	return traitsOf(h.config, conn.majorVersion()), err
 }
 
 // singleQueue is the layout of any other configuration.
@@ -56,7 +62,7 @@ func (q singleQueue) queues() []string { return []string{q.name} }
 
 // declare tries the arguments that allow read-ahead first. AMQP cannot show a queue's arguments, but the broker refuses
 // a declaration that differs from an existing queue, and leaves that queue as it is.
-func (q singleQueue) declare(conn *connection) (*prefetch.Obstacle, error) {
+func (q singleQueue) declare(conn *connection) (queueTraits, error) {
 	defer conn.within(declareTimeout)()
 	var err error
 	for _, arguments := range q.candidates() {
@@ -67,7 +73,7 @@ func (q singleQueue) declare(conn *connection) (*prefetch.Obstacle, error) {
 		})
 		if err == nil {
 			config.Queue.Arguments = q.verifiedArguments(conn)
-			return findObstacle(q.String(), config, conn.majorVersion()), nil
+			return traitsOf(config, conn.majorVersion()), nil
 		}
 		anotherMayFit := isRefused(err, amqp.PreconditionFailed, "'"+amqp.SingleActiveConsumerArg+"'") ||
 			isRefused(err, amqp.PreconditionFailed, "'"+deliveryLimitArg+"'")
@@ -75,7 +81,7 @@ func (q singleQueue) declare(conn *connection) (*prefetch.Obstacle, error) {
 			break
 		}
 	}
-	return nil, fmt.Errorf("amqpshard: declare %s: %w", q, explainMissingPlugin(err))
+	return queueTraits{}, fmt.Errorf("amqpshard: declare %s: %w", q, explainMissingPlugin(err))
 }
 
 // candidates returns the configured arguments last, and before them those that add what read-ahead needs. They never
@@ -137,31 +143,50 @@ func (q singleQueue) verifiedArguments(conn *connection) amqp.Table {
 	return nil
 }
 
-// findObstacle returns what queues with the settings of config lack for read-ahead, or nil. Several consumers break
-// the order, and a closed channel counts against the delivery limit of every prefetched message.
-func findObstacle(name string, config stock.Config, brokerVersion int) *prefetch.Obstacle {
+// queueTraits are the properties of a queue that decide how it can be read in order.
+type queueTraits struct {
+	singleActive bool   // It has a single active consumer.
+	shared       bool   // The broker spreads its messages over all consumers.
+	limit        string // describes its delivery limit; "" if it has none that is reached in practice
+	requeuesLast bool   // A nacked message goes behind all others, as on RabbitMQ 3's quorum queues without a limit.
+}
+
+// traitsOf returns the traits of a queue that has the settings of config.
+func traitsOf(config stock.Config, brokerVersion int) queueTraits {
 	arguments := config.Queue.Arguments
 	isQuorum := arguments[amqp.QueueTypeArg] == amqp.QueueTypeQuorum
 	exclusive := config.Queue.Exclusive || config.Consume.Exclusive && !isQuorum // Quorum queues ignore the flag.
-	shared := arguments[amqp.SingleActiveConsumerArg] != true && !exclusive
+	t := queueTraits{singleActive: arguments[amqp.SingleActiveConsumerArg] == true}
+	t.shared = !t.singleActive && !exclusive
 
-	var lacks []string
-	if shared {
-		lacks = append(lacks, "has no single active consumer ("+amqp.SingleActiveConsumerArg+")")
-	}
 	limit := reflect.ValueOf(arguments[deliveryLimitArg]) // It may be of any integer type.
 	switch {
 	case limit.CanInt() && limit.Int() < 0 && brokerVersion >= 4: // unlimited
 	case limit.CanInt() && limit.Int() < unreachableLimit, limit.CanUint() && limit.Uint() < unreachableLimit:
-		lacks = append(lacks, fmt.Sprintf("has a delivery limit of %v (%s)", limit, deliveryLimitArg))
+		t.limit = fmt.Sprintf("has a delivery limit of %v (%s)", limit, deliveryLimitArg)
 	case !limit.IsValid() && isQuorum && brokerVersion >= 4:
-		lacks = append(lacks, fmt.Sprintf("has the default delivery limit of %d (%s)", defaultDeliveryLimit, deliveryLimitArg))
+		t.limit = fmt.Sprintf("has the default delivery limit of %d (%s)", defaultDeliveryLimit, deliveryLimitArg)
+	case !limit.IsValid() && isQuorum:
+		t.requeuesLast = true
+	}
+	return t
+}
+
+// obstacle returns what the named queues lack for read-ahead, or nil. Several consumers break the order, and a closed
+// channel counts against the delivery limit of every prefetched message.
+func (t queueTraits) obstacle(name string) *prefetch.Obstacle {
+	var lacks []string
+	if t.shared {
+		lacks = append(lacks, "has no single active consumer ("+amqp.SingleActiveConsumerArg+")")
+	}
+	if t.limit != "" {
+		lacks = append(lacks, t.limit)
 	}
 	if len(lacks) == 0 {
 		return nil
 	}
 	return &prefetch.Obstacle{
-		Shared: shared,
+		Shared: t.shared,
 		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/brokers/rabbitmq.md)",
 			name, strings.Join(lacks, " and ")),
 	}

@@ -56,10 +56,14 @@ func (p *policy) UnmarshalJSON(data []byte) error {
 	return json.Unmarshal(data, (*fields)(p))
 }
 
+func (p *policy) limitsDeliveries() bool {
+	return p.DeliveryLimit != nil && *p.DeliveryLimit >= 0 && *p.DeliveryLimit < unreachableLimit
+}
+
 // hazards describes each setting that drops or reorders messages.
 func (p *policy) hazards() (found []string) {
-	if limit := p.DeliveryLimit; limit != nil && *limit >= 0 && *limit < unreachableLimit {
-		found = append(found, fmt.Sprintf("delivery-limit %d drops prefetched messages after restarts", *limit))
+	if p.limitsDeliveries() {
+		found = append(found, fmt.Sprintf("delivery-limit %d drops prefetched messages after restarts", *p.DeliveryLimit))
 	}
 	dropsOldest := p.Overflow != "reject-publish"
 	if p.MaxLength != nil && dropsOldest {
@@ -103,6 +107,9 @@ func (s *session) watchPolicies(ctx context.Context) {
 			}
 		}
 		s.policiesSafe.Store(safe)
+		if len(policies) > 0 {
+			s.policyLimits.Store(slices.ContainsFunc(policies, (*policy).limitsDeliveries))
+		}
 	}
 }
 

@@ -11,10 +11,12 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 )
 
 const (
@@ -64,9 +66,9 @@ type session struct {
 	shared string         // who has which, as it was logged last
 
 	policiesSafe atomic.Bool // the management API shows no harmful policy
+	policyLimits atomic.Bool // it shows a delivery limit
 
-	logging sync.Mutex // guards logged
-	logged  map[string]time.Time
+	complaints quiet.Rate
 }
 
 type taken struct {
@@ -79,29 +81,33 @@ func newSession(shared prefetch.Subscription, config Config, name string, logger
 	shared.Patience, shared.Logger = config.CloseTimeout, logger
 	return &session{
 		Subscription: shared, config: config, name: name, id: rand.Text(),
-		taken: map[int]*taken{}, ended: make(chan int, config.Shards), logged: map[string]time.Time{},
+		taken: map[int]*taken{}, ended: make(chan int, config.Shards),
 	}
 }
 
-// start connects, and then works in the background until ctx ends. The subscriber's Close waits for that.
-func (s *session) start(ctx context.Context) error {
-	conn, err := open(ctx, s.config, s.name, s.source.declare)
+// start declares the topic, and then works in the background until ctx ends. The subscriber's Close waits for that.
+// It connects if conn is nil.
+func (s *session) start(ctx context.Context, conn *connection) (<-chan *message.Message, error) {
+	conn, err := open(ctx, conn, s.config, s.name, s.source.declare)
 	if err != nil {
 		s.Close()
-		return err
+		return nil, err
 	}
 	go func() {
 		defer s.Close()
 		s.run(ctx, conn)
 	}()
-	return nil
+	return s.Messages, nil
 }
 
-// open returns a connection on which declare has succeeded.
-func open(ctx context.Context, config Config, name string, declare func(*connection) error) (*connection, error) {
-	conn, err := dial(ctx, config, "subscriber of "+name)
-	if err != nil {
-		return nil, err
+// open returns a connection on which declare has succeeded. It makes a new one if conn is nil or lost.
+func open(
+	ctx context.Context, conn *connection, config Config, name string, declare func(*connection) error,
+) (_ *connection, err error) {
+	if conn == nil || conn.IsClosed() {
+		if conn, err = dial(ctx, config, "subscriber of "+name); err != nil {
+			return nil, err
+		}
 	}
 	unwatch := context.AfterFunc(ctx, func() { _ = conn.socket.Close() })
 	if err = declare(conn); !unwatch() {
@@ -131,7 +137,7 @@ func (s *session) run(ctx context.Context, conn *connection) {
 			s.Missing(err)
 			s.complain("Connection lost, it is made again", err, nil)
 			async.Pause(ctx, s.source.backoff(failures))
-			conn, err = open(ctx, s.config, s.name, s.source.declare)
+			conn, err = open(ctx, nil, s.config, s.name, s.source.declare)
 		}
 	}
 	s.finish() // readers of lost connections
@@ -261,10 +267,7 @@ func (s *session) finish() {
 
 // complain logs an error. What is said again within a minute is for level debug.
 func (s *session) complain(text string, err error, fields watermill.LogFields) {
-	s.logging.Lock()
-	defer s.logging.Unlock()
-	if now := time.Now(); now.Sub(s.logged[text]) > time.Minute {
-		s.logged[text] = now
+	if s.complaints.Allow(text) {
 		if isRefused(err, amqp.AccessRefused, "") {
 			s.warn(err.Error())
 		}

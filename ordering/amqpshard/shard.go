@@ -16,6 +16,7 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // consumerTimeout overrides the broker's consumer_timeout on RabbitMQ 4.3, which otherwise requeues overdue messages
@@ -35,10 +36,11 @@ type intake struct {
 	readsAhead bool // If it is false, even the plugin gets one message at a time.
 
 	// These are for a WatermillSubscriber.
-	position    *prefetch.Position // nil unless the topic has several queues
-	marshaler   stock.Marshaler
-	consume     stock.ConsumeConfig
-	passesNacks bool // The broker gets them. Otherwise a nacked message is redelivered from memory.
+	position     *prefetch.Position // nil unless the topic has several queues
+	marshaler    stock.Marshaler
+	consume      stock.ConsumeConfig
+	traits       queueTraits
+	mayPassNacks bool // There is no plugin, so see passNackOn. Otherwise a nacked message is redelivered from memory.
 }
 
 // read delivers the messages of a shard until ctx ends and the reader has settled what it has.
@@ -64,16 +66,18 @@ func (s *session) read(ctx context.Context, conn *connection, shard int) error {
 	handling, lose := context.WithCancelCause(context.WithoutCancel(ctx))
 	closed := ch.NotifyClose(make(chan *amqp.Error, 1))
 	arrived := make(chan *amqp.Delivery, in.prefetch) // A slow marshaler must not hide the end of the consumer.
+	var reason error                                  // It is set before handling ends.
 	feeding.Go(func() {                               // until the channel is closed
 		defer close(arrived)
 		for d := range deliveries {
 			arrived <- &d
 		}
-		reason := errCancelled
+		reason = errCancelled
 		if ch.IsClosed() {
 			reason = closedError(<-closed)
 		}
-		lose(reason)
+		// Watermill's Retry returns the cause, which must not look like a failure of the message.
+		lose(fmt.Errorf("%w: %w", context.Canceled, reason))
 	})
 	feeding.Go(func() {
 		for d := range arrived {
@@ -83,7 +87,10 @@ func (s *session) read(ctx context.Context, conn *connection, shard int) error {
 		}
 	})
 	queue.Run(handling, ctx.Done())
-	return context.Cause(handling)
+	if handling.Err() == nil {
+		return nil
+	}
+	return reason
 }
 
 func (s *session) newQueue(in intake, acks *acks) *prefetch.Queue[*prefetched] {
@@ -106,8 +113,8 @@ func (s *session) newQueue(in intake, acks *acks) *prefetch.Queue[*prefetched] {
 	if in.position != nil {
 		queue.Context = func(ctx context.Context, _ *prefetched) context.Context { return in.position.Context(ctx) }
 	}
-	if in.passesNacks {
-		queue.Nacked = func(p *prefetched) { acks.nack(p.DeliveryTag, !in.consume.NoRequeueOnNack) }
+	if in.mayPassNacks {
+		queue.Nacked = func(p *prefetched) bool { return s.passNackOn(in, p, acks) }
 	}
 	return queue
 }
@@ -119,6 +126,10 @@ func (s *session) prefetched(ctx context.Context, shard int, in intake, d *amqp.
 	}
 	if in.readsAhead {
 		s.inspect(d)
+	}
+	if in.position != nil && d.Headers[ordering.PartitionKeyMetadata] == nil {
+		s.warn("messages without the header " + ordering.PartitionKeyMetadata + " all go to one shard, where they run one " +
+			"at a time; publish with amqpshard.NewWatermillPublisher, or set that metadata field to the id of the entity")
 	}
 	p := &prefetched{Delivery: d}
 	if in.marshaler != nil {
@@ -159,6 +170,7 @@ type prefetched struct {
 	*amqp.Delivery
 	decoded  *message.Message // by the user's marshaler, if there is one; Body is then its payload
 	checksum uint32           // of the body as it arrived
+	nacks    int              // after which it was redelivered from memory
 }
 
 func (p *prefetched) modified() bool { return crc32.ChecksumIEEE(p.Body) != p.checksum }

@@ -47,7 +47,7 @@ func (s *Subscriber) SubscribeInitialize(topic string) error {
 	if err := g.checkTopic(); err != nil {
 		return err
 	}
-	conn, err := open(context.Background(), s.config, g.String(), g.declare)
+	conn, err := open(context.Background(), nil, s.config, g.String(), g.declare)
 	if err == nil {
 		conn.close()
 	}
@@ -76,10 +76,7 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	logger := s.logger.With(watermill.LogFields{"topic": topic, "group": s.config.Group})
 	sub := &subscription{session: newSession(shared, s.config, g.String(), logger), group: g}
 	sub.source = sub
-	if err := sub.start(ctx); err != nil {
-		return nil, err
-	}
-	return sub.Messages, nil
+	return sub.start(ctx, nil)
 }
 
 // Ready returns nil while the subscriptions have their shards, or stand by because other instances have all. Otherwise

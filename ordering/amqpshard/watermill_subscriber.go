@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
-	"math/rand/v2"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -43,6 +41,10 @@ type WatermillSubscriber struct {
 	config        Config
 	logger        watermill.LoggerAdapter
 	subscriptions prefetch.Subscriptions
+
+	// owners has the connection on which SubscribeInitialize has declared a topic's exclusive queue, until Subscribe.
+	// The broker deletes such a queue with its connection.
+	owners sync.Map
 }
 
 // NewWatermillSubscriber takes the place of watermill-amqp's NewSubscriber. It keeps the connection settings, topology,
@@ -89,22 +91,36 @@ func (s *WatermillSubscriber) SubscribeInitialize(topic string) error {
 		return ordering.ErrClosed
 	}
 	layout := s.layout(topic)
-	conn, err := open(context.Background(), s.config, layout.String(), func(conn *connection) error {
+	conn, err := open(context.Background(), s.takeOwner(topic), s.config, layout.String(), func(conn *connection) error {
 		_, err := layout.declare(conn)
 		return err
 	})
-	if err == nil {
+	if err != nil {
+		return err
+	}
+	if s.stock.Queue.Exclusive {
+		s.owners.Store(topic, conn)
+	}
+	if !s.stock.Queue.Exclusive || s.subscriptions.Closed() { // Close may have missed it.
 		conn.close()
 	}
-	return err
+	return nil
+}
+
+// takeOwner removes a topic's connection from owners. It returns nil if there is none.
+func (s *WatermillSubscriber) takeOwner(topic string) *connection {
+	owner, _ := s.owners.LoadAndDelete(topic)
+	conn, _ := owner.(*connection)
+	return conn
 }
 
 // Subscribe does what SubscribeInitialize does, and then delivers messages. It reconnects, restores a deleted queue and
 // ends as [Subscriber.Subscribe] does, and returns the same errors.
 //
-// Without middleware.Deduplicate, a queue's next message follows the ack or nack of the last one, and nacks go to the
-// broker as config.Consume.NoRequeueOnNack says. So does a message that the marshaler cannot read, except that a queue
-// which is read ahead waits for it instead of requeueing it.
+// Without middleware.Deduplicate, a queue's next message follows the ack or nack of the last one. On a queue with a
+// single active consumer, a nacked message comes back first: from memory, if the prefetch is not 1. The broker gets the
+// nack all the same under config.Consume.NoRequeueOnNack or a known delivery limit, and a warning says if that breaks
+// the order. A message that the marshaler cannot read is treated like a nacked one.
 func (s *WatermillSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
 	ctx, shared, err := s.subscriptions.Begin(ctx, topic, s.config.HandlerTimeout)
 	if err != nil {
@@ -116,10 +132,7 @@ func (s *WatermillSubscriber) Subscribe(ctx context.Context, topic string) (<-ch
 		session: newSession(shared, s.config, layout.String(), logger), stock: s.stock, layout: layout,
 	}
 	sub.source = sub
-	if err := sub.start(ctx); err != nil {
-		return nil, err
-	}
-	return sub.Messages, nil
+	return sub.start(ctx, s.takeOwner(topic))
 }
 
 // Ready returns nil while the subscriptions consume their queues or stand by. Otherwise it says what is missing. It is
@@ -129,6 +142,9 @@ func (s *WatermillSubscriber) Ready(context.Context) error { return s.subscripti
 // Close ends all subscriptions, and waits for them. It returns nil, and can be repeated.
 func (s *WatermillSubscriber) Close() error {
 	s.subscriptions.Close()
+	for _, owner := range s.owners.Range {
+		owner.(*connection).close()
+	}
 	return nil
 }
 
@@ -190,127 +206,4 @@ func validateWatermill(config stock.Config, validated error) error {
 		return nil
 	}
 	return fmt.Errorf("%w: amqp.Config.%s", ordering.ErrInvalidOption, problem)
-}
-
-// watermillSubscription is one topic of a WatermillSubscriber.
-type watermillSubscription struct {
-	*session
-	stock  stock.Config
-	layout layout
-
-	readsAhead atomic.Bool  // The plugin reads, and the queues allow it.
-	agreed     atomic.Int64 // The lowest prefetch in a group of ConsistentHash, or 0.
-}
-
-func (s *watermillSubscription) queues() []string { return s.layout.queues() }
-
-func (s *watermillSubscription) declare(conn *connection) error {
-	obstacle, err := s.layout.declare(conn)
-	if err != nil {
-		return err
-	}
-	s.readsAhead.Store(s.Reader != nil && obstacle == nil)
-	s.Reader.SetObstacle(obstacle)
-	if queue := s.stock.Queue; !queue.Durable || queue.AutoDelete || queue.Exclusive {
-		s.warn("the queue is deleted with its messages when its consumer or the broker stops; " +
-			"use one that is Durable, and neither AutoDelete nor Exclusive")
-	}
-	return nil
-}
-
-// backoff follows config.Connection.Reconnect, if that is set.
-func (s *watermillSubscription) backoff(failures int) time.Duration {
-	settings := s.stock.Connection.Reconnect
-	if settings == nil || settings.BackoffInitialInterval <= 0 {
-		return reconnectPause
-	}
-	initial := float64(settings.BackoffInitialInterval)
-	pause := initial * math.Pow(max(1, settings.BackoffMultiplier), float64(failures))
-	pause = min(pause, max(initial, float64(settings.BackoffMaxInterval)))
-	jitter := settings.BackoffRandomizationFactor * (2*rand.Float64() - 1) //nolint:gosec // Jitter is no secret.
-	return time.Duration(pause * (1 + jitter))
-}
-
-func (s *watermillSubscription) intake(shard int) intake {
-	in := intake{
-		queue: s.queues()[shard], prefetch: s.prefetch(), readsAhead: s.readsAhead.Load(),
-		consume: s.stock.Consume, marshaler: s.stock.Marshaler, passesNacks: s.Reader == nil,
-	}
-	if s.config.Shards > 1 { // It lets the plugin see that an entity has moved, or that a producer sets no key.
-		in.position = &prefetch.Position{Partition: int32(shard)}
-	}
-	if agreed := s.agreed.Load(); agreed > 0 {
-		in.prefetch = int(agreed)
-	}
-	return in
-}
-
-// prefetch returns what this instance would use on its own. A configuration without a limit gets that of the options.
-func (s *watermillSubscription) prefetch() int {
-	if configured := s.stock.Consume.Qos.PrefetchCount; configured > 0 && !s.readsAhead.Load() {
-		return min(configured, math.MaxUint16)
-	}
-	return s.config.Prefetch
-}
-
-func (s *watermillSubscription) connected(ctx context.Context, conn *connection) error {
-	hashed, sharded := s.layout.(hashedQueues)
-	if !sharded {
-		return s.readAll(ctx, conn)
-	}
-	// A queue that is bound to the group's exchange would join the hash ring, so heartbeats need their own.
-	at := meeting{group: hashed.group, exchange: hashed.exchange() + ".m", dedicated: true}
-	config := s.config
-	config.Prefetch = s.prefetch()
-	m, err := join(ctx, config, conn.url, at, s.id)
-	if isRefused(err, amqp.AccessRefused, "") {
-		s.warn("instances cannot share the shards, so one usually gets all: " + err.Error())
-		return s.readAll(ctx, conn)
-	}
-	if err != nil {
-		return err
-	}
-	defer m.conn.close()
-	return s.share(ctx, conn, m, m.hear, func(now time.Time) {
-		aside, _ := s.Reader.Aside()
-		m.talk(now, aside)
-		if m.othersResponded(now) {
-			s.agree(m.lowestPrefetch())
-			s.balance(ctx, conn, s.assigned(m), now)
-		}
-	})
-}
-
-// agree reopens the shards with the group's lowest prefetch. A consumer with a lower one than its predecessor could
-// reorder what that has requeued. Values differ in a rolling deploy that adds the plugin, which must not stall.
-func (s *watermillSubscription) agree(lowest int) {
-	previous := int(s.agreed.Swap(int64(lowest)))
-	if lowest == previous {
-		return
-	}
-	if lowest < previous {
-		s.warn(fmt.Sprintf("an instance with a prefetch of %d has joined those with %d, which can reorder messages; "+
-			"stop all instances to lower it (docs/brokers/rabbitmq.md)", lowest, previous))
-	}
-	for _, shard := range s.taken {
-		shard.giveUp()
-	}
-}
-
-// readAll consumes every queue, and leaves it to the broker to choose among the instances.
-func (s *watermillSubscription) readAll(ctx context.Context, conn *connection) error {
-	all := make([]int, s.config.Shards)
-	for shard := range all {
-		all[shard] = shard
-	}
-	tick := func(now time.Time) {
-		// An auto-delete queue would be deleted with its last consumer.
-		if aside, _ := s.Reader.Aside(); aside && !s.stock.Queue.AutoDelete {
-			s.balance(ctx, conn, nil, now)
-		} else {
-			s.balance(ctx, conn, all, now)
-		}
-	}
-	tick(time.Now())
-	return s.share(ctx, conn, nil, nil, tick)
 }

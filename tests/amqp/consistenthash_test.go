@@ -221,9 +221,6 @@ func TestConsistentHashBesideStockServices(t *testing.T) {
 		require.NoError(f, publisher.Publish(f.topic, event("a", "nobody reads it")))
 
 		config := f.hashing("group")
-		_, err := f.shardsSubscriber(config).Subscribe(f.Context(), f.topic)
-		require.ErrorContains(f, err, "config.Exchange.AutoDeleted")
-		config.Exchange.AutoDeleted = false
 		messages := f.read(config)
 		require.NoError(f, publisher.Publish(f.topic, event("a", "old")))
 		require.NoError(f, f.stockPublisher(config).Publish(f.topic, event("a", "new")))
@@ -232,6 +229,21 @@ func TestConsistentHashBesideStockServices(t *testing.T) {
 			require.Equal(f, want, string(msg.Payload))
 			msg.Ack()
 		}
+	})
+}
+
+func TestConsistentHashKeepsAnAutoDeletedTopicAndRefusesAnotherType(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		first, second := f.hashing("first"), f.hashing("second")
+		f.watermillSubscriber(first)
+		second.Exchange.AutoDeleted = false
+		messages := f.subscribe(f.watermillSubscriber(second))
+		require.NoError(f, f.watermillPublisher(first).Publish(f.topic, newMessage("a", "1")))
+		f.take(messages, "1")
+
+		second.Exchange.Type = amqp.ExchangeDirect
+		_, err := f.shardsSubscriber(second).Subscribe(f.Context(), f.topic)
+		require.ErrorContains(f, err, "'type'")
 	})
 }
 

@@ -16,8 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// manage calls the management API of the fixture's broker.
-func (f *fixture) manage(method, path, body string) {
+// manage calls the management API of the fixture's broker, and returns the response.
+func (f *fixture) manage(method, path, body string) []byte {
 	f.Helper()
 	ctx := context.WithoutCancel(f.Context()) // Cleanups call it too.
 	request, err := http.NewRequestWithContext(ctx, method, f.managementURL()+"/api/"+path, strings.NewReader(body))
@@ -30,6 +30,7 @@ func (f *fixture) manage(method, path, body string) {
 	text, err := io.ReadAll(response.Body)
 	require.NoError(f, err)
 	require.Less(f, response.StatusCode, http.StatusMultipleChoices, "%s %s: %s", method, path, text)
+	return text
 }
 
 func (f *fixture) managementURL() string {

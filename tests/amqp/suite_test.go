@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/tests"
 	"github.com/stretchr/testify/require"
@@ -15,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 // V22, V54: see brokers.Contract.
@@ -45,7 +47,7 @@ func TestPubSub(t *testing.T) {
 		open := func(t *testing.T, group string) (message.Publisher, message.Subscriber) {
 			config := amqpshard.Config{
 				URLs: []string{f.url}, Group: group, Shards: 4, CloseTimeout: time.Second,
-				Key: func(msg *message.Message) (string, error) { return "payload " + string(msg.Payload), nil },
+				Key: byPayload,
 			}
 			publisher, err := amqpshard.NewPublisher(config, nil)
 			require.NoError(t, err)
@@ -54,26 +56,55 @@ func TestPubSub(t *testing.T) {
 			t.Cleanup(func() { _ = publisher.Close() }) // the suite leaves some open
 			return publisher, dropping{subscriber, t, config}
 		}
-		tests.TestPubSub(f.T, tests.Features{ConsumerGroups: true, Persistent: true, GuaranteedOrder: true, ForceShort: os.Getenv("PUBSUB_LONG") == ""},
-			func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, "group") }, open)
+		runPubSubSuite(f.T, open)
 	})
+}
+
+// The options are the defaults, so the test of a message's context waits for CloseTimeout.
+func TestPubSubOnWatermillsConfigs(t *testing.T) {
+	t.Parallel()
+	const shards = 2
+	for server, configure := range map[services.Name]func(url, group string) stock.Config{
+		services.AMQP:  plainConfig,
+		services.AMQP4: func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) },
+	} {
+		t.Run(string(server), func(t *testing.T) {
+			t.Parallel()
+			url := services.Value(t, server)
+			runPubSubSuite(t, func(t *testing.T, group string) (message.Publisher, message.Subscriber) {
+				config := configure(url, group)
+				subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(t)
+				return brokers.Open(amqpshard.NewWatermillPublisher(config, byPayload, nil))(t),
+					dropping{subscriber, t, amqpshard.Config{URLs: []string{url}, Group: group, Shards: shards}}
+			})
+		})
+	}
+}
+
+func byPayload(msg *message.Message) (string, error) { return "payload " + string(msg.Payload), nil }
+
+func runPubSubSuite(t *testing.T, open tests.ConsumerGroupPubSubConstructor) {
+	features := tests.Features{
+		ConsumerGroups: true, Persistent: true, GuaranteedOrder: true, ForceShort: os.Getenv("PUBSUB_LONG") == "",
+	}
+	tests.TestPubSub(t, features, func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, "group") }, open)
 }
 
 // dropping is closed, and its topics deleted, when the test ends.
 type dropping struct {
-	*amqpshard.Subscriber
+	initializingSubscriber
 	t      *testing.T
 	config amqpshard.Config
 }
 
 func (d dropping) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
 	d.drop(topic)
-	return d.Subscriber.Subscribe(ctx, topic)
+	return d.initializingSubscriber.Subscribe(ctx, topic)
 }
 
 func (d dropping) SubscribeInitialize(topic string) error {
 	d.drop(topic)
-	return d.Subscriber.SubscribeInitialize(topic)
+	return d.initializingSubscriber.SubscribeInitialize(topic)
 }
 
 func (d dropping) drop(topic string) {

@@ -3,6 +3,7 @@ package amqp_test
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"math"
 	"net"
 	"net/url"
@@ -350,6 +351,68 @@ func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T
 		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "4")))
 		r.Expect(4, 4)
 	})
+}
+
+func TestAddedSingleActiveConsumerIsLogged(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		logged := func(config stock.Config) bool {
+			log := watermill.NewCaptureLogger()
+			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
+			f.subscribe(subscriber)
+			require.NoError(f, subscriber.Close())
+			require.Empty(f, log.Captured()[watermill.ErrorLogLevel])
+			return strings.Contains(fmt.Sprint(log.Captured()[watermill.InfoLogLevel]), amqp.SingleActiveConsumerArg)
+		}
+		require.True(f, logged(f.plain(nil)))
+		require.False(f, logged(f.plain(amqp.Table{amqp.SingleActiveConsumerArg: true})), "the config has asked for it")
+	})
+}
+
+func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
+	t.Parallel()
+	for name, configure := range map[string]func(f *fixture) stock.Config{
+		"a policy": func(f *fixture) stock.Config {
+			f.policy(1, fmt.Sprintf(`{"expires":%d}`, expiry.Milliseconds()))
+			return f.plain(nil)
+		},
+		"an argument, and an exclusive consumer": func(f *fixture) stock.Config {
+			config := f.plain(amqp.Table{"x-expires": int32(expiry.Milliseconds())})
+			config.Consume.Exclusive = true
+			return f.existing(config)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				config := configure(f)
+				var stops []func()
+				for range 2 {
+					r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+					r.StandAside(true)
+					stops = append(stops, r.Stop)
+					go nackWhenReleased(r.Messages)
+				}
+				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+				time.Sleep(expiry + 2*silence)
+				messages := f.subscribe(f.watermillSubscriber(config))
+				if config.Consume.Exclusive { // The others cannot see that this one waits.
+					for _, stop := range stops {
+						stop()
+					}
+				}
+				f.take(messages, "1", "2", "3")
+			})
+		})
+	}
+}
+
+// nackWhenReleased does what the plugin does with messages while it cannot work.
+func nackWhenReleased(messages <-chan *message.Message) {
+	for msg := range messages {
+		go func() {
+			<-prefetch.ShardFrom(msg.Context()).Released()
+			msg.Nack()
+		}()
+	}
 }
 
 func TestExclusiveConsumerReadsAheadAndOthersStandBy(t *testing.T) {

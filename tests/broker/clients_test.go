@@ -1,17 +1,21 @@
 package broker_test
 
 import (
+	"errors"
 	"strconv"
 	"testing"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -46,6 +50,33 @@ func TestARabbitMQGroupCannotChangeItsClients(t *testing.T) {
 		require.NoError(t, before.SubscribeInitialize(topic))
 		require.ErrorContains(t, after.SubscribeInitialize(topic), "new group")
 	})
+}
+
+// The producer is an existing service on watermill-amqp, which sets no partition key.
+func TestWatermillClientsReadAnExistingProducerAndWarnOfMissingKeys(t *testing.T) {
+	t.Parallel()
+	url := services.Value(t, services.AMQP4)
+	topic, group := newTopic(t, url, 30, 2)
+	existing := amqp.NewDurablePubSubConfig(url, nil)
+	existing.Publish.ConfirmDelivery = true
+	producer := brokers.Open(amqp.NewPublisher(existing, watermill.NopLogger{}))(t)
+	require.NoError(t, producer.Publish(topic, event("a", "before the group exists")))
+
+	log := logs.NewRecorder()
+	config := broker.Config{WatermillClients: true, Group: group, Shards: 2, Key: ordering.FromMetadata("entity")}
+	publisher, subscriber, err := broker.Open(url, config, log)
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, errors.Join(publisher.Close(), subscriber.Close())) })
+	messages, err := subscriber.Subscribe(t.Context(), topic)
+	require.NoError(t, err)
+	require.NoError(t, publisher.Publish(topic, event("a", "keyed")))
+	require.Equal(t, "keyed", receive(t, messages).UUID)
+	require.Empty(t, log.Errors())
+
+	require.NoError(t, producer.Publish(topic, event("a", "keyless")))
+	require.Equal(t, "keyless", receive(t, messages).UUID)
+	require.Len(t, log.Errors(), 1)
+	require.ErrorContains(t, log.Errors()[0].Err, ordering.PartitionKeyMetadata)
 }
 
 func TestSettingsOfTheOtherClientsAreNotDroppedSilently(t *testing.T) {

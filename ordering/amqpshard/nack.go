@@ -1,0 +1,110 @@
+package amqpshard
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// manyNacks is how often a message is redelivered from memory before a warning says that its queue is stuck.
+const manyNacks = 10
+
+// requeues reports whether a message that must come again goes back to the broker, instead of staying in memory.
+//
+// The broker redelivers a requeued message behind those that it has delivered ahead. So it gets the message only if
+// the queue has no order to keep, if nothing is delivered ahead, or if it must count the delivery towards a limit.
+func (s *session) requeues(in intake) bool {
+	isLimited := in.traits.limit != "" || s.policyLimits.Load()
+	returnsFirst := in.prefetch == 1 && !in.traits.requeuesLast
+	return !in.readsAhead && (in.traits.shared || returnsFirst || isLimited)
+}
+
+// passNackOn sends a handler's nack to the broker, or returns false if the message is to be redelivered from memory.
+func (s *session) passNackOn(in intake, p *prefetched, acks *acks) bool {
+	rejects := in.consume.NoRequeueOnNack
+	switch {
+	case !rejects && !s.requeues(in):
+		if p.nacks++; p.nacks == manyNacks {
+			s.warn(fmt.Sprintf("a message was nacked %d times, and holds up its queue. It is redelivered from memory to keep "+
+				"the order, so a delivery-limit policy does not count that; use a poison queue, or set a prefetch of 1, "+
+				"x-delivery-limit in config.Queue.Arguments, or ManagementURL so that the policy is seen", manyNacks))
+		}
+		return false
+	case in.traits.shared: // There is no order to lose.
+	case rejects:
+		s.warn("config.Consume.NoRequeueOnNack has rejected a nacked message, so later ones of its entity overtake it, " +
+			"even if only the database was unavailable; unset it and use a poison queue to keep the order")
+	case in.prefetch > 1:
+		s.warn("a nacked message was requeued to count towards the delivery limit, so prefetched messages overtake it; " +
+			"to keep the order, stop all instances and set config.Consume.Qos.PrefetchCount to 1")
+	}
+	acks.nack(p.DeliveryTag, !rejects)
+	return true
+}
+
+var errNoMessage = errors.New("it returned neither a message nor an error")
+
+// decode returns a delivery as the user's marshaler reads it. It returns nil if it has nacked an unreadable one, or if
+// ctx has ended. It retries instead of requeueing where [session.requeues] says so.
+func (s *session) decode(ctx context.Context, shard int, in intake, d *amqp.Delivery, acks *acks) *message.Message {
+	for {
+		msg, err := unmarshal(in.marshaler, *d)
+		if err == nil && msg != nil {
+			return msg
+		}
+		err = cmp.Or(err, errNoMessage)
+		err = fmt.Errorf("the marshaler cannot read a message: %w", text.Loggable(err))
+		s.complain("Cannot unmarshal a message", err, nil)
+		if in.consume.NoRequeueOnNack {
+			s.warn("messages that the marshaler cannot read are rejected, and lost unless the queue has a dead-letter " +
+				"exchange; the log has the error")
+			acks.nack(d.DeliveryTag, false)
+			return nil
+		}
+		s.warn("a message that the marshaler cannot read holds up its queue; the log has the error. Fix the marshaler, " +
+			"or set config.Consume.NoRequeueOnNack and a dead-letter exchange")
+		s.unread.Store(shard, err)
+		retry := async.Pause(ctx, repairPause)
+		s.unread.CompareAndDelete(shard, err)
+		if !retry {
+			return nil
+		}
+		if s.requeues(in) {
+			acks.nack(d.DeliveryTag, true)
+			return nil
+		}
+	}
+}
+
+// unmarshal falls back to headers as text. watermill-amqp's marshalers refuse all others, such as the counter that a
+// quorum queue adds to a redelivered message.
+func unmarshal(marshaler stock.Marshaler, d amqp.Delivery) (*message.Message, error) {
+	attempt := d
+	attempt.Body = bytes.Clone(d.Body) // A marshaler may decrypt in place, and then fail.
+	msg, err := marshaler.Unmarshal(attempt)
+	if err == nil {
+		return msg, nil
+	}
+	attempt.Headers, attempt.Body = make(amqp.Table, len(d.Headers)), bytes.Clone(d.Body)
+	changed := false
+	for name, value := range d.Headers {
+		_, isText := value.(string)
+		changed = changed || !isText
+		if isText || !isReserved(name) || name == DeliveryCountMetadata {
+			attempt.Headers[name] = plain(value)
+		}
+	}
+	if !changed {
+		return nil, err
+	}
+	return marshaler.Unmarshal(attempt)
+}

@@ -1,0 +1,175 @@
+package amqpshard
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+// watermillSubscription is one topic of a WatermillSubscriber.
+type watermillSubscription struct {
+	*session
+	stock  stock.Config
+	layout layout
+
+	traits atomic.Pointer[queueTraits] // as of the last declaration
+	agreed atomic.Int64                // The lowest prefetch in a group of ConsistentHash, or 0.
+}
+
+func (s *watermillSubscription) queues() []string { return s.layout.queues() }
+
+func (s *watermillSubscription) declare(conn *connection) error {
+	traits, err := s.layout.declare(conn)
+	if err != nil {
+		return err
+	}
+	s.Reader.SetObstacle(traits.obstacle(s.name))
+	isFirst := s.traits.Swap(&traits) == nil
+	if isFirst && traits.singleActive && s.stock.Queue.Arguments[amqp.SingleActiveConsumerArg] == nil {
+		s.Logger.Info("The queue has a single active consumer to keep its order, so only one instance gets messages",
+			watermill.LogFields{"to_share_the_work": "use amqpshard.WithConsistentHash, or a new queue with " +
+				amqp.SingleActiveConsumerArg + " set to false in config.Queue.Arguments"})
+	}
+	if queue := s.stock.Queue; !queue.Durable || queue.AutoDelete || queue.Exclusive {
+		s.warn("the queue is deleted with its messages when its consumer or the broker stops; " +
+			"use one that is Durable, and neither AutoDelete nor Exclusive")
+	}
+	return nil
+}
+
+// backoff follows config.Connection.Reconnect, if that is set.
+func (s *watermillSubscription) backoff(failures int) time.Duration {
+	settings := s.stock.Connection.Reconnect
+	if settings == nil || settings.BackoffInitialInterval <= 0 {
+		return reconnectPause
+	}
+	initial := float64(settings.BackoffInitialInterval)
+	pause := initial * math.Pow(max(1, settings.BackoffMultiplier), float64(failures))
+	pause = min(pause, max(initial, float64(settings.BackoffMaxInterval)))
+	jitter := settings.BackoffRandomizationFactor * (2*rand.Float64() - 1) //nolint:gosec // Jitter is no secret.
+	return time.Duration(pause * (1 + jitter))
+}
+
+func (s *watermillSubscription) intake(shard int) intake {
+	in := intake{
+		queue: s.queues()[shard], prefetch: s.prefetch(), readsAhead: s.readsAhead(),
+		consume: s.stock.Consume, marshaler: s.stock.Marshaler, traits: *s.traits.Load(), mayPassNacks: s.Reader == nil,
+	}
+	// A single active consumer does the same, and the broker refuses every exclusive consumer of such a queue.
+	in.consume.Exclusive = in.consume.Exclusive && !in.traits.singleActive
+	if s.config.Shards > 1 { // It lets the plugin see that an entity has moved, or that a producer sets no key.
+		in.position = &prefetch.Position{Partition: int32(shard)}
+	}
+	if agreed := s.agreed.Load(); agreed > 0 {
+		in.prefetch = int(agreed)
+	}
+	return in
+}
+
+// readsAhead reports whether the plugin reads, and the queues allow it to read ahead.
+func (s *watermillSubscription) readsAhead() bool {
+	return s.Reader != nil && s.Reader.Obstacle() == nil
+}
+
+// prefetch returns what this instance would use on its own. A configuration without a limit gets that of the options.
+func (s *watermillSubscription) prefetch() int {
+	if configured := s.stock.Consume.Qos.PrefetchCount; configured > 0 && !s.readsAhead() {
+		return min(configured, math.MaxUint16)
+	}
+	return s.config.Prefetch
+}
+
+func (s *watermillSubscription) connected(ctx context.Context, conn *connection) error {
+	hashed, sharded := s.layout.(hashedQueues)
+	if !sharded {
+		return s.readAll(ctx, conn)
+	}
+	// A queue that is bound to the group's exchange would join the hash ring, so heartbeats need their own.
+	at := meeting{group: hashed.group, exchange: hashed.exchange() + ".m", dedicated: true}
+	config := s.config
+	config.Prefetch = s.prefetch()
+	m, err := join(ctx, config, conn.url, at, s.id)
+	if isRefused(err, amqp.AccessRefused, "") {
+		s.warn("instances cannot share the shards, so one usually gets all: " + err.Error())
+		return s.readAll(ctx, conn)
+	}
+	if err != nil {
+		return err
+	}
+	defer m.conn.close()
+	return s.share(ctx, conn, m, m.hear, func(now time.Time) {
+		aside, _ := s.Reader.Aside()
+		m.talk(now, aside)
+		if m.othersResponded(now) {
+			s.agree(m.lowestPrefetch())
+			s.balance(ctx, conn, s.assigned(m), now)
+		}
+	})
+}
+
+// agree reopens the shards with the group's lowest prefetch. A consumer with a lower one than its predecessor could
+// reorder what that has requeued. Values differ in a rolling deploy that adds the plugin, which must not stall.
+func (s *watermillSubscription) agree(lowest int) {
+	previous := int(s.agreed.Swap(int64(lowest)))
+	if lowest == previous {
+		return
+	}
+	if lowest < previous {
+		s.warn(fmt.Sprintf("an instance with a prefetch of %d has joined those with %d, which can reorder messages; "+
+			"stop all instances to lower it (docs/brokers/rabbitmq.md)", lowest, previous))
+	}
+	for _, shard := range s.taken {
+		shard.giveUp()
+	}
+}
+
+// readAll consumes every queue, and leaves it to the broker to choose among the instances.
+func (s *watermillSubscription) readAll(ctx context.Context, conn *connection) error {
+	var mine []int
+	var recount time.Time
+	tick := func(now time.Time) {
+		if aside, _ := s.Reader.Aside(); !aside || now.After(recount) {
+			mine, recount = nil, now.Add(async.Jitter(beat)) // Instances that count in step would leave in step.
+			for shard := range s.config.Shards {
+				if !aside || !s.mayLeave(conn, shard) {
+					mine = append(mine, shard)
+				}
+			}
+		}
+		s.balance(ctx, conn, mine, now)
+	}
+	tick(time.Now())
+	return s.share(ctx, conn, nil, nil, tick)
+}
+
+// mayLeave reports whether an instance that stands aside can leave a queue to others. The last consumer stays, because
+// the broker deletes an unused queue with its messages if it has an expiry, which a policy can set unseen.
+func (s *watermillSubscription) mayLeave(conn *connection, shard int) bool {
+	// Instances that wait for an exclusive consumer cannot be counted. And while messages stay unacknowledged, the
+	// broker's consumer timeout uses up their delivery limit.
+	in := s.intake(shard)
+	stayingHarms := in.consume.Exclusive || in.traits.limit != "" || s.policyLimits.Load()
+	switch {
+	case s.stock.Queue.AutoDelete: // It would be deleted at once if two consumers left together.
+		return false
+	case stayingHarms && s.stock.Queue.Arguments[amqp.QueueTTLArg] == nil:
+		return true
+	}
+	defer conn.within(answerTimeout)()
+	var queue amqp.Queue
+	_ = conn.withChannel(func(ch *amqp.Channel) (err error) { // Without an answer the instance stays.
+		queue, err = ch.QueueDeclarePassive(in.queue, false, false, false, false, nil)
+		return err
+	})
+	return queue.Consumers > 1 || queue.Consumers == 1 && s.taken[shard] == nil
+}

@@ -1,0 +1,177 @@
+package amqp_test
+
+import (
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+)
+
+// withoutPlugin subscribes to a queue that has the messages "1" to "3", and returns the subscriber's log.
+func (f *fixture) withoutPlugin(
+	config stock.Config, options amqpshard.WatermillOptions,
+) (<-chan *message.Message, *logs.Recorder) {
+	f.Helper()
+	log := logs.NewRecorder()
+	subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, options, log))(f)
+	require.NoError(f, subscriber.SubscribeInitialize(f.topic))
+	require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
+	return f.subscribe(subscriber), log
+}
+
+// firstPrefetched returns the first message when the subscriber has prefetched the other two.
+func (f *fixture) firstPrefetched(messages <-chan *message.Message) *message.Message {
+	f.Helper()
+	first := f.next(messages, "1")
+	f.eventually(f.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
+	return first
+}
+
+func (f *fixture) awaitLogged(log *logs.Recorder, text string) {
+	f.Helper()
+	require.Eventually(f, func() bool { return strings.Contains(errorsOf(log), text) }, timeout, poll, "%q is not logged", text)
+}
+
+// prefetching returns a config with one shard.
+func (f *fixture) prefetching(count int, arguments amqp.Table) stock.Config {
+	config := amqpshard.WithConsistentHash(f.plain(arguments), "group", 1)
+	config.Consume.Qos.PrefetchCount = count
+	return config
+}
+
+func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
+	t.Parallel()
+	oneQueue := func(f *fixture) stock.Config {
+		config := f.plain(nil)
+		config.Consume.Qos.PrefetchCount = 10
+		return config
+	}
+	for name, configure := range map[string]func(f *fixture) stock.Config{
+		"a shard":                  func(f *fixture) stock.Config { return f.prefetching(10, nil) },
+		"a shard without a limit":  func(f *fixture) stock.Config { return f.prefetching(0, nil) },
+		"a single active consumer": oneQueue,
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				messages, log := f.withoutPlugin(configure(f), amqpshard.WatermillOptions{})
+				f.firstPrefetched(messages).Nack()
+				f.take(messages, "1", "2", "3")
+				require.Empty(f, log.Errors())
+			})
+		})
+	}
+}
+
+// RabbitMQ 3 requeues it at the back of a quorum queue that has no delivery limit.
+func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.existing(f.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		messages, _ := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		f.next(messages, "1").Nack()
+		f.take(messages, "1", "2", "3")
+	})
+}
+
+func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config, fixed := f.prefetching(10, nil), new(atomic.Bool)
+		config.Marshaler = pickyMarshaler{fixed: fixed}
+		messages, log := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		f.take(messages, "1")
+		f.awaitLogged(log, "holds up its queue")
+		f.expectSilence(messages)
+		fixed.Store(true)
+		f.take(messages, "2", "3")
+	})
+}
+
+func TestMessageThatKeepsReturningIsReported(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		messages, log := f.withoutPlugin(f.prefetching(10, nil), amqpshard.WatermillOptions{})
+		for range 10 {
+			f.next(messages, "1").Nack()
+		}
+		f.awaitLogged(log, "delivery-limit policy")
+	})
+}
+
+// nackUntilDead nacks message "1" until it is in the queue of dead letters, and acks the others.
+func (f *fixture) nackUntilDead(messages <-chan *message.Message, dead string) {
+	f.Helper()
+	go func() { // The channel is closed when the test ends.
+		for msg := range messages {
+			if string(msg.Payload) == "1" {
+				msg.Nack()
+			}
+			msg.Ack()
+		}
+	}()
+	require.Equal(f, "1", string(f.consume(dead, 1)[0].Body))
+}
+
+func TestNacksReachAKnownDeliveryLimit(t *testing.T) {
+	t.Parallel()
+	for name, row := range map[string]struct {
+		prefetch         int
+		byPolicy, listed bool
+	}{
+		"an argument":                      {prefetch: 10},
+		"a policy that ManagementURL sees": {prefetch: 10, byPolicy: true, listed: true},
+		"any policy at a prefetch of 1":    {prefetch: 1, byPolicy: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				if f.atLeast(4, 3) {
+					return // It does not count nacks towards the limit.
+				}
+				arguments, dead := f.deadLetters()
+				var options amqpshard.WatermillOptions
+				if row.byPolicy {
+					f.policy(1, `{"delivery-limit":2}`)
+				} else {
+					arguments["x-delivery-limit"] = int32(2)
+				}
+				if row.listed {
+					options.ManagementURL = f.managementURL()
+				}
+				messages, log := f.withoutPlugin(f.prefetching(row.prefetch, arguments), options)
+				f.nackUntilDead(messages, dead)
+				require.Equal(f, row.prefetch > 1, strings.Contains(errorsOf(log), "overtake"), errorsOf(log))
+			})
+		})
+	}
+}
+
+func TestRejectedNackIsReportedAsAGapInTheOrder(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		arguments, dead := f.deadLetters()
+		config := f.prefetching(10, arguments)
+		config.Consume.NoRequeueOnNack = true
+		messages, log := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		f.nackUntilDead(messages, dead)
+		f.awaitLogged(log, "NoRequeueOnNack")
+	})
+}
+
+// watermill-amqp's own subscriber would dead-letter it.
+func TestNackAtShutdownIsRequeuedDespiteNoRequeueOnNack(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.plain(nil)
+		config.Consume.NoRequeueOnNack = true
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{CloseTimeout: poll}, nil))(f)
+		messages := f.subscribe(subscriber)
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 1)...))
+		running := f.receive(messages)
+		require.NoError(f, subscriber.Close())
+		running.Nack()
+		f.take(f.subscribe(f.watermillSubscriber(config)), "1")
+	})
+}
