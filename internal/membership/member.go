@@ -35,6 +35,8 @@ type Member struct {
 	role        Role
 	status      status
 	warnings    warningSet
+
+	listOpenKeys atomic.Pointer[keyLister]
 }
 
 // Handler returns the name under which the member joined.
@@ -220,6 +222,7 @@ func (m *Member) snapshot() snapshot {
 		Clock:    m.registry.config.ClockOffset(),
 		MaxOpen:  pool.MaxOpenConnections,
 		Hangs:    m.role.yields(),
+		OpenKeys: m.openKeys(),
 		Warnings: append(m.registry.Warnings(), m.warnings.list()...),
 	}}
 	if m.process != nil {

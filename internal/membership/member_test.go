@@ -2,6 +2,8 @@ package membership_test
 
 import (
 	"database/sql"
+	"errors"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -9,6 +11,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -51,6 +54,33 @@ func TestReportCarriesBreakerAndBoundedWarnings(t *testing.T) {
 		}
 		if !slices.Contains(report.Warnings, "about the store") || len(report.Warnings) > 10 {
 			t.Errorf("warnings are %.20q", report.Warnings)
+		}
+	})
+}
+
+func TestReportCarriesABoundedNumberOfOpenKeys(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		store := open(t, db)
+		member := must(store.Join(t.Context(), "stock", "orders"))(t)
+		defer member.Leave()
+		longest := strings.Repeat("\x01", 2000) // JSON takes six bytes for each.
+		for i := range 20 {
+			member.Warn(fmt.Sprint(i, longest))
+		}
+		member.SetBreaker(membership.Breaker{Open: true, Cause: longest})
+		member.Waits(errors.New(longest), time.Hour)
+		membership.ReportOpenKeys(member, func(limit int) (int, []scheduler.OpenKey) {
+			return 10_000, slices.Repeat([]scheduler.OpenKey{{Key: longest[:255], Cause: longest, Since: time.Now()}}, limit)
+		})
+		for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
+			keys := must(store.Instances(t.Context()))(t)[0].OpenKeys
+			if keys.Count == 10_000 && len(keys.Oldest) == 5 && keys.Oldest[0].Key == longest[:255] {
+				break
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("the report has %+v", keys)
+			}
 		}
 	})
 }

@@ -4,9 +4,11 @@ import (
 	"encoding/json"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -42,6 +44,7 @@ type Report struct {
 	Hangs      bool          `json:"hangs,omitempty"`    // The instance yields the leadership.
 	Warnings   []string      `json:"warnings,omitempty"` // Those of the store, then those of the handler.
 	Breaker    Breaker       `json:"breaker,omitzero"`
+	OpenKeys   OpenKeys      `json:"open_keys,omitzero"`
 	Seal       string        `json:"seal,omitempty"` // That of the handler's groups, once it has run one.
 }
 
@@ -52,6 +55,45 @@ type Breaker struct {
 	Since time.Time `json:"since,omitzero"`
 }
 
+// OpenKeys are the keys of middleware.BreakerKey whose circuit breakers are open on one instance.
+type OpenKeys struct {
+	Count  int       `json:"count"`
+	Oldest []OpenKey `json:"oldest"` // Up to five, those that opened first.
+}
+
+// OpenKey is a key whose circuit breaker is open.
+type OpenKey struct {
+	Key   string    `json:"key"`
+	Cause string    `json:"cause"`
+	Since time.Time `json:"since"`
+}
+
+// These keep a report within MySQL's 64 KiB blob, even if JSON takes six bytes for each character.
+const (
+	maxReportedKeys  = 5
+	maxKeyCauseBytes = 200
+)
+
+// keyLister returns the number of open keys, and up to limit of them, oldest first, with times by this process's clock.
+type keyLister = func(limit int) (count int, oldest []scheduler.OpenKey)
+
+// ReportOpenKeys makes the member's reports include the open keys. Each heartbeat calls list, from its own goroutine.
+func ReportOpenKeys(m *Member, list keyLister) { m.listOpenKeys.Store(&list) }
+
+func (m *Member) openKeys() OpenKeys {
+	list := m.listOpenKeys.Load()
+	if list == nil {
+		return OpenKeys{}
+	}
+	count, oldest := (*list)(maxReportedKeys)
+	open := OpenKeys{Count: count}
+	for _, k := range oldest {
+		cause := strings.ToValidUTF8(k.Cause[:min(len(k.Cause), maxKeyCauseBytes)], "")
+		open.Oldest = append(open.Oldest, OpenKey{Key: k.Key, Cause: cause, Since: k.Since})
+	}
+	return open
+}
+
 // clockTolerance is how far the clocks must drift for a report to count as changed. Each measurement differs a little.
 const clockTolerance = time.Second
 
@@ -59,7 +101,12 @@ const clockTolerance = time.Second
 type snapshot storedReport
 
 func (s snapshot) encode() ([]byte, error) {
-	for _, t := range []*time.Time{&s.Began, &s.Last, &s.WaitsSince, &s.Breaker.Since, &s.Minute} {
+	times := []*time.Time{&s.Began, &s.Last, &s.WaitsSince, &s.Breaker.Since, &s.Minute}
+	s.OpenKeys.Oldest = slices.Clone(s.OpenKeys.Oldest)
+	for i := range s.OpenKeys.Oldest {
+		times = append(times, &s.OpenKeys.Oldest[i].Since)
+	}
+	for _, t := range times {
 		if !t.IsZero() {
 			*t = t.Add(s.Clock)
 		}
