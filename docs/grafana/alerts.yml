@@ -67,6 +67,14 @@ groups:
           summary: "The circuit breaker of {{ $labels.handler }} is open"
           description: "Messages are rate-limited because many failed for one cause. Run held doctor to see it."
 
+      - alert: BreakerKeyIsOpen
+        expr: max by (job, store, handler) (idempotent_breaker_open_keys) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The circuit breaker of {{ $labels.handler }} is open for some keys ({{ $value }})"
+          description: "Their messages are held, and those of other keys are processed. Run held doctor to see the keys."
+
       - alert: MessagesNeedAnOperator
         expr: max by (job, store, handler) (idempotent_parked_messages) > 0
         for: 5m

@@ -56,6 +56,8 @@ tests:
     input_series:
       - {series: 'idempotent_breaker_open{job="shop",store="eu",handler="stock"}', values: '1x70'}
       - {series: 'idempotent_breaker_open{job="shop",store="us",handler="stock"}', values: '0x70'}
+      - {series: 'idempotent_breaker_open_keys{job="shop",store="eu",handler="stock"}', values: '2x70'}
+      - {series: 'idempotent_breaker_open_keys{job="shop",store="us",handler="stock"}', values: '0x70'}
       - {series: 'idempotent_parked_messages{job="shop",store="eu",handler="stock"}', values: '1x70'}
       - {series: 'idempotent_parked_messages{job="shop",store="us",handler="stock"}', values: '0x70'}
       - {series: 'idempotent_handler_paused{job="shop",store="eu",handler="stock"}', values: '1x70'}
@@ -69,6 +71,14 @@ tests:
             exp_annotations:
               summary: "The circuit breaker of stock is open"
               description: "Messages are rate-limited because many failed for one cause. Run held doctor to see it."
+      - {eval_time: 10m, alertname: BreakerKeyIsOpen, exp_alerts: []}
+      - eval_time: 65m
+        alertname: BreakerKeyIsOpen
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, store: eu, handler: stock}
+            exp_annotations:
+              summary: "The circuit breaker of stock is open for some keys (2)"
+              description: "Their messages are held, and those of other keys are processed. Run held doctor to see the keys."
       - {eval_time: 1m, alertname: MessagesNeedAnOperator, exp_alerts: []}
       - eval_time: 65m
         alertname: MessagesNeedAnOperator

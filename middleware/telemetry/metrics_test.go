@@ -1,6 +1,8 @@
 package telemetry_test
 
 import (
+	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -42,4 +44,41 @@ func TestLateMessagesOfAnOutboxThatDoesNotRunAreCounted(t *testing.T) {
 			t.Errorf("the metrics are %v", values)
 		}
 	})
+}
+
+func TestOpenBreakerKeysAndRestsAreCounted(t *testing.T) {
+	t.Parallel()
+	reader := metric.NewManualReader()
+	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
+		telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil),
+		middleware.BreakerKey(func(msg *message.Message) string { return string(msg.Payload) }),
+		middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1}), middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3})))
+	router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
+		if msg.UUID == "limited" {
+			return middleware.RestHandler(errors.New("429"), time.Hour)
+		}
+		return errors.New("503")
+	})
+	routers.Run(t, router)
+	await := func(keys, resting float64) {
+		t.Helper()
+		for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
+			values := collect(t, reader)
+			if values["idempotent.breaker.open_keys"] == keys && values["idempotent.handler.resting"] == resting {
+				return
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("the metrics are %v, want %v open keys and resting %v", values, keys, resting)
+			}
+		}
+	}
+	for i := range 6 {
+		noError(t, broker.Publish("orders", message.NewMessage(fmt.Sprint(i), fmt.Append(nil, "tenant-", i%2))))
+	}
+	await(2, 0)
+	noError(t, broker.Publish("orders", message.NewMessage("limited", nil)))
+	await(2, 1)
 }

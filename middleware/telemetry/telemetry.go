@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -64,12 +65,14 @@ func newObserver(
 
 // observer implements middleware.Observer.
 type observer struct {
-	store    *deduplicator.Store
-	tracing  *tracing             // nil if there is none
-	handlers sync.Map             // by name
-	common   []attribute.KeyValue // of every metric
-	backlogs core.BacklogSampler
+	store     *deduplicator.Store
+	tracing   *tracing             // nil if there is none
+	handlers  sync.Map             // by name
+	common    []attribute.KeyValue // of every metric
+	backlogs  core.BacklogSampler
+	schedules outbox.ScheduleSampler
 
+	observables
 	duration metric.Float64Histogram
 	delay    metric.Float64Histogram
 }
