@@ -92,14 +92,13 @@ func (t *terminal) execute(ctx context.Context, args []string) error {
 // commands is the table of all commands, in the order of held help. Each is defined in a file command_*.go, together
 // with the flags that only it has.
 func commands() []command {
-	return []command{
-		overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand,
-		retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand,
-		outputsCommand, exportOutputsCommand, retryOutputsCommand, skipOutputsCommand,
-		scheduledCommand, cancelScheduledCommand,
-		pauseCommand, resumeCommand, resetBreakerCommand, renameCommand,
-		serveCommand, schemaCommand, versionCommand, helpCommand(),
-	}
+	return slices.Concat(
+		[]command{overviewCommand, listCommand, showCommand, findCommand, exportCommand, followCommand, doctorCommand},
+		[]command{retryCommand, skipCommand, dropCommand, restoreCommand, eraseCommand, settleCommand},
+		outputCommands(), scheduleCommands(),
+		[]command{pauseCommand, resumeCommand, resetBreakerCommand, renameCommand},
+		[]command{serveCommand, schemaCommand, versionCommand, helpCommand()},
+	)
 }
 
 // section is a heading of held help.
@@ -109,7 +108,7 @@ const (
 	inspect  section = "Inspect"
 	repair   section = "Repair"
 	outputs  section = "Outputs (--handler, --topic, --entity, --failed)"
-	schedule section = "Scheduled messages"
+	schedule section = "Scheduled messages (--handler, --topic, --entity, --late)"
 	control  section = "Control a handler on all instances"
 	tools    section = "Tools"
 )
@@ -280,6 +279,9 @@ func (t *terminal) object(v any) error {
 	return writeJSON(t.out, v)
 }
 
+// uncut is a cell that a table prints whole and [escaped], because the operator may copy it into a command.
+type uncut string
+
 // table prints rows in columns. One long name must not push the others apart.
 func (t *terminal) table(head string, rows func(row func(cells ...any))) {
 	w := tabwriter.NewWriter(t.out, 0, 0, 2, ' ', 0)
@@ -293,7 +295,11 @@ func (t *terminal) table(head string, rows func(row func(cells ...any))) {
 			if i > 0 {
 				_, _ = fmt.Fprint(w, "\t")
 			}
-			_, _ = fmt.Fprint(w, short(fmt.Sprint(cell), limit))
+			text := short(fmt.Sprint(cell), limit)
+			if name, ok := cell.(uncut); ok {
+				text = escaped(string(name))
+			}
+			_, _ = fmt.Fprint(w, text)
 		}
 		_, _ = fmt.Fprintln(w)
 	})

@@ -27,7 +27,7 @@ type options struct {
 	happened, notHappened bool
 	result, effect        string
 	topic                 string
-	failed, late          bool
+	stuck                 bool
 	uuid                  string
 	serving               serveOptions
 	schema                schemaOptions
@@ -75,7 +75,7 @@ func selectorFlag(name, value, help string, field func(*options) *string) flagSp
 		if value == "" {
 			return errors.New("it is empty")
 		}
-		*field(o) = value
+		*field(o) = unescaped(value)
 		return nil
 	})
 }

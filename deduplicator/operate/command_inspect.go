@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"strconv"
@@ -60,8 +61,12 @@ func (t *terminal) overview(ctx context.Context) error {
 			t.print("%s\n", notice)
 		}
 	}
-	if err := t.scheduleLine(ctx); err != nil {
+	scheduled, summary, err := outgoingFilter{Kind: scheduledKind}.summarize(ctx, t.store, overviewLimit)
+	if err != nil {
 		return err
+	}
+	if scheduled.N > 0 {
+		t.print("%s: held scheduled lists them\n", summary)
 	}
 	if all.Held.N == 0 {
 		t.outputs(refused)
@@ -112,7 +117,9 @@ var exportCommand = command{
 	summary: "JSON lines with metadata and payload",
 	details: "It includes the messages that are blocked. Payloads are in base64.",
 	flags:   withSelection(exportLimitFlag, alwaysJSONFlag),
-	run:     (*terminal).export,
+	run: func(t *terminal, ctx context.Context) error {
+		return export(ctx, t.store, t.Filter, t.limit.or(0), t.out)
+	},
 }
 
 // listedByDefault is how many rows a table has without --limit.
@@ -156,12 +163,8 @@ func (t *terminal) list(ctx context.Context) error {
 	return nil
 }
 
-func (t *terminal) export(ctx context.Context) error {
-	return export(ctx, t.store, t.Filter, t.limit.or(0), t.object)
-}
-
 // export writes messages with their content.
-func export(ctx context.Context, store *deduplicator.Store, f Filter, limit int, write func(any) error) error {
+func export(ctx context.Context, store *deduplicator.Store, f Filter, limit int, w io.Writer) error {
 	f.behind = true // or those would be missing where somebody keeps the file
 	return each(ctx, store, f, limit, func(m Message) error {
 		_, content, err := readContent(ctx, store.Database(), f, &m)
@@ -171,7 +174,7 @@ func export(ctx context.Context, store *deduplicator.Store, f Filter, limit int,
 		if err != nil {
 			return err
 		}
-		return write(struct {
+		return writeJSON(w, struct {
 			Message
 			Content
 		}{m, content})
@@ -234,8 +237,8 @@ func (t *terminal) show(ctx context.Context) error {
 		}
 	}
 	field("topic", "%s", line(m.Topic))
-	field("key", "%s", line(m.Key))
-	field("uuid", "%s", line(m.UUID))
+	field("key", "%s", escaped(m.Key))
+	field("uuid", "%s", escaped(m.UUID))
 	if m.Reason == deduplicator.Unknown || m.Reason == deduplicator.Permanent {
 		effects, err := Effects(ctx, t.store, m)
 		if err != nil {
@@ -266,8 +269,9 @@ func (t *terminal) one() (int64, error) {
 
 var findCommand = command{
 	name: "find", section: inspect, arguments: arguments{usage: "KEY", add: addSearchTerm},
-	summary:     "whether a key is processed, held, skipped or unknown; also takes a UUID or an entity",
-	details:     "The exit code is 1 if it is unknown. Put -- before a key that starts with a hyphen.",
+	summary: "whether a key is processed, held, skipped or unknown; also takes a UUID or an entity",
+	details: "It also lists the outputs and scheduled messages with that UUID or entity.\n" +
+		"The exit code is 1 if it is unknown. Put -- before a key that starts with a hyphen.",
 	flags:       []flagSpec{jsonFlag},
 	noSelection: findTakesOne,
 	run:         (*terminal).find,
@@ -279,11 +283,12 @@ func addSearchTerm(o *options, term string) error {
 	if o.Find != "" {
 		return errors.New(findTakesOne)
 	}
-	o.Find = term
+	o.Find = unescaped(term)
 	return nil
 }
 
-// find prints the state of a key or UUID, or else the events of an entity. Finding nothing is an error.
+// find prints the state of a key or UUID, or else the events of an entity, and then the outputs and scheduled messages
+// with that UUID or entity. Finding nothing is an error.
 func (t *terminal) find(ctx context.Context) error {
 	if t.Find == "" {
 		return fmt.Errorf("%w: %s", errUsage, findTakesOne)
@@ -301,6 +306,15 @@ func (t *terminal) find(ctx context.Context) error {
 			matches = append(matches, Match{Handler: s.Handler, Key: s.Key, State: s.State, At: s.At, ID: s.ID})
 		}
 	}
+	pending, err := findOutgoing(ctx, t.store, outgoingFilter{UUID: t.Find}, outgoingFilter{Entity: t.Find})
+	if err != nil {
+		return err
+	}
+	for _, list := range pending {
+		for _, o := range list.Messages {
+			matches = append(matches, Match{Handler: o.Handler, Key: o.UUID, State: o.Kind.state, At: o.StoredAt})
+		}
+	}
 	if len(matches) == 0 {
 		return fmt.Errorf("%q is unknown. %s", short(t.Find, 200), unknownKey)
 	}
@@ -316,7 +330,7 @@ func (t *terminal) find(ctx context.Context) error {
 			if m.ID > 0 {
 				id = strconv.FormatInt(m.ID, 10)
 			}
-			row(m.Handler, term(m.State), clock(m.At, t.now), id, m.Key)
+			row(m.Handler, term(m.State), clock(m.At, t.now), id, uncut(m.Key))
 		}
 	})
 	if slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }) {

@@ -10,6 +10,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 var (
@@ -312,7 +313,7 @@ func (t *terminal) printRename(plan rename.Plan) {
 
 // nothingToRename tells a repeated command from a misspelled name, after which the service would start without its keys.
 func (t *terminal) nothingToRename(ctx context.Context, names rename.Names) error {
-	earlier, err := read(ctx, t.store.Database(), column[string],
+	earlier, err := read(ctx, t.store.Database(), sqldb.ScanOne[string],
 		"SELECT id FROM {actions} WHERE action = ? AND selection = ? LIMIT 1", string(renameHandler), names.String())
 	if err != nil {
 		return err

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"html/template"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/url"
@@ -21,6 +22,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -122,19 +124,20 @@ var pages = map[string]struct {
 	"held":    {serve: (*console).held},
 	"message": {serve: (*console).message},
 	"entity":  {serve: (*console).entity},
-	"outputs": {serve: (*console).outputs},
 	"payload": {serve: (*console).payload, needs: Read},
 	"export":  {serve: (*console).export, needs: Read, slow: true},
 	"preview": {serve: (*console).preview, needs: Act, method: http.MethodPost},
 	"do":      {serve: (*console).do, needs: Act, method: http.MethodPost, slow: true},
 
-	"export-outputs":  {serve: (*console).exportOutputs, needs: Read, slow: true},
-	"preview-outputs": {serve: (*console).previewOutputs, needs: Act, method: http.MethodPost},
-	"change-outputs":  {serve: (*console).changeOutputs, needs: Act, method: http.MethodPost, slow: true},
+	outputKind.ListPage:    {serve: outputKind.serveList},
+	outputKind.ExportPage:  {serve: outputKind.serveExport, needs: Read, slow: true},
+	outputKind.PreviewPage: {serve: outputKind.servePreview, needs: Act, method: http.MethodPost},
+	outputKind.ChangePage:  {serve: outputKind.serveChange, needs: Act, method: http.MethodPost, slow: true},
 
-	"scheduled":        {serve: (*console).scheduled},
-	"preview-cancel":   {serve: (*console).previewCancel, needs: Act, method: http.MethodPost},
-	"cancel-scheduled": {serve: (*console).cancelScheduled, needs: Act, method: http.MethodPost},
+	scheduledKind.ListPage:    {serve: scheduledKind.serveList},
+	scheduledKind.ExportPage:  {serve: scheduledKind.serveExport, needs: Read, slow: true},
+	scheduledKind.PreviewPage: {serve: scheduledKind.servePreview, needs: Act, method: http.MethodPost},
+	scheduledKind.ChangePage:  {serve: scheduledKind.serveChange, needs: Act, method: http.MethodPost, slow: true},
 }
 
 func (c *console) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -223,6 +226,15 @@ func (f *frame) Stamp(t time.Time) stamp {
 	return stamp{t.Format(time.RFC3339Nano), clock(t, f.Now)}
 }
 
+// outgoingRow is the data of the template outgoing-cells.
+type outgoingRow struct {
+	Page    *frame
+	Message outgoing
+}
+
+// Row pairs a message with its page, because a template takes one argument.
+func (f *frame) Row(o outgoing) outgoingRow { return outgoingRow{f, o} }
+
 // did reads what the action before has done: numbers and a known word.
 func (f *frame) did(form url.Values) {
 	action := Action(form.Get("did"))
@@ -242,7 +254,8 @@ func (f *frame) did(form url.Values) {
 }
 
 var templates = template.Must(template.New("").Funcs(template.FuncMap{
-	"thousands": thousands, "line": line, "visible": visible, "next": next, "who": Message.who, "event": Message.event, "past": Action.past, "count": count,
+	"thousands": thousands, "line": line, "visible": visible, "escaped": escaped, "ofKey": executor.BreakerKeySelector,
+	"next": next, "who": Message.who, "event": Message.event, "past": Action.past, "count": count,
 	"since":    func(now, t time.Time) string { return brief(now.Sub(t)) },
 	"reasonOf": reasonOf, "flow": flow, "term": term, "changesHandler": Action.changesHandler,
 	"capped":      func(n int) tally { return upTo(countLimit, n) },
@@ -278,7 +291,7 @@ func filterFrom(form url.Values) (f Filter, err error) {
 		}
 	}
 	f.Handler, f.Entity, f.Reason = form.Get("handler"), form.Get("entity"), deduplicator.Reason(form.Get("reason"))
-	f.Cause, f.Error, f.Find, f.Skipped = form.Get("cause"), form.Get("error"), strings.TrimSpace(form.Get("find")), form.Get("skipped") == "true"
+	f.Cause, f.Error, f.Find, f.Skipped = form.Get("cause"), form.Get("error"), form.Get("find"), form.Get("skipped") == "true"
 	f.safeOnly, f.capped = form.Get("safe") == "true", true
 	f.seen, err = parseSeen(form.Get("seen"))
 	return f, err
@@ -337,9 +350,14 @@ func (c *console) export(w http.ResponseWriter, r *http.Request, f *frame) error
 	}
 	filter.capped = false
 	slog.InfoContext(r.Context(), "Payloads of held messages are exported", "user", f.User.Name, "messages", filter.String())
+	return sendLines(w, "held", func(w io.Writer) error { return export(r.Context(), c.store, filter, 0, w) })
+}
+
+// sendLines answers with a download of JSON lines.
+func sendLines(w http.ResponseWriter, name string, write func(io.Writer) error) error {
 	w.Header().Set("Content-Type", "application/jsonl")
-	w.Header().Set("Content-Disposition", `attachment; filename="held.jsonl"`)
-	if err := export(r.Context(), c.store, filter, 0, func(v any) error { return writeJSON(w, v) }); err != nil {
+	w.Header().Set("Content-Disposition", `attachment; filename="`+name+`.jsonl"`)
+	if err := write(w); err != nil {
 		panic(http.ErrAbortHandler) // so that nobody takes a part for the whole
 	}
 	return nil
@@ -374,7 +392,7 @@ func (c *console) do(w http.ResponseWriter, r *http.Request, f *frame) error {
 			return err
 		}
 		if len(plan.Messages) == 1 && plan.Messages[0].Entity != "" { // where one sees what becomes of it
-			back = "entity?id=" + url.QueryEscape(plan.Messages[0].Entity) + "&"
+			back = "entity?id=" + url.QueryEscape(escaped(plan.Messages[0].Entity)) + "&"
 		}
 		changed, left, err = Do(r.Context(), c.store, plan, f.User.Name, note)
 		if errors.Is(err, ErrRefused) && changed > 0 {
@@ -388,9 +406,7 @@ func (c *console) do(w http.ResponseWriter, r *http.Request, f *frame) error {
 	if err != nil {
 		return err
 	}
-	w.Header().Set("Location", fmt.Sprintf("%sdid=%s&changed=%d&left=%d&came=%s", back, action, changed, left, came))
-	w.WriteHeader(http.StatusSeeOther)
-	return nil
+	return seeOther(w, fmt.Sprintf("%sdid=%s&changed=%d&left=%d&came=%s", back, action, changed, left, came))
 }
 
 const (
@@ -417,13 +433,20 @@ func parseForm(w http.ResponseWriter, r *http.Request) error {
 	case len(r.Form.Get("note")) > maxNoteBytes:
 		return fmt.Errorf("%w: a note may have %s", errTooLarge, count(maxNoteBytes, "byte"))
 	}
+	if r.Form.Has("find") { // White space around what was pasted is no part of it.
+		r.Form.Set("find", strings.TrimSpace(r.Form.Get("find")))
+	}
+	for _, name := range []string{"id", "handler", "topic", "entity", "uuid", "error", "find"} { // Pages send them escaped.
+		unescapeAll(r.Form[name])
+		unescapeAll(r.PostForm[name])
+	}
 	for _, name := range []string{"note", "reason", "key", "topic"} { // Other texts are hashed or sanitized.
 		if !storable(r.Form.Get(name)) {
 			return fmt.Errorf("%w: %s must be UTF-8 text without NUL characters", errRequest, name)
 		}
 	}
-	if after := r.Form.Get("after"); after != "" {
-		if _, err := parseID(after); err != nil {
+	for _, name := range []string{"after", "due", "number"} {
+		if _, err := parseID(cmp.Or(r.Form.Get(name), "0")); err != nil {
 			return err
 		}
 	}
@@ -445,6 +468,18 @@ func parseForm(w http.ResponseWriter, r *http.Request) error {
 		return fmt.Errorf("%w: %s needs a handler", errRequest, action)
 	}
 	return nil
+}
+
+func unescapeAll(values []string) {
+	for i, value := range values {
+		values[i] = unescaped(value)
+	}
+}
+
+// numberIn returns a field that [parseForm] has checked, or 0 if it is empty.
+func numberIn(form url.Values, name string) int64 {
+	number, _ := strconv.ParseInt(form.Get(name), 10, 64)
+	return number
 }
 
 // outputFrom reads the fields output and stored. It returns errRequest.
@@ -475,7 +510,8 @@ func seeOther(w http.ResponseWriter, target string) error {
 	return nil
 }
 
-// search leads to the page of an entity or a message, or shows the state of a key in each handler.
+// search leads to the page of an entity or a message, or shows the state of a key in each handler and the
+// outgoing messages with that UUID.
 func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text string) error {
 	ctx := r.Context()
 	matches, err := Find(ctx, c.store, text)
@@ -486,22 +522,24 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 	if err != nil {
 		return err
 	}
-	_, outputs, err := refusals(ctx, c.store, " AND entity = ?", key(text))
-	if err != nil {
-		return err
-	}
 	view := struct {
 		*frame
 		Text, Lead string
 		IsEntity   bool
 		Matches    []Match
-	}{frame: f, Text: text, IsEntity: len(steps)+outputs > 0, Matches: matches}
-	f.Title = short(text, 200)
+		Outgoing   []outgoingList
+	}{frame: f, Text: text, Matches: matches}
+	view.Outgoing = c.findOutgoing(ctx, f, outgoingFilter{UUID: text}, outgoingFilter{Entity: text})
+	lists := len(view.Outgoing)
+	view.Outgoing = slices.DeleteFunc(view.Outgoing, func(l outgoingList) bool { return l.Filter.Entity != "" })
+	view.IsEntity = len(steps) > 0 || lists > len(view.Outgoing)
+	f.Title = short(escaped(text), 200)
 	switch {
 	case slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }):
 		view.Lead = processedKey
+	case len(view.Outgoing) > 0:
 	case view.IsEntity && len(matches) == 0:
-		return seeOther(w, "entity?id="+url.QueryEscape(text))
+		return seeOther(w, "entity?id="+url.QueryEscape(escaped(text)))
 	case !view.IsEntity && len(matches) == 1:
 		return seeOther(w, fmt.Sprint("message?id=", matches[0].ID))
 	case len(matches) == 0:

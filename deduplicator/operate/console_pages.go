@@ -11,12 +11,12 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 )
 
 // handlerRow is a handler with all its instances.
@@ -26,9 +26,10 @@ type handlerRow struct {
 	AMinute, Instances int
 	Backlog            backlog
 	Paused             bool
-	Rest               string // until when and why it rests, or empty
-	Waiting            int    // instances whose messages wait, for a lock for example
-	OpenBreakers       int    // instances
+	Rest               string              // until when and why it rests, or empty
+	Waiting            int                 // instances whose messages wait, for a lock for example
+	OpenBreakers       int                 // instances
+	OpenKeys           membership.OpenKeys // of the instance that has the most
 }
 
 // Notice says why the handler does not run at full speed, or is empty.
@@ -40,10 +41,24 @@ func (h handlerRow) Notice() string {
 		return line(h.Name) + " " + h.Rest + "."
 	case h.OpenBreakers > 0:
 		return "The circuit breaker of " + line(h.Name) + " is open on " + count(h.OpenBreakers, "instance") + "."
+	case h.OpenKeys.Count > 0:
+		return "The circuit breaker of " + line(h.Name) + " is open for " + describeKeys(h.OpenKeys) + "."
 	case h.Waiting > 0:
 		return "Messages of " + line(h.Name) + " are waiting on " + count(h.Waiting, "instance") + "."
 	}
 	return ""
+}
+
+// describeKeys returns the number of open keys, and names those that the instance has reported.
+func describeKeys(open membership.OpenKeys) string {
+	var names []string
+	for _, k := range open.Oldest {
+		names = append(names, short(k.Key, 50))
+	}
+	if open.Count > len(names) {
+		names = append(names, "…")
+	}
+	return count(open.Count, "key") + ": " + strings.Join(names, ", ")
 }
 
 type findingRow struct {
@@ -124,6 +139,9 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 		if i.Breaker.Open {
 			all[len(all)-1].OpenBreakers++
 		}
+		if i.OpenKeys.Count > all[len(all)-1].OpenKeys.Count {
+			all[len(all)-1].OpenKeys = i.OpenKeys
+		}
 	}
 	for _, p := range paused {
 		if minutes[p.handler] == nil { // It can be resumed although no instance runs it.
@@ -166,7 +184,7 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 	if filter.Find != "" {
 		return c.search(w, r, f, filter.Find)
 	}
-	after, _ := strconv.ParseInt(r.Form.Get("after"), 10, 64)
+	after := numberIn(r.Form, "after")
 	messages, err := Held(ctx, c.store, filter, after)
 	if err != nil {
 		return err
@@ -240,10 +258,8 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Effects  []Effect
 		Deed     *Deed
 		Size     int
-		Cut      bool
-		Payload  []piece
-		Metadata []field
-	}{frame: f, Message: m, Prospect: m.prospect(f.Outlook), Size: len(content.Payload), Cut: len(content.Payload) > shown}
+		Content  *contentView // nil if the user may not read it
+	}{frame: f, Message: m, Prospect: m.prospect(f.Outlook), Size: len(content.Payload)}
 	f.Title, view.Seen = m.title(), seenMessages(m)
 	above := m.Error
 	for _, try := range slices.Backward(tries) {
@@ -283,10 +299,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		if _, _, err := c.one(r, f); err != nil {
 			return err
 		}
-		view.Payload = c.pieces(m.Topic, content.Payload)
-		for _, name := range slices.Sorted(maps.Keys(content.Metadata)) {
-			view.Metadata = append(view.Metadata, field{name, content.Metadata[name]})
-		}
+		view.Content = c.contentView(m.Topic, content)
 	}
 	return c.render(w, http.StatusOK, "message", view)
 }
@@ -315,6 +328,19 @@ func dots(tries []Try, nextTry time.Time, f *frame) (all []dot) {
 		all = append(all, dot{x(nextTry), "next", "next", "end"})
 	}
 	return all
+}
+
+// contentView is payload and metadata as they are shown.
+type contentView struct {
+	Size     int
+	Cut      bool
+	Payload  []piece
+	Metadata map[string]string
+}
+
+func (c *console) contentView(topic string, content Content) *contentView {
+	size := len(content.Payload)
+	return &contentView{Size: size, Cut: size > shown, Payload: c.pieces(topic, content.Payload), Metadata: content.Metadata}
 }
 
 // shown is how much of a payload a page has.
@@ -407,13 +433,17 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 	}
 	view := struct {
 		*frame
-		Lead    string
-		Names   []string
-		Events  []eventRow
-		Outputs []refusal
-		Trail   bool // there is one
+		Lead     string
+		Names    []string
+		Events   []eventRow
+		Outputs  []refusal
+		Outgoing []outgoingList
+		Trail    bool // there is one
 	}{frame: f, Outputs: outputs}
-	f.Title = cmp.Or(line(id), "Which entity?")
+	if id != "" {
+		view.Outgoing = c.findOutgoing(r.Context(), f, outgoingFilter{Entity: id})
+	}
+	f.Title = cmp.Or(escaped(id), "Which entity?")
 	names, states := map[string]bool{}, map[string]int{}
 	for _, s := range steps {
 		names[s.Handler] = true
@@ -430,7 +460,7 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		if !known {
 			n = len(view.Events)
 			rows[name] = n
-			view.Events = append(view.Events, eventRow{Name: line(name), Cells: make([]cell, len(view.Names))})
+			view.Events = append(view.Events, eventRow{Name: escaped(name), Cells: make([]cell, len(view.Names))})
 			for i, handler := range view.Names {
 				view.Events[n].Cells[i].Handler = handler
 			}

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -72,6 +73,34 @@ func TestOperatorSeesAndResetsTheCircuitBreaker(t *testing.T) {
 			}
 		}
 		r.finds("retries", operate.Warning, "4 failed messages with no retries left")
+	})
+}
+
+func TestOperatorSeesSelectsAndResetsAnOpenBreakerKey(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(r *rig) {
+		r.run(middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("order_id") }),
+			middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3}))
+		for i := range 20 {
+			r.broken.Store(fmt.Sprint(i), errors.New("the endpoint is down"))
+			r.publish("acme", 1, fmt.Sprint(i))
+			r.publish("healthy", 1, fmt.Sprint("healthy-", i))
+		}
+		r.broken.Store("other", errors.New("the endpoint is down"))
+		r.publish("acme-2", 1, "other")
+		time.Sleep(30 * time.Second) // Retries replace some errors.
+
+		r.held(3, `held list --handler stock --error "breaker key 'acme'"`, "", "doctor", "--strict")
+		r.held(0, `The circuit breaker of stock is open for 1 key: acme.`, "")
+		if listed := r.held(0, "", "", "list", "--error", "breaker key 'acme'", "--json"); strings.Count(listed, "\n") != 20 {
+			r.Errorf("these are not the key's 20 messages:\n%s", listed)
+		}
+		r.held(0, "done", "", "pause", "--handler", "stock") // Further failures would open the breaker again.
+		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		time.Sleep(15 * time.Second)
+		if _, out := operate.Run(r.Context(), r.store, "", "doctor"); strings.Contains(out, "acme") {
+			r.Errorf("after the reset the doctor says:\n%s", out)
+		}
 	})
 }
 

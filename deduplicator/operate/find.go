@@ -100,7 +100,7 @@ func findStored(ctx context.Context, db *sqldb.Database, where, first, second st
 	return read(ctx, db, scanMatch, query, first, second, pageSize, first, second, pageSize)
 }
 
-func scanMatch(scan scanFunc) (m Match, err error) {
+func scanMatch(scan sqldb.Scan) (m Match, err error) {
 	var at int64
 	err = scan(&m.Handler, &m.Key, &m.State, &at, &m.ID)
 	m.At = when(at)
@@ -109,7 +109,8 @@ func scanMatch(scan scanFunc) (m Match, err error) {
 
 // What the console and the command say about a search.
 const (
-	unknownKey = "No handler has recorded this key, and no held or skipped message has it as its UUID or entity. " +
+	unknownKey = "No handler has recorded this key, and no held, skipped, scheduled or unpublished message " +
+		"has it as its UUID or entity. " +
 		"If it is a key, its message has not been processed, or Retention has deleted it. Keys are compared byte for byte. " +
 		"Processed messages are not found by UUID, and by entity only with middleware.Trail."
 	processedKey = "Processed means that the key is recorded, so duplicates are ignored. " +
@@ -164,7 +165,7 @@ func firstOfEntity(ctx context.Context, db *sqldb.Database, f Filter) ([]Message
 		}
 		query := heldQueues.query(db.Dialect, withinQueue, "id", "consumer_name = ? AND entity = ?")
 		for _, handler := range handlers {
-			ids, err := seek(ctx, db, column[int64], query, handler, key(f.Entity), pageSize-len(f.IDs))
+			ids, err := seek(ctx, db, sqldb.ScanOne[int64], query, handler, key(f.Entity), pageSize-len(f.IDs))
 			if err != nil {
 				return nil, err
 			}

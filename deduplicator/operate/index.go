@@ -15,25 +15,10 @@ import (
 // The queries in this file seek past long runs of equal index entries, so that their cost does not depend on how
 // many messages are blocked. Only some versions of the databases would do that by themselves.
 
-// scanFunc is the Scan method of a row.
-type scanFunc = func(...any) error
-
 // seek is [read] for short index lookups, which need no planner settings and so take one round trip.
-func seek[T any](ctx context.Context, db *sqldb.Database, scan func(scanFunc) (T, error), query string, args ...any) ([]T, error) {
-	var all []T
+func seek[T any](ctx context.Context, db *sqldb.Database, scan func(sqldb.Scan) (T, error), query string, args ...any) ([]T, error) {
 	rows, err := db.QueryContext(ctx, db.Bind(query), args...)
-	err = sqldb.EachRow(rows, err, func() error {
-		one, err := scan(rows.Scan)
-		all = append(all, one)
-		return err
-	})
-	return all, err
-}
-
-// column scans a row that has one column.
-func column[T any](scan scanFunc) (value T, err error) {
-	err = scan(&value)
-	return value, err
+	return sqldb.Collect(rows, err, scan)
 }
 
 // startingAt is the condition that a row sorts at or after values, in a form that the database can seek.
@@ -84,9 +69,15 @@ func (t queueTable) query(d sqldb.Dialect, varying, columns, where string) strin
 
 // handlers returns the handlers that have rows, sorted.
 func (t queueTable) handlers(ctx context.Context, db *sqldb.Database) ([]string, error) {
+	return handlersIn(ctx, db, t.query(db.Dialect, acrossHandlers, "consumer_name", "consumer_name >= ?"))
+}
+
+// handlersIn seeks from name to name, whatever the size of the table. The query's parameters are the lowest name and a
+// limit.
+func handlersIn(ctx context.Context, db *sqldb.Database, query string) ([]string, error) {
 	var all []string
 	for from := ""; ; from = successor(all[len(all)-1]) {
-		next, err := seek(ctx, db, column[string], t.query(db.Dialect, acrossHandlers, "consumer_name", "consumer_name >= ?"), from, 1)
+		next, err := seek(ctx, db, sqldb.ScanOne[string], query, from, 1)
 		if err != nil || len(next) == 0 {
 			return all, err
 		}
@@ -111,7 +102,7 @@ func (t queueTable) amongHeads(ctx context.Context, db *sqldb.Database) (conditi
 	var from queueKey
 	for size, seeks := pageSize, 0; seeks < maxSeeks && len(heads) <= maxHeads; seeks++ {
 		where, args := startingAt(d, []string{"consumer_name", "entity"}, from.handler, from.entity)
-		page, err := seek(ctx, db, func(scan scanFunc) (e entry, err error) {
+		page, err := seek(ctx, db, func(scan sqldb.Scan) (e entry, err error) {
 			err = scan(&e.queue.handler, &e.queue.entity, &e.id)
 			return e, err
 		}, t.query(d, acrossHandlers, "consumer_name, entity, "+t.id, where), append(args, size)...)
@@ -129,7 +120,7 @@ func (t queueTable) amongHeads(ctx context.Context, db *sqldb.Database) (conditi
 		last := page[len(page)-1].queue
 		if last.entity == "" {
 			query := t.query(d, withinQueue, t.id, "consumer_name = ? AND entity = ''")
-			unordered, err := seek(ctx, db, column[int64], query, last.handler, maxHeads)
+			unordered, err := seek(ctx, db, sqldb.ScanOne[int64], query, last.handler, maxHeads)
 			if err != nil {
 				return "", nil, err
 			}
@@ -157,7 +148,7 @@ type heldGroup struct {
 // heldGroups groups held messages byReason or byCause. It counts each group up to limit + 1.
 func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit int) ([]heldGroup, error) {
 	names := strings.Join(columns, ", ")
-	scanGroup := func(scan scanFunc) (heldGroup, error) {
+	scanGroup := func(scan sqldb.Scan) (heldGroup, error) {
 		g := heldGroup{values: make([]string, len(columns))}
 		into := []any{&g.count, &g.oldest}
 		for i := range g.values {
@@ -192,17 +183,8 @@ func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit
 
 // read returns what scan makes of each row of a query.
 func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(...any) error) (T, error), query string, args ...any) (all []T, err error) {
-	readFrom := func(from sqldb.Querier) error {
-		rows, err := from.QueryContext(ctx, db.Bind(query), args...)
-		return sqldb.EachRow(rows, err, func() error {
-			one, err := scan(rows.Scan)
-			all = append(all, one)
-			return err
-		})
-	}
 	if db.Dialect != deduplicator.PostgreSQL {
-		err = readFrom(db)
-		return all, err
+		return seek(ctx, db, scan, query, args...)
 	}
 	err = sqldb.InTx(ctx, db, &sql.TxOptions{ReadOnly: true}, func(tx *sql.Tx) error {
 		// Where many messages are held, it would compile a query for longer than the query takes.
@@ -211,7 +193,9 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 		if _, err := tx.ExecContext(ctx, settings); err != nil {
 			return err
 		}
-		return readFrom(tx)
+		rows, err := tx.QueryContext(ctx, db.Bind(query), args...)
+		all, err = sqldb.Collect(rows, err, scan)
+		return err
 	})
 	return all, err
 }
@@ -293,7 +277,7 @@ func countCauses(ctx context.Context, db *sqldb.Database, limit int) ([]Cause, e
 		ids[i], counts[g.oldest] = g.oldest, g.count
 	}
 	d := db.Dialect
-	all, err := read(ctx, db, func(scan scanFunc) (c Cause, err error) {
+	all, err := read(ctx, db, func(scan sqldb.Scan) (c Cause, err error) {
 		var id, since int64
 		var due sql.NullInt64
 		err = scan(&id, &c.Handler, &c.Reason, &c.Cause, &c.Error, &since, &due)
@@ -334,7 +318,7 @@ func (c *behindCounter) count(ctx context.Context, db *sqldb.Database, m Message
 		where, args := startingAt(db.Dialect, []string{"position", "id"}, from.position, from.id)
 		query := heldQueues.query(db.Dialect, withinQueue, "position, id", where+" AND consumer_name = ? AND entity = ?")
 		var err error
-		places, err = seek(ctx, db, func(scan scanFunc) (p queuePlace, err error) {
+		places, err = seek(ctx, db, func(scan sqldb.Scan) (p queuePlace, err error) {
 			err = scan(&p.position, &p.id)
 			return p, err
 		}, query, append(args, m.Handler, m.Entity, window)...)

@@ -147,6 +147,16 @@ func TestConsoleChangesOnlyTheOutputsThatItHasShown(t *testing.T) {
 	})
 }
 
+func TestDoctorReportsOldOutputsOfARunningOutbox(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.join(r.store, "outbox", "") // It runs, and no publish fails.
+		r.storeOutputs(deduplicator.NewOutbox(r.store, nil), "sold", 3)
+		r.exec("UPDATE output_messages SET stored_at = " + r.store.Database().Dialect.FromNow(-2*time.Minute))
+		r.held(3, "outbox has 3 stored outputs, and the oldest has waited for 2m", "", "doctor", "--strict")
+	})
+}
+
 func TestJSONHasNoCharactersThatSteerATerminal(t *testing.T) {
 	t.Parallel()
 	const odd = "é\u009b2J\u202e\u2066\u200b\u007f\u0085\U000e0041"

@@ -12,7 +12,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -156,11 +155,6 @@ func Cancel(ctx context.Context, store Store, tx Transaction, uuid string) (canc
 		return false, fmt.Errorf("deduplicator: cancel a scheduled message: %w", err)
 	}
 	return deleted > 0, nil
-}
-
-// CancelByOperator deletes the scheduled messages with a message_key, and returns how many there were.
-func CancelByOperator(ctx context.Context, tx audit.Tx, key string) (int, error) {
-	return tx.Count(ctx, deleteScheduled, key)
 }
 
 // LateAfter is how long after its due time a message that is still scheduled is shown as late.

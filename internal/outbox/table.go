@@ -305,14 +305,15 @@ func (r Refused) change(ctx context.Context, tx audit.Tx, statement string) (int
 	return tx.Count(ctx, statement+" AND "+tx.DB.Dialect.Epoch("stored_at")+" = ?", r.Number, r.StoredAt)
 }
 
-// Identity names a stored output for an operator's action. See [rowID] for why its number does not suffice.
+// Identity names a stored output or a scheduled message for an operator's action. See [rowID] for why its number does not suffice.
 type Identity struct {
 	Number int64
-	Stamp  int64 // When it was stored, in microseconds since 1970.
+	Stamp  int64  // When it was stored, in microseconds since 1970.
+	Key    string // The column message_key of a scheduled message, with which its primary key starts.
 }
 
-// IdentityColumns selects the fields of an [Identity] from the row with the alias o.
-func IdentityColumns(dialect sqldb.Dialect) string { return "o.number, " + stampOf(dialect, "o") }
+// ExactEpoch returns the expression for a time column in microseconds since 1970, as [Identity.Stamp] has it.
+func ExactEpoch(dialect sqldb.Dialect, column string) string { return microsOf(dialect, column) }
 
 // RetryAll makes outputs due now, and returns how many of them still exist. They must have been refused before: a new
 // output may be reserved for the process that has stored it.
@@ -323,6 +324,21 @@ func RetryAll(ctx context.Context, tx audit.Tx, outputs []Identity) (int, error)
 // SkipAll deletes outputs, and returns how many of them still existed. A publish that has begun is not called back.
 func SkipAll(ctx context.Context, tx audit.Tx, outputs []Identity) (int, error) {
 	return changeAll(ctx, tx, outputs, "")
+}
+
+// CancelAll deletes scheduled messages, and returns how many of them were still scheduled. A move to the outbox deletes
+// the row too, so a message is either cancelled or published.
+func CancelAll(ctx context.Context, tx audit.Tx, messages []Identity) (int, error) {
+	var keys []string
+	var ids, stamps []int64
+	for _, m := range messages {
+		keys, ids, stamps = append(keys, m.Key), append(ids, m.Number), append(stamps, m.Stamp)
+	}
+	amongKeys, keyArgs := sqldb.In(keys)
+	amongIDs, idArgs := sqldb.In(ids)
+	amongStamps, stampArgs := sqldb.In(stamps)
+	return tx.Count(ctx, "DELETE FROM {scheduled_messages} WHERE message_key"+amongKeys+" AND id"+amongIDs+
+		" AND "+microsOf(tx.DB.Dialect, "stored_at")+amongStamps, slices.Concat(keyArgs, idArgs, stampArgs)...)
 }
 
 func changeAll(ctx context.Context, tx audit.Tx, outputs []Identity, set string) (int, error) {

@@ -1,0 +1,167 @@
+package operate
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+var topicFlag = selectorFlag("topic", "NAME", "select by topic", func(o *options) *string { return &o.topic })
+
+func outputCommands() []command {
+	c := outgoingCommands{
+		kind: outputKind, section: outputs, needs: "numbers", stuckHelp: "select only those whose publish has failed",
+		arguments: arguments{usage: "[NUMBER…]", add: func(o *options, argument string) error {
+			number, err := outputNumber(argument)
+			if err != nil {
+				return fmt.Errorf("%w; see held help", err)
+			}
+			o.IDs = append(o.IDs, number)
+			return nil
+		}},
+	}
+	return []command{
+		c.list("outputs that are not published yet, failed or queued"), c.export(),
+		c.change(Retry, "end the backoff of failed outputs"), c.change(Skip, "delete them unpublished"),
+	}
+}
+
+func scheduleCommands() []command {
+	c := outgoingCommands{
+		kind: scheduledKind, section: schedule, needs: "a UUID", stuckHelp: "select only those that should have been published",
+		arguments: arguments{usage: "[UUID]", add: func(o *options, argument string) error {
+			if o.uuid != "" || argument == "" {
+				return errors.New("give one UUID; held scheduled lists them")
+			}
+			o.uuid = unescaped(argument)
+			return nil
+		}},
+	}
+	return []command{
+		c.list("messages that wait for their due time, the next first"), c.export(),
+		c.change(cancelScheduled, "delete them before they are published"),
+	}
+}
+
+// outgoingCommands builds the commands for outputs, or those for scheduled messages.
+type outgoingCommands struct {
+	kind      *outgoingKind
+	section   section
+	arguments arguments
+	needs     string // what an error calls the arguments
+	stuckHelp string
+}
+
+// command returns a command that takes the flags of a selection and more, and passes the selection to run.
+func (c outgoingCommands) command(
+	word, summary string, run func(*terminal, context.Context, outgoingFilter) error, more ...flagSpec,
+) command {
+	selection := []flagSpec{
+		handlerFlag.withHelp("select by handler, or by the name of an outbox"), topicFlag, entityFlag,
+		boolFlag(c.kind.Stuck, c.stuckHelp, func(o *options) *bool { return &o.stuck }),
+	}
+	return command{
+		name: line(c.kind.ListPage + " " + word), section: c.section, summary: summary,
+		arguments: c.arguments, flags: slices.Concat(selection, more),
+		run: func(t *terminal, ctx context.Context) error {
+			return run(t, ctx, outgoingFilter{
+				Kind: c.kind, Handler: t.Handler, Topic: t.topic, Entity: t.Entity, UUID: t.uuid, Stuck: t.stuck, numbers: t.IDs,
+			})
+		},
+	}
+}
+
+func (c outgoingCommands) list(summary string) command {
+	return c.command("", summary, (*terminal).listOutgoing, listLimitFlag, jsonFlag)
+}
+
+func (c outgoingCommands) export() command {
+	return c.command("export", "JSON lines with metadata and payload", func(t *terminal, ctx context.Context, f outgoingFilter) error {
+		return f.export(ctx, t.store, t.limit.or(0), t.out)
+	}, exportLimitFlag, alwaysJSONFlag)
+}
+
+func (c outgoingCommands) change(action Action, summary string) command {
+	change := c.command(string(action), summary, func(t *terminal, ctx context.Context, f outgoingFilter) error {
+		switch {
+		case action.needsNote() && t.note == "":
+			return fmt.Errorf("%w: %s %s needs --note, which says why", errUsage, c.kind.ListPage, action)
+		case action.needsNote() && !f.isNarrow():
+			return fmt.Errorf("%w: %s %s needs %s, --handler, --topic or --entity", errUsage, c.kind.ListPage, action, c.needs)
+		}
+		return t.changeOutgoing(ctx, f, action)
+	}, changeFlags(action)...)
+	change.details, change.changes = outgoingPlan{Action: action}.Consequence(), unlessDryRun
+	return change
+}
+
+func (t *terminal) listOutgoing(ctx context.Context, f outgoingFilter) error {
+	if t.json {
+		return f.each(ctx, t.store, t.limit.or(0), func(o outgoing) error { return o.writeJSON(t.out, nil) })
+	}
+	listed, err := f.list(ctx, t.store, t.limit.or(listedByDefault))
+	if err != nil {
+		return err
+	}
+	if len(listed) == 0 {
+		t.print("no %s matches\n", f.Kind.Noun)
+		return nil
+	}
+	t.outgoingTable(outgoingList{f, listed})
+	all, summary, err := f.summarize(ctx, t.store, noLimit)
+	switch {
+	case err != nil:
+	case f.Kind.IsScheduled:
+		t.print("%s\n", summary)
+	case all.N > len(listed):
+		t.print("%s in all: --limit 0 lists them\n", summary)
+	}
+	return err
+}
+
+func (t *terminal) outgoingTable(list outgoingList) {
+	head := "NUMBER HANDLER TOPIC ENTITY ATTEMPTS SINCE NEXT_RETRY ERROR"
+	if list.Filter.Kind.IsScheduled {
+		head = "HANDLER TOPIC ENTITY DUE STATE UUID"
+	}
+	t.table(head, func(row func(...any)) {
+		for _, o := range list.Messages {
+			entity := escaped(cmp.Or(o.Entity, "-"))
+			if o.Kind.IsScheduled {
+				row(o.Handler, o.Topic, entity, clock(o.NextTry, t.now), o.State(t.now), uncut(o.UUID))
+			} else {
+				row(o.Number, o.Handler, o.Topic, entity, o.Tried, clock(o.StoredAt, t.now), o.State(t.now), o.Error)
+			}
+		}
+	})
+}
+
+func (t *terminal) changeOutgoing(ctx context.Context, f outgoingFilter, action Action) error {
+	plan, err := f.plan(ctx, t.store, action, nil, 0)
+	if err != nil {
+		return err
+	}
+	if plan.Count() == 0 {
+		return t.done(action, 0, 0, "no "+f.Kind.Noun+" matches")
+	}
+	what := count(plan.Count(), f.Kind.Noun)
+	if !t.json {
+		t.outgoingTable(plan.First)
+		t.print("%s in all. %s\n", what, strings.TrimSpace(plan.Risk()+" "+plan.Consequence()))
+	}
+	if sure, err := t.sure(action, what); !sure {
+		return err
+	}
+	changed, err := plan.apply(ctx, t.store.Database(), t.as, t.note)
+	if errors.Is(err, errNotScheduled) {
+		return err
+	}
+	says := fmt.Sprintf("done: %s %s", thousands(changed), action.past())
+	if gone := plan.Count() - changed; gone > 0 && err == nil {
+		says += fmt.Sprintf(", %s no longer stored", thousands(gone)+verb(gone, " is", " are"))
+	}
+	return errors.Join(err, t.done(action, changed, plan.Count()-changed, says))
+}

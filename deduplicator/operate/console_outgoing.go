@@ -1,0 +1,171 @@
+package operate
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+)
+
+// filterFrom is the inverse of [outgoingFilter.Fields].
+func (k *outgoingKind) filterFrom(form url.Values) outgoingFilter {
+	f := outgoingFilter{
+		Kind: k, Handler: form.Get("handler"), Topic: form.Get("topic"), Entity: form.Get("entity"), UUID: form.Get("uuid"),
+		Stuck: form.Get(k.Stuck) == "true",
+	}
+	if number := numberIn(form, "number"); number != 0 {
+		f.numbers = []int64{number}
+	}
+	return f
+}
+
+// Fields are the filter's for a form.
+func (f outgoingFilter) Fields() []field {
+	return []field{
+		{"handler", f.Handler}, {"topic", f.Topic}, {"entity", f.Entity}, {"uuid", f.UUID},
+		{"number", strings.Trim(fmt.Sprint(f.numbers), "[]")}, {f.Kind.Stuck, strconv.FormatBool(f.Stuck)},
+	}
+}
+
+// Link is the relative address of a page with this filter.
+func (f outgoingFilter) Link(page string) string {
+	query := url.Values{}
+	for _, one := range f.Fields() {
+		if one.Value != "" {
+			query.Set(one.Name, escaped(one.Value))
+		}
+	}
+	return page + "?" + query.Encode()
+}
+
+// Link is the relative address of the page that has only this message, with its payload.
+func (o outgoing) Link() string {
+	return outgoingFilter{Kind: o.Kind, UUID: o.UUID, numbers: []int64{o.Number}}.Link(o.Kind.ListPage)
+}
+
+// Pick is the message's value in a form: see [seen].
+func (o outgoing) Pick() string { return seen{o.Number: o.stamp}.String() }
+
+func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
+	ctx, filter := r.Context(), k.filterFrom(r.Form)
+	all, summary, err := filter.summarize(ctx, c.store, many)
+	if err != nil {
+		return err
+	}
+	filter.after.Number, filter.after.due = numberIn(r.Form, "after"), numberIn(r.Form, "due")
+	view := struct {
+		*frame
+		outgoingList
+		Next    string
+		Content *contentView
+	}{frame: f, outgoingList: outgoingList{Filter: filter}}
+	if view.Messages, err = filter.list(ctx, c.store, pageSize); err != nil {
+		return err
+	}
+	if len(view.Messages) == pageSize {
+		last := view.Messages[pageSize-1]
+		view.Next = fmt.Sprintf("%s&after=%d&due=%d", filter.Link(k.ListPage), last.Number, last.due)
+	}
+	if namesOne := filter.UUID != "" || len(filter.numbers) > 0; namesOne && len(view.Messages) == 1 && f.MayRead {
+		o := view.Messages[0]
+		content, err := o.readContent(ctx, c.store.Database())
+		if err != nil {
+			f.Missing = err.Error()
+		} else if content != nil {
+			slog.InfoContext(ctx, "Payload of an unpublished message is shown", "user", f.User.Name, k.ListPage, o.Number)
+			view.Content = c.contentView(o.Topic, *content)
+		}
+	}
+	switch {
+	case k.IsScheduled:
+		f.Title = summary
+	case filter.isNarrow() || filter.Stuck:
+		f.Title = summary + verb(all.N, " matches", " match")
+	default:
+		f.Title = summary + verb(all.N, " is", " are") + " not published yet"
+	}
+	return c.render(w, http.StatusOK, "outgoing-list", view)
+}
+
+func (k *outgoingKind) serveExport(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
+	filter := k.filterFrom(r.Form)
+	slog.InfoContext(r.Context(), "Payloads of "+k.Noun+"s are exported", "user", f.User.Name, k.ListPage, filter.String())
+	return sendLines(w, k.ListPage, func(w io.Writer) error { return filter.export(r.Context(), c.store, 0, w) })
+}
+
+// planPosted plans the action of a form on the messages that it has picked. Without a scope, a UUID picks all messages
+// that have it. If mayTakeAll, the scope "all" picks all that match.
+func (k *outgoingKind) planPosted(c *console, r *http.Request, mayTakeAll bool) (outgoingPlan, error) {
+	filter, scope, picks := k.filterFrom(r.PostForm), r.PostForm.Get("scope"), r.PostForm["pick"]
+	if r.PostForm.Has("only") { // The button in a message's row overrides the checkboxes.
+		scope, picks = "picked", r.PostForm["only"]
+	}
+	picked, err := parseSeen(strings.Join(picks, " "))
+	switch {
+	case err != nil:
+		return outgoingPlan{}, err
+	case mayTakeAll && scope == "all", scope == "" && picks == nil && filter.UUID != "":
+		picked = nil
+	case len(picked) == 0:
+		return outgoingPlan{}, fmt.Errorf("%w: choose some %ss, or all that match", ErrRefused, k.Noun)
+	}
+	return filter.plan(r.Context(), c.store, Action(r.PostForm.Get("do")), picked, many)
+}
+
+func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
+	plan, err := k.planPosted(c, r, true)
+	switch {
+	case err != nil:
+		return err
+	case plan.Count() == 0 && k.IsScheduled:
+		return errNotScheduled
+	case plan.Count() == 0:
+		return fmt.Errorf("%w: no such output is stored any more, or none has failed and could be retried", ErrRefused)
+	}
+	view := struct {
+		*frame
+		outgoingList
+		Plan          outgoingPlan
+		Picked        seen
+		Button        string
+		Note, IsLimit bool
+	}{
+		frame: f, outgoingList: plan.First, Plan: plan, Picked: seen{},
+		Button: plan.Action.capitalized() + " " + count(plan.Count(), k.Noun),
+		Note:   plan.Action.needsNote(), IsLimit: plan.Count() == many,
+	}
+	for _, identity := range plan.identities {
+		view.Picked[identity.Number] = identity.Stamp
+	}
+	f.Page, f.Title = k.ListPage, view.Button+"?"
+	return c.render(w, http.StatusOK, "outgoing-preview", view)
+}
+
+func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
+	plan, err := k.planPosted(c, r, false)
+	if err != nil {
+		return err
+	}
+	changed, err := plan.apply(r.Context(), c.store.Database(), f.User.Name, r.PostForm.Get("note"))
+	if err != nil {
+		return err
+	}
+	back := plan.First.Filter
+	back.UUID, back.numbers = "", nil // That message is usually gone now.
+	return seeOther(w, fmt.Sprintf("%s&did=%s&changed=%d", back.Link(k.ListPage), plan.Action, changed))
+}
+
+// findOutgoing is [findOutgoing] for a part of a page. With very many messages, that part may be missing.
+func (c *console) findOutgoing(ctx context.Context, f *frame, filters ...outgoingFilter) []outgoingList {
+	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
+	defer cancel()
+	found, err := findOutgoing(ctx, c.store, filters...)
+	if err != nil {
+		f.Missing = "outputs and scheduled messages: " + err.Error()
+	}
+	return found
+}

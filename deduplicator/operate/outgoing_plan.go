@@ -1,0 +1,115 @@
+package operate
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// cancelScheduled deletes scheduled messages before they are published.
+const cancelScheduled Action = "cancel"
+
+var errNotScheduled = fmt.Errorf("%w: no such message is scheduled; it may be published or cancelled already", ErrRefused)
+
+// outgoingPlan is what an action on outputs or scheduled messages would change. Messages that are stored later are not
+// part of it.
+type outgoingPlan struct {
+	Action Action
+	First  outgoingList
+
+	untried    int // outputs whose publish has never failed
+	identities []outbox.Identity
+}
+
+// previewed is how many messages [outgoingPlan.First] has at most.
+const previewed = 5
+
+// plan plans an action on up to limit messages, where 0 means all. If picked is not nil, it takes only those. It returns
+// errNotScheduled if the filter names the UUID of a scheduled message that is gone.
+func (f outgoingFilter) plan(
+	ctx context.Context, store *deduplicator.Store, action Action, picked seen, limit int,
+) (outgoingPlan, error) {
+	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}}
+	if picked != nil {
+		f.numbers = slices.Collect(maps.Keys(picked))
+	}
+	switch {
+	case !slices.Contains(f.Kind.actions, action):
+		return p, fmt.Errorf("%w: an output can be retried or skipped, and a scheduled message cancelled", ErrRefused)
+	case action == Skip && !f.isNarrow(): // as after a script's empty list of numbers
+		return p, fmt.Errorf("%w: select the outputs to skip by handler, topic, entity or number", ErrRefused)
+	case action == cancelScheduled && !f.isNarrow():
+		return p, fmt.Errorf("%w: select the messages to cancel by handler, topic, entity or UUID", ErrRefused)
+	}
+	f.Stuck = f.Stuck || action == Retry // The others have no backoff to end.
+	err := f.each(ctx, store, limit, func(o outgoing) error {
+		if picked != nil && picked[o.Number] != o.stamp {
+			return nil
+		}
+		p.identities = append(p.identities, outbox.Identity{Number: o.Number, Stamp: o.stamp, Key: o.UUID})
+		if action == Skip && o.Tried == 0 {
+			p.untried++
+		}
+		if len(p.First.Messages) < previewed {
+			p.First.Messages = append(p.First.Messages, o)
+		}
+		return nil
+	})
+	if err == nil && action == cancelScheduled && f.UUID != "" && p.Count() == 0 {
+		err = errNotScheduled
+	}
+	return p, err
+}
+
+// Count is how many messages the plan has.
+func (p outgoingPlan) Count() int { return len(p.identities) }
+
+// Consequence says what becomes of the messages.
+func (p outgoingPlan) Consequence() string {
+	return map[Action]string{
+		Retry: "Their backoff ends now. Outputs that are queued behind them follow.",
+		Skip: "They are deleted and never published; export them first to keep them. The effects of their messages stay, " +
+			"and later outputs of their entities follow. One that is being published right now may still arrive.",
+		cancelScheduled: "They are deleted and never published; export them first to keep them. " +
+			"The effects of the messages that scheduled them stay.",
+	}[p.Action]
+}
+
+// Risk warns of skipping outputs that may be healthy. It is usually empty.
+func (p outgoingPlan) Risk() string {
+	if p.untried == 0 {
+		return ""
+	}
+	return count(p.untried, "output") + verb(p.untried, " has", " have") +
+		" not failed: such outputs are new, or queued behind failed ones."
+}
+
+// apply changes the messages in transactions of up to 500, each of which counts them in the audit log. It returns how
+// many it has changed, also after an error. The others have left their table meanwhile. If a cancellation comes too late
+// for all its messages, it returns errNotScheduled.
+func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, note string) (changed int, err error) {
+	if err := p.Action.signed(person, note); err != nil {
+		return 0, err
+	}
+	change := map[Action]func(context.Context, audit.Tx, []outbox.Identity) (int, error){
+		Retry: outbox.RetryAll, Skip: outbox.SkipAll, cancelScheduled: outbox.CancelAll,
+	}[p.Action]
+	entry := p.Action.entry(person, note, short(p.First.Filter.String(), 200))
+	for part := range slices.Chunk(p.identities, batch) {
+		n, err := entry.Change(ctx, db, func(tx audit.Tx) (int, error) { return change(ctx, tx, part) })
+		if err != nil {
+			return changed, err
+		}
+		changed += n
+	}
+	if changed == 0 && p.Action == cancelScheduled {
+		return 0, errNotScheduled
+	}
+	return changed, nil
+}
