@@ -39,6 +39,7 @@ func (s *Scheduler[T]) Next(now time.Time) (batch *Batch[T], wakeAt time.Time) {
 	batch.Suspect = batch.Action != Hold && s.quarantine.suspects(source.Origin, source.ShardID)
 	if batch.Action == Run {
 		s.passGate(now, batch.Tasks[0])
+		s.sizer.started(source.Origin)
 		if len(batch.Tasks) > 1 {
 			s.groups = append(s.groups, batch)
 		}
@@ -173,7 +174,6 @@ func (s *Scheduler[T]) startRun(now time.Time, source *Source[T], limit int) *Ba
 	if batch.probe {
 		s.breaker.takeProbe(now)
 	}
-	s.sizer.started()
 	return batch
 }
 

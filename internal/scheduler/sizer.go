@@ -26,24 +26,32 @@ const (
 
 	firstBatchSize = 8
 
-	// After contention, this many messages run alone. The cooldown doubles while contention keeps coming back.
-	minCooldown = 1000
-	maxCooldown = 64 * minCooldown
+	// Each message that a group completes earns one credit, and contention costs about what a lock timeout takes from
+	// them. maxCredits is enough to find the one message of a large group that must run alone.
+	contentionCost = 64
+	maxCredits     = 8 * contentionCost
+
+	// When contention costs more than groups have earned, this many messages run alone, and more each time.
+	minCooldown    = 32
+	maxCooldown    = 64_000
+	cooldownGrowth = 4
 )
 
-// batchSizer adapts the batch size to the speed of the handler.
+// batchSizer adapts the batch size to the speed of the handler, and to how often batches fail.
 type batchSizer struct {
 	maxBatch int
 	setBased bool
 	pace     time.Duration // Moving average of the time per message.
 
-	// ceiling is what the last failed batch had completed, and doubles with each that succeeds. So the work that
-	// failures waste is proportional to the work that is done. It is 0 until a batch fails.
+	// ceiling is what the last failed or contended batch had completed, and doubles with each that succeeds. So the work
+	// that is wasted is proportional to the work that is done. It is 0 until then.
 	ceiling int
 
-	cooldown        int
-	nextCooldown    int
-	sinceContention int // Messages in batches.
+	// The ceiling alone would keep trying pairs under constant contention, and each would wait for a lock timeout or run
+	// its handler twice. So groups pause for a cooldown when they have not earned what their contention costs.
+	credits      int
+	cooldown     int
+	lastCooldown int // It is forgotten when groups have earned maxCredits.
 }
 
 func (b *batchSizer) size() int {
@@ -66,17 +74,17 @@ func (b *batchSizer) sizeByTime() int {
 	}
 }
 
-func (b *batchSizer) started() {
+func (b *batchSizer) started(origin Origin) {
 	if b.cooldown > 0 {
 		b.cooldown--
-		return
+	} else if !origin.isHeld() {
+		b.pace -= b.pace / 16 // Without decay, one slow batch would keep the size at 1 for ever.
 	}
-	b.pace -= b.pace / 16 // Without decay, one slow batch would keep the size at 1 for ever.
 }
 
 func (b *batchSizer) record(stats Stats) {
 	b.setBased = b.setBased || stats.SetBased
-	if stats.Failed {
+	if stats.Failed || stats.Contended {
 		b.ceiling = max(2, stats.Messages) // A single message reports no stats, and so could not raise it again.
 	} else if b.ceiling > 0 {
 		b.ceiling = max(b.ceiling, 2*stats.Messages)
@@ -92,14 +100,22 @@ func (b *batchSizer) record(stats Stats) {
 			pace = (3*b.pace + pace) / 4
 		}
 		b.pace = pace
-		b.sinceContention += stats.Messages
 	}
-	if stats.Contended && b.cooldown == 0 {
-		if b.nextCooldown == 0 || b.sinceContention > 8*b.nextCooldown {
-			b.nextCooldown = minCooldown
-		}
-		b.cooldown = b.nextCooldown
-		b.nextCooldown = min(2*b.nextCooldown, maxCooldown)
-		b.sinceContention = 0
+	if b.cooldown == 0 { // Otherwise the batch has started before the cooldown.
+		b.updateCredits(stats)
+	}
+}
+
+func (b *batchSizer) updateCredits(stats Stats) {
+	b.credits = min(maxCredits, b.credits+stats.Messages)
+	if stats.Contended {
+		b.credits -= contentionCost
+	}
+	switch {
+	case b.credits == maxCredits:
+		b.lastCooldown = 0
+	case b.credits < 0:
+		b.lastCooldown = min(maxCooldown, max(minCooldown, cooldownGrowth*b.lastCooldown))
+		b.credits, b.cooldown = 0, b.lastCooldown
 	}
 }
