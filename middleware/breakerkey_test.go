@@ -1,14 +1,17 @@
 package middleware_test
 
 import (
+	"errors"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -38,7 +41,7 @@ func testOpenKey(r *rig, isOrdered bool, options []middleware.Option) {
 	r.consume(broker, func(msg *message.Message) error {
 		if msg.Metadata.Get("tenant") == "dead" && !recovered.Load() {
 			calls.Add(1)
-			return middleware.RetryAfter(errRefused, time.Hour)
+			return middleware.RetryAfter(errRefused, time.Hour) // So there is no probe, however slow the machine is.
 		}
 		if middleware.Attempt(msg.Context()) > 1 {
 			laterAttempts.Add(1)
@@ -48,7 +51,6 @@ func testOpenKey(r *rig, isOrdered bool, options []middleware.Option) {
 		middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))...)
 	broker.Add(0, firstEvents("x", 2, "tenant", "dead")...)
 	broker.Wait()
-	opened := time.Now()
 	calls.Store(0)
 
 	lane := numbered("a", 1, 1, "tenant", "dead")
@@ -60,11 +62,9 @@ func testOpenKey(r *rig, isOrdered bool, options []middleware.Option) {
 	broker.Wait()
 	r.wantOrder("b1 b2")
 	r.want(2+len(lane), "SELECT COUNT(*) FROM held_messages")
-	if mayHaveProbed := time.Since(opened) > 5*time.Second; !mayHaveProbed {
-		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE "+isNotAttempted)
-		if calls.Load() > 0 {
-			r.Errorf("%d calls for the open key", calls.Load())
-		}
+	r.want(1, "SELECT COUNT(*) FROM held_messages WHERE "+isNotAttempted)
+	if calls.Load() > 0 {
+		r.Errorf("%d calls for the open key", calls.Load())
 	}
 
 	recovered.Store(true)
@@ -73,7 +73,7 @@ func testOpenKey(r *rig, isOrdered bool, options []middleware.Option) {
 	r.await(len(lane), "SELECT COUNT(*) FROM held_messages")
 	r.retryAll()
 	r.await(0, "SELECT COUNT(*) FROM held_messages")
-	if order := strings.Join(r.order()[4:], " "); order != idsOf(lane) || laterAttempts.Load() > 2+calls.Load() {
+	if order := strings.Join(r.order()[4:], " "); order != idsOf(lane) || laterAttempts.Load() > 2 {
 		r.Errorf("effects are %q, and %d messages had used an attempt", order, laterAttempts.Load())
 	}
 }
@@ -127,6 +127,142 @@ func TestKeyWhoseCallsHangIsOpenedByTheirTimeouts(t *testing.T) {
 			r.Errorf("the healthy message waited for %v of virtual time, want ten timeouts", took)
 		}
 	})
+}
+
+func TestAllHeldMessagesOfAKeyCanBeSelectedByTheirError(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		r.consume(broker, func(msg *message.Message) error {
+			if msg.Metadata.Get("order_id") == "long" {
+				return errors.New(strings.Repeat("é", 2000))
+			}
+			return errRefused
+		}, byTenant, middleware.KeepOrder(byOrder))
+		broker.Add(0, numbered("long", 1, 2, "tenant", "acme")...)
+		broker.Add(0, firstEvents("x", 48, "tenant", "acme")...)
+		broker.Add(0, firstEvents("y", 1, "tenant", "acme' 2")...)
+		broker.Wait()
+		for range 2 { // Before and after retries, which rewrite the errors.
+			r.want(50, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%breaker key ''acme''%'")
+			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%breaker key ''acme_27+2''%'")
+			time.Sleep(2 * time.Second)
+			r.retryAll()
+			time.Sleep(2 * time.Second)
+		}
+	})
+}
+
+func TestKeyThatAsksForSilenceGetsNoProbeBeforeThatTime(t *testing.T) {
+	t.Parallel()
+	const silence = 30 * time.Second
+	limited := middleware.RetryAfter(errNotYet, silence)
+	for marker, failure := range map[string]error{"handler": limited, "middleware": errNotYet} {
+		t.Run(marker, func(t *testing.T) {
+			t.Parallel()
+			virtual(t, func(r *rig) {
+				r.router.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
+					return func(msg *message.Message) ([]*message.Message, error) {
+						outputs, err := next(msg)
+						if marker == "middleware" && errors.Is(err, errNotYet) {
+							err = limited
+						}
+						return outputs, err
+					}
+				})
+				broker, until := aheadtest.New(1), time.Now().Add(silence)
+				var calls atomic.Int32
+				r.consume(broker, func(msg *message.Message) error {
+					if msg.Metadata.Get("tenant") == "limited" && time.Now().Before(until) {
+						calls.Add(1)
+						return failure
+					}
+					return effect(msg)
+				}, byTenant, middleware.ReportErrors())
+				broker.Add(0, firstEvents("x", 20, "tenant", "limited")...)
+				time.Sleep(silence - 10*time.Second)
+				r.retryAll() // The database has the real time.
+				broker.Add(0, append(firstEvents("y", 2, "tenant", "limited"), event("healthy"))...)
+				broker.Wait()
+				r.onlyEffects(1)
+				time.Sleep(time.Until(until) + time.Second)
+				r.retryAll()
+				time.Sleep(5 * time.Second)
+				r.onlyEffects(23)
+				if calls.Load() != 10 {
+					r.Errorf("%d calls during the silence, want the 10 that open the breaker", calls.Load())
+				}
+			})
+		})
+	}
+}
+
+func TestProbeThatMakesNoCallIsGivenBack(t *testing.T) {
+	t.Parallel()
+	for name, noCall := range map[string]*message.Message{
+		"behind a held event": numbered("x0-", 2, 2, "tenant", "acme")[0],
+		"duplicate":           numbered("x0-", 1, 1, "tenant", "acme")[0],
+	} {
+		for mode, option := range map[string]middleware.Option{"alone": nil, "Groups": middleware.Groups(50)} {
+			t.Run(name+"/"+mode, func(t *testing.T) {
+				t.Parallel()
+				virtual(t, func(r *rig) {
+					broker := aheadtest.New(1)
+					var recovered atomic.Bool
+					r.consume(broker, func(msg *message.Message) error {
+						if !recovered.Load() {
+							return errRefused
+						}
+						return effect(msg)
+					}, byTenant, option, middleware.KeepOrder(byOrder), middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))
+					broker.Add(0, firstEvents("x", 10, "tenant", "acme")...)
+					broker.Wait()
+					recovered.Store(true)
+					time.Sleep(11 * time.Second)
+					broker.Add(0, append([]*message.Message{noCall}, firstEvents("y", 5, "tenant", "acme")...)...)
+					broker.Wait()
+					r.onlyEffects(5)
+				})
+			})
+		}
+	}
+}
+
+// The breaker is closed after a restart, or on an instance that only retries, and the retries hang all the same.
+func TestHangingRetriesOfAKeyRunOneAtATime(t *testing.T) {
+	t.Parallel()
+	for name, threshold := range map[string]int{"open": 2, "closed": 1000} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r, broker := newRig(t, testdb.Create(t, testdb.PGX)), aheadtest.New(1)
+			var hangs atomic.Bool
+			var hanging atomic.Int32
+			release := make(chan struct{})
+			defer close(release)
+			r.consume(broker, func(msg *message.Message) error {
+				switch {
+				case msg.Metadata.Get("tenant") == "dead" && hangs.Load():
+					hanging.Add(1)
+					<-release
+				case msg.Metadata.Get("tenant") == "" && middleware.Attempt(msg.Context()) > 1:
+					return effect(msg)
+				}
+				return errNotYet
+			}, byTenant, middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: threshold}),
+				middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: time.Hour}))
+			broker.Add(0, append(firstEvents("x", 30, "tenant", "dead"), event("healthy"))...)
+			broker.Wait()
+			hangs.Store(true)
+			require.Eventually(t, func() bool {
+				r.exec("UPDATE held_messages SET due_at = held_at WHERE id IN " +
+					"(SELECT id FROM held_messages WHERE message_key <> 'healthy' AND due_at > now() FOR UPDATE SKIP LOCKED)")
+				return hanging.Load() > 0
+			}, patience, 200*time.Millisecond)
+			r.exec("UPDATE held_messages SET due_at = now() WHERE message_key = 'healthy'")
+			r.await(1, "SELECT COUNT(*) FROM effects")
+			require.EqualValues(t, 1, hanging.Load())
+		})
+	}
 }
 
 func TestOutageOfManyKeysOpensTheHandlersBreaker(t *testing.T) {

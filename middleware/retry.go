@@ -141,7 +141,8 @@ func CircuitBreaker(policy BreakerPolicy) Option {
 //
 // A key's breaker opens when [BreakerPolicy.Threshold] of its messages fail in a row, other than by data errors. Its
 // messages are then held without a call of the handler, in order under [KeepOrder] and [Sequence], and use up no
-// attempt. Their retries probe the key at the rates of [BreakerPolicy], and the first success closes its breaker.
+// attempt. Their retries probe the key one at a time, at most at the rates of [BreakerPolicy], and not before the time
+// of a [RetryAfter]. The first success closes its breaker.
 // The handler's own breaker opens when as many keys as the threshold fail with no success between them.
 //
 // Each handler tracks up to 10,000 failing keys on each instance. BreakerKey cannot be combined with [ReturnErrors] or

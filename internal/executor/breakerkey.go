@@ -76,6 +76,7 @@ func withBreakerKey(description, key string) string {
 
 // keyState is what a job has to do with the breaker of its key.
 type keyState struct {
+	keys    *KeyBreakers // Nil if the job has no key.
 	isProbe bool
 
 	// refusal is set if the job gets no attempt, and cause is then its key's last failure.
@@ -91,46 +92,46 @@ func (e *Executor) readBreakerKey(job *Job) {
 	key, err := call(e, func(msg *message.Message) (string, error) { return extractor(msg), nil }, job.msg)
 	job.identity.fail(heldstore.Failed, err)
 	if key != "" {
-		job.identity.breakerKey = sqldb.EncodeKey(key)
+		job.identity.breakerKey, job.breaker.keys = sqldb.EncodeKey(key), e.Keys
 	}
 }
 
-// Attribute adds to the outcome of a job what the handler's circuit breaker needs to know.
+// Attribute adds to the outcome of a job what the handler's circuit breaker needs to know. It also tells the key's
+// breaker of a RetryAfter, which a middleware may have added since the executor saw the error.
 func (j *Job) Attribute(outcome *scheduler.Outcome) {
 	outcome.Entity, outcome.BreakerKey = j.identity.entity, j.identity.breakerKey
 	if outcome.Status == scheduler.Stored && j.breaker.refusal != nil && j.Held == nil {
 		outcome.Refused, outcome.Failure = true, j.breaker.cause
 	}
+	if k := j.breaker.keys; k != nil && outcome.Failure.RetryAfter > 0 && outcome.Status == scheduler.Failed {
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.state.Failed(time.Now(), outcome.BreakerKey, scheduler.FailedAttempt{Failure: outcome.Failure})
+	}
 }
 
-// screen decides for each job whose key's breaker is open whether it is a probe or is refused. It returns the refusal
-// of the first job if that is held already: it needs no transaction.
+// screen decides for each job that its key's breaker restricts whether it is a probe or is refused. Only the first job
+// can be a probe, since only that one is sure to run. Screen returns the refusal of the first job if that is held
+// already: it needs no transaction.
 func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	for i, job := range jobs {
-		state, isHeld := &job.breaker, job.Held != nil
-		isDecided := state.isProbe || state.refusal != nil
-		if isDecided || isHeld && job.Held.Manual || !k.state.IsOpen(now, job.identity.breakerKey) {
+		key, isHeld := job.identity.breakerKey, job.Held != nil
+		if job.breaker.refusal != nil || isHeld && job.Held.Manual || !k.state.Restricts(now, key, isHeld) {
 			continue
 		}
-		if isHeld && i > 0 { // The message before it may close the breaker.
+		mayProbe := k.state.MayProbe(now, key, isHeld)
+		if i > 0 && (mayProbe || isHeld) { // It is screened again after the jobs before it, which may close the breaker.
 			job.startsBatch = true
 			break
 		}
-		refusal := k.state.Probe(now, job.identity.breakerKey, isHeld)
-		if refusal == nil {
-			state.isProbe, job.alone = true, true
-			continue
+		if mayProbe {
+			k.state.StartProbe(key, isHeld)
+			job.breaker.isProbe, job.alone = true, true
+			break
 		}
-		state.cause = refusal.Last
-		state.refusal = &Failure{
-			Err: fmt.Errorf("middleware: not attempted, because the circuit breaker of key %q is open: %s",
-				job.identity.breakerKey, refusal.Last.Cause),
-			Reason:  heldstore.Failed,
-			Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: async.Jitter(refusal.RetryIn)},
-			refused: true,
-		}
+		k.refuse(now, job)
 	}
 	if jobs[0].Held != nil {
 		return jobs[0].breaker.refusal
@@ -138,7 +139,22 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 	return nil
 }
 
-// recordKeys opens and closes the breakers of the jobs' keys.
+func (k *KeyBreakers) refuse(now time.Time, job *Job) {
+	key, why := job.identity.breakerKey, "the last attempt for key %q has failed"
+	if k.state.IsOpen(now, key) {
+		why = "the circuit breaker of key %q is open"
+	}
+	refusal := k.state.Refuse(now, key)
+	job.breaker.cause = refusal.Last
+	job.breaker.refusal = &Failure{
+		Err:     fmt.Errorf("middleware: not attempted, because "+why+": %s", key, refusal.Last.Cause),
+		Reason:  heldstore.Failed,
+		Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: refusal.Wait + async.Jitter(refusal.Backoff)},
+		refused: true,
+	}
+}
+
+// recordKeys opens and closes the breakers of the jobs' keys, and ends the probe that screen has started.
 func (e *Executor) recordKeys(jobs []*Job, results []Result, started time.Time) {
 	now := time.Now()
 	for i, result := range results {
@@ -162,16 +178,19 @@ func (e *Executor) recordKeys(jobs []*Job, results []Result, started time.Time) 
 func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.Duration) (opened, closed bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if result.Status == Processed {
-		return false, k.state.Succeeded(job.identity.breakerKey)
+	key := job.identity.breakerKey
+	if result.Status.IsDurable() || result.Status == Failed && result.Failure.Reason.OutOfTurn() {
+		took = 0 // It has succeeded, or has made no call.
 	}
-	if result.Status != Failed {
-		return false, false
+	if job.breaker.isProbe {
+		job.breaker.isProbe = false
+		k.state.EndProbe(now, key, job.Held != nil, took)
 	}
-	if job.breaker.isProbe && job.Held == nil {
-		k.state.LiveProbeFailed(now, took)
+	if result.Status == Failed {
+		attempt := scheduler.FailedAttempt{Failure: result.Failure.Retry, Took: took, IsFirst: job.Attempts == 0}
+		return k.state.Failed(now, key, attempt), false
 	}
-	return k.state.Failed(now, job.identity.breakerKey, result.Failure.Retry, job.Attempts == 0), false
+	return false, result.Status == Processed && k.state.Succeeded(key)
 }
 
 // markRefused finds the steps that are held instead of run because of their key. It follows the hold check.

@@ -1,0 +1,213 @@
+package scheduler
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+)
+
+const (
+	// MaxBreakerKeys bounds the keys that are tracked. Only keys whose last attempt has failed are.
+	MaxBreakerKeys = 10_000
+
+	// A live probe is one by a new message. It keeps its shard waiting, so it is for keys that have had no attempt for
+	// liveProbeInterval. That is so on all instances but the one that retries held messages.
+	liveProbeInterval = 10 * time.Second
+
+	// After a failed live probe, no key gets one for this many times as long as it took. Its own key waits for
+	// liveProbeInterval more, which leaves other keys a turn.
+	liveProbeSpacing = 10
+
+	// Each refusal adds refusalSpacing to the backoff of the key's messages, so that postponing a large backlog again
+	// and again does not take the database from healthy traffic.
+	refusalSpacing = 5 * time.Millisecond
+)
+
+// KeyBreakers has a circuit breaker for each failing key, such as a tenant. Unlike the handler's breaker it delays
+// nothing: a message that gets no probe is held without an attempt. It is not safe for concurrent use.
+//
+// For a message that the breaker [KeyBreakers.Restricts], the caller asks [KeyBreakers.MayProbe]. It then runs the
+// message between [KeyBreakers.StartProbe] and [KeyBreakers.EndProbe], or calls [KeyBreakers.Refuse]. Only a failure
+// postpones the next probe, so a probe that makes no call, such as a duplicate, costs its key nothing.
+type KeyBreakers struct {
+	policy BreakerPolicy
+	retry  RetryPolicy
+
+	keys         map[string]*keyBreaker
+	nextEviction time.Time
+
+	probing       map[string]bool // Keys with a probe in flight. It may outlast the key's breaker.
+	isLiveProbing bool
+	nextLiveProbe time.Time
+}
+
+// keyBreaker belongs to a key whose last attempt has failed.
+type keyBreaker struct {
+	failures int // Different messages in a row.
+	refusals int
+	last     Failure
+	openedAt time.Time // Zero while it is closed.
+
+	nextProbe, nextLiveProbe time.Time
+}
+
+func (b *keyBreaker) isOpen() bool { return !b.openedAt.IsZero() }
+
+// expired counts from when any message could have had a probe, so that a long RetryAfter does not close the breaker.
+func (b *keyBreaker) expired(now time.Time) bool { return now.Sub(b.nextLiveProbe) > breakerExpiry }
+
+// NewKeyBreakers returns breakers that are all closed.
+func NewKeyBreakers(config Config) *KeyBreakers {
+	return &KeyBreakers{
+		policy: config.Breaker, retry: config.Retry, keys: map[string]*keyBreaker{}, probing: map[string]bool{},
+	}
+}
+
+// Restricts reports whether a message of key may run only as a probe. That applies to new messages while the breaker is
+// open, and to held ones as soon as the key's last attempt has failed: retries alone do not open a breaker, so after a
+// restart those of a key that hangs would take every worker.
+func (k *KeyBreakers) Restricts(now time.Time, key string, isHeld bool) bool {
+	b := k.keys[key]
+	return b != nil && (isHeld || b.isOpen()) && !b.expired(now)
+}
+
+// MayProbe reports whether a restricted message can have an attempt now.
+func (k *KeyBreakers) MayProbe(now time.Time, key string, isHeld bool) bool {
+	b := k.keys[key]
+	if k.probing[key] || now.Before(b.nextProbe) {
+		return false
+	}
+	return isHeld || !k.isLiveProbing && !now.Before(b.nextLiveProbe) && !now.Before(k.nextLiveProbe)
+}
+
+// StartProbe keeps further probes of key from starting. Of live probes, one runs at a time over all keys.
+func (k *KeyBreakers) StartProbe(key string, isHeld bool) {
+	k.probing[key], k.isLiveProbing = true, k.isLiveProbing || !isHeld
+}
+
+// EndProbe must follow each StartProbe. Wasted is how long the probe took, or 0 if it succeeded or made no call.
+func (k *KeyBreakers) EndProbe(now time.Time, key string, isHeld bool, wasted time.Duration) {
+	delete(k.probing, key)
+	if !isHeld {
+		k.isLiveProbing, k.nextLiveProbe = false, now.Add(liveProbeSpacing*wasted)
+	}
+}
+
+// Refusal says why a message gets no attempt, and when it is due.
+type Refusal struct {
+	// Last is the key's last failure.
+	Last Failure
+
+	// Wait is the time until the key's next probe. A message that is held for less would be refused again, or be run too
+	// early by another instance.
+	Wait time.Duration
+
+	// Backoff follows Wait. It is as long as the breaker has been open, or longer for a large backlog, within the limits
+	// of the retry policy. So all messages of a key share one exponential backoff, and a new one does not start from the
+	// beginning.
+	Backoff time.Duration
+}
+
+// Refuse is for a restricted message that gets no probe.
+func (k *KeyBreakers) Refuse(now time.Time, key string) Refusal {
+	b := k.keys[key]
+	b.refusals++
+	backoff := time.Second // Under a closed breaker, the message only waits for its turn.
+	if b.isOpen() {
+		backoff = max(k.retry.InitialBackoff, now.Sub(b.openedAt))
+	}
+	backoff = min(max(backoff, time.Duration(b.refusals)*refusalSpacing), k.retry.MaxBackoff)
+	return Refusal{Last: b.last, Wait: max(0, b.nextProbe.Sub(now)), Backoff: backoff}
+}
+
+// Succeeded closes the breaker of key, and reports whether it was open.
+func (k *KeyBreakers) Succeeded(key string) (wasOpen bool) {
+	b := k.keys[key]
+	delete(k.keys, key)
+	return b != nil && b.isOpen()
+}
+
+// FailedAttempt describes an attempt at a message with a breaker key.
+type FailedAttempt struct {
+	Failure
+	Took time.Duration
+
+	// IsFirst says that the message had not failed before. Only such attempts count towards the threshold, so that one
+	// bad message cannot open a breaker.
+	IsFirst bool
+}
+
+// Failed records an attempt, and reports whether it has opened the breaker of key.
+func (k *KeyBreakers) Failed(now time.Time, key string, attempt FailedAttempt) (opened bool) {
+	if !attempt.Class.mayBeOutage() {
+		return false
+	}
+	b := k.keys[key]
+	if b == nil || b.expired(now) {
+		if b == nil && !k.makeRoom(now) {
+			return false
+		}
+		b = &keyBreaker{}
+		k.keys[key] = b
+	}
+	b.last = attempt.Failure
+	if attempt.IsFirst {
+		b.failures++
+	}
+	opened = !b.isOpen() && b.failures >= k.policy.Threshold
+	if opened {
+		b.openedAt = now
+	}
+	pause := attempt.Took // If there is only one worker for retries, other keys get it in between.
+	if b.isOpen() {
+		pause = max(pause, attempt.RetryAfter, k.policy.probeInterval(attempt.Class, b.failures, now.Sub(b.openedAt)))
+	}
+	b.nextProbe = latest(b.nextProbe, now.Add(pause))
+	b.nextLiveProbe = latest(b.nextProbe, now.Add(liveProbeInterval+liveProbeSpacing*attempt.Took))
+	return opened
+}
+
+func latest(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}
+
+// makeRoom reports whether another key can be tracked. Open breakers are kept until they expire.
+func (k *KeyBreakers) makeRoom(now time.Time) bool {
+	if len(k.keys) >= MaxBreakerKeys && !now.Before(k.nextEviction) {
+		k.nextEviction = now.Add(time.Second)
+		maps.DeleteFunc(k.keys, func(_ string, b *keyBreaker) bool { return !b.isOpen() || b.expired(now) })
+	}
+	return len(k.keys) < MaxBreakerKeys
+}
+
+// IsOpen reports whether the breaker of key is open.
+func (k *KeyBreakers) IsOpen(now time.Time, key string) bool { return k.Restricts(now, key, false) }
+
+// OpenKey describes the open breaker of a key.
+type OpenKey struct {
+	Key   string
+	Cause string // Of its last failure.
+	Since time.Time
+
+	// NextProbe is the earliest time of the next attempt. It may have passed, if no message of the key has been due.
+	NextProbe time.Time
+}
+
+// Open returns the open breakers, the oldest first.
+func (k *KeyBreakers) Open(now time.Time) []OpenKey {
+	var open []OpenKey
+	for key, b := range k.keys {
+		if k.IsOpen(now, key) {
+			open = append(open, OpenKey{Key: key, Cause: b.last.Cause, Since: b.openedAt, NextProbe: b.nextProbe})
+		}
+	}
+	slices.SortFunc(open, func(a, b OpenKey) int { return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Key, b.Key)) })
+	return open
+}
+
+// Reset closes all breakers.
+func (k *KeyBreakers) Reset() { clear(k.keys) }

@@ -1,0 +1,152 @@
+package scheduler_test
+
+import (
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+)
+
+var (
+	refusedConnection = scheduler.Failure{Class: scheduler.Network, Cause: "connection refused"}
+	firstFailure      = scheduler.FailedAttempt{Failure: refusedConnection, IsFirst: true}
+)
+
+// failProbe runs a probe that fails after took, and returns when it has ended.
+func failProbe(keys *scheduler.KeyBreakers, now time.Time, key string, isHeld bool, took time.Duration) time.Time {
+	keys.StartProbe(key, isHeld)
+	now = now.Add(took)
+	keys.EndProbe(now, key, isHeld, took)
+	keys.Failed(now, key, scheduler.FailedAttempt{Failure: refusedConnection, Took: took})
+	return now
+}
+
+func openKeys(keys *scheduler.KeyBreakers, names ...string) *scheduler.KeyBreakers {
+	for _, name := range names {
+		for range 10 {
+			keys.Failed(epoch, name, firstFailure)
+		}
+	}
+	return keys
+}
+
+func TestKeyOpensOnlyForDifferentMessagesInARow(t *testing.T) {
+	t.Parallel()
+	keys := openKeys(scheduler.NewKeyBreakers(defaults()), "dead")
+	for i := range 100 {
+		keys.Failed(epoch, "one bad message", scheduler.FailedAttempt{Failure: refusedConnection, IsFirst: i == 0})
+		keys.Failed(epoch, "bad data", scheduler.FailedAttempt{Failure: scheduler.Failure{Class: scheduler.Data}, IsFirst: true})
+		if i%9 == 0 {
+			keys.Succeeded("flaky")
+		}
+		keys.Failed(epoch, "flaky", firstFailure)
+	}
+	for key, want := range map[string]bool{"dead": true, "one bad message": false, "bad data": false, "flaky": false} {
+		if keys.IsOpen(epoch, key) != want {
+			t.Errorf("the breaker of %q is open: %t", key, !want)
+		}
+	}
+	if keys.IsOpen(epoch.Add(11*time.Minute), "dead") || !keys.Succeeded("dead") || keys.IsOpen(epoch, "dead") {
+		t.Error("the breaker stays open without traffic or after a success")
+	}
+}
+
+func TestMessagesOfAKeyShareItsProbes(t *testing.T) {
+	t.Parallel()
+	for isHeld, want := range map[bool]int{true: 120, false: 12} {
+		keys, probes := openKeys(scheduler.NewKeyBreakers(defaults()), "dead"), 0
+		for passed := time.Duration(0); passed <= 2*time.Minute; passed += 10 * time.Millisecond {
+			if now := epoch.Add(passed); keys.MayProbe(now, "dead", isHeld) {
+				failProbe(keys, now, "dead", isHeld, 0)
+				probes++
+			} else if refusal := keys.Refuse(now, "dead"); refusal.Backoff != min(max(time.Second, passed), time.Minute) {
+				t.Fatalf("after %v a message is held for %v", passed, refusal.Backoff)
+			}
+		}
+		if probes != want {
+			t.Errorf("held %t: %d probes in two minutes, want %d", isHeld, probes, want)
+		}
+	}
+}
+
+func TestLargeBacklogOfAKeyIsSpreadOut(t *testing.T) {
+	t.Parallel()
+	keys := openKeys(scheduler.NewKeyBreakers(defaults()), "dead")
+	var last scheduler.Refusal
+	for range 4000 {
+		last = keys.Refuse(epoch, "dead")
+	}
+	if last.Backoff != 20*time.Second {
+		t.Errorf("the last of 4,000 messages is held for %v", last.Backoff)
+	}
+}
+
+func TestSlowLiveProbeDelaysThoseOfAllKeys(t *testing.T) {
+	t.Parallel()
+	keys, now := openKeys(scheduler.NewKeyBreakers(defaults()), "a", "b"), epoch.Add(time.Minute)
+	now = failProbe(keys, now, "a", false, 3*time.Second)
+	require.False(t, keys.MayProbe(now.Add(29*time.Second), "b", false))
+	require.True(t, keys.MayProbe(now.Add(30*time.Second), "b", false))
+	require.False(t, keys.MayProbe(now.Add(30*time.Second), "a", false), "the slow key takes every turn")
+}
+
+func TestKeyHasOneProbeInFlightAndLeavesAsMuchTimeAsThatTook(t *testing.T) {
+	t.Parallel()
+	keys, now := openKeys(scheduler.NewKeyBreakers(defaults()), "open", "other"), epoch.Add(time.Minute)
+	keys.Failed(epoch, "closed", scheduler.FailedAttempt{Failure: refusedConnection})
+	require.False(t, keys.Restricts(now, "closed", false))
+	for _, key := range []string{"open", "closed"} {
+		require.True(t, keys.Restricts(now, key, true) && keys.MayProbe(now, key, true))
+		keys.StartProbe(key, true)
+		require.False(t, keys.MayProbe(now.Add(time.Minute), key, true))
+		require.True(t, keys.MayProbe(now, "other", true))
+		keys.EndProbe(now, key, true, 0)
+		require.True(t, keys.MayProbe(now, key, true), "a probe without a call is given back")
+
+		ended := failProbe(keys, now, key, true, 10*time.Second)
+		require.False(t, keys.MayProbe(ended.Add(9*time.Second), key, true))
+		require.True(t, keys.MayProbe(ended.Add(10*time.Second), key, true))
+	}
+}
+
+func TestOpenKeyIsSilentUntilItsLatestRetryAfter(t *testing.T) {
+	t.Parallel()
+	keys, limited := openKeys(scheduler.NewKeyBreakers(defaults()), "open"), firstFailure
+	limited.RetryAfter = time.Hour
+	for _, key := range []string{"open", "closed"} {
+		keys.Failed(epoch, key, limited)
+		keys.Failed(epoch, key, firstFailure) // It was in flight meanwhile.
+	}
+	require.True(t, keys.MayProbe(epoch, "closed", true), "one message's delay applies to others")
+
+	late, end := epoch.Add(59*time.Minute), epoch.Add(time.Hour)
+	require.Equal(t, []scheduler.OpenKey{{Key: "open", Cause: "connection refused", Since: epoch, NextProbe: end}}, keys.Open(late))
+	require.Equal(t, time.Minute, keys.Refuse(late, "open").Wait)
+	for _, isHeld := range []bool{true, false} {
+		require.False(t, keys.MayProbe(late, "open", isHeld))
+		require.True(t, keys.MayProbe(end, "open", isHeld))
+	}
+}
+
+func TestTrackedKeysAreBounded(t *testing.T) {
+	t.Parallel()
+	keys, open := scheduler.NewKeyBreakers(defaults()), 0
+	for i := range scheduler.MaxBreakerKeys + 100 {
+		if openKeys(keys, strconv.Itoa(i)).IsOpen(epoch, strconv.Itoa(i)) {
+			open++
+		}
+	}
+	if open != scheduler.MaxBreakerKeys || !keys.IsOpen(epoch, "0") {
+		t.Errorf("%d keys were opened", open)
+	}
+	later := epoch.Add(time.Hour)
+	for range 10 {
+		keys.Failed(later, "new", firstFailure)
+	}
+	if !keys.IsOpen(later, "new") {
+		t.Error("expired keys leave no room for a new one")
+	}
+}
