@@ -280,28 +280,29 @@ func TestGroupPassesMiddlewaresAgain(t *testing.T) {
 // A later message of a group has a time limit too.
 func TestGroupGivesEachItsTime(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	broker := aheadtest.New(1)
-	broker.Timeout = time.Second
-	var late atomic.Int64
-	r.group(broker, 4, func(msg *message.Message) error {
-		switch msg.Metadata["event_id"] {
-		case "a", "b": // meanwhile the others come; and c gets another transaction than b
-			time.Sleep(100 * time.Millisecond)
-		case "c":
-			select {
-			case <-msg.Context().Done():
-				return msg.Context().Err()
-			case <-time.After(4 * broker.Timeout):
-				late.Add(1)
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		broker.Timeout = time.Second
+		var late atomic.Int64
+		r.group(broker, 4, func(msg *message.Message) error {
+			switch msg.Metadata["event_id"] {
+			case "a", "b": // meanwhile the others come; and c gets another transaction than b
+				time.Sleep(100 * time.Millisecond)
+			case "c":
+				select {
+				case <-msg.Context().Done():
+					return msg.Context().Err()
+				case <-time.After(4 * broker.Timeout):
+					late.Add(1)
+				}
 			}
+			return effect(msg)
+		})
+		r.onlyEffects(3)
+		if late.Load() > 0 {
+			r.Error("the context of a handler has not ended in time")
 		}
-		return effect(msg)
 	})
-	r.onlyEffects(3)
-	if late.Load() > 0 {
-		t.Error("the context of a handler has not ended in time")
-	}
 }
 
 // A handler commits and fails, and its message can't be held at once. It came again as a copy of itself, and nobody
@@ -369,27 +370,28 @@ func TestHandlersContextEnds(t *testing.T) {
 // A router closes during a group. Its shard went on with the others that were there, one slow handler after the other.
 func TestGroupEndsWhenRouterCloses(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	broker := aheadtest.New(1)
-	var calls atomic.Int64
-	second := make(chan struct{})
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
-	r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
-		if calls.Add(1) == 2 {
-			close(second)
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		var calls atomic.Int64
+		second := make(chan struct{})
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
+		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
+			if calls.Add(1) == 2 {
+				close(second)
+			}
+			time.Sleep(200 * time.Millisecond) // during the first one the others come
+			return effect(msg)
+		})
+		for i := range 9 {
+			broker.Add(0, event(fmt.Sprint(i)))
 		}
-		time.Sleep(200 * time.Millisecond) // during the first one the others come
-		return effect(msg)
+		stop := r.run(r.router)
+		<-second
+		stop()
+		if n := calls.Load(); n > 3 {
+			r.Errorf("%d handlers have run, want 2 or 3", n)
+		}
 	})
-	for i := range 9 {
-		broker.Add(0, event(fmt.Sprint(i)))
-	}
-	stop := r.run(r.router)
-	<-second
-	stop()
-	if n := calls.Load(); n > 3 {
-		t.Errorf("%d handlers have run, want 2 or 3", n)
-	}
 }
 
 // picky is a publisher that needs its messages' context, as watermill-amqp's does.
@@ -408,26 +410,27 @@ func (p *picky) Publish(name string, messages ...*message.Message) error {
 // waited again for each of them.
 func TestGroupWhoseDeadlinePasses(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	r.router.AddMiddleware(watermillmw.Timeout(300 * time.Millisecond))
-	broker := aheadtest.New(1)
-	var late atomic.Int64
-	r.group(broker, 1, func(msg *message.Message) error {
-		switch msg.Metadata["event_id"] {
-		case "a":
-			comeBehind(broker, "0", "1", "2", "3", "4", "5", "6")
-		case "6":
-			late.Add(1)
-			<-msg.Context().Done()
-			time.Sleep(10 * time.Millisecond)
-			return middleware.Permanent(msg.Context().Err())
+	virtual(t, func(r *rig) {
+		r.router.AddMiddleware(watermillmw.Timeout(300 * time.Millisecond))
+		broker := aheadtest.New(1)
+		var late atomic.Int64
+		r.group(broker, 1, func(msg *message.Message) error {
+			switch msg.Metadata["event_id"] {
+			case "a":
+				comeBehind(broker, "0", "1", "2", "3", "4", "5", "6")
+			case "6":
+				late.Add(1)
+				<-msg.Context().Done()
+				time.Sleep(10 * time.Millisecond)
+				return middleware.Permanent(msg.Context().Err())
+			}
+			return effect(msg)
+		})
+		r.onlyEffects(7)
+		if n := late.Load(); n > 2 {
+			r.Errorf("the handler has waited for its deadline %d times, want twice", n)
 		}
-		return effect(msg)
 	})
-	r.onlyEffects(7)
-	if n := late.Load(); n > 2 {
-		t.Errorf("the handler has waited for its deadline %d times, want twice", n)
-	}
 }
 
 // Behind a Timeout and a Throttle, deadlines passed in each group. So each message passed the Throttle several times.
@@ -490,25 +493,26 @@ func (p *stuck) Publish(name string, messages ...*message.Message) error {
 // stood until the subscriber gave it up, and a router could not close in time.
 func TestGroupWhoseOutputHangs(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	broker, out := aheadtest.New(1), &stuck{over: make(chan struct{})}
-	broker.Timeout = time.Second
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
-	r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
-		if msg.Metadata["event_id"] == "a" { // meanwhile the others come
-			time.Sleep(100 * time.Millisecond)
+	virtual(t, func(r *rig) {
+		broker, out := aheadtest.New(1), &stuck{over: make(chan struct{})}
+		broker.Timeout = time.Second
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
+		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
+			if msg.Metadata["event_id"] == "a" { // meanwhile the others come
+				time.Sleep(100 * time.Millisecond)
+			}
+			return []*message.Message{event(msg.Metadata["event_id"])}, effect(msg)
+		})
+		broker.Add(0, event("a"), event("b"), event("c"), event("d"))
+		defer r.run(r.router)()
+		defer close(out.over)
+		began := time.Now()
+		broker.Wait()
+		if took := time.Since(began); took > 9*time.Second { // it gives up after 11
+			r.Errorf("the shard stood for %v", took)
 		}
-		return []*message.Message{event(msg.Metadata["event_id"])}, effect(msg)
+		r.onlyEffects(4)
 	})
-	broker.Add(0, event("a"), event("b"), event("c"), event("d"))
-	defer r.run(r.router)()
-	defer close(out.over)
-	began := time.Now()
-	broker.Wait()
-	if took := time.Since(began); took > 9*time.Second { // it gives up after 11
-		t.Errorf("the shard stood for %v", took)
-	}
-	r.onlyEffects(4)
 }
 
 // A handler of a group returns a message with its own context, which had ended when it was published.

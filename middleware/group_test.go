@@ -89,7 +89,11 @@ func TestGroupHasOwnOutcomes(t *testing.T) {
 // A group waits for no other message, and not for long for one that a decorator delays.
 func TestGroupHasWhatCameTogether(t *testing.T) {
 	t.Parallel()
-	for delay, want := range map[time.Duration]string{time.Millisecond: "[3ms 3ms 3ms]", time.Second: "[1.01s 2.01s 3s]"} {
+	// No message is handled at a full second. A heartbeat then has SQLite's write lock, and the wait for that would count.
+	for delay, want := range map[time.Duration]string{
+		time.Millisecond:       "[3ms 3ms 3ms]",
+		300 * time.Millisecond: "[310ms 610ms 900ms]",
+	} {
 		database := testdb.Create(t, testdb.SQLite)
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t, database)
@@ -106,6 +110,40 @@ func TestGroupHasWhatCameTogether(t *testing.T) {
 			if got := fmt.Sprint(handled); got != want {
 				t.Errorf("the messages were handled after %s, want %s", got, want)
 			}
+		})
+	}
+}
+
+func TestRareRequestsToRunAloneLeaveMostMessagesInGroups(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct{ every, leastShared, mostCalls int }{
+		"rare":     {every: 500, leastShared: 1350, mostCalls: 2000},
+		"constant": {every: 1, mostCalls: 320},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			virtual(t, func(r *rig) {
+				events, broker := min(1500, 300*tt.every), aheadtest.New(1)
+				for n := range events {
+					broker.Add(0, event(fmt.Sprint(n), "alone", fmt.Sprint(n%tt.every == tt.every*2/3)))
+				}
+				calls, shared := 0, 0
+				r.consume(broker, middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+					for _, msg := range msgs {
+						if calls++; msg.Metadata["alone"] == "true" && deduplicator.Alone(msg.Context()) != nil {
+							return deduplicator.ErrAlone
+						}
+					}
+					if len(msgs) > 1 {
+						shared += len(msgs)
+					}
+					return middleware.Tx(ctx).QueryRowContext(ctx, "SELECT 1").Scan(new(int))
+				}), middleware.Groups(50))
+				broker.Wait()
+				if shared < tt.leastShared || calls > tt.mostCalls {
+					r.Errorf("of %d messages %d have shared a transaction, and the handler has seen %d", events, shared, calls)
+				}
+			})
 		})
 	}
 }
