@@ -16,12 +16,12 @@ import (
 
 const library = "github.com/watermillidempotent/watermill-idempotent"
 
-// clients are the service's versions before and after. docs/reference/limits.md names the advisory for each that moves.
+// clients are the service's versions before and after. docs/reference/limits.md gives the reason for each that moves.
 var clients = map[string]struct{ pinned, after string }{
-	"github.com/IBM/sarama":        {"v1.43.3", "v1.43.3"},
+	"github.com/IBM/sarama":        {"v1.43.3", "v1.61.1"},
 	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.7.3"},
 	"go.opentelemetry.io/otel":     {"v1.35.0", "v1.35.0"},
-	"github.com/jackc/pgx/v5":      {"v5.7.6", "v5.12.0"},
+	"github.com/jackc/pgx/v5":      {"v5.7.6", "v5.13.0"},
 }
 
 func TestReadmesCommandsBuildAServiceAndKeepItsClients(t *testing.T) { //nolint:paralleltest // The subtests share downloads.
