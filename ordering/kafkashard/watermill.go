@@ -6,21 +6,19 @@ import (
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
-
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // PublisherConfig returns a configuration of watermill-kafka's own publisher. Messages with
-// the same [ordering.PartitionKeyMetadata] go to one partition, in order, and to the one that
+// the same ordering.PartitionKeyMetadata go to one partition, in order, and to the one that
 // the Java client would choose. Publish returns nil when all replicas in sync have the
-// message. It returns an [ordering.KeyError] for a message without that field.
+// message. It returns an ordering.KeyError for a message without that field.
 func PublisherConfig(brokers []string) kafka.PublisherConfig {
 	return kafka.PublisherConfig{Brokers: brokers, Marshaler: Marshaler{}, OverwriteSaramaConfig: stockConfig()}
 }
 
 // SubscriberConfig returns a configuration of watermill-kafka's own subscriber. The group
 // begins with the oldest message of a topic, not with what comes next. The record's key
-// becomes [ordering.PartitionKeyMetadata], for messages of other clients too.
+// becomes ordering.PartitionKeyMetadata, for messages of other clients too.
 func SubscriberConfig(brokers []string, group string) kafka.SubscriberConfig {
 	return kafka.SubscriberConfig{Brokers: brokers, Unmarshaler: Marshaler{}, ConsumerGroup: group, OverwriteSaramaConfig: stockConfig()}
 }
@@ -36,7 +34,7 @@ func stockConfig() *sarama.Config {
 	config.Net.MaxOpenRequests = 1 // sarama's condition for idempotence
 	config.Producer.Retry.Max = 10
 	config.Producer.Return.Successes = true
-	config.Producer.Partitioner = newJavaPartitioner
+	config.Producer.Partitioner = sarama.NewMurmur2Partitioner // the Java client's
 
 	config.Consumer.Return.Errors = true // watermill-kafka logs them
 	config.Consumer.Offsets.Initial = sarama.OffsetOldest
@@ -113,30 +111,4 @@ func consumerSettings(given *sarama.Config, closeTimeout time.Duration) (_ *sara
 			"a partition for which it has no valid offset; set it to sarama.OffsetOldest")
 	}
 	return &settings, warnings
-}
-
-// javaPartitioner places records as the Java client does. sarama has such a partitioner only in recent versions.
-type javaPartitioner struct{ keyless sarama.Partitioner }
-
-func newJavaPartitioner(topic string) sarama.Partitioner {
-	return javaPartitioner{keyless: sarama.NewRandomPartitioner(topic)}
-}
-
-func (p javaPartitioner) Partition(record *sarama.ProducerMessage, partitions int32) (int32, error) {
-	if record.Key == nil {
-		return p.keyless.Partition(record, partitions)
-	}
-	key, err := record.Key.Encode()
-	if err != nil {
-		return -1, err
-	}
-	return int32(ordering.Shard(string(key), int(partitions))), nil //nolint:gosec // It is below partitions.
-}
-
-// RequiresConsistency keeps a key on its partition while that has no leader.
-func (javaPartitioner) RequiresConsistency() bool { return true }
-
-// MessageRequiresConsistency lets a record without a key avoid a partition that has no leader.
-func (javaPartitioner) MessageRequiresConsistency(record *sarama.ProducerMessage) bool {
-	return record.Key != nil
 }

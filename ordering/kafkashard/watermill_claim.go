@@ -163,8 +163,8 @@ func (c *claim) finished(r *record) *record {
 	return &record{offset: r.offset}
 }
 
-// startAt stores the offset of the first record. The group may have none, or one beyond the end of a recreated topic,
-// and the next owner would then skip what is unfinished here.
+// startAt marks the offset at which this claim begins. The group may have none, or one beyond the end of a recreated
+// topic, and the next owner would then skip what is unfinished here.
 func (c *claim) startAt(offset int64) {
 	c.session.MarkOffset(c.member.topic, c.partition, offset, "")  // It only raises the offset,
 	c.session.ResetOffset(c.member.topic, c.partition, offset, "") // and this only lowers it.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 )
 
 // minReconnectPause applies under kafka.NoSleep, so that a permanent error is not retried in a busy loop.
@@ -26,14 +27,13 @@ type groupMember struct {
 	topic      string
 	ctx        context.Context //nolint:containedctx // Sarama's callbacks need to know that the member is leaving.
 
-	keyMismatch atomic.Bool    // It has been reported.
-	background  sync.WaitGroup // These goroutines end when the client is closed.
+	keyMismatch atomic.Bool // It has been reported.
+	errorLog    quiet.Rate
 
 	// These change only between sessions.
-	loggedAt time.Time
-	client   sarama.Client
-	group    sarama.ConsumerGroup
-	end      *sessionEnd
+	client  sarama.Client
+	group   sarama.ConsumerGroup
+	session sarama.ConsumerGroupSession // nil until the member has joined
 }
 
 func newGroupMember(ctx context.Context, s *WatermillSubscriber, sub prefetch.Subscription, topic string) *groupMember {
@@ -52,19 +52,20 @@ func (m *groupMember) run() {
 			m.backOff(m.subscriber.connectError(err))
 			continue
 		}
-		m.background.Go(func() {
+		var logging sync.WaitGroup
+		logging.Go(func() {
 			for err := range m.group.Errors() {
 				m.Logger.Error("Sarama internal error", err, m.fields())
 			}
 		})
 		m.consume()
 		m.leave()
-		m.background.Wait()
+		logging.Wait()
 	}
 }
 
 func (m *groupMember) connect() error {
-	client, err := sarama.NewClient(m.subscriber.config.Brokers, &m.settings)
+	client, err := m.subscriber.newGroupClient(m.topic, &m.settings)
 	if err != nil {
 		return err
 	}
@@ -86,9 +87,9 @@ func (m *groupMember) consume() {
 	}
 	lastSession := time.Now()
 	for m.ctx.Err() == nil && time.Since(lastSession) < m.settings.Consumer.Group.Session.Timeout {
-		m.end = nil
+		m.session = nil
 		err := m.group.Consume(m.ctx, []string{m.topic}, handler)
-		if m.end != nil {
+		if m.session != nil {
 			lastSession = time.Now()
 			if cause := m.endCause(); err == nil && !isRebalance(cause) {
 				err = cause
@@ -106,8 +107,7 @@ func (m *groupMember) backOff(err error) {
 		return
 	}
 	m.Missing(err)
-	if time.Since(m.loggedAt) > time.Minute {
-		m.loggedAt = time.Now()
+	if m.errorLog.Allow("read") {
 		m.Logger.Error("Can't read from Kafka; retrying", err, m.fields())
 	}
 	async.Pause(m.ctx, max(m.subscriber.config.ReconnectRetrySleep, minReconnectPause))
@@ -128,11 +128,18 @@ func (m *groupMember) endCause() error {
 	if m.ctx.Err() != nil {
 		return nil
 	}
-	return m.end.cause()
+	return context.Cause(m.session.Context())
 }
 
+// Setup refuses the partitions of another topic, which a static member inherits if its instance id was used for that.
 func (m *groupMember) Setup(session sarama.ConsumerGroupSession) error {
-	m.end = m.newSessionEnd(session)
+	for topic, partitions := range session.Claims() {
+		if topic != m.topic && len(partitions) > 0 {
+			return fmt.Errorf("this member was assigned partitions of topic %q, because another subscriber has used its "+
+				"Consumer.Group.InstanceId; give each subscriber of a consumer group its own", topic)
+		}
+	}
+	m.session = session
 	m.Missing(nil)
 	return nil
 }
@@ -143,6 +150,11 @@ func (m *groupMember) Cleanup(sarama.ConsumerGroupSession) error { return nil }
 func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned sarama.ConsumerGroupClaim) error {
 	c := &claim{member: m, session: session, partition: assigned.Partition()}
 	m.group.Resume(c.name()) // Sarama keeps a partition paused if its buffer was full when the last claim ended.
+	if assigned.InitialOffset() == sarama.OffsetNewest {
+		// The group has no offset here, so the next owner would skip whatever arrives while the partition has no owner.
+		c.startAt(assigned.HighWaterMarkOffset())
+		session.Commit()
+	}
 	queue := c.newDeliverer()
 	handling, lose := context.WithCancel(context.WithoutCancel(m.ctx))
 	defer lose()
@@ -163,78 +175,12 @@ func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned
 	return nil
 }
 
-// The texts of sarama.ErrSessionPartitionCountChanged and sarama.ErrSessionConsumeClaimExited, which older versions
-// lack. Were they reworded, such a session would count as lost, which is the safe side.
-const (
-	partitionsAddedText = "kafka: partition count changed for subscribed topic"
-	claimExitedText     = "kafka: ConsumeClaim goroutine exited"
-)
-
-// probeTimeout is how long handlers keep running while it is unknown whether their partitions have another owner.
-const probeTimeout = 3 * time.Second
-
-var (
-	errStillMember = errors.New("the session ended without a rebalance: a partition cannot be read, or partitions were added")
-	errNoResponse  = errors.New("the group's coordinator does not respond")
-)
-
 func isRebalance(cause error) bool {
-	return errors.Is(cause, sarama.ErrRebalanceInProgress) || cause != nil && cause.Error() == partitionsAddedText
+	return errors.Is(cause, sarama.ErrRebalanceInProgress) || errors.Is(cause, sarama.ErrSessionPartitionCountChanged)
 }
 
 // isLoss reports whether a session has ended in such a way that another instance may have its partitions already.
 // Otherwise sarama keeps sending heartbeats until all claims have returned.
 func isLoss(cause error) bool {
-	isOrderly := cause == nil || isRebalance(cause) || errors.Is(cause, errStillMember) || cause.Error() == claimExitedText
-	return !isOrderly
-}
-
-// sessionEnd finds out why a session has ended. It is safe for concurrent use.
-type sessionEnd struct {
-	session sarama.ConsumerGroupSession
-	probe   func() error // It asks once for all claims.
-}
-
-func (m *groupMember) newSessionEnd(session sarama.ConsumerGroupSession) *sessionEnd {
-	return &sessionEnd{session: session, probe: sync.OnceValue(func() error { return m.probe(session) })}
-}
-
-// cause returns nil while the session lasts. Older versions of sarama cancel a session without a cause, for a rebalance
-// as for an expulsion, so then the coordinator is asked.
-func (e *sessionEnd) cause() error {
-	cause := context.Cause(e.session.Context())
-	if errors.Is(cause, context.Canceled) {
-		return e.probe()
-	}
-	return cause
-}
-
-// probe sends a heartbeat in the name of a session that has ended, and returns what the response says about the end.
-func (m *groupMember) probe(session sarama.ConsumerGroupSession) error {
-	request := &sarama.HeartbeatRequest{
-		GroupId: m.subscriber.config.ConsumerGroup, GenerationId: session.GenerationID(), MemberId: session.MemberID(),
-	}
-	client, result := m.client, make(chan error, 1)
-	m.background.Go(func() { result <- heartbeat(client, request) })
-	select {
-	case err := <-result:
-		return err
-	case <-time.After(probeTimeout):
-		return errNoResponse
-	}
-}
-
-func heartbeat(client sarama.Client, request *sarama.HeartbeatRequest) error {
-	coordinator, err := client.Coordinator(request.GroupId)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errNoResponse, err)
-	}
-	response, err := coordinator.Heartbeat(request)
-	if err != nil {
-		return fmt.Errorf("%w: %w", errNoResponse, err)
-	}
-	if errors.Is(response.Err, sarama.ErrNoError) {
-		return errStillMember
-	}
-	return response.Err
+	return cause != nil && !isRebalance(cause) && !errors.Is(cause, sarama.ErrSessionConsumeClaimExited)
 }

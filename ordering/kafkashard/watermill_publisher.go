@@ -29,7 +29,7 @@ type WatermillPublisher struct {
 }
 
 // NewWatermillPublisher takes the place of kafka.NewPublisher. It keeps the config's brokers, security settings,
-// marshaler, partitioner and tracer, and does not modify it.
+// marshaler, partitioner and tracer, and does not modify it. A nil Marshaler is kafka.DefaultMarshaler.
 //
 // Key returns the entity of a message that does not carry [ordering.PartitionKeyMetadata] yet. That becomes the record
 // key, unless the marshaler sets one. With a nil key, each message needs that field or a key from the marshaler.
@@ -43,6 +43,9 @@ func NewWatermillPublisher(
 ) (*WatermillPublisher, error) {
 	if logger == nil {
 		logger = watermill.NopLogger{}
+	}
+	if config.Marshaler == nil {
+		config.Marshaler = kafka.DefaultMarshaler{}
 	}
 	config.OverwriteSaramaConfig = producerSettings(config.OverwriteSaramaConfig, func(warning string) {
 		logger.Error("Delivery or order is at risk", errors.New(warning), nil)

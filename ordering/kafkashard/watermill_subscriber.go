@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/IBM/sarama"
@@ -71,11 +72,15 @@ type WatermillSubscriber struct {
 	logger        watermill.LoggerAdapter
 	warnings      []string // about the settings
 	subscriptions prefetch.Subscriptions
+	firstTopic    atomic.Pointer[string] // Its member has the configured instance id.
 }
 
 // NewWatermillSubscriber takes the place of kafka.NewSubscriber. It keeps the config's brokers, security settings,
 // group, unmarshaler and tracer, and does not modify it. The consume loop is this package's, so that the Concurrency,
 // Groups and Batch of package middleware work. Records of aborted Kafka transactions are not delivered.
+//
+// A nil Unmarshaler is kafka.DefaultMarshaler. Each topic is read by its own member of the group. With a
+// Consumer.Group.InstanceId, one topic's member has that id, and the others have "id.topic".
 //
 // It does not connect yet. It returns an [ordering.ErrInvalidOption] for an invalid config, or one without a
 // ConsumerGroup.
@@ -87,6 +92,9 @@ func NewWatermillSubscriber(
 	}
 	if logger == nil {
 		logger = watermill.NopLogger{}
+	}
+	if config.Unmarshaler == nil {
+		config.Unmarshaler = kafka.DefaultMarshaler{}
 	}
 	s := &WatermillSubscriber{options: options.withDefaults(), logger: logger}
 	config.OverwriteSaramaConfig, s.warnings = consumerSettings(config.OverwriteSaramaConfig, s.options.CloseTimeout)

@@ -29,7 +29,6 @@ func TestWatermillSubscriberRefusesAnInvalidSetUp(t *testing.T) {
 	for naming, change := range map[string]func(*config, *options){
 		"ConsumerGroup":     func(c *config, _ *options) { c.ConsumerGroup = "" },
 		"brokers":           func(c *config, _ *options) { c.Brokers = nil },
-		"unmarshaler":       func(c *config, _ *options) { c.Unmarshaler = nil },
 		"Fetch.Min":         func(c *config, _ *options) { c.OverwriteSaramaConfig.Consumer.Fetch.Min = 0 },
 		"Parallel is -1":    func(_ *config, o *options) { o.Parallel = -1 },
 		"PrefetchBytes":     func(_ *config, o *options) { o.PrefetchBytes = -1 },

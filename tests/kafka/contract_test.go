@@ -3,12 +3,14 @@ package kafka_test
 import (
 	"context"
 	"net"
+	"os"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/tests"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
@@ -40,4 +42,20 @@ func TestPubSub(t *testing.T) {
 	}
 	tests.TestPubSub(t, tests.Features{ConsumerGroups: true, GuaranteedOrder: true, Persistent: true},
 		func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, t.Name()) }, open)
+}
+
+// Watermill's own suite again, on its configs and with the default options.
+func TestPubSubOnWatermillsConfigs(t *testing.T) {
+	t.Parallel()
+	oneEntity := func(*message.Message) (string, error) { return "one", nil }
+	open := func(t *testing.T, group string) (message.Publisher, message.Subscriber) {
+		stock := stockConfigs(t, brokers.Shards)
+		stock.reading.ConsumerGroup = group
+		return brokers.Open(kafkashard.NewWatermillPublisher(stock.publishing, oneEntity, nil))(t), stock.subscriber(t)
+	}
+	features := tests.Features{
+		ConsumerGroups: true, GuaranteedOrder: true, Persistent: true, NewSubscriberReceivesOldMessages: true,
+		ForceShort: os.Getenv("PUBSUB_LONG") == "",
+	}
+	tests.TestPubSub(t, features, func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, t.Name()) }, open)
 }

@@ -232,3 +232,14 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 		})
 	}
 }
+
+func TestConfigsWithoutAMarshalerGetWatermillsDefault(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.publishing.Marshaler, topic.reading.Unmarshaler = nil, nil
+	sent := event("a", "1")
+	topic.publish(t, sent)
+	received := take(t, topic.subscribe(t), 1)[0]
+	require.Equal(t, sent.UUID, received.UUID)
+	require.Equal(t, "a", received.Metadata.Get("entity"))
+}

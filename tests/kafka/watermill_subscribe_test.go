@@ -96,8 +96,9 @@ func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 	}
 }
 
-// balanceStrategies also has the cooperative one, unless sarama is too old for it.
-var balanceStrategies = map[string]func() sarama.BalanceStrategy{"eager": sarama.NewBalanceStrategyRange}
+var balanceStrategies = map[string]func() sarama.BalanceStrategy{
+	"eager": sarama.NewBalanceStrategyRange, "cooperative": sarama.NewBalanceStrategyCooperativeSticky,
+}
 
 func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
 	t.Parallel()
@@ -139,6 +140,7 @@ func TestWatermillSubscriberFetchesAgainWhatWasPausedBeforeARebalance(t *testing
 	_, err := other.Subscribe(t.Context(), topic.name)
 	require.NoError(t, err)
 	brokers.Await(t, unfinished.Context().Done(), "the rebalance revokes the partition")
+	unfinished.Nack()
 	require.NoError(t, other.Close())
 	require.Equal(t, unfinished.UUID, receive(t, messages).UUID)
 }
@@ -154,8 +156,22 @@ func TestWatermillSubscriberCancelsHandlersWhenItLosesTheGroup(t *testing.T) {
 
 	broker.Refuse(true)
 	brokers.Await(t, running.Context().Done(), "the handler is cancelled")
+	running.Nack()
 	broker.Refuse(false)
 	require.Equal(t, running.UUID, take(t, messages, 1)[0].UUID)
+}
+
+func TestPartitionWaitsForAHandlerThatOutlastsHandlerTimeout(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.HandlerTimeout = quiet
+	topic.publish(t, series("a", 2)...)
+	messages := topic.subscribe(t)
+	slow := receive(t, messages)
+	brokers.Await(t, slow.Context().Done(), "the timeout")
+	expectNothing(t, messages)
+	slow.Ack()
+	require.Equal(t, []string{"2"}, payloads(take(t, messages, 1)))
 }
 
 func TestWatermillSubscriberKeepsWatermillsContextValues(t *testing.T) {

@@ -1,24 +1,23 @@
-//go:build !oldest
-
 package kafkashard
 
 import (
 	"context"
 	"math/rand/v2"
+	"reflect"
 	"testing"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// These tests compare this package with parts of sarama that its oldest supported version lacks.
-
-func TestStockPartitionerEqualsSaramasMurmur2(t *testing.T) {
+func TestStockPartitionerAgreesWithShard(t *testing.T) {
 	t.Parallel()
 	ours, isDynamic := stockConfig().Producer.Partitioner("topic").(sarama.DynamicConsistencyPartitioner)
 	require.True(t, isDynamic)
 	require.True(t, ours.RequiresConsistency())
-	theirs := sarama.NewMurmur2Partitioner("topic")
 	seed := rand.Uint64()
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 20_000 {
@@ -27,10 +26,10 @@ func TestStockPartitionerEqualsSaramasMurmur2(t *testing.T) {
 			key[i] = byte(random.Uint32())
 		}
 		record := &sarama.ProducerMessage{Key: sarama.ByteEncoder(key)}
-		want, _ := theirs.Partition(record, partitions)
+		want := int32(ordering.Shard(string(key), int(partitions)))
 		got, err := ours.Partition(record, partitions)
 		if err != nil || got != want || !ours.MessageRequiresConsistency(record) {
-			t.Fatalf("seed %d, key %q, %d partitions: %d, sarama has %d (%v)", seed, key, partitions, got, want, err)
+			t.Fatalf("seed %d, key %q, %d partitions: %d, Shard gives %d (%v)", seed, key, partitions, got, want, err)
 		}
 	}
 
@@ -54,8 +53,36 @@ func TestSaramasCausesOfASessionsEndAreRecognized(t *testing.T) {
 		sarama.ErrSessionConsumeClaimExited:    {},
 		sarama.ErrSessionHeartbeatFailed:       {loss: true},
 		sarama.ErrUnknownMemberId:              {loss: true},
+		context.Canceled:                       {loss: true},
 		context.DeadlineExceeded:               {loss: true},
 	} {
 		require.Equal(t, want, verdict{isRebalance(cause), isLoss(cause)}, "%v", cause)
 	}
+}
+
+// docs/brokers/watermill.md lists the same settings.
+func TestOnlyTheDocumentedSaramaSettingsAreChanged(t *testing.T) {
+	t.Parallel()
+	given := sarama.NewConfig()
+	changed := func(used *sarama.Config) []string {
+		return differingFields("", reflect.ValueOf(*given), reflect.ValueOf(*used))
+	}
+	require.ElementsMatch(t, []string{".Net.MaxOpenRequests", ".Producer.RequiredAcks", ".Producer.Partitioner"},
+		changed(producerSettings(given, func(string) {})))
+	consuming, _ := consumerSettings(given, time.Minute)
+	require.ElementsMatch(t, []string{".Consumer.Return.Errors", ".Consumer.IsolationLevel", ".Consumer.Group.Rebalance.Timeout"},
+		changed(consuming))
+}
+
+func differingFields(path string, a, b reflect.Value) (paths []string) {
+	switch {
+	case a.Kind() == reflect.Struct:
+		for i := range a.NumField() {
+			paths = append(paths, differingFields(path+"."+a.Type().Field(i).Name, a.Field(i), b.Field(i))...)
+		}
+	case a.Kind() == reflect.Func && a.Pointer() != b.Pointer(),
+		a.Kind() != reflect.Func && !reflect.DeepEqual(a.Interface(), b.Interface()):
+		paths = append(paths, path)
+	}
+	return paths
 }

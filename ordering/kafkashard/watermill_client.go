@@ -1,0 +1,123 @@
+package kafkashard
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/IBM/sarama"
+)
+
+// groupClient is sarama's client with a separate connection to the group's coordinator.
+//
+// Sarama has one connection per broker, and a broker answers the requests of a connection in order. A subscriber that
+// reads ahead is nearly always at the end of its partitions, where the broker holds each fetch for
+// Consumer.MaxWaitTime. On that connection every commit would wait as long.
+type groupClient struct {
+	sarama.Client
+	settings sarama.Config // the client's, with the instance id of this member
+
+	mu           sync.Mutex
+	coordinators map[string]*sarama.Broker // by address
+}
+
+// newGroupClient returns the client for the member that reads topic.
+func (s *WatermillSubscriber) newGroupClient(topic string, settings *sarama.Config) (*groupClient, error) {
+	client, err := sarama.NewClient(s.config.Brokers, settings)
+	if err != nil {
+		return nil, err
+	}
+	c := &groupClient{Client: client, settings: *settings, coordinators: map[string]*sarama.Broker{}}
+	if group := &c.settings.Consumer.Group; group.InstanceId != "" {
+		if group.InstanceId, err = s.instanceID(client, topic); err != nil {
+			_ = client.Close()
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+func (c *groupClient) Config() *sarama.Config { return &c.settings }
+
+func (c *groupClient) Coordinator(group string) (*sarama.Broker, error) {
+	shared, err := c.Client.Coordinator(group)
+	if err != nil {
+		return nil, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	address := shared.Addr()
+	if c.coordinators[address] == nil {
+		c.coordinators[address] = sarama.NewBroker(address)
+	}
+	// Sarama closes a broker after an error. Open fails if it is still open, and a failed dial shows in the next request.
+	_ = c.coordinators[address].Open(&c.settings)
+	return c.coordinators[address], nil
+}
+
+func (c *groupClient) Close() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, coordinator := range c.coordinators {
+		_ = coordinator.Close() // It fails if the connection is closed already.
+	}
+	return c.Client.Close()
+}
+
+// instanceID returns the id under which the member that reads topic joins its group as a static member.
+//
+// Each topic has its own member, and members with the same id fence each other. So the first topic keeps the configured
+// id, and the others get their name appended. A Router subscribes in random order, and Kafka gives a returning id its
+// previous partitions even if they are of another topic. The group's present members therefore decide before the order
+// of the subscriptions does.
+func (s *WatermillSubscriber) instanceID(client sarama.Client, topic string) (string, error) {
+	configured := client.Config().Consumer.Group.InstanceId
+	derived := configured + "." + topic
+	if len(derived) > sarama.MAX_GROUP_INSTANCE_ID_LENGTH {
+		derived = fmt.Sprintf("%x", sha256.Sum256([]byte(derived)))
+	}
+	topics, err := staticMembers(client, s.config.ConsumerGroup)
+	if err != nil {
+		return "", fmt.Errorf("describe consumer group %q: %w", s.config.ConsumerGroup, err)
+	}
+	_, hasJoinedAsDerived := topics[derived]
+	isTaken := len(topics[configured]) > 0 && !slices.Contains(topics[configured], topic)
+	if hasJoinedAsDerived || isTaken {
+		return derived, nil
+	}
+	if s.firstTopic.CompareAndSwap(nil, &topic); *s.firstTopic.Load() != topic {
+		return derived, nil
+	}
+	return configured, nil
+}
+
+// staticMembers returns the topics of a group's static members, by instance id. During a rebalance Kafka names the
+// members without their topics, and before version 2.4 it reports no instance ids.
+func staticMembers(client sarama.Client, group string) (map[string][]string, error) {
+	coordinator, err := client.Coordinator(group)
+	if err != nil {
+		return nil, err
+	}
+	request := &sarama.DescribeGroupsRequest{Groups: []string{group}}
+	if client.Config().Version.IsAtLeast(sarama.V2_4_0_0) {
+		request.Version = 4
+	}
+	response, err := coordinator.DescribeGroups(request)
+	if err != nil {
+		return nil, err
+	}
+	topics := map[string][]string{}
+	for _, described := range response.Groups {
+		for _, member := range described.Members {
+			subscription, err := member.GetMemberMetadata()
+			if err != nil || subscription == nil {
+				subscription = &sarama.ConsumerGroupMemberMetadata{}
+			}
+			if member.GroupInstanceId != nil {
+				topics[*member.GroupInstanceId] = subscription.Topics
+			}
+		}
+	}
+	return topics, nil
+}
