@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 const (
@@ -111,9 +113,19 @@ func (q *Queue[T]) Add(read ...T) {
 // End says that nothing is added any more.
 func (q *Queue[T]) End() { close(q.more) }
 
+type releaseKey struct{}
+
+// IsReleasing reports whether the subscriber of the message with ctx is closing or giving up its shard. The context
+// stays alive meanwhile, so that a running handler can finish.
+func IsReleasing(ctx context.Context) bool {
+	release, _ := ctx.Value(releaseKey{}).(<-chan struct{})
+	return async.IsClosed(release)
+}
+
 // Run returns when all is acknowledged after End, or when release is closed and what was handed
 // out is settled, or between two messages after Over, or at once when ctx ends.
 func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
+	ctx = context.WithValue(ctx, releaseKey{}, release)
 	if !q.awaitAbandoned(ctx, release) {
 		return
 	}
