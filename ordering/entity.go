@@ -9,6 +9,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
 )
 
 // ErrNoEntity says that a message does not say which entity it is about.
@@ -17,12 +19,11 @@ var ErrNoEntity = errors.New("ordering: message has no entity")
 // FromMetadata returns a function that reads an entity's id, such as an order number, from
 // a metadata field. deduplicator.FromJSON reads one from the payload.
 func FromMetadata(field string) func(*message.Message) (string, error) {
-	missing := fmt.Errorf("%w: metadata field %q is missing or empty", ErrNoEntity, field) // made once, since each output is asked
 	return func(msg *message.Message) (string, error) {
 		if id := msg.Metadata.Get(field); id != "" {
 			return id, nil
 		}
-		return "", missing
+		return "", extract.Failure(ErrNoEntity, extract.MissingField(msg.Metadata, field))
 	}
 }
 

@@ -7,8 +7,10 @@ package extract
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"math/big"
 	"regexp"
+	"slices"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -52,9 +54,26 @@ func Alternatives(failures []error) error {
 	return fmt.Errorf("%s%w", earlier.String(), last)
 }
 
-// MissingField describes a metadata field that is missing or empty.
+// MissingField describes a metadata field that is missing or empty, with the names of the fields that are there. Its
+// text is built on demand, because each output is asked for an entity that it need not have.
 func MissingField(metadata message.Metadata, field string) error {
-	return fmt.Errorf("metadata field %q is missing or empty%s", field, spellingHint(metadata, field))
+	return &missingField{metadata: maps.Clone(metadata), field: field}
+}
+
+type missingField struct {
+	metadata message.Metadata
+	field    string
+}
+
+func (e *missingField) Error() string {
+	const maxNames = 20
+	names := slices.Sorted(maps.Keys(e.metadata))
+	present := fmt.Sprintf("%.64q", names[:min(len(names), maxNames)])
+	if len(names) > maxNames {
+		present += fmt.Sprintf(" and %d more", len(names)-maxNames)
+	}
+	return fmt.Sprintf("metadata field %q is missing or empty%s; the message has the fields %s",
+		e.field, spellingHint(e.metadata, e.field), present)
 }
 
 // spellingHint points to a field whose name differs from wanted only in case or separators, or returns "".
