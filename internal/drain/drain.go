@@ -110,7 +110,9 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	s.subscriptions.Add(1)
 	s.mu.Unlock()
 
-	innerCtx, cancel := context.WithCancel(context.WithValue(context.WithoutCancel(ctx), subscriberKey{s}, true))
+	stopped := &stop{requested: ctx.Done(), closing: s.closing, noticed: sync.OnceValue(time.Now)}
+	values := context.WithValue(context.WithValue(context.WithoutCancel(ctx), subscriberKey{s}, true), stopKey{}, stopped)
+	innerCtx, cancel := context.WithCancel(values)
 	s.together.RLock()
 	release := sync.OnceFunc(s.together.RUnlock)
 	context.AfterFunc(innerCtx, release)
@@ -125,6 +127,7 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 		defer s.subscriptions.Done()
 		defer close(out)
 		running, waiting := s.handOut(ctx, in, out)
+		stopped.noticed()
 		s.cut.Add(int64(await(running, s.timeout)))
 		if s.closeFirst && s.awaitClose() {
 			release()
@@ -161,6 +164,23 @@ func (s *Subscriber) close() error {
 
 // subscriberKey is in the contexts of messages that their subscriber derives from its own.
 type subscriberKey struct{ *Subscriber }
+
+// stop is the end of a subscription, which its inner subscriber sees only after the running handlers have had their time.
+type stop struct {
+	requested, closing <-chan struct{}
+	noticed            func() time.Time // returns the time of its first call
+}
+
+type stopKey struct{}
+
+// StoppingSince returns when a [Subscriber] began to stop the subscription with ctx, which is that of the inner
+// subscriber. It returns the zero time before that, and for a subscription that is not drained.
+func StoppingSince(ctx context.Context) time.Time {
+	if s, ok := ctx.Value(stopKey{}).(*stop); ok && (async.IsClosed(s.requested) || async.IsClosed(s.closing)) {
+		return s.noticed()
+	}
+	return time.Time{}
+}
 
 // handOut passes messages on until the subscription is to stop. It returns the
 // ones that still run, and the one that it had taken but not handed out.

@@ -1,6 +1,7 @@
 package prefetch
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -10,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 )
 
 // A select can wait for the ack of the oldest message only, so those of later ones are polled. The interval halves
@@ -115,7 +117,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 		case <-expired:
 			l.expire()
 		case <-nacked:
-			if !async.IsClosed(release) && l.passNackOn() {
+			if l.passNackOn(release) {
 				continue
 			}
 			l.settle()
@@ -208,8 +210,10 @@ func (l *lease[T]) takeLeadingAcks() {
 }
 
 // passNackOn offers the only message that is out to [Queue.Nacked], and reports whether that has taken it.
-func (l *lease[T]) passNackOn() bool {
-	if l.Nacked == nil || l.Reader != nil || l.ctx.Err() != nil || !l.Nacked(l.waiting[0].read) {
+// A nack during a shutdown is not offered, because it says nothing about the message.
+func (l *lease[T]) passNackOn(release <-chan struct{}) bool {
+	isEnding := async.IsClosed(release) || l.ctx.Err() != nil || !drain.StoppingSince(l.ctx).IsZero()
+	if l.Nacked == nil || l.Reader != nil || isEnding || !l.Nacked(l.waiting[0].read) {
 		return false
 	}
 	l.dropFront()
@@ -285,11 +289,12 @@ func (l *lease[T]) expire() {
 	l.out[0].end(ErrTimeout)
 }
 
-// settle asks for the shard and waits for what the reader has begun.
+// settle asks for the shard and waits for what the reader has begun. At a shutdown, the time that the plugin has already
+// waited counts towards Patience.
 func (l *lease[T]) settle() {
 	l.shard.Release()
 	l.takeLaterAcks()
-	ctx, cancel := context.WithTimeout(l.ctx, l.Patience)
+	ctx, cancel := context.WithDeadline(l.ctx, cmp.Or(drain.StoppingSince(l.ctx), time.Now()).Add(l.Patience))
 	defer cancel()
 	for _, h := range l.out {
 		if !l.awaitSettled(ctx, h) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
@@ -118,6 +120,69 @@ func TestShardThatComesBackWaitsForItsLastHandler(t *testing.T) {
 				u.expect(t, "1")
 				if len(u.acked) > 0 {
 					t.Errorf("acked %q", u.acked)
+				}
+			})
+		})
+	}
+}
+
+// oneMessage is a subscriber with the default patience, whose only shard has one message.
+type oneMessage struct {
+	subscriptions prefetch.Subscriptions
+	passedOn      atomic.Bool
+}
+
+func (s *oneMessage) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
+	ctx, sub, err := s.subscriptions.Begin(ctx, topic, 0)
+	if err != nil {
+		return nil, err
+	}
+	sub.Patience, sub.Logger = prefetch.DefaultPatience, watermill.NopLogger{}
+	q := prefetch.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {})
+	q.Nacked = func(*message.Message) bool {
+		s.passedOn.Store(true)
+		return true
+	}
+	q.Add(message.NewMessage("1", nil))
+	go func() {
+		defer sub.Close()
+		q.Run(context.WithoutCancel(ctx), ctx.Done())
+	}()
+	return sub.Messages, nil
+}
+
+func (s *oneMessage) Close() error {
+	s.subscriptions.Close()
+	return nil
+}
+
+// The plugin drains its handlers before it lets the subscriber see the shutdown.
+func TestShutdownBehindADrainCountsFromItsStart(t *testing.T) {
+	t.Parallel()
+	const drainTimeout = 15 * time.Second
+	for name, nacks := range map[string]bool{"the handler waits for its context": false, "the plugin nacks": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				inner := &oneMessage{}
+				ctx, shutDown := context.WithCancel(t.Context())
+				defer shutDown()
+				messages, err := drain.New(inner, drainTimeout, nil).Subscribe(ctx, "orders")
+				if err != nil {
+					t.Fatal(err)
+				}
+				running := <-messages
+				time.Sleep(time.Hour)
+				began := time.Now()
+				shutDown()
+				if nacks {
+					running.Nack()
+				}
+				<-messages
+				if took := time.Since(began); !nacks && took != prefetch.DefaultPatience {
+					t.Errorf("the shutdown took %s", took)
+				}
+				if inner.passedOn.Load() {
+					t.Error("the broker got the nack, and may dead-letter a healthy message")
 				}
 			})
 		})
