@@ -1,10 +1,3 @@
-// Package drain lets running handlers finish before a subscriber is closed.
-//
-// A Router that is closed cancels the context that it subscribed with, and
-// brokers' subscribers derive the contexts of their messages from it. So a
-// graceful close would cut the transaction of every running handler, and some
-// brokers would hand the message to a successor at once. [Subscriber] stands
-// between the two.
 package drain
 
 import (

@@ -1,19 +1,3 @@
-// Package prefetch is how a reader that keeps the order of a shard itself, as the plugin of
-// package middleware does, and a subscriber of this module agree to deliver messages before
-// the earlier ones of their shard are acknowledged. To any other reader the subscribers
-// deliver one message of a shard at a time.
-//
-// The two promise one another:
-//
-//   - Messages of a shard come in its order, each with [Shard.Context] as its context.
-//   - The reader acknowledges them in any order. No offset or cumulative acknowledgement passes a
-//     message that is not acknowledged.
-//   - A nack gives the shard back: what is not acknowledged by then comes again, in order, as
-//     messages of another Shard, here or in another process.
-//   - [Shard.Release] asks for the shard. The reader begins with no more of its messages,
-//     nacks them, and ends what it has begun.
-//   - When the context of a message ends, nothing that is done for it may take effect.
-//   - The subscriber times a shard's oldest message, unless the reader has called [Reader.Supervise].
 package prefetch
 
 import (

@@ -1,16 +1,3 @@
-// Package amqpshard keeps the events of one entity in order on RabbitMQ 3.10 or later, and
-// shares the work among all instances of a service. [NewPublisher] and [NewSubscriber] are
-// used like those of watermill-amqp:
-//
-//	config := amqpshard.Config{URLs: []string{url}, Group: "stock", Key: ordering.FromMetadata("order_id")}
-//	publisher, err := amqpshard.NewPublisher(config, logger)
-//	subscriber, err := amqpshard.NewSubscriber(config, logger)
-//
-// Each group gets every message of a topic. Within a group the messages of an entity go
-// through one shard, a queue that one instance reads at a time. docs/brokers/rabbitmq.md shows what is
-// on the broker, and tells how to operate it.
-//
-// Users of watermill-amqp can keep it: see [NewWatermillPublisher] and [NewWatermillSubscriber].
 package amqpshard
 
 import (

@@ -283,3 +283,5 @@ func closedError(reason *amqp.Error) error {
 	}
 	return reason
 }
+
+func (s *session) warn(text string) { s.Warn("RabbitMQ " + s.name + ": " + text) }

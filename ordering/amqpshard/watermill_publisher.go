@@ -1,13 +1,10 @@
 package amqpshard
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
-	"net"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -276,109 +273,4 @@ func (m preparedMarshaler) Marshal(carrier *message.Message) (amqp.Publishing, e
 	p.taken = true
 	p.onTaken()
 	return p.publishing, nil
-}
-
-// stockDialTimeout is amqp091-go's default.
-const stockDialTimeout = 30 * time.Second
-
-var errReconnecting = errors.New("the connection is lost, and watermill-amqp is reconnecting")
-
-// stockConnection follows the connection that watermill-amqp keeps for a publisher, by dialing for it.
-type stockConnection struct {
-	mu       sync.Mutex // guards what follows
-	socket   net.Conn
-	known    *amqp.Connection // nil from a dial until its connection is seen
-	isClosed bool
-}
-
-// follow returns settings with which watermill-amqp connects as before, but through c.
-func (c *stockConnection) follow(given stock.ConnectionConfig) stock.ConnectionConfig {
-	settings := amqp.Config{}
-	if given.AmqpConfig != nil {
-		settings = *given.AmqpConfig
-	}
-	// amqp091-go writes to these two, which the config's subscriber shares.
-	settings.TLSClientConfig = cmp.Or(settings.TLSClientConfig, given.TLSConfig).Clone()
-	settings.Properties = maps.Clone(settings.Properties)
-	dial := settings.Dial
-	if dial == nil {
-		uri, _ := amqp.ParseURI(given.AmqpURI) // It is validated.
-		dial = amqp.DefaultDial(cmp.Or(time.Duration(uri.ConnectionTimeout)*time.Millisecond, stockDialTimeout))
-	}
-	settings.Dial = func(network, address string) (net.Conn, error) {
-		socket, err := dial(network, address)
-		if err != nil {
-			return nil, err
-		}
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.isClosed { // watermill-amqp would keep a connection that it completes after Close.
-			return nil, errors.Join(ordering.ErrClosed, socket.Close())
-		}
-		c.socket, c.known = socket, nil
-		return socket, nil
-	}
-	given.AmqpConfig, given.TLSConfig = &settings, nil
-	return given
-}
-
-// current returns the open connection, or errReconnecting. watermill-amqp replaces the fields of wrapper without a lock
-// when a connection ends, so they are not read between that and the next dial.
-func (c *stockConnection) current(wrapper *stock.ConnectionWrapper) (*connection, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.known == nil && wrapper.IsConnected() {
-		c.known = wrapper.Connection()
-	}
-	if c.known == nil || c.known.IsClosed() {
-		return nil, errReconnecting
-	}
-	return &connection{Connection: c.known, socket: c.socket}, nil
-}
-
-// close refuses further dials, and calls disconnect, which a broker that does not read would block.
-func (c *stockConnection) close(disconnect func() error) error {
-	c.mu.Lock()
-	c.isClosed = true
-	last := connection{socket: c.socket}
-	c.mu.Unlock()
-	defer last.within(closeTimeout)()
-	return disconnect()
-}
-
-// channelPool takes the place of config.Publish.ChannelPoolSize. watermill-amqp's pool loses each channel that it fails
-// to reopen, as when callers wait for one while the connection is cut, and blocks for ever once it has none. So each
-// channel here has a publisher of its own, which can be replaced.
-type channelPool chan *pooledChannel
-
-type pooledChannel struct {
-	open      func() (*stock.Publisher, error)
-	publisher *stock.Publisher
-	conn      *amqp.Connection // on which publisher has its channel; nil if it has none
-}
-
-func newChannelPool(config stock.Config, conn *stock.ConnectionWrapper, logger watermill.LoggerAdapter) channelPool {
-	pool := make(channelPool, config.Publish.ChannelPoolSize)
-	config.Publish.ChannelPoolSize = 1
-	open := func() (*stock.Publisher, error) { return stock.NewPublisherWithConnection(config, logger, conn) }
-	for range cap(pool) {
-		pool <- &pooledChannel{open: open}
-	}
-	return pool
-}
-
-// publish never closes a publisher that it replaces: that has no channel left, and its Close can panic.
-func (c *pooledChannel) publish(conn *amqp.Connection, topic string, messages []*message.Message) error {
-	if c.conn != conn {
-		publisher, err := c.open()
-		if err != nil {
-			return err
-		}
-		c.publisher, c.conn = publisher, conn
-	}
-	err := c.publisher.Publish(topic, messages...)
-	if err != nil && strings.HasPrefix(err.Error(), "cannot open channel") {
-		c.conn = nil
-	}
-	return err
 }
