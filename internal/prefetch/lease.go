@@ -25,19 +25,22 @@ const (
 var errNotTaken = errors.New("the handler's plugin has not received the message, or no longer responds; " +
 	"a subscriber decorator must pass on, ack or nack each message")
 
-// lease is the life of one [Shard]. It belongs to the goroutine of [Queue.Run].
+// lease delivers a shard's messages until a nack, a release or a lost connection ends its [Shard]. It belongs
+// to the goroutine of [Queue.Run].
 type lease[T any] struct {
 	*Queue[T]
 	shard  *Shard
 	window int
 
-	ctx, followed context.Context //nolint:containedctx // They are the parents of the messages' contexts.
+	// These are the parents of the messages' contexts. A message gets followed if the next one comes right behind it.
+	ctx, followed context.Context //nolint:containedctx // They live as long as the lease.
 
-	out    []handed // unacknowledged, oldest first
-	next   handed   // comes after them
+	out    []handed // delivered and not yet acknowledged, oldest first
+	next   handed   // prepared, but not yet sent on Messages
 	cursor int      // the position from which the next message is taken
 
-	limit *time.Timer // times out[0]; nil if the reader does, or there is no timeout
+	limit   *time.Timer      // times out[0]; nil if the reader times messages, or there is no timeout
+	expired <-chan time.Time // limit's channel, or nil
 
 	poll         *time.Timer
 	polling      bool
@@ -60,7 +63,7 @@ type signOfLife struct {
 	beats uint64
 }
 
-// deliver runs one lease. It reports whether what was not acknowledged is to be redelivered.
+// deliver runs one lease. It reports whether another lease is to redeliver the unacknowledged messages.
 func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again bool) {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
@@ -77,6 +80,7 @@ func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again 
 		defer func() { l.shard.transit.close(l.next.Message) }()
 	} else if q.Timeout > 0 {
 		l.limit = time.NewTimer(q.Timeout)
+		l.expired = l.limit.C
 		defer l.limit.Stop()
 	}
 	l.poll = time.NewTimer(maxPollInterval)
@@ -89,7 +93,6 @@ func (q *Queue[T]) deliver(ctx context.Context, release <-chan struct{}) (again 
 }
 
 func (l *lease[T]) run(release <-chan struct{}) (again bool) {
-	expired := l.expired()
 	for !l.ended || len(l.waiting) > 0 {
 		to := l.fill()
 		more := l.more
@@ -114,7 +117,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 				l.shard.Release()
 				return true
 			}
-		case <-expired:
+		case <-l.expired:
 			l.expire()
 		case <-nacked:
 			if l.passNackOn(release) {
@@ -139,7 +142,7 @@ func (l *lease[T]) run(release <-chan struct{}) (again bool) {
 // l.next is still to be sent, or nil if there is no message or no room for it.
 func (l *lease[T]) fill() chan<- *message.Message {
 	for l.next.Message != nil || l.prepareNext() {
-		if len(l.out) == 0 { // Over and release must get their chance between two messages.
+		if len(l.out) == 0 { // The select in run must see Over and release before another message starts.
 			return l.Messages
 		}
 		select {
@@ -158,7 +161,7 @@ func (l *lease[T]) prepareNext() bool {
 		return false
 	}
 	l.cursor = max(l.cursor, l.front)
-	for l.waiting[l.cursor-l.front].finished { // under an earlier lease
+	for l.waiting[l.cursor-l.front].finished { // An earlier lease has taken its ack.
 		l.cursor++
 	}
 	if l.cursor-l.front > MaxAhead {
@@ -252,7 +255,8 @@ func (l *lease[T]) pollTimer() <-chan time.Time {
 	return l.poll.C
 }
 
-// polled reports whether the shard must be redelivered.
+// polled takes the acks of later messages, and checks that a supervising reader still responds. It reports whether the
+// shard must be redelivered.
 func (l *lease[T]) polled() (giveUp bool) {
 	l.polling = false
 	// While acks come in order, a scan would only race with takeLeadingAcks.
@@ -289,7 +293,7 @@ func (l *lease[T]) expire() {
 	l.out[0].end(ErrTimeout)
 }
 
-// settle asks for the shard and waits for what the reader has begun. At a shutdown, the time that the plugin has already
+// settle asks for the shard and waits for its running handlers. At a shutdown, the time that the plugin has already
 // waited counts towards Patience.
 func (l *lease[T]) settle() {
 	l.shard.Release()
@@ -316,18 +320,10 @@ func (l *lease[T]) awaitSettled(ctx context.Context, h handed) bool {
 			return true
 		case <-h.Nacked():
 			return true
-		case <-l.expired():
+		case <-l.expired:
 			l.expire()
 		case <-ctx.Done():
 			return false
 		}
 	}
-}
-
-// expired returns nil if the lease times no message.
-func (l *lease[T]) expired() <-chan time.Time {
-	if l.limit == nil {
-		return nil
-	}
-	return l.limit.C
 }

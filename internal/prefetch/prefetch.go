@@ -12,7 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// Reader is who reads a subscription.
+// Reader is the consumer of a subscription that keeps the order of each shard itself. It is safe for concurrent use.
 type Reader struct {
 	window  atomic.Int64
 	expired atomic.Int64
@@ -32,7 +32,7 @@ type Reader struct {
 
 type readerKey struct{}
 
-// NewReader returns a context for Subscribe that tells the subscriber who reads.
+// NewReader returns a Reader, and a context for Subscribe that announces it to the subscriber.
 func NewReader(ctx context.Context) (context.Context, *Reader) {
 	r := &Reader{changed: make(chan struct{})}
 	return context.WithValue(ctx, readerKey{}, r), r
@@ -64,8 +64,8 @@ func (r *Reader) Window() int {
 // Subscribe. The function is called from any goroutine and must not block.
 func (r *Reader) OnWarning(warn func(text string)) { r.warn.Store(&warn) }
 
-// StandAside says whether the reader can't work, since its database is away for example.
-// Then other instances should have its shards.
+// StandAside says whether the reader is unable to work, for example because its database is unavailable. The subscriber
+// then leaves its shards to other instances.
 func (r *Reader) StandAside(on bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -76,7 +76,8 @@ func (r *Reader) StandAside(on bool) {
 	}
 }
 
-// Aside reports whether the reader stands aside, which nil never does. Changed is closed when that changes.
+// Aside reports whether the reader stands aside, and returns a channel that is closed when that changes. A nil reader
+// never stands aside.
 func (r *Reader) Aside() (on bool, changed <-chan struct{}) {
 	if r == nil {
 		return false, nil
@@ -98,7 +99,7 @@ type Shard struct {
 
 type shardKey struct{}
 
-// NewShard returns a shard that begins now.
+// NewShard returns a Shard with a new ID.
 func NewShard() *Shard { return &Shard{id: shardIDs.Add(1), released: make(chan struct{})} }
 
 var shardIDs atomic.Uint64
@@ -129,8 +130,8 @@ func (s *Shard) Release() { s.once.Do(func() { close(s.released) }) }
 // Released is closed by [Shard.Release].
 func (s *Shard) Released() <-chan struct{} { return s.released }
 
-// ErrTimeout is the cause with which the context of a message ends that is not done within its subscriber's HandlerTimeout.
-// It counts as a failure of the message, unless that only waited, as for the database.
+// ErrTimeout is the cause of a message's context when the subscriber's HandlerTimeout has passed. It counts as a failure
+// of the message, unless the message was only waiting, for example for an unavailable database.
 var ErrTimeout = errors.New("message was not done within HandlerTimeout")
 
 // Obstacle is why a subscriber that can read ahead delivers one message at a time. The reader knows whether its handler

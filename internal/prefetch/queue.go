@@ -31,7 +31,7 @@ const (
 	// running handler at once, and Watermill's test suite for Pub/Subs allows 15 s.
 	WatermillPatience = 10 * time.Second
 
-	// While a nacked message waits, its shard waits: short, but no spin.
+	// nackPause keeps a failing message from spinning. It is short, because the whole shard waits with the message.
 	nackPause = 100 * time.Millisecond
 
 	// overtime is how much longer than the timeout a supervising [Reader] may be silent before its shard is redelivered.
@@ -50,7 +50,10 @@ type Queue[T any] struct {
 	// does not treat every turn as a takeover.
 	ShardID uint64
 
-	Over    <-chan struct{} // closed when another instance can have the shard as soon as the reader has none of its messages; may be nil
+	// Over is closed when this instance's turn at the shard has ended. Run then returns as soon as no message is in
+	// flight. It may be nil.
+	Over <-chan struct{}
+
 	message func(T) *message.Message
 	acked   func(T)
 
@@ -81,7 +84,7 @@ type Queue[T any] struct {
 
 	waiting    []entry[T] // from the oldest unacknowledged message on
 	front      int        // the position of waiting[0] among all that were added
-	unfinished int        // entries of waiting
+	unfinished int        // how many entries of waiting are not acknowledged
 	ended      bool
 }
 
@@ -90,8 +93,8 @@ type entry[T any] struct {
 	finished bool
 }
 
-// NewQueue returns a queue that calls message for each delivery, and acked for what is
-// acknowledged, in order.
+// NewQueue returns a queue that calls message for each delivery, and acked for each acknowledged message, in the order
+// of the shard.
 func NewQueue[T any](s Subscription, message func(T) *message.Message, acked func(T)) *Queue[T] {
 	if s.abandoned == nil { // The subscription is not from Begin.
 		s.abandoned = &abandoned{}
@@ -110,7 +113,7 @@ func (q *Queue[T]) Add(read ...T) {
 	}
 }
 
-// End says that nothing is added any more.
+// End tells Run that no more messages will be added.
 func (q *Queue[T]) End() { close(q.more) }
 
 type releaseKey struct{}
@@ -122,8 +125,12 @@ func IsReleasing(ctx context.Context) bool {
 	return async.IsClosed(release)
 }
 
-// Run returns when all is acknowledged after End, or when release is closed and what was handed
-// out is settled, or between two messages after Over, or at once when ctx ends.
+// Run delivers messages until one of these happens:
+//
+//   - End was called, and every message is acknowledged.
+//   - release is closed, and the messages in flight are acked or nacked, or Patience has passed.
+//   - Over is closed, and no message is in flight.
+//   - ctx ends, which means that the shard is lost. The contexts of its messages end at once.
 func (q *Queue[T]) Run(ctx context.Context, release <-chan struct{}) {
 	ctx = context.WithValue(ctx, releaseKey{}, release)
 	if !q.awaitAbandoned(ctx, release) {

@@ -16,21 +16,21 @@ import (
 
 // Subscription is what the shards of a subscription share.
 type Subscription struct {
-	Reader   *Reader // nil: the next message of a shard comes after the acknowledgement
+	Reader   *Reader // If it is nil, each shard has one message in flight.
 	Messages chan *message.Message
-	Missing  func(error) // says what the subscription needs to be ready; nil is nothing
+	Missing  func(error) // records why the subscription is not ready, or nil if it is
 	Close    func()      // ends the subscription and closes Messages
 
-	Timeout  time.Duration // for the handler of one message; 0 is none
-	Patience time.Duration // with running handlers, when their shard is given away or the subscription ends
+	Timeout  time.Duration // the subscriber's HandlerTimeout; 0 is none
+	Patience time.Duration // its CloseTimeout: how long a shutdown or rebalance waits for running handlers
 	Logger   watermill.LoggerAdapter
 
 	warned    *quiet.Once
 	abandoned *abandoned
 }
 
-// Run calls read until ctx ends, but for the times when the reader stands aside: read's context
-// ends when they begin.
+// Run calls read again and again until ctx ends. When the reader stands aside, Run cancels read's context, and does not
+// call it again until the reader is back.
 func (s Subscription) Run(ctx context.Context, read func(context.Context)) {
 	for ctx.Err() == nil {
 		aside, changed := s.Reader.Aside()
@@ -52,8 +52,7 @@ func (s Subscription) Run(ctx context.Context, read func(context.Context)) {
 	}
 }
 
-// Subscriptions are those of one subscriber: one of each topic, until it is closed. The zero
-// value is ready.
+// Subscriptions keeps a subscriber's subscriptions, at most one per topic. The zero value is ready to use.
 type Subscriptions struct {
 	mu      sync.Mutex // guards topics and closed, and running.Add against its Wait
 	topics  map[string]*topic
@@ -73,8 +72,8 @@ var (
 	errNoTopic = errors.New("no topic is subscribed: the router does not run")
 )
 
-// Begin returns a subscription, whose patience and logger are to be set, and a context for it that also
-// ends with Close. Its errors are [ordering.ErrClosed] and [ordering.ErrSubscribed].
+// Begin returns a subscription, and a context for it that also ends with Close. The caller sets its Patience and
+// Logger. The errors are [ordering.ErrClosed] and [ordering.ErrSubscribed].
 func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Duration) (context.Context, Subscription, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -106,7 +105,7 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 		cancel()
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		delete(s.topics, name) // who sees the end can subscribe again
+		delete(s.topics, name) // Whoever sees the channel close can subscribe again.
 		close(sub.Messages)
 		s.running.Done()
 	}

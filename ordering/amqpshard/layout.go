@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -94,19 +95,19 @@ func (q singleQueue) candidates() []amqp.Table {
 	queueType := configured[amqp.QueueTypeArg] // Without one, the virtual host's default applies.
 	mayBeQuorum := queueType == nil || queueType == amqp.QueueTypeQuorum
 
-	var candidates []amqp.Table
-	add := func(defaults amqp.Table) {
-		maps.Copy(defaults, configured)
-		isNew := len(candidates) == 0 || len(defaults) < len(candidates[len(candidates)-1])
-		if isNew && len(defaults) > len(configured) {
-			candidates = append(candidates, defaults)
-		}
+	candidates := []amqp.Table{
+		{amqp.SingleActiveConsumerArg: true, deliveryLimitArg: int32(math.MaxInt32)},
+		{amqp.SingleActiveConsumerArg: true},
+		{},
 	}
-	if mayBeQuorum && !needsLimit {
-		add(amqp.Table{amqp.SingleActiveConsumerArg: true, deliveryLimitArg: int32(math.MaxInt32)})
+	if !mayBeQuorum || needsLimit {
+		candidates = candidates[1:]
 	}
-	add(amqp.Table{amqp.SingleActiveConsumerArg: true})
-	return append(candidates, configured)
+	for _, arguments := range candidates {
+		maps.Copy(arguments, configured)
+	}
+	// Each candidate contains the next, so two of the same size are equal.
+	return slices.CompactFunc(candidates, func(a, b amqp.Table) bool { return len(a) == len(b) })
 }
 
 // verifiedArguments returns the arguments that the queue really has. A custom TopologyBuilder may have declared it with

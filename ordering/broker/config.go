@@ -44,8 +44,8 @@ type Config struct {
 
 	// HandlerTimeout limits one attempt at a message, whose context is then cancelled. The plugin of
 	// middleware.Deduplicate times each attempt while it runs, retries of held messages too, and rolls back and holds a
-	// message that exceeds it. Without the plugin the time counts from delivery, and the message is redelivered.
-	// The default is 5 minutes.
+	// message that exceeds it. Without the plugin the time counts from delivery, and the shard waits until the handler
+	// has returned. The default is 5 minutes.
 	HandlerTimeout time.Duration
 
 	// CloseTimeout limits the wait for running handlers at shutdown or in a rebalance. The default is 20 seconds, and
@@ -67,6 +67,9 @@ type Config struct {
 	// WatermillClients builds on watermill-kafka and watermill-amqp instead of this module's own clients. Kafka then
 	// partitions by the record key, and RabbitMQ by an x-consistent-hash exchange with quorum queues, which needs the
 	// plugin rabbitmq_consistent_hash_exchange. On RabbitMQ an existing group cannot change this setting.
+	//
+	// On RabbitMQ a topic's existing exchange is used as it is. A new one is auto-deleted, which a producer on
+	// watermill-amqp's NewDurablePubSubConfig refuses: for such producers, set Exchange.AutoDeleted to false in WatermillAMQP.
 	WatermillClients bool
 
 	// WatermillAMQP and WatermillKafka take the place of RabbitMQ and Kafka under WatermillClients. Each is called once,

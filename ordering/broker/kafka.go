@@ -19,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -166,10 +167,8 @@ func (p *kafkaPublisher) requireTopic(ctx context.Context, topic string) error {
 			p.existing.Store(topic, struct{}{})
 			return nil
 		}
-		select {
-		case <-time.After(topicLookupPause):
-		case <-ctx.Done():
-			return ErrUnknownTopic
+		if !async.Pause(ctx, topicLookupPause) {
+			break
 		}
 	}
 	return ErrUnknownTopic
