@@ -82,16 +82,10 @@ func (o *claimOpening) step(claim *Claim, tag int64, result *opened) *sqldb.Step
 // open runs the opening of the transaction's claim.
 func (tx *Tx) open(ctx context.Context) (isNew bool, err error) {
 	claim := &tx.claim
-	if claim.hasGuard() { // The guard can wait after the key is written, and then the session may have to be ended.
-		tx.mark.Store(&postgresMark)
-	}
 	wait, cancel := tx.store.bound(ctx)
 	defer cancel()
 	if err := tx.send(wait, claim.opening.step(claim, tx.tag, &tx.opened)); err != nil {
 		return false, claim.classify(ctx, wait, err)
-	}
-	if tx.opened.claimed {
-		tx.mark.Store(&postgresMark)
 	}
 	return tx.opened.claimed, nil
 }

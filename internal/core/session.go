@@ -14,11 +14,24 @@ import (
 type plainSession struct{ lifetime }
 
 func (p *plainSession) begin(ctx context.Context) error {
-	connect := func() (err error) {
-		p.tx.Tx, err = p.tx.store.db.BeginTx(p.ctx, p.tx.store.server.TxOptions)
-		return err
+	return p.start(ctx, p.beginOnConn, p.release)
+}
+
+func (p *plainSession) beginOnConn() (err error) {
+	p.tx.Tx, err = p.conn.BeginTx(p.ctx, p.tx.store.server.TxOptions)
+	return err
+}
+
+// release rolls back, and returns the connection.
+func (p *plainSession) release() (err error) {
+	if p.tx.Tx != nil {
+		err = p.tx.Rollback()
 	}
-	return p.start(ctx, connect, func() error { return p.tx.Rollback() })
+	if mayBeOpen(err) {
+		p.unfit.Store(true)
+	}
+	p.returnConn()
+	return err
 }
 
 // verify notices a ROLLBACK statement, after which the handler's writes were committed without a claim. That takes a
@@ -44,7 +57,14 @@ func (p *plainSession) verify(ctx context.Context) error {
 
 func (p *plainSession) prepare(ctx context.Context) error { return p.tx.checkNotFailed(ctx) }
 
-func (p *plainSession) commit(ctx context.Context) error { return p.runCommit(ctx, p.tx.Commit) }
+func (p *plainSession) commit(ctx context.Context) error {
+	return p.runCommit(ctx, func() error {
+		err := p.tx.Commit()
+		p.noteCommit(err)
+		p.returnConn()
+		return err
+	})
+}
 
 func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, err error) {
 	db := p.tx.store.db
@@ -99,36 +119,15 @@ func (p *plainSession) claimVisible(ctx context.Context, db rowQuerier) (visible
 	return visible, err
 }
 
-// sealedSession is the transaction of a group. It reserves a connection, because the seal changes the connection's
-// state, and that must be undone before the pool hands it to anyone else.
+// sealedSession is the transaction of a group. The seal changes the connection's state, and that must be undone before
+// the pool hands the connection to anyone else.
 type sealedSession struct {
 	lifetime
 	seal seal
-	conn *sqldb.Conn
 }
 
 func (s *sealedSession) begin(ctx context.Context) error {
-	err := s.start(ctx, s.connect, s.release)
-	if err != nil && s.conn != nil {
-		_ = s.release()
-	}
-	return err
-}
-
-// connect begins the sealed transaction. Like database/sql, it skips pooled connections that turn out to be dead.
-func (s *sealedSession) connect() (err error) {
-	const attempts = 3
-	for attempt := 1; ; attempt++ {
-		s.conn, err = sqldb.Reserve(s.ctx, s.tx.store.db.DB)
-		if err != nil {
-			return err
-		}
-		err = s.seal.begin(s.ctx, s.conn)
-		if !errors.Is(err, driver.ErrBadConn) || attempt == attempts {
-			return err
-		}
-		_ = s.release()
-	}
+	return s.start(ctx, func() error { return s.seal.begin(s.ctx, s.conn) }, s.release)
 }
 
 func (s *sealedSession) verify(ctx context.Context) error { return s.seal.verify(ctx, s.conn) }
@@ -138,6 +137,7 @@ func (s *sealedSession) prepare(ctx context.Context) error { return s.seal.lift(
 func (s *sealedSession) commit(ctx context.Context) error {
 	return s.runCommit(ctx, func() error {
 		if err := s.seal.commit(s.ctx, s.conn); err != nil {
+			s.noteCommit(err)
 			_ = s.release()
 			return err
 		}
@@ -169,6 +169,6 @@ func (s *sealedSession) release() error {
 		s.conn.Discard()
 		return err
 	}
-	s.conn.Release()
+	s.returnConn()
 	return nil
 }

@@ -25,9 +25,9 @@ type Tx struct {
 	lastSteps []*sqldb.Step // see EndWith
 	sent      *sqldb.Step   // the claim, if the commit of another transaction has sent it: see Chain
 
-	freeSlot func()                      // gives its slot of the limiter back; it may be called again
-	mark     atomic.Pointer[sessionMark] // see serversession.go
-	probing  atomic.Bool                 // see Store.waitsForHandler
+	freeSlot     func()       // gives its slot of the limiter back; it may be called again
+	mysqlSession atomic.Int64 // see serversession.go
+	probing      atomic.Bool  // see Store.waitsForHandler
 
 	shared         bool // It belongs to a group.
 	committedEarly bool // A handler has committed the group.

@@ -10,10 +10,7 @@ import (
 
 // Conn is a connection that is reserved from a pool. Unlike those of [sql.Conn], its methods may be called while
 // another goroutine closes it, as the end of a transaction can.
-type Conn struct {
-	conn *sql.Conn
-	pgx  pgxSession // nil for other drivers
-}
+type Conn struct{ conn *sql.Conn }
 
 // pgxSession is the part of pgconn.PgConn that is used here, without linking pgx.
 type pgxSession interface {
@@ -28,11 +25,7 @@ func Reserve(ctx context.Context, db *sql.DB) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{conn: conn}
-	return c, conn.Raw(func(driverConn any) error {
-		c.pgx = findPgx(reflect.ValueOf(driverConn))
-		return nil
-	})
+	return &Conn{conn: conn}, nil
 }
 
 // findPgx returns driverConn.Conn().PgConn() or driverConn.PgConn(), or nil if it has no such methods.
@@ -89,19 +82,22 @@ func (c *Conn) Ask(ctx context.Context, query string) (answer bool, err error) {
 	return answer, err
 }
 
-// locked calls do while nothing else uses the driver's connection. It does nothing if that is closed.
-func (c *Conn) locked(do func() error) {
-	_ = c.use(func() error { return c.conn.Raw(func(any) error { return do() }) })
+// locked calls do while nothing else uses the driver's connection. It does nothing if that is closed. The session is nil
+// unless the driver is pgx.
+func (c *Conn) locked(do func(pgx pgxSession) error) {
+	_ = c.use(func() error {
+		return c.conn.Raw(func(driverConn any) error { return do(findPgx(reflect.ValueOf(driverConn))) })
+	})
 }
 
 // Reported returns the value of a setting as PostgreSQL last reported it, or "" if the driver does not tell.
 func (c *Conn) Reported(setting string) (value string) {
-	if c.pgx != nil {
-		c.locked(func() error {
-			value = c.pgx.ParameterStatus(setting)
-			return nil
-		})
-	}
+	c.locked(func(pgx pgxSession) error {
+		if pgx != nil {
+			value = pgx.ParameterStatus(setting)
+		}
+		return nil
+	})
 	return value
 }
 
@@ -110,11 +106,11 @@ func (c *Conn) Release() { _ = c.conn.Close() }
 
 // Discard closes the connection, so that its state reaches nobody else.
 func (c *Conn) Discard() {
-	c.locked(func() error {
-		if c.pgx != nil { // A pool of pgx below database/sql would take it back.
+	c.locked(func(pgx pgxSession) error {
+		if pgx != nil { // A pool of pgx below database/sql would take it back.
 			ended, cancel := context.WithCancel(context.Background())
 			cancel()
-			_ = c.pgx.Close(ended)
+			_ = pgx.Close(ended)
 		}
 		return driver.ErrBadConn
 	})
@@ -132,10 +128,12 @@ func Direct(ctx context.Context, db *sql.DB) (bool, error) {
 		return false, err
 	}
 	defer first.Release()
-	if first.pgx != nil { // At login a pooler announces a process id of its own making.
+	var pgx pgxSession
+	first.locked(func(found pgxSession) error { pgx = found; return nil })
+	if pgx != nil { // At login a pooler announces a process id of its own making.
 		var backend uint32
 		err := first.conn.QueryRowContext(ctx, backendQuery).Scan(&backend)
-		return backend == first.pgx.PID(), err
+		return backend == pgx.PID(), err
 	}
 	if db.Stats().MaxOpenConnections == 1 {
 		return false, nil

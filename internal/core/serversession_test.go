@@ -8,6 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -152,5 +155,97 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 	case <-result:
 	case <-time.After(patience):
 		t.Error("the statement is still running")
+	}
+}
+
+// The server keeps the lost session and its claim. Only the store can end it, once it can connect again.
+func TestLostSessionIsEndedAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		driver  testdb.Driver
+		request string // The connection is lost when a request contains it.
+		arrives bool   // The server still gets that request.
+	}{
+		"PostgreSQL, in the claim":   {testdb.PGX, "LOST KEY", true},
+		"PostgreSQL, in the handler": {testdb.PGX, "IN THE HANDLER", false},
+		"PostgreSQL, at the commit":  {testdb.PGX, "COMMIT\x00", false},
+		"MySQL, in the handler":      {testdb.MySQL, "IN THE HANDLER", false},
+		"MySQL, at the commit":       {testdb.MySQL, "\x03COMMIT", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var armed atomic.Bool
+			network := &proxy{}
+			network.before = func(request string) bool {
+				if strings.Contains(strings.ToUpper(request), c.request) && armed.Swap(false) {
+					network.cut()
+					return c.arrives
+				}
+				return true
+			}
+			store := open(t, network.inFrontOf(t, testdb.Create(t, c.driver)).Open(t))
+			work := func(ctx context.Context, tx *core.Tx) error {
+				_, err := tx.ExecContext(ctx, "SELECT 'in the handler'")
+				return err
+			}
+
+			armed.Store(true)
+			_, err := store.Process(t.Context(), claimOf("lost key"), work)
+			require.Error(t, err)
+			refused := network.refused.Load()
+			require.Eventually(t, func() bool { return network.refused.Load() > refused }, patience, 10*time.Millisecond,
+				"the store has stopped trying to end the session")
+			network.down.Store(false)
+
+			require.Eventually(t, func() bool {
+				isNew, err := store.Process(t.Context(), claimOf("lost key"), work)
+				return isNew && err == nil
+			}, patience, 10*time.Millisecond, "the lost session still has the key")
+		})
+	}
+}
+
+// The statement ends by itself while the KILL is on its way.
+func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.MySQL)
+	killing, kill := make(chan struct{}), make(chan struct{})
+	defer close(kill)
+	db := (&proxy{before: func(request string) bool {
+		if strings.Contains(request, "KILL CONNECTION") && !async.IsClosed(killing) {
+			close(killing)
+			<-kill
+		}
+		return true
+	}}).inFrontOf(t, database).Open(t)
+	store, side := open(t, db), database.Open(t)
+	exec(t, side, "CREATE TABLE locked (n int)")
+	exec(t, side, "INSERT INTO locked VALUES (0)")
+	job := must(side.BeginTx(t.Context(), nil))(t)
+	must(job.ExecContext(t.Context(), "UPDATE locked SET n = 1"))(t)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var doomed atomic.Int64
+	go store.Process(ctx, claimOf("slow"), func(ctx context.Context, tx *core.Tx) error { //nolint:errcheck // It is cancelled.
+		var id int64
+		_ = tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id)
+		doomed.Store(id)
+		_, err := tx.ExecContext(context.WithoutCancel(ctx), "UPDATE locked SET n = 2")
+		return err
+	})
+	testdb.Await(t, side, 1,
+		"SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND info = 'UPDATE locked SET n = 2'")
+	cancel()
+	<-killing
+	noError(t, job.Rollback())
+	require.Eventually(t, func() bool { return db.Stats().InUse <= 1 }, patience, 10*time.Millisecond)
+
+	for range testdb.PoolSize - 1 {
+		conn := must(db.Conn(t.Context()))(t)
+		defer conn.Close()
+		var id int64
+		noError(t, conn.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&id))
+		require.NotEqual(t, doomed.Load(), id, "the application gets a connection that is about to be killed")
 	}
 }

@@ -1,0 +1,101 @@
+package core_test
+
+import (
+	"database/sql"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// proxy stands between a pool and its database. It can lose connections without the server noticing, as a NAT gateway
+// does when it is replaced.
+type proxy struct {
+	// before sees each request, and reports whether the server is to get it.
+	before func(request string) (forward bool)
+
+	down    atomic.Bool  // New connections are closed at once.
+	refused atomic.Int32 // Their number.
+
+	mu               sync.Mutex
+	clients, servers []net.Conn
+}
+
+// inFrontOf starts the proxy, which ends with the test, and returns the database as it is reached through it.
+func (p *proxy) inFrontOf(t *testing.T, database *testdb.Database) *testdb.Database {
+	t.Helper()
+	return database.Through(t, func(upstream string) string {
+		listener := must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))(t)
+		var running sync.WaitGroup
+		running.Go(func() {
+			for client, err := listener.Accept(); err == nil; client, err = listener.Accept() {
+				running.Go(func() { p.serve(t, client, upstream) })
+			}
+		})
+		t.Cleanup(func() {
+			_ = listener.Close()
+			p.cut()
+			p.mu.Lock()
+			for _, server := range p.servers {
+				_ = server.Close()
+			}
+			p.mu.Unlock()
+			running.Wait()
+		})
+		return listener.Addr().String()
+	})
+}
+
+// cut closes the clients' side of all connections, and refuses new ones until down is reset.
+func (p *proxy) cut() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.down.Store(true)
+	for _, client := range p.clients {
+		_ = client.Close()
+	}
+}
+
+func (p *proxy) serve(t *testing.T, client net.Conn, upstream string) {
+	defer func() { _ = client.Close() }()
+	p.mu.Lock()
+	if p.down.Load() {
+		p.refused.Add(1)
+		p.mu.Unlock()
+		return
+	}
+	server, err := new(net.Dialer).DialContext(t.Context(), "tcp", upstream)
+	if err != nil {
+		p.mu.Unlock()
+		return
+	}
+	p.clients, p.servers = append(p.clients, client), append(p.servers, server)
+	p.mu.Unlock()
+
+	var requests sync.WaitGroup
+	requests.Go(func() {
+		buffer := make([]byte, 1<<16)
+		for n, err := client.Read(buffer); err == nil; n, err = client.Read(buffer) {
+			if p.before(string(buffer[:n])) {
+				_, _ = server.Write(buffer[:n])
+			}
+		}
+	})
+	_, _ = io.Copy(client, server)
+	_ = client.Close()
+	requests.Wait()
+}
+
+// openPipelined returns a pool of pgxstore, which sends BEGIN with the claim.
+func openPipelined(t *testing.T, database *testdb.Database) *sql.DB {
+	t.Helper()
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(database.DSN))(t))
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
