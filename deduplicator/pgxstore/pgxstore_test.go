@@ -365,13 +365,14 @@ func TestLateBeginKeepsTheIsolationLevel(t *testing.T) {
 	}
 }
 
-func TestStatementThatOutlastsAnOpenedMessageIsEnded(t *testing.T) {
+func TestStatementAfterACombinedClaimIsEnded(t *testing.T) {
 	t.Parallel()
 	if testdb.OnCitus() {
-		t.Skip("Citus has no opening statement")
+		t.Skip("Citus has no combined claim")
 	}
 	store := must(deduplicator.Open(t.Context(), openDB(t, testdb.Create(t, testdb.PGX))))(t)
-	claim := core.EngineOf(store).NewOpening("", true).Of(core.Claim{Handler: "stock", Key: "a"}, heldstore.Waiter{Entity: "a"}, nil)
+	combined := core.EngineOf(store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
+	claim := combined.Of(core.Claim{Handler: "stock", Key: "a"}, heldstore.Waiter{Entity: "a"}, nil)
 	ctx, expire := context.WithCancel(t.Context())
 	defer expire()
 	var ended error

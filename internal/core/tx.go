@@ -20,7 +20,8 @@ type Tx struct {
 	claim   Claim // of the first message
 	tag     int64 // see Store.nextTag
 	role    roleState
-	opened  opened // see opening.go
+
+	combined combinedResult // of the claim, if that is a CombinedClaim
 
 	lastSteps []*sqldb.Step // see EndWith
 	sent      *sqldb.Step   // the claim, if the commit of another transaction has sent it: see Chain
@@ -36,7 +37,7 @@ type Tx struct {
 }
 
 // Admitted reports whether the guard has admitted the message with its claim.
-func (tx *Tx) Admitted() bool { return tx.claim.Guarded != nil || tx.opened.admitted }
+func (tx *Tx) Admitted() bool { return tx.claim.Guarded != nil || tx.combined.admitted }
 
 // Verify returns an error if the handler that has just succeeded ended the transaction. Call it after each handler and
 // return its error from the work, so that no later handler writes outside the transaction.

@@ -6,10 +6,8 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -24,26 +22,27 @@ func onBothConnectors(t *testing.T, test func(t *testing.T, db *sql.DB, store co
 			database := testdb.Create(t, testdb.PGX)
 			db := database.Open(t)
 			if connector == "pgxstore" {
-				db = pgxstore.OpenDB(*must(pgx.ParseConfig(database.DSN))(t))
-				t.Cleanup(func() { noError(t, db.Close()) })
+				db = openPipelined(t, database)
 			}
 			test(t, db, core.EngineOf(open(t, db)))
 		})
 	}
 }
 
-func TestOpeningRunsItsGuardOnlyForANewMessageWithEmptyLanes(t *testing.T) {
+func TestCombinedClaimRunsItsGuardOnlyForANewMessageWithEmptyLanes(t *testing.T) {
 	t.Parallel()
 	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
 		exec(t, db, "CREATE TABLE guarded (note text)")
 		held := heldstore.Message{Entity: "blocked", Reason: heldstore.Failed, Message: message.NewMessage("first", nil)}
 		noError(t, store.HoldMessage(t.Context(), core.Claim{Handler: "stock", Key: "first"}, held, 0))
 
-		opening := store.NewOpening("INSERT INTO guarded SELECT CAST(? AS text) FROM claimed", true)
+		combined := store.NewCombinedClaim(core.ClaimParts{
+			Guard: "INSERT INTO guarded SELECT CAST(? AS text) FROM claimed", HoldCheck: true, LanesBlock: true,
+		})
 		process := func(key, entity string) (isNew, isBlocked bool) {
-			claim := opening.Of(core.Claim{Handler: "stock", Key: key}, heldstore.Waiter{Entity: entity}, []any{key})
+			claim := combined.Of(core.Claim{Handler: "stock", Key: key}, heldstore.Waiter{Entity: entity}, []any{key})
 			isNew, err := store.Process(t.Context(), claim, func(_ context.Context, tx *core.Tx) error {
-				lanes, checked := core.OpenedLanes(tx)
+				lanes, checked := core.CheckedLanes(tx)
 				require.True(t, checked)
 				require.Equal(t, !lanes.Entity, tx.Admitted())
 				isBlocked = lanes.Entity

@@ -122,3 +122,17 @@ func TestGuardThatIsRefusedWithinTheClaimFailsOnlyItsMessage(t *testing.T) {
 	r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%not_a%'")
 	r.want(1, "SELECT COUNT(*) FROM effects")
 }
+
+// Each transaction of a message tries to insert its key once, and no rollback resets the counter.
+func TestDuplicateAndStaleEventTakeOneTransactionEach(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, testdb.Create(t, testdb.PGX))
+	r.exec(`CREATE SEQUENCE claims;
+		CREATE FUNCTION count_claim() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM nextval(''claims''); RETURN NEW; END';
+		CREATE TRIGGER count_claim BEFORE INSERT ON processed_messages FOR EACH ROW EXECUTE FUNCTION count_claim()`)
+	r.handle(effect, middleware.RejectStale(byOrder, byNumber))
+	r.publish("orders", numberedEvent("a2", "2"), numberedEvent("a2", "2"), numberedEvent("a1", "1"))
+	r.want(3, "SELECT last_value FROM claims")
+	r.want(1, "SELECT COUNT(*) FROM effects")
+	r.want(2, "SELECT COUNT(*) FROM processed_messages")
+}

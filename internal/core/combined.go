@@ -1,0 +1,116 @@
+package core
+
+import (
+	"context"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// CombinedClaim is one statement that claims a single message, makes its hold check and asks its guard.
+//
+// The check has the statement's snapshot, so it misses what is held while the claim waits. The claim waits only for a
+// transaction with the same key, and if that commits, the message is a duplicate and the check does not matter. In a
+// group it would matter for the other messages, so groups check in a later statement.
+type CombinedClaim struct {
+	withoutGuard, withGuard string
+	holdCheck               bool
+}
+
+// ClaimParts is what shares the statement of a [CombinedClaim] with the claim itself.
+type ClaimParts struct {
+	// Guard is the text that a guard's method Claiming returns, or empty. It runs only for a new key.
+	Guard string
+
+	// HoldCheck reads whether the message's lanes have held messages.
+	HoldCheck bool
+
+	// LanesBlock runs the guard only for a message whose lanes are empty. The guard must neither record nor lock
+	// anything for a message that will be held behind others.
+	LanesBlock bool
+}
+
+// combinesClaims reports whether one statement may write to several tables and read others.
+func (s *Store) combinesClaims() bool {
+	return s.db.Dialect == sqldb.PostgreSQL && !sqldb.IsCitus(s.db)
+}
+
+// NewCombinedClaim returns nil if the database has no such statement, or if there is nothing to combine.
+func (e Engine) NewCombinedClaim(parts ClaimParts) *CombinedClaim {
+	if !e.combinesClaims() || !parts.HoldCheck && parts.Guard == "" {
+		return nil
+	}
+	lanes := "SELECT false, false, false"
+	if parts.HoldCheck {
+		lanes = e.held.LaneQuery()
+	}
+	with := "WITH inserted AS (" + e.claims.text + " RETURNING consumer_name)," +
+		" lanes (of_partition, linked, of_entity) AS (" + lanes + ")"
+	result := func(admitted string) string {
+		return " SELECT EXISTS (SELECT FROM inserted), " + admitted + ", of_partition, linked, of_entity FROM lanes"
+	}
+	c := &CombinedClaim{withoutGuard: e.db.Bind(with + result("false")), holdCheck: parts.HoldCheck}
+	if parts.Guard == "" {
+		return c
+	}
+	claimed := "SELECT consumer_name FROM inserted"
+	if parts.LanesBlock {
+		claimed += ", lanes WHERE NOT (of_partition OR linked OR of_entity)"
+	}
+	with += ", claimed AS (" + claimed + "), admitted AS (" + parts.Guard + " RETURNING 1)"
+	c.withGuard = e.db.Bind(with + result("EXISTS (SELECT FROM admitted)"))
+	return c
+}
+
+// Of returns claim, which must not be of a held message, with this statement. Nil guardArgs leave the guard out.
+func (c *CombinedClaim) Of(claim Claim, waiter heldstore.Waiter, guardArgs []any) Claim {
+	claim.combined = &combinedStatement{text: c.withoutGuard, holdCheck: c.holdCheck, waiter: waiter}
+	if guardArgs != nil && c.withGuard != "" {
+		claim.combined.text, claim.combined.guardArgs = c.withGuard, guardArgs
+	}
+	return claim
+}
+
+// combinedStatement is a [CombinedClaim] for one message.
+type combinedStatement struct {
+	text      string
+	holdCheck bool
+	waiter    heldstore.Waiter
+	guardArgs []any
+}
+
+// combinedResult is the row that a [CombinedClaim] returns.
+type combinedResult struct {
+	claimed, admitted bool
+	lanes             heldstore.LaneState
+}
+
+// combinedStep returns the combined claim of the transaction. It stores its result in tx.combined.
+func (tx *Tx) combinedStep() *sqldb.Step {
+	claim, statement, result := &tx.claim, tx.claim.combined, &tx.combined
+	args := make([]any, 0, 10+len(statement.guardArgs))
+	handler := any(sqldb.EncodeKey(claim.Handler))
+	args = append(args, tx.tag, handler, sqldb.EncodeKey(claim.Key), claim.Fingerprint)
+	if statement.holdCheck {
+		args = heldstore.AppendLaneArgs(args, handler, statement.waiter)
+	}
+	scan := func(row sqldb.RowScanner) error {
+		lanes := &result.lanes
+		return row.Scan(&result.claimed, &result.admitted, &lanes.Partition, &lanes.Linked, &lanes.Entity)
+	}
+	return &sqldb.Step{Text: statement.text, Args: append(args, statement.guardArgs...), Scan: scan}
+}
+
+// claimCombined runs the combined claim of the transaction.
+func (tx *Tx) claimCombined(ctx context.Context) (isNew bool, err error) {
+	err = tx.awaitClaim(ctx, &tx.claim, func(ctx context.Context) error { return tx.send(ctx, tx.combinedStep()) })
+	return err == nil && tx.combined.claimed, err
+}
+
+// CheckedLanes returns the result of the hold check, if that was a part of the transaction's claim.
+func CheckedLanes(tx *Tx) (state heldstore.LaneState, checked bool) {
+	if tx.claim.combined == nil || !tx.claim.combined.holdCheck {
+		return heldstore.LaneState{}, false
+	}
+	return heldstore.LaneStateOf(tx.claim.combined.waiter, tx.combined.lanes), true
+}
