@@ -1,6 +1,7 @@
 package pgxstore
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
@@ -159,16 +160,12 @@ type sqlTx struct {
 }
 
 func (t *sqlTx) Commit() error {
-	steps := t.conn.beforeCommit
-	if next := t.conn.chain.successor; next != nil && t.conn.pending == "" {
-		t.conn.beforeCommit, t.conn.chain.successor = nil, nil
-		return t.conn.commitAndBegin(t.ctx, steps, next)
-	}
-	if len(steps) == 0 {
+	steps, next := t.conn.beforeCommit, t.conn.chain.successor
+	t.conn.beforeCommit, t.conn.chain.successor = nil, nil
+	if t.conn.pending != "" || len(steps) == 0 && next == nil {
 		return t.conn.end(t.ctx, commit)
 	}
-	t.conn.beforeCommit = nil
-	return t.conn.commitAfter(t.ctx, steps)
+	return t.conn.commitAndBegin(t.ctx, steps, cmp.Or(next, &sqldb.Successor{}))
 }
 
 func (t *sqlTx) Rollback() error {

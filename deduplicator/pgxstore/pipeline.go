@@ -57,36 +57,6 @@ func (c *conn) send(ctx context.Context, steps ...*sqldb.Step) error {
 	return err
 }
 
-// commitAfter sends steps and COMMIT in one round trip. The server skips the rest of a batch after an error.
-func (c *conn) commitAfter(ctx context.Context, steps []*sqldb.Step) error {
-	batch := newBatch(len(steps) + 1)
-	queue(batch, steps)
-	batch.Queue(commit)
-	results := c.Conn().SendBatch(ctx, batch)
-	err := readSteps(results, steps)
-	if err == nil {
-		var tag pgconn.CommandTag
-		tag, err = results.Exec()
-		err = checkEnd(commit, tag, err)
-	}
-	if closeErr := results.Close(); err == nil {
-		err = closeErr
-	}
-	if err == nil {
-		return nil
-	}
-	c.leaveReadOnly(err)
-	// The place of an error proves nothing. A pooler that has lost the server reports that in place of the first result,
-	// although the commit may have taken place. Only a transaction that is still open was not committed.
-	session := c.Conn().PgConn()
-	if session.IsClosed() || session.IsBusy() || session.TxStatus() == noTransaction {
-		c.closeUnlessIdle(ctx)
-		return err
-	}
-	_ = c.end(ctx, rollback) // It closes the connection if it fails.
-	return &sqldb.StepError{Err: err}
-}
-
 func newBatch(size int) *pgx.Batch {
 	return &pgx.Batch{QueuedQueries: make([]*pgx.QueuedQuery, 0, size)}
 }
@@ -142,14 +112,17 @@ func (c *conn) ChainObstacle() string {
 		"give the store a pool without it"
 }
 
-// commitAndBegin sends steps, COMMIT, and the successor in one round trip. There is one Sync, at the end, so a pooler
-// sees one request, and the server skips the successor if the commit fails with an error.
+// commitAndBegin sends steps, COMMIT, and the successor, if that has steps, in one round trip. There is one Sync, at the
+// end, so a pooler sees one request, and the server skips the rest after an error.
 func (c *conn) commitAndBegin(ctx context.Context, steps []*sqldb.Step, next *sqldb.Successor) error {
 	batch := newBatch(len(steps) + 2 + len(next.Steps))
 	queue(batch, steps)
 	batch.Queue(commit)
-	batch.Queue(c.chain.begin)
-	queue(batch, next.Steps)
+	chains := len(next.Steps) > 0
+	if chains {
+		batch.Queue(c.chain.begin)
+		queue(batch, next.Steps)
+	}
 	results := c.Conn().SendBatch(ctx, batch)
 
 	stepErr := readSteps(results, steps)
@@ -159,7 +132,7 @@ func (c *conn) commitAndBegin(ctx context.Context, steps []*sqldb.Step, next *sq
 		tag, err = results.Exec()
 		err = checkEnd(commit, tag, err)
 	}
-	if err == nil { // Nothing that follows can change the result of the commit.
+	if err == nil && chains { // Nothing that follows can change the result of the commit.
 		if _, next.Err = results.Exec(); next.Err == nil {
 			next.Err = readSteps(results, next.Steps)
 		}
@@ -179,8 +152,10 @@ func (c *conn) commitAndBegin(ctx context.Context, steps []*sqldb.Step, next *sq
 	}
 	next.Lost = session.IsClosed()
 	c.leaveReadOnly(err)
-	// The open transaction may have been the successor, unless the server has refused a step and skipped the rest.
-	if _, refused := errors.AsType[*pgconn.PgError](stepErr); refused && isOpen {
+	// The place of an error proves nothing. A pooler that has lost the server reports that in place of the first result,
+	// although the commit may have taken place. Only a transaction that is still open was not committed, and in a chain
+	// the open one may be the successor, unless the server has refused a step and skipped the rest.
+	if _, refused := errors.AsType[*pgconn.PgError](stepErr); isOpen && (refused || !chains) {
 		return &sqldb.StepError{Err: err}
 	}
 	return err
