@@ -30,8 +30,8 @@ var (
 	ErrTooOld = core.ErrTooOld
 
 	// ErrUnavailable says that the database could not do the work now: it is away or
-	// read-only, or another transaction is in the way. Nothing is durable, and the
-	// message is not to blame.
+	// read-only, or another transaction is in the way. The message is not to blame. A
+	// commit may have succeeded although its response was lost: the next attempt finds out.
 	ErrUnavailable = core.ErrUnavailable
 
 	// ErrOutcomeUnknown says that the answer to the commit was lost, and that the

@@ -19,6 +19,9 @@ func (p *plainSession) begin(ctx context.Context) error {
 
 func (p *plainSession) beginOnConn() (err error) {
 	p.tx.Tx, err = p.conn.BeginTx(p.ctx, p.tx.store.server.TxOptions)
+	if err == nil && p.tx.store.pipelines && p.tx.claim.separated { // This sends BEGIN, and waits for a busy pooler.
+		_, err = p.tx.ExecContext(p.ctx, "SELECT 1")
+	}
 	return err
 }
 
@@ -67,6 +70,7 @@ func (p *plainSession) commit(ctx context.Context) error {
 }
 
 func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, err error) {
+	p.noteFailure(cause)
 	db := p.tx.store.db
 	if db.Dialect == sqldb.MySQL { // The tag tells, even after a deadlock or a timeout.
 		rollbackErr := p.awaitRollback()
@@ -146,7 +150,8 @@ func (s *sealedSession) commit(ctx context.Context) error {
 	})
 }
 
-func (s *sealedSession) abort(ctx context.Context, _ error) (committed bool, err error) {
+func (s *sealedSession) abort(ctx context.Context, cause error) (committed bool, err error) {
+	s.noteFailure(cause)
 	endErr := s.awaitRollback()
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()

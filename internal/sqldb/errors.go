@@ -202,6 +202,16 @@ func mysqlState(err error) string {
 	return string(state[:])
 }
 
+// RefusedCommit reports whether the error of a commit is the database's verdict on what the transaction has written, as
+// that of a deferred constraint or trigger is. A trigger can choose any code, so this lists the classes that are not:
+// connection, transaction state, rollback, resources, shutdown, system and internal errors.
+func RefusedCommit(err error) bool {
+	notTheWrites := []string{"08", "25", "40", "53", "57", "58", "XX"}
+	return DataError(err) || walk(err, func(state string, _ uint16, _ int) bool {
+		return len(state) == 5 && !slices.Contains(notTheWrites, state[:2])
+	})
+}
+
 // Unstorable reports whether the database refused a value for its encoding or size.
 func Unstorable(err error) bool {
 	return walk(err, func(state string, number uint16, code int) bool {

@@ -1,0 +1,129 @@
+package core_test
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// After a restart of the server, some drivers find out only at BEGIN that an idle connection is dead.
+func TestDeadIdleConnectionsAreSkipped(t *testing.T) {
+	t.Parallel()
+	var dead atomic.Int32
+	db := testdb.Hook(t, testdb.Open(t, testdb.SQLite), func(_ context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.Begin && dead.Add(-1) >= 0 {
+			return driver.ErrBadConn
+		}
+		return nil
+	})
+	store := open(t, db)
+	db.SetMaxIdleConns(testdb.PoolSize)
+	var idle []*sql.Conn
+	for range testdb.PoolSize {
+		idle = append(idle, must(db.Conn(t.Context()))(t))
+	}
+	for _, conn := range idle {
+		noError(t, conn.Close())
+	}
+	dead.Store(testdb.PoolSize)
+	works(t, store)
+}
+
+// Closing the connection would delete the database, and SQLite has no session that could be ended.
+func TestOverdueRollbackKeepsADatabaseInMemory(t *testing.T) {
+	t.Parallel()
+	db := must(sql.Open("sqlite", ":memory:"))(t)
+	defer db.Close()
+	db.SetMaxOpenConns(1)
+	var slow atomic.Bool
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	hooked := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+		if e.Query == "SELECT 'slow'" && !slow.Swap(true) {
+			cancel()
+			time.Sleep(1500 * time.Millisecond) // The rollback waits for the statement, and is overdue after a second.
+		}
+		return nil
+	})
+	hooked.SetMaxOpenConns(1)
+	store := open(t, hooked)
+	_, err := store.Process(ctx, claimOf("slow"), func(ctx context.Context, tx *core.Tx) error {
+		_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT 'slow'")
+		return err
+	})
+	require.Error(t, err)
+	require.Equal(t, 1, hooked.Stats().OpenConnections, "the connection was closed")
+}
+
+func TestCommitThatTheDatabaseRefusesIsAnOrdinaryFailure(t *testing.T) {
+	t.Parallel()
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+		exec(t, db, `CREATE TABLE seats (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); CREATE TABLE books (n int);
+			CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''the books do not balance''; END';
+			CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON books INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION refuse()`)
+		for statement, cause := range map[string]string{
+			"INSERT INTO seats VALUES (1), (1)": "seats_n_key",
+			"INSERT INTO books VALUES (1)":      "the books do not balance",
+		} {
+			calls := 0
+			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+				calls++
+				_, err := tx.ExecContext(ctx, statement)
+				return err
+			})
+			require.ErrorContains(t, err, cause)
+			require.NotContains(t, err.Error(), "ignore")
+			require.Equal(t, 1, calls)
+		}
+		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages")
+	})
+}
+
+// PgBouncer remembers a statement that the server has refused to prepare, and drops the client that prepares it again.
+func TestConnectionIsReplacedAfterAnIgnoredError(t *testing.T) {
+	t.Parallel()
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+		db.SetMaxOpenConns(1)
+		for _, returnsSecondError := range []bool{true, false} {
+			var spoilt int
+			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+				noError(t, tx.QueryRowContext(ctx, "SELECT pg_backend_pid()").Scan(&spoilt))
+				_, _ = tx.ExecContext(ctx, "SELECT 1 / 0")
+				_, err := tx.ExecContext(ctx, "SELECT CAST($1 AS int)", 1)
+				require.True(t, sqldb.Spoilt(err))
+				if returnsSecondError {
+					return &core.WorkError{Err: err}
+				}
+				return nil
+			})
+			require.ErrorContains(t, err, "did the handler ignore")
+			require.NotEqual(t, spoilt, count(t, db, "SELECT pg_backend_pid()"))
+		}
+	})
+}
+
+// BEGIN travels with the claim here, whose wait is limited to five seconds.
+func TestClaimWaitsForABusyPooler(t *testing.T) {
+	t.Parallel()
+	const serverConnections = 3
+	pooled := testdb.Create(t, testdb.PGX).ThroughPgBouncer(t, "default_pool_size = 3")
+	pooled.DSN += "&default_query_exec_mode=exec"
+	db, others := openPipelined(t, pooled), pooled.Open(t)
+	store := open(t, db)
+	db.SetMaxIdleConns(0) // An idle connection would be pinged, and wait there.
+	for range serverConnections {
+		busy := must(others.BeginTx(t.Context(), nil))(t)
+		defer time.AfterFunc(6*time.Second, func() { _ = busy.Rollback() }).Stop()
+	}
+	works(t, store)
+}
