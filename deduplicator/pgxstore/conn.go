@@ -59,6 +59,7 @@ type conn struct {
 	pending      string        // the BEGIN that is yet to be sent
 	beforeCommit []*sqldb.Step // see [sqldb.SendWithCommit]
 	chain        chainState
+	savepoints   int // of the current transaction so far
 }
 
 // These are also the tags with which the server responds.
@@ -88,6 +89,7 @@ func beginStatement(opts driver.TxOptions) string {
 
 // BeginTx leaves the transactions of other code to pgx. On a pool of pgx there are none: the store has its own sql.DB.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
+	c.savepoints = 0
 	begin := beginStatement(opts)
 	if begin == "" || c.pool == nil && !sqldb.AllowsLateBegin(ctx) {
 		return c.stdConn.BeginTx(ctx, opts)
@@ -205,10 +207,10 @@ func (c *conn) closeUnlessIdle(ctx context.Context) {
 // use is an argument that takes the place of a statement. It has the connection for itself:
 // database/sql would otherwise roll back in the midst of it when the context ends.
 type use struct {
-	query    string
-	work     func(*pgx.Conn) error
-	accepted bool  // A connection of this package has received it.
-	err      error // of work
+	query string
+	work  func(*pgx.Conn) error
+	conn  *conn // that has received it; nil if that was not one of this package
+	err   error // of work
 }
 
 // Statement tells the hooks of handlertest what the work sends, "" for nothing.
@@ -229,7 +231,7 @@ func (c *conn) exec(ctx context.Context, query string, args []driver.NamedValue)
 			c.chain.successor = request
 			return driver.ResultNoRows, nil
 		case *use:
-			request.accepted = true
+			request.conn = c
 			if err := c.begin(ctx); err != nil {
 				return nil, err
 			}

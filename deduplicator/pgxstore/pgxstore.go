@@ -13,11 +13,13 @@
 package pgxstore
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"reflect"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -51,6 +53,9 @@ func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) 
 // nil: do not end it. Results are read completely before a method returns, and CopyFrom must not
 // read from the transaction. There are no LargeObjects.
 //
+// Its Begin starts a savepoint. Unless that is committed successfully, its writes are undone, even if its context has
+// ended. If they cannot be undone, the message fails.
+//
 // It also returns the transaction of [WithTx]. It panics if ctx has no transaction, or if the store is not one of
 // [Open] or [OpenDB]; [TxFrom] does not.
 func Tx(ctx context.Context) pgx.Tx {
@@ -72,13 +77,33 @@ func TxFrom(ctx context.Context) (pgx.Tx, bool) {
 // WithTx returns a context in which [Tx], [TxFrom] and the publisher of [deduplicator.Outbox.Publisher] use tx. So HTTP
 // handlers and tests can share repositories with message handlers. The caller commits or rolls back tx, and nothing is
 // deduplicated. It hides a transaction that ctx already has, also from middleware.Tx; with a nil tx there is none.
+//
+// If tx is the transaction that ctx already has, WithTx changes nothing. A savepoint of a handler's transaction does not
+// hide that either: its AfterCommit functions wait for the handler's commit, and are dropped if the savepoint is undone.
 func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
-	if tx == nil {
+	current := ctx.Value(sqldb.TxKey{})
+	switch t := tx.(type) {
+	case nil:
 		return context.WithValue(ctx, sqldb.TxKey{}, nil)
+	case *handlerTx:
+		if current == t.sql {
+			return ctx
+		}
+	case *savepoint:
+		if current == t.sql {
+			t.outer = cmp.Or(t.outer, txscope.From(ctx))
+			return t.scope.Context(context.WithValue(ctx, savepointKey{}, t))
+		}
+	}
+	if reflect.ValueOf(tx).Comparable() && current == (transaction{tx}) {
+		return ctx
 	}
 	scope := &txscope.Scope{Commit: tx.Commit}
 	return scope.Context(context.WithValue(ctx, sqldb.TxKey{}, transaction{tx}))
 }
+
+// handlerTx names the type where a parameter hides it.
+type handlerTx = tx
 
 var errNoTx = errors.New("no transaction; the context must be that of a message in a handler that " +
 	"middleware.Deduplicate protects, or come from pgxstore.WithTx")
@@ -91,11 +116,14 @@ func txFrom(ctx context.Context) (pgx.Tx, error) {
 	if !ok {
 		return nil, errNoTx
 	}
+	if point, ok := ctx.Value(savepointKey{}).(*savepoint); ok && point.sql == sqlTx {
+		return point, nil
+	}
 	t := &tx{sql: sqlTx}
 	probe := &use{work: func(conn *pgx.Conn) error { t.conn = conn; return nil }}
 	err := t.submit(ctx, probe)
-	// An accepted probe fails only with its pending BEGIN, as on a lost connection. The statements will report that.
-	if err != nil && !probe.accepted && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) {
+	// A probe that has arrived fails only with its pending BEGIN, as on a lost connection. Statements will report that.
+	if err != nil && probe.conn == nil && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) {
 		t.unusable = fmt.Errorf("the store must be one of pgxstore.Open or on a pool of pgxstore.OpenDB: %w", err)
 	}
 	return t, t.unusable

@@ -3,7 +3,6 @@ package pgxstore
 import (
 	"context"
 	"database/sql"
-	"fmt"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -14,7 +13,6 @@ type tx struct {
 	pgx.Tx // nil, for what is not below
 	sql    *sql.Tx
 	conn   *pgx.Conn
-	points int // savepoints so far
 
 	unusable error // The transaction is not on a connection of this package.
 }
@@ -94,35 +92,4 @@ func (t *tx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 		return sent.Close()
 	})
 	return results
-}
-
-// Begin starts a savepoint, as pgx does within a transaction.
-func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
-	t.points++
-	point := &savepoint{Tx: t, name: fmt.Sprintf("pgxstore_%d", t.points)}
-	_, err := t.Exec(ctx, "SAVEPOINT "+point.name)
-	return point, err
-}
-
-type savepoint struct {
-	pgx.Tx
-	name  string
-	ended bool
-}
-
-func (s *savepoint) Commit(ctx context.Context) error { return s.end(ctx, "") }
-
-func (s *savepoint) Rollback(ctx context.Context) error {
-	return s.end(ctx, "ROLLBACK TO SAVEPOINT "+s.name+"; ")
-}
-
-// end also releases a savepoint that was gone back to: one around it can have its name, where both were
-// begun with a [Tx] of their own, and is meant from then on.
-func (s *savepoint) end(ctx context.Context, first string) error {
-	if s.ended {
-		return pgx.ErrTxClosed
-	}
-	s.ended = true
-	_, err := s.Exec(ctx, first+"RELEASE SAVEPOINT "+s.name)
-	return err
 }
