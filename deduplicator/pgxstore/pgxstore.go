@@ -90,6 +90,9 @@ func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
 			return ctx
 		}
 	case *savepoint:
+		if ctx.Value(savepointKey{}) == t && current == t.sql {
+			return ctx
+		}
 		if current == t.sql {
 			t.outer = cmp.Or(t.outer, txscope.From(ctx))
 			return t.scope.Context(context.WithValue(ctx, savepointKey{}, t))
