@@ -2,6 +2,7 @@ package middleware_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"maps"
@@ -142,7 +143,7 @@ func TestEveryWayToPostgreSQLHasTheSameOutcome(t *testing.T) {
 		path
 		pipelined, pooled bool
 	}{
-		"fused, through PgBouncer":               {pooled: true},
+		"combined claim, through PgBouncer":      {pooled: true},
 		"pipelined":                              {pipelined: true},
 		"pipelined, through PgBouncer":           {pipelined: true, pooled: true},
 		"pipelined, held by its handler":         {pipelined: true, path: path{heldBy: "handler"}},
@@ -160,14 +161,21 @@ func TestEveryWayToPostgreSQLHasTheSameOutcome(t *testing.T) {
 			}
 			r := newRig(t, database)
 			if c.pipelined {
-				r.db = pgxstore.OpenDB(*must(pgx.ParseConfig(database.DSN))(t))
-				t.Cleanup(func() { _ = r.db.Close() })
-				r.db.SetMaxOpenConns(testdb.PoolSize)
-				r.db.SetMaxIdleConns(testdb.PoolSize)
+				r.db = openPipelined(t, database)
 			}
 			runContract(r, c.path)
 		})
 	}
+}
+
+// openPipelined returns a pool of pgxstore, which sends BEGIN with the claim and outputs with COMMIT.
+func openPipelined(t *testing.T, database *testdb.Database) *sql.DB {
+	t.Helper()
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(database.DSN))(t))
+	t.Cleanup(func() { _ = db.Close() })
+	db.SetMaxOpenConns(testdb.PoolSize)
+	db.SetMaxIdleConns(testdb.PoolSize)
+	return db
 }
 
 // contractRun is one scenario on one path. Each has its own handler, so that none sees another's cooldown or breaker.

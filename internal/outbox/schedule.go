@@ -67,13 +67,16 @@ func (o *Outbox) schedule(ctx context.Context, tx Transaction, outputs []Output,
 	var delayed []Output
 	for i := range outputs {
 		out := &outputs[i]
+		if out.isScheduled() { // It is stored already.
+			continue
+		}
 		out.due = o.dueTime(out.Topic, out.Message)
 		if out.isScheduled() {
 			out.stamp, out.First = o.table.stamps.next(o.table.now()), true
 			delayed = append(delayed, *out)
 		}
 	}
-	if len(delayed) == 0 {
+	if !slices.ContainsFunc(outputs, Output.isScheduled) {
 		return outputs, nil
 	}
 	reservedUntil := unreserved

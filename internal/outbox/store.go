@@ -102,14 +102,32 @@ func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error 
 	return err
 }
 
-// stampAndSchedule stores the outputs that have a delay, and returns the others.
+// Schedule is the part of [Outbox.Store] that stores the outputs with a delay, so that the rest of tx can cancel them.
+// Pass all outputs to Store afterwards.
+func Schedule(ctx context.Context, o *Outbox, tx *sql.Tx, outputs []Output) error {
+	_, err := o.stampAndSchedule(ctx, tx, outputs)
+	return err
+}
+
+// stampAndSchedule stores the outputs that have a delay, unless [Schedule] has, and returns the others.
 func (o *Outbox) stampAndSchedule(ctx context.Context, tx *sql.Tx, outputs []Output) ([]Output, error) {
 	now := o.table.now()
 	stamp := o.table.stamps.next(now)
 	for i, out := range outputs {
-		outputs[i].stamp = stamp
-		envelope.Stamp(out.Message, now)
-		o.saveContext(out.Message.Context(), out.Message)
+		if out.stamp == 0 {
+			envelope.Stamp(out.Message, now)
+			o.saveContext(out.Message.Context(), out.Message)
+		}
+		if !out.isScheduled() {
+			outputs[i].stamp = stamp
+		} else if o.isDueSoon(out) && now.Sub(time.UnixMicro(out.stamp)) > reservation/5 { // A later handler was slow.
+			renew := "UPDATE {scheduled_messages} SET reserved_until = " + o.table.db.Dialect.FromNow(reservation) +
+				" WHERE message_key = ? AND stored_at = " + stampParameter(o.table.db.Dialect)
+			_, err := tx.ExecContext(ctx, o.table.db.Bind(renew), sqldb.EncodeKey(out.Message.UUID), stampValue(out.stamp))
+			if err != nil {
+				return nil, err
+			}
+		}
 	}
 	return o.schedule(ctx, tx, outputs, true)
 }
