@@ -84,7 +84,8 @@ type Transaction interface {
 // they took effect. When it returns an error, roll tx back.
 //
 // A message with Watermill's delay, in its metadata, its context or ctx, is published when that has passed. Until then
-// it blocks no other message, and [CancelScheduled] can cancel it.
+// it blocks no other message, and [CancelScheduled] can cancel it. Watermill cuts the fraction of a second off the time,
+// so the message is due at the end of that second.
 //
 // [ordering.PartitionKeyMetadata]: https://pkg.go.dev/github.com/watermillidempotent/watermill-idempotent/ordering#PartitionKeyMetadata
 func (o *Outbox) Publish(ctx context.Context, tx Transaction, topic string, messages ...*message.Message) error {

@@ -55,9 +55,12 @@ func TestDelayedOutputIsPublishedWhenDueWhoeverSetsTheDelay(t *testing.T) {
 	inContext := func(d delay.Delay) func(*message.Message) {
 		return func(msg *message.Message) { msg.SetContext(delay.WithContext(msg.Context(), d)) }
 	}
-	for name, start := range map[string]setUp{
+	setUps := map[string]setUp{
 		"handler": func(r *rig, out message.Publisher, d delay.Delay) {
 			r.answer(out, afterHandler(inContext(d))(confirm))
+		},
+		"handler, in metadata": func(r *rig, out message.Publisher, d delay.Delay) {
+			r.answer(out, afterHandler(func(msg *message.Message) { delay.Message(msg, d) })(confirm))
 		},
 		"plain middleware": func(r *rig, out message.Publisher, d delay.Delay) {
 			outbox := deduplicator.NewOutbox(r.store, out)
@@ -92,11 +95,12 @@ func TestDelayedOutputIsPublishedWhenDueWhoeverSetsTheDelay(t *testing.T) {
 			generate := func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) { return d, nil }
 			r.answer(must(delay.NewPublisher(out, delay.PublisherConfig{DefaultDelayGenerator: generate}))(r), confirm)
 		},
-	} {
-		t.Run(name, func(t *testing.T) {
+	}
+	test := func(start setUp, ahead time.Duration) func(*testing.T) {
+		return func(t *testing.T) {
 			t.Parallel()
 			r := sqliteRig(t)
-			due := time.Now().Add(3 * time.Second).Truncate(time.Second)
+			due := time.Now().Truncate(time.Second).Add(ahead + 950*time.Millisecond) // Watermill cuts the fraction off.
 			out := punctualTopic(t, due)
 			start(r, out, delay.Until(due))
 			r.publish("orders", event("1"))
@@ -106,7 +110,11 @@ func TestDelayedOutputIsPublishedWhenDueWhoeverSetsTheDelay(t *testing.T) {
 			if got := out.ids(); !slices.Equal(got, []string{"confirmed 1"}) {
 				t.Errorf("published %q", got)
 			}
-		})
+		}
+	}
+	for name, start := range setUps {
+		t.Run(name, test(start, 2*time.Second))
+		t.Run(name+" within the same second", test(start, 0))
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -47,7 +48,20 @@ func (f delayFields) applyTo(msg *message.Message) {
 	}
 }
 
-func (f delayFields) due() (time.Time, error) { return time.Parse(time.RFC3339, f.until) }
+func (f delayFields) stated() (time.Time, error) { return time.Parse(time.RFC3339, f.until) }
+
+// due returns the earliest time that cannot be before the one that the user gave. Watermill cuts the fraction off that
+// time, so a time without a fraction stands for the end of its second. The exception is a delay that was over when it
+// was made, such as delay.For(0), which Watermill's duration reveals.
+func (f delayFields) due() (time.Time, error) {
+	stated, err := f.stated()
+	duration, durationErr := time.ParseDuration(f.duration)
+	isExact, wasOver := strings.ContainsAny(f.until, ".,"), durationErr == nil && duration <= 0
+	if err != nil || isExact || wasOver {
+		return stated, err
+	}
+	return stated.Add(time.Second), nil
+}
 
 // delayKey is the private key of delay.WithContext. Watermill's delay publisher reveals it by asking a context for it.
 var delayKey = func() any {
@@ -135,6 +149,13 @@ func (o *Outbox) contextDelay(ctx context.Context) (delayFields, bool) {
 	return fieldsFor(d), true
 }
 
+// saveContextDelay gives msg the delay of ctx, unless its metadata has one.
+func (o *Outbox) saveContextDelay(ctx context.Context, msg *message.Message) {
+	if fields, ok := o.contextDelay(ctx); ok && fieldsOf(msg.Metadata).until == "" {
+		fields.applyTo(msg)
+	}
+}
+
 // Prepare removes from an output for o the delay that it has inherited, and checks the one that remains. The output
 // must own its metadata.
 func (ins InputDelays) Prepare(o *Outbox, output *message.Message) error {
@@ -208,7 +229,28 @@ func (e *refusalError) notDue() *notDueError {
 	if e == nil {
 		return nil
 	}
-	return e.delay
+	delayed, _ := errors.AsType[*notDueError](e.cause)
+	return delayed
+}
+
+// notDue returns the delay for which msg must be postponed, or nil.
+func (o *Outbox) notDue(topic string, msg *message.Message) *notDueError {
+	if due := o.dueTime(topic, msg); !due.IsZero() {
+		return &notDueError{fieldsOf(msg.Metadata), due}
+	}
+	return nil
+}
+
+// hasLeftSchedule reports whether the row of msg was stored after the time that its delay states, as the mover does.
+// Such a message must not return to the schedule, where later outputs of its entity would overtake it. Its due time
+// would not tell: this process may lag behind the database's clock, and earlier releases did not round that time up.
+func hasLeftSchedule(h header, msg *message.Message) bool {
+	fields := fieldsOf(msg.Metadata)
+	if fields.until == "" {
+		return false
+	}
+	stated, err := fields.stated()
+	return err == nil && !stated.After(time.UnixMicro(h.stamp))
 }
 
 // gate stops what a publisher decorator has delayed. It is safe for concurrent use.
@@ -263,54 +305,58 @@ func (g *gate) count(uuids []string, change int) {
 	}
 }
 
-// publishDue calls the publisher unless a message is delayed. A delay that it returns belongs to any of the messages.
-func (o *Outbox) publishDue(topic string, messages []*message.Message) (*notDueError, error) {
+// publishDue calls the publisher with messages that are due. If the gate stops the call, the error is a [notDueError]
+// for any of the messages.
+func (o *Outbox) publishDue(topic string, messages []*message.Message) error {
+	if o.gate == nil {
+		return o.publisher.Publish(topic, FitMetadata(o, topic, messages)...) // With a gate, the plugin fits them.
+	}
 	var waited []string
 	for _, msg := range messages {
-		if due := o.dueTime(topic, msg); !due.IsZero() {
-			delayed := &notDueError{fieldsOf(msg.Metadata), due}
-			return delayed, delayed
-		}
-		if o.gate != nil && fieldsOf(msg.Metadata).until != "" {
+		if fieldsOf(msg.Metadata).until != "" {
 			waited = append(waited, msg.UUID)
 			msg.SetContext(context.WithValue(msg.Context(), waitedKey{o.gate}, true))
 		}
 	}
 	o.gate.count(waited, 1)
 	defer o.gate.count(waited, -1)
-	if o.gate == nil { // Otherwise the plugin does that after the Router's decorators.
-		messages = FitMetadata(o, topic, messages)
-	}
 	err := o.publisher.Publish(topic, messages...)
-	delayed, isDelayed := errors.AsType[*notDueError](err)
-	if isDelayed && len(waited) == len(messages) {
-		return nil, errors.New("a publisher decorator delays a message again, and replaces both its UUID and its context: " +
+	if _, isDelayed := errors.AsType[*notDueError](err); isDelayed && len(waited) == len(messages) {
+		return errors.New("a publisher decorator delays a message again, and replaces both its UUID and its context: " +
 			"keep one of them")
 	}
-	return delayed, err
+	return err
 }
 
-// postpone replaces a stored output by a scheduled message, unless it is gone. The entity is encoded already.
+// postpone puts msg into the schedule. Unless id is zero, msg replaces that stored output, and nothing happens if the
+// output is gone. The entity is encoded already.
 func (o *Outbox) postpone(ctx context.Context, id rowID, entity, topic string, msg *message.Message, e *notDueError) error {
 	t, msg := o.table, msg.Copy()
 	e.fields.applyTo(msg)
 	row := t.newScheduledRow(entity, topic, msg, e.due)
 	return t.transact(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context, tx *sql.Tx) error {
-		result, err := t.remove.ExecTx(ctx, tx, idArguments(t.db.Dialect, []rowID{id})...)
-		if err != nil {
-			return err
-		}
-		if deleted, err := result.RowsAffected(); err != nil || deleted == 0 {
-			return err
+		if id != (rowID{}) {
+			result, err := t.remove.ExecTx(ctx, tx, idArguments(t.db.Dialect, []rowID{id})...)
+			if err != nil {
+				return err
+			}
+			if deleted, err := result.RowsAffected(); err != nil || deleted == 0 {
+				return err
+			}
 		}
 		query, args := t.insertScheduled(o.consumer, []scheduledRow{row}, unreserved)
-		_, err = tx.ExecContext(ctx, query, args...)
+		_, err := tx.ExecContext(ctx, query, args...)
 		return err
 	})
 }
 
-// postpone returns nil if the output has left the outbox.
-func (j *job) postpone(ctx context.Context, h header, e *notDueError) *refusalError {
+// postpone takes the delay of any of a call's outputs, and returns nil if they have left the outbox. It refuses a batch,
+// so that the job tries its outputs one by one.
+func (j *job) postpone(ctx context.Context, outputs []header, e *notDueError) *refusalError {
+	if len(outputs) > 1 {
+		return newRefusal(e)
+	}
+	h := outputs[0]
 	msg, err := j.contents[h.id()].decode()
 	if err == nil {
 		err = j.outbox.postpone(ctx, h.id(), h.entity, h.topic, msg, e)
@@ -322,12 +368,19 @@ func (j *job) postpone(ctx context.Context, h header, e *notDueError) *refusalEr
 	return nil
 }
 
-// postpone reports whether a batch has left the outbox. Otherwise the relay finds out which of its outputs are delayed.
-func (h *Handoff) postpone(ctx context.Context, batch []*item, e *notDueError) bool {
-	it, out := batch[0], batch[0].output
-	if len(batch) > 1 || it.added {
-		return false
+// postponeDelayed postpones the messages to which a middleware has given a delay. That includes those that must queue,
+// because the relay cannot tell an output whose delay ends within this second from one that has left the schedule.
+func (h *Handoff) postponeDelayed(ctx context.Context, topic string, d *delivery) {
+	for _, it := range d.items {
+		if delayed := h.outbox.notDue(topic, it.final); delayed != nil && !h.postpone(ctx, it, delayed) {
+			h.queued[it.output.Entity] = true
+		}
 	}
+}
+
+// postpone reports whether the item has left the outbox. Otherwise the relay postpones it.
+func (h *Handoff) postpone(ctx context.Context, it *item, e *notDueError) bool {
+	out := it.output
 	it.published = h.outbox.postpone(ctx, out.id(), sqldb.EncodeKey(out.Entity), out.Topic, it.final, e) == nil
 	return it.published
 }
@@ -336,18 +389,15 @@ func (h *Handoff) postpone(ctx context.Context, batch []*item, e *notDueError) b
 func (o *Outbox) publishUnstored(topic string, msg *message.Message) error {
 	ctx := msg.Context()
 	own := clone(ctx, msg)
-	if fields, ok := o.contextDelay(ctx); ok && fieldsOf(own.Metadata).until == "" {
-		fields.applyTo(own)
-	}
-	delayed, err := o.publishDue(topic, []*message.Message{own})
+	o.saveContextDelay(ctx, own)
+	delayed := o.notDue(topic, own)
 	if delayed == nil {
-		return err
+		err := o.publishDue(topic, []*message.Message{own})
+		if !errors.As(err, &delayed) {
+			return err
+		}
 	}
 	own = msg.Copy()
-	delayed.fields.applyTo(own)
 	o.saveContext(ctx, own)
-	row := o.table.newScheduledRow(sqldb.EncodeKey(own.Metadata[envelope.PartitionKey]), topic, own, delayed.due)
-	query, args := o.table.insertScheduled(o.consumer, []scheduledRow{row}, unreserved)
-	_, err = o.table.write(ctx, &sqldb.Statement{Text: query}, args...)
-	return err
+	return o.postpone(ctx, rowID{}, sqldb.EncodeKey(own.Metadata[envelope.PartitionKey]), topic, own, delayed)
 }

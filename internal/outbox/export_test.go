@@ -6,8 +6,6 @@ import (
 	"time"
 )
 
-func init() { hangTimeout = 2 * time.Second }
-
 // Remind runs the check that an instance relays the outbox.
 func (o *Outbox) Remind() { o.remind() }
 

@@ -58,6 +58,7 @@ func (h *Handoff) publish(ctx context.Context, topic string, messages []*message
 	h.settleScheduled(ctx, d)
 	h.storeChanges(ctx, d)
 	h.findQueued(d)
+	h.postponeDelayed(ctx, topic, d)
 	h.publishDirectly(ctx, topic, d)
 	h.deleteMerged(ctx, d)
 	return h.storeAdditions(ctx, d)
@@ -111,7 +112,8 @@ func (h *Handoff) findQueued(d *delivery) {
 // publishDirectly publishes in order until the first refusal.
 func (h *Handoff) publishDirectly(ctx context.Context, topic string, d *delivery) {
 	o := h.outbox
-	items := slices.DeleteFunc(slices.Clone(d.items), func(it *item) bool { return h.queued[it.output.Entity] })
+	isDecided := func(it *item) bool { return it.published || h.queued[it.output.Entity] }
+	items := slices.DeleteFunc(slices.Clone(d.items), isDecided)
 	for sent := 0; sent < len(items) && o.direct.allow(); {
 		batch := distinctEntities(items[sent:], min(max(1, sent-warmUp), maxBatch))
 		messages := make([]*message.Message, len(batch))
@@ -121,8 +123,8 @@ func (h *Handoff) publishDirectly(ctx context.Context, topic string, d *delivery
 		started := time.Now()
 		refusal := o.publish(topic, messages)
 		if delayed := refusal.notDue(); delayed != nil {
-			if !h.postpone(ctx, batch, delayed) {
-				return
+			if len(batch) > 1 || !h.postpone(ctx, batch[0], delayed) {
+				return // The relay finds out which of the outputs are delayed.
 			}
 			sent++
 			continue

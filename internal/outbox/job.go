@@ -28,7 +28,7 @@ const (
 )
 
 // hangTimeout is how long a publish may take before the instance yields the leadership.
-var hangTimeout = 30 * time.Second
+const hangTimeout = 30 * time.Second
 
 // job publishes the next outputs of some lanes to one topic. It alone keeps the order in the relay: it reads each lane
 // from its oldest row, and publishes an output only after the broker has accepted the one before.
@@ -219,6 +219,9 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 			refusal.invalid = true
 			return refusal
 		}
+		if delayed := j.outbox.notDue(h.topic, msg); delayed != nil && !hasLeftSchedule(h, msg) {
+			return j.postpone(ctx, outputs, delayed)
+		}
 		messages[i] = msg
 	}
 	defer j.watch(outputs[0])()
@@ -226,8 +229,8 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 	failures.begin(outputs[0])
 	refusal := j.outbox.publish(j.outcome.assignment.topic, messages)
 	failures.end(outputs[0], refusal)
-	if delayed := refusal.notDue(); delayed != nil && len(outputs) == 1 {
-		return j.postpone(ctx, outputs[0], delayed)
+	if delayed := refusal.notDue(); delayed != nil {
+		return j.postpone(ctx, outputs, delayed)
 	}
 	accepted, _ := splitAccepted(outputs, refusal)
 	for _, h := range accepted {

@@ -111,9 +111,7 @@ func (o *Outbox) allPropagators() []Propagator {
 
 // saveContext adds to the metadata of msg what would be lost with ctx.
 func (o *Outbox) saveContext(ctx context.Context, msg *message.Message) {
-	if fields, ok := o.contextDelay(ctx); ok && fieldsOf(msg.Metadata).until == "" {
-		fields.applyTo(msg)
-	}
+	o.saveContextDelay(ctx, msg)
 	saved := message.Metadata{}
 	for _, p := range o.allPropagators() {
 		if p.Save != nil {

@@ -310,8 +310,7 @@ func TestOutboxKeepsTheOrderOfADecoratedPublisher(t *testing.T) {
 // ones of 50 entities delayed all others by half a minute. And where the publisher of one
 // instance did not return, no other instance sent anything.
 func TestOutboxGoesOnBesideABrokenPublisher(t *testing.T) {
-	t.Parallel()
-	on(t, func(t *testing.T, db *sql.DB) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		release, good := make(chan struct{}), &broker{}
 		bad := &broker{do: func(topic string, msg *message.Message) error {
 			switch {
@@ -336,6 +335,7 @@ func TestOutboxGoesOnBesideABrokenPublisher(t *testing.T) {
 		await(t, db, 1, "SELECT COUNT(*) FROM output_messages WHERE error LIKE '%no such exchange'")
 
 		run(t, deduplicator.NewOutbox(open(t, db), good))
+		time.Sleep(takeoverTime)
 		good.await(t, slow+1)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 	})

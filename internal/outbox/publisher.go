@@ -47,8 +47,6 @@ type refusalError struct {
 	invalid bool // The publisher blames a message, not the topic or the broker.
 
 	accepted []bool // By message, if the broker is known to have a part of the call.
-
-	delay *notDueError // Set if the call was stopped because one of its messages must be postponed.
 }
 
 func (e *refusalError) hasAccepted(index int) bool {
@@ -73,9 +71,8 @@ func (o *Outbox) publish(topic string, messages []*message.Message) (refusal *re
 			refusal = newRefusal(fmt.Errorf("publisher panicked: %v", value))
 		}
 	}()
-	if delayed, err := o.publishDue(topic, messages); err != nil {
+	if err := o.publishDue(topic, messages); err != nil {
 		refusal = newRefusal(err)
-		refusal.delay = delayed
 		refusal.accepted = acceptedPart(o.publisher, messages, err)
 		return refusal
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 )
 
 // patience is for what must happen.
@@ -28,6 +29,8 @@ var (
 	exec    = testdb.Exec
 	count   = testdb.Count
 	await   = testdb.Await
+
+	inVirtualTime = virtualdb.Run
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

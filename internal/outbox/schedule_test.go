@@ -161,6 +161,100 @@ func TestDelayedOutputOfAnEarlierReleaseIsScheduled(t *testing.T) {
 	})
 }
 
+func TestDueTimeIsNeverBeforeTheGivenTime(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		box := deduplicator.NewOutbox(open(t, db), &broker{})
+		for i, c := range []struct{ until, duration, due string }{
+			{"2040-01-01T10:00:05Z", "1h0m0s", "2040-01-01 10:00:06.000000"},
+			{"2040-01-01T12:00:05+02:00", "", "2040-01-01 10:00:06.000000"},
+			{"2040-01-01T10:00:05.000Z", "1h0m0s", "2040-01-01 10:00:05.000000"},
+			{"2040-01-01T10:00:05,25Z", "", "2040-01-01 10:00:05.250000"},
+			{"2040-01-01T10:00:05.123456001Z", "", "2040-01-01 10:00:05.123457"},
+		} {
+			msg := newMessage(fmt.Sprint(i), "7")
+			msg.Metadata[delay.DelayedUntilKey], msg.Metadata[delay.DelayedForKey] = c.until, c.duration
+			publish(t, db, box, "orders", msg)
+			due := c.due
+			if open(t, db).Database().Dialect == deduplicator.PostgreSQL {
+				due += "+00"
+			}
+			testdb.Want(t, db, 1, fmt.Sprintf("%s WHERE uuid = '%d' AND due_at = '%s'", countScheduled, i, due))
+		}
+	})
+}
+
+// sleepUntilFraction returns when the clock is that far into a second.
+func sleepUntilFraction(fraction time.Duration) {
+	time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second + fraction)))
+}
+
+func TestDelayThatIsZeroOrHasPassedIsNoDelay(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		box := deduplicator.NewOutbox(open(t, db), &broker{})
+		sleepUntilFraction(500 * time.Millisecond)
+		old := delay.For(time.Millisecond)
+		time.Sleep(time.Second)
+		for _, d := range []delay.Delay{{}, delay.For(0), delay.Until(time.Now().Add(-time.Millisecond)), old} {
+			msg := newMessage("now", "7")
+			delay.Message(msg, d)
+			publish(t, db, box, "orders", msg)
+		}
+		testdb.Want(t, db, 0, countScheduled)
+	})
+}
+
+// An earlier release has stored the start of the second as their due time. If the relay sent them back to the schedule,
+// later messages of their entity could overtake them.
+func TestMessagesThatAreScheduledAlreadyKeepTheirTime(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		b := &broker{}
+		box, due := deduplicator.NewOutbox(open(t, db), b), time.Now().Add(time.Minute).Truncate(time.Second)
+		publish(t, db, box, "orders", delayedMessage("1", "7", due), delayedMessage("2", "7", due))
+		exec(t, db, "UPDATE scheduled_messages SET due_at = '"+due.UTC().Format("2006-01-02 15:04:05.000000")+"'")
+		run(t, box)
+		time.Sleep(time.Until(due) + 500*time.Millisecond)
+		if got := b.has(); !slices.Equal(got, []string{"1", "2"}) {
+			t.Errorf("published %q", got)
+		}
+	})
+}
+
+func TestDelayedOutputOfAnEarlierReleaseWaitsForTheEndOfItsSecond(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		store, b := open(t, db), &broker{}
+		due := time.Now().Truncate(time.Second).Add(time.Minute + 900*time.Millisecond)
+		publish(t, db, deduplicator.NewOutbox(store, b, deduplicator.OutboxPassDelays()), "orders", delayedMessage("1", "7", due))
+		time.Sleep(time.Until(due) - 800*time.Millisecond)
+		run(t, deduplicator.NewOutbox(store, b))
+		b.await(t, 1)
+		if early := time.Until(due); early > 0 {
+			t.Errorf("it was published %v early", early)
+		}
+	})
+}
+
+func TestDelayOfAMiddlewareHoldsForAnOutputThatIsQueuedOrAdded(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		r := newHandoffRig(t, db)
+		sleepUntilFraction(100 * time.Millisecond)
+		r.down.Store(true)
+		r.route(r.commit("a1")[0], unchanged)
+		r.route(r.commit("a2")[0], func(messages []*message.Message) []*message.Message {
+			messages = append(messages, message.NewMessage("a3", []byte("a3")))
+			for _, msg := range messages {
+				delay.Message(msg, delay.For(800*time.Millisecond))
+			}
+			return messages
+		})
+		testdb.Want(t, db, 2, countScheduled)
+		run(t, deduplicator.NewOutbox(r.store, r.broker))
+		r.down.Store(false)
+		r.broker.await(t, 3)
+		r.wantAfterRelay("a1 a2 a3")
+	})
+}
+
 func TestSchedulingRefusesBadInput(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
