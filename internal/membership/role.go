@@ -154,7 +154,7 @@ func (r *Role) observe(instances []Instance, sentAt time.Time) {
 	isOverdue := slices.ContainsFunc(r.pendingSince[:], func(since time.Time) bool {
 		return !since.IsZero() && time.Since(since) > Patience
 	})
-	if isOverdue {
+	if isOverdue || m.yielding.Load() > 0 {
 		r.own.Term = 0
 	}
 	r.leaseEnd, r.peerTerm, r.peersStuck, r.hasEarlierPeer = sentAt.Add(livenessTimeout), 0, nil, false
