@@ -143,7 +143,7 @@ var works = []struct {
 		s.awaitDone()
 	}},
 	{"scheduled message", 2 * time.Second, func(s *service) {
-		due := time.Now().Truncate(time.Second).Add(2 * time.Second)
+		due := time.Now().Truncate(time.Second).Add(2*time.Second - time.Millisecond)
 		s.publish(delay.WithContext(s.Context(), delay.Until(due)))
 		s.awaitDone()
 	}},

@@ -47,14 +47,14 @@ func BenchmarkScheduled(b *testing.B) {
 		r.fill(1, size, "now() + interval '1 day'")
 		defer r.start()()
 		for i := range count { // The shortest delays are stored just before they are due.
-			due := time.Now().Truncate(time.Second).Add(time.Duration(1+i%3) * time.Second)
+			due := time.Now().Truncate(time.Second).Add(time.Duration(1+i%3)*time.Second - time.Microsecond)
 			r.commit(delay.WithContext(b.Context(), delay.Until(due)), to.address.Name)
 			time.Sleep(73 * time.Millisecond)
 		}
 		lateness := make([]time.Duration, count)
 		for i := range lateness {
 			p := <-r.published
-			lateness[i] = p.at.Sub(testdb.Must(time.Parse(time.RFC3339, p.due))(b))
+			lateness[i] = p.at.Sub(testdb.Must(time.Parse(time.RFC3339, p.due))(b)) - time.Second // It is due at that second's end.
 		}
 		slices.Sort(lateness)
 		b.ReportMetric(lateness[0].Seconds()*1000, "ms-min")
