@@ -89,7 +89,6 @@ func (j *job) work(ctx context.Context) error {
 		j.publishRound(ctx, round)
 	}
 	j.outcome.published = len(j.published)
-	j.outcome.tooLarge = j.outcome.tooLarge || time.Now().After(j.deadline)
 	j.deletePublished(ctx)
 	return errors.Join(j.recordErr, j.readHeads(ctx))
 }
@@ -225,12 +224,15 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 		messages[i] = msg
 	}
 	defer j.watch(outputs[0])()
-	failures := &j.relay.failures
-	failures.begin(outputs[0])
+	failures, started := &j.relay.failures, time.Now()
+	failures.begin(outputs[0], j.waitingSince(outputs[0]))
 	refusal := j.outbox.publish(j.outcome.assignment.topic, messages)
 	failures.end(outputs[0], refusal)
 	if delayed := refusal.notDue(); delayed != nil {
 		return j.postpone(ctx, outputs, delayed)
+	}
+	if refusal == nil && len(outputs) > j.outcome.largestCall.outputs {
+		j.outcome.largestCall = call{outputs: len(outputs), took: time.Since(started)}
 	}
 	accepted, _ := splitAccepted(outputs, refusal)
 	for _, h := range accepted {
@@ -238,6 +240,15 @@ func (j *job) publish(ctx context.Context, outputs []header) *refusalError {
 		j.published, j.refusals = append(j.published, h.id()), 0
 	}
 	return refusal
+}
+
+// waitingSince returns from when an output counts as waiting for this instance. A slow relay is also to blame for the
+// time before the call, so that it offers its work to other instances when it falls behind, although each call succeeds.
+func (j *job) waitingSince(h header) time.Time {
+	if j.outcome.assignment.slow {
+		return time.Now().Add(time.UnixMicro(h.stamp).Sub(j.outbox.table.now()))
+	}
+	return time.Now()
 }
 
 func (c content) decode() (*message.Message, error) {

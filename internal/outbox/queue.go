@@ -71,7 +71,9 @@ func (q *queue) add(h header, now time.Time) {
 	isNewHead := h.number < l.head.number || h.isHead && h.id() != l.head.id()
 	switch {
 	case l.state == laneInFlight:
-		l.missed = &h
+		if h.id() != l.head.id() { // The job reads its head again. Kept here, it would take a place in the next batch.
+			l.missed = &h
+		}
 	case isNewHead:
 		q.topics[l.head.topic].remove(l)
 		q.place(&lane{head: h, lastDue: l.lastDue}, now)
@@ -114,6 +116,7 @@ type assignment struct {
 	topic string
 	lanes []lane // Copies, because the job runs on another goroutine.
 	probe bool
+	slow  bool // The topic's calls take longer than slowCall.
 	trial bool // See [relay.standBy].
 }
 
@@ -160,6 +163,7 @@ func (q *queue) take(t *topicQueue, now time.Time) []*lane {
 func (q *queue) assign(topic string, lanes []*lane) assignment {
 	t := q.topics[topic]
 	a := assignment{topic: topic, probe: t.health.isOpen(), lanes: make([]lane, len(lanes))}
+	a.slow = t.health.latency > slowCall
 	for i, l := range lanes {
 		l.state = laneInFlight
 		a.lanes[i] = *l
@@ -180,7 +184,15 @@ type outcome struct {
 	published  int
 	refused    map[laneKey]bool // The value is true if the output itself is known to be at fault.
 	collided   bool             // Another instance had deleted a published output already.
-	tooLarge   bool             // The batch failed as a whole, or exceeded its limit of bytes or time.
+	tooLarge   bool             // The batch failed as a whole, or exceeded its limit of bytes.
+
+	largestCall call // Zero if no call succeeded.
+}
+
+// call is a successful call of the publisher.
+type call struct {
+	outputs int
+	took    time.Duration
 }
 
 // finish puts the lanes of a completed job back.

@@ -106,6 +106,32 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 	}
 }
 
+func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		first, second, released := newPeer(t, db, true), newPeer(t, db, false), make(chan struct{})
+		first.broker.do = func(topic string, _ *message.Message) error {
+			if topic == "orders" {
+				return errRefused
+			}
+			time.Sleep(2 * time.Second) // Too slow to take over by a trial.
+			return nil
+		}
+		second.broker.do = func(topic string, _ *message.Message) error {
+			if topic == "mail" {
+				<-released
+			}
+			return nil
+		}
+		first.start(t)
+		second.start(t)
+		t.Cleanup(func() { close(released) })
+		storeOutputs(t, db, first, "orders", 1)
+		wantEmptyWithin(t, db, takeoverTime)
+		storeOutputs(t, db, first, "mail", 30)
+		wantEmptyWithin(t, db, takeoverTime)
+	})
+}
+
 func TestLeaderStaysWhileAllFail(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		leader, other := newPeer(t, db, true).start(t), newPeer(t, db, true).start(t)

@@ -56,7 +56,7 @@ type topicQueue struct {
 }
 
 func newTopicQueue() *topicQueue {
-	return &topicQueue{waiting: map[*lane]struct{}{}, health: topicHealth{tolerance: minTolerance}}
+	return &topicQueue{waiting: map[*lane]struct{}{}, health: topicHealth{tolerance: minTolerance, fitting: maxBatch}}
 }
 
 func (t *topicQueue) idle() bool {
@@ -188,6 +188,12 @@ const (
 	warmUp   = 16
 	maxBatch = 250
 
+	// A batch may take batchTimeFactor times as long as one output, within these bounds. A shutdown waits for a call of
+	// minBatchTime, and one of maxBatchTime is not yet taken for a hang.
+	batchTimeFactor = 4
+	minBatchTime    = shutdownTime / 2
+	maxBatchTime    = hangTimeout - 5*time.Second
+
 	maxBackoff       = 5 * time.Minute
 	maxOutageBackoff = 10 * time.Second
 )
@@ -200,11 +206,13 @@ type topicHealth struct {
 	tolerance int
 	probes    int
 	nextProbe time.Time
+	latency   time.Duration // What a call with one output takes.
+	fitting   int           // How many outputs a call is sure to publish in time, up to maxBatch.
 }
 
 func (h *topicHealth) isOpen() bool { return h.refusals >= h.tolerance }
 
-func (h *topicHealth) batchSize() int { return min(max(1, h.streak-warmUp), maxBatch) }
+func (h *topicHealth) batchSize() int { return max(1, min(h.streak-warmUp, h.fitting)) }
 
 // accept closes the breaker. It may have opened for a run of bad outputs, so it tolerates a longer run next time.
 func (h *topicHealth) accept(outputs int) {
@@ -229,10 +237,23 @@ func (h *topicHealth) record(o outcome, unexplained int, now time.Time) {
 	case o.tooLarge:
 		h.streak = min(h.streak, warmUp+o.published/2)
 	}
+	if o.largestCall.outputs > 0 {
+		h.limitBatchTime(o.largestCall)
+	}
 	if o.assignment.probe && len(o.refused) > 0 {
 		h.probes++
 		h.nextProbe = now.Add(probeInterval)
 	}
+}
+
+// limitBatchTime keeps the next batch within its time, even if the publisher sends its outputs one by one. With a broker
+// that takes a batch as fast as one output, batches go on growing, however slow it is.
+func (h *topicHealth) limitBatchTime(c call) {
+	if c.outputs == 1 || c.took < h.latency {
+		h.latency = c.took
+	}
+	limit := min(max(batchTimeFactor*h.latency, minBatchTime), maxBatchTime)
+	h.fitting = int(min(time.Duration(c.outputs)*limit/max(c.took, 1), maxBatch))
 }
 
 // backoff returns the time until a refused output is retried. It doubles with each strike; see [lane]. Without strikes

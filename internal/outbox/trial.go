@@ -11,8 +11,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 )
 
-// trialInterval is how often an instance that is not the relay tries outputs that are stuck.
-const trialInterval = 10 * time.Second
+const (
+	// trialInterval is how often an instance that is not the relay tries outputs that are stuck.
+	trialInterval = 10 * time.Second
+
+	// A relay whose calls take longer than slowCall is replaced by an instance whose trial takes less than fastTrial.
+	// The gap keeps the role in place while the broker is slow for all instances.
+	slowCall  = 3 * time.Second
+	fastTrial = time.Second
+)
 
 // reportStuck offers what the relay fails to publish to the other instances.
 func (r *relay) reportStuck() {
@@ -64,7 +71,11 @@ func (r *relay) readStuck(ctx context.Context, numbers []int64, unreported bool)
 func (r *relay) finishTrial(o outcome) {
 	took := time.Since(r.trials[o.assignment.topic])
 	delete(r.trials, o.assignment.topic)
-	if o.published > 0 && !o.collided && took < membership.Patience {
+	limit := fastTrial
+	if wasRefused := o.assignment.lanes[0].head.attempts > 0; wasRefused {
+		limit = membership.Patience
+	}
+	if o.published > 0 && !o.collided && took < limit {
 		r.role.TakeOver()
 		r.outbox.log.info("This instance takes over the outbox: it has published an output that another one could not")
 	}
@@ -92,7 +103,7 @@ const (
 // failure is an output that this instance has tried to publish, so far without success.
 type failure struct {
 	topic     string
-	since     time.Time // The start of the first call.
+	since     time.Time // As a rule, the start of the first call.
 	refusedAt time.Time // Zero during a call.
 	invalid   bool      // No instance could publish it.
 }
@@ -103,12 +114,13 @@ type failures struct {
 	outputs map[rowID]failure
 }
 
-func (f *failures) begin(h header) {
+// begin notes a call for an output that has been waiting since a time.
+func (f *failures) begin(h header, since time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	entry, exists := f.outputs[h.id()]
 	if !exists {
-		entry = failure{topic: h.topic, since: time.Now()}
+		entry = failure{topic: h.topic, since: since}
 	}
 	entry.refusedAt = time.Time{}
 	f.outputs[h.id()] = entry
