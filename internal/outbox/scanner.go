@@ -102,8 +102,9 @@ func (s *scanner) start(ctx context.Context, now time.Time) error {
 			break
 		}
 	}
+	unread := distance < last // Otherwise the tail reads every row, and the sweep need not hurry.
 	*s = scanner{
-		table: s.table, consumer: s.consumer, large: true, nextSweep: now, unreadKeyless: true, unreadKeyed: true,
+		table: s.table, consumer: s.consumer, large: true, nextSweep: now, unreadKeyless: unread, unreadKeyed: unread,
 		tail: max(0, last-distance), tailRead: now, tailStamp: stamp,
 	}
 	return nil
