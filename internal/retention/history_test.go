@@ -4,6 +4,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -57,4 +58,17 @@ func TestFirstStartThatIsEvidentlyWrongIsRefused(t *testing.T) {
 		}
 		open(t, db, deduplicator.Retention(week), deduplicator.ReadHistory("list", now.Add(-49*time.Hour)))
 	})
+}
+
+func TestFirstStartThatIsTooOldForANewHandlerIsWarnedOf(t *testing.T) {
+	t.Parallel()
+	db, now := testdb.Open(t, testdb.SQLite), time.Now()
+	_, err := open(t, db).Process(t.Context(), core.Claim{Handler: "has run", Key: "1"}, nothing)
+	noError(t, err)
+	store := open(t, db, deduplicator.Retention(week), deduplicator.ReadHistory("in time", now),
+		deduplicator.ReadHistory("has run", now.Add(-2*week)), deduplicator.ReadHistory("late", now.Add(-2*week)))
+	warnings := slices.DeleteFunc(store.Warnings(), func(w string) bool { return !strings.HasPrefix(w, "ReadHistory") })
+	if len(warnings) != 1 || !strings.Contains(warnings[0], `"late"`) {
+		t.Errorf("the warnings are %q", warnings)
+	}
 }
