@@ -222,12 +222,13 @@ func (s Engine) OrphanWarnings(ctx context.Context, known map[string]bool) ([]st
 	}
 	var warnings []string
 	for _, b := range backlogs {
-		if b.HeldAge == 0 && b.OutputAge < orphanedOutputAge {
+		// An orphan without held messages and outputs has scheduled messages.
+		if b.HeldAge == 0 && b.Outputs > 0 && b.OutputAge < orphanedOutputAge {
 			continue
 		}
 		known[b.Handler] = true
-		warnings = append(warnings, fmt.Sprintf("handler %s has held messages or outputs, and no instance runs it: start it; "+
-			"if it was renamed, the new name lacks its keys too, so stop that and run held rename-handler", text.Quote(b.Handler)))
+		warnings = append(warnings, fmt.Sprintf("handler %s has held messages, outputs or scheduled messages, and no instance "+
+			"runs it: start it; if it was renamed, the new name lacks its keys too, so stop that and run held rename-handler", text.Quote(b.Handler)))
 	}
 	return warnings, nil
 }
