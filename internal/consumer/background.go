@@ -108,7 +108,7 @@ func (c *consumer) clean(ctx context.Context) (wasIdle bool) {
 	defer cancel()
 	deleted, err := c.config.Execution.Store.Clean(bounded, c.executor.Route.Handler)
 	isUnfinished := bounded.Err() != nil && deleted > 0
-	if err != nil && ctx.Err() == nil && !isUnfinished {
+	if !isUnfinished && c.isWorthLogging(ctx, err) {
 		c.config.Logger.Error("Can't delete old keys", err, c.fields())
 	}
 	return deleted == 0 && err == nil
@@ -140,6 +140,12 @@ func (c *consumer) yieldShards() {
 		c.config.Logger.Error("Instance stands aside: it can't reach its database", core.ErrUnavailable, c.fields())
 	}
 	c.reader.StandAside(unavailable)
+}
+
+// isWorthLogging reports whether the error of a background query is more than a shutdown, or than an outage that
+// yieldShards logs.
+func (c *consumer) isWorthLogging(ctx context.Context, err error) bool {
+	return err != nil && ctx.Err() == nil && (c.reader == nil || !outbox.IsOutage(ctx, c.executor.Outbox))
 }
 
 // checkReadiness tells held doctor why no messages arrive.

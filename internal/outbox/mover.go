@@ -49,7 +49,7 @@ func (m *mover) run(ctx context.Context) {
 		}
 		switch {
 		case err != nil:
-			if ctx.Err() == nil && m.isRelay() {
+			if ctx.Err() == nil && m.isRelay() && !IsOutage(ctx, o) { // The relay logs an outage.
 				o.log.error("Can't move scheduled messages to the outbox", err)
 			}
 			async.Pause(ctx, errorPause)

@@ -63,6 +63,9 @@ type relay struct {
 	queue   *queue
 	trials  map[string]time.Time // By topic, when the running trial started.
 
+	isStandalone    bool // It serves a deduplicator.Outbox, and not a handler.
+	hasLoggedOutage bool
+
 	idlePoll   time.Duration
 	interval   time.Duration
 	nextPoll   time.Time
@@ -78,7 +81,8 @@ func newRelay(o *Outbox, member *membership.Member, idlePoll time.Duration) *rel
 		outcomes: make(chan outcome), stopped: make(chan struct{}), trials: map[string]time.Time{},
 		idlePoll: idlePoll, interval: idlePoll, watch: o.table.poller.Watch(outputSource, o.consumer),
 	}
-	r.watch.Urgent = idlePoll < poll.Interval
+	r.isStandalone = idlePoll == standaloneIdlePoll
+	r.watch.Urgent = r.isStandalone
 	r.reset()
 	return r
 }
@@ -135,13 +139,12 @@ func (r *relay) step(ctx context.Context) time.Time {
 	}
 	r.role.Attempt(membership.ReadingOutputs)
 	if err := r.read(ctx); err != nil {
-		if ctx.Err() == nil {
-			r.outbox.log.error("Can't read stored outputs", err)
-		}
+		r.logReadError(ctx, err)
 		r.retryAt = time.Now().Add(errorPause)
 		return r.retryAt
 	}
 	r.role.Succeed(membership.ReadingOutputs)
+	r.hasLoggedOutage = false
 	if topic := r.outbox.direct.takeAccepted(); topic != nil && r.queue.topics[*topic] != nil {
 		r.queue.topics[*topic].health.accept(1)
 	}
@@ -155,6 +158,30 @@ func (r *relay) step(ctx context.Context) time.Time {
 		}
 	}
 	return r.queue.wakeAt(now, r.nextPoll)
+}
+
+// IsOutage reports whether a query has just failed because the database is unavailable, and not for a reason of its own.
+// Until the heartbeats have noticed an outage, it asks the database.
+func IsOutage(ctx context.Context, o *Outbox) bool {
+	if member := o.member.Load(); member != nil && member.DatabaseUnavailable() {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, errorPause)
+	defer cancel()
+	_, err := o.table.db.Now(ctx)
+	return err != nil && ctx.Err() == nil // A full pool makes it wait too.
+}
+
+// logReadError gives an outage one line, which does not mention outputs, because there may be none.
+func (r *relay) logReadError(ctx context.Context, err error) {
+	switch {
+	case ctx.Err() != nil:
+	case !IsOutage(ctx, r.outbox):
+		r.outbox.log.error("Can't read stored outputs", err)
+	case r.isStandalone && !r.hasLoggedOutage: // A handler logs the outage itself.
+		r.outbox.log.error("Instance can't reach its database", err)
+		r.hasLoggedOutage = true
+	}
 }
 
 func (r *relay) read(ctx context.Context) error {

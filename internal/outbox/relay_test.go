@@ -24,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -313,4 +314,74 @@ func TestShortLivedInstanceDeletesOldKeys(t *testing.T) {
 		time.Sleep(time.Second)
 		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM processed_messages")
 	})
+}
+
+// runHandler runs a protected handler that gets no messages.
+func runHandler(t *testing.T, store *deduplicator.Store, name string, logger watermill.LoggerAdapter) {
+	router := must(message.NewRouter(message.RouterConfig{}, logger))(t)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddHandler(name, "in", gochannel.NewGoChannel(gochannel.Config{}, nil), "out", &broker{}, echo)
+	routers.Run(t, router)
+}
+
+// cutDatabase returns a pool whose statements fail while isCut says so.
+func cutDatabase(t *testing.T, db *sql.DB, isCut func(query string) bool) *sql.DB {
+	return testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+		if isCut(e.Query) {
+			return errors.New("connection refused")
+		}
+		return nil
+	})
+}
+
+func TestOutageOfAnIdleServiceIsOneLineInItsLog(t *testing.T) {
+	t.Parallel()
+	for name, start := range map[string]func(*testing.T, *deduplicator.Store, watermill.LoggerAdapter){
+		"outbox": func(t *testing.T, store *deduplicator.Store, logger watermill.LoggerAdapter) {
+			run(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
+		},
+		"handler": func(t *testing.T, store *deduplicator.Store, logger watermill.LoggerAdapter) {
+			runHandler(t, store, "stock", logger)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+				var down atomic.Bool
+				logger := logs.NewRecorder()
+				start(t, open(t, cutDatabase(t, db, func(string) bool { return down.Load() })), logger)
+				for outages := 1; outages <= 2; outages++ {
+					time.Sleep(5 * time.Second)
+					down.Store(true)
+					time.Sleep(90 * time.Second)
+					down.Store(false)
+					logged := logger.Errors()
+					if len(logged) != outages || !strings.Contains(logged[outages-1].Msg, "can't reach its database") {
+						t.Fatalf("after %d outages the log has %v", outages, logged)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestTableThatCannotBeReadIsLogged(t *testing.T) {
+	t.Parallel()
+	for table, want := range map[string]string{
+		"output_messages":    "Can't read stored outputs",
+		"scheduled_messages": "Can't move scheduled messages to the outbox",
+	} {
+		t.Run(table, func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+				var broken atomic.Bool
+				logger := logs.NewRecorder()
+				store := open(t, cutDatabase(t, db, func(query string) bool { return broken.Load() && strings.Contains(query, table) }))
+				run(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
+				broken.Store(true)
+				time.Sleep(5 * time.Second)
+				if logged := logger.Errors(); len(logged) == 0 || logged[0].Msg != want {
+					t.Errorf("the log has %v", logged)
+				}
+			})
+		})
+	}
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -252,6 +253,22 @@ func TestDelayOfAMiddlewareHoldsForAnOutputThatIsQueuedOrAdded(t *testing.T) {
 		r.down.Store(false)
 		r.broker.await(t, 3)
 		r.wantAfterRelay("a1 a2 a3")
+	})
+}
+
+func TestScheduledMessagesThatNoInstanceWillPublishAreWarnedOf(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		store, logger, later := open(t, db), logs.NewRecorder(), time.Now().Add(30*24*time.Hour)
+		for _, name := range []string{"trial", "trials"} {
+			publish(t, db, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxName(name)), "reminders",
+				delayedMessage(name, "7", later))
+		}
+		runHandler(t, store, "trials", logger)
+		time.Sleep(10 * time.Second)
+		logged := logger.Errors()
+		if len(logged) != 1 || !strings.Contains(logged[0].Err.Error(), `"trial" has held messages, outputs or scheduled`) {
+			t.Errorf("the log has %v", logged)
+		}
 	})
 }
 
