@@ -101,8 +101,10 @@ func (b *batchSizer) record(stats Stats) {
 		}
 		b.pace = pace
 	}
-	if b.cooldown == 0 { // Otherwise the batch has started before the cooldown.
+	if b.cooldown == 0 {
 		b.updateCredits(stats)
+	} else if stats.Contended { // It ran beside the batch that began the cooldown, so many shards make that longer.
+		b.cooldown, b.lastCooldown = b.cooldown+contentionCost, b.lastCooldown+contentionCost
 	}
 }
 

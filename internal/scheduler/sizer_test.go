@@ -61,3 +61,27 @@ func TestGroupsReturnWhenContentionEnds(t *testing.T) {
 	alone, _ := contend(100, 20_000, func(message int) bool { return message < 2000 || message == 10_000 })
 	require.Less(t, alone, 3000)
 }
+
+func TestContentionOfManyShardsPausesGroupsForLonger(t *testing.T) {
+	t.Parallel()
+	config := defaults()
+	config.MaxBatch = 8
+	d := newDriver(config)
+	for range 16 {
+		d.add(&source{}, 100)
+	}
+	for _, group := range d.start() {
+		for _, task := range group.Tasks {
+			d.Report(d.now, group, task, scheduler.Outcome{Status: scheduler.Deferred})
+		}
+		d.Finish(group, scheduler.Stats{Contended: true})
+	}
+	alone := 0
+	d.drain(func(b *batch, _ *task) scheduler.Outcome {
+		if len(b.Tasks) == 1 {
+			alone++
+		}
+		return processed
+	})
+	require.InDelta(t, 1000, alone, 50)
+}
