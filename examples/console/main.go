@@ -4,14 +4,14 @@
 //	go run ./examples/console
 //
 // Open the address that it prints. A payment provider is down for the first two minutes, and
-// one mail waits for a person: retry it, and follow what becomes of its order.
+// one mail waits for a person: retry it, and follow what becomes of its order. Unpaid orders have a
+// scheduled timeout, one partner's webhook is down, and outputs for the topic "freight" fail because it does not exist.
 package main
 
 import (
 	"context"
 	"database/sql"
 	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"log"
@@ -21,7 +21,6 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -61,28 +60,24 @@ func main() {
 	http.Handle("/held/", console)
 	go func() { log.Fatal(http.Serve(listener, nil)) }() //nolint:gosec // it ends with the program
 
-	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(4, "orders")))
+	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(4, "orders", "timeouts")))
 	defer broker.Close()
 	logger := watermill.NewSlogLogger(slog.New(slog.DiscardHandler)) // the console shows what is wrong
 	router := message.NewDefaultRouter(logger)
 	byOrder := ordering.FromMetadata("order_id")
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.KeepOrder(byOrder), middleware.Trail()))
-	works := time.Now().Add(*outage)
-	var mended atomic.Bool
-	for name, problem := range map[string]func(order) error{
-		"stock": func(order) error { return nil },
-		"billing": func(o order) error {
-			if o.Number%7 == 3 && o.Event == "paid" && time.Now().Before(works) {
-				return fmt.Errorf("charge order-%d: payment provider: 503 Service Unavailable", o.Number)
-			}
-			return nil
-		},
-		"mail": func(o order) error {
-			if o.Number == 5 && o.Event == "paid" && !mended.Swap(true) { // by the time somebody retries it
-				return middleware.Permanent(errors.New("the address has no @"))
-			}
-			return nil
-		},
+	publisher := must(kafka.NewPublisher(kafkashard.PublisherConfig(broker.ListenAddrs()), logger))
+	byEvent := deduplicator.FromMetadata("event_id")
+	s := &shop{store: store, outbox: deduplicator.NewOutbox(store, publisher), outageEnds: time.Now().Add(*outage)}
+	router.AddPlugin(
+		middleware.Deduplicate(store, byEvent, middleware.Handlers("stock", "billing", "mail"),
+			middleware.KeepOrder(byOrder), middleware.Trail()),
+		middleware.Deduplicate(store, byEvent, middleware.Handlers("webhook"),
+			middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("partner") }),
+			middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3})),
+		s.outbox.Plugin,
+	)
+	for name, handle := range map[string]func(context.Context, order) error{
+		"stock": s.stock, "billing": s.billing, "mail": s.mail, "webhook": s.webhook,
 	} {
 		sub := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(broker.ListenAddrs(), name), logger))
 		router.AddConsumerHandler(name, "orders", sub, func(msg *message.Message) error {
@@ -90,14 +85,15 @@ func main() {
 			if err := json.Unmarshal(msg.Payload, &o); err != nil {
 				return middleware.Permanent(err)
 			}
-			if err := problem(o); err != nil {
+			if err := handle(msg.Context(), o); err != nil {
 				return err
 			}
-			_, err := middleware.Tx(msg.Context()).Exec("INSERT INTO work VALUES ($1, $2, $3)", name, msg.Metadata.Get("order_id"), o.Event)
+			_, err := middleware.Tx(msg.Context()).Exec("INSERT INTO work VALUES ($1, $2, $3)", name, o.id(), o.Event)
 			return err
 		})
 	}
-	go sell(ctx, ordering.NewPublisher(must(kafka.NewPublisher(kafkashard.PublisherConfig(broker.ListenAddrs()), logger)), byOrder))
+	go sell(ctx, ordering.NewPublisher(publisher, byOrder))
+	go skipTestOrder(ctx, store)
 	fmt.Printf("open http://%s/held/\nor, in another terminal: HELD_DSN='%s' go run ./deduplicator/operate/held\n"+
 		"The payment provider is down for %v; these orders go on by themselves. One mail waits for you: retry it.\n", listener.Addr(), dsn, *outage)
 	if err := router.Run(ctx); err != nil {
@@ -105,21 +101,11 @@ func main() {
 	}
 }
 
-// order is an event of one.
-type order struct {
-	Number   int
-	Event    string
-	Customer string
-	Total    float64
-}
-
 // sell publishes the events of three orders a second, some of them twice.
 func sell(ctx context.Context, publisher message.Publisher) {
 	for number := 1; ctx.Err() == nil; number++ {
 		for _, event := range []string{"placed", "paid", "shipped"} {
-			payload, _ := json.Marshal(order{number, event, "Zoë", 129.5}) // numbers and texts
-			msg := message.NewMessage(watermill.NewUUID(), payload)
-			msg.Metadata = message.Metadata{"event_id": fmt.Sprintf("%d-%s", number, event), "order_id": fmt.Sprint("order-", number)}
+			msg := order{number, event, "Zoë", 129.5}.message(watermill.NewUUID())
 			for range 1 + number%2 {
 				if err := publisher.Publish("orders", msg); err != nil && ctx.Err() == nil {
 					log.Print(err)
@@ -129,6 +115,19 @@ func sell(ctx context.Context, publisher message.Publisher) {
 		select {
 		case <-time.After(time.Second / 3):
 		case <-ctx.Done():
+		}
+	}
+}
+
+// skipTestOrder does what a colleague might have done, so that there is a skipped message and an audit log.
+func skipTestOrder(ctx context.Context, store *deduplicator.Store) {
+	for skipped := 0; skipped == 0 && ctx.Err() == nil; time.Sleep(time.Second) {
+		plan, err := operate.Preview(ctx, store, operate.Skip, operate.Filter{Handler: "mail", Entity: "order-1"})
+		if err == nil {
+			skipped, _, err = operate.Do(ctx, store, plan, "ann", "a test order")
+		}
+		if err != nil && ctx.Err() == nil {
+			log.Print(err)
 		}
 	}
 }

@@ -10,19 +10,25 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-// trouble opens the circuit breaker of billing and pauses mail.
+// trouble opens the circuit breaker of billing and those of seven keys of webhook, and pauses mail.
 func (q *quiet) trouble(t *testing.T) {
 	t.Helper()
 	testdb.NoError(t, operate.ChangeHandler(t.Context(), q.store, operate.Pause, "mail", "bob", ""))
 	member := testdb.Must(q.store.Join(t.Context(), "billing", "orders"))(t)
 	t.Cleanup(member.Leave)
+	webhook := testdb.Must(q.store.Join(t.Context(), "webhook", "orders"))(t)
+	t.Cleanup(webhook.Leave)
+	open := []scheduler.OpenKey{{Key: hostile, Cause: hostile, Since: time.Now()}, {Key: longUUID, Since: time.Now()}}
+	membership.ReportOpenKeys(webhook, func(int) (int, []scheduler.OpenKey) { return 7, open })
 	member.SetBreaker(membership.Breaker{Open: true, Cause: "503 " + hostile, Since: time.Now()})
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
 		instances := testdb.Must(q.store.Instances(t.Context()))(t)
-		if slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.Breaker.Open }) {
+		if slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.Breaker.Open }) &&
+			slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.OpenKeys.Count > 0 }) {
 			return
 		}
 	}
@@ -60,6 +66,7 @@ func TestOnCallActions(t *testing.T) {
 	p.open(q.site)
 	click("button[value=reset-breaker]", "ann reset the circuit breaker of billing")
 	testdb.Want(t, db, 1, billing+"breaker_resets = 1")
+	click("tbody tr:has(.sub a) button[value=reset-breaker]", "ann reset the circuit breaker of webhook")
 	click("button[value=pause]", "Pause billing?")
 	testdb.Want(t, db, 0, billing+"paused")
 	p.typeInto("textarea", "provider maintenance")

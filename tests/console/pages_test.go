@@ -59,12 +59,19 @@ func TestPages(t *testing.T) {
 	click := func(button string) func() {
 		return func() { p.run("document.querySelector(`"+button+"`).click()", nil) }
 	}
-	// The third order is held by the payment, and its last event waits behind it.
-	for deadline, text := time.Now().Add(patience), ""; !strings.Contains(text, "order-3\n") || !strings.Contains(text, "order-24"); p.run("document.body.innerText", &text) {
-		if time.Now().After(deadline) {
-			t.Fatalf("the shop holds nothing:\n%s", text)
+	// The third order is held by the payment, and its last event waits behind it. Each page gets data.
+	for page, want := range map[string]string{
+		"held?handler=billing": "order-24", "held?handler=mail": "order-5", "held?skipped=true": "order-1",
+		"outputs?failed=true": "freight", "scheduled": "timeout-order-3\n", "": "Breaker open for 1 key",
+	} {
+		deadline := time.Now().Add(patience)
+		for text := ""; !strings.Contains(text, want); p.run("document.body.innerText", &text) {
+			if time.Now().After(deadline) {
+				t.Fatalf("the shop's page %q lacks %q:\n%s", page, want, text)
+			}
+			time.Sleep(200 * time.Millisecond)
+			p.open(site + page)
 		}
-		p.open(site + "held")
 	}
 	quiet := newQuiet(t)
 	checks, shots := axe(t), os.Getenv("SCREENSHOTS")
@@ -79,6 +86,7 @@ func TestPages(t *testing.T) {
 		{"preview", "Skip 1 message?", func() { p.load(click("button[value=skip]")) }, false},
 		{"entity", "order-3", func() { p.open(site + "entity?id=order-3") }, true},
 		{"search", "3-paid", func() { p.open(site + "held?find=3-paid") }, false},
+		{"scheduled", "1 scheduled message", func() { p.open(site + "entity?id=order-3"); p.load(click("a[href^=scheduled][href*=uuid]")) }, true},
 		{"quiet overview", "Nothing is held", func() { p.site = quiet.site; p.open(quiet.site) }, false},
 		{"unknown effect", "order-7", func() { quiet.hold(t); p.open(quiet.site + "message?id=1") }, false},
 		{"paused and failing", "held", func() { quiet.trouble(t); p.open(quiet.site) }, false},
@@ -87,8 +95,10 @@ func TestPages(t *testing.T) {
 			click("tbody input")()
 			p.load(click("button[value=skip]"))
 		}, false},
-		{"scheduled", "3 scheduled messages", func() { quiet.schedule(t); p.open(quiet.site + "scheduled") }, false},
+		{"odd UUIDs", "5 scheduled messages", func() { quiet.schedule(t); p.open(quiet.site + "scheduled") }, false},
 		{"preview of a cancellation", "Cancel 1 scheduled", func() { p.load(click("tbody button")) }, false},
+		{"search for a long UUID", "xxx", func() { p.open(quiet.site + "held?find=" + longUUID) }, false},
+		{"entity with long UUIDs", "order-7", func() { p.open(quiet.site + "entity?id=order-7") }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {
@@ -116,6 +126,10 @@ func TestPages(t *testing.T) {
 			var wide int
 			if p.run("document.documentElement.scrollWidth - innerWidth", &wide); wide > 0 {
 				found = append(found, "it scrolls sideways")
+			}
+			var hidden bool // A table scrolls within the page, and may take its buttons out of sight.
+			if p.run("[...document.querySelectorAll('.scroll')].some(e => e.scrollWidth > e.clientWidth)", &hidden); hidden {
+				found = append(found, "a table scrolls sideways")
 			}
 			for _, problem := range append(found, p.problems...) {
 				t.Errorf("%s, %s, %d pixels wide: %s", page.name, mode.scheme, mode.width, problem)
