@@ -23,7 +23,9 @@ type Member struct {
 	instance string // Names sort by the time of joining.
 	joined   time.Time
 
-	process     *process // Nil without the tables of schema step 5.
+	// [processProtocol] sets these.
+	process     *process
+	processID   string
 	firstReport snapshot // What Join has stored.
 
 	left        atomic.Bool
@@ -109,21 +111,6 @@ func (m *Member) observe(instances []Instance, sentAt time.Time) {
 		m.leaseEnd.Store(int64(sentAt.Add(livenessTimeout).Sub(m.joined)))
 	}
 }
-
-// Leads reports whether this instance is the leader.
-//
-// Deprecated: Use [Member.IsLeader].
-func (m *Member) Leads() bool { return m.IsLeader() }
-
-// Careful reports whether an instance has crashed recently.
-//
-// Deprecated: Use [Member.RecentCrash].
-func (m *Member) Careful() bool { return m.RecentCrash() }
-
-// Away reports whether the database is unavailable.
-//
-// Deprecated: Use [Member.DatabaseUnavailable].
-func (m *Member) Away() bool { return m.DatabaseUnavailable() }
 
 // status collects what goes into a member's [Report].
 type status struct {
@@ -216,7 +203,7 @@ func (m *Member) IfSlow(after time.Duration, report func() error) (done func() b
 
 func (m *Member) snapshot() snapshot {
 	pool := m.registry.config.DB.Stats()
-	r := snapshot{Relay: m.role.report(), Report: Report{
+	r := snapshot{Relay: m.role.report(), Process: m.processID, Report: Report{
 		Host:     m.registry.host,
 		Began:    m.joined,
 		Clock:    m.registry.config.ClockOffset(),
@@ -225,9 +212,6 @@ func (m *Member) snapshot() snapshot {
 		OpenKeys: m.openKeys(),
 		Warnings: append(m.registry.Warnings(), m.warnings.list()...),
 	}}
-	if m.process != nil {
-		r.Process = m.process.id
-	}
 	if describe := m.registry.config.Seal; describe != nil {
 		r.Seal = describe(m.handler)
 	}

@@ -1,8 +1,3 @@
-// Package membership tracks which instances run each handler. It elects a leader per handler, detects crashed instances
-// and publishes each instance's status report.
-//
-// A process renews one row of process_heartbeats every second, and writes its members' rows of handler_reports when they
-// change. Earlier releases, and stores without those tables, renew a row of handler_instances for each member instead.
 package membership
 
 import (
@@ -70,6 +65,25 @@ func NewRegistry(config Config) *Registry {
 	return &Registry{config: config, host: host}
 }
 
+// protocol is a way in which members show that they are alive, and learn of each other. See [Registry.protocol].
+type protocol interface {
+	// announce writes the first heartbeat of a joining member.
+	announce(ctx context.Context, m *Member) error
+
+	// greet makes an announced member visible to those of its handler's instances that cannot see it yet.
+	greet(ctx context.Context, m *Member, instances []Instance) error
+
+	// withdraw deletes a member's rows. What it fails to delete expires like the rows of a crash.
+	withdraw(ctx context.Context, m *Member)
+
+	// heartbeats returns the function that sends one heartbeat, shows each member its peers and measures the database's
+	// clock. One goroutine calls it, from when first has joined until no member is left.
+	heartbeats(first *Member) func(context.Context, []*Member) error
+
+	// instances returns the instances that match a WHERE clause, which may be empty, in any order.
+	instances(ctx context.Context, where string, args ...any) ([]Instance, error)
+}
+
 // processTag ends the names of all instances in this process.
 var processTag = rand.Text()[:6]
 
@@ -79,9 +93,6 @@ func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, er
 	m := &Member{registry: r, handler: handler, topic: topic, joined: time.Now()}
 	m.role.member = m
 	m.instance = fmt.Sprintf("%015x-%s%s", m.joined.Add(r.config.ClockOffset()).UnixMilli(), rand.Text()[:8], processTag)
-	if r.config.HasProcesses() {
-		r.enter(m)
-	}
 	if err := r.register(ctx, m); err != nil {
 		r.withdraw(ctx, m)
 		if !errors.Is(err, errs.ErrHandlerTaken) {
@@ -93,7 +104,7 @@ func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, er
 	defer r.mu.Unlock()
 	if len(r.members) == 0 {
 		r.stopHeartbeat = async.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
-			r.runHeartbeat(ctx, m.process)
+			r.runHeartbeat(ctx, m)
 		})
 	}
 	r.members = append(r.members, m)
@@ -103,7 +114,7 @@ func (r *Registry) Join(ctx context.Context, handler, topic string) (*Member, er
 // register sends a member's first heartbeat. It writes before it reads, so that of two services that join at the
 // same time at least one sees the other.
 func (r *Registry) register(ctx context.Context, m *Member) error {
-	if err := r.announce(ctx, m); err != nil {
+	if err := r.protocol().announce(ctx, m); err != nil {
 		return err
 	}
 	instances, err := r.InstancesOf(ctx, m.handler)
@@ -124,31 +135,18 @@ func (r *Registry) register(ctx context.Context, m *Member) error {
 			m.OtherTopic = peer.Topic
 		}
 	}
-	if m.process != nil && slices.ContainsFunc(instances, needsMirror) {
-		if err := m.process.mirror(ctx, []*Member{m}); err != nil {
-			return err
-		}
+	if err := r.protocol().greet(ctx, m, instances); err != nil {
+		return err
 	}
 	m.observe(instances, m.joined)
 	return nil
-}
-
-func (r *Registry) announce(ctx context.Context, m *Member) error {
-	if m.process == nil {
-		return r.writeRows(ctx, []*Member{m})
-	}
-	return m.process.announce(ctx, m)
 }
 
 // withdraw deletes a member's rows, even if ctx is cancelled. It can be repeated.
 func (r *Registry) withdraw(ctx context.Context, m *Member) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 	defer cancel()
-	if m.process == nil {
-		_ = r.deleteRows(ctx, instancesTable, []rowKey{m.key()}) // It then expires like the row of a crash.
-	} else {
-		m.process.withdraw(ctx, m)
-	}
+	r.protocol().withdraw(ctx, m)
 }
 
 // remove stops a member's heartbeats, and the heartbeat goroutine with the last member.
@@ -176,18 +174,14 @@ func (r *Registry) Warn(warning string) { r.warnings.add(warning) }
 // Warnings returns what [Registry.Warn] has recorded, oldest first.
 func (r *Registry) Warnings() []string { return r.warnings.list() }
 
-// runHeartbeat sends the heartbeats of the members of p, which may be nil.
-func (r *Registry) runHeartbeat(ctx context.Context, p *process) {
+// runHeartbeat sends the heartbeats of first and of the members that join after it.
+func (r *Registry) runHeartbeat(ctx context.Context, first *Member) {
 	ctx = sqldb.Unlimited(ctx) // Heartbeats have a connection of their own.
-	db := r.config.DB
-	beat := r.heartbeat
-	if p != nil {
-		beat = newPulse(p).beat
-	}
+	beat := r.protocol().heartbeats(first)
 	lastSuccess := time.Now()
 	for async.Pause(ctx, heartbeatInterval) {
 		// While this goroutine is being stopped, a later process may have begun.
-		members := slices.DeleteFunc(r.Members(), func(m *Member) bool { return m.process != p })
+		members := slices.DeleteFunc(r.Members(), func(m *Member) bool { return m.process != first.process })
 		bounded, cancel := context.WithTimeout(ctx, livenessTimeout)
 		isBusy := r.config.WatchHeartbeat()
 		err := beat(bounded, members)
@@ -202,8 +196,8 @@ func (r *Registry) runHeartbeat(ctx context.Context, p *process) {
 				r.withdraw(ctx, m)
 			}
 		}
-		sqldb.LeaveReadOnly(bounded, db.DB, err)
-		if p == nil || err != nil { // Otherwise the heartbeat has done it.
+		sqldb.LeaveReadOnly(bounded, r.config.DB.DB, err)
+		if err != nil { // A heartbeat that succeeds measures the clock itself.
 			r.syncClock(bounded)
 		}
 		cancel()
@@ -221,24 +215,4 @@ func (r *Registry) syncClock(ctx context.Context) {
 // noteClock takes the database's time from the response, which has just arrived, to a query of sentAt.
 func (r *Registry) noteClock(sentAt, now time.Time) {
 	r.config.SetClockOffset(now.Sub(sentAt.Add(time.Since(sentAt) / 2)))
-}
-
-// heartbeat refreshes the members' rows of handler_instances, and shows each of them its peers.
-func (r *Registry) heartbeat(ctx context.Context, members []*Member) error {
-	sentAt := time.Now()
-	if err := r.writeRows(ctx, members); err != nil {
-		return err
-	}
-	instances, err := r.Instances(ctx)
-	if err != nil {
-		return err
-	}
-	byHandler := map[string][]Instance{}
-	for _, instance := range instances {
-		byHandler[instance.Handler] = append(byHandler[instance.Handler], instance)
-	}
-	for _, m := range members {
-		m.observe(byHandler[sqldb.EncodeKey(m.handler)], sentAt)
-	}
-	return nil
 }

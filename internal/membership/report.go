@@ -125,8 +125,8 @@ func decodeReport(encoded []byte, now time.Time) storedReport {
 	return r
 }
 
-// hasStanding reports whether the snapshot agrees with a report in all that other instances act on.
-func (s snapshot) hasStanding(r Report, relay *relayReport) bool {
+// agreesOnLeadership reports whether the snapshot agrees with a report in all that can move the leadership.
+func (s snapshot) agreesOnLeadership(r Report, relay *relayReport) bool {
 	return s.Hangs == r.Hangs && s.Breaker.Open == r.Breaker.Open && reflect.DeepEqual(s.Relay, relay)
 }
 
