@@ -39,6 +39,9 @@ func TestUnsafePlainSetUpIsRefusedAndLosesNothing(t *testing.T) {
 		"PoisonQueue inside": {func(r *plainRig) chain {
 			return chain{r.staleRejection(), r.poisonQueue(&topic{})}
 		}, "PoisonQueue would run inside"},
+		"Duplicator inside": {func(r *plainRig) chain {
+			return chain{r.deduplication(), watermillmw.Duplicator}
+		}, "Duplicator would run inside"},
 		"IgnoreErrors inside": {func(r *plainRig) chain {
 			return chain{r.deduplication(), watermillmw.NewIgnoreErrors(nil).Middleware}
 		}, "IgnoreErrors would run inside"},

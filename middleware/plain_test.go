@@ -79,8 +79,8 @@ func TestRetryAroundAPlainMiddlewareGetsANewTransactionEachTime(t *testing.T) {
 		r.accept(orderEvent("1", "a", "1"), orderEvent("1", "a", "1"))
 		r.want(1, "SELECT COUNT(*) FROM effects")
 		wantEqual(r, []int32{4, 1}, []int32{calls.Load(), commits.Load()})
-		wantEqual(r, 1, len(r.log.Errors()))
-		wantText(r, fmt.Sprint(r.log.Errors()[0].Fields["stack"]), "plain_test.go")
+		wantEqual(r, 3, len(r.log.Errors()))
+		wantText(r, fmt.Sprint(r.log.Errors()[1].Fields["stack"]), "plain_test.go")
 	})
 }
 

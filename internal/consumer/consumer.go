@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -83,6 +84,10 @@ type consumer struct {
 	inner    message.Subscriber
 	traits   subscriberTraits
 	executor *executor.Executor
+	workers  *executor.WorkerSample
+
+	// amqpSubscriber is the handler's subscriber if that is watermill-amqp's, and otherwise nil.
+	amqpSubscriber message.Subscriber
 
 	// toRouter is the channel that the Router reads.
 	toRouter chan *message.Message
@@ -136,6 +141,9 @@ func (c *consumer) Subscribe(ctx context.Context, topic string) (_ <-chan *messa
 	if err != nil {
 		return nil, err
 	}
+	protection := executor.ProtectionOf(c.executor)
+	protection.Limit(c.config.Scheduling.Concurrency, "middleware.Concurrency")
+	protection.Log(c.config.Logger, route)
 	c.plugins.setRunning(c, true)
 	go c.run(named, incoming, controls)
 	return c.toRouter, nil
@@ -183,6 +191,9 @@ func (c *consumer) warnAboutSetUp() {
 	} else if member.SharesProcess {
 		warn("another router in this process runs a handler of the same name: " + remedy)
 	}
+	if slices.ContainsFunc(c.plugins.consumers(), c.sharesQueueWith) {
+		warn(executor.WarnWorkers)
+	}
 	wanted, limit := c.config.Scheduling.Concurrency, c.config.Execution.Store.MaxTransactions()
 	if wanted > limit {
 		warn(fmt.Sprintf("Concurrency is %d, but the store runs at most %d transactions at a time: "+
@@ -194,6 +205,13 @@ func (c *consumer) warnAboutSetUp() {
 	for _, warning := range c.traits.warnings {
 		warn(warning)
 	}
+}
+
+// sharesQueueWith reports whether two handlers read one topic through one subscriber of watermill-amqp, which derives
+// the queue's name from the topic alone.
+func (c *consumer) sharesQueueWith(other *consumer) bool {
+	return c.amqpSubscriber != nil && c.amqpSubscriber == other.amqpSubscriber &&
+		c.executor.Route.SubscribeTopic == other.executor.Route.SubscribeTopic
 }
 
 // subscriberTraits is what the consumer knows about a handler's subscriber.
@@ -243,7 +261,7 @@ func (t subscriberTraits) grace() time.Duration {
 // isClosedChannelNotice recognizes the empty message that watermill-amqp delivers when its queue is deleted.
 func isClosedChannelNotice(msg *message.Message) bool {
 	isEmpty := msg.UUID == "" && msg.Payload == nil && len(msg.Metadata) == 0
-	return isEmpty && message.SubscriberNameFromCtx(msg.Context()) == "amqp.Subscriber"
+	return isEmpty && message.SubscriberNameFromCtx(msg.Context()) == routerbind.AMQPSubscriber
 }
 
 // warnAboutPrefetch is called for the first message that was not prefetched.

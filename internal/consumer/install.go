@@ -33,8 +33,9 @@ type Plugin struct {
 	// ObserveSend is middleware.Observer's Send.
 	ObserveSend func(publisher, topic string, msg *message.Message) func(error)
 
-	router *routerbind.Router
-	state  *routerState
+	router  *routerbind.Router
+	state   *routerState
+	workers executor.WorkerWatch
 
 	// publisher is that of the handler that is starting: the Router decorates its subscriber next.
 	publisher *observedPublisher
@@ -188,6 +189,10 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 		toRouter: make(chan *message.Message),
 		stopped:  make(chan struct{}),
 	}
+	c.workers = p.workers.Add(c.executor)
+	if route.Subscriber == routerbind.AMQPSubscriber {
+		c.amqpSubscriber = handler.Subscriber
+	}
 	if config.Execution.PassDelays {
 		outbox.PassDelays(outputs)
 	}
@@ -278,12 +283,16 @@ func (s *routerState) setRunning(c *consumer, running bool) {
 	}
 }
 
+// consumers returns those that are running.
+func (s *routerState) consumers() []*consumer {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.running))
+}
+
 // awaitClosing waits for the handlers that are shutting down.
 func (s *routerState) awaitClosing() {
-	s.mu.Lock()
-	running := slices.Collect(maps.Keys(s.running))
-	s.mu.Unlock()
-	for _, c := range running {
+	for _, c := range s.consumers() {
 		if async.IsClosed(c.closing) {
 			<-c.stopped
 		}

@@ -2,7 +2,9 @@ package executor
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -81,11 +83,23 @@ func (e *Executor) watchTx(handler message.HandlerFunc) message.HandlerFunc {
 		outputs, err = handler(msg)
 		set, _ := ctx.Value(collectorKey{}).(*collector)
 		onlyCollected := set != nil && !set.isEmpty()
-		if !onlyCollected && !ctx.askedForSubscriberTx.Load() {
-			e.noteTxUsage(ctx.askedForTx.Load() || len(outputs) > 0, err)
+		used := ctx.askedForTx.Load() || len(outputs) > 0
+		if !onlyCollected && !ctx.askedForSubscriberTx.Load() && (used || !isIgnoredByCQRS(msg)) {
+			e.noteTxUsage(used, err)
 		}
 		return outputs, err
 	}
+}
+
+// isIgnoredByCQRS reports whether a processor of Watermill's cqrs component has not called its handler, because the
+// message is of another type. A processor adds a value to the context of each message that it handles. Importing
+// package cqrs would link protobuf into every service, so that value is looked for in the context's description.
+func isIgnoredByCQRS(msg *message.Message) bool {
+	if msg.Metadata["name"] == "" { // Each of its marshalers sets this field.
+		return false
+	}
+	described, ok := msg.Context().(fmt.Stringer)
+	return !ok || !strings.Contains(described.String(), "cqrs.")
 }
 
 func (e *Executor) noteTxUsage(used bool, err error) {

@@ -6,19 +6,16 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/cespare/xxhash/v2"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
-	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -37,7 +34,11 @@ type handler struct {
 	executor *executor.Executor
 	checks   checks
 	renames  renameGate
-	loops    loopDetector
+	failures failures
+	workers  *executor.WorkerSample
+	waits    quiet.Rate
+
+	startLine, publisherCheck sync.Once
 }
 
 func (t *Transactional) newHandler(route routerbind.Route) *handler {
@@ -51,7 +52,13 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 		Logger:  t.Logger,
 		Grace:   gracePeriod,
 
-		SubscriberHasTx: route.Subscriber == "sql.Subscriber",
+		SubscriberHasTx: route.Subscriber == routerbind.SQLSubscriber,
+	}
+	h.workers = t.workers.Add(h.executor)
+	h.failures.warn = func(warning string) { // Held doctor learns of it in this process, or from an outbox's heartbeats.
+		warning = "handler " + text.ID(route.Handler) + ": " + warning
+		t.warn("", warning)
+		t.Policy.Store.Warn(warning)
 	}
 	if t.Outbox != nil {
 		h.executor.Publisher, _ = outbox.Behind(t.Outbox.Publisher())
@@ -86,6 +93,7 @@ func (h *handler) storeOutputs(next message.HandlerFunc) message.HandlerFunc {
 		c := callFrom(ctx)
 		c.tx, _ = sqldb.TxFromContext(ctx)
 		c.versioned = nil
+		defer h.startLine.Do(func() { h.logStart(c) }) // Only then is it known whether stale rejection joins.
 		returned, err := next(msg)
 		if h.executor.Route.Subscriber == routerbind.HTTPSubscriber {
 			c.httpStatus.Store(new(routerbind.HTTPStatusOf(msg)))
@@ -100,8 +108,20 @@ func (h *handler) storeOutputs(next message.HandlerFunc) message.HandlerFunc {
 		if err != nil {
 			return nil, err
 		}
+		h.publisherCheck.Do(func() { h.checkPublisher(c.lane != nil) })
 		return nil, h.Outbox.Publish(ctx, c.tx, h.executor.Route.PublishTopic, outputs...)
 	}
+}
+
+func (h *handler) logStart(c *call) {
+	protection := executor.ProtectionOf(h.executor)
+	if c.versioned != nil {
+		protection.Guards = append(protection.Guards, executor.StaleRejection)
+	}
+	if c.lane != nil {
+		c.lane.owner.addTo(&protection, h.executor.Route)
+	}
+	protection.Log(h.Logger, h.executor.Route)
 }
 
 // stampKey gives an output the partition key of the entity that a middleware inside or outside has read, if any.
@@ -120,22 +140,22 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 	if async.IsClosed(msg.Acked()) {
 		return h.rescue(msg, next)
 	}
-	if err := expiredRetry(msg); err != nil {
+	if err := beginAttempt(msg); err != nil {
 		return err
 	}
 	async.GrowStack() // The Router starts a goroutine for each message.
 	if err := h.renames.pass(msg.Context(), h.Policy.Store.Database(), h.executor.Route.Handler); err != nil {
-		return err
+		h.logWait(err)
+		return h.failures.report(msg, err)
 	}
 	if h.checks.isDue() {
 		h.check(msg.Context())
 	}
-	_, _, err := h.attempt(msg.Context(), msg, next)
-	if err != nil {
-		h.noteFailure(msg, err)
-		rememberFailure(msg, err)
+	h.workers.Note(msg)
+	if _, _, err := h.attempt(msg.Context(), msg, next); err != nil {
+		return h.failures.report(msg, err)
 	}
-	return err
+	return nil
 }
 
 // rescue refuses a message that is acked already. The broker will not redeliver it, so it first gets its attempt, and
@@ -174,39 +194,54 @@ func (h *handler) attempt(
 	return c.job, result, h.errorFor(c, result)
 }
 
-// errorFor returns what the Router's middlewares see of a result.
-func (h *handler) errorFor(c *call, result executor.Result) error {
+// errorFor logs a result, and returns what the Router's middlewares see of it.
+func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 	switch {
 	case result.Status.IsDurable():
 		return nil
 	case result.Status == executor.Unavailable && errors.Is(result.Err, core.ErrUnavailable):
-		return &blamelessError{result.Err}
+		err = &blamelessError{error: result.Err}
 	case result.Status == executor.Unavailable:
-		return &blamelessError{fmt.Errorf("%w: %w", core.ErrUnavailable, result.Err)}
+		err = &blamelessError{error: fmt.Errorf("%w: %w", core.ErrUnavailable, result.Err)}
 	case result.Status == executor.Interrupted:
-		return interrupted(c)
+		err = interrupted(c)
 	case result.Failure.Retry.TimedOut:
-		return fmt.Errorf("middleware: the handler was not done in time: %w", context.Cause(c))
+		err = blame(c, fmt.Errorf("middleware: the handler was not done in time: %w", context.Cause(c)))
+	case result.Failure.EndedTransaction(): // Its redelivery would be dropped as a duplicate, even after a shutdown.
+		err = errorOf(result.Failure)
+	default:
+		err = blame(c, errorOf(result.Failure))
 	}
-	h.logFailure(c.job, result.Failure)
-	return errorOf(result.Failure)
+	h.logError(c.job, result, err)
+	if errors.Is(err, errPoisonedInside) {
+		h.executor.Warn(fmt.Sprintf(problemInside, "PoisonQueue"))
+		return nil // The transaction is rolled back, so the message is no duplicate when it is requeued.
+	}
+	return err
 }
 
-// logFailure logs what the Router's own log line would miss.
-func (h *handler) logFailure(job *executor.Job, failure *executor.Failure) {
-	if panicked, ok := errors.AsType[executor.Panic](failure.Err); ok {
-		fields := h.executor.Fields(job.Input, job)
-		fields["stack"] = string(panicked.PanicStack())
-		h.Logger.Error("Handler panicked", text.Loggable(panicked), fields)
+// logError logs each failed attempt, because the Router logs nothing about a message that a PoisonQueue takes.
+func (h *handler) logError(job *executor.Job, result executor.Result, err error) {
+	fields, line := h.executor.Fields(job.Input, job), "Message failed"
+	fields["reason"], _ = observation(result, err)
+	panicked, hasPanicked := errors.AsType[executor.Panic](err)
+	switch {
+	case hasPanicked:
+		line, fields["stack"] = "Handler panicked", string(panicked.PanicStack())
+	case result.Failure != nil && result.Failure.EndedTransaction():
+		line = "Handler's effect may be incomplete"
+	case !IsPoison(err):
+		h.logWait(err)
+		return
 	}
-	if failure.EndedTransaction() { // A retry finds the key and succeeds, so the Router may never see this error.
-		h.Logger.Error("Handler's effect may be incomplete", text.Loggable(failure.Err), h.executor.Fields(job.Input, job))
-	}
+	h.Logger.Error(line, text.Loggable(err), fields)
 }
 
-func interrupted(ctx context.Context) error {
-	cause := cmp.Or(ctx.Err(), context.Canceled)
-	return &blamelessError{fmt.Errorf("middleware: the message was interrupted: %w", cause)}
+// logWait logs an error that is no message's fault, once a minute. A shutdown is no error, and a refusal has its own line.
+func (h *handler) logWait(err error) {
+	if !errors.Is(err, context.Canceled) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
+		h.Logger.Error("Message waits", text.Loggable(err), watermill.LogFields{"handler": h.executor.Route.Handler})
+	}
 }
 
 // observation is [executor.Result.Observation] with the reasons of a stale rejection that has joined.
@@ -215,130 +250,4 @@ func observation(result executor.Result, err error) (outcome string, _ error) {
 		return string(permanent.reason), err
 	}
 	return result.Observation()
-}
-
-// renameGate keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
-// fail instead. It asks before the first message, and then once per [checkInterval].
-type renameGate struct {
-	openUntil atomic.Pointer[time.Time]
-}
-
-func (g *renameGate) pass(ctx context.Context, db *sqldb.Database, handler string) error {
-	if until := g.openUntil.Load(); until != nil && time.Until(*until) > 0 {
-		return nil
-	}
-	if err := rename.Admit(ctx, db, handler); err != nil {
-		if ctx.Err() != nil {
-			return interrupted(ctx)
-		}
-		return &blamelessError{err}
-	}
-	g.openUntil.Store(new(time.Now().Add(checkInterval)))
-	return nil
-}
-
-const (
-	warnLoop = "a message with a permanent error is redelivered for ever: add Watermill's PoisonQueueWithFilter with " +
-		"middleware.IsPoison before the middleware, or let the broker dead-letter nacked messages"
-	warnForwarder = "the handler refuses an envelope of Watermill's Forwarder. A Forwarder is recognized only if no other " +
-		"middleware runs between this one and its handler: pass its HandlerName to middleware.ExceptHandlers"
-	warnHeld = "the handler has held messages, which only the plugin retries and which later events overtake: " +
-		"run an instance with middleware.Deduplicate until they are done, or skip them with the held command"
-
-	checkInterval = time.Minute
-	checkTimeout  = 2 * time.Second
-
-	// maxFailures bounds the permanent failures that are remembered.
-	maxFailures = 1024
-)
-
-func logWarning(logger watermill.LoggerAdapter, warning string, fields watermill.LogFields) {
-	logger.Error("Check the set-up", errors.New(warning), fields)
-}
-
-// loopDetector notices a message that comes back after a permanent error. A middleware cannot see whether a
-// PoisonQueue surrounds it or the broker has a dead letter queue, and with either there is nothing to warn of.
-type loopDetector struct {
-	mu     sync.Mutex
-	nacks  map[uint64]<-chan struct{} // Of the last delivery of each failed message.
-	warned bool
-
-	forwarderWarning sync.Once
-}
-
-// note takes the error of a delivery. It logs the warning once, and reports whether it has done so now.
-func (d *loopDetector) note(logger watermill.LoggerAdapter, msg *message.Message, err error) (warned bool) {
-	if !IsPermanent(err) {
-		return false
-	}
-	if routerbind.IsEnvelope(msg) {
-		d.forwarderWarning.Do(func() {
-			logWarning(logger, warnForwarder, watermill.LogFields{"handler": message.HandlerNameFromCtx(msg.Context())})
-		})
-	}
-	id := xxhash.Sum64String(msg.UUID) ^ xxhash.Sum64(msg.Payload)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.warned {
-		return false
-	}
-	if async.IsClosed(d.nacks[id]) {
-		d.warned, d.nacks = true, nil
-		logWarning(logger, warnLoop, watermill.LogFields{
-			"handler":      message.HandlerNameFromCtx(msg.Context()),
-			"message_uuid": text.ID(msg.UUID),
-			"cause":        text.Loggable(err).Error(),
-		})
-		return true
-	}
-	if d.nacks == nil || len(d.nacks) >= maxFailures {
-		d.nacks = map[uint64]<-chan struct{}{}
-	}
-	d.nacks[id] = msg.Nacked()
-	return false
-}
-
-// noteFailure warns of a loop. Held doctor learns of it in this process, or from the heartbeats of an outbox.
-func (h *handler) noteFailure(msg *message.Message, err error) {
-	if h.loops.note(h.Logger, msg, err) {
-		warning := "handler " + text.ID(h.executor.Route.Handler) + ": " + warnLoop
-		h.storeWarnings.Store(warning, true)
-		h.Policy.Store.Warn(warning)
-	}
-}
-
-// checks is the state of a handler's periodic checks. They run on the path of a message, because a middleware has no
-// lifetime of its own in which a goroutine could run.
-type checks struct {
-	next    atomic.Pointer[time.Time]
-	hasHeld atomic.Bool
-}
-
-// isDue reports true to one caller per interval.
-func (c *checks) isDue() bool {
-	next := c.next.Load()
-	if next != nil && time.Until(*next) > 0 {
-		return false
-	}
-	return c.next.CompareAndSwap(next, new(time.Now().Add(checkInterval)))
-}
-
-// check logs the store's new warnings, and warns when the handler has begun to have held messages.
-func (h *handler) check(ctx context.Context) {
-	store, name := h.Policy.Store, h.executor.Route.Handler
-	for _, warning := range store.Warnings() {
-		if _, logged := h.storeWarnings.LoadOrStore(warning, true); !logged {
-			logWarning(h.Logger, warning, nil)
-		}
-	}
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-	defer cancel()
-	db, hasHeld := store.Database(), false
-	query := db.Bind("SELECT EXISTS (SELECT 1 FROM {held_messages} WHERE consumer_name = ?)")
-	if err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(name)).Scan(&hasHeld); err != nil {
-		return // The message's own transaction reports an outage.
-	}
-	if hadHeld := h.checks.hasHeld.Swap(hasHeld); hasHeld && !hadHeld {
-		h.executor.LogWarning(warnHeld)
-	}
 }

@@ -2,6 +2,7 @@ package plain
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"reflect"
 	"runtime"
@@ -23,6 +24,7 @@ var unsafeInside = map[string]string{
 	"poison.go":        "PoisonQueue",
 	"ignore_errors.go": "IgnoreErrors",
 	"deduplicator.go":  "Deduplicator",
+	"duplicator.go":    "Duplicator",
 }
 
 // problemWithFile returns why the code of a source file must not run inside a transaction, or "".
@@ -65,14 +67,34 @@ func (in *inside) refusal() error {
 	return nil
 }
 
+// These are metadata fields that Watermill's PoisonQueue sets on a message that it takes.
+const (
+	poisonedReason     = "reason_poisoned"
+	poisonedHandler    = "handler_poisoned"
+	poisonedSubscriber = "subscriber_poisoned"
+)
+
+var errPoisonedInside = errors.New("middleware: a PoisonQueue inside the transaction has taken the message")
+
 // call runs the chain. If that turns out to be unsafe, its error rolls the attempt back.
+//
+// The stack of a handler that never asks for its transaction stays unknown. A PoisonQueue there turns a failure into a
+// success, whose key would commit. It is recognized by the fields that it sets on the handler's copy of the message.
 func (in *inside) call(msg *message.Message) ([]*message.Message, error) {
-	if in.problem.Load() == nil {
+	handler, isKnown := message.HandlerNameFromCtx(msg.Context()), in.problem.Load() != nil
+	if !isKnown {
 		msg.SetContext(&stackReader{Context: msg.Context(), inside: in})
+	}
+	if !isKnown && msg.Metadata[poisonedHandler] == handler { // A requeued message must not look newly poisoned.
+		delete(msg.Metadata, poisonedSubscriber)
 	}
 	outputs, err := in.next(msg)
 	if refusal := in.refusal(); refusal != nil {
 		return nil, refusal
+	}
+	_, isPoisoned := msg.Metadata[poisonedSubscriber]
+	if err == nil && isPoisoned && msg.Metadata[poisonedHandler] == handler && in.problem.Load() == nil {
+		return nil, fmt.Errorf("%w: %s", errPoisonedInside, msg.Metadata[poisonedReason])
 	}
 	return outputs, err
 }

@@ -3,14 +3,17 @@ package plain
 import (
 	"context"
 	"fmt"
+	"sync"
 	"sync/atomic"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -26,15 +29,36 @@ type Partitioning struct {
 
 type handlerLanes struct {
 	locks []chan struct{} // A lane is taken by a send, so its waiters are served in order of arrival.
-	loops loopDetector
+
+	failures  failures
+	spread    executor.SpreadWatch
+	startLine sync.Once
 }
 
-func (p *Partitioning) newLanes(string) *handlerLanes {
+const (
+	warnOneAtATime = "NewPartitioning has no effect: watermill-amqp's subscriber delivers one message at a time, and " +
+		"spreads an entity's messages over all instances: use amqpshard.WithConsistentHash, NewWatermillPublisher and " +
+		"NewWatermillSubscriber (docs/brokers/rabbitmq.md)"
+	warnSpread = "events of one entity arrived on several partitions or shards, so NewPartitioning cannot keep their " +
+		"order, nor keep two instances from handling them at once: " + executor.SpreadRemedy
+)
+
+func (p *Partitioning) newLanes(handler string) *handlerLanes {
 	lanes := &handlerLanes{locks: make([]chan struct{}, p.Lanes)}
+	lanes.failures.warn = func(warning string) { p.warn(handler, warning) }
 	for i := range lanes.locks {
 		lanes.locks[i] = make(chan struct{}, 1)
 	}
 	return lanes
+}
+
+// addTo adds the lanes to a handler's first log line, and warns if its subscriber leaves them nothing to do.
+func (p *Partitioning) addTo(protection *executor.Protection, route routerbind.Route) {
+	protection.Guards = append(protection.Guards, "partitioning")
+	protection.Limit(p.Lanes, "middleware.Lanes")
+	if route.Subscriber == routerbind.AMQPSubscriber {
+		p.warn(route.Handler, warnOneAtATime)
+	}
 }
 
 // Middleware is a [message.HandlerMiddleware].
@@ -60,7 +84,9 @@ func partitionedFunc(p *partitioned) message.HandlerFunc {
 			asked.answer = p
 			return nil, nil
 		}
-		return p.handle(msg)
+		outputs, err := p.handle(msg)
+		p.pace(msg, err)
+		return outputs, err
 	}
 }
 
@@ -92,31 +118,54 @@ func (p *partitioned) handle(msg *message.Message) ([]*message.Message, error) {
 	case outer != nil && outer.owner == p.Partitioning:
 		return nil, p.refuse(problemTwoLanes)
 	}
+	if err := beginAttempt(msg); err != nil {
+		return nil, err
+	}
 	lanes := p.handlers.get(identity.handler, p.newLanes)
 	id, err := ordering.EntityOf(msg, p.Entity)
 	if err != nil {
-		err = &permanentError{error: fmt.Errorf("middleware: %w", err), reason: heldstore.NoEntity}
-		lanes.loops.note(p.Logger, msg, err)
-		return nil, err
+		return nil, p.fail(lanes, msg, &permanentError{error: fmt.Errorf("middleware: %w", err), reason: heldstore.NoEntity})
 	}
-	if err := expiredRetry(msg); err != nil {
-		return nil, err
+	if lanes.spread.Note(ctx, id) {
+		p.warn(identity.handler, warnSpread)
 	}
+	return p.runInLane(lanes, msg, entity{id: id, find: p.Entity})
+}
 
-	lock := lanes.locks[ordering.Lane(id, len(lanes.locks))]
+func (p *partitioned) runInLane(lanes *handlerLanes, msg *message.Message, about entity) ([]*message.Message, error) {
+	ctx, lock := msg.Context(), lanes.locks[ordering.Lane(about.id, len(lanes.locks))]
 	if !acquire(lock, msg) {
-		return nil, interrupted(ctx)
+		return nil, lanes.failures.report(msg, interrupted(ctx))
 	}
 	defer func() { <-lock }()
-	l := &lane{Context: ctx, owner: p.Partitioning, identity: identity, entity: entity{id: id, find: p.Entity}}
+	l := &lane{Context: ctx, owner: p.Partitioning, identity: identityOf(msg), entity: about}
 	outputs, err := l.run(msg, p.next)
-	if err != nil {
-		rememberFailure(msg, err)
-	}
 	for _, output := range outputs {
-		l.entity.stamp(output, msg)
+		about.stamp(output, msg)
+	}
+	switch {
+	case err != nil && l.hasTransaction.Load():
+		endAttempt(msg, err) // The lane has replaced the context that the transaction's middleware left.
+	case err != nil:
+		err = p.fail(lanes, msg, blame(ctx, err))
+	case !l.hasTransaction.Load():
+		lanes.startLine.Do(func() {
+			var protection executor.Protection
+			p.addTo(&protection, routeOf(ctx))
+			protection.Log(p.Logger, routeOf(ctx))
+		})
 	}
 	return outputs, err
+}
+
+// fail logs and reports a failure that no transaction's middleware has seen.
+func (p *Partitioning) fail(lanes *handlerLanes, msg *message.Message, err error) error {
+	if route := routeOf(msg.Context()); IsPoison(err) {
+		p.Logger.Error("Message failed", text.Loggable(err), watermill.LogFields{
+			"handler": route.Handler, "topic": route.SubscribeTopic, "message_uuid": text.ID(msg.UUID),
+		})
+	}
+	return lanes.failures.report(msg, err)
 }
 
 // acquire waits for a lane, and reports false if the message's context has ended first.
@@ -146,6 +195,9 @@ type lane struct {
 	identity identity
 	entity   entity
 	released atomic.Bool
+
+	// hasTransaction says that a later middleware has taken the message, and logs and reports its failure.
+	hasTransaction atomic.Bool
 }
 
 type laneKey struct{}

@@ -1,5 +1,3 @@
-// Package plain is the engine of the plain middlewares. It runs one message through the executor, without scheduler,
-// heartbeats or held messages, uses only Watermill's public API, and leaves errors to the Router.
 package plain
 
 import (
@@ -8,13 +6,14 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
@@ -31,6 +30,16 @@ type Common struct {
 	Except []string
 
 	Logger watermill.LoggerAdapter
+
+	warnings quiet.Once
+}
+
+// warn logs a problem with the set-up once, and reports whether it has done so now. Handler may be empty.
+func (c *Common) warn(handler, warning string) (isNew bool) {
+	if isNew = c.warnings.First(handler + warning); isNew {
+		c.Logger.Error("Check the set-up", errors.New(warning), watermill.LogFields{"handler": handler})
+	}
+	return isNew
 }
 
 func (c *Common) covers(handler string) bool {
@@ -85,47 +94,28 @@ func (m *lazyMap[K, V]) get(key K, create func(K) *V) *V {
 	return m.values[key]
 }
 
-// permanentError is a failure that a retry cannot fix.
-type permanentError struct {
-	error
-	reason heldstore.Reason
-}
-
-func (e *permanentError) Unwrap() error   { return e.error }
-func (e *permanentError) Permanent() bool { return true }
-
-// blamelessError says nothing about its message: any other message would have got it too.
-type blamelessError struct{ error }
-
-func (e *blamelessError) Unwrap() error { return e.error }
-
-// errorOf returns a failure as the Router's middlewares get it. An ordinary error stays as the handler returned it.
-func errorOf(failure *executor.Failure) error {
-	if _, marked := errors.AsType[*permanentError](failure.Err); marked || failure.Reason.Retried() {
-		return failure.Err
-	}
-	return &permanentError{error: failure.Err, reason: failure.Reason}
-}
+// refusalPause delays each refusal but the first, because a broker redelivers a nacked message at once.
+const refusalPause = time.Second
 
 // refuse returns the error for a set-up that could lose or double effects.
 func (c *Common) refuse(problem string) error {
-	return &blamelessError{fmt.Errorf("%w: middleware.%s: %s", core.ErrInvalidOption, c.Name, problem)}
+	err := fmt.Errorf("%w: middleware.%s: %s", core.ErrInvalidOption, c.Name, problem)
+	return &blamelessError{error: err, needsPause: true}
 }
 
-// IsPermanent is middleware.IsPermanent.
-func IsPermanent(err error) bool { return executor.IsMarkedPermanent(err) }
-
-// IsPoison is middleware.IsPoison.
-func IsPoison(err error) bool {
-	if _, blameless := errors.AsType[*blamelessError](err); blameless || err == nil {
-		return false
+// pace logs err if it is a new refusal, and pauses if it is a known one. A refusal inside a transaction is left to
+// the middleware that began the transaction, so that no pause holds a connection.
+func (c *Common) pace(msg *message.Message, err error) {
+	refusal, ok := errors.AsType[*blamelessError](err)
+	if !ok || !refusal.needsPause || enclosingCall(msg) != nil {
+		return
 	}
-	if IsPermanent(err) {
-		return true
+	refusal.needsPause = false
+	if c.warnings.First(refusal.Error()) {
+		c.Logger.Error("Check the set-up", refusal, watermill.LogFields{"handler": message.HandlerNameFromCtx(msg.Context())})
+	} else if !async.IsClosed(msg.Acked()) {
+		async.Pause(msg.Context(), refusalPause)
 	}
-	// Watermill's Retry replaces the last error, which may be that of an outage, by the bare error of its context.
-	gaveUp := err == context.DeadlineExceeded //nolint:errorlint // A handler's timeout is wrapped.
-	return !gaveUp && !errors.Is(err, context.Canceled) && !errors.Is(err, core.ErrUnavailable)
 }
 
 // Set-ups that are refused, each with its remedy.
@@ -151,26 +141,3 @@ const (
 	problemTwoLanes = "the handler has this middleware twice, and would wait for itself: " +
 		"add it to the router or to the handler, not to both"
 )
-
-// Watermill's Timeout leaves its cancelled context on the message. Unless a Retry around it resets the context, every
-// later attempt is interrupted, and that error would hide the failure from the log and from a PoisonQueue.
-
-type lastFailureKey struct{ msg *message.Message }
-
-func rememberFailure(msg *message.Message, err error) {
-	if _, hasTimeout := msg.Context().Deadline(); hasTimeout {
-		msg.SetContext(context.WithValue(msg.Context(), lastFailureKey{msg}, err))
-	}
-}
-
-// expiredRetry returns the previous failure of a message that is retried with a context that has ended, or nil.
-func expiredRetry(msg *message.Message) error {
-	if msg.Context().Err() == nil {
-		return nil
-	}
-	last, ok := msg.Context().Value(lastFailureKey{msg}).(error)
-	if !ok {
-		return nil
-	}
-	return fmt.Errorf("middleware: a Retry before a Timeout needs ResetContextOnRetry; the attempt before failed: %w", last)
-}

@@ -3,7 +3,6 @@ package plain
 import (
 	"context"
 	"database/sql"
-	"sync"
 	"sync/atomic"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -26,8 +25,8 @@ type Transactional struct {
 	InTransaction message.HandlerMiddleware
 	Observer      executor.Observer
 
-	handlers      lazyMap[routerbind.Route, handler]
-	storeWarnings sync.Map // Those that are logged.
+	handlers lazyMap[routerbind.Route, handler]
+	workers  executor.WorkerWatch
 }
 
 func (t *Transactional) hasKey() bool { return t.Policy.Extractors.Key != nil }
@@ -43,7 +42,8 @@ func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc
 	}
 	inside := newInside(&t.Common, next)
 	work := t.InTransaction(inside.call)
-	return func(msg *message.Message) ([]*message.Message, error) {
+	return func(msg *message.Message) (_ []*message.Message, err error) {
+		defer func() { t.pace(msg, err) }()
 		ctx := msg.Context()
 		route := routeOf(ctx)
 		switch {
@@ -59,6 +59,9 @@ func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc
 		h := t.handlers.get(route, t.newHandler)
 		if outer := enclosingCall(msg); outer != nil {
 			return h.join(outer, msg, work)
+		}
+		if l := enclosingLane(msg); l != nil {
+			l.hasTransaction.Store(true)
 		}
 		return nil, h.handle(msg, work)
 	}

@@ -1,6 +1,7 @@
 package routerbind
 
 import (
+	"fmt"
 	"iter"
 	"reflect"
 	"strings"
@@ -24,6 +25,18 @@ func Publishers(publisher message.Publisher) iter.Seq[message.Publisher] {
 			current = unwrapPublisher(current)
 		}
 	}
+}
+
+// PublisherNames returns what the Router would call each of [Publishers].
+func PublisherNames(publisher message.Publisher) (names []string) {
+	for layer := range Publishers(publisher) {
+		name := strings.TrimLeft(fmt.Sprintf("%T", layer), "*")
+		if named, ok := layer.(fmt.Stringer); ok {
+			name = named.String()
+		}
+		names = append(names, name)
+	}
+	return names
 }
 
 func unwrapPublisher(publisher message.Publisher) message.Publisher {

@@ -19,6 +19,14 @@ type Route struct {
 	Publisher, PublishTopic    string
 }
 
+// These are the names in a [Route] of Watermill's own clients.
+const (
+	AMQPSubscriber = "amqp.Subscriber"
+	HTTPSubscriber = "http.Subscriber"
+	SQLSubscriber  = "sql.Subscriber"
+	KafkaPublisher = "kafka.Publisher"
+)
+
 // HasPublisher reports whether the handler was added with a publisher that is not nil.
 func (r Route) HasPublisher() bool { return r.Publisher != "<nil>" }
 

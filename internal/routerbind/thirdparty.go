@@ -304,9 +304,6 @@ func publisherTraits(path string, pub reflect.Value) (traits PublisherTraits, kn
 const (
 	httpModule = "github.com/ThreeDotsLabs/watermill-http"
 
-	// HTTPSubscriber is what the Router calls the subscriber of watermill-http.
-	HTTPSubscriber = "http.Subscriber"
-
 	firstErrorStatus = 400
 )
 

@@ -1,0 +1,143 @@
+package executor
+
+import (
+	"context"
+	"regexp"
+	"sync"
+	"sync/atomic"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+)
+
+// This file notices when a broker distributes messages in a way that defeats a handler's protection.
+
+// SpreadRemedy ends the warning about an entity whose events arrive on several partitions.
+const SpreadRemedy = "make the entity the key in every producer, as NewWatermillPublisher of kafkashard or amqpshard " +
+	"does, and use one partitioner; this is also seen for a while after keys or partitions were added " +
+	"(docs/brokers/kafka.md), or after x-consistent-hash has moved keys (docs/brokers/rabbitmq.md)"
+
+// rememberedEntities bounds the memory of a [SpreadWatch] to 64 KiB.
+const rememberedEntities = 4096
+
+// SpreadWatch notices an entity whose events arrive on several partitions. It is safe for concurrent use, and its zero
+// value is ready to use.
+type SpreadWatch struct {
+	// kafkaKey is the context key of the partition if the subscriber is watermill-kafka's. It is searched for once.
+	kafkaKey any
+	search   sync.Once
+
+	mu     sync.Mutex
+	recent []sighting // A cache in which an entity displaces any other with the same index.
+}
+
+type sighting struct {
+	entityHash uint64
+	partition  int32
+}
+
+// Note reports whether the message with ctx has come on another partition than the last one of its entity.
+func (w *SpreadWatch) Note(ctx context.Context, entity string) (isSpread bool) {
+	partition, known := w.partition(ctx)
+	if !known || entity == "" {
+		return false
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.recent == nil {
+		w.recent = make([]sighting, rememberedEntities)
+	}
+	hash := xxhash.Sum64String(entity)
+	last := w.recent[hash%rememberedEntities]
+	w.recent[hash%rememberedEntities] = sighting{entityHash: hash, partition: partition}
+	return last.entityHash == hash && last.partition != partition
+}
+
+func (w *SpreadWatch) partition(ctx context.Context) (partition int32, known bool) {
+	if position := prefetch.PositionFrom(ctx); position != nil {
+		return position.Partition, true
+	}
+	w.search.Do(func() { w.kafkaKey = routerbind.KafkaPartitionKey(ctx) })
+	if w.kafkaKey != nil {
+		partition, known = ctx.Value(w.kafkaKey).(int32)
+	}
+	return partition, known
+}
+
+// WarnWorkers is the warning about several handlers that compete for the messages of one queue.
+const WarnWorkers = "several handlers seem to share one queue as its workers, but keys belong to a handler's name, so a " +
+	"duplicate that reaches another worker takes effect again: add one handler, and let it run messages in parallel " +
+	"with the plugin's middleware.Concurrency or with shards (docs/guides/throughput.md)"
+
+// sampleSize is how many of their first messages two handlers are compared by.
+const sampleSize = 5
+
+// numberedName matches worker-3, but not a version such as projection-v2.
+var numberedName = regexp.MustCompile(`^(.*[^\dvV])\d+$`)
+
+// WorkerWatch notices handlers that were added in a loop as the workers of one queue. Watermill does not tell which
+// queue a handler reads, so it takes two signs together: their routes differ only by a number in the name, and their
+// first messages are mostly different. Either alone also fits correct set-ups. The zero value is ready to use.
+type WorkerWatch struct {
+	mu     sync.Mutex
+	first  map[routerbind.Route]*WorkerSample // The first complete sample of each route without its number.
+	warned bool
+}
+
+// WorkerSample has the first messages of one handler. A nil sample ignores them.
+type WorkerSample struct {
+	watch    *WorkerWatch
+	executor *Executor
+	route    routerbind.Route
+	messages map[uint64]bool
+	complete atomic.Bool
+}
+
+// Add returns the sample for an executor's handler, or nil if its name has no number.
+func (w *WorkerWatch) Add(e *Executor) *WorkerSample {
+	route, name := e.Route, numberedName.FindStringSubmatch(e.Route.Handler)
+	if name == nil {
+		return nil
+	}
+	route.Handler = name[1]
+	return &WorkerSample{watch: w, executor: e, route: route, messages: map[uint64]bool{}}
+}
+
+// Note adds a message from the broker to the sample, and warns if the complete sample differs from another worker's.
+func (s *WorkerSample) Note(msg *message.Message) {
+	if s == nil || s.complete.Load() {
+		return
+	}
+	w := s.watch
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s.messages[DeliveryID(msg)] = true
+	if len(s.messages) != sampleSize {
+		return
+	}
+	s.complete.Store(true)
+	if w.first == nil {
+		w.first = map[routerbind.Route]*WorkerSample{}
+	}
+	if w.first[s.route] == nil {
+		w.first[s.route] = s
+	}
+	shared := 0
+	for id := range w.first[s.route].messages {
+		if s.messages[id] {
+			shared++
+		}
+	}
+	if shared <= sampleSize/2 && !w.warned {
+		w.warned = true
+		s.executor.Warn(WarnWorkers)
+	}
+}
+
+// DeliveryID is the same for all deliveries of a message. The payload is part of it, because the UUID may be empty.
+func DeliveryID(msg *message.Message) uint64 {
+	return xxhash.Sum64String(msg.UUID) ^ xxhash.Sum64(msg.Payload)
+}

@@ -1,0 +1,93 @@
+package plain
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	checkInterval = time.Minute
+	checkTimeout  = 2 * time.Second
+
+	warnHeld = "the handler has held messages, which only the plugin retries and which later events overtake: " +
+		"run an instance with middleware.Deduplicate until they are done, or skip them with the held command"
+	warnOtherPublisher = "the messages that the handler returns go to the publisher of middleware.Outbox, %s, and not to " +
+		"its own, %s: give both the same publisher, or give the handler a middleware with an outbox of its own"
+	warnKeyIgnored = "the outbox publishes with watermill-kafka, whose default marshaler ignores partition keys and spreads " +
+		"an entity's messages over all partitions: pass its config to kafkashard.NewWatermillPublisher"
+)
+
+// renameGate keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
+// fail instead. It asks before the first message, and then once per [checkInterval].
+type renameGate struct {
+	openUntil atomic.Pointer[time.Time]
+}
+
+func (g *renameGate) pass(ctx context.Context, db *sqldb.Database, handler string) error {
+	if until := g.openUntil.Load(); until != nil && time.Until(*until) > 0 {
+		return nil
+	}
+	if err := rename.Admit(ctx, db, handler); err != nil {
+		if ctx.Err() != nil {
+			return interrupted(ctx)
+		}
+		return &blamelessError{error: err}
+	}
+	g.openUntil.Store(new(time.Now().Add(checkInterval)))
+	return nil
+}
+
+// checks is the state of a handler's periodic checks. They run on the path of a message, because a middleware has no
+// lifetime of its own in which a goroutine could run.
+type checks struct {
+	next    atomic.Pointer[time.Time]
+	hasHeld atomic.Bool
+}
+
+// isDue reports true to one caller per interval.
+func (c *checks) isDue() bool {
+	next := c.next.Load()
+	if next != nil && time.Until(*next) > 0 {
+		return false
+	}
+	return c.next.CompareAndSwap(next, new(time.Now().Add(checkInterval)))
+}
+
+// check logs the store's new warnings, and warns when the handler has begun to have held messages.
+func (h *handler) check(ctx context.Context) {
+	store, name := h.Policy.Store, h.executor.Route.Handler
+	for _, warning := range store.Warnings() {
+		h.warn("", warning)
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	db, hasHeld := store.Database(), false
+	query := db.Bind("SELECT EXISTS (SELECT 1 FROM {held_messages} WHERE consumer_name = ?)")
+	if err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(name)).Scan(&hasHeld); err != nil {
+		return // The message's own transaction reports an outage.
+	}
+	if hadHeld := h.checks.hasHeld.Swap(hasHeld); hasHeld && !hadHeld {
+		h.executor.LogWarning(warnHeld)
+	}
+}
+
+// checkPublisher warns if returned messages will not arrive as the set-up suggests. A middleware knows only the name
+// that the Router has for the handler's publisher, so two publishers of one type are taken to be the same.
+func (h *handler) checkPublisher(isPartitioned bool) {
+	layers, own := routerbind.PublisherNames(h.executor.Publisher), h.executor.Route.Publisher
+	if !slices.Contains(layers, own) && own != routerbind.PublisherNames(h.Outbox.Publisher())[0] {
+		h.executor.Warn(fmt.Sprintf(warnOtherPublisher, layers[0], own))
+	}
+	setsRecordKeys := slices.ContainsFunc(layers, func(name string) bool { return strings.HasPrefix(name, "kafkashard.") })
+	if isPartitioned && slices.Contains(layers, routerbind.KafkaPublisher) && !setsRecordKeys {
+		h.executor.Warn(warnKeyIgnored)
+	}
+}

@@ -1,0 +1,320 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/sony/gobreaker"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+func virtualPlain(t *testing.T, name string, test func(r *plainRig)) {
+	t.Helper()
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		virtual(t, func(r *rig) { test(asPlain(r)) })
+	})
+}
+
+// strictTopic refuses a message whose context has ended, as the publishers of watermill-amqp and watermill-sql do.
+func strictTopic() *topic {
+	return &topic{refuse: func(msg *message.Message) error { return msg.Context().Err() }}
+}
+
+// documentedRetry is the Retry of the manual's set-up. It gives up after 9 s.
+func documentedRetry() message.HandlerMiddleware {
+	return watermillmw.Retry{
+		MaxRetries: 5, InitialInterval: 100 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 3,
+		ResetContextOnRetry: true,
+		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+	}.Middleware
+}
+
+// documented is the manual's set-up, with further middlewares after its Retry.
+func (r *plainRig) documented(poisoned *topic, afterRetry ...message.HandlerMiddleware) chain {
+	return append(append(chain{r.poisonQueue(poisoned), documentedRetry()}, afterRetry...),
+		watermillmw.Timeout(30*time.Second), r.deduplication(), r.staleRejection(), r.partitioning())
+}
+
+// outage returns a switch that cuts the store off from its database.
+func (r *plainRig) outage() *atomic.Bool {
+	down := new(atomic.Bool)
+	r.hook(func(context.Context, sqlhook.Event) error {
+		if down.Load() {
+			return sqlhook.ErrCut
+		}
+		return nil
+	})
+	return down
+}
+
+// redeliver delivers copies of msg until one is acked, and returns their number, or 0 if none of limit copies is.
+func (r *plainRig) redeliver(msg *message.Message, limit int) int {
+	for n := 1; n <= limit; n++ {
+		if r.deliver(msg.Copy()) == nil {
+			return n
+		}
+	}
+	return 0
+}
+
+// consumeShard runs the handler "stock" on a subscriber of this module with the given HandlerTimeout.
+func (r *plainRig) consumeShard(
+	timeout time.Duration, handler message.NoPublishHandlerFunc, middlewares chain,
+) (broker *aheadtest.Broker, stop func()) {
+	broker = aheadtest.New(1)
+	broker.Timeout = timeout
+	r.router.AddConsumerHandler("stock", "orders", broker, handler).AddMiddleware(middlewares...)
+	return broker, r.run(r.router)
+}
+
+func alwaysFails(*message.Message) error { return errNotYet }
+
+func TestMessageThatFailsByItselfIsPoisonedAndLogged(t *testing.T) {
+	t.Parallel()
+	for name, handler := range map[string]message.NoPublishHandlerFunc{
+		"error":     alwaysFails,
+		"permanent": func(*message.Message) error { return middleware.Permanent(errNotYet) },
+		"timeout":   func(*message.Message) error { time.Sleep(32 * time.Second); return nil },
+		"own deadline": func(msg *message.Message) error {
+			ctx, cancel := context.WithTimeout(msg.Context(), time.Second)
+			defer cancel()
+			<-ctx.Done()
+			return ctx.Err()
+		},
+		"cancelled sibling": func(*message.Message) error { return errors.Join(errNotYet, context.Canceled) },
+	} {
+		for setUp, build := range map[string]func(*plainRig, *topic) chain{
+			"documented": func(r *plainRig, to *topic) chain { return r.documented(to) },
+			"no retry": func(r *plainRig, to *topic) chain {
+				return chain{r.poisonQueue(to), watermillmw.Timeout(30 * time.Second), r.staleRejection()}
+			},
+			"lanes first": func(r *plainRig, to *topic) chain {
+				return append(chain{r.partitioning()}, r.documented(to)[:4]...)
+			},
+		} {
+			virtualPlain(t, name+", "+setUp, func(r *plainRig) {
+				poisoned := strictTopic()
+				r.consume(handler, build(r, poisoned)...)
+				r.accept(orderEvent("1", "a", "1"))
+				wantEqual(r, []string{"1"}, poisoned.ids())
+				wantText(r, fmt.Sprint(r.log.Errors()), "Message failed")
+			})
+		}
+	}
+}
+
+func TestPartitioningAlonePoisonsAndLogsAFailure(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), strictTopic()
+		r.consume(func(*message.Message) error { return context.DeadlineExceeded },
+			r.poisonQueue(poisoned), watermillmw.Timeout(time.Second), r.partitioning())
+		r.accept(orderEvent("1", "a", "1"), event("2"))
+		wantEqual(r, []string{"1", "2"}, poisoned.ids())
+		wantEqual(r, 2, len(r.log.Errors()))
+	})
+}
+
+func TestMissingFieldIsLoggedWithTheFieldsThatAreThere(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	r.consume(effect, r.documented(&topic{})...)
+	for _, field := range []string{"event_id", "order_id", "version"} {
+		msg := event("1", "order_id", "a", "version", "1", "tenant", "secret")
+		delete(msg.Metadata, field)
+		r.accept(msg)
+	}
+	wantEqual(t, 3, r.warnings(`"tenant"`))
+	wantEqual(t, 0, r.warnings("secret"))
+}
+
+func TestOrdinaryErrorReachesRetryUnwrapped(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	r.consume(alwaysFails, watermillmw.Timeout(time.Minute), r.deduplication(), r.staleRejection(), r.partitioning())
+	wantEqual(t, errNotYet, r.deliver(orderEvent("1", "a", "1")))
+}
+
+func TestErrorOfAnEarlierMiddlewareIsPoison(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), strictTopic()
+		validation := func(message.HandlerFunc) message.HandlerFunc {
+			return func(*message.Message) ([]*message.Message, error) { return nil, errors.New("invalid") }
+		}
+		r.consume(effect, r.documented(poisoned, validation)...)
+		r.accept(orderEvent("1", "a", "1"))
+		wantEqual(r, []string{"1"}, poisoned.ids())
+	})
+}
+
+func TestRetryInsideADeadlineKeepsThatDeadline(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r := asPlain(base)
+		var calls atomic.Int32
+		r.consume(func(msg *message.Message) error {
+			if calls.Add(1) < 3 {
+				return errNotYet
+			}
+			time.Sleep(2 * time.Second)
+			return effect(msg)
+		}, watermillmw.Timeout(time.Second), watermillmw.Retry{MaxRetries: 5}.Middleware, r.partitioning(), r.deduplication())
+		wantErrorIs(r, r.deliver(orderEvent("1", "a", "1")), context.DeadlineExceeded)
+		wantEqual(r, 3, calls.Load())
+		r.want(0, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestOwnRetryThatDetachesTheContextRunsTheHandlerAgain(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	retry := func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			_, _ = next(msg)
+			msg.SetContext(context.WithoutCancel(msg.Context()))
+			return next(msg)
+		}
+	}
+	r.consume(effectAndFail(), retry, watermillmw.Timeout(time.Minute), r.deduplication(), r.partitioning())
+	r.accept(orderEvent("1", "a", "1"))
+	r.want(1, "SELECT COUNT(*) FROM effects")
+}
+
+func TestCircuitBreakerPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
+	t.Parallel()
+	for name, at := range map[string]int{"outermost": 0, "before Retry": 1, "after Retry": 2, "in the transaction": 4} {
+		virtualPlain(t, name, func(r *plainRig) {
+			down, poisoned := r.outage(), strictTopic()
+			breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{}).Middleware
+			documented := r.documented(poisoned)[:4]
+			r.consume(failsUntil(new(atomic.Bool), "bad", effect), append(append(documented[:at:at], breaker), documented[at:]...)...)
+			deliverPatiently := func(msg *message.Message) {
+				for tries := 0; r.deliver(msg.Copy()) != nil && tries < 100; tries++ {
+					time.Sleep(10 * time.Second)
+				}
+			}
+
+			down.Store(true)
+			wantEqual(r, 0, r.redeliver(event("good"), 10))
+			down.Store(false)
+			deliverPatiently(event("bad")) // It meets the breaker that the outage has opened.
+			deliverPatiently(event("bad")) // It meets the breaker that the first has opened.
+			deliverPatiently(event("good"))
+			wantEqual(r, []string{"bad", "bad"}, poisoned.ids())
+			r.want(1, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestMessageThatAlwaysExceedsATimeoutAroundRetryIsPoisoned(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), strictTopic()
+		r.consume(func(msg *message.Message) error { <-msg.Context().Done(); return msg.Context().Err() },
+			r.poisonQueue(poisoned), watermillmw.Timeout(time.Second), documentedRetry(), r.deduplication())
+		wantEqual(r, 3, r.redeliver(event("1"), 5))
+		wantEqual(r, []string{"1"}, poisoned.ids())
+	})
+}
+
+func TestHandlerTimeoutPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
+	t.Parallel()
+	hangs := func(msg *message.Message) error { <-msg.Context().Done(); return msg.Context().Err() }
+	for name, test := range map[string]struct {
+		handler  message.NoPublishHandlerFunc
+		outage   time.Duration
+		poisoned []string
+	}{
+		"outage":                 {handler: effect, outage: 11 * time.Second},
+		"running handler":        {handler: hangs, poisoned: []string{"1"}},
+		"Retry that outlasts it": {handler: alwaysFails, poisoned: []string{"1"}},
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			down, poisoned := r.outage(), &topic{}
+			broker, _ := r.consumeShard(2*time.Second, test.handler, r.documented(poisoned))
+			down.Store(test.outage > 0)
+			broker.Add(0, orderEvent("1", "a", "1"))
+			time.Sleep(test.outage)
+			down.Store(false)
+			time.Sleep(10 * time.Second)
+			wantEqual(r, test.poisoned, poisoned.ids())
+			r.want(1-len(test.poisoned), "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestOutageIsLoggedOnceAMinute(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r := asPlain(base)
+		down := r.outage()
+		r.consume(effect, r.documented(&topic{})...)
+		down.Store(true)
+		wantEqual(r, 0, r.redeliver(orderEvent("1", "a", "1"), 3))
+		wantEqual(r, 1, len(r.log.Errors()))
+	})
+}
+
+func TestMessageWhoseContextEndsWithAnyCauseIsNotPoisoned(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), &topic{}
+		ctx, lose := context.WithCancelCause(base.Context())
+		r.consume(func(*message.Message) error {
+			lose(errors.New("connection reset"))
+			return errors.New("rpc error: code = Canceled")
+		}, r.documented(poisoned)...)
+		msg := orderEvent("1", "a", "1")
+		msg.SetContext(ctx)
+		wantErrorIs(r, r.deliver(msg), context.Canceled)
+		wantEqual(r, nil, poisoned.ids())
+	})
+}
+
+// This module's subscribers let a running handler finish, so its context is alive while the service's own has ended.
+func TestFailureWhileTheRouterClosesIsNotPoison(t *testing.T) {
+	t.Parallel()
+	for name, failure := range map[string]error{"cancelled": context.Canceled, "other": errors.New("client is closed")} {
+		virtualPlain(t, name, func(r *plainRig) {
+			poisoned := &topic{}
+			broker, stop := r.consumeShard(time.Minute, func(*message.Message) error {
+				time.Sleep(2 * time.Second)
+				return failure
+			}, chain{r.poisonQueue(poisoned), r.deduplication()})
+			broker.Add(0, event("1"))
+			time.Sleep(time.Second)
+			stop()
+			wantEqual(r, nil, poisoned.ids())
+		})
+	}
+}
+
+func TestPoisonQueueInsideTheTransactionRecordsNoKey(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), &topic{}
+		var mended atomic.Bool
+		var sent atomic.Int32
+		r.consume(failsUntil(&mended, "1", func(*message.Message) error { sent.Add(1); return nil }),
+			r.deduplication(middleware.NoDatabaseEffects("stock")), r.staleRejection(),
+			watermillmw.CorrelationID, r.poisonQueue(poisoned), documentedRetry())
+		r.accept(orderEvent("1", "a", "1"))
+		r.accept(poisoned.messages()[0].Copy()) // It is requeued too early, and is poisoned again.
+		r.want(0, "SELECT COUNT(*) FROM processed_messages")
+		mended.Store(true)
+		r.accept(poisoned.messages()[1].Copy(), poisoned.messages()[1].Copy())
+		wantEqual(r, 1, sent.Load())
+		wantEqual(r, 1, r.warnings("PoisonQueue would run inside"))
+	})
+}
