@@ -211,6 +211,7 @@ func (w *orphanWatch) check(ctx context.Context, config *Config) {
 	state.checkedAt = time.Now()
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	store.Retention().WarnOfUnusedHistory(ctx)
 	warnings, _ := store.OrphanWarnings(ctx, state.known) // The heartbeats report an outage.
 	for _, warning := range warnings {
 		config.Logger.Error("Check the set-up", errors.New(warning), nil)

@@ -52,6 +52,7 @@ func (p *Plugin) Install(router *message.Router) (err error) {
 	if err != nil {
 		return err
 	}
+	p.Config.Execution.Store.Retention().ExpectHandlers(p.router.HasHandler)
 	forwarders := p.router.Forwarders()
 	isCovered := func(name string) bool { return p.covers(routerbind.Route{Handler: name}, forwarders[name]) }
 	if err := p.checkMiddlewares(isCovered); err != nil {

@@ -9,9 +9,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 const week = 7 * 24 * time.Hour
@@ -71,4 +78,31 @@ func TestFirstStartThatIsTooOldForANewHandlerIsWarnedOf(t *testing.T) {
 	if len(warnings) != 1 || !strings.Contains(warnings[0], `"late"`) {
 		t.Errorf("the warnings are %q", warnings)
 	}
+}
+
+func TestHistoryOfAHandlerThatNobodyRunsIsWarnedOf(t *testing.T) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		now, logger := time.Now(), logs.NewRecorder()
+		t.Cleanup(must(open(t, db).Join(t.Context(), "elsewhere", "orders"))(t).Leave)
+		options := []deduplicator.Option{deduplicator.Retention(week)}
+		for _, handler := range []string{"list v1", "without the plugin", "elsewhere"} {
+			options = append(options, deduplicator.ReadHistory(handler, now))
+		}
+		store, router := open(t, db, options...), must(message.NewRouter(message.RouterConfig{}, logger))(t)
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.Handlers("list v2")))
+		for _, handler := range []string{"list v2", "without the plugin"} {
+			subscriber := gochannel.NewGoChannel(gochannel.Config{}, nil)
+			router.AddConsumerHandler(handler, "orders", subscriber, func(*message.Message) error { return nil })
+		}
+		routers.Run(t, router)
+		time.Sleep(10 * time.Second)
+		logged := logger.Errors()
+		if len(logged) != 1 || !strings.Contains(logged[0].Err.Error(), `ReadHistory: no instance runs a handler "list v1"`) {
+			t.Errorf("the log has %v", logged)
+		}
+		_, err := store.Process(t.Context(), core.Claim{Handler: "list v2", Key: "1", Published: now.Add(-2 * week)}, nothing)
+		if !errors.Is(err, deduplicator.ErrTooOld) || !strings.Contains(err.Error(), "ReadHistory") {
+			t.Errorf("an old message has the error %v", err)
+		}
+	})
 }
