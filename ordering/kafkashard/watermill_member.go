@@ -79,7 +79,8 @@ func (m *groupMember) connect() error {
 }
 
 // consume runs one session after the other. It asks for a new client only when joining has failed for a whole session
-// timeout: a new client has a new member id, and the group would stall until the old one has expired.
+// timeout: a new client has a new member id, and the group would stall until the old one has expired. A fenced member
+// has lost its id already, and a new client chooses its instance id again.
 func (m *groupMember) consume() {
 	var handler sarama.ConsumerGroupHandler = m
 	if tracer := m.subscriber.config.Tracer; tracer != nil {
@@ -97,6 +98,9 @@ func (m *groupMember) consume() {
 		}
 		if err != nil {
 			m.backOff(err)
+		}
+		if errors.Is(err, sarama.ErrFencedInstancedId) {
+			return
 		}
 	}
 }

@@ -148,6 +148,18 @@ func TestStaticMemberReadsTwoTopicsUnderTheSameIDsAfterARestart(t *testing.T) {
 	require.Equal(t, ids, orders.instanceIDs(t))
 }
 
+// Subscribers know nothing of each other, so both can begin with the configured id.
+func TestStaticMembersOfTwoSubscribersStopFencingEachOther(t *testing.T) {
+	t.Parallel()
+	orders, payments := staticTopics(t)
+	channels := map[*stockTopic]<-chan *message.Message{orders: orders.subscribe(t), payments: payments.subscribe(t)}
+	require.Eventually(t, func() bool { return len(orders.instanceIDs(t)) == 2 }, time.Minute, quiet)
+	for topic, messages := range channels {
+		topic.publish(t, event("a", topic.name))
+		require.Equal(t, []string{topic.name}, payloads(take(t, messages, 1)))
+	}
+}
+
 // Kafka gives a static member that returns its previous partitions, whatever it has subscribed to.
 func TestStaticMemberDoesNotInheritThePartitionsOfAnotherTopic(t *testing.T) {
 	t.Parallel()
