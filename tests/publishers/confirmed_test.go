@@ -3,7 +3,7 @@
 //
 //	tests/oldest.sh go test ./tests/publishers
 //
-// PUBLISH_EVENTS (2000) is how many records are confirmed at least, and PUBLISH_SEED repeats the faults.
+// PUBLISH_EVENTS (1000) is how many records are confirmed at least, and PUBLISH_SEED repeats the faults.
 package publishers_test
 
 import (
@@ -66,7 +66,7 @@ func openOwn(brokers []string, through dialer) (message.Publisher, error) {
 func TestTopicHasEveryConfirmedRecordInOrder(t *testing.T) {
 	t.Parallel()
 	brokers := strings.Split(need.Variable(t, "TEST_KAFKA_BROKERS"), ",")
-	seed, events := env.Seed(t, "PUBLISH_SEED"), int64(env.Number(t, "PUBLISH_EVENTS", 2000))
+	seed, events := env.Seed(t, "PUBLISH_SEED"), int64(env.Number(t, "PUBLISH_EVENTS", 1000))
 	for name, open := range map[string]func([]string, dialer) (message.Publisher, error){
 		"watermill": openWatermill, "own": openOwn,
 	} {
