@@ -20,5 +20,4 @@ export GOWORK=$scratch/go.work
 go work init "${modules[@]}"
 go work edit "${pins[@]}"
 
-# The tag leaves out the tests of features that the oldest clients do not have.
-GOFLAGS="$(go env GOFLAGS) -tags=oldest" "$@"
+"$@"
