@@ -170,7 +170,7 @@ func (g *stale) raiseTo(ctx context.Context, tx *sql.Tx, handler string, rows []
 			return before, err
 		}
 		query = &g.previous
-		slices.Reverse(args) // It takes the rows before the handler.
+		slices.Reverse(args) // This statement has the rows as its first parameter, and the handler second.
 	}
 	found, err := query.QueryTx(ctx, tx, args...)
 	err = sqldb.EachRow(found, err, func() error {

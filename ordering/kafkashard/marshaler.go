@@ -164,8 +164,9 @@ func (Marshaler) Unmarshal(theirs *sarama.ConsumerMessage) (*message.Message, er
 	return toMessage(record), nil
 }
 
-// intendedKeyHeader marks a record whose key differs from its partition key on purpose. Its value is the [orderKey] of
-// the record's key, so the mark lapses when another service passes the headers on under a new key.
+// intendedKeyHeader marks a record whose key differs from its partition key on purpose. Its value is the
+// [prefetch.OrderKey] of the record's key, so the mark lapses when another service passes the headers on under a new
+// key.
 const intendedKeyHeader = metadataPrefix + "intended_key"
 
 // keyHeaders are the headers of a record that say what its entity is.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 )
 
 const (
@@ -37,8 +38,8 @@ type member struct {
 	monitor       *monitor
 	poller        *longPoller
 
-	failing bool      // the last fetch
-	told    time.Time // of it
+	failing  bool // the last fetch
+	errorLog quiet.Rate
 
 	mu         sync.Mutex // guards what follows
 	partitions map[int32]*partition
@@ -145,8 +146,7 @@ func (m *member) read(ctx context.Context) (failure error) {
 // complain logs an error, but not the same one all the time.
 func (m *member) complain(err error) {
 	m.Missing(err)
-	if time.Since(m.told) > time.Minute {
-		m.told = time.Now()
+	if m.errorLog.Allow("read") {
 		m.Logger.Error("Can't read from Kafka, and try again", err, watermill.LogFields{"topic": m.topic})
 	}
 }

@@ -29,7 +29,7 @@ type monitor struct {
 
 	mu          sync.Mutex      // guards what follows
 	next        map[int32]int64 // the first offset not fetched yet, for assigned partitions where it is known
-	keyMismatch bool            // was reported
+	keyMismatch bool            // A record whose key contradicts its partition key has been reported.
 }
 
 func newMonitor(sub prefetch.Subscription, client *kgo.Client, topic string) *monitor {

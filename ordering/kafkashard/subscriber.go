@@ -1,7 +1,3 @@
-// Package kafkashard runs Watermill on Kafka so that all messages of one entity go through one
-// partition, in order. [NewPublisher] and [NewSubscriber] are used like those of
-// watermill-kafka, and can share topics with them. [NewWatermillPublisher] and [NewWatermillSubscriber] do the same with
-// an existing configuration of watermill-kafka. See docs/brokers/kafka.md.
 package kafkashard
 
 import (

@@ -1,18 +1,13 @@
 package kafkashard
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
-	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
@@ -38,7 +33,7 @@ type claim struct {
 
 	// Only the reading goroutine uses these.
 	undecoded []*sarama.ConsumerMessage
-	backoff   time.Duration // It is 0 unless the first of undecoded has failed.
+	backoff   time.Duration // 0 unless the first undecoded record has failed to unmarshal
 
 	mu     sync.Mutex // guards what follows
 	bytes  int        // of unacknowledged records
@@ -157,7 +152,7 @@ func (c *claim) acked(r *record) {
 	c.addBytes(-r.size)
 }
 
-// finished keeps only the offset of a record that has overtaken an earlier one.
+// finished frees a record that was acknowledged before an earlier one, and keeps only its offset for the commit.
 func (c *claim) finished(r *record) *record {
 	c.addBytes(-r.size)
 	return &record{offset: r.offset}
@@ -166,8 +161,9 @@ func (c *claim) finished(r *record) *record {
 // startAt marks the offset at which this claim begins. The group may have none, or one beyond the end of a recreated
 // topic, and the next owner would then skip what is unfinished here.
 func (c *claim) startAt(offset int64) {
-	c.session.MarkOffset(c.member.topic, c.partition, offset, "")  // It only raises the offset,
-	c.session.ResetOffset(c.member.topic, c.partition, offset, "") // and this only lowers it.
+	// MarkOffset can only raise the offset, and ResetOffset can only lower it.
+	c.session.MarkOffset(c.member.topic, c.partition, offset, "")
+	c.session.ResetOffset(c.member.topic, c.partition, offset, "")
 	c.commitIfManual()
 }
 
@@ -195,103 +191,3 @@ func (c *claim) addBytes(n int) {
 
 // name identifies the partition to sarama.
 func (c *claim) name() map[string][]int32 { return map[string][]int32{c.member.topic: {c.partition}} }
-
-// record is a Kafka record together with what the user's unmarshaler has made of it. Once it is acknowledged
-// ahead of an earlier one, it has only its offset.
-type record struct {
-	offset  int64
-	raw     *sarama.ConsumerMessage
-	decoded *message.Message
-	size    int // It is at least the raw size, and counts towards PrefetchBytes.
-}
-
-func unmarshal(unmarshaler kafka.Unmarshaler, raw *sarama.ConsumerMessage) (_ *record, err error) {
-	defer func() {
-		if reason := recover(); reason != nil {
-			err = fmt.Errorf("the Unmarshaler panicked: %v", reason)
-		}
-	}()
-	size := rawSize(raw)
-	decoded, err := unmarshaler.Unmarshal(raw)
-	if err != nil {
-		return nil, err
-	}
-	if decoded == nil {
-		return nil, errors.New("the Unmarshaler returned neither a message nor an error")
-	}
-	size += max(0, len(decoded.Payload)-len(raw.Value)) // The unmarshaler may decompress.
-	return &record{offset: raw.Offset, raw: raw, decoded: decoded, size: size}, nil
-}
-
-// rawSize is [recordSize] for sarama.
-func rawSize(raw *sarama.ConsumerMessage) int {
-	size := recordOverhead + len(raw.Key) + len(raw.Value)
-	for _, header := range raw.Headers {
-		if header != nil {
-			size += headerOverhead + len(header.Key) + len(header.Value)
-		}
-	}
-	return size
-}
-
-// newMessage returns the message for one delivery. What a handler does to it does not affect a redelivery.
-func (r *record) newMessage() *message.Message {
-	msg := message.NewMessage(r.decoded.UUID, bytes.Clone(r.decoded.Payload))
-	msg.Metadata = make(message.Metadata, len(r.decoded.Metadata)+originFields)
-	for field, value := range r.decoded.Metadata {
-		if !strings.HasPrefix(field, metadataPrefix) {
-			msg.Metadata[field] = value
-		}
-	}
-	addOrigin(msg.Metadata, r.raw.Key, r.raw.Partition, r.raw.Offset, r.raw.Timestamp)
-	return msg
-}
-
-// The keys of watermill-kafka's context values are private, but its getters pass them to the context that they are given.
-var (
-	partitionContextKey = contextKeyOf(kafka.MessagePartitionFromCtx)
-	offsetContextKey    = contextKeyOf(kafka.MessagePartitionOffsetFromCtx)
-	timestampContextKey = contextKeyOf(kafka.MessageTimestampFromCtx)
-	keyContextKey       = contextKeyOf(kafka.MessageKeyFromCtx)
-)
-
-func contextKeyOf[V any](get func(context.Context) (V, bool)) any {
-	probe := &keyProbe{Context: context.Background()}
-	get(probe)
-	return probe.key
-}
-
-// keyProbe is a context that notes which key it was asked for.
-type keyProbe struct {
-	context.Context //nolint:containedctx // It is a context.
-	key             any
-}
-
-func (p *keyProbe) Value(key any) any {
-	p.key = key
-	return nil
-}
-
-// recordContext has the values that watermill-kafka's subscriber puts into a message's context.
-type recordContext struct {
-	context.Context //nolint:containedctx // It is a context.
-	raw             *sarama.ConsumerMessage
-}
-
-func withRecord(ctx context.Context, r *record) context.Context {
-	return &recordContext{Context: withPosition(ctx, r.raw.Partition, r.raw.Key), raw: r.raw}
-}
-
-func (c *recordContext) Value(key any) any {
-	switch key {
-	case partitionContextKey:
-		return c.raw.Partition
-	case offsetContextKey:
-		return c.raw.Offset
-	case timestampContextKey:
-		return c.raw.Timestamp
-	case keyContextKey:
-		return c.raw.Key
-	}
-	return c.Context.Value(key)
-}

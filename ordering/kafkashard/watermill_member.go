@@ -27,7 +27,7 @@ type groupMember struct {
 	topic      string
 	ctx        context.Context //nolint:containedctx // Sarama's callbacks need to know that the member is leaving.
 
-	keyMismatch atomic.Bool // It has been reported.
+	keyMismatch atomic.Bool // A record whose key contradicts its partition key has been reported.
 	errorLog    quiet.Rate
 
 	// These change only between sessions.
@@ -173,8 +173,10 @@ func (m *groupMember) ConsumeClaim(session sarama.ConsumerGroupSession, assigned
 	}
 	close(released)
 	delivering.Wait()
-	lose()              // Handlers that have outlasted CloseTimeout must not wait for the draining.
-	for range records { // A tracer's forwarding goroutine would block for ever.
+	lose() // Cancel the handlers that have outlasted CloseTimeout now, because the loop below can take a while.
+
+	// Drain the channel, or the goroutine with which a tracer forwards records would block for ever.
+	for range records {
 	}
 	return nil
 }

@@ -91,7 +91,7 @@ func (q *parallelQueue) deliver(ctx context.Context, release <-chan struct{}, r 
 	return acked
 }
 
-// turn is a record's place in a [keyOrder].
+// turn is a record in a [keyOrder], with the number of records that it waits for and those that wait for it.
 type turn struct {
 	record       *record
 	keys         []string
@@ -100,13 +100,13 @@ type turn struct {
 	done         bool
 }
 
-// keyOrder says which records may be delivered: each follows the previous record of each of its keys, and one without
-// a key is alone.
+// keyOrder says which records may be delivered. A record waits for the previous record of each of its keys. A record
+// without a key waits for all earlier records, and all later ones wait for it.
 type keyOrder struct {
-	waiting  []*turn // are not admitted yet, because a record without a key is among or before them
-	admitted []*turn // from the oldest unfinished one
-	last     map[string]*turn
-	ready    []*turn
+	waiting  []*turn          // not admitted yet: the first has no key, or follows a record that has none
+	admitted []*turn          // in offset order, from the oldest unfinished record on
+	last     map[string]*turn // the newest unfinished record of each key
+	ready    []*turn          // admitted and without unfinished predecessors, in offset order
 }
 
 func (o *keyOrder) add(records []*record) {

@@ -1,11 +1,3 @@
-// Package producer recognises messages that were published twice, and processes that go on
-// publishing after they were replaced. It is Kafka's idempotent producer for brokers that
-// have none, and it outlives the session and the process.
-//
-//	shop, err := producer.New(ctx, store, "shop-1")
-//	publisher := shop.Publisher(broker.Publisher(), ordering.FromMetadata("order_id"))
-//
-// Consumers use middleware.RejectReplayed.
 package producer
 
 import (

@@ -26,15 +26,15 @@ type feed struct {
 	began    time.Time
 	offset   int64 // of the last message read
 	caughtUp bool  // the last read reached the end of the shard, or a message that does not fit yet
-	overtime int   // messages that may still be read after turnTime
+	overtime int   // how many more messages may be read after turnTime has passed
 
 	pending      atomic.Int64 // messages read and not acknowledged
 	pendingBytes atomic.Int64
 	overtakers   atomic.Int64  // acknowledged messages whose offset waits for an earlier one
-	ackedCount   atomic.Int64  // messages up to acked
+	ackedCount   atomic.Int64  // how many messages this turn has moved the offset past
 	progress     chan struct{} // signals an acknowledgement
 
-	// The last poll that found ackedCount changed.
+	// When a poll last found that ackedCount had changed, and the value that it found.
 	advancedAt time.Time
 	advancedTo int64
 
@@ -42,7 +42,7 @@ type feed struct {
 	acked int64 // the offset up to which every message is acknowledged
 }
 
-// queued is a message until the offset passes it.
+// queued is a message that has been read, for as long as the acknowledged offset has not passed it.
 type queued struct {
 	offset int64
 	row    *row // nil once it is acknowledged ahead of an earlier one
@@ -168,8 +168,9 @@ func (f *feed) refill(ctx context.Context, stalled bool) error {
 	return err
 }
 
-// isHeldUp reports whether the turn cannot end soon anyway, because its oldest message hangs: many others have overtaken
-// it, or it has taken longer than the turn before it. Messages that are all slow meet neither condition.
+// isHeldUp reports whether the turn cannot end soon anyway, because its oldest message hangs. That is assumed if many
+// later messages have overtaken it, or if it has taken longer than all earlier messages of the turn together. A shard
+// whose messages are all slow meets neither condition.
 func (f *feed) isHeldUp() bool {
 	acked := f.ackedCount.Load()
 	isOvertaken := f.overtakers.Load() >= prefetch.Window && acked < prefetch.MaxAhead

@@ -1,5 +1,3 @@
-// Package sqlshard runs Watermill on a SQL database so that all messages of one entity go
-// through one shard, in order, where a service has no broker. See docs/brokers/sql.md.
 package sqlshard
 
 import (

@@ -1,0 +1,113 @@
+package kafkashard
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// record is a Kafka record together with what the user's unmarshaler has made of it. Once it is acknowledged
+// ahead of an earlier one, it has only its offset.
+type record struct {
+	offset  int64
+	raw     *sarama.ConsumerMessage
+	decoded *message.Message
+	size    int // It is at least the raw size, and counts towards PrefetchBytes.
+}
+
+func unmarshal(unmarshaler kafka.Unmarshaler, raw *sarama.ConsumerMessage) (_ *record, err error) {
+	defer func() {
+		if reason := recover(); reason != nil {
+			err = fmt.Errorf("the Unmarshaler panicked: %v", reason)
+		}
+	}()
+	size := rawSize(raw)
+	decoded, err := unmarshaler.Unmarshal(raw)
+	if err != nil {
+		return nil, err
+	}
+	if decoded == nil {
+		return nil, errors.New("the Unmarshaler returned neither a message nor an error")
+	}
+	size += max(0, len(decoded.Payload)-len(raw.Value)) // The unmarshaler may decompress.
+	return &record{offset: raw.Offset, raw: raw, decoded: decoded, size: size}, nil
+}
+
+// rawSize is [recordSize] for sarama.
+func rawSize(raw *sarama.ConsumerMessage) int {
+	size := recordOverhead + len(raw.Key) + len(raw.Value)
+	for _, header := range raw.Headers {
+		if header != nil {
+			size += headerOverhead + len(header.Key) + len(header.Value)
+		}
+	}
+	return size
+}
+
+// newMessage returns the message for one delivery. What a handler does to it does not affect a redelivery.
+func (r *record) newMessage() *message.Message {
+	msg := message.NewMessage(r.decoded.UUID, bytes.Clone(r.decoded.Payload))
+	msg.Metadata = make(message.Metadata, len(r.decoded.Metadata)+originFields)
+	for field, value := range r.decoded.Metadata {
+		if !strings.HasPrefix(field, metadataPrefix) {
+			msg.Metadata[field] = value
+		}
+	}
+	addOrigin(msg.Metadata, r.raw.Key, r.raw.Partition, r.raw.Offset, r.raw.Timestamp)
+	return msg
+}
+
+// The keys of watermill-kafka's context values are private, but its getters pass them to the context that they are given.
+var (
+	partitionContextKey = contextKeyOf(kafka.MessagePartitionFromCtx)
+	offsetContextKey    = contextKeyOf(kafka.MessagePartitionOffsetFromCtx)
+	timestampContextKey = contextKeyOf(kafka.MessageTimestampFromCtx)
+	keyContextKey       = contextKeyOf(kafka.MessageKeyFromCtx)
+)
+
+func contextKeyOf[V any](get func(context.Context) (V, bool)) any {
+	probe := &keyProbe{Context: context.Background()}
+	get(probe)
+	return probe.key
+}
+
+// keyProbe is a context that notes which key it was asked for.
+type keyProbe struct {
+	context.Context //nolint:containedctx // It is a context.
+	key             any
+}
+
+func (p *keyProbe) Value(key any) any {
+	p.key = key
+	return nil
+}
+
+// recordContext has the values that watermill-kafka's subscriber puts into a message's context.
+type recordContext struct {
+	context.Context //nolint:containedctx // It is a context.
+	raw             *sarama.ConsumerMessage
+}
+
+func withRecord(ctx context.Context, r *record) context.Context {
+	return &recordContext{Context: withPosition(ctx, r.raw.Partition, r.raw.Key), raw: r.raw}
+}
+
+func (c *recordContext) Value(key any) any {
+	switch key {
+	case partitionContextKey:
+		return c.raw.Partition
+	case offsetContextKey:
+		return c.raw.Offset
+	case timestampContextKey:
+		return c.raw.Timestamp
+	case keyContextKey:
+		return c.raw.Key
+	}
+	return c.Context.Value(key)
+}

@@ -1,0 +1,16 @@
+// Package sqlshard runs Watermill on a SQL database so that all messages of one entity go
+// through one shard, in order, where a service has no broker. See docs/brokers/sql.md.
+//
+// # Design
+//
+// A publisher assigns offsets while it holds a lock on the shard's row, so the messages of a shard become visible in
+// the order of their offsets. The price is that publishes to one shard run one at a time. watermill-sql instead has one
+// order per topic, and on PostgreSQL its readers must stay behind the oldest open transaction.
+//
+// The instances of a consumer group take turns with a shard by waiting for the lock on the row that holds the group's
+// offset. Unlike a lease, that lock ends with its connection and needs no clock. SQLite is not supported, because the
+// lock would block its only writer.
+//
+// A turn reads the group's offset first and the messages in a second statement, because MariaDB does not seek an index
+// by the result of a subquery.
+package sqlshard
