@@ -75,8 +75,9 @@ func TestOnlyTheDocumentedSaramaSettingsAreChanged(t *testing.T) {
 }
 
 func differingFields(path string, a, b reflect.Value) (paths []string) {
+	isSection := a.Kind() == reflect.Struct && a.Type() != reflect.TypeFor[sarama.KafkaVersion]()
 	switch {
-	case a.Kind() == reflect.Struct:
+	case isSection:
 		for i := range a.NumField() {
 			paths = append(paths, differingFields(path+"."+a.Type().Field(i).Name, a.Field(i), b.Field(i))...)
 		}
