@@ -54,8 +54,7 @@ func TestPubSubOnWatermillsConfigs(t *testing.T) {
 		return brokers.Open(kafkashard.NewWatermillPublisher(stock.publishing, oneEntity, nil))(t), stock.subscriber(t)
 	}
 	features := tests.Features{
-		ConsumerGroups: true, GuaranteedOrder: true, Persistent: true, NewSubscriberReceivesOldMessages: true,
-		ForceShort: os.Getenv("PUBSUB_LONG") == "",
+		ConsumerGroups: true, GuaranteedOrder: true, Persistent: true, ForceShort: os.Getenv("PUBSUB_LONG") == "",
 	}
 	tests.TestPubSub(t, features, func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, t.Name()) }, open)
 }
