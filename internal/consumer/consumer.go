@@ -9,7 +9,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -183,37 +182,6 @@ func (c *consumer) run(ctx context.Context, incoming <-chan *message.Message, co
 	close(c.toRouter)
 }
 
-func (c *consumer) warnAboutSetUp() {
-	member, warn := c.member, c.executor.Warn
-	const remedy = "handlers with one name share their keys and held messages, so give different handlers different names"
-	if member.OtherTopic != "" {
-		warn(fmt.Sprintf("another instance of this handler reads another topic, %q: %s", member.OtherTopic, remedy))
-	} else if member.SharesProcess {
-		warn("another router in this process runs a handler of the same name: " + remedy)
-	}
-	if slices.ContainsFunc(c.plugins.consumers(), c.sharesQueueWith) {
-		warn(executor.WarnWorkers)
-	}
-	wanted, limit := c.config.Scheduling.Concurrency, c.config.Execution.Store.MaxTransactions()
-	if wanted > limit {
-		warn(fmt.Sprintf("Concurrency is %d, but the store runs at most %d transactions at a time: "+
-			"raise the pool's SetMaxOpenConns or deduplicator.MaxTransactions", wanted, limit))
-	}
-	if c.config.Warning != "" {
-		warn(c.config.Warning)
-	}
-	for _, warning := range c.traits.warnings {
-		warn(warning)
-	}
-}
-
-// sharesQueueWith reports whether two handlers read one topic through one subscriber of watermill-amqp, which derives
-// the queue's name from the topic alone.
-func (c *consumer) sharesQueueWith(other *consumer) bool {
-	return c.amqpSubscriber != nil && c.amqpSubscriber == other.amqpSubscriber &&
-		c.executor.Route.SubscribeTopic == other.executor.Route.SubscribeTopic
-}
-
 // subscriberTraits is what the consumer knows about a handler's subscriber.
 type subscriberTraits struct {
 	// ackDeadline is when the subscriber gives up on a message without saying so in its context. Zero is never.
@@ -262,23 +230,6 @@ func (t subscriberTraits) grace() time.Duration {
 func isClosedChannelNotice(msg *message.Message) bool {
 	isEmpty := msg.UUID == "" && msg.Payload == nil && len(msg.Metadata) == 0
 	return isEmpty && message.SubscriberNameFromCtx(msg.Context()) == routerbind.AMQPSubscriber
-}
-
-// warnAboutPrefetch is called for the first message that was not prefetched.
-func (c *consumer) warnAboutPrefetch() {
-	if c.reader.Obstacle() != nil {
-		return // checkQueue names the cause.
-	}
-	const why = "the subscriber delivers one message at a time; pass its config to NewWatermillSubscriber of " +
-		"kafkashard or amqpshard, which prefetches, as do those packages' own subscribers and sqlshard's"
-	if c.config.Scheduling.Chains {
-		c.executor.Warn("ChainTransactions has no effect: " + why)
-	} else if c.config.Scheduling.MaxBatch > 1 {
-		c.config.Logger.Info("Groups has no effect: "+why, watermill.LogFields{"topic": c.executor.Route.SubscribeTopic})
-	}
-	if c.config.Scheduling.Concurrency > 1 {
-		c.executor.Warn("Concurrency is only an upper limit here: " + why + ", unless ReturnErrors is set")
-	}
 }
 
 // observedPublisher is a handler's publisher, inside the decorators that the user has added to the Router.

@@ -1,36 +1,21 @@
 package consumer
 
 import (
-	"context"
-	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
-
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
-	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-const (
-	// maxGatherTime is how long a batch waits for its messages to come through the middlewares.
-	maxGatherTime = 200 * time.Millisecond
-
-	// lateHoldTimeout is the time for holding a message whose own time is up.
-	lateHoldTimeout = 15 * time.Second
-
-	// extraPasses is how often middlewares that fail after the commit get another chance.
-	extraPasses = 2
-)
+// maxGatherTime is how long a batch waits for its messages to come through the middlewares.
+const maxGatherTime = 200 * time.Millisecond
 
 // report is a worker's message to the event loop. It hands the deliveries back.
 type report struct {
@@ -348,36 +333,6 @@ func (p *workerPool) close() {
 	p.workers.Wait()
 }
 
-// What a worker does to bound an attempt: by HandlerTimeout, and by the number of crashes.
-
-// timeout returns the HandlerTimeout that the engine applies to a delivery, or 0 if there is none. A message that was
-// not prefetched is timed by its subscriber.
-func (c *consumer) timeout(d *delivery) time.Duration {
-	if d.source.Origin == scheduler.Unordered {
-		return 0
-	}
-	return c.handlerTimeout.Get()
-}
-
-// holdContext bounds the storing of a failed message, and lets it outlast a delivery that has no time left.
-func (w *worker) holdContext(d *delivery) (context.Context, context.CancelFunc) {
-	if executor.TimedOut(d.ctx) || d.failure.Retry.TimedOut || d.failure.EndedTransaction() {
-		return context.WithTimeout(context.WithoutCancel(d.ctx), lateHoldTimeout)
-	}
-	if timeout := w.consumer.timeout(d); timeout > 0 {
-		return context.WithTimeout(d.ctx, max(timeout, lateHoldTimeout))
-	}
-	return context.WithCancel(d.ctx)
-}
-
-func (w *worker) logTimeout(d *delivery) {
-	timeout := w.consumer.timeout(d)
-	if timeout > 0 && errors.Is(context.Cause(w.watchdog.ctx), prefetch.ErrTimeout) {
-		fields := w.executor.Fields(&d.input, d.job).Add(watermill.LogFields{"timeout": timeout.String()})
-		w.executor.Logger.Error("Message takes too long: its context ends", prefetch.ErrTimeout, fields)
-	}
-}
-
 // trackCrash marks a suspect before any middleware sees it, and returns what to call if the process survives. If the
 // message has caused too many crashes it sets d.crashing instead.
 func (w *worker) trackCrash() (survived func()) {
@@ -415,179 +370,5 @@ func (w *worker) checkChainDeadline() {
 	}
 	if job := w.pending[0].pass.job(); job != nil && job.HasWaitedTooLong() {
 		w.report.stats.Contended = true
-	}
-}
-
-// Each function here gives the worker's first pending delivery its outcome.
-
-func (w *worker) conclude(status scheduler.Status) *reportItem {
-	w.report.items = append(w.report.items, reportItem{delivery: w.pending[0], outcome: scheduler.Outcome{Status: status}})
-	w.pending, w.gathered = w.pending[1:], max(0, w.gathered-1)
-	return &w.report.items[len(w.report.items)-1]
-}
-
-// concludeDurable waits until the Router has published the outputs of a committed message.
-func (w *worker) concludeDurable(r *reply) {
-	d, status := w.pending[0], r.result.Status
-	d.pass.await(w.watchdog.abandoned, nil)
-	r.handoff.Finish(w.watchdog.ctx)
-	err := d.pass.state().err
-	d.endPass()
-	w.report.stats.Messages++
-	if status == executor.Held {
-		w.conclude(scheduler.Stored)
-		return
-	}
-
-	w.consumer.member.Done(status != executor.Duplicate)
-	switch {
-	case d.input.Held != nil:
-		w.executor.Logger.Info("Held message is done", w.executor.Fields(&d.input, d.job))
-		w.findSuccessors(d)
-	case err != nil && w.consumer.config.Errors == ReturnErrors:
-		w.conclude(scheduler.Rejected)
-		return
-	case status == executor.Duplicate:
-		w.executor.Logger.Debug("Message is a duplicate and is dropped", w.executor.Fields(&d.input, d.job))
-	}
-	if err != nil {
-		w.repeatMiddlewares(d, err)
-	}
-	if status == executor.Processed {
-		w.conclude(scheduler.Processed)
-	} else {
-		w.conclude(scheduler.Skipped)
-	}
-}
-
-// repeatMiddlewares lets middlewares that failed after the commit see the message again, as a duplicate.
-func (w *worker) repeatMiddlewares(d *delivery, err error) {
-	for range extraPasses {
-		if !w.dispatch(d, &reply{result: executor.Result{Status: executor.Duplicate}}) {
-			break
-		}
-		d.pass.await(w.watchdog.abandoned, nil)
-		succeeded := d.pass.isAcked()
-		d.endPass()
-		if succeeded {
-			return
-		}
-	}
-	w.executor.Logger.Error("Message is acknowledged all the same: its effects are committed, and its outputs are stored",
-		text.Loggable(err), w.executor.Fields(&d.input, d.job))
-}
-
-// concludeFailed shows a failure to the middlewares. It returns true if one of them retries, as with ReturnErrors.
-func (w *worker) concludeFailed(result executor.Result) bool {
-	d, returnsErrors := w.pending[0], w.consumer.config.Errors == ReturnErrors
-	w.noteRest(result.Failure)
-	d.pass.answer(&reply{result: result, repeatable: returnsErrors && !result.Failure.EndedTransaction()})
-	d.pass.await(w.watchdog.abandoned, nil)
-	if d.pass.job() != nil {
-		return true
-	}
-	failure := result.Failure
-	if err := d.pass.state().err; err != nil && failure.Reason == heldstore.Failed && w.consumer.config.Errors != HideErrors {
-		// A middleware may have marked the error. The two errors are not compared, which panics for some types.
-		if marked := executor.MiddlewareFailure(err); marked.Reason != heldstore.Failed || marked.Retry.RetryAfter > 0 {
-			failure = marked
-		} else {
-			w.noteRest(marked)
-			failure.Retry.Rest = max(failure.Retry.Rest, marked.Retry.Rest)
-		}
-	}
-	if returnsErrors && d.pass.isAcked() {
-		w.concludeTakenOver()
-	} else {
-		w.fail(failure)
-	}
-	return false
-}
-
-// concludeUnavailable is for a message that must wait. Its pass stays at the handler, so that middlewares see one long
-// attempt, unless workers are limited: the pass may hold a middleware's semaphore, all workers would wait for that, and
-// none would be left to resume it.
-func (w *worker) concludeUnavailable(cause error) {
-	d := w.pending[0]
-	isHeld := d.input.Held != nil
-	if isHeld && core.Raised(cause, core.ErrHeldChanged) { // Polling reads it again if it is still due.
-		w.conclude(scheduler.Rejected)
-		return
-	}
-	if isHeld || w.consumer.config.Scheduling.Concurrency > 0 {
-		d.pass.dismiss()
-	}
-	w.conclude(scheduler.Unavailable).waitsFor = cause
-}
-
-// concludeBypassed is for a message that has not reached the handler. It reports whether later ones may run.
-func (w *worker) concludeBypassed() bool {
-	d, ctx := w.pending[0], w.watchdog.ctx
-	switch {
-	case d.isFiltered(), d.pass.isAcked() && d.input.Held != nil && w.consumer.config.Errors == ReturnErrors:
-		w.concludeTakenOver()
-		return true
-	case executor.TimedOut(ctx) && len(w.report.batch.Tasks) == 1:
-		w.fail(executor.TimeoutFailure(ctx))
-	case ctx.Err() != nil:
-		w.postpone(scheduler.Unavailable)
-	default:
-		w.fail(d.bypassFailure())
-	}
-	return false
-}
-
-// concludeTakenOver is for a message that a middleware has dealt with, by sending it to a poison queue for example.
-func (w *worker) concludeTakenOver() {
-	d := w.pending[0]
-	d.endPass()
-	if d.input.Held != nil {
-		if w.executor.Policy.Store.DropHeld(w.watchdog.ctx, *d.input.Held) != nil {
-			w.conclude(scheduler.Unavailable)
-			return
-		}
-		w.executor.Logger.Info("Held message is done: a middleware has dealt with it", w.executor.Fields(&d.input, d.job))
-		w.findSuccessors(d)
-	}
-	w.conclude(scheduler.Skipped)
-}
-
-// concludeCrashing is for a message that has killed the process too often to get another pass.
-func (w *worker) concludeCrashing() {
-	d := w.pending[0]
-	failure := d.crashing
-	d.crashing, d.input.Passed = nil, true // It is not known how far it came.
-	w.fail(failure)
-}
-
-func (w *worker) fail(failure *executor.Failure) {
-	w.noteRest(failure)
-	d := w.pending[0]
-	d.endPass()
-	if w.consumer.config.Errors == ReturnErrors && d.input.Held == nil {
-		w.conclude(scheduler.Rejected)
-		return
-	}
-	d.failure, w.report.stats.Failed = failure, true
-	w.logTimeout(d)
-	retry := failure.Retry
-	retry.TimedOut = executor.TimedOut(w.watchdog.ctx) || executor.TimedOut(d.ctx)
-	w.conclude(scheduler.Failed).outcome.Failure = retry
-}
-
-// postpone is for a message that has had no attempt. It gets status, unless its subscriber wants it back.
-func (w *worker) postpone(status scheduler.Status) {
-	d := w.pending[0]
-	staysParked := status == scheduler.Deferred && !w.report.stats.Contended && d.pass != nil && d.pass.canWait()
-	if d.pass != nil && !staysParked {
-		d.pass.dismiss()
-	}
-	switch {
-	case d.failure != nil && executor.TimedOut(d.ctx): // Its redelivery would count attempts from zero.
-		w.fail(d.failure)
-	case w.isRevoked(d):
-		w.conclude(scheduler.Rejected)
-	default:
-		w.conclude(status)
 	}
 }
