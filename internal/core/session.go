@@ -9,6 +9,27 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
+// A session begins and ends one transaction: a plainSession that of a message, a sealedSession that of a group.
+type session interface {
+	// begin starts the transaction. It is rolled back if ctx ends before the commit begins.
+	begin(ctx context.Context) error
+
+	// verify is [Tx.Verify].
+	verify(ctx context.Context) error
+
+	// prepare is the last step after which a failure certainly commits nothing.
+	prepare(ctx context.Context) error
+
+	commit(ctx context.Context) error
+
+	// rollback ends a transaction that no handler has seen.
+	rollback()
+
+	// abort rolls back after the work failed, and finds out whether a handler had committed. It returns an error if
+	// the database did not respond properly.
+	abort(ctx context.Context, cause error) (committed bool, err error)
+}
+
 // plainSession is the transaction of one message. It has no seal: a handler that ends it harms no other message, and
 // is found out afterwards.
 type plainSession struct{ lifetime }

@@ -1,11 +1,9 @@
 package executor
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"runtime/debug"
 	"slices"
 	"sync/atomic"
@@ -18,7 +16,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 var errNacked = errors.New("middleware: the handler has nacked the message")
@@ -187,83 +184,4 @@ func audited(middleware message.HandlerMiddleware, next message.HandlerFunc) mes
 		}
 		return outputs, err
 	}
-}
-
-// correlationID is the metadata field of Watermill's CorrelationID middleware.
-const correlationID = "correlation_id"
-
-// unpublishable is an output that would be refused after every commit, so retrying its handler is pointless.
-type unpublishable struct{ error }
-
-func (unpublishable) Permanent() bool { return true }
-func (e unpublishable) Unwrap() error { return e.error }
-
-// toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it.
-func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Output, error) {
-	if len(returned) > 0 && !e.Route.HasPublisher() {
-		return nil, unpublishable{message.ErrOutputInNoPublisherHandler}
-	}
-	outputs := make([]outbox.Output, len(returned))
-	for i, msg := range returned {
-		if msg == nil {
-			return nil, fmt.Errorf("middleware: message %d that the handler has returned is nil", i+1)
-		}
-		if err := e.prepareOutput(job, msg); err != nil {
-			return nil, unpublishable{fmt.Errorf("middleware: message %d that the handler has returned: %w", i+1, err)}
-		}
-		entity := cmp.Or(msg.Metadata[envelope.PartitionKey], job.subject())
-		outputs[i] = outbox.Output{Entity: entity, Topic: e.Route.PublishTopic, Message: msg}
-	}
-	return outputs, nil
-}
-
-// prepareOutput gives msg its correlation id and partition key, which must be known when it is stored.
-func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
-	metadata := message.Metadata{} // Several outputs can share one map.
-	maps.Copy(metadata, msg.Metadata)
-	msg.Metadata = metadata
-	delays := outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}
-	if err := delays.Prepare(e.Outbox, msg); err != nil {
-		return err
-	}
-	inherited := envelope.ForOutput(metadata, job.Message.Metadata)
-	if id := job.Message.Metadata[correlationID]; id != "" && metadata[correlationID] == "" {
-		metadata[correlationID] = id
-	}
-
-	refusal := outbox.StampKey(e.Publisher, e.Route.PublishTopic, msg)
-	if msg.Metadata[envelope.PartitionKey] != "" {
-		return nil
-	}
-	key := e.entityOfOutput(msg)
-	if key == "" && refusal != nil {
-		key = cmp.Or(inherited, job.subject())
-	}
-	if key != "" {
-		if ordering.CheckKey(key) != "" { // An entity can be binary or long, and publishers would refuse that.
-			key = sqldb.EncodeKey(key)
-		}
-		msg.Metadata[envelope.PartitionKey] = key
-		return nil
-	}
-	if e.Decorated || !outbox.Stamps(e.Publisher) { // A decorator may still add what the publisher needs.
-		return nil
-	}
-	return refusal
-}
-
-func (e *Executor) entityOfOutput(msg *message.Message) string {
-	extractor := e.Policy.Extractors.Entity
-	if extractor == nil {
-		extractor = e.Policy.Extractors.VersionedEntity
-	}
-	if extractor == nil {
-		return ""
-	}
-	defer func() { _ = recover() }() // The extractor is written for inputs, and may not cope with an output.
-	entity, err := extractor(msg)
-	if err != nil {
-		return ""
-	}
-	return entity
 }

@@ -1,0 +1,111 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+)
+
+// This file hands the keys of a transaction to package core, which claims them.
+
+// run claims the jobs, does the work and commits. Only the SQL differs between one job and several.
+func (t *transaction) run(ctx context.Context) error {
+	policy := t.executor.Policy
+	if len(t.claimed) == 0 {
+		return nil
+	}
+	if t.shared {
+		claims := make([]core.Claim, len(t.claimed))
+		for i, index := range t.claimed {
+			claims[i] = t.jobs[index].claim
+		}
+		txCtx, abort := context.WithCancel(ctx)
+		defer abort()
+		t.abort = abort
+		return policy.Store.ProcessGroup(txCtx, claims, func(tx *core.Tx) (int, error) {
+			err := t.work(txCtx, ctx, tx)
+			return int(t.progress.begun.Load()), err
+		})
+	}
+
+	isNew, err := t.process(func(txCtx context.Context, tx *core.Tx) error {
+		return t.work(txCtx, ctx, tx)
+	})
+	t.duplicate = !isNew
+	if isNew && t.progress.deferred != nil {
+		t.progress.deferred.Confirm()
+	}
+	return err
+}
+
+// process runs the transaction of a single job. In a chain, its commit opens that of the next one.
+func (t *transaction) process(work func(context.Context, *core.Tx) error) (isNew bool, err error) {
+	e, job := t.executor, t.jobs[0]
+	if job.Chain == nil {
+		return e.Policy.Store.Process(job.ctx, e.claimFor(job), work)
+	}
+	link := job.link
+	// The breaker of its key may have opened since, and the guard must not record a message that is held for that.
+	if link == nil || job.breaker.refusal != nil {
+		link = core.NewLink(job.ctx, e.claimFor(job))
+	}
+	job.link = nil // A repetition may need another claim.
+	var nextLink *core.Link
+	if next := t.next; next != nil && next.identity.failure == nil && next.uncertain == nil && !next.Expired() {
+		nextLink = core.NewLink(next.ctx, e.claimFor(next))
+		next.link = nextLink
+	}
+	return job.Chain.Process(link, nextLink, work)
+}
+
+// combineClaim prepares the statement that claims a single message together with its hold check and its guard. It takes
+// the guard along only if it is the only one, since a later guard must not see what an earlier one drops.
+func (p *Policy) combineClaim() {
+	parts := core.ClaimParts{
+		HoldCheck:  p.Extractors.Entity != nil,
+		LanesBlock: p.Extractors.Position == nil, // In a sequence the numbers decide.
+	}
+	if len(p.Guards) == 1 {
+		parts.Guard, p.guardArgs = p.Guards[0].Claiming()
+	}
+	p.combinedClaim = p.Store.NewCombinedClaim(parts)
+}
+
+// claimFor returns the claim of a job that runs alone, with all that can share its statement.
+func (e *Executor) claimFor(job *Job) core.Claim {
+	policy := e.Policy
+	if job.Held != nil || policy.combinedClaim == nil {
+		return job.claim
+	}
+	var guardArgs []any
+	if policy.guardArgs != nil && job.breaker.refusal == nil {
+		if args, err := policy.guardArgs(job.forGuards()); err == nil { // Otherwise the guard reports it.
+			guardArgs = args
+		}
+	}
+	return policy.combinedClaim.Of(job.claim, e.waiterOf(job), guardArgs)
+}
+
+// The jobs of a chain pass the middlewares together and run one by one, so a deadline that a middleware has set runs
+// while a job waits for those before it. That must not count against the job.
+
+// HasWaitedTooLong reports whether a quarter of the time that a middleware has given the job is gone.
+func (j *Job) HasWaitedTooLong() bool { return !j.startBy.IsZero() && time.Now().After(j.startBy) }
+
+// latestStart returns the time for [Job.HasWaitedTooLong], or zero if ctx has no deadline.
+func latestStart(ctx context.Context) time.Time {
+	deadline, has := ctx.Deadline()
+	if !has {
+		return time.Time{}
+	}
+	now := time.Now()
+	return now.Add(deadline.Sub(now) / 4)
+}
+
+// wasCutShort reports whether a job of a chain has failed after a middleware's deadline, which it might have met alone.
+func (j *Job) wasCutShort(result Result) bool {
+	return j.Chain != nil && result.Status == Failed && !result.Failure.EndedTransaction() &&
+		errors.Is(j.ctx.Err(), context.DeadlineExceeded)
+}
