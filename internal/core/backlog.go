@@ -26,16 +26,6 @@ type Backlog struct {
 	OutputAge time.Duration    // of the one that is stored for longest; 0 if there is none
 }
 
-// Backlogs returns the backlog of each handler and outbox whose background work this process
-// does. So of several instances one asks the database. One process also returns those that no instance runs.
-func (s *Store) Backlogs(ctx context.Context) ([]Backlog, error) {
-	handlers, err := s.reportedHandlers(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return s.countBacklogs(ctx, handlers)
-}
-
 // reportedHandlers includes orphans, so that their alerts do not clear when a handler is renamed or removed.
 func (s *Store) reportedHandlers(ctx context.Context) ([]string, error) {
 	orphans, err := EngineOf(s).Orphans(ctx)

@@ -69,14 +69,6 @@ func (s Engine) Renamer() rename.Renamer {
 	return rename.Renamer{DB: s.db, Registry: s.registry, Step: s.step}
 }
 
-// These types appear in the signature of the released method [Tx.Store].
-type (
-	// Outbox stores and relays outputs.
-	Outbox = outbox.Outbox
-	// Output is a message that is stored until it is published.
-	Output = outbox.Output
-)
-
 func (s *Store) outputsConfig() outbox.TableConfig {
 	return outbox.TableConfig{
 		DB:       s.db,
@@ -96,13 +88,6 @@ func (s *Store) OutputTable() *outbox.Table {
 		return nil
 	}
 	return s.outputs
-}
-
-// Store stores outputs in the transaction.
-//
-// Deprecated: Return messages from the handler, or use deduplicator.Outbox.Publish.
-func (tx *Tx) Store(ctx context.Context, o *Outbox, outputs []Output) error {
-	return o.Store(ctx, tx.Tx, outputs)
 }
 
 // PublishedAt returns when msg was first published, or the zero time if that is not known.

@@ -72,7 +72,7 @@ func (t *transaction) admit(ctx context.Context, tx *core.Tx, p *progress, step 
 		}
 	}
 	if t.executor.Policy.StartAtFirstSeen && job.identity.sequenceNumber() > 0 && !tx.Admitted() {
-		if err := tx.StartSequence(ctx, job.identity.entity, job.identity.sequenceNumber()); err != nil {
+		if err := core.HeldIn(tx).StartSequence(ctx, job.identity.entity, job.identity.sequenceNumber()); err != nil {
 			return err
 		}
 	}
