@@ -12,9 +12,9 @@ import (
 type Database struct {
 	*sql.DB
 	Dialect Dialect
-	Prefix  string // of this module's tables
-	schema  string // in which they are, with a dot
-	gate    Gate   // nil: statements are not limited
+	Prefix  string  // of this module's tables
+	schema  string  // in which they are, with a dot
+	limiter Limiter // nil: statements are not limited
 	product Product
 }
 
@@ -92,19 +92,19 @@ func (d *Database) Upsert(insert, key, set, where string) string {
 	return d.Bind(insert + " ON CONFLICT (" + key + ") DO UPDATE SET " + strings.NewReplacer("new.", "excluded.", "old.", table+".", "KEEP", "0").Replace(set))
 }
 
-// Gate limits how many statements of a [Database] run at once.
-type Gate interface {
+// Limiter limits how many statements of a [Database] run at once.
+type Limiter interface {
 	// Enter waits for a turn, and fails only when ctx ends. Leave gets the statement's error.
 	Enter(ctx context.Context) (leave func(err error), err error)
 }
 
-// Limit makes the statements of db, and its transactions of [InTx], pass gate. Call it before db is shared.
+// Limit makes the statements of db, and its transactions of [InTx], pass limiter. Call it before db is shared.
 // Those of the embedded pool do not, and neither do those of a context from [Unlimited].
-func Limit(db *Database, gate Gate) { db.gate = gate }
+func Limit(db *Database, limiter Limiter) { db.limiter = limiter }
 
 type unlimitedKey struct{}
 
-// Unlimited returns a context whose statements pass no [Gate]. Its caller must bound them itself.
+// Unlimited returns a context whose statements pass no [Limiter]. Its caller must bound them itself.
 func Unlimited(ctx context.Context) context.Context {
 	return context.WithValue(ctx, unlimitedKey{}, true)
 }
@@ -114,7 +114,7 @@ const statementTimeout = 30 * time.Second
 
 type boundedKey struct{}
 
-// Bounded returns a context in which each statement that passes a [Gate] has a deadline. On a connection that has gone
+// Bounded returns a context in which each statement that passes a [Limiter] has a deadline. On a connection that has gone
 // silent it would otherwise wait for TCP's timeout, and keep its turn. Cancel ctx afterwards, to release the timers.
 func Bounded(ctx context.Context) context.Context { return context.WithValue(ctx, boundedKey{}, true) }
 
@@ -134,14 +134,14 @@ type Pool interface {
 	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
 }
 
-// withTurn calls do when the gate of pool, if it has one, lets it.
+// withTurn calls do when the limiter of pool, if it has one, lets it.
 func withTurn(ctx context.Context, pool Pool, do func(context.Context) error) (err error) {
 	db, ok := pool.(*Database)
-	if !ok || db.gate == nil || ctx.Value(unlimitedKey{}) != nil {
+	if !ok || db.limiter == nil || ctx.Value(unlimitedKey{}) != nil {
 		return do(ctx)
 	}
 	ctx = forStatement(ctx)
-	leave, err := db.gate.Enter(ctx)
+	leave, err := db.limiter.Enter(ctx)
 	if err != nil {
 		return err
 	}
