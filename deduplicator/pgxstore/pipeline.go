@@ -19,9 +19,6 @@ const (
 	inTransaction = 'T'
 )
 
-// AcceptsPipelines implements [sqldb.Pipeliner].
-func (c *conn) AcceptsPipelines() {}
-
 func (c *conn) runPipeline(ctx context.Context, p *sqldb.Pipeline) error {
 	if !p.WithCommit {
 		return c.send(ctx, p.Steps...)
@@ -103,7 +100,7 @@ type chainState struct {
 	begun     bool             // The last commit has begun a transaction, which BeginTx continues.
 }
 
-// ChainObstacle implements [sqldb.Chainer].
+// ChainObstacle implements [sqldb.Pipeliner].
 func (c *conn) ChainObstacle() string {
 	if c.chain.hook == "" {
 		return ""

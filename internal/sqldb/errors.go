@@ -58,18 +58,10 @@ func ReadOnly(err error) bool {
 }
 
 // NoTransaction reports whether PostgreSQL has refused a statement because there is no transaction.
-func NoTransaction(err error) bool {
-	return walk(err, func(state string, _ uint16, _ int) bool {
-		return state == "25P01" // no_active_sql_transaction
-	})
-}
+func NoTransaction(err error) bool { return hasState(err, "25P01") } // no_active_sql_transaction
 
 // Spoilt reports whether PostgreSQL has refused a statement because one before it had failed.
-func Spoilt(err error) bool {
-	return walk(err, func(state string, _ uint16, _ int) bool {
-		return state == "25P02" // in_failed_sql_transaction
-	})
-}
+func Spoilt(err error) bool { return hasState(err, "25P02") } // in_failed_sql_transaction
 
 // Answered reports whether err is an answer of the database, and not a lost connection, say.
 func Answered(err error) bool {
@@ -83,11 +75,7 @@ func PoolClosed(err error) bool { return err != nil && err.Error() == "sql: data
 
 // IsDuplicateIndex reports whether err is MySQL's for an index that is there already. The others
 // know CREATE INDEX IF NOT EXISTS.
-func IsDuplicateIndex(err error) bool {
-	return walk(err, func(_ string, number uint16, _ int) bool {
-		return number == 1061
-	})
-}
+func IsDuplicateIndex(err error) bool { return isMySQL(err, 1061) }
 
 // codes returns the SQLSTATE of a PostgreSQL driver's error, the error number of
 // go-sql-driver/mysql's, or the primary result code of a SQLite driver's, but not
@@ -136,6 +124,16 @@ func sqliteCode(v, e reflect.Value) int {
 // walk calls visit with the codes of err, and of what it wraps, until visit returns true.
 func walk(err error, visit func(state string, number uint16, code int) bool) bool {
 	return Any(err, func(e error) bool { return visit(codes(e)) })
+}
+
+// hasState reports whether err, or an error in it, has one of PostgreSQL's SQLSTATEs.
+func hasState(err error, states ...string) bool {
+	return walk(err, func(state string, _ uint16, _ int) bool { return slices.Contains(states, state) })
+}
+
+// isMySQL is hasState for an error number of MySQL.
+func isMySQL(err error, want uint16) bool {
+	return walk(err, func(_ string, number uint16, _ int) bool { return number == want })
 }
 
 // Any reports whether is true for err, or for an error in it. [errors.As] would ask only the first one that is a T.
@@ -228,14 +226,10 @@ func Unstorable(err error) bool {
 }
 
 // NoCursor reports whether PostgreSQL did not find a cursor.
-func NoCursor(err error) bool {
-	return walk(err, func(state string, _ uint16, _ int) bool { return state == "34000" }) // invalid_cursor_name
-}
+func NoCursor(err error) bool { return hasState(err, "34000") } // invalid_cursor_name
 
 // NoSavepoint reports whether MySQL did not find a savepoint.
-func NoSavepoint(err error) bool {
-	return walk(err, func(_ string, number uint16, _ int) bool { return number == 1305 }) // ER_SP_DOES_NOT_EXIST
-}
+func NoSavepoint(err error) bool { return isMySQL(err, 1305) } // ER_SP_DOES_NOT_EXIST
 
 // RefusedInXA reports whether MySQL refused a statement that it allows only outside an XA transaction.
 func RefusedInXA(err error) bool {
@@ -252,9 +246,7 @@ func RefusedInXA(err error) bool {
 
 // MayNotEndSession reports whether the server refused to end a session for lack of permission.
 func MayNotEndSession(err error) bool {
-	return PermissionDenied(err) || walk(err, func(_ string, number uint16, _ int) bool {
-		return number == 1095 // ER_KILL_DENIED_ERROR
-	})
+	return PermissionDenied(err) || isMySQL(err, 1095) // ER_KILL_DENIED_ERROR
 }
 
 // lostToAnotherPrimary reports whether e itself is how a member of MySQL's Group Replication refuses the commit of a

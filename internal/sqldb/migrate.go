@@ -191,10 +191,6 @@ const (
 	mysqlNotSupported    = 1235
 )
 
-func isMySQL(err error, want uint16) bool {
-	return walk(err, func(_ string, number uint16, _ int) bool { return number == want })
-}
-
 // PermissionDenied reports whether the database refused a statement because the user may not run it.
 func PermissionDenied(err error) bool {
 	return walk(err, func(state string, number uint16, code int) bool {
@@ -307,14 +303,12 @@ const catalogPatience = 30 * time.Second
 func (c Catalog) names(ctx context.Context, table string, queries map[Dialect]string) ([]string, error) {
 	var names []string
 	err := Retry(ctx, catalogPatience, func() error {
-		names = nil
 		rows, err := c.query(ctx, queries[c.Dialect], table)
-		return EachRow(rows, err, func() error {
-			var name string
-			err := rows.Scan(&name)
-			names = append(names, strings.ToLower(name))
-			return err
+		names, err = Collect(rows, err, func(scan Scan) (string, error) {
+			name, err := ScanOne[string](scan)
+			return strings.ToLower(name), err
 		})
+		return err
 	})
 	return names, err
 }

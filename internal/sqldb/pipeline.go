@@ -6,21 +6,27 @@ import (
 )
 
 // Pipeliner is a driver's connection that takes a [Pipeline]. Package pgxstore has the only one.
-type Pipeliner interface{ AcceptsPipelines() }
+type Pipeliner interface {
+	// ChainObstacle says why it takes no [Successor], and what to do about it. It is empty if it takes one.
+	ChainObstacle() string
+}
 
-// Pipelines reports whether the connections of db take a [Pipeline]. It asks a connection and not the driver, since a
-// wrapper can hide the one and still name the other.
-func Pipelines(ctx context.Context, db *sql.DB) (accepts bool, err error) {
+// Pipelines reports whether the connections of db take a [Pipeline], and why they take no [Successor], if so. It asks a
+// connection and not the driver, since a wrapper can hide the one and still name the other.
+func Pipelines(ctx context.Context, db *sql.DB) (accepts bool, chainObstacle string, err error) {
 	conn, err := db.Conn(ctx)
 	if err != nil {
-		return false, err
+		return false, "", err
 	}
 	defer conn.Close() //nolint:errcheck // It only returns the connection.
+	chainObstacle = "it needs PostgreSQL through pgxstore.Open, or a *sql.DB of pgxstore.OpenDB that no other driver wraps"
 	err = conn.Raw(func(driverConn any) error {
-		_, accepts = driverConn.(Pipeliner)
+		if pipeliner, ok := driverConn.(Pipeliner); ok {
+			accepts, chainObstacle = true, pipeliner.ChainObstacle()
+		}
 		return nil
 	})
-	return accepts, err
+	return accepts, chainObstacle, err
 }
 
 // Pipeline is steps that share a round trip. It reaches a [Pipeliner] as the only argument of ExecContext. Each step
@@ -117,29 +123,9 @@ type Successor struct {
 	Lost bool
 }
 
-// CommitAndBegin commits tx, which must be on a [Conn] of a pool without a [ChainObstacle], and sends next behind the
+// CommitAndBegin commits tx, which must be on a [Conn] of a pool without a chain obstacle, and sends next behind the
 // COMMIT. It returns the error of the commit. After one, whatever next has done is rolled back, unless it is Lost.
 func CommitAndBegin(ctx context.Context, tx *sql.Tx, next *Successor) error {
 	_, _ = tx.ExecContext(ctx, "-- successor", next) // If the driver does not get it, it is not Begun.
 	return tx.Commit()
-}
-
-// Chainer is a [Pipeliner] that takes a [Successor], unless it names an obstacle.
-type Chainer interface{ ChainObstacle() string }
-
-// ChainObstacle says why the connections of db take no [Successor], and what to do about it. It is empty if they do.
-func ChainObstacle(ctx context.Context, db *sql.DB) (obstacle string, err error) {
-	conn, err := db.Conn(ctx)
-	if err != nil {
-		return "", err
-	}
-	defer conn.Close() //nolint:errcheck // It only returns the connection.
-	obstacle = "it needs PostgreSQL through pgxstore.Open, or a *sql.DB of pgxstore.OpenDB that no other driver wraps"
-	err = conn.Raw(func(driverConn any) error {
-		if chainer, ok := driverConn.(Chainer); ok {
-			obstacle = chainer.ChainObstacle()
-		}
-		return nil
-	})
-	return obstacle, err
 }

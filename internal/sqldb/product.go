@@ -200,11 +200,6 @@ func ValuesClause(rows []Row, template string, argsOf func(Row) []any) (clause s
 // WorkerFailure reports whether the coordinator of Citus may have lost its connection to a worker. It passes on the
 // last error of a worker that shuts down, and reports some lost connections as internal errors.
 func WorkerFailure(err error) bool {
-	return walk(err, func(state string, _ uint16, _ int) bool {
-		switch state {
-		case "08006", "57P01", "57P02", "57P03", "XX000": // connection_failure, admin_shutdown, crash_shutdown, cannot_connect_now
-			return true
-		}
-		return false
-	})
+	// connection_failure, admin_shutdown, crash_shutdown, cannot_connect_now, internal_error
+	return hasState(err, "08006", "57P01", "57P02", "57P03", "XX000")
 }
