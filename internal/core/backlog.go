@@ -8,7 +8,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
@@ -80,24 +79,12 @@ func (s *Store) countBacklogs(ctx context.Context, handlers []string) ([]Backlog
 	return all, err
 }
 
-// Exact counts read every row, so a large backlog is counted less often the larger it is.
-const (
-	largeBacklog  = 10_000
-	reusePerRow   = 500 * time.Microsecond
-	maxBacklogAge = 2 * time.Minute
-)
+// maxBacklogAge is how long the count of a large backlog is reused at most.
+const maxBacklogAge = 2 * time.Minute
 
 // BacklogSampler is [Store.Backlogs] for a caller that asks periodically. The zero value is ready for use with one
 // store, and is safe for concurrent use.
-type BacklogSampler struct {
-	mu      sync.Mutex
-	samples map[string]backlogSample // by handler; replaced, never modified
-}
-
-type backlogSample struct {
-	backlog Backlog
-	expires time.Time
-}
+type BacklogSampler struct{ cache sqldb.CountCache[Backlog] }
 
 // Sample returns the backlogs, which must not be modified. One of more than 10,000 rows may be up to two minutes old.
 func (c *BacklogSampler) Sample(ctx context.Context, store *Store) ([]Backlog, error) {
@@ -105,16 +92,11 @@ func (c *BacklogSampler) Sample(ctx context.Context, store *Store) ([]Backlog, e
 	if err != nil {
 		return nil, err
 	}
-	c.mu.Lock()
-	previous := c.samples
-	c.mu.Unlock()
-	samples := map[string]backlogSample{}
 	var reused []Backlog
 	var expired []string
 	for _, handler := range handlers {
-		if sample := previous[handler]; time.Now().Before(sample.expires) {
-			samples[handler] = sample
-			reused = append(reused, sample.backlog)
+		if backlog, found := c.cache.Get(handler); found {
+			reused = append(reused, backlog)
 		} else {
 			expired = append(expired, handler)
 		}
@@ -128,14 +110,8 @@ func (c *BacklogSampler) Sample(ctx context.Context, store *Store) ([]Backlog, e
 		for _, n := range b.Held {
 			rows += n
 		}
-		if rows > largeBacklog {
-			lifetime := min(time.Duration(rows)*reusePerRow, maxBacklogAge)
-			samples[b.Handler] = backlogSample{backlog: b, expires: time.Now().Add(lifetime)}
-		}
+		c.cache.Put(b.Handler, b, rows, maxBacklogAge)
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.samples = samples
 	return append(counted, reused...), nil
 }
 
