@@ -1,15 +1,3 @@
-// Package pgxstore is the recommended way to PostgreSQL. It sends BEGIN with the claim and outputs with COMMIT, so a
-// protected message takes no more round trips than an ordinary transaction.
-//
-// Services that use database/sql open their pool with [OpenDB]. Those that use pgx directly call [Open]: their handlers
-// write through a [pgx.Tx], so code that sqlc generates for pgx/v5 works as it is.
-//
-//	pool, err := pgxpool.New(ctx, os.Getenv("POSTGRES_DSN"))
-//	store, err := pgxstore.Open(ctx, pool)
-//	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
-//
-//	// in a handler
-//	err := queries.New(pgxstore.Tx(msg.Context())).TakeStock(msg.Context(), product)
 package pgxstore
 
 import (

@@ -1,3 +1,105 @@
-// Package core is what package deduplicator opens: the transactions in which messages have their effect, with their
-// claims, and the schema. Held messages, outputs and instances belong to heldstore, outbox and membership.
+// Package core runs the transactions in which messages have their effect. Its [Store] is what package deduplicator
+// opens. Package executor calls [Store.Process] for one message, [Store.ProcessGroup] for a transaction group, and
+// [Chain.Process] for chained transactions. Held messages, outputs and instances belong to heldstore, outbox and
+// membership.
+//
+// Every transaction goes through Tx.run in process.go: begin, claim, work, commit. To claim a key is to insert it into
+// processed_messages.
+//
+//	claim.go          where a single message's key is claimed: Tx.claimOne
+//	combined.go       the combined claim: that insert, the hold check and the guard in one statement
+//	group.go          where a group's keys are claimed: Tx.claimAll
+//	recorded.go       reading a key that was claimed before
+//	held.go           transactions that change a claim and a held message together
+//	process.go        attempts, retries, and finding out what became of a commit
+//	session.go        how a message's and a group's transaction begin and end; chain.go has the third kind
+//	lifetime.go       the reserved connection, and who may roll back or commit
+//	serversession.go  ending the server's session of a transaction that was abandoned or lost
+//	seal*.go          keeping a group's handlers from ending its transaction
+//	released.go       methods that only users' programs call
+//
+// Store is a type and not an interface, because a wrapper could omit a part that a guarantee depends on. It is exported
+// through an alias, so its methods are frozen. New operations are functions, or methods of [Engine].
+//
+// # Claims
+//
+// A duplicate is a row count, not an error. The claim waits for a concurrent claim of the same key. On MySQL it modifies
+// the conflicting row, since the count would otherwise depend on the DSN's clientFoundRows.
+//
+// Keys are stored as readable text. Hashes would be smaller, but unsearchable and in random order. The key precedes the
+// handler in the primary key, so time-ordered keys fill pages in sequence. The index on their age exists only with
+// Retention.
+//
+// On PostgreSQL a single message uses a [CombinedClaim]. Its hold check misses what is held while the claim waits, but
+// then the message is a duplicate; the other messages of a group would not be. The guard runs only for a new key with
+// empty lanes, since a duplicate's transaction may commit. If the guard changes nothing, it is asked again in the same
+// transaction, so a duplicate or a stale event takes one transaction.
+//
+// A claim waits for five seconds. If it has shared its round trip with a guard or with BEGIN, a timeout does not tell
+// what it waited for: a duplicate, another event of its entity, or a busy pooler. The message then begins again with
+// separate statements.
+//
+// On Citus every commit has one phase, on one worker. After two phases, a worker that restarts hides a committed effect
+// from its entity's next event. So there the store uses separate statements, and lists rows in VALUES instead of
+// selecting them from one parameter. The statements depend on the extension and not on the tables' layout, which can
+// change while a store is open.
+//
+// # Commits
+//
+// A commit that returns an error may have succeeded. The store claims the key again, which waits for a commit in flight
+// that a read would miss. The first interrupted commit or lost connection of an attempt is not counted, because it says
+// nothing about the message. A second one is, since a handler can cause it. A commit that the database refuses because
+// of what was written, as for a deferred constraint, is an ordinary failure.
+//
+// A conflict between the primaries of Group Replication is contention, although it is reported at the commit. A member
+// that leaves its group can report one for a transaction that the others commit; the retry claims again, and finds the
+// key.
+//
+// A commit belongs to the store. Drivers cancel a commit when its context ends, and PostgreSQL then keeps it without
+// waiting for the standby. So the transaction has a context of its own, and the message's context only triggers a
+// rollback. A commit without a response counts against the limit of transactions until the primary says that it has no
+// such transaction.
+//
+// If the server has a synchronous replica, whoever acts on another's commit first commits a write, because the replica
+// confirms the log in order. The write is in the transaction that has read the row, since another connection may reach
+// another server. On PostgreSQL it is a FOR KEY SHARE lock: a transaction id alone is not waited for, and an update or a
+// logical message would reach change data capture. MySQL logs no locks, so there the key's row is changed.
+//
+// # Connections and sessions
+//
+// A transaction that the server keeps open also keeps its key, and its shard stops. That happens when a statement runs
+// away, or when the connection is lost without the server noticing. The store then ends the server's session, and keeps
+// trying through an outage. It finds the session by its transaction, since a session's id may be reused. On PostgreSQL
+// the claim's statement takes an advisory lock. On MySQL it returns the session's id, which is used only on a server
+// where a dirty read finds the claim with its tag, still locked. A driver's own cancellation is out of reach behind a
+// tracing wrapper.
+//
+// Every transaction reserves its connection. One whose session may be ended never returns to the pool, or the kill could
+// hit its next user.
+//
+// A heartbeat that fails on a full pool is ignored only with evidence: a statement has succeeded, or a transaction's
+// connection is idle. Without the latter, slow handlers that fill a pool would lose their shards again and again.
+//
+// # Seals
+//
+// Only groups are sealed. Verifying the claims at the end would notice an early commit too late. A single message can
+// harm only itself, and is spared the round trips. SQLite's seal is a foreign key, since a commit hook is specific to a
+// driver. On MySQL, a tag in the microseconds of processed_at tells a handler's commit from a duplicate's.
+//
+// A refusal of XA is never final. Proxies have their own error codes, so it cannot be told from a transient error. The
+// setting xa_detach_on_prepare is left to the DSN: MariaDB and older MySQL lack it, and it would outlast the group.
+//
+// # Chained transactions
+//
+// In a chain, a commit's round trip also carries the opening of the next transaction: its BEGIN and its claim. Only a
+// message's first attempt can have been opened in that way.
+//
+// The server gives up an opening that would wait. A cancel request from the client could hit the commit. Reading the
+// commit's response first would need a second Sync, at which a pooler may hand the connection on, and would bypass pgx's
+// batches. So there is one request, and a lock timeout that is local to the new transaction. It costs two small
+// statements.
+//
+// An opened transaction is an ordinary one with a deadline. Until its message takes it over, that deadline rolls it back
+// and frees the slot, whatever the worker is waiting for. A duplicate's commit opens nothing, since a correction of held
+// messages may follow it.
 package core

@@ -26,7 +26,7 @@ type lifetime struct {
 	tx   *Tx
 	conn *sqldb.Conn
 
-	// unfit says that nobody else may get the connection: see returnConn.
+	// unfit says that the connection must not return to the pool: see returnConn.
 	unfit atomic.Bool
 
 	// ctx is the context of the sql.Tx. Drivers cancel a commit when that ends, so it is not the message's.

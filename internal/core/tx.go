@@ -24,7 +24,7 @@ type Tx struct {
 	combined combinedResult // of the claim, if that is a CombinedClaim
 
 	lastSteps []*sqldb.Step // see EndWith
-	sent      *sqldb.Step   // the claim, if the commit of another transaction has sent it: see Chain
+	sent      *sqldb.Step   // the claim, if the previous commit of a Chain has sent it
 
 	freeSlot     func()       // gives its slot of the limiter back; it may be called again
 	mysqlSession atomic.Int64 // see serversession.go

@@ -1,6 +1,3 @@
-// Package sqldb is what the SQL parts of this module share: dialects, table
-// names, keys as they are stored, error classes and the transaction in the
-// context. It knows no driver.
 package sqldb
 
 import (

@@ -1,4 +1,3 @@
-// Package txscope keeps the functions that wait for the commit of a context's transaction.
 package txscope
 
 import (

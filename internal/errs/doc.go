@@ -1,0 +1,3 @@
+// Package errs declares the sentinel errors that the store shares with the packages it is built from. Those packages lie
+// below deduplicator and ordering, which export and document the errors, and so cannot import them.
+package errs

@@ -1,0 +1,56 @@
+// Package executor runs messages in transactions: claim, hold check, guards, handlers, outputs, commit. It classifies
+// what went wrong and stores failed messages, but never decides when to retry, and never acks.
+//
+// The consumer and the plain middlewares turn each attempt at a message into a [Job], and pass jobs to
+// [Executor.Execute]. A single message is a batch of one, and a held message is a message like any other. The files
+// follow a job's path:
+//
+//	job.go          reads the key, the entity and the version from the message
+//	executor.go     chooses the batch, and splits it after a failure
+//	claim.go        hands the keys to package core, whose Tx.claimOne and Tx.claimAll claim them
+//	transaction.go  everything between the claim and the commit, in order
+//	lanes.go        the hold check
+//	guards.go       asks RejectStale, Sequence and RejectReplayed
+//	steps.go        runs one job after the other; handler.go and setbased.go call the user's code
+//	outputs.go      stores what the handlers return
+//	failure.go      turns an error into a reason for holding
+//	hold.go         stores a failed message; record.go has what is stored with it
+//
+// # Transaction groups
+//
+// A group uses no savepoint per message. A failed group is rolled back and split, so a message's error is its own, and
+// not that of a transaction which another handler has aborted. The executor does the splitting, so the Router's
+// middlewares run only once.
+//
+// A blocked event is held within the group's transaction, so a blocked entity does not cut groups short. RejectStale
+// judges a whole group in one statement; Sequence and RejectReplayed take one per message.
+//
+// Outputs are stored last, because they get their numbers then. A delayed output has no number yet, and is stored before
+// the next handler runs, so that this handler can cancel it as it could outside a group.
+//
+// A lane of held messages drains in groups too. Its later messages are read ahead, so each transaction checks that it
+// has the front of the lane.
+//
+// # Chains
+//
+// A chain is a batch whose messages share no transaction. Gathering, filtering, sizing and pauses are those of groups,
+// and each transaction runs the code of a single message. A transaction that the previous commit has opened is dropped
+// if the circuit breaker of its key has opened since: its guard has already recorded the event, which must now be held.
+//
+// # Circuit breakers of keys
+//
+// The executor owns these breakers, because a breaker key is known only after the middlewares, and because a refused
+// message is held within its group. The backoff of such a message is the breaker's age, so a key's backlog needs no
+// wake-up and few rewrites.
+//
+// # Sequences
+//
+// Under Sequence, a slow transaction looks for held successors again after its commit. A successor that a fast
+// transaction misses has its first retry after 200 ms, so healthy traffic needs no further statement.
+//
+// # Crashes
+//
+// Crash marks are written only for suspects, which are messages that may have crashed a process, so they cost nothing
+// otherwise. One mark spans the middlewares and names the message as it arrived. A second names its key, so that a
+// message that kills its handler is held with that key.
+package executor

@@ -1,0 +1,7 @@
+// Package txscope has what a context knows about its transaction besides the transaction itself: the functions that wait
+// for its commit, and its isolation level.
+//
+// The executor gives each attempt of a handler a [Scope], and runs its functions after the commit. WithTx of the packages
+// middleware and pgxstore does the same for a caller's own transaction. The package exists so that those three share one
+// context key and the errors of JoinTx without importing each other.
+package txscope
