@@ -38,8 +38,12 @@ type variant struct {
 var variants = map[string]variant{
 	"defaults":          {change: func(*stock.Config) {}},
 	"an existing queue": {change: func(*stock.Config) {}, exists: true},
-	"a work queue":      {change: func(c *stock.Config) { c.Exchange = stock.NewDurableQueueConfig("").Exchange; useQueueAsKey(c) }},
-	"a marshaler":       {change: func(c *stock.Config) { c.Marshaler = stock.CorrelatingMarshaler{NotPersistentDeliveryMode: true} }},
+	"a work queue": {change: func(c *stock.Config) {
+		c.Exchange, c.Publish.GenerateRoutingKey = stock.NewDurableQueueConfig("").Exchange, c.Queue.GenerateName
+	}},
+	"a marshaler": {change: func(c *stock.Config) {
+		c.Marshaler = stock.CorrelatingMarshaler{NotPersistentDeliveryMode: true}
+	}},
 	"a topic exchange": {change: func(c *stock.Config) {
 		c.Exchange.Type, c.Exchange.Arguments = amqp.ExchangeTopic, amqp.Table{"alternate-exchange": "nowhere"}
 		c.Exchange.GenerateName = func(topic string) string { return topic + ".events" }
@@ -87,8 +91,6 @@ var unvaried = map[string]string{
 	"Consume.Qos.PrefetchSize": "RabbitMQ refuses any value but 0, and this subscriber ignores it",
 	"Consume.Qos.Global":       "it means nothing with one consumer per channel, and this subscriber ignores it",
 }
-
-func useQueueAsKey(c *stock.Config) { c.Publish.GenerateRoutingKey = c.Queue.GenerateName }
 
 // opaqueErrors returns errors that do not wrap their cause.
 type opaqueErrors struct{ stock.DefaultTopologyBuilder }

@@ -199,6 +199,27 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 	})
 }
 
+// On a queue that is not read ahead, the subscriber waits for the plugin's nack as for any handler's.
+func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.existing(s.plain(nil))
+		s.backlog(config, 1, 3)
+		network, url := s.proxied(s)
+		config.Connection.AmqpURI = url
+		var seen tally
+		var calls atomic.Int32
+		s.start(s.watermillSubscriber(config), func(msg *message.Message) error {
+			if calls.Add(1) > 1 {
+				return seen.handle(msg)
+			}
+			network.Cut()
+			<-msg.Context().Done()
+			return context.Cause(msg.Context())
+		})
+		seen.await(s, 3)
+	})
+}
+
 func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.existing(s.plain(nil))
