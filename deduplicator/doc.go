@@ -1,5 +1,5 @@
-// Package deduplicator keeps what must be known about messages in your database:
-// which ones had their effect, which ones wait, and what is still to be sent.
+// Package deduplicator records in your SQL database which messages have had their effect, which are held for a retry, and
+// which are still to be published.
 //
 // [Open] returns a [Store]. Give it to middleware.Deduplicate, with a [KeyFunc] that says
 // where a message's idempotency key is:
@@ -9,4 +9,30 @@
 //
 // That is all that a service needs. An [Outbox] stores messages in a transaction of your
 // own, such as an HTTP handler's, and sends them once it is committed.
+//
+// # Options of Open
+//
+// None is required.
+//
+//   - Sharing a database with other services: [Prefix], [Service].
+//   - The handlers' transactions: [Isolation], [MaxTransactions], and on MySQL [NoXA].
+//   - Deleting old keys: [Retention], and with it [Partitions] and [ReadHistory].
+//
+// [Schema] and [SchemaFrom] take the same options, and return the SQL for a service that may not create its tables.
+//
+// # Options of NewOutbox
+//
+//   - Several outboxes on one store: [OutboxName].
+//   - Logging, and context values such as a trace: [OutboxLogger], [OutboxContext].
+//   - A broker that delays messages by itself: [OutboxPassDelays].
+//
+// # Extractors
+//
+// An extractor reads a value from a message. docs/guides/keys.md helps to choose one.
+//
+//   - A key or an entity: [FromMetadata], [FromUUID], [FromJSON], [FromWrappedJSON].
+//   - Combining those: [FromParts], [FirstOf], [Normalize].
+//   - Standard formats: [FromCloudEvent], [FromCloudEventAttribute], [FromDebezium], [FromDebeziumRow].
+//   - The time of the first publish, for [Retention]: [TimeFromMetadata], [TimeFromJSON], [TimeFromUnix],
+//     [TimeFromLayout], [TimeFromUUIDv7], [TimeFromULID].
 package deduplicator

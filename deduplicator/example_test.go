@@ -3,6 +3,7 @@ package deduplicator_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log"
 	"net/http"
@@ -15,7 +16,41 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
+
+// The same event arrives twice, and its handler's write happens once.
+func Example() {
+	ctx := context.Background()
+	db, remove := noOrders() // *sql.DB
+	defer remove()
+	store, err := deduplicator.Open(ctx, db)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromJSON("event_id")))
+	router.AddConsumerHandler("orders", "orders", broker, func(msg *message.Message) error {
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO orders (id) VALUES (?)", msg.UUID)
+		return err
+	})
+	stopped := make(chan error)
+	go func() { stopped <- router.Run(ctx) }()
+	<-router.Running()
+
+	event := []byte(`{"event_id": "e1"}`)
+	first, resent := message.NewMessage("first", event), message.NewMessage("resent", event)
+	if err := errors.Join(broker.Publish("orders", first, resent), router.Close(), <-stopped); err != nil {
+		log.Print(err)
+	}
+
+	var orders int
+	err = db.QueryRowContext(ctx, "SELECT COUNT(*) FROM orders").Scan(&orders)
+	fmt.Println(orders, "order", err)
+	// Output: 1 order <nil>
+}
 
 // An HTTP handler stores an order and its event in one transaction. The event is sent after
 // the commit.
