@@ -20,4 +20,23 @@
 //	AskProvider   it can be asked what became of a request: it is asked
 //	AskOperator   neither: the message is held until a person has looked it up
 //	CallAgain     twice does no harm: the call is repeated
+//
+// # Design
+//
+// An effect costs two statements: one records that the call has started, and one records its result. The state of an
+// effect has no index. That keeps the second statement cheap, and [Ledger.Unknown], which is rarely called, scans the table.
+//
+// The idempotency key that the provider gets is also the table's primary key. It has the form of a UUID, which fits the
+// limits that providers set for such keys.
+//
+// The policy belongs to the [Effect] and not to the call's error, because a handler whose process crashes returns no
+// error at all. An error that is not marked otherwise means that the outcome is unknown: a timeout or an HTTP 500 says
+// nothing about what the provider did. For the same reason the lookup of [AskProvider] reports "not done" as a value. If
+// it returned an error that says "not sent", that would describe the lookup's own request, and not the effect.
+//
+// A running call has a lease and a token. The lease says when another instance may take the effect over, and the token
+// says who may still write to it. So a process that wakes up after its lease has expired changes nothing.
+//
+// The result is always decoded from its stored JSON, even at the first attempt. A field that JSON drops is therefore
+// missing at once, and not only in the rare retry.
 package ledger

@@ -1,7 +1,3 @@
-// Package extract parses the values that key, version and time functions read from a message.
-//
-// Its errors name the form that was found and the remedy. They never quote the payload, and they wrap no sentinel:
-// the caller knows whether a key, a version or a time is missing.
 package extract
 
 import (
