@@ -1,0 +1,65 @@
+package recipes
+
+import (
+	"context"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+func reserve(msg *message.Message) error {
+	ctx := msg.Context()
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO reservations VALUES ($1)", string(msg.Payload))
+	return err
+}
+
+// reserveAlone never shares its transaction with other messages, even under middleware.Groups.
+func reserveAlone(msg *message.Message) error {
+	if err := deduplicator.Alone(msg.Context()); err != nil {
+		return err // The handler is called again, alone.
+	}
+	return reserve(msg)
+}
+
+// addTenantSetting tells PostgreSQL each message's tenant, for row-level security.
+func addTenantSetting(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(setTenant)))
+}
+
+func setTenant(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		ctx, tenant := msg.Context(), msg.Metadata.Get("tenant")
+		if _, err := middleware.Tx(ctx).ExecContext(ctx, "SELECT set_config('app.tenant', $1, true)", tenant); err != nil {
+			return nil, err
+		}
+		return next(msg)
+	}
+}
+
+// addSharedTx replaces a service's own transaction middleware.
+func addSharedTx(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(shareTx)))
+}
+
+type txKey struct{} // the key that your repositories already use
+
+func shareTx(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		ctx := msg.Context()
+		msg.SetContext(context.WithValue(ctx, txKey{}, middleware.Tx(ctx)))
+		return next(msg)
+	}
+}
+
+// recordInOwnInbox keeps a service's own table of keys up to date, while instances without the plugin still run.
+func recordInOwnInbox(ctx context.Context, key string) error {
+	result, err := middleware.Tx(ctx).ExecContext(ctx,
+		"INSERT INTO processed_messages (consumer_name, message_key) VALUES ('stock', $1) ON CONFLICT DO NOTHING", key)
+	if err := ordering.RequireApplied(result, err); err != nil {
+		return err // ordering.ErrStale if an old instance has processed it: acked without effect
+	}
+	return nil
+}

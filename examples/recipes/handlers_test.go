@@ -1,0 +1,129 @@
+package recipes
+
+import (
+	"database/sql"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
+)
+
+func TestReserveInATransactionThatIsRolledBack(t *testing.T) {
+	t.Parallel()
+	db := newService(t, createReservations).db
+
+	tx, err := db.Begin()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = tx.Rollback() }()
+
+	msg := message.NewMessage("1", []byte("order-7"))
+	msg.SetContext(middleware.WithTx(t.Context(), tx))
+	if err := reserve(msg); err != nil { // Then check the result through tx.
+		t.Fatal(err)
+	}
+
+	var item string
+	if err := tx.QueryRow(selectReservations).Scan(&item); err != nil || item != "order-7" {
+		t.Errorf("reserved %q: %v", item, err)
+	}
+}
+
+func TestReserveFollowsTheRulesForHandlers(t *testing.T) {
+	t.Parallel()
+	db := newService(t, createReservations).db
+
+	newOrder := func() *message.Message {
+		id := watermill.NewUUID()
+		return message.NewMessage(id, []byte(id))
+	}
+	handlertest.Test(t, db, reserve, newOrder, "SELECT COUNT(*) FROM reservations")
+}
+
+func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
+	t.Parallel()
+	inEachMode(t, func(t *testing.T, protect protection) {
+		s := newService(t, "CREATE TABLE reservations (item text, number serial, tx bigint DEFAULT txid_current())")
+		protect(s, eventID)
+		s.handle("stock", reserveAlone)
+		s.run()
+		s.deliver("stock", event("1", "a"), event("2", "a"), event("1", "a"), event("3", "b"), event("4", "c"))
+		s.await("a a b c", selectReservations)
+		s.await("4", "SELECT COUNT(DISTINCT tx) FROM reservations")
+	})
+}
+
+func TestEachMessageWritesForItsOwnTenant(t *testing.T) {
+	t.Parallel()
+	for name, protect := range map[string]func(*message.Router, *deduplicator.Store, deduplicator.KeyFunc){
+		"plugin": addTenantSetting,
+		"groups": func(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+			router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(setTenant), middleware.Groups(50)))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, "CREATE TABLE reservations (item text, tenant text DEFAULT current_setting('app.tenant'))")
+			protect(s.router, s.store(), eventID)
+			s.handle("stock", reserve)
+			s.run()
+			s.deliver("stock", event("1", "a", "tenant", "eu"), event("2", "b", "tenant", "us"), event("3", "c"))
+			s.await("a:eu b:us c:", "SELECT string_agg(item || ':' || tenant, ' ' ORDER BY item) FROM reservations")
+		})
+	}
+}
+
+func TestRepositoryFindsThePluginsTransactionUnderItsOwnKey(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	addSharedTx(s.router, s.store(), eventID)
+	s.handle("stock", failingOnce(func(msg *message.Message) error {
+		_, err := msg.Context().Value(txKey{}).(*sql.Tx).Exec("INSERT INTO reservations VALUES ($1)", string(msg.Payload))
+		return err
+	}))
+	s.run()
+	s.deliver("stock", event("1", "a"), event("1", "a"), event("2", "a"))
+	s.await("a a", selectReservations)
+}
+
+func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations,
+		"CREATE TABLE processed_messages (consumer_name text, message_key text, PRIMARY KEY (consumer_name, message_key))",
+		"INSERT INTO processed_messages VALUES ('stock', 'old')")
+	s.router.AddPlugin(middleware.Deduplicate(must(openBesideOwnInbox(t.Context(), s.db))(t), eventID, middleware.Groups(50)))
+	s.handle("stock", failingOnce(func(msg *message.Message) error {
+		if err := recordInOwnInbox(msg.Context(), msg.Metadata.Get("event_id")); err != nil {
+			return err
+		}
+		return reserve(msg)
+	}))
+	s.run()
+	s.deliver("stock", event("1", "a"), event("old", "b"), event("1", "a"), event("2", "c"))
+	s.await("a c", selectReservations)
+	testdb.Want(t, s.db, 3, "SELECT COUNT(*) FROM processed_messages")
+}
+
+func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
+	t.Parallel()
+	s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
+	testdb.NoError(t, s.subscriber.SubscribeInitialize("orders.poison"))
+	testdb.NoError(t, addPlainMiddlewares(s.router, s.store(), s.publisher))
+	s.handle("stock", failingOnce(func(msg *message.Message) error {
+		if err := reserve(msg); string(msg.Payload) != "bad" {
+			return err
+		}
+		return middleware.Permanent(errPlanned)
+	}))
+	s.run()
+	s.deliver("stock", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
+		event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
+	s.await("1 3 4", selectReservations)
+	s.awaitPublished("orders.poison", 1)
+}

@@ -1,0 +1,150 @@
+package recipes
+
+import (
+	"fmt"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+type cloudEvent struct {
+	source, id string
+	sequence   int // also its data
+	time       time.Time
+}
+
+func (e cloudEvent) structured() *message.Message {
+	return event("", fmt.Sprintf(
+		`{"specversion":"1.0","type":"paid","subject":"7","source":%q,"id":%q,"sequence":"%03d","time":%q,"data":{"id":%d}}`,
+		e.source, e.id, e.sequence, e.time.Format(time.RFC3339Nano), e.sequence))
+}
+
+func (e cloudEvent) binary(prefix string) *message.Message {
+	msg := event("", fmt.Sprintf(`{"id":%d}`, e.sequence))
+	for name, value := range map[string]string{
+		"specversion": "1.0", "type": "paid", "subject": "7", "source": e.source, "id": e.id,
+		"sequence": fmt.Sprintf("%03d", e.sequence), "time": e.time.Format(time.RFC3339Nano),
+	} {
+		msg.Metadata.Set(prefix+name, value)
+	}
+	return msg
+}
+
+// reserveValue writes what value reads from each message.
+func reserveValue(value deduplicator.KeyFunc) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		item, err := value(msg)
+		if err != nil {
+			return err
+		}
+		msg.Payload = []byte(item)
+		return reserve(msg)
+	}
+}
+
+var reserveSequence = reserveValue(deduplicator.FromCloudEventAttribute("sequence"))
+
+// Debezium's CloudEvents converter makes the id from the log position, which the rows of a snapshot share.
+func TestCloudEventsThatShareAnIDAreHeldAsConflicts(t *testing.T) {
+	t.Parallel()
+	for name, add := range map[string]func(*message.Router, *deduplicator.Store){
+		"one mode": addCloudEvents, "both modes": addCloudEventsInBothModes,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s, now := newService(t, createReservations), time.Now()
+			add(s.router, s.store())
+			s.handle("rows", reserveSequence)
+			s.run()
+			row := func(number int) cloudEvent {
+				return cloudEvent{"/debezium/postgresql/shop", "name:shop;lsn:5000", number, now}
+			}
+			s.deliver("rows", row(1).structured(), row(1).structured(), row(2).structured(), row(3).binary("ce_"))
+			s.await("001", selectReservations)
+			s.awaitHeld("conflict conflict")
+		})
+	}
+}
+
+func TestCloudEventsRecipe(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	entity, version, published := cloudEventExtractors()
+	store := must(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))(t)
+	s.router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromCloudEvent(),
+		middleware.Fingerprint(eventData), middleware.RejectStale(entity, version), middleware.Groups(50)))
+	s.handle("orders", reserveSequence)
+	s.run()
+
+	now := time.Now()
+	first := cloudEvent{"/shop", "a", 9, now}
+	inBase64 := event("", fmt.Sprintf(`{"specversion":"1.0","subject":"7","source":"/shop","id":"a","sequence":"9",
+		"time":%q,"data_base64":"eyJpZCI6OX0="}`, now.Format(time.RFC3339)))
+	s.deliver("orders", first.structured(), inBase64,
+		first.binary("ce_"), first.binary("Ce-"), first.binary(""), first.binary("cloudEvents:"))
+	testdb.Want(t, s.db, 1, "SELECT COUNT(*) FROM processed_messages")
+
+	s.deliver("orders",
+		cloudEvent{"/shop", "b", 10, now}.binary("cloudEvents_"),
+		cloudEvent{"/shop", "late", 8, now}.structured(),
+		cloudEvent{"/warehouse", "a", 1, now}.structured(), // An id is unique only within its source.
+		cloudEvent{"/shop", "", 11, now}.binary("ce_"),     // The id in the data must not stand in.
+		cloudEvent{"/shop", "old", 12, now.AddDate(0, 0, -2)}.structured(),
+	)
+	s.await("009 010 001", selectReservations)
+	s.await("no_key too_old", "SELECT string_agg(reason, ' ' ORDER BY reason) FROM held_messages")
+}
+
+func TestDebeziumRecipe(t *testing.T) {
+	t.Parallel()
+	for converter, tt := range map[string]struct{ format, tombstone string }{
+		"plain":           {"%s", ""},
+		"null":            {"%s", "null\n"},
+		"Debezium Server": {"%s", "default"},
+		"with schema":     {`{"schema":{"type":"struct"},"payload":%s}`, `{"schema":null,"payload":null}`},
+		"schema registry": {"\x00\x00\x00\x00\x2a%s", ""},
+	} {
+		t.Run(converter, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, createReservations)
+			addDebezium(s.router, s.store())
+			s.handle("orders", reserveValue(deduplicator.FirstOf(
+				deduplicator.FromWrappedJSON("/payload/source/lsn"), deduplicator.FromWrappedJSON("/source/lsn"))))
+			s.run()
+
+			// After a crash, the connector sends the same changes with a new processing time.
+			for processedAt := range 2 {
+				change := func(op, field, row string, lsn int) *message.Message {
+					return event("", fmt.Sprintf(tt.format,
+						fmt.Sprintf(`{%q:{"tenant":"a",%s},"source":{"lsn":%d},"op":%q,"ts_ms":%d}`, field, row, lsn, op, processedAt)))
+				}
+				s.deliver("orders",
+					change("r", "after", `"id":1`, 100), // The rows of a snapshot share a position.
+					change("r", "after", `"id":2`, 100),
+					change("r", "after", `"id":2,"region":"b"`, 100), // The extractors were not told of this column.
+					change("u", "after", `"id":1`, 90),               // written before the snapshot and committed after it
+					change("d", "before", `"id":2`, 120),             // A new primary key is a delete, a tombstone and a create.
+					event("", tt.tombstone),
+					change("c", "after", `"id":3`, 120),
+				)
+			}
+			s.await("100 100 100 90 120 120", selectReservations)
+			s.awaitHeld("")
+		})
+	}
+}
+
+func TestFlattenedRowIsNoTombstone(t *testing.T) {
+	t.Parallel()
+	for _, row := range []string{`{"id":1,"payload":null}`, `{"id":1,"schema":"a","payload":null}`, strconv.Quote("null")} {
+		if isTombstone([]byte(row)) {
+			t.Errorf("%s would be dropped unseen", row)
+		}
+	}
+}

@@ -1,0 +1,49 @@
+package recipes
+
+import (
+	"errors"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// addPlainMiddlewares protects a router's handlers without the plugin.
+func addPlainMiddlewares(router *message.Router, store *deduplicator.Store, publisher message.Publisher) error {
+	// watermillmw is github.com/ThreeDotsLabs/watermill/message/router/middleware.
+	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+
+	poisonQueue, err1 := watermillmw.PoisonQueueWithFilter(publisher, "orders.poison", middleware.IsPoison)
+	deduplication, err2 := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+	staleRejection, err3 := middleware.NewStaleRejection(store, order, version)
+	partitioning, err4 := middleware.NewPartitioning(order)
+	if err := errors.Join(err1, err2, err3, err4); err != nil {
+		return err
+	}
+	retry := watermillmw.Retry{
+		MaxRetries: 5, InitialInterval: 100 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 3,
+		ResetContextOnRetry: true, // Timeout leaves a cancelled context behind
+		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+	}
+	router.AddMiddleware(poisonQueue, retry.Middleware, watermillmw.Timeout(30*time.Second))
+	router.AddMiddleware(deduplication, staleRejection, partitioning) // last
+	return nil
+}
+
+// addPlainOutbox lets handlers return messages under the plain middlewares.
+func addPlainOutbox(
+	router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc, publisher message.Publisher,
+) error {
+	outbox := deduplicator.NewOutbox(store, publisher)
+	deduplication, err := middleware.NewDeduplication(store, key, middleware.Outbox(outbox))
+	if err != nil {
+		return err
+	}
+	router.AddPlugin(outbox.Plugin)
+	router.AddMiddleware(deduplication)
+	return nil
+}

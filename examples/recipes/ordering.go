@@ -1,0 +1,76 @@
+package recipes
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
+)
+
+func addSequence(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	order, number := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("number")
+	router.AddPlugin(middleware.Deduplicate(store, key, middleware.Sequence(order, number)))
+}
+
+func addStaleRejection(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+	router.AddPlugin(middleware.Deduplicate(store, key, middleware.RejectStale(order, version)))
+}
+
+// forgetOrder deletes an order's version, once none of its events can arrive any more.
+func forgetOrder(ctx context.Context, store *deduplicator.Store, orderID string) error {
+	err := deduplicator.ForgetEntity(ctx, store, "update_order", orderID)
+	return err
+}
+
+// setStatus rejects stale events by a version in the service's own table.
+func setStatus(ctx context.Context, id, status string, version int64) error {
+	return ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx,
+		"UPDATE orders SET status = $2, version = $3 WHERE id = $1 AND version < $3", id, status, version))
+}
+
+// setVersionInEventGroup is for a handler of a cqrs event group, whose other handlers must keep their effects.
+func setVersionInEventGroup(ctx context.Context, id string, version int64) error {
+	err := ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx,
+		"UPDATE orders SET version = $2 WHERE id = $1 AND version < $2", id, version))
+	if errors.Is(err, ordering.ErrStale) {
+		return nil
+	}
+	return err
+}
+
+// addStaleRejectionPerEventType keeps cqrs events of one type from making those of another stale.
+func addStaleRejectionPerEventType(router *message.Router, store *deduplicator.Store) {
+	orderAndType := deduplicator.FromParts(deduplicator.FromJSON("Order"), deduplicator.FromMetadata("name"))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
+		middleware.RejectStale(orderAndType, ordering.VersionFromJSON("Version"))))
+}
+
+// addNumberedProducer returns a publisher that numbers its messages, and has the router's handlers check the numbers.
+func addNumberedProducer(
+	ctx context.Context, router *message.Router, store *deduplicator.Store, publisher message.Publisher,
+) (*producer.Producer, message.Publisher, error) {
+	shop, err := producer.New(ctx, store, "shop-1")
+	if err != nil {
+		return nil, nil, err
+	}
+	numbered := shop.Publisher(publisher, ordering.FromMetadata("order_id"))
+
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.RejectReplayed()))
+	return shop, numbered, nil
+}
+
+func storeNumbered(
+	ctx context.Context, tx *sql.Tx, shop *producer.Producer, outbox *deduplicator.Outbox, msg *message.Message,
+) error {
+	if err := shop.Stamp(ctx, tx, msg); err != nil {
+		return err
+	}
+	return outbox.Publish(ctx, tx, "orders", msg)
+}

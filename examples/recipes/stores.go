@@ -1,0 +1,77 @@
+package recipes
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+func openPostgreSQL(dsn string) (*sql.DB, error) {
+	config, err := pgx.ParseConfig(dsn)
+	if err != nil {
+		return nil, err
+	}
+	db := pgxstore.OpenDB(*config)
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
+	return db, nil
+}
+
+// addStorePerLevel runs the handler "stock" at repeatable read, and all others at read committed.
+func addStorePerLevel(ctx context.Context, db *sql.DB, router *message.Router, key deduplicator.KeyFunc) error {
+	store, err1 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(12))
+	strict, err2 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(4),
+		deduplicator.Isolation(sql.LevelRepeatableRead))
+	if err := errors.Join(err1, err2); err != nil {
+		return err
+	}
+	router.AddPlugin(
+		middleware.Deduplicate(store, key, middleware.ExceptHandlers("stock")),
+		middleware.Deduplicate(strict, key, middleware.Handlers("stock")),
+	)
+	return nil
+}
+
+// openBesideOwnInbox is for a service that has a table processed_messages of its own.
+func openBesideOwnInbox(ctx context.Context, db *sql.DB) (*deduplicator.Store, error) {
+	store, err := deduplicator.Open(ctx, db, deduplicator.Prefix("inbox_"))
+	return store, err
+}
+
+func openWithRetention(ctx context.Context, db *sql.DB) (*deduplicator.Store, error) {
+	key := deduplicator.FromMetadata("event_id") // a UUID of version 7, which contains a time
+	store, err := deduplicator.Open(ctx, db, deduplicator.Retention(30*24*time.Hour, deduplicator.TimeFromUUIDv7(key)))
+	return store, err
+}
+
+func openWithPartitions(ctx context.Context, db *sql.DB) (*deduplicator.Store, error) {
+	key := deduplicator.FromMetadata("event_id")
+	store, err := deduplicator.Open(ctx, db,
+		deduplicator.Retention(30*24*time.Hour, deduplicator.TimeFromUUIDv7(key)), deduplicator.Partitions())
+	return store, err
+}
+
+// deleteOldKeys does for the plain middlewares what the plugin does by itself. It runs until ctx ends.
+func deleteOldKeys(ctx context.Context, store *deduplicator.Store, router *message.Router, logger watermill.LoggerAdapter) {
+	for {
+		for handler := range router.Handlers() {
+			if _, err := store.Clean(ctx, handler); err != nil && ctx.Err() == nil {
+				logger.Error("Cannot delete old keys", err, nil)
+			}
+		}
+		select {
+		case <-time.After(time.Minute):
+		case <-ctx.Done():
+			return
+		}
+	}
+}

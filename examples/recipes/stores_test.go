@@ -1,0 +1,90 @@
+package recipes
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+func TestEachHandlerRunsAtItsStoresLevel(t *testing.T) {
+	t.Parallel()
+	s := newService(t, "CREATE TABLE reservations (item text, level text DEFAULT current_setting('transaction_isolation'))")
+	testdb.NoError(t, addStorePerLevel(t.Context(), s.db, s.router, eventID))
+	s.handle("stock", reserve)
+	s.handle("mail", reserve)
+	s.run()
+	for _, topic := range []string{"mail", "stock"} {
+		s.deliver(topic, event("1", topic), event("1", topic))
+	}
+	s.await("read committed, repeatable read", "SELECT string_agg(level, ', ' ORDER BY item) FROM reservations")
+}
+
+// aged returns an event whose id is a UUID of version 7 from some time ago.
+func aged(payload string, age time.Duration) *message.Message {
+	return event(fmt.Sprintf("%012x70008000000000000000", time.Now().Add(-age).UnixMilli()), payload)
+}
+
+func TestEventThatIsOlderThanTheRetentionIsHeld(t *testing.T) {
+	t.Parallel()
+	for name, open := range map[string]func(context.Context, *sql.DB) (*deduplicator.Store, error){
+		"rows": openWithRetention, "partitions": openWithPartitions,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, createReservations)
+			s.router.AddPlugin(middleware.Deduplicate(must(open(t.Context(), s.db))(t), eventID))
+			s.handle("stock", reserve)
+			s.run()
+			recent := aged("recent", 29*24*time.Hour)
+			s.deliver("stock", recent, recent.Copy(), aged("old", 31*24*time.Hour))
+			s.await("recent", selectReservations)
+			s.awaitHeld("too_old")
+		})
+	}
+}
+
+func TestOldKeysOfThePlainMiddlewareAreDeleted(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	store := must(openWithRetention(t.Context(), s.db))(t)
+	s.router.AddMiddleware(must(middleware.NewDeduplication(store, eventID))(t))
+	s.handle("stock", reserve)
+	s.run()
+	recent := aged("recent", 0)
+	s.deliver("stock", recent)
+	testdb.Exec(t, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
+		"VALUES ('stock', 'old', now() - interval '40 days')")
+
+	ctx, stop := context.WithCancel(t.Context())
+	var cleaner sync.WaitGroup
+	defer cleaner.Wait()
+	defer stop()
+	cleaner.Go(func() { deleteOldKeys(ctx, store, s.router, logs.ToTest(t)) })
+	s.await(recent.Metadata.Get("event_id"), "SELECT string_agg(message_key, ' ') FROM processed_messages")
+}
+
+func TestReadModelCountsEachEventOfItsHistoryOnce(t *testing.T) {
+	t.Parallel()
+	firstStart = time.Now() // No other test reads it.
+	s := newService(t, "CREATE TABLE balances_v1 (account text PRIMARY KEY, cents bigint NOT NULL)")
+	deposit := func(id, account string) *message.Message {
+		return event(id, "", "account", account, "cents", "5", ordering.PublishedAtMetadata, "2020-01-01T00:00:00Z")
+	}
+	testdb.NoError(t, s.subscriber.SubscribeInitialize("deposits"))
+	s.publish("deposits", deposit("1", "a"), deposit("2", "b"), deposit("1", "a"), deposit("3", "a"))
+	testdb.NoError(t, addBalances(t.Context(), s.db, s.router, s.subscriber))
+	s.run()
+	s.awaitAcks("deposits")
+	s.await("10 5", "SELECT string_agg(cents::text, ' ' ORDER BY account) FROM balances_v1")
+}

@@ -1,0 +1,88 @@
+package recipes
+
+import (
+	"context"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/components/cqrs"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// carts reminds a customer of a cart that has been idle for some time. Each visit moves the reminder.
+//
+//	CREATE TABLE carts (id text PRIMARY KEY, reminder text NOT NULL, reminded integer NOT NULL DEFAULT 0);
+type carts struct {
+	store    *deduplicator.Store
+	idleTime time.Duration
+}
+
+func (c carts) visit(msg *message.Message) ([]*message.Message, error) {
+	ctx, cart := msg.Context(), string(msg.Payload)
+	timer, eventID := "reminder-"+cart, watermill.NewUUID()
+	tx := middleware.Tx(ctx)
+	if _, err := tx.ExecContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, $2)
+		ON CONFLICT (id) DO UPDATE SET reminder = excluded.reminder`, cart, eventID); err != nil {
+		return nil, err
+	}
+	if _, err := deduplicator.CancelScheduled(ctx, c.store, tx, timer); err != nil {
+		return nil, err
+	}
+	reminder := message.NewMessage(timer, msg.Payload) // The UUID names the timer.
+	reminder.Metadata.Set("event_id", eventID)         // Each reminder is a new event.
+	delay.Message(reminder, delay.For(c.idleTime))
+	return []*message.Message{reminder}, nil
+}
+
+// remind ignores a reminder that a later visit was too late to cancel.
+func (carts) remind(msg *message.Message) error {
+	ctx := msg.Context()
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE carts SET reminded = reminded + 1 WHERE id = $1 AND reminder = $2",
+		string(msg.Payload), msg.Metadata.Get("event_id"))
+	return err
+}
+
+// cqrsCarts is [carts] for a service whose key is deduplicator.FromUUID, as with Watermill's cqrs component. Each timer
+// needs a new UUID there, so the cart's row remembers the one to cancel.
+type cqrsCarts struct {
+	carts
+	bus *cqrs.EventBus // on outbox.Publisher(), with nameTimer as its OnPublish
+}
+
+type cartVisited struct{ Cart string }
+
+type cartIdle struct{ Cart, Timer string }
+
+// nameTimer replaces the UUID that the marshaler has made, which the caller of Publish never learns.
+func nameTimer(params cqrs.OnEventSendParams) error {
+	if idle, ok := params.Event.(cartIdle); ok {
+		params.Message.UUID = idle.Timer
+	}
+	return nil
+}
+
+func (c cqrsCarts) onVisited(ctx context.Context, event *cartVisited) error {
+	tx, timer := middleware.Tx(ctx), watermill.NewUUID()
+	var previous string // The statement locks the cart's row, and leaves an existing one as it is.
+	if err := tx.QueryRowContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, 'none')
+		ON CONFLICT (id) DO UPDATE SET id = excluded.id RETURNING reminder`, event.Cart).Scan(&previous); err != nil {
+		return err
+	}
+	if _, err := deduplicator.CancelScheduled(ctx, c.store, tx, previous); err != nil {
+		return err
+	}
+	if _, err := tx.ExecContext(ctx, "UPDATE carts SET reminder = $2 WHERE id = $1", event.Cart, timer); err != nil {
+		return err
+	}
+	return c.bus.Publish(delay.WithContext(ctx, delay.For(c.idleTime)), cartIdle{event.Cart, timer})
+}
+
+func (cqrsCarts) onIdle(ctx context.Context, event *cartIdle) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE carts SET reminded = reminded + 1 WHERE id = $1 AND reminder = $2",
+		event.Cart, event.Timer)
+	return err
+}
