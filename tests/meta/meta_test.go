@@ -41,15 +41,6 @@ func TestCoreDependencies(t *testing.T) {
 	}
 }
 
-// The README's first snippet is an excerpt of a program that tests run.
-func TestReadmeShowsTheProgram(t *testing.T) {
-	t.Parallel()
-	_, rest, _ := strings.Cut(read(t, "README.md"), "```go\n")
-	excerpt, _, _ := strings.Cut(rest, "```")
-	require.Contains(t, excerpt, "middleware.Deduplicate(")
-	require.Contains(t, strings.ReplaceAll(read(t, "examples/deduplicate/main.go"), "\n\t", "\n"), excerpt)
-}
-
 var (
 	goBlock        = regexp.MustCompile("(?s)```go\n(.*?)```")
 	relativeChange = regexp.MustCompile(`(\w+) = (\w+) [-+]`)
@@ -190,7 +181,7 @@ func tests(t *testing.T) (names, code string) {
 func documents(t *testing.T) map[string]string {
 	t.Helper()
 	all := map[string]string{}
-	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md", "tests/*.md", "tests/*/*.md", "examples/*/*.md"} {
+	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md", "tests/*.md", "tests/*/*.md", "examples/*.md", "examples/*/*.md"} {
 		paths, err := fs.Glob(os.DirFS(root), pattern)
 		require.NoError(t, err)
 		require.NotEmpty(t, paths, pattern)

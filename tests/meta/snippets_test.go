@@ -25,7 +25,8 @@ type snippetPackage struct {
 }
 
 // The Go blocks of a page that have a package clause are type-checked as one program. The others are declarations, or
-// statements of a function that returns an error. They see the page's declarations and testdata/prelude.go.
+// statements of a function that returns an error. They see the page's declarations and testdata/prelude.go. A block that
+// names its source file is compiled there: see TestRecipesAreExcerptsOfTestedCode.
 func TestSnippetsCompile(t *testing.T) {
 	t.Parallel()
 	fset := token.NewFileSet()
@@ -59,10 +60,10 @@ func parseSnippets(t *testing.T, fset *token.FileSet, path, text string) []snipp
 	}
 	var program []*ast.File
 	var fragments strings.Builder
-	for _, match := range goBlock.FindAllStringSubmatchIndex(text, -1) {
-		start, end := match[2], match[3]
-		code := fmt.Sprintf("\n//line %s:%d\n%s", path, 1+strings.Count(text[:start], "\n"), text[start:end])
+	for _, block := range goBlocks(text) {
+		code := fmt.Sprintf("\n//line %s:%d\n%s", path, block.line, block.code)
 		switch {
+		case block.source != "":
 		case parses(code, parser.PackageClauseOnly):
 			program = append(program, parse(code))
 		case parses("package p"+code, 0):

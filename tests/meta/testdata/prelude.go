@@ -7,68 +7,50 @@ import (
 	"errors"
 	"net/http"
 	"os"
-	"testing"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
-	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/jackc/pgx/v5"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
-	"github.com/stretchr/testify/require"
-	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/exporters/prometheus"
-	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
 // The set-up of a service.
 var (
 	ctx             context.Context
-	db, ledgerDB    *sql.DB
-	tx              *sql.Tx
+	db              *sql.DB
 	logger          watermill.LoggerAdapter
 	router          *message.Router
 	publisher       message.Publisher
 	sub, subscriber message.Subscriber
 	msg             *message.Message
 	store           *deduplicator.Store
-	outbox          *deduplicator.Outbox
 	key, entity     deduplicator.KeyFunc
-	effects         *ledger.Ledger
-	shop            *producer.Producer
-	t               *testing.T
 )
 
 // The reader's own application.
 var (
-	id, orderID, status, receipt string
+	id, orderID, status string
 
-	version    int64
-	order      struct{ Amount int64 }
-	admin      *http.ServeMux
-	response   *http.Response
-	nameOf     func(*http.Request) string
-	placeOrder func(context.Context) error
-	provider   interface {
-		Charge(ctx context.Context, amount int64, key string) (string, error)
-	}
+	version  int64
+	admin    *http.ServeMux
+	response *http.Response
+	nameOf   func(*http.Request) string
 )
 
 func must[T any](value T, _ error) T { return value }
