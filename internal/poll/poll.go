@@ -1,8 +1,3 @@
-// Package poll looks for the work of all idle handlers of a store in one statement.
-//
-// Its results are only hints. A loop whose own query has found nothing puts its [Watch] to sleep, and skips that query
-// until the poll finds something. While the poll fails or hangs, no watch counts as asleep, so that one locked table does
-// not stop the work on the others, and each loop reports its own errors.
 package poll
 
 import (
@@ -29,8 +24,9 @@ const (
 	trustedFor = Interval + time.Second // From the start of a successful poll.
 	timeout    = 10 * time.Second
 
-	// PostgreSQL may keep a plan that it made for empty tables, and read a new backlog whole for each key. So after a slow
-	// poll the statement gets another text. That is rare, because each text takes a place in the driver's cache.
+	// PostgreSQL may keep a plan that it made for empty tables, and then read all of a new backlog for each key. So after
+	// a slow poll the statement gets another text, which is planned anew. That happens once per replanInterval at most,
+	// because each text takes an entry in the driver's statement cache.
 	slowPoll       = 200 * time.Millisecond
 	replanInterval = 30 * time.Second
 )
@@ -169,3 +165,45 @@ func (p *Poller) report(found []*Watch, trustedUntil time.Time) {
 		}
 	}
 }
+
+// Watch is one loop's interest in the work of a key. It begins awake, and must be woken when the loop ends. It is safe for
+// concurrent use.
+type Watch struct {
+	// Urgent asks for [ShortInterval]. Set it before the first Sleep.
+	Urgent bool
+
+	poller *Poller
+	source *Source
+	key    string
+	found  chan struct{}
+}
+
+// Watch returns a watch for a key, which is given as it is stored.
+func (p *Poller) Watch(source *Source, key string) *Watch {
+	return &Watch{poller: p, source: source, key: key, found: make(chan struct{}, 1)}
+}
+
+// Sleep leaves it to the poll to look for work, until that finds some or Wake is called.
+func (w *Watch) Sleep() {
+	w.poller.mu.Lock()
+	defer w.poller.mu.Unlock()
+	w.poller.asleep[w] = struct{}{}
+}
+
+// Wake takes the key out of the poll.
+func (w *Watch) Wake() {
+	w.poller.mu.Lock()
+	defer w.poller.mu.Unlock()
+	delete(w.poller.asleep, w)
+}
+
+// Asleep reports whether the loop can skip its own query.
+func (w *Watch) Asleep() bool {
+	w.poller.mu.Lock()
+	defer w.poller.mu.Unlock()
+	_, isAsleep := w.poller.asleep[w]
+	return isAsleep && time.Now().Before(w.poller.trustedUntil)
+}
+
+// Found receives a value when the poll has found work, and has woken the watch.
+func (w *Watch) Found() <-chan struct{} { return w.found }

@@ -52,21 +52,21 @@ const (
 type circuitBreaker struct {
 	policy BreakerPolicy
 
-	failures    int             // Messages held in a row.
-	byCause     map[string]int  // The same for each cause, because those of one outage can alternate.
-	keys        map[string]bool // The breaker keys among them. Each key's own breaker deals with its messages.
-	suspicious  int             // Like failures, but each key counts once.
-	cause       string
-	class       Class
-	lastFailure time.Time
+	failures         int             // Messages held in a row.
+	byCause          map[string]int  // The same for each cause, because those of one outage can alternate.
+	keys             map[string]bool // The breaker keys among them. Each key's own breaker deals with its messages.
+	distinctFailures int             // Messages held in a row, of which those of one breaker key count once.
+	cause            string
+	class            Class
+	lastFailure      time.Time
 
 	open      bool
 	openedAt  time.Time
 	nextProbe time.Time
 
-	// A message that is held untried, as behind an earlier event, says nothing about the outage but still takes a row.
-	// It delays the next live message, and leaves its probe to the held ones, which alone can close the breaker if all
-	// entities are blocked.
+	// A message is untried if it is held without a call, for example behind an earlier event. That says nothing about the
+	// outage, but takes a row. So it delays the next live message, and leaves its probe to the held messages: only their
+	// retries can close the breaker when all entities are blocked.
 	nextUntried time.Time
 	untried     map[string]int
 	exempt      string // One blocked entity or key must not delay the others.
@@ -80,7 +80,7 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key strin
 	}
 	b.failures++
 	if !b.keys[key] {
-		b.suspicious++
+		b.distinctFailures++
 	}
 	b.cause, b.class, b.lastFailure = failure.Cause, failure.Class, now
 	var isOutage bool
@@ -98,7 +98,7 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key strin
 }
 
 // isFailing reports whether the next message is likely to fail, and would only roll back a group.
-func (b *circuitBreaker) isFailing() bool { return b.open || b.suspicious > 2 }
+func (b *circuitBreaker) isFailing() bool { return b.open || b.distinctFailures > 2 }
 
 func (b *circuitBreaker) close() {
 	if b.failures > 0 {
@@ -112,7 +112,8 @@ func (b *circuitBreaker) expire(now time.Time) {
 	}
 }
 
-// takeProbe uses up the budget for one attempt. Probes are paced by time alone, so one that hangs blocks no other.
+// takeProbe uses up the budget for one attempt. Unlike those of a key, the handler's probes are paced by time alone:
+// all messages wait for them, so one that hangs must block no other.
 func (b *circuitBreaker) takeProbe(now time.Time) {
 	b.nextProbe = now.Add(b.policy.probeInterval(b.class, b.failures, now.Sub(b.openedAt)))
 }
@@ -125,7 +126,7 @@ func (p BreakerPolicy) probeInterval(class Class, failures int, openFor time.Dur
 	return time.Second / time.Duration(min(firstProbeRate<<doublings, p.MaxProbeRate))
 }
 
-// settleProbe returns the budget of a probe that told nothing about the cause, such as a duplicate.
+// settleProbe gives back the budget of a probe that told nothing about the cause, such as a duplicate.
 func (b *circuitBreaker) settleProbe(now time.Time, outcome *Outcome, isLive bool) {
 	reachedDependency := outcome.Status == Failed && outcome.Failure.Class.mayBeOutage()
 	if reachedDependency || !b.open {

@@ -14,7 +14,7 @@ const (
 	minGroups      = 16
 	setBasedGroups = 4
 
-	// A group older than stalledGroup waits for something else than the database, and no longer counts.
+	// A group older than stalledGroup waits for something other than the database, and no longer counts as running.
 	stalledGroup = 200 * time.Millisecond
 )
 
@@ -38,7 +38,7 @@ func (s *Scheduler[T]) Next(now time.Time) (batch *Batch[T], wakeAt time.Time) {
 	}
 	batch.Suspect = batch.Action != Hold && s.quarantine.suspects(source.Origin, source.ShardID)
 	if batch.Action == Run {
-		s.passGate(now, batch.Tasks[0])
+		s.delayNextNew(now, batch.Tasks[0])
 		s.sizer.started(source.Origin)
 		if len(batch.Tasks) > 1 {
 			s.groups = append(s.groups, batch)
@@ -77,21 +77,21 @@ func (s *Scheduler[T]) endBackoffs(now time.Time) {
 	for len(s.delayed) > 0 && s.reached(now, s.delayed[0].notBefore) {
 		task := s.delayed[0]
 		s.delayed = dropFirst(s.delayed)
-		gate := s.gateOf(task.source)
+		shared := s.sharedBackoffOf(task.source)
 		switch {
 		case task.state != delayed: // Its source was revoked meanwhile.
-		case task.stalls > 0 && gate.engaged():
-			gate.waiting = append(gate.waiting, task)
+		case task.unavailable > 0 && shared.isActive():
+			shared.waiting = append(shared.waiting, task)
 		default:
 			s.resume(task)
 			s.list(task.source)
 		}
 	}
-	s.releaseStalled(now, &s.liveGate)
-	s.releaseStalled(now, &s.heldGate)
+	s.resumeUnavailable(now, &s.liveBackoff)
+	s.resumeUnavailable(now, &s.heldBackoff)
 }
 
-// reached reports whether it is at least deadline, and otherwise asks to be woken then.
+// reached reports whether deadline has come, and otherwise makes Next ask to be woken then.
 func (s *Scheduler[T]) reached(now, deadline time.Time) bool {
 	if !now.Before(deadline) {
 		return true
@@ -108,7 +108,7 @@ func (s *Scheduler[T]) nextHeld(now time.Time) *Batch[T] {
 	}
 	for _, source := range s.held {
 		isProbe := s.breaker.open && source.Origin == Held && source.ready[0].Cause == s.breaker.cause
-		if isProbe && !s.reached(now, s.breaker.nextProbe) || s.mustAwaitGate(now, source) {
+		if isProbe && !s.reached(now, s.breaker.nextProbe) || s.mustAwaitBackoff(now, source) {
 			continue
 		}
 		if isProbe {
@@ -125,8 +125,8 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 	if isPaced && (!s.reached(now, s.breaker.nextUntried) || !s.reached(now, s.breaker.nextProbe)) {
 		return nil
 	}
-	// Identified tasks wait inside the Router's middlewares, so they start before more are identified. Only a source
-	// with nothing identified takes its turn anyway, or a busy one would starve it.
+	// Identified tasks wait inside the Router's middlewares, so they start before more are identified. The exception
+	// is a source that has no identified task at all, which a busy source would otherwise starve.
 	var toIdentify *Source[T]
 	hasReady := false
 	for _, source := range s.live {
@@ -140,7 +140,7 @@ func (s *Scheduler[T]) nextLive(now time.Time) *Batch[T] {
 			continue
 		}
 		hasReady = true
-		if s.mustAwaitGate(now, source) {
+		if s.mustAwaitBackoff(now, source) {
 			continue
 		}
 		limit := s.batchLimit(source)
@@ -185,9 +185,9 @@ func (s *Scheduler[T]) rotate(source *Source[T]) {
 
 // batchLimit returns the size of the source's next batch.
 func (s *Scheduler[T]) batchLimit(source *Source[T]) int {
-	nextIsSolo := len(source.ready) > 0 && source.ready[0].solo
-	isFailing := s.breaker.isFailing() || s.gateOf(source).engaged()
-	if source.Origin == Unordered || nextIsSolo || isFailing || s.quarantine.suspects(source.Origin, source.ShardID) {
+	nextIsAlone := len(source.ready) > 0 && source.ready[0].alone
+	isFailing := s.breaker.isFailing() || s.sharedBackoffOf(source).isActive()
+	if source.Origin == Unordered || nextIsAlone || isFailing || s.quarantine.suspects(source.Origin, source.ShardID) {
 		return 1
 	}
 	if s.config.Chains && source.Origin.isHeld() {

@@ -1,8 +1,3 @@
-// Package scheduler decides which messages of a handler run, together with which others, and when.
-//
-// It is a state machine without goroutines, locks, clock or I/O. The caller adds tasks, starts the batches that
-// [Scheduler.Next] returns, reports their outcomes, and carries out [Scheduler.Verdicts]. The same calls with the same
-// seed give the same decisions.
 package scheduler
 
 import (
@@ -50,7 +45,7 @@ type Scheduler[T any] struct {
 	demand Demand
 	share  timeShare
 
-	liveGate, heldGate stallGate[T]
+	liveBackoff, heldBackoff sharedBackoff[T]
 
 	// Run queues. Only what can start is in them, so waiting tasks cost nothing.
 	live    []*Source[T] // Least recently served first.
@@ -128,7 +123,7 @@ func (s *Scheduler[T]) Identified(task *Task[T], entities []string) {
 func (s *Scheduler[T]) Report(now time.Time, batch *Batch[T], task *Task[T], outcome Outcome) {
 	source := task.source
 	source.inFlight--
-	s.gateOf(source).record(task, outcome.Status)
+	s.sharedBackoffOf(source).record(task, outcome.Status)
 	switch outcome.Status {
 	case Processed:
 		s.breaker.close()
@@ -149,8 +144,9 @@ func (s *Scheduler[T]) Report(now time.Time, batch *Batch[T], task *Task[T], out
 		s.resume(task)
 	case Unavailable:
 		task.mustHold = false // If it cannot be held, another attempt may still succeed.
-		s.delay(task, now.Add(s.withJitter(backoff(firstStallBackoff, maxStallBackoff, 2, task.stalls))))
-		task.stalls++
+		pause := backoff(firstUnavailableBackoff, maxUnavailableBackoff, 2, task.unavailable)
+		s.delay(task, now.Add(s.withJitter(pause)))
+		task.unavailable++
 	case Failed:
 		s.fail(now, task, outcome.Failure, outcome.BreakerKey)
 	case Rejected:
@@ -235,7 +231,7 @@ func (s *Scheduler[T]) delay(task *Task[T], until time.Time) {
 		s.conclude(task, false)
 		return
 	}
-	task.state, task.solo, task.notBefore = delayed, true, until
+	task.state, task.alone, task.notBefore = delayed, true, until
 	at := sort.Search(len(s.delayed), func(i int) bool { return s.delayed[i].notBefore.After(until) })
 	s.delayed = slices.Insert(s.delayed, at, task)
 }

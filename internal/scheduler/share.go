@@ -12,11 +12,11 @@ const (
 	// demandWindow is how long a peak of live work counts at least. It counts twice as long at most.
 	demandWindow = time.Second
 
-	// maxCredit is how much time held work can save up, and so how long it can run ahead of live work.
-	maxCredit = time.Second
+	// maxSavedTime is how much time held work can save up, and so how long it can keep live work waiting.
+	maxSavedTime = time.Second
 )
 
-// Demand is the recent peak of live work. An attempt cannot be preempted, so a slow retry must not take a place that is
+// Demand is the recent peak of live work. An attempt cannot be preempted, so a slow retry must not take a slot that is
 // free only between two live messages.
 type Demand struct {
 	current           int
@@ -24,7 +24,7 @@ type Demand struct {
 	windowEnd         time.Time
 }
 
-// Set records how many places live work uses or waits for from now on.
+// Set records how many slots live work uses or waits for from now on.
 func (d *Demand) Set(now time.Time, live int) {
 	if !now.Before(d.windowEnd) {
 		d.earlierPeak = d.peak
@@ -38,21 +38,21 @@ func (d *Demand) Set(now time.Time, live int) {
 
 func (d *Demand) recent() int { return max(d.peak, d.earlierPeak) }
 
-// HeldLimit returns how many of capacity places held work may use: its guaranteed quarter, or all that live work has
+// HeldLimit returns how many of capacity slots held work may use: its guaranteed quarter, or all that live work has
 // recently left free apart from a quarter for new messages.
 func (d *Demand) HeldLimit(capacity int) int {
 	quarter := HeldGuarantee(capacity)
 	return max(quarter, capacity-quarter-d.recent())
 }
 
-// HeldGuarantee returns how many of capacity places go to held work before live work.
+// HeldGuarantee returns how many of capacity slots go to held work before live work.
 func HeldGuarantee(capacity int) int { return max(1, capacity/shareDivisor) }
 
-// timeShare gives held work its quarter in time where there are too few places to give it one of them.
+// timeShare gives held work its quarter in time where there are too few slots to give it one of them.
 type timeShare struct {
-	balance time.Duration // What held work is owed, in time of one place. It is negative after it has had more.
+	balance time.Duration // What held work is owed, in time of one slot. It is negative after it has had more.
 	rate    float64       // How the balance changes until the next update.
-	limit   time.Duration // Where it stops growing.
+	limit   time.Duration // The highest balance.
 	updated time.Time
 }
 
@@ -94,7 +94,7 @@ func (s *Scheduler[T]) updateShare(now time.Time) {
 		share.rate = float64(capacity)/shareDivisor - float64(s.runningHeld)
 	}
 	if live > 0 && len(s.held)+s.runningHeld > 0 {
-		share.limit = maxCredit
+		share.limit = maxSavedTime
 	}
 }
 

@@ -26,12 +26,13 @@ const (
 
 	firstBatchSize = 8
 
-	// Each message that a group completes earns one credit, and contention costs about what a lock timeout takes from
-	// them. maxCredits is enough to find the one message of a large group that must run alone.
+	// Each message that a group completes earns one credit. A contended group costs contentionCost, which is about how
+	// many messages could have run alone during its lock timeout. maxCredits pays for the groups that fail until the one
+	// message of a large group that must run alone is found.
 	contentionCost = 64
 	maxCredits     = 8 * contentionCost
 
-	// When contention costs more than groups have earned, this many messages run alone, and more each time.
+	// When the credits are used up, minCooldown messages run alone. The cooldown grows while that recurs.
 	minCooldown    = 32
 	maxCooldown    = 64_000
 	cooldownGrowth = 4

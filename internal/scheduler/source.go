@@ -40,7 +40,7 @@ type Source[T any] struct {
 
 	incoming  []*Task[T] // Not admitted to the ordering graph yet.
 	lookAhead int        // The leading tasks of incoming that need no further Identify batch.
-	keyless   bool       // The admitted tasks have no keys, and form a single chain that ends at tail.
+	keyless   bool       // The admitted tasks have no keys, and run one after the other, up to tail.
 	tail      *Task[T]
 	last      map[orderKey]*Task[T]
 	ready     []*Task[T] // Oldest first.
@@ -140,10 +140,10 @@ func (q *Source[T]) remove(task *Task[T]) {
 }
 
 // take appends tasks to batch until it has limit of them. It starts from the oldest ready task, and adds tasks whose
-// predecessors are all in the batch. A solo task is taken only if limit is 1.
+// predecessors are all in the batch. A task that must run alone is taken only if limit is 1.
 func (q *Source[T]) take(batch []*Task[T], limit int) []*Task[T] {
 	first := len(batch)
-	for len(batch) < limit && len(q.ready) > 0 && (limit == 1 || !q.ready[0].solo) {
+	for len(batch) < limit && len(q.ready) > 0 && (limit == 1 || !q.ready[0].alone) {
 		batch = append(batch, q.ready[0])
 		q.ready = dropFirst(q.ready)
 		for i := len(batch) - 1; i < len(batch); i++ {

@@ -22,15 +22,15 @@ type Task[T any] struct {
 	// RetryIn is set by the scheduler for a [Hold] batch: the delay before the next attempt, or [Never].
 	RetryIn time.Duration
 
-	source    *Source[T]
-	sequence  uint64
-	state     taskState
-	mustHold  bool // The next step is to store the message, not to run it.
-	solo      bool // The task has failed or waited, and shares no transaction any more.
-	stalls    int  // Consecutive outcomes that were the database's fault.
-	notBefore time.Time
+	source      *Source[T]
+	sequence    uint64
+	state       taskState
+	mustHold    bool // The next step is to store the message, not to run it.
+	alone       bool // The task has failed or waited, and shares no transaction any more.
+	unavailable int  // Consecutive outcomes that were [Unavailable].
+	notBefore   time.Time
 
-	stalledSince uint64 // The streak of a stallGate that has counted the task.
+	streakID uint64 // The streak of a sharedBackoff that has counted the task.
 
 	// The ordering graph: a task runs after the previous task of each of its keys.
 	keys         []orderKey

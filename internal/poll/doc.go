@@ -1,0 +1,14 @@
+// Package poll looks for the work of all idle handlers of a store in one statement, so that an idle service does not
+// send more statements for each further handler. The work is, for example, a held message that is due: this poll is what
+// starts its retry in an idle handler. Package scheduler describes the rest of that path.
+//
+// Each store has one [Poller], which runs while anybody has started it. A package that owns a table defines a [Source],
+// and each loop that reads the table takes a [Watch] for its key, which is usually the handler's name.
+//
+// The results are only hints. A loop whose own query has found nothing puts its watch to sleep, and skips that query.
+// When the poll finds work it wakes the watch, and the loop queries by itself until it finds nothing again. So the poll
+// never reads a backlog.
+//
+// While the poll fails or hangs, no watch counts as asleep. One locked table therefore does not stop the work on the
+// others, such as noticing an operator's pause, and each loop reports its own errors.
+package poll
