@@ -66,6 +66,22 @@ func slowest(what string, bound time.Duration, events []*event, from, to map[*ev
 	return nil
 }
 
+// retriedWithin demands that an event is retried, and bounds the time between two of its calls.
+func retriedWithin(bound time.Duration, e *event) budget {
+	return func(o outcome) error {
+		calls := slices.DeleteFunc(slices.Clone(o.calls), func(c call) bool { return c.event != e })
+		if len(calls) < 2 {
+			return fmt.Errorf("%v was not retried: its first call came too late to fail", e)
+		}
+		for n, c := range calls[1:] {
+			if waited := c.at - calls[n].at; waited > bound {
+				return fmt.Errorf("%v waited %v for its retry, and may wait %v", e, waited.Round(time.Millisecond), bound)
+			}
+		}
+		return nil
+	}
+}
+
 // passesAtMost bounds the average number of passes through the middlewares, until the faults are over.
 func passesAtMost(perMessage int) budget {
 	return func(o outcome) error {

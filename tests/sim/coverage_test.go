@@ -6,7 +6,7 @@ import (
 )
 
 // minSchedules is enough to play every incident, and to reach every situation that coverage counts.
-const minSchedules = 168
+const minSchedules = 200
 
 // situation is a fault, or something else that a schedule may reach.
 type situation string
@@ -28,6 +28,7 @@ const (
 	rewind   situation = "offset rewind"
 
 	noBroker          situation = "no broker"
+	slowPublish       situation = "slow publish"
 	refusedOutput     situation = "refused output"
 	lostOutput        situation = "lost output"
 	unconfirmedOutput situation = "unconfirmed output"
@@ -63,7 +64,7 @@ var randomSituations = []situation{
 	crash, shutdown, stall, pause, cut, silentConnection, databaseOutage, silentDatabase, graceful, abrupt, silent, rewind,
 	noBroker, refusedOutput, lostOutput, unconfirmedOutput, plannedFailure, handlerError, handlerPanic, slowCall, hungCall,
 	swallowedTimeout, slowCallback, callbackPanic, slowMiddleware, errorBeforeHandler, errorAfterHandler, replacedContext,
-	ignoredAroundBatch, standsAside, cancelledInTime, cancelledTooLate,
+	ignoredAroundBatch, standsAside, cancelledInTime, cancelledTooLate, slowPublish,
 }
 
 // coverage counts the schedules that reach each situation. Without it, a change that kept groups from forming in the
@@ -104,6 +105,9 @@ func (c coverage) add(o outcome) {
 	c.count("transactions overlap", overlapped)
 	c.count("statements take time", o.scenario.statementTime > 0)
 	c.count("the pool is full", service.pool > 0 && o.connections == service.pool)
+	c.count("a customer's slow calls fail", slices.ContainsFunc(o.calls, func(c call) bool {
+		return c.event.takes > 0 && c.took >= c.event.takes && c.at < c.event.failsUntil
+	}))
 	c.count("a message is held", len(o.everHeld) > 0)
 	c.count("an output is published again", !service.sharedOutput && len(o.outputs) > len(o.effects))
 	c.count("an AfterCommit function runs", slices.ContainsFunc(o.calls, func(c call) bool { return c.callbacks > 0 }))

@@ -32,6 +32,10 @@ var incidents = []incident{
 	{"leader-without-broker", noBroker, leaderLosesBroker},
 	{"failed-outputs", partialPublish, someOutputsFail},
 	{"close", shutdown, closeAfterCommit},
+	{"slow-customer", slowCall, slowCustomer},
+	{"limited-customer", plannedFailure, limitedCustomer},
+	{"recovered-customer", plannedFailure, recoveredCustomer},
+	{"slow-broker", slowPublish, slowBroker},
 }
 
 const (
@@ -87,12 +91,47 @@ func handlerGivesUp(p *plan) {
 // One customer's host refuses connections. With a breaker key, healthy events wait only until its breaker opens.
 func deadCustomer(p *plan) {
 	p.service.breakerKey = true
-	for _, e := range p.publish(0, 0, p.failing(errNetwork, p.distinct(0, 50))) {
-		e.customer = "dead"
-	}
+	p.publish(0, 0, ofCustomer("dead", p.failing(errNetwork, p.distinct(0, 50))))
 	healthy := p.publish(0, 2*time.Second, p.distinct(0, 5))
 	probes := 4*p.instances + 1
 	p.expect(delayAtMost(2*promptly, healthy...), callsAtMost(probes, plannedFailure, 3*time.Second, 7*time.Second))
+}
+
+// One customer's calls time out, and many of its messages are held. SQLite runs one retry at a time, so another
+// customer's retry may wait for a probe, and then for the time that retries owe to new messages.
+func slowCustomer(p *plan) {
+	const callTime, retryAfter, healthyFrom = 3 * time.Second, time.Second, 25 * time.Second
+	p.calmAfter, p.service.breakerKey = time.Minute, true
+	p.service.breaker.Threshold, p.service.retry.ImmediateAttempts = 2, 1
+	failure := oneOf(p.random, errNetwork, errHandler)
+	p.publish(0, 0, ofCustomer("slow", taking(callTime, p.failing(failure, p.distinct(0, 30)))))
+	healthy := p.publish(healthyFrom, healthyFrom, p.distinct(anyShard, 1))[0]
+	healthy.failure, healthy.failsUntil = middleware.RetryAfter(errHandler, retryAfter), healthyFrom+3*callTime
+	p.expect(retriedWithin(retryAfter+2*callTime+promptly, healthy))
+}
+
+// One customer responds with 429 and a time. Once its breaker is open, no instance calls it before that time.
+func limitedCustomer(p *plan) {
+	const silence = 20 * time.Second
+	p.calmAfter, p.service.breakerKey = silence, true
+	events := ofCustomer("limited", p.failing(middleware.RetryAfter(errHandler, silence), p.distinct(0, 40)))
+	p.publish(0, 0, events[:20])
+	healthy := p.publish(0, 0, p.distinct(0, 5))
+	p.publish(2*promptly, silence, events[20:])
+	p.expect(delayAtMost(2*promptly, healthy...), callsAtMost(0, plannedFailure, 2*promptly, silence-timerSlack))
+}
+
+// A customer has recovered, and none of its retries is due. An event that is held behind an earlier one makes no call,
+// so the next one gets the probe, and closes the breaker.
+func recoveredCustomer(p *plan) {
+	const later = 15 * time.Second
+	p.service.breakerKey, p.service.guard = true, oneOf(p.random, keepOrder, sequence)
+	p.service.retry = middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: time.Minute}
+	p.calmAfter = 3 * time.Second
+	blocked := ofCustomer("acme", p.failing(errNetwork, p.entity(0, 2)))
+	p.publish(0, 0, append(ofCustomer("acme", p.failing(errNetwork, p.distinct(0, 9))), blocked[0]))
+	p.publish(later, later, blocked[1:])
+	p.expect(delayAtMost(promptly, p.publish(later+promptly, later+promptly, ofCustomer("acme", p.distinct(0, 1)))...))
 }
 
 // A provider responds with 429 and asks for a rest.
@@ -255,6 +294,15 @@ func leaderLosesBroker(p *plan) {
 	p.at(0, func(w *world) { w.instances[0].lose(noBroker, &w.instances[0].noBrokerUntil, p.calmAfter) })
 	events := p.publish(time.Second, 2*time.Second, p.distinct(anyShard, oneOf(p.random, 1, 20)))
 	p.expect(outputDelayAtMost(time.Minute, events...))
+}
+
+// Each publish succeeds, but takes seconds whatever its size. The relay still sends whole batches.
+func slowBroker(p *plan) {
+	p.service.batch, p.service.groups = true, 500
+	p.publishTime = oneOf(p.random, 1200*time.Millisecond, 3*time.Second)
+	p.calmAfter = 20 * p.publishTime
+	events := p.publish(0, 8*p.publishTime, p.distinct(anyShard, 200))
+	p.expect(outputDelayAtMost(4*p.publishTime+promptly, events...))
 }
 
 // A few outputs of a large publish fail. Only they are sent again, since the publisher names them.

@@ -102,6 +102,14 @@ func taking(d time.Duration, events []*event) []*event {
 	return events
 }
 
+// ofCustomer gives events one breaker key, and returns them.
+func ofCustomer(name string, events []*event) []*event {
+	for _, e := range events {
+		e.customer = name
+	}
+	return events
+}
+
 func (p *plan) at(at time.Duration, do func(*world)) { p.script = append(p.script, action{at, do}) }
 
 func (p *plan) expect(budgets ...budget) { p.budgets = append(p.budgets, budgets...) }

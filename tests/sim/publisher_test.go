@@ -11,6 +11,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
+const maxPublishTime = 3 * time.Second
+
 var (
 	errRefused     = errors.New("publish refused")
 	errUnconfirmed = errors.New("publish not confirmed")
@@ -34,6 +36,7 @@ func (p publisher) Publish(topic string, msgs ...*message.Message) error {
 		time.Sleep(i.world.scenario.dialTime)
 		return errNetwork
 	}
+	p.takeTime(topic)
 	report, failed := &ordering.PublishError{Topic: topic}, map[string]bool{}
 	for _, msg := range msgs {
 		entity := msg.Metadata.Get("entity")
@@ -61,6 +64,18 @@ func (p publisher) Publish(topic string, msgs ...*message.Message) error {
 		i.world.reach(partialPublish)
 	}
 	return report
+}
+
+// takeTime makes a publish slow, as a lagging replica of the broker does.
+func (p publisher) takeTime(topic string) {
+	i, w := p.instance, p.instance.world
+	switch {
+	case w.scenario.publishTime > 0 && !w.isCalm():
+		i.record(slowPublish, topic)
+		time.Sleep(w.scenario.publishTime)
+	case i.suffers(slowPublish, topic, w.scenario.rates.publish/2):
+		time.Sleep(w.dice.upTo(maxPublishTime, decision{i.name, "length of publish", topic}))
+	}
 }
 
 func (p publisher) send(msg *message.Message, entity string) error {

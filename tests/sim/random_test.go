@@ -61,7 +61,21 @@ func randomScenario(seed uint64) scenario {
 		s.warmUp = 6 * time.Second
 	}
 	s.traffic = randomTraffic(random, s.service)
+	if s.service.breakerKey && random.IntN(2) == 0 {
+		slowDownCustomer(random, s.traffic)
+	}
 	return s
+}
+
+// slowDownCustomer gives the entities of the first shard one customer, whose calls are slow and fail for a time.
+func slowDownCustomer(random *rand.Rand, traffic []publication) {
+	takes, until := oneOf(random, 300*time.Millisecond, 3*time.Second), oneOf(random, faultPeriod/2, faultPeriod)
+	failure := oneOf(random, errHandler, errNetwork, middleware.RetryAfter(errHandler, 3*time.Second))
+	for _, p := range traffic {
+		if e := p.event; e.shard == 0 {
+			e.customer, e.takes, e.failure, e.failsUntil = "slow", takes, failure, until
+		}
+	}
 }
 
 func randomEvent(random *rand.Rand, service service, entity, number int) *event {

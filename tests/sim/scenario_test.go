@@ -33,6 +33,7 @@ type scenario struct {
 	statementTime time.Duration // the longest that a statement takes
 	callTime      time.Duration // what each call of a Batch handler takes, whatever its size
 	dialTime      time.Duration // what a publish takes to fail without the broker
+	publishTime   time.Duration // what each publish takes until the faults are over, whatever its size
 	overlaps      bool          // other transactions run while a handler waits
 
 	dropsStatement int // the connection goes silent at the nth different statement outside transactions

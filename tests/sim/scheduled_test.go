@@ -44,7 +44,7 @@ func (i *instance) remind(ctx context.Context, c call) ([]*message.Message, erro
 	if !w.scenario.schedules() {
 		return nil, nil
 	}
-	r := reminder{due: time.Now().Add(w.dice.upTo(maxReminderDelay, decision{i.name, "delay", e.id})).Truncate(time.Second)}
+	r := reminder{due: time.Now().Add(w.dice.upTo(maxReminderDelay, decision{i.name, "delay", e.id}))}
 	if e.number%2 == 0 {
 		previous := reminderID(e.entity, e.number-1)
 		inTime, err := cancelScheduled(ctx, i.store, c.tx, previous)
