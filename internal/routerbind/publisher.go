@@ -10,15 +10,19 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
-// maxPublisherDepth ends the search in a publisher that refers to itself.
-const maxPublisherDepth = 64
+const (
+	warnNoConfirms = "the handler's watermill-amqp publisher does not wait for the broker, so a lost connection " +
+		"loses the messages that the handler returns: set Publish.ConfirmDelivery in its config"
+	warnPausedKeys = "after one refused publish, the watermill-googlecloud publisher refuses that ordering key until " +
+		"the process restarts: set EnableMessageOrderingAutoResumePublishOnError in its config"
+)
 
 // Publishers yields publisher and then each publisher that it decorates, outermost first. Watermill's decorators have
 // no Unwrap method, so a decorator is any struct with a field of type message.Publisher, exported or not.
 func Publishers(publisher message.Publisher) iter.Seq[message.Publisher] {
 	return func(yield func(message.Publisher) bool) {
 		current := publisher
-		for range maxPublisherDepth {
+		for range maxLayers {
 			if current == nil || !yield(current) {
 				return
 			}
@@ -99,4 +103,68 @@ func DelayConfig(pub message.Publisher) delay.PublisherConfig {
 
 func isDelayPublisher(value reflect.Value) bool {
 	return value.Type().PkgPath() == reflect.TypeFor[delay.Delay]().PkgPath()
+}
+
+// PublisherWarnings names the settings under which pub, or the publisher that it decorates, loses messages.
+func PublisherWarnings(pub message.Publisher) []string {
+	for layer := range layers(pub, decorated[message.Publisher]) {
+		if strings.HasPrefix(layer.Type().PkgPath(), amqpModule) {
+			settings := nestedField(layer, "config", "Publish")
+			waits := isTrue(nestedField(settings, "ConfirmDelivery")) || isTrue(nestedField(settings, "Transactional"))
+			if settings.IsValid() && !waits {
+				return []string{warnNoConfirms}
+			}
+			break
+		}
+	}
+	return nil
+}
+
+// PublisherTraits is what an outbox needs to know about a third-party publisher.
+type PublisherTraits struct {
+	// RefusesEmpty says that the broker refuses a message with an empty metadata value.
+	RefusesEmpty bool
+
+	// MaxAttributes is how many message attributes the broker takes, where each metadata field and the UUID become one.
+	// It is 0 if there is no limit, or if a custom marshaler decides about the attributes.
+	MaxAttributes int
+
+	// Parameters are metadata fields that do not become attributes.
+	Parameters []string
+
+	// Warnings name the settings under which stored messages get stuck, each with its remedy.
+	Warnings []string
+}
+
+// InspectPublisher returns the traits of pub, or of the publisher that it decorates. An unknown publisher has none.
+func InspectPublisher(pub message.Publisher) PublisherTraits {
+	for layer := range layers(pub, decorated[message.Publisher]) {
+		if traits, known := publisherTraits(layer.Type().PkgPath(), layer); known {
+			return traits
+		}
+	}
+	return PublisherTraits{}
+}
+
+func publisherTraits(path string, pub reflect.Value) (traits PublisherTraits, known bool) {
+	config := nestedField(pub, "config")
+	switch {
+	case strings.HasPrefix(path, awsModule):
+		traits.RefusesEmpty = true
+		marshaler := nestedField(config, "Marshaler")
+		if marshaler.IsValid() && marshaler.Type().PkgPath() == pub.Type().PkgPath() {
+			traits.MaxAttributes = 10 // SNS has that limit for raw delivery to SQS, which Watermill's subscriber needs.
+		}
+		if path == awsModule+"sns" {
+			traits.Parameters = []string{"MessageGroupId", "MessageDeduplicationId"}
+		}
+	case strings.HasPrefix(path, googleModule):
+		resumes := isTrue(nestedField(config, "EnableMessageOrderingAutoResumePublishOnError"))
+		if isTrue(nestedField(config, "EnableMessageOrdering")) && !resumes {
+			traits.Warnings = []string{warnPausedKeys}
+		}
+	default:
+		return traits, false
+	}
+	return traits, true
 }

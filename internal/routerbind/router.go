@@ -1,9 +1,3 @@
-// Package routerbind is the only package that reads or writes private fields of Watermill, and the only one that
-// imports unsafe.
-//
-// Watermill's public API does not tell a decorator which handler it decorates, and cannot put a middleware inside or
-// outside all others. [Bind] checks the name and type of every field that this package uses, so that an incompatible
-// Watermill fails at start-up instead of running handlers unprotected.
 package routerbind
 
 import (

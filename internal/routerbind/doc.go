@@ -1,0 +1,25 @@
+// Package routerbind is the only package that reads or writes private fields of Watermill and of its Pub/Subs, and the
+// only one that imports unsafe. The plugin binds to a Router with [Bind]. The plain middlewares, which never see their
+// Router, use only the functions that recognize a Forwarder or read a context.
+//
+// # Why the plugin uses private fields
+//
+// Held messages must be retried without traffic, but Watermill reveals a handler's name only to its messages, and does
+// not tell a decorator which handler it decorates. With the public API the plugin would have to send probe messages,
+// which users' middlewares would see. It could not put a middleware inside or outside all others, nor detect InstantAck.
+//
+// [Bind] checks the name and type of every field that this package uses. With an incompatible Watermill, Run fails
+// instead of running handlers unprotected.
+//
+// # Other Pub/Subs
+//
+// Third-party subscribers and publishers are recognized by their package path and read by reflection, so that the core
+// links none of their clients. The tests in tests/pubsubs and tests/cloud check each field name against the real
+// packages.
+//
+// # Forwarders
+//
+// Watermill's Forwarder and Requeuer must not be deduplicated, and their names are configurable. So [IsForwarder]
+// recognizes them by the method in the closure of their handler. A middleware sees that closure only if it is the
+// innermost one. An envelope is no proof of a Forwarder, because a protected handler may consume envelopes.
+package routerbind

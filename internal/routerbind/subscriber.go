@@ -1,0 +1,169 @@
+package routerbind
+
+import (
+	"reflect"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+const (
+	natsModule   = "github.com/ThreeDotsLabs/watermill-nats/"
+	sqlModule    = "github.com/ThreeDotsLabs/watermill-sql/"
+	sqliteModule = "github.com/ThreeDotsLabs/watermill-sqlite/"
+	amqpModule   = "github.com/ThreeDotsLabs/watermill-amqp/"
+	kafkaModule  = "github.com/ThreeDotsLabs/watermill-kafka/"
+	httpModule   = "github.com/ThreeDotsLabs/watermill-http"
+	awsModule    = "github.com/ThreeDotsLabs/watermill-aws/"
+	googleModule = "github.com/ThreeDotsLabs/watermill-googlecloud"
+
+	defaultNATSAckWait = 30 * time.Second
+)
+
+const (
+	warnAutoAck = "the JetStream subscriber acks automatically, so messages that arrive during shutdown can be lost: " +
+		"add nats.ManualAck() to JetStreamConfig.SubscribeOptions"
+	warnUnknownAckWait = "the AckWaitTimeout of this version of watermill-nats cannot be read and is taken to be 30s: " +
+		"set middleware.AckDeadline if it is shorter"
+	warnQueueBatch = "watermill-sql's queue schema acks the rest of a batch when one message misses the ack deadline, " +
+		"which loses those messages: set SubscriberConfig.AckDeadline to 0, or the schema's SubscribeBatchSize to 1"
+	warnReceiveCount = "with an ack deadline, SQS delivers message after message during a database outage, until its " +
+		"redrive policy moves them to the dead-letter queue: remove middleware.AckDeadline"
+	warnSQLite = "watermill-sqlite can skip a message that waits for its ack, as in a database outage, and then loses it: " +
+		"use another Pub/Sub, such as sqlshard or watermill-sql"
+)
+
+// Traits is what the plugin needs to know about a third-party subscriber.
+type Traits struct {
+	// AckDeadline is the time after which the subscriber abandons a message whose context announces no deadline.
+	// Such a message must be nacked earlier. Zero means that messages may wait.
+	AckDeadline time.Duration
+
+	// HasTx says that messages carry a transaction of the subscriber, under a key that [IsSubscriberTxKey] knows.
+	HasTx bool
+
+	// CloseFirst says that the subscriber can panic if a subscription's context ends before Close is called.
+	CloseFirst bool
+
+	// SharedQueue says that the broker spreads one queue's messages over all instances, in no order.
+	SharedQueue bool
+
+	// ServesHTTP says that it is watermill-http, whose messages have an [HTTPStatus] and whose channels close only in Close.
+	ServesHTTP bool
+
+	// CountsReceives says that the broker dead-letters a message that was received too often, for whatever reason.
+	CountsReceives bool
+
+	// Warnings name the settings under which the subscriber loses messages, each with its remedy.
+	Warnings []string
+}
+
+// WarningsFor returns all warnings for a plugin with the given middleware.AckDeadline, which is 0 if it has none.
+func (t Traits) WarningsFor(ackDeadline time.Duration) []string {
+	if t.CountsReceives && ackDeadline > 0 {
+		return append(slices.Clip(t.Warnings), warnReceiveCount)
+	}
+	return t.Warnings
+}
+
+// Inspect returns the traits of sub, or of the subscriber that it decorates. An unknown subscriber has none.
+func Inspect(sub message.Subscriber) Traits {
+	for layer := range layers(sub, decorated[message.Subscriber]) {
+		if traits, known := subscriberTraits(layer.Type().PkgPath(), layer); known {
+			return traits
+		}
+	}
+	return Traits{}
+}
+
+func subscriberTraits(path string, sub reflect.Value) (_ Traits, known bool) {
+	switch {
+	case strings.HasPrefix(path, natsModule):
+		return natsTraits(sub), true
+	case strings.HasPrefix(path, sqlModule):
+		return sqlTraits(sub), true
+	case strings.HasPrefix(path, amqpModule):
+		return amqpTraits(sub), true
+	case strings.HasPrefix(path, httpModule):
+		return Traits{ServesHTTP: true}, true
+	case strings.HasPrefix(path, awsModule):
+		return Traits{CountsReceives: true}, true
+	case strings.HasPrefix(path, sqliteModule):
+		return Traits{Warnings: []string{warnSQLite}}, true
+	}
+	return Traits{}, false
+}
+
+// IsSubscriberTxKey reports whether key is the context key that watermill-sql's TxFromContext looks up.
+func IsSubscriberTxKey(key any) bool {
+	value := reflect.ValueOf(key)
+	return value.Kind() == reflect.String && value.String() == "tx" &&
+		strings.HasPrefix(value.Type().PkgPath(), sqlModule)
+}
+
+func natsTraits(sub reflect.Value) Traits {
+	jetStream := nestedField(sub, "config", "JetStream")
+	if disabled := nestedField(jetStream, "Disabled"); disabled.IsValid() && !disabled.IsZero() {
+		return Traits{CloseFirst: true} // Core NATS never redelivers, so a nack would only drop the message sooner.
+	}
+
+	traits := Traits{AckDeadline: defaultNATSAckWait, CloseFirst: true}
+	ackWait := nestedField(sub, "config", "AckWaitTimeout") // package nats
+	if !ackWait.IsValid() {
+		ackWait = nestedField(sub, "ackWait") // package jetstream
+	}
+	if ackWait.CanInt() {
+		traits.AckDeadline = time.Duration(ackWait.Int())
+	} else {
+		traits.Warnings = append(traits.Warnings, warnUnknownAckWait)
+	}
+
+	options := nestedField(jetStream, "SubscribeOptions")
+	if options.Kind() == reflect.Slice && !hasManualAck(options) {
+		traits.Warnings = append(traits.Warnings, warnAutoAck)
+	}
+	return traits
+}
+
+// hasManualAck looks for the closure that nats.ManualAck returns. Its name contains that of its parent function,
+// also when the parent is inlined.
+func hasManualAck(options reflect.Value) bool {
+	for i := range options.Len() {
+		option := concreteValue(options.Index(i))
+		if option.Kind() == reflect.Func && strings.Contains(runtime.FuncForPC(option.Pointer()).Name(), ".ManualAck.") {
+			return true
+		}
+	}
+	return false
+}
+
+// sqlTraits reports no AckDeadline: watermill-sql puts its deadline into the context, and a nack does not renew it.
+func sqlTraits(sub reflect.Value) Traits {
+	deadline := nestedField(sub, "config", "AckDeadline")
+	batchSize := nestedField(sub, "config", "SchemaAdapter", "SubscribeBatchSize")
+
+	isQueue := nestedField(sub, "config", "OffsetsAdapter", "DeleteOnAck").IsValid()
+	waitsForever := deadline.CanInt() && deadline.Int() == 0
+	readsOneRow := batchSize.CanInt() && batchSize.Int() == 1
+	if isQueue && !waitsForever && !readsOneRow {
+		return Traits{HasTx: true, Warnings: []string{warnQueueBatch}}
+	}
+	return Traits{HasTx: true}
+}
+
+// amqpTraits takes a queue to be shared only if the config shows it. A custom topology builder may declare a single
+// active consumer itself, and an auto-delete queue usually belongs to one instance.
+func amqpTraits(sub reflect.Value) Traits {
+	config := nestedField(sub, "config")
+	builder, arguments := nestedField(config, "TopologyBuilder"), nestedField(config, "Queue", "Arguments")
+	if !builder.IsValid() || !strings.HasPrefix(builder.Type().PkgPath(), amqpModule) || arguments.Kind() != reflect.Map {
+		return Traits{}
+	}
+	hasOneConsumer := isTrue(concreteValue(arguments.MapIndex(reflect.ValueOf("x-single-active-consumer")))) ||
+		isTrue(nestedField(config, "Consume", "Exclusive")) ||
+		isTrue(nestedField(config, "Queue", "Exclusive")) || isTrue(nestedField(config, "Queue", "AutoDelete"))
+	return Traits{SharedQueue: !hasOneConsumer}
+}
