@@ -1,8 +1,3 @@
-// Package consumer connects a handler's subscriber and its held messages to the scheduler, the Router and the executor.
-//
-// A message flows one way: source, scheduler, the Router's middlewares, executor, result, ack. One goroutine, the
-// event loop, owns the scheduler and sends every ack. Each batch has a worker goroutine. The Router gets a new copy of
-// a message for each attempt, so the broker sees a single ack however often the message is retried.
 package consumer
 
 import (

@@ -1,0 +1,59 @@
+// Package plain is the engine of the plain middlewares. [Transactional] is deduplication or stale rejection, and
+// [Partitioning] runs one message of an entity at a time. Package middleware validates the options and fills in their
+// fields.
+//
+// # The executor without the consumer
+//
+// A plain middleware runs one message through the executor, and leaves its error to the Router's other middlewares. It
+// has no scheduler and retries no held messages. Because the plugin uses the same executor, both write the same rows,
+// and a handler can move between them.
+//
+// A middleware has no start and no end, and learns its handlers only from their messages. So this package has no
+// heartbeat and no background goroutine. Its periodic checks, and the log line about a handler's protection, run on the
+// path of a message.
+//
+// It writes no private field of Watermill, but the public API is not all that it uses. It recognizes Watermill's
+// middlewares by the source files of their functions, a Forwarder by reading the closure of its handler, and an HTTP
+// status or a Kafka partition by reflection on the message's context. Package routerbind does the last two.
+//
+// # How the three work together
+//
+// Stale rejection joins the transaction of the deduplication at run time, through the context, so that other
+// middlewares may stand between the two. The context names the handler and the message, because GoChannel can hand it
+// on to another handler. A stale event is rolled back before its key is recorded, which also undoes what the
+// middlewares in between have written.
+//
+// Alone, stale rejection records no key. The version already drops duplicates, also after a commit whose response was
+// lost, and keys would need a retention.
+//
+// Partitioning swaps places with a transaction that directly precedes it. Inside the transaction it would release its
+// lane before the commit, or wait for the lane while it holds a connection and row locks. Each handler has its own
+// lanes. Otherwise a handler that publishes to another one and waits for the ack could wait for itself.
+//
+// # Which errors are poison
+//
+// The filter of Watermill's PoisonQueue gets nothing but an error, so the decision is made here, where the failed stage
+// and the message's context are known, and travels as a mark on the error. An outage, a refusal, and a failure while the
+// context is cancelled or the subscriber is closing are marked as blameless. A handler's ordinary error has no mark,
+// because programs compare it in their Retry, and neither has the error of an earlier middleware. So an error without a
+// mark is poison, with two exceptions: the errors of an open circuit breaker, and those of an ended context, which Retry
+// returns in place of the last attempt's. A handler's own failure that looks like the latter is marked as poison.
+//
+// Three of Watermill's middlewares can keep a poison message from its queue. Timeout leaves a cancelled context on the
+// message, which many publishers refuse, so such a message is detached from its deadline. Retry and CircuitBreaker can
+// replace the failure by another error in every delivery, so the third failed delivery of a message ends its Retry at
+// once. See failure.go.
+//
+// The warning about permanent errors waits until a message comes back after a nack. Nothing else distinguishes a
+// missing poison queue from one that is there, or from a dead letter queue.
+//
+// # Unsafe set-ups
+//
+// A middleware cannot make Run fail, so an unsafe set-up is refused with each message. These errors are not poison, so
+// the messages stay in their topic, and they are delayed, because the broker redelivers at once. A message that is acked
+// already would be lost by a refusal. It runs first, and is stored as a held message if it fails.
+//
+// A middleware sees only the next function, and the usual chain has another middleware before Retry. So Retry and its
+// like are also looked for on the handler's stack, once, when the handler first asks for its transaction. The
+// middlewares that run before this one are not examined.
+package plain
