@@ -19,7 +19,36 @@
 //	router.AddMiddleware(poisonQueue, retry.Middleware, deduplication)
 //
 // Add them last, since what follows them runs inside the transaction, and filter the poison queue with [IsPoison].
-// See docs/guides/middlewares.md.
+// The package's example is the whole set-up. See docs/guides/middlewares.md.
+//
+// # Options
+//
+// An option that a constructor cannot honour is refused by name, so none is silently without effect.
+//
+// The plugin and all plain middlewares accept:
+//   - which handlers are protected: [Handlers], [ExceptHandlers]
+//   - logging: [Logger]
+//
+// The plugin, NewDeduplication and NewStaleRejection accept:
+//   - the transaction: [InTransaction], [NoDatabaseEffects]
+//   - metrics and traces: [Observe]
+//
+// The plugin and NewDeduplication accept:
+//   - which messages are dropped: [Fingerprint], [RejectStale], [RejectReplayed]
+//   - the history of each entity: [Trail]
+//
+// Only the plugin accepts:
+//   - order: [KeepOrder], [Sequence], [SequenceFromFirstSeen]
+//   - failures: [Retry], [CircuitBreaker], [BreakerKey], [KeepContext], [ReportErrors], [ReturnErrors]
+//   - throughput: [Concurrency], [Groups], [ChainTransactions]
+//   - the broker: [AckDeadline], [PassDelays]
+//
+// Only plain middlewares accept:
+//   - returned messages, for NewDeduplication and NewStaleRejection: [Outbox]
+//   - parallelism, for NewPartitioning: [Lanes]
+//
+// Each protected handler logs one line, "Handler is protected", with its guards, its isolation level and the most
+// messages that can run at once: under the plugin when it starts, and otherwise with its first message.
 //
 // # What a handler must know
 //

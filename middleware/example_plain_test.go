@@ -3,8 +3,10 @@ package middleware_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -15,6 +17,47 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
+
+// This is the whole set-up of the plain middlewares. Of four events, one is a duplicate, one is stale, and one has no
+// key and goes to the poison queue. The example of Deduplicate shows the plugin, which needs less.
+func Example() {
+	shop := openAppleShop()
+	defer shop.close()
+	store, router := shop.store, shop.router
+	publisher := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	defer func() { _ = publisher.Close() }()
+
+	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+
+	poisonQueue, err1 := watermillmw.PoisonQueueWithFilter(publisher, "orders.poison", middleware.IsPoison)
+	deduplication, err2 := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+	staleRejection, err3 := middleware.NewStaleRejection(store, order, version)
+	partitioning, err4 := middleware.NewPartitioning(order)
+	if err := errors.Join(err1, err2, err3, err4); err != nil {
+		log.Fatal(err)
+	}
+	retry := watermillmw.Retry{
+		MaxRetries: 5, InitialInterval: 100 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 3,
+		ResetContextOnRetry: true, // Timeout leaves a cancelled context behind
+		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+	}
+	router.AddMiddleware(poisonQueue, retry.Middleware, watermillmw.Timeout(30*time.Second))
+	router.AddMiddleware(deduplication, staleRejection, partitioning) // last
+	router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
+
+	shop.send(
+		message.Metadata{"event_id": "b", "order_id": "7", "version": "2"},
+		message.Metadata{"event_id": "b", "order_id": "7", "version": "2"},
+		message.Metadata{"event_id": "a", "order_id": "7", "version": "1"},
+		message.Metadata{"order_id": "8", "version": "1"},
+	)
+	poisoned, err := publisher.Subscribe(context.Background(), "orders.poison")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(shop.apples(), "apples; poisoned: order", (<-poisoned).Metadata.Get("order_id"))
+	// Output: 9 apples; poisoned: order 8
+}
 
 // A sale is delivered twice, and takes one apple from stock.
 func ExampleNewDeduplication() {

@@ -27,7 +27,8 @@ import (
 // and must run, with router.AddPlugin(outbox.Plugin) for example.
 //
 // The messages go to the handler's publish topic through the outbox's publisher. The handler's publisher, the router's
-// publisher decorators and earlier middlewares never see them. The plugin [Deduplicate] needs no such option.
+// publisher decorators and earlier middlewares never see them, and a handler with a publisher of another type is warned
+// of. The plugin [Deduplicate] needs no such option.
 func Outbox(outbox *deduplicator.Outbox) Option {
 	return func(c *config) {
 		c.check(outbox != nil, "Outbox: outbox is nil")
@@ -35,8 +36,8 @@ func Outbox(outbox *deduplicator.Outbox) Option {
 	}
 }
 
-// Logger sets where warnings and dropped events are logged. The default is the router's logger for the plugin, and
-// slog's default logger for the plain middlewares, which cannot see their router.
+// Logger sets where failures, warnings and dropped events are logged. The default is the router's logger for the
+// plugin, and slog's default logger for the plain middlewares, which cannot see their router.
 func Logger(logger watermill.LoggerAdapter) Option {
 	return func(c *config) {
 		c.check(logger != nil, "Logger: logger is nil; use watermill.NopLogger{} to log nothing")
@@ -68,7 +69,8 @@ var optionOwners = map[string]string{
 	"Observe":           "NewDeduplication or NewStaleRejection",
 }
 
-// apply takes the accepted options and refuses all others by name, so that none is silently without effect.
+// apply takes the accepted options and refuses all others by name. So none is silently without effect, and an option
+// that is added to the plugin is refused here until the plain middlewares support it.
 func (c *plainConfig) apply(opts []Option) {
 	for _, opt := range opts {
 		if opt == nil {
@@ -152,7 +154,8 @@ func (c *plainConfig) transactional(store *deduplicator.Store) (message.HandlerM
 //
 // Errors roll back and go to the middlewares before it, and then to the broker as a nack. Add it after Watermill's
 // Retry and PoisonQueue, and filter the latter with [IsPoison]. A panic is returned as a [PanicError]. A handler that
-// returns messages needs [Outbox]. Old keys are deleted only when the service calls store.Clean.
+// returns messages needs [Outbox]. Each failed attempt is logged. Old keys are deleted only when the service calls
+// store.Clean. Remove Watermill's Deduplicator, which drops the retry of a message that has failed.
 //
 // Its options are [Outbox], [Fingerprint], [RejectStale], [RejectReplayed], [InTransaction], [Trail], [Observe],
 // [Handlers], [ExceptHandlers], [NoDatabaseEffects] and [Logger]. Another option or an invalid argument returns
@@ -194,9 +197,10 @@ const (
 // A consistent hash, ordering.Lane, assigns each entity one of the handler's lanes, which run in parallel. A message
 // waits for its lane until its context ends. One without an entity gets a permanent error.
 //
-// Lanes exclude; they cannot restore the order of messages that the subscriber has delivered concurrently. Order comes
-// from the broker's shards, so each returned message gets a partition key unless it has one: its own entity, or else
-// that of the handled message.
+// This middleware only stops an entity's messages from running at once in one process. Their order, and that they
+// reach one instance, comes from a publisher that partitions by entity, such as those of amqpshard and kafkashard. For
+// such a publisher each returned message gets a partition key unless it has one: its own entity, or else that of the
+// handled message.
 //
 // Add it before [NewDeduplication] and [NewStaleRejection], or directly after them: either way it holds the lane until
 // their commit. Its options are [Lanes], [Handlers], [ExceptHandlers] and [Logger]. Another option or an invalid
@@ -220,10 +224,16 @@ func Lanes(n int) Option {
 	}
 }
 
-// IsPoison reports whether the error of a plain middleware is the failure of its message. It is the filter for
-// Watermill's PoisonQueueWithFilter, and keeps the poison queue from filling with healthy messages. It is false for an
-// unavailable database, a cancelled context, a deadline that passed before the handler ran or between retries, and a
-// set-up that is refused.
+// IsPoison reports whether an error is the failure of its message. It is the filter for Watermill's
+// PoisonQueueWithFilter before the plain middlewares, and keeps healthy messages out of the poison queue.
+//
+// It is true for a handler's error, panic or timeout, also if that is the error of a context of the handler's own, and
+// for an earlier middleware's error. It is false for an unavailable database, a shutdown, a lost broker connection, an
+// open CircuitBreaker of Watermill, a deadline that passed before the handler ran or between retries, and a set-up that
+// is refused.
+//
+// A breaker or a deadline can end a Retry with an error that is not poison, although the message keeps failing. So in
+// the third delivery in which a message fails by itself, Watermill's Retry returns that failure at once.
 func IsPoison(err error) bool { return plain.IsPoison(err) }
 
 // IsPermanent reports whether a retry cannot fix the error of a plain middleware: a missing key, entity or version, the
