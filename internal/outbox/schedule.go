@@ -7,7 +7,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -163,12 +162,8 @@ func Cancel(ctx context.Context, store Store, tx Transaction, uuid string) (canc
 // LateAfter is how long after its due time a message that is still scheduled is shown as late.
 const LateAfter = 30 * time.Second
 
-// A count reads every row, so a large schedule is counted less often the larger it is.
-const (
-	largeSchedule = 10_000
-	reusePerRow   = 500 * time.Microsecond
-	maxCountAge   = 10 * time.Minute
-)
+// maxCountAge is how long the count of a large schedule is reused at most.
+const maxCountAge = 10 * time.Minute
 
 // ScheduleSample is what one handler or outbox has scheduled.
 type ScheduleSample struct {
@@ -179,14 +174,10 @@ type ScheduleSample struct {
 // ScheduleSampler reads schedules for a caller that asks periodically. The zero value is ready for use with one store,
 // and is safe for concurrent use.
 type ScheduleSampler struct {
-	mu     sync.Mutex
-	counts map[string]scheduleCount // Of large schedules, by consumer.
+	counts sqldb.CountCache[scheduleCount] // By consumer.
 }
 
-type scheduleCount struct {
-	messages, late int64
-	expires        time.Time
-}
+type scheduleCount struct{ messages, late int64 }
 
 // Sample returns a sample for each of handlers, or none without the table. Counts above 10,000 may be up to ten minutes
 // old. Overdue is always current.
@@ -221,25 +212,15 @@ func (s *ScheduleSampler) Sample(ctx context.Context, store Store, handlers []st
 
 // count reuses a recent count, unless that disagrees about whether any message is late.
 func (s *ScheduleSampler) count(ctx context.Context, t *Table, consumer string, isLate bool) (scheduleCount, error) {
-	s.mu.Lock()
-	maps.DeleteFunc(s.counts, func(_ string, c scheduleCount) bool { return time.Now().After(c.expires) })
-	c, isKnown := s.counts[consumer]
-	s.mu.Unlock()
+	c, isKnown := s.counts.Get(consumer)
 	if isKnown && isLate == (c.late > 0) {
 		return c, nil
 	}
 	query := "SELECT COUNT(*), COUNT(CASE WHEN due_at <= " + t.db.Dialect.FromNow(-LateAfter) + " THEN 1 END)" +
 		" FROM {scheduled_messages} WHERE consumer_name = ?"
 	err := t.read(ctx, func(rows *sql.Rows) error { return rows.Scan(&c.messages, &c.late) }, query, consumer)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.counts, consumer)
-	if err == nil && c.messages > largeSchedule {
-		if s.counts == nil {
-			s.counts = map[string]scheduleCount{}
-		}
-		c.expires = time.Now().Add(min(time.Duration(c.messages)*reusePerRow, maxCountAge))
-		s.counts[consumer] = c
+	if err == nil {
+		s.counts.Put(consumer, c, c.messages, maxCountAge)
 	}
 	return c, err
 }
