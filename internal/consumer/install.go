@@ -198,7 +198,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 		outbox.PassDelays(outputs)
 	}
 	if c.executor.Decorated {
-		p.publisher.admit, p.publisher.outputs = outbox.Gate(outputs), outputs
+		p.publisher.admit, p.publisher.outputs = outbox.DelayCheck(outputs), outputs
 	}
 	*handler.Func, *handler.Publisher = c.innermost, outputs.Intercept()
 	return c

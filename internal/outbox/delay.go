@@ -253,21 +253,21 @@ func hasLeftSchedule(h header, msg *message.Message) bool {
 	return err == nil && !stated.After(time.UnixMicro(h.stamp))
 }
 
-// gate stops what a publisher decorator has delayed. It is safe for concurrent use.
+// delayCheck stops what a publisher decorator has delayed. It is safe for concurrent use.
 //
 // The output is postponed as it was before the decorators, so they run again when it is due, and set a new delay. The
-// gate must then let it pass. It knows such a message by its context or its UUID, since a decorator may replace either.
-type gate struct {
+// check must then let it pass. It knows such a message by its context or its UUID, since a decorator may replace either.
+type delayCheck struct {
 	mu     sync.Mutex
 	waited map[string]int // By UUID, the running calls with a message whose delay has passed.
 }
 
-type waitedKey struct{ gate *gate }
+type waitedKey struct{ delayCheck *delayCheck }
 
-// Gate returns the check that the innermost publisher decorator must make before it publishes. It must be called before
+// DelayCheck returns the check that the innermost publisher decorator must make before it publishes. It must be called before
 // o is used.
-func Gate(o *Outbox) func([]*message.Message) error {
-	o.gate = &gate{waited: map[string]int{}}
+func DelayCheck(o *Outbox) func([]*message.Message) error {
+	o.delayCheck = &delayCheck{waited: map[string]int{}}
 	return func(messages []*message.Message) error {
 		if !o.schedules() {
 			return nil
@@ -277,7 +277,7 @@ func Gate(o *Outbox) func([]*message.Message) error {
 			if fields.until == "" {
 				fields, _ = o.contextDelay(msg.Context())
 			}
-			if due := o.pending(fields); !due.IsZero() && !o.gate.hasWaited(msg) {
+			if due := o.pending(fields); !due.IsZero() && !o.delayCheck.hasWaited(msg) {
 				return &notDueError{fields, due}
 			}
 		}
@@ -285,41 +285,41 @@ func Gate(o *Outbox) func([]*message.Message) error {
 	}
 }
 
-func (g *gate) hasWaited(msg *message.Message) bool {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.waited[msg.UUID] > 0 || msg.Context().Value(waitedKey{g}) != nil
+func (c *delayCheck) hasWaited(msg *message.Message) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.waited[msg.UUID] > 0 || msg.Context().Value(waitedKey{c}) != nil
 }
 
-func (g *gate) count(uuids []string, change int) {
+func (c *delayCheck) count(uuids []string, change int) {
 	if len(uuids) == 0 {
 		return
 	}
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, uuid := range uuids {
-		g.waited[uuid] += change
-		if g.waited[uuid] == 0 {
-			delete(g.waited, uuid)
+		c.waited[uuid] += change
+		if c.waited[uuid] == 0 {
+			delete(c.waited, uuid)
 		}
 	}
 }
 
-// publishDue calls the publisher with messages that are due. If the gate stops the call, the error is a [notDueError]
+// publishDue calls the publisher with messages that are due. If the delay check stops the call, the error is a [notDueError]
 // for any of the messages.
 func (o *Outbox) publishDue(topic string, messages []*message.Message) error {
-	if o.gate == nil {
-		return o.publisher.Publish(topic, FitMetadata(o, topic, messages)...) // With a gate, the plugin fits them.
+	if o.delayCheck == nil {
+		return o.publisher.Publish(topic, FitMetadata(o, topic, messages)...) // With a delay check, the plugin fits them.
 	}
 	var waited []string
 	for _, msg := range messages {
 		if fieldsOf(msg.Metadata).until != "" {
 			waited = append(waited, msg.UUID)
-			msg.SetContext(context.WithValue(msg.Context(), waitedKey{o.gate}, true))
+			msg.SetContext(context.WithValue(msg.Context(), waitedKey{o.delayCheck}, true))
 		}
 	}
-	o.gate.count(waited, 1)
-	defer o.gate.count(waited, -1)
+	o.delayCheck.count(waited, 1)
+	defer o.delayCheck.count(waited, -1)
 	err := o.publisher.Publish(topic, messages...)
 	if _, isDelayed := errors.AsType[*notDueError](err); isDelayed && len(waited) == len(messages) {
 		return errors.New("a publisher decorator delays a message again, and replaces both its UUID and its context: " +

@@ -58,7 +58,7 @@ type Outbox struct {
 
 	passesDelays bool
 	defaultDelay func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) // Nil if the publisher has none.
-	gate         *gate                                                        // Nil without publisher decorators.
+	delayCheck   *delayCheck                                                  // Nil without publisher decorators.
 
 	log      errorLog
 	member   atomic.Pointer[membership.Member] // Set by Relay.

@@ -25,13 +25,13 @@ const (
 		"an entity's messages over all partitions: pass its config to kafkashard.NewWatermillPublisher"
 )
 
-// renameGate keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
+// renameCheck keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
 // fail instead. It asks before the first message, and then once per [checkInterval].
-type renameGate struct {
+type renameCheck struct {
 	openUntil atomic.Pointer[time.Time]
 }
 
-func (g *renameGate) pass(ctx context.Context, db *sqldb.Database, handler string) error {
+func (g *renameCheck) pass(ctx context.Context, db *sqldb.Database, handler string) error {
 	if until := g.openUntil.Load(); until != nil && time.Until(*until) > 0 {
 		return nil
 	}

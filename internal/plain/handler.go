@@ -33,7 +33,7 @@ type handler struct {
 	*Transactional
 	executor *executor.Executor
 	checks   checks
-	renames  renameGate
+	renames  renameCheck
 	failures failures
 	workers  *executor.WorkerSample
 	waits    quiet.Rate
