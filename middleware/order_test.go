@@ -235,7 +235,7 @@ func TestRejectStaleWaitsForTheEntity(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- r.broker.Publish("orders", event("2", "order_id", "a", "version", "2")) }()
 	const waiting = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE "
-	r.await(1, waiting+"'WITH claimed%'")
+	r.await(1, waiting+"'WITH inserted%'")
 	r.await(1, waiting+"'INSERT INTO %entity_versions%'")
 	noError(t, errors.Join(other.Commit(), <-done))
 	r.want(1, "SELECT COUNT(*) FROM effects")
