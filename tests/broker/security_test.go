@@ -19,7 +19,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
-	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -38,7 +37,6 @@ func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
 					kfake.EnableSASL(), kfake.Superuser(mechanism, "app", password))
 				require.NoError(t, err)
 				t.Cleanup(cluster.Close)
-				reportNoOffsets(cluster)
 				params.Set("tls", "true")
 				params.Set("auth_mechanism", mechanism)
 				address := url.URL{Scheme: "kafka", User: url.UserPassword("app", password), Host: cluster.ListenAddrs()[0]}
@@ -46,29 +44,6 @@ func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
 			})
 		})
 	}
-}
-
-// reportNoOffsets responds as Kafka does to a new group, with empty metadata. The fake's is null, which sarama 1.43 cannot
-// decode.
-func reportNoOffsets(cluster *kfake.Cluster) {
-	cluster.ControlKey(kmsg.OffsetFetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
-		cluster.KeepControl()
-		request, _ := r.(*kmsg.OffsetFetchRequest)
-		if len(request.Topics) == 0 { // Newer clients list them by group.
-			return nil, nil, false
-		}
-		response := kmsg.NewPtrOffsetFetchResponse()
-		response.Version = request.Version
-		for _, topic := range request.Topics {
-			offsets := kmsg.OffsetFetchResponseTopic{Topic: topic.Topic}
-			for _, partition := range topic.Partitions {
-				none := kmsg.OffsetFetchResponseTopicPartition{Partition: partition, Offset: -1, LeaderEpoch: -1, Metadata: new("")}
-				offsets.Partitions = append(offsets.Partitions, none)
-			}
-			response.Topics = append(response.Topics, offsets)
-		}
-		return response, nil, true
-	})
 }
 
 func TestRabbitMQWithMutualTLS(t *testing.T) {
