@@ -4,13 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
+	"os"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -144,4 +148,61 @@ func ExampleWithTx() {
 	// Output:
 	// cache invalidated
 	// <nil>
+}
+
+func ExampleRestHandler() {
+	sell(func(msg *message.Message) error {
+		attempt := middleware.Attempt(msg.Context())
+		fmt.Println("attempt", attempt)
+		if attempt == 1 { // No message of this handler starts until the provider's limit has been reset.
+			return middleware.RestHandler(errors.New("429 Too Many Requests"), 200*time.Millisecond)
+		}
+		return takeApple(msg)
+	})
+	// Output:
+	// attempt 1
+	// attempt 2
+	// 9 apples, 0 held
+}
+
+func ExampleBreakerKey() {
+	// If one shop's endpoint is down, its messages are held without a call, and those of other shops do not wait.
+	sell(takeApple, middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("shop") }))
+	// Output: 9 apples, 0 held
+}
+
+// All handlers but "metrics" are protected, and "notify" only calls an API.
+func ExampleExceptHandlers() {
+	db, remove := tenApples()
+	defer remove()
+	store, err := deduplicator.Open(context.Background(), db)
+	if err != nil {
+		panic(err)
+	}
+	router, err := message.NewRouter(message.RouterConfig{}, nil)
+	if err != nil {
+		panic(err)
+	}
+	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromUUID(),
+		middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("notify"))
+	if err != nil {
+		panic(err)
+	}
+	router.AddMiddleware(deduplication)
+	fmt.Println("installed")
+	// Output: installed
+}
+
+func ExampleChainTransactions() {
+	config, err := pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	store, err := deduplicator.Open(context.Background(), pgxstore.OpenDB(*config))
+	if err != nil {
+		log.Fatal(err)
+	}
+	router := message.NewDefaultRouter(nil)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.ChainTransactions()))
+	// Add handlers on a prefetching subscriber, such as that of kafkashard. They are written as without the option.
 }

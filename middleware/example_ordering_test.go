@@ -2,6 +2,7 @@ package middleware_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"log"
@@ -116,4 +117,20 @@ func startOrders(
 			log.Print(err)
 		}
 	}
+}
+
+func ExampleSequenceFromFirstSeen() {
+	db, err := sql.Open("sqlite", "file:accounts.db")
+	if err != nil {
+		log.Fatal(err)
+	}
+	store, err := deduplicator.Open(context.Background(), db)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	// If an account's events arrive as 41, 43, 42, they take effect as 41, 42, 43.
+	sequence := middleware.SequenceFromFirstSeen(deduplicator.FromJSON("account"), ordering.VersionFromJSON("number"))
+	router := message.NewDefaultRouter(nil)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromJSON("id"), sequence))
 }
