@@ -3,10 +3,8 @@ package outbox
 import (
 	"context"
 	"database/sql"
-	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
@@ -33,17 +31,14 @@ type mover struct {
 
 func (m *mover) run(ctx context.Context) {
 	o := m.outbox
-	defer o.table.fronts.watch(o.consumer)()
 	watch := o.table.poller.Watch(scheduleSource, o.consumer)
 	defer watch.Wake()
-	backoff, isStale := minPoll, false
-	for ctx.Err() == nil {
-		front, nextRead, err := o.table.front(ctx, o.consumer, isStale)
-		isStale = false
+	for backoff := minPoll; ctx.Err() == nil; {
+		fronts, err := o.table.readFronts(ctx, []string{o.consumer})
+		front, nextRead := fronts[o.consumer], time.Now().Add(schedulePoll)
 		moved := 0
 		if err == nil && m.shouldMove(front) {
 			moved, err = o.moveDue(ctx)
-			isStale = moved > 0
 			nextRead = time.Now().Add(backoff) // What is due may be reserved, or locked by a cancellation.
 			backoff = min(2*backoff, schedulePoll)
 		}
@@ -60,25 +55,26 @@ func (m *mover) run(ctx context.Context) {
 			backoff = minPoll
 			async.Pause(ctx, time.Until(front.due))
 		case front.due.IsZero() || time.Until(front.due) > scheduleHorizon:
-			backoff, isStale = minPoll, sleep(ctx, watch)
+			backoff = minPoll
+			awaitPoll(ctx, watch)
 		default:
 			async.Pause(ctx, time.Until(nextRead))
 		}
 	}
 }
 
-// sleep leaves the schedule to the store's poll, for as long as that works. It reports whether the poll found a message.
-func sleep(ctx context.Context, watch *poll.Watch) (found bool) {
+// awaitPoll leaves the schedule to the store's poll, until that finds a message or stops working.
+func awaitPoll(ctx context.Context, watch *poll.Watch) {
 	watch.Sleep()
 	for {
 		select {
 		case <-watch.Found():
-			return true
+			return
 		case <-ctx.Done():
-			return false
+			return
 		case <-time.After(schedulePoll):
 			if !watch.Asleep() {
-				return false
+				return
 			}
 		}
 	}
@@ -99,56 +95,6 @@ func (m *mover) shouldMove(f front) bool {
 type front struct {
 	id  int64
 	due time.Time // By this process's clock.
-}
-
-// fronts lets all movers of a store share one poll. It is safe for concurrent use.
-type fronts struct {
-	mu      sync.Mutex
-	movers  map[string]int // By consumer.
-	reading chan struct{}  // Guards the fields below. Unlike with a mutex, the wait for it can be cancelled.
-
-	byConsumer map[string]front
-	readAt     time.Time
-}
-
-func newFronts() fronts { return fronts{movers: map[string]int{}, reading: make(chan struct{}, 1)} }
-
-func (f *fronts) watch(consumer string) (stop func()) {
-	add := func(n int) {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		f.movers[consumer] += n
-		if f.movers[consumer] == 0 {
-			delete(f.movers, consumer)
-		}
-	}
-	add(1)
-	return func() { add(-1) }
-}
-
-func (f *fronts) consumers() []string {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return slices.Collect(maps.Keys(f.movers))
-}
-
-// front returns the front of a watched consumer, and when the next poll is due.
-func (t *Table) front(ctx context.Context, consumer string, isStale bool) (front, time.Time, error) {
-	f := &t.fronts
-	select {
-	case f.reading <- struct{}{}:
-		defer func() { <-f.reading }()
-	case <-ctx.Done():
-		return front{}, time.Time{}, ctx.Err()
-	}
-	if isStale || time.Since(f.readAt) >= schedulePoll {
-		read, err := t.readFronts(ctx, f.consumers())
-		if err != nil {
-			return front{}, time.Time{}, err
-		}
-		f.byConsumer, f.readAt = read, time.Now()
-	}
-	return f.byConsumer[consumer], f.readAt.Add(schedulePoll), nil
 }
 
 // readFronts reads the first index entry of each consumer, however many messages are scheduled.

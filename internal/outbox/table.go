@@ -52,7 +52,6 @@ type Table struct {
 	stamps  stamper
 
 	hasSchedule bool
-	fronts      fronts
 
 	connections chan struct{}
 	tracing     atomic.Pointer[Propagator]
@@ -81,7 +80,6 @@ func NewTable(config TableConfig) *Table {
 		inserts:     newInsertQueries(config),
 		remove:      sqldb.Statement{Text: db.Bind(changeRows(db.Dialect, ""))},
 		hasSchedule: config.HasSchedule,
-		fronts:      newFronts(),
 		connections: make(chan struct{}, maxConnections),
 	}
 }
