@@ -145,7 +145,7 @@ func (c *consumer) yieldShards() {
 // isWorthLogging reports whether the error of a background query is more than a shutdown, or than an outage that
 // yieldShards logs.
 func (c *consumer) isWorthLogging(ctx context.Context, err error) bool {
-	return err != nil && ctx.Err() == nil && (c.reader == nil || !outbox.IsOutage(ctx, c.executor.Outbox))
+	return err != nil && ctx.Err() == nil && (c.reader == nil || !membership.IsOutage(ctx, c.member))
 }
 
 // checkReadiness tells held doctor why no messages arrive.

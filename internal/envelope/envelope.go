@@ -129,9 +129,7 @@ const poisoned = "reason_poisoned"
 // PublishTime returns the value of [PublishedAt] that a broker's publisher writes: the message's own, or else now.
 // A poisoned message was published before, so a time that it lacks stays empty, which means unknown.
 func PublishTime(metadata message.Metadata, now string) string {
-	_, republished := metadata[poisoned]
-	_, handlersCopy := metadata[handled]
-	if own := metadata[PublishedAt]; own != "" || republished && !handlersCopy {
+	if own := metadata[PublishedAt]; own != "" || IsPoisoned(metadata) {
 		return own
 	}
 	return now
@@ -152,8 +150,7 @@ const NoEntity = "ordering_no_entity"
 // IsPoisoned reports whether Watermill's PoisonQueue has taken the message. A handler's copy of it is a new message.
 func IsPoisoned(metadata message.Metadata) bool {
 	_, republished := metadata[poisoned]
-	_, handlersCopy := metadata[handled]
-	return republished && !handlersCopy
+	return republished && !Copied(metadata)
 }
 
 // Metadata fields of a stored message, for what its columns can't hold.

@@ -32,13 +32,10 @@ type source struct {
 
 // move copies and deletes the next batch of rows.
 func (s session) move(ctx context.Context, from source, copyRow func(rowKey) error) (more bool, err error) {
-	var keys []rowKey
 	rows, err := s.QueryContext(ctx, s.db.Bind(fmt.Sprintf("%s LIMIT %d", from.keys, batchRows)))
-	err = sqldb.EachRow(rows, err, func() error {
-		var key rowKey
-		err := rows.Scan(&key.handler, &key.scope, &key.number)
-		keys = append(keys, key)
-		return err
+	keys, err := sqldb.Collect(rows, err, func(scan sqldb.Scan) (key rowKey, err error) {
+		err = scan(&key.handler, &key.scope, &key.number)
+		return key, err
 	})
 	if err != nil {
 		return false, err

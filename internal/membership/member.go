@@ -68,6 +68,18 @@ func SharesTopic(m *Member) bool { return m.sharesTopic.Load() }
 // DatabaseUnavailable reports whether heartbeats have been failing for five seconds.
 func (m *Member) DatabaseUnavailable() bool { return m.registry.unavailable.Load() }
 
+// IsOutage reports whether a query has just failed because the database is unavailable, and not for a reason of its own.
+// Until the heartbeats have noticed an outage, it asks the database.
+func IsOutage(ctx context.Context, m *Member) bool {
+	if m.DatabaseUnavailable() {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, heartbeatInterval)
+	defer cancel()
+	_, err := m.registry.config.DB.Now(ctx)
+	return err != nil && ctx.Err() == nil // A full pool makes it wait too.
+}
+
 // Yield gives the leadership to another instance, if there is a healthy one, until resume is called.
 func (m *Member) Yield() (resume func()) {
 	m.yielding.Add(1)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -44,7 +45,7 @@ func (m *mover) run(ctx context.Context) {
 		}
 		switch {
 		case err != nil:
-			if ctx.Err() == nil && m.isRelay() && !IsOutage(ctx, o) { // The relay logs an outage.
+			if ctx.Err() == nil && m.isRelay() && !membership.IsOutage(ctx, o.member.Load()) { // The relay logs an outage.
 				o.log.error("Can't move scheduled messages to the outbox", err)
 			}
 			async.Pause(ctx, errorPause)

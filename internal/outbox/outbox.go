@@ -24,6 +24,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
@@ -78,7 +79,7 @@ func New(store Store, name string, publisher message.Publisher, logger watermill
 		consumer:  sqldb.EncodeKey(name),
 		publisher: publisher,
 		traits:    routerbind.InspectPublisher(publisher),
-		log:       errorLog{outbox: name, logger: logger},
+		log:       errorLog{outbox: name, chosen: logger, rate: quiet.Rate{Lines: linesPerMinute}},
 		tracker:   newTracker(),
 		wakeup:    wakeup{signal: make(chan struct{}, 1)},
 
@@ -142,8 +143,7 @@ func (o *Outbox) restoreContext(ctx context.Context, msg *message.Message) (err 
 }
 
 const (
-	logWindow      = time.Minute
-	linesPerWindow = 5 // For each message and topic.
+	linesPerMinute = 5 // For each message and topic.
 
 	logRefused    = "Output is refused; it stays stored and is tried again"
 	logNotDeleted = "Can't delete published outputs; they may be sent again"
@@ -151,40 +151,38 @@ const (
 
 // errorLog limits the rate of repeated errors. It is safe for concurrent use.
 type errorLog struct {
-	outbox string
+	outbox   string
+	rate     quiet.Rate
+	warnings quiet.Once
 
-	mu          sync.Mutex
-	logger      watermill.LoggerAdapter
-	windowStart time.Time
-	lines       map[logKey]int
-	warned      []string
+	mu     sync.Mutex
+	chosen watermill.LoggerAdapter // Nil stands for slog's default logger.
 }
-
-type logKey struct{ msg, topic string }
 
 // setDefault sets the logger unless there is one.
 func (l *errorLog) setDefault(logger watermill.LoggerAdapter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.logger == nil {
-		l.logger = logger
+	if l.chosen == nil {
+		l.chosen = logger
 	}
 }
 
-func (l *errorLog) error(msg string, err error) { l.write(logKey{msg: msg}, err, nil) }
-
-func (l *errorLog) info(msg string) {
+func (l *errorLog) logger() watermill.LoggerAdapter {
 	l.mu.Lock()
-	logger := l.logger
-	l.mu.Unlock()
-	if logger == nil {
-		logger = watermill.NewSlogLogger(nil)
+	defer l.mu.Unlock()
+	if l.chosen == nil {
+		return watermill.NewSlogLogger(nil)
 	}
-	logger.Info(msg, watermill.LogFields{"outbox": l.outbox})
+	return l.chosen
 }
+
+func (l *errorLog) error(msg string, err error) { l.write(msg, "", err, nil) }
+
+func (l *errorLog) info(msg string) { l.logger().Info(msg, watermill.LogFields{"outbox": l.outbox}) }
 
 func (l *errorLog) outputError(msg string, err error, h header, uuid string) {
-	l.write(logKey{msg, h.topic}, err, watermill.LogFields{
+	l.write(msg, h.topic, err, watermill.LogFields{
 		"output":       h.number,
 		"topic":        text.ID(h.topic),
 		"message_uuid": text.ID(uuid),
@@ -192,21 +190,10 @@ func (l *errorLog) outputError(msg string, err error, h header, uuid string) {
 	})
 }
 
-func (l *errorLog) write(key logKey, err error, fields watermill.LogFields) {
-	l.mu.Lock()
-	if time.Since(l.windowStart) > logWindow {
-		l.windowStart, l.lines = time.Now(), map[logKey]int{}
+func (l *errorLog) write(msg, topic string, err error, fields watermill.LogFields) {
+	if l.rate.Allow(msg + "\n" + topic) {
+		l.logger().Error(msg, text.Loggable(err), fields.Add(watermill.LogFields{"outbox": l.outbox}))
 	}
-	l.lines[key]++
-	logger, suppressed := l.logger, l.lines[key] > linesPerWindow
-	l.mu.Unlock()
-	if suppressed {
-		return
-	}
-	if logger == nil {
-		logger = watermill.NewSlogLogger(nil)
-	}
-	logger.Error(key.msg, text.Loggable(err), fields.Add(watermill.LogFields{"outbox": l.outbox}))
 }
 
 // warn adds a warning to the instance's report, and logs it the first time.
@@ -216,13 +203,7 @@ func (o *Outbox) warnOf(subject, warning string) {
 	if member := o.member.Load(); member != nil {
 		member.Warn(warning)
 	}
-	o.log.mu.Lock()
-	isNew := !slices.Contains(o.log.warned, warning)
-	if isNew {
-		o.log.warned = append(o.log.warned, warning)
-	}
-	o.log.mu.Unlock()
-	if isNew {
+	if o.log.warnings.First(warning) {
 		o.log.error(subject, errors.New(warning))
 	}
 }

@@ -160,23 +160,11 @@ func (r *relay) step(ctx context.Context) time.Time {
 	return r.queue.wakeAt(now, r.nextPoll)
 }
 
-// IsOutage reports whether a query has just failed because the database is unavailable, and not for a reason of its own.
-// Until the heartbeats have noticed an outage, it asks the database.
-func IsOutage(ctx context.Context, o *Outbox) bool {
-	if member := o.member.Load(); member != nil && member.DatabaseUnavailable() {
-		return true
-	}
-	ctx, cancel := context.WithTimeout(ctx, errorPause)
-	defer cancel()
-	_, err := o.table.db.Now(ctx)
-	return err != nil && ctx.Err() == nil // A full pool makes it wait too.
-}
-
 // logReadError gives an outage one line, which does not mention outputs, because there may be none.
 func (r *relay) logReadError(ctx context.Context, err error) {
 	switch {
 	case ctx.Err() != nil:
-	case !IsOutage(ctx, r.outbox):
+	case !membership.IsOutage(ctx, r.member):
 		r.outbox.log.error("Can't read stored outputs", err)
 	case r.isStandalone && !r.hasLoggedOutage: // A handler logs the outage itself.
 		r.outbox.log.error("Instance can't reach its database", err)

@@ -207,7 +207,7 @@ func (o *Outbox) storeMany(ctx context.Context, tx *sql.Tx, outputs []Output) er
 	}
 	for chunk := range insertChunks(outputs) {
 		query, args := o.reserveStatement(chunk)
-		numbers, err := queryColumn[int64](ctx, tx, &sqldb.Statement{Text: query + " RETURNING number"}, args...)
+		numbers, err := sqldb.Column[int64](tx.QueryContext(ctx, query+" RETURNING number", args...))
 		if err != nil {
 			return err
 		}
@@ -225,7 +225,8 @@ func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Outpu
 	if len(entities) == 0 || o.table.inserts.asksAfterwards() {
 		return queued, nil
 	}
-	keys, err := queryColumn[string](ctx, tx, &o.table.inserts.queuedEntities, o.table.db.Dialect.Rows(entities), o.consumer)
+	query := &o.table.inserts.queuedEntities
+	keys, err := sqldb.Column[string](query.QueryTx(ctx, tx, o.table.db.Dialect.Rows(entities), o.consumer))
 	for _, key := range keys {
 		queued[key] = true
 	}
@@ -306,18 +307,6 @@ func insertChunks(outputs []Output) iter.Seq[[]Output] {
 			yield(outputs[start:])
 		}
 	}
-}
-
-func queryColumn[T int64 | string](ctx context.Context, tx *sql.Tx, query *sqldb.Statement, args ...any) ([]T, error) {
-	var values []T
-	rows, err := query.QueryTx(ctx, tx, args...)
-	err = sqldb.EachRow(rows, err, func() error {
-		var value T
-		err := rows.Scan(&value)
-		values = append(values, value)
-		return err
-	})
-	return values, err
 }
 
 // Above read committed, MySQL sees the latest commits only with a locking read, which also locks the gap where the
