@@ -1,6 +1,3 @@
-// Package envelope owns the metadata fields of this module and says how far each
-// travels. A field belongs to one message: no message that a handler returns inherits it, also
-// not by msg.Copy().
 package envelope
 
 import (

@@ -52,7 +52,7 @@ func TestMetadataIsFittedToTheBrokersAttributes(t *testing.T) {
 			maps.DeleteFunc(want, func(field, _ string) bool { return slices.Contains(tt.dropped, field) })
 
 			publisher, logger := &lastMetadata{}, logs.NewRecorder()
-			o := &Outbox{publisher: publisher, traits: tt.traits, passesDelays: true, log: errorLog{logger: logger}}
+			o := &Outbox{publisher: publisher, traits: tt.traits, passesDelays: true, log: errorLog{chosen: logger}}
 			require.Nil(t, o.publish("invoices", []*message.Message{msg}))
 			require.Equal(t, want, publisher.Metadata)
 			require.Equal(t, stored, msg.Metadata)

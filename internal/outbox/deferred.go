@@ -13,8 +13,8 @@ type Deferred struct {
 	// Steps must be the transaction's last statements. It is empty if nothing is left to insert.
 	Steps []*sqldb.Step
 
-	outputs []Output // the caller's
-	results []Output // Those that are not scheduled. Steps write here, which an overdue commit may do at any time.
+	outputs []Output // The caller's slice.
+	results []Output // Copies of the outputs without a delay. The steps of an overdue commit may write here at any time.
 	queued  map[string]bool
 }
 

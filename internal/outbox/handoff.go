@@ -21,7 +21,7 @@ type Handoff struct {
 	// Whichever of publish and Finish claims the handoff first decides about its outputs, and then closes done.
 	claimed atomic.Bool
 	done    chan struct{}
-	queued  map[string]bool // The entities with an output that is left to the relay. Others read it after done.
+	queued  map[string]bool // The entities with an output that is left to the relay. Later handoffs read it after done.
 
 	stopReserving func() // See keepReserved.
 }

@@ -51,7 +51,7 @@ func (p interceptor) Publish(topic string, messages ...*message.Message) error {
 
 func (h *Handoff) publish(ctx context.Context, topic string, messages []*message.Message) error {
 	d := h.match(topic, messages)
-	if h.claimed.Swap(true) { // The Router was given up on, and the relay has the outputs.
+	if h.claimed.Swap(true) { // Finish came first, and has left the outputs to the relay.
 		return nil
 	}
 	defer h.complete(ctx, d)

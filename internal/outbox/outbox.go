@@ -1,12 +1,3 @@
-// Package outbox stores outputs in transactions and publishes them after the commit, at least once and in order per
-// entity.
-//
-// An output takes one of two paths. What a handler returns is stored with a reservation, passes the Router's
-// middlewares in a [Handoff], and is published directly by the process that committed it. Everything else is published
-// by the relay, which runs on the leader: messages of [Outbox.Publish], outputs that were refused or had to queue
-// behind another one, and outputs whose reservation expired because their process crashed.
-//
-// An output with a delay first waits in the schedule, a table of its own, until a mover puts it into the outbox.
 package outbox
 
 import (
@@ -207,15 +198,3 @@ func (o *Outbox) warnOf(subject, warning string) {
 		o.log.error(subject, errors.New(warning))
 	}
 }
-
-// Send publishes stored outputs until ctx is cancelled.
-//
-// Deprecated: Use [Outbox.Relay].
-func (o *Outbox) Send(ctx context.Context, member *membership.Member) {
-	o.Relay(ctx, member, func() {})
-}
-
-// Leave leaves outputs to the relay.
-//
-// Deprecated: Use [Outbox.Release].
-func (o *Outbox) Leave(ctx context.Context, outputs ...Output) { o.Release(ctx, outputs...) }

@@ -40,8 +40,8 @@ type lane struct {
 	missed  *header   // An output that was found while the lane was in flight.
 	long    bool      // Outputs remained after the last one that was published.
 
-	// strikes counts the retries of head before which the topic had accepted other outputs. Only those lengthen the
-	// backoff, so that outputs are due soon after an outage.
+	// strikes counts the retries of head that failed although the topic had accepted other outputs since the attempt
+	// before. Only such retries lengthen the backoff, so that outputs are due soon after an outage.
 	strikes  int
 	accepted int // The topic's count of accepted outputs at the last refusal.
 }

@@ -173,12 +173,6 @@ func (t *Table) readNumbers(ctx context.Context, consumer string, numbers []int6
 	return slices.DeleteFunc(headers, func(h header) bool { return h.consumer != consumer }), err
 }
 
-// readRefused returns refused outputs that have been stored for a while. It may read the consumer's whole backlog.
-func (t *Table) readRefused(ctx context.Context, consumer string, age time.Duration, limit int) ([]header, error) {
-	condition := " AND o.attempts > 0 AND o.stored_at < " + t.db.Dialect.FromNow(-age)
-	return t.readHeaders(ctx, t.inEntityOrder(condition, limit), consumer)
-}
-
 // readHeads returns the oldest output of each lane that has one. Either all lanes have an entity or none has.
 func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey) ([]header, error) {
 	dialect := t.db.Dialect

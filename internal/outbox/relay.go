@@ -2,18 +2,12 @@ package outbox
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
-	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -40,11 +34,6 @@ type Lifecycle struct {
 // ended, it makes a last pass, and returns within four seconds.
 func RelayHandler(ctx context.Context, o *Outbox, member *membership.Member, life Lifecycle) {
 	newRelay(o, member, handlerIdlePoll).run(ctx, life)
-}
-
-// Relay is [RelayHandler], starting when awaitStart has returned.
-func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
-	RelayHandler(ctx, o, member, Lifecycle{AwaitStart: awaitStart})
 }
 
 // relay is the event loop that owns the scanner and the queue, and starts the jobs.
@@ -239,123 +228,6 @@ func (r *relay) pollSoon() {
 	}
 }
 
-const (
-	lastPassTime = 3 * time.Second // No publish starts later than this.
-	shutdownTime = 4 * time.Second // Publishes that have not returned by then are abandoned. Their outputs stay stored.
-
-	// leaderWait is how long a closing instance leaves its outputs to a relay that makes no progress.
-	leaderWait = handlerIdlePoll + 500*time.Millisecond
-	leaderPoll = 50 * time.Millisecond
-)
-
-// run relays until ctx is cancelled and life has ended, and then makes the last pass.
-func (r *relay) run(ctx context.Context, life Lifecycle) {
-	work, stopWork := context.WithCancel(context.WithoutCancel(ctx))
-	defer stopWork()
-	defer close(r.stopped)
-	r.awaitStart(life)
-	defer r.outbox.table.poller.Start(ctx)() // Every handler has a relay, so this serves their other watches too.
-	defer r.watch.Wake()
-	if r.outbox.table.hasSchedule { // Also if it passes delays on: the option may be new.
-		defer async.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()
-	}
-
-	ended := make(chan time.Time, 1)
-	stopWatching := async.Background(work, func(watching context.Context) {
-		defer stopWork()
-		<-ctx.Done()
-		if losesMessagesAtShutdown(r.outbox.publisher) {
-			stopWork()
-		} else if life.AwaitEnd != nil {
-			life.AwaitEnd()
-		}
-		ended <- time.Now()
-		async.Pause(watching, lastPassTime)
-	})
-	endedAt := r.loop(work, ended)
-	r.lastPass(work)
-	stopWatching()
-
-	abandon := time.After(time.Until(endedAt.Add(shutdownTime)))
-	for r.queue.jobs+len(r.trials) > 0 {
-		select {
-		case o := <-r.outcomes:
-			r.finish(o)
-		case <-abandon:
-			return
-		}
-	}
-}
-
-// losesMessagesAtShutdown reports whether publisher is a GoChannel. Its subscribers end with the process, and it
-// reports success for a message that has none.
-func losesMessagesAtShutdown(publisher message.Publisher) bool {
-	for inner := range routerbind.Publishers(publisher) {
-		if _, ok := inner.(*gochannel.GoChannel); ok {
-			return true
-		}
-	}
-	return false
-}
-
-// lastPass publishes until nothing is due, because no other instance may be left to do so.
-func (r *relay) lastPass(ctx context.Context) {
-	if ctx.Err() != nil || r.member.DatabaseUnavailable() || !r.role.Relays() && !r.isLeftAlone(ctx) {
-		return
-	}
-	r.inLastPass.Store(true)
-	r.retryAt = time.Time{}
-	for ctx.Err() == nil {
-		r.nextPoll = time.Time{}
-		if !r.step(ctx).After(time.Now()) {
-			continue // There is more to read.
-		}
-		if r.queue.jobs == 0 {
-			return
-		}
-		select {
-		case o := <-r.outcomes:
-			r.finish(o)
-		case <-ctx.Done():
-		}
-	}
-}
-
-// isLeftAlone waits for the relay of another instance to publish what is stored, and reports whether it does not. That
-// instance may be closing too, have crashed a moment ago, or have lost the broker.
-func (r *relay) isLeftAlone(ctx context.Context) bool {
-	if !r.outbox.wakeup.used.Load() {
-		return false
-	}
-	var awaited []header
-	for progress := time.Now(); !r.role.Relays(); async.Pause(ctx, leaderPoll) {
-		stored, err := r.outbox.table.readFirst(ctx, r.outbox.consumer, smallBacklog)
-		if err != nil {
-			return false
-		}
-		if awaited == nil {
-			reportHeads(stored, func(h header) {
-				if !h.reserved() {
-					awaited = append(awaited, h)
-				}
-			})
-		}
-		before := len(awaited)
-		awaited = slices.DeleteFunc(awaited, func(h header) bool {
-			return !slices.ContainsFunc(stored, func(other header) bool { return other.id() == h.id() })
-		})
-		switch {
-		case len(awaited) == 0:
-			return false
-		case len(awaited) < before:
-			progress = time.Now()
-		case time.Since(progress) > leaderWait:
-			return len(stored) < smallBacklog // In a large backlog, the relay may be busy with other outputs.
-		}
-	}
-	return true
-}
-
 // commitPatience is how long the relay polls quickly for messages whose transaction may have been rolled back.
 const commitPatience = 10 * time.Second
 
@@ -402,9 +274,6 @@ func (w *wakeup) expectsCommit() bool {
 	return w.expected > 0 && time.Now().Before(w.deadline)
 }
 
-// scheduleHorizon is how long before a message is due its mover wakes, to learn the exact time.
-const scheduleHorizon = 2 * poll.Interval
-
 // outputSource finds the consumers that have any output.
 var outputSource = &poll.Source{Name: "outputs", From: func(d sqldb.Dialect, consumers []string) (string, []any) {
 	first := "SELECT 1 FROM {output_messages} o" + d.IndexHint("output_messages_entity") + " WHERE o.consumer_name = r.k"
@@ -412,11 +281,4 @@ var outputSource = &poll.Source{Name: "outputs", From: func(d sqldb.Dialect, con
 		first += " ORDER BY o.entity, o.number"
 	}
 	return poll.Where(d, consumers, "("+first+" LIMIT 1) IS NOT NULL")
-}}
-
-// scheduleSource finds the consumers whose first scheduled message is due within scheduleHorizon.
-var scheduleSource = &poll.Source{Name: "schedule", From: func(d sqldb.Dialect, consumers []string) (string, []any) {
-	first := "SELECT s.due_at FROM {scheduled_messages} s" + d.IndexHint("scheduled_messages_due") +
-		" WHERE s.consumer_name = r.k ORDER BY s.consumer_name, s.due_at, s.id LIMIT 1"
-	return poll.Where(d, consumers, "("+first+") <= "+d.FromNow(scheduleHorizon))
 }}

@@ -16,7 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// This file stores and cancels scheduled messages. They wait in scheduled_messages, which earlier releases ignore, until
+// This file stores, cancels and counts scheduled messages. They wait in scheduled_messages, which earlier releases ignore, until
 // a [mover] puts them into the outbox.
 
 // unreserved is the value of reserved_until for a message that has its final form.

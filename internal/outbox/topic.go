@@ -256,7 +256,7 @@ func (h *topicHealth) limitBatchTime(c call) {
 	h.fitting = int(min(time.Duration(c.outputs)*limit/max(c.took, 1), maxBatch))
 }
 
-// backoff returns the time until a refused output is retried. It doubles with each strike; see [lane]. Without strikes
+// backoff returns the time until a refused output is retried. It doubles with each strike; see [lane]. Without strikes,
 // it grows by a second every 30 attempts, for a bad output that is alone in its topic.
 func backoff(attempts, strikes int) time.Duration {
 	duringOutage := min(time.Duration(1+attempts/30)*time.Second, maxOutageBackoff)

@@ -144,16 +144,6 @@ func (t *tracker) hasWork() bool {
 // flushInterval is how long published outputs wait to be deleted together. A crash meanwhile publishes them again.
 const flushInterval = 100 * time.Millisecond
 
-// Sent records that this process has published outputs. They are deleted in the background, and later outputs of their
-// entities need not queue behind them.
-func (o *Outbox) Sent(ctx context.Context, outputs ...Output) {
-	o.track(ctx, func(t *tracker) {
-		for _, out := range outputs {
-			t.markPublished(out)
-		}
-	})
-}
-
 // Release leaves committed outputs to the relay, as they were stored.
 func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 	if len(outputs) == 0 {

@@ -35,7 +35,8 @@ func (r *relay) reportStuck() {
 	r.role.SetStuck(stuck)
 }
 
-// standBy tries to publish what the relay cannot. A trial is a job with one output. It leaves the row alone if it fails.
+// standBy starts trials of the outputs that the relay cannot publish. A trial is a job with one output. If it fails, it
+// leaves the row as it is.
 func (r *relay) standBy(ctx context.Context) {
 	numbers, unreported := r.role.StuckElsewhere()
 	isIdle := len(numbers) == 0 && !unreported && !r.role.IsPending(membership.ReadingOutputs)
@@ -67,7 +68,8 @@ func (r *relay) readStuck(ctx context.Context, numbers []int64, unreported bool)
 	return table.readNumbers(ctx, consumer, append([]int64{}, numbers...))
 }
 
-// finishTrial takes over after a prompt success. A slow one shows only that the broker is slow for everybody.
+// finishTrial takes over if the trial has published its output promptly. A slow success shows only that the broker is
+// slow for all instances, but even that is better than a relay whose output was refused.
 func (r *relay) finishTrial(o outcome) {
 	took := time.Since(r.trials[o.assignment.topic])
 	delete(r.trials, o.assignment.topic)
@@ -81,7 +83,7 @@ func (r *relay) finishTrial(o outcome) {
 	}
 }
 
-// withOwnBackoff makes an output due whose backoff is owed to the instance that this one has taken over from.
+// withOwnBackoff ignores, after a takeover or in the last pass, a backoff that another instance has caused.
 func (r *relay) withOwnBackoff(h header) header {
 	if h.due() || h.reserved() {
 		return h

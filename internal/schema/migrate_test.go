@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/go-sql-driver/mysql"
 
@@ -245,4 +246,26 @@ func TestTablesFollowTheSearchPath(t *testing.T) {
 	must(migrateWith(t, home.With(t, "search_path", other.Name+","+home.Name).Open(t), secondStep))(t)
 	testdb.Want(t, home.Open(t), 0, "SELECT COUNT(*) FROM tenants")
 	wantTables(t, other)
+}
+
+// An interrupted CREATE INDEX CONCURRENTLY leaves an index that has the name, and that no query uses.
+func TestInvalidAgeIndexGetsAWarning(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	warnings := func() string {
+		store := testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.Retention(time.Hour)))(t)
+		return strings.Join(store.Warnings(), "\n")
+	}
+	if got := warnings(); strings.Contains(got, "processed_messages_age") {
+		t.Errorf("a valid index gets a warning: %s", got)
+	}
+	testdb.Exec(t, db, "DROP INDEX processed_messages_age")
+	testdb.Exec(t, db, "INSERT INTO processed_messages (consumer_name, message_key) VALUES ('stock', '1'), ('stock', '2')")
+	const failing = "CREATE UNIQUE INDEX CONCURRENTLY processed_messages_age ON processed_messages (consumer_name)"
+	if _, err := db.ExecContext(t.Context(), failing); err == nil {
+		t.Fatal("the index was built")
+	}
+	if got := warnings(); !strings.Contains(got, "REINDEX INDEX CONCURRENTLY") {
+		t.Errorf("the warnings lack the remedy: %q", got)
+	}
 }

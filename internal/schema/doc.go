@@ -1,0 +1,16 @@
+// Package schema has the store's tables as numbered steps, and applies those that a database lacks. Each dialect has
+// one SQL file. Opening a store calls [Migrate], and [Script] returns the same statements for a migration tool.
+//
+// Only step 1 is required. A service that may not apply a later step runs without its features and warns, and earlier
+// releases run on the result of every step. So the schema and the services can be upgraded in either order. Before it
+// creates anything, Migrate looks at the tables that exist, because an application may have its own table under one of
+// the names, and sharing it would lose effects.
+//
+// Migrations use a short lock timeout, because DDL that waits for a lock blocks all later statements on its table. On
+// PostgreSQL, instances that start together are serialized by an advisory lock of the transaction, which unlike one of
+// the session works through a pooler.
+//
+// Keys are stored as readable text. Hashes would be smaller, but operators could not search them, and they would come
+// in random order. The key precedes the handler in the primary key, so that time-ordered keys fill the index's pages in
+// sequence. The index on the age of keys exists only with Retention, because every message pays for it.
+package schema
