@@ -117,7 +117,8 @@ func (p txPublisher) Publish(topic string, messages ...*message.Message) error {
 		tx, ok := msg.Context().Value(sqldb.TxKey{}).(Transaction)
 		if !ok {
 			return fmt.Errorf("%w: outbox %q: the message does not have the context of a protected handler: "+
-				"set it, or use Outbox.Publish with your transaction", errs.ErrInvalidOption, p.outbox.name)
+				"in a handler, pass its context; elsewhere, use middleware.WithTx or Outbox.Publish with your transaction",
+				errs.ErrInvalidOption, p.outbox.name)
 		}
 		if err := p.outbox.Publish(msg.Context(), tx, topic, msg); err != nil {
 			return err
