@@ -157,6 +157,7 @@ func (s shop) openDatabase() (*sql.DB, error) {
 		config.DBName = name
 		dsn = config.FormatDSN()
 	}
+	// A service would use pgxstore.OpenDB on PostgreSQL. This one wraps a plain driver, to lose answers to commits.
 	db, err := sql.Open(s.driver(), dsn)
 	if err != nil {
 		return nil, err

@@ -7,10 +7,12 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
 type cloudEvent struct {
@@ -70,6 +72,24 @@ func TestCloudEventsThatShareAnIDAreHeldAsConflicts(t *testing.T) {
 			s.awaitHeld("conflict conflict")
 		})
 	}
+}
+
+// A service has copied the headers of the event that it consumed to two structured events.
+func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	addCloudEvents(s.router, s.store())
+	s.handle("invoices", reserveSequence)
+	s.run()
+	for number := range 2 {
+		s.deliver("invoices", must(amqpshard.Marshaler{}.Unmarshal(amqp.Delivery{
+			DeliveryTag: 1,
+			ContentType: "application/cloudevents+json",
+			Headers:     amqp.Table{"ce-specversion": "1.0", "ce-source": "/orders", "ce-id": "cause"},
+			Body:        cloudEvent{"/billing", strconv.Itoa(number), number, time.Now()}.structured().Payload,
+		}))(t))
+	}
+	s.await("000 001", selectReservations)
 }
 
 func TestCloudEventsRecipe(t *testing.T) {
