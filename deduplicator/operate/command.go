@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
@@ -14,8 +13,6 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
-	"unicode"
-	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -309,25 +306,4 @@ func (t *terminal) table(head string, rows func(row func(cells ...any))) {
 // warn prints a line on stderr, where it does not disturb a script that reads JSON.
 func (t *terminal) warn(says string) {
 	_, _ = fmt.Fprintln(t.err, "held: "+says)
-}
-
-// writeJSON writes v as one line. It escapes what [visible] replaces: encoding/json leaves C1 controls and direction
-// marks as they are, and they would steer the terminal of whoever reads the output. The decoded value is the same.
-func writeJSON(w io.Writer, v any) error {
-	encoded, err := json.Marshal(v)
-	if err != nil {
-		return err
-	}
-	escaped := make([]byte, 0, len(encoded)+1)
-	for _, r := range string(encoded) {
-		if unicode.IsGraphic(r) {
-			escaped = utf8.AppendRune(escaped, r)
-			continue
-		}
-		for _, unit := range utf16.AppendRune(nil, r) {
-			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
-		}
-	}
-	_, err = w.Write(append(escaped, '\n'))
-	return err
 }

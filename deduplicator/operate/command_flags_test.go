@@ -95,3 +95,22 @@ func TestEachCommandHasItsOwnHelp(t *testing.T) {
 		}
 	}
 }
+
+func TestUsageErrorsNameTheRemedyAndPrintNoHelp(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	for args, remedy := range map[string]string{
+		"pause stock":            "give --handler NAME",
+		"retry b1":               "held find shows the id",
+		"find a b":               "find takes one",
+		"list --reason faild":    "failed, ",
+		"list --all":             "see held help",
+		"schema --retention 30d": "720h",
+	} {
+		if out := r.held(2, remedy, "", strings.Fields(args)...); strings.Count(out, "\n") > 1 {
+			t.Errorf("held %s prints more than its error:\n%s", args, out)
+		}
+	}
+	r.held(0, "held doctor", "", "help", "no-such-command")
+	r.held(0, "held doctor", "", "--help")
+}

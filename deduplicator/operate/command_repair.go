@@ -323,14 +323,3 @@ func (t *terminal) nothingToRename(ctx context.Context, names rename.Names) erro
 	}
 	return t.done(renameHandler, 0, 0, line(names.From)+" is renamed already; nothing changed")
 }
-
-func checkRenames(ctx context.Context, c *checkup) (found []Finding, _ error) {
-	locks, err := rename.Unfinished(ctx, c.Database)
-	for _, l := range locks {
-		found = append(found, Finding{
-			Level: Error, Says: "the rename of " + l.String() + " is unfinished, so neither name can start",
-			Remedy: "unless it is still running: held rename-handler " + shellWord(l.From) + " " + shellWord(l.To),
-		})
-	}
-	return found, err
-}

@@ -1,18 +1,24 @@
 package operate_test
 
 import (
+	"bufio"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -284,4 +290,66 @@ func (r *rig) refuse(topic, err string, numbers ...int) {
 		r.exec(fmt.Sprintf("INSERT INTO output_messages (number, consumer_name, entity, topic, uuid, metadata, payload, attempts, error, stored_at, due_at)"+into+
 			" VALUES (%d, 'stock', 'order-%d', '%s', '', '{}', '', 3, '%s', %s, %s)", number, number, topic, err, now, now))
 	}
+}
+
+// serve runs held serve until the end of the test.
+func (r *rig) serve(args ...string) *visitor {
+	r.Helper()
+	out, in := io.Pipe()
+	code := make(chan int, 1)
+	go func() {
+		code <- operate.RunTo(r.Context(), r.store, in, append([]string{"serve", "--listen", ":0"}, args...)...)
+	}()
+	says := must(bufio.NewReader(out).ReadString('\n'))(r)
+	noError(r, out.Close())
+	r.Cleanup(func() {
+		if got := <-code; got != 0 {
+			r.Errorf("held serve: exit code %d", got)
+		}
+	})
+	if !strings.HasPrefix(says, "serving http://127.0.0.1:") {
+		r.Fatalf("held serve says %q, want a loopback address", says)
+	}
+	return &visitor{rig: r, site: strings.Fields(says)[1], header: http.Header{}}
+}
+
+func TestServeIsLocalAndReadOnlyByDefault(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.hold("a", 1, deduplicator.Permanent)
+	r.held(2, "HOST:PORT", "", "serve", "--listen", "8080")
+	skip := url.Values{"do": {"skip"}, "id": {"1"}, "note": {"a test"}}
+	v := r.serve()
+	v.page(200, "1 message is held", "", nil)
+	v.page(403, "", "payload?id=1", nil)
+	v.page(403, "", "do", skip)
+
+	request := must(http.NewRequestWithContext(t.Context(), http.MethodGet, v.site, nil))(t)
+	request.Host = "other.example"
+	response := must(http.DefaultClient.Do(request))(t)
+	noError(t, response.Body.Close())
+	if response.StatusCode != http.StatusForbidden {
+		t.Errorf("status %d under a foreign host name", response.StatusCode)
+	}
+
+	v = r.serve("--act", "--payload", "--as", "bob")
+	v.page(200, "{}", "payload?id=1", nil)
+	v.page(200, "Done: 1 skipped", "do", skip)
+	r.want(1, "SELECT COUNT(*) FROM actions WHERE person = 'bob'")
+}
+
+func TestSchemaCommand(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.store = must(deduplicator.Open(t.Context(), r.db, deduplicator.Prefix("shop_"), deduplicator.Retention(time.Hour)))(t)
+	empty := testdb.Open(t, testdb.SQLite)
+	testdb.Exec(t, empty, r.held(0, "shop_processed_messages_age", "", "schema"))
+	testdb.Want(t, empty, schema.Latest(), "SELECT COUNT(*) FROM shop_schema_steps")
+	out := r.held(0, "`shop_handler_controls`", "", "schema", "--from", "2", "--dialect", "mariadb")
+	if strings.Contains(out, "processed_messages") {
+		t.Errorf("step 1 is included:\n%s", out)
+	}
+	r.held(2, fmt.Sprint("from 1 to ", schema.Latest()), "", "schema", "--from", "99")
+	r.held(2, `"oracle" is unknown`, "", "schema", "--dialect", "oracle")
+	r.held(2, "--from", "", "schema", "2")
 }

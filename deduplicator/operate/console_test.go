@@ -7,9 +7,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"strconv"
 	"strings"
 	"testing"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -202,4 +204,48 @@ func TestManyCauses(t *testing.T) {
 	if out := r.held(0, "300 messages are held", ""); strings.Count(out, "no such customer") != 100 || !strings.Contains(out, "and 200 more causes") {
 		t.Errorf("the command prints %d bytes", len(out))
 	}
+}
+
+func TestBlockedMessageLinksToItsBlockerInsteadOfOfferingActions(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.broken.Store("a1", middleware.Permanent(errBug))
+	r.run(middleware.KeepOrder(byOrder))
+	r.publish("a", 1, "a1", "a2")
+	r.await(2, "SELECT COUNT(*) FROM held_messages")
+	first := strconv.Itoa(r.count("SELECT MIN(id) FROM held_messages"))
+	second := strconv.Itoa(r.count("SELECT MAX(id) FROM held_messages"))
+
+	v := r.mount(operate.Act)
+	v.page(200, "Retry now", "message?id="+first, nil)
+	_, page := v.open("message?id="+second, nil)
+	if strings.Contains(page, "Retry now") || !strings.Contains(page, `href="message?id=`+first+`"`) {
+		t.Errorf("the page offers a retry, or has no link to message %s:\n%s", first, page)
+	}
+}
+
+func TestBadInputIsAClientError(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.hold("a", 1, deduplicator.Unknown)
+		v := r.mount(operate.Read | operate.Act)
+		for _, page := range []string{
+			"held?handler=%zz", "held?a;b", "held?id=x", "held?after=x", "held?reason=%00", "export?reason=%ff",
+			"message?id=99999999999999999999", "payload",
+		} {
+			v.page(400, "invalid request", page, nil)
+		}
+		v.page(200, "No message matches", "held?handler=%00&entity=%ff&cause=%00&error=%ff", nil)
+		for _, form := range []string{
+			"", "do=explode&id=1", "do=skip&id=1&note=%00", "do=skip&id=1&note=%ff", "do=pause", "do=skip&output=x",
+			"do=settle&id=1&key=%00&happened=false", "do=settle&id=1&key=k&happened=yes",
+		} {
+			v.page(400, "invalid request", "do", must(url.ParseQuery(form))(r))
+			v.page(400, "invalid request", "preview", must(url.ParseQuery(form))(r))
+		}
+		for _, size := range []int{70_000, 1 << 20} {
+			v.page(413, "may have", "do", url.Values{"do": {"skip"}, "id": {"1"}, "note": {strings.Repeat("x", size)}})
+		}
+		r.want(0, "SELECT COUNT(*) FROM actions")
+	})
 }

@@ -15,6 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -124,4 +126,121 @@ func TestRestIsShownAndCanBeEnded(t *testing.T) {
 		r.held(0, "done: resumed stock", "", "resume", "--handler", "stock")
 		r.held(0, "stock is not paused", "", "resume", "--handler", "stock")
 	})
+}
+
+func TestCommandsExplainAPause(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.join(r.store, "stock", "orders")
+	r.hold("a", 1, deduplicator.Permanent)
+	r.hold("b", 1, deduplicator.Permanent)
+	r.held(0, "stock is not paused", "", "resume", "--handler", "stock")
+	r.held(0, `"changed":0`, "", "resume", "--handler", "stock", "--json")
+	r.held(0, "done", "", "pause", "--handler", "stock", "--note", "provider maintenance")
+	r.held(0, "provider maintenance", "", "doctor")
+	r.held(0, "until it is resumed", "", "retry", "--entity", "a")
+	r.held(0, "until it is resumed", "", "retry")
+	r.held(0, `"changed":1`, "", "resume", "--handler", "stock", "--json")
+}
+
+func TestNextRetryOfAPausedOrRestingHandlerIsNotNow(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.hold("a", 1, deduplicator.Failed)
+	d, v := r.store.Database().Dialect, r.mount(0)
+	r.exec("UPDATE held_messages SET due_at = " + d.Now())
+	want := func(next string) {
+		t.Helper()
+		for _, line := range []string{"", "list", "show 1"} {
+			r.held(0, next, "", strings.Fields(line)...)
+		}
+		for _, page := range []string{"", "held", "message?id=1"} {
+			v.page(200, next, page, nil)
+		}
+	}
+	r.exec("INSERT INTO handler_rests VALUES ('stock', " + d.FromNow(72*time.Hour+time.Hour) + ", '429', 0)")
+	want("in 3 days")
+	noError(t, operate.ChangeHandler(t.Context(), r.store, operate.Pause, "stock", "ann", ""))
+	want("after the pause")
+}
+
+func TestHandlerThatWaitsIsNotShownAsRunning(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	member := must(r.store.Join(t.Context(), "stock", "orders"))(t)
+	t.Cleanup(member.Leave)
+	v := r.mount(0)
+	v.page(200, ">Running<", "", nil)
+	member.Waits(errors.New("a row is locked"), time.Hour)
+	r.await(1, "SELECT COUNT(*) FROM handler_reports WHERE CAST(report AS text) LIKE '%a row is locked%'")
+	if page := v.page(200, ">Waiting<", "", nil); strings.Contains(page, ">Running<") {
+		t.Errorf("the handler is shown as running:\n%s", page)
+	}
+}
+
+func (r *rig) awaitControls(want core.Controls) {
+	r.Helper()
+	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
+		got := must(core.EngineOf(r.store).Controls(r.Context(), "stock"))(r)
+		if got == want {
+			return
+		}
+		if time.Now().After(deadline) {
+			r.Fatalf("the controls are %+v, want %+v", got, want)
+		}
+	}
+}
+
+func TestHandlerControls(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		member, v := r.join(r.store, "stock", "orders"), r.mount(operate.Act)
+		r.held(2, "--handler NAME", "", "pause")
+		r.held(2, "whole handler", "", "pause", "--handler", "stock", "--entity", "a")
+		r.held(1, "(stock); add --yes", "", "pause", "--handler", "stok")
+		r.held(0, "nothing changed", "", "pause", "--handler", "stock", "--dry-run")
+		r.mount(operate.Read).page(403, "", "do", url.Values{"do": {"pause"}, "handler": {"stock"}})
+		r.want(0, "SELECT COUNT(*) FROM handler_controls")
+
+		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "bob")
+		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "eve")
+		r.awaitControls(core.Controls{Paused: true})
+		r.held(0, "stock is paused.", "")
+		r.finds("paused", operate.Warning, "stock was paused by bob")
+		r.exec("UPDATE handler_controls SET paused_at = " + r.store.Database().Dialect.FromNow(-time.Hour))
+		member.Done(true)
+		member.Warn("the pool is too small")
+		member.SetBreaker(membership.Breaker{Open: true, Cause: "503 " + hostile, Since: time.Now()})
+		r.finds("paused", operate.Warning, "despite the pause")
+		r.finds("warnings", operate.Warning, "the pool is too small")
+		r.finds("breaker", operate.Error, "503")
+
+		v.page(200, "Circuit breaker open", "do", url.Values{"do": {"resume"}, "handler": {"stock"}})
+		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		r.awaitControls(core.Controls{BreakerResets: 1})
+		v.page(200, "<b>ann</b> resumed stock", "", nil)
+
+		r.held(0, "done", "", "pause", "--handler", "it's stopped", "--yes")
+		r.held(3, `held resume --handler 'it'\''s stopped'`, "", "doctor")
+		r.held(0, "done", "", "resume", "--handler", "it's stopped")
+	})
+}
+
+func TestOnlyPausingNeedsItsSchemaStep(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	testdb.Exec(t, db, "CREATE TABLE handler_controls (of_the_application text)") // It keeps the store at step 1.
+	r := newRig(t, db)
+	r.run()
+	err := operate.ChangeHandler(t.Context(), r.store, operate.Pause, "stock", "ann", "")
+	if !errors.Is(err, deduplicator.ErrSchema) {
+		t.Errorf("error %v, want %v", err, deduplicator.ErrSchema)
+	}
+	r.publish("a", 1, "a1")
+	r.want(1, "SELECT COUNT(*) FROM effects")
+	v := r.mount(operate.Act)
+	v.page(409, "held schema --from 2", "do", url.Values{"do": {"pause"}, "handler": {"stock"}})
+	if page := v.page(200, "schema step 1", "", nil); strings.Contains(page, "page is missing") {
+		t.Errorf("the overview is incomplete:\n%s", page)
+	}
 }

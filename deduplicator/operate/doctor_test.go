@@ -17,7 +17,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 func TestMain(m *testing.M) {
@@ -212,4 +214,41 @@ func TestDoctorShowsTheSealOfEachInstance(t *testing.T) {
 	out := r.held(0, "seal     XA transaction: stock on ", "", "doctor")
 	require.Contains(t, out, "seal     savepoint, because of deduplicator.NoXA: audit on ")
 	require.NotContains(t, out, "ungrouped on ")
+}
+
+func TestDoctorExpectsNoHeartbeatsOfPlainMiddlewares(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		const complaint = "no instance runs a handler"
+		r.held(3, complaint, "", "doctor")
+
+		router := r.routerOf("stock", watermill.NopLogger{})
+		router.AddMiddleware(must(middleware.NewDeduplication(r.store, byID))(r))
+		stopPlain := routers.Run(r, router)
+		for _, found := range operate.Findings(r.Context(), r.store) {
+			if found.Check == "instances" {
+				r.Errorf("a correct service has the finding %+v", found)
+			}
+		}
+		page := r.mount(0).page(200, "plain middlewares", "", nil)
+		if strings.Contains(strings.ToLower(page), complaint) || !strings.Contains(page, "Nothing yet") {
+			r.Errorf("the overview complains, or has an entry in its audit log:\n%s", page)
+		}
+		stopPlain()
+
+		stop := r.runAs("stock", watermill.NopLogger{}) // The service moves to the plugin.
+		stop()
+		r.held(3, complaint, "", "doctor")
+	})
+}
+
+func TestDoctorNotesMessagesThatNeedAnOperator(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.join(r.store, "stock", "orders")
+	r.hold("a", 1, deduplicator.Permanent)
+	r.hold("a", 2, deduplicator.Behind)
+	if out := r.held(0, "stock has 1 message held as permanent", "", "doctor", "--strict"); strings.Contains(out, "behind") {
+		r.Errorf("a blocked message needs no operator:\n%s", out)
+	}
 }

@@ -82,3 +82,14 @@ func TestRestoreIsRefusedAfterAnotherEventTookTheNumber(t *testing.T) {
 		r.want(4, "SELECT COUNT(*) FROM effects")
 	})
 }
+
+func TestExhaustedRetriesWaitForAnOperator(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.hold("a", 0, deduplicator.Failed)
+		noError(r, r.store.Postpone(r.Context(), must(r.store.Due(r.Context(), "stock", 1))(r)[0], 0, -1))
+		r.held(0, "needs an operator", "", "list")
+		r.mount(0).page(200, "no retries left", "message?id=1", nil)
+		r.finds("retries", operate.Warning, "stock has 1 failed message")
+	})
+}

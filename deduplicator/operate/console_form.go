@@ -1,0 +1,209 @@
+package operate
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+)
+
+const (
+	maxFormBytes = 1 << 20
+	maxNoteBytes = 65_000 // MySQL's column holds 65,535.
+)
+
+// errRequest is about what no page of the console sends.
+var errRequest = errors.New("invalid request")
+
+var errTooLarge = errors.New("the request is too large")
+
+// storable reports whether every database accepts s as text.
+func storable(s string) bool { return utf8.ValidString(s) && !strings.ContainsRune(s, 0) }
+
+// parseForm reads and validates a request's fields, so that bad input is not reported as a fault of the database. It
+// returns errRequest or errTooLarge.
+func parseForm(w http.ResponseWriter, r *http.Request) error {
+	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+	err := r.ParseForm()
+	var tooLarge *http.MaxBytesError
+	switch {
+	case errors.As(err, &tooLarge):
+		return fmt.Errorf("%w: a form may have %s", errTooLarge, count(maxFormBytes, "byte"))
+	case err != nil:
+		return fmt.Errorf("%w: %w", errRequest, err)
+	case len(r.Form.Get("note")) > maxNoteBytes:
+		return fmt.Errorf("%w: a note may have %s", errTooLarge, count(maxNoteBytes, "byte"))
+	}
+	if r.Form.Has("find") { // White space around what was pasted is no part of it.
+		r.Form.Set("find", strings.TrimSpace(r.Form.Get("find")))
+	}
+	for _, name := range []string{"id", "handler", "topic", "entity", "uuid", "error", "find"} { // Pages send them escaped.
+		unescapeAll(r.Form[name])
+		unescapeAll(r.PostForm[name])
+	}
+	for _, name := range []string{"note", "reason", "key", "topic"} { // Other texts are hashed or sanitized.
+		if !storable(r.Form.Get(name)) {
+			return fmt.Errorf("%w: %s must be UTF-8 text without NUL characters", errRequest, name)
+		}
+	}
+	for _, name := range []string{"after", "due", "number"} {
+		if _, err := parseID(cmp.Or(r.Form.Get(name), "0")); err != nil {
+			return err
+		}
+	}
+	if r.Method != http.MethodPost {
+		return nil
+	}
+	if r.PostForm.Has("output") {
+		if _, err := outputFrom(r.PostForm); err != nil {
+			return err
+		}
+	}
+	action, happened := Action(r.PostForm.Get("do")), r.PostForm.Get("happened")
+	switch {
+	case action.past() == "":
+		return fmt.Errorf("%w: there is no action %.50q", errRequest, action)
+	case action == Settle && happened != "true" && happened != "false": // Taking it for false would repeat the effect.
+		return fmt.Errorf("%w: happened must be true or false, got %.50q", errRequest, happened)
+	case action.changesHandler() && r.PostForm.Get("handler") == "":
+		return fmt.Errorf("%w: %s needs a handler", errRequest, action)
+	}
+	return nil
+}
+
+func unescapeAll(values []string) {
+	for i, value := range values {
+		values[i] = unescaped(value)
+	}
+}
+
+// numberIn returns a field that [parseForm] has checked, or 0 if it is empty.
+func numberIn(form url.Values, name string) int64 {
+	number, _ := strconv.ParseInt(form.Get(name), 10, 64)
+	return number
+}
+
+func parseID(text string) (int64, error) {
+	id, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return 0, fmt.Errorf("%w: %.50q is not a message id", errRequest, text)
+	}
+	return id, nil
+}
+
+// outputFrom reads the fields output and stored. It returns errRequest.
+func outputFrom(form url.Values) (outbox.Refused, error) {
+	number, err := outputNumber(form.Get("output"))
+	if err != nil {
+		return outbox.Refused{}, fmt.Errorf("%w: %w", errRequest, err)
+	}
+	storedAt, err := strconv.ParseInt(cmp.Or(form.Get("stored"), "0"), 10, 64)
+	if err != nil {
+		return outbox.Refused{}, fmt.Errorf("%w: %.50q is not a time; reload the page", errRequest, form.Get("stored"))
+	}
+	return outbox.Refused{Number: number, StoredAt: storedAt}, nil
+}
+
+type field struct{ Name, Value string }
+
+// filterFrom reads the fields of a filter: see [fields].
+func filterFrom(form url.Values) (f Filter, err error) {
+	for _, ids := range form["id"] {
+		for _, text := range strings.Split(ids, " ") {
+			id, err := parseID(text)
+			if err != nil {
+				return f, err
+			}
+			f.IDs = append(f.IDs, id)
+		}
+	}
+	f.Handler, f.Entity, f.Reason = form.Get("handler"), form.Get("entity"), deduplicator.Reason(form.Get("reason"))
+	f.Cause, f.Error, f.Find, f.Skipped = form.Get("cause"), form.Get("error"), form.Get("find"), form.Get("skipped") == "true"
+	f.safeOnly, f.capped = form.Get("safe") == "true", true
+	f.seen, err = parseSeen(form.Get("seen"))
+	return f, err
+}
+
+// fields are a filter's for a form.
+func fields(f Filter) (all []field) {
+	ids := strings.Trim(fmt.Sprint(f.IDs), "[]") // in one field, as there may be thousands
+	for _, one := range []field{{"id", ids}, {"handler", f.Handler}, {"entity", f.Entity}, {"reason", string(f.Reason)}, {"cause", f.Cause}, {"error", f.Error}, {"find", f.Find}} {
+		if one.Value != "" {
+			all = append(all, one)
+		}
+	}
+	if len(f.seen) > 0 {
+		all = append(all, field{"seen", f.seen.String()})
+	}
+	if f.safeOnly {
+		all = append(all, field{"safe", "true"})
+	}
+	if f.Skipped {
+		all = append(all, field{"skipped", "true"})
+	}
+	return all
+}
+
+// seen has the time at which each message that an operator has chosen was held, in milliseconds since 1970, by its id.
+// It keeps an action from changing another message that has got the same id since: see [heldstore.Identity].
+// For outputs it has the stamp of each number.
+type seen map[int64]int64
+
+func seenIdentities(messages []heldstore.Identity) seen {
+	s := seen{}
+	for _, m := range messages {
+		s[m.ID] = when(m.HeldAt).UnixMilli()
+	}
+	return s
+}
+
+func seenMessages(messages ...Message) seen {
+	s := seen{}
+	for _, m := range messages {
+		s[m.ID] = m.HeldAt.UnixMilli()
+	}
+	return s
+}
+
+// isAnother reports whether the operator has seen a different message with this id.
+func (s seen) isAnother(id int64, heldAt time.Time) bool {
+	millis, isSeen := s[id]
+	return isSeen && millis != heldAt.UnixMilli()
+}
+
+// String returns the value of the form field seen: pairs such as 17.1700000000000, separated by spaces.
+func (s seen) String() string {
+	var pairs []string
+	for _, id := range slices.Sorted(maps.Keys(s)) {
+		pairs = append(pairs, fmt.Sprintf("%d.%d", id, s[id]))
+	}
+	return strings.Join(pairs, " ")
+}
+
+// parseSeen is the inverse of [seen.String]. It returns errRequest.
+func parseSeen(text string) (seen, error) {
+	s := seen{}
+	for pair := range strings.FieldsSeq(text) {
+		idText, millisText, _ := strings.Cut(pair, ".")
+		id, err := parseID(idText)
+		if err != nil {
+			return nil, err
+		}
+		s[id], err = strconv.ParseInt(millisText, 10, 64)
+		if err != nil {
+			return nil, fmt.Errorf("%w: %.50q is not an id and a time; reload the page", errRequest, pair)
+		}
+	}
+	return s, nil
+}

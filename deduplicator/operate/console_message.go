@@ -1,0 +1,225 @@
+package operate
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"math"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+)
+
+// tryRow is a try as it is shown.
+type tryRow struct {
+	Try
+	Lasted string
+	Same   bool // as the error above it
+}
+
+// dot is a try on the line of time.
+type dot struct{ X, Class, Label, Anchor string }
+
+func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) error {
+	ctx := r.Context()
+	id, err := parseID(r.Form.Get("id"))
+	if err != nil {
+		return err
+	}
+	m, tries, content, err := show(ctx, c.store, Filter{IDs: []int64{id}, capped: true})
+	if err != nil {
+		return err
+	}
+	view := struct {
+		*frame
+		Message  Message
+		Seen     seen
+		Prospect string
+		Blocker  int64 // The id of the message that must be handled first, or 0.
+		Tries    []tryRow
+		Dots     []dot
+		Effects  []Effect
+		Deed     *Deed
+		Size     int
+		Content  *contentView // nil if the user may not read it
+	}{frame: f, Message: m, Prospect: m.prospect(f.Outlook), Size: len(content.Payload)}
+	f.Title, view.Seen = m.title(), seenMessages(m)
+	above := m.Error
+	for _, try := range slices.Backward(tries) {
+		row := tryRow{Try: try, Lasted: "–", Same: try.Error == above}
+		above = try.Error
+		if try.Took > 0 {
+			row.Lasted = fmt.Sprintf("%d ms", max(try.Took.Milliseconds(), 1))
+		}
+		view.Tries = append(view.Tries, row)
+	}
+	if m.Action != "" {
+		deeds, err := Deeds(ctx, c.store, 1, m.Action)
+		if err != nil {
+			return err
+		}
+		if len(deeds) == 1 {
+			view.Deed = &deeds[0]
+		}
+	} else {
+		view.Dots = dots(tries, m.NextTry, f)
+	}
+	if m.Action == "" && m.Entity != "" {
+		first, err := firstHeldID(ctx, c.store, m)
+		if err != nil {
+			return err
+		}
+		if first != m.ID {
+			view.Blocker = first
+		}
+	}
+	if m.Reason == deduplicator.Unknown || m.Reason == deduplicator.Permanent {
+		if view.Effects, err = Effects(ctx, c.store, m); err != nil {
+			f.Missing = err.Error()
+		}
+	}
+	if f.MayRead {
+		if _, _, err := c.one(r, f); err != nil {
+			return err
+		}
+		view.Content = c.contentView(m.Topic, content)
+	}
+	return c.render(w, http.StatusOK, "message", view)
+}
+
+// dots puts tries on a line of time whose beginning is stretched, as their pauses grow.
+func dots(tries []Try, nextTry time.Time, f *frame) (all []dot) {
+	if len(tries) < 2 {
+		return nil
+	}
+	began, end := tries[0].At, tries[len(tries)-1].At
+	if nextTry.After(end) {
+		end = nextTry
+	}
+	x := func(t time.Time) string {
+		place := math.Log1p(t.Sub(began).Seconds()) / math.Log1p(max(end.Sub(began).Seconds(), 1))
+		return fmt.Sprintf("%.1f", 20+750*place)
+	}
+	for i, try := range tries {
+		d := dot{X: x(try.At), Class: "fail"}
+		if i == 0 {
+			d.Label, d.Anchor = clock(try.At, f.Now), "start"
+		}
+		all = append(all, d)
+	}
+	if !nextTry.IsZero() {
+		all = append(all, dot{x(nextTry), "next", "next", "end"})
+	}
+	return all
+}
+
+func (c *console) payload(w http.ResponseWriter, r *http.Request, f *frame) error {
+	m, content, err := c.one(r, f)
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "application/octet-stream")
+	w.Header().Set("Content-Disposition", fmt.Sprintf(`attachment; filename="message-%d"`, m.ID))
+	_, _ = w.Write(content.Payload)
+	return nil
+}
+
+// one returns the message that a request names, and logs that its content is seen.
+func (c *console) one(r *http.Request, f *frame) (Message, Content, error) {
+	id, err := parseID(r.Form.Get("id"))
+	if err != nil {
+		return Message{}, Content{}, err
+	}
+	m, _, content, err := show(r.Context(), c.store, Filter{IDs: []int64{id}, capped: true})
+	if err == nil {
+		slog.InfoContext(r.Context(), "Payload of a held message is shown", "user", f.User.Name, "message", m.ID)
+	}
+	return m, content, err
+}
+
+// contentView is payload and metadata as they are shown.
+type contentView struct {
+	Size     int
+	Cut      bool
+	Payload  []piece
+	Metadata map[string]string
+}
+
+func (c *console) contentView(topic string, content Content) *contentView {
+	size := len(content.Payload)
+	return &contentView{Size: size, Cut: size > shown, Payload: c.pieces(topic, content.Payload), Metadata: content.Metadata}
+}
+
+// piece is a part of a payload with its colour.
+type piece struct{ Class, Text string }
+
+// shown is how much of a payload a page has.
+const shown = 256 << 10
+
+// deepest is how many brackets may be around a value that has a line of its own: all of them indent it.
+const deepest = 50
+
+var quoted = regexp.MustCompile(`(?s)"(?:[^"\\]|\\.)*"`)
+
+// nested returns how many brackets are around the innermost value of JSON.
+func nested(payload []byte) (most int) {
+	depth := 0
+	for _, b := range quoted.ReplaceAll(payload, nil) {
+		switch b {
+		case '{', '[':
+			depth++
+		case '}', ']':
+			depth--
+		}
+		most = max(most, depth)
+	}
+	return most
+}
+
+// pieces returns a payload in a form that people can read.
+func (c *console) pieces(topic string, payload []byte) []piece {
+	if c.format != nil {
+		if text, err := c.format(topic, payload); err == nil {
+			return []piece{{"", visible(text[:min(len(text), shown)])}}
+		}
+	}
+	var indented bytes.Buffer
+	if len(payload) > shown || nested(payload) > deepest || json.Indent(&indented, payload, "", "  ") != nil {
+		return []piece{{"", visible(string(payload[:min(len(payload), shown)]))}}
+	}
+	var all []piece
+	text := indented.String()
+	for text != "" {
+		end, class := 1, ""
+		switch {
+		case text[0] == '"':
+			for end < len(text)-1 && text[end] != '"' {
+				if text[end] == '\\' {
+					end++
+				}
+				end++
+			}
+			end++
+			if class = "s"; strings.HasPrefix(text[end:], ":") {
+				class = "k"
+			}
+		case strings.ContainsRune("-0123456789tfn", rune(text[0])):
+			class = "n"
+			if end = strings.IndexAny(text, ",\n]} "); end < 0 {
+				end = len(text)
+			}
+		default:
+			if end = strings.IndexAny(text[1:], "\"-0123456789tfn") + 1; end == 0 {
+				end = len(text)
+			}
+		}
+		all = append(all, piece{class, visible(text[:end])})
+		text = text[end:]
+	}
+	return all
+}

@@ -1,0 +1,170 @@
+package operate
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+)
+
+// handlerRow is a handler with all its instances.
+type handlerRow struct {
+	Name, Topic        string
+	Line               string // of an SVG path
+	AMinute, Instances int
+	Backlog            backlog
+	Paused             bool
+	Rest               string              // until when and why it rests, or empty
+	Waiting            int                 // instances whose messages wait, for a lock for example
+	OpenBreakers       int                 // instances
+	OpenKeys           membership.OpenKeys // of the instance that has the most
+}
+
+// Notice says why the handler does not run at full speed, or is empty.
+func (h handlerRow) Notice() string {
+	switch {
+	case h.Paused:
+		return line(h.Name) + " is paused."
+	case h.Rest != "":
+		return line(h.Name) + " " + h.Rest + "."
+	case h.OpenBreakers > 0:
+		return "The circuit breaker of " + line(h.Name) + " is open on " + count(h.OpenBreakers, "instance") + "."
+	case h.OpenKeys.Count > 0:
+		return "The circuit breaker of " + line(h.Name) + " is open for " + describeKeys(h.OpenKeys) + "."
+	case h.Waiting > 0:
+		return "Messages of " + line(h.Name) + " are waiting on " + count(h.Waiting, "instance") + "."
+	}
+	return ""
+}
+
+// describeKeys returns the number of open keys, and names those that the instance has reported.
+func describeKeys(open membership.OpenKeys) string {
+	var names []string
+	for _, k := range open.Oldest {
+		names = append(names, short(k.Key, 50))
+	}
+	if open.Count > len(names) {
+		names = append(names, "…")
+	}
+	return count(open.Count, "key") + ": " + strings.Join(names, ", ")
+}
+
+type findingRow struct {
+	Finding
+	Word, Class string
+}
+
+func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) error {
+	view := struct {
+		*frame
+		Causes               []Cause
+		More                 int // causes
+		Copies, AMinute      int
+		Oldest               time.Time
+		Outputs              []refusal
+		Refused, MoreOutputs int // outputs, and causes that are not listed
+		Handlers             []handlerRow
+		IsPlain              bool
+		Findings             []findingRow
+		Deeds                []Deed
+	}{frame: f}
+	f.Page = "overview"
+	ctx := r.Context()
+	var instances []core.Instance
+	var errs [5]error
+	view.Causes, errs[0] = countCauses(ctx, c.store.Database(), overviewLimit)
+	instances, errs[1] = c.store.Instances(ctx)
+	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
+	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
+	view.IsPlain, errs[4] = core.EngineOf(c.store).IsPlain(ctx)
+	if err := errors.Join(errs[:]...); err != nil {
+		f.Missing = err.Error()
+	}
+	if errs[0] == nil {
+		f.Backlog = total(view.Causes, overviewLimit, "")
+	}
+	f.Title = f.Backlog.headline() + andRefused(view.Refused)
+	view.Outputs, view.MoreOutputs = firstCauses(view.Outputs)
+	view.Handlers = handlerRows(instances, view.Causes, f.Outlook.paused)
+	view.Causes = slices.DeleteFunc(view.Causes, func(c Cause) bool { return c.Reason == deduplicator.Behind })
+	for _, cause := range view.Causes {
+		if view.Oldest.IsZero() || cause.Since.Before(view.Oldest) {
+			view.Oldest = cause.Since
+		}
+	}
+	view.Causes, view.More = firstCauses(view.Causes)
+	view.AMinute = aMinute(instances, "")
+	for _, i := range instances {
+		view.Copies += i.Copies
+	}
+	for _, found := range Findings(ctx, c.store) {
+		view.Findings = append(view.Findings, findingRow{
+			found, strings.ToUpper(string(found.Level[:1])) + string(found.Level[1:]), map[Level]string{Error: "bad", Warning: "warn"}[found.Level],
+		})
+	}
+	return c.render(w, http.StatusOK, "overview", view)
+}
+
+func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all []handlerRow) {
+	minutes := map[string][]int{}
+	for _, i := range instances {
+		if i.Topic == "" || !i.Alive() {
+			continue
+		}
+		sum, known := minutes[i.Handler]
+		if !known {
+			sum = make([]int, 60)
+			all = append(all, handlerRow{Name: i.Handler, Topic: i.Topic, AMinute: aMinute(instances, i.Handler)})
+		}
+		for n := range min(len(sum), len(i.Minutes)) {
+			sum[n] += i.Minutes[n]
+		}
+		minutes[i.Handler] = sum
+		all[len(all)-1].Instances++ // they come by handler
+		if i.Waiting != "" {
+			all[len(all)-1].Waiting++
+		}
+		if i.Breaker.Open {
+			all[len(all)-1].OpenBreakers++
+		}
+		if i.OpenKeys.Count > all[len(all)-1].OpenKeys.Count {
+			all[len(all)-1].OpenKeys = i.OpenKeys
+		}
+	}
+	for _, p := range paused {
+		if minutes[p.handler] == nil { // It can be resumed although no instance runs it.
+			minutes[p.handler] = make([]int, 60)
+			all = append(all, handlerRow{Name: p.handler})
+		}
+	}
+	for n, h := range all {
+		all[n].Line = spark(minutes[h.Name])
+		all[n].Backlog = total(causes, overviewLimit, h.Name)
+		for _, p := range paused {
+			switch {
+			case p.handler != h.Name:
+			case p.isRest():
+				all[n].Rest = p.describeRest()
+			default:
+				all[n].Paused = true
+			}
+		}
+	}
+	return all
+}
+
+// spark draws the minutes of an hour into 118 by 24 units.
+func spark(minutes []int) string {
+	var b strings.Builder
+	most := max(slices.Max(minutes), 1)
+	for i, n := range minutes {
+		fmt.Fprintf(&b, "%s%d %.1f", map[bool]string{true: "M", false: " L"}[i == 0], 2*i, 22-20*float64(n)/float64(most))
+	}
+	return b.String()
+}
