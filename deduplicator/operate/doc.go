@@ -13,4 +13,23 @@
 // [Held] list messages, [Preview] says what an action would change and [Do] does it, and
 // [Findings] looks for what keeps messages from being handled. [Find] looks up a key, and
 // [ChangeHandler] pauses a handler.
+//
+// # Design
+//
+// Everything works through the database, so the command needs no running instance. Instances report facts in their
+// heartbeats, and [Findings] draws the conclusions from them.
+//
+// People look when the backlog is large. So the console and the doctor count only up to a limit, and their queries seek
+// past blocked messages. A table of counters would be exact, but its row would be a hot spot for every hold.
+//
+// An action is planned first, and then changes only the messages of its plan. Forms name each message by its id and the
+// time at which it was stored, because a failover gives ids out again. Outputs and scheduled messages share one
+// implementation for selecting, listing, exporting and changing them.
+//
+// Each command has its own flags, but parses those of all commands, because released command lines may carry any of
+// them. A flag of another command is ignored with a warning. Where data would change it is refused, since the operator
+// may have meant it as a selection.
+//
+// Text from messages must not steer a terminal or a page, so a control character is shown as its code, such as ⟨000A⟩
+// for a line break. Commands and forms accept a UUID, key or entity in that form, so it can be copied from a list.
 package operate

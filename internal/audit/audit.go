@@ -1,4 +1,3 @@
-// Package audit owns the table actions. It runs an operator's changes in transactions that record who made them.
 package audit
 
 import (

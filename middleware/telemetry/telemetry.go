@@ -1,6 +1,13 @@
 // Package telemetry tells OpenTelemetry what the handlers that package middleware protects do:
 // docs/operations/metrics.md has its metrics and spans, and a dashboard and alerts for them. Only who
 // imports it links OpenTelemetry.
+//
+// # Design
+//
+// Telemetry is an observer that package middleware calls, so the core does not import OpenTelemetry. What is in the
+// tables is read when the metrics are collected, and large counts are reused for a while. A table of counters would be
+// exact, but its row would be a hot spot for every hold. No attribute has an entity or a breaker key, because their
+// number has no bound.
 package telemetry
 
 import (
