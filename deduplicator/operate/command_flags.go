@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 )
 
 // options are the values of a command line. A command finds only its own flags set.
@@ -123,11 +124,8 @@ func setReason(o *options, value string) error {
 	if value == "" {
 		return errors.New("it is empty")
 	}
-	names := make([]string, len(reasons))
-	for i, r := range reasons {
-		names[i] = string(r.Reason)
-	}
-	if !slices.Contains(names, value) {
+	if all := heldstore.Reasons(); !slices.Contains(all, heldstore.Reason(value)) {
+		names := strings.Fields(strings.Trim(fmt.Sprint(all), "[]"))
 		return fmt.Errorf("there is no reason %q; use one of %s", value, strings.Join(names, ", "))
 	}
 	o.Reason = deduplicator.Reason(value)

@@ -103,16 +103,16 @@ func parseID(text string) (int64, error) {
 }
 
 // outputFrom reads the fields output and stored. It returns errRequest.
-func outputFrom(form url.Values) (outbox.Refused, error) {
+func outputFrom(form url.Values) (outbox.Identity, error) {
 	number, err := outputNumber(form.Get("output"))
 	if err != nil {
-		return outbox.Refused{}, fmt.Errorf("%w: %w", errRequest, err)
+		return outbox.Identity{}, fmt.Errorf("%w: %w", errRequest, err)
 	}
 	storedAt, err := strconv.ParseInt(cmp.Or(form.Get("stored"), "0"), 10, 64)
 	if err != nil {
-		return outbox.Refused{}, fmt.Errorf("%w: %.50q is not a time; reload the page", errRequest, form.Get("stored"))
+		return outbox.Identity{}, fmt.Errorf("%w: %.50q is not a time; reload the page", errRequest, form.Get("stored"))
 	}
-	return outbox.Refused{Number: number, StoredAt: storedAt}, nil
+	return outbox.Identity{Number: number, Stamp: storedAt}, nil
 }
 
 type field struct{ Name, Value string }

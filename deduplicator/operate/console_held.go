@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 )
 
 func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
@@ -32,10 +34,10 @@ func (c *console) held(w http.ResponseWriter, r *http.Request, f *frame) error {
 		Fields   []field
 		Messages []Message
 		Names    []string
-		Reasons  any
+		Reasons  []heldstore.Reason
 		Next     int64
 		Numbered bool
-	}{frame: f, Filter: filter, Fields: fields(filter), Messages: messages, Reasons: reasons}
+	}{frame: f, Filter: filter, Fields: fields(filter), Messages: messages, Reasons: heldstore.Reasons()}
 	view.Numbered = slices.ContainsFunc(messages, func(m Message) bool { return m.Event > 0 })
 	view.Names = handlersOf(f.reasons)
 	if filter.Handler != "" && !slices.Contains(view.Names, filter.Handler) {

@@ -27,11 +27,7 @@ type dot struct{ X, Class, Label, Anchor string }
 
 func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) error {
 	ctx := r.Context()
-	id, err := parseID(r.Form.Get("id"))
-	if err != nil {
-		return err
-	}
-	m, tries, content, err := show(ctx, c.store, Filter{IDs: []int64{id}, capped: true})
+	m, tries, content, err := c.one(r, f)
 	if err != nil {
 		return err
 	}
@@ -84,9 +80,6 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		}
 	}
 	if f.MayRead {
-		if _, _, err := c.one(r, f); err != nil {
-			return err
-		}
 		view.Content = c.contentView(m.Topic, content)
 	}
 	return c.render(w, http.StatusOK, "message", view)
@@ -119,7 +112,7 @@ func dots(tries []Try, nextTry time.Time, f *frame) (all []dot) {
 }
 
 func (c *console) payload(w http.ResponseWriter, r *http.Request, f *frame) error {
-	m, content, err := c.one(r, f)
+	m, _, content, err := c.one(r, f)
 	if err != nil {
 		return err
 	}
@@ -129,17 +122,17 @@ func (c *console) payload(w http.ResponseWriter, r *http.Request, f *frame) erro
 	return nil
 }
 
-// one returns the message that a request names, and logs that its content is seen.
-func (c *console) one(r *http.Request, f *frame) (Message, Content, error) {
+// one returns the message that a request names, and logs that its content is seen if the user may read it.
+func (c *console) one(r *http.Request, f *frame) (Message, []Try, Content, error) {
 	id, err := parseID(r.Form.Get("id"))
 	if err != nil {
-		return Message{}, Content{}, err
+		return Message{}, nil, Content{}, err
 	}
-	m, _, content, err := show(r.Context(), c.store, Filter{IDs: []int64{id}, capped: true})
-	if err == nil {
+	m, tries, content, err := show(r.Context(), c.store, Filter{IDs: []int64{id}, capped: true})
+	if err == nil && f.MayRead {
 		slog.InfoContext(r.Context(), "Payload of a held message is shown", "user", f.User.Name, "message", m.ID)
 	}
-	return m, content, err
+	return m, tries, content, err
 }
 
 // contentView is payload and metadata as they are shown.

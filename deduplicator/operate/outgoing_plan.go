@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
@@ -23,7 +24,8 @@ type outgoingPlan struct {
 	Action Action
 	First  outgoingList
 
-	untried    int // outputs whose publish has never failed
+	selection  string // for the audit log
+	untried    int    // outputs whose publish has never failed
 	identities []outbox.Identity
 }
 
@@ -35,7 +37,7 @@ const previewed = 5
 func (f outgoingFilter) plan(
 	ctx context.Context, store *deduplicator.Store, action Action, picked seen, limit int,
 ) (outgoingPlan, error) {
-	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}}
+	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}, selection: short(f.String(), 200)}
 	if picked != nil {
 		f.numbers = slices.Collect(maps.Keys(picked))
 	}
@@ -100,7 +102,7 @@ func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, not
 	change := map[Action]func(context.Context, audit.Tx, []outbox.Identity) (int, error){
 		Retry: outbox.RetryAll, Skip: outbox.SkipAll, cancelScheduled: outbox.CancelAll,
 	}[p.Action]
-	entry := p.Action.entry(person, note, short(p.First.Filter.String(), 200))
+	entry := p.Action.entry(person, note, p.selection)
 	for part := range slices.Chunk(p.identities, batch) {
 		n, err := entry.Change(ctx, db, func(tx audit.Tx) (int, error) { return change(ctx, tx, part) })
 		if err != nil {
@@ -112,4 +114,38 @@ func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, not
 		return 0, errNotScheduled
 	}
 	return changed, nil
+}
+
+// outputNumber reads the number of an output. They begin with 1, so that 0 is none.
+func outputNumber(s string) (int64, error) {
+	number, err := strconv.ParseInt(s, 10, 64)
+	if err != nil || number < 1 {
+		return 0, fmt.Errorf("%.50q is not an output number", s)
+	}
+	return number, nil
+}
+
+// ChangeOutput sends a refused output again now (Retry), or gives it up (Skip): its message's
+// effect stays, and later outputs of its entity leave.
+func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
+	return changeOutput(ctx, store, action, outbox.Identity{Number: number}, person, note)
+}
+
+// changeOutput takes any output with that number if the stamp is 0.
+func changeOutput(ctx context.Context, store *deduplicator.Store, action Action, output outbox.Identity, person, note string) error {
+	var picked seen
+	if output.Stamp != 0 {
+		picked = seen{output.Number: output.Stamp}
+	}
+	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{output.Number}}.plan(ctx, store, action, picked, 1)
+	if err != nil {
+		return err
+	}
+	plan.selection = fmt.Sprint("output ", output.Number)
+	changed, err := plan.apply(ctx, store.Database(), person, note)
+	if err == nil && changed == 0 {
+		return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
+			ErrRefused, output.Number)
+	}
+	return err
 }

@@ -69,11 +69,6 @@ func (m Mark) Remove(ctx context.Context, tx Tx, value string) error {
 
 // Marks returns the values of all marks of a kind.
 func Marks(ctx context.Context, db *sqldb.Database, kind string) ([]string, error) {
-	var values []string
 	rows, err := db.QueryContext(ctx, db.Bind("SELECT selection FROM {actions} WHERE id < '0' AND action = ? ORDER BY id"), kind)
-	err = sqldb.EachRow(rows, err, func() error {
-		values = append(values, "")
-		return rows.Scan(&values[len(values)-1])
-	})
-	return values, err
+	return sqldb.Column[string](rows, err)
 }

@@ -229,17 +229,13 @@ func selectOriginals(d sqldb.Dialect) string {
 func (t *Table) Originals(ctx context.Context, name string, wanted []sqldb.Row) ([]Original, error) {
 	handler, keys := sqldb.EncodeKey(name), t.db.Dialect.Rows(wanted)
 	rows, err := sqldb.Query(ctx, t.db, &t.originals, keys, handler, keys, handler)
-	var originals []Original
-	err = sqldb.EachRow(rows, err, func() error {
-		var o Original
+	return sqldb.Collect(rows, err, func(scan sqldb.Scan) (o Original, err error) {
 		var metadata []byte
 		h := &o.Held
-		err := rows.Scan(&o.Skipped, &h.ID, &h.HeldAt, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
+		err = scan(&o.Skipped, &h.ID, &h.HeldAt, &h.Topic, &h.Reason, &h.Error, &h.Attempts, &metadata)
 		h.Message, _ = envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
-		originals = append(originals, o)
-		return err
+		return o, err
 	})
-	return originals, err
 }
 
 // ReplaceOriginal stores h instead of original. A held original keeps its place in the order and becomes due.

@@ -46,12 +46,7 @@ func (t *Table) EachNewEvent(ctx context.Context, handler string, withLanes bool
 	}
 	rows, err := t.db.QueryContext(ctx, t.db.Bind(query+" ORDER BY id"), sqldb.EncodeKey(handler),
 		string(NoKey), string(NoEntity), string(Conflict), string(TooOld))
-	var listed []Identity
-	err = sqldb.EachRow(rows, err, func() error {
-		identity, err := ScanIdentity(rows.Scan)
-		listed = append(listed, identity)
-		return err
-	})
+	listed, err := sqldb.Collect(rows, err, ScanIdentity)
 	if err != nil {
 		return err
 	}

@@ -1,11 +1,19 @@
 package heldstore
 
-import (
-	"maps"
-	"slices"
-)
+import "slices"
 
 // Reason says why a message is held. Its values are stored.
+//
+// To add a reason:
+//  1. Add its constant and its row of the table below. The scanner, the repairs, the console, the command held and the
+//     metrics take what they need from that row.
+//  2. Give a failure that reason, in internal/executor/failure.go.
+//  3. Export the constant, in internal/core/released.go and deduplicator/errors.go, and explain it in
+//     docs/operations/troubleshooting.md.
+//
+// A reason that says that a message is not known to be a new event also belongs in the query of [Table.EachNewEvent].
+// A risky one also belongs in the help texts of package operate that list them: search it for too_old.
+// Earlier releases have no row for the new reason, so to them its messages wait for an operator.
 type Reason string
 
 // Package deduplicator documents the reasons.
@@ -22,41 +30,63 @@ const (
 	TooOld    Reason = "too_old"
 )
 
-// traits decide how the engine and operators treat the messages of a reason.
+// traits decide how the engine and operators treat the messages of a reason. The methods of [Reason] explain them.
 type traits struct {
+	reason        Reason
+	label         string
 	retried       bool
 	outOfTurn     bool
 	risky         bool
 	blocksNothing bool
 }
 
-// reasons is the table of reasons. A stored value that it lacks has no trait, so its message waits for an operator.
-var reasons = map[Reason]traits{
-	Failed:    {retried: true},
-	Behind:    {retried: true, outOfTurn: true},
-	Missing:   {retried: true, outOfTurn: true},
-	Permanent: {},
-	Crashing:  {risky: true},
-	Unknown:   {risky: true},
-	NoKey:     {blocksNothing: true},
-	NoEntity:  {},
-	Conflict:  {risky: true, blocksNothing: true},
-	TooOld:    {risky: true, blocksNothing: true},
+// reasons is the table of reasons, in the order in which the console and the command list them.
+var reasons = []traits{
+	{reason: Failed, label: "Handler failed", retried: true},
+	{reason: Missing, label: "Predecessor missing", retried: true, outOfTurn: true},
+	{reason: Behind, label: "Blocked", retried: true, outOfTurn: true},
+	{reason: Permanent, label: "Permanent error"},
+	{reason: Crashing, label: "Crashes the process", risky: true},
+	{reason: Unknown, label: "Effect unknown", risky: true},
+	{reason: NoKey, label: "No key", blocksNothing: true},
+	{reason: NoEntity, label: "No entity"},
+	{reason: Conflict, label: "Key conflict", risky: true, blocksNothing: true},
+	{reason: TooOld, label: "Too old", risky: true, blocksNothing: true},
 }
 
+// traits has no trait for a stored value that the table lacks, so its message waits for an operator.
+func (r Reason) traits() traits {
+	if i := slices.IndexFunc(reasons, func(t traits) bool { return t.reason == r }); i >= 0 {
+		return reasons[i]
+	}
+	return traits{reason: r, label: string(r)}
+}
+
+// Label is what the console calls the reason.
+func (r Reason) Label() string { return r.traits().label }
+
 // Retried reports whether the message is retried without an operator.
-func (r Reason) Retried() bool { return reasons[r].retried }
+func (r Reason) Retried() bool { return r.traits().retried }
 
 // OutOfTurn reports whether the message has not failed, but waits for an earlier event.
-func (r Reason) OutOfTurn() bool { return reasons[r].outOfTurn }
+func (r Reason) OutOfTurn() bool { return r.traits().outOfTurn }
 
 // Risky reports whether a retry may repeat an effect or crash the process.
-func (r Reason) Risky() bool { return reasons[r].risky }
+func (r Reason) Risky() bool { return r.traits().risky }
 
 // BlocksNothing reports whether the message is not known to be a new event, so that later ones need not wait for it.
-func (r Reason) BlocksNothing() bool { return reasons[r].blocksNothing }
+func (r Reason) BlocksNothing() bool { return r.traits().blocksNothing }
 
-// RiskyReasons returns the reasons that are [Reason.Risky], sorted.
+// Reasons returns all reasons.
+func Reasons() []Reason {
+	var all []Reason
+	for _, t := range reasons {
+		all = append(all, t.reason)
+	}
+	return all
+}
+
+// RiskyReasons returns the reasons that are [Reason.Risky].
 func RiskyReasons() []Reason {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(reasons)), func(r Reason) bool { return !r.Risky() })
+	return slices.DeleteFunc(Reasons(), func(r Reason) bool { return !r.Risky() })
 }

@@ -233,14 +233,10 @@ func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]C
 		query += " FOR UPDATE SKIP LOCKED"
 	}
 	rows, err := tx.QueryContext(ctx, tx.DB.Bind(query), args...)
-	var locked []Candidate
-	err = sqldb.EachRow(rows, err, func() error {
-		c, err := ScanCandidate(rows.Scan)
+	locked, err := sqldb.Collect(rows, err, ScanCandidate)
+	locked = slices.DeleteFunc(locked, func(c Candidate) bool {
 		isTooRisky := r.SafeOnly && c.reason.Risky() // The reason may have just changed.
-		if !isTooRisky && slices.Contains(messages, c.Identity) {
-			locked = append(locked, c)
-		}
-		return err
+		return isTooRisky || !slices.Contains(messages, c.Identity)
 	})
 	return r.eligible(locked), err
 }

@@ -75,12 +75,9 @@ func (tx Tx) CheckFront(ctx context.Context, taken []*Message) error {
 	query := "SELECT " + IdentityColumns(db.Dialect) + ", attempts" + fromEntity(db.Dialect, "?", "?") + " LIMIT ?" +
 		tx.table.config.Locking
 	rows, err := tx.QueryContext(ctx, db.Bind(query), sqldb.EncodeKey(tx.handler), taken[0].Entity, len(taken))
-	var front []version
-	err = sqldb.EachRow(rows, err, func() error {
-		var v version
-		err := rows.Scan(&v.ID, &v.HeldAt, &v.attempts)
-		front = append(front, v)
-		return err
+	front, err := sqldb.Collect(rows, err, func(scan sqldb.Scan) (v version, err error) {
+		err = scan(&v.ID, &v.HeldAt, &v.attempts)
+		return v, err
 	})
 	isTaken := func(v version, h *Message) bool { return v == version{h.Identity, h.Attempts + 1} }
 	if err == nil && !slices.EqualFunc(front, taken, isTaken) {
