@@ -5,7 +5,7 @@
 //
 // Open the address that it prints. A payment provider is down for the first two minutes, and
 // one mail waits for a person: retry it, and follow what becomes of its order. Unpaid orders have a
-// scheduled timeout, one partner's webhook is down, and outputs for the topic "freight" fail because it does not exist.
+// scheduled timeout, one partner's webhook is down, and outputs for the topic "freight" are refused.
 package main
 
 import (
@@ -67,7 +67,7 @@ func main() {
 	byOrder := ordering.FromMetadata("order_id")
 	publisher := must(kafka.NewPublisher(kafkashard.PublisherConfig(broker.ListenAddrs()), logger))
 	byEvent := deduplicator.FromMetadata("event_id")
-	s := &shop{store: store, outbox: deduplicator.NewOutbox(store, publisher), outageEnds: time.Now().Add(*outage)}
+	s := &shop{store: store, outbox: deduplicator.NewOutbox(store, withoutFreight{publisher}), outageEnds: time.Now().Add(*outage)}
 	router.AddPlugin(
 		middleware.Deduplicate(store, byEvent, middleware.Handlers("stock", "billing", "mail"),
 			middleware.KeepOrder(byOrder), middleware.Trail()),

@@ -96,3 +96,13 @@ func (s *shop) webhook(_ context.Context, o order) error {
 	}
 	return nil
 }
+
+// withoutFreight is a broker on which somebody forgot to create a topic.
+type withoutFreight struct{ message.Publisher }
+
+func (p withoutFreight) Publish(topic string, messages ...*message.Message) error {
+	if topic == "freight" {
+		return errors.New("the topic freight does not exist")
+	}
+	return p.Publisher.Publish(topic, messages...)
+}

@@ -99,6 +99,8 @@ func TestPages(t *testing.T) {
 		{"preview of a cancellation", "Cancel 1 scheduled", func() { p.load(click("tbody button")) }, false},
 		{"search for a long UUID", "xxx", func() { p.open(quiet.site + "held?find=" + longUUID) }, false},
 		{"entity with long UUIDs", "order-7", func() { p.open(quiet.site + "entity?id=order-7") }, false},
+		{"held with odd names", "held", func() { quiet.holdOdd(t); p.open(quiet.site + "held") }, false},
+		{"message with a long UUID", "xxx", func() { p.load(click("tbody tr:nth-child(2) th a")) }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {
@@ -185,4 +187,30 @@ func (q *quiet) hold(t *testing.T) {
 	if err := errors.Join(err, other); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// holdOdd holds a message with a long UUID, and one whose entity has a line break.
+func (q *quiet) holdOdd(t *testing.T) {
+	t.Helper()
+	for _, held := range []core.Held{
+		{Reason: deduplicator.Permanent, Message: message.NewMessage(longUUID, nil)},
+		{Reason: deduplicator.Permanent, Message: message.NewMessage("two\nlines", nil), Entity: "order\n8"},
+	} {
+		testdb.NoError(t, q.store.Hold(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
+	}
+}
+
+func TestOperatorSkipsAHeldMessageWhoseEntityHasALineBreak(t *testing.T) {
+	t.Parallel()
+	q := newQuiet(t)
+	q.holdOdd(t)
+	p := openTab(t, q.site)
+	p.open(q.site + "held")
+	p.typeInto("[name=entity]", "order⟨000A⟩8")
+	p.submit("document.querySelector('.filter button').click()", "1 message matches")
+	p.run("document.querySelector('[name=scope][value=all]').click()", nil)
+	p.submit("document.querySelector('button[value=skip]').click()", "Skip 1 message?")
+	p.typeInto("textarea", "a test")
+	p.submit("document.querySelector('.confirm button').click()", "Done: 1 skipped")
+	testdb.Want(t, q.store.Database().DB, 1, "SELECT COUNT(*) FROM skipped_messages WHERE uuid LIKE 'two%'")
 }
