@@ -121,6 +121,22 @@ func TestStartLineNamesTheTightestLimit(t *testing.T) {
 	})
 }
 
+// singleQueue has the name of amqpshard's subscriber, whose messages have no position if their topic has no shards.
+type singleQueue struct{ *oneShot }
+
+func (singleQueue) String() string { return "amqpshard.WatermillSubscriber" }
+
+func TestStartLineSaysThatAQueueWithoutShardsIsSerial(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	logger := &startLines{Recorder: r.log}
+	r.router.AddConsumerHandler("stock", "orders", singleQueue{r.source}, func(*message.Message) error { return nil }).
+		AddMiddleware(must(middleware.NewPartitioning(byOrder, middleware.Logger(logger)))(t))
+	r.run(r.router)
+	r.accept(orderEvent("1", "a", "1"))
+	wantEqual(t, []string{"stock: partitioning; none; 1"}, logger.lines)
+}
+
 func TestCQRSHandlerThatIgnoresOtherEventTypesIsNotWarnedOf(t *testing.T) {
 	t.Parallel()
 	type cancelled struct{ EventID string }

@@ -56,9 +56,10 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 	}
 	h.workers = t.workers.Add(h.executor)
 	h.failures.warn = func(warning string) { // Held doctor learns of it in this process, or from an outbox's heartbeats.
-		warning = "handler " + text.ID(route.Handler) + ": " + warning
-		t.warn("", warning)
-		t.Policy.Store.Warn(warning)
+		h.executor.Warn(warning)
+		forDoctor := "handler " + text.ID(route.Handler) + ": " + warning
+		t.warnings.First(forDoctor) // The periodic check must not log it again.
+		t.Policy.Store.Warn(forDoctor)
 	}
 	if t.Outbox != nil {
 		h.executor.Publisher, _ = outbox.Behind(t.Outbox.Publisher())
@@ -121,7 +122,7 @@ func (h *handler) logStart(c *call) {
 	if c.lane != nil {
 		c.lane.owner.addTo(&protection, h.executor.Route)
 	}
-	protection.Log(h.Logger, h.executor.Route)
+	h.logProtection(c, protection)
 }
 
 // stampKey gives an output the partition key of the entity that a middleware inside or outside has read, if any.

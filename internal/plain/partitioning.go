@@ -152,7 +152,7 @@ func (p *partitioned) runInLane(lanes *handlerLanes, msg *message.Message, about
 		lanes.startLine.Do(func() {
 			var protection executor.Protection
 			p.addTo(&protection, routeOf(ctx))
-			protection.Log(p.Logger, routeOf(ctx))
+			p.logProtection(ctx, protection)
 		})
 	}
 	return outputs, err

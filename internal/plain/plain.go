@@ -13,6 +13,8 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
@@ -34,12 +36,20 @@ type Common struct {
 	warnings quiet.Once
 }
 
-// warn logs a problem with the set-up once, and reports whether it has done so now. Handler may be empty.
-func (c *Common) warn(handler, warning string) (isNew bool) {
-	if isNew = c.warnings.First(handler + warning); isNew {
+// warn logs a problem with the set-up once. Handler is empty for a problem of the store.
+func (c *Common) warn(handler, warning string) {
+	if c.warnings.First(handler + warning) {
 		c.Logger.Error("Check the set-up", errors.New(warning), watermill.LogFields{"handler": handler})
 	}
-	return isNew
+}
+
+// logProtection writes a handler's first log line, with the context of its first message.
+func (c *Common) logProtection(ctx context.Context, protection executor.Protection) {
+	route := routeOf(ctx)
+	if route.Subscriber == "amqpshard.WatermillSubscriber" && prefetch.PositionFrom(ctx) == nil {
+		protection.Limit(1, "a queue without shards: see amqpshard.WithConsistentHash")
+	}
+	protection.Log(c.Logger, route)
 }
 
 func (c *Common) covers(handler string) bool {
