@@ -28,8 +28,6 @@ func shop(t *testing.T) string {
 	t.Helper()
 	program := filepath.Join(t.TempDir(), "shop")
 	build := exec.CommandContext(t.Context(), "go", "build", "-o", program, "../../examples/console")
-	// Not the workspace of oldest.sh: sarama 1.43 cannot decode the offsets of the example's fake broker.
-	build.Env = append(build.Environ(), "GOWORK=")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
