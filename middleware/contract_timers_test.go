@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -88,6 +89,24 @@ func TestEveryPathHasTheSameTimersAndSavepoints(t *testing.T) {
 			runStories(r, p, name == "pipelined group")
 		})
 	}
+}
+
+// A group stores a timer before its last handler runs. If the reservation ran out meanwhile, the timer could leave
+// without the changes of the Router's middlewares.
+func TestTimerOfAGroupIsStillReservedAfterASlowHandler(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		o := outbox.Of(deduplicator.NewOutbox(r.store, &topic{}).Publisher())
+		outputs := []outbox.Output{{Topic: "out", Message: delayed(event("timer"), delay.For(4*time.Second))}}
+		tx := must(r.db.BeginTx(r.Context(), nil))(r)
+		noError(r, outbox.Schedule(r.Context(), o, tx, outputs))
+		must(tx.ExecContext(r.Context(), "UPDATE scheduled_messages SET reserved_until = NULL"))(r)
+		time.Sleep(1100 * time.Millisecond) // A reservation is renewed once it is a second old.
+		noError(r, o.Store(r.Context(), tx, outputs))
+		noError(r, tx.Commit())
+		r.want(1, "SELECT COUNT(*) FROM scheduled_messages")
+		r.want(1, "SELECT COUNT(reserved_until) FROM scheduled_messages")
+	})
 }
 
 // storyRun is a handler that does what its events say.

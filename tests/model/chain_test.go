@@ -1,7 +1,7 @@
 package model_test
 
 // A chain sends the opening of the next message's transaction behind a COMMIT. The server runs the two in order, and
-// one response reports both. The opening is a fused statement, so it takes its snapshot before it claims.
+// one response reports both. The opening is a combined claim, so it takes its snapshot before it claims.
 
 // opening is the transaction of the message after the one in flight.
 type opening struct {

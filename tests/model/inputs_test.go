@@ -21,8 +21,8 @@ type inputs struct {
 	nextPasses bool   // with sequence: an event whose predecessor had its effect is not held behind later ones
 	retention  bool   // keys are deleted when they are older than the retention, and events as old as that are refused
 	sentAgain  bool   // copies carry a new time: they come within the retention after the event was held or had its effect
-	fused      bool   // one statement claims a single message, looks for held messages and runs its guard
-	chained    bool   // see chain_test.go; it implies fused
+	combined   bool   // one statement claims a single message, looks for held messages and runs its guard
+	chained    bool   // see chain_test.go; it implies combined
 	faults     inputFaults
 	instead    otherInputRule
 
@@ -62,8 +62,8 @@ const (
 	deletesHeldKeys
 	keepsKeyTime // when a held message has its effect
 
-	guardsDuplicates // the fused guard writes although the key was known, and that is committed
-	guardsBlocked    // the fused guard writes although the message is held behind others
+	guardsDuplicates // the combined claim's guard writes although the key was known, and that is committed
+	guardsBlocked    // the combined claim's guard writes although the message is held behind others
 
 	opensBeforeCommit
 	usesOpeningAfterFailure
@@ -142,7 +142,7 @@ func (m inputs) prepare() *inputs {
 		m.entity = append(m.entity, one(int(name[0]-'X')))
 	}
 	m.group, m.retryGroup = max(1, m.group), max(1, m.retryGroup)
-	m.fused = m.fused || m.chained
+	m.combined = m.combined || m.chained
 	return &m
 }
 
@@ -357,7 +357,7 @@ func (m *inputs) consume(now *inputState, me int, who string, do func(string, ch
 			if n > 1 {
 				names += "+" + m.events[m.shard[int(c.pos)+n-1]]
 			}
-			looks := m.instead == looksWithClaims || m.fused && n == 1
+			looks := m.instead == looksWithClaims || m.combined && n == 1
 			begin := func(s *inputState, c *consumer) {
 				c.n = uint8(n)
 				if looks {
@@ -418,7 +418,7 @@ func (m *inputs) consume(now *inputState, me int, who string, do func(string, ch
 			}
 			must = must || c.held&m.entity[e] != 0
 		}
-		looks := !m.fused || c.n > 1
+		looks := !m.combined || c.n > 1
 		switch m.instead {
 		case neverLooks, looksWithClaims:
 			looks = false
