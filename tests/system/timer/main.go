@@ -104,7 +104,7 @@ func newTimeout(ctx context.Context, tx *sql.Tx) (*message.Message, error) {
 	msg, due := message.NewMessage(watermill.NewUUID(), nil), time.Now().Unix()
 	msg.Metadata.Set(ordering.PartitionKeyMetadata, msg.UUID[:1])
 	if schedules {
-		due += 1 + rand.Int64N(4) //nolint:gosec // It is no secret.
+		due += 1 + rand.Int64N(4)                           //nolint:gosec // It is no secret.
 		delay.Message(msg, delay.Until(time.Unix(due, -1))) // It is due at the end of the second before.
 	}
 	_, err := tx.ExecContext(ctx, fmt.Sprintf("INSERT INTO timeouts VALUES ('%s', %d, 'waiting')", msg.UUID, due))
