@@ -229,14 +229,18 @@ func checkSchedule(ctx context.Context, c *checkup) (found []Finding, _ error) {
 		if err != nil {
 			return found, err
 		}
+		remedy := "start an instance with a handler or outbox of that name; if it was renamed, run held rename-handler"
 		if len(oldest) == 0 {
+			if len(c.instances) > 0 && !c.runs(filter.Handler) { // Without any instance, checkInstances says so.
+				says := filter.Handler + " has scheduled messages, and no instance runs it"
+				found = append(found, Finding{Level: Warning, Says: says, Remedy: remedy})
+			}
 			continue
 		}
 		late, err := filter.count(ctx, c.store, countLimit)
 		if err != nil {
 			return found, err
 		}
-		remedy := "start an instance with a handler or outbox of that name; if it was renamed, run held rename-handler"
 		if c.runs(filter.Handler) {
 			remedy = "its instances may be of a release without scheduling or lack schema step 4, a transaction that cancels " +
 				"them may be open, or very many were due at once; see their log, and: held scheduled --late"

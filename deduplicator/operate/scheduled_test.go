@@ -59,6 +59,19 @@ func TestScheduledMessagesAreListedAndLateOnesReported(t *testing.T) {
 	})
 }
 
+func TestDoctorReportsScheduledMessagesOfAHandlerThatNoLongerRuns(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.schedule("trial", "reminder-1")
+		r.schedule("trials", "reminder-2")
+		r.Cleanup(must(r.store.Join(r.Context(), "trials", "orders"))(r).Leave)
+		found := slices.DeleteFunc(operate.Findings(r.Context(), r.store), func(f operate.Finding) bool { return f.Check != "scheduled" })
+		if len(found) != 1 || found[0].Says != "trial has scheduled messages, and no instance runs it" {
+			r.Errorf("the doctor finds %v", found)
+		}
+	})
+}
+
 func TestOperatorCancelsAScheduledMessage(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
