@@ -16,7 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
-// This is the set-up of docs/start/getting-started.md: the store, the outbox and the broker share one pool.
+// A service that needs no server but PostgreSQL: the store, the outbox and the broker share one pool.
 func TestSharesAPoolOfPgxstoreWithTheStore(t *testing.T) {
 	t.Parallel()
 	k := &kit{T: t, driver: testdb.PGX}
