@@ -14,7 +14,7 @@ SERVERS  = postgres $(MYSQL) amqp amqp4 kafka redis chromium
 MODULES  = . examples examples/querylayers tests
 
 # What make test runs: the library, the checks of the manual, and the program of Getting started.
-QUICK_PACKAGES = ./... ./tests/meta
+QUICK_PACKAGES = ./... ./tests/meta ./examples/gettingstarted
 QUICK_SERVERS  = postgres redis amqp kafka
 
 # conda-forge has no MariaDB. Where it is neither installed nor given, MySQL stands in for that dialect.
@@ -121,6 +121,11 @@ test-half-failures:
 .PHONY: test-oldest test-install
 test-oldest:
 	tests/oldest.sh $(MAKE) --no-print-directory test-all PACKAGES='./... ./tests/...' REQUIRE=1
+
+## test-oldest-publishers: on those versions, each record that a Kafka publisher confirms under cuts is in the topic
+.PHONY: test-oldest-publishers
+test-oldest-publishers:
+	$(SERVICES) run kafka -- tests/oldest.sh $(GOTEST) ./tests/publishers
 
 ## test-install: the README's commands add the library to a service with older clients, from git and from a module zip
 test-install:
