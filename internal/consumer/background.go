@@ -220,7 +220,7 @@ func (w *orphanWatch) check(ctx context.Context, config *Config) {
 
 const warnSharedQueue = "several instances consume one RabbitMQ queue that has no single active consumer, so KeepOrder " +
 	"cannot keep the order: move to a queue with x-single-active-consumer, or to amqpshard.WithConsistentHash " +
-	"(docs/brokers/rabbitmq.md)"
+	"(docs/brokers/watermill.md)"
 
 // checkQueue warns if the handler's options need more than its queue offers.
 func (c *consumer) checkQueue() {

@@ -17,8 +17,8 @@ import (
 
 // SpreadRemedy ends the warning about an entity whose events arrive on several partitions.
 const SpreadRemedy = "make the entity the key in every producer, as NewWatermillPublisher of kafkashard or amqpshard " +
-	"does, and use one partitioner; this is also seen for a while after keys or partitions were added " +
-	"(docs/brokers/kafka.md), or after x-consistent-hash has moved keys (docs/brokers/rabbitmq.md)"
+	"does, and use one partitioner; this is also seen for a while after keys or partitions were added, " +
+	"or after x-consistent-hash has moved keys (docs/brokers/watermill.md)"
 
 // rememberedEntities bounds the memory of a [SpreadWatch] to 64 KiB.
 const rememberedEntities = 4096

@@ -38,7 +38,7 @@ type handlerLanes struct {
 const (
 	warnOneAtATime = "NewPartitioning has no effect: watermill-amqp's subscriber delivers one message at a time, and " +
 		"spreads an entity's messages over all instances: use amqpshard.WithConsistentHash, NewWatermillPublisher and " +
-		"NewWatermillSubscriber (docs/brokers/rabbitmq.md)"
+		"NewWatermillSubscriber (docs/brokers/watermill.md)"
 	warnSpread = "events of one entity arrived on several partitions or shards, so NewPartitioning cannot keep their " +
 		"order, nor keep two instances from handling them at once: " + executor.SpreadRemedy
 )

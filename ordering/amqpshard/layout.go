@@ -188,7 +188,7 @@ func (t queueTraits) obstacle(name string) *prefetch.Obstacle {
 	}
 	return &prefetch.Obstacle{
 		Shared: t.shared,
-		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/brokers/rabbitmq.md)",
+		Text: fmt.Sprintf("RabbitMQ %s %s; a queue's arguments cannot be changed, so move to a new one (docs/brokers/watermill.md)",
 			name, strings.Join(lacks, " and ")),
 	}
 }
