@@ -64,6 +64,7 @@ func (r results) value(benchmark, unit string) (float64, bool) {
 var placeholder = regexp.MustCompile(`\{\S+ \S+\}`)
 
 // expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with its interval.
+// A tilde becomes a backquote, which a raw string cannot contain.
 func (r results) expand(template string) string {
 	expanded := placeholder.ReplaceAllStringFunc(template, func(match string) string {
 		benchmark, unit, _ := strings.Cut(strings.Trim(match, "{}"), " ")

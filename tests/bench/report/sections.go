@@ -113,6 +113,17 @@ Processor: {cpu}.`,
 | passes through the middlewares per message, for permanent errors in a Batch | {Passes/permanent passes/message} |
 | the same for gaps in a Sequence | {Passes/gaps passes/message} |`,
 
+	"isolation": `
+|  | result |
+|---|---:|
+| a retry that is due after 1 s: seconds until it runs | {SlowTenant s-healthy} |
+| the same beside a slow tenant | {SlowTenant s-beside} |
+| share of messages in transaction groups, with a rare lock wait | {RareContention grouped-lock} |
+| the same with a rare ~Alone~ | {RareContention grouped-alone} |
+| rate with ~Groups~ under constant lock contention, relative to no groups | {ConstantContention/hot-rows range-groups} |
+| the same if every message asks for ~Alone~ | {ConstantContention/alone range-groups} |
+| transactions per duplicate; per stale event | {DroppedEvents transactions/duplicate}; {DroppedEvents transactions/stale} |`,
+
 	"outbox": `
 |  | result |
 |---|---:|
@@ -120,7 +131,9 @@ Processor: {cpu}.`,
 | median from a local commit to publish, ms | {Outbox/latency ms-current} |
 | delay behind 20,000 refused outputs, s | {Outbox/refused s-current} |
 | rows read a second with 20,000 blocked outputs | {Outbox/rows rows/s-current} |
-| with 200,000, relative | {Outbox/rows x-current} |`,
+| with 200,000, relative | {Outbox/rows x-current} |
+| throughput when a publish takes 1.2 s, relative to 0.6 s | {Relay/slow x-1200ms} |
+| rows read per output, when the relay starts beside a young backlog | {Relay/young rows/output} |`,
 
 	"scheduled": `
 |  | result |
@@ -161,7 +174,7 @@ Processor: {cpu}.`,
 | a transaction open elsewhere for 10 events of each entity | {Tables x-snapshot} |`,
 }
 
-// readmeSections repeats the headline figures in the README, without their intervals. A tilde is a backquote.
+// readmeSections repeats the headline figures in the README, without their intervals.
 var readmeSections = map[string]string{
 	"headline": `
 | Rate, relative to hand-written deduplication | loopback | database 1 ms away |
