@@ -21,7 +21,8 @@
 // whenever the broker refused it, the role would go round during an outage or because of one bad output, and the
 // leader could never show that it has recovered. Instead the leader names its stuck outputs in its heartbeat. An
 // instance that publishes one of them announces a higher term, and the others yield to it. Earlier releases do not try
-// stuck outputs, so only beside one of them does a refused leader yield by itself. See [Role].
+// stuck outputs, so only beside one of them does a refused leader yield by itself. Outputs that wait because the
+// leader's publishes are slow count as stuck too. See [Role].
 //
 // # Heartbeats
 //

@@ -79,7 +79,7 @@ func TestPages(t *testing.T) {
 		document    bool // whose picture is in a document
 	}{
 		{"overview", "held", func() { p.open(site) }, true},
-		{"held", "held", func() { p.open(site + "held") }, false},
+		{"held", "1 message matches", func() { p.open(site + "held?handler=mail") }, false},
 		{"message", "order-3", func() { p.open(site + "held?handler=billing&entity=order-3"); p.load(click("tbody th a")) }, true},
 		{"preview", "Skip 1 message?", func() { p.load(click("button[value=skip]")) }, false},
 		{"entity", "order-3", func() { p.open(site + "entity?id=order-3") }, true},
