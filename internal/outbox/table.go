@@ -135,9 +135,10 @@ func (t *Table) statement(query string) *sqldb.Statement {
 	return &sqldb.Statement{Text: t.db.Bind(query)}
 }
 
-// delete returns how many of the rows still existed.
+// delete returns how many of the rows still existed. It does not use the prepared statement: that one's result could be
+// read only after its connection has returned to the pool, which waits for the connection's next user without a timeout.
 func (t *Table) delete(ctx context.Context, ids []rowID) (int64, error) {
-	return t.writeRows(ctx, &t.remove, ids)
+	return t.writeRows(ctx, &sqldb.Statement{Text: t.remove.Text}, ids)
 }
 
 // setDue lets the relay publish outputs after a delay.

@@ -275,7 +275,7 @@ func (s *service) sendUntilBothInstancesWork() {
 }
 
 // requireSharedTransaction keeps a case from passing because its groups or chains never formed. Its waves are large,
-// because one slow pass through the middlewares lets the next 1,000 messages run alone.
+// because slow passes through the middlewares let the next messages run alone.
 func (s *service) requireSharedTransaction() {
 	s.t.Helper()
 	if s.has(chained) {
@@ -299,7 +299,7 @@ func (s *service) requireSharedTransaction() {
 }
 
 // awaitChain restarts the follower now and then. On a busy machine the filter's queries make each try at a chain slow,
-// and the cooldown after that doubles until it outlasts the test.
+// and the cooldown after that grows until it outlasts the test.
 func (s *service) awaitChain() {
 	s.t.Helper()
 	const restartAfter = 20 * time.Second
