@@ -33,7 +33,7 @@ const (
 	warnReceiveCount = "with an ack deadline, SQS delivers message after message during a database outage, until its " +
 		"redrive policy moves them to the dead-letter queue: remove middleware.AckDeadline"
 	warnSQLite = "watermill-sqlite can skip a message that waits for its ack, as in a database outage, and then loses it: " +
-		"use another Pub/Sub, such as sqlshard or watermill-sql"
+		"use another Pub/Sub, such as a broker, or sqlshard or watermill-sql on PostgreSQL or MySQL"
 )
 
 // Traits is what the plugin needs to know about a third-party subscriber.
