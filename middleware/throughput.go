@@ -32,7 +32,7 @@ func Groups(most int) Option { return func(c *config) { c.groupSize, c.hasGroups
 //
 // Under [KeepOrder], [Sequence] and [RejectStale], messages with the same entity stay in order too. The entity is
 // known only after the router's middlewares, so these run ahead of earlier events. A message that they filter then, or
-// that must wait for long, passes them again; see docs/guides/middlewares.md. Up to 50,000 messages of a shard
+// that must wait for long, passes them again; see docs/reference/limits.md. Up to 50,000 messages of a shard
 // pass a slow one.
 //
 // It needs a prefetching subscriber, as [Groups] does, and a pool with more than n connections. Otherwise a
