@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -121,7 +122,7 @@ func TestRestIsShownAndCanBeEnded(t *testing.T) {
 		}
 
 		v.page(200, "Running", "do", url.Values{"do": {"resume"}, "handler": {"stock"}})
-		r.awaitControls(core.Controls{Resumes: 1})
+		r.awaitControls(storejobs.Controls{Resumes: 1})
 		noError(r, engine.Rest(r.Context(), "stock", time.Hour, "429"))
 		r.held(0, "done: resumed stock", "", "resume", "--handler", "stock")
 		r.held(0, "stock is not paused", "", "resume", "--handler", "stock")
@@ -178,10 +179,10 @@ func TestHandlerThatWaitsIsNotShownAsRunning(t *testing.T) {
 	}
 }
 
-func (r *rig) awaitControls(want core.Controls) {
+func (r *rig) awaitControls(want storejobs.Controls) {
 	r.Helper()
 	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		got := must(core.EngineOf(r.store).Controls(r.Context(), "stock"))(r)
+		got := must(core.EngineOf(r.store).Jobs().ReadControls(r.Context()))(r)["stock"]
 		if got == want {
 			return
 		}
@@ -204,7 +205,7 @@ func TestHandlerControls(t *testing.T) {
 
 		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "bob")
 		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "eve")
-		r.awaitControls(core.Controls{Paused: true})
+		r.awaitControls(storejobs.Controls{Paused: true})
 		r.held(0, "stock is paused.", "")
 		r.finds("paused", operate.Warning, "stock was paused by bob")
 		r.exec("UPDATE handler_controls SET paused_at = " + r.store.Database().Dialect.FromNow(-time.Hour))
@@ -217,7 +218,7 @@ func TestHandlerControls(t *testing.T) {
 
 		v.page(200, "Circuit breaker open", "do", url.Values{"do": {"resume"}, "handler": {"stock"}})
 		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
-		r.awaitControls(core.Controls{BreakerResets: 1})
+		r.awaitControls(storejobs.Controls{BreakerResets: 1})
 		v.page(200, "<b>ann</b> resumed stock", "", nil)
 
 		r.held(0, "done", "", "pause", "--handler", "it's stopped", "--yes")

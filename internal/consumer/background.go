@@ -2,11 +2,9 @@ package consumer
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"time"
-	"weak"
 
 	"github.com/ThreeDotsLabs/watermill"
 
@@ -28,7 +26,7 @@ const (
 	cleanTimeout = 10 * time.Minute
 )
 
-// background is the work that is not driven by messages.
+// background is a handler's work that is not driven by messages. Package storejobs has the work that handlers share.
 type background struct {
 	sync.WaitGroup
 	drained chan struct{}
@@ -40,8 +38,8 @@ func (b *background) Wait() {
 	b.WaitGroup.Wait()
 }
 
-// startBackground starts the background work. It ends with ctx.
-func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Controls) *background {
+// startBackground starts the background work of this handler. It ends with ctx.
+func (c *consumer) startBackground(ctx context.Context) *background {
 	background := &background{drained: make(chan struct{})}
 	every := func(interval time.Duration, do func()) {
 		background.Go(func() {
@@ -50,7 +48,6 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 			}
 		})
 	}
-	c.plugins.logStoreWarnings(c)
 	started := make(chan struct{})
 	background.Go(func() {
 		outbox.RelayHandler(ctx, c.executor.Outbox, c.member, outbox.Lifecycle{
@@ -71,13 +68,7 @@ func (c *consumer) startBackground(ctx context.Context, controls chan<- core.Con
 			c.cleanWhileLeader(ctx)
 		})
 	}
-	background.Go(func() {
-		<-started
-		c.watchOrphans(ctx)
-	})
-	every(statusInterval, func() { c.readControls(ctx, controls) })
 	every(statusInterval, func() { // These need no connection, so they go on when the pool is exhausted.
-		c.plugins.logStoreWarnings(c)
 		c.yieldShards()
 		c.checkQueue()
 	})
@@ -114,22 +105,6 @@ func (c *consumer) clean(ctx context.Context) (wasIdle bool) {
 	return deleted == 0 && err == nil
 }
 
-func (c *consumer) readControls(ctx context.Context, updates chan<- core.Controls) {
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
-	defer cancel()
-	role := membership.RoleOf(c.member)
-	role.Attempt(membership.Querying)
-	controls, err := c.config.Execution.Store.Controls(ctx, c.executor.Route.Handler)
-	if err != nil {
-		return // The last known controls stay in force.
-	}
-	role.Succeed(membership.Querying)
-	select {
-	case updates <- controls:
-	case <-ctx.Done():
-	}
-}
-
 // yieldShards leaves the shards to other instances while this one cannot reach its database.
 func (c *consumer) yieldShards() {
 	if c.reader == nil {
@@ -159,63 +134,6 @@ func (c *consumer) checkReadiness(ctx context.Context) {
 
 func (c *consumer) fields() watermill.LogFields {
 	return watermill.LogFields{"handler": c.executor.Route.Handler}
-}
-
-const (
-	// orphanDelay lets the other handlers of a deployment start before their rows count as orphaned.
-	orphanDelay    = 5 * time.Second
-	orphanInterval = time.Minute
-)
-
-// watchOrphans warns of rows that no instance will process, until ctx ends. Held doctor finds them by itself.
-func (c *consumer) watchOrphans(ctx context.Context) {
-	for pause := orphanDelay; async.Pause(ctx, pause); pause = orphanInterval {
-		c.plugins.orphans.check(ctx, c.config)
-	}
-}
-
-// orphanWatch is shared by the handlers of a Router, so that one of them checks in each interval.
-type orphanWatch struct {
-	mu sync.Mutex
-
-	// The keys are weak, because a store can lead to the Router, whose state would then never be dropped.
-	byStore map[weak.Pointer[core.Store]]*storeOrphans
-}
-
-type storeOrphans struct {
-	checkedAt time.Time
-	known     map[string]bool
-}
-
-func (w *orphanWatch) stateOf(store *core.Store) *storeOrphans {
-	if w.byStore == nil {
-		w.byStore = map[weak.Pointer[core.Store]]*storeOrphans{}
-	}
-	key := weak.Make(store)
-	if w.byStore[key] == nil {
-		w.byStore[key] = &storeOrphans{known: map[string]bool{}}
-	}
-	return w.byStore[key]
-}
-
-func (w *orphanWatch) check(ctx context.Context, config *Config) {
-	if !w.mu.TryLock() { // Another handler is checking.
-		return
-	}
-	defer w.mu.Unlock()
-	store := config.Execution.Store
-	state := w.stateOf(store.Store)
-	if time.Since(state.checkedAt) < orphanInterval/2 {
-		return
-	}
-	state.checkedAt = time.Now()
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
-	defer cancel()
-	store.Retention().WarnOfUnusedHistory(ctx)
-	warnings, _ := store.OrphanWarnings(ctx, state.known) // The heartbeats report an outage.
-	for _, warning := range warnings {
-		config.Logger.Error("Check the set-up", errors.New(warning), nil)
-	}
 }
 
 const warnSharedQueue = "several instances consume one RabbitMQ queue that has no single active consumer, so KeepOrder " +

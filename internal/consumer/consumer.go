@@ -17,6 +17,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 )
 
 const (
@@ -123,7 +125,7 @@ func (c *consumer) Subscribe(ctx context.Context, topic string) (_ <-chan *messa
 	if err := c.executor.AssignLanes(ctx); err != nil {
 		return nil, err
 	}
-	controls, err := store.Controls(ctx, route.Handler)
+	controls, err := store.Jobs().ReadControls(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", core.ErrUnavailable, err)
 	}
@@ -139,7 +141,7 @@ func (c *consumer) Subscribe(ctx context.Context, topic string) (_ <-chan *messa
 	protection.Limit(c.config.Scheduling.Concurrency, "middleware.Concurrency")
 	protection.Log(c.config.Logger, route)
 	c.plugins.setRunning(c, true)
-	go c.run(named, incoming, controls)
+	go c.run(named, incoming, controls[sqldb.EncodeKey(route.Handler)])
 	return c.toRouter, nil
 }
 
@@ -162,14 +164,19 @@ func (c *consumer) withReader(ctx context.Context) context.Context {
 }
 
 // run returns when the subscription has ended and everything that it started has.
-func (c *consumer) run(ctx context.Context, incoming <-chan *message.Message, controls core.Controls) {
+func (c *consumer) run(ctx context.Context, incoming <-chan *message.Message, controls storejobs.Controls) {
 	ctx, stop := context.WithCancel(ctx)
 	events := newLoop(ctx, c, controls)
-	background := c.startBackground(ctx, events.controlUpdates)
+	stopJobs := c.config.Execution.Store.Jobs().Start(ctx, &storejobs.Handler{
+		Member: c.member, Logger: c.config.Logger, Controls: events.controlUpdates,
+		RouterWarnings: &c.plugins.warnings, RouterStarted: c.routerStarted.Load,
+	})
+	background := c.startBackground(ctx)
 	events.run(incoming)
 
 	stop()
 	background.Wait()
+	stopJobs()
 	c.executor.Outbox.Wait()
 	c.member.Leave()
 	c.plugins.setRunning(c, false)

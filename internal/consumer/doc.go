@@ -47,5 +47,7 @@
 // transaction checks that it still begins with the entity's first.
 //
 // Old keys are deleted as soon as an instance becomes the leader, and then periodically, so that short-lived instances
-// do it too.
+// do it too. That and the relay are the handler's own background work (background.go). The jobs that all handlers of a
+// store share belong to package storejobs: the poll that finds due messages, the operators' controls, and the store's
+// warnings. Each consumer is a user of those jobs until its relay has made its last pass.
 package consumer

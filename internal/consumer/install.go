@@ -207,13 +207,11 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 // routerState is what the plugins of one Router share, because its handlers often share a subscriber and a publisher.
 type routerState struct {
 	subscribed sync.RWMutex // See [drain.Subscriber.With].
+	warnings   sync.Map     // The set of the stores' warnings that have been logged.
 
 	mu      sync.Mutex
 	running map[*consumer]bool
 	owners  map[string]ownership // By handler name.
-	logged  map[string]bool      // Warnings of stores.
-
-	orphans orphanWatch
 }
 
 // ownership says which plugin protects a handler. Its pointers are weak, because both lead to the Router.
@@ -237,7 +235,7 @@ func stateOf(router *message.Router) (state *routerState, isNew bool) {
 	if state := routerStates.byRouter[key]; state != nil {
 		return state, false
 	}
-	state = &routerState{running: map[*consumer]bool{}, owners: map[string]ownership{}, logged: map[string]bool{}}
+	state = &routerState{running: map[*consumer]bool{}, owners: map[string]ownership{}}
 	routerStates.byRouter[key] = state
 	runtime.AddCleanup(router, func(key weak.Pointer[message.Router]) {
 		routerStates.Lock()
@@ -296,19 +294,6 @@ func (s *routerState) awaitClosing() {
 	for _, c := range s.consumers() {
 		if async.IsClosed(c.closing) {
 			<-c.stopped
-		}
-	}
-}
-
-// logStoreWarnings logs each warning of a consumer's store once per Router.
-func (s *routerState) logStoreWarnings(c *consumer) {
-	for _, warning := range c.config.Execution.Store.Warnings() {
-		s.mu.Lock()
-		isNew := !s.logged[warning]
-		s.logged[warning] = true
-		s.mu.Unlock()
-		if isNew {
-			c.executor.LogWarning(warning)
 		}
 	}
 }

@@ -8,15 +8,15 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // A handler is paused by an operator, or by a rest that one of its errors asks for.
 
-func (l *loop) applyControls(controls core.Controls) {
+func (l *loop) applyControls(controls storejobs.Controls) {
 	if controls.BreakerResets != l.controls.BreakerResets {
 		l.scheduler.ResetBreaker()
 		l.consumer.executor.Keys.Reset()

@@ -175,8 +175,10 @@ func (s *Store) handlersWithBacklog(ctx context.Context) ([]string, error) {
 const orphanedOutputAge = time.Minute
 
 // OrphanWarnings returns a warning for each of [Engine.Orphans] that is not in known, and adds it there. It removes the
-// names that are no longer orphans.
+// names that are no longer orphans. The opposite mistake, an option for a handler that nobody runs, becomes one of
+// [Store.Warnings].
 func (s Engine) OrphanWarnings(ctx context.Context, known map[string]bool) ([]string, error) {
+	s.retention.WarnOfUnusedHistory(ctx)
 	names, err := s.Orphans(ctx)
 	if err != nil {
 		return nil, err

@@ -16,6 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/retention"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 )
 
 // These types appear in the signatures of released methods of [Store].
@@ -64,6 +66,21 @@ func MainPackage() string {
 	return filepath.Base(os.Args[0]) // go run file.go
 }
 
+// Jobs returns the owner of the store's background jobs.
+func (s Engine) Jobs() *storejobs.Owner { return s.jobs }
+
+// Rest tells all instances to start none of a handler's messages for d. A rest that ends later stays as it is. It needs
+// [schema.Rests].
+func (s Engine) Rest(ctx context.Context, handler string, d time.Duration, cause string) error {
+	const endsLater = "new.rests_until > old.rests_until"
+	upsert := s.db.Upsert("INSERT INTO {handler_rests} (consumer_name, rests_until, error, resumes)"+
+		" VALUES (?, "+s.db.Dialect.FromNow(d)+", ?, 0)", "consumer_name",
+		"error = CASE WHEN "+endsLater+" THEN new.error ELSE old.error END,"+
+			" rests_until = CASE WHEN "+endsLater+" THEN new.rests_until ELSE old.rests_until END", "")
+	_, err := s.db.ExecContext(ctx, upsert, sqldb.EncodeKey(handler), s.held.StorableText(ctx, cause))
+	return err
+}
+
 // Renamer returns what renames the store's handlers.
 func (s Engine) Renamer() rename.Renamer {
 	return rename.Renamer{DB: s.db, Registry: s.registry, Step: s.step}
@@ -73,7 +90,7 @@ func (s *Store) outputsConfig() outbox.TableConfig {
 	return outbox.TableConfig{
 		DB:       s.db,
 		Registry: s.registry,
-		Poller:   s.poller,
+		Jobs:     s.jobs,
 		Now:      s.now,
 		MariaDB:  s.server.MariaDB,
 		Locking:  locking(s.db, s.config.Isolation),

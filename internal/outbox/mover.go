@@ -23,7 +23,7 @@ type mover struct {
 
 func (m *mover) run(ctx context.Context) {
 	o := m.outbox
-	watch := o.table.poller.Watch(scheduleSource, o.consumer)
+	watch := o.table.jobs.Poller.Watch(scheduleSource, o.consumer)
 	defer watch.Wake()
 	for backoff := minPoll; ctx.Err() == nil; {
 		fronts, err := o.table.readFronts(ctx, []string{o.consumer})

@@ -31,7 +31,8 @@ type Lifecycle struct {
 }
 
 // RelayHandler publishes the stored outputs of a handler while it is member's turn. When ctx is cancelled and life has
-// ended, it makes a last pass, and returns within four seconds.
+// ended, it makes a last pass, and returns within four seconds. Unless the caller keeps the store's jobs running, an idle
+// relay sends queries of its own.
 func RelayHandler(ctx context.Context, o *Outbox, member *membership.Member, life Lifecycle) {
 	newRelay(o, member, handlerIdlePoll).run(ctx, life)
 }
@@ -68,7 +69,7 @@ func newRelay(o *Outbox, member *membership.Member, idlePoll time.Duration) *rel
 	r := &relay{
 		outbox: o, member: member, role: membership.RoleOf(member), failures: failures{outputs: map[rowID]failure{}},
 		outcomes: make(chan outcome), stopped: make(chan struct{}), trials: map[string]time.Time{},
-		idlePoll: idlePoll, interval: idlePoll, watch: o.table.poller.Watch(outputSource, o.consumer),
+		idlePoll: idlePoll, interval: idlePoll, watch: o.table.jobs.Poller.Watch(outputSource, o.consumer),
 	}
 	r.isStandalone = idlePoll == standaloneIdlePoll
 	r.watch.Urgent = r.isStandalone

@@ -12,6 +12,7 @@ import (
 
 // Relay is [RelayHandler], starting when awaitStart has returned.
 func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
+	defer o.table.jobs.Start(ctx)()
 	RelayHandler(ctx, o, member, Lifecycle{AwaitStart: awaitStart})
 }
 

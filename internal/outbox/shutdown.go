@@ -28,7 +28,6 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 	defer stopWork()
 	defer close(r.stopped)
 	r.awaitStart(life)
-	defer r.outbox.table.poller.Start(ctx)() // Every handler has a relay, so this serves their other watches too.
 	defer r.watch.Wake()
 	if r.outbox.table.hasSchedule { // Also if it passes delays on: the option may be new.
 		defer async.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()

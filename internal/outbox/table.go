@@ -15,8 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
-	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 )
 
 const (
@@ -32,7 +32,7 @@ const (
 type TableConfig struct {
 	DB       *sqldb.Database
 	Registry *membership.Registry
-	Poller   *poll.Poller
+	Jobs     *storejobs.Owner
 	Now      func() time.Time // The database's clock.
 	MariaDB  bool
 	Locking  string // The clause that makes a SELECT in a handler's transaction see the latest commits.
@@ -44,7 +44,7 @@ type TableConfig struct {
 type Table struct {
 	db       *sqldb.Database
 	registry *membership.Registry
-	poller   *poll.Poller
+	jobs     *storejobs.Owner
 	now      func() time.Time
 
 	inserts insertQueries
@@ -75,7 +75,7 @@ func NewTable(config TableConfig) *Table {
 	return &Table{
 		db:          db,
 		registry:    config.Registry,
-		poller:      config.Poller,
+		jobs:        config.Jobs,
 		now:         config.Now,
 		inserts:     newInsertQueries(config),
 		remove:      sqldb.Statement{Text: db.Bind(changeRows(db.Dialect, ""))},

@@ -2,7 +2,7 @@
 // send more statements for each further handler. The work is, for example, a held message that is due: this poll is what
 // starts its retry in an idle handler. Package scheduler describes the rest of that path.
 //
-// Each store has one [Poller], which runs while anybody has started it. A package that owns a table defines a [Source],
+// Each store has one [Poller], which package storejobs runs. A package that owns a table defines a [Source],
 // and each loop that reads the table takes a [Watch] for its key, which is usually the handler's name.
 //
 // The results are only hints. A loop whose own query has found nothing puts its watch to sleep, and skips that query.

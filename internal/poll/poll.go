@@ -54,8 +54,6 @@ type Poller struct {
 	db *sqldb.Database
 
 	mu           sync.Mutex
-	users        int
-	stop         func()
 	asleep       map[*Watch]struct{}
 	trustedUntil time.Time
 }
@@ -63,25 +61,8 @@ type Poller struct {
 // New returns a poller that does not run yet.
 func New(db *sqldb.Database) *Poller { return &Poller{db: db, asleep: map[*Watch]struct{}{}} }
 
-// Start polls until all callers have called their stop. The last of them waits for the goroutine.
-func (p *Poller) Start(ctx context.Context) (stop func()) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.users++; p.users == 1 {
-		p.stop = async.Background(context.WithoutCancel(ctx), p.run)
-	}
-	return func() {
-		p.mu.Lock()
-		p.users--
-		stop, wasLast := p.stop, p.users == 0
-		p.mu.Unlock()
-		if wasLast {
-			stop()
-		}
-	}
-}
-
-func (p *Poller) run(ctx context.Context) {
+// Run polls until ctx ends.
+func (p *Poller) Run(ctx context.Context) {
 	defer p.report(nil, time.Time{})
 	var plan int
 	var replannedAt time.Time

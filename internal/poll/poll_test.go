@@ -5,7 +5,9 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -18,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
+	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -28,6 +31,8 @@ import (
 const (
 	patience = time.Minute
 	handler  = "größe 1" // It is not ASCII, since names travel as JSON and come back as rows.
+
+	controlled = "übrig" // The handler whose controls the test receives.
 )
 
 // service runs handlers and an outbox. Its work comes from another store, so only a poll can find it.
@@ -36,6 +41,7 @@ type service struct {
 	db           *sql.DB
 	store, other *deduplicator.Store
 	done         chan string // The UUIDs of handled and published messages.
+	controls     chan storejobs.Controls
 
 	statements  atomic.Int32
 	cleanings   atomic.Int32
@@ -44,7 +50,7 @@ type service struct {
 }
 
 func newService(t *testing.T, db *sql.DB, handlers int, opts ...deduplicator.Option) *service {
-	s := &service{T: t, db: db, done: make(chan string, 1)}
+	s := &service{T: t, db: db, done: make(chan string, 1), controls: make(chan storejobs.Controls, 1)}
 	s.store = testdb.Must(deduplicator.Open(t.Context(), testdb.Hook(t, db, s.observe), opts...))(t)
 	s.other = testdb.Must(deduplicator.Open(t.Context(), db))(t)
 	router := testdb.Must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
@@ -56,7 +62,18 @@ func newService(t *testing.T, db *sql.DB, handlers int, opts ...deduplicator.Opt
 	}
 	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromMetadata("id")), deduplicator.NewOutbox(s.store, s).Plugin)
 	routers.Run(t, router)
+	s.receiveControls()
 	return s
+}
+
+// receiveControls joins the store's jobs as a handler does.
+func (s *service) receiveControls() {
+	member := testdb.Must(s.store.Join(s.Context(), controlled, "orders"))(s)
+	s.Cleanup(member.Leave)
+	s.Cleanup(core.EngineOf(s.store).Jobs().Start(s.Context(), &storejobs.Handler{
+		Member: member, Logger: watermill.NopLogger{}, Controls: s.controls,
+		RouterWarnings: &sync.Map{}, RouterStarted: func() bool { return false },
+	}))
 }
 
 func (s *service) Close() error { return nil }
@@ -119,10 +136,15 @@ func (s *service) publish(ctx context.Context) {
 }
 
 // awaitControls also ends a pause or a rest, so that the service can be idle again.
-func (s *service) awaitControls(change string, applies func(core.Controls) bool, undo string) {
+func (s *service) awaitControls(change string, applies func(storejobs.Controls) bool, undo string) {
 	testdb.Exec(s, s.db, change)
 	s.await("change of the controls", func() bool {
-		return applies(testdb.Must(core.EngineOf(s.store).Controls(s.Context(), handler))(s))
+		select {
+		case controls := <-s.controls:
+			return applies(controls)
+		default:
+			return false
+		}
 	})
 	testdb.Exec(s, s.db, undo)
 }
@@ -149,18 +171,18 @@ var works = []struct {
 	}},
 	{"pause", poll.Interval, func(s *service) {
 		s.awaitControls("INSERT INTO handler_controls (consumer_name, paused, paused_by, breaker_resets)"+
-			" VALUES ('"+handler+"', TRUE, '', 0)",
-			func(c core.Controls) bool { return c.Paused }, "UPDATE handler_controls SET paused = FALSE")
+			" VALUES ('"+controlled+"', TRUE, '', 0)",
+			func(c storejobs.Controls) bool { return c.Paused }, "UPDATE handler_controls SET paused = FALSE")
 	}},
 	{"breaker reset", poll.Interval, func(s *service) {
 		s.awaitControls("UPDATE handler_controls SET breaker_resets = 1",
-			func(c core.Controls) bool { return c.BreakerResets == 1 }, "SELECT 1")
+			func(c storejobs.Controls) bool { return c.BreakerResets == 1 }, "SELECT 1")
 	}},
 	{"rest", poll.Interval, func(s *service) {
 		dialect := s.store.Database().Dialect
 		s.awaitControls("INSERT INTO handler_rests (consumer_name, rests_until, error, resumes)"+
-			" VALUES ('"+handler+"', "+dialect.FromNow(time.Hour)+", '', 0)",
-			func(c core.Controls) bool { return !c.RestsUntil.IsZero() },
+			" VALUES ('"+controlled+"', "+dialect.FromNow(time.Hour)+", '', 0)",
+			func(c storejobs.Controls) bool { return !c.RestsUntil.IsZero() },
 			"UPDATE handler_rests SET resumes = 1, rests_until = "+dialect.FromNow(0))
 	}},
 }
@@ -233,7 +255,11 @@ func TestWorkIsFoundWhileTheSharedPollDoesNotWork(t *testing.T) {
 					s.onEveryPoll.Store(&fault)
 					start := time.Now()
 					work.do(s)
-					if took := time.Since(start); took > work.within+1500*time.Millisecond {
+					limit := work.within + 1500*time.Millisecond
+					if slices.Contains([]string{"pause", "breaker reset", "rest"}, work.name) {
+						limit += 500 * time.Millisecond // Without the poll, controls are read once a second and not twice.
+					}
+					if took := time.Since(start); took > limit {
 						t.Errorf("%s: found after %v", work.name, took)
 					}
 				}

@@ -150,14 +150,14 @@ func (o *observer) observeStates(ctx context.Context, observer metric.Observer, 
 			openKeys[i.Handler] = max(openKeys[i.Handler], i.OpenKeys.Count)
 		}
 	}
+	controls, err := core.EngineOf(o.store).Jobs().ReadControls(ctx)
+	if err != nil {
+		return err
+	}
 	for _, handler := range handlers {
-		controls, err := core.EngineOf(o.store).Controls(ctx, handler)
-		if err != nil {
-			return err
-		}
 		of, stored := o.with(attribute.String("handler", handler)), sqldb.EncodeKey(handler)
-		observer.ObserveFloat64(o.paused, oneIf(controls.Paused), of)
-		observer.ObserveFloat64(o.resting, oneIf(time.Now().Before(controls.RestsUntil)), of)
+		observer.ObserveFloat64(o.paused, oneIf(controls[stored].Paused), of)
+		observer.ObserveFloat64(o.resting, oneIf(time.Now().Before(controls[stored].RestsUntil)), of)
 		observer.ObserveFloat64(o.breakers, open[stored], of)
 		observer.ObserveFloat64(o.openKeys, float64(openKeys[stored]), of)
 	}
