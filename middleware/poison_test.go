@@ -296,6 +296,7 @@ func TestFailureWhileTheRouterClosesIsNotPoison(t *testing.T) {
 			time.Sleep(time.Second)
 			stop()
 			wantEqual(r, nil, poisoned.ids())
+			wantEqual(r, 0, r.warnings(failure.Error())) // A shutdown is no error.
 		})
 	}
 }

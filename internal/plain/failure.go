@@ -61,12 +61,17 @@ func blame(ctx context.Context, err error) error {
 	switch {
 	case wraps[*blamelessError](err):
 		return err
-	case ctx.Err() != nil && !executor.TimedOut(ctx), prefetch.IsReleasing(ctx):
+	case isBeingStopped(ctx):
 		return &blamelessError{error: err}
 	case isContextError(err):
 		return &ownError{err}
 	}
 	return err
+}
+
+// isBeingStopped reports whether a shutdown, a rebalance or a lost broker connection is taking the message away.
+func isBeingStopped(ctx context.Context) bool {
+	return ctx.Err() != nil && !executor.TimedOut(ctx) || prefetch.IsReleasing(ctx)
 }
 
 // IsPermanent is middleware.IsPermanent.

@@ -146,7 +146,7 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 	}
 	async.GrowStack() // The Router starts a goroutine for each message.
 	if err := h.renames.pass(msg.Context(), h.Policy.Store.Database(), h.executor.Route.Handler); err != nil {
-		h.logWait(err)
+		h.logWait(msg.Context(), err)
 		return h.failures.report(msg, err)
 	}
 	if h.checks.isDue() {
@@ -213,7 +213,7 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 	default:
 		err = blame(c, errorOf(result.Failure))
 	}
-	h.logError(c.job, result, err)
+	h.logError(c, result, err)
 	if errors.Is(err, errPoisonedInside) {
 		h.executor.Warn(fmt.Sprintf(problemInside, "PoisonQueue"))
 		return nil // The transaction is rolled back, so the message is no duplicate when it is requeued.
@@ -222,8 +222,8 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 }
 
 // logError logs each failed attempt, because the Router logs nothing about a message that a PoisonQueue takes.
-func (h *handler) logError(job *executor.Job, result executor.Result, err error) {
-	fields, line := h.executor.Fields(job.Input, job), "Message failed"
+func (h *handler) logError(c *call, result executor.Result, err error) {
+	fields, line := h.executor.Fields(c.job.Input, c.job), "Message failed"
 	fields["reason"], _ = observation(result, err)
 	panicked, hasPanicked := errors.AsType[executor.Panic](err)
 	switch {
@@ -232,15 +232,15 @@ func (h *handler) logError(job *executor.Job, result executor.Result, err error)
 	case result.Failure != nil && result.Failure.EndedTransaction():
 		line = "Handler's effect may be incomplete"
 	case !IsPoison(err):
-		h.logWait(err)
+		h.logWait(c, err)
 		return
 	}
 	h.Logger.Error(line, text.Loggable(err), fields)
 }
 
 // logWait logs an error that is no message's fault, once a minute. A shutdown is no error, and a refusal has its own line.
-func (h *handler) logWait(err error) {
-	if !errors.Is(err, context.Canceled) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
+func (h *handler) logWait(ctx context.Context, err error) {
+	if !isBeingStopped(ctx) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
 		h.Logger.Error("Message waits", text.Loggable(err), watermill.LogFields{"handler": h.executor.Route.Handler})
 	}
 }
