@@ -80,7 +80,8 @@ func connect(url string, logger watermill.LoggerAdapter) (message.Publisher, mes
 		inMemory := gochannel.NewGoChannel(gochannel.Config{}, logger)
 		return inMemory, inMemory
 	}
-	config := broker.Config{Group: topic, Key: orderID, Topics: map[string][]string{topic: {topic}}}
+	group := topic + "-readers"
+	config := broker.Config{Group: group, Key: orderID, Topics: map[string][]string{topic: {group}}}
 	publisher, subscriber, err := broker.Open(url, config, logger)
 	check(err)
 	return publisher, subscriber
