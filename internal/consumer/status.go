@@ -15,12 +15,8 @@ import (
 
 // What a consumer tells the log and held doctor.
 
-const (
-	// waitShownFor outlasts the longest backoff between two tries of a waiting message.
-	waitShownFor = 15 * time.Second
-
-	waitLogInterval = time.Minute
-)
+// waitShownFor outlasts the longest backoff between two tries of a waiting message.
+const waitShownFor = 15 * time.Second
 
 func (l *loop) logOutcome(now time.Time, item reportItem) {
 	d, e := item.delivery, l.consumer.executor
@@ -36,8 +32,7 @@ func (l *loop) logOutcome(now time.Time, item reportItem) {
 	}
 	waited := now.Sub(d.waitSince)
 	l.consumer.member.Waits(item.waitsFor, min(waitShownFor, 3*waited+time.Second))
-	if waited > time.Second && now.Sub(l.waitLoggedAt) > waitLogInterval {
-		l.waitLoggedAt = now
+	if waited > time.Second && l.waitLog.Allow("") {
 		fields := e.Fields(&d.input, d.job).Add(watermill.LogFields{"since": d.waitSince.Format(time.RFC3339)})
 		e.Logger.Error("Message waits", text.Loggable(item.waitsFor), fields)
 	}

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -48,17 +49,8 @@ func (g *renameCheck) pass(ctx context.Context, db *sqldb.Database, handler stri
 // checks is the state of a handler's periodic checks. They run on the path of a message, because a middleware has no
 // lifetime of its own in which a goroutine could run.
 type checks struct {
-	next    atomic.Pointer[time.Time]
+	rate    quiet.Rate
 	hasHeld atomic.Bool
-}
-
-// isDue reports true to one caller per interval.
-func (c *checks) isDue() bool {
-	next := c.next.Load()
-	if next != nil && time.Until(*next) > 0 {
-		return false
-	}
-	return c.next.CompareAndSwap(next, new(time.Now().Add(checkInterval)))
 }
 
 // check logs the store's new warnings, and warns when the handler has begun to have held messages.

@@ -42,7 +42,7 @@ type handler struct {
 }
 
 func (t *Transactional) newHandler(route routerbind.Route) *handler {
-	h := &handler{Transactional: t}
+	h := &handler{Transactional: t, checks: checks{rate: quiet.Rate{Window: checkInterval}}}
 	h.executor = &executor.Executor{
 		Policy:  t.Policy,
 		Route:   route,
@@ -149,7 +149,7 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 		h.logWait(msg.Context(), err)
 		return h.failures.report(msg, err)
 	}
-	if h.checks.isDue() {
+	if h.checks.rate.Allow("") {
 		h.check(msg.Context())
 	}
 	h.workers.Note(msg)
