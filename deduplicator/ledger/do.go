@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -186,9 +187,7 @@ func (e *execution) settled(o outcome) ([]byte, error) {
 }
 
 func (e *execution) unknown(final bool, reason string) error {
-	if reason == "" {
-		reason = "the process died"
-	}
+	reason = cmp.Or(reason, "the process died")
 	return e.error(errUnknown, final, "nobody knows whether it took place: %s", text.Cut(reason))
 }
 

@@ -147,10 +147,6 @@ func unlessDryRun(o *options) bool { return !o.dryRun }
 // title is the command's name in a sentence.
 func (c command) title() string { return cmp.Or(c.name, "the overview") }
 
-func (c command) hasFlag(name string) bool {
-	return slices.ContainsFunc(c.flags, func(f flagSpec) bool { return f.name == name })
-}
-
 // lookUpCommand returns the command with the longest name that starts a command line, and the rest of the line.
 func lookUpCommand(args []string) (command, []string, error) {
 	found, length := overviewCommand, 0

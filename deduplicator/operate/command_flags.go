@@ -297,7 +297,7 @@ func commandsWithFlag(name string) string {
 	const named = 3
 	var names []string
 	for _, c := range commands() {
-		if c.name != "" && c.hasFlag(name) {
+		if c.name != "" && slices.ContainsFunc(c.flags, func(f flagSpec) bool { return f.name == name }) {
 			names = append(names, c.name)
 		}
 	}

@@ -104,10 +104,7 @@ func (p *plugin) middleware(next message.HandlerFunc) message.HandlerFunc {
 	}
 	return func(msg *message.Message) ([]*message.Message, error) {
 		ctx := msg.Context()
-		if routerbind.HasForwarderName(message.HandlerNameFromCtx(ctx)) {
-			return next(msg)
-		}
-		if ctx.Value(sqldb.ProtectedKey{}) != nil {
+		if routerbind.HasForwarderName(message.HandlerNameFromCtx(ctx)) || ctx.Value(sqldb.ProtectedKey{}) != nil {
 			return next(msg)
 		}
 		key, err := p.key(msg)

@@ -303,10 +303,6 @@ type workerPool struct {
 	workers sync.WaitGroup
 }
 
-func newWorkerPool(run func(*batch)) *workerPool {
-	return &workerPool{run: run, next: make(chan *batch)}
-}
-
 func (p *workerPool) start(b *batch) {
 	select {
 	case p.next <- b:

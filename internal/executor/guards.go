@@ -2,7 +2,6 @@ package executor
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -23,11 +22,6 @@ type (
 	Judge = ordering.Judge
 )
 
-func oneByOne(guard Guard, tx *sql.Tx, handler string) Judge {
-	//lint:ignore SA1019 It is deprecated only for applications.
-	return ordering.OneByOne(guard, tx, handler)
-}
-
 // judges lets the guards read what they need for the steps that are not blocked.
 func (t *transaction) judges(ctx context.Context, tx *core.Tx) (judges []Judge, err error) {
 	guards, handler := t.executor.Policy.Guards, t.executor.Route.Handler
@@ -42,7 +36,8 @@ func (t *transaction) judges(ctx context.Context, tx *core.Tx) (judges []Judge, 
 		}
 	}
 	for _, guard := range guards {
-		judge := oneByOne(guard, tx.Tx, handler)
+		//lint:ignore SA1019 It is deprecated only for applications.
+		judge := ordering.OneByOne(guard, tx.Tx, handler)
 		if t.shared {
 			judge, err = guard.Together(ctx, tx.Tx, handler, standIns)
 			if err != nil {

@@ -1,6 +1,7 @@
 package heldstore
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -253,10 +254,7 @@ func (tx Tx) HoldLast(ctx context.Context, key string, h Message, lane string) e
 // placeOf looks at lanes in the order in which messages move through them, so it misses none that moves meanwhile.
 // The entity's own lane is last: its first message runs without another check.
 func (t *Table) placeOf(ctx context.Context, db rowQuerier, handler string, w Waiter) (place Place, err error) {
-	before := w.ID
-	if before == 0 {
-		before = math.MaxInt64
-	}
+	before := cmp.Or(w.ID, math.MaxInt64)
 	if w.PartitionLane != "" {
 		place, err = t.laneEnd(ctx, db, handler, w.PartitionLane, before)
 	}

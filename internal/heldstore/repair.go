@@ -46,8 +46,9 @@ type Repaired struct {
 const storedColumns = "id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic," +
 	" uuid, metadata, payload, cause, tries"
 
-func (r Repair) table() string {
-	if r.Skipped {
+// TableFor returns the placeholder of the table that has the skipped messages, or else the held ones.
+func TableFor(skipped bool) string {
+	if skipped {
 		return "{skipped_messages}"
 	}
 	return "{held_messages}"
@@ -149,7 +150,7 @@ func (r Repair) remove(ctx context.Context, tx audit.Tx, fate fates) error {
 	if err := r.recordAsDropped(ctx, tx, fate.outOfSequence); err != nil {
 		return err
 	}
-	return tx.Write(ctx, d.ChangeRows(r.table(), "id", ""), d.Numbers(fate.gone))
+	return tx.Write(ctx, d.ChangeRows(TableFor(r.Skipped), "id", ""), d.Numbers(fate.gone))
 }
 
 // restore holds a skipped message again. It returns a [SequenceError] if its entity has gone past its number.
@@ -199,7 +200,7 @@ func (r Repair) Candidates(d sqldb.Dialect, condition string) string {
 			count + "b.position < h.position) + " + count + "b.position = h.position AND b.id < h.id) END"
 	}
 	return "SELECT " + IdentityColumns(d) + ", h.consumer_name, h.entity, h.position, h.reason, " + ahead +
-		" FROM " + r.table() + " h WHERE " + condition + InLaneOrder
+		" FROM " + TableFor(r.Skipped) + " h WHERE " + condition + InLaneOrder
 }
 
 // Eligible returns the candidates before which no message of their lane would stay.

@@ -60,7 +60,7 @@ func (t *Table) readDue(ctx context.Context, consumer string, after dueMessage) 
 	if dialect == sqldb.MySQL { // It does not search an index for a row of values.
 		follows, args = "(s.due_at = ? AND s.id > ? OR s.due_at > ?)", append(args, stampValue(after.due))
 	}
-	query := "SELECT s.id, " + microsOf(dialect, "s.due_at") + ", s.message_key, s.entity, " +
+	query := "SELECT s.id, " + ExactEpoch(dialect, "s.due_at") + ", s.message_key, s.entity, " +
 		"LENGTH(s.payload) + LENGTH(s.metadata) FROM {scheduled_messages} s" + dialect.IndexHint("scheduled_messages_due") +
 		" WHERE s.consumer_name = ? AND " + follows + " AND s.due_at <= " + dialect.FromNow(0) +
 		" ORDER BY s.due_at, s.id" + t.limit(rowsPerMove)

@@ -132,8 +132,13 @@ func (txPublisher) Close() error { return nil }
 // IsForHandlers reports whether publisher is, or decorates, one of [Outbox.Publisher]. The Router cannot use it,
 // because a handler's transaction has ended when the Router publishes.
 func IsForHandlers(publisher message.Publisher) bool {
+	return hasLayer[txPublisher](publisher)
+}
+
+// hasLayer reports whether publisher is, or decorates, one of type P.
+func hasLayer[P message.Publisher](publisher message.Publisher) bool {
 	for inner := range routerbind.Publishers(publisher) {
-		if _, ok := inner.(txPublisher); ok {
+		if _, ok := inner.(P); ok {
 			return true
 		}
 	}

@@ -63,12 +63,7 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 // losesMessagesAtShutdown reports whether publisher is a GoChannel. Its subscribers end with the process, and it
 // reports success for a message that has none.
 func losesMessagesAtShutdown(publisher message.Publisher) bool {
-	for inner := range routerbind.Publishers(publisher) {
-		if _, ok := inner.(*gochannel.GoChannel); ok {
-			return true
-		}
-	}
-	return false
+	return hasLayer[*gochannel.GoChannel](publisher)
 }
 
 // lastPass publishes until nothing is due, because no other instance may be left to do so.

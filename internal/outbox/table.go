@@ -188,11 +188,11 @@ func idsOf(outputs []Output) []rowID {
 
 // stampOf returns the expression for the stamp of the row with that alias.
 func stampOf(dialect sqldb.Dialect, alias string) string {
-	return microsOf(dialect, alias+".stored_at")
+	return ExactEpoch(dialect, alias+".stored_at")
 }
 
-// microsOf is [sqldb.Dialect.Epoch] without rounding.
-func microsOf(dialect sqldb.Dialect, column string) string {
+// ExactEpoch is [sqldb.Dialect.Epoch] without rounding: microseconds since 1970, as [Identity.Stamp] has them.
+func ExactEpoch(dialect sqldb.Dialect, column string) string {
 	if dialect == sqldb.SQLite { // Its date functions round to milliseconds.
 		return "(strftime('%s', substr(" + column + ", 1, 19)) * 1000000 + " +
 			"CAST(substr(substr(" + column + ", 21) || '000000', 1, 6) AS INTEGER))"
@@ -284,9 +284,6 @@ type Identity struct {
 	Key    string // The column message_key of a scheduled message, with which its primary key starts.
 }
 
-// ExactEpoch returns the expression for a time column in microseconds since 1970, as [Identity.Stamp] has it.
-func ExactEpoch(dialect sqldb.Dialect, column string) string { return microsOf(dialect, column) }
-
 // RetryAll makes outputs due now, and returns how many of them still exist. They must have been refused before: a new
 // output may be reserved for the process that has stored it.
 func RetryAll(ctx context.Context, tx audit.Tx, outputs []Identity) (int, error) {
@@ -310,7 +307,7 @@ func CancelAll(ctx context.Context, tx audit.Tx, messages []Identity) (int, erro
 	amongIDs, idArgs := sqldb.In(ids)
 	amongStamps, stampArgs := sqldb.In(stamps)
 	return tx.Count(ctx, "DELETE FROM {scheduled_messages} WHERE message_key"+amongKeys+" AND id"+amongIDs+
-		" AND "+microsOf(tx.DB.Dialect, "stored_at")+amongStamps, slices.Concat(keyArgs, idArgs, stampArgs)...)
+		" AND "+ExactEpoch(tx.DB.Dialect, "stored_at")+amongStamps, slices.Concat(keyArgs, idArgs, stampArgs)...)
 }
 
 func changeAll(ctx context.Context, tx audit.Tx, outputs []Identity, set string) (int, error) {

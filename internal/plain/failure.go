@@ -44,7 +44,7 @@ func (e *ownError) Unwrap() error { return e.error }
 
 // errorOf returns a failure as the Router's middlewares get it. An ordinary error stays as the handler returned it.
 func errorOf(failure *executor.Failure) error {
-	if wraps[*permanentError](failure.Err) || failure.Reason.Retried() {
+	if executor.Wraps[*permanentError](failure.Err) || failure.Reason.Retried() {
 		return failure.Err
 	}
 	return &permanentError{error: failure.Err, reason: failure.Reason}
@@ -59,7 +59,7 @@ func interrupted(ctx context.Context) error {
 // fault, and marks the error where [IsPoison] could not tell.
 func blame(ctx context.Context, err error) error {
 	switch {
-	case wraps[*blamelessError](err):
+	case executor.Wraps[*blamelessError](err):
 		return err
 	case isBeingStopped(ctx):
 		return &blamelessError{error: err}
@@ -80,9 +80,9 @@ func IsPermanent(err error) bool { return executor.IsMarkedPermanent(err) }
 // IsPoison is middleware.IsPoison. An error without a mark is a handler's ordinary error or an earlier middleware's.
 func IsPoison(err error) bool {
 	switch {
-	case err == nil, wraps[*blamelessError](err):
+	case err == nil, executor.Wraps[*blamelessError](err):
 		return false
-	case wraps[*ownError](err), IsPermanent(err):
+	case executor.Wraps[*ownError](err), IsPermanent(err):
 		return true
 	}
 	isBreakerOpen := errors.Is(err, gobreaker.ErrOpenState) || errors.Is(err, gobreaker.ErrTooManyRequests)
@@ -94,11 +94,6 @@ func IsPoison(err error) bool {
 func isContextError(err error) bool {
 	isDeadline := err == context.DeadlineExceeded //nolint:errorlint // A wrapped one is an earlier middleware's own timeout.
 	return isDeadline || errors.Is(err, context.Canceled) || errors.Is(err, prefetch.ErrTimeout)
-}
-
-func wraps[E error](err error) bool {
-	_, found := errors.AsType[E](err)
-	return found
 }
 
 const (

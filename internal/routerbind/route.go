@@ -5,6 +5,7 @@ import (
 	"context"
 	"reflect"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"unsafe"
@@ -119,12 +120,7 @@ func IsForwarder(handler message.HandlerFunc) bool {
 	}
 	adapter := *(**consumerAdapter)(unsafe.Pointer(&handler)) //nolint:gosec // A func value points to its closure.
 	name := runtime.FuncForPC(reflect.ValueOf(adapter.wrapped).Pointer()).Name()
-	for _, prefix := range forwardingMethods {
-		if strings.HasPrefix(name, prefix) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(forwardingMethods, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
 }
 
 // isConsumerAdapter also looks at the source file, because the name of a closure depends on where it was inlined.

@@ -12,6 +12,8 @@ import (
 	"unsafe"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // Router gives access to the handlers and middlewares of a Watermill Router.
@@ -227,9 +229,7 @@ func AwaitSubscriptions(ctx context.Context, router *message.Router) {
 	ctx, cancel := context.WithTimeout(ctx, maxStartWait)
 	defer cancel()
 	for !hasStarted() {
-		select {
-		case <-time.After(startPollInterval):
-		case <-ctx.Done():
+		if !async.Pause(ctx, startPollInterval) {
 			return
 		}
 	}

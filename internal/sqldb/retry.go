@@ -25,8 +25,7 @@ func Retry(ctx context.Context, limit time.Duration, do func() error) error {
 		}
 		return struct{}{}, err
 	}, backoff.WithBackOff(Pauses()), backoff.WithMaxElapsedTime(limit))
-	var permanent *backoff.PermanentError
-	if errors.As(err, &permanent) {
+	if permanent, ok := errors.AsType[*backoff.PermanentError](err); ok {
 		return permanent.Unwrap()
 	}
 	return err
