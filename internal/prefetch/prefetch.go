@@ -216,9 +216,3 @@ func (t *HandlerTimeout) Context(ctx context.Context) context.Context {
 
 // Get returns 0 if the subscriber sets no limit, or is not of this module.
 func (t *HandlerTimeout) Get() time.Duration { return time.Duration(t.value.Load()) }
-
-func tellTimeout(ctx context.Context, timeout time.Duration) {
-	if t, ok := ctx.Value(timeoutKey{}).(*HandlerTimeout); ok {
-		t.value.Store(int64(timeout))
-	}
-}

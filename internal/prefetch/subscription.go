@@ -93,7 +93,9 @@ func (s *Subscriptions) Begin(ctx context.Context, name string, timeout time.Dur
 	if t.reader != nil {
 		room = Window // so a shard hands over many messages at a time
 	}
-	tellTimeout(ctx, timeout)
+	if asked, ok := ctx.Value(timeoutKey{}).(*HandlerTimeout); ok {
+		asked.value.Store(int64(timeout))
+	}
 	sub := Subscription{Reader: t.reader, Messages: make(chan *message.Message, room), Timeout: timeout}
 	sub.warned, sub.abandoned = &quiet.Once{}, &abandoned{}
 	sub.Missing = func(what error) {

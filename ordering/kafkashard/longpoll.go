@@ -37,10 +37,6 @@ type longPoller struct {
 	assigned map[int32]bool // by partition, whether a long poll covers it
 }
 
-func newLongPoller(monitor *monitor, topic string) *longPoller {
-	return &longPoller{monitor: monitor, topic: topic, changed: make(chan struct{}, 1), assigned: map[int32]bool{}}
-}
-
 // canLongPoll is false if a long poll could delay records that it does not cover: the client may fetch them from a
 // follower, or the queued fetch may occupy the slot that another broker's needs.
 func canLongPoll(client *kgo.Client) bool {

@@ -51,8 +51,9 @@ type member struct {
 // join reads topic as a member of the group until ctx ends. Then it leaves in order.
 func (s *Subscriber) join(ctx context.Context, topic string, sub prefetch.Subscription) {
 	m := &member{Subscription: sub, topic: topic, values: context.WithoutCancel(ctx), partitions: map[int32]*partition{}}
-	m.prefetchBytes, m.monitor = s.config.PrefetchBytes, newMonitor(sub, s.client, topic)
-	m.poller = newLongPoller(m.monitor, topic)
+	m.prefetchBytes = s.config.PrefetchBytes
+	m.monitor = &monitor{sub: sub, client: s.client, topic: topic, next: map[int32]int64{}}
+	m.poller = &longPoller{monitor: m.monitor, topic: topic, changed: make(chan struct{}, 1), assigned: map[int32]bool{}}
 	m.idle = time.AfterFunc(idleAfter, func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()

@@ -32,10 +32,6 @@ type monitor struct {
 	keyMismatch bool            // A record whose key contradicts its partition key has been reported.
 }
 
-func newMonitor(sub prefetch.Subscription, client *kgo.Client, topic string) *monitor {
-	return &monitor{sub: sub, client: client, topic: topic, next: map[int32]int64{}}
-}
-
 func (m *monitor) warn(text string) { m.sub.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, text)) }
 
 // run polls the brokers until ctx ends. It skips a round if they are unavailable, which the consumer reports, and if
