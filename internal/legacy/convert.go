@@ -2,11 +2,110 @@ package legacy
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"strings"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
+
+// rule finds rows that cannot be imported.
+type rule struct {
+	problem string
+	query   string                  // selects a name for each row, and a value
+	valid   func(value []byte) bool // nil if all selected rows have the problem
+}
+
+func (s session) checkVersions(ctx context.Context) (string, error) {
+	return s.violations(ctx, rule{
+		problem: "a version above 2^62",
+		query:   "SELECT entity, '' FROM {entity_versions} WHERE version > 4611686018427387904",
+	})
+}
+
+func (s session) checkSequences(ctx context.Context) (string, error) {
+	return s.violations(ctx,
+		rule{problem: "a sequence epoch", query: "SELECT entity, '' FROM {entity_sequences} WHERE epoch > 0"},
+		rule{problem: "a number above 2^62", query: "SELECT entity, '' FROM {entity_sequences} WHERE last_seq > 4611686018427387904"},
+	)
+}
+
+func (s session) checkEffects(ctx context.Context) (string, error) {
+	return s.violations(ctx, rule{
+		problem: "a ledger epoch",
+		query:   "SELECT idempotency_key, '' FROM {external_effects} WHERE epoch > 0",
+	}, rule{
+		problem: "a result that is not JSON",
+		query:   "SELECT idempotency_key, result FROM {external_effects} WHERE state = 'succeeded' AND error IS NULL",
+		valid:   json.Valid,
+	})
+}
+
+func (s session) checkProduced(ctx context.Context) (string, error) {
+	return s.violations(ctx, damagedMetadata("produced_messages"))
+}
+
+func (s session) checkOutbox(ctx context.Context) (string, error) {
+	return s.violations(ctx, rule{
+		problem: "a damaged envelope",
+		query:   "SELECT uuid, payload FROM {outbox_messages}",
+		valid: func(value []byte) bool {
+			_, err := decodeForwarded(value)
+			return err == nil
+		},
+	})
+}
+
+// checkParked accepts parked events only together with their sequences. If those were replaced by hand, a later
+// release has gone on without the events, and applying them now could repeat what somebody has repaired.
+func (s session) checkParked(ctx context.Context) (string, error) {
+	sequences, err := s.Catalog().Columns(ctx, s.db.Table("entity_sequences"))
+	if err != nil {
+		return "", err
+	}
+	if !sequences.Has("last_seq") || sequences.Has("last_number") {
+		return s.violations(ctx, rule{problem: "no old entity_sequences table", query: "SELECT entity, '' FROM {parked_messages}"})
+	}
+	return s.violations(ctx, damagedMetadata("parked_messages"),
+		rule{problem: "a sequence epoch", query: "SELECT entity, '' FROM {parked_messages} WHERE epoch > 0"})
+}
+
+func damagedMetadata(table string) rule {
+	return rule{
+		problem: "damaged metadata",
+		query:   "SELECT uuid, metadata FROM {" + table + "}",
+		valid: func(value []byte) bool {
+			metadata, err := envelope.Decode(value)
+			return err == nil && metadata != nil
+		},
+	}
+}
+
+// violations describes the rows that break the rules, "" if there are none.
+func (s session) violations(ctx context.Context, rules ...rule) (string, error) {
+	var found []string
+	for _, rule := range rules {
+		count, example := 0, ""
+		rows, err := s.QueryContext(ctx, s.db.Bind(rule.query))
+		err = sqldb.EachRow(rows, err, func() error {
+			var name string
+			var value []byte
+			err := rows.Scan(&name, &value)
+			if rule.valid == nil || !rule.valid(value) {
+				count, example = count+1, name
+			}
+			return err
+		})
+		if err != nil {
+			return "", err
+		}
+		if count > 0 {
+			found = append(found, fmt.Sprintf("rows with %s: %d, such as %.100q", rule.problem, count, example))
+		}
+	}
+	return strings.Join(found, "; "), nil
+}
 
 // Tables whose names are still in use are converted in place, which keeps their owner and grants.
 

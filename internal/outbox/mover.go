@@ -3,9 +3,12 @@ package outbox
 import (
 	"context"
 	"database/sql"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -118,3 +121,201 @@ var scheduleSource = &poll.Source{Name: "schedule", From: func(d sqldb.Dialect, 
 		" WHERE s.consumer_name = r.k ORDER BY s.consumer_name, s.due_at, s.id LIMIT 1"
 	return poll.Where(d, consumers, "("+first+") <= "+d.FromNow(scheduleHorizon))
 }}
+
+// This file has the transaction that moves due messages into the outbox. It deletes their rows, as a cancellation does,
+// so exactly one of the two succeeds.
+
+const (
+	rowsPerMove = 1000
+	maxPassed   = 10_000 // A pass ends when it has had to leave this many entities behind.
+)
+
+// dueMessage is a scheduled message whose time has come, without its content.
+type dueMessage struct {
+	id, due     int64
+	key, entity string
+	size        int
+}
+
+// moveDue makes one pass through what is due, by due time and then in stored order. It never waits for a row: one that
+// is locked or reserved is left to a later pass, together with all that follow it in its entity.
+func (o *Outbox) moveDue(ctx context.Context) (moved int, err error) {
+	var position dueMessage
+	passed := map[string]bool{}
+	for more := true; more && len(passed) < maxPassed; {
+		var page []dueMessage
+		page, more, err = o.table.readDue(ctx, o.consumer, position)
+		if err != nil || len(page) == 0 {
+			return moved, err
+		}
+		position = page[len(page)-1]
+		count := 0
+		err = o.table.transact(ctx, readTimeout, func(ctx context.Context, tx *sql.Tx) (err error) {
+			count, err = o.movePage(ctx, tx, page, passed)
+			return err
+		})
+		if err != nil {
+			return moved, err
+		}
+		if count > 0 {
+			moved += count
+			o.wakeup.wake()
+		}
+	}
+	return moved, nil
+}
+
+func (t *Table) readDue(ctx context.Context, consumer string, after dueMessage) (page []dueMessage, more bool, err error) {
+	dialect := t.db.Dialect
+	follows, args := "(s.due_at, s.id) > ("+stampParameter(dialect)+", ?)", []any{consumer, stampValue(after.due), after.id}
+	if dialect == sqldb.MySQL { // It does not search an index for a row of values.
+		follows, args = "(s.due_at = ? AND s.id > ? OR s.due_at > ?)", append(args, stampValue(after.due))
+	}
+	query := "SELECT s.id, " + ExactEpoch(dialect, "s.due_at") + ", s.message_key, s.entity, " +
+		"LENGTH(s.payload) + LENGTH(s.metadata) FROM {scheduled_messages} s" + dialect.IndexHint("scheduled_messages_due") +
+		" WHERE s.consumer_name = ? AND " + follows + " AND s.due_at <= " + dialect.FromNow(0) +
+		" ORDER BY s.due_at, s.id" + t.limit(rowsPerMove)
+	size := 0
+	err = t.read(ctx, func(rows *sql.Rows) error {
+		var m dueMessage
+		err := rows.Scan(&m.id, &m.due, &m.key, &m.entity, &m.size)
+		size += m.size
+		if size <= bytesPerInsert || len(page) == 0 {
+			page = append(page, m)
+		}
+		return err
+	}, query, args...)
+	return page, len(page) == rowsPerMove || size > bytesPerInsert, err
+}
+
+// movePage adds the entities that it leaves behind to passed.
+func (o *Outbox) movePage(ctx context.Context, tx *sql.Tx, page []dueMessage, passed map[string]bool) (int, error) {
+	t := o.table
+	locked, err := t.lockDue(ctx, tx, o.consumer, page)
+	if err != nil {
+		return 0, err
+	}
+	var moving []dueMessage
+	for _, m := range page {
+		if _, isLocked := locked[m.id]; isLocked && !passed[m.entity] {
+			moving = append(moving, m)
+		} else if m.entity != "" {
+			passed[m.entity] = true
+		}
+	}
+	if len(moving) == 0 {
+		return 0, nil
+	}
+	if t.movesWithinServer() {
+		return len(moving), t.moveWithinServer(ctx, tx, moving, locked)
+	}
+	return len(moving), o.insertAndDelete(ctx, tx, moving, locked)
+}
+
+// movesWithinServer is false on Citus, whose coordinator would read the payloads all the same.
+func (t *Table) movesWithinServer() bool {
+	return t.db.Dialect == sqldb.PostgreSQL && !sqldb.IsCitus(t.db)
+}
+
+// moveWithinServer takes one statement, and no payload leaves PostgreSQL.
+func (t *Table) moveWithinServer(ctx context.Context, tx *sql.Tx, moving []dueMessage, locked map[int64]scheduledRow) error {
+	dialect, now := t.db.Dialect, t.now()
+	rows := make([]sqldb.Row, len(moving))
+	for i, m := range moving {
+		rows[i] = sqldb.Row{Key: m.key, Number: m.id, Bytes: withPublishTime(locked[m.id].metadata, now)}
+	}
+	move := "WITH moved AS (DELETE FROM {scheduled_messages} s USING " + dialect.From() +
+		" WHERE s.message_key = r.k AND s.id = r.n RETURNING s.*, r.b) " + insertInto +
+		"SELECT consumer_name, entity, topic, uuid, COALESCE(b, metadata), payload, '', " + dialect.Now() + ", " +
+		dialect.FromNow(0) + " FROM moved ORDER BY moved.due_at, moved.id"
+	_, err := tx.ExecContext(ctx, t.db.Bind(move), dialect.Rows(rows))
+	return err
+}
+
+func (o *Outbox) insertAndDelete(ctx context.Context, tx *sql.Tx, moving []dueMessage, locked map[int64]scheduledRow) error {
+	t, now := o.table, o.table.now()
+	for chunk := range slices.Chunk(moving, rowsPerInsert) {
+		var args []any
+		for _, m := range chunk {
+			row := locked[m.id]
+			args = append(args, o.consumer, m.entity, row.topic, row.uuid, withPublishTime(row.metadata, now), row.payload)
+		}
+		insert := insertInto + "VALUES " + t.inserts.dueRow + strings.Repeat(", "+t.inserts.dueRow, len(chunk)-1)
+		if _, err := tx.ExecContext(ctx, t.db.Bind(insert), args...); err != nil {
+			return err
+		}
+	}
+	var remove string
+	switch t.db.Dialect {
+	case sqldb.PostgreSQL:
+		remove = "DELETE FROM {scheduled_messages} s USING " + t.db.Dialect.From() + " WHERE s.message_key = r.k AND s.id = r.n"
+	case sqldb.MySQL:
+		remove = "DELETE s FROM " + t.joinByKey()
+	default:
+		remove = "DELETE FROM {scheduled_messages} WHERE id IN (SELECT r.n FROM " + t.db.Dialect.From() + ")"
+	}
+	_, err := tx.ExecContext(ctx, t.db.Bind(remove), t.keysOf(moving))
+	return err
+}
+
+// lockDue returns, by id, the messages of a page that it could lock and that may still be moved. For a move within
+// the server it reads only their metadata.
+func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page []dueMessage) (map[int64]scheduledRow, error) {
+	const columns = "SELECT s.id, s.topic, s.uuid, s.metadata, s.payload FROM "
+	dialect := t.db.Dialect
+	now := dialect.FromNow(0)
+	movable := "s.consumer_name = ? AND s.due_at <= " + now + " AND (s.reserved_until IS NULL OR s.reserved_until <= " + now + ")"
+	var query string
+	switch dialect {
+	case sqldb.PostgreSQL: // IS TRUE keeps the planner from reading all that is due.
+		read := columns
+		if t.movesWithinServer() {
+			read = "SELECT s.id, '', '', s.metadata, '' FROM "
+		}
+		query = "SELECT f.* FROM " + dialect.From() + ", LATERAL (" + read + "{scheduled_messages} s" +
+			" WHERE s.message_key = r.k AND s.id = r.n AND (" + movable + ") IS TRUE FOR UPDATE SKIP LOCKED) f"
+	case sqldb.MySQL:
+		query = columns + t.joinByKey() + " WHERE " + movable + " FOR UPDATE SKIP LOCKED"
+	default: // Write first: a transaction that has read cannot wait for the write lock.
+		if _, err := tx.ExecContext(ctx, t.db.Bind("DELETE FROM {scheduled_messages} WHERE 1 = 0")); err != nil {
+			return nil, err
+		}
+		query = columns + dialect.From() + " CROSS JOIN {scheduled_messages} s ON s.id = r.n AND s.message_key = r.k WHERE " + movable
+	}
+	locked := make(map[int64]scheduledRow, len(page))
+	rows, err := tx.QueryContext(ctx, t.db.Bind(query), t.keysOf(page), consumer)
+	return locked, sqldb.EachRow(rows, err, func() error {
+		var id int64
+		var row scheduledRow
+		err := rows.Scan(&id, &row.topic, &row.uuid, &row.metadata, &row.payload)
+		if row.payload == nil { // Some drivers read an empty value as nil, and write nil as NULL.
+			row.payload = []byte{}
+		}
+		locked[id] = row
+		return err
+	})
+}
+
+// joinByKey joins MySQL's rows by their primary key, as a cancellation finds them. Through another index, the two would
+// take their locks in opposite orders.
+func (t *Table) joinByKey() string {
+	return t.db.Dialect.From() + " STRAIGHT_JOIN {scheduled_messages} s FORCE INDEX (PRIMARY) ON s.message_key = r.k AND s.id = r.n"
+}
+
+func (t *Table) keysOf(messages []dueMessage) string {
+	keys := make([]sqldb.Row, len(messages))
+	for i, m := range messages {
+		keys[i] = sqldb.Row{Key: m.key, Number: m.id}
+	}
+	return t.db.Dialect.Rows(keys)
+}
+
+// withPublishTime leaves damaged metadata as it is, so that the relay reports it.
+func withPublishTime(encoded []byte, now time.Time) []byte {
+	metadata, err := envelope.Decode(encoded)
+	if err != nil || metadata == nil {
+		return encoded
+	}
+	metadata[envelope.PublishedAt] = now.UTC().Format(time.RFC3339Nano)
+	return envelope.Encode(metadata)
+}

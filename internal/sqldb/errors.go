@@ -1,10 +1,14 @@
 package sqldb
 
 import (
+	"context"
 	"errors"
 	"reflect"
 	"slices"
 	"strings"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
 )
 
 // SQLite's result codes, without the extended part (https://sqlite.org/rescode.html).
@@ -264,4 +268,27 @@ func lostToAnotherPrimary(e error) bool {
 	_, number, _ := codes(e)
 	return number == xaRolledBack || number == rollbackDuringCommit ||
 		number == errorDuringCommit && strings.Contains(e.Error(), engineDeadlock)
+}
+
+// Pauses returns the pauses between attempts that the database undid or refused
+// because of other transactions: 5 ms, doubled up to 500 ms, with jitter.
+func Pauses() *backoff.ExponentialBackOff {
+	pauses := backoff.NewExponentialBackOff()
+	pauses.InitialInterval, pauses.MaxInterval, pauses.Multiplier = 5*time.Millisecond, 500*time.Millisecond, 2
+	return pauses
+}
+
+// Retry runs do again while its error is transient, for about as long as limit.
+func Retry(ctx context.Context, limit time.Duration, do func() error) error {
+	_, err := backoff.Retry(ctx, func() (struct{}, error) {
+		err := do()
+		if err != nil && !Transient(err) {
+			err = backoff.Permanent(err)
+		}
+		return struct{}{}, err
+	}, backoff.WithBackOff(Pauses()), backoff.WithMaxElapsedTime(limit))
+	if permanent, ok := errors.AsType[*backoff.PermanentError](err); ok {
+		return permanent.Unwrap()
+	}
+	return err
 }
