@@ -13,8 +13,8 @@ PACKAGES = ./... ./examples/... ./examples/querylayers/... ./tests/...
 SERVERS  = postgres $(MYSQL) amqp amqp4 kafka redis chromium
 MODULES  = . examples examples/querylayers tests
 
-# What make test runs: the library, the checks of the manual, and the program of Getting started.
-QUICK_PACKAGES = ./... ./tests/meta ./examples/gettingstarted
+# What make test runs: the library, the checks of the manual, and the program of Getting started. The slowest is first.
+QUICK_PACKAGES = ./middleware ./... ./tests/meta ./examples/gettingstarted
 QUICK_SERVERS  = postgres redis amqp kafka
 
 # conda-forge has no MariaDB. Where it is neither installed nor given, MySQL stands in for that dialect.
