@@ -35,13 +35,17 @@ func setStatus(ctx context.Context, id, status string, version int64) error {
 		"UPDATE orders SET status = $2, version = $3 WHERE id = $1 AND version < $3", id, status, version))
 }
 
-// setVersionInEventGroup is for a handler of a cqrs event group, whose other handlers must keep their effects.
-func setVersionInEventGroup(ctx context.Context, id string, version int64) error {
+// setStatusInEventGroup is for a handler of a cqrs event group, whose other handlers must keep their effects.
+func setStatusInEventGroup(ctx context.Context, id, status string, version int64) error {
 	err := ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx,
 		"UPDATE orders SET version = $2 WHERE id = $1 AND version < $2", id, version))
 	if errors.Is(err, ordering.ErrStale) {
-		return nil
+		return nil // Skip only this handler's writes.
 	}
+	if err != nil {
+		return err
+	}
+	_, err = middleware.Tx(ctx).ExecContext(ctx, "UPDATE orders SET status = $2 WHERE id = $1", id, status)
 	return err
 }
 

@@ -2,6 +2,7 @@ package recipes
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -54,14 +55,16 @@ func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 			}
 		}
 		s.handle("status", after(func(ctx context.Context, v int64) error { return setStatus(ctx, "7", "paid", v) }))
-		s.handle("group", after(func(ctx context.Context, v int64) error { return setVersionInEventGroup(ctx, "7", v) }))
+		s.handle("group", after(func(ctx context.Context, v int64) error {
+			return setStatusInEventGroup(ctx, "7", fmt.Sprint("shipped-", v), v)
+		}))
 		s.run()
 
 		s.deliver("status", versioned("1"), versioned("3"), versioned("2"), versioned("4"))
 		s.await("1 3 4", selectReservations)
 		s.deliver("group", versioned("6"), versioned("5"), versioned("5")) // The other handlers' writes stay.
 		s.await("1 3 4 6 5", selectReservations)
-		s.await("paid 6", "SELECT status || ' ' || version FROM orders")
+		s.await("shipped-6 6", "SELECT status || ' ' || version FROM orders")
 	})
 }
 
