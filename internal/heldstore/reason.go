@@ -7,7 +7,9 @@ import "slices"
 // To add a reason:
 //  1. Add its constant and its row of the table below. The scanner, the repairs, the console, the command held and the
 //     metrics take what they need from that row.
-//  2. Give a failure that reason, in internal/executor/failure.go.
+//  2. Give a failure that reason in package executor. failure.go does that for the errors of handlers, guards and the
+//     store; job.go for an unreadable key or entity. Search hold.go and record.go for the existing reason that is most
+//     like the new one, since a few reasons change how a message is stored.
 //  3. Export the constant, in internal/core/released.go and deduplicator/errors.go, and explain it in
 //     docs/operations/troubleshooting.md.
 //

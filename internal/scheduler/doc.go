@@ -17,8 +17,8 @@
 // [Task.RetryIn], and the scheduler forgets it. From then on only the row's due time starts a retry:
 //
 //  1. Package poll notices that the handler has a due row, and wakes the handler's heldSource in package consumer.
-//  2. On the instance that leads, heldSource reads the due rows with heldstore.DueScanner.
-//  3. It adds them to the scheduler as [Held] sources, and Next returns them like any other task.
+//  2. One instance, usually the leader (see membership.Member.RetriesTopic), reads the due rows in its heldSource.
+//  3. The heldSource adds them to the scheduler as [Held] sources, and Next returns them like any other task.
 //
 // An operator's retry only changes the due time, and arrives as a [Manual] source. When a held message succeeds, those
 // that wait behind it are added at once, without a poll.
