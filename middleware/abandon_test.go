@@ -11,7 +11,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
-	routermiddleware "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -76,7 +75,7 @@ func TestMessageWithARunawayStatementIsHeld(t *testing.T) {
 					if timeout == "HandlerTimeout" {
 						broker.Timeout = time.Second
 					} else {
-						r.router.AddMiddleware(routermiddleware.Timeout(time.Second))
+						r.router.AddMiddleware(watermillmw.Timeout(time.Second))
 					}
 					holdsRunawayStatement(r, broker, option)
 				})

@@ -15,7 +15,6 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
-	sdk "go.opentelemetry.io/otel/sdk/trace"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.opentelemetry.io/otel/trace"
@@ -76,7 +75,7 @@ func TestConventionalNamesStayAsReleased(t *testing.T) {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
 			reader, spans := metric.NewManualReader(), tracetest.NewSpanRecorder()
-			meters, tracers := metric.NewMeterProvider(metric.WithReader(reader)), sdk.NewTracerProvider(sdk.WithSpanProcessor(spans))
+			meters, tracers := metric.NewMeterProvider(metric.WithReader(reader)), sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
 			start(t, meters, tracers, new(publisher), func(*message.Message) ([]*message.Message, error) { return nil, failure })("1", nil)
 
 			var collected metricdata.ResourceMetrics

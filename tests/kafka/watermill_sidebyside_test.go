@@ -224,10 +224,10 @@ func (s *side) topology() {
 
 	admin := brokers.Open(sarama.NewClusterAdmin(s.topic.reading.Brokers, s.topic.settings))(s)
 	topics := testdb.Must(admin.DescribeTopics([]string{s.topic.name}))(s)
-	settings := testdb.Must(admin.DescribeConfig(sarama.ConfigResource{
+	settings := testdb.Must(admin.DescribeConfigs([]*sarama.ConfigResource{{
 		Type: sarama.TopicResource, Name: s.topic.name, ConfigNames: []string{"retention.ms"},
-	}))(s)
-	s.note("topic", len(topics[0].Partitions), settings[0].Value)
+	}}, sarama.DescribeConfigsOptions{}))(s)
+	s.note("topic", len(topics[0].Partitions), settings[0].Configs[0].Value)
 	described := s.topic.describeGroup(s.T, s.topic.admin(s.T))
 	s.note("group", described.Protocol, len(described.Members), described.Members[0].ClientID, s.topic.instanceIDs(s.T))
 }
