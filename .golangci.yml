@@ -57,3 +57,7 @@ linters:
       # Subtests nest closures, which this linter counts as branches.
       - path: _test\.go
         linters: [gocognit]
+      # The end of this file was moved here, and is older than the baseline.
+      - path: deduplicator/write/table\.go
+        linters: [revive]
+        text: comment on exported const (Applied|AlreadyThere|OtherState)

@@ -243,7 +243,7 @@ func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
 
 	for range testdb.PoolSize - 1 {
 		conn := must(db.Conn(t.Context()))(t)
-		defer conn.Close()
+		defer func() { _ = conn.Close() }()
 		var id int64
 		noError(t, conn.QueryRowContext(t.Context(), "SELECT CONNECTION_ID()").Scan(&id))
 		require.NotEqual(t, doomed.Load(), id, "the application gets a connection that is about to be killed")

@@ -43,7 +43,7 @@ func TestDeadIdleConnectionsAreSkipped(t *testing.T) {
 func TestOverdueRollbackKeepsADatabaseInMemory(t *testing.T) {
 	t.Parallel()
 	db := must(sql.Open("sqlite", ":memory:"))(t)
-	defer db.Close()
+	defer func() { noError(t, db.Close()) }()
 	db.SetMaxOpenConns(1)
 	var slow atomic.Bool
 	ctx, cancel := context.WithCancel(t.Context())

@@ -53,15 +53,15 @@ func Alternatives(failures []error) error {
 // MissingField describes a metadata field that is missing or empty, with the names of the fields that are there. Its
 // text is built on demand, because each output is asked for an entity that it need not have.
 func MissingField(metadata message.Metadata, field string) error {
-	return &missingField{metadata: maps.Clone(metadata), field: field}
+	return &missingFieldError{metadata: maps.Clone(metadata), field: field}
 }
 
-type missingField struct {
+type missingFieldError struct {
 	metadata message.Metadata
 	field    string
 }
 
-func (e *missingField) Error() string {
+func (e *missingFieldError) Error() string {
 	const maxNames = 20
 	names := slices.Sorted(maps.Keys(e.metadata))
 	present := fmt.Sprintf("%.64q", names[:min(len(names), maxNames)])

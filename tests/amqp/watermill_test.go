@@ -356,7 +356,7 @@ func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T
 func TestAddedSingleActiveConsumerIsLogged(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		logged := func(config stock.Config) bool {
-			log := watermill.NewCaptureLogger()
+			log := watermill.NewCaptureLogger() //nolint:forbidigo // It needs Info lines, and reads them only after Close.
 			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
 			f.subscribe(subscriber)
 			require.NoError(f, subscriber.Close())

@@ -280,7 +280,7 @@ func (c *setupChaos) refuseDatabase() {
 func (c *setupChaos) checkEffects() {
 	effects := map[string][]int{}
 	rows := check(c.db.QueryContext(c.Context(), "SELECT entity, number FROM history ORDER BY entity, place"))(c)
-	defer rows.Close() //nolint:errcheck // Err tells.
+	defer rows.Close()
 	for rows.Next() {
 		var entity string
 		var number int

@@ -52,16 +52,16 @@ Processor: {cpu}.`,
 |  | uniform keys | Zipf keys |
 |---|---:|---:|
 | Concurrency(32), effects/s | {Concurrency/uniform current/s} | {Concurrency/zipf current/s} |
-| Concurrency(32), times one message at a time | {Concurrency/uniform range-current} | |
-| the ceiling, times Concurrency(32) | {Concurrency/uniform range-ceiling} | {Concurrency/zipf range-ceiling} |`,
+| Concurrency(32), relative to running one message at a time | {Concurrency/uniform range-current} | |
+| the ceiling, relative to Concurrency(32) | {Concurrency/uniform range-ceiling} | {Concurrency/zipf range-ceiling} |`,
 
 	"watermill": `
 |  | ratio |
 |---|---:|
-| Concurrency(32) on one Kafka partition, of kafkashard's rate | {Watermill/concurrency-kafka range-watermill} |
-| Concurrency(32) on one RabbitMQ queue, times sequential | {Watermill/concurrency-rabbitmq range-concurrency} |
-| Groups(50) on Kafka, times hand-written deduplication | {Watermill/groups-kafka range-groups} |
-| Batch of 500 on Kafka, times hand-written deduplication | {Watermill/groups-kafka range-batch} |`,
+| Concurrency(32) on one Kafka partition, relative to the same with kafkashard.NewSubscriber | {Watermill/concurrency-kafka range-watermill} |
+| Concurrency(32) on one RabbitMQ queue, relative to running one message at a time | {Watermill/concurrency-rabbitmq range-concurrency} |
+| Groups(50) on Kafka, relative to hand-written deduplication | {Watermill/groups-kafka range-groups} |
+| Batch of 500 on Kafka, relative to hand-written deduplication | {Watermill/groups-kafka range-batch} |`,
 
 	"watermill heap": `
 | Live heap, MiB | backlog | ten times the backlog |
