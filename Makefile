@@ -180,7 +180,7 @@ sim:
 # It compiles each release several times, which is faster without optimization.
 compat: export GOFLAGS := $(shell go env GOFLAGS) '-gcflags=github.com/watermillidempotent/...=-dwarf=false -N -l'
 compat:
-	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres $(MYSQL) amqp redis -- go test -count=1 -parallel 8 ./tests/compat/...
+	TEST_REQUIRE_SERVERS=1 $(SERVICES) run postgres $(MYSQL) amqp redis -- go test -count=1 -parallel 8 -timeout 30m ./tests/compat/...
 
 ## bench: failures, Concurrency, Batch and the outbox on real brokers (BENCH, BENCH_ROUNDS)
 BENCH ?= Single|BatchConsumers|Usage|Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap|SlowTenant|Contention|Relay|DroppedEvents
