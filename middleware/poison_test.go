@@ -305,15 +305,15 @@ func TestPoisonQueueInsideTheTransactionRecordsNoKey(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(base *rig) {
 		r, poisoned := asPlain(base), &topic{}
-		var mended atomic.Bool
+		var isFixed atomic.Bool
 		var sent atomic.Int32
-		r.consume(failsUntil(&mended, "1", func(*message.Message) error { sent.Add(1); return nil }),
+		r.consume(failsUntil(&isFixed, "1", func(*message.Message) error { sent.Add(1); return nil }),
 			r.deduplication(middleware.NoDatabaseEffects("stock")), r.staleRejection(),
 			watermillmw.CorrelationID, r.poisonQueue(poisoned), documentedRetry())
 		r.accept(orderEvent("1", "a", "1"))
 		r.accept(poisoned.messages()[0].Copy()) // It is requeued too early, and is poisoned again.
 		r.want(0, "SELECT COUNT(*) FROM processed_messages")
-		mended.Store(true)
+		isFixed.Store(true)
 		r.accept(poisoned.messages()[1].Copy(), poisoned.messages()[1].Copy())
 		wantEqual(r, 1, sent.Load())
 		wantEqual(r, 1, r.warnings("PoisonQueue would run inside"))

@@ -200,7 +200,7 @@ type trial struct {
 	log      *logs.Recorder
 	poisoned topic
 
-	hasFailed, mended atomic.Bool
+	hasFailed, isFixed atomic.Bool
 
 	mu   sync.Mutex
 	sent map[string]int // The effects of a handler that does not use its transaction.
@@ -258,7 +258,7 @@ func (c *trial) handle(msg *message.Message) error {
 			return err
 		}
 	}
-	if id == "fails once" && !c.hasFailed.Swap(true) || id == "poison" && !c.mended.Load() {
+	if id == "fails once" && !c.hasFailed.Swap(true) || id == "poison" && !c.isFixed.Load() {
 		return errNotYet
 	}
 	c.mu.Lock()
@@ -283,7 +283,7 @@ func (c *trial) sendEvents(source *oneShot) {
 	for _, id := range append(slices.Clone(trialEvents), "duplicate") {
 		deliver(event(id))
 	}
-	c.mended.Store(true)
+	c.isFixed.Store(true)
 	for requeued := 0; requeued < len(c.poisoned.messages()) && requeued < 20; requeued++ {
 		deliver(c.poisoned.messages()[requeued])
 	}
