@@ -42,6 +42,7 @@ type service struct {
 	store, other *deduplicator.Store
 	done         chan string // The UUIDs of handled and published messages.
 	controls     chan storejobs.Controls
+	workDue      time.Time // When the latest work could first have been done.
 
 	statements  atomic.Int32
 	cleanings   atomic.Int32
@@ -149,7 +150,7 @@ func (s *service) awaitControls(change string, applies func(storejobs.Controls) 
 	testdb.Exec(s, s.db, undo)
 }
 
-// works are the kinds of work, with the documented time in which an idle service finds them.
+// works are the kinds of work, with the documented time in which an idle service finds them once they are due.
 var works = []struct {
 	name   string
 	within time.Duration
@@ -164,9 +165,10 @@ var works = []struct {
 		s.publish(s.Context())
 		s.awaitDone()
 	}},
-	{"scheduled message", 2 * time.Second, func(s *service) {
-		due := time.Now().Truncate(time.Second).Add(2*time.Second - time.Millisecond)
-		s.publish(delay.WithContext(s.Context(), delay.Until(due)))
+	// The poll finds this message before it is due, so only the outbox's own short pauses delay it.
+	{"scheduled message", 50 * time.Millisecond, func(s *service) {
+		s.workDue = time.Now().Truncate(time.Second).Add(2*time.Second - time.Millisecond)
+		s.publish(delay.WithContext(s.Context(), delay.Until(s.workDue)))
 		s.awaitDone()
 	}},
 	{"pause", poll.Interval, func(s *service) {
@@ -204,9 +206,9 @@ func TestIdleServiceFindsWorkInTheDocumentedTime(t *testing.T) {
 		s := newService(t, db, 2)
 		for _, work := range works {
 			s.awaitSleep() // It ends right after a poll, which is the worst moment.
-			start := time.Now()
+			s.workDue = time.Now()
 			work.do(s)
-			if took := time.Since(start); took > work.within+20*time.Millisecond {
+			if took := time.Since(s.workDue); took < 0 || took > work.within+20*time.Millisecond {
 				t.Errorf("%s: found after %v, want %v", work.name, took, work.within)
 			}
 		}
