@@ -91,7 +91,7 @@ type event struct {
 
 // Together raises the versions in advance, in one statement, and learns from it what they were.
 func (g *stale) Together(ctx context.Context, tx *sql.Tx, handler string, msgs []*message.Message) (Judge, error) {
-	written := map[string]sqldb.Row{}                     // by entity: its highest version, and the lowest one
+	written := make(map[string]sqldb.Row, len(msgs))      // by entity: its highest version, and the lowest one
 	events := make(map[*message.Message]event, len(msgs)) // each is read once: that may parse its payload
 	for _, msg := range msgs {
 		entity, version, err := g.judged(msg)
@@ -104,7 +104,7 @@ func (g *stale) Together(ctx context.Context, tx *sql.Tx, handler string, msgs [
 			written[entity] = row
 		}
 	}
-	seen, err := g.raiseTo(ctx, tx, handler, slices.Collect(maps.Values(written)))
+	seen, err := g.raiseTo(ctx, tx, handler, slices.AppendSeq(make([]sqldb.Row, 0, len(written)), maps.Values(written)))
 	if err != nil {
 		return Judge{}, fmt.Errorf("ordering: compare versions: %w", err)
 	}
@@ -156,7 +156,7 @@ func (g *stale) judged(msg *message.Message) (entity string, version int64, err 
 // raiseTo returns the versions that entities had before, if they had one. They may be missing where
 // they are lower than all that are new.
 func (g *stale) raiseTo(ctx context.Context, tx *sql.Tx, handler string, rows []sqldb.Row) (map[string]int64, error) {
-	before := map[string]int64{}
+	before := make(map[string]int64, len(rows))
 	if len(rows) == 0 {
 		return before, nil
 	}

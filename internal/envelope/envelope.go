@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -97,10 +96,11 @@ func WithoutDelivery(msg *message.Message) *message.Message {
 // copyWithout copies the payload too, unlike msg.Copy: a middleware may decrypt it in its place.
 func copyWithout(msg *message.Message, fields ...string) *message.Message {
 	own := message.NewMessage(msg.UUID, bytes.Clone(msg.Payload))
-	for field, value := range msg.Metadata {
-		if !slices.Contains(fields, field) {
-			own.Metadata[field] = value
-		}
+	if msg.Metadata != nil {
+		own.Metadata = maps.Clone(msg.Metadata) // Unlike a loop, this hashes no key again.
+	}
+	for _, field := range fields {
+		delete(own.Metadata, field)
 	}
 	return own
 }

@@ -32,9 +32,12 @@ func (d Dialect) Rows(rows []Row) string {
 			text = append(text, ',')
 		}
 		text = append(text, `{"k":`...)
-		if d == MySQL { // the connection can have any character set
+		switch {
+		case d == MySQL: // the connection can have any character set
 			text = append(hex.AppendEncode(append(text, '"'), []byte(r.Key)), '"')
-		} else {
+		case !strings.ContainsFunc(r.Key, mayNeedEscape): // Most keys are like this, and json.Marshal would allocate.
+			text = append(append(append(text, '"'), r.Key...), '"')
+		default:
 			key, _ := json.Marshal(r.Key) // a string always has a form
 			text = append(text, key...)
 		}
@@ -48,6 +51,8 @@ func (d Dialect) Rows(rows []Row) string {
 	}
 	return string(append(text, ']'))
 }
+
+func mayNeedEscape(c rune) bool { return c < ' ' || c > '~' || c == '"' || c == '\\' }
 
 // Values returns rows as an INSERT of MySQL has them: the key, the bytes, an expression, and a key that all have.
 func Values(rows []Row, expression func(Row) string, key string) string {

@@ -11,6 +11,9 @@ import (
 func TestRows(t *testing.T) {
 	t.Parallel()
 	rows := []sqldb.Row{{Key: "a", Bytes: []byte{0, 255}, Number: 1<<63 - 1}, {Key: `b"'<\ü€😀`}}
+	for _, character := range "\t\"&'/<\\~\x7f\u2028" { // Each is the only one of its key that might need an escape.
+		rows = append(rows, sqldb.Row{Key: "c" + string(character)})
+	}
 	for _, d := range testdb.Servers {
 		t.Run(d.Name, func(t *testing.T) {
 			t.Parallel()
