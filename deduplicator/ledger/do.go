@@ -132,7 +132,7 @@ func (e *execution) run(ctx context.Context, call func(context.Context) (any, er
 		return nil, e.unavailable(ctx, err)
 	}
 	since := time.Now()
-	mine, err := e.exec(ctx, &e.queries.insert,
+	mine, err := e.exec(ctx, e.queries.insert,
 		e.key, sqldb.EncodeKey(e.id.handler), sqldb.EncodeKey(e.id.message), sqldb.EncodeKey(e.id.name), e.token, e.arguments)
 	if err != nil {
 		return nil, e.notStarted(ctx, err)
@@ -296,7 +296,7 @@ func (e *execution) hold(ctx context.Context, of *execution, do func(context.Con
 func (e *execution) keepLease(ctx context.Context, cancel context.CancelCauseFunc) (stop func()) {
 	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) { // a call may go on after ctx ends
 		for async.Pause(ctx, e.lease/3) { // after an error too: the database may be back in time
-			if renewed, err := e.exec(ctx, &sqldb.Statement{Text: e.queries.renew}, e.key, e.token); err == nil && !renewed {
+			if renewed, err := e.exec(ctx, e.queries.renew, e.key, e.token); err == nil && !renewed {
 				cancel(e.fenced())
 				return
 			}
@@ -326,7 +326,7 @@ func (e *execution) take(ctx context.Context, r row, state string) (bool, error)
 	if state == stateStarted {
 		attempt = 1
 	}
-	return e.exec(ctx, &sqldb.Statement{Text: e.queries.take}, state, e.token, attempt, e.key, r.token, r.state)
+	return e.exec(ctx, e.queries.take, state, e.token, attempt, e.key, r.token, r.state)
 }
 
 // finish records how the effect ended, and tries for a while: what is lost here has to be found
@@ -356,5 +356,5 @@ func (e *execution) finish(ctx context.Context, o outcome) error {
 }
 
 func (e *execution) finishOnce(ctx context.Context, o outcome) (bool, error) {
-	return e.exec(ctx, &e.queries.finish, o.state, o.result, sql.NullString{String: text.Cut(o.reason), Valid: o.reason != ""}, e.key, e.token)
+	return e.exec(ctx, e.queries.finish, o.state, o.result, sql.NullString{String: text.Cut(o.reason), Valid: o.reason != ""}, e.key, e.token)
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // predecessorWait is how long a handoff waits for earlier ones before it leaves the affected outputs to the relay.
@@ -179,7 +178,7 @@ func (h *Handoff) storeAdditions(ctx context.Context, d *delivery) error {
 	o := h.outbox
 	for chunk := range insertChunks(additions) {
 		query, args := o.insertStatement(chunk, o.table.inserts.dueRow)
-		if _, err := o.table.write(ctx, &sqldb.Statement{Text: query}, args...); err != nil {
+		if _, err := o.table.write(ctx, query, args...); err != nil {
 			return fmt.Errorf("deduplicator: store messages that a middleware added: %w", err)
 		}
 		o.wakeup.wake()

@@ -99,7 +99,7 @@ func (o *Outbox) schedule(ctx context.Context, tx Transaction, outputs []Output,
 // changeScheduled completes an UPDATE or DELETE for the row of a scheduled output, and runs it.
 func (t *Table) changeScheduled(ctx context.Context, out Output, statement string, args ...any) error {
 	statement += " WHERE message_key = ? AND stored_at = " + stampParameter(t.db.Dialect)
-	_, err := t.write(ctx, t.statement(statement), append(args, sqldb.EncodeKey(out.Message.UUID), stampValue(out.stamp))...)
+	_, err := t.write(ctx, t.db.Bind(statement), append(args, sqldb.EncodeKey(out.Message.UUID), stampValue(out.stamp))...)
 	return err
 }
 

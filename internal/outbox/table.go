@@ -107,10 +107,10 @@ func (t *Table) read(ctx context.Context, scan func(*sql.Rows) error, query stri
 
 // write runs a statement even if ctx is cancelled, because it records what has already happened. It returns the number
 // of changed rows.
-func (t *Table) write(ctx context.Context, statement *sqldb.Statement, args ...any) (rows int64, err error) {
+func (t *Table) write(ctx context.Context, statement string, args ...any) (rows int64, err error) {
 	err = t.withConnection(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context) error {
 		return sqldb.Retry(ctx, writeTimeout, func() error {
-			result, err := sqldb.Exec(ctx, t.db, statement, args...)
+			result, err := t.db.ExecContext(ctx, statement, args...)
 			if err == nil {
 				rows, err = result.RowsAffected()
 			}
@@ -120,7 +120,7 @@ func (t *Table) write(ctx context.Context, statement *sqldb.Statement, args ...a
 	return rows, err
 }
 
-func (t *Table) writeRows(ctx context.Context, statement *sqldb.Statement, ids []rowID) (total int64, err error) {
+func (t *Table) writeRows(ctx context.Context, statement string, ids []rowID) (total int64, err error) {
 	for chunk := range slices.Chunk(ids, rowsPerWrite) {
 		rows, err := t.write(ctx, statement, idArguments(t.db.Dialect, chunk)...)
 		if err != nil {
@@ -131,25 +131,20 @@ func (t *Table) writeRows(ctx context.Context, statement *sqldb.Statement, ids [
 	return total, nil
 }
 
-func (t *Table) statement(query string) *sqldb.Statement {
-	return &sqldb.Statement{Text: t.db.Bind(query)}
-}
-
-// delete returns how many of the rows still existed. It does not use the prepared statement: that one's result could be
-// read only after its connection has returned to the pool, which waits for the connection's next user without a timeout.
+// delete returns how many of the rows still existed.
 func (t *Table) delete(ctx context.Context, ids []rowID) (int64, error) {
-	return t.writeRows(ctx, &sqldb.Statement{Text: t.remove.Text}, ids)
+	return t.writeRows(ctx, t.remove.Text, ids)
 }
 
 // setDue lets the relay publish outputs after a delay.
 func (t *Table) setDue(ctx context.Context, ids []rowID, after time.Duration) error {
-	_, err := t.writeRows(ctx, t.statement(changeRows(t.db.Dialect, "due_at = "+t.db.Dialect.FromNow(after))), ids)
+	_, err := t.writeRows(ctx, t.db.Bind(changeRows(t.db.Dialect, "due_at = "+t.db.Dialect.FromNow(after))), ids)
 	return err
 }
 
 func (t *Table) recordRefusal(ctx context.Context, id rowID, reason string, backoff time.Duration) error {
 	dialect := t.db.Dialect
-	update := t.statement(changeRow(dialect, "attempts = attempts + 1, error = ?, due_at = "+sqldb.FromNowParameter(dialect)))
+	update := t.db.Bind(changeRow(dialect, "attempts = attempts + 1, error = ?, due_at = "+sqldb.FromNowParameter(dialect)))
 	_, err := t.write(ctx, update, reason, backoff.Microseconds(), id.number, id.stamp)
 	if sqldb.DataError(err) { // The database's encoding lacks a character.
 		_, err = t.write(ctx, update, strconv.QuoteToASCII(reason), backoff.Microseconds(), id.number, id.stamp)
@@ -163,7 +158,7 @@ func (t *Table) rewrite(ctx context.Context, out Output, msg *message.Message) e
 		return t.rewriteScheduled(ctx, out, msg)
 	}
 	uuid, metadata, payload := envelope.EncodeMessage(msg.UUID, msg.Metadata, msg.Payload)
-	update := t.statement(changeRow(t.db.Dialect, "uuid = ?, metadata = ?, payload = ?"))
+	update := t.db.Bind(changeRow(t.db.Dialect, "uuid = ?, metadata = ?, payload = ?"))
 	_, err := t.write(ctx, update, uuid, metadata, payload, out.Number, out.stamp)
 	return err
 }

@@ -149,24 +149,15 @@ func withTurn(ctx context.Context, pool Pool, do func(context.Context) error) (e
 	return do(ctx)
 }
 
-// execWithTurn runs a statement that commits by itself.
-func execWithTurn(
-	ctx context.Context, pool Pool, exec func(context.Context) (sql.Result, error),
-) (result sql.Result, err error) {
-	err = withTurn(ctx, pool, func(ctx context.Context) (err error) {
-		result, err = exec(ctx)
-		return Confirmed(ctx, err)
-	})
-	return result, err
-}
-
 // These methods have value receivers, because the promoted ones that they replace are released API of the value too.
 
 // ExecContext is [sql.DB.ExecContext] within the limit. See also [Confirmed].
-func (d Database) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	return execWithTurn(ctx, &d, func(ctx context.Context) (sql.Result, error) {
-		return execDetached(ctx, d.DB, query, args)
+func (d Database) ExecContext(ctx context.Context, query string, args ...any) (result sql.Result, err error) {
+	err = withTurn(ctx, &d, func(ctx context.Context) (err error) {
+		result, err = execDetached(ctx, d.DB, query, args)
+		return Confirmed(ctx, err)
 	})
+	return result, err
 }
 
 // QueryContext is [sql.DB.QueryContext] within the limit. Its turn ends when the rows begin to arrive: a query waits
