@@ -94,7 +94,7 @@ func RestHandler(err error, d time.Duration) error {
 }
 
 // Attempt returns the number of the current attempt at the message that ctx belongs to, starting at 1. It returns 0
-// outside a protected handler and its middlewares.
+// outside a handler of [Deduplicate] and its middlewares, and so always under the plain middlewares.
 //
 // The count is stored when the message is held, and starts again if the broker redelivers it before that. A run that
 // is repeated because of a deadlock or the rollback of a group has the same number.

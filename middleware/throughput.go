@@ -9,10 +9,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 )
 
-// Groups handles up to most messages of a shard in one transaction, 2 to 1000. It speeds up short handlers; 50 is a
-// good value, or 500 with [Batch]. A group takes what the subscriber has prefetched and never waits for the broker. It
-// is sized for 50 ms of handler time and ends after 100 ms. When a message fails, the group is rolled back and the
-// others run again, so each message still has its effect once, or its own error.
+// Groups handles up to most messages in one transaction, 2 to 1000. It speeds up short handlers; 50 is a good value, or
+// 500 with [Batch]. A group takes the prefetched messages of one shard, or of several with Batch, and never waits for
+// the broker. It is sized for 50 ms of handler time and ends after 100 ms. When a message fails, the group is rolled
+// back and the others run again, so each message still has its effect once, or its own error.
 //
 // It needs a prefetching subscriber: that of amqpshard, kafkashard or sqlshard, or a Watermill config passed to
 // NewWatermillSubscriber of the first two. A handler that uses package ledger runs alone, and groups pause while

@@ -120,7 +120,8 @@ func (s *WatermillSubscriber) takeOwner(topic string) *connection {
 // Without middleware.Deduplicate, a queue's next message follows the ack or nack of the last one. On a queue with a
 // single active consumer, a nacked message comes back first: from memory, if the prefetch is not 1. The broker gets the
 // nack all the same under config.Consume.NoRequeueOnNack or a known delivery limit, and a warning says if that breaks
-// the order. A message that the marshaler cannot read is treated like a nacked one.
+// the order. A message that the marshaler cannot read is treated like a nacked one, but waits a second before each
+// new try.
 func (s *WatermillSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
 	ctx, shared, err := s.subscriptions.Begin(ctx, topic, s.config.HandlerTimeout)
 	if err != nil {
