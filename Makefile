@@ -40,7 +40,8 @@ export TEST_REQUIRE_SERVERS = $(REQUIRE)
 endif
 
 # Most tests wait for a server or a timer, so more run at once than there are processors. The lint targets run vet.
-GOTEST_FLAGS = -count=1 -vet=off -parallel 6 -timeout 20m $(TESTFLAGS)
+PARALLEL     = 6
+GOTEST_FLAGS = -count=1 -vet=off -parallel $(PARALLEL) -timeout 20m $(TESTFLAGS)
 GOTEST       = go test $(GOTEST_FLAGS)
 
 # How many packages run at once. More than there are processors only starves tests that wait with a timeout.
@@ -60,7 +61,8 @@ RACE = -race -gcflags=modernc.org/...=-d=checkptr=0
 EVERYDAY = test test-all lint compat bench orders
 
 ## test: the library on SQLite, PostgreSQL and Redis, the manual, and a program on RabbitMQ and Kafka; a few minutes
-# Without the race detector most tests wait, so twice as many packages run as there are processors. GOGC is for the compiler.
+# Without the race detector most tests wait, so twice as many packages and tests run at once. GOGC is for the compiler.
+test: PARALLEL = 12
 test:
 	GOGC=300 $(SERVICES) quick $(QUICK_SERVERS) -- $(GOTEST_FLAGS) -p $$((2 * $(JOBS))) $(QUICK_PACKAGES)
 
