@@ -11,7 +11,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/fstest"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -47,15 +46,17 @@ func TestCacheEntryIsFilledOnceAndAgainAfterAFailure(t *testing.T) {
 
 func TestDownloadKeepsOnlyAProgramWithTheExpectedChecksum(t *testing.T) {
 	t.Parallel()
-	program := []byte("#!/bin/sh\n")
-	server := httptest.NewServer(http.FileServerFS(fstest.MapFS{"whole": {Data: program}, "cut": {Data: program[:4]}}))
+	program := []byte("#!/bin/sh\n") // The archive has this as bin/whole, and its first four bytes as bin/cut.
+	server := httptest.NewServer(http.FileServer(http.Dir("testdata")))
 	defer server.Close()
 	checksum, path := fmt.Sprintf("%x", sha256.Sum256(program)), filepath.Join(t.TempDir(), "program")
+	archive := server.URL + "/programs.tar.bz2"
 
-	require.ErrorContains(t, downloadProgram(t.Context(), server.URL+"/missing", checksum, path), "404")
-	require.ErrorContains(t, downloadProgram(t.Context(), server.URL+"/cut", checksum, path), "SHA-256")
+	require.ErrorContains(t, downloadProgram(t.Context(), server.URL+"/missing", "bin/whole", checksum, path), "404")
+	require.ErrorContains(t, downloadProgram(t.Context(), archive, "bin/missing", checksum, path), "bin/missing")
+	require.ErrorContains(t, downloadProgram(t.Context(), archive, "bin/cut", checksum, path), "SHA-256")
 	require.NoFileExists(t, path)
-	require.NoError(t, downloadProgram(t.Context(), server.URL+"/whole", checksum, path))
+	require.NoError(t, downloadProgram(t.Context(), archive, "bin/whole", checksum, path))
 	info, err := os.Stat(path)
 	require.NoError(t, err)
 	require.NotZero(t, info.Mode()&0o100, "it must be executable")

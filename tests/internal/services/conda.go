@@ -1,6 +1,8 @@
 package services
 
 import (
+	"archive/tar"
+	"compress/bzip2"
 	"context"
 	"crypto/sha256"
 	"fmt"
@@ -13,12 +15,11 @@ import (
 	"strings"
 )
 
-// The official release of micromamba for Linux on x86-64.
+// conda-forge's package of micromamba for Linux on x86-64. The checksum is that of the program in it.
 const (
 	micromambaRelease = "2.9.0-0"
 	micromambaSHA256  = "366cd9cd8be14df1ab8ed50352a82111082a36686b2d389fdb79a92c3fafb3e3"
-	micromambaURL     = "https://github.com/mamba-org/micromamba-releases/releases/download/" +
-		micromambaRelease + "/micromamba-linux-64"
+	micromambaURL     = "https://conda.anaconda.org/conda-forge/linux-64/micromamba-" + micromambaRelease + ".tar.bz2"
 )
 
 // condaEnvironment returns the prefix of an environment with the given packages from conda-forge.
@@ -53,7 +54,7 @@ func (c cache) micromamba(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("put micromamba in PATH: it is downloaded for amd64 only, not for %s", runtime.GOARCH)
 	}
 	path, err = c.entry(ctx, "micromamba-"+micromambaRelease+"/micromamba", func(path string) error {
-		return downloadProgram(ctx, micromambaURL, micromambaSHA256, path)
+		return downloadProgram(ctx, micromambaURL, "bin/micromamba", micromambaSHA256, path)
 	})
 	if err != nil {
 		return "", fmt.Errorf("put micromamba in PATH: %w", err)
@@ -61,9 +62,8 @@ func (c cache) micromamba(ctx context.Context) (string, error) {
 	return path, nil
 }
 
-// downloadProgram writes an executable to path, provided that it has the expected checksum.
-func downloadProgram(ctx context.Context, url, wantSHA256, path string) error {
-	const maxSize = 100 << 20
+// downloadProgram writes the named executable of a .tar.bz2 archive to path, provided that it has the expected checksum.
+func downloadProgram(ctx context.Context, url, name, wantSHA256, path string) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return err
@@ -76,13 +76,28 @@ func downloadProgram(ctx context.Context, url, wantSHA256, path string) error {
 	if response.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s: %s", url, response.Status)
 	}
-	program, err := io.ReadAll(io.LimitReader(response.Body, maxSize))
+	program, err := readFromArchive(bzip2.NewReader(response.Body), name)
 	if err != nil {
-		return err
+		return fmt.Errorf("read %s from %s: %w", name, url, err)
 	}
 	got := fmt.Sprintf("%x", sha256.Sum256(program))
 	if got != wantSHA256 {
-		return fmt.Errorf("%s has SHA-256 %s, want %s", url, got, wantSHA256)
+		return fmt.Errorf("%s in %s has SHA-256 %s, want %s", name, url, got, wantSHA256)
 	}
 	return os.WriteFile(path, program, 0o700)
+}
+
+// readFromArchive returns the content of one file of a tar archive, or io.EOF if the archive has no such file.
+func readFromArchive(archive io.Reader, name string) ([]byte, error) {
+	const maxSize = 100 << 20
+	files := tar.NewReader(archive)
+	for {
+		header, err := files.Next()
+		if err != nil {
+			return nil, err
+		}
+		if header.Name == name {
+			return io.ReadAll(io.LimitReader(files, maxSize))
+		}
+	}
 }
