@@ -255,13 +255,13 @@ func TestWorkIsFoundWhileTheSharedPollDoesNotWork(t *testing.T) {
 					s.onEveryPoll.Store(nil)
 					s.awaitSleep()
 					s.onEveryPoll.Store(&fault)
-					start := time.Now()
+					s.workDue = time.Now()
 					work.do(s)
 					limit := work.within + 1500*time.Millisecond
 					if slices.Contains([]string{"pause", "breaker reset", "rest"}, work.name) {
 						limit += 500 * time.Millisecond // Without the poll, controls are read once a second and not twice.
 					}
-					if took := time.Since(start); took > limit {
+					if took := time.Since(s.workDue); took > limit {
 						t.Errorf("%s: found after %v", work.name, took)
 					}
 				}
