@@ -66,6 +66,8 @@ func mayDie(t *testing.T, dsn string) {
 	}
 	r.await(1, "SELECT COUNT(*) FROM held_messages")
 	r.await(3, "SELECT COUNT(*) FROM effects")
+	// A crash right after another message's commit leaves that message's mark, until its duplicate has run.
+	r.await(0, "SELECT COUNT(*) FROM suspect_messages")
 	fmt.Println("survived")
 }
 
