@@ -61,8 +61,8 @@ RACE = -race -gcflags=modernc.org/...=-d=checkptr=0
 EVERYDAY = test test-all lint compat bench orders
 
 ## test: the library on SQLite, PostgreSQL and Redis, the manual, and a program on RabbitMQ and Kafka; a few minutes
-# Without the race detector most tests wait, so twice as many packages and tests run at once. GOGC is for the compiler.
-test: PARALLEL = 12
+# Without the race detector most tests wait, so more packages and tests run at once. GOGC is for the compiler.
+test: PARALLEL = 8
 test:
 	GOGC=300 $(SERVICES) quick $(QUICK_SERVERS) -- $(GOTEST_FLAGS) -p $$((2 * $(JOBS))) $(QUICK_PACKAGES)
 
