@@ -41,8 +41,8 @@ func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) 
 // nil: do not end it. Results are read completely before a method returns, and CopyFrom must not
 // read from the transaction. There are no LargeObjects.
 //
-// Its Begin starts a savepoint. Unless that is committed successfully, its writes are undone, even if its context has
-// ended. If they cannot be undone, the message fails.
+// Its Begin starts a savepoint. If that is rolled back or its Commit fails, its writes are undone, even if its context
+// has ended. If they cannot be undone, the message fails.
 //
 // It also returns the transaction of [WithTx]. It panics if ctx has no transaction, or if the store is not one of
 // [Open] or [OpenDB]; [TxFrom] does not.
@@ -82,7 +82,7 @@ func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
 			return ctx
 		}
 		if current == t.sql {
-			t.outer = cmp.Or(t.outer, txscope.From(ctx))
+			t.scope.Parent = cmp.Or(t.scope.Parent, txscope.From(ctx))
 			return t.scope.Context(context.WithValue(ctx, savepointKey{}, t))
 		}
 	}

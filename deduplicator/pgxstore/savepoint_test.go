@@ -118,11 +118,13 @@ func TestWithTxOfTheHandlersTransactionKeepsWhatItsContextHas(t *testing.T) {
 		point := must(pgxstore.Tx(ctx).Begin(ctx))(t)
 		inPoint := register(ctx, point, "released")
 		require.Same(t, point, pgxstore.Tx(inPoint))
-		return middleware.Commit(inPoint)
+		noError(t, middleware.Commit(inPoint))
+		middleware.AfterCommit(inPoint, func() { called = append(called, "after the release") })
+		return nil
 	}))(t)
 	require.Empty(t, called, "a function has run before the commit")
 	scope.RunHooks(func(hook func()) { hook() })
-	require.Equal(t, []string{"handler", "released"}, called)
+	require.Equal(t, []string{"handler", "released", "after the release"}, called)
 }
 
 func TestWithTxOfTheCallersTransactionTwiceKeepsItsFunctions(t *testing.T) {

@@ -102,16 +102,16 @@ func (t *tx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 // undoTimeout bounds the rollback to a savepoint, which must run although its context has ended.
 const undoTimeout = 30 * time.Second
 
-// savepoint is a step of a handler that behaves like a transaction of its own: unless Commit succeeds, its writes are
-// undone. The handler may ignore the step's error and commit, so if they cannot be undone, its transaction must fail.
+// savepoint is a step of a handler that behaves like a transaction of its own: Rollback undoes its writes, and so does
+// a Commit that fails. The handler may ignore the step's error and commit, so if the writes cannot be undone, its
+// transaction must fail.
 type savepoint struct {
 	*tx
 	name  string
 	ended bool
 
-	// scope has the AfterCommit functions that were registered under [WithTx]. Commit passes them on to outer.
+	// scope has the AfterCommit functions that were registered under [WithTx]. Commit passes them on to its parent.
 	scope txscope.Scope
-	outer *txscope.Scope
 }
 
 // savepointKey is the context key of a savepoint that was given to [WithTx].
@@ -141,8 +141,8 @@ func (s *savepoint) Commit(ctx context.Context) error {
 		return err
 	}
 	s.ended = true
-	if s.outer != nil {
-		s.scope.RunHooks(s.outer.AfterCommit)
+	if s.scope.Parent != nil {
+		s.scope.RunHooks(s.scope.Parent.AfterCommit)
 	}
 	return nil
 }

@@ -14,6 +14,9 @@ type Scope struct {
 	// Commit commits a caller's own transaction. It is nil in a handler.
 	Commit func(ctx context.Context) error
 
+	// Parent is set for a savepoint, whose functions must wait for the commit of the enclosing transaction.
+	Parent *Scope
+
 	mu       sync.Mutex
 	hooks    []func()
 	finished bool // The transaction has committed, and all hooks have been called.
@@ -32,7 +35,8 @@ func From(ctx context.Context) *Scope {
 	return scope
 }
 
-// AfterCommit registers a function, or calls it at once if [Scope.RunHooks] has finished.
+// AfterCommit registers a function, unless [Scope.RunHooks] has finished. Then it passes the function to the parent, or
+// calls it at once if there is none.
 func (s *Scope) AfterCommit(hook func()) {
 	s.mu.Lock()
 	finished := s.finished
@@ -40,7 +44,9 @@ func (s *Scope) AfterCommit(hook func()) {
 		s.hooks = append(s.hooks, hook)
 	}
 	s.mu.Unlock()
-	if finished {
+	if finished && s.Parent != nil {
+		s.Parent.AfterCommit(hook)
+	} else if finished {
 		hook()
 	}
 }
