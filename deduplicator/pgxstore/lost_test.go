@@ -7,6 +7,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -54,5 +55,15 @@ func TestTxReportsALostConnectionThroughItsStatements(t *testing.T) {
 	_, err := pgxstore.Tx(ctx).Exec(ctx, "SELECT 1")
 	if err == nil || strings.Contains(err.Error(), "pgxstore.Open") {
 		t.Errorf("error %v, want that of the connection", err)
+	}
+}
+
+// The store keeps trying to end a lost session for minutes, unless it can tell that the pool is closed.
+func TestClosedPoolIsRecognized(t *testing.T) {
+	t.Parallel()
+	store, pool := open(t, 2)
+	pool.Close()
+	if _, err := store.Database().BeginTx(t.Context(), nil); !sqldb.PoolClosed(err) {
+		t.Errorf("%v is not recognized as the error of a closed pool", err)
 	}
 }

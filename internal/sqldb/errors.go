@@ -74,8 +74,11 @@ func Answered(err error) bool {
 	})
 }
 
-// PoolClosed reports whether err says that the [database/sql.DB] has been closed. Only its text tells.
-func PoolClosed(err error) bool { return err != nil && err.Error() == "sql: database is closed" }
+// PoolClosed reports whether err says that the [database/sql.DB], or a pgxpool below it, has been closed. Only its text
+// tells.
+func PoolClosed(err error) bool {
+	return err != nil && (err.Error() == "sql: database is closed" || err.Error() == "closed pool")
+}
 
 // IsDuplicateIndex reports whether err is MySQL's for an index that is there already. The others
 // know CREATE INDEX IF NOT EXISTS.
