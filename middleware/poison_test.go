@@ -125,6 +125,20 @@ func TestPartitioningAlonePoisonsAndLogsAFailure(t *testing.T) {
 	})
 }
 
+// The ack has cancelled the message's context, and the broker will not deliver the message again.
+func TestPartitioningAlonePoisonsAFailedMessageThatIsAckedAlready(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), strictTopic()
+		broker, _ := r.consumeShard(time.Minute, func(msg *message.Message) error { <-msg.Context().Done(); return errNotYet },
+			chain{r.poisonQueue(poisoned), watermillmw.InstantAck, r.partitioning()})
+		broker.Add(0, orderEvent("1", "a", "1"))
+		time.Sleep(time.Second)
+		wantEqual(r, []string{"1"}, poisoned.ids())
+		wantEqual(r, 1, r.warnings(errNotYet.Error()))
+	})
+}
+
 func TestMissingFieldIsLoggedWithTheFieldsThatAreThere(t *testing.T) {
 	t.Parallel()
 	r := newPlainRig(t)
@@ -191,6 +205,26 @@ func TestOwnRetryThatDetachesTheContextRunsTheHandlerAgain(t *testing.T) {
 	r.want(1, "SELECT COUNT(*) FROM effects")
 }
 
+func TestOwnRetryInsideADeadlineSeesThatDeadlinePass(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r := asPlain(base)
+		retry := func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				for range 100 {
+					if _, err := next(msg); msg.Context().Err() != nil {
+						return nil, err
+					}
+					time.Sleep(300 * time.Millisecond)
+				}
+				return nil, errors.New("the context has not ended")
+			}
+		}
+		r.consume(alwaysFails, watermillmw.Timeout(time.Second), retry, r.deduplication(), r.partitioning())
+		wantErrorIs(r, r.deliver(orderEvent("1", "a", "1")), errNotYet)
+	})
+}
+
 func TestCircuitBreakerPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
 	t.Parallel()
 	for name, at := range map[string]int{"outermost": 0, "before Retry": 1, "after Retry": 2, "in the transaction": 4} {
@@ -231,6 +265,13 @@ func TestMessageThatAlwaysExceedsATimeoutAroundRetryIsPoisoned(t *testing.T) {
 func TestHandlerTimeoutPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
 	t.Parallel()
 	hangs := func(msg *message.Message) error { <-msg.Context().Done(); return msg.Context().Err() }
+	setUps := map[string]func(*plainRig, *topic) chain{
+		"plain": func(r *plainRig, to *topic) chain { return r.documented(to) },
+		"plugin with ReturnErrors": func(r *plainRig, to *topic) chain {
+			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Logger(r.log)))
+			return chain{r.poisonQueue(to), documentedRetry()}
+		},
+	}
 	for name, test := range map[string]struct {
 		handler  message.NoPublishHandlerFunc
 		outage   time.Duration
@@ -240,17 +281,19 @@ func TestHandlerTimeoutPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
 		"running handler":        {handler: hangs, poisoned: []string{"1"}},
 		"Retry that outlasts it": {handler: alwaysFails, poisoned: []string{"1"}},
 	} {
-		virtualPlain(t, name, func(r *plainRig) {
-			down, poisoned := r.outage(), &topic{}
-			broker, _ := r.consumeShard(2*time.Second, test.handler, r.documented(poisoned))
-			down.Store(test.outage > 0)
-			broker.Add(0, orderEvent("1", "a", "1"))
-			time.Sleep(test.outage)
-			down.Store(false)
-			time.Sleep(10 * time.Second)
-			wantEqual(r, test.poisoned, poisoned.ids())
-			r.want(1-len(test.poisoned), "SELECT COUNT(*) FROM effects")
-		})
+		for setUp, build := range setUps {
+			virtualPlain(t, name+", "+setUp, func(r *plainRig) {
+				down, poisoned := r.outage(), &topic{}
+				broker, _ := r.consumeShard(2*time.Second, test.handler, build(r, poisoned))
+				down.Store(test.outage > 0)
+				broker.Add(0, orderEvent("1", "a", "1"))
+				time.Sleep(test.outage)
+				down.Store(false)
+				time.Sleep(10 * time.Second)
+				wantEqual(r, test.poisoned, poisoned.ids())
+				r.want(1-len(test.poisoned), "SELECT COUNT(*) FROM effects")
+			})
+		}
 	}
 }
 
@@ -317,5 +360,18 @@ func TestPoisonQueueInsideTheTransactionRecordsNoKey(t *testing.T) {
 		r.accept(poisoned.messages()[1].Copy(), poisoned.messages()[1].Copy())
 		wantEqual(r, 1, sent.Load())
 		wantEqual(r, 1, r.warnings("PoisonQueue would run inside"))
+	})
+}
+
+// The stack is read when the transaction is first asked for, and the PoisonQueue is not on it then.
+func TestPoisonQueueBehindAMiddlewareThatUsesTheTransactionRecordsNoKey(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), &topic{}
+		r.consume(alwaysFails, r.deduplication(), before(effect), r.poisonQueue(poisoned))
+		r.accept(event("1"), event("2"))
+		wantEqual(r, []string{"1", "2"}, poisoned.ids())
+		r.want(0, "SELECT COUNT(*) FROM processed_messages")
+		r.want(0, "SELECT COUNT(*) FROM effects")
 	})
 }

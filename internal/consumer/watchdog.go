@@ -87,6 +87,9 @@ func (w *watchdog) interrupt(cause error) {
 	if w.ctx.Err() != nil {
 		return
 	}
+	if errors.Is(cause, prefetch.ErrTimeout) { // Retry passes it to a poison queue. An outage returns no error here.
+		cause = &executor.OwnError{Err: cause}
+	}
 	w.cancel(cause)
 	for _, p := range w.passes {
 		p.cancel(cause)

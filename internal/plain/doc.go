@@ -42,7 +42,8 @@
 // Three of Watermill's middlewares can keep a poison message from its queue. Timeout leaves a cancelled context on the
 // message, which many publishers refuse, so such a message is detached from its deadline. Retry and CircuitBreaker can
 // replace the failure by another error in every delivery, so the third failed delivery of a message ends its Retry at
-// once. See failure.go.
+// once. For that its error is wrapped, which Retry undoes; other middlewares need errors.Is to recognize it. See
+// failure.go.
 //
 // The warning about permanent errors waits until a message comes back after a nack. Nothing else distinguishes a
 // missing poison queue from one that is there, or from a dead letter queue.

@@ -37,11 +37,6 @@ type blamelessError struct {
 
 func (e *blamelessError) Unwrap() error { return e.error }
 
-// ownError marks a handler's failure that would otherwise be taken for the end of the message's context.
-type ownError struct{ error }
-
-func (e *ownError) Unwrap() error { return e.error }
-
 // errorOf returns a failure as the Router's middlewares get it. An ordinary error stays as the handler returned it.
 func errorOf(failure *executor.Failure) error {
 	if executor.Wraps[*permanentError](failure.Err) || failure.Reason.Retried() {
@@ -64,7 +59,7 @@ func blame(ctx context.Context, err error) error {
 	case isBeingStopped(ctx):
 		return &blamelessError{error: err}
 	case isContextError(err):
-		return &ownError{err}
+		return &executor.OwnError{Err: err}
 	}
 	return err
 }
@@ -82,7 +77,7 @@ func IsPoison(err error) bool {
 	switch {
 	case err == nil, executor.Wraps[*blamelessError](err):
 		return false
-	case executor.Wraps[*ownError](err), IsPermanent(err):
+	case executor.Wraps[*executor.OwnError](err), IsPermanent(err):
 		return true
 	}
 	isBreakerOpen := errors.Is(err, gobreaker.ErrOpenState) || errors.Is(err, gobreaker.ErrTooManyRequests)
@@ -216,6 +211,10 @@ func beginAttempt(msg *message.Message) error {
 	}
 	if msg.Context().Done(); !last.isFollowed.Load() {
 		return nil
+	}
+	if last.attempt.Err() != nil && msg.Context() == last { // A user's own retry may wait for the context to end.
+		msg.SetContext(last.attempt)
+		return last.err
 	}
 	if last.attempt.Err() != nil {
 		endAttempt(msg, last.err)

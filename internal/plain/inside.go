@@ -78,14 +78,15 @@ var errPoisonedInside = errors.New("middleware: a PoisonQueue inside the transac
 
 // call runs the chain. If that turns out to be unsafe, its error rolls the attempt back.
 //
-// The stack of a handler that never asks for its transaction stays unknown. A PoisonQueue there turns a failure into a
-// success, whose key would commit. It is recognized by the fields that it sets on the handler's copy of the message.
+// The stack shows only the middlewares around the code that asks for the transaction, if any code does. A PoisonQueue
+// further inside turns a failure into a success, whose key would commit. It is recognized by the fields that it sets on
+// the handler's copy of the message.
 func (in *inside) call(msg *message.Message) ([]*message.Message, error) {
-	handler, isKnown := message.HandlerNameFromCtx(msg.Context()), in.problem.Load() != nil
-	if !isKnown {
+	handler := message.HandlerNameFromCtx(msg.Context())
+	if in.problem.Load() == nil {
 		msg.SetContext(&stackReader{Context: msg.Context(), inside: in})
 	}
-	if !isKnown && msg.Metadata[poisonedHandler] == handler { // A requeued message must not look newly poisoned.
+	if msg.Metadata[poisonedHandler] == handler { // A requeued message must not look newly poisoned.
 		delete(msg.Metadata, poisonedSubscriber)
 	}
 	outputs, err := in.next(msg)
@@ -93,7 +94,7 @@ func (in *inside) call(msg *message.Message) ([]*message.Message, error) {
 		return nil, refusal
 	}
 	_, isPoisoned := msg.Metadata[poisonedSubscriber]
-	if err == nil && isPoisoned && msg.Metadata[poisonedHandler] == handler && in.problem.Load() == nil {
+	if err == nil && isPoisoned && msg.Metadata[poisonedHandler] == handler {
 		return nil, fmt.Errorf("%w: %s", errPoisonedInside, msg.Metadata[poisonedReason])
 	}
 	return outputs, err

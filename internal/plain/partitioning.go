@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -146,6 +147,8 @@ func (p *partitioned) runInLane(lanes *handlerLanes, msg *message.Message, about
 	switch {
 	case err != nil && l.hasTransaction.Load():
 		endAttempt(msg, err) // The lane has replaced the context that the transaction's middleware left.
+	case err != nil && async.IsClosed(msg.Acked()): // The ack has ended the context, and no redelivery follows.
+		err = p.fail(lanes, msg, &executor.OwnError{Err: err})
 	case err != nil:
 		err = p.fail(lanes, msg, blame(ctx, err))
 	case !l.hasTransaction.Load():
@@ -178,13 +181,11 @@ func acquire(lock chan<- struct{}, msg *message.Message) bool {
 		case <-ctx.Done():
 		}
 	}
-	select {
-	case <-msg.Acked(): // The ack has ended the context, and the message would be lost.
-		lock <- struct{}{}
-		return true
-	default:
+	if !async.IsClosed(msg.Acked()) {
 		return false
 	}
+	lock <- struct{}{} // The ack has ended the context, and the message would be lost.
+	return true
 }
 
 // lane is the context of a message that has its lane.
