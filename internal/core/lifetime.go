@@ -188,7 +188,8 @@ func (l *lifetime) noteFailure(cause error) {
 }
 
 // noteCommit takes the error of a commit, before its connection is returned. Without a response the COMMIT may never
-// have reached the server, which then keeps the transaction and its claim.
+// have reached the server, which then keeps the transaction and its claim. A commit can also be refused for
+// the reason that noteFailure describes.
 func (l *lifetime) noteCommit(err error) {
 	if mayBeOpen(err) && (!sqldb.Answered(err) || sqldb.Spoilt(err)) && l.tx.isMarked() {
 		l.unfit.Store(true)

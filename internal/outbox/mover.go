@@ -122,7 +122,7 @@ var scheduleSource = &poll.Source{Name: "schedule", From: func(d sqldb.Dialect, 
 	return poll.Where(d, consumers, "("+first+") <= "+d.FromNow(scheduleHorizon))
 }}
 
-// This file has the transaction that moves due messages into the outbox. It deletes their rows, as a cancellation does,
+// What follows is the transaction that moves due messages into the outbox. It deletes their rows, as a cancellation does,
 // so exactly one of the two succeeds.
 
 const (

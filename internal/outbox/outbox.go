@@ -53,7 +53,7 @@ type Outbox struct {
 	delayCheck   *delayCheck                                                  // Nil without publisher decorators.
 
 	log      errorLog
-	member   atomic.Pointer[membership.Member] // Set by Relay.
+	member   atomic.Pointer[membership.Member] // Set by newRelay.
 	reminder sync.Once
 
 	tracker tracker

@@ -192,9 +192,6 @@ type OpenKey struct {
 	Key   string
 	Cause string // Of its last failure.
 	Since time.Time
-
-	// NextProbe is the earliest time of the next attempt. It may have passed, if no message of the key has been due.
-	NextProbe time.Time
 }
 
 // Open returns the open breakers, the oldest first.
@@ -202,7 +199,7 @@ func (k *KeyBreakers) Open(now time.Time) []OpenKey {
 	var open []OpenKey
 	for key, b := range k.keys {
 		if k.IsOpen(now, key) {
-			open = append(open, OpenKey{Key: key, Cause: b.last.Cause, Since: b.openedAt, NextProbe: b.nextProbe})
+			open = append(open, OpenKey{Key: key, Cause: b.last.Cause, Since: b.openedAt})
 		}
 	}
 	slices.SortFunc(open, func(a, b OpenKey) int { return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Key, b.Key)) })

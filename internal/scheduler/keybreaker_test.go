@@ -123,7 +123,7 @@ func TestOpenKeyIsSilentUntilItsLatestRetryAfter(t *testing.T) {
 	require.True(t, keys.MayProbe(epoch, "closed", true), "one message's delay applies to others")
 
 	late, end := epoch.Add(59*time.Minute), epoch.Add(time.Hour)
-	require.Equal(t, []scheduler.OpenKey{{Key: "open", Cause: "connection refused", Since: epoch, NextProbe: end}}, keys.Open(late))
+	require.Equal(t, []scheduler.OpenKey{{Key: "open", Cause: "connection refused", Since: epoch}}, keys.Open(late))
 	require.Equal(t, time.Minute, keys.Refuse(late, "open").Wait)
 	for _, isHeld := range []bool{true, false} {
 		require.False(t, keys.MayProbe(late, "open", isHeld))
