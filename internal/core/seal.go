@@ -25,7 +25,7 @@ type seal interface {
 	// lift allows the commit. It fails if the transaction is no longer the one that has the claims.
 	lift(ctx context.Context) error
 
-	// commit leaves the connection as it was before begin, unless it fails.
+	// commit leaves the connection as it was before begin, or closes it, unless the commit fails.
 	commit(ctx context.Context, conn *sqldb.Conn) error
 
 	// reset leaves the connection as it was before begin, from any state in which the sql.Tx has ended.
@@ -47,6 +47,15 @@ var (
 
 // sealName names the cursor, savepoint or table of a seal, so it shows in the errors that a seal causes.
 const sealName = "deduplicator_seal"
+
+// afterCommit takes the error of restoring a connection after a group's commit, and closes the connection if there is one.
+// It returns nil, because the group has succeeded either way.
+func afterCommit(conn *sqldb.Conn, restoreErr error) error {
+	if restoreErr != nil {
+		conn.Discard()
+	}
+	return nil
+}
 
 // execAll runs statements until one fails.
 func (tx *Tx) execAll(ctx context.Context, statements ...string) error {

@@ -81,7 +81,7 @@ func (f *foreignKeySeal) commit(ctx context.Context, conn *sqldb.Conn) error {
 	if err := f.tx.Commit(); err != nil {
 		return err
 	}
-	return f.restoreForeignKeys(ctx, conn)
+	return afterCommit(conn, f.restoreForeignKeys(ctx, conn))
 }
 
 func (f *foreignKeySeal) reset(ctx context.Context, conn *sqldb.Conn) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -63,6 +64,43 @@ func TestNoXASendsNoXAStatement(t *testing.T) {
 	require.Equal(t, 2, count(t, proxy.db, "SELECT COUNT(*) FROM processed_messages"))
 	require.Zero(t, proxy.starts.Load())
 	require.NotContains(t, strings.Join(store.Warnings(), "\n"), "XA")
+}
+
+// An error would make the group's messages look like duplicates, whose AfterCommit functions never run.
+func TestCommittedGroupSucceedsAlthoughItsConnectionCannotBeRestored(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		driver  testdb.Driver
+		options []deduplicator.Option
+		cleanup sqlhook.Event // It follows the seal's commit.
+	}{
+		"foreign key": {testdb.SQLite, nil, sqlhook.Event{Step: sqlhook.Statement, Query: "PRAGMA foreign_keys = OFF"}},
+		"XA":          {testdb.MySQL, nil, sqlhook.Event{Step: sqlhook.Commit}},
+		"savepoint": {
+			testdb.MySQL, []deduplicator.Option{deduplicator.NoXA()},
+			sqlhook.Event{Step: sqlhook.Statement, Query: "SET autocommit = 1"},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var fails atomic.Bool
+			db := testdb.Hook(t, testdb.Open(t, test.driver), func(_ context.Context, e sqlhook.Event) error {
+				if e.Step == test.cleanup.Step && e.Query == test.cleanup.Query && fails.Swap(false) {
+					return errors.New("planned")
+				}
+				return nil
+			})
+			store := open(t, db, test.options...)
+			require.NoError(t, runGroup(t.Context(), store, "stock"))
+			connections := db.Stats().OpenConnections
+
+			fails.Store(true)
+			require.NoError(t, runGroup(t.Context(), store, "stock"))
+			require.False(t, fails.Load(), "the cleanup has not failed")
+			require.Equal(t, connections-1, db.Stats().OpenConnections, "the changed connection is back in the pool")
+			require.Equal(t, 4, count(t, db, "SELECT COUNT(*) FROM processed_messages"))
+		})
+	}
 }
 
 func TestErrorAtStartDoesNotWeakenTheSeal(t *testing.T) {
