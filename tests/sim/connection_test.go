@@ -24,6 +24,9 @@ const (
 var (
 	errConnectionCut = errors.New("connection reset")
 	numbers          = regexp.MustCompile(`[0-9.]+`) // Backoff delays are literals in the SQL text.
+
+	// sealCleanup matches the statements that follow a group's rollback. Only here do they wait for the write lock.
+	sealCleanup = regexp.MustCompile(`^ROLLBACK$|^PRAGMA foreign_keys = OFF$| FROM temp\.`)
 )
 
 // sqliteBusyError is SQLITE_BUSY. The store recognizes a driver's errors by "sqlite" in the type's name.
@@ -173,6 +176,9 @@ func (c *connection) run(ctx context.Context, entry *journalEntry) error {
 	c.dropIfPlanned(entry.query)
 	if err := c.exchange(ctx, "before statement", statementWeight); err != nil {
 		return err
+	}
+	if sealCleanup.MatchString(entry.query) { // The store frees the slot of a rollback that takes over a second.
+		c.setInUse(false)
 	}
 	if err := c.lock(ctx); err != nil {
 		return err
