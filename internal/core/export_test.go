@@ -12,3 +12,6 @@ func ExpireRefusals(s *Store) {
 		s.groups.refused.streaks[handler] = streak
 	}
 }
+
+// DatabaseTime returns the store's estimate of the database's time.
+func DatabaseTime(s *Store) time.Time { return s.now() }

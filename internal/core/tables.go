@@ -35,7 +35,7 @@ func (s *Store) newRegistry() *membership.Registry {
 		DB:             s.db,
 		Service:        s.config.Service,
 		ClockOffset:    func() time.Duration { return time.Duration(s.clock.Load()) },
-		SetClockOffset: func(offset time.Duration) { s.clock.Store(int64(offset)) },
+		NoteClock:      s.noteClock,
 		HasProcesses:   func() bool { return s.SchemaStep() >= schema.Processes },
 		WatchHeartbeat: s.watchHeartbeat,
 		Seal:           s.describeSeal,

@@ -37,7 +37,7 @@ func (r *Registry) readLiveProcesses(ctx context.Context) (liveProcesses, error)
 			return err
 		}
 		if isFirst {
-			r.noteClock(sentAt, time.UnixMicro(nowMicros).Truncate(time.Millisecond))
+			r.config.NoteClock(sentAt, time.UnixMicro(nowMicros).Truncate(time.Millisecond))
 			isFirst = false
 		}
 		if age := time.Duration(ageMicros) * time.Microsecond; age > crashRetention {

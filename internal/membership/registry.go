@@ -32,8 +32,8 @@ type Config struct {
 	// ClockOffset returns how far the database's clock is ahead of this process's.
 	ClockOffset func() time.Duration
 
-	// SetClockOffset takes the offset that a heartbeat has measured.
-	SetClockOffset func(time.Duration)
+	// NoteClock takes the database's time from the response, which has just arrived, to a query of sentAt.
+	NoteClock func(sentAt, now time.Time)
 
 	// HasProcesses reports whether the store can use process_heartbeats and handler_reports. It must not change once the
 	// registry is in use.
@@ -209,13 +209,8 @@ func (r *Registry) runHeartbeat(ctx context.Context, first *Member) {
 func (r *Registry) syncClock(ctx context.Context) {
 	sentAt := time.Now()
 	if now, err := r.config.DB.Now(ctx); err == nil {
-		r.noteClock(sentAt, now)
+		r.config.NoteClock(sentAt, now)
 	}
-}
-
-// noteClock takes the database's time from the response, which has just arrived, to a query of sentAt.
-func (r *Registry) noteClock(sentAt, now time.Time) {
-	r.config.SetClockOffset(now.Sub(sentAt.Add(time.Since(sentAt) / 2)))
 }
 
 const (

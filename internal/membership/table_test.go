@@ -16,7 +16,7 @@ func joinWithoutStep5(t *testing.T, h *host, handler string) *membership.Member 
 		DB:             h.store.Database(),
 		Service:        "service",
 		ClockOffset:    func() time.Duration { return 0 },
-		SetClockOffset: func(time.Duration) {},
+		NoteClock:      func(time.Time, time.Time) {},
 		HasProcesses:   func() bool { return false },
 		WatchHeartbeat: func() func() bool { return func() bool { return false } },
 	})
