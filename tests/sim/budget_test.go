@@ -22,9 +22,10 @@ func (o outcome) checkBudgets() error {
 	return errors.Join(all...)
 }
 
-// connectionsAreLimited holds in every schedule: a store needs MaxTransactions + 2 connections.
+// connectionsAreLimited holds in every schedule: a store needs MaxTransactions + 2 connections. It asks about the
+// outcome of an overdue commit on a further one.
 func connectionsAreLimited(o outcome) error {
-	if limit := o.scenario.service.maxTransactions; limit > 0 && o.connections > limit+2 {
+	if limit := o.scenario.service.maxTransactions; limit > 0 && o.connections > limit+2+o.overdueCommits {
 		return fmt.Errorf("an instance used %d connections at a time, with MaxTransactions(%d)", o.connections, limit)
 	}
 	return nil

@@ -17,6 +17,9 @@ const (
 	// promptCommit is a time for which the store waits for any commit, even at shutdown.
 	promptCommit = time.Second
 
+	// overdueCommit is how long it waits for a commit once the message's context is cancelled.
+	overdueCommit = 5 * time.Second
+
 	// Statements far outnumber transactions. At equal rates they would attract nearly all faults.
 	transactionWeight, statementWeight = 1, 0.1
 )
@@ -110,6 +113,9 @@ func (c *connection) Commit() error {
 	}
 	c.world.history.add(c.instance.name, "COMMIT")
 	c.instance.delay(context.Background(), "after commit")
+	if time.Since(began) >= overdueCommit {
+		c.world.observe(func(o *observations) { o.overdueCommits++ })
+	}
 	if err := c.exchange(tx.ctx, "after commit", transactionWeight); err != nil {
 		return err
 	}

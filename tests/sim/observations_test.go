@@ -27,6 +27,7 @@ type observations struct {
 	batchTransactions map[*sql.Tx]bool
 	statements        map[string]bool // the different ones, if the scenario drops one
 	connections       int             // the most that an instance has used at a time
+	overdueCommits    int             // whose response came after the store may have stopped waiting
 }
 
 func newObservations() observations {
