@@ -139,6 +139,22 @@ func TestPartitioningAlonePoisonsAFailedMessageThatIsAckedAlready(t *testing.T) 
 	})
 }
 
+// A subscriber cancels the context on a goroutine of its own, which may be after the handler has returned.
+func TestAckedMessageIsPoisonedAlthoughItsContextEndsAfterItsFailure(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, poisoned, msg := asPlain(base), strictTopic(), orderEvent("1", "a", "1")
+		ctx, cancel := context.WithCancel(r.Context())
+		msg.SetContext(ctx)
+		cancelLate := func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) { defer cancel(); return next(msg) }
+		}
+		r.consume(alwaysFails, r.poisonQueue(poisoned), documentedRetry(), watermillmw.InstantAck, cancelLate, r.partitioning())
+		_ = r.deliver(msg)
+		wantEqual(r, []string{"1"}, poisoned.ids())
+	})
+}
+
 func TestMissingFieldIsLoggedWithTheFieldsThatAreThere(t *testing.T) {
 	t.Parallel()
 	r := newPlainRig(t)
@@ -225,6 +241,32 @@ func TestOwnRetryInsideADeadlineSeesThatDeadlinePass(t *testing.T) {
 	})
 }
 
+func TestOwnRetryThatOutlastsItsContextPoisonsOnlyAfterADeadline(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string][]string{"deadline": {"1"}, "shutdown": nil} {
+		virtualPlain(t, name, func(r *plainRig) {
+			poisoned, msg := &topic{}, event("1")
+			ctx, shutDown := context.WithCancel(r.Context())
+			defer shutDown()
+			msg.SetContext(ctx)
+			retry := func(next message.HandlerFunc) message.HandlerFunc {
+				return func(msg *message.Message) (_ []*message.Message, err error) {
+					for range 4 {
+						if _, err = next(msg); want == nil {
+							shutDown()
+						}
+						time.Sleep(2 * time.Second)
+					}
+					return nil, err
+				}
+			}
+			r.consume(alwaysFails, r.poisonQueue(poisoned), watermillmw.Timeout(time.Second), retry, r.deduplication())
+			_ = r.deliver(msg)
+			wantEqual(r, want, poisoned.ids())
+		})
+	}
+}
+
 func TestCircuitBreakerPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
 	t.Parallel()
 	for name, at := range map[string]int{"outermost": 0, "before Retry": 1, "after Retry": 2, "in the transaction": 4} {
@@ -294,6 +336,28 @@ func TestHandlerTimeoutPoisonsOnlyAMessageThatFailsByItself(t *testing.T) {
 				r.want(1-len(test.poisoned), "SELECT COUNT(*) FROM effects")
 			})
 		}
+	}
+}
+
+func TestHandlerTimeoutUnderReturnErrorsPoisonsOnlyIfTheHandlerWasCalled(t *testing.T) {
+	t.Parallel()
+	openBreaker := before(func(*message.Message) error { return gobreaker.ErrOpenState })
+	for name, test := range map[string]struct {
+		middlewares chain
+		poisoned    []string
+	}{
+		"no Retry":     {poisoned: []string{"1"}},
+		"open breaker": {middlewares: chain{documentedRetry(), openBreaker}},
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			poisoned := &topic{}
+			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Logger(r.log)))
+			broker, _ := r.consumeShard(2*time.Second, func(msg *message.Message) error { <-msg.Context().Done(); return nil },
+				append(chain{r.poisonQueue(poisoned)}, test.middlewares...))
+			broker.Add(0, event("1"))
+			time.Sleep(5 * time.Second)
+			wantEqual(r, test.poisoned, poisoned.ids())
+		})
 	}
 }
 

@@ -87,12 +87,12 @@ func (w *watchdog) interrupt(cause error) {
 	if w.ctx.Err() != nil {
 		return
 	}
-	if errors.Is(cause, prefetch.ErrTimeout) { // Retry passes it to a poison queue. An outage returns no error here.
-		cause = &executor.OwnError{Err: cause}
-	}
 	w.cancel(cause)
 	for _, p := range w.passes {
-		p.cancel(cause)
+		if errors.Is(cause, prefetch.ErrTimeout) && p.state().reached {
+			p.cancel(&executor.OwnError{Err: cause}) // Retry returns the cause in place of the handler's failure.
+		}
+		p.cancel(cause) // Only the first cause counts.
 	}
 	time.AfterFunc(w.grace, func() { close(w.abandoned) })
 }

@@ -37,7 +37,8 @@
 // context is cancelled or the subscriber is closing are marked as blameless. A handler's ordinary error has no mark,
 // because programs compare it in their Retry, and neither has the error of an earlier middleware. So an error without a
 // mark is poison, with two exceptions: the errors of an open circuit breaker, and those of an ended context, which Retry
-// returns in place of the last attempt's. A handler's own failure that looks like the latter is marked as poison.
+// returns in place of the last attempt's. A handler's own failure that looks like the latter is marked as poison. So is
+// any failure of a message that is acked already, because that message has no other delivery.
 //
 // Three of Watermill's middlewares can keep a poison message from its queue. Timeout leaves a cancelled context on the
 // message, which many publishers refuse, so such a message is detached from its deadline. Retry and CircuitBreaker can

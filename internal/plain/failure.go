@@ -54,7 +54,7 @@ func interrupted(ctx context.Context) error {
 // fault, and marks the error where [IsPoison] could not tell.
 func blame(ctx context.Context, err error) error {
 	switch {
-	case executor.Wraps[*blamelessError](err):
+	case executor.Wraps[*blamelessError](err), executor.Wraps[*executor.OwnError](err):
 		return err
 	case isBeingStopped(ctx):
 		return &blamelessError{error: err}
@@ -123,7 +123,7 @@ type failedMessage struct {
 // in two cases. The first is a cancelled context, whose cause would replace err. The second is a message that keeps
 // failing and coming back: an open circuit breaker or a deadline may have hidden each failure from the PoisonQueue.
 func (f *failures) report(msg *message.Message, err error) error {
-	stopsRetry := errors.Is(msg.Context().Err(), context.Canceled)
+	stopsRetry := errors.Is(msg.Context().Err(), context.Canceled) || async.IsClosed(msg.Acked()) // An ack cancels it soon.
 	if IsPoison(err) {
 		deliveries := f.count(msg)
 		stopsRetry = stopsRetry || deliveries == maxFailedDeliveries
@@ -193,7 +193,7 @@ func (c *betweenAttempts) Value(key any) any {
 
 func endAttempt(msg *message.Message, err error) {
 	ctx := msg.Context()
-	if _, hasDeadline := ctx.Deadline(); !hasDeadline && ctx.Err() == nil {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline && ctx.Err() == nil && !async.IsClosed(msg.Acked()) {
 		return
 	}
 	between := &betweenAttempts{Context: ctx, key: lastAttemptKey{msg}, attempt: ctx, err: err}
@@ -213,8 +213,8 @@ func beginAttempt(msg *message.Message) error {
 		return nil
 	}
 	if last.attempt.Err() != nil && msg.Context() == last { // A user's own retry may wait for the context to end.
-		msg.SetContext(last.attempt)
-		return last.err
+		msg.SetContext(&betweenAttempts{Context: last.attempt, key: last.key, attempt: last.attempt, err: last.err})
+		return blame(last.attempt, last.err)
 	}
 	if last.attempt.Err() != nil {
 		endAttempt(msg, last.err)

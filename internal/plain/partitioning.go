@@ -147,7 +147,7 @@ func (p *partitioned) runInLane(lanes *handlerLanes, msg *message.Message, about
 	switch {
 	case err != nil && l.hasTransaction.Load():
 		endAttempt(msg, err) // The lane has replaced the context that the transaction's middleware left.
-	case err != nil && async.IsClosed(msg.Acked()): // The ack has ended the context, and no redelivery follows.
+	case err != nil && async.IsClosed(msg.Acked()): // The ack ends the context, and no redelivery follows.
 		err = p.fail(lanes, msg, &executor.OwnError{Err: err})
 	case err != nil:
 		err = p.fail(lanes, msg, blame(ctx, err))
