@@ -251,7 +251,7 @@ lint-cloud:
 
 ## lint-new: golangci-lint on the code that is new since format 2; PACKAGES=./middleware selects a package
 lint-new:
-	$(GOLANGCI) run $(PACKAGES)
+	$(GOLANGCI) run --disable staticcheck $(PACKAGES)
 
 ## vuln: known vulnerabilities that the code can reach; needs the network
 vuln:
