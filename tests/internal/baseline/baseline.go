@@ -22,9 +22,12 @@ const (
 	Format3 Release = "f711f4e"
 	Format4 Release = "e8b984e"
 	Format5 Release = "f7e8cf0"
+
+	// Format5Second is the second release that stores format 5.
+	Format5Second Release = "51db3e4"
 )
 
-var releases = []Release{Format2, Format3, Format4, Format5}
+var releases = []Release{Format2, Format3, Format4, Format5, Format5Second}
 
 // AtLeast reports whether r is the other release or a later one.
 func (r Release) AtLeast(other Release) bool {
