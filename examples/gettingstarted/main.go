@@ -11,6 +11,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	_ "modernc.org/sqlite"
 
@@ -34,38 +35,31 @@ func main() {
 	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
 	publisher, subscriber := connect(os.Getenv("BROKER_URL"), logger)
 
-	outcomes := make(reporter, 10)
 	store := must(deduplicator.Open(ctx, db))
 	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(middleware.Deduplicate(store, eventID, middleware.RejectStale(orderID, version), outcomes.option()))
+	router.AddPlugin(middleware.Deduplicate(store, eventID, middleware.RejectStale(orderID, version)))
 	router.AddConsumerHandler("status", topic, subscriber, saveStatus)
 
 	go func() { // the producer
 		<-router.Running()
-		for _, event := range []*message.Message{
+		check(publisher.Publish(topic,
 			newEvent("e1", "1", "placed"),
 			newEvent("e1", "1", "placed"), // sent again
 			newEvent("e3", "3", "shipped"),
 			newEvent("e2", "2", "paid"), // late
-		} {
-			check(publisher.Publish(topic, event))
-			fmt.Println(<-outcomes)
-		}
-		check(router.Close())
+			newEvent("e4", "4", "delivered"),
+		))
 	}()
+	router.AddPlugin(plugin.SignalsHandler) // Ctrl-C closes the router
 	check(router.Run(ctx))
 	check(publisher.Close())
-
-	var status string
-	check(db.QueryRow("SELECT status FROM orders WHERE id = '7'").Scan(&status))
-	fmt.Println("order 7 is", status)
 }
 
 func saveStatus(msg *message.Message) error {
-	ctx := msg.Context()
+	ctx, order, status := msg.Context(), msg.Metadata.Get("order_id"), string(msg.Payload)
+	fmt.Printf("%s: order %s is %s\n", msg.Metadata.Get("event_id"), order, status)
 	_, err := middleware.Tx(ctx).ExecContext(ctx,
-		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status",
-		msg.Metadata.Get("order_id"), string(msg.Payload))
+		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status", order, status)
 	return err
 }
 
@@ -77,7 +71,7 @@ func newEvent(id, number, status string) *message.Message {
 
 func connect(url string, logger watermill.LoggerAdapter) (message.Publisher, message.Subscriber) {
 	if url == "" {
-		inMemory := gochannel.NewGoChannel(gochannel.Config{}, logger)
+		inMemory := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, logger) // in order
 		return inMemory, inMemory
 	}
 	group := topic + "-readers"
@@ -86,22 +80,6 @@ func connect(url string, logger watermill.LoggerAdapter) (message.Publisher, mes
 	check(err)
 	return publisher, subscriber
 }
-
-// reporter receives what became of each message. A real service would use package telemetry instead.
-type reporter chan string
-
-func (r reporter) option() middleware.Option {
-	return middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return r, nil })
-}
-
-func (r reporter) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
-	return ctx, func(outcome string, _ error) {
-		r <- fmt.Sprintf("%s %s: %s", msg.Metadata.Get("event_id"), msg.Payload, outcome)
-	}
-}
-
-func (reporter) Handler(h message.HandlerFunc) message.HandlerFunc { return h }
-func (reporter) Send(string, string, *message.Message) func(error) { return func(error) {} }
 
 func check(err error) {
 	if err != nil {

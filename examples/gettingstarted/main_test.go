@@ -1,17 +1,20 @@
 package main
 
 import (
-	"cmp"
+	"bufio"
 	"context"
 	"crypto/rand"
+	"database/sql"
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // topicVariable makes the test binary run the program, on a topic that no other test uses.
@@ -24,13 +27,6 @@ func TestMain(m *testing.M) {
 	}
 	m.Run()
 }
-
-const secondRun = `e1 placed: duplicate
-e1 placed: duplicate
-e3 shipped: duplicate
-e2 paid: duplicate
-order 7 is shipped
-`
 
 // The program prints what docs/start/getting-started.md says, and logs nothing.
 func TestProgramPrintsTheSameOnEveryBroker(t *testing.T) {
@@ -51,23 +47,43 @@ func TestProgramPrintsTheSameOnEveryBroker(t *testing.T) {
 			t.Parallel()
 			folder := t.TempDir()
 			environment := append(os.Environ(), "BROKER_URL="+brokerURL(t), topicVariable+"=status-"+rand.Text())
-			for _, want := range []string{firstRun, secondRun} {
-				if got, err := runProgram(t.Context(), folder, environment); err != nil || got != want {
-					t.Fatalf("the program ends with %v and prints\n%s\nwant\n%s", err, got, want)
-				}
+			if got := runProgram(t, folder, environment); got != firstRun {
+				t.Fatalf("the program prints\n%s\nwant\n%s", got, firstRun)
+			}
+
+			// The second run has only its last event to handle, which shows that it has passed the others.
+			db := testdb.Must(sql.Open("sqlite", filepath.Join(folder, "shop.db")))(t)
+			t.Cleanup(func() { _ = db.Close() })
+			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM orders WHERE status = 'delivered'")
+			testdb.Exec(t, db, "DELETE FROM processed_messages WHERE CAST(message_key AS text) = 'e4'")
+			testdb.Exec(t, db, "DELETE FROM entity_versions")
+			if got := runProgram(t, folder, environment); got != lastLine {
+				t.Fatalf("the second run prints\n%s\nwant\n%s", got, lastLine)
 			}
 		})
 	}
 }
 
-func runProgram(ctx context.Context, folder string, environment []string) (output string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
+const lastLine = "e4: order 7 is delivered\n"
+
+// runProgram presses Ctrl-C after the last line, and returns all that the program has printed and logged.
+func runProgram(t *testing.T, folder string, environment []string) (output string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
-	binary, err := os.Executable()
-	program := exec.CommandContext(ctx, binary)
-	program.Dir, program.Env = folder, environment
-	printed, runErr := program.CombinedOutput()
-	return string(printed), cmp.Or(err, runErr)
+	program := exec.CommandContext(ctx, testdb.Must(os.Executable())(t))
+	lines := bufio.NewScanner(testdb.Must(program.StdoutPipe())(t))
+	program.Dir, program.Env, program.Stderr = folder, environment, program.Stdout
+	testdb.NoError(t, program.Start())
+	for lines.Scan() {
+		if output += lines.Text() + "\n"; strings.HasSuffix(output, lastLine) {
+			testdb.NoError(t, program.Process.Signal(os.Interrupt))
+		}
+	}
+	if err := program.Wait(); err != nil {
+		t.Fatalf("the program ends with %v after\n%s", err, output)
+	}
+	return output
 }
 
 // virtualHost returns the URL of a new virtual host on RabbitMQ, which is deleted with its queues after the test.
