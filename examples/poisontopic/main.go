@@ -8,6 +8,7 @@ package main
 import (
 	"context"
 	"log"
+	"log/slog"
 	"os"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -33,7 +34,8 @@ func main() {
 	router := message.NewDefaultRouter(logger)
 	store := must(deduplicator.Open(ctx, db))
 	router.AddPlugin(plugin.SignalsHandler, middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.ReturnErrors()))
-	router.AddMiddleware(must(watermillmw.PoisonQueue(pub, "sales.poison")), watermillmw.Retry{MaxRetries: 3}.Middleware)
+	poisonQueue := must(watermillmw.PoisonQueueWithFilter(poisonLog{pub}, "sales.poison", middleware.IsPoison))
+	router.AddMiddleware(poisonQueue, watermillmw.Retry{MaxRetries: 3}.Middleware)
 
 	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
 		_, err := middleware.Tx(msg.Context()).Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
@@ -45,6 +47,19 @@ func main() {
 	if err := router.Run(ctx); err != nil {
 		log.Fatal(err)
 	}
+}
+
+// poisonLog logs each message that has reached the poison queue. Watermill's PoisonQueue logs nothing.
+type poisonLog struct{ message.Publisher }
+
+func (p poisonLog) Publish(topic string, messages ...*message.Message) error {
+	if err := p.Publisher.Publish(topic, messages...); err != nil {
+		return err
+	}
+	for _, msg := range messages {
+		slog.Error("Message poisoned", "uuid", msg.UUID, "key", msg.Metadata["event_id"])
+	}
+	return nil
 }
 
 func must[T any](value T, err error) T {

@@ -113,8 +113,7 @@ func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
 	t.Parallel()
 	s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
-	testdb.NoError(t, s.subscriber.SubscribeInitialize("orders.poison"))
-	testdb.NoError(t, addPlainMiddlewares(s.router, s.store(), s.publisher))
+	testdb.NoError(t, addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber))
 	s.handle("stock", failingOnce(func(msg *message.Message) error {
 		if err := reserve(msg); string(msg.Payload) != "bad" {
 			return err
