@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/stretchr/testify/require"
 )
 
@@ -58,4 +60,13 @@ func TestSubscribersThatAreKnownByTheirPackageAlone(t *testing.T) {
 		require.Empty(t, traitsOf(path).WarningsFor(0))
 		require.Equal(t, []string{warnReceiveCount}, traitsOf(path).WarningsFor(time.Minute))
 	}
+}
+
+func TestFanOutIsKnownByItsNameAndBehindADecorator(t *testing.T) {
+	t.Parallel()
+	fan, err := gochannel.NewFanOut(singleMessage{}, nil)
+	require.NoError(t, err)
+	require.Equal(t, []string{warnFanOut}, Inspect(struct{ message.Subscriber }{fan}).Warnings)
+	require.Equal(t, []string{warnFanOut}, Route{Subscriber: reflect.TypeOf(fan).Elem().String()}.Warnings())
+	require.Empty(t, Inspect(gochannel.NewGoChannel(gochannel.Config{}, nil)).Warnings)
 }
