@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"database/sql"
 	"errors"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -42,11 +43,20 @@ func on(t *testing.T, test func(r *rig)) {
 func newRig(t *testing.T, database *testdb.Database) *rig {
 	t.Helper()
 	r := &rig{T: t, db: database.Open(t)}
-	r.store = must(deduplicator.Open(t.Context(), r.db))(t)
+	r.open(r.db)
 	r.exec("CREATE TABLE effects (id varchar(100) NOT NULL, n integer NOT NULL)")
 	r.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	r.router = newRouter(t)
 	return r
+}
+
+// open gives the rig a new store. That has only two tables if the name of the test says so.
+func (r *rig) open(db *sql.DB, opts ...deduplicator.Option) {
+	r.Helper()
+	if strings.Contains(r.Name(), "OnTwoTables") {
+		opts = append(opts, deduplicator.MinimalTables())
+	}
+	r.store = must(deduplicator.Open(r.Context(), db, opts...))(r)
 }
 
 func newRouter(t *testing.T) *message.Router {

@@ -39,6 +39,9 @@ func Test(t *testing.T, db *sql.DB, opts ...deduplicator.Option) {
 		return nil
 	}, opts, "{effects}", "{stock}")
 	s.db = s.store.Database()
+	if sqldb.NeedAllTables(s.db) != nil {
+		t.Fatal("storetest: leave deduplicator.MinimalTables out: the test needs all tables, and drops them at its end")
+	}
 	for _, table := range []string{
 		// Group Replication needs a primary key. One on id would hide an effect that is doubled.
 		"{effects} (nonce varchar(40) PRIMARY KEY, id varchar(100) NOT NULL)",

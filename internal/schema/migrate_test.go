@@ -69,7 +69,7 @@ func tableNames(t *testing.T, database *testdb.Database) []string {
 
 func wantTables(t *testing.T, database *testdb.Database, want ...string) {
 	t.Helper()
-	got := tableNames(t, database)
+	got := slices.Sorted(slices.Values(tableNames(t, database)))
 	if !slices.Equal(got, want) {
 		t.Errorf("tables %v, want %v", got, want)
 	}
@@ -268,4 +268,35 @@ func TestInvalidAgeIndexGetsAWarning(t *testing.T) {
 	if got := warnings(); !strings.Contains(got, "REINDEX INDEX CONCURRENTLY") {
 		t.Errorf("the warnings lack the remedy: %q", got)
 	}
+}
+
+// A schema-only dump or a declarative tool leaves schema_steps empty.
+func TestUnrecordedStepIsUsedOnlyIfItIsComplete(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		admin := database.Open(t)
+		open(t, admin)
+		exec(t, admin, "DELETE FROM schema_steps")
+		db, _ := withoutDDL(t, database)
+		want := func(step int, warning string) {
+			t.Helper()
+			store := open(t, db)
+			others := func(warning string) bool { return !strings.Contains(warning, "schema step") }
+			wantStep(t, &migration{step: store.SchemaStep(), warnings: slices.DeleteFunc(store.Warnings(), others)}, step, warning)
+		}
+		want(schema.Latest(), "")
+
+		primaryKey := "PRIMARY KEY"
+		if database.Driver.Dialect == sqldb.PostgreSQL {
+			primaryKey = "CONSTRAINT handler_rests_pkey"
+			exec(t, admin, "DROP INDEX handler_reports_owner")
+			want(4, "SchemaFrom for step 5")
+		}
+		exec(t, admin, "ALTER TABLE scheduled_messages DROP COLUMN reserved_until")
+		want(3, "reserved_until")
+		exec(t, admin, "ALTER TABLE handler_rests DROP "+primaryKey)
+		want(2, "SchemaFrom for step 3")
+		exec(t, admin, "DROP TABLE entity_lanes")
+		want(1, "SchemaFrom for step 2")
+	})
 }

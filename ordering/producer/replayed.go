@@ -39,6 +39,9 @@ type replayed struct {
 // Prepare writes the whole rule into one statement, so that no process needs to remember
 // anything: bit i of seen is set when the number highest-i was seen.
 func (g *replayed) Prepare(ctx context.Context, db *sqldb.Database) error {
+	if err := sqldb.NeedAllTables(db); err != nil {
+		return fmt.Errorf("RejectReplayed: %w", err)
+	}
 	least := "LEAST"
 	if db.Dialect == sqldb.SQLite {
 		least = "MIN"
