@@ -30,7 +30,8 @@ func TestGuards(t *testing.T) {
 	}{
 		"RejectStale": {
 			func() ordering.Guard { return ordering.RejectStale(entity, number) },
-			"a1 ok, a3! ok, a2 ok, a2 stale, a1 stale, b0 ok, a10 ok, a9 stale, A1 ok, c no entity, d-1 invalid, d9223372036854775807 invalid, d1 ok",
+			"a1 ok, a3! ok, a2 ok, a2 stale, a1 stale, b0 ok, a10 ok, a9 stale, A1 ok, c no entity, d-1 invalid, d9223372036854775807 invalid, d1 ok, " +
+				"e4611686018427387905 invalid, e4611686018427387904 ok, b0 stale, f9 ok, f1 stale, f2 stale, f3 stale, f8 stale",
 		},
 		"Sequence": {
 			func() ordering.Guard { return ordering.Sequence(entity, number) },

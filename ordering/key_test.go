@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -64,4 +66,18 @@ func TestMessagesThatShareTheirMetadata(t *testing.T) {
 	if !slices.Equal(sent, keys{"7", "8"}) || len(shared) != 1 {
 		t.Errorf("sent with keys %q; the shared metadata are %v", sent, shared)
 	}
+}
+
+func TestPoisonedMessageWithoutAnEntityGetsItsKeyOnceItIsRepaired(t *testing.T) {
+	t.Parallel()
+	msg, longest := message.NewMessage("1", nil), strings.Repeat("x", ordering.MaxKeyLength)
+	for _, field := range []string{middleware.ReasonForPoisonedKey, middleware.PoisonedTopicKey, middleware.PoisonedHandlerKey} {
+		msg.Metadata.Set(field, "set by PoisonQueue")
+	}
+	for _, want := range []string{"ordering_no_entity", longest} {
+		require.NoError(t, ordering.StampKey("orders", msg, ordering.FromMetadata("order_id")))
+		require.Equal(t, want, msg.Metadata.Get("ordering_partition_key"))
+		msg.Metadata.Set("order_id", longest)
+	}
+	require.NotEmpty(t, ordering.CheckKey(longest+"x"))
 }

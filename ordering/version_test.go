@@ -1,12 +1,14 @@
 package ordering_test
 
 import (
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -60,4 +62,14 @@ func FuzzParseVersion(f *testing.F) {
 			t.Errorf("%q is %d", text, version)
 		}
 	})
+}
+
+func TestRequireAppliedSaysStaleOnlyIfNoRowHasChanged(t *testing.T) {
+	t.Parallel()
+	failure := errors.New("the statement has failed")
+	require.NoError(t, ordering.RequireApplied(driver.RowsAffected(1), nil))
+	require.NoError(t, ordering.RequireApplied(driver.RowsAffected(2), nil))
+	require.ErrorContains(t, ordering.RequireApplied(driver.ResultNoRows, nil), "RowsAffected")
+	require.ErrorIs(t, ordering.RequireApplied(driver.RowsAffected(0), nil), ordering.ErrStale)
+	require.Equal(t, failure, ordering.RequireApplied(nil, failure))
 }

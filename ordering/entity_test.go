@@ -1,0 +1,36 @@
+package ordering_test
+
+import (
+	"errors"
+	"strconv"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+func TestAddedLaneTakesItsShareAndMovesNoOtherKey(t *testing.T) {
+	t.Parallel()
+	const keys = 4000
+	for lanes := 1; lanes <= 8; lanes++ {
+		moved := 0
+		for i := range keys {
+			before, after := ordering.Lane(strconv.Itoa(i), lanes), ordering.Lane(strconv.Itoa(i), lanes+1)
+			if before != after {
+				require.Equal(t, lanes, after)
+				moved++
+			}
+		}
+		require.InEpsilon(t, keys/(lanes+1), moved, 0.15)
+	}
+}
+
+func TestEntityThatIsEmptyOrUnreadableIsNoEntity(t *testing.T) {
+	t.Parallel()
+	for _, failure := range []error{nil, errors.New("malformed payload")} {
+		_, err := ordering.EntityOf(&message.Message{}, func(*message.Message) (string, error) { return "", failure })
+		require.ErrorIs(t, err, ordering.ErrNoEntity)
+	}
+}
