@@ -139,7 +139,7 @@ func (s *oneMessage) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	}
 	sub.Patience, sub.Logger = prefetch.DefaultPatience, watermill.NopLogger{}
 	q := prefetch.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {})
-	q.Nacked = func(*message.Message) bool {
+	q.Nacked = func(*message.Message, bool) bool {
 		s.passedOn.Store(true)
 		return true
 	}

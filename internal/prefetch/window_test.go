@@ -190,7 +190,7 @@ func TestNackIsPassedOnWithoutAReader(t *testing.T) {
 		q := prefetch.NewQueue(prefetch.Subscription{Messages: messages, Patience: time.Second, Logger: watermill.NopLogger{}},
 			func(id string) *message.Message { return message.NewMessage(id, nil) },
 			func(id string) { told = append(told, "ack "+id) })
-		q.Nacked = func(id string) bool {
+		q.Nacked = func(id string, _ bool) bool {
 			told = append(told, "nack "+id)
 			return true
 		}
