@@ -29,11 +29,12 @@ func Example() {
 
 	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
 
+	// On a real broker, first create the poison queue: subscriber.SubscribeInitialize("orders.poison").
 	poisonQueue, err1 := watermillmw.PoisonQueueWithFilter(publisher, "orders.poison", middleware.IsPoison)
-	deduplication, err2 := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
-	staleRejection, err3 := middleware.NewStaleRejection(store, order, version)
-	partitioning, err4 := middleware.NewPartitioning(order)
-	if err := errors.Join(err1, err2, err3, err4); err != nil {
+	deduplication, err2 := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"),
+		middleware.RejectStale(order, version))
+	partitioning, err3 := middleware.NewPartitioning(order)
+	if err := errors.Join(err1, err2, err3); err != nil {
 		log.Fatal(err)
 	}
 	retry := watermillmw.Retry{
@@ -42,7 +43,7 @@ func Example() {
 		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
 	}
 	router.AddMiddleware(poisonQueue, retry.Middleware, watermillmw.Timeout(30*time.Second))
-	router.AddMiddleware(deduplication, staleRejection, partitioning) // last
+	router.AddMiddleware(deduplication, partitioning) // last
 	router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
 
 	shop.send(
