@@ -1,0 +1,41 @@
+package recipes
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
+)
+
+// runUntilSignal runs a service until SIGTERM or SIGINT, and lets its running handlers finish. The Router gives up
+// shortly before Kubernetes, by default, kills the process.
+func runUntilSignal(
+	db *sql.DB, publisher message.Publisher, logger watermill.LoggerAdapter, addHandlers func(*message.Router),
+) error {
+	router, err := message.NewRouter(message.RouterConfig{CloseTimeout: 28 * time.Second}, logger)
+	if err != nil {
+		return err
+	}
+	router.AddPlugin(plugin.SignalsHandler) // from watermill/message/router/plugin
+	addHandlers(router)                     // with the plugin or the plain middlewares
+	err = router.Run(context.Background())  // returns after the shutdown
+	return errors.Join(err, publisher.Close(), db.Close())
+}
+
+// readier is any subscriber of this library.
+type readier interface {
+	Ready(ctx context.Context) error
+}
+
+func addReadinessCheck(mux *http.ServeMux, subscriber readier) {
+	mux.HandleFunc("/readyz", func(w http.ResponseWriter, r *http.Request) {
+		if err := subscriber.Ready(r.Context()); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
+}
