@@ -16,11 +16,19 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// This recipe for go-transaction-manager also needs savepoint.go, and init and asSQLX from sqlx.go.
+// This recipe for go-transaction-manager also needs savepoint.go, and init and asSQLX from sqlx.go. Use it only for
+// the store's database, and only with go-transaction-manager's default context key. Open the store with the isolation
+// level that your managers use.
 
 // JoiningFactory replaces trmsqlx.NewDefaultFactory. In a handler, the manager's transaction is a savepoint in the
-// message's, so an error still undoes the writes of its Do. The level in the manager's settings is required.
+// message's, so an error still undoes the writes of its Do.
 // Parallel calls of Do run one at a time, so a Do within another must use the context that the outer one passes.
+//
+// Give it to every manager. One that keeps NewDefaultFactory commits a transaction of its own, so its writes are
+// repeated on every attempt. So does a Do with PropagationRequiresNew that is nested in another Do.
+//
+// The outermost Do fails if the message's transaction has a weaker level than the manager's trmsql.WithTxOptions.
+// Without that setting Do accepts any level, so name the level there even if the DSN or the server sets it.
 func JoiningFactory(db *sqlx.DB) trm.TrFactory {
 	own := trmsqlx.NewDefaultFactory(db)
 	return func(ctx context.Context, settings trm.Settings) (context.Context, trm.Transaction, error) {
@@ -43,7 +51,7 @@ func JoiningFactory(db *sqlx.DB) trm.TrFactory {
 }
 
 // JoiningGetter replaces trmsqlx.DefaultCtxGetter. With it, a repository that a handler calls outside of any Do writes
-// in the message's transaction too, and not through the pool.
+// in the message's transaction too, and not through the pool. So does one inside a Do with PropagationNotSupported.
 func JoiningGetter(db *sqlx.DB) *trmsqlx.CtxGetter {
 	return trmsqlx.NewCtxGetter(messageFallback{trmcontext.DefaultManager, db})
 }
