@@ -1,0 +1,74 @@
+package compat_test
+
+import (
+	"bufio"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+// The release does not know MinimalTables. It adds the other tables and holds a message, beside today's middleware.
+func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
+	t.Parallel()
+	source := baseline.Format5Second.Checkout(t)
+	require.NoError(t, os.CopyFS(filepath.Join(source, "tests/holder"), os.DirFS("testdata/holder")))
+	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "holder", "./tests/holder")
+
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		ctx, db := t.Context(), database.Open(t)
+		testdb.Exec(t, db, "CREATE TABLE effects (n integer)")
+		now := func(*message.Message) (time.Time, error) { return time.Now(), nil }
+		store := testdb.Must(deduplicator.Open(ctx, db, deduplicator.MinimalTables(), deduplicator.Retention(time.Hour, now)))(t)
+		send := runPlainService(t, store)
+		send("first", "1")
+
+		holder := exec.CommandContext(ctx, filepath.Join(source, "holder"), database.Driver.Name, database.DSN)
+		holder.Stderr = t.Output()
+		input, output := testdb.Must(holder.StdinPipe())(t), testdb.Must(holder.StdoutPipe())(t)
+		require.NoError(t, holder.Start())
+		require.True(t, bufio.NewScanner(output).Scan(), "the release has ended early")
+
+		testdb.Exec(t, db, "UPDATE processed_messages SET processed_at = "+store.Database().Dialect.FromNow(-24*time.Hour))
+		require.EqualValues(t, 1, testdb.Must(store.Clean(ctx, "stock"))(t))
+		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM processed_messages WHERE message_key = 'second'")
+		require.ErrorIs(t, deduplicator.ForgetEntity(ctx, store, "stock", "a"), deduplicator.ErrEntityHeld)
+		send("second", "2")
+		send("second", "2")
+		testdb.Want(t, db, 2, "SELECT COUNT(*) FROM effects")
+		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM held_messages")
+
+		require.NoError(t, input.Close())
+		require.NoError(t, holder.Wait())
+	})
+}
+
+// runPlainService returns a function that sends an event of the order "a", and waits for its ack.
+func runPlainService(t *testing.T, store *deduplicator.Store) (send func(id, version string)) {
+	bus := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(nil)
+	router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(),
+		middleware.RejectStale(ordering.FromMetadata("order"), ordering.VersionFromMetadata("version"))))(t))
+	router.AddConsumerHandler("stock", "orders", bus, func(msg *message.Message) error {
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO effects VALUES (1)")
+		return err
+	})
+	routers.Run(t, router)
+	return func(id, version string) {
+		msg := message.NewMessage(id, nil)
+		msg.Metadata = message.Metadata{"order": "a", "version": version}
+		require.NoError(t, bus.Publish("orders", msg))
+	}
+}
