@@ -40,6 +40,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Tries    []tryRow
 		Dots     []dot
 		Effects  []Effect
+		Offer    correctionOffer
 		Deed     *Deed
 		Size     int
 		Content  *contentView // nil if the user may not read it
@@ -78,6 +79,9 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		if view.Effects, err = Effects(ctx, c.store, m); err != nil {
 			f.Missing = err.Error()
 		}
+	}
+	if view.Offer, err = offerCorrection(ctx, c.store, m); err != nil {
+		f.Missing = err.Error()
 	}
 	if f.MayRead {
 		view.Content = c.contentView(m.Topic, content)

@@ -11,7 +11,7 @@ import "slices"
 //     store; job.go for an unreadable key or entity. Search hold.go and record.go for the existing reason that is most
 //     like the new one, since a few reasons change how a message is stored.
 //  3. Export the constant, in internal/core/released.go and deduplicator/errors.go, and explain it in
-//     docs/operations/troubleshooting.md.
+//     docs/operations/troubleshooting.md. Follow its remedy in tests/runbooks.
 //
 // A reason that says that a message is not known to be a new event also belongs in the query of [Table.EachNewEvent].
 // A risky one also belongs in the help texts of package operate that list them: search it for too_old.
@@ -40,18 +40,19 @@ type traits struct {
 	outOfTurn     bool
 	risky         bool
 	blocksNothing bool
+	hadNoEffect   bool
 }
 
 // reasons is the table of reasons, in the order in which the console and the command list them.
 var reasons = []traits{
-	{reason: Failed, label: "Handler failed", retried: true},
-	{reason: Missing, label: "Predecessor missing", retried: true, outOfTurn: true},
-	{reason: Behind, label: "Blocked", retried: true, outOfTurn: true},
-	{reason: Permanent, label: "Permanent error"},
-	{reason: Crashing, label: "Crashes the process", risky: true},
+	{reason: Failed, label: "Handler failed", retried: true, hadNoEffect: true},
+	{reason: Missing, label: "Predecessor missing", retried: true, outOfTurn: true, hadNoEffect: true},
+	{reason: Behind, label: "Blocked", retried: true, outOfTurn: true, hadNoEffect: true},
+	{reason: Permanent, label: "Permanent error", hadNoEffect: true},
+	{reason: Crashing, label: "Crashes the process", risky: true, hadNoEffect: true},
 	{reason: Unknown, label: "Effect unknown", risky: true},
 	{reason: NoKey, label: "No key", blocksNothing: true},
-	{reason: NoEntity, label: "No entity"},
+	{reason: NoEntity, label: "No entity", hadNoEffect: true},
 	{reason: Conflict, label: "Key conflict", risky: true, blocksNothing: true},
 	{reason: TooOld, label: "Too old", risky: true, blocksNothing: true},
 }
@@ -78,6 +79,9 @@ func (r Reason) Risky() bool { return r.traits().risky }
 
 // BlocksNothing reports whether the message is not known to be a new event, so that later ones need not wait for it.
 func (r Reason) BlocksNothing() bool { return r.traits().blocksNothing }
+
+// HadNoEffect reports whether the message's key is known to have had no effect, so that a correction may take it over.
+func (r Reason) HadNoEffect() bool { return r.traits().hadNoEffect }
 
 // Reasons returns all reasons.
 func Reasons() []Reason {

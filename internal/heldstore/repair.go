@@ -229,10 +229,7 @@ func (r Repair) skipsPredecessor(c Candidate) bool {
 // lock locks and returns the eligible messages. One that is in flight is locked already, and stays with those behind it.
 func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]Candidate, error) {
 	among, args := sqldb.In(IDs(messages))
-	query := r.Candidates(tx.DB.Dialect, "h.id"+among)
-	if tx.DB.Dialect != sqldb.SQLite {
-		query += " FOR UPDATE SKIP LOCKED"
-	}
+	query := r.Candidates(tx.DB.Dialect, "h.id"+among) + skipLocked(tx.DB.Dialect)
 	rows, err := tx.QueryContext(ctx, tx.DB.Bind(query), args...)
 	locked, err := sqldb.Collect(rows, err, ScanCandidate)
 	locked = slices.DeleteFunc(locked, func(c Candidate) bool {
@@ -240,6 +237,14 @@ func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]C
 		return isTooRisky || !slices.Contains(messages, c.Identity)
 	})
 	return r.eligible(locked), err
+}
+
+// skipLocked ends a query that locks the rows which are not in flight. SQLite has only one writer.
+func skipLocked(d sqldb.Dialect) string {
+	if d == sqldb.SQLite {
+		return ""
+	}
+	return " FOR UPDATE SKIP LOCKED"
 }
 
 func identitiesOf(candidates []Candidate) []Identity {
@@ -261,6 +266,9 @@ type SequenceError struct {
 }
 
 func (e *SequenceError) Error() string {
+	if e.Entity == ReplacedLane {
+		return fmt.Sprintf("message %d was replaced by a correction, and cannot be restored", e.ID)
+	}
 	return fmt.Sprintf("message %d is event %d of %s, whose sequence is already at %d", e.ID, e.Number, e.Entity, e.Last)
 }
 
@@ -303,12 +311,21 @@ func advanceSequence(ctx context.Context, tx audit.Tx, c Candidate, from, number
 
 // rewindSequence undoes what skipping a message did to its sequence, or returns a [SequenceError].
 func rewindSequence(ctx context.Context, tx audit.Tx, c Candidate) error {
+	if err := checkSequence(ctx, tx.DB, tx, c); err != nil {
+		return err
+	}
+	const rewind = "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number = ?"
+	return tx.Write(ctx, rewind, c.number-1, c.handler, c.entity, c.number)
+}
+
+// checkSequence returns a [SequenceError] if another event has taken a message's number, or a later one.
+func checkSequence(ctx context.Context, db *sqldb.Database, from rowQuerier, c Candidate) error {
 	const query = "SELECT last_number," +
 		" (SELECT a.action FROM {skipped_messages} s JOIN {actions} a ON a.id = s.action WHERE s.id = ?)" +
 		" FROM {entity_sequences} WHERE consumer_name = ? AND entity = ?"
 	var last int64
 	var action sql.NullString
-	err := tx.QueryRowContext(ctx, tx.DB.Bind(query), c.ID, c.handler, c.entity).Scan(&last, &action)
+	err := from.QueryRowContext(ctx, db.Bind(query), c.ID, c.handler, c.entity).Scan(&last, &action)
 	if err != nil && !errors.Is(err, sql.ErrNoRows) {
 		return err
 	}
@@ -316,8 +333,7 @@ func rewindSequence(ctx context.Context, tx audit.Tx, c Candidate) error {
 	if last > c.number || isTakenByAnother {
 		return &SequenceError{ID: c.ID, Entity: c.entity, Number: c.number, Last: last}
 	}
-	const rewind = "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number = ?"
-	return tx.Write(ctx, rewind, c.number-1, c.handler, c.entity, c.number)
+	return nil
 }
 
 // recordAsDropped is for skipped events that did not advance their sequence: another event has taken their number, or

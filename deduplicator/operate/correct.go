@@ -1,0 +1,173 @@
+package operate
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// correction is a conflict that may replace its original.
+type correction struct {
+	heldstore.Replacement
+	conflict Message
+	warnings []string
+}
+
+// digest changes with whatever an operator has been told about the original.
+func (c correction) digest() string {
+	return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Append(nil, c.Original.Held.Identity, c.warnings)))
+}
+
+var errCorrectionChanged = fmt.Errorf("%w: the message or its original is in flight, or has changed since the preview; "+
+	"look at it again", ErrRefused)
+
+// previewCorrection is [Preview] for [Correct].
+func previewCorrection(ctx context.Context, store *deduplicator.Store, f Filter) (Plan, error) {
+	c, err := readCorrection(ctx, store, f)
+	if err != nil {
+		return Plan{}, err
+	}
+	f.seen, f.original = seenMessages(c.conflict), c.digest()
+	return Plan{
+		Action: Correct, Filter: f, Count: 1, Messages: []Message{c.conflict},
+		Original: c.Original.Held.ID, Warnings: c.warnings,
+	}, nil
+}
+
+// correct is [Do] for [Correct]. It checks everything again, and changes the rows only if they are still as checked.
+func correct(ctx context.Context, store *deduplicator.Store, f Filter, person, note string) error {
+	c, err := readCorrection(ctx, store, f)
+	if err != nil {
+		return err
+	}
+	original := c.Original.Held
+	selection := fmt.Sprintf("%s, key %s: %d replaces %d", original.Handler, original.Key, c.conflict.ID, original.ID)
+	err = core.EngineOf(store).Held().Replace(ctx, Correct.entry(person, note, selection), c.Replacement)
+	if errors.Is(err, heldstore.ErrChanged) {
+		return errCorrectionChanged
+	}
+	return refusedIfPassed(err)
+}
+
+func refusedIfPassed(err error) error {
+	if executor.Wraps[*heldstore.SequenceError](err) {
+		return fmt.Errorf("%w: %w; publish the correction as a new event", ErrRefused, err)
+	}
+	return err
+}
+
+// readCorrection returns [ErrRefused] unless the filter's one message may replace its original.
+func readCorrection(ctx context.Context, store *deduplicator.Store, f Filter) (c correction, err error) {
+	table := core.EngineOf(store).Held()
+	var in executor.Input
+	if c.conflict, in, err = readConflict(ctx, store, f); err != nil {
+		return c, err
+	}
+	if in.ConflictingKey() == "" {
+		return c, fmt.Errorf("%w: an earlier release has held message %d without what a correction needs; "+
+			"once the service is upgraded, run held retry %[2]d, which records that", ErrRefused, c.conflict.ID)
+	}
+	originals, err := table.WithKey(ctx, c.conflict.Handler, in.ConflictingKey())
+	if err != nil {
+		return c, err
+	}
+	if c.Replacement, err = in.Replacing(originals); err != nil {
+		return c, fmt.Errorf("%w: message %d cannot replace its original: %w", ErrRefused, c.conflict.ID, err)
+	}
+	if err := table.CheckPlace(ctx, c.Replacement); err != nil {
+		return c, refusedIfPassed(err)
+	}
+	c.warnings, err = correctionWarnings(ctx, store.Database(), c.Original, in.RecordedSubject())
+	if err == nil && f.original != "" && f.original != c.digest() {
+		return c, errCorrectionChanged
+	}
+	return c, err
+}
+
+// readConflict returns the filter's one message, as it is listed and with its record.
+func readConflict(ctx context.Context, store *deduplicator.Store, f Filter) (m Message, in executor.Input, err error) {
+	if len(f.IDs) != 1 {
+		return m, in, fmt.Errorf("%w: correct takes the id of one conflict", ErrRefused)
+	}
+	found, err := Held(ctx, store, f, 0)
+	if err != nil {
+		return m, in, err
+	}
+	if len(found) == 0 || f.seen.isAnother(found[0].ID, found[0].HeldAt) {
+		return m, in, ErrNotFound
+	}
+	if m = found[0]; m.Reason != deduplicator.Conflict {
+		return m, in, fmt.Errorf("%w: message %d is held as %s; give the id of its correction, which is held as conflict",
+			ErrRefused, m.ID, m.Reason)
+	}
+	rows, err := core.EngineOf(store).Held().WithKey(ctx, m.Handler, m.Key)
+	if err != nil {
+		return m, in, err
+	}
+	i := slices.IndexFunc(rows, func(row heldstore.Original) bool { return row.Held.ID == m.ID && !row.Skipped })
+	if i < 0 {
+		return m, in, ErrNotFound
+	}
+	return m, executor.HeldInput(&rows[i].Held), nil
+}
+
+// correctionWarnings says in which ways a correction may not act as its original would have.
+func correctionWarnings(
+	ctx context.Context, db *sqldb.Database, original heldstore.Original, subject executor.Subject,
+) (warnings []string, err error) {
+	const query = "SELECT EXISTS (SELECT 1 FROM {entity_versions} WHERE consumer_name = ? AND entity = ? AND version >= ?)," +
+		" EXISTS (SELECT 1 FROM {external_effects} WHERE consumer_name = ? AND message_key = ?)"
+	var isStale, hasEffects bool
+	h := original.Held
+	err = db.QueryRowContext(ctx, db.Bind(query), h.Handler, subject.VersionedEntity, subject.Version, h.Handler, h.Key).
+		Scan(&isStale, &hasEffects)
+	if err != nil {
+		return nil, err
+	}
+	_, hasSeparateLedger, err := audit.SeparateLedger.Get(ctx, db)
+
+	keepsOrder := subject.Entity != "" && subject.Number == 0
+	if keepsOrder && (original.Skipped || h.Entity == "") {
+		warnings = append(warnings, "The original does not block its entity, so later events may have run already. "+
+			"The correction then runs after them, out of order.")
+	}
+	if isStale {
+		warnings = append(warnings, "Its entity has reached this version or a later one, "+
+			"so the correction will be dropped as stale.")
+	}
+	const sameResults = " The correction gets their recorded results instead of new calls, " +
+		"and fails if it passes other arguments."
+	if hasEffects {
+		warnings = append(warnings, "The ledger has external effects of the original."+sameResults)
+	} else if hasSeparateLedger {
+		warnings = append(warnings, "A ledger in another database may have external effects of the original."+sameResults)
+	}
+	return warnings, err
+}
+
+// correctionOffer is what is shown with a conflict: the id of the original that it may replace, or else why it may not.
+type correctionOffer struct {
+	Original int64
+	Refusal  string
+}
+
+// offerCorrection returns the zero value unless m is held as a conflict.
+func offerCorrection(ctx context.Context, store *deduplicator.Store, m Message) (correctionOffer, error) {
+	if m.Reason != deduplicator.Conflict || m.Action != "" {
+		return correctionOffer{}, nil
+	}
+	plan, err := previewCorrection(ctx, store, Filter{IDs: []int64{m.ID}})
+	if errors.Is(err, ErrRefused) {
+		return correctionOffer{Refusal: plain(err)}, nil
+	}
+	return correctionOffer{Original: plan.Original}, err
+}

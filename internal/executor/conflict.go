@@ -1,0 +1,158 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// Another payload under a recorded key may be a correction, or a second event of a producer that reuses ids. It is held
+// as a conflict, and an operator decides. The operator's tools have none of the user's extractors, so what that
+// decision needs is stored in the conflict's record.
+
+// Subject is what the extractors have read from a held message. Zero values are unknown, and entities are encoded as
+// in a column. It is part of the stored record. A retry does not use it, but calls the extractors again.
+type Subject struct {
+	Entity string `json:"entity,omitempty"` // of KeepOrder or Sequence
+	Number int64  `json:"number,omitempty"` // of Sequence
+
+	VersionedEntity string `json:"versioned_entity,omitempty"` // of RejectStale
+	Version         int64  `json:"version,omitempty"`
+}
+
+// RecordedSubject returns what is known about a held message. It is zero if an earlier release stored it last.
+func (in *Input) RecordedSubject() Subject { return in.record.Subject }
+
+func subjectOf(id identity) Subject {
+	s := Subject{Entity: sqldb.EncodeKey(id.entity), VersionedEntity: sqldb.EncodeKey(id.versionedEntity)}
+	s.Number = max(id.sequenceNumber(), 0)
+	if id.version != nil {
+		s.Version = *id.version
+	}
+	return s
+}
+
+// conflictRecord is the claim that a conflict could not make.
+type conflictRecord struct {
+	Key         string `json:"key"` // as it is stored
+	Fingerprint []byte `json:"fingerprint"`
+
+	// Original stands in for the subject of an original whose own record has none.
+	Original Subject `json:"original,omitzero"`
+}
+
+// describeConflict gives the hold of a conflict its record. If the original is stored, the error then names it.
+func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
+	if h.Failure.Reason != heldstore.Conflict || h.Job == nil {
+		return nil
+	}
+	h.conflict = &conflictRecord{Key: sqldb.EncodeKey(h.Job.claim.Key), Fingerprint: h.Job.claim.Fingerprint}
+	originals, err := e.Policy.Store.Held().WithKey(ctx, sqldb.EncodeKey(e.Route.Handler), h.conflict.Key)
+	if len(originals) == 0 {
+		return err
+	}
+	original := &originals[0].Held
+	h.conflict.Original = subjectOf(e.storedIdentity(ctx, original))
+	advice := fmt.Sprintf("the original, message %d, has had no effect; "+
+		"if this message corrects it, use held correct or the console", original.ID)
+	if doubt := checkNoEffect(originals); doubt != nil {
+		advice = doubt.Error()
+	}
+	failure := *h.Failure // The caller may hold it again.
+	failure.Err = fmt.Errorf("%w; %s", failure.Err, advice)
+	h.Failure = &failure
+	return nil
+}
+
+// ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release stored it last.
+func (in *Input) ConflictingKey() string {
+	if in.record.Conflict == nil {
+		return ""
+	}
+	return in.record.Conflict.Key
+}
+
+// Replacing returns how a conflict replaces its original, given all messages with its [Input.ConflictingKey]. An error
+// says why it must not.
+func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacement, error) {
+	if err := checkNoEffect(originals); err != nil {
+		return heldstore.Replacement{}, err
+	}
+	original := HeldInput(&originals[0].Held)
+	if err := in.checkSameEvent(&original); err != nil {
+		return heldstore.Replacement{}, err
+	}
+
+	snap := snapshot{record: in.record, pinned: message.Metadata{}}
+	record := &snap.record
+	record.Conflict, record.Unreached = nil, false
+	record.Attempts = -(original.Held.Attempts + 1) // The row goes on counting, but the correction has not failed yet.
+	// The key has kept duplicates out since the original claimed it, so it is the original's age that counts.
+	record.AgeUnchecked, record.Published = original.record.AgeUnchecked, original.record.Published
+
+	row := *in.Held
+	row.Message = snap.message(in.Message)
+	row.Reason, row.Error = heldstore.Failed, "middleware: this correction has replaced its original, and has not run yet"
+	if original.Held.Reason.OutOfTurn() {
+		row.Reason = original.Held.Reason
+	}
+	row.Entity, row.Position = original.Held.Entity, original.Held.Position
+	if row.Entity == "" {
+		row.Entity, row.Position = record.Subject.Entity, record.Subject.Number
+	}
+	return heldstore.Replacement{
+		Original: originals[0], Correction: row, Fingerprint: in.record.Conflict.Fingerprint,
+		OriginalError: fmt.Sprintf("middleware: replaced by a correction with key %s; it was held for: %s",
+			text.Quote(original.Held.Key), original.Held.Error),
+	}, nil
+}
+
+// checkNoEffect returns an error unless the stored messages of a key prove that the key has had no effect.
+func checkNoEffect(originals []heldstore.Original) error {
+	for _, o := range originals {
+		if !o.Held.Reason.HadNoEffect() {
+			return fmt.Errorf("the original, message %d, may have had its effect: its reason is %s", o.Held.ID, o.Held.Reason)
+		}
+	}
+	switch len(originals) {
+	case 0:
+		return errors.New("the original was processed or erased; to change its effect, publish an event with a new key")
+	case 1:
+		return nil
+	}
+	return fmt.Errorf("messages %d and %d both have its key; erase one of them", originals[0].Held.ID, originals[1].Held.ID)
+}
+
+// checkSameEvent returns an error if a conflict and its original are known to differ in entity or sequence number.
+func (in *Input) checkSameEvent(original *Input) error {
+	own, other := in.record.Subject, cmp.Or(original.record.Subject, in.record.Conflict.Original)
+	if !strings.HasPrefix(original.Held.Entity, heldstore.PartitionLanePrefix) {
+		other.Entity, other.Number = cmp.Or(other.Entity, original.Held.Entity), cmp.Or(other.Number, original.Held.Position)
+	}
+	var partitionErr error
+	if other.Entity == "" && other.VersionedEntity == "" { // Nothing else says which entity it is about.
+		const field = envelope.PartitionKey
+		partitionErr = checkSame("partition key", in.Message.Metadata[field], original.Message.Metadata[field])
+	}
+	return cmp.Or(checkSame("entity", own.Entity, other.Entity),
+		checkSame("entity", own.VersionedEntity, other.VersionedEntity),
+		checkSame("sequence number", own.Number, other.Number), partitionErr)
+}
+
+func checkSame[T string | int64](what string, own, original T) error {
+	var unknown T
+	if own == unknown || original == unknown || own == original {
+		return nil
+	}
+	return fmt.Errorf("its %s is %s and the original's is %s, so it is another event; publish it with a new key",
+		what, text.Quote(fmt.Sprint(own)), text.Quote(fmt.Sprint(original)))
+}
