@@ -2,11 +2,13 @@ package operate
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 )
 
 // search leads to the page of an entity or a message, or shows the state of a key in each handler and the
@@ -27,16 +29,18 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 		IsEntity   bool
 		Matches    []Match
 		Outgoing   []outgoingList
+		Others     metadataSearch
 	}{frame: f, Text: text, Matches: matches}
 	view.Outgoing = c.findOutgoing(ctx, f, outgoingFilter{UUID: text}, outgoingFilter{Entity: text})
 	lists := len(view.Outgoing)
 	view.Outgoing = slices.DeleteFunc(view.Outgoing, func(l outgoingList) bool { return l.Filter.Entity != "" })
 	view.IsEntity = len(steps) > 0 || lists > len(view.Outgoing)
 	f.Title = short(escaped(text), 200)
+	view.Others = c.searchMetadata(ctx, f, metadataSearch{Value: text}, withSteps(matches, steps))
 	switch {
 	case slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }):
 		view.Lead = processedKey
-	case len(view.Outgoing) > 0:
+	case len(view.Outgoing) > 0, len(view.Others.Hits) > 0, f.Missing != "":
 	case view.IsEntity && len(matches) == 0:
 		return seeOther(w, "entity?id="+url.QueryEscape(escaped(text)))
 	case !view.IsEntity && len(matches) == 1:
@@ -45,6 +49,17 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 		f.Title, view.Lead = f.Title+" is unknown", unknownKey
 	}
 	return c.render(w, http.StatusOK, "search", view)
+}
+
+// searchMetadata leaves time for the rest of the page, which says so if the search has not finished.
+func (c *console) searchMetadata(ctx context.Context, f *frame, search metadataSearch, known []Match) metadataSearch {
+	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
+	defer cancel()
+	search.AllFields = f.MayRead
+	if err := search.run(ctx, c.store.Database(), known); err != nil {
+		f.Missing = "the search of held messages, for which held find has no time limit: " + err.Error()
+	}
+	return search
 }
 
 // cell is what became of an event in one handler.
@@ -76,10 +91,12 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		Events   []eventRow
 		Outputs  []refusal
 		Outgoing []outgoingList
+		Others   metadataSearch
 		Trail    bool // there is one
 	}{frame: f, Outputs: outputs}
 	if id != "" {
 		view.Outgoing = c.findOutgoing(r.Context(), f, outgoingFilter{Entity: id})
+		view.Others = c.searchMetadata(r.Context(), f, metadataSearch{Value: id, OutsideLanes: true}, withSteps(nil, steps))
 	}
 	f.Title = cmp.Or(escaped(id), "Which entity?")
 	names, states := map[string]bool{}, map[string]int{}
@@ -115,10 +132,11 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 	case states["held"] > 0:
 		blocked := tally{N: states["behind"], More: states["held"]+states["behind"] >= pageSize}
 		view.Lead = backlog{Held: tally{N: states["held"]}, Behind: blocked}.headline() + "."
-	case len(steps) == 0:
-		view.Lead = "It has no held or skipped messages."
-	default:
-		view.Lead = "It has no held messages."
+	case len(view.Others.Hits) == 0 && f.Missing == "":
+		view.Lead = "No held message is known under this name."
+	}
+	if found := (tally{N: len(view.Others.Hits), More: view.Others.More}); found.N > 0 {
+		view.Lead = strings.TrimSpace(view.Lead + " Its name is in the metadata of " + found.Of("message") + " below.")
 	}
 	return c.render(w, http.StatusOK, "entity", view)
 }

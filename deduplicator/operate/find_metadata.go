@@ -1,0 +1,164 @@
+package operate
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// The column entity names a lane, so it is empty without KeepOrder or Sequence. The search therefore also looks for a
+// whole value in the stored metadata. Such a hit is no proof: "7" may be another order's version. So a hit names its
+// fields, and no action selects by them.
+
+// hit is a result of the search.
+type hit struct {
+	Match
+	Fields []string `json:"fields,omitempty"` // those that have the value, if the message was found by its metadata
+}
+
+// The fields of a hit that every user may search. The first is what an ordering option has read from the message.
+const (
+	entityField    = "(entity)"
+	partitionField = envelope.PartitionKey
+)
+
+// What is said where held messages may be missing from a list.
+const (
+	onlyLanes = "Selecting by entity covers only the messages that KeepOrder or Sequence keeps in order under that name."
+	moreHits  = "More messages have this value: at most 100 are listed for each field."
+)
+
+// metadataSearch finds the held and skipped messages that have a value in their metadata.
+type metadataSearch struct {
+	Value string
+
+	// AllFields is false for a user who may not read metadata, and who must not learn it by guessing either.
+	AllFields bool
+
+	// OutsideLanes leaves out the messages in lanes, so that a blocked backlog is not read. Otherwise all rows are.
+	OutsideLanes bool
+
+	Hits []hit
+	More bool // Some field has more hits than are listed.
+
+	counts map[string]int // of hits, by field
+	full   [][]byte       // the stored form of each field, with the value, that needs no further hits
+}
+
+// query selects a superset of the hits. Metadata that is not UTF-8 is no JSON object, and is always selected.
+func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyField, inRecord []byte) (*sql.Rows, error) {
+	contains := "INSTR(metadata, ?) > 0"
+	if db.Dialect == sqldb.PostgreSQL {
+		contains = "POSITION(CAST(? AS bytea) IN metadata) > 0"
+	}
+	from := func(table, state, at string) string {
+		return "SELECT consumer_name, message_key, '" + state + "', " + db.Dialect.Epoch(at) + ", id, topic, metadata FROM " +
+			table + " WHERE entity <> ? AND (" + contains + " OR " + contains + " OR SUBSTR(metadata, 1, 1) <> ?)"
+	}
+	held, args := from("{held_messages}", stateHeld, "held_at"), []any{key(s.Value), inAnyField, inRecord, objectStart}
+	var handlerArgs []any
+	if s.OutsideLanes {
+		handlers, err := heldQueues.handlers(ctx, db) // The index of lanes starts with the handler.
+		if err != nil {
+			return nil, err
+		}
+		among, names := sqldb.In(append(handlers, "")) // SQL has no empty list.
+		held, handlerArgs = held+" AND entity = '' AND consumer_name"+among, names
+	}
+	query := held + " UNION ALL " + from("{skipped_messages}", stateSkipped, "skipped_at")
+	return db.QueryContext(ctx, db.Bind(query), slices.Concat(args, handlerArgs, args)...)
+}
+
+var objectStart = []byte("{")
+
+// run sets Hits, without the known messages and those in the lane of that name.
+func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Match) error {
+	inAnyField, inRecord := []byte(":"+jsonString(s.Value)), s.storedForm(entityField)
+	s.counts = map[string]int{}
+	rows, err := s.query(ctx, db, inAnyField, inRecord)
+	err = sqldb.EachRow(rows, err, func() error {
+		var topic string
+		var metadata sql.RawBytes
+		m, err := scanMatch(func(columns ...any) error { return rows.Scan(append(columns, &topic, &metadata)...) })
+		// A value such as a version may be in every row, and decoding them all would take seconds.
+		unlisted := bytes.Count(metadata, inAnyField) + bytes.Count(metadata, inRecord)
+		for _, field := range s.full {
+			unlisted -= bytes.Count(metadata, field)
+		}
+		isCandidate := err == nil && (unlisted > 0 || !bytes.HasPrefix(metadata, objectStart))
+		if isCandidate && !slices.ContainsFunc(known, func(k Match) bool { return k.ID == m.ID }) {
+			s.add(m, s.matchingFields(topic, metadata))
+		}
+		return err
+	})
+	slices.SortFunc(s.Hits, func(a, b hit) int { // The rarest field is the likeliest to be an id.
+		return cmp.Or(cmp.Compare(s.rarity(a), s.rarity(b)), cmp.Compare(a.ID, b.ID))
+	})
+	return err
+}
+
+// add lists a message unless all its fields have a page of hits. With one limit for all fields, the events with
+// version 7 would crowd out those of order 7.
+func (s *metadataSearch) add(m Match, fields []string) {
+	found := hit{Match: m}
+	for _, field := range fields {
+		if s.counts[field]++; s.counts[field] == pageSize+1 {
+			s.full = append(s.full, s.storedForm(field))
+		}
+		if s.AllFields || field == entityField || field == partitionField {
+			found.Fields = append(found.Fields, field)
+		}
+	}
+	if s.rarity(found) <= pageSize {
+		s.Hits = append(s.Hits, found)
+	} else if len(found.Fields) > 0 {
+		s.More = true
+	}
+}
+
+// rarity returns the number of hits in the rarest field of h, up to one more than a page.
+func (s *metadataSearch) rarity(h hit) int {
+	fewest := pageSize + 1
+	for _, field := range h.Fields {
+		fewest = min(fewest, s.counts[field])
+	}
+	return fewest
+}
+
+func (s *metadataSearch) matchingFields(topic string, metadata []byte) (fields []string) {
+	msg, _ := envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
+	in := executor.HeldInput(&heldstore.Message{Topic: topic, Message: msg})
+	if subject, entity := in.RecordedSubject(), key(s.Value); subject.Entity == entity || subject.VersionedEntity == entity {
+		fields = append(fields, entityField)
+	}
+	for _, field := range slices.Sorted(maps.Keys(msg.Metadata)) {
+		if msg.Metadata[field] == s.Value {
+			fields = append(fields, field)
+		}
+	}
+	return fields
+}
+
+// storedForm returns the bytes by which the column metadata shows that a field has the value.
+func (s *metadataSearch) storedForm(field string) []byte {
+	if field != entityField {
+		return []byte(jsonString(field) + ":" + jsonString(s.Value))
+	}
+	// The record is JSON within a JSON string. The names of both entities of an executor.Subject end alike.
+	return []byte(strings.TrimSuffix(jsonString(`entity":` + jsonString(key(s.Value)))[1:], `"`))
+}
+
+func jsonString(s string) string {
+	encoded, _ := json.Marshal(s) // A string can always be encoded.
+	return string(encoded)
+}
