@@ -17,6 +17,9 @@ import (
 
 // seek is [read] for short index lookups, which need no planner settings and so take one round trip.
 func seek[T any](ctx context.Context, db *sqldb.Database, scan func(sqldb.Scan) (T, error), query string, args ...any) ([]T, error) {
+	if err := sqldb.NeedAllTables(db); err != nil {
+		return nil, err
+	}
 	rows, err := db.QueryContext(ctx, db.Bind(query), args...)
 	return sqldb.Collect(rows, err, scan)
 }
@@ -183,6 +186,9 @@ func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit
 
 // read returns what scan makes of each row of a query.
 func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(...any) error) (T, error), query string, args ...any) (all []T, err error) {
+	if err := sqldb.NeedAllTables(db); err != nil {
+		return nil, err
+	}
 	if db.Dialect != deduplicator.PostgreSQL {
 		return seek(ctx, db, scan, query, args...)
 	}

@@ -42,6 +42,9 @@ var errNoChange = errors.New("nothing has changed")
 
 // Record runs work in a transaction that also stores the entry. After a transient error it runs work again.
 func (e *Entry) Record(ctx context.Context, db *sqldb.Database, work func(Tx) error) error {
+	if err := sqldb.NeedAllTables(db); err != nil {
+		return err
+	}
 	if e.id == "" {
 		e.id = newID()
 	}
