@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -164,9 +165,14 @@ func (p *tab) size(width, height int) {
 // axeVersion is that of the checks for accessibility.
 const axeVersion = "4.14.1"
 
+// installing keeps parallel tests from running npm in one directory.
+var installing sync.Mutex
+
 // axe returns the script of axe-core, which npm brings once.
 func axe(t testing.TB) string {
 	t.Helper()
+	installing.Lock()
+	defer installing.Unlock()
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		t.Fatal(err)

@@ -72,7 +72,7 @@ func TestPages(t *testing.T) {
 		}
 	}
 	quiet := newQuiet(t)
-	checks, shots := axe(t), os.Getenv("SCREENSHOTS")
+	shots := os.Getenv("SCREENSHOTS")
 	for _, page := range []struct {
 		name, title string
 		open        func()
@@ -113,29 +113,7 @@ func TestPages(t *testing.T) {
 		if shots != "" && page.document {
 			p.screenshot(filepath.Join(shots, page.name+".png"))
 		}
-		p.run(checks, nil)
-		for _, mode := range []struct {
-			scheme string
-			width  int
-		}{{"light", 1280}, {"dark", 1280}, {"light", 390}} {
-			p.size(mode.width, 800)
-			p.call("Emulation.setEmulatedMedia", fields{"features": []fields{{"name": "prefers-color-scheme", "value": mode.scheme}, {"name": "prefers-reduced-motion", "value": "reduce"}}})
-			var found []string
-			p.run(`axe.run(document, {runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]}).then(r =>
-				r.violations.map(v => v.id + ": " + v.nodes.slice(0, 3).map(n => n.html + " " + n.failureSummary).join(" | ")))`, &found)
-			var wide int
-			if p.run("document.documentElement.scrollWidth - innerWidth", &wide); wide > 0 {
-				found = append(found, "it scrolls sideways")
-			}
-			var hidden bool // A table scrolls within the page, and may take its buttons out of sight.
-			if p.run("[...document.querySelectorAll('.scroll')].some(e => e.scrollWidth > e.clientWidth)", &hidden); hidden {
-				found = append(found, "a table scrolls sideways")
-			}
-			for _, problem := range append(found, p.problems...) {
-				t.Errorf("%s, %s, %d pixels wide: %s", page.name, mode.scheme, mode.width, problem)
-			}
-			p.problems = nil
-		}
+		p.audit(page.name)
 	}
 
 	// A newcomer retries a message and sees what became of it.
@@ -149,6 +127,35 @@ func TestPages(t *testing.T) {
 	for _, problem := range p.problems {
 		t.Error(problem)
 	}
+}
+
+// audit checks the open page for accessibility and layout, and reports the browser's complaints.
+func (p *tab) audit(name string) {
+	p.Helper()
+	p.run(axe(p), nil)
+	for _, mode := range []struct {
+		scheme string
+		width  int
+	}{{"light", 1280}, {"dark", 1280}, {"light", 390}} {
+		p.size(mode.width, 800)
+		p.call("Emulation.setEmulatedMedia", fields{"features": []fields{{"name": "prefers-color-scheme", "value": mode.scheme}, {"name": "prefers-reduced-motion", "value": "reduce"}}})
+		var found []string
+		p.run(`axe.run(document, {runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]}).then(r =>
+				r.violations.map(v => v.id + ": " + v.nodes.slice(0, 3).map(n => n.html + " " + n.failureSummary).join(" | ")))`, &found)
+		var wide int
+		if p.run("document.documentElement.scrollWidth - innerWidth", &wide); wide > 0 {
+			found = append(found, "it scrolls sideways")
+		}
+		var hidden bool // A table scrolls within the page, and may take its buttons out of sight.
+		if p.run("[...document.querySelectorAll('.scroll')].some(e => e.scrollWidth > e.clientWidth)", &hidden); hidden {
+			found = append(found, "a table scrolls sideways")
+		}
+		for _, problem := range append(found, p.problems...) {
+			p.Errorf("%s, %s, %d pixels wide: %s", name, mode.scheme, mode.width, problem)
+		}
+		p.problems = nil
+	}
+	p.size(1280, 800)
 }
 
 // quiet is a service in which little happens.
