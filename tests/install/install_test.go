@@ -42,9 +42,9 @@ func TestReadmesCommandsBuildAServiceAndKeepItsClients(t *testing.T) { //nolint:
 			service.run(t, "go", "mod", "tidy")
 			before := service.versions(t)
 
-			// The first command is enough for the README's example.
 			service.run(t, get...)
 			service.add(t, "plugin")
+			service.run(t, tidy...)
 			service.run(t, "go", "build", "-trimpath", ".")
 
 			service.add(t, "adapters")
