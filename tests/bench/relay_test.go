@@ -24,6 +24,8 @@ import (
 )
 
 // BenchmarkRelay drains a backlog from PostgreSQL into a publisher that only waits. Run it with -benchtime 1x.
+// In "slow", there are 2,000 outputs, and each publish takes a fixed time. "young" counts the rows read per
+// output, for 20,000 that were stored just before the relay starts.
 func BenchmarkRelay(b *testing.B) {
 	b.Run("slow", func(b *testing.B) {
 		size := scaled(b, 2000)
