@@ -4,6 +4,7 @@ package bench_test
 
 import (
 	"cmp"
+	"maps"
 	"os"
 	"slices"
 	"testing"
@@ -14,21 +15,38 @@ import (
 
 // earlierRelease is the commit in BENCH_RELEASE, from format 3 on. The default is the latest release.
 func earlierRelease() baseline.Release {
-	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5)
+	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5Second)
 }
 
-// BenchmarkRelease finds regressions: today's code and an earlier release take turns on the set-ups of BenchmarkSingle
-// and BenchmarkBrokers. It reports today's rate, and the service's processor time per message, as ratios to the
-// release's. The manual does not publish these figures.
+// BenchmarkRelease finds regressions: today's code and an earlier release take turns on each set-up that has a figure in
+// the README. It reports today's rate, and the service's processor time per message, as ratios to the release's. The
+// manual does not publish these figures.
 func BenchmarkRelease(b *testing.B) {
-	single := workload.Config{Pipelined: earlierRelease().AtLeast(baseline.Format5)}
-	b.Run("single", func(b *testing.B) { compareWithRelease(b, single, singleBacklog) })
-	b.Run("groups", func(b *testing.B) { compareWithRelease(b, grouped, groupedBacklog) })
-	b.Run("batch", func(b *testing.B) { compareWithRelease(b, batched, batchedBacklog) })
+	compare := func(name string, config workload.Config, partitions, backlog int) {
+		b.Run(name, func(b *testing.B) { compareWithRelease(b, config, kafkaBacklog(b, partitions, backlog)) })
+	}
+	singles := map[string]workload.Config{"plugin-pgx": {}}
+	if earlierRelease().AtLeast(baseline.Format5) {
+		singles["middleware-pgx"] = workload.Config{Mode: workload.Middleware}
+		singles["middleware"] = workload.Config{Mode: workload.Middleware, Pipelined: true}
+		singles["plugin"] = workload.Config{Pipelined: true}
+		singles["chained"] = workload.Config{Pipelined: true, Chained: true}
+	}
+	for _, place := range places {
+		for _, name := range slices.Sorted(maps.Keys(singles)) {
+			config := singles[name]
+			config.Distance = place.distance
+			compare(place.name+"-"+name, config, place.partitions, place.backlog)
+		}
+	}
+	slow := concurrent
+	slow.Wait = handlerWait
+	compare("concurrency", slow, 1, 6000)
+	compare("groups", grouped, shards, groupedBacklog)
+	compare("batch", batched, shards, batchedBacklog)
 }
 
-func compareWithRelease(b *testing.B, config workload.Config, backlog int) {
-	from := kafkaBacklog(b, shards, backlog)
+func compareWithRelease(b *testing.B, config workload.Config, from *topic) {
 	micros := map[bool][]float64{} // per message, by Config.Baseline
 	run := func(isReleased bool) func() float64 {
 		return func() float64 {

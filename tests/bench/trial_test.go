@@ -154,8 +154,8 @@ type contender struct {
 }
 
 // compareRates lets the contenders take turns, in alternating order. It reports the median rate as "NAME/s", and the
-// ratio to the other contender in the same round as [reportRatio] does.
-func compareRates(b *testing.B, rounds int, contenders ...contender) {
+// ratio to the other contender in the same round as [reportRatio] does. It returns the rates of each round by name.
+func compareRates(b *testing.B, rounds int, contenders ...contender) map[string][]float64 {
 	rates := map[string][]float64{}
 	for range rounds {
 		for _, c := range contenders {
@@ -169,6 +169,7 @@ func compareRates(b *testing.B, rounds int, contenders ...contender) {
 			reportRatio(b, c.name, rates[c.name], rates[c.against])
 		}
 	}
+	return rates
 }
 
 // reportRatio divides the results of each round. It reports the median of those ratios as "x-NAME", and the interval

@@ -4,7 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -89,11 +91,24 @@ func (s *service) deduplicateByHand(msg *message.Message) error {
 		if err != nil || must(result.RowsAffected()) == 0 {
 			return err
 		}
+		if s.config.RejectStale {
+			version := must(strconv.ParseInt(msg.Metadata["version"], 10, 64))
+			result, err = tx.ExecContext(ctx, raiseVersionByHand, "stock", msg.Metadata["entity"], version)
+			if err != nil || must(result.RowsAffected()) == 0 {
+				return err
+			}
+		}
 		return s.sell(ctx, tx, msg)
 	})
 }
 
+const raiseVersionByHand = "INSERT INTO entity_versions (consumer_name, entity, version) VALUES ($1, $2, $3)" +
+	" ON CONFLICT (consumer_name, entity) DO UPDATE SET version = $3 WHERE entity_versions.version < $3"
+
 func (s *service) runOnWatermillsClient(ctx context.Context, handler message.NoPublishHandlerFunc) {
+	if s.config.RejectStale {
+		s.seedVersions(ctx)
+	}
 	router, topic := s.newRouter(), s.config.Topic
 	if topic.AMQP == "" {
 		subscriber := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(topic.Kafka, s.config.Group), watermill.NopLogger{}))
@@ -114,7 +129,25 @@ func (s *service) newRouter() *message.Router {
 	if s.config.PrintLatency {
 		router.AddMiddleware(printLatency)
 	}
+	if s.config.Replayed > 0 {
+		router.AddMiddleware(printRate(s.config.Replayed))
+	}
 	return router
+}
+
+// printRate prints the messages a second from the end of the first one to the end of the last.
+func printRate(messages int) message.HandlerMiddleware {
+	var handled atomic.Int64
+	firstEnded := sync.OnceValue(time.Now)
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			outputs := must(next(msg))
+			if since := firstEnded(); handled.Add(1) == int64(messages) {
+				fmt.Println(float64(messages-1) / time.Since(since).Seconds())
+			}
+			return outputs, nil
+		}
+	}
 }
 
 // printLatency is outside the transaction, like every middleware.

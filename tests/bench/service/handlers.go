@@ -51,6 +51,10 @@ func (s *service) sell(ctx context.Context, tx *sql.Tx, msg *message.Message) er
 	if s.config.MariaDB {
 		query = "INSERT INTO stock VALUES (?, 1, ?, 0)" + upsertMariaDB
 	}
+	if s.config.OwnVersion {
+		query = "UPDATE stock SET gaps = gaps + abs(version + 1 - $2), sold = sold + 1, version = $2" +
+			" WHERE id = $1 AND version < $2"
+	}
 	_, err = tx.ExecContext(ctx, query, sale.Entity, sale.Version)
 	return err
 }

@@ -7,14 +7,20 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// withDeduplication returns the handler inside the deduplication middleware, wrapped as the Router would wrap it.
+// withDeduplication returns the handler inside the plain middlewares, wrapped as the Router would wrap it.
 func (s *service) withDeduplication() message.NoPublishHandlerFunc {
-	deduplication := must(middleware.NewDeduplication(s.store, deduplicator.FromUUID()))
-	handler := deduplication(func(msg *message.Message) ([]*message.Message, error) {
+	handler := func(msg *message.Message) ([]*message.Message, error) {
 		return nil, s.sell(msg.Context(), middleware.Tx(msg.Context()), msg)
-	})
+	}
+	var options []middleware.Option
+	if s.config.RejectStale {
+		options = append(options, middleware.RejectStale(entityOf, ordering.VersionFromMetadata("version")))
+		handler = must(middleware.NewPartitioning(entityOf))(handler)
+	}
+	handler = must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), options...))(handler)
 	return func(msg *message.Message) error {
 		_, err := handler(msg)
 		return err

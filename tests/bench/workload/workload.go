@@ -61,12 +61,15 @@ type Config struct {
 	Batch       bool
 	Chained     bool
 	KeepOrder   bool
-	RejectStale bool
+	RejectStale bool // In the mode Middleware it also adds NewPartitioning.
+	OwnVersion  bool // In the mode HandWritten, the handler's own UPDATE checks the version.
 
 	Wait         time.Duration // What the handler waits in its transaction.
 	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
 	Broken       bool          // All messages fail until [CommandRetry].
 	PrintLatency bool          // Print the milliseconds from publish to commit for each message.
+
+	Replayed int // Print the rate at which this many messages were handled, since duplicates have no effect to count.
 
 	Size  int
 	Limit time.Duration // Of OutboxRefused.
