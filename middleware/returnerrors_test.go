@@ -1,0 +1,81 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// returnErrors runs a handler under the plugin's ReturnErrors, with a HandlerTimeout of a minute. It returns a function
+// that sends the event "1".
+func (r *plainRig) returnErrors(handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware) func() {
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Logger(r.log)))
+	broker, _ := r.consumeShard(time.Minute, handler, middlewares)
+	return func() { broker.Add(0, event("1")) }
+}
+
+func TestReturnErrorsGetsAnyFailureOfTheHandlerIntoThePoisonQueue(t *testing.T) {
+	t.Parallel()
+	for name, failure := range map[string]error{
+		"ordinary": errNotYet, "long": errors.New(strings.Repeat("x", 140_000)), "cancelled sibling": context.Canceled,
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			poisoned := strictTopic()
+			r.returnErrors(func(*message.Message) error { return failure }, r.poisonQueue(poisoned), watermillmw.Timeout(time.Second))()
+			time.Sleep(time.Second)
+			wantEqual(r, []string{"1"}, poisoned.ids())
+			for _, msg := range poisoned.messages() {
+				wantEqual(r, true, len(msg.Metadata[envelope.PoisonedReason]) <= envelope.MaxReason)
+			}
+		})
+	}
+}
+
+func TestReturnErrorsPoisonsNothingForATimeoutInAnOutage(t *testing.T) {
+	t.Parallel()
+	for name, timeout := range map[string]time.Duration{"Timeout": time.Second, "HandlerTimeout": time.Hour} {
+		virtualPlain(t, name, func(r *plainRig) {
+			down, poisoned, hasFrozen := r.outage(), &topic{}, new(atomic.Bool)
+			r.returnErrors(func(msg *message.Message) error {
+				if !hasFrozen.Swap(true) {
+					down.Store(true)
+					<-msg.Context().Done()
+				}
+				return effect(msg)
+			}, r.poisonQueue(poisoned), watermillmw.Timeout(timeout))()
+			time.Sleep(70 * time.Second)
+			down.Store(false)
+			time.Sleep(time.Minute)
+			wantEqual(r, nil, poisoned.ids())
+			r.want(1, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestWaitingDoesNotUseUpTheHandlerTimeout(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r := asPlain(base)
+		down, poisoned := r.outage(), &topic{}
+		send := r.returnErrors(func(msg *message.Message) error {
+			time.Sleep(50 * time.Second)
+			return effect(msg)
+		}, r.poisonQueue(poisoned))
+		down.Store(true)
+		send()
+		time.Sleep(90 * time.Second)
+		down.Store(false)
+		time.Sleep(90 * time.Second)
+		wantEqual(r, nil, poisoned.ids())
+		r.want(1, "SELECT COUNT(*) FROM effects")
+	})
+}
