@@ -58,6 +58,8 @@ func (p *policy) limitsDeliveries() bool {
 	return p.DeliveryLimit != nil && *p.DeliveryLimit >= 0 && *p.DeliveryLimit < unreachableLimit
 }
 
+func (p *policy) liftsLimit() bool { return p.DeliveryLimit != nil && *p.DeliveryLimit < 0 }
+
 // hazards describes each setting that drops or reorders messages.
 func (p *policy) hazards() (found []string) {
 	if p.limitsDeliveries() {
@@ -97,6 +99,10 @@ func (s *session) watchPolicies(ctx context.Context) {
 		case err != nil && ctx.Err() == nil:
 			s.warn("policies were not checked; verify Config.ManagementURL and the user's management tag: " + err.Error())
 		}
+		if len(policies) > 0 {
+			s.policyLimits.Store(slices.ContainsFunc(policies, (*policy).limitsDeliveries))
+			s.policyLifts.Store(slices.ContainsFunc(policies, (*policy).liftsLimit))
+		}
 		safe := err == nil
 		for _, p := range policies {
 			for _, hazard := range p.hazards() {
@@ -105,9 +111,6 @@ func (s *session) watchPolicies(ctx context.Context) {
 			}
 		}
 		s.policiesSafe.Store(safe)
-		if len(policies) > 0 {
-			s.policyLimits.Store(slices.ContainsFunc(policies, (*policy).limitsDeliveries))
-		}
 	}
 }
 

@@ -80,6 +80,25 @@ func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 	})
 }
 
+func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
+	onService(t, func(s *service) {
+		messages, _ := s.withoutPlugin(s.prefetching(1, amqp.Table{"x-delivery-limit": int32(-1)}), amqpshard.WatermillOptions{})
+		s.next(messages, "1").Nack()
+		s.take(messages, "1", "2", "3")
+	})
+}
+
+func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
+	onService(t, func(s *service) {
+		s.policy(1, `{"delivery-limit":-1,"message-ttl":3600000}`) // The warning about the latter shows that it was read.
+		config := s.existing(s.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		messages, log := s.withoutPlugin(config, amqpshard.WatermillOptions{ManagementURL: s.managementURL()})
+		s.awaitLogged(log, "message-ttl")
+		s.next(messages, "1").Nack()
+		s.take(messages, "1", "2", "3")
+	})
+}
+
 func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config, fixed := f.prefetching(10, nil), new(atomic.Bool)
