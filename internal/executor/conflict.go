@@ -62,6 +62,8 @@ func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 	}
 	original := &originals[0].Held
 	h.conflict.Original = subjectOf(e.storedIdentity(ctx, original))
+	// A correction that is refused for its metadata may be resent with the same UUID and payload, and is no duplicate.
+	h.variant = fmt.Sprint(original.Identity, subjectOf(h.Job.identity), h.Input.Message.Metadata[envelope.PartitionKey])
 	advice := fmt.Sprintf("the original, message %d, has had no effect; "+
 		"if this message corrects it, use held correct or the console", original.ID)
 	if doubt := checkNoEffect(originals); doubt != nil {

@@ -330,7 +330,7 @@ func checkSequence(ctx context.Context, db *sqldb.Database, from rowQuerier, c C
 		return err
 	}
 	isTakenByAnother := last == c.number && Action(action.String) != Skip
-	if last > c.number || isTakenByAnother {
+	if last > c.number || isTakenByAnother || c.entity == ReplacedLane {
 		return &SequenceError{ID: c.ID, Entity: c.entity, Number: c.number, Last: last}
 	}
 	return nil
