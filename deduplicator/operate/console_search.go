@@ -37,6 +37,9 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 	view.IsEntity = len(steps) > 0 || lists > len(view.Outgoing)
 	f.Title = short(escaped(text), 200)
 	view.Others = c.searchMetadata(ctx, f, metadataSearch{Value: text}, withSteps(matches, steps))
+	if len(view.Others.Hits) > 0 { // The entity's own messages must not be harder to see than these.
+		view.Matches = withSteps(matches, slices.DeleteFunc(steps, func(s Step) bool { return s.ID == 0 }))
+	}
 	switch {
 	case slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }):
 		view.Lead = processedKey

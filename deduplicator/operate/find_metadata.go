@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
@@ -23,14 +24,17 @@ import (
 // hit is a result of the search.
 type hit struct {
 	Match
-	Fields []string `json:"fields,omitempty"` // those that have the value, if the message was found by its metadata
+
+	// These are set if the message was found by its metadata.
+	Fields []string            `json:"fields,omitempty"` // those that have the value
+	Reason deduplicator.Reason `json:"reason,omitempty"`
 }
 
-// The fields of a hit that every user may search. The first is what an ordering option has read from the message.
-const (
-	entityField    = "(entity)"
-	partitionField = envelope.PartitionKey
-)
+// entityField stands for the entity that an ordering option has read from a message.
+const entityField = "(entity)"
+
+// namesEntity reports whether a field is known to be an id, which every user may see.
+func namesEntity(field string) bool { return field == entityField || field == envelope.PartitionKey }
 
 // What is said where held messages may be missing from a list.
 const (
@@ -62,8 +66,9 @@ func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyFie
 		contains = "POSITION(CAST(? AS bytea) IN metadata) > 0"
 	}
 	from := func(table, state, at string) string {
-		return "SELECT consumer_name, message_key, '" + state + "', " + db.Dialect.Epoch(at) + ", id, topic, metadata FROM " +
-			table + " WHERE entity <> ? AND (" + contains + " OR " + contains + " OR SUBSTR(metadata, 1, 1) <> ?)"
+		return "SELECT consumer_name, message_key, '" + state + "', " + db.Dialect.Epoch(at) +
+			", id, reason, topic, metadata FROM " + table +
+			" WHERE entity <> ? AND (" + contains + " OR " + contains + " OR SUBSTR(metadata, 1, 1) <> ?)"
 	}
 	held, args := from("{held_messages}", stateHeld, "held_at"), []any{key(s.Value), inAnyField, inRecord, objectStart}
 	var handlerArgs []any
@@ -87,9 +92,10 @@ func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Ma
 	s.counts = map[string]int{}
 	rows, err := s.query(ctx, db, inAnyField, inRecord)
 	err = sqldb.EachRow(rows, err, func() error {
+		var reason deduplicator.Reason
 		var topic string
 		var metadata sql.RawBytes
-		m, err := scanMatch(func(columns ...any) error { return rows.Scan(append(columns, &topic, &metadata)...) })
+		m, err := scanMatch(func(columns ...any) error { return rows.Scan(append(columns, &reason, &topic, &metadata)...) })
 		// A value such as a version may be in every row, and decoding them all would take seconds.
 		unlisted := bytes.Count(metadata, inAnyField) + bytes.Count(metadata, inRecord)
 		for _, field := range s.full {
@@ -97,25 +103,33 @@ func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Ma
 		}
 		isCandidate := err == nil && (unlisted > 0 || !bytes.HasPrefix(metadata, objectStart))
 		if isCandidate && !slices.ContainsFunc(known, func(k Match) bool { return k.ID == m.ID }) {
-			s.add(m, s.matchingFields(topic, metadata))
+			msg, _ := envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
+			in := executor.HeldInput(&heldstore.Message{Topic: topic, Message: msg})
+			m.Key = cmp.Or(in.ConflictingKey(), m.Key)
+			s.add(hit{Match: m, Reason: reason}, s.matchingFields(&in))
 		}
 		return err
 	})
-	slices.SortFunc(s.Hits, func(a, b hit) int { // The rarest field is the likeliest to be an id.
-		return cmp.Or(cmp.Compare(s.rarity(a), s.rarity(b)), cmp.Compare(a.ID, b.ID))
-	})
+	slices.SortFunc(s.Hits, func(a, b hit) int { return cmp.Or(s.rank(a)-s.rank(b), cmp.Compare(a.ID, b.ID)) })
 	return err
+}
+
+// rank puts entities and partition keys first. Of the other fields, the rarest is the likeliest to be an id.
+func (s *metadataSearch) rank(h hit) int {
+	if slices.ContainsFunc(h.Fields, namesEntity) {
+		return 0
+	}
+	return s.rarity(h)
 }
 
 // add lists a message unless all its fields have a page of hits. With one limit for all fields, the events with
 // version 7 would crowd out those of order 7.
-func (s *metadataSearch) add(m Match, fields []string) {
-	found := hit{Match: m}
+func (s *metadataSearch) add(found hit, fields []string) {
 	for _, field := range fields {
 		if s.counts[field]++; s.counts[field] == pageSize+1 {
 			s.full = append(s.full, s.storedForm(field))
 		}
-		if s.AllFields || field == entityField || field == partitionField {
+		if s.AllFields || namesEntity(field) {
 			found.Fields = append(found.Fields, field)
 		}
 	}
@@ -135,14 +149,12 @@ func (s *metadataSearch) rarity(h hit) int {
 	return fewest
 }
 
-func (s *metadataSearch) matchingFields(topic string, metadata []byte) (fields []string) {
-	msg, _ := envelope.DecodeMessage("", metadata, nil) // Damaged metadata reads as none.
-	in := executor.HeldInput(&heldstore.Message{Topic: topic, Message: msg})
+func (s *metadataSearch) matchingFields(in *executor.Input) (fields []string) {
 	if subject, entity := in.RecordedSubject(), key(s.Value); subject.Entity == entity || subject.VersionedEntity == entity {
 		fields = append(fields, entityField)
 	}
-	for _, field := range slices.Sorted(maps.Keys(msg.Metadata)) {
-		if msg.Metadata[field] == s.Value {
+	for _, field := range slices.Sorted(maps.Keys(in.Message.Metadata)) {
+		if in.Message.Metadata[field] == s.Value {
 			fields = append(fields, field)
 		}
 	}

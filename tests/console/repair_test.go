@@ -48,6 +48,9 @@ func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	p.open(q.site)
 	p.typeInto("#find", "7")
 	p.submit("document.querySelector('#find').form.requestSubmit()", "paid-8\tversion")
+	var first string
+	p.run("document.querySelector('tbody tr').innerText", &first)
+	assert.Contains(t, first, "paid-7", "the order's own message comes first")
 	p.audit("search")
 	p.submit(`document.querySelector('a[href="message?id=2"]').click()`, "The original, message 1, has had no effect")
 	p.audit("conflict")
