@@ -2,8 +2,10 @@ package broker
 
 import (
 	"errors"
+	"fmt"
 	"math"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -11,11 +13,15 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
-type rabbitMQ struct{ config amqpshard.Config }
+type rabbitMQ struct {
+	rabbitMQTopics
+	config amqpshard.Config
+}
 
 func newRabbitMQ(e endpoint, c Config) (backend, error) {
 	config, err := rabbitMQConfig(e, c)
@@ -25,7 +31,7 @@ func newRabbitMQ(e endpoint, c Config) (backend, error) {
 	if c.RabbitMQ != nil {
 		c.RabbitMQ(&config)
 	}
-	return rabbitMQ{config: config}, nil
+	return rabbitMQ{rabbitMQTopics: newRabbitMQTopics(c), config: config}, nil
 }
 
 func rabbitMQConfig(e endpoint, c Config) (amqpshard.Config, error) {
@@ -105,16 +111,51 @@ func (r rabbitMQ) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, 
 	if err != nil {
 		return nil, err
 	}
-	return rabbitMQPublisher{publisher}, nil
+	return rabbitMQPublisher{shardPublisher: publisher, topics: r.rabbitMQTopics}, nil
 }
 
-type rabbitMQPublisher struct{ shardPublisher }
+// rabbitMQTopics is what both kinds of RabbitMQ client make of Config.Topics.
+type rabbitMQTopics struct{ needsNoReader map[string]bool }
+
+func newRabbitMQTopics(c Config) rabbitMQTopics {
+	topics := rabbitMQTopics{needsNoReader: map[string]bool{}}
+	for topic, groups := range c.Topics {
+		topics.needsNoReader[topic] = len(groups) == 0
+	}
+	return topics
+}
+
+func (rabbitMQTopics) groupsToDeclare(readers []string) []string { return readers }
+
+type rabbitMQPublisher struct {
+	shardPublisher
+	topics rabbitMQTopics
+}
 
 func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) error {
 	err := p.shardPublisher.Publish(topic, messages...)
-	var failed *ordering.PublishError
-	if errors.As(err, &failed) && errors.Is(failed.Err, amqpshard.ErrNoGroup) {
+	failed, ok := errors.AsType[*ordering.PublishError](err)
+	if !ok || !errors.Is(failed.Err, amqpshard.ErrNoGroup) {
+		return err
+	}
+	switch refusal, refused := errors.AsType[*amqp.Error](failed.Err); {
+	case refused && refusal.Code == amqp.PreconditionFailed: // That exchange may have readers.
+		failed.Err = fmt.Errorf("an exchange of another type has this name; choose another topic: %w", ErrUnknownTopic)
+	case p.topics.needsNoReader[topic] && mayDiscard(messages, failed):
+		return nil
+	default:
 		failed.Err = ErrUnknownTopic
 	}
 	return err
+}
+
+// mayDiscard reports whether a Publish that found no group can count as done. The error gives only the first message's
+// cause. A group may have subscribed after that, and once it has one of the messages it must get the later ones too.
+func mayDiscard(messages []*message.Message, failed *ordering.PublishError) bool {
+	notStored := len(failed.Refused) + len(failed.Unsent)
+	if slices.Contains(failed.Unknown, messages[0].UUID) {
+		notStored++
+	}
+	isDeadLetter := func(msg *message.Message) bool { return envelope.IsDeadLetter(msg.Metadata) }
+	return notStored == len(messages) && !slices.ContainsFunc(messages, isDeadLetter)
 }

@@ -129,7 +129,6 @@ func TestInvalidConfigGetsTheSameErrorOnBothBrokers(t *testing.T) {
 		"CloseTimeout is -1s":   {CloseTimeout: -time.Second},
 		`topic is "new orders"`: {Topics: map[string][]string{"new orders": {"stock"}}},
 		"reserved":              {Topics: map[string][]string{"amq": {"stock"}}},
-		"list the groups":       {Topics: map[string][]string{"orders": nil}},
 		"a group in":            {Topics: map[string][]string{"orders": {""}}},
 		"does not enable it":    {TLS: &tls.Config{MinVersion: tls.VersionTLS13}},
 	} {

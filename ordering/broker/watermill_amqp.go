@@ -28,6 +28,8 @@ const (
 
 // watermillAMQP builds on watermill-amqp and an x-consistent-hash exchange.
 type watermillAMQP struct {
+	rabbitMQTopics
+
 	config  stockamqp.Config
 	hosts   []string
 	shards  int
@@ -48,6 +50,8 @@ func newWatermillAMQP(e endpoint, c Config) (backend, error) {
 	w := watermillAMQP{
 		hosts: e.hosts, shards: cmp.Or(own.Shards, defaultShards), key: c.Key, publishTimeout: c.PublishTimeout,
 		options: amqpshard.WatermillOptions{HandlerTimeout: c.HandlerTimeout, CloseTimeout: c.CloseTimeout},
+
+		rabbitMQTopics: newRabbitMQTopics(c),
 	}
 	url, connection := own.URLs[0], own.Connection
 	connection.Heartbeat = amqpHeartbeat
@@ -78,7 +82,7 @@ func (w watermillAMQP) newPublisher(logger watermill.LoggerAdapter) (shardPublis
 		return nil, fmt.Errorf("broker: publisher for %s: %w", strings.Join(w.hosts, ", "), err)
 	}
 	publisher.PublishTimeout = w.publishTimeout
-	return rabbitMQPublisher{publisher}, nil
+	return rabbitMQPublisher{shardPublisher: publisher, topics: w.rabbitMQTopics}, nil
 }
 
 // dialAnyNode returns a dialer that tries the hosts in random order, with TLS unless encryption is nil.
