@@ -116,7 +116,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 
 		_, err = subscriber.Subscribe(t.Context(), topic)
 		require.ErrorIs(t, err, ordering.ErrSubscribed)
-		_, resized := open(t, s, broker.Config{Shards: 4, Group: group})
+		_, resized := open(t, s, broker.Config{Shards: 32, Group: group})
 		require.ErrorIs(t, resized.SubscribeInitialize(topic), ordering.ErrShards)
 	})
 }

@@ -44,7 +44,7 @@ func TestChosenPartitioner(t *testing.T) {
 	}
 }
 
-// A topic with another number of partitions is refused on every way to it. Without
+// A topic with too few partitions is refused on every way to it. Without
 // Config.Shards any is taken, and a new topic gets the default.
 func TestShards(t *testing.T) {
 	t.Parallel()
