@@ -2,184 +2,180 @@ package scaling_test
 
 import (
 	"fmt"
-	"strings"
 	"testing"
-	"time"
 
-	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// These tests follow docs/operations/resharding.md.
+// These tests follow the steps of docs/operations/resharding.md in a [shop], whose producer restarts at each step.
 
-// topicLayout is a topic with a number of shards.
-type topicLayout struct {
-	name       string
-	publisher  message.Publisher
-	subscriber func() message.Subscriber
+const oldShards, newShards = 2, 4
 
-	// mark notes the topic's end offsets. Its result reports whether the group has passed them.
-	mark func() (passed func() bool)
-}
-
-func (l topicLayout) publish(messages ...*message.Message) error {
-	return l.publisher.Publish(l.name, messages...)
+// clientFor returns the config of a client that declares topics for its group.
+func clientFor(group string, shards int, topics ...string) broker.Config {
+	config := broker.Config{Group: group, Shards: shards, Topics: map[string][]string{}}
+	for _, topic := range topics {
+		config.Topics[topic] = []string{group}
+	}
+	return config
 }
 
 func TestReshardingByANewTopicKeepsOrder(t *testing.T) {
 	t.Parallel()
-	t.Run("kafka", func(t *testing.T) {
-		t.Parallel()
-		group := "shop-" + watermill.NewShortUUID()
-		moveToNewTopic(t, testdb.Create(t, testdb.PGX), kafkaTopic(t, group, 2), kafkaTopic(t, group, 5))
-	})
-	t.Run("sql", func(t *testing.T) {
-		t.Parallel()
-		testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-			moveToNewTopic(t, database, sqlTopic(t, database, 2), sqlTopic(t, database, 5))
-		})
+	onKafkaAndSQL(t, func(t *testing.T, at site, s *shop) {
+		original, stopOld := s.start()
+		both := release{first: original.first, topic: s.orders + ".v2", both: true}
+		both.second = clientFor(s.group, newShards, both.topic)
+		final := release{first: clientFor(s.group, oldShards, s.payments), second: both.second, topic: both.topic}
+
+		at.open(both.second) // Step 1.
+		s.deployProducer(original)
+
+		s.deployProducer(both) // Step 2.
+
+		passed := at.mark(s.orders, s.group) // Step 3.
+		s.deployProducer(both)
+		app.Await(t, "the group to pass the old topic's end offsets", passed)
+
+		stopNew := s.consume(both, prompt) // Step 4.
+		s.deployProducer(both)
+		stopOld()
+
+		s.deployProducer(final) // Step 5.
+		stopNew()
+
+		at.remove(s.orders) // Step 6.
+		s.consume(final, prompt)
+		s.deployProducer(final)
+		s.finish()
+		require.Zero(t, at.shards(s.orders), "the old topic is back")
+		require.Equal(t, newShards, at.shards(final.topic))
 	})
 }
 
-func moveToNewTopic(t *testing.T, database *testdb.Database, from, to topicLayout) {
-	both := func(messages ...*message.Message) error {
-		if err := from.publish(messages...); err != nil {
-			return err
+func TestReshardingWithAPauseKeepsOrder(t *testing.T) {
+	t.Parallel()
+	onKafkaAndSQL(t, func(t *testing.T, at site, s *shop) {
+		_, stopOld := s.start()
+		final := release{
+			first: clientFor(s.group, oldShards, s.payments), second: clientFor(s.group, newShards, s.orders), topic: s.orders,
 		}
-		return to.publish(messages...)
-	}
-	s := newShop(t, database, from.publish)
-	stopOld := s.consume(from.name, from.subscriber(), lagging)
-	s.advance()
 
-	require.NoError(t, to.subscriber().(message.SubscribeInitializer).SubscribeInitialize(to.name))
-	s.deployPublishers(from.publish, both)
-	app.Await(t, "the group to pass the old topic's end offsets", from.mark())
-	s.consume(to.name, to.subscriber(), prompt)
-	s.advance()
-	stopOld()
-	s.deployPublishers(both, to.publish)
-	s.finish()
+		s.runProducers() // Step 1.
+
+		s.ordersCatchUp.Store(true) // Step 2.
+		app.Await(t, "the group to pass the end offsets", at.mark(s.orders, s.group))
+		stopOld()
+
+		at.resize(s.orders) // Step 3.
+
+		s.consume(final, prompt) // Step 4.
+		s.deployProducer(final)
+		s.finish()
+		require.Equal(t, newShards, at.shards(s.orders))
+	})
 }
 
 // While publishers are deployed, an entity's events alternate between the topics. No time to move the handlers is right.
 func TestMovingThePublishersFirstReorders(t *testing.T) {
 	t.Parallel()
-	group := "shop-" + watermill.NewShortUUID()
-	from, to := kafkaTopic(t, group, 2), kafkaTopic(t, group, 5)
-	for number, topic := range []topicLayout{from, to, from, to} {
-		require.NoError(t, topic.publish(app.Event("order", number+1)))
+	id := watermill.NewShortUUID()
+	topics := []string{"orders-" + id, "orders-" + id + ".v2"}
+	publisher, subscriber := kafkaSite(t, "own").open(clientFor("shop-"+id, oldShards, topics...))
+	for number := range 4 {
+		require.NoError(t, publisher.Publish(topics[number%2], app.Event("order", number+1)))
 	}
 	var order []string
-	for _, topic := range []topicLayout{from, to} {
-		messages := testdb.Must(topic.subscriber().Subscribe(t.Context(), topic.name))(t)
-		for _, msg := range brokers.Take(t, messages, 2) {
+	for _, topic := range topics {
+		for _, msg := range brokers.Take(t, testdb.Must(subscriber.Subscribe(t.Context(), topic))(t), 2) {
 			order = append(order, msg.Metadata.Get("number"))
 		}
 	}
 	require.Equal(t, []string{"1", "3", "2", "4"}, order)
 }
 
-func kafkaTopic(t *testing.T, group string, shards int) topicLayout {
-	addresses := strings.Split(services.Value(t, services.Kafka), ",")
-	config := kafkashard.Config{Brokers: addresses, Group: group, Shards: shards, Key: app.Entity}
-	name := "orders-" + watermill.NewShortUUID()
-	mark := func() func() bool {
-		client := brokers.Open(sarama.NewClient(addresses, nil))(t)
-		admin := testdb.Must(sarama.NewClusterAdminFromClient(client))(t)
-		partitions, ends := testdb.Must(client.Partitions(name))(t), map[int32]int64{}
-		for _, partition := range partitions {
-			ends[partition] = testdb.Must(client.GetOffset(name, partition, sarama.OffsetNewest))(t)
-		}
-		return func() bool {
-			offsets := testdb.Must(admin.ListConsumerGroupOffsets(group, map[string][]int32{name: partitions}))(t)
-			for partition, end := range ends {
-				if offsets.GetBlock(name, partition).Offset < end {
-					return false
-				}
-			}
-			return true
-		}
-	}
-	return topicLayout{
-		name: name, mark: mark, publisher: brokers.Open(kafkashard.NewPublisher(config, nil))(t),
-		subscriber: func() message.Subscriber { return brokers.Open(kafkashard.NewSubscriber(config, nil))(t) },
-	}
-}
-
-func sqlTopic(t *testing.T, database *testdb.Database, shards int) topicLayout {
-	db := database.Open(t)
-	db.SetMaxOpenConns(shards + 3)
-	config := sqlshard.Config{DB: db, Group: "shop", Shards: shards, Key: app.Entity, PollInterval: 20 * time.Millisecond}
-	name := fmt.Sprint("orders-", shards)
-	mark := func() func() bool {
-		var behind []string
-		for shard := range shards {
-			row := fmt.Sprintf(" WHERE topic = '%s' AND shard = %d", name, shard)
-			end := testdb.Count(t, db, "SELECT last_offset FROM sqlshard_shards"+row)
-			behind = append(behind, fmt.Sprintf("(SELECT COUNT(*) FROM sqlshard_groups%s AND acked_offset < %d)", row, end))
-		}
-		return func() bool { return testdb.Count(t, db, "SELECT "+strings.Join(behind, " + ")) == 0 }
-	}
-	return topicLayout{
-		name: name, mark: mark, publisher: brokers.Open(sqlshard.NewPublisher(config, nil))(t),
-		subscriber: func() message.Subscriber { return brokers.Open(sqlshard.NewSubscriber(config, nil))(t) },
-	}
-}
-
 func TestReshardingByANewGroupKeepsOrderUnderABacklog(t *testing.T) {
 	t.Parallel()
-	const oldShards, newShards, prefetch = 2, 4, 10
-	url, topic := services.Value(t, services.AMQP4), "orders-"+watermill.NewShortUUID()
+	for _, server := range variants(t, services.AMQP4, services.AMQP) {
+		for _, clients := range variants(t, "own", "watermill") {
+			t.Run(string(server)+"/"+clients, func(t *testing.T) {
+				t.Parallel()
+				moveToNewGroup(t, services.Value(t, server), clients)
+			})
+		}
+	}
+}
+
+func moveToNewGroup(t *testing.T, url, clients string) {
+	s := newShop(t, testdb.Create(t, testdb.PGX), byURL(t, url, clients))
 	t.Cleanup(func() {
-		rabbitmq.Drop(t, url, topic, oldShards, "old")
-		rabbitmq.Drop(t, url, topic, newShards, "new")
+		rabbitmq.Drop(t, url, s.orders, newShards, "new")
+		rabbitmq.Drop(t, url, s.orders, oldShards, s.group, "third")
+		rabbitmq.Drop(t, url, s.payments, oldShards, s.group)
 	})
-	config := amqpshard.Config{URLs: []string{url}, Key: app.Entity, Prefetch: prefetch}
-	initialize := func(group string, shards int) *amqpshard.Subscriber {
-		config.Group, config.Shards = group, shards
-		subscriber := brokers.Open(amqpshard.NewSubscriber(config, nil))(t)
-		require.NoError(t, subscriber.SubscribeInitialize(topic))
-		return subscriber
-	}
 	channel := testdb.Must(brokers.Open(amqp.Dial(url))(t).Channel())(t)
+	queue := func(group string, shard int) string { return fmt.Sprintf("%s.%s.%03d", s.orders, group, shard) }
 	ready := func(group string, shard int) int {
-		name := fmt.Sprintf("%s.%s.%03d", topic, group, shard)
-		return testdb.Must(channel.QueueDeclarePassive(name, true, false, false, false, nil))(t).Messages
+		return testdb.Must(channel.QueueDeclarePassive(queue(group, shard), true, false, false, false, nil))(t).Messages
 	}
+	original, stopOld := s.start()
+	moved := release{first: original.first, second: clientFor("new", newShards, s.orders), topic: s.orders}
+	final := moved
+	final.first = clientFor(s.group, oldShards, s.payments)
 
-	old := initialize("old", oldShards)
-	layout := topicLayout{name: topic, publisher: brokers.Open(amqpshard.NewPublisher(config, nil))(t)}
-	s := newShop(t, testdb.Create(t, testdb.PGX), layout.publish)
-	stopOld := s.consume(topic, old, lagging)
-	s.advance()
+	s.open(moved.second) // Step 1.
+	unacked, copies := ownPrefetch, func(shard int) int { return ready("new", shard) + ready("new", shard+oldShards) }
+	if clients == "watermill" {
+		s.open(clientFor("third", oldShards, s.orders))
+		unacked, copies = prefetch.Window, func(shard int) int { return ready("third", shard) }
+	}
+	s.deployProducer(original)
 
-	next := initialize("new", newShards)
-	for shard := range oldShards {
+	for shard := range oldShards { // Step 2. Unlike rabbitmqctl, AMQP does not count the unacked messages.
 		app.Await(t, "the old queue to be no longer than its new ones", func() bool {
-			copies := 0
-			for part := shard; part < newShards; part += oldShards {
-				copies += ready("new", part)
-			}
-			backlog := ready("old", shard)
-			require.Positive(t, backlog, "the test must keep the old queues from becoming empty")
-			return backlog+prefetch <= copies // AMQP does not count the unacknowledged messages.
+			return copies(shard) >= ready(s.group, shard)+unacked
 		})
 	}
-	s.consume(topic, next, prompt)
-	s.advance()
+
+	stopNew := s.consume(moved, prompt) // Step 3.
+	s.deployProducer(original)
 	stopOld()
+
+	s.deployProducer(release{first: final.first}) // Step 4.
+	stopNew()
+
+	for _, group := range []string{s.group, "third"} { // Step 5.
+		name := s.orders + "." + group
+		for _, exchange := range []string{name, fmt.Sprint(name, ".unrouted.", oldShards), name + ".unrouted.m"} {
+			require.NoError(t, channel.ExchangeDelete(exchange, false, false))
+		}
+		for _, queue := range []string{queue(group, 0), queue(group, 1), name + ".unrouted"} {
+			deleteQueue(t, url, queue)
+		}
+	}
+	s.consume(final, prompt)
+	s.deployProducer(release{first: final.first})
 	s.finish()
+	_, err := channel.QueueDeclarePassive(queue(s.group, 0), true, false, false, false, nil)
+	require.ErrorContains(t, err, "NOT_FOUND", "the old group is back")
+}
+
+// deleteQueue retries, because a busy RabbitMQ 4 can answer by closing the connection.
+func deleteQueue(t *testing.T, url, name string) {
+	app.Await(t, "the deletion of "+name, func() bool {
+		connection := testdb.Must(amqp.Dial(url))(t)
+		defer func() { _ = connection.Close() }()
+		_, err := testdb.Must(connection.Channel())(t).QueueDelete(name, false, false, false)
+		return err == nil
+	})
 }

@@ -1,90 +1,113 @@
 package scaling_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
 const (
-	shopEntities = 12
-	backlog      = 10 // events of each entity that a lagging consumer leaves unhandled
-	heldEvery    = 5  // events of the first entity
+	orderEntities, paymentEntities = 12, 4
+
+	backlog   = 10 // events of each entity that a lagging handler leaves unhandled
+	heldEvery = 5  // events of the first order
 )
 
-type publishFunc func(messages ...*message.Message) error
-
-// shop is a service under KeepOrder whose publishers never pause, and whose first consumer never catches up.
-// Each round of publishing has the next event of every entity.
+// shop is a service under KeepOrder with two topics. Its first consumer never catches up with the orders, and no
+// consumer with the payments. Each round of publishing has the next event of every entity.
 type shop struct {
 	*app.App
-	t *testing.T
+	t    *testing.T
+	open opener
 
-	published  atomic.Int64 // rounds
-	handleUpTo atomic.Int64 // the last round that a lagging consumer may finish
-	failed     sync.Map     // numbers of the events that have failed once
-	stop       func()
+	orders, payments, group string
 
-	mu         sync.Mutex // is held during a round
-	publishers []publishFunc
+	published                      atomic.Int64 // rounds
+	ordersCatchUp, paymentsCatchUp atomic.Bool
+	failed                         sync.Map // numbers of the events that have failed once
+
+	mu        sync.Mutex // is held during a round
+	producers []message.Publisher
 }
 
-func newShop(t *testing.T, database *testdb.Database, publish publishFunc) *shop {
-	s := &shop{App: app.New(t, database), t: t, publishers: []publishFunc{publish}}
+// release is the configuration of one version of the shop.
+type release struct {
+	first, second broker.Config
+	topic         string // where the second client has the orders; empty without a second client
+	both          bool   // The first client publishes the orders too.
+}
+
+func newShop(t *testing.T, database *testdb.Database, open opener) *shop {
+	id := watermill.NewShortUUID()
+	s := &shop{App: app.New(t, database), t: t, open: open}
+	s.orders, s.payments, s.group = "orders-"+id, "payments-"+id, "shop-"+id
 	s.DB.SetMaxOpenConns(16)
-	done := make(chan struct{})
-	var publishing sync.WaitGroup
-	publishing.Go(func() {
-		for {
-			select {
-			case <-done:
-				return
-			case <-time.After(50 * time.Millisecond):
-			}
-			if s.published.Load() < s.handled()+2*backlog && !assert.NoError(t, s.publishRound()) {
+	return s
+}
+
+// start runs the shop on one client until both topics have a backlog.
+func (s *shop) start() (original release, stopConsumer func()) {
+	s.t.Cleanup(async.Background(s.t.Context(), func(ctx context.Context) {
+		for async.Pause(ctx, 50*time.Millisecond) {
+			if s.published.Load() < s.handled()+2*backlog && !assert.NoError(s.t, s.publishRound()) {
 				return
 			}
 		}
-	})
-	s.stop = sync.OnceFunc(func() {
-		close(done)
-		publishing.Wait()
-	})
-	t.Cleanup(s.stop)
-	return s
+	}))
+	original = release{first: clientFor(s.group, oldShards, s.orders, s.payments)}
+	s.deployProducer(original)
+	return original, s.consume(original, lagging)
 }
 
 func (s *shop) publishRound() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	number := int(s.published.Load()) + 1
-	messages := make([]*message.Message, shopEntities)
-	for entity := range messages {
-		messages[entity] = app.Event(fmt.Sprint("order-", entity), number)
+	if len(s.producers) == 0 {
+		return nil
 	}
-	if err := s.publishers[number%len(s.publishers)](messages...); err != nil {
-		return err
+	number := int(s.published.Add(1))
+	var events []*message.Message
+	for _, entity := range shopEntities() {
+		events = append(events, app.Event(entity, number))
 	}
-	s.handleUpTo.Store(s.published.Add(1) - backlog)
-	return nil
+	producer := s.producers[number%len(s.producers)]
+	return errors.Join(
+		producer.Publish(s.orders, events[:orderEntities]...), producer.Publish(s.payments, events[orderEntities:]...))
 }
 
-// handled returns the number of effects per entity, on average.
+func shopEntities() (entities []string) {
+	for i := range orderEntities {
+		entities = append(entities, fmt.Sprint("order-", i))
+	}
+	for i := range paymentEntities {
+		entities = append(entities, fmt.Sprint("payment-", i))
+	}
+	return entities
+}
+
+// handled returns the number of effects per order, on average.
 func (s *shop) handled() (rounds int64) {
-	_ = s.DB.QueryRow("SELECT COUNT(*) FROM effects").Scan(&rounds) // After an error the publisher waits.
-	return rounds / shopEntities
+	// After an error the publisher waits.
+	_ = s.DB.QueryRow("SELECT COUNT(*) FROM effects WHERE entity LIKE 'order-%'").Scan(&rounds)
+	return rounds / orderEntities
 }
 
 // advance waits for the effects of some more rounds.
@@ -94,20 +117,33 @@ func (s *shop) advance() {
 	app.Await(s.t, "progress", func() bool { return s.handled() >= goal })
 }
 
-// deployPublishers is a rolling deploy: for a while, the rounds alternate between both versions.
-func (s *shop) deployPublishers(before, after publishFunc) {
-	run := func(versions ...publishFunc) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.publishers = versions
+// deployProducer is a rolling deploy: for a while, the rounds alternate between the running producer and a new one.
+func (s *shop) deployProducer(r release) {
+	s.t.Helper()
+	next, _ := s.open(r.first)
+	if r.topic != "" {
+		second, _ := s.open(r.second)
+		routing := twoClients{first: next, second: second, from: s.orders, to: r.topic, both: r.both}
+		next = ordering.NewPublisher(routing, app.Entity)
 	}
-	run(before, after)
+	previous := s.producers
+	s.runProducers(append(slices.Clip(previous), next)...)
 	goal := s.published.Load() + 4
 	app.Await(s.t, "rounds of both versions", func() bool { return s.published.Load() >= goal })
-	run(after)
+	s.runProducers(next)
+	for _, producer := range previous {
+		require.NoError(s.t, producer.Close())
+	}
 }
 
-// pace is how fast a consumer works. A prompt one overtakes a lagging one as soon as its topic lets it.
+// runProducers lets the given producers take turns. Without any, publishing pauses.
+func (s *shop) runProducers(producers ...message.Publisher) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.producers = producers
+}
+
+// pace is how fast a consumer handles orders. A prompt one overtakes a lagging one as soon as its topic lets it.
 type pace int
 
 const (
@@ -115,17 +151,36 @@ const (
 	prompt
 )
 
-// consume starts an instance. All have the same handler name.
-func (s *shop) consume(topic string, subscriber message.Subscriber, pace pace) (stop func()) {
+// consume starts an instance, and waits for progress unless publishing pauses. All have the same handler names.
+func (s *shop) consume(r release, pace pace) (stop func()) {
+	s.t.Helper()
 	retry := middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: 50 * time.Millisecond}
 	router := s.Router(s.t, s.Plugin(middleware.KeepOrder(app.Entity), middleware.Retry(retry)))
-	router.AddConsumerHandler("stock", topic, subscriber, func(msg *message.Message) error {
+	_, subscriber := s.open(r.first)
+	router.AddConsumerHandler("billing", s.payments, subscriber, s.handler(lagging, &s.paymentsCatchUp))
+	topic := s.orders
+	if r.topic != "" {
+		topic = r.topic
+		_, subscriber = s.open(r.second)
+	}
+	router.AddConsumerHandler("stock", topic, subscriber, s.handler(pace, &s.ordersCatchUp))
+	stop = routers.Run(s.t, router)
+	if len(s.producers) > 0 {
+		s.advance()
+	}
+	return stop
+}
+
+func (s *shop) handler(pace pace, catchUp *atomic.Bool) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
 		number, err := app.Number(msg)
 		if err != nil {
 			return err
 		}
-		for pace == lagging && number > s.handleUpTo.Load() && msg.Context().Err() == nil && s.t.Context().Err() == nil {
-			time.Sleep(10 * time.Millisecond)
+		for pace == lagging && !catchUp.Load() && number > s.published.Load()-backlog && s.t.Context().Err() == nil {
+			if !async.Pause(msg.Context(), 10*time.Millisecond) {
+				return msg.Context().Err()
+			}
 		}
 		if msg.Metadata.Get("entity") == "order-0" && number%heldEvery == 0 {
 			if _, failedBefore := s.failed.LoadOrStore(number, true); !failedBefore {
@@ -133,23 +188,24 @@ func (s *shop) consume(topic string, subscriber message.Subscriber, pace pace) (
 			}
 		}
 		return s.Handle(msg)
-	})
-	return routers.Run(s.t, router)
+	}
 }
 
-// finish stops the publishers, and requires each event's effect once and in order.
+// finish stops the producer, and requires each event's effect once and in order.
 func (s *shop) finish() {
 	s.t.Helper()
 	s.advance()
-	s.stop()
-	app.Await(s.t, "all effects", func() bool { return s.handled() >= s.published.Load() })
-	s.AwaitHeld(s.t, 0)
+	s.runProducers()
+	s.paymentsCatchUp.Store(true)
 	want := make([]int, s.published.Load())
 	for i := range want {
 		want[i] = i + 1
 	}
-	for entity := range shopEntities {
-		require.Equal(s.t, want, s.Effects(s.t, fmt.Sprint("order-", entity)), "order-%d", entity)
+	events := len(want) * (orderEntities + paymentEntities)
+	app.Await(s.t, "all effects", func() bool { return testdb.Count(s.t, s.DB, "SELECT COUNT(*) FROM effects") >= events })
+	s.AwaitHeld(s.t, 0)
+	for _, entity := range shopEntities() {
+		require.Equal(s.t, want, s.Effects(s.t, entity), entity)
 	}
-	s.t.Logf("%d events", len(want)*shopEntities)
+	s.t.Logf("%d events", events)
 }
