@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -135,4 +136,21 @@ func TestDeadLetterThatIsTooLargeForKafkaNamesTheLimitsToRaise(t *testing.T) {
 		})
 		require.NoError(t, raised.Publish(topic, large))
 	})
+}
+
+func TestMessageWhoseDeadLetterIsRefusedBeforeSendingStaysInItsQueue(t *testing.T) {
+	t.Parallel()
+	s := server{url: services.Value(t, services.AMQP4), watermill: true}
+	topic, group := newTopic(t, s.url, 30, 1)
+	publisher, subscriber := open(t, s, broker.Config{
+		Group: group, Shards: 1, WatermillAMQP: func(config *amqp.Config) { config.Consume.NoRequeueOnNack = true },
+	})
+	messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
+	require.NoError(t, publisher.Publish(topic, event("a", "1"), event("a", "2")))
+
+	failed := brokers.Receive(t, messages)
+	failed.Metadata.Set(envelope.PoisonedReason, "failed")
+	require.ErrorIs(t, publisher.Publish("invalid name", failed), ordering.ErrInvalidOption)
+	failed.Nack()
+	require.Equal(t, "1", receive(t, messages).UUID)
 }
