@@ -245,17 +245,22 @@ func (o *Outbox) insertAndDelete(ctx context.Context, tx *sql.Tx, moving []dueMe
 			return err
 		}
 	}
-	var remove string
-	switch t.db.Dialect {
-	case sqldb.PostgreSQL:
-		remove = "DELETE FROM {scheduled_messages} s USING " + t.db.Dialect.From() + " WHERE s.message_key = r.k AND s.id = r.n"
-	case sqldb.MySQL:
-		remove = "DELETE s FROM " + t.joinByKey()
-	default:
-		remove = "DELETE FROM {scheduled_messages} WHERE id IN (SELECT r.n FROM " + t.db.Dialect.From() + ")"
-	}
-	_, err := tx.ExecContext(ctx, t.db.Bind(remove), t.keysOf(moving))
+	_, err := tx.ExecContext(ctx, t.db.Bind(deleteListed(t.db.Dialect)), t.keysOf(moving))
 	return err
+}
+
+// deleteListed returns the statement that deletes the rows s whose keys and ids are given as [sqldb.Dialect.Rows]. It
+// ends with a condition. With a list for each of the two columns, MySQL would expect their product and scan the table.
+func deleteListed(dialect sqldb.Dialect) string {
+	switch dialect {
+	case sqldb.PostgreSQL:
+		return "DELETE FROM {scheduled_messages} s USING " + dialect.From() + " WHERE s.message_key = r.k AND s.id = r.n"
+	case sqldb.MySQL:
+		return "DELETE s FROM " + joinByKey()
+	default:
+		return "DELETE FROM {scheduled_messages} AS s WHERE (s.id, s.message_key) IN (SELECT r.n, r.k FROM " +
+			dialect.From() + ")"
+	}
 }
 
 // lockDue returns, by id, the messages of a page that it could lock and that may still be moved. For a move within
@@ -275,7 +280,7 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 		query = "SELECT f.* FROM " + dialect.From() + ", LATERAL (" + read + "{scheduled_messages} s" +
 			" WHERE s.message_key = r.k AND s.id = r.n AND (" + movable + ") IS TRUE FOR UPDATE SKIP LOCKED) f"
 	case sqldb.MySQL:
-		query = columns + t.joinByKey() + " WHERE " + movable + " FOR UPDATE SKIP LOCKED"
+		query = columns + joinByKey() + " WHERE " + movable + " FOR UPDATE SKIP LOCKED"
 	default: // Write first: a transaction that has read cannot wait for the write lock.
 		if _, err := tx.ExecContext(ctx, t.db.Bind("DELETE FROM {scheduled_messages} WHERE 1 = 0")); err != nil {
 			return nil, err
@@ -298,8 +303,8 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 
 // joinByKey joins MySQL's rows by their primary key, as a cancellation finds them. Through another index, the two would
 // take their locks in opposite orders.
-func (t *Table) joinByKey() string {
-	return t.db.Dialect.From() + " STRAIGHT_JOIN {scheduled_messages} s FORCE INDEX (PRIMARY) ON s.message_key = r.k AND s.id = r.n"
+func joinByKey() string {
+	return sqldb.MySQL.From() + " STRAIGHT_JOIN {scheduled_messages} s FORCE INDEX (PRIMARY) ON s.message_key = r.k AND s.id = r.n"
 }
 
 func (t *Table) keysOf(messages []dueMessage) string {

@@ -14,7 +14,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -291,5 +293,43 @@ func TestSchedulingRefusesBadInput(t *testing.T) {
 		if _, err := call(t.Context()); !errors.Is(err, deduplicator.ErrInvalidOption) || !strings.Contains(err.Error(), name) {
 			t.Errorf("without a %s: %v", name, err)
 		}
+	}
+}
+
+func TestCancellingAListReadsOnlyItsRows(t *testing.T) {
+	t.Parallel()
+	const scheduled, cancelled = 20_000, 500
+	for name, key := range map[string]string{"own UUIDs": "CONCAT('u', i)", "one UUID": "'u'"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			db := open(t, testdb.Open(t, testdb.MySQL)).Database()
+			db.SetMaxOpenConns(1)
+			exec(t, db.DB, "INSERT INTO scheduled_messages (consumer_name, entity, topic, message_key, uuid, metadata,"+
+				" payload, stored_at, due_at) SELECT 'outbox', '', 'orders', "+key+", '', '{}', '',"+
+				" '2020-01-01' + INTERVAL i SECOND, '2100-01-01' FROM "+testdb.Numbers(scheduled))
+			exec(t, db.DB, "ANALYZE TABLE scheduled_messages")
+			var list []outbox.Identity
+			rows, err := db.QueryContext(t.Context(), "SELECT id, message_key, "+outbox.ExactEpoch(db.Dialect, "stored_at")+
+				" FROM scheduled_messages ORDER BY id LIMIT ?", cancelled+1)
+			noError(t, sqldb.EachRow(rows, err, func() error {
+				var m outbox.Identity
+				err := rows.Scan(&m.Number, &m.Key, &m.Stamp)
+				list = append(list, m)
+				return err
+			}))
+			list[0].Stamp++ // Another message has got its number.
+
+			read := rowsRead(t, db, func() {
+				entry := &audit.Entry{Action: "cancel", Person: "ann"}
+				must(entry.Change(t.Context(), db, func(tx audit.Tx) (int, error) {
+					return outbox.CancelAll(t.Context(), tx, list)
+				}))(t)
+			})
+			t.Logf("%d rows read", read)
+			if read > 5*cancelled {
+				t.Errorf("cancelling %d messages read %d rows", cancelled, read)
+			}
+			testdb.Want(t, db.DB, scheduled-cancelled, countScheduled)
+		})
 	}
 }
