@@ -2,6 +2,7 @@ package routerbind
 
 import (
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/components/forwarder"
@@ -28,4 +29,32 @@ func TestForwardersAreRecognizedByTheirFunction(t *testing.T) {
 	bound, err := Bind(router)
 	require.NoError(t, err)
 	require.Equal(t, map[string]bool{"events_forwarder": true, "requeuer": true}, bound.Forwarders())
+}
+
+// capturing returns an adapter whose closure has extra before the handler's function.
+//
+//go:noinline
+func capturing[T comparable](extra T) func(message.NoPublishHandlerFunc) message.HandlerFunc {
+	return func(handler message.NoPublishHandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			if extra == *new(T) {
+				return nil, nil
+			}
+			return nil, handler(msg)
+		}
+	}
+}
+
+func TestClosureWithAnotherLayoutIsNotRead(t *testing.T) {
+	t.Parallel()
+	require.NoError(t, CheckForwarders())
+	for name, adapt := range map[string]func(message.NoPublishHandlerFunc) message.HandlerFunc{
+		"duration": capturing(time.Second),
+		"string":   capturing("name"),
+		"pointer":  capturing(t),
+		"none":     func(message.NoPublishHandlerFunc) message.HandlerFunc { return nil },
+	} {
+		_, isKnown := verifyAdapter(adapt)
+		require.False(t, isKnown, name)
+	}
 }

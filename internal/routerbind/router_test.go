@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 )
 
 // renamed returns a copy of a type in which every field called name, at any depth that matters, has another name.
@@ -40,4 +41,19 @@ func TestARenamedFieldIsRefused(t *testing.T) {
 			t.Errorf("without %s the error is %v", name, err)
 		}
 	}
+}
+
+func TestFieldsThatCannotBeReachedAreRefused(t *testing.T) {
+	t.Parallel()
+	_, err := Bind(&message.Router{})
+	require.ErrorContains(t, err, "handlersLock is nil")
+	require.ErrorContains(t, checkLayout(reflect.TypeFor[struct{ *message.Router }]()), supportedVersions)
+
+	fields := reflect.VisibleFields(reflect.TypeFor[message.Router]())
+	for i, field := range fields {
+		if field.Name == "handlers" {
+			fields[i].Type = reflect.MapOf(reflect.TypeFor[int](), field.Type.Elem())
+		}
+	}
+	require.ErrorContains(t, checkLayout(reflect.StructOf(fields)), supportedVersions)
 }
