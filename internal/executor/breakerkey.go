@@ -106,7 +106,8 @@ func (j *Job) Attribute(outcome *scheduler.Outcome) {
 	if k := j.breaker.keys; k != nil && outcome.Failure.RetryAfter > 0 && outcome.Status == scheduler.Failed {
 		k.mu.Lock()
 		defer k.mu.Unlock()
-		k.state.Failed(time.Now(), outcome.BreakerKey, scheduler.FailedAttempt{Failure: outcome.Failure})
+		attempt := scheduler.FailedAttempt{Failure: outcome.Failure, Message: sqldb.EncodeKey(j.claim.Key)}
+		k.state.Failed(time.Now(), outcome.BreakerKey, attempt)
 	}
 }
 
@@ -140,14 +141,12 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 }
 
 func (k *KeyBreakers) refuse(now time.Time, job *Job) {
-	key, why := job.identity.breakerKey, "the last attempt for key %q has failed"
-	if k.state.IsOpen(now, key) {
-		why = "the circuit breaker of key %q is open"
-	}
+	const why = "middleware: not attempted, because the circuit breaker of key %q is open: %s"
+	key := job.identity.breakerKey
 	refusal := k.state.Refuse(now, key)
 	job.breaker.cause = refusal.Last
 	job.breaker.refusal = &Failure{
-		Err:     fmt.Errorf("middleware: not attempted, because "+why+": %s", key, refusal.Last.Cause),
+		Err:     fmt.Errorf(why, key, refusal.Last.Text),
 		Reason:  heldstore.Failed,
 		Retry:   scheduler.Failure{Class: scheduler.OutOfTurn, RetryAfter: refusal.Wait + async.Jitter(refusal.Backoff)},
 		refused: true,
@@ -187,7 +186,9 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 		k.state.EndProbe(now, key, job.Held != nil, took)
 	}
 	if result.Status == Failed {
-		attempt := scheduler.FailedAttempt{Failure: result.Failure.Retry, Took: took, IsFirst: job.Attempts == 0}
+		attempt := scheduler.FailedAttempt{
+			Failure: result.Failure.Retry, Took: took, Message: sqldb.EncodeKey(job.claim.Key), IsFirst: job.Attempts == 0,
+		}
 		return k.state.Failed(now, key, attempt), false
 	}
 	return false, result.Status == Processed && k.state.Succeeded(key)

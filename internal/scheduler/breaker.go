@@ -15,7 +15,7 @@ type BreakerPolicy struct {
 // BreakerState describes the circuit breaker.
 type BreakerState struct {
 	Open  bool
-	Cause string
+	Cause string // The last error.
 	Since time.Time
 }
 
@@ -24,7 +24,7 @@ func (s *Scheduler[T]) Breaker() BreakerState {
 	if !s.breaker.open {
 		return BreakerState{}
 	}
-	return BreakerState{Open: true, Cause: s.breaker.cause, Since: s.breaker.openedAt}
+	return BreakerState{Open: true, Cause: s.breaker.lastError, Since: s.breaker.openedAt}
 }
 
 // ResetBreaker closes the circuit breaker.
@@ -57,6 +57,7 @@ type circuitBreaker struct {
 	keys             map[string]bool // The breaker keys among them. Each key's own breaker deals with its messages.
 	distinctFailures int             // Messages held in a row, of which those of one breaker key count once.
 	cause            string
+	lastError        string
 	class            Class
 	lastFailure      time.Time
 
@@ -82,7 +83,7 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key strin
 	if !b.keys[key] {
 		b.distinctFailures++
 	}
-	b.cause, b.class, b.lastFailure = failure.Cause, failure.Class, now
+	b.cause, b.lastError, b.class, b.lastFailure = failure.Cause, failure.Text, failure.Class, now
 	var isOutage bool
 	if key == "" {
 		b.byCause[failure.Cause]++

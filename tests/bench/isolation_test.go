@@ -5,6 +5,7 @@ package bench_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"math/rand/v2"
 	"strconv"
 	"sync"
@@ -25,6 +26,8 @@ import (
 )
 
 // These benchmarks measure what something slow or rare costs the other messages, on PostgreSQL and a broker in memory.
+
+var breakerPerCustomer = middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata["customer"] })
 
 // BenchmarkSlowTenant measures when a retry runs that is due after 1 s, as the longest of five. "s-beside" is beside a
 // tenant with 300 held messages whose calls take 10 s, and "s-healthy" without that tenant.
@@ -56,7 +59,7 @@ func longestRetry(b *testing.B, held int, limit time.Duration) (longest time.Dur
 		}
 		retried <- struct{}{}
 		return nil
-	}, middleware.Concurrency(8), middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata["customer"] }))()
+	}, middleware.Concurrency(8), breakerPerCustomer)()
 	defer cancel()
 	for n := range held {
 		broker.Add(0, saleOf("slow", n))
@@ -75,6 +78,53 @@ func longestRetry(b *testing.B, held int, limit time.Duration) (longest time.Dur
 		}
 	}
 	return longest
+}
+
+// BenchmarkTenantBacklog drains 500 due held messages of one tenant, of which a tenth keep failing. A call takes 200 ms.
+// "x-key" is the ratio of the rate with BreakerKey to the rate without it.
+func BenchmarkTenantBacklog(b *testing.B) {
+	b.ReportMetric(0, "ns/op")
+	compareRates(b, 1,
+		contender{"without", "", func() float64 { return drainTenant(b, nil) }},
+		contender{"key", "without", func() float64 { return drainTenant(b, breakerPerCustomer) }},
+	)
+}
+
+// drainTenant returns the healthy messages a second, from the first retry on.
+func drainTenant(b *testing.B, option middleware.Option) float64 {
+	db := testdb.Open(b, testdb.PGX)
+	db.SetMaxOpenConns(10)
+	db.SetMaxIdleConns(10)
+	broker, healthy := aheadtest.New(1), 0
+	stop := consumeSales(b, db, broker,
+		func(*message.Message) error { return middleware.RetryAfter(errConnectionRefused, time.Hour) },
+		middleware.CircuitBreaker(middleware.BreakerPolicy{Disabled: true}))
+	for n := range scaled(b, 500) {
+		sale := saleOf("acme", n)
+		if n%10 == 5 {
+			sale.Metadata.Set("bad", "yes")
+		} else {
+			healthy++
+		}
+		broker.Add(0, sale)
+	}
+	broker.Wait()
+	stop()
+	testdb.Exec(b, db, "UPDATE held_messages SET due_at = now()")
+
+	started := sync.OnceValue(time.Now)
+	var done atomic.Int64
+	defer consumeSales(b, db, aheadtest.New(1), func(msg *message.Message) error {
+		started()
+		time.Sleep(200 * time.Millisecond)
+		if msg.Metadata["bad"] != "" {
+			return errors.New("400 Bad Request")
+		}
+		done.Add(1)
+		return nil
+	}, middleware.Concurrency(8), option)()
+	require.Eventually(b, func() bool { return done.Load() >= int64(healthy) }, 5*time.Minute, 10*time.Millisecond)
+	return float64(healthy) / time.Since(started()).Seconds()
 }
 
 func consumeSales(

@@ -90,14 +90,11 @@ func handlerGivesUp(p *plan) {
 
 // One customer's host refuses connections. With a breaker key, healthy events wait only until its breaker opens.
 func deadCustomer(p *plan) {
-	probes, allOpen := 4*p.instances+1, 3*time.Second
-	if p.instances > 1 { // The leader may have no shard. Its own breaker then opens only while it retries held messages.
-		p.calmAfter, allOpen = 15*time.Second, 10*time.Second
-	}
 	p.service.breakerKey = true
 	p.publish(0, 0, ofCustomer("dead", p.failing(errNetwork, p.distinct(0, 50))))
 	healthy := p.publish(0, 2*time.Second, p.distinct(0, 5))
-	p.expect(delayAtMost(2*promptly, healthy...), callsAtMost(probes, plannedFailure, allOpen, allOpen+4*time.Second))
+	probes := 4*p.instances + 1
+	p.expect(delayAtMost(2*promptly, healthy...), callsAtMost(probes, plannedFailure, 3*time.Second, 7*time.Second))
 }
 
 // One customer's calls time out, and many of its messages are held. SQLite runs one retry at a time, so another
