@@ -589,3 +589,21 @@ func TestRunReturnsNilWhenCancelledDuringItsStart(t *testing.T) {
 		t.Errorf("Run returned %v after its deadline, want ErrUnavailable", err)
 	}
 }
+
+func TestOutboxRefusesAStoreWithMinimalTables(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	store := open(t, db, deduplicator.MinimalTables())
+	o, router := deduplicator.NewOutbox(store, &broker{}), message.NewDefaultRouter(nil)
+	router.AddPlugin(o.Plugin)
+	refusals := map[string]error{"Run": o.Run(t.Context()), "Plugin": router.Run(t.Context())}
+	tx := must(db.BeginTx(t.Context(), nil))(t)
+	defer func() { _ = tx.Rollback() }()
+	refusals["Publish"] = o.Publish(t.Context(), tx, "orders", newMessage("1", "7"))
+	_, refusals["CancelScheduled"] = deduplicator.CancelScheduled(t.Context(), store, tx, "1")
+	for entry, err := range refusals {
+		if err == nil || !strings.Contains(err.Error(), "MinimalTables") {
+			t.Errorf("%s returns %v", entry, err)
+		}
+	}
+}
