@@ -187,6 +187,16 @@ func (o *Outbox) dueTime(topic string, msg *message.Message) time.Time {
 	return due
 }
 
+// IsDelayed reports whether the metadata of msg has a delay that has not passed.
+func IsDelayed(msg *message.Message) bool {
+	fields := fieldsOf(msg.Metadata)
+	if fields.until == "" {
+		return false
+	}
+	stated, err := fields.stated()
+	return err == nil && time.Until(stated) > 0
+}
+
 // pending returns the end of a delay that has not passed, or the zero time.
 func (o *Outbox) pending(fields delayFields) time.Time {
 	if fields.until == "" {
