@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -68,4 +69,21 @@ func isTombstone(payload []byte) bool {
 	var envelope map[string]json.RawMessage
 	isEnvelope := json.Unmarshal(payload, &envelope) == nil && len(envelope) == 2 && envelope["schema"] != nil
 	return isEnvelope && string(envelope["payload"]) == "null"
+}
+
+// sortedProto returns a function for middleware.Fingerprint that encodes a Protobuf payload again, with its maps sorted.
+// Kind is any message of the payload's type. A map that this type does not declare stays as it came. The encoding can
+// change with the schema or the Protobuf library, and a duplicate from before such a change is then a conflict.
+func sortedProto(kind proto.Message) func(*message.Message) []byte {
+	return func(msg *message.Message) []byte {
+		event := kind.ProtoReflect().New().Interface()
+		if proto.Unmarshal(msg.Payload, event) != nil {
+			return msg.Payload
+		}
+		sorted, err := proto.MarshalOptions{Deterministic: true}.Marshal(event)
+		if err != nil {
+			return msg.Payload
+		}
+		return sorted
+	}
 }

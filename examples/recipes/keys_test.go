@@ -8,6 +8,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -167,4 +169,22 @@ func TestFlattenedRowIsNoTombstone(t *testing.T) {
 			t.Errorf("%s would be dropped unseen", row)
 		}
 	}
+}
+
+func TestProtobufEventWithItsMapInAnotherOrderIsADuplicate(t *testing.T) {
+	t.Parallel()
+	entry := func(name, value string) string { // Encoded messages that are joined have the entries of both.
+		fields := map[string]*structpb.Value{name: structpb.NewStringValue(value)}
+		return string(must(proto.Marshal(&structpb.Struct{Fields: fields}))(t))
+	}
+	red, blue, size := entry("colour", "red"), entry("colour", "blue"), entry("size", "m")
+	s := newService(t, createReservations)
+	s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID, middleware.Fingerprint(sortedProto(&structpb.Struct{}))))
+	s.handle("orders", reserveValue(eventID))
+	s.run()
+	s.deliver("orders", event("1", red+size), event("1", size+red))
+	s.awaitHeld("")
+	s.deliver("orders", event("1", blue+size), event("2", "no Protobuf"), event("2", "not either"))
+	s.awaitHeld("conflict conflict")
+	s.await("1 2", selectReservations)
 }
