@@ -189,3 +189,23 @@ func benchmarkForeignRoutingKey(b *testing.B, address string, shards int) {
 	}
 	b.ReportMetric(direct.Seconds()/rerouted.Seconds(), "of-direct")
 }
+
+func TestProducerDeclaresTheTopicAsTheManualSays(t *testing.T) {
+	t.Parallel()
+	for name, isAutoDeleted := range map[string]bool{"like the subscriber": true, "before the subscriber": false} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				declare := func(ch *amqp.Channel) {
+					require.NoError(f, ch.ExchangeDeclare(f.topic, amqp.ExchangeFanout, true, isAutoDeleted, false, false, nil))
+				}
+				if !isAutoDeleted {
+					f.with(declare)
+				}
+				messages := f.subscribe(f.subscriber(f.config(oneShard)))
+				f.with(declare)
+				f.foreign(amqp.Publishing{Body: []byte("1")})
+				f.take(messages, "1")
+			})
+		})
+	}
+}

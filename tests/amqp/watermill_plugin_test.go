@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -308,5 +309,18 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
 			require.NoError(s, publisher.Publish(s.topic, msg))
 		}
 		s.awaitWarning(warning)
+	})
+}
+
+func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
+	onService(t, func(s *service) {
+		const handlerTimeout = time.Second
+		config, options := s.existing(s.plain(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
+		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
+		s.start(brokers.Open(amqpshard.NewWatermillSubscriber(config, options, s.log))(s), ignore)
+		s.backlog(config, 1, 1)
+		s.eventually(s.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
+		time.Sleep(2 * handlerTimeout)
+		require.NotContains(s, fmt.Sprint(s.log.Errors()), "takes too long")
 	})
 }
