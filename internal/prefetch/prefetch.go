@@ -216,3 +216,13 @@ func (t *HandlerTimeout) Context(ctx context.Context) context.Context {
 
 // Get returns 0 if the subscriber sets no limit, or is not of this module.
 func (t *HandlerTimeout) Get() time.Duration { return time.Duration(t.value.Load()) }
+
+// Warn passes a warning to the function of [Reader.OnWarning], without logging it. A nil Reader ignores it.
+func (r *Reader) Warn(text string) {
+	if r == nil {
+		return
+	}
+	if warn := r.warn.Load(); warn != nil {
+		(*warn)(text)
+	}
+}
