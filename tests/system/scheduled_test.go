@@ -62,7 +62,7 @@ func TestChaosWithScheduledMessages(t *testing.T) {
 func TestRollingDeployWithScheduledMessages(t *testing.T) {
 	t.Parallel()
 	if env.Number(t, "DEPLOY_ROUNDS", 0) == 0 {
-		t.Skip("make test-long runs it, or set DEPLOY_ROUNDS")
+		t.Skip("make test-deploy runs it, or set DEPLOY_ROUNDS")
 	}
 	source := baseline.Format3.Checkout(t)
 	testdb.NoError(t, os.CopyFS(filepath.Join(source, "tests/system/timer"), os.DirFS("timer")))

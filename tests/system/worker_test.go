@@ -70,7 +70,6 @@ type worker struct {
 	Topic      string
 	Protection protection
 	Mode       mode
-	Setup      setup // If it is set, the worker runs the program of the manual instead.
 
 	SharedRows  bool  // some events also update a row that all entities share
 	RefuseEvery int64 // every so many publishes fail, which leaves their outputs to the outbox
@@ -133,9 +132,6 @@ func (w *worker) openStore(ctx context.Context) (_ *deduplicator.Store, closePoo
 }
 
 func (w *worker) run(ctx context.Context) error {
-	if w.Setup != "" {
-		return w.runDocumented(ctx)
-	}
 	subscriber, err := w.Broker.Subscriber(w.Topic)
 	if err != nil {
 		return err

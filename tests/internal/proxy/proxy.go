@@ -2,7 +2,10 @@
 package proxy
 
 import (
+	"bytes"
+	"encoding/binary"
 	"net"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -23,6 +26,7 @@ type Proxy struct {
 	stalled chan struct{} // open while requests are held back; nil: they are not
 	silent  bool          // the stall holds back answers and closes too
 	loses   bool
+	isKafka bool
 }
 
 // New starts a proxy before upstream, a host and port.
@@ -41,6 +45,27 @@ func New(t testing.TB, upstream string) *Proxy {
 		p.running.Wait()
 	})
 	return p
+}
+
+// NewKafka starts a proxy before a single Kafka broker that advertises upstream, which must be on 127.0.0.1. It puts its
+// own port into the broker's answers, so that clients stay on the proxy without a dialer of their own.
+func NewKafka(t testing.TB, upstream string) *Proxy {
+	t.Helper()
+	p := New(t, upstream)
+	if len(kafkaAddress(upstream)) != len(kafkaAddress(p.Address)) {
+		t.Fatalf("Kafka is at %s, but this test needs one broker on 127.0.0.1", upstream)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.isKafka = true
+	return p
+}
+
+// kafkaAddress encodes a host and port as Kafka's protocol does.
+func kafkaAddress(address string) []byte {
+	host, port, _ := net.SplitHostPort(address)
+	number, _ := strconv.ParseUint(port, 10, 16)
+	return binary.BigEndian.AppendUint32([]byte(host), uint32(number))
 }
 
 // Cut ends all connections. New ones are accepted.
@@ -120,14 +145,14 @@ func (p *Proxy) accept(listener net.Listener) {
 }
 
 // pipe copies until a connection ends, or pass does not let something through.
-func (p *Proxy) pipe(to, from net.Conn, pass func(bytes int) bool) {
+func (p *Proxy) pipe(to, from net.Conn, pass func(data []byte) bool) {
 	defer to.Close()   //nolint:errcheck // both may be closed
 	defer from.Close() //nolint:errcheck
 	buffer := make([]byte, 32<<10)
 	for {
 		n, err := from.Read(buffer)
 		p.waitWhileSilent()
-		if err != nil || !pass(n) {
+		if err != nil || !pass(buffer[:n]) {
 			return
 		}
 		if _, err := to.Write(buffer[:n]); err != nil {
@@ -145,7 +170,7 @@ func (p *Proxy) waitWhileSilent() {
 	}
 }
 
-func (p *Proxy) request(int) bool {
+func (p *Proxy) request([]byte) bool {
 	p.mu.Lock()
 	stalled := p.stalled
 	p.mu.Unlock()
@@ -155,9 +180,12 @@ func (p *Proxy) request(int) bool {
 	return true
 }
 
-func (p *Proxy) answer(bytes int) bool {
-	p.Bytes.Add(int64(bytes))
+func (p *Proxy) answer(data []byte) bool {
+	p.Bytes.Add(int64(len(data)))
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.isKafka {
+		copy(data, bytes.ReplaceAll(data, kafkaAddress(p.upstream), kafkaAddress(p.Address)))
+	}
 	return !p.loses
 }

@@ -1,0 +1,121 @@
+package accounting_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// Three instances deduplicate, reject stale events and partition. One event in a hundred fails until it is repaired.
+// Meanwhile instances are killed and replaced, connections are cut, and the database is away for longer than the Retry.
+func TestChaosWithTheDocumentedSetUp(t *testing.T) {
+	t.Parallel()
+	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
+	setups := []setup{{services.AMQP4, byURL, plain, twoTables}, {services.Kafka, watermillKafka, plain, twoTables}}
+	if os.Getenv("CHAOS_SETUP_EVENTS") != "" {
+		setups = append(setups,
+			setup{services.AMQP4, watermillAMQP, plain, twoTables}, setup{services.Kafka, byURL, plain, twoTables},
+			setup{services.AMQP4, byURL, plugin, allTables}, setup{services.Kafka, byURL, plugin, allTables})
+	}
+	eachSetup(t, setups, func(t *trial) {
+		c := chaos{trial: t, random: rand.New(rand.NewPCG(seed, 0))}
+		c.run(c.plan(events))
+		t.account()
+		if t.store.name == twoTables.name {
+			tables := column[string](t, `SELECT tablename FROM pg_tables WHERE schemaname = current_schema
+				AND tablename NOT IN ('effects', 'faults', 'stock', 'balances_v1')`)
+			require.ElementsMatch(t, []string{"processed_messages", "entity_versions"}, tables)
+		}
+	})
+}
+
+type chaos struct {
+	*trial
+	random  *rand.Rand
+	running []*child.Process
+}
+
+// plan returns the events to send. Every fourth order has a bad event, which is the last for half of those orders. The
+// orders that have none get one event late. One event in ten is followed by a duplicate of an earlier healthy one.
+func (c *chaos) plan(count int) (events []event) {
+	const versions = 25
+	faults := []fault{failing, permanent, verbose, panicking, permanent}
+	var turns []int
+	plans := make([][]event, max(1, count/versions))
+	for order := range plans {
+		plan := make([]event, versions)
+		for i := range plan {
+			plan[i].version, turns = i+1, append(turns, order)
+		}
+		switch i, fault := c.random.IntN(versions-1), faults[order/4%len(faults)]; order % 8 {
+		case 0:
+			plan[versions-1].fault = fault
+		case 4:
+			plan[i].fault = fault
+		default:
+			plan[i], plan[i+1] = plan[i+1], plan[i]
+		}
+		plans[order] = plan
+	}
+	// Sixteen orders are active at a time, so that last events meet the faults too, and an order's events are close.
+	for active := range slices.Chunk(turns, 16*versions) {
+		for _, i := range c.random.Perm(len(active)) {
+			order := active[i]
+			events = append(events, c.traffic.add(order, plans[order][0].version, plans[order][0].fault))
+			plans[order] = plans[order][1:]
+			if earlier := events[c.random.IntN(len(events))]; c.random.IntN(10) == 0 && !earlier.isBad() {
+				events = append(events, earlier)
+			}
+		}
+	}
+	return events
+}
+
+// run lets each fault strike when the instances have begun with its share of the events, while the rest of that arrives.
+func (c *chaos) run(events []event) {
+	c.running = []*child.Process{c.start(), c.start(), c.start()}
+	faults := slices.Repeat([]func(){
+		func() { c.replace((*child.Process).Kill) },
+		func() { c.replace((*child.Process).Terminate) },
+		c.broker.proxy.Cut,
+		c.databaseProxy.Cut,
+		func() { switchOn(c.databaseProxy.LoseAnswers, 300*time.Millisecond) },
+		func() { switchOn(c.databaseProxy.Refuse, outage) },
+	}, 1+len(events)/10_000)
+	c.random.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
+
+	for i, share := range slices.Collect(slices.Chunk(events, len(events)/len(faults)+1)) {
+		newest := testdb.Count(c, c.db, "SELECT COUNT(*) FROM stock") // It has a row for each event that was sent.
+		wait := c.startSending(share, 100*time.Millisecond)
+		c.await(func() error {
+			if reached := testdb.Count(c, c.db, "SELECT COALESCE(MAX(event), 0) FROM effects"); reached <= newest {
+				return fmt.Errorf("no event after %d has taken effect", reached)
+			}
+			return nil
+		})
+		faults[i]()
+		wait()
+	}
+}
+
+func (c *chaos) replace(stop func(*child.Process)) {
+	i := c.random.IntN(len(c.running))
+	stop(c.running[i])
+	c.running[i] = c.start()
+}
+
+func switchOn(fault func(bool), duration time.Duration) {
+	fault(true)
+	time.Sleep(duration)
+	fault(false)
+}
