@@ -97,7 +97,9 @@ func kafkaSite(t *testing.T, clients string) site {
 			return true
 		}
 	}
-	at.shards = func(topic string) int { return len(testdb.Must(admin.DescribeTopics([]string{topic}))(t)[0].Partitions) }
+	at.shards = func(topic string) int {
+		return len(testdb.Must(admin.DescribeTopics([]string{topic}))(t)[0].Partitions)
+	}
 	at.remove = func(topic string) {
 		require.NoError(t, admin.DeleteTopic(topic))
 		app.Await(t, "the topic to go", func() bool { return at.shards(topic) == 0 })
