@@ -21,8 +21,9 @@ import (
 )
 
 const (
-	// outage is longer than the 9 s for which the documented Retry keeps trying.
-	outage = 12 * time.Second
+	// outage is longer than the 18 s for which the documented Retry keeps trying. Its settings suggest 9 s, but with
+	// ShouldRetry, Watermill advances the backoff twice for each attempt.
+	outage = 24 * time.Second
 
 	// patience is how long a test waits while nothing changes.
 	patience = 2 * time.Minute
