@@ -26,6 +26,9 @@ type TimeFunc func(msg *message.Message) (time.Time, error)
 //
 // A year after 9999 is what an AMQP timestamp in milliseconds, microseconds or nanoseconds turns into. It is read in
 // the one unit that gives a time from 1980 to 2200.
+//
+// The formats of NServiceBus, .NET's "/Date(…)/" and JavaScript's Date are read too. For .NET ticks and binary
+// headers, write your own function: [TimeFromUnix] with time.Nanosecond would read ticks as a date in 1990.
 func TimeFromMetadata(field string) TimeFunc {
 	return func(msg *message.Message) (time.Time, error) {
 		value := msg.Metadata.Get(field)

@@ -52,6 +52,8 @@ func addDebezium(router *message.Router, store *deduplicator.Store) {
 }
 
 // skipTombstones acks the record without an event that follows each delete.
+//
+// If you have changed Debezium Server's null.value, add that value here.
 func skipTombstones(next message.HandlerFunc) message.HandlerFunc {
 	return func(msg *message.Message) ([]*message.Message, error) {
 		if isTombstone(msg.Payload) {
