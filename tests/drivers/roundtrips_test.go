@@ -50,7 +50,7 @@ func modes() []mode {
 		{name: "first seen", options: with(middleware.SequenceFromFirstSeen(byEntity, byVersion)), ordinary: 4, pipelined: 3},
 		{name: "two outputs", outputs: 2, options: with(keepOrder), ordinary: 6, pipelined: 3},
 		{name: "Trail", options: with(keepOrder, middleware.Trail()), ordinary: 5, pipelined: 4},
-		{name: "a duplicate", options: with(keepOrder), duplicate: true, ordinary: 5, pipelined: 4},
+		{name: "a duplicate", options: with(keepOrder), duplicate: true, ordinary: 4, pipelined: 3},
 		{name: "plain", plain: true, options: with(rejectStale), ordinary: 4, pipelined: 3},
 		{name: "plain with an output", plain: true, outputs: 1, ordinary: 5, pipelined: 4},
 	}
