@@ -110,7 +110,11 @@ func (u *shopUpgrade) runBaseline(flags ...string) *bytes.Buffer {
 // requireRowsInEveryTable takes the list of tables from the baseline's schema files.
 func (u *shopUpgrade) requireRowsInEveryTable() {
 	createTable := regexp.MustCompile(`CREATE TABLE IF NOT EXISTS \{?(\w+)`)
-	files := testdb.Must(filepath.Glob(filepath.Join(u.source, "*/*/schema", string(u.database.Driver.Dialect)+".sql")))(u.t)
+	var files []string
+	for _, folder := range []string{"*/schema", "*/*/schema"} { // The releases keep them at different depths.
+		pattern := filepath.Join(u.source, folder, string(u.database.Driver.Dialect)+".sql")
+		files = append(files, testdb.Must(filepath.Glob(pattern))(u.t)...)
+	}
 	require.NotEmpty(u.t, files)
 	for _, file := range files {
 		for _, match := range createTable.FindAllSubmatch(testdb.Must(os.ReadFile(file))(u.t), -1) {
