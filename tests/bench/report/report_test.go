@@ -30,8 +30,8 @@ func TestPublishedFiguresMatchTheResults(t *testing.T) {
 
 func TestLaterRunsReplaceOnlyTheirOwnResults(t *testing.T) {
 	dir := t.TempDir()
-	require.NoError(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(base)), 0o700))
 	for path := range pages {
+		require.NoError(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(path)), 0o700))
 		require.NoError(t, os.WriteFile(filepath.Join(dir, path), []byte(read(t, root, path)), 0o600))
 	}
 	report := func(output string) error { return run(dir, strings.NewReader(output)) }
