@@ -17,7 +17,7 @@ import (
 )
 
 // Three instances deduplicate, reject stale events and partition. One event in a hundred fails until it is repaired.
-// Meanwhile instances are killed and replaced, connections are cut, and the database is away for longer than the Retry.
+// Meanwhile instances are killed and replaced, connections are cut, and a database outage outlasts the Retry.
 func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	t.Parallel()
 	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
