@@ -206,7 +206,8 @@ func (database *Database) Open(t testing.TB) *sql.DB {
 	db.SetMaxOpenConns(PoolSize)
 	db.SetMaxIdleConns(PoolSize)
 	t.Cleanup(func() {
-		if err := db.Close(); err != nil {
+		// MySQL's driver reports an idle connection that the test has cut, with an error that it does not export.
+		if err := db.Close(); err != nil && err.Error() != "bad connection" {
 			t.Errorf("testdb: close %s: %v", database.Driver.Name, err)
 		}
 	})
