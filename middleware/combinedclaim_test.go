@@ -136,3 +136,19 @@ func TestDuplicateAndStaleEventTakeOneTransactionEach(t *testing.T) {
 	r.want(1, "SELECT COUNT(*) FROM effects")
 	r.want(2, "SELECT COUNT(*) FROM processed_messages")
 }
+
+// Event b1 waits behind the partition key of the undecoded a1, and b2 waits behind b1 under another key.
+func TestEventBehindABlockedPartitionKeyLeavesTheVersionAlone(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, testdb.Create(t, testdb.PGX))
+	var decodes atomic.Bool
+	r.router.AddMiddleware(before(failsUntil(&decodes, "a1", decodeEntity)))
+	r.handle(r.logged(), middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, byNumber), manualOnly)
+	const key = ordering.PartitionKeyMetadata
+	r.publish("orders",
+		event("a1", key, "p", "number", "1"), event("b1", key, "p", "number", "1"), event("b2", key, "q", "number", "2"))
+	decodes.Store(true)
+	r.retryAll()
+	r.await(0, "SELECT COUNT(*) FROM held_messages")
+	r.wantOrder("a1 b1 b2")
+}

@@ -61,3 +61,22 @@ func TestMarshalerKeepsACustomUUIDHeader(t *testing.T) {
 		require.NotContains(t, received.Metadata, header)
 	}
 }
+
+func TestNewQueueGetsASingleActiveConsumerUnlessItsConfigOptsOut(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		configured           amqp.Table
+		isSingle, liftsLimit bool
+	}{
+		"default":      {isSingle: true, liftsLimit: true},
+		"quorum":       {configured: amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum}, isSingle: true, liftsLimit: true},
+		"classic":      {configured: amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeClassic}, isSingle: true},
+		"dead letters": {configured: amqp.Table{"x-dead-letter-exchange": "dead"}, isSingle: true},
+		"opted out":    {configured: amqp.Table{amqp.SingleActiveConsumerArg: false}, liftsLimit: true},
+	} {
+		candidates := singleQueue{config: stock.Config{Queue: stock.QueueConfig{Arguments: tt.configured}}}.candidates()
+		require.Equal(t, tt.isSingle, candidates[0][amqp.SingleActiveConsumerArg], name)
+		require.Equal(t, tt.liftsLimit, candidates[0][deliveryLimitArg] != nil, name)
+		require.Len(t, candidates[len(candidates)-1], len(tt.configured), "%s: an existing queue must fit", name)
+	}
+}

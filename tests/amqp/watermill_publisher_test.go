@@ -10,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
 
@@ -89,5 +90,20 @@ func TestWatermillPublisherRefusesAHeaderThatTheClientCannotEncode(t *testing.T)
 			return p
 		}}
 		require.ErrorIs(f, f.watermillPublisher(config).Publish(f.topic, newMessage("a", "")), ordering.ErrInvalidMessage)
+	})
+}
+
+func TestMarshalerThatIsSetAfterShardingStillSendsThePartitionKey(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := amqpshard.ConsistentHash(f.url, f.config().Group, 1)
+		config.Marshaler = stock.DefaultMarshaler{PostprocessPublishing: func(p amqp.Publishing) amqp.Publishing {
+			p.Headers = nil
+			return p
+		}}
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
+		require.NoError(f, subscriber.SubscribeInitialize(f.topic))
+		publisher := brokers.Open(amqpshard.NewWatermillPublisher(config, ordering.FromMetadata("entity"), nil))(f)
+		require.NoError(f, publisher.Publish(f.topic, newMessage("order-7", "")))
+		require.Equal(f, "order-7", f.consume(f.queues("group", 1)[0], 1)[0].Headers[ordering.PartitionKeyMetadata])
 	})
 }
