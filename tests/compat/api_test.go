@@ -17,7 +17,7 @@ func TestAPIHasNoIncompatibleChange(t *testing.T) {
 	t.Parallel()
 	current := publicPackages(t, baseline.CurrentRoot(t))
 	baseline.Each(t, func(t *testing.T, release baseline.Release) {
-		requireCompatible(t, publicPackages(t, release.Checkout(t)), current)
+		requireCompatible(t, publicPackages(t, sharedSource(t, release)), current)
 	})
 }
 

@@ -33,10 +33,8 @@ func TestBaselineDataIsContinued(t *testing.T) {
 }
 
 func continueData(t *testing.T, release baseline.Release) {
-	source := release.Checkout(t)
-	shopDir := filepath.Join(source, "tests/compat/shop")
-	require.NoError(t, os.RemoveAll(shopDir))
-	require.NoError(t, os.CopyFS(shopDir, os.DirFS("shop")))
+	source := sharedSource(t, release)
+	replaceDir(t, filepath.Join(source, "tests/compat/shop"), "shop")
 	baseline.Go(t, source, "build", "-tags", "release_"+string(release), "-ldflags=-s", "-o", "populate", "./tests/compat/shop/populate")
 
 	for _, variant := range []struct {

@@ -15,7 +15,7 @@ import (
 // they take or return, such as sqldb.Dialect. Once released, they can never change.
 func TestAPIThatIsReachableThroughStoreDoesNotGrow(t *testing.T) {
 	t.Parallel()
-	released := methodsBehindStore(t, baseline.Format3.Checkout(t))
+	released := methodsBehindStore(t, sharedSource(t, baseline.Format3))
 	require.Contains(t, released, "Tx.Wake", "Store's methods were not followed")
 	for _, method := range methodsBehindStore(t, baseline.CurrentRoot(t)) {
 		if !slices.Contains(released, method) {

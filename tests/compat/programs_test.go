@@ -3,6 +3,7 @@ package compat_test
 import (
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,16 +13,24 @@ import (
 
 func TestBaselineProgramsCompile(t *testing.T) {
 	t.Parallel()
-	baseline.Each(t, compileAgainstCurrent)
+	// The releases take turns in one directory, so that today's library is compiled once.
+	dir := t.TempDir()
+	var turn sync.Mutex
+	baseline.Each(t, func(t *testing.T, release baseline.Release) {
+		source := sharedSource(t, release)
+		replaceDir(t, filepath.Join(source, "examples/storecaller"), "testdata/storecaller")
+		compile(t, source, "./examples/storecaller") // It is a valid program for the baseline.
+
+		turn.Lock()
+		defer turn.Unlock()
+		compileAgainstCurrent(t, release, dir)
+	})
 }
 
-func compileAgainstCurrent(t *testing.T, release baseline.Release) {
-	dir, current := release.Checkout(t), baseline.CurrentRoot(t)
-	require.NoError(t, os.CopyFS(filepath.Join(dir, "examples/storecaller"), os.DirFS("testdata/storecaller")))
-	compile := func(patterns ...string) {
-		baseline.Go(t, dir, append([]string{"list", "-export"}, patterns...)...) // As go build, without linking.
-	}
-	compile("./examples/storecaller") // It is a valid program for the baseline.
+func compileAgainstCurrent(t *testing.T, release baseline.Release, dir string) {
+	current := baseline.CurrentRoot(t)
+	replaceDir(t, dir, release.Checkout(t))
+	replaceDir(t, filepath.Join(dir, "examples/storecaller"), "testdata/storecaller")
 
 	// Put today's library under the baseline's examples. examples/orders injects faults with a test helper that is no
 	// part of the API, so it keeps the baseline's.
@@ -31,8 +40,7 @@ func compileAgainstCurrent(t *testing.T, release baseline.Release) {
 	}
 	require.NoError(t, os.Rename(helper, kept))
 	for _, name := range []string{"deduplicator", "internal", "middleware", "ordering"} {
-		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
-		require.NoError(t, os.CopyFS(filepath.Join(dir, name), os.DirFS(filepath.Join(current, name))))
+		replaceDir(t, filepath.Join(dir, name), filepath.Join(current, name))
 	}
 	require.NoError(t, os.RemoveAll(helper))
 	require.NoError(t, os.Rename(kept, helper))
@@ -41,5 +49,5 @@ func compileAgainstCurrent(t *testing.T, release baseline.Release) {
 		require.NoError(t, err)
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 	}
-	compile("./examples/...", "./examples/querylayers/...")
+	compile(t, dir, "./examples/...", "./examples/querylayers/...")
 }

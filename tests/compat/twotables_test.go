@@ -2,7 +2,6 @@ package compat_test
 
 import (
 	"bufio"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
@@ -23,8 +22,8 @@ import (
 // The release does not know MinimalTables. It adds the other tables and holds a message, beside today's middleware.
 func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 	t.Parallel()
-	source := baseline.Format5Second.Checkout(t)
-	require.NoError(t, os.CopyFS(filepath.Join(source, "tests/holder"), os.DirFS("testdata/holder")))
+	source := sharedSource(t, baseline.Format5Second)
+	replaceDir(t, filepath.Join(source, "tests/holder"), "testdata/holder")
 	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "holder", "./tests/holder")
 
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
