@@ -4,8 +4,10 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -56,6 +58,7 @@ func TestClusterGroupReplication(t *testing.T) {
 		t.Run("settings", g.testSettings)
 		t.Run("a lagging primary", g.testLaggingPrimary)
 		t.Run("a conflict between primaries", g.testConflicts)
+		t.Run("a conflict commits no part of a transaction group", g.testConflictingGroups)
 		g.testEitherMode(t)
 	})
 }
@@ -228,6 +231,48 @@ func (g mysqlGroup) testConflicts(t *testing.T) {
 			testdb.Want(t, other, 1, "SELECT n FROM stock WHERE id = '"+id+"'")
 			require.NoError(t, store.ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return 1, nil }))
 		})
+	}
+}
+
+// In an XA transaction, MySQL does not report a conflict that arrives just as a write ends. No test can choose that
+// moment, so two primaries compete for a few rows until it has happened many times.
+func (g mysqlGroup) testConflictingGroups(t *testing.T) {
+	g.clear(t)
+	stores := []*deduplicator.Store{g.store(t, 0), g.store(t, 1)}
+	db := g.Open(t, 0, g.parameters)
+	testdb.Exec(t, db, "CREATE TABLE stock (id int PRIMARY KEY, n int)")
+	testdb.Exec(t, db, "CREATE TABLE effects (id varchar(20) PRIMARY KEY)")
+	testdb.Exec(t, db, "INSERT INTO stock VALUES (0, 0), (1, 0), (2, 0)")
+
+	const workers, groups, writes = 6, 300, 5
+	var committed atomic.Int32
+	var running sync.WaitGroup
+	for worker := range workers {
+		running.Go(func() {
+			for group := range groups {
+				key := fmt.Sprint(worker, "-", group)
+				err := stores[worker%2].ProcessGroup(t.Context(), []core.Claim{claimOf(key)}, func(tx *core.Tx) (int, error) {
+					_, err := tx.Exec("UPDATE stock SET n = n + 1 WHERE id = ?", group%3)
+					for i := 0; i < writes && err == nil; i++ {
+						_, err = tx.Exec("INSERT INTO effects VALUES (?)", fmt.Sprint(key, "-", i))
+					}
+					return 1, err
+				})
+				if err == nil {
+					committed.Add(1)
+				}
+			}
+		})
+	}
+	running.Wait()
+
+	require.Positive(t, committed.Load())
+	require.Less(t, int(committed.Load()), workers*groups, "there was no conflict")
+	for _, store := range stores {
+		pool := store.Database().DB
+		testdb.Want(t, pool, int(committed.Load()), "SELECT COUNT(*) FROM processed_messages")
+		testdb.Want(t, pool, int(committed.Load())*writes, "SELECT COUNT(*) FROM effects")
+		testdb.Want(t, pool, 1, "SELECT @@autocommit")
 	}
 }
 
