@@ -11,7 +11,6 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
-	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
@@ -24,13 +23,13 @@ import (
 // service changes its set-up again and again while it gets random duplicates, conflicts and stale events.
 func TestEverySetUpContinuesTheHistoryOfTheOthers(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) { runHistory(r, 1) })
+	onPlain(t, func(r *plainRig) { runHistory(r, 1) })
 	t.Run("pipelined", func(t *testing.T) {
 		t.Parallel()
 		database := testdb.Create(t, testdb.PGX)
 		r := newRig(t, database)
 		r.open(openPipelined(t, database))
-		runHistory(r, 2)
+		runHistory(asPlain(r), 2)
 	})
 }
 
@@ -59,16 +58,16 @@ func historySetUps(r *plainRig) []historySetUp {
 	}
 }
 
-func runHistory(r *rig, seed uint64) {
+func runHistory(r *plainRig, seed uint64) {
 	r.Log("seed", seed)
 	random := rand.New(rand.NewPCG(seed, 0))
 	// Both handlers read one topic and meet the same keys and entities, of which they must share nothing.
 	histories := []*history{newHistory("stock", random), newHistory(strings.Repeat("long", 100), random)}
 	poisoned := &topic{}
-	for _, setUp := range historySetUps(asPlain(r)) {
+	for _, setUp := range historySetUps(r) {
 		router := message.NewDefaultRouter(nil)
 		if setUp.plain != nil {
-			router.AddMiddleware(must(watermillmw.PoisonQueueWithFilter(poisoned, "poison", middleware.IsPoison))(r))
+			router.AddMiddleware(r.poisonQueue(poisoned))
 			router.AddMiddleware(setUp.plain...)
 		} else {
 			router.AddPlugin(middleware.Deduplicate(r.store, byID, setUp.options...))

@@ -10,7 +10,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
 
@@ -100,10 +99,8 @@ func TestMarshalerThatIsSetAfterShardingStillSendsThePartitionKey(t *testing.T) 
 			p.Headers = nil
 			return p
 		}}
-		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
-		require.NoError(f, subscriber.SubscribeInitialize(f.topic))
-		publisher := brokers.Open(amqpshard.NewWatermillPublisher(config, ordering.FromMetadata("entity"), nil))(f)
-		require.NoError(f, publisher.Publish(f.topic, newMessage("order-7", "")))
+		f.watermillSubscriber(config)
+		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, newMessage("order-7", "")))
 		require.Equal(f, "order-7", f.consume(f.queues("group", 1)[0], 1)[0].Headers[ordering.PartitionKeyMetadata])
 	})
 }
