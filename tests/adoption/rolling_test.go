@@ -118,16 +118,21 @@ func (d *deployment) start(protect protection) *instance {
 	return i
 }
 
-// sendRound publishes the first event of some new orders, twice. For each order of a settled round it publishes an
-// older event, which only the shared versions can drop, and the applied one with a higher version, which only the
-// shared keys can.
+// sendRound publishes the first event of some new orders, most of them twice. For each order of a settled round it
+// publishes an older event, which only the shared versions can drop, and the applied one with a higher version, which
+// only the shared keys can.
+//
+// RabbitMQ delivers to two idle consumers in turn. If every event came twice, one instance could get all the second
+// copies and never apply an event.
 func (d *deployment) sendRound() {
 	d.round++
-	require.Less(d.t, d.round, 50, "one of the instances gets no messages")
+	require.Less(d.t, d.round, 50, "one of the instances applies no events")
 	for n := range ordersPerRound {
 		order := fmt.Sprint(d.round, "/", n)
 		d.send("new "+order, order, 2)
-		d.send("new "+order, order, 2)
+		if n%3 != 0 {
+			d.send("new "+order, order, 2)
+		}
 		d.keys++
 		if d.settled > 0 {
 			old := fmt.Sprint(d.settled, "/", n)
