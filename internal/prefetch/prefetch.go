@@ -48,8 +48,8 @@ func ReaderFrom(ctx context.Context) *Reader {
 // their byte limit; RabbitMQ keeps its configured prefetch. The default, and the minimum, is [Window].
 func (r *Reader) SetWindow(n int) { r.window.Store(int64(n)) }
 
-// SetAcksInOrder says whether the reader usually acknowledges a shard's messages in order. The subscriber then looks for
-// the acks of later messages only while the oldest one is slow. Call it before Subscribe.
+// SetAcksInOrder says whether a supervising reader lets no message of a shard pass an earlier one. The subscriber then
+// looks for the acks of later messages only if a subscriber decorator drops messages. Call it before Subscribe.
 func (r *Reader) SetAcksInOrder(on bool) { r.inOrder.Store(on) }
 
 // Window returns how many unacknowledged messages of a shard the reader accepts. A nil reader accepts one.

@@ -90,6 +90,7 @@ func (c restoredContext) Value(key any) any {
 type transit struct {
 	mu      sync.Mutex
 	tickets []ticket
+	dropped bool // A decorator has acked a message instead of passing it on.
 	nacked  bool // by a decorator
 	closed  bool
 }
@@ -116,7 +117,8 @@ func unsettled(t ticket, _ *message.Message) bool { return !isSettled(t.msg) }
 func (t *transit) add(msg *message.Message) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for len(t.tickets) > 0 && t.tickets[0].isAcked() { // A decorator has dropped it.
+	for len(t.tickets) > 0 && t.tickets[0].isAcked() {
+		t.dropped = true
 		t.remove(0)
 	}
 	t.tickets = append(t.tickets, ticket{msg: msg, uuid: msg.UUID, ctx: msg.Context()})
@@ -138,8 +140,11 @@ func (t *transit) take(msg *message.Message, matchers ...matcher) (original cont
 	return original, t.nacked
 }
 
+// fewTickets is the length up to which moving the other tickets costs less than giving up the array's first slot.
+const fewTickets = 8
+
 func (t *transit) remove(at int) {
-	if at > 0 {
+	if at > 0 || len(t.tickets) <= fewTickets {
 		t.tickets = slices.Delete(t.tickets, at, at+1)
 		return
 	}
@@ -151,6 +156,13 @@ func (t *transit) has(msg *message.Message) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.ContainsFunc(t.tickets, func(candidate ticket) bool { return candidate.msg == msg })
+}
+
+// hasDropped reports whether a decorator has acked any message instead of passing it on.
+func (t *transit) hasDropped() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.dropped || slices.ContainsFunc(t.tickets, ticket.isAcked)
 }
 
 // close says that no more messages are sent. Unsent was added last, or is nil.

@@ -106,6 +106,24 @@ func TestWindowCountsUnfinishedMessages(t *testing.T) {
 	})
 }
 
+func TestDroppedMessagesLeaveTheWindowOfASequentialReader(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const dropped = 3 * prefetch.Window
+		r := newRig(t, 1+dropped)
+		r.reader.SetAcksInOrder(true)
+		r.next() // The reader keeps the oldest message.
+		for i := range dropped {
+			select {
+			case msg := <-r.messages:
+				msg.Ack() // A decorator drops it.
+			case <-time.After(time.Second):
+				t.Fatalf("delivery stops after %d dropped messages", i)
+			}
+		}
+	})
+}
+
 func TestNackRedeliversOnlyUnfinishedMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
