@@ -30,7 +30,7 @@ type Subject struct {
 }
 
 // RecordedSubject returns what is known about a held message. It is zero if an earlier release stored it last.
-func (in *Input) RecordedSubject() Subject { return in.record.Subject }
+func (in *Input) RecordedSubject() Subject { return in.record().Subject }
 
 func subjectOf(id identity) Subject {
 	s := Subject{Entity: sqldb.EncodeKey(id.entity), VersionedEntity: sqldb.EncodeKey(id.versionedEntity)}
@@ -77,10 +77,10 @@ func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 
 // ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release stored it last.
 func (in *Input) ConflictingKey() string {
-	if in.record.Conflict == nil {
+	if in.record().Conflict == nil {
 		return ""
 	}
-	return in.record.Conflict.Key
+	return in.record().Conflict.Key
 }
 
 // Replacing returns how a conflict replaces its original, given all messages with its [Input.ConflictingKey]. An error
@@ -94,12 +94,12 @@ func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacemen
 		return heldstore.Replacement{}, err
 	}
 
-	snap := snapshot{record: in.record, pinned: message.Metadata{}}
+	snap := snapshot{record: *in.record(), pinned: message.Metadata{}}
 	record := &snap.record
 	record.Conflict, record.Unreached = nil, false
 	record.Attempts = -(original.Held.Attempts + 1) // The row goes on counting, but the correction has not failed yet.
 	// The key has kept duplicates out since the original claimed it, so it is the original's age that counts.
-	record.AgeUnchecked, record.Published = original.record.AgeUnchecked, original.record.Published
+	record.AgeUnchecked, record.Published = original.record().AgeUnchecked, original.record().Published
 
 	row := *in.Held
 	row.Message = snap.message(in.Message)
@@ -112,7 +112,7 @@ func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacemen
 		row.Entity, row.Position = record.Subject.Entity, record.Subject.Number
 	}
 	return heldstore.Replacement{
-		Original: originals[0], Correction: row, Fingerprint: in.record.Conflict.Fingerprint,
+		Original: originals[0], Correction: row, Fingerprint: in.record().Conflict.Fingerprint,
 		OriginalError: fmt.Sprintf("middleware: replaced by a correction with key %s; it was held for: %s",
 			text.Quote(original.Held.Key), original.Held.Error),
 	}, nil
@@ -136,7 +136,7 @@ func checkNoEffect(originals []heldstore.Original) error {
 
 // checkSameEvent returns an error if a conflict and its original are known to differ in entity or sequence number.
 func (in *Input) checkSameEvent(original *Input) error {
-	own, other := in.record.Subject, cmp.Or(original.record.Subject, in.record.Conflict.Original)
+	own, other := in.record().Subject, cmp.Or(original.record().Subject, in.record().Conflict.Original)
 	if !strings.HasPrefix(original.Held.Entity, heldstore.PartitionLanePrefix) {
 		other.Entity, other.Number = cmp.Or(other.Entity, original.Held.Entity), cmp.Or(other.Number, original.Held.Position)
 	}
