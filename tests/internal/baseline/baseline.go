@@ -25,9 +25,12 @@ const (
 
 	// Format5Second is the second release that stores format 5.
 	Format5Second Release = "51db3e4"
+
+	// Format5Third is the third release that stores format 5.
+	Format5Third Release = "31e430e"
 )
 
-var releases = []Release{Format2, Format3, Format4, Format5, Format5Second}
+var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third}
 
 // AtLeast reports whether r is the other release or a later one.
 func (r Release) AtLeast(other Release) bool {
