@@ -73,3 +73,6 @@ func record(server string, reason error) error {
 	_, err = file.WriteString(server + "\t" + firstLine + "\n")
 	return errors.Join(err, file.Close())
 }
+
+// Long reports whether TEST_LONG asks for the long form of a suite: every case, instead of one of each kind.
+func Long() bool { return os.Getenv("TEST_LONG") != "" }
