@@ -15,6 +15,7 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/examples/poisonqueue"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -57,11 +58,11 @@ type rig struct {
 	subscriber subscriber
 }
 
-// onSetUps runs test on one set-up for each broker, and on all of them if POISON_QUEUE_ALL is set.
+// onSetUps runs test on one set-up for each broker, and on all of them if TEST_LONG is set.
 func onSetUps(t *testing.T, test func(r *rig)) {
 	t.Parallel()
 	setUps := map[string][]string{rabbitMQ4: {existingQuorum}, kafka: {open}}
-	if os.Getenv("POISON_QUEUE_ALL") != "" {
+	if need.Long() {
 		all := []string{config, open, watermillClients, existingQuorum, consistentHash}
 		setUps = map[string][]string{rabbitMQ3: all, rabbitMQ4: all, kafka: all[:3]}
 	}

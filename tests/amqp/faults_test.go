@@ -3,13 +3,13 @@ package amqp_test
 import (
 	"context"
 	"fmt"
-	"os"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/load"
@@ -47,7 +47,7 @@ func ctl(f *fixture, server *services.Instance, args ...string) {
 }
 
 // Two instances and a publisher go on by themselves while the broker is restarted in
-// order, and with BROKER_KILL killed before that.
+// order, and with TEST_LONG killed before that.
 //
 // RabbitMQ 3.10.8 loses the quorum queue that was declared last when it is killed under load.
 func testRestarts(f *fixture, server *services.Instance) {
@@ -55,7 +55,7 @@ func testRestarts(f *fixture, server *services.Instance) {
 	c.start("a")
 	c.start("b")
 	c.balanced("the start", "a", "b")
-	if os.Getenv("BROKER_KILL") != "" {
+	if need.Long() {
 		require.NoError(f, server.Kill())
 		require.NoError(f, server.Start(f.Context()))
 		c.balanced("the broker was killed", "a", "b")

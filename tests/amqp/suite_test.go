@@ -2,7 +2,6 @@ package amqp_test
 
 import (
 	"context"
-	"os"
 	"testing"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/tests"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -85,7 +85,7 @@ func byPayload(msg *message.Message) (string, error) { return "payload " + strin
 
 func runPubSubSuite(t *testing.T, open tests.ConsumerGroupPubSubConstructor) {
 	features := tests.Features{
-		ConsumerGroups: true, Persistent: true, GuaranteedOrder: true, ForceShort: os.Getenv("PUBSUB_LONG") == "",
+		ConsumerGroups: true, Persistent: true, GuaranteedOrder: true, ForceShort: !need.Long(),
 	}
 	tests.TestPubSub(t, features, func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, "group") }, open)
 }

@@ -5,14 +5,14 @@ package halffailure_test
 import (
 	"testing"
 
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
-// HALF_FAILURES_ALL=1 runs the whole covering array instead of the short selection.
+// TEST_LONG=1 runs the whole covering array instead of the short selection.
 func TestHalfFailure(t *testing.T) {
 	t.Parallel()
 	cases := shortSelection
-	if env.Number(t, "HALF_FAILURES_ALL", 0) > 0 {
+	if need.Long() {
 		cases = allCases()
 	}
 	for _, c := range cases {

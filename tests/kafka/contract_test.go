@@ -3,13 +3,13 @@ package kafka_test
 import (
 	"context"
 	"net"
-	"os"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/tests"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -54,7 +54,7 @@ func TestPubSubOnWatermillsConfigs(t *testing.T) {
 		return brokers.Open(kafkashard.NewWatermillPublisher(stock.publishing, oneEntity, nil))(t), stock.subscriber(t)
 	}
 	features := tests.Features{
-		ConsumerGroups: true, GuaranteedOrder: true, Persistent: true, ForceShort: os.Getenv("PUBSUB_LONG") == "",
+		ConsumerGroups: true, GuaranteedOrder: true, Persistent: true, ForceShort: !need.Long(),
 	}
 	tests.TestPubSub(t, features, func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, t.Name()) }, open)
 }

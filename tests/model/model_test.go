@@ -11,7 +11,7 @@
 // handlers publish. Both are written down as states and steps, and explore does the rest.
 // The other tests check on real servers what the models take for granted.
 //
-// With MODEL_LONG=1 more goes wrong in each run: minutes, and gigabytes.
+// With TEST_LONG=1 more goes wrong in each run: minutes, and gigabytes.
 package model_test
 
 import (
@@ -19,7 +19,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
 // promise is what users rely on.
@@ -141,7 +141,7 @@ var larger = []run{
 // The rules suffice, and each weaker one breaks a promise.
 func TestRules(t *testing.T) {
 	t.Parallel()
-	long := env.Number(t, "MODEL_LONG", 0) > 0
+	long := need.Long()
 	test := func(name string, runs []run) {
 		t.Run(name, func(t *testing.T) {
 			for _, r := range runs {

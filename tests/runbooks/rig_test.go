@@ -19,14 +19,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// some returns all cases with RUNBOOKS_ALL, and otherwise the first.
+// some returns all cases with TEST_LONG, and otherwise the first.
 func some[T any](cases ...T) []T {
-	if os.Getenv("RUNBOOKS_ALL") == "" {
+	if !need.Long() {
 		return cases[:1]
 	}
 	return cases

@@ -1,7 +1,7 @@
 // Package runbooks_test follows the manual's remedy for each reason why a message is held, from an order's id to the
 // effect, with the service and the program held in processes of their own.
 //
-// By default it runs on PostgreSQL. RUNBOOKS_ALL=1 adds the other databases, and all ordering options for corrections.
+// By default it runs on PostgreSQL. TEST_LONG=1 adds the other databases, and all ordering options for corrections.
 // RUNBOOKS_RELEASE=COMMIT follows the runbooks with the programs of that release.
 package runbooks_test
 

@@ -106,8 +106,8 @@ func TestMovingThePublishersFirstReorders(t *testing.T) {
 
 func TestReshardingByANewGroupKeepsOrderUnderABacklog(t *testing.T) {
 	t.Parallel()
-	for _, server := range variants(t, services.AMQP4, services.AMQP) {
-		for _, clients := range variants(t, "own", "watermill") {
+	for _, server := range variants(services.AMQP4, services.AMQP) {
+		for _, clients := range variants("own", "watermill") {
 			t.Run(string(server)+"/"+clients, func(t *testing.T) {
 				t.Parallel()
 				moveToNewGroup(t, services.Value(t, server), clients)

@@ -10,13 +10,13 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -25,9 +25,9 @@ const (
 	ownPrefetch  = 10
 )
 
-// variants returns the first of all, or each of them under RESHARDING_ALL=1.
-func variants[T any](t *testing.T, all ...T) []T {
-	if env.Number(t, "RESHARDING_ALL", 0) == 0 {
+// variants returns the first of all, or each of them under TEST_LONG=1.
+func variants[T any](all ...T) []T {
+	if !need.Long() {
 		return all[:1]
 	}
 	return all
@@ -59,7 +59,7 @@ type site struct {
 }
 
 func onKafkaAndSQL(t *testing.T, test func(t *testing.T, at site, s *shop)) {
-	for _, clients := range variants(t, "own", "watermill") {
+	for _, clients := range variants("own", "watermill") {
 		t.Run("kafka/"+clients, func(t *testing.T) {
 			t.Parallel()
 			at := kafkaSite(t, clients)
@@ -68,7 +68,7 @@ func onKafkaAndSQL(t *testing.T, test func(t *testing.T, at site, s *shop)) {
 	}
 	t.Run("sql", func(t *testing.T) {
 		t.Parallel()
-		testdb.On(t, variants(t, testdb.Remote...), func(t *testing.T, database *testdb.Database) {
+		testdb.On(t, variants(testdb.Remote...), func(t *testing.T, database *testdb.Database) {
 			at := sqlSite(t, database)
 			test(t, at, newShop(t, database, at.open))
 		})

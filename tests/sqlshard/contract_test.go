@@ -1,12 +1,12 @@
 package sqlshard_test
 
 import (
-	"os"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/tests"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
@@ -39,7 +39,7 @@ func TestPubSub(t *testing.T) {
 		}
 		tests.TestPubSub(k.T, tests.Features{
 			ConsumerGroups: true, GuaranteedOrder: true, Persistent: true,
-			ForceShort: os.Getenv("PUBSUB_LONG") == "", // its long form is thousands of commits, one after the other
+			ForceShort: !need.Long(), // its long form is thousands of commits, one after the other
 		},
 			func(t *testing.T) (message.Publisher, message.Subscriber) { return open(t, t.Name()) }, open)
 	})
