@@ -31,7 +31,7 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 		c := chaos{trial: t, random: rand.New(rand.NewPCG(seed, 0))}
 		c.run(c.plan(events))
 		t.account()
-		if t.store.name == twoTables.name {
+		if t.store.Name == twoTables.Name {
 			tables := column[string](t, `SELECT tablename FROM pg_tables WHERE schemaname = current_schema
 				AND tablename NOT IN ('effects', 'faults', 'stock', 'balances_v1')`)
 			require.ElementsMatch(t, []string{"processed_messages", "entity_versions"}, tables)

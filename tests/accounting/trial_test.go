@@ -100,7 +100,7 @@ func newTrial(test *testing.T, setup setup, binary string) *trial {
 func (t *trial) start() *child.Process {
 	var steps []string
 	for _, excerpt := range t.excerpts() {
-		steps = append(steps, excerpt.name)
+		steps = append(steps, excerpt.Name)
 	}
 	instance := child.SpawnBinary(t.T, t.binary,
 		job{DSN: t.proxiedDSN, BrokerURL: t.broker.proxiedURL, Topic: t.topic, Steps: append(steps, "consume")})
@@ -121,7 +121,7 @@ func (t *trial) stopAll() (log []string) {
 // startTool starts a process that has the set-up's store and clients, and ends after the job's steps.
 func (t *trial) startTool(j job) (wait func()) {
 	j.DSN, j.BrokerURL, j.Topic = t.dsn, t.broker.url, t.topic
-	j.Steps = append([]string{t.store.name, t.clients.name}, j.Steps...)
+	j.Steps = append([]string{t.store.Name, t.clients.Name}, j.Steps...)
 	tool := child.SpawnBinary(t.T, t.binary, j)
 	t.Cleanup(tool.Kill)
 	return func() { awaitLine(tool, "done") }
@@ -150,7 +150,7 @@ func (t *trial) startSending(events []event, pause time.Duration) (wait func()) 
 	testdb.Exec(t, t.db, "INSERT INTO stock SELECT unnest($1::text[]) EXCEPT SELECT product FROM stock", products)
 	j := job{Steps: []string{"produce"}, File: filepath.Join(t.TempDir(), "messages.json"), Pause: pause}
 	if t.protection.hasProducer {
-		j.Steps = []string{t.protection.name, "produce"}
+		j.Steps = []string{t.protection.Name, "produce"}
 	}
 	require.NoError(t, os.WriteFile(j.File, must(json.Marshal(messages))(t), 0o600))
 	return t.startTool(j)
