@@ -13,18 +13,20 @@
 // # Plain middlewares
 //
 // [NewDeduplication], [NewStaleRejection] and [NewPartitioning] return ordinary Watermill middlewares. They use the
-// plugin's tables and transactions, but hold no message and leave errors to Watermill's Retry and PoisonQueue:
+// plugin's tables and transactions, but hold no message. [NewFailureHandling] retries a failed message, and then moves it
+// to a poison queue:
 //
+//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
 //	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
-//	router.AddMiddleware(poisonQueue, retry.Middleware, deduplication)
+//	router.AddMiddleware(failures, deduplication)
 //
-// Add them last, since what follows them runs inside the transaction, and filter the poison queue with [IsPoison].
+// Add your own middlewares between the two, since what follows the deduplication runs inside its transaction.
 // The package's example is the whole set-up. See docs/guides/middlewares.md.
 //
 // # Options
 //
 // An option that a constructor cannot honour is refused by name, so none is silently without effect. The plain
-// middlewares accept [ReturnErrors], because it describes what they always do.
+// middlewares other than NewFailureHandling accept [ReturnErrors], because it describes what they always do.
 //
 // The plugin and all plain middlewares accept:
 //   - which handlers are protected: [Handlers], [ExceptHandlers]
@@ -38,11 +40,14 @@
 //   - which messages are dropped: [Fingerprint], [RejectStale], [RejectReplayed]
 //   - the history of each entity: [Trail]
 //
+// The plugin and NewFailureHandling accept:
+//   - failures: [Retry], [AckDeadline], [Observe]
+//
 // Only the plugin accepts:
 //   - order: [KeepOrder], [Sequence], [SequenceFromFirstSeen]
-//   - failures: [Retry], [CircuitBreaker], [BreakerKey], [KeepContext], [ReportErrors], [ReturnErrors]
+//   - failures: [CircuitBreaker], [BreakerKey], [KeepContext], [ReportErrors], [ReturnErrors]
 //   - throughput: [Concurrency], [Groups], [ChainTransactions]
-//   - the broker: [AckDeadline], [PassDelays]
+//   - the broker: [PassDelays]
 //
 // Only plain middlewares accept:
 //   - returned messages, for NewDeduplication and NewStaleRejection: [Outbox]

@@ -7,7 +7,8 @@ import (
 )
 
 // Permanent marks err as one that a retry cannot fix, such as a payload that cannot be decoded. The message is held
-// at once and waits for an operator. Handlers and middlewares can return it. Permanent(nil) is nil.
+// or poisoned at once and waits for an operator. Handlers and middlewares can return it.
+// Permanent(nil) is nil.
 func Permanent(err error) error {
 	if err == nil {
 		return nil

@@ -28,6 +28,23 @@ type Observer interface {
 	Send(publisher, topic string, msg *message.Message) (ended func(err error))
 }
 
+// FailureObserver is an optional interface of an [Observer]. [NewFailureHandling] calls these methods and no others, from
+// many goroutines at a time. Each ctx is that of the message, and names its handler.
+type FailureObserver interface {
+	// Watch is called once, before any message, so that a counter can start at 0.
+	Watch(poisonTopic string)
+
+	// Poisoned is called when the poison queue has stored a message whose last attempt failed with err.
+	Poisoned(ctx context.Context, poisonTopic string, err error)
+
+	// Waits is called when a message begins to wait without using up attempts, and ended when that is over. Reason is
+	//   - "unavailable" for the database, an open breaker or [deduplicator.ErrUnavailable];
+	//   - "poison_queue" while its dead letter is being published, which usually takes only a moment;
+	//   - "setup" for a set-up that is refused;
+	//   - "failure" for a Forwarder, a Requeuer or a handler of the poison topic.
+	Waits(ctx context.Context, reason string) (ended func())
+}
+
 // Outcomes of a message that did not fail.
 const (
 	Processed = "processed" // its effect is committed

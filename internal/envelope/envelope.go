@@ -93,6 +93,9 @@ func WithoutDelivery(msg *message.Message) *message.Message {
 	return copyWithout(msg, Redelivered, Producer, HeldRecord)
 }
 
+// Clone returns a copy of msg that shares neither metadata nor payload with it.
+func Clone(msg *message.Message) *message.Message { return copyWithout(msg) }
+
 // copyWithout copies the payload too, unlike msg.Copy: a middleware may decrypt it in its place.
 func copyWithout(msg *message.Message, fields ...string) *message.Message {
 	own := message.NewMessage(msg.UUID, bytes.Clone(msg.Payload))

@@ -184,24 +184,14 @@ func FitMetadata(o *Outbox, topic string, messages []*message.Message) []*messag
 		// Metadata.Get returns the same for a missing field.
 		maps.DeleteFunc(own.Metadata, func(_, value string) bool { return value == "" })
 		for _, field := range envelope.Optional {
-			if o.hasTooManyAttributes(own) {
+			if o.traits.HasTooManyAttributes(own) {
 				delete(own.Metadata, field)
 			}
 		}
-		if o.hasTooManyAttributes(own) {
+		if o.traits.HasTooManyAttributes(own) {
 			o.warnOfPublisher(fmt.Sprintf(warnAttributes, text.ID(topic), o.traits.MaxAttributes))
 		}
 		fitted[i] = own
 	}
 	return fitted
-}
-
-func (o *Outbox) hasTooManyAttributes(msg *message.Message) bool {
-	attributes := 1 // the UUID
-	for field := range msg.Metadata {
-		if !slices.Contains(o.traits.Parameters, field) {
-			attributes++
-		}
-	}
-	return o.traits.MaxAttributes > 0 && attributes > o.traits.MaxAttributes
 }

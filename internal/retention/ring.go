@@ -77,6 +77,9 @@ func (p *Policy) truncateOld(ctx context.Context, handler string) error {
 	for _, m := range p.Registry.Members() {
 		handlers = append(handlers, sqldb.EncodeKey(m.Handler()))
 	}
+	for _, name := range p.PlainHandlers() {
+		handlers = append(handlers, sqldb.EncodeKey(name))
+	}
 	slices.Sort(handlers)
 	handlers = slices.Compact(handlers)
 	for n := range partitions {

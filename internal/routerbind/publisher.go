@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"iter"
 	"reflect"
+	"slices"
 	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/components/delay"
@@ -122,6 +123,9 @@ func PublisherWarnings(pub message.Publisher) []string {
 
 // PublisherTraits is what an outbox needs to know about a third-party publisher.
 type PublisherTraits struct {
+	// DropsUnrouted says that Publish reports success for a dead letter that no queue takes.
+	DropsUnrouted bool
+
 	// RefusesEmpty says that the broker refuses a message with an empty metadata value.
 	RefusesEmpty bool
 
@@ -134,6 +138,17 @@ type PublisherTraits struct {
 
 	// Warnings name the settings under which stored messages get stuck, each with its remedy.
 	Warnings []string
+}
+
+// HasTooManyAttributes reports whether msg exceeds MaxAttributes.
+func (t PublisherTraits) HasTooManyAttributes(msg *message.Message) bool {
+	attributes := 1 // the UUID
+	for field := range msg.Metadata {
+		if !slices.Contains(t.Parameters, field) {
+			attributes++
+		}
+	}
+	return t.MaxAttributes > 0 && attributes > t.MaxAttributes
 }
 
 // InspectPublisher returns the traits of pub, or of the publisher that it decorates. An unknown publisher has none.
@@ -149,6 +164,9 @@ func InspectPublisher(pub message.Publisher) PublisherTraits {
 func publisherTraits(path string, pub reflect.Value) (traits PublisherTraits, known bool) {
 	config := nestedField(pub, "config")
 	switch {
+	case pub.Type().String() == "amqpshard.WatermillPublisher": // It does not leave dead letters to watermill-amqp.
+	case strings.HasPrefix(path, amqpModule):
+		traits.DropsUnrouted = true
 	case strings.HasPrefix(path, awsModule):
 		traits.RefusesEmpty = true
 		marshaler := nestedField(config, "Marshaler")

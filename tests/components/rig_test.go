@@ -46,10 +46,19 @@ type service struct {
 
 var modes = map[string]func(*service){
 	"plugin": func(s *service) { s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID())) },
-	"plain": func(s *service) {
-		s.router.AddMiddleware(testdb.Must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(),
-			middleware.Outbox(s.outbox), middleware.Logger(s.log)))(s))
+	"plain":  (*service).deduplicate,
+	"failure handling": func(s *service) {
+		// The broken message is still being retried when its process stops.
+		patient := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 100})
+		s.router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(s.store, s.newPublisher(), nil, "poison",
+			patient, middleware.Logger(s.log)))(s))
+		s.deduplicate()
 	},
+}
+
+func (s *service) deduplicate() {
+	s.router.AddMiddleware(testdb.Must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(),
+		middleware.Outbox(s.outbox), middleware.Logger(s.log)))(s))
 }
 
 func start(t *testing.T, database *testdb.Database, setUps ...func(*service)) *service {

@@ -1,0 +1,130 @@
+package plain
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	problemNotFirst = "it runs inside a transaction or a lane: add it before this library's other middlewares"
+	warnPluginHolds = "NewFailureHandling has no effect, because the plugin retries and holds this handler's messages: " +
+		"pass its name to middleware.ExceptHandlers, or give the plugin middleware.ReturnErrors"
+	warnLeftover = "NewFailureHandling replaces Watermill's %s, which would multiply attempts or poison healthy " +
+		"messages: remove that middleware"
+	warnExceptedNack = "NewFailureHandling does not apply to this handler, so watermill-amqp passes its nacks on, and " +
+		"RabbitMQ 4 drops a message at a quorum queue's delivery limit: include the handler, or give its queue a " +
+		"dead-letter exchange"
+	warnOutputNack = "the Router publishes this handler's returned messages after all middlewares, and nacks if that " +
+		"fails, which can make RabbitMQ drop the handled message: use NewDeduplication with middleware.Outbox, or " +
+		"publish in the handler"
+
+	// amqpRefusalPause is most of RabbitMQ's default consumer_timeout. watermill-amqp's subscriber passes every nack on,
+	// and RabbitMQ 4 drops a message after 20 of them.
+	amqpRefusalPause = 20 * time.Minute
+)
+
+// FailureObserver is the part of middleware.FailureObserver that is called for messages.
+type FailureObserver interface {
+	Poisoned(ctx context.Context, poisonTopic string, err error)
+	Waits(ctx context.Context, reason string) (ended func())
+}
+
+// FailureHandling is the middleware of NewFailureHandling. It keeps a message until that has succeeded or is in the
+// poison queue, and returns an error only if the delivery ends first. It is safe for concurrent use once its fields are
+// set.
+type FailureHandling struct {
+	Common
+
+	Store       *core.Store // It may be nil.
+	PoisonQueue PoisonQueue
+	Observers   []FailureObserver
+
+	Attempts int
+	Backoff  time.Duration // before the second attempt
+
+	// Subscriber has the ack deadline, if there is one.
+	Subscriber routerbind.Traits
+
+	// Recover is [executor.Executor.Recover].
+	Recover func(*error)
+
+	waitLog quiet.Rate
+}
+
+// supervised is one handler's chain of middlewares under a [FailureHandling].
+type supervised struct {
+	*FailureHandling
+	next message.HandlerFunc
+
+	leftoverCheck  sync.Once
+	hasTransaction atomic.Bool // One of its messages has reached deduplication or stale rejection.
+}
+
+// Middleware is a [message.HandlerMiddleware].
+func (f *FailureHandling) Middleware(next message.HandlerFunc) message.HandlerFunc {
+	return (&supervised{FailureHandling: f, next: next}).handle
+}
+
+func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
+	ctx := msg.Context()
+	handler, hasPlugin := message.HandlerNameFromCtx(ctx), executor.PluginProtects(ctx)
+	switch outer := tryOf(ctx); {
+	case !s.selects(handler):
+		outputs, err := s.next(msg)
+		if isNacked := err != nil && outer == nil && !hasPlugin; isNacked && passesNacksOn(ctx) && !isBeingStopped(ctx) {
+			s.warn(handler, warnExceptedNack)
+		}
+		return outputs, err
+	case outer != nil && outer.arrived.UUID == msg.UUID:
+		return nil, s.refuseMessage(msg, problemTwoKeys)
+	case enclosingCall(msg) != nil, enclosingLane(msg) != nil, hasPlugin && ctx.Value(sqldb.TxKey{}) != nil:
+		return nil, s.refuseMessage(msg, problemNotFirst)
+	case hasPlugin && passOf(ctx) == nil:
+		s.warn(handler, warnPluginHolds)
+		return s.next(msg)
+	case async.IsClosed(msg.Acked()):
+		s.warn(handler, problemAcked)
+		return s.next(msg)
+	}
+	s.leftoverCheck.Do(func() { s.warnOfLeftovers(handler, append(readStack().all, middlewareOf(s.next))) })
+	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler}).run()
+	if len(outputs) > 0 && !hasPlugin && s.Subscriber.CountsNacks && passesNacksOn(ctx) {
+		s.warn(handler, warnOutputNack)
+	}
+	return outputs, err
+}
+
+func passesNacksOn(ctx context.Context) bool {
+	return message.SubscriberNameFromCtx(ctx) == routerbind.AMQPSubscriber
+}
+
+func (f *FailureHandling) refuseMessage(msg *message.Message, problem string) error {
+	pause := refusalPause
+	if ctx := msg.Context(); passesNacksOn(ctx) && !executor.PluginProtects(ctx) {
+		pause = amqpRefusalPause
+	}
+	err := f.refuseWithPause(problem, pause)
+	f.finish(msg, err)
+	return err
+}
+
+// warnOfLeftovers takes names from [unsafeInside].
+func (f *FailureHandling) warnOfLeftovers(handler string, middlewares []string) {
+	for _, name := range middlewares {
+		if name == "Retry" || name == "PoisonQueue" {
+			f.warn(handler, fmt.Sprintf(warnLeftover, name))
+		}
+	}
+}

@@ -1,0 +1,70 @@
+package plain
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+)
+
+// PoisonQueue is where a [FailureHandling] stores dead letters.
+type PoisonQueue struct {
+	Topic     string
+	Publisher message.Publisher
+	Traits    routerbind.PublisherTraits
+
+	// Create makes sure that the queue exists, if the service can do that.
+	Create func() error
+}
+
+// aboutSize matches the errors with which brokers and their clients refuse a large message. They share no error value,
+// and a wrong guess costs only a part of the reason.
+var aboutSize = regexp.MustCompile(`(?i)large|too long|size|bytes|maximum payload`)
+
+// store publishes the dead letter of msg, and returns nil only if a queue has it.
+func (q *PoisonQueue) store(msg *message.Message, reason string) error {
+	var err error
+	if q.Traits.DropsUnrouted { // Someone may have deleted the queue, and the publish would succeed all the same.
+		err = q.Create()
+	}
+	if err == nil {
+		err = q.publish(msg, reason)
+	}
+	if err == nil {
+		return nil
+	}
+	remedy := "check that the broker is available, that the queue exists and that the service may write to it"
+	if aboutSize.MatchString(err.Error()) {
+		remedy = "if the dead letter is too large, raise the size limits of the poison topic and its publisher"
+	} else if !q.Traits.DropsUnrouted && !isEnding(msg.Context()) {
+		err = errors.Join(err, q.Create()) // The next publish may find it.
+	}
+	return fmt.Errorf("cannot publish message to poison queue %q (%s): %w", q.Topic, remedy, err)
+}
+
+// publish shortens the reason for as long as the dead letter is refused for its size.
+func (q *PoisonQueue) publish(msg *message.Message, reason string) error {
+	for {
+		err := q.Publisher.Publish(q.Topic, q.deadLetter(msg, reason))
+		if err == nil || len(reason) <= 1 || !aboutSize.MatchString(err.Error()) {
+			return err
+		}
+		reason = strings.ToValidUTF8(reason[:max(1, len(reason)/4)], "?")
+	}
+}
+
+// deadLetter returns a new message for each publish, because a publisher may change what it gets.
+func (q *PoisonQueue) deadLetter(msg *message.Message, reason string) *message.Message {
+	letter := envelope.NewDeadLetter(msg, reason)
+	for _, field := range envelope.PoisonedFields { // SQS would refuse the dead letter, and SNS would discard it.
+		if q.Traits.HasTooManyAttributes(letter) {
+			delete(letter.Metadata, field)
+		}
+	}
+	return letter
+}

@@ -1,0 +1,163 @@
+package plain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+var errNacked = errors.New("middleware: the handler or a middleware has nacked the message")
+
+// try is one attempt of a [delivery], and its context. The library's later middlewares leave their errors in it, because
+// a middleware in between may replace the error that they return.
+type try struct {
+	context.Context //nolint:containedctx // It is a context.
+	*delivery
+
+	number int
+	ended  atomic.Bool
+
+	transactionErr atomic.Pointer[error] // From deduplication, stale rejection or the plugin.
+	otherErr       atomic.Pointer[error] // From the innermost of the library's middlewares outside the transaction.
+
+	logged atomic.Pointer[watermill.LogFields] // Nil unless a later middleware has logged the failure.
+}
+
+type tryKey struct{}
+
+func (t *try) Value(key any) any {
+	if _, ok := key.(tryKey); ok {
+		return t
+	}
+	return t.Context.Value(key)
+}
+
+// tryOf returns nil outside a [FailureHandling]. GoChannel can hand the context on to another handler.
+func tryOf(ctx context.Context) *try {
+	if t, ok := ctx.Value(tryKey{}).(*try); ok && t.handler == message.HandlerNameFromCtx(ctx) && !t.ended.Load() {
+		return t
+	}
+	return nil
+}
+
+// Attempt is middleware.Attempt under a [FailureHandling], and otherwise 0.
+func Attempt(ctx context.Context) int {
+	if t := tryOf(ctx); t != nil {
+		return t.number
+	}
+	return 0
+}
+
+// isAcked reports whether the broker has been told to forget msg. An ack of an attempt's copy tells it nothing.
+func isAcked(msg *message.Message) bool {
+	return async.IsClosed(msg.Acked()) && tryOf(msg.Context()) == nil
+}
+
+// call gives the later middlewares a copy of the message, which they may change, ack or nack.
+func (t *try) call() (outputs []*message.Message, err error) {
+	defer t.ended.Store(true)
+	defer t.Recover(&err)
+	msg := envelope.Clone(t.arrived)
+	msg.SetContext(t)
+	if outputs, err = t.next(msg); err == nil && async.IsClosed(msg.Nacked()) {
+		err = errNacked
+	}
+	if err != nil && executor.TimedOut(t) && !errors.Is(err, context.Cause(t)) { // It may only say "context canceled".
+		err = fmt.Errorf("middleware: the message was not done in time: %w: %w", context.Cause(t), err)
+	}
+	if message.SubscriberNameFromCtx(t) == routerbind.HTTPSubscriber {
+		t.httpStatus = routerbind.HTTPStatusOf(msg)
+	}
+	return outputs, err
+}
+
+// noteTransaction records how a transaction has ended. A nil try ignores it.
+func (t *try) noteTransaction(err error) {
+	if t != nil {
+		t.hasTransaction.Store(true)
+		t.transactionErr.Store(&err)
+	}
+}
+
+// noteLogged gives the fields of a failure's log line the attempt's number, and keeps them for "Message poisoned". A nil
+// try ignores it.
+func (t *try) noteLogged(fields watermill.LogFields) {
+	if t != nil {
+		fields["attempt"] = t.number
+		t.logged.Store(&fields)
+	}
+}
+
+// logFailure logs the failure unless a later middleware has, and returns the fields of that line.
+func (t *try) logFailure(err error) watermill.LogFields {
+	if fields := t.logged.Load(); fields != nil {
+		return *fields
+	}
+	line, fields := "Message failed", t.fields().Add(watermill.LogFields{"attempt": t.number})
+	if panicked, ok := errors.AsType[executor.Panic](err); ok {
+		line, fields["stack"] = "Handler panicked", string(panicked.PanicStack())
+	}
+	t.Logger.Error(line, text.Loggable(err), fields)
+	return fields
+}
+
+// verdict is what a failed attempt means for its message.
+type verdict struct {
+	waitsFor    waitReason // If it is notWaiting, the attempt counts.
+	isPermanent bool
+	delay       time.Duration // What RetryAfter or RestHandler has asked for.
+}
+
+// judge decides by the error that has come back, and by the one that the library's later middlewares had returned.
+func (t *try) judge(returned error) verdict {
+	inner := *cmp.Or(t.transactionErr.Load(), t.otherErr.Load(), new(error))
+	err := errors.Join(returned, inner)
+	asked := executor.MiddlewareFailure(err).Retry
+	v := verdict{isPermanent: IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
+	isLate := executor.Wraps[*lateError](err)
+	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
+	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate
+	switch {
+	case mayHaveTakenEffect(inner): // Another attempt could be acked as a duplicate, and nobody would look at it.
+	case isBlameless && errors.Is(err, core.ErrInvalidOption):
+		v.waitsFor = waitSetUp
+	case isBlameless, isEnding(t), errors.Is(err, core.ErrUnavailable), isBreakerOpen(err) && !v.isPermanent:
+		v.waitsFor = waitUnavailable
+	case !hasSeenStore && t.Store != nil && core.EngineOf(t.Store).IsDown(context.WithoutCancel(t)):
+		v.waitsFor = waitUnavailable // Code outside the transaction probably uses the same database.
+	}
+	if v.waitsFor == notWaiting && t.mustNotPoison(v.isPermanent) {
+		v.waitsFor = waitFailure
+	}
+	return v
+}
+
+func mayHaveTakenEffect(err error) bool {
+	permanent, ok := errors.AsType[*permanentError](err)
+	return ok && permanent.reason == heldstore.Unknown
+}
+
+// mustNotPoison reports whether the handler reads dead letters, which would circulate, or is a Forwarder, which fails
+// when its broker is down. Behind another middleware, a Forwarder is known only by its default name or its envelopes.
+func (t *try) mustNotPoison(isPermanent bool) bool {
+	if t.handler == routerbind.RequeuerName || message.SubscribeTopicFromCtx(t) == t.PoisonQueue.Topic {
+		return true
+	}
+	forwards := routerbind.HasForwarderName(t.handler) || routerbind.IsForwarder(t.next) ||
+		routerbind.IsEnvelope(t.arrived) && !t.hasTransaction.Load()
+	return forwards && !isPermanent
+}

@@ -1,0 +1,118 @@
+package middleware
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/internal/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+)
+
+// poisonAttempts take about 12 s. They are more than the plugin's, because nothing retries a poisoned message.
+const poisonAttempts = 6
+
+// NewFailureHandling returns a middleware that retries a failed message, and then moves it to a poison queue. Where the
+// plugin would hold a message, this middleware poisons it. Add it first and once, in place of Watermill's Retry and
+// PoisonQueue. Under the plugin [Deduplicate] it needs [ReturnErrors].
+//
+// Each attempt gets a copy of the message as it arrived. Ack on that copy has no effect, and Nack fails the attempt.
+// After six failures, a [Permanent] error or the subscriber's HandlerTimeout, the message is published to poisonTopic
+// with the metadata of Watermill's PoisonQueue. It is acked once that publish has succeeded. [RetryAfter] and
+// [RestHandler] delay the next attempt, and so the message's shard, by at most a minute.
+//
+// A message waits unacked, and uses up no attempt:
+//   - while the database or the poison queue is unavailable, or the set-up is refused;
+//   - after an error that wraps [deduplicator.ErrUnavailable];
+//   - after the error of an open gobreaker, as from Watermill's CircuitBreaker, unless it is marked as Permanent;
+//   - after a failure of a Requeuer or of a handler of poisonTopic, and after a Forwarder's unless that is permanent.
+//
+// A shutdown or rebalance ends a pause at once, and the message is redelivered.
+//
+// Store is that of the other middlewares. While its database is down, failures outside the transaction do not count
+// either. It is nil for a service that has none. Subscriber is that of the handlers, and creates the poison queue now if
+// it has SubscribeInitialize. Pass nil if the queue exists and the service cannot create it. Give each service its own
+// poisonTopic, such as "orders.stock.poison". The middleware closes neither client.
+//
+// Its options are [Retry] with MaxAttempts and ImmediateBackoff, [AckDeadline], [Observe] for a [FailureObserver],
+// [Handlers], [ExceptHandlers] and [Logger]. Another option or an invalid argument returns
+// [deduplicator.ErrInvalidOption]. So does watermill-amqp's own publisher, if it lacks confirms or a subscriber that
+// creates the queue. That publisher still loses a dead letter if the queue is deleted just before the publish.
+func NewFailureHandling(
+	store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber, poisonTopic string, opts ...Option,
+) (message.HandlerMiddleware, error) {
+	c := newPlainConfig("NewFailureHandling", "Retry", "AckDeadline", "Observe", "ReturnErrors")
+	c.apply(opts)
+	c.check(!c.returnErrors, "ReturnErrors is an option of the plugin: move it there")
+	c.check(store != nil || len(c.observers) == 0, "Observe: store is nil, and observers need it")
+	handling := &plain.FailureHandling{
+		Common:      c.common(),
+		Store:       store,
+		PoisonQueue: c.poisonQueue(publisher, subscriber, poisonTopic),
+		Attempts:    c.attempts(),
+		Backoff:     c.retry.withDefaults().ImmediateBackoff,
+		Subscriber:  routerbind.Inspect(subscriber),
+		Recover:     (&executor.Executor{Policy: &executor.Policy{NewPanic: newPanic}}).Recover,
+	}
+	if err := c.err(); err != nil {
+		return nil, err
+	}
+	if err := handling.PoisonQueue.Create(); err != nil {
+		remedy := "if it exists and the service may not create it, pass a nil subscriber"
+		if strings.Contains(err.Error(), "InitializeTopicDetails") {
+			remedy = "set InitializeTopicDetails in the subscriber's config, or pass a nil subscriber if the topic exists"
+		}
+		return nil, fmt.Errorf("middleware: NewFailureHandling: create the poison queue %q (%s): %w", poisonTopic, remedy, err)
+	}
+	for _, create := range c.observers {
+		observer, err := create(store)
+		if err != nil {
+			return nil, fmt.Errorf("middleware: Observe: %w", err)
+		}
+		if failures, ok := observer.(FailureObserver); ok {
+			failures.Watch(poisonTopic)
+			handling.Observers = append(handling.Observers, failures)
+		}
+	}
+	for _, warning := range handling.Subscriber.WarningsFor(c.ackDeadline) {
+		handling.Logger.Error("Check the set-up", errors.New(warning), nil)
+	}
+	handling.Subscriber.AckDeadline = cmp.Or(c.ackDeadline, handling.Subscriber.AckDeadline)
+	return handling.Middleware, nil
+}
+
+// attempts returns how often a message runs before it is poisoned. All of its attempts are immediate ones.
+func (c *plainConfig) attempts() int {
+	attempts := cmp.Or(c.retry.MaxAttempts, c.retry.ImmediateAttempts, poisonAttempts)
+	retriesLater := c.retry.InitialBackoff != 0 || c.retry.MaxBackoff != 0 || cmp.Or(c.retry.ImmediateAttempts, attempts) != attempts
+	c.check(!retriesLater, "Retry: the policy %+v is for held messages, which only the plugin has: "+
+		"set just MaxAttempts and ImmediateBackoff", c.retry)
+	return attempts
+}
+
+// poisonQueue refuses clients that would lose dead letters.
+func (c *plainConfig) poisonQueue(publisher message.Publisher, subscriber message.Subscriber, topic string) plain.PoisonQueue {
+	queue := plain.PoisonQueue{
+		Topic: topic, Publisher: publisher, Traits: routerbind.InspectPublisher(publisher), Create: func() error { return nil },
+	}
+	initializer, canCreate := subscriber.(message.SubscribeInitializer)
+	if canCreate {
+		queue.Create = func() error { return initializer.SubscribeInitialize(topic) }
+	}
+	c.check(topic != "", `poisonTopic is empty: give a topic for this service, such as "orders.stock.poison"`)
+	c.check(publisher != nil, "publisher is nil")
+	c.check(outbox.Of(publisher) == nil, "a failed message has no transaction for an outbox: give the broker's publisher")
+	if queue.Traits.DropsUnrouted {
+		c.check(canCreate, "watermill-amqp's publisher loses a dead letter if its queue is missing: "+
+			"give a subscriber that has SubscribeInitialize, or use amqpshard.NewWatermillPublisher")
+		c.check(len(routerbind.PublisherWarnings(publisher)) == 0,
+			"the publisher does not wait for the broker, and can lose a dead letter: set Publish.ConfirmDelivery")
+	}
+	return queue
+}

@@ -1,0 +1,202 @@
+package middleware_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// These tests are about what NewFailureHandling is given: its poison queue, its options and its neighbours.
+
+// queueCreator is a subscriber that only creates queues.
+type queueCreator struct {
+	message.Subscriber
+	create func(topic string) error
+}
+
+func (c queueCreator) SubscribeInitialize(topic string) error { return c.create(topic) }
+
+func TestPoisonQueueIsCreatedAtTheStartAndAfterItsDeletion(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "deleted", func(r *failureRig) {
+		var exists atomic.Bool
+		creator := queueCreator{create: func(topic string) error { exists.Store(topic == "poison"); return nil }}
+		r.poisoned.refuse = func(*message.Message) error {
+			if !exists.Load() {
+				return errors.New("no route")
+			}
+			return nil
+		}
+		r.start(alwaysFails, chain{must(middleware.NewFailureHandling(nil, r.poisoned, creator, "poison", middleware.Logger(r.log)))(r)})
+		wantEqual(r, true, exists.Swap(false))
+		r.send("1", time.Minute)
+		r.wantOutcome(0, "1")
+	})
+}
+
+func TestMessageIsAckedOnlyOnceItsDeadLetterIsStored(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.poisoned.refuse = failsWith(errors.New("connection refused"))
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()}, protection)
+		r.send("1", 100*time.Second)
+		wantEqual(r, 1, r.calls.Load())
+		wantEqual(r, "watch poison, poison_queue", r.seen.String())
+		wantEqual(r, 2, r.warnings("cannot publish message to poison queue"))
+		r.shard.Release(0)
+		time.Sleep(time.Second)
+		r.poisoned.accept()
+		time.Sleep(5 * time.Second)
+		r.wantOutcome(0, "1")
+		wantEqual(r, errNotYet.Error(), r.poisoned.messages()[0].Metadata["reason_poisoned"])
+	})
+}
+
+func TestReasonIsShortenedUntilTheDeadLetterFits(t *testing.T) {
+	t.Parallel()
+	for _, room := range []int{5000, 1024, 20, 1, 0} {
+		virtualFailures(t, strconv.Itoa(room), func(r *failureRig) {
+			r.poisoned.refuse = func(msg *message.Message) error {
+				if len(msg.Metadata["reason_poisoned"]) > room {
+					return errors.New("MESSAGE_TOO_LARGE")
+				}
+				return nil
+			}
+			r.start(failsWith(middleware.Permanent(errors.New(strings.Repeat("€", 70_000)))), chain{r.handling()})
+			r.send("1", time.Second)
+			if room == 0 {
+				r.wantOutcome(0)
+				wantEqual(r, 1, r.warnings("raise the size limits"))
+				return
+			}
+			r.wantOutcome(0, "1")
+			reason := r.poisoned.messages()[0].Metadata["reason_poisoned"]
+			wantEqual(r, true, len(reason) > room/5 && strings.ToValidUTF8(reason, "") == reason)
+		})
+	}
+}
+
+func TestDeadLetterThatComesBackDoesNotCirculateAtFullSpeed(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "one queue for both topics", func(r *failureRig) {
+		r.poisoned.refuse = func(msg *message.Message) error {
+			if r.calls.Load() < 100 {
+				r.shard.Add(0, msg)
+			}
+			return nil
+		}
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()})
+		r.send("1", 9*time.Second)
+		wantEqual(r, 5, len(r.poisoned.ids()))
+	})
+}
+
+func TestFailureHandlingRefusesBadArguments(t *testing.T) {
+	t.Parallel()
+	r := newPlainRig(t)
+	_, outbox := r.outbox()
+	observe := middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return &failureLog{}, nil })
+	for want, test := range map[string]struct {
+		publisher message.Publisher
+		topic     string
+		option    middleware.Option
+	}{
+		"publisher is nil":             {nil, "poison", nil},
+		"poisonTopic is empty":         {&topic{}, "", nil},
+		"no transaction for an outbox": {outbox.Publisher(), "poison", nil},
+		"store is nil":                 {&topic{}, "poison", observe},
+		"ReturnErrors is an option":    {&topic{}, "poison", middleware.ReturnErrors()},
+		"Lanes is an option":           {&topic{}, "poison", middleware.Lanes(2)},
+		"MaxBackoff:1h":                {&topic{}, "poison", middleware.Retry(middleware.RetryPolicy{MaxBackoff: time.Hour})},
+		"InitialBackoff:1s":            {&topic{}, "poison", middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Second})},
+		"ImmediateAttempts:2":          {&topic{}, "poison", middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, MaxAttempts: 9})},
+	} {
+		creator := queueCreator{create: func(string) error { t.Error("a queue was created"); return nil }}
+		_, err := middleware.NewFailureHandling(nil, test.publisher, creator, test.topic, test.option)
+		wantErrorIs(t, err, deduplicator.ErrInvalidOption)
+		wantErrorText(t, err, want)
+	}
+	_, err := middleware.NewFailureHandling(r.store, &topic{}, queueCreator{create: func(string) error { return errNotYet }}, "poison")
+	wantErrorIs(t, err, errNotYet)
+	wantErrorText(t, err, "pass a nil subscriber")
+}
+
+func TestRefusedSetUpPoisonsNothing(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		build  func(r *failureRig) chain
+		remedy string
+		waits  bool
+	}{
+		"twice":          {func(r *failureRig) chain { return chain{r.handling(), rewriteError, r.handling()} }, "twice", true},
+		"in transaction": {func(r *failureRig) chain { return chain{r.deduplication(), r.handling()} }, "add it before", false},
+		"in a lane":      {func(r *failureRig) chain { return chain{r.partitioning(), r.handling()} }, "add it before", false},
+		"wrong order": {func(r *failureRig) chain {
+			return chain{r.handling(), rewriteError, r.staleRejection(), r.deduplication()}
+		}, "add NewDeduplication first", true},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(effect, test.build(r))
+			r.send("1", 30*time.Second)
+			r.wantOutcome(0)
+			wantEqual(r, 0, r.calls.Load())
+			wantText(r, fmt.Sprint(r.lines("Check the set-up")), test.remedy)
+			wantEqual(r, test.waits, r.deliveries.Load() == 1 && strings.HasSuffix(r.seen.String(), "setup"))
+		})
+	}
+}
+
+func TestLeftoversOfWatermillsStackGetOneWarning(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"Retry", "PoisonQueue"} {
+		for at := range 3 {
+			virtualFailures(t, fmt.Sprint(name, at), func(r *failureRig) {
+				leftover := r.poisonQueue(r.poisoned)
+				if name == "Retry" {
+					leftover = watermillmw.Retry{MaxRetries: 1}.Middleware
+				}
+				r.start(alwaysFails, slices.Insert(chain{r.handling(), passOn, watermillmw.Timeout(time.Second), r.deduplication()}, at, leftover))
+				r.send("1", time.Minute)
+				r.wantOutcome(0, "1")
+				wantEqual(r, 1, r.warnings("replaces Watermill's "+name))
+			})
+		}
+	}
+}
+
+func TestFailureHandlingStandsAside(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "for a plugin that holds", func(r *failureRig) {
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReportErrors()))
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()})
+		r.send("1", time.Second)
+		r.wantOutcome(0)
+		r.want(1, "SELECT COUNT(*) FROM held_messages")
+		wantEqual(r, 1, r.warnings("has no effect"))
+	})
+	virtualFailures(t, "after InstantAck", func(r *failureRig) {
+		r.start(effect, chain{watermillmw.InstantAck, r.handling(), r.deduplication()})
+		r.send("1", time.Second)
+		r.wantOutcome(1)
+		wantText(r, fmt.Sprint(r.log.Errors()), "remove Watermill's InstantAck")
+	})
+	for name, option := range map[string]middleware.Option{
+		"Handlers": middleware.Handlers("other"), "ExceptHandlers": middleware.ExceptHandlers("stock"),
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.consume(alwaysFails, r.handling(option))
+			wantEqual(r, errNotYet, r.deliver(event("1")))
+			wantEqual(r, 0, len(r.log.Errors()))
+		})
+	}
+}

@@ -1,0 +1,487 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/sony/gobreaker"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// failureRig runs the handler "stock" under NewFailureHandling, on a subscriber of this module.
+type failureRig struct {
+	*plainRig
+	poisoned *topic
+	seen     failureLog
+	down     *atomic.Bool
+
+	shard             *aheadtest.Broker
+	stop              func()
+	deliveries, calls atomic.Int32
+}
+
+func virtualFailures(t *testing.T, name string, test func(r *failureRig)) {
+	t.Helper()
+	virtualPlain(t, name, func(r *plainRig) { test(&failureRig{plainRig: r, poisoned: strictTopic(), down: r.outage()}) })
+}
+
+// protections are what can follow NewFailureHandling and begin a transaction.
+var protections = map[string]func(r *plainRig) chain{
+	"all three":   plainSetUps["all three"],
+	"lanes first": func(r *plainRig) chain { return chain{r.partitioning(), rewriteError, r.deduplication()} },
+	"stale only":  plainSetUps["stale rejection"],
+	"ReturnErrors": func(r *plainRig) chain {
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Logger(r.log)))
+		return nil
+	},
+}
+
+func onProtections(t *testing.T, test func(r *failureRig, protection chain)) {
+	t.Helper()
+	t.Parallel()
+	for name, build := range protections {
+		virtualFailures(t, name, func(r *failureRig) { test(r, build(r.plainRig)) })
+	}
+}
+
+func (r *failureRig) handling(opts ...middleware.Option) message.HandlerMiddleware {
+	r.Helper()
+	observe := middleware.Observe(func(store *deduplicator.Store) (middleware.Observer, error) {
+		wantEqual(r, true, store == r.store)
+		return &r.seen, nil
+	})
+	opts = append(opts, observe, middleware.Logger(r.log))
+	return must(middleware.NewFailureHandling(r.store, r.poisoned, nil, "poison", opts...))(r)
+}
+
+// start gives the subscriber a HandlerTimeout of 50 s.
+func (r *failureRig) start(handler message.NoPublishHandlerFunc, middlewares ...chain) {
+	count := before(func(*message.Message) error { r.deliveries.Add(1); return nil })
+	counted := func(msg *message.Message) error { r.calls.Add(1); return handler(msg) }
+	r.shard, r.stop = r.consumeShard(50*time.Second, counted, append(chain{count}, slices.Concat(middlewares...)...))
+}
+
+// send delivers version n of an order, and lets some time pass.
+func (r *failureRig) send(n string, pass time.Duration) {
+	r.shard.Add(0, orderEvent(n, "a", n))
+	time.Sleep(pass)
+}
+
+func (r *failureRig) wantOutcome(effects int, poisoned ...string) {
+	r.Helper()
+	r.want(effects, "SELECT COUNT(*) FROM effects")
+	wantEqual(r, poisoned, r.poisoned.ids())
+}
+
+func (r *plainRig) lines(message string) []logs.Entry {
+	return slices.DeleteFunc(r.log.Errors(), func(entry logs.Entry) bool { return entry.Msg != message })
+}
+
+// failureLog is a FailureObserver. A call of any method of its nil Observer would panic.
+type failureLog struct {
+	middleware.Observer
+	mu     sync.Mutex
+	events []string
+}
+
+func (l *failureLog) add(event string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.events = append(l.events, event)
+}
+
+func (l *failureLog) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Join(l.events, ", ")
+}
+
+func (l *failureLog) Watch(topic string) { l.add("watch " + topic) }
+
+func (l *failureLog) Poisoned(ctx context.Context, topic string, _ error) {
+	l.add(message.HandlerNameFromCtx(ctx) + " to " + topic)
+}
+
+func (l *failureLog) Waits(_ context.Context, reason string) func() {
+	l.add(reason)
+	return func() { l.add("end") }
+}
+
+// rewriteError keeps nothing of an error but its text.
+func rewriteError(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		outputs, err := next(msg)
+		if err != nil {
+			return nil, errors.New(err.Error())
+		}
+		return outputs, nil
+	}
+}
+
+func failsWith(err error) message.NoPublishHandlerFunc {
+	return func(*message.Message) error { return err }
+}
+
+func awaitsItsContext(msg *message.Message) error {
+	<-msg.Context().Done()
+	return msg.Context().Err()
+}
+
+func succeedsAt(attempt int) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		if err := effect(msg); err != nil || middleware.Attempt(msg.Context()) == attempt {
+			return err
+		}
+		return errNotYet
+	}
+}
+
+func TestFailureHandlingOnEachDatabase(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"OnAllTables", "OnTwoTables"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onPlain(t, func(base *plainRig) {
+				r := &failureRig{plainRig: base, poisoned: strictTopic(), down: base.outage()}
+				var isFixed atomic.Bool
+				quick := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: time.Millisecond})
+				r.consume(failsUntil(&isFixed, "bad", succeedsAt(2)), r.handling(quick), watermillmw.Timeout(patience),
+					r.partitioning(), r.deduplication(middleware.RejectStale(byOrder, orderVersion)))
+				r.accept(orderEvent("1", "a", "2"), orderEvent("1", "a", "2"), orderEvent("late", "a", "1"), orderEvent("bad", "b", "1"))
+				r.wantOutcome(1, "bad")
+
+				isFixed.Store(true)
+				r.down.Store(true)
+				var requeue sync.WaitGroup
+				requeue.Go(func() { wantEqual(r, nil, r.deliver(r.poisoned.messages()[0].Copy())) })
+				for began := time.Now(); len(r.lines("Message waits")) == 0 && time.Since(began) < patience; {
+					time.Sleep(10 * time.Millisecond)
+				}
+				r.down.Store(false)
+				requeue.Wait()
+				wantEqual(r, 1, len(r.lines("Message waits")))
+				r.wantOutcome(2, "bad")
+			})
+		})
+	}
+}
+
+func TestSixFailuresPoisonTheMessageAsItArrived(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		sent := orderEvent("1", "a", "1")
+		want := envelope.Clone(sent)
+		decrypt := before(func(msg *message.Message) error {
+			wantEqual(r, true, msg.Equals(want))
+			msg.Payload[0]++
+			msg.Metadata["secret"] = "s"
+			return nil
+		})
+		inGroup := before(func(msg *message.Message) error {
+			msg.SetContext(envelope.Origin{Group: "g"}.Context(msg.Context()))
+			return nil
+		})
+		r.start(func(msg *message.Message) error {
+			wantEqual(r, int(r.calls.Load()), middleware.Attempt(msg.Context()))
+			return errors.Join(effect(msg), errNotYet)
+		}, chain{inGroup, r.handling(), decrypt, watermillmw.Timeout(time.Second)}, protection)
+		r.shard.Add(0, sent)
+		time.Sleep(6 * time.Second) // The backoffs add up to 12.1 s, give or take half.
+		r.wantOutcome(0)
+		time.Sleep(13 * time.Second)
+		r.wantOutcome(0, "1")
+		wantEqual(r, [2]int32{1, 6}, [2]int32{r.deliveries.Load(), r.calls.Load()})
+
+		fields := maps.Clone(want.Metadata)
+		maps.Copy(fields, message.Metadata{
+			"reason_poisoned": errNotYet.Error(), "topic_poisoned": "orders", "handler_poisoned": "stock",
+			"subscriber_poisoned": "aheadtest.Broker of group=g",
+		})
+		letter := r.poisoned.messages()[0]
+		wantEqual(r, fields, letter.Metadata)
+		wantEqual(r, want.UUID+string(want.Payload), letter.UUID+string(letter.Payload))
+		wantEqual(r, "watch poison, poison_queue, stock to poison, end", r.seen.String())
+		wantEqual(r, 6, len(r.lines("Message failed")))
+		wantText(r, fmt.Sprint(r.lines("Message poisoned")), "attempt:6")
+		wantEqual(r, 7, len(r.log.Errors()))
+	})
+}
+
+func TestEachKindOfErrorIsRetriedPoisonedOrWaitedFor(t *testing.T) {
+	t.Parallel()
+	const waits = 0
+	for name, test := range map[string]struct {
+		handler message.NoPublishHandlerFunc
+		calls   int32
+	}{
+		"network":               {failsWith(&net.OpError{Op: "dial", Err: errNotYet}), 6},
+		"own deadline":          {failsWith(context.DeadlineExceeded), 6},
+		"cancelled sibling":     {failsWith(context.Canceled), 6},
+		"nil pointer":           {failsWith((*net.DNSError)(nil)), 6},
+		"panic":                 {func(*message.Message) error { panic("bug") }, 6},
+		"nack":                  {func(msg *message.Message) error { msg.Nack(); return nil }, 6},
+		"ack":                   {func(msg *message.Message) error { msg.Ack(); return errNotYet }, 6},
+		"permanent":             {failsWith(middleware.Permanent(errNotYet)), 1},
+		"permanent breaker":     {failsWith(middleware.Permanent(gobreaker.ErrOpenState)), 1},
+		"HandlerTimeout":        {awaitsItsContext, 1},
+		"open breaker":          {failsWith(gobreaker.ErrOpenState), waits},
+		"half-open breaker":     {failsWith(gobreaker.ErrTooManyRequests), waits},
+		"unavailable":           {failsWith(fmt.Errorf("provider: %w", deduplicator.ErrUnavailable)), waits},
+		"permanent unavailable": {failsWith(middleware.Permanent(deduplicator.ErrUnavailable)), waits},
+	} {
+		for _, setUp := range []string{"unprotected", "protected"} {
+			virtualFailures(t, name+", "+setUp, func(r *failureRig) {
+				middlewares := chain{r.handling()}
+				if setUp == "protected" {
+					middlewares = append(middlewares, rewriteError, r.deduplication())
+				}
+				r.start(test.handler, middlewares)
+				r.send("1", time.Minute)
+				wantEqual(r, 1, r.deliveries.Load())
+				if test.calls == waits {
+					wantEqual(r, "watch poison, unavailable", r.seen.String())
+					return
+				}
+				r.wantOutcome(0, "1")
+				wantEqual(r, test.calls, r.calls.Load())
+			})
+		}
+	}
+}
+
+func TestUnreadableMessageIsPoisonedAtOnce(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(effect, chain{r.handling(), rewriteError}, protection)
+		r.shard.Add(0, message.NewMessage("tombstone", nil))
+		time.Sleep(10 * time.Millisecond)
+		r.wantOutcome(0, "")
+		wantEqual(r, nil, r.poisoned.messages()[0].Payload)
+	})
+}
+
+func TestHandlerThatCommitsIsPoisonedWhateverItReturns(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"all three", "ReturnErrors"} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(func(msg *message.Message) error {
+				return errors.Join(middleware.Tx(msg.Context()).Commit(), deduplicator.ErrUnavailable)
+			}, chain{r.handling(), rewriteError}, protections[name](r.plainRig))
+			r.send("1", 10*time.Second)
+			r.wantOutcome(0, "1")
+		})
+	}
+}
+
+func TestOutageUsesUpNeitherAttemptsNorDeliveries(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{Timeout: 5 * time.Second}).Middleware
+		r.start(succeedsAt(6), chain{r.handling(), breaker, rewriteError}, protection)
+		r.down.Store(true)
+		r.send("1", 150*time.Second)
+		r.down.Store(false)
+		time.Sleep(2 * time.Minute)
+		r.wantOutcome(1)
+		wantEqual(r, [2]int32{1, 6}, [2]int32{r.deliveries.Load(), r.calls.Load()})
+	})
+}
+
+func TestFailureOutsideTheTransactionCountsOnlyWhileTheDatabaseIsUp(t *testing.T) {
+	t.Parallel()
+	for name, earlier := range map[string]message.NoPublishHandlerFunc{
+		"error": alwaysFails, "timeout": awaitsItsContext,
+		"ignored timeout": func(*message.Message) error { time.Sleep(2 * time.Second); return nil },
+	} {
+		for _, setUp := range []string{"all three", "RejectStale"} {
+			virtualFailures(t, name+", "+setUp, func(r *failureRig) {
+				r.start(effect, chain{r.handling(), watermillmw.Timeout(time.Second), before(earlier)}, plainSetUps[setUp](r.plainRig))
+				r.down.Store(true)
+				r.send("1", 100*time.Second)
+				wantEqual(r, "watch poison, unavailable", r.seen.String())
+				wantEqual(r, 2, len(r.lines("Message waits")))
+				r.down.Store(false)
+				time.Sleep(40 * time.Second)
+				r.wantOutcome(0, "1")
+				wantEqual(r, "watch poison, unavailable, end, poison_queue, stock to poison, end", r.seen.String())
+			})
+		}
+	}
+}
+
+func TestHandlerThatAlwaysTimesOutIsPoisoned(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(awaitsItsContext, chain{r.handling(), watermillmw.Timeout(30 * time.Second)}, protection)
+		r.send("1", 200*time.Second)
+		r.wantOutcome(0, "1")
+		wantEqual(r, 6, r.calls.Load())
+	})
+}
+
+func TestDoubtfulTimeoutsCountFromTheThirdOn(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "little time is left", func(r *failureRig) {
+		r.hook(func(ctx context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && e.InTx && strings.Contains(e.Query, "processed_messages") {
+				async.Pause(ctx, 9*time.Second)
+			}
+			return nil
+		})
+		r.start(awaitsItsContext, chain{r.handling(), watermillmw.Timeout(10 * time.Second), r.deduplication()})
+		r.send("1", 2*time.Minute)
+		r.wantOutcome(0, "1")
+		wantEqual(r, 8, r.calls.Load())
+	})
+}
+
+func TestErrorDelaysTheNextAttemptByAtMostAMinute(t *testing.T) {
+	t.Parallel()
+	for delay, err := range map[time.Duration]error{
+		7 * time.Second: middleware.RetryAfter(errNotYet, 7*time.Second),
+		8 * time.Second: middleware.RestHandler(errNotYet, 8*time.Second),
+		9 * time.Second: middleware.RetryAfter(deduplicator.ErrUnavailable, 9*time.Second),
+		time.Minute:     middleware.RetryAfter(errNotYet, 24*time.Hour), // That is longer than the HandlerTimeout.
+	} {
+		virtualFailures(t, delay.String(), func(r *failureRig) {
+			r.start(failsWith(err), chain{r.handling(), rewriteError, r.deduplication()})
+			r.send("1", delay-time.Millisecond)
+			wantEqual(r, 1, r.calls.Load())
+			time.Sleep(2 * time.Millisecond)
+			wantEqual(r, 2, r.calls.Load())
+			r.wantOutcome(0)
+		})
+	}
+}
+
+func TestShutdownOrRebalanceEndsAPauseAtOnce(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(failsWith(middleware.RetryAfter(errNotYet, time.Minute)), chain{r.handling()}, protection)
+		r.send("1", time.Second)
+		r.shard.Release(0)
+		time.Sleep(time.Second)
+		r.shard.Lose(0)
+		time.Sleep(time.Second)
+		began := time.Now()
+		r.stop()
+		wantEqual(r, true, time.Since(began) < time.Second)
+		wantEqual(r, [2]int32{3, 3}, [2]int32{r.deliveries.Load(), r.calls.Load()})
+		r.wantOutcome(0)
+	})
+}
+
+func TestAckDeadlinePoisonsUnlessAnOutageHasUsedPartOfIt(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		handler           message.NoPublishHandlerFunc
+		isOnContext       bool
+		outage, endsAfter time.Duration
+		poisoned          []string
+	}{
+		"running":            {awaitsItsContext, false, 0, 80 * time.Second, []string{"1"}},
+		"pausing":            {failsWith(middleware.RetryAfter(errNotYet, time.Minute)), false, 0, 80 * time.Second, []string{"1"}},
+		"after an outage":    {awaitsItsContext, false, time.Second, 80 * time.Second, nil},
+		"context":            {awaitsItsContext, true, 0, 80 * time.Second, []string{"1"}},
+		"context and outage": {awaitsItsContext, true, time.Hour, 100 * time.Second, nil},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			msg, option, began := event("1"), middleware.AckDeadline(100*time.Second), time.Now()
+			if test.isOnContext {
+				ctx, cancel := context.WithTimeout(r.Context(), 100*time.Second)
+				defer cancel()
+				msg.SetContext(ctx)
+				option = nil
+			}
+			r.consume(test.handler, r.handling(option), r.deduplication())
+			r.down.Store(test.outage > 0)
+			time.AfterFunc(test.outage, func() { r.down.Store(false) })
+			wantEqual(r, test.poisoned == nil, r.deliver(msg) != nil)
+			wantEqual(r, test.endsAfter, time.Since(began).Round(time.Second))
+			wantEqual(r, test.poisoned, r.poisoned.ids())
+		})
+	}
+}
+
+func TestReturnedMessageKeepsItsContextUnderAnAckDeadline(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "unprotected", func(r *failureRig) {
+		out := r.produce(message.PassthroughHandler, r.handling(middleware.AckDeadline(time.Minute)))
+		r.accept(event("1"))
+		noError(r, out.messages()[0].Context().Err())
+	})
+}
+
+func TestForwardersAndReadersOfDeadLettersWait(t *testing.T) {
+	t.Parallel()
+	const forwarded = `{"destination_topic":"orders"}`
+	permanent := middleware.Permanent(errNotYet)
+	for name, test := range map[string]struct {
+		handler, topic, payload string
+		err                     error
+		waits                   bool
+	}{
+		"Forwarder":           {"events_forwarder", "outbox", "", errNotYet, true},
+		"renamed Forwarder":   {"relay", "outbox", forwarded, errNotYet, true},
+		"Requeuer":            {"requeuer", "other", "", permanent, true},
+		"reader":              {"archive", "poison", "", permanent, true},
+		"Forwarder gives up":  {"events_forwarder", "outbox", forwarded, permanent, false},
+		"misleading envelope": {"stock", "orders", forwarded, errNotYet, false},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			broker, msg := aheadtest.New(1), event("1")
+			msg.Payload = []byte(test.payload)
+			r.router.AddMiddleware(r.handling(), r.deduplication(middleware.Handlers("stock")))
+			r.router.AddConsumerHandler(test.handler, test.topic, broker, failsWith(test.err))
+			r.run(r.router)
+			broker.Add(0, msg)
+			time.Sleep(time.Minute)
+			wantEqual(r, test.waits, len(r.poisoned.ids()) == 0)
+			wantEqual(r, test.waits, r.seen.String() == "watch poison, failure")
+		})
+	}
+}
+
+func TestObserverKeepsCountingAttemptsInALongOutage(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "Watermill's stack", func(r *failureRig) {
+		observer := &returnCounter{}
+		observe := middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return observer, nil })
+		r.consume(effect, r.deduplication(observe))
+		r.accept(event("1"))
+		r.down.Store(true)
+		for range 6 {
+			wantErrorIs(r, r.deliver(event("2")), deduplicator.ErrUnavailable)
+			time.Sleep(time.Minute)
+		}
+		wantEqual(r, 6, observer.returned.Load())
+	})
+}
+
+type returnCounter struct {
+	middleware.Observer
+	returned atomic.Int32
+}
+
+func (c *returnCounter) Handler(h message.HandlerFunc) message.HandlerFunc { return h }
+
+func (c *returnCounter) Try(ctx context.Context, _ *message.Message) (context.Context, func(string, error)) {
+	return ctx, func(outcome string, _ error) {
+		if outcome == middleware.Returned {
+			c.returned.Add(1)
+		}
+	}
+}
