@@ -40,14 +40,19 @@ func fitReason(p amqp.Publishing, frameMax int) {
 
 // sendToQueues sends a batch that has a dead letter, and fails unless a queue has stored each of those. watermill-amqp
 // cannot do that: it ignores returned messages, which the broker confirms like any other.
-func (p *WatermillPublisher) sendToQueues(ch *amqp.Channel, frameMax int, topic string, batch []prepared) (err error) {
-	exchange, key := p.config.Exchange.GenerateName(topic), p.config.Publish.GenerateRoutingKey(topic)
+func (p *WatermillPublisher) sendToQueues(ch *amqp.Channel, frameMax int, to destination, batch []prepared) (err error) {
+	exchange, key := p.config.Exchange.GenerateName(to.topic), p.config.Publish.GenerateRoutingKey(to.topic)
 	if p.config.Publish.Transactional {
 		err = ch.Tx()
 	} else {
 		err = ch.Confirm(false)
 	}
-	if err == nil && exchange != "" {
+	switch {
+	case err != nil:
+		return err
+	case to.hasTarget():
+		err = to.checkTarget(ch)
+	case exchange != "":
 		err = p.config.TopologyBuilder.ExchangeDeclare(ch, exchange, p.config)
 	}
 	// The broker returns a message before it confirms that message or its transaction.
@@ -55,8 +60,12 @@ func (p *WatermillPublisher) sendToQueues(ch *amqp.Channel, frameMax int, topic 
 	for i := 0; i < len(batch) && err == nil && len(returned) == 0; i++ {
 		publishing := batch[i].take()
 		fitReason(publishing, frameMax)
+		mandatory := batch[i].isDeadLetter
+		if to.hasTarget() {
+			exchange, key, mandatory = to.exchange(), to.routingKey(publishing), true
+		}
 		var confirmation *amqp.DeferredConfirmation // nil in a transaction
-		confirmation, err = ch.PublishWithDeferredConfirm(exchange, key, batch[i].isDeadLetter, false, publishing)
+		confirmation, err = ch.PublishWithDeferredConfirm(exchange, key, mandatory, false, publishing)
 		if confirmation != nil && !confirmation.Wait() {
 			err = fmt.Errorf("the broker has not confirmed message %q", batch[i].uuid)
 		}

@@ -10,6 +10,7 @@ import (
 
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -25,6 +26,8 @@ func (g group) unrouted() string       { return g.exchange() + ".unrouted" }
 func (g group) bypass() string         { return g.unrouted() + ".m" }
 
 func (g group) String() string { return fmt.Sprintf("topic %q, group %q", g.topic, g.name) }
+
+func (g group) origin() envelope.Origin { return envelope.Origin{Group: g.name} }
 
 func (g group) queues() []string {
 	queues := make([]string, g.shards)

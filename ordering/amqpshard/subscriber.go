@@ -78,7 +78,7 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	logger := s.logger.With(watermill.LogFields{"topic": topic, "group": s.config.Group})
 	sub := &subscription{session: newSession(shared, s.config, g.String(), logger), group: g}
 	sub.source = sub
-	return sub.start(ctx, nil)
+	return sub.start(g.origin().Context(ctx), nil)
 }
 
 // Ready returns nil while the subscriptions have their shards, or stand by because other instances have all. Otherwise

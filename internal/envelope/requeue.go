@@ -1,0 +1,100 @@
+package envelope
+
+import (
+	"context"
+	"maps"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+const (
+	// Failed marks a message while it lies in the poison queue. Its value is the broker client's own. A requeue has the
+	// mark when it is published and loses it then, which is all that tells it from a handler's copy of a requeued message.
+	Failed = "ordering_failed"
+
+	// UnusableKey has the [PartitionKey] that a dead letter arrived with, if [NoEntity] had to replace it.
+	UnusableKey = "ordering_unusable_key"
+)
+
+// Purpose is why a message is published. A dead letter and its requeue keep what the broker delivered beside headers and
+// payload, such as the record key. A new message must not inherit that.
+type Purpose int
+
+// These are all purposes.
+const (
+	NewMessage Purpose = iota
+	Poisoning
+	Requeueing
+)
+
+// PurposeOf returns why msg is published to topic, which is empty if the caller does not know it.
+func PurposeOf(topic string, msg *message.Message) Purpose {
+	reason, hasReason := msg.Metadata[PoisonedReason]
+	if !hasReason {
+		return NewMessage
+	}
+	_, isMarked := msg.Metadata[Failed]
+	failedOn, ctx := msg.Metadata[PoisonedTopic], msg.Context()
+	// A repair clears the PoisonQueue's fields. Watermill's Requeuer leaves them, so a handler's copy has them too.
+	goesBack := failedOn == "" && reason == "" || failedOn != "" && failedOn == topic
+	isOutput := topic != "" && topic == message.PublishTopicFromCtx(ctx) && failedOn == message.SubscribeTopicFromCtx(ctx)
+	switch {
+	case goesBack && isMarked:
+		return Requeueing
+	case goesBack || isOutput || !IsDeadLetter(msg.Metadata):
+		return NewMessage
+	}
+	return Poisoning
+}
+
+// HasFailed reports whether msg may be a dead letter or its requeue. No rule for new messages may refuse it: another
+// producer may have written it, and its shard would stop.
+func HasFailed(topic string, msg *message.Message) bool {
+	return IsDeadLetter(msg.Metadata) || PurposeOf(topic, msg) == Requeueing
+}
+
+// Fields returns the metadata to publish, which the caller must not change. A dead letter gets mark as its [Failed].
+// A requeue loses [NoEntity], which an extractor would take for the one entity of all such messages.
+func (p Purpose) Fields(metadata message.Metadata, mark string) message.Metadata {
+	if _, isMarked := metadata[Failed]; p == NewMessage && !isMarked {
+		return metadata
+	}
+	fields := maps.Clone(metadata)
+	if p == Poisoning {
+		fields[Failed] = mark
+		return fields
+	}
+	if p == Requeueing && fields[PartitionKey] == NoEntity {
+		delete(fields, PartitionKey)
+		if key, had := fields[UnusableKey]; had {
+			fields[PartitionKey] = key
+		}
+	}
+	delete(fields, Failed)
+	delete(fields, UnusableKey)
+	return fields
+}
+
+// IsInPoisonQueue reports whether a message that was read from topic is a dead letter there, and has not been sent back.
+// The topic is empty if the caller does not know it.
+func IsInPoisonQueue(topic string, metadata message.Metadata) bool {
+	if failedOn := metadata[PoisonedTopic]; failedOn != "" {
+		return failedOn != topic
+	}
+	return metadata[PoisonedReason] != ""
+}
+
+type targetKey struct{}
+
+// OnlyFor returns the context for a message that amqpshard's publishers send to target alone, instead of to all readers
+// of the topic. They create nothing for it, and fail unless a queue has stored it. The first message of a Publish decides
+// for all. Other publishers ignore the target.
+func OnlyFor(ctx context.Context, target Origin) context.Context {
+	return context.WithValue(ctx, targetKey{}, target)
+}
+
+// TargetFrom returns the target of [OnlyFor], or the zero value.
+func TargetFrom(ctx context.Context) Origin {
+	target, _ := ctx.Value(targetKey{}).(Origin)
+	return target
+}

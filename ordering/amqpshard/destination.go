@@ -1,0 +1,59 @@
+package amqpshard
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// destination is where a Publish sends its messages: to all readers of a topic, or in a repair to the one that failed.
+type destination struct {
+	topic  string
+	target envelope.Origin
+}
+
+func destinationOf(topic string, first *message.Message) destination {
+	return destination{topic: topic, target: envelope.TargetFrom(first.Context())}
+}
+
+func (d destination) hasTarget() bool { return d.target != envelope.Origin{} }
+
+func (d destination) group() group { return group{topic: d.topic, name: d.target.Group} }
+
+func (d destination) exchange() string {
+	switch {
+	case d.target.Queue != "":
+		return amqp.DefaultExchange
+	case d.target.Group != "":
+		return d.group().exchange()
+	}
+	return d.topic
+}
+
+// routingKey also suits a group of [ConsistentHash], whose exchange ignores it.
+func (d destination) routingKey(p amqp.Publishing) string {
+	entity, _ := p.Headers[ordering.PartitionKeyMetadata].(string)
+	return cmp.Or(d.target.Queue, routingKey(entity))
+}
+
+// checkTarget returns [ErrNoGroup] if the target does not exist, and then the broker closes ch. A group's exchange alone
+// would prove nothing, because a topic can have the same name.
+func (d destination) checkTarget(ch *amqp.Channel) error {
+	queue := cmp.Or(d.target.Queue, d.group().queue(0))
+	if len(queue) > maxShortString {
+		return fmt.Errorf("the name of queue %.40q… is too long: %w", queue, ErrNoGroup)
+	}
+	_, err := ch.QueueDeclarePassive(queue, true, false, false, false, nil)
+	if err == nil && d.target.Queue == "" {
+		err = ch.ExchangeDeclarePassive(d.exchange(), amqp.ExchangeTopic, true, false, false, false, nil)
+	}
+	if isRefused(err, amqp.NotFound, "") {
+		return fmt.Errorf("%w: %w", ErrNoGroup, err)
+	}
+	return err
+}
