@@ -3,6 +3,7 @@ package telemetry
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"go.opentelemetry.io/otel"
@@ -15,6 +16,16 @@ import (
 
 // readTimeout leaves time for the rest where Prometheus waits 10 s for an answer.
 const readTimeout = 5 * time.Second
+
+// tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, a silent
+// database would cost each of them the readTimeout, and the scrape that should report the outage would time out.
+type tableReaders struct{ byStore sync.Map }
+
+// claim reports whether o is its store's reader, which the first to ask becomes.
+func (r *tableReaders) claim(o *observer) bool {
+	reader, _ := r.byStore.LoadOrStore(o.store, o)
+	return reader == o
+}
 
 // observables are the instruments that are read when somebody collects.
 type observables struct {
@@ -37,7 +48,7 @@ func (o *observer) create(meter metric.Meter) error {
 		metric.WithDescription("From the first publish of a message to the commit of its effect"),
 		metric.WithExplicitBucketBoundaries(0.01, 0.05, 0.1, 0.25, 0.5, 1, 5, 15, 60, 300, 900, 3600, 14400, 86400))
 
-	errs, all := []error{durationErr, delayErr}, []metric.Observable{}
+	errs, all := []error{durationErr, delayErr, o.failures.create(meter)}, []metric.Observable{}
 	counter := func(name, unit, description string) metric.Int64ObservableCounter {
 		c, err := meter.Int64ObservableCounter(name, metric.WithUnit(unit), metric.WithDescription(description))
 		errs, all = append(errs, err), append(all, c)
@@ -76,6 +87,9 @@ func (o *observer) collect(ctx context.Context, observer metric.Observer) error 
 		o.observeCounts(observer, value.(*handler)) //nolint:forcetypeassert // there is nothing else
 		return true
 	})
+	if o.onlyFailures.Load() || !o.tableReaders.claim(o) {
+		return nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	backlogs, err := o.backlogs.Sample(ctx, o.store)

@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -36,30 +37,34 @@ import (
 
 const scope = "github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 
-// Report returns an option for [middleware.Deduplicate] or [middleware.NewDeduplication] that reports metrics to
-// meters and traces to tracers. Nil leaves one of them out.
+// Report returns an option for [middleware.Deduplicate], [middleware.NewDeduplication] and
+// [middleware.NewFailureHandling] that reports metrics to meters and traces to tracers. Nil leaves one of them out.
+// Give the same option to all of them: each reports its own part, and the store's tables are read once.
 func Report(meters metric.MeterProvider, tracers trace.TracerProvider) middleware.Option {
+	readers := new(tableReaders)
 	return middleware.Observe(func(store *deduplicator.Store) (middleware.Observer, error) {
-		return newObserver(store, meters, tracers)
+		return newObserver(store, readers, meters, tracers)
 	})
 }
 
 // ReportStore is [Report] for a process with several stores, such as one per database shard or tenant. Every metric and
 // span has name as its attribute "store". Router.Run returns [deduplicator.ErrInvalidOption] if name is empty or not UTF-8.
 func ReportStore(name string, meters metric.MeterProvider, tracers trace.TracerProvider) middleware.Option {
+	readers := new(tableReaders)
 	return middleware.Observe(func(store *deduplicator.Store) (middleware.Observer, error) {
 		if name == "" || !utf8.ValidString(name) {
 			return nil, fmt.Errorf("%w: telemetry.ReportStore: name %q must be non-empty UTF-8; use Report for a single store",
 				deduplicator.ErrInvalidOption, name)
 		}
-		return newObserver(store, meters, tracers, attribute.String("store", name))
+		return newObserver(store, readers, meters, tracers, attribute.String("store", name))
 	})
 }
 
 func newObserver(
-	store *deduplicator.Store, meters metric.MeterProvider, tracers trace.TracerProvider, common ...attribute.KeyValue,
+	store *deduplicator.Store, readers *tableReaders,
+	meters metric.MeterProvider, tracers trace.TracerProvider, common ...attribute.KeyValue,
 ) (*observer, error) {
-	o := &observer{store: store, common: common}
+	o := &observer{store: store, tableReaders: readers, common: common}
 	if tracers != nil {
 		o.tracing = newTracing(tracers, common)
 		store.OutputTable().SetTracing(o.tracing.outboxPropagator())
@@ -70,7 +75,7 @@ func newObserver(
 	return o, o.create(meters.Meter(scope, metric.WithSchemaURL(schemaURL)))
 }
 
-// observer implements middleware.Observer.
+// observer implements middleware.Observer and middleware.FailureObserver.
 type observer struct {
 	store     *deduplicator.Store
 	tracing   *tracing             // nil if there is none
@@ -79,7 +84,11 @@ type observer struct {
 	backlogs  core.BacklogSampler
 	schedules outbox.ScheduleSampler
 
+	tableReaders *tableReaders
+	onlyFailures atomic.Bool // It belongs to middleware.NewFailureHandling.
+
 	observables
+	failures failureInstruments
 	duration metric.Float64Histogram
 	delay    metric.Float64Histogram
 }

@@ -176,7 +176,7 @@ func collect(t *testing.T, reader metric.Reader) map[string]float64 {
 					name += " " + v.AsString()
 				}
 			}
-			if v, _ := set.Value("handler"); v.AsString() == "stock" {
+			if v, hasHandler := set.Value("handler"); !hasHandler || v.AsString() == "stock" {
 				values[name] = value
 			}
 		}

@@ -1,0 +1,76 @@
+package telemetry
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+const poisonTopicKey = attribute.Key("poison_topic")
+
+// shortestWait is how long a message must wait to be counted. Every dead letter waits for its publish, so a busy poison
+// queue would otherwise look like one that is down.
+const shortestWait = time.Second
+
+var _ middleware.FailureObserver = (*observer)(nil)
+
+// failureInstruments report what [middleware.NewFailureHandling] does.
+type failureInstruments struct {
+	// poisoned has no handler attribute. A counter must start at 0 for its first increase to show, and the middleware
+	// learns a handler's name only with its first message.
+	poisoned metric.Int64Counter
+
+	// lastPoisoned is for alerts. A counter shows no increase for a message that is poisoned before the first scrape,
+	// nor if a restarted process is back at its old count by the next one.
+	lastPoisoned metric.Float64Gauge
+
+	waiting metric.Int64UpDownCounter
+}
+
+func (f *failureInstruments) create(meter metric.Meter) error {
+	var poisonedErr, lastErr, waitingErr error
+	f.poisoned, poisonedErr = meter.Int64Counter("idempotent.messages.poisoned", metric.WithUnit("{message}"),
+		metric.WithDescription("Messages that were stored in the poison queue"))
+	f.lastPoisoned, lastErr = meter.Float64Gauge("idempotent.last_poisoned.timestamp", metric.WithUnit("s"),
+		metric.WithDescription("Unix time at which this instance last poisoned a message"))
+	f.waiting, waitingErr = meter.Int64UpDownCounter("idempotent.waiting.messages", metric.WithUnit("{message}"),
+		metric.WithDescription("Messages that have waited for over a second, by reason"))
+	return errors.Join(poisonedErr, lastErr, waitingErr)
+}
+
+func (o *observer) Watch(poisonTopic string) {
+	o.onlyFailures.Store(true)
+	o.failures.poisoned.Add(context.Background(), 0, o.with(poisonTopicKey.String(poisonTopic)))
+}
+
+func (o *observer) Poisoned(ctx context.Context, poisonTopic string, _ error) {
+	topic := poisonTopicKey.String(poisonTopic)
+	o.failures.poisoned.Add(ctx, 1, o.with(topic))
+	o.failures.lastPoisoned.Record(ctx, float64(time.Now().Unix()), o.with(topic, handlerAttribute(ctx)))
+}
+
+func (o *observer) Waits(ctx context.Context, reason string) (ended func()) {
+	attributes := o.with(handlerAttribute(ctx), attribute.String("reason", reason))
+	o.failures.waiting.Add(ctx, 0, attributes)
+	counted := make(chan struct{})
+	timer := time.AfterFunc(shortestWait, func() {
+		o.failures.waiting.Add(ctx, 1, attributes)
+		close(counted)
+	})
+	return func() {
+		if !timer.Stop() {
+			<-counted
+			o.failures.waiting.Add(ctx, -1, attributes)
+		}
+	}
+}
+
+func handlerAttribute(ctx context.Context) attribute.KeyValue {
+	return attribute.String("handler", message.HandlerNameFromCtx(ctx))
+}
