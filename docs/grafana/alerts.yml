@@ -90,3 +90,91 @@ groups:
         annotations:
           summary: "{{ $labels.handler }} has been paused for over an hour"
           description: "Its messages accumulate at the broker and may expire there. Run held resume."
+
+  # For services that give telemetry.Report to middleware.NewFailureHandling.
+  - name: watermill-idempotent-failure-handling
+    rules:
+      # It fires for an hour after the last poisoned message, even if that instance is gone or the queue is empty again.
+      - alert: MessageWasPoisoned
+        expr: time() - max by (job, store, handler, poison_topic) (max_over_time(idempotent_last_poisoned_timestamp_seconds[1h])) < 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.handler }} has sent a message to {{ $labels.poison_topic }}"
+          description: "It has no effect until it is requeued. Run poisoned list to see the cause, fix that, then run poisoned requeue."
+
+      # max_over_time bridges the moments in which a waiting message is back at the broker.
+      - alert: DependencyIsUnavailable
+        expr: sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="unavailable"}[1m])) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Messages of {{ $labels.handler }} wait for the database or another dependency"
+          description: "They continue by themselves when it is back. The log line 'Message waits' has the error."
+
+      - alert: PoisonQueueIsUnavailable
+        expr: sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="poison_queue"}[1m])) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.handler }} cannot store a failed message in the poison queue"
+          description: "The message blocks its shard. The log has the broker's error."
+
+      - alert: HandlerIsBlocked
+        expr: sum by (job, store, handler, reason) (max_over_time(idempotent_waiting_messages{reason!~"unavailable|poison_queue"}[1m])) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.handler }} can neither process nor poison a message"
+          description: "Its set-up is refused, or it forwards messages or reads the poison topic and keeps failing. The log has the error."
+
+  # Watermill's Retry and PoisonQueue report nothing, so these alerts judge by the outcomes of the attempts. Their last
+  # lines leave out what the alerts above cover; only the plugin reports idempotent_handler_paused for a handler.
+  # "x unless x offset" counts a new series, whose first value increase() ignores.
+  - name: watermill-idempotent-attempts
+    rules:
+      - alert: AttemptsMakeNoProgress
+        expr: |
+          sum by (job, store, handler) (
+            increase(idempotent_deliveries_total{outcome="returned"}[2m]) > 0
+              unless ignoring (outcome) increase(idempotent_deliveries_total{outcome="processed"}[2m]) > 0
+          )
+            unless on (job, store, handler) max_over_time(idempotent_waiting_messages[2m]) > 0
+            unless on (job, store, handler) idempotent_handler_paused
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: "An instance of {{ $labels.handler }} keeps attempting messages, and none takes effect"
+          description: "The database is probably unavailable. The log line 'Message waits' has the error."
+
+      # Six is one message's attempts with MaxRetries: 5. Six messages that each fail once look the same.
+      - alert: AttemptsFail
+        expr: |
+          sum by (job, store, handler) (
+            (
+              (idempotent_deliveries_total{outcome="failed"} unless idempotent_deliveries_total offset 5m)
+                or increase(idempotent_deliveries_total{outcome="failed"}[5m])
+            )
+              unless on (job, instance, store) last_over_time(idempotent_messages_poisoned_total[5m])
+          ) >= 6
+            unless on (job, store, handler) last_over_time(idempotent_handler_paused[15m])
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.handler }} has failed often enough to have poisoned a message"
+          description: "Run poisoned list. The log line 'Message failed' has the errors."
+
+      - alert: AttemptFailedPermanently
+        expr: |
+          sum by (job, store, handler, outcome) (
+            (
+              (idempotent_deliveries_total{outcome=~"permanent|no_key|no_entity|conflict|too_old|effect_unknown"} unless idempotent_deliveries_total offset 15m)
+                or increase(idempotent_deliveries_total{outcome=~"permanent|no_key|no_entity|conflict|too_old|effect_unknown"}[15m])
+            )
+              unless on (job, instance, store) last_over_time(idempotent_messages_poisoned_total[15m])
+          ) > 0
+            unless on (job, store, handler) max_over_time(idempotent_held_messages[15m]) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "A message of {{ $labels.handler }} has failed with an error that no retry fixes ({{ $labels.outcome }})"
+          description: "Run poisoned list. Without a poison queue, the message is redelivered for ever."

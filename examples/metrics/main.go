@@ -9,7 +9,9 @@ import (
 	"database/sql"
 	"errors"
 	"flag"
+	"fmt"
 	"log"
+	"math/rand/v2"
 	"net/http"
 	"strconv"
 	"strings"
@@ -36,12 +38,14 @@ func main() {
 	db := must(sql.Open("sqlite", ":memory:"))
 	db.SetMaxOpenConns(1)
 	store := must(deduplicator.Open(ctx, db))
+	key := deduplicator.FromMetadata("event_id")
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(plugin.SignalsHandler)
 
 	// These lines are all that the metrics need.
 	meters := metric.NewMeterProvider(metric.WithReader(must(prometheus.New())))
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), telemetry.Report(meters, nil)))
+	report := telemetry.Report(meters, nil)
+	router.AddPlugin(middleware.Deduplicate(store, key, report, middleware.ExceptHandlers("mails")))
 	http.Handle("/metrics", promhttp.Handler())
 	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
 
@@ -52,7 +56,12 @@ func main() {
 		}
 		return []*message.Message{msg.Copy()}, nil
 	})
-	router.AddConsumerHandler("mails", "parcels", broker, func(*message.Message) error { return nil })
+	// This handler has the plain middlewares instead of the plugin, and so a poison queue.
+	quiet := middleware.Logger(watermill.NopLogger{})
+	router.AddConsumerHandler("mails", "parcels", broker, sendMail).AddMiddleware(
+		must(middleware.NewFailureHandling(store, broker, nil, "parcels.mails.poison", report, quiet)),
+		must(middleware.NewDeduplication(store, key, report, quiet)),
+	)
 	go func() {
 		<-router.Running()
 		log.Printf("http://%s/metrics", *address)
@@ -67,6 +76,17 @@ func main() {
 	}()
 	if err := router.Run(ctx); err != nil {
 		log.Fatal(err)
+	}
+}
+
+func sendMail(*message.Message) error {
+	switch rand.IntN(30) {
+	case 0:
+		return middleware.Permanent(errors.New("no such address"))
+	case 1:
+		return fmt.Errorf("mail server: %w", deduplicator.ErrUnavailable)
+	default:
+		return nil
 	}
 }
 

@@ -1,4 +1,5 @@
-// Package telemetry_test asks a real Prometheus what docs/grafana shows of a service under load.
+// Package telemetry_test asks a real Prometheus what docs/grafana shows of a service under load, and promtool which
+// alerts its faults fire.
 package telemetry_test
 
 import (
