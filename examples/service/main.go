@@ -1,0 +1,121 @@
+// Service is a whole service on the plain middlewares. One handler keeps each order's latest status. The other takes
+// each sale from the stock, and publishes a parcel. BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a
+// database with these tables:
+//
+//	CREATE TABLE orders (id text PRIMARY KEY, status text);
+//	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));
+//	INSERT INTO stock VALUES ('apple', 10);
+//
+// Each event has the metadata event_id and order_id, and a status also has version. A message that keeps failing goes
+// to the topic shop.warehouse.poison: see docs/operations/poison-queue.md.
+package main
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"flag"
+	"log"
+	"net/http"
+	"os"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
+	"github.com/jackc/pgx/v5"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"go.opentelemetry.io/otel/exporters/prometheus"
+	"go.opentelemetry.io/otel/sdk/metric"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+var (
+	prefix  = flag.String("prefix", "shop", "what the names of topics and consumer groups begin with")
+	address = flag.String("address", "127.0.0.1:2112", "where Prometheus finds the metrics")
+
+	eventID = deduplicator.FromMetadata("event_id")
+	orderID = ordering.FromMetadata("order_id")
+	version = ordering.VersionFromMetadata("version")
+)
+
+func main() {
+	flag.Parse()
+	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
+
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
+	store := must(deduplicator.Open(ctx, db, deduplicator.Retention(30*24*time.Hour)))
+
+	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
+		Group:  *prefix + "-warehouse",
+		Key:    orderID,
+		Topics: map[string][]string{*prefix + ".parcels": {*prefix + "-shipping"}},
+	}, logger)
+	if err != nil {
+		log.Fatal(err)
+	}
+	outbox := deduplicator.NewOutbox(store, publisher)
+
+	metrics := telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
+	http.Handle("/metrics", promhttp.Handler())
+	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
+
+	router := message.NewDefaultRouter(logger)
+	router.AddPlugin(plugin.SignalsHandler, outbox.Plugin, middleware.DeleteOldKeys(store))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, *prefix+".warehouse.poison", metrics)),
+		watermillmw.Timeout(30*time.Second),
+		must(middleware.NewPartitioning(orderID)),
+		must(middleware.NewDeduplication(store, eventID, middleware.Outbox(outbox), metrics)),
+		// A status replaces the one before it, so a late one can be dropped. A late sale must still count.
+		must(middleware.NewStaleRejection(store, orderID, version, middleware.Handlers("statuses"))),
+	)
+	router.AddConsumerHandler("statuses", *prefix+".statuses", subscriber, saveStatus)
+	router.AddHandler("stock", *prefix+".sales", subscriber, *prefix+".parcels", publisher, sell)
+
+	// After SIGTERM, Run waits for the running handlers, and closes the publisher and the subscriber.
+	if err := errors.Join(router.Run(ctx), db.Close()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func saveStatus(msg *message.Message) error {
+	ctx := msg.Context()
+	_, err := middleware.Tx(ctx).ExecContext(ctx,
+		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status",
+		msg.Metadata.Get("order_id"), string(msg.Payload))
+	return err
+}
+
+func sell(msg *message.Message) ([]*message.Message, error) {
+	ctx := msg.Context()
+	var product string
+	err := middleware.Tx(ctx).QueryRowContext(ctx,
+		"UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING product", string(msg.Payload)).Scan(&product)
+	if errors.Is(err, sql.ErrNoRows) {
+		return nil, middleware.Permanent(errors.New("no such product")) // to the poison queue, without retries
+	}
+	if err != nil {
+		return nil, err
+	}
+	parcel := message.NewMessage(watermill.NewUUID(), []byte(product))
+	parcel.Metadata.Set("event_id", parcel.UUID)
+	parcel.Metadata.Set("order_id", msg.Metadata.Get("order_id"))
+	return []*message.Message{parcel}, nil
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}

@@ -1,0 +1,87 @@
+package examples_test
+
+import (
+	"io"
+	"net"
+	"net/http"
+	"regexp"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+func TestWholeServiceRunsOnBothBrokers(t *testing.T) {
+	t.Parallel()
+	binary := build(t, "service")
+	for _, brokerName := range []string{"rabbitmq", "kafka"} {
+		t.Run(brokerName, func(t *testing.T) {
+			t.Parallel()
+			p := prepare(t, "service")
+			if brokerName == "kafka" {
+				p.url = "kafka://" + testdb.Server(t, "TEST_KAFKA_BROKERS")
+			}
+			p.runWarehouse(binary)
+		})
+	}
+}
+
+func (p *program) runWarehouse(binary string) {
+	prefix := "shop-" + watermill.NewShortUUID()
+	statuses, sales, readers := prefix+".statuses", prefix+".sales", []string{prefix + "-warehouse"}
+	publisher, subscriber, err := broker.Open(p.url, broker.Config{
+		Group: prefix + "-shipping", Key: ordering.FromMetadata("order_id"),
+		Topics: map[string][]string{statuses: readers, sales: readers},
+	}, nil)
+	testdb.NoError(p, err)
+	p.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
+	parcels, deadLetters := p.read(subscriber, prefix+".parcels"), p.read(subscriber, prefix+".warehouse.poison")
+
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))(p)
+	address := listener.Addr().String()
+	testdb.NoError(p, listener.Close())
+	p.exec("INSERT INTO stock VALUES ('pear', 10)")
+	p.launch(binary, []string{"BROKER_URL=" + p.url}, "-prefix", prefix, "-address", address)
+
+	send := func(topic, version, payload string) {
+		p.publish(publisher, topic, event(topic+version, payload, "order_id", "7", "version", version))
+	}
+	send(statuses, "2", "shipped")
+	send(statuses, "1", "paid") // stale
+	send(sales, "2", "apple")
+	send(sales, "2", "apple") // a duplicate
+	send(sales, "3", "plum")  // unknown
+	send(sales, "1", "pear")  // late, and still a sale
+
+	for _, want := range []string{"apple", "pear"} {
+		if got := receive(p.T, parcels); string(got.Payload) != want {
+			p.Errorf("parcel with %q, want %q", got.Payload, want)
+		}
+	}
+	if got := receive(p.T, deadLetters); string(got.Payload) != "plum" {
+		p.Errorf("the poison queue has %q with %v", got.Payload, got.Metadata)
+	}
+	p.awaitMetric(address, `idempotent_messages_poisoned_total\{.*\} 1\n`)
+	p.awaitMetric(address, `idempotent_deliveries_total\{handler="statuses".*outcome="stale"\} 1\n`)
+	p.await("shipped", "SELECT status FROM orders WHERE id = '7'")
+	p.await("9 9", "SELECT string_agg(quantity::text, ' ') FROM stock")
+}
+
+func (p *program) awaitMetric(address, pattern string) {
+	p.Helper()
+	for deadline := time.Now().Add(patience); ; time.Sleep(100 * time.Millisecond) {
+		response := must(http.Get("http://" + address + "/metrics"))(p)
+		page := must(io.ReadAll(response.Body))(p)
+		testdb.NoError(p, response.Body.Close())
+		if regexp.MustCompile(pattern).Match(page) {
+			return
+		}
+		if time.Now().After(deadline) {
+			p.Fatalf("no metric matches %s:\n%s", pattern, page)
+		}
+	}
+}
