@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -60,14 +61,14 @@ func TestPoisoningAndWaitingAreCountedOnce(t *testing.T) {
 	})
 }
 
-func TestSilentDatabaseDelaysAScrapeOnlyOnce(t *testing.T) {
+func TestScrapeReadsTheTablesOnce(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
-		var isSilent atomic.Bool
-		store := must(deduplicator.Open(t.Context(), testdb.Hook(t, db, func(ctx context.Context, _ sqlhook.Event) error {
-			for isSilent.Load() && ctx.Err() == nil {
-				time.Sleep(100 * time.Millisecond)
+		var reads atomic.Int64
+		store := must(deduplicator.Open(t.Context(), testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && strings.Contains(e.Query, "MIN(held_at)") {
+				reads.Add(1)
 			}
-			return ctx.Err()
+			return nil
 		})))(t)
 		reader := metric.NewManualReader()
 		meters := metric.NewMeterProvider(metric.WithReader(reader))
@@ -82,12 +83,9 @@ func TestSilentDatabaseDelaysAScrapeOnlyOnce(t *testing.T) {
 		routers.Run(t, router)
 		time.Sleep(time.Minute)
 
-		isSilent.Store(true)
-		defer isSilent.Store(false)
-		began := time.Now()
 		collect(t, reader)
-		if took := time.Since(began).Round(time.Second); took != 5*time.Second {
-			t.Errorf("the scrape took %v, want one timeout of 5s", took)
+		if n := reads.Load(); n != 1 {
+			t.Errorf("the backlog was read %d times, want once", n)
 		}
 	})
 }

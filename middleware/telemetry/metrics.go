@@ -17,8 +17,8 @@ import (
 // readTimeout leaves time for the rest where Prometheus waits 10 s for an answer.
 const readTimeout = 5 * time.Second
 
-// tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, a silent
-// database would cost each of them the readTimeout, and the scrape that should report the outage would time out.
+// tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, slow
+// queries could cost each of them the readTimeout, and the whole scrape would time out.
 type tableReaders struct{ byStore sync.Map }
 
 // claim reports whether o is its store's reader, which the first to ask becomes.
