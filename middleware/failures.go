@@ -96,13 +96,18 @@ func (c *plainConfig) attempts() int {
 	return attempts
 }
 
+// poisonTopicInitializer is a subscriber of this module, which also checks that the topic will keep dead letters.
+type poisonTopicInitializer interface{ InitializePoisonTopic(topic string) error }
+
 // poisonQueue refuses clients that would lose dead letters.
 func (c *plainConfig) poisonQueue(publisher message.Publisher, subscriber message.Subscriber, topic string) plain.PoisonQueue {
 	queue := plain.PoisonQueue{
 		Topic: topic, Publisher: publisher, Traits: routerbind.InspectPublisher(publisher), Create: func() error { return nil },
 	}
 	initializer, canCreate := subscriber.(message.SubscribeInitializer)
-	if canCreate {
+	if own, ok := subscriber.(poisonTopicInitializer); ok {
+		queue.Create = func() error { return own.InitializePoisonTopic(topic) }
+	} else if canCreate {
 		queue.Create = func() error { return initializer.SubscribeInitialize(topic) }
 	}
 	c.check(topic != "", `poisonTopic is empty: give a topic for this service, such as "orders.stock.poison"`)
