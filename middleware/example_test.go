@@ -1,19 +1,30 @@
+// The examples share one file, because the API reference shows a whole program only if its helpers are in the same file.
+
 package middleware_test
 
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"log"
 	"os"
 	"path/filepath"
+	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/jackc/pgx/v5"
+	_ "modernc.org/sqlite"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
 // A sale comes twice, and takes one apple from stock.
@@ -63,4 +74,626 @@ func tenApples() (db *sql.DB, remove func()) {
 		log.Fatal(err)
 	}
 	return db, func() { _, _ = db.Close(), os.RemoveAll(folder) }
+}
+
+// This is the whole set-up of the plain middlewares. Of four stock counts, one is a duplicate, one is stale, and one has no
+// key and goes to the poison queue. The example of Deduplicate shows the plugin.
+func Example() {
+	shop := openAppleShop()
+	defer shop.close()
+	store, router, subscriber := shop.store, shop.router, shop.broker
+	publisher := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	defer func() { _ = publisher.Close() }()
+
+	product, version := ordering.FromMetadata("product"), ordering.VersionFromMetadata("version")
+	router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(store, publisher, subscriber, "events.stock.poison")),
+		watermillmw.Timeout(30*time.Second), // for each attempt; your own middlewares go here too
+		orExit(middleware.NewPartitioning(product)),
+		orExit(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+		// Name only handlers whose events carry the whole state. A late change, such as a sale, would be lost.
+		orExit(middleware.NewStaleRejection(store, product, version, middleware.Handlers("counts"))),
+	)
+	router.AddPlugin(middleware.DeleteOldKeys(store)) // if the store has a Retention
+	router.AddConsumerHandler("counts", "events", subscriber, func(msg *message.Message) error {
+		tx := middleware.Tx(msg.Context())
+		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = ? WHERE product = ?",
+			msg.Metadata.Get("counted"), msg.Metadata.Get("product"))
+		return err
+	})
+
+	shop.send(
+		message.Metadata{"event_id": "b", "product": "apple", "version": "2", "counted": "5"},
+		message.Metadata{"event_id": "b", "product": "apple", "version": "2", "counted": "5"},
+		message.Metadata{"event_id": "a", "product": "apple", "version": "1", "counted": "8"},
+		message.Metadata{"product": "pear", "version": "1", "counted": "3"},
+	)
+	deadLetter := <-orExit(publisher.Subscribe(context.Background(), "events.stock.poison"))
+	fmt.Println(shop.apples(), "apples; poisoned:", deadLetter.Metadata.Get("product"))
+	// Output: 5 apples; poisoned: pear
+}
+
+// A message fails twice, and goes to the poison queue.
+func ExampleNewFailureHandling() {
+	shop := openAppleShop()
+	defer shop.close()
+	publisher := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	defer func() { _ = publisher.Close() }()
+
+	twoAttempts := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2})
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, publisher, shop.broker, "events.stock.poison", twoAttempts)),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		fmt.Println("attempt", middleware.Attempt(msg.Context()))
+		return errors.New("the product has no price")
+	})
+
+	shop.send(message.Metadata{"event_id": "sale 7"})
+	deadLetter := <-orExit(publisher.Subscribe(context.Background(), "events.stock.poison"))
+	fmt.Println("poisoned:", deadLetter.Metadata.Get(watermillmw.ReasonForPoisonedKey))
+	// Output:
+	// attempt 1
+	// attempt 2
+	// poisoned: the product has no price
+}
+
+// A sale is delivered twice, and takes one apple from stock.
+func ExampleNewDeduplication() {
+	shop := openAppleShop()
+	defer shop.close()
+
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
+		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = quantity - 1")
+		return err
+	})
+
+	shop.send(message.Metadata{"event_id": "sale 7"}, message.Metadata{"event_id": "sale 7"})
+	fmt.Println(shop.apples(), "apples")
+	// Output: 9 apples
+}
+
+// The second stock count overtakes the first, which is then dropped.
+func ExampleNewStaleRejection() {
+	shop := openAppleShop()
+	defer shop.close()
+
+	product, version := ordering.FromMetadata("product"), ordering.VersionFromMetadata("version")
+	staleRejection, err := middleware.NewStaleRejection(shop.store, product, version)
+	if err != nil {
+		log.Fatal(err)
+	}
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		tx := middleware.Tx(msg.Context())
+		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = ?", msg.Metadata.Get("counted"))
+		return err
+	}).AddMiddleware(staleRejection)
+
+	shop.send(
+		message.Metadata{"product": "apple", "version": "2", "counted": "5"},
+		message.Metadata{"product": "apple", "version": "1", "counted": "8"},
+	)
+	fmt.Println(shop.apples(), "apples")
+	// Output: 5 apples
+}
+
+// What the handler returns has the partition key of the order that it was handling.
+func ExampleNewPartitioning() {
+	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Lanes(32))
+	if err != nil {
+		log.Fatal(err)
+	}
+	handler := partitioning(func(*message.Message) ([]*message.Message, error) {
+		// No other message of this order is in the handler now.
+		return []*message.Message{message.NewMessage(watermill.NewUUID(), []byte("confirmed"))}, nil
+	})
+
+	placed := message.NewMessage(watermill.NewUUID(), []byte("placed"))
+	placed.Metadata.Set("order_id", "order 7")
+	outputs, err := handler(placed)
+	fmt.Println(outputs[0].Metadata.Get(ordering.PartitionKeyMetadata), err)
+	// Output: order 7 <nil>
+}
+
+// A message without a key goes to the poison queue, and is not retried first. This is for services that keep Watermill's
+// Retry and PoisonQueue: NewFailureHandling replaces both.
+func ExampleIsPoison() {
+	shop := openAppleShop()
+	defer shop.close()
+	poisoned := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	defer func() { _ = poisoned.Close() }()
+
+	poisonQueue, err := watermillmw.PoisonQueueWithFilter(poisoned, "poison", middleware.IsPoison)
+	if err != nil {
+		log.Fatal(err)
+	}
+	retry := watermillmw.Retry{
+		MaxRetries:  3,
+		ShouldRetry: func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+	}
+	deduplication, err := middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	shop.router.AddMiddleware(poisonQueue, retry.Middleware, deduplication)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
+
+	shop.send(message.Metadata{"product": "apple"})
+	messages, err := poisoned.Subscribe(context.Background(), "poison")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println((<-messages).Metadata.Get(watermillmw.PoisonedHandlerKey), shop.apples())
+	// Output: stock 10
+}
+
+// A receipt is stored with its sale, and published after the commit.
+func ExampleOutbox() {
+	shop := openAppleShop()
+	defer shop.close()
+	receipts, err := shop.broker.Subscribe(context.Background(), "receipts")
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	outbox := deduplicator.NewOutbox(shop.store, shop.broker)
+	deduplication, err := middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), middleware.Outbox(outbox))
+	if err != nil {
+		log.Fatal(err)
+	}
+	shop.router.AddPlugin(outbox.Plugin)
+	shop.router.AddMiddleware(deduplication)
+	shop.router.AddHandler("stock", "events", shop.broker, "receipts", shop.broker,
+		func(msg *message.Message) ([]*message.Message, error) {
+			return []*message.Message{message.NewMessage(watermill.NewUUID(), []byte("1 apple"))}, takeApple(msg)
+		})
+
+	shop.send(message.Metadata{"event_id": "sale 7"})
+	receipt := <-receipts
+	receipt.Ack()
+	fmt.Println(string(receipt.Payload))
+	// Output: 1 apple
+}
+
+// appleShop is what the examples of the plain middlewares have in common.
+type appleShop struct {
+	db     *sql.DB
+	store  *deduplicator.Store
+	router *message.Router
+	broker *gochannel.GoChannel
+	close  func()
+}
+
+func openAppleShop() *appleShop {
+	db, remove := tenApples()
+	store, err := deduplicator.Open(context.Background(), db)
+	if err != nil {
+		log.Fatal(err)
+	}
+	router := message.NewDefaultRouter(nil)
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	return &appleShop{db: db, store: store, router: router, broker: broker, close: func() {
+		_ = router.Close()
+		remove()
+	}}
+}
+
+// send starts the router, and returns when a message with each of the metadata is acked.
+func (s *appleShop) send(events ...message.Metadata) {
+	go func() {
+		if err := s.router.Run(context.Background()); err != nil {
+			log.Fatal(err)
+		}
+	}()
+	<-s.router.Running()
+	for _, metadata := range events {
+		msg := message.NewMessage(watermill.NewUUID(), nil)
+		msg.Metadata = metadata
+		if err := s.broker.Publish("events", msg); err != nil {
+			log.Fatal(err)
+		}
+	}
+}
+
+func (s *appleShop) apples() (quantity int) {
+	if err := s.db.QueryRow("SELECT quantity FROM stock").Scan(&quantity); err != nil {
+		log.Fatal(err)
+	}
+	return quantity
+}
+
+// While the first event of order A is held, its second one waits, and order B goes on.
+func ExampleKeepOrder() {
+	var isFixed atomic.Bool
+	applied := make(chan string, 3)
+	handler := func(msg *message.Message) error {
+		if msg.UUID == "A placed" && !isFixed.Load() {
+			return middleware.RetryAfter(errors.New("the customer is not known yet"), 10*time.Millisecond)
+		}
+		middleware.AfterCommit(msg.Context(), func() { applied <- msg.UUID })
+		return nil
+	}
+	publish, stop := startOrders(handler, middleware.KeepOrder(ordering.FromMetadata("order_id")))
+	defer stop()
+
+	publish("A placed", message.Metadata{"order_id": "A"})
+	publish("A paid", message.Metadata{"order_id": "A"})
+	publish("B placed", message.Metadata{"order_id": "B"})
+	isFixed.Store(true)
+	for range 3 {
+		fmt.Println(<-applied)
+	}
+	// Output:
+	// B placed
+	// A placed
+	// A paid
+}
+
+// An event that arrives early is held until its predecessor has been processed.
+func ExampleSequence() {
+	applied := make(chan string, 3)
+	handler := func(msg *message.Message) error {
+		middleware.AfterCommit(msg.Context(), func() { applied <- msg.UUID })
+		return nil
+	}
+	order, number := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("number")
+	publish, stop := startOrders(handler, middleware.Sequence(order, number))
+	defer stop()
+
+	publish("placed", message.Metadata{"order_id": "A", "number": "1"})
+	publish("shipped", message.Metadata{"order_id": "A", "number": "3"})
+	publish("paid", message.Metadata{"order_id": "A", "number": "2"})
+	for range 3 {
+		fmt.Println(<-applied)
+	}
+	// Output:
+	// placed
+	// paid
+	// shipped
+}
+
+// An event that arrives late is dropped, so a shipped order does not become paid again.
+func ExampleRejectStale() {
+	handler := func(msg *message.Message) error {
+		middleware.AfterCommit(msg.Context(), func() { fmt.Println("the order is", msg.UUID) })
+		return nil
+	}
+	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+	publish, stop := startOrders(handler, middleware.RejectStale(order, version))
+	defer stop()
+
+	publish("placed", message.Metadata{"order_id": "A", "version": "1"})
+	publish("shipped", message.Metadata{"order_id": "A", "version": "3"})
+	publish("paid", message.Metadata{"order_id": "A", "version": "2"})
+	// Output:
+	// the order is placed
+	// the order is shipped
+}
+
+// startOrders runs handler under the plugin, on SQLite. Publish returns once its message is acked.
+func startOrders(
+	handler message.NoPublishHandlerFunc, option middleware.Option,
+) (publish func(uuid string, metadata message.Metadata), stop func()) {
+	ctx := context.Background()
+	db, remove := tenApples()
+	store, err := deduplicator.Open(ctx, db)
+	if err != nil {
+		log.Fatal(err)
+	}
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), option))
+	router.AddConsumerHandler("orders", "orders", broker, handler)
+	stopped := make(chan error)
+	go func() { stopped <- router.Run(ctx) }()
+	<-router.Running()
+
+	publish = func(uuid string, metadata message.Metadata) {
+		msg := message.NewMessage(uuid, nil)
+		msg.Metadata = metadata
+		if err := broker.Publish("orders", msg); err != nil {
+			log.Fatal(err)
+		}
+	}
+	return publish, func() {
+		defer remove()
+		if err := errors.Join(router.Close(), <-stopped); err != nil {
+			log.Print(err)
+		}
+	}
+}
+
+func ExampleSequenceFromFirstSeen() {
+	db, err := sql.Open("sqlite", "file:accounts.db")
+	if err != nil {
+		log.Fatal(err)
+	}
+	store, err := deduplicator.Open(context.Background(), db)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	// If an account's events arrive as 41, 43, 42, they take effect as 41, 42, 43.
+	sequence := middleware.SequenceFromFirstSeen(deduplicator.FromJSON("account"), ordering.VersionFromJSON("number"))
+	router := message.NewDefaultRouter(nil)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromJSON("id"), sequence))
+}
+
+// sell runs handler on a stock of ten apples until one sale is acked, and prints what is left.
+func sell(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+	ctx := context.Background()
+	db, remove := tenApples()
+	defer remove()
+	store, err := deduplicator.Open(ctx, db)
+	if err != nil {
+		panic(err)
+	}
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router.AddConsumerHandler("stock", "sales", broker, handler)
+	stopped := make(chan error)
+	go func() { stopped <- router.Run(ctx) }()
+	<-router.Running()
+
+	var apples, held int
+	const query = "SELECT quantity, (SELECT COUNT(*) FROM held_messages) FROM stock"
+	err = errors.Join(broker.Publish("sales", message.NewMessage("sale 7", []byte("apple"))), router.Close(), <-stopped)
+	if err := errors.Join(err, db.QueryRowContext(ctx, query).Scan(&apples, &held)); err != nil {
+		panic(err)
+	}
+	fmt.Println(apples, "apples,", held, "held")
+}
+
+// takeApples is a repository function. It works in any context that has a transaction.
+func takeApples(ctx context.Context, count int) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE stock SET quantity = quantity - ?", count)
+	return err
+}
+
+func takeApple(msg *message.Message) error { return takeApples(msg.Context(), 1) }
+
+func ExampleRetry() {
+	sell(func(msg *message.Message) error {
+		fmt.Println("attempt", middleware.Attempt(msg.Context()))
+		return errors.New("the price service is unavailable")
+	}, middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Minute, MaxAttempts: 10}))
+	// Output:
+	// attempt 1
+	// attempt 2
+	// 10 apples, 1 held
+}
+
+func ExampleRetryAfter() {
+	sell(func(*message.Message) error {
+		return middleware.RetryAfter(errors.New("the order is being edited"), time.Minute)
+	})
+	// Output: 10 apples, 1 held
+}
+
+func ExampleCircuitBreaker() {
+	// After 100 failures in a row, a struggling dependency gets at most 5 calls a second from this instance.
+	sell(takeApple, middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 100, MaxProbeRate: 5}))
+	// Output: 9 apples, 0 held
+}
+
+func ExampleConcurrency() {
+	sell(takeApple, middleware.Concurrency(32)) // See examples/concurrency for a subscriber that prefetches.
+	// Output: 9 apples, 0 held
+}
+
+func ExampleBatch() {
+	sell(middleware.Batch(func(ctx context.Context, sales []*message.Message) error {
+		for _, sale := range sales {
+			if string(sale.Payload) != "apple" {
+				return middleware.FailMessage(sale, errors.New("unknown product"))
+			}
+		}
+		return takeApples(ctx, len(sales))
+	}), middleware.Groups(500))
+	// Output: 9 apples, 0 held
+}
+
+func ExampleAfterCommit() {
+	sell(func(msg *message.Message) error {
+		attempt := middleware.Attempt(msg.Context())
+		middleware.AfterCommit(msg.Context(), func() { fmt.Println("committed attempt", attempt) })
+		if attempt == 1 {
+			return errors.New("not yet")
+		}
+		return takeApple(msg)
+	})
+	// Output:
+	// committed attempt 2
+	// 9 apples, 0 held
+}
+
+func ExampleInTransaction() {
+	sell(takeApple, middleware.InTransaction(func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			_, ok := middleware.TxFrom(msg.Context()) // On PostgreSQL, set the tenant here with set_config.
+			fmt.Println("has a transaction:", ok)
+			return next(msg)
+		}
+	}))
+	// Output:
+	// has a transaction: true
+	// 9 apples, 0 held
+}
+
+func ExampleKeepContext() {
+	type tenantKey struct{}
+	sell(takeApple, middleware.KeepContext("tenant",
+		func(ctx context.Context) string { tenant, _ := ctx.Value(tenantKey{}).(string); return tenant },
+		func(ctx context.Context, tenant string) context.Context {
+			return context.WithValue(ctx, tenantKey{}, tenant)
+		}))
+	// Output: 9 apples, 0 held
+}
+
+func ExampleWithTx() {
+	db, remove := tenApples()
+	defer remove()
+	tx, err := db.BeginTx(context.Background(), nil)
+	if err != nil {
+		panic(err)
+	}
+	defer func() { _ = tx.Rollback() }()
+
+	ctx := middleware.WithTx(context.Background(), tx)
+	middleware.AfterCommit(ctx, func() { fmt.Println("cache invalidated") })
+	if err := takeApples(ctx, 3); err != nil {
+		panic(err)
+	}
+	fmt.Println(middleware.Commit(ctx))
+	// Output:
+	// cache invalidated
+	// <nil>
+}
+
+func ExampleRestHandler() {
+	sell(func(msg *message.Message) error {
+		attempt := middleware.Attempt(msg.Context())
+		fmt.Println("attempt", attempt)
+		if attempt == 1 { // No message of this handler starts until the provider's limit has been reset.
+			return middleware.RestHandler(errors.New("429 Too Many Requests"), 200*time.Millisecond)
+		}
+		return takeApple(msg)
+	})
+	// Output:
+	// attempt 1
+	// attempt 2
+	// 9 apples, 0 held
+}
+
+func ExampleBreakerKey() {
+	// If one shop's endpoint is down, its messages are held without a call, and those of other shops do not wait.
+	sell(takeApple, middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("shop") }))
+	// Output: 9 apples, 0 held
+}
+
+// All handlers but "metrics" are protected, and "notify" only calls an API.
+func ExampleExceptHandlers() {
+	db, remove := tenApples()
+	defer remove()
+	store, err := deduplicator.Open(context.Background(), db)
+	if err != nil {
+		panic(err)
+	}
+	router, err := message.NewRouter(message.RouterConfig{}, nil)
+	if err != nil {
+		panic(err)
+	}
+	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromUUID(),
+		middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("notify"))
+	if err != nil {
+		panic(err)
+	}
+	router.AddMiddleware(deduplication)
+	fmt.Println("installed")
+	// Output: installed
+}
+
+func ExampleChainTransactions() {
+	config, err := pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	store, err := deduplicator.Open(context.Background(), pgxstore.OpenDB(*config))
+	if err != nil {
+		log.Fatal(err)
+	}
+	router := message.NewDefaultRouter(nil)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.ChainTransactions()))
+	// Add handlers on a prefetching subscriber, such as that of kafkashard. They are written as without the option.
+}
+
+// The first attempt fails after its write. That write is rolled back, so only the retry takes one of the ten apples.
+func ExampleTx() {
+	sell(func(msg *message.Message) error {
+		ctx := msg.Context()
+		if _, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE stock SET quantity = quantity - 1"); err != nil {
+			return err
+		}
+		if middleware.Attempt(ctx) == 1 {
+			return errors.New("the price service is unavailable")
+		}
+		return nil // The plugin commits.
+	})
+	// Output: 9 apples, 0 held
+}
+
+// Up to 50 sales share a commit, and the handler stays as it is. The example needs PostgreSQL.
+func ExampleGroups() {
+	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
+	db, err := sql.Open("pgx", os.Getenv("POSTGRES_DSN"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	store, err := deduplicator.Open(ctx, db)
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Groups needs a subscriber that prefetches: that of sqlshard, amqpshard or kafkashard.
+	subscriber, err := sqlshard.NewSubscriber(sqlshard.Config{DB: db, Group: "stock"}, logger)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	router := message.NewDefaultRouter(logger)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.Groups(50)))
+	router.AddConsumerHandler("stock", "sales", subscriber, func(msg *message.Message) error {
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
+			"UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
+		return err
+	})
+	log.Print(router.Run(ctx))
+}
+
+func ExampleJoinTx() {
+	db, remove := tenApples()
+	defer remove()
+	tx, err := db.BeginTx(context.Background(), nil)
+	if err != nil {
+		panic(err)
+	}
+	defer func() { _ = tx.Rollback() }()
+
+	// A handler's context has a transaction too.
+	joined, err := middleware.JoinTx(middleware.WithTx(context.Background(), tx), sql.LevelRepeatableRead)
+	fmt.Println(joined == tx, err)
+
+	_, err = middleware.JoinTx(context.Background(), sql.LevelRepeatableRead)
+	fmt.Println(errors.Is(err, middleware.ErrNoTx))
+	// Output:
+	// true <nil>
+	// true
+}
+
+func ExampleWithTxAt() {
+	db, remove := tenApples()
+	defer remove()
+	options := &sql.TxOptions{Isolation: sql.LevelSerializable}
+	tx, err := db.BeginTx(context.Background(), options)
+	if err != nil {
+		panic(err)
+	}
+	ctx := middleware.WithTxAt(context.Background(), tx, options.Isolation)
+
+	_, err = middleware.JoinTx(ctx, sql.LevelRepeatableRead)
+	fmt.Println(err, middleware.Commit(ctx))
+	// Output: <nil> <nil>
+}
+
+func orExit[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
 }

@@ -97,7 +97,7 @@ func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 	s := newService(t, createReservations,
 		"CREATE TABLE processed_messages (consumer_name text, message_key text, PRIMARY KEY (consumer_name, message_key))",
 		"INSERT INTO processed_messages VALUES ('stock', 'old')")
-	s.router.AddPlugin(middleware.Deduplicate(must(openBesideOwnInbox(t.Context(), s.db))(t), eventID, middleware.Groups(50)))
+	s.router.AddPlugin(middleware.Deduplicate(testdb.Must(openBesideOwnInbox(t.Context(), s.db))(t), eventID, middleware.Groups(50)))
 	s.handle("stock", failingOnce(func(msg *message.Message) error {
 		if err := recordInOwnInbox(msg.Context(), msg.Metadata.Get("event_id")); err != nil {
 			return err
@@ -108,21 +108,4 @@ func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 	s.deliver("stock", event("1", "a"), event("old", "b"), event("1", "a"), event("2", "c"))
 	s.await("a c", selectReservations)
 	testdb.Want(t, s.db, 3, "SELECT COUNT(*) FROM processed_messages")
-}
-
-func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
-	t.Parallel()
-	s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
-	testdb.NoError(t, addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber))
-	s.handle("stock", failingOnce(func(msg *message.Message) error {
-		if err := reserve(msg); string(msg.Payload) != "bad" {
-			return err
-		}
-		return middleware.Permanent(errPlanned)
-	}))
-	s.run()
-	s.deliver("stock", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
-		event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
-	s.await("1 3 4", selectReservations)
-	s.awaitPublished("orders.poison", 1)
 }

@@ -84,7 +84,7 @@ func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
 	s.handle("invoices", reserveSequence)
 	s.run()
 	for number := range 2 {
-		s.deliver("invoices", must(amqpshard.Marshaler{}.Unmarshal(amqp.Delivery{
+		s.deliver("invoices", testdb.Must(amqpshard.Marshaler{}.Unmarshal(amqp.Delivery{
 			DeliveryTag: 1,
 			ContentType: "application/cloudevents+json",
 			Headers:     amqp.Table{"ce-specversion": "1.0", "ce-source": "/orders", "ce-id": "cause"},
@@ -98,7 +98,7 @@ func TestCloudEventsRecipe(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
 	entity, version, published := cloudEventExtractors()
-	store := must(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))(t)
+	store := testdb.Must(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))(t)
 	s.router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromCloudEvent(),
 		middleware.Fingerprint(eventData), middleware.RejectStale(entity, version), middleware.Groups(50)))
 	s.handle("orders", reserveSequence)
@@ -175,7 +175,7 @@ func TestProtobufEventWithItsMapInAnotherOrderIsADuplicate(t *testing.T) {
 	t.Parallel()
 	entry := func(name, value string) string { // Encoded messages that are joined have the entries of both.
 		fields := map[string]*structpb.Value{name: structpb.NewStringValue(value)}
-		return string(must(proto.Marshal(&structpb.Struct{Fields: fields}))(t))
+		return string(testdb.Must(proto.Marshal(&structpb.Struct{Fields: fields}))(t))
 	}
 	red, blue, size := entry("colour", "red"), entry("colour", "blue"), entry("size", "m")
 	s := newService(t, createReservations)

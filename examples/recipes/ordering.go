@@ -23,6 +23,15 @@ func addStaleRejection(router *message.Router, store *deduplicator.Store, key de
 	router.AddPlugin(middleware.Deduplicate(store, key, middleware.RejectStale(order, version)))
 }
 
+// versionWithDeletes places a delete after the state whose version it repeats.
+func versionWithDeletes(msg *message.Message) (int64, error) {
+	version, err := ordering.ParseVersion(msg.Metadata.Get("version"))
+	if msg.Metadata.Get("type") == "deleted" {
+		return 2*version + 1, err
+	}
+	return 2 * version, err
+}
+
 // forgetOrder deletes an order's version, once none of its events can arrive any more.
 func forgetOrder(ctx context.Context, store *deduplicator.Store, orderID string) error {
 	err := deduplicator.ForgetEntity(ctx, store, "update_order", orderID)

@@ -51,7 +51,7 @@ func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 				if err := reserve(msg); err != nil {
 					return err
 				}
-				return update(msg.Context(), must(ordering.ParseVersion(string(msg.Payload)))(t))
+				return update(msg.Context(), testdb.Must(ordering.ParseVersion(string(msg.Payload)))(t))
 			}
 		}
 		s.handle("status", after(func(ctx context.Context, v int64) error { return setStatus(ctx, "7", "paid", v) }))

@@ -70,7 +70,7 @@ func (s *service) newBus(onPublish cqrs.OnEventSendFn) *cqrs.EventBus {
 	s.Helper()
 	outbox := deduplicator.NewOutbox(s.store(), s.publisher, deduplicator.OutboxName("bus"))
 	s.router.AddPlugin(outbox.Plugin)
-	return must(cqrs.NewEventBusWithConfig(outbox.Publisher(), cqrs.EventBusConfig{
+	return testdb.Must(cqrs.NewEventBusWithConfig(outbox.Publisher(), cqrs.EventBusConfig{
 		GeneratePublishTopic: func(p cqrs.GenerateEventPublishTopicParams) (string, error) { return p.EventName, nil },
 		Marshaler:            marshaler,
 		OnPublish:            onPublish,
@@ -109,7 +109,7 @@ func TestOutboxCarriesTheCallersTraceContext(t *testing.T) {
 	t.Parallel()
 	otel.SetTextMapPropagator(propagation.Baggage{}) // No other test reads it.
 	s := newService(t, createReservations, "CREATE TABLE orders (id text)")
-	publisher := must(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
+	publisher := testdb.Must(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
 		msg.Payload = []byte(baggage.FromContext(msg.Context()).String())
 	})(s.publisher))(t)
 	outbox := newTracingOutbox(s.store(), publisher)
@@ -117,7 +117,7 @@ func TestOutboxCarriesTheCallersTraceContext(t *testing.T) {
 	s.handle("orders", reserve)
 	s.run()
 
-	traced := baggage.ContextWithBaggage(t.Context(), must(baggage.Parse("user=ada"))(t))
+	traced := baggage.ContextWithBaggage(t.Context(), testdb.Must(baggage.Parse("user=ada"))(t))
 	testdb.NoError(t, inRequestTx(post(traced, "/"), s.db, func(ctx context.Context) error {
 		return storeOrder(ctx, middleware.Tx(ctx), outbox, "7")
 	}))

@@ -62,7 +62,7 @@ func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) 
 		GenerateSubscribeTopic: func(requestreply.PubSubBackendSubscribeParams) (string, error) { return "replies", nil },
 		ListenForReplyTimeout:  new(time.Minute),
 	}
-	commands := must(cqrs.NewCommandProcessorWithConfig(s.router, cqrs.CommandProcessorConfig{
+	commands := testdb.Must(cqrs.NewCommandProcessorWithConfig(s.router, cqrs.CommandProcessorConfig{
 		GenerateSubscribeTopic: func(cqrs.CommandProcessorGenerateSubscribeTopicParams) (string, error) {
 			return "withdrawals", nil
 		},
@@ -74,12 +74,12 @@ func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) 
 	testdb.NoError(s, addTeller(commands, outbox, config))
 	s.run()
 
-	bus := must(cqrs.NewCommandBusWithConfig(s.publisher, cqrs.CommandBusConfig{
+	bus := testdb.Must(cqrs.NewCommandBusWithConfig(s.publisher, cqrs.CommandBusConfig{
 		GeneratePublishTopic: func(cqrs.CommandBusGeneratePublishTopicParams) (string, error) { return "withdrawals", nil },
 		Marshaler:            cqrs.JSONMarshaler{},
 	}))(s)
-	backend := must(requestreply.NewPubSubBackend(config, requestreply.BackendPubsubJSONMarshaler[receipt]{}))(s)
+	backend := testdb.Must(requestreply.NewPubSubBackend(config, requestreply.BackendPubsubJSONMarshaler[receipt]{}))(s)
 	return func(w withdrawal) requestreply.Reply[receipt] {
-		return must(requestreply.SendWithReply(s.Context(), bus, backend, &w))(s)
+		return testdb.Must(requestreply.SendWithReply(s.Context(), bus, backend, &w))(s)
 	}
 }

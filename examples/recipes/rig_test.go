@@ -38,13 +38,13 @@ type service struct {
 func newService(t *testing.T, statements ...string) *service {
 	t.Helper()
 	s := &service{T: t, database: testdb.Create(t, testdb.PGX)}
-	s.db = must(openPostgreSQL(s.database.DSN))(t)
+	s.db = testdb.Must(openPostgreSQL(s.database.DSN))(t)
 	s.db.SetMaxIdleConns(2) // Many tests share the server.
 	t.Cleanup(func() { testdb.NoError(t, s.db.Close()) })
 	for _, statement := range statements {
 		testdb.Exec(t, s.db, statement)
 	}
-	s.store = sync.OnceValue(func() *deduplicator.Store { return must(deduplicator.Open(t.Context(), s.db))(t) })
+	s.store = sync.OnceValue(func() *deduplicator.Store { return testdb.Must(deduplicator.Open(t.Context(), s.db))(t) })
 	s.connect()
 	return s
 }
@@ -56,10 +56,10 @@ func (s *service) connect() {
 		DB: s.database.Open(s), Group: "shop", Shards: 1, PollInterval: 20 * time.Millisecond,
 		Key: func(*message.Message) (string, error) { return "all", nil },
 	}
-	publisher := must(sqlshard.NewPublisher(config, nil))(s)
+	publisher := testdb.Must(sqlshard.NewPublisher(config, nil))(s)
 	s.Cleanup(func() { _ = publisher.Close() })
-	s.publisher, s.subscriber = publisher, must(sqlshard.NewSubscriber(config, nil))(s)
-	s.router = must(message.NewRouter(message.RouterConfig{}, logs.ToTest(s)))(s)
+	s.publisher, s.subscriber = publisher, testdb.Must(sqlshard.NewSubscriber(config, nil))(s)
+	s.router = testdb.Must(message.NewRouter(message.RouterConfig{}, logs.ToTest(s)))(s)
 }
 
 // protection adds deduplication by key to the service's router.
@@ -77,7 +77,7 @@ func inEachMode(t *testing.T, test func(t *testing.T, protect protection)) {
 		"plugin": plugin(),
 		"groups": plugin(middleware.Groups(50)),
 		"plain": func(s *service, key deduplicator.KeyFunc) {
-			testdb.NoError(s, addPlainOutbox(s.router, s.store(), key, s.publisher))
+			s.router.AddMiddleware(deduplicationWithOutbox(s.router, s.store(), key, s.publisher))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -164,5 +164,3 @@ func failingOnce(handler message.NoPublishHandlerFunc) message.NoPublishHandlerF
 		return err
 	}
 }
-
-func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

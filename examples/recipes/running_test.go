@@ -42,10 +42,11 @@ func TestMain(m *testing.M) {
 
 // signalledInstance is a child process whose handler is in its transaction when SIGTERM arrives.
 type signalledInstance struct {
-	DSN          string
-	Plain        bool
-	Work         time.Duration // that the handler has left when the shutdown begins
-	CloseTimeout time.Duration // of the subscriber
+	DSN             string
+	Plain           bool
+	WatermillsRetry bool          // with Plain, instead of NewFailureHandling
+	Work            time.Duration // that the handler has left when the shutdown begins
+	CloseTimeout    time.Duration // of the subscriber
 }
 
 func (i signalledInstance) run(report func(string)) error {
@@ -79,7 +80,13 @@ func (i signalledInstance) run(report func(string)) error {
 	}
 	protect := middleware.Deduplicate(store, eventID)
 	if i.Plain {
-		protect = func(router *message.Router) error { return addPlainMiddlewares(router, store, publisher, subscriber) }
+		protect = func(router *message.Router) error {
+			if i.WatermillsRetry {
+				return addRetryAndPoisonQueue(router, store, publisher, subscriber)
+			}
+			addPlainMiddlewares(router, store, publisher, subscriber)
+			return nil
+		}
 	}
 	return runUntilSignal(db, publisher, logger, func(router *message.Router) {
 		router.AddPlugin(protect, outbox.Plugin)
@@ -117,6 +124,7 @@ func TestSIGTERMLetsARunningHandlerCommitAckAndPublish(t *testing.T) {
 	for name, instance := range map[string]signalledInstance{
 		"plugin":            {Work: time.Second},
 		"plain middlewares": {Work: time.Second, Plain: true},
+		"Watermill's Retry": {Work: time.Second, Plain: true, WatermillsRetry: true},
 		"the plugin outwaits a shorter CloseTimeout": {Work: time.Second, CloseTimeout: time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -132,17 +140,22 @@ func TestSIGTERMLetsARunningHandlerCommitAckAndPublish(t *testing.T) {
 
 func TestHandlerThatOutlastsTheShutdownRollsBackAndRunsOnTheNextInstance(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	instance := signalledInstance{Plain: true, Work: time.Hour, CloseTimeout: 100 * time.Millisecond}
-	require.Equal(t, []string{"handling", "cancelled", "stopped"}, s.terminateWhileHandling(instance))
-	s.await("", selectReservations)
-	s.awaitPublished("orders.poison", 0)
+	for name, watermillsRetry := range map[string]bool{"NewFailureHandling": false, "Watermill's Retry": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, createReservations)
+			instance := signalledInstance{Plain: true, WatermillsRetry: watermillsRetry, Work: time.Hour, CloseTimeout: 100 * time.Millisecond}
+			require.Equal(t, []string{"handling", "cancelled", "stopped"}, s.terminateWhileHandling(instance))
+			s.await("", selectReservations)
+			s.awaitPublished("orders.stock.poison", 0)
 
-	require.NoError(t, addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber))
-	s.handle("stock", reserve)
-	s.run()
-	s.awaitAcks("stock")
-	s.await("book", selectReservations)
+			addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber)
+			s.handle("stock", reserve)
+			s.run()
+			s.awaitAcks("stock")
+			s.await("book", selectReservations)
+		})
+	}
 }
 
 func TestInstanceIsReadyOnlyWhileItSubscribes(t *testing.T) {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/jackc/pgx/v5"
 
@@ -58,20 +57,4 @@ func openWithPartitions(ctx context.Context, db *sql.DB) (*deduplicator.Store, e
 	store, err := deduplicator.Open(ctx, db,
 		deduplicator.Retention(30*24*time.Hour, deduplicator.TimeFromUUIDv7(key)), deduplicator.Partitions())
 	return store, err
-}
-
-// deleteOldKeys does for the plain middlewares what the plugin does by itself. It runs until ctx ends.
-func deleteOldKeys(ctx context.Context, store *deduplicator.Store, router *message.Router, logger watermill.LoggerAdapter) {
-	for {
-		for handler := range router.Handlers() {
-			if _, err := store.Clean(ctx, handler); err != nil && ctx.Err() == nil {
-				logger.Error("Cannot delete old keys", err, nil)
-			}
-		}
-		select {
-		case <-time.After(time.Minute):
-		case <-ctx.Done():
-			return
-		}
-	}
 }

@@ -4,14 +4,12 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -43,7 +41,7 @@ func TestEventThatIsOlderThanTheRetentionIsHeld(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newService(t, createReservations)
-			s.router.AddPlugin(middleware.Deduplicate(must(open(t.Context(), s.db))(t), eventID))
+			s.router.AddPlugin(middleware.Deduplicate(testdb.Must(open(t.Context(), s.db))(t), eventID))
 			s.handle("stock", reserve)
 			s.run()
 			recent := aged("recent", 29*24*time.Hour)
@@ -57,20 +55,15 @@ func TestEventThatIsOlderThanTheRetentionIsHeld(t *testing.T) {
 func TestOldKeysOfThePlainMiddlewareAreDeleted(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	store := must(openWithRetention(t.Context(), s.db))(t)
-	s.router.AddMiddleware(must(middleware.NewDeduplication(store, eventID))(t))
+	store := testdb.Must(openWithRetention(t.Context(), s.db))(t)
+	testdb.Exec(t, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
+		"VALUES ('stock', 'old', now() - interval '40 days')")
+	addPlainMiddlewares(s.router, store, s.publisher, s.subscriber)
 	s.handle("stock", reserve)
 	s.run()
 	recent := aged("recent", 0)
+	recent.Metadata.Set("order_id", "7")
 	s.deliver("stock", recent)
-	testdb.Exec(t, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
-		"VALUES ('stock', 'old', now() - interval '40 days')")
-
-	ctx, stop := context.WithCancel(t.Context())
-	var cleaner sync.WaitGroup
-	defer cleaner.Wait()
-	defer stop()
-	cleaner.Go(func() { deleteOldKeys(ctx, store, s.router, logs.ToTest(t)) })
 	s.await(recent.Metadata.Get("event_id"), "SELECT string_agg(message_key, ' ') FROM processed_messages")
 }
 

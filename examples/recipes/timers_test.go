@@ -38,7 +38,7 @@ var timerRecipes = map[string]reminders{
 	},
 	"cqrs": {
 		key: deduplicator.FromUUID(), visits: "cartVisited", timers: "cartIdle",
-		newVisit: func(s *service) *message.Message { return must(marshaler.Marshal(cartVisited{"cart"}))(s) },
+		newVisit: func(s *service) *message.Message { return testdb.Must(marshaler.Marshal(cartVisited{"cart"}))(s) },
 		addVisit: func(s *service, idleTime time.Duration) {
 			s.process(cqrs.NewEventHandler("visit", cqrsCarts{carts{s.store(), idleTime}, s.newBus(nameTimer)}.onVisited))
 		},
@@ -48,7 +48,7 @@ var timerRecipes = map[string]reminders{
 
 func (s *service) process(handler cqrs.EventHandler) {
 	s.Helper()
-	processor := must(cqrs.NewEventProcessorWithConfig(s.router, cqrs.EventProcessorConfig{
+	processor := testdb.Must(cqrs.NewEventProcessorWithConfig(s.router, cqrs.EventProcessorConfig{
 		GenerateSubscribeTopic: func(p cqrs.EventProcessorGenerateSubscribeTopicParams) (string, error) {
 			return p.EventName, nil
 		},
@@ -57,7 +57,7 @@ func (s *service) process(handler cqrs.EventHandler) {
 		},
 		Marshaler: marshaler,
 	}))(s)
-	must(processor.AddHandler(handler))(s)
+	testdb.Must(processor.AddHandler(handler))(s)
 }
 
 func eachTimerRecipe(t *testing.T, test func(s *service, recipe reminders, protect protection)) {

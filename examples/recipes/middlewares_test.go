@@ -1,0 +1,69 @@
+package recipes
+
+import (
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+func (s *service) addPlainMiddlewares() {
+	addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber)
+}
+
+func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
+	t.Parallel()
+	for name, setUp := range map[string]func(*service){
+		"NewFailureHandling": (*service).addPlainMiddlewares,
+		"Watermill's Retry": func(s *service) {
+			testdb.NoError(s, addRetryAndPoisonQueue(s.router, s.store(), s.publisher, s.subscriber))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
+			setUp(s)
+			s.handle("status", failingOnce(func(msg *message.Message) error {
+				if err := reserve(msg); string(msg.Payload) != "bad" {
+					return err
+				}
+				return middleware.Permanent(errPlanned)
+			}))
+			s.run()
+			s.deliver("status", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
+				event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
+			s.await("1 3 4", selectReservations)
+			s.awaitPublished("orders.stock.poison", 1)
+		})
+	}
+}
+
+func TestSecondHandlerOfAPrintedSetUpKeepsItsLateEvents(t *testing.T) {
+	t.Parallel()
+	for name, setUp := range map[string]func(*service){
+		"guide":  (*service).addPlainMiddlewares,
+		"README": func(s *service) { addOrders(s.router, s.db, s.publisher, s.subscriber) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newService(t, createReservations)
+			setUp(s)
+			s.handle("sales", reserve)
+			s.run()
+			s.deliver("sales", versioned("2"), versioned("1"), versioned("1"), event("x", "unversioned", "order_id", "7"))
+			s.await("2 1 unversioned", selectReservations)
+		})
+	}
+}
+
+func TestREADMEKeepsTheNewestStatus(t *testing.T) {
+	t.Parallel()
+	s := newService(t, "CREATE TABLE orders (id text PRIMARY KEY, status text)")
+	addOrders(s.router, s.db, s.publisher, s.subscriber)
+	s.run()
+	s.deliver("orders", versioned("1"), versioned("3"), versioned("2"), versioned("1"), event("x", "no order"))
+	s.await("3", "SELECT status FROM orders")
+	s.awaitPublished("orders.stock.poison", 1)
+}

@@ -1,0 +1,52 @@
+package recipes
+
+import (
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// addRetryAndPoisonQueue leaves the failures of the plain middlewares to Watermill's own middlewares.
+func addRetryAndPoisonQueue(
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.SubscribeInitializer,
+) error {
+	// watermillmw is github.com/ThreeDotsLabs/watermill/message/router/middleware.
+	key := deduplicator.FromMetadata("event_id")
+	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+
+	err1 := subscriber.SubscribeInitialize("orders.stock.poison") // creates the poison queue
+	poisonQueue, err2 := watermillmw.PoisonQueueWithFilter(poisonLog{publisher}, "orders.stock.poison", middleware.IsPoison)
+	deduplication, err3 := middleware.NewDeduplication(store, key, middleware.RejectStale(order, version)) // whole states only
+	partitioning, err4 := middleware.NewPartitioning(order)
+	if err := errors.Join(err1, err2, err3, err4); err != nil {
+		return err
+	}
+	retry := watermillmw.Retry{
+		MaxRetries: 5, InitialInterval: 100 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 3,
+		ResetContextOnRetry: true, // Timeout leaves a cancelled context behind
+		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+	}
+	router.AddMiddleware(poisonQueue, retry.Middleware, watermillmw.Timeout(30*time.Second))
+	router.AddMiddleware(deduplication, partitioning) // last
+	return nil
+}
+
+// poisonLog logs each message that has reached the poison queue. Watermill's PoisonQueue logs nothing.
+type poisonLog struct{ message.Publisher }
+
+func (p poisonLog) Publish(topic string, messages ...*message.Message) error {
+	if err := p.Publisher.Publish(topic, messages...); err != nil {
+		return err
+	}
+	for _, msg := range messages {
+		slog.Error("Message poisoned", "uuid", msg.UUID, "key", msg.Metadata["event_id"], "entity", msg.Metadata["order_id"])
+	}
+	return nil
+}
