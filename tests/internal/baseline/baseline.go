@@ -37,6 +37,9 @@ func (r Release) AtLeast(other Release) bool {
 	return slices.Index(releases, r) >= slices.Index(releases, other)
 }
 
+// Latest returns the last n releases, the oldest first.
+func Latest(n int) []Release { return slices.Clone(releases[len(releases)-n:]) }
+
 // Each runs test as a parallel subtest for every release.
 func Each(t *testing.T, test func(t *testing.T, release Release)) {
 	for _, release := range releases {

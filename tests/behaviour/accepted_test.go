@@ -1,0 +1,55 @@
+package behaviour_test
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/behaviour/scenario"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+)
+
+// difference is a change of behaviour that is intended. It is accepted only in upgrades whose changelog has the quote.
+type difference struct {
+	cases  string // a regular expression for "set-up,broker,message,handler"
+	change string // one for "outcome before -> outcome after"
+	quote  string
+}
+
+var accepted = []difference{
+	{
+		cases:  `.*,(quorum|classic),.*,(outage|silence)|open-breaker,.*`,
+		change: `(applied and )?dead-lettered; next applied -> applied; next applied`,
+		quote:  "an outage or a failed publish to the poison topic no longer counts towards a delivery limit",
+	},
+	{
+		cases:  `no-poison-queue,.*`,
+		change: `missing; next applied -> missing; next missing`,
+		quote:  "If no RabbitMQ queue takes a poisoned message, its shard now waits",
+	},
+}
+
+func isAccepted(c scenario.Case, change, changelog string) bool {
+	matches := func(pattern, text string) bool { return regexp.MustCompile("^(" + pattern + ")$").MatchString(text) }
+	return slices.ContainsFunc(accepted, func(d difference) bool {
+		return matches(d.cases, c.String()) && matches(d.change, change) && strings.Contains(changelog, d.quote)
+	})
+}
+
+// changelogSince returns the sections above the release's, in one line. A release's own changelog calls it "Unreleased",
+// so nothing is announced if there is no such section.
+func changelogSince(t *testing.T, root string, release baseline.Release) string {
+	newer := regexp.MustCompile(`(?s)^.*\n## [^\n]*` + string(release)).FindString(manual.Read(t, root+"/CHANGELOG.md"))
+	return strings.Join(strings.Fields(newer), " ")
+}
+
+func TestAcceptedDifferencesQuoteTheChangelog(t *testing.T) {
+	changelog := changelogSince(t, "../..", baseline.Latest(2)[0])
+	for _, d := range accepted {
+		assert.True(t, d.quote != "" && strings.Contains(changelog, d.quote), "no compared upgrade announces %q", d.quote)
+	}
+}

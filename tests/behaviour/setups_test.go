@@ -1,0 +1,148 @@
+package behaviour_test
+
+import (
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+)
+
+// setUp names the steps that protect the program's router: excerpts, and those of testdata/program/steps.go.
+type setUp struct {
+	name  string
+	steps []string
+}
+
+func newSetUp(name string, steps ...string) setUp {
+	return setUp{name: name, steps: append([]string{allTables.Name}, steps...)}
+}
+
+// mainSetUps are the printed ones that differ in how they treat failures, and deviations from those.
+var mainSetUps = []setUp{
+	newSetUp("plain", "plain"),
+	newSetUp("plain-three", "plain-three"),
+	newSetUp("plugin", "timeout", "plugin"),
+	newSetUp("keep-order", "timeout", "keep-order"),
+	newSetUp("return-errors", "poison", "retry", "timeout", "return-errors"),
+
+	newSetUp("breaker", "poison", "retry and breaker", "timeout", "deduplication"),
+	newSetUp("breaker-return-errors", "poison", "retry and breaker", "timeout", "return-errors"),
+	newSetUp("earlier-middleware", "poison", "timeout", "provider", "deduplication"),
+	newSetUp("excepted", "poison", "timeout", "excepted"),
+	newSetUp("second-router", "second router", "timeout", "deduplication"),
+	newSetUp("only-permanent", "poison permanent", "timeout", "deduplication"),
+	newSetUp("foreign-late-poison", "timeout", "deduplication", "foreign poison"),
+}
+
+// variants are the remaining set-ups that a manual has printed.
+func variants() []setUp {
+	all := []setUp{
+		newSetUp("plain-outbox", "poison", "retry", "timeout", "plain-outbox"),
+		newSetUp("unfiltered-return-errors", "poison all", "retry", "timeout", "return-errors"),
+		newSetUp("batch", "timeout", "batch-plugin", "batch"),
+	}
+	for _, excerpt := range pluginVariants {
+		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
+	}
+	return all
+}
+
+// rareSetUps occur only in named cases.
+var rareSetUps = []setUp{
+	newSetUp("late-poison", "timeout", "deduplication", "late poison"),
+	newSetUp("no-poison-queue", "plain-three", "no poison queue"),
+	newSetUp("open-breaker", "poison", "open breaker", "timeout", "deduplication"),
+	newSetUp("timeout-first", "poison", "timeout", "retry", "deduplication"),
+	newSetUp("timeout-first-return-errors", "poison", "timeout", "retry", "return-errors"),
+	{name: "two-tables", steps: []string{"two-tables", "plain"}},
+}
+
+// firstReleases has the excerpts, and the set-ups of the same names, whose API some compared release lacks.
+var firstReleases = map[string]baseline.Release{"two-tables": baseline.Format5Third}
+
+func existsIn(release baseline.Release, name string) bool {
+	first, isRecent := firstReleases[name]
+	return !isRecent || release == checkout || release.AtLeast(first)
+}
+
+func stepsOf(name string) []string {
+	all := slices.Concat(mainSetUps, variants(), rareSetUps)
+	return all[slices.IndexFunc(all, func(s setUp) bool { return s.name == name })].steps
+}
+
+func printed(name, page, marker string, edits ...manual.Edit) manual.Excerpt {
+	return manual.Excerpt{Name: name, Page: page, Marker: marker, Edits: edits}
+}
+
+var (
+	allTables = manual.Excerpt{Name: "store", Page: "operations/databases.md", Marker: "pgxstore.OpenDB(", Then: "useStore(db, store)"}
+	plugin    = printed("plugin", "guides/ordering.md", "middleware.RejectStale(")
+	plain     = printed("plain", "guides/middlewares.md", "PoisonQueueWithFilter(",
+		manual.Replace(`MaxRetries: 5, InitialInterval: 100 \*`, "MaxRetries: 2, InitialInterval:"),
+		manual.Replace(`watermillmw.Timeout\(.*?\)`, "timeout"),
+		manual.Replace(`middleware.NewDeduplication`, "newDeduplication"))
+
+	// The program has a handler of its own.
+	withoutHandler = manual.Replace(`(?s)router.AddConsumerHandler.*`, "")
+)
+
+func pluginWith(name, option string) manual.Excerpt {
+	return plugin.Edited(name, manual.Replace(`store, key,`, "store, key, middleware."+option+","))
+}
+
+var pluginVariants = []manual.Excerpt{
+	printed("readme", "../README.md", "middleware.Deduplicate(", withoutHandler),
+	printed("cloudevents", "guides/keys.md", "FromCloudEvent()"),
+	printed("debezium", "guides/keys.md", "FromDebezium(", manual.Replace(`.*skipTombstones.*`, "")),
+	printed("per-handler", "guides/handlers.md", "middleware.ExceptHandlers(", manual.Replace(`, "metrics"`, "")),
+	printed("in-transaction", "guides/middlewares.md", "InTransaction("),
+	printed("sequence", "guides/ordering.md", "middleware.Sequence("),
+	{Name: "numbered", Page: "guides/ordering.md", Marker: "RejectReplayed(", Then: "publisher = numbered"},
+	printed("read-model", "guides/read-models.md", "ReadHistory(", withoutHandler, manual.Replace(`balances_v1`, "stock")),
+	printed("retry-policy", "guides/retries.md", "middleware.Retry("),
+	printed("breaker-key", "guides/retries.md", "middleware.BreakerKey("),
+	printed("concurrency", "guides/throughput.md", "middleware.Concurrency("),
+	printed("two-stores", "guides/transactions.md", "deduplicator.Isolation("),
+	printed("telemetry", "operations/metrics.md", "telemetry.Report(", manual.Replace(`(?s)http.Handle\(.*`, "")),
+	printed("shared-tx", "start/adopting.md", "InTransaction("),
+	printed("cqrs", "start/adopting.md", "FromUUID()"),
+	pluginWith("groups", "Groups(50)"),
+	pluginWith("chained", "ChainTransactions()"),
+}
+
+// excerpts are listed under a release whose manual has them.
+var excerpts = map[baseline.Release][]manual.Excerpt{
+	baseline.Format5Second: {plain.Edited("plain-three")},
+	baseline.Format5Third: append([]manual.Excerpt{
+		allTables, plain, plugin, pluginWith("return-errors", "ReturnErrors()"),
+		allTables.Edited("two-tables", manual.Replace(`Open\(ctx, db\)`, "Open(ctx, db, deduplicator.MinimalTables())")),
+		printed("keep-order", "guides/ordering.md", "middleware.KeepOrder("),
+		printed("plain-outbox", "guides/middlewares.md", "middleware.Outbox("),
+		printed("batch-plugin", "guides/throughput.md", "middleware.Batch(", withoutHandler),
+	}, pluginVariants...),
+}
+
+// This fails when a release is added whose manual has a new set-up.
+func TestEverySetUpOfTheLastManualIsCompared(t *testing.T) {
+	var compared string
+	for release, excerpts := range excerpts {
+		root := release.Checkout(t)
+		for _, excerpt := range excerpts {
+			compared += excerpt.Block(t, root)
+		}
+	}
+	root, protects := baseline.Latest(1)[0].Checkout(t), regexp.MustCompile(`middleware\.(Deduplicate|New\w+)\(.*`)
+	for _, page := range append(must(filepath.Glob(root+"/docs/*/*.md"))(t), root+"/README.md") {
+		code := strings.Join(manual.Blocks(t, page), "")
+		code = strings.NewReplacer("eventID", "key", "orderID", "order").Replace(code) // the names in Getting started
+		for _, call := range protects.FindAllString(code, -1) {
+			if !strings.Contains(compared, call) {
+				t.Errorf("add this set-up of %s to setups_test.go: %s", filepath.Base(page), call)
+			}
+		}
+	}
+}
