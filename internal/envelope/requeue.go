@@ -84,6 +84,15 @@ func IsInPoisonQueue(topic string, metadata message.Metadata) bool {
 	return metadata[PoisonedReason] != ""
 }
 
+// Requeue turns a dead letter's metadata into that of its requeue. The reason stays as an empty field, with which
+// publishers accept the message without an entity, and keep its age.
+func Requeue(metadata message.Metadata) {
+	for _, field := range [...]string{PoisonedTopic, PoisonedHandler, PoisonedSubscriber, handled} {
+		delete(metadata, field)
+	}
+	metadata[PoisonedReason] = ""
+}
+
 type targetKey struct{}
 
 // OnlyFor returns the context for a message that amqpshard's publishers send to target alone, instead of to all readers

@@ -1,0 +1,213 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+)
+
+// kafkaAdmin makes the requests about topics and groups that a repair needs. None of them creates a topic.
+type kafkaAdmin struct{ client *kgo.Client }
+
+var errIncompleteResponse = errors.New("the broker's response is incomplete")
+
+func (a kafkaAdmin) topic(ctx context.Context, name string) (kmsg.MetadataResponseTopic, error) {
+	const longest = 249
+	if err := checkName("the topic", name, longest); err != nil {
+		return kmsg.MetadataResponseTopic{}, err
+	}
+	request := kmsg.NewPtrMetadataRequest()
+	request.Topics = []kmsg.MetadataRequestTopic{{Topic: &name}}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Topics) != 1 {
+		return kmsg.MetadataResponseTopic{}, cmp.Or(err, errIncompleteResponse)
+	}
+	switch err = kerr.ErrorForCode(response.Topics[0].ErrorCode); {
+	case errors.Is(err, kerr.UnknownTopicOrPartition):
+		err = fmt.Errorf("there is no topic %q", name)
+	case err != nil:
+		err = fmt.Errorf("topic %q: %w", name, err)
+	}
+	return response.Topics[0], err
+}
+
+// partitionLog has a partition's offsets. The records from stableEnd on wait for an open transaction.
+type partitionLog struct {
+	partition             int32
+	start, stableEnd, end int64
+}
+
+// logs waits for partitions that have no leader at the moment.
+func (a kafkaAdmin) logs(ctx context.Context, name string, partitions int) ([]partitionLog, error) {
+	const earliest, latest, uncommitted, committed = -2, -1, 0, 1
+	logs := make([]partitionLog, partitions)
+	for {
+		starts, startErr := a.offsets(ctx, name, len(logs), earliest, uncommitted)
+		stableEnds, stableErr := a.offsets(ctx, name, len(logs), latest, committed)
+		ends, endErr := a.offsets(ctx, name, len(logs), latest, uncommitted)
+		err := cmp.Or(startErr, stableErr, endErr)
+		if kerr.IsRetriable(err) && async.Pause(ctx, topicLookupPause) {
+			continue
+		}
+		for i := range int32(len(logs)) {
+			logs[i] = partitionLog{partition: i, start: starts[i], stableEnd: stableEnds[i], end: ends[i]}
+		}
+		return logs, err
+	}
+}
+
+func (a kafkaAdmin) offsets(ctx context.Context, topic string, partitions int, at int64, isolation int8) (map[int32]int64, error) {
+	asked := kmsg.ListOffsetsRequestTopic{Topic: topic}
+	for number := range int32(partitions) {
+		p := kmsg.NewListOffsetsRequestTopicPartition()
+		p.Partition, p.Timestamp = number, at
+		asked.Partitions = append(asked.Partitions, p)
+	}
+	request := kmsg.NewPtrListOffsetsRequest()
+	request.IsolationLevel, request.Topics = isolation, []kmsg.ListOffsetsRequestTopic{asked}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Topics) != 1 || len(response.Topics[0].Partitions) != partitions {
+		return nil, cmp.Or(err, errIncompleteResponse)
+	}
+	offsets := map[int32]int64{}
+	for _, p := range response.Topics[0].Partitions {
+		offsets[p.Partition], err = p.Offset, cmp.Or(err, kerr.ErrorForCode(p.ErrorCode))
+	}
+	return offsets, err
+}
+
+// topicSettings is a topic's configuration, including the brokers' defaults.
+type topicSettings map[string]string
+
+func (s topicSettings) isCompacted() bool { return strings.Contains(s["cleanup.policy"], "compact") }
+
+func (a kafkaAdmin) settings(ctx context.Context, topic string) (topicSettings, error) {
+	request := kmsg.NewPtrDescribeConfigsRequest()
+	request.Resources = []kmsg.DescribeConfigsRequestResource{{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: topic}}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Resources) != 1 {
+		return nil, cmp.Or(err, errIncompleteResponse)
+	}
+	settings := topicSettings{}
+	for _, setting := range response.Resources[0].Configs {
+		if setting.Value != nil {
+			settings[setting.Name] = *setting.Value
+		}
+	}
+	if err := kerr.ErrorForCode(response.Resources[0].ErrorCode); err != nil || settings["cleanup.policy"] == "" {
+		return nil, cmp.Or(err, errIncompleteResponse)
+	}
+	return settings, nil
+}
+
+type offsetCommit struct {
+	offset   int64
+	metadata string
+}
+
+// commits returns a group's stored offsets on a topic, by partition.
+func (a kafkaAdmin) commits(ctx context.Context, group, topic string) (map[int32]offsetCommit, error) {
+	request := kmsg.NewPtrOffsetFetchRequest()
+	request.Group = group
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil {
+		return nil, fmt.Errorf("group %q: %w", group, err)
+	}
+	commits, code := map[int32]offsetCommit{}, response.ErrorCode
+	for _, t := range response.Topics {
+		for _, p := range t.Partitions {
+			if code = cmp.Or(code, p.ErrorCode); t.Topic == topic && p.Offset >= 0 {
+				commits[p.Partition] = offsetCommit{offset: p.Offset, metadata: *cmp.Or(p.Metadata, new(string))}
+			}
+		}
+	}
+	return commits, groupError(group, code)
+}
+
+// commit needs the topic's id for newer brokers, and its name for older ones.
+func (a kafkaAdmin) commit(ctx context.Context, group, topic string, id [16]byte, commits map[int32]offsetCommit) error {
+	committed := kmsg.OffsetCommitRequestTopic{Topic: topic, TopicID: id}
+	for partition, commit := range commits {
+		p := kmsg.NewOffsetCommitRequestTopicPartition()
+		p.Partition, p.Offset, p.Metadata = partition, commit.offset, &commit.metadata
+		committed.Partitions = append(committed.Partitions, p)
+	}
+	request := kmsg.NewPtrOffsetCommitRequest()
+	request.Group, request.Topics = group, []kmsg.OffsetCommitRequestTopic{committed}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Topics) != 1 {
+		return cmp.Or(err, errIncompleteResponse)
+	}
+	for _, p := range response.Topics[0].Partitions {
+		err = cmp.Or(err, kerr.ErrorForCode(p.ErrorCode))
+	}
+	return err
+}
+
+// deadGroup is the state of a group that does not exist.
+const deadGroup = "Dead"
+
+func (a kafkaAdmin) group(ctx context.Context, name string) (kmsg.DescribeGroupsResponseGroup, error) {
+	request := kmsg.NewPtrDescribeGroupsRequest()
+	request.Groups = []string{name}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Groups) != 1 {
+		return kmsg.DescribeGroupsResponseGroup{}, fmt.Errorf("group %q: %w", name, cmp.Or(err, errIncompleteResponse))
+	}
+	return response.Groups[0], groupError(name, response.Groups[0].ErrorCode)
+}
+
+// groupError ignores that a group does not exist, which only newer brokers report as an error.
+func groupError(group string, code int16) error {
+	if code == 0 || code == kerr.GroupIDNotFound.Code {
+		return nil
+	}
+	return fmt.Errorf("group %q: %w", group, kerr.ErrorForCode(code))
+}
+
+// readers returns the groups that have offsets on a topic, or a member that subscribes to it.
+func (a kafkaAdmin) readers(ctx context.Context, topic string) (readers []string, err error) {
+	// Without this permission the list of groups is not refused, but silently lacks those of other users.
+	request := kmsg.NewPtrDescribeClusterRequest()
+	request.IncludeClusterAuthorizedOperations = true
+	cluster, err := request.RequestWith(ctx, a.client)
+	if err != nil || cluster.ClusterAuthorizedOperations&(1<<kmsg.ACLOperationDescribe) == 0 {
+		return nil, cmp.Or(err, errors.New("the user lacks the permission Describe on the cluster"))
+	}
+	listed, err := kmsg.NewPtrListGroupsRequest().RequestWith(ctx, a.client)
+	if err != nil {
+		return nil, err
+	}
+	for _, group := range listed.Groups {
+		reads, err := a.reads(ctx, group, topic)
+		if err != nil {
+			return nil, err
+		}
+		if reads {
+			readers = append(readers, group.Group)
+		}
+	}
+	slices.Sort(readers)
+	return readers, kerr.ErrorForCode(listed.ErrorCode)
+}
+
+func (a kafkaAdmin) reads(ctx context.Context, group kmsg.ListGroupsResponseGroup, topic string) (bool, error) {
+	commits, err := a.commits(ctx, group.Group, topic)
+	if err != nil || len(commits) > 0 || group.GroupState == "Empty" {
+		return len(commits) > 0, err
+	}
+	described, err := a.group(ctx, group.Group)
+	return slices.ContainsFunc(described.Members, func(member kmsg.DescribeGroupsResponseGroupMember) bool {
+		var subscription kmsg.ConsumerMemberMetadata
+		return subscription.ReadFrom(member.ProtocolMetadata) == nil && slices.Contains(subscription.Topics, topic)
+	}), err
+}

@@ -1,0 +1,215 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+
+	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	stockkafka "github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// PoisonQueue lists, requeues and discards a service's dead letters: the messages in its poison topic. The command
+// poisoned does the same from a terminal. See docs/operations/poison-queue.md.
+//
+// Each call connects to the broker, and visits only the dead letters that are there when it starts, those of one
+// partition key in the order in which they failed. A killed call loses nothing, but may leave duplicates. Make one call
+// at a time for a poison queue, from any process.
+//
+// The function selects of each method chooses dead letters; nil chooses all. It may be called several times for one
+// dead letter, and must not change it.
+type PoisonQueue struct {
+	topic   string
+	config  Config
+	options PoisonOptions
+	open    poisonOpener
+}
+
+// PoisonOptions are the optional settings of a [PoisonQueue]. Those for one broker are ignored on the other.
+type PoisonOptions struct {
+	// Queue is the name of a RabbitMQ poison queue without shards, such as "orders.stock.poison_stock". It takes the
+	// place of Config.Group.
+	Queue string
+
+	// ProgressGroup is the Kafka consumer group whose offsets record what has been requeued or discarded. Use it for
+	// nothing else. The default is Config.Group followed by ".poisoned".
+	ProgressGroup string
+
+	// AMQPMarshaler reads and writes messages on RabbitMQ, if the service has a format of its own. The default is the
+	// marshaler that [Open] would use.
+	AMQPMarshaler stockamqp.Marshaler
+
+	// KafkaUnmarshaler reads records, if the service has a format of its own. Requeueing then needs Publisher.
+	KafkaUnmarshaler stockkafka.Unmarshaler
+
+	// Publisher publishes what is requeued to a whole topic: every message on Kafka, and on RabbitMQ those of
+	// RepairOptions.AllGroups. It must fail unless the broker has stored the message, as this module's publishers do.
+	// The PoisonQueue does not close it.
+	Publisher message.Publisher
+
+	// Notice receives sentences for the operator, such as when the oldest dead letter expires.
+	Notice func(text string)
+
+	// Progress is called for each dead letter that is read, with how many the call has found and how many of the
+	// selected ones it has finished.
+	Progress func(found, finished int)
+}
+
+// DeadLetter is a message in a poison queue.
+type DeadLetter struct {
+	// ID identifies the dead letter in its poison queue, also if its UUID is empty or repeated.
+	ID string
+
+	// Message has the metadata fields of Watermill's PoisonQueue, such as reason_poisoned. It is never nil.
+	Message *message.Message
+
+	// Key is the partition key, or empty if the message has none.
+	Key string
+
+	// Origin is where the message failed, as far as the dead letter says.
+	Origin Target
+
+	// Err is the error of the service's marshaler. Message then has the raw headers and body, and cannot be requeued.
+	Err error
+}
+
+// Target is a topic and one of its readers: a consumer group, or a RabbitMQ queue without shards. With neither, it
+// stands for any reader.
+type Target struct{ Topic, Group, Queue string }
+
+// String describes the target, with its names quoted.
+func (t Target) String() string {
+	switch {
+	case t.Queue != "":
+		return fmt.Sprintf("queue %.255q of topic %.255q", t.Queue, t.Topic)
+	case t.Group != "":
+		return fmt.Sprintf("group %.255q of topic %.255q", t.Group, t.Topic)
+	}
+	return fmt.Sprintf("all groups of topic %.255q", t.Topic)
+}
+
+func (t Target) namesReader() bool { return t.Group != "" || t.Queue != "" }
+
+// RepairOptions are the optional settings of [PoisonQueue.Requeue]. [PoisonQueue.Discard] uses only Confirm and Report.
+type RepairOptions struct {
+	// Correct changes a message before it is requeued. It may be called several times, each time with a fresh copy. A
+	// dead letter that stays is unchanged. If the entity changes, the partition key follows it: set Config.Key for that.
+	Correct func(*message.Message)
+
+	// ToGroup is the consumer group for dead letters that name no reader. It also permits those that name this group:
+	// by default, a dead letter of another group than Config.Group stays. It never redirects one that names a reader.
+	ToGroup string
+
+	// ToQueue is like ToGroup, for a RabbitMQ queue without shards.
+	ToQueue string
+
+	// AllGroups publishes dead letters that name no reader to their topic. On Kafka, which cannot address a group, it
+	// also permits a topic that other groups read, that is compacted, or about which the broker will not say.
+	AllGroups bool
+
+	// Confirm is called once, before anything is removed. An error ends the call, which returns it.
+	Confirm func(RepairPlan) error
+
+	// Report is called for each selected dead letter: with nil once it is removed, or with the reason why it stays.
+	Report func(DeadLetter, error)
+}
+
+// RepairPlan is what a call is about to do.
+type RepairPlan struct {
+	// Selected is the number of selected dead letters.
+	Selected int
+
+	// Refused is how many of them cannot be requeued, and Err is the first one's reason. Later ones of their partition
+	// keys will stay too.
+	Refused int
+	Err     error
+
+	// Targets counts the others by where they go. It is empty for a discard.
+	Targets map[Target]int
+}
+
+// ErrDeadLettersStay is matched by the error of a call that has visited all selected dead letters, but could not remove
+// some. That error also wraps the first one's reason.
+var ErrDeadLettersStay = errors.New("broker: dead letters stay in the poison queue")
+
+// NewPoisonQueue returns the poison queue of the service that calls [Open] with url and config. It does not connect,
+// and ignores Config.Topics and Config.Shards. Its errors match ordering.ErrInvalidOption, and contain no password.
+func NewPoisonQueue(url string, config Config, topic string, options PoisonOptions) (*PoisonQueue, error) {
+	// A service on other clients may have names that Open would refuse.
+	connection := config
+	connection.Group, connection.Topics, connection.Shards = "", nil, 0
+	backend, err := newBackend(url, connection)
+	if err != nil {
+		return nil, err
+	}
+	if topic == "" {
+		return nil, invalid(`the poison topic is empty: name it, such as "orders.stock.poison"`)
+	}
+	if options.Notice == nil {
+		options.Notice = func(string) {}
+	}
+	if options.Progress == nil {
+		options.Progress = func(int, int) {}
+	}
+	q := &PoisonQueue{topic: topic, config: config, options: options}
+	if q.open, err = backend.poisonOpener(q); err != nil {
+		return nil, err
+	}
+	return q, nil
+}
+
+// List yields the selected dead letters, and leaves them in the poison queue. An error ends the sequence. A poison queue
+// that does not exist is an error, not an empty sequence.
+func (q *PoisonQueue) List(ctx context.Context, selects func(DeadLetter) bool) iter.Seq2[DeadLetter, error] {
+	return func(yield func(DeadLetter, error) bool) {
+		wantsMore := true
+		err := q.run(ctx, selects, func(r *poisonRun) error {
+			if err := r.survey(ctx, func(DeadLetter) {}); err != nil {
+				return err
+			}
+			return r.visit(ctx, func(letter storedLetter) error {
+				if wantsMore = yield(letter.DeadLetter, nil); !wantsMore {
+					return context.Canceled
+				}
+				return nil
+			})
+		})
+		if err != nil && wantsMore {
+			yield(DeadLetter{}, err)
+		}
+	}
+}
+
+// Requeue returns the selected dead letters to the readers for which they failed, and returns how many it has published.
+// Each leaves the poison queue only after the broker has confirmed its copy. One that cannot be requeued stays, and so do
+// the later ones of its partition key: see [ErrDeadLettersStay]. Requeue creates no topic, queue or group for a message.
+func (q *PoisonQueue) Requeue(ctx context.Context, selects func(DeadLetter) bool, options RepairOptions) (int, error) {
+	if options.ToGroup != "" && options.ToQueue != "" {
+		return 0, invalid("RepairOptions has both ToGroup and ToQueue: set one")
+	}
+	results := repairResults{options: options}
+	err := q.run(ctx, selects, func(r *poisonRun) error {
+		requeuer := requeuer{poisonRun: r, repair: options, checked: map[Target]error{}, heldBack: heldBack{}}
+		plan, err := requeuer.plan(ctx)
+		if err != nil {
+			return err
+		}
+		return results.carryOut(ctx, r, plan, func(letter storedLetter) error { return requeuer.requeue(ctx, letter) })
+	})
+	return results.removed, err
+}
+
+// Discard removes the selected dead letters for good, and returns their number.
+func (q *PoisonQueue) Discard(ctx context.Context, selects func(DeadLetter) bool, options RepairOptions) (int, error) {
+	results := repairResults{options: options}
+	err := q.run(ctx, selects, func(r *poisonRun) error {
+		var plan RepairPlan
+		if err := r.survey(ctx, func(DeadLetter) { plan.Selected++ }); err != nil {
+			return err
+		}
+		return results.carryOut(ctx, r, plan, func(letter storedLetter) error { return letter.reserve() })
+	})
+	return results.removed, err
+}

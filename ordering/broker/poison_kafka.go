@@ -1,0 +1,374 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/oauth"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+)
+
+const (
+	// maxRequeueBytes leaves it to the topic to limit a record's size: the service may have raised its client's limit.
+	maxRequeueBytes = 64 << 20
+
+	// poisonFetchBytes limits a fetch as it is compressed. Its records can take many times as much memory.
+	poisonFetchBytes = 256 << 10
+)
+
+func (k kafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
+	// Publishing with the service's transactional id would fence the service.
+	k.config.TransactionalID, k.config.Shards, k.config.Key = "", 0, nil
+	k.config.Options = append([]kgo.Opt{kgo.ProducerBatchMaxBytes(maxRequeueBytes)}, k.config.Options...)
+	return kafkaPoisonOpener(q, k, append(slices.Clip(k.config.Options), kgo.SeedBrokers(k.config.Brokers...)))
+}
+
+// poisonOpener reads with franz-go too, because sarama hides the transaction markers that may end a partition.
+func (w watermillKafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
+	w.settings.Producer.Transaction.ID, w.config.Key = "", nil
+	network, login := w.settings.Net, w.settings.Net.SASL
+	options := []kgo.Opt{kgo.SeedBrokers(w.brokers...)}
+	if network.TLS.Enable {
+		options = append(options, kgo.DialTLSConfig(cmp.Or(network.TLS.Config, &tls.Config{MinVersion: tls.VersionTLS12})))
+	}
+	switch name := strings.ToLower(string(login.Mechanism)); {
+	case !login.Enable:
+	case login.Mechanism == sarama.SASLTypeOAuth:
+		options = append(options, kgo.SASL(oauth.Oauth(func(context.Context) (oauth.Auth, error) {
+			token, err := login.TokenProvider.Token()
+			if err != nil {
+				return oauth.Auth{}, err
+			}
+			return oauth.Auth{Token: token.Token, Extensions: token.Extensions}, nil
+		})))
+	case slices.Contains(kafkaMechanisms, name):
+		options = append(options, kgo.SASL(kafkaMechanism(name, login.User, login.Password)))
+	default:
+		return nil, invalid("a poison queue cannot take the mechanism " + name + " from Config.WatermillKafka: " +
+			"turn WatermillClients off for it, and set kgo.SASL in Config.Kafka")
+	}
+	return kafkaPoisonOpener(q, w, options)
+}
+
+func kafkaPoisonOpener(q *PoisonQueue, backend backend, options []kgo.Opt) (poisonOpener, error) {
+	group := cmp.Or(q.options.ProgressGroup, q.config.Group+".poisoned")
+	switch q.config.Group {
+	case "":
+		return nil, invalid("Config.Group (--group) is empty: name the service's consumer group")
+	case group:
+		return nil, invalid(fmt.Sprintf("the progress group %q is the service's own: choose another name", group))
+	}
+	return func(ctx context.Context) (poisonStore, error) {
+		client, err := newMetadataClient(options)
+		if err != nil {
+			return nil, err
+		}
+		k := &kafkaPoison{PoisonQueue: q, admin: kafkaAdmin{client}, backend: backend, clientOptions: options, group: group}
+		if err := k.load(ctx); err != nil {
+			k.close()
+			return nil, err
+		}
+		// This first commit shows a missing permission before anything is published. It also renews the offsets of all
+		// partitions, which expire one by one.
+		k.canCommit = sync.OnceValue(func() error { return k.commit(ctx, k.partitions...) })
+		return k, nil
+	}, nil
+}
+
+// kafkaPoison is a poison topic on Kafka. Its dead letters are the committed records that [progress] does not have.
+type kafkaPoison struct {
+	*PoisonQueue
+	admin         kafkaAdmin
+	backend       backend
+	clientOptions []kgo.Opt
+	group         string // the progress group
+	canCommit     func() error
+
+	topicID    [16]byte
+	partitions []poisonPartition
+	publisher  message.Publisher // nil until it is needed
+	oldest     time.Time         // of the dead letters that were scanned
+	announce   sync.Once
+}
+
+type poisonPartition struct {
+	number int32
+	end    int64 // when the call started
+	progress
+}
+
+func (k *kafkaPoison) shards() int { return len(k.partitions) }
+
+func (k *kafkaPoison) close() {
+	k.admin.client.Close()
+	if k.publisher != nil {
+		_ = k.publisher.Close() // Each Publish has returned its result.
+	}
+}
+
+// load finds the partitions and their progress.
+func (k *kafkaPoison) load(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, k.timeout())
+	defer cancel()
+	topic, err := k.admin.topic(ctx, k.topic)
+	if err != nil {
+		return err
+	}
+	k.topicID = topic.TopicID
+	logs, err := k.admin.logs(ctx, k.topic, len(topic.Partitions))
+	if err != nil {
+		return err
+	}
+	commits, err := k.admin.commits(ctx, k.group, k.topic)
+	if err != nil {
+		return err
+	}
+	if err := k.checkGroups(ctx, len(commits) > 0); err != nil {
+		return err
+	}
+	lacksOffsets := false
+	for _, log := range logs {
+		commit, isStored := commits[log.partition]
+		stored, err := parseProgress(commit.offset, commit.metadata)
+		if err != nil {
+			return fmt.Errorf("group %q, partition %d: %w", k.group, log.partition, err)
+		}
+		if stored.reach() > log.end {
+			return fmt.Errorf("group %q is past the end of partition %d, which was truncated or created again: "+
+				"delete its offsets, or use another progress group", k.group, log.partition)
+		}
+		if log.stableEnd < log.end {
+			k.notice("partition %d has an open transaction, which hides its later dead letters for now", log.partition)
+		}
+		lacksOffsets = lacksOffsets || !isStored && log.start < log.stableEnd
+		k.partitions = append(k.partitions,
+			poisonPartition{number: log.partition, end: log.stableEnd, progress: stored.with(span{end: log.start})})
+	}
+	if lacksOffsets {
+		k.notice("group %q has no stored offsets: unless this is the first repair, records that were already requeued "+
+			"or discarded may be included", k.group)
+	}
+	return nil
+}
+
+// checkGroups refuses a progress group that is in use, and a misspelled Config.Group, for which everything that has been
+// removed would be back.
+func (k *kafkaPoison) checkGroups(ctx context.Context, hasProgress bool) error {
+	described, err := k.admin.group(ctx, k.group)
+	switch {
+	case err != nil:
+		return err
+	case len(described.Members) > 0:
+		return fmt.Errorf("the progress group %q has a consumer: name one that is not in use", k.group)
+	case hasProgress || k.options.ProgressGroup != "":
+		return nil
+	}
+	described, err = k.admin.group(ctx, k.config.Group)
+	if err == nil && described.State == deadGroup {
+		return fmt.Errorf("there is no consumer group %q: check the name; if the group has expired, "+
+			"set ProgressGroup (--progress-group) to %q", k.config.Group, k.group)
+	}
+	return err
+}
+
+var errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
+	"requeue or discard older dead letters first")
+
+func (k *kafkaPoison) scan(ctx context.Context, shard int, visit func(storedLetter) error) error {
+	p := &k.partitions[shard]
+	// A removal reaches back to the last record that stays, so that markers and aborted records leave no gaps.
+	afterStaying := p.offset
+	err := k.read(ctx, *p, func(record *kgo.Record) error {
+		if record.Attrs.IsControl() || p.has(record.Offset) {
+			return nil
+		}
+		if k.oldest.IsZero() || record.Timestamp.Before(k.oldest) {
+			k.oldest = record.Timestamp
+		}
+		err := visit(k.letter(ctx, p, record, span{start: afterStaying, end: record.Offset + 1}))
+		if !p.has(record.Offset) {
+			afterStaying = record.Offset + 1
+		}
+		return err
+	})
+	if err == nil && shard == len(k.partitions)-1 {
+		k.announce.Do(func() { k.announceExpiry(ctx) })
+	}
+	return err
+}
+
+func (k *kafkaPoison) letter(ctx context.Context, p *poisonPartition, record *kgo.Record, removal span) storedLetter {
+	consumed := &sarama.ConsumerMessage{
+		Topic: record.Topic, Partition: record.Partition, Offset: record.Offset, Timestamp: record.Timestamp,
+		Key: record.Key, Value: record.Value,
+	}
+	for _, header := range record.Headers {
+		consumed.Headers = append(consumed.Headers, &sarama.RecordHeader{Key: []byte(header.Key), Value: header.Value})
+	}
+	raw := kafkashard.Marshaler{}.Unmarshal
+	unmarshal := raw
+	if k.options.KafkaUnmarshaler != nil {
+		unmarshal = k.options.KafkaUnmarshaler.Unmarshal
+	}
+	return storedLetter{
+		DeadLetter: decode(fmt.Sprintf("%d:%d", record.Partition, record.Offset), consumed, unmarshal, raw),
+		rank:       fmt.Sprintf("%019d", record.Offset),
+		reserve: func() error {
+			if !p.hasRoomFor(removal) {
+				return errTooScattered
+			}
+			return k.canCommit()
+		},
+		remove: func() error {
+			p.progress = p.with(removal)
+			return k.commit(ctx, *p)
+		},
+	}
+}
+
+// read shows visit the committed records and the transaction markers from a partition's offset to its end.
+func (k *kafkaPoison) read(ctx context.Context, p poisonPartition, visit func(*kgo.Record) error) error {
+	if p.offset >= p.end {
+		return nil
+	}
+	client, err := newMetadataClient(append(slices.Clip(k.clientOptions),
+		kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{k.topic: {p.number: kgo.NewOffset().At(p.offset)}}),
+		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(),
+		kgo.FetchMaxPartitionBytes(poisonFetchBytes), kgo.FetchMinBytes(1), kgo.DisableFetchSessions()))
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	for next := p.offset; next < p.end; {
+		polling, cancel := context.WithTimeout(ctx, k.timeout())
+		fetches := client.PollFetches(polling)
+		cancel()
+		if err := fetches.Err(); err != nil {
+			return fmt.Errorf("broker: read topic %q, partition %d, from offset %d: %w", k.topic, p.number, next, err)
+		}
+		for _, record := range fetches.Records() {
+			if next = record.Offset + 1; next > p.end {
+				break
+			}
+			if err := visit(record); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// commit outlasts ctx: an interrupt must not come between publishing a message and recording that.
+func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), k.timeout())
+	defer cancel()
+	commits := map[int32]offsetCommit{}
+	for _, p := range partitions {
+		commits[p.number] = offsetCommit{offset: p.offset, metadata: p.metadata()}
+	}
+	if err := k.admin.commit(ctx, k.group, k.topic, k.topicID, commits); err != nil {
+		return fmt.Errorf("the progress of group %q cannot be stored: %w", k.group, err)
+	}
+	return nil
+}
+
+func (k *kafkaPoison) announceExpiry(ctx context.Context) {
+	if k.oldest.IsZero() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, k.timeout())
+	defer cancel()
+	settings, err := k.admin.settings(ctx, k.topic)
+	if err != nil {
+		k.notice("the broker will not say when dead letters expire: %v", err)
+		return
+	}
+	k.options.Notice(describeExpiry(k.oldest, settings))
+}
+
+func describeExpiry(oldest time.Time, settings topicSettings) string {
+	text := "dead letters do not expire by age"
+	const longest = int64(math.MaxInt64 / time.Millisecond)
+	if ms, err := strconv.ParseInt(settings["retention.ms"], 10, 64); err == nil && ms >= 0 && ms <= longest {
+		expiry := oldest.Add(time.Duration(ms) * time.Millisecond)
+		text = "the oldest dead letter expires at " + expiry.UTC().Format(time.DateTime) + " UTC (retention.ms)"
+	}
+	if size, _ := strconv.ParseInt(settings["retention.bytes"], 10, 64); size > 0 {
+		text += fmt.Sprintf("; a partition keeps only %d bytes (retention.bytes)", size)
+	}
+	if settings.isCompacted() {
+		text += "; the topic is compacted, so only the last dead letter of a key is kept"
+	}
+	return text
+}
+
+func (k *kafkaPoison) owns(reader Target) bool { return reader.Group == k.config.Group }
+
+func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) error {
+	switch {
+	case target.Queue != "":
+		return errors.New("there are no queues on Kafka: name a consumer group")
+	case k.options.KafkaUnmarshaler != nil && k.options.Publisher == nil:
+		return invalid("PoisonOptions has a KafkaUnmarshaler but no Publisher that writes its format")
+	}
+	ctx, cancel := context.WithTimeout(ctx, k.timeout())
+	defer cancel()
+	if _, err := k.admin.topic(ctx, target.Topic); err != nil {
+		return err
+	}
+	switch risks := strings.Join(k.risks(ctx, target), "; "); {
+	case risks == "":
+		k.notice("no other consumer group reads topic %q; this check cannot see readers without a group, "+
+			"stopped groups without offsets, mirrors, or groups that start later", target.Topic)
+	case allGroups:
+		k.notice("topic %q: %s", target.Topic, risks)
+	default:
+		return fmt.Errorf("topic %q: %s; to publish all the same, set AllGroups (--all-groups)", target.Topic, risks)
+	}
+	return nil
+}
+
+// risks returns how a record for the target could affect anyone else.
+func (k *kafkaPoison) risks(ctx context.Context, target Target) (risks []string) {
+	if settings, err := k.admin.settings(ctx, target.Topic); err != nil {
+		risks = append(risks, fmt.Sprintf("the broker will not say whether it is compacted (%v)", err))
+	} else if settings.isCompacted() {
+		risks = append(risks, "it is compacted, so a requeued record replaces newer ones of its key")
+	}
+	readers, err := k.admin.readers(ctx, target.Topic)
+	readers = slices.DeleteFunc(readers, func(group string) bool { return group == target.Group })
+	if err != nil {
+		risks = append(risks, fmt.Sprintf("the broker will not say who reads it (%v)", err))
+	} else if len(readers) > 0 {
+		risks = append(risks, fmt.Sprintf("the consumer groups %q receive a requeued record too", readers))
+	}
+	return risks
+}
+
+func (k *kafkaPoison) publish(target Target, msg *message.Message) error {
+	if k.options.Publisher != nil {
+		return k.options.Publisher.Publish(target.Topic, msg)
+	}
+	if k.publisher == nil {
+		publisher, err := k.backend.newPublisher(watermill.NopLogger{})
+		if err != nil {
+			return err
+		}
+		k.publisher = publisher
+	}
+	return k.publisher.Publish(target.Topic, msg)
+}

@@ -1,0 +1,321 @@
+package broker
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"strconv"
+	"strings"
+	"time"
+
+	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+func (r rabbitMQ) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
+	return rabbitPoisonOpener(q, r.config, nil)
+}
+
+func (w watermillAMQP) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
+	connection := w.config.Connection
+	settings := cmp.Or(connection.AmqpConfig, &amqp.Config{TLSClientConfig: connection.TLSConfig})
+	return rabbitPoisonOpener(q, amqpshard.Config{URLs: []string{connection.AmqpURI}, Connection: *settings}, &w.config)
+}
+
+func rabbitPoisonOpener(q *PoisonQueue, own amqpshard.Config, stock *stockamqp.Config) (poisonOpener, error) {
+	if q.config.Group == "" && q.options.Queue == "" {
+		return nil, invalid("Config.Group (--group) is empty: name the service's consumer group, " +
+			"or a queue without shards in PoisonOptions.Queue (--queue)")
+	}
+	own.Key = nil // A requeued message keeps the key that it had.
+	return func(ctx context.Context) (poisonStore, error) {
+		session, err := dialRabbitMQ(ctx, own, q.timeout())
+		if err != nil {
+			return nil, err
+		}
+		r := &rabbitPoison{PoisonQueue: q, session: session, own: own, marshaler: amqpshard.Marshaler{}}
+		if stock != nil || q.options.AMQPMarshaler != nil {
+			config := amqpshard.ConsistentHash(session.url, "", 1)
+			config.Connection.AmqpConfig = &own.Connection
+			config = *cmp.Or(stock, &config)
+			config.Exchange.AutoDeleted = true // The publisher then looks a topic up instead of declaring it.
+			if q.options.AMQPMarshaler != nil {
+				config.Marshaler = q.options.AMQPMarshaler
+			}
+			r.stock, r.marshaler = &config, config.Marshaler
+		}
+		if err := r.load(ctx); err != nil {
+			r.close()
+			return nil, err
+		}
+		return r, nil
+	}, nil
+}
+
+// rabbitPoison is a poison queue on RabbitMQ.
+//
+// RabbitMQ cannot show a message without delivering it, and a quorum queue drops a message that was returned too often:
+// by default 20 times, from version 4 on. So a dead letter that stays is never nacked. It is copied to the back of its
+// queue, and acked once the broker has confirmed the copy.
+//
+// New dead letters arrive between those copies, and a killed call leaves the queue rotated halfway. So the first copy
+// gets an ID that sorts in the order of arrival, and later copies keep it.
+type rabbitPoison struct {
+	*PoisonQueue
+	session   *rabbitSession
+	own       amqpshard.Config
+	stock     *stockamqp.Config // It is set if the service needs watermill-amqp's publisher.
+	marshaler stockamqp.Marshaler
+	publisher message.Publisher // nil until it is needed
+
+	queues []poisonShard
+	ids    letterIDs
+}
+
+type poisonShard struct {
+	name      string
+	length    int
+	isScanned bool
+}
+
+const (
+	idHeader = "amqpshard_poison_id"
+
+	// A scan holds one batch of deliveries at a time, whose size follows that of the messages.
+	firstBatch, maxBatch, batchBytes = 32, 256, 8 << 20
+)
+
+// letterIDs makes IDs that sort after those of earlier calls, as far as the callers' clocks agree.
+type letterIDs struct {
+	start time.Time
+	count int64
+}
+
+// next sorts a redelivered message first. It was at the front when a call was killed, but some queues return it to the back.
+func (l *letterIDs) next(isRedelivered bool) string {
+	class := "b"
+	if isRedelivered {
+		class = "a"
+	}
+	l.count++
+	return fmt.Sprintf("%09s%s%05s", strconv.FormatInt(l.start.UnixMilli(), 36), class, strconv.FormatInt(l.count, 36))
+}
+
+// readerName returns the name of a reader's queue, or what the names of its shards begin with.
+func readerName(t Target) string { return cmp.Or(t.Queue, t.Topic+"."+queueGroup(t.Group)) }
+
+func shardName(t Target, shard int) string { return fmt.Sprintf("%s.%03d", readerName(t), shard) }
+
+func (r *rabbitPoison) self() Target {
+	return Target{Topic: r.topic, Group: r.config.Group, Queue: r.options.Queue}
+}
+
+func (r *rabbitPoison) shards() int { return len(r.queues) }
+
+func (r *rabbitPoison) close() {
+	if r.publisher != nil {
+		_ = r.publisher.Close() // Each Publish has returned its result.
+	}
+	r.session.close()
+}
+
+// load finds the queues and their lengths.
+func (r *rabbitPoison) load(ctx context.Context) error {
+	names, err := r.queueNames()
+	if err != nil {
+		return err
+	}
+	// No queue has an empty name. A missing permission or an alarm must show before it costs a message a delivery.
+	if _, err := r.session.put("", []amqp.Delivery{{}}); !errors.Is(err, errUnroutable) {
+		return fmt.Errorf("dead letters could not be put back, which needs write permission on amq.default: %w", err)
+	}
+	if err := r.session.lock(ctx, readerName(r.self())+".lock"); err != nil {
+		return err
+	}
+	r.ids.start = time.Now()
+	for _, name := range names {
+		length, err := r.session.length(ctx, name)
+		if err != nil {
+			return fmt.Errorf("queue %q: %w", name, err)
+		}
+		r.queues = append(r.queues, poisonShard{name: name, length: length})
+	}
+	return nil
+}
+
+func (r *rabbitPoison) queueNames() (names []string, err error) {
+	add := func(name string) {
+		if err != nil {
+			return
+		}
+		if _, err = r.session.inspect(name); err == nil {
+			names = append(names, name)
+		} else if errors.Is(err, errNoQueue) {
+			err = nil
+		}
+	}
+	name := readerName(r.self())
+	add(name)
+	add(name + ".unrouted")
+	// A deleted shard must not hide the later ones.
+	for shard, limit := 0, defaultShards; shard < min(limit, maxShards); shard++ {
+		found := len(names)
+		if add(shardName(r.self(), shard)); len(names) > found {
+			limit = max(limit, roundUpToPowerOfTwo(shard+1)+2)
+		}
+	}
+	if err == nil && len(names) == 0 {
+		err = fmt.Errorf("there is no queue %.300q or %.300q: check the topic, the group and the virtual host",
+			name, shardName(r.self(), 0))
+	}
+	return names, err
+}
+
+// scan rotates the whole queue, also after visit has failed, so that other tools find it in order.
+func (r *rabbitPoison) scan(ctx context.Context, shard int, visit func(storedLetter) error) error {
+	var stopped error
+	queue := &r.queues[shard]
+	err := r.rotate(ctx, queue, func(d *amqp.Delivery) (isRemoved bool) {
+		letter := r.letter(d)
+		letter.remove = func() error {
+			isRemoved = true
+			return d.Ack(false)
+		}
+		if stopped == nil {
+			stopped = visit(letter)
+		}
+		return isRemoved
+	})
+	if err != nil {
+		return fmt.Errorf("broker: queue %q: %w", queue.name, err)
+	}
+	return stopped
+}
+
+func (r *rabbitPoison) rotate(ctx context.Context, queue *poisonShard, removes func(*amqp.Delivery) bool) (err error) {
+	if queue.isScanned {
+		queue.length, err = r.session.length(ctx, queue.name)
+	}
+	if queue.isScanned = true; err != nil || queue.length == 0 {
+		return err
+	}
+	for left, size, largest := queue.length, firstBatch, 1; left > 0; size = min(batchBytes/largest+1, maxBatch) {
+		batch, takeErr := r.session.take(queue.name, min(left, size))
+		var staying []amqp.Delivery
+		for _, d := range batch {
+			if largest = max(largest, len(d.Body)); !removes(&d) {
+				staying = append(staying, d)
+			}
+		}
+		if err := cmp.Or(r.putBack(ctx, queue.name, staying), takeErr); err != nil {
+			return err
+		}
+		left -= len(batch)
+	}
+	// A quorum queue can drop the last acks of a connection that closes. It counts the consumer until it has them.
+	_, err = r.session.awaitIdle(context.WithoutCancel(ctx), queue.name)
+	return err
+}
+
+// putBack moves deliveries to the back of their queue. If the queue takes none of them, and already counts their returns,
+// putBack waits: repeated failures would reach the delivery limit.
+func (r *rabbitPoison) putBack(ctx context.Context, queue string, deliveries []amqp.Delivery) error {
+	for waits := false; len(deliveries) > 0; waits = true {
+		stored, err := r.session.put(queue, deliveries)
+		isAtRisk := len(stored) == 0 && deliveries[0].Redelivered && deliveries[0].Headers[amqpshard.DeliveryCountMetadata] != nil
+		if !isAtRisk || !errors.Is(err, errQueueFull) {
+			for _, d := range stored {
+				err = cmp.Or(err, d.Ack(false))
+			}
+			return err
+		}
+		if !waits {
+			r.notice("queue %q: %v; waiting, because giving up counts towards its delivery limit", queue, err)
+		}
+		if !async.Pause(ctx, time.Second) {
+			return err
+		}
+	}
+	return nil
+}
+
+// letter gives the delivery an ID if it has none.
+func (r *rabbitPoison) letter(d *amqp.Delivery) storedLetter {
+	if d.Headers == nil {
+		d.Headers = amqp.Table{}
+	}
+	id, hasID := d.Headers[idHeader].(string)
+	if !hasID {
+		id = r.ids.next(d.Redelivered)
+		d.Headers[idHeader] = id
+	}
+	// The marshaler gets a copy, without what only describes the way through the poison queue.
+	own := *d
+	own.Headers, own.Body, own.RoutingKey, own.Redelivered = lastingHeaders(d.Headers), bytes.Clone(d.Body), "", false
+	delete(own.Headers, idHeader)
+	letter := decode(id, own, r.marshaler.Unmarshal, amqpshard.Marshaler{}.Unmarshal)
+	return storedLetter{DeadLetter: letter, rank: id, reserve: r.session.checkOpen}
+}
+
+// lastingHeaders returns a copy without the counts of deliveries, and without CC, which would route to further queues.
+func lastingHeaders(headers amqp.Table) amqp.Table {
+	headers = maps.Clone(headers)
+	for _, name := range [...]string{amqpshard.DeliveryCountMetadata, "x-acquired-count", "CC"} {
+		delete(headers, name)
+	}
+	return headers
+}
+
+// owns compares names: the service with the poison queue "orders.poison_stock" reads "orders" from "orders_stock".
+func (r *rabbitPoison) owns(reader Target) bool {
+	before, after, isDerived := strings.Cut(readerName(r.self()), r.topic)
+	return isDerived && readerName(reader) == before+reader.Topic+after
+}
+
+// check leaves a whole topic to the publisher, which knows its exchange.
+func (r *rabbitPoison) check(_ context.Context, target Target, _ bool) error {
+	if !target.namesReader() {
+		return nil
+	}
+	if readerName(target) == readerName(r.self()) {
+		return fmt.Errorf("%s is the poison queue itself", target)
+	}
+	if _, err := r.session.inspect(cmp.Or(target.Queue, shardName(target, 0))); err != nil {
+		return fmt.Errorf("%s: %w", target, err)
+	}
+	return nil
+}
+
+func (r *rabbitPoison) publish(target Target, msg *message.Message) error {
+	if !target.namesReader() && r.options.Publisher != nil {
+		return r.options.Publisher.Publish(target.Topic, msg)
+	}
+	if r.publisher == nil {
+		publisher, err := r.newPublisher()
+		if err != nil {
+			return err
+		}
+		r.publisher = publisher
+	}
+	msg.SetContext(envelope.OnlyFor(msg.Context(), envelope.Origin{Group: queueGroup(target.Group), Queue: target.Queue}))
+	return r.publisher.Publish(target.Topic, msg)
+}
+
+func (r *rabbitPoison) newPublisher() (message.Publisher, error) {
+	if r.stock == nil {
+		return amqpshard.NewPublisher(r.own, nil)
+	}
+	publisher, err := amqpshard.NewWatermillPublisher(*r.stock, nil, nil)
+	if err == nil {
+		publisher.PublishTimeout = r.timeout()
+	}
+	return publisher, err
+}

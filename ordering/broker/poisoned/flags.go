@@ -1,0 +1,249 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+)
+
+type command struct {
+	name, summary string
+	flags         func(*options, *flag.FlagSet) // those beyond [options.commonFlags]
+	run           func(*terminal, context.Context) error
+}
+
+var commands = []command{
+	{"list", "the dead letters, without their payloads", (*options).listFlags, (*terminal).list},
+	{"show", "all fields of the selected dead letters", (*options).showFlags, (*terminal).show},
+	{"requeue", "send dead letters back to the group for which they failed", (*options).requeueFlags, (*terminal).requeue},
+	{"discard", "remove dead letters for good", (*options).changeFlags, (*terminal).discard},
+}
+
+// options are the values of a command line.
+type options struct {
+	url, topic string
+	config     broker.Config
+	poison     broker.PoisonOptions
+	repair     broker.RepairOptions
+
+	names      []string // IDs and UUIDs, of which a dead letter must have one
+	conditions []func(broker.DeadLetter) bool
+	all        bool
+
+	corrections []func(*message.Message)
+	correctsOne bool // A correction makes no sense for several messages.
+
+	json, yes, dryRun, payload bool
+	saveTo                     string
+	limit                      uint
+}
+
+func (o *options) hasSelection() bool { return len(o.names)+len(o.conditions) > 0 }
+
+func (o *options) selects(letter broker.DeadLetter) bool {
+	for _, holds := range o.conditions {
+		if !holds(letter) {
+			return false
+		}
+	}
+	return len(o.names) == 0 || slices.Contains(o.names, letter.ID) || slices.Contains(o.names, letter.Message.UUID)
+}
+
+// textFlag refuses an empty value, such as a script's unset variable. It reads the escapes that the command prints.
+func textFlag(flags *flag.FlagSet, name, help string, set func(string)) {
+	flags.Func(name, help, func(value string) error {
+		if value == "" {
+			return errors.New("it is empty")
+		}
+		set(text.Unescaped(value))
+		return nil
+	})
+}
+
+func fieldFlag(flags *flag.FlagSet, name, help string, set func(field, value string)) {
+	flags.Func(name, help, func(pair string) error {
+		field, value, _ := strings.Cut(pair, "=")
+		if field == "" || value == "" {
+			return errors.New("it must be NAME=VALUE, and neither may be empty")
+		}
+		set(text.Unescaped(field), text.Unescaped(value))
+		return nil
+	})
+}
+
+func (o *options) commonFlags(flags *flag.FlagSet) {
+	flags.StringVar(&o.url, "url", "", "the service's broker `URL`; the variable hides a password from other users")
+	flags.StringVar(&o.topic, "topic", "", "the poison `TOPIC`")
+	flags.StringVar(&o.config.Group, "group", "", "the service's consumer `GROUP`")
+	flags.StringVar(&o.poison.Queue, "queue", "", "RabbitMQ: a poison `QUEUE` without shards, in place of --group")
+	flags.StringVar(&o.poison.ProgressGroup, "progress-group", "",
+		"Kafka: the `GROUP` that records what was removed, if not <group>.poisoned")
+	flags.BoolVar(&o.json, "json", false, "print JSON lines")
+
+	where := func(field string, matches func(string, string) bool, value string) {
+		o.conditions = append(o.conditions, func(l broker.DeadLetter) bool { return matches(l.Message.Metadata[field], value) })
+	}
+	equals := func(a, b string) bool { return a == b }
+	textFlag(flags, "uuid", "select by `UUID`", func(uuid string) { o.names = append(o.names, uuid) })
+	textFlag(flags, "handler", "select by the handler's `NAME`", func(name string) { where(envelope.PoisonedHandler, equals, name) })
+	textFlag(flags, "error", "select by `TEXT` in the error", func(part string) { where(envelope.PoisonedReason, strings.Contains, part) })
+	fieldFlag(flags, "field", "select by the metadata field `NAME=VALUE`", func(field, value string) { where(field, equals, value) })
+}
+
+// variables has the environment variables that give flags their defaults.
+var variables = map[string]string{
+	"url": "BROKER_URL", "topic": "POISONED_TOPIC", "group": "POISONED_GROUP", "queue": "POISONED_QUEUE",
+	"progress-group": "POISONED_PROGRESS_GROUP",
+}
+
+func (o *options) listFlags(flags *flag.FlagSet) {
+	flags.UintVar(&o.limit, "limit", 0, "print at most `N` dead letters")
+}
+
+func (o *options) showFlags(flags *flag.FlagSet) {
+	flags.BoolVar(&o.payload, "payload", false, "print the payload too; in JSON as base64")
+	flags.StringVar(&o.saveTo, "save-payload", "", "write one dead letter's payload to a new `FILE`")
+}
+
+func (o *options) changeFlags(flags *flag.FlagSet) {
+	flags.BoolVar(&o.all, "all", false, "select every dead letter")
+	flags.BoolVar(&o.yes, "yes", false, "do not ask for confirmation")
+	flags.BoolVar(&o.dryRun, "dry-run", false, "say what would change, and change nothing")
+}
+
+func (o *options) requeueFlags(flags *flag.FlagSet) {
+	o.changeFlags(flags)
+	textFlag(flags, "to-group", "the `GROUP` for dead letters that name none; also permits those that name it",
+		func(group string) { o.repair.ToGroup = group })
+	textFlag(flags, "to-queue", "RabbitMQ: like --to-group, for a `QUEUE` without shards",
+		func(queue string) { o.repair.ToQueue = queue })
+	flags.BoolVar(&o.repair.AllGroups, "all-groups", false,
+		"send dead letters that name no group to all; on Kafka, permit a shared or compacted topic")
+	flags.Func("partitioner", "Kafka: the `NAME` of the producers' partitioner: murmur2 (default), crc32, fnv1a, fnv1a-reference",
+		func(name string) error {
+			o.config.Kafka = func(c *kafkashard.Config) { c.Partitioner = ordering.Partitioner(name) }
+			return ordering.Partitioner(name).Validate()
+		})
+
+	correct := func(change func(*message.Message)) { o.corrections = append(o.corrections, change) }
+	fieldFlag(flags, "set", "set the metadata field `NAME=VALUE`", func(field, value string) {
+		correct(func(msg *message.Message) { msg.Metadata[field] = value })
+	})
+	textFlag(flags, "unset", "remove the metadata field `NAME`", func(field string) {
+		correct(func(msg *message.Message) { delete(msg.Metadata, field) })
+	})
+	textFlag(flags, "set-uuid", "give one message another `UUID`", func(uuid string) {
+		o.correctsOne = true
+		correct(func(msg *message.Message) { msg.UUID = uuid })
+	})
+	textFlag(flags, "key", "the partition `KEY` of the corrected message: its entity", func(key string) {
+		// With a Key function, the queue takes the field as it is instead of deducing a key.
+		o.config.Key = ordering.FromMetadata(ordering.PartitionKeyMetadata)
+		correct(func(msg *message.Message) { msg.Metadata[ordering.PartitionKeyMetadata] = key })
+	})
+	flags.Func("payload-file", "replace one message's payload with the content of `FILE`", func(path string) error {
+		payload, err := os.ReadFile(path)
+		o.correctsOne = true
+		correct(func(msg *message.Message) { msg.Payload = payload })
+		return err
+	})
+}
+
+func (c command) flagSet(o *options) *flag.FlagSet {
+	flags := flag.NewFlagSet(c.name, flag.ContinueOnError)
+	flags.SetOutput(io.Discard)
+	o.commonFlags(flags)
+	c.flags(o, flags)
+	return flags
+}
+
+func lookUp(args []string) command {
+	for _, c := range commands {
+		if len(args) > 0 && c.name == args[0] {
+			return c
+		}
+	}
+	return command{}
+}
+
+// parse reads flags and arguments, in any order. It returns [flag.ErrHelp] if the line asks for the command's help.
+func (o *options) parse(args []string, getenv func(string) string) (command, error) {
+	if len(args) == 0 || slices.Contains([]string{"help", "-h", "-help", "--help"}, args[0]) {
+		return lookUp(args[min(1, len(args)):]), flag.ErrHelp
+	}
+	c := lookUp(args)
+	if c.name == "" {
+		return c, usage(fmt.Sprintf("there is no command %q; see poisoned help", args[0]))
+	}
+	flags := c.flagSet(o)
+	for name, variable := range variables {
+		_ = flags.Set(name, getenv(variable)) // These flags take any text.
+	}
+	for {
+		if err := flags.Parse(args[1:]); err != nil {
+			return c, fmt.Errorf("%w: %w; see poisoned help %s", errUsage, err, c.name)
+		}
+		if args = flags.Args(); len(args) == 0 {
+			return c, o.validate(c)
+		}
+		o.names = append(o.names, text.Unescaped(args[0]))
+	}
+}
+
+func (o *options) validate(c command) error {
+	switch {
+	case o.url == "":
+		return usage("set BROKER_URL to the service's amqp://, amqps:// or kafka:// URL")
+	case o.topic == "":
+		return usage("name the poison topic with --topic or POISONED_TOPIC")
+	case slices.Contains(o.names, ""):
+		return usage("an ID is empty")
+	case o.repair.ToGroup != "" && o.repair.ToQueue != "":
+		return usage("give --to-group or --to-queue, not both")
+	case o.all && o.hasSelection():
+		return usage("give --all or a selection, not both")
+	case c.name != "list" && !o.all && !o.hasSelection():
+		return usage(c.name + " needs an ID, a UUID or a flag that selects dead letters; see poisoned help " + c.name)
+	}
+	return nil
+}
+
+const helpConclusion = `
+Each command needs the service's BROKER_URL, its poison topic (--topic), and its consumer group (--group).
+Select dead letters by ID or UUID, or with --handler, --field NAME=VALUE and --error TEXT. An ID is the first column of
+poisoned list. All commands take --json. Those that change something take --all, --yes and --dry-run.
+`
+
+// help returns a command's flags, and for the zero value all commands.
+func (c command) help() string {
+	var b strings.Builder
+	if c.name == "" {
+		b.WriteString("poisoned inspects and repairs dead letters: the messages in a poison queue on RabbitMQ or Kafka.\n\n")
+		for _, c := range commands {
+			fmt.Fprintf(&b, "  poisoned %-16s  %s\n", c.name+" [ID...]", c.summary)
+		}
+		return b.String() + "  poisoned help COMMAND      the flags of a command\n" + helpConclusion
+	}
+	fmt.Fprintf(&b, "Usage: poisoned %s [ID...] [flags]\n  %s\n\nFlags\n", c.name, c.summary)
+	c.flagSet(&options{}).VisitAll(func(f *flag.Flag) {
+		value, help := flag.UnquoteUsage(f)
+		if variable := variables[f.Name]; variable != "" {
+			help += " (default " + variable + ")"
+		}
+		fmt.Fprintf(&b, "  %-23s %s\n", "--"+f.Name+" "+value, help)
+	})
+	return b.String()
+}

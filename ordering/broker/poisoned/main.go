@@ -1,0 +1,35 @@
+// Command poisoned lists, requeues and discards the messages in a service's poison queue, on RabbitMQ and Kafka: see
+// poisoned help, and docs/operations/poison-queue.md.
+//
+//	go install github.com/watermillidempotent/watermill-idempotent/ordering/broker/poisoned@latest
+//	BROKER_URL=amqp://… poisoned list --topic orders.stock.poison --group stock
+//
+// It exits with 0 if it has done what it was told, with 1 if not, and with 2 for a wrong command line or a question that
+// nobody could answer. A service with a marshaler of its own uses broker.NewPoisonQueue instead.
+package main
+
+import (
+	"context"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+func main() {
+	// The first signal, or a closed pipe, lets the command put back the messages that it holds. The second ends it.
+	signal.Ignore(syscall.SIGPIPE)
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, stop)
+
+	t := terminal{out: os.Stdout, err: os.Stderr, getenv: os.Getenv, open: open}
+	if info, err := os.Stdin.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
+		t.in = os.Stdin
+	}
+	os.Exit(t.run(ctx, os.Args[1:]))
+}
+
+func open(url string, config broker.Config, topic string, options broker.PoisonOptions) (poisonQueue, error) {
+	return broker.NewPoisonQueue(url, config, topic, options)
+}

@@ -1,0 +1,130 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+// action has the words for a command that removes dead letters.
+type action struct{ name, question, done string }
+
+var (
+	requeueing = action{name: "requeue", question: "Requeue %s?", done: "Requeued"}
+	discarding = action{name: "discard", question: "Discard %s for good?", done: "Discarded"}
+)
+
+// result is the JSON line for one dead letter, which stays if there is an error.
+type result struct {
+	ID    string `json:"id"`
+	UUID  string `json:"uuid"`
+	Error string `json:"error,omitempty"`
+}
+
+// summary is the last JSON line.
+type summary struct {
+	Action    string `json:"action"`
+	Changed   int    `json:"changed"`
+	LeftAlone int    `json:"left_alone"`
+}
+
+func (t *terminal) requeue(ctx context.Context) error {
+	if len(t.corrections) > 0 {
+		t.repair.Correct = func(msg *message.Message) {
+			for _, correct := range t.corrections {
+				correct(msg)
+			}
+		}
+	}
+	return t.change(ctx, requeueing, t.queue.Requeue)
+}
+
+func (t *terminal) discard(ctx context.Context) error {
+	return t.change(ctx, discarding, t.queue.Discard)
+}
+
+type repairFunc func(context.Context, func(broker.DeadLetter) bool, broker.RepairOptions) (int, error)
+
+var errDryRun = errors.New("dry run")
+
+// reportedInText is how many of the dead letters that stay get a line of text. One cause can refuse thousands.
+const reportedInText = 20
+
+func (t *terminal) change(ctx context.Context, a action, repair repairFunc) error {
+	var selected, staying int
+	t.repair.Confirm = func(plan broker.RepairPlan) error {
+		selected = plan.Selected
+		return t.confirm(ctx, a, plan)
+	}
+	t.repair.Report = func(letter broker.DeadLetter, reason error) {
+		r := result{ID: letter.ID, UUID: letter.Message.UUID}
+		if reason != nil {
+			r.Error = reason.Error()
+			staying++
+		}
+		if t.json {
+			_ = text.WriteJSON(t.out, r) // The summary reports a broken output.
+		} else if reason != nil && staying <= reportedInText {
+			t.warn(fmt.Sprintf("%s (UUID %s) stays: %s", r.ID, text.Quote(r.UUID), r.Error))
+		}
+	}
+	changed, err := repair(ctx, t.selects, t.repair)
+	says := a.done + " " + deadLetters(changed)
+	switch {
+	case errors.Is(err, errDryRun):
+		says, err = "Selected "+deadLetters(selected)+"; nothing changed", nil
+	case errors.Is(err, broker.ErrDeadLettersStay):
+		err = fmt.Errorf("left %s in the poison queue", deadLetters(staying))
+		if staying > reportedInText && !t.json {
+			err = fmt.Errorf("%w; --json gives the reason for each", err)
+		}
+	case err != nil && changed+staying == 0:
+		return err
+	}
+	if t.json {
+		return cmp.Or(err, text.WriteJSON(t.out, summary{Action: a.name, Changed: changed, LeftAlone: selected - changed}))
+	}
+	return cmp.Or(err, t.print("%s\n", says))
+}
+
+// confirm shows the plan. It asks unless the operator has named one message, which is requeued as it is to one reader.
+func (t *terminal) confirm(ctx context.Context, a action, plan broker.RepairPlan) error {
+	switch {
+	case plan.Selected == 0 && !t.all:
+		return errNoMatch
+	case plan.Selected > 1 && t.correctsOne:
+		return usage(fmt.Sprintf("--payload-file and --set-uuid are for one dead letter, and %d match: select it by its ID",
+			plan.Selected))
+	}
+	t.showPlan(plan)
+	isRoutine := a == requeueing && plan.Selected == 1 && len(t.names) == 1 && len(t.corrections) == 0 && !t.repair.AllGroups
+	switch {
+	case t.dryRun:
+		return errDryRun
+	case t.yes || isRoutine || plan.Selected == plan.Refused:
+		return nil
+	}
+	return t.ask(ctx, fmt.Sprintf(a.question, deadLetters(plan.Selected-plan.Refused)))
+}
+
+func (t *terminal) showPlan(plan broker.RepairPlan) {
+	var lines []string
+	for target, count := range plan.Targets {
+		lines = append(lines, fmt.Sprintf("to %s: %s", target, deadLetters(count)))
+	}
+	slices.Sort(lines)
+	for _, line := range lines {
+		t.warn(line)
+	}
+	// If all are refused, no question precedes their own reports.
+	if plan.Refused > 0 && (t.dryRun || plan.Refused < plan.Selected) {
+		t.warn(fmt.Sprintf("%s will stay, with later ones of the same key. The first: %v", deadLetters(plan.Refused), plan.Err))
+	}
+}

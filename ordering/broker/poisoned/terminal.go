@@ -1,0 +1,126 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"iter"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+// poisonQueue has the methods of [broker.PoisonQueue].
+type poisonQueue interface {
+	List(context.Context, func(broker.DeadLetter) bool) iter.Seq2[broker.DeadLetter, error]
+	Requeue(context.Context, func(broker.DeadLetter) bool, broker.RepairOptions) (int, error)
+	Discard(context.Context, func(broker.DeadLetter) bool, broker.RepairOptions) (int, error)
+}
+
+// terminal is where a command runs.
+type terminal struct {
+	in       io.Reader // nil if nobody can answer
+	out, err io.Writer
+	getenv   func(string) string
+	open     func(url string, config broker.Config, topic string, options broker.PoisonOptions) (poisonQueue, error)
+
+	options
+	queue        poisonQueue
+	lastProgress time.Time
+}
+
+// errUsage is for what exits with 2.
+var errUsage = errors.New("wrong command line")
+
+func usage(problem string) error { return fmt.Errorf("%w: %s", errUsage, problem) }
+
+// run returns the exit code.
+func (t *terminal) run(ctx context.Context, args []string) int {
+	err := t.execute(ctx, args)
+	if err == nil {
+		return 0
+	}
+	t.warn(strings.TrimPrefix(err.Error(), "broker: "))
+	if errors.Is(err, errUsage) {
+		return 2
+	}
+	return 1
+}
+
+func (t *terminal) execute(ctx context.Context, args []string) error {
+	c, err := t.parse(args, t.getenv)
+	if errors.Is(err, flag.ErrHelp) {
+		return t.print("%s", c.help())
+	}
+	if err != nil {
+		return err
+	}
+	t.poison.Notice, t.poison.Progress, t.lastProgress = t.warn, t.showProgress, time.Now()
+	if t.queue, err = t.open(t.url, t.config, t.topic, t.poison); err != nil {
+		return usage(strings.TrimPrefix(err.Error(), ordering.ErrInvalidOption.Error()+": broker: "))
+	}
+	return c.run(t, ctx)
+}
+
+func (t *terminal) print(format string, args ...any) error {
+	_, err := fmt.Fprintf(t.out, format, args...)
+	return err
+}
+
+// credentials matches those of a URL, which an error quotes if the URL was given in the wrong place.
+var credentials = regexp.MustCompile(`://\S*@`)
+
+// warn prints a line on stderr, where it does not disturb a script that reads JSON.
+func (t *terminal) warn(says string) {
+	_, _ = fmt.Fprintln(t.err, "poisoned: "+text.Line(credentials.ReplaceAllString(says, "://…@")))
+}
+
+const progressInterval = 2 * time.Second
+
+func (t *terminal) showProgress(found, finished int) {
+	if time.Since(t.lastProgress) >= progressInterval {
+		t.lastProgress = time.Now()
+		t.warn(fmt.Sprintf("%d found, %d done", found, finished))
+	}
+}
+
+var errDeclined = errors.New("nothing changed")
+
+// ask returns nil if the operator agrees.
+func (t *terminal) ask(ctx context.Context, question string) error {
+	answer := ""
+	if t.in != nil {
+		_, _ = fmt.Fprintf(t.err, "%s [y/N] ", question)
+		lines := make(chan string, 1)
+		go func() { // A read of the terminal cannot be interrupted, so this may last until the process exits.
+			line, _ := bufio.NewReader(t.in).ReadString('\n')
+			lines <- line
+		}()
+		select {
+		case answer = <-lines:
+		case <-ctx.Done():
+			return errDeclined
+		}
+	}
+	if answer == "" { // also if stdin is /dev/null
+		return usage(fmt.Sprintf("there is no terminal to answer %q; add --yes", question))
+	}
+	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+		return errDeclined
+	}
+	return nil
+}
+
+func deadLetters(count int) string {
+	if count == 1 {
+		return "1 dead letter"
+	}
+	return fmt.Sprintf("%d dead letters", count)
+}

@@ -1,0 +1,272 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"strconv"
+	"strings"
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+// rabbitSession is the connection on which a repair reads queues. It is for one goroutine.
+type rabbitSession struct {
+	url       string
+	conn      *amqp.Connection
+	socket    net.Conn
+	timeout   time.Duration
+	reading   *amqp.Channel
+	consumers int
+}
+
+const (
+	maxQueueName = 255
+
+	// The broker needs a moment to remove the consumer and the lock of a call that has ended or was killed.
+	settleTime, settlePause = 5 * time.Second, 20 * time.Millisecond
+)
+
+var (
+	errNoQueue    = errors.New("there is no such queue")
+	errUnroutable = errors.New("the queue has been deleted")
+	errQueueFull  = errors.New("the broker refuses to take dead letters back: raise the queue's length limit")
+)
+
+// dialRabbitMQ connects to the first node that responds.
+func dialRabbitMQ(ctx context.Context, config amqpshard.Config, timeout time.Duration) (*rabbitSession, error) {
+	var problems []error
+	for _, url := range config.URLs {
+		node, err := amqp.ParseURI(url)
+		if err != nil || ctx.Err() != nil { // The parser's error has the password.
+			return nil, cmp.Or(ctx.Err(), invalid("the config has a URL that is no amqp:// or amqps:// URL"))
+		}
+		s := &rabbitSession{url: url, timeout: timeout}
+		limit := cmp.Or(time.Duration(node.ConnectionTimeout)*time.Millisecond, nodeTimeout)
+		if err = s.connect(config.Connection, limit); err == nil {
+			return s, nil
+		}
+		problems = append(problems, fmt.Errorf("connect to %s:%d: %w", node.Host, node.Port, err))
+	}
+	return nil, cmp.Or(errors.Join(problems...), invalid("the config has no URL"))
+}
+
+func (s *rabbitSession) connect(from amqp.Config, limit time.Duration) (err error) {
+	dial := from.Dial
+	if dial == nil {
+		dial = amqp.DefaultDial(limit)
+	}
+	// This leaves out the client's automatic recovery, and copies what the client writes to.
+	s.conn, err = amqp.DialConfig(s.url, amqp.Config{
+		SASL: from.SASL, Vhost: from.Vhost, FrameSize: from.FrameSize, Heartbeat: from.Heartbeat,
+		TLSClientConfig: from.TLSClientConfig.Clone(), Properties: maps.Clone(from.Properties),
+		Dial: func(network, address string) (_ net.Conn, err error) {
+			s.socket, err = dial(network, address)
+			return s.socket, err
+		},
+	})
+	if err == nil {
+		err = s.bounded(func() (err error) {
+			s.reading, err = s.conn.Channel()
+			return err
+		})
+	}
+	if err != nil && s.socket != nil {
+		_ = s.socket.Close()
+	}
+	return err
+}
+
+func (s *rabbitSession) close() { _ = s.bounded(s.conn.Close) } // The connection is gone, whatever the error.
+
+// checkOpen fails if deliveries can no longer be acked.
+func (s *rabbitSession) checkOpen() error {
+	if s.reading.IsClosed() {
+		return amqp.ErrClosed
+	}
+	return nil
+}
+
+// bounded closes the socket if do exceeds the timeout. Nothing else ends a call that the broker does not answer.
+func (s *rabbitSession) bounded(do func() error) error {
+	timer := time.AfterFunc(s.timeout, func() { _ = s.socket.Close() })
+	if err := do(); timer.Stop() {
+		return err
+	}
+	return fmt.Errorf("the broker has not responded within %s: check its alarms and nodes", s.timeout)
+}
+
+// withChannel gives do a channel of its own, because a refusal closes the channel. It returns such a refusal.
+func (s *rabbitSession) withChannel(do func(*amqp.Channel) error) error {
+	return s.bounded(func() error {
+		ch, err := s.conn.Channel()
+		if err != nil {
+			return err
+		}
+		closed := ch.NotifyClose(make(chan *amqp.Error, 1))
+		err = do(ch)
+		_ = ch.Close()
+		if refusal := <-closed; refusal != nil && err != nil {
+			return refusal
+		}
+		return err
+	})
+}
+
+func hasCode(err error, code int) bool {
+	refusal, ok := errors.AsType[*amqp.Error](err)
+	return ok && refusal.Code == code
+}
+
+// lock excludes other repairs with an empty queue that lasts as long as the connection. It does without if the user
+// may not declare one: concurrent repairs lose nothing, but each misses the messages that the other holds.
+func (s *rabbitSession) lock(ctx context.Context, name string) error {
+	for start := time.Now(); len(name) <= maxQueueName; {
+		err := s.withChannel(func(ch *amqp.Channel) error {
+			_, err := ch.QueueDeclare(name, false, false, true, false, amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeClassic})
+			return err
+		})
+		if !hasCode(err, amqp.ResourceLocked) {
+			break
+		}
+		if time.Since(start) > settleTime || !async.Pause(ctx, 10*settlePause) {
+			return errors.New("another listing or repair is running: wait until it has ended")
+		}
+	}
+	return nil
+}
+
+func (s *rabbitSession) inspect(name string) (queue amqp.Queue, err error) {
+	if len(name) > maxQueueName {
+		return queue, errNoQueue
+	}
+	err = s.withChannel(func(ch *amqp.Channel) (err error) {
+		queue, err = ch.QueueDeclarePassive(name, false, false, false, false, nil)
+		return err
+	})
+	// A classic queue whose node is down has the same code, and another reason.
+	if hasCode(err, amqp.NotFound) && strings.Contains(err.Error(), "no queue '") {
+		err = errNoQueue
+	}
+	return queue, err
+}
+
+// awaitIdle returns a queue's reported length once it has no consumer.
+func (s *rabbitSession) awaitIdle(ctx context.Context, name string) (int, error) {
+	for start := time.Now(); ; {
+		queue, err := s.inspect(name)
+		if err != nil || queue.Consumers == 0 {
+			return queue.Messages, err
+		}
+		if time.Since(start) > settleTime || !async.Pause(ctx, settlePause) {
+			return 0, errors.New("it has a consumer: check that it is the poison queue, and stop that consumer")
+		}
+	}
+}
+
+// length returns the number of a queue's messages. A quorum queue that responds slowly reports no messages and no
+// consumers, so 0 needs proof.
+func (s *rabbitSession) length(ctx context.Context, name string) (int, error) {
+	for start, isProbed := time.Now(), false; ; isProbed = true {
+		length, err := s.awaitIdle(ctx, name)
+		if err != nil || length > 0 {
+			return length, err
+		}
+		if !isProbed { // Only once, because it costs the first message a delivery.
+			if isEmpty, err := s.proveEmpty(name); isEmpty || err != nil {
+				return 0, err
+			}
+		}
+		if time.Since(start) > s.timeout || !async.Pause(ctx, settlePause) {
+			return 0, errors.New("it does not report its length: try again")
+		}
+	}
+}
+
+// proveEmpty starts a consumer, because a report that counts that consumer has come from the queue itself.
+func (s *rabbitSession) proveEmpty(name string) (isEmpty bool, err error) {
+	err = s.withChannel(func(ch *amqp.Channel) error {
+		tag, deliveries, err := s.consume(ch, name, 1)
+		var queue amqp.Queue
+		for err == nil && queue.Consumers == 0 {
+			queue, err = ch.QueueDeclarePassive(name, false, false, false, false, nil)
+		}
+		if err := cmp.Or(err, ch.Cancel(tag, false)); err != nil {
+			return err
+		}
+		_, isDelivered := <-deliveries
+		isEmpty = !isDelivered && queue.Messages == 0
+		return nil
+	})
+	return isEmpty, err
+}
+
+func (s *rabbitSession) consume(ch *amqp.Channel, queue string, prefetch int) (string, <-chan amqp.Delivery, error) {
+	s.consumers++
+	tag := "poisoned-" + strconv.Itoa(s.consumers)
+	if err := ch.Qos(prefetch, 0, false); err != nil {
+		return tag, nil, err
+	}
+	deliveries, err := ch.Consume(queue, tag, false, false, false, false, nil)
+	return tag, deliveries, err
+}
+
+// take receives a queue's first count messages, or fewer with an error. It then cancels the consumer, or each ack would
+// cost a further message a delivery. A quorum queue with a single active consumer refuses basic.get.
+func (s *rabbitSession) take(queue string, count int) (batch []amqp.Delivery, err error) {
+	var tag string
+	var deliveries <-chan amqp.Delivery
+	err = s.bounded(func() (err error) {
+		tag, deliveries, err = s.consume(s.reading, queue, count)
+		return err
+	})
+	for err == nil && len(batch) < count {
+		select {
+		case d, isOpen := <-deliveries:
+			if !isOpen {
+				return nil, amqp.ErrClosed
+			}
+			batch = append(batch, d)
+		case <-time.After(s.timeout):
+			err = errVanished
+		}
+	}
+	return batch, cmp.Or(err, s.bounded(func() error { return s.reading.Cancel(tag, false) }))
+}
+
+// put publishes copies of deliveries to a queue, and returns those that the queue has stored. It leaves out the
+// expiration and the priority, which lose and reorder messages, and the user id, which is accepted only from that user.
+func (s *rabbitSession) put(queue string, deliveries []amqp.Delivery) (stored []amqp.Delivery, err error) {
+	err = s.withChannel(func(ch *amqp.Channel) error {
+		returned := ch.NotifyReturn(make(chan amqp.Return, len(deliveries))) // A return precedes its confirmation.
+		err := ch.Confirm(false)
+		confirmations := make([]*amqp.DeferredConfirmation, len(deliveries))
+		for i := 0; i < len(deliveries) && err == nil; i++ {
+			d := deliveries[i]
+			confirmations[i], err = ch.PublishWithDeferredConfirm(amqp.DefaultExchange, queue, true, false, amqp.Publishing{
+				Headers: lastingHeaders(d.Headers), Body: d.Body, DeliveryMode: amqp.Persistent,
+				MessageId: d.MessageId, Timestamp: d.Timestamp, Type: d.Type, CorrelationId: d.CorrelationId,
+				ContentType: d.ContentType, ContentEncoding: d.ContentEncoding, ReplyTo: d.ReplyTo, AppId: d.AppId,
+			})
+		}
+		for i, confirmation := range confirmations {
+			switch isConfirmed := confirmation != nil && confirmation.Wait(); {
+			case len(returned) > 0:
+				return errUnroutable
+			case isConfirmed:
+				stored = append(stored, deliveries[i])
+			default:
+				err = cmp.Or(err, errQueueFull)
+			}
+		}
+		return err
+	})
+	return stored, err
+}
