@@ -34,14 +34,14 @@ func (k kafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
 	// Publishing with the service's transactional id would fence the service.
 	k.config.TransactionalID, k.config.Shards, k.config.Key = "", 0, nil
 	k.config.Options = append([]kgo.Opt{kgo.ProducerBatchMaxBytes(maxRequeueBytes)}, k.config.Options...)
-	return kafkaPoisonOpener(q, k, append(slices.Clip(k.config.Options), kgo.SeedBrokers(k.config.Brokers...)))
+	return kafkaPoisonOpener(q, k, k.config.Brokers, k.config.Options)
 }
 
 // poisonOpener reads with franz-go too, because sarama hides the transaction markers that may end a partition.
 func (w watermillKafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
 	w.settings.Producer.Transaction.ID, w.config.Key = "", nil
 	network, login := w.settings.Net, w.settings.Net.SASL
-	options := []kgo.Opt{kgo.SeedBrokers(w.brokers...)}
+	var options []kgo.Opt
 	if network.TLS.Enable {
 		options = append(options, kgo.DialTLSConfig(cmp.Or(network.TLS.Config, &tls.Config{MinVersion: tls.VersionTLS12})))
 	}
@@ -61,10 +61,11 @@ func (w watermillKafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
 		return nil, invalid("a poison queue cannot take the mechanism " + name + " from Config.WatermillKafka: " +
 			"turn WatermillClients off for it, and set kgo.SASL in Config.Kafka")
 	}
-	return kafkaPoisonOpener(q, w, options)
+	return kafkaPoisonOpener(q, w, w.brokers, options)
 }
 
-func kafkaPoisonOpener(q *PoisonQueue, backend backend, options []kgo.Opt) (poisonOpener, error) {
+func kafkaPoisonOpener(q *PoisonQueue, backend backend, brokers []string, options []kgo.Opt) (poisonOpener, error) {
+	options = append(slices.Clip(options), kgo.SeedBrokers(brokers...))
 	group := cmp.Or(q.options.ProgressGroup, q.config.Group+".poisoned")
 	switch q.config.Group {
 	case "":
@@ -80,7 +81,7 @@ func kafkaPoisonOpener(q *PoisonQueue, backend backend, options []kgo.Opt) (pois
 		k := &kafkaPoison{PoisonQueue: q, admin: kafkaAdmin{client}, backend: backend, clientOptions: options, group: group}
 		if err := k.load(ctx); err != nil {
 			k.close()
-			return nil, err
+			return nil, fmt.Errorf("on %s: %w", strings.Join(brokers, ", "), err)
 		}
 		// This first commit shows a missing permission before anything is published. It also renews the offsets of all
 		// partitions, which expire one by one.
@@ -124,6 +125,9 @@ func (k *kafkaPoison) close() {
 func (k *kafkaPoison) load(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
+	if err := k.admin.client.Ping(ctx); err != nil { // Other requests would retry a wrong address until the timeout.
+		return err
+	}
 	topic, err := k.admin.topic(ctx, k.topic)
 	if err != nil {
 		return err
