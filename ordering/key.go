@@ -75,18 +75,23 @@ func CheckKey(key string) string {
 // were refused. It gets the key "ordering_no_entity", which is replaced when it is published again with an entity.
 func StampKey(topic string, msg *message.Message, find func(*message.Message) (string, error)) error {
 	value := msg.Metadata.Get(PartitionKeyMetadata)
-	if find != nil && (value == "" || value == envelope.NoEntity || envelope.Inherited(msg.Metadata)) {
+	hasFailed := envelope.IsPoisoned(msg.Metadata) || envelope.PurposeOf(topic, msg) != envelope.NewMessage
+	isMissing := value == "" || value == envelope.NoEntity && msg.Metadata[envelope.UnusableKey] == ""
+	if find != nil && (isMissing || !hasFailed && envelope.Inherited(msg.Metadata)) {
 		own, err := find(msg)
 		switch {
 		case err == nil && own != "":
 			value = own
-		case err != nil && value == "" && !envelope.IsPoisoned(msg.Metadata):
+		case err != nil && value == "" && !hasFailed:
 			return &KeyError{Topic: topic, UUID: msg.UUID, Reason: "key function failed", Err: err}
 		}
 	}
 	if reason := CheckKey(value); reason != "" {
-		if !envelope.IsPoisoned(msg.Metadata) {
+		if !hasFailed {
 			return &KeyError{Topic: topic, UUID: msg.UUID, Reason: reason}
+		}
+		if value != "" && value == msg.Metadata[PartitionKeyMetadata] && envelope.PurposeOf(topic, msg) != envelope.NewMessage {
+			envelope.Set(msg, envelope.UnusableKey, value)
 		}
 		value = envelope.NoEntity
 	}

@@ -2,8 +2,11 @@ package amqpshard
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
@@ -27,14 +30,102 @@ func reportDeadLetters(messages []*message.Message, err error) error {
 	return err
 }
 
-// fitReason cuts a dead letter's reason to the room that its other headers leave in a frame.
+// firstRoutingKeyHeader has the routing key of a message's first delivery, even an empty one. A dead letter and its
+// requeue are routed by other keys.
+const firstRoutingKeyHeader = "amqpshard_first_routing_key"
+
+// keepProperties fills the properties that the marshaler has left empty with those that the message failed with. The
+// metadata never has an expiration, a priority or a user id, for which the broker would drop, reorder or refuse the copy.
+func keepProperties(p *amqp.Publishing, metadata message.Metadata) {
+	for field, property := range map[string]*string{
+		TypeMetadata: &p.Type, CorrelationIDMetadata: &p.CorrelationId, ReplyToMetadata: &p.ReplyTo, AppIDMetadata: &p.AppId,
+		ContentTypeMetadata: &p.ContentType, ContentEncodingMetadata: &p.ContentEncoding,
+	} {
+		if *property == "" && len(metadata[field]) <= maxShortString { // No delivery has a longer one.
+			*property = metadata[field]
+		}
+	}
+	p.Headers[firstRoutingKeyHeader] = metadata[RoutingKeyMetadata]
+}
+
+// instructions are the headers that the broker reads as routing keys. A failed message can have fields of those names
+// from a marshaler or a middleware, and carries them under other names.
+var instructions = [...]struct{ name, escaped string }{{"CC", "amqpshard_cc"}, {"BCC", "amqpshard_bcc"}}
+
+func isInstruction(header string) bool { return header == "CC" || header == "BCC" }
+
+func escapeInstructions(headers amqp.Table) {
+	for _, header := range instructions {
+		if value, isText := headers[header.name].(string); isText {
+			headers[header.escaped] = value
+			delete(headers, header.name)
+		}
+	}
+}
+
+// restoreFields removes from a received message what only its way through the poison queue needed.
+func restoreFields(metadata message.Metadata) {
+	if _, wasPoisoned := metadata[envelope.PoisonedReason]; !wasPoisoned {
+		return
+	}
+	for _, header := range instructions {
+		if value, isEscaped := metadata[header.escaped]; isEscaped {
+			metadata[header.name] = value
+			delete(metadata, header.escaped)
+		}
+	}
+	delete(metadata, firstRoutingKeyHeader)
+	if !envelope.IsInPoisonQueue("", metadata) {
+		delete(metadata, envelope.Failed)
+	}
+}
+
+// purposeKey is the context key by which a [WatermillPublisher] tells this package's marshalers why a message is
+// published. They do not get the topic.
+type purposeKey struct{}
+
+func purposeOf(msg *message.Message) envelope.Purpose {
+	if purpose, isKnown := msg.Context().Value(purposeKey{}).(envelope.Purpose); isKnown {
+		return purpose
+	}
+	return envelope.PurposeOf("", msg)
+}
+
+// completeFailed adds to a dead letter or its requeue the properties, which the config's marshaler was not given.
+func (p *WatermillPublisher) completeFailed(publishing *amqp.Publishing, msg *message.Message) {
+	headers := amqp.Table{} // The marshaler may share its own between messages.
+	maps.Copy(headers, publishing.Headers)
+	escapeInstructions(headers)
+	publishing.Headers = headers
+	if !slices.ContainsFunc(slices.Collect(maps.Keys(msg.Metadata)), isProperty) {
+		return
+	}
+	encoding := publishing.ContentEncoding
+	keepProperties(publishing, msg.Metadata)
+	if !isOwnMarshaler(p.config.Marshaler) {
+		publishing.ContentEncoding = encoding // That marshaler may have decompressed the body.
+	}
+}
+
+func isOwnMarshaler(marshaler stock.Marshaler) bool {
+	switch m := marshaler.(type) {
+	case Marshaler, *Marshaler:
+		return true
+	case keyMarshaler:
+		return isOwnMarshaler(m.Marshaler)
+	}
+	return false
+}
+
+// fitReason cuts a dead letter's reason to the room that its other headers leave in a frame. It never empties the
+// reason, which would mean that the message was requeued.
 func fitReason(p amqp.Publishing, frameMax int) {
 	reason, _ := p.Headers[envelope.PoisonedReason].(string)
 	if reason == "" {
 		return
 	}
 	if excess := headerFrameSize(p) + brokerHeaders - frameMax; excess > 0 {
-		p.Headers[envelope.PoisonedReason] = strings.ToValidUTF8(reason[:max(0, len(reason)-excess)], "")
+		p.Headers[envelope.PoisonedReason] = strings.ToValidUTF8(reason[:max(1, len(reason)-excess)], "?")
 	}
 }
 

@@ -65,6 +65,19 @@ func (p *policy) hazards() (found []string) {
 	if p.limitsDeliveries() {
 		found = append(found, fmt.Sprintf("delivery-limit %d drops prefetched messages after restarts", *p.DeliveryLimit))
 	}
+	found = append(found, p.losses("while the service is stopped")...)
+	if p.DelayedRetry != "" && p.DelayedRetry != "disabled" {
+		found = append(found, fmt.Sprintf("delayed-retry-type %q reorders messages at a restart", p.DelayedRetry))
+	}
+	if p.Upstream != "" || p.UpstreamSet != "" {
+		found = append(found, "federation-upstream splits a shard between two brokers' consumers")
+	}
+	return found
+}
+
+// losses describes each setting that drops messages which are never delivered. whenUnused says when the queues have no
+// consumer.
+func (p *policy) losses(whenUnused string) (found []string) {
 	dropsOldest := p.Overflow != "reject-publish"
 	if p.MaxLength != nil && dropsOldest {
 		found = append(found, fmt.Sprintf("max-length %d without overflow reject-publish drops messages", *p.MaxLength))
@@ -76,15 +89,13 @@ func (p *policy) hazards() (found []string) {
 		found = append(found, fmt.Sprintf("message-ttl %d drops messages in a backlog", *p.MessageTTL))
 	}
 	if p.Expires != nil {
-		found = append(found, fmt.Sprintf("expires %d deletes the queues while the service is stopped", *p.Expires))
-	}
-	if p.DelayedRetry != "" && p.DelayedRetry != "disabled" {
-		found = append(found, fmt.Sprintf("delayed-retry-type %q reorders messages at a restart", p.DelayedRetry))
-	}
-	if p.Upstream != "" || p.UpstreamSet != "" {
-		found = append(found, "federation-upstream splits a shard between two brokers' consumers")
+		found = append(found, fmt.Sprintf("expires %d deletes the queues %s", *p.Expires, whenUnused))
 	}
 	return found
+}
+
+func policyWarning(hazard string) string {
+	return "the policy setting " + hazard + "; override the policy for the group's queues (docs/brokers/rabbitmq.md)"
 }
 
 // watchPolicies warns of harmful policies until ctx ends. AMQP cannot show them, so it uses the management API.
@@ -107,10 +118,13 @@ func (s *session) watchPolicies(ctx context.Context) {
 		for _, p := range policies {
 			for _, hazard := range p.hazards() {
 				safe = false
-				s.warn("the policy setting " + hazard + "; override the policy for the group's queues (docs/brokers/rabbitmq.md)")
+				s.warn(policyWarning(hazard))
 			}
 		}
 		s.policiesSafe.Store(safe)
+		if !s.checkUnreadPolicies(ctx) && time.Since(began) < policyInterval {
+			pause = time.Second
+		}
 	}
 }
 

@@ -24,6 +24,7 @@ type Subscriber struct {
 	config        Config
 	logger        watermill.LoggerAdapter
 	subscriptions prefetch.Subscriptions
+	declared      declaredTopics
 }
 
 // NewSubscriber does not connect yet, Subscribe does. A nil logger logs nothing.
@@ -52,9 +53,13 @@ func (s *Subscriber) SubscribeInitialize(topic string) error {
 	conn, err := open(context.Background(), nil, s.config, g.String(), g.declare)
 	if err == nil {
 		conn.close()
+		s.declared.add(declaredTopic{name: topic, queues: append(g.queues(), g.unrouted())})
 	}
 	return err
 }
+
+// InitializePoisonTopic is [Subscriber.SubscribeInitialize] for a poison topic. middleware.NewFailureHandling calls it.
+func (s *Subscriber) InitializePoisonTopic(topic string) error { return s.SubscribeInitialize(topic) }
 
 // Subscribe does what SubscribeInitialize does, and then delivers the messages of this
 // instance's shards. It returns [ordering.ErrSubscribed] for a topic that this Subscriber reads
@@ -77,7 +82,7 @@ func (s *Subscriber) Subscribe(ctx context.Context, topic string) (<-chan *messa
 	}
 	logger := s.logger.With(watermill.LogFields{"topic": topic, "group": s.config.Group})
 	sub := &subscription{session: newSession(shared, s.config, g.String(), logger), group: g}
-	sub.source = sub
+	sub.source, sub.topic, sub.declared = sub, topic, &s.declared
 	return sub.start(g.origin().Context(ctx), nil)
 }
 

@@ -153,7 +153,7 @@ func republishing(d *amqp.Delivery, msg *message.Message, frameMax int) amqp.Pub
 		p.Headers = d.Headers
 	}
 	for header := range p.Headers {
-		if header == "CC" || header == "BCC" || isReserved(header) && header != RoutingKeyMetadata {
+		if isInstruction(header) || isReserved(header) && header != RoutingKeyMetadata {
 			delete(p.Headers, header)
 		}
 	}

@@ -97,7 +97,7 @@ func (c *claim) checkKey(raw *sarama.ConsumerMessage) {
 			headers.add(string(header.Key), header.Value)
 		}
 	}
-	if headers.contradict(raw.Key) && !m.keyMismatch.Swap(true) {
+	if headers.deserveWarning(raw.Key) && !m.keyMismatch.Swap(true) {
 		m.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, keyMismatchWarning(c.partition, raw.Offset)))
 	}
 }

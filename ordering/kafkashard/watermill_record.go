@@ -60,6 +60,7 @@ func (r *record) newMessage() *message.Message {
 		}
 	}
 	addOrigin(msg.Metadata, r.raw.Key, r.raw.Partition, r.raw.Offset, r.raw.Timestamp)
+	markDeadLetter(r.raw.Topic, msg.Metadata, r.raw.Key)
 	return msg
 }
 

@@ -3,6 +3,7 @@ package envelope
 import (
 	"context"
 	"maps"
+	"slices"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 )
@@ -11,6 +12,9 @@ const (
 	// Failed marks a message while it lies in the poison queue. Its value is the broker client's own. A requeue has the
 	// mark when it is published and loses it then, which is all that tells it from a handler's copy of a requeued message.
 	Failed = "ordering_failed"
+
+	// PlainMark is the value of [Failed] for a client that has nothing to note in it.
+	PlainMark = "true"
 
 	// UnusableKey has the [PartitionKey] that a dead letter arrived with, if [NoEntity] had to replace it.
 	UnusableKey = "ordering_unusable_key"
@@ -34,23 +38,45 @@ func PurposeOf(topic string, msg *message.Message) Purpose {
 		return NewMessage
 	}
 	_, isMarked := msg.Metadata[Failed]
-	failedOn, ctx := msg.Metadata[PoisonedTopic], msg.Context()
-	// A repair clears the PoisonQueue's fields. Watermill's Requeuer leaves them, so a handler's copy has them too.
+	failedOn := msg.Metadata[PoisonedTopic]
+	// A repair clears the PoisonQueue's fields, and Watermill's Requeuer leaves them.
 	goesBack := failedOn == "" && reason == "" || failedOn != "" && failedOn == topic
-	isOutput := topic != "" && topic == message.PublishTopicFromCtx(ctx) && failedOn == message.SubscribeTopicFromCtx(ctx)
 	switch {
 	case goesBack && isMarked:
 		return Requeueing
-	case goesBack || isOutput || !IsDeadLetter(msg.Metadata):
+	case goesBack || !IsDeadLetter(msg.Metadata) || inheritsPoisonFields(topic, msg):
 		return NewMessage
 	}
 	return Poisoning
+}
+
+// inheritsPoisonFields reports whether msg seems to be a handler's copy of a message that came back with those fields.
+// A PoisonQueue publishes with the context of the delivery, which a copy lacks, and not to the handler's output topic.
+func inheritsPoisonFields(topic string, msg *message.Message) bool {
+	_, isMarked := msg.Metadata[Failed]
+	failedOn, ctx := msg.Metadata[PoisonedTopic], msg.Context()
+	if hasContext := failedOn != "" && failedOn == message.SubscribeTopicFromCtx(ctx); !hasContext {
+		return !isMarked && (Copied(msg.Metadata) || HasPassedRequeuer(msg.Metadata))
+	}
+	isReturned := topic != "" && topic == message.PublishTopicFromCtx(ctx)
+	return isReturned || Copied(msg.Metadata) && HasPassedRequeuer(msg.Metadata)
+}
+
+// HasPassedRequeuer reports whether Watermill's Requeuer has ever published the message.
+func HasPassedRequeuer(metadata message.Metadata) bool {
+	return metadata["_watermill_requeuer_retries"] != ""
 }
 
 // HasFailed reports whether msg may be a dead letter or its requeue. No rule for new messages may refuse it: another
 // producer may have written it, and its shard would stop.
 func HasFailed(topic string, msg *message.Message) bool {
 	return IsDeadLetter(msg.Metadata) || PurposeOf(topic, msg) == Requeueing
+}
+
+// HaveAllFailed reports whether a Publish has only dead letters and requeues. Unlike [HasFailed], it leaves out the
+// doubtful ones, which may be a handler's outputs.
+func HaveAllFailed(topic string, messages []*message.Message) bool {
+	return !slices.ContainsFunc(messages, func(msg *message.Message) bool { return PurposeOf(topic, msg) == NewMessage })
 }
 
 // Fields returns the metadata to publish, which the caller must not change. A dead letter gets mark as its [Failed].

@@ -1,0 +1,121 @@
+package kafkashard
+
+import (
+	"cmp"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// failedKeys are the keys of a message when it was poisoned. Its dead letter has them in [envelope.Failed], because most
+// unmarshalers ignore the record key, and so that a requeue can tell whether a repair has corrected one of them.
+type failedKeys struct{ record, partition string }
+
+func (k failedKeys) String() string {
+	return base64.StdEncoding.EncodeToString([]byte(k.record)) + " " + k.partition
+}
+
+// inPoisonTopic returns the dead letter's record key. Without any, an entity's dead letters would lose their order.
+func (k failedKeys) inPoisonTopic() string { return cmp.Or(k.record, k.partition) }
+
+// failedKeysOf returns the keys of a dead letter or its requeue. It returns false if the record key is to be chosen as
+// for a new message, because the message did not come from Kafka, or has been given another entity.
+func failedKeysOf(msg *message.Message) (failedKeys, bool) {
+	present := failedKeys{partition: cmp.Or(msg.Metadata[ordering.PartitionKeyMetadata], envelope.NoEntity)}
+	present.record, _ = RecordKey(msg) // It may have none.
+
+	mark, isMarked := msg.Metadata[envelope.Failed]
+	if !isMarked {
+		inContext, hasContext := kafka.MessageKeyFromCtx(msg.Context()) // from watermill-kafka's own subscriber
+		present.record = cmp.Or(present.record, string(inContext))
+		return present, present.record != "" || hasContext || msg.Metadata[OffsetMetadata] != ""
+	}
+	encoded, partition, isFromKafka := strings.Cut(mark, " ")
+	record, err := base64.StdEncoding.DecodeString(encoded)
+	if !isFromKafka || err != nil {
+		return present, false
+	}
+	first := failedKeys{record: string(record), partition: partition}
+	if isCorrected := present.record != "" && present.record != first.inPoisonTopic(); isCorrected {
+		return present, true
+	}
+	hasSameEntity := present.partition == first.partition || present.partition == envelope.NoEntity
+	hadOnlyRecordKey := first.partition == envelope.NoEntity && first.record != ""
+	return failedKeys{record: first.record, partition: present.partition}, hasSameEntity || hadOnlyRecordKey
+}
+
+// outgoing is what a publisher writes beside a message's UUID and payload.
+type outgoing struct {
+	fields   message.Metadata // It may be the message's own.
+	key      []byte
+	keepsKey bool // The key is the one that the message failed with, so no marshaler may choose another.
+}
+
+func outgoingOf(topic string, msg *message.Message) outgoing {
+	purpose, mark := envelope.PurposeOf(topic, msg), envelope.PlainMark
+	out := outgoing{key: []byte(cmp.Or(msg.Metadata[ordering.PartitionKeyMetadata], envelope.NoEntity))}
+	var keys failedKeys
+	if purpose != envelope.NewMessage {
+		keys, out.keepsKey = failedKeysOf(msg)
+	}
+	switch {
+	case !out.keepsKey:
+	case purpose == envelope.Poisoning:
+		out.key, mark = []byte(keys.inPoisonTopic()), keys.String()
+	case keys.record == "":
+		out.key = nil
+	default:
+		out.key = []byte(keys.record)
+	}
+	out.fields = purpose.Fields(msg.Metadata, mark)
+	return out
+}
+
+// markDeadLetter gives a received message [envelope.Failed] only if it lies in a poison topic. Earlier releases and
+// other publishers neither write that field nor remove it.
+func markDeadLetter(topic string, metadata message.Metadata, recordKey []byte) {
+	if !envelope.IsInPoisonQueue(topic, metadata) {
+		delete(metadata, envelope.Failed)
+		return
+	}
+	if _, isMarked := metadata[envelope.Failed]; isMarked || len(recordKey) == 0 {
+		return
+	}
+	keys := failedKeys{record: string(recordKey), partition: cmp.Or(metadata[ordering.PartitionKeyMetadata], envelope.NoEntity)}
+	if keys.record == envelope.NoEntity { // Its own key is lost, and this one would make all such messages one entity.
+		keys.record = ""
+	}
+	metadata[envelope.Failed] = keys.String()
+}
+
+// retentionLog says once for each poison topic how long it keeps dead letters.
+type retentionLog struct{ topics sync.Map }
+
+func (r *retentionLog) write(logger watermill.LoggerAdapter, topic string, read func() (map[string]string, error)) {
+	if _, isLogged := r.topics.LoadOrStore(topic, struct{}{}); isLogged {
+		return
+	}
+	settings, err := read()
+	if err != nil {
+		logger.Info("The poison topic's retention is unknown; reading it needs the DescribeConfigs permission",
+			watermill.LogFields{"topic": topic, "error": err.Error()})
+		return
+	}
+	logger.Info("Dead letters expire with the poison topic's retention", watermill.LogFields{
+		"topic": topic, "retention.ms": settings["retention.ms"], "retention.bytes": settings["retention.bytes"],
+	})
+	if strings.Contains(settings["cleanup.policy"], "compact") {
+		logger.Error("Delivery or order is at risk", fmt.Errorf("poison topic %q: %w", topic, errCompacted), nil)
+	}
+}
+
+var errCompacted = errors.New("compaction deletes all but the last dead letter of an entity; set cleanup.policy=delete")
