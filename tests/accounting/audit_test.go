@@ -1,7 +1,6 @@
 package accounting_test
 
 import (
-	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -19,16 +18,19 @@ func (t *trial) account() {
 	before := t.traffic.predict(t.protection.rule, false)
 	t.awaitEffects(before)
 	t.awaitParked(before)
-	if hasRecipe := release == "" && t.server != services.Postgres; t.protection.isPlain && !hasRecipe {
+	if canRequeue := release == "" && t.server != services.Postgres; t.protection.isPlain && !canRequeue {
 		return
 	}
 
 	testdb.Exec(t, t.db, "DELETE FROM faults")
-	remedy := "held retry"
-	if t.protection.isPlain {
-		remedy = "requeue"
+	if t.hasOldPoisonTopic {
+		t.requeue(t.topic+oldPoisonSuffix, true)
 	}
-	t.startTool(job{Steps: []string{remedy}, QueueSuffix: cmp.Or(t.clients.queueSuffix, "."+t.topic)})()
+	if t.protection.isPlain {
+		t.requeue(t.topic+poisonSuffix, t.clients.isUnchanged || t.protection.isWatermills)
+	} else {
+		t.startTool(job{Steps: []string{"held retry"}})()
+	}
 	after := t.traffic.predict(t.protection.rule, true)
 	t.awaitEffects(after)
 	stale := len(t.traffic) - after.countEffects() - len(after.parked)

@@ -26,23 +26,26 @@ type broker struct {
 	proxy           *proxy.Proxy
 	keepsHistory    bool // A message stays in its topic after it has been read.
 
-	// poisoned returns the payloads that the poison topic stores, and leaves them there. It creates nothing.
+	// poisoned returns the payloads that the poison topics store, and leaves them there. It creates nothing.
 	poisoned func() [][]byte
+
+	// setPolicy applies a definition to all queues of a RabbitMQ.
+	setPolicy func(definition string)
 }
 
 // newRabbitMQ creates a virtual host.
 func newRabbitMQ(t *testing.T, server services.Name, topic, existingQueue string) broker {
 	address := must(url.Parse(services.Value(t, server)))(t)
 	api := need.Variable(t, "TEST_"+strings.ToUpper(string(server))+"_MANAGEMENT_URL") + "/api/"
-	call := func(method, path string) []byte {
-		request := must(http.NewRequestWithContext(context.WithoutCancel(t.Context()), method, api+path, nil))(t)
+	call := func(method, path, body string) []byte {
+		request := must(http.NewRequestWithContext(context.WithoutCancel(t.Context()), method, api+path, strings.NewReader(body)))(t)
 		response := must(http.DefaultClient.Do(request))(t)
 		defer func() { _ = response.Body.Close() }()
 		require.Less(t, response.StatusCode, http.StatusMultipleChoices, "%s %s", method, path)
 		return must(io.ReadAll(response.Body))(t)
 	}
-	call(http.MethodPut, "vhosts/"+topic)
-	t.Cleanup(func() { call(http.MethodDelete, "vhosts/"+topic) })
+	call(http.MethodPut, "vhosts/"+topic, "")
+	t.Cleanup(func() { call(http.MethodDelete, "vhosts/"+topic, "") })
 
 	address.Path = "/" + topic
 	b := broker{url: address.String(), proxy: proxy.New(t, address.Host)}
@@ -60,11 +63,14 @@ func newRabbitMQ(t *testing.T, server services.Name, topic, existingQueue string
 		must(channel.QueueDeclare(queue, true, false, false, false, arguments))(t)
 		require.NoError(t, channel.QueueBind(queue, "", topic, false, nil))
 	}
+	b.setPolicy = func(definition string) {
+		call(http.MethodPut, "policies/"+topic+"/all", `{"pattern": "", "apply-to": "queues", "definition": `+definition+"}")
+	}
 	b.poisoned = func() (payloads [][]byte) {
 		var queues []struct{ Name string }
-		require.NoError(t, json.Unmarshal(call(http.MethodGet, "queues/"+topic+"?disable_stats=true"), &queues))
+		require.NoError(t, json.Unmarshal(call(http.MethodGet, "queues/"+topic+"?disable_stats=true", ""), &queues))
 		for _, queue := range queues {
-			if strings.HasPrefix(queue.Name, topic+".poison") {
+			if strings.Contains(queue.Name, ".poison") {
 				payloads = append(payloads, peek(t, conn, queue.Name)...)
 			}
 		}
@@ -96,7 +102,7 @@ func newKafka(t *testing.T, topic string) broker {
 	client := must(sarama.NewClient([]string{address}, config))(t)
 	t.Cleanup(func() {
 		admin := must(sarama.NewClusterAdminFromClient(client))(t)
-		for _, suffix := range []string{"", ".poison", ".invoices", ".metrics"} {
+		for _, suffix := range []string{"", poisonSuffix, oldPoisonSuffix, ".invoices", ".metrics"} {
 			_ = admin.DeleteTopic(topic + suffix) // Not every set-up has each.
 		}
 		_ = admin.Close()
@@ -104,7 +110,9 @@ func newKafka(t *testing.T, topic string) broker {
 	through := proxy.NewKafka(t, address)
 	return broker{
 		url: "kafka://" + address, proxiedURL: "kafka://" + through.Address, proxy: through, keepsHistory: true,
-		poisoned: func() [][]byte { return readTopic(t, client, topic+".poison") },
+		poisoned: func() [][]byte {
+			return append(readTopic(t, client, topic+oldPoisonSuffix), readTopic(t, client, topic+poisonSuffix)...)
+		},
 	}
 }
 

@@ -16,8 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// Three instances deduplicate, reject stale events and partition. One event in a hundred fails until it is repaired.
-// Meanwhile instances are killed and replaced, connections are cut, and a database outage outlasts the Retry.
+// Two or three instances deduplicate, reject stale events and partition. One event in a hundred fails until repaired.
+// Meanwhile instances are killed and replaced, connections are cut, and a database outage outlasts the retries.
 func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	t.Parallel()
 	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
@@ -25,6 +25,13 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	if os.Getenv("CHAOS_SETUP_EVENTS") != "" {
 		setups = append(setups,
 			setup{services.AMQP4, watermillAMQP, plain, twoTables}, setup{services.Kafka, byURL, plain, twoTables},
+			setup{services.AMQP4, unchangedSingle, plain, twoTables}, setup{services.Kafka, unchangedKafka, plain, twoTables},
+			setup{services.AMQP, byURL, plain, twoTables})
+		for _, s := range setups[:4] { // those on this library's constructors
+			s.protection = watermillStack
+			setups = append(setups, s)
+		}
+		setups = append(setups,
 			setup{services.AMQP4, byURL, plugin, allTables}, setup{services.Kafka, byURL, plugin, allTables})
 	}
 	eachSetup(t, setups, func(t *trial) {
@@ -33,7 +40,7 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 		t.account()
 		if t.store.Name == twoTables.Name {
 			tables := column[string](t, `SELECT tablename FROM pg_tables WHERE schemaname = current_schema
-				AND tablename NOT IN ('effects', 'faults', 'stock', 'balances_v1')`)
+				AND tablename NOT IN ('effects', 'faults', 'orders', 'stock', 'balances_v1')`)
 			require.ElementsMatch(t, []string{"processed_messages", "entity_versions"}, tables)
 		}
 	})
@@ -83,7 +90,10 @@ func (c *chaos) plan(count int) (events []event) {
 
 // run lets each fault strike when the instances have begun with its share of the events, while the rest of that arrives.
 func (c *chaos) run(events []event) {
-	c.running = []*child.Process{c.start(), c.start(), c.start()}
+	c.running = []*child.Process{c.start(), c.start()}
+	if c.protection.Name != plain.Name {
+		c.running = append(c.running, c.start())
+	}
 	faults := slices.Repeat([]func(){
 		func() { c.replace((*child.Process).Kill) },
 		func() { c.replace((*child.Process).Terminate) },

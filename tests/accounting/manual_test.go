@@ -18,8 +18,8 @@ type excerpt = manual.Excerpt
 // release is an earlier commit whose library and manual are tested instead of the current ones.
 var release = baseline.Release(os.Getenv("ACCOUNTING_RELEASE"))
 
-// buildService compiles the service with the excerpts that the set-ups need.
-func buildService(t *testing.T, setups []setup) (binary string) {
+// buildService compiles the service with the excerpts that the set-ups need. An empty release means the current code.
+func buildService(t *testing.T, release baseline.Release, setups []setup) (binary string) {
 	root := baseline.CurrentRoot(t)
 	if release != "" {
 		root = release.Checkout(t)
@@ -31,9 +31,6 @@ func buildService(t *testing.T, setups []setup) (binary string) {
 		}
 	}
 	files := map[string]string{"main.go": manual.Read(t, "testdata/service/main.go")}
-	if release == "" {
-		files["requeue.go"] = manual.Read(t, "testdata/service/requeue.go")
-	}
 	for _, name := range recipeFiles {
 		files[name] = strings.Replace(manual.Read(t, "../../examples/recipes/"+name), "package recipes", "package main", 1)
 	}

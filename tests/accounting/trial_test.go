@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	// outage is longer than the 18 s for which the documented Retry keeps trying. Its settings suggest 9 s, but with
-	// ShouldRetry, Watermill advances the backoff twice for each attempt.
+	// outage is longer than the 18 s for which Watermill's Retry keeps trying. Its documented settings suggest 9 s, but
+	// with ShouldRetry, Watermill advances the backoff twice for each attempt.
 	outage = 24 * time.Second
 
 	// patience is how long a test waits while nothing changes.
@@ -37,7 +37,7 @@ type job struct {
 	File  string        // the messages to produce
 	Pause time.Duration // after each twentieth of them
 
-	QueueSuffix string // of the poison queue on RabbitMQ
+	MetricsAddress string
 }
 
 // trial is one set-up on an empty broker, and on a database that has only the service's own tables.
@@ -45,6 +45,7 @@ type trial struct {
 	*testing.T
 	setup
 	binary, topic string
+	artifacts     string // a directory
 	traffic       traffic
 
 	broker          broker
@@ -52,12 +53,15 @@ type trial struct {
 	dsn, proxiedDSN string
 	databaseProxy   *proxy.Proxy
 	instances       []*child.Process // including those that have ended
+
+	metricsAddress    string
+	hasOldPoisonTopic bool // An earlier release has run.
 }
 
 // eachSetup runs test in parallel for each set-up.
 func eachSetup(t *testing.T, setups []setup, test func(*trial)) {
 	services.Value(t, services.Postgres)
-	binary := buildService(t, setups)
+	binary := buildService(t, release, setups)
 	for _, setup := range setups {
 		t.Run(setup.String(), func(t *testing.T) {
 			t.Parallel()
@@ -67,7 +71,7 @@ func eachSetup(t *testing.T, setups []setup, test func(*trial)) {
 }
 
 func newTrial(test *testing.T, setup setup, binary string) *trial {
-	t := &trial{T: test, setup: setup, binary: binary, topic: "orders-" + rand.Text()[:12]}
+	t := &trial{T: test, setup: setup, binary: binary, topic: "orders-" + rand.Text()[:12], artifacts: test.ArtifactDir()}
 	database := testdb.Create(t, testdb.PGX)
 	t.db, t.dsn = database.Open(t), database.DSN
 	t.proxiedDSN = database.Through(t, func(upstream string) string {
@@ -81,13 +85,15 @@ func newTrial(test *testing.T, setup setup, binary string) *trial {
 	case services.Postgres:
 		t.broker.keepsHistory = true
 		t.broker.poisoned = func() [][]byte {
-			return column[[]byte](t, "SELECT payload FROM sqlshard_messages WHERE topic = '"+t.topic+".poison'")
+			return column[[]byte](t, "SELECT payload FROM sqlshard_messages WHERE topic LIKE '%.poison'")
 		}
 	default:
 		t.broker = newRabbitMQ(test, t.server, t.topic, t.clients.existingQueue)
 	}
 	t.Cleanup(func() {
-		if log := t.stopAll(); t.Failed() {
+		log := t.stopAll()
+		t.keep("service", strings.Join(log, "\n"))
+		if t.Failed() {
 			for _, line := range log[max(0, len(log)-100):] {
 				t.Logf("%.400s", line)
 			}
@@ -96,14 +102,23 @@ func newTrial(test *testing.T, setup setup, binary string) *trial {
 	return t
 }
 
+// keep saves a program's output for go test -artifacts.
+func (t *trial) keep(program, output string) {
+	require.NoError(t, os.WriteFile(filepath.Join(t.artifacts, program+".log"), []byte(output), 0o600))
+}
+
 // start starts an instance. Only instances go through the proxies.
-func (t *trial) start() *child.Process {
+func (t *trial) start() *child.Process { return t.startAs(t.binary, t.setup) }
+
+func (t *trial) startAs(binary string, setup setup) *child.Process {
 	var steps []string
-	for _, excerpt := range t.excerpts() {
+	for _, excerpt := range setup.excerpts() {
 		steps = append(steps, excerpt.Name)
 	}
-	instance := child.SpawnBinary(t.T, t.binary,
-		job{DSN: t.proxiedDSN, BrokerURL: t.broker.proxiedURL, Topic: t.topic, Steps: append(steps, "consume")})
+	instance := child.SpawnBinary(t.T, binary, job{
+		DSN: t.proxiedDSN, BrokerURL: t.broker.proxiedURL, Topic: t.topic, MetricsAddress: t.metricsAddress,
+		Steps: append(steps, "consume"),
+	})
 	t.instances = append(t.instances, instance)
 	awaitLine(instance, "running")
 	return instance

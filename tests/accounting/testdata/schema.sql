@@ -17,7 +17,16 @@ BEGIN
     END IF;
 END $$;
 
--- The handlers of the README and of Batch take a message's payload for a product.
+-- The README's handler takes a message's payload for a status.
+CREATE TABLE orders (id text PRIMARY KEY, status text);
+CREATE FUNCTION changed() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM take_effect((NEW.status::json->>'Event')::int);
+    RETURN NEW;
+END $$;
+CREATE TRIGGER changed BEFORE INSERT ON orders FOR EACH ROW EXECUTE FUNCTION changed();
+
+-- The handler of Batch takes a message's payload for a product.
 CREATE TABLE stock (product text PRIMARY KEY, quantity int DEFAULT 0);
 CREATE FUNCTION sold() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

@@ -51,6 +51,7 @@ var ownNames = strings.NewReplacer(
 	`"kafka-1:9092", "kafka-2:9092"`, "kafkaAddress()",
 	`"orders"`, "job.Topic", `"sales"`, "job.Topic", `"deposits"`, "job.Topic",
 	`"orders.poison"`, `job.Topic + ".poison"`, `"invoices"`, `job.Topic + ".invoices"`,
+	`"orders.stock.poison"`, `job.Topic + ".stock.poison"`,
 	`"shop"`, "job.Topic", `"billing"`, "job.Topic",
 )
 

@@ -29,7 +29,7 @@ import (
 var job struct {
 	DSN, BrokerURL, Topic string
 	Steps                 []string
-	File, QueueSuffix     string
+	File, MetricsAddress  string
 	Pause                 time.Duration
 }
 
@@ -52,6 +52,12 @@ var (
 	store           *deduplicator.Store
 	publisher       message.Publisher
 	sub, subscriber initializingSubscriber
+)
+
+// What one excerpt hands to the next.
+var (
+	metrics    middleware.Option
+	withOutbox message.HandlerMiddleware
 )
 
 // steps also gets a function for each excerpt of the manual.

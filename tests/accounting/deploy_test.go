@@ -1,0 +1,69 @@
+package accounting_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// Two instances run the last release that printed Watermill's Retry and PoisonQueue, and have left dead letters. One at
+// a time, and under traffic, they are replaced by the current set-up, which has another poison topic.
+func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
+	t.Parallel()
+	services.Value(t, services.Postgres)
+	setups := []setup{{services.AMQP4, watermillAMQP, plain, twoTables}}
+	if need.Long() {
+		setups = append(setups,
+			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, unchangedSingle, plain, allTables},
+			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables},
+			setup{services.Kafka, unchangedKafka, plain, allTables})
+	}
+	released := func(s setup) setup {
+		s.protection = stackOf(baseline.Format5Third)
+		return s
+	}
+	var oldSetups []setup
+	for _, s := range setups {
+		oldSetups = append(oldSetups, released(s))
+	}
+	oldBinary := buildService(t, baseline.Format5Third, oldSetups)
+
+	eachSetup(t, setups, func(t *trial) {
+		old := []*child.Process{t.startAs(oldBinary, released(t.setup)), t.startAs(oldBinary, released(t.setup))}
+		t.hasOldPoisonTopic = true
+		t.send(t.deployStage(0)...)
+		t.awaitParked(t.traffic.predict(rejectStale, false))
+		for i, instance := range old {
+			wait := t.startSending(t.deployStage(1+i), 200*time.Millisecond)
+			t.start()
+			instance.Terminate()
+			wait()
+		}
+		t.send(t.deployStage(1 + len(old))...)
+		t.account()
+	})
+}
+
+// deployStage returns events of 32 orders that all stages share, and duplicates of the earlier stages' events. It also
+// has bad events, of which one is overtaken, and the others are their order's last.
+func (t *trial) deployStage(stage int) (events []event) {
+	const orders = 32
+	for _, earlier := range t.traffic {
+		if earlier.id%5 == 0 && !earlier.isBad() {
+			events = append(events, earlier)
+		}
+	}
+	add, version := t.traffic.add, 10*stage
+	events = append(events, add(stage, version+1, permanent))
+	for order := range orders {
+		events = append(events, add(order, version+3, healthy), add(order, version+2, healthy), add(order, version+4, flaky))
+		if order%4 == 0 {
+			events = append(events, add(orders*(1+stage)+order, 1, permanent))
+		}
+	}
+	return events
+}
