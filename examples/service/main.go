@@ -24,6 +24,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
+	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.opentelemetry.io/otel/exporters/prometheus"
@@ -107,7 +108,7 @@ func sell(msg *message.Message) ([]*message.Message, error) {
 	if err != nil {
 		return nil, err
 	}
-	parcel := message.NewMessage(watermill.NewUUID(), []byte(product))
+	parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), []byte(product))
 	parcel.Metadata.Set("event_id", parcel.UUID)
 	parcel.Metadata.Set("order_id", msg.Metadata.Get("order_id"))
 	return []*message.Message{parcel}, nil
