@@ -46,7 +46,7 @@ func TestOutageOfTenMinutesLosesNothingAndFiresAnAlert(t *testing.T) {
 func TestOutageBeyondTheConsumerTimeoutLosesNothing(t *testing.T) {
 	t.Parallel()
 	onlyIfLong(t)
-	timedOut := regexp.MustCompile(`delivery acknowledgement .* timed out|Channel closed, stopping ProcessMessages`)
+	timedOut := regexp.MustCompile(`delivery acknowledgement .* timed out|Cannot nack message.*channel/connection is not open`)
 	eachSetup(t, []setup{
 		{services.AMQP4, unchangedQuorum, plain, twoTables},
 		{services.AMQP4, quorumQueue, plain, twoTables},
