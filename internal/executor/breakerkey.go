@@ -106,7 +106,7 @@ func (j *Job) Attribute(outcome *scheduler.Outcome) {
 	if k := j.breaker.keys; k != nil && outcome.Failure.RetryAfter > 0 && outcome.Status == scheduler.Failed {
 		k.mu.Lock()
 		defer k.mu.Unlock()
-		attempt := scheduler.FailedAttempt{Failure: outcome.Failure, Message: sqldb.EncodeKey(j.claim.Key)}
+		attempt := scheduler.FailedAttempt{Failure: outcome.Failure, Message: sqldb.EncodeKey(j.claim.Key), Attempts: j.Attempts}
 		k.state.Failed(time.Now(), outcome.BreakerKey, attempt)
 	}
 }
@@ -122,7 +122,7 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 		if job.breaker.refusal != nil || isHeld && job.Held.Manual || !k.state.Restricts(now, key, isHeld) {
 			continue
 		}
-		mayProbe := k.state.MayProbe(now, key, isHeld)
+		mayProbe := k.state.MayProbe(now, key, job.candidate())
 		if i > 0 && (mayProbe || isHeld) { // It is screened again after the jobs before it, which may close the breaker.
 			job.startsBatch = true
 			break
@@ -140,10 +140,17 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 	return nil
 }
 
+func (j *Job) candidate() scheduler.Candidate {
+	return scheduler.Candidate{Message: sqldb.EncodeKey(j.claim.Key), Attempts: j.Attempts, IsHeld: j.Held != nil}
+}
+
 func (k *KeyBreakers) refuse(now time.Time, job *Job) {
-	const why = "middleware: not attempted, because the circuit breaker of key %q is open: %s"
+	why := "middleware: not attempted, because the circuit breaker of key %q is open: %s"
 	key := job.identity.breakerKey
-	refusal := k.state.Refuse(now, key)
+	if !k.state.IsOpen(now, key) {
+		why = "middleware: not attempted, because the retries of key %q run one at a time after a timeout: %s"
+	}
+	refusal := k.state.Refuse(now, key, job.candidate())
 	job.breaker.cause = refusal.Last
 	job.breaker.refusal = &Failure{
 		Err:     fmt.Errorf(why, key, refusal.Last.Text),
@@ -187,11 +194,18 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 	}
 	if result.Status == Failed {
 		attempt := scheduler.FailedAttempt{
-			Failure: result.Failure.Retry, Took: took, Message: sqldb.EncodeKey(job.claim.Key), IsFirst: job.Attempts == 0,
+			Failure: result.Failure.Retry, Took: took, Message: sqldb.EncodeKey(job.claim.Key),
+			Attempts: job.Attempts, IsFirst: job.Attempts == 0,
 		}
+		attempt.TimedOut = attempt.TimedOut || isTimeout(result.Failure.Err) || isTimeout(job.ctx.Err())
 		return k.state.Failed(now, key, attempt), false
 	}
 	return false, result.Status == Processed && k.state.Succeeded(key)
+}
+
+// isTimeout recognizes the deadlines of contexts, sockets and HTTP clients.
+func isTimeout(err error) bool {
+	return err != nil && sqldb.Any(err, func(e interface{ Timeout() bool }) bool { return e.Timeout() })
 }
 
 // markRefused finds the steps that are held instead of run because of their key. It follows the hold check.

@@ -60,6 +60,7 @@
 // backoff of such a message is the breaker's age, so a key's backlog needs no wake-up and few rewrites. A key has one
 // probe in flight, and the pause before the next counts from that probe's failure. So a tenant that hangs takes one
 // worker for half of the time at most, and one that has answered with RetryAfter gets no call until then.
+// Probes go first to the messages that have failed least, which are the likeliest to close the breaker.
 //
 // # Crashes (quarantine.go)
 //

@@ -123,3 +123,23 @@ func TestRetryAfterSetsTheDelay(t *testing.T) {
 		}
 	})
 }
+
+// Twelve bad messages in a row look like an outage. Their retries must not take every probe from a message that could
+// close the breaker, although a RetryAfter makes the last probe due again at the very time of the next one.
+func TestProbesOfAKeyTakeTurns(t *testing.T) {
+	const silence, sentAt, end = 5 * time.Second, 42 * time.Second, 70 * time.Second
+	db := newDatabase(t)
+	for name, failure := range map[string]error{"network": errNetwork, "RetryAfter": middleware.RetryAfter(errHandler, silence)} {
+		t.Run(name, func(t *testing.T) {
+			s := failingRun(service{breakerKey: true}, 12, failure, end)
+			healthy := newEvent(len(s.traffic)*shardCount, 1)
+			s.traffic = append(s.traffic, publication{sentAt, healthy})
+			for _, p := range s.traffic {
+				p.event.customer = "acme"
+			}
+			first := simulate(t, db, s).effects[0]
+			require.Less(t, first.at-sentAt, silence+2*pollSlack)
+			require.Same(t, healthy, first.event)
+		})
+	}
+}
