@@ -18,7 +18,7 @@ func TestFlagOfAnotherCommandIsRefusedWhereDataWouldChange(t *testing.T) {
 		"skip --handler stock --effect charge --note why --yes": "--effect is a flag of settle",
 		"retry --effect charge":                                 "held help retry",
 		"retry --strict":                                        "--strict is a flag of doctor",
-		"erase 1 --payload --note why --yes":                    "--payload is a flag of show and serve",
+		"erase 1 --payload --note why --yes":                    "--payload is a flag of show, correct and serve",
 		"drop 1 --output 3 --note why --yes":                    "--output is a flag of retry and skip",
 		"settle 1 --not-happened --handler billing --yes":       "held help settle",
 		"pause --handler stock --limit 1 --yes":                 "held help pause",

@@ -89,6 +89,7 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Plan                            Plan
 		Verb, Consequence, Button, Risk string
 		Fields                          []field
+		Compared                        []comparedView
 		More, Outage, Note              bool
 	}{frame: f, Note: action.needsNote()}
 	what := ""
@@ -102,6 +103,9 @@ func (c *console) preview(w http.ResponseWriter, r *http.Request, f *frame) erro
 		view.Fields = []field{{"output", output}, {"stored", r.PostForm.Get("stored")}}
 	default:
 		if view.Plan, err = Preview(r.Context(), c.store, action, filter); err != nil {
+			return err
+		}
+		if view.Compared, err = c.compare(r.Context(), f, view.Plan); err != nil {
 			return err
 		}
 		what, view.Consequence = size(view.Plan.Count), view.Plan.consequence()

@@ -2,6 +2,7 @@ package operate
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
@@ -134,9 +135,35 @@ func (c *console) one(r *http.Request, f *frame) (Message, []Try, Content, error
 	}
 	m, tries, content, err := show(r.Context(), c.store, Filter{IDs: []int64{id}, capped: true})
 	if err == nil && f.MayRead {
-		slog.InfoContext(r.Context(), "Payload of a held message is shown", "user", f.User.Name, "message", m.ID)
+		logShown(r.Context(), f.User, m)
 	}
 	return m, tries, content, err
+}
+
+func logShown(ctx context.Context, user User, m Message) {
+	slog.InfoContext(ctx, "Payload of a held message is shown", "user", user.Name, "message", m.ID)
+}
+
+// comparedView is a [comparedMessage] as it is shown.
+type comparedView struct {
+	Role    string
+	Message Message
+	Size    int
+	Content *contentView // nil if the user may not read it
+}
+
+// compare returns both messages of a correction, under the same rules as on their own pages.
+func (c *console) compare(ctx context.Context, f *frame, plan Plan) ([]comparedView, error) {
+	both, err := plan.compared(ctx, c.store)
+	views := make([]comparedView, len(both))
+	for i, m := range both {
+		views[i] = comparedView{Role: m.Role, Message: m.Message, Size: len(m.Payload)}
+		if f.MayRead {
+			logShown(ctx, f.User, m.Message)
+			views[i].Content = c.contentView(m.Topic, m.Content)
+		}
+	}
+	return views, err
 }
 
 // contentView is payload and metadata as they are shown.

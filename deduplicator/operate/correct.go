@@ -155,6 +155,29 @@ func correctionWarnings(
 	return warnings, err
 }
 
+// comparedMessage is one of the two messages that an operator compares before confirming a correction.
+type comparedMessage struct {
+	Role string
+	Message
+	Content
+}
+
+// compared returns the original and its correction, or nothing if the plan is for another action.
+func (p Plan) compared(ctx context.Context, store *deduplicator.Store) ([]comparedMessage, error) {
+	if p.Action != Correct {
+		return nil, nil
+	}
+	both := []comparedMessage{{Role: "Original"}, {Role: "Correction"}}
+	for i, id := range []int64{p.Original, p.Messages[0].ID} {
+		m, _, content, err := show(ctx, store, Filter{IDs: []int64{id}, capped: true})
+		if err != nil {
+			return nil, err
+		}
+		both[i].Message, both[i].Content = m, content
+	}
+	return both, nil
+}
+
 // correctionOffer is what is shown with a conflict: the id of the original that it may replace, or else why it may not.
 type correctionOffer struct {
 	Original int64

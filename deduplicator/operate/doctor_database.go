@@ -203,7 +203,7 @@ func checkOutputs(ctx context.Context, c *checkup) (found []Finding, _ error) {
 		case !slices.ContainsFunc(refused, func(o Output) bool { return o.Handler == handler }): // Those are reported below.
 			found = append(found, Finding{
 				Level: Warning, Says: fmt.Sprintf("%s, and the oldest has waited for %v", has, age.Round(time.Second)),
-				Remedy: "its publishes are slow or hang, or outputs are stored faster than they are published; check the " +
+				Remedy: "the handler's publishes are slow or hang, or outputs are stored faster than they are published; check the " +
 					"broker and the leader's log, and see: held outputs --handler " + shellWord(handler),
 			})
 		}
@@ -215,7 +215,7 @@ func checkOutputs(ctx context.Context, c *checkup) (found []Finding, _ error) {
 		found = append(found, Finding{
 			Level: Warning, Says: fmt.Sprintf("output %d of %s for topic %s failed to publish %d times: %s",
 				o.Number, o.Handler, o.Topic, o.Tried, o.Error),
-			Remedy: "it is retried with backoff and blocks later outputs of its entity; " +
+			Remedy: "the output is retried with backoff and blocks later outputs of its entity; " +
 				"to discard it: held skip --output " + fmt.Sprint(o.Number) + " --note WHY",
 		})
 	}
@@ -242,7 +242,7 @@ func checkSchedule(ctx context.Context, c *checkup) (found []Finding, _ error) {
 			return found, err
 		}
 		if c.runs(filter.Handler) {
-			remedy = "its instances may be of a release without scheduling or lack schema step 4, a transaction that cancels " +
+			remedy = "the handler's instances may be of a release without scheduling or lack schema step 4, a transaction that cancels " +
 				"them may be open, or very many were due at once; see their log, and: held scheduled --late"
 		}
 		found = append(found, Finding{

@@ -52,7 +52,7 @@ func checkRenames(ctx context.Context, c *checkup) (found []Finding, _ error) {
 	for _, l := range locks {
 		found = append(found, Finding{
 			Level: Error, Says: "the rename of " + l.String() + " is unfinished, so neither name can start",
-			Remedy: "unless it is still running: held rename-handler " + shellWord(l.From) + " " + shellWord(l.To),
+			Remedy: "unless the rename is still running: held rename-handler " + shellWord(l.From) + " " + shellWord(l.To),
 		})
 	}
 	return found, err
@@ -78,7 +78,7 @@ func checkPaused(ctx context.Context, c *checkup) ([]Finding, error) {
 		found = append(found, Finding{
 			Level:  Warning,
 			Says:   says,
-			Remedy: "its messages wait at the broker until: held resume --handler " + shellWord(p.handler),
+			Remedy: "the handler's messages wait at the broker until: held resume --handler " + shellWord(p.handler),
 		})
 		for _, i := range c.instances {
 			if i.Handler == p.handler && i.Last.Sub(p.since) > pauseGrace {
@@ -98,7 +98,7 @@ func (p pause) restFinding() Finding {
 	return Finding{
 		Level:  Note,
 		Says:   p.handler + " " + p.describeRest(),
-		Remedy: "its messages wait at the broker; to end the rest now: held resume --handler " + shellWord(p.handler),
+		Remedy: "the handler's messages wait at the broker; to end the rest now: held resume --handler " + shellWord(p.handler),
 	}
 }
 
@@ -126,7 +126,7 @@ func (c *checkup) openKeyFindings(i core.Instance) (found []Finding) {
 			Level: Warning,
 			Says: fmt.Sprintf("the circuit breaker of %s on %s has been open for key %q since %s: %s",
 				i.Handler, i.Host, k.Key, clock(k.Since.UTC(), c.now), k.Cause),
-			Remedy: "its messages are held until one succeeds; see: held list" + handler + ` --error "` +
+			Remedy: "the key's messages are held until one succeeds; see: held list" + handler + ` --error "` +
 				executor.BreakerKeySelector(k.Key) + `"; fix the cause, or close it now: held reset-breaker` + handler,
 		})
 	}
@@ -213,7 +213,8 @@ func checkStandby(_ context.Context, c *checkup) (found []Finding, _ error) {
 			found = append(found, Finding{
 				Level: Note, Says: fmt.Sprintf("%s on %s has processed no message since it started, while %s has",
 					i.Handler, i.Host, c.instances[busy].Host),
-				Remedy: "it is a standby and takes over when another instance stops; to share the load, the topic needs more shards or partitions",
+				Remedy: "this instance is a standby and takes over when another one stops; " +
+					"to share the load, the topic needs more shards or partitions",
 			})
 		}
 	}

@@ -6,6 +6,7 @@
 // Open the address that it prints. A payment provider is down for the first two minutes, and
 // one mail waits for a person: retry it, and follow what becomes of its order. Unpaid orders have a
 // scheduled timeout, one partner's webhook is down, and outputs for the topic "freight" are refused.
+// A refund was sent with a wrong total and then resent: open the conflict, and let it correct the original.
 package main
 
 import (
@@ -45,7 +46,8 @@ func main() {
 
 	dir := must(os.MkdirTemp("", "console-"))
 	defer os.RemoveAll(dir) //nolint:errcheck // the system cleans that directory too
-	dsn := "file:" + filepath.Join(dir, "shop.db") + "?_txlock=immediate&_pragma=busy_timeout(10000)&_pragma=journal_mode(WAL)"
+	dsn := "file:" + filepath.Join(dir, "shop.db") + "?_txlock=immediate&_pragma=busy_timeout(10000)&_pragma=journal_mode(WAL)" +
+		"&_pragma=synchronous(OFF)" // The file is temporary, and a slow disk would add trouble of its own.
 	db := must(sql.Open("sqlite", dsn))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20)
@@ -60,7 +62,7 @@ func main() {
 	http.Handle("/held/", console)
 	go func() { log.Fatal(http.Serve(listener, nil)) }() //nolint:gosec // it ends with the program
 
-	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(4, "orders", "timeouts")))
+	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(4, "orders", "timeouts", "returns")))
 	defer broker.Close()
 	logger := watermill.NewSlogLogger(slog.New(slog.DiscardHandler)) // the console shows what is wrong
 	router := message.NewDefaultRouter(logger)
@@ -69,7 +71,7 @@ func main() {
 	byEvent := deduplicator.FromMetadata("event_id")
 	s := &shop{store: store, outbox: deduplicator.NewOutbox(store, withoutFreight{publisher}), outageEnds: time.Now().Add(*outage)}
 	router.AddPlugin(
-		middleware.Deduplicate(store, byEvent, middleware.Handlers("stock", "billing", "mail"),
+		middleware.Deduplicate(store, byEvent, middleware.Handlers("stock", "billing", "mail", "refund"),
 			middleware.KeepOrder(byOrder), middleware.Trail()),
 		middleware.Deduplicate(store, byEvent, middleware.Handlers("webhook"),
 			middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("partner") }),
@@ -77,10 +79,14 @@ func main() {
 		s.outbox.Plugin,
 	)
 	for name, handle := range map[string]func(context.Context, order) error{
-		"stock": s.stock, "billing": s.billing, "mail": s.mail, "webhook": s.webhook,
+		"stock": s.stock, "billing": s.billing, "mail": s.mail, "webhook": s.webhook, "refund": s.refund,
 	} {
+		topic := "orders"
+		if name == "refund" {
+			topic = "returns"
+		}
 		sub := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(broker.ListenAddrs(), name), logger))
-		router.AddConsumerHandler(name, "orders", sub, func(msg *message.Message) error {
+		router.AddConsumerHandler(name, topic, sub, func(msg *message.Message) error {
 			var o order
 			if err := json.Unmarshal(msg.Payload, &o); err != nil {
 				return middleware.Permanent(err)
@@ -93,9 +99,11 @@ func main() {
 		})
 	}
 	go sell(ctx, ordering.NewPublisher(publisher, byOrder))
+	go resendReturn(ordering.NewPublisher(publisher, byOrder))
 	go skipTestOrder(ctx, store)
 	fmt.Printf("open http://%s/held/\nor, in another terminal: HELD_DSN='%s' go run ./deduplicator/operate/held\n"+
-		"The payment provider is down for %v; these orders go on by themselves. One mail waits for you: retry it.\n", listener.Addr(), dsn, *outage)
+		"The payment provider is down for %v; these orders go on by themselves. One mail waits for you: retry it.\n"+
+		"One refund was resent with another total: open its conflict, and correct it.\n", listener.Addr(), dsn, *outage)
 	if err := router.Run(ctx); err != nil {
 		log.Print(err)
 	}
@@ -115,6 +123,15 @@ func sell(ctx context.Context, publisher message.Publisher) {
 		select {
 		case <-time.After(time.Second / 3):
 		case <-ctx.Done():
+		}
+	}
+}
+
+// resendReturn publishes an event with a wrong total, and then its correction under the same key.
+func resendReturn(publisher message.Publisher) {
+	for _, total := range []float64{-129.5, 129.5} {
+		if err := publisher.Publish("returns", order{2, "returned", "Zoë", total}.message(watermill.NewUUID())); err != nil {
+			log.Print(err)
 		}
 	}
 }

@@ -90,6 +90,13 @@ func (s *shop) mail(_ context.Context, o order) error {
 	return nil
 }
 
+func (s *shop) refund(_ context.Context, o order) error {
+	if o.Total < 0 {
+		return middleware.Permanent(errors.New("the total is negative"))
+	}
+	return nil
+}
+
 func (s *shop) webhook(_ context.Context, o order) error {
 	if o.partner() == "acme" && time.Now().Before(s.outageEnds) {
 		return errors.New("post to the partner: 502 Bad Gateway")

@@ -61,6 +61,7 @@ func TestPages(t *testing.T) {
 	for page, want := range map[string]string{
 		"held?handler=billing": "order-24", "held?handler=mail": "order-5", "held?skipped=true": "order-1",
 		"outputs?failed=true": "freight", "scheduled": "timeout-order-3\n", "": "Breaker open for 1 key",
+		"held?reason=conflict": "order-2",
 	} {
 		deadline := time.Now().Add(patience)
 		for text := ""; !strings.Contains(text, want); p.run("document.body.innerText", &text) {
@@ -70,6 +71,11 @@ func TestPages(t *testing.T) {
 			time.Sleep(200 * time.Millisecond)
 			p.open(site + page)
 		}
+	}
+	previewCorrection := func() {
+		p.open(site + "held?reason=conflict")
+		p.load(click("tbody th a"))
+		p.load(click("button[value=correct]"))
 	}
 	quiet := newQuiet(t)
 	shots := os.Getenv("SCREENSHOTS")
@@ -82,6 +88,7 @@ func TestPages(t *testing.T) {
 		{"held", "1 message matches", func() { p.open(site + "held?handler=mail") }, false},
 		{"message", "order-3", func() { p.open(site + "held?handler=billing&entity=order-3"); p.load(click("tbody th a")) }, true},
 		{"preview", "Skip 1 message?", func() { p.load(click("button[value=skip]")) }, false},
+		{"correction", "Correct 1 message?", previewCorrection, true},
 		{"entity", "order-3", func() { p.open(site + "entity?id=order-3") }, true},
 		{"search", "3-paid", func() { p.open(site + "held?find=3-paid") }, false},
 		{"scheduled", "1 scheduled message", func() { p.open(site + "entity?id=order-3"); p.load(click("a[href^=scheduled][href*=uuid]")) }, true},
@@ -124,6 +131,9 @@ func TestPages(t *testing.T) {
 	if p.run("document.querySelector('main').innerText", &text); !regexp.MustCompile(`(?s)Done: 1 retried.*order-5`).MatchString(text) {
 		t.Errorf("after a retry the page says %s", text)
 	}
+	previewCorrection()
+	p.typeInto("textarea", "the total had the wrong sign")
+	p.submit("document.querySelector('.confirm button').click()", "Done: 1 corrected")
 	for _, problem := range p.problems {
 		t.Error(problem)
 	}

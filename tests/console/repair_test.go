@@ -45,7 +45,11 @@ func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	}
 
 	p.size(1280, 800)
-	p.open(q.site)
+	p.open(q.site + "held")
+	var entities, payloads []string
+	p.run("[...document.querySelectorAll('tbody th')].map(cell => cell.innerText)", &entities)
+	assert.Equal(t, []string{"7\npaid-7", "7\npaid-7", "8\npaid-8"}, entities)
+	p.audit("list")
 	p.typeInto("#find", "7")
 	p.submit("document.querySelector('#find').form.requestSubmit()", "paid-8\tversion")
 	var first string
@@ -55,6 +59,10 @@ func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	p.submit(`document.querySelector('a[href="message?id=2"]').click()`, "The original, message 1, has had no effect")
 	p.audit("conflict")
 	p.submit("document.querySelector('button[value=correct]').click()", "It replaces message 1")
+	p.run("[...document.querySelectorAll('tbody th a')].map(link => link.innerText)", &entities)
+	assert.Equal(t, []string{"7"}, entities)
+	p.run(`[...document.querySelectorAll("section h2, section pre")].map(e => e.innerText.replace(/\s/g, ""))`, &payloads)
+	assert.Equal(t, []string{"Original", `{"amount":"ten"}`, "Correction", `{"amount":10}`}, payloads)
 	p.audit("preview")
 	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM payments")
 	p.typeInto("textarea", "the producer is fixed")
