@@ -95,6 +95,7 @@ var (
 
 // JoinTx returns the transaction of ctx if its isolation level is at least level. It is for a repository that used to
 // begin its own transaction at that level, and would lose updates at a weaker one. The caller must not end it.
+// [RunInTx] does the whole job for most repositories.
 //
 // It returns [ErrNoTx] where [TxFrom] returns false, and [ErrIsolation] for a weaker level. [sql.LevelDefault] accepts
 // any. In a handler the level is that of deduplicator.Isolation, and the check costs no statement. Under [WithTx] it

@@ -30,6 +30,8 @@ type Tx struct {
 	mysqlSession atomic.Int64 // see serversession.go
 	probing      atomic.Bool  // see Store.waitsForHandler
 
+	abortCause atomic.Pointer[WorkError] // see Abort
+
 	shared         bool // It belongs to a group.
 	committedEarly bool // A handler has committed the group.
 	wantsAlone     atomic.Bool
@@ -99,6 +101,18 @@ func Alone(ctx context.Context) error {
 	}
 	c.tx.wantsAlone.Store(true)
 	return ErrAlone
+}
+
+// Abort rolls back tx, the transaction of ctx, because a part of it cannot be undone. If the handler then fails only for
+// lack of a transaction, the store reports cause, and treats a deadlock as one although the handler has ignored it.
+func Abort(ctx context.Context, tx *sql.Tx, cause error) {
+	if c, ok := ctx.Value(claimKey{}).(*txContext); ok && c.tx.Tx == tx {
+		if !sqldb.Transient(cause) {
+			cause = errors.New(cause.Error()) // The marks of an ignored error must not decide what becomes of the message.
+		}
+		c.tx.abortCause.CompareAndSwap(nil, &WorkError{Err: cause})
+	}
+	_ = tx.Rollback() // Even if the server refuses, tx takes no further statement.
 }
 
 // errRoleChanged says that a statement of the store was denied after a handler. The next attempt restores the role.

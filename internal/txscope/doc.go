@@ -1,5 +1,5 @@
 // Package txscope has what a context knows about its transaction besides the transaction itself: the functions that wait
-// for its commit, and its isolation level.
+// for its commit, its isolation level and its pool.
 //
 // The executor gives each attempt of a handler a [Scope], and runs its functions after the commit. WithTx of the packages
 // middleware and pgxstore does the same for a caller's own transaction. The package exists so that those three share one

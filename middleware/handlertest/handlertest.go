@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/scratch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -51,6 +52,7 @@ func (r *rig) withRouter(
 	opts ...middleware.Option,
 ) {
 	t.Helper()
+	defer txscope.NoteBorrower(r.store.Database().DB, r.db)()
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromMetadata(keyField), opts...))
 	router.AddConsumerHandler("handlertest", "handlertest", sub, handler)

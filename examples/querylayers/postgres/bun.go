@@ -3,7 +3,7 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"errors"
+	"sync"
 
 	"github.com/uptrace/bun"
 	"github.com/uptrace/bun/dialect/pgdialect"
@@ -29,29 +29,34 @@ func (contextResolver) ResolveConn(ctx context.Context, _ bun.Query) bun.IConn {
 
 func (contextResolver) Close() error { return nil }
 
-// InBun replaces RunInTx for a database from [NewBun]: work uses db with the context that it gets, also for nested
+// InBun replaces db.RunInTx for a database from [NewBun]: work uses db with the context that it gets, also for nested
 // calls. An error of work undoes its writes. In a handler, parallel calls run one at a time.
 func InBun(ctx context.Context, db *bun.DB, level sql.IsolationLevel, work func(context.Context) error) error {
-	joined, err := middleware.JoinTx(ctx, level)
-	if err == nil {
-		step, endTurn, err := awaitTurn(ctx, joined)
-		if err != nil {
-			return err
+	if tx, ok := middleware.TxFrom(ctx); ok {
+		enclosing, _ := ctx.Value(bunStep{}).(chan struct{})
+		step, ended := bunStep{tx, enclosing}, make(chan struct{})
+		for {
+			other, isTaken := runningBunSteps.LoadOrStore(step, ended)
+			if !isTaken {
+				break
+			}
+			select {
+			case <-other.(chan struct{}):
+			case <-ctx.Done():
+				return ctx.Err()
+			}
 		}
-		defer endTurn()
-		return inSavepoint(step, joined, func() error { return work(step) })
+		defer func() { runningBunSteps.Delete(step); close(ended) }()
+		ctx = context.WithValue(ctx, bunStep{}, ended)
 	}
-	if !errors.Is(err, middleware.ErrNoTx) {
-		return err
-	}
-	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: level})
-	if err != nil {
-		return err
-	}
-	defer func() { _ = tx.Rollback() }()
-	ctx = middleware.WithTx(ctx, tx.Tx)
-	if err := work(ctx); err != nil {
-		return err
-	}
-	return middleware.Commit(ctx)
+	return middleware.RunInTx(ctx, db.DB, level, func(ctx context.Context, _ *sql.Tx) error { return work(ctx) })
 }
+
+// bunStep is equal for the calls of InBun that must take turns, because the rollback of one would undo the other.
+type bunStep struct {
+	tx        *sql.Tx
+	enclosing chan struct{} // identifies the call that they are nested in, if any
+}
+
+// runningBunSteps maps a bunStep to a channel that is closed when its running call has ended.
+var runningBunSteps sync.Map

@@ -1,5 +1,6 @@
 // Package postgres has recipes for repositories that own their transactions, on PostgreSQL. Copy the file for your query
-// layer, and savepoint.go, which all but pgx.go use. docs/guides/transactions.md explains them.
+// layer; only trm.go needs others. With database/sql, call middleware.RunInTx and copy nothing.
+// docs/guides/transactions.md explains the recipes.
 //
 // In a handler, each recipe runs its work in a savepoint of the message's transaction, so a failure undoes that work even
 // if the handler ignores the error. It returns middleware.ErrIsolation if the transaction is weaker than the level that

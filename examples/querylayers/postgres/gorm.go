@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"errors"
 
 	"gorm.io/gorm"
 
@@ -12,15 +11,17 @@ import (
 
 // InGORM replaces db.Transaction. An error of work undoes its writes.
 func InGORM(ctx context.Context, db *gorm.DB, level sql.IsolationLevel, work func(*gorm.DB) error) error {
-	db = db.WithContext(ctx) // This copies Statement. Otherwise the assignment below would affect all callers.
-	joined, err := middleware.JoinTx(ctx, level)
-	if errors.Is(err, middleware.ErrNoTx) {
-		return db.Transaction(work, &sql.TxOptions{Isolation: level})
+	_, hasTx := middleware.TxFrom(ctx)
+	if _, isNested := db.Statement.ConnPool.(gorm.TxCommitter); isNested && !hasTx { // Only db knows its transaction.
+		return db.WithContext(ctx).Transaction(work)
 	}
+	pool, err := db.DB()
 	if err != nil {
 		return err
 	}
-	db.Statement.ConnPool = joined
-	// GORM's own savepoint would not do: once ctx has ended, its rollback fails without an error.
-	return inSavepoint(ctx, joined, func() error { return work(db) })
+	return middleware.RunInTx(ctx, pool, level, func(ctx context.Context, tx *sql.Tx) error {
+		session := db.WithContext(ctx) // This copies Statement. Otherwise the next line would affect all callers.
+		session.Statement.ConnPool = tx
+		return work(session)
+	})
 }

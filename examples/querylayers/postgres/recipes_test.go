@@ -15,12 +15,16 @@ import (
 	"github.com/avito-tech/go-transaction-manager/trm/v2"
 	"github.com/avito-tech/go-transaction-manager/trm/v2/manager"
 	"github.com/avito-tech/go-transaction-manager/trm/v2/settings"
+	"github.com/jackc/pgx/v5"
 	"github.com/jmoiron/sqlx"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	gormpostgres "gorm.io/driver/postgres"
+	"gorm.io/gorm"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/postgres"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -105,6 +109,41 @@ func TestFailedAttemptUndoesTheRepositorysWrites(t *testing.T) {
 		require.ErrorIs(t, s.deposit(t.Context(), script{result: errPlanned}), errPlanned)
 		require.Zero(t, b.balance(t))
 	})
+}
+
+func TestDepositJoinsOnlyATransactionOfItsOwnPool(t *testing.T) {
+	t.Parallel()
+	b := newBank(t)
+	store := openPGX(t, b, deduplicator.Isolation(repeatableRead)).store
+	consume(t, store, func(ctx context.Context) error {
+		assert.ErrorContains(t, postgres.Deposit(ctx, b.pool, 1, 100), "another pool")
+		return postgres.Deposit(ctx, store.Database().DB, 1, 1)
+	})("1")
+	require.NoError(t, postgres.Deposit(t.Context(), b.pool, 1, 10))
+
+	conn := testdb.Must(pgx.Connect(t.Context(), b.DSN))(t)
+	defer func() { assert.NoError(t, conn.Close(t.Context())) }()
+	native := pgxstore.WithTx(t.Context(), testdb.Must(conn.Begin(t.Context()))(t))
+	require.ErrorContains(t, postgres.Deposit(native, b.pool, 1, 100), "another pool")
+	require.Equal(t, 11, b.balance(t))
+}
+
+func TestGORMNestsInTheTransactionOfItsHandle(t *testing.T) {
+	t.Parallel()
+	b := newBank(t)
+	for _, prepares := range []bool{false, true} {
+		db := testdb.Must(gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: b.pool}), &gorm.Config{PrepareStmt: prepares}))(t)
+		nest := func(ctx context.Context) error {
+			assert.ErrorIs(t, postgres.InGORM(ctx, db, sql.LevelDefault, func(tx *gorm.DB) error {
+				assert.NoError(t, postgres.InGORM(ctx, tx, sql.LevelDefault, func(tx *gorm.DB) error { return tx.Exec(increment).Error }))
+				return errPlanned
+			}), errPlanned)
+			return nil
+		}
+		require.NoError(t, nest(t.Context()))
+		consume(t, openStore(t, b.pool), nest)(strconv.FormatBool(prepares))
+		require.Zero(t, b.balance(t))
+	}
 }
 
 func TestTransactionManagerKeepsItsPropagationRules(t *testing.T) {

@@ -12,29 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 )
 
-// inSavepoint runs one step of a handler, as a transaction of the step's own would: the writes of work are undone if it
-// fails or panics, or if ctx ends. So the handler may ignore the error and carry on.
-//
-// Rolling back to a savepoint undoes everything that tx has written since, whoever wrote it. No other goroutine may use
-// tx until inSavepoint returns.
-func inSavepoint(ctx context.Context, tx *sql.Tx, work func() error) error {
-	point, err := beginSavepoint(ctx, tx)
-	if err != nil {
-		return err
-	}
-	panicked := true
-	defer func() {
-		if panicked {
-			_ = point.rollback(ctx) // If this fails, so does the message.
-		}
-	}()
-	err = work()
-	panicked = false
-	if err == nil {
-		return point.release(ctx)
-	}
-	return point.rollbackAfter(ctx, err)
-}
+// Only trm.go needs this file: its manager begins and ends a step in separate calls, which middleware.RunInTx cannot.
 
 // savepoint is the start of a step within the message's transaction.
 type savepoint struct {

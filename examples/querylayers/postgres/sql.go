@@ -3,26 +3,24 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"errors"
 
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// InTx runs work in a savepoint of the message's transaction, or outside a handler in a transaction of its own.
+// InTx is middleware.RunInTx for work that takes no context. It can replace a copy of the earlier recipe of this name.
 func InTx(ctx context.Context, db *sql.DB, level sql.IsolationLevel, work func(*sql.Tx) error) error {
-	tx, err := middleware.JoinTx(ctx, level)
-	if err == nil {
-		return inSavepoint(ctx, tx, func() error { return work(tx) })
-	}
-	if !errors.Is(err, middleware.ErrNoTx) {
+	return middleware.RunInTx(ctx, db, level, func(_ context.Context, tx *sql.Tx) error { return work(tx) })
+}
+
+// Deposit is a repository's read-modify-write, for message handlers and HTTP handlers alike.
+func Deposit(ctx context.Context, db *sql.DB, account, amount int) error {
+	return middleware.RunInTx(ctx, db, sql.LevelRepeatableRead, func(ctx context.Context, tx *sql.Tx) error {
+		var balance int
+		err := tx.QueryRowContext(ctx, "SELECT balance FROM accounts WHERE id = $1", account).Scan(&balance)
+		if err != nil {
+			return err
+		}
+		_, err = tx.ExecContext(ctx, "UPDATE accounts SET balance = $1 WHERE id = $2", balance+amount, account)
 		return err
-	}
-	if tx, err = db.BeginTx(ctx, &sql.TxOptions{Isolation: level}); err != nil {
-		return err
-	}
-	defer func() { _ = tx.Rollback() }()
-	if err := work(tx); err != nil {
-		return err
-	}
-	return tx.Commit()
+	})
 }

@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"errors"
 
 	"github.com/jmoiron/sqlx"
 
@@ -19,20 +18,5 @@ func asSQLX(tx *sql.Tx, db *sqlx.DB) *sqlx.Tx { return &sqlx.Tx{Tx: tx, Mapper: 
 
 // InSQLX replaces BeginTxx, Commit and Rollback. An error of work undoes its writes.
 func InSQLX(ctx context.Context, db *sqlx.DB, level sql.IsolationLevel, work func(*sqlx.Tx) error) error {
-	joined, err := middleware.JoinTx(ctx, level)
-	if err == nil {
-		return inSavepoint(ctx, joined, func() error { return work(asSQLX(joined, db)) })
-	}
-	if !errors.Is(err, middleware.ErrNoTx) {
-		return err
-	}
-	tx, err := db.BeginTxx(ctx, &sql.TxOptions{Isolation: level})
-	if err != nil {
-		return err
-	}
-	defer func() { _ = tx.Rollback() }()
-	if err := work(tx); err != nil {
-		return err
-	}
-	return tx.Commit()
+	return middleware.RunInTx(ctx, db.DB, level, func(_ context.Context, tx *sql.Tx) error { return work(asSQLX(tx, db)) })
 }

@@ -1,0 +1,138 @@
+package middleware
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
+)
+
+// RunInTx replaces a repository's BeginTx, Commit and Rollback. If ctx has a transaction, as in a handler, work runs in a
+// savepoint of it. Otherwise work runs in a new transaction of db at level, which RunInTx commits. Work must not end its
+// transaction, and its context carries it for [Tx], [AfterCommit] and nested calls.
+//
+// If work returns an error or panics, or if ctx ends, its writes are undone, and the AfterCommit functions of its context
+// are dropped. A handler may therefore ignore the error and carry on. If the writes cannot be undone alone, as after a
+// deadlock on MySQL, the whole transaction is rolled back: later statements fail, and so does the message's attempt. Work
+// itself must return the error of each statement. Under [Groups], a message whose work fails runs again alone.
+//
+// RunInTx does not call work, and returns a permanent error, if the transaction of ctx
+//   - has a weaker level: see [JoinTx] and [ErrIsolation];
+//   - was not begun on db, which may then be another database. Give the repository the pool of the store. Under
+//     pgxstore.Open, that is store.Database().DB.
+//
+// A savepoint covers the writes of all goroutines, so no other may use the transaction until RunInTx returns.
+func RunInTx(
+	ctx context.Context, db *sql.DB, level sql.IsolationLevel, work func(ctx context.Context, tx *sql.Tx) error,
+) error {
+	switch {
+	case db == nil:
+		return Permanent(errors.New("middleware.RunInTx: db is nil; pass the pool of the store"))
+	case work == nil:
+		return Permanent(errors.New("middleware.RunInTx: work is nil"))
+	case ctx.Value(sqldb.TxKey{}) == nil: // TxFrom would overlook the transaction of pgxstore.WithTx.
+		return runInNewTx(ctx, db, level, work)
+	}
+	if tx, ok := TxFrom(ctx); !ok || !txscope.BelongsTo(tx, db) {
+		return Permanent(errors.New("middleware.RunInTx: the context's transaction belongs to another pool than db; " +
+			"pass that pool (in a handler, store.Database().DB), or use db.BeginTx if db is another database"))
+	}
+	tx, err := JoinTx(ctx, level)
+	if err != nil {
+		return err
+	}
+	return runInSavepoint(ctx, tx, work)
+}
+
+type txWork = func(context.Context, *sql.Tx) error
+
+func runInNewTx(ctx context.Context, db *sql.DB, level sql.IsolationLevel, work txWork) error {
+	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: level})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }()
+	ctx = WithTxAt(ctx, tx, level)
+	if err := cmp.Or(work(ctx, tx), ctx.Err()); err != nil {
+		return err
+	}
+	return Commit(ctx)
+}
+
+func runInSavepoint(ctx context.Context, tx *sql.Tx, work txWork) (err error) {
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	point := savepoints.Get().(*savepoint)
+	defer savepoints.Put(point)
+	if err := point.exec(ctx, tx, "SAVEPOINT"); err != nil {
+		return err
+	}
+	isReleased := false
+	defer func() {
+		if !isReleased {
+			err = point.undo(ctx, tx, err)
+		}
+	}()
+
+	scope := &txscope.Scope{Parent: txscope.From(ctx)}
+	if err := cmp.Or(work(scope.Context(ctx), tx), ctx.Err()); err != nil {
+		return err
+	}
+	// PostgreSQL refuses this if work has ignored a failed statement.
+	if err := point.exec(ctx, tx, "RELEASE SAVEPOINT"); err != nil {
+		return err
+	}
+	isReleased = true
+	scope.RunHooks(func(hook func()) { AfterCommit(ctx, hook) })
+	return nil
+}
+
+// savepoint is a name that no other open savepoint has, since MySQL would replace that one. For the same reason the
+// prefix is not "step_", which users' copies of an earlier recipe have.
+type savepoint struct{ name string }
+
+var (
+	savepointCount atomic.Uint64
+
+	// savepoints reuses names, so that they do not fill the server's statistics of statements.
+	savepoints = sync.Pool{New: func() any { return &savepoint{fmt.Sprint("run_in_tx_", savepointCount.Add(1))} }}
+)
+
+// exec ignores the end of ctx, because the transaction can outlive that context and commit.
+func (s *savepoint) exec(ctx context.Context, tx *sql.Tx, command string) error {
+	if _, err := tx.ExecContext(context.WithoutCancel(ctx), command+" "+s.name); err != nil {
+		return fmt.Errorf("middleware.RunInTx: %s: %w", command, err)
+	}
+	return nil
+}
+
+// undo rolls back to the savepoint, or else the whole transaction. It returns cause, which is nil after a panic, and
+// wraps it only if there is more to report.
+func (s *savepoint) undo(ctx context.Context, tx *sql.Tx, cause error) error {
+	// In a transaction group a statement waits only briefly for a lock, so the work might succeed in a transaction of
+	// its own. The message runs again in one, even if the handler ignores this error.
+	errAlone := core.Alone(ctx)
+	err := s.exec(ctx, tx, "ROLLBACK TO SAVEPOINT")
+	if err == nil {
+		err = s.exec(ctx, tx, "RELEASE SAVEPOINT")
+	}
+	switch {
+	case err != nil:
+		// Either the writes are still there, or the server has ended the transaction and would commit each later
+		// statement by itself.
+		err = errors.Join(cause, err)
+		core.Abort(ctx, tx, err)
+		return err
+	case errAlone != nil:
+		return errors.Join(cause, errAlone)
+	}
+	return cause
+}
