@@ -656,6 +656,34 @@ func ExampleGroups() {
 	log.Print(router.Run(ctx))
 }
 
+func ExampleRunInTx() {
+	db, remove := tenApples()
+	defer remove()
+
+	// take is a repository's transaction. In a handler, or nested as below, it becomes a savepoint.
+	take := func(ctx context.Context, count int) error {
+		return middleware.RunInTx(ctx, db, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
+			var left int
+			err := tx.QueryRowContext(ctx, "UPDATE stock SET quantity = quantity - ? RETURNING quantity", count).Scan(&left)
+			middleware.AfterCommit(ctx, func() { fmt.Println(left, "apples") })
+			if left < 0 {
+				return errors.New("too few apples")
+			}
+			return err
+		})
+	}
+	err := middleware.RunInTx(context.Background(), db, sql.LevelDefault, func(ctx context.Context, _ *sql.Tx) error {
+		fmt.Println(take(ctx, 12)) // Only this step is undone.
+		return take(ctx, 1)
+	})
+	if err != nil {
+		panic(err)
+	}
+	// Output:
+	// too few apples
+	// 9 apples
+}
+
 func ExampleJoinTx() {
 	db, remove := tenApples()
 	defer remove()
