@@ -16,7 +16,7 @@ import (
 
 // The permissions of docs/brokers/rabbitmq.md.
 const (
-	groupOnly     = `^TOPIC\.group(\.|$)`
+	groupOnly     = `^TOPIC\.group([. ]|$)`
 	groupAndTopic = `^TOPIC(\.group(\.|$)|$)`
 )
 

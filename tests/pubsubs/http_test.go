@@ -137,9 +137,10 @@ func TestHTTPResponseHasTheHandlersStatus(t *testing.T) {
 		protect     func(*testing.T, *app.App, *message.Router)
 		uncommitted int // The status if the handler has set 201, and its transaction is then rolled back.
 	}{
-		"plugin":       {plugin(), http.StatusOK}, // The message is held, so it is safe.
-		"ReturnErrors": {plugin(middleware.ReturnErrors()), http.StatusInternalServerError},
-		"plain":        {protectPlainly, http.StatusInternalServerError},
+		"plugin":             {plugin(), http.StatusOK}, // The message is held, so it is safe.
+		"ReturnErrors":       {plugin(middleware.ReturnErrors()), http.StatusInternalServerError},
+		"NewFailureHandling": {protectWithPoisonQueue, http.StatusOK}, // The message is poisoned, so it is safe.
+		"plain":              {protectPlainly, http.StatusInternalServerError},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -175,6 +176,13 @@ func TestHTTPResponseHasTheHandlersStatus(t *testing.T) {
 			assert.Equal(t, []int{1}, a.Effects(t, "order"))
 		})
 	}
+}
+
+func protectWithPoisonQueue(t *testing.T, a *app.App, router *message.Router) {
+	t.Helper()
+	poison := testdb.Must(goChannel(t).Publisher())(t)
+	router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(a.Store, poison, nil, "poison", middleware.Logger(a.Logger)))(t))
+	protectPlainly(t, a, router)
 }
 
 func protectPlainly(t *testing.T, a *app.App, router *message.Router) {

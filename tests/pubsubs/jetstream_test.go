@@ -44,37 +44,39 @@ func startNATS(t *testing.T) string {
 
 // jetStream creates its consumers in advance. The client deletes those that it created when it unsubscribes, and
 // the replay that follows would hide a message lost at shutdown.
-func jetStream(maxAckPending int) contract.Opener {
+func jetStream(maxAckPending int, deadline time.Duration) contract.Opener {
 	return func(t *testing.T, topics ...string) contract.PubSub {
 		url := startNATS(t)
 		createConsumers(t, url, topics, func(string) *nats.ConsumerConfig {
 			return &nats.ConsumerConfig{
 				Durable: durableName, DeliverGroup: durableName, DeliverSubject: nats.NewInbox(),
-				AckPolicy: nats.AckExplicitPolicy, AckWait: contract.AckDeadline, MaxAckPending: maxAckPending,
+				AckPolicy: nats.AckExplicitPolicy, AckWait: deadline, MaxAckPending: maxAckPending,
 			}
 		})
-		return natsClients(url, contract.AckDeadline, nats.ManualAck())
+		return natsClients(url, deadline, nats.ManualAck())
 	}
 }
 
 // jetStreamPull uses the newer package jetstream.
-func jetStreamPull(t *testing.T, topics ...string) contract.PubSub {
-	url := startNATS(t)
-	createConsumers(t, url, topics, func(topic string) *nats.ConsumerConfig {
-		return &nats.ConsumerConfig{
-			Durable: "watermill__" + topic, AckPolicy: nats.AckExplicitPolicy, AckWait: contract.AckDeadline,
+func jetStreamPull(deadline time.Duration) contract.Opener {
+	return func(t *testing.T, topics ...string) contract.PubSub {
+		url := startNATS(t)
+		createConsumers(t, url, topics, func(topic string) *nats.ConsumerConfig {
+			return &nats.ConsumerConfig{
+				Durable: "watermill__" + topic, AckPolicy: nats.AckExplicitPolicy, AckWait: deadline,
+			}
+		})
+		return contract.PubSub{
+			Publisher: func() (message.Publisher, error) {
+				return jetstream.NewPublisher(jetstream.PublisherConfig{URL: url, Logger: watermill.NopLogger{}})
+			},
+			Subscriber: func() (message.Subscriber, error) {
+				return jetstream.NewSubscriber(jetstream.SubscriberConfig{
+					URL: url, Logger: watermill.NopLogger{}, AckWaitTimeout: deadline,
+					ResourceInitializer: jetstream.ExistingConsumer(nil, ""),
+				})
+			},
 		}
-	})
-	return contract.PubSub{
-		Publisher: func() (message.Publisher, error) {
-			return jetstream.NewPublisher(jetstream.PublisherConfig{URL: url, Logger: watermill.NopLogger{}})
-		},
-		Subscriber: func() (message.Subscriber, error) {
-			return jetstream.NewSubscriber(jetstream.SubscriberConfig{
-				URL: url, Logger: watermill.NopLogger{}, AckWaitTimeout: contract.AckDeadline,
-				ResourceInitializer: jetstream.ExistingConsumer(nil, ""),
-			})
-		},
 	}
 }
 
@@ -125,7 +127,7 @@ func TestJetStreamWithoutManualAckLosesNothingWhileRunning(t *testing.T) {
 
 func TestJetStreamShutsDownWithABacklog(t *testing.T) {
 	t.Parallel()
-	s := contract.Start(t, contract.Row{Open: jetStreamPull, Deadline: contract.AckDeadline})
+	s := contract.Start(t, contract.Row{Open: jetStreamPull(ackDeadline), Deadline: contract.AckDeadline})
 	s.Stop()
 	numbers := make([]int, 50)
 	for i := range numbers {

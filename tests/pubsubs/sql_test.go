@@ -17,12 +17,12 @@ import (
 
 const pollInterval = 50 * time.Millisecond
 
-func sqlV3(driver testdb.Driver) contract.Opener {
+func sqlV3(driver testdb.Driver, deadline time.Duration) contract.Opener {
 	return func(t *testing.T, _ ...string) contract.PubSub {
 		db := testdb.Open(t, driver)
 		config := sql3.SubscriberConfig{
 			SchemaAdapter: sql3.DefaultPostgreSQLSchema{}, OffsetsAdapter: sql3.DefaultPostgreSQLOffsetsAdapter{},
-			InitializeSchema: true, AckDeadline: new(contract.AckDeadline), PollInterval: pollInterval, ResendInterval: pollInterval,
+			InitializeSchema: true, AckDeadline: new(deadline), PollInterval: pollInterval, ResendInterval: pollInterval,
 		}
 		if driver == testdb.MySQL {
 			config.SchemaAdapter, config.OffsetsAdapter = sql3.DefaultMySQLSchema{}, sql3.DefaultMySQLOffsetsAdapter{}
@@ -36,11 +36,11 @@ func sqlV3(driver testdb.Driver) contract.Opener {
 	}
 }
 
-func sqlV4(driver testdb.Driver) contract.Opener {
+func sqlV4(driver testdb.Driver, deadline time.Duration) contract.Opener {
 	if driver == testdb.MySQL {
-		return sqlV4With(driver, sql4.DefaultMySQLSchema{}, sql4.DefaultMySQLOffsetsAdapter{}, contract.AckDeadline)
+		return sqlV4With(driver, sql4.DefaultMySQLSchema{}, sql4.DefaultMySQLOffsetsAdapter{}, deadline)
 	}
-	return sqlV4With(driver, sql4.DefaultPostgreSQLSchema{}, sql4.DefaultPostgreSQLOffsetsAdapter{}, contract.AckDeadline)
+	return sqlV4With(driver, sql4.DefaultPostgreSQLSchema{}, sql4.DefaultPostgreSQLOffsetsAdapter{}, deadline)
 }
 
 func sqlQueue(batchSize int, deadline time.Duration) contract.Opener {

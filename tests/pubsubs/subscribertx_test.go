@@ -20,7 +20,7 @@ func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
 		open  contract.Opener
 		write func(context.Context) error
 	}{
-		"v3, taken for granted": {sqlV3(testdb.MySQL), func(ctx context.Context) error {
+		"v3, taken for granted": {sqlV3(testdb.MySQL, ackDeadline), func(ctx context.Context) error {
 			tx, _ := sql3.TxFromContext(ctx)
 			_, err := tx.ExecContext(ctx, "SELECT 1")
 			return err

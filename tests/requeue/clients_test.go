@@ -46,7 +46,8 @@ func clients() []client {
 		{"kafka unchanged clients", func(s *site) {
 			addresses := s.onKafka()
 			s.publisher = brokers.Open(kafka.NewPublisher(kafkashard.PublisherConfig(addresses), nil))(s)
-			s.subscriber = brokers.Open(kafka.NewSubscriber(kafkashard.SubscriberConfig(addresses, s.topic), nil))(s)
+			subscriber := brokers.Open(kafka.NewSubscriber(kafkashard.SubscriberConfig(addresses, s.topic), nil))(s)
+			s.subscriber = struct{ message.Subscriber }{subscriber} // The topics exist, so it needs no SubscribeInitialize.
 		}},
 	}
 	servers := []services.Name{services.AMQP4}

@@ -33,4 +33,9 @@ type Row struct {
 	Ordered  bool          // One instance receives a topic in order, also after an outage or a restart.
 	Deadline time.Duration // When the subscriber abandons a message; zero is never.
 	Options  []middleware.Option
+
+	CannotCreate  bool // NewFailureHandling gets no subscriber, because that cannot create the poison topic.
+	StoresNothing bool // A publish succeeds only while the topic has a reader.
+
+	isPlain bool // The service has the plain middlewares instead of the plugin.
 }

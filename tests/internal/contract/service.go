@@ -68,10 +68,20 @@ func Start(t *testing.T, row Row) *Service {
 // Start runs a new router.
 func (s *Service) Start(t *testing.T) {
 	t.Helper()
-	router := s.Router(t, s.Plugin(append(slices.Clip(s.row.Options), middleware.KeepOrder(app.Entity))...))
-	router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(s.watchAck))
 	subscriber, publisher := testdb.Must(s.Clients.Subscriber())(t), testdb.Must(s.Clients.Publisher())(t)
-	router.AddHandler(HandlerName, s.In, subscriber, s.Out, publisher, s.handle)
+	var router *message.Router
+	if s.row.isPlain {
+		router = s.plainRouter(t, publisher, subscriber)
+		router.AddConsumerHandler(HandlerName, s.In, subscriber, func(msg *message.Message) error {
+			_, err := s.handle(msg)
+			return err
+		})
+		CloseAtEnd(s.owner, publisher)
+	} else {
+		router = s.Router(t, s.Plugin(append(slices.Clip(s.row.Options), middleware.KeepOrder(app.Entity))...))
+		router.AddHandler(HandlerName, s.In, subscriber, s.Out, publisher, s.handle)
+	}
+	router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(s.watchAck))
 	s.Stop = routers.Run(s.owner, router)
 }
 

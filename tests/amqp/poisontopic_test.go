@@ -1,0 +1,135 @@
+package amqp_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+)
+
+// groupsPoisonTopic is named as in the manual.
+func (f *fixture) groupsPoisonTopic() string {
+	topic := f.topic + ".group.poison"
+	f.Cleanup(func() { rabbitmq.Drop(f, f.url, topic, 1, "group") })
+	return topic
+}
+
+func (f *fixture) failedMessage() *message.Message {
+	msg := newMessage("a", "1")
+	msg.Metadata[envelope.PoisonedReason], msg.Metadata[envelope.PoisonedTopic] = "failed", f.topic
+	return msg
+}
+
+func TestLeastPermissionsCoverThePoisonTopic(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		poison, config := f.groupsPoisonTopic(), f.config(oneShard, f.user(permissions{groupAndTopic, groupOnly, groupAndTopic}))
+		require.NoError(f, f.subscriber(config).InitializePoisonTopic(poison))
+		require.NoError(f, f.publisher(config).Publish(poison, f.failedMessage()))
+		rabbitmq.Drop(f, f.url, poison, 1, "group")
+		rabbitmq.Drop(f, f.url, f.topic, 1, "group")
+
+		hashed := amqpshard.ConsistentHash(config.URLs[0], "group", 1)
+		require.NoError(f, f.watermillSubscriber(hashed).InitializePoisonTopic(poison))
+		require.NoError(f, f.watermillPublisher(hashed).Publish(poison, f.failedMessage()))
+	})
+}
+
+func TestPoliciesOfThePoisonQueueAreReported(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		poison := *f
+		poison.topic = f.groupsPoisonTopic()
+		poison.policy(0, `{"message-ttl":60000,"expires":600000}`)
+		subscriber := f.subscriber(f.config(oneShard, func(c *amqpshard.Config) { c.ManagementURL = f.managementURL() }))
+		require.NoError(f, subscriber.SubscribeInitialize(poison.topic))
+		r := brokers.ReadAhead(f, subscriber, f.topic, 1)
+		r.AwaitWarning(fmt.Sprintf("%q: the policy setting message-ttl", poison.topic))
+		r.AwaitWarning(fmt.Sprintf("%q: the policy setting expires", poison.topic))
+	})
+}
+
+func TestPoisonQueueOfAWatermillConfigIsChecked(t *testing.T) {
+	const sharing = "is bound to the same queue"
+	for name, test := range map[string]struct {
+		hasFixedName, isKnown bool
+		arguments             amqp.Table
+		atStart, afterFailure string
+	}{
+		"a queue for each topic":              {isKnown: true},
+		"a time to live":                      {isKnown: true, arguments: amqp.Table{"x-message-ttl": 600_000}, atStart: "x-message-ttl"},
+		"a fixed name":                        {isKnown: true, hasFixedName: true, atStart: sharing},
+		"a fixed name and Watermill's set-up": {hasFixedName: true, afterFailure: sharing},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				poison, config, log := f.groupsPoisonTopic(), f.plain(test.arguments), logs.NewRecorder()
+				if test.hasFixedName {
+					config.Queue.GenerateName = stock.GenerateQueueNameConstant(f.plainQueue())
+				}
+				subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
+				initialize := subscriber.SubscribeInitialize
+				if test.isKnown {
+					initialize = subscriber.InitializePoisonTopic
+				}
+				require.NoError(f, initialize(poison))
+				require.NoError(f, initialize(poison))
+				messages := f.subscribe(subscriber)
+				requireWarning := func(want string) {
+					if want == "" {
+						require.Empty(f, log.Errors())
+						return
+					}
+					require.Len(f, log.Errors(), 1)
+					require.ErrorContains(f, log.Errors()[0].Err, want)
+				}
+				requireWarning(test.atStart)
+				if test.afterFailure != "" {
+					require.NoError(f, f.watermillPublisher(config).Publish(poison, f.failedMessage()))
+					f.receive(messages).Ack()
+					requireWarning(test.afterFailure)
+				}
+			})
+		})
+	}
+}
+
+func TestMessageForOneReaderReachesNoOther(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		own := f.config(func(c *amqpshard.Config) { c.Group = "own" })
+		f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 2, "hashed") })
+		hashed, single := amqpshard.ConsistentHash(f.url, "hashed", 2), f.plain(nil)
+		single.Exchange.AutoDeleted = true
+		readers := map[envelope.Origin]<-chan *message.Message{
+			{Group: "own"}:          f.subscribe(f.subscriber(own)),
+			{Group: "hashed"}:       f.subscribe(f.watermillSubscriber(hashed)),
+			{Queue: f.plainQueue()}: f.subscribe(f.watermillSubscriber(single)),
+		}
+		for _, publisher := range []message.Publisher{f.publisher(own), f.watermillPublisher(hashed)} {
+			send := func(target envelope.Origin) error {
+				msg := newMessage("a", fmt.Sprint(target))
+				msg.SetContext(envelope.OnlyFor(f.Context(), target))
+				return publisher.Publish(f.topic, msg)
+			}
+			for _, gone := range []envelope.Origin{{Group: "gone"}, {Queue: f.topic}, {Group: strings.Repeat("x", 300)}} {
+				require.ErrorIs(f, send(gone), amqpshard.ErrNoGroup)
+			}
+			for origin := range readers {
+				require.NoError(f, send(origin))
+			}
+			for origin, messages := range readers {
+				msg := brokers.Take(f, messages, 1)[0]
+				require.Equal(f, fmt.Sprint(origin), string(msg.Payload))
+				require.Equal(f, origin, envelope.OriginFrom(msg.Context()))
+			}
+		}
+	})
+}
