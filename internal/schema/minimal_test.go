@@ -74,6 +74,22 @@ func TestMinimalStoreStaysInItsSchemaWhenTheSearchPathChanges(t *testing.T) {
 	wantTables(t, other)
 }
 
+func TestMinimalStoreKeepsItsTablesWhenALaterSchemaGetsAFullStore(t *testing.T) {
+	t.Parallel()
+	home, shared := testdb.Create(t, testdb.PGX), testdb.Create(t, testdb.PGX)
+	db, other := home.With(t, "search_path", home.Name+","+shared.Name).Open(t), shared.Open(t)
+	open(t, db, deduplicator.MinimalTables())
+	open(t, other)
+
+	works(t, open(t, db, deduplicator.MinimalTables()))
+	wantTables(t, home, "entity_versions", "processed_messages")
+
+	open(t, db)
+	testdb.Want(t, home.Open(t), schema.Latest(), "SELECT MAX(step) FROM schema_steps")
+	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM processed_messages")
+	testdb.Want(t, other, 0, "SELECT COUNT(*) FROM processed_messages")
+}
+
 func TestLastTableEndsTheFirstStep(t *testing.T) {
 	t.Parallel()
 	for _, dialect := range []sqldb.Dialect{sqldb.PostgreSQL, sqldb.MySQL, sqldb.SQLite} {
