@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -73,6 +74,24 @@ func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 	failure.Err = fmt.Errorf("%w; %s", failure.Err, advice)
 	h.Failure = &failure
 	return nil
+}
+
+// isReplacedOriginal reports whether a message whose key is taken is a copy of one that a correction has replaced.
+//
+// A message that fails before its claim normally blocks its entity even if its key is taken, since the middlewares may
+// yet give it another key. Of this one, an operator has decided that it is no event of its own.
+func (e *Executor) isReplacedOriginal(ctx context.Context, msg *message.Message, id *identity) (bool, error) {
+	replaced, err := e.Policy.Store.Held().Replaced(ctx, sqldb.EncodeKey(e.Route.Handler), msg.Payload)
+	return slices.ContainsFunc(replaced, func(row heldstore.Message) bool {
+		original := e.storedIdentity(ctx, &row)
+		return original.key == id.key && original.entity == id.entity
+	}), err
+}
+
+// replacedFailure turns the failure of such a copy into a conflict, which blocks nothing.
+func replacedFailure(failure *Failure) *Failure {
+	return newFailure(heldstore.Conflict, fmt.Errorf("middleware: a correction has replaced this message, "+
+		"so skip this copy of it; it has failed with: %w", failure.Err))
 }
 
 // ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release stored it last.

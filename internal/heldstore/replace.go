@@ -16,6 +16,25 @@ import (
 // except an event whose sequence has gone past it. So each is stored as event 1 of this entity, whose sequence is at 2.
 const ReplacedLane = "ordering_replaced_by_correction"
 
+// fromSkipped gives skipped messages the columns of held ones.
+const fromSkipped = " FROM (SELECT s.*, skipped_at AS due_at FROM {skipped_messages} s) h"
+
+// Replaced returns the replaced originals that have a payload. It leaves out damaged ones. They are stored under their
+// corrections' surrogate keys, so no index leads to them, and Key is left empty. Handler is given as it is stored.
+func (t *Table) Replaced(ctx context.Context, handler string, payload []byte) ([]Message, error) {
+	if payload == nil {
+		payload = []byte{} // Nil would be NULL.
+	}
+	found, err := t.read(ctx, handler, fromSkipped+whereEntity+" AND payload = ?", handler, ReplacedLane, payload)
+	if err != nil && !errors.Is(err, errDamaged) {
+		return nil, err
+	}
+	for i := range found {
+		found[i].Key = ""
+	}
+	return found, nil
+}
+
 // WithKey returns the held and skipped messages that have a key, with their payloads. It leaves out damaged ones.
 // Handler and key are given as they are stored.
 func (t *Table) WithKey(ctx context.Context, handler, key string) ([]Original, error) {
@@ -23,7 +42,7 @@ func (t *Table) WithKey(ctx context.Context, handler, key string) ([]Original, e
 	for _, skipped := range []bool{false, true} {
 		from := " FROM {held_messages}"
 		if skipped {
-			from = " FROM (SELECT s.*, skipped_at AS due_at FROM {skipped_messages} s) h"
+			from = fromSkipped
 		}
 		found, err := t.read(ctx, handler, from+whereKey, handler, key)
 		if err != nil && !errors.Is(err, errDamaged) {
