@@ -219,10 +219,33 @@ type Original struct {
 	Skipped bool
 }
 
-func selectOriginals(d sqldb.Dialect) string {
-	columns := IdentityColumns(d) + ", topic, reason, error, attempts, metadata"
-	return d.Find("0 AS skipped, "+columns, "{held_messages}", "message_key") + " UNION ALL " +
-		d.Find("1 AS skipped, "+columns, "{skipped_messages}", "message_key")
+func selectOriginals(db *sqldb.Database) string {
+	d := db.Dialect
+	find := func(skipped, table string) string {
+		columns := skipped + " AS skipped, " + IdentityColumns(d) + ", topic, reason, error, attempts, metadata"
+		if d != sqldb.PostgreSQL || sqldb.IsCitus(db) {
+			return d.Find(columns, table, "message_key")
+		}
+		return "SELECT f.* FROM " + d.From() + " CROSS JOIN LATERAL (SELECT " + columns + FirstWithKey(d, table, "?", "r.k") + ") AS f"
+	}
+	return find("0", "{held_messages}") + " UNION ALL " + find("1", "{skipped_messages}")
+}
+
+// FirstWithKey completes a query for one held or skipped message. Handler and key are expressions, and key has no
+// parameter.
+//
+// These tables are usually empty, and PostgreSQL keeps the plan that it has made for them until they are analyzed. That
+// plan scans the table, or any index that begins with the handler, so after a burst of failures it reads every row.
+// There is no index hint. Instead, the query asks for an order that only the key's index has, and for a range, since the
+// planner ignores the order of a constant. The series makes sorting look more expensive than using that index. It is not
+// evaluated unless a row is found.
+func FirstWithKey(d sqldb.Dialect, table, handler, key string) string {
+	where := " WHERE o.consumer_name = " + handler + " AND o.message_key "
+	if d != sqldb.PostgreSQL {
+		return " FROM " + table + " o" + where + "= " + key + " LIMIT 1"
+	}
+	return " FROM " + table + " o, generate_series(1, 100)" + where + "BETWEEN " + key + " AND " + key +
+		" ORDER BY o.message_key LIMIT 1"
 }
 
 // Originals returns the held and skipped messages of a handler that have one of the wanted keys.
