@@ -10,6 +10,7 @@
 //	combined.go       the combined claim: that insert, the hold check and the guard in one statement
 //	group.go          where a group's keys are claimed: Tx.claimAll
 //	recorded.go       reading a key that was claimed before
+//	lookup.go         recognizing duplicates without a transaction
 //	held.go           transactions that change a claim and a held message together
 //	process.go        attempts, retries, and finding out what became of a commit
 //	session.go        how a message's and a group's transaction begin and end; chain.go has the third kind

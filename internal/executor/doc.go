@@ -7,6 +7,7 @@
 //
 //	job.go          reads the key, the entity and the version from the message
 //	executor.go     chooses the batch, and splits it after a failure
+//	lookup.go       drops the duplicates of a replay before they take a transaction
 //	claim.go        hands the keys to package core, whose Tx.claimOne and Tx.claimAll claim them
 //	transaction.go  everything between the claim and the commit, in order
 //	lanes.go        the hold check

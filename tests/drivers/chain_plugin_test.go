@@ -88,7 +88,7 @@ func TestChainedMessageTakesTwoRoundTrips(t *testing.T) {
 			database = database.Through(t, func(upstream string) string { return w.listen(t, upstream) })
 			store := chainStore(t, c.driver, database.DSN+c.settings)
 			for _, m := range modes() {
-				if m.pipelined != 3 || m.plain {
+				if m.pipelined != 3 || m.plain || m.mixed {
 					continue
 				}
 				got := m.perChainedMessage(t, store, &w.roundTrips, settings)
@@ -129,6 +129,27 @@ func (m mode) perChainedMessage(t *testing.T, store *deduplicator.Store, counter
 	stop()
 	require.Len(t, transactions, wave, m.name)
 	return least
+}
+
+func TestReplayInAChainAppliesEachNewMessageOnceAndInOrder(t *testing.T) {
+	t.Parallel()
+	db := testdb.Create(t, testdb.PGX)
+	broker, router := aheadtest.New(1), chainedRouter(chainStore(t, stores.OpenDB, db.DSN), nil)
+	var want, committed []string
+	router.AddConsumerHandler("stock", "in", broker, func(msg *message.Message) error {
+		middleware.AfterCommit(msg.Context(), func() { committed = append(committed, msg.UUID) })
+		return nil
+	})
+	stop := routers.Run(t, router)
+	for last := wave; last <= 3*wave; last += wave {
+		broker.Add(0, events(1, last)...)
+	}
+	broker.Wait()
+	stop()
+	for _, msg := range events(1, 3*wave) {
+		want = append(want, msg.UUID)
+	}
+	require.Equal(t, want, committed)
 }
 
 // A call that would meet its deadline alone must not fail because it has waited in a chain.

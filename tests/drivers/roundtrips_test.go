@@ -33,6 +33,7 @@ type mode struct {
 	outputs   int
 	plain     bool // The plain middlewares take the plugin's place.
 	duplicate bool // Every message is the first one again.
+	mixed     bool // Each message follows one of the other kind, new or duplicate, which is not measured.
 
 	ordinary, pipelined int64 // round trips on PostgreSQL
 }
@@ -50,7 +51,11 @@ func modes() []mode {
 		{name: "first seen", options: with(middleware.SequenceFromFirstSeen(byEntity, byVersion)), ordinary: 4, pipelined: 3},
 		{name: "two outputs", outputs: 2, options: with(keepOrder), ordinary: 6, pipelined: 3},
 		{name: "Trail", options: with(keepOrder, middleware.Trail()), ordinary: 5, pipelined: 4},
-		{name: "a duplicate", options: with(keepOrder), duplicate: true, ordinary: 4, pipelined: 3},
+		{name: "a duplicate", options: with(keepOrder), duplicate: true, mixed: true, ordinary: 4, pipelined: 3},
+		{name: "between duplicates", mixed: true, ordinary: 4, pipelined: 3},
+		{name: "plain between duplicates", plain: true, mixed: true, ordinary: 4, pipelined: 3},
+		{name: "a replay", options: with(keepOrder), duplicate: true, ordinary: 1, pipelined: 1},
+		{name: "a plain replay", plain: true, options: with(rejectStale), duplicate: true, ordinary: 1, pipelined: 1},
 		{name: "plain", plain: true, options: with(rejectStale), ordinary: 4, pipelined: 3},
 		{name: "plain with an output", plain: true, outputs: 1, ordinary: 5, pipelined: 4},
 	}
@@ -158,21 +163,27 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 	}
 	defer routers.Run(t, router)()
 
-	const messages = 20
-	least, effects := int64(math.MaxInt64), int64(messages)
-	for i := 1; i <= messages; i++ {
+	sent := map[string]bool{}
+	send := func(i int, isDuplicate bool) {
 		number := strconv.Itoa(i)
-		if m.duplicate {
-			number, effects = "1", 1
+		if isDuplicate {
+			number = "1"
 		}
+		sent[number] = true
 		msg := message.NewMessage(number, nil)
 		msg.Metadata = message.Metadata{"entity": "a", "version": number}
-		before := counter.Load()
 		require.NoError(t, broker.Publish("in", msg))
-		if i > 1 {
-			least = min(least, counter.Load()-before)
-		}
 	}
-	require.Equal(t, effects, calls.Load(), m.name)
+	send(1, false)
+	least := int64(math.MaxInt64)
+	for i := 2; i <= 20; i++ {
+		if m.mixed {
+			send(i, !m.duplicate)
+		}
+		before := counter.Load()
+		send(i, m.duplicate)
+		least = min(least, counter.Load()-before)
+	}
+	require.EqualValues(t, len(sent), calls.Load(), m.name)
 	return least
 }

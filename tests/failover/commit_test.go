@@ -125,6 +125,13 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 				testdb.NoError(t, finish())
 			})
 		}
+		t.Run(driver+"/a replay waits", func(t *testing.T) {
+			deliver := beginReplay(t, store)
+			finish := server.start(t, func() error {
+				return errors.Join(process(t.Context(), local, t.Name()), deliver(t.Name()))
+			})
+			testdb.NoError(t, finish())
+		})
 		t.Run(driver+"/a cancelled look-up finds nothing", func(t *testing.T) {
 			testdb.NoError(t, process(t.Context(), local, t.Name()))
 			ctx, cancel := context.WithCancel(t.Context())
@@ -224,6 +231,27 @@ func TestDuplicateWaitsForTheSemiSynchronousReplica(t *testing.T) {
 			testdb.NoError(t, finish())
 		})
 	}
+
+	t.Run("replay", func(t *testing.T) {
+		testdb.NoError(t, process(t.Context(), store, t.Name()))
+		deliver := beginReplay(t, store)
+		finish := server.start(t, func() error { return deliver(t.Name()) })
+		testdb.NoError(t, finish())
+	})
+	t.Run("a look-up trusts only the primary", func(t *testing.T) {
+		for _, setting := range []string{"read_only", "server_id"} {
+			beginReplay(t, store)
+			testdb.Exec(t, admin, "SET GLOBAL "+setting+" = @@global."+setting+" + 1")
+			if core.EngineOf(store).IsDuplicate(t.Context(), claimOf(replayedKey)) {
+				t.Errorf("a server with another %s has proved a duplicate", setting)
+			}
+			inGroup := must(core.EngineOf(store).Duplicates(t.Context(), []core.Claim{claimOf(replayedKey)}))(t)
+			if setting == "read_only" && inGroup[0] {
+				t.Error("a read-only server has proved a group's duplicate")
+			}
+			testdb.Exec(t, admin, "SET GLOBAL "+setting+" = @@global."+setting+" - 1")
+		}
+	})
 
 	t.Run("warning", func(t *testing.T) {
 		testdb.Exec(t, admin, "SET GLOBAL rpl_semi_sync_master_timeout = 1") // Open writes too.

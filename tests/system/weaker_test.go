@@ -18,7 +18,7 @@ import (
 
 var (
 	breaks    = regexp.MustCompile(`(?m)^Breaks: (.+)$`)
-	namedTest = regexp.MustCompile(`(?m)^Test: (\S+) (\S+)$`) // a package of the root module, and a test in it
+	namedTest = regexp.MustCompile(`(?m)^Test: (\S+) (\S+)$`) // a package, from the root, and a test in it
 )
 
 // TestWeakerRules takes one rule after the other out of a copy of the code, and expects the simulator or
@@ -61,7 +61,8 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 			switch {
 			case env.Number(t, "RULES_WEAKER", 0) == 0:
 			case named != nil:
-				expectViolation(t, dir, string(promise[1]), suite{pkg: named[1], flags: []string{"-test.run=^" + named[2] + "$"}})
+				pkg := filepath.Join(dir, named[1]) // It may be in either module.
+				expectViolation(t, pkg, string(promise[1]), suite{pkg: ".", flags: []string{"-test.run=^" + named[2] + "$"}})
 			case bytes.Contains(patch, []byte("\nNeeds: overlapping transactions\n")):
 				expectViolation(t, tests, string(promise[1]), realServers)
 			default:

@@ -1,0 +1,400 @@
+package middleware_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// duplicatesBeforeReplay is how many duplicates in a row take a transaction.
+const duplicatesBeforeReplay = 8
+
+// replayCost is what messages have asked of the database.
+type replayCost struct{ lookups, transactions int64 }
+
+var (
+	lookupOnly      = replayCost{lookups: 1}
+	transactionOnly = replayCost{transactions: 1}
+	lookupInVain    = replayCost{lookups: 1, transactions: 1}
+)
+
+const replayShards = 12
+
+// replayRig is a rig that counts the look-ups and the transactions of its messages.
+type replayRig struct {
+	*rig
+	shards   *aheadtest.Broker
+	poisoned topic
+
+	lookups, transactions atomic.Int64
+	fault                 atomic.Pointer[sqlhook.Hook] // It sees each look-up, and the beginning of each transaction.
+}
+
+type replayCountKey struct{}
+
+func newReplayRig(base *rig, opts ...deduplicator.Option) *replayRig {
+	r := &replayRig{rig: base, shards: aheadtest.New(replayShards)}
+	r.open(testdb.Hook(r, r.db, func(ctx context.Context, e sqlhook.Event) error {
+		switch {
+		case ctx.Value(replayCountKey{}) == nil:
+			return nil
+		case e.Step == sqlhook.Begin:
+			r.transactions.Add(1)
+		case e.Step == sqlhook.Statement && !e.InTx && strings.HasPrefix(e.Query, "SELECT fingerprint"):
+			r.lookups.Add(1)
+		default:
+			return nil
+		}
+		if fault := r.fault.Load(); fault != nil {
+			return (*fault)(ctx, e)
+		}
+		return nil
+	}), opts...)
+	return r
+}
+
+// start runs the handler "stock": under the plugin if the name of the test says so, and otherwise under the middlewares.
+func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+	r.Helper()
+	counted := before(func(msg *message.Message) error {
+		msg.SetContext(context.WithValue(msg.Context(), replayCountKey{}, true))
+		return nil
+	})
+	if strings.Contains(r.Name(), "Plugin") {
+		r.router.AddMiddleware(counted)
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	} else {
+		log := middleware.Logger(r.router.Logger())
+		r.router.AddMiddleware(must(middleware.NewFailureHandling(r.store, &r.poisoned, nil, "poison", log))(r), counted,
+			must(middleware.NewDeduplication(r.store, byID, append(opts, log)...))(r))
+	}
+	r.router.AddConsumerHandler("stock", "orders", r.shards, handler)
+	r.run(r.router)
+}
+
+// send returns the cost of messages once they are acked.
+func (r *replayRig) send(messages ...*message.Message) replayCost {
+	r.shards.Add(0, messages...)
+	r.shards.Wait()
+	return replayCost{lookups: r.lookups.Swap(0), transactions: r.transactions.Swap(0)}
+}
+
+func replayedEvent() *message.Message { return orderEvent("old", "old", "1") }
+
+// beginReplay sends one event until a look-up drops it.
+func (r *replayRig) beginReplay() {
+	r.Helper()
+	for range 1 + duplicatesBeforeReplay {
+		r.send(replayedEvent())
+	}
+	wantEqual(r, lookupOnly, r.send(replayedEvent()))
+}
+
+// setAside counts the messages that are held or poisoned.
+func (r *replayRig) setAside() int {
+	if strings.Contains(r.Name(), "Plugin") {
+		return r.count("SELECT COUNT(*) FROM held_messages")
+	}
+	return len(r.poisoned.messages())
+}
+
+// operateOn applies an action to the held message that is the newest.
+func (r *replayRig) operateOn(action operate.Action) {
+	r.Helper()
+	newest := operate.Filter{IDs: []int64{int64(r.count("SELECT MAX(id) FROM held_messages"))}}
+	_, _, err := operate.Do(r.Context(), r.store, must(operate.Preview(r.Context(), r.store, action, newest))(r), "ann", "test")
+	noError(r, err)
+}
+
+// inReplaySetUps runs a test under the middlewares, also on two tables, and under the plugin.
+func inReplaySetUps(t *testing.T, where func(*testing.T, func(*rig)), test func(*rig)) {
+	t.Helper()
+	t.Parallel()
+	for _, name := range []string{"Middlewares", "OnTwoTables", "Plugin"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			where(t, test)
+		})
+	}
+}
+
+func TestReplayDropsOnlyDuplicates(t *testing.T) {
+	inReplaySetUps(t, on, func(base *rig) {
+		r := newReplayRig(base)
+		r.exec("INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES ('other', 'new', CURRENT_TIMESTAMP)")
+		r.start(effect)
+
+		r.beginReplay()
+		r.send(event("new"), event("new"))
+		r.onlyEffects(2)
+
+		r.beginReplay()
+		conflict := replayedEvent()
+		conflict.Payload = []byte("another event")
+		r.send(conflict)
+		wantEqual(r, 1, r.setAside())
+
+		r.beginReplay()
+		r.exec("DELETE FROM processed_messages WHERE message_key = 'old'")
+		r.send(replayedEvent())
+		r.want(2, "SELECT COUNT(*) FROM effects WHERE id = 'old'")
+	})
+}
+
+func TestReplayBeginsAfterARunOfDuplicatesAndEndsWithANewMessage(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(func(*message.Message) error { return nil })
+		hashed := strings.Repeat("long", 100)
+		r.send(event(hashed))
+		for round := range 2 {
+			for range duplicatesBeforeReplay {
+				wantEqual(r, transactionOnly, r.send(event(hashed)))
+			}
+			for range 3 * duplicatesBeforeReplay {
+				wantEqual(r, lookupOnly, r.send(event(hashed)))
+			}
+			wantEqual(r, lookupInVain, r.send(event(fmt.Sprint(round))))
+		}
+	})
+}
+
+func TestScatteredDuplicatesBeginNoReplay(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(effect)
+		for _, traffic := range []struct{ messages, duplicateEvery int }{{20, 21}, {201, 100}, {40, 2}} {
+			id := ""
+			for n := 1; n <= traffic.messages; n++ {
+				if n%traffic.duplicateEvery != 0 {
+					id = fmt.Sprint(traffic, n)
+				}
+				wantEqual(r, transactionOnly, r.send(event(id)))
+			}
+		}
+	})
+}
+
+// Shards in which every second message is a duplicate can fall into step.
+func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		r := newReplayRig(base, deduplicator.MaxTransactions(1))
+		r.start(effect)
+		r.send(event("old"))
+		r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error {
+			time.Sleep(time.Millisecond)
+			return nil
+		})))
+		for shard := range replayShards {
+			r.shards.Add(shard, event("old"))
+		}
+		r.send()
+		wantEqual(r, transactionOnly, r.send(event("new")))
+	})
+}
+
+func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
+	t.Parallel()
+	on(t, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(effect, middleware.RejectStale(byOrder, byVersion))
+
+		r.send(event("held", "order_id", "a")) // It lacks its version.
+		r.beginReplay()
+		r.send(orderEvent("held", "a", "1"))
+		r.onlyEffects(2)
+
+		r.send(event("skipped", "order_id", "b"))
+		r.operateOn(operate.Skip)
+		r.beginReplay()
+		r.send(orderEvent("skipped", "b", "1"))
+		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%resent%'")
+
+		r.beginReplay()
+		r.operateOn(operate.Retry)
+		r.await(0, "SELECT COUNT(*) FROM held_messages")
+		r.onlyEffects(3)
+		wantEqual(r, 0, r.send().lookups)
+		wantEqual(r, lookupOnly, r.send(replayedEvent()))
+	})
+}
+
+func TestCopyInAReplayWaitsForItsOriginalInFlight(t *testing.T) {
+	inReplaySetUps(t, on, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(effect)
+		for id, effects := range map[string]int{"committed": 0, "rolled back": 1} {
+			r.beginReplay()
+			original := must(r.db.BeginTx(r.Context(), nil))(r)
+			must(original.ExecContext(r.Context(), "INSERT INTO processed_messages (consumer_name, message_key, processed_at)"+
+				" VALUES ('stock', '"+id+"', CURRENT_TIMESTAMP)"))(r)
+			r.fault.Store(new(sqlhook.Hook(func(_ context.Context, e sqlhook.Event) error {
+				if e.Step != sqlhook.Begin {
+					return nil
+				}
+				if r.fault.Store(nil); id == "committed" {
+					return original.Commit()
+				}
+				return original.Rollback()
+			})))
+			if r.send(event(id)).transactions == 0 {
+				r.Fatal("the copy was acked while its original was in flight")
+			}
+			r.want(effects, "SELECT COUNT(*) FROM effects WHERE id = '"+id+"'")
+		}
+	})
+}
+
+func TestOutageInAReplayLosesAndPoisonsNothing(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(effect)
+		for _, msg := range []*message.Message{replayedEvent(), event("new")} {
+			r.beginReplay()
+			r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error { return sqlhook.ErrCut })))
+			time.AfterFunc(2*time.Minute, func() { r.fault.Store(nil) })
+			wantEqual(r, 1, r.send(msg).lookups)
+			if r.fault.Load() != nil {
+				r.Error("a message was acked during the outage")
+			}
+		}
+		r.onlyEffects(2)
+		wantEqual(r, 0, r.setAside())
+	})
+}
+
+func TestReplayGivesUpALookupOnASilentConnection(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		r := newReplayRig(base)
+		r.start(effect)
+		r.beginReplay()
+		r.fault.Store(new(sqlhook.Hook(func(ctx context.Context, _ sqlhook.Event) error {
+			r.fault.Store(nil)
+			<-ctx.Done()
+			return ctx.Err()
+		})))
+		started := time.Now()
+		wantEqual(r, lookupInVain, r.send(event("new")))
+		wantEqual(r, 5*time.Second, time.Since(started).Round(time.Second))
+		r.onlyEffects(2)
+	})
+}
+
+func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
+	inReplaySetUps(t, virtual, func(base *rig) {
+		const limit = 3
+		r := newReplayRig(base, deduplicator.MaxTransactions(limit))
+		r.start(effect)
+		r.beginReplay()
+		respond := make(chan struct{})
+		r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error {
+			<-respond
+			return nil
+		})))
+		for shard := range replayShards {
+			r.shards.Add(shard, replayedEvent())
+		}
+		synctest.Wait()
+		wantEqual(r, limit, r.lookups.Load())
+		close(respond)
+		wantEqual(r, replayCost{lookups: replayShards}, r.send())
+	})
+}
+
+// newDisguisedRig returns a rig whose PostgreSQL reports the settings and the start time of the table "disguise".
+// Package tests/failover has real replicas.
+func newDisguisedRig(t *testing.T) *replayRig {
+	t.Helper()
+	database := testdb.Create(t, testdb.PGX)
+	testdb.Exec(t, database.Open(t), `CREATE TABLE disguise (name text, value text);
+		CREATE FUNCTION current_setting(text) RETURNS text STABLE LANGUAGE sql
+			AS 'SELECT COALESCE((SELECT value FROM disguise WHERE name = $1), pg_catalog.current_setting($1))';
+		CREATE FUNCTION pg_postmaster_start_time() RETURNS timestamptz STABLE LANGUAGE sql
+			AS $$SELECT COALESCE((SELECT value FROM disguise WHERE name = 'start'), '2020-01-01')::timestamptz$$`)
+	return newReplayRig(newRig(t, database.With(t, "search_path", database.Name+",pg_catalog")))
+}
+
+func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.T) {
+	t.Parallel()
+	r := newDisguisedRig(t)
+	r.start(effect)
+	for _, setting := range []string{"'synchronous_standby_names', 'standby'", "'transaction_read_only', 'on'"} {
+		r.beginReplay()
+		r.exec("INSERT INTO disguise VALUES (" + setting + ")")
+		wantEqual(r, lookupInVain, r.send(replayedEvent()))
+		for range 2 * duplicatesBeforeReplay {
+			wantEqual(r, transactionOnly, r.send(replayedEvent()))
+		}
+		r.exec("DELETE FROM disguise")
+	}
+
+	r.beginReplay()
+	r.exec("INSERT INTO disguise VALUES ('start', '2021-01-01')")
+	wantEqual(r, lookupInVain, r.send(replayedEvent()))
+	r.beginReplay() // Transactions reach the other server too, so it is the new primary.
+}
+
+func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
+	t.Parallel()
+	r := newDisguisedRig(t)
+	r.start(effect, middleware.Groups(50))
+	events := func() []*message.Message { return []*message.Message{event("a"), event("b"), event("c"), event("d")} }
+	r.send(events()...)
+	r.exec("INSERT INTO disguise VALUES ('transaction_read_only', 'on')")
+	if cost := r.send(events()...); cost.transactions < 4 {
+		t.Errorf("4 duplicates were dropped with %d transactions", cost.transactions)
+	}
+	r.onlyEffects(4)
+}
+
+func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {
+	t.Parallel()
+	on(t, func(base *rig) {
+		r := newReplayRig(base)
+		r.router.AddMiddleware(before(func(msg *message.Message) error {
+			if strings.HasPrefix(string(msg.Payload), "malformed") {
+				return middleware.Permanent(errors.New("malformed"))
+			}
+			return nil
+		}))
+		r.start(effect, middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, byVersion))
+		withPayload := func(msg *message.Message, payload string) *message.Message {
+			msg.Payload = []byte(payload)
+			return msg
+		}
+		for order, original := range map[string]*message.Message{
+			"a": withPayload(orderEvent("a1", "a", "1"), "malformed"),
+			"b": withPayload(orderEvent("b1", "b", "unreadable"), "wrong"),
+		} {
+			r.send(original.Copy(), orderEvent(order+"1", order, "1"))
+			r.operateOn(operate.Correct)
+			r.await(1, "SELECT COUNT(*) FROM effects WHERE id = '"+order+"1'")
+			r.send(original.Copy(), orderEvent(order+"2", order, "2"))
+			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict' AND uuid = '"+original.UUID+"'")
+
+			r.operateOn(operate.Retry)
+			r.await(0, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
+			r.send(orderEvent(order+"3", order, "3"))
+			r.want(3, "SELECT COUNT(*) FROM effects WHERE id LIKE '"+order+"%'")
+		}
+
+		// These differ from the original in payload, key or entity. The middlewares may yet give them keys of their own.
+		r.send(withPayload(orderEvent("a1", "a", "4"), "malformed too"), withPayload(orderEvent("a2", "a", "5"), "malformed"),
+			withPayload(orderEvent("a1", "c", "1"), "malformed"))
+		r.want(3, "SELECT COUNT(*) FROM held_messages WHERE entity <> ''")
+	})
+}
