@@ -10,7 +10,8 @@
 // messages that the handler returns commit together. A duplicate is acked without effect. A message that keeps failing
 // is held: stored in the database, acked, and retried with exponential backoff.
 //
-// For Router.AddMiddleware, package middleware also has NewDeduplication, NewStaleRejection and NewPartitioning.
+// For Router.AddMiddleware, package middleware has NewFailureHandling, NewPartitioning, NewDeduplication and
+// NewStaleRejection. They move a message that keeps failing to a poison queue instead.
 //
 // # Core packages
 //
@@ -32,7 +33,7 @@
 //   - deduplicator/write: naturally idempotent writes
 //   - ordering/amqpshard, kafkashard and sqlshard: publishers and subscribers that keep each entity in order, also
 //     for configs of watermill-amqp and watermill-kafka
-//   - ordering/broker: RabbitMQ or Kafka, chosen by URL
+//   - ordering/broker: RabbitMQ or Kafka, chosen by URL, and the poisoned command, which repairs a poison queue
 //   - ordering/producer: idempotent producers with fencing
 //
 // The manual starts at https://github.com/watermillidempotent/watermill-idempotent#documentation.

@@ -17,6 +17,7 @@
 //   - Sharing a database with other services: [Prefix], [Service].
 //   - The handlers' transactions: [Isolation], [MaxTransactions], and on MySQL [NoXA].
 //   - Deleting old keys: [Retention], and with it [Partitions] and [ReadHistory].
+//   - Only the two tables that the plain middlewares need: [MinimalTables].
 //
 // [Schema] and [SchemaFrom] take the same options, and return the SQL for a service that may not create its tables.
 //

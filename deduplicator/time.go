@@ -14,7 +14,8 @@ import (
 
 // TimeFunc returns when a message was first published. The zero time means that
 // the message does not say; an error, usually one that wraps [ErrTooOld], that
-// what it says makes no sense: the message is held.
+// what it says makes no sense: the plugin holds the message, and the plain
+// middlewares poison it.
 //
 // The time must be that of the first publish. One that is renewed when a message
 // is sent again, from a dead letter queue for example, makes an old message new.

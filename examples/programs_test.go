@@ -65,12 +65,12 @@ func TestOutputs(t *testing.T) {
 	}
 }
 
-// What fails is in the topic of Watermill's PoisonQueue, and has changed nothing.
+// What fails is in the poison topic, and has changed nothing.
 func TestPoisonTopic(t *testing.T) {
 	t.Parallel()
 	p := start(t, "poisontopic")
 	pub, sub := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
-	poison := p.read(sub, "sales.poison")
+	poison := p.read(sub, "sales.stock.poison")
 	p.exec("INSERT INTO stock VALUES ('plum', 0)")
 	p.publish(pub, "sales", event("x", "plum"))
 	p.sellTwice(pub, "sales")

@@ -19,7 +19,7 @@ const MaxVersion = 1 << 62
 
 // VersionFunc returns the version of the entity that a message describes: an integer from 0
 // to [MaxVersion] that grows with every change of the entity. A message for which it
-// returns an error is held.
+// returns an error is held by the plugin, and poisoned by the plain middlewares.
 type VersionFunc func(msg *message.Message) (int64, error)
 
 // VersionFromMetadata returns a VersionFunc that reads one metadata field with

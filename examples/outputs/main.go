@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
+	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -36,7 +37,7 @@ func main() {
 	// sent at least once, so it has an id for those who read it.
 	router.AddHandler("stock", "sales", sub, "parcels", pub, func(msg *message.Message) ([]*message.Message, error) {
 		_, err := middleware.Tx(msg.Context()).Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
-		parcel := message.NewMessage(watermill.NewUUID(), msg.Payload)
+		parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
 		parcel.Metadata.Set("event_id", parcel.UUID)
 		return []*message.Message{parcel}, err
 	})

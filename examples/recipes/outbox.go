@@ -5,9 +5,9 @@ import (
 	"database/sql"
 	"net/http"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/google/uuid"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/propagation"
 
@@ -19,7 +19,7 @@ import (
 func addBilling(router *message.Router, subscriber message.Subscriber, publisher message.Publisher) {
 	router.AddHandler("billing", "orders", subscriber, "invoices", publisher,
 		func(msg *message.Message) ([]*message.Message, error) {
-			invoice := message.NewMessage(watermill.NewUUID(), msg.Payload)
+			invoice := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
 			invoice.Metadata.Set("event_id", invoice.UUID)
 			invoice.Metadata.Set("order_id", msg.Metadata.Get("order_id")) // for the publisher's partition key
 			return []*message.Message{invoice}, nil
@@ -37,7 +37,7 @@ func storeOrder(ctx context.Context, tx *sql.Tx, outbox *deduplicator.Outbox, or
 	if _, err := tx.ExecContext(ctx, "INSERT INTO orders (id) VALUES ($1)", order); err != nil {
 		return err
 	}
-	event := message.NewMessage(watermill.NewUUID(), []byte(order))
+	event := message.NewMessage(uuid.Must(uuid.NewV7()).String(), []byte(order))
 	event.Metadata.Set("event_id", event.UUID)
 	return outbox.Publish(ctx, tx, "orders", event) // the last statement before the commit
 }

@@ -81,3 +81,21 @@ func TestReadModelCountsEachEventOfItsHistoryOnce(t *testing.T) {
 	s.awaitAcks("deposits")
 	s.await("10 5", "SELECT string_agg(cents::text, ' ' ORDER BY account) FROM balances_v1")
 }
+
+func TestRetentionRecipeAcceptsTheEventsOfTheOtherRecipes(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations, "CREATE TABLE orders (id text)", "CREATE TABLE carts (id text PRIMARY KEY, reminder text)")
+	store := testdb.Must(openWithRetention(t.Context(), s.db))(t)
+	s.router.AddPlugin(middleware.Deduplicate(store, eventID))
+	outbox := addOutbox(s.router, store, s.publisher)
+	addBilling(s.router, s.subscriber, s.publisher)
+	s.router.AddHandler("visits", "invoices", s.subscriber, "reminders", s.publisher, carts{store, time.Millisecond}.visit)
+	s.handle("reminders", reserve)
+	s.run()
+
+	// The order causes an invoice, and that a reminder. Each recipe makes the id of its event.
+	testdb.NoError(t, inRequestTx(post(t.Context(), "/"), s.db, func(ctx context.Context) error {
+		return storeOrder(ctx, middleware.Tx(ctx), outbox, "7")
+	}))
+	s.await("7", selectReservations)
+}

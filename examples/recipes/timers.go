@@ -4,10 +4,10 @@ import (
 	"context"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/google/uuid"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -23,7 +23,7 @@ type carts struct {
 
 func (c carts) visit(msg *message.Message) ([]*message.Message, error) {
 	ctx, cart := msg.Context(), string(msg.Payload)
-	timer, eventID := "reminder-"+cart, watermill.NewUUID()
+	timer, eventID := "reminder-"+cart, uuid.Must(uuid.NewV7()).String()
 	tx := middleware.Tx(ctx)
 	if _, err := tx.ExecContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, $2)
 		ON CONFLICT (id) DO UPDATE SET reminder = excluded.reminder`, cart, eventID); err != nil {
@@ -66,7 +66,7 @@ func nameTimer(params cqrs.OnEventSendParams) error {
 }
 
 func (c cqrsCarts) onVisited(ctx context.Context, event *cartVisited) error {
-	tx, timer := middleware.Tx(ctx), watermill.NewUUID()
+	tx, timer := middleware.Tx(ctx), uuid.Must(uuid.NewV7()).String()
 	var previous string // The statement locks the cart's row, and leaves an existing one as it is.
 	if err := tx.QueryRowContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, 'none')
 		ON CONFLICT (id) DO UPDATE SET id = excluded.id RETURNING reminder`, event.Cart).Scan(&previous); err != nil {

@@ -47,7 +47,7 @@ func main() {
 	router.AddPlugin(plugin.SignalsHandler)
 	router.AddMiddleware(
 		must(watermillmw.PoisonQueueWithFilter(publisher, topic+".poison", isPoison)),
-		watermillmw.Retry{MaxRetries: 3, InitialInterval: 100 * time.Millisecond, Multiplier: 2}.Middleware,
+		watermillmw.Retry{MaxRetries: 5, InitialInterval: 100 * time.Millisecond, MaxInterval: 5 * time.Second, Multiplier: 3}.Middleware,
 		watermillmw.Recoverer,
 	)
 	router.AddConsumerHandler("statuses", topic, subscriber, once(db, func(tx *sql.Tx, msg *message.Message) error {

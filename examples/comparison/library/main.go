@@ -8,13 +8,11 @@ import (
 	"context"
 	"log"
 	"os"
-	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
-	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
 
@@ -46,10 +44,9 @@ func main() {
 	router := message.NewDefaultRouter(logger)
 	router.AddPlugin(plugin.SignalsHandler)
 	router.AddMiddleware(
-		must(watermillmw.PoisonQueueWithFilter(publisher, topic+".poison", middleware.IsPoison)),
-		watermillmw.Retry{MaxRetries: 3, InitialInterval: 100 * time.Millisecond, Multiplier: 2}.Middleware,
-		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), rejectStale)),
+		must(middleware.NewFailureHandling(store, publisher, nil, topic+".poison")), // nil: the poison topic exists
 		must(middleware.NewPartitioning(order)),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), rejectStale)),
 	)
 	router.AddConsumerHandler("statuses", topic, subscriber, func(msg *message.Message) error {
 		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),

@@ -1,0 +1,194 @@
+package recipes
+
+import (
+	"context"
+	"os"
+	"regexp"
+	"sync/atomic"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// These tests show each trap of docs/guides/ordering.md#choosing-a-version, and then its remedy.
+
+var producersVersion = ordering.VersionFromMetadata("version")
+
+// versionedService has the handler "status", and can be deployed again with another version function.
+type versionedService struct {
+	*service
+	usesPlugin bool
+	log        *staleLog
+	stop       func()
+}
+
+// staleLog keeps the fields of the last line about a stale event.
+type staleLog struct {
+	watermill.NopLogger
+	last atomic.Pointer[watermill.LogFields]
+}
+
+func (l *staleLog) Info(text string, fields watermill.LogFields) {
+	if text == "Event is stale and is dropped" {
+		l.last.Store(&fields)
+	}
+}
+
+func withPluginAndMiddlewares(t *testing.T, test func(s *versionedService)) {
+	t.Helper()
+	for name, usesPlugin := range map[string]bool{"plugin": true, "plain": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(&versionedService{newService(t, createReservations), usesPlugin, &staleLog{}, func() {}})
+		})
+	}
+}
+
+// deploy stops the service, and starts it with handler on "status" and on otherTopics. A nil version turns stale
+// rejection off.
+func (s *versionedService) deploy(version ordering.VersionFunc, handler message.NoPublishHandlerFunc, otherTopics ...string) {
+	s.stop()
+	s.connect()
+	order, options := ordering.FromMetadata("order_id"), []middleware.Option{middleware.Logger(s.log)}
+	if s.usesPlugin {
+		if version != nil {
+			options = append(options, middleware.RejectStale(order, version))
+		}
+		s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID, options...))
+	} else {
+		s.router.AddMiddleware(testdb.Must(middleware.NewDeduplication(s.store(), eventID, options...))(s))
+		if version != nil {
+			s.router.AddMiddleware(testdb.Must(middleware.NewStaleRejection(s.store(), order, version, options...))(s))
+		}
+	}
+	for _, topic := range append(otherTopics, "status") {
+		s.handle(topic, handler)
+	}
+	s.stop = s.run()
+}
+
+// runPrinted runs the SQL statement of a page that begins with prefix.
+func (s *versionedService) runPrinted(page, prefix string) {
+	s.Helper()
+	statement := regexp.MustCompile(prefix + "[^;`]*").Find(testdb.Must(os.ReadFile("../../docs/" + page))(s))
+	require.NotEmpty(s, statement)
+	testdb.Exec(s, s.db, string(statement))
+}
+
+// state returns an event of order 7 whose id, payload and type are name.
+func state(name, version string) *message.Message {
+	return event(name, name, "order_id", "7", "version", version, "type", name)
+}
+
+func TestDeleteThatRepeatsTheLastVersionNeedsDoubledVersions(t *testing.T) {
+	t.Parallel()
+	for want, version := range map[string]ordering.VersionFunc{
+		"created edited restored":         producersVersion,
+		"created edited deleted restored": versionWithDeletes,
+	} {
+		withPluginAndMiddlewares(t, func(s *versionedService) {
+			s.deploy(version, reserve)
+			s.deliver("status", state("created", "0"), state("edited", "1"), state("deleted", "1"), state("late", "1"),
+				state("restored", "2"))
+			s.await(want, selectReservations)
+		})
+	}
+}
+
+func TestLiveHandlerMustConvertItsVersionsBeforeDoublingThem(t *testing.T) {
+	t.Parallel()
+	for want, converts := range map[string]bool{"edited late deleted": false, "edited deleted": true} {
+		withPluginAndMiddlewares(t, func(s *versionedService) {
+			s.deploy(producersVersion, reserve)
+			s.deliver("status", state("edited", "5"))
+			s.stop()
+			if converts {
+				s.runPrinted("guides/ordering.md", "UPDATE entity_versions")
+			}
+			s.deploy(versionWithDeletes, reserve)
+			s.deliver("status", state("edited", "5"), state("late", "4"), state("deleted", "5"))
+			s.await(want, selectReservations)
+		})
+	}
+}
+
+func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T) {
+	t.Parallel()
+	for want, forgets := range map[string]bool{"created deleted": false, "created deleted recreated late": true} {
+		withPluginAndMiddlewares(t, func(s *versionedService) {
+			s.deploy(producersVersion, func(msg *message.Message) error {
+				if forgets && msg.Metadata.Get("type") == "deleted" {
+					middleware.AfterCommit(msg.Context(), func() {
+						assert.NoError(s, deduplicator.ForgetEntity(context.Background(), s.store(), "status", "7"))
+					})
+				}
+				return reserve(msg)
+			})
+			s.deliver("status", state("created", "1"), state("deleted", "3"), state("recreated", "1"), state("late", "2"))
+			s.await(want, selectReservations)
+		})
+	}
+}
+
+func TestVersionsArePerHandler(t *testing.T) {
+	t.Parallel()
+	for topic, want := range map[string]string{"activations": "cancelled active", "status": "cancelled"} {
+		withPluginAndMiddlewares(t, func(s *versionedService) {
+			s.deploy(producersVersion, reserve, "activations")
+			s.deliver("status", state("cancelled", "3"))
+			s.deliver(topic, state("active", "2"))
+			s.await(want, selectReservations)
+		})
+	}
+}
+
+func TestHandlersShareAVersionInTheServicesOwnTable(t *testing.T) {
+	t.Parallel()
+	withPluginAndMiddlewares(t, func(s *versionedService) {
+		testdb.Exec(s, s.db, "CREATE TABLE orders AS SELECT '7' AS id, '' AS status, 0 AS version")
+		s.deploy(nil, func(msg *message.Message) error {
+			return setStatus(msg.Context(), "7", string(msg.Payload), testdb.Must(producersVersion(msg))(s))
+		}, "activations")
+		s.deliver("status", state("cancelled", "3"))
+		s.deliver("activations", state("active", "2"))
+		s.await("cancelled", "SELECT status FROM orders")
+	})
+}
+
+func TestWronglyDroppedEventTakesEffectOnceItsKeyIsDeleted(t *testing.T) {
+	t.Parallel()
+	for name, repair := range map[string]func(*versionedService){
+		"the events are changes": func(s *versionedService) { s.deploy(nil, reserve) },
+		"the stored version is too high": func(s *versionedService) {
+			require.NoError(s, deduplicator.ForgetEntity(s.Context(), s.store(), "status", "7"))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			withPluginAndMiddlewares(t, func(s *versionedService) {
+				send := func() { s.deliver("status", state("e1", "900"), state("e2", "2")) }
+				s.deploy(producersVersion, reserve)
+				send()
+				fields := s.log.last.Load()
+				require.NotNil(s, fields)
+				require.Subset(s, *fields, watermill.LogFields{"handler": "status", "key": "e2", "entity": "7", "version": int64(2)})
+
+				repair(s)
+				send()
+				s.await("e1", selectReservations)
+				s.runPrinted("operations/troubleshooting.md", "DELETE FROM processed_messages")
+				send()
+				send()
+				s.await("e1 e2", selectReservations)
+			})
+		})
+	}
+}

@@ -1,0 +1,168 @@
+package meta_test
+
+import (
+	"go/ast"
+	"go/doc"
+	"go/parser"
+	"go/token"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+var (
+	importBlock   = regexp.MustCompile(`(?s)import \(.*?\n\)`)
+	importInProse = regexp.MustCompile("`((?:\\w+ )?\"[\\w./]+\")`")
+	pluginLine    = regexp.MustCompile(`.*middleware\.Deduplicate\(.*`)
+)
+
+// An excerpt compiles in its source file, whose other names a reader does not have. So these pages' samples are also
+// compiled with nothing but what their page says to start from.
+func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
+	t.Parallel()
+	firstProgram := codeOf(read(t, "docs/start/getting-started.md"))
+	guide := read(t, "docs/guides/middlewares.md")
+	instructions, _, _ := strings.Cut(guide, "```go")
+	require.Contains(t, instructions, "getting-started.md")
+	require.Regexp(t, pluginLine, firstProgram)
+
+	inFirstProgram := func(sample string) string {
+		program := firstProgram
+		for _, match := range importInProse.FindAllStringSubmatch(instructions, -1) {
+			program = strings.Replace(program, "import (", "import (\n"+match[1], 1)
+		}
+		declarations, statements := splitSample(sample)
+		return pluginLine.ReplaceAllLiteralString(program, statements) + declarations
+	}
+	withImportsOnly := func(page string) string {
+		declarations, statements := splitSample(codeOf(read(t, page)))
+		imports := importBlock.FindString(read(t, "tests/meta/testdata/prelude.go")) + `; import ("log"; "log/slog");`
+		return "package p;" + imports + declarations + "func _() {\n" + statements + "}"
+	}
+	setUp, outbox := goBlocks(guide)[0].code, goBlocks(guide)[1].code
+	withOutbox := regexp.MustCompile(`must\(middleware\.NewDeduplication.*`).ReplaceAllString(setUp, "deduplication,")
+	withOutbox = strings.Replace(withOutbox, "router.AddMiddleware(", outbox+"router.AddMiddleware(", 1)
+
+	for name, source := range map[string]func() string{
+		"README":                func() string { return withImportsOnly("README.md") },
+		"Getting started":       func() string { return firstProgram },
+		"set-up":                func() string { return inFirstProgram(setUp) },
+		"set-up with an outbox": func() string { return inFirstProgram(withOutbox) },
+		"Watermill's Retry":     func() string { return withImportsOnly("docs/reference/watermill-retry.md") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			fset := token.NewFileSet()
+			file, err := parser.ParseFile(fset, "sample.go", source(), 0)
+			require.NoError(t, err)
+			sample := snippetPackage{files: []*ast.File{file}, isFragments: file.Name.Name != "main"}
+			for _, err := range sample.check(fset, newImporter(t, fset, []snippetPackage{sample})) {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+// codeOf joins the Go blocks of a page.
+func codeOf(page string) string {
+	var code strings.Builder
+	for _, block := range goBlocks(page) {
+		code.WriteString(block.code + "\n")
+	}
+	return code.String()
+}
+
+var topLevelDeclaration = regexp.MustCompile(`(?m)^(func|type) (.*\}|(?s:.*?)^\})\n`)
+
+func splitSample(code string) (declarations, statements string) {
+	return strings.Join(topLevelDeclaration.FindAllString(code, -1), ""), topLevelDeclaration.ReplaceAllString(code, "")
+}
+
+var staleRejection = regexp.MustCompile(`\b(RejectStale|NewStaleRejection)\(`)
+
+// A reader combines a page's set-up with the handler on the same page. Stale rejection would drop that handler's late
+// events, which is a loss if they are changes such as "quantity = quantity - 1".
+func TestNoPageOrPackageExamplePairsStaleRejectionWithAChange(t *testing.T) {
+	t.Parallel()
+	samples := packageExamples(t)
+	require.Contains(t, samples["middleware.ExampleOutbox"], "quantity = quantity -", "an example includes its helpers")
+	for path, page := range documents(t) {
+		samples[path] = codeOf(page)
+	}
+	changesItsOwnColumn := func(match []string) bool { return match[1] == match[2] }
+	for name, code := range samples {
+		if staleRejection.MatchString(code) && slices.ContainsFunc(relativeChange.FindAllStringSubmatch(code, -1), changesItsOwnColumn) {
+			t.Errorf("%s has both stale rejection and a handler that applies a change", name)
+		}
+	}
+}
+
+// packageExamples returns the source of each Example function, together with that of the functions that it uses.
+func packageExamples(t *testing.T) map[string]string {
+	t.Helper()
+	packages := map[string]map[string]string{} // the source of each function, by folder and name
+	eachSource(t, ".", func(path, text string) {
+		if !strings.Contains(text, "\nfunc Example") {
+			return
+		}
+		folder, err := filepath.Rel(root, filepath.Dir(path))
+		require.NoError(t, err)
+		file, err := parser.ParseFile(token.NewFileSet(), path, text, 0)
+		require.NoError(t, err)
+		if packages[folder] == nil {
+			packages[folder] = map[string]string{}
+		}
+		for _, declaration := range file.Decls {
+			if function, ok := declaration.(*ast.FuncDecl); ok {
+				packages[folder][function.Name.Name] += text[function.Pos()-file.FileStart : function.End()-file.FileStart]
+			}
+		}
+	})
+	examples := map[string]string{}
+	for folder, functions := range packages {
+		for name := range functions {
+			if strings.HasPrefix(name, "Example") {
+				examples[folder+"."+name] = withHelpers(name, functions, map[string]bool{})
+			}
+		}
+	}
+	return examples
+}
+
+var identifier = regexp.MustCompile(`\w+`)
+
+func withHelpers(name string, functions map[string]string, seen map[string]bool) string {
+	if seen[name] {
+		return ""
+	}
+	seen[name] = true
+	code := functions[name]
+	for _, used := range identifier.FindAllString(code, -1) {
+		code += withHelpers(used, functions, seen)
+	}
+	return code
+}
+
+// The API reference shows an example's imports and helpers only if go/doc can make a program of it.
+func TestExamplesOfTheCorePackagesAreWholePrograms(t *testing.T) {
+	t.Parallel()
+	for _, folder := range []string{"middleware", "deduplicator", "ordering"} {
+		examples := 0
+		eachSource(t, folder, func(path, text string) {
+			if filepath.Dir(path) != filepath.Join(root, folder) || !strings.Contains(text, "\nfunc Example") {
+				return
+			}
+			file, err := parser.ParseFile(token.NewFileSet(), path, text, parser.ParseComments)
+			require.NoError(t, err)
+			for _, example := range doc.Examples(file) {
+				examples++
+				assert.NotNil(t, example.Play, "%s: Example%s uses a name that its file does not declare", path, example.Name)
+			}
+		})
+		require.Positive(t, examples, folder)
+	}
+}
