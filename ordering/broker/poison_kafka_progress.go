@@ -30,7 +30,7 @@ type span struct{ start, end int64 }
 const (
 	progressPrefix = "removed:"
 
-	// maxProgressBytes is the default of the brokers' offset.metadata.max.bytes. It holds about 2,000 spans at
+	// maxProgressBytes is the default of the brokers' offset.metadata.max.bytes. It holds about 1,000 spans at
 	// irregular distances, and more if they are close together.
 	maxProgressBytes = 4096
 )

@@ -164,8 +164,14 @@ func (r *rabbitPoison) queueNames() (names []string, err error) {
 	}
 	name := readerName(r.self())
 	add(name)
+	switch isUnsharded := len(names) > 0; {
+	case isUnsharded && r.session.isAutoDeleted(name):
+		return nil, fmt.Errorf("queue %q is auto-deleted, so reading it would delete it: shovel it to a lasting queue", name)
+	case isUnsharded && r.options.Queue != "":
+		return names, nil
+	}
 	add(name + ".unrouted")
-	// A deleted shard must not hide the later ones.
+	// A deleted shard must not hide the later ones, so the search goes beyond the next power of two.
 	for shard, limit := 0, defaultShards; shard < min(limit, maxShards); shard++ {
 		found := len(names)
 		if add(shardName(r.self(), shard)); len(names) > found {

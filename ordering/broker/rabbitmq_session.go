@@ -158,6 +158,22 @@ func (s *rabbitSession) inspect(name string) (queue amqp.Queue, err error) {
 	return queue, err
 }
 
+// isAutoDeleted declares an existing queue, because the broker's refusal names the first property that differs. It
+// reports false for a user without the configure permission.
+func (s *rabbitSession) isAutoDeleted(name string) bool {
+	refusal := func(durable bool) string {
+		return fmt.Sprint(s.withChannel(func(ch *amqp.Channel) error {
+			_, err := ch.QueueDeclare(name, durable, false, false, false, nil)
+			return err
+		}))
+	}
+	reason := refusal(true)
+	if strings.Contains(reason, "arg 'durable'") {
+		reason = refusal(false)
+	}
+	return strings.Contains(reason, "arg 'auto_delete'")
+}
+
 // awaitIdle returns a queue's reported length once it has no consumer.
 func (s *rabbitSession) awaitIdle(ctx context.Context, name string) (int, error) {
 	for start := time.Now(); ; {

@@ -59,7 +59,15 @@ const reportedInText = 20
 
 func (t *terminal) change(ctx context.Context, a action, repair repairFunc) error {
 	var selected, staying int
+	unmatched := slices.Clone(t.names)
+	selects := func(letter broker.DeadLetter) bool {
+		unmatched = slices.DeleteFunc(unmatched, func(name string) bool { return name == letter.ID || name == letter.Message.UUID })
+		return t.selects(letter)
+	}
 	t.repair.Confirm = func(plan broker.RepairPlan) error {
+		if len(unmatched) > 0 {
+			return fmt.Errorf("no dead letter has the ID or UUID %q; nothing changed", unmatched[0])
+		}
 		selected = plan.Selected
 		return t.confirm(ctx, a, plan)
 	}
@@ -75,7 +83,7 @@ func (t *terminal) change(ctx context.Context, a action, repair repairFunc) erro
 			t.warn(fmt.Sprintf("%s (UUID %s) stays: %s", r.ID, text.Quote(r.UUID), r.Error))
 		}
 	}
-	changed, err := repair(ctx, t.selects, t.repair)
+	changed, err := repair(ctx, selects, t.repair)
 	says := a.done + " " + deadLetters(changed)
 	switch {
 	case errors.Is(err, errDryRun):

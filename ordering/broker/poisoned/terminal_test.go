@@ -1,0 +1,279 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+)
+
+// fakeQueue has the dead letters "id1" and so on. It refuses to remove those whose key is "stuck".
+type fakeQueue struct {
+	letters []broker.DeadLetter
+	answer  string // what the operator types; "" without a terminal
+	err     error
+
+	did      string // such as "requeue id1 "
+	requeued []*message.Message
+	terminal terminal
+}
+
+func newQueue(orders ...string) *fakeQueue {
+	q := &fakeQueue{}
+	for i, order := range orders {
+		msg := message.NewMessage(fmt.Sprint("uuid", i+1), []byte("card "+order))
+		msg.Metadata = message.Metadata{"order": order, envelope.PoisonedHandler: "h" + order, envelope.PoisonedReason: "no " + order + "!"}
+		origin := broker.Target{Topic: "orders", Group: "stock"}
+		q.letters = append(q.letters, broker.DeadLetter{ID: fmt.Sprint("id", i+1), Message: msg, Key: order, Origin: origin})
+	}
+	return q
+}
+
+func (q *fakeQueue) List(_ context.Context, selects func(broker.DeadLetter) bool) iter.Seq2[broker.DeadLetter, error] {
+	return func(yield func(broker.DeadLetter, error) bool) {
+		for _, letter := range q.letters {
+			if selects(letter) && !yield(letter, nil) {
+				return
+			}
+		}
+		if q.err != nil {
+			yield(broker.DeadLetter{}, q.err)
+		}
+	}
+}
+
+func (q *fakeQueue) Requeue(_ context.Context, selects func(broker.DeadLetter) bool, o broker.RepairOptions) (int, error) {
+	return q.remove("requeue", selects, o)
+}
+
+func (q *fakeQueue) Discard(_ context.Context, selects func(broker.DeadLetter) bool, o broker.RepairOptions) (int, error) {
+	return q.remove("discard", selects, o)
+}
+
+func (q *fakeQueue) remove(verb string, selects func(broker.DeadLetter) bool, o broker.RepairOptions) (count int, err error) {
+	selected := slices.DeleteFunc(slices.Clone(q.letters), func(l broker.DeadLetter) bool { return !selects(l) })
+	plan := broker.RepairPlan{Selected: len(selected), Targets: map[broker.Target]int{}}
+	for _, letter := range selected {
+		if letter.Key == "stuck" {
+			plan.Refused, plan.Err = plan.Refused+1, errors.New("it is stuck")
+		} else {
+			plan.Targets[letter.Origin]++
+		}
+	}
+	if err := cmp.Or(q.err, o.Confirm(plan)); err != nil {
+		return 0, err
+	}
+	for _, letter := range selected {
+		if letter.Key == "stuck" {
+			o.Report(letter, plan.Err)
+			err = broker.ErrDeadLettersStay
+			continue
+		}
+		msg := letter.Message.Copy()
+		if o.Correct != nil {
+			o.Correct(msg)
+		}
+		q.did, q.requeued, count = q.did+verb+" "+letter.ID+" ", append(q.requeued, msg), count+1
+		o.Report(letter, nil)
+	}
+	return count, err
+}
+
+// run checks the exit code. The line is split at each space.
+func (q *fakeQueue) run(t *testing.T, code int, line string) (stdout, stderr string) {
+	t.Helper()
+	var out, errs strings.Builder
+	variables := map[string]string{"BROKER_URL": "amqp://user:secret@host", "POISONED_TOPIC": "poison", "POISONED_GROUP": "stock"}
+	q.terminal = terminal{
+		out: &out, err: &errs, getenv: func(name string) string { return variables[name] },
+		open: func(url string, config broker.Config, topic string, options broker.PoisonOptions) (poisonQueue, error) {
+			_, err := open(url, config, topic, options) // It only validates.
+			return q, err
+		},
+	}
+	if q.answer != "" {
+		q.terminal.in = strings.NewReader(q.answer)
+	}
+	require.Equal(t, code, q.terminal.run(t.Context(), strings.Split(line, " ")), "%s\n%s%s", line, &out, &errs)
+	require.NotContains(t, out.String()+errs.String(), "secret")
+	return out.String(), errs.String()
+}
+
+func TestWhatIsSelectedAndWhenTheOperatorIsAsked(t *testing.T) {
+	for _, c := range []struct {
+		line, answer string
+		code         int
+		did          string
+	}{
+		{"requeue id2", "", 0, "requeue id2 "},
+		{"requeue --uuid uuid2", "", 0, "requeue id2 "},
+		{"requeue id1 --yes uuid3", "", 0, "requeue id1 requeue id3 "},
+		{"requeue --handler ha --yes", "", 0, "requeue id1 requeue id3 "},
+		{"discard --field order=a id2 id3 --yes", "", 0, "discard id3 "},
+		{"discard --error b!", "Y\n", 0, "discard id2 "},
+		{"discard --all", "yes\n", 0, "discard id1 discard id2 discard id3 "},
+		{"discard --all", "\n", 1, ""},
+		{"discard --all", "no\n", 1, ""},
+		{"discard --all --yes --dry-run", "", 0, ""},
+		{"discard --handler ha --field order=ab --yes", "", 1, ""},
+		{"discard id1 id4 --yes", "", 1, ""},
+		{"show id4", "", 1, ""},
+		{"discard id1", "", 2, ""},
+		{"requeue --all", "", 2, ""},
+		{"requeue --handler hab", "", 2, ""},
+		{"requeue id1 id2", "", 2, ""},
+		{"requeue id1 --all-groups", "", 2, ""},
+		{"requeue id1 --set a=b", "", 2, ""},
+	} {
+		q := newQueue("a", "ab", "a")
+		q.answer = c.answer
+		q.run(t, c.code, c.line)
+		assert.Equal(t, c.did, q.did, c.line)
+	}
+}
+
+func TestWrongCommandLineChangesNothing(t *testing.T) {
+	for line, want := range map[string]string{
+		"purge":                                        `no command "purge"`,
+		"amqp://user:secret@host list":                 "no command",
+		"list --url=":                                  "BROKER_URL",
+		"list --url http://user:secret@host":           "must begin with",
+		"list --topic=":                                "--topic",
+		"list --group=":                                "--group",
+		"show":                                         "needs an ID",
+		"discard --yes":                                "needs an ID",
+		"discard --yes ":                               "an ID is empty",
+		"discard --yes --handler=":                     "it is empty",
+		"discard --yes --field order=":                 "NAME=VALUE",
+		"discard --yes --field =a":                     "NAME=VALUE",
+		"discard --yes --all id1":                      "not both",
+		"discard --yes --all --limit 1":                "not defined",
+		"requeue id1 --to-group a --to-queue b":        "not both",
+		"requeue id1 --partitioner md5":                "md5",
+		"requeue id1 --yes --payload-file missing":     "missing",
+		"requeue --all --yes --set-uuid new":           "2 match",
+		"requeue --all --yes --payload-file ./main.go": "2 match",
+	} {
+		q := newQueue("a", "b")
+		_, stderr := q.run(t, 2, line)
+		assert.Contains(t, stderr, want, line)
+		assert.Empty(t, q.did, line)
+	}
+}
+
+func TestOutput(t *testing.T) {
+	const first = `{"id":"id1","uuid":"uuid1","key":"a","topic":"orders","handler":"ha","group":"stock","queue":"",` +
+		`"reason":"no a!","metadata":{"handler_poisoned":"ha","order":"a","reason_poisoned":"no a!"}`
+	const details = "ID       id1\nUUID     uuid1\nKey      a\nTopic    orders\nGroup    stock\nHandler  ha\n" +
+		"Error\n  no a!\nMetadata\n  order=a\n"
+	for line, want := range map[string]string{
+		"list": "ID   UUID   KEY  TOPIC   GROUP  HANDLER  ERROR\n" +
+			"id1  uuid1  a    orders  stock  ha       no a!\nid2  uuid2  b    orders  stock  hb       no b!\n",
+		"list --json --limit 1":     first + "}\n",
+		"list id3":                  "No dead letter matches\n",
+		"list id3 --json":           "",
+		"show id1":                  details + "Payload  6 bytes; --payload prints it\n\n",
+		"show id1 --payload":        details + "Payload\n  card a\n\n",
+		"show id1 --payload --json": first + `,"payload":"Y2FyZCBh"}` + "\n",
+		"requeue id1":               "Requeued 1 dead letter\n",
+		"discard --all --yes":       "Discarded 2 dead letters\n",
+		"discard --all --dry-run":   "Selected 2 dead letters; nothing changed\n",
+	} {
+		stdout, _ := newQueue("a", "b").run(t, 0, line)
+		assert.Equal(t, want, stdout, line)
+	}
+	for line, want := range map[string]string{"help": "poisoned discard", "help show": "--save-payload FILE", "list -h": "BROKER_URL"} {
+		stdout, _ := newQueue().run(t, 0, line)
+		assert.Contains(t, stdout, want, line)
+	}
+}
+
+func TestFailureDoesNotLookLikeAnEmptyQueue(t *testing.T) {
+	for line, empty := range map[string]string{"list": "The poison queue is empty\n", "requeue --all": "Requeued 0 dead letters\n"} {
+		q := newQueue()
+		stdout, _ := q.run(t, 0, line)
+		assert.Equal(t, empty, stdout)
+		q.err = errors.New("no such queue")
+		stdout, stderr := q.run(t, 1, line)
+		assert.Empty(t, stdout)
+		assert.Equal(t, "poisoned: no such queue\n", stderr)
+	}
+}
+
+func TestDeadLettersThatStayAreReported(t *testing.T) {
+	q := newQueue("stuck", "b")
+	q.answer = "y\n"
+	stdout, stderr := q.run(t, 1, "requeue --all")
+	assert.Equal(t, "Requeued 1 dead letter\n", stdout)
+	assert.Regexp(t, `(?s)to group "stock" of topic "orders": 1 dead letter\n.*1 dead letter will stay.*`+
+		`Requeue 1 dead letter\?.*id1 .* stays: it is stuck\n.*left 1 dead letter`, stderr)
+
+	stdout, _ = q.run(t, 1, "requeue --all --json")
+	assert.Equal(t, `{"id":"id1","uuid":"uuid1","error":"it is stuck"}
+{"id":"id2","uuid":"uuid2"}
+{"action":"requeue","changed":1,"left_alone":1}
+`, stdout)
+}
+
+func TestFlagsReachTheQueue(t *testing.T) {
+	q, file := newQueue("a", "b"), filepath.Join(t.TempDir(), "payload")
+	q.run(t, 2, "show id1 id2 --save-payload "+file)
+	q.run(t, 0, "show id2 --save-payload "+file)
+	q.run(t, 1, "show id1 --save-payload "+file)
+	q.run(t, 0, "requeue id1 --yes --set order=c=d --unset reason_poisoned --key k --set-uuid new --payload-file "+file+
+		" --to-group mail --all-groups --queue q --progress-group p --group g --partitioner crc32")
+
+	msg, o := q.requeued[0], q.terminal.options
+	assert.Equal(t, message.Metadata{"order": "c=d", envelope.PoisonedHandler: "ha", ordering.PartitionKeyMetadata: "k"}, msg.Metadata)
+	var kafka kafkashard.Config
+	o.config.Kafka(&kafka)
+	key, _ := o.config.Key(msg)
+	assert.Equal(t, "new card b mail true q p g crc32 k\n", fmt.Sprintln(msg.UUID, string(msg.Payload),
+		o.repair.ToGroup, o.repair.AllGroups, o.poison.Queue, o.poison.ProgressGroup, o.config.Group, kafka.Partitioner, key))
+}
+
+func TestAMessagesTextStaysText(t *testing.T) {
+	const hostile = "\x1b[2J\u202e\u009b\r\nforged"
+	q := newQueue(hostile, "stuck")
+	for i := range q.letters {
+		letter := &q.letters[i]
+		letter.ID, letter.Message.UUID, letter.Message.Metadata[hostile] = hostile, hostile, hostile
+		letter.Origin = broker.Target{Topic: hostile, Queue: hostile}
+	}
+	const copied = "⟨001B⟩[2J⟨202E⟩⟨009B⟩⟨000D⟩⟨000A⟩forged"
+	for line, code := range map[string]int{"list": 0, "show --payload " + copied: 0, "requeue --yes --uuid " + copied: 1} {
+		for _, format := range []string{"", " --json"} {
+			stdout, stderr := q.run(t, code, line+format)
+			assert.Contains(t, stdout+stderr, "forged")
+			assert.NotRegexp(t, "[\x1b\u202e\u009b\r]|\nforged", stdout+stderr, line+format)
+		}
+	}
+}
+
+func TestOnlyALongRunShowsProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		q := newQueue()
+		q.run(t, 0, "list")
+		for second := range 5 {
+			q.terminal.poison.Progress(9, second)
+			time.Sleep(time.Second)
+		}
+		assert.Equal(t, "poisoned: 9 found, 2 done\npoisoned: 9 found, 4 done\n", fmt.Sprint(q.terminal.err))
+	})
+}
