@@ -1,21 +1,10 @@
 package broker_test
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"io"
-	"net"
 	"net/url"
-	"os"
-	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
@@ -23,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/tlstest"
 )
 
 func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
@@ -32,7 +22,7 @@ func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
 			t.Parallel()
 			withEachClient(t, func(t *testing.T, watermill bool) {
 				const password = "p@ss/w:rd?#%"
-				encryption, params := mutualTLS(t)
+				encryption, params := tlstest.Mutual(t)
 				cluster, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.TLS(encryption),
 					kfake.EnableSASL(), kfake.Superuser(mechanism, "app", password))
 				require.NoError(t, err)
@@ -56,8 +46,8 @@ func TestRabbitMQWithMutualTLS(t *testing.T) {
 				topic, group := newTopic(t, direct, 30, 1)
 				address, err := url.Parse(direct)
 				require.NoError(t, err)
-				encryption, params := mutualTLS(t)
-				address.Scheme, address.Host = "amqps", terminateTLS(t, encryption, address.Host)
+				encryption, params := tlstest.Mutual(t)
+				address.Scheme, address.Host = "amqps", tlstest.Terminate(t, encryption, address.Host)
 				if nodes == 2 { // The first one is down.
 					down := proxy.New(t, address.Host)
 					down.Refuse(true)
@@ -79,6 +69,16 @@ func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bo
 	require.NoError(t, publisher.Publish(topic, event("a", "1")))
 	require.Equal(t, "1", receive(t, messages).UUID)
 
+	// Any topic without a consumer can stand for a poison topic.
+	require.NoError(t, subscriber.Close())
+	require.NoError(t, publisher.Publish(topic, event("a", "2")))
+	queue, err := broker.NewPoisonQueue(address.String(), broker.Config{Group: group, WatermillClients: watermill}, topic,
+		broker.PoisonOptions{ProgressGroup: "progress"})
+	require.NoError(t, err)
+	discarded, err := queue.Discard(t.Context(), nil, broker.RepairOptions{})
+	require.NoError(t, err)
+	require.Positive(t, discarded)
+
 	mistyped := address
 	mistyped.User = url.UserPassword(address.User.Username(), "mistyped")
 	_, _, err = broker.Open(mistyped.String(), broker.Config{WatermillClients: watermill}, nil)
@@ -89,64 +89,4 @@ func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bo
 	address.RawQuery = params.Encode()
 	_, _, err = broker.Open(address.String(), broker.Config{WatermillClients: watermill}, nil)
 	require.ErrorContains(t, err, "certificate")
-}
-
-// mutualTLS returns a server's configuration and a client's URL parameters, which share a self-signed certificate.
-func mutualTLS(t *testing.T) (*tls.Config, url.Values) {
-	t.Helper()
-	public, private, err := ed25519.GenerateKey(rand.Reader)
-	require.NoError(t, err)
-	template := &x509.Certificate{DNSNames: []string{"broker.test"}, NotAfter: time.Now().Add(time.Hour)}
-	certificate, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	require.NoError(t, err)
-	key, err := x509.MarshalPKCS8PrivateKey(private)
-	require.NoError(t, err)
-	write := func(kind string, der []byte) string {
-		path := filepath.Join(t.TempDir(), "file.pem")
-		require.NoError(t, os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
-		return path
-	}
-	certFile, keyFile := write("CERTIFICATE", certificate), write("PRIVATE KEY", key)
-	pair, err := tls.LoadX509KeyPair(certFile, keyFile)
-	require.NoError(t, err)
-	server := &tls.Config{
-		Certificates: []tls.Certificate{pair}, MinVersion: tls.VersionTLS12,
-		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: x509.NewCertPool(),
-	}
-	server.ClientCAs.AddCert(pair.Leaf)
-	return server, url.Values{
-		"cacertfile": {certFile}, "certfile": {certFile}, "keyfile": {keyFile}, "server_name_indication": template.DNSNames,
-	}
-}
-
-// terminateTLS forwards TLS connections to upstream, as a load balancer does, and returns its address.
-func terminateTLS(t *testing.T, config *tls.Config, upstream string) string {
-	t.Helper()
-	listener, err := tls.Listen("tcp", "127.0.0.1:0", config)
-	require.NoError(t, err)
-	var running sync.WaitGroup
-	t.Cleanup(func() {
-		_ = listener.Close()
-		running.Wait()
-	})
-	forward := func(to, from net.Conn) {
-		_, _ = io.Copy(to, from)
-		_ = to.Close()
-	}
-	running.Go(func() {
-		for {
-			client, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			server, err := new(net.Dialer).DialContext(t.Context(), "tcp", upstream)
-			if err != nil {
-				_ = client.Close()
-				continue
-			}
-			running.Go(func() { forward(server, client) })
-			running.Go(func() { forward(client, server) })
-		}
-	})
-	return listener.Addr().String()
 }

@@ -27,6 +27,7 @@ type Proxy struct {
 	silent  bool          // the stall holds back answers and closes too
 	loses   bool
 	isKafka bool
+	filter  func([]byte) bool
 }
 
 // New starts a proxy before upstream, a host and port.
@@ -122,6 +123,13 @@ func (p *Proxy) LoseAnswers(lose bool) {
 	p.loses = lose
 }
 
+// FilterRequests shows what clients send to passes. If that returns false, the data is lost and its connection ends.
+func (p *Proxy) FilterRequests(passes func(data []byte) bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.filter = passes
+}
+
 func (p *Proxy) accept(listener net.Listener) {
 	for {
 		client, err := listener.Accept()
@@ -170,14 +178,14 @@ func (p *Proxy) waitWhileSilent() {
 	}
 }
 
-func (p *Proxy) request([]byte) bool {
+func (p *Proxy) request(data []byte) bool {
 	p.mu.Lock()
-	stalled := p.stalled
+	stalled, filter := p.stalled, p.filter
 	p.mu.Unlock()
 	if stalled != nil {
 		<-stalled
 	}
-	return true
+	return filter == nil || filter(data)
 }
 
 func (p *Proxy) answer(data []byte) bool {
