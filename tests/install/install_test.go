@@ -52,6 +52,11 @@ func TestReadmesCommandsBuildAServiceAndKeepItsClients(t *testing.T) { //nolint:
 			service.run(t, "go", "build", "-trimpath", ".")
 			assert.Contains(t, service.run(t, "./service", "version"), library+" "+release.version+"\n")
 
+			bin := t.TempDir()
+			operator := shell{dir: bin, env: append([]string{"GOBIN=" + bin}, service.env...)}
+			operator.run(t, "go", "install", "-trimpath", library+"/ordering/broker/poisoned@latest")
+			assert.Contains(t, operator.run(t, "./poisoned", "help", "requeue"), "--to-group")
+
 			after := service.versions(t)
 			for module, version := range clients {
 				assert.Equal(t, version.pinned, before[module], module)

@@ -1,4 +1,4 @@
-package poisonqueue_test
+package poisoned_test
 
 import (
 	"context"
@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -14,12 +15,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
-	"github.com/watermillidempotent/watermill-idempotent/examples/poisonqueue"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -33,7 +35,7 @@ var errBroken = errors.New("the provider is down")
 // step is something that a producer or an operator does with an event.
 type step func(*service, *message.Message)
 
-// runbook is one way into the poison queue, and the manual's way out. Its name is the UUID, id and order of its event.
+// runbook is one way into the poison queue, and the manual's way out. Its name is the UUID and id of its event.
 type runbook struct {
 	reason heldstore.Reason // How the engine classifies the failure.
 	text   string           // What leads to its row of the manual; "" for the last row.
@@ -41,7 +43,8 @@ type runbook struct {
 	spoil step                         // Before the event is published.
 	fail  message.NoPublishHandlerFunc // After the handler's write, until the service is repaired.
 
-	remedy    step // Before the event is requeued.
+	remedy    step   // Before the event is requeued.
+	flags     string // The correction, for poisoned requeue.
 	discards  bool
 	isDropped bool // It is requeued, and must have no effect.
 }
@@ -53,19 +56,19 @@ var runbooks = map[string]runbook{
 	"nack":       {reason: heldstore.Failed, fail: func(msg *message.Message) error { msg.Nack(); return nil }},
 	"gap":        {reason: heldstore.Missing, fail: returns(&ordering.GapError{})},
 	"permanent":  {reason: heldstore.Permanent, fail: returns(middleware.Permanent(errBroken))},
-	"malformed":  {reason: heldstore.Failed, spoil: payload("malformed"), remedy: payload("paid")},
+	"malformed":  {reason: heldstore.Failed, spoil: payload("malformed"), remedy: editPayload, flags: "--payload-file FILE"},
 	"timeout": {
 		reason: heldstore.Failed, text: "not done in time",
 		fail: func(msg *message.Message) error { <-msg.Context().Done(); return nil },
 	},
 
-	"no key":     {reason: heldstore.NoKey, text: "has no key", spoil: set("event_id", ""), remedy: newID},
-	"no entity":  {reason: heldstore.NoEntity, text: "has no entity", spoil: set("order_id", ""), remedy: set("order_id", "7")},
-	"no version": {reason: heldstore.Permanent, text: "invalid version", spoil: set("version", ""), remedy: set("version", "1")},
+	"no key":     {reason: heldstore.NoKey, text: "has no key", spoil: set("event_id", ""), flags: "--set event_id=e1"},
+	"no entity":  {reason: heldstore.NoEntity, text: "has no entity", spoil: set("order_id", ""), flags: "--set order_id=7 --key 7"},
+	"no version": {reason: heldstore.Permanent, text: "invalid version", spoil: set("version", ""), flags: "--set version=1"},
 
-	"reused id": {reason: heldstore.Conflict, text: "same key, other content", spoil: takeKey, remedy: newID},
+	"reused id": {reason: heldstore.Conflict, text: "same key, other content", spoil: takeKey, flags: "--set event_id=e2"},
 	"resent":    {reason: heldstore.Conflict, text: "same key, other content", spoil: takeKey, discards: true},
-	"old":       {reason: heldstore.TooOld, text: "can't be proven new", spoil: age(48 * time.Hour), remedy: age(0)},
+	"old":       {reason: heldstore.TooOld, text: "can't be proven new", spoil: age(48 * time.Hour), flags: "--set ordering_published_at=NOW"},
 	"replayed":  {reason: heldstore.TooOld, text: "can't be proven new", spoil: age(48 * time.Hour), discards: true},
 
 	"charge": {reason: heldstore.Unknown, text: "nobody knows whether", remedy: func(s *service, _ *message.Message) {
@@ -83,16 +86,18 @@ var runbooks = map[string]runbook{
 	},
 
 	"overtaken": {reason: heldstore.Failed, fail: returns(errBroken), isDropped: true, remedy: func(s *service, msg *message.Message) {
-		later := event("version 2", msg.UUID)
+		later := event("version 2", orderOf(msg.UUID))
 		later.Metadata.Set("version", "2")
 		s.apply(later)
 	}},
 	"duplicate": {reason: heldstore.Failed, fail: returns(errBroken), isDropped: true, remedy: func(s *service, msg *message.Message) {
-		resent := event(msg.UUID, msg.UUID)
+		resent := event(msg.UUID, orderOf(msg.UUID))
 		resent.UUID = "second copy"
 		s.apply(resent)
 	}},
 }
+
+func orderOf(name string) string { return "order of " + name }
 
 func returns(err error) message.NoPublishHandlerFunc {
 	return func(*message.Message) error { return err }
@@ -110,7 +115,12 @@ func age(d time.Duration) step {
 	return set(ordering.PublishedAtMetadata, time.Now().Add(-d).Format(time.RFC3339))
 }
 
-func newID(_ *service, msg *message.Message) { msg.Metadata.Set("event_id", "new "+msg.UUID) }
+// editPayload corrects the payload in a file.
+func editPayload(s *service, msg *message.Message) {
+	s.poisoned("show", msg.UUID, "--save-payload", s.file)
+	require.Equal(s, "malformed", string(testdb.Must(os.ReadFile(s.file))(s)))
+	require.NoError(s, os.WriteFile(s.file, []byte("paid"), 0o600))
+}
 
 // takeKey applies another event with the same id.
 func takeKey(s *service, msg *message.Message) {
@@ -125,29 +135,44 @@ type service struct {
 	db         *sql.DB
 	ledger     *ledger.Ledger
 	log        *logs.Recorder
+	file       string // for an edited payload
 	isRepaired atomic.Bool
 }
 
-func startService(r *rig) *service {
-	database := testdb.Create(r, testdb.PGX)
-	s := &service{rig: r, db: database.Open(r), log: logs.NewRecorder()}
-	testdb.Exec(r, s.db, "CREATE TABLE effects (uuid text)")
-	store := testdb.Must(deduplicator.Open(r.Context(), s.db, deduplicator.Retention(24*time.Hour)))(r)
-	s.ledger = testdb.Must(ledger.New(r.Context(), store, database.Open(r)))(r)
-	router := message.NewDefaultRouter(s.log)
-	router.AddMiddleware(
-		testdb.Must(watermillmw.PoisonQueueWithFilter(r.publisher, r.poisonTopic(), middleware.IsPoison))(r),
+// failureHandling returns the first middlewares of a service.
+type failureHandling func(*rig, *deduplicator.Store) []message.HandlerMiddleware
+
+func ownHandling(r *rig, store *deduplicator.Store) []message.HandlerMiddleware {
+	return []message.HandlerMiddleware{testdb.Must(middleware.NewFailureHandling(store, r.publisher, r.subscriber, r.poisonTopic,
+		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1}), middleware.Logger(watermill.NopLogger{})))(r)}
+}
+
+func watermillsHandling(r *rig, _ *deduplicator.Store) []message.HandlerMiddleware {
+	return []message.HandlerMiddleware{
+		testdb.Must(watermillmw.PoisonQueueWithFilter(r.publisher, r.poisonTopic, middleware.IsPoison))(r),
 		watermillmw.Retry{
 			MaxRetries: 1, InitialInterval: 10 * time.Millisecond, ResetContextOnRetry: true,
 			ShouldRetry: func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
 		}.Middleware,
+	}
+}
+
+func startService(r *rig, handling failureHandling) *service {
+	database := testdb.Create(r, testdb.PGX)
+	s := &service{rig: r, db: database.Open(r), log: logs.NewRecorder(), file: filepath.Join(r.TempDir(), "payload")}
+	testdb.Exec(r, s.db, "CREATE TABLE effects (uuid text)")
+	store := testdb.Must(deduplicator.Open(r.Context(), s.db, deduplicator.Retention(24*time.Hour)))(r)
+	s.ledger = testdb.Must(ledger.New(r.Context(), store, database.Open(r)))(r)
+	router := message.NewDefaultRouter(s.log)
+	router.AddMiddleware(handling(r, store)...)
+	router.AddMiddleware(
 		s.validateAndTime,
 		testdb.Must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"),
 			middleware.RejectStale(byOrder, ordering.VersionFromMetadata("version")), middleware.Logger(s.log)))(r),
 		testdb.Must(middleware.NewPartitioning(byOrder, middleware.Logger(s.log)))(r),
 	)
-	r.create(r.Topic)
-	router.AddConsumerHandler("stock", r.Topic, r.subscriber, s.handle)
+	r.create(r.topic)
+	router.AddConsumerHandler("stock", r.topic, r.subscriber, s.handle)
 	routers.Run(r, router)
 	return s
 }
@@ -186,7 +211,7 @@ func (s *service) effects(uuid string) int {
 
 func (s *service) apply(msg *message.Message) {
 	s.Helper()
-	testdb.NoError(s, s.publisher.Publish(s.Topic, msg))
+	testdb.NoError(s, s.publisher.Publish(s.topic, msg))
 	s.await("the effect of "+msg.UUID, func() bool { return s.effects(msg.UUID) > 0 })
 }
 
@@ -195,8 +220,8 @@ func (s *service) drain(round string) {
 	s.Helper()
 	for name := range runbooks {
 		marker := event(round+name, round+name)
-		marker.Metadata.Set(ordering.PartitionKeyMetadata, name)
-		testdb.NoError(s, s.publisher.Publish(s.Topic, marker))
+		marker.Metadata.Set(ordering.PartitionKeyMetadata, orderOf(name))
+		testdb.NoError(s, s.publisher.Publish(s.topic, marker))
 	}
 	for name := range runbooks {
 		s.await("the shard of "+name, func() bool { return s.effects(round+name) > 0 })
@@ -228,25 +253,37 @@ func TestEachReasonForPoisonHasARunbook(t *testing.T) {
 	}
 }
 
-func TestRunbooksEmptyThePoisonQueue(t *testing.T) {
-	onSetUps(t, func(r *rig) {
-		r.create(r.poisonTopic())
-		s := startService(r)
+func TestRunbooksEmptyThePoisonQueue(t *testing.T) { onSetUps(t, followRunbooks(ownHandling, true)) }
+
+func TestRunbooksEmptyWatermillsPoisonQueue(t *testing.T) {
+	onSetUps(t, followRunbooks(watermillsHandling, false))
+}
+
+func followRunbooks(handling failureHandling, namesReader bool) func(*rig) {
+	return func(r *rig) {
+		r.create(r.poisonTopic)
+		s := startService(r, handling)
 		for name, book := range runbooks {
-			msg := event(name, name)
-			msg.Metadata.Set(ordering.PartitionKeyMetadata, name)
+			msg := event(name, orderOf(name))
+			msg.Metadata.Set(ordering.PartitionKeyMetadata, orderOf(name))
 			if book.spoil != nil {
 				book.spoil(s, msg)
 			}
-			testdb.NoError(r, r.publisher.Publish(r.Topic, msg))
+			testdb.NoError(r, r.publisher.Publish(r.topic, msg))
 		}
 		s.drain("sent ")
+		requeue := []string{"requeue", "--yes"}
+		if !namesReader {
+			requeue = append(requeue, r.toReader())
+		}
 		// Without its remedy each event returns, except the one whose key has committed.
-		wantEqual(r, len(runbooks)-1, r.requeue(func(msg *message.Message) bool { return msg.UUID != "commit" }))
+		names := slices.DeleteFunc(slices.Collect(maps.Keys(runbooks)), func(name string) bool { return name == "commit" })
+		require.Contains(r, r.poisoned(slices.Concat(requeue, names)...), fmt.Sprintf("Requeued %d dead letters", len(names)))
 		s.drain("unrepaired ")
-		poisoned := r.list(r.poisonTopic())
-		wantEqual(r, len(runbooks), len(poisoned))
-		for _, msg := range poisoned {
+		poisoned := r.list(r.poisonTopic)
+		require.Equal(r, len(runbooks), len(poisoned))
+		for _, letter := range poisoned {
+			msg := letter.Message
 			reason := msg.Metadata[watermillmw.ReasonForPoisonedKey]
 			rows := slices.DeleteFunc(manualTexts(r), func(text string) bool { return !strings.Contains(reason, text) })
 			if want := runbooks[msg.UUID].text; strings.Join(rows, "") != want {
@@ -255,16 +292,23 @@ func TestRunbooksEmptyThePoisonQueue(t *testing.T) {
 		}
 
 		s.isRepaired.Store(true)
-		r.requeue(func(msg *message.Message) bool {
-			if remedy := runbooks[msg.UUID].remedy; remedy != nil {
-				remedy(s, msg)
+		discard := []string{"discard", "--yes"}
+		for _, letter := range poisoned {
+			book := runbooks[letter.Message.UUID]
+			if book.remedy != nil {
+				book.remedy(s, letter.Message)
 			}
-			return !runbooks[msg.UUID].discards
-		})
-		isGivenUp := func(msg *message.Message) bool { return runbooks[msg.UUID].discards }
-		testdb.Must(poisonqueue.Discard(r.Context(), r.poisonQueue(), isGivenUp))(r)
+			if book.discards {
+				discard = append(discard, letter.ID)
+			} else if book.flags != "" {
+				flags := strings.NewReplacer("FILE", s.file, "NOW", time.Now().Format(time.RFC3339)).Replace(book.flags)
+				r.poisoned(slices.Concat(requeue, []string{letter.ID}, strings.Fields(flags))...)
+			}
+		}
+		r.poisoned(discard...)
+		r.poisoned(append(requeue, "--all")...)
 		s.drain("repaired ")
-		wantEqual(r, "", r.uuids(r.poisonTopic()))
+		require.Equal(r, "", r.uuids(r.poisonTopic))
 		for name, book := range runbooks {
 			want := 1
 			if book.isDropped || book.discards && book.remedy == nil {
@@ -274,21 +318,21 @@ func TestRunbooksEmptyThePoisonQueue(t *testing.T) {
 				r.Errorf("%s has %d effects, want %d", name, got, want)
 			}
 		}
-	})
+	}
 }
 
 func TestRunbookForAMissingPoisonQueue(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		s := startService(r)
-		testdb.NoError(r, r.publisher.Publish(r.Topic, event("error", "7")))
+		s := startService(r, watermillsHandling)
+		testdb.NoError(r, r.publisher.Publish(r.topic, event("error", "7")))
 		r.await("the manual's log line, or a topic that Kafka has created", func() bool {
-			poisoned, _ := poisonqueue.List(r.Context(), r.poisonQueue())
+			poisoned, _ := collect(r.Context(), r.poisonQueue())
 			return len(poisoned) > 0 || strings.Contains(fmt.Sprint(s.log.Errors()), "cannot publish message to poison queue")
 		})
-		r.create(r.poisonTopic())
-		r.await("the poisoned message", func() bool { return r.uuids(r.poisonTopic()) == "error" })
+		r.create(r.poisonTopic)
+		r.await("the poisoned message", func() bool { return r.uuids(r.poisonTopic) == "error" })
 		s.isRepaired.Store(true)
-		wantEqual(r, 1, r.requeue(poisonqueue.All))
+		require.Contains(r, r.poisoned("requeue", "error", r.toReader()), "Requeued 1 dead letter")
 		r.await("its effect", func() bool { return s.effects("error") == 1 })
 	})
 }

@@ -1,0 +1,111 @@
+package poisoned_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/IBM/sarama"
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+func (r *rig) kafkaClient(options ...kgo.Opt) *kgo.Client {
+	client := testdb.Must(kgo.NewClient(append(options, kgo.SeedBrokers(r.brokers()...))...))(r)
+	r.Cleanup(client.Close)
+	return client
+}
+
+func TestTransactionalServiceIsRepairedAndNotFenced(t *testing.T) {
+	on(t, []setUp{kafka}, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		transactional := r.config()
+		transactional.Kafka = func(c *kafkashard.Config) { c.TransactionalID = r.topic }
+		publisher, reading, err := broker.Open(r.url, transactional, nil)
+		require.NoError(r, err)
+		defer func() { _ = errors.Join(publisher.Close(), reading.Close()) }()
+		running := *r
+		running.publisher = publisher
+
+		aborting := r.kafkaClient(kgo.TransactionalID(r.topic + "-aborting"))
+		for _, uuids := range []string{"01234", "56789"} {
+			running.poison(uuids)
+			require.NoError(r, aborting.BeginTransaction())
+			require.NoError(r, aborting.ProduceSync(r.Context(), &kgo.Record{Topic: r.poisonTopic, Key: []byte("order-7")}).FirstErr())
+			require.Contains(r, r.poisoned("list"), "open transaction")
+			require.NoError(r, aborting.EndTransaction(r.Context(), kgo.TryAbort))
+		}
+		r.await("the markers", func() bool { return !strings.Contains(r.poisoned("list"), "open transaction") })
+
+		queue := testdb.Must(broker.NewPoisonQueue(r.url, transactional, r.poisonTopic, broker.PoisonOptions{}))(r)
+		require.Equal(r, 10, testdb.Must(queue.Requeue(r.Context(), nil, broker.RepairOptions{}))(r))
+		require.Empty(r, r.list(r.poisonTopic))
+		require.Equal(r, "0123456789", r.uuids(r.topic))
+		running.poison("a")
+	})
+}
+
+func TestCompactedTopicNeedsTheFlag(t *testing.T) {
+	on(t, []setUp{kafka}, func(r *rig) {
+		compacted := sarama.TopicDetail{
+			NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"cleanup.policy": new("compact,delete")},
+		}
+		require.NoError(r, r.admin().CreateTopic(r.topic, &compacted, false))
+		r.fill()
+		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "it is compacted")
+		require.Contains(r, r.poisoned("requeue", "1", "--yes", "--all-groups"), "it is compacted")
+		require.Equal(r, "1", r.uuids(r.topic))
+	})
+}
+
+func TestGroupWithoutOffsetsCountsAsAReader(t *testing.T) {
+	on(t, []setUp{kafka}, func(r *rig) {
+		r.fill()
+		member := r.kafkaClient(kgo.ConsumerGroup(r.topic+".mail"), kgo.ConsumeTopics(r.topic), kgo.DisableAutoCommit())
+		r.await("the member", func() bool { _, generation := member.GroupMetadata(); return generation > 0 })
+		require.Contains(r, r.poisonedFails("requeue", "1"), r.topic+".mail")
+		require.Contains(r, r.poisonedFails("list", "--progress-group", r.topic+".mail"), "has a consumer")
+	})
+}
+
+func TestOperatorLearnsOfExpiryAndOfMissingOffsets(t *testing.T) {
+	on(t, []setUp{kafka}, func(r *rig) {
+		const warning = "already requeued or discarded may be included"
+		r.fill()
+		require.Contains(r, r.poisoned("list"), "the oldest dead letter expires at")
+		require.Contains(r, r.poisoned("requeue", "--all", "--dry-run"), "this check cannot see")
+		require.Contains(r, r.poisoned("discard", "2", "--yes"), warning)
+		require.NotContains(r, r.poisoned("discard", "4", "--yes"), warning)
+
+		require.NoError(r, r.admin().DeleteConsumerGroup(r.group+".poisoned"))
+		require.Contains(r, r.run(2, r.command(poisonedProgram, "requeue", "--all")), warning)
+		require.Equal(r, "1234", r.uuids(r.poisonTopic), "a repair neither deletes nor copies records")
+	})
+}
+
+func TestForeignRecordsReturnWithTheirKeysAndHeaders(t *testing.T) {
+	on(t, []setUp{kafka, {services.Kafka, watermillClients}}, func(r *rig) {
+		s := r.startRecorder()
+		producer := r.kafkaClient()
+		const orders = 10
+		for i := range byte(orders) {
+			record := &kgo.Record{Topic: r.topic, Key: []byte{0xff, i}, Headers: []kgo.RecordHeader{{Key: "CC", Value: []byte("x")}}}
+			require.NoError(r, producer.ProduceSync(r.Context(), record).FirstErr())
+		}
+		s.repairAfter(orders)
+		r.poisoned("requeue", "--all", "--yes")
+		keys := map[string]bool{}
+		for range orders {
+			msg := s.next()
+			keys[testdb.Must(kafkashard.RecordKey(msg))(r)] = true
+			require.Equal(r, "x", msg.Metadata["CC"])
+			require.Nil(r, msg.Payload)
+		}
+		require.Len(r, keys, orders)
+	})
+}

@@ -1,0 +1,100 @@
+package poisoned_test
+
+import (
+	"fmt"
+	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+// programs is the folder, outside the checkout, in which the programs under test are installed and run.
+var programs string
+
+func TestMain(m *testing.M) {
+	child.Main(requeueUntilKilled)
+	var err error
+	if programs, err = os.MkdirTemp("", "poisoned"); err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = os.RemoveAll(programs) }()
+	m.Run()
+}
+
+func build(name string, sources ...string) (string, error) {
+	path := filepath.Join(programs, name)
+	output, err := exec.Command("go", append([]string{"build", "-ldflags=-s -w", "-o", path}, sources...)...).CombinedOutput()
+	if err != nil {
+		return "", fmt.Errorf("build %s: %w\n%s", name, err, output)
+	}
+	return path, nil
+}
+
+var poisonedProgram = sync.OnceValues(func() (string, error) {
+	return build("poisoned", baseline.Module+"/ordering/broker/poisoned")
+})
+
+// recipeProgram is a user's program with a copy of the recipe that was released as examples/poisonqueue.
+var recipeProgram = sync.OnceValues(func() (string, error) {
+	var sources []string
+	for _, name := range []string{"main.go", "poisonqueue.go", "rabbitmq.go", "kafka.go"} {
+		source, err := os.ReadFile("testdata/recipe/" + name)
+		if os.IsNotExist(err) {
+			source, err = exec.Command("git", "show", string(baseline.Format5Third)+":examples/poisonqueue/"+name).Output()
+		}
+		path := filepath.Join(programs, name)
+		if err == nil {
+			err = os.WriteFile(path, []byte(strings.Replace(string(source), "package poisonqueue\n", "package main\n", 1)), 0o600)
+		}
+		if err != nil {
+			return "", fmt.Errorf("copy %s; in a shallow clone, run git fetch --unshallow: %w", name, err)
+		}
+		sources = append(sources, path)
+	}
+	return build("recipe", sources...)
+})
+
+// command returns a run of a program for the rig's poison queue.
+func (r *rig) command(program func() (string, error), args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(r.Context(), testdb.Must(program())(r), args...)
+	reader := r.reader(r.poisonTopic)
+	cmd.Dir, cmd.Env = programs, []string{
+		"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic, "POISONED_GROUP=" + reader.Group, "POISONED_QUEUE=" + reader.Queue,
+	}
+	return cmd
+}
+
+// run checks the exit code, and returns both outputs.
+func (r *rig) run(code int, cmd *exec.Cmd) string {
+	r.Helper()
+	output, err := cmd.CombinedOutput()
+	require.Equal(r, code, cmd.ProcessState.ExitCode(), "%s: %v\n%s", cmd, err, output)
+	return string(output)
+}
+
+func (r *rig) poisoned(args ...string) string {
+	r.Helper()
+	return r.run(0, r.command(poisonedProgram, args...))
+}
+
+func (r *rig) poisonedFails(args ...string) string {
+	r.Helper()
+	return r.run(1, r.command(poisonedProgram, args...))
+}
+
+// toReader is the flag for dead letters that name no reader.
+func (r *rig) toReader() string {
+	if queue := r.reader(r.topic).Queue; queue != "" {
+		return "--to-queue=" + queue
+	}
+	return "--to-group=" + r.group
+}

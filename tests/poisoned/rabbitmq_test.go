@@ -1,0 +1,138 @@
+package poisoned_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// user returns the URL of a new user with these permissions.
+func (r *rig) user(configure, write, read string) string {
+	name := watermill.NewShortUUID()
+	r.manage(http.MethodPut, "users/"+name, fmt.Sprintf(`{"password":%q,"tags":""}`, password))
+	r.Cleanup(func() { r.manage(http.MethodDelete, "users/"+name, "") })
+	r.manage(http.MethodPut, "permissions/"+r.vhost+"/"+name, fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, configure, write, read))
+	address := testdb.Must(url.Parse(r.url))(r)
+	address.User = url.UserPassword(name, password)
+	return address.String()
+}
+
+func (r *rig) policy(name, pattern, priority, definition string) {
+	r.manage(http.MethodPut, "policies/"+r.vhost+"/"+name,
+		fmt.Sprintf(`{"pattern":%q,"apply-to":"queues","priority":%s,"definition":%s}`, pattern, priority, definition))
+}
+
+func TestListingWithoutPermissionUsesUpNoDelivery(t *testing.T) {
+	on(t, []setUp{quorumOn4}, func(r *rig) {
+		r.fill()
+		limited := *r
+		limited.url = r.user(`^orders`, `^orders`, `^orders`)
+		for range r.manyRuns() {
+			_, err := collect(r.Context(), limited.poisonQueue())
+			require.ErrorContains(r, err, "write permission on amq.default")
+		}
+		require.Equal(r, "1234", r.uuids(r.poisonTopic))
+	})
+}
+
+func TestListingAFullQueueLosesNothing(t *testing.T) {
+	for _, c := range []struct {
+		overflow      string
+		length, limit int
+	}{{"drop-head", 40, 40}, {"reject-publish", 40, 40}, {"reject-publish", 4, 1}, {"reject-publish", 100, 5}} {
+		t.Run(fmt.Sprint(c), func(t *testing.T) {
+			on(t, []setUp{quorumOn4}, func(r *rig) {
+				r.create(r.topic, r.poisonTopic)
+				r.poison(strings.Repeat("1234", c.length/4))
+				r.policy("full", ".", "0", fmt.Sprintf(`{"max-length":%d,"overflow":%q,"delivery-limit":2}`, c.limit, c.overflow))
+				// The operator follows the notice of a run that waits.
+				lift := sync.OnceFunc(func() { r.policy("full", ".", "0", `{"max-length":1000,"delivery-limit":2}`) })
+				queue := r.queue(r.poisonTopic, broker.PoisonOptions{Notice: func(string) { lift() }})
+				for range 5 {
+					if _, err := collect(r.Context(), queue); err != nil {
+						require.ErrorContains(r, err, "length limit")
+						require.Less(r, c.limit, c.length)
+					}
+				}
+				lift()
+				r.await("the policy", func() bool { _, err := collect(r.Context(), queue); return err == nil })
+				require.Equal(r, strings.Repeat("1234", c.length/4), r.uuids(r.poisonTopic))
+			})
+		})
+	}
+}
+
+func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
+	on(t, []setUp{quorumOn4}, func(r *rig) {
+		r.fill()
+		for range r.poisonQueue().List(r.Context(), only("1")) {
+			require.Contains(r, r.poisonedFails("list"), "another listing or repair is running")
+		}
+		testdb.Must(r.channel().Consume(r.reader(r.poisonTopic).Queue, "", false, false, false, false, nil))(r)
+		require.Contains(r, r.poisonedFails("list"), "it has a consumer")
+	})
+}
+
+func TestDeadLetterOfAGroupThatIsGoneStays(t *testing.T) {
+	on(t, []setUp{shardsOn4}, func(r *rig) {
+		r.create(r.poisonTopic)
+		r.poison("12")
+		successor := r.service("stock.v2", r.url)
+		successor.create(r.topic)
+		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes", "--all-groups", successor.toReader()), "no such queue")
+		r.poisoned("requeue", "--all", "--yes", "--unset", envelope.PoisonedSubscriber, successor.toReader())
+		require.Equal(r, "12", successor.uuids(r.topic))
+	})
+}
+
+func TestDeletedShardHidesNoOther(t *testing.T) {
+	on(t, []setUp{shardsOn4}, func(r *rig) {
+		ch := r.channel()
+		require.NoError(r, ch.Confirm(false))
+		for _, shard := range []string{"001", "007", "009", "015"} {
+			name := r.poisonTopic + ".stock." + shard
+			testdb.Must(ch.QueueDeclare(name, true, false, false, false, nil))(r)
+			testdb.Must(ch.PublishWithDeferredConfirm("", name, false, false, amqp.Publishing{MessageId: shard}))(r).Wait()
+		}
+		require.Equal(r, "001007009015", r.uuids(r.poisonTopic))
+	})
+}
+
+func TestForeignMessageReturnsWithItsProperties(t *testing.T) {
+	on(t, []setUp{shardsOn4, {services.AMQP4, watermillClients}}, func(r *rig) {
+		s := r.startRecorder()
+		require.NoError(r, r.channel().Publish(r.topic, "order.paid", false, false, amqp.Publishing{
+			Type: "OrderPaid", ContentType: "text/plain", Headers: amqp.Table{ordering.PartitionKeyMetadata: "7"},
+		}))
+		s.repairAfter(1)
+		r.poisoned("requeue", "--all", "--yes")
+		fields := s.next().Metadata
+		require.Equal(r, "OrderPaid", fields[amqpshard.TypeMetadata])
+		require.Equal(r, "text/plain", fields[amqpshard.ContentTypeMetadata])
+		require.Equal(r, "order.paid", fields[amqpshard.RoutingKeyMetadata])
+		require.NotContains(r, fields, "amqpshard_poison_id")
+	})
+}
+
+func TestAutoDeletedQueueIsNotRead(t *testing.T) {
+	on(t, []setUp{shardsOn3, shardsOn4}, func(r *rig) {
+		ch := r.channel()
+		testdb.Must(ch.QueueDeclare("fragile", r.server == services.AMQP4, true, false, false, nil))(r)
+		require.Contains(r, r.poisonedFails("list", "--queue", "fragile"), "auto-deleted")
+		testdb.Must(ch.QueueDeclarePassive("fragile", false, false, false, false, nil))(r)
+	})
+}

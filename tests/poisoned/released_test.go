@@ -1,0 +1,68 @@
+package poisoned_test
+
+import (
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
+	t.Parallel()
+	check := func(t *testing.T, release baseline.Release) {
+		program := sync.OnceValues(func() (string, error) { return buildReleased(t, release), nil })
+		for _, s := range []setUp{shardsOn4, kafka} {
+			r := newRig(t, s)
+			r.create(r.topic, r.poisonTopic)
+			require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
+			r.run(0, r.command(program, r.topic))
+			r.takeAll(r.topic) // Kafka keeps what the service has read.
+			published := r.list(r.poisonTopic)[0].Message.Metadata[ordering.PublishedAtMetadata]
+
+			require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "--to-group")
+			if r.isKafka() { // The test's own offsets on the topic make it a reader.
+				r.poisoned("requeue", "--handler", "reserve", "--yes", "--all-groups")
+			} else {
+				r.poisoned("requeue", "--handler", "reserve", "--yes", r.toReader())
+			}
+			require.Equal(r, "123", r.uuids(r.topic))
+			first := r.list(r.topic)[0]
+			require.Equal(r, "order-7", first.Key)
+			require.Equal(r, published, first.Message.Metadata[ordering.PublishedAtMetadata])
+			require.Empty(r, r.list(r.poisonTopic))
+		}
+	}
+	if need.Long() {
+		baseline.Each(t, check)
+	} else {
+		check(t, baseline.Format5Third)
+	}
+}
+
+func buildReleased(t *testing.T, release baseline.Release) (path string) {
+	dir := filepath.Join(release.Checkout(t), "released")
+	require.NoError(t, os.CopyFS(dir, os.DirFS("testdata/released")))
+	baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", "service", ".")
+	return filepath.Join(dir, "service")
+}
+
+func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
+	onSetUps(t, func(r *rig) {
+		s := r.startRecorder()
+		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
+		s.repairAfter(3)
+		require.ElementsMatch(r, []byte("123"), []byte(r.run(0, r.command(recipeProgram, "list"))))
+		r.run(0, r.command(recipeProgram, "requeue", "2"))
+		require.Equal(r, "2", s.next().UUID)
+
+		require.Contains(r, r.poisoned("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
+		require.Equal(r, "13", s.next().UUID+s.next().UUID)
+		require.Empty(r, r.run(0, r.command(recipeProgram, "list")))
+	})
+}
