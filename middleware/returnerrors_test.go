@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"context"
 	"errors"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -10,8 +11,12 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/sony/gobreaker"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -78,4 +83,61 @@ func TestWaitingDoesNotUseUpTheHandlerTimeout(t *testing.T) {
 		wantEqual(r, nil, poisoned.ids())
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
+}
+
+func TestReturnErrorsPoisonsABadMessageBehindABreaker(t *testing.T) {
+	t.Parallel()
+	virtualPlain(t, "breaker inside Retry", func(r *plainRig) {
+		poisoned, breaker := &topic{}, watermillmw.NewCircuitBreaker(gobreaker.Settings{Timeout: time.Second})
+		r.returnErrors(alwaysFails, r.poisonQueue(poisoned), watermillmw.Retry{MaxRetries: 10}.Middleware, breaker.Middleware)()
+		time.Sleep(10 * time.Second)
+		wantEqual(r, []string{"1"}, poisoned.ids())
+	})
+}
+
+func TestReturnErrorsPoisonsNothingForALockOnTheLibrarysTable(t *testing.T) {
+	t.Parallel()
+	for name, timeout := range map[string]time.Duration{"Timeout": time.Second, "HandlerTimeout": time.Hour} {
+		virtualPlain(t, name, func(r *plainRig) {
+			unlocked := time.Now().Add(20 * time.Second)
+			r.hook(func(ctx context.Context, e sqlhook.Event) error {
+				if e.Step == sqlhook.Statement && e.InTx && strings.Contains(e.Query, "trail") {
+					async.Pause(ctx, min(time.Until(unlocked), 4*time.Second))
+					return ctx.Err()
+				}
+				return nil
+			})
+			poisoned := &topic{}
+			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Trail(),
+				middleware.RejectStale(byOrder, orderVersion)))
+			broker, _ := r.consumeShard(3*time.Second, effect, chain{r.poisonQueue(poisoned), watermillmw.Timeout(timeout)})
+			broker.Add(0, orderEvent("1", "a", "1"))
+			time.Sleep(40 * time.Second)
+			wantEqual(r, nil, poisoned.ids())
+			r.want(1, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
+func TestReturnErrorsHandsAMessageBackInAnOutageOnlyOnASharedQueue(t *testing.T) {
+	t.Parallel()
+	for _, isShared := range []bool{true, false} {
+		virtualPlain(t, strconv.FormatBool(isShared), func(r *plainRig) {
+			down, broker, deliveries := r.outage(), aheadtest.New(1), new(atomic.Int32)
+			broker.IsShared = isShared
+			r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(*message.Message) { deliveries.Add(1) }))
+			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors()))
+			r.router.AddConsumerHandler("stock", "orders", broker, effect)
+			r.run(r.router)
+			down.Store(true)
+			broker.Add(0, event("1"))
+			time.Sleep(20 * time.Second)
+			down.Store(false)
+			broker.Wait()
+			wantEqual(r, isShared, deliveries.Load() > 1)
+			wantEqual(r, true, deliveries.Load() <= 21)
+			wantEqual(r, 0, broker.Counted.Load())
+			r.want(1, "SELECT COUNT(*) FROM effects")
+		})
+	}
 }

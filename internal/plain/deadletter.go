@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"reflect"
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -25,7 +25,10 @@ var errPoisonedInside = errors.New("middleware: a PoisonQueue inside the transac
 
 const warnPoisonCommits = "a message was poisoned inside its transaction, which commits because it may contain the dead " +
 	"letter. So its key is recorded, like its version and its writes, and it is dropped if you requeue it: return the " +
-	"error to a PoisonQueue that is added before this middleware"
+	"error to NewFailureHandling, which is added before this middleware"
+
+const problemPoisonedCommit = "middleware: the message was poisoned inside its transaction, which cannot commit, so each " +
+	"redelivery poisons it again: add the PoisonQueue first, or replace it with NewFailureHandling"
 
 // deadLetterWatch is the context of all the user's code in one transaction.
 type deadLetterWatch struct {
@@ -68,9 +71,23 @@ func (h *handler) guardDeadLetter(msg *message.Message, c *call, next message.Ha
 	mayNeedCommit := watch.gaveTx.Load() || len(outputs) > 0 || txscope.From(watch).HasHooks()
 	if mayNeedCommit && !watch.isConfirmed.Load() {
 		h.failures.warn(warnPoisonCommits)
+		c.isPoisonedInside.Store(true)
 		return outputs, nil
 	}
 	return nil, fmt.Errorf("%w: %s", errPoisonedInside, *reason)
+}
+
+// firstCommitPause is the first pause of [handler.backOffFromCommit]. It doubles up to [longestDelay].
+const firstCommitPause = 5 * time.Second
+
+// backOffFromCommit is for a message that was poisoned inside a transaction whose commit has then failed, as it does on
+// PostgreSQL after any failed statement. The dead letter may have been rolled back, so the message must not be acked. But
+// each redelivery may also add a dead letter, so the redeliveries slow down.
+func (h *handler) backOffFromCommit(c *call) {
+	if tryOf(c) == nil && !isAcked(c.job.Message) {
+		earlier := h.failures.count(c.job.Message, 0).attempts - 1
+		pause(c, min(firstCommitPause<<min(max(earlier, 0), 4), longestDelay))
+	}
 }
 
 // watchPoisonFields calls next, and tells the [deadLetterWatch] if that sets a PoisonQueue's fields on the message.
@@ -83,12 +100,12 @@ func watchPoisonFields(msg *message.Message, next message.HandlerFunc) ([]*messa
 		before = strings.Clone(before)
 		msg.Metadata[envelope.PoisonedHandler] = before
 	}
-	outputs, err := next(msg)
+	outputs, err := envelope.CallHandler(next, msg)
 	after := msg.Metadata[envelope.PoisonedHandler]
 	if _, hasFields := msg.Metadata[envelope.PoisonedSubscriber]; !hasFields || after != message.HandlerNameFromCtx(ctx) {
 		return outputs, err
 	}
-	isWritten := reflect.ValueOf(after).Pointer() != reflect.ValueOf(before).Pointer()
+	isWritten := !envelope.IsSameString(after, before)
 	if watch, ok := ctx.Value(envelope.DeadLetterWatcherKey{}).(*deadLetterWatch); ok && isWritten {
 		watch.reason.Store(new(msg.Metadata[envelope.PoisonedReason]))
 	}

@@ -73,7 +73,7 @@ func (t *try) call() (outputs []*message.Message, err error) {
 	defer t.Recover(&err)
 	msg := envelope.Clone(t.arrived)
 	msg.SetContext(t)
-	if outputs, err = t.next(msg); err == nil && async.IsClosed(msg.Nacked()) {
+	if outputs, err = envelope.CallHandler(t.next, msg); err == nil && async.IsClosed(msg.Nacked()) {
 		err = errNacked
 	}
 	if err != nil && executor.TimedOut(t) && !errors.Is(err, context.Cause(t)) { // It may only say "context canceled".

@@ -4,6 +4,7 @@ package aheadtest
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -16,6 +17,12 @@ import (
 type Broker struct {
 	// Timeout is for the handler of a message, by default ten minutes.
 	Timeout time.Duration
+
+	// Counted is the number of nacks that RabbitMQ would count against their messages. They are redelivered all the same.
+	Counted atomic.Int32
+
+	// IsShared says that a nack would offer its message to other instances, as on a classic queue of RabbitMQ.
+	IsShared bool
 
 	subscriptions prefetch.Subscriptions
 	shards        []*shard
@@ -99,7 +106,7 @@ func (b *Broker) Subscribe(ctx context.Context, topic string) (<-chan *message.M
 			for _, s := range b.shards {
 				all.Go(func() {
 					for ctx.Err() == nil {
-						s.read(ctx, sub)
+						s.read(ctx, b, sub)
 					}
 				})
 			}
@@ -110,7 +117,7 @@ func (b *Broker) Subscribe(ctx context.Context, topic string) (<-chan *message.M
 }
 
 // read has the shard until it is asked for or lost.
-func (s *shard) read(ctx context.Context, sub prefetch.Subscription) {
+func (s *shard) read(ctx context.Context, b *Broker, sub prefetch.Subscription) {
 	alive, lose := context.WithCancel(context.WithoutCancel(ctx))
 	defer lose()
 	released, release := context.WithCancel(ctx)
@@ -121,6 +128,13 @@ func (s *shard) read(ctx context.Context, sub prefetch.Subscription) {
 		s.log = s.log[1:]
 		s.changed.Broadcast()
 	})
+	queue.MayHandBack = b.IsShared
+	queue.Nacked = func(_ *message.Message, isExcused bool) bool {
+		if !isExcused {
+			b.Counted.Add(1)
+		}
+		return false
+	}
 	queue.Finished = func(*message.Message) *message.Message { return nil }
 	s.mu.Lock()
 	queue.Add(s.log...)

@@ -1,0 +1,118 @@
+package middleware_test
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/sony/gobreaker"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// These tests are about which nacks RabbitMQ may count against a message. They do not run in parallel, because IsPoison
+// can excuse any nack of the process.
+
+// sendBehindAGoodOne delivers a message that succeeds and then msg, and reports whether a nack of msg has counted.
+func (r *plainRig) sendBehindAGoodOne(broker *aheadtest.Broker, msg *message.Message, between func()) (hasCounted bool) {
+	broker.Add(0, orderEvent("good", "a", "1"))
+	broker.Wait()
+	between()
+	broker.Add(0, msg)
+	time.Sleep(5 * time.Second)
+	return broker.Counted.Load() > 0
+}
+
+func unlessGood(handler message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		if msg.Metadata["event_id"] == "good" {
+			return nil
+		}
+		return handler(msg)
+	}
+}
+
+func TestNackCountsUnlessSomethingIsUnavailable(t *testing.T) {
+	for name, test := range map[string]struct {
+		fail           message.NoPublishHandlerFunc
+		isDown, counts bool
+	}{
+		"timeout":              {fail: awaitsItsContext, counts: true},
+		"timeout in an outage": {fail: awaitsItsContext, isDown: true},
+		"open breaker":         {fail: failsWith(gobreaker.ErrOpenState)},
+		"unavailable":          {fail: failsWith(deduplicator.ErrUnavailable)},
+		"cancelled":            {fail: failsWith(context.Canceled)},
+	} {
+		for _, place := range []string{"all three", "ReturnErrors", "excepted handler"} {
+			t.Run(name+", "+place, func(t *testing.T) {
+				virtual(t, func(base *rig) {
+					r := asPlain(base)
+					down, middlewares := r.outage(), chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second)}
+					if except := middleware.ExceptHandlers("stock"); place == "excepted handler" {
+						middlewares = append(middlewares, r.partitioning(except), r.deduplication(except))
+					} else {
+						middlewares = slices.Concat(middlewares, chain{before(unlessGood(test.fail))}, protections[place](r))
+					}
+					broker, _ := r.consumeShard(time.Minute, unlessGood(test.fail), middlewares)
+					wantEqual(r, test.counts, r.sendBehindAGoodOne(broker, orderEventWith(), func() { down.Store(test.isDown) }))
+				})
+			})
+		}
+	}
+}
+
+func TestNackCountsIfAnEarlierMiddlewareIgnoresItsTimeout(t *testing.T) {
+	slow := before(unlessGood(func(*message.Message) error { time.Sleep(2 * time.Second); return nil }))
+	for _, name := range []string{"all three", "RejectStale"} {
+		virtual(t, func(base *rig) {
+			r := asPlain(base)
+			middlewares := append(chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second), slow}, plainSetUps[name](r)...)
+			broker, _ := r.consumeShard(time.Minute, effect, middlewares)
+			wantEqual(r, true, r.sendBehindAGoodOne(broker, orderEvent("1", "a", "2"), func() {}))
+		})
+	}
+}
+
+func TestNackOfAnOrdinaryErrorCountsUnlessItsDeadLetterIsRefused(t *testing.T) {
+	besideAnOpenBreaker := func(*message.Message) error { middleware.IsPoison(gobreaker.ErrOpenState); return errNotYet }
+	for name, test := range map[string]struct {
+		msg    *message.Message
+		fail   message.NoPublishHandlerFunc
+		counts bool
+	}{
+		"new":                      {orderEventWith(), alwaysFails, true},
+		"requeued":                 {deadLetterOf("orders"), alwaysFails, true},
+		"another router's breaker": {orderEventWith(), besideAnOpenBreaker, true},
+		"refused":                  {orderEventWith(), failsWith(middleware.Permanent(errNotYet)), false},
+		"requeued and refused":     {deadLetterOf("orders"), failsWith(middleware.Permanent(errNotYet)), false},
+	} {
+		for _, protection := range []string{"plain", "ReturnErrors"} {
+			t.Run(name+", "+protection, func(t *testing.T) {
+				virtual(t, func(base *rig) {
+					r, build := asPlain(base), protections[protection]
+					if build == nil {
+						build = plainSetUps["no version"]
+					}
+					refusing := must(watermillmw.PoisonQueueWithFilter(&topic{refuse: alwaysFails}, "poison", middleware.IsPermanent))(r)
+					broker, _ := r.consumeShard(time.Minute, unlessGood(test.fail), append(chain{refusing}, build(r)...))
+					wantEqual(r, test.counts, r.sendBehindAGoodOne(broker, test.msg, func() {}))
+				})
+			})
+		}
+	}
+}
+
+func TestNackOfFailureHandlingNeverCounts(t *testing.T) {
+	virtual(t, func(base *rig) {
+		r := &failureRig{plainRig: asPlain(base), poisoned: &topic{refuse: alwaysFails}}
+		r.start(awaitsItsContext, chain{r.handling(), r.deduplication()})
+		r.send("1", 2*time.Minute)
+		wantEqual(r, 3, r.deliveries.Load())
+		wantEqual(r, 0, r.shard.Counted.Load())
+	})
+}
