@@ -1,0 +1,92 @@
+package amqp_test
+
+import (
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+// These tests are about what the middlewares must know of watermill-amqp's own clients and of RabbitMQ's queues.
+
+func (s *service) unchangedClients(config stock.Config) (*stock.Publisher, *stock.Subscriber) {
+	publisher, subscriber := testdb.Must(stock.NewPublisher(config, nil))(s), testdb.Must(stock.NewSubscriber(config, nil))(s)
+	s.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
+	return publisher, subscriber
+}
+
+func TestWatermillsPublisherStoresADeadLetterAfterItsQueueWasDeleted(t *testing.T) {
+	onService(t, func(s *service) {
+		poison := connect(s.T, s.url)
+		config := poison.plain(nil)
+		publisher, subscriber := s.unchangedClients(config)
+		_, err := middleware.NewFailureHandling(s.store, publisher, nil, poison.topic)
+		require.ErrorContains(s, err, "SubscribeInitialize")
+		config.Publish.ConfirmDelivery = false
+		unconfirmed, _ := s.unchangedClients(config)
+		_, err = middleware.NewFailureHandling(s.store, struct{ *stock.Publisher }{unconfirmed}, subscriber, poison.topic)
+		require.ErrorContains(s, err, "ConfirmDelivery")
+		testdb.Must(middleware.NewFailureHandling(s.store, poison.watermillPublisher(config), nil, poison.topic))(s)
+
+		handling := testdb.Must(middleware.NewFailureHandling(s.store, publisher, subscriber, poison.topic, middleware.Logger(s.log)))(s)
+		channel := testdb.Must(publisher.Connection().Channel())(s)
+		testdb.Must(channel.QueueDelete(config.Queue.GenerateName(poison.topic), false, false, false))(s)
+		fails := func(*message.Message) ([]*message.Message, error) { return nil, middleware.Permanent(errBroken) }
+		testdb.Must(handling(fails)(newMessage("a", "dead")))(s)
+		poison.take(poison.subscribe(poison.watermillSubscriber(config)), "dead")
+	})
+}
+
+func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
+	t.Parallel()
+	for warning, option := range map[string]middleware.Option{
+		"does not apply to this handler": middleware.ExceptHandlers("stock"), "after all middlewares": nil,
+	} {
+		t.Run(warning, func(t *testing.T) {
+			onService(t, func(s *service) {
+				config, sink := s.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum}), publisherFunc(func() error { return nil })
+				config.Marshaler = amqpshard.Marshaler{}
+				_, subscriber := s.unchangedClients(config)
+				router, hasFailed := message.NewDefaultRouter(nil), new(atomic.Bool)
+				router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(s.store, sink, struct{ message.Subscriber }{subscriber},
+					"poison", option, middleware.Logger(s.log)))(s))
+				router.AddHandler("stock", s.topic, subscriber, "out", sink, func(msg *message.Message) ([]*message.Message, error) {
+					if !hasFailed.Swap(true) {
+						return nil, errBroken
+					}
+					return []*message.Message{msg}, nil
+				})
+				routers.Run(s, router)
+				s.backlog(config, 1, 1)
+				s.awaitLogged(s.log, warning)
+			})
+		})
+	}
+}
+
+func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *testing.T) {
+	onService(t, func(s *service) {
+		config, handled := s.plain(nil), make(chan error, 1)
+		start := func(handler message.NoPublishHandlerFunc) {
+			router := s.router(middleware.ReturnErrors())
+			router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), handler)
+			routers.Run(s, router)
+		}
+		report := sync.OnceFunc(func() { handled <- nil })
+		start(func(*message.Message) error { report(); return deduplicator.ErrUnavailable })
+		s.backlog(config, 1, 1)
+		require.NoError(s, s.result(handled))
+		start(func(*message.Message) error { handled <- nil; return nil })
+		require.NoError(s, s.result(handled))
+	})
+}
