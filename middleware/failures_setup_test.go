@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -34,7 +35,7 @@ func TestPoisonQueueIsCreatedAtTheStartAndAfterItsDeletion(t *testing.T) {
 		creator := queueCreator{create: func(topic string) error { exists.Store(topic == "poison"); return nil }}
 		r.poisoned.refuse = func(*message.Message) error {
 			if !exists.Load() {
-				return errors.New("no route")
+				return errors.New("no route for images.resize.poison")
 			}
 			return nil
 		}
@@ -199,4 +200,37 @@ func TestFailureHandlingStandsAside(t *testing.T) {
 			wantEqual(r, 0, len(r.log.Errors()))
 		})
 	}
+}
+
+// namedSubscriber passes for one of Watermill's subscribers.
+type namedSubscriber struct {
+	message.Subscriber
+	name string
+}
+
+func (s namedSubscriber) String() string { return s.name }
+
+func TestDeadlineThatDoesNotFitTheSubscriberGetsAWarning(t *testing.T) {
+	t.Parallel()
+	for name, warning := range map[string]string{"amqp.Subscriber": "add Timeout after", "nats.Subscriber": "AckWaitTimeout"} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.router.AddMiddleware(watermillmw.Timeout(time.Minute), r.handling(), r.deduplication())
+			r.router.AddConsumerHandler("stock", "orders", namedSubscriber{r.source, name}, effect)
+			r.run(r.router)
+			r.accept(event("1"), event("2"))
+			wantEqual(r, 1, r.warnings(warning))
+		})
+	}
+}
+
+// watermill-amqp delivers an empty message when its channel closes, and reconnects once that is acked or nacked.
+func TestNoticeOfAClosedChannelIsNotPoisoned(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "watermill-amqp", func(r *failureRig) {
+		r.router.AddMiddleware(r.handling(), r.deduplication())
+		r.router.AddConsumerHandler("stock", "orders", namedSubscriber{r.source, "amqp.Subscriber"}, effect)
+		r.run(r.router)
+		wantErrorIs(r, r.deliver(message.NewMessage("", nil)), context.Canceled)
+		r.wantOutcome(0)
+	})
 }

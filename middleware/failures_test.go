@@ -291,8 +291,8 @@ func TestHandlerThatCommitsIsPoisonedWhateverItReturns(t *testing.T) {
 
 func TestOutageUsesUpNeitherAttemptsNorDeliveries(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
-		breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{Timeout: 5 * time.Second}).Middleware
-		r.start(succeedsAt(6), chain{r.handling(), breaker, rewriteError}, protection)
+		breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{Timeout: 15 * time.Second}).Middleware
+		r.start(succeedsAt(6), chain{r.handling(), rewriteError, breaker}, protection)
 		r.down.Store(true)
 		r.send("1", 150*time.Second)
 		r.down.Store(false)
@@ -484,4 +484,52 @@ func (c *returnCounter) Try(ctx context.Context, _ *message.Message) (context.Co
 			c.returned.Add(1)
 		}
 	}
+}
+
+func TestTimeoutThatTheHandlerMarksAsAnOutageWaits(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(func(msg *message.Message) error {
+			return errors.Join(deduplicator.ErrUnavailable, awaitsItsContext(msg))
+		},
+			chain{r.handling(), watermillmw.Timeout(time.Second)}, protection)
+		r.send("1", 40*time.Second)
+		wantEqual(r, true, r.calls.Load() > 6)
+		r.wantOutcome(0)
+	})
+}
+
+func TestHandlerThatIgnoresItsContextIsPoisonedOnce(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.poisoned.refuse = func(*message.Message) error { time.Sleep(time.Second); return nil }
+		r.start(func(*message.Message) error { time.Sleep(70 * time.Second); return nil }, chain{r.handling()}, protection)
+		r.send("1", 3*time.Minute)
+		r.wantOutcome(0, "1")
+	})
+}
+
+func TestDeadlineOfTheContextLeavesTimeForTheDeadLetter(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
+			ctx, cancel := context.WithTimeout(msg.Context(), 20*time.Second)
+			r.Cleanup(cancel)
+			msg.SetContext(ctx)
+		}))
+		r.start(func(*message.Message) error { time.Sleep(30 * time.Second); return nil }, chain{r.handling()}, protection)
+		r.send("1", 19*time.Second)
+		r.wantOutcome(0, "1")
+		time.Sleep(30 * time.Second)
+		r.wantOutcome(0, "1")
+	})
+}
+
+func TestAckDeadlineAfterAnOutagePoisonsNothing(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(failsWith(middleware.RetryAfter(errNotYet, time.Minute)), chain{r.handling(middleware.AckDeadline(30 * time.Second))}, protection)
+		r.down.Store(true)
+		r.send("1", 5*time.Second)
+		r.down.Store(false)
+		time.Sleep(25 * time.Second)
+		r.wantOutcome(0)
+		wantEqual(r, 2, r.calls.Load())
+	})
 }

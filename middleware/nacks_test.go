@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -17,6 +18,15 @@ import (
 
 // These tests are about which nacks RabbitMQ may count against a message. They do not run in parallel, because IsPoison
 // can excuse any nack of the process.
+
+// consumeQueue runs the handler "stock" on a subscriber that counts nacks, with a HandlerTimeout of a minute.
+func (r *plainRig) consumeQueue(handler message.NoPublishHandlerFunc, middlewares chain) *aheadtest.Broker {
+	broker := aheadtest.New(1)
+	broker.Timeout, broker.Counted = time.Minute, new(atomic.Int32)
+	r.router.AddConsumerHandler("stock", "orders", broker, handler).AddMiddleware(middlewares...)
+	r.run(r.router)
+	return broker
+}
 
 // sendBehindAGoodOne delivers a message that succeeds and then msg, and reports whether a nack of msg has counted.
 func (r *plainRig) sendBehindAGoodOne(broker *aheadtest.Broker, msg *message.Message, between func()) (hasCounted bool) {
@@ -58,7 +68,7 @@ func TestNackCountsUnlessSomethingIsUnavailable(t *testing.T) {
 					} else {
 						middlewares = slices.Concat(middlewares, chain{before(unlessGood(test.fail))}, protections[place](r))
 					}
-					broker, _ := r.consumeShard(time.Minute, unlessGood(test.fail), middlewares)
+					broker := r.consumeQueue(unlessGood(test.fail), middlewares)
 					wantEqual(r, test.counts, r.sendBehindAGoodOne(broker, orderEventWith(), func() { down.Store(test.isDown) }))
 				})
 			})
@@ -72,7 +82,7 @@ func TestNackCountsIfAnEarlierMiddlewareIgnoresItsTimeout(t *testing.T) {
 		virtual(t, func(base *rig) {
 			r := asPlain(base)
 			middlewares := append(chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second), slow}, plainSetUps[name](r)...)
-			broker, _ := r.consumeShard(time.Minute, effect, middlewares)
+			broker := r.consumeQueue(effect, middlewares)
 			wantEqual(r, true, r.sendBehindAGoodOne(broker, orderEvent("1", "a", "2"), func() {}))
 		})
 	}
@@ -99,7 +109,7 @@ func TestNackOfAnOrdinaryErrorCountsUnlessItsDeadLetterIsRefused(t *testing.T) {
 						build = plainSetUps["no version"]
 					}
 					refusing := must(watermillmw.PoisonQueueWithFilter(&topic{refuse: alwaysFails}, "poison", middleware.IsPermanent))(r)
-					broker, _ := r.consumeShard(time.Minute, unlessGood(test.fail), append(chain{refusing}, build(r)...))
+					broker := r.consumeQueue(unlessGood(test.fail), append(chain{refusing}, build(r)...))
 					wantEqual(r, test.counts, r.sendBehindAGoodOne(broker, test.msg, func() {}))
 				})
 			})
@@ -110,9 +120,35 @@ func TestNackOfAnOrdinaryErrorCountsUnlessItsDeadLetterIsRefused(t *testing.T) {
 func TestNackOfFailureHandlingNeverCounts(t *testing.T) {
 	virtual(t, func(base *rig) {
 		r := &failureRig{plainRig: asPlain(base), poisoned: &topic{refuse: alwaysFails}}
-		r.start(awaitsItsContext, chain{r.handling(), r.deduplication()})
-		r.send("1", 2*time.Minute)
-		wantEqual(r, 3, r.deliveries.Load())
+		r.shard = r.consumeQueue(awaitsItsContext, chain{r.handling(), r.deduplication()})
+		r.send("1", 150*time.Second)
+		wantEqual(r, 2, len(r.lines("Message failed")))
 		wantEqual(r, 0, r.shard.Counted.Load())
+	})
+}
+
+func TestFirstMessageThatTimesOutBeforeTheTransactionCountsUnlessTheDatabaseIsDown(t *testing.T) {
+	for _, isDown := range []bool{true, false} {
+		virtual(t, func(base *rig) {
+			r := asPlain(base)
+			down := r.outage()
+			broker := r.consumeQueue(effect,
+				chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second), before(awaitsItsContext), r.deduplication()})
+			down.Store(isDown)
+			broker.Add(0, event("1"))
+			time.Sleep(5 * time.Second)
+			wantEqual(r, !isDown, broker.Counted.Load() > 0)
+		})
+	}
+}
+
+func TestMessageBehindItsOwnBreakerIsPoisonedBeforeANackCounts(t *testing.T) {
+	virtual(t, func(base *rig) {
+		r, poisoned := asPlain(base), &topic{}
+		breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{Timeout: time.Second}).Middleware
+		broker := r.consumeQueue(unlessGood(alwaysFails),
+			chain{r.poisonQueue(poisoned), watermillmw.Retry{MaxRetries: 10}.Middleware, breaker, r.deduplication()})
+		wantEqual(r, false, r.sendBehindAGoodOne(broker, event("1"), func() {}))
+		wantEqual(r, []string{"1"}, poisoned.ids())
 	})
 }

@@ -124,7 +124,7 @@ func TestReturnErrorsHandsAMessageBackInAnOutageOnlyOnASharedQueue(t *testing.T)
 	for _, isShared := range []bool{true, false} {
 		virtualPlain(t, strconv.FormatBool(isShared), func(r *plainRig) {
 			down, broker, deliveries := r.outage(), aheadtest.New(1), new(atomic.Int32)
-			broker.IsShared = isShared
+			broker.IsShared, broker.Counted = isShared, new(atomic.Int32)
 			r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(*message.Message) { deliveries.Add(1) }))
 			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors()))
 			r.router.AddConsumerHandler("stock", "orders", broker, effect)

@@ -99,14 +99,22 @@ func call[T any](e *Executor, userFunc func(*message.Message) (T, error), msg *m
 	return userFunc(msg)
 }
 
+type graceKey struct{}
+
+// LimitGrace shortens the grace period of the message with the returned context, so that it ends before an ack deadline.
+func LimitGrace(ctx context.Context, limit time.Duration) context.Context {
+	return context.WithValue(ctx, graceKey{}, limit)
+}
+
 // supervise runs user code on a goroutine of its own, so that the caller survives a panic, a Goexit and a hang.
 // When ctx has been done for the grace period it returns errAbandoned, and run may still be running.
 func (e *Executor) supervise(ctx context.Context, run func() error) error {
-	return e.superviseUntil(ctx.Done(), nil, run)
+	return e.superviseUntil(ctx, ctx.Done(), nil, run)
 }
 
-// superviseUntil is supervise with a grace period that begins when either channel is closed.
-func (e *Executor) superviseUntil(ended, alsoEnded <-chan struct{}, run func() error) error {
+// superviseUntil is supervise with a grace period that begins when either channel is closed. Values may have
+// a [LimitGrace].
+func (e *Executor) superviseUntil(values context.Context, ended, alsoEnded <-chan struct{}, run func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		err := ErrGoexit
@@ -121,10 +129,14 @@ func (e *Executor) superviseUntil(ended, alsoEnded <-chan struct{}, run func() e
 	case <-ended:
 	case <-alsoEnded:
 	}
+	grace := e.Grace
+	if limit, ok := values.Value(graceKey{}).(time.Duration); ok {
+		grace = min(grace, limit)
+	}
 	select {
 	case err := <-done:
 		return err
-	case <-time.After(e.Grace):
+	case <-time.After(grace):
 		return errAbandoned
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -56,14 +57,14 @@ type delivery struct {
 func (d *delivery) run() (outputs []*message.Message, _ error) {
 	defer d.setWaiting(notWaiting)
 	ctx, allowed := d.arrived.Context(), d.Subscriber.AckDeadline
-	deadline, hasDeadline := ctx.Deadline()
+	deadline, hasDeadline := delivered(d.arrived).Context().Deadline() // The plugin's copy has none.
 	endsWithContext := hasDeadline && (allowed == 0 || time.Until(deadline) <= allowed)
 	if endsWithContext {
 		allowed = time.Until(deadline)
 	}
 	if allowed > 0 {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, allowed/5*4)
+		ctx, cancel = context.WithTimeout(executor.LimitGrace(ctx, allowed/10), allowed/5*4)
 		defer func() {
 			if len(outputs) == 0 { // Outputs may have this context, and the Router has yet to publish them.
 				cancel()
@@ -108,7 +109,8 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 			continue
 		}
 		// A HandlerTimeout starts anew after each pause, but a wait uses up part of an ack deadline.
-		wasCutShort := errors.Is(context.Cause(ctx), context.DeadlineExceeded) && d.lastPause > 0
+		hasWaited := d.lastPause > 0 || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
+		wasCutShort := hasWaited && errors.Is(context.Cause(ctx), context.DeadlineExceeded)
 		if !v.isPermanent && (isEnding(ctx) || wasCutShort) {
 			return nil, false
 		}
@@ -122,6 +124,7 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 		// A Requeuer, or a queue that is bound to both topics, returns each dead letter unrepaired.
 		pause(ctx, longestWait)
 	}
+	prefetch.Keep(ctx)            // The plugin may give up on this call, and nack.
 	d.setWaiting(waitPoisonQueue) // A publish can block.
 	for reason := asReason(cause, false).Error(); ; reason = text.Cut(reason) {
 		err := d.PoisonQueue.store(d.arrived, reason)

@@ -24,8 +24,12 @@ const (
 	warnLeftover = "NewFailureHandling replaces Watermill's %s, which would multiply attempts or poison healthy " +
 		"messages: remove that middleware"
 	warnExceptedNack = "NewFailureHandling does not apply to this handler, so watermill-amqp passes its nacks on, and " +
-		"RabbitMQ 4 drops a message at a quorum queue's delivery limit: include the handler, or give its queue a " +
+		"RabbitMQ can drop the message, as at a delivery limit: include the handler, or give its queue a " +
 		"dead-letter exchange"
+	warnDeadlineNack = "NewFailureHandling nacks a waiting message at each deadline, so in a long outage RabbitMQ can drop " +
+		"it: add Timeout after NewFailureHandling, and set no AckDeadline for watermill-amqp"
+	warnNoDeadline = "NewFailureHandling does not know when this subscriber gives a message up, so a slow message is never " +
+		"poisoned: pass the subscriber's AckWaitTimeout to middleware.AckDeadline"
 	warnOutputNack = "the Router publishes this handler's returned messages after all middlewares, and nacks if that " +
 		"fails, which can make RabbitMQ drop the handled message: use NewDeduplication with middleware.Outbox, or " +
 		"publish in the handler"
@@ -68,7 +72,7 @@ type supervised struct {
 	*FailureHandling
 	next message.HandlerFunc
 
-	leftoverCheck  sync.Once
+	setUpCheck     sync.Once
 	hasTransaction atomic.Bool // One of its messages has reached deduplication or stale rejection.
 }
 
@@ -83,10 +87,12 @@ func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 	switch outer := tryOf(ctx); {
 	case !s.selects(handler):
 		outputs, err := s.next(msg)
-		if isNacked := err != nil && outer == nil && !hasPlugin; isNacked && passesNacksOn(ctx) && !isBeingStopped(ctx) {
+		if isNacked := err != nil && outer == nil && !hasPlugin; isNacked && s.mayDropNacked(ctx) && !isBeingStopped(ctx) {
 			s.warn(handler, warnExceptedNack)
 		}
 		return outputs, err
+	case routerbind.IsClosedChannelNotice(msg):
+		return nil, interrupted(ctx)
 	case outer != nil && outer.arrived.UUID == msg.UUID:
 		return nil, s.refuseMessage(msg, problemTwoKeys)
 	case enclosingCall(msg) != nil, enclosingLane(msg) != nil, hasPlugin && ctx.Value(sqldb.TxKey{}) != nil:
@@ -98,12 +104,26 @@ func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 		s.warn(handler, problemAcked)
 		return s.next(msg)
 	}
-	s.leftoverCheck.Do(func() { s.warnOfLeftovers(handler, append(readStack().all, middlewareOf(s.next))) })
+	s.setUpCheck.Do(func() { s.checkSetUp(ctx, handler) })
 	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler}).run()
-	if len(outputs) > 0 && !hasPlugin && s.Subscriber.CountsNacks && passesNacksOn(ctx) {
+	if len(outputs) > 0 && !hasPlugin && s.mayDropNacked(ctx) {
 		s.warn(handler, warnOutputNack)
 	}
 	return outputs, err
+}
+
+func (s *supervised) checkSetUp(ctx context.Context, handler string) {
+	s.warnOfLeftovers(handler, append(readStack().all, middlewareOf(s.next)))
+	if _, hasDeadline := ctx.Deadline(); (hasDeadline || s.Subscriber.AckDeadline > 0) && passesNacksOn(ctx) {
+		s.warn(handler, warnDeadlineNack)
+	}
+	if routerbind.IsNATSSubscriber(message.SubscriberNameFromCtx(ctx)) && s.Subscriber.AckDeadline == 0 {
+		s.warn(handler, warnNoDeadline)
+	}
+}
+
+func (f *FailureHandling) mayDropNacked(ctx context.Context) bool {
+	return f.Subscriber.DropsNacked && passesNacksOn(ctx)
 }
 
 func passesNacksOn(ctx context.Context) bool {

@@ -26,6 +26,10 @@ type PoisonQueue struct {
 // and a wrong guess costs only a part of the reason.
 var aboutSize = regexp.MustCompile(`(?i)large|too long|size|bytes|maximum payload`)
 
+func (q *PoisonQueue) isTooLarge(err error) bool {
+	return aboutSize.MatchString(strings.ReplaceAll(err.Error(), q.Topic, ""))
+}
+
 // store publishes the dead letter of msg, and returns nil only if a queue has it.
 func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 	var err error
@@ -39,9 +43,10 @@ func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 		return nil
 	}
 	remedy := "check that the broker is available, that the queue exists and that the service may write to it"
-	if aboutSize.MatchString(err.Error()) {
+	if q.isTooLarge(err) {
 		remedy = "if the dead letter is too large, raise the size limits of the poison topic and its publisher"
-	} else if !q.Traits.DropsUnrouted && !isEnding(msg.Context()) {
+	}
+	if !q.Traits.DropsUnrouted && !isEnding(msg.Context()) {
 		err = errors.Join(err, q.Create()) // The next publish may find it.
 	}
 	return fmt.Errorf("cannot publish message to poison queue %q (%s): %w", q.Topic, remedy, err)
@@ -51,7 +56,7 @@ func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 func (q *PoisonQueue) publish(msg *message.Message, reason string) error {
 	for {
 		err := q.Publisher.Publish(q.Topic, q.deadLetter(msg, reason))
-		if err == nil || len(reason) <= 1 || !aboutSize.MatchString(err.Error()) {
+		if err == nil || len(reason) <= 1 || !q.isTooLarge(err) {
 			return err
 		}
 		reason = strings.ToValidUTF8(reason[:max(1, len(reason)/4)], "?")

@@ -5,11 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/sony/gobreaker"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -33,6 +35,8 @@ type try struct {
 
 	transactionErr atomic.Pointer[error] // From deduplication, stale rejection or the plugin.
 	otherErr       atomic.Pointer[error] // From the innermost of the library's middlewares outside the transaction.
+
+	isUnavailable atomic.Bool // The handler has said so, even if a timeout has then replaced its error.
 
 	logged atomic.Pointer[watermill.LogFields] // Nil unless a later middleware has logged the failure.
 }
@@ -93,6 +97,16 @@ func (t *try) noteTransaction(err error) {
 	}
 }
 
+// noteHandler records what the user's code in the transaction has returned after its context ended.
+func noteHandler(ctx context.Context, err error) {
+	if err == nil || ctx.Err() == nil {
+		return
+	}
+	if t := tryOf(ctx); t != nil && errors.Is(err, core.ErrUnavailable) {
+		t.isUnavailable.Store(true)
+	}
+}
+
 // noteLogged gives the fields of a failure's log line the attempt's number, and keeps them for "Message poisoned". A nil
 // try ignores it.
 func (t *try) noteLogged(fields watermill.LogFields) {
@@ -131,11 +145,12 @@ func (t *try) judge(returned error) verdict {
 	isLate := executor.Wraps[*lateError](err)
 	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
 	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate
+	isUnavailable := errors.Is(err, core.ErrUnavailable) || t.isUnavailable.Load()
 	switch {
 	case mayHaveTakenEffect(inner): // Another attempt could be acked as a duplicate, and nobody would look at it.
 	case isBlameless && errors.Is(err, core.ErrInvalidOption):
 		v.waitsFor = waitSetUp
-	case isBlameless, isEnding(t), errors.Is(err, core.ErrUnavailable), isBreakerOpen(err) && !v.isPermanent:
+	case isBlameless, isEnding(t), isUnavailable, t.hasMetOpenBreaker(err) && !v.isPermanent:
 		v.waitsFor = waitUnavailable
 	case !hasSeenStore && t.Store != nil && core.EngineOf(t.Store).IsDown(context.WithoutCancel(t)):
 		v.waitsFor = waitUnavailable // Code outside the transaction probably uses the same database.
@@ -144,6 +159,14 @@ func (t *try) judge(returned error) verdict {
 		v.waitsFor = waitFailure
 	}
 	return v
+}
+
+// hasMetOpenBreaker also recognizes a breaker before the transaction whose error a middleware has rewritten. That breaker
+// leaves nothing in the context, and stays open for a while after an outage.
+func (t *try) hasMetOpenBreaker(err error) bool {
+	wasTurnedAway := t.hasTransaction.Load() && t.transactionErr.Load() == nil
+	quotes := func(other error) bool { return strings.Contains(err.Error(), other.Error()) }
+	return isBreakerOpen(err) || wasTurnedAway && (quotes(gobreaker.ErrOpenState) || quotes(gobreaker.ErrTooManyRequests))
 }
 
 func mayHaveTakenEffect(err error) bool {

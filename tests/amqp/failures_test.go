@@ -5,12 +5,13 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill"
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
-	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -20,7 +21,8 @@ import (
 // These tests are about what the middlewares must know of watermill-amqp's own clients and of RabbitMQ's queues.
 
 func (s *service) unchangedClients(config stock.Config) (*stock.Publisher, *stock.Subscriber) {
-	publisher, subscriber := testdb.Must(stock.NewPublisher(config, nil))(s), testdb.Must(stock.NewSubscriber(config, nil))(s)
+	publisher := testdb.Must(stock.NewPublisher(config, watermill.NopLogger{}))(s)
+	subscriber := testdb.Must(stock.NewSubscriber(config, watermill.NopLogger{}))(s)
 	s.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
 	return publisher, subscriber
 }
@@ -54,7 +56,7 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 	} {
 		t.Run(warning, func(t *testing.T) {
 			onService(t, func(s *service) {
-				config, sink := s.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum}), publisherFunc(func() error { return nil })
+				config, sink := s.plain(quorum()), publisherFunc(func() error { return nil })
 				config.Marshaler = amqpshard.Marshaler{}
 				_, subscriber := s.unchangedClients(config)
 				router, hasFailed := message.NewDefaultRouter(nil), new(atomic.Bool)
@@ -88,5 +90,16 @@ func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *te
 		require.NoError(s, s.result(handled))
 		start(func(*message.Message) error { handled <- nil; return nil })
 		require.NoError(s, s.result(handled))
+	})
+}
+
+func TestDefaultMarshalerOnAQuorumQueueGetsAWarning(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.plain(quorum())
+		for warnings, marshaler := range []stock.Marshaler{amqpshard.Marshaler{}, stock.DefaultMarshaler{}} {
+			config.Marshaler = marshaler
+			_, subscriber := s.unchangedClients(config)
+			require.Len(s, routerbind.Inspect(subscriber).Warnings, warnings)
+		}
 	})
 }

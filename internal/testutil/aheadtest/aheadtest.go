@@ -18,8 +18,8 @@ type Broker struct {
 	// Timeout is for the handler of a message, by default ten minutes.
 	Timeout time.Duration
 
-	// Counted is the number of nacks that RabbitMQ would count against their messages. They are redelivered all the same.
-	Counted atomic.Int32
+	// Counted, if set, counts the nacks that RabbitMQ would count against their messages. They are redelivered all the same.
+	Counted *atomic.Int32
 
 	// IsShared says that a nack would offer its message to other instances, as on a classic queue of RabbitMQ.
 	IsShared bool
@@ -129,11 +129,13 @@ func (s *shard) read(ctx context.Context, b *Broker, sub prefetch.Subscription) 
 		s.changed.Broadcast()
 	})
 	queue.MayHandBack = b.IsShared
-	queue.Nacked = func(_ *message.Message, isExcused bool) bool {
-		if !isExcused {
-			b.Counted.Add(1)
+	if b.Counted != nil {
+		queue.Nacked = func(_ *message.Message, isExcused bool) bool {
+			if !isExcused {
+				b.Counted.Add(1)
+			}
+			return false
 		}
-		return false
 	}
 	queue.Finished = func(*message.Message) *message.Message { return nil }
 	s.mu.Lock()
