@@ -132,6 +132,7 @@ func TestProbesOfAKeyTakeTurns(t *testing.T) {
 	for name, failure := range map[string]error{"network": errNetwork, "RetryAfter": middleware.RetryAfter(errHandler, silence)} {
 		t.Run(name, func(t *testing.T) {
 			s := failingRun(service{breakerKey: true}, 12, failure, end)
+			s.service.breaker.Threshold = 12 // All have an attempt at once. A late first failure would confirm the outage anew.
 			healthy := newEvent(len(s.traffic)*shardCount, 1)
 			s.traffic = append(s.traffic, publication{sentAt, healthy})
 			for _, p := range s.traffic {
