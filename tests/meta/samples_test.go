@@ -39,31 +39,41 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 		declarations, statements := splitSample(sample)
 		return pluginLine.ReplaceAllLiteralString(program, statements) + declarations
 	}
-	withImportsOnly := func(page string) string {
-		declarations, statements := splitSample(codeOf(read(t, page)))
-		imports := importBlock.FindString(read(t, "tests/meta/testdata/prelude.go")) + `; import ("log"; "log/slog");`
-		return "package p;" + imports + declarations + "func _() {\n" + statements + "}"
-	}
 	setUp, outbox := goBlocks(guide)[0].code, goBlocks(guide)[1].code
 	withOutbox := regexp.MustCompile(`must\(middleware\.NewDeduplication.*`).ReplaceAllString(setUp, "deduplication,")
 	withOutbox = strings.Replace(withOutbox, "router.AddMiddleware(", outbox+"router.AddMiddleware(", 1)
 
-	for name, source := range map[string]func() string{
-		"README":                func() string { return withImportsOnly("README.md") },
-		"Getting started":       func() string { return firstProgram },
-		"set-up":                func() string { return inFirstProgram(setUp) },
-		"set-up with an outbox": func() string { return inFirstProgram(withOutbox) },
-		"Watermill's Retry":     func() string { return withImportsOnly("docs/reference/watermill-retry.md") },
+	for name, source := range map[string]string{
+		"README":                withImportsOnly(t, "README.md"),
+		"Getting started":       firstProgram,
+		"set-up":                inFirstProgram(setUp),
+		"set-up with an outbox": inFirstProgram(withOutbox),
 	} {
-		t.Run(name, func(t *testing.T) {
-			fset := token.NewFileSet()
-			file, err := parser.ParseFile(fset, "sample.go", source(), 0)
-			require.NoError(t, err)
-			sample := snippetPackage{files: []*ast.File{file}, isFragments: file.Name.Name != "main"}
-			for _, err := range sample.check(fset, newImporter(t, fset, []snippetPackage{sample})) {
-				t.Error(err)
-			}
-		})
+		t.Run(name, func(t *testing.T) { assertCompiles(t, source) })
+	}
+}
+
+func TestSetUpWithWatermillsRetryCompilesAsPrinted(t *testing.T) {
+	t.Parallel()
+	assertCompiles(t, withImportsOnly(t, "docs/reference/watermill-retry.md"))
+}
+
+// withImportsOnly returns a page's code as a file that has the manual's usual imports, and declares nothing else.
+func withImportsOnly(t *testing.T, page string) string {
+	t.Helper()
+	declarations, statements := splitSample(codeOf(read(t, page)))
+	imports := importBlock.FindString(read(t, "tests/meta/testdata/prelude.go")) + `; import ("log"; "log/slog");`
+	return "package p;" + imports + declarations + "func _() {\n" + statements + "}"
+}
+
+func assertCompiles(t *testing.T, source string) {
+	t.Helper()
+	fset := token.NewFileSet()
+	file, err := parser.ParseFile(fset, "sample.go", source, 0)
+	require.NoError(t, err)
+	sample := snippetPackage{files: []*ast.File{file}, isFragments: file.Name.Name != "main"}
+	for _, err := range sample.check(fset, newImporter(t, fset, []snippetPackage{sample})) {
+		t.Error(err)
 	}
 }
 
