@@ -2,7 +2,13 @@ package accounting_test
 
 import (
 	"cmp"
+	"fmt"
+	"log"
+	"os"
 	"os/exec"
+	"path/filepath"
+	"sync"
+	"testing"
 
 	"github.com/stretchr/testify/require"
 
@@ -15,6 +21,25 @@ const (
 	oldPoisonSuffix = ".poison"
 )
 
+// buildPoisoned returns the path of the command, which all tests share.
+var buildPoisoned func() (string, error)
+
+func TestMain(m *testing.M) {
+	dir, err := os.MkdirTemp("", "accounting")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	buildPoisoned = sync.OnceValues(func() (string, error) {
+		build := exec.Command("go", "build", "-ldflags=-s", "-o", dir, baseline.Module+"/ordering/broker/poisoned")
+		if out, err := build.CombinedOutput(); err != nil {
+			return "", fmt.Errorf("%s: %w\n%s", build, err, out)
+		}
+		return filepath.Join(dir, "poisoned"), nil
+	})
+	m.Run()
+}
+
 // requeue empties a poison topic with the command poisoned, as docs/operations/poison-queue.md says. Dead letters that
 // do not name their consumer group need a target.
 func (t *trial) requeue(poisonTopic string, needsTarget bool) {
@@ -23,8 +48,7 @@ func (t *trial) requeue(poisonTopic string, needsTarget bool) {
 	if t.clients.isUnsharded {
 		source, target = []string{"--queue", poisonTopic + "_stock"}, []string{"--to-queue", t.topic + "_stock"}
 	}
-	command := exec.CommandContext(t.Context(), "go", "run", baseline.Module+"/ordering/broker/poisoned",
-		"requeue", "--topic", poisonTopic, "--all", "--yes")
+	command := exec.CommandContext(t.Context(), must(buildPoisoned())(t), "requeue", "--topic", poisonTopic, "--all", "--yes")
 	command.Args = append(command.Args, source...)
 	if needsTarget {
 		command.Args = append(command.Args, target...)
