@@ -1,6 +1,7 @@
 package envelope
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -13,12 +14,16 @@ const (
 	// mark when it is published and loses it then, which is all that tells it from a handler's copy of a requeued message.
 	Failed = "ordering_failed"
 
-	// PlainMark is the value of [Failed] for a client that has nothing to note in it.
-	PlainMark = "true"
-
 	// UnusableKey has the [PartitionKey] that a dead letter arrived with, if [NoEntity] had to replace it.
 	UnusableKey = "ordering_unusable_key"
+
+	// requeuerRetries counts how often Watermill's Requeuer has published a message.
+	requeuerRetries = "_watermill_requeuer_retries"
 )
+
+// PlainMark returns the value of [Failed] for a client that has nothing else to note. It has the count of Watermill's
+// Requeuer, by whose change a marshaler recognizes a requeue without knowing the topic.
+func PlainMark(metadata message.Metadata) string { return cmp.Or(metadata[requeuerRetries], "0") }
 
 // Purpose is why a message is published. A dead letter and its requeue keep what the broker delivered beside headers and
 // payload, such as the record key. A new message must not inherit that.
@@ -37,12 +42,12 @@ func PurposeOf(topic string, msg *message.Message) Purpose {
 	if !hasReason {
 		return NewMessage
 	}
-	_, isMarked := msg.Metadata[Failed]
+	mark, isMarked := msg.Metadata[Failed]
 	failedOn := msg.Metadata[PoisonedTopic]
 	// A repair clears the PoisonQueue's fields, and Watermill's Requeuer leaves them.
 	goesBack := failedOn == "" && reason == "" || failedOn != "" && failedOn == topic
 	switch {
-	case goesBack && isMarked:
+	case isMarked && (goesBack || topic == "" && mark != PlainMark(msg.Metadata)):
 		return Requeueing
 	case goesBack || !IsDeadLetter(msg.Metadata) || inheritsPoisonFields(topic, msg):
 		return NewMessage
@@ -64,7 +69,7 @@ func inheritsPoisonFields(topic string, msg *message.Message) bool {
 
 // HasPassedRequeuer reports whether Watermill's Requeuer has ever published the message.
 func HasPassedRequeuer(metadata message.Metadata) bool {
-	return metadata["_watermill_requeuer_retries"] != ""
+	return metadata[requeuerRetries] != ""
 }
 
 // HasFailed reports whether msg may be a dead letter or its requeue. No rule for new messages may refuse it: another

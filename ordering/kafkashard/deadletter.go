@@ -61,7 +61,7 @@ type outgoing struct {
 }
 
 func outgoingOf(topic string, msg *message.Message) outgoing {
-	purpose, mark := envelope.PurposeOf(topic, msg), envelope.PlainMark
+	purpose, mark := envelope.PurposeOf(topic, msg), envelope.PlainMark(msg.Metadata)
 	out := outgoing{key: []byte(cmp.Or(msg.Metadata[ordering.PartitionKeyMetadata], envelope.NoEntity))}
 	var keys failedKeys
 	if purpose != envelope.NewMessage {

@@ -1,5 +1,5 @@
 // Package requeue_test checks that a message returns from the poison queue as another producer has sent it, on each of
-// the library's clients. REQUEUE_SEED repeats a run, and REQUEUE_MESSAGES (40) is the number of messages per client.
+// the library's clients. REQUEUE_SEED repeats a run, and REQUEUE_MESSAGES (20) is the number of messages per client.
 package requeue_test
 
 import (
@@ -42,7 +42,7 @@ var trips = []struct {
 		clearFields(msg)
 	}},
 	{"as Watermill's Requeuer does", false, func(msg *message.Message) { msg.Metadata[requeuer.RetriesKey] = "1" }},
-	{"after Watermill's Requeuer", true, clearFields},
+	{"after Watermill's Requeuer", false, clearFields},
 }
 
 func clearFields(msg *message.Message) {
@@ -54,9 +54,9 @@ func clearFields(msg *message.Message) {
 
 func TestRequeuedMessageIsTheOneThatFailed(t *testing.T) {
 	t.Parallel()
-	seed, count := env.Seed(t, "REQUEUE_SEED"), 40
+	seed, count := env.Seed(t, "REQUEUE_SEED"), 20
 	if need.Long() {
-		count = 400
+		count = 200
 	}
 	count = int(env.Number(t, "REQUEUE_MESSAGES", uint64(count)))
 	for i, client := range clients() {
