@@ -6,10 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
-
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
@@ -66,8 +62,8 @@ func BenchmarkMiddlewareOnMariaDB(b *testing.B) {
 	)
 }
 
-// BenchmarkAllThree compares deduplication, stale rejection and partitioning, as docs/guides/middlewares.md sets them
-// up, with a hand-written key insert and version check.
+// BenchmarkAllThree compares deduplication, stale rejection and partitioning with a hand-written key insert and version
+// check.
 func BenchmarkAllThree(b *testing.B) {
 	for _, place := range places {
 		b.Run(place.name, func(b *testing.B) {
@@ -86,29 +82,17 @@ func BenchmarkAllThree(b *testing.B) {
 	}
 }
 
-// BenchmarkReplay reads a topic of which every message is a duplicate, as after a reset of the group's offsets.
-func BenchmarkReplay(b *testing.B) {
-	from := kafkaBacklog(b, shards, 8000)
-	original := startTrial(b, from, grouped)
-	original.drain()
-	original.stop()
-	replay := func(config workload.Config) func() float64 {
-		config.Replayed = from.healthy
-		return func() float64 {
-			t := newTrial(b, from, config)
-			testdb.Must(deduplicator.Open(b.Context(), t.db))(b)
-			schema := original.config.Group // A trial's schema and consumer group have the same name.
-			testdb.Exec(b, t.db, "INSERT INTO processed_messages SELECT * FROM "+schema+".processed_messages")
-			t.service = startService(b, t.config)
-			defer t.stop()
-			rate := t.service.number()
-			require.Zero(b, t.count(countEffects)+t.count("SELECT COUNT(*) FROM held_messages"), "duplicates applied or held")
-			return rate
-		}
+// BenchmarkMiddlewareSetUps compares NewFailureHandling with Watermill's Retry and PoisonQueue, on healthy messages.
+// "separate" also has NewStaleRejection in place of the option RejectStale.
+func BenchmarkMiddlewareSetUps(b *testing.B) {
+	from := kafkaBacklog(b, shards, 5000)
+	setup := func(name, against string, config workload.Config) contender {
+		config.RejectStale, config.Pipelined = true, true
+		return contender{name, against, draining(b, from, config)}
 	}
 	compareRates(b, headlineRounds(b),
-		contender{"middleware", "hand-written", replay(workload.Config{Mode: workload.Middleware, Pipelined: true})},
-		contender{"hand-written", "", replay(workload.Config{Mode: workload.HandWritten})},
-		contender{"plugin", "hand-written", replay(workload.Config{Pipelined: true})},
+		setup("failure-handling", "watermill", workload.Config{Mode: workload.FailureHandling}),
+		setup("watermill", "", workload.Config{Mode: workload.WatermillsRetry}),
+		setup("separate", "watermill", workload.Config{Mode: workload.FailureHandling, SeparateStale: true}),
 	)
 }

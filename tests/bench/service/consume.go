@@ -44,7 +44,7 @@ func (s *service) runPlugin(ctx context.Context) {
 	if c.Chained {
 		options = append(options, chained())
 	}
-	handler := func(msg *message.Message) error { return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg) }
+	handler := s.sellProtected
 	if c.Batch {
 		handler = middleware.Batch(s.sellAll)
 	}
@@ -105,11 +105,14 @@ func (s *service) deduplicateByHand(msg *message.Message) error {
 const raiseVersionByHand = "INSERT INTO entity_versions (consumer_name, entity, version) VALUES ($1, $2, $3)" +
 	" ON CONFLICT (consumer_name, entity) DO UPDATE SET version = $3 WHERE entity_versions.version < $3"
 
-func (s *service) runOnWatermillsClient(ctx context.Context, handler message.NoPublishHandlerFunc) {
+func (s *service) runOnWatermillsClient(
+	ctx context.Context, handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware,
+) {
 	if s.config.RejectStale {
 		s.seedVersions(ctx)
 	}
 	router, topic := s.newRouter(), s.config.Topic
+	router.AddMiddleware(middlewares...)
 	if topic.AMQP == "" {
 		subscriber := must(kafka.NewSubscriber(kafkashard.SubscriberConfig(topic.Kafka, s.config.Group), watermill.NopLogger{}))
 		router.AddConsumerHandler("stock", topic.Name, subscriber, handler)

@@ -59,6 +59,10 @@ func (s *service) sell(ctx context.Context, tx *sql.Tx, msg *message.Message) er
 	return err
 }
 
+func (s *service) sellProtected(msg *message.Message) error {
+	return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg)
+}
+
 // sellAll handles a batch with one statement. It does not name a bad message, so that bisection is measured.
 func (s *service) sellAll(ctx context.Context, messages []*message.Message) error {
 	sales := make([]workload.Sale, len(messages))

@@ -1,5 +1,6 @@
 // Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. Before format 5, that takes the build tag "baseline".
+// earlier releases, so that two versions can run the same program. That takes the build tag "released", and before
+// format 5 also "baseline".
 package main
 
 import (
@@ -54,6 +55,8 @@ func (s *service) run(ctx context.Context) {
 		s.runPlain(ctx)
 	case workload.Middleware:
 		s.runOnWatermillsClient(ctx, s.withDeduplication())
+	case workload.FailureHandling, workload.WatermillsRetry:
+		s.runOnWatermillsClient(ctx, s.sellProtected, s.wholeSetUp()...)
 	case workload.HandWritten:
 		s.runOnWatermillsClient(ctx, s.deduplicateByHand)
 	case workload.BatchConsumer:

@@ -29,6 +29,10 @@ const (
 	Middleware  Mode = "middleware"   // NewDeduplication, read with Watermill's own subscriber.
 	HandWritten Mode = "hand-written" // The handler inserts the key itself, read with Watermill's own subscriber.
 
+	// These have all three middlewares and a Timeout, and read Kafka with Watermill's own subscriber.
+	FailureHandling Mode = "failure handling"  // NewFailureHandling comes first.
+	WatermillsRetry Mode = "watermill's retry" // Watermill's PoisonQueue and Retry come first.
+
 	// BatchConsumer reads Kafka without Watermill, in batches of Groups. With RejectStale it writes keys and versions.
 	BatchConsumer Mode = "batch consumer"
 )
@@ -63,6 +67,8 @@ type Config struct {
 	KeepOrder   bool
 	RejectStale bool // In the mode Middleware it also adds NewPartitioning.
 	OwnVersion  bool // In the mode HandWritten, the handler's own UPDATE checks the version.
+
+	SeparateStale bool // In the mode FailureHandling, NewStaleRejection takes the place of the option RejectStale.
 
 	Wait         time.Duration // What the handler waits in its transaction.
 	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
