@@ -10,7 +10,8 @@ import (
 // duplicate. After any other result the claim decides, because only that waits for an original in flight.
 //
 // A proxy may send a statement outside a transaction to a replica. If that lags, it still has keys that were deleted so
-// that their messages can run again. Each look-up therefore also asks which server is responding.
+// that their messages can run again. So no look-up trusts a read-only server, and that of a single message trusts only the
+// server on which the last duplicate was claimed.
 
 // Finding is what a claim has learned about the recorded key of a duplicate. See [WithFinding].
 type Finding struct {
@@ -47,7 +48,7 @@ func (e Engine) IsDuplicate(ctx context.Context, claim Claim) bool {
 }
 
 // Duplicates is [Store.Recorded] for the messages of a group, which are acked on its word. It finds none on a server
-// that is read-only.
+// that is read-only. It cannot recognize a replica that takes writes, since a group's claim does not name its server.
 func (e Engine) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
 	recorded, onReadOnly, err := e.readKeys(ctx, claims)
 	if onReadOnly {
