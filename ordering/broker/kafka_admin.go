@@ -175,7 +175,7 @@ func groupError(group string, code int16) error {
 }
 
 // readers returns the groups that have offsets on a topic, or a member that subscribes to it.
-func (a kafkaAdmin) readers(ctx context.Context, topic string) (readers []string, err error) {
+func (a kafkaAdmin) readers(ctx context.Context, topic string, partitions int) (readers []string, err error) {
 	// Without this permission the list of groups is not refused, but silently lacks those of other users.
 	request := kmsg.NewPtrDescribeClusterRequest()
 	request.IncludeClusterAuthorizedOperations = true
@@ -187,27 +187,69 @@ func (a kafkaAdmin) readers(ctx context.Context, topic string) (readers []string
 	if err != nil {
 		return nil, err
 	}
-	for _, group := range listed.Groups {
-		reads, err := a.reads(ctx, group, topic)
-		if err != nil {
-			return nil, err
-		}
-		if reads {
-			readers = append(readers, group.Group)
-		}
-	}
+	// A cluster can have thousands of groups, so each request asks about all of them.
+	committed, committedErr := a.committedTo(ctx, topic, partitions, listed.Groups)
+	subscribed, subscribedErr := a.subscribedTo(ctx, topic, listed.Groups)
+	readers = slices.Concat(committed, subscribed)
 	slices.Sort(readers)
-	return readers, kerr.ErrorForCode(listed.ErrorCode)
+	return slices.Compact(readers), cmp.Or(kerr.ErrorForCode(listed.ErrorCode), committedErr, subscribedErr)
 }
 
-func (a kafkaAdmin) reads(ctx context.Context, group kmsg.ListGroupsResponseGroup, topic string) (bool, error) {
-	commits, err := a.commits(ctx, group.Group, topic)
-	if err != nil || len(commits) > 0 || group.GroupState == "Empty" {
-		return len(commits) > 0, err
+func (a kafkaAdmin) committedTo(
+	ctx context.Context, topic string, partitions int, groups []kmsg.ListGroupsResponseGroup,
+) (names []string, err error) {
+	if len(groups) == 0 {
+		return nil, nil
 	}
-	described, err := a.group(ctx, group.Group)
-	return slices.ContainsFunc(described.Members, func(member kmsg.DescribeGroupsResponseGroupMember) bool {
-		var subscription kmsg.ConsumerMemberMetadata
-		return subscription.ReadFrom(member.ProtocolMetadata) == nil && slices.Contains(subscription.Topics, topic)
-	}), err
+	asked := kmsg.OffsetFetchRequestGroupTopic{Topic: topic}
+	for number := range int32(partitions) {
+		asked.Partitions = append(asked.Partitions, number)
+	}
+	request := kmsg.NewPtrOffsetFetchRequest()
+	for _, group := range groups {
+		g := kmsg.NewOffsetFetchRequestGroup()
+		g.Group, g.Topics = group.Group, []kmsg.OffsetFetchRequestGroupTopic{asked}
+		request.Groups = append(request.Groups, g)
+	}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil || len(response.Groups) != len(groups) {
+		return nil, cmp.Or(err, errIncompleteResponse)
+	}
+	for _, g := range response.Groups {
+		err = cmp.Or(err, groupError(g.Group, g.ErrorCode))
+		for _, t := range g.Topics {
+			for _, p := range t.Partitions {
+				if err = cmp.Or(err, groupError(g.Group, p.ErrorCode)); p.Offset >= 0 {
+					names = append(names, g.Group)
+				}
+			}
+		}
+	}
+	return names, err
+}
+
+func (a kafkaAdmin) subscribedTo(ctx context.Context, topic string, groups []kmsg.ListGroupsResponseGroup) (names []string, err error) {
+	request := kmsg.NewPtrDescribeGroupsRequest()
+	for _, group := range groups {
+		if group.GroupState != "Empty" {
+			request.Groups = append(request.Groups, group.Group)
+		}
+	}
+	if len(request.Groups) == 0 {
+		return nil, nil
+	}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil {
+		return nil, err
+	}
+	for _, g := range response.Groups {
+		err = cmp.Or(err, groupError(g.Group, g.ErrorCode))
+		for _, member := range g.Members {
+			var subscription kmsg.ConsumerMemberMetadata
+			if subscription.ReadFrom(member.ProtocolMetadata) == nil && slices.Contains(subscription.Topics, topic) {
+				names = append(names, g.Group)
+			}
+		}
+	}
+	return names, err
 }

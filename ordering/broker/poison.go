@@ -33,6 +33,10 @@ type PoisonOptions struct {
 	// place of Config.Group.
 	Queue string
 
+	// Unmarked permits a RabbitMQ queue whose first messages lack the fields of dead letters. By default it is refused as
+	// a mistaken name, because reading a service's own queue can reorder it.
+	Unmarked bool
+
 	// ProgressGroup is the Kafka consumer group whose offsets record what has been requeued or discarded. Use it for
 	// nothing else. The default is Config.Group followed by ".poisoned".
 	ProgressGroup string
@@ -106,7 +110,8 @@ type RepairOptions struct {
 	ToQueue string
 
 	// AllGroups publishes dead letters that name no reader to their topic. On Kafka, which cannot address a group, it
-	// also permits a topic that other groups read, that is compacted, or about which the broker will not say.
+	// also permits a topic that other groups read, that the target does not read, that is compacted, or about which the
+	// broker will not say.
 	AllGroups bool
 
 	// Confirm is called once, before anything is removed. An error ends the call, which returns it.

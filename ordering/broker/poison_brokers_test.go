@@ -2,11 +2,13 @@ package broker_test
 
 import (
 	"bytes"
+	"errors"
 	"net"
 	"strings"
 	"sync"
 	"testing"
 
+	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
@@ -38,6 +40,7 @@ func (r *poisonRig) queue(topic, group string) *broker.PoisonQueue {
 	config := r.config
 	config.Group = r.topic + "-" + group
 	queue, err := broker.NewPoisonQueue(r.url, config, topic, broker.PoisonOptions{
+		Unmarked:      topic == r.topic,
 		ProgressGroup: config.Group + "-repair", Notice: func(text string) { r.notices += text },
 	})
 	require.NoError(r, err)
@@ -85,12 +88,21 @@ func TestRepairRemovesExactlyWhatItHasRequeuedOrDiscarded(t *testing.T) {
 		require.NotContains(r, r.notices, "no stored offsets")
 		require.Equal(r, r.isKafka(), strings.Contains(r.notices, "expires at"))
 
+		if r.isKafka() {
+			r.checkTargetMustRead()
+		}
 		_, err = queue.Requeue(ctx, uuidIn("mg145"), broker.RepairOptions{Confirm: func(plan broker.RepairPlan) error {
 			require.Equal(r, 2, plan.Refused)
 			return nil
 		}})
 		require.ErrorIs(r, err, broker.ErrDeadLettersStay)
 		require.Equal(r, "mg3", r.payloads(r.poisonTopic, "stock"))
+		if !r.isKafka() {
+			mistaken, err := broker.NewPoisonQueue(r.url, r.config, r.topic, broker.PoisonOptions{})
+			require.NoError(r, err)
+			_, err = mistaken.Discard(ctx, nil, broker.RepairOptions{})
+			require.ErrorContains(r, err, "no dead letters")
+		}
 		require.Equal(r, "145", r.payloads(r.topic, "stock"))
 
 		_, err = r.queue(r.topic+"-gone", "stock").Discard(ctx, nil, broker.RepairOptions{})
@@ -107,6 +119,16 @@ func TestRepairRemovesExactlyWhatItHasRequeuedOrDiscarded(t *testing.T) {
 			r.checkSlowQueueIsNotEmpty()
 		}
 	})
+}
+
+// checkTargetMustRead ends with an offset for the group, which makes it a reader.
+func (r *poisonRig) checkTargetMustRead() {
+	_, err := r.queue(r.poisonTopic, "stock").Requeue(r.Context(), uuidIn("1"), broker.RepairOptions{})
+	require.ErrorContains(r, err, "does not read it")
+	admin, err := sarama.NewClusterAdmin(strings.Split(strings.TrimPrefix(r.url, "kafka://"), ","), sarama.NewConfig())
+	require.NoError(r, err)
+	_, err = admin.AlterConsumerGroupOffsets(r.config.Group, map[string]map[int32]sarama.OffsetAndMetadata{r.topic: {0: {}}}, nil)
+	require.NoError(r, errors.Join(err, admin.Close()))
 }
 
 func (r *poisonRig) checkOtherReaderIsProtected() {

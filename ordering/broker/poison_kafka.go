@@ -19,6 +19,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sasl/oauth"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
@@ -226,7 +228,7 @@ func (k *kafkaPoison) letter(ctx context.Context, p *poisonPartition, record *kg
 	raw := kafkashard.Marshaler{}.Unmarshal
 	unmarshal := raw
 	if k.options.KafkaUnmarshaler != nil {
-		unmarshal = k.options.KafkaUnmarshaler.Unmarshal
+		unmarshal = k.unmarshalWithKeys
 	}
 	return storedLetter{
 		DeadLetter: decode(fmt.Sprintf("%d:%d", record.Partition, record.Offset), consumed, unmarshal, raw),
@@ -242,6 +244,21 @@ func (k *kafkaPoison) letter(ctx context.Context, p *poisonPartition, record *kg
 			return k.commit(ctx, *p)
 		},
 	}
+}
+
+// unmarshalWithKeys adds the record's keys, which most unmarshalers ignore. Order and requeueing depend on them.
+func (k *kafkaPoison) unmarshalWithKeys(record *sarama.ConsumerMessage) (*message.Message, error) {
+	raw, _ := kafkashard.Marshaler{}.Unmarshal(record) // It never fails.
+	msg, err := k.options.KafkaUnmarshaler.Unmarshal(record)
+	if err != nil || msg == nil {
+		return nil, err
+	}
+	for _, field := range [...]string{ordering.PartitionKeyMetadata, kafkashard.KeyMetadata, envelope.Failed} {
+		if msg.Metadata[field] == "" && raw.Metadata[field] != "" {
+			envelope.Set(msg, field, raw.Metadata[field])
+		}
+	}
+	return msg, nil
 }
 
 // read shows visit the committed records and the transaction markers from a partition's offset to its end.
@@ -331,13 +348,14 @@ func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
-	if _, err := k.admin.topic(ctx, target.Topic); err != nil {
+	topic, err := k.admin.topic(ctx, target.Topic)
+	if err != nil {
 		return err
 	}
-	switch risks := strings.Join(k.risks(ctx, target), "; "); {
+	switch risks := strings.Join(k.risks(ctx, target, len(topic.Partitions)), "; "); {
 	case risks == "":
 		k.notice("no other consumer group reads topic %q; this check cannot see readers without a group, "+
-			"stopped groups without offsets, mirrors, or groups that start later", target.Topic)
+			"some groups without offsets, mirrors, or groups that start later", target.Topic)
 	case allGroups:
 		k.notice("topic %q: %s", target.Topic, risks)
 	default:
@@ -346,14 +364,17 @@ func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) 
 	return nil
 }
 
-// risks returns how a record for the target could affect anyone else.
-func (k *kafkaPoison) risks(ctx context.Context, target Target) (risks []string) {
+// risks returns how a record for the target could miss it, or affect anyone else.
+func (k *kafkaPoison) risks(ctx context.Context, target Target, partitions int) (risks []string) {
 	if settings, err := k.admin.settings(ctx, target.Topic); err != nil {
 		risks = append(risks, fmt.Sprintf("the broker will not say whether it is compacted (%v)", err))
 	} else if settings.isCompacted() {
 		risks = append(risks, "it is compacted, so a requeued record replaces newer ones of its key")
 	}
-	readers, err := k.admin.readers(ctx, target.Topic)
+	readers, err := k.admin.readers(ctx, target.Topic, partitions)
+	if err == nil && target.Group != "" && !slices.Contains(readers, target.Group) {
+		risks = append(risks, fmt.Sprintf("group %.255q does not read it", target.Group))
+	}
 	readers = slices.DeleteFunc(readers, func(group string) bool { return group == target.Group })
 	if err != nil {
 		risks = append(risks, fmt.Sprintf("the broker will not say who reads it (%v)", err))

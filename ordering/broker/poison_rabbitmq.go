@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -84,6 +85,7 @@ type poisonShard struct {
 	name      string
 	length    int
 	isScanned bool
+	taken     []amqp.Delivery // the first batch, if it was taken before the scan
 }
 
 const (
@@ -148,7 +150,33 @@ func (r *rabbitPoison) load(ctx context.Context) error {
 		}
 		r.queues = append(r.queues, poisonShard{name: name, length: length})
 	}
-	return nil
+	if r.options.Unmarked {
+		return nil
+	}
+	return r.requireDeadLetter()
+}
+
+var errUnmarked = errors.New("its first messages are no dead letters, and reading on could reorder them: " +
+	"check the name, or set Unmarked (--unmarked)")
+
+// requireDeadLetter looks at the front of each queue until it finds a dead letter. It copies nothing.
+func (r *rabbitPoison) requireDeadLetter() (verdict error) {
+	isDeadLetter := func(d amqp.Delivery) bool {
+		letter := r.decode("", d)
+		return letter.Err != nil || d.Headers[idHeader] != nil || d.Headers["x-death"] != nil ||
+			envelope.IsInPoisonQueue(r.topic, letter.Message.Metadata)
+	}
+	for i, queue := range r.queues {
+		if queue.length == 0 {
+			continue
+		}
+		batch, err := r.session.take(queue.name, min(queue.length, firstBatch))
+		if r.queues[i].taken = batch; err != nil || slices.ContainsFunc(batch, isDeadLetter) {
+			return err
+		}
+		verdict = errUnmarked
+	}
+	return verdict
 }
 
 func (r *rabbitPoison) queueNames() (names []string, err error) {
@@ -214,14 +242,17 @@ func (r *rabbitPoison) rotate(ctx context.Context, queue *poisonShard, removes f
 		return err
 	}
 	for left, size, largest := queue.length, firstBatch, 1; left > 0; size = min(batchBytes/largest+1, maxBatch) {
-		batch, takeErr := r.session.take(queue.name, min(left, size))
+		batch := queue.taken
+		if queue.taken = nil; batch == nil {
+			batch, err = r.session.take(queue.name, min(left, size)) // A partial batch must be put back too.
+		}
 		var staying []amqp.Delivery
 		for _, d := range batch {
 			if largest = max(largest, len(d.Body)); !removes(&d) {
 				staying = append(staying, d)
 			}
 		}
-		if err := cmp.Or(r.putBack(ctx, queue.name, staying), takeErr); err != nil {
+		if err := cmp.Or(r.putBack(ctx, queue.name, staying), err); err != nil {
 			return err
 		}
 		left -= len(batch)
@@ -263,12 +294,14 @@ func (r *rabbitPoison) letter(d *amqp.Delivery) storedLetter {
 		id = r.ids.next(d.Redelivered)
 		d.Headers[idHeader] = id
 	}
-	// The marshaler gets a copy, without what only describes the way through the poison queue.
-	own := *d
-	own.Headers, own.Body, own.RoutingKey, own.Redelivered = lastingHeaders(d.Headers), bytes.Clone(d.Body), "", false
-	delete(own.Headers, idHeader)
-	letter := decode(id, own, r.marshaler.Unmarshal, amqpshard.Marshaler{}.Unmarshal)
-	return storedLetter{DeadLetter: letter, rank: id, reserve: r.session.checkOpen}
+	return storedLetter{DeadLetter: r.decode(id, *d), rank: id, reserve: r.session.checkOpen}
+}
+
+// decode gives the marshaler a copy, without what only describes the way through the poison queue.
+func (r *rabbitPoison) decode(id string, d amqp.Delivery) DeadLetter {
+	d.Headers, d.Body, d.RoutingKey, d.Redelivered = lastingHeaders(d.Headers), bytes.Clone(d.Body), "", false
+	delete(d.Headers, idHeader)
+	return decode(id, d, r.marshaler.Unmarshal, amqpshard.Marshaler{}.Unmarshal)
 }
 
 // lastingHeaders returns a copy without the counts of deliveries, and without CC, which would route to further queues.

@@ -7,6 +7,8 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"unicode"
 
@@ -160,7 +162,8 @@ func (r requeuer) correctedKey(letter DeadLetter, msg *message.Message) (string,
 }
 
 // deduceKey does without Config.Key, by looking where the old key occurs in the message. If a correction changes every
-// field that has it to one new value, that is the new key. If it changes only some places, nobody can tell.
+// field that has it to one new value, that is the new key. If it changes only some places, or the key is computed and so
+// occurs nowhere, nobody can tell.
 func deduceKey(letter DeadLetter, msg *message.Message) (string, error) {
 	old := letter.Message
 	if strings.Contains(old.Metadata[envelope.PoisonedReason], ordering.ErrNoEntity.Error()) && letter.Key == "" {
@@ -170,8 +173,8 @@ func deduceKey(letter DeadLetter, msg *message.Message) (string, error) {
 		return "", nil
 	}
 	key, fields := letter.Key, 0
-	for field, value := range old.Metadata {
-		if value != letter.Key || strings.HasPrefix(field, "ordering_") || strings.HasPrefix(field, "kafkashard_") {
+	for field, value := range ownFields(old) {
+		if value != letter.Key {
 			continue
 		}
 		if fields++; fields > 1 && msg.Metadata[field] != key {
@@ -180,13 +183,26 @@ func deduceKey(letter DeadLetter, msg *message.Message) (string, error) {
 		key = msg.Metadata[field]
 	}
 	before, after := countWord(old.Payload, letter.Key), countWord(msg.Payload, letter.Key)
+	isChanged := !bytes.Equal(old.Payload, msg.Payload) || !maps.Equal(ownFields(old), ownFields(msg))
 	switch {
+	case fields+before == 0 && isChanged:
+		return "", errUnclearKey
 	case key == letter.Key && after >= before:
 		return "", nil
 	case key != letter.Key && key != "" && after == 0:
 		return key, nil
 	}
 	return "", errUnclearKey
+}
+
+// ownFields returns the metadata that a producer has written.
+func ownFields(msg *message.Message) message.Metadata {
+	fields := maps.Clone(msg.Metadata)
+	maps.DeleteFunc(fields, func(field, _ string) bool {
+		return strings.HasPrefix(field, "ordering_") || strings.HasPrefix(field, "kafkashard_") ||
+			slices.Contains(envelope.PoisonedFields, field)
+	})
+	return fields
 }
 
 // countWord counts the places where word is not part of a longer word or number.

@@ -11,10 +11,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	stockkafka "github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -193,6 +195,7 @@ func TestDeadLetterThatStaysHoldsBackOnlyItsKey(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := poisoned(failed("1", "a"), failed("2", "a"), failed("3", "b"), failed("4", "a"))
+			m.config.Key = ordering.FromMetadata(ordering.PartitionKeyMetadata)
 			spoil(m)
 			stays := map[string]bool{}
 			count, err := m.queue().Requeue(t.Context(), nil, RepairOptions{
@@ -347,6 +350,9 @@ func TestPartitionKeyFollowsACorrectedEntity(t *testing.T) {
 		"deduced":                    {set: "order 8", want: "8"},
 		"deduced from all places":    {has: "copy 7 payload (7)", set: "order 8 copy 8 payload (8)", want: "8"},
 		"deduced despite 17 and 7a":  {has: "payload 17,7a", set: "order 8", want: "8"},
+		"computed key":               {has: key + " eu/7", set: "order 8", want: unclear},
+		"computed key, new payload":  {has: key + " eu/7", set: "payload 8", want: unclear},
+		"computed key, new time":     {has: key + " eu/7", set: ordering.PublishedAtMetadata + " now", want: "eu/7"},
 		"other field":                {set: "version 2", want: "7"},
 		"payload keeps the key":      {has: "payload 7,a", set: "payload b,7", want: "7"},
 		"field that equals the key":  {has: "version 7", set: "version 8", want: unclear},
@@ -391,6 +397,12 @@ func TestMarshalersFailureGivesTheRawMessage(t *testing.T) {
 		require.Error(t, letter.Err)
 		assert.Equal(t, "1", letter.Message.UUID)
 	}
+}
+
+func TestServicesUnmarshalerKeepsABinaryRecordKey(t *testing.T) {
+	k := kafkaPoison{PoisonQueue: &PoisonQueue{options: PoisonOptions{KafkaUnmarshaler: stockkafka.DefaultMarshaler{}}}}
+	letter := k.letter(t.Context(), nil, &kgo.Record{Key: []byte("\xff")}, span{})
+	assert.Equal(t, "\xff", k.keyOf(letter.Message))
 }
 
 func TestNewPoisonQueueRefusesBadInput(t *testing.T) {

@@ -73,7 +73,7 @@ func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bo
 	require.NoError(t, subscriber.Close())
 	require.NoError(t, publisher.Publish(topic, event("a", "2")))
 	queue, err := broker.NewPoisonQueue(address.String(), broker.Config{Group: group, WatermillClients: watermill}, topic,
-		broker.PoisonOptions{ProgressGroup: "progress"})
+		broker.PoisonOptions{ProgressGroup: "progress", Unmarked: true})
 	require.NoError(t, err)
 	discarded, err := queue.Discard(t.Context(), nil, broker.RepairOptions{})
 	require.NoError(t, err)

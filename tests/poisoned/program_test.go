@@ -65,10 +65,13 @@ var recipeProgram = sync.OnceValues(func() (string, error) {
 
 // command returns a run of a program for the rig's poison queue.
 func (r *rig) command(program func() (string, error), args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(r.Context(), testdb.Must(program())(r), args...)
-	reader := r.reader(r.poisonTopic)
+	path, reader := testdb.Must(program())(r), r.reader(r.poisonTopic)
+	if reader.Queue != "" && filepath.Base(path) == "poisoned" {
+		args = append([]string{args[0], "--queue", reader.Queue}, args[1:]...)
+	}
+	cmd := exec.CommandContext(r.Context(), path, args...)
 	cmd.Dir, cmd.Env = programs, []string{
-		"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic, "POISONED_GROUP=" + reader.Group, "POISONED_QUEUE=" + reader.Queue,
+		"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic, "POISONED_GROUP=" + reader.Group, "RECIPE_QUEUE=" + reader.Queue,
 	}
 	return cmd
 }

@@ -99,14 +99,18 @@ func TestDeadLetterOfAGroupThatIsGoneStays(t *testing.T) {
 	})
 }
 
-func TestDeletedShardHidesNoOther(t *testing.T) {
+func TestDeletedShardAndStrayMessagesHideNothing(t *testing.T) {
 	on(t, []setUp{shardsOn4}, func(r *rig) {
 		ch := r.channel()
 		require.NoError(r, ch.Confirm(false))
 		for _, shard := range []string{"001", "007", "009", "015"} {
 			name := r.poisonTopic + ".stock." + shard
 			testdb.Must(ch.QueueDeclare(name, true, false, false, false, nil))(r)
-			testdb.Must(ch.PublishWithDeferredConfirm("", name, false, false, amqp.Publishing{MessageId: shard}))(r).Wait()
+			publishing := amqp.Publishing{MessageId: shard}
+			if shard == "009" { // One dead letter shows that the name is right, whatever lies in the other shards.
+				publishing.Headers = amqp.Table{envelope.PoisonedTopic: r.topic}
+			}
+			testdb.Must(ch.PublishWithDeferredConfirm("", name, false, false, publishing))(r).Wait()
 		}
 		require.Equal(r, "001007009015", r.uuids(r.poisonTopic))
 	})

@@ -228,7 +228,7 @@ func (r *rig) reader(topic string) envelope.Origin {
 
 // queue treats any topic as a poison queue, which also shows what has been requeued to it.
 func (r *rig) queue(topic string, options broker.PoisonOptions) *broker.PoisonQueue {
-	options.Queue = r.reader(topic).Queue
+	options.Queue, options.Unmarked = r.reader(topic).Queue, topic != r.poisonTopic
 	return testdb.Must(broker.NewPoisonQueue(r.url, r.config(), topic, options))(r)
 }
 

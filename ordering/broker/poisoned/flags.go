@@ -91,6 +91,7 @@ func (o *options) commonFlags(flags *flag.FlagSet) {
 	flags.StringVar(&o.poison.Queue, "queue", "", "RabbitMQ: a poison `QUEUE` without shards, in place of --group")
 	flags.StringVar(&o.poison.ProgressGroup, "progress-group", "",
 		"Kafka: the `GROUP` that records what was removed, if not <group>.poisoned")
+	flags.BoolVar(&o.poison.Unmarked, "unmarked", false, "RabbitMQ: read a queue whose messages do not look like dead letters")
 	flags.BoolVar(&o.json, "json", false, "print JSON lines")
 
 	where := func(field string, matches func(string, string) bool, value string) {
@@ -103,11 +104,9 @@ func (o *options) commonFlags(flags *flag.FlagSet) {
 	fieldFlag(flags, "field", "select by the metadata field `NAME=VALUE`", func(field, value string) { where(field, equals, value) })
 }
 
-// variables has the environment variables that give flags their defaults.
-var variables = map[string]string{
-	"url": "BROKER_URL", "topic": "POISONED_TOPIC", "group": "POISONED_GROUP", "queue": "POISONED_QUEUE",
-	"progress-group": "POISONED_PROGRESS_GROUP",
-}
+// variables has the environment variables that give flags their defaults. The flags --queue and --progress-group have
+// none: a forgotten variable would override the --group of another service.
+var variables = map[string]string{"url": "BROKER_URL", "topic": "POISONED_TOPIC", "group": "POISONED_GROUP"}
 
 func (o *options) listFlags(flags *flag.FlagSet) {
 	flags.UintVar(&o.limit, "limit", 0, "print at most `N` dead letters")

@@ -22,7 +22,7 @@ func main() {
 }
 
 func run(ctx context.Context, url, topic, group string) error {
-	var queue Queue = RabbitMQ{URL: url, Name: cmp.Or(os.Getenv("POISONED_QUEUE"), topic+"."+group)}
+	var queue Queue = RabbitMQ{URL: url, Name: cmp.Or(os.Getenv("RECIPE_QUEUE"), topic+"."+group)}
 	if brokers, isKafka := strings.CutPrefix(url, "kafka://"); isKafka {
 		queue = Kafka{Brokers: strings.Split(brokers, ","), Topic: topic, Group: group + "-requeue"}
 	}
