@@ -21,8 +21,51 @@ type difference struct {
 }
 
 var accepted = []difference{
+	// Since 31e430e.
 	{
-		cases:  `.*,(quorum|classic),.*,(outage|silence)|open-breaker,.*`,
+		cases:  `(earlier-middleware|excepted),(quorum|classic),.*,hangs`,
+		change: `missing; next missing -> dead-lettered; next applied`,
+		quote:  "A timeout outside the transaction counts as a delivery again",
+	},
+	{
+		cases:  `(second-router|only-permanent),(quorum|classic),.*,(fails|violates)`,
+		change: `missing; next missing -> dead-lettered; next applied`,
+		quote:  "A message's own failure counts as a delivery again",
+	},
+	{
+		cases:  `.*,(by-recipe|by-requeuer|moved-back),copies-unread`,
+		change: `applied; next applied; outputs wait -> applied; next applied; no output`,
+		quote:  "An output that copies a requeued message's metadata loses the four `_poisoned` fields, and needs no reader",
+	},
+	{
+		cases:  `breaker-return-errors,.*,(fails|violates|hangs)`,
+		change: `missing; next missing -> poisoned; next applied`,
+		quote:  "a message that keeps failing behind a circuit breaker is poisoned in its third delivery",
+	},
+
+	// Since 51db3e4.
+	{
+		cases:  `foreign-late-poison,.*,fails(-once)?`,
+		change: `poisoned; next applied -> applied and poisoned; next applied`,
+		quote:  "A failed handler's partial writes still commit",
+	},
+	{
+		cases:  `foreign-late-poison,.*,violates`,
+		change: `poisoned; next applied -> poisoned repeatedly; next missing`,
+		quote:  "takes a message and the commit fails, the redeliveries back off to a minute",
+	},
+	{
+		cases:  `breaker(-return-errors)?,.*,(fails|violates)|.*return-errors,.*,hangs`,
+		change: `dead-lettered; next applied -> poisoned; next applied`,
+		quote:  "can reach the poison queue instead of the dead letter queue",
+	},
+	{
+		cases:  `open-breaker,.*`,
+		change: `dead-lettered; next applied -> applied; next applied`,
+		quote:  "An open breaker uses up no delivery",
+	},
+	{
+		cases:  `.*,(quorum|classic),.*,(outage|silence)`,
 		change: `(applied and )?dead-lettered; next applied -> applied; next applied`,
 		quote:  "an outage or a failed publish to the poison topic no longer counts towards a delivery limit",
 	},
