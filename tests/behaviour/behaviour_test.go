@@ -5,6 +5,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -57,7 +58,7 @@ func (c comparison) check(t *testing.T, tried scenario.Case) {
 	for _, timeout := range timeouts {
 		awaitBefore, awaitAfter := c.servers.start(t, c.before, tried, timeout), c.servers.start(t, c.after, tried, timeout)
 		before, after := awaitBefore(), awaitAfter()
-		if before == after {
+		if before == after && !strings.HasPrefix(before, scenario.Aborted) {
 			t.Logf("%s: same: %s", tried, before)
 			return
 		}

@@ -103,5 +103,10 @@ type Job struct {
 	Timeout time.Duration
 }
 
-// Report precedes the outcome in the program's output.
-const Report = "outcome: "
+const (
+	// Report precedes the outcome in the program's output.
+	Report = "outcome: "
+
+	// Aborted begins the outcome of a run that could not be completed, as when a busy broker cannot create a queue.
+	Aborted = "aborted: "
+)

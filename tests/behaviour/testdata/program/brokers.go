@@ -77,7 +77,7 @@ func requeue() {
 	switch job.Message {
 	case scenario.ByRecipe:
 		if must(poisonqueue.Requeue(ctx, server.recipeQueue(), publisher, poisonqueue.All)) != 1 {
-			panic("the recipe has not requeued exactly one message")
+			abort("the recipe has not requeued exactly one message")
 		}
 	case scenario.ByRequeuer:
 		runRequeuer()
@@ -99,6 +99,6 @@ func runRequeuer() {
 	select {
 	case <-(<-taken).Acked():
 	case <-taken:
-		panic("the Requeuer could not publish")
+		abort("the Requeuer could not publish")
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"runtime/debug"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -40,13 +41,22 @@ var (
 func useStore(d *sql.DB, s *deduplicator.Store) { db, store = d, s }
 
 func main() {
-	child.Main(func(settings []byte, report func(string)) error {
+	child.Main(func(settings []byte, _ func(string)) error {
 		check(json.Unmarshal(settings, &job))
 		check(os.Setenv("POSTGRES_DSN", job.ServiceDSN))
-		report(scenario.Report + run())
-		os.Exit(0)
+		finish(run())
 		return nil
 	})
+}
+
+func finish(outcome string) {
+	fmt.Println(scenario.Report + outcome)
+	os.Exit(0)
+}
+
+func abort(reason string) {
+	debug.PrintStack()
+	finish(scenario.Aborted + reason)
 }
 
 // run sends three events of one entity: a healthy one, the case's subject, and another healthy one.
@@ -128,7 +138,7 @@ func switchDatabase(position string) {
 
 func check(err error) {
 	if err != nil {
-		panic(err)
+		abort(err.Error())
 	}
 }
 

@@ -131,6 +131,6 @@ func await(timeouts, maxNacks int64, isDone func() bool) bool {
 // mustAwait waits for something without which the case would test nothing.
 func mustAwait(what string, isDone func() bool) {
 	if !await(3*patience, endlessNacks, isDone) {
-		panic(what + " has not arrived")
+		abort(what + " has not arrived")
 	}
 }
