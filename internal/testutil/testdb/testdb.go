@@ -301,14 +301,10 @@ func withSetting(dsn, setting, value string) string {
 // admin runs create at once and drop at the end of t, after the pools are closed.
 func admin(t testing.TB, driver, dsn, create, drop string) {
 	t.Helper()
+	db := adminPool(t, driver, dsn)
 	exec := func(ctx context.Context, query string) {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
-		db, err := sql.Open(driver, dsn)
-		if err != nil {
-			t.Fatalf("testdb: open %s: %v", driver, err)
-		}
-		defer db.Close() //nolint:errcheck // nothing was left open
 		if _, err := db.ExecContext(ctx, query); err != nil {
 			t.Errorf("testdb: %s: %v", query, err)
 		}
