@@ -84,7 +84,7 @@ func command(ctx context.Context, args []string) error {
 	case "run":
 		return run(ctx, m, names, program, os.Stdout)
 	case "quick":
-		return runQuick(ctx, m, names, program)
+		return inMemory(ctx, m, names, func(m *services.Manager) error { return runQuick(ctx, m, names, program) })
 	default:
 		return errors.New(usage)
 	}

@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
@@ -17,8 +18,12 @@ import (
 // runQuick is make test. It runs go test on exactly the named servers and SQLite, all of which are required, and ends
 // with a line of totals. Tests that need another server are counted as left to make test-all.
 func runQuick(ctx context.Context, m *services.Manager, names []services.Name, testArgs []string) (err error) {
+	// Go caches no test binaries, but does not link one again that it finds up to date in the output folder.
+	binaries := filepath.Join(m.Repository(), ".services", "bin") + "/"
+	testArgs = append([]string{"-o", binaries, "-ldflags=-s -w"}, testArgs...)
+
 	// Downloading and starting the servers is mostly waiting, so the compiler works meanwhile.
-	compile := exec.CommandContext(ctx, "go", append([]string{"list", "-export", "-test"}, packagesIn(testArgs)...)...)
+	compile := exec.CommandContext(ctx, "go", append([]string{"test", "-c"}, testArgs...)...)
 	compile.Stderr = os.Stderr
 	if err := compile.Start(); err != nil {
 		return err
@@ -48,17 +53,6 @@ func runQuick(ctx context.Context, m *services.Manager, names []services.Name, t
 	fmt.Printf("%d passed, %d failed. make test-all adds %d that need MariaDB or another server, "+
 		"the race detector, and the suites with faults in tests/.\n", count.passed, count.failed, count.left)
 	return err
-}
-
-// packagesIn returns the arguments of go test that are relative package patterns.
-func packagesIn(testArgs []string) []string {
-	var packages []string
-	for _, arg := range testArgs {
-		if strings.HasPrefix(arg, "./") {
-			packages = append(packages, arg)
-		}
-	}
-	return packages
 }
 
 // totals counts tests and subtests.
