@@ -101,6 +101,9 @@ func (p Purpose) Fields(metadata message.Metadata, mark string) message.Metadata
 			fields[PartitionKey] = key
 		}
 	}
+	if p == Requeueing {
+		delete(fields, handled) // Its producer may have been a handler, but the requeue is no output.
+	}
 	delete(fields, Failed)
 	delete(fields, UnusableKey)
 	return fields

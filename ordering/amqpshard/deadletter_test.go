@@ -33,3 +33,19 @@ func TestRulesForNewMessagesRefuseNoDeadLetter(t *testing.T) {
 	require.Equal(t, "DE", letter.Metadata["CC"])
 	require.NotEmpty(t, letter.Metadata[envelope.PoisonedReason])
 }
+
+func TestOutputOfARequeuedMessageHasItsOwnRoutingKey(t *testing.T) {
+	for _, test := range []struct {
+		headers amqp.Table
+		want    string
+	}{
+		{amqp.Table{envelope.PoisonedReason: ""}, "order.paid"},
+		{amqp.Table{envelope.PoisonedReason: "", "ordering_handled": "7"}, "invoice.sent"},
+		{amqp.Table{}, "invoice.sent"},
+	} {
+		test.headers["amqpshard_first_routing_key"] = "order.paid"
+		msg, err := amqpshard.Marshaler{}.Unmarshal(amqp.Delivery{DeliveryTag: 1, RoutingKey: "invoice.sent", Headers: test.headers})
+		require.NoError(t, err)
+		require.Equal(t, test.want, msg.Metadata[amqpshard.RoutingKeyMetadata], test.headers)
+	}
+}
