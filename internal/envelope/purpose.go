@@ -125,6 +125,7 @@ func Requeue(metadata message.Metadata) {
 		delete(metadata, field)
 	}
 	metadata[PoisonedReason] = ""
+	metadata[Failed] = cmp.Or(metadata[Failed], PlainMark(metadata)) // Earlier releases and other publishers write none.
 }
 
 type targetKey struct{}

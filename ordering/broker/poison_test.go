@@ -182,7 +182,8 @@ func TestRequeuedMessageLosesOnlyThePoisonFields(t *testing.T) {
 	_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{})
 	require.NoError(t, err)
 	want := message.Metadata{ordering.PartitionKeyMetadata: "a", "version": "3", envelope.PoisonedReason: ""}
-	assert.Equal(t, want, m.published[0].Metadata)
+	assert.Equal(t, envelope.Requeueing, envelope.PurposeOf("orders", m.published[0]))
+	assert.Equal(t, want, envelope.Requeueing.Fields(m.published[0].Metadata, ""))
 	assert.Equal(t, "paid", string(m.published[0].Payload))
 }
 

@@ -87,7 +87,9 @@ func markDeadLetter(topic string, metadata message.Metadata, recordKey []byte) {
 		delete(metadata, envelope.Failed)
 		return
 	}
-	if _, isMarked := metadata[envelope.Failed]; isMarked || len(recordKey) == 0 {
+	// Another publisher may have dropped the record key. The partition key then takes its place, as for a new message.
+	hasOnlyPartitionKey := len(recordKey) == 0 && cmp.Or(metadata[ordering.PartitionKeyMetadata], envelope.NoEntity) != envelope.NoEntity
+	if _, isMarked := metadata[envelope.Failed]; isMarked || hasOnlyPartitionKey {
 		return
 	}
 	keys := failedKeys{record: string(recordKey), partition: cmp.Or(metadata[ordering.PartitionKeyMetadata], envelope.NoEntity)}

@@ -6,10 +6,15 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
@@ -64,5 +69,36 @@ func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
 		require.Contains(r, r.poisoned("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
 		require.Equal(r, "13", s.next().UUID+s.next().UUID)
 		require.Empty(r, r.run(0, r.command(recipeProgram, "list")))
+	})
+}
+
+// Earlier releases and Watermill's own publishers write such dead letters.
+func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
+	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		for _, key := range [][]byte{nil, []byte(envelope.NoEntity)} {
+			fields := r.failed(message.NewMessage("", nil)).Metadata
+			if key != nil {
+				fields[ordering.PartitionKeyMetadata] = string(key)
+			}
+			record, publishing := &kgo.Record{Topic: r.poisonTopic, Key: key}, amqp.Publishing{Headers: amqp.Table{}}
+			for field, value := range fields {
+				record.Headers = append(record.Headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
+				publishing.Headers[field] = value
+			}
+			if r.isKafka() {
+				require.NoError(r, r.kafkaClient().ProduceSync(r.Context(), record).FirstErr())
+			} else {
+				require.NoError(r, r.channel().Publish(r.poisonTopic, "", false, false, publishing))
+			}
+		}
+		r.await("the dead letters", func() bool { return len(r.list(r.poisonTopic)) == 2 })
+		r.requeue(nil)
+		requeued := r.list(r.topic)
+		require.Len(r, requeued, 2)
+		for _, letter := range requeued {
+			require.NotContains(r, letter.Message.Metadata, ordering.PartitionKeyMetadata)
+			require.NotContains(r, letter.Message.Metadata, kafkashard.KeyMetadata)
+		}
 	})
 }
