@@ -28,6 +28,8 @@ import (
 //   - was not begun on db, which may then be another database. Give the repository the pool of the store. Under
 //     pgxstore.Open, that is store.Database().DB.
 //
+// A nested call may use the outer context, but its AfterCommit functions then survive a failure of the enclosing call.
+//
 // A savepoint covers the writes of all goroutines, so no other may use the transaction until RunInTx returns.
 func RunInTx(
 	ctx context.Context, db *sql.DB, level sql.IsolationLevel, work func(ctx context.Context, tx *sql.Tx) error,

@@ -16,8 +16,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
@@ -327,6 +329,29 @@ func TestRunInTxCommitsNothingAloneAfterAnIgnoredDeadlock(t *testing.T) {
 				assert.True(r, committed, "%s: the deadlock has used up an attempt", name)
 				r.takeEffects(4, name)
 			}
+		}
+	})
+}
+
+func TestRunInTxDoesNotBlameTheMessageForAnOutage(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		var isDown atomic.Bool
+		r.db = sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(r.db), func(context.Context, sqlhook.Event) error {
+			if isDown.Load() {
+				return sqlhook.ErrCut
+			}
+			return nil
+		}))
+		defer func() { _ = r.db.Close() }()
+		r.open(r.db)
+		step := r.step(func(context.Context) error { isDown.Store(true); return nil }, writingBody)
+		for key, body := range map[string]txBody{"returned": step, "ignored": r.ignoring(step)} {
+			_, err := r.store.Process(r.Context(), core.Claim{Handler: "stock", Key: key},
+				func(ctx context.Context, _ *core.Tx) error { return body(ctx) })
+			isDown.Store(false)
+			assert.ErrorIs(r, err, core.ErrUnavailable, key)
+			assert.NotErrorIs(r, err, core.ErrTxEnded, key)
 		}
 	})
 }

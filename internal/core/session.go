@@ -110,6 +110,9 @@ func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, 
 	if failed && errors.Is(err, driver.ErrBadConn) { // pgdriver closes the connection when the probe gets that response.
 		err = nil
 	}
+	if lost := p.tx.abortLost.Load(); lost != nil { // The connection has ended the transaction, and not the handler.
+		return false, *lost
+	}
 	ended = ended || errors.Is(err, sql.ErrTxDone)
 	if !ended || ctx.Err() != nil {
 		return false, err

@@ -31,6 +31,7 @@ type Tx struct {
 	probing      atomic.Bool  // see Store.waitsForHandler
 
 	abortCause atomic.Pointer[WorkError] // see Abort
+	abortLost  atomic.Pointer[error]     // the error of its rollback, if that got no response
 
 	shared         bool // It belongs to a group.
 	committedEarly bool // A handler has committed the group.
@@ -106,13 +107,16 @@ func Alone(ctx context.Context) error {
 // Abort rolls back tx, the transaction of ctx, because a part of it cannot be undone. If the handler then fails only for
 // lack of a transaction, the store reports cause, and treats a deadlock as one although the handler has ignored it.
 func Abort(ctx context.Context, tx *sql.Tx, cause error) {
+	err := tx.Rollback() // Even if the server refuses, tx takes no further statement.
 	if c, ok := ctx.Value(claimKey{}).(*txContext); ok && c.tx.Tx == tx {
 		if !sqldb.Transient(cause) {
 			cause = errors.New(cause.Error()) // The marks of an ignored error must not decide what becomes of the message.
 		}
 		c.tx.abortCause.CompareAndSwap(nil, &WorkError{Err: cause})
+		if err != nil && !errors.Is(err, sql.ErrTxDone) && !sqldb.Answered(err) {
+			c.tx.abortLost.Store(&err)
+		}
 	}
-	_ = tx.Rollback() // Even if the server refuses, tx takes no further statement.
 }
 
 // errRoleChanged says that a statement of the store was denied after a handler. The next attempt restores the role.
