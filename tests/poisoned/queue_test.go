@@ -121,7 +121,7 @@ func (r *rig) host() string { return testdb.Must(url.Parse(r.url))(r).Host }
 
 // withoutProgress removes the lines that a slow run prints.
 func withoutProgress(output string) string {
-	return regexp.MustCompile(`poisoned: \d+ found.*\n`).ReplaceAllString(output, "")
+	return regexp.MustCompile(`poisoned: \d+ read.*\n`).ReplaceAllString(output, "")
 }
 
 func TestDeadLetterForAMissingTopicBlocksOnlyItsKey(t *testing.T) {

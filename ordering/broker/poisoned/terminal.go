@@ -87,7 +87,7 @@ const progressInterval = 2 * time.Second
 func (t *terminal) showProgress(found, finished int) {
 	if time.Since(t.lastProgress) >= progressInterval {
 		t.lastProgress = time.Now()
-		t.warn(fmt.Sprintf("%d found, %d done", found, finished))
+		t.warn(fmt.Sprintf("%d read, %d done", found, finished))
 	}
 }
 

@@ -274,6 +274,6 @@ func TestOnlyALongRunShowsProgress(t *testing.T) {
 			q.terminal.poison.Progress(9, second)
 			time.Sleep(time.Second)
 		}
-		assert.Equal(t, "poisoned: 9 found, 2 done\npoisoned: 9 found, 4 done\n", fmt.Sprint(q.terminal.err))
+		assert.Equal(t, "poisoned: 9 read, 2 done\npoisoned: 9 read, 4 done\n", fmt.Sprint(q.terminal.err))
 	})
 }
