@@ -42,6 +42,11 @@ var accepted = []difference{
 		change: `missing; next missing -> poisoned; next applied`,
 		quote:  "a message that keeps failing behind a circuit breaker is poisoned in its third delivery",
 	},
+	{
+		cases:  `timeout-first-return-errors,.*,hangs`,
+		change: `missing; next missing -> poisoned; next applied`,
+		quote:  "a message that always hangs is poisoned even if `Timeout` comes before `Retry`",
+	},
 
 	// Since 51db3e4.
 	{
