@@ -63,8 +63,10 @@
 // see package ledger. Nothing inside the handler may swallow errors, or half an effect commits: not a PoisonQueue that
 // is wrapped around it by hand, and not the AckCommandHandlingErrors of Watermill's cqrs component.
 //
-// It gets its own copy of the message. A held message keeps its UUID, metadata, payload, key, entity and version, but
-// other values of the subscriber's context only with [KeepContext].
+// A repository that begins its own transactions joins the message's with [RunInTx].
+//
+// The handler gets its own copy of the message. A held message keeps its UUID, metadata, payload, key, entity and
+// version, but other values of the subscriber's context only with [KeepContext].
 //
 // # Other middlewares under the plugin
 //
