@@ -7,10 +7,13 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -25,15 +28,31 @@ type poisonRig struct {
 	notices     string
 }
 
-func onEveryPoisonQueue(t *testing.T, test func(r *poisonRig)) {
+func onEveryPoisonQueue(t *testing.T, shards int, test func(r *poisonRig)) {
 	t.Parallel()
 	onEveryClient(t, func(o *orderRig) {
 		r := &poisonRig{orderRig: o, poisonTopic: o.topic + ".poison"}
-		r.config.Shards = 1
+		r.config.Shards = shards
 		r.config.Topics[r.poisonTopic] = []string{r.topic + "-stock"}
 		r.publisher, _ = r.open("stock")
+		if r.isKafka() {
+			r.awaitCoordinator()
+		}
 		test(r)
 	})
+}
+
+// awaitCoordinator is for a new Kafka cluster, which creates its offsets topic when it is first asked about a group.
+func (r *poisonRig) awaitCoordinator() {
+	queue := r.queue(r.poisonTopic, "stock")
+	require.Eventually(r, func() bool {
+		for _, err := range queue.List(r.Context(), nil) {
+			if kerr.IsRetriable(err) {
+				return false
+			}
+		}
+		return true
+	}, time.Minute, 100*time.Millisecond)
 }
 
 func (r *poisonRig) queue(topic, group string) *broker.PoisonQueue {
@@ -72,7 +91,7 @@ func uuidIn(uuids string) func(broker.DeadLetter) bool {
 }
 
 func TestRepairRemovesExactlyWhatItHasRequeuedOrDiscarded(t *testing.T) {
-	onEveryPoisonQueue(t, func(r *poisonRig) {
+	onEveryPoisonQueue(t, 1, func(r *poisonRig) {
 		ctx, queue := r.Context(), r.queue(r.poisonTopic, "stock")
 		r.poison(r.topic, "mail", "m")
 		r.poison(r.topic+"-gone", "stock", "g")
@@ -119,6 +138,37 @@ func TestRepairRemovesExactlyWhatItHasRequeuedOrDiscarded(t *testing.T) {
 			r.checkSlowQueueIsNotEmpty()
 		}
 	})
+}
+
+func TestRepairLeavesADurableStateInEveryShard(t *testing.T) {
+	onEveryPoisonQueue(t, orderShards, func(r *poisonRig) {
+		for entity := range strings.SplitSeq("abcdefgh", "") {
+			r.poison(entity, "stock", entity)
+		}
+		_, err := r.queue(r.poisonTopic, "stock").Discard(r.Context(), uuidIn("a"), broker.RepairOptions{})
+		require.NoError(r, err)
+		r.notices = ""
+		require.Len(r, r.payloads(r.poisonTopic, "stock"), 7)
+		if r.isKafka() {
+			require.NotContains(r, r.notices, "no stored offsets", "untouched partitions get an offset too")
+			return
+		}
+		queue, err := broker.NewPoisonQueue(r.url, r.config, r.poisonTopic, broker.PoisonOptions{AMQPMarshaler: onlyPersistent{}})
+		require.NoError(r, err)
+		for letter, err := range queue.List(r.Context(), nil) {
+			require.NoError(r, errors.Join(err, letter.Err))
+		}
+	})
+}
+
+// onlyPersistent refuses a message that a classic queue would lose in a restart of the broker.
+type onlyPersistent struct{ amqpshard.Marshaler }
+
+func (m onlyPersistent) Unmarshal(d amqp.Delivery) (*message.Message, error) {
+	if d.DeliveryMode != amqp.Persistent {
+		return nil, errors.New("the message is transient")
+	}
+	return m.Marshaler.Unmarshal(d)
 }
 
 // checkTargetMustRead ends with an offset for the group, which makes it a reader.
