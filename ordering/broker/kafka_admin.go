@@ -20,6 +20,15 @@ type kafkaAdmin struct{ client *kgo.Client }
 
 var errIncompleteResponse = errors.New("the broker's response is incomplete")
 
+// retryKafka repeats requests until ctx ends, while a partition has no leader or a group has no coordinator.
+func retryKafka(ctx context.Context, requests func() error) error {
+	for {
+		if err := requests(); !kerr.IsRetriable(err) || !async.Pause(ctx, topicLookupPause) {
+			return err
+		}
+	}
+}
+
 func (a kafkaAdmin) topic(ctx context.Context, name string) (kmsg.MetadataResponseTopic, error) {
 	const longest = 249
 	if err := checkName("the topic", name, longest); err != nil {
@@ -46,23 +55,16 @@ type partitionLog struct {
 	start, stableEnd, end int64
 }
 
-// logs waits for partitions that have no leader at the moment.
 func (a kafkaAdmin) logs(ctx context.Context, name string, partitions int) ([]partitionLog, error) {
 	const earliest, latest, uncommitted, committed = -2, -1, 0, 1
+	starts, startErr := a.offsets(ctx, name, partitions, earliest, uncommitted)
+	stableEnds, stableErr := a.offsets(ctx, name, partitions, latest, committed)
+	ends, endErr := a.offsets(ctx, name, partitions, latest, uncommitted)
 	logs := make([]partitionLog, partitions)
-	for {
-		starts, startErr := a.offsets(ctx, name, len(logs), earliest, uncommitted)
-		stableEnds, stableErr := a.offsets(ctx, name, len(logs), latest, committed)
-		ends, endErr := a.offsets(ctx, name, len(logs), latest, uncommitted)
-		err := cmp.Or(startErr, stableErr, endErr)
-		if kerr.IsRetriable(err) && async.Pause(ctx, topicLookupPause) {
-			continue
-		}
-		for i := range int32(len(logs)) {
-			logs[i] = partitionLog{partition: i, start: starts[i], stableEnd: stableEnds[i], end: ends[i]}
-		}
-		return logs, err
+	for i := range int32(len(logs)) {
+		logs[i] = partitionLog{partition: i, start: starts[i], stableEnd: stableEnds[i], end: ends[i]}
 	}
+	return logs, cmp.Or(startErr, stableErr, endErr)
 }
 
 func (a kafkaAdmin) offsets(ctx context.Context, topic string, partitions int, at int64, isolation int8) (map[int32]int64, error) {

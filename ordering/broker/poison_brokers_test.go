@@ -6,14 +6,16 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -35,24 +37,8 @@ func onEveryPoisonQueue(t *testing.T, shards int, test func(r *poisonRig)) {
 		r.config.Shards = shards
 		r.config.Topics[r.poisonTopic] = []string{r.topic + "-stock"}
 		r.publisher, _ = r.open("stock")
-		if r.isKafka() {
-			r.awaitCoordinator()
-		}
 		test(r)
 	})
-}
-
-// awaitCoordinator is for a new Kafka cluster, which creates its offsets topic when it is first asked about a group.
-func (r *poisonRig) awaitCoordinator() {
-	queue := r.queue(r.poisonTopic, "stock")
-	require.Eventually(r, func() bool {
-		for _, err := range queue.List(r.Context(), nil) {
-			if kerr.IsRetriable(err) {
-				return false
-			}
-		}
-		return true
-	}, time.Minute, 100*time.Millisecond)
 }
 
 func (r *poisonRig) queue(topic, group string) *broker.PoisonQueue {
@@ -218,4 +204,30 @@ func (s *slowQueue) Read(p []byte) (int, error) {
 		clear(rest[:counts])
 	}
 	return n, err
+}
+
+// A new cluster has no group coordinator at first, and a running one has none during a failover.
+func TestRepairWaitsForKafkasGroupCoordinator(t *testing.T) {
+	t.Parallel()
+	cluster, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "poison"))
+	require.NoError(t, err)
+	defer cluster.Close()
+	var refusals atomic.Int32
+	cluster.ControlKey(kmsg.FindCoordinator.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+		if cluster.KeepControl(); refusals.Add(1) > 3 {
+			return nil, nil, false
+		}
+		response := request.ResponseKind().(*kmsg.FindCoordinatorResponse)
+		for _, key := range request.(*kmsg.FindCoordinatorRequest).CoordinatorKeys {
+			response.Coordinators = append(response.Coordinators,
+				kmsg.FindCoordinatorResponseCoordinator{Key: key, ErrorCode: kerr.CoordinatorNotAvailable.Code})
+		}
+		return response, nil, true
+	})
+	queue, err := broker.NewPoisonQueue("kafka://"+cluster.ListenAddrs()[0], broker.Config{Group: "stock"}, "poison",
+		broker.PoisonOptions{})
+	require.NoError(t, err)
+	_, err = queue.Discard(t.Context(), nil, broker.RepairOptions{})
+	require.False(t, kerr.IsRetriable(err), "%v", err)
+	require.ErrorContains(t, err, `"stock"`) // The coordinator has said that this group does not exist.
 }

@@ -130,6 +130,10 @@ func (k *kafkaPoison) load(ctx context.Context) error {
 	if err := k.admin.client.Ping(ctx); err != nil { // Other requests would retry a wrong address until the timeout.
 		return err
 	}
+	return retryKafka(ctx, func() error { return k.loadPartitions(ctx) })
+}
+
+func (k *kafkaPoison) loadPartitions(ctx context.Context) error {
 	topic, err := k.admin.topic(ctx, k.topic)
 	if err != nil {
 		return err
@@ -301,7 +305,8 @@ func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition)
 	for _, p := range partitions {
 		commits[p.number] = offsetCommit{offset: p.offset, metadata: p.metadata()}
 	}
-	if err := k.admin.commit(ctx, k.group, k.topic, k.topicID, commits); err != nil {
+	commit := func() error { return k.admin.commit(ctx, k.group, k.topic, k.topicID, commits) }
+	if err := retryKafka(ctx, commit); err != nil {
 		return fmt.Errorf("the progress of group %q cannot be stored: %w", k.group, err)
 	}
 	return nil
@@ -371,7 +376,11 @@ func (k *kafkaPoison) risks(ctx context.Context, target Target, partitions int) 
 	} else if settings.isCompacted() {
 		risks = append(risks, "it is compacted, so a requeued record replaces newer ones of its key")
 	}
-	readers, err := k.admin.readers(ctx, target.Topic, partitions)
+	var readers []string
+	err := retryKafka(ctx, func() (err error) {
+		readers, err = k.admin.readers(ctx, target.Topic, partitions)
+		return err
+	})
 	if err == nil && target.Group != "" && !slices.Contains(readers, target.Group) {
 		risks = append(risks, fmt.Sprintf("group %.255q does not read it", target.Group))
 	}
