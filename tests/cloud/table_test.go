@@ -36,13 +36,20 @@ func TestMain(m *testing.M) {
 	}
 }
 
+var table = []contract.Row{
+	{Name: "google", Open: google{}.open},
+	{Name: "google ordering keys", Open: google{ordering: true, resumes: true}.open, Ordered: true},
+	{Name: "sqs", Open: sqsQueues{}.open, Deadline: lease},
+	{Name: "sqs fifo", Open: sqsQueues{fifo: true}.open, Ordered: true, Deadline: lease},
+	{Name: "sns", Open: snsTopics, Deadline: lease},
+}
+
 func TestContract(t *testing.T) {
 	t.Parallel()
-	contract.Run(t, []contract.Row{
-		{Name: "google", Open: google{}.open},
-		{Name: "google ordering keys", Open: google{ordering: true, resumes: true}.open, Ordered: true},
-		{Name: "sqs", Open: sqsQueues{}.open, Deadline: lease},
-		{Name: "sqs fifo", Open: sqsQueues{fifo: true}.open, Ordered: true, Deadline: lease},
-		{Name: "sns", Open: snsTopics, Deadline: lease},
-	})
+	contract.Run(t, table)
+}
+
+func TestFailureHandling(t *testing.T) {
+	t.Parallel()
+	contract.RunFailureHandling(t, table)
 }
