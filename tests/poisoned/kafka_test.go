@@ -3,11 +3,15 @@ package poisoned_test
 import (
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/IBM/sarama"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -108,4 +112,30 @@ func TestForeignRecordsReturnWithTheirKeysAndHeaders(t *testing.T) {
 		}
 		require.Len(r, keys, orders)
 	})
+}
+
+// A new cluster has no group coordinator at first, and a running one has none during a failover.
+func TestRepairWaitsForKafkasGroupCoordinator(t *testing.T) {
+	t.Parallel()
+	cluster, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "poison"))
+	require.NoError(t, err)
+	defer cluster.Close()
+	var refusals atomic.Int32
+	cluster.ControlKey(kmsg.FindCoordinator.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+		if cluster.KeepControl(); refusals.Add(1) > 3 {
+			return nil, nil, false
+		}
+		response := request.ResponseKind().(*kmsg.FindCoordinatorResponse)
+		for _, key := range request.(*kmsg.FindCoordinatorRequest).CoordinatorKeys {
+			response.Coordinators = append(response.Coordinators,
+				kmsg.FindCoordinatorResponseCoordinator{Key: key, ErrorCode: kerr.CoordinatorNotAvailable.Code})
+		}
+		return response, nil, true
+	})
+	queue, err := broker.NewPoisonQueue("kafka://"+cluster.ListenAddrs()[0], broker.Config{Group: "stock"}, "poison",
+		broker.PoisonOptions{})
+	require.NoError(t, err)
+	_, err = queue.Discard(t.Context(), nil, broker.RepairOptions{})
+	require.False(t, kerr.IsRetriable(err), "%v", err)
+	require.ErrorContains(t, err, `"stock"`) // The coordinator has said that this group does not exist.
 }
