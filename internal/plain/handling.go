@@ -104,6 +104,7 @@ func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 		s.warn(handler, problemAcked)
 		return s.next(msg)
 	}
+	async.GrowStack() // The Router starts a goroutine for each message, and the later middlewares would outgrow its stack.
 	s.setUpCheck.Do(func() { s.checkSetUp(ctx, handler) })
 	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler}).run()
 	if len(outputs) > 0 && !hasPlugin && s.mayDropNacked(ctx) {
