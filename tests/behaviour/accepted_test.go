@@ -47,38 +47,6 @@ var accepted = []difference{
 		change: `missing; next missing -> poisoned; next applied`,
 		quote:  "a message that always hangs is poisoned even if `Timeout` comes before `Retry`",
 	},
-
-	// Since 51db3e4.
-	{
-		cases:  `foreign-late-poison,.*,fails(-once)?`,
-		change: `poisoned; next applied -> applied and poisoned; next applied`,
-		quote:  "A failed handler's partial writes still commit",
-	},
-	{
-		cases:  `foreign-late-poison,.*,violates`,
-		change: `poisoned; next applied -> poisoned repeatedly; next missing`,
-		quote:  "takes a message and the commit fails, the redeliveries back off to a minute",
-	},
-	{
-		cases:  `breaker(-return-errors)?,.*,(fails|violates)|.*return-errors,.*,hangs`,
-		change: `dead-lettered; next applied -> poisoned; next applied`,
-		quote:  "can reach the poison queue instead of the dead letter queue",
-	},
-	{
-		cases:  `open-breaker,.*`,
-		change: `dead-lettered; next applied -> applied; next applied`,
-		quote:  "An open breaker uses up no delivery",
-	},
-	{
-		cases:  `.*,(quorum|classic),.*,(outage|silence)`,
-		change: `(applied and )?dead-lettered; next applied -> applied; next applied`,
-		quote:  "an outage or a failed publish to the poison topic no longer counts towards a delivery limit",
-	},
-	{
-		cases:  `no-poison-queue,.*`,
-		change: `missing; next applied -> missing; next missing`,
-		quote:  "If no RabbitMQ queue takes a poisoned message, its shard now waits",
-	},
 }
 
 func isAccepted(c scenario.Case, change, changelog string) bool {

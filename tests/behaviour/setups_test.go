@@ -36,6 +36,8 @@ var mainSetUps = []setUp{
 	newSetUp("second-router", "second router", "timeout", "deduplication"),
 	newSetUp("only-permanent", "poison permanent", "timeout", "deduplication"),
 	newSetUp("foreign-late-poison", "timeout", "deduplication", "foreign poison"),
+
+	newSetUp("failure-handling", "failure-handling"),
 }
 
 // variants are the remaining set-ups that a manual has printed.
@@ -62,7 +64,9 @@ var rareSetUps = []setUp{
 }
 
 // firstReleases has the excerpts, and the set-ups of the same names, whose API some compared release lacks.
-var firstReleases = map[string]baseline.Release{"two-tables": baseline.Format5Third}
+var firstReleases = map[string]baseline.Release{
+	"two-tables": baseline.Format5Third, "failure-handling": baseline.Format5Fourth,
+}
 
 func existsIn(release baseline.Release, name string) bool {
 	first, isRecent := firstReleases[name]
@@ -83,8 +87,10 @@ var (
 	plugin    = printed("plugin", "guides/ordering.md", "middleware.RejectStale(")
 	plain     = printed("plain", "guides/middlewares.md", "PoisonQueueWithFilter(",
 		manual.Replace(`MaxRetries: 5, InitialInterval: 100 \*`, "MaxRetries: 2, InitialInterval:"),
-		manual.Replace(`watermillmw.Timeout\(.*?\)`, "timeout"),
-		manual.Replace(`middleware.NewDeduplication`, "newDeduplication"))
+		shortTimeout, withOutbox)
+
+	shortTimeout = manual.Replace(`watermillmw.Timeout\(.*?\)`, "timeout")
+	withOutbox   = manual.Replace(`middleware.NewDeduplication`, "newDeduplication") // if the handler returns messages
 
 	// The program has a handler of its own.
 	withoutHandler = manual.Replace(`(?s)router.AddConsumerHandler.*`, "")
@@ -124,23 +130,30 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 		printed("plain-outbox", "guides/middlewares.md", "middleware.Outbox("),
 		printed("batch-plugin", "guides/throughput.md", "middleware.Batch(", withoutHandler),
 	}, pluginVariants...),
+	baseline.Format5Fourth: {
+		printed("failure-handling", "guides/middlewares.md", "NewFailureHandling(",
+			manual.Replace(`"orders.stock.poison"`,
+				`"orders.poison", middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Millisecond})`),
+			manual.Replace(`"status"`, `"stock"`), shortTimeout, withOutbox),
+	},
 }
 
 // This fails when a release is added whose manual has a new set-up.
 func TestEverySetUpOfTheLastManualIsCompared(t *testing.T) {
+	sameNames := strings.NewReplacer("eventID", "key", "orderID", "order") // The pages name the extractors differently.
 	var compared string
 	for release, excerpts := range excerpts {
 		root := release.Checkout(t)
 		for _, excerpt := range excerpts {
-			compared += excerpt.Block(t, root)
+			compared += sameNames.Replace(excerpt.Block(t, root))
 		}
 	}
 	root, protects := baseline.Latest(1)[0].Checkout(t), regexp.MustCompile(`middleware\.(Deduplicate|New\w+)\(.*`)
 	for _, page := range append(must(filepath.Glob(root+"/docs/*/*.md"))(t), root+"/README.md") {
-		code := strings.Join(manual.Blocks(t, page), "")
-		code = strings.NewReplacer("eventID", "key", "orderID", "order").Replace(code) // the names in Getting started
+		code := sameNames.Replace(strings.Join(manual.Blocks(t, page), ""))
 		for _, call := range protects.FindAllString(code, -1) {
-			if !strings.Contains(compared, call) {
+			call, _, _ = strings.Cut(call, " //")
+			if !strings.Contains(compared, strings.TrimRight(call, "),")) {
 				t.Errorf("add this set-up of %s to setups_test.go: %s", filepath.Base(page), call)
 			}
 		}

@@ -28,9 +28,12 @@ const (
 
 	// Format5Third is the third release that stores format 5.
 	Format5Third Release = "31e430e"
+
+	// Format5Fourth is the fourth release that stores format 5.
+	Format5Fourth Release = "3d541e2"
 )
 
-var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third}
+var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third, Format5Fourth}
 
 // AtLeast reports whether r is the other release or a later one.
 func (r Release) AtLeast(other Release) bool {
