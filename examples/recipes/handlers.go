@@ -40,8 +40,14 @@ func setTenant(next message.HandlerFunc) message.HandlerFunc {
 }
 
 // addSharedTx replaces a service's own transaction middleware.
-func addSharedTx(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
-	router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(shareTx)))
+func addSharedTx(
+	router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc,
+	publisher message.Publisher, subscriber message.Subscriber,
+) {
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, key, middleware.InTransaction(shareTx))),
+	)
 }
 
 type txKey struct{} // the key that your repositories already use
@@ -54,7 +60,7 @@ func shareTx(next message.HandlerFunc) message.HandlerFunc {
 	}
 }
 
-// recordInOwnInbox keeps a service's own table of keys up to date, while instances without the plugin still run.
+// recordInOwnInbox keeps a service's own table of keys up to date, while instances without the library still run.
 func recordInOwnInbox(ctx context.Context, key string) error {
 	result, err := middleware.Tx(ctx).ExecContext(ctx,
 		"INSERT INTO processed_messages (consumer_name, message_key) VALUES ('stock', $1) ON CONFLICT DO NOTHING", key)

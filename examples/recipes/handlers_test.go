@@ -79,10 +79,10 @@ func TestEachMessageWritesForItsOwnTenant(t *testing.T) {
 	}
 }
 
-func TestRepositoryFindsThePluginsTransactionUnderItsOwnKey(t *testing.T) {
+func TestRepositoryFindsTheMessagesTransactionUnderItsOwnKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addSharedTx(s.router, s.store(), eventID)
+	addSharedTx(s.router, s.store(), eventID, s.publisher, s.subscriber)
 	s.handle("stock", failingOnce(func(msg *message.Message) error {
 		_, err := msg.Context().Value(txKey{}).(*sql.Tx).Exec("INSERT INTO reservations VALUES ($1)", string(msg.Payload))
 		return err

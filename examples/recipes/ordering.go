@@ -59,10 +59,15 @@ func setStatusInEventGroup(ctx context.Context, id, status string, version int64
 }
 
 // addStaleRejectionPerEventType keeps cqrs events of one type from making those of another stale.
-func addStaleRejectionPerEventType(router *message.Router, store *deduplicator.Store) {
+func addStaleRejectionPerEventType(
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
+) {
 	orderAndType := deduplicator.FromParts(deduplicator.FromJSON("Order"), deduplicator.FromMetadata("name"))
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
-		middleware.RejectStale(orderAndType, ordering.VersionFromJSON("Version"))))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, deduplicator.FromUUID())),
+		must(middleware.NewStaleRejection(store, orderAndType, ordering.VersionFromJSON("Version"))),
+	)
 }
 
 // addNumberedProducer returns a publisher that numbers its messages, and has the router's handlers check the numbers.

@@ -71,7 +71,7 @@ func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 func TestEventOfOneTypeDoesNotMakeAnotherTypeStale(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addStaleRejectionPerEventType(s.router, s.store())
+	addStaleRejectionPerEventType(s.router, s.store(), s.publisher, s.subscriber)
 	s.handle("stock", func(msg *message.Message) error {
 		msg.Payload = []byte(msg.Metadata.Get("event_id"))
 		return reserve(msg)
