@@ -146,6 +146,30 @@ func TestGORMNestsInTheTransactionOfItsHandle(t *testing.T) {
 	}
 }
 
+func TestGORMRepositoryWithoutATransactionJoinsTheMessages(t *testing.T) {
+	t.Parallel()
+	for _, prepares := range []bool{false, true} {
+		b := newBank(t)
+		db := testdb.Must(gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: b.pool}), &gorm.Config{PrepareStmt: prepares}))(t)
+		deposit := func(ctx context.Context) error {
+			return script{}.run(ctx,
+				func(a *account) error { return postgres.JoinGORM(ctx, db).First(a).Error },
+				func(a *account) error { return postgres.JoinGORM(ctx, db).Save(a).Error })
+		}
+		consume(t, openStore(t, b.pool), func(ctx context.Context) error {
+			assert.NoError(t, errors.Join(deposit(ctx), deposit(ctx)))
+			if middleware.Attempt(ctx) == 1 {
+				return errPlanned
+			}
+			return nil
+		})("1")
+		require.Equal(t, 2, b.balance(t), "only the second attempt's deposits commit")
+
+		require.NoError(t, deposit(t.Context()))
+		require.Equal(t, 3, b.balance(t), "outside a handler, the repository uses the pool")
+	}
+}
+
 func TestTransactionManagerKeepsItsPropagationRules(t *testing.T) {
 	t.Parallel()
 	type deposit = func(context.Context) error
