@@ -58,6 +58,7 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		guard      middleware.Option
+		isPlain    bool
 		rename     *strings.Replacer
 		busy, idle []int
 	}{
@@ -65,6 +66,11 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 			guard:  middleware.RejectStale(app.Entity, app.Number),
 			rename: strings.NewReplacer(),
 			busy:   []int{11, 12, 13, 14, 15, 17}, idle: []int{12},
+		},
+		"NewStaleRejection": {
+			isPlain: true,
+			rename:  strings.NewReplacer(),
+			busy:    []int{11, 12, 13, 14, 15, 17}, idle: []int{12},
 		},
 		"Sequence": {
 			guard:  middleware.Sequence(app.Entity, app.Number),
@@ -95,22 +101,31 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 					return err
 				}
 
+				unguardedRouter := func() *message.Router { return a.Router(t, a.Plugin()) }
+				guardedRouter := func() *message.Router { return a.Router(t, a.Plugin(tt.guard)) }
+				if tt.isPlain {
+					unguardedRouter = func() *message.Router { return plainRouter(t, a) }
+					guardedRouter = func() *message.Router {
+						return plainRouter(t, a, testdb.Must(middleware.NewStaleRejection(a.Store, app.Entity, app.Number))(t))
+					}
+				}
+
 				// Each release has a queue of its own, so that the test decides which instance gets an event.
 				original, copying, guarded, final := make(queue), make(queue), make(queue), make(queue)
-				stopOriginal := original.consume(t, a.Router(t, a.Plugin()), ownCheck)
-				stopCopying := copying.consume(t, a.Router(t, a.Plugin()), dualWrite)
+				stopOriginal := original.consume(t, unguardedRouter(), ownCheck)
+				stopCopying := copying.consume(t, unguardedRouter(), dualWrite)
 				copying.sendEvents(t, "busy", 11)
 				original.sendEvents(t, "busy", 12)
 				stopOriginal()
 
 				testdb.Exec(t, a.DB, copyAll)
 
-				stopGuarded := guarded.consume(t, a.Router(t, a.Plugin(tt.guard)), dualWrite)
+				stopGuarded := guarded.consume(t, guardedRouter(), dualWrite)
 				guarded.sendEvents(t, "busy", 13)
 				copying.sendEvents(t, "busy", 14, 15)
 				stopCopying()
 
-				final.consume(t, a.Router(t, a.Plugin(tt.guard)), a.Handle)
+				final.consume(t, guardedRouter(), a.Handle)
 				stopGuarded()
 				late := app.Event("busy", 14)
 				late.Metadata.Set("event_id", "not a duplicate")
@@ -124,6 +139,15 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 			})
 		})
 	}
+}
+
+// plainRouter returns a router with the plain deduplication, followed by other middlewares.
+func plainRouter(t *testing.T, a *app.App, others ...message.HandlerMiddleware) *message.Router {
+	t.Helper()
+	router := a.Router(t)
+	router.AddMiddleware(testdb.Must(middleware.NewDeduplication(a.Store, app.Key, middleware.Logger(a.Logger)))(t))
+	router.AddMiddleware(others...)
+	return router
 }
 
 // applyIfNewer is how the service guards against late events by itself.
