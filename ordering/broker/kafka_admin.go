@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
@@ -158,14 +159,84 @@ func (a kafkaAdmin) commit(ctx context.Context, group, topic string, id [16]byte
 // deadGroup is the state of a group that does not exist.
 const deadGroup = "Dead"
 
-func (a kafkaAdmin) group(ctx context.Context, name string) (kmsg.DescribeGroupsResponseGroup, error) {
+// kafkaGroup describes a consumer group.
+type kafkaGroup struct {
+	exists, hasMembers bool
+	topics             []string // that its members subscribe to
+}
+
+// groups describes consumer groups of either protocol, by name.
+func (a kafkaAdmin) groups(ctx context.Context, names []string) (map[string]kafkaGroup, error) {
 	request := kmsg.NewPtrDescribeGroupsRequest()
-	request.Groups = []string{name}
+	request.Groups = slices.Compact(slices.Sorted(slices.Values(names)))
 	response, err := request.RequestWith(ctx, a.client)
-	if err != nil || len(response.Groups) != 1 {
-		return kmsg.DescribeGroupsResponseGroup{}, fmt.Errorf("group %q: %w", name, cmp.Or(err, errIncompleteResponse))
+	if err != nil || len(response.Groups) != len(request.Groups) {
+		return nil, fmt.Errorf("describe the consumer groups: %w", cmp.Or(err, errIncompleteResponse))
 	}
-	return response.Groups[0], groupError(name, response.Groups[0].ErrorCode)
+	groups := map[string]kafkaGroup{}
+	var unknown []string
+	for _, g := range response.Groups {
+		err = cmp.Or(err, groupError(g.Group, g.ErrorCode))
+		group := kafkaGroup{exists: g.ErrorCode == 0 && g.State != deadGroup, hasMembers: len(g.Members) > 0}
+		for _, member := range g.Members {
+			var subscription kmsg.ConsumerMemberMetadata
+			if subscription.ReadFrom(member.ProtocolMetadata) == nil {
+				group.topics = append(group.topics, subscription.Topics...)
+			}
+		}
+		if groups[g.Group] = group; !group.exists {
+			unknown = append(unknown, g.Group)
+		}
+	}
+	if err != nil || len(unknown) == 0 {
+		return groups, err
+	}
+	return groups, a.addNewProtocolGroups(ctx, unknown, groups)
+}
+
+// addNewProtocolGroups describes groups of Kafka 4's protocol "consumer", which DescribeGroups reports as missing.
+func (a kafkaAdmin) addNewProtocolGroups(ctx context.Context, names []string, groups map[string]kafkaGroup) error {
+	request := kmsg.NewPtrConsumerGroupDescribeRequest()
+	request.Groups = names
+	if isSupported, err := a.supports(ctx, kmsg.ConsumerGroupDescribe, request.MaxVersion()); !isSupported {
+		return err
+	}
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil {
+		return err
+	}
+	for _, g := range response.Groups {
+		// The broker withholds the description of a group whose members read a topic that the user may not describe.
+		isWithheld := g.ErrorCode == kerr.TopicAuthorizationFailed.Code
+		if !isWithheld && g.ErrorCode != kerr.UnsupportedVersion.Code { // Kafka 3 has the protocol turned off.
+			err = cmp.Or(err, groupError(g.Group, g.ErrorCode))
+		}
+		group := kafkaGroup{exists: isWithheld || g.ErrorCode == 0, hasMembers: isWithheld || len(g.Members) > 0}
+		for _, member := range g.Members {
+			group.topics = append(group.topics, member.SubscribedTopics...)
+		}
+		groups[g.Group] = group
+	}
+	return err
+}
+
+// maxVersions returns the newest version of each request that the client may send.
+func (a kafkaAdmin) maxVersions() *kversion.Versions {
+	versions, _ := a.client.OptValue(kgo.MaxVersions).(*kversion.Versions)
+	return cmp.Or(versions, kversion.Stable())
+}
+
+// supports reports whether client and broker have a request in this version or an older one.
+func (a kafkaAdmin) supports(ctx context.Context, key kmsg.Key, version int16) (bool, error) {
+	request := kmsg.NewPtrApiVersionsRequest()
+	request.ClientSoftwareName, request.ClientSoftwareVersion = "poisoned", "1" // The broker refuses empty ones.
+	response, err := request.RequestWith(ctx, a.client)
+	if err != nil {
+		return false, err
+	}
+	matches := func(k kmsg.ApiVersionsResponseApiKey) bool { return k.ApiKey == key.Int16() && k.MinVersion <= version }
+	return a.maxVersions().HasKey(key.Int16()) && slices.ContainsFunc(response.ApiKeys, matches),
+		kerr.ErrorForCode(response.ErrorCode)
 }
 
 // groupError ignores that a group does not exist, which only newer brokers report as an error.
@@ -231,27 +302,15 @@ func (a kafkaAdmin) committedTo(
 }
 
 func (a kafkaAdmin) subscribedTo(ctx context.Context, topic string, groups []kmsg.ListGroupsResponseGroup) (names []string, err error) {
-	request := kmsg.NewPtrDescribeGroupsRequest()
+	var active []string
 	for _, group := range groups {
 		if group.GroupState != "Empty" {
-			request.Groups = append(request.Groups, group.Group)
+			active = append(active, group.Group)
 		}
 	}
-	if len(request.Groups) == 0 {
+	if len(active) == 0 {
 		return nil, nil
 	}
-	response, err := request.RequestWith(ctx, a.client)
-	if err != nil {
-		return nil, err
-	}
-	for _, g := range response.Groups {
-		err = cmp.Or(err, groupError(g.Group, g.ErrorCode))
-		for _, member := range g.Members {
-			var subscription kmsg.ConsumerMemberMetadata
-			if subscription.ReadFrom(member.ProtocolMetadata) == nil && slices.Contains(subscription.Topics, topic) {
-				names = append(names, g.Group)
-			}
-		}
-	}
-	return names, err
+	described, err := a.groups(ctx, active)
+	return slices.DeleteFunc(active, func(name string) bool { return !slices.Contains(described[name].topics, topic) }), err
 }

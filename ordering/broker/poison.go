@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 
 	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	stockkafka "github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
@@ -32,6 +33,13 @@ type PoisonOptions struct {
 	// Queue is the name of a RabbitMQ poison queue without shards, such as "orders.stock.poison_stock". It takes the
 	// place of Config.Group.
 	Queue string
+
+	// AlsoGroups names the service's other consumer groups, such as one for each cqrs handler, so that their dead letters
+	// are requeued too. Config.Group stays the group that owns the poison queue and the progress.
+	//
+	// On Kafka each must exist, and what its own "<group>.poisoned" records as removed stays removed. For a RabbitMQ queue
+	// without shards, give the queue's name, or what follows "<topic>_" in it.
+	AlsoGroups []string
 
 	// Unmarked permits a RabbitMQ queue whose first messages lack the fields of dead letters. By default it is refused as
 	// a mistaken name, because reading a service's own queue can reorder it.
@@ -103,7 +111,8 @@ type RepairOptions struct {
 	Correct func(*message.Message)
 
 	// ToGroup is the consumer group for dead letters that name no reader. It also permits those that name this group:
-	// by default, a dead letter of another group than Config.Group stays. It never redirects one that names a reader.
+	// by default, a dead letter stays unless its group is Config.Group or in PoisonOptions.AlsoGroups. It never redirects
+	// one that names a reader.
 	ToGroup string
 
 	// ToQueue is like ToGroup, for a RabbitMQ queue without shards.
@@ -152,6 +161,10 @@ func NewPoisonQueue(url string, config Config, topic string, options PoisonOptio
 	if topic == "" {
 		return nil, invalid(`the poison topic is empty: name it, such as "orders.stock.poison"`)
 	}
+	if slices.Contains(options.AlsoGroups, "") {
+		return nil, invalid("PoisonOptions.AlsoGroups has an empty name: give the service's other consumer groups")
+	}
+	options.AlsoGroups = slices.Clone(options.AlsoGroups)
 	if options.Notice == nil {
 		options.Notice = func(string) {}
 	}

@@ -25,6 +25,9 @@ import (
 )
 
 const (
+	// progressSuffix makes the name of a consumer group into that of its progress group.
+	progressSuffix = ".poisoned"
+
 	// maxRequeueBytes leaves it to the topic to limit a record's size: the service may have raised its client's limit.
 	maxRequeueBytes = 64 << 20
 
@@ -68,11 +71,11 @@ func (w watermillKafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
 
 func kafkaPoisonOpener(q *PoisonQueue, backend backend, brokers []string, options []kgo.Opt) (poisonOpener, error) {
 	options = append(slices.Clip(options), kgo.SeedBrokers(brokers...))
-	group := cmp.Or(q.options.ProgressGroup, q.config.Group+".poisoned")
-	switch q.config.Group {
-	case "":
+	group := cmp.Or(q.options.ProgressGroup, q.config.Group+progressSuffix)
+	switch {
+	case q.config.Group == "":
 		return nil, invalid("Config.Group (--group) is empty: name the service's consumer group")
-	case group:
+	case group == q.config.Group || slices.Contains(q.options.AlsoGroups, group):
 		return nil, invalid(fmt.Sprintf("the progress group %q is the service's own: choose another name", group))
 	}
 	return func(ctx context.Context) (poisonStore, error) {
@@ -102,6 +105,7 @@ type kafkaPoison struct {
 	canCommit     func() error
 
 	topicID    [16]byte
+	stored     map[string]map[int32]offsetCommit // by progress group, as this call has last read or written it
 	partitions []poisonPartition
 	publisher  message.Publisher // nil until it is needed
 	oldest     time.Time         // of the dead letters that were scanned
@@ -112,6 +116,10 @@ type poisonPartition struct {
 	number int32
 	end    int64 // when the call started
 	progress
+
+	// inherited is what the progress groups of PoisonOptions.AlsoGroups have removed. It is part of progress too, unless
+	// the two together are too long to store.
+	inherited progress
 }
 
 func (k *kafkaPoison) shards() int { return len(k.partitions) }
@@ -143,30 +151,21 @@ func (k *kafkaPoison) loadPartitions(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	commits, err := k.admin.commits(ctx, k.group, k.topic)
-	if err != nil {
-		return err
-	}
-	if err := k.checkGroups(ctx, len(commits) > 0); err != nil {
+	if err := k.loadGroups(ctx); err != nil {
 		return err
 	}
 	lacksOffsets := false
 	for _, log := range logs {
-		commit, isStored := commits[log.partition]
-		stored, err := parseProgress(commit.offset, commit.metadata)
+		p, err := k.partitionOf(log)
 		if err != nil {
-			return fmt.Errorf("group %q, partition %d: %w", k.group, log.partition, err)
+			return err
 		}
-		if stored.reach() > log.end {
-			return fmt.Errorf("group %q is past the end of partition %d, which was truncated or created again: "+
-				"delete its offsets, or use another progress group", k.group, log.partition)
-		}
+		_, isStored := k.stored[k.group][log.partition]
 		if log.stableEnd < log.end {
 			k.notice("partition %d has an open transaction, which hides its later dead letters for now", log.partition)
 		}
 		lacksOffsets = lacksOffsets || !isStored && log.start < log.stableEnd
-		k.partitions = append(k.partitions,
-			poisonPartition{number: log.partition, end: log.stableEnd, progress: stored.with(span{end: log.start})})
+		k.partitions = append(k.partitions, p)
 	}
 	if lacksOffsets {
 		k.notice("group %q has no stored offsets: unless this is the first repair, records that were already requeued "+
@@ -175,24 +174,62 @@ func (k *kafkaPoison) loadPartitions(ctx context.Context) error {
 	return nil
 }
 
-// checkGroups refuses a progress group that is in use, and a misspelled Config.Group, for which everything that has been
-// removed would be back.
-func (k *kafkaPoison) checkGroups(ctx context.Context, hasProgress bool) error {
-	described, err := k.admin.group(ctx, k.group)
+// partitionOf combines what the progress groups have stored for a partition.
+func (k *kafkaPoison) partitionOf(log partitionLog) (poisonPartition, error) {
+	p := poisonPartition{number: log.partition, end: log.stableEnd}
+	for group, commits := range k.stored {
+		stored, err := parseProgress(commits[p.number].offset, commits[p.number].metadata)
+		switch {
+		case err != nil:
+			return p, fmt.Errorf("group %q, partition %d: %w", group, p.number, err)
+		case stored.reach() > log.end:
+			return p, fmt.Errorf("group %q is past the end of partition %d, which was truncated or created again: "+
+				"delete its offsets, or use another progress group", group, p.number)
+		case group == k.group:
+			p.progress = stored.with(span{end: log.start})
+		default:
+			p.inherited = p.inherited.union(stored)
+		}
+	}
+	if both := p.union(p.inherited); both.spareBytes() >= 0 {
+		p.progress = both
+	}
+	return p, nil
+}
+
+// loadGroups reads the stored progress. It refuses a progress group that is in use, and a misspelled consumer group,
+// for which everything that has been removed would be back.
+func (k *kafkaPoison) loadGroups(ctx context.Context) (err error) {
+	k.stored = map[string]map[int32]offsetCommit{k.group: nil}
+	for _, name := range k.options.AlsoGroups {
+		k.stored[name+progressSuffix] = nil
+	}
+	for group := range k.stored {
+		if k.stored[group], err = k.admin.commits(ctx, group, k.topic); err != nil {
+			return err
+		}
+	}
+	names := append([]string{k.group}, k.options.AlsoGroups...)
+	mustExist := len(k.stored[k.group]) == 0 && k.options.ProgressGroup == ""
+	if mustExist {
+		names = append(names, k.config.Group)
+	}
+	groups, err := k.admin.groups(ctx, names)
 	switch {
 	case err != nil:
 		return err
-	case len(described.Members) > 0:
+	case groups[k.group].hasMembers:
 		return fmt.Errorf("the progress group %q has a consumer: name one that is not in use", k.group)
-	case hasProgress || k.options.ProgressGroup != "":
-		return nil
-	}
-	described, err = k.admin.group(ctx, k.config.Group)
-	if err == nil && described.State == deadGroup {
-		return fmt.Errorf("there is no consumer group %q: check the name; if the group has expired, "+
+	case mustExist && !groups[k.config.Group].exists:
+		return fmt.Errorf("there is no consumer group %q: check the name; if the group has expired or reads no topic, "+
 			"set ProgressGroup (--progress-group) to %q", k.config.Group, k.group)
 	}
-	return err
+	for _, name := range k.options.AlsoGroups {
+		if !groups[name].exists && len(k.stored[name+progressSuffix]) == 0 {
+			return fmt.Errorf("there is no consumer group %q: check the names in AlsoGroups (--also-group)", name)
+		}
+	}
+	return nil
 }
 
 var errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
@@ -203,7 +240,7 @@ func (k *kafkaPoison) scan(ctx context.Context, shard int, visit func(storedLett
 	// A removal reaches back to the last record that stays, so that markers and aborted records leave no gaps.
 	afterStaying := p.offset
 	err := k.read(ctx, *p, func(record *kgo.Record) error {
-		if record.Attrs.IsControl() || p.has(record.Offset) {
+		if record.Attrs.IsControl() || p.has(record.Offset) || p.inherited.has(record.Offset) {
 			return nil
 		}
 		if k.oldest.IsZero() || record.Timestamp.Before(k.oldest) {
@@ -342,7 +379,9 @@ func describeExpiry(oldest time.Time, settings topicSettings) string {
 	return text
 }
 
-func (k *kafkaPoison) owns(reader Target) bool { return reader.Group == k.config.Group }
+func (k *kafkaPoison) owns(reader Target) bool {
+	return reader.Group == k.config.Group || slices.Contains(k.options.AlsoGroups, reader.Group)
+}
 
 func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) error {
 	switch {

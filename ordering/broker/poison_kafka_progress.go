@@ -59,6 +59,14 @@ func (p progress) with(s span) progress {
 	return progress{offset: p.offset, removed: slices.Concat(p.removed[:first], []span{s}, p.removed[last:])}
 }
 
+// union returns a copy in which the records that other has removed are removed too.
+func (p progress) union(other progress) progress {
+	for _, s := range other.removed {
+		p = p.with(s)
+	}
+	return p.with(span{end: other.offset})
+}
+
 // reach returns the offset after the last removed record.
 func (p progress) reach() int64 {
 	if len(p.removed) == 0 {
@@ -67,15 +75,20 @@ func (p progress) reach() int64 {
 	return p.removed[len(p.removed)-1].end
 }
 
-// hasRoomFor reports whether the metadata can take s. A new span must leave a reserve, because even closing a gap can
+// spareBytes returns how much metadata new spans may add. They must leave a reserve, because even closing a gap can
 // lengthen the compressed text, and that must stay possible.
-func (p progress) hasRoomFor(s span) bool {
+func (p progress) spareBytes() int {
 	const reserve = 96
-	next, limit := p.with(s), maxProgressBytes
+	return maxProgressBytes - reserve - len(p.metadata())
+}
+
+// hasRoomFor reports whether the metadata can take s.
+func (p progress) hasRoomFor(s span) bool {
+	next := p.with(s)
 	if len(next.removed) > len(p.removed) {
-		limit -= reserve
+		return next.spareBytes() >= 0
 	}
-	return len(next.metadata()) <= limit
+	return len(next.metadata()) <= maxProgressBytes
 }
 
 // compressors are reused because each takes several hundred KiB, and there is a commit for every dead letter.

@@ -315,6 +315,11 @@ func lastingHeaders(headers amqp.Table) amqp.Table {
 
 // owns compares names: the service with the poison queue "orders.poison_stock" reads "orders" from "orders_stock".
 func (r *rabbitPoison) owns(reader Target) bool {
+	for _, name := range r.options.AlsoGroups {
+		if queueGroup(reader.Group) == queueGroup(name) || reader.Queue == name || reader.Queue == reader.Topic+"_"+name {
+			return true
+		}
+	}
 	before, after, isDerived := strings.Cut(readerName(r.self()), r.topic)
 	return isDerived && readerName(reader) == before+reader.Topic+after
 }

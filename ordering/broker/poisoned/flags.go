@@ -87,7 +87,9 @@ func fieldFlag(flags *flag.FlagSet, name, help string, set func(field, value str
 func (o *options) commonFlags(flags *flag.FlagSet) {
 	flags.StringVar(&o.url, "url", "", "the service's broker `URL`; the variable hides a password from other users")
 	flags.StringVar(&o.topic, "topic", "", "the poison `TOPIC`")
-	flags.StringVar(&o.config.Group, "group", "", "the service's consumer `GROUP`")
+	flags.StringVar(&o.config.Group, "group", "", "the service's consumer `GROUP`; if it has several, the same in every repair")
+	textFlag(flags, "also-group", "another consumer `GROUP` of the service, or its queue without shards; repeat for each",
+		func(group string) { o.poison.AlsoGroups = append(o.poison.AlsoGroups, group) })
 	flags.StringVar(&o.poison.Queue, "queue", "", "RabbitMQ: a poison `QUEUE` without shards, in place of --group")
 	flags.StringVar(&o.poison.ProgressGroup, "progress-group", "",
 		"Kafka: the `GROUP` that records what was removed, if not <group>.poisoned")
@@ -99,6 +101,9 @@ func (o *options) commonFlags(flags *flag.FlagSet) {
 	}
 	equals := func(a, b string) bool { return a == b }
 	textFlag(flags, "uuid", "select by `UUID`", func(uuid string) { o.names = append(o.names, uuid) })
+	textFlag(flags, "entity", "select by the partition `KEY` that list shows", func(key string) {
+		o.conditions = append(o.conditions, func(l broker.DeadLetter) bool { return l.Key == key })
+	})
 	textFlag(flags, "handler", "select by the handler's `NAME`", func(name string) { where(envelope.PoisonedHandler, equals, name) })
 	textFlag(flags, "error", "select by `TEXT` in the error", func(part string) { where(envelope.PoisonedReason, strings.Contains, part) })
 	fieldFlag(flags, "field", "select by the metadata field `NAME=VALUE`", func(field, value string) { where(field, equals, value) })
@@ -222,8 +227,9 @@ func (o *options) validate(c command) error {
 
 const helpConclusion = `
 Each command needs the service's BROKER_URL, its poison topic (--topic), and its consumer group (--group).
-Select dead letters by ID or UUID, or with --handler, --field NAME=VALUE and --error TEXT. An ID is the first column of
-poisoned list. All commands take --json. Those that change something take --all, --yes and --dry-run.
+Name the service's other groups with --also-group. Select dead letters by ID or UUID, or with --entity, --handler,
+--field NAME=VALUE and --error TEXT. An ID is the first column of poisoned list. All commands take --json. Those that
+change something take --all, --yes and --dry-run.
 `
 
 // help returns a command's flags, and for the zero value all commands.
