@@ -37,8 +37,13 @@ func main() {
 
 	store := must(deduplicator.Open(ctx, db))
 	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(middleware.Deduplicate(store, eventID, middleware.RejectStale(orderID, version)))
-	router.AddConsumerHandler("status", topic, subscriber, saveStatus)
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, topic+".poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, eventID)),
+	)
+	status := router.AddConsumerHandler("shop-status", topic, subscriber, saveStatus)
+	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
 
 	go func() { // the producer
 		<-router.Running()

@@ -2,16 +2,24 @@ package recipes
 
 import (
 	"context"
+	"os"
+	"regexp"
+	"strings"
 	"sync"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 )
 
-// bank charges once for each key. The responses to its first calls are lost.
+// bank charges once for each key. It refuses its first calls, or their responses are lost.
 type bank struct {
 	mu            sync.Mutex
+	refusals      int
 	lostResponses int
 	receipts      map[string]string
 }
@@ -19,6 +27,10 @@ type bank struct {
 func (b *bank) Charge(_ context.Context, order, key string) (string, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if b.refusals > 0 {
+		b.refusals--
+		return "", middleware.Permanent(errPlanned)
+	}
 	b.receipts[key] = "paid-" + order
 	if b.lostResponses > 0 {
 		b.lostResponses--
@@ -79,4 +91,60 @@ func TestUnknownChargeIsResolvedByAskingTheProvider(t *testing.T) {
 	testdb.NoError(t, resolveCharges(t.Context(), effects, provider))
 	s.await("paid-7", selectReceipts)
 	provider.wantCharges(t, 1)
+}
+
+// newBilling runs the charging handler on the plain middlewares, with two attempts for each message.
+func newBilling(t *testing.T, provider *bank) (*service, *ledger.Ledger) {
+	t.Helper()
+	s := newService(t, createReceipts)
+	handler, effects, err := newCharging(t.Context(), s.store(), s.database.Open(t), provider)
+	testdb.NoError(t, err)
+	retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2})
+	s.router.AddMiddleware(
+		must(middleware.NewFailureHandling(s.store(), s.publisher, s.subscriber, "poison", retry)),
+		must(middleware.NewDeduplication(s.store(), eventID)),
+	)
+	s.handle("billing", handler)
+	s.run()
+	return s, effects
+}
+
+func TestRefusedChargeIsMadeAgainOnlyAfterItsRecordIsDeleted(t *testing.T) {
+	t.Parallel()
+	provider := &bank{refusals: 1, receipts: map[string]string{}}
+	s, _ := newBilling(t, provider)
+	s.deliver("billing", event("1", "7"), event("1", "7"))
+	s.awaitPublished("poison", 2)
+	provider.wantCharges(t, 0)
+
+	var key string
+	testdb.NoError(t, s.db.QueryRowContext(t.Context(), "SELECT idempotency_key FROM external_effects").Scan(&key))
+	page := string(testdb.Must(os.ReadFile("../../docs/guides/effects.md"))(t))
+	statement := regexp.MustCompile("DELETE FROM external_effects[^`]*").FindString(page)
+	testdb.Exec(t, s.db, strings.Replace(statement, "KEY", key, 1))
+	s.deliver("billing", event("1", "7"), event("1", "7"))
+	s.await("paid-7", selectReceipts)
+	provider.wantCharges(t, 1)
+}
+
+func TestPoisonedChargeIsResolvedAndThenRequeued(t *testing.T) {
+	t.Parallel()
+	provider := &bank{lostResponses: 100, receipts: map[string]string{}}
+	s, effects := newBilling(t, provider)
+	s.deliver("billing", event("1", "7"))
+	testdb.Exec(t, s.db, "UPDATE external_effects SET first_tried_at = now() - interval '2 days'") // past the key's window
+	s.deliver("billing", event("1", "7"))
+	s.awaitPublished("poison", 2)
+
+	testdb.NoError(t, resolveCharges(t.Context(), effects, provider))
+	s.deliver("billing", event("1", "7"))
+	s.await("paid-7", selectReceipts) // The bank still loses every response, so this is the recorded result.
+}
+
+func TestHandlertestRunsAHandlerThatUsesTheLedger(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReceipts)
+	handler, _, err := newCharging(t.Context(), s.store(), s.database.Open(t), &bank{receipts: map[string]string{}})
+	testdb.NoError(t, err)
+	handlertest.Test(t, s.db, handler, func() *message.Message { return event("", "7") }, "SELECT COUNT(*) FROM receipts")
 }

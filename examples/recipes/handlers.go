@@ -25,8 +25,14 @@ func reserveAlone(msg *message.Message) error {
 }
 
 // addTenantSetting tells PostgreSQL each message's tenant, for row-level security.
-func addTenantSetting(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
-	router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(setTenant)))
+func addTenantSetting(
+	router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc,
+	publisher message.Publisher, subscriber message.Subscriber,
+) {
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, key, middleware.InTransaction(setTenant))),
+	)
 }
 
 func setTenant(next message.HandlerFunc) message.HandlerFunc {

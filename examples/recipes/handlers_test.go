@@ -61,16 +61,18 @@ func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
 
 func TestEachMessageWritesForItsOwnTenant(t *testing.T) {
 	t.Parallel()
-	for name, protect := range map[string]func(*message.Router, *deduplicator.Store, deduplicator.KeyFunc){
-		"plugin": addTenantSetting,
-		"groups": func(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
-			router.AddPlugin(middleware.Deduplicate(store, key, middleware.InTransaction(setTenant), middleware.Groups(50)))
+	for name, protect := range map[string]protection{
+		"plain": func(s *service, key deduplicator.KeyFunc) {
+			addTenantSetting(s.router, s.store(), key, s.publisher, s.subscriber)
+		},
+		"groups": func(s *service, key deduplicator.KeyFunc) {
+			s.router.AddPlugin(middleware.Deduplicate(s.store(), key, middleware.InTransaction(setTenant), middleware.Groups(50)))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newService(t, "CREATE TABLE reservations (item text, tenant text DEFAULT current_setting('app.tenant'))")
-			protect(s.router, s.store(), eventID)
+			protect(s, eventID)
 			s.handle("stock", reserve)
 			s.run()
 			s.deliver("stock", event("1", "a", "tenant", "eu"), event("2", "b", "tenant", "us"), event("3", "c"))

@@ -13,13 +13,23 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-func addCloudEvents(router *message.Router, store *deduplicator.Store) {
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromCloudEvent()))
+func addCloudEvents(
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
+) {
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, deduplicator.FromCloudEvent())),
+	)
 }
 
 // addCloudEventsInBothModes is for a topic on which one event can arrive in binary and in structured mode.
-func addCloudEventsInBothModes(router *message.Router, store *deduplicator.Store) {
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData)))
+func addCloudEventsInBothModes(
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
+) {
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData))),
+	)
 }
 
 // eventData returns the data of a CloudEvent, which is the same in both modes.

@@ -55,15 +55,15 @@ func reserveValue(value deduplicator.KeyFunc) message.NoPublishHandlerFunc {
 var reserveSequence = reserveValue(deduplicator.FromCloudEventAttribute("sequence"))
 
 // Debezium's CloudEvents converter makes the id from the log position, which the rows of a snapshot share.
-func TestCloudEventsThatShareAnIDAreHeldAsConflicts(t *testing.T) {
+func TestCloudEventsThatShareAnIDArePoisoned(t *testing.T) {
 	t.Parallel()
-	for name, add := range map[string]func(*message.Router, *deduplicator.Store){
+	for name, add := range map[string]func(*message.Router, *deduplicator.Store, message.Publisher, message.Subscriber){
 		"one mode": addCloudEvents, "both modes": addCloudEventsInBothModes,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, now := newService(t, createReservations), time.Now()
-			add(s.router, s.store())
+			add(s.router, s.store(), s.publisher, s.subscriber)
 			s.handle("rows", reserveSequence)
 			s.run()
 			row := func(number int) cloudEvent {
@@ -71,7 +71,7 @@ func TestCloudEventsThatShareAnIDAreHeldAsConflicts(t *testing.T) {
 			}
 			s.deliver("rows", row(1).structured(), row(1).structured(), row(2).structured(), row(3).binary("ce_"))
 			s.await("001", selectReservations)
-			s.awaitHeld("conflict conflict")
+			s.awaitPublished("orders.stock.poison", 2)
 		})
 	}
 }
@@ -80,7 +80,7 @@ func TestCloudEventsThatShareAnIDAreHeldAsConflicts(t *testing.T) {
 func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addCloudEvents(s.router, s.store())
+	addCloudEvents(s.router, s.store(), s.publisher, s.subscriber)
 	s.handle("invoices", reserveSequence)
 	s.run()
 	for number := range 2 {

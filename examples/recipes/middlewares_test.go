@@ -9,30 +9,30 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-func (s *service) addPlainMiddlewares() {
-	addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber)
+func (s *service) addPlainMiddlewares(saveStatus message.NoPublishHandlerFunc) {
+	addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber, saveStatus)
 }
 
 func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
 	t.Parallel()
-	for name, setUp := range map[string]func(*service){
+	for name, setUp := range map[string]func(*service, message.NoPublishHandlerFunc){
 		"NewFailureHandling": (*service).addPlainMiddlewares,
-		"Watermill's Retry": func(s *service) {
+		"Watermill's Retry": func(s *service, saveStatus message.NoPublishHandlerFunc) {
+			s.handle("orders", saveStatus)
 			testdb.NoError(s, addRetryAndPoisonQueue(s.router, s.store(), s.publisher, s.subscriber))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
-			setUp(s)
-			s.handle("status", failingOnce(func(msg *message.Message) error {
+			setUp(s, failingOnce(func(msg *message.Message) error {
 				if err := reserve(msg); string(msg.Payload) != "bad" {
 					return err
 				}
 				return middleware.Permanent(errPlanned)
 			}))
 			s.run()
-			s.deliver("status", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
+			s.deliver("orders", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
 				event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
 			s.await("1 3 4", selectReservations)
 			s.awaitPublished("orders.stock.poison", 1)
@@ -43,7 +43,7 @@ func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testin
 func TestSecondHandlerOfAPrintedSetUpKeepsItsLateEvents(t *testing.T) {
 	t.Parallel()
 	for name, setUp := range map[string]func(*service){
-		"guide":  (*service).addPlainMiddlewares,
+		"guide":  func(s *service) { s.addPlainMiddlewares(reserve) },
 		"README": func(s *service) { addOrders(s.router, s.db, s.publisher, s.subscriber) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -66,4 +66,17 @@ func TestREADMEKeepsTheNewestStatus(t *testing.T) {
 	s.deliver("orders", versioned("1"), versioned("3"), versioned("2"), versioned("1"), event("x", "no order"))
 	s.await("3", "SELECT status FROM orders")
 	s.awaitPublished("orders.stock.poison", 1)
+}
+
+func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	addDeadLetterHandler(s.router, s.store(), s.publisher, s.subscriber, s.subscriber, func(msg *message.Message) error {
+		_, err := s.db.ExecContext(msg.Context(), "INSERT INTO reservations VALUES ($1)", string(msg.Payload))
+		return err
+	})
+	s.handle("orders", func(*message.Message) error { return middleware.Permanent(errPlanned) })
+	s.run()
+	s.deliver("orders", versioned("1"), versioned("1"), event("", "keyless"))
+	s.await("1 1 keyless", selectReservations)
 }

@@ -72,7 +72,8 @@ func addStaleRejectionPerEventType(
 
 // addNumberedProducer returns a publisher that numbers its messages, and has the router's handlers check the numbers.
 func addNumberedProducer(
-	ctx context.Context, router *message.Router, store *deduplicator.Store, publisher message.Publisher,
+	ctx context.Context, router *message.Router, store *deduplicator.Store,
+	publisher message.Publisher, subscriber message.Subscriber,
 ) (*producer.Producer, message.Publisher, error) {
 	shop, err := producer.New(ctx, store, "shop-1")
 	if err != nil {
@@ -80,7 +81,10 @@ func addNumberedProducer(
 	}
 	numbered := shop.Publisher(publisher, ordering.FromMetadata("order_id"))
 
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.RejectReplayed()))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.RejectReplayed())),
+	)
 	return shop, numbered, nil
 }
 

@@ -87,7 +87,7 @@ func TestEventOfOneTypeDoesNotMakeAnotherTypeStale(t *testing.T) {
 func TestNumberedMessageAppliesOnceUnderANewKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	shop, numbered, err := addNumberedProducer(t.Context(), s.router, s.store(), s.publisher)
+	shop, numbered, err := addNumberedProducer(t.Context(), s.router, s.store(), s.publisher, s.subscriber)
 	testdb.NoError(t, err)
 	outbox := addOutbox(s.router, s.store(), numbered)
 	s.handle("orders", reserve)

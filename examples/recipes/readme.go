@@ -19,19 +19,18 @@ func addOrders(router *message.Router, db *sql.DB, publisher message.Publisher, 
 	orderID, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewPartitioning(orderID)),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, eventID)),
-		// Handlers limits this middleware to "status", whose events carry the order's whole state.
-		must(middleware.NewStaleRejection(store, orderID, version, middleware.Handlers("status"))),
 	)
 
-	router.AddConsumerHandler("status", "orders", subscriber, func(msg *message.Message) error {
+	status := router.AddConsumerHandler("stock-status", "orders", subscriber, func(msg *message.Message) error {
 		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
 		_, err := tx.ExecContext(msg.Context(),
 			"INSERT INTO orders (id, status) VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = $2",
 			msg.Metadata.Get("order_id"), string(msg.Payload))
 		return err
 	})
+	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version))) // only for events with the whole state
 }
 
 func must[T any](value T, err error) T {

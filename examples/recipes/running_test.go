@@ -84,7 +84,7 @@ func (i signalledInstance) run(report func(string)) error {
 			if i.WatermillsRetry {
 				return addRetryAndPoisonQueue(router, store, publisher, subscriber)
 			}
-			addPlainMiddlewares(router, store, publisher, subscriber)
+			addPlainMiddlewares(router, store, publisher, subscriber, reserve)
 			return nil
 		}
 	}
@@ -149,7 +149,7 @@ func TestHandlerThatOutlastsTheShutdownRollsBackAndRunsOnTheNextInstance(t *test
 			s.await("", selectReservations)
 			s.awaitPublished("orders.stock.poison", 0)
 
-			addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber)
+			addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber, reserve)
 			s.handle("stock", reserve)
 			s.run()
 			s.awaitAcks("stock")

@@ -26,16 +26,20 @@ func openPostgreSQL(dsn string) (*sql.DB, error) {
 }
 
 // addStorePerLevel runs the handler "stock" at repeatable read, and all others at read committed.
-func addStorePerLevel(ctx context.Context, db *sql.DB, router *message.Router, key deduplicator.KeyFunc) error {
+func addStorePerLevel(
+	ctx context.Context, db *sql.DB, router *message.Router, key deduplicator.KeyFunc,
+	publisher message.Publisher, subscriber message.Subscriber,
+) error {
 	store, err1 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(12))
 	strict, err2 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(4),
 		deduplicator.Isolation(sql.LevelRepeatableRead))
 	if err := errors.Join(err1, err2); err != nil {
 		return err
 	}
-	router.AddPlugin(
-		middleware.Deduplicate(store, key, middleware.ExceptHandlers("stock")),
-		middleware.Deduplicate(strict, key, middleware.Handlers("stock")),
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewDeduplication(store, key, middleware.ExceptHandlers("stock"))),
+		must(middleware.NewDeduplication(strict, key, middleware.Handlers("stock"))),
 	)
 	return nil
 }

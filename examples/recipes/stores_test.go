@@ -18,7 +18,7 @@ import (
 func TestEachHandlerRunsAtItsStoresLevel(t *testing.T) {
 	t.Parallel()
 	s := newService(t, "CREATE TABLE reservations (item text, level text DEFAULT current_setting('transaction_isolation'))")
-	testdb.NoError(t, addStorePerLevel(t.Context(), s.db, s.router, eventID))
+	testdb.NoError(t, addStorePerLevel(t.Context(), s.db, s.router, eventID, s.publisher, s.subscriber))
 	s.handle("stock", reserve)
 	s.handle("mail", reserve)
 	s.run()
@@ -58,7 +58,7 @@ func TestOldKeysOfThePlainMiddlewareAreDeleted(t *testing.T) {
 	store := testdb.Must(openWithRetention(t.Context(), s.db))(t)
 	testdb.Exec(t, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
 		"VALUES ('stock', 'old', now() - interval '40 days')")
-	addPlainMiddlewares(s.router, store, s.publisher, s.subscriber)
+	addPlainMiddlewares(s.router, store, s.publisher, s.subscriber, reserve)
 	s.handle("stock", reserve)
 	s.run()
 	recent := aged("recent", 0)

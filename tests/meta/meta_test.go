@@ -62,7 +62,9 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 		state := strings.Contains(sample, "middleware.RejectStale(") || strings.Contains(sample, "middleware.NewStaleRejection(")
 		change := slices.ContainsFunc(relativeChange.FindAllStringSubmatch(sample, -1), func(m []string) bool { return m[1] == m[2] })
 		states, changes = states || state, changes || change
-		require.False(t, state && change && !strings.Contains(sample, "middleware.Handlers("), name)
+		isPerHandler := strings.Contains(sample, "middleware.Handlers(") ||
+			strings.Contains(sample, "status.AddMiddleware(must(middleware.NewStaleRejection(")
+		require.False(t, state && change && !isPerHandler, name)
 	}
 	require.True(t, states && changes, "there are samples of both")
 	require.Contains(t, read(t, "docs/guides/ordering.md"), "**Never use it for a change such as `quantity - 1`**")

@@ -18,7 +18,7 @@ import (
 var (
 	importBlock   = regexp.MustCompile(`(?s)import \(.*?\n\)`)
 	importInProse = regexp.MustCompile("`((?:\\w+ )?\"[\\w./]+\")`")
-	pluginLine    = regexp.MustCompile(`.*middleware\.Deduplicate\(.*`)
+	firstSetUp    = regexp.MustCompile(`(?s)router\.AddMiddleware\(.*status\.AddMiddleware[^\n]*`)
 )
 
 // An excerpt compiles in its source file, whose other names a reader does not have. So these pages' samples are also
@@ -29,7 +29,7 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 	guide := read(t, "docs/guides/middlewares.md")
 	instructions, _, _ := strings.Cut(guide, "```go")
 	require.Contains(t, instructions, "getting-started.md")
-	require.Regexp(t, pluginLine, firstProgram)
+	require.Regexp(t, firstSetUp, firstProgram)
 
 	inFirstProgram := func(sample string) string {
 		program := firstProgram
@@ -37,7 +37,7 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 			program = strings.Replace(program, "import (", "import (\n"+match[1], 1)
 		}
 		declarations, statements := splitSample(sample)
-		return pluginLine.ReplaceAllLiteralString(program, statements) + declarations
+		return firstSetUp.ReplaceAllLiteralString(program, statements) + declarations
 	}
 	setUp, outbox := goBlocks(guide)[0].code, goBlocks(guide)[1].code
 	withOutbox := regexp.MustCompile(`must\(middleware\.NewDeduplication.*`).ReplaceAllString(setUp, "deduplication,")
