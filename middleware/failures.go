@@ -25,7 +25,8 @@ const poisonAttempts = 6
 // Each attempt gets a copy of the message as it arrived. Ack on that copy has no effect, and Nack fails the attempt.
 // After six failures, a [Permanent] error or the subscriber's HandlerTimeout, the message is published to poisonTopic
 // with the metadata of Watermill's PoisonQueue. It is acked once that publish has succeeded. [RetryAfter] and
-// [RestHandler] delay the next attempt, and so the message's shard, by at most a minute.
+// [RestHandler] delay the next attempt, and so the message's shard, by at most a minute. With [Concurrency] on
+// [NewPartitioning], other entities of the shard go on meanwhile.
 //
 // A message waits unacked, and uses up no attempt:
 //   - while the database or the poison queue is unavailable, or the set-up is refused;

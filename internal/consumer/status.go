@@ -68,8 +68,7 @@ func (c *consumer) warnAboutSetUp() {
 	}
 	wanted, limit := c.config.Scheduling.Concurrency, c.config.Execution.Store.MaxTransactions()
 	if wanted > limit {
-		warn(fmt.Sprintf("Concurrency is %d, but the store runs at most %d transactions at a time: "+
-			"raise the pool's SetMaxOpenConns or deduplicator.MaxTransactions", wanted, limit))
+		warn(fmt.Sprintf(executor.WarnFewTransactions, wanted, limit))
 	}
 	if c.config.Warning != "" {
 		warn(c.config.Warning)

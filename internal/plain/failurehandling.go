@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -74,6 +75,9 @@ type supervised struct {
 
 	setUpCheck     sync.Once
 	hasTransaction atomic.Bool // One of its messages has reached deduplication or stale rejection.
+
+	// maxTransactions is that of the handler's store. It is 0 until a transaction begins under the option Concurrency.
+	maxTransactions atomic.Int64
 }
 
 // Middleware is a [message.HandlerMiddleware].
@@ -106,7 +110,8 @@ func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 	}
 	async.GrowStack() // The Router starts a goroutine for each message, and the later middlewares would outgrow its stack.
 	s.setUpCheck.Do(func() { s.checkSetUp(ctx, handler) })
-	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler}).run()
+	place := prefetch.PlaceOf(msg, routerbind.IsOwnSubscriber(message.SubscriberNameFromCtx(ctx)))
+	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler, place: place}).run()
 	if len(outputs) > 0 && !hasPlugin && s.mayDropNacked(ctx) {
 		s.warn(handler, warnOutputNack)
 	}

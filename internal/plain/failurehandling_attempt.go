@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -37,6 +38,8 @@ type try struct {
 	otherErr       atomic.Pointer[error] // From the innermost of the library's middlewares outside the transaction.
 
 	isUnavailable atomic.Bool // The handler has said so, even if a timeout has then replaced its error.
+	isConcurrent  atomic.Bool // It has passed a partitioning whose option Concurrency works.
+	isProcessed   atomic.Bool // Its transaction has committed the handler's effects.
 
 	logged atomic.Pointer[watermill.LogFields] // Nil unless a later middleware has logged the failure.
 }
@@ -90,8 +93,9 @@ func (t *try) call() (outputs []*message.Message, err error) {
 }
 
 // noteTransaction records how a transaction has ended. A nil try ignores it.
-func (t *try) noteTransaction(err error) {
+func (t *try) noteTransaction(status executor.Status, err error) {
 	if t != nil {
+		t.isProcessed.Store(status == executor.Processed)
 		t.hasTransaction.Store(true)
 		t.transactionErr.Store(&err)
 	}
@@ -131,9 +135,11 @@ func (t *try) logFailure(err error) watermill.LogFields {
 
 // verdict is what a failed attempt means for its message.
 type verdict struct {
-	waitsFor    waitReason // If it is notWaiting, the attempt counts.
-	isPermanent bool
-	delay       time.Duration // What RetryAfter or RestHandler has asked for.
+	waitsFor     waitReason // If it is notWaiting, the attempt counts.
+	isPermanent  bool
+	delay        time.Duration // What RetryAfter or RestHandler has asked for.
+	isBadData    bool          // The error is about this message's data, so other messages will probably succeed.
+	restsHandler bool
 }
 
 // judge decides by the error that has come back, and by the one that the library's later middlewares had returned.
@@ -142,6 +148,7 @@ func (t *try) judge(returned error) verdict {
 	err := errors.Join(returned, inner)
 	asked := executor.MiddlewareFailure(err).Retry
 	v := verdict{isPermanent: IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
+	v.isBadData, v.restsHandler = asked.Class == scheduler.Data, executor.Wraps[*executor.RestError](err)
 	isLate := executor.Wraps[*lateError](err)
 	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
 	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate

@@ -23,7 +23,7 @@ const (
 	// The pauses of a message that waits double from firstWait to longestWait.
 	firstWait, longestWait = 100 * time.Millisecond, 2 * time.Second
 
-	// longestDelay bounds the delay that an error can ask for, because the message's shard waits too.
+	// longestDelay bounds the delay that an error can ask for, because the message's shard or entity waits too.
 	longestDelay = time.Minute
 )
 
@@ -45,6 +45,10 @@ type delivery struct {
 	handler string
 	doubts  atomic.Int32 // See [failures.isOwnTimeout].
 
+	place     *prefetch.Place // Nil unless one of this module's subscribers has delivered the message to this handler.
+	hasPermit bool
+	verdict   verdict // Of the last attempt.
+
 	httpStatus routerbind.HTTPStatus // What the last attempt has set on its copy.
 
 	waitsFor  waitReason
@@ -56,6 +60,7 @@ type delivery struct {
 // the subscriber ignores a later ack.
 func (d *delivery) run() (outputs []*message.Message, _ error) {
 	defer d.setWaiting(notWaiting)
+	defer d.place.Leave()
 	ctx, allowed := d.arrived.Context(), d.Subscriber.AckDeadline
 	deadline, hasDeadline := delivered(d.arrived).Context().Deadline() // The plugin's copy has none.
 	endsWithContext := hasDeadline && (allowed == 0 || time.Until(deadline) <= allowed)
@@ -77,7 +82,7 @@ func (d *delivery) run() (outputs []*message.Message, _ error) {
 		return outputs, nil
 	}
 	if endsWithContext { // After a nack, watermill-sql would give the next delivery only the rest of this one's time.
-		pause(d.arrived.Context(), time.Until(deadline))
+		d.pause(d.arrived.Context(), time.Until(deadline))
 	}
 	prefetch.Keep(ctx)
 	return nil, backoff.Permanent(interrupted(ctx)) // A leftover Retry must not start again.
@@ -88,13 +93,17 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 	if ctx.Err() != nil { // Its time has passed in the subscriber, which is no failure.
 		return nil, false
 	}
-	for number, delay := 1, d.Backoff; ; {
+	for number, delay := 1, d.Backoff; d.place.Take(ctx); {
 		t := &try{Context: ctx, delivery: d, number: number}
 		outputs, err := t.call()
 		if err == nil {
+			if t.isCompleted() {
+				d.place.Complete()
+			}
 			return outputs, true
 		}
 		v := t.judge(err)
+		d.verdict = v
 		if v.waitsFor != notWaiting {
 			if !d.wait(ctx, v.waitsFor, err, v.delay) {
 				return nil, false
@@ -104,7 +113,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		d.setWaiting(notWaiting)
 		fields := t.logFailure(err)
 		mayRetry := !v.isPermanent && number < d.Attempts
-		if mayRetry && pause(ctx, max(async.Jitter(delay), v.delay)) {
+		if mayRetry && d.pause(ctx, max(async.Jitter(delay), v.delay)) {
 			number, delay = number+1, min(3*delay, scheduler.MaxImmediateBackoff)
 			continue
 		}
@@ -116,13 +125,14 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		}
 		return nil, d.poison(ctx, err, fields)
 	}
+	return nil, false
 }
 
 // poison reports whether the dead letter is stored. It keeps trying until the delivery ends.
 func (d *delivery) poison(ctx context.Context, cause error, fields watermill.LogFields) (isStored bool) {
 	if d.arrived.Metadata[envelope.PoisonedHandler] == d.handler {
 		// A Requeuer, or a queue that is bound to both topics, returns each dead letter unrepaired.
-		pause(ctx, longestWait)
+		d.pause(ctx, longestWait)
 	}
 	prefetch.Keep(ctx)            // The plugin may give up on this call, and nack.
 	d.setWaiting(waitPoisonQueue) // A publish can block.
@@ -153,7 +163,7 @@ func (d *delivery) wait(ctx context.Context, reason waitReason, cause error, atL
 		d.Logger.Error("Message waits", text.Loggable(cause), d.fields().Add(watermill.LogFields{"reason": string(reason)}))
 	}
 	d.lastPause = min(max(2*d.lastPause, firstWait), longestWait)
-	return pause(ctx, max(async.Jitter(d.lastPause), atLeast))
+	return d.pause(ctx, max(async.Jitter(d.lastPause), atLeast))
 }
 
 // setWaiting tells the observers when a wait begins or ends. The attempts that probe an outage belong to the wait.
@@ -178,18 +188,34 @@ func (d *delivery) fields() watermill.LogFields {
 	return watermill.LogFields{"handler": d.handler, "topic": topic, "message_uuid": text.ID(d.arrived.UUID)}
 }
 
-// pause waits between two attempts at the message with ctx, whose HandlerTimeout then starts anew. It reports false as
-// soon as the context ends, the subscriber closes, or the shard is given up.
-func pause(ctx context.Context, d time.Duration) bool {
+// pause waits after a failure, and reports whether the delivery goes on. If the message may step aside, other messages
+// can use its place meanwhile.
+func (d *delivery) pause(ctx context.Context, length time.Duration) bool {
+	end := time.Now().Add(length)
+	if !d.verdict.restsHandler && !d.verdict.isBadData && !d.hasPermit {
+		d.hasPermit = pause(ctx, length, d.place.Permits())
+	}
+	if !d.verdict.restsHandler && (d.verdict.isBadData || d.hasPermit) {
+		d.place.Leave()
+	}
+	pause(ctx, time.Until(end), nil)
+	return ctx.Err() == nil && !isEnding(ctx)
+}
+
+// pause waits between two attempts at the message with ctx, whose HandlerTimeout then starts anew. It returns as soon as
+// it gets a permit, the context ends, the subscriber closes, or the shard is given up.
+func pause(ctx context.Context, length time.Duration, permits <-chan struct{}) (hasPermit bool) {
 	prefetch.SetWaiting(ctx, true)
 	defer prefetch.SetWaiting(ctx, false)
 	select {
-	case <-time.After(d):
+	case <-permits:
+		return true
+	case <-time.After(length):
 	case <-ctx.Done():
 	case <-prefetch.Releasing(ctx):
 	case <-passOf(ctx).closing():
 	}
-	return ctx.Err() == nil && !isEnding(ctx)
+	return false
 }
 
 // isEnding is [isBeingStopped] that also sees the plugin's shutdown, which begins before the subscriber's.

@@ -127,7 +127,7 @@ func (h *handler) logStart(c *call) {
 		protection.Guards = append(protection.Guards, executor.StaleRejection)
 	}
 	if c.lane != nil {
-		c.lane.owner.addTo(&protection, h.executor.Route)
+		c.lane.addTo(&protection)
 	}
 	h.logProtection(c, protection)
 }
@@ -154,12 +154,15 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 	ctx, wasLate := msg.Context(), isLate(msg)
 	h.failures.checkCallers(ctx)
 	async.GrowStack() // The Router starts a goroutine for each message.
+	t := tryOf(ctx)
+	t.fitPlacesTo(h.Policy.Store, h.failures.warn)
+	var result executor.Result
 	err := h.admit(msg)
 	if err == nil {
-		_, _, err = h.attempt(ctx, msg, next)
+		_, result, err = h.attempt(ctx, msg, next)
 	}
 	err = markLate(err, wasLate)
-	if tryOf(ctx).noteTransaction(err); err != nil {
+	if t.noteTransaction(result.Status, err); err != nil {
 		return h.failures.report(msg, err)
 	}
 	return nil

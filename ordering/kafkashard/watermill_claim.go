@@ -1,7 +1,6 @@
 package kafkashard
 
 import (
-	"context"
 	"fmt"
 	"sync"
 	"time"
@@ -19,12 +18,6 @@ const (
 	maxUnmarshalBackoff = 30 * time.Second
 )
 
-// deliverer hands out the records of one partition, like [prefetch.Queue].
-type deliverer interface {
-	Add(records ...*record)
-	Run(ctx context.Context, release <-chan struct{})
-}
-
 // claim buffers the records of a partition for one assignment, and marks their offsets as they are acknowledged.
 type claim struct {
 	member    *groupMember
@@ -40,25 +33,19 @@ type claim struct {
 	paused bool
 }
 
-func (c *claim) newDeliverer() deliverer {
+func (c *claim) newQueue() *prefetch.Queue[*record] {
 	m := c.member
-	newQueue := func(acked func(*record)) *prefetch.Queue[*record] {
-		queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, acked)
-		queue.Number, queue.Context, queue.Finished = int(c.partition), withRecord, c.finished
-		if m.Reader == nil {
-			queue.NackPause = m.subscriber.config.NackResendSleep
-		}
-		return queue
+	queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, c.acked)
+	queue.Number, queue.Context, queue.Finished = int(c.partition), withRecord, c.finished
+	if m.Reader == nil {
+		queue.NackPause, queue.Parallel = m.subscriber.config.NackResendSleep, m.subscriber.options.Parallel
 	}
-	if limit := m.subscriber.options.Parallel; limit > 1 && m.Reader == nil {
-		return newParallelQueue(limit, newQueue, c.acked)
-	}
-	return newQueue(c.acked)
+	return queue
 }
 
 // read passes records to the queue until the partition is revoked. It never stops receiving, and pauses the fetches
 // instead: a cooperative rebalance revokes a partition only by closing its channel, behind the buffered records.
-func (c *claim) read(records <-chan *sarama.ConsumerMessage, queue deliverer) {
+func (c *claim) read(records <-chan *sarama.ConsumerMessage, queue *prefetch.Queue[*record]) {
 	ended := c.session.Context().Done()
 	var retry <-chan time.Time
 	for first := true; ; first = false {
@@ -103,7 +90,7 @@ func (c *claim) checkKey(raw *sarama.ConsumerMessage) {
 }
 
 // decode unmarshals the waiting records in order. It returns false at the first that fails.
-func (c *claim) decode(queue deliverer) bool {
+func (c *claim) decode(queue *prefetch.Queue[*record]) bool {
 	for i, raw := range c.undecoded {
 		r, err := unmarshal(c.member.subscriber.config.Unmarshaler, raw)
 		if err != nil {

@@ -24,6 +24,9 @@ type Broker struct {
 	// IsShared says that a nack would offer its message to other instances, as on a classic queue of RabbitMQ.
 	IsShared bool
 
+	// Limits are those of each shard.
+	Limits prefetch.Limits
+
 	subscriptions prefetch.Subscriptions
 	shards        []*shard
 }
@@ -128,7 +131,7 @@ func (s *shard) read(ctx context.Context, b *Broker, sub prefetch.Subscription) 
 		s.log = s.log[1:]
 		s.changed.Broadcast()
 	})
-	queue.MayHandBack = b.IsShared
+	queue.MayHandBack, queue.Limits = b.IsShared, b.Limits
 	if b.Counted != nil {
 		queue.Nacked = func(_ *message.Message, isExcused bool) bool {
 			if !isExcused {

@@ -1,0 +1,113 @@
+package plain
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+const (
+	warnNoConcurrency = "NewPartitioning's Concurrency has no effect: "
+
+	obstacleNoFailureHandling = "it needs middleware.NewFailureHandling on this handler; add that as the first middleware"
+	obstacleSubscriber        = "it needs a subscriber of broker.Open, amqpshard or kafkashard; pass a Watermill config to " +
+		"NewWatermillSubscriber (docs/brokers/watermill.md). A subscriber decorator must derive its context from the " +
+		"message's, and one that copies messages must be added with router.AddSubscriberDecorators"
+
+	warnNoKey = "a message has no partition key, no record key and no entity as it arrives, so despite Concurrency it runs " +
+		"alone in its shard: let the producer set the entity as the partition key"
+	warnOtherEntity = "NewPartitioning has read an entity that is neither the message's partition key nor its record key, " +
+		"and that it could not read when the message arrived, so Concurrency can reorder that entity's events: let the " +
+		"producer set the entity as the partition key, or let the entity function read the message as it arrives"
+)
+
+// askForConcurrency tells the handler's subscription about the option Concurrency. It returns the message's place, or nil
+// if the option is not set or cannot work.
+func (p *Partitioning) askForConcurrency(ctx context.Context, lanes *handlerLanes) *prefetch.Place {
+	if p.Concurrency == 0 {
+		return nil
+	}
+	switch t := tryOf(ctx); {
+	case routerbind.IsGoChannel(message.SubscriberNameFromCtx(ctx)): // It delivers concurrently by itself.
+	case t == nil:
+		lanes.failures.warn(warnNoConcurrency + obstacleNoFailureHandling)
+	case t.place == nil:
+		lanes.failures.warn(warnNoConcurrency + obstacleSubscriber)
+	case t.place.Limits.Obstacle != "":
+		lanes.failures.warn(warnNoConcurrency + t.place.Limits.Obstacle)
+	default:
+		t.place.Ask(&lanes.concurrency)
+		t.isConcurrent.Store(true)
+		return t.place
+	}
+	return nil
+}
+
+// isOrderedBy reports whether the subscriber has kept a message behind the earlier ones of its entity. A message without
+// keys has waited for all of them. A long or binary entity has another form as a key.
+func isOrderedBy(keys []string, entity string) bool {
+	return len(keys) == 0 || slices.Contains(keys, entity) ||
+		slices.Contains(keys, executor.PartitionKeyOf(entity)) || slices.Contains(keys, prefetch.OrderKey([]byte(entity)))
+}
+
+// fitPlacesTo gives the handler no more places than its store has transactions. Further attempts would use up their
+// timeouts while they wait for one. A nil try ignores it.
+func (t *try) fitPlacesTo(store core.Engine, warn func(warning string)) {
+	if t == nil || !t.isConcurrent.Load() {
+		return
+	}
+	limit := store.MaxTransactions()
+	wanted := t.place.Cap(limit)
+	isNew := t.maxTransactions.Swap(int64(limit)) != int64(limit)
+	if isNew && wanted > limit && store.Database().Dialect != sqldb.SQLite {
+		warn(fmt.Sprintf(executor.WarnFewTransactions, wanted, limit))
+	}
+}
+
+// isCompleted reports whether an attempt that has returned no error has run the handler under the option Concurrency. A
+// duplicate, a stale event and a message that was filtered before the transaction say nothing about its dependencies.
+func (t *try) isCompleted() bool {
+	return t.isConcurrent.Load() && (t.isProcessed.Load() || t.maxTransactions.Load() == 0)
+}
+
+// entityLocks has a lock for each entity that is in use. The subscriber keeps a shard's events of one entity apart, but not
+// those on different shards, nor those whose entity it cannot read.
+type entityLocks struct {
+	mu   sync.Mutex
+	byID map[string]*entityLock
+}
+
+type entityLock struct {
+	lock  chan struct{}
+	users int
+}
+
+// use returns an entity's lock, which exists until the matching call of drop.
+func (e *entityLocks) use(id string) chan struct{} {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	own := e.byID[id]
+	if own == nil {
+		own = &entityLock{lock: make(chan struct{}, 1)}
+		e.byID[id] = own
+	}
+	own.users++
+	return own.lock
+}
+
+func (e *entityLocks) drop(id string) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.byID[id].users--; e.byID[id].users == 0 {
+		delete(e.byID, id)
+	}
+}

@@ -1,0 +1,195 @@
+package prefetch
+
+import (
+	"context"
+	"slices"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+)
+
+// dispatcher decides when the messages of a shard start, in a subscription without a [Reader]. It belongs to the
+// goroutine of [Queue.Run], and gives each message that starts to a [courier].
+type dispatcher[T any] struct {
+	*Queue[T]
+	places      *places
+	concurrency *Concurrency // nil until the handler has asked for one
+
+	order    keyOrder
+	cursor   int           // the position of the next message to be added to order
+	inFlight map[int]*turn // by position
+	reports  chan report
+
+	next     *Place          // the place that is requested for the next message, or nil
+	reserved <-chan struct{} // closed when that request is granted
+}
+
+// dispatch is Run without a Reader.
+func (q *Queue[T]) dispatch(ctx context.Context, release <-chan struct{}) {
+	ctx, abort := context.WithCancel(ctx)
+	defer abort()
+	d := &dispatcher[T]{
+		Queue: q, places: q.places, order: newKeyOrder(), cursor: q.front,
+		inFlight: map[int]*turn{}, reports: make(chan report),
+	}
+	if q.Limits.Obstacle != "" { // The handler may have asked an earlier queue of the subscription, which had none.
+		d.places = newPlaces()
+	}
+	if isModified := d.run(ctx, release); isModified {
+		abort()
+	}
+	d.cancelReservation()
+	for len(d.inFlight) > 0 {
+		d.conclude(<-d.reports)
+	}
+}
+
+// run returns when no more messages may start. Each round takes one step, so that reading the keys of a long backlog
+// delays no ack and no shutdown.
+func (d *dispatcher[T]) run(ctx context.Context, release <-chan struct{}) (isModified bool) {
+	asked := d.places.asked
+	for ctx.Err() == nil && !async.IsClosed(release) && (!d.ended || len(d.waiting) > 0) {
+		if async.IsClosed(asked) {
+			asked = nil
+			d.adopt()
+		}
+		var more, unread <-chan struct{}
+		if !d.ended {
+			more = d.more
+		}
+		switch {
+		case d.next != nil, len(d.inFlight) >= d.maxInFlight():
+		case len(d.order.ready) > 0:
+			d.next = &Place{Limits: d.Limits, all: d.places}
+			d.reserved = d.next.request(&d.places.shards, placeReserved)
+		case d.mayRead():
+			unread = always
+		}
+		select {
+		case <-unread:
+			d.read(ctx)
+		case <-d.reserved:
+			d.start(ctx, release)
+		case r := <-d.reports:
+			if d.conclude(r); r.outcome == modified {
+				return true
+			}
+		case _, open := <-more:
+			d.ended = !open
+			d.takeAdded()
+		case <-d.Over:
+			return false
+		case <-asked:
+		case <-release:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+// adopt follows the handler's concurrency. It orders the shard anew from its oldest message on, because the entity is now
+// a key too. The messages in flight run on.
+func (d *dispatcher[T]) adopt() {
+	d.cancelReservation()
+	d.concurrency, d.order, d.cursor = d.places.concurrency, newKeyOrder(), d.front
+	for position, t := range d.inFlight {
+		*t = turn{position: position, isStarted: true}
+	}
+}
+
+func (d *dispatcher[T]) cancelReservation() {
+	if d.next != nil {
+		d.next.withdraw(&d.places.shards, d.reserved)
+		d.next.free(placeReserved)
+		d.next, d.reserved = nil, nil
+	}
+}
+
+func (d *dispatcher[T]) maxInFlight() int {
+	if d.concurrency != nil {
+		return max(Window, d.concurrency.Limit)
+	}
+	return max(1, d.Parallel)
+}
+
+func (d *dispatcher[T]) mayRead() bool {
+	ahead := d.cursor - d.front
+	return d.order.keyless == nil && ahead < len(d.waiting) && (d.concurrency == nil || ahead <= MaxAhead)
+}
+
+// read adds the message at the cursor to the order.
+func (d *dispatcher[T]) read(ctx context.Context) {
+	position, e := d.cursor, d.waiting[d.cursor-d.front]
+	if d.cursor++; e.finished {
+		return
+	}
+	t := d.inFlight[position]
+	if t == nil {
+		t = &turn{position: position}
+	}
+	if d.maxInFlight() > 1 {
+		t.unsent = d.newMessage(ctx, e.read)
+		t.keys = d.keysOf(t.unsent)
+	}
+	if d.order.add(t); t.predecessors > 0 || t.isStarted { // A backlog must not be in memory twice.
+		t.unsent = nil
+	}
+}
+
+// keysOf returns the partition key and the record key, and under a concurrency the entity, as far as msg has them.
+func (d *dispatcher[T]) keysOf(msg *message.Message) (keys []string) {
+	add := func(key string) {
+		if key != "" && !slices.Contains(keys, key) {
+			keys = append(keys, key)
+		}
+	}
+	add(msg.Metadata[envelope.PartitionKey])
+	if position := PositionFrom(msg.Context()); position != nil {
+		add(OrderKey(position.RecordKey))
+	}
+	if d.concurrency != nil {
+		if add(d.concurrency.entityOf(msg)); len(keys) == 0 {
+			d.concurrency.WarnOfNoKey()
+		}
+	}
+	return keys
+}
+
+// entityOf returns "" if the function cannot read the message, which a middleware may yet have to decode.
+func (c *Concurrency) entityOf(msg *message.Message) string {
+	defer func() { _ = recover() }()
+	if entity, err := c.Entity(msg); err == nil {
+		return entity
+	}
+	return ""
+}
+
+// start delivers the oldest message that is ready, on the reserved place.
+func (d *dispatcher[T]) start(ctx context.Context, release <-chan struct{}) {
+	t := d.order.start()
+	if d.concurrency != nil {
+		d.next.Keys = t.keys
+	}
+	c := &courier[T]{
+		Queue: d.Queue, release: release, place: d.next,
+		position: t.position, read: d.waiting[t.position-d.front].read, unsent: t.unsent,
+	}
+	d.inFlight[t.position], t.unsent, d.next, d.reserved = t, nil, nil, nil
+	go func() { d.reports <- c.run(ctx) }()
+}
+
+// conclude takes the report of a courier that has ended.
+func (d *dispatcher[T]) conclude(r report) {
+	defer r.end(nil) // A shutdown takes the end of the context as the sign that the ack was passed on.
+	t := d.inFlight[r.position]
+	delete(d.inFlight, r.position)
+	if r.outcome != acked && r.outcome != passedOn {
+		return
+	}
+	d.order.finish(t)
+	d.waiting[r.position-d.front].isPassedOn = r.outcome == passedOn
+	d.finish(r.position, r.outcome == acked && d.concurrency != nil)
+	d.cursor = max(d.cursor, d.front)
+}

@@ -1,0 +1,92 @@
+package prefetch
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// turn is a message in a [keyOrder].
+type turn struct {
+	position int
+	keys     []string         // without repeats
+	unsent   *message.Message // the copy from which the keys were read, if the first delivery can use it
+
+	predecessors int     // how many turns it waits for
+	successors   []*turn // those that wait for it
+
+	isStarted, isFinished bool
+}
+
+// keyOrder says which messages of a shard may start. A message waits for the previous message of each of its keys. One
+// without a key waits for all earlier messages, and nothing may be added behind it until it has finished.
+type keyOrder struct {
+	last    map[string]*turn // the newest unfinished message of each key
+	keyless *turn            // the unfinished message without a key, or nil
+	ready   []*turn          // neither started nor waiting; oldest first, so that the committed offset keeps moving
+}
+
+func newKeyOrder() keyOrder { return keyOrder{last: map[string]*turn{}} }
+
+// add appends the shard's next message, which may have started already.
+func (o *keyOrder) add(t *turn) {
+	if len(t.keys) == 0 {
+		o.keyless = t
+		for _, previous := range o.last {
+			t.waitFor(previous)
+		}
+	}
+	for _, key := range t.keys {
+		if previous := o.last[key]; previous != nil {
+			t.waitFor(previous)
+		}
+		o.last[key] = t
+	}
+	o.advance(t)
+}
+
+func (t *turn) waitFor(previous *turn) {
+	previous.successors = append(previous.successors, t)
+	t.predecessors++
+}
+
+// start removes the first ready message.
+func (o *keyOrder) start() *turn {
+	t := o.ready[0]
+	t.isStarted, o.ready = true, slices.Delete(o.ready, 0, 1)
+	return t
+}
+
+func (o *keyOrder) finish(t *turn) {
+	t.isFinished = true
+	o.advance(t)
+}
+
+// advance makes a message ready, or unblocks its successors if it has finished. A message that started before its keys
+// were known can finish before its predecessors. It then stays in the order, so that its successors wait for those too.
+func (o *keyOrder) advance(t *turn) {
+	switch {
+	case t.predecessors > 0:
+	case t.isFinished:
+		o.remove(t)
+	case !t.isStarted:
+		at, _ := slices.BinarySearchFunc(o.ready, t, func(a, b *turn) int { return cmp.Compare(a.position, b.position) })
+		o.ready = slices.Insert(o.ready, at, t)
+	}
+}
+
+func (o *keyOrder) remove(t *turn) {
+	if o.keyless == t {
+		o.keyless = nil
+	}
+	for _, key := range t.keys {
+		if o.last[key] == t {
+			delete(o.last, key)
+		}
+	}
+	for _, next := range t.successors {
+		next.predecessors--
+		o.advance(next)
+	}
+}
