@@ -1,23 +1,27 @@
 // Package idempotent is a transactional inbox and outbox for Watermill, with per-entity ordering. This package only
 // documents the module: import those listed below.
 //
-// Two lines make the database effects of a router's handlers happen exactly once:
+// These middlewares make the database effects of a router's handlers happen exactly once:
 //
 //	store, err := deduplicator.Open(ctx, db)
-//	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
+//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
+//	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))
+//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+//	router.AddMiddleware(failures, partitioning, deduplication)
 //
-// Each handler writes through middleware.Tx(msg.Context()). The message's idempotency key, those writes and the
-// messages that the handler returns commit together. A duplicate is acked without effect. A message that keeps failing
-// is held: stored in the database, acked, and retried with exponential backoff.
+// Each handler writes through middleware.Tx(msg.Context()). The message's idempotency key and those writes commit
+// together, and a duplicate is acked without effect. Different orders run in parallel, and each order's events in order.
+// A message that keeps failing goes to the poison queue. For events that carry their entity's whole state, add
+// middleware.NewStaleRejection to the handler.
 //
-// For Router.AddMiddleware, package middleware has NewFailureHandling, NewPartitioning, NewDeduplication and
-// NewStaleRejection. They move a message that keeps failing to a poison queue instead.
+// The plugin middleware.Deduplicate is the alternative if later events must wait for a failed one, or for batches. It
+// holds a message that keeps failing: stores it in the database, acks it, and retries it with exponential backoff.
 //
 // # Core packages
 //
 // They link no broker client, database driver or telemetry.
 //
-//   - [github.com/watermillidempotent/watermill-idempotent/middleware]: the plugin, the plain middlewares and the transaction
+//   - [github.com/watermillidempotent/watermill-idempotent/middleware]: the plain middlewares, the plugin and the transaction
 //   - [github.com/watermillidempotent/watermill-idempotent/deduplicator]: the store, key extractors and the outbox
 //   - [github.com/watermillidempotent/watermill-idempotent/ordering]: entities, versions and partition keys
 //

@@ -25,10 +25,13 @@ func Example() {
 
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	store := must(deduplicator.Open(ctx, db))
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
-
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	router.AddConsumerHandler("account", "payments", broker, func(msg *message.Message) error {
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, broker, broker, "payments.bank.poison")),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
+
+	router.AddConsumerHandler("bank-account", "payments", broker, func(msg *message.Message) error {
 		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
 		_, err := tx.ExecContext(msg.Context(), "UPDATE account SET balance = balance + ?", string(msg.Payload))
 		return err

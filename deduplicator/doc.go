@@ -1,11 +1,14 @@
 // Package deduplicator records in your SQL database which messages have had their effect, which are held for a retry, and
 // which are still to be published.
 //
-// [Open] returns a [Store]. Give it to middleware.Deduplicate, with a [KeyFunc] that says
+// [Open] returns a [Store]. Give it to the middlewares, or to the plugin middleware.Deduplicate, with a [KeyFunc] that says
 // where a message's idempotency key is:
 //
 //	store, err := deduplicator.Open(ctx, db)
-//	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
+//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
+//	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))
+//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+//	router.AddMiddleware(failures, partitioning, deduplication)
 //
 // That is all that a service needs. An [Outbox] stores messages in a transaction of your
 // own, such as an HTTP handler's, and sends them once it is committed.

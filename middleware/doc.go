@@ -1,27 +1,30 @@
 // Package middleware makes the database effects of a Watermill router's handlers happen exactly once.
 //
 //	store, err := deduplicator.Open(ctx, db)
+//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
+//	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))
+//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+//	router.AddMiddleware(failures, partitioning, deduplication)
+//
+// Each handler runs in a transaction, which [Tx] returns. [NewDeduplication] records the message's key in it, and acks a
+// duplicate without calling the handler. [NewFailureHandling] retries a failed message, and then moves it to a poison
+// queue. [NewPartitioning] runs different entities at once, and each entity's events in order. Add [NewStaleRejection]
+// to a handler whose events carry their entity's whole state. A handler that returns messages needs [Outbox].
+//
+// These four are called the plain middlewares. Add your own directly after the failure handling, since what follows the
+// deduplication runs inside its transaction. Keys are stored per handler name, so services that share tables need
+// different names. The package's example is the whole set-up. See docs/guides/middlewares.md.
+//
+// # The plugin
+//
+// [Deduplicate] replaces the plain middlewares, with the same tables and transactions:
+//
 //	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
 //
-// Each handler runs in a transaction, which [Tx] returns. The message's key is recorded in it, and so are the messages
-// that the handler returns. The message is acked after the commit. A duplicate is acked and has no effect.
-//
-// A message whose handler fails is retried a few times. Then it is held: stored in the database, acked, and retried
-// with exponential backoff. Later messages overtake it, unless [KeepOrder] or [Sequence] keeps those of its entity
-// behind it. See [Retry] and [CircuitBreaker], and for throughput [Groups], [Concurrency] and [Batch].
-//
-// # Plain middlewares
-//
-// [NewDeduplication], [NewStaleRejection] and [NewPartitioning] return ordinary Watermill middlewares. They use the
-// plugin's tables and transactions, but hold no message. [NewFailureHandling] retries a failed message, and then moves it
-// to a poison queue:
-//
-//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
-//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
-//	router.AddMiddleware(failures, deduplication)
-//
-// Add your own middlewares between the two, since what follows the deduplication runs inside its transaction.
-// The package's example is the whole set-up. See docs/guides/middlewares.md.
+// It stores the messages that a handler returns in the handler's transaction. A message whose handler fails is retried a
+// few times. Then it is held: stored in the database, acked, and retried with exponential backoff. Later messages
+// overtake it, unless [KeepOrder] or [Sequence] keeps those of its entity behind it. See [Retry] and [CircuitBreaker],
+// and for throughput [Groups], [Concurrency] and [Batch]. docs/start/choosing.md compares it with the middlewares.
 //
 // # Options
 //
@@ -43,15 +46,18 @@
 // The plugin and NewFailureHandling accept:
 //   - failures: [Retry], [AckDeadline], [Observe]
 //
+// The plugin and NewPartitioning accept:
+//   - entities in parallel: [Concurrency]
+//
 // Only the plugin accepts:
 //   - order: [KeepOrder], [Sequence], [SequenceFromFirstSeen]
 //   - failures: [CircuitBreaker], [BreakerKey], [KeepContext], [ReportErrors], [ReturnErrors]
-//   - throughput: [Concurrency], [Groups], [ChainTransactions]
+//   - throughput: [Groups], [ChainTransactions]
 //   - the broker: [PassDelays]
 //
 // Only plain middlewares accept:
 //   - returned messages, for NewDeduplication and NewStaleRejection: [Outbox]
-//   - parallelism, for NewPartitioning: [Lanes]
+//   - locks, for NewPartitioning without Concurrency: [Lanes]
 //
 // Each protected handler logs one line, "Handler is protected", with its guards, its isolation level and the most
 // messages that can run at once: under the plugin when it starts, and otherwise with its first message.

@@ -29,7 +29,7 @@ func TxFrom(ctx context.Context) (*sql.Tx, bool) { return sqldb.TxFromContext(ct
 
 // WithTx returns a context that carries tx, so that unit tests and HTTP handlers can share repositories and
 // Outbox.Publisher() with message handlers. The caller ends tx, with [Commit] if anything may call [AfterCommit].
-// WithTx panics if tx is nil.
+// WithTx panics if tx is nil. Package ledger also needs a message's key, so test its callers with package handlertest.
 func WithTx(ctx context.Context, tx *sql.Tx) context.Context {
 	if tx == nil {
 		panic("middleware.WithTx: tx is nil")
@@ -47,6 +47,8 @@ func WithTx(ctx context.Context, tx *sql.Tx) context.Context {
 //
 // In a handler, functions run in order before the message is acked, and a panic is logged. They run at most once: not
 // after a crash, nor if the reply to the commit is lost. What must happen belongs in the outbox.
+//
+// The transaction of ctx has ended when f runs. So give [RunInTx] a context that does not derive from ctx.
 func AfterCommit(ctx context.Context, f func()) {
 	if scope := txscope.From(ctx); scope != nil {
 		scope.AfterCommit(f)
@@ -89,7 +91,7 @@ var (
 	ErrNoTx = txscope.ErrNoTx
 
 	// ErrIsolation says that a transaction's isolation level is weaker than [JoinTx] requires, or cannot be known. It is
-	// permanent: a handler that returns it has its message held.
+	// permanent: a handler that returns it has its message poisoned or held.
 	ErrIsolation = txscope.ErrIsolation
 )
 

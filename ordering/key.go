@@ -35,7 +35,7 @@ type KeyError struct {
 	Topic  string // where the message was going; empty if not known
 	UUID   string // of the message
 	Reason string // never holds the key itself
-	Err    error  // what the function that finds it returned, if it did
+	Err    error  // the key function's error, or nil
 }
 
 func (e *KeyError) Error() string {

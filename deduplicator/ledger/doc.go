@@ -18,7 +18,7 @@
 //
 //	RetryWithKey  it knows repeated requests by their key: the call is repeated
 //	AskProvider   it can be asked what became of a request: it is asked
-//	AskOperator   neither: the message is held until a person has looked it up
+//	AskOperator   neither: the message is poisoned or held until a person has looked it up
 //	CallAgain     twice does no harm: the call is repeated
 //
 // # Design

@@ -50,7 +50,7 @@ func AskProvider(name string, ask func(ctx context.Context, key string) (result 
 }
 
 // AskOperator is for a provider that neither recognises keys nor can be asked. The effect takes
-// place at most once: the message is held until a person has looked it up. See [Ledger.Unknown].
+// place at most once: the message is poisoned or held until a person has looked it up. See [Ledger.Unknown].
 func AskOperator(name string) Effect { return Effect{name: name} }
 
 // CallAgain is for what may happen twice, such as a reminder.
@@ -69,7 +69,7 @@ func (e Effect) Part(id string) Effect {
 //
 // The key is a UUID. It depends on the handler's name, the key of the message that ctx belongs
 // to, and name, so it is the same at every attempt and in every instance. KeyFor panics if ctx
-// is not that of a message in a handler that middleware.Deduplicate protects.
+// is not that of a message in a handler that middleware.NewDeduplication or middleware.Deduplicate protects.
 func KeyFor(ctx context.Context, name string) string { return identify(ctx, name).key() }
 
 // identity is what makes an effect one and the same.
@@ -78,7 +78,8 @@ type identity struct{ handler, message, name string }
 func identify(ctx context.Context, name string) identity {
 	claim, ok := core.ClaimFromContext(ctx)
 	if !ok {
-		panic("ledger: the context must be that of a message in a handler that middleware.Deduplicate protects")
+		panic("ledger: the context must be that of a message in a handler that middleware.NewDeduplication or " +
+			"middleware.Deduplicate protects; in a test, run the handler with handlertest.Test instead of middleware.WithTx")
 	}
 	return identity{claim.Handler, claim.Key, name}
 }
@@ -109,7 +110,8 @@ var (
 	ErrNotDone = errors.New("the effect did not take place")
 
 	// ErrFailed says that the provider has refused the effect for good, now or at an earlier
-	// attempt: the call returned an error that was marked by middleware.Permanent.
+	// attempt: the call returned an error that was marked by middleware.Permanent. The ledger remembers that
+	// refusal, also for a requeued message. docs/guides/effects.md#failures says how to call again.
 	ErrFailed = errors.New("the effect has failed for good")
 )
 

@@ -6,7 +6,10 @@
 //
 //	pool, err := pgxpool.New(ctx, os.Getenv("POSTGRES_DSN"))
 //	store, err := pgxstore.Open(ctx, pool)
-//	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
+//	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
+//	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))
+//	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
+//	router.AddMiddleware(failures, partitioning, deduplication)
 //
 //	// in a handler
 //	err := queries.New(pgxstore.Tx(msg.Context())).TakeStock(msg.Context(), product)

@@ -97,7 +97,7 @@ func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
 type handlerTx = tx
 
 var errNoTx = errors.New("no transaction; the context must be that of a message in a handler that " +
-	"middleware.Deduplicate protects, or come from pgxstore.WithTx")
+	"middleware.NewDeduplication or middleware.Deduplicate protects, or come from pgxstore.WithTx")
 
 func txFrom(ctx context.Context) (pgx.Tx, error) {
 	if given, ok := ctx.Value(sqldb.TxKey{}).(transaction); ok {

@@ -98,8 +98,8 @@ type kit struct {
 // patience ends what hangs.
 const patience = time.Minute
 
-// await returns what comes from a channel. Nothing waits here without an end: a database may
-// abort any transaction, and then another one runs than was waited for.
+// await receives from a channel, and fails the test after [patience]. A database may abort any transaction, so the
+// awaited event may never happen.
 func await[V any](k *kit, what string, from <-chan V) (value V) {
 	k.Helper()
 	select {

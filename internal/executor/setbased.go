@@ -26,8 +26,8 @@ type MessageError struct {
 func (e *MessageError) Error() string { return e.Err.Error() }
 func (e *MessageError) Unwrap() error { return e.Err }
 
-// errMixedBatch repeats a batch whose handler passes some messages to a SetFunc, and uses the transaction or another
-// SetFunc for others. Those have taken effect before earlier messages that were only collected.
+// errMixedBatch makes a batch run again if its handler passes some messages to a SetFunc, and uses the transaction or
+// another SetFunc for others. The SetFunc runs last, so the others' writes would overtake those of earlier messages.
 var errMixedBatch = errors.New("middleware: the message does not belong to the batch before it")
 
 // collector gathers the messages of a transaction for one call of a [SetFunc].

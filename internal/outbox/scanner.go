@@ -42,7 +42,7 @@ type scanner struct {
 	nextSweep time.Time
 	sweeps    int
 
-	// The sweep's first cycle has not ended, for outputs without an entity and with one.
+	// Each is true until the sweep has once read all outputs of its kind: those without an entity, and those with one.
 	unreadKeyless, unreadKeyed bool
 
 	tail      int64     // The next number to read.

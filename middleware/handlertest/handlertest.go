@@ -183,7 +183,7 @@ func (c *comparison) compare(ctx context.Context) error {
 		"it fails after another message, uses the ledger, or takes more than 100 ms")
 }
 
-// run delivers one run of messages, together of them at a time, and returns what they have changed.
+// run delivers groupSize new messages in batches whose size is together, and returns how they changed the totals.
 func (c *comparison) run(ctx context.Context, together int) (totals, error) {
 	before, err := c.totals(ctx)
 	if err != nil {
