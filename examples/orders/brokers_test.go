@@ -12,7 +12,7 @@ import (
 // mainVariable makes the test binary run as the program.
 const mainVariable = "ORDERS_MAIN"
 
-// reportRow captures the two counts of a row: without and with the plugin.
+// reportRow captures the two counts of a row: without and with the middlewares.
 var reportRow = regexp.MustCompile(`(?m)\) +(\d+) +(\d+)$`)
 
 func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
@@ -35,7 +35,7 @@ func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
 			for i, row := range rows {
 				// Plain Watermill suffers every kind of damage except the first, lost updates.
 				if row[2] != "0" || (row[1] == "0") != (i == 0) {
-					t.Errorf("row %d: %s without the plugin, %s with it", i+1, row[1], row[2])
+					t.Errorf("row %d: %s without the middlewares, %s with them", i+1, row[1], row[2])
 				}
 			}
 		})

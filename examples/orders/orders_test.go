@@ -14,7 +14,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// With the plugin nothing is wrong. Without it, each order whose trouble does harm has it: which
+// With the middlewares nothing is wrong. Without them, each order whose trouble does harm has it: which
 // ones these are depends on their numbers alone. The worker's death can add to it.
 func TestDemonstration(t *testing.T) {
 	t.Parallel()
@@ -23,7 +23,7 @@ func TestDemonstration(t *testing.T) {
 		t.Fatal(err)
 	}
 	if protected != (damage{}) {
-		t.Errorf("with the plugin: %+v, want no damage", protected)
+		t.Errorf("with the middlewares: %+v, want no damage", protected)
 	}
 	had := map[trouble]int{}
 	for order := 1; order <= orders; order++ {
@@ -38,6 +38,6 @@ func TestDemonstration(t *testing.T) {
 		t.Fatalf("the orders had %v", had)
 	}
 	if plain.lost != 0 || plain.doubled < least.doubled || plain.setBack < least.setBack || plain.missing < least.missing {
-		t.Errorf("without the plugin: %+v, want at least %+v", plain, least)
+		t.Errorf("without the middlewares: %+v, want at least %+v", plain, least)
 	}
 }

@@ -46,7 +46,7 @@ func (s *shop) startBroker() (stop func(), err error) {
 func (s shop) topic(name string) string { return filepath.Base(s.Dir) + "-" + s.Name + "-" + name }
 
 // group returns the handler's consumer group, which no other run has.
-func (s shop) group(h handler) string { return s.topic(h.name) }
+func (s shop) group(handlerName string) string { return s.topic(handlerName) }
 
 // connect opens whichever broker the URL names.
 func (s shop) connect(config broker.Config) (*broker.Publisher, *broker.Subscriber, error) {
@@ -77,7 +77,7 @@ func (s shop) deleteKafkaTopics(ctx context.Context, config *kafkashard.Config) 
 	}
 	defer client.Close()
 	request := kmsg.NewPtrDeleteTopicsRequest()
-	request.TopicNames = []string{s.topic("orders"), s.topic("invoices")}
+	request.TopicNames = []string{s.topic("orders"), s.topic("invoices"), s.topic("poison")}
 	for _, topic := range request.TopicNames {
 		request.Topics = append(request.Topics, kmsg.DeleteTopicsRequestTopic{Topic: &topic})
 	}
@@ -94,8 +94,9 @@ func (s shop) deleteQueues(config *amqpshard.Config) {
 	if err != nil {
 		return
 	}
-	for _, h := range s.handlers() { // the exchange of a topic goes with its last group
-		group := h.from + "." + s.group(h)
+	poisonQueue := handler{name: statusHandler, from: s.topic("poison")}
+	for _, h := range append(s.handlers(), poisonQueue) { // the exchange of a topic goes with its last group
+		group := h.from + "." + s.group(h.name)
 		_, _ = ch.ExchangeDelete(group, false, false), ch.ExchangeDelete(group+".unrouted.1", false, false)
 		for _, queue := range []string{".000", ".unrouted"} {
 			_, _ = ch.QueueDelete(group+queue, false, false, false)
@@ -126,6 +127,7 @@ func (s shop) createDatabase(ctx context.Context) (*sql.DB, error) {
 	statements := []string{
 		"CREATE TABLE orders (id integer PRIMARY KEY, status integer NOT NULL, invoiced integer NOT NULL, mails integer NOT NULL)",
 		"CREATE TABLE products (id integer PRIMARY KEY, stock integer NOT NULL)",
+		"CREATE TABLE end_markers (id varchar(40) NOT NULL)",
 	}
 	for id := 1; id <= orders; id++ {
 		statements = append(statements, fmt.Sprintf("INSERT INTO orders VALUES (%d, 0, 0, 0)", id), fmt.Sprintf("INSERT INTO products VALUES (%d, %d)", id, inStock))

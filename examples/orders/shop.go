@@ -24,13 +24,15 @@ type handler struct {
 	work           func(tx *sql.Tx, e event) ([]*message.Message, error)
 }
 
+const statusHandler = "shop-status"
+
 func (s shop) handlers() []handler {
 	orders, invoices := s.topic("orders"), s.topic("invoices")
 	return []handler{
-		{"status", orders, "", s.setStatus},
-		{"stock", orders, "", s.takeFromStock},
-		{"invoices", orders, invoices, s.writeInvoice},
-		{"mails", invoices, "", s.mailInvoice},
+		{statusHandler, orders, "", s.setStatus},
+		{"shop-stock", orders, "", s.takeFromStock},
+		{"shop-invoices", orders, invoices, s.writeInvoice},
+		{"shop-mails", invoices, "", s.mailInvoice},
 	}
 }
 
@@ -66,7 +68,7 @@ func (s shop) mailInvoice(tx *sql.Tx, e event) ([]*message.Message, error) {
 	return nil, err
 }
 
-// newMessage returns a message with the fields that the plugin reads. A copy of it has the
+// newMessage returns a message with the fields that the middlewares read. A copy of it has the
 // same event_id, and no other message has it.
 func newMessage(kind string, e event) *message.Message {
 	payload, _ := json.Marshal(e) // two numbers

@@ -31,12 +31,9 @@ const (
 // The orders have the troubles in turn, each event with each handler once. One process dies.
 var troubles = []trouble{none, comesTwice, comesLate, handlerFails, handlerPanics, answerLost, publishFails, workerDies}
 
-const orders = 26
+const orders = 24
 
 func troubleOf(order int) trouble {
-	if order > orders-2 { // with them run sees that it is done
-		return none
-	}
 	return troubles[order%len(troubles)]
 }
 

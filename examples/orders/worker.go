@@ -54,6 +54,9 @@ func beWorker() {
 		_, _ = io.Copy(io.Discard, os.Stdin) // ends when the process that has started this one does
 		os.Exit(0)
 	}()
+	if !s.Verbose {
+		slog.SetDefault(slog.New(slog.DiscardHandler)) // The middlewares log each injected fault there.
+	}
 	exitOn(s.runHandlers(context.Background()))
 }
 
@@ -67,31 +70,41 @@ func (s shop) runHandlers(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	transact := withoutPlugin(db)
-	if s.Plugin {
-		if transact, err = withPlugin(ctx, db, router); err != nil {
-			return err
-		}
+	transact := ownTransaction(db)
+	if s.Protected {
+		transact = messageTransaction
 	}
 	for _, h := range s.handlers() {
-		publisher, subscriber, err := s.connect(broker.Config{Group: s.group(h)})
+		reliable, subscriber, err := s.connect(broker.Config{Group: s.group(h.name)})
 		if err != nil {
 			return err
 		}
-		router.AddHandler(h.name, h.from, subscriber, h.to, unreliablePublisher{publisher, s}, func(msg *message.Message) ([]*message.Message, error) {
-			e, err := read(msg)
-			if err != nil {
-				return nil, err
-			}
-			var outputs []*message.Message
-			err = transact(msg.Context(), func(tx *sql.Tx) error {
-				outputs, err = s.work(h, tx, e)
-				return err
-			})
-			return outputs, err
-		})
+		publisher := unreliablePublisher{reliable, s}
+		added := router.AddHandler(h.name, h.from, subscriber, h.to, publisher, s.handle(h, transact))
+		if s.Protected && h.name == statusHandler { // Its clients also serve the outbox and the poison queue.
+			protect(ctx, db, router, added, publisher, subscriber, s.topic("poison"))
+		}
 	}
 	return router.Run(ctx)
+}
+
+func (s shop) handle(h handler, transact transaction) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		e, err := read(msg)
+		if err != nil {
+			return nil, err
+		}
+		work := s.work
+		if e.Status == endMarker {
+			work = s.recordEnd
+		}
+		var outputs []*message.Message
+		err = transact(msg.Context(), func(tx *sql.Tx) error {
+			outputs, err = work(h, tx, e)
+			return err
+		})
+		return outputs, err
+	}
 }
 
 func (s shop) logger() watermill.LoggerAdapter {
@@ -99,6 +112,11 @@ func (s shop) logger() watermill.LoggerAdapter {
 		return watermill.NewSlogLogger(slog.With("shop", s.Name))
 	}
 	return watermill.NopLogger{}
+}
+
+func must[T any](value T, err error) T {
+	exitOn(err)
+	return value
 }
 
 func exitOn(err error) {
