@@ -33,52 +33,85 @@ import (
 
 func TestServiceWithItsOwnInboxMovesUnderLoad(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
-		s := newService(t, database)
-		old := s.start(t, s.handleWithoutPlugin)
-		load := startTraffic(t, old)
-		load.sendTo(t, old)
+	for name, hasPlugin := range map[string]bool{"middlewares": false, "plugin": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T, database *testdb.Database) { moveUnderLoad(t, database, hasPlugin) })
+		})
+	}
+}
 
-		_, err := deduplicator.Open(t.Context(), s.db)
-		require.ErrorContains(t, err, `deduplicator.Prefix("inbox_")`)
-		store := testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
+func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
+	s := newService(t, database)
+	poisonQueue := gochannel.NewGoChannel(gochannel.Config{OutputChannelBuffer: 1}, nil)
+	deadLetters := testdb.Must(poisonQueue.Subscribe(t.Context(), "orders.stock.poison"))(t)
+	protect := func(store *deduplicator.Store) *message.Router {
+		router := message.NewDefaultRouter(nil)
+		if hasPlugin {
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+			return router
+		}
+		quiet := middleware.Logger(router.Logger())
+		router.AddMiddleware(
+			testdb.Must(middleware.NewFailureHandling(store, poisonQueue, nil, "orders.stock.poison", quiet))(t),
+			testdb.Must(middleware.NewPartitioning(deduplicator.FromUUID(), middleware.Concurrency(16), quiet))(t),
+			testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), quiet))(t),
+		)
+		return router
+	}
 
-		// Step 1, during which a new instance holds a message that an old one then processes.
-		both := s.start(t, s.handleWithBothTables, middleware.Deduplicate(store, deduplicator.FromUUID()))
-		load.sendTo(t, old, both)
-		both.deliver(t, unlucky)
-		old.deliver(t, unlucky)
-		load.sendTo(t, both)
-		old.stop()
+	old := s.start(t, s.handleWithOwnTable, message.NewDefaultRouter(nil))
+	load := startTraffic(t, old)
+	load.sendTo(t, old)
 
-		// Step 2.
-		s.runScript(t, documented(t, "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
+	_, err := deduplicator.Open(t.Context(), s.db)
+	require.ErrorContains(t, err, `deduplicator.Prefix("inbox_")`)
+	store := testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
 
-		// Step 3.
+	// Step 1, during which a new instance holds or poisons a message that an old one then processes.
+	both := s.start(t, s.handleWithBothTables, protect(store))
+	load.sendTo(t, old, both)
+	both.deliver(t, unlucky)
+	old.deliver(t, unlucky)
+	load.sendTo(t, both)
+	old.stop()
+
+	// Step 2.
+	s.runScript(t, documented(t, "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
+
+	// Step 3.
+	if hasPlugin {
 		list := documented(t, "(?s)-- all databases\n(.*?);")
 		id := strconv.Itoa(testdb.Count(t, s.db, list))
 		require.Zero(t, operate.Command(t.Context(), store, []string{"retry", "--yes", id}))
 		testdb.Await(t, s.db, 0, "SELECT COUNT(*) FROM ("+list+") listed")
+	}
 
-		// Step 4.
-		store = testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
-		last := s.start(t, s.handleWithPluginOnly, middleware.Deduplicate(store, deduplicator.FromUUID()))
-		load.sendTo(t, both, last)
-		load.sendTo(t, last)
-		both.stop()
-		s.runScript(t, "DROP TABLE processed_messages")
-		load.stop()
+	// Step 4.
+	store = testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
+	last := s.start(t, s.handleWithStoreOnly, protect(store))
+	load.sendTo(t, both, last)
+	load.sendTo(t, last)
+	both.stop()
+	s.runScript(t, "DROP TABLE processed_messages")
+	load.stop()
 
-		events := int(load.events.Load())
-		testdb.Await(t, s.db, 0, "SELECT COUNT(*) FROM inbox_held_messages")
-		testdb.Want(t, s.db, events+1, "SELECT COUNT(DISTINCT id) FROM effects")
-		for n := range events {
-			last.deliver(t, strconv.Itoa(n+1))
-		}
-		last.deliver(t, unlucky)
-		testdb.Want(t, s.db, events+1, "SELECT COUNT(*) FROM effects")
-		t.Logf("%d events", events+1)
-	})
+	if !hasPlugin { // The copied key recognizes the dead letter, even if it is requeued this late.
+		require.Eventually(t, func() bool { return len(deadLetters) > 0 }, time.Minute, 10*time.Millisecond)
+		letter := <-deadLetters
+		require.Equal(t, unlucky, letter.UUID)
+		require.NoError(t, last.broker.Publish("orders", letter))
+	}
+
+	events := int(load.events.Load())
+	testdb.Await(t, s.db, 0, "SELECT COUNT(*) FROM inbox_held_messages")
+	testdb.Want(t, s.db, events+1, "SELECT COUNT(DISTINCT id) FROM effects")
+	for n := range events {
+		last.deliver(t, strconv.Itoa(n+1))
+	}
+	last.deliver(t, unlucky)
+	testdb.Want(t, s.db, events+1, "SELECT COUNT(*) FROM effects")
+	t.Logf("%d events", events+1)
 }
 
 // documented returns the first group of pattern in the page.
@@ -126,7 +159,7 @@ func (s *service) runScript(t *testing.T, script string) {
 	}))
 }
 
-func (s *service) handleWithoutPlugin(msg *message.Message) error {
+func (s *service) handleWithOwnTable(msg *message.Message) error {
 	return sqldb.InTx(msg.Context(), s.db, nil, func(tx *sql.Tx) error {
 		result, err := tx.ExecContext(msg.Context(), s.ownInsert, msg.UUID)
 		if err != nil {
@@ -151,7 +184,7 @@ func (s *service) handleWithBothTables(msg *message.Message) error {
 	return s.effect(tx, msg)
 }
 
-func (s *service) handleWithPluginOnly(msg *message.Message) error {
+func (s *service) handleWithStoreOnly(msg *message.Message) error {
 	return s.effect(middleware.Tx(msg.Context()), msg)
 }
 
@@ -165,11 +198,9 @@ type instance struct {
 	stop   func()
 }
 
-func (s *service) start(t *testing.T, handle message.NoPublishHandlerFunc, plugins ...message.RouterPlugin) instance {
+func (s *service) start(t *testing.T, handle message.NoPublishHandlerFunc, router *message.Router) instance {
 	t.Helper()
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	router := message.NewDefaultRouter(nil)
-	router.AddPlugin(plugins...)
 	router.AddConsumerHandler("stock", "orders", broker, handle)
 	return instance{broker: broker, stop: routers.Run(t, router)}
 }
