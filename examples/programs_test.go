@@ -20,8 +20,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
 // patience is for what must happen.
@@ -29,27 +27,9 @@ const patience = time.Minute
 
 func TestDeduplicate(t *testing.T) {
 	t.Parallel()
-	for _, name := range []string{"deduplicate", "pgx"} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			p := start(t, name)
-			pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
-			p.sellTwice(pub, "sales")
-		})
-	}
-}
-
-// An older status that comes late does not replace a newer one.
-func TestRejectStale(t *testing.T) {
-	t.Parallel()
-	p := start(t, "rejectstale")
-	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "orders")
-	p.publish(pub, "orders",
-		event("a", "shipped", "order_id", "7", "version", "2"),
-		event("b", "paid", "order_id", "7", "version", "1"),
-		event("c", "paid", "order_id", "8", "version", "1"))
-	p.await("paid", "SELECT status FROM orders WHERE id = '8'")
-	p.await("shipped", "SELECT status FROM orders WHERE id = '7'")
+	p := start(t, "pgx")
+	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
+	p.sellTwice(pub, "sales")
 }
 
 func TestOutputs(t *testing.T) {
@@ -79,39 +59,6 @@ func TestPoisonTopic(t *testing.T) {
 	}
 }
 
-func TestCQRS(t *testing.T) {
-	t.Parallel()
-	p := start(t, "cqrs")
-	p.exec("INSERT INTO stock VALUES ('pear', 10)")
-	pub, _ := p.rabbitMQ(amqp.NewDurablePubSubConfig(p.url, amqp.GenerateQueueNameTopicNameWithSuffix("stock")), "Sold")
-	for _, sale := range []string{`{"EventID": "1", "Product": "apple"}`, `{"EventID": "1", "Product": "apple"}`, `{"EventID": "2", "Product": "pear"}`} {
-		p.publish(pub, "Sold", event("", sale, "name", "Sold"))
-	}
-	p.await("9", "SELECT quantity FROM stock WHERE product = 'pear'")
-	p.await("9", "SELECT quantity FROM stock WHERE product = 'apple'")
-}
-
-func TestRabbitMQShards(t *testing.T) {
-	t.Parallel()
-	p := start(t, "rabbitmqshards")
-	config := amqpshard.Config{URLs: []string{p.url}, Group: "shop"}
-	if err := must(amqpshard.NewSubscriber(config, nil))(t).SubscribeInitialize("orders"); err != nil {
-		t.Fatal(err)
-	}
-	p.writeHistory(must(amqpshard.NewPublisher(config, nil))(t))
-}
-
-func TestKafka(t *testing.T) {
-	t.Parallel()
-	broker := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")[0]
-	// Topic and group have one name for all who use these servers.
-	alone := must(testdb.Open(t, testdb.PGX).Conn(t.Context()))(t)
-	defer alone.Close() //nolint:errcheck // and so unlocks
-	must(alone.ExecContext(t.Context(), "SELECT pg_advisory_lock(hashtext('examples/kafka'))"))(t)
-	p := start(t, "kafka", "KAFKA_BROKER="+broker)
-	p.writeHistory(must(kafkashard.NewPublisher(kafkashard.Config{Brokers: []string{broker}}, nil))(t))
-}
-
 // program is a process with a schema on PostgreSQL and a virtual host on RabbitMQ of its own.
 type program struct {
 	*testing.T
@@ -133,7 +80,7 @@ func prepare(t *testing.T, name string) *program {
 	database := testdb.Create(t, testdb.PGX)
 	p := &program{T: t, db: database.Open(t), dsn: database.DSN, url: virtualHost(t, database.Name)}
 	source := string(must(os.ReadFile(filepath.Join(name, "main.go")))(t))
-	for _, line := range regexp.MustCompile(`(?m)^//\t(.*)$`).FindAllStringSubmatch(source, -1) {
+	for _, line := range regexp.MustCompile(`(?m)^//\t([A-Z].*)$`).FindAllStringSubmatch(source, -1) {
 		p.exec(line[1])
 	}
 	return p
@@ -141,7 +88,7 @@ func prepare(t *testing.T, name string) *program {
 
 func build(t *testing.T, name string) (binary string) {
 	t.Helper()
-	binary = filepath.Join(t.TempDir(), name)
+	binary = filepath.Join(t.TempDir(), filepath.Base(name))
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, "./"+name).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}

@@ -17,15 +17,21 @@ import (
 
 func TestWholeServiceRunsOnBothBrokers(t *testing.T) {
 	t.Parallel()
-	binary := build(t, "service")
+	onBothBrokers(t, "service", (*program).runWarehouse)
+}
+
+// onBothBrokers builds a program, and runs test with the URL of each broker.
+func onBothBrokers(t *testing.T, name string, test func(p *program, binary string)) {
+	t.Helper()
+	binary := build(t, name)
 	for _, brokerName := range []string{"rabbitmq", "kafka"} {
 		t.Run(brokerName, func(t *testing.T) {
 			t.Parallel()
-			p := prepare(t, "service")
+			p := prepare(t, name)
 			if brokerName == "kafka" {
 				p.url = "kafka://" + testdb.Server(t, "TEST_KAFKA_BROKERS")
 			}
-			p.runWarehouse(binary)
+			test(p, binary)
 		})
 	}
 }
@@ -41,9 +47,7 @@ func (p *program) runWarehouse(binary string) {
 	p.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
 	parcels, deadLetters := p.read(subscriber, prefix+".parcels"), p.read(subscriber, prefix+".warehouse.poison")
 
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))(p)
-	address := listener.Addr().String()
-	testdb.NoError(p, listener.Close())
+	address := p.freeAddress()
 	p.exec("INSERT INTO stock VALUES ('pear', 10)")
 	p.launch(binary, []string{"BROKER_URL=" + p.url}, "-prefix", prefix, "-address", address)
 
@@ -66,9 +70,16 @@ func (p *program) runWarehouse(binary string) {
 		p.Errorf("the poison queue has %q with %v", got.Payload, got.Metadata)
 	}
 	p.awaitMetric(address, `idempotent_messages_poisoned_total\{.*\} 1\n`)
-	p.awaitMetric(address, `idempotent_deliveries_total\{handler="statuses".*outcome="stale"\} 1\n`)
+	p.awaitMetric(address, `idempotent_deliveries_total\{handler="warehouse-statuses".*outcome="stale"\} 1\n`)
 	p.await("shipped", "SELECT status FROM orders WHERE id = '7'")
 	p.await("9 9", "SELECT string_agg(quantity::text, ' ') FROM stock")
+}
+
+func (p *program) freeAddress() string {
+	p.Helper()
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))(p)
+	testdb.NoError(p, listener.Close())
+	return listener.Addr().String()
 }
 
 func (p *program) awaitMetric(address, pattern string) {

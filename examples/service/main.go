@@ -75,13 +75,14 @@ func main() {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, *prefix+".warehouse.poison", metrics)),
 		watermillmw.Timeout(30*time.Second),
-		must(middleware.NewPartitioning(orderID)),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, eventID, middleware.Outbox(outbox), metrics)),
-		// A status replaces the one before it, so a late one can be dropped. A late sale must still count.
-		must(middleware.NewStaleRejection(store, orderID, version, middleware.Handlers("statuses"))),
 	)
-	router.AddConsumerHandler("statuses", *prefix+".statuses", subscriber, saveStatus)
-	router.AddHandler("stock", *prefix+".sales", subscriber, *prefix+".parcels", publisher, sell)
+	// Event ids are recorded per handler name, so no other service on these tables may use the same names.
+	router.AddHandler("warehouse-stock", *prefix+".sales", subscriber, *prefix+".parcels", publisher, sell)
+	statuses := router.AddConsumerHandler("warehouse-statuses", *prefix+".statuses", subscriber, saveStatus)
+	// A status replaces the one before it, so a late one can be dropped. A late sale must still count.
+	statuses.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
 
 	// After SIGTERM, Run waits for the running handlers, and closes the publisher and the subscriber.
 	if err := errors.Join(router.Run(ctx), db.Close()); err != nil {
