@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
@@ -40,13 +41,17 @@ func onEachBroker(t *testing.T, test func(t *testing.T, s server)) {
 	for _, name := range []services.Name{services.AMQP, services.AMQP4, services.Kafka} {
 		t.Run(string(name), func(t *testing.T) {
 			t.Parallel()
-			url := services.Value(t, name)
-			if name == services.Kafka {
-				url = "kafka://" + url
-			}
+			url := brokerURL(t, name)
 			withEachClient(t, func(t *testing.T, watermill bool) { test(t, server{url: url, watermill: watermill}) })
 		})
 	}
+}
+
+func brokerURL(t *testing.T, name services.Name) string {
+	if name == services.Kafka {
+		return kafkaURL(t)
+	}
+	return services.Value(t, name)
 }
 
 // newTopic returns a topic and a group with dots, the group half as long, and deletes their queues after the test.
@@ -62,8 +67,15 @@ func newTopic(t *testing.T, url string, length, shards int) (topic, group string
 
 func open(t *testing.T, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
 	t.Helper()
+	return openWithLogger(t, s, config, nil)
+}
+
+func openWithLogger(
+	t *testing.T, s server, config broker.Config, logger watermill.LoggerAdapter,
+) (*broker.Publisher, *broker.Subscriber) {
+	t.Helper()
 	config.Key, config.WatermillClients = ordering.FromMetadata("entity"), s.watermill
-	publisher, subscriber, err := broker.Open(s.url, config, nil)
+	publisher, subscriber, err := broker.Open(s.url, config, logger)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, publisher.Close())

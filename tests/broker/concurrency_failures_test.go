@@ -1,0 +1,218 @@
+package broker_test
+
+import (
+	"encoding/json"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+)
+
+var (
+	errAPI     = errors.New("the API has answered 503")
+	errBadData = json.Unmarshal([]byte(`"one"`), new(int))
+)
+
+// The first message is delivered before the subscriber knows of the option.
+func TestConcurrencyLetsOtherEntitiesPassAFirstMessageThatHangs(t *testing.T) {
+	t.Parallel()
+	others := 250 // more than the prefetch
+	if need.Long() {
+		others = 20_000
+	}
+	onEachSubscriber(t, func(t *testing.T, s server) {
+		svc, release := newService(t, s, setUp{broker: broker.Config{HandlerTimeout: 15 * time.Minute}}), make(chan struct{})
+		svc.publish(1, 3)
+		svc.start(func(msg *message.Message) error {
+			if numberOf(msg) == 0 {
+				svc.block(release)
+			}
+			return nil
+		})
+		svc.publish(others, 1)
+		svc.await(&svc.applied, others)
+		testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE entity = 'order-0'")
+
+		close(release)
+		svc.awaitEffects(0)
+		require.LessOrEqual(t, svc.running.highest(), concurrency)
+	})
+}
+
+// A round of attempts poisons the messages that are between their first and their last attempt together.
+func TestConcurrencyPoisonsFewMessagesPerRoundWhileAnAPIIsDown(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name                     string
+		healthyBefore, failEvery int
+	}{
+		{"all fail", 0, 1},
+		{"half fail", 0, 2},
+		{"all fail after many successes", 20*concurrency + 9, 1}, // The last successes, which may end late, earn no permit.
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			onEachSubscriber(t, func(t *testing.T, s server) {
+				retry := middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: 300 * time.Millisecond}
+				svc := newService(t, s, setUp{broker: broker.Config{Shards: 2}, retry: retry})
+				var inRound gauge
+				fillPlaces := svc.meeting(concurrency)
+				svc.start(func(msg *message.Message) error {
+					if numberOf(msg) < c.healthyBefore || numberOf(msg)%c.failEvery != 0 {
+						return nil
+					}
+					if middleware.Attempt(msg.Context()) == 1 {
+						inRound.add(1)
+					} else {
+						inRound.add(-1)
+					}
+					return errors.Join(errAPI, fillPlaces(msg))
+				})
+				svc.publish(c.healthyBefore, 1)
+				svc.awaitEffects(0)
+
+				const failing = 4 * concurrency
+				svc.publish(failing*c.failEvery, 1)
+				svc.awaitEffects(failing)
+				saved, earned := min(c.healthyBefore/10, concurrency), failing*(c.failEvery-1)/10
+				t.Logf("the largest round had %d messages", inRound.highest())
+				require.LessOrEqual(t, inRound.highest(), concurrency+saved+earned)
+			})
+		})
+	}
+}
+
+func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
+	t.Parallel()
+	check := func(driver testdb.Driver, pool, places int) func(*testing.T, server) {
+		return func(t *testing.T, s server) {
+			var network *proxy.Proxy
+			var failures atomic.Int64
+			svc := newService(t, s, setUp{
+				pool: pool, retry: middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: time.Millisecond},
+				aroundAttempt: countFailures(&failures),
+				database: testdb.Create(t, driver).Through(t, func(upstream string) string {
+					network = proxy.New(t, upstream)
+					return network.Address
+				}),
+			})
+			svc.publish(40, 2)
+			beginOutage := sync.OnceFunc(func() { network.Refuse(true) })
+			svc.start(func(msg *message.Message) error {
+				if numberOf(msg) == 30 {
+					beginOutage()
+				}
+				return nil
+			})
+			svc.await(&failures, 3*(places+3)) // three each, also for those that have stepped aside
+			network.Refuse(false)
+			svc.awaitEffects(0)
+		}
+	}
+	t.Run("large pool", func(t *testing.T) {
+		t.Parallel()
+		onEachSubscriber(t, check(testdb.PGX, 0, concurrency))
+	})
+	t.Run("pool of 4", func(t *testing.T) {
+		t.Parallel()
+		onEachSubscriber(t, check(testdb.PGX, 4, 3))
+	})
+	t.Run("pool of 4 on MySQL", func(t *testing.T) {
+		t.Parallel()
+		onOneSubscriber(t, 0, check(testdb.MySQL, 4, 3))
+	})
+}
+
+func countFailures(failures *atomic.Int64) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			outputs, err := next(msg)
+			if err != nil {
+				failures.Add(1)
+			}
+			return outputs, err
+		}
+	}
+}
+
+// The backoff and the subscriber's CloseTimeout are longer than the Router's, which reports an error if it has to wait.
+func TestConcurrencyShutsDownWithoutWaitingForAHundredBackoffs(t *testing.T) {
+	t.Parallel()
+	onEachSubscriber(t, func(t *testing.T, s server) {
+		const failing = 100
+		var failures atomic.Int64
+		svc := newService(t, s, setUp{
+			broker: broker.Config{CloseTimeout: 45 * time.Second}, aroundAttempt: countFailures(&failures),
+		})
+		svc.publish(failing, 1)
+		svc.publish(5, 2) // These wait, because the shard has as many messages in flight as it may.
+		stop := svc.start(func(*message.Message) error { return middleware.RetryAfter(errBadData, time.Minute) })
+		svc.await(&failures, failing)
+		began := time.Now()
+		stop()
+		require.NoError(t, svc.subscriber.Close())
+		t.Logf("the shutdown took %v", time.Since(began))
+		require.EqualValues(t, failing, svc.calls.Load())
+
+		svc.connect(s)
+		svc.start(succeed)
+		svc.awaitEffects(0)
+	})
+}
+
+func TestConcurrencyKeepsAnEntityWaitingForAHandlerThatIgnoresItsContext(t *testing.T) {
+	t.Parallel()
+	check := func(with setUp) func(*testing.T, server) {
+		return func(t *testing.T, s server) {
+			svc, release := newService(t, s, with), make(chan struct{})
+			var expired atomic.Int64
+			svc.publish(1, 1) // It warms the connections up, so that the timeout ends inside the handler.
+			svc.start(func(msg *message.Message) error {
+				if numberOf(msg) == 1 {
+					svc.block(msg.Context().Done())
+					expired.Add(1)
+					svc.block(release)
+				}
+				return nil
+			})
+			svc.awaitEffects(0)
+			svc.publish(1, 3)
+			svc.await(&expired, 1)
+			svc.publish(30, 1)
+			svc.await(&svc.applied, 1+30)
+			testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE entity = 'order-1'")
+			require.Zero(t, svc.poisoned.Load())
+
+			close(release)
+			svc.awaitEffects(1)
+			testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE event = 1")
+		}
+	}
+	t.Run("Timeout", func(t *testing.T) {
+		t.Parallel()
+		timeOutOne := func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				if numberOf(msg) == 1 {
+					return watermillmw.Timeout(time.Second)(next)(msg)
+				}
+				return next(msg)
+			}
+		}
+		onOneSubscriber(t, 1, check(setUp{aroundAttempt: timeOutOne, retry: middleware.RetryPolicy{MaxAttempts: 2}}))
+	})
+	t.Run("HandlerTimeout", func(t *testing.T) {
+		t.Parallel()
+		onOneSubscriber(t, 2, check(setUp{broker: broker.Config{HandlerTimeout: 8 * time.Second}}))
+	})
+}
