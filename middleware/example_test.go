@@ -89,18 +89,18 @@ func Example() {
 	router.AddMiddleware(
 		orExit(middleware.NewFailureHandling(store, publisher, subscriber, "events.stock.poison")),
 		watermillmw.Timeout(30*time.Second), // for each attempt; your own middlewares go here too
-		orExit(middleware.NewPartitioning(product)),
+		orExit(middleware.NewPartitioning(product, middleware.Concurrency(16))),
 		orExit(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
-		// Name only handlers whose events carry the whole state. A late change, such as a sale, would be lost.
-		orExit(middleware.NewStaleRejection(store, product, version, middleware.Handlers("counts"))),
 	)
 	router.AddPlugin(middleware.DeleteOldKeys(store)) // if the store has a Retention
-	router.AddConsumerHandler("counts", "events", subscriber, func(msg *message.Message) error {
+	counts := router.AddConsumerHandler("stock-counts", "events", subscriber, func(msg *message.Message) error {
 		tx := middleware.Tx(msg.Context())
 		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = ? WHERE product = ?",
 			msg.Metadata.Get("counted"), msg.Metadata.Get("product"))
 		return err
 	})
+	// Only for events that carry the whole state. A late change, such as a sale, would be lost.
+	counts.AddMiddleware(orExit(middleware.NewStaleRejection(store, product, version)))
 
 	shop.send(
 		message.Metadata{"event_id": "b", "product": "apple", "version": "2", "counted": "5"},
