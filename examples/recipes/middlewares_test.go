@@ -1,12 +1,14 @@
 package recipes
 
 import (
+	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 func (s *service) addPlainMiddlewares(saveStatus message.NoPublishHandlerFunc) {
@@ -79,4 +81,40 @@ func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {
 	s.run()
 	s.deliver("orders", versioned("1"), versioned("1"), event("", "keyless"))
 	s.await("1 1 keyless", selectReservations)
+}
+
+// refusingPublisher fails its first two calls.
+type refusingPublisher struct {
+	message.Publisher
+	calls atomic.Int32
+}
+
+func (p *refusingPublisher) Publish(topic string, messages ...*message.Message) error {
+	if p.calls.Add(1) <= 2 {
+		return errPlanned
+	}
+	return p.Publisher.Publish(topic, messages...)
+}
+
+func TestRefusedOutputsArePublishedInOrderWithTheirUUIDs(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	publisher := &refusingPublisher{Publisher: s.publisher}
+	s.router.AddMiddleware(
+		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"))),
+		deduplicationWithOutbox(s.router, s.store(), eventID, publisher),
+	)
+	s.router.AddHandler("billing", "orders", s.subscriber, "invoices", publisher,
+		func(msg *message.Message) ([]*message.Message, error) {
+			invoice := versioned(string(msg.Payload))
+			invoice.UUID = "invoice-" + string(msg.Payload)
+			return []*message.Message{invoice}, nil
+		})
+	s.handle("invoices", func(msg *message.Message) error {
+		msg.Payload = []byte(msg.UUID)
+		return reserve(msg)
+	})
+	s.run()
+	s.deliver("orders", versioned("1"), versioned("2"), versioned("3"))
+	s.await("invoice-1 invoice-2 invoice-3", selectReservations)
 }

@@ -44,6 +44,8 @@ func TestCoreDependencies(t *testing.T) {
 var (
 	goBlock        = regexp.MustCompile("(?s)```go\n(.*?)```")
 	relativeChange = regexp.MustCompile(`(\w+) = (\w+) [-+]`)
+
+	onStatusHandler = regexp.MustCompile(`status\w*\.AddMiddleware\(must\(middleware\.NewStaleRejection\(`)
 )
 
 // V47: two samples of the README, used together, lost stock. RejectStale drops what comes late,
@@ -62,8 +64,7 @@ func TestV47_NoSampleMixesStatesAndChanges(t *testing.T) {
 		state := strings.Contains(sample, "middleware.RejectStale(") || strings.Contains(sample, "middleware.NewStaleRejection(")
 		change := slices.ContainsFunc(relativeChange.FindAllStringSubmatch(sample, -1), func(m []string) bool { return m[1] == m[2] })
 		states, changes = states || state, changes || change
-		isPerHandler := strings.Contains(sample, "middleware.Handlers(") ||
-			strings.Contains(sample, "status.AddMiddleware(must(middleware.NewStaleRejection(")
+		isPerHandler := strings.Contains(sample, "middleware.Handlers(") || onStatusHandler.MatchString(sample)
 		require.False(t, state && change && !isPerHandler, name)
 	}
 	require.True(t, states && changes, "there are samples of both")
