@@ -108,20 +108,20 @@ func TestReshardingByANewGroupKeepsOrderUnderABacklog(t *testing.T) {
 	t.Parallel()
 	for _, server := range variants(services.AMQP4, services.AMQP) {
 		for _, clients := range variants("own", "watermill") {
-			t.Run(string(server)+"/"+clients, func(t *testing.T) {
-				t.Parallel()
-				moveToNewGroup(t, services.Value(t, server), clients)
+			eachProtection(t, string(server)+"/"+clients, append(variants(readme, plain), plugin), func(t *testing.T, p protection) {
+				moveToNewGroup(t, services.Value(t, server), clients, p)
 			})
 		}
 	}
 }
 
-func moveToNewGroup(t *testing.T, url, clients string) {
-	s := newShop(t, testdb.Create(t, testdb.PGX), byURL(t, url, clients))
+func moveToNewGroup(t *testing.T, url, clients string, p protection) {
+	s := newShop(t, testdb.Create(t, testdb.PGX), byURL(t, url, clients), p)
 	t.Cleanup(func() {
 		rabbitmq.Drop(t, url, s.orders, newShards, "new")
 		rabbitmq.Drop(t, url, s.orders, oldShards, s.group, "third")
 		rabbitmq.Drop(t, url, s.payments, oldShards, s.group)
+		rabbitmq.Drop(t, url, s.poisonTopic(), oldShards, s.group)
 	})
 	channel := testdb.Must(brokers.Open(amqp.Dial(url))(t).Channel())(t)
 	queue := func(group string, shard int) string { return fmt.Sprintf("%s.%s.%03d", s.orders, group, shard) }
@@ -141,7 +141,10 @@ func moveToNewGroup(t *testing.T, url, clients string) {
 	}
 	s.deployProducer(original)
 
-	for shard := range oldShards { // Step 2. Unlike rabbitmqctl, AMQP does not count the unacked messages.
+	if p == readme { // Step 2. Under Concurrency, the old queues must have been empty.
+		s.drainOrders()
+	}
+	for shard := range oldShards { // Unlike rabbitmqctl, AMQP does not count the unacked messages.
 		app.Await(t, "the old queue to be no longer than its new ones", func() bool {
 			return copies(shard) >= ready(s.group, shard)+unacked
 		})

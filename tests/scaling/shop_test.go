@@ -31,12 +31,33 @@ const (
 	heldEvery = 5  // events of the first order
 )
 
-// shop is a service under KeepOrder with two topics. Its first consumer never catches up with the orders, and no
+// protection is how a shop uses this library.
+type protection string
+
+const (
+	plugin protection = "plugin" // with KeepOrder
+	readme protection = "readme" // the plain middlewares with Concurrency
+	plain  protection = "plain"  // the same without Concurrency
+)
+
+// eachProtection runs test in parallel for each protection.
+func eachProtection(t *testing.T, name string, protections []protection, test func(*testing.T, protection)) {
+	for _, p := range protections {
+		t.Run(name+"/"+string(p), func(t *testing.T) {
+			t.Parallel()
+			test(t, p)
+		})
+	}
+}
+
+// shop is a service with two topics. Its first consumer never catches up with the orders, and no
 // consumer with the payments. Each round of publishing has the next event of every entity.
 type shop struct {
 	*app.App
-	t    *testing.T
-	open opener
+	t          *testing.T
+	open       opener
+	protection protection
+	overlap    app.Overlap // of the orders in the first consumer
 
 	orders, payments, group string
 
@@ -55,11 +76,14 @@ type release struct {
 	both          bool   // The first client publishes the orders too.
 }
 
-func newShop(t *testing.T, database *testdb.Database, open opener) *shop {
+func newShop(t *testing.T, database *testdb.Database, open opener, p protection) *shop {
 	id := watermill.NewShortUUID()
-	s := &shop{App: app.New(t, database), t: t, open: open}
+	s := &shop{App: app.New(t, database), t: t, open: open, protection: p}
 	s.orders, s.payments, s.group = "orders-"+id, "payments-"+id, "shop-"+id
 	s.DB.SetMaxOpenConns(16)
+	if p == readme { // Two instances share the pool, and each can keep a transaction open for every entity.
+		s.DB.SetMaxOpenConns(2*(orderEntities+paymentEntities) + 4)
+	}
 	return s
 }
 
@@ -74,7 +98,11 @@ func (s *shop) start() (original release, stopConsumer func()) {
 	}))
 	original = release{first: clientFor(s.group, oldShards, s.orders, s.payments)}
 	s.deployProducer(original)
-	return original, s.consume(original, lagging)
+	stopConsumer = s.consume(original, lagging)
+	if s.protection == readme {
+		app.Await(s.t, "orders of a shard in parallel", s.overlap.IsSeen)
+	}
+	return original, stopConsumer
 }
 
 func (s *shop) publishRound() error {
@@ -154,9 +182,8 @@ const (
 // consume starts an instance, and waits for progress unless publishing pauses. All have the same handler names.
 func (s *shop) consume(r release, pace pace) (stop func()) {
 	s.t.Helper()
-	retry := middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: 50 * time.Millisecond}
-	router := s.Router(s.t, s.Plugin(middleware.KeepOrder(app.Entity), middleware.Retry(retry)))
-	_, subscriber := s.open(r.first)
+	publisher, subscriber := s.open(r.first)
+	router := s.protectedRouter(publisher, subscriber)
 	router.AddConsumerHandler("billing", s.payments, subscriber, s.handler(lagging, &s.paymentsCatchUp))
 	topic := s.orders
 	if r.topic != "" {
@@ -171,11 +198,45 @@ func (s *shop) consume(r release, pace pace) (stop func()) {
 	return stop
 }
 
+// protectedRouter takes the first client, which keeps the poison topic.
+func (s *shop) protectedRouter(publisher message.Publisher, subscriber message.Subscriber) *message.Router {
+	if s.protection == plugin {
+		retry := middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: 50 * time.Millisecond}
+		return s.Router(s.t, s.Plugin(middleware.KeepOrder(app.Entity), middleware.Retry(retry)))
+	}
+	router, logger := s.Router(s.t), middleware.Logger(s.Logger)
+	options := []middleware.Option{logger}
+	if s.protection == readme {
+		options = append(options, middleware.Concurrency(16))
+	}
+	router.AddMiddleware(
+		testdb.Must(middleware.NewFailureHandling(s.Store, publisher, subscriber, s.poisonTopic(), logger))(s.t),
+		testdb.Must(middleware.NewPartitioning(app.Entity, options...))(s.t),
+		testdb.Must(middleware.NewDeduplication(s.Store, app.Key, logger))(s.t),
+	)
+	return router
+}
+
+func (s *shop) poisonTopic() string { return s.group + ".poison" }
+
+// drainOrders pauses the producer until every order event has taken effect.
+func (s *shop) drainOrders() {
+	s.t.Helper()
+	defer s.runProducers(s.producers...)
+	s.runProducers()
+	s.ordersCatchUp.Store(true)
+	app.Await(s.t, "all orders", func() bool { return s.handled() == s.published.Load() })
+	s.ordersCatchUp.Store(false)
+}
+
 func (s *shop) handler(pace pace, catchUp *atomic.Bool) message.NoPublishHandlerFunc {
 	return func(msg *message.Message) error {
 		number, err := app.Number(msg)
 		if err != nil {
 			return err
+		}
+		if s.protection == readme && message.HandlerNameFromCtx(msg.Context()) == "stock" {
+			s.overlap.Watch(oldShards)
 		}
 		for pace == lagging && !catchUp.Load() && number > s.published.Load()-backlog && s.t.Context().Err() == nil {
 			if !async.Pause(msg.Context(), 10*time.Millisecond) {
@@ -184,7 +245,7 @@ func (s *shop) handler(pace pace, catchUp *atomic.Bool) message.NoPublishHandler
 		}
 		if msg.Metadata.Get("entity") == "order-0" && number%heldEvery == 0 {
 			if _, failedBefore := s.failed.LoadOrStore(number, true); !failedBefore {
-				return errors.New("the first attempt fails, so that the event is held")
+				return errors.New("the first attempt fails, so that the event is held or retried")
 			}
 		}
 		return s.Handle(msg)
@@ -204,6 +265,7 @@ func (s *shop) finish() {
 	events := len(want) * (orderEntities + paymentEntities)
 	app.Await(s.t, "all effects", func() bool { return testdb.Count(s.t, s.DB, "SELECT COUNT(*) FROM effects") >= events })
 	s.AwaitHeld(s.t, 0)
+	require.NotContains(s.t, s.Log(), "Message poisoned")
 	for _, entity := range shopEntities() {
 		require.Equal(s.t, want, s.Effects(s.t, entity), entity)
 	}

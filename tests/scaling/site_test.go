@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"github.com/IBM/sarama"
+	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -41,6 +43,8 @@ func byURL(t *testing.T, url, clients string) opener {
 		config.Key, config.CloseTimeout, config.WatermillClients = app.Entity, closeTimeout, clients == "watermill"
 		if !config.WatermillClients {
 			config.RabbitMQ = func(c *amqpshard.Config) { c.Prefetch = ownPrefetch }
+		} else { // The plugin reads this far ahead by itself.
+			config.WatermillAMQP = func(c *stockamqp.Config) { c.Consume.Qos.PrefetchCount = prefetch.Window }
 		}
 		publisher, subscriber, err := broker.Open(url, config, nil)
 		return brokers.Open(publisher, err)(t), brokers.Open(subscriber, err)(t)
@@ -60,17 +64,15 @@ type site struct {
 
 func onKafkaAndSQL(t *testing.T, test func(t *testing.T, at site, s *shop)) {
 	for _, clients := range variants("own", "watermill") {
-		t.Run("kafka/"+clients, func(t *testing.T) {
-			t.Parallel()
+		eachProtection(t, "kafka/"+clients, append(variants(readme, plain), plugin), func(t *testing.T, p protection) {
 			at := kafkaSite(t, clients)
-			test(t, at, newShop(t, testdb.Create(t, testdb.PGX), at.open))
+			test(t, at, newShop(t, testdb.Create(t, testdb.PGX), at.open, p))
 		})
 	}
-	t.Run("sql", func(t *testing.T) {
-		t.Parallel()
+	eachProtection(t, "sql", variants(plugin, plain), func(t *testing.T, p protection) {
 		testdb.On(t, variants(testdb.Remote...), func(t *testing.T, database *testdb.Database) {
 			at := sqlSite(t, database)
-			test(t, at, newShop(t, database, at.open))
+			test(t, at, newShop(t, database, at.open, p))
 		})
 	})
 }
