@@ -26,7 +26,8 @@ const (
 	batch            level = "batch"
 	concurrentGroups level = "concurrent-groups"
 	chained          level = "chained"
-	plain            level = "plain"
+	plain            level = "plain"  // behind Watermill's Retry and PoisonQueue
+	readme           level = "readme" // with NewFailureHandling and Concurrency
 
 	unordered level = "unordered"
 	keepOrder level = "keep-order"
@@ -59,7 +60,7 @@ const (
 // factors has the faults first. The two largest factors decide the number of cases.
 var factors = [][]level{
 	{hungCall, longCall, runawayStatement, silentDatabase, lostBroker, silentBroker, cutOffStandby},
-	{single, concurrency, groups, batch, concurrentGroups, chained, plain},
+	{single, concurrency, groups, batch, concurrentGroups, chained, plain, readme},
 	{unordered, keepOrder, sequence},
 	{noOutputs, returnedOutputs, outboxOutputs},
 	{postgres, pgxPool, openDB, mariaDB},
@@ -72,6 +73,7 @@ var factors = [][]level{
 // conflicts lists the levels that cannot be combined.
 var conflicts = map[level][]level{
 	plain:         {keepOrder, sequence, handlerTimeout},                     // Only the plugin holds a message.
+	readme:        {keepOrder, sequence},                                     // Likewise.
 	batch:         {returnedOutputs},                                         // Its handler returns none.
 	longCall:      {single, groups, batch, concurrentGroups, chained, plain}, // There it blocks its shard or its group.
 	cutOffStandby: {mariaDB},                                                 // Package failover has the semi-synchronous replica.
@@ -80,6 +82,7 @@ var conflicts = map[level][]level{
 }
 
 // shortSelection has each fault once, with options that it is hard on. The lost broker stands for the silent one.
+// Its last case repeats a fault on the README's set-up.
 var shortSelection = []testCase{
 	{hungCall, groups, keepOrder, returnedOutputs, pgxPool, direct, kafka, timeoutMiddleware, unfiltered},
 	{longCall, concurrency, keepOrder, noOutputs, postgres, direct, rabbitMQ, handlerTimeout, unfiltered},
@@ -87,6 +90,7 @@ var shortSelection = []testCase{
 	{silentDatabase, concurrency, sequence, returnedOutputs, postgres, direct, kafka, handlerTimeout, filtered},
 	{lostBroker, single, unordered, outboxOutputs, pgxPool, direct, rabbitMQ, handlerTimeout, filtered},
 	{cutOffStandby, chained, keepOrder, returnedOutputs, openDB, direct, rabbitMQ, timeoutMiddleware, unfiltered},
+	{hungCall, readme, unordered, returnedOutputs, openDB, direct, kafka, timeoutMiddleware, filtered},
 }
 
 // testCase has one level of each factor, in their order.
@@ -100,6 +104,8 @@ func (c testCase) has(levels ...level) bool {
 }
 
 func (c testCase) isOrdered() bool { return !c.has(unordered) }
+
+func (c testCase) isPlain() bool { return c.has(plain, readme) }
 
 func (c testCase) hasGroups() bool { return c.has(groups, batch, concurrentGroups) }
 
@@ -206,5 +212,5 @@ func TestShortSelectionHasEachKindOfFault(t *testing.T) {
 	for _, c := range shortSelection {
 		faults = append(faults, c.fault())
 	}
-	require.ElementsMatch(t, factors[0], faults)
+	require.ElementsMatch(t, factors[0], slices.Compact(slices.Sorted(slices.Values(faults))))
 }

@@ -135,8 +135,8 @@ func (s *service) silenceDatabase() {
 		struck()
 	})
 	s.sendWave()
-	if s.has(plain) { // Without heartbeats an instance keeps its shards. It must nack, and not disturb the other one.
-		s.await("a nack by the leader", func() bool { return s.leader.nacks.Load() > 1 })
+	if s.isPlain() { // Without heartbeats an instance keeps its shards. It must keep trying, and not disturb the other one.
+		s.await("failures of the leader", func() bool { return s.leader.failures.Load() > 1 })
 		s.sendUntilWorks(s.follower)
 	} else {
 		s.awaitEffects("the other instance to take over", s.traffic.events())

@@ -21,6 +21,7 @@ func TestHalfFailure(t *testing.T) {
 			s := newService(t, c)
 			s.sendUntilBothInstancesWork()
 			s.requireSharedTransaction()
+			s.requireParallelEntities()
 			faults[c.fault()](s)
 			s.sendUntilBothInstancesWork()
 			s.drainAndCheck()

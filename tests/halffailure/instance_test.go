@@ -44,7 +44,7 @@ type instance struct {
 
 	afterWrite atomic.Pointer[func(context.Context)]
 	commits    atomic.Int64
-	nacks      atomic.Int64 // under the plain middlewares
+	failures   atomic.Int64 // nacks, or the failed attempts of NewFailureHandling
 }
 
 func (s *service) start(name, dsn string, broker brokers.Broker) *instance {
@@ -61,9 +61,12 @@ func (s *service) start(name, dsn string, broker brokers.Broker) *instance {
 		broker.HandlerTimeout = limit
 	}
 	broker.CloseTimeout = 2 * timeout // An instance that stands aside waits this long for a commit without a response.
+	if s.has(readme) {
+		broker.WatermillPrefetch = 100
+	}
 	publisher := brokers.Open(broker.Publisher())(s.t)
 	subscriber := testdb.Must(broker.Subscriber(s.topic))(s.t)
-	if s.has(outboxOutputs) || s.has(plain) && s.has(returnedOutputs) {
+	if s.has(outboxOutputs) || s.isPlain() && s.has(returnedOutputs) {
 		in.outbox = deduplicator.NewOutbox(in.store, publisher, deduplicator.OutboxLogger(logger))
 		router.AddPlugin(in.outbox.Plugin)
 	}
@@ -75,8 +78,8 @@ func (s *service) start(name, dsn string, broker brokers.Broker) *instance {
 	if s.has(filtered) {
 		users = append(users, in.filter)
 	}
-	if s.has(plain) {
-		router.AddMiddleware(in.plainChain(publisher, logger, users)...)
+	if s.isPlain() {
+		router.AddMiddleware(in.plainChain(publisher, subscriber, logger, users)...)
 	} else {
 		router.AddPlugin(middleware.Deduplicate(in.store, app.Key, in.options()...))
 		router.AddMiddleware(users...)
@@ -167,7 +170,7 @@ func (in *instance) filter(next message.HandlerFunc) message.HandlerFunc {
 		if err != nil || e.isNoise() {
 			return nil, err
 		}
-		if e.number == 1 || in.service.has(plain) { // A poisoned first event comes last.
+		if e.number == 1 || in.service.isPlain() { // A poisoned first event comes last.
 			return next(msg)
 		}
 		first := event{entity: e.entity, number: 1}
@@ -226,7 +229,7 @@ func (in *instance) handle(ctx context.Context, msg *message.Message) ([]*messag
 // promisesOrder reports whether no later event can have overtaken a message. Without an ordering option, that is so
 // unless it was held or poisoned, or is the duplicate of one that was poisoned.
 func (in *instance) promisesOrder(msg *message.Message) bool {
-	if in.service.has(plain) {
+	if in.service.isPlain() {
 		return msg.Metadata.Get(routermiddleware.PoisonedHandlerKey) == "" && msg.Metadata.Get(resentMetadata) == ""
 	}
 	return in.service.isOrdered() || middleware.Attempt(msg.Context()) == 1

@@ -132,6 +132,9 @@ func (s *service) setUpBroker() (broker, linked brokers.Broker) {
 		s.readOutputs(broker)
 	}
 	s.producer = brokers.Open(broker.Publisher())(s.t)
+	if s.has(readme) {
+		s.requeueDeadLetters(broker)
+	}
 
 	linked = broker
 	if s.has(lostBroker, silentBroker) {
@@ -156,17 +159,24 @@ func (s *service) createTopic(broker brokers.Broker, topic string) {
 }
 
 func (s *service) readOutputs(broker brokers.Broker) {
+	s.read(broker, s.outputTopic(), func(msg *message.Message) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if _, isDuplicate := s.outputs[msg.UUID]; !isDuplicate {
+			s.outputs[msg.UUID] = len(s.outputs)
+		}
+	})
+}
+
+// read passes a topic's messages to receive until the test ends.
+func (s *service) read(broker brokers.Broker, topic string, receive func(*message.Message)) {
 	var reader sync.WaitGroup
 	s.t.Cleanup(reader.Wait)
-	subscriber := brokers.Open(broker.Subscriber(s.outputTopic()))(s.t)
-	outputs := testdb.Must(subscriber.Subscribe(s.t.Context(), s.outputTopic()))(s.t)
+	subscriber := brokers.Open(broker.Subscriber(topic))(s.t)
+	messages := testdb.Must(subscriber.Subscribe(s.t.Context(), topic))(s.t)
 	reader.Go(func() {
-		for msg := range outputs {
-			s.mu.Lock()
-			if _, isDuplicate := s.outputs[msg.UUID]; !isDuplicate {
-				s.outputs[msg.UUID] = len(s.outputs)
-			}
-			s.mu.Unlock()
+		for msg := range messages {
+			receive(msg)
 			msg.Ack()
 		}
 	})
@@ -206,7 +216,7 @@ func (s *service) notePoisoned(key string) {
 
 // isSetAside reports whether an event is held, or has been poisoned.
 func (s *service) isSetAside(e event) bool {
-	if !s.has(plain) {
+	if !s.isPlain() {
 		return testdb.Count(s.t, s.db, s.leader.bind("SELECT COUNT(*) FROM held_messages WHERE message_key = ?"), e.key()) > 0
 	}
 	s.mu.Lock()

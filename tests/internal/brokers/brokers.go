@@ -31,6 +31,8 @@ type Broker struct {
 	HandlerTimeout, CloseTimeout time.Duration // 0 is the subscriber's default
 
 	Watermill bool // use watermill-kafka or watermill-amqp instead of this module's own clients
+
+	WatermillPrefetch int // watermill-amqp's Consume.Qos.PrefetchCount; 0 is its default
 }
 
 func (b Broker) String() string {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/IBM/sarama"
+	stockamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -15,6 +16,9 @@ func (b Broker) openWatermill(group string) (*broker.Publisher, *broker.Subscrib
 	config := broker.Config{WatermillClients: true, Group: group, Shards: Shards}
 	config.HandlerTimeout, config.CloseTimeout = b.HandlerTimeout, b.CloseTimeout
 	if b.Name != services.Kafka {
+		if b.WatermillPrefetch > 0 {
+			config.WatermillAMQP = func(c *stockamqp.Config) { c.Consume.Qos.PrefetchCount = b.WatermillPrefetch }
+		}
 		return broker.Open(b.amqp(group).URLs[0], config, nil)
 	}
 	config.WatermillKafka = func(settings *sarama.Config) {
