@@ -1,8 +1,9 @@
 // Package runbooks_test follows the manual's remedy for each reason why a message is held, from an order's id to the
-// effect, with the service and the program held in processes of their own.
+// effect, with the service and the program held in processes of their own. It also follows the steps for incidents under
+// the plain middlewares, on real brokers.
 //
-// By default it runs on PostgreSQL. TEST_LONG=1 adds the other databases, and all ordering options for corrections.
-// RUNBOOKS_RELEASE=COMMIT follows the runbooks with the programs of that release.
+// By default it runs on PostgreSQL. TEST_LONG=1 adds the other databases, all ordering options for corrections, and each
+// incident's other broker. RUNBOOKS_RELEASE=COMMIT follows the runbooks with the programs of that release.
 package runbooks_test
 
 import (

@@ -48,13 +48,22 @@ type settings struct {
 	// The service with HangAt hangs after it has written an effect.
 	Command []string
 	HangAt  int32
+
+	// With Deployment, the process calls serveDeployment, and ignores all other settings.
+	Deployment []byte
 }
+
+// serveDeployment runs the service with the plain middlewares. It is nil in the build for an earlier release.
+var serveDeployment func(encoded []byte, report func(string)) error
 
 func TestMain(m *testing.M) {
 	child.Main(func(encoded []byte, report func(string)) error {
 		var s settings
 		if err := json.Unmarshal(encoded, &s); err != nil {
 			return err
+		}
+		if s.Deployment != nil {
+			return serveDeployment(s.Deployment, report)
 		}
 		driver := map[deduplicator.Dialect]string{
 			testdb.PGX.Dialect: "pgx", testdb.MySQL.Dialect: "mysql", testdb.SQLite.Dialect: "sqlite",
