@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/standby"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
@@ -40,6 +41,7 @@ var modes = map[string][]middleware.Option{
 	"groups":      {middleware.Groups(10), middleware.KeepOrder(ordering.FromMetadata("entity"))},
 	"concurrency": {middleware.Concurrency(4)},
 	"chained":     {middleware.ChainTransactions(), middleware.KeepOrder(ordering.FromMetadata("entity"))},
+	readmeMode:    {middleware.Concurrency(2 * shards)},
 }
 
 // path is how a service reaches the servers.
@@ -168,6 +170,7 @@ func eachPromotion(t *testing.T, replication standby.Replication, test func(*tes
 			s.sendWave()
 			s.awaitAcks()
 			s.awaitChain()
+			s.awaitOverlap()
 			s.pair.AwaitReplay()
 			s.pair.Cut()
 			test(t, s)
@@ -175,7 +178,8 @@ func eachPromotion(t *testing.T, replication standby.Replication, test func(*tes
 	}
 }
 
-// service has a handler for each mode. Each event writes a row and returns an output, and some are held first.
+// service has a handler for each mode. Each event writes a row and returns an output, and some are held or
+// poisoned first.
 type service struct {
 	t         *testing.T
 	pair      *standby.Pair
@@ -186,6 +190,7 @@ type service struct {
 
 	sawChain       atomic.Bool
 	restartChained func()
+	overlap        app.Overlap // of readmeMode
 }
 
 func newService(t *testing.T, pair *standby.Pair, via path, round int) *service {
@@ -217,14 +222,20 @@ func newService(t *testing.T, pair *standby.Pair, via path, round int) *service 
 // run starts the handler of a mode, on a new broker.
 func (s *service) run(mode string, store *deduplicator.Store, round int) (stop func()) {
 	s.t.Helper()
-	retry := middleware.Retry(middleware.RetryPolicy{InitialBackoff: 10 * time.Millisecond, MaxBackoff: time.Second})
 	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(s.t)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(modes[mode], retry)...))
 	broker := aheadtest.New(shards)
+	var users []message.HandlerMiddleware
 	if round%2 == 0 {
-		router.AddMiddleware(routermiddleware.Timeout(timeout))
+		users = append(users, routermiddleware.Timeout(timeout))
 	} else {
 		broker.Timeout = timeout
+	}
+	if mode == readmeMode {
+		s.addMiddlewares(router, store, broker, users)
+	} else {
+		retry := middleware.Retry(middleware.RetryPolicy{InitialBackoff: 10 * time.Millisecond, MaxBackoff: time.Second})
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(modes[mode], retry)...))
+		router.AddMiddleware(users...)
 	}
 	router.AddHandler(mode, "events", broker, "outputs", s.published, s.handle)
 	s.brokers[mode] = broker
@@ -246,6 +257,12 @@ func (s *service) awaitChain() {
 }
 
 func (s *service) handle(msg *message.Message) ([]*message.Message, error) {
+	if message.HandlerNameFromCtx(msg.Context()) == readmeMode {
+		s.overlap.Watch(shards)
+		if msg.Metadata["fails"] != "" {
+			return nil, errors.New("not until it is repaired")
+		}
+	}
 	if s.failing.Load() && msg.Metadata["fails"] != "" {
 		return nil, middleware.RetryAfter(errors.New("not yet"), 2*time.Second)
 	}
@@ -266,9 +283,7 @@ func (s *service) sendWave() {
 
 func (s *service) send(from, to int) {
 	for event := from; event < to; event++ {
-		entity := strconv.Itoa(event % entities)
-		msg := message.NewMessage(strconv.Itoa(event), nil)
-		msg.Metadata["entity"], msg.Metadata[ordering.PartitionKeyMetadata] = entity, entity
+		msg := healthyMessage(event)
 		if event%17 == 16 {
 			msg.Metadata["fails"] = "yes"
 		}
@@ -276,6 +291,13 @@ func (s *service) send(from, to int) {
 			broker.Add(event%shards, msg.Copy())
 		}
 	}
+}
+
+func healthyMessage(event int) *message.Message {
+	entity := strconv.Itoa(event % entities)
+	msg := message.NewMessage(strconv.Itoa(event), nil)
+	msg.Metadata["entity"], msg.Metadata[ordering.PartitionKeyMetadata] = entity, entity
+	return msg
 }
 
 func (s *service) awaitAcks() {
