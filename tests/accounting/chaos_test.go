@@ -21,29 +21,47 @@ import (
 func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	t.Parallel()
 	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
-	setups := []setup{{services.AMQP4, byURL, plain, twoTables}, {services.Kafka, watermillKafka, plain, twoTables}}
+	setups := []setup{
+		{services.AMQP4, byURL, plain, twoTables}, {services.Kafka, byURL, plain, twoTables},
+		{services.Kafka, watermillKafka, serial, twoTables},
+	}
 	if os.Getenv("CHAOS_SETUP_EVENTS") != "" {
-		setups = append(setups,
-			setup{services.AMQP4, watermillAMQP, plain, twoTables}, setup{services.Kafka, byURL, plain, twoTables},
-			setup{services.AMQP4, unchangedSingle, plain, twoTables}, setup{services.Kafka, unchangedKafka, plain, twoTables},
-			setup{services.AMQP, byURL, plain, twoTables})
-		for _, s := range setups[:4] { // those on this library's constructors
-			s.protection = watermillStack
-			setups = append(setups, s)
-		}
-		setups = append(setups,
-			setup{services.AMQP4, byURL, plugin, allTables}, setup{services.Kafka, byURL, plugin, allTables})
+		setups = allChaosSetups()
 	}
 	eachSetup(t, setups, func(t *trial) {
 		c := chaos{trial: t, random: rand.New(rand.NewPCG(seed, 0))}
 		c.run(c.plan(events))
+		if t.protection.isConcurrent && !t.clients.isUnchanged {
+			t.whileEntitiesRunInParallel(func() { c.replace((*child.Process).Kill) })
+		}
 		t.account()
+		if t.protection.isPlain {
+			t.checkOrder()
+		}
 		if t.store.Name == twoTables.Name {
 			tables := column[string](t, `SELECT tablename FROM pg_tables WHERE schemaname = current_schema
 				AND tablename NOT IN ('effects', 'faults', 'orders', 'stock', 'balances_v1')`)
 			require.ElementsMatch(t, []string{"processed_messages", "entity_versions"}, tables)
 		}
 	})
+}
+
+func allChaosSetups() []setup {
+	setups := []setup{
+		{services.AMQP, byURL, plain, twoTables},
+		{services.AMQP4, unchangedSingle, plain, twoTables}, {services.Kafka, unchangedKafka, plain, twoTables},
+		{services.AMQP4, byURL, plugin, allTables}, {services.Kafka, byURL, plugin, allTables},
+	}
+	for _, p := range []protection{plain, serial, watermillStack} {
+		amqpConfig := watermillAMQP
+		if !p.isConcurrent {
+			amqpConfig = watermillAMQP.withPrefetch(1)
+		}
+		setups = append(setups,
+			setup{services.AMQP4, byURL, p, twoTables}, setup{services.AMQP4, amqpConfig, p, twoTables},
+			setup{services.Kafka, byURL, p, twoTables}, setup{services.Kafka, watermillKafka, p, twoTables})
+	}
+	return setups
 }
 
 type chaos struct {
@@ -91,7 +109,7 @@ func (c *chaos) plan(count int) (events []event) {
 // run lets each fault strike when the instances have begun with its share of the events, while the rest of that arrives.
 func (c *chaos) run(events []event) {
 	c.running = []*child.Process{c.start(), c.start()}
-	if c.protection.Name != plain.Name {
+	if !c.protection.isPlain || c.protection.isWatermills {
 		c.running = append(c.running, c.start())
 	}
 	faults := slices.Repeat([]func(){

@@ -15,7 +15,7 @@ import (
 func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 	t.Parallel()
 	services.Value(t, services.Postgres)
-	setups := []setup{{services.AMQP4, watermillAMQP, plain, twoTables}}
+	setups := []setup{{services.AMQP4, watermillAMQP.withPrefetch(1), plain, twoTables}}
 	if need.Long() {
 		setups = append(setups,
 			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, unchangedSingle, plain, allTables},
@@ -45,6 +45,42 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 		}
 		t.send(t.deployStage(1 + len(old))...)
 		t.account()
+	})
+}
+
+// Two instances run the last release whose middlewares had no Concurrency. One at a time, and under traffic, they are
+// replaced by the current set-up, and then by the release again.
+func TestRollingDeployToConcurrencyAndBackKeepsOrder(t *testing.T) {
+	t.Parallel()
+	services.Value(t, services.Postgres)
+	setups := []setup{{services.AMQP4, byURL, plain, twoTables}}
+	if need.Long() {
+		setups = append(setups,
+			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, watermillAMQP.withPrefetch(100), plain, allTables},
+			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables})
+	}
+	oldBinary := buildService(t, baseline.Format5Fourth, setups) // It has the same excerpts, from the release's manual.
+
+	eachSetup(t, setups, func(t *trial) {
+		running := []*child.Process{t.startAs(oldBinary, t.setup), t.startAs(oldBinary, t.setup)}
+		stage := 0
+		deploy := func(binary string) {
+			for i, instance := range running {
+				stage++
+				wait := t.startSending(t.deployStage(stage), 100*time.Millisecond)
+				running[i] = t.startAs(binary, t.setup)
+				instance.Terminate()
+				wait()
+			}
+		}
+		t.send(t.deployStage(stage)...)
+		t.awaitEffects(t.traffic.predict(rejectStale, false))
+		deploy(t.binary)
+		t.whileEntitiesRunInParallel(func() {})
+		deploy(oldBinary)
+		t.send(t.deployStage(stage + 1)...)
+		t.account()
+		t.checkOrder()
 	})
 }
 

@@ -51,6 +51,7 @@ func TestOutageBeyondTheConsumerTimeoutLosesNothing(t *testing.T) {
 		{services.AMQP4, unchangedQuorum, plain, twoTables},
 		{services.AMQP4, quorumQueue, plain, twoTables},
 		{services.AMQP4, byURL, plain, twoTables},
+		{services.AMQP4, byURL, serial, twoTables},
 	}, func(t *trial) {
 		t.broker.setPolicy(`{"consumer-timeout": 20000}`)
 		t.start()

@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 // requeue empties a poison topic with the command poisoned, as docs/operations/poison-queue.md says. Dead letters that
 // do not name their consumer group need a target.
 func (t *trial) requeue(poisonTopic string, needsTarget bool) {
-	group := cmp.Or(t.clients.group, t.topic)
+	group := cmp.Or(t.clients.group, t.topic+t.clients.groupSuffix)
 	source, target := []string{"--group", group}, []string{"--to-group", group}
 	if t.clients.isUnsharded {
 		source, target = []string{"--queue", poisonTopic + "_stock"}, []string{"--to-queue", t.topic + "_stock"}

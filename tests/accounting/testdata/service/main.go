@@ -47,6 +47,7 @@ var (
 	key, eventID    = deduplicator.FromMetadata("event_id"), key
 	entity, orderID = ordering.FromMetadata("order_id"), entity
 	version         = ordering.VersionFromMetadata("version")
+	saveStatus      = handle
 
 	db              *sql.DB
 	store           *deduplicator.Store
