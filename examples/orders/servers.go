@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	amqp091 "github.com/rabbitmq/amqp091-go"
@@ -54,6 +55,7 @@ func (s shop) connect(config broker.Config) (*broker.Publisher, *broker.Subscrib
 	// With a static membership, the next worker replaces a crashed one without waiting for its session to expire.
 	config.Kafka = func(c *kafkashard.Config) { c.Options = append(c.Options, kgo.InstanceID("worker")) }
 	config.WatermillKafka = func(c *sarama.Config) { c.Consumer.Group.InstanceId = "worker" }
+	config.WatermillAMQP = func(c *amqp.Config) { c.Consume.Qos.PrefetchCount = 100 } // Concurrency needs more than 1.
 	config.WatermillClients = s.WatermillClients
 	return broker.Open(s.Broker, config, s.logger())
 }
