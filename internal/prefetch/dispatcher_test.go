@@ -1,0 +1,155 @@
+package prefetch_test
+
+import (
+	"context"
+	"strconv"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+type keyed struct {
+	offset                          int
+	recordKey, partitionKey, entity string
+}
+
+// keyedShard is a queue without a reader. Its methods wait until the queue has nothing to do.
+type keyedShard struct {
+	*prefetch.Queue[keyed]
+	added            int
+	inFlight         map[int]*message.Message
+	committed, freed []int
+	hasReturned      bool
+}
+
+func onKeyedShard(t *testing.T, configure func(*prefetch.Queue[keyed]), test func(*testing.T, *keyedShard)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &keyedShard{inFlight: map[int]*message.Message{}}
+		s.Queue = prefetch.NewQueue(subscribeUnordered(t).Subscription, func(k keyed) *message.Message {
+			msg := message.NewMessage(strconv.Itoa(k.offset), nil)
+			msg.Metadata = message.Metadata{ordering.PartitionKeyMetadata: k.partitionKey, "entity": k.entity}
+			return msg
+		}, func(k keyed) { s.committed = append(s.committed, k.offset) })
+		s.Finished = func(k keyed) keyed { s.freed = append(s.freed, k.offset); return k }
+		s.Context = func(ctx context.Context, k keyed) context.Context {
+			return prefetch.Position{RecordKey: []byte(k.recordKey)}.Context(ctx)
+		}
+		configure(s.Queue)
+		go func() { s.Run(t.Context(), nil); s.hasReturned = true }()
+		test(t, s)
+	})
+}
+
+func (s *keyedShard) add(recordKey, partitionKey, entity string) {
+	s.Add(keyed{s.added, recordKey, partitionKey, entity})
+	s.added++
+}
+
+// started returns the offsets of the new deliveries.
+func (s *keyedShard) started() (offsets []int) {
+	for {
+		select {
+		case msg := <-s.Messages:
+			offset, _ := strconv.Atoi(msg.UUID)
+			s.inFlight[offset], offsets = msg, append(offsets, offset)
+		case <-time.After(time.Second):
+			synctest.Wait()
+			return offsets
+		}
+	}
+}
+
+// ack returns the offsets that it has committed.
+func (s *keyedShard) ack(offset int) []int {
+	s.committed = nil
+	s.inFlight[offset].Ack()
+	synctest.Wait()
+	return s.committed
+}
+
+// ask sets a concurrency through the first message.
+func (s *keyedShard) ask(limit int) {
+	prefetch.PlaceOf(s.inFlight[0], false).Ask(&prefetch.Concurrency{Limit: limit, Entity: ordering.FromMetadata("entity")})
+}
+
+func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
+	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
+		s.add("a", "a", "")
+		s.add("b", "", "")
+		s.add("a", "b", "")
+		require.ElementsMatch(t, []int{0, 1}, s.started())
+		require.Empty(t, s.ack(1))
+		s.add("", "b", "")
+		s.add("", "", "") // Without a key it runs alone.
+		s.add("c", "c", "")
+		require.Empty(t, s.started())
+		require.Equal(t, []int{0, 1}, s.ack(0))
+		for offset := 2; offset < s.added; offset++ {
+			require.Equal(t, []int{offset}, s.started())
+			require.Equal(t, []int{offset}, s.ack(offset))
+		}
+		require.Empty(t, s.freed, "records that overtake count towards the prefetch")
+	})
+}
+
+func TestConcurrencyAdoptsTheMessagesThatParallelHasStarted(t *testing.T) {
+	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
+		for key, entity := range []string{"x", "x", "x", "y", "z"} {
+			s.add(strconv.Itoa(key), "", entity)
+		}
+		require.ElementsMatch(t, []int{0, 1}, s.started())
+		s.ask(8)
+		require.ElementsMatch(t, []int{3, 4}, s.started())
+		s.ack(1)
+		require.Empty(t, s.started(), "the first event of x is unfinished")
+		require.Equal(t, []int{0, 1}, s.ack(0))
+		require.Equal(t, []int{2}, s.started())
+	})
+}
+
+func TestConcurrencyGetsNoFurtherThanMaxAhead(t *testing.T) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
+		for range prefetch.MaxAhead {
+			s.add("", "", "x")
+		}
+		s.add("", "", "y")
+		s.add("", "", "z")
+		require.Equal(t, []int{0}, s.started())
+		s.ask(8)
+		require.Equal(t, []int{prefetch.MaxAhead}, s.started())
+		s.ack(0)
+		require.ElementsMatch(t, []int{1, prefetch.MaxAhead + 1}, s.started())
+	})
+}
+
+func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *testing.T) {
+	onKeyedShard(t, func(q *prefetch.Queue[keyed]) {
+		q.Nacked = func(k keyed, _ bool) bool { return k.entity == "rejected" }
+		q.Modified = func(k keyed) bool { return k.entity == "modified" }
+	}, func(t *testing.T, s *keyedShard) {
+		for _, entity := range []string{"kept", "rejected", "rejected", "modified"} {
+			s.add("", "", entity)
+		}
+		s.started()
+		s.ask(8)
+		s.started()
+		s.inFlight[0].Nack()
+		s.inFlight[1].Nack()
+		require.ElementsMatch(t, []int{0, 2}, s.started())
+		require.Equal(t, []int{0}, s.ack(0), "the broker has the nack, and must get no ack")
+		require.Empty(t, s.freed)
+
+		s.inFlight[3].Nack()
+		require.Empty(t, s.started())
+		require.True(t, s.hasReturned)
+		require.Error(t, s.inFlight[2].Context().Err())
+		require.Zero(t, s.PlacesInUse())
+	})
+}

@@ -1,0 +1,254 @@
+package middleware_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// Package prefetch tests the rules of NewPartitioning's Concurrency under random faults.
+
+// attemptLog is a middleware that records the event id of each attempt.
+type attemptLog struct {
+	mu  sync.Mutex
+	ids []string
+}
+
+func (l *attemptLog) record(next message.HandlerFunc) message.HandlerFunc {
+	return before(func(msg *message.Message) error {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.ids = append(l.ids, msg.Metadata["event_id"])
+		return nil
+	})(next)
+}
+
+func (l *attemptLog) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Join(l.ids, " ")
+}
+
+// eventsOfOrders returns events of as many orders. Their ids are the prefix with a number.
+func eventsOfOrders(prefix string, n int) (events []*message.Message) {
+	for i := range n {
+		events = append(events, orderEvent(fmt.Sprint(prefix, i), fmt.Sprint(prefix, i), "2"))
+	}
+	return events
+}
+
+func (r *failureRig) sendAll(prefix string, n int) {
+	r.shard.Add(0, eventsOfOrders(prefix, n)...)
+	time.Sleep(time.Second)
+}
+
+func (r *failureRig) concurrency(n int) message.HandlerMiddleware {
+	return r.partitioning(middleware.Concurrency(n))
+}
+
+func hasIDPrefix(msg *message.Message, prefix string) bool {
+	return strings.HasPrefix(msg.Metadata["event_id"], prefix)
+}
+
+// failsIfBad fails the events whose ids begin with "bad", and asks for the next attempt after a pause.
+func failsIfBad(err error, pause time.Duration) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		if hasIDPrefix(msg, "bad") {
+			return middleware.RetryAfter(err, pause)
+		}
+		return nil
+	}
+}
+
+func sleepsASecond(*message.Message) error {
+	time.Sleep(time.Second)
+	return nil
+}
+
+func TestFreePlaceGoesToAReturningMessageAndThenToTheShardsInTurn(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "one place", func(r *failureRig) {
+		broker, attempts := aheadtest.New(2), &attemptLog{}
+		r.router.AddMiddleware(r.handling(), r.concurrency(1), attempts.record, before(failsIfBad(&json.SyntaxError{}, 4500*time.Millisecond)))
+		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond)
+		r.run(r.router)
+		broker.Add(0, slices.Concat(eventsOfOrders("bad", 1), eventsOfOrders("a", 4))...)
+		time.Sleep(time.Millisecond)
+		broker.Add(1, eventsOfOrders("b", 3)...)
+		time.Sleep(8 * time.Second)
+		wantEqual(r, "bad0 a0 a1 b0 a2 b1 bad0 a3 b2", attempts.String())
+	})
+}
+
+func TestFailedMessagesStepAsideAsFarAsCompletedOnesHaveEarnedIt(t *testing.T) {
+	t.Parallel()
+	const places = 3
+	for name, test := range map[string]struct {
+		completed, started int
+		err                error
+	}{
+		"no permit":      {9, places, errNotYet},
+		"two permits":    {29, places + 2, errNotYet},
+		"few are saved":  {200, 2 * places, errNotYet},
+		"a wait":         {10, places + 1, deduplicator.ErrUnavailable},
+		"a data error":   {0, 100, &json.SyntaxError{}},
+		"a handler rest": {200, places, middleware.RestHandler(&json.SyntaxError{}, time.Second)},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(failsIfBad(test.err, 5*time.Second), chain{r.handling(), r.concurrency(places)})
+			r.sendAll("good", test.completed)
+			r.sendAll("bad", 150)
+			wantEqual(r, test.started, int(r.deliveries.Load())-test.completed)
+		})
+	}
+}
+
+func TestPermitIsTakenDuringAPauseAndKeptForLaterOnes(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "two places", func(r *failureRig) {
+		r.start(failsIfBad(errNotYet, time.Minute), chain{r.handling(), r.concurrency(2)})
+		r.sendAll("bad-first", 1)
+		r.sendAll("good", 10)
+		r.sendAll("bad-second", 1)
+		r.sendAll("early", 1)
+		wantEqual(r, 13, r.deliveries.Load())
+		time.Sleep(90 * time.Second)
+		r.sendAll("late", 1)
+		wantEqual(r, 14, r.deliveries.Load())
+	})
+}
+
+func TestOnlyMessagesThatTakeEffectEarnPermits(t *testing.T) {
+	t.Parallel()
+	filter := func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			if hasIDPrefix(msg, "filtered") {
+				return nil, nil
+			}
+			return next(msg)
+		}
+	}
+	for completed, started := range map[int]int32{9: 1, 10: 2} {
+		virtualFailures(t, fmt.Sprint(completed), func(r *failureRig) {
+			r.open(r.db, deduplicator.MaxTransactions(1)) // That leaves one of the eight places.
+			r.start(effect, chain{
+				r.handling(), r.concurrency(8), filter, r.deduplication(), r.staleRejection(), before(failsIfBad(errNotYet, time.Minute)),
+			})
+			for range 2 {
+				r.sendAll("filtered", 15)
+				r.sendAll("good", completed)
+			}
+			r.shard.Add(0, orderEvent("stale", "good0", "1"), orderEvent("unreadable", "good0", ""))
+			r.shard.Wait()
+			r.deliveries.Store(0)
+			r.sendAll("bad", 10)
+			wantEqual(r, started, r.deliveries.Load())
+			r.wantOutcome(completed, "unreadable")
+			wantEqual(r, 0, r.warnings("Concurrency"))
+		})
+	}
+}
+
+func TestEarlierMiddlewareThatAdmitsOneMessageDoesNotStopConcurrency(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "semaphore", func(r *failureRig) {
+		slot := make(chan struct{}, 1)
+		oneAtATime := func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				slot <- struct{}{}
+				defer func() { <-slot }()
+				return next(msg)
+			}
+		}
+		r.start(failsIfBad(&json.SyntaxError{}, time.Second), chain{oneAtATime, r.handling(), r.concurrency(2)})
+		r.sendAll("bad", 1)
+		r.sendAll("good", 5)
+		time.Sleep(30 * time.Second)
+		wantEqual(r, 6+5, r.calls.Load())
+		r.wantOutcome(0, "bad0")
+	})
+}
+
+func TestConcurrencyDoesNotReachTheSubscriptionOfAForwardingHandler(t *testing.T) {
+	t.Parallel()
+	for name, warnings := range map[string]int{"GoChannel": 0, "decorated GoChannel": 1} {
+		virtualFailures(t, name, func(r *failureRig) {
+			bus := gochannel.NewGoChannel(gochannel.Config{PreserveContext: true, BlockPublishUntilSubscriberAck: true}, nil)
+			var subscriber message.Subscriber = bus
+			if warnings > 0 {
+				subscriber = struct{ message.Subscriber }{bus}
+			}
+			r.router.AddConsumerHandler("second", "orders", subscriber, sleepsASecond).AddMiddleware(r.handling(), r.concurrency(8))
+			r.start(func(msg *message.Message) error { return bus.Publish("orders", msg) })
+			r.sendAll("good", 5)
+			time.Sleep(time.Millisecond)
+			wantEqual(r, 2, r.deliveries.Load())
+			r.shard.Wait()
+			wantEqual(r, warnings, len(r.log.Errors()))
+		})
+	}
+}
+
+func TestConcurrencyWarnsOnceOfWhatLimitsIt(t *testing.T) {
+	t.Parallel()
+	decode := before(func(msg *message.Message) error { msg.Metadata["order_id"] = msg.Metadata["event_id"]; return nil })
+	loseContext := before(func(msg *message.Message) error { msg.SetContext(context.Background()); return nil })
+	for warning, test := range map[string]struct {
+		earlier           func(r *failureRig) chain
+		obstacle, keyForm string
+		takes             time.Duration
+	}{
+		"needs middleware.NewFailureHandling": {earlier: func(*failureRig) chain { return nil }, keyForm: "%s", takes: 4 * time.Second},
+		"derive its context": {
+			earlier: func(r *failureRig) chain { return chain{loseContext, r.handling()} }, keyForm: "%s", takes: 4 * time.Second,
+		},
+		"no effect: a small prefetch": {obstacle: "a small prefetch", keyForm: "%s", takes: 4 * time.Second},
+		"runs alone in its shard":     {keyForm: "%.0s", takes: 4 * time.Second},
+		"can reorder":                 {keyForm: "other-%s", takes: time.Second},
+		"":                            {keyForm: "%s", takes: time.Second},
+	} {
+		virtualFailures(t, "warning: "+warning, func(r *failureRig) {
+			broker, earlier := aheadtest.New(1), chain{r.handling()}
+			if broker.Limits.Obstacle = test.obstacle; test.earlier != nil {
+				earlier = test.earlier(r)
+			}
+			r.router.AddMiddleware(append(earlier, decode, r.concurrency(8))...)
+			r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond)
+			r.run(r.router)
+			began := time.Now()
+			for _, id := range []string{"a", "b", "c", "d"} {
+				broker.Add(0, event(id, ordering.PartitionKeyMetadata, fmt.Sprintf(test.keyForm, id)))
+			}
+			broker.Wait()
+			wantEqual(r, test.takes, time.Since(began))
+			wantEqual(r, min(1, len(warning)), r.warnings(warning))
+			wantEqual(r, r.warnings(warning), len(r.log.Errors()))
+		})
+	}
+}
+
+func TestConcurrencyRunsAnEntityOfTwoShardsOneEventAtATime(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "a producer without keys", func(r *failureRig) {
+		broker, began := aheadtest.New(2), time.Now()
+		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond).AddMiddleware(r.handling(), r.concurrency(8))
+		r.run(r.router)
+		broker.Add(0, eventsOfOrders("a", 3)...)
+		broker.Add(1, eventsOfOrders("a", 3)...)
+		broker.Wait()
+		wantEqual(r, 2*time.Second, time.Since(began))
+	})
+}
