@@ -74,6 +74,27 @@ func TestOldKeysAreDeletedOnlyForTheHandlersOfTheirStore(t *testing.T) {
 	wantErrorIs(t, middleware.DeleteOldKeys(nil)(newRouter(t)), deduplicator.ErrInvalidOption)
 }
 
+func TestOldKeysAreDeletedForEveryHandlerOfAStore(t *testing.T) {
+	t.Parallel()
+	withVirtualClock(t, "", func(r *plainRig) {
+		r.open(r.db, keepFor(day))
+		payments := aheadtest.New(1)
+		r.router.AddConsumerHandler("payments", "orders", payments, effect)
+		r.router.AddPlugin(middleware.DeleteOldKeys(r.store))
+		r.consume(effect, r.deduplication())
+		payments.Add(0, event("1"))
+		payments.Wait()
+		r.accept(event("1"))
+		for range 2 {
+			r.addOldKey("stock", 2*day)
+			r.addOldKey("payments", 2*day)
+			time.Sleep(70 * time.Second)
+			r.want(0, "SELECT COUNT(*) FROM processed_messages WHERE message_key = 'old'")
+			r.want(2, "SELECT COUNT(*) FROM processed_messages")
+		}
+	})
+}
+
 func TestRetentionGetsAWarningOnlyIfNothingHasCleanedForDays(t *testing.T) {
 	t.Parallel()
 	for age, warnings := range map[time.Duration]int{3 * day: 0, 4 * day: 1} {
