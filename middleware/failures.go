@@ -18,6 +18,10 @@ import (
 // poisonAttempts take about 12 s. They are more than the plugin's, because nothing retries a poisoned message.
 const poisonAttempts = 6
 
+const warnMissedQueue = "watermill-amqp's publisher misses the queue of the poison topic %q, so dead letters are lost unless " +
+	"you have bound another queue: %s. Make the two configs agree, and use amqpshard.NewWatermillPublisher, " +
+	"with which a message waits until a queue takes its dead letter"
+
 // NewFailureHandling returns a middleware that retries a failed message, and then moves it to a poison queue. Where the
 // plugin would hold a message, this middleware poisons it. Add it first and once, in place of Watermill's Retry and
 // PoisonQueue. Under the plugin [Deduplicate] it needs [ReturnErrors].
@@ -44,7 +48,12 @@ const poisonAttempts = 6
 // Its options are [Retry] with MaxAttempts and ImmediateBackoff, [AckDeadline], [Observe] for a [FailureObserver],
 // [Handlers], [ExceptHandlers] and [Logger]. Another option or an invalid argument returns
 // [deduplicator.ErrInvalidOption]. So does watermill-amqp's own publisher, if it lacks confirms or a subscriber that
-// creates the queue. That publisher still loses a dead letter if the queue is deleted just before the publish.
+// creates the queue. That publisher still loses a dead letter that reaches no queue, as with another exchange than the
+// subscriber's. A warning says so if the two configs show it. Prefer amqpshard.NewWatermillPublisher, with which the
+// message waits instead.
+//
+// If a handler reads poisonTopic, pass its name to [ExceptHandlers] for the other middlewares. Deduplication would drop an
+// event's second dead letter, and a dead letter without a key or an entity would wait for ever.
 func NewFailureHandling(
 	store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber, poisonTopic string, opts ...Option,
 ) (message.HandlerMiddleware, error) {
@@ -83,6 +92,11 @@ func NewFailureHandling(
 	}
 	for _, warning := range handling.Subscriber.WarningsFor(c.ackDeadline) {
 		handling.Logger.Error("Check the set-up", errors.New(warning), nil)
+	}
+	if handling.PoisonQueue.Traits.DropsUnrouted {
+		if cause := routerbind.MissedQueue(publisher, subscriber, poisonTopic); cause != "" {
+			handling.Logger.Error("Check the set-up", fmt.Errorf(warnMissedQueue, poisonTopic, cause), nil)
+		}
 	}
 	handling.Subscriber.AckDeadline = cmp.Or(c.ackDeadline, handling.Subscriber.AckDeadline)
 	return handling.Middleware, nil

@@ -15,6 +15,7 @@ import (
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -233,4 +234,28 @@ func TestNoticeOfAClosedChannelIsNotPoisoned(t *testing.T) {
 		wantErrorIs(r, r.deliver(message.NewMessage("", nil)), context.Canceled)
 		r.wantOutcome(0)
 	})
+}
+
+func TestHandlerOfThePoisonTopicThatInheritsTheMiddlewaresGetsOneWarning(t *testing.T) {
+	t.Parallel()
+	except := middleware.ExceptHandlers("archive")
+	for name, test := range map[string]struct {
+		ofFailureHandling, ofOthers middleware.Option
+		warnings                    int
+	}{
+		"inherits all":        {nil, nil, 1},
+		"inherits the others": {except, nil, 1},
+		"excepted":            {nil, except, 0},
+		"named":               {nil, middleware.Handlers("archive"), 0},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			broker := aheadtest.New(1)
+			r.router.AddMiddleware(r.handling(test.ofFailureHandling), r.partitioning(test.ofOthers), r.deduplication(test.ofOthers))
+			r.router.AddConsumerHandler("archive", "poison", broker, failsWith(nil))
+			r.run(r.router)
+			broker.Add(0, orderEvent("1", "a", "1"), event("no entity"))
+			time.Sleep(time.Second)
+			wantEqual(r, test.warnings, r.warnings("ExceptHandlers"))
+		})
+	}
 }

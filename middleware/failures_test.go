@@ -333,6 +333,92 @@ func TestHandlerThatAlwaysTimesOutIsPoisoned(t *testing.T) {
 	})
 }
 
+func TestTimeoutWithACauseCounts(t *testing.T) {
+	t.Parallel()
+	limit := func(r *failureRig, msg *message.Message) {
+		ctx, cancel := context.WithTimeoutCause(msg.Context(), 10*time.Second, errNotYet)
+		r.Cleanup(cancel)
+		msg.SetContext(ctx)
+	}
+	for name, protect := range protections {
+		virtualFailures(t, name, func(r *failureRig) {
+			timeout := before(func(msg *message.Message) error { limit(r, msg); return nil })
+			r.start(awaitsItsContext, chain{r.handling(), timeout}, protect(r.plainRig))
+			r.send("1", 2*time.Minute)
+			r.wantOutcome(0, "1")
+			wantEqual(r, 6, r.calls.Load())
+		})
+	}
+	virtualFailures(t, "a decorator's, under the plugin", func(r *failureRig) {
+		r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(msg *message.Message) { limit(r, msg) }))
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1})))
+		r.start(awaitsItsContext)
+		r.send("1", time.Minute)
+		r.want(1, "SELECT COUNT(*) FROM held_messages")
+	})
+}
+
+func TestWordsOfABreakerMakeAMessageWaitOnlyIfTheyCanBeABreakers(t *testing.T) {
+	t.Parallel()
+	open, halfOpen := gobreaker.ErrOpenState.Error(), gobreaker.ErrTooManyRequests.Error()
+	for name, test := range map[string]struct {
+		payload, field, firstError, laterErrors string
+		poisoned                                []string
+	}{
+		"common words in the payload": {halfOpen, "", halfOpen, halfOpen, []string{"2"}},
+		"common words from elsewhere": {"", "", halfOpen, halfOpen, []string{"2"}},
+		"its words in the payload":    {open, "", open, open, []string{"2"}},
+		"its words in a field":        {"", open, open, open, []string{"2"}},
+		"an open breaker":             {halfOpen, "", open, open, nil},
+		"then half-open":              {"", "", open, halfOpen, nil},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			words := test.firstError
+			refuse := before(func(msg *message.Message) (err error) {
+				if msg.Metadata["event_id"] == "2" {
+					err, words = fmt.Errorf("check: %q", words), test.laterErrors
+				}
+				return err
+			})
+			r.start(effect, chain{r.handling(), refuse, r.deduplication()})
+			msg := event("2", "note", test.field)
+			msg.Payload = []byte(test.payload)
+			r.shard.Add(0, event("1"), msg)
+			time.Sleep(time.Minute)
+			r.wantOutcome(1, test.poisoned...)
+		})
+	}
+}
+
+func TestOutageAfterAHandlersOwnRollbackIsNoFailure(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"middlewares", "plugin"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			onPlain(t, func(base *plainRig) {
+				r := &failureRig{plainRig: base, poisoned: strictTopic(), down: base.outage()}
+				if mode == "plugin" {
+					r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+				} else {
+					r.router.AddMiddleware(r.handling(), r.deduplication())
+				}
+				r.start(func(msg *message.Message) error {
+					return inSavepoint(msg.Context(), middleware.Tx(msg.Context()), func() error {
+						if r.calls.Load() == 1 {
+							r.down.Store(true)
+							time.AfterFunc(300*time.Millisecond, func() { r.down.Store(false) })
+						}
+						return effect(msg)
+					})
+				})
+				r.shard.Add(0, event("1"))
+				r.shard.Wait()
+				r.wantOutcome(1)
+			})
+		})
+	}
+}
+
 func TestDoubtfulTimeoutsCountFromTheThirdOn(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "little time is left", func(r *failureRig) {

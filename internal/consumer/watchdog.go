@@ -59,7 +59,7 @@ func (w *watchdog) Restart() {
 func (w *watchdog) watch(deliveries []*delivery) {
 	for i, d := range deliveries {
 		if i == 0 || d.source != deliveries[i-1].source {
-			w.watches = append(w.watches, context.AfterFunc(d.ctx, func() { w.interrupt(context.Cause(d.ctx)) }))
+			w.watches = append(w.watches, context.AfterFunc(d.ctx, func() { w.interrupt(executor.Cause(d.ctx)) }))
 		}
 	}
 }

@@ -118,6 +118,12 @@ func (p *plainSession) abort(ctx context.Context, cause error) (committed bool, 
 		return false, err
 	}
 	committed, readErr := p.claimVisible(sqldb.Unlimited(ctx), db) // It uses the transaction's slot.
+	if readErr != nil {
+		if p.tx.store.isDown(ctx) { // A handler that rolls back on errors has only reacted to the outage.
+			return false, readErr
+		}
+		committed, readErr = p.claimVisible(sqldb.Unlimited(ctx), db) // The outage may have ended just now.
+	}
 	return committed || readErr != nil, err
 }
 

@@ -88,6 +88,9 @@ func (f *FailureHandling) Middleware(next message.HandlerFunc) message.HandlerFu
 func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 	ctx := msg.Context()
 	handler, hasPlugin := message.HandlerNameFromCtx(ctx), executor.PluginProtects(ctx)
+	if message.SubscribeTopicFromCtx(ctx) == s.PoisonQueue.Topic {
+		msg.SetContext(context.WithValue(ctx, poisonReaderKey{handler}, s.FailureHandling))
+	}
 	switch outer := tryOf(ctx); {
 	case !s.selects(handler):
 		outputs, err := s.next(msg)

@@ -1,6 +1,7 @@
 package plain
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -170,10 +171,27 @@ func (t *try) judge(returned error) verdict {
 
 // hasMetOpenBreaker also recognizes a breaker before the transaction whose error a middleware has rewritten. That breaker
 // leaves nothing in the context, and stays open for a while after an outage.
+//
+// Words that the error may have taken from the message prove nothing. Those of a half-open breaker are common, so they
+// count only after the message has met the open one.
 func (t *try) hasMetOpenBreaker(err error) bool {
 	wasTurnedAway := t.hasTransaction.Load() && t.transactionErr.Load() == nil
-	quotes := func(other error) bool { return strings.Contains(err.Error(), other.Error()) }
-	return isBreakerOpen(err) || wasTurnedAway && (quotes(gobreaker.ErrOpenState) || quotes(gobreaker.ErrTooManyRequests))
+	quotes := func(other error) bool {
+		return wasTurnedAway && strings.Contains(err.Error(), other.Error()) && !mentions(t.arrived, other.Error())
+	}
+	isOpen := isBreakerOpen(err) || quotes(gobreaker.ErrOpenState)
+	t.sawOpenBreaker = t.sawOpenBreaker || isOpen
+	return isOpen || t.sawOpenBreaker && quotes(gobreaker.ErrTooManyRequests)
+}
+
+// mentions ignores the reason for which a requeued message was poisoned, which its producer has not written.
+func mentions(msg *message.Message, words string) bool {
+	for field, value := range msg.Metadata {
+		if field != envelope.PoisonedReason && strings.Contains(value, words) {
+			return true
+		}
+	}
+	return bytes.Contains(msg.Payload, []byte(words))
 }
 
 func mayHaveTakenEffect(err error) bool {

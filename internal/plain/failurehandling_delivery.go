@@ -49,6 +49,8 @@ type delivery struct {
 	hasPermit bool
 	verdict   verdict // Of the last attempt.
 
+	sawOpenBreaker bool // See [try.hasMetOpenBreaker].
+
 	httpStatus routerbind.HTTPStatus // What the last attempt has set on its copy.
 
 	waitsFor  waitReason
@@ -119,7 +121,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		}
 		// A HandlerTimeout starts anew after each pause, but a wait uses up part of an ack deadline.
 		hasWaited := d.lastPause > 0 || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
-		wasCutShort := hasWaited && errors.Is(context.Cause(ctx), context.DeadlineExceeded)
+		wasCutShort := hasWaited && errors.Is(executor.Cause(ctx), context.DeadlineExceeded)
 		if !v.isPermanent && (isEnding(ctx) || wasCutShort) {
 			return nil, false
 		}

@@ -1,6 +1,7 @@
 package plain
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"regexp"
@@ -72,4 +73,20 @@ func (q *PoisonQueue) deadLetter(msg *message.Message, reason string) *message.M
 		}
 	}
 	return letter
+}
+
+const warnPoisonReader = "the handler reads the poison topic behind this library's middlewares, which drop an event's " +
+	"second dead letter as a duplicate or as stale, and let one without a key or an entity wait for ever: " +
+	"pass its name to middleware.ExceptHandlers for each of them"
+
+// poisonReaderKey is the context key of the [FailureHandling] whose poison topic the handler reads.
+type poisonReaderKey struct{ handler string }
+
+// warnOfPoisonReader is for a handler's first message. A handler that the option Handlers names is meant to have the
+// middleware. The failure handling logs the warning, so that several middlewares give only one.
+func (c *Common) warnOfPoisonReader(ctx context.Context) {
+	handler := message.HandlerNameFromCtx(ctx)
+	if f, ok := ctx.Value(poisonReaderKey{handler}).(*FailureHandling); ok && len(c.Handlers) == 0 {
+		f.warn(handler, warnPoisonReader)
+	}
 }

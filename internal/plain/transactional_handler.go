@@ -152,7 +152,7 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 		return err
 	}
 	ctx, wasLate := msg.Context(), isLate(msg)
-	h.failures.checkCallers(ctx)
+	h.failures.checkCallers(ctx, &h.Common)
 	async.GrowStack() // The Router starts a goroutine for each message.
 	t := tryOf(ctx)
 	t.fitPlacesTo(h.Policy.Store, h.failures.warn)

@@ -73,8 +73,9 @@ type failedMessage struct {
 
 // checkCallers looks once at the earlier middlewares. It only warns of Watermill's Deduplicator, because that would drop
 // the redelivery of each message that is refused.
-func (f *failures) checkCallers(ctx context.Context) {
+func (f *failures) checkCallers(ctx context.Context, middleware *Common) {
 	f.callersCheck.Do(func() {
+		middleware.warnOfPoisonReader(ctx)
 		callers := readStack().all
 		if slices.Contains(callers, "Deduplicator") {
 			f.warn(warnDeduplicator)

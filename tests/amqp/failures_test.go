@@ -1,17 +1,23 @@
 package amqp_test
 
 import (
+	"errors"
+	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -46,6 +52,55 @@ func TestWatermillsPublisherStoresADeadLetterAfterItsQueueWasDeleted(t *testing.
 		fails := func(*message.Message) ([]*message.Message, error) { return nil, middleware.Permanent(errBroken) }
 		testdb.Must(handling(fails)(newMessage("a", "dead")))(s)
 		poison.take(poison.subscribe(poison.watermillSubscriber(config)), "dead")
+	})
+}
+
+// The broker decides which of these set-ups lose the dead letter.
+func TestWatermillsPublisherGetsAWarningExactlyIfItMissesThePoisonQueue(t *testing.T) {
+	onService(t, func(s *service) {
+		constant := func(name string) func(string) string { return func(string) string { return name } }
+		for i, test := range []struct{ kind, bindingKey, exchange, routingKey string }{
+			{"fanout", "a", "own", "b"}, {"fanout", "", "other", ""}, {"fanout", "", "default", "queue"}, {"fanout", "", "default", "a"},
+			{"direct", "a", "own", "a"}, {"direct", "#", "own", "a"},
+			{"topic", "a.*", "own", "a.b"}, {"topic", "a.*", "own", "a.b.c"}, {"topic", "#.a.#", "own", "a"}, {"topic", "a.#", "own", "ab"},
+			{"topic", "#", "own", ""}, {"topic", "*", "own", ""}, {"topic", "", "own", ""},
+		} {
+			name, log := fmt.Sprint(s.topic, ".", i), logs.NewRecorder()
+			names := strings.NewReplacer("own", name, "other", name+".other", "default", "", "queue", name)
+			config := stock.NewDurablePubSubConfig(s.url, constant(name))
+			config.Exchange.Type, config.QueueBind.GenerateRoutingKey = test.kind, constant(test.bindingKey)
+			var subscriber message.Subscriber
+			if _, subscriber = s.unchangedClients(config); i%3 == 1 {
+				subscriber = testdb.Must(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(s)
+			}
+			config.Exchange.GenerateName = constant(names.Replace(test.exchange))
+			config.Publish.GenerateRoutingKey, config.Publish.ConfirmDelivery = constant(names.Replace(test.routingKey)), true
+			publisher, _ := s.unchangedClients(config)
+			testdb.Must(middleware.NewFailureHandling(nil, publisher, subscriber, name, middleware.Logger(log)))(s)
+
+			require.NoError(s, publisher.Publish(name, newMessage("a", "dead")))
+			channel := testdb.Must(publisher.Connection().Channel())(s)
+			stored := testdb.Must(channel.QueueDelete(name, false, false, false))(s)
+			require.NoError(s, errors.Join(channel.ExchangeDelete(name, false, false), channel.ExchangeDelete(name+".other", false, false)))
+			require.Len(s, log.Errors(), 1-stored, "%+v", test)
+		}
+	})
+}
+
+func TestMissedPoisonQueueIsRecognizedBehindShards(t *testing.T) {
+	onService(t, func(s *service) {
+		config := stock.NewDurablePubSubConfig(s.url, stock.GenerateQueueNameTopicName)
+		config.Exchange.Type, config.QueueBind.GenerateRoutingKey = "direct", stock.GenerateQueueNameTopicName
+		config.Publish.GenerateRoutingKey = stock.GenerateQueueNameConstant("poison")
+		publisher, _ := s.unchangedClients(config)
+		config = amqpshard.WithConsistentHash(config, "stock", 2)
+		hashed := testdb.Must(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(s)
+		require.Empty(s, routerbind.MissedQueue(publisher, hashed, "poison"))
+		require.Contains(s, routerbind.MissedQueue(publisher, hashed, "other"), "routing key")
+
+		toQueues, _ := s.unchangedClients(stock.NewDurableQueueConfig(s.url))
+		require.Empty(s, routerbind.MissedQueue(publisher, &amqpshard.Subscriber{}, "poison"))
+		require.Contains(s, routerbind.MissedQueue(toQueues, &amqpshard.Subscriber{}, "poison"), "exchange")
 	})
 }
 
@@ -89,6 +144,30 @@ func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *te
 		s.backlog(config, 1, 1)
 		require.NoError(s, s.result(handled))
 		start(func(*message.Message) error { handled <- nil; return nil })
+		require.NoError(s, s.result(handled))
+	})
+}
+
+func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T) {
+	onService(t, func(s *service) {
+		config, handled := s.plain(nil), make(chan error, 1)
+		config.Consume.Qos.PrefetchCount = 10
+		var first string
+		var began time.Time
+		var afterOutage sync.Once
+		router := s.router(middleware.ReturnErrors())
+		router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), func(msg *message.Message) error {
+			if first == "" {
+				first, began = msg.UUID, time.Now()
+			}
+			if time.Since(began) < 3*time.Second { // A message would be handed back after a second.
+				return deduplicator.ErrUnavailable
+			}
+			afterOutage.Do(func() { assert.Equal(s, first, msg.UUID); handled <- nil })
+			return nil
+		})
+		routers.Run(s, router)
+		s.backlog(config, 1, 10)
 		require.NoError(s, s.result(handled))
 	})
 }

@@ -1,0 +1,127 @@
+package routerbind
+
+import (
+	"cmp"
+	"fmt"
+	"net/url"
+	"reflect"
+	"strings"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+// amqpRoute is where a watermill-amqp config sends the messages of a topic, or from where its queue gets them.
+type amqpRoute struct {
+	virtualHost   string // "" if it is unknown
+	exchange, key string
+
+	// These are a subscriber's. The queue is empty if it has shards.
+	queue, exchangeType string
+}
+
+// MissedQueue says why what watermill-amqp's publisher sends to a topic does not reach the queue that sub creates for that
+// topic. It returns "" unless the two configs show that.
+func MissedQueue(pub message.Publisher, sub message.Subscriber, topic string) string {
+	sent, knowsPublisher := publishedRoute(pub, topic)
+	bound, knowsSubscriber := boundRoute(sub, topic)
+	switch {
+	case !knowsPublisher || !knowsSubscriber:
+	case sent.virtualHost != "" && bound.virtualHost != "" && sent.virtualHost != bound.virtualHost:
+		return fmt.Sprintf("it publishes in the virtual host %q, and the queue is in %q", sent.virtualHost, bound.virtualHost)
+	case sent.exchange == "" && bound.queue != "": // The default exchange routes to every queue by its name.
+		if sent.key != bound.queue {
+			return fmt.Sprintf("it uses the default exchange with the routing key %q, and the queue is %q", sent.key, bound.queue)
+		}
+	case sent.exchange != bound.exchange:
+		return fmt.Sprintf("it publishes to the exchange %q, and the queue is bound to %q", sent.exchange, bound.exchange)
+	case bound.exchangeType == "direct" && sent.key != bound.key,
+		bound.exchangeType == "topic" && !matchesPattern(wordsOf(bound.key), wordsOf(sent.key)):
+		return fmt.Sprintf("its routing key is %q, and the queue is bound with %q", sent.key, bound.key)
+	}
+	return ""
+}
+
+func publishedRoute(pub message.Publisher, topic string) (_ amqpRoute, isKnown bool) {
+	for layer := range layers(pub, decorated[message.Publisher]) {
+		if config := nestedField(layer, "config"); isAMQPConfig(config) {
+			route := exchangeOf(config, topic)
+			route.key = generate(nestedField(config, "Publish", "GenerateRoutingKey"), topic)
+			return route, true
+		}
+	}
+	return amqpRoute{}, false
+}
+
+// shardedTopology is the topology builder of amqpshard.WithConsistentHash.
+type shardedTopology interface{ UnshardedQueue(topic string) string }
+
+// boundRoute does not know the bindings of a user's own topology builder.
+func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool) {
+	for layer := range layers(sub, decorated[message.Subscriber]) {
+		config := nestedField(layer, "config")
+		switch layer.Type().String() {
+		case "amqpshard.Subscriber":
+			return amqpRoute{exchange: topic}, true
+		case "amqpshard.WatermillSubscriber":
+			config = nestedField(layer, "stock")
+		}
+		builder := nestedField(config, "TopologyBuilder")
+		if !isAMQPConfig(config) || !builder.IsValid() {
+			continue
+		}
+		route := exchangeOf(config, topic)
+		route.queue = generate(nestedField(config, "Queue", "GenerateName"), topic)
+		boundAs, field := route.queue, config.FieldByName("TopologyBuilder")
+		sharded, hasShards := reflect.TypeAssert[shardedTopology](reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem())
+		if hasShards {
+			route.queue, boundAs = "", sharded.UnshardedQueue(topic)
+		}
+		if strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v2/") { // Other versions may derive the key from the topic.
+			route.key = generate(nestedField(config, "QueueBind", "GenerateRoutingKey"), boundAs)
+			route.exchangeType = nestedField(config, "Exchange", "Type").String()
+		}
+		return route, hasShards || strings.HasPrefix(builder.Type().PkgPath(), amqpModule)
+	}
+	return amqpRoute{}, false
+}
+
+func isAMQPConfig(config reflect.Value) bool {
+	return config.CanAddr() && strings.HasPrefix(config.Type().PkgPath(), amqpModule)
+}
+
+func exchangeOf(config reflect.Value, topic string) amqpRoute {
+	route := amqpRoute{exchange: generate(nestedField(config, "Exchange", "GenerateName"), topic)}
+	if name := nestedField(config, "Connection", "AmqpConfig", "Vhost"); name.Kind() == reflect.String {
+		route.virtualHost = name.String()
+	}
+	if uri, err := url.Parse(nestedField(config, "Connection", "AmqpURI").String()); err == nil && uri.Host != "" {
+		route.virtualHost = cmp.Or(route.virtualHost, strings.TrimPrefix(uri.Path, "/"), "/")
+	}
+	return route
+}
+
+// generate calls one of a config's functions for names. It returns "" if there is none.
+func generate(field reflect.Value, argument string) string {
+	if !field.CanAddr() || !field.Type().ConvertibleTo(reflect.TypeFor[func(string) string]()) || field.IsNil() {
+		return ""
+	}
+	return (*(*func(string) string)(field.Addr().UnsafePointer()))(argument)
+}
+
+func wordsOf(key string) []string {
+	if key == "" {
+		return nil
+	}
+	return strings.Split(key, ".")
+}
+
+// matchesPattern follows a topic exchange, in whose bindings "*" stands for one word, and "#" for any number of words.
+func matchesPattern(pattern, words []string) bool {
+	switch {
+	case len(pattern) == 0:
+		return len(words) == 0
+	case pattern[0] == "#":
+		return matchesPattern(pattern[1:], words) || len(words) > 0 && matchesPattern(pattern, words[1:])
+	}
+	return len(words) > 0 && (pattern[0] == "*" || pattern[0] == words[0]) && matchesPattern(pattern[1:], words[1:])
+}
