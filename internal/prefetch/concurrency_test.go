@@ -95,8 +95,9 @@ func fetchedOf(msg *message.Message) *fetched { return msg.Context().Value(fetch
 type world struct {
 	*testing.T
 	prefetch.Subscription
-	random *rand.Rand
-	limit  int
+	subscriptions prefetch.Subscriptions
+	random        *rand.Rand
+	limit         int
 
 	mu        sync.Mutex
 	shards    []*shardLog
@@ -162,6 +163,8 @@ func (w *world) run() {
 		isDone = w.inspect(step < 60 && w.random.IntN(12) == 0)
 		w.expect(step < 2000, "a message never ends")
 	}
+	w.subscriptions.Close() // First, because a closing Router makes new messages wait for a mutex, which stops the clock.
+	time.Sleep(time.Second)
 	stop()
 	w.expect(w.PlacesInUse() == 0, "a place has leaked")
 	for _, r := range w.byID {
@@ -278,7 +281,7 @@ func (w *world) Close() error { return nil }
 
 // Subscribe allows an attempt little more time than it needs.
 func (w *world) Subscribe(ctx context.Context, topic string) (_ <-chan *message.Message, err error) {
-	ctx, w.Subscription, err = new(prefetch.Subscriptions).Begin(ctx, topic, longestAttempt+time.Millisecond)
+	ctx, w.Subscription, err = w.subscriptions.Begin(ctx, topic, longestAttempt+time.Millisecond)
 	w.Patience, w.Logger = longestAttempt/2, watermill.NopLogger{}
 	var readers sync.WaitGroup
 	for shard := range w.shards {
