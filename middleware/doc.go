@@ -11,8 +11,8 @@
 // queue. [NewPartitioning] runs different entities at once, and each entity's events in order. Add [NewStaleRejection]
 // to a handler whose events carry their entity's whole state. A handler that returns messages needs [Outbox].
 //
-// These four are called the plain middlewares. Add your own directly after the failure handling, since what follows the
-// deduplication runs inside its transaction. Keys are stored per handler name, so services that share tables need
+// These four are called the plain middlewares. Add your own just before the deduplication, since what follows
+// it runs inside its transaction. Keys are stored per handler name, so services that share tables need
 // different names. The package's example is the whole set-up. See docs/guides/middlewares.md.
 //
 // # The plugin

@@ -88,7 +88,7 @@ func Example() {
 	product, version := ordering.FromMetadata("product"), ordering.VersionFromMetadata("version")
 	router.AddMiddleware(
 		orExit(middleware.NewFailureHandling(store, publisher, subscriber, "events.stock.poison")),
-		watermillmw.Timeout(30*time.Second), // for each attempt; your own middlewares go here too
+		watermillmw.Timeout(30*time.Second), // for each attempt
 		orExit(middleware.NewPartitioning(product, middleware.Concurrency(16))),
 		orExit(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
