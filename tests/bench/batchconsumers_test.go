@@ -33,6 +33,7 @@ func BenchmarkUsage(b *testing.B) {
 	for name, config := range map[string]workload.Config{
 		"hand-written": {Mode: workload.HandWritten}, "middleware": {Mode: workload.Middleware},
 		"single": {}, "batch": batched, "batch-by-hand": batchesByHand,
+		"readme-with": readme, "readme-without": readmeOnePerShard,
 	} {
 		b.Run(name, func(b *testing.B) {
 			t := startTrial(b, from, config)

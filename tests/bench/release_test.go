@@ -18,8 +18,8 @@ func earlierRelease() baseline.Release {
 	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5Fourth)
 }
 
-// BenchmarkRelease finds regressions: today's code and an earlier release take turns on each set-up that has a figure in
-// the README. It reports today's rate, and the service's processor time per message, as ratios to the release's. The
+// BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.
+// It reports today's rate, and the service's processor time per message, as ratios to the release's. The
 // manual does not publish these figures.
 func BenchmarkRelease(b *testing.B) {
 	compare := func(name string, config workload.Config, partitions, backlog int) {
@@ -37,6 +37,13 @@ func BenchmarkRelease(b *testing.B) {
 			config := singles[name]
 			config.Distance = place.distance
 			compare(place.name+"-"+name, config, place.partitions, place.backlog)
+		}
+	}
+	if earlierRelease().AtLeast(baseline.Format5Fourth) { // This is the set-up of that release's README.
+		for _, place := range readmePlaces {
+			config := readmeOnePerShard
+			config.Distance, config.StaleOnRouter = place.distance, true
+			compare(place.name+"-readme", config, place.partitions, place.backlog)
 		}
 	}
 	slow := concurrent

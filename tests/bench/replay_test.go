@@ -50,24 +50,37 @@ func compareReplays(b *testing.B, run replay) {
 }
 
 func replayFromKafka(b *testing.B, from *topic, config workload.Config) replay {
-	first := grouped
-	first.MariaDB = config.MariaDB
-	original := startTrial(b, from, first)
-	original.drain()
-	original.stop()
+	original := consumeOnce(b, from, config.MariaDB)
 	return func(mode workload.Mode) float64 {
-		config.Mode, config.Replayed = mode, from.healthy
-		t := newTrial(b, from, config)
-		defer func() { _ = t.db.Close() }() // The idle connections of all rounds would add up.
-		testdb.Must(deduplicator.Open(b.Context(), t.db))(b)
-		schema := original.config.Group // A trial's schema and consumer group have the same name.
-		testdb.Exec(b, t.db, "INSERT INTO processed_messages SELECT * FROM "+schema+".processed_messages")
-		t.service = startService(b, t.config)
-		defer t.stop()
-		rate := t.service.number()
-		require.Zero(b, t.count(countEffects)+t.count("SELECT COUNT(*) FROM held_messages"), "duplicates applied or held")
-		return rate
+		config.Mode = mode
+		return original.replay(config)
 	}
+}
+
+// consumeOnce returns a finished trial that has the keys of a whole topic.
+func consumeOnce(b *testing.B, from *topic, onMariaDB bool) *trial {
+	config := grouped
+	config.MariaDB = onMariaDB
+	t := startTrial(b, from, config)
+	defer t.stop()
+	t.drain()
+	return t
+}
+
+// replay reads the topic of t again, in a new trial with the keys of t. It returns the duplicates a second.
+func (t *trial) replay(config workload.Config) float64 {
+	b := t.b
+	config.Replayed = t.topic.healthy
+	again := newTrial(b, t.topic, config)
+	defer func() { _ = again.db.Close() }() // The idle connections of all rounds would add up.
+	testdb.Must(deduplicator.Open(b.Context(), again.db))(b)
+	schema := t.config.Group // A trial's schema and consumer group have the same name.
+	testdb.Exec(b, again.db, "INSERT INTO processed_messages SELECT * FROM "+schema+".processed_messages")
+	again.service = startService(b, again.config)
+	defer again.stop()
+	rate := again.service.number()
+	require.Zero(b, again.count(countEffects)+again.count("SELECT COUNT(*) FROM held_messages"), "duplicates applied or held")
+	return rate
 }
 
 // replayOnSQLite uses a broker in memory. It has one shard, or the hand-written code would mostly wait for the write lock.

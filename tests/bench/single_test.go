@@ -9,12 +9,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// places says how far away the database is, and which backlog lasts a few seconds there.
-var places = []struct {
+// place says how far away the database is, and which backlog lasts a few seconds there.
+type place struct {
 	name                string
 	distance            time.Duration
 	partitions, backlog int
-}{
+}
+
+var places = []place{
 	{"distant", time.Millisecond, 4, 2000}, // With more partitions, the processors would be the limit.
 	{"loopback", 0, shards, 10_000},
 }

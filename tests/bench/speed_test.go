@@ -148,6 +148,17 @@ func BenchmarkHeap(b *testing.B) {
 	}
 }
 
+// compareHeaps reports the heap on one shard of each broker, with a backlog and with ten times that backlog. Even the
+// smaller ones exceed the read-ahead.
+func compareHeaps(b *testing.B, config workload.Config, newQueue func(*testing.B) *topic) {
+	for _, times := range []int{1, 10} {
+		kafka := newKafkaTopic(b, 1).fill(&workload.Stream{}, times*scaled(b, 100_000))
+		b.ReportMetric(peakHeap(b, kafka, config), fmt.Sprintf("MiB-kafka-%dx", times))
+		rabbitMQ := newQueue(b).fill(&workload.Stream{}, times*scaled(b, 10_000))
+		b.ReportMetric(peakHeap(b, rabbitMQ, config), fmt.Sprintf("MiB-rabbitmq-%dx", times))
+	}
+}
+
 func peakHeap(b *testing.B, from *topic, config workload.Config) (mebibytes float64) {
 	t := startTrial(b, from, config)
 	defer t.stop()

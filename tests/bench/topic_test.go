@@ -26,7 +26,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-const shards = 16
+const (
+	shards       = 16
+	publishChunk = 10_000
+)
 
 // topic is a topic on a real broker, which is deleted after the benchmark.
 type topic struct {
@@ -36,13 +39,15 @@ type topic struct {
 }
 
 func (t *topic) fill(stream *workload.Stream, healthy int) *topic {
-	const chunk = 10_000
-	for left := healthy; left > 0; left -= chunk {
-		t.publish(stream.Next(min(left, chunk))...)
+	for left := healthy; left > 0; left -= publishChunk {
+		t.publish(stream.Next(min(left, publishChunk))...)
 	}
 	t.healthy += healthy
 	return t
 }
+
+// beforeTail is the number of healthy messages after which the first shards run empty.
+func (t *topic) beforeTail() int { return t.healthy * 8 / 10 }
 
 // kafkaBacklog returns a topic with that many healthy messages of uniform keys.
 func kafkaBacklog(b *testing.B, partitions, messages int) *topic {
@@ -56,10 +61,11 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 		kgo.ProducerBatchMaxBytes(32<<10), kgo.ProducerBatchCompression(kgo.NoCompression())))(b)
 	subscriber := testdb.Must(kafkashard.NewSubscriber(kafkashard.Config{Brokers: brokers, Group: name, Shards: partitions}, nil))(b)
 	require.NoError(b, errors.Join(subscriber.SubscribeInitialize(name), subscriber.Close()))
+	address := workload.Topic{Kafka: brokers, Name: name, Shards: partitions}
 	b.Cleanup(func() {
 		defer client.Close()
 		request := kmsg.NewPtrDeleteTopicsRequest()
-		request.Topics = []kmsg.DeleteTopicsRequestTopic{{Topic: &name}}
+		request.Topics = []kmsg.DeleteTopicsRequestTopic{{Topic: &name}, {Topic: new(address.Poison())}}
 		testdb.Must(request.RequestWith(context.WithoutCancel(b.Context()), client))(b)
 	})
 	publish := func(messages ...*message.Message) {
@@ -73,18 +79,24 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 		}
 		require.NoError(b, client.ProduceSync(b.Context(), records...).FirstErr())
 	}
-	return &topic{address: workload.Topic{Kafka: brokers, Name: name, Shards: partitions}, publish: publish}
+	return &topic{address: address, publish: publish}
 }
 
 // newRabbitTopic returns a topic for one run. A hand-written consumer gets Watermill's default: durable classic queues.
 func newRabbitTopic(b *testing.B, mode workload.Mode) *topic {
+	if mode != workload.HandWritten {
+		return newRabbitShards(b, shards)
+	}
 	return declareRabbitTopic(b, shards, func(address workload.Topic, channel *amqp091.Channel) {
-		if mode == workload.HandWritten {
-			for shard := range shards {
-				testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
-			}
-			return
+		for shard := range shards {
+			testdb.Must(channel.QueueDeclare(address.Queue(shard), true, false, false, false, nil))(b)
 		}
+	})
+}
+
+// newRabbitShards returns a topic for one run, with the queues of amqpshard.
+func newRabbitShards(b *testing.B, shards int) *topic {
+	return declareRabbitTopic(b, shards, func(address workload.Topic, _ *amqp091.Channel) {
 		config := amqpshard.Config{URLs: []string{address.AMQP}, Group: workload.AMQPGroup, Shards: shards}
 		subscriber := testdb.Must(amqpshard.NewSubscriber(config, nil))(b)
 		require.NoError(b, errors.Join(subscriber.SubscribeInitialize(address.Name), subscriber.Close()))
@@ -104,6 +116,7 @@ func declareRabbitTopic(b *testing.B, shards int, declare func(workload.Topic, *
 	connection := testdb.Must(amqp091.Dial(address.AMQP))(b)
 	b.Cleanup(func() {
 		rabbitmq.Drop(b, address.AMQP, address.Name, shards, workload.AMQPGroup)
+		rabbitmq.Drop(b, address.AMQP, address.Poison(), shards, workload.AMQPGroup)
 		require.NoError(b, connection.Close())
 	})
 	channel := testdb.Must(connection.Channel())(b)

@@ -37,9 +37,12 @@ func scaled[N int | time.Duration](b *testing.B, n N) N {
 
 func rounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 3))) }
 
-// headlineRounds is for the figures that the README repeats. Nine rounds are the fewest whose interval leaves out the
+// headlineRounds is for the main comparisons. Nine rounds are the fewest whose interval leaves out the
 // best and the worst one.
 func headlineRounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 9))) }
+
+// longRounds is for runs that take many seconds each.
+func longRounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 1))) }
 
 // trial is one run of the service, on new tables and as a new consumer group.
 type trial struct {

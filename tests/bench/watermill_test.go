@@ -3,7 +3,6 @@
 package bench_test
 
 import (
-	"fmt"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
@@ -45,12 +44,5 @@ func BenchmarkWatermill(b *testing.B) {
 			contender{"batch", "hand-written", draining(b, kafkaBacklog(b, shards, batchedBacklog), onWatermill(batched))},
 		)
 	})
-	b.Run("heap", func(b *testing.B) { // Even the smaller backlogs exceed the read-ahead.
-		for _, times := range []int{1, 10} {
-			kafka := newKafkaTopic(b, 1).fill(&workload.Stream{}, times*scaled(b, 100_000))
-			b.ReportMetric(peakHeap(b, kafka, onWatermill(slow)), fmt.Sprintf("MiB-kafka-%dx", times))
-			rabbitMQ := newRabbitQueue(b).fill(&workload.Stream{}, times*scaled(b, 10_000))
-			b.ReportMetric(peakHeap(b, rabbitMQ, onWatermill(slow)), fmt.Sprintf("MiB-rabbitmq-%dx", times))
-		}
-	})
+	b.Run("heap", func(b *testing.B) { compareHeaps(b, onWatermill(slow), newRabbitQueue) })
 }

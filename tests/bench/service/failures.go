@@ -1,4 +1,4 @@
-//go:build !released
+//go:build !nofailurehandling
 
 package main
 
@@ -21,7 +21,7 @@ import (
 // is not created.
 func (s *service) wholeSetUp() []message.HandlerMiddleware {
 	publisher := must(kafka.NewPublisher(kafkashard.PublisherConfig(s.config.Topic.Kafka), watermill.NopLogger{}))
-	poisonTopic, version := s.config.Topic.Name+".poison", ordering.VersionFromMetadata("version")
+	poisonTopic, version := s.config.Topic.Poison(), ordering.VersionFromMetadata("version")
 	timeout, partitioning := watermillmw.Timeout(30*time.Second), must(middleware.NewPartitioning(entityOf))
 	deduplication := func(options ...middleware.Option) message.HandlerMiddleware {
 		return must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), options...))

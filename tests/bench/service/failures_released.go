@@ -1,9 +1,15 @@
-//go:build released
+//go:build nofailurehandling
 
 package main
 
-import "github.com/ThreeDotsLabs/watermill/message"
+import (
+	"context"
 
-func (s *service) wholeSetUp() []message.HandlerMiddleware {
-	panic("failure handling is not compared with earlier releases")
-}
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+const noFailureHandling = "this release has no NewFailureHandling"
+
+func (s *service) wholeSetUp() []message.HandlerMiddleware { panic(noFailureHandling) }
+func (s *service) runReadme(context.Context)               { panic(noFailureHandling) }
+func (s *service) healthyRate(context.Context) float64     { panic(noFailureHandling) }

@@ -1,6 +1,6 @@
 // Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. That takes the build tag "released", and before
-// format 5 also "baseline".
+// earlier releases, so that two versions can run the same program. Releases without NewFailureHandling need the build
+// tag "nofailurehandling", and those before format 5 also "baseline".
 package main
 
 import (
@@ -57,6 +57,10 @@ func (s *service) run(ctx context.Context) {
 		s.runOnWatermillsClient(ctx, s.withDeduplication())
 	case workload.FailureHandling, workload.WatermillsRetry:
 		s.runOnWatermillsClient(ctx, s.sellProtected, s.wholeSetUp()...)
+	case workload.Readme:
+		s.runReadme(ctx)
+	case workload.LoadOnMiddlewares, workload.LoadOnPlugin:
+		fmt.Println(s.healthyRate(ctx))
 	case workload.HandWritten:
 		s.runOnWatermillsClient(ctx, s.deduplicateByHand)
 	case workload.BatchConsumer:

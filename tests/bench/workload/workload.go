@@ -33,8 +33,18 @@ const (
 	FailureHandling Mode = "failure handling"  // NewFailureHandling comes first.
 	WatermillsRetry Mode = "watermill's retry" // Watermill's PoisonQueue and Retry come first.
 
+	// Readme is the README's four middlewares on the clients of broker.Open.
+	Readme Mode = "readme"
+
 	// BatchConsumer reads Kafka without Watermill, in batches of Groups. With RejectStale it writes keys and versions.
 	BatchConsumer Mode = "batch consumer"
+)
+
+// The modes that consume a [Load] with the clients of broker.Open. They print the healthy events a second, once Size of
+// them are handled or Limit has passed.
+const (
+	LoadOnMiddlewares Mode = "load on middlewares" // Failure handling, Timeout, partitioning and deduplication.
+	LoadOnPlugin      Mode = "load on plugin"      // Deduplicate with KeepOrder.
 )
 
 // The modes that measure the outbox. They print one number.
@@ -69,6 +79,7 @@ type Config struct {
 	OwnVersion  bool // In the mode HandWritten, the handler's own UPDATE checks the version.
 
 	SeparateStale bool // In the mode FailureHandling, NewStaleRejection takes the place of the option RejectStale.
+	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
 
 	Wait         time.Duration // What the handler waits in its transaction.
 	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
@@ -78,7 +89,7 @@ type Config struct {
 	Replayed int // Print the rate at which this many messages were handled, since duplicates have no effect to count.
 
 	Size  int
-	Limit time.Duration // Of OutboxRefused.
+	Limit time.Duration // Of OutboxRefused, and of a Load.
 }
 
 // Topic is a topic on Kafka, or on RabbitMQ if AMQP is set.
@@ -98,6 +109,9 @@ func (t Topic) QueueConfig() amqp.Config {
 	config.Queue.GenerateName = amqp.GenerateQueueNameConstant(t.Queue(0))
 	return config
 }
+
+// Poison returns the name of the poison topic.
+func (t Topic) Poison() string { return t.Name + ".poison" }
 
 // Queue returns the name of a shard's queue on RabbitMQ.
 func (t Topic) Queue(shard int) string { return fmt.Sprintf("%s.%s.%03d", t.Name, AMQPGroup, shard) }
