@@ -3,6 +3,7 @@ package runbooks_test
 import (
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -159,9 +160,8 @@ func (i *instance) get(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer response.Body.Close()
 	page, err := io.ReadAll(response.Body)
-	return string(page), err
+	return string(page), errors.Join(err, response.Body.Close())
 }
 
 // applied returns the number of events that have taken effect in this instance.
