@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -30,7 +31,7 @@ func retryKafka(ctx context.Context, requests func() error) error {
 	}
 }
 
-func (a kafkaAdmin) topic(ctx context.Context, name string) (kmsg.MetadataResponseTopic, error) {
+func (a *kafkaAdmin) topic(ctx context.Context, name string) (kmsg.MetadataResponseTopic, error) {
 	const longest = 249
 	if err := checkName("the topic", name, longest); err != nil {
 		return kmsg.MetadataResponseTopic{}, err
@@ -56,7 +57,7 @@ type partitionLog struct {
 	start, stableEnd, end int64
 }
 
-func (a kafkaAdmin) logs(ctx context.Context, name string, partitions int) ([]partitionLog, error) {
+func (a *kafkaAdmin) logs(ctx context.Context, name string, partitions int) ([]partitionLog, error) {
 	const earliest, latest, uncommitted, committed = -2, -1, 0, 1
 	starts, startErr := a.offsets(ctx, name, partitions, earliest, uncommitted)
 	stableEnds, stableErr := a.offsets(ctx, name, partitions, latest, committed)
@@ -68,7 +69,7 @@ func (a kafkaAdmin) logs(ctx context.Context, name string, partitions int) ([]pa
 	return logs, cmp.Or(startErr, stableErr, endErr)
 }
 
-func (a kafkaAdmin) offsets(ctx context.Context, topic string, partitions int, at int64, isolation int8) (map[int32]int64, error) {
+func (a *kafkaAdmin) offsets(ctx context.Context, topic string, partitions int, at int64, isolation int8) (map[int32]int64, error) {
 	asked := kmsg.ListOffsetsRequestTopic{Topic: topic}
 	for number := range int32(partitions) {
 		p := kmsg.NewListOffsetsRequestTopicPartition()
@@ -93,7 +94,7 @@ type topicSettings map[string]string
 
 func (s topicSettings) isCompacted() bool { return strings.Contains(s["cleanup.policy"], "compact") }
 
-func (a kafkaAdmin) settings(ctx context.Context, topic string) (topicSettings, error) {
+func (a *kafkaAdmin) settings(ctx context.Context, topic string) (topicSettings, error) {
 	request := kmsg.NewPtrDescribeConfigsRequest()
 	request.Resources = []kmsg.DescribeConfigsRequestResource{{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: topic}}
 	response, err := request.RequestWith(ctx, a.client)
@@ -118,7 +119,7 @@ type offsetCommit struct {
 }
 
 // commits returns a group's stored offsets on a topic, by partition.
-func (a kafkaAdmin) commits(ctx context.Context, group, topic string) (map[int32]offsetCommit, error) {
+func (a *kafkaAdmin) commits(ctx context.Context, group, topic string) (map[int32]offsetCommit, error) {
 	request := kmsg.NewPtrOffsetFetchRequest()
 	request.Group = group
 	response, err := request.RequestWith(ctx, a.client)
@@ -136,8 +137,35 @@ func (a kafkaAdmin) commits(ctx context.Context, group, topic string) (map[int32
 	return commits, groupError(group, code)
 }
 
+const (
+	// lastingCommitVersion is the last version of OffsetCommit in which a commit says how long it is kept. With a later
+	// one, offsets expire after a week by default. A record can outlive that, because its segment lasts as long as the
+	// segment's newest record.
+	lastingCommitVersion = 4
+
+	// Deleting the topic or the group still deletes the offsets.
+	commitRetention = 100 * 365 * 24 * time.Hour
+)
+
+// useLastingCommits replaces the client with one whose commits do not expire, and reports false if the broker cannot do that.
+func (a *kafkaAdmin) useLastingCommits(ctx context.Context, options []kgo.Opt) (bool, error) {
+	if isSupported, err := a.supports(ctx, kmsg.OffsetCommit, lastingCommitVersion); !isSupported {
+		return false, err
+	}
+	versions := new(kversion.Versions)
+	a.maxVersions().EachMaxKeyVersion(versions.SetMaxKeyVersion)
+	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), lastingCommitVersion)
+	client, err := newMetadataClient(append(slices.Clip(options), kgo.MaxVersions(versions)))
+	if err != nil {
+		return false, err
+	}
+	a.client.Close()
+	a.client = client
+	return true, nil
+}
+
 // commit needs the topic's id for newer brokers, and its name for older ones.
-func (a kafkaAdmin) commit(ctx context.Context, group, topic string, id [16]byte, commits map[int32]offsetCommit) error {
+func (a *kafkaAdmin) commit(ctx context.Context, group, topic string, id [16]byte, commits map[int32]offsetCommit) error {
 	committed := kmsg.OffsetCommitRequestTopic{Topic: topic, TopicID: id}
 	for partition, commit := range commits {
 		p := kmsg.NewOffsetCommitRequestTopicPartition()
@@ -146,6 +174,7 @@ func (a kafkaAdmin) commit(ctx context.Context, group, topic string, id [16]byte
 	}
 	request := kmsg.NewPtrOffsetCommitRequest()
 	request.Group, request.Topics = group, []kmsg.OffsetCommitRequestTopic{committed}
+	request.RetentionTimeMillis = commitRetention.Milliseconds()
 	response, err := request.RequestWith(ctx, a.client)
 	if err != nil || len(response.Topics) != 1 {
 		return cmp.Or(err, errIncompleteResponse)
@@ -166,7 +195,7 @@ type kafkaGroup struct {
 }
 
 // groups describes consumer groups of either protocol, by name.
-func (a kafkaAdmin) groups(ctx context.Context, names []string) (map[string]kafkaGroup, error) {
+func (a *kafkaAdmin) groups(ctx context.Context, names []string) (map[string]kafkaGroup, error) {
 	request := kmsg.NewPtrDescribeGroupsRequest()
 	request.Groups = slices.Compact(slices.Sorted(slices.Values(names)))
 	response, err := request.RequestWith(ctx, a.client)
@@ -195,7 +224,7 @@ func (a kafkaAdmin) groups(ctx context.Context, names []string) (map[string]kafk
 }
 
 // addNewProtocolGroups describes groups of Kafka 4's protocol "consumer", which DescribeGroups reports as missing.
-func (a kafkaAdmin) addNewProtocolGroups(ctx context.Context, names []string, groups map[string]kafkaGroup) error {
+func (a *kafkaAdmin) addNewProtocolGroups(ctx context.Context, names []string, groups map[string]kafkaGroup) error {
 	request := kmsg.NewPtrConsumerGroupDescribeRequest()
 	request.Groups = names
 	if isSupported, err := a.supports(ctx, kmsg.ConsumerGroupDescribe, request.MaxVersion()); !isSupported {
@@ -221,13 +250,13 @@ func (a kafkaAdmin) addNewProtocolGroups(ctx context.Context, names []string, gr
 }
 
 // maxVersions returns the newest version of each request that the client may send.
-func (a kafkaAdmin) maxVersions() *kversion.Versions {
+func (a *kafkaAdmin) maxVersions() *kversion.Versions {
 	versions, _ := a.client.OptValue(kgo.MaxVersions).(*kversion.Versions)
 	return cmp.Or(versions, kversion.Stable())
 }
 
 // supports reports whether client and broker have a request in this version or an older one.
-func (a kafkaAdmin) supports(ctx context.Context, key kmsg.Key, version int16) (bool, error) {
+func (a *kafkaAdmin) supports(ctx context.Context, key kmsg.Key, version int16) (bool, error) {
 	request := kmsg.NewPtrApiVersionsRequest()
 	request.ClientSoftwareName, request.ClientSoftwareVersion = "poisoned", "1" // The broker refuses empty ones.
 	response, err := request.RequestWith(ctx, a.client)
@@ -248,7 +277,7 @@ func groupError(group string, code int16) error {
 }
 
 // readers returns the groups that have offsets on a topic, or a member that subscribes to it.
-func (a kafkaAdmin) readers(ctx context.Context, topic string, partitions int) (readers []string, err error) {
+func (a *kafkaAdmin) readers(ctx context.Context, topic string, partitions int) (readers []string, err error) {
 	// Without this permission the list of groups is not refused, but silently lacks those of other users.
 	request := kmsg.NewPtrDescribeClusterRequest()
 	request.IncludeClusterAuthorizedOperations = true
@@ -268,7 +297,7 @@ func (a kafkaAdmin) readers(ctx context.Context, topic string, partitions int) (
 	return slices.Compact(readers), cmp.Or(kerr.ErrorForCode(listed.ErrorCode), committedErr, subscribedErr)
 }
 
-func (a kafkaAdmin) committedTo(
+func (a *kafkaAdmin) committedTo(
 	ctx context.Context, topic string, partitions int, groups []kmsg.ListGroupsResponseGroup,
 ) (names []string, err error) {
 	if len(groups) == 0 {
@@ -301,7 +330,7 @@ func (a kafkaAdmin) committedTo(
 	return names, err
 }
 
-func (a kafkaAdmin) subscribedTo(ctx context.Context, topic string, groups []kmsg.ListGroupsResponseGroup) (names []string, err error) {
+func (a *kafkaAdmin) subscribedTo(ctx context.Context, topic string, groups []kmsg.ListGroupsResponseGroup) (names []string, err error) {
 	var active []string
 	for _, group := range groups {
 		if group.GroupState != "Empty" {

@@ -16,8 +16,8 @@ import (
 // poisoned does the same from a terminal. See docs/operations/poison-queue.md.
 //
 // Each call connects to the broker, and visits only the dead letters that are there when it starts, those of one
-// partition key in the order in which they failed. A killed call loses nothing, but may leave duplicates. Make one call
-// at a time for a poison queue, from any process.
+// partition key in the order in which they failed. A killed call loses nothing, but may leave duplicates of one batch:
+// up to 256 messages. Make one call at a time for a poison queue, from any process.
 //
 // The function selects of each method chooses dead letters; nil chooses all. It may be called several times for one
 // dead letter, and must not change it.
@@ -50,7 +50,7 @@ type PoisonOptions struct {
 	ProgressGroup string
 
 	// AMQPMarshaler reads and writes messages on RabbitMQ, if the service has a format of its own. The default is the
-	// marshaler that [Open] would use.
+	// marshaler that [Open] would use. It must be safe for concurrent use.
 	AMQPMarshaler stockamqp.Marshaler
 
 	// KafkaUnmarshaler reads records, if the service has a format of its own. Requeueing then needs Publisher.
@@ -58,7 +58,7 @@ type PoisonOptions struct {
 
 	// Publisher publishes what is requeued to a whole topic: every message on Kafka, and on RabbitMQ those of
 	// RepairOptions.AllGroups. It must fail unless the broker has stored the message, as this module's publishers do.
-	// The PoisonQueue does not close it.
+	// The PoisonQueue calls it concurrently for different partition keys, and does not close it.
 	Publisher message.Publisher
 
 	// Notice receives sentences for the operator, such as when the oldest dead letter expires.
@@ -187,12 +187,13 @@ func (q *PoisonQueue) List(ctx context.Context, selects func(DeadLetter) bool) i
 			if err := r.survey(ctx, func(DeadLetter) {}); err != nil {
 				return err
 			}
-			return r.visit(ctx, func(letter storedLetter) error {
+			return r.visit(ctx, reading, oneByOne(ctx, func(letter storedLetter) error {
 				if wantsMore = yield(letter.DeadLetter, nil); !wantsMore {
 					return context.Canceled
 				}
+				r.countFinished()
 				return nil
-			})
+			}))
 		})
 		if err != nil && wantsMore {
 			yield(DeadLetter{}, err)
@@ -203,31 +204,35 @@ func (q *PoisonQueue) List(ctx context.Context, selects func(DeadLetter) bool) i
 // Requeue returns the selected dead letters to the readers for which they failed, and returns how many it has published.
 // Each leaves the poison queue only after the broker has confirmed its copy. One that cannot be requeued stays, and so do
 // the later ones of its partition key: see [ErrDeadLettersStay]. Requeue creates no topic, queue or group for a message.
+//
+// Messages of different partition keys are published together, in any order. Those without a key go one by one.
 func (q *PoisonQueue) Requeue(ctx context.Context, selects func(DeadLetter) bool, options RepairOptions) (int, error) {
 	if options.ToGroup != "" && options.ToQueue != "" {
 		return 0, invalid("RepairOptions has both ToGroup and ToQueue: set one")
 	}
-	results := repairResults{options: options}
+	var removed int
 	err := q.run(ctx, selects, func(r *poisonRun) error {
-		requeuer := requeuer{poisonRun: r, repair: options, checked: map[Target]error{}, heldBack: heldBack{}}
+		requeuer := requeuer{poisonRun: r, repair: options, checked: map[Target]error{}}
 		plan, err := requeuer.plan(ctx)
 		if err != nil {
 			return err
 		}
-		return results.carryOut(ctx, r, plan, func(letter storedLetter) error { return requeuer.requeue(ctx, letter) })
+		removed, err = r.carryOut(ctx, plan, options, func(letter storedLetter) *removal { return requeuer.removal(ctx, letter) })
+		return err
 	})
-	return results.removed, err
+	return removed, err
 }
 
 // Discard removes the selected dead letters for good, and returns their number.
 func (q *PoisonQueue) Discard(ctx context.Context, selects func(DeadLetter) bool, options RepairOptions) (int, error) {
-	results := repairResults{options: options}
-	err := q.run(ctx, selects, func(r *poisonRun) error {
+	var removed int
+	err := q.run(ctx, selects, func(r *poisonRun) (err error) {
 		var plan RepairPlan
 		if err := r.survey(ctx, func(DeadLetter) { plan.Selected++ }); err != nil {
 			return err
 		}
-		return results.carryOut(ctx, r, plan, func(letter storedLetter) error { return letter.reserve() })
+		removed, err = r.carryOut(ctx, plan, options, func(letter storedLetter) *removal { return &removal{storedLetter: letter} })
+		return err
 	})
-	return results.removed, err
+	return removed, err
 }

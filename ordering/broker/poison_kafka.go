@@ -31,8 +31,12 @@ const (
 	// maxRequeueBytes leaves it to the topic to limit a record's size: the service may have raised its client's limit.
 	maxRequeueBytes = 64 << 20
 
-	// poisonFetchBytes limits a fetch as it is compressed. Its records can take many times as much memory.
-	poisonFetchBytes = 256 << 10
+	// These limit a fetch as it is compressed. Its records can take many times as much memory, so the limit starts low,
+	// and then follows their size.
+	minFetchBytes, maxFetchBytes = 256 << 10, 1 << 20
+
+	// maxPageRecords is more than a batch, so that batches are full although keys repeat.
+	maxPageRecords = 4 * maxBatch
 )
 
 func (k kafka) poisonOpener(q *PoisonQueue) (poisonOpener, error) {
@@ -88,9 +92,7 @@ func kafkaPoisonOpener(q *PoisonQueue, backend backend, brokers []string, option
 			k.close()
 			return nil, fmt.Errorf("on %s: %w", strings.Join(brokers, ", "), err)
 		}
-		// This first commit shows a missing permission before anything is published. It also renews the offsets of all
-		// partitions, which expire one by one.
-		k.canCommit = sync.OnceValue(func() error { return k.commit(ctx, k.partitions...) })
+		k.canCommit = sync.OnceValue(func() error { return k.commitFirst(ctx) })
 		return k, nil
 	}, nil
 }
@@ -103,6 +105,10 @@ type kafkaPoison struct {
 	clientOptions []kgo.Opt
 	group         string // the progress group
 	canCommit     func() error
+
+	commitsLast  bool // The broker keeps offsets for as long as a commit asks.
+	committedAt  time.Time
+	isSuperseded bool // Another call has changed the stored progress.
 
 	topicID    [16]byte
 	stored     map[string]map[int32]offsetCommit // by progress group, as this call has last read or written it
@@ -136,6 +142,10 @@ func (k *kafkaPoison) load(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
 	if err := k.admin.client.Ping(ctx); err != nil { // Other requests would retry a wrong address until the timeout.
+		return err
+	}
+	var err error
+	if k.commitsLast, err = k.admin.useLastingCommits(ctx, k.clientOptions); err != nil {
 		return err
 	}
 	return retryKafka(ctx, func() error { return k.loadPartitions(ctx) })
@@ -232,33 +242,49 @@ func (k *kafkaPoison) loadGroups(ctx context.Context) (err error) {
 	return nil
 }
 
-var errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
-	"requeue or discard older dead letters first")
-
-func (k *kafkaPoison) scan(ctx context.Context, shard int, visit func(storedLetter) error) error {
+func (k *kafkaPoison) scan(ctx context.Context, shard int, _ scanMode, visit func(poisonPage) error) error {
 	p := &k.partitions[shard]
-	// A removal reaches back to the last record that stays, so that markers and aborted records leave no gaps.
-	afterStaying := p.offset
+	var letters []storedLetter
+	var spans []span // what removing each of the letters removes
+	size, afterPrevious := 0, p.offset
+	endPage := func() error {
+		err := visit(k.page(ctx, p, letters, spans))
+		letters, spans, size = nil, nil, 0
+		return err
+	}
 	err := k.read(ctx, *p, func(record *kgo.Record) error {
-		if record.Attrs.IsControl() || p.has(record.Offset) || p.inherited.has(record.Offset) {
+		if !record.Attrs.IsControl() && !p.has(record.Offset) && !p.inherited.has(record.Offset) {
+			if k.oldest.IsZero() || record.Timestamp.Before(k.oldest) {
+				k.oldest = record.Timestamp
+			}
+			letters = append(letters, k.letter(record, len(letters)))
+			// A span reaches back to the previous dead letter, so that markers and aborted records leave no gaps.
+			spans, afterPrevious = append(spans, span{start: afterPrevious, end: record.Offset + 1}), record.Offset+1
+		}
+		// Skipped records count too, because the records of a fetch share their memory.
+		if size += recordSize(record); size < pageBytes && len(letters) < maxPageRecords {
 			return nil
 		}
-		if k.oldest.IsZero() || record.Timestamp.Before(k.oldest) {
-			k.oldest = record.Timestamp
-		}
-		err := visit(k.letter(ctx, p, record, span{start: afterStaying, end: record.Offset + 1}))
-		if !p.has(record.Offset) {
-			afterStaying = record.Offset + 1
-		}
-		return err
+		return endPage()
 	})
+	if err == nil {
+		err = endPage()
+	}
 	if err == nil && shard == len(k.partitions)-1 {
 		k.announce.Do(func() { k.announceExpiry(ctx) })
 	}
 	return err
 }
 
-func (k *kafkaPoison) letter(ctx context.Context, p *poisonPartition, record *kgo.Record, removal span) storedLetter {
+func recordSize(record *kgo.Record) int {
+	size := len(record.Key) + len(record.Value)
+	for _, header := range record.Headers {
+		size += len(header.Key) + len(header.Value)
+	}
+	return size
+}
+
+func (k *kafkaPoison) letter(record *kgo.Record, index int) storedLetter {
 	consumed := &sarama.ConsumerMessage{
 		Topic: record.Topic, Partition: record.Partition, Offset: record.Offset, Timestamp: record.Timestamp,
 		Key: record.Key, Value: record.Value,
@@ -274,16 +300,7 @@ func (k *kafkaPoison) letter(ctx context.Context, p *poisonPartition, record *kg
 	return storedLetter{
 		DeadLetter: decode(fmt.Sprintf("%d:%d", record.Partition, record.Offset), consumed, unmarshal, raw),
 		rank:       fmt.Sprintf("%019d", record.Offset),
-		reserve: func() error {
-			if !p.hasRoomFor(removal) {
-				return errTooScattered
-			}
-			return k.canCommit()
-		},
-		remove: func() error {
-			p.progress = p.with(removal)
-			return k.commit(ctx, *p)
-		},
+		index:      index,
 	}
 }
 
@@ -310,18 +327,22 @@ func (k *kafkaPoison) read(ctx context.Context, p poisonPartition, visit func(*k
 	client, err := newMetadataClient(append(slices.Clip(k.clientOptions),
 		kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{k.topic: {p.number: kgo.NewOffset().At(p.offset)}}),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(),
-		kgo.FetchMaxPartitionBytes(poisonFetchBytes), kgo.FetchMinBytes(1), kgo.DisableFetchSessions()))
+		kgo.FetchMaxPartitionBytes(minFetchBytes), kgo.FetchMinBytes(1), kgo.DisableFetchSessions()))
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	for next := p.offset; next < p.end; {
+	for next, limit := p.offset, int64(minFetchBytes); next < p.end; {
 		polling, cancel := context.WithTimeout(ctx, k.timeout())
 		fetches := client.PollFetches(polling)
 		cancel()
 		if err := fetches.Err(); err != nil {
 			return fmt.Errorf("broker: read topic %q, partition %d, from offset %d: %w", k.topic, p.number, next, err)
 		}
+		size := 1
+		fetches.EachRecord(func(record *kgo.Record) { size += recordSize(record) })
+		limit = min(max(limit*pageBytes/int64(size), minFetchBytes), maxFetchBytes)
+		client.UpdateFetchMaxBytes(maxFetchBytes, int32(limit))
 		for _, record := range fetches.Records() {
 			if next = record.Offset + 1; next > p.end {
 				break
@@ -330,21 +351,6 @@ func (k *kafkaPoison) read(ctx context.Context, p poisonPartition, visit func(*k
 				return err
 			}
 		}
-	}
-	return nil
-}
-
-// commit outlasts ctx: an interrupt must not come between publishing a message and recording that.
-func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), k.timeout())
-	defer cancel()
-	commits := map[int32]offsetCommit{}
-	for _, p := range partitions {
-		commits[p.number] = offsetCommit{offset: p.offset, metadata: p.metadata()}
-	}
-	commit := func() error { return k.admin.commit(ctx, k.group, k.topic, k.topicID, commits) }
-	if err := retryKafka(ctx, commit); err != nil {
-		return fmt.Errorf("the progress of group %q cannot be stored: %w", k.group, err)
 	}
 	return nil
 }
@@ -383,29 +389,28 @@ func (k *kafkaPoison) owns(reader Target) bool {
 	return reader.Group == k.config.Group || slices.Contains(k.options.AlsoGroups, reader.Group)
 }
 
-func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) error {
+func (k *kafkaPoison) check(ctx context.Context, target Target, allGroups bool) (string, error) {
 	switch {
 	case target.Queue != "":
-		return errors.New("there are no queues on Kafka: name a consumer group")
+		return "", errors.New("there are no queues on Kafka: name a consumer group")
 	case k.options.KafkaUnmarshaler != nil && k.options.Publisher == nil:
-		return invalid("PoisonOptions has a KafkaUnmarshaler but no Publisher that writes its format")
+		return "", invalid("PoisonOptions has a KafkaUnmarshaler but no Publisher that writes its format")
 	}
 	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
 	topic, err := k.admin.topic(ctx, target.Topic)
 	if err != nil {
-		return err
+		return "", err
 	}
 	switch risks := strings.Join(k.risks(ctx, target, len(topic.Partitions)), "; "); {
 	case risks == "":
-		k.notice("no other consumer group reads topic %q; this check cannot see readers without a group, "+
-			"some groups without offsets, mirrors, or groups that start later", target.Topic)
+		return fmt.Sprintf("no other consumer group reads topic %q; this check cannot see readers without a group, "+
+			"some groups without offsets, mirrors, or groups that start later", target.Topic), nil
 	case allGroups:
-		k.notice("topic %q: %s", target.Topic, risks)
+		return fmt.Sprintf("topic %q: %s", target.Topic, risks), nil
 	default:
-		return fmt.Errorf("topic %q: %s; to publish all the same, set AllGroups (--all-groups)", target.Topic, risks)
+		return "", fmt.Errorf("topic %q: %s; %w", target.Topic, risks, errNeedsAllGroups)
 	}
-	return nil
 }
 
 // risks returns how a record for the target could miss it, or affect anyone else.

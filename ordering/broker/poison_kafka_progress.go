@@ -91,7 +91,14 @@ func (p progress) hasRoomFor(s span) bool {
 	return len(next.metadata()) <= maxProgressBytes
 }
 
-// compressors are reused because each takes several hundred KiB, and there is a commit for every dead letter.
+// roomForAnySpans returns how many spans fit wherever they lie. Which messages of a batch the broker will refuse, and so
+// which gaps the others leave, is not known in advance.
+func (p progress) roomForAnySpans() int {
+	const spanBytes = 16 // Two distances of three bytes, each byte with the longest Huffman code, in base64.
+	return p.spareBytes() / spanBytes
+}
+
+// compressors are reused because each takes several hundred KiB, and there is a commit for every batch.
 var compressors = sync.Pool{New: func() any {
 	writer, _ := flate.NewWriter(nil, flate.HuffmanOnly) // It fails only for an unknown level.
 	return writer

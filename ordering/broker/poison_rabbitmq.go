@@ -85,14 +85,21 @@ type poisonShard struct {
 	name      string
 	length    int
 	isScanned bool
-	taken     []amqp.Delivery // the first batch, if it was taken before the scan
+	taken     []amqp.Delivery // the first deliveries, if they were taken before the scan
+
+	seen, largest int // how many deliveries it has had, and the most bytes of one
+}
+
+// nextTake returns how many deliveries to hold at once. RabbitMQ limits them only by count, so the count starts low, and
+// doubles as far as the sizes so far allow.
+func (s *poisonShard) nextTake() int {
+	return min(firstTake+s.seen, pageBytes/max(s.largest, 1)+1, maxBatch)
 }
 
 const (
 	idHeader = "amqpshard_poison_id"
 
-	// A scan holds one batch of deliveries at a time, whose size follows that of the messages.
-	firstBatch, maxBatch, batchBytes = 32, 256, 8 << 20
+	firstTake = 8
 )
 
 // letterIDs makes IDs that sort after those of earlier calls, as far as the callers' clocks agree.
@@ -170,7 +177,7 @@ func (r *rabbitPoison) requireDeadLetter() (verdict error) {
 		if queue.length == 0 {
 			continue
 		}
-		batch, err := r.session.take(queue.name, min(queue.length, firstBatch))
+		batch, err := r.session.take(queue.name, min(queue.length, firstTake))
 		if r.queues[i].taken = batch; err != nil || slices.ContainsFunc(batch, isDeadLetter) {
 			return err
 		}
@@ -214,19 +221,26 @@ func (r *rabbitPoison) queueNames() (names []string, err error) {
 }
 
 // scan rotates the whole queue, also after visit has failed, so that other tools find it in order.
-func (r *rabbitPoison) scan(ctx context.Context, shard int, visit func(storedLetter) error) error {
+func (r *rabbitPoison) scan(ctx context.Context, shard int, mode scanMode, visit func(poisonPage) error) error {
 	var stopped error
 	queue := &r.queues[shard]
-	err := r.rotate(ctx, queue, func(d *amqp.Delivery) (isRemoved bool) {
-		letter := r.letter(d)
-		letter.remove = func() error {
-			isRemoved = true
-			return d.Ack(false)
+	err := r.rotate(ctx, queue, func(taken []amqp.Delivery) error {
+		isAcked := map[uint64]bool{} // by delivery tag
+		// A reader, such as a pager, may take longer than the broker lets deliveries be held.
+		if mode == reading {
+			if err := r.putBack(ctx, queue.name, taken); err != nil {
+				return err
+			}
 		}
-		if stopped == nil {
-			stopped = visit(letter)
+		for _, deliveries := range splitBySize(taken, pageBytes, deliverySize) {
+			if stopped == nil {
+				stopped = visit(r.page(deliveries, isAcked))
+			}
 		}
-		return isRemoved
+		if mode == reading {
+			return nil
+		}
+		return r.putBack(ctx, queue.name, slices.DeleteFunc(taken, func(d amqp.Delivery) bool { return isAcked[d.DeliveryTag] }))
 	})
 	if err != nil {
 		return fmt.Errorf("broker: queue %q: %w", queue.name, err)
@@ -234,38 +248,78 @@ func (r *rabbitPoison) scan(ctx context.Context, shard int, visit func(storedLet
 	return stopped
 }
 
-func (r *rabbitPoison) rotate(ctx context.Context, queue *poisonShard, removes func(*amqp.Delivery) bool) (err error) {
+// page returns dead letters whose removal acks their deliveries, and notes that in isAcked.
+func (r *rabbitPoison) page(deliveries []amqp.Delivery, isAcked map[uint64]bool) poisonPage {
+	page := poisonPage{
+		reserve: func(storedLetter) (int, error) { return len(deliveries), r.session.checkOpen() },
+		remove: func(letters []storedLetter) (err error) {
+			for _, letter := range letters {
+				d := deliveries[letter.index]
+				isAcked[d.DeliveryTag], err = true, cmp.Or(err, d.Ack(false))
+			}
+			return cmp.Or(err, r.session.awaitAcks())
+		},
+	}
+	for i, d := range deliveries {
+		id, _ := d.Headers[idHeader].(string)
+		page.letters = append(page.letters, storedLetter{DeadLetter: r.decode(id, d), rank: id, index: i})
+	}
+	return page
+}
+
+func deliverySize(d amqp.Delivery) int {
+	size := len(d.Body)
+	for name, value := range d.Headers {
+		text, _ := value.(string)
+		size += len(name) + len(text)
+	}
+	return size
+}
+
+// rotate takes a queue's messages a few at a time, and gives them IDs. Settle must ack each one, or put it back.
+func (r *rabbitPoison) rotate(ctx context.Context, queue *poisonShard, settle func([]amqp.Delivery) error) (err error) {
 	if queue.isScanned {
 		queue.length, err = r.session.length(ctx, queue.name)
 	}
 	if queue.isScanned = true; err != nil || queue.length == 0 {
 		return err
 	}
-	for left, size, largest := queue.length, firstBatch, 1; left > 0; size = min(batchBytes/largest+1, maxBatch) {
-		batch := queue.taken
-		if queue.taken = nil; batch == nil {
-			batch, err = r.session.take(queue.name, min(left, size)) // A partial batch must be put back too.
+	for left := queue.length; left > 0; {
+		taken := queue.taken
+		if queue.taken = nil; taken == nil {
+			taken, err = r.session.take(queue.name, min(left, queue.nextTake())) // What came before an error is settled too.
 		}
-		var staying []amqp.Delivery
-		for _, d := range batch {
-			if largest = max(largest, len(d.Body)); !removes(&d) {
-				staying = append(staying, d)
-			}
+		for i, d := range taken {
+			r.identify(&taken[i])
+			queue.seen, queue.largest = queue.seen+1, max(queue.largest, deliverySize(d))
 		}
-		if err := cmp.Or(r.putBack(ctx, queue.name, staying), err); err != nil {
+		left -= len(taken)
+		if err := cmp.Or(settle(taken), err); err != nil {
 			return err
 		}
-		left -= len(batch)
 	}
 	// A quorum queue can drop the last acks of a connection that closes. It counts the consumer until it has them.
 	_, err = r.session.awaitIdle(context.WithoutCancel(ctx), queue.name)
 	return err
 }
 
-// putBack moves deliveries to the back of their queue. If the queue takes none of them, and already counts their returns,
-// putBack waits: repeated failures would reach the delivery limit.
+// putBack moves deliveries to the back of their queue, batch by batch: a copy whose original is not acked is a duplicate.
 func (r *rabbitPoison) putBack(ctx context.Context, queue string, deliveries []amqp.Delivery) error {
-	for waits := false; len(deliveries) > 0; waits = true {
+	for _, batch := range splitBySize(deliveries, unconfirmedBytes, deliverySize) {
+		if err := r.putBatchBack(ctx, queue, batch); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// putBatchBack waits if the queue takes none of the deliveries, and already counts their returns: repeated failures would
+// reach the delivery limit.
+func (r *rabbitPoison) putBatchBack(ctx context.Context, queue string, deliveries []amqp.Delivery) error {
+	for waits := false; ; waits = true {
+		if err := r.session.checkOpen(); err != nil {
+			return err // The broker has taken the originals back.
+		}
 		stored, err := r.session.put(queue, deliveries)
 		isAtRisk := len(stored) == 0 && deliveries[0].Redelivered && deliveries[0].Headers[amqpshard.DeliveryCountMetadata] != nil
 		if !isAtRisk || !errors.Is(err, errQueueFull) {
@@ -281,20 +335,16 @@ func (r *rabbitPoison) putBack(ctx context.Context, queue string, deliveries []a
 			return err
 		}
 	}
-	return nil
 }
 
-// letter gives the delivery an ID if it has none.
-func (r *rabbitPoison) letter(d *amqp.Delivery) storedLetter {
+// identify gives the delivery an ID if it has none.
+func (r *rabbitPoison) identify(d *amqp.Delivery) {
 	if d.Headers == nil {
 		d.Headers = amqp.Table{}
 	}
-	id, hasID := d.Headers[idHeader].(string)
-	if !hasID {
-		id = r.ids.next(d.Redelivered)
-		d.Headers[idHeader] = id
+	if _, hasID := d.Headers[idHeader].(string); !hasID {
+		d.Headers[idHeader] = r.ids.next(d.Redelivered)
 	}
-	return storedLetter{DeadLetter: r.decode(id, *d), rank: id, reserve: r.session.checkOpen}
 }
 
 // decode gives the marshaler a copy, without what only describes the way through the poison queue.
@@ -325,17 +375,17 @@ func (r *rabbitPoison) owns(reader Target) bool {
 }
 
 // check leaves a whole topic to the publisher, which knows its exchange.
-func (r *rabbitPoison) check(_ context.Context, target Target, _ bool) error {
+func (r *rabbitPoison) check(_ context.Context, target Target, _ bool) (string, error) {
 	if !target.namesReader() {
-		return nil
+		return "", nil
 	}
 	if readerName(target) == readerName(r.self()) {
-		return fmt.Errorf("%s is the poison queue itself", target)
+		return "", fmt.Errorf("%s is the poison queue itself", target)
 	}
 	if _, err := r.session.inspect(cmp.Or(target.Queue, shardName(target, 0))); err != nil {
-		return fmt.Errorf("%s: %w", target, err)
+		return "", fmt.Errorf("%s: %w", target, err)
 	}
-	return nil
+	return "", nil
 }
 
 func (r *rabbitPoison) publish(target Target, msg *message.Message) error {

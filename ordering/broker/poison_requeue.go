@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -15,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -26,36 +28,26 @@ var (
 
 	errNoReader = errors.New("it does not say for which consumer group it failed: name that with ToGroup or ToQueue " +
 		"(--to-group, --to-queue), or send it to every group with AllGroups (--all-groups)")
-	errOtherReader = errors.New("that may be another service: to requeue it there, name that reader with ToGroup or " +
-		"ToQueue (--to-group, --to-queue)")
-	errUnclearKey = errors.New("the correction may change its entity: give its partition key with Config.Key (--key)")
+	errOtherReader    = errors.New("that may be another service")
+	errNeedsAllGroups = errors.New("to publish all the same, set AllGroups (--all-groups)")
+	errUnclearKey     = errors.New("the correction may change its entity: give its partition key with Config.Key (--key)")
 )
 
 // requeuer has the rules of requeueing that hold on both brokers.
 type requeuer struct {
 	*poisonRun
-	repair   RepairOptions
-	checked  map[Target]error // the results of the store's check
-	heldBack heldBack
+	repair  RepairOptions
+	checked map[Target]error // the results of the store's check
+
+	// others has the first readers that dead letters name and that the caller has not, and remedy says how to name them.
+	others []Target
+	remedy string
 }
 
-// heldBack has the ID of the first dead letter that stays, by partition key.
-type heldBack map[string]string
+// maxOthers limits the length of an error's text.
+const maxOthers = 100
 
-// try calls do unless an earlier dead letter of the same key stays, which this one would overtake.
-func (h heldBack) try(letter DeadLetter, do func() error) error {
-	if first, isHeld := h[letter.Key]; isHeld {
-		return fmt.Errorf("it waits for dead letter %q, which has the same partition key", first)
-	}
-	err := do()
-	// Messages without a key have no order, and another service's messages have their own.
-	if err != nil && letter.Key != "" && !errors.Is(err, errOtherReader) {
-		h[letter.Key] = letter.ID
-	}
-	return err
-}
-
-func (r requeuer) plan(ctx context.Context) (RepairPlan, error) {
+func (r *requeuer) plan(ctx context.Context) (RepairPlan, error) {
 	plan := RepairPlan{Targets: map[Target]int{}}
 	err := r.survey(ctx, func(letter DeadLetter) {
 		plan.Selected++
@@ -65,27 +57,64 @@ func (r requeuer) plan(ctx context.Context) (RepairPlan, error) {
 			plan.Refused, plan.Err = plan.Refused+1, cmp.Or(plan.Err, err)
 		}
 	})
-	return plan, err
+	if err != nil {
+		return plan, err
+	}
+	r.remedy = r.remedyForOthers(ctx)
+	plan.Err = r.withRemedy(plan.Err)
+	return plan, nil
 }
 
-func (r requeuer) requeue(ctx context.Context, letter storedLetter) error {
-	return r.heldBack.try(letter.DeadLetter, func() error {
-		msg, target, err := r.prepare(ctx, letter.DeadLetter)
-		if err != nil {
-			return err
+// remedyForOthers names all the flags with which one more run would requeue the other readers' dead letters.
+func (r *requeuer) remedyForOthers(ctx context.Context) string {
+	var flags []string
+	allGroups := ""
+	for _, reader := range r.others {
+		flags = append(flags, "--also-group "+shellWord(cmp.Or(reader.Queue, reader.Group)))
+		if allGroups != "" || r.repair.AllGroups {
+			continue
 		}
-		if err := letter.reserve(); err != nil {
-			return err
+		if _, err := r.store.check(ctx, reader, false); errors.Is(err, errNeedsAllGroups) {
+			allGroups = " --all-groups"
 		}
-		if err := r.store.publish(target, msg); err != nil {
-			return fmt.Errorf("publishing to %s failed: %w", target, err)
-		}
-		return nil
-	})
+	}
+	slices.Sort(flags)
+	return "for this service's own groups, set AlsoGroups or add " + strings.Join(slices.Compact(flags), " ") + allGroups
+}
+
+func (r *requeuer) withRemedy(err error) error {
+	if errors.Is(err, errOtherReader) {
+		return fmt.Errorf("%w; %s", err, r.remedy)
+	}
+	return err
+}
+
+var plainWord = regexp.MustCompile(`^[\w.:/-]+$`)
+
+// shellWord quotes a name from a message, which an operator will paste into a shell.
+func shellWord(name string) string {
+	if name = text.Escaped(fmt.Sprintf("%.255s", name)); plainWord.MatchString(name) {
+		return name
+	}
+	return "'" + strings.ReplaceAll(name, "'", `'\''`) + "'"
+}
+
+// removal orders a dead letter by its key before and after a correction, and by its Kafka record's key. The empty key
+// counts too: in a queue without shards, messages without a key have the order of that queue.
+func (r *requeuer) removal(ctx context.Context, letter storedLetter) *removal {
+	msg, target, err := r.prepare(ctx, letter.DeadLetter)
+	if err != nil {
+		return &removal{storedLetter: letter, keys: []string{letter.Key}, err: r.withRemedy(err)}
+	}
+	keys := []string{letter.Key, r.keyOf(msg)}
+	if recordKey, _ := kafkashard.RecordKey(msg); recordKey != "" { // It is empty after an error.
+		keys = append(keys, recordKey)
+	}
+	return &removal{storedLetter: letter, msg: msg, target: target, keys: keys}
 }
 
 // prepare returns the message to publish for a dead letter, and where to.
-func (r requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Message, Target, error) {
+func (r *requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Message, Target, error) {
 	if letter.Err != nil {
 		return nil, Target{}, letter.Err
 	}
@@ -98,7 +127,10 @@ func (r requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Mess
 		return nil, Target{}, err
 	}
 	if _, done := r.checked[target]; !done {
-		r.checked[target] = r.store.check(ctx, target, r.repair.AllGroups)
+		var notice string
+		if notice, r.checked[target] = r.store.check(ctx, target, r.repair.AllGroups); notice != "" {
+			r.options.Notice(notice)
+		}
 	}
 	if err := cmp.Or(r.checked[target], r.correctKey(letter, msg)); err != nil {
 		return nil, Target{}, err
@@ -109,7 +141,7 @@ func (r requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Mess
 
 // target never infers a reader from the poison queue. Another group's failures can lie there, and the wrong group would
 // ack them as duplicates.
-func (r requeuer) target(origin Target) (Target, error) {
+func (r *requeuer) target(origin Target) (Target, error) {
 	named := Target{Topic: origin.Topic, Group: r.repair.ToGroup, Queue: r.repair.ToQueue}
 	isNamed := queueGroup(origin.Group) == queueGroup(named.Group) && origin.Queue == named.Queue
 	switch {
@@ -120,6 +152,9 @@ func (r requeuer) target(origin Target) (Target, error) {
 	case origin.namesReader() && (isNamed || r.store.owns(origin)):
 		return origin, nil
 	case origin.namesReader():
+		if len(r.others) < maxOthers && !slices.Contains(r.others, origin) {
+			r.others = append(r.others, origin)
+		}
 		return Target{}, fmt.Errorf("it failed for %s, and %w", origin, errOtherReader)
 	case named.namesReader() || r.repair.AllGroups:
 		return named, nil
@@ -129,7 +164,7 @@ func (r requeuer) target(origin Target) (Target, error) {
 
 // correctKey gives a corrected message the partition key of its new entity. With the old key it would run in another
 // shard than that entity's other messages.
-func (r requeuer) correctKey(letter DeadLetter, msg *message.Message) error {
+func (r *requeuer) correctKey(letter DeadLetter, msg *message.Message) error {
 	if r.repair.Correct == nil {
 		return nil
 	}
@@ -148,7 +183,7 @@ func (r requeuer) correctKey(letter DeadLetter, msg *message.Message) error {
 }
 
 // correctedKey returns "" if the key stays.
-func (r requeuer) correctedKey(letter DeadLetter, msg *message.Message) (string, error) {
+func (r *requeuer) correctedKey(letter DeadLetter, msg *message.Message) (string, error) {
 	if key := msg.Metadata[ordering.PartitionKeyMetadata]; key != letter.Message.Metadata[ordering.PartitionKeyMetadata] {
 		return cmp.Or(key, r.entityOf(msg)), nil
 	}

@@ -22,17 +22,18 @@ type poisonOpener func(context.Context) (poisonStore, error)
 type poisonStore interface {
 	shards() int
 
-	// scan shows a shard's dead letters to visit, until that returns an error, which scan returns. A shard's first scan
-	// has only those that were there when the store was opened.
-	scan(ctx context.Context, shard int, visit func(storedLetter) error) error
+	// scan shows a shard's dead letters to visit, page by page, until that returns an error, which scan returns. A shard's
+	// first scan has only those that were there when the store was opened.
+	scan(ctx context.Context, shard int, mode scanMode, visit func(poisonPage) error) error
 
 	// owns reports whether a reader belongs to the service whose poison queue this is.
 	owns(reader Target) bool
 
-	// check returns why nothing may be published to the target.
-	check(ctx context.Context, target Target, allGroups bool) error
+	// check returns why nothing may be published to the target, or else a notice for the operator, which may be empty.
+	check(ctx context.Context, target Target, allGroups bool) (notice string, err error)
 
-	// publish returns nil once the broker has stored the message.
+	// publish returns nil once the broker has stored the message. Calls may be concurrent if each of their targets has
+	// stored a message before.
 	publish(target Target, msg *message.Message) error
 
 	close()
@@ -45,13 +46,34 @@ type storedLetter struct {
 	// rank sorts a shard's dead letters in the order in which they failed.
 	rank string
 
-	// reserve fails if remove is bound to fail. A message that is published but not removed would be requeued twice.
-	reserve func() error
-	remove  func() error
+	// index tells the store which of its deliveries or records this is.
+	index int
+}
+
+// scanMode says whether a scan may remove dead letters.
+type scanMode int
+
+const (
+	reading scanMode = iota
+	removing
+)
+
+// A page ends at pageBytes, or with the one message that exceeds it.
+const pageBytes = 4 << 20
+
+// poisonPage is consecutive dead letters of a shard, which are in memory together.
+type poisonPage struct {
+	letters []storedLetter
+
+	// reserve returns how many dead letters remove can take, if they begin with first. It fails if remove is bound to
+	// fail, because a message that is published but not removed would be requeued twice.
+	reserve func(first storedLetter) (int, error)
+	remove  func([]storedLetter) error
 }
 
 // poisonRun is one call of a [PoisonQueue]. It reads the queue at least twice: survey notes the ranks of the selected
-// dead letters, and visit returns to those. So a confirmation covers exactly what is done, and no payload is kept in memory.
+// dead letters, and visit returns to those. So a confirmation covers exactly what is done, and payloads are in memory only
+// page by page.
 type poisonRun struct {
 	*PoisonQueue
 	store   poisonStore
@@ -89,16 +111,36 @@ func (q *PoisonQueue) run(ctx context.Context, selects func(DeadLetter) bool, do
 }
 
 // scan is the store's, with complete dead letters.
-func (r *poisonRun) scan(ctx context.Context, shard int, visit func(storedLetter) error) error {
-	return r.store.scan(ctx, shard, func(letter storedLetter) error {
+func (r *poisonRun) scan(ctx context.Context, shard int, mode scanMode, visit func(poisonPage) error) error {
+	return r.store.scan(ctx, shard, mode, func(page poisonPage) error {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		letter.Key, letter.Origin = r.keyOf(letter.Message), originOf(letter.Message)
-		err := visit(letter)
-		r.options.Progress(r.found, r.finished)
-		return err
+		for i, letter := range page.letters {
+			page.letters[i].Key, page.letters[i].Origin = r.keyOf(letter.Message), originOf(letter.Message)
+		}
+		return visit(page)
 	})
+}
+
+// oneByOne returns a visitor of pages that calls do for each dead letter, until ctx ends.
+func oneByOne(ctx context.Context, do func(storedLetter) error) func(poisonPage) error {
+	return func(page poisonPage) error {
+		for _, letter := range page.letters {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+			if err := do(letter); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+func (r *poisonRun) countFinished() {
+	r.finished++
+	r.options.Progress(r.found, r.finished)
 }
 
 // survey finds the selected dead letters, and shows them to note in the order in which they are stored.
@@ -106,7 +148,7 @@ func (r *poisonRun) survey(ctx context.Context, note func(DeadLetter)) error {
 	var undecodable, unmarked int
 	for shard := range r.store.shards() {
 		pending := ranksByKey{}
-		err := r.scan(ctx, shard, func(letter storedLetter) error {
+		err := r.scan(ctx, shard, reading, oneByOne(ctx, func(letter storedLetter) error {
 			r.found++
 			if letter.Err != nil {
 				undecodable++
@@ -117,8 +159,9 @@ func (r *poisonRun) survey(ctx context.Context, note func(DeadLetter)) error {
 				pending[letter.Key] = append(pending[letter.Key], letter.rank)
 				note(letter.DeadLetter)
 			}
+			r.options.Progress(r.found, r.finished)
 			return nil
-		})
+		}))
 		if err != nil {
 			return err
 		}
@@ -143,17 +186,22 @@ var (
 )
 
 // visit shows the surveyed dead letters to do, those of a key in order. One that is stored before an older one of its key
-// waits for another scan.
-func (r *poisonRun) visit(ctx context.Context, do func(storedLetter) error) error {
+// waits for another scan. Do must call countFinished for each.
+func (r *poisonRun) visit(ctx context.Context, mode scanMode, do func(poisonPage) error) error {
 	for shard, pending := range r.pending {
 		for len(pending) > 0 {
 			before := r.finished
-			err := r.scan(ctx, shard, func(letter storedLetter) error {
-				if !r.selects(letter.DeadLetter) || !pending.take(letter.Key, letter.rank) {
-					return nil
+			err := r.scan(ctx, shard, mode, func(page poisonPage) error {
+				var due []storedLetter
+				for _, letter := range page.letters {
+					if r.selects(letter.DeadLetter) && pending.take(letter.Key, letter.rank) {
+						due = append(due, letter)
+					} else {
+						r.options.Progress(r.found, r.finished)
+					}
 				}
-				r.finished++
-				if err := do(letter); err != nil || len(pending) > 0 {
+				page.letters = due
+				if err := do(page); err != nil || len(pending) > 0 {
 					return err
 				}
 				return errShardDone
@@ -167,52 +215,6 @@ func (r *poisonRun) visit(ctx context.Context, do func(storedLetter) error) erro
 		}
 	}
 	return nil
-}
-
-// repairResults counts what a requeue or discard does.
-type repairResults struct {
-	options          RepairOptions
-	removed, staying int
-	firstReason      error
-}
-
-// carryOut has the plan confirmed, and then removes each surveyed dead letter for which release returns nil.
-func (s *repairResults) carryOut(ctx context.Context, r *poisonRun, plan RepairPlan, release func(storedLetter) error) error {
-	if s.options.Confirm != nil {
-		if err := s.options.Confirm(plan); err != nil {
-			return err
-		}
-	}
-	err := r.visit(ctx, func(letter storedLetter) error {
-		start := time.Now()
-		err := release(letter)
-		// A broker that does not respond would make every other dead letter wait for the timeout too.
-		endsRun := err != nil && time.Since(start) >= r.timeout()
-		if err == nil {
-			err = letter.remove()
-			endsRun = err != nil
-		}
-		s.add(letter.DeadLetter, err)
-		if endsRun {
-			return fmt.Errorf("broker: stopped at dead letter %q: %w", letter.ID, err)
-		}
-		return nil
-	})
-	if err == nil && s.staying > 0 {
-		return fmt.Errorf("%w: %d of %d, the first because %w", ErrDeadLettersStay, s.staying, plan.Selected, s.firstReason)
-	}
-	return err
-}
-
-func (s *repairResults) add(letter DeadLetter, err error) {
-	if err == nil {
-		s.removed++
-	} else if s.staying++; s.staying == 1 {
-		s.firstReason = err
-	}
-	if s.options.Report != nil {
-		s.options.Report(letter, err)
-	}
 }
 
 // timeout limits each wait for the broker.

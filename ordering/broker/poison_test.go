@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -34,6 +35,10 @@ type memoryPoison struct {
 	config    Config
 	checks    int
 	isOpen    bool
+	batches   []int // the size of each removal
+
+	publishing sync.Mutex
+	onPublish  func(*message.Message) error
 
 	// Each of these is the UUID for which that step fails.
 	undecodable, unreserved, refused, hanging, unremovable string
@@ -88,29 +93,36 @@ func (m *memoryPoison) shards() int             { return len(m.stored) }
 func (m *memoryPoison) close()                  { m.isOpen = false }
 func (m *memoryPoison) owns(reader Target) bool { return reader.Group == "stock" }
 
-func (m *memoryPoison) check(_ context.Context, target Target, allGroups bool) error {
+func (m *memoryPoison) check(_ context.Context, target Target, allGroups bool) (string, error) {
 	m.checks++
-	return refusedIf(target.Topic == "shared" && !allGroups)
+	return "", refusedIf(target.Topic == "shared" && !allGroups)
 }
 
-func (m *memoryPoison) scan(_ context.Context, shard int, visit func(storedLetter) error) error {
-	for _, msg := range slices.Clone(m.stored[shard]) {
-		err := visit(storedLetter{
-			DeadLetter: DeadLetter{ID: msg.UUID, Message: msg, Err: refusedIf(msg.UUID == m.undecodable)}, rank: msg.UUID,
-			reserve: func() error { return refusedIf(msg.UUID == m.unreserved) },
-			remove: func() error {
-				if msg.UUID == m.unremovable {
+func (m *memoryPoison) scan(_ context.Context, shard int, _ scanMode, visit func(poisonPage) error) error {
+	page := poisonPage{
+		reserve: func(first storedLetter) (int, error) {
+			if m.unreserved != "" {
+				return 1, refusedIf(first.ID == m.unreserved)
+			}
+			return len(m.stored[shard]), nil
+		},
+		remove: func(letters []storedLetter) error {
+			m.batches = append(m.batches, len(letters))
+			for _, letter := range letters {
+				if letter.ID == m.unremovable {
 					return errRefused
 				}
-				m.stored[shard] = slices.DeleteFunc(m.stored[shard], func(other *message.Message) bool { return other == msg })
-				return nil
-			},
-		})
-		if err != nil {
-			return err
-		}
+				m.stored[shard] = slices.DeleteFunc(m.stored[shard], func(msg *message.Message) bool { return msg == letter.Message })
+			}
+			return nil
+		},
 	}
-	return nil
+	for _, msg := range m.stored[shard] {
+		page.letters = append(page.letters, storedLetter{
+			DeadLetter: DeadLetter{ID: msg.UUID, Message: msg, Err: refusedIf(msg.UUID == m.undecodable)}, rank: msg.UUID,
+		})
+	}
+	return visit(page)
 }
 
 func (m *memoryPoison) publish(target Target, msg *message.Message) error {
@@ -119,6 +131,13 @@ func (m *memoryPoison) publish(target Target, msg *message.Message) error {
 	}
 	if msg.UUID == m.refused || msg.UUID == m.hanging {
 		return errRefused
+	}
+	m.publishing.Lock()
+	defer m.publishing.Unlock()
+	if m.onPublish != nil {
+		if err := m.onPublish(msg); err != nil {
+			return err
+		}
 	}
 	m.published, m.targets = append(m.published, msg), append(m.targets, target)
 	return nil
@@ -402,7 +421,7 @@ func TestMarshalersFailureGivesTheRawMessage(t *testing.T) {
 
 func TestServicesUnmarshalerKeepsABinaryRecordKey(t *testing.T) {
 	k := kafkaPoison{PoisonQueue: &PoisonQueue{options: PoisonOptions{KafkaUnmarshaler: stockkafka.DefaultMarshaler{}}}}
-	letter := k.letter(t.Context(), nil, &kgo.Record{Key: []byte("\xff")}, span{})
+	letter := k.letter(&kgo.Record{Key: []byte("\xff")}, 0)
 	assert.Equal(t, "\xff", k.keyOf(letter.Message))
 }
 
@@ -451,5 +470,15 @@ func TestExpiryNamesEverySettingThatDeletesDeadLetters(t *testing.T) {
 		`not expire by age; .* compacted`:                      {"retention.ms": "9223372036854775807", "cleanup.policy": "delete,compact"},
 	} {
 		assert.Regexp(t, want, describeExpiry(time.Unix(1, 0), settings))
+	}
+}
+
+func TestAlsoGroupNamesAGroupAQueueOrItsSuffix(t *testing.T) {
+	r := rabbitPoison{PoisonQueue: &PoisonQueue{topic: "poison", options: PoisonOptions{AlsoGroups: []string{"a.b"}}}}
+	for reader, owns := range map[Target]bool{
+		{Group: "a:b"}: true, {Queue: "a.b"}: true, {Queue: "orders_a.b"}: true, {Group: "a"}: false, {Queue: "orders_x_a.b"}: false,
+	} {
+		reader.Topic = "orders"
+		assert.Equal(t, owns, r.owns(reader), reader)
 	}
 }

@@ -25,6 +25,14 @@ type rabbitSession struct {
 	timeout   time.Duration
 	reading   *amqp.Channel
 	consumers int
+	writing   *confirmingChannel // nil until it is needed, and after a failure
+}
+
+// confirmingChannel is a channel for publishing. Opening one for each batch would cost three more round trips.
+type confirmingChannel struct {
+	*amqp.Channel
+	returned <-chan amqp.Return // A return precedes its confirmation.
+	closed   <-chan *amqp.Error
 }
 
 const (
@@ -35,6 +43,7 @@ const (
 )
 
 var (
+	errSilent     = errors.New("the broker has not responded")
 	errNoQueue    = errors.New("there is no such queue")
 	errUnroutable = errors.New("the queue has been deleted")
 	errQueueFull  = errors.New("the broker refuses to take dead letters back: raise the queue's length limit")
@@ -94,13 +103,19 @@ func (s *rabbitSession) checkOpen() error {
 	return nil
 }
 
+// awaitAcks returns once the broker has processed the acks so far, which it would drop if the process were killed. An ack
+// has no response, so this sends a harmless request behind them: each consumer sets its own prefetch.
+func (s *rabbitSession) awaitAcks() error {
+	return s.bounded(func() error { return s.reading.Qos(1, 0, false) })
+}
+
 // bounded closes the socket if do exceeds the timeout. Nothing else ends a call that the broker does not answer.
 func (s *rabbitSession) bounded(do func() error) error {
 	timer := time.AfterFunc(s.timeout, func() { _ = s.socket.Close() })
 	if err := do(); timer.Stop() {
 		return err
 	}
-	return fmt.Errorf("the broker has not responded within %s: check its alarms and nodes", s.timeout)
+	return fmt.Errorf("%w within %s: check its alarms and nodes", errSilent, s.timeout)
 }
 
 // withChannel gives do a channel of its own, because a refusal closes the channel. It returns such a refusal.
@@ -257,32 +272,64 @@ func (s *rabbitSession) take(queue string, count int) (batch []amqp.Delivery, er
 	return batch, cmp.Or(err, s.bounded(func() error { return s.reading.Cancel(tag, false) }))
 }
 
-// put publishes copies of deliveries to a queue, and returns those that the queue has stored. It leaves out the
-// expiration and the priority, which lose and reorder messages, and the user id, which is accepted only from that user.
+// put publishes copies of at most [maxBatch] deliveries to a queue, and returns those that the queue has stored.
 func (s *rabbitSession) put(queue string, deliveries []amqp.Delivery) (stored []amqp.Delivery, err error) {
-	err = s.withChannel(func(ch *amqp.Channel) error {
-		returned := ch.NotifyReturn(make(chan amqp.Return, len(deliveries))) // A return precedes its confirmation.
-		err := ch.Confirm(false)
-		confirmations := make([]*amqp.DeferredConfirmation, len(deliveries))
-		for i := 0; i < len(deliveries) && err == nil; i++ {
-			d := deliveries[i]
-			confirmations[i], err = ch.PublishWithDeferredConfirm(amqp.DefaultExchange, queue, true, false, amqp.Publishing{
-				Headers: lastingHeaders(d.Headers), Body: d.Body, DeliveryMode: amqp.Persistent,
-				MessageId: d.MessageId, Timestamp: d.Timestamp, Type: d.Type, CorrelationId: d.CorrelationId,
-				ContentType: d.ContentType, ContentEncoding: d.ContentEncoding, ReplyTo: d.ReplyTo, AppId: d.AppId,
-			})
+	if s.writing == nil {
+		if err := s.bounded(s.openWriting); err != nil {
+			return nil, err
 		}
-		for i, confirmation := range confirmations {
+	}
+	ch := s.writing
+	// The timeout is for each message, so that a slow uplink does not pass for a silent broker.
+	confirmations := make([]*amqp.DeferredConfirmation, len(deliveries))
+	for i := 0; i < len(deliveries) && err == nil; i++ {
+		err = s.bounded(func() (err error) {
+			confirmations[i], err = ch.PublishWithDeferredConfirm(amqp.DefaultExchange, queue, true, false, copyOf(deliveries[i]))
+			return err
+		})
+	}
+	for i, confirmation := range confirmations {
+		err = cmp.Or(err, s.bounded(func() error {
 			switch isConfirmed := confirmation != nil && confirmation.Wait(); {
-			case len(returned) > 0:
+			case len(ch.returned) > 0:
 				return errUnroutable
-			case isConfirmed:
-				stored = append(stored, deliveries[i])
-			default:
-				err = cmp.Or(err, errQueueFull)
+			case !isConfirmed:
+				return errQueueFull
 			}
+			stored = append(stored, deliveries[i])
+			return nil
+		}))
+	}
+	if err != nil {
+		s.writing = nil
+		_ = s.bounded(ch.Close)
+		// If the channel or the connection was closed, that is why confirmations are missing.
+		if refusal := <-ch.closed; refusal != nil && !errors.Is(err, errSilent) {
+			err = refusal
 		}
-		return err
-	})
+	}
 	return stored, err
+}
+
+func (s *rabbitSession) openWriting() error {
+	ch, err := s.conn.Channel()
+	if err == nil {
+		err = ch.Confirm(false)
+	}
+	if err == nil {
+		s.writing = &confirmingChannel{
+			Channel: ch, returned: ch.NotifyReturn(make(chan amqp.Return, maxBatch)), closed: ch.NotifyClose(make(chan *amqp.Error, 1)),
+		}
+	}
+	return err
+}
+
+// copyOf leaves out the expiration and the priority, which lose and reorder messages, and the user id, which is accepted
+// only from that user.
+func copyOf(d amqp.Delivery) amqp.Publishing {
+	return amqp.Publishing{
+		Headers: lastingHeaders(d.Headers), Body: d.Body, DeliveryMode: amqp.Persistent,
+		MessageId: d.MessageId, Timestamp: d.Timestamp, Type: d.Type, CorrelationId: d.CorrelationId,
+		ContentType: d.ContentType, ContentEncoding: d.ContentEncoding, ReplyTo: d.ReplyTo, AppId: d.AppId,
+	}
 }

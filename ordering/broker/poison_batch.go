@@ -1,0 +1,237 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+)
+
+const (
+	// maxBatch limits the dead letters that are removed together. They come from one page, which limits their bytes.
+	maxBatch = 256
+
+	// unconfirmedBytes limits what is sent before confirmations are awaited. It is below Kafka's default
+	// max.message.bytes, which applies to a partition's records in a request together, and suits a slow uplink.
+	unconfirmedBytes = 900 << 10
+)
+
+// splitBySize returns consecutive parts that have at most limit bytes, or one item.
+func splitBySize[T any](items []T, limit int, sizeOf func(T) int) (parts [][]T) {
+	size := 0
+	for i, item := range items {
+		if size += sizeOf(item); i == 0 || size > limit {
+			parts, size = append(parts, nil), sizeOf(item)
+		}
+		parts[len(parts)-1] = append(parts[len(parts)-1], item)
+	}
+	return parts
+}
+
+// removal is a selected dead letter on its way out of the poison queue. A discard sets only the dead letter.
+type removal struct {
+	storedLetter
+	msg    *message.Message // to publish first
+	target Target
+	keys   []string // It waits for the earlier removals with which it shares one.
+
+	err       error // why it stays
+	goesAlone bool  // It has failed in a batch, perhaps for another message's fault.
+	isDone    bool
+}
+
+// remover carries out a requeue or discard. It publishes a batch, awaits all confirmations, and removes the confirmed
+// dead letters before it starts the next. A batch has each key once, so nothing overtakes a message that is refused.
+type remover struct {
+	*poisonRun
+	repair RepairOptions
+
+	// reached has the targets that have stored a message. Any other gets a single message first: that connects the
+	// publisher, and a missing permission would fail all that is in flight.
+	reached map[Target]bool
+
+	heldBack         map[string]string // the ID of the first dead letter that stays, by partition key
+	removed, staying int
+	firstReason      error
+}
+
+// carryOut has the plan confirmed, removes the surveyed dead letters, and returns how many it has removed.
+func (r *poisonRun) carryOut(
+	ctx context.Context, plan RepairPlan, options RepairOptions, prepare func(storedLetter) *removal,
+) (int, error) {
+	if options.Confirm != nil {
+		if err := options.Confirm(plan); err != nil {
+			return 0, err
+		}
+	}
+	m := remover{poisonRun: r, repair: options, reached: map[Target]bool{}, heldBack: map[string]string{}}
+	err := r.visit(ctx, removing, func(page poisonPage) (err error) {
+		var waiting []*removal
+		for _, letter := range page.letters {
+			waiting = append(waiting, prepare(letter))
+		}
+		for len(waiting) > 0 && err == nil {
+			if err = ctx.Err(); err == nil {
+				err = m.removeBatch(page, m.nextBatch(waiting))
+			}
+			waiting = slices.DeleteFunc(waiting, func(next *removal) bool { return next.isDone })
+		}
+		return err
+	})
+	if err == nil && m.staying > 0 {
+		err = fmt.Errorf("%w: %d of %d, the first because %w", ErrDeadLettersStay, m.staying, plan.Selected, m.firstReason)
+	}
+	return m.removed, err
+}
+
+// nextBatch returns the oldest removals that wait for no other. On the way, it finishes those that must stay.
+func (m *remover) nextBatch(waiting []*removal) (batch []*removal) {
+	busy := map[string]bool{}
+	for _, next := range waiting {
+		waits := slices.ContainsFunc(next.keys, func(key string) bool { return busy[key] })
+		if first, isHeld := m.heldBack[next.Key]; isHeld {
+			next.err = fmt.Errorf("it waits for dead letter %q, which has the same partition key", first)
+		}
+		if !waits && next.err != nil {
+			m.finish(next)
+			continue
+		}
+		for _, key := range next.keys {
+			busy[key] = true
+		}
+		if waits {
+			continue
+		}
+		isUntried := next.msg != nil && !m.reached[next.target]
+		if next.goesAlone || isUntried || len(batch) == maxBatch {
+			if len(batch) == 0 {
+				return []*removal{next}
+			}
+			break
+		}
+		batch = append(batch, next)
+	}
+	return batch
+}
+
+// size estimates the bytes of the message as it is sent.
+func (r *removal) size() int {
+	const framing = 8
+	size := len(r.msg.UUID) + len(r.msg.Payload)
+	for field, value := range r.msg.Metadata {
+		size += len(field) + len(value) + framing
+	}
+	return size
+}
+
+// removeBatch leaves some removals for a later batch. Its error ends the run.
+func (m *remover) removeBatch(page poisonPage, batch []*removal) (fatal error) {
+	if len(batch) == 0 {
+		return nil
+	}
+	start := time.Now()
+	switch room, err := page.reserve(batch[0].storedLetter); {
+	case errors.Is(err, errSuperseded):
+		return err
+	case err != nil:
+		batch, batch[0].err = batch[:1], err
+	default:
+		batch = m.publish(batch[:min(room, len(batch))])
+	}
+	// A broker that does not respond would make every other dead letter wait for the timeout too.
+	hasTimedOut := time.Since(start) >= m.timeout()
+	removalErr := removeConfirmed(page, batch)
+	for _, r := range batch {
+		switch r.err = cmp.Or(r.err, removalErr); {
+		case r.err == nil:
+			m.reached[r.target] = true
+		case hasTimedOut || removalErr != nil:
+			fatal = cmp.Or(fatal, fmt.Errorf("broker: stopped at dead letter %q: %w", r.ID, r.err))
+		case len(batch) > 1: // For one bad message, Kafka refuses its neighbours, and RabbitMQ may close the channel.
+			r.err, r.goesAlone = nil, true
+			continue
+		}
+		m.finish(r)
+	}
+	return fatal
+}
+
+func removeConfirmed(page poisonPage, batch []*removal) error {
+	var confirmed []storedLetter
+	for _, r := range batch {
+		if r.err == nil {
+			confirmed = append(confirmed, r.storedLetter)
+		}
+	}
+	if len(confirmed) == 0 {
+		return nil
+	}
+	return page.remove(confirmed)
+}
+
+// publish stops after the first part of a batch in which a message fails, and returns the removals that it has tried.
+func (m *remover) publish(batch []*removal) (tried []*removal) {
+	if isDiscard := batch[0].msg == nil; isDiscard {
+		return batch
+	}
+	for _, part := range splitBySize(batch, unconfirmedBytes, (*removal).size) {
+		m.publishAtOnce(part)
+		if tried = append(tried, part...); slices.ContainsFunc(part, func(r *removal) bool { return r.err != nil }) {
+			break
+		}
+	}
+	return tried
+}
+
+// publishAtOnce makes a call for each message. The error of a joint call would name messages by UUID, which can repeat.
+func (m *remover) publishAtOnce(batch []*removal) {
+	var calls sync.WaitGroup
+	for _, r := range batch {
+		calls.Go(func() {
+			msg := envelope.Clone(r.msg) // A publisher may change it, and there may be a second attempt.
+			msg.SetContext(r.msg.Context())
+			if err := m.store.publish(r.target, msg); err != nil {
+				r.err = fmt.Errorf("publishing to %s failed: %w", r.target, err)
+			}
+		})
+	}
+	calls.Wait()
+	// RabbitMQ returns a message that no queue has taken, and then confirms it. The publisher knows it only by its UUID,
+	// so the error may have gone to the wrong one of several calls.
+	for _, returned := range batch {
+		if !errors.Is(returned.err, amqpshard.ErrNoGroup) {
+			continue
+		}
+		for _, r := range batch {
+			if r.msg.UUID == returned.msg.UUID {
+				r.err = cmp.Or(r.err, returned.err)
+			}
+		}
+	}
+}
+
+// finish counts and reports a dead letter that has been removed, or that stays.
+func (m *remover) finish(r *removal) {
+	if r.isDone = true; r.err == nil {
+		m.removed++
+	} else {
+		m.staying, m.firstReason = m.staying+1, cmp.Or(m.firstReason, r.err)
+	}
+	// Discards and messages without a key hold nothing back, and another service's messages have their own order.
+	holdsBack := r.err != nil && len(r.keys) > 0 && r.Key != "" && !errors.Is(r.err, errOtherReader)
+	if holdsBack {
+		m.heldBack[r.Key] = cmp.Or(m.heldBack[r.Key], r.ID)
+	}
+	if m.repair.Report != nil {
+		m.repair.Report(r.DeadLetter, r.err)
+	}
+	m.countFinished()
+}

@@ -1,0 +1,114 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"time"
+)
+
+// Kafka has no lock for a repair, and no conditional commit. So a call reads the stored progress again before it
+// publishes and before it commits, and stops if another call has changed it. Only two calls that are in the middle of
+// a batch at the same moment can miss each other.
+
+var (
+	errSuperseded   = errors.New("broker: another repair has run since this one began: try again")
+	errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
+		"requeue or discard older dead letters first")
+)
+
+// page returns dead letters whose removal commits their spans.
+func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []storedLetter, spans []span) poisonPage {
+	return poisonPage{
+		letters: letters,
+		reserve: func(first storedLetter) (int, error) {
+			if !p.hasRoomFor(spans[first.index]) {
+				return 0, errTooScattered
+			}
+			return max(p.roomForAnySpans(), 1), k.checkTurn(ctx)
+		},
+		remove: func(removed []storedLetter) error {
+			if err := k.reread(ctx, k.group); err != nil {
+				return err
+			}
+			// The batch is published, so even a superseded call records it, beside what the other call has removed.
+			commit := k.stored[k.group][p.number]
+			stored, err := parseProgress(commit.offset, commit.metadata)
+			if err != nil {
+				return err
+			}
+			if k.isSuperseded {
+				p.progress = p.union(stored)
+			}
+			for _, letter := range removed {
+				p.progress = p.with(spans[letter.index])
+			}
+			return k.commit(ctx, *p)
+		},
+	}
+}
+
+// checkTurn returns why this call may not start a batch.
+func (k *kafkaPoison) checkTurn(ctx context.Context) error {
+	// A batch that directly follows a commit relies on that commit's check, which saves it a round trip.
+	const directly = 5 * time.Millisecond
+	err := k.canCommit()
+	if err == nil && time.Since(k.committedAt) > directly {
+		err = k.reread(ctx, k.group)
+	}
+	if k.isSuperseded {
+		return errSuperseded
+	}
+	return err
+}
+
+// commitFirst shows a missing permission before anything is published. It also renews the offsets of all partitions,
+// which expire one by one.
+func (k *kafkaPoison) commitFirst(ctx context.Context) error {
+	for group := range k.stored {
+		if err := k.reread(ctx, group); err != nil {
+			return err
+		}
+	}
+	if k.isSuperseded {
+		return errSuperseded
+	}
+	if !k.commitsLast {
+		k.notice("this broker keeps the offsets of group %q only for offsets.retention.minutes: "+
+			"after that, requeued and discarded records are listed again", k.group)
+	}
+	return k.commit(ctx, k.partitions...)
+}
+
+// reread updates what a progress group has stored, and notes whether another call has changed it.
+func (k *kafkaPoison) reread(ctx context.Context, group string) error {
+	return k.uninterrupted(ctx, func(ctx context.Context) error {
+		commits, err := k.admin.commits(ctx, group, k.topic)
+		if err == nil && !maps.Equal(commits, k.stored[group]) {
+			k.stored[group], k.isSuperseded = commits, true
+		}
+		return err
+	})
+}
+
+func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition) error {
+	commits := map[int32]offsetCommit{}
+	for _, p := range partitions {
+		commits[p.number] = offsetCommit{offset: p.offset, metadata: p.metadata()}
+	}
+	commit := func(ctx context.Context) error { return k.admin.commit(ctx, k.group, k.topic, k.topicID, commits) }
+	if err := k.uninterrupted(ctx, commit); err != nil {
+		return fmt.Errorf("the progress of group %q cannot be stored: %w", k.group, err)
+	}
+	maps.Copy(k.stored[k.group], commits)
+	k.committedAt = time.Now()
+	return nil
+}
+
+// uninterrupted outlasts ctx: an interrupt must not come between publishing a message and recording that.
+func (k *kafkaPoison) uninterrupted(ctx context.Context, request func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), k.timeout())
+	defer cancel()
+	return retryKafka(ctx, func() error { return request(ctx) })
+}
