@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -158,12 +159,27 @@ func (o *options) requeueFlags(flags *flag.FlagSet) {
 		o.config.Key = ordering.FromMetadata(ordering.PartitionKeyMetadata)
 		correct(func(msg *message.Message) { msg.Metadata[ordering.PartitionKeyMetadata] = key })
 	})
-	flags.Func("payload-file", "replace one message's payload with the content of `FILE`", func(path string) error {
-		payload, err := os.ReadFile(path)
+	flags.Func("payload-file", "replace one message's payload with the content of `FILE`, of at most 64 MiB", func(path string) error {
+		payload, err := readPayload(path)
 		o.correctsOne = true
 		correct(func(msg *message.Message) { msg.Payload = payload })
 		return err
 	})
+}
+
+const maxPayloadBytes = 64 << 20
+
+// readPayload does not ask for the file's size, which a pipe lacks.
+func readPayload(path string) ([]byte, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	payload, err := io.ReadAll(io.LimitReader(file, maxPayloadBytes+1))
+	if len(payload) > maxPayloadBytes {
+		err = fmt.Errorf("it is larger than the limit of %d MiB: check that it is the right file", maxPayloadBytes>>20)
+	}
+	return payload, cmp.Or(err, file.Close())
 }
 
 func (c command) flagSet(o *options) *flag.FlagSet {

@@ -41,42 +41,63 @@ func entryOf(letter broker.DeadLetter) entry {
 	}
 }
 
-// row cuts long cells, except the ID, so that one message does not push the columns apart.
-func (e entry) row() string {
+// names returns the cells before the error. It cuts long ones, except the ID, so that one message does not push the
+// columns apart.
+func (e entry) names() []string {
 	cells := []string{text.Escaped(e.ID)}
 	for _, cell := range []string{e.UUID, e.Key, e.Topic, cmp.Or(e.Group, e.Queue), e.Handler} {
 		cells = append(cells, cmp.Or(text.Short(text.Escaped(cell), 50), "-"))
 	}
-	return strings.Join(append(cells, text.Short(e.Reason, 150)), "\t")
+	return cells
 }
 
 // pageRows is how many rows are aligned together, and so kept in memory.
 const pageRows = 1000
 
-func (t *terminal) list(ctx context.Context) error {
-	table := tabwriter.NewWriter(t.out, 0, 0, 2, ' ', 0)
-	rows := 0
-	err := t.each(ctx, func(letter broker.DeadLetter) error {
-		if t.json {
-			return text.WriteJSON(t.out, entryOf(letter))
-		}
-		if rows++; rows == 1 {
-			_, _ = fmt.Fprintln(table, "ID\tUUID\tKEY\tTOPIC\tGROUP\tHANDLER\tERROR") // Only Flush writes.
-		}
-		if _, err := fmt.Fprintln(table, entryOf(letter).row()); err != nil || rows%pageRows != 0 {
-			return err
-		}
-		return table.Flush()
-	})
+func (t *terminal) list(ctx context.Context) (err error) {
+	switch {
+	case t.json:
+		err = t.each(ctx, func(letter broker.DeadLetter) error { return text.WriteJSON(t.out, entryOf(letter)) })
+	case t.width > 0:
+		err = t.listOnScreen(ctx)
+	default:
+		err = t.listAllColumns(ctx)
+	}
 	switch {
 	case !errors.Is(err, errNoMatch):
-		return cmp.Or(err, table.Flush())
+		return err
 	case t.json:
 		return nil
 	case t.hasSelection():
 		return t.print("No dead letter matches\n")
 	}
 	return t.print("The poison queue is empty\n")
+}
+
+func (t *terminal) listOnScreen(ctx context.Context) error {
+	listing := screenListing{terminal: t, causes: map[cause]causeCount{}}
+	err := t.each(ctx, func(letter broker.DeadLetter) error { return listing.add(entryOf(letter)) })
+	if err := cmp.Or(err, listing.flush()); err != nil {
+		return err
+	}
+	return listing.summarize()
+}
+
+func (t *terminal) listAllColumns(ctx context.Context) error {
+	table := tabwriter.NewWriter(t.out, 0, 0, 2, ' ', 0)
+	rows := 0
+	err := t.each(ctx, func(letter broker.DeadLetter) error {
+		if rows++; rows == 1 {
+			_, _ = fmt.Fprintln(table, "ID\tUUID\tKEY\tTOPIC\tGROUP\tHANDLER\tERROR") // Only Flush writes.
+		}
+		e := entryOf(letter)
+		row := strings.Join(append(e.names(), text.Short(e.Reason, 150)), "\t")
+		if _, err := fmt.Fprintln(table, row); err != nil || rows%pageRows != 0 {
+			return err
+		}
+		return table.Flush()
+	})
+	return cmp.Or(err, table.Flush())
 }
 
 var errNoMatch = errors.New("no dead letter matches")

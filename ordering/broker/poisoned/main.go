@@ -12,18 +12,23 @@ import (
 	"context"
 	"os"
 	"os/signal"
+	"runtime/debug"
 	"syscall"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
 func main() {
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(50) // The heap is mostly payloads, which may be large and are cheap to collect.
+	}
+
 	// The first signal, or a closed pipe, lets the command put back the messages that it holds. The second ends it.
 	signal.Ignore(syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop)
 
-	t := terminal{out: os.Stdout, err: os.Stderr, getenv: os.Getenv, open: open}
+	t := terminal{out: os.Stdout, err: os.Stderr, width: terminalWidth(os.Stdout), getenv: os.Getenv, open: open}
 	if info, err := os.Stdin.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
 		t.in = os.Stdin
 	}

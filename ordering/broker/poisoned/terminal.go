@@ -28,6 +28,7 @@ type poisonQueue interface {
 type terminal struct {
 	in       io.Reader // nil if nobody can answer
 	out, err io.Writer
+	width    int // of out, in columns; 0 if that is a pipe or a file
 	getenv   func(string) string
 	open     func(url string, config broker.Config, topic string, options broker.PoisonOptions) (poisonQueue, error)
 
@@ -62,7 +63,7 @@ func (t *terminal) execute(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
-	t.poison.Notice, t.poison.Progress, t.lastProgress = t.warn, t.showProgress, time.Now()
+	t.poison.Notice, t.poison.Progress = t.warn, t.showProgress
 	if t.queue, err = t.open(t.url, t.config, t.topic, t.poison); err != nil {
 		return usage(strings.TrimPrefix(err.Error(), ordering.ErrInvalidOption.Error()+": broker: "))
 	}
@@ -77,14 +78,35 @@ func (t *terminal) print(format string, args ...any) error {
 // credentials matches those of a URL, which an error quotes if the URL was given in the wrong place.
 var credentials = regexp.MustCompile(`://\S*@`)
 
+// inFlags rewrites the library's remedies for an operator, who has flags and no Go fields.
+var inFlags = strings.NewReplacer(
+	"Config.Group (--group)", "--group",
+	"Config.Key (--key)", "--key",
+	"PoisonOptions.Queue (--queue)", "--queue",
+	"ProgressGroup (--progress-group)", "--progress-group",
+	"Unmarked (--unmarked)", "--unmarked",
+	"AllGroups (--all-groups)", "--all-groups",
+	"AlsoGroups (--also-group)", "--also-group",
+	"set AlsoGroups or add", "add",
+	"ToGroup or ToQueue (--to-group, --to-queue)", "--to-group or --to-queue",
+	"if Config.Kafka or WatermillKafka sets the mechanism, use SSL:// or PLAINTEXT://", "other mechanisms need the Go API",
+	"kgo.ProducerBatchMaxBytes in kafkashard.Config.Options above the record's uncompressed size, and ", "",
+	", or call its SubscribeInitialize", "",
+	broker.ErrUnknownTopic.Error(), "there is no such topic",
+)
+
 // warn prints a line on stderr, where it does not disturb a script that reads JSON.
 func (t *terminal) warn(says string) {
-	_, _ = fmt.Fprintln(t.err, "poisoned: "+text.Line(credentials.ReplaceAllString(says, "://…@")))
+	_, _ = fmt.Fprintln(t.err, "poisoned: "+text.Line(credentials.ReplaceAllString(inFlags.Replace(says), "://…@")))
 }
 
 const progressInterval = 2 * time.Second
 
+// showProgress counts the time from the first dead letter, and again after a question: waiting makes no run long.
 func (t *terminal) showProgress(found, finished int) {
+	if t.lastProgress.IsZero() {
+		t.lastProgress = time.Now()
+	}
 	if time.Since(t.lastProgress) >= progressInterval {
 		t.lastProgress = time.Now()
 		t.warn(fmt.Sprintf("%d read, %d done", found, finished))
@@ -95,6 +117,7 @@ var errDeclined = errors.New("nothing changed")
 
 // ask returns nil if the operator agrees.
 func (t *terminal) ask(ctx context.Context, question string) error {
+	t.lastProgress = time.Time{}
 	answer := ""
 	if t.in != nil {
 		_, _ = fmt.Fprintf(t.err, "%s [y/N] ", question)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -28,6 +29,7 @@ type fakeQueue struct {
 	letters []broker.DeadLetter
 	answer  string // what the operator types; "" without a terminal
 	err     error
+	width   int
 
 	did      string // such as "requeue id1 "
 	requeued []*message.Message
@@ -101,7 +103,7 @@ func (q *fakeQueue) run(t *testing.T, code int, line string) (stdout, stderr str
 	var out, errs strings.Builder
 	variables := map[string]string{"BROKER_URL": "amqp://user:secret@host", "POISONED_TOPIC": "poison", "POISONED_GROUP": "stock"}
 	q.terminal = terminal{
-		out: &out, err: &errs, getenv: func(name string) string { return variables[name] },
+		out: &out, err: &errs, width: q.width, getenv: func(name string) string { return variables[name] },
 		open: func(url string, config broker.Config, topic string, options broker.PoisonOptions) (poisonQueue, error) {
 			_, err := open(url, config, topic, options) // It only validates.
 			return q, err
@@ -125,6 +127,7 @@ func TestWhatIsSelectedAndWhenTheOperatorIsAsked(t *testing.T) {
 		{"requeue --uuid uuid2", "", 0, "requeue id2 "},
 		{"requeue id1 --yes uuid3", "", 0, "requeue id1 requeue id3 "},
 		{"requeue --handler ha --yes", "", 0, "requeue id1 requeue id3 "},
+		{"requeue --entity a --yes", "", 0, "requeue id1 requeue id3 "},
 		{"discard --field order=a id2 id3 --yes", "", 0, "discard id3 "},
 		{"discard --error b!", "Y\n", 0, "discard id2 "},
 		{"discard --all", "yes\n", 0, "discard id1 discard id2 discard id3 "},
@@ -156,6 +159,9 @@ func TestWrongCommandLineChangesNothing(t *testing.T) {
 		"list --url http://user:secret@host":           "must begin with",
 		"list --topic=":                                "--topic",
 		"list --group=":                                "--group",
+		"list --group= --url kafka://host":             "--group",
+		"list --url SASL_SSL://host":                   "Go API",
+		"list --also-group=":                           "it is empty",
 		"show":                                         "needs an ID",
 		"discard --yes":                                "needs an ID",
 		"discard --yes ":                               "an ID is empty",
@@ -173,6 +179,7 @@ func TestWrongCommandLineChangesNothing(t *testing.T) {
 		q := newQueue("a", "b")
 		_, stderr := q.run(t, 2, line)
 		assert.Contains(t, stderr, want, line)
+		assert.NotRegexp(t, `Config\.|Options\.`, stderr, line)
 		assert.Empty(t, q.did, line)
 	}
 }
@@ -270,10 +277,40 @@ func TestOnlyALongRunShowsProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		q := newQueue()
 		q.run(t, 0, "list")
+		time.Sleep(time.Minute) // Connecting is slow.
 		for second := range 5 {
 			q.terminal.poison.Progress(9, second)
 			time.Sleep(time.Second)
 		}
 		assert.Equal(t, "poisoned: 9 read, 2 done\npoisoned: 9 read, 4 done\n", fmt.Sprint(q.terminal.err))
 	})
+}
+
+func TestHugePayloadFileIsRefused(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "payload")
+	require.NoError(t, errors.Join(os.WriteFile(file, nil, 0o600), os.Truncate(file, 65<<20)))
+	_, stderr := newQueue("a").run(t, 2, "requeue id1 --yes --payload-file "+file)
+	assert.Contains(t, stderr, "64 MiB")
+}
+
+func TestListFitsATerminalAndKeepsEachCause(t *testing.T) {
+	q := newQueue("order-1", strings.Repeat("注", 40), "\x1b[2J\n")
+	for i, cause := range []string{"no product 7", "no product 8", "invalid version: " + strings.Repeat("detail ", 9)} {
+		msg := q.letters[i].Message
+		msg.UUID, msg.Metadata[envelope.PoisonedHandler] = strings.Repeat("u", 36), "reserve"
+		msg.Metadata[envelope.PoisonedReason] = strings.Repeat("the handler\nfailed: ", 100) + cause
+	}
+	for _, q.width = range []int{1, 20, 60, 79, 80, 81, 120, 200, 400} {
+		stdout, _ := q.run(t, 0, "list")
+		if q.width < 60 {
+			require.Contains(t, stdout, "id3")
+			continue
+		}
+		for line := range strings.SplitSeq(stdout, "\n") {
+			require.LessOrEqual(t, len([]rune(line))+strings.Count(line, "注"), q.width, line)
+		}
+		require.Regexp(t, `^ID.*\nid1 .*order-1 .*no product 7\nid2 .*8\nid3 .*invalid version…\n\n3 dead letters.*\n`+
+			`(?s) +2  reserve: .*product\s+7\n +1  reserve: .*version:.*detail\n$`, stdout)
+		require.NotContains(t, stdout, "\x1b")
+	}
 }
