@@ -2,72 +2,70 @@ package poisoned_test
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 )
 
-// BenchmarkRepair lists dead letters of 10 KiB, requeues the middle one, and requeues the rest. It reports the seconds for
-// a tenth of BENCH_DEAD_LETTERS and for all, their ratio, and the program's peak memory.
+// BenchmarkRepair lists, requeues and discards BENCH_DEAD_LETTERS dead letters of 10 KiB and of different keys, with the
+// broker 20 ms away. The released command gets a tenth as many.
 func BenchmarkRepair(b *testing.B) {
 	most := int(env.Number(b, "BENCH_DEAD_LETTERS", 20_000))
+	released := releasedCommand(b)
+	testdb.Must(released())(b)
 	for _, p := range []struct {
 		name    string
 		program func() (string, error)
-	}{{"command", poisonedProgram}, {"recipe", recipeProgram}} {
+		count   int
+	}{{"today", poisonedProgram, most}, {string(baseline.Format5Fourth), released, most / 10}} {
 		for _, s := range []setUp{shardsOn4, kafka} {
-			b.Run(p.name+"/"+string(s.server), func(b *testing.B) {
-				few, _ := measureRepair(newRig(b, s), p.program, most/10)
-				many, peak := measureRepair(newRig(b, s), p.program, most)
-				for i, step := range []string{"list", "one", "all"} {
-					b.ReportMetric(few[i], fmt.Sprintf("%s-%d-s", step, most/10))
-					b.ReportMetric(many[i], fmt.Sprintf("%s-%d-s", step, most))
-					b.ReportMetric(many[i]/few[i], step+"-ratio")
-				}
-				b.ReportMetric(peak, "peak-MiB")
-				b.ReportMetric(0, "ns/op")
-			})
+			for _, action := range []string{"list", "requeue", "discard"} {
+				b.Run(p.name+"/"+string(s.server)+"/"+action, func(b *testing.B) {
+					measure(b, s, p.program, action, incident{count: p.count, perOrder: 1, bytes: 10 << 10})
+				})
+			}
 		}
+		b.Run(p.name+"/amqp4/list-8MB", func(b *testing.B) {
+			measure(b, quorumOn4, p.program, "list", incident{count: 32, perOrder: 1, bytes: 8e6})
+		})
 	}
 }
 
-func measureRepair(r *rig, program func() (string, error), count int) (seconds []float64, peakMiB float64) {
+// measure reports the time, the round trips and the peak memory of one run.
+func measure(b *testing.B, s setUp, program func() (string, error), action string, in incident) {
+	r := newRig(b, s)
 	r.create(r.topic, r.poisonTopic)
-	random := rand.NewChaCha8([32]byte{})
-	for start := 0; start < count; start += 100 {
-		var batch []*message.Message
-		for i := start; i < min(start+100, count); i++ {
-			msg := r.failed(event(fmt.Sprint("event-", i), fmt.Sprint("order-", i%1000)))
-			msg.Payload = make([]byte, 10<<10)
-			_, _ = random.Read(msg.Payload[:2<<10]) // It compresses about as well as JSON.
-			batch = append(batch, msg)
-		}
-		require.NoError(r, r.publisher.Publish(r.poisonTopic, batch...))
+	r.store(in)
+	far := r.newLink(20*time.Millisecond, 0)
+	args := []string{action, "--json", "--url", far.url}
+	if action != "list" {
+		args = append(args, "--all", "--yes")
 	}
-	timed := func(args ...string) string {
-		var output strings.Builder
-		cmd := r.command(program, args...)
-		cmd.Stdout, cmd.Stderr = &output, &output
-		start := time.Now()
-		require.NoError(r, cmd.Start())
-		peak := make(chan float64, 1)
-		go func() { peak <- watchMemory(cmd.Process.Pid) }()
-		require.NoError(r, cmd.Wait(), "%.2000s", &output)
-		seconds = append(seconds, time.Since(start).Seconds())
-		peakMiB = max(peakMiB, <-peak)
-		return output.String()
+	var output, notices strings.Builder
+	cmd := r.command(program, args...)
+	cmd.Stdout, cmd.Stderr = &output, &notices
+	start := time.Now()
+	require.NoError(b, cmd.Start())
+	peak := make(chan float64, 1)
+	go func() { peak <- watchMemory(cmd.Process.Pid) }()
+	require.NoError(b, cmd.Wait(), &notices)
+	b.ReportMetric(time.Since(start).Seconds(), "s")
+	b.ReportMetric(float64(in.count), "dead-letters")
+	b.ReportMetric(float64(far.trips.Load()), "round-trips")
+	b.ReportMetric(<-peak, "peak-MiB")
+	b.ReportMetric(0, "ns/op")
+
+	require.Equal(b, in.count, strings.Count(output.String(), `"uuid":"event-`))
+	if action != "list" {
+		require.Empty(b, r.uuids(r.poisonTopic))
 	}
-	require.Equal(r, count, strings.Count(timed("list"), "event-"))
-	require.Contains(r, timed("requeue", fmt.Sprint("event-", count/2)), "Requeued 1 ")
-	require.Contains(r, timed("requeue", "--all", "--yes"), fmt.Sprintf("Requeued %d ", count-1))
-	return seconds, peakMiB
 }
 
 // watchMemory returns a Linux process's peak resident memory once it has ended. Its rusage would include the parent's.

@@ -139,3 +139,22 @@ func TestRepairWaitsForKafkasGroupCoordinator(t *testing.T) {
 	require.False(t, kerr.IsRetriable(err), "%v", err)
 	require.ErrorContains(t, err, `"stock"`) // The coordinator has said that this group does not exist.
 }
+
+func TestGroupsOfTheNewProtocolAreFound(t *testing.T) {
+	on(t, []setUp{kafka}, func(r *rig) {
+		r.fill()
+		join := func(group string) {
+			member := r.kafkaClient(kgo.ConsumerGroup(group), kgo.ConsumeTopics(r.topic), kgo.DisableAutoCommit(),
+				kgo.ServerSideBalancer())
+			r.await("the member", func() bool { _, epoch := member.GroupMetadata(); return epoch > 0 })
+		}
+		join(r.group)
+		require.Contains(r, r.poisonedFails("list", "--group", r.group+"s"), "there is no consumer group")
+		r.poisoned("requeue", "1")
+
+		status := r.topic + ".status"
+		join(status)
+		require.Contains(r, r.poisonedFails("requeue", "2", "--also-group", status), "receive a requeued record too")
+		require.Contains(r, r.poisonedFails("list", "--progress-group", status), "has a consumer")
+	})
+}

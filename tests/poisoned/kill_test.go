@@ -88,14 +88,24 @@ func TestCommandKilledAtEachStepLosesNothing(t *testing.T) {
 		r.create(r.topic, r.poisonTopic)
 		steps := 0
 		for step, isKilled := first, true; isKilled; step += stride {
-			// The second event is not selected, and has an order of its own.
-			order := strconv.Itoa(step)
-			require.NoError(r, r.publisher.Publish(r.poisonTopic,
-				r.failed(event("1", order)), r.failed(event("x", "other")), r.failed(event("2", order))))
-			isKilled = r.killAt(step, "requeue", "--field", "order_id="+order, "--yes")
-			r.requeue(func(letter broker.DeadLetter) bool { return letter.Key == order })
+			// Each batch has several orders. The event "x" is not selected.
+			var letters []*message.Message
+			prefix := strconv.Itoa(step) + "-"
+			for order := range strings.SplitSeq("abcde", "") {
+				for _, uuid := range []string{"1", "2"} {
+					letters = append(letters, r.failed(event(uuid, prefix+order)))
+				}
+			}
+			other := r.failed(event("x", "other"))
+			other.Metadata[envelope.PoisonedHandler] = "other"
+			require.NoError(r, r.publisher.Publish(r.poisonTopic, slices.Insert(letters, 3, other)...))
+			isKilled = r.killAt(step, "requeue", "--handler", "reserve", "--yes")
+			r.requeue(func(letter broker.DeadLetter) bool { return letter.Key != "other" })
 			require.Regexp(r, "^x+$", r.takeAll(r.poisonTopic), "step %d", step)
-			require.Regexp(r, "^1[12]*2$", r.requeuedOf(order), "step %d", step)
+			requeued := r.requeuedByOrder()
+			for order := range strings.SplitSeq("abcde", "") {
+				require.Regexp(r, "^1[12]*2$", requeued[prefix+order], "step %d", step)
+			}
 			steps++
 		}
 		r.Logf("killed at %d steps", steps-1)
@@ -110,11 +120,11 @@ func (r *rig) takeAll(topic string) (uuids string) {
 	return uuids
 }
 
-func (r *rig) requeuedOf(order string) (uuids string) {
+// requeuedByOrder returns the UUIDs of each order in the topic.
+func (r *rig) requeuedByOrder() map[string]string {
+	uuids := map[string]string{}
 	for _, letter := range r.list(r.topic) {
-		if letter.Key == order {
-			uuids += letter.Message.UUID
-		}
+		uuids[letter.Key] += letter.Message.UUID
 	}
 	return uuids
 }

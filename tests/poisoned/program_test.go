@@ -43,6 +43,15 @@ var poisonedProgram = sync.OnceValues(func() (string, error) {
 	return build("poisoned", baseline.Module+"/ordering/broker/poisoned")
 })
 
+// releasedCommand returns the first release of the command.
+func releasedCommand(t testing.TB) func() (string, error) {
+	return sync.OnceValues(func() (string, error) {
+		dir := baseline.Format5Fourth.Checkout(t)
+		baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", "poisoned", "./ordering/broker/poisoned")
+		return filepath.Join(dir, "poisoned"), nil
+	})
+}
+
 // recipeProgram is a user's program with a copy of the recipe that was released as examples/poisonqueue.
 var recipeProgram = sync.OnceValues(func() (string, error) {
 	var sources []string

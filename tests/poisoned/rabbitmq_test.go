@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -17,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -138,5 +140,61 @@ func TestAutoDeletedQueueIsNotRead(t *testing.T) {
 		testdb.Must(ch.QueueDeclare("fragile", r.server == services.AMQP4, true, false, false, nil))(r)
 		require.Contains(r, r.poisonedFails("list", "--queue", "fragile"), "auto-deleted")
 		testdb.Must(ch.QueueDeclarePassive("fragile", false, false, false, false, nil))(r)
+	})
+}
+
+func TestListingOverASlowUplinkAddsNoDeadLetters(t *testing.T) {
+	requireLong(t)
+	on(t, []setUp{quorumOn4}, func(r *rig) {
+		r.create(r.poisonTopic)
+		r.store(incident{count: 32, perOrder: 1, bytes: 256 << 10})
+		impatient := broker.Config{PublishTimeout: 5 * time.Second} // All copies together take 8 seconds.
+		queue := testdb.Must(broker.NewPoisonQueue(r.newLink(0, 1<<20).url, impatient, r.poisonTopic,
+			broker.PoisonOptions{Queue: r.reader(r.poisonTopic).Queue}))(r)
+		_, err := collect(r.Context(), queue)
+		require.Equal(r, 32, len(r.list(r.poisonTopic)))
+		require.NoError(r, err)
+	})
+}
+
+func TestPagerOpenBeyondTheConsumerTimeoutAddsNoDeadLetters(t *testing.T) {
+	requireLong(t)
+	for _, action := range []string{"list", "discard"} {
+		t.Run(action, func(t *testing.T) {
+			on(t, []setUp{quorumOn4}, func(r *rig) {
+				r.policy("timeout", ".", "0", `{"consumer-timeout":10000}`)
+				r.fill()
+				// The broker checks once a minute, and there is no event for a timeout that does not happen.
+				pause := sync.OnceFunc(func() { time.Sleep(80 * time.Second) })
+				if action == "discard" { // It may fail, because it holds the other deliveries.
+					_, _ = r.poisonQueue().Discard(r.Context(), only("1"),
+						broker.RepairOptions{Report: func(broker.DeadLetter, error) { pause() }})
+					require.Equal(r, "234", r.uuids(r.poisonTopic))
+					return
+				}
+				for _, err := range r.poisonQueue().List(r.Context(), nil) {
+					require.NoError(r, err)
+					pause()
+				}
+				require.Equal(r, "1234", r.uuids(r.poisonTopic))
+			})
+		})
+	}
+}
+
+func TestLargeDeadLettersAreTakenAFewAtATime(t *testing.T) {
+	on(t, []setUp{{services.AMQP4, config}}, func(r *rig) {
+		const count, size = 20, 1 << 20
+		r.create(r.poisonTopic)
+		r.store(incident{count: count, perOrder: 1, bytes: size})
+		between, reading := proxy.New(r, r.host()), *r
+		reading.url = strings.Replace(r.url, r.host(), between.Address, 1)
+		var received, most int64
+		note := broker.PoisonOptions{Progress: func(int, int) {
+			total := between.Bytes.Load()
+			received, most = total, max(most, total-received)
+		}}
+		require.Equal(r, count, testdb.Must(reading.queue(r.poisonTopic, note).Discard(r.Context(), nil, broker.RepairOptions{}))(r))
+		require.LessOrEqual(r, most/size, int64(8))
 	})
 }

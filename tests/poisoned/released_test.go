@@ -102,3 +102,19 @@ func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
 		}
 	})
 }
+
+func TestReleasedCommandAndTodaysContinueEachOther(t *testing.T) {
+	released := releasedCommand(t)
+	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
+		r.fill()
+		r.poison("5678")
+		r.run(0, r.command(released, "discard", "2", "--yes"))
+		r.poisoned("discard", "4", "7", "--yes")
+		r.poisoned("requeue", "1")
+		r.run(0, r.command(released, "discard", "6", "--yes"))
+		require.Equal(r, "358", r.uuids(r.poisonTopic))
+		r.run(0, r.command(released, "requeue", "--all", "--yes"))
+		require.Zero(r, r.requeue(nil))
+		require.Equal(r, "1358", r.uuids(r.topic))
+	})
+}

@@ -72,6 +72,13 @@ func onSetUps(t *testing.T, test func(r *rig)) {
 	on(t, setUps, test)
 }
 
+func requireLong(t *testing.T) {
+	t.Helper()
+	if !need.Long() {
+		t.Skip("it is slow: set TEST_LONG=1")
+	}
+}
+
 func on(t *testing.T, setUps []setUp, test func(r *rig)) {
 	t.Parallel()
 	for _, s := range setUps {
@@ -122,6 +129,14 @@ func (r *rig) service(name, url string) *rig {
 	require.NoError(r, err)
 	r.Cleanup(func() { require.NoError(r, errors.Join(s.publisher.Close(), s.subscriber.Close())) })
 	return &s
+}
+
+// otherGroup returns the rig of another group that has read the topic, and has the same poison topic.
+func (r *rig) otherGroup(name string) *rig {
+	other := r.service(name, r.url)
+	other.poisonTopic = r.poisonTopic
+	other.create(r.topic)
+	return other
 }
 
 func (r *rig) brokers() []string { return strings.Split(strings.TrimPrefix(r.url, "kafka://"), ",") }

@@ -336,3 +336,48 @@ func TestRunbookForAMissingPoisonQueue(t *testing.T) {
 		r.await("its effect", func() bool { return s.effects("error") == 1 })
 	})
 }
+
+// The handler "charge" needs only an id, and "status" also an entity and a version.
+func TestRunbookForFieldsInThePayloadChargesOnce(t *testing.T) {
+	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		charging := r.otherGroup("charge")
+		store := testdb.Must(deduplicator.Open(r.Context(), testdb.Open(r, testdb.PGX)))(r)
+		quiet := middleware.Logger(watermill.NopLogger{})
+		router := message.NewDefaultRouter(watermill.NopLogger{})
+		router.AddMiddleware(ownHandling(r, store)...)
+		router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromJSON("id"), quiet))(r))
+		var charged, saved atomic.Int32
+		router.AddConsumerHandler("charge", r.topic, charging.subscriber, func(*message.Message) error { charged.Add(1); return nil })
+		router.AddConsumerHandler("status", r.topic, r.subscriber, func(*message.Message) error { saved.Add(1); return nil }).
+			AddMiddleware(testdb.Must(middleware.NewStaleRejection(store, deduplicator.FromJSON("order"),
+				ordering.VersionFromJSON("version"), quiet))(r))
+		routers.Run(r, router)
+		awaitError := func(text string) {
+			r.await(text, func() bool {
+				letters := r.list(r.poisonTopic)
+				return len(letters) == 1 && strings.Contains(letters[0].Message.Metadata[watermillmw.ReasonForPoisonedKey], text)
+			})
+		}
+		msg := event("1", "order-7")
+		msg.Payload = []byte(`{"id":"1","order":"order-7"}`)
+		require.NoError(r, r.publisher.Publish(r.topic, msg))
+		awaitError("invalid version")
+		r.await("the charge", func() bool { return charged.Load() == 1 })
+
+		requeue := []string{"requeue", "--entity", "order-7", "--yes", "--all-groups"}
+		r.poisoned(append(requeue, "--set", "version=7")...)
+		awaitError("invalid version")
+
+		file := filepath.Join(r.TempDir(), "payload")
+		require.NoError(r, os.WriteFile(file, []byte(`{"id":"1","order":"order-7","version":7}`), 0o600))
+		r.poisoned(append(requeue, "--payload-file", file)...)
+		r.await("the status", func() bool { return saved.Load() == 1 })
+		if r.isKafka() {
+			awaitError("same key, other content")
+			r.poisoned("discard", "--handler", "charge", "--yes")
+		}
+		require.Empty(r, r.list(r.poisonTopic))
+		require.EqualValues(r, 1, charged.Load())
+	})
+}

@@ -2,12 +2,17 @@ package poisoned_test
 
 import (
 	"net/url"
+	"strings"
 	"testing"
 
 	"github.com/IBM/sarama"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/tlstest"
@@ -68,6 +73,15 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 	grant(sarama.AclOperationDescribe, sarama.AclResourceCluster, "kafka-cluster")
 	require.Contains(t, refusal(), "GROUP_AUTHORIZATION_FAILED")
 	grant(sarama.AclOperationRead, sarama.AclResourceGroup, r.group+".poisoned")
+
+	// A mechanism that no URL names, such as IAM or OAuth, is set in this way.
+	anonymous := address
+	anonymous.User, anonymous.RawQuery = nil, strings.Replace(address.RawQuery, "auth_mechanism=scram-sha-512&", "", 1)
+	fromGo := broker.Config{Group: r.group, Kafka: func(c *kafkashard.Config) {
+		c.Options = append(c.Options, kgo.SASL(scram.Auth{User: "repair", Pass: password}.AsSha512Mechanism()))
+	}}
+	queue := testdb.Must(broker.NewPoisonQueue(anonymous.String(), fromGo, r.poisonTopic, broker.PoisonOptions{}))(t)
+	require.Equal(t, 1, testdb.Must(queue.Requeue(t.Context(), only("1"), broker.RepairOptions{}))(t))
 	r.checkSecured(address, params)
 }
 

@@ -115,3 +115,35 @@ func TestSharedPoisonTopicSendsNothingToTheOtherServiceUnasked(t *testing.T) {
 		require.Contains(r, mail.uuids(r.topic), "m")
 	})
 }
+
+func TestOneRunRepairsAllGroupsOfAServiceWithTheFlagsThatItSuggests(t *testing.T) {
+	onSetUps(t, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		groups := []*rig{r, r.otherGroup("stock-status"), r.otherGroup("stock-charge")}
+		for i, group := range groups {
+			group.poison("123"[i : i+1])
+		}
+		refusal := r.poisonedFails("requeue", "2", "3", "--yes")
+		flags := regexp.MustCompile(`add (--also-group.*)`).FindStringSubmatch(refusal)
+		require.NotNil(r, flags, refusal)
+		require.Equal(r, r.isKafka(), strings.Contains(flags[1], "--all-groups"))
+
+		mail := r.otherGroup("mail") // of another service
+		mail.poison("m")
+		operator := *r
+		if !r.isKafka() && !r.isUnsharded() {
+			granted := r.printed("operations/poison-queue.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, "stock")
+			operator.url = r.user(granted[0], granted[1], granted[2])
+		}
+		output := operator.poisonedFails(strings.Fields("requeue --all --yes " + flags[1])...)
+		require.Contains(r, output, "Requeued 3 dead letters")
+		require.Equal(r, "m", r.uuids(r.poisonTopic))
+		want := []string{"1", "2", "3", ""}
+		if r.isKafka() {
+			want = []string{"123", "123", "123", "123"}
+		}
+		for i, group := range append(groups, mail) {
+			require.Equal(r, want[i], group.uuids(r.topic), group.group)
+		}
+	})
+}

@@ -52,6 +52,7 @@ func allRows() []row {
 	newest.suites = []suite{
 		{dir: "tests/amqp", flags: []string{"-test.run=" + outageTest, "-test.parallel=10"}},
 		{dir: "tests/amqp", flags: []string{"-test.skip=" + outageTest}},
+		{dir: "tests/poisoned"},
 	}
 	rows := []row{newest, rabbitRow("amqp4@4.2"), rabbitRow("amqp@3.13"), rabbitRow("amqp@3.10")}
 	for _, version := range []services.Name{
@@ -65,7 +66,8 @@ func allRows() []row {
 }
 
 func rabbitRow(version services.Name) row {
-	return row{version: version, helpers: []services.Name{services.Postgres}, suites: []suite{{dir: "tests/amqp"}}}
+	suites := []suite{{dir: "tests/amqp"}, {dir: "tests/poisoned"}}
+	return row{version: version, helpers: []services.Name{services.Postgres}, suites: suites}
 }
 
 func (r row) servers() []services.Name { return append([]services.Name{r.version}, r.helpers...) }
