@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -273,7 +274,21 @@ func (s *rabbitSession) take(queue string, count int) (batch []amqp.Delivery, er
 }
 
 // put publishes copies of at most [maxBatch] deliveries to a queue, and returns those that the queue has stored.
-func (s *rabbitSession) put(queue string, deliveries []amqp.Delivery) (stored []amqp.Delivery, err error) {
+func (s *rabbitSession) put(queue string, deliveries []amqp.Delivery) ([]amqp.Delivery, error) {
+	isReused := s.writing != nil
+	stored, err := s.putOnce(queue, deliveries)
+	if !isReused || !errors.Is(err, errQueueFull) {
+		return stored, err
+	}
+	// A quorum queue refuses a channel that has once filled it until it is well below its limit, but accepts a new one.
+	refused := slices.DeleteFunc(slices.Clone(deliveries), func(d amqp.Delivery) bool {
+		return slices.ContainsFunc(stored, func(other amqp.Delivery) bool { return other.DeliveryTag == d.DeliveryTag })
+	})
+	more, err := s.putOnce(queue, refused)
+	return append(stored, more...), err
+}
+
+func (s *rabbitSession) putOnce(queue string, deliveries []amqp.Delivery) (stored []amqp.Delivery, err error) {
 	if s.writing == nil {
 		if err := s.bounded(s.openWriting); err != nil {
 			return nil, err

@@ -78,6 +78,19 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 	}
 }
 
+func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
+	on(t, []setUp{shardsOn3, shardsOn4}, func(r *rig) {
+		r.policy("full", "poison", "0", `{"max-length":100,"overflow":"reject-publish"}`)
+		r.create(r.topic, r.poisonTopic)
+		count := 0
+		for ; r.publisher.Publish(r.poisonTopic, r.failed(event(fmt.Sprintf("%03d", count), "order-7"))) == nil; count++ {
+			require.Less(r, count, 200, "the policy has no effect")
+		}
+		require.Equal(r, count, r.requeue(nil))
+		require.Zero(r, r.requireFirstCopiesInOrder(count))
+	})
+}
+
 func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
 		r.fill()
