@@ -390,6 +390,21 @@ func TestWordsOfABreakerMakeAMessageWaitOnlyIfTheyCanBeABreakers(t *testing.T) {
 	}
 }
 
+func TestMessageThatMeetsOnlyTheHalfOpenBreakerWaits(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "another message has met the open one", func(r *failureRig) {
+		states := map[string]error{"2": gobreaker.ErrOpenState, "3": gobreaker.ErrTooManyRequests}
+		breaker := before(func(msg *message.Message) error { return states[msg.Metadata["event_id"]] })
+		r.start(effect, chain{r.handling(), rewriteError, breaker, r.concurrency(2), r.deduplication()})
+		r.send("1", time.Second)
+		r.send("2", time.Second)
+		r.shard.Add(0, orderEvent("3", "b", "1"))
+		time.Sleep(time.Minute)
+		wantEqual(r, 3, r.deliveries.Load())
+		r.wantOutcome(1)
+	})
+}
+
 func TestOutageAfterAHandlersOwnRollbackIsNoFailure(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []string{"middlewares", "plugin"} {

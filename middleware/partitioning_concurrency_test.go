@@ -7,13 +7,16 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -250,5 +253,55 @@ func TestConcurrencyRunsAnEntityOfTwoShardsOneEventAtATime(t *testing.T) {
 		broker.Add(1, eventsOfOrders("a", 3)...)
 		broker.Wait()
 		wantEqual(r, 2*time.Second, time.Since(began))
+	})
+}
+
+// waitsFor is a handler that takes some time, unless its context ends first.
+func waitsFor(d time.Duration) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		async.Pause(msg.Context(), d)
+		return msg.Context().Err()
+	}
+}
+
+func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T) {
+	t.Parallel()
+	deadline := watermillmw.Timeout(10 * time.Second)
+	virtualFailures(t, "redeliveries in an outage", func(r *failureRig) {
+		began := time.Now()
+		outage := before(func(*message.Message) error {
+			if time.Since(began) < 5*time.Minute {
+				return deduplicator.ErrUnavailable
+			}
+			return nil
+		})
+		r.start(waitsFor(1500*time.Millisecond), chain{deadline, r.handling(), r.concurrency(4), outage})
+		r.sendAll("good", 100)
+		r.shard.Wait()
+		r.wantOutcome(0)
+		wantEqual(r, true, r.calls.Load() <= 100+4) // Only those that had a place when the outage ended can be cut short.
+	})
+	virtualFailures(t, "return from a pause", func(r *failureRig) {
+		var hasFailed atomic.Bool
+		failOnce := before(func(*message.Message) error {
+			if !hasFailed.Swap(true) {
+				return &json.SyntaxError{}
+			}
+			return nil
+		})
+		r.start(waitsFor(5*time.Second), chain{deadline, r.handling(), r.concurrency(1), failOnce})
+		r.sendAll("good", 2)
+		r.shard.Wait()
+		r.wantOutcome(0)
+	})
+}
+
+func TestSecondPartitioningWarnsThatConcurrencyIgnoresItsEntity(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "by version", func(r *failureRig) {
+		second := must(middleware.NewPartitioning(ordering.FromMetadata("version"), middleware.Logger(r.log)))(r)
+		r.start(failsWith(nil), chain{r.handling(), r.concurrency(4), second})
+		r.sendAll("good", 3)
+		wantEqual(r, 1, r.warnings("can reorder"))
 	})
 }

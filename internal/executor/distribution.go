@@ -70,7 +70,7 @@ func (w *SpreadWatch) partition(ctx context.Context) (partition int32, known boo
 // WarnWorkers is the warning about several handlers that compete for the messages of one queue.
 const WarnWorkers = "several handlers seem to share one queue as its workers, but keys belong to a handler's name, so a " +
 	"duplicate that reaches another worker takes effect again: add one handler, and let it run messages in parallel " +
-	"with the plugin's middleware.Concurrency or with shards (docs/guides/throughput.md)"
+	"with middleware.Concurrency, on NewPartitioning or the plugin, or with shards"
 
 // sampleSize is how many of their first messages two handlers are compared by.
 const sampleSize = 5

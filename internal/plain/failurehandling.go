@@ -65,7 +65,8 @@ type FailureHandling struct {
 	// Recover is [executor.Executor.Recover].
 	Recover func(*error)
 
-	waitLog quiet.Rate
+	waitLog        quiet.Rate
+	sawOpenBreaker atomic.Bool // See [try.hasMetOpenBreaker].
 }
 
 // supervised is one handler's chain of middlewares under a [FailureHandling].

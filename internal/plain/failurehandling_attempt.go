@@ -173,15 +173,17 @@ func (t *try) judge(returned error) verdict {
 // leaves nothing in the context, and stays open for a while after an outage.
 //
 // Words that the error may have taken from the message prove nothing. Those of a half-open breaker are common, so they
-// count only after the message has met the open one.
+// count only once some message has met an open one.
 func (t *try) hasMetOpenBreaker(err error) bool {
 	wasTurnedAway := t.hasTransaction.Load() && t.transactionErr.Load() == nil
 	quotes := func(other error) bool {
 		return wasTurnedAway && strings.Contains(err.Error(), other.Error()) && !mentions(t.arrived, other.Error())
 	}
-	isOpen := isBreakerOpen(err) || quotes(gobreaker.ErrOpenState)
-	t.sawOpenBreaker = t.sawOpenBreaker || isOpen
-	return isOpen || t.sawOpenBreaker && quotes(gobreaker.ErrTooManyRequests)
+	if quotes(gobreaker.ErrOpenState) {
+		t.sawOpenBreaker.Store(true)
+		return true
+	}
+	return isBreakerOpen(err) || t.sawOpenBreaker.Load() && quotes(gobreaker.ErrTooManyRequests)
 }
 
 // mentions ignores the reason for which a requeued message was poisoned, which its producer has not written.

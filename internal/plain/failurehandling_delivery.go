@@ -47,9 +47,8 @@ type delivery struct {
 
 	place     *prefetch.Place // Nil unless one of this module's subscribers has delivered the message to this handler.
 	hasPermit bool
+	hasQueued bool    // It has had to wait for its place.
 	verdict   verdict // Of the last attempt.
-
-	sawOpenBreaker bool // See [try.hasMetOpenBreaker].
 
 	httpStatus routerbind.HTTPStatus // What the last attempt has set on its copy.
 
@@ -95,7 +94,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 	if ctx.Err() != nil { // Its time has passed in the subscriber, which is no failure.
 		return nil, false
 	}
-	for number, delay := 1, d.Backoff; d.place.Take(ctx); {
+	for number, delay := 1, d.Backoff; d.takePlace(ctx); {
 		t := &try{Context: ctx, delivery: d, number: number}
 		outputs, err := t.call()
 		if err == nil {
@@ -120,7 +119,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 			continue
 		}
 		// A HandlerTimeout starts anew after each pause, but a wait uses up part of an ack deadline.
-		hasWaited := d.lastPause > 0 || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
+		hasWaited := d.lastPause > 0 || d.hasQueued || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
 		wasCutShort := hasWaited && errors.Is(executor.Cause(ctx), context.DeadlineExceeded)
 		if !v.isPermanent && (isEnding(ctx) || wasCutShort) {
 			return nil, false
@@ -128,6 +127,13 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		return nil, d.poison(ctx, err, fields)
 	}
 	return nil, false
+}
+
+// takePlace reports false if the delivery ends before a place is free.
+func (d *delivery) takePlace(ctx context.Context) bool {
+	isTaken, hasWaited := d.place.Take(ctx)
+	d.hasQueued = d.hasQueued || hasWaited
+	return isTaken
 }
 
 // poison reports whether the dead letter is stored. It keeps trying until the delivery ends.

@@ -77,7 +77,7 @@ func (q *PoisonQueue) deadLetter(msg *message.Message, reason string) *message.M
 
 const warnPoisonReader = "the handler reads the poison topic behind this library's middlewares, which drop an event's " +
 	"second dead letter as a duplicate or as stale, and let one without a key or an entity wait for ever: " +
-	"pass its name to middleware.ExceptHandlers for each of them"
+	"pass its name to middleware.ExceptHandlers for each of them, or to middleware.Handlers if you intend this"
 
 // poisonReaderKey is the context key of the [FailureHandling] whose poison topic the handler reads.
 type poisonReaderKey struct{ handler string }

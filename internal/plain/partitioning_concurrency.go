@@ -30,13 +30,13 @@ const (
 		"producer set the entity as the partition key, or let the entity function read the message as it arrives"
 )
 
-// askForConcurrency tells the handler's subscription about the option Concurrency. It returns the message's place, or nil
-// if the option is not set or cannot work.
-func (p *Partitioning) askForConcurrency(ctx context.Context, lanes *handlerLanes) *prefetch.Place {
+// askForConcurrency tells the handler's subscription about the option Concurrency. It reports false if the option is
+// not set or cannot work. The try may be nil.
+func (p *Partitioning) askForConcurrency(ctx context.Context, t *try, lanes *handlerLanes) bool {
 	if p.Concurrency == 0 {
-		return nil
+		return false
 	}
-	switch t := tryOf(ctx); {
+	switch {
 	case routerbind.IsGoChannel(message.SubscriberNameFromCtx(ctx)): // It delivers concurrently by itself.
 	case t == nil:
 		lanes.failures.warn(warnNoConcurrency + obstacleNoFailureHandling)
@@ -47,9 +47,9 @@ func (p *Partitioning) askForConcurrency(ctx context.Context, lanes *handlerLane
 	default:
 		t.place.Ask(&lanes.concurrency)
 		t.isConcurrent.Store(true)
-		return t.place
+		return true
 	}
-	return nil
+	return false
 }
 
 // isOrderedBy reports whether the subscriber has kept a message behind the earlier ones of its entity. A message without

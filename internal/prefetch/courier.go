@@ -129,6 +129,8 @@ func (c *courier[T]) afterNack(ctx context.Context, f *flight, end context.Cance
 		return givenUp
 	case c.Modified != nil && c.Modified(c.read):
 		return modified
+	case !c.place.await(ctx, placeReserved, c.place.request(placeReserved)): // In the Router, its deadlines would run.
+		return givenUp
 	}
 	return nacked
 }

@@ -63,7 +63,7 @@ func (d *dispatcher[T]) run(ctx context.Context, release <-chan struct{}) (isMod
 		case d.next != nil, len(d.inFlight) >= d.maxInFlight():
 		case len(d.order.ready) > 0:
 			d.next = &Place{Limits: d.Limits, all: d.places}
-			d.reserved = d.next.request(&d.places.shards, placeReserved)
+			d.reserved = d.next.request(placeReserved)
 		case d.mayRead():
 			unread = always
 		}
@@ -101,8 +101,7 @@ func (d *dispatcher[T]) adopt() {
 
 func (d *dispatcher[T]) cancelReservation() {
 	if d.next != nil {
-		d.next.withdraw(&d.places.shards, d.reserved)
-		d.next.free(placeReserved)
+		d.next.withdraw(placeReserved, d.reserved)
 		d.next, d.reserved = nil, nil
 	}
 }

@@ -4,5 +4,6 @@ package prefetch
 func (s Subscription) PlacesInUse() int {
 	s.places.mu.Lock()
 	defer s.places.mu.Unlock()
-	return s.places.count[placeTaken] + s.places.count[placeReserved] + len(s.places.messages) + len(s.places.shards)
+	return s.places.count[placeTaken] + s.places.count[placeReserved] +
+		len(s.places.requests[placeTaken]) + len(s.places.requests[placeReserved])
 }

@@ -44,8 +44,7 @@ type places struct {
 	mu          sync.Mutex // guards what follows, and the state of each Place
 	limit       int
 	count       [placeStates]int
-	messages    []request // that wait to take a place, oldest first
-	shards      []request // that wait to reserve one; each shard has at most one request, so they take turns
+	requests    [placeStates][]request // oldest first. A shard asks for one new message at a time, so shards take turns.
 	completions int
 	isCapped    bool
 }
@@ -90,16 +89,14 @@ func (ps *places) set(p *Place, state placeState) {
 
 // grant hands out the free places. Afterwards no request waits for which there is room.
 func (ps *places) grant() {
-	serve := func(line []request, state placeState) []request {
-		for len(line) > 0 && ps.hasRoom(state) {
-			ps.set(line[0].place, state)
-			close(line[0].granted)
-			line = slices.Delete(line, 0, 1)
+	for _, state := range []placeState{placeTaken, placeReserved} {
+		for len(ps.requests[state]) > 0 && ps.hasRoom(state) {
+			oldest := ps.requests[state][0]
+			ps.requests[state] = slices.Delete(ps.requests[state], 0, 1)
+			ps.set(oldest.place, state)
+			close(oldest.granted)
 		}
-		return line
 	}
-	ps.messages = serve(ps.messages, placeTaken)
-	ps.shards = serve(ps.shards, placeReserved)
 }
 
 // Place is one delivery's claim to a place among its handler's concurrent attempts. It is safe for concurrent use.
@@ -182,29 +179,19 @@ func (p *Place) Permits() <-chan struct{} {
 	return p.all.permits
 }
 
-// Take waits for a place, unless the message with ctx has one. Its HandlerTimeout does not pass meanwhile. Take reports
-// false if ctx ends first, or the shard is given up. A nil Place never waits.
-func (p *Place) Take(ctx context.Context) bool {
+// Take waits for a place, unless the message with ctx has one. Its HandlerTimeout does not pass meanwhile. Take fails
+// if ctx ends first, or the shard is given up. A nil Place never waits.
+func (p *Place) Take(ctx context.Context) (isTaken, hasWaited bool) {
 	if p == nil {
-		return true
+		return true, false
 	}
-	granted := p.request(&p.all.messages, placeTaken)
+	granted := p.request(placeTaken)
 	if async.IsClosed(granted) {
-		return true
+		return true, false
 	}
 	SetWaiting(ctx, true)
 	defer SetWaiting(ctx, false)
-	select {
-	case <-granted:
-		if ctx.Err() == nil && !IsReleasing(ctx) {
-			return true
-		}
-	case <-ctx.Done():
-	case <-Releasing(ctx):
-	}
-	p.withdraw(&p.all.messages, granted)
-	p.Leave()
-	return false
+	return p.await(ctx, placeTaken, granted), true
 }
 
 // Leave frees the place if the message has taken it. A nil Place ignores it.
@@ -215,7 +202,7 @@ func (p *Place) Leave() {
 }
 
 // request returns a channel that is closed when p has got the state.
-func (p *Place) request(line *[]request, state placeState) <-chan struct{} {
+func (p *Place) request(state placeState) <-chan struct{} {
 	p.all.mu.Lock()
 	defer p.all.mu.Unlock()
 	if p.state == state || p.all.hasRoom(state) {
@@ -223,15 +210,30 @@ func (p *Place) request(line *[]request, state placeState) <-chan struct{} {
 		return always
 	}
 	granted := make(chan struct{})
-	*line = append(*line, request{place: p, granted: granted})
+	p.all.requests[state] = append(p.all.requests[state], request{place: p, granted: granted})
 	return granted
 }
 
-// withdraw removes a request, unless it was granted.
-func (p *Place) withdraw(line *[]request, granted <-chan struct{}) {
+// await reports whether a request is granted before ctx ends or its shard is given up. Otherwise it withdraws it.
+func (p *Place) await(ctx context.Context, state placeState, granted <-chan struct{}) bool {
+	select {
+	case <-granted:
+	case <-ctx.Done():
+	case <-Releasing(ctx):
+	}
+	if ctx.Err() != nil || IsReleasing(ctx) {
+		p.withdraw(state, granted)
+		return false
+	}
+	return true
+}
+
+// withdraw undoes a request, whether or not it was granted.
+func (p *Place) withdraw(state placeState, granted <-chan struct{}) {
 	p.all.mu.Lock()
-	defer p.all.mu.Unlock()
-	*line = slices.DeleteFunc(*line, func(r request) bool { return r.granted == granted })
+	p.all.requests[state] = slices.DeleteFunc(p.all.requests[state], func(r request) bool { return r.granted == granted })
+	p.all.mu.Unlock()
+	p.free(state)
 }
 
 // free gives the place up if it is in that state.
