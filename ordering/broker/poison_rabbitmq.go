@@ -86,14 +86,16 @@ type poisonShard struct {
 	length    int
 	isScanned bool
 	taken     []amqp.Delivery // the first deliveries, if they were taken before the scan
-
-	seen, largest int // how many deliveries it has had, and the most bytes of one
 }
 
-// nextTake returns how many deliveries to hold at once. RabbitMQ limits them only by count, so the count starts low, and
-// doubles as far as the sizes so far allow.
-func (s *poisonShard) nextTake() int {
-	return min(firstTake+s.seen, pageBytes/max(s.largest, 1)+1, maxBatch)
+// nextTake returns how many deliveries to hold after these. RabbitMQ limits them only by count, so the count starts low,
+// and doubles as far as the latest sizes allow.
+func nextTake(taken []amqp.Delivery) int {
+	largest := 1
+	for _, d := range taken {
+		largest = max(largest, deliverySize(d))
+	}
+	return min(2*len(taken), pageBytes/largest+1, maxBatch)
 }
 
 const (
@@ -284,16 +286,15 @@ func (r *rabbitPoison) rotate(ctx context.Context, queue *poisonShard, settle fu
 	if queue.isScanned = true; err != nil || queue.length == 0 {
 		return err
 	}
-	for left := queue.length; left > 0; {
+	for left, count := queue.length, firstTake; left > 0; {
 		taken := queue.taken
 		if queue.taken = nil; taken == nil {
-			taken, err = r.session.take(queue.name, min(left, queue.nextTake())) // What came before an error is settled too.
+			taken, err = r.session.take(queue.name, min(left, count)) // What came before an error is settled too.
 		}
-		for i, d := range taken {
+		for i := range taken {
 			r.identify(&taken[i])
-			queue.seen, queue.largest = queue.seen+1, max(queue.largest, deliverySize(d))
 		}
-		left -= len(taken)
+		left, count = left-len(taken), nextTake(taken)
 		if err := cmp.Or(settle(taken), err); err != nil {
 			return err
 		}

@@ -56,7 +56,8 @@ func TestDeadLettersShareRoundTripsAlthoughKeysRepeat(t *testing.T) {
 	on(t, []setUp{quorumOn4, kafka}, func(r *rig) {
 		const count = 900
 		r.create(r.topic, r.poisonTopic)
-		r.store(incident{count: count, perOrder: 3})
+		r.store(incident{count: 1, perOrder: 3, bytes: 950_000}) // It must not slow the others down.
+		r.store(incident{first: 1, count: count - 1, perOrder: 3})
 		far := r.newLink(10*time.Millisecond, 0)
 		r.poisoned("requeue", "--all", "--yes", "--url", far.url)
 		require.Less(r, int(far.trips.Load()), count/2)
