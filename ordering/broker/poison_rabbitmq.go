@@ -101,7 +101,8 @@ func nextTake(taken []amqp.Delivery) int {
 const (
 	idHeader = "amqpshard_poison_id"
 
-	firstTake = 8
+	// firstTake is low because the messages may be large. If none of them is a dead letter, longestFront are looked at.
+	firstTake, longestFront = 8, 32
 )
 
 // letterIDs makes IDs that sort after those of earlier calls, as far as the callers' clocks agree.
@@ -175,15 +176,19 @@ func (r *rabbitPoison) requireDeadLetter() (verdict error) {
 		return letter.Err != nil || d.Headers[idHeader] != nil || d.Headers["x-death"] != nil ||
 			envelope.IsInPoisonQueue(r.topic, letter.Message.Metadata)
 	}
-	for i, queue := range r.queues {
-		if queue.length == 0 {
-			continue
+	for i := range r.queues {
+		queue := &r.queues[i]
+		for _, front := range []int{firstTake, longestFront} {
+			missing := min(queue.length, front) - len(queue.taken)
+			if missing == 0 {
+				break
+			}
+			batch, err := r.session.take(queue.name, missing)
+			if queue.taken = append(queue.taken, batch...); err != nil || slices.ContainsFunc(batch, isDeadLetter) {
+				return err
+			}
+			verdict = errUnmarked
 		}
-		batch, err := r.session.take(queue.name, min(queue.length, firstTake))
-		if r.queues[i].taken = batch; err != nil || slices.ContainsFunc(batch, isDeadLetter) {
-			return err
-		}
-		verdict = errUnmarked
 	}
 	return verdict
 }

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -242,7 +241,7 @@ func (s *rabbitSession) proveEmpty(name string) (isEmpty bool, err error) {
 
 func (s *rabbitSession) consume(ch *amqp.Channel, queue string, prefetch int) (string, <-chan amqp.Delivery, error) {
 	s.consumers++
-	tag := "poisoned-" + strconv.Itoa(s.consumers)
+	tag := fmt.Sprintf("poisoned-%09d", s.consumers) // Tags sort by age, in case the broker returns messages by consumer.
 	if err := ch.Qos(prefetch, 0, false); err != nil {
 		return tag, nil, err
 	}

@@ -102,6 +102,20 @@ func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	})
 }
 
+func TestDeadLetterIsLookedForAmongTheFirst32Messages(t *testing.T) {
+	on(t, []setUp{shardsOn3, shardsOn4, quorumOn4}, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		const strays = "abcdefghijklmnopqrstuvwxyzABCDE"
+		for id := range strings.SplitSeq(strays, "") {
+			require.NoError(r, r.publisher.Publish(r.poisonTopic, event(id, "order-7")))
+		}
+		_, err := collect(r.Context(), r.poisonQueue())
+		require.ErrorContains(r, err, "--unmarked")
+		r.poison("1")
+		require.Equal(r, strays+"1", r.uuids(r.poisonTopic))
+	})
+}
+
 func TestDeadLetterOfAGroupThatIsGoneStays(t *testing.T) {
 	on(t, []setUp{shardsOn4}, func(r *rig) {
 		r.create(r.poisonTopic)
