@@ -21,10 +21,7 @@ import (
 func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	t.Parallel()
 	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
-	setups := []setup{
-		{services.AMQP4, byURL, plain, twoTables}, {services.Kafka, byURL, plain, twoTables},
-		{services.Kafka, watermillKafka, serial, twoTables},
-	}
+	setups := []setup{{services.AMQP4, byURL, plain, twoTables}, {services.Kafka, watermillKafka, serial, twoTables}}
 	if os.Getenv("CHAOS_SETUP_EVENTS") != "" {
 		setups = allChaosSetups()
 	}

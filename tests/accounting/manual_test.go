@@ -32,7 +32,7 @@ func buildService(t *testing.T, release baseline.Release, setups []setup) (binar
 	}
 	files := map[string]string{"main.go": manual.Read(t, "testdata/service/main.go")}
 	for _, name := range recipeFiles {
-		files[name] = strings.Replace(manual.Read(t, "../../examples/recipes/"+name), "package recipes", "package main", 1)
+		files[name] = strings.Replace(manual.Read(t, root+"/examples/recipes/"+name), "package recipes", "package main", 1)
 	}
 	return manual.Build(t, root, declarations, files)
 }
