@@ -52,8 +52,7 @@ func TestProgramPrintsTheSameOnEveryBroker(t *testing.T) {
 			}
 
 			// The second run has only its last event to handle, which shows that it has passed the others.
-			db := testdb.Must(sql.Open("sqlite", filepath.Join(folder, "shop.db")))(t)
-			t.Cleanup(func() { _ = db.Close() })
+			db := openDatabase(t, folder)
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM orders WHERE status = 'delivered'")
 			testdb.Exec(t, db, "DELETE FROM processed_messages WHERE CAST(message_key AS text) = 'e4'")
 			testdb.Exec(t, db, "DELETE FROM entity_versions")
@@ -66,7 +65,14 @@ func TestProgramPrintsTheSameOnEveryBroker(t *testing.T) {
 
 const lastLine = "e4: order 7 is delivered\n"
 
-// runProgram presses Ctrl-C after the last line, and returns all that the program has printed and logged.
+func openDatabase(t *testing.T, folder string) *sql.DB {
+	db := testdb.Must(sql.Open("sqlite", filepath.Join(folder, "shop.db")+"?_pragma=busy_timeout(10000)"))(t)
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
+
+// runProgram presses Ctrl-C once the last event has committed, because GoChannel would interrupt its handler. It returns
+// all that the program has printed and logged.
 func runProgram(t *testing.T, folder string, environment []string) (output string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -77,6 +83,7 @@ func runProgram(t *testing.T, folder string, environment []string) (output strin
 	testdb.NoError(t, program.Start())
 	for lines.Scan() {
 		if output += lines.Text() + "\n"; strings.HasSuffix(output, lastLine) {
+			testdb.Await(t, openDatabase(t, folder), 4, "SELECT COUNT(*) FROM processed_messages")
 			testdb.NoError(t, program.Process.Signal(os.Interrupt))
 		}
 	}
