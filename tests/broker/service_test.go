@@ -225,7 +225,7 @@ func (s *service) publishFor(entity string) {
 	s.published++
 }
 
-// await returns when counter has reached want. It gives up if the counter stands still.
+// await returns when counter has reached want. It gives up if the counter stops rising.
 func (s *service) await(counter *atomic.Int64, want int) {
 	s.t.Helper()
 	for last := counter.Load(); last < int64(want); last = counter.Load() {
