@@ -20,34 +20,7 @@ type difference struct {
 	quote  string
 }
 
-var accepted = []difference{
-	// Since 31e430e.
-	{
-		cases:  `(earlier-middleware|excepted),(quorum|classic),.*,hangs`,
-		change: `missing; next missing -> dead-lettered; next applied`,
-		quote:  "A timeout outside the transaction counts as a delivery again",
-	},
-	{
-		cases:  `(second-router|only-permanent),(quorum|classic),.*,(fails|violates)`,
-		change: `missing; next missing -> dead-lettered; next applied`,
-		quote:  "A message's own failure counts as a delivery again",
-	},
-	{
-		cases:  `.*,(by-recipe|by-requeuer|moved-back),copies-unread`,
-		change: `applied; next applied; outputs wait -> applied; next applied; no output`,
-		quote:  "An output that copies a requeued message's metadata loses the four `_poisoned` fields, and needs no reader",
-	},
-	{
-		cases:  `breaker-return-errors,.*,(fails|violates|hangs)`,
-		change: `missing; next missing -> poisoned; next applied`,
-		quote:  "a message that keeps failing behind a circuit breaker is poisoned in its third delivery",
-	},
-	{
-		cases:  `timeout-first-return-errors,.*,hangs`,
-		change: `missing; next missing -> poisoned; next applied`,
-		quote:  "a message that always hangs is poisoned even if `Timeout` comes before `Retry`",
-	},
-}
+var accepted []difference
 
 func isAccepted(c scenario.Case, change, changelog string) bool {
 	matches := func(pattern, text string) bool { return regexp.MustCompile("^(" + pattern + ")$").MatchString(text) }

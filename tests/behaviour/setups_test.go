@@ -38,6 +38,7 @@ var mainSetUps = []setUp{
 	newSetUp("foreign-late-poison", "timeout", "deduplication", "foreign poison"),
 
 	newSetUp("failure-handling", "failure-handling"),
+	newSetUp("entities", "entities"),
 }
 
 // variants are the remaining set-ups that a manual has printed.
@@ -49,6 +50,9 @@ func variants() []setUp {
 	}
 	for _, excerpt := range pluginVariants {
 		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
+	}
+	for _, excerpt := range plainVariants {
+		all = append(all, newSetUp(excerpt.Name, excerpt.Name, "timeout"))
 	}
 	return all
 }
@@ -70,6 +74,9 @@ var firstReleases = map[string]baseline.Release{
 
 func existsIn(release baseline.Release, name string) bool {
 	first, isRecent := firstReleases[name]
+	if slices.ContainsFunc(excerpts[baseline.Format5Fifth], func(e manual.Excerpt) bool { return e.Name == name }) {
+		first, isRecent = baseline.Format5Fifth, true
+	}
 	return !isRecent || release == checkout || release.AtLeast(first)
 }
 
@@ -120,6 +127,33 @@ var pluginVariants = []manual.Excerpt{
 	pluginWith("chained", "ChainTransactions()"),
 }
 
+// printedPlain is a set-up with NewFailureHandling, which gets the program's poison topic and shorter retries.
+func printedPlain(name, page, marker string, edits ...manual.Edit) manual.Excerpt {
+	quickRetries := manual.Replace(`"orders.stock.poison"|topic\+".poison"`,
+		`"orders.poison", middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Millisecond})`)
+	return printed(name, page, marker, append(edits, quickRetries, withOutbox)...)
+}
+
+// printedEntities is a set-up with Concurrency, from the line that begins with start.
+func printedEntities(name, page, start string) manual.Excerpt {
+	excerpt := printedPlain(name, page, "NewFailureHandling(",
+		manual.Replace(`must\(middleware.NewPartitioning`, "timeout, $0"),
+		manual.Replace(`(?s)status := router.*status.AddMiddleware`, "router.AddMiddleware"))
+	excerpt.Part = `(?s)` + start + `.*?NewStaleRejection[^\n]*`
+	return excerpt
+}
+
+var plainVariants = []manual.Excerpt{
+	printedEntities("plain-getting-started", "start/getting-started.md", "eventID :="),
+	printedPlain("plain-cloudevents", "guides/keys.md", "FromCloudEvent()"),
+	printedPlain("plain-in-transaction", "guides/middlewares.md", "InTransaction("),
+	printedPlain("plain-numbered", "guides/ordering.md", "RejectReplayed(", manual.Replace(`numbered :=`, "publisher =")),
+	printedPlain("plain-two-stores", "guides/transactions.md", "deduplicator.Isolation("),
+	printedPlain("plain-telemetry", "operations/metrics.md", "telemetry.Report(", manual.Replace(`(?s)http.Handle\(.*`, "")),
+	printedPlain("plain-shared-tx", "start/adopting.md", "InTransaction("),
+	printedPlain("plain-cqrs", "start/adopting.md", "FromUUID()"),
+}
+
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Format5Second: {plain.Edited("plain-three")},
@@ -131,11 +165,10 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 		printed("batch-plugin", "guides/throughput.md", "middleware.Batch(", withoutHandler),
 	}, pluginVariants...),
 	baseline.Format5Fourth: {
-		printed("failure-handling", "guides/middlewares.md", "NewFailureHandling(",
-			manual.Replace(`"orders.stock.poison"`,
-				`"orders.poison", middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Millisecond})`),
-			manual.Replace(`"status"`, `"stock"`), shortTimeout, withOutbox),
+		printedPlain("failure-handling", "guides/middlewares.md", "NewFailureHandling(",
+			manual.Replace(`"status"`, `"stock"`), shortTimeout),
 	},
+	baseline.Format5Fifth: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
 }
 
 // This fails when a release is added whose manual has a new set-up.

@@ -15,7 +15,7 @@ import (
 
 // earlierRelease is the commit in BENCH_RELEASE, from format 3 on. The default is the latest release.
 func earlierRelease() baseline.Release {
-	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5Fourth)
+	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5Fifth)
 }
 
 // BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.

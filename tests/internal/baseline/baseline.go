@@ -31,9 +31,12 @@ const (
 
 	// Format5Fourth is the fourth release that stores format 5.
 	Format5Fourth Release = "3d541e2"
+
+	// Format5Fifth is the fifth release that stores format 5.
+	Format5Fifth Release = "25ff907"
 )
 
-var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third, Format5Fourth}
+var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third, Format5Fourth, Format5Fifth}
 
 // AtLeast reports whether r is the other release or a later one.
 func (r Release) AtLeast(other Release) bool {
