@@ -37,6 +37,7 @@ func (c *claim) newQueue() *prefetch.Queue[*record] {
 	m := c.member
 	queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, c.acked)
 	queue.Number, queue.Context, queue.Finished = int(c.partition), withRecord, c.finished
+	queue.HasOffsets, queue.IsPrefetchFull = true, c.isPaused
 	if m.Reader == nil {
 		queue.NackPause, queue.Parallel = m.subscriber.config.NackResendSleep, m.subscriber.options.Parallel
 	}
@@ -158,6 +159,12 @@ func (c *claim) commitIfManual() {
 	if !c.member.settings.Consumer.Offsets.AutoCommit.Enable {
 		c.session.Commit()
 	}
+}
+
+func (c *claim) isPaused(int) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.paused
 }
 
 // addBytes changes the size of the buffer, and pauses or resumes fetching accordingly.
