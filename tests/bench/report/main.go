@@ -27,9 +27,7 @@ func main() {
 const base = "docs/reference/performance"
 
 // pages has the generated sections of each page.
-var pages = map[string]map[string]string{
-	base + ".md": sections, "README.md": readmeSections, "docs/start/choosing.md": choosingSections,
-}
+var pages = map[string]map[string]string{base + ".md": sections, "README.md": readmeSections}
 
 func run(root string, input io.Reader) error {
 	stored, err := os.ReadFile(filepath.Join(root, base+".txt"))

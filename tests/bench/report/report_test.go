@@ -51,6 +51,12 @@ func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {
 	require.Equal(t, "2.20 (1.80 to 2.50); 6.00; not measured", r.expand("{A range-groups}; {A range-batch}; {A range-other}"))
 }
 
+func TestCountsAndFiguresThatRoundToTenHaveNoDecimals(t *testing.T) {
+	r, err := parse("BenchmarkA-2 1 9.998 with/s 9.99 without/s 0 deadlocks")
+	require.NoError(t, err)
+	require.Equal(t, "10; 9.99; 0", r.expand("{A with/s}; {A without/s}; {A deadlocks}"))
+}
+
 func FuzzResultsSurviveBeingStored(f *testing.F) {
 	f.Add("cpu: x\nBenchmarkHeap-2 \t1\t 3.5 MiB\nBenchmarkHeap 1 2 us-latency\nBenchmarkHeap\nPASS")
 	f.Fuzz(func(t *testing.T, output string) {

@@ -75,6 +75,9 @@ func (r results) expand(template string) string {
 			return "over " + format(limit)
 		}
 		if value, ok := r.value(benchmark, unit); ok {
+			if unit == "deadlocks" { // A count has no decimals.
+				return formatWhole(value)
+			}
 			return format(value)
 		}
 		return notMeasured
@@ -99,9 +102,13 @@ func format(value float64) string {
 	switch {
 	case value < 0.1:
 		return strconv.FormatFloat(value, 'f', 3, 64)
-	case value < 10:
+	case value < 9.995: // A larger value would be rounded to "10.00".
 		return strconv.FormatFloat(value, 'f', 2, 64)
 	}
+	return formatWhole(value)
+}
+
+func formatWhole(value float64) string {
 	digits := strconv.FormatFloat(value, 'f', 0, 64)
 	for at := len(digits) - 3; at > 0; at -= 3 {
 		digits = digits[:at] + "," + digits[at:]
