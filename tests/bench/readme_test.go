@@ -16,26 +16,37 @@ var (
 	readme            = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16}
 	readmeOnePerShard = workload.Config{Mode: workload.Readme, Pipelined: true}
 	readmeByHand      = workload.Config{Mode: workload.HandWritten, RejectStale: true}
+	readmeByWorkers   = workload.Config{Mode: workload.Workers, RejectStale: true, Concurrency: 16}
+	readmeRejectStale = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, RejectStale: true}
 
-	readmePlaces = []place{{"distant", time.Millisecond, 4, 2000}, {"loopback", 0, defaultShards, 6000}}
+	readmePlaces = []place{{"distant", time.Millisecond, 4, 2000}, {"loopback", 0, defaultShards, concurrentBacklog}}
 )
 
-// BenchmarkReadme measures the README's set-up with and without Concurrency. The hand-written code reads the same Kafka
-// partitions, and also records keys and versions.
+// concurrentBacklog is for set-ups that run 16 entities at once. They would finish the distant place's backlog too soon
+// to be timed by polling.
+const concurrentBacklog = 6000
+
+// BenchmarkReadme measures the README's set-up with and without Concurrency. Each is compared with hand-written code that
+// runs as many events at once, reads the same Kafka topic, and also records keys and versions.
 func BenchmarkReadme(b *testing.B) {
 	compare := func(b *testing.B, rate func(workload.Config) func() float64) {
 		compareRates(b, headlineRounds(b),
 			contender{"without", "by-hand", rate(readmeOnePerShard)},
 			contender{"by-hand", "", rate(readmeByHand)},
-			contender{"with", "by-hand", rate(readme)},
+			contender{"workers", "", rate(readmeByWorkers)},
+			contender{"concurrency", "workers", rate(readme)},
+			contender{"reject-stale", "concurrency", rate(readmeRejectStale)},
 		)
 	}
 	for _, place := range readmePlaces {
 		b.Run(place.name, func(b *testing.B) {
-			from := kafkaBacklog(b, place.partitions, place.backlog)
+			short, long := kafkaBacklog(b, place.partitions, place.backlog), kafkaBacklog(b, place.partitions, concurrentBacklog)
 			compare(b, func(config workload.Config) func() float64 {
 				config.Distance = place.distance
-				return draining(b, from, config)
+				if config.Concurrency > 0 {
+					return draining(b, long, config)
+				}
+				return draining(b, short, config)
 			})
 		})
 	}
@@ -46,8 +57,9 @@ func BenchmarkReadme(b *testing.B) {
 		})
 	})
 	b.Run("failing", func(b *testing.B) { // The hand-written code has no failure handling, so a bad message stops it.
-		from := newKafkaTopic(b, defaultShards).fill(&workload.Stream{Bad: 0.01}, scaled(b, 60_000))
-		rate := func(config workload.Config) func() float64 {
+		clean := kafkaBacklog(b, defaultShards, 60_000)
+		failing := newKafkaTopic(b, defaultShards).fill(&workload.Stream{Bad: 0.01}, clean.healthy)
+		rate := func(from *topic, config workload.Config) func() float64 {
 			return func() float64 {
 				t := startTrial(b, from, config)
 				defer t.stop()
@@ -56,7 +68,10 @@ func BenchmarkReadme(b *testing.B) {
 			}
 		}
 		compareRates(b, longRounds(b),
-			contender{"without", "", rate(readmeOnePerShard)}, contender{"with", "without", rate(readme)})
+			contender{"without", "", rate(failing, readmeOnePerShard)},
+			contender{"concurrency", "clean", rate(failing, readme)},
+			contender{"clean", "", rate(clean, readme)},
+		)
 	})
 	b.Run("heap", func(b *testing.B) {
 		slow := readme

@@ -39,11 +39,20 @@ func BenchmarkRelease(b *testing.B) {
 			compare(place.name+"-"+name, config, place.partitions, place.backlog)
 		}
 	}
-	if earlierRelease().AtLeast(baseline.Format5Fourth) { // This is the set-up of that release's README.
+	if earlierRelease().AtLeast(baseline.Format5Fourth) { // This is the set-up of that release's README, without Concurrency.
 		for _, place := range readmePlaces {
 			config := readmeOnePerShard
-			config.Distance, config.StaleOnRouter = place.distance, true
+			config.Distance, config.StaleOnRouter = place.distance, earlierRelease() == baseline.Format5Fourth
 			compare(place.name+"-readme", config, place.partitions, place.backlog)
+		}
+	}
+	if earlierRelease().AtLeast(baseline.Format5Fifth) {
+		for _, place := range readmePlaces {
+			config := readme
+			config.Distance = place.distance
+			compare(place.name+"-readme-concurrency", config, place.partitions, concurrentBacklog)
+			config.Telemetry = true
+			compare(place.name+"-readme-telemetry", config, place.partitions, concurrentBacklog)
 		}
 	}
 	slow := concurrent

@@ -75,30 +75,40 @@ func (s *service) shardSubscriber() message.Subscriber {
 
 func (s *service) runPlain(ctx context.Context) {
 	s.runOnWatermillsClient(ctx, func(msg *message.Message) error {
-		return sqldb.InTx(msg.Context(), s.db, nil, func(tx *sql.Tx) error { return s.sell(msg.Context(), tx, msg) })
+		return sqldb.InTx(msg.Context(), s.db, nil, func(tx *sql.Tx) error { return s.sell(msg.Context(), tx, msg.Payload) })
 	})
 }
 
-// deduplicateByHand is the usual idempotent consumer: it inserts the key first, and does the work if that added a row.
+// event is what the hand-written consumers read from a message or a Kafka record.
+type event struct {
+	id, entity, version string
+	payload             []byte
+}
+
 func (s *service) deduplicateByHand(msg *message.Message) error {
+	return s.applyByHand(msg.Context(), event{msg.UUID, msg.Metadata["entity"], msg.Metadata["version"], msg.Payload})
+}
+
+// applyByHand is the usual idempotent consumer: it inserts the key first, and does the work if that added a row.
+func (s *service) applyByHand(ctx context.Context, e event) error {
 	const into = " INTO processed_messages (consumer_name, message_key, processed_at) VALUES "
-	ctx, insert := msg.Context(), "INSERT"+into+"($1, $2, now()) ON CONFLICT DO NOTHING"
+	insert := "INSERT" + into + "($1, $2, now()) ON CONFLICT DO NOTHING"
 	if s.config.MariaDB {
 		insert = "INSERT IGNORE" + into + "(?, ?, now())"
 	}
 	return sqldb.InTx(ctx, s.db, nil, func(tx *sql.Tx) error {
-		result, err := tx.ExecContext(ctx, insert, "stock", msg.UUID)
+		result, err := tx.ExecContext(ctx, insert, "stock", e.id)
 		if err != nil || must(result.RowsAffected()) == 0 {
 			return err
 		}
 		if s.config.RejectStale {
-			version := must(strconv.ParseInt(msg.Metadata["version"], 10, 64))
-			result, err = tx.ExecContext(ctx, raiseVersionByHand, "stock", msg.Metadata["entity"], version)
+			version := must(strconv.ParseInt(e.version, 10, 64))
+			result, err = tx.ExecContext(ctx, raiseVersionByHand, "stock", e.entity, version)
 			if err != nil || must(result.RowsAffected()) == 0 {
 				return err
 			}
 		}
-		return s.sell(ctx, tx, msg)
+		return s.sell(ctx, tx, e.payload)
 	})
 }
 
@@ -138,16 +148,24 @@ func (s *service) newRouter() *message.Router {
 	return router
 }
 
-// printRate prints the messages a second from the end of the first one to the end of the last.
-func printRate(messages int) message.HandlerMiddleware {
+// ratePrinter returns a function to call after each message. It prints the messages a second from the end of the first
+// one to the end of the last, and nothing if messages is 0.
+func ratePrinter(messages int) func() {
 	var handled atomic.Int64
 	firstEnded := sync.OnceValue(time.Now)
+	return func() {
+		if since := firstEnded(); handled.Add(1) == int64(messages) {
+			fmt.Println(float64(messages-1) / time.Since(since).Seconds())
+		}
+	}
+}
+
+func printRate(messages int) message.HandlerMiddleware {
+	handled := ratePrinter(messages)
 	return func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
 			outputs := must(next(msg))
-			if since := firstEnded(); handled.Add(1) == int64(messages) {
-				fmt.Println(float64(messages-1) / time.Since(since).Seconds())
-			}
+			handled()
 			return outputs, nil
 		}
 	}
@@ -173,7 +191,7 @@ func (s *service) runCeiling(ctx context.Context) {
 				msg := workload.Sale{Entity: 1 + worker*each + i%each, Version: 1 + i/each}.Message()
 				check(sqldb.InTx(ctx, s.db, nil, func(tx *sql.Tx) error {
 					must(tx.ExecContext(ctx, "INSERT INTO done VALUES ($1) ON CONFLICT DO NOTHING", msg.UUID))
-					return s.sell(ctx, tx, msg)
+					return s.sell(ctx, tx, msg.Payload)
 				}))
 			}
 		})

@@ -41,8 +41,8 @@ func (s *service) decode(payload []byte) (workload.Sale, error) {
 }
 
 // sell handles one message with one statement.
-func (s *service) sell(ctx context.Context, tx *sql.Tx, msg *message.Message) error {
-	sale, err := s.decode(msg.Payload)
+func (s *service) sell(ctx context.Context, tx *sql.Tx, payload []byte) error {
+	sale, err := s.decode(payload)
 	if err != nil {
 		return err
 	}
@@ -60,7 +60,7 @@ func (s *service) sell(ctx context.Context, tx *sql.Tx, msg *message.Message) er
 }
 
 func (s *service) sellProtected(msg *message.Message) error {
-	return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg)
+	return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg.Payload)
 }
 
 // sellAll handles a batch with one statement. It does not name a bad message, so that bisection is measured.

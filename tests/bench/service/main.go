@@ -63,6 +63,8 @@ func (s *service) run(ctx context.Context) {
 		fmt.Println(s.healthyRate(ctx))
 	case workload.HandWritten:
 		s.runOnWatermillsClient(ctx, s.deduplicateByHand)
+	case workload.Workers:
+		s.runWorkers(ctx)
 	case workload.BatchConsumer:
 		s.runBatchConsumer(ctx)
 	case workload.Ceiling:

@@ -13,7 +13,7 @@ import (
 // withDeduplication returns the handler inside the plain middlewares, wrapped as the Router would wrap it.
 func (s *service) withDeduplication() message.NoPublishHandlerFunc {
 	handler := func(msg *message.Message) ([]*message.Message, error) {
-		return nil, s.sell(msg.Context(), middleware.Tx(msg.Context()), msg)
+		return nil, s.sell(msg.Context(), middleware.Tx(msg.Context()), msg.Payload)
 	}
 	var options []middleware.Option
 	if s.config.RejectStale {

@@ -7,9 +7,12 @@ import (
 	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"go.opentelemetry.io/otel/exporters/prometheus"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
@@ -20,15 +23,22 @@ func (s *service) runReadme(ctx context.Context) {
 	s.seedVersions(ctx)
 	publisher, subscriber := s.openBroker()
 	router, version := s.newRouter(), ordering.VersionFromMetadata("version")
+	var metrics, rejectStale middleware.Option // A nil option is ignored.
+	if s.config.Telemetry {
+		metrics = telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
+	}
+	if s.config.RejectStale {
+		rejectStale = middleware.RejectStale(entityOf, version)
+	}
 	router.AddMiddleware(
-		must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison())),
+		must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)),
 		s.partitioning(),
-		must(middleware.NewDeduplication(s.store, deduplicator.FromUUID())),
+		must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, rejectStale)),
 	)
 	handler := router.AddConsumerHandler("stock", s.config.Topic.Name, subscriber, s.sellProtected)
 	if s.config.StaleOnRouter {
 		router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers("stock"))))
-	} else {
+	} else if !s.config.RejectStale {
 		handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
 	}
 	check(router.Run(ctx))

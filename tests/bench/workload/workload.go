@@ -33,8 +33,12 @@ const (
 	FailureHandling Mode = "failure handling"  // NewFailureHandling comes first.
 	WatermillsRetry Mode = "watermill's retry" // Watermill's PoisonQueue and Retry come first.
 
-	// Readme is the README's four middlewares on the clients of broker.Open.
+	// Readme is the README's four middlewares on the clients of broker.Open. With RejectStale, that option takes the
+	// place of NewStaleRejection.
 	Readme Mode = "readme"
+
+	// Workers is HandWritten without Watermill: Concurrency workers share the entities of each poll from Kafka.
+	Workers Mode = "workers"
 
 	// BatchConsumer reads Kafka without Watermill, in batches of Groups. With RejectStale it writes keys and versions.
 	BatchConsumer Mode = "batch consumer"
@@ -80,6 +84,7 @@ type Config struct {
 
 	SeparateStale bool // In the mode FailureHandling, NewStaleRejection takes the place of the option RejectStale.
 	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
+	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 
 	Wait         time.Duration // What the handler waits in its transaction.
 	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
