@@ -88,8 +88,14 @@ func prepare(t *testing.T, name string) *program {
 
 func build(t *testing.T, name string) (binary string) {
 	t.Helper()
+	return compile(t, name, "./"+name)
+}
+
+// compile builds source, which is a package or a file.
+func compile(t *testing.T, name, source string) (binary string) {
+	t.Helper()
 	binary = filepath.Join(t.TempDir(), filepath.Base(name))
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, "./"+name).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, source).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	return binary
@@ -98,6 +104,7 @@ func build(t *testing.T, name string) (binary string) {
 // process is one instance of a program.
 type process struct {
 	cmd    *exec.Cmd
+	log    *strings.Builder // Read it only after the process has ended.
 	killed bool
 }
 
@@ -116,7 +123,7 @@ func (p *program) launch(binary string, environment []string, args ...string) *p
 	if err := cmd.Start(); err != nil {
 		p.Fatal(err)
 	}
-	instance := &process{cmd: cmd}
+	instance := &process{cmd: cmd, log: &log}
 	p.Cleanup(func() {
 		hanging := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
 		defer hanging.Stop()

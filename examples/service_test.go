@@ -24,6 +24,11 @@ func TestWholeServiceRunsOnBothBrokers(t *testing.T) {
 func onBothBrokers(t *testing.T, name string, test func(p *program, binary string)) {
 	t.Helper()
 	binary := build(t, name)
+	onEachBroker(t, name, func(p *program) { test(p, binary) })
+}
+
+func onEachBroker(t *testing.T, name string, test func(p *program)) {
+	t.Helper()
 	for _, brokerName := range []string{"rabbitmq", "kafka"} {
 		t.Run(brokerName, func(t *testing.T) {
 			t.Parallel()
@@ -31,7 +36,7 @@ func onBothBrokers(t *testing.T, name string, test func(p *program, binary strin
 			if brokerName == "kafka" {
 				p.url = "kafka://" + testdb.Server(t, "TEST_KAFKA_BROKERS")
 			}
-			test(p, binary)
+			test(p)
 		})
 	}
 }

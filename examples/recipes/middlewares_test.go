@@ -44,30 +44,12 @@ func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testin
 
 func TestSecondHandlerOfAPrintedSetUpKeepsItsLateEvents(t *testing.T) {
 	t.Parallel()
-	for name, setUp := range map[string]func(*service){
-		"guide":  func(s *service) { s.addPlainMiddlewares(reserve) },
-		"README": func(s *service) { addOrders(s.router, s.db, s.publisher, s.subscriber) },
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			s := newService(t, createReservations)
-			setUp(s)
-			s.handle("sales", reserve)
-			s.run()
-			s.deliver("sales", versioned("2"), versioned("1"), versioned("1"), event("x", "unversioned", "order_id", "7"))
-			s.await("2 1 unversioned", selectReservations)
-		})
-	}
-}
-
-func TestREADMEKeepsTheNewestStatus(t *testing.T) {
-	t.Parallel()
-	s := newService(t, "CREATE TABLE orders (id text PRIMARY KEY, status text)")
-	addOrders(s.router, s.db, s.publisher, s.subscriber)
+	s := newService(t, createReservations)
+	s.addPlainMiddlewares(reserve)
+	s.handle("sales", reserve)
 	s.run()
-	s.deliver("orders", versioned("1"), versioned("3"), versioned("2"), versioned("1"), event("x", "no order"))
-	s.await("3", "SELECT status FROM orders")
-	s.awaitPublished("orders.stock.poison", 1)
+	s.deliver("sales", versioned("2"), versioned("1"), versioned("1"), event("x", "unversioned", "order_id", "7"))
+	s.await("2 1 unversioned", selectReservations)
 }
 
 func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {

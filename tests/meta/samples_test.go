@@ -62,7 +62,8 @@ func TestSetUpWithWatermillsRetryCompilesAsPrinted(t *testing.T) {
 func withImportsOnly(t *testing.T, page string) string {
 	t.Helper()
 	declarations, statements := splitSample(codeOf(read(t, page)))
-	imports := importBlock.FindString(read(t, "tests/meta/testdata/prelude.go")) + `; import ("log"; "log/slog");`
+	imports := importBlock.FindString(read(t, "tests/meta/testdata/prelude.go")) +
+		`; import ("log"; "log/slog"; "github.com/ThreeDotsLabs/watermill/message/router/plugin");`
 	return "package p;" + imports + declarations + "func _() {\n" + statements + "}"
 }
 

@@ -1,0 +1,65 @@
+package examples_test
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+func TestREADMEKeepsTheNewestStatus(t *testing.T) {
+	t.Parallel()
+	// Other tests share the Kafka server, so the topics and the consumer group get new names.
+	topic, source := "orders-"+watermill.NewShortUUID(), filepath.Join(t.TempDir(), "main.go")
+	ownNames := strings.NewReplacer(`"orders`, `"`+topic, `"stock"`, `"`+topic+`"`)
+	printed := string(must(os.ReadFile("readme/main.go"))(t))
+	testdb.NoError(t, os.WriteFile(source, []byte(ownNames.Replace(printed)), 0o600))
+	binary := compile(t, "readme", source)
+	onEachBroker(t, "readme", func(p *program) { p.runREADME(binary, topic) })
+}
+
+func (p *program) runREADME(binary, topic string) {
+	environment := []string{"BROKER_URL=" + p.url}
+	producer := exec.CommandContext(p.Context(), binary, "-produce")
+	producer.Env = append(os.Environ(), environment...)
+	producerLog, err := producer.CombinedOutput() // before the service has ever run
+	if err != nil {
+		p.Fatalf("the producer ends with %v\n%s", err, producerLog)
+	}
+	var service *process
+	p.Cleanup(func() { // It runs after the service's shutdown.
+		log := string(producerLog) + service.log.String()
+		for _, line := range regexp.MustCompile(`.* (WARN|ERROR) .*`).FindAllString(log, -1) {
+			if !strings.Contains(line, "message_uuid=bad") {
+				p.Errorf("the log warns: %s", line)
+			}
+		}
+	})
+	service = p.launch(binary, environment)
+	p.await("paid", "SELECT status FROM orders")
+
+	config := broker.Config{Group: topic + "-test", Key: ordering.FromMetadata("order_id")}
+	publisher, subscriber, err := broker.Open(p.url, config, nil)
+	testdb.NoError(p, err)
+	p.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
+	deadLetters := p.read(subscriber, topic+".stock.poison")
+	bad := event("e4", "no version", "order_id", "7")
+	bad.UUID = "bad"
+	p.publish(publisher, topic,
+		event("e3", "shipped", "order_id", "7", "version", "3"),
+		event("e2", "paid", "order_id", "7", "version", "2"),   // a duplicate
+		event("e1", "placed", "order_id", "7", "version", "1"), // stale
+		bad)
+	if got := receive(p.T, deadLetters); got.UUID != bad.UUID {
+		p.Errorf("the poison queue has %q with %v", got.Payload, got.Metadata)
+	}
+	p.await("shipped", "SELECT status FROM orders")
+}
