@@ -28,8 +28,8 @@
 //
 // # Options
 //
-// An option that a constructor cannot honour is refused by name, so none is silently without effect. The plain
-// middlewares other than NewFailureHandling accept [ReturnErrors], because it describes what they always do.
+// An option that a constructor cannot honour is refused by name. The plain middlewares other than NewFailureHandling
+// accept [ReturnErrors], because it describes what they always do.
 //
 // The plugin and all plain middlewares accept:
 //   - which handlers are protected: [Handlers], [ExceptHandlers]

@@ -15,7 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
-// poisonAttempts take about 12 s. They are more than the plugin's, because nothing retries a poisoned message.
+// poisonAttempts take about 12 s, unless they queue for a retry slot. They are more than the plugin's, because
+// nothing retries a poisoned message.
 const poisonAttempts = 6
 
 const warnMissedQueue = "watermill-amqp's publisher misses the queue of the poison topic %q, so dead letters are lost unless " +
@@ -30,7 +31,7 @@ const warnMissedQueue = "watermill-amqp's publisher misses the queue of the pois
 // After six failures, a [Permanent] error or the subscriber's HandlerTimeout, the message is published to poisonTopic
 // with the metadata of Watermill's PoisonQueue. It is acked once that publish has succeeded. [RetryAfter] and
 // [RestHandler] delay the next attempt, and so the message's shard, by at most a minute. With [Concurrency] on
-// [NewPartitioning], other entities of the shard go on meanwhile.
+// [NewPartitioning], other entities of the shard go on meanwhile, and retries queue if many messages fail at once.
 //
 // A message waits unacked, and uses up no attempt:
 //   - while the database or the poison queue is unavailable, or the set-up is refused;
@@ -38,6 +39,7 @@ const warnMissedQueue = "watermill-amqp's publisher misses the queue of the pois
 //   - after the error of an open gobreaker, as from Watermill's CircuitBreaker, unless it is marked as Permanent;
 //   - after a failure of a Requeuer or of a handler of poisonTopic, and after a Forwarder's unless that is permanent.
 //
+// The log line "Message waits" then gives the number of waiting messages, and the ten entities that have waited longest.
 // A shutdown or rebalance ends a pause at once, and the message is redelivered.
 //
 // Store is that of the other middlewares. While its database is down, failures outside the transaction do not count

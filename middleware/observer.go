@@ -56,11 +56,11 @@ const (
 // Observe adds an [Observer]; package telemetry has an option that does it. Several observers all run, the first
 // outermost. The function is called when the router starts, and Run returns its error.
 func Observe(observer func(*deduplicator.Store) (Observer, error)) Option {
-	return func(c *config) {
+	return newOption("Observe", func(c *config) {
 		if observer != nil {
 			c.observers = append(c.observers, observer)
 		}
-	}
+	})
 }
 
 func newObserver(store *deduplicator.Store, factories []func(*deduplicator.Store) (Observer, error)) (Observer, error) {

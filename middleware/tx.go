@@ -78,12 +78,12 @@ func Commit(ctx context.Context) error {
 //
 // An attempt is rolled back if one of them swallows the error of what it calls, or calls that twice.
 func InTransaction(middlewares ...message.HandlerMiddleware) Option {
-	return func(c *config) {
+	return newOption("InTransaction", func(c *config) {
 		for i, m := range middlewares {
 			c.check(m != nil, "InTransaction: middleware %d is nil", i+1)
 		}
 		c.inTransaction = append(c.inTransaction, middlewares...)
-	}
+	})
 }
 
 var (
