@@ -1,9 +1,13 @@
+//go:build unix
+
 package ledger_test
 
 import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"flag"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -17,6 +21,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
+
+func TestMain(m *testing.M) {
+	child.Main(runWorker)
+	flag.Parse()
+	if parallel := flag.Lookup("test.parallel"); parallel.Value.String() == parallel.DefValue {
+		_ = parallel.Value.Set("8") // the tests wait for databases, not for the CPU
+	}
+	os.Exit(m.Run())
+}
 
 // point is a moment at which a worker process stops and waits.
 type point string
@@ -103,15 +116,6 @@ func (k *kit) die(t *testing.T, at point) {
 		await(t, done)
 	}
 	k.provider.set(func() { k.provider.onArrival, k.provider.onDone = nil, nil })
-}
-
-func await(t *testing.T, event <-chan struct{}) {
-	t.Helper()
-	select {
-	case <-event:
-	case <-time.After(patience):
-		t.Fatal("nothing happens")
-	}
 }
 
 // deliver is a delivery of the message "order" to this process.

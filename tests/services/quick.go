@@ -9,15 +9,26 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
+const noServers = `make test cannot start its servers:
+%w
+
+"go test ./..." runs the tests that need no server, if no TEST_* variable is set.
+To take the servers from containers instead, follow compose.yaml`
+
 // runQuick is make test. It runs go test on exactly the named servers and SQLite, all of which are required, and ends
 // with a line of totals. Tests that need another server are counted as left to make test-all.
 func runQuick(ctx context.Context, m *services.Manager, names []services.Name, testArgs []string) (err error) {
+	if err := checkStartable(runtime.GOOS, m.Status(ctx, names...)); err != nil {
+		return fmt.Errorf(noServers, err)
+	}
+
 	// Go caches no test binaries, but does not link one again that it finds up to date in the output folder.
 	binaries := filepath.Join(m.Repository(), ".services", "bin") + "/"
 	testArgs = append([]string{"-o", binaries, "-ldflags=-s -w"}, testArgs...)
@@ -30,7 +41,12 @@ func runQuick(ctx context.Context, m *services.Manager, names []services.Name, t
 	}
 	servers := m.Up(ctx, names...)
 	defer func() { err = errors.Join(err, stopStarted(ctx, m, servers)) }()
-	if err := errors.Join(services.Errors(servers), compile.Wait()); err != nil {
+	if err := services.Errors(servers); err != nil { // A download has failed, for example.
+		_ = compile.Process.Signal(os.Interrupt)
+		_ = compile.Wait()
+		return fmt.Errorf(noServers, err)
+	}
+	if err := compile.Wait(); err != nil {
 		return err
 	}
 
@@ -53,6 +69,22 @@ func runQuick(ctx context.Context, m *services.Manager, names []services.Name, t
 	fmt.Printf("%d passed, %d failed. make test-all adds %d that need MariaDB or another server, "+
 		"the race detector, and the suites with faults in tests/.\n", count.passed, count.failed, count.left)
 	return err
+}
+
+// checkStartable returns the obstacles that are known without trying to start the servers.
+func checkStartable(system string, servers []services.Server) error {
+	var unavailable []services.Server
+	for _, server := range servers {
+		switch {
+		case server.Err == nil:
+		case server.Source == services.Environment:
+			unavailable = append(unavailable, server)
+		case system != "linux":
+			server.Err = fmt.Errorf("starting it needs Linux, and this is %s", system)
+			unavailable = append(unavailable, server)
+		}
+	}
+	return services.Errors(unavailable)
 }
 
 // totals counts tests and subtests.

@@ -1,11 +1,34 @@
 package main
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
+
+func TestUnavailableServerIsReportedBeforeCompiling(t *testing.T) {
+	t.Setenv("TEST_MARIADB_DSN", "malformed")
+	manager, err := services.Open(t.TempDir())
+	require.NoError(t, err)
+	t.Setenv("PATH", "") // Starting the compiler would give another error.
+	err = runQuick(t.Context(), manager, []services.Name{services.MariaDB}, nil)
+	require.ErrorContains(t, err, "TEST_MARIADB_DSN does not answer")
+	require.ErrorContains(t, err, "go test ./...")
+}
+
+func TestOtherSystemsNeedGivenServers(t *testing.T) {
+	t.Parallel()
+	given := services.Server{Name: services.Postgres, Source: services.Environment}
+	missing := services.Server{Name: services.Kafka, Err: errors.New("not running")}
+	require.NoError(t, checkStartable("linux", []services.Server{given, missing}))
+	require.NoError(t, checkStartable("darwin", []services.Server{given}))
+	require.EqualError(t, checkStartable("darwin", []services.Server{given, missing}),
+		"kafka: starting it needs Linux, and this is darwin")
+}
 
 func TestSummaryShowsOnlyPackagesAndWhatWentWrong(t *testing.T) {
 	t.Parallel()
