@@ -13,6 +13,8 @@
 // That is all that a service needs. An [Outbox] stores messages in a transaction of your
 // own, such as an HTTP handler's, and sends them once it is committed.
 //
+// The statement that inserts a key is in internal/core/claim.go: see docs/design.md#one-messages-path.
+//
 // # Options of Open
 //
 // None is required.

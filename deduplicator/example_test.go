@@ -111,6 +111,7 @@ func noOrders() (db *sql.DB, remove func()) {
 		db, err = sql.Open("sqlite", "file:"+filepath.Join(folder, "shop.db")+"?_pragma=busy_timeout(1000)")
 	}
 	if err == nil {
+		db.SetMaxOpenConns(1)
 		_, err = db.Exec("CREATE TABLE orders (id text PRIMARY KEY)")
 	}
 	if err != nil {
@@ -183,6 +184,8 @@ func ExampleNoXA() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
 	store, err := deduplicator.Open(context.Background(), db, deduplicator.NoXA())
 	if err != nil {
 		log.Fatal(err)
@@ -253,6 +256,7 @@ func ExampleMaxTransactions() {
 		log.Fatal(err)
 	}
 	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
 
 	// Leave half of the pool to the service's HTTP handlers.
 	store, err := deduplicator.Open(context.Background(), db, deduplicator.MaxTransactions(10))

@@ -68,6 +68,7 @@ func tenApples() (db *sql.DB, remove func()) {
 		db, err = sql.Open("sqlite", "file:"+filepath.Join(folder, "shop.db")+"?_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)")
 	}
 	if err == nil {
+		db.SetMaxOpenConns(1)
 		_, err = db.Exec("CREATE TABLE stock (product text PRIMARY KEY, quantity integer); INSERT INTO stock VALUES ('apple', 10)")
 	}
 	if err != nil {
@@ -414,6 +415,7 @@ func ExampleSequenceFromFirstSeen() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	db.SetMaxOpenConns(1)
 	store, err := deduplicator.Open(context.Background(), db)
 	if err != nil {
 		log.Fatal(err)
@@ -605,7 +607,10 @@ func ExampleChainTransactions() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	store, err := deduplicator.Open(context.Background(), pgxstore.OpenDB(*config))
+	db := pgxstore.OpenDB(*config)
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
+	store, err := deduplicator.Open(context.Background(), db)
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -636,6 +641,8 @@ func ExampleGroups() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
 	store, err := deduplicator.Open(ctx, db)
 	if err != nil {
 		log.Fatal(err)

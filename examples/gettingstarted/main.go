@@ -32,6 +32,7 @@ func main() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	slog.SetLogLoggerLevel(slog.LevelWarn)
 	db := must(sql.Open("sqlite", "file:shop.db?_pragma=busy_timeout(10000)&_pragma=journal_mode(WAL)"))
+	db.SetMaxOpenConns(1) // SQLite has one writer
 	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
 	publisher, subscriber := connect(os.Getenv("BROKER_URL"), logger)
 

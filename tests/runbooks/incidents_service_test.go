@@ -69,6 +69,7 @@ func (d deployment) serve(report func(string)) error {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
 	db := must(sql.Open("pgx", d.DSN))
 	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
 	store := must(deduplicator.Open(ctx, db))
 	config := broker.Config{Group: d.Group, Shards: shards, Key: app.Entity}
 	if d.StaticMember {

@@ -74,6 +74,7 @@ func TestMain(m *testing.M) {
 			return err
 		}
 		db.SetMaxOpenConns(testdb.PoolSize)
+		db.SetMaxIdleConns(testdb.PoolSize)
 		if s.Command != nil {
 			return s.operate(db, report)
 		}
