@@ -42,6 +42,9 @@ func Transient(err error) bool {
 	})
 }
 
+// Deadlock reports whether the database has undone a transaction to end a deadlock. SQLite has one writer, and so none.
+func Deadlock(err error) bool { return hasState(err, "40P01") || isMySQL(err, mysqlDeadlock) }
+
 // LockTimeout reports whether err says that a row was locked by somebody else
 // for longer than the statement wanted to wait, or than statement_timeout allows.
 func LockTimeout(err error) bool {
@@ -194,6 +197,22 @@ func DataError(err error) bool {
 		}
 		return strings.HasPrefix(state, "22") || strings.HasPrefix(state, "23") ||
 			code == sqliteTooBig || code == sqliteConstraint || code == sqliteMismatch
+	})
+}
+
+// MissingParent reports whether a statement or a commit was refused because a foreign key refers to a row that does not
+// exist. SQLite gives the same error for deleting a row that others refer to, and so does a PostgreSQL whose messages
+// are not in English.
+func MissingParent(err error) bool {
+	return Any(err, func(e error) bool {
+		state, number, code := codes(e)
+		switch {
+		case state == "23503": // foreign_key_violation
+			return !strings.Contains(e.Error(), "update or delete on table")
+		case code == sqliteConstraint: // Each driver has its own way to the extended code, but the text is SQLite's.
+			return strings.Contains(e.Error(), "FOREIGN KEY constraint failed")
+		}
+		return number == 1216 || number == 1452 // ER_NO_REFERENCED_ROW, ER_NO_REFERENCED_ROW_2
 	})
 }
 
