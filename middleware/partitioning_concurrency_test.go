@@ -66,14 +66,25 @@ func hasIDPrefix(msg *message.Message, prefix string) bool {
 	return strings.HasPrefix(msg.Metadata["event_id"], prefix)
 }
 
-// failsIfBad fails the events whose ids begin with "bad", and asks for the next attempt after a pause.
-func failsIfBad(err error, pause time.Duration) message.NoPublishHandlerFunc {
+// startOn runs the handler "stock" on a broker that the test has configured.
+func (r *failureRig) startOn(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, all ...message.HandlerMiddleware) {
+	r.router.AddConsumerHandler("stock", "orders", broker, handler).AddMiddleware(all...)
+	r.run(r.router)
+}
+
+// ifBad calls handler for the events whose ids begin with "bad".
+func ifBad(handler message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
 	return func(msg *message.Message) error {
 		if hasIDPrefix(msg, "bad") {
-			return middleware.RetryAfter(err, pause)
+			return handler(msg)
 		}
 		return nil
 	}
+}
+
+// failsIfBad asks for the next attempt after a pause, during which only a permit or a data error frees the place.
+func failsIfBad(err error, pause time.Duration) message.NoPublishHandlerFunc {
+	return ifBad(failsWith(middleware.RetryAfter(err, pause)))
 }
 
 func sleepsASecond(*message.Message) error {
@@ -281,19 +292,91 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 		r.wantOutcome(0)
 		wantEqual(r, true, r.calls.Load() <= 100+4) // Only those that had a place when the outage ended can be cut short.
 	})
-	virtualFailures(t, "return from a pause", func(r *failureRig) {
-		var hasFailed atomic.Bool
-		failOnce := before(func(*message.Message) error {
-			if !hasFailed.Swap(true) {
-				return &json.SyntaxError{}
-			}
-			return nil
+	for name, failures := range map[string]int{"return from a pause": 1, "an earlier attempt has queued": 2} {
+		virtualFailures(t, name, func(r *failureRig) {
+			var attempts atomic.Int64
+			failAtFirst := before(ifBad(func(*message.Message) error {
+				if int(attempts.Add(1)) <= failures {
+					return &json.SyntaxError{}
+				}
+				return nil
+			}))
+			r.start(waitsFor(5*time.Second), chain{deadline, r.handling(), r.concurrency(1), failAtFirst})
+			r.shard.Add(0, append(eventsOfOrders("bad", 1), eventsOfOrders("good", 1)...)...)
+			r.shard.Wait()
+			r.wantOutcome(0)
 		})
-		r.start(waitsFor(5*time.Second), chain{deadline, r.handling(), r.concurrency(1), failOnce})
-		r.sendAll("good", 2)
-		r.shard.Wait()
-		r.wantOutcome(0)
+	}
+}
+
+func TestBadEventsUnderADeadlineBeforeFailureHandlingArePoisonedInTheirFirstDelivery(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "more than there are slots", func(r *failureRig) {
+		retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: 300 * time.Millisecond})
+		r.start(failsWith(errNotYet), chain{watermillmw.Timeout(3 * time.Second), r.handling(retry), r.concurrency(4)})
+		r.sendAll("bad", 60)
+		time.Sleep(30 * time.Second)
+		wantEqual(r, 60, len(r.poisoned.ids()))
+		wantEqual(r, 60, r.deliveries.Load())
 	})
+}
+
+// Each of these calls is too short to count as hanging, but with their permits they could fill all places.
+func TestRetriesWithPermitsDoNotStarveFirstAttempts(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "calls of 900 ms", func(r *failureRig) {
+		var healthy atomic.Int32
+		r.start(func(msg *message.Message) error {
+			if time.Sleep(900 * time.Millisecond); hasIDPrefix(msg, "bad") {
+				return errShipping
+			}
+			healthy.Add(1)
+			return nil
+		}, chain{r.handling(), r.concurrency(4)})
+		r.sendAll("bad", 40)
+		r.sendAll("good", 600)
+		time.Sleep((40 + 600) * 900 * time.Millisecond) // as on a single place
+		wantEqual(r, 600, healthy.Load())
+		noError(r, r.shard.Close())
+	})
+}
+
+func TestMessagesThatFailBeforeTheLimitIsKnownKeepNoPlace(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "three of four shards", func(r *failureRig) {
+		broker, attempts := aheadtest.New(4), &attemptLog{}
+		r.startOn(broker, failsWith(nil), r.handling(), before(ifBad(failsWith(errShipping))), r.concurrency(1), attempts.record)
+		for shard := range 3 {
+			broker.Add(shard, eventsOfOrders(fmt.Sprint("bad", shard), 1)...)
+		}
+		time.Sleep(time.Minute)
+		broker.Add(3, eventsOfOrders("good", 3)...)
+		time.Sleep(time.Millisecond)
+		wantEqual(r, "good0 good1 good2", attempts.String())
+	})
+}
+
+func TestOutageOfThirtySecondsPoisonsAboutOneMessagePerSlotAndRound(t *testing.T) {
+	t.Parallel()
+	for healthyBefore, most := range map[int]int{0: 48, 400: 64} {
+		virtualFailures(t, fmt.Sprint(healthyBefore, " successes before"), func(r *failureRig) {
+			var isFixed atomic.Bool
+			r.start(ifBad(func(*message.Message) error {
+				if isFixed.Load() {
+					return nil
+				}
+				return errNotYet
+			}), chain{r.handling(), r.concurrency(16)})
+			r.sendAll("good", healthyBefore)
+			r.sendAll("bad", 1000)
+			time.Sleep(29 * time.Second)
+			isFixed.Store(true)
+			r.shard.Wait()
+			if n := len(r.poisoned.ids()); n < 16 || n > most {
+				r.Errorf("%d dead letters, want 16 to %d", n, most)
+			}
+		})
+	}
 }
 
 func TestSecondPartitioningWarnsThatConcurrencyIgnoresItsEntity(t *testing.T) {

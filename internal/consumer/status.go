@@ -34,7 +34,7 @@ func (l *loop) logOutcome(now time.Time, item reportItem) {
 	l.consumer.member.Waits(item.waitsFor, min(waitShownFor, 3*waited+time.Second))
 	if waited > time.Second && l.waitLog.Allow("") {
 		fields := e.Fields(&d.input, d.job).Add(watermill.LogFields{"since": d.waitSince.Format(time.RFC3339)})
-		e.Logger.Error("Message waits", text.Loggable(item.waitsFor), fields)
+		executor.LogWait(e.Logger, executor.SourceOf(item.waitsFor), item.waitsFor, fields)
 	}
 }
 

@@ -41,17 +41,28 @@ func (e *Executor) NewVersionJob(ctx context.Context, msg *message.Message) *Job
 	if id.failure == nil {
 		id.key = ordering.EntityParts(id.versionedEntity, strconv.FormatInt(*id.version, 10))
 	}
-	job.claim = core.Unrecorded(e.Route.Handler, id.key)
+	job.claim, job.firstSubject = core.Unrecorded(e.Route.Handler, id.key), job.subject()
 	return job
 }
 
 // Subject returns the entity that the job is about, or "".
 func (j *Job) Subject() string { return j.subject() }
 
+// Key returns the key under which the job is recorded, or "".
+func (j *Job) Key() string { return j.claim.Key }
+
+// NameEntity gives the job's log lines the entity that another middleware has read. The first call counts.
+func (j *Job) NameEntity(entity *string) { j.namedEntity.CompareAndSwap(nil, entity) }
+
 // TakeVersion gives the job the entity and version that another job has read from its message, for logs and the trail.
 func (j *Job) TakeVersion(other *Job) {
 	j.identity.versionedEntity, j.identity.version = other.identity.versionedEntity, other.identity.version
 }
+
+// guardError is the failure of a guard's statement in [Executor.Admit], which would otherwise pass for the handler's error.
+type guardError struct{ error }
+
+func (e *guardError) Unwrap() error { return e.error }
 
 // Admit asks the guards about a job within the transaction of another executor's handler, which is to return the
 // failure's error. It returns nil if the job may take effect.
@@ -71,7 +82,7 @@ func (e *Executor) Admit(tx *sql.Tx, job *Job) *Failure {
 		case sqldb.Unstorable(err), sqldb.DataError(err):
 			return newFailure(heldstore.Permanent, err)
 		default: // One of the engine's own statements has failed.
-			return newFailure(heldstore.Failed, fmt.Errorf("%w: %w", core.ErrUnavailable, err))
+			return newFailure(heldstore.Failed, &guardError{fmt.Errorf("%w: %w", core.ErrUnavailable, err)})
 		}
 	}
 	return nil

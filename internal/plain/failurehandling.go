@@ -13,7 +13,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
-	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -46,6 +45,11 @@ type FailureObserver interface {
 	Waits(ctx context.Context, reason string) (ended func())
 }
 
+// LoadObserver is a [FailureObserver] that also reads the load of each handler's subscription, as package telemetry does.
+type LoadObserver interface {
+	WatchLoad(handler string, read func() (prefetch.Load, bool))
+}
+
 // FailureHandling is the middleware of NewFailureHandling. It keeps a message until that has succeeded or is in the
 // poison queue, and returns an error only if the delivery ends first. It is safe for concurrent use once its fields are
 // set.
@@ -65,7 +69,7 @@ type FailureHandling struct {
 	// Recover is [executor.Executor.Recover].
 	Recover func(*error)
 
-	waitLog        quiet.Rate
+	waits          waitList
 	sawOpenBreaker atomic.Bool // See [try.hasMetOpenBreaker].
 }
 
@@ -74,7 +78,7 @@ type supervised struct {
 	*FailureHandling
 	next message.HandlerFunc
 
-	setUpCheck     sync.Once
+	firstMessage   sync.Once
 	hasTransaction atomic.Bool // One of its messages has reached deduplication or stale rejection.
 
 	// maxTransactions is that of the handler's store. It is 0 until a transaction begins under the option Concurrency.
@@ -113,9 +117,12 @@ func (s *supervised) handle(msg *message.Message) ([]*message.Message, error) {
 		return s.next(msg)
 	}
 	async.GrowStack() // The Router starts a goroutine for each message, and the later middlewares would outgrow its stack.
-	s.setUpCheck.Do(func() { s.checkSetUp(ctx, handler) })
 	place := prefetch.PlaceOf(msg, routerbind.IsOwnSubscriber(message.SubscriberNameFromCtx(ctx)))
-	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler, place: place}).run()
+	s.firstMessage.Do(func() {
+		s.checkSetUp(ctx, handler)
+		s.reportLoad(handler, place)
+	})
+	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler, pacer: pacer{place: place}}).run()
 	if len(outputs) > 0 && !hasPlugin && s.mayDropNacked(ctx) {
 		s.warn(handler, warnOutputNack)
 	}
@@ -129,6 +136,14 @@ func (s *supervised) checkSetUp(ctx context.Context, handler string) {
 	}
 	if routerbind.IsNATSSubscriber(message.SubscriberNameFromCtx(ctx)) && s.Subscriber.AckDeadline == 0 {
 		s.warn(handler, warnNoDeadline)
+	}
+}
+
+func (f *FailureHandling) reportLoad(handler string, place *prefetch.Place) {
+	for _, observer := range f.Observers {
+		if watcher, ok := observer.(LoadObserver); ok && place != nil {
+			watcher.WatchLoad(handler, place.Load)
+		}
 	}
 }
 

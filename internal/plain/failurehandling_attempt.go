@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -102,6 +103,13 @@ func (t *try) noteTransaction(status executor.Status, err error) {
 	}
 }
 
+// noteEntity records the entity that a middleware has read, unless an earlier one has. A nil try ignores it.
+func (t *try) noteEntity(entity string) {
+	if t != nil && entity != "" && t.readEntity.CompareAndSwap(nil, new(entity)) {
+		t.place.SetEntity(t.readEntity.Load())
+	}
+}
+
 // noteHandler records what the user's code in the transaction has returned after its context ended.
 func noteHandler(ctx context.Context, err error) {
 	if err == nil || ctx.Err() == nil {
@@ -136,7 +144,8 @@ func (t *try) logFailure(err error) watermill.LogFields {
 
 // verdict is what a failed attempt means for its message.
 type verdict struct {
-	waitsFor     waitReason // If it is notWaiting, the attempt counts.
+	waitsFor     waitReason          // If it is notWaiting, the attempt counts.
+	source       executor.WaitSource // It is set only for waitUnavailable.
 	isPermanent  bool
 	delay        time.Duration // What RetryAfter or RestHandler has asked for.
 	isBadData    bool          // The error is about this message's data, so other messages will probably succeed.
@@ -149,7 +158,9 @@ func (t *try) judge(returned error) verdict {
 	err := errors.Join(returned, inner)
 	asked := executor.MiddlewareFailure(err).Retry
 	v := verdict{isPermanent: IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
-	v.isBadData, v.restsHandler = asked.Class == scheduler.Data, executor.Wraps[*executor.RestError](err)
+	v.restsHandler = executor.Wraps[*executor.RestError](err)
+	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
+	v.isBadData = asked.Class == scheduler.Data && !sqldb.MissingParent(err)
 	isLate := executor.Wraps[*lateError](err)
 	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
 	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate
@@ -159,9 +170,12 @@ func (t *try) judge(returned error) verdict {
 	case isBlameless && errors.Is(err, core.ErrInvalidOption):
 		v.waitsFor = waitSetUp
 	case isBlameless, isEnding(t), isUnavailable, t.hasMetOpenBreaker(err) && !v.isPermanent:
-		v.waitsFor = waitUnavailable
+		v.waitsFor, v.source = waitUnavailable, executor.SourceHandler
+		if hasSeenStore && isBlameless && !t.isUnavailable.Load() {
+			v.source = executor.SourceOf(inner)
+		}
 	case !hasSeenStore && t.Store != nil && core.EngineOf(t.Store).IsDown(context.WithoutCancel(t)):
-		v.waitsFor = waitUnavailable // Code outside the transaction probably uses the same database.
+		v.waitsFor, v.source = waitUnavailable, executor.SourceDatabase // Code outside the transaction probably uses it too.
 	}
 	if v.waitsFor == notWaiting && t.mustNotPoison(v.isPermanent) {
 		v.waitsFor = waitFailure

@@ -1,6 +1,7 @@
 package plain
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync/atomic"
@@ -19,24 +20,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-const (
-	// The pauses of a message that waits double from firstWait to longestWait.
-	firstWait, longestWait = 100 * time.Millisecond, 2 * time.Second
-
-	// longestDelay bounds the delay that an error can ask for, because the message's shard or entity waits too.
-	longestDelay = time.Minute
-)
-
-// waitReason says why a message waits. The values are those of middleware.FailureObserver.
-type waitReason string
-
-const (
-	notWaiting      waitReason = ""
-	waitUnavailable waitReason = "unavailable"
-	waitSetUp       waitReason = "setup"
-	waitPoisonQueue waitReason = "poison_queue"
-	waitFailure     waitReason = "failure"
-)
+// longestDelay bounds the delay that an error can ask for, because the message's shard or entity waits too.
+const longestDelay = time.Minute
 
 // delivery is a message under a [FailureHandling], from its arrival until its ack or nack.
 type delivery struct {
@@ -45,15 +30,14 @@ type delivery struct {
 	handler string
 	doubts  atomic.Int32 // See [failures.isOwnTimeout].
 
-	place     *prefetch.Place // Nil unless one of this module's subscribers has delivered the message to this handler.
-	hasPermit bool
-	hasQueued bool    // It has had to wait for its place.
-	verdict   verdict // Of the last attempt.
+	pacer
+
+	readEntity, readKey atomic.Pointer[string] // What the later middlewares have read from the message.
 
 	httpStatus routerbind.HTTPStatus // What the last attempt has set on its copy.
 
 	waitsFor  waitReason
-	endWaits  []func()      // The observers' ends of the present wait.
+	endWaits  []func()      // These end the present wait, for the log and the observers.
 	lastPause time.Duration // Zero until the message has had to wait.
 }
 
@@ -61,7 +45,7 @@ type delivery struct {
 // the subscriber ignores a later ack.
 func (d *delivery) run() (outputs []*message.Message, _ error) {
 	defer d.setWaiting(notWaiting)
-	defer d.place.Leave()
+	defer d.leave()
 	ctx, allowed := d.arrived.Context(), d.Subscriber.AckDeadline
 	deadline, hasDeadline := delivered(d.arrived).Context().Deadline() // The plugin's copy has none.
 	endsWithContext := hasDeadline && (allowed == 0 || time.Until(deadline) <= allowed)
@@ -83,7 +67,7 @@ func (d *delivery) run() (outputs []*message.Message, _ error) {
 		return outputs, nil
 	}
 	if endsWithContext { // After a nack, watermill-sql would give the next delivery only the rest of this one's time.
-		d.pause(d.arrived.Context(), time.Until(deadline))
+		d.pause(d.arrived.Context(), time.Until(deadline), beforeProbe)
 	}
 	prefetch.Keep(ctx)
 	return nil, backoff.Permanent(interrupted(ctx)) // A leftover Retry must not start again.
@@ -95,7 +79,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		return nil, false
 	}
 	for number, delay := 1, d.Backoff; d.takePlace(ctx); {
-		t := &try{Context: ctx, delivery: d, number: number}
+		t, began := &try{Context: ctx, delivery: d, number: number}, time.Now()
 		outputs, err := t.call()
 		if err == nil {
 			if t.isCompleted() {
@@ -104,7 +88,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 			return outputs, true
 		}
 		v := t.judge(err)
-		d.verdict = v
+		d.noteFailure(ctx, v, time.Since(began))
 		if v.waitsFor != notWaiting {
 			if !d.wait(ctx, v.waitsFor, err, v.delay) {
 				return nil, false
@@ -114,7 +98,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		d.setWaiting(notWaiting)
 		fields := t.logFailure(err)
 		mayRetry := !v.isPermanent && number < d.Attempts
-		if mayRetry && d.pause(ctx, max(async.Jitter(delay), v.delay)) {
+		if mayRetry && d.pause(ctx, max(async.Jitter(delay), v.delay), beforeRetry) {
 			number, delay = number+1, min(3*delay, scheduler.MaxImmediateBackoff)
 			continue
 		}
@@ -129,18 +113,11 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 	return nil, false
 }
 
-// takePlace reports false if the delivery ends before a place is free.
-func (d *delivery) takePlace(ctx context.Context) bool {
-	isTaken, hasWaited := d.place.Take(ctx)
-	d.hasQueued = d.hasQueued || hasWaited
-	return isTaken
-}
-
 // poison reports whether the dead letter is stored. It keeps trying until the delivery ends.
 func (d *delivery) poison(ctx context.Context, cause error, fields watermill.LogFields) (isStored bool) {
 	if d.arrived.Metadata[envelope.PoisonedHandler] == d.handler {
 		// A Requeuer, or a queue that is bound to both topics, returns each dead letter unrepaired.
-		d.pause(ctx, longestWait)
+		d.pause(ctx, longestWait, beforeDeadLetter)
 	}
 	prefetch.Keep(ctx)            // The plugin may give up on this call, and nack.
 	d.setWaiting(waitPoisonQueue) // A publish can block.
@@ -153,6 +130,7 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 			return false
 		}
 	}
+	d.notePoisoned()
 	topic := d.PoisonQueue.Topic
 	for _, observer := range d.Observers {
 		observer.Poisoned(d.arrived.Context(), topic, cause)
@@ -161,72 +139,14 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 	return true
 }
 
-// wait makes one pause of at least atLeast, and reports whether the delivery goes on.
-func (d *delivery) wait(ctx context.Context, reason waitReason, cause error, atLeast time.Duration) bool {
-	if isEnding(ctx) {
-		return false
-	}
-	d.setWaiting(reason)
-	if d.waitLog.Allow(d.handler + string(reason)) {
-		d.Logger.Error("Message waits", text.Loggable(cause), d.fields().Add(watermill.LogFields{"reason": string(reason)}))
-	}
-	d.lastPause = min(max(2*d.lastPause, firstWait), longestWait)
-	return d.pause(ctx, max(async.Jitter(d.lastPause), atLeast))
-}
-
-// setWaiting tells the observers when a wait begins or ends. The attempts that probe an outage belong to the wait.
-func (d *delivery) setWaiting(reason waitReason) {
-	if reason == d.waitsFor {
-		return
-	}
-	for _, end := range d.endWaits {
-		end()
-	}
-	d.waitsFor, d.endWaits = reason, nil
-	if reason == notWaiting {
-		return
-	}
-	for _, observer := range d.Observers {
-		d.endWaits = append(d.endWaits, observer.Waits(d.arrived.Context(), string(reason)))
-	}
+// entity returns "" if nobody has read the message's entity, and it has no partition key.
+func (d *delivery) entity() string {
+	return cmp.Or(*cmp.Or(d.readEntity.Load(), new("")), d.place.Entity(), d.arrived.Metadata[envelope.PartitionKey])
 }
 
 func (d *delivery) fields() watermill.LogFields {
-	topic := message.SubscribeTopicFromCtx(d.arrived.Context())
-	return watermill.LogFields{"handler": d.handler, "topic": topic, "message_uuid": text.ID(d.arrived.UUID)}
-}
-
-// pause waits after a failure, and reports whether the delivery goes on. If the message may step aside, other messages
-// can use its place meanwhile.
-func (d *delivery) pause(ctx context.Context, length time.Duration) bool {
-	end := time.Now().Add(length)
-	if !d.verdict.restsHandler && !d.verdict.isBadData && !d.hasPermit {
-		d.hasPermit = pause(ctx, length, d.place.Permits())
+	return watermill.LogFields{
+		"handler": d.handler, "topic": message.SubscribeTopicFromCtx(d.arrived.Context()),
+		"message_uuid": text.ID(d.arrived.UUID), "entity": text.ID(d.entity()), "key": text.ID(*cmp.Or(d.readKey.Load(), new(""))),
 	}
-	if !d.verdict.restsHandler && (d.verdict.isBadData || d.hasPermit) {
-		d.place.Leave()
-	}
-	pause(ctx, time.Until(end), nil)
-	return ctx.Err() == nil && !isEnding(ctx)
-}
-
-// pause waits between two attempts at the message with ctx, whose HandlerTimeout then starts anew. It returns as soon as
-// it gets a permit, the context ends, the subscriber closes, or the shard is given up.
-func pause(ctx context.Context, length time.Duration, permits <-chan struct{}) (hasPermit bool) {
-	prefetch.SetWaiting(ctx, true)
-	defer prefetch.SetWaiting(ctx, false)
-	select {
-	case <-permits:
-		return true
-	case <-time.After(length):
-	case <-ctx.Done():
-	case <-prefetch.Releasing(ctx):
-	case <-passOf(ctx).closing():
-	}
-	return false
-}
-
-// isEnding is [isBeingStopped] that also sees the plugin's shutdown, which begins before the subscriber's.
-func isEnding(ctx context.Context) bool {
-	return isBeingStopped(ctx) || async.IsClosed(passOf(ctx).closing())
 }

@@ -79,6 +79,18 @@ func (t *try) isCompleted() bool {
 	return t.isConcurrent.Load() && (t.isProcessed.Load() || t.maxTransactions.Load() == 0)
 }
 
+// noteUnguarded records that an attempt has succeeded without deduplication or stale rejection. Unless it is certain that
+// the handler has neither, a filter may have kept the message from them. A nil try ignores it.
+func (t *try) noteUnguarded(isCertain bool) {
+	switch {
+	case t == nil:
+	case isCertain, t.Store == nil:
+		t.place.NoteGuard(prefetch.GuardAbsent)
+	default:
+		t.place.NoteGuard(prefetch.GuardUnseen)
+	}
+}
+
 // entityLocks has a lock for each entity that is in use. The subscriber keeps a shard's events of one entity apart, but not
 // those on different shards, nor those whose entity it cannot read.
 type entityLocks struct {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -38,12 +39,14 @@ type handler struct {
 	workers  *executor.WorkerSample
 	waits    quiet.Rate
 
+	duplicates duplicateShare
+
 	startLine, publisherCheck sync.Once
 }
 
 func (t *Transactional) newHandler(route routerbind.Route) *handler {
 	h := &handler{Transactional: t, checks: checks{rate: quiet.Rate{Window: checkInterval}}}
-	h.checks.cleaning.Window = time.Hour
+	h.checks.cleaning.Window, h.duplicates.log.Window = time.Hour, time.Hour
 	h.executor = &executor.Executor{
 		Policy:  t.Policy,
 		Route:   route,
@@ -174,7 +177,11 @@ func (h *handler) admit(msg *message.Message) error {
 	if err := h.renames.pass(ctx, h.Policy.Store, h.executor.Route.Handler); err != nil {
 		_, ended := h.Observer.Try(ctx, msg)
 		ended(executor.Result{Status: executor.Unavailable, Err: err}.Observation())
-		h.logWait(ctx, err)
+		fields := h.executor.Fields(&executor.Input{Message: msg}, nil)
+		if l := enclosingLane(msg); l != nil {
+			fields["entity"] = text.ID(l.entity.id)
+		}
+		h.logWait(ctx, err, fields)
 		return err
 	}
 	if h.checks.rate.Allow("") {
@@ -217,7 +224,11 @@ func (h *handler) attempt(
 	} else {
 		c.job = h.executor.NewVersionJob(c, msg)
 	}
+	if c.lane != nil {
+		c.job.NameEntity(&c.lane.entity.id)
+	}
 	result = h.executor.Execute(c, []*executor.Job{c.job}, new(scheduler.Stats))[0]
+	h.countDuplicates(result.Status)
 	if status := c.httpStatus.Load(); status != nil {
 		status.Set(msg, result.Status.IsDurable())
 	}
@@ -257,7 +268,10 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 // logError logs each failed attempt, because the Router logs nothing about a message that a PoisonQueue takes.
 func (h *handler) logError(c *call, result executor.Result, err error) {
 	fields, line := h.executor.Fields(c.job.Input, c.job), "Message failed"
-	fields["reason"], _ = observation(result, err)
+	if t := tryOf(c); t != nil {
+		t.noteEntity(c.job.LoggedEntity())
+		t.readKey.Store(new(c.job.Key()))
+	}
 	panicked, hasPanicked := errors.AsType[executor.Panic](err)
 	switch {
 	case hasPanicked:
@@ -265,22 +279,46 @@ func (h *handler) logError(c *call, result executor.Result, err error) {
 	case result.Failure != nil && result.Failure.EndedTransaction():
 		line = "Handler's effect may be incomplete"
 	case !IsPoison(err):
-		h.logWait(c, err)
+		h.logWait(c, err, fields)
 		return
 	}
-	fields["attempt"], fields["entity"] = h.failures.count(c.job.Message, 1).attempts, text.ID(c.job.Subject())
-	if c.lane != nil {
-		fields["entity"] = text.ID(c.lane.entity.id)
-	}
+	fields["reason"], _ = observation(result, err)
+	fields["attempt"] = h.failures.count(c.job.Message, 1).attempts
 	tryOf(c).noteLogged(fields)
 	h.Logger.Error(line, text.Loggable(err), fields)
 }
 
 // logWait logs an error that is no message's fault, once a minute. A shutdown is no error, and a refusal has its own line.
 // A [FailureHandling] logs its waits itself.
-func (h *handler) logWait(ctx context.Context, err error) {
+func (h *handler) logWait(ctx context.Context, err error, fields watermill.LogFields) {
 	if tryOf(ctx) == nil && !isBeingStopped(ctx) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
-		h.Logger.Error("Message waits", text.Loggable(err), watermill.LogFields{"handler": h.executor.Route.Handler})
+		executor.LogWait(h.Logger, executor.SourceOf(err), err, fields)
+	}
+}
+
+// duplicateShare counts the duplicates in each sample of a handler's finished messages.
+type duplicateShare struct {
+	finished, duplicates atomic.Int64
+	log                  quiet.Rate
+}
+
+// countDuplicates logs a high share of duplicates, which is the only sign of two mistakes that lose effects.
+func (h *handler) countDuplicates(status executor.Status) {
+	const sample = 100
+	share := &h.duplicates
+	if status == executor.Duplicate {
+		share.duplicates.Add(1)
+	}
+	if !status.IsDurable() || share.finished.Add(1)%sample != 0 {
+		return
+	}
+	if n := min(share.duplicates.Swap(0), sample); n >= sample/2 && share.log.Allow("") {
+		h.Logger.Info("Many events are dropped as duplicates", watermill.LogFields{
+			"handler": h.executor.Route.Handler, "topic": h.executor.Route.SubscribeTopic,
+			"duplicates": fmt.Sprintf("%d of the last %d", n, sample),
+			"hint": "a replay or a redelivery is harmless. But effects are missing if a projection is being rebuilt while " +
+				"its keys remain, or if two services share this handler's name: see docs/operations/troubleshooting.md",
+		})
 	}
 }
 

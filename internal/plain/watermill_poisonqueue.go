@@ -86,7 +86,7 @@ const firstCommitPause = 5 * time.Second
 func (h *handler) backOffFromCommit(c *call) {
 	if tryOf(c) == nil && !isAcked(c.job.Message) {
 		earlier := h.failures.count(c.job.Message, 0).attempts - 1
-		pause(c, min(firstCommitPause<<min(max(earlier, 0), 4), longestDelay), nil)
+		await(c, time.After(min(firstCommitPause<<min(max(earlier, 0), 4), longestDelay)), nil)
 	}
 }
 

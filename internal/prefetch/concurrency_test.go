@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -27,7 +29,7 @@ import (
 // goroutine is left.
 func TestConcurrencyKeepsItsRulesUnderRandomFaults(t *testing.T) {
 	t.Parallel()
-	seeds := uint64(30)
+	seeds := uint64(80)
 	if need.Long() {
 		seeds = 1000
 	}
@@ -43,8 +45,10 @@ var (
 	errAPI         = errors.New("the API has failed")
 	errData  error = &json.SyntaxError{}
 	errRest        = middleware.RestHandler(errData, time.Second)
+	errLater       = middleware.RetryAfter(errAPI, time.Second)
+	errWait        = deduplicator.ErrUnavailable
 	errNack        = errors.New("the first middleware nacks")
-	problems       = []error{errAPI, errData, errRest, errNack, deduplicator.ErrUnavailable}
+	problems       = []error{errAPI, errData, errRest, errLater, errNack, errWait}
 )
 
 // event is a message in a shard's log.
@@ -53,7 +57,9 @@ type event struct {
 	partitionKey, recordKey, entity string // Each may be missing.
 	takes                           time.Duration
 	problems                        []error // of its next attempts
-	isBad                           bool    // Its data fails each later attempt.
+	lasting                         error   // of each later attempt
+
+	meetsOnlyAPI bool // Each attempt fails with errAPI.
 
 	isCompleted, isPoisoned bool
 }
@@ -75,9 +81,15 @@ type fetched struct {
 	earlier []*fetched
 
 	isStarted, isAcked bool
-	isEarly            bool  // It arrived before the limit was known.
-	isRunning          bool  // An attempt runs.
-	pausesFor          error // The failure after which it pauses, or nil.
+	isEarly            bool        // It arrived before the limit was known.
+	isRunning          bool        // An attempt runs.
+	pausesFor          error       // The last attempt's, until the next one begins.
+	dueAt              time.Time   // when that pause has certainly passed
+	attempts           []time.Time // when each began
+	counted            int         // attempts that have counted
+	hasSlot            bool        // It must have a retry slot, or a permit.
+	isSlowRetry        bool        // Its present attempt follows a slow one, and a pause without a place.
+	isStoring          bool        // Its dead letter is due.
 }
 
 func (f *fetched) mayStart() bool {
@@ -95,27 +107,39 @@ func fetchedOf(msg *message.Message) *fetched { return msg.Context().Value(fetch
 type world struct {
 	*testing.T
 	prefetch.Subscription
-	subscriptions prefetch.Subscriptions
-	random        *rand.Rand
-	limit         int
+	subscriptions        prefetch.Subscriptions
+	random               *rand.Rand
+	asked, limit         int // the option Concurrency, and what MaxTransactions leaves of it
+	maxAttempts          int
+	hasDeadline          bool // from before the failure handling
+	began                time.Time
+	outage, poisonOutage time.Duration // how long errWait lasts, and how long the poison queue is down
 
-	mu        sync.Mutex
-	shards    []*shardLog
-	byID      map[string]*event
-	inRouter  map[*fetched]bool
-	knownAt   time.Time // when the partitioning got its first message
-	completed int
+	mu               sync.Mutex
+	shards           []*shardLog
+	byID             map[string]*event
+	inRouter         map[*fetched]bool
+	knownAt          time.Time // when the partitioning got its first message
+	completed        int
+	roundsEnded      int  // dead letters of messages that have only met errAPI
+	owesFirstAttempt bool // The only place is a slow retry's, while a first attempt needs it.
 }
 
-const longestAttempt = 200 * time.Millisecond
+const longestAttempt, firstBackoff = 1500 * time.Millisecond, time.Second
 
 func pick[V any](random *rand.Rand, values ...V) V { return values[random.IntN(len(values))] }
 
 func newWorld(t *testing.T, seed uint64) *world {
 	random := rand.New(rand.NewPCG(seed, 0))
-	w := &world{T: t, random: random, limit: pick(random, 1, 2, 5, 16, 110), byID: map[string]*event{}, inRouter: map[*fetched]bool{}}
-	keys, missing := pick(random, 4, 40, 100_000), pick(random, 0, 0.1, 0.5)
-	flaky, bad := pick(random, 0.02, 0.3, 0.7), pick(random, 0, 0.03, 0.03, 0.9)
+	w := &world{
+		T: t, random: random, began: time.Now(), byID: map[string]*event{}, inRouter: map[*fetched]bool{},
+		limit: pick(random, 1, 1, 2, 5, 16, 110), maxAttempts: pick(random, 1, 2, 2, 3, 6), hasDeadline: random.IntN(6) == 0,
+		outage: pick(random, time.Minute, 5*time.Minute), poisonOutage: pick(random, 0, 0, time.Minute),
+	}
+	w.asked = pick(random, w.limit, w.limit, 3*w.limit)
+	keys, missing := pick(random, 4, 40, 100_000, 100_000), pick(random, 0, 0, 0.1, 0.5)
+	flaky, bad := pick(random, 0, 0.02, 0.3, 0.7), pick(random, 0, 0.03, 0.3, 1, 1)
+	lasting, slowest := pick(random, errAPI, errAPI, errWait, errWait, errData, errLater), pick(random, 200*time.Millisecond, longestAttempt)
 	for shard := range 1 + random.IntN(4) {
 		key := func() string {
 			if random.Float64() < missing {
@@ -127,11 +151,15 @@ func newWorld(t *testing.T, seed uint64) *world {
 		for offset := range pick(random, 5, 30, 140) {
 			r := &event{
 				id: fmt.Sprint(shard, "@", offset), partitionKey: key(), recordKey: key(), entity: key(),
-				takes: pick(random, 0, time.Millisecond, 7*time.Millisecond, longestAttempt), isBad: random.Float64() < bad,
+				takes: pick(random, 0, time.Millisecond, 7*time.Millisecond, slowest, slowest),
+			}
+			if random.Float64() < bad {
+				r.lasting = lasting
 			}
 			for len(r.problems) < 2 && random.Float64() < flaky {
 				r.problems = append(r.problems, pick(random, problems...))
 			}
+			r.meetsOnlyAPI = len(r.problems) == 0 && errors.Is(r.lasting, errAPI) && !errors.Is(r.lasting, errLater)
 			log.events, w.byID[r.id] = append(log.events, r), r
 		}
 		w.shards = append(w.shards, log)
@@ -147,28 +175,34 @@ func (w *world) expect(holds bool, rule string) {
 
 func (w *world) run() {
 	quiet := middleware.Logger(watermill.NopLogger{})
-	retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Second})
+	retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: w.maxAttempts, ImmediateBackoff: firstBackoff})
 	failures, err1 := middleware.NewFailureHandling(nil, w, nil, "poison", quiet, retry)
-	partitioning, err2 := middleware.NewPartitioning(entityOf, quiet, middleware.Concurrency(w.limit), middleware.Lanes(1))
+	partitioning, err2 := middleware.NewPartitioning(entityOf, quiet, middleware.Concurrency(w.asked), middleware.Lanes(1))
 	if err := errors.Join(err1, err2); err != nil {
 		w.Fatal(err)
 	}
 	router := message.NewDefaultRouter(watermill.NopLogger{})
+	if w.hasDeadline {
+		router.AddMiddleware(watermillmw.Timeout(1000 * time.Hour))
+	}
 	router.AddMiddleware(w.watch, failures, partitioning)
 	router.AddConsumerHandler("stock", "orders", w, w.handle)
 	stop := routers.Run(w, router)
 	for step, isDone := 0, false; !isDone && !w.Failed(); step++ {
 		time.Sleep(time.Duration(1+w.random.IntN(20*(step+1))) * time.Millisecond)
 		synctest.Wait()
-		isDone = w.inspect(step < 60 && w.random.IntN(12) == 0)
-		w.expect(step < 2000, "a message never ends")
+		if isDone = w.inspect(); step < 60 && w.random.IntN(12) == 0 {
+			w.interrupt()
+		}
+		w.expect(step < 4000, "a message never ends")
 	}
 	w.subscriptions.Close() // First, because a closing Router makes new messages wait for a mutex, which stops the clock.
-	time.Sleep(time.Second)
+	time.Sleep(2 * longestAttempt)
 	stop()
 	w.expect(w.PlacesInUse() == 0, "a place has leaked")
+	w.expect(w.SlotsInUse() == 0, "a retry slot has leaked")
 	for _, r := range w.byID {
-		w.expect(r.isCompleted != r.isBad && r.isPoisoned == r.isBad, "a message has the wrong end")
+		w.expect(r.isCompleted || r.isPoisoned, "a message is lost")
 	}
 }
 
@@ -197,7 +231,7 @@ func (w *world) watch(next message.HandlerFunc) message.HandlerFunc {
 		}
 		f.isStarted, f.isEarly = true, w.knownAt.IsZero() || w.knownAt.Equal(time.Now())
 		if len(f.problems) > 0 && errors.Is(f.problems[0], errNack) {
-			f.problems = f.problems[1:]
+			f.problems, w.owesFirstAttempt = f.problems[1:], false
 			return nil, errNack
 		}
 		w.inRouter[f] = true
@@ -218,8 +252,9 @@ func (w *world) handle(msg *message.Message) error {
 		w.knownAt = time.Now()
 	}
 	f := fetchedOf(msg)
-	f.isRunning, f.pausesFor = true, nil
-	w.expect(f.isEarly || w.count(func(f *fetched) bool { return f.isRunning }) <= w.limit, "too many attempts run")
+	prefetch.PlaceOf(msg, true).Cap(w.limit) // as a transaction does
+	w.expect(middleware.Attempt(msg.Context()) == f.counted+1, "a wait has used an attempt")
+	w.beginAttempt(f)
 	w.mu.Unlock()
 	time.Sleep(f.takes)
 	w.mu.Lock()
@@ -227,13 +262,61 @@ func (w *world) handle(msg *message.Message) error {
 	switch f.isRunning = false; {
 	case len(f.problems) > 0:
 		f.pausesFor, f.problems = f.problems[0], f.problems[1:]
-	case f.isBad:
-		f.pausesFor = errData
+	case f.lasting != nil && (!errors.Is(f.lasting, errWait) || time.Since(w.began) < w.outage):
+		f.pausesFor = f.lasting
 	default:
-		f.isCompleted = true
+		f.isCompleted, f.hasSlot = true, false
 		w.completed++
+		return nil
+	}
+	if f.failedWith(errWait) {
+		f.hasSlot, f.dueAt = false, time.Now().Add(3*time.Second)
+	} else {
+		f.counted++
+		f.isStoring, f.dueAt = f.counted == w.maxAttempts, time.Now().Add(backoffAfter(f.counted)*3/2)
 	}
 	return f.pausesFor
+}
+
+func (w *world) beginAttempt(f *fetched) {
+	if f.failedWith(errWait) && w.needsSlot(f) && w.permits() == 0 && len(f.attempts) > 1 {
+		isPassedOver := func(other *fetched) bool {
+			return w.needsSlot(other) && other.takes <= f.takes && other.dueAt.Before(f.attempts[len(f.attempts)-2])
+		}
+		w.expect(w.count(isPassedOver) == 0, "waiting messages do not take turns")
+	}
+	f.hasSlot = f.hasSlot || w.needsSlot(f)
+	f.isSlowRetry = f.isSlow() && f.pausesFor != nil && !w.hasDeadline && !f.failedWith(errRest, errLater)
+	w.expect(!f.isSlowRetry || !w.owesFirstAttempt, "slow retries do not alternate with first attempts")
+	f.isRunning, f.pausesFor, f.attempts, w.owesFirstAttempt = true, nil, append(f.attempts, time.Now()), false
+	w.expect(f.isEarly || w.count(func(f *fetched) bool { return f.isRunning }) <= w.limit, "too many attempts run")
+	w.expect(w.slowRetries() <= (w.limit+1)/2, "slow retries take more than half of the places")
+}
+
+// backoffAfter returns the mean. The jitter is up to half of it.
+func backoffAfter(failures int) time.Duration {
+	return min(firstBackoff*time.Duration(math.Pow(3, float64(failures-1))), 10*time.Second)
+}
+
+func (f *fetched) isSlow() bool { return f.takes > time.Second }
+
+func (f *fetched) failedWith(errs ...error) bool { return slices.Contains(errs, f.pausesFor) }
+
+// needsSlot reports whether a pausing message needs a retry slot or a permit to go on.
+func (w *world) needsSlot(f *fetched) bool {
+	return f.failedWith(errAPI, errNack, errWait) && !f.isStoring && !w.hasDeadline
+}
+
+// throttles reports whether a pausing message keeps its place unless it has a permit.
+func (w *world) throttles(f *fetched) bool {
+	return f.failedWith(errLater) || w.hasDeadline && f.failedWith(errAPI, errNack, errWait)
+}
+
+// permits is how many have been earned at most.
+func (w *world) permits() int { return w.completed / 10 }
+
+func (w *world) slowRetries() int {
+	return w.count(func(f *fetched) bool { return f.isRunning && f.isSlowRetry })
 }
 
 func (w *world) count(matches func(*fetched) bool) (n int) {
@@ -245,35 +328,80 @@ func (w *world) count(matches func(*fetched) bool) (n int) {
 	return n
 }
 
-// inspect checks the rules that hold whenever all goroutines wait. It can then take a shard away.
-func (w *world) inspect(interrupts bool) (isDone bool) {
+// inspect checks the rules that hold whenever all goroutines wait.
+func (w *world) inspect() (isDone bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	havePlace := w.count(func(f *fetched) bool { return f.isRunning || errors.Is(f.pausesFor, errRest) })
-	needPermit := w.count(func(f *fetched) bool { return f.pausesFor != nil && !errors.Is(f.pausesFor, errData) })
-	early := min(len(w.shards), w.count(func(f *fetched) bool { return f.isEarly }))
-	w.expect(havePlace+max(0, needPermit-w.completed/10) <= max(w.limit, early), "a message steps aside without a permit")
+	havePlace := w.count(func(f *fetched) bool { return f.isRunning || f.failedWith(errRest) })
+	throttling, early := w.count(w.throttles), w.count(func(f *fetched) bool { return f.isEarly })
+	if w.asked == w.limit {
+		early = min(early, len(w.shards))
+	}
+	w.expect(havePlace+max(0, throttling-w.permits()) <= max(w.limit, early), "a message that must throttle frees its place")
+	w.expect(w.count(func(f *fetched) bool { return f.hasSlot }) <= w.limit+w.permits(), "a message is retried without a slot")
+	queued := w.Load().QueuedRetries
+	w.expect(queued <= w.count(func(f *fetched) bool { return w.needsSlot(f) && !f.hasSlot }), "a message queues that needs no slot")
+	w.expect(w.SlotsInUse() <= len(w.inRouter), "a retry slot has leaked")
 
-	hasFreePlace, window := !w.knownAt.IsZero() && havePlace+needPermit < w.limit, max(prefetch.Window, w.limit)
+	needsFirstAttempt := w.inspectShards()
+	if hasFreePlace := !w.knownAt.IsZero() && havePlace+throttling < w.limit; hasFreePlace {
+		w.expect(!needsFirstAttempt, "a message waits for another entity")
+		isOverdue := func(f *fetched) bool {
+			return f.pausesFor != nil && !f.isStoring && !f.isSlow() && time.Now().After(f.dueAt)
+		}
+		w.expect(w.count(isOverdue) <= queued, "a backoff has not passed in the queue")
+	}
+	w.owesFirstAttempt = w.limit == 1 && w.slowRetries() == 1 && needsFirstAttempt
+	return !slices.ContainsFunc(w.shards, func(log *shardLog) bool { return log.committed < len(log.events) })
+}
+
+// inspectShards reports whether some message lacks only a place for its first attempt.
+func (w *world) inspectShards() (needsPlace bool) {
+	window := max(prefetch.Window, w.asked)
 	for _, log := range w.shards {
 		inFlight := len(slices.DeleteFunc(slices.Clone(log.assigned), func(f *fetched) bool { return !f.isStarted || f.isAcked }))
 		w.expect(inFlight <= window, "a shard has too many messages in flight")
-		if hasFreePlace && inFlight < window && time.Now().After(log.quietSince) {
-			isDelayed := func(f *fetched) bool { return !f.isStarted && f.mayStart() }
-			w.expect(!slices.ContainsFunc(log.assigned, isDelayed), "a message waits for another entity")
+		if !needsPlace && inFlight < window && time.Now().After(log.quietSince) {
+			needsPlace = slices.ContainsFunc(log.assigned, func(f *fetched) bool { return !f.isStarted && f.mayStart() })
 		}
 	}
-	if log := pick(w.random, w.shards...); interrupts {
-		pick(w.random, log.release, log.lose)()
-		log.quietSince = time.Now().Add(longestAttempt)
-	}
-	return !slices.ContainsFunc(w.shards, func(log *shardLog) bool { return log.committed < len(log.events) })
+	return needsPlace || w.count(func(f *fetched) bool { return len(f.attempts) == 0 }) > 0
+}
+
+// interrupt takes a shard away.
+func (w *world) interrupt() {
+	w.mu.Lock()
+	log := pick(w.random, w.shards...)
+	assigned := log.assigned
+	pick(w.random, log.release, log.lose)()
+	log.quietSince, w.owesFirstAttempt = time.Now().Add(longestAttempt), false
+	w.mu.Unlock()
+	synctest.Wait()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	stillWaits := func(f *fetched) bool { return w.inRouter[f] && !f.isRunning }
+	w.expect(!slices.ContainsFunc(assigned, stillWaits), "a message still queues or pauses without its shard")
 }
 
 func (w *world) Publish(_ string, letters ...*message.Message) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.byID[letters[0].UUID].isPoisoned = true
+	poisoned := w.byID[letters[0].UUID]
+	w.expect(w.count(func(f *fetched) bool { return f.event == poisoned && f.isStoring }) == 1, "a message is poisoned early")
+	if time.Since(w.began) < w.poisonOutage {
+		return errors.New("the poison queue is down")
+	}
+	poisoned.isPoisoned = true
+	var shortestRound time.Duration
+	for failures := 1; failures < w.maxAttempts; failures++ {
+		shortestRound += backoffAfter(failures) / 2
+	}
+	if poisoned.meetsOnlyAPI && !w.hasDeadline && shortestRound > 0 {
+		w.roundsEnded++
+		// The first round may have ended during the outage, and the last one's backoff may have passed in the queue.
+		rounds := 2 + int((time.Since(w.began)-w.poisonOutage)/shortestRound)
+		w.expect(w.roundsEnded <= rounds*w.limit+w.permits(), "a slot poisons more than one message a round")
+	}
 	return nil
 }
 

@@ -1,6 +1,7 @@
 package prefetch
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -46,6 +47,7 @@ func (c *courier[T]) run(ctx context.Context) report {
 		result := c.send(ctx, f, end)
 		c.place.free(placeReserved) // A decorator or an earlier middleware may have settled the message.
 		if result == nacked {
+			c.place.NoteFailure()
 			result = c.afterNack(ctx, f, end)
 		}
 		if result != nacked {
@@ -71,7 +73,7 @@ func (c *courier[T]) newFlight(ctx context.Context) (*flight, context.CancelCaus
 // send hands the message to the handler, and waits for its ack or nack. It waits beyond the timeout too, because a
 // handler may ignore its context, and must not be started beside itself.
 func (c *courier[T]) send(ctx context.Context, f *flight, end context.CancelCauseFunc) outcome {
-	uuid := f.msg.UUID
+	uuid, partitionKey := f.msg.UUID, f.msg.Metadata[envelope.PartitionKey]
 	select {
 	case c.Messages <- f.msg:
 	case <-c.Over:
@@ -97,7 +99,7 @@ func (c *courier[T]) send(ctx context.Context, f *flight, end context.CancelCaus
 				expired = time.After(extension)
 			} else {
 				f.hasExpired = true
-				c.timeOut(uuid, end)
+				c.timeOut(uuid, cmp.Or(c.place.Entity(), partitionKey), end)
 			}
 		case <-release:
 			release, outOfPatience = nil, time.After(time.Until(c.endOfPatience(ctx)))
@@ -129,7 +131,7 @@ func (c *courier[T]) afterNack(ctx context.Context, f *flight, end context.Cance
 		return givenUp
 	case c.Modified != nil && c.Modified(c.read):
 		return modified
-	case !c.place.await(ctx, placeReserved, c.place.request(placeReserved)): // In the Router, its deadlines would run.
+	case !c.place.await(ctx, placeReserved, c.place.request(placeReserved, FirstAttempt)): // In the Router, deadlines run.
 		return givenUp
 	}
 	return nacked

@@ -24,6 +24,8 @@ type dispatcher[T any] struct {
 
 	next     *Place          // the place that is requested for the next message, or nil
 	reserved <-chan struct{} // closed when that request is granted
+
+	fullness
 }
 
 // dispatch is Run without a Reader.
@@ -41,9 +43,11 @@ func (q *Queue[T]) dispatch(ctx context.Context, release <-chan struct{}) {
 		abort()
 	}
 	d.cancelReservation()
+	d.setFull(false)
 	for len(d.inFlight) > 0 {
 		d.conclude(<-d.reports)
 	}
+	d.warnOfRepeats()
 }
 
 // run returns when no more messages may start. Each round takes one step, so that reading the keys of a long backlog
@@ -63,7 +67,7 @@ func (d *dispatcher[T]) run(ctx context.Context, release <-chan struct{}) (isMod
 		case d.next != nil, len(d.inFlight) >= d.maxInFlight():
 		case len(d.order.ready) > 0:
 			d.next = &Place{Limits: d.Limits, all: d.places}
-			d.reserved = d.next.request(placeReserved)
+			d.reserved = d.next.request(placeReserved, FirstAttempt)
 		case d.mayRead():
 			unread = always
 		}
@@ -79,6 +83,8 @@ func (d *dispatcher[T]) run(ctx context.Context, release <-chan struct{}) (isMod
 		case _, open := <-more:
 			d.ended = !open
 			d.takeAdded()
+		case <-d.sampleTimer():
+			d.sample()
 		case <-d.Over:
 			return false
 		case <-asked:
@@ -95,7 +101,7 @@ func (d *dispatcher[T]) adopt() {
 	d.cancelReservation()
 	d.concurrency, d.order, d.cursor = d.places.concurrency, newKeyOrder(), d.front
 	for position, t := range d.inFlight {
-		*t = turn{position: position, isStarted: true}
+		*t = turn{position: position, place: t.place, isStarted: true}
 	}
 }
 
@@ -130,7 +136,10 @@ func (d *dispatcher[T]) read(ctx context.Context) {
 	}
 	if d.maxInFlight() > 1 {
 		t.unsent = d.newMessage(ctx, e.read)
-		t.keys = d.keysOf(t.unsent)
+		t.keys, t.entity = d.keysOf(t.unsent)
+	}
+	if t.isStarted && t.place.Entity() == "" {
+		t.place.SetEntity(new(t.entity))
 	}
 	if d.order.add(t); t.predecessors > 0 || t.isStarted { // A backlog must not be in memory twice.
 		t.unsent = nil
@@ -138,7 +147,7 @@ func (d *dispatcher[T]) read(ctx context.Context) {
 }
 
 // keysOf returns the partition key and the record key, and under a concurrency the entity, as far as msg has them.
-func (d *dispatcher[T]) keysOf(msg *message.Message) (keys []string) {
+func (d *dispatcher[T]) keysOf(msg *message.Message) (keys []string, entity string) {
 	add := func(key string) {
 		if key != "" && !slices.Contains(keys, key) {
 			keys = append(keys, key)
@@ -149,11 +158,12 @@ func (d *dispatcher[T]) keysOf(msg *message.Message) (keys []string) {
 		add(OrderKey(position.RecordKey))
 	}
 	if d.concurrency != nil {
-		if add(d.concurrency.entityOf(msg)); len(keys) == 0 {
+		entity = d.concurrency.entityOf(msg)
+		if add(entity); len(keys) == 0 {
 			d.concurrency.WarnOfNoKey()
 		}
 	}
-	return keys
+	return keys, entity
 }
 
 // entityOf returns "" if the function cannot read the message, which a middleware may yet have to decode.
@@ -170,7 +180,9 @@ func (d *dispatcher[T]) start(ctx context.Context, release <-chan struct{}) {
 	t := d.order.start()
 	if d.concurrency != nil {
 		d.next.Keys = t.keys
+		d.next.SetEntity(new(t.entity))
 	}
+	t.place = d.next
 	c := &courier[T]{
 		Queue: d.Queue, release: release, place: d.next,
 		position: t.position, read: d.waiting[t.position-d.front].read, unsent: t.unsent,

@@ -13,6 +13,10 @@ type turn struct {
 	keys     []string         // without repeats
 	unsent   *message.Message // the copy from which the keys were read, if the first delivery can use it
 
+	entity string // as the subscriber has read it, or ""
+	place  *Place // once it has started
+	age    int    // how many samples of the shard have seen it in flight
+
 	predecessors int     // how many turns it waits for
 	successors   []*turn // those that wait for it
 
@@ -89,4 +93,15 @@ func (o *keyOrder) remove(t *turn) {
 		next.predecessors--
 		o.advance(next)
 	}
+}
+
+// withSuccessors returns the turns, and all that wait for one of them, even indirectly.
+func withSuccessors(turns []*turn) map[*turn]bool {
+	found := map[*turn]bool{}
+	for pending := slices.Clone(turns); len(pending) > 0; pending = pending[1:] {
+		if t := pending[0]; !found[t] {
+			found[t], pending = true, append(pending, t.successors...)
+		}
+	}
+	return found
 }

@@ -5,19 +5,18 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 )
 
-const (
-	// MaxConcurrency is the highest [Concurrency.Limit].
-	MaxConcurrency = 1000
-
-	// completionsPerPermit is how many completed messages let one failed message step aside.
-	completionsPerPermit = 10
-)
+// MaxConcurrency is the highest [Concurrency.Limit].
+const MaxConcurrency = 1000
 
 // Concurrency is a handler's request to get several messages of each shard at once.
 type Concurrency struct {
@@ -29,6 +28,10 @@ type Concurrency struct {
 
 	// WarnOfNoKey is called for a message that has no partition key, record key or entity.
 	WarnOfNoKey func()
+
+	// Handler and Logger are for the lines about full shards and repeated messages.
+	Handler string
+	Logger  watermill.LoggerAdapter
 }
 
 // places limits the attempts of one subscription's handler. There is no limit until the handler asks for a [Concurrency].
@@ -41,13 +44,31 @@ type places struct {
 	concurrency *Concurrency
 	permits     chan struct{}
 
-	mu          sync.Mutex // guards what follows, and the state of each Place
-	limit       int
-	count       [placeStates]int
-	requests    [placeStates][]request // oldest first. A shard asks for one new message at a time, so shards take turns.
-	completions int
-	isCapped    bool
+	fullShards atomic.Int32
+	fullLog    quiet.Rate
+
+	mu           sync.Mutex // guards what follows, and the state of each Place
+	limit        int
+	count        [placeStates]int
+	takenFor     [attemptKinds]int
+	lastTakenFor Attempt
+	requests     [placeStates][]request // oldest first. A shard asks for one new message at a time, so shards take turns.
+	slots        slots
+	completions  int
+	isCapped     bool
+	guard        Guard
 }
+
+// Attempt says what a message needs a place for.
+type Attempt int
+
+// A retry follows a pause. It is slow if the attempt before that pause was.
+const (
+	FirstAttempt Attempt = iota
+	QuickRetry
+	SlowRetry
+	attemptKinds
+)
 
 type placeState int
 
@@ -60,11 +81,15 @@ const (
 
 type request struct {
 	place   *Place
+	attempt Attempt
 	granted chan struct{}
 }
 
 func newPlaces() *places {
-	return &places{asked: make(chan struct{}), permits: make(chan struct{}, MaxConcurrency), limit: math.MaxInt}
+	return &places{
+		asked: make(chan struct{}), permits: make(chan struct{}, MaxConcurrency), limit: math.MaxInt,
+		slots: slots{resting: map[*Slot]*time.Timer{}},
+	}
 }
 
 // always is a closed channel.
@@ -74,29 +99,55 @@ var always = func() chan struct{} {
 	return c
 }()
 
-func (ps *places) hasRoom(state placeState) bool {
+// retryShare is half of the places, rounded up.
+func (ps *places) retryShare() int { return ps.limit - ps.limit/2 }
+
+func (ps *places) retries() int { return ps.takenFor[QuickRetry] + ps.takenFor[SlowRetry] }
+
+// hasRoom lets retries hold the shards back only for half of the places, rounded down. So when a retry beyond those ends,
+// a first attempt is already asking for its place.
+func (ps *places) hasRoom(state placeState, attempt Attempt) bool {
 	if state == placeReserved {
-		return ps.count[placeTaken]+ps.count[placeReserved] < ps.limit
+		return ps.count[placeReserved]+ps.takenFor[FirstAttempt]+min(ps.retries(), ps.limit/2) < ps.limit
 	}
-	return ps.count[placeTaken] < ps.limit
+	return ps.count[placeTaken] < ps.limit && (attempt != SlowRetry || ps.takenFor[SlowRetry] < ps.retryShare())
 }
 
-func (ps *places) set(p *Place, state placeState) {
-	ps.count[p.state]--
-	ps.count[state]++
-	p.state = state
+func (ps *places) set(p *Place, state placeState, attempt Attempt) {
+	if ps.count[p.state]--; p.state == placeTaken {
+		ps.takenFor[p.attempt]--
+	}
+	if ps.count[state]++; state == placeTaken {
+		ps.takenFor[attempt]++
+		ps.lastTakenFor = attempt
+	}
+	p.state, p.attempt = state, attempt
 }
 
 // grant hands out the free places. Afterwards no request waits for which there is room.
 func (ps *places) grant() {
 	for _, state := range []placeState{placeTaken, placeReserved} {
-		for len(ps.requests[state]) > 0 && ps.hasRoom(state) {
-			oldest := ps.requests[state][0]
-			ps.requests[state] = slices.Delete(ps.requests[state], 0, 1)
-			ps.set(oldest.place, state)
-			close(oldest.granted)
+		for at := ps.nextRequest(state); at >= 0; at = ps.nextRequest(state) {
+			next := ps.requests[state][at]
+			ps.requests[state] = slices.Delete(ps.requests[state], at, at+1)
+			ps.set(next.place, state, next.attempt)
+			close(next.granted)
 		}
 	}
+}
+
+// nextRequest returns the index of the oldest request for which there is room, or -1. Once retries have their share,
+// first attempts go before them. The share of a single place is every other attempt.
+func (ps *places) nextRequest(state placeState) int {
+	if !ps.hasRoom(state, FirstAttempt) {
+		return -1
+	}
+	if ps.retries() >= ps.retryShare() || ps.limit == 1 && ps.lastTakenFor != FirstAttempt {
+		if at := slices.IndexFunc(ps.requests[state], func(r request) bool { return r.attempt == FirstAttempt }); at >= 0 {
+			return at
+		}
+	}
+	return slices.IndexFunc(ps.requests[state], func(r request) bool { return ps.hasRoom(state, r.attempt) })
 }
 
 // Place is one delivery's claim to a place among its handler's concurrent attempts. It is safe for concurrent use.
@@ -107,8 +158,12 @@ type Place struct {
 	// Keys are those by which the message was ordered. It is empty if the subscription had no [Concurrency] then.
 	Keys []string
 
-	all   *places
-	state placeState
+	all     *places
+	state   placeState
+	attempt Attempt
+
+	entity   atomic.Pointer[string]
+	failedAt atomic.Pointer[time.Time]
 }
 
 // Limits says how far a queue can honour a [Concurrency].
@@ -141,7 +196,7 @@ func (p *Place) Ask(c *Concurrency) {
 	}
 }
 
-// Cap limits the places of [Place.Ask] to n, which is how many transactions the handler can have. The last call counts.
+// Cap limits the places and retry slots to n, which is how many transactions the handler can have. The last call counts.
 // The first one voids all permits, because the messages that have earned them were filtered before the transaction.
 // It returns the limit that was asked for.
 func (p *Place) Cap(n int) (asked int) {
@@ -152,40 +207,72 @@ func (p *Place) Cap(n int) (asked int) {
 		select {
 		case <-ps.permits:
 		default:
-			ps.isCapped, ps.completions = true, 0
+			ps.isCapped, ps.completions, ps.guard = true, 0, GuardPresent
 		}
 	}
 	ps.limit = min(n, ps.concurrency.Limit)
 	ps.grant()
+	ps.grantSlots()
 	return ps.concurrency.Limit
 }
 
-// Complete notes that the handler has completed the message, which earns a part of a permit.
-func (p *Place) Complete() {
+// Load is the state of a subscription with a [Concurrency].
+type Load struct {
+	Busy, Limit   int // places
+	QueuedRetries int // messages that queue for a retry slot
+	FullShards    int
+}
+
+// Load returns the present load of the place's subscription, or false if that has no [Concurrency].
+func (p *Place) Load() (Load, bool) {
 	ps := p.all
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	if ps.completions++; ps.completions%completionsPerPermit == 0 && len(ps.permits) < min(ps.limit, cap(ps.permits)) {
-		ps.permits <- struct{}{}
+	return Load{
+		Busy: min(ps.count[placeTaken]+ps.count[placeReserved], ps.limit), Limit: ps.limit,
+		QueuedRetries: len(ps.slots.queue), FullShards: int(ps.fullShards.Load()),
+	}, ps.concurrency != nil
+}
+
+// NoteFailure records that an attempt has failed. A nil Place ignores it.
+func (p *Place) NoteFailure() {
+	if p != nil {
+		p.failedAt.CompareAndSwap(nil, new(time.Now()))
 	}
 }
 
-// Permits returns the channel from which a failed message receives a permit to leave its place during its pauses. A nil
-// Place has none.
-func (p *Place) Permits() <-chan struct{} {
-	if p == nil {
-		return nil
+// FailedAt returns when the message first failed, even in an earlier delivery, or the zero time. The Place may be nil.
+func (p *Place) FailedAt() time.Time {
+	if p == nil || !p.hasFailed() {
+		return time.Time{}
 	}
-	return p.all.permits
+	return *p.failedAt.Load()
+}
+
+func (p *Place) hasFailed() bool { return p.failedAt.Load() != nil }
+
+// SetEntity names the message's entity for the log. A nil Place ignores it.
+func (p *Place) SetEntity(entity *string) {
+	if p != nil {
+		p.entity.Store(entity)
+	}
+}
+
+// Entity returns the message's entity, or "" if it is not known. The Place may be nil.
+func (p *Place) Entity() string {
+	if p == nil || p.entity.Load() == nil {
+		return ""
+	}
+	return *p.entity.Load()
 }
 
 // Take waits for a place, unless the message with ctx has one. Its HandlerTimeout does not pass meanwhile. Take fails
 // if ctx ends first, or the shard is given up. A nil Place never waits.
-func (p *Place) Take(ctx context.Context) (isTaken, hasWaited bool) {
+func (p *Place) Take(ctx context.Context, attempt Attempt) (isTaken, hasWaited bool) {
 	if p == nil {
 		return true, false
 	}
-	granted := p.request(placeTaken)
+	granted := p.request(placeTaken, attempt)
 	if async.IsClosed(granted) {
 		return true, false
 	}
@@ -202,15 +289,18 @@ func (p *Place) Leave() {
 }
 
 // request returns a channel that is closed when p has got the state.
-func (p *Place) request(state placeState) <-chan struct{} {
+func (p *Place) request(state placeState, attempt Attempt) <-chan struct{} {
 	p.all.mu.Lock()
 	defer p.all.mu.Unlock()
-	if p.state == state || p.all.hasRoom(state) {
-		p.all.set(p, state)
+	if p.state == state {
+		return always
+	}
+	if p.all.hasRoom(state, attempt) {
+		p.all.set(p, state, attempt)
 		return always
 	}
 	granted := make(chan struct{})
-	p.all.requests[state] = append(p.all.requests[state], request{place: p, granted: granted})
+	p.all.requests[state] = append(p.all.requests[state], request{place: p, attempt: attempt, granted: granted})
 	return granted
 }
 
@@ -241,7 +331,7 @@ func (p *Place) free(state placeState) {
 	p.all.mu.Lock()
 	defer p.all.mu.Unlock()
 	if p.state == state {
-		p.all.set(p, placeNone)
+		p.all.set(p, placeNone, FirstAttempt)
 		p.all.grant()
 	}
 }

@@ -27,6 +27,12 @@ type Broker struct {
 	// Limits are those of each shard.
 	Limits prefetch.Limits
 
+	// Prefetch is the number of unfinished messages from which a shard reports its prefetch as full, or 0.
+	Prefetch int
+
+	// HasOffsets is [prefetch.Queue.HasOffsets].
+	HasOffsets bool
+
 	subscriptions prefetch.Subscriptions
 	shards        []*shard
 }
@@ -131,7 +137,8 @@ func (s *shard) read(ctx context.Context, b *Broker, sub prefetch.Subscription) 
 		s.log = s.log[1:]
 		s.changed.Broadcast()
 	})
-	queue.MayHandBack, queue.Limits = b.IsShared, b.Limits
+	queue.MayHandBack, queue.Limits, queue.HasOffsets = b.IsShared, b.Limits, b.HasOffsets
+	queue.IsPrefetchFull = func(unfinished int) bool { return b.Prefetch > 0 && unfinished >= b.Prefetch }
 	if b.Counted != nil {
 		queue.Nacked = func(_ *message.Message, isExcused bool) bool {
 			if !isExcused {

@@ -1,0 +1,160 @@
+package plain
+
+import (
+	"context"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+// slowAttempt is the duration from which an attempt counts as a call that hangs.
+const slowAttempt = time.Second
+
+// pauseKind says what follows a pause.
+type pauseKind int
+
+const (
+	beforeRetry      pauseKind = iota // an attempt, after one that has counted
+	beforeProbe                       // an attempt of a message that waits
+	beforeDeadLetter                  // a publish to the poison queue
+)
+
+// pacer decides what a delivery holds between its attempts: its place, a retry slot, a permit, or nothing. Package
+// prefetch explains these. Without the option Concurrency, places and slots have no limit, so only the pauses remain.
+type pacer struct {
+	place     *prefetch.Place // Nil unless one of this module's subscribers has delivered the message to this handler.
+	slot      *prefetch.Slot
+	hasPermit bool
+
+	verdict       verdict // Of the last attempt.
+	nextAttempt   prefetch.Attempt
+	hasQueued     bool          // It has had to wait for its place.
+	queuedBackoff time.Duration // How much of its backoffs has passed while it queued for a slot.
+}
+
+// takePlace reports false if the delivery ends before a place is free.
+func (p *pacer) takePlace(ctx context.Context) bool {
+	isTaken, hasWaited := p.place.Take(ctx, p.nextAttempt)
+	p.hasQueued = p.hasQueued || hasWaited
+	return isTaken
+}
+
+// noteFailure records how an attempt has ended, and how long it took.
+func (p *pacer) noteFailure(ctx context.Context, v verdict, took time.Duration) {
+	p.verdict = v
+	p.place.NoteFailure()
+	switch {
+	case hasDeadline(ctx): // It could expire while it lets other messages go first.
+	case took > slowAttempt:
+		p.nextAttempt = prefetch.SlowRetry
+	default:
+		p.nextAttempt = prefetch.QuickRetry
+	}
+}
+
+// pause waits for at least length, and until the message may go on. It reports false if the delivery ends first.
+func (p *pacer) pause(ctx context.Context, length time.Duration, kind pauseKind) bool {
+	end := time.Now().Add(length)
+	switch {
+	case p.place == nil, p.verdict.restsHandler:
+	case p.hasPermit, p.verdict.isBadData:
+		p.place.Leave()
+	case p.verdict.delay > 0, hasDeadline(ctx): // The first throttles the handler, and the second would expire in a queue.
+		p.awaitPermit(ctx, end)
+	default:
+		p.place.Leave()
+		if p.slot != nil {
+			p.pauseInSlot(ctx, end, kind)
+		}
+		if p.slot == nil && !p.hasPermit && kind != beforeDeadLetter {
+			p.queueForSlot(ctx, end, kind)
+		}
+		return goesOnAfter(ctx, end)
+	}
+	if kind == beforeProbe { // It may wait for ever, and its next attempt needs no slot.
+		defer p.freeSlot(0)
+	}
+	return goesOnAfter(ctx, end)
+}
+
+// pauseInSlot spends a pause in the slot of the last attempt. Messages that wait then take turns.
+func (p *pacer) pauseInSlot(ctx context.Context, end time.Time, kind pauseKind) {
+	if p.awaitPermit(ctx, end); kind == beforeProbe {
+		p.freeSlot(0)
+	}
+}
+
+// queueForSlot returns when the message has a permit, or has a slot and its pause has ended.
+func (p *pacer) queueForSlot(ctx context.Context, end time.Time, kind pauseKind) {
+	p.slot = p.place.RequestSlot()
+	if began := time.Now(); !async.IsClosed(p.slot.Granted()) {
+		if await(ctx, p.slot.Granted(), p.place.Permits()) {
+			p.usePermit()
+			return
+		}
+		if kind == beforeRetry {
+			p.queuedBackoff += min(time.Since(began), end.Sub(began))
+		}
+	}
+	p.awaitPermit(ctx, end)
+}
+
+// awaitPermit returns at end, or as soon as the message gets a permit.
+func (p *pacer) awaitPermit(ctx context.Context, end time.Time) {
+	if await(ctx, time.After(time.Until(end)), p.place.Permits()) {
+		p.usePermit()
+	}
+}
+
+func (p *pacer) usePermit() {
+	p.hasPermit = true
+	p.leave()
+}
+
+// notePoisoned frees the slot only after the backoff that the message has not spent in it. Otherwise a long queue, whose
+// backoffs have all passed, would be poisoned in one go.
+func (p *pacer) notePoisoned() { p.freeSlot(p.queuedBackoff) }
+
+// leave frees the place and the slot.
+func (p *pacer) leave() {
+	p.place.Leave()
+	p.freeSlot(0)
+}
+
+func (p *pacer) freeSlot(rest time.Duration) {
+	p.slot.Free(rest)
+	p.slot = nil
+}
+
+// goesOnAfter waits until end, and reports false if the delivery ends first.
+func goesOnAfter(ctx context.Context, end time.Time) bool {
+	await(ctx, time.After(time.Until(end)), nil)
+	return ctx.Err() == nil && !isEnding(ctx)
+}
+
+// await waits for an event between two attempts at the message with ctx, whose HandlerTimeout then starts anew. It also
+// returns as soon as it gets a permit, the context ends, the subscriber closes, or the shard is given up.
+func await[E time.Time | struct{}](ctx context.Context, event <-chan E, permits <-chan struct{}) (hasPermit bool) {
+	prefetch.SetWaiting(ctx, true)
+	defer prefetch.SetWaiting(ctx, false)
+	select {
+	case <-permits:
+		return true
+	case <-event:
+	case <-ctx.Done():
+	case <-prefetch.Releasing(ctx):
+	case <-passOf(ctx).closing():
+	}
+	return false
+}
+
+// isEnding is [isBeingStopped] that also sees the plugin's shutdown, which begins before the subscriber's.
+func isEnding(ctx context.Context) bool {
+	return isBeingStopped(ctx) || async.IsClosed(passOf(ctx).closing())
+}
+
+func hasDeadline(ctx context.Context) bool {
+	_, has := ctx.Deadline()
+	return has
+}

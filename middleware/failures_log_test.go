@@ -1,0 +1,292 @@
+package middleware_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// What the log of the plain middlewares tells an operator.
+
+var errShipping = fmt.Errorf("%w: shipping API: 503", deduplicator.ErrUnavailable)
+
+// lastLine ends the test if nothing with that title was logged.
+func (r *plainRig) lastLine(title string) logs.Entry {
+	r.Helper()
+	lines := r.lines(title)
+	if len(lines) == 0 {
+		r.Fatalf("no line says %q: %v", title, r.log.Errors())
+	}
+	return lines[len(lines)-1]
+}
+
+func wantFields(t testing.TB, line logs.Entry, want map[string]string) {
+	t.Helper()
+	for name, value := range want {
+		wantEqual(t, name+"="+value, fmt.Sprint(name, "=", line.Fields[name]))
+	}
+}
+
+func TestWaitLineCountsTheMessagesAndListsTheTenLongestWaitingEntities(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "twelve orders", func(r *failureRig) {
+		began := time.Now()
+		r.start(func(msg *message.Message) error {
+			if msg.Metadata["order_id"] == "order-0" && time.Since(began) > 20*time.Second {
+				return nil
+			}
+			return errShipping
+		}, chain{r.handling(), r.concurrency(4), r.deduplication()})
+		for i := range 13 {
+			r.shard.Add(0, orderEvent(fmt.Sprint("event-", i), fmt.Sprint("order-", i), "1"))
+			time.Sleep(time.Second)
+		}
+		wantFields(r, r.lastLine("Message waits"), map[string]string{"entity": "order-0", "key": "event-0", "waiting": "1"})
+		time.Sleep(time.Minute)
+		line := r.lastLine("Message waits")
+		wantFields(r, line, map[string]string{"handler": "stock", "reason": "unavailable", "waiting": "12"})
+		listed := strings.Split(fmt.Sprint(line.Fields["longest_waiting"]), ", ")
+		wantEqual(r, 10, len(listed))
+		for i, entry := range listed {
+			entity, waited, _ := strings.Cut(strings.TrimSuffix(entry, ")"), " (")
+			wantEqual(r, fmt.Sprint("order-", i+1), entity)
+			wantEqual(r, true, must(time.ParseDuration(waited))(r) >= time.Duration(59-i)*time.Second)
+		}
+	})
+}
+
+func TestWaitLineBlamesTheDatabaseOnlyForItsOwnOutage(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(failsWith(errShipping), chain{r.handling()}, protection)
+		r.send("1", 30*time.Second)
+		line := r.lastLine("Message waits")
+		wantFields(r, line, map[string]string{"source": "handler"})
+		wantEqual(r, "shipping API: 503", line.Err.Error())
+
+		r.down.Store(true)
+		time.Sleep(time.Minute)
+		line = r.lastLine("Message waits")
+		wantFields(r, line, map[string]string{"source": "database"})
+		wantErrorText(r, line.Err, "database is not available")
+		r.down.Store(false)
+	})
+}
+
+func TestWaitLineOmitsTheDatabaseHoweverTheUserWrapsErrUnavailable(t *testing.T) {
+	t.Parallel()
+	for want, err := range map[string]error{
+		"shipping API":                       fmt.Errorf("shipping API: %w", deduplicator.ErrUnavailable),
+		"a dependency is not available":      deduplicator.ErrUnavailable,
+		`503\na dependency is not available`: errors.Join(errors.New("503"), deduplicator.ErrUnavailable),
+		"shipping API: 503":                  middleware.RetryAfter(errShipping, time.Second),
+	} {
+		for place, position := range map[string]int{"before the partitioning": 1, "before the transaction": 2, "inside": 3} {
+			virtualFailures(t, want+", "+place, func(r *failureRig) {
+				all := chain{r.handling(), r.partitioning(), r.deduplication()}
+				r.start(effect, all[:position], chain{before(failsWith(err))}, all[position:])
+				r.shard.Add(0, event("1", "order_id", "a", ordering.PartitionKeyMetadata, "a"))
+				time.Sleep(time.Second)
+				line := r.lastLine("Message waits")
+				wantFields(r, line, map[string]string{"source": "handler", "entity": "a"})
+				wantEqual(r, want, line.Err.Error())
+				wantErrorIs(r, line.Err, deduplicator.ErrUnavailable)
+			})
+		}
+	}
+}
+
+func TestEveryLineAboutAHangingMessageNamesItsEntity(t *testing.T) {
+	t.Parallel()
+	for name, build := range map[string]func(r *failureRig) chain{
+		"partitioning":    func(r *failureRig) chain { return chain{r.concurrency(4), r.deduplication()} },
+		"stale rejection": func(r *failureRig) chain { return chain{r.deduplication(), r.staleRejection()} },
+		"versions alone":  func(r *failureRig) chain { return chain{r.staleRejection()} },
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(awaitsItsContext, chain{r.handling(), watermillmw.Timeout(40 * time.Second)}, build(r))
+			r.send("1", 10*time.Minute)
+			for _, title := range []string{"Handler is still running", "Message failed", "Message poisoned"} {
+				wantFields(r, r.lastLine(title), map[string]string{"entity": "a"})
+			}
+		})
+	}
+}
+
+func TestManyWaitingMessagesWithOddEntitiesLogTwoShortLinesAMinute(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "800 on eight shards", func(r *failureRig) {
+		broker := aheadtest.New(8)
+		r.startOn(broker, failsWith(errShipping), r.handling(), r.concurrency(16))
+		for shard := range 8 {
+			broker.Add(shard, orderEvent("odd", fmt.Sprint("line\nbreak", shard, strings.Repeat("x", 1<<20)), "1"))
+		}
+		time.Sleep(time.Second)
+		for shard := range 8 {
+			broker.Add(shard, eventsOfOrders(fmt.Sprint("order", shard, "-"), 120)...)
+		}
+		time.Sleep(178 * time.Second)
+		wantEqual(r, 6, len(r.log.Errors()))
+		wantFields(r, r.lastLine("Message waits"), map[string]string{"waiting": "800"})
+		wantFields(r, r.lastLine("Shard is full"), map[string]string{"full_shards": "8"})
+		for _, line := range r.log.Errors() {
+			text := fmt.Sprint(line)
+			wantText(r, text, `line\nbreak`)
+			wantEqual(r, true, len(text) < 4000 && !strings.Contains(text, "\n"))
+		}
+	})
+}
+
+func TestFullShardIsLoggedWithItsLimitAndItsOldestEntity(t *testing.T) {
+	t.Parallel()
+	// Each case makes its events inside its bubble, and they follow one of the entity bad0.
+	for name, test := range map[string]struct {
+		events   func() []*message.Message
+		prefetch int
+		bad      message.NoPublishHandlerFunc
+		limit    string
+	}{
+		"waiting":    {orders("bad-", 150), 0, failsWith(errShipping), "100 messages in flight"},
+		"failing":    {orders("bad-", 500), 0, failsWith(errNotYet), "100 messages in flight"},
+		"overtakers": {orders("good", prefetch.MaxAhead+10), 0, failsWith(errShipping), "50000 messages ahead of the oldest"},
+		"prefetch":   {oneOrder("bad0", 19), 20, failsWith(errShipping), "the prefetch, with 20 messages"},
+		"hanging":    {oneOrder("bad0", 19), 20, awaitsItsContext, "the prefetch, with 20 messages"},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			broker := aheadtest.New(1)
+			broker.Prefetch = test.prefetch
+			r.startOn(broker, ifBad(test.bad), r.handling(), r.concurrency(4))
+			broker.Add(0, append(eventsOfOrders("bad", 1), test.events()...)...)
+			time.Sleep(15 * time.Second)
+			wantEqual(r, 0, len(r.lines("Shard is full")))
+			time.Sleep(16 * time.Second)
+			line := r.lastLine("Shard is full")
+			wantFields(r, line, map[string]string{"handler": "stock", "shard": "0", "limit": test.limit})
+			if name != "failing" { // There the oldest messages are poisoned meanwhile.
+				wantFields(r, line, map[string]string{"entity": "bad0"})
+			}
+			noError(r, broker.Close())
+		})
+	}
+}
+
+func orders(prefix string, n int) func() []*message.Message {
+	return func() []*message.Message { return eventsOfOrders(prefix, n) }
+}
+
+func oneOrder(order string, n int) func() []*message.Message {
+	return func() (events []*message.Message) {
+		for i := range n {
+			events = append(events, orderEvent(fmt.Sprint("good", i), order, "1"))
+		}
+		return events
+	}
+}
+
+func TestHealthyBacklogIsNoFullShard(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		events          func() []*message.Message
+		places, waiting int
+		takes           time.Duration
+	}{
+		"many slow entities":         {orders("good", 1000), 120, 0, 20 * time.Second},
+		"one slow entity":            {oneOrder("busy", 200), 4, 0, 20 * time.Second},
+		"beside waiting messages":    {orders("good", 1000), 4, 10, time.Second},
+		"one entity beside two more": {oneOrder("busy", 200), 4, 2, time.Second},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			broker := aheadtest.New(1)
+			broker.Prefetch = 20
+			r.startOn(broker, waitsFor(test.takes), r.handling(), r.concurrency(test.places), before(ifBad(failsWith(errShipping))))
+			broker.Add(0, append(eventsOfOrders("bad", test.waiting), test.events()...)...)
+			time.Sleep(2 * time.Minute)
+			wantEqual(r, 0, len(r.lines("Shard is full")))
+			noError(r, broker.Close())
+		})
+	}
+}
+
+func TestHighShareOfDuplicatesIsLoggedOnceAnHour(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "replays", func(r *failureRig) {
+		log := &infoLog{Recorder: r.log, title: "Many events are dropped as duplicates"}
+		r.start(effect, chain{r.handling(), must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)})
+		send := func(n int) int32 {
+			r.shard.Add(0, eventsOfOrders("good", n)...)
+			r.shard.Wait()
+			return log.lines.Load()
+		}
+		send(10)
+		wantEqual(r, 0, send(190))
+		wantEqual(r, 1, send(190))
+		wantEqual(r, 1, send(190))
+		time.Sleep(61 * time.Minute)
+		wantEqual(r, 2, send(100))
+	})
+}
+
+// infoLog also counts the info lines with a title.
+type infoLog struct {
+	*logs.Recorder
+	title string
+	lines atomic.Int32
+}
+
+func (l *infoLog) Info(title string, _ watermill.LogFields) {
+	if strings.HasPrefix(title, l.title) {
+		l.lines.Add(1)
+	}
+}
+
+func TestRepeatsAfterARebalanceAreLoggedUnlessSomethingDropsThem(t *testing.T) {
+	t.Parallel()
+	filterAll := func(message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) { return nil, ifBad(failsWith(errShipping))(msg) }
+	}
+	nothing := func(*failureRig) chain { return nil }
+	for name, test := range map[string]struct {
+		later           func(r *failureRig) chain
+		first           string
+		hasOffsets      bool
+		warnings, notes int
+	}{
+		"no deduplication":  {nothing, "bad", true, 1, 0},
+		"nothing overtakes": {nothing, "early", true, 0, 0},
+		"RabbitMQ":          {nothing, "bad", false, 0, 0},
+		"deduplication":     {func(r *failureRig) chain { return chain{r.deduplication()} }, "bad", true, 0, 0},
+		"stale rejection":   {func(r *failureRig) chain { return chain{r.staleRejection()} }, "bad", true, 0, 0},
+		"all are filtered":  {func(r *failureRig) chain { return chain{filterAll, r.deduplication()} }, "bad", true, 0, 2},
+		"excepted handler": {
+			func(r *failureRig) chain { return chain{r.deduplication(middleware.ExceptHandlers("stock"))} }, "bad", true, 1, 0,
+		},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			broker, log := aheadtest.New(1), &infoLog{Recorder: r.log, title: "Finished events will be redelivered"}
+			broker.HasOffsets = test.hasOffsets
+			partitioning := must(middleware.NewPartitioning(byOrder, middleware.Concurrency(4), middleware.Logger(log)))(r)
+			r.startOn(broker, ifBad(failsWith(errShipping)), append(chain{r.handling(), partitioning}, test.later(r)...)...)
+			broker.Add(0, append(eventsOfOrders(test.first, 1), eventsOfOrders("good", 3)...)...)
+			for range 2 {
+				time.Sleep(time.Second)
+				broker.Release(0)
+			}
+			time.Sleep(time.Second)
+			wantEqual(r, test.warnings, r.warnings("NewDeduplication"))
+			wantEqual(r, test.notes, int(log.lines.Load()))
+		})
+	}
+}
