@@ -3,12 +3,15 @@ package telemetry
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -18,7 +21,10 @@ const poisonTopicKey = attribute.Key("poison_topic")
 // queue would otherwise look like one that is down.
 const shortestWait = time.Second
 
-var _ middleware.FailureObserver = (*observer)(nil)
+var (
+	_ middleware.FailureObserver = (*observer)(nil)
+	_ plain.LoadObserver         = (*observer)(nil)
+)
 
 // failureInstruments report what [middleware.NewFailureHandling] does.
 type failureInstruments struct {
@@ -31,9 +37,13 @@ type failureInstruments struct {
 	lastPoisoned metric.Float64Gauge
 
 	waiting metric.Int64UpDownCounter
+
+	mu    sync.Mutex
+	loads map[string]func() (prefetch.Load, bool) // by handler
 }
 
 func (f *failureInstruments) create(meter metric.Meter) error {
+	f.loads = map[string]func() (prefetch.Load, bool){}
 	var poisonedErr, lastErr, waitingErr error
 	f.poisoned, poisonedErr = meter.Int64Counter("idempotent.messages.poisoned", metric.WithUnit("{message}"),
 		metric.WithDescription("Messages that were stored in the poison queue"))
@@ -67,6 +77,27 @@ func (o *observer) Waits(ctx context.Context, reason string) (ended func()) {
 		if !timer.Stop() {
 			<-counted
 			o.failures.waiting.Add(ctx, -1, attributes)
+		}
+	}
+}
+
+func (o *observer) WatchLoad(handler string, read func() (prefetch.Load, bool)) {
+	o.failures.mu.Lock()
+	defer o.failures.mu.Unlock()
+	o.failures.loads[handler] = read
+}
+
+// observeLoads reports the handlers on which the option Concurrency works.
+func (o *observer) observeLoads(observer metric.Observer) {
+	o.failures.mu.Lock()
+	defer o.failures.mu.Unlock()
+	for handler, read := range o.failures.loads {
+		if load, isConcurrent := read(); isConcurrent {
+			of := o.with(attribute.String("handler", handler))
+			observer.ObserveFloat64(o.busyPlaces, float64(load.Busy), of)
+			observer.ObserveFloat64(o.places, float64(load.Limit), of)
+			observer.ObserveFloat64(o.queuedRetries, float64(load.QueuedRetries), of)
+			observer.ObserveFloat64(o.fullShards, float64(load.FullShards), of)
 		}
 	}
 }

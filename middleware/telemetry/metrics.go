@@ -32,9 +32,10 @@ type observables struct {
 	deliveries, expired, splits metric.Int64ObservableCounter
 	inWork                      metric.Float64ObservableGauge
 
-	held, heldAge, parked, outputs, outputAge metric.Float64ObservableGauge
-	scheduled, late, overdue                  metric.Float64ObservableGauge
-	paused, resting, breakers, openKeys       metric.Float64ObservableGauge
+	held, heldAge, parked, outputs, outputAge     metric.Float64ObservableGauge
+	scheduled, late, overdue                      metric.Float64ObservableGauge
+	paused, resting, breakers, openKeys           metric.Float64ObservableGauge
+	busyPlaces, places, queuedRetries, fullShards metric.Float64ObservableGauge
 }
 
 // create creates the instruments. What is counted in the process is noted by the observer's
@@ -76,6 +77,11 @@ func (o *observer) create(meter metric.Meter) error {
 		resting:    gauge("idempotent.handler.resting", "{handler}", "1 while the handler rests, as one of its errors has asked"),
 		breakers:   gauge("idempotent.breaker.open", "{instance}", "Instances whose circuit breaker is open"),
 		openKeys:   gauge("idempotent.breaker.open_keys", "{key}", "Keys whose circuit breaker is open, on the instance with the most"),
+
+		busyPlaces:    gauge("idempotent.places.busy", "{place}", "Places of the option Concurrency that messages occupy"),
+		places:        gauge("idempotent.places.limit", "{place}", "Concurrency, or the store's MaxTransactions if that is lower"),
+		queuedRetries: gauge("idempotent.retries.queued", "{message}", "Failed messages that queue for a retry slot"),
+		fullShards:    gauge("idempotent.shards.full", "{shard}", "Shards that failed or hanging messages keep at a limit"),
 	}
 	_, err := meter.RegisterCallback(o.collect, all...)
 	return errors.Join(append(errs, err)...)
@@ -87,6 +93,7 @@ func (o *observer) collect(ctx context.Context, observer metric.Observer) error 
 		o.observeCounts(observer, value.(*handler)) //nolint:forcetypeassert // there is nothing else
 		return true
 	})
+	o.observeLoads(observer)
 	if o.onlyFailures.Load() || !o.tableReaders.claim(o) {
 		return nil
 	}
@@ -129,8 +136,8 @@ func (o *observer) observeCounts(observer metric.Observer, h *handler) {
 	}
 	observer.ObserveInt64(o.splits, h.splits, o.with(h.name))
 	var lost int64
-	for _, reader := range h.readers {
-		lost += reader.Expired()
+	for _, expired := range h.expired {
+		lost += expired.Load()
 	}
 	observer.ObserveInt64(o.expired, lost, o.with(h.name))
 }

@@ -32,6 +32,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -109,7 +110,7 @@ type handler struct {
 	inWork     map[*message.Message]time.Time
 	deliveries map[string]int64 // by outcome
 	splits     int64
-	readers    []*prefetch.Reader // one for each time the handler was started
+	expired    []*atomic.Int64 // one for each time the handler was started
 }
 
 func (o *observer) handler(ctx context.Context) *handler {
@@ -144,10 +145,11 @@ func system(name string) attribute.KeyValue {
 }
 
 func (o *observer) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
-	h, reader := o.handler(ctx), prefetch.ReaderFrom(ctx)
+	h, expired := o.handler(ctx), prefetch.ExpiredFrom(ctx)
 	h.mu.Lock()
-	if reader != nil && !slices.Contains(h.readers, reader) {
-		h.readers = append(h.readers, reader)
+	// GoChannel can hand on the context of another handler's subscription.
+	if expired != nil && !slices.Contains(h.expired, expired) && !routerbind.IsGoChannel(message.SubscriberNameFromCtx(ctx)) {
+		h.expired = append(h.expired, expired)
 	}
 	h.inWork[msg] = time.Now()
 	h.mu.Unlock()
