@@ -17,7 +17,7 @@ import (
 )
 
 // Two or three instances deduplicate, reject stale events and partition. One event in a hundred fails until repaired.
-// Meanwhile instances are killed and replaced, connections are cut, and a database outage outlasts the retries.
+// Meanwhile instances join, leave and are killed, connections are cut, and a database outage outlasts the retries.
 func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 	t.Parallel()
 	seed, events := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_SETUP_EVENTS", 400))
@@ -34,6 +34,11 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 		t.account()
 		if t.protection.isPlain {
 			t.checkOrder()
+		}
+		if t.protection.isConcurrent && !t.clients.isUnchanged {
+			for _, line := range t.stopAll() {
+				require.NotRegexp(t, "Check the set-up|Delivery or order is at risk", line)
+			}
 		}
 		if t.store.Name == twoTables.Name {
 			tables := column[string](t, `SELECT tablename FROM pg_tables WHERE schemaname = current_schema
@@ -112,6 +117,7 @@ func (c *chaos) run(events []event) {
 	faults := slices.Repeat([]func(){
 		func() { c.replace((*child.Process).Kill) },
 		func() { c.replace((*child.Process).Terminate) },
+		c.joinAndLeave,
 		c.broker.proxy.Cut,
 		c.databaseProxy.Cut,
 		func() { switchOn(c.databaseProxy.LoseAnswers, 300*time.Millisecond) },
@@ -137,6 +143,13 @@ func (c *chaos) replace(stop func(*child.Process)) {
 	i := c.random.IntN(len(c.running))
 	stop(c.running[i])
 	c.running[i] = c.start()
+}
+
+// joinAndLeave starts one more instance, and then shuts the oldest down.
+func (c *chaos) joinAndLeave() {
+	c.running = append(c.running, c.start())
+	c.running[0].Terminate()
+	c.running = c.running[1:]
 }
 
 func switchOn(fault func(bool), duration time.Duration) {

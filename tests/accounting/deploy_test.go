@@ -48,9 +48,18 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 	})
 }
 
-// Two instances run the last release whose middlewares had no Concurrency. One at a time, and under traffic, they are
-// replaced by the current set-up, and then by the release again.
+// That is the last release whose middlewares had no Concurrency.
 func TestRollingDeployToConcurrencyAndBackKeepsOrder(t *testing.T) {
+	deployAndRollBack(t, baseline.Format5Fourth)
+}
+
+func TestRollingDeployFromTheLastReleaseAndBackKeepsOrder(t *testing.T) {
+	deployAndRollBack(t, baseline.Latest(1)[0])
+}
+
+// Two instances run a release. One at a time, and under traffic, they are replaced by the current set-up, and then by the
+// release again.
+func deployAndRollBack(t *testing.T, from baseline.Release) {
 	t.Parallel()
 	services.Value(t, services.Postgres)
 	setups := []setup{{services.AMQP4, byURL, plain, twoTables}}
@@ -59,7 +68,7 @@ func TestRollingDeployToConcurrencyAndBackKeepsOrder(t *testing.T) {
 			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, watermillAMQP.withPrefetch(100), plain, allTables},
 			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables})
 	}
-	oldBinary := buildService(t, baseline.Format5Fourth, setups) // It has the same excerpts, from the release's manual.
+	oldBinary := buildService(t, from, setups) // It has the same excerpts, from the release's manual.
 
 	eachSetup(t, setups, func(t *trial) {
 		running := []*child.Process{t.startAs(oldBinary, t.setup), t.startAs(oldBinary, t.setup)}

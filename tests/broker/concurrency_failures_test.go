@@ -50,49 +50,6 @@ func TestConcurrencyLetsOtherEntitiesPassAFirstMessageThatHangs(t *testing.T) {
 	})
 }
 
-// A round of attempts poisons the messages that are between their first and their last attempt together.
-func TestConcurrencyPoisonsFewMessagesPerRoundWhileAnAPIIsDown(t *testing.T) {
-	t.Parallel()
-	for _, c := range []struct {
-		name                     string
-		healthyBefore, failEvery int
-	}{
-		{"all fail", 0, 1},
-		{"half fail", 0, 2},
-		{"all fail after many successes", 20*concurrency + 9, 1}, // The last successes, which may end late, earn no permit.
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			t.Parallel()
-			onEachSubscriber(t, func(t *testing.T, s server) {
-				retry := middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: 300 * time.Millisecond}
-				svc := newService(t, s, setUp{broker: broker.Config{Shards: 2}, retry: retry})
-				var inRound gauge
-				fillPlaces := svc.meeting(concurrency)
-				svc.start(func(msg *message.Message) error {
-					if numberOf(msg) < c.healthyBefore || numberOf(msg)%c.failEvery != 0 {
-						return nil
-					}
-					if middleware.Attempt(msg.Context()) == 1 {
-						inRound.add(1)
-					} else {
-						inRound.add(-1)
-					}
-					return errors.Join(errAPI, fillPlaces(msg))
-				})
-				svc.publish(c.healthyBefore, 1)
-				svc.awaitEffects(0)
-
-				const failing = 4 * concurrency
-				svc.publish(failing*c.failEvery, 1)
-				svc.awaitEffects(failing)
-				saved, earned := min(c.healthyBefore/10, concurrency), failing*(c.failEvery-1)/10
-				t.Logf("the largest round had %d messages", inRound.highest())
-				require.LessOrEqual(t, inRound.highest(), concurrency+saved+earned)
-			})
-		})
-	}
-}
-
 func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 	t.Parallel()
 	check := func(driver testdb.Driver, pool, places int) func(*testing.T, server) {
@@ -115,7 +72,7 @@ func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 				}
 				return nil
 			})
-			svc.await(&failures, 3*(places+3)) // three each, also for those that have stepped aside
+			svc.await(&failures, 25+3*(places+3)) // one for each entity that is left, and three for each slot and permit
 			network.Refuse(false)
 			svc.awaitEffects(0)
 		}

@@ -89,6 +89,7 @@ type setUp struct {
 	deduplication []middleware.Option
 
 	withoutFailureHandling bool
+	withoutDeduplication   bool // The handler then writes nothing.
 	aroundAttempt          message.HandlerMiddleware
 	decorator              message.SubscriberDecorator
 }
@@ -104,6 +105,9 @@ type service struct {
 	db         *sql.DB
 	store      *deduplicator.Store
 	log        *serviceLog
+
+	payload    []byte // of the events that are published next
+	mayOverlap bool   // A handler may outlive its connection, while another instance has its entity.
 
 	published                int
 	calls, applied, poisoned atomic.Int64
@@ -174,7 +178,9 @@ func (s *service) start(behave message.NoPublishHandlerFunc) (stop func()) {
 		router.AddMiddleware(s.setUp.aroundAttempt)
 	}
 	add(middleware.NewPartitioning(entityOf, middleware.Concurrency(concurrency), middleware.Lanes(lanes), logger))
-	add(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), append(slices.Clip(s.setUp.deduplication), logger)...))
+	if !s.setUp.withoutDeduplication {
+		add(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), append(slices.Clip(s.setUp.deduplication), logger)...))
+	}
 	if s.setUp.decorator != nil {
 		router.AddSubscriberDecorators(s.setUp.decorator)
 	}
@@ -184,7 +190,7 @@ func (s *service) start(behave message.NoPublishHandlerFunc) (stop func()) {
 
 func (s *service) handle(msg *message.Message, behave message.NoPublishHandlerFunc) error {
 	ctx, entity, call := msg.Context(), msg.Metadata.Get("entity"), s.calls.Add(1)
-	if other, isBusy := s.busy.LoadOrStore(entity, msg.UUID); isBusy {
+	if other, isBusy := s.busy.LoadOrStore(entity, msg.UUID); isBusy && !s.mayOverlap {
 		s.t.Errorf("events %s and %s of entity %s run at once", other, msg.UUID, entity)
 	}
 	defer s.busy.Delete(entity)
@@ -192,6 +198,10 @@ func (s *service) handle(msg *message.Message, behave message.NoPublishHandlerFu
 	defer s.running.add(-1)
 	if err := behave(msg); err != nil {
 		return err
+	}
+	if s.setUp.withoutDeduplication {
+		s.applied.Add(1)
+		return nil
 	}
 	middleware.AfterCommit(ctx, func() { s.applied.Add(1) })
 	insert := s.store.Database().Bind("INSERT INTO effects VALUES (?, ?, ?)")
@@ -211,6 +221,7 @@ func (s *service) publish(entities, perEntity int) []*message.Message {
 	events := make([]*message.Message, entities*perEntity)
 	for i := range events {
 		events[i] = event(fmt.Sprint("order-", s.published+i/perEntity), strconv.Itoa(s.published+i))
+		events[i].Payload = s.payload
 	}
 	s.published += len(events)
 	for batch := range slices.Chunk(events, 500) {
