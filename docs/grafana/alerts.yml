@@ -33,7 +33,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A message of {{ $labels.handler }} has been in flight for {{ $value | humanizeDuration }}"
-          description: "It waits for the database, for a row that another transaction has locked, or for a handler that hangs. The log says for which."
+          description: "It waits for a handler that hangs, a locked row, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."
 
       - alert: OutputsAreNotPublished
         expr: max by (job, store, handler) (idempotent_outputs_age_seconds) > 60
@@ -57,7 +57,33 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Half of the effects of {{ $labels.handler }} come {{ $value | humanizeDuration }} after their event"
-          description: "The handler does not keep up. Compare its duration with the rate, then add shards, instances or connections."
+          description: "The handler does not keep up. If the log has no errors, see the panel 'Busy places': at the limit, raise Concurrency; far below it, a few busy entities set the pace. If that panel is empty, add Concurrency, shards, instances or connections."
+
+      # Two services with one handler name can each drop about half. The burst after a deploy leaves the 5m window
+      # before the alert fires. The last line leaves out a handler with too few events to judge.
+      - alert: ManyDuplicates
+        expr: |
+          sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome="duplicate"}[5m]))
+            / sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome=~"processed|duplicate|stale"}[5m])) > 0.3
+            and sum by (job, store, handler) (increase(idempotent_deliveries_total{outcome="duplicate"}[5m])) >= 5
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.handler }} drops {{ $value | humanizePercentage }} of its events as duplicates"
+          description: "A replay of events that have taken effect is harmless. But effects are missing if a projection is being rebuilt while its old keys remain, or if two services share this handler's name. See docs/operations/troubleshooting.md."
+
+      # It fires for an hour after the count has changed. A service usually finds the loss as it starts, so the series
+      # begins above 0, which increase() would ignore. After 10m without a scrape, an old count looks new.
+      - alert: MessagesHaveExpired
+        expr: |
+          sum by (job, store, handler) (max_over_time((
+            idempotent_messages_expired_total > 0
+              unless idempotent_messages_expired_total == last_over_time(idempotent_messages_expired_total[10m] offset 1m)
+          )[1h:15s]))
+        labels: {severity: page}
+        annotations:
+          summary: "Kafka has deleted records before {{ $labels.handler }} read them"
+          description: "The log line 'Delivery or order is at risk' has their offsets. Publish them again, and raise the topic's retention.ms and retention.bytes."
 
       - alert: CircuitBreakerIsOpen
         expr: max by (job, store, handler) (idempotent_breaker_open) > 0
@@ -108,8 +134,8 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "Messages of {{ $labels.handler }} wait for the database or another dependency"
-          description: "They continue by themselves when it is back. The log line 'Message waits' has the error."
+          summary: "Messages of {{ $labels.handler }} wait for a dependency"
+          description: "They continue by themselves when it is back. The log line 'Message waits' has the error, the entities and the source: database, handler (such as an API that it calls) or deadlocks."
 
       - alert: PoisonQueueIsUnavailable
         expr: sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="poison_queue"}[1m])) > 0
@@ -117,7 +143,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.handler }} cannot store a failed message in the poison queue"
-          description: "The message blocks its shard. The log has the broker's error."
+          description: "The message blocks its shard, or with Concurrency its entity. The log has the broker's error."
 
       - alert: HandlerIsBlocked
         expr: sum by (job, store, handler, reason) (max_over_time(idempotent_waiting_messages{reason!~"unavailable|poison_queue"}[1m])) > 0
@@ -126,6 +152,15 @@ groups:
         annotations:
           summary: "{{ $labels.handler }} can neither process nor poison a message"
           description: "Its set-up is refused, or it forwards messages or reads the poison topic and keeps failing. The log has the error."
+
+      # After a restart or a rebalance, a shard needs 30 s to count as full again. max_over_time bridges that.
+      - alert: ShardIsFull
+        expr: max by (job, store, handler) (max_over_time(idempotent_shards_full[1m])) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "A shard of {{ $labels.handler }} is full"
+          description: "Failed or hanging messages have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
 
   # Watermill's Retry and PoisonQueue report nothing, so these alerts judge by the outcomes of the attempts. Their last
   # lines leave out what the alerts above cover; only the plugin reports idempotent_handler_paused for a handler.
@@ -144,7 +179,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "An instance of {{ $labels.handler }} keeps attempting messages, and none takes effect"
-          description: "The database is probably unavailable. The log line 'Message waits' has the error."
+          description: "The database or another dependency is unavailable. The log line 'Message waits' has the error."
 
       # Six is one message's attempts with MaxRetries: 5. Six messages that each fail once look the same.
       - alert: AttemptsFail

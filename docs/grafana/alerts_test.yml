@@ -40,10 +40,10 @@ tests:
       - {series: 'idempotent_effect_delay_seconds_bucket{job="shop",instance="a",handler="stock",le="+Inf"}', values: '0+100x90'}
     alert_rule_test:
       - {eval_time: 5m, alertname: MessageWaits, exp_alerts: []}
-      - {eval_time: 6m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock has been in flight for 6m 0s", description: "It waits for the database, for a row that another transaction has locked, or for a handler that hangs. The log says for which."}}]}
+      - {eval_time: 6m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock has been in flight for 6m 0s", description: "It waits for a handler that hangs, a locked row, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."}}]}
       - {eval_time: 3m, alertname: OutputsAreNotPublished, exp_alerts: []}
       - {eval_time: 5m, alertname: OutputsAreNotPublished, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Outputs of stock wait for 5m 0s", description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."}}]}
-      - {eval_time: 30m, alertname: EffectsAreLate, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: stock}, exp_annotations: {summary: "Half of the effects of stock come 2m 46s after their event", description: "The handler does not keep up. Compare its duration with the rate, then add shards, instances or connections."}}]}
+      - {eval_time: 30m, alertname: EffectsAreLate, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: stock}, exp_annotations: {summary: "Half of the effects of stock come 2m 46s after their event", description: "The handler does not keep up. If the log has no errors, see the panel 'Busy places': at the limit, raise Concurrency; far below it, a few busy entities set the pace. If that panel is empty, add Concurrency, shards, instances or connections."}}]}
   - name: scheduled messages are late
     interval: 1m
     input_series:
@@ -95,3 +95,99 @@ tests:
             exp_annotations:
               summary: "stock has been paused for over an hour"
               description: "Its messages accumulate at the broker and may expire there. Run held resume."
+  - name: a shard stays full, another is full for a moment, and a third handler has a backlog
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_shards_full{job="shop",instance="a",handler="stock"}', values: '0x4 1x10 0x10'}
+      - {series: 'idempotent_shards_full{job="shop",instance="b",handler="stock"}', values: '0x25'}
+      - {series: 'idempotent_shards_full{job="shop",instance="a",handler="mail"}', values: '0x4 1 0x20'}
+      - {series: 'idempotent_shards_full{job="shop",instance="a",handler="billing"}', values: '0x25'}
+      - {series: 'idempotent_places_busy{job="shop",instance="a",handler="billing"}', values: '16x25'}
+      - {series: 'idempotent_places_limit{job="shop",instance="a",handler="billing"}', values: '16x25'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: ShardIsFull, exp_alerts: []}
+      - eval_time: 7m
+        alertname: ShardIsFull
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, handler: stock}
+            exp_annotations:
+              summary: "A shard of stock is full"
+              description: "Failed or hanging messages have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
+      - {eval_time: 18m, alertname: ShardIsFull, exp_alerts: []}
+  - name: a rebuilt projection drops every event
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="duplicate"}', values: '600+600x30 18600x20'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: ManyDuplicates, exp_alerts: []}
+      - eval_time: 17m
+        alertname: ManyDuplicates
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, handler: stock}
+            exp_annotations:
+              summary: "stock drops 100% of its events as duplicates"
+              description: "A replay of events that have taken effect is harmless. But effects are missing if a projection is being rebuilt while its old keys remain, or if two services share this handler's name. See docs/operations/troubleshooting.md."
+      - {eval_time: 37m, alertname: ManyDuplicates, exp_alerts: []}
+  - name: two services share a handler's name, and retries do not hide it
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="duplicate"}', values: '0+45x30'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="processed"}', values: '0+55x30'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="returned"}', values: '0+900x30'}
+    alert_rule_test:
+      - eval_time: 17m
+        alertname: ManyDuplicates
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, handler: stock}
+            exp_annotations:
+              summary: "stock drops 45% of its events as duplicates"
+              description: "A replay of events that have taken effect is harmless. But effects are missing if a projection is being rebuilt while its old keys remain, or if two services share this handler's name. See docs/operations/troubleshooting.md."
+  - name: 5% duplicates, a burst after a deploy, and a nearly idle handler
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="duplicate"}', values: '0+5x40'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="stock",outcome="processed"}', values: '0+95x40'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="mail",outcome="duplicate"}', values: '0x4 10000+10000x4 50000x30'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="mail",outcome="processed"}', values: '0+100x40'}
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="billing",outcome="duplicate"}', values: '0x3 1x3 2x3 3x3 4x3 5x3 6x3 7x3 8x3 9x3'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: ManyDuplicates, exp_alerts: []}
+      - {eval_time: 13m, alertname: ManyDuplicates, exp_alerts: []}
+      - {eval_time: 20m, alertname: ManyDuplicates, exp_alerts: []}
+      - {eval_time: 21m, alertname: ManyDuplicates, exp_alerts: []}
+      - {eval_time: 35m, alertname: ManyDuplicates, exp_alerts: []}
+  - name: the count of expired records begins at 3, and a later scrape fails
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_messages_expired_total{job="shop",instance="a",handler="stock"}', values: '_x5 3x70 stale 3x80'}
+      - {series: 'idempotent_messages_expired_total{job="shop",instance="a",handler="mail"}', values: '0x150'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MessagesHaveExpired, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MessagesHaveExpired
+        exp_alerts: &expired
+          - exp_labels: {severity: page, job: shop, handler: stock}
+            exp_annotations:
+              summary: "Kafka has deleted records before stock read them"
+              description: "The log line 'Delivery or order is at risk' has their offsets. Publish them again, and raise the topic's retention.ms and retention.bytes."
+      - {eval_time: 60m, alertname: MessagesHaveExpired, exp_alerts: *expired}
+      - {eval_time: 67m, alertname: MessagesHaveExpired, exp_alerts: []}
+      - {eval_time: 78m, alertname: MessagesHaveExpired, exp_alerts: []}
+      - {eval_time: 136m, alertname: MessagesHaveExpired, exp_alerts: []}
+  - name: records expire while the service is stopped, and again while it runs
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_messages_expired_total{job="shop",instance="a",handler="stock"}', values: '0x9 stale _x79 3x79 5x80'}
+    alert_rule_test:
+      - {eval_time: 89m, alertname: MessagesHaveExpired, exp_alerts: []}
+      - {eval_time: 90m, alertname: MessagesHaveExpired, exp_alerts: *expired}
+      - {eval_time: 169m, alertname: MessagesHaveExpired, exp_alerts: []}
+      - {eval_time: 170m, alertname: MessagesHaveExpired, exp_alerts: *expired}
+      - {eval_time: 235m, alertname: MessagesHaveExpired, exp_alerts: []}
+  - name: the alert for expired records outlasts a restart
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_messages_expired_total{job="shop",instance="a",handler="stock"}', values: '3 stale 0x70'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: MessagesHaveExpired, exp_alerts: *expired}
+      - {eval_time: 62m, alertname: MessagesHaveExpired, exp_alerts: []}
