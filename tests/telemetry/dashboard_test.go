@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -23,6 +24,10 @@ const grafana = "../../docs/grafana"
 
 // patience is for what must happen.
 const patience = 2 * time.Minute
+
+// concurrencyMetric matches what examples/metrics cannot report, because GoChannel has no shards.
+// [TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels] covers these metrics.
+var concurrencyMetric = regexp.MustCompile(`idempotent_(places|retries|shards)_`)
 
 // Each query of the dashboard has an answer, and the alerts do what their own tests say.
 func TestDashboardAndAlerts(t *testing.T) {
@@ -40,6 +45,9 @@ func TestDashboardAndAlerts(t *testing.T) {
 	for _, query := range queries(t) {
 		answers(t, server.Value(), query)        // Prometheus understands all of it
 		query, _, _ = strings.Cut(query, " or ") // what a panel shows when there is no answer
+		if concurrencyMetric.MatchString(query) {
+			continue
+		}
 		for deadline := time.Now().Add(patience); !answers(t, server.Value(), query); time.Sleep(100 * time.Millisecond) {
 			require.True(t, time.Now().Before(deadline), "nothing for %s", query)
 		}
@@ -57,19 +65,38 @@ func serve(t *testing.T, address string) {
 	t.Cleanup(func() { _ = service.Wait() }) // the end of the test has killed it
 }
 
+type panel struct {
+	Type, Title string
+	Targets     []struct{ Expr string }
+}
+
+func panels(t *testing.T) []panel {
+	t.Helper()
+	var dashboard struct{ Panels []panel }
+	require.NoError(t, json.Unmarshal(must(os.ReadFile(filepath.Join(grafana, "dashboard.json")))(t), &dashboard))
+	return dashboard.Panels
+}
+
+func (p panel) queries() (all []string) {
+	for _, target := range p.Targets {
+		all = append(all, strings.NewReplacer("$__rate_interval", "1m", "$job", ".+", "$handler", ".+").Replace(target.Expr))
+	}
+	return all
+}
+
+func panelQueries(t *testing.T, title string) []string {
+	t.Helper()
+	all := panels(t)
+	index := slices.IndexFunc(all, func(p panel) bool { return p.Title == title })
+	require.NotEqual(t, -1, index, "the dashboard has no panel %q", title)
+	return all[index].queries()
+}
+
 // queries returns those of all panels, and what the alerts ask for.
 func queries(t *testing.T) (all []string) {
 	t.Helper()
-	file, err := os.ReadFile(filepath.Join(grafana, "dashboard.json"))
-	require.NoError(t, err)
-	var dashboard struct {
-		Panels []struct{ Targets []struct{ Expr string } }
-	}
-	require.NoError(t, json.Unmarshal(file, &dashboard))
-	for _, panel := range dashboard.Panels {
-		for _, target := range panel.Targets {
-			all = append(all, strings.NewReplacer("$__rate_interval", "1m", "$job", ".+", "$handler", ".+").Replace(target.Expr))
-		}
+	for _, p := range panels(t) {
+		all = append(all, p.queries()...)
 	}
 	require.NotEmpty(t, all)
 	alerts, err := os.ReadFile(filepath.Join(grafana, "alerts.yml"))

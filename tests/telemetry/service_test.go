@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"sync"
@@ -22,6 +23,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -38,6 +40,8 @@ const (
 	failing   = "failing"
 	permanent = "permanent"
 	refused   = "refused" // The handler returns a message, although it has no outbox.
+	waiting   = "waiting" // It needs an API, which can be down.
+	slow      = "slow"    // It outlasts a scrape interval.
 )
 
 const poisonTopic = "orders.stock.poison"
@@ -50,8 +54,10 @@ type service struct {
 	*alerts.Recording
 	db      *sql.DB
 	protect func(*service)
+	shard   *aheadtest.Broker // If protect sets it, the handler reads it instead of broker.
 
 	isDatabaseDown atomic.Bool
+	isAPIDown      atomic.Bool
 	poisonQueue    poisonQueue
 	attempted      sync.Map // by UUID
 
@@ -107,7 +113,11 @@ func (s *service) start() {
 	s.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	s.router = message.NewDefaultRouter(watermill.NopLogger{})
 	s.protect(s)
-	s.router.AddHandler("stock", "orders", s.broker, "parcels", s.broker, s.handle)
+	var subscriber message.Subscriber = s.broker
+	if s.shard != nil {
+		subscriber = s.shard
+	}
+	s.router.AddHandler("stock", "orders", subscriber, "parcels", s.broker, s.handle)
 	s.stop = routers.Run(s, s.router)
 }
 
@@ -118,6 +128,10 @@ func (s *service) handle(msg *message.Message) ([]*message.Message, error) {
 		return nil, errors.New("no stock")
 	case payload == permanent:
 		return nil, middleware.Permanent(errors.New("no such product"))
+	case payload == waiting && s.isAPIDown.Load():
+		return nil, fmt.Errorf("%w: shipping API: 503", deduplicator.ErrUnavailable)
+	case payload == slow:
+		time.Sleep(20 * time.Second)
 	case payload == refused:
 		return []*message.Message{msg.Copy()}, nil
 	}

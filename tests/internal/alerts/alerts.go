@@ -52,7 +52,7 @@ func (r *Recording) length() time.Duration { return time.Duration(len(r.scrapes)
 func (r *Recording) parse(page string) map[string]float64 {
 	values := map[string]float64{}
 	for line := range strings.Lines(page) {
-		if !strings.HasPrefix(line, "idempotent_") {
+		if !strings.HasPrefix(line, "idempotent_") && !strings.HasPrefix(line, "messaging_") {
 			continue
 		}
 		space := strings.LastIndexByte(line, ' ')
@@ -69,13 +69,23 @@ func (r *Recording) parse(page string) map[string]float64 {
 // RequireFired ends the test unless exactly these alerts have fired at some time.
 func (r *Recording) RequireFired(names ...string) {
 	r.t.Helper()
-	r.evaluate(`last_over_time(ALERTS{alertstate="firing"}[1d])`, names)
+	r.requireAlerts(`last_over_time(ALERTS{alertstate="firing"}[1d])`, names)
 }
 
 // RequireFiring ends the test unless exactly these alerts fire at the last scrape.
 func (r *Recording) RequireFiring(names ...string) {
 	r.t.Helper()
-	r.evaluate(`ALERTS{alertstate="firing"}`, names)
+	r.requireAlerts(`ALERTS{alertstate="firing"}`, names)
+}
+
+// RequireAnswers ends the test unless each PromQL query returns a series at the last scrape.
+func (r *Recording) RequireAnswers(queries ...string) {
+	r.t.Helper()
+	var grouped []string
+	for _, query := range queries {
+		grouped = append(grouped, "group("+query+")")
+	}
+	r.evaluate("{labels: '{}', value: 1}", grouped...)
 }
 
 const ruleTest = `
@@ -85,22 +95,30 @@ tests:
   - interval: %[2]s
     input_series: %s
     promql_expr_test:
-      - {expr: 'group by (alertname) (%s)', eval_time: %s, exp_samples: [%s]}
 `
 
-func (r *Recording) evaluate(query string, names []string) {
+func (r *Recording) requireAlerts(query string, names []string) {
 	r.t.Helper()
 	var want []string
 	for _, name := range names {
 		want = append(want, fmt.Sprintf(`{labels: '{alertname=%q}', value: 1}`, name))
 	}
+	r.evaluate(strings.Join(want, ", "), "group by (alertname) ("+query+")")
+}
+
+// evaluate ends the test unless each query returns these samples at the last scrape.
+func (r *Recording) evaluate(samples string, queries ...string) {
+	r.t.Helper()
 	input := r.inputSeries()
 	require.NotEmpty(r.t, input, "no metric was scraped")
 	encoded, err := json.Marshal(input)
 	require.NoError(r.t, err)
 
 	rules := filepath.Join(baseline.CurrentRoot(r.t), "docs/grafana/alerts.yml")
-	test := fmt.Appendf(nil, ruleTest, rules, interval, encoded, query, r.length(), strings.Join(want, ", "))
+	test := fmt.Appendf(nil, ruleTest, rules, interval, encoded)
+	for _, query := range queries {
+		test = fmt.Appendf(test, "      - {expr: %q, eval_time: %s, exp_samples: [%s]}\n", query, r.length(), samples)
+	}
 	file := filepath.Join(r.t.TempDir(), "test.yml")
 	require.NoError(r.t, os.WriteFile(file, test, 0o600))
 	out, err := exec.CommandContext(r.t.Context(), "promtool", "test", "rules", file).CombinedOutput()

@@ -1,0 +1,71 @@
+package telemetry_test
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+)
+
+func TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels(t *testing.T) {
+	run(t, concurrency(4, 0), func(s *service) {
+		sendEachKind := func() {
+			twice := slices.Repeat(events(healthy, 1, 1), 2)
+			s.shard.Add(0, slices.Concat(twice, events(permanent, 1, 1), events(slow, 1, 1))...)
+			s.Record(30 * time.Second)
+		}
+		sendEachKind()
+		s.stop()
+		s.protect = concurrency(8, 0)
+		s.start()
+
+		s.isAPIDown.Store(true)
+		s.shard.Add(0, events(waiting, 120, 120)...)
+		s.Record(90 * time.Second)
+		s.isAPIDown.Store(false)
+		s.Record(time.Minute)
+		sendEachKind()
+		sendEachKind()
+
+		var queries []string
+		for _, name := range plainMetrics(s.T) {
+			if name != expiredMetric { // It needs Kafka: see TestRecordsThatKafkaDeletesUnreadAreCounted.
+				queries = append(queries, fmt.Sprintf(`changes({__name__=~"%s(_count)?"}[1h]) > 0`, name))
+			}
+		}
+		for _, p := range panels(s.T) {
+			if p.Type == "row" { // The rows are the plugin's and the outbox's.
+				break
+			}
+			for _, query := range p.queries() {
+				query, _, _ = strings.Cut(query, " or ") // without the panel's fallback
+				queries = append(queries, "("+query+") >= 0")
+			}
+		}
+		s.RequireAnswers(queries...)
+	})
+}
+
+// plainMetrics returns the metrics that the manual does not mark as the plugin's or the outbox's.
+func plainMetrics(t *testing.T) (names []string) {
+	t.Helper()
+	tableRow := regexp.MustCompile("(?m)^\\| `((?:idempotent|messaging)_\\w+)`.*")
+	for section := range strings.SplitSeq(manual.Read(t, "../../docs/operations/metrics.md"), "\n## ") {
+		if strings.Contains(section, "These metrics need the plugin or an outbox") {
+			continue
+		}
+		for _, row := range tableRow.FindAllStringSubmatch(section, -1) {
+			if !strings.Contains(row[0], "Plugin only") {
+				names = append(names, row[1])
+			}
+		}
+	}
+	require.Contains(t, names, expiredMetric)
+	return names
+}
