@@ -72,14 +72,14 @@ groups:
           summary: "{{ $labels.handler }} drops {{ $value | humanizePercentage }} of its events as duplicates"
           description: "A replay of events that have taken effect is harmless. But effects are missing if a projection is being rebuilt while its old keys remain, or if two services share this handler's name. See docs/operations/troubleshooting.md."
 
-      # It fires for an hour after the count has changed. A service usually finds the loss as it starts, so the series
-      # begins above 0, which increase() would ignore. After 10m without a scrape, an old count looks new.
+      # It fires for an hour after the count has risen. A service usually finds the loss as it starts, so the series
+      # begins above 0, which increase() ignores. A gap of over 10m in the scrapes makes an old count look new.
       - alert: MessagesHaveExpired
         expr: |
-          sum by (job, store, handler) (max_over_time((
-            idempotent_messages_expired_total > 0
-              unless idempotent_messages_expired_total == last_over_time(idempotent_messages_expired_total[10m] offset 1m)
-          )[1h:15s]))
+          sum by (job, store, handler) (
+            (max_over_time(idempotent_messages_expired_total[1h]) unless last_over_time(idempotent_messages_expired_total[10m] offset 1h))
+              or increase(idempotent_messages_expired_total[1h])
+          ) > 0
         labels: {severity: page}
         annotations:
           summary: "Kafka has deleted records before {{ $labels.handler }} read them"
