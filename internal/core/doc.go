@@ -13,6 +13,7 @@
 //	lookup.go         recognizing duplicates without a transaction
 //	held.go           transactions that change a claim and a held message together
 //	process.go        attempts, retries, and finding out what became of a commit
+//	deadlock.go       the queue in which deadlock victims wait for their retry
 //	session.go        how a message's and a group's transaction begin and end; chain.go has the third kind
 //	lifetime.go       the reserved connection, and who may roll back or commit
 //	serversession.go  ending the server's session of a transaction that was abandoned or lost
@@ -65,6 +66,13 @@
 // confirms the log in order. The write is in the transaction that has read the row, since another connection may reach
 // another server. On PostgreSQL it is a FOR KEY SHARE lock: a transaction id alone is not waited for, and an update or a
 // logical message would reach change data capture. MySQL logs no locks, so there the key's row is changed.
+//
+// # Deadlocks
+//
+// Victims that retry together meet again, and PostgreSQL takes a second to detect each deadlock. So a handler's victims
+// retry one at a time within a store. First attempts do not queue, but each waiting victim occupies its shard or one of
+// the handler's places, so fewer transactions run at once for as long as they deadlock. A waiting victim has neither a
+// slot nor a connection. A group is not retried: the executor runs its messages alone, and those can become victims.
 //
 // # Connections and sessions
 //

@@ -41,7 +41,8 @@ func (e *Executor) NewVersionJob(ctx context.Context, msg *message.Message) *Job
 	if id.failure == nil {
 		id.key = ordering.EntityParts(id.versionedEntity, strconv.FormatInt(*id.version, 10))
 	}
-	job.claim, job.firstSubject = core.Unrecorded(e.Route.Handler, id.key), job.subject()
+	job.claim = core.WithDeadlockWatcher(core.Unrecorded(e.Route.Handler, id.key), e)
+	job.firstSubject = job.subject()
 	return job
 }
 

@@ -1,0 +1,32 @@
+package executor
+
+import (
+	"context"
+	"errors"
+
+	"github.com/ThreeDotsLabs/watermill"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+const warnDeadlocks = "a deadlock has undone the handler's transaction, and frequent deadlocks make it very slow: " +
+	"write the rows that messages share in a fixed order, such as sorted by their key, in all handlers"
+
+// Deadlocked implements [core.DeadlockWatcher]. The warning is given once, so a line a minute shows that deadlocks go on.
+func (e *Executor) Deadlocked(err error) {
+	// On MySQL, the claims and the version checks of duplicates can deadlock too, whatever the handler writes.
+	if isWorkError(err) && !errors.Is(err, core.ErrUnavailable) {
+		e.Warn(warnDeadlocks)
+	}
+	if e.deadlockLog.Allow("") {
+		e.Logger.Info("Transaction is undone by a deadlock", watermill.LogFields{"handler": e.Route.Handler})
+	}
+}
+
+// Queued implements [core.DeadlockWatcher]. The subscriber's HandlerTimeout starts anew after the wait, and neither a
+// shutdown nor a rebalance waits for the queue.
+func (e *Executor) Queued(ctx context.Context) (released, closing <-chan struct{}, done func()) {
+	prefetch.SetWaiting(ctx, true)
+	return prefetch.Releasing(ctx), e.Closing, func() { prefetch.SetWaiting(ctx, false) }
+}

@@ -1,0 +1,188 @@
+package middleware_test
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// Package core tests the queue of deadlock victims itself.
+
+var errDeadlock = &pgconn.PgError{Code: "40P01", Message: "deadlock detected"}
+
+const deadlockAdvice = "in a fixed order"
+
+// singleAttempts are set-ups that poison or hold a message as soon as an attempt counts.
+var singleAttempts = map[string]func(r *failureRig, timeout chain) chain{
+	"deduplication": func(r *failureRig, timeout chain) chain {
+		return slices.Concat(chain{r.handling(singleAttempt)}, timeout, chain{r.concurrency(8), r.deduplication()})
+	},
+	"stale rejection": func(r *failureRig, timeout chain) chain {
+		return slices.Concat(chain{r.handling(singleAttempt)}, timeout, chain{r.concurrency(8), r.staleRejection()})
+	},
+	"plugin": func(r *failureRig, timeout chain) chain {
+		r.addPlugin(singleAttempt, middleware.Concurrency(8))
+		return timeout
+	},
+	"ReturnErrors": func(r *failureRig, timeout chain) chain {
+		r.addPlugin(middleware.ReturnErrors())
+		return slices.Concat(chain{r.handling(singleAttempt)}, timeout)
+	},
+}
+
+var singleAttempt = middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1})
+
+func (r *failureRig) addPlugin(opts ...middleware.Option) {
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Logger(r.log))...))
+}
+
+// startShards gives each of n orders a shard.
+func (r *failureRig) startShards(n int, timeout time.Duration, handler message.NoPublishHandlerFunc, middlewares chain) {
+	r.shard = aheadtest.New(n)
+	r.shard.Timeout = timeout
+	for i, msg := range eventsOfOrders("", n) {
+		r.shard.Add(i, msg)
+	}
+	r.router.AddConsumerHandler("stock", "orders", r.shard, handler).AddMiddleware(middlewares...)
+	r.stop = r.run(r.router)
+}
+
+func (r *failureRig) failedMessages() int {
+	return len(r.poisoned.ids()) + r.count("SELECT COUNT(*) FROM held_messages")
+}
+
+// onTimeouts runs a test for each set-up and each kind of timeout, which is 10 s.
+func onTimeouts(t *testing.T, test func(r *failureRig, start func(orders int, handler message.NoPublishHandlerFunc))) {
+	t.Helper()
+	t.Parallel()
+	const limit = 10 * time.Second
+	for name, build := range singleAttempts {
+		virtualFailures(t, name+"/Timeout", func(r *failureRig) {
+			test(r, func(orders int, handler message.NoPublishHandlerFunc) {
+				r.startShards(orders, time.Hour, handler, build(r, chain{watermillmw.Timeout(limit)}))
+			})
+		})
+		virtualFailures(t, name+"/HandlerTimeout", func(r *failureRig) {
+			test(r, func(orders int, handler message.NoPublishHandlerFunc) {
+				r.startShards(orders, limit, handler, build(r, nil))
+			})
+		})
+	}
+}
+
+// deadlocksOnce fails each event's first call after lost, and then needs some time for its effect.
+func deadlocksOnce(lost, needed time.Duration) message.NoPublishHandlerFunc {
+	var called sync.Map
+	return func(msg *message.Message) error {
+		if _, isRetry := called.LoadOrStore(msg.Metadata["event_id"], true); !isRetry {
+			time.Sleep(lost)
+			return errDeadlock
+		}
+		time.Sleep(needed)
+		return effect(msg)
+	}
+}
+
+// The third victim's time runs out during its retry, and the fourth one's in the queue.
+func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		start(4, deadlocksOnce(0, 3400*time.Millisecond))
+		r.shard.Wait()
+		wantEqual(r, 0, r.failedMessages())
+		r.want(4, "SELECT COUNT(*) FROM effects")
+		wantEqual(r, 1, r.warnings(deadlockAdvice))
+	})
+}
+
+func TestTimeoutAfterADeadlockUsesNoAttempt(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		start(1, deadlocksOnce(2*time.Second, 9*time.Second))
+		r.shard.Wait()
+		wantEqual(r, 0, r.failedMessages())
+		r.want(1, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestMessageThatAlwaysHangsAfterADeadlockFails(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		start(1, func(msg *message.Message) error {
+			if r.calls.Add(1)%2 == 1 {
+				return errDeadlock
+			}
+			return awaitsItsContext(msg)
+		})
+		time.Sleep(time.Minute)
+		wantEqual(r, 1, r.failedMessages())
+	})
+}
+
+func TestErrorOfAMessageThatWaitsForDeadlocksWrapsOne(t *testing.T) {
+	t.Parallel()
+	for name, handler := range map[string]message.NoPublishHandlerFunc{
+		"retries used up": failsWith(errDeadlock),
+		"timeout":         deadlocksOnce(9*time.Second, 2*time.Second),
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			r.consume(handler, watermillmw.Timeout(10*time.Second), r.deduplication())
+			err := r.deliver(event("1"))
+			assert.True(r, sqldb.Deadlock(err), err)
+			assert.False(r, middleware.IsPoison(err), err)
+		})
+	}
+}
+
+func TestShutdownDoesNotWaitForQueuedDeadlockVictims(t *testing.T) {
+	t.Parallel()
+	for name, build := range singleAttempts {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.startShards(4, time.Hour, deadlocksOnce(0, 4*time.Second), build(r, nil))
+			time.Sleep(2 * time.Second)
+			r.stop()
+			wantEqual(r, 0, r.failedMessages())
+			r.want(1, "SELECT COUNT(*) FROM effects")
+			assert.Len(r, r.lines("Handler is still running"), 1, "only the victim with the turn has been running")
+		})
+	}
+}
+
+func TestOrdersThatDeadlockTakeEffectOnceWithAWarning(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		r := &failureRig{plainRig: asPlain(newRig(t, database)), poisoned: strictTopic()}
+		r.exec("CREATE TABLE stock (product integer PRIMARY KEY, sold integer NOT NULL)")
+		r.exec("INSERT INTO stock VALUES (0, 0), (1, 0)")
+		var locks atomic.Int32
+		bothLocked := make(chan struct{})
+		r.startShards(2, time.Hour, func(msg *message.Message) error {
+			sell := func(product string) error {
+				ctx := msg.Context()
+				_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE stock SET sold = sold + 1 WHERE product = "+product)
+				return err
+			}
+			own := msg.Metadata["order_id"]
+			if err := sell(own); err != nil {
+				return err
+			}
+			if locks.Add(1) == 2 {
+				close(bothLocked)
+			}
+			<-bothLocked
+			return sell("1 - " + own)
+		}, chain{r.handling(singleAttempt), r.concurrency(2), r.deduplication()})
+		r.shard.Wait()
+		r.want(2, "SELECT COUNT(*) FROM stock WHERE sold = 2")
+		wantEqual(r, 1, r.warnings(deadlockAdvice))
+	})
+}
