@@ -37,6 +37,7 @@ func (c *claim) newQueue() *prefetch.Queue[*record] {
 	m := c.member
 	queue := prefetch.NewQueue(m.Subscription, (*record).newMessage, c.acked)
 	queue.Number, queue.Context, queue.Finished = int(c.partition), withRecord, c.finished
+	queue.Overtaken, queue.Advanced = (*record).detach, c.commitIfManual
 	queue.HasOffsets, queue.IsPrefetchFull = true, c.isPaused
 	if m.Reader == nil {
 		queue.NackPause, queue.Parallel = m.subscriber.config.NackResendSleep, m.subscriber.options.Parallel
@@ -136,7 +137,6 @@ func (c *claim) acked(r *record) {
 	} else {
 		c.session.MarkOffset(c.member.topic, c.partition, r.offset+1, "")
 	}
-	c.commitIfManual()
 	c.addBytes(-r.size)
 }
 

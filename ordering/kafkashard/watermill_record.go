@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
@@ -15,10 +17,12 @@ import (
 // record is a Kafka record together with what the user's unmarshaler has made of it. Once it is acknowledged
 // ahead of an earlier one, it has only its offset.
 type record struct {
-	offset  int64
+	offset int64
+	size   int // It is at least the raw size, and counts towards PrefetchBytes.
+
+	mu      sync.Mutex // guards what follows against detach, outside the queue's goroutine
 	raw     *sarama.ConsumerMessage
 	decoded *message.Message
-	size    int // It is at least the raw size, and counts towards PrefetchBytes.
 }
 
 func unmarshal(unmarshaler kafka.Unmarshaler, raw *sarama.ConsumerMessage) (_ *record, err error) {
@@ -39,6 +43,16 @@ func unmarshal(unmarshaler kafka.Unmarshaler, raw *sarama.ConsumerMessage) (_ *r
 	return &record{offset: raw.Offset, raw: raw, decoded: decoded, size: size}, nil
 }
 
+// detach copies what a delivery needs out of the buffer that holds the record's whole batch or fetch.
+func (r *record) detach() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	raw := *r.raw
+	raw.Key, raw.Value, raw.Headers = bytes.Clone(raw.Key), nil, nil
+	r.raw = &raw
+	r.decoded = &message.Message{UUID: r.decoded.UUID, Metadata: r.decoded.Metadata, Payload: bytes.Clone(r.decoded.Payload)}
+}
+
 // rawSize is [recordSize] for sarama.
 func rawSize(raw *sarama.ConsumerMessage) int {
 	size := recordOverhead + len(raw.Key) + len(raw.Value)
@@ -52,6 +66,8 @@ func rawSize(raw *sarama.ConsumerMessage) int {
 
 // newMessage returns the message for one delivery. What a handler does to it does not affect a redelivery.
 func (r *record) newMessage() *message.Message {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	msg := message.NewMessage(r.decoded.UUID, bytes.Clone(r.decoded.Payload))
 	msg.Metadata = make(message.Metadata, len(r.decoded.Metadata)+originFields)
 	for field, value := range r.decoded.Metadata {
@@ -89,26 +105,34 @@ func (p *keyProbe) Value(key any) any {
 	return nil
 }
 
-// recordContext has the values that watermill-kafka's subscriber puts into a message's context.
+// recordContext has the values that watermill-kafka's subscriber puts into a message's context. They are copies, so that
+// a message in flight does not keep its fetch alive.
 type recordContext struct {
 	context.Context //nolint:containedctx // It is a context.
-	raw             *sarama.ConsumerMessage
+	partition       int32
+	offset          int64
+	timestamp       time.Time
+	key             []byte
 }
 
 func withRecord(ctx context.Context, r *record) context.Context {
-	return &recordContext{Context: withPosition(ctx, r.raw.Partition, r.raw.Key), raw: r.raw}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	c := &recordContext{partition: r.raw.Partition, offset: r.offset, timestamp: r.raw.Timestamp, key: bytes.Clone(r.raw.Key)}
+	c.Context = withPosition(ctx, c.partition, c.key)
+	return c
 }
 
 func (c *recordContext) Value(key any) any {
 	switch key {
 	case partitionContextKey:
-		return c.raw.Partition
+		return c.partition
 	case offsetContextKey:
-		return c.raw.Offset
+		return c.offset
 	case timestampContextKey:
-		return c.raw.Timestamp
+		return c.timestamp
 	case keyContextKey:
-		return c.raw.Key
+		return c.key
 	}
 	return c.Context.Value(key)
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-func clusterAdmin(t *testing.T, config kafkashard.Config) sarama.ClusterAdmin {
+func clusterAdmin(t testing.TB, config kafkashard.Config) sarama.ClusterAdmin {
 	t.Helper()
 	return brokers.Open(sarama.NewClusterAdmin(config.Brokers, nil))(t)
 }

@@ -2,7 +2,6 @@ package kafka_test
 
 import (
 	"errors"
-	"runtime"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -365,23 +364,16 @@ func TestWatermillSubscriberNamesAMissingTopicAndAnUnreachableBroker(t *testing.
 // BenchmarkWatermillBacklogHeap reports how much the heap grows while nothing is acknowledged. Both backlogs exceed
 // PrefetchBytes, so the figures should be equal.
 func BenchmarkWatermillBacklogHeap(b *testing.B) {
-	heap := func() float64 {
-		runtime.GC()
-		runtime.GC() // The first run only demotes the contents of pools.
-		var stats runtime.MemStats
-		runtime.ReadMemStats(&stats)
-		return float64(stats.HeapAlloc) / (1 << 20)
-	}
 	for _, backlog := range []int{10_000, 100_000} {
 		b.Run(strconv.Itoa(backlog), func(b *testing.B) {
 			topic := newStockTopic(b, 1)
 			produce(b, topic.own(), topic.name, numbered(backlog, 1000)...)
 			for b.Loop() {
-				before := heap()
+				before := heapMiB()
 				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, 0)
 				r.Expect(1, prefetch.Window)
 				time.Sleep(2 * time.Second) // Fetching stops without an event.
-				b.ReportMetric(heap()-before, "heap-MiB")
+				b.ReportMetric(heapMiB()-before, "heap-MiB")
 				r.Stop()
 			}
 		})
