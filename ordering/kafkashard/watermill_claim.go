@@ -1,6 +1,7 @@
 package kafkashard
 
 import (
+	"cmp"
 	"fmt"
 	"sync"
 	"time"
@@ -80,15 +81,23 @@ func (c *claim) checkKey(raw *sarama.ConsumerMessage) {
 	if m.Reader == nil || len(raw.Key) == 0 || m.keyMismatch.Load() {
 		return
 	}
-	var headers keyHeaders
+	if headers := keyHeadersOf(raw); headers.deserveWarning(raw.Key) && !m.keyMismatch.Swap(true) {
+		m.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, keyMismatchWarning(c.partition, raw.Offset)))
+	}
+}
+
+func keyHeadersOf(raw *sarama.ConsumerMessage) (headers keyHeaders) {
 	for _, header := range raw.Headers {
 		if header != nil {
 			headers.add(string(header.Key), header.Value)
 		}
 	}
-	if headers.deserveWarning(raw.Key) && !m.keyMismatch.Swap(true) {
-		m.Warn(fmt.Sprintf("Kafka topic %q: %s", m.topic, keyMismatchWarning(c.partition, raw.Offset)))
-	}
+	return headers
+}
+
+// loggedEntity returns a record's partition key, or else its record key, for a log line.
+func loggedEntity(raw *sarama.ConsumerMessage) string {
+	return text.ID(cmp.Or(string(keyHeadersOf(raw).partitionKey), string(raw.Key)))
 }
 
 // decode unmarshals the waiting records in order. It returns false at the first that fails.
@@ -97,12 +106,12 @@ func (c *claim) decode(queue *prefetch.Queue[*record]) bool {
 		r, err := unmarshal(c.member.subscriber.config.Unmarshaler, raw)
 		if err != nil {
 			c.undecoded = c.undecoded[i:]
-			c.reportFailure(raw.Offset, err)
+			c.reportFailure(raw, err)
 			return false
 		}
 		if c.backoff > 0 {
 			c.backoff = 0
-			c.member.Logger.Info("The record was unmarshalled, and its partition continues", c.fields(raw.Offset))
+			c.member.Logger.Info("The record was unmarshalled, and its partition continues", c.recordFields(raw))
 		}
 		if grown := r.size - rawSize(raw); grown > 0 {
 			c.addBytes(grown)
@@ -114,20 +123,25 @@ func (c *claim) decode(queue *prefetch.Queue[*record]) bool {
 	return true
 }
 
-func (c *claim) reportFailure(offset int64, err error) {
+func (c *claim) reportFailure(raw *sarama.ConsumerMessage, err error) {
 	c.backoff = min(max(2*c.backoff, minUnmarshalBackoff), maxUnmarshalBackoff)
 	switch c.backoff {
 	case minUnmarshalBackoff:
 		c.member.Warn(fmt.Sprintf("Kafka topic %q: partition %d stopped at offset %d, which cannot be unmarshalled and is "+
 			"retried with backoff; if the record is invalid, make the Unmarshaler return a message for it, or move the "+
-			"group's offset past it: %v", c.member.topic, c.partition, offset, text.Loggable(err)))
+			"group's offset past it: %v (entity: %s)",
+			c.member.topic, c.partition, raw.Offset, text.Loggable(err), loggedEntity(raw)))
 	case maxUnmarshalBackoff:
-		c.member.Logger.Error("The record still cannot be unmarshalled", text.Loggable(err), c.fields(offset))
+		c.member.Logger.Error("The record still cannot be unmarshalled", text.Loggable(err), c.recordFields(raw))
 	}
 }
 
 func (c *claim) fields(offset int64) watermill.LogFields {
 	return c.member.fields().Add(watermill.LogFields{"kafka_partition": c.partition, "kafka_partition_offset": offset})
+}
+
+func (c *claim) recordFields(raw *sarama.ConsumerMessage) watermill.LogFields {
+	return c.fields(raw.Offset).Add(watermill.LogFields{"entity": loggedEntity(raw)})
 }
 
 // acked is called in offset order, so no offset is marked past an unfinished record.
@@ -153,6 +167,27 @@ func (c *claim) startAt(offset int64) {
 	c.session.MarkOffset(c.member.topic, c.partition, offset, "")
 	c.session.ResetOffset(c.member.topic, c.partition, offset, "")
 	c.commitIfManual()
+}
+
+// checkExpired reports the records that Kafka has deleted from the group's offset on. Sarama replaces such an offset with
+// Consumer.Offsets.Initial without an error. If records expire under a running claim, it ends, and the next one reports them.
+func (c *claim) checkExpired() {
+	m := c.member
+	next, isKnown := m.client.committed(m.topic, c.partition)
+	if !isKnown {
+		return
+	}
+	logStart, err := m.client.GetOffset(m.topic, c.partition, sarama.OffsetOldest)
+	if err != nil || logStart <= next {
+		return
+	}
+	c.startAt(logStart)     // The next owner must not report them again.
+	if logStart == next+1 { // Sarama hides transaction markers, so a group that has read everything stops before one.
+		m.Logger.Info("Kafka has deleted one unread offset: a record, or a transaction marker", c.fields(next))
+		return
+	}
+	m.CountExpired(logStart - next)
+	m.history.warn(expiredWarning(c.partition, next, logStart))
 }
 
 func (c *claim) commitIfManual() {

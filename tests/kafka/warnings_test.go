@@ -2,14 +2,17 @@ package kafka_test
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -37,6 +40,86 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", logStart-1))
 			after.Expect(int(logStart)+1, 10)
 			require.Equal(t, logStart-3, after.Expired())
+		})
+	}
+}
+
+// expiredTopic has ten records, of which its group has read three. Those below logStart are deleted.
+func expiredTopic(t *testing.T, logStart int64) *stockTopic {
+	t.Helper()
+	topic := newStockTopic(t, 1)
+	produce(t, topic.own(), topic.name, numbered(10, 0)...)
+	before := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	brokers.AckBackward(before.Expect(1, 3))
+	before.Stop()
+	require.Empty(t, before.Warnings())
+	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: logStart}))
+	return topic
+}
+
+func TestWatermillSubscriberCountsExpiredRecordsOnce(t *testing.T) {
+	t.Parallel()
+	for name, initial := range map[string]int64{"oldest": sarama.OffsetOldest, "newest": sarama.OffsetNewest} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			topic := expiredTopic(t, 10)
+			topic.settings.Consumer.Offsets.Initial = initial
+			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+			r.AwaitWarning("partition 0: offsets 3 to 9 were deleted")
+			r.Stop()
+			require.EqualValues(t, 7, r.Expired())
+
+			produce(t, topic.own(), topic.name, numbered(1, 0)...)
+			r = brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+			r.Expect(1, 1)
+			require.Zero(t, r.Expired())
+		})
+	}
+}
+
+func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T) {
+	t.Parallel()
+	topic := newStockTopic(t, 1)
+	topic.options.PrefetchBytes = 1
+	produce(t, topic.own(), topic.name, numbered(20, 600_000)...) // A fetch has room for one.
+	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	msg := receive(t, r.Messages)
+	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: 19}))
+	read := 1
+	for ; msg.Ack() && string(msg.Payload) != "20"; read++ {
+		msg = receive(t, r.Messages)
+	}
+	require.Contains(t, r.Warnings(), "to 18 were deleted")
+	require.EqualValues(t, 20-read, r.Expired())
+}
+
+func TestWatermillSubscriberDoesNotWarnOfWhatMayBeATransactionMarker(t *testing.T) {
+	t.Parallel()
+	topic := expiredTopic(t, 4)
+	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	r.Expect(5, 10)
+	require.Empty(t, r.Warnings())
+	require.Zero(t, r.Expired())
+}
+
+func TestExpiredRecordsAreLoggedWithoutThePlugin(t *testing.T) {
+	t.Parallel()
+	for _, client := range []string{"franz-go", "sarama"} {
+		t.Run(client, func(t *testing.T) {
+			t.Parallel()
+			topic, log := expiredTopic(t, 6), logs.NewRecorder()
+			var sub message.Subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(topic.reading, topic.options, log))(t)
+			if client == "franz-go" {
+				sub = brokers.Open(kafkashard.NewSubscriber(topic.own(), log))(t)
+			}
+			messages, err := sub.Subscribe(t.Context(), topic.name)
+			require.NoError(t, err)
+			require.Equal(t, []string{"7", "8", "9", "10"}, payloads(take(t, messages, 4)))
+			var logged strings.Builder
+			for _, entry := range log.Errors() {
+				fmt.Fprintln(&logged, entry.Err)
+			}
+			require.Contains(t, logged.String(), "partition 0: offsets 3 to 5 were deleted")
 		})
 	}
 }

@@ -224,7 +224,7 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
 			r.Expect(1, 1)[0].Ack()
 			r.AwaitWarning("partition 0 stopped at offset 1")
-			require.Contains(t, r.Warnings(), "unknown schema")
+			require.Contains(t, r.Warnings(), "unknown schema (entity: a)")
 
 			produce(t, topic.own(), topic.name, &kgo.Record{Partition: 1, Value: []byte("9")})
 			r.Expect(9, 9)[0].Ack()
