@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"net"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -17,6 +19,7 @@ import (
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -197,6 +200,53 @@ func TestWatermillSubscriberChecksTheQueueOfACustomTopology(t *testing.T) {
 	})
 }
 
+// addedArguments declares its queue with its own arguments beside those that it is given.
+type addedArguments struct {
+	stock.DefaultTopologyBuilder
+	own amqp.Table
+}
+
+func (b *addedArguments) BuildTopology(
+	ch *amqp.Channel, queue, exchange string, config stock.Config, logger watermill.LoggerAdapter,
+) error {
+	all := maps.Clone(b.own)
+	maps.Copy(all, config.Queue.Arguments)
+	config.Queue.Arguments = all
+	return b.DefaultTopologyBuilder.BuildTopology(ch, queue, exchange, config, logger)
+}
+
+func TestAdviceForAQueueThatCannotBeVerifiedTurnsConcurrencyOn(t *testing.T) {
+	t.Parallel()
+	for name, own := range map[string]amqp.Table{
+		"classic": {"x-dead-letter-exchange": "failed"},
+		"quorum":  {"x-dead-letter-exchange": "failed", amqp.QueueTypeArg: amqp.QueueTypeQuorum},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				config := f.plain(nil)
+				config.TopologyBuilder, config.Consume.Qos.PrefetchCount = &addedArguments{own: own}, 10
+				before := f.watermillSubscriber(config)
+				publisher := f.watermillPublisher(config)
+				require.NoError(f, publisher.Publish(f.topic, newMessage("a", "1")))
+				obstacle := prefetch.PlaceOf(brokers.Take(f, f.subscribe(before), 1)[0], false).Limits.Obstacle
+				assert.Regexp(f, "cannot be verified.*config.Queue.Arguments", obstacle)
+				assert.NotContains(f, obstacle, "has no single active consumer")
+				require.NoError(f, before.Close())
+				require.NoError(f, publisher.Publish(f.topic, newMessage("b", "2"), newMessage("c", "3")))
+
+				config.Queue.Arguments = own
+				messages := f.subscribe(f.watermillSubscriber(config))
+				first := f.receive(messages)
+				defer first.Ack()
+				place := prefetch.PlaceOf(first, false)
+				require.Empty(f, place.Limits.Obstacle)
+				place.Ask(&prefetch.Concurrency{Limit: 2, Entity: byEntity})
+				f.receive(messages).Ack() // It arrives while the first is unacked.
+			})
+		})
+	}
+}
+
 func TestWatermillSubscriberSeesThatQuorumIsTheDefaultQueueType(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		if !f.atLeast(4, 0) {
@@ -288,11 +338,13 @@ func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config, fixed := f.plain(nil), new(atomic.Bool)
 		config.Marshaler = pickyMarshaler{fixed: fixed}
-		subscriber := f.watermillSubscriber(config)
+		log := logs.NewRecorder()
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
 		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
 		r.Expect(1, 1)[0].Ack()
 		r.AwaitWarning("holds up its queue")
+		require.True(f, slices.ContainsFunc(log.Errors(), func(e logs.Entry) bool { return e.Fields["entity"] == "a" }))
 		r.ExpectNothing()
 		require.Eventually(f, func() bool {
 			err := subscriber.Ready(f.Context())
