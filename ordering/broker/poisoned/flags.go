@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -40,27 +41,16 @@ type options struct {
 	poison     broker.PoisonOptions
 	repair     broker.RepairOptions
 
-	names      []string // IDs and UUIDs, of which a dead letter must have one
-	conditions []func(broker.DeadLetter) bool
-	all        bool
+	selection
+	all bool
 
-	corrections []func(*message.Message)
-	correctsOne bool // A correction makes no sense for several messages.
+	corrections    []func(*message.Message)
+	correctsOne    bool // A correction makes no sense for several messages.
+	emptiesPayload bool
 
 	json, yes, dryRun, payload bool
 	saveTo                     string
 	limit                      uint
-}
-
-func (o *options) hasSelection() bool { return len(o.names)+len(o.conditions) > 0 }
-
-func (o *options) selects(letter broker.DeadLetter) bool {
-	for _, holds := range o.conditions {
-		if !holds(letter) {
-			return false
-		}
-	}
-	return len(o.names) == 0 || slices.Contains(o.names, letter.ID) || slices.Contains(o.names, letter.Message.UUID)
 }
 
 // textFlag refuses an empty value, such as a script's unset variable. It reads the escapes that the command prints.
@@ -97,17 +87,15 @@ func (o *options) commonFlags(flags *flag.FlagSet) {
 	flags.BoolVar(&o.poison.Unmarked, "unmarked", false, "RabbitMQ: read a queue whose messages do not look like dead letters")
 	flags.BoolVar(&o.json, "json", false, "print JSON lines")
 
-	where := func(field string, matches func(string, string) bool, value string) {
-		o.conditions = append(o.conditions, func(l broker.DeadLetter) bool { return matches(l.Message.Metadata[field], value) })
-	}
-	equals := func(a, b string) bool { return a == b }
+	o.fields = map[string][]string{}
+	where := func(field, value string) { o.fields[field] = append(o.fields[field], value) }
 	textFlag(flags, "uuid", "select by `UUID`", func(uuid string) { o.names = append(o.names, uuid) })
-	textFlag(flags, "entity", "select by the partition `KEY` that list shows", func(key string) {
-		o.conditions = append(o.conditions, func(l broker.DeadLetter) bool { return l.Key == key })
-	})
-	textFlag(flags, "handler", "select by the handler's `NAME`", func(name string) { where(envelope.PoisonedHandler, equals, name) })
-	textFlag(flags, "error", "select by `TEXT` in the error", func(part string) { where(envelope.PoisonedReason, strings.Contains, part) })
-	fieldFlag(flags, "field", "select by the metadata field `NAME=VALUE`", func(field, value string) { where(field, equals, value) })
+	textFlag(flags, "entity", "select by the partition `KEY` that list shows; repeat for several",
+		func(key string) { o.entities = append(o.entities, key) })
+	textFlag(flags, "handler", "select by the handler's `NAME`", func(name string) { where(envelope.PoisonedHandler, name) })
+	textFlag(flags, "error", "select by `TEXT` in the error; repeat to narrow",
+		func(part string) { o.errorParts = append(o.errorParts, part) })
+	fieldFlag(flags, "field", "select by the metadata field `NAME=VALUE`", where)
 }
 
 // variables has the environment variables that give flags their defaults. The flags --queue and --progress-group have
@@ -161,7 +149,7 @@ func (o *options) requeueFlags(flags *flag.FlagSet) {
 	})
 	flags.Func("payload-file", "replace one message's payload with the content of `FILE`, of at most 64 MiB", func(path string) error {
 		payload, err := readPayload(path)
-		o.correctsOne = true
+		o.correctsOne, o.emptiesPayload = true, len(bytes.TrimSpace(payload)) == 0
 		correct(func(msg *message.Message) { msg.Payload = payload })
 		return err
 	})
@@ -217,6 +205,7 @@ func (o *options) parse(args []string, getenv func(string) string) (command, err
 			return c, fmt.Errorf("%w: %w; see poisoned help %s", errUsage, err, c.name)
 		}
 		if args = flags.Args(); len(args) == 0 {
+			o.findCutValues()
 			return c, o.validate(c)
 		}
 		o.names = append(o.names, text.Unescaped(args[0]))

@@ -111,10 +111,16 @@ func (t *terminal) each(ctx context.Context, do func(broker.DeadLetter) error) e
 		}
 		if count++; t.limit > 0 && count > t.limit {
 			t.warn("there are more dead letters than --limit")
-			break
+			return nil
 		}
 		if err := do(letter); err != nil {
 			return err
+		}
+	}
+	if explanation := t.explainCut(); explanation != "" {
+		t.warn(explanation)
+		if count == 0 {
+			return fmt.Errorf("%w: %w", errUsage, errNoMatch)
 		}
 	}
 	if count == 0 {

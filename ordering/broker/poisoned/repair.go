@@ -65,6 +65,9 @@ func (t *terminal) change(ctx context.Context, a action, repair repairFunc) erro
 		return t.selects(letter)
 	}
 	t.repair.Confirm = func(plan broker.RepairPlan) error {
+		if explanation := t.explainCut(); explanation != "" {
+			return usage(explanation + "; nothing changed")
+		}
 		if len(unmatched) > 0 {
 			return fmt.Errorf("no dead letter has the ID or UUID %q; nothing changed", unmatched[0])
 		}
@@ -112,6 +115,9 @@ func (t *terminal) confirm(ctx context.Context, a action, plan broker.RepairPlan
 			plan.Selected))
 	}
 	t.showPlan(plan)
+	if t.emptiesPayload {
+		t.warn("the payload file is empty or blank, so the message will lose its payload")
+	}
 	isRoutine := a == requeueing && plan.Selected == 1 && len(t.names) == 1 && len(t.corrections) == 0 && !t.repair.AllGroups
 	switch {
 	case t.dryRun:

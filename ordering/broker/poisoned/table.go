@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"fmt"
 	"maps"
 	"regexp"
@@ -131,6 +132,8 @@ func patternOf(reason string) string {
 type causeCount struct {
 	handler, firstError string
 	count               int
+	firstSum            [sha256.Size]byte // of the first error before it was cut
+	same                int               // how many have exactly that error
 }
 
 // exampleWidth limits the error that stands for a cause in the summary.
@@ -147,8 +150,12 @@ func (l *screenListing) add(e entry) error {
 		reason = reason[:found[1]] + "…"
 	}
 	c := cause{handler: cmp.Or(text.Escaped(e.Handler), "-"), pattern: patternOf(e.Reason)}
-	seen := l.causes[c]
-	l.causes[c] = causeCount{handler: c.handler, firstError: cmp.Or(seen.firstError, example), count: seen.count + 1}
+	sum := sha256.Sum256([]byte(e.Reason))
+	seen := cmp.Or(l.causes[c], causeCount{handler: c.handler, firstError: example, firstSum: sum})
+	if seen.count++; sum == seen.firstSum {
+		seen.same++
+	}
+	l.causes[c] = seen
 	l.total++
 	if l.rows = append(l.rows, append(e.names(), shortened(reason, l.width))); len(l.rows) < pageRows {
 		return nil
@@ -172,6 +179,9 @@ func (l *screenListing) summarize() error {
 	})
 	summary, others := "", l.total
 	for _, c := range counts[:min(most, len(counts))] {
+		if c.same < c.count {
+			c.firstError += fmt.Sprintf(" (%d with this text, %d with a similar one)", c.same, c.count-c.same)
+		}
 		summary += wrapped(fmt.Sprintf("%6d ", c.count), c.handler+": "+c.firstError, l.width)
 		others -= c.count
 	}

@@ -128,6 +128,10 @@ func TestWhatIsSelectedAndWhenTheOperatorIsAsked(t *testing.T) {
 		{"requeue id1 --yes uuid3", "", 0, "requeue id1 requeue id3 "},
 		{"requeue --handler ha --yes", "", 0, "requeue id1 requeue id3 "},
 		{"requeue --entity a --yes", "", 0, "requeue id1 requeue id3 "},
+		{"requeue --entity a --entity ab --yes", "", 0, "requeue id1 requeue id2 requeue id3 "},
+		{"requeue --handler ha --handler hab --entity ab --yes", "", 0, "requeue id2 "},
+		{"requeue --field order=a --field order=ab --handler ha --yes", "", 0, "requeue id1 requeue id3 "},
+		{"requeue --error no --error b! --yes", "", 0, "requeue id2 "},
 		{"discard --field order=a id2 id3 --yes", "", 0, "discard id3 "},
 		{"discard --error b!", "Y\n", 0, "discard id2 "},
 		{"discard --all", "yes\n", 0, "discard id1 discard id2 discard id3 "},
@@ -310,7 +314,59 @@ func TestListFitsATerminalAndKeepsEachCause(t *testing.T) {
 			require.LessOrEqual(t, len([]rune(line))+strings.Count(line, "注"), q.width, line)
 		}
 		require.Regexp(t, `^ID.*\nid1 .*order-1 .*no product 7\nid2 .*8\nid3 .*invalid version…\n\n3 dead letters.*\n`+
-			`(?s) +2  reserve: .*product\s+7\n +1  reserve: .*version:.*detail\n$`, stdout)
+			`(?s) +2  reserve: .*product\s+7\s+\(1\s.*\)\n +1  reserve: .*version:.*detail\n$`, stdout)
 		require.NotContains(t, stdout, "\x1b")
+	}
+}
+
+func TestSummarySaysHowManyHaveTheErrorThatItShows(t *testing.T) {
+	q := newQueue("a", "a", "a", "b", "b", "c", "c")
+	long := strings.Repeat("word ", 100)
+	for i, reason := range []string{"status 400", "status 503", "status 400", "status 400", "status 400", long + "1 " + long, long + "2 " + long} {
+		q.letters[i].Message.Metadata[envelope.PoisonedReason] = reason
+	}
+	q.width = 1000
+	stdout, _ := q.run(t, 0, "list")
+	assert.Contains(t, stdout, " 3  ha: status 400 (2 with this text, 1 with a similar one)\n")
+	assert.Contains(t, stdout, " 2  hb: status 400\n")
+	assert.Regexp(t, ` 2  hc: .*\(1 with this text`, stdout, "they differ where the text is cut")
+}
+
+func TestValueThatListHasCutIsExplained(t *testing.T) {
+	q := newQueue("3f2b8c1e-7a44-4d0b-9c57-1e6f0a2d9b38", "real…key")
+	q.width = 80
+	stdout, _ := q.run(t, 0, "list")
+	cells := strings.Fields(strings.Split(stdout, "\n")[1])
+	key, handler := cells[1], cells[2]
+	for line, code := range map[string]int{
+		"list --entity " + key:                            0,
+		"list --entity real…key --entity " + key:          0,
+		"show --entity " + key:                            2,
+		"show --handler " + handler:                       2,
+		"show --error no…38!":                             2,
+		"requeue uu…1":                                    2,
+		"discard --yes --entity real…key --entity " + key: 2,
+	} {
+		_, stderr := q.run(t, code, line)
+		assert.Contains(t, stderr, "poisoned show ID", line)
+	}
+	assert.Empty(t, q.did)
+
+	for _, line := range []string{"list --entity real…key", "show --error l…k", "requeue --yes --entity real…key --set a=…"} {
+		_, stderr := q.run(t, 0, line)
+		assert.NotContains(t, stderr, "poisoned show ID", line)
+	}
+	assert.Equal(t, "requeue id2 ", q.did)
+}
+
+func TestEmptyPayloadFileGetsAWarningBeforeTheQuestion(t *testing.T) {
+	for content, warns := range map[string]bool{"": true, "\n": true, "{}": false} {
+		q, file := newQueue("a"), filepath.Join(t.TempDir(), "payload")
+		require.NoError(t, os.WriteFile(file, []byte(content), 0o600))
+		q.answer = "y\n"
+		_, stderr := q.run(t, 0, "requeue id1 --payload-file "+file)
+		beforeQuestion, _, _ := strings.Cut(stderr, "[y/N]")
+		assert.Equal(t, warns, strings.Contains(beforeQuestion, "is empty"), stderr)
+		assert.Equal(t, content, string(q.requeued[0].Payload))
 	}
 }
