@@ -137,6 +137,9 @@ func OnlyFor(ctx context.Context, target Origin) context.Context {
 	return context.WithValue(ctx, targetKey{}, target)
 }
 
+// IsRepair reports whether ctx is from [OnlyFor]. A repair that sends a message to all readers gives it the zero target.
+func IsRepair(ctx context.Context) bool { return ctx.Value(targetKey{}) != nil }
+
 // TargetFrom returns the target of [OnlyFor], or the zero value.
 func TargetFrom(ctx context.Context) Origin {
 	target, _ := ctx.Value(targetKey{}).(Origin)

@@ -129,32 +129,27 @@ func fitReason(p amqp.Publishing, frameMax int) {
 	}
 }
 
+var errNotTaken = fmt.Errorf("no queue has taken the dead letter: %w", ErrNoGroup)
+
 // sendToQueues sends a batch that has a dead letter, and fails unless a queue has stored each of those. watermill-amqp
 // cannot do that: it ignores returned messages, which the broker confirms like any other.
 func (p *WatermillPublisher) sendToQueues(ch *amqp.Channel, frameMax int, to destination, batch []prepared) (err error) {
-	exchange, key := p.config.Exchange.GenerateName(to.topic), p.config.Publish.GenerateRoutingKey(to.topic)
 	if p.config.Publish.Transactional {
 		err = ch.Tx()
 	} else {
 		err = ch.Confirm(false)
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case to.hasTarget():
-		err = to.checkTarget(ch)
-	case exchange != "":
-		err = p.config.TopologyBuilder.ExchangeDeclare(ch, exchange, p.config)
 	}
+	err = to.prepare(ch, p.config)
 	// The broker returns a message before it confirms that message or its transaction.
 	returned := ch.NotifyReturn(make(chan amqp.Return, len(batch)))
 	for i := 0; i < len(batch) && err == nil && len(returned) == 0; i++ {
 		publishing := batch[i].take()
 		fitReason(publishing, frameMax)
-		mandatory := batch[i].isDeadLetter
-		if to.hasTarget() {
-			exchange, key, mandatory = to.exchange(), to.routingKey(publishing), true
-		}
+		mandatory := batch[i].isDeadLetter || to.hasTarget()
+		exchange, key := to.route(p.config, publishing)
 		var confirmation *amqp.DeferredConfirmation // nil in a transaction
 		confirmation, err = ch.PublishWithDeferredConfirm(exchange, key, mandatory, false, publishing)
 		if confirmation != nil && !confirmation.Wait() {
@@ -165,7 +160,7 @@ func (p *WatermillPublisher) sendToQueues(ch *amqp.Channel, frameMax int, to des
 		err = ch.TxCommit()
 	}
 	if err == nil && len(returned) > 0 {
-		return fmt.Errorf("no queue has taken the dead letter: %w", ErrNoGroup)
+		return errNotTaken
 	}
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 
@@ -39,6 +40,25 @@ func (d destination) exchange() string {
 func (d destination) routingKey(p amqp.Publishing) string {
 	entity, _ := p.Headers[ordering.PartitionKeyMetadata].(string)
 	return cmp.Or(d.target.Queue, routingKey(entity))
+}
+
+// route returns where a [WatermillPublisher] sends a message.
+func (d destination) route(config stock.Config, p amqp.Publishing) (exchange, key string) {
+	if d.hasTarget() {
+		return d.exchange(), d.routingKey(p)
+	}
+	return config.Exchange.GenerateName(d.topic), config.Publish.GenerateRoutingKey(d.topic)
+}
+
+// prepare checks the target of a [WatermillPublisher], or else declares the topic's exchange as watermill-amqp would.
+func (d destination) prepare(ch *amqp.Channel, config stock.Config) error {
+	if d.hasTarget() {
+		return d.checkTarget(ch)
+	}
+	if exchange := config.Exchange.GenerateName(d.topic); exchange != "" {
+		return config.TopologyBuilder.ExchangeDeclare(ch, exchange, config)
+	}
+	return nil
 }
 
 // checkTarget returns [ErrNoGroup] if the target does not exist, and then the broker closes ch. A group's exchange alone

@@ -58,7 +58,8 @@ type PoisonOptions struct {
 
 	// Publisher publishes what is requeued to a whole topic: every message on Kafka, and on RabbitMQ those of
 	// RepairOptions.AllGroups. It must fail unless the broker has stored the message, as this module's publishers do.
-	// The PoisonQueue calls it concurrently for different partition keys, and does not close it.
+	// The PoisonQueue calls it concurrently for different partition keys, and does not close it. Give watermill-amqp's own
+	// publisher a Publish.ChannelPoolSize, or it opens up to 256 channels.
 	Publisher message.Publisher
 
 	// Notice receives sentences for the operator, such as when the oldest dead letter expires.

@@ -395,6 +395,7 @@ func (r *rabbitPoison) check(_ context.Context, target Target, _ bool) (string, 
 }
 
 func (r *rabbitPoison) publish(target Target, msg *message.Message) error {
+	msg.SetContext(envelope.OnlyFor(msg.Context(), envelope.Origin{Group: queueGroup(target.Group), Queue: target.Queue}))
 	if !target.namesReader() && r.options.Publisher != nil {
 		return r.options.Publisher.Publish(target.Topic, msg)
 	}
@@ -405,7 +406,6 @@ func (r *rabbitPoison) publish(target Target, msg *message.Message) error {
 		}
 		r.publisher = publisher
 	}
-	msg.SetContext(envelope.OnlyFor(msg.Context(), envelope.Origin{Group: queueGroup(target.Group), Queue: target.Queue}))
 	return r.publisher.Publish(target.Topic, msg)
 }
 

@@ -3,6 +3,8 @@ package poisoned_test
 import (
 	"fmt"
 	"math/rand/v2"
+	"net/http"
+	"net/url"
 	"slices"
 	"testing"
 	"time"
@@ -11,6 +13,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
@@ -66,6 +71,58 @@ func TestDeadLettersShareRoundTripsAlthoughKeysRepeat(t *testing.T) {
 	})
 }
 
+func TestRequeueNeedsFewChannels(t *testing.T) {
+	on(t, []setUp{shardsOn4, {services.AMQP4, watermillClients}}, func(r *rig) {
+		const count = 150
+		r.create(r.topic, r.poisonTopic)
+		address := r.user(`.*`, `.*`, `.*`)
+		user := testdb.Must(url.Parse(address))(r).User.Username()
+		r.manage(http.MethodPut, "user-limits/"+user+"/max-channels", `{"value":10}`)
+		limited := r.service("stock", address)
+		toAll := broker.RepairOptions{
+			AllGroups: true, Correct: func(msg *message.Message) { delete(msg.Metadata, envelope.PoisonedSubscriber) },
+		}
+		for i, run := range []struct {
+			options broker.PoisonOptions
+			repair  broker.RepairOptions
+		}{{}, {repair: toAll}, {broker.PoisonOptions{Publisher: limited.publisher}, toAll}} {
+			r.store(incident{first: i * count, count: count, perOrder: 1})
+			queue := limited.queue(r.poisonTopic, run.options)
+			require.Equal(r, count, testdb.Must(queue.Requeue(r.Context(), nil, run.repair))(r))
+		}
+		require.Zero(r, r.requireFirstCopiesInOrder(3*count))
+	})
+}
+
+// A marshaler makes the repair use Watermill's publisher.
+var throughWatermill = broker.PoisonOptions{AMQPMarshaler: amqpshard.Marshaler{}}
+
+func TestBatchStaysIfItsQueueIsDeletedDuringTheRequeue(t *testing.T) {
+	on(t, []setUp{{services.AMQP4, config}}, func(r *rig) {
+		r.create(r.topic, r.poisonTopic)
+		r.store(incident{count: 8, perOrder: 1})
+		ch := r.channel()
+		requeued, err := r.queue(r.poisonTopic, throughWatermill).Requeue(r.Context(), nil, broker.RepairOptions{
+			Report: func(broker.DeadLetter, error) {
+				testdb.Must(ch.QueueDelete(r.reader(r.topic).Queue, false, false, false))(r)
+			},
+		})
+		require.ErrorIs(r, err, amqpshard.ErrNoGroup)
+		require.Equal(r, 1, requeued)
+		require.Len(r, r.list(r.poisonTopic), 7)
+	})
+}
+
+func TestRequeueThroughWatermillNamesAMissingPermission(t *testing.T) {
+	on(t, []setUp{{services.AMQP4, watermillClients}}, func(r *rig) {
+		r.fill()
+		limited := r.service("stock", r.user(`.*`, `^amq\.default$`, `.*`))
+		_, err := limited.poisonQueue().Requeue(r.Context(), nil, broker.RepairOptions{})
+		require.ErrorContains(r, err, "ACCESS_REFUSED")
+		require.Equal(r, "1234", r.uuids(r.poisonTopic))
+	})
+}
+
 func TestRecordRefusedInABatchHoldsBackOnlyItsKey(t *testing.T) {
 	on(t, []setUp{kafka, {services.Kafka, watermillClients}}, func(r *rig) {
 		require.NoError(r, r.admin().CreateTopic(r.topic, &sarama.TopicDetail{
@@ -89,6 +146,12 @@ func TestRecordRefusedInABatchHoldsBackOnlyItsKey(t *testing.T) {
 }
 
 func TestQueueThatFillsUpInABatchKeepsEachKeysOrder(t *testing.T) {
+	t.Parallel()
+	t.Run("own", func(t *testing.T) { testQueueThatFillsUp(t, broker.PoisonOptions{}) })
+	t.Run("Watermill", func(t *testing.T) { testQueueThatFillsUp(t, throughWatermill) })
+}
+
+func testQueueThatFillsUp(t *testing.T, publishing broker.PoisonOptions) {
 	on(t, []setUp{{services.AMQP, config}, {services.AMQP4, config}}, func(r *rig) {
 		const count = 24
 		r.policy("full", "^orders_stock$", "0", `{"max-length":10,"overflow":"reject-publish"}`)
@@ -112,7 +175,7 @@ func TestQueueThatFillsUpInABatchKeepsEachKeysOrder(t *testing.T) {
 				consume()
 			}
 		}}
-		requeued, err := r.poisonQueue().Requeue(r.Context(), nil, options)
+		requeued, err := r.queue(r.poisonTopic, publishing).Requeue(r.Context(), nil, options)
 		require.ErrorIs(r, err, broker.ErrDeadLettersStay)
 		require.Greater(r, requeued, 10)
 		consume()

@@ -1,0 +1,97 @@
+package amqpshard
+
+import (
+	"sync"
+	"sync/atomic"
+
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// sendsPerChannel bounds the returned messages that a [repairChannel] must have room for, since nothing receives them.
+const sendsPerChannel = 1024
+
+// repairChannel is the channel that the calls of a repair share on a [WatermillPublisher]. A repair makes hundreds of
+// calls at once. With a channel each, they could exceed the user's limit, and the broker would close the connection.
+//
+// The channel is replaced after any failure, because a quorum queue goes on refusing a channel that it has refused once.
+type repairChannel struct {
+	unconfirmed sync.WaitGroup
+	hasFailed   atomic.Bool
+
+	mu       sync.Mutex // held while sending
+	sent     int
+	prepared map[destination]bool
+
+	// These change only under mu, while no message is unconfirmed.
+	ch       *amqp.Channel
+	returned chan amqp.Return
+	closed   func() error // waits for the reason
+}
+
+// publish returns nil once a queue has stored the message. The user's marshaler need not put anything into a message that
+// identifies it, so a returned message fails all that are unconfirmed with it.
+func (c *repairChannel) publish(conn *connection, config stock.Config, to destination, msg *prepared) error {
+	confirmation, err := c.send(conn, config, to, msg)
+	if err != nil {
+		return err
+	}
+	defer c.unconfirmed.Done()
+	switch isConfirmed := confirmation.Wait(); {
+	case len(c.returned) > 0: // The broker returns a message before it confirms it.
+		err = errNotTaken
+	case isConfirmed:
+		return nil
+	case c.ch.IsClosed():
+		err = c.closed()
+	default:
+		err = errRefused
+	}
+	c.hasFailed.Store(true)
+	return err
+}
+
+func (c *repairChannel) send(
+	conn *connection, config stock.Config, to destination, msg *prepared,
+) (*amqp.DeferredConfirmation, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ch == nil || c.ch.IsClosed() || c.hasFailed.Load() || c.sent == sendsPerChannel {
+		if err := c.reopen(conn); err != nil {
+			return nil, err
+		}
+	}
+	if !c.prepared[to] {
+		c.unconfirmed.Wait() // A refusal closes the channel.
+		if err := to.prepare(c.ch, config); err != nil {
+			return nil, err
+		}
+		c.prepared[to] = true
+	}
+	publishing := msg.take()
+	fitReason(publishing, conn.frameMax())
+	exchange, key := to.route(config, publishing)
+	confirmation, err := c.ch.PublishWithDeferredConfirm(exchange, key, true, false, publishing)
+	if err == nil {
+		c.sent++
+		c.unconfirmed.Add(1)
+	}
+	return confirmation, err
+}
+
+func (c *repairChannel) reopen(conn *connection) (err error) {
+	c.unconfirmed.Wait()
+	if c.ch != nil {
+		_ = c.ch.Close() // The broker may have closed it.
+	}
+	if c.ch, err = conn.Channel(); err != nil {
+		return err
+	}
+	reason := c.ch.NotifyClose(make(chan *amqp.Error, 1))
+	c.closed = sync.OnceValue(func() error { return closedError(<-reason) })
+	c.returned = c.ch.NotifyReturn(make(chan amqp.Return, sendsPerChannel))
+	c.sent, c.prepared = 0, map[destination]bool{}
+	err = c.ch.Confirm(false)
+	c.hasFailed.Store(err != nil)
+	return err
+}
