@@ -13,7 +13,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/drain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 )
 
 // unordered is a subscription without a [prefetch.Reader]. Use it in a synctest bubble.
@@ -266,4 +268,26 @@ func TestTimeoutAlsoAppliesWhileTheShardIsReleased(t *testing.T) {
 			t.Errorf("the context ended after %v: %v", took, cause)
 		}
 	})
+}
+
+func TestLinesAboutAReadersOverdueMessageNameItsEntity(t *testing.T) {
+	t.Parallel()
+	for _, supervises := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, reader := prefetch.NewReader(t.Context())
+			if supervises {
+				reader.Supervise()
+			}
+			log, msg := logs.NewRecorder(), message.NewMessage("1", nil)
+			msg.Metadata[envelope.PartitionKey] = "order-7"
+			sub := prefetch.Subscription{Reader: reader, Messages: make(chan *message.Message), Timeout: time.Second, Logger: log}
+			q := prefetch.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {})
+			q.Add(msg)
+			go q.Run(ctx, nil)
+			<-(<-sub.Messages).Context().Done()
+			if lines := log.Errors(); len(lines) != 1 || lines[0].Fields["entity"] != "order-7" {
+				t.Errorf("logged %v", lines)
+			}
+		})
+	}
 }
