@@ -39,24 +39,30 @@ const expiredMetric = "idempotent_messages_expired_total"
 
 func TestRecordsThatKafkaDeletesUnreadAreCounted(t *testing.T) {
 	t.Parallel()
-	for name, options := range map[string][]middleware.Option{
-		"with Concurrency":    {middleware.Concurrency(4)},
-		"without Concurrency": nil,
+	concurrent := []middleware.Option{middleware.Concurrency(4)}
+	for name, c := range map[string]struct {
+		watermill    bool
+		partitioning []middleware.Option
+	}{
+		"own":                 {false, concurrent},
+		"watermill":           {true, concurrent},
+		"without Concurrency": {false, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			d := newDeployment(t, services.Kafka, broker.Config{Shards: 1})
+			d := newDeployment(t, services.Kafka, broker.Config{Shards: 1, WatermillClients: c.watermill})
 			d.publish(events(healthy, 1, 1))
-			first := d.start(options...)
+			first := d.start(c.partitioning...)
 			d.awaitEffects(1)
 			first.stop()
 			require.Zero(t, first.value(expiredMetric))
 
 			d.publish(events(healthy, 4, 4))
 			d.deleteRecordsBefore(4)
-			second := d.start(options...)
+			second := d.start(c.partitioning...)
 			d.awaitEffects(2)
 			app.Await(t, "expired records", func() bool { return second.value(expiredMetric) > 0 })
+			second.stop()
 			require.EqualValues(t, 3, second.value(expiredMetric))
 			require.Contains(t, d.log(), "offsets 1 to 3 were deleted before the group read them")
 		})
@@ -89,11 +95,15 @@ func TestHealthyServiceShowsNoFaultThroughABacklogADeployAndDuplicates(t *testin
 			}
 			d.publish(backlog)
 			watch := func(running instance, effects int) {
-				app.Await(t, "the effects", func() bool {
-					require.Zero(t, running.value("idempotent_shards_full"))
-					require.Zero(t, running.value(expiredMetric))
-					return testdb.Count(t, d.db, countEffects) >= effects
-				})
+				for done := 0; done < effects; {
+					before := done
+					app.Await(t, "more effects", func() bool {
+						require.Zero(t, running.value("idempotent_shards_full"))
+						require.Zero(t, running.value(expiredMetric))
+						done = testdb.Count(t, d.db, countEffects)
+						return done >= min(before+100, effects)
+					})
+				}
 			}
 
 			old := d.start(middleware.Concurrency(8))
