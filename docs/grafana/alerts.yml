@@ -57,7 +57,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Half of the effects of {{ $labels.handler }} come {{ $value | humanizeDuration }} after their event"
-          description: "The handler does not keep up. If the log has no errors, see the panel 'Busy places': at the limit, raise Concurrency; far below it, a few busy entities set the pace. If that panel is empty, add Concurrency, shards, instances or connections."
+          description: "The handler does not keep up. If the log shows neither errors nor deadlocks, see the panel 'Busy places': at the limit, raise Concurrency; far below it, a few busy entities set the pace. If that panel is empty, add Concurrency, shards, instances or connections."
 
       # Two services with one handler name can each drop about half. The burst after a deploy leaves the 5m window
       # before the alert fires. The last line leaves out a handler with too few events to judge.
