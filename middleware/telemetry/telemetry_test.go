@@ -124,12 +124,16 @@ func TestExpiredMessagesAreCounted(t *testing.T) {
 	t.Parallel()
 	reader := metric.NewManualReader()
 	meters := metric.NewMeterProvider(metric.WithReader(reader))
-	publish := start(t, meters, sdk.NewTracerProvider(), new(publisher), func(msg *message.Message) ([]*message.Message, error) {
+	store, broker := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t), aheadtest.New(1)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), telemetry.Report(meters, nil)))
+	router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 		prefetch.Subscription{Reader: prefetch.ReaderFrom(msg.Context())}.CountExpired(7)
-		return nil, nil
+		return nil
 	})
-	publish("1", nil)
-	publish("2", nil)
+	routers.Run(t, router)
+	broker.Add(0, message.NewMessage("1", nil), message.NewMessage("2", nil))
+	broker.Wait()
 	if got := collect(t, reader)["idempotent.messages.expired"]; got != 14 {
 		t.Errorf("%v messages have expired, want 14", got)
 	}
