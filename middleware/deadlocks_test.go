@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -63,18 +64,30 @@ func (r *failureRig) failedMessages() int {
 	return len(r.poisoned.ids()) + r.count("SELECT COUNT(*) FROM held_messages")
 }
 
+// virtualPostgres is virtualFailures for long transactions, which on SQLite would block the plugin's heartbeats.
+func virtualPostgres(t *testing.T, name string, test func(r *failureRig)) {
+	t.Helper()
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		database := testdb.Create(t, testdb.PGX)
+		synctest.Test(t, func(t *testing.T) {
+			test(&failureRig{plainRig: asPlain(newRig(t, database)), poisoned: strictTopic()})
+		})
+	})
+}
+
 // onTimeouts runs a test for each set-up and each kind of timeout, which is 10 s.
 func onTimeouts(t *testing.T, test func(r *failureRig, start func(orders int, handler message.NoPublishHandlerFunc))) {
 	t.Helper()
 	t.Parallel()
 	const limit = 10 * time.Second
 	for name, build := range singleAttempts {
-		virtualFailures(t, name+"/Timeout", func(r *failureRig) {
+		virtualPostgres(t, name+"/Timeout", func(r *failureRig) {
 			test(r, func(orders int, handler message.NoPublishHandlerFunc) {
 				r.startShards(orders, time.Hour, handler, build(r, chain{watermillmw.Timeout(limit)}))
 			})
 		})
-		virtualFailures(t, name+"/HandlerTimeout", func(r *failureRig) {
+		virtualPostgres(t, name+"/HandlerTimeout", func(r *failureRig) {
 			test(r, func(orders int, handler message.NoPublishHandlerFunc) {
 				r.startShards(orders, limit, handler, build(r, nil))
 			})
