@@ -29,7 +29,7 @@ import (
 // goroutine is left.
 func TestConcurrencyKeepsItsRulesUnderRandomFaults(t *testing.T) {
 	t.Parallel()
-	seeds := uint64(80)
+	seeds := uint64(72)
 	if need.Long() {
 		seeds = 1000
 	}
@@ -134,12 +134,18 @@ func newWorld(t *testing.T, seed uint64) *world {
 	w := &world{
 		T: t, random: random, began: time.Now(), byID: map[string]*event{}, inRouter: map[*fetched]bool{},
 		limit: pick(random, 1, 1, 2, 5, 16, 110), maxAttempts: pick(random, 1, 2, 2, 3, 6), hasDeadline: random.IntN(6) == 0,
-		outage: pick(random, time.Minute, 5*time.Minute), poisonOutage: pick(random, 0, 0, time.Minute),
+		outage: pick(random, time.Minute, 5*time.Minute), poisonOutage: pick(random, 0, time.Minute),
 	}
-	w.asked = pick(random, w.limit, w.limit, 3*w.limit)
 	keys, missing := pick(random, 4, 40, 100_000, 100_000), pick(random, 0, 0, 0.1, 0.5)
 	flaky, bad := pick(random, 0, 0.02, 0.3, 0.7), pick(random, 0, 0.03, 0.3, 1, 1)
 	lasting, slowest := pick(random, errAPI, errAPI, errWait, errWait, errData, errLater), pick(random, 200*time.Millisecond, longestAttempt)
+	// Permits loosen the bounds on retries, so every other world is a total outage. Those go through all combinations.
+	if n := seed / 2; seed%2 == 1 {
+		keys, missing, flaky, bad, w.hasDeadline = 100_000, 0, 0, 1, false
+		w.limit, w.maxAttempts = 1+int(n%3), 1+int(n/3%3)
+		lasting, slowest = []error{errAPI, errWait}[n/9%2], []time.Duration{time.Millisecond, longestAttempt}[n/18%2]
+	}
+	w.asked = pick(random, w.limit, w.limit, 3*w.limit)
 	for shard := range 1 + random.IntN(4) {
 		key := func() string {
 			if random.Float64() < missing {

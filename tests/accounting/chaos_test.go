@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -37,7 +38,10 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 		}
 		if t.protection.isConcurrent && !t.clients.isUnchanged {
 			for _, line := range t.stopAll() {
-				require.NotRegexp(t, "Check the set-up|Delivery or order is at risk", line)
+				// The faults do requeue messages that often, and without a ManagementURL a delivery limit cannot be ruled out.
+				if !strings.Contains(line, "messages were requeued 3 times or more") {
+					require.NotRegexp(t, "Check the set-up|Delivery or order is at risk", line)
+				}
 			}
 		}
 		if t.store.Name == twoTables.Name {

@@ -135,16 +135,17 @@ func printedPlain(name, page, marker string, edits ...manual.Edit) manual.Excerp
 }
 
 // printedEntities is a set-up with Concurrency, from the line that begins with start.
-func printedEntities(name, page, start string) manual.Excerpt {
+func printedEntities(name, page, start string, edits ...manual.Edit) manual.Excerpt {
 	excerpt := printedPlain(name, page, "NewFailureHandling(",
 		manual.Replace(`must\(middleware.NewPartitioning`, "timeout, $0"),
-		manual.Replace(`(?s)status := router.*status.AddMiddleware`, "router.AddMiddleware"))
+		manual.Replace(`(?s)status := router.*status.AddMiddleware`, "router.AddMiddleware")).Edited(name, edits...)
 	excerpt.Part = `(?s)` + start + `.*?NewStaleRejection[^\n]*`
 	return excerpt
 }
 
 var plainVariants = []manual.Excerpt{
-	printedEntities("plain-getting-started", "start/getting-started.md", "eventID :="),
+	printedEntities("plain-getting-started", "start/getting-started.md", "router.AddMiddleware",
+		manual.Replace(`eventID`, "key"), manual.Replace(`orderID`, "entity")),
 	printedPlain("plain-cloudevents", "guides/keys.md", "FromCloudEvent()"),
 	printedPlain("plain-in-transaction", "guides/middlewares.md", "InTransaction("),
 	printedPlain("plain-numbered", "guides/ordering.md", "RejectReplayed(", manual.Replace(`numbered :=`, "publisher =")),
