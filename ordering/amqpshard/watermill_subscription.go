@@ -99,6 +99,9 @@ func (s *watermillSubscription) connected(ctx context.Context, conn *connection)
 	config := s.config
 	config.Prefetch = s.prefetch()
 	m, err := join(ctx, config, conn.url, at, s.id)
+	if isRefused(err, amqp.NotFound, "") { // The last member has left meanwhile, which deletes the exchange.
+		m, err = join(ctx, config, conn.url, at, s.id)
+	}
 	if isRefused(err, amqp.AccessRefused, "") {
 		s.warn("instances cannot share the shards, so one usually gets all: " + err.Error())
 		return s.readAll(ctx, conn)
