@@ -104,15 +104,15 @@ func (c *courier[T]) send(ctx context.Context, f *flight, end context.CancelCaus
 		case <-release:
 			release, outOfPatience = nil, time.After(time.Until(c.endOfPatience(ctx)))
 		case <-outOfPatience:
-			return c.abandon(f.msg)
+			return c.abandon(f)
 		case <-ctx.Done():
-			return c.abandon(f.msg)
+			return c.abandon(f)
 		}
 	}
 }
 
-func (c *courier[T]) abandon(msg *message.Message) outcome {
-	c.abandoned.add(c.Number, msg)
+func (c *courier[T]) abandon(f *flight) outcome {
+	c.abandoned.add(c.Number, f)
 	return givenUp
 }
 

@@ -22,7 +22,7 @@ const (
 )
 
 var errFull = errors.New("failed or hanging messages have filled the shard, so its other entities wait too: " +
-	"fix what stops this entity, which has the shard's oldest message")
+	"this entity has the oldest one, and the lines about waiting, failed or running messages give the cause")
 
 // fullness is what a [dispatcher] remembers of its samples.
 type fullness struct {
