@@ -339,3 +339,23 @@ func TestV22_StandsAsideWithoutDatabase(t *testing.T) {
 		broker.Wait()
 	})
 }
+
+// A handler's transaction has SQLite's only write lock, so the heartbeats fail until it ends.
+func TestSlowHandlerOnSQLiteIsNoOutage(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		broker, logged := aheadtest.New(1), r.captureErrors()
+		var calls atomic.Int32
+		r.consume(broker, func(msg *message.Message) error {
+			if calls.Add(1) == 1 {
+				time.Sleep(9 * time.Second)
+			}
+			return effect(msg)
+		})
+		broker.Add(0, event("a"))
+		broker.Wait()
+		if calls.Load() != 1 || strings.Contains(logged(), "stands aside") {
+			r.Errorf("%d calls, and the log has %s", calls.Load(), logged())
+		}
+	})
+}
