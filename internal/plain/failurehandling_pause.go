@@ -100,9 +100,9 @@ func (p *pacer) queueForSlot(ctx context.Context, end time.Time, kind pauseKind)
 	p.awaitPermit(ctx, end)
 }
 
-// awaitPermit returns at end, or as soon as the message gets a permit.
+// awaitPermit returns at end, or as soon as the message gets a permit. A pause that is over takes none.
 func (p *pacer) awaitPermit(ctx context.Context, end time.Time) {
-	if await(ctx, time.After(time.Until(end)), p.place.Permits()) {
+	if rest := time.Until(end); rest > 0 && await(ctx, time.After(rest), p.place.Permits()) {
 		p.usePermit()
 	}
 }
@@ -129,7 +129,11 @@ func (p *pacer) freeSlot(rest time.Duration) {
 
 // goesOnAfter waits until end, and reports false if the delivery ends first.
 func goesOnAfter(ctx context.Context, end time.Time) bool {
-	await(ctx, time.After(time.Until(end)), nil)
+	if rest := time.Until(end); rest > 0 {
+		await(ctx, time.After(rest), nil)
+	} else {
+		prefetch.SetWaiting(ctx, false) // The HandlerTimeout starts anew even after the shortest pause.
+	}
 	return ctx.Err() == nil && !isEnding(ctx)
 }
 
