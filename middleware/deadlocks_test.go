@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -116,6 +117,27 @@ func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 		wantEqual(r, 0, r.failedMessages())
 		r.want(4, "SELECT COUNT(*) FROM effects")
 		wantEqual(r, 1, r.warnings(deadlockAdvice))
+	})
+}
+
+func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
+	t.Parallel()
+	virtualPostgres(t, "two bursts", func(r *failureRig) {
+		log := watermill.NewCaptureLogger()
+		deduplication := must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)
+		r.start(deadlocksOnce(0, 0), chain{r.handling(), deduplication})
+		for _, burst := range []string{"first", "second"} {
+			r.shard.Add(0, eventsOfOrders(burst, 3)...)
+			r.shard.Wait()
+			time.Sleep(2 * time.Minute)
+		}
+		var counts []int64
+		for _, line := range log.Captured()[watermill.InfoLogLevel] {
+			if count, ok := line.Fields["deadlocks_since_start"].(int64); ok {
+				counts = append(counts, count)
+			}
+		}
+		assert.Equal(r, []int64{1, 4}, counts)
 	})
 }
 

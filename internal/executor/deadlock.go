@@ -19,8 +19,10 @@ func (e *Executor) Deadlocked(err error) {
 	if isWorkError(err) && !errors.Is(err, core.ErrUnavailable) {
 		e.Warn(warnDeadlocks)
 	}
-	if e.deadlockLog.Allow("") {
-		e.Logger.Info("Transaction is undone by a deadlock", watermill.LogFields{"handler": e.Route.Handler})
+	if total := e.deadlocks.Add(1); e.deadlockLog.Allow("") {
+		e.Logger.Info("Transaction is undone by a deadlock", watermill.LogFields{
+			"handler": e.Route.Handler, "deadlocks_since_start": total,
+		})
 	}
 }
 
