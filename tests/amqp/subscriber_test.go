@@ -1,6 +1,7 @@
 package amqp_test
 
 import (
+	"errors"
 	"log/slog"
 	"strconv"
 	"strings"
@@ -123,16 +124,23 @@ func TestDeletedQueuesB58(t *testing.T) {
 			}()
 		}
 		f.deleteQueues(f.queues("group", 4)...)
-		missing := map[string]bool{}
-		for n := range 60 {
-			msg := newMessage(strconv.Itoa(n), "")
-			require.NoError(f, publisher.Publish(f.topic, msg))
+		missing, refused := map[string]bool{}, map[string]bool{}
+		for deadline := time.Now().Add(timeout); len(missing) < 60; {
+			msg := newMessage(strconv.Itoa(len(missing)), "")
+			err := publisher.Publish(f.topic, msg)
+			// The broker may refuse a message while its queue is being declared again, and may still store it.
+			if failed, ok := errors.AsType[*ordering.PublishError](err); ok && len(failed.Refused) > 0 && time.Now().Before(deadline) {
+				refused[msg.UUID] = true
+				time.Sleep(poll)
+				continue
+			}
+			require.NoError(f, err)
 			missing[msg.UUID] = true
 		}
 		for len(missing) > 0 {
 			select {
 			case uuid := <-received:
-				require.Contains(f, missing, uuid)
+				require.True(f, missing[uuid] || refused[uuid], "%s is unknown, or has come twice", uuid)
 				delete(missing, uuid)
 			case <-time.After(timeout):
 				require.Failf(f, "not delivered", "%d messages", len(missing))
