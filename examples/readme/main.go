@@ -38,8 +38,8 @@ func main() {
 func connect(group string) (message.Publisher, message.Subscriber) {
 	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
 		Group:  group,
-		Key:    ordering.FromMetadata("order_id"),        // the partition key
-		Topics: map[string][]string{"orders": {"stock"}}, // each topic's consumer groups
+		Key:    ordering.FromMetadata("order_id"),        // the partition key: the entity
+		Topics: map[string][]string{"orders": {"stock"}}, // consumer groups; producers list them too
 	}, watermill.NewSlogLogger(nil))
 	return must(publisher, err), subscriber
 }
@@ -54,7 +54,7 @@ func serve() error {
 
 	store := must(deduplicator.Open(context.Background(), db))
 	orderID, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
-	router.AddMiddleware( // They log to slog.Default().
+	router.AddMiddleware( // In this order. They log to slog.Default().
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),

@@ -45,6 +45,15 @@ func TestLaterRunsReplaceOnlyTheirOwnResults(t *testing.T) {
 	require.Contains(t, read(t, dir, base+".md"), "| not measured |")
 }
 
+func TestEachResultKeepsItsProcessor(t *testing.T) {
+	r, err := parse("cpu: old\nBenchmarkA 1 1 s\nBenchmarkB 1 1 s\nBenchmarkC 1 1 s\nBenchmarkD/x 1 1 s\n" +
+		"cpu: new\nBenchmarkD/x 1 2 s\nBenchmarkD/y 1 2 s\n")
+	require.NoError(t, err)
+	stored, err := parse(r.String())
+	require.NoError(t, err)
+	require.Equal(t, "old; new for `D`", stored.expand("{cpu}"))
+}
+
 func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {
 	r, err := parse("BenchmarkA-2 1 2.2 x-groups 1.8 low-groups 2.5 high-groups 6 x-batch 6 low-batch 6 high-batch")
 	require.NoError(t, err)

@@ -13,19 +13,19 @@ const notMeasured = "not measured"
 
 // results has the last line of each benchmark, by its name without "Benchmark" and the number of processors.
 type results struct {
-	cpu   string
 	lines map[string][]string
+	cpus  map[string]string // the processor on which each was measured
 }
 
 var resultLine = regexp.MustCompile(`^Benchmark(\S+?)(?:-\d+)? \d+(?: [\d.]+ \S+)+$`)
 
 func parse(output string) (results, error) {
-	r := results{cpu: notMeasured, lines: map[string][]string{}}
+	r, cpu := results{lines: map[string][]string{}, cpus: map[string]string{}}, notMeasured
 	for line := range strings.Lines(output) {
 		fields := strings.Fields(line)
 		line = strings.Join(fields, " ")
-		if cpu, ok := strings.CutPrefix(line, "cpu: "); ok {
-			r.cpu = cpu
+		if named, ok := strings.CutPrefix(line, "cpu: "); ok {
+			cpu = named
 		}
 		match := resultLine.FindStringSubmatch(line)
 		if match == nil || strings.HasPrefix(match[1], "Release/") { // Comparisons with earlier releases are not published.
@@ -38,18 +38,45 @@ func parse(output string) (results, error) {
 		if slices.Contains(fields, "us-latency") { // The same benchmark, run with BENCH_LATENCY.
 			name += "/distant"
 		}
-		r.lines[name] = fields
+		r.lines[name], r.cpus[name] = fields, cpu
 	}
 	return r, nil
 }
 
 // String returns the results in the format of go test.
 func (r results) String() string {
-	lines := []string{"cpu: " + r.cpu}
-	for _, name := range slices.Sorted(maps.Keys(r.lines)) {
-		lines = append(lines, strings.Join(r.lines[name], " "))
+	var lines []string
+	for _, cpu := range r.processors() {
+		lines = append(lines, "cpu: "+cpu)
+		for _, name := range r.measuredOn(cpu) {
+			lines = append(lines, strings.Join(r.lines[name], " "))
+		}
 	}
 	return strings.Join(lines, "\n") + "\n"
+}
+
+// processors begins with the one that has the most results.
+func (r results) processors() []string {
+	cpus := slices.Compact(slices.Sorted(maps.Values(r.cpus)))
+	slices.SortStableFunc(cpus, func(a, b string) int { return len(r.measuredOn(b)) - len(r.measuredOn(a)) })
+	return cpus
+}
+
+func (r results) measuredOn(cpu string) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.cpus)), func(name string) bool { return r.cpus[name] != cpu })
+}
+
+// hardware names the usual processor, and then each other one with the benchmarks that have results from it.
+func (r results) hardware() string {
+	parts := r.processors()
+	for i := 1; i < len(parts); i++ {
+		benchmarks := r.measuredOn(parts[i])
+		for j, name := range benchmarks {
+			benchmarks[j], _, _ = strings.Cut(name, "/")
+		}
+		parts[i] += " for `" + strings.Join(slices.Compact(benchmarks), "`, `") + "`"
+	}
+	return strings.Join(parts, "; ")
 }
 
 func (r results) value(benchmark, unit string) (float64, bool) {
@@ -82,7 +109,7 @@ func (r results) expand(template string) string {
 		}
 		return notMeasured
 	})
-	return strings.NewReplacer("{cpu}", r.cpu, "~", "`").Replace(expanded)
+	return strings.NewReplacer("{cpu}", r.hardware(), "~", "`").Replace(expanded)
 }
 
 func (r results) ratioWithRange(benchmark, name string) string {
