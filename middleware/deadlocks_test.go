@@ -120,10 +120,22 @@ func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 	})
 }
 
+// deadlockCounts is a logger that keeps the count of each line about a deadlock. It is for one message at a time.
+type deadlockCounts struct {
+	watermill.NopLogger
+	counts []int64
+}
+
+func (l *deadlockCounts) Info(_ string, fields watermill.LogFields) {
+	if count, ok := fields["deadlocks_since_start"].(int64); ok {
+		l.counts = append(l.counts, count)
+	}
+}
+
 func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 	t.Parallel()
 	virtualPostgres(t, "two bursts", func(r *failureRig) {
-		log := watermill.NewCaptureLogger()
+		log := &deadlockCounts{}
 		deduplication := must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)
 		r.start(deadlocksOnce(0, 0), chain{r.handling(), deduplication})
 		for _, burst := range []string{"first", "second"} {
@@ -131,13 +143,7 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 			r.shard.Wait()
 			time.Sleep(2 * time.Minute)
 		}
-		var counts []int64
-		for _, line := range log.Captured()[watermill.InfoLogLevel] {
-			if count, ok := line.Fields["deadlocks_since_start"].(int64); ok {
-				counts = append(counts, count)
-			}
-		}
-		assert.Equal(r, []int64{1, 4}, counts)
+		assert.Equal(r, []int64{1, 4}, log.counts)
 	})
 }
 
