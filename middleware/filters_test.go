@@ -156,6 +156,32 @@ func TestMessageThatOnlyWaitsForItsTurnPassesTheMiddlewaresOnce(t *testing.T) {
 	}
 }
 
+func TestMessagesOfAGroupThatMeetsALockPassTheMiddlewaresOnce(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"Groups", "Concurrency and Groups"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			virtual(t, func(r *rig) {
+				r.router.AddMiddleware(remembering())
+				broker := aheadtest.New(1)
+				for _, id := range strings.Fields("a b c d e f") {
+					broker.Add(0, ofOrder(id, "order", "order"))
+				}
+				var metLock atomic.Bool
+				record := r.logged()
+				r.workOff(broker, func(msg *message.Message) error {
+					if time.Sleep(time.Millisecond); msg.Metadata["event_id"] == "b" && !metLock.Swap(true) {
+						return errDeadlock
+					}
+					return record(msg)
+				}, overlapping[mode]...)
+				r.want(0, "SELECT COUNT(*) FROM held_messages")
+				r.wantOrder("a b c d e f")
+			})
+		})
+	}
+}
+
 func TestHeldMessageThatNeverPassedTheMiddlewaresIsDoneWhenFiltered(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
