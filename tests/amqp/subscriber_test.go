@@ -128,6 +128,7 @@ func TestDeletedQueuesB58(t *testing.T) {
 		for deadline := time.Now().Add(timeout); len(missing) < 60; {
 			msg := newMessage(strconv.Itoa(len(missing)), "")
 			err := publisher.Publish(f.topic, msg)
+			require.NotErrorIs(f, err, amqpshard.ErrNoGroup)
 			// The broker may refuse a message while its queue is being declared again, and may still store it.
 			if failed, ok := errors.AsType[*ordering.PublishError](err); ok && len(failed.Refused) > 0 && time.Now().Before(deadline) {
 				refused[msg.UUID] = true
