@@ -23,14 +23,14 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 			setup{services.Kafka, unchangedKafka, plain, allTables})
 	}
 	released := func(s setup) setup {
-		s.protection = stackOf(baseline.Format5Third)
+		s.protection = stackOf(baseline.Commit31e430e)
 		return s
 	}
 	var oldSetups []setup
 	for _, s := range setups {
 		oldSetups = append(oldSetups, released(s))
 	}
-	oldBinary := buildService(t, baseline.Format5Third, oldSetups)
+	oldBinary := buildService(t, baseline.Commit31e430e, oldSetups)
 
 	eachSetup(t, setups, func(t *trial) {
 		old := []*child.Process{t.startAs(oldBinary, released(t.setup)), t.startAs(oldBinary, released(t.setup))}
@@ -50,7 +50,7 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 
 // That is the last release whose middlewares had no Concurrency.
 func TestRollingDeployToConcurrencyAndBackKeepsOrder(t *testing.T) {
-	deployAndRollBack(t, baseline.Format5Fourth)
+	deployAndRollBack(t, baseline.Commit3d541e2)
 }
 
 func TestRollingDeployFromTheLastReleaseAndBackKeepsOrder(t *testing.T) {

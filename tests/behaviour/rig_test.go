@@ -46,7 +46,7 @@ func readSource(t *testing.T) source {
 	}
 	// Users have copies of this recipe.
 	for _, name := range []string{"poisonqueue/poisonqueue.go", "poisonqueue/rabbitmq.go", "poisonqueue/kafka.go"} {
-		s.files[name] = manual.Read(t, filepath.Join(roots[baseline.Format5Third], "examples", name))
+		s.files[name] = manual.Read(t, filepath.Join(roots[baseline.Commit31e430e], "examples", name))
 	}
 	return s
 }

@@ -69,13 +69,13 @@ var rareSetUps = []setUp{
 
 // firstReleases has the excerpts, and the set-ups of the same names, whose API some compared release lacks.
 var firstReleases = map[string]baseline.Release{
-	"two-tables": baseline.Format5Third, "failure-handling": baseline.Format5Fourth,
+	"two-tables": baseline.Commit31e430e, "failure-handling": baseline.Commit3d541e2,
 }
 
 func existsIn(release baseline.Release, name string) bool {
 	first, isRecent := firstReleases[name]
-	if slices.ContainsFunc(excerpts[baseline.Format5Fifth], func(e manual.Excerpt) bool { return e.Name == name }) {
-		first, isRecent = baseline.Format5Fifth, true
+	if slices.ContainsFunc(excerpts[baseline.Commit25ff907], func(e manual.Excerpt) bool { return e.Name == name }) {
+		first, isRecent = baseline.Commit25ff907, true
 	}
 	return !isRecent || release == checkout || release.AtLeast(first)
 }
@@ -157,24 +157,25 @@ var plainVariants = []manual.Excerpt{
 
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
-	baseline.Format5Second: {plain.Edited("plain-three")},
-	baseline.Format5Third: append([]manual.Excerpt{
+	baseline.Commit51db3e4: {plain.Edited("plain-three")},
+	baseline.Commit31e430e: append([]manual.Excerpt{
 		allTables, plain, plugin, pluginWith("return-errors", "ReturnErrors()"),
 		allTables.Edited("two-tables", manual.Replace(`Open\(ctx, db\)`, "Open(ctx, db, deduplicator.MinimalTables())")),
 		printed("keep-order", "guides/ordering.md", "middleware.KeepOrder("),
 		printed("plain-outbox", "guides/middlewares.md", "middleware.Outbox("),
 		printed("batch-plugin", "guides/throughput.md", "middleware.Batch(", withoutHandler),
 	}, pluginVariants...),
-	baseline.Format5Fourth: {
+	baseline.Commit3d541e2: {
 		printedPlain("failure-handling", "guides/middlewares.md", "NewFailureHandling(",
 			manual.Replace(`"status"`, `"stock"`), shortTimeout),
 	},
-	baseline.Format5Fifth: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
+	baseline.Commit25ff907: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
 }
 
 // This fails when a release is added whose manual has a new set-up.
 func TestEverySetUpOfTheLastManualIsCompared(t *testing.T) {
-	sameNames := strings.NewReplacer("eventID", "key", "orderID", "order") // The pages name the extractors differently.
+	// The pages name the extractors differently.
+	sameNames := strings.NewReplacer("eventID", "key", `deduplicator.FromMetadata("event_id")`, "key", "orderID", "order")
 	var compared string
 	for release, excerpts := range excerpts {
 		root := release.Checkout(t)

@@ -45,7 +45,7 @@ func serviceBinary(b *testing.B, isReleased bool) string {
 			require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
 			require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
 		}
-		if !release.AtLeast(baseline.Format5Fourth) {
+		if !release.AtLeast(baseline.Commit3d541e2) {
 			tags = "nofailurehandling"
 		}
 		if !release.AtLeast(baseline.Format5) {

@@ -15,7 +15,7 @@ import (
 
 // earlierRelease is the commit in BENCH_RELEASE, from format 3 on. The default is the latest release.
 func earlierRelease() baseline.Release {
-	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Format5Fifth)
+	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Latest(1)[0])
 }
 
 // BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.
@@ -39,14 +39,14 @@ func BenchmarkRelease(b *testing.B) {
 			compare(place.name+"-"+name, config, place.partitions, place.backlog)
 		}
 	}
-	if earlierRelease().AtLeast(baseline.Format5Fourth) { // This is the set-up of that release's README, without Concurrency.
+	if earlierRelease().AtLeast(baseline.Commit3d541e2) { // This is the set-up of that release's README, without Concurrency.
 		for _, place := range readmePlaces {
 			config := readmeOnePerShard
-			config.Distance, config.StaleOnRouter = place.distance, earlierRelease() == baseline.Format5Fourth
+			config.Distance, config.StaleOnRouter = place.distance, earlierRelease() == baseline.Commit3d541e2
 			compare(place.name+"-readme", config, place.partitions, place.backlog)
 		}
 	}
-	if earlierRelease().AtLeast(baseline.Format5Fifth) {
+	if earlierRelease().AtLeast(baseline.Commit25ff907) {
 		for _, place := range readmePlaces {
 			config := readme
 			config.Distance = place.distance

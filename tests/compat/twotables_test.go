@@ -22,7 +22,7 @@ import (
 // The release does not know MinimalTables. It adds the other tables and holds a message, beside today's middleware.
 func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 	t.Parallel()
-	source := sharedSource(t, baseline.Format5Second)
+	source := sharedSource(t, baseline.Commit51db3e4)
 	replaceDir(t, filepath.Join(source, "tests/holder"), "testdata/holder")
 	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "holder", "./tests/holder")
 

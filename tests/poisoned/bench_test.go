@@ -24,7 +24,7 @@ func BenchmarkRepair(b *testing.B) {
 		name    string
 		program func() (string, error)
 		count   int
-	}{{"today", poisonedProgram, most}, {string(baseline.Format5Fourth), released, most / 10}} {
+	}{{"today", poisonedProgram, most}, {string(baseline.Commit3d541e2), released, most / 10}} {
 		for _, s := range []setUp{shardsOn4, kafka} {
 			for _, action := range []string{"list", "requeue", "discard"} {
 				b.Run(p.name+"/"+string(s.server)+"/"+action, func(b *testing.B) {

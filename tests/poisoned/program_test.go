@@ -46,7 +46,7 @@ var poisonedProgram = sync.OnceValues(func() (string, error) {
 // releasedCommand returns the first release of the command.
 func releasedCommand(t testing.TB) func() (string, error) {
 	return sync.OnceValues(func() (string, error) {
-		dir := baseline.Format5Fourth.Checkout(t)
+		dir := baseline.Commit3d541e2.Checkout(t)
 		baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", "poisoned", "./ordering/broker/poisoned")
 		return filepath.Join(dir, "poisoned"), nil
 	})
@@ -58,7 +58,7 @@ var recipeProgram = sync.OnceValues(func() (string, error) {
 	for _, name := range []string{"main.go", "poisonqueue.go", "rabbitmq.go", "kafka.go"} {
 		source, err := os.ReadFile("testdata/recipe/" + name)
 		if os.IsNotExist(err) {
-			source, err = exec.Command("git", "show", string(baseline.Format5Third)+":examples/poisonqueue/"+name).Output()
+			source, err = exec.Command("git", "show", string(baseline.Commit31e430e)+":examples/poisonqueue/"+name).Output()
 		}
 		path := filepath.Join(programs, name)
 		if err == nil {

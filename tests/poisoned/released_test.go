@@ -46,7 +46,7 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 	if need.Long() {
 		baseline.Each(t, check)
 	} else {
-		check(t, baseline.Format5Third)
+		check(t, baseline.Commit31e430e)
 	}
 }
 

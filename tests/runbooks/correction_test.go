@@ -83,7 +83,7 @@ func (s *shop) killWhenItHangs(config settings) {
 func TestCorrectionBesideAnEarlierRelease(t *testing.T) {
 	t.Parallel()
 	current := build(t, "")
-	withConflict(t, build(t, baseline.Format5Second), func(old *shop, effects string) {
+	withConflict(t, build(t, baseline.Commit51db3e4), func(old *shop, effects string) {
 		s := *old
 		s.programs = current
 		conflict := s.find(deduplicator.Conflict)

@@ -22,21 +22,20 @@ const (
 	Format3 Release = "f711f4e"
 	Format4 Release = "e8b984e"
 	Format5 Release = "f7e8cf0"
-
-	// Format5Second is the second release that stores format 5.
-	Format5Second Release = "51db3e4"
-
-	// Format5Third is the third release that stores format 5.
-	Format5Third Release = "31e430e"
-
-	// Format5Fourth is the fourth release that stores format 5.
-	Format5Fourth Release = "3d541e2"
-
-	// Format5Fifth is the fifth release that stores format 5.
-	Format5Fifth Release = "25ff907"
 )
 
-var releases = []Release{Format2, Format3, Format4, Format5, Format5Second, Format5Third, Format5Fourth, Format5Fifth}
+// The later releases store format 5 too.
+const (
+	Commit51db3e4 Release = "51db3e4"
+	Commit31e430e Release = "31e430e"
+	Commit3d541e2 Release = "3d541e2"
+	Commit25ff907 Release = "25ff907"
+	CommitFf556d3 Release = "ff556d3"
+)
+
+var releases = []Release{
+	Format2, Format3, Format4, Format5, Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3,
+}
 
 // AtLeast reports whether r is the other release or a later one.
 func (r Release) AtLeast(other Release) bool {
