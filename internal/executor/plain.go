@@ -69,7 +69,7 @@ func (e *guardError) Unwrap() error { return e.error }
 // failure's error. It returns nil if the job may take effect.
 func (e *Executor) Admit(tx *sql.Tx, job *Job) *Failure {
 	if failure := job.identity.failure; failure != nil {
-		if isStale(failure.Err) { // It will pass for the handler's error, but an extractor cannot drop an event.
+		if IsStale(failure.Err) { // It will pass for the handler's error, but an extractor cannot drop an event.
 			return newFailure(failure.Reason, fmt.Errorf("%w: %w", errUnreadVersion, failure.Err))
 		}
 		return failure
