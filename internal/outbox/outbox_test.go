@@ -235,9 +235,8 @@ func TestOutputsCommitDuringAPass(t *testing.T) {
 	})
 }
 
-// V12, V13: one message that could not be sent stopped the whole outbox, 550 of them delayed
-// others by ten minutes, and after an outage new events left before old ones.
-func TestV12V13_RefusedMessagesKeepBackTheirEntityOnly(t *testing.T) {
+// Messages that cannot be sent delay no other entity, and an entity's later messages do not overtake them.
+func TestRefusedMessagesKeepBackTheirEntityOnly(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		var accept atomic.Bool

@@ -179,9 +179,9 @@ func TestCleanUsesItsIndex(t *testing.T) {
 	}
 }
 
-// V44: a process whose clock was half an hour behind parked every message as one from the
-// future. Here it is behind by decades: the bubble's clock begins in the year 2000.
-func TestV44_ProcessClockIsWrong(t *testing.T) {
+// A process whose clock is behind must not take messages for ones from the future. Here it is behind by decades: the
+// bubble's clock begins in the year 2000.
+func TestAgeDoesNotDependOnTheProcessClock(t *testing.T) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.PGX)
 	synctest.Test(t, func(t *testing.T) {

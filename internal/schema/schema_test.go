@@ -17,9 +17,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-// V41: a table without a column was left as it was, and the constructor said to run Migrate,
-// which had just been run.
-func TestV41_MissingColumnIsNamedWithTheRemedy(t *testing.T) {
+// Migrate does not add a missing column to an existing table, so the error must give another remedy.
+func TestMissingColumnIsNamedWithTheRemedy(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		exec(t, db, "CREATE TABLE processed_messages (consumer_name varchar(100), message_key varchar(100))")
