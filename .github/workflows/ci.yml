@@ -18,7 +18,7 @@ jobs:
     container:
       image: golang:1.26-bookworm # .ci/run expects to be root on Debian.
       options: --init --shm-size=1g # The init process reaps the servers that tests kill.
-    timeout-minutes: 60
+    timeout-minutes: 90 # .ci/run may take 70, and here it also compiles golangci-lint.
     steps:
       - uses: actions/checkout@v5
         with:
@@ -26,19 +26,3 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
-
-  # The part of make test-all that .ci/run leaves out.
-  extended:
-    runs-on: ubuntu-latest
-    container:
-      image: golang:1.26-bookworm
-      options: --init --shm-size=1g
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: bash .ci/install-packages
-      - run: make test-extended

@@ -30,7 +30,7 @@ func TestChaosOnEachPath(t *testing.T) {
 	t.Parallel()
 	seed, rounds := env.Seed(t, "CHAOS_SEED"), int(env.Number(t, "CHAOS_PATH_ROUNDS", 0))
 	if rounds == 0 {
-		t.Skip("make test-paths runs it")
+		t.Skip("make test-long runs it")
 	}
 	broker := services.NewInstance(t, services.Kafka)
 	clients := brokers.Broker{Name: services.Kafka, Value: broker.Value()}
