@@ -37,6 +37,9 @@ func (p *program) runREADME(binary, topic string) {
 	var service *process
 	p.Cleanup(func() { // It runs after the service's shutdown.
 		log := string(producerLog) + service.log.String()
+		if stale := strings.Count(log, "Event is stale and is dropped"); stale != 1 {
+			p.Errorf("%d events are stale, want only the producer's late one:\n%s", stale, log)
+		}
 		for _, line := range regexp.MustCompile(`.* (WARN|ERROR) .*`).FindAllString(log, -1) {
 			if !strings.Contains(line, "message_uuid=bad") {
 				p.Errorf("the log warns: %s", line)
@@ -54,9 +57,8 @@ func (p *program) runREADME(binary, topic string) {
 	bad := event("e4", "no version", "order_id", "7")
 	bad.UUID = "bad"
 	p.publish(publisher, topic,
-		event("e3", "shipped", "order_id", "7", "version", "3"),
-		event("e2", "paid", "order_id", "7", "version", "2"),   // a duplicate
-		event("e1", "placed", "order_id", "7", "version", "1"), // stale
+		event("e3", `{"ID":"7","Status":"shipped"}`, "order_id", "7", "version", "3"),
+		event("e2", `{"ID":"7","Status":"paid"}`, "order_id", "7", "version", "2"), // a duplicate
 		bad)
 	if got := receive(p.T, deadLetters); got.UUID != bad.UUID {
 		p.Errorf("the poison queue has %q with %v", got.Payload, got.Metadata)

@@ -55,6 +55,12 @@ func (p *program) runWarehouse(binary string) {
 	address := p.freeAddress()
 	p.exec("INSERT INTO stock VALUES ('pear', 10)")
 	p.launch(binary, []string{"BROKER_URL=" + p.url}, "-prefix", prefix, "-address", address)
+	p.awaitReady(address)
+	alive := must(http.Get("http://" + address + "/livez"))(p)
+	testdb.NoError(p, alive.Body.Close())
+	if alive.StatusCode != http.StatusOK {
+		p.Errorf("the liveness probe gets %s", alive.Status)
+	}
 
 	send := func(topic, version, payload string) {
 		p.publish(publisher, topic, event(topic+version, payload, "order_id", "7", "version", version))

@@ -1,11 +1,9 @@
-// Readme is the README's service, which keeps each order's newest status. With the flag -produce, it publishes one event
-// instead. BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a database with this table:
-//
-//	CREATE TABLE orders (id text PRIMARY KEY, status text);
+// Readme keeps each order's newest status. With the flag -produce, it publishes three events instead.
 package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"log"
@@ -23,8 +21,80 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
+func serve() error {
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
+	db.SetMaxOpenConns(20) // Each running handler needs a connection.
+	db.SetMaxIdleConns(20)
+	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
+
+	publisher, subscriber := connect("stock")
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	router.AddPlugin(plugin.SignalsHandler)
+
+	// Open creates the library's tables in the default schema.
+	store := must(deduplicator.Open(context.Background(), db))
+	orderID := ordering.FromMetadata("order_id")
+
+	// Keep the middlewares in this order. They log to slog.Default().
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
+
+	status := router.AddConsumerHandler("stock-status", "orders", subscriber, saveStatus)
+
+	// Each event carries the order's whole state, so an older one can safely be dropped.
+	version := ordering.VersionFromMetadata("version")
+	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
+
+	return errors.Join(router.Run(context.Background()), publisher.Close())
+}
+
+// order is the payload of an event.
+type order struct{ ID, Status string }
+
+func saveStatus(msg *message.Message) error {
+	var o order
+	if err := json.Unmarshal(msg.Payload, &o); err != nil {
+		return middleware.Permanent(err) // No retry can help.
+	}
+	// This transaction has recorded the event's id. It commits if the handler returns nil.
+	tx := middleware.Tx(msg.Context())
+	_, err := tx.ExecContext(msg.Context(),
+		"INSERT INTO orders (id, status) VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = $2", o.ID, o.Status)
+	return err
+}
+
+func produce() error {
+	event := func(id, version, status string) *message.Message {
+		msg := message.NewMessage(watermill.NewUUID(), must(json.Marshal(order{ID: "7", Status: status})))
+		msg.Metadata = message.Metadata{"event_id": id, "order_id": "7", "version": version}
+		return msg
+	}
+	publisher, _ := connect("") // A producer needs no consumer group.
+	err := publisher.Publish("orders",
+		event("e2", "2", "paid"),
+		event("e2", "2", "paid"),   // a duplicate
+		event("e1", "1", "placed"), // late
+	)
+	return errors.Join(err, publisher.Close())
+}
+
+// connect opens RabbitMQ or Kafka, whichever BROKER_URL names.
+func connect(group string) (*broker.Publisher, *broker.Subscriber) {
+	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
+		Group: group,
+		// All events of one order go to the same queue or Kafka partition.
+		Key: ordering.FromMetadata("order_id"),
+		// Open creates these topics, and keeps their messages for the listed consumer groups.
+		Topics: map[string][]string{"orders": {"stock"}},
+	}, watermill.NewSlogLogger(nil))
+	return must(publisher, err), subscriber
+}
+
 func main() {
-	isProducer := flag.Bool("produce", false, "publish one event, and exit")
+	isProducer := flag.Bool("produce", false, "publish three events, and exit")
 	flag.Parse()
 	run := serve
 	if *isProducer {
@@ -33,48 +103,6 @@ func main() {
 	if err := run(); err != nil {
 		log.Fatal(err)
 	}
-}
-
-func connect(group string) (message.Publisher, message.Subscriber) {
-	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
-		Group:  group,
-		Key:    ordering.FromMetadata("order_id"),        // the partition key: the entity
-		Topics: map[string][]string{"orders": {"stock"}}, // consumer groups; producers list them too
-	}, watermill.NewSlogLogger(nil))
-	return must(publisher, err), subscriber
-}
-
-func serve() error {
-	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
-	db.SetMaxOpenConns(20) // on SQLite, 1
-	db.SetMaxIdleConns(20)
-	publisher, subscriber := connect("stock")
-	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
-	router.AddPlugin(plugin.SignalsHandler)
-
-	store := must(deduplicator.Open(context.Background(), db))
-	orderID, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
-	router.AddMiddleware( // In this order. They log to slog.Default().
-		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
-		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
-	)
-	status := router.AddConsumerHandler("stock-status", "orders", subscriber, func(msg *message.Message) error {
-		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
-		_, err := tx.ExecContext(msg.Context(),
-			"INSERT INTO orders (id, status) VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = $2",
-			msg.Metadata.Get("order_id"), string(msg.Payload))
-		return err
-	})
-	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version))) // only for events with the whole state
-	return errors.Join(router.Run(context.Background()), publisher.Close())
-}
-
-func produce() error {
-	publisher, _ := connect("") // without a consumer group
-	event := message.NewMessage(watermill.NewUUID(), []byte("paid"))
-	event.Metadata = message.Metadata{"event_id": "e2", "order_id": "7", "version": "2"}
-	return errors.Join(publisher.Publish("orders", event), publisher.Close())
 }
 
 func must[T any](value T, err error) T {

@@ -22,7 +22,7 @@ func runUntilSignal(
 		return err
 	}
 	router.AddPlugin(plugin.SignalsHandler) // from watermill/message/router/plugin
-	addHandlers(router)                     // with the plugin or the plain middlewares
+	addHandlers(router)                     // your middlewares and handlers
 	err = router.Run(context.Background())  // returns after the shutdown
 	return errors.Join(err, publisher.Close(), db.Close())
 }

@@ -120,6 +120,30 @@ func TestLiveHandlerMustConvertItsVersionsBeforeDoublingThem(t *testing.T) {
 	}
 }
 
+func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T) {
+	t.Parallel()
+	s := &versionedService{newService(t, createReservations), false, &staleLog{}, func() {}}
+	s.deploy(nil, reserve)
+	s.deliver("status", state("paid", "1"))
+	s.stop()
+
+	s.connect()
+	onlyOrder := middleware.Fingerprint(func(msg *message.Message) []byte { return []byte(msg.Metadata.Get("order_id")) })
+	s.router.AddMiddleware(
+		must(middleware.NewFailureHandling(s.store(), s.publisher, s.subscriber, "poison")),
+		must(middleware.NewDeduplication(s.store(), eventID, onlyOrder)),
+	)
+	s.handle("status", reserve)
+	s.run()
+	s.deliver("status", state("paid", "1"))
+	s.awaitPublished("poison", 1)
+
+	s.runPrinted("guides/keys.md", "UPDATE processed_messages")
+	s.deliver("status", state("paid", "1"))
+	s.awaitPublished("poison", 1)
+	s.await("paid", selectReservations)
+}
+
 func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T) {
 	t.Parallel()
 	for want, forgets := range map[string]bool{"created deleted": false, "created deleted recreated late": true} {

@@ -40,7 +40,7 @@ import (
 
 var (
 	prefix  = flag.String("prefix", "shop", "what the names of topics and consumer groups begin with")
-	address = flag.String("address", "127.0.0.1:2112", "where Prometheus finds the metrics")
+	address = flag.String("address", "127.0.0.1:2112", "where /metrics, /readyz and /livez are served")
 
 	eventID = deduplicator.FromMetadata("event_id")
 	orderID = ordering.FromMetadata("order_id")
@@ -68,6 +68,12 @@ func main() {
 
 	metrics := telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
 	http.Handle("/metrics", promhttp.Handler())
+	http.HandleFunc("/livez", func(http.ResponseWriter, *http.Request) {}) // A restart would not end an outage.
+	http.HandleFunc("/readyz", func(w http.ResponseWriter, r *http.Request) {
+		if err := subscriber.Ready(r.Context()); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
 	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
 
 	router := message.NewDefaultRouter(logger)

@@ -24,7 +24,7 @@ const (
 )
 
 // BenchmarkIdle counts what idle instances cost PostgreSQL. The log is the whole server's, so nothing else may use
-// that. Run it with -benchtime 1x. docs/reference/performance.md describes each figure.
+// that. Run it with -benchtime 1x. README.md describes each figure.
 func BenchmarkIdle(b *testing.B) {
 	program := filepath.Join(b.TempDir(), "idle")
 	baseline.Go(b, ".", "build", "-o", program, "./idle")

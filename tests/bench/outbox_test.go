@@ -9,7 +9,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// BenchmarkOutbox relays from PostgreSQL to Kafka. Run it with -benchtime 1x. docs/reference/performance.md describes each row.
+// BenchmarkOutbox relays from PostgreSQL to Kafka. Run it with -benchtime 1x. README.md describes each row.
 func BenchmarkOutbox(b *testing.B) {
 	to := newKafkaTopic(b, shards)
 	start := func(b *testing.B, config workload.Config) (result func() float64) {

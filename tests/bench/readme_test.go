@@ -18,16 +18,18 @@ var (
 	readmeByHand      = workload.Config{Mode: workload.HandWritten, RejectStale: true}
 	readmeByWorkers   = workload.Config{Mode: workload.Workers, RejectStale: true, Concurrency: 16}
 	readmeRejectStale = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, RejectStale: true}
+	readmeInGroups    = workload.Config{Mode: workload.Plugin, Pipelined: true, Groups: 50, RejectStale: true}
 
 	readmePlaces = []place{{"distant", time.Millisecond, 4, 2000}, {"loopback", 0, defaultShards, concurrentBacklog}}
 )
 
-// concurrentBacklog is for set-ups that run 16 entities at once. They would finish the distant place's backlog too soon
-// to be timed by polling.
+// concurrentBacklog is for set-ups that run 16 entities at once, or share transactions. They would finish the distant
+// place's backlog too soon to be timed by polling.
 const concurrentBacklog = 6000
 
 // BenchmarkReadme measures the README's set-up with and without Concurrency. Each is compared with hand-written code that
-// runs as many events at once, reads the same Kafka topic, and also records keys and versions.
+// runs as many events at once, reads the same Kafka topic, and also records keys and versions. The plugin's Groups makes
+// the same checks, in shared transactions.
 func BenchmarkReadme(b *testing.B) {
 	compare := func(b *testing.B, rate func(workload.Config) func() float64) {
 		compareRates(b, headlineRounds(b),
@@ -36,6 +38,7 @@ func BenchmarkReadme(b *testing.B) {
 			contender{"workers", "", rate(readmeByWorkers)},
 			contender{"concurrency", "workers", rate(readme)},
 			contender{"reject-stale", "concurrency", rate(readmeRejectStale)},
+			contender{"groups", "workers", rate(readmeInGroups)},
 		)
 	}
 	for _, place := range readmePlaces {
@@ -43,7 +46,7 @@ func BenchmarkReadme(b *testing.B) {
 			short, long := kafkaBacklog(b, place.partitions, place.backlog), kafkaBacklog(b, place.partitions, concurrentBacklog)
 			compare(b, func(config workload.Config) func() float64 {
 				config.Distance = place.distance
-				if config.Concurrency > 0 {
+				if config.Concurrency > 0 || config.Groups > 0 {
 					return draining(b, long, config)
 				}
 				return draining(b, short, config)
@@ -70,6 +73,7 @@ func BenchmarkReadme(b *testing.B) {
 		compareRates(b, longRounds(b),
 			contender{"without", "", rate(failing, readmeOnePerShard)},
 			contender{"concurrency", "clean", rate(failing, readme)},
+			contender{"groups", "", rate(failing, readmeInGroups)},
 			contender{"clean", "", rate(clean, readme)},
 		)
 	})

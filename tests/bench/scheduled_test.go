@@ -23,7 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
-// BenchmarkScheduled schedules on PostgreSQL and publishes to Kafka. Run it with -benchtime 1x. docs/reference/performance.md
+// BenchmarkScheduled schedules on PostgreSQL and publishes to Kafka. Run it with -benchtime 1x. README.md
 // describes each row.
 func BenchmarkScheduled(b *testing.B) {
 	to, other := newKafkaTopic(b, shards), newKafkaTopic(b, shards)

@@ -22,7 +22,7 @@ var places = []place{
 }
 
 // BenchmarkSingle compares the ways to run one transaction per message with hand-written deduplication, on Kafka and
-// PostgreSQL. Run it with -benchtime 1x. docs/reference/performance.md describes each row.
+// PostgreSQL. Run it with -benchtime 1x. README.md describes each row.
 func BenchmarkSingle(b *testing.B) {
 	const handWritten = "hand-written"
 	for _, place := range places {

@@ -11,7 +11,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// Run these benchmarks with -benchtime 1x. docs/reference/performance.md describes each row.
+// Run these benchmarks with -benchtime 1x. README.md and docs/plugin/performance.md describe each row.
 
 const (
 	workers     = 32

@@ -9,7 +9,7 @@ import (
 )
 
 // BenchmarkWatermill runs the plugin on configs of watermill-kafka and watermill-amqp. Run it with -benchtime 1x.
-// docs/reference/performance.md describes each row.
+// README.md describes each row.
 func BenchmarkWatermill(b *testing.B) {
 	onWatermill := func(config workload.Config) workload.Config {
 		config.WatermillClients = true

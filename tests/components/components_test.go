@@ -94,7 +94,7 @@ func TestEveryComponentIsTestedAndInTheManual(t *testing.T) {
 			assert.Contains(t, components, entry.Name())
 		}
 	}
-	manual := strings.ToLower(string(testdb.Must(os.ReadFile("../../docs/guides/handlers.md"))(t)))
+	manual := strings.ToLower(string(testdb.Must(os.ReadFile("../../docs/reference/other-middlewares.md"))(t)))
 	for name := range components {
 		assert.True(t, strings.Contains(manual, "\n| `"+name+"` |"), "the manual's table lacks %s", name)
 	}

@@ -44,7 +44,7 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 	withOutbox = strings.Replace(withOutbox, "router.AddMiddleware(", outbox+"router.AddMiddleware(", 1)
 
 	for name, source := range map[string]string{
-		"README":                withImportsOnly(t, "README.md"),
+		"README":                codeOf(read(t, "README.md")),
 		"Getting started":       firstProgram,
 		"set-up":                inFirstProgram(setUp),
 		"set-up with an outbox": inFirstProgram(withOutbox),

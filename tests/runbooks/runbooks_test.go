@@ -134,7 +134,7 @@ var runbooks = []runbook{{
 // commandsInManual returns the commands of held in a reason's remedy.
 func commandsInManual(t *testing.T, reason deduplicator.Reason) (commands []string) {
 	t.Helper()
-	page := string(testdb.Must(os.ReadFile("../../docs/operations/troubleshooting.md"))(t))
+	page := string(testdb.Must(os.ReadFile("../../docs/plugin/troubleshooting.md"))(t))
 	row := regexp.MustCompile("(?m)^\\|[^|\n]*`" + string(reason) + "`(?:[^|\n]*\\|){3}(.*)$").FindStringSubmatch(page)
 	if row == nil {
 		t.Fatalf("troubleshooting.md has no remedy for %s", reason)

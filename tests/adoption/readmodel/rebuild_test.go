@@ -82,10 +82,10 @@ func (p *projection) catchUp() (rows string) {
 	return rows
 }
 
-// This follows docs/guides/middlewares.md#rebuilding-a-projection, with the statements that are printed there.
+// This follows docs/operations/incidents.md#rebuilding-a-projection, with the statements that are printed there.
 func TestRebuiltProjectionHasTheSameRows(t *testing.T) {
 	t.Parallel()
-	page := testdb.Must(os.ReadFile("../../../docs/guides/middlewares.md"))(t)
+	page := testdb.Must(os.ReadFile("../../../docs/operations/incidents.md"))(t)
 	printed := regexp.MustCompile("(?s)## Rebuilding a projection.*?```sql(.*?)```").FindSubmatch(page)
 	require.NotNil(t, printed)
 	for name, c := range map[string]struct{ isKafka, hasRetention bool }{

@@ -1,5 +1,4 @@
-// Command report writes the tables and the chart of docs/reference/performance.md, and the README's figures, from
-// benchmark output:
+// Command report writes the figures of the README, the manual and tests/bench/README.md from benchmark output:
 //
 //	make bench | go run ./tests/bench/report
 //
@@ -27,7 +26,14 @@ func main() {
 const base = "docs/reference/performance"
 
 // pages has the generated sections of each page.
-var pages = map[string]map[string]string{base + ".md": sections, "README.md": readmeSections}
+var pages = map[string]map[string]string{
+	"README.md":                  readmeSections,
+	base + ".md":                 sections,
+	"docs/plugin/performance.md": pluginSections,
+	regressionPage:               regressionSections,
+}
+
+const regressionPage = "tests/bench/README.md"
 
 func run(root string, input io.Reader) error {
 	stored, err := os.ReadFile(filepath.Join(root, base+".txt"))

@@ -40,9 +40,9 @@ func TestLaterRunsReplaceOnlyTheirOwnResults(t *testing.T) {
 	require.NoError(t, report("BenchmarkOutbox/throughput-8 1 12345 current/s\n"))
 	require.ErrorContains(t, report("BenchmarkOutbox/refused-2 1 5 percent 9 s-current\n"), "BENCH_PERCENT")
 
-	require.Contains(t, read(t, dir, base+".md"), "| over 15 |")
-	require.Contains(t, read(t, dir, base+".md"), "| 12,345 |")
-	require.Contains(t, read(t, dir, base+".md"), "| not measured |")
+	require.Contains(t, read(t, dir, regressionPage), "| over 15 |")
+	require.Contains(t, read(t, dir, regressionPage), "| 12,345 |")
+	require.Contains(t, read(t, dir, regressionPage), "| not measured |")
 }
 
 func TestEachResultKeepsItsProcessor(t *testing.T) {

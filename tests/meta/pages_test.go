@@ -1,0 +1,67 @@
+package meta_test
+
+import (
+	"path"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// releasedPages are the pages and sections that an error, a log line or an alert of some release names. Those programs
+// still run, so never remove an entry. If a page moves, leave a link at its old path.
+var releasedPages = []string{
+	// up to f7e8cf0
+	"adopting-keys.md", "adopting.md", "citus.md", "databases.md", "groups.md", "importing.md", "kafka.md", "live.md",
+	"rabbitmq.md", "storage.md", "upgrading.md",
+
+	// since 51db3e4
+	"brokers/kafka.md", "brokers/rabbitmq.md", "brokers/rabbitmq.md#changing-the-prefetch", "brokers/watermill.md",
+	"guides/throughput.md", "operations/citus.md", "operations/databases.md", "operations/importing.md",
+	"operations/resharding.md", "operations/storage.md", "operations/troubleshooting.md", "operations/upgrading.md",
+	"start/adopting.md",
+
+	// after ff556d3
+	"guides/keys.md", "operations/stale-events.md",
+}
+
+func TestPagesThatAReleaseNamesExist(t *testing.T) {
+	t.Parallel()
+	for _, reference := range releasedPages {
+		page, anchor, hasAnchor := strings.Cut(reference, "#")
+		if content := read(t, path.Join("docs", page)); hasAnchor {
+			assert.Contains(t, anchorsOf(content), anchor, page)
+		}
+	}
+}
+
+// This keeps releasedPages complete without the git history.
+func TestPagesThatTheNextReleaseNamesAreListed(t *testing.T) {
+	t.Parallel()
+	comment := regexp.MustCompile(`(?m)(^|\s)(//|#)\s.*`)
+	for _, folder := range []string{"deduplicator", "internal", "middleware", "ordering", "docs/grafana"} {
+		eachFile(t, folder, []string{".go", ".html", ".js", ".yml", ".json"}, func(file, text string) {
+			if strings.Contains(file, "_test.") {
+				return
+			}
+			for _, reference := range pageInSource.FindAllString(comment.ReplaceAllString(text, ""), -1) {
+				assert.Contains(t, releasedPages, strings.TrimPrefix(reference, "docs/"), "%s names it: add it to releasedPages", file)
+			}
+		})
+	}
+}
+
+func TestEachPageOfThePathToProductionLinksToTheNext(t *testing.T) {
+	t.Parallel()
+	steps := regexp.MustCompile(`(?m)^\d+\. \[.*?\]\((.*?)\)`).FindAllStringSubmatch(read(t, "docs/README.md"), -1)
+	require.NotEmpty(t, steps)
+	lastLine := regexp.MustCompile(`\nNext: \[.*\]\((.*)\)\.\n$`)
+	for i, next := range steps[1:] {
+		page := steps[i][1]
+		match := lastLine.FindStringSubmatch(read(t, path.Join("docs", page)))
+		require.NotNil(t, match, "%s does not end with a link to the next page", page)
+		assert.Equal(t, next[1], path.Join(path.Dir(page), match[1]), page)
+	}
+}
