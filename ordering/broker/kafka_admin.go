@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprobe"
 )
 
 // kafkaAdmin makes the requests about topics and groups that a repair needs. None of them creates a topic.
@@ -161,7 +162,7 @@ func (a *kafkaAdmin) useLastingCommits(ctx context.Context, options []kgo.Opt) (
 	}
 	a.client.Close()
 	a.client = client
-	return true, nil
+	return true, kafkaprobe.SkipSilentSeeds(ctx, client)
 }
 
 // commit needs the topic's id for newer brokers, and its name for older ones.

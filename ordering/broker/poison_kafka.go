@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/oauth"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprobe"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -141,6 +142,9 @@ func (k *kafkaPoison) close() {
 func (k *kafkaPoison) load(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
+	if err := kafkaprobe.SkipSilentSeeds(ctx, k.admin.client); err != nil {
+		return err
+	}
 	if err := k.admin.client.Ping(ctx); err != nil { // Other requests would retry a wrong address until the timeout.
 		return err
 	}
@@ -325,13 +329,14 @@ func (k *kafkaPoison) read(ctx context.Context, p poisonPartition, visit func(*k
 		return nil
 	}
 	client, err := newMetadataClient(append(slices.Clip(k.clientOptions),
-		kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{k.topic: {p.number: kgo.NewOffset().At(p.offset)}}),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(),
 		kgo.FetchMaxPartitionBytes(minFetchBytes), kgo.FetchMinBytes(1), kgo.DisableFetchSessions()))
 	if err != nil {
 		return err
 	}
 	defer client.Close()
+	_ = kafkaprobe.SkipSilentSeeds(ctx, client) // The client retries, and polling reports errors.
+	client.AddConsumePartitions(map[string]map[int32]kgo.Offset{k.topic: {p.number: kgo.NewOffset().At(p.offset)}})
 	for next, limit := p.offset, int64(minFetchBytes); next < p.end; {
 		polling, cancel := context.WithTimeout(ctx, k.timeout())
 		fetches := client.PollFetches(polling)

@@ -1,0 +1,117 @@
+// Package kafkaprobe keeps a franz-go client from waiting for a silent broker while other brokers respond.
+//
+// A broker is silent if it neither responds nor refuses connections: its process is frozen, or its packets are dropped.
+// The client asks one broker at a time, and waits up to 10 s for a silent one. That is all the time that a constructor
+// has, and more than a readiness probe has.
+package kafkaprobe
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+const (
+	// patience is how long a broker is waited for when another one would do. It can be short, because mistaking a slow
+	// broker for a silent one only costs a connection.
+	patience = 200 * time.Millisecond
+
+	// skipFor is long enough for a client to start. From then on it prefers the brokers that the cluster lists.
+	skipFor = 15 * time.Second
+)
+
+// SkipSilentSeeds asks all seed addresses of a new client at once, and makes the client start without the silent ones.
+// The client gets them back after 15 s, because they may later be its only way to the cluster. Call it once, before the
+// client consumes or sends anything.
+//
+// If no seed responds, it returns the error of one, and leaves the client unchanged. A sole seed is not asked.
+func SkipSilentSeeds(ctx context.Context, client *kgo.Client) error {
+	addresses, _ := client.OptValue(kgo.SeedBrokers).([]string)
+	seeds := client.SeedBrokers() // in the order of addresses
+	if len(seeds) < 2 || len(seeds) != len(addresses) {
+		return nil
+	}
+	results := askAll(ctx, seeds)
+	if !slices.Contains(results, nil) {
+		return mostTelling(results)
+	}
+	var kept []string
+	for i, err := range results {
+		if !errors.Is(err, context.Canceled) { // An address that refuses connections delays nobody.
+			kept = append(kept, addresses[i])
+		}
+	}
+	if len(kept) == len(addresses) {
+		return nil
+	}
+	// The update fails only for a malformed address, and the client has accepted these before.
+	restore := time.AfterFunc(skipFor, func() { _ = client.UpdateSeedBrokers(addresses...) })
+	context.AfterFunc(client.Context(), func() { restore.Stop() })
+	return client.UpdateSeedBrokers(kept...)
+}
+
+// askAll returns the result of each broker. It is context.Canceled for those that lag behind the first response.
+func askAll(ctx context.Context, brokers []*kgo.Broker) []error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	results := make([]error, len(brokers))
+	var asking sync.WaitGroup
+	for i, broker := range brokers {
+		asking.Go(func() {
+			if results[i] = ask(ctx, broker); results[i] == nil {
+				time.AfterFunc(patience, cancel)
+			}
+		})
+	}
+	asking.Wait()
+	return results
+}
+
+// Ping returns nil as soon as one broker responds. Like the client's own Ping, it sends one request to a healthy
+// cluster. But it also asks the next broker when one is slow, not only when one has failed.
+func Ping(ctx context.Context, client *kgo.Client) error {
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	brokers := append(client.DiscoveredBrokers(), client.SeedBrokers()...)
+	results := make(chan error, len(brokers))
+	var failures []error
+	for next := 0; len(failures) < len(brokers); next++ {
+		if next < len(brokers) {
+			asking.Go(func() { results <- ask(ctx, brokers[next]) })
+		}
+		select {
+		case err := <-results:
+			if err == nil {
+				return nil
+			}
+			failures = append(failures, err)
+		case <-time.After(patience):
+		}
+	}
+	return mostTelling(failures)
+}
+
+func ask(ctx context.Context, broker *kgo.Broker) error {
+	request := kmsg.NewPtrMetadataRequest()
+	request.Topics = []kmsg.MetadataRequestTopic{} // Nil would ask for all topics.
+	_, err := broker.Request(ctx, request)
+	return err
+}
+
+// mostTelling prefers an error such as a rejected password to the timeout or the refused connection of another broker.
+func mostTelling(failures []error) error {
+	for _, err := range failures {
+		if _, isNetwork := errors.AsType[net.Error](err); !isNetwork {
+			return err
+		}
+	}
+	return failures[0]
+}
