@@ -40,7 +40,14 @@ type site struct {
 
 func newSite(t *testing.T, brokerName, poisoned string) *site {
 	t.Helper()
-	s := &site{T: t, poisoned: poisoned, topic: "incident-" + watermill.NewShortUUID(), database: testdb.Create(t, testdb.PGX)}
+	s := newSiteOn(t, brokerName, testdb.Create(t, testdb.PGX))
+	s.poisoned = poisoned
+	return s
+}
+
+func newSiteOn(t *testing.T, brokerName string, database *testdb.Database) *site {
+	t.Helper()
+	s := &site{T: t, topic: "incident-" + watermill.NewShortUUID(), database: database}
 	if brokerName == "kafka" {
 		s.url = "kafka://" + services.Value(t, services.Kafka)
 	} else {
