@@ -102,16 +102,26 @@ func markDeadLetter(topic string, metadata message.Metadata, recordKey []byte) {
 // retentionLog says once for each poison topic how long it keeps dead letters.
 type retentionLog struct{ topics sync.Map }
 
-func (r *retentionLog) write(logger watermill.LoggerAdapter, topic string, read func() (map[string]string, error)) {
+// poisonTopicState is what decides whether a poison topic keeps its dead letters.
+type poisonTopicState struct {
+	settings      map[string]string
+	lacksReplicas bool // It is known even if the settings may not be read.
+}
+
+func (r *retentionLog) write(logger watermill.LoggerAdapter, topic string, read func() (poisonTopicState, error)) {
 	if _, isLogged := r.topics.LoadOrStore(topic, struct{}{}); isLogged {
 		return
 	}
-	settings, err := read()
+	state, err := read()
+	if state.lacksReplicas {
+		logger.Error("Delivery or order is at risk", fmt.Errorf("poison topic %q: %w", topic, errOneReplica), nil)
+	}
 	if err != nil {
 		logger.Info("The poison topic's retention is unknown; reading it needs the DescribeConfigs permission",
 			watermill.LogFields{"topic": topic, "error": err.Error()})
 		return
 	}
+	settings := state.settings
 	logger.Info("Dead letters expire with the poison topic's retention", watermill.LogFields{
 		"topic": topic, "retention.ms": settings["retention.ms"], "retention.bytes": settings["retention.bytes"],
 	})
