@@ -77,17 +77,17 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	old.stop()
 
 	// Step 2.
-	s.runScript(t, documented(t, "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
+	s.runScript(t, documented(t, "start/adopting.md", "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
 
-	// Step 3.
+	// The plugin's further step.
 	if hasPlugin {
-		list := documented(t, "(?s)-- all databases\n(.*?);")
+		list := documented(t, "plugin/adopting.md", "(?s)-- all databases\n(.*?);")
 		id := strconv.Itoa(testdb.Count(t, s.db, list))
 		require.Zero(t, operate.Command(t.Context(), store, []string{"retry", "--yes", id}))
 		testdb.Await(t, s.db, 0, "SELECT COUNT(*) FROM ("+list+") listed")
 	}
 
-	// Step 4.
+	// Step 3.
 	store = testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
 	last := s.start(t, s.handleWithStoreOnly, protect(store))
 	load.sendTo(t, both, last)
@@ -114,10 +114,10 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	t.Logf("%d events", events+1)
 }
 
-// documented returns the first group of pattern in the page.
-func documented(t *testing.T, pattern string) string {
+// documented returns the first group of pattern in a page of the manual.
+func documented(t *testing.T, page, pattern string) string {
 	t.Helper()
-	match := regexp.MustCompile(pattern).FindSubmatch(testdb.Must(os.ReadFile("../../../docs/start/adopting.md"))(t))
+	match := regexp.MustCompile(pattern).FindSubmatch(testdb.Must(os.ReadFile("../../../docs/" + page))(t))
 	require.NotNil(t, match, pattern)
 	return string(match[1])
 }
@@ -134,7 +134,7 @@ type service struct {
 func newService(t *testing.T, database *testdb.Database) *service {
 	t.Helper()
 	s := &service{db: database.Open(t), dialect: database.Driver.Dialect}
-	s.ownInsert = documented(t, `"(INSERT INTO processed_messages .*)"`)
+	s.ownInsert = documented(t, "start/adopting.md", `"(INSERT INTO processed_messages .*)"`)
 	if s.dialect == deduplicator.MySQL {
 		s.ownInsert = strings.NewReplacer("INSERT", "INSERT IGNORE", "$1", "?", "ON CONFLICT DO NOTHING", "").Replace(s.ownInsert)
 	}
