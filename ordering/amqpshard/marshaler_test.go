@@ -243,7 +243,7 @@ func TestFirstPublishTimeSurvivesANewTimestamp(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := sent.Timestamp.UTC().Format(time.RFC3339)
+	want := sent.Timestamp.UTC().Truncate(time.Millisecond).Format(time.RFC3339Nano)
 	if got := replayed.Metadata[ordering.PublishedAtMetadata]; got != want {
 		t.Errorf("published at %s, want %s", got, want)
 	}
