@@ -17,6 +17,17 @@ import (
 // readTimeout leaves time for the rest where Prometheus waits 10 s for an answer.
 const readTimeout = 5 * time.Second
 
+// The bucket bounds, in seconds. A quantile is estimated anywhere within its bucket, so up to ten minutes each bound is
+// at most twice the one before it. Remove none, because users' queries name them.
+var (
+	durationBounds = []float64{
+		0.005, 0.01, 0.015, 0.025, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 0.75, 1, 1.5, 2.5, 5, 7.5, 10, 15, 30, 45, 60, 120, 180, 300, 600,
+	}
+	delayBounds = []float64{
+		0.005, 0.01, 0.015, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1, 1.5, 2.5, 5, 10, 15, 30, 60, 120, 180, 300, 600, 900, 3600, 14400, 86400,
+	}
+)
+
 // tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, slow
 // queries could cost each of them the readTimeout, and the whole scrape would time out.
 type tableReaders struct{ byStore sync.Map }
@@ -44,10 +55,10 @@ func (o *observer) create(meter metric.Meter) error {
 	var durationErr, delayErr error
 	o.duration, durationErr = meter.Float64Histogram(processDuration, metric.WithUnit("s"),
 		metric.WithDescription("Duration of processing operation."),
-		metric.WithExplicitBucketBoundaries(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
+		metric.WithExplicitBucketBoundaries(durationBounds...))
 	o.delay, delayErr = meter.Float64Histogram("idempotent.effect.delay", metric.WithUnit("s"),
 		metric.WithDescription("From the first publish of a message to the commit of its effect"),
-		metric.WithExplicitBucketBoundaries(0.01, 0.05, 0.1, 0.25, 0.5, 1, 5, 15, 60, 300, 900, 3600, 14400, 86400))
+		metric.WithExplicitBucketBoundaries(delayBounds...))
 
 	errs, all := []error{durationErr, delayErr, o.failures.create(meter)}, []metric.Observable{}
 	counter := func(name, unit, description string) metric.Int64ObservableCounter {

@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"go.opentelemetry.io/otel/sdk/metric"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
@@ -64,5 +65,31 @@ func TestPlainMiddlewaresReportEachOutcomeAndPassTheTraceOn(t *testing.T) {
 	first := spans.Ended()[0].SpanContext()
 	if got, want := (<-out.taken).Metadata["traceparent"], "00-"+first.TraceID().String()+"-"+first.SpanID().String()+"-01"; got != want {
 		t.Errorf("the output has the trace %q, want %q", got, want)
+	}
+}
+
+func TestStaleEventIsNoErrorOfTheHandlerUnlessOneIsJoinedToIt(t *testing.T) {
+	t.Parallel()
+	store, reader := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t), metric.NewManualReader()
+	report, quiet := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil), middleware.Logger(watermill.NopLogger{})
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(nil)
+	router.AddMiddleware(
+		must(watermillmw.PoisonQueue(broker, "poison"))(t),
+		must(middleware.NewDeduplication(store, deduplicator.FromUUID(), report, quiet))(t),
+		must(middleware.NewStaleRejection(store, ordering.FromMetadata("order"), ordering.VersionFromMetadata("version"), quiet))(t),
+	)
+	results := map[string]error{"3": middleware.Permanent(ordering.ErrStale), "4": errors.Join(ordering.ErrStale, errors.New("boom"))}
+	router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error { return results[msg.UUID] })
+	routers.Run(t, router)
+	for _, version := range []string{"2", "1", "3", "4"} {
+		msg := message.NewMessage(version, nil)
+		msg.Metadata = message.Metadata{"order": "a", "version": version}
+		noError(t, broker.Publish("orders", msg))
+	}
+
+	values := collect(t, reader)
+	if values["messaging.process.duration"] != 3 || values["messaging.process.duration *errors.joinError"] != 1 {
+		t.Errorf("want 3 calls without an error and 1 with one, got %v", values)
 	}
 }

@@ -30,6 +30,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
@@ -120,7 +121,8 @@ func (o *observer) handler(ctx context.Context) *handler {
 	}
 	h := &handler{
 		name: attribute.String("handler", name), topic: destinationKey.String(message.SubscribeTopicFromCtx(ctx)),
-		system: system(message.SubscriberNameFromCtx(ctx)), inWork: map[*message.Message]time.Time{}, deliveries: map[string]int64{},
+		system: system(ctx, message.SubscriberNameFromCtx(ctx)),
+		inWork: map[*message.Message]time.Time{}, deliveries: map[string]int64{},
 	}
 	h.plain, h.called = []metric.RecordOption{o.with(h.name)}, o.call(h)
 	known, _ := o.handlers.LoadOrStore(name, h)
@@ -133,15 +135,13 @@ func (o *observer) call(h *handler, failure ...attribute.KeyValue) []metric.Reco
 }
 
 // system returns the conventions' name for the broker behind a Pub/Sub, such as amqp.Subscriber.
-func system(name string) attribute.KeyValue {
+func system(ctx context.Context, name string) attribute.KeyValue {
 	pkg, _, _ := strings.Cut(strings.TrimPrefix(name, "*"), ".")
-	switch {
-	case strings.Contains(pkg, "amqp"):
-		return systemKey.String("rabbitmq")
-	case strings.Contains(pkg, "kafka"):
-		return systemKey.String("kafka")
+	known := envelope.SystemOf(name)
+	if known == "" && !routerbind.IsGoChannel(name) { // GoChannel can hand on the context of another subscription.
+		known = envelope.SystemFrom(ctx)
 	}
-	return systemKey.String(cmp.Or(pkg, "_OTHER"))
+	return systemKey.String(cmp.Or(string(known), pkg, "_OTHER"))
 }
 
 func (o *observer) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
@@ -201,7 +201,7 @@ func (o *observer) Handler(handle message.HandlerFunc) message.HandlerFunc {
 		defer func() {
 			h := o.handler(ctx)
 			attributes := h.called
-			if err != nil {
+			if err != nil && !executor.IsStale(err) {
 				attributes = o.call(h, errorType(err))
 			}
 			o.duration.Record(ctx, time.Since(began).Seconds(), attributes...)
@@ -214,7 +214,7 @@ func (o *observer) Handler(handle message.HandlerFunc) message.HandlerFunc {
 
 func (o *observer) Send(publisher, topic string, msg *message.Message) func(error) {
 	ctx, span := o.tracing.start(msg.Context(), msg, trace.SpanKindClient, operationTypeKey.String("send"),
-		destinationKey.String(topic), system(publisher))
+		destinationKey.String(topic), system(msg.Context(), publisher))
 	msg.SetContext(ctx)
 	return func(err error) { end(span, err) }
 }

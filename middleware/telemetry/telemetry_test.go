@@ -105,7 +105,7 @@ func TestMetricsK7(t *testing.T) {
 	for name, want := range map[string]float64{
 		"idempotent.deliveries processed": 1, "idempotent.deliveries failed": 2 + 3, "idempotent.deliveries duplicate": 1, "idempotent.deliveries stale": 1,
 		"idempotent.deliveries permanent": 1,
-		"messaging.process.duration":      1, "messaging.process.duration context.deadlineExceededError": 2, "messaging.process.duration panic": 3,
+		"messaging.process.duration":      2, "messaging.process.duration context.deadlineExceededError": 2, "messaging.process.duration panic": 3,
 		"idempotent.effect.delay": 1, "idempotent.deliveries.age": 0,
 		"idempotent.held.messages permanent": 1, "idempotent.held.messages failed": 1, "idempotent.outputs.messages": 1,
 	} {

@@ -123,6 +123,28 @@ func TestHealthyServiceShowsNoFaultThroughABacklogADeployAndDuplicates(t *testin
 	}
 }
 
+func TestMetricsNameTheBrokerBehindAURL(t *testing.T) {
+	t.Parallel()
+	eachClient(t, func(d *deployment, system string) {
+		d.publish(events(healthy, 1, 1))
+		running := d.start(middleware.Concurrency(4))
+		d.awaitEffects(1)
+		require.Equal(d, []string{system}, running.labelValues("messaging_system_name"))
+	})
+}
+
+// eachClient runs test for each client of broker.Open, with OpenTelemetry's name for its broker.
+func eachClient(t *testing.T, test func(d *deployment, system string)) {
+	for system, server := range map[string]services.Name{"kafka": services.Kafka, "rabbitmq": services.AMQP4} {
+		for client, isWatermills := range map[string]bool{"own": false, "watermill": true} {
+			t.Run(system+"/"+client, func(t *testing.T) {
+				t.Parallel()
+				test(newDeployment(t, server, broker.Config{Shards: 1, WatermillClients: isWatermills}), system)
+			})
+		}
+	}
+}
+
 const countEffects = "SELECT COUNT(*) FROM effects"
 
 // deployment runs instances of the README's set-up, with telemetry, on PostgreSQL and a real broker.
@@ -136,7 +158,12 @@ type deployment struct {
 
 func newDeployment(t *testing.T, server services.Name, config broker.Config) *deployment {
 	t.Helper()
-	d := &deployment{T: t, url: services.Value(t, server), topic: "orders-" + rand.Text(), db: testdb.Open(t, testdb.PGX)}
+	return newDeploymentOn(t, testdb.Open(t, testdb.PGX), server, config)
+}
+
+func newDeploymentOn(t *testing.T, db *sql.DB, server services.Name, config broker.Config) *deployment {
+	t.Helper()
+	d := &deployment{T: t, url: services.Value(t, server), topic: "orders-" + rand.Text(), db: db}
 	d.db.SetMaxOpenConns(20)
 	d.db.SetMaxIdleConns(20)
 	testdb.Exec(t, d.db, "CREATE TABLE effects (event text)")
@@ -221,6 +248,20 @@ type instance struct {
 	t        *testing.T
 	registry *prometheus.Registry
 	stop     func()
+}
+
+// labelValues returns a label's value in each series that has it.
+func (i instance) labelValues(name string) (values []string) {
+	for _, family := range must(i.registry.Gather())(i.t) {
+		for _, series := range family.GetMetric() {
+			for _, label := range series.GetLabel() {
+				if label.GetName() == name {
+					values = append(values, label.GetValue())
+				}
+			}
+		}
+	}
+	return values
 }
 
 // value returns the sum of a counter's or gauge's series.

@@ -52,18 +52,40 @@ func TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels(t *testing.T) {
 	})
 }
 
-// plainMetrics returns the metrics that the manual does not mark as the plugin's or the outbox's.
+// Prometheus can put a quantile anywhere in its bucket.
+func TestQuantilesAreWithinAFactorOfTwoUpToFiveMinutes(t *testing.T) {
+	run(t, concurrency(4, 0), func(s *service) {
+		s.shard.Add(0, events(healthy, 1, 1)...)
+		s.shard.Wait()
+		histograms := 0
+		for _, family := range must(s.registry.Gather())(s) {
+			buckets := family.GetMetric()[0].GetHistogram().GetBucket()
+			if len(buckets) == 0 {
+				continue
+			}
+			histograms++
+			covered := 0.0025
+			for _, bucket := range buckets {
+				if bucket.GetUpperBound() <= 2*covered {
+					covered = bucket.GetUpperBound()
+				}
+			}
+			require.Greater(s, covered, 300.0, family.GetName())
+		}
+		require.Equal(s, 2, histograms)
+	})
+}
+
+// plainMetrics returns the metrics that the manual lists for the plain middlewares without an outbox.
 func plainMetrics(t *testing.T) (names []string) {
 	t.Helper()
 	tableRow := regexp.MustCompile("(?m)^\\| `((?:idempotent|messaging)_\\w+)`.*")
 	for section := range strings.SplitSeq(manual.Read(t, "../../docs/operations/metrics.md"), "\n## ") {
-		if strings.Contains(section, "These metrics need the plugin or an outbox") {
+		if strings.Contains(section, "These metrics need an outbox") {
 			continue
 		}
 		for _, row := range tableRow.FindAllStringSubmatch(section, -1) {
-			if !strings.Contains(row[0], "Plugin only") {
-				names = append(names, row[1])
-			}
+			names = append(names, row[1])
 		}
 	}
 	require.Contains(t, names, expiredMetric)
