@@ -15,7 +15,7 @@ import (
 )
 
 // BenchmarkBadDay measures failures on Kafka and PostgreSQL with default settings. Run it with -benchtime 1x.
-// docs/plugin/performance.md describes each row.
+// README.md describes each row.
 func BenchmarkBadDay(b *testing.B) {
 	b.Run("failing-single", func(b *testing.B) { failingTraffic(b, 0) })
 	b.Run("failing-groups", func(b *testing.B) { failingTraffic(b, 50) })

@@ -23,9 +23,12 @@ var (
 	readmePlaces = []place{{"distant", time.Millisecond, 4, 2000}, {"loopback", 0, defaultShards, concurrentBacklog}}
 )
 
-// concurrentBacklog is for set-ups that run 16 entities at once, or share transactions. They would finish the distant
-// place's backlog too soon to be timed by polling.
+// concurrentBacklog is for set-ups that run 16 entities at once. They would finish the distant place's backlog too soon
+// to be timed by polling.
 const concurrentBacklog = 6000
+
+// readmeGroupsBacklog makes a run in shared transactions last about as long as the others.
+const readmeGroupsBacklog = 12_000
 
 // BenchmarkReadme measures the README's set-up with and without Concurrency. Each is compared with hand-written code that
 // runs as many events at once, reads the same Kafka topic, and also records keys and versions. The plugin's Groups makes
@@ -46,7 +49,10 @@ func BenchmarkReadme(b *testing.B) {
 			short, long := kafkaBacklog(b, place.partitions, place.backlog), kafkaBacklog(b, place.partitions, concurrentBacklog)
 			compare(b, func(config workload.Config) func() float64 {
 				config.Distance = place.distance
-				if config.Concurrency > 0 || config.Groups > 0 {
+				if config.Groups > 0 {
+					return draining(b, kafkaBacklog(b, place.partitions, readmeGroupsBacklog), config)
+				}
+				if config.Concurrency > 0 {
 					return draining(b, long, config)
 				}
 				return draining(b, short, config)
