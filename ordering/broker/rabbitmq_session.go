@@ -152,7 +152,8 @@ func (s *rabbitSession) lock(ctx context.Context, name string) error {
 			break
 		}
 		if time.Since(start) > settleTime || !async.Pause(ctx, 10*settlePause) {
-			return errors.New("another listing or repair is running: wait until it has ended")
+			return errors.New("another listing or repair is running: wait until it has ended; if its RabbitMQ node has " +
+				"died, its lock stays until that node returns")
 		}
 	}
 	return nil

@@ -95,7 +95,7 @@ func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
 		r.fill()
 		for range r.poisonQueue().List(r.Context(), only("1")) {
-			require.Contains(r, r.poisonedFails("list"), "another listing or repair is running")
+			require.Regexp(r, "another listing or repair is running.*until that node returns", r.poisonedFails("list"))
 		}
 		testdb.Must(r.channel().Consume(r.reader(r.poisonTopic).Queue, "", false, false, false, false, nil))(r)
 		require.Contains(r, r.poisonedFails("list"), "it has a consumer")
