@@ -7,7 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -15,9 +14,13 @@ import (
 const (
 	// turnPatience is how long the retry of a deadlock's victim may keep the other victims waiting. It starts anew with
 	// each further victim, up to longestTurn: the retry then probably waits for the locks of transactions that are
-	// deadlocked, and releasing the queue would add to those.
+	// deadlocked, and another retry would add to those.
 	turnPatience = 5 * time.Second
 	longestTurn  = 15 * time.Second
+
+	// See [victimQueue.patienceWith].
+	patienceHalfLife = 10 * time.Second
+	longWait         = 50 * time.Second
 
 	// doubtfulTimeouts is how many of a message's doubtful timeouts are excused in an hour. See [victim.excuse].
 	doubtfulTimeouts = 2
@@ -47,40 +50,72 @@ func WithDeadlockWatcher(claim Claim, watcher DeadlockWatcher) Claim {
 type victimQueues struct {
 	doubts quiet.Rate // by handler and key
 
-	mu        sync.Mutex // It also guards each queue's overdue and moved.
+	mu        sync.Mutex // It also guards each queue's fields.
 	byHandler map[string]*victimQueue
 }
 
-// victimQueue lets a handler's victims retry one at a time, in the order of their arrival.
+// victimQueue lets a handler's victims retry one at a time, in the order of their arrival. A victim whose turn is overdue
+// runs on without it, which admits one more. Admitting all of them would begin the deadlocks anew.
 type victimQueue struct {
-	turn chan struct{} // It is full while a victim has the turn.
+	turn    chan struct{} // It is full while a victim has the turn.
+	holder  *victim       // of the turn, or nil
+	moved   time.Time     // when the holder's last retry began
+	overdue *time.Timer   // takes the turn from the holder
 
-	// dissolved is closed when the turn has stopped moving. All waiting victims then retry at once, and later ones form a
-	// new queue.
-	dissolved chan struct{}
-	overdue   *time.Timer // closes dissolved
-	moved     time.Time   // when the last retry with the turn began
+	lastDeadlock      time.Time
+	lastRetryDeadlock time.Time // that of a victim which had had a turn
 }
 
-// join returns the queue for a handler's new victim.
-func (v *victimQueues) join(handler string) *victimQueue {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	queue := v.byHandler[handler]
-	if queue == nil || async.IsClosed(queue.dissolved) {
-		queue = &victimQueue{turn: make(chan struct{}, 1), dissolved: make(chan struct{}), moved: time.Now()}
-		queue.overdue = time.AfterFunc(turnPatience, sync.OnceFunc(func() { close(queue.dissolved) }))
-		v.byHandler[handler] = queue
+// patienceWith returns the length of a turn that begins now, for a victim that has queued since the given time.
+//
+// Without further deadlocks, a queue that hardly moves has victims that are slow or hang. Turns then get shorter, so that 64
+// victims begin within a minute. The deadlocks of new messages can prevent that for ever, so after a long wait only those
+// of retries are a reason to keep taking turns.
+func (q *victimQueue) patienceWith(queued time.Time) time.Duration {
+	if min(time.Since(queued), time.Since(q.lastRetryDeadlock)) > longWait {
+		return 0
 	}
-	queue.overdue.Reset(min(turnPatience, longestTurn-time.Since(queue.moved)))
-	return queue
+	return turnPatience >> (time.Since(q.lastDeadlock) / patienceHalfLife)
 }
 
-func (v *victimQueues) noteMove(queue *victimQueue) {
+// join notes a deadlock. It returns the queue of the victim's handler, and whether the victim still has the turn.
+func (v *victimQueues) join(who *victim) (_ *victimQueue, hasTurn bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	queue.moved = time.Now()
-	queue.overdue.Reset(turnPatience)
+	queue, now := v.byHandler[who.claim.Handler], time.Now()
+	if queue == nil {
+		queue = &victimQueue{turn: make(chan struct{}, 1)}
+		v.byHandler[who.claim.Handler] = queue
+	}
+	if queue.lastDeadlock = now; who.turnOf != nil {
+		queue.lastRetryDeadlock = now
+	}
+	if queue.holder == who {
+		queue.moved = now
+	}
+	if queue.holder != nil {
+		queue.overdue.Reset(min(turnPatience, longestTurn-now.Sub(queue.moved)))
+	}
+	return queue, queue.holder == who
+}
+
+// beginTurn is called by the victim that has filled the queue's channel.
+func (v *victimQueues) beginTurn(queue *victimQueue, who *victim) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	who.turnOf, queue.holder, queue.moved = queue, who, time.Now()
+	queue.overdue = time.AfterFunc(queue.patienceWith(who.resumed), func() { v.endTurn(queue, who) })
+}
+
+// endTurn admits the next victim, unless this one has lost the turn already.
+func (v *victimQueues) endTurn(queue *victimQueue, who *victim) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if queue.holder == who {
+		queue.holder = nil
+		queue.overdue.Stop()
+		<-queue.turn
+	}
 }
 
 // victim is what deadlocks have done to one call of [Store.process].
@@ -91,9 +126,9 @@ type victim struct {
 	freeSlot func() // of the slot that it has had last
 
 	deadlock error     // the last one, or nil
-	resumed  time.Time // when the wait after that ended
+	resumed  time.Time // when the wait after that ended; until then, when it began
 
-	turnOf *victimQueue // nil unless it has a turn
+	turnOf *victimQueue // nil unless it has had a turn
 }
 
 // note takes the error of a transaction, and reports whether it is a deadlock that the store deals with.
@@ -104,7 +139,7 @@ func (v *victim) note(err error) bool {
 	if watcher := v.claim.watcher; watcher != nil {
 		watcher.Deadlocked(err)
 	}
-	if hasRetryMark(err) {
+	if HasRetryMark(err) {
 		return false
 	}
 	v.deadlock, v.resumed = err, time.Now()
@@ -114,14 +149,13 @@ func (v *victim) note(err error) bool {
 // awaitTurn returns nil when the victim may retry, and has a slot for that. It keeps its turn through further deadlocks.
 func (v *victim) awaitTurn(ctx context.Context) error {
 	defer func() { v.resumed = time.Now() }()
-	queue := v.store.victims.join(v.claim.Handler)
-	if queue == v.turnOf {
-		v.takeTurn(queue)
+	queue, hasTurn := v.store.victims.join(v)
+	if hasTurn {
 		return nil
 	}
 	select {
 	case queue.turn <- struct{}{}:
-		v.takeTurn(queue)
+		v.store.victims.beginTurn(queue, v)
 		return nil
 	default:
 	}
@@ -135,8 +169,7 @@ func (v *victim) awaitTurn(ctx context.Context) error {
 	}
 	select {
 	case queue.turn <- struct{}{}:
-		v.takeTurn(queue)
-	case <-queue.dissolved:
+		v.store.victims.beginTurn(queue, v)
 	case <-released:
 		return fmt.Errorf("%w: %w", ErrUnavailable, v.deadlock)
 	case <-closing:
@@ -151,18 +184,13 @@ func (v *victim) awaitTurn(ctx context.Context) error {
 	return err
 }
 
-func (v *victim) takeTurn(queue *victimQueue) {
-	v.turnOf = queue
-	v.store.victims.noteMove(queue)
-}
-
 // leave passes the turn on, and frees the slot. Without a deadlock the slot is left to the caller, whose [Chain] may keep it.
 func (v *victim) leave() {
 	if v.deadlock != nil {
 		v.freeSlot()
 	}
 	if v.turnOf != nil {
-		<-v.turnOf.turn
+		v.store.victims.endTurn(v.turnOf, v)
 	}
 }
 

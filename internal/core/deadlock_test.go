@@ -78,23 +78,50 @@ func (r *victimRig) wantRetriesAt(seconds ...int) {
 func TestDeadlockVictimsRetryInTurnAndLeaveTheirSlotsToOtherHandlers(t *testing.T) {
 	withVictims(t, 3, func(r *victimRig) {
 		for range 5 {
-			r.add("stock", 4*time.Second)
+			r.add("stock", 3*time.Second)
 		}
 		r.add("mail", time.Second)
-		r.wantRetriesAt(0, 4, 8, 12, 16, 0)
+		r.wantRetriesAt(0, 3, 6, 9, 12, 0)
 	})
 }
 
-func TestDeadlockVictimThatHangsReleasesTheQueue(t *testing.T) {
+func TestDeadlockVictimThatHangsAdmitsOneMore(t *testing.T) {
 	withVictims(t, 4, func(r *victimRig) {
 		r.add("stock", time.Hour)
 		r.add("stock", time.Hour)
 		r.add("stock", time.Second)
-		time.Sleep(10 * time.Second)
-		r.add("stock", time.Second) // Later victims take turns again.
 		r.add("stock", time.Second)
-		r.wantRetriesAt(0, 5, 5, 10, 11)
+		time.Sleep(time.Minute)
+		r.add("stock", 4*time.Second) // Later victims get a whole turn again.
+		r.add("stock", time.Second)
+		r.wantRetriesAt(0, 5, 10, 11, 60, 64)
 	})
+}
+
+func TestLastOf64SlowDeadlockVictimsWaitsAboutAMinute(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		takes                 time.Duration
+		laterVictims, seconds int
+	}{
+		"slow":                     {takes: 4 * time.Second, seconds: 60},
+		"hanging":                  {takes: time.Hour, seconds: 60},
+		"beside further deadlocks": {takes: time.Hour, laterVictims: 25, seconds: 70},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withVictims(t, 66, func(r *victimRig) {
+				for range 64 {
+					r.add("stock", test.takes)
+				}
+				for range test.laterVictims {
+					time.Sleep(4 * time.Second)
+					r.add("stock", 0)
+				}
+				r.running.Wait()
+				assert.LessOrEqual(r, *r.retries[63], test.seconds)
+			})
+		})
+	}
 }
 
 func TestFurtherDeadlocksProlongATurnUpToALimit(t *testing.T) {
@@ -104,7 +131,7 @@ func TestFurtherDeadlocksProlongATurnUpToALimit(t *testing.T) {
 			time.Sleep(4 * time.Second)
 			r.add("stock", time.Second)
 		}
-		r.wantRetriesAt(0, 15, 15, 15)
+		r.wantRetriesAt(0, 15, 16, 17)
 	})
 }
 
@@ -140,6 +167,19 @@ func TestHeldMessageQueuesAfterADeadlock(t *testing.T) {
 		assert.True(r, must(r.store.Process(r.Context(), held, afterDeadlock(nothing)))(r))
 		r.add("mail", 0)
 		r.wantRetriesAt(0, 3)
+	})
+}
+
+func TestProcessOutlastsTenLockTimeouts(t *testing.T) {
+	withVictims(t, 1, func(r *victimRig) {
+		calls := 0
+		assert.True(r, must(r.store.Process(r.Context(), claimOf("locked"), func(context.Context, *core.Tx) error {
+			if calls++; calls > 10 {
+				return nil
+			}
+			time.Sleep(50 * time.Second)
+			return &pgconn.PgError{Code: "55P03"}
+		}))(r))
 	})
 }
 

@@ -75,9 +75,12 @@ func (p *Policy) combineClaim() {
 
 // claimFor returns the claim of a job that runs alone, with all that can share its statement.
 func (e *Executor) claimFor(job *Job) core.Claim {
-	policy := e.Policy
+	policy, claim := e.Policy, job.claim
+	if job.CanWait {
+		claim = core.WithLockWait(claim, &job.lockWait)
+	}
 	if job.Held != nil || policy.combinedClaim == nil {
-		return job.claim
+		return claim
 	}
 	var guardArgs []any
 	if policy.guardArgs != nil && job.breaker.refusal == nil {
@@ -85,7 +88,7 @@ func (e *Executor) claimFor(job *Job) core.Claim {
 			guardArgs = args
 		}
 	}
-	return policy.combinedClaim.Of(job.claim, e.waiterOf(job), guardArgs)
+	return policy.combinedClaim.Of(claim, e.waiterOf(job), guardArgs)
 }
 
 // The jobs of a chain pass the middlewares together and run one by one, so a deadline that a middleware has set runs

@@ -53,6 +53,9 @@ func LockTimeout(err error) bool {
 	})
 }
 
+// Locked is [LockTimeout] without statement timeouts, which a slow statement also meets.
+func Locked(err error) bool { return LockTimeout(err) && Transient(err) }
+
 // ReadOnly reports whether err says that the server, or a transaction, takes no writes.
 func ReadOnly(err error) bool {
 	return walk(err, func(state string, number uint16, _ int) bool {

@@ -53,6 +53,9 @@ var shopConfigs = []shopConfig{
 	{name: "two-without", instances: 2, pool: 20},
 	{name: "two-with", instances: 2, pool: 20, concurrency: 16},
 	{name: "two-sorted", instances: 2, pool: 20, concurrency: 16, sortsWrites: true},
+	{name: "three-without", instances: 3, pool: 20},
+	{name: "three-with", instances: 3, pool: 20, concurrency: 16},
+	{name: "three-sorted", instances: 3, pool: 20, concurrency: 16, sortsWrites: true},
 	{name: "second-handler", instances: 1, pool: 4, concurrency: 16, hasSecondHandler: true},
 }
 
@@ -264,7 +267,7 @@ func (s *shop) send(to *feed, orders ...basket) time.Time {
 }
 
 // awaitAssignment sends empty orders until each instance has partitions. Otherwise the first instance would take the
-// whole backlog before the second has joined.
+// whole backlog before the others have joined.
 func (s *shop) awaitAssignment(f *feed) {
 	began := time.Now()
 	for instance := range f.hasWorked {
