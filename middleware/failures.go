@@ -35,6 +35,7 @@ const warnMissedQueue = "watermill-amqp's publisher misses the queue of the pois
 //
 // A message waits unacked, and uses up no attempt:
 //   - while the database or the poison queue is unavailable, or the set-up is refused;
+//   - after the database's lock timeout, which must be well below the attempt's timeout;
 //   - after an error that wraps [deduplicator.ErrUnavailable];
 //   - after the error of an open gobreaker, as from Watermill's CircuitBreaker, unless it is marked as Permanent;
 //   - after a failure of a Requeuer or of a handler of poisonTopic, and after a Forwarder's unless that is permanent.

@@ -69,6 +69,28 @@ func TestWaitLineCountsTheMessagesAndListsTheTenLongestWaitingEntities(t *testin
 	})
 }
 
+func TestWaitLineCountsOnlyItsOwnHandlersMessages(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "two handlers", func(r *failureRig) {
+		waiting := map[string]int{"stock": 2, "mail": 3}
+		r.router.AddMiddleware(r.handling(), r.concurrency(4))
+		for handler, n := range waiting {
+			broker := aheadtest.New(1)
+			broker.Add(0, eventsOfOrders(handler, n)...)
+			r.router.AddConsumerHandler(handler, "orders", broker, failsWith(errShipping))
+		}
+		r.run(r.router)
+		time.Sleep(90 * time.Second)
+		lines := r.lines("Message waits")
+		wantEqual(r, 4, len(lines))
+		for _, line := range lines[2:] {
+			handler := fmt.Sprint(line.Fields["handler"])
+			wantFields(r, line, map[string]string{"waiting": fmt.Sprint(waiting[handler])})
+			wantEqual(r, waiting[handler], strings.Count(fmt.Sprint(line.Fields["longest_waiting"]), handler))
+		}
+	})
+}
+
 func TestWaitLineBlamesTheDatabaseOnlyForItsOwnOutage(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
 		r.start(failsWith(errShipping), chain{r.handling()}, protection)
@@ -237,6 +259,32 @@ func TestHighShareOfDuplicatesIsLoggedOnceAnHour(t *testing.T) {
 		time.Sleep(61 * time.Minute)
 		wantEqual(r, 2, send(100))
 	})
+}
+
+func TestHighShareOfStaleEventsIsLoggedOnceAnHour(t *testing.T) {
+	t.Parallel()
+	for name, isDeduplicated := range map[string]bool{"with deduplication": true, "alone": false} {
+		virtualFailures(t, name, func(r *failureRig) {
+			log := &infoLog{Recorder: r.log, title: "Many events are dropped as stale"}
+			all := chain{r.handling()}
+			if isDeduplicated {
+				all = append(all, must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r))
+			}
+			r.start(effect, all, chain{must(middleware.NewStaleRejection(r.store, byOrder, orderVersion, middleware.Logger(log)))(r)})
+			sendVersions := func(first, n int) int32 {
+				for i := range n {
+					r.shard.Add(0, orderEvent(watermill.NewShortUUID(), "a", fmt.Sprint(first+i)))
+				}
+				r.shard.Wait()
+				return log.lines.Load()
+			}
+			sendVersions(1000, 90)
+			wantEqual(r, 0, sendVersions(990, 10))
+			wantEqual(r, 1, sendVersions(1, 200))
+			time.Sleep(61 * time.Minute)
+			wantEqual(r, 2, sendVersions(201, 100))
+		})
+	}
 }
 
 // infoLog also counts the info lines with a title.

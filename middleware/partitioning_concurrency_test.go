@@ -14,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
@@ -386,5 +387,56 @@ func TestSecondPartitioningWarnsThatConcurrencyIgnoresItsEntity(t *testing.T) {
 		r.start(failsWith(nil), chain{r.handling(), r.concurrency(4), second})
 		r.sendAll("good", 3)
 		wantEqual(r, 1, r.warnings("can reorder"))
+	})
+}
+
+var errMissingParent = &pgconn.PgError{Code: "23503", Message: "violates foreign key constraint"}
+
+func TestMissingParentGetsARoundOfRetriesThatDoNotCount(t *testing.T) {
+	t.Parallel()
+	missing := errMissingParent
+	concurrent := func(r *failureRig) chain { return chain{r.handling(), r.concurrency(4)} }
+	for name, test := range map[string]struct {
+		setUp              func(r *failureRig) chain
+		err                error
+		uncounted, counted int
+	}{
+		"Concurrency":    {concurrent, missing, 5, 6},
+		"rewritten":      {func(r *failureRig) chain { return append(concurrent(r), rewriteError) }, missing, 5, 6},
+		"inner deadline": {func(r *failureRig) chain { return append(concurrent(r), watermillmw.Timeout(time.Hour)) }, missing, 5, 6},
+		"outer deadline": {func(r *failureRig) chain { return append(chain{watermillmw.Timeout(time.Hour)}, concurrent(r)...) }, missing, 0, 6},
+		"no Concurrency": {func(r *failureRig) chain { return chain{r.handling(), r.partitioning()} }, missing, 0, 6},
+		"one attempt":    {func(r *failureRig) chain { return chain{r.handling(singleAttempt), r.concurrency(4)} }, missing, 0, 1},
+		"Permanent":      {concurrent, middleware.Permanent(missing), 0, 1},
+		"RetryAfter":     {concurrent, middleware.RetryAfter(missing, time.Second), 0, 6},
+		"RestHandler":    {concurrent, middleware.RestHandler(missing, time.Second), 0, 6},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(failsWith(test.err), test.setUp(r), chain{r.deduplication()})
+			r.send("1", time.Minute)
+			r.wantOutcome(0, "1")
+			wantEqual(r, test.uncounted+test.counted, int(r.calls.Load()))
+			wantEqual(r, min(test.uncounted, 1), len(r.lines("Parent row is missing, and the message is retried")))
+			wantEqual(r, test.counted, len(r.lines("Message failed")))
+			for i, line := range r.lines("Message failed") {
+				wantFields(r, line, map[string]string{"attempt": fmt.Sprint(i + 1)})
+			}
+		})
+	}
+}
+
+func TestRetrySlotsGoOutInTheOrderOfTheFirstFailure(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "missing parents", func(r *failureRig) {
+		r.start(failsWith(errMissingParent), chain{r.handling(), r.concurrency(1)})
+		for i := 10; i < 30; i++ {
+			r.shard.Add(0, orderEvent(fmt.Sprint(i), fmt.Sprint(i), "1"))
+			time.Sleep(time.Millisecond)
+		}
+		r.shard.Wait()
+		// The first ones can get the slot while the others are still in their uncounted round.
+		if later := r.poisoned.ids()[3:]; !slices.IsSorted(later) {
+			r.Errorf("slots go out in another order: %v", later)
+		}
 	})
 }

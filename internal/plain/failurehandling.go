@@ -13,6 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -70,6 +71,7 @@ type FailureHandling struct {
 	Recover func(*error)
 
 	waits          waitList
+	missingParents quiet.Rate  // by handler
 	sawOpenBreaker atomic.Bool // See [try.hasMetOpenBreaker].
 }
 

@@ -33,8 +33,9 @@ type try struct {
 	context.Context //nolint:containedctx // It is a context.
 	*delivery
 
-	number int
-	ended  atomic.Bool
+	number       int
+	hasFreeRetry bool // See [try.getsFreeRetry].
+	ended        atomic.Bool
 
 	transactionErr atomic.Pointer[error] // From deduplication, stale rejection or the plugin.
 	otherErr       atomic.Pointer[error] // From the innermost of the library's middlewares outside the transaction.
@@ -144,12 +145,13 @@ func (t *try) logFailure(err error) watermill.LogFields {
 
 // verdict is what a failed attempt means for its message.
 type verdict struct {
-	waitsFor     waitReason          // If it is notWaiting, the attempt counts.
-	source       executor.WaitSource // It is set only for waitUnavailable.
-	isPermanent  bool
-	delay        time.Duration // What RetryAfter or RestHandler has asked for.
-	isBadData    bool          // The error is about this message's data, so other messages will probably succeed.
-	restsHandler bool
+	waitsFor      waitReason          // If it is notWaiting, the attempt counts, unless it gets a free retry.
+	source        executor.WaitSource // It is set only for waitUnavailable.
+	isPermanent   bool
+	delay         time.Duration // What RetryAfter or RestHandler has asked for.
+	isBadData     bool          // The error is about this message's data, so other messages will probably succeed.
+	restsHandler  bool
+	getsFreeRetry bool
 }
 
 // judge decides by the error that has come back, and by the one that the library's later middlewares had returned.
@@ -161,6 +163,7 @@ func (t *try) judge(returned error) verdict {
 	v.restsHandler = executor.Wraps[*executor.RestError](err)
 	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
 	v.isBadData = asked.Class == scheduler.Data && !sqldb.MissingParent(err)
+	v.getsFreeRetry = t.getsFreeRetry(err)
 	isLate := executor.Wraps[*lateError](err)
 	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
 	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate
@@ -181,6 +184,18 @@ func (t *try) judge(returned error) verdict {
 		v.waitsFor = waitFailure
 	}
 	return v
+}
+
+// getsFreeRetry reports whether the attempt is repeated without counting, and without a retry slot. A message whose parent
+// row is missing gets one round of such retries. The parent's own message may be retrying too, and would otherwise queue for
+// a slot while its children use up their attempts. The try may be nil.
+//
+// A message with a deadline gets none, because it could expire before any attempt counts.
+func (t *try) getsFreeRetry(err error) bool {
+	if t == nil || !t.hasFreeRetry || !t.isConcurrent.Load() || hasDeadline(t) || t.Err() != nil {
+		return false
+	}
+	return sqldb.MissingParent(err) && !IsPermanent(err) && !core.HasRetryMark(err)
 }
 
 // hasMetOpenBreaker also recognizes a breaker before the transaction whose error a middleware has rewritten. That breaker

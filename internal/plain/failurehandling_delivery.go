@@ -11,12 +11,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cenkalti/backoff/v5"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -78,8 +76,10 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 	if ctx.Err() != nil { // Its time has passed in the subscriber, which is no failure.
 		return nil, false
 	}
-	for number, delay := 1, d.Backoff; d.takePlace(ctx); {
-		t, began := &try{Context: ctx, delivery: d, number: number}, time.Now()
+	counted, free := round{backoff: d.Backoff}, round{backoff: d.Backoff}
+	for d.takePlace(ctx) {
+		t := &try{Context: ctx, delivery: d, number: counted.retries + 1, hasFreeRetry: free.retries+1 < d.Attempts}
+		began := time.Now()
 		outputs, err := t.call()
 		if err == nil {
 			if t.isCompleted() {
@@ -96,21 +96,37 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 			continue
 		}
 		d.setWaiting(notWaiting)
-		fields := t.logFailure(err)
-		mayRetry := !v.isPermanent && number < d.Attempts
-		if mayRetry && d.pause(ctx, max(async.Jitter(delay), v.delay), beforeRetry) {
-			number, delay = number+1, min(3*delay, scheduler.MaxImmediateBackoff)
+		if v.getsFreeRetry {
+			if d.logMissingParent(err); !d.pause(ctx, free.next(), beforeFreeRetry) {
+				return nil, false
+			}
 			continue
 		}
-		// A HandlerTimeout starts anew after each pause, but a wait uses up part of an ack deadline.
-		hasWaited := d.lastPause > 0 || d.hasQueued || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
-		wasCutShort := hasWaited && errors.Is(executor.Cause(ctx), context.DeadlineExceeded)
-		if !v.isPermanent && (isEnding(ctx) || wasCutShort) {
+		fields := t.logFailure(err)
+		mayRetry := !v.isPermanent && t.number < d.Attempts
+		if mayRetry && d.pause(ctx, max(counted.next(), v.delay), beforeRetry) {
+			continue
+		}
+		if !v.isPermanent && (isEnding(ctx) || d.wasCutShort(ctx)) {
 			return nil, false
 		}
 		return nil, d.poison(ctx, err, fields)
 	}
 	return nil, false
+}
+
+// wasCutShort reports whether a deadline has passed of which a wait had used up a part. That happens to an ack deadline,
+// whereas a HandlerTimeout starts anew after each pause.
+func (d *delivery) wasCutShort(ctx context.Context) bool {
+	hasWaited := d.lastPause > 0 || d.hasQueued || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
+	return hasWaited && errors.Is(executor.Cause(ctx), context.DeadlineExceeded)
+}
+
+// logMissingParent writes one line a minute for a handler's free retries, of which a healthy backlog can have thousands.
+func (d *delivery) logMissingParent(err error) {
+	if d.missingParents.Allow(d.handler) {
+		d.Logger.Error("Parent row is missing, and the message is retried", text.Loggable(err), d.fields())
+	}
 }
 
 // poison reports whether the dead letter is stored. It keeps trying until the delivery ends.
@@ -130,7 +146,7 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 			return false
 		}
 	}
-	d.notePoisoned()
+	d.restSlot()
 	topic := d.PoisonQueue.Topic
 	for _, observer := range d.Observers {
 		observer.Poisoned(d.arrived.Context(), topic, cause)

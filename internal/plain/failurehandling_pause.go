@@ -6,6 +6,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 )
 
 // slowAttempt is the duration from which an attempt counts as a call that hangs.
@@ -17,8 +18,22 @@ type pauseKind int
 const (
 	beforeRetry      pauseKind = iota // an attempt, after one that has counted
 	beforeProbe                       // an attempt of a message that waits
+	beforeFreeRetry                   // an attempt, after one that has lacked a parent row and has not counted
 	beforeDeadLetter                  // a publish to the poison queue
 )
+
+// round is a message's position in a series of growing backoffs.
+type round struct {
+	retries int           // how many it has had
+	backoff time.Duration // before the next one, without jitter
+}
+
+// next counts a retry, and returns the pause before it.
+func (r *round) next() time.Duration {
+	pause := async.Jitter(r.backoff)
+	r.retries, r.backoff = r.retries+1, min(3*r.backoff, scheduler.MaxImmediateBackoff)
+	return pause
+}
 
 // pacer decides what a delivery holds between its attempts: its place, a retry slot, a permit, or nothing. Package
 // prefetch explains these. Without the option Concurrency, places and slots have no limit, so only the pauses remain.
@@ -42,6 +57,9 @@ func (p *pacer) takePlace(ctx context.Context) bool {
 
 // noteFailure records how an attempt has ended, and how long it took.
 func (p *pacer) noteFailure(ctx context.Context, v verdict, took time.Duration) {
+	if hasStoppedWaiting := p.verdict.waitsFor != notWaiting && v.waitsFor == notWaiting; hasStoppedWaiting {
+		p.freeSlot(0) // It was a probe slot.
+	}
 	p.verdict = v
 	p.place.NoteFailure()
 	switch {
@@ -58,6 +76,9 @@ func (p *pacer) pause(ctx context.Context, length time.Duration, kind pauseKind)
 	end := time.Now().Add(length)
 	switch {
 	case p.place == nil, p.verdict.restsHandler:
+	case kind == beforeFreeRetry:
+		p.place.Leave()
+		p.restSlot()
 	case p.hasPermit, p.verdict.isBadData:
 		p.place.Leave()
 	case p.verdict.delay > 0, hasDeadline(ctx): // The first throttles the handler, and the second would expire in a queue.
@@ -87,7 +108,11 @@ func (p *pacer) pauseInSlot(ctx context.Context, end time.Time, kind pauseKind) 
 
 // queueForSlot returns when the message has a permit, or has a slot and its pause has ended.
 func (p *pacer) queueForSlot(ctx context.Context, end time.Time, kind pauseKind) {
-	p.slot = p.place.RequestSlot()
+	if kind == beforeProbe {
+		p.slot = p.place.RequestProbeSlot()
+	} else {
+		p.slot = p.place.RequestSlot()
+	}
 	if began := time.Now(); !async.IsClosed(p.slot.Granted()) {
 		if await(ctx, p.slot.Granted(), p.place.Permits()) {
 			p.usePermit()
@@ -112,9 +137,12 @@ func (p *pacer) usePermit() {
 	p.leave()
 }
 
-// notePoisoned frees the slot only after the backoff that the message has not spent in it. Otherwise a long queue, whose
+// restSlot frees the slot only after the backoff that the message has not spent in it. Otherwise a long queue, whose
 // backoffs have all passed, would be poisoned in one go.
-func (p *pacer) notePoisoned() { p.freeSlot(p.queuedBackoff) }
+func (p *pacer) restSlot() {
+	p.freeSlot(p.queuedBackoff)
+	p.queuedBackoff = 0
+}
 
 // leave frees the place and the slot.
 func (p *pacer) leave() {

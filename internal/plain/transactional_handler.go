@@ -39,14 +39,14 @@ type handler struct {
 	workers  *executor.WorkerSample
 	waits    quiet.Rate
 
-	duplicates duplicateShare
+	drops dropShare
 
 	startLine, publisherCheck sync.Once
 }
 
 func (t *Transactional) newHandler(route routerbind.Route) *handler {
 	h := &handler{Transactional: t, checks: checks{rate: quiet.Rate{Window: checkInterval}}}
-	h.checks.cleaning.Window, h.duplicates.log.Window = time.Hour, time.Hour
+	h.checks.cleaning.Window, h.drops.log.Window = time.Hour, time.Hour
 	h.executor = &executor.Executor{
 		Policy:  t.Policy,
 		Route:   route,
@@ -227,8 +227,9 @@ func (h *handler) attempt(
 	if c.lane != nil {
 		c.job.NameEntity(&c.lane.entity.id)
 	}
+	c.job.CanWait = tryOf(c) != nil
 	result = h.executor.Execute(c, []*executor.Job{c.job}, new(scheduler.Stats))[0]
-	h.countDuplicates(result.Status)
+	h.countDrops(result.Status)
 	if status := c.httpStatus.Load(); status != nil {
 		status.Set(msg, result.Status.IsDurable())
 	}
@@ -281,6 +282,8 @@ func (h *handler) logError(c *call, result executor.Result, err error) {
 	case !IsPoison(err):
 		h.logWait(c, err, fields)
 		return
+	case tryOf(c).getsFreeRetry(err): // The FailureHandling logs these itself.
+		return
 	}
 	fields["reason"], _ = observation(result, err)
 	fields["attempt"] = h.failures.count(c.job.Message, 1).attempts
@@ -296,28 +299,40 @@ func (h *handler) logWait(ctx context.Context, err error, fields watermill.LogFi
 	}
 }
 
-// duplicateShare counts the duplicates in each sample of a handler's finished messages.
-type duplicateShare struct {
-	finished, duplicates atomic.Int64
-	log                  quiet.Rate
+// dropShare counts the dropped events in each sample of a handler's finished messages.
+type dropShare struct {
+	finished, duplicates, stale atomic.Int64
+	log                         quiet.Rate
 }
 
-// countDuplicates logs a high share of duplicates, which is the only sign of two mistakes that lose effects.
-func (h *handler) countDuplicates(status executor.Status) {
-	const sample = 100
-	share := &h.duplicates
-	if status == executor.Duplicate {
-		share.duplicates.Add(1)
+const (
+	dropSample = 100
+
+	hintDuplicates = "a replay or a redelivery is harmless. But effects are missing if a projection is being rebuilt while " +
+		"its keys remain, or if two services share this handler's name: see docs/operations/troubleshooting.md"
+	hintStale = "old events are harmless. But new ones are lost if the producer's versions have started again, have " +
+		"changed their unit, or do not grow: see docs/operations/stale-events.md"
+)
+
+// countDrops logs a high share of duplicates or of stale events, which is the only sign of some mistakes that lose effects.
+func (h *handler) countDrops(status executor.Status) {
+	switch status {
+	case executor.Duplicate:
+		h.drops.duplicates.Add(1)
+	case executor.Stale:
+		h.drops.stale.Add(1)
 	}
-	if !status.IsDurable() || share.finished.Add(1)%sample != 0 {
-		return
+	if status.IsDurable() && h.drops.finished.Add(1)%dropSample == 0 {
+		h.logDrops("Many events are dropped as duplicates", "duplicates", h.drops.duplicates.Swap(0), hintDuplicates)
+		h.logDrops("Many events are dropped as stale", "stale", h.drops.stale.Swap(0), hintStale)
 	}
-	if n := min(share.duplicates.Swap(0), sample); n >= sample/2 && share.log.Allow("") {
-		h.Logger.Info("Many events are dropped as duplicates", watermill.LogFields{
+}
+
+func (h *handler) logDrops(title, field string, count int64, hint string) {
+	if count >= dropSample/2 && h.drops.log.Allow(title) {
+		h.Logger.Info(title, watermill.LogFields{
 			"handler": h.executor.Route.Handler, "topic": h.executor.Route.SubscribeTopic,
-			"duplicates": fmt.Sprintf("%d of the last %d", n, sample),
-			"hint": "a replay or a redelivery is harmless. But effects are missing if a projection is being rebuilt while " +
-				"its keys remain, or if two services share this handler's name: see docs/operations/troubleshooting.md",
+			field: fmt.Sprintf("%d of the last %d", min(count, dropSample), dropSample), "hint": hint,
 		})
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -42,13 +43,14 @@ func TestConcurrencyKeepsItsRulesUnderRandomFaults(t *testing.T) {
 
 // What an attempt can meet.
 var (
-	errAPI         = errors.New("the API has failed")
-	errData  error = &json.SyntaxError{}
-	errRest        = middleware.RestHandler(errData, time.Second)
-	errLater       = middleware.RetryAfter(errAPI, time.Second)
-	errWait        = deduplicator.ErrUnavailable
-	errNack        = errors.New("the first middleware nacks")
-	problems       = []error{errAPI, errData, errRest, errLater, errNack, errWait}
+	errAPI          = errors.New("the API has failed")
+	errData   error = &json.SyntaxError{}
+	errRest         = middleware.RestHandler(errData, time.Second)
+	errLater        = middleware.RetryAfter(errAPI, time.Second)
+	errWait         = deduplicator.ErrUnavailable
+	errNack         = errors.New("the first middleware nacks")
+	errParent error = &pgconn.PgError{Code: "23503"}
+	problems        = []error{errAPI, errData, errRest, errLater, errNack, errWait, errParent}
 )
 
 // event is a message in a shard's log.
@@ -87,6 +89,9 @@ type fetched struct {
 	dueAt              time.Time   // when that pause has certainly passed
 	attempts           []time.Time // when each began
 	counted            int         // attempts that have counted
+	waits, freeRetries int         // attempts that have not: after errWait, and after errParent
+	isFreeRetry        bool        // The present pause is before one of the latter.
+	probesUntil        time.Time   // Until then it must have a probe slot, or a permit.
 	hasSlot            bool        // It must have a retry slot, or a permit.
 	isSlowRetry        bool        // Its present attempt follows a slow one, and a pause without a place.
 	isStoring          bool        // Its dead letter is due.
@@ -138,7 +143,8 @@ func newWorld(t *testing.T, seed uint64) *world {
 	}
 	keys, missing := pick(random, 4, 40, 100_000, 100_000), pick(random, 0, 0, 0.1, 0.5)
 	flaky, bad := pick(random, 0, 0.02, 0.3, 0.7), pick(random, 0, 0.03, 0.3, 1, 1)
-	lasting, slowest := pick(random, errAPI, errAPI, errWait, errWait, errData, errLater), pick(random, 200*time.Millisecond, longestAttempt)
+	lasting := pick(random, errAPI, errAPI, errWait, errWait, errData, errLater, errParent)
+	slowest := pick(random, 200*time.Millisecond, longestAttempt)
 	// Permits loosen the bounds on retries, so every other world is a total outage. Those go through all combinations.
 	if n := seed / 2; seed%2 == 1 {
 		keys, missing, flaky, bad, w.hasDeadline = 100_000, 0, 0, 1, false
@@ -259,7 +265,7 @@ func (w *world) handle(msg *message.Message) error {
 	}
 	f := fetchedOf(msg)
 	prefetch.PlaceOf(msg, true).Cap(w.limit) // as a transaction does
-	w.expect(middleware.Attempt(msg.Context()) == f.counted+1, "a wait has used an attempt")
+	w.expect(middleware.Attempt(msg.Context()) == f.counted+1, "the wrong attempts have counted")
 	w.beginAttempt(f)
 	w.mu.Unlock()
 	time.Sleep(f.takes)
@@ -275,9 +281,18 @@ func (w *world) handle(msg *message.Message) error {
 		w.completed++
 		return nil
 	}
-	if f.failedWith(errWait) {
+	f.isFreeRetry = f.failedWith(errParent) && !w.hasDeadline && f.freeRetries+1 < w.maxAttempts
+	switch {
+	case f.failedWith(errWait):
+		if f.probesUntil.Equal(time.Now()) { // It spends its pause in the slot.
+			f.probesUntil = time.Now().Add(50 * time.Millisecond << min(f.waits, 4))
+		}
+		f.waits++
 		f.hasSlot, f.dueAt = false, time.Now().Add(3*time.Second)
-	} else {
+	case f.isFreeRetry:
+		f.freeRetries++
+		f.hasSlot, f.dueAt = false, time.Now().Add(backoffAfter(f.freeRetries)*3/2)
+	default:
 		f.counted++
 		f.isStoring, f.dueAt = f.counted == w.maxAttempts, time.Now().Add(backoffAfter(f.counted)*3/2)
 	}
@@ -287,11 +302,15 @@ func (w *world) handle(msg *message.Message) error {
 func (w *world) beginAttempt(f *fetched) {
 	if f.failedWith(errWait) && w.needsSlot(f) && w.permits() == 0 && len(f.attempts) > 1 {
 		isPassedOver := func(other *fetched) bool {
-			return w.needsSlot(other) && other.takes <= f.takes && other.dueAt.Before(f.attempts[len(f.attempts)-2])
+			return other.failedWith(errWait) && other.takes <= f.takes && other.dueAt.Before(f.attempts[len(f.attempts)-2])
 		}
 		w.expect(w.count(isPassedOver) == 0, "waiting messages do not take turns")
 	}
-	f.hasSlot = f.hasSlot || w.needsSlot(f)
+	if w.needsSlot(f) && f.failedWith(errWait) {
+		f.probesUntil = time.Now().Add(f.takes)
+	} else if w.needsSlot(f) {
+		f.hasSlot = true
+	}
 	f.isSlowRetry = f.isSlow() && f.pausesFor != nil && !w.hasDeadline && !f.failedWith(errRest, errLater)
 	w.expect(!f.isSlowRetry || !w.owesFirstAttempt, "slow retries do not alternate with first attempts")
 	f.isRunning, f.pausesFor, f.attempts, w.owesFirstAttempt = true, nil, append(f.attempts, time.Now()), false
@@ -310,12 +329,12 @@ func (f *fetched) failedWith(errs ...error) bool { return slices.Contains(errs, 
 
 // needsSlot reports whether a pausing message needs a retry slot or a permit to go on.
 func (w *world) needsSlot(f *fetched) bool {
-	return f.failedWith(errAPI, errNack, errWait) && !f.isStoring && !w.hasDeadline
+	return f.failedWith(errAPI, errNack, errWait, errParent) && !f.isFreeRetry && !f.isStoring && !w.hasDeadline
 }
 
 // throttles reports whether a pausing message keeps its place unless it has a permit.
 func (w *world) throttles(f *fetched) bool {
-	return f.failedWith(errLater) || w.hasDeadline && f.failedWith(errAPI, errNack, errWait)
+	return f.failedWith(errLater) || w.hasDeadline && f.failedWith(errAPI, errNack, errWait, errParent)
 }
 
 // permits is how many have been earned at most.
@@ -347,6 +366,7 @@ func (w *world) inspect() (isDone bool) {
 	w.expect(w.count(func(f *fetched) bool { return f.hasSlot }) <= w.limit+w.permits(), "a message is retried without a slot")
 	queued := w.Load().QueuedRetries
 	w.expect(queued <= w.count(func(f *fetched) bool { return w.needsSlot(f) && !f.hasSlot }), "a message queues that needs no slot")
+	w.inspectProbes(queued)
 	w.expect(w.SlotsInUse() <= len(w.inRouter), "a retry slot has leaked")
 
 	needsFirstAttempt := w.inspectShards()
@@ -359,6 +379,15 @@ func (w *world) inspect() (isDone bool) {
 	}
 	w.owesFirstAttempt = w.limit == 1 && w.slowRetries() == 1 && needsFirstAttempt
 	return !slices.ContainsFunc(w.shards, func(log *shardLog) bool { return log.committed < len(log.events) })
+}
+
+// inspectProbes checks that messages that wait have as many slots of their own as there are places.
+func (w *world) inspectProbes(queued int) {
+	probes := func(f *fetched) bool { return time.Now().Before(f.probesUntil) }
+	w.expect(w.count(probes) <= w.limit+w.permits(), "a waiting message is retried without a slot")
+	waiting := w.count(func(f *fetched) bool { return f.failedWith(errWait) || probes(f) })
+	failing := w.count(func(f *fetched) bool { return w.needsSlot(f) && !f.hasSlot && !f.failedWith(errWait) })
+	w.expect(queued <= failing+max(0, waiting-w.limit), "a waiting message queues behind failing ones")
 }
 
 // inspectShards reports whether some message lacks only a place for its first attempt.

@@ -12,7 +12,8 @@ func (s Subscription) PlacesInUse() int {
 func (s Subscription) SlotsInUse() int {
 	s.places.mu.Lock()
 	defer s.places.mu.Unlock()
-	return s.places.slots.taken - len(s.places.slots.resting) + len(s.places.slots.queue)
+	probes := s.places.probeSlots.taken + len(s.places.probeSlots.queue)
+	return probes + s.places.slots.taken - len(s.places.slots.resting) + len(s.places.slots.queue)
 }
 
 // Load is [Place.Load].

@@ -53,7 +53,8 @@ type places struct {
 	takenFor     [attemptKinds]int
 	lastTakenFor Attempt
 	requests     [placeStates][]request // oldest first. A shard asks for one new message at a time, so shards take turns.
-	slots        slots
+	slots        slots                  // for messages whose attempts count
+	probeSlots   slots                  // for messages that wait
 	completions  int
 	isCapped     bool
 	guard        Guard
@@ -212,7 +213,8 @@ func (p *Place) Cap(n int) (asked int) {
 	}
 	ps.limit = min(n, ps.concurrency.Limit)
 	ps.grant()
-	ps.grantSlots()
+	ps.slots.grant(ps.limit)
+	ps.probeSlots.grant(ps.limit)
 	return ps.concurrency.Limit
 }
 
@@ -230,7 +232,7 @@ func (p *Place) Load() (Load, bool) {
 	defer ps.mu.Unlock()
 	return Load{
 		Busy: min(ps.count[placeTaken]+ps.count[placeReserved], ps.limit), Limit: ps.limit,
-		QueuedRetries: len(ps.slots.queue), FullShards: int(ps.fullShards.Load()),
+		QueuedRetries: len(ps.slots.queue) + len(ps.probeSlots.queue), FullShards: int(ps.fullShards.Load()),
 	}, ps.concurrency != nil
 }
 

@@ -2,41 +2,55 @@ package prefetch
 
 import (
 	"slices"
+	"sort"
 	"time"
 )
 
 // completionsPerPermit is how many completed messages let one failed message be retried without a retry slot.
 const completionsPerPermit = 10
 
-// slots are a subscription's retry slots. There are as many as there are places, and the places' mutex guards them.
+// slots are one of a subscription's two sets of retry slots. Each set has as many slots as there are places, and the places'
+// mutex guards it.
 type slots struct {
 	taken   int
-	queue   []*Slot               // oldest first
-	resting map[*Slot]*time.Timer // See [Slot.Free]. It is nil once the subscription has ended.
+	queue   []*Slot               // ordered by Slot.since
+	resting map[*Slot]*time.Timer // See [Slot.Free]. It is nil for probe slots, and once the subscription has ended.
 }
 
 // Slot is a failed message's request for a retry slot, and then the slot itself.
 type Slot struct {
 	all     *places
+	set     *slots
+	since   time.Time
 	granted chan struct{}
 }
 
-// RequestSlot queues for a retry slot. The caller must call Free, whether or not the request was granted.
-func (p *Place) RequestSlot() *Slot {
-	ps := p.all
+// RequestSlot queues for a retry slot, after an attempt that has counted. The caller must call Free, whether or not the
+// request was granted.
+//
+// The message that has failed first gets a slot first. The order of the requests depends on the jitter of earlier
+// backoffs, and could put a message before the one that it needs.
+func (p *Place) RequestSlot() *Slot { return p.all.requestSlot(&p.all.slots, p.FailedAt()) }
+
+// RequestProbeSlot is RequestSlot for a message that waits, as for an outage to end. Such messages take turns in slots of
+// their own, because the messages in the other slots may be using up their attempts for lack of these.
+func (p *Place) RequestProbeSlot() *Slot { return p.all.requestSlot(&p.all.probeSlots, time.Now()) }
+
+func (ps *places) requestSlot(set *slots, since time.Time) *Slot {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	s := &Slot{all: ps, granted: make(chan struct{})}
-	ps.slots.queue = append(ps.slots.queue, s)
-	ps.grantSlots()
+	s := &Slot{all: ps, set: set, since: since, granted: make(chan struct{})}
+	at := sort.Search(len(set.queue), func(i int) bool { return set.queue[i].since.After(since) })
+	set.queue = slices.Insert(set.queue, at, s)
+	set.grant(ps.limit)
 	return s
 }
 
-func (ps *places) grantSlots() {
-	for len(ps.slots.queue) > 0 && ps.slots.taken < ps.limit {
-		close(ps.slots.queue[0].granted)
-		ps.slots.queue = slices.Delete(ps.slots.queue, 0, 1)
-		ps.slots.taken++
+func (set *slots) grant(limit int) {
+	for len(set.queue) > 0 && set.taken < limit {
+		close(set.queue[0].granted)
+		set.queue = slices.Delete(set.queue, 0, 1)
+		set.taken++
 	}
 }
 
@@ -50,7 +64,7 @@ func (s *Slot) Free(rest time.Duration) {
 	}
 	s.all.mu.Lock()
 	defer s.all.mu.Unlock()
-	all := &s.all.slots
+	all := s.set
 	switch at := slices.Index(all.queue, s); {
 	case at >= 0:
 		all.queue = slices.Delete(all.queue, at, at+1)
@@ -59,7 +73,7 @@ func (s *Slot) Free(rest time.Duration) {
 	default:
 		delete(all.resting, s)
 		all.taken--
-		s.all.grantSlots()
+		all.grant(s.all.limit)
 	}
 }
 

@@ -1,0 +1,167 @@
+package middleware_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+var errLockTimeout = &pgconn.PgError{Code: "55P03", Message: "canceling statement due to lock timeout"}
+
+// lockedFor returns a handler that fails with err after each timeout, until a lock ends. Then it calls next.
+func lockedFor(length, timeout time.Duration, err error, next message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
+	end := time.Now().Add(length)
+	return func(msg *message.Message) error {
+		switch ctx := msg.Context(); {
+		case !async.Pause(ctx, min(timeout, time.Until(end))):
+			return ctx.Err()
+		case time.Now().Before(end):
+			return err
+		}
+		return next(msg)
+	}
+}
+
+func (r *failureRig) wantWaitWithoutOutage(source, cause string) {
+	r.Helper()
+	line := r.lastLine("Message waits")
+	wantFields(r, line, map[string]string{"source": source})
+	assert.Regexp(r, cause, line.Err.Error())
+	wantEqual(r, 0, r.warnings("not available"))
+}
+
+func TestLockTimeoutsUseNoAttempt(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		start(2, lockedFor(45*time.Second, 6*time.Second, errLockTimeout, effect))
+		time.Sleep(7 * time.Second)
+		r.wantWaitWithoutOutage("locks", errLockTimeout.Message)
+		r.shard.Wait()
+		wantEqual(r, 0, r.failedMessages())
+		r.want(2, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestShortTimeoutAfterALockTimeoutUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	const limit = 500 * time.Millisecond
+	for name, build := range singleAttempts {
+		for kind, timeouts := range map[string]struct{ outer, inner, subscriber time.Duration }{
+			"Timeout": {inner: limit, subscriber: time.Hour}, "HandlerTimeout": {inner: time.Hour, subscriber: limit},
+			"Timeout first": {outer: 3 * limit, inner: time.Hour, subscriber: time.Hour},
+		} {
+			virtualFailures(t, name+"/"+kind, func(r *failureRig) {
+				middlewares := build(r, chain{watermillmw.Timeout(timeouts.inner)})
+				if timeouts.outer > 0 {
+					middlewares = slices.Insert(middlewares, 0, watermillmw.Timeout(timeouts.outer))
+				}
+				r.startShards(1, timeouts.subscriber, lockedFor(5*time.Second, limit*2/3, errLockTimeout, effect), middlewares)
+				r.shard.Wait()
+				wantEqual(r, 0, r.failedMessages())
+				r.want(1, "SELECT COUNT(*) FROM effects")
+			})
+		}
+	}
+}
+
+func TestMessageThatHangsAfterALockFails(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		start(1, lockedFor(5*time.Second, 2*time.Second, errLockTimeout, awaitsItsContext))
+		time.Sleep(time.Minute)
+		wantEqual(r, 1, r.failedMessages())
+	})
+}
+
+func TestStatementTimeoutsAndMarkedLockTimeoutsUseAnAttempt(t *testing.T) {
+	t.Parallel()
+	for name, err := range map[string]error{
+		"statement_timeout": &pgconn.PgError{Code: "57014"}, "max_statement_time": &mysql.MySQLError{Number: 1969},
+		"Permanent": middleware.Permanent(errLockTimeout), "RetryAfter": middleware.RetryAfter(errLockTimeout, time.Second),
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(lockedFor(time.Hour, 6*time.Second, err, effect), chain{r.handling(singleAttempt), r.deduplication()})
+			r.send("1", 7*time.Second)
+			r.wantOutcome(0, "1")
+		})
+	}
+}
+
+func TestBriefLockIsNoWait(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		r.start(lockedFor(200*time.Millisecond, 0, errLockTimeout, effect), chain{r.handling()}, protection)
+		r.send("1", time.Second)
+		r.wantOutcome(1)
+		assert.Empty(r, r.lines("Message waits"))
+	})
+}
+
+func TestAttemptWithoutFailureHandlingOutlastsTenLockTimeouts(t *testing.T) {
+	t.Parallel()
+	virtualPlain(t, "deduplication", func(r *plainRig) {
+		r.consume(lockedFor(525*time.Second, 50*time.Second, errLockTimeout, effect), r.deduplication())
+		r.accept(event("1"))
+		r.want(1, "SELECT COUNT(*) FROM effects")
+	})
+}
+
+func TestSerializationFailuresAreNotLoggedAsAnOutage(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		conflict := &pgconn.PgError{Code: "40001", Message: "could not serialize access"}
+		r.start(lockedFor(10*time.Second, 0, conflict, effect), chain{r.handling()}, protection)
+		r.send("1", 20*time.Second)
+		r.wantWaitWithoutOutage("conflicts", conflict.Message)
+		r.wantOutcome(1)
+	})
+}
+
+// Seven messages need the locked row, under Concurrency(8). The lock outlasts their Timeout.
+func TestMigrationsLockMakesMessagesWait(t *testing.T) {
+	t.Parallel()
+	const blocked, others, timeout = 7, 20, 8 * time.Second
+	for _, name := range []string{"deduplication", "plugin"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+				setting, value := "lock_timeout", "1s"
+				if database.Driver == testdb.MySQL {
+					setting, value = "innodb_lock_wait_timeout", "1"
+				}
+				r := &failureRig{plainRig: asPlain(newRig(t, database.With(t, setting, value))), poisoned: strictTopic()}
+				r.db.SetMaxOpenConns(12)
+				r.exec("CREATE TABLE stock (product integer PRIMARY KEY, sold integer NOT NULL)")
+				r.exec("INSERT INTO stock VALUES (1, 0)")
+				migration := must(database.Open(t).BeginTx(t.Context(), nil))(t)
+				must(migration.Exec("UPDATE stock SET sold = 100"))(t)
+				r.startShards(blocked+1, time.Hour, func(msg *message.Message) error {
+					if strings.HasPrefix(msg.Metadata["order_id"], "0") { // Shard 0 has the orders that need no lock.
+						return effect(msg)
+					}
+					_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "UPDATE stock SET sold = sold + 1")
+					return err
+				}, singleAttempts[name](r, chain{watermillmw.Timeout(timeout)}))
+
+				lockEnd := time.After(timeout + time.Second)
+				require.Eventually(t, func() bool { return len(r.lines("Message waits")) > 0 }, patience, 10*time.Millisecond)
+				r.wantWaitWithoutOutage("locks", "lock timeout|Lock wait timeout")
+				r.shard.Add(0, eventsOfOrders("0-", others)...)
+				testdb.Await(t, r.db, 1+others, "SELECT COUNT(*) FROM effects")
+				<-lockEnd
+				noError(t, migration.Commit())
+				r.shard.Wait()
+				wantEqual(r, 0, r.failedMessages())
+				r.want(100+blocked, "SELECT sold FROM stock")
+			})
+		})
+	}
+}
