@@ -4,10 +4,14 @@
 groups:
   - name: watermill-idempotent
     rules:
+      # If nothing was reported 10 minutes ago, as for a new handler, the lowest count since then stands in.
       - alert: MessagesAreHeld
         expr: |
           sum by (job, store, handler) (max by (job, store, handler, reason) (idempotent_held_messages))
-            - sum by (job, store, handler) (max by (job, store, handler, reason) (idempotent_held_messages offset 10m)) >= 5
+            - (
+              sum by (job, store, handler) (max by (job, store, handler, reason) (idempotent_held_messages offset 10m))
+                or min_over_time(sum by (job, store, handler) (max by (job, store, handler, reason) (idempotent_held_messages))[10m:15s])
+            ) >= 5
         for: 2m
         labels: {severity: page}
         annotations:
@@ -28,12 +32,15 @@ groups:
           summary: "{{ $labels.handler }}: the outcome of an external effect is unknown ({{ $value }})"
           description: "A call such as a payment was interrupted. Check with the provider, then run held settle."
 
+      # HandlerTimeout ends an attempt after 5 minutes by default, and the message is then poisoned or held. For a handler
+      # whose healthy calls take over 2 minutes, copy this rule with a higher threshold, and exclude that handler here.
+      # Keep each threshold at least 2 minutes below the HandlerTimeout, which leaves time to scrape and evaluate.
       - alert: MessageWaits
-        expr: max by (job, store, handler) (idempotent_deliveries_age_seconds) > 300
+        expr: max by (job, store, handler) (idempotent_deliveries_age_seconds) > 120
         labels: {severity: page}
         annotations:
           summary: "A message of {{ $labels.handler }} has been in flight for {{ $value | humanizeDuration }}"
-          description: "It waits for a handler that hangs, a locked row, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."
+          description: "It waits for a handler that hangs, a lock on a row or table, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."
 
       - alert: OutputsAreNotPublished
         expr: max by (job, store, handler) (idempotent_outputs_age_seconds) > 60
@@ -71,6 +78,67 @@ groups:
         annotations:
           summary: "{{ $labels.handler }} drops {{ $value | humanizePercentage }} of its events as duplicates"
           description: "A replay of events that have taken effect is harmless. But effects are missing if a projection is being rebuilt while its old keys remain, or if two services share this handler's name. See docs/operations/troubleshooting.md."
+
+      # It counts minutes instead of events, so that a quiet handler fires it and a burst, such as a requeue, does not.
+      # The first half needs mostly stale events in 5 of the last 10 minutes. The second is for rarer events: they came
+      # in 4 minutes of the last hour, and all were stale.
+      # "x - x offset 1m >= 0 or x" is one minute's increase. Unlike increase(), it counts the first value of a series.
+      - alert: ManyStaleEvents
+        expr: |
+          (
+            sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome="stale"}[5m]))
+              / sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome=~"processed|stale"}[5m])) > 0.5
+            and count_over_time((
+              sum by (job, store, handler) (
+                idempotent_deliveries_total{outcome="stale"} - idempotent_deliveries_total offset 1m >= 0
+                  or idempotent_deliveries_total{outcome="stale"}
+              ) / sum by (job, store, handler) (
+                idempotent_deliveries_total{outcome=~"processed|stale"} - idempotent_deliveries_total offset 1m >= 0
+                  or idempotent_deliveries_total{outcome=~"processed|stale"}
+              ) > 0.5
+            )[10m:1m]) >= 5
+          ) or (
+            sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome="stale"}[1h]))
+              / sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome=~"processed|stale"}[1h])) > 0.5
+            and count_over_time(sum by (job, store, handler) (
+              idempotent_deliveries_total{outcome="stale"} > idempotent_deliveries_total{outcome="stale"} offset 1m
+            )[1h:1m]) >= 4
+            unless sum by (job, store, handler) (rate(idempotent_deliveries_total{outcome="processed"}[1h])) > 0
+          )
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.handler }} drops {{ $value | humanizePercentage }} of its new events as stale"
+          description: "Their versions are not above the stored ones, so they are acked without an effect. Unless old events are being sent on purpose, a producer's versions have started again or changed their unit. See docs/operations/stale-events.md."
+
+      # The first part needs failures and no success in 5 of the last 10 minutes. Dead letters count too, because a
+      # message can fail before it reaches the deduplication. The second part needs more than one bad event, which has
+      # at most 11 attempts by default. The last two lines leave out what MessagesAreHeld and HandlerIsBlocked cover.
+      - alert: EveryAttemptFails
+        expr: |
+          count_over_time((
+            group by (job, store, handler) (
+              (idempotent_deliveries_total{outcome!~"processed|duplicate|stale|returned"}
+                unless idempotent_deliveries_total == idempotent_deliveries_total offset 1m)
+              or (idempotent_last_poisoned_timestamp_seconds
+                unless idempotent_last_poisoned_timestamp_seconds == idempotent_last_poisoned_timestamp_seconds offset 1m)
+            ) unless group by (job, store, handler) (
+              idempotent_deliveries_total{outcome="processed"} > idempotent_deliveries_total offset 1m
+            )
+          )[10m:1m]) >= 5
+          and (
+            sum by (job, store, handler) (increase(idempotent_deliveries_total{outcome!~"processed|duplicate|stale|returned"}[10m])) > 13
+              or count_over_time(group by (job, store, handler) (
+                idempotent_last_poisoned_timestamp_seconds
+                  unless idempotent_last_poisoned_timestamp_seconds == idempotent_last_poisoned_timestamp_seconds offset 1m
+              )[10m:1m]) >= 5
+          )
+          unless on (job, store, handler) increase(idempotent_deliveries_total{outcome="processed"}[4m]) > 0
+          unless on (job, store, handler) max_over_time(idempotent_held_messages[10m]) > 0
+          unless on (job, store, handler) max_over_time(idempotent_waiting_messages{reason=~"setup|failure"}[10m]) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "Attempts of {{ $labels.handler }} have failed for minutes, and none succeeds"
+          description: "Its messages are being poisoned. The log lines 'Message failed' and 'Message poisoned' have the errors. A timeout means a call that hangs, or a lock on a row or table. Fix the cause, then run poisoned requeue."
 
       # It fires for an hour after the count has risen. A service usually finds the loss as it starts, so the series
       # begins above 0, which increase() ignores. A gap of over 10m in the scrapes makes an old count look new.
@@ -129,13 +197,24 @@ groups:
           description: "It has no effect until it is requeued. Run poisoned list to see the cause, fix that, then run poisoned requeue."
 
       # max_over_time bridges the moments in which a waiting message is back at the broker.
+      # The second half is for the plugin, which gives up its shards in a database outage, so that no message waits on an
+      # instance. The sign is that the handler still reports, but processes nothing, and the tables' metrics have gone.
+      # Its last line leaves out a service that has moved from the plugin to NewFailureHandling.
       - alert: DependencyIsUnavailable
-        expr: sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="unavailable"}[1m])) > 0
+        expr: |
+          sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="unavailable"}[1m])) > 0
+          or group by (job, store, handler) (
+            idempotent_deliveries_age_seconds
+              and on (job, store, handler) last_over_time(idempotent_handler_paused[6h])
+              unless on (job, store) idempotent_handler_paused
+              unless on (job, store, handler) increase(idempotent_deliveries_total{outcome="processed"}[2m]) > 0
+              unless on (job, instance, store) idempotent_messages_poisoned_total
+          )
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "Messages of {{ $labels.handler }} wait for a dependency"
-          description: "They continue by themselves when it is back. The log line 'Message waits' has the error, the entities and the source: database, handler (such as an API that it calls) or deadlocks."
+          description: "They continue by themselves when it is back. The log line 'Message waits' has the error, the entities and the source, such as the database, a lock or an API that the handler calls. Under the plugin, the dependency is the database."
 
       - alert: PoisonQueueIsUnavailable
         expr: sum by (job, store, handler) (max_over_time(idempotent_waiting_messages{reason="poison_queue"}[1m])) > 0
@@ -160,7 +239,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "A shard of {{ $labels.handler }} is full"
-          description: "Failed or hanging messages have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
+          description: "Messages that fail, hang or wait for a lock have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
 
   # Watermill's Retry and PoisonQueue report nothing, so these alerts judge by the outcomes of the attempts. Their last
   # lines leave out what the alerts above cover; only the plugin reports idempotent_handler_paused for a handler.
@@ -179,7 +258,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "An instance of {{ $labels.handler }} keeps attempting messages, and none takes effect"
-          description: "The database or another dependency is unavailable. The log line 'Message waits' has the error."
+          description: "The database or another dependency is unavailable, or a row or table is locked. The log line 'Message waits' has the error."
 
       # Six is one message's attempts with MaxRetries: 5. Six messages that each fail once look the same.
       - alert: AttemptsFail

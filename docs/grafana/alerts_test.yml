@@ -32,15 +32,15 @@ tests:
   - name: messages wait, outputs wait, effects are late
     interval: 1m
     input_series:
-      - {series: 'idempotent_deliveries_age_seconds{job="shop",instance="a",handler="stock"}', values: '0+60x30'}
+      - {series: 'idempotent_deliveries_age_seconds{job="shop",instance="a",handler="stock"}', values: '0+60x4 0x25'}
       - {series: 'idempotent_deliveries_age_seconds{job="shop",instance="b",handler="stock"}', values: '0x30'}
       - {series: 'idempotent_outputs_age_seconds{job="shop",instance="a",handler="stock"}', values: '0+60x30'}
       - {series: 'idempotent_effect_delay_seconds_bucket{job="shop",instance="a",handler="stock",le="60"}', values: '0+10x90'}
       - {series: 'idempotent_effect_delay_seconds_bucket{job="shop",instance="a",handler="stock",le="300"}', values: '0+100x90'}
       - {series: 'idempotent_effect_delay_seconds_bucket{job="shop",instance="a",handler="stock",le="+Inf"}', values: '0+100x90'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: MessageWaits, exp_alerts: []}
-      - {eval_time: 6m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock has been in flight for 6m 0s", description: "It waits for a handler that hangs, a locked row, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."}}]}
+      - {eval_time: 2m, alertname: MessageWaits, exp_alerts: []}
+      - {eval_time: 3m, alertname: MessageWaits, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "A message of stock has been in flight for 3m 0s", description: "It waits for a handler that hangs, a lock on a row or table, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."}}]}
       - {eval_time: 3m, alertname: OutputsAreNotPublished, exp_alerts: []}
       - {eval_time: 5m, alertname: OutputsAreNotPublished, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: stock}, exp_annotations: {summary: "Outputs of stock wait for 5m 0s", description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."}}]}
       - {eval_time: 30m, alertname: EffectsAreLate, exp_alerts: [{exp_labels: {severity: ticket, job: shop, handler: stock}, exp_annotations: {summary: "Half of the effects of stock come 2m 46s after their event", description: "The handler does not keep up. If the log shows neither errors nor deadlocks, see the panel 'Busy places': at the limit, raise Concurrency; far below it, a few busy entities set the pace. If that panel is empty, add Concurrency, shards, instances or connections."}}]}
@@ -112,7 +112,7 @@ tests:
           - exp_labels: {severity: page, job: shop, handler: stock}
             exp_annotations:
               summary: "A shard of stock is full"
-              description: "Failed or hanging messages have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
+              description: "Messages that fail, hang or wait for a lock have filled it, so its healthy entities wait too. The log line 'Shard is full' names the oldest message's entity. Search the log for that entity, and fix its cause."
       - {eval_time: 18m, alertname: ShardIsFull, exp_alerts: []}
   - name: a rebuilt projection drops every event
     interval: 1m
@@ -191,3 +191,126 @@ tests:
     alert_rule_test:
       - {eval_time: 30m, alertname: MessagesHaveExpired, exp_alerts: *expired}
       - {eval_time: 62m, alertname: MessagesHaveExpired, exp_alerts: []}
+
+  # These series were recorded by TestIncidentsFireTheirAlertsUnderARealPrometheus in tests/telemetry. Each job is one
+  # of its scenarios.
+  - name: versions start again, or a backfill lasts
+    interval: 30s
+    input_series:
+      - {series: 'idempotent_deliveries_total{job="reset",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="reset",handler="stock",outcome="stale"}', values: '_ 6 12 18 24 30 36 42 48 54 60 66 72 78 84 90 96 102 108'}
+      - {series: 'idempotent_deliveries_age_seconds{job="reset_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="reset_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="reset_plugin",handler="stock",outcome="stale"}', values: '_ 5 11 17 23 29 35 41 47 53 59 65 71 77 83 89 95 101 107'}
+      - {series: 'idempotent_handler_paused{job="reset_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="reset_plugin",handler="stock",reason="failed"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="reset_quiet",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="reset_quiet",handler="stock",outcome="stale"}', values: '_ 1x2 2x2 3x2 4x2 5x2 6x2'}
+      - {series: 'idempotent_deliveries_total{job="long_backfill",handler="stock",outcome="processed"}', values: '30 36 42 48 54 60 66 72 78 84 90 96 102 108 114 120 126 132 138'}
+      - {series: 'idempotent_deliveries_total{job="long_backfill",handler="stock",outcome="stale"}', values: '_ 12 24 36 48 60 72 84 96 108 120 132 144 156 168 180 192 204 216'}
+    promql_expr_test:
+      - expr: &paged group by (alertname, job) (last_over_time(ALERTS{alertstate="firing",severity="page"}[10m]))
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="ManyStaleEvents",job="reset"}', value: 1}
+          - {labels: '{alertname="ManyStaleEvents",job="reset_plugin"}', value: 1}
+          - {labels: '{alertname="ManyStaleEvents",job="reset_quiet"}', value: 1}
+          - {labels: '{alertname="ManyStaleEvents",job="long_backfill"}', value: 1}
+  - name: every call hangs, and the page precedes the first dead letter
+    interval: 30s
+    input_series:
+      - {series: 'idempotent_deliveries_age_seconds{job="hang",handler="stock"}', values: '0 25 55 85 115 145 175 205 235 265 295x5 175 205 235'}
+      - {series: 'idempotent_deliveries_total{job="hang",handler="stock",outcome="failed"}', values: '_x11 3 6 9 12 15 16x2'}
+      - {series: 'idempotent_deliveries_total{job="hang",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="hang",handler="stock",poison_topic="poison"}', values: '_x11 320 350 380 410 440 450x2'}
+      - {series: 'idempotent_deliveries_age_seconds{job="hang_plugin",handler="stock"}', values: '0 28 58 88 118 148 178 208 238 268 298 288 288 228 258 288 278 208 238'}
+      - {series: 'idempotent_deliveries_total{job="hang_plugin",handler="stock",outcome="failed"}', values: '_x11 3 5 6x2 7 8 8'}
+      - {series: 'idempotent_deliveries_total{job="hang_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_handler_paused{job="hang_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="hang_plugin",handler="stock",reason="failed"}', values: '0x10 3 5 6x2 7 8 8'}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="MessageWaits",job="hang"}', value: 1}
+          - {labels: '{alertname="MessageWaits",job="hang_plugin"}', value: 1}
+  - name: every attempt fails
+    interval: 30s
+    input_series:
+      - {series: 'idempotent_deliveries_age_seconds{job="hang_timeout",handler="stock"}', values: '0 26x17'}
+      - {series: 'idempotent_deliveries_total{job="hang_timeout",handler="stock",outcome="failed"}', values: '_ _ 3 9 18 29 40 51 62 73 84 95 106 117 128 138 148 158 168'}
+      - {series: 'idempotent_deliveries_total{job="hang_timeout",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="hang_timeout",handler="stock",poison_topic="poison"}', values: '_x8 221 242 290 301 351 381 411 432 462 501 512'}
+      - {series: 'idempotent_deliveries_total{job="no_ids",handler="stock",outcome="no_key"}', values: '_ 3 6 9 12 15 18 21 24 27 30 33 36 39 42 45 48 51 54'}
+      - {series: 'idempotent_deliveries_total{job="no_ids",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="no_ids",handler="stock",poison_topic="poison"}', values: '_ 20 50 80 110 140 170 200 230 260 290 320 350 380 410 440 470 500 530'}
+      - {series: 'idempotent_deliveries_total{job="no_entities",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="no_entities",handler="stock",poison_topic="poison"}', values: '_ 21 51 81 110 140 170 200 230 260 290 320 350 380 410 440 470 500 531'}
+      - {series: 'idempotent_deliveries_age_seconds{job="no_ids_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="no_ids_plugin",handler="stock",outcome="no_key"}', values: '_ 3 6 9 12 15 18 21 24 27 30 33 36 39 42 45 48 51 54'}
+      - {series: 'idempotent_deliveries_total{job="no_ids_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_handler_paused{job="no_ids_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="no_ids_plugin",handler="stock",reason="failed"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="no_ids_plugin",handler="stock",reason="no_key"}', values: '_ 3 6 9 12 15 18 21 24 27 30 33 36 39 42 45 48 51 54'}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="EveryAttemptFails",job="hang_timeout"}', value: 1}
+          - {labels: '{alertname="EveryAttemptFails",job="no_ids"}', value: 1}
+          - {labels: '{alertname="EveryAttemptFails",job="no_entities"}', value: 1}
+          - {labels: '{alertname="MessagesAreHeld",job="no_ids_plugin"}', value: 1}
+  - name: the plugin waits through an outage
+    interval: 30s
+    input_series:
+      - {series: 'idempotent_deliveries_age_seconds{job="api_outage_plugin",handler="stock"}', values: '0 29 59 89 119 149 179 209 239 269 299 329 359 389 419 449 479 509 539'}
+      - {series: 'idempotent_deliveries_total{job="api_outage_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_handler_paused{job="api_outage_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="api_outage_plugin",handler="stock",reason="failed"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_age_seconds{job="database_outage_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="database_outage_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="database_outage_plugin",handler="stock",outcome="returned"}', values: '_ 1x17'}
+      - {series: 'idempotent_handler_paused{job="database_outage_plugin",handler="stock"}', values: '0 stale'}
+      - {series: 'idempotent_held_messages{job="database_outage_plugin",handler="stock",reason="failed"}', values: '0 stale'}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="MessageWaits",job="api_outage_plugin"}', value: 1}
+          - {labels: '{alertname="DependencyIsUnavailable",job="database_outage_plugin"}', value: 1}
+  - name: healthy services and single bad events page nobody
+    interval: 30s
+    input_series:
+      - {series: 'idempotent_deliveries_age_seconds{job="backlog",handler="stock"}', values: '0 4 14 3 13 3 13 3 13 3 13 3 13 3 13 0x3'}
+      - {series: 'idempotent_deliveries_total{job="backlog",handler="stock",outcome="processed"}', values: '30 46 62 94 110 142 158 190 206 238 254 286 302 332 343 350x3'}
+      - {series: 'idempotent_deliveries_total{job="deploy",handler="stock",outcome="processed"}', values: '30 36 42 5 11 17 23 5 11 17 23 29 35 41 47 53 59 65 71'}
+      - {series: 'idempotent_deliveries_age_seconds{job="deploy_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="deploy_plugin",handler="stock",outcome="processed"}', values: '30 36 42 5 11 17 23 5 11 17 23 29 35 41 47 53 59 65 71'}
+      - {series: 'idempotent_handler_paused{job="deploy_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="deploy_plugin",handler="stock",reason="failed"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="late",handler="stock",outcome="processed"}', values: '30 35 41 47 52 58 64 69 75 81 87 92 98 104 109 115 121 126 132'}
+      - {series: 'idempotent_deliveries_total{job="late",handler="stock",outcome="stale"}', values: '_ 1x2 2x2 3x3 4x2 5x2 6 6'}
+      - {series: 'idempotent_deliveries_total{job="requeue",handler="stock",outcome="processed"}', values: '30 35 41 47 52 58 64 69 75 81 87 92 98 104 109 115 121 126 132'}
+      - {series: 'idempotent_deliveries_total{job="requeue",handler="stock",outcome="stale"}', values: '_ 1 1 101 102x2 103x3 104x2 105x2 106 106'}
+      - {series: 'idempotent_deliveries_total{job="requeue_quiet",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="requeue_quiet",handler="stock",outcome="stale"}', values: '_ 100x17'}
+      - {series: 'idempotent_deliveries_total{job="short_backfill",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="short_backfill",handler="stock",outcome="stale"}', values: '_ 300x17'}
+      - {series: 'idempotent_deliveries_total{job="replay",handler="stock",outcome="duplicate"}', values: '_ 6 12 18 24 30 36 42 48 54 60 66 72 78 84 90 96 102 108'}
+      - {series: 'idempotent_deliveries_total{job="replay",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_deliveries_total{job="one_bad",handler="stock",outcome="failed"}', values: '_ 6x17'}
+      - {series: 'idempotent_deliveries_total{job="one_bad",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="one_bad",handler="stock",poison_topic="poison"}', values: '_ 14x17'}
+      - {series: 'idempotent_deliveries_age_seconds{job="one_bad_timeout",handler="stock"}', values: '0 26 26 25 25 22 11 0x11'}
+      - {series: 'idempotent_deliveries_total{job="one_bad_timeout",handler="stock",outcome="failed"}', values: '_ _ 1 2 3 4 5 6x11'}
+      - {series: 'idempotent_deliveries_total{job="one_bad_timeout",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_last_poisoned_timestamp_seconds{job="one_bad_timeout",handler="stock",poison_topic="poison"}', values: '_x7 195x11'}
+      - {series: 'idempotent_deliveries_age_seconds{job="one_bad_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_deliveries_total{job="one_bad_plugin",handler="stock",outcome="failed"}', values: '_ 7 8 9 9 10 10 11x11'}
+      - {series: 'idempotent_deliveries_total{job="one_bad_plugin",handler="stock",outcome="processed"}', values: '30x18'}
+      - {series: 'idempotent_handler_paused{job="one_bad_plugin",handler="stock"}', values: '0x18'}
+      - {series: 'idempotent_held_messages{job="one_bad_plugin",handler="stock",reason="failed"}', values: '0 1x17'}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 9m
+        exp_samples: []

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
 func TestEachFaultFiresItsAlertAndNoOther(t *testing.T) {
@@ -60,6 +62,36 @@ func TestFlakyMessagesAndAShortOutageFireNoAlert(t *testing.T) {
 				s.Record(6 * time.Minute)
 				s.RequireFired()
 			})
+		})
+	}
+}
+
+func TestQuietHandlerPagesOnlyIfItKeepsLosingEvents(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		payloads []string
+		pause    time.Duration // after each
+		alerts   []string
+	}{
+		"all stale":        {slices.Repeat([]string{stale}, 5), 2 * time.Minute, []string{"ManyStaleEvents"}},
+		"rare and stale":   {slices.Repeat([]string{stale}, 7), 10 * time.Minute, []string{"ManyStaleEvents"}},
+		"a third stale":    {slices.Repeat([]string{healthy, stale, healthy}, 6), time.Minute, nil},
+		"all fail":         {slices.Repeat([]string{permanent}, 5), 2 * time.Minute, []string{"EveryAttemptFails", "MessageWasPoisoned"}},
+		"half fail":        {slices.Repeat([]string{permanent, healthy}, 6), time.Minute, []string{"MessageWasPoisoned"}},
+		"three bad events": {slices.Repeat([]string{failing}, 3), 3 * time.Minute, []string{"MessageWasPoisoned"}},
+	} {
+		if len(c.payloads) > 5 && !need.Long() {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			run(t, failureHandling, later(func(s *service) {
+				s.Record(time.Minute)
+				for _, payload := range c.payloads {
+					s.send(payload)
+					s.Record(c.pause)
+				}
+				s.RequireFired(c.alerts...)
+			}))
 		})
 	}
 }

@@ -41,6 +41,10 @@ func TestDashboardAndAlerts(t *testing.T) {
 		require.NoError(t, err)
 	})
 
+	for _, query := range queries(t) {
+		require.False(t, answers(t, server.Value(), query), "no service is running, but %s has a value", query)
+	}
+
 	serve(t, server.Variables()[1].Value)
 	for _, query := range queries(t) {
 		answers(t, server.Value(), query)        // Prometheus understands all of it

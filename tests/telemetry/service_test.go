@@ -30,6 +30,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/alerts"
 )
 
@@ -42,6 +43,8 @@ const (
 	refused   = "refused" // The handler returns a message, although it has no outbox.
 	waiting   = "waiting" // It needs an API, which can be down.
 	slow      = "slow"    // It outlasts a scrape interval.
+	hanging   = "hanging" // It lasts until its context ends.
+	stale     = "stale"
 )
 
 const poisonTopic = "orders.stock.poison"
@@ -132,6 +135,8 @@ func (s *service) handle(msg *message.Message) ([]*message.Message, error) {
 		return nil, fmt.Errorf("%w: shipping API: 503", deduplicator.ErrUnavailable)
 	case payload == slow:
 		time.Sleep(20 * time.Second)
+	case payload == stale:
+		return nil, ordering.ErrStale
 	case payload == refused:
 		return []*message.Message{msg.Copy()}, nil
 	}
