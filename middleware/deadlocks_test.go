@@ -120,6 +120,44 @@ func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 	})
 }
 
+// Eight victims need 800 ms in all, so most of them time out in the queue.
+func TestTimeoutDoesNotReleaseTheQueueOfDeadlockVictims(t *testing.T) {
+	t.Parallel()
+	virtualPostgres(t, "Concurrency", func(r *failureRig) {
+		r.db.SetMaxOpenConns(12)
+		var called sync.Map
+		var retrying, unfinished atomic.Int32
+		r.start(func(msg *message.Message) error {
+			if _, isRetry := called.LoadOrStore(msg.Metadata["event_id"], true); !isRetry {
+				assert.LessOrEqual(r, unfinished.Add(1), int32(8), "a new message has taken a victim's place")
+				return errDeadlock
+			}
+			defer retrying.Add(-1)
+			assert.EqualValues(r, 1, retrying.Add(1), "victims retry at once")
+			middleware.AfterCommit(msg.Context(), func() { unfinished.Add(-1) })
+			time.Sleep(100 * time.Millisecond)
+			return effect(msg)
+		}, chain{r.handling(singleAttempt), watermillmw.Timeout(350 * time.Millisecond), r.concurrency(8), r.deduplication()})
+		r.shard.Add(0, eventsOfOrders("", 12)...)
+		r.shard.Wait()
+		r.wantOutcome(12)
+	})
+}
+
+func TestDeadlockVictimsThatHangDoNotExcuseEachOtherForEver(t *testing.T) {
+	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
+		var called sync.Map
+		start(3, func(msg *message.Message) error {
+			if _, isRetry := called.LoadOrStore(msg.Metadata["event_id"], true); !isRetry {
+				return errDeadlock
+			}
+			return awaitsItsContext(msg)
+		})
+		time.Sleep(2 * time.Minute)
+		wantEqual(r, 3, r.failedMessages())
+	})
+}
+
 // deadlockCounts is a logger that keeps the count of each line about a deadlock. It is for one message at a time.
 type deadlockCounts struct {
 	watermill.NopLogger

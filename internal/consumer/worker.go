@@ -242,7 +242,7 @@ func (w *worker) step() bool {
 		}
 		if job != nil {
 			job.Suspect, job.Attempts, job.Clock = w.report.batch.Suspect, d.task.Attempts, w.watchdog
-			job.Chain, job.CanWait = w.chain, true
+			job.Chain, job.LockWait = w.chain, &d.lockWait
 			d.job, jobs, owners = job, append(jobs, job), append(owners, d)
 		}
 	}

@@ -78,7 +78,7 @@ func (q *victimQueue) patienceWith(queued time.Time) time.Duration {
 	return turnPatience >> (time.Since(q.lastDeadlock) / patienceHalfLife)
 }
 
-// join notes a deadlock. It returns the queue of the victim's handler, and whether the victim still has the turn.
+// join notes a new deadlock. It returns the queue of the victim's handler, and whether the victim still has the turn.
 func (v *victimQueues) join(who *victim) (_ *victimQueue, hasTurn bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -86,6 +86,9 @@ func (v *victimQueues) join(who *victim) (_ *victimQueue, hasTurn bool) {
 	if queue == nil {
 		queue = &victimQueue{turn: make(chan struct{}, 1)}
 		v.byHandler[who.claim.Handler] = queue
+	}
+	if isResumed := who.undone.Before(who.started); isResumed {
+		return queue, false
 	}
 	if queue.lastDeadlock = now; who.turnOf != nil {
 		queue.lastRetryDeadlock = now
@@ -104,7 +107,7 @@ func (v *victimQueues) beginTurn(queue *victimQueue, who *victim) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	who.turnOf, queue.holder, queue.moved = queue, who, time.Now()
-	queue.overdue = time.AfterFunc(queue.patienceWith(who.resumed), func() { v.endTurn(queue, who) })
+	queue.overdue = time.AfterFunc(queue.patienceWith(who.undone), func() { v.endTurn(queue, who) })
 }
 
 // endTurn admits the next victim, unless this one has lost the turn already.
@@ -126,7 +129,8 @@ type victim struct {
 	freeSlot func() // of the slot that it has had last
 
 	deadlock error     // the last one, or nil
-	resumed  time.Time // when the wait after that ended; until then, when it began
+	undone   time.Time // when that happened
+	resumed  time.Time // when the wait after that ended
 
 	turnOf *victimQueue // nil unless it has had a turn
 }
@@ -142,7 +146,21 @@ func (v *victim) note(err error) bool {
 	if HasRetryMark(err) {
 		return false
 	}
-	v.deadlock, v.resumed = err, time.Now()
+	v.deadlock, v.undone, v.resumed = err, time.Now(), time.Now()
+	return true
+}
+
+// resume reports whether the message's last attempt has spent its time as a victim, and makes it a victim again. Otherwise
+// an attempt's timeout would release the whole queue. A transaction of a [Chain] may be open already, and cannot queue.
+func (v *victim) resume(tx *Tx) bool {
+	if v.claim.lockWait == nil {
+		return false
+	}
+	earlier := v.claim.lockWait.expired.Swap(nil)
+	if _, isPlain := tx.session.(*plainSession); earlier == nil || !isPlain {
+		return false
+	}
+	v.deadlock, v.undone = earlier.deadlock, earlier.undone
 	return true
 }
 
@@ -205,6 +223,9 @@ func (v *victim) excuse(ctx context.Context, err error) error {
 	isDoubtful := time.Since(v.resumed) > v.resumed.Sub(v.started)
 	if isDoubtful && !v.store.victims.doubts.Allow(v.claim.Handler+" "+sqldb.EncodeKey(v.claim.Key)) {
 		return err
+	}
+	if !isDoubtful && v.claim.lockWait != nil {
+		v.claim.lockWait.expired.Store(v)
 	}
 	return fmt.Errorf("%w: %w; the last deadlock: %w", ErrDeadlockDelay, err, v.deadlock)
 }

@@ -75,10 +75,7 @@ func (p *Policy) combineClaim() {
 
 // claimFor returns the claim of a job that runs alone, with all that can share its statement.
 func (e *Executor) claimFor(job *Job) core.Claim {
-	policy, claim := e.Policy, job.claim
-	if job.CanWait {
-		claim = core.WithLockWait(claim, &job.lockWait)
-	}
+	policy, claim := e.Policy, core.WithLockWait(job.claim, job.LockWait)
 	if job.Held != nil || policy.combinedClaim == nil {
 		return claim
 	}

@@ -152,6 +152,7 @@ type verdict struct {
 	isBadData     bool          // The error is about this message's data, so other messages will probably succeed.
 	restsHandler  bool
 	getsFreeRetry bool
+	isVictim      bool // Its time has run out in the queue of deadlock victims, to which it will return.
 }
 
 // judge decides by the error that has come back, and by the one that the library's later middlewares had returned.
@@ -164,6 +165,7 @@ func (t *try) judge(returned error) verdict {
 	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
 	v.isBadData = asked.Class == scheduler.Data && !sqldb.MissingParent(err)
 	v.getsFreeRetry = t.getsFreeRetry(err)
+	v.isVictim = errors.Is(err, core.ErrDeadlockDelay) && t.lockWait.IsQueued()
 	isLate := executor.Wraps[*lateError](err)
 	isBlameless := executor.Wraps[*blamelessError](err) && !isLate
 	hasSeenStore := inner != nil && t.transactionErr.Load() != nil && !isLate

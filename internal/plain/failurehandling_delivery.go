@@ -11,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -29,6 +30,7 @@ type delivery struct {
 	doubts  atomic.Int32 // See [failures.isOwnTimeout].
 
 	pacer
+	lockWait core.LockWait
 
 	readEntity, readKey atomic.Pointer[string] // What the later middlewares have read from the message.
 

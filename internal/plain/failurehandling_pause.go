@@ -76,6 +76,7 @@ func (p *pacer) pause(ctx context.Context, length time.Duration, kind pauseKind)
 	end := time.Now().Add(length)
 	switch {
 	case p.place == nil, p.verdict.restsHandler:
+	case p.verdict.isVictim: // A new message in its place would add to the deadlocks.
 	case kind == beforeFreeRetry:
 		p.place.Leave()
 		p.restSlot()

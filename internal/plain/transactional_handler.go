@@ -227,7 +227,9 @@ func (h *handler) attempt(
 	if c.lane != nil {
 		c.job.NameEntity(&c.lane.entity.id)
 	}
-	c.job.CanWait = tryOf(c) != nil
+	if t := tryOf(c); t != nil {
+		c.job.LockWait = &t.lockWait
+	}
 	result = h.executor.Execute(c, []*executor.Job{c.job}, new(scheduler.Stats))[0]
 	h.countDrops(result.Status)
 	if status := c.httpStatus.Load(); status != nil {
