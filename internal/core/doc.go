@@ -14,6 +14,7 @@
 //	held.go           transactions that change a claim and a held message together
 //	process.go        attempts, retries, and finding out what became of a commit
 //	deadlock.go       the queue in which deadlock victims wait for their retry
+//	lockwait.go       what lock timeouts and that queue have done to a message, across its attempts
 //	session.go        how a message's and a group's transaction begin and end; chain.go has the third kind
 //	lifetime.go       the reserved connection, and who may roll back or commit
 //	serversession.go  ending the server's session of a transaction that was abandoned or lost
