@@ -98,7 +98,7 @@ func TestAddressThatWasSilentAtTheStartLeadsBackToTheCluster(t *testing.T) {
 	first.Release()
 	second.Refuse(true)
 	require.Eventually(t, func() bool { return pub.Publish("orders", event("a", "2")) == nil }, 2*patience, quiet)
-	for payload := ""; payload != "2"; { // The first event comes again if its offset was not committed.
+	for payload := ""; payload != "2"; { // The first event is redelivered if its offset was not committed.
 		payload = payloads(take(t, messages, 1))[0]
 	}
 }
