@@ -12,7 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-var firstStart = time.Date(2026, 12, 17, 0, 0, 0, 0, time.UTC) // the day of its first deployment
+var firstStart = time.Date(2026, 12, 17, 0, 0, 0, 0, time.UTC) // Set this to the day of your first deployment.
 
 // addBalances builds a read model from the history of a topic. The subscriber's consumer group is its own.
 func addBalances(

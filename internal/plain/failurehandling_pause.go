@@ -35,8 +35,8 @@ func (r *round) next() time.Duration {
 	return pause
 }
 
-// pacer decides what a delivery holds between its attempts: its place, a retry slot, a permit, or nothing. Package
-// prefetch explains these. Without the option Concurrency, places and slots have no limit, so only the pauses remain.
+// pacer decides what a delivery holds between its attempts: its place, a retry slot, a permit, or nothing. The package
+// comment has the rules. Without the option Concurrency, places and slots have no limit, so only the pauses remain.
 type pacer struct {
 	place     *prefetch.Place // Nil unless one of this module's subscribers has delivered the message to this handler.
 	slot      *prefetch.Slot
