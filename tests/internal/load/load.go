@@ -173,13 +173,23 @@ func (l *Load) published() int {
 	return l.events
 }
 
+// await fails if the effects stop coming. It does not limit the whole wait, because the backlog depends on the machine's
+// speed and on how long the faults have lasted.
 func (l *Load) await(events int, what string) {
 	l.Helper()
-	var effects int
-	require.Eventually(l, func() bool {
+	want, seen, progressed := events*len(l.handlers), 0, time.Now()
+	for {
+		var effects int
 		require.NoError(l, l.db.QueryRowContext(l.Context(), "SELECT COUNT(*) FROM effects").Scan(&effects))
-		return effects >= events*len(l.handlers)
-	}, patience, 100*time.Millisecond, "%s: effects are missing", what)
+		if effects >= want {
+			return
+		}
+		if effects > seen {
+			seen, progressed = effects, time.Now()
+		}
+		require.Less(l, time.Since(progressed), patience, "%s: the effects have stopped at %d of %d", what, effects, want)
+		time.Sleep(100 * time.Millisecond)
+	}
 }
 
 // Finish waits until least events are published, and checks that each one had its effects once, in order.
