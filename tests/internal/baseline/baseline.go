@@ -32,11 +32,12 @@ const (
 	Commit25ff907 Release = "25ff907"
 	CommitFf556d3 Release = "ff556d3"
 	CommitFf6a661 Release = "ff6a661d"
+	CommitF72175e Release = "f72175ec"
 )
 
 var releases = []Release{
 	Format2, Format3, Format4, Format5,
-	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661,
+	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661, CommitF72175e,
 }
 
 // AtLeast reports whether r is the other release or a later one.
