@@ -70,7 +70,12 @@ func (s *service) newBus(onPublish cqrs.OnEventSendFn) *cqrs.EventBus {
 	s.Helper()
 	outbox := deduplicator.NewOutbox(s.store(), s.publisher, deduplicator.OutboxName("bus"))
 	s.router.AddPlugin(outbox.Plugin)
-	return testdb.Must(cqrs.NewEventBusWithConfig(outbox.Publisher(), cqrs.EventBusConfig{
+	return s.busOn(outbox.Publisher(), onPublish)
+}
+
+func (s *service) busOn(publisher message.Publisher, onPublish cqrs.OnEventSendFn) *cqrs.EventBus {
+	s.Helper()
+	return testdb.Must(cqrs.NewEventBusWithConfig(publisher, cqrs.EventBusConfig{
 		GeneratePublishTopic: func(p cqrs.GenerateEventPublishTopicParams) (string, error) { return p.EventName, nil },
 		Marshaler:            marshaler,
 		OnPublish:            onPublish,
