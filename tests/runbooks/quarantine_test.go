@@ -14,7 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// quarantine is the middleware that docs/operations/incidents.md prints, to find and poison a message that kills the
+// quarantine is the middleware that docs/operations/incidents.md links to, to find and poison a message that kills the
 // process.
 func quarantine(eventID deduplicator.KeyFunc) message.HandlerMiddleware {
 	var oneAtATime sync.Mutex

@@ -6,7 +6,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
-// twoClients is the publisher that docs/operations/resharding.md prints.
+// twoClients is the publisher that docs/operations/resharding.md links to.
 type twoClients struct {
 	first, second message.Publisher // with the old and the new Shards
 	from, to      string            // The second client publishes the messages of topic from, as topic to.
