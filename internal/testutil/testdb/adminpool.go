@@ -27,6 +27,11 @@ func adminPool(t testing.TB, driver, dsn string) *sql.DB {
 	key := poolKey{driver, dsn}
 	if adminPools[key] == nil {
 		adminPools[key] = &sharedPool{db: Must(sql.Open(driver, dsn))(t)}
+		if OnCitus() {
+			// A session on the coordinator keeps its connections to the workers. After a test has killed a worker, the
+			// session's next statement fails on such a connection, so every statement gets a new session.
+			adminPools[key].db.SetMaxIdleConns(0)
+		}
 	}
 	pool := adminPools[key]
 	pool.users++
