@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -46,10 +47,9 @@ func (r *chainRig) link(key string) *core.Link {
 	return core.NewLink(r.Context(), core.Claim{Handler: "stock", Key: key})
 }
 
-func writeEffect(ctx context.Context, tx *core.Tx) error {
+func writeEffect(ctx context.Context, _ *core.Tx) error {
 	claim, _ := core.ClaimFromContext(ctx)
-	_, err := tx.ExecContext(ctx, "INSERT INTO effects VALUES ($1, ("+testdb.InChain+"))", claim.Key)
-	return err
+	return access.Exec(ctx, "INSERT INTO effects VALUES ($1, ("+testdb.InChain+"))", claim.Key)
 }
 
 func (r *chainRig) process(link, next *core.Link) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -45,9 +46,11 @@ func TestDDLInTheHandler(t *testing.T) {
 func TestHiddenErrorIsFoundOut(t *testing.T) {
 	t.Parallel()
 	store := open(t, testdb.Open(t, testdb.PGX))
-	isNew, err := store.Process(t.Context(), claimOf("works"), func(ctx context.Context, tx *core.Tx) error {
-		_, _ = tx.ExecContext(ctx, "INSERT INTO no_such_table VALUES (1)")
-		return nil
+	isNew, err := store.Process(t.Context(), claimOf("works"), func(ctx context.Context, _ *core.Tx) error {
+		return access.Run(ctx, func(tx access.Session) error {
+			_, _ = tx.ExecContext(ctx, "INSERT INTO no_such_table VALUES (1)")
+			return nil
+		})
 	})
 	if isNew || err == nil {
 		t.Errorf("new %v, error %v, want an error", isNew, err)
@@ -86,16 +89,18 @@ func TestConnectionEndsBeforeTheCommit(t *testing.T) {
 		}
 		for key, kills := range map[string]int{"once": 1, "always": 2} {
 			calls := 0
-			isNew, err := store.Process(t.Context(), claimOf(key), func(ctx context.Context, tx *core.Tx) error {
+			isNew, err := store.Process(t.Context(), claimOf(key), func(ctx context.Context, _ *core.Tx) error {
 				if calls++; calls > kills {
 					return nil
 				}
-				var id int
-				if err := tx.QueryRowContext(ctx, session).Scan(&id); err != nil {
+				return access.Run(ctx, func(tx access.Session) error {
+					var id int
+					if err := tx.QueryRowContext(ctx, session).Scan(&id); err != nil {
+						return err
+					}
+					_, err := db.ExecContext(ctx, fmt.Sprintf(kill, id))
 					return err
-				}
-				_, err := db.ExecContext(ctx, fmt.Sprintf(kill, id))
-				return err
+				})
 			})
 			if works := kills == 1; calls != 2 || isNew != works || works != (err == nil) {
 				t.Errorf("%s: %d calls, new %v, error %v", key, calls, isNew, err)
@@ -179,9 +184,8 @@ func TestContextEndsDuringTheCommit(t *testing.T) {
 		}
 		return nil
 	})
-	isNew, err := open(t, db).Process(ctx, claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
-		_, err := tx.ExecContext(ctx, "INSERT INTO effects (id) VALUES ('a')")
-		return err
+	isNew, err := open(t, db).Process(ctx, claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+		return access.Exec(ctx, "INSERT INTO effects (id) VALUES ('a')")
 	})
 	effects := count(t, plain, "SELECT COUNT(*) FROM effects")
 	if (err == nil) != (effects == 1) || isNew && err != nil || ctx.Err() == nil { // a commit without an answer is not said to be new
@@ -205,9 +209,9 @@ func TestSilentCommit(t *testing.T) {
 		})
 		defer close(release)
 		store := open(t, db)
-		isNew, err := store.Process(t.Context(), claimOf("works"), func(context.Context, *core.Tx) error {
-			silent.Store(true)
-			return nil
+		isNew, err := store.Process(t.Context(), claimOf("works"), func(ctx context.Context, _ *core.Tx) error {
+			defer silent.Store(true)
+			return access.Exec(ctx, "SELECT 1")
 		})
 		if isNew || err != nil { // nobody knows by whom, but the claim is recorded
 			t.Errorf("new %v, error %v, want a recorded claim", isNew, err)
@@ -230,9 +234,9 @@ func TestPendingCommitIsLeftAlone(t *testing.T) {
 			return nil
 		})
 		store := open(t, db, deduplicator.MaxTransactions(1))
-		isNew, err := store.Process(t.Context(), claimOf("works"), func(context.Context, *core.Tx) error {
-			pending.Store(true)
-			return nil
+		isNew, err := store.Process(t.Context(), claimOf("works"), func(ctx context.Context, _ *core.Tx) error {
+			defer pending.Store(true)
+			return access.Exec(ctx, "SELECT 1")
 		})
 		if isNew || !errors.Is(err, deduplicator.ErrOutcomeUnknown) {
 			t.Errorf("new %v, error %v, want %v", isNew, err, deduplicator.ErrOutcomeUnknown)
@@ -276,9 +280,9 @@ func TestOutcomeIsUnknownWhileTheDatabaseIsAway(t *testing.T) {
 			return nil
 		})
 		store := open(t, db)
-		isNew, err := store.Process(t.Context(), claimOf("works"), func(context.Context, *core.Tx) error {
-			away.Store(true)
-			return nil
+		isNew, err := store.Process(t.Context(), claimOf("works"), func(ctx context.Context, _ *core.Tx) error {
+			defer away.Store(true)
+			return access.Exec(ctx, "SELECT 1")
 		})
 		if isNew || !errors.Is(err, deduplicator.ErrOutcomeUnknown) {
 			t.Errorf("new %v, error %v, want %v", isNew, err, deduplicator.ErrOutcomeUnknown)

@@ -2,7 +2,6 @@ package core_test
 
 import (
 	"database/sql"
-	"io"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -71,7 +70,7 @@ func (p *proxy) accepted() int {
 	return len(p.clients)
 }
 
-// forget drops all further requests of the present connections. New ones work.
+// forget drops all further traffic of the present connections, and hides that the server closes them. New ones work.
 func (p *proxy) forget() { p.forgotten.Store(int64(p.accepted())) }
 
 func (p *proxy) serve(t *testing.T, client net.Conn, upstream string) {
@@ -100,8 +99,15 @@ func (p *proxy) serve(t *testing.T, client net.Conn, upstream string) {
 			}
 		}
 	})
-	_, _ = io.Copy(client, server)
-	_ = client.Close()
+	response := make([]byte, 1<<16)
+	for n, err := server.Read(response); err == nil; n, err = server.Read(response) {
+		if number > p.forgotten.Load() {
+			_, _ = client.Write(response[:n])
+		}
+	}
+	if number > p.forgotten.Load() {
+		_ = client.Close()
+	}
 	requests.Wait()
 }
 

@@ -1,9 +1,12 @@
 package core_test
 
 import (
+	"database/sql"
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 )
@@ -14,7 +17,6 @@ const day = 24 * time.Hour
 const patience = 30 * time.Second
 
 var (
-	open      = teststore.Open
 	on        = teststore.OnEach
 	works     = teststore.Works
 	refused   = teststore.Refused
@@ -26,5 +28,12 @@ var (
 	exec      = testdb.Exec
 	count     = testdb.Count
 )
+
+// open opens a store whose handlers take the test's path to their transaction.
+func open(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
+	t.Helper()
+	access.Use(t, db)
+	return teststore.Open(t, db, opts...)
+}
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

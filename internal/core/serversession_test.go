@@ -2,6 +2,7 @@ package core_test
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -22,17 +24,26 @@ func TestStatementThatOutlastsItsMessageIsEnded(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		for _, path := range []string{"single", "held", "group", "held group"} {
-			for _, method := range []string{"Exec", "ExecContext"} {
-				t.Run(path+"/"+method, func(t *testing.T) {
+			for _, method := range []statementContext{withoutContext, messagesContext, ownDeadline} {
+				t.Run(path+"/"+string(method), func(t *testing.T) {
 					t.Parallel()
-					runawayStatement(t, testdb.Create(t, database.Driver), path, method == "ExecContext")
+					runawayStatement(t, testdb.Create(t, database.Driver), path, method)
 				})
 			}
 		}
 	})
 }
 
-func runawayStatement(t *testing.T, database *testdb.Database, path string, passesContext bool) {
+// statementContext is the context that a handler gives to a statement.
+type statementContext string
+
+const (
+	withoutContext  statementContext = "Exec"
+	messagesContext statementContext = "ExecContext"
+	ownDeadline     statementContext = "own deadline" // It passes while the message still has time.
+)
+
+func runawayStatement(t *testing.T, database *testdb.Database, path string, method statementContext) {
 	t.Helper()
 	db, side := database.Open(t), database.Open(t)
 	store := open(t, db)
@@ -47,20 +58,31 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, pass
 
 	ctx, timeOut := context.WithCancelCause(t.Context())
 	defer timeOut(nil)
-	work := func(_ context.Context, tx *core.Tx) error {
-		time.AfterFunc(200*time.Millisecond, func() { timeOut(context.DeadlineExceeded) })
-		statementCtx := context.WithoutCancel(ctx)
-		if passesContext {
-			statementCtx = ctx
-		}
-		_, err := tx.ExecContext(statementCtx, "UPDATE locked SET n = 2")
-		return &core.WorkError{Err: err}
+	work := func(ctx context.Context, _ *core.Tx) error {
+		return &core.WorkError{Err: access.Run(ctx, func(tx access.Session) error {
+			const limit = 200 * time.Millisecond
+			statementCtx := ctx
+			if method == ownDeadline {
+				var cancel context.CancelFunc
+				statementCtx, cancel = context.WithTimeout(ctx, limit)
+				defer cancel()
+			} else {
+				time.AfterFunc(limit, func() { timeOut(context.DeadlineExceeded) })
+			}
+			if method == withoutContext {
+				statementCtx = context.WithoutCancel(ctx)
+			}
+			_, err := tx.ExecContext(statementCtx, "UPDATE locked SET n = 2")
+			return err
+		})}
 	}
 	result := make(chan error, 1)
 	go func() {
 		if strings.Contains(path, "group") {
 			claims := []core.Claim{claim, other}
-			result <- store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) { return 1, work(ctx, tx) })
+			result <- store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+				return 1, work(tx.Context(ctx, &claim), tx)
+			})
 			return
 		}
 		_, err := store.Process(ctx, claim, work)
@@ -94,12 +116,14 @@ func TestSessionWithoutItsTransactionIsNotEnded(t *testing.T) {
 		}
 		return nil
 	}))
-	_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
-		var id int
-		noError(t, tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
-		exec(t, side, "KILL "+strconv.Itoa(id))
-		testdb.Await(t, side, 0, "SELECT COUNT(*) FROM information_schema.processlist WHERE id = "+strconv.Itoa(id))
-		return errHandler
+	_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+		return access.Run(ctx, func(tx access.Session) error {
+			var id int
+			noError(t, tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
+			exec(t, side, "KILL "+strconv.Itoa(id))
+			testdb.Await(t, side, 0, "SELECT COUNT(*) FROM information_schema.processlist WHERE id = "+strconv.Itoa(id))
+			return errHandler
+		})
 	})
 	if err == nil || checks.Load() == 0 || kills.Load() > 0 {
 		t.Errorf("error %v after %d checks and %d kills, want checks and no kill", err, checks.Load(), kills.Load())
@@ -118,9 +142,9 @@ func TestConnectionOfALostCommitIsGivenUp(t *testing.T) {
 		}
 		return nil
 	}))
-	must(store.Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
-		silent.Store(true)
-		return nil
+	must(store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+		defer silent.Store(true)
+		return access.Exec(ctx, "SELECT 1")
 	}))(t)
 	select {
 	case <-givenUp:
@@ -139,10 +163,12 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 	defer cancel()
 	result := make(chan error, 1)
 	go func() {
-		_, err := store.Process(ctx, claimOf("slow"), func(_ context.Context, tx *core.Tx) error {
-			time.AfterFunc(200*time.Millisecond, cancel)
-			_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT pg_sleep(90)")
-			return err
+		_, err := store.Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error {
+			return access.Run(ctx, func(tx access.Session) error {
+				time.AfterFunc(200*time.Millisecond, cancel)
+				_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT pg_sleep(90)")
+				return err
+			})
 		})
 		result <- err
 	}()
@@ -184,10 +210,7 @@ func TestLostSessionIsEndedAfterAnOutage(t *testing.T) {
 				return true
 			}
 			store := open(t, network.inFrontOf(t, testdb.Create(t, c.driver)).Open(t))
-			work := func(ctx context.Context, tx *core.Tx) error {
-				_, err := tx.ExecContext(ctx, "SELECT 'in the handler'")
-				return err
-			}
+			work := func(ctx context.Context, _ *core.Tx) error { return access.Exec(ctx, "SELECT 'in the handler'") }
 
 			armed.Store(true)
 			_, err := store.Process(t.Context(), claimOf("lost key"), work)
@@ -203,6 +226,94 @@ func TestLostSessionIsEndedAfterAnOutage(t *testing.T) {
 			}, patience, 10*time.Millisecond, "the lost session still has the key")
 		})
 	}
+}
+
+// A firewall resets or forgets the client's side of a connection. The server keeps the session, with its claim and its row.
+func TestSessionIsEndedWhereverItsHandlerLosesTheConnection(t *testing.T) {
+	t.Parallel()
+	// The scripts are what the handler does in its first call.
+	for _, script := range []string{
+		"reset write", "write reset write", "write reset read", "write reset", "write reset fail",
+		"silence write", "write silence write", "write silence", "write silence fail",
+	} {
+		t.Run(script, func(t *testing.T) {
+			t.Parallel()
+			testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { loseConnection(t, database, script) })
+		})
+	}
+}
+
+func loseConnection(t *testing.T, database *testdb.Database, script string) {
+	t.Helper()
+	network := &proxy{before: func(string) bool { return true }}
+	db := network.inFrontOf(t, database).Open(t)
+	store := open(t, db)
+	exec(t, db, "CREATE TABLE stock (n int)")
+	exec(t, db, "INSERT INTO stock VALUES (0)")
+	db.SetMaxIdleConns(0)  // Only the handler's connection is lost.
+	t.Cleanup(network.cut) // Pools wait for their silent connections.
+
+	const write = "UPDATE stock SET n = n + 1"
+	firstCtx, timeOut := context.WithCancelCause(t.Context())
+	defer timeOut(nil)
+	act := func(ctx context.Context, tx access.Session, action string) (err error) {
+		switch action {
+		case "write":
+			_, err = tx.ExecContext(ctx, write)
+		case "read":
+			err = tx.QueryRowContext(ctx, "SELECT n FROM stock").Scan(new(int))
+		case "fail":
+			err = errHandler
+		case "reset":
+			network.cut()
+			network.down.Store(false)
+		case "silence":
+			network.forget()
+			time.AfterFunc(200*time.Millisecond, func() { timeOut(context.DeadlineExceeded) })
+		}
+		return err
+	}
+	// Where the fault comes first, a step begins after it.
+	actions := strings.Fields(script)
+	firstWrite := slices.Index(actions, "write")
+	var wasCalled atomic.Bool
+	work := func(ctx context.Context, _ *core.Tx) error {
+		if wasCalled.Swap(true) {
+			return access.Exec(ctx, write)
+		}
+		for _, fault := range actions[:firstWrite] {
+			_ = act(ctx, nil, fault)
+		}
+		err := access.Run(ctx, func(tx access.Session) error {
+			for _, action := range actions[firstWrite:] {
+				if err := act(ctx, tx, action); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+		if strings.HasSuffix(script, "silence") { // A silent commit has other rules: see TestPendingCommitIsLeftAlone.
+			<-ctx.Done()
+			return ctx.Err()
+		}
+		return err
+	}
+
+	returned := make(chan struct{})
+	go func() {
+		defer close(returned)
+		_, _ = store.Process(firstCtx, claimOf("a"), work) // It may repeat the work by itself.
+	}()
+	select {
+	case <-returned:
+	case <-time.After(patience):
+		t.Fatal("the attempt still waits for its connection")
+	}
+	require.Eventually(t, func() bool {
+		_, err := store.Process(t.Context(), claimOf("a"), work)
+		return err == nil
+	}, patience, 10*time.Millisecond, "the lost session still has the key")
+	testdb.Want(t, db, 1, "SELECT n FROM stock")
 }
 
 // The statement ends by itself while the KILL is on its way.
@@ -227,12 +338,14 @@ func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var doomed atomic.Int64
-	go store.Process(ctx, claimOf("slow"), func(ctx context.Context, tx *core.Tx) error { //nolint:errcheck // It is cancelled.
-		var id int64
-		_ = tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id)
-		doomed.Store(id)
-		_, err := tx.ExecContext(context.WithoutCancel(ctx), "UPDATE locked SET n = 2")
-		return err
+	go store.Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error { //nolint:errcheck // It is cancelled.
+		return access.Run(ctx, func(tx access.Session) error {
+			var id int64
+			_ = tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id)
+			doomed.Store(id)
+			_, err := tx.ExecContext(context.WithoutCancel(ctx), "UPDATE locked SET n = 2")
+			return err
+		})
 	})
 	testdb.Await(t, side, 1,
 		"SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND info = 'UPDATE locked SET n = 2'")

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -77,10 +78,9 @@ func TestCommitThatTheDatabaseRefusesIsAnOrdinaryFailure(t *testing.T) {
 			"INSERT INTO books VALUES (1)":      "the books do not balance",
 		} {
 			calls := 0
-			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
 				calls++
-				_, err := tx.ExecContext(ctx, statement)
-				return err
+				return access.Exec(ctx, statement)
 			})
 			require.ErrorContains(t, err, cause)
 			require.NotContains(t, err.Error(), "ignore")
@@ -97,15 +97,17 @@ func TestConnectionIsReplacedAfterAnIgnoredError(t *testing.T) {
 		db.SetMaxOpenConns(1)
 		for _, returnsSecondError := range []bool{true, false} {
 			var spoilt int
-			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
-				noError(t, tx.QueryRowContext(ctx, "SELECT pg_backend_pid()").Scan(&spoilt))
-				_, _ = tx.ExecContext(ctx, "SELECT 1 / 0")
-				_, err := tx.ExecContext(ctx, "SELECT CAST($1 AS int)", 1)
-				require.True(t, sqldb.Spoilt(err))
-				if returnsSecondError {
-					return &core.WorkError{Err: err}
-				}
-				return nil
+			_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+				return access.Run(ctx, func(tx access.Session) error {
+					noError(t, tx.QueryRowContext(ctx, "SELECT pg_backend_pid()").Scan(&spoilt))
+					_, _ = tx.ExecContext(ctx, "SELECT 1 / 0")
+					_, err := tx.ExecContext(ctx, "SELECT CAST($1 AS int)", 1)
+					require.True(t, sqldb.Spoilt(err))
+					if returnsSecondError {
+						return &core.WorkError{Err: err}
+					}
+					return nil
+				})
 			})
 			require.ErrorContains(t, err, "did the handler ignore")
 			require.NotEqual(t, spoilt, count(t, db, "SELECT pg_backend_pid()"))
@@ -132,12 +134,16 @@ func TestClaimWaitsForABusyPooler(t *testing.T) {
 func TestTransactionThatMySQLRefusesToEndLeavesThePool(t *testing.T) {
 	t.Parallel()
 	process := func(ctx context.Context, store *core.Store, work func(*core.Tx) error) error {
-		_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error { return work(tx) })
+		_, err := store.Process(ctx, claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+			return access.Run(ctx, func(access.Session) error { return work(tx) })
+		})
 		return err
 	}
 	processGroup := func(ctx context.Context, store *core.Store, work func(*core.Tx) error) error {
 		claims := []core.Claim{claimOf("a"), claimOf("b")}
-		return store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) { return len(claims), work(tx) })
+		return store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+			return len(claims), access.Run(tx.Context(ctx, &claims[0]), func(access.Session) error { return work(tx) })
+		})
 	}
 	succeed, fail := func(*core.Tx) error { return nil }, func(*core.Tx) error { return sql.ErrNoRows }
 	for name, tt := range map[string]struct {
