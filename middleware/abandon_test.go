@@ -15,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -31,7 +32,7 @@ func TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned(t *testing.T) {
 				defer close(released)
 				hang := func(msg *message.Message) error {
 					if msg.Metadata["event_id"] == "c" {
-						<-released
+						_ = effectAnd(msg, func() { <-released })
 					}
 					return effect(msg)
 				}
@@ -104,14 +105,17 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.O
 		if msg.Metadata["event_id"] != "runaway" {
 			return effect(msg)
 		}
-		// It has no context on purpose. A group on PostgreSQL would give up the wait by itself.
-		if r.store.Database().Dialect == "postgresql" {
-			if _, err := middleware.Tx(msg.Context()).Exec("SET LOCAL lock_timeout = 0"); err != nil {
-				return err
+		// Its context never ends, on purpose. A group on PostgreSQL would give up the wait by itself.
+		endless := context.WithoutCancel(msg.Context())
+		return access.Run(msg.Context(), func(tx access.Session) error {
+			if r.store.Database().Dialect == "postgresql" {
+				if _, err := tx.ExecContext(endless, "SET LOCAL lock_timeout = 0"); err != nil {
+					return err
+				}
 			}
-		}
-		_, err := middleware.Tx(msg.Context()).Exec("UPDATE locked SET n = 2")
-		return err
+			_, err := tx.ExecContext(endless, "UPDATE locked SET n = 2")
+			return err
+		})
 	})
 	r.run(r.router)
 	r.await(others, "SELECT COUNT(*) FROM effects")

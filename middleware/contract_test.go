@@ -18,6 +18,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -81,8 +82,7 @@ func scenarios() map[string]scenario {
 		"nack":      fails("nacked", nacks),
 		"rollback":  fails("", func(msg *message.Message) error { return middleware.Tx(msg.Context()).Rollback() }),
 		"constraint": fails("", func(msg *message.Message) error {
-			_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO effects VALUES (NULL, 1)")
-			return err
+			return access.Exec(msg.Context(), "INSERT INTO effects VALUES (NULL, 1)")
 		}),
 		"deadline": fails("canceled", func(msg *message.Message) error {
 			expire, _ := msg.Context().Value(expireKey{}).(context.CancelFunc)
@@ -193,7 +193,7 @@ var errHeldFirst = middleware.Permanent(errors.New("held first"))
 
 func runContract(r *rig, p path) {
 	retention := deduplicator.Retention(time.Hour, deduplicator.TimeFromMetadata("at"))
-	r.store = must(deduplicator.Open(r.Context(), r.db, retention))(r)
+	r.open(r.db, retention)
 	// Each handler polls the database, so only a few run at a time.
 	for names := range slices.Chunk(slices.Sorted(maps.Keys(scenarios())), 4) {
 		if p.plain {

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -245,20 +246,21 @@ func TestOrdersThatDeadlockTakeEffectOnceWithAWarning(t *testing.T) {
 		var locks atomic.Int32
 		bothLocked := make(chan struct{})
 		r.startShards(2, time.Hour, func(msg *message.Message) error {
-			sell := func(product string) error {
-				ctx := msg.Context()
-				_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE stock SET sold = sold + 1 WHERE product = "+product)
-				return err
-			}
-			own := msg.Metadata["order_id"]
-			if err := sell(own); err != nil {
-				return err
-			}
-			if locks.Add(1) == 2 {
-				close(bothLocked)
-			}
-			<-bothLocked
-			return sell("1 - " + own)
+			return access.Run(msg.Context(), func(tx access.Session) error {
+				sell := func(product string) error {
+					_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET sold = sold + 1 WHERE product = "+product)
+					return err
+				}
+				own := msg.Metadata["order_id"]
+				if err := sell(own); err != nil {
+					return err
+				}
+				if locks.Add(1) == 2 {
+					close(bothLocked)
+				}
+				<-bothLocked
+				return sell("1 - " + own)
+			})
 		}, chain{r.handling(singleAttempt), r.concurrency(2), r.deduplication()})
 		r.shard.Wait()
 		r.want(2, "SELECT COUNT(*) FROM stock WHERE sold = 2")

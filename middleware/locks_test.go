@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -170,8 +171,7 @@ func TestMigrationsLockMakesMessagesWait(t *testing.T) {
 					if strings.HasPrefix(msg.Metadata["order_id"], "0") { // Shard 0 has the orders that need no lock.
 						return effect(msg)
 					}
-					_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "UPDATE stock SET sold = sold + 1")
-					return err
+					return access.Exec(msg.Context(), "UPDATE stock SET sold = sold + 1")
 				}, singleAttempts[name](r, chain{watermillmw.Timeout(timeout)}))
 
 				lockEnd := time.After(timeout + time.Second)

@@ -21,7 +21,7 @@ import (
 // virtual runs a test on SQLite in virtual time. The database keeps its own clock.
 func virtual(t *testing.T, test func(r *rig)) {
 	t.Helper()
-	database := testdb.Create(t, testdb.SQLite)
+	database := testdb.Create(t, virtualDriver(t))
 	synctest.Test(t, func(t *testing.T) { test(newRig(t, database)) })
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -56,6 +57,7 @@ func (r *rig) open(db *sql.DB, opts ...deduplicator.Option) {
 	if strings.Contains(r.Name(), "OnTwoTables") {
 		opts = append(opts, deduplicator.MinimalTables())
 	}
+	access.Use(r, db)
 	r.store = must(deduplicator.Open(r.Context(), db, opts...))(r)
 }
 
@@ -107,9 +109,16 @@ func (r *rig) leaveHeld() {
 }
 
 // effect writes a row in the handler's transaction.
-func effect(msg *message.Message) error {
-	_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO effects (id, n) VALUES ('"+msg.Metadata.Get("event_id")+"', 1)")
-	return err
+func effect(msg *message.Message) error { return effectAnd(msg, func() {}) }
+
+// effectAnd is effect, and then calls linger. If the test's path has a step, that is still open.
+func effectAnd(msg *message.Message, linger func()) error {
+	ctx := msg.Context()
+	return access.Run(ctx, func(tx access.Session) error {
+		_, err := tx.ExecContext(ctx, "INSERT INTO effects (id, n) VALUES ('"+msg.Metadata.Get("event_id")+"', 1)")
+		linger()
+		return err
+	})
 }
 
 // failsUntil is a handler that fails with one event until it is mended.

@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -153,9 +154,12 @@ func TestCloseLetsHandlersFinish(t *testing.T) {
 			return nil
 		})
 		r.router.AddConsumerHandler("stock", "orders", r.broker, func(msg *message.Message) error {
-			running <- struct{}{}
-			<-goOn
-			return effect(msg)
+			return access.Run(msg.Context(), func(tx access.Session) error {
+				running <- struct{}{}
+				<-goOn
+				_, err := tx.ExecContext(msg.Context(), "INSERT INTO effects (id, n) VALUES ('1', 1)")
+				return err
+			})
 		})
 		stop := r.run(r.router)
 		go func() { _ = r.broker.Publish("orders", event("1")) }()

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -294,16 +295,18 @@ func TestConnectionLostOnceInTheHandlerUsesNoAttempt(t *testing.T) {
 			if msg.Metadata.Get("event_id") == "once" && lost.Swap(true) {
 				return effect(msg)
 			}
-			var id int
-			tx := middleware.Tx(msg.Context())
-			err := tx.QueryRow(session).Scan(&id)
-			if err == nil {
-				_, err = r.db.Exec(fmt.Sprintf(kill, id))
-			}
-			for err == nil { // The server ends the session a little later.
-				_, err = tx.Exec("SELECT 1")
-			}
-			return err
+			ctx := msg.Context()
+			return access.Run(ctx, func(tx access.Session) error {
+				var id int
+				err := tx.QueryRowContext(ctx, session).Scan(&id)
+				if err == nil {
+					_, err = r.db.Exec(fmt.Sprintf(kill, id))
+				}
+				for err == nil { // The server ends the session a little later.
+					_, err = tx.ExecContext(ctx, "SELECT 1")
+				}
+				return err
+			})
 		}, manualOnly)
 		r.publish("orders", event("once"), event("always"))
 		r.want(1, "SELECT COUNT(*) FROM effects WHERE id = 'once'")

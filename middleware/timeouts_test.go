@@ -155,11 +155,11 @@ func TestHandlerThatOutlastsItsTimeoutMiddlewareCommitsNothing(t *testing.T) {
 	t.Parallel()
 	// It gives up halfway without saying so.
 	halfway := func(msg *message.Message) error {
-		err := effect(msg)
-		if msg.Metadata["event_id"] == "c" {
-			<-msg.Context().Done()
-		}
-		return err
+		return effectAnd(msg, func() {
+			if msg.Metadata["event_id"] == "c" {
+				<-msg.Context().Done()
+			}
+		})
 	}
 	for name, c := range map[string]struct {
 		option  middleware.Option
@@ -232,11 +232,11 @@ func TestDeadlineOfOneMessageEndsItsGroup(t *testing.T) {
 			}
 		})
 		r.group(aheadtest.New(1), 5, func(msg *message.Message) error {
-			err := effect(msg)
-			if msg.Metadata["event_id"] == "c" {
-				<-msg.Context().Done()
-			}
-			return err
+			return effectAnd(msg, func() {
+				if msg.Metadata["event_id"] == "c" {
+					<-msg.Context().Done()
+				}
+			})
 		}, retriesLate)
 		r.onlyEffects(4)
 		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'c' AND reason = 'failed'")

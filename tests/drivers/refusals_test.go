@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -50,6 +51,7 @@ func onBookkeepers[D any](
 				test(t, database, func(db *sql.DB) *bookkeeper {
 					k := &bookkeeper{T: t, db: db, broker: aheadtest.New(1)}
 					router := testdb.Must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
+					access.Use(t, db)
 					install(k, router)
 					router.AddConsumerHandler("bookkeeper", "bookings", k.broker, book)
 					routers.Run(t, router)
@@ -81,12 +83,14 @@ func (k *bookkeeper) addPlugin(router *message.Router) {
 }
 
 func book(msg *message.Message) error {
-	for statement := range strings.SplitSeq(string(msg.Payload), ";") {
-		if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), statement); err != nil {
-			return err
+	return access.Run(msg.Context(), func(tx access.Session) error {
+		for statement := range strings.SplitSeq(string(msg.Payload), ";") {
+			if _, err := tx.ExecContext(msg.Context(), statement); err != nil {
+				return err
+			}
 		}
-	}
-	return nil
+		return nil
+	})
 }
 
 // Publish is the poison queue.
@@ -214,4 +218,16 @@ func TestMessagesWaitForARowThatNoWaitFindsLocked(t *testing.T) {
 		require.NoError(t, job.Rollback())
 		k.wantOutcome(10, 5)
 	})
+}
+
+// The tests above run again here, with a repository on the handle of middleware.JoinDB in place of middleware.Tx.
+func TestRefusalsThroughJoinDB(t *testing.T) {
+	t.Parallel()
+	access.Rotate(t, 0,
+		TestMessagesWaitForARowThatNoWaitFindsLocked,
+		TestMessagesWaitForTheQuotaOfUpdates,
+		TestMissingPartitionSetsFewMessagesAside,
+		TestViolatedCheckStillSetsManyMessagesAsideAtOnce,
+		TestMessagesThatNoPartitionWillTakeAreSetAside,
+	)
 }

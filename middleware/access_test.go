@@ -1,0 +1,64 @@
+package middleware_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// The tests of faults run again here, with a repository on the handle of JoinDB in place of Tx.
+func TestFaultsThroughJoinDB(t *testing.T) {
+	t.Parallel()
+	access.Rerun(t,
+		TestConnectionLostOnceInTheHandlerUsesNoAttempt,
+		TestOrdersThatDeadlockTakeEffectOnceWithAWarning,
+		TestCloseLetsHandlersFinish,
+	)
+	access.Rotate(t, 0,
+		TestOutageFillsNoPoisonQueue,
+		TestPlainMiddlewareAppliesOnceWhenACommitHasNoResponse,
+		TestFailureHandlingOnEachDatabase,
+		TestMessageWithARunawayStatementIsHeld,
+		TestMigrationsLockMakesMessagesWait,
+		TestDeadlineOfOneMessageEndsItsGroup,
+	)
+	if need.Long() {
+		access.Rerun(t, TestV24_HandlerHangs, TestEveryPathHasTheSameOutcome, TestEveryWayToPostgreSQLHasTheSameOutcome)
+	}
+}
+
+// By themselves, these tests run on SQLite. Here they run on the servers, whose drivers react to a context's end.
+func TestFaultsInVirtualTimeThroughJoinDB(t *testing.T) {
+	t.Parallel()
+	for i, driver := range testdb.Remote {
+		t.Run(onServer(driver), func(t *testing.T) {
+			t.Parallel()
+			access.Rotate(t, i,
+				TestTimeoutAroundAPlainMiddlewareRollsBack,
+				TestTimeoutIsPoisonOnlyIfTheHandlerHasUsedTheTime,
+				TestHandlerThatOutlastsItsTimeoutMiddlewareCommitsNothing,
+				TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned,
+				TestReturnErrorsPoisonsNothingForATimeoutInAnOutage,
+				TestOutageUsesUpNeitherAttemptsNorDeliveries,
+				TestShutdownDoesNotWaitForQueuedDeadlockVictims,
+				TestGroupEndsWhenRouterCloses,
+			)
+		})
+	}
+}
+
+func onServer(driver testdb.Driver) string { return "server=" + driver.Name }
+
+// virtualDriver returns the driver for a test in virtual time. That is SQLite, unless the name of the test has a server.
+func virtualDriver(t *testing.T) testdb.Driver {
+	t.Helper()
+	for _, driver := range testdb.Remote {
+		if strings.Contains(t.Name(), "/"+onServer(driver)+"/") {
+			return driver
+		}
+	}
+	return testdb.SQLite
+}
