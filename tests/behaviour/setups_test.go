@@ -51,7 +51,7 @@ func variants() []setUp {
 	for _, excerpt := range pluginVariants {
 		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
 	}
-	for _, excerpt := range plainVariants {
+	for _, excerpt := range append(slices.Clone(plainVariants), plainReadModel) {
 		all = append(all, newSetUp(excerpt.Name, excerpt.Name, "timeout"))
 	}
 	return all
@@ -70,6 +70,7 @@ var rareSetUps = []setUp{
 // firstReleases has the excerpts, and the set-ups of the same names, whose API some compared release lacks.
 var firstReleases = map[string]baseline.Release{
 	"two-tables": baseline.Commit31e430e, "failure-handling": baseline.Commit3d541e2,
+	"plain-read-model": baseline.Commit25ff907,
 }
 
 func existsIn(release baseline.Release, name string) bool {
@@ -155,6 +156,10 @@ var plainVariants = []manual.Excerpt{
 	printedPlain("plain-cqrs", "start/adopting.md", "FromUUID()"),
 }
 
+var plainReadModel = printedPlain("plain-read-model", "guides/read-models.md", "ReadHistory(", withoutHandler,
+	manual.Replace(`balances_v1`, "stock"), manual.Replace(`deposits\.balances`, "orders.stock"),
+	manual.Replace(`"account"`, `"order_id"`))
+
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Commit51db3e4: {plain.Edited("plain-three")},
@@ -170,6 +175,7 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 			manual.Replace(`"status"`, `"stock"`), shortTimeout),
 	},
 	baseline.Commit25ff907: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
+	baseline.CommitF72175e: {plainReadModel},
 }
 
 // This fails when a release is added whose manual has a new set-up.
