@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -25,9 +26,13 @@ import (
 func TestOnlyBadMessagesAreSetAside(t *testing.T) {
 	servers, rows := connect(t), readTable(t, ".")
 	require.NotEmpty(t, rows)
-	service := buildService(t, baseline.Release(os.Getenv("BEHAVIOUR_TO")))
+	release := baseline.Release(os.Getenv("BEHAVIOUR_TO"))
+	service, paths := buildService(t, release), []access.Path{access.Tx}
+	if hasJoinDB(release) {
+		paths = append(paths, access.Handle, access.Step)
+	}
 	for i, row := range rows {
-		for _, site := range sitesOf(i, row) {
+		for _, site := range withPaths(i, sitesOf(i, row), paths) {
 			t.Run(fmt.Sprint(row, ",", site), func(t *testing.T) {
 				t.Parallel()
 				for _, timeout := range attemptTimeouts {
@@ -47,17 +52,18 @@ func TestOnlyBadMessagesAreSetAside(t *testing.T) {
 // outcome has to show again when everything has more time.
 var attemptTimeouts = []time.Duration{2 * time.Second, 8 * time.Second}
 
-// site is a database and a broker.
+// site is a database, a broker, and the path on which the handler writes.
 type site struct {
 	driver testdb.Driver
 	broker scenario.Broker
+	path   access.Path
 }
 
-func (s site) String() string { return s.driver.Name + "," + string(s.broker) }
+func (s site) String() string { return fmt.Sprint(s.driver.Name, ",", s.broker, ",", s.path) }
 
 var sites = []site{
-	{testdb.PGX, scenario.OpenKafka}, {testdb.MySQL, scenario.OpenShards},
-	{testdb.MySQL, scenario.OpenKafka}, {testdb.PGX, scenario.OpenShards},
+	{driver: testdb.PGX, broker: scenario.OpenKafka}, {driver: testdb.MySQL, broker: scenario.OpenShards},
+	{driver: testdb.MySQL, broker: scenario.OpenKafka}, {driver: testdb.PGX, broker: scenario.OpenShards},
 }
 
 // sitesOf rotates the sites in the short form, so that the four rows of a fault meet all of them, and each set-up meets
@@ -73,13 +79,35 @@ func sitesOf(i int, r row) []site {
 	return sites[own:][:1]
 }
 
+// withPaths gives each site of row i every path in the long form. The short form rotates them, so that the four rows of
+// a fault meet all paths.
+func withPaths(i int, sites []site, paths []access.Path) (all []site) {
+	for j, s := range sites {
+		for k, path := range paths {
+			if need.Long() || k == (i+j)%len(paths) {
+				s.path = path
+				all = append(all, s)
+			}
+		}
+	}
+	return all
+}
+
+func hasJoinDB(release baseline.Release) bool {
+	return release == checkout || release.AtLeast(baseline.CommitF72175e)
+}
+
 func buildService(t *testing.T, release baseline.Release) (binary string) {
-	files := map[string]string{}
+	const paths = "../../internal/testutil/access/path.go" // A release may lack this package.
+	files := map[string]string{paths: manual.Read(t, paths)}
 	for _, path := range must(filepath.Glob("scenario/*.go"))(t) {
 		files["../behaviour/"+path] = manual.Read(t, path)
 	}
 	for _, path := range must(filepath.Glob("testdata/service/*.go"))(t) {
 		files[filepath.Base(path)] = manual.Read(t, path)
+	}
+	if !hasJoinDB(release) {
+		delete(files, "joindb.go")
 	}
 	return manual.Build(t, rootOf(t, release), nil, files)
 }
@@ -134,7 +162,7 @@ func (r row) isComplete(tally scenario.Tally) bool {
 func (s *servers) newTrial(t *testing.T, r row, site site, timeout time.Duration) scenario.Trial {
 	database := testdb.Create(t, site.driver)
 	trial := scenario.Trial{
-		Workload: r.Workload, Timeout: timeout, Driver: site.driver.Name, DSN: database.DSN,
+		Workload: r.Workload, Timeout: timeout, Driver: site.driver.Name, DSN: database.DSN, Path: string(site.path),
 		BrokerURL: s.rabbitURL, Topic: "orders-" + rand.Text()[:12], Group: scenario.Group, PoisonGroup: scenario.Group,
 	}
 	if site.broker.IsKafka() {

@@ -54,6 +54,9 @@ type Trial struct {
 	// The service reaches its database through ServiceDSN. A POST to Switch + "/off" or "/on" cuts or restores that way.
 	Driver, DSN, ServiceDSN, Switch string
 
+	// Path is the access.Path on which the handler writes.
+	Path string
+
 	// Timeout is the time that each attempt gets.
 	Timeout time.Duration
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/tests/behaviour/scenario"
 )
 
@@ -94,22 +94,22 @@ var (
 )
 
 // handle writes the event's effect before it meets a fault, so that each failure has something to roll back.
-func (e *event) handle(ctx context.Context) error {
+func (e *event) handle(ctx context.Context, tx access.Session) error {
 	if e.kind == bad {
 		begin()
 	}
-	if err := write(ctx, "INSERT INTO effects VALUES ('"+e.id+"')"); err != nil || !e.meetsFaults() {
+	if err := write(ctx, tx, "INSERT INTO effects VALUES ('"+e.id+"')"); err != nil || !e.meetsFaults() {
 		return err
 	}
-	if err := e.meetPassingFault(ctx); err != nil || e.kind == delayed {
+	if err := e.meetPassingFault(ctx, tx); err != nil || e.kind == delayed {
 		return err
 	}
-	return e.meetLastingFault(ctx)
+	return e.meetLastingFault(ctx, tx)
 }
 
 // write runs a statement in the message's transaction. The statements have no placeholders, which differ by database.
-func write(ctx context.Context, statement string) error {
-	_, err := middleware.Tx(ctx).ExecContext(ctx, statement)
+func write(ctx context.Context, tx access.Session, statement string) error {
+	_, err := tx.ExecContext(ctx, statement)
 	return err
 }
 

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/tests/behaviour/scenario"
 )
 
@@ -18,20 +19,20 @@ const (
 )
 
 // meetPassingFault returns nil once that fault has passed.
-func (e *event) meetPassingFault(ctx context.Context) error {
+func (e *event) meetPassingFault(ctx context.Context, tx access.Session) error {
 	switch trial.Passing {
 	case scenario.Lock:
-		return e.noteSetback(write(ctx, update("stock", e.id)), "lock timeout", "Lock wait timeout")
+		return e.noteSetback(write(ctx, tx, update("stock", e.id)), "lock timeout", "Lock wait timeout")
 	case scenario.Deadlock: // A bad event has another one before each failure.
 		if e.setbacks.Load() < deadlocks+e.failedCalls.Load() {
-			return e.noteSetback(e.deadlock(ctx), "deadlock detected", "Deadlock found")
+			return e.noteSetback(e.deadlock(ctx, tx), "deadlock detected", "Deadlock found")
 		}
 	case scenario.LateParent:
 		if e.kind == delayed {
-			return e.awaitParent(ctx)
+			return e.awaitParent(ctx, tx)
 		}
 	case scenario.SharedRow:
-		return write(ctx, update("stock", "shared"))
+		return write(ctx, tx, update("stock", "shared"))
 	}
 	return nil
 }
@@ -44,14 +45,14 @@ func (e *event) noteSetback(err error, postgres, mysql string) error {
 	return err
 }
 
-func (e *event) meetLastingFault(ctx context.Context) error {
+func (e *event) meetLastingFault(ctx context.Context, tx access.Session) error {
 	defer e.failedCalls.Add(1)
 	switch trial.Lasting {
 	case scenario.Hang, scenario.HangWithRow: // The passing fault has locked that row.
 		<-ctx.Done()
 		return ctx.Err()
 	case scenario.NoParent:
-		return e.insertChild(ctx)
+		return e.insertChild(ctx, tx)
 	}
 	return errors.New("the provider has refused")
 }
@@ -79,8 +80,8 @@ func lockRows(all events) {
 }
 
 // deadlock locks two rows, while another program's transaction locks them in the opposite order.
-func (e *event) deadlock(ctx context.Context) error {
-	if err := write(ctx, update("stock", e.id)); err != nil {
+func (e *event) deadlock(ctx context.Context, tx access.Session) error {
+	if err := write(ctx, tx, update("stock", e.id)); err != nil {
 		return err
 	}
 	// PostgreSQL undoes the transaction that looks for a deadlock first, and MySQL the one that has written less.
@@ -94,12 +95,12 @@ func (e *event) deadlock(ctx context.Context) error {
 		must(rival.Exec(update("stock", e.id)))
 		check(rival.Rollback())
 	}()
-	return write(ctx, update("prices", e.id))
+	return write(ctx, tx, update("prices", e.id))
 }
 
 // awaitParent has another program insert the parent row just in time for the message's last call. Under the
 // middlewares, all attempts but the last have an uncounted twin.
-func (e *event) awaitParent(ctx context.Context) error {
+func (e *event) awaitParent(ctx context.Context, tx access.Session) error {
 	calls := int64(retryPolicy().MaxAttempts)
 	if trial.SetUp == scenario.Middlewares {
 		calls += calls - 1
@@ -107,11 +108,11 @@ func (e *event) awaitParent(ctx context.Context) error {
 	if e.setbacks.CompareAndSwap(calls-1, calls) {
 		must(outside.Exec("INSERT INTO nodes VALUES ('parent-of-" + e.id + "', NULL)"))
 	}
-	return e.noteSetback(e.insertChild(ctx), "violates foreign key", "foreign key constraint fails")
+	return e.noteSetback(e.insertChild(ctx, tx), "violates foreign key", "foreign key constraint fails")
 }
 
-func (e *event) insertChild(ctx context.Context) error {
-	return write(ctx, "INSERT INTO nodes VALUES ('"+e.id+"', 'parent-of-"+e.id+"')")
+func (e *event) insertChild(ctx context.Context, tx access.Session) error {
+	return write(ctx, tx, "INSERT INTO nodes VALUES ('"+e.id+"', 'parent-of-"+e.id+"')")
 }
 
 // cutDatabase ends the service's connections, and refuses new ones for a while.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -29,6 +30,9 @@ var (
 
 	// outside is the database as other programs reach it: without a proxy or a lock timeout.
 	outside *sql.DB
+
+	// joinDB is middleware.JoinDB, in the releases that have it.
+	joinDB func(pool *sql.DB) *sql.DB
 
 	ctx     = context.Background()
 	logger  = watermill.NewSlogLogger(nil)
@@ -90,9 +94,14 @@ func serve(publisher *broker.Publisher, subscriber *broker.Subscriber, events ev
 	db := openPool()
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20)
+	path, handle := access.Path(trial.Path), (*sql.DB)(nil)
+	if path != access.Tx {
+		handle = joinDB(db)
+	}
 	store, router := must(deduplicator.Open(ctx, db)), message.NewDefaultRouter(logger)
 	handler := router.AddConsumerHandler("stock", trial.Topic, subscriber, func(msg *message.Message) error {
-		return events[msg.UUID].handle(msg.Context())
+		ctx := msg.Context()
+		return path.Run(ctx, handle, func(tx access.Session) error { return events[msg.UUID].handle(ctx, tx) })
 	})
 	retry := middleware.Retry(retryPolicy())
 	switch trial.SetUp {
