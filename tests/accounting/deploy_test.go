@@ -68,6 +68,9 @@ func deployAndRollBack(t *testing.T, from baseline.Release) {
 			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, watermillAMQP.withPrefetch(100), plain, allTables},
 			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables})
 	}
+	if need.Long() && from.AtLeast(baseline.CommitF72175e) { // Earlier releases lack JoinDB.
+		setups = append(setups, setup{services.AMQP4, byURL, joined, twoTables}, setup{services.Kafka, byURL, joined, twoTables})
+	}
 	oldBinary := buildService(t, from, setups) // It has the same excerpts, from the release's manual.
 
 	eachSetup(t, setups, func(t *trial) {
