@@ -1,0 +1,171 @@
+package middleware_test
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"maps"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// Each name takes rows in the server's statistics of statements.
+func TestSavepointNamesAreReusedAfterGarbageCollections(t *testing.T) { //nolint:paralleltest // all tests share the names
+	r := asJoined(sqliteRig(t))
+	var mu sync.Mutex
+	names := map[string]bool{}
+	r.hook(func(_ context.Context, e sqlhook.Event) error {
+		mu.Lock()
+		defer mu.Unlock()
+		if name, ok := strings.CutPrefix(e.Query, "SAVEPOINT "); ok {
+			names[name] = true
+		}
+		return nil
+	})
+	nothing := func(context.Context, *sql.Tx) error { return nil }
+	for range 10 {
+		require.NoError(t, r.attempt(func(ctx context.Context) error {
+			assert.NoError(t, middleware.RunInTx(ctx, r.store.Database().DB, sql.LevelDefault, nothing))
+			return middleware.RunInTx(ctx, r.joined, sql.LevelDefault, nothing)
+		}))
+		runtime.GC()
+		runtime.GC() // A sync.Pool survives one.
+	}
+	require.NotEmpty(t, names)
+	require.LessOrEqual(t, len(names), 3, names)
+}
+
+// mixedSteps runs steps of which some roll back, and returns the names that the others have added.
+func (r *joinRig) mixedSteps(ctx context.Context, prefix string, steps int) (kept []string) {
+	for i := range steps {
+		name := fmt.Sprint(prefix, "/", i)
+		tx := r.begin(ctx, name)
+		switch i % 7 {
+		case 2:
+			assert.NoError(r, tx.Rollback())
+		case 5:
+			assert.Error(r, addName(ctx, tx, name))
+			assert.NoError(r, tx.Rollback())
+		default:
+			assert.NoError(r, tx.Commit())
+			kept = append(kept, name)
+		}
+	}
+	return kept
+}
+
+// wantFewLocks checks the transaction of ctx. On PostgreSQL, each open savepoint that has written keeps a lock, and the
+// server has room for 64 locks per connection by default.
+func (r *joinRig) wantFewLocks(ctx context.Context) {
+	if r.store.Database().Dialect != deduplicator.PostgreSQL {
+		return
+	}
+	const query = "SELECT COUNT(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
+	var locks int
+	assert.NoError(r, r.joined.QueryRowContext(ctx, query).Scan(&locks))
+	assert.LessOrEqual(r, locks, 40, "the locks of savepoints pile up")
+}
+
+func TestJoinDBRunsAThousandStepsInOneMessage(t *testing.T) {
+	onJoined(t, testdb.Servers, func(r *joinRig) {
+		var kept []string
+		require.NoError(r, r.attempt(func(ctx context.Context) error {
+			kept = r.mixedSteps(ctx, "step", 1000)
+			r.wantFewLocks(ctx)
+			return nil
+		}))
+		wantSameSet(r, "rows", kept, r.names(r.Context(), r.db))
+	})
+}
+
+// The time is virtual, because a slow handler would get no transaction groups.
+func TestJoinDBBoundsTheSavepointsOfATransactionGroup(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		synctest.Test(t, func(t *testing.T) {
+			const events = 50
+			r := asJoined(newRig(t, database))
+			var mu sync.Mutex
+			var kept []string
+			sizes := map[*sql.Tx]int{}
+			broker := aheadtest.New(1)
+			for id := range events {
+				broker.Add(0, event(fmt.Sprint(id)))
+			}
+			r.group(broker, 0, func(msg *message.Message) error {
+				ctx := msg.Context()
+				names, tx := r.mixedSteps(ctx, msg.UUID, 7), middleware.Tx(ctx)
+				r.wantFewLocks(ctx)
+				middleware.AfterCommit(ctx, func() {
+					mu.Lock()
+					defer mu.Unlock()
+					kept = append(kept, names...)
+					sizes[tx]++
+				})
+				return nil
+			})
+			synctest.Wait()
+			assert.Greater(r, slices.Max(slices.Collect(maps.Values(sizes))), 10, "the transaction groups are too small")
+			wantSameSet(r, "rows", kept, r.names(r.Context(), r.db))
+			assert.Len(r, kept, 5*events)
+		})
+	})
+}
+
+func TestJoinDBLeavesTheReleaseOfAFewStepsToTheCommit(t *testing.T) {
+	onJoined(t, testdb.Servers, func(r *joinRig) {
+		var releases atomic.Int64
+		r.hook(func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "RELEASE") {
+				releases.Add(1)
+			}
+			return nil
+		})
+		releasesOf := func(steps int) (count int64) {
+			require.NoError(r, r.attempt(func(ctx context.Context) error {
+				releases.Store(0)
+				for i := range steps {
+					assert.NoError(r, r.begin(ctx, fmt.Sprint(r.attempts, "/", i)).Commit())
+				}
+				count = releases.Load()
+				return nil
+			}))
+			return count
+		}
+		assert.Zero(r, releasesOf(8))
+		assert.Positive(r, releasesOf(100), "the open savepoints have no bound")
+		assert.Zero(r, releasesOf(8), "the bound counts the steps of an earlier transaction")
+		r.want(8+100+8, "SELECT COUNT(*) FROM names")
+	})
+}
+
+// The release of an earlier savepoint would also end the handler's own.
+func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
+	onJoined(t, testdb.Servers, func(r *joinRig) {
+		require.NoError(r, r.attempt(func(ctx context.Context) error {
+			assert.NoError(r, r.begin(ctx, "before").Commit())
+			assert.Equal(r, errNotYet, r.step(func(ctx context.Context) error {
+				r.mixedSteps(ctx, "undone", 50)
+				return errNotYet
+			})(ctx))
+			return r.begin(ctx, "after").Commit()
+		}))
+		r.takeNames("before", "after")
+		r.takeEffects(0, "the enclosing savepoint")
+	})
+}
