@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
@@ -132,6 +133,10 @@ const tooManyConnects = "[1]: Too many connects"
 
 // guardedKafka has three brokers. Refusal returns the text with which a broker refuses a login, or "".
 func guardedKafka(t *testing.T, refusal func(node int32) string, options ...kfake.Opt) (hosts string) {
+	return strings.Join(guardedCluster(t, refusal, options...).ListenAddrs(), ",")
+}
+
+func guardedCluster(t *testing.T, refusal func(node int32) string, options ...kfake.Opt) *kfake.Cluster {
 	cluster := fakeKafka(t, append(options, kfake.NumBrokers(3), kfake.EnableSASL(), kfake.Superuser("PLAIN", "shop", "shop"))...)
 	cluster.ControlKey(kmsg.SASLAuthenticate.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		cluster.KeepControl()
@@ -143,7 +148,7 @@ func guardedKafka(t *testing.T, refusal func(node int32) string, options ...kfak
 			Version: r.GetVersion(), ErrorCode: kerr.SaslAuthenticationFailed.Code, ErrorMessage: &text,
 		}, nil, true
 	})
-	return strings.Join(cluster.ListenAddrs(), ",")
+	return cluster
 }
 
 const asShop = "kafka://shop:shop@"
@@ -244,6 +249,49 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The publisher has a connection to only one broker, which stores its part of the call at once. The client gives up on the
+// other records, because it cannot log in for them or for metadata.
+func TestPublishRepeatsOnlyTheRecordsThatTheLoginLimitHasStopped(t *testing.T) {
+	t.Parallel()
+	const partitions, entities = 6, 40
+	var isLimited atomic.Bool
+	cluster := guardedCluster(t, func(int32) string {
+		if isLimited.Load() {
+			return tooManyConnects
+		}
+		return ""
+	}, kfake.SeedTopics(partitions, "orders"))
+	for partition := range int32(partitions) {
+		require.NoError(t, cluster.MoveTopicPartition("orders", partition, partition%3))
+	}
+	cluster.ControlKey(kmsg.Metadata.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+		cluster.KeepControl()
+		if isLimited.Load() {
+			return nil, errors.New("the connection is lost"), true
+		}
+		return nil, nil, false
+	})
+	giveUpSoon := func(c *kafkashard.Config) {
+		c.Options = append(c.Options, kgo.MetadataMinAge(10*time.Millisecond),
+			kgo.RetryBackoffFn(func(int) time.Duration { return 10 * time.Millisecond }))
+	}
+	publisher, _ := open(t, server{url: asShop + strings.Join(cluster.ListenAddrs(), ",")}, broker.Config{Kafka: giveUpSoon})
+	require.NoError(t, publisher.Publish("orders", event("first", "1")))
+
+	var messages []*message.Message
+	for entity := range entities {
+		messages = append(messages, event(fmt.Sprint(entity), "1"))
+	}
+	isLimited.Store(true)
+	defer time.AfterFunc(4*time.Second, func() { isLimited.Store(false) }).Stop()
+	require.NoError(t, publisher.Publish("orders", messages...))
+	var stored int64
+	for _, partition := range cluster.PartitionInfos("orders") {
+		stored += partition.HighWatermark
+	}
+	require.EqualValues(t, 1+entities, stored, "a record is not stored exactly once")
 }
 
 func TestWrongPasswordIsNotRetriedLikeTheLoginLimit(t *testing.T) {
