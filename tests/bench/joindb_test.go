@@ -3,6 +3,7 @@
 package bench_test
 
 import (
+	"context"
 	"database/sql"
 	"math/rand/v2"
 	"sync"
@@ -18,50 +19,94 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
+var (
+	readmeJoined  = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, JoinDB: true}
+	readmeInSteps = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, JoinDB: true, Step: true}
+)
+
 // BenchmarkJoinDB measures what the result of middleware.JoinDB costs, in a handler and outside. The database is local,
 // because a distant one would hide that cost.
 func BenchmarkJoinDB(b *testing.B) {
 	b.Run("readme", func(b *testing.B) {
-		backlog, joined := kafkaBacklog(b, defaultShards, concurrentBacklog), readme
-		joined.JoinDB = true
+		backlog := kafkaBacklog(b, defaultShards, concurrentBacklog)
 		compareRates(b, headlineRounds(b),
 			contender{"tx", "", draining(b, backlog, readme)},
-			contender{"handle", "tx", draining(b, backlog, joined)},
+			contender{"handle", "tx", draining(b, backlog, readmeJoined)},
 		)
 	})
-	b.Run("query-1-goroutine", func(b *testing.B) { comparePointQueries(b, 1) })
-	b.Run("query-16-goroutines", func(b *testing.B) { comparePointQueries(b, 16) })
+	for _, q := range []pointQueries{
+		{name: "query-1-goroutine", driver: testdb.PGX, goroutines: 1},
+		{name: "query-16-goroutines", driver: testdb.PGX, goroutines: 16},
+		{name: "prepared-1-goroutine", driver: testdb.PGX, goroutines: 1, isPrepared: true},
+		{name: "prepared-16-goroutines", driver: testdb.PGX, goroutines: 16, isPrepared: true},
+		{name: "mariadb-query-1-goroutine", driver: testdb.MySQL, goroutines: 1},
+		{name: "mariadb-query-16-goroutines", driver: testdb.MySQL, goroutines: 16},
+		{name: "mariadb-prepared-1-goroutine", driver: testdb.MySQL, goroutines: 1, isPrepared: true},
+		{name: "mariadb-prepared-16-goroutines", driver: testdb.MySQL, goroutines: 16, isPrepared: true},
+	} {
+		b.Run(q.name, q.compare)
+	}
 }
 
-func comparePointQueries(b *testing.B, goroutines int) {
+// pointQueries are queries by primary key, outside any handler.
+type pointQueries struct {
+	name       string
+	driver     testdb.Driver
+	goroutines int
+	isPrepared bool // All goroutines share one statement, which is prepared once.
+}
+
+// lookUp sends the query for one key.
+type lookUp func(ctx context.Context, id int) *sql.Row
+
+func (q pointQueries) compare(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
-	pool := pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(testdb.Create(b, testdb.PGX).DSN))(b))
-	pool.SetMaxOpenConns(goroutines)
-	pool.SetMaxIdleConns(goroutines)
+	pool := q.openPool(b)
 	handle := middleware.JoinDB(pool)
-	defer func() { testdb.NoError(b, handle.Close()) }()
+	b.Cleanup(func() { testdb.NoError(b, handle.Close()) })
 	testdb.Exec(b, pool, "CREATE TABLE stock (id bigint PRIMARY KEY, sold bigint NOT NULL)")
 	testdb.Exec(b, pool, "INSERT INTO stock SELECT i, 0 FROM "+testdb.Numbers(workload.Entities))
 
-	window := scaled(b, 750*time.Millisecond)
+	window := scaled(b, 400*time.Millisecond)
 	rate := func(db *sql.DB) func() float64 {
-		return func() float64 { return pointQueryRate(b, db, goroutines, window) }
+		query := q.on(b, db)
+		q.rate(b, query, window) // This opens the connections, and prepares the statement on each.
+		return func() float64 { return q.rate(b, query, window) }
 	}
-	rate(handle)() // This opens the connections of both, and prepares the statement.
 	compareRates(b, headlineRounds(b), contender{"pool", "", rate(pool)}, contender{"handle", "pool", rate(handle)})
 }
 
-// pointQueryRate returns the queries a second. Their context can be cancelled, like that of an HTTP request, so
-// database/sql watches it in a goroutine for each query.
-func pointQueryRate(b *testing.B, db *sql.DB, goroutines int, window time.Duration) float64 {
+func (q pointQueries) openPool(b *testing.B) (pool *sql.DB) {
+	if database := testdb.Create(b, q.driver); q.driver == testdb.PGX {
+		pool = pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(database.DSN))(b))
+	} else {
+		pool = database.Open(b)
+	}
+	pool.SetMaxOpenConns(q.goroutines)
+	pool.SetMaxIdleConns(q.goroutines)
+	return pool
+}
+
+func (q pointQueries) on(b *testing.B, db *sql.DB) lookUp {
+	query := q.driver.Dialect.Rebind("SELECT sold FROM stock WHERE id = ?")
+	if !q.isPrepared {
+		return func(ctx context.Context, id int) *sql.Row { return db.QueryRowContext(ctx, query, id) }
+	}
+	statement := testdb.Must(db.PrepareContext(b.Context(), query))(b)
+	b.Cleanup(func() { testdb.NoError(b, statement.Close()) })
+	return func(ctx context.Context, id int) *sql.Row { return statement.QueryRowContext(ctx, id) }
+}
+
+// rate returns the queries a second. Their context can be cancelled, like that of an HTTP request, so database/sql
+// watches it in a goroutine for each query.
+func (q pointQueries) rate(b *testing.B, query lookUp, window time.Duration) float64 {
 	var queries atomic.Int64
 	var group sync.WaitGroup
 	start := time.Now()
-	for range goroutines {
+	for range q.goroutines {
 		group.Go(func() {
 			for isOver := false; !isOver; isOver = time.Since(start) >= window {
-				row := db.QueryRowContext(b.Context(), "SELECT sold FROM stock WHERE id = $1", 1+rand.N(workload.Entities))
-				if err := row.Scan(new(int64)); err != nil {
+				if err := query(b.Context(), 1+rand.N(workload.Entities)).Scan(new(int64)); err != nil {
 					b.Error(err)
 					return
 				}

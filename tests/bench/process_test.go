@@ -45,7 +45,9 @@ func serviceBinary(b *testing.B, isReleased bool) string {
 			require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
 			require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
 		}
-		tags = "released"
+		if !release.AtLeast(baseline.CommitF72175e) {
+			tags = "nojoindb"
+		}
 		if !release.AtLeast(baseline.Commit3d541e2) {
 			tags += ",nofailurehandling"
 		}

@@ -55,6 +55,12 @@ func BenchmarkRelease(b *testing.B) {
 			compare(place.name+"-readme-telemetry", config, place.partitions, concurrentBacklog)
 		}
 	}
+	if earlierRelease().AtLeast(baseline.CommitF72175e) {
+		compare("loopback-readme-joindb", readmeJoined, defaultShards, concurrentBacklog)
+		compare("loopback-readme-steps", readmeInSteps, defaultShards, concurrentBacklog)
+		orm := threeDistantWrites
+		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog)
+	}
 	slow := concurrent
 	slow.Wait = handlerWait
 	compare("concurrency", slow, 1, 6000)

@@ -64,6 +64,18 @@ func (s *service) sell(ctx context.Context, tx execer, payload []byte) error {
 	return err
 }
 
+// sellInTransaction is a repository that begins its own transaction.
+func (s *service) sellInTransaction(ctx context.Context, db *sql.DB, payload []byte) error {
+	tx, err := db.BeginTx(ctx, nil)
+	if err != nil {
+		return err
+	}
+	if err := s.sell(ctx, tx, payload); err != nil {
+		return errors.Join(err, tx.Rollback())
+	}
+	return tx.Commit()
+}
+
 func (s *service) sellProtected(msg *message.Message) error {
 	return s.sell(msg.Context(), middleware.Tx(msg.Context()), msg.Payload)
 }

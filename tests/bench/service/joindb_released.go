@@ -1,9 +1,16 @@
-//go:build released
+//go:build nojoindb
 
 package main
 
-import "database/sql"
+import (
+	"context"
+	"database/sql"
 
-func joinDB(*sql.DB) *sql.DB {
-	panic("the build for a release leaves JoinDB out, since older releases lack it")
-}
+	"github.com/ThreeDotsLabs/watermill/message"
+)
+
+const noJoinDB = "this release has no JoinDB, and its modules may lack GORM"
+
+func joinDB(*sql.DB) *sql.DB                                      { panic(noJoinDB) }
+func (s *service) gormHandler() message.NoPublishHandlerFunc      { panic(noJoinDB) }
+func (s *service) gormWorker() func(context.Context, event) error { panic(noJoinDB) }

@@ -1,5 +1,5 @@
 // Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. Releases need the build tag "released".
+// earlier releases, so that two versions can run the same program. Releases without JoinDB need the build tag "nojoindb".
 // Those without NewFailureHandling also need "nofailurehandling", and those before format 5 "baseline".
 package main
 

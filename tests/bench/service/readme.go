@@ -35,18 +35,28 @@ func (s *service) runReadme(ctx context.Context) {
 		s.partitioning(),
 		must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, rejectStale)),
 	)
-	sell := s.sellProtected
-	if s.config.JoinDB {
-		db := joinDB(s.db)
-		sell = func(msg *message.Message) error { return s.sell(msg.Context(), db, msg.Payload) }
-	}
-	handler := router.AddConsumerHandler("stock", s.config.Topic.Name, subscriber, sell)
+	handler := router.AddConsumerHandler("stock", s.config.Topic.Name, subscriber, s.readmeHandler())
 	if s.config.StaleOnRouter {
 		router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers("stock"))))
 	} else if !s.config.RejectStale {
 		handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
 	}
 	check(router.Run(ctx))
+}
+
+func (s *service) readmeHandler() message.NoPublishHandlerFunc {
+	switch {
+	case s.config.GORMWrites > 0:
+		return s.gormHandler()
+	case s.config.JoinDB && s.config.Step:
+		db := joinDB(s.db)
+		return func(msg *message.Message) error { return s.sellInTransaction(msg.Context(), db, msg.Payload) }
+	case s.config.JoinDB:
+		db := joinDB(s.db)
+		return func(msg *message.Message) error { return s.sell(msg.Context(), db, msg.Payload) }
+	default:
+		return s.sellProtected
+	}
 }
 
 func (s *service) partitioning() message.HandlerMiddleware {

@@ -19,13 +19,17 @@ func (s *service) runWorkers(ctx context.Context) {
 		kgo.AutoCommitMarks(), kgo.AutoCommitInterval(time.Second),
 		kgo.FetchMaxWait(100*time.Millisecond), // Partitions that miss the first fetch must not wait behind a long poll.
 	))
+	apply := s.applyByHand
+	if s.config.GORMWrites > 0 {
+		apply = s.gormWorker()
+	}
 	handled := ratePrinter(s.config.Replayed)
 	for {
 		fetches := client.PollFetches(ctx)
 		check(fetches.Err())
 		records := fetches.Records()
 		runByKey(records, s.config.Concurrency, func(record *kgo.Record) {
-			check(s.applyByHand(ctx, eventOf(record)))
+			check(apply(ctx, eventOf(record)))
 			handled()
 		})
 		client.MarkCommitRecords(records...)

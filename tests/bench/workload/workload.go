@@ -86,6 +86,12 @@ type Config struct {
 	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
 	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
+	Step          bool // With JoinDB, the write has a transaction of its own, which becomes a savepoint.
+
+	// GORMWrites is the number of writes that the handler makes with GORM, or 0 for a handler without GORM. In the mode
+	// Readme, GORM is opened on middleware.JoinDB. In the mode Workers, each worker passes GORM's transaction on.
+	GORMWrites             int
+	SkipDefaultTransaction bool // GORM's option of that name.
 
 	Wait         time.Duration // What the handler waits in its transaction.
 	Permanent    bool          // Bad messages fail with a Permanent error instead of an opaque one.
