@@ -15,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
@@ -107,6 +108,7 @@ func txFrom(ctx context.Context) (pgx.Tx, error) {
 	if !ok {
 		return nil, errNoTx
 	}
+	defer joindb.Bypass(ctx, sqlTx)()
 	if point, ok := ctx.Value(savepointKey{}).(*savepoint); ok && point.sql == sqlTx {
 		return point, nil
 	}

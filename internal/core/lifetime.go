@@ -81,14 +81,15 @@ func (l *lifetime) connect(begin, undo func() error) (err error) {
 
 // returnConn ends the reservation of the connection, and takes the error of the commit or rollback. It closes the
 // connection if that is unfit, or if the store may be about to end its session after an overdue rollback: the kill would
-// otherwise hit the connection's next user.
+// otherwise hit the connection's next user. It also closes a session that a repository could not clean up.
 //
 // SQLite has no session to end, and closing its connection could delete a database in memory.
 func (l *lifetime) returnConn(endErr error) {
-	if l.tx.isMarked() && (l.unfit.Load() || l.ctx.Err() != nil) {
+	isDirty := l.tx.store.db.Dialect != sqldb.SQLite && l.tx.joined.IsCutShort()
+	if isDirty || l.tx.isMarked() && (l.unfit.Load() || l.ctx.Err() != nil) {
 		l.conn.Discard()
 	}
-	l.conn.ReleaseAfter(endErr)
+	l.conn.ReleaseAfter(l.ctx, endErr)
 }
 
 // interrupt cancels the wait for a connection, or rolls back once that is over.

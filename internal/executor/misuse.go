@@ -125,6 +125,26 @@ func (e *Executor) noteTxUsage(used bool, err error) {
 	}
 }
 
+// maxPlaces bounds a handler's warnings that name a place in its code.
+const maxPlaces = 20
+
+// placeWarnings has those that were given.
+type placeWarnings struct {
+	mu    sync.Mutex
+	given []string
+}
+
+// warnOfPlace is [Executor.Warn] for what package joindb finds.
+func (e *Executor) warnOfPlace(warning string) {
+	places := &e.places
+	places.mu.Lock()
+	defer places.mu.Unlock()
+	if len(places.given) < maxPlaces && !slices.Contains(places.given, warning) {
+		places.given = append(places.given, warning)
+		e.Warn(warning)
+	}
+}
+
 const warnSplits = "the handler keeps failing only when several messages share a transaction, so they are rolled back " +
 	"and run again in smaller parts: make its statements work for several events of one row, check it with " +
 	"handlertest.TestGroups, or lower Groups. The error is: "

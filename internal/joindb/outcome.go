@@ -18,18 +18,15 @@ var (
 		"ended within %v; start background work in middleware.AfterCommit", outcomeLimit)
 )
 
-// Outcome is what became of a transaction. It is safe for concurrent use.
-type Outcome struct {
+// outcome is what became of a transaction. It is safe for concurrent use.
+type outcome struct {
 	once        sync.Once
 	settled     chan struct{}
 	isCommitted bool
 }
 
-// NewOutcome returns the outcome of a transaction that has not ended yet.
-func NewOutcome() *Outcome { return &Outcome{settled: make(chan struct{})} }
-
 // Settle must be called when the transaction has ended. Only the first call counts.
-func (o *Outcome) Settle(isCommitted bool) {
+func (o *outcome) Settle(isCommitted bool) {
 	o.once.Do(func() {
 		o.isCommitted = isCommitted
 		close(o.settled)
@@ -39,7 +36,7 @@ func (o *Outcome) Settle(isCommitted bool) {
 // awaitOutcome returns nil if the transaction of c commits.
 func (c *Call) awaitOutcome(ctx context.Context) error {
 	select {
-	case <-c.outcome.settled:
+	case <-c.state.settled:
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-time.After(outcomeLimit):
@@ -48,7 +45,7 @@ func (c *Call) awaitOutcome(ctx context.Context) error {
 		}
 		return errNoOutcome
 	}
-	if !c.outcome.isCommitted {
+	if !c.state.isCommitted {
 		return errNotCommitted
 	}
 	return nil

@@ -54,6 +54,7 @@ func scan(rows *sql.Rows, values []driver.Value, pointers []any) ([]any, error) 
 type stream struct {
 	columns
 	pointers []any
+	row      []driver.Value //nolint:unused // Only rows_go127.go needs it.
 }
 
 func streamRows(rows *sql.Rows) (driver.Rows, error) {

@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
@@ -120,7 +121,9 @@ func (h *handler) storeOutputs(next message.HandlerFunc) message.HandlerFunc {
 			return nil, err
 		}
 		h.publisherCheck.Do(func() { h.checkPublisher(c.lane != nil) })
-		return nil, h.Outbox.Publish(ctx, c.tx, h.executor.Route.PublishTopic, outputs...)
+		return nil, joindb.BetweenSavepoints(ctx, func() error {
+			return h.Outbox.Publish(ctx, c.tx, h.executor.Route.PublishTopic, outputs...)
+		})
 	}
 }
 

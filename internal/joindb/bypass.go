@@ -1,0 +1,128 @@
+package joindb
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+)
+
+var (
+	errUndoesOthers = errors.New("middleware.JoinDB: the rollback of a repository's transaction could have undone " +
+		"another goroutine's use of middleware.Tx, RunInTx on the pool or the outbox; in goroutines, write through " +
+		"JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
+	errOutlivesSavepoint = errors.New("middleware.JoinDB: a repository's transaction was rolled back because its " +
+		"context had ended, and its code then used middleware.Tx or the outbox, which would commit without it; " +
+		"inside that transaction, use its context")
+)
+
+// bypassState is what a savepoint knows of bypasses.
+type bypassState struct {
+	user        string // the goroutine of the first bypass
+	hasStranger bool   // One is certainly not from the savepoint's own goroutine.
+
+	isRollingBack bool
+	hasExpired    bool  // It was rolled back after its context had ended.
+	begunBy       stack // nil unless its context can end before the transaction's
+}
+
+// Bypass announces a use of tx that does not go through the handle, and lasts until done is called. It first waits for a
+// rollback that is under way. It does nothing if ctx has no call for tx.
+//
+// A bypass from the goroutine of the open savepoint belongs to that savepoint, and shares its fate. One from another
+// goroutine is undone all the same, so the savepoint's rollback then fails the whole transaction.
+func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
+	c, _ := ctx.Value(callKey{}).(*Call)
+	for c != nil && c.tx != tx {
+		c = c.outer
+	}
+	if c == nil {
+		return func() {}
+	}
+	expired := c.beginBypass()
+	if expired != nil && ctx.Err() == nil && expired.isCallingBack() { // With an ended context, nothing is written.
+		_ = c.fail(errOutlivesSavepoint) // The end of the call reports it.
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.bypasses--
+	}
+}
+
+// beginBypass returns the stack that began the latest savepoint, if the end of its context has rolled that back.
+func (c *Call) beginBypass() (expired stack) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil {
+		ended := c.latest.ended
+		c.mu.Unlock()
+		select {
+		case <-ended:
+		case <-c.state.ctx.Done():
+		}
+		c.mu.Lock()
+	}
+	c.bypasses++
+	switch s := c.latest; {
+	case s.isOpen():
+		// Both kinds of caller have the handler's context and the same transaction. Only the goroutine tells them apart.
+		user := goroutineNumber()
+		s.hasStranger = s.hasStranger || s.user != "" && s.user != user
+		s.user = user
+	case s != nil && s.hasExpired:
+		return s.begunBy
+	}
+	return nil
+}
+
+// isOpen is false for a nil s.
+func (s *savepoint) isOpen() bool { return s != nil && !async.IsClosed(s.ended) }
+
+func (s *savepoint) isBeingUndone() bool {
+	return s.isOpen() && (s.isRollingBack || s.ctx.Err() != nil)
+}
+
+// watchBypasses is called before s begins.
+func (s *savepoint) watchBypasses() {
+	c := s.call
+	if s.ctx.Done() != c.state.ctx.Done() {
+		s.begunBy = readStack(nearFrames)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.latest, s.hasStranger = s, c.bypasses > 0
+}
+
+func (s *savepoint) wasBypassed() bool {
+	s.call.mu.Lock()
+	defer s.call.mu.Unlock()
+	return s.user != "" || s.hasStranger
+}
+
+// beginRollback makes further bypasses wait. It returns an error if the rollback could undo one that does not belong to s.
+//
+// The goroutine that rolls back counts as that of s. Once the context of s has ended, that may be a goroutine of
+// database/sql, so the bypasses of any one goroutine count as its own.
+func (s *savepoint) beginRollback() error {
+	s.call.mu.Lock()
+	defer s.call.mu.Unlock()
+	s.isRollingBack, s.hasExpired = true, s.ctx.Err() != nil
+	isOthers := s.user != "" && !s.hasExpired && s.user != goroutineNumber()
+	if isOthers || s.hasStranger || s.call.bypasses > 0 {
+		return errUndoesOthers
+	}
+	return nil
+}
+
+// BetweenSavepoints calls use while the call of ctx has no open savepoint, whose rollback would undo what use writes.
+func BetweenSavepoints(ctx context.Context, use func() error) error {
+	if c, _ := callOf(ctx); c != nil {
+		if err := c.takeTurn(ctx); err != nil {
+			return err
+		}
+		defer c.giveTurn()
+	}
+	return use()
+}

@@ -1,0 +1,35 @@
+//go:build go1.27
+
+package joindb
+
+import (
+	"cmp"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"strings"
+)
+
+// From Go 1.27 on, a driver can scan into types that database/sql does not know, as pgx does for arrays and JSON. A buffer
+// cannot offer that, because the driver's rows are closed by then.
+var _ driver.RowsColumnScanner = (*stream)(nil)
+
+func (s *stream) NextRow() error {
+	if len(s.row) != len(s.names) {
+		s.row = make([]driver.Value, len(s.names))
+	}
+	return s.Next(s.row)
+}
+
+// ScanColumn asks the pool's driver only if it must, because sql.Rows can scan only a whole row.
+func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) error {
+	err := sql.ConvertAssign(scanCtx, dest, s.row[index])
+	if err == nil || !strings.HasPrefix(err.Error(), "unsupported Scan") {
+		return err
+	}
+	column := s.pointers[index]
+	defer func() { s.pointers[index] = column }()
+	s.pointers[index] = dest
+	err = s.rows.Scan(s.pointers...)
+	return cmp.Or(errors.Unwrap(err), err) // The caller names the column again.
+}
