@@ -87,43 +87,71 @@ func TestTransportSendsOnceB102(t *testing.T) {
 	}
 }
 
-// Net/http repeats what an HTTP/2 server has reset with PROTOCOL_ERROR, which does not say that it
-// did nothing.
+// Error codes of HTTP/2 (RFC 9113).
+const (
+	http2ProtocolError byte = 1
+	http2RefusedStream byte = 7
+	http2Cancel        byte = 8
+)
+
+// Net/http repeats what an HTTP/2 server has reset with REFUSED_STREAM. Go 1.26 also repeats it
+// after PROTOCOL_ERROR, which does not say that the server did nothing; Go 1.27 does not.
 func TestTransportSendsOnceHTTP2ResetB102(t *testing.T) {
 	t.Parallel()
 	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
-	for _, body := range []string{"parcel", ""} {
-		for want, effect := range map[int32]ledger.Effect{1: ledger.AskOperator("label"), 2: retried} {
-			var labels atomic.Int32
-			server := httptest.NewUnstartedServer(nil)
-			server.TLS = &tls.Config{NextProtos: []string{"h2"}} //nolint:gosec // a test
-			server.Config.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){
-				"h2": func(_ *http.Server, conn *tls.Conn, _ http.Handler) { resetStreams(conn, &labels) },
+	for _, code := range []byte{http2ProtocolError, http2RefusedStream} {
+		for _, body := range []string{"parcel", ""} {
+			// Outside Do, the transport passes a request as it is.
+			unguarded := countResetRequests(t, code, body, func(post func(context.Context) error) { _ = post(t.Context()) })
+			if code == http2RefusedStream && unguarded != 2 {
+				t.Fatalf("body %q: net/http sent a refused request %d times, so the ledger has nothing to stop", body, unguarded)
 			}
-			server.StartTLS()
-			network := server.Client().Transport.(*http.Transport).Clone() //nolint:forcetypeassert // it is documented
-			network.ForceAttemptHTTP2 = true
-			client := &http.Client{Transport: &ledger.Transport{Base: network}, Timeout: patience}
-			_, err := ledger.Do(k.of(fmt.Sprint(body, want)), k.ledger, effect, nil, func(ctx context.Context, _ string) (string, error) {
-				response, err := client.Do(must(http.NewRequestWithContext(ctx, http.MethodPost, server.URL, strings.NewReader(body)))(t))
-				if err == nil {
-					_ = response.Body.Close()
-				}
-				return "", err
-			})
-			equal(t, "state", k.state(fmt.Sprint(body, want)), "unknown")
-			if labels.Load() != want {
-				t.Errorf("body %q: %d labels, want %d; %v", body, labels.Load(), want, err)
+			for i, tt := range []struct {
+				effect ledger.Effect
+				want   int32
+			}{{ledger.AskOperator("label"), 1}, {retried, unguarded}} {
+				name := fmt.Sprintf("code %d, body %q, effect %d", code, body, i)
+				labels := countResetRequests(t, code, body, func(post func(context.Context) error) {
+					_, _ = ledger.Do(k.of(name), k.ledger, tt.effect, nil, func(ctx context.Context, _ string) (string, error) {
+						return "", post(ctx)
+					})
+				})
+				equal(t, name+": state", k.state(name), "unknown")
+				equal(t, name+": labels", labels, tt.want)
 			}
-			network.CloseIdleConnections()
-			server.Close()
 		}
 	}
 }
 
-// resetStreams resets each request on an HTTP/2 connection once it has arrived (RFC 9113), and
-// stops after the second one.
-func resetStreams(conn *tls.Conn, requests *atomic.Int32) {
+// countResetRequests gives call a function that posts body through the ledger's transport, to a
+// server that resets the request with code. It returns how many requests the server got.
+func countResetRequests(t *testing.T, code byte, body string, call func(post func(context.Context) error)) int32 {
+	t.Helper()
+	var requests atomic.Int32
+	server := httptest.NewUnstartedServer(nil)
+	server.TLS = &tls.Config{NextProtos: []string{"h2"}} //nolint:gosec // a test
+	server.Config.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){
+		"h2": func(_ *http.Server, conn *tls.Conn, _ http.Handler) { resetStreams(conn, code, &requests) },
+	}
+	server.StartTLS()
+	defer server.Close()
+	network := server.Client().Transport.(*http.Transport).Clone() //nolint:forcetypeassert // it is documented
+	network.ForceAttemptHTTP2 = true
+	defer network.CloseIdleConnections()
+	client := &http.Client{Transport: &ledger.Transport{Base: network}, Timeout: patience}
+	call(func(ctx context.Context) error {
+		response, err := client.Do(must(http.NewRequestWithContext(ctx, http.MethodPost, server.URL, strings.NewReader(body)))(t))
+		if err == nil {
+			_ = response.Body.Close()
+		}
+		return err
+	})
+	return requests.Load()
+}
+
+// resetStreams resets each request on an HTTP/2 connection once it has arrived (RFC 9113): the
+// first with code, and later ones so that they are not repeated.
+func resetStreams(conn *tls.Conn, code byte, requests *atomic.Int32) {
 	const data, headers, reset, settings, endStream = 0, 1, 3, 4, 1
 	_, _ = conn.Write([]byte{0, 0, 0, settings, 0, 0, 0, 0, 0})
 	_, _ = io.CopyN(io.Discard, conn, int64(len("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")))
@@ -139,9 +167,8 @@ func resetStreams(conn *tls.Conn, requests *atomic.Int32) {
 		if kind := frame[3]; (kind != data && kind != headers) || frame[4]&endStream == 0 {
 			continue
 		}
-		code := byte(1) // PROTOCOL_ERROR
 		if requests.Add(1) > 1 {
-			code = 8 // CANCEL, which is not repeated
+			code = http2Cancel
 		}
 		_, _ = conn.Write(append([]byte{0, 0, 4, reset, 0, frame[5], frame[6], frame[7], frame[8]}, 0, 0, 0, code))
 	}
