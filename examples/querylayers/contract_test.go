@@ -37,7 +37,7 @@ var contract = map[string]func(t *testing.T, s *service){
 func TestUnchangedRepositoriesJoinTheMessagesTransaction(t *testing.T) {
 	t.Parallel()
 	for layerName, l := range layers {
-		for protectionName, protect := range map[string]protection{"middleware": withMiddleware, "plugin": withPlugin} {
+		for protectionName, protect := range protections {
 			t.Run(layerName+"/"+protectionName, func(t *testing.T) {
 				t.Parallel()
 				s := startService(t, l, protect)
@@ -48,6 +48,7 @@ func TestUnchangedRepositoriesJoinTheMessagesTransaction(t *testing.T) {
 						test(t, s)
 					})
 				}
+				require.Empty(t, s.warnings())
 			})
 		}
 	}

@@ -3,7 +3,9 @@ package querylayers_test
 import (
 	"context"
 	"database/sql"
+	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -22,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -97,9 +100,11 @@ func openSQLite(t *testing.T) *sql.DB {
 // protection adds deduplication to a router.
 type protection func(t *testing.T, router *message.Router, store *deduplicator.Store)
 
+var protections = map[string]protection{"middleware": withMiddleware, "plugin": withPlugin}
+
 func withMiddleware(t *testing.T, router *message.Router, store *deduplicator.Store) {
-	quiet := middleware.Logger(watermill.NopLogger{})
-	router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), quiet))(t))
+	logger := middleware.Logger(router.Logger())
+	router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), logger))(t))
 }
 
 func withPlugin(_ *testing.T, router *message.Router, store *deduplicator.Store) {
@@ -114,12 +119,13 @@ type service struct {
 	broker *gochannel.GoChannel
 	outbox *deduplicator.Outbox
 	sent   recorder // what the outbox has published
+	log    *logs.Recorder
 
 	handler atomic.Pointer[message.NoPublishHandlerFunc]
 }
 
 func startService(t *testing.T, l layer, protect protection) *service {
-	s := &service{layer: l, pool: l.openPool(t)}
+	s := &service{layer: l, pool: l.openPool(t), log: logs.NewRecorder()}
 	s.pool.SetMaxOpenConns(testdb.PoolSize)
 	testdb.Exec(t, s.pool, "CREATE TABLE stocks (product varchar(40) PRIMARY KEY, quantity bigint NOT NULL)")
 
@@ -130,7 +136,7 @@ func startService(t *testing.T, l layer, protect protection) *service {
 
 	s.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	s.outbox = deduplicator.NewOutbox(store, &s.sent)
-	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router := message.NewDefaultRouter(s.log)
 	router.AddPlugin(s.outbox.Plugin)
 	protect(t, router, store)
 	router.AddConsumerHandler("stock", "sales", s.broker, func(msg *message.Message) error { return (*s.handler.Load())(msg) })
@@ -157,6 +163,23 @@ func (s *service) deliver(t *testing.T, attempts ...attempt) {
 	})))
 	require.NoError(t, s.broker.Publish("sales", message.NewMessage(t.Name(), nil)))
 	require.EqualValues(t, len(attempts), calls.Load(), "calls of the handler")
+}
+
+// The beginnings of JoinDB's warnings.
+const (
+	noContextWarning = "the handler writes through middleware.JoinDB without its message's context"
+	unlockWarning    = "the handler releases a session's lock before its message commits"
+)
+
+// warnings returns those that JoinDB has logged.
+func (s *service) warnings() (texts []string) {
+	for _, entry := range s.log.Errors() {
+		text := fmt.Sprint(entry.Err)
+		if strings.HasPrefix(text, noContextWarning) || strings.HasPrefix(text, unlockWarning) {
+			texts = append(texts, text)
+		}
+	}
+	return texts
 }
 
 // quantities has the rows of the table, by product.

@@ -41,14 +41,15 @@ type joinedService struct {
 // setUp adds deduplication to a service's router.
 type setUp func(t *testing.T, s *joinedService, options ...middleware.Option)
 
-// withMiddlewares is the README's set-up. The options are for the deduplication.
+// withMiddlewares is the README's set-up, except for Concurrency, since the queue already delivers messages in parallel.
+// The options are for the deduplication.
 func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.Option) {
 	t.Helper()
 	logger := middleware.Logger(s.log)
 	poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, watermill.NopLogger{})
 	s.router.AddMiddleware(
 		testdb.Must(middleware.NewFailureHandling(s.Store, poison, nil, "poison", logger))(t),
-		testdb.Must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16), logger))(t),
+		testdb.Must(middleware.NewPartitioning(app.Entity, logger))(t),
 		testdb.Must(middleware.NewDeduplication(s.Store, app.Key, append(options, logger)...))(t),
 	)
 }
