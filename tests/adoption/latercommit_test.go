@@ -62,7 +62,7 @@ func sellUnderSessionLock(ctx context.Context, s *joinedService) error {
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
+	defer func() { _ = conn.Close() }()
 	lock, unlock := s.sessionLock()
 	if _, err := conn.ExecContext(ctx, lock); err != nil {
 		return err

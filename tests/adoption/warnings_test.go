@@ -76,7 +76,7 @@ func TestWriteWithoutTheContextIsReportedOnceWithItsLine(t *testing.T) {
 	t.Parallel()
 	inEachSetUp(t, func(t *testing.T, s *joinedService) {
 		prepared := testdb.Must(s.db.PrepareContext(t.Context(), insertEffect))(t)
-		defer prepared.Close()
+		defer func() { _ = prepared.Close() }()
 		forgotten, other := places{}, t.Context()
 		s.runFourTimes(t, func(ctx context.Context) error {
 			return errors.Join(
@@ -179,7 +179,7 @@ func TestReleaseOfASessionsLockIsReportedOnceWithItsLine(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			defer conn.Close()
+			defer func() { _ = conn.Close() }()
 			withoutCancel := context.WithoutCancel(ctx)
 			return errors.Join(
 				errorOf(conn.ExecContext(ctx, lock)),
@@ -258,7 +258,7 @@ func TestCorrectCodeGetsNoWarning(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			defer conn.Close()
+			defer func() { _ = conn.Close() }()
 			lock, unlock := s.sessionLock()
 			return errors.Join(
 				errorOf(conn.ExecContext(ctx, lock)),
