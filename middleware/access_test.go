@@ -22,11 +22,15 @@ func TestFaultsThroughJoinDB(t *testing.T) {
 		TestPlainMiddlewareAppliesOnceWhenACommitHasNoResponse,
 		TestFailureHandlingOnEachDatabase,
 		TestMessageWithARunawayStatementIsHeld,
-		TestMigrationsLockMakesMessagesWait,
 		TestDeadlineOfOneMessageEndsItsGroup,
 	)
 	if need.Long() {
-		access.Rerun(t, TestV24_HandlerHangs, TestEveryPathHasTheSameOutcome, TestEveryWayToPostgreSQLHasTheSameOutcome)
+		access.Rerun(t,
+			TestMigrationsLockMakesMessagesWait,
+			TestV24_HandlerHangs,
+			TestEveryPathHasTheSameOutcome,
+			TestEveryWayToPostgreSQLHasTheSameOutcome,
+		)
 	}
 }
 
@@ -38,14 +42,18 @@ func TestFaultsInVirtualTimeThroughJoinDB(t *testing.T) {
 			t.Parallel()
 			access.Rotate(t, i,
 				TestTimeoutAroundAPlainMiddlewareRollsBack,
-				TestTimeoutIsPoisonOnlyIfTheHandlerHasUsedTheTime,
 				TestHandlerThatOutlastsItsTimeoutMiddlewareCommitsNothing,
-				TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned,
-				TestReturnErrorsPoisonsNothingForATimeoutInAnOutage,
-				TestOutageUsesUpNeitherAttemptsNorDeliveries,
 				TestShutdownDoesNotWaitForQueuedDeadlockVictims,
 				TestGroupEndsWhenRouterCloses,
 			)
+			if need.Long() { // In minutes of virtual time, the store sends many statements.
+				access.Rerun(t,
+					TestTimeoutIsPoisonOnlyIfTheHandlerHasUsedTheTime,
+					TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned,
+					TestReturnErrorsPoisonsNothingForATimeoutInAnOutage,
+					TestOutageUsesUpNeitherAttemptsNorDeliveries,
+				)
+			}
 		})
 	}
 }
