@@ -343,25 +343,6 @@ func TestJoinDBCommitsNoOutputOfACallbackWhoseDeadlineHasPassed(t *testing.T) {
 	})
 }
 
-// The function that has begun the step publishes, with the handler's context.
-func TestJoinDBCommitsNoOutputOfAFunctionWhoseDeadlineHasPassed(t *testing.T) {
-	onJoined(t, testdb.Remote, func(r *joinRig) {
-		r.wantNoOutputOf(func(ctx context.Context, publish txBody) error {
-			stepCtx, cancel := context.WithTimeout(ctx, 4*headStart)
-			defer cancel()
-			tx, err := r.joined.BeginTx(stepCtx, nil)
-			if err != nil {
-				return err
-			}
-			defer func() { _ = tx.Rollback() }()
-			if err := writeAndTimeOut(stepCtx, tx); err != nil {
-				return err
-			}
-			return errors.Join(publish(ctx), tx.Commit())
-		})
-	})
-}
-
 func TestJoinDBKeepsAnOutputThatFollowsACallbackWhoseDeadlineHasPassed(t *testing.T) {
 	onJoined(t, testdb.Remote, func(r *joinRig) {
 		repository, publisher := deadlineRepository{r.joined}, deduplicator.NewOutbox(r.store, &topic{}).Publisher()
@@ -374,5 +355,54 @@ func TestJoinDBKeepsAnOutputThatFollowsACallbackWhoseDeadlineHasPassed(t *testin
 		}))
 		r.takeNames()
 		r.want(2, "SELECT COUNT(*) FROM output_messages")
+	})
+}
+
+// timeOut is an optional step whose deadline passes.
+func (r *joinRig) timeOut(ctx context.Context) {
+	assert.Error(r, deadlineRepository{r.joined}.inTx(ctx, func(ctx context.Context, _ *sql.Tx) error {
+		<-ctx.Done()
+		return nil
+	}))
+}
+
+func (r *joinRig) timeOutAndCall(ctx context.Context, fallback func() error) error {
+	r.timeOut(ctx)
+	return fallback()
+}
+
+func TestJoinDBKeepsTheWriteOfAFallbackAfterAStepsDeadline(t *testing.T) {
+	onJoined(t, []testdb.Driver{testdb.PGX}, func(r *joinRig) {
+		require.NoError(r, r.attempt(func(ctx context.Context) error {
+			return r.timeOutAndCall(ctx, func() error { return addName(ctx, middleware.Tx(ctx), "function literal") })
+		}))
+		require.NoError(r, r.attempt(func(ctx context.Context) error {
+			stepCtx, cancel := context.WithTimeout(ctx, headStart)
+			defer cancel()
+			if tx, err := r.joined.BeginTx(stepCtx, nil); err == nil { // On a busy machine, the time may be up already.
+				<-stepCtx.Done()
+				_ = tx.Rollback()
+			}
+			return addName(ctx, middleware.Tx(ctx), "same function")
+		}))
+		r.takeNames("function literal", "same function")
+	})
+}
+
+// A scan into sql.RawBytes keeps the rows locked, and database/sql's rollback waits for them.
+func TestJoinDBFailsAnAttemptWhoseRowsBlockAStepsRollback(t *testing.T) {
+	onJoined(t, []testdb.Driver{testdb.PGX}, func(r *joinRig) {
+		err := r.attempt(func(ctx context.Context) error {
+			stepCtx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			rows := must(r.begin(stepCtx, "undone").Query("SELECT name FROM names"))(r)
+			defer rows.Close()
+			assert.True(r, rows.Next())
+			assert.NoError(r, rows.Scan(new(sql.RawBytes)))
+			cancel()
+			return writingBody(ctx)
+		})
+		assert.ErrorContains(r, err, "has been idle")
+		r.takeNames()
 	})
 }

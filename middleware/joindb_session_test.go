@@ -183,7 +183,8 @@ func TestJoinDBKeepsTheConnectionOfAHandlerThatHasCleanedUp(t *testing.T) {
 				return r.locked(ctx, func(context.Context, *sql.Conn) error { return errNotYet })
 			},
 			func(ctx context.Context) error { return r.add(ctx, "taken") },
-			func(context.Context) error { return nil }, // Meanwhile, the server would end the sessions.
+			func(ctx context.Context) error { return r.joined.QueryRowContext(ctx, "SELECT 1").Err() }, // The rows stay open.
+			func(context.Context) error { return nil },                                                 // Meanwhile, the server would end the sessions.
 		}
 		var mu sync.Mutex
 		sessions, calls := map[string]bool{}, map[string]int{}

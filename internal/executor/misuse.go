@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -134,14 +135,31 @@ type placeWarnings struct {
 	given []string
 }
 
-// warnOfPlace is [Executor.Warn] for what package joindb finds.
+// add reports whether warning is to be given.
+func (p *placeWarnings) add(warning string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	isDue := len(p.given) < maxPlaces && !slices.Contains(p.given, warning)
+	if isDue {
+		p.given = append(p.given, warning)
+	}
+	return isDue
+}
+
+// warnOfPlace is [Executor.Warn] for what package joindb finds during a statement. That statement may be the logger's own,
+// which then holds its lock, so the caller waits only briefly for the line.
 func (e *Executor) warnOfPlace(warning string) {
-	places := &e.places
-	places.mu.Lock()
-	defer places.mu.Unlock()
-	if len(places.given) < maxPlaces && !slices.Contains(places.given, warning) {
-		places.given = append(places.given, warning)
+	if !e.places.add(warning) {
+		return
+	}
+	logged := make(chan struct{})
+	go func() {
+		defer close(logged)
 		e.Warn(warning)
+	}()
+	select {
+	case <-logged:
+	case <-time.After(time.Second):
 	}
 }
 

@@ -4,14 +4,15 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 var (
 	errUndoesOthers = errors.New("middleware.JoinDB: the rollback of a repository's transaction could have undone " +
-		"another goroutine's use of middleware.Tx, RunInTx on the pool or the outbox; in goroutines, write through " +
-		"JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
+		"another goroutine's use of middleware.Tx, TxFrom, RunInTx on the pool or the outbox; in goroutines, write " +
+		"through JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
 	errOutlivesSavepoint = errors.New("middleware.JoinDB: a repository's transaction was rolled back because its " +
 		"context had ended, and its code then used middleware.Tx or the outbox, which would commit without it; " +
 		"inside that transaction, use its context")
@@ -19,7 +20,7 @@ var (
 
 // bypassState is what a savepoint knows of bypasses.
 type bypassState struct {
-	user        string // the goroutine of the first bypass
+	user        string // the goroutine of the latest bypass
 	hasStranger bool   // One is certainly not from the savepoint's own goroutine.
 
 	isRollingBack bool
@@ -55,12 +56,16 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 func (c *Call) beginBypass() (expired stack) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil {
+	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil && c.failure == nil {
 		ended := c.latest.ended
 		c.mu.Unlock()
 		select {
 		case <-ended:
 		case <-c.state.ctx.Done():
+		case <-time.After(idleLimit):
+			if c.idleTime() >= idleLimit { // The rollback waits for rows that the caller is still reading.
+				_ = c.fail(errIdle)
+			}
 		}
 		c.mu.Lock()
 	}

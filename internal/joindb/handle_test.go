@@ -167,3 +167,15 @@ func TestClosingTheHandleClosesThePool(t *testing.T) {
 	require.NoError(t, handle.Close())
 	assert.ErrorContains(t, pool.Ping(), "closed")
 }
+
+// MariaDB's results as text round a FLOAT to six digits.
+func TestPreparedStatementReadsTheValuesOfThePool(t *testing.T) {
+	onEach(t, func(t *testing.T, _ sqldb.Dialect, pool, handle *sql.DB) {
+		testdb.Exec(t, pool, "CREATE TABLE weights (grams float)")
+		testdb.Exec(t, pool, "INSERT INTO weights VALUES (1234567)")
+		const query = "SELECT grams FROM weights"
+		onPool, onHandle := testdb.Must(pool.Prepare(query))(t), testdb.Must(handle.Prepare(query))(t)
+		assert.Equal(t, describe(onPool.Query()), describe(onHandle.Query()))
+		require.NoError(t, errors.Join(onPool.Close(), onHandle.Close()))
+	})
+}

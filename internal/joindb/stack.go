@@ -48,6 +48,11 @@ func (s stack) userFrames() (found []runtime.Frame) {
 	return found
 }
 
+// isOwn reports whether frame is not that of a dependency.
+func isOwn(frame runtime.Frame) bool {
+	return !strings.Contains(frame.File, "@v") && !strings.Contains(frame.File, "/vendor/")
+}
+
 // place returns the files and lines of the user's code in s. It names those of dependencies only if there are no others.
 func (s stack) place() string {
 	const maxLines = 12
@@ -55,7 +60,7 @@ func (s stack) place() string {
 	for _, frame := range s.userFrames() {
 		line := fmt.Sprint(path.Base(frame.File), ":", frame.Line)
 		all = append(all, line)
-		if !strings.Contains(frame.File, "@v") && !strings.Contains(frame.File, "/vendor/") {
+		if isOwn(frame) {
 			own = append(own, line)
 		}
 	}
@@ -68,10 +73,16 @@ func (s stack) place() string {
 // isCallingBack takes the stack that has begun a savepoint, and reports whether the caller is that savepoint's own code.
 //
 // Once database/sql has rolled a transaction back, it tells the driver of no later Commit or Rollback. So only the stack
-// shows whether the repository is still inside its transaction, and only in the usual form InTx(ctx, func() {...}): the call
-// that began the savepoint has not returned, and runs a function literal of its caller.
+// shows whether the repository is still inside its transaction, and only in the usual form InTx(ctx, func() {...}): the
+// user's function that began the savepoint has not returned, and the call that led there runs a function literal of its caller.
+// Code between BeginTx and Commit in one function looks the same as code after a Rollback, which must go on working.
 func (s stack) isCallingBack() bool {
 	then, now := s.userFrames(), readStack(allFrames).userFrames()
+	beginner := slices.IndexFunc(then, isOwn)
+	isBeginner := func(frame runtime.Frame) bool { return frame.Function == then[beginner].Function }
+	if beginner < 0 || !slices.ContainsFunc(now, isBeginner) {
+		return false
+	}
 	for i, caller := range then {
 		isLiteral := func(frame runtime.Frame) bool { return strings.HasPrefix(frame.Function, caller.Function+".") }
 		j := slices.IndexFunc(now, func(frame runtime.Frame) bool { return frame.PC == caller.PC })

@@ -30,6 +30,22 @@ func (s *TxState) addConn() {
 
 func (s *TxState) removeConn() { s.conns.Add(-1) }
 
+// openBuffer keeps its connection from counting as open. Handlers can forget to close rows, and lose no clean-up by that.
+type openBuffer struct {
+	*buffer
+	state *TxState
+}
+
+func (s *TxState) excuse(rows *buffer) openBuffer {
+	s.removeConn()
+	return openBuffer{rows, s}
+}
+
+func (b openBuffer) Close() error {
+	b.state.addConn()
+	return nil
+}
+
 // IsCutShort reports whether a repository may have lost the session before it could clean up: one of its statements was
 // refused, it still has a sql.Conn or a sql.Tx, or the transaction's context has ended. A rollback releases no advisory or
 // named lock, and resets no variable of MySQL, so that session must not return to the pool. A nil s was never joined.

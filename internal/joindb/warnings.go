@@ -55,10 +55,14 @@ func warnIfStray(query string) {
 	if isWrite := slices.Contains(writingWords, word) || word == "WITH" && writeInWith.MatchString(rest); !isWrite {
 		return
 	}
-	if number, within := readStack(allFrames).findMark(); number > 0 {
-		running.Lock()
-		call := running.calls[number-1]
-		running.Unlock()
+	number, within := readStack(allFrames).findMark()
+	if number == 0 {
+		return
+	}
+	running.Lock()
+	call := running.calls[number-1]
+	running.Unlock()
+	if call != nil { // After a panic, the mark stays on the stack until that is recovered.
 		call.warn(warnStray + within.place())
 	}
 }
@@ -66,7 +70,11 @@ func warnIfStray(query string) {
 // warnIfUnlock is called for a statement that joins c.
 func (c *Call) warnIfUnlock(query string) {
 	mayUnlock := strings.Contains(query, "lock") || strings.Contains(query, "LOCK") || strings.Contains(query, "Lock")
-	if c.warn != nil && mayUnlock && unlock.MatchString(query) { // The expression alone would be slow.
+	if c.warn == nil || !mayUnlock { // The expression alone would be slow.
+		return
+	}
+	// A write can contain users' text, since some query layers put the arguments into it.
+	if word, _ := nextWord(query); !slices.Contains(writingWords, word) && unlock.MatchString(query) {
 		_, within := readStack(allFrames).findMark()
 		c.warn(warnUnlock + within.place())
 	}
