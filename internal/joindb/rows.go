@@ -54,7 +54,7 @@ func scan(rows *sql.Rows, values []driver.Value, pointers []any) ([]any, error) 
 type stream struct {
 	columns
 	pointers []any
-	row      []driver.Value //nolint:unused // Only rows_go127.go needs it.
+	row      []driver.Value // From Go 1.27 on, the driver keeps the current row.
 }
 
 func streamRows(rows *sql.Rows) (driver.Rows, error) {
@@ -66,7 +66,7 @@ func streamRows(rows *sql.Rows) (driver.Rows, error) {
 // start begins a result set.
 func (s *stream) start(rows *sql.Rows) {
 	names, _ := rows.Columns() // Next reports the error.
-	s.columns, s.pointers = columns{names: names, rows: rows}, make([]any, 0, len(names))
+	s.columns, s.pointers, s.row = columns{names: names, rows: rows}, make([]any, 0, len(names)), nil
 }
 
 func (s *stream) Close() error { return s.rows.Close() }

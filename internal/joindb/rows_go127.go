@@ -15,7 +15,7 @@ import (
 var _ driver.RowsColumnScanner = (*stream)(nil)
 
 func (s *stream) NextRow() error {
-	if len(s.row) != len(s.names) {
+	if s.row == nil {
 		s.row = make([]driver.Value, len(s.names))
 	}
 	return s.Next(s.row)
