@@ -73,8 +73,10 @@ func populateOldHeartbeats(ctx context.Context, s *shop.Shop, db *sql.DB) {
 	now := s.Store.Database().Dialect.Now()
 	must(db.ExecContext(ctx, "INSERT INTO handler_instances (consumer_name, instance, service, topic, report, seen_at) "+
 		"VALUES ('retired', 'earlier', 'shop', 'retired', '{}', "+now+")"))
+	// Without the whole primary key, MySQL would lock every row and gap, and could deadlock with the shop's inserts.
+	heartbeat := "UPDATE handler_instances SET seen_at = " + now + " WHERE consumer_name = 'retired' AND instance = 'earlier'"
 	for rows := 0; rows == 0; time.Sleep(20 * time.Millisecond) {
-		must(db.ExecContext(ctx, "UPDATE handler_instances SET seen_at = "+now+" WHERE instance = 'earlier'"))
+		must(db.ExecContext(ctx, heartbeat))
 		check(db.QueryRowContext(ctx, "SELECT COUNT(*) FROM handler_instances WHERE instance <> 'earlier'").Scan(&rows))
 	}
 }
