@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -50,4 +51,23 @@ func TestCancelledRunInTxCommitsNoStatementThatWasUnderWay(t *testing.T) {
 			r.takeEffects(0, name)
 		}
 	})
+}
+
+// Without a busy timeout, the caller's next write fails if the rollback is still under way.
+func TestCancelledRunInTxReturnsAfterItsRollbackOnSQLite(t *testing.T) {
+	t.Parallel()
+	db := must(sql.Open("sqlite", testdb.SQLiteDSN(filepath.Join(t.TempDir(), "names.db"), 0)))(t)
+	defer func() { require.NoError(t, db.Close()) }()
+	testdb.Exec(t, db, "CREATE TABLE names (name text)")
+	const requests = 100
+	for range requests {
+		ctx, cancel := context.WithCancel(t.Context())
+		err := middleware.RunInTx(ctx, db, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
+			defer cancel()
+			return addName(context.WithoutCancel(ctx), tx, "cancelled")
+		})
+		require.ErrorIs(t, err, context.Canceled)
+		require.NoError(t, addName(t.Context(), db, "next"))
+	}
+	testdb.Want(t, db, requests, "SELECT COUNT(*) FROM names")
 }
