@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -404,5 +406,27 @@ func TestJoinDBFailsAnAttemptWhoseRowsBlockAStepsRollback(t *testing.T) {
 		})
 		assert.ErrorContains(r, err, "has been idle")
 		r.takeNames()
+	})
+}
+
+// A tracer in the driver may ask for the transaction. The step's rollback waits for that statement, and so for the tracer.
+func TestJoinDBLetsAHookOfTheDriverAskForTheTransactionOfACancelledStep(t *testing.T) {
+	onJoined(t, testdb.Servers, func(r *joinRig) {
+		var cancelStep context.CancelFunc
+		r.hook(func(ctx context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.StatementDone && strings.Contains(e.Query, "'undone'") {
+				cancelStep()
+				middleware.TxFrom(ctx)
+			}
+			return nil
+		})
+		require.NoError(r, r.attempt(func(ctx context.Context) error {
+			stepCtx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			cancelStep = cancel
+			assert.Error(r, r.begin(stepCtx, "undone").Commit())
+			return r.add(ctx, "kept")
+		}))
+		r.takeNames("kept")
 	})
 }

@@ -169,3 +169,35 @@ func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
 		r.takeEffects(0, "the enclosing savepoint")
 	})
 }
+
+// The step destroys its own savepoint. If an earlier one that was left open had the same name, the rollback would go there.
+func TestJoinDBNeverRollsBackToTheSavepointOfAnEarlierStep(t *testing.T) {
+	onJoined(t, []testdb.Driver{testdb.PGX, testdb.MySQL, testdb.SQLite}, func(r *joinRig) {
+		assert.ErrorContains(r, r.attempt(func(ctx context.Context) error {
+			assert.NoError(r, r.begin(ctx, "earlier").Commit())
+			must(r.joined.ExecContext(ctx, "SAVEPOINT mine"))(r)
+			tx := r.begin(ctx, "later")
+			must(tx.Exec("ROLLBACK TO SAVEPOINT mine"))(r)
+			_ = tx.Rollback() // as a deferred one does
+			return nil
+		}), "roll back to a savepoint")
+		r.takeNames()
+	})
+}
+
+// PostgreSQL keeps that mode until the savepoint is released.
+func TestJoinDBEndsTheReadOnlyModeOfAStep(t *testing.T) {
+	onJoined(t, []testdb.Driver{testdb.PGX}, func(r *joinRig) {
+		for _, statement := range []string{
+			"SET TRANSACTION READ ONLY", "SELECT 1; SET TRANSACTION READ ONLY", "SELECT set_config('transaction_read_only', 'on', true)",
+		} {
+			assert.NoError(r, r.attempt(func(ctx context.Context) error {
+				tx := r.begin(ctx, "before")
+				must(tx.Exec(statement))(r)
+				assert.NoError(r, tx.Commit())
+				return r.add(ctx, "after")
+			}), statement)
+			r.takeNames("before", "after")
+		}
+	})
+}

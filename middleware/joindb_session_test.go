@@ -167,6 +167,23 @@ func TestJoinDBLeavesNoSessionLockInThePoolAfterATimeout(t *testing.T) {
 	})
 }
 
+func TestJoinDBLeavesNoSessionLockInThePoolAfterAnAbandonedConnWithOpenRows(t *testing.T) {
+	onSessions(t, func(r *sessionRig) {
+		var hasFailed atomic.Bool
+		r.handleAll(1, patience, func(msg *message.Message) error {
+			if hasFailed.Swap(true) {
+				return nil
+			}
+			ctx := context.WithoutCancel(msg.Context())
+			conn := must(r.joined.Conn(ctx))(r)
+			must(conn.ExecContext(ctx, r.lock))(r)
+			assert.NoError(r, conn.QueryRowContext(ctx, "SELECT 1").Err()) // The rows stay open.
+			return errNotYet
+		})
+		r.await(0, r.countLocks)
+	})
+}
+
 func TestJoinDBKeepsTheConnectionOfAHandlerThatHasCleanedUp(t *testing.T) {
 	onSessions(t, func(r *sessionRig) {
 		succeed := func(context.Context, *sql.Conn) error { return nil }

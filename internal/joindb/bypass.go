@@ -56,7 +56,7 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 func (c *Call) beginBypass() (expired stack) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil && c.failure == nil {
+	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil && c.failure == nil && !isInStatement() {
 		ended := c.latest.ended
 		c.mu.Unlock()
 		select {

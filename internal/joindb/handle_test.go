@@ -12,6 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/multitracer"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -141,22 +145,64 @@ func TestEndedContextFreesThePoolsConnection(t *testing.T) {
 func TestHandleSkipsDeadConnections(t *testing.T) {
 	t.Parallel()
 	var dead atomic.Int32
-	pool := testdb.Hook(t, testdb.Open(t, testdb.SQLite), func(context.Context, sqlhook.Event) error {
-		if dead.Add(-1) >= 0 {
+	pool := testdb.Hook(t, testdb.Open(t, testdb.SQLite), func(_ context.Context, e sqlhook.Event) error {
+		if e.Query == "SELECT 2" && dead.Add(-1) >= 0 {
 			return driver.ErrBadConn
 		}
 		return nil
 	})
-	pool.SetMaxIdleConns(testdb.PoolSize)
-	var conns []*sql.Conn
-	for range testdb.PoolSize {
-		conns = append(conns, testdb.Must(pool.Conn(t.Context()))(t))
-	}
-	for _, conn := range conns {
-		require.NoError(t, conn.Close())
-	}
+	fillWithIdleConnections(t, pool, "SELECT 1")
 	dead.Store(testdb.PoolSize)
-	testdb.Want(t, open(t, pool), 1, "SELECT 1")
+	handle := open(t, pool)
+	testdb.Want(t, handle, 2, "SELECT 2")
+
+	// A server that has become read-only can still prepare a write. That connection counts as dead only afterwards.
+	prepared := testdb.Must(handle.Prepare("SELECT 2"))(t)
+	fillWithIdleConnections(t, pool, "SELECT 1")
+	dead.Store(testdb.PoolSize)
+	testdb.Must(prepared.Exec())(t)
+	require.NoError(t, prepared.Close())
+}
+
+// fillWithIdleConnections runs statement on each of them.
+func fillWithIdleConnections(t *testing.T, pool *sql.DB, statement string) {
+	pool.SetMaxIdleConns(testdb.PoolSize)
+	for range testdb.PoolSize {
+		conn := testdb.Must(pool.Conn(t.Context()))(t)
+		defer func() { require.NoError(t, conn.Close()) }()
+		testdb.Must(conn.ExecContext(t.Context(), statement))(t)
+	}
+}
+
+// After a failover, the idle connections lead to a server that only reads. The driver reports them as dead at a write.
+func TestHandleSkipsConnectionsThatRejectWrites(t *testing.T) {
+	t.Parallel()
+	config := testdb.Must(mysql.ParseDSN(testdb.Create(t, testdb.MySQL).DSN))(t)
+	config.RejectReadOnly, config.Logger = true, &mysql.NopLogger{}
+	pool := sql.OpenDB(testdb.Must(mysql.NewConnector(config))(t))
+	handle := open(t, pool)
+	testdb.Exec(t, pool, "CREATE TABLE numbers (n integer)")
+	prepared := testdb.Must(handle.Prepare("INSERT INTO numbers VALUES (?)"))(t)
+	for _, insert := range []func() (sql.Result, error){
+		func() (sql.Result, error) { return handle.Exec("INSERT INTO numbers VALUES (1)") },
+		func() (sql.Result, error) { return prepared.Exec(2) },
+	} {
+		fillWithIdleConnections(t, pool, "SET SESSION TRANSACTION READ ONLY")
+		testdb.Must(insert())(t)
+	}
+	require.NoError(t, prepared.Close())
+	testdb.Want(t, pool, 1+2, "SELECT SUM(n) FROM numbers")
+}
+
+// A script that is split at its semicolons can end with such a text. The driver of modernc then returns no result.
+func TestHandleAcceptsATextWithoutAStatement(t *testing.T) {
+	onEach(t, func(t *testing.T, _ sqldb.Dialect, pool, handle *sql.DB) {
+		for _, text := range []string{"\n", "-- only a comment"} {
+			_, want := pool.Exec(text)
+			_, got := handle.Exec(text)
+			assert.Equal(t, fmt.Sprint(want), fmt.Sprint(got), text)
+		}
+	})
 }
 
 func TestClosingTheHandleClosesThePool(t *testing.T) {
@@ -178,4 +224,45 @@ func TestPreparedStatementReadsTheValuesOfThePool(t *testing.T) {
 		assert.Equal(t, describe(onPool.Query()), describe(onHandle.Query()))
 		require.NoError(t, errors.Join(onPool.Close(), onHandle.Close()))
 	})
+}
+
+// In two of its modes, pgx learns the types of parameters only for a statement that its caller has prepared.
+func TestPreparedStatementKeepsItsTypesInEachModeOfPgx(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"cache_statement", "cache_describe", "describe_exec", "exec", "simple_protocol"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			handle := open(t, testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", mode).Open(t))
+			testdb.Exec(t, handle, "CREATE TABLE documents (body jsonb)")
+			insert := testdb.Must(handle.Prepare("INSERT INTO documents VALUES ($1)"))(t)
+			testdb.Must(insert.Exec([]byte(`{"n": 1}`)))(t)
+			testdb.Must(insert.Exec(map[string]int{"n": 2}))(t)
+			require.NoError(t, insert.Close())
+			testdb.Want(t, handle, 1+2, "SELECT SUM((body->>'n')::int) FROM documents")
+		})
+	}
+}
+
+// To prepare a statement for each call would cost two more round trips.
+func TestPreparedStatementIsLeftToTheCacheOfPgx(t *testing.T) {
+	t.Parallel()
+	config, tracer := testdb.Must(pgx.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t), &prepareCounter{}
+	config.Tracer = tracer
+	statement := testdb.Must(open(t, stdlib.OpenDB(*config)).Prepare("SELECT $1::int"))(t)
+	testdb.Must(statement.Exec(0))(t)
+	before := tracer.prepared.Load()
+	for n := range 10 {
+		testdb.Must(statement.Exec(n))(t)
+	}
+	assert.Equal(t, before, tracer.prepared.Load())
+	require.NoError(t, statement.Close())
+}
+
+type prepareCounter struct {
+	multitracer.Tracer
+	prepared atomic.Int32
+}
+
+func (c *prepareCounter) TracePrepareEnd(context.Context, *pgx.Conn, pgx.TracePrepareEndData) {
+	c.prepared.Add(1)
 }

@@ -48,6 +48,13 @@ func (s stack) userFrames() (found []runtime.Frame) {
 	return found
 }
 
+// isInStatement reports whether the caller is a driver's hook for a savepoint's statement, which a rollback waits for.
+func isInStatement() bool {
+	return slices.ContainsFunc(readStack(allFrames), func(address uintptr) bool {
+		return runtime.FuncForPC(address-1).Name() == module+"internal/joindb.(*savepoint).run"
+	})
+}
+
 // isOwn reports whether frame is not that of a dependency.
 func isOwn(frame runtime.Frame) bool {
 	return !strings.Contains(frame.File, "@v") && !strings.Contains(frame.File, "/vendor/")
