@@ -87,7 +87,7 @@ func unrepeatable(req *http.Request) {
 // when RoundTrip returned.
 //
 // With once, net/http is stopped when it takes another connection or stream after it has written
-// the headers: over HTTP/2 it repeats what was reset with PROTOCOL_ERROR, too.
+// the headers: over HTTP/2, Go 1.26 repeats what was reset with PROTOCOL_ERROR, too.
 func send(base http.RoundTripper, req *http.Request, once bool) (res *http.Response, arrived bool, err error) {
 	var asked, connected, wrote, stopped atomic.Bool
 	ctx, stop := req.Context(), context.CancelFunc(nil)
