@@ -6,6 +6,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -265,4 +266,53 @@ type prepareCounter struct {
 
 func (c *prepareCounter) TracePrepareEnd(context.Context, *pgx.Conn, pgx.TracePrepareEndData) {
 	c.prepared.Add(1)
+}
+
+// The handle asks pgx once how it sends text. That query must not reach a session that its caller is using.
+func TestPreparingSendsNothingElseOnACallersSession(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	conn := testdb.Must(open(t, testdb.Open(t, testdb.PGX)).Conn(ctx))(t)
+	defer func() { require.NoError(t, conn.Close()) }()
+	testdb.Must(conn.ExecContext(ctx, "BEGIN"))(t)
+	beforeAnyQuery := testdb.Must(conn.PrepareContext(ctx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))(t)
+	testdb.Must(beforeAnyQuery.Exec())(t)
+	testdb.Must(conn.ExecContext(ctx, "ROLLBACK"))(t)
+	require.NoError(t, beforeAnyQuery.Close())
+}
+
+// resettingConn finds its connection reset at the write that brings writesLeft to 0.
+type resettingConn struct {
+	net.Conn
+	writesLeft *atomic.Int32
+}
+
+func (c resettingConn) Write(data []byte) (int, error) {
+	if c.writesLeft.Add(-1) == 0 {
+		return 0, sqlhook.ErrCut
+	}
+	return c.Conn.Write(data)
+}
+
+// In this mode of pgx each call is prepared, and text would return the bytes in hexadecimal.
+func TestPreparedStatementMovesToAnotherConnectionAfterAReset(t *testing.T) {
+	t.Parallel()
+	config := testdb.Must(pgx.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t)
+	var writesLeft atomic.Int32
+	dial := config.DialFunc
+	config.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		return resettingConn{conn, &writesLeft}, err
+	}
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec
+	pool := stdlib.OpenDB(*config)
+	statement := testdb.Must(open(t, pool).Prepare("SELECT $1::text"))(t)
+	for name, write := range map[string]int32{"while it is prepared": 1, "while it runs": 2} {
+		fillWithIdleConnections(t, pool, "SELECT 1")
+		writesLeft.Store(write)
+		var echo string
+		require.NoError(t, statement.QueryRow([]byte("hello")).Scan(&echo), name)
+		assert.Equal(t, "hello", echo, name)
+	}
+	require.NoError(t, statement.Close())
 }
