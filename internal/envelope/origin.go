@@ -20,6 +20,9 @@ type Origin struct {
 
 	// Queue is the RabbitMQ queue, for a subscriber whose config names queues instead of a consumer group.
 	Queue string
+
+	// Service is the consumer group that owns the poison queue, if that is another than Group.
+	Service string
 }
 
 const originSeparator = " of "
@@ -46,6 +49,9 @@ func (o Origin) Field(subscriber string) string {
 	if o.Queue != "" {
 		values.Set("queue", o.Queue)
 	}
+	if o.Service != "" {
+		values.Set("service", o.Service)
+	}
 	if len(values) == 0 {
 		return subscriber
 	}
@@ -63,5 +69,5 @@ func OriginOf(metadata message.Metadata) Origin {
 	if err != nil {
 		return Origin{}
 	}
-	return Origin{Group: values.Get("group"), Queue: values.Get("queue")}
+	return Origin{Group: values.Get("group"), Queue: values.Get("queue"), Service: values.Get("service")}
 }

@@ -34,8 +34,8 @@ type PoisonOptions struct {
 	// place of Config.Group.
 	Queue string
 
-	// AlsoGroups names the service's other consumer groups, such as one for each cqrs handler, so that their dead letters
-	// are requeued too. Config.Group stays the group that owns the poison queue and the progress.
+	// AlsoGroups names the service's other consumer groups, so that their dead letters are requeued too. Those of
+	// [Subscriber.ForGroup] need not be named. Config.Group stays the group that owns the poison queue and the progress.
 	//
 	// On Kafka each must exist, and what its own "<group>.poisoned" records as removed stays removed. For a RabbitMQ queue
 	// without shards, give the queue's name, or what follows "<topic>_" in it.
@@ -112,8 +112,8 @@ type RepairOptions struct {
 	Correct func(*message.Message)
 
 	// ToGroup is the consumer group for dead letters that name no reader. It also permits those that name this group:
-	// by default, a dead letter stays unless its group is Config.Group or in PoisonOptions.AlsoGroups. It never redirects
-	// one that names a reader.
+	// by default, a dead letter stays unless its group is Config.Group, comes from that group's [Subscriber.ForGroup], or
+	// is in PoisonOptions.AlsoGroups. It never redirects one that names a reader.
 	ToGroup string
 
 	// ToQueue is like ToGroup, for a RabbitMQ queue without shards.

@@ -122,7 +122,7 @@ func (r *requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Mes
 	if r.repair.Correct != nil {
 		r.repair.Correct(msg)
 	}
-	target, err := r.target(originOf(msg))
+	target, err := r.target(originOf(msg), envelope.OriginOf(msg.Metadata).Service)
 	if err != nil {
 		return nil, Target{}, err
 	}
@@ -140,16 +140,20 @@ func (r *requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Mes
 }
 
 // target never infers a reader from the poison queue. Another group's failures can lie there, and the wrong group would
-// ack them as duplicates.
-func (r *requeuer) target(origin Target) (Target, error) {
+// ack them as duplicates. Service is empty unless the reader came from [Subscriber.ForGroup].
+func (r *requeuer) target(origin Target, service string) (Target, error) {
 	named := Target{Topic: origin.Topic, Group: r.repair.ToGroup, Queue: r.repair.ToQueue}
-	isNamed := queueGroup(origin.Group) == queueGroup(named.Group) && origin.Queue == named.Queue
+	isOrigin := func(group string) bool { return queueGroup(group) == queueGroup(origin.Group) }
+	isNamed := isOrigin(named.Group) && origin.Queue == named.Queue
 	switch {
 	case origin.Topic == "":
 		return Target{}, errNoTopic
 	case origin.Topic == r.topic:
 		return Target{}, errCircles
-	case origin.namesReader() && (isNamed || r.store.owns(origin)):
+	case service != "" && !r.isService(service) && !isNamed && !slices.ContainsFunc(r.options.AlsoGroups, isOrigin):
+		// Even if Config.Group is the reader's: its progress on Kafka lacks what the service has discarded.
+		return Target{}, fmt.Errorf("it failed for %s, whose service has Config.Group (--group) %.255q", origin, service)
+	case origin.namesReader() && (isNamed || r.isService(service) || r.store.owns(origin)):
 		return origin, nil
 	case origin.namesReader():
 		if len(r.others) < maxOthers && !slices.Contains(r.others, origin) {
@@ -160,6 +164,11 @@ func (r *requeuer) target(origin Target) (Target, error) {
 		return named, nil
 	}
 	return Target{}, errNoReader
+}
+
+// isService compares whole names, because another service's may begin with this one's.
+func (q *PoisonQueue) isService(service string) bool {
+	return service != "" && queueGroup(service) == queueGroup(q.config.Group)
 }
 
 // correctKey gives a corrected message the partition key of its new entity. With the old key it would run in another
