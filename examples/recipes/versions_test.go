@@ -18,11 +18,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// These tests show each trap of docs/guides/ordering.md#choosing-a-version, and then its remedy.
+// These tests show each trap of docs/guides/keys.md#events-that-need-care, and then its remedy.
 
 var producersVersion = ordering.VersionFromMetadata("version")
 
-// versionedService has the handler "status", and can be deployed again with another version function.
+// versionedService has the handler "stock-status", and can be deployed again with another version function.
 type versionedService struct {
 	*service
 	usesPlugin bool
@@ -52,7 +52,7 @@ func withPluginAndMiddlewares(t *testing.T, test func(s *versionedService)) {
 	}
 }
 
-// deploy stops the service, and starts it with handler on "status" and on otherTopics. A nil version turns stale
+// deploy stops the service, and starts it with handler on "stock-status" and on otherTopics. A nil version turns stale
 // rejection off.
 func (s *versionedService) deploy(version ordering.VersionFunc, handler message.NoPublishHandlerFunc, otherTopics ...string) {
 	s.stop()
@@ -69,7 +69,7 @@ func (s *versionedService) deploy(version ordering.VersionFunc, handler message.
 			s.router.AddMiddleware(testdb.Must(middleware.NewStaleRejection(s.store(), order, version, options...))(s))
 		}
 	}
-	for _, topic := range append(otherTopics, "status") {
+	for _, topic := range append(otherTopics, "stock-status") {
 		s.handle(topic, handler)
 	}
 	s.stop = s.run()
@@ -96,7 +96,7 @@ func TestDeleteThatRepeatsTheLastVersionNeedsDoubledVersions(t *testing.T) {
 	} {
 		withPluginAndMiddlewares(t, func(s *versionedService) {
 			s.deploy(version, reserve)
-			s.deliver("status", state("created", "0"), state("edited", "1"), state("deleted", "1"), state("late", "1"),
+			s.deliver("stock-status", state("created", "0"), state("edited", "1"), state("deleted", "1"), state("late", "1"),
 				state("restored", "2"))
 			s.await(want, selectReservations)
 		})
@@ -108,13 +108,13 @@ func TestLiveHandlerMustConvertItsVersionsBeforeDoublingThem(t *testing.T) {
 	for want, converts := range map[string]bool{"edited late deleted": false, "edited deleted": true} {
 		withPluginAndMiddlewares(t, func(s *versionedService) {
 			s.deploy(producersVersion, reserve)
-			s.deliver("status", state("edited", "5"))
+			s.deliver("stock-status", state("edited", "5"))
 			s.stop()
 			if converts {
-				s.runPrinted("guides/ordering.md", "UPDATE entity_versions")
+				s.runPrinted("guides/keys.md", "UPDATE entity_versions")
 			}
 			s.deploy(versionWithDeletes, reserve)
-			s.deliver("status", state("edited", "5"), state("late", "4"), state("deleted", "5"))
+			s.deliver("stock-status", state("edited", "5"), state("late", "4"), state("deleted", "5"))
 			s.await(want, selectReservations)
 		})
 	}
@@ -124,7 +124,7 @@ func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T
 	t.Parallel()
 	s := &versionedService{newService(t, createReservations), false, &staleLog{}, func() {}}
 	s.deploy(nil, reserve)
-	s.deliver("status", state("paid", "1"))
+	s.deliver("stock-status", state("paid", "1"))
 	s.stop()
 
 	s.connect()
@@ -133,13 +133,13 @@ func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T
 		must(middleware.NewFailureHandling(s.store(), s.publisher, s.subscriber, "poison")),
 		must(middleware.NewDeduplication(s.store(), eventID, onlyOrder)),
 	)
-	s.handle("status", reserve)
+	s.handle("stock-status", reserve)
 	s.run()
-	s.deliver("status", state("paid", "1"))
+	s.deliver("stock-status", state("paid", "1"))
 	s.awaitPublished("poison", 1)
 
 	s.runPrinted("guides/keys.md", "UPDATE processed_messages")
-	s.deliver("status", state("paid", "1"))
+	s.deliver("stock-status", state("paid", "1"))
 	s.awaitPublished("poison", 1)
 	s.await("paid", selectReservations)
 }
@@ -151,12 +151,12 @@ func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T
 			s.deploy(producersVersion, func(msg *message.Message) error {
 				if forgets && msg.Metadata.Get("type") == "deleted" {
 					middleware.AfterCommit(msg.Context(), func() {
-						assert.NoError(s, deduplicator.ForgetEntity(context.Background(), s.store(), "status", "7"))
+						assert.NoError(s, deduplicator.ForgetEntity(context.Background(), s.store(), "stock-status", "7"))
 					})
 				}
 				return reserve(msg)
 			})
-			s.deliver("status", state("created", "1"), state("deleted", "3"), state("recreated", "1"), state("late", "2"))
+			s.deliver("stock-status", state("created", "1"), state("deleted", "3"), state("recreated", "1"), state("late", "2"))
 			s.await(want, selectReservations)
 		})
 	}
@@ -164,10 +164,10 @@ func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T
 
 func TestVersionsArePerHandler(t *testing.T) {
 	t.Parallel()
-	for topic, want := range map[string]string{"activations": "cancelled active", "status": "cancelled"} {
+	for topic, want := range map[string]string{"activations": "cancelled active", "stock-status": "cancelled"} {
 		withPluginAndMiddlewares(t, func(s *versionedService) {
 			s.deploy(producersVersion, reserve, "activations")
-			s.deliver("status", state("cancelled", "3"))
+			s.deliver("stock-status", state("cancelled", "3"))
 			s.deliver(topic, state("active", "2"))
 			s.await(want, selectReservations)
 		})
@@ -181,7 +181,7 @@ func TestHandlersShareAVersionInTheServicesOwnTable(t *testing.T) {
 		s.deploy(nil, func(msg *message.Message) error {
 			return setStatus(msg.Context(), "7", string(msg.Payload), testdb.Must(producersVersion(msg))(s))
 		}, "activations")
-		s.deliver("status", state("cancelled", "3"))
+		s.deliver("stock-status", state("cancelled", "3"))
 		s.deliver("activations", state("active", "2"))
 		s.await("cancelled", "SELECT status FROM orders")
 	})
@@ -192,18 +192,18 @@ func TestWronglyDroppedEventTakesEffectOnceItsKeyIsDeleted(t *testing.T) {
 	for name, repair := range map[string]func(*versionedService){
 		"the events are changes": func(s *versionedService) { s.deploy(nil, reserve) },
 		"the stored version is too high": func(s *versionedService) {
-			require.NoError(s, deduplicator.ForgetEntity(s.Context(), s.store(), "status", "7"))
+			require.NoError(s, deduplicator.ForgetEntity(s.Context(), s.store(), "stock-status", "7"))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			withPluginAndMiddlewares(t, func(s *versionedService) {
-				send := func() { s.deliver("status", state("e1", "900"), state("e2", "2")) }
+				send := func() { s.deliver("stock-status", state("e1", "900"), state("e2", "2")) }
 				s.deploy(producersVersion, reserve)
 				send()
 				fields := s.log.last.Load()
 				require.NotNil(s, fields)
-				require.Subset(s, *fields, watermill.LogFields{"handler": "status", "key": "e2", "entity": "7", "version": int64(2)})
+				require.Subset(s, *fields, watermill.LogFields{"handler": "stock-status", "key": "e2", "entity": "7", "version": int64(2)})
 
 				repair(s)
 				send()

@@ -58,6 +58,22 @@ func TestSetUpWithWatermillsRetryCompilesAsPrinted(t *testing.T) {
 	assertCompiles(t, withImportsOnly(t, "docs/reference/watermill-retry.md"))
 }
 
+// A copied statement that names another handler changes no row, and reports no error.
+func TestRepairStatementsNameTheHandlerOfTheReadme(t *testing.T) {
+	t.Parallel()
+	handler := regexp.MustCompile(`AddConsumerHandler\("(.*?)"`).FindStringSubmatch(read(t, "README.md"))
+	require.NotNil(t, handler)
+	repair, found := regexp.MustCompile("(?:UPDATE|DELETE FROM) [^;`]*?consumer_name = '(.*?)'"), 0
+	for path, page := range documents(t) {
+		for _, statement := range repair.FindAllStringSubmatch(page, -1) {
+			found++
+			assert.Equal(t, handler[1], statement[1], "%s: %s", path, statement[0])
+			assert.True(t, strings.Contains(page, "#a-repair-changes-no-row"), "%s must explain zero changed rows", path)
+		}
+	}
+	require.Positive(t, found)
+}
+
 // withImportsOnly returns a page's code as a file that has the manual's usual imports, and declares nothing else.
 func withImportsOnly(t *testing.T, page string) string {
 	t.Helper()

@@ -66,7 +66,7 @@ func (r *rig) startAsPrinted(name string) *recorder {
 	policy := r.printed("brokers/rabbitmq.md", `set_policy .*--priority (\d+) \w+ '(.*)' '(.*)'`, name)
 	r.policy(name, policy[1], policy[0], policy[2])
 	own := r.printed("brokers/rabbitmq.md", `set_permissions `+name+` '(.*)' '(.*)' '(.*)'`, name)
-	repair := r.printed("operations/poison-queue.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, name)
+	repair := r.printed("reference/poisoned.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, name)
 	s := r.service(name, r.user(own[0], own[1], own[2])).startRecorder()
 	s.url = r.user(repair[0], repair[1], repair[2])
 	return s
@@ -132,7 +132,7 @@ func TestOneRunRepairsAllGroupsOfAServiceWithTheFlagsThatItSuggests(t *testing.T
 		mail.poison("m")
 		operator := *r
 		if !r.isKafka() && !r.isUnsharded() {
-			granted := r.printed("operations/poison-queue.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, "stock")
+			granted := r.printed("reference/poisoned.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, "stock")
 			operator.url = r.user(granted[0], granted[1], granted[2])
 		}
 		output := operator.poisonedFails(strings.Fields("requeue --all --yes " + flags[1])...)
