@@ -37,10 +37,14 @@ func (p *program) runCQRS(binary, poisoned string) {
 	publisher, _, err := broker.Open(p.url, broker.Config{Key: key}, nil)
 	testdb.NoError(p, err)
 	p.Cleanup(func() { _ = publisher.Close() })
-	send := func(eventType, payload string) {
+	send := func(messageType, payload string) {
 		msg := message.NewMessage(watermill.NewUUID(), []byte(payload))
-		msg.Metadata.Set("name", eventType)
-		p.publish(publisher, prefix+".events", msg)
+		msg.Metadata.Set("name", messageType)
+		topic := prefix + ".events"
+		if strings.Contains(payload, "CommandID") {
+			topic = prefix + ".commands"
+		}
+		p.publish(publisher, topic, msg)
 	}
 	send("CustomerRegistered", `{"Customer": "ann"}`)                   // must not be poisoned
 	send("NoteAdded", `{"EventID": "a", "OrderID": "7", "Version": 9}`) // must make nothing stale
@@ -63,6 +67,15 @@ func (p *program) runCQRS(binary, poisoned string) {
 	p.requeueAsDocumented(poisoned, prefix)
 	p.await("7:returned", statuses)
 	p.await("apple:9 plum:9", stock)
+
+	send("SellProduct", `{"CommandID": "h", "OrderID": "7", "Product": "apple"}`)
+	send("SellProduct", `{"CommandID": "h", "OrderID": "7", "Product": "apple"}`) // a duplicate
+	send("SellProduct", `{"CommandID": "i", "OrderID": "7", "Product": "plum"}`)
+	p.await("apple:8 plum:8", stock)
+	send("ReturnProduct", `{"CommandID": "j", "OrderID": "7", "Product": "plum"}`)
+	p.await("apple:8 plum:9", stock)
+	p.await("2", "SELECT count(*) FROM sales")
+	p.await("shipped paid apple plum returned apple plum", "SELECT string_agg(entry, ' ' ORDER BY seq) FROM history")
 	p.awaitDeadLetters(queue, 0)
 }
 

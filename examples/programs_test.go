@@ -113,7 +113,8 @@ func (p *process) kill() {
 	_ = p.cmd.Process.Kill()
 }
 
-// launch starts an instance. Unless it is killed, it must shut down gracefully at the end of the test.
+// launch starts an instance. Unless it is killed, it must shut down gracefully at the end of the test. It must not log
+// a warning about its set-up, because readers copy that set-up.
 func (p *program) launch(binary string, environment []string, args ...string) *process {
 	p.Helper()
 	var log strings.Builder
@@ -130,6 +131,9 @@ func (p *program) launch(binary string, environment []string, args ...string) *p
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		if err := cmd.Wait(); err != nil && !instance.killed || p.Failed() {
 			p.Errorf("the program ends with %v\n%s", err, &log)
+		}
+		for _, warning := range regexp.MustCompile(`.*Check the set-up.*`).FindAllString(log.String(), -1) {
+			p.Errorf("the program warns: %s", warning)
 		}
 	})
 	return instance

@@ -1,17 +1,24 @@
-// Cqrs is a service on Watermill's cqrs component and the plain middlewares. The topic shop.events has several types of
-// event, with their ids in the payload. One handler keeps each order's latest status, and the other takes each sale from
-// the stock. BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a database with these tables:
+// Cqrs is a service on Watermill's cqrs component and the plain middlewares. Each of its topics has several types of
+// message, with their ids in the payload:
+//
+//   - On shop.commands, one handler records a sale and announces it through the outbox. Another takes a return.
+//   - On shop.events, one handler keeps each order's latest status, one takes each sale from the stock, and an event
+//     group writes a history.
+//
+// BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a database with these tables:
 //
 //	CREATE TABLE orders (id text PRIMARY KEY, status text);
+//	CREATE TABLE sales (order_id text, product text);
+//	CREATE TABLE history (seq serial, order_id text, entry text);
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));
 //	INSERT INTO stock VALUES ('apple', 10);
 //
-// Each handler has its own consumer group, and both share a poison queue. Once the cause of a failure is fixed, this
-// command requeues the dead letters of both. On Kafka, add --all-groups: see docs/operations/poison-queue.md.
+// Each handler has its own consumer group, and all share a poison queue. Once the cause of a failure is fixed, this
+// command requeues the dead letters of all. On Kafka, add --all-groups: see docs/operations/poison-queue.md.
 //
-//	poisoned requeue --all --topic shop.warehouse.poison --group shop-warehouse-stock --also-group shop-warehouse-status
+//	poisoned requeue --all --topic shop.warehouse.poison --group shop-warehouse-stock
 //
-// For an outbox, retention and metrics, see examples/service.
+// docs/guides/many-handlers.md explains the set-up. For retention and metrics, see examples/service.
 package main
 
 import (
@@ -45,10 +52,19 @@ type StatusChanged struct {
 // ProductSold is a change, which must count even if it is late.
 type ProductSold struct{ EventID, OrderID, Product string }
 
+// SellProduct is a command to record a sale.
+type SellProduct struct{ CommandID, OrderID, Product string }
+
+// ReturnProduct is a command to put a product back in stock.
+type ReturnProduct struct{ CommandID, OrderID, Product string }
+
 // Event ids are recorded per handler name, so no other service on these tables may use the same names.
 const (
-	stockHandler  = "warehouse-stock"
-	statusHandler = "warehouse-status"
+	stockHandler   = "warehouse-stock"
+	statusHandler  = "warehouse-status"
+	salesHandler   = "warehouse-sales"
+	returnsHandler = "warehouse-returns"
+	historyGroup   = "warehouse-history"
 )
 
 var (
@@ -56,9 +72,11 @@ var (
 	address = flag.String("address", "127.0.0.1:8080", "where to serve the readiness probe /readyz")
 
 	marshaler = cqrs.JSONMarshaler{GenerateName: cqrs.StructName}
-	eventID   = deduplicator.FromJSON("EventID") // A bus gives a resent event a new UUID.
 	orderID   = deduplicator.FromJSON("OrderID")
 	version   = ordering.VersionFromJSON("Version")
+
+	// A bus gives a resent message a new UUID.
+	messageID = deduplicator.FirstOf(deduplicator.FromJSON("EventID"), deduplicator.FromJSON("CommandID"))
 )
 
 func main() {
@@ -69,74 +87,121 @@ func main() {
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	store := must(deduplicator.Open(ctx, db))
-	publisher, _, err := broker.Open(url, broker.Config{Key: orderID}, logger)
+	publisher, subscriber, err := broker.Open(url, broker.Config{
+		Group:       *prefix + "-warehouse-stock", // It owns the poison queue, so it must never change.
+		Key:         orderID,
+		MessageType: marshaler.NameFromMessage,
+	}, logger)
 	if err != nil {
 		log.Fatal(err)
 	}
+	outbox := deduplicator.NewOutbox(store, publisher)
 
 	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(plugin.SignalsHandler)
-	subscribers, eventTypes := map[string]*broker.Subscriber{}, map[string]string{} // by handler name
+	router.AddPlugin(plugin.SignalsHandler, outbox.Plugin)
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, *prefix+".warehouse.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, messageID)),
+		must(middleware.NewStaleRejection(store, orderID, version, middleware.Handlers(statusHandler))),
+	)
+	if err := addHandlers(router, subscriber, outbox); err != nil {
+		log.Fatal(err)
+	}
+
+	http.HandleFunc("/readyz", func(w http.ResponseWriter, r *http.Request) {
+		if err := subscriber.Ready(r.Context()); err != nil {
+			http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		}
+	})
+	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
+
+	// After SIGTERM, Run waits for the running handlers.
+	if err := errors.Join(router.Run(ctx), subscriber.Close(), publisher.Close(), db.Close()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+// addHandlers gives each handler a consumer group. Both topics have several types, so ForGroup also selects the handler's
+// types. AckOnUnknownEvent cannot do that: it acts after the middlewares, where another type's version would make the
+// handler's own events stale.
+func addHandlers(router *message.Router, subscriber *broker.Subscriber, outbox *deduplicator.Outbox) error {
+	bus := must(cqrs.NewEventBusWithConfig(outbox.Publisher(), cqrs.EventBusConfig{
+		Marshaler: marshaler,
+		GeneratePublishTopic: func(cqrs.GenerateEventPublishTopicParams) (string, error) {
+			return *prefix + ".events", nil
+		},
+	}))
+	commands := must(cqrs.NewCommandProcessorWithConfig(router, cqrs.CommandProcessorConfig{
+		Marshaler: marshaler,
+		GenerateSubscribeTopic: func(cqrs.CommandProcessorGenerateSubscribeTopicParams) (string, error) {
+			return *prefix + ".commands", nil
+		},
+		SubscriberConstructor: func(p cqrs.CommandProcessorSubscriberConstructorParams) (message.Subscriber, error) {
+			return subscriber.ForGroup(*prefix+"-"+p.HandlerName, p.CommandName)
+		},
+	}))
 	events := must(cqrs.NewEventProcessorWithConfig(router, cqrs.EventProcessorConfig{
 		Marshaler: marshaler,
 		GenerateSubscribeTopic: func(cqrs.EventProcessorGenerateSubscribeTopicParams) (string, error) {
 			return *prefix + ".events", nil
 		},
 		SubscriberConstructor: func(p cqrs.EventProcessorSubscriberConstructorParams) (message.Subscriber, error) {
-			unusedPublisher, subscriber, err := broker.Open(url, broker.Config{Group: *prefix + "-" + p.HandlerName}, logger)
-			if err != nil {
-				return nil, err
-			}
-			subscribers[p.HandlerName], eventTypes[p.HandlerName] = subscriber, p.EventName
-			return subscriber, unusedPublisher.Close()
+			return subscriber.ForGroup(*prefix+"-"+p.HandlerName, p.EventName)
 		},
 	}))
-	must(events.AddHandler(cqrs.NewEventHandler(stockHandler, sell)))
-	status := must(events.AddHandler(cqrs.NewEventHandler(statusHandler, saveStatus)))
-
-	router.AddMiddleware(
-		// One handler's subscriber creates the poison queue. A spare one would have no subscription, and never be ready.
-		must(middleware.NewFailureHandling(store, publisher, subscribers[stockHandler], *prefix+".warehouse.poison")),
-		onlyOwnEvents(eventTypes),
-		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
-		must(middleware.NewDeduplication(store, eventID)),
+	groups := must(cqrs.NewEventGroupProcessorWithConfig(router, cqrs.EventGroupProcessorConfig{
+		Marshaler: marshaler,
+		GenerateSubscribeTopic: func(cqrs.EventGroupProcessorGenerateSubscribeTopicParams) (string, error) {
+			return *prefix + ".events", nil
+		},
+		SubscriberConstructor: func(p cqrs.EventGroupProcessorSubscriberConstructorParams) (message.Subscriber, error) {
+			var types []string
+			for _, handler := range p.EventGroupHandlers {
+				types = append(types, marshaler.Name(handler.NewEvent()))
+			}
+			return subscriber.ForGroup(*prefix+"-"+p.EventGroupName, types...)
+		},
+	}))
+	return errors.Join(
+		commands.AddHandlers(
+			cqrs.NewCommandHandler(salesHandler, sales{bus}.record),
+			cqrs.NewCommandHandler(returnsHandler, restock),
+		),
+		events.AddHandlers(cqrs.NewEventHandler(stockHandler, sell), cqrs.NewEventHandler(statusHandler, saveStatus)),
+		groups.AddHandlersGroup(historyGroup, cqrs.NewGroupEventHandler(noteSale), cqrs.NewGroupEventHandler(noteStatus)),
 	)
-	// Middlewares run in the order in which they are added, so add a handler's after the router's.
-	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
-
-	http.Handle("/readyz", readiness(subscribers))
-	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
-
-	// After SIGTERM, Run waits for the running handlers, and closes the subscribers.
-	if err := errors.Join(router.Run(ctx), publisher.Close(), db.Close()); err != nil {
-		log.Fatal(err)
-	}
 }
 
-// onlyOwnEvents acks the events that are not of a cqrs handler's type, before the later middlewares read them.
-// AckOnUnknownEvent acts too late: such an event would be poisoned for lacking an order or a version, or its version
-// would make the handler's own events stale.
-func onlyOwnEvents(eventTypes map[string]string) message.HandlerMiddleware {
-	return func(next message.HandlerFunc) message.HandlerFunc {
-		return func(msg *message.Message) ([]*message.Message, error) {
-			own, isCQRS := eventTypes[message.HandlerNameFromCtx(msg.Context())]
-			if isCQRS && marshaler.NameFromMessage(msg) != own {
-				return nil, nil
-			}
-			return next(msg)
-		}
+type sales struct{ bus *cqrs.EventBus }
+
+// record passes ctx to the bus, so the event is published only if the sale commits.
+func (s sales) record(ctx context.Context, command *SellProduct) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO sales VALUES ($1, $2)", command.OrderID, command.Product)
+	if err != nil {
+		return err
 	}
+	sold := ProductSold{EventID: command.CommandID + "/sold", OrderID: command.OrderID, Product: command.Product}
+	return s.bus.Publish(ctx, sold)
 }
 
-func readiness(subscribers map[string]*broker.Subscriber) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		for handler, subscriber := range subscribers {
-			if err := subscriber.Ready(r.Context()); err != nil {
-				http.Error(w, handler+": "+err.Error(), http.StatusServiceUnavailable)
-				return
-			}
-		}
-	}
+func restock(ctx context.Context, command *ReturnProduct) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx,
+		"INSERT INTO stock VALUES ($1, 1) ON CONFLICT (product) DO UPDATE SET quantity = stock.quantity + 1", command.Product)
+	return err
+}
+
+func noteSale(ctx context.Context, event *ProductSold) error {
+	return note(ctx, event.OrderID, event.Product)
+}
+
+func noteStatus(ctx context.Context, event *StatusChanged) error {
+	return note(ctx, event.OrderID, event.Status)
+}
+
+func note(ctx context.Context, order, entry string) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO history (order_id, entry) VALUES ($1, $2)", order, entry)
+	return err
 }
 
 func saveStatus(ctx context.Context, event *StatusChanged) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -74,18 +75,22 @@ func (s shop) runHandlers(ctx context.Context) error {
 	if s.Protected {
 		transact = messageTransaction
 	}
+	reliable, subscriber, err := s.connect(broker.Config{Group: s.group(statusHandler)}) // This group owns the poison queue.
+	if err != nil {
+		return err
+	}
+	publisher := unreliablePublisher{reliable, s}
 	for _, h := range s.handlers() {
-		reliable, subscriber, err := s.connect(broker.Config{Group: s.group(h.name)})
+		group, err := subscriber.ForGroup(s.group(h.name))
 		if err != nil {
 			return err
 		}
-		publisher := unreliablePublisher{reliable, s}
-		added := router.AddHandler(h.name, h.from, subscriber, h.to, publisher, s.handle(h, transact))
-		if s.Protected && h.name == statusHandler { // Its clients also serve the outbox and the poison queue.
+		added := router.AddHandler(h.name, h.from, group, h.to, publisher, s.handle(h, transact))
+		if s.Protected && h.name == statusHandler {
 			protect(ctx, db, router, added, publisher, subscriber, s.topic("poison"))
 		}
 	}
-	return router.Run(ctx)
+	return errors.Join(router.Run(ctx), subscriber.Close())
 }
 
 func (s shop) handle(h handler, transact transaction) message.HandlerFunc {
