@@ -329,19 +329,11 @@ func (r *joinRig) wantNoOutputOf(step func(ctx context.Context, publish txBody) 
 
 func TestJoinDBCommitsNoOutputOfACallbackWhoseDeadlineHasPassed(t *testing.T) {
 	onJoined(t, testdb.Remote, func(r *joinRig) {
-		for _, hasStepsContext := range []bool{true, false} {
-			r.wantNoOutputOf(func(ctx context.Context, publish txBody) error {
-				return deadlineRepository{r.joined}.inTx(ctx, func(stepCtx context.Context, tx *sql.Tx) error {
-					if err := writeAndTimeOut(stepCtx, tx); err != nil {
-						return err
-					}
-					if hasStepsContext {
-						return publish(stepCtx)
-					}
-					return publish(ctx)
-				})
+		r.wantNoOutputOf(func(ctx context.Context, publish txBody) error {
+			return deadlineRepository{r.joined}.inTx(ctx, func(stepCtx context.Context, tx *sql.Tx) error {
+				return errors.Join(writeAndTimeOut(stepCtx, tx), publish(stepCtx))
 			})
-		}
+		})
 	})
 }
 

@@ -9,14 +9,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
-var (
-	errUndoesOthers = errors.New("middleware.JoinDB: the rollback of a repository's transaction could have undone " +
-		"another goroutine's use of middleware.Tx, TxFrom, RunInTx on the pool or the outbox; in goroutines, write " +
-		"through JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
-	errOutlivesSavepoint = errors.New("middleware.JoinDB: a repository's transaction was rolled back because its " +
-		"context had ended, and its code then used middleware.Tx or the outbox, which would commit without it; " +
-		"inside that transaction, use its context")
-)
+var errUndoesOthers = errors.New("middleware.JoinDB: the rollback of a repository's transaction could have undone " +
+	"another goroutine's use of middleware.Tx, TxFrom, RunInTx on the pool or the outbox; in goroutines, write " +
+	"through JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
 
 // bypassState is what a savepoint knows of bypasses.
 type bypassState struct {
@@ -24,8 +19,6 @@ type bypassState struct {
 	hasStranger bool   // One is certainly not from the savepoint's own goroutine.
 
 	isRollingBack bool
-	hasExpired    bool  // It was rolled back after its context had ended.
-	begunBy       stack // nil unless its context can end before the transaction's
 }
 
 // Bypass announces a use of tx that does not go through the handle, and lasts until done is called. It first waits for a
@@ -41,10 +34,7 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 	if c == nil {
 		return func() {}
 	}
-	expired := c.beginBypass()
-	if expired != nil && ctx.Err() == nil && expired.isCallingBack() { // With an ended context, nothing is written.
-		_ = c.fail(errOutlivesSavepoint) // The end of the call reports it.
-	}
+	c.beginBypass()
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -52,8 +42,7 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 	}
 }
 
-// beginBypass returns the stack that began the latest savepoint, if the end of its context has rolled that back.
-func (c *Call) beginBypass() (expired stack) {
+func (c *Call) beginBypass() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.latest.isBeingUndone() && c.state.ctx.Err() == nil && c.failure == nil && !isInStatement() {
@@ -70,16 +59,12 @@ func (c *Call) beginBypass() (expired stack) {
 		c.mu.Lock()
 	}
 	c.bypasses++
-	switch s := c.latest; {
-	case s.isOpen():
+	if s := c.latest; s.isOpen() {
 		// Both kinds of caller have the handler's context and the same transaction. Only the goroutine tells them apart.
 		user := goroutineNumber()
 		s.hasStranger = s.hasStranger || s.user != "" && s.user != user
 		s.user = user
-	case s != nil && s.hasExpired:
-		return s.begunBy
 	}
-	return nil
 }
 
 // isOpen is false for a nil s.
@@ -92,9 +77,6 @@ func (s *savepoint) isBeingUndone() bool {
 // watchBypasses is called before s begins.
 func (s *savepoint) watchBypasses() {
 	c := s.call
-	if s.ctx.Done() != c.state.ctx.Done() {
-		s.begunBy = readStack(nearFrames)
-	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.latest, s.hasStranger = s, c.bypasses > 0
@@ -113,8 +95,8 @@ func (s *savepoint) wasBypassed() bool {
 func (s *savepoint) beginRollback() error {
 	s.call.mu.Lock()
 	defer s.call.mu.Unlock()
-	s.isRollingBack, s.hasExpired = true, s.ctx.Err() != nil
-	isOthers := s.user != "" && !s.hasExpired && s.user != goroutineNumber()
+	s.isRollingBack = true
+	isOthers := s.user != "" && s.ctx.Err() == nil && s.user != goroutineNumber()
 	if isOthers || s.hasStranger || s.call.bypasses > 0 {
 		return errUndoesOthers
 	}

@@ -14,33 +14,33 @@ const (
 		"old rows and can lose updates: use SELECT FOR UPDATE or pg_advisory_xact_lock instead. It is at "
 )
 
-// running has the calls whose handlers are running. A call's index plus 1 is the [mark] on its handler's stack.
-var running struct {
+// running has the call of each goroutine that is in a handler, because a stray write has no context that names its call.
+var running = struct {
 	sync.Mutex
-	calls []*Call
+	byGoroutine map[string]*Call
+}{byGoroutine: map[string]*Call{}}
+
+// swapRunning replaces the call of a goroutine. Nil stands for none.
+func swapRunning(goroutine string, call *Call) (previous *Call) {
+	running.Lock()
+	defer running.Unlock()
+	previous, running.byGoroutine[goroutine] = running.byGoroutine[goroutine], call
+	if call == nil {
+		delete(running.byGoroutine, goroutine)
+	}
+	return previous
 }
 
 // Run calls the handler of c. It passes warn each of the handler's mistakes with the handle, as often as that occurs. The
 // text ends with the place in the code. Warn must be safe for concurrent use.
 func (c *Call) Run(warn func(warning string), handler func()) {
 	c.warn = warn
-	if !handles.isUsed.Load() {
-		handler()
-		return
+	if handles.isUsed.Load() {
+		goroutine := goroutineNumber()
+		outer := swapRunning(goroutine, c) // A handler may call another protected handler.
+		defer swapRunning(goroutine, outer)
 	}
-	running.Lock()
-	index := slices.Index(running.calls, nil)
-	if index < 0 {
-		index, running.calls = len(running.calls), append(running.calls, nil)
-	}
-	running.calls[index] = c
-	running.Unlock()
-	defer func() {
-		running.Lock()
-		defer running.Unlock()
-		running.calls[index] = nil
-	}()
-	mark(index+1, handler)
+	handler()
 }
 
 var (
@@ -55,14 +55,15 @@ func warnIfStray(query string) {
 	if isWrite := slices.Contains(writingWords, word) || word == "WITH" && writeInWith.MatchString(rest); !isWrite {
 		return
 	}
-	number, within := readStack(allFrames).findMark()
-	if number == 0 {
+	within, isHandler := stackWithin("(*Call).Run")
+	if !isHandler { // This spares the writes of requests the slower goroutineNumber.
 		return
 	}
+	goroutine := goroutineNumber()
 	running.Lock()
-	call := running.calls[number-1]
+	call := running.byGoroutine[goroutine]
 	running.Unlock()
-	if call != nil { // After a panic, the mark stays on the stack until that is recovered.
+	if call != nil { // After a panic, Run stays on the stack until that is recovered.
 		call.warn(warnStray + within.place())
 	}
 }
@@ -75,7 +76,7 @@ func (c *Call) warnIfUnlock(query string) {
 	}
 	// A write can contain users' text, since some query layers put the arguments into it.
 	if word, _ := nextWord(query); !slices.Contains(writingWords, word) && unlock.MatchString(query) {
-		_, within := readStack(allFrames).findMark()
+		within, _ := stackWithin("(*Call).Run")
 		c.warn(warnUnlock + within.place())
 	}
 }
