@@ -15,7 +15,6 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/multitracer"
 	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -244,30 +243,6 @@ func TestPreparedStatementKeepsItsTypesInEachModeOfPgx(t *testing.T) {
 	}
 }
 
-// To prepare a statement for each call would cost two more round trips.
-func TestPreparedStatementIsLeftToTheCacheOfPgx(t *testing.T) {
-	t.Parallel()
-	config, tracer := testdb.Must(pgx.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t), &prepareCounter{}
-	config.Tracer = tracer
-	statement := testdb.Must(open(t, stdlib.OpenDB(*config)).Prepare("SELECT $1::int"))(t)
-	testdb.Must(statement.Exec(0))(t)
-	before := tracer.prepared.Load()
-	for n := range 10 {
-		testdb.Must(statement.Exec(n))(t)
-	}
-	assert.Equal(t, before, tracer.prepared.Load())
-	require.NoError(t, statement.Close())
-}
-
-type prepareCounter struct {
-	multitracer.Tracer
-	prepared atomic.Int32
-}
-
-func (c *prepareCounter) TracePrepareEnd(context.Context, *pgx.Conn, pgx.TracePrepareEndData) {
-	c.prepared.Add(1)
-}
-
 // The handle asks pgx once how it sends text. That query must not reach a session that its caller is using.
 func TestPreparingSendsNothingElseOnACallersSession(t *testing.T) {
 	t.Parallel()
@@ -294,7 +269,7 @@ func (c resettingConn) Write(data []byte) (int, error) {
 	return c.Conn.Write(data)
 }
 
-// In this mode of pgx each call is prepared, and text would return the bytes in hexadecimal.
+// In this mode of pgx, text would return the bytes in hexadecimal.
 func TestPreparedStatementMovesToAnotherConnectionAfterAReset(t *testing.T) {
 	t.Parallel()
 	config := testdb.Must(pgx.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t)

@@ -4,9 +4,15 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
+	"sync/atomic"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/lib/pq"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -67,4 +73,75 @@ func TestHandlerOutlivesACancelledPreparedStatementOfPQ(t *testing.T) {
 		require.NoError(t, err, key)
 	}
 	testdb.Want(t, db, 2, "SELECT COUNT(*) FROM numbers")
+}
+
+// loggingDriver counts the calls of LastInsertId that a logging wrapper would report as errors.
+type loggingDriver struct {
+	inner  driver.Connector // nil if the wrapper hides it
+	open   func(context.Context) (driver.Conn, error)
+	logged *atomic.Int32
+}
+
+func (d loggingDriver) Driver() driver.Driver            { return d }
+func (d loggingDriver) Open(string) (driver.Conn, error) { return nil, errors.ErrUnsupported }
+
+func (d loggingDriver) Connect(ctx context.Context) (driver.Conn, error) {
+	conn, err := d.open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return loggingConn{conn.(contextConn), d.logged}, nil
+}
+
+type contextConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ExecerContext
+	driver.QueryerContext
+}
+
+type loggingConn struct {
+	contextConn
+	logged *atomic.Int32
+}
+
+func (c loggingConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	result, err := c.contextConn.ExecContext(ctx, query, args)
+	return loggingResult{result, c.logged}, err
+}
+
+type loggingResult struct {
+	driver.Result
+	logged *atomic.Int32
+}
+
+func (r loggingResult) LastInsertId() (int64, error) {
+	r.logged.Add(1)
+	return r.Result.LastInsertId()
+}
+
+func TestLoggingDriverOfPostgreSQLSeesNoErrorInASuccessfulWrite(t *testing.T) {
+	t.Parallel()
+	dsn := testdb.Create(t, testdb.PGX).DSN
+	ofPgx, ofPQ := stdlib.GetConnector(*testdb.Must(pgx.ParseConfig(dsn))(t)), testdb.Must(pq.NewConnector(dsn))(t)
+	for name, wrapper := range map[string]loggingDriver{
+		"pgx": {inner: ofPgx, open: ofPgx.Connect}, "pq": {inner: ofPQ, open: ofPQ.Connect}, "hidden": {open: ofPgx.Connect},
+	} {
+		wrapper.logged = new(atomic.Int32)
+		j, query := joinStore(t, sql.OpenDB(wrapper)), "INSERT INTO "+name+" VALUES (1), (2)"
+		testdb.Must(j.store.Database().ExecContext(t.Context(), "CREATE TABLE "+name+" (n integer)"))(t)
+		write := func(ctx context.Context) error {
+			result := testdb.Must(j.db.ExecContext(ctx, query))(t)
+			_, err := result.LastInsertId()
+			assert.ErrorContains(t, err, "not supported", name)
+			rows, err := result.RowsAffected()
+			assert.EqualValues(t, 2, rows, name)
+			return err
+		}
+		if wrapper.inner != nil { // Otherwise, only a handler's store tells the handle its dialect.
+			require.NoError(t, write(t.Context()))
+		}
+		require.NoError(t, errors.Join(j.handle(t.Context(), write), write(t.Context())))
+		assert.Zero(t, wrapper.logged.Load(), name)
+	}
 }

@@ -1,0 +1,282 @@
+package drivers_test
+
+import (
+	"context"
+	"crypto/rand"
+	"database/sql"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/multitracer"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+// joinedStore is a handle of JoinDB, and a store on its pool.
+type joinedStore struct {
+	db    *sql.DB
+	store *deduplicator.Store
+}
+
+func joinStore(t *testing.T, pool *sql.DB) joinedStore {
+	db := middleware.JoinDB(pool)
+	t.Cleanup(func() { _ = db.Close() })
+	return joinedStore{db, testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.MinimalTables()))(t)}
+}
+
+// handle calls handler in the transaction of a new message.
+func (j joinedStore) handle(ctx context.Context, handler func(context.Context) error) error {
+	_, err := j.store.Process(ctx, core.Claim{Handler: "prices", Key: rand.Text()}, func(ctx context.Context, tx *core.Tx) error {
+		call := core.NewCall(tx)
+		return call.End(ctx, handler(call.Context(ctx)))
+	})
+	return err
+}
+
+// preparer is a sql.DB, a sql.Conn or a sql.Tx.
+type preparer interface {
+	PrepareContext(ctx context.Context, query string) (*sql.Stmt, error)
+}
+
+type useStatement = func(context.Context, *sql.Stmt) error
+
+func withPrepared(ctx context.Context, on preparer, query string, use useStatement) error {
+	statement, err := on.PrepareContext(ctx, query)
+	if err != nil {
+		return err
+	}
+	return errors.Join(use(ctx, statement), statement.Close())
+}
+
+func executing[T any](value T) useStatement {
+	return func(ctx context.Context, statement *sql.Stmt) error {
+		_, err := statement.ExecContext(ctx, value)
+		return err
+	}
+}
+
+func (j joinedStore) inTx(ctx context.Context, work func(context.Context, *sql.Tx) error) error {
+	return middleware.RunInTx(ctx, j.db, sql.LevelDefault, work)
+}
+
+func (j joinedStore) onConn(ctx context.Context, work func(*sql.Conn) error) error {
+	conn, err := j.db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	return errors.Join(work(conn), conn.Close())
+}
+
+// waysToPrepare returns each way to prepare and use query that must behave as on the pool.
+func (j joinedStore) waysToPrepare(query string, use useStatement) map[string]func(context.Context) error {
+	ways := map[string]func(context.Context) error{
+		"DB": func(ctx context.Context) error { return withPrepared(ctx, j.db, query, use) },
+		"Conn": func(ctx context.Context) error {
+			return j.onConn(ctx, func(conn *sql.Conn) error { return withPrepared(ctx, conn, query, use) })
+		},
+		"Conn, used after a transaction": func(ctx context.Context) error {
+			return j.onConn(ctx, func(conn *sql.Conn) error {
+				return withPrepared(ctx, conn, query, func(ctx context.Context, statement *sql.Stmt) error {
+					tx, err := conn.BeginTx(ctx, nil)
+					if err != nil {
+						return err
+					}
+					return errors.Join(tx.Commit(), use(ctx, statement))
+				})
+			})
+		},
+	}
+	for name, work := range map[string]func(context.Context, *sql.Tx) error{
+		"Tx":            func(ctx context.Context, tx *sql.Tx) error { return withPrepared(ctx, tx, query, use) },
+		"DB in RunInTx": func(ctx context.Context, _ *sql.Tx) error { return withPrepared(ctx, j.db, query, use) },
+		"Tx.Stmt": func(ctx context.Context, tx *sql.Tx) error {
+			return withPrepared(ctx, j.db, query, func(ctx context.Context, statement *sql.Stmt) error {
+				return use(ctx, tx.StmtContext(ctx, statement))
+			})
+		},
+	} {
+		transaction := func(ctx context.Context) error { return j.inTx(ctx, work) }
+		ways[name] = transaction
+		ways[name+" in a handler"] = func(ctx context.Context) error { return j.handle(ctx, transaction) }
+	}
+	return ways
+}
+
+// behindPgBouncer returns a pool whose connections change their session between any two transactions.
+func behindPgBouncer(t *testing.T) *sql.DB {
+	database := testdb.Create(t, testdb.PGX).ThroughPgBouncer(t, "server_round_robin = 1")
+	pool := database.With(t, "default_query_exec_mode", "cache_describe").Open(t)
+	for range 3 {
+		tx := testdb.Must(pool.Begin())(t)
+		defer func() { require.NoError(t, tx.Rollback()) }()
+	}
+	return pool
+}
+
+// onCachesOfPgx runs test with each set-up in which pgx remembers the types of a text.
+func onCachesOfPgx(t *testing.T, test func(t *testing.T, j joinedStore)) {
+	t.Parallel()
+	for name, open := range map[string]func(*testing.T) *sql.DB{
+		"default": func(t *testing.T) *sql.DB { return testdb.Open(t, testdb.PGX) },
+		"cache_describe": func(t *testing.T) *sql.DB {
+			return testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t)
+		},
+		"PgBouncer": behindPgBouncer,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, joinStore(t, open(t)))
+		})
+	}
+}
+
+const insertPrice = "INSERT INTO prices VALUES ($1);"
+
+func TestPrepareThroughJoinDBSeesAWidenedColumn(t *testing.T) {
+	onCachesOfPgx(t, func(t *testing.T, j joinedStore) {
+		testdb.Exec(t, j.db, "CREATE TABLE prices (price integer)")
+		testdb.Exec(t, j.db, insertPrice, 19)
+		require.NoError(t, withPrepared(t.Context(), j.db, insertPrice, executing(19)))
+		for name, insert := range j.waysToPrepare(insertPrice, executing(19)) {
+			require.NoError(t, insert(t.Context()), name)
+		}
+		testdb.Exec(t, j.db, "ALTER TABLE prices ALTER price TYPE numeric")
+		for name, insert := range j.waysToPrepare(insertPrice, executing(19.99)) {
+			testdb.Exec(t, j.db, "DELETE FROM prices")
+			require.NoError(t, insert(t.Context()), name)
+			assert.Equal(t, 1999, testdb.Count(t, j.db, "SELECT (100 * SUM(price))::int FROM prices"), name)
+		}
+	})
+}
+
+func TestPrepareInAStepSeesTheSchemaOfItsTenant(t *testing.T) {
+	onCachesOfPgx(t, func(t *testing.T, j joinedStore) {
+		require.NoError(t, withPrepared(t.Context(), j.db, "SELECT $1::int", executing(1)))
+		for range 3 {
+			tenant := testdb.Create(t, testdb.PGX)
+			pool := tenant.Open(t)
+			testdb.Exec(t, pool, "CREATE TYPE size AS ENUM ('large'); CREATE TABLE shirts (size size)")
+			step := func(ctx context.Context, tx *sql.Tx) error {
+				_, err := tx.ExecContext(ctx, "SET LOCAL search_path = "+tenant.Name)
+				return errors.Join(err, withPrepared(ctx, tx, "INSERT INTO shirts VALUES ($1)", executing("large")))
+			}
+			require.NoError(t, j.handle(t.Context(), func(ctx context.Context) error { return j.inTx(ctx, step) }))
+			testdb.Want(t, pool, 1, "SELECT COUNT(*) FROM shirts")
+		}
+	})
+}
+
+func TestPrepareThroughJoinDBReportsAMistakeEachTime(t *testing.T) {
+	onCachesOfPgx(t, func(t *testing.T, j joinedStore) {
+		for range 2 {
+			_, err := j.db.Prepare(insertPrice)
+			assert.ErrorContains(t, err, `"prices" does not exist`)
+		}
+	})
+}
+
+// Each goroutine uses a statement that was prepared once, and then prepares its query in every way, also in handlers.
+func TestPreparedStatementsServeGoroutinesBesideCancelledOnes(t *testing.T) {
+	onCachesOfPgx(t, func(t *testing.T, j joinedStore) {
+		const goroutines = 16
+		testdb.Exec(t, j.db, "CREATE TABLE prices (price integer)")
+		shared := testdb.Must(j.db.Prepare(insertPrice))(t)
+		ways := j.waysToPrepare(insertPrice, executing(1))
+		var all sync.WaitGroup
+		for range goroutines {
+			all.Go(func() {
+				assert.NoError(t, executing(1)(t.Context(), shared))
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				cancelled := j.waysToPrepare(insertPrice, func(ctx context.Context, statement *sql.Stmt) error {
+					all.Go(cancel)
+					return executing(0)(ctx, statement)
+				})
+				for name, insert := range ways {
+					_ = cancelled[name](ctx) // Its row does not change the sum.
+					assert.NoError(t, insert(t.Context()), name)
+				}
+			})
+		}
+		all.Wait()
+		require.NoError(t, shared.Close())
+		testdb.Want(t, j.db, goroutines*(1+len(ways)), "SELECT SUM(price) FROM prices")
+	})
+}
+
+// The long form has more queries than the handle remembers.
+func TestManyStatementsThatArePreparedOnceWorkBehindPgBouncer(t *testing.T) {
+	t.Parallel()
+	db, statements := joinStore(t, behindPgBouncer(t)).db, make([]*sql.Stmt, 200)
+	if need.Long() {
+		statements = make([]*sql.Stmt, 17_000)
+	}
+	for i := range statements {
+		statements[i] = testdb.Must(db.Prepare(fmt.Sprint("SELECT $1::int + ", i)))(t)
+	}
+	for i, statement := range statements {
+		var sum int
+		require.NoError(t, errors.Join(statement.QueryRow(1).Scan(&sum), statement.Close()))
+		require.Equal(t, 1+i, sum)
+	}
+}
+
+// queryHook is called when pgx is about to run a query.
+type queryHook struct {
+	multitracer.Tracer
+	call func(query string)
+}
+
+func (h *queryHook) TraceQueryStart(ctx context.Context, _ *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	h.call(data.SQL)
+	return ctx
+}
+
+type countingConn struct {
+	net.Conn
+	writes *atomic.Int32
+}
+
+func (c countingConn) Write(data []byte) (int, error) {
+	c.writes.Add(1)
+	return c.Conn.Write(data)
+}
+
+// The connection is back in its pgxpool when the statement returns, and may have another user.
+func TestNothingIsSentAfterPgxHasRefusedACancelledStatement(t *testing.T) {
+	t.Parallel()
+	const query = "SELECT $1::int"
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var writes atomic.Int32
+	config := testdb.Must(pgxpool.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t)
+	config.ConnConfig.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, network, address)
+		return countingConn{conn, &writes}, err
+	}
+	config.ConnConfig.Tracer = &queryHook{call: func(text string) {
+		if text == query {
+			writes.Store(0)
+			cancel()
+		}
+	}}
+	pool := testdb.Must(pgxpool.NewWithConfig(t.Context(), config))(t)
+	defer pool.Close()
+	db := middleware.JoinDB(stdlib.OpenDBFromPool(pool))
+	defer func() { _ = db.Close() }()
+	assert.ErrorIs(t, withPrepared(ctx, db, query, executing(1)), context.Canceled)
+	assert.Zero(t, writes.Load())
+}
