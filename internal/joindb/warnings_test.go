@@ -1,0 +1,50 @@
+package joindb_test
+
+import (
+	"runtime"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+func countWarnings(handler func()) (count int) {
+	joindb.NewCall(nil, nil, nil).Run(func(string) { count++ }, handler)
+	return count
+}
+
+func TestStrayWriteWarnsOnlyTheInnermostHandlerOfItsGoroutine(t *testing.T) {
+	t.Parallel()
+	handle := open(t, testdb.Open(t, testdb.PGX))
+	testdb.Exec(t, handle, "CREATE TABLE numbers (n integer)")
+	write := func() { _, err := handle.Exec("DELETE FROM numbers"); assert.NoError(t, err) }
+	const handlers = 16
+	var started, all sync.WaitGroup
+	started.Add(handlers)
+	for range handlers {
+		all.Go(func() {
+			assert.Equal(t, 2, countWarnings(func() {
+				started.Done()
+				started.Wait()
+				write()
+				assert.Equal(t, 1, countWarnings(write))
+				assert.Panics(t, func() { countWarnings(func() { panic("in the inner handler") }) })
+				write()
+			}))
+		})
+		all.Go(write)
+	}
+	all.Wait()
+}
+
+// Further frames would appear in each of the user's profiles and panics.
+func TestRunCallsTheHandlerDirectly(t *testing.T) {
+	t.Parallel()
+	open(t, testdb.Open(t, testdb.SQLite))
+	var caller uintptr
+	countWarnings(func() { caller, _, _, _ = runtime.Caller(1) })
+	assert.Contains(t, runtime.FuncForPC(caller).Name(), "(*Call).Run")
+}
