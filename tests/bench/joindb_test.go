@@ -6,10 +6,7 @@ import (
 	"context"
 	"database/sql"
 	"math/rand/v2"
-	"sync"
-	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -28,11 +25,8 @@ var (
 // because a distant one would hide that cost.
 func BenchmarkJoinDB(b *testing.B) {
 	b.Run("readme", func(b *testing.B) {
-		backlog := kafkaBacklog(b, defaultShards, concurrentBacklog)
-		compareRates(b, headlineRounds(b),
-			contender{"tx", "", draining(b, backlog, readme)},
-			contender{"handle", "tx", draining(b, backlog, readmeJoined)},
-		)
+		localColumn.turns(onKafka, mainRounds).compare(b,
+			localColumn.entrant("tx", readme), localColumn.entrant("handle", readmeJoined))
 	})
 	for _, q := range []pointQueries{
 		{name: "query-1-goroutine", driver: testdb.PGX, goroutines: 1},
@@ -67,13 +61,12 @@ func (q pointQueries) compare(b *testing.B) {
 	testdb.Exec(b, pool, "CREATE TABLE stock (id bigint PRIMARY KEY, sold bigint NOT NULL)")
 	testdb.Exec(b, pool, "INSERT INTO stock SELECT i, 0 FROM "+testdb.Numbers(workload.Entities))
 
-	window := scaled(b, 400*time.Millisecond)
+	// The context can be cancelled, like that of an HTTP request, so database/sql watches it in a goroutine for each query.
 	rate := func(db *sql.DB) func() float64 {
 		query := q.on(b, db)
-		q.rate(b, query, window) // This opens the connections, and prepares the statement on each.
-		return func() float64 { return q.rate(b, query, window) }
+		return calling(b, q.goroutines, func() error { return query(b.Context(), 1+rand.N(workload.Entities)).Scan(new(int64)) })
 	}
-	compareRates(b, headlineRounds(b), contender{"pool", "", rate(pool)}, contender{"handle", "pool", rate(handle)})
+	compareRates(b, roundsOr(b, mainRounds), contender{"pool", "", rate(pool)}, contender{"handle", "pool", rate(handle)})
 }
 
 func (q pointQueries) openPool(b *testing.B) (pool *sql.DB) {
@@ -95,25 +88,4 @@ func (q pointQueries) on(b *testing.B, db *sql.DB) lookUp {
 	statement := testdb.Must(db.PrepareContext(b.Context(), query))(b)
 	b.Cleanup(func() { testdb.NoError(b, statement.Close()) })
 	return func(ctx context.Context, id int) *sql.Row { return statement.QueryRowContext(ctx, id) }
-}
-
-// rate returns the queries a second. Their context can be cancelled, like that of an HTTP request, so database/sql
-// watches it in a goroutine for each query.
-func (q pointQueries) rate(b *testing.B, query lookUp, window time.Duration) float64 {
-	var queries atomic.Int64
-	var group sync.WaitGroup
-	start := time.Now()
-	for range q.goroutines {
-		group.Go(func() {
-			for isOver := false; !isOver; isOver = time.Since(start) >= window {
-				if err := query(b.Context(), 1+rand.N(workload.Entities)).Scan(new(int64)); err != nil {
-					b.Error(err)
-					return
-				}
-				queries.Add(1)
-			}
-		})
-	}
-	group.Wait()
-	return float64(queries.Load()) / time.Since(start).Seconds()
 }

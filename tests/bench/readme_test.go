@@ -19,52 +19,77 @@ var (
 	readmeByWorkers   = workload.Config{Mode: workload.Workers, RejectStale: true, Concurrency: 16}
 	readmeRejectStale = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, RejectStale: true}
 	readmeInGroups    = workload.Config{Mode: workload.Plugin, Pipelined: true, Groups: 50, RejectStale: true}
-
-	readmePlaces = []place{{"distant", time.Millisecond, 4, 2000}, {"loopback", 0, defaultShards, concurrentBacklog}}
 )
 
-// concurrentBacklog is for set-ups that run 16 entities at once. They would finish the distant place's backlog too soon
-// to be timed by polling.
-const concurrentBacklog = 6000
+// headlineColumn is where the README's set-up is compared.
+type headlineColumn struct {
+	name     string
+	distance time.Duration
+	shards   int
+	isReplay bool
 
-// readmeGroupsBacklog makes a run in shared transactions last about as long as the others.
-const readmeGroupsBacklog = 12_000
+	// The events of a turn, for set-ups that run 16 at once and for those that run one per shard.
+	events, eventsOnePerShard int
+}
 
-// BenchmarkReadme measures the README's set-up with and without Concurrency. Each is compared with hand-written code that
-// runs as many events at once, reads the same Kafka topic, and also records keys and versions. The plugin's Groups makes
-// the same checks, in shared transactions.
+var (
+	localColumn   = headlineColumn{name: "loopback", shards: defaultShards, events: 2000, eventsOnePerShard: 2000}
+	distantColumn = headlineColumn{name: "distant", distance: time.Millisecond, shards: 4, events: 1000, eventsOnePerShard: 400}
+	replayColumn  = headlineColumn{name: "replay", shards: defaultShards, isReplay: true, events: 3000, eventsOnePerShard: 3000}
+)
+
+// entrant places a set-up in the column, with turns that last about as long as those of the others.
+func (c headlineColumn) entrant(name string, config workload.Config) entrant {
+	config.Distance = c.distance
+	switch {
+	case config.Groups > 0:
+		return entrant{name, config, 3 * c.events}
+	case config.Concurrency > 0:
+		return entrant{name, config, c.events}
+	default:
+		return entrant{name, config, c.eventsOnePerShard}
+	}
+}
+
+func (c headlineColumn) turns(on brokerKind, rounds int) turns {
+	return turns{broker: on, shards: c.shards, rounds: rounds, isReplay: c.isReplay}
+}
+
+// BenchmarkHeadline measures the README's set-up with and without Concurrency. Each is compared with hand-written code
+// that runs as many events at once, and also records keys and versions. The plugin's Groups makes the same checks, in
+// shared transactions.
+func BenchmarkHeadline(b *testing.B) {
+	columns, longTurns := []headlineColumn{localColumn, distantColumn, replayColumn}, localColumn
+	longTurns.events *= 4 // Publishing many more would suspend a service for longer than its heartbeats allow.
+	for _, row := range []struct {
+		name              string
+		library, baseline workload.Config
+		rounds            int
+		brokers           []brokerKind
+		columns           []headlineColumn
+	}{
+		{"concurrency", readme, readmeByWorkers, mainRounds, bothBrokers, columns},
+		{"without", readmeOnePerShard, readmeByHand, sideRounds, bothBrokers, columns},
+		{"groups", readmeInGroups, readmeByWorkers, sideRounds, bothBrokers, columns},
+		{"reject-stale", readmeRejectStale, readme, sideRounds, []brokerKind{onKafka}, columns},
+		{"long-turns", readme, readmeByWorkers, 6, bothBrokers, []headlineColumn{longTurns}},
+	} {
+		for _, column := range row.columns {
+			entrants := []entrant{column.entrant("baseline", row.baseline), column.entrant("library", row.library)}
+			if row.name == "concurrency" && column == localColumn {
+				entrants = append(entrants, column.entrant("control", row.baseline))
+			}
+			for _, on := range row.brokers {
+				b.Run(row.name+"-"+on.name+"-"+column.name, func(b *testing.B) {
+					column.turns(on, row.rounds).compare(b, entrants...)
+				})
+			}
+		}
+	}
+}
+
+// BenchmarkReadme measures the README's set-up among bad events, and its heap.
 func BenchmarkReadme(b *testing.B) {
-	compare := func(b *testing.B, rate func(workload.Config) func() float64) {
-		compareRates(b, headlineRounds(b),
-			contender{"without", "by-hand", rate(readmeOnePerShard)},
-			contender{"by-hand", "", rate(readmeByHand)},
-			contender{"workers", "", rate(readmeByWorkers)},
-			contender{"concurrency", "workers", rate(readme)},
-			contender{"reject-stale", "concurrency", rate(readmeRejectStale)},
-			contender{"groups", "workers", rate(readmeInGroups)},
-		)
-	}
-	for _, place := range readmePlaces {
-		b.Run(place.name, func(b *testing.B) {
-			short, long := kafkaBacklog(b, place.partitions, place.backlog), kafkaBacklog(b, place.partitions, concurrentBacklog)
-			compare(b, func(config workload.Config) func() float64 {
-				config.Distance = place.distance
-				if config.Groups > 0 {
-					return draining(b, kafkaBacklog(b, place.partitions, readmeGroupsBacklog), config)
-				}
-				if config.Concurrency > 0 {
-					return draining(b, long, config)
-				}
-				return draining(b, short, config)
-			})
-		})
-	}
-	b.Run("replay", func(b *testing.B) {
-		original := consumeOnce(b, kafkaBacklog(b, defaultShards, replayedBacklog), false)
-		compare(b, func(config workload.Config) func() float64 {
-			return func() float64 { return original.replay(config) }
-		})
-	})
 	b.Run("failing", func(b *testing.B) { // The hand-written code has no failure handling, so a bad message stops it.
 		clean := kafkaBacklog(b, defaultShards, 60_000)
 		failing := newKafkaTopic(b, defaultShards).fill(&workload.Stream{Bad: 0.01}, clean.healthy)

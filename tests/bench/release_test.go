@@ -19,12 +19,18 @@ func earlierRelease() baseline.Release {
 }
 
 // BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.
-// It reports today's rate, and the service's processor time per message, as ratios to the release's. The
+// It reports today's rate as a ratio to the release's, and each service's processor time per message. The
 // manual does not publish these figures.
 func BenchmarkRelease(b *testing.B) {
-	compare := func(name string, config workload.Config, partitions, backlog int) {
-		b.Run(name, func(b *testing.B) { compareWithRelease(b, config, kafkaBacklog(b, partitions, backlog)) })
+	compare := func(name string, config workload.Config, partitions, events int) {
+		released := config
+		released.Baseline = true
+		b.Run(name, func(b *testing.B) {
+			turns{broker: onKafka, shards: partitions, rounds: sideRounds}.compare(b,
+				entrant{"baseline", released, events}, entrant{"current", config, events})
+		})
 	}
+	readmePlaces := []headlineColumn{distantColumn, localColumn}
 	singles := map[string]workload.Config{"plugin-pgx": {}}
 	if earlierRelease().AtLeast(baseline.Format5) {
 		singles["middleware-pgx"] = workload.Config{Mode: workload.Middleware}
@@ -36,51 +42,34 @@ func BenchmarkRelease(b *testing.B) {
 		for _, name := range slices.Sorted(maps.Keys(singles)) {
 			config := singles[name]
 			config.Distance = place.distance
-			compare(place.name+"-"+name, config, place.partitions, place.backlog)
+			compare(place.name+"-"+name, config, place.partitions, place.backlog/4)
 		}
 	}
 	if earlierRelease().AtLeast(baseline.Commit3d541e2) { // This is the set-up of that release's README, without Concurrency.
 		for _, place := range readmePlaces {
 			config := readmeOnePerShard
 			config.Distance, config.StaleOnRouter = place.distance, earlierRelease() == baseline.Commit3d541e2
-			compare(place.name+"-readme", config, place.partitions, place.backlog)
+			compare(place.name+"-readme", config, place.shards, place.eventsOnePerShard)
 		}
 	}
 	if earlierRelease().AtLeast(baseline.Commit25ff907) {
 		for _, place := range readmePlaces {
 			config := readme
 			config.Distance = place.distance
-			compare(place.name+"-readme-concurrency", config, place.partitions, concurrentBacklog)
+			compare(place.name+"-readme-concurrency", config, place.shards, place.events)
 			config.Telemetry = true
-			compare(place.name+"-readme-telemetry", config, place.partitions, concurrentBacklog)
+			compare(place.name+"-readme-telemetry", config, place.shards, place.events)
 		}
 	}
 	if earlierRelease().AtLeast(baseline.CommitF72175e) {
-		compare("loopback-readme-joindb", readmeJoined, defaultShards, concurrentBacklog)
-		compare("loopback-readme-steps", readmeInSteps, defaultShards, concurrentBacklog)
+		compare("loopback-readme-joindb", readmeJoined, defaultShards, localColumn.events)
+		compare("loopback-readme-steps", readmeInSteps, defaultShards, localColumn.events)
 		orm := threeDistantWrites
-		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog)
+		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog/4)
 	}
 	slow := concurrent
 	slow.Wait = handlerWait
-	compare("concurrency", slow, 1, 6000)
-	compare("groups", grouped, shards, groupedBacklog)
-	compare("batch", batched, shards, batchedBacklog)
-}
-
-func compareWithRelease(b *testing.B, config workload.Config, from *topic) {
-	micros := map[bool][]float64{} // per message, by Config.Baseline
-	run := func(isReleased bool) func() float64 {
-		return func() float64 {
-			config.Baseline = isReleased
-			t := startTrial(b, from, config)
-			defer t.stop()
-			rate := t.drain()
-			micros[isReleased] = append(micros[isReleased], t.service.ask(workload.CommandCPU)/float64(from.healthy))
-			return rate
-		}
-	}
-	compareRates(b, headlineRounds(b), contender{"baseline", "", run(true)}, contender{"current", "baseline", run(false)})
-	reportRatio(b, "cpu", micros[false], micros[true])
-	b.ReportMetric(median(slices.Clone(micros[false])), "us/message")
+	compare("concurrency", slow, 1, 1500)
+	compare("groups", grouped, shards, groupedBacklog/4)
+	compare("batch", batched, shards, batchedBacklog/4)
 }

@@ -337,7 +337,7 @@ func (r *rig) compare() {
 
 func median(values []float64) float64 {
 	slices.Sort(values)
-	return values[len(values)/2]
+	return (values[(len(values)-1)/2] + values[len(values)/2]) / 2
 }
 
 // nowhere is a publisher.

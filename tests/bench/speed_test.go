@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
@@ -113,21 +115,13 @@ func BenchmarkLatency(b *testing.B) {
 			config.PrintLatency = true
 			t, stream := startTrial(b, newKafkaTopic(b, shards), config), &workload.Stream{}
 			defer t.stop()
-			send := func(n int) []float64 {
-				tick := time.Tick(10 * time.Millisecond)
-				for _, msg := range stream.Next(n) {
-					<-tick
-					msg.Metadata["sent"] = time.Now().Format(time.RFC3339Nano)
-					t.topic.publish(msg)
-				}
-				latencies := make([]float64, n)
-				for i := range latencies {
-					latencies[i] = t.service.number()
-				}
-				return slices.Sorted(slices.Values(latencies))
+			publish := func(msg *message.Message) error {
+				t.topic.publish(msg)
+				return nil
 			}
-			send(80) // The service starts, and reaches all partitions.
-			latencies := send(scaled(b, 400))
+			t.latencies(publish, stream.Next(80)) // The service starts, and reaches all partitions.
+			latencies := t.latencies(publish, stream.Next(scaled(b, 400)))
+			slices.Sort(latencies)
 			b.ReportMetric(latencies[len(latencies)/2], "ms-p50")
 			b.ReportMetric(latencies[len(latencies)*99/100], "ms-p99")
 		})

@@ -38,6 +38,17 @@ type topic struct {
 	healthy int // The number of healthy messages that fill has published.
 }
 
+// brokerKind creates topics with the layout of broker.Open.
+type brokerKind struct {
+	name     string
+	newTopic func(b *testing.B, shards int) *topic
+}
+
+var (
+	onKafka     = brokerKind{"kafka", newKafkaTopic}
+	bothBrokers = []brokerKind{onKafka, {"rabbitmq", newRabbitShards}}
+)
+
 func (t *topic) fill(stream *workload.Stream, healthy int) *topic {
 	for left := healthy; left > 0; left -= publishChunk {
 		t.publish(stream.Next(min(left, publishChunk))...)
@@ -71,15 +82,19 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 	publish := func(messages ...*message.Message) {
 		records := make([]*kgo.Record, len(messages))
 		for i, msg := range messages {
-			headers := []kgo.RecordHeader{{Key: kafka.UUIDHeaderKey, Value: []byte(msg.UUID)}}
-			for field, value := range msg.Metadata {
-				headers = append(headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
-			}
-			records[i] = &kgo.Record{Key: []byte(msg.Metadata["entity"]), Value: msg.Payload, Headers: headers}
+			records[i] = recordOf(msg)
 		}
 		require.NoError(b, client.ProduceSync(b.Context(), records...).FirstErr())
 	}
 	return &topic{address: address, publish: publish}
+}
+
+func recordOf(msg *message.Message) *kgo.Record {
+	headers := []kgo.RecordHeader{{Key: kafka.UUIDHeaderKey, Value: []byte(msg.UUID)}}
+	for field, value := range msg.Metadata {
+		headers = append(headers, kgo.RecordHeader{Key: field, Value: []byte(value)})
+	}
+	return &kgo.Record{Key: []byte(msg.Metadata["entity"]), Value: msg.Payload, Headers: headers}
 }
 
 // newRabbitTopic returns a topic for one run. A hand-written consumer gets Watermill's default: durable classic queues.
@@ -116,7 +131,7 @@ func declareRabbitTopic(b *testing.B, shards int, declare func(workload.Topic, *
 	connection := testdb.Must(amqp091.Dial(address.AMQP))(b)
 	b.Cleanup(func() {
 		rabbitmq.Drop(b, address.AMQP, address.Name, shards, workload.AMQPGroup)
-		rabbitmq.Drop(b, address.AMQP, address.Poison(), shards, workload.AMQPGroup)
+		rabbitmq.Drop(b, address.AMQP, address.Poison(), shards, workload.AMQPGroup, workload.OwnerGroup)
 		require.NoError(b, connection.Close())
 	})
 	channel := testdb.Must(connection.Channel())(b)

@@ -35,14 +35,19 @@ func scaled[N int | time.Duration](b *testing.B, n N) N {
 	return max(1, n*N(percent)/100)
 }
 
-func rounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 3))) }
+// roundsOr returns BENCH_ROUNDS, or else the benchmark's own number.
+func roundsOr(b *testing.B, own int) int {
+	return max(1, int(env.Number(b, "BENCH_ROUNDS", uint64(own))))
+}
+
+func rounds(b *testing.B) int { return roundsOr(b, 3) }
 
 // headlineRounds is for the main comparisons. Nine rounds are the fewest whose interval leaves out the
 // best and the worst one.
-func headlineRounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 9))) }
+func headlineRounds(b *testing.B) int { return roundsOr(b, 9) }
 
 // longRounds is for runs that take many seconds each.
-func longRounds(b *testing.B) int { return max(1, int(env.Number(b, "BENCH_ROUNDS", 1))) }
+func longRounds(b *testing.B) int { return roundsOr(b, 1) }
 
 // trial is one run of the service, on new tables and as a new consumer group.
 type trial struct {
@@ -207,6 +212,11 @@ func outsideOfInterval(rounds int) int {
 		exactly *= float64(rounds-k) / float64(k+1)
 		atMost += exactly
 	}
+}
+
+func TestMedianOfAnEvenNumberOfRoundsFavoursNeitherSide(t *testing.T) {
+	require.Equal(t, 2.5, median([]float64{9, 2, 3, 1}))
+	require.Equal(t, 3.0, median([]float64{9, 2, 3}))
 }
 
 func TestIntervalOfTheMedianFollowsTheSignTest(t *testing.T) {

@@ -35,6 +35,9 @@ func (d *Dialer) Added() time.Duration {
 	return time.Duration(d.micros.Load()/max(1, d.pauses.Load())) * time.Microsecond
 }
 
+// RoundTrips returns how many responses were delayed.
+func (d *Dialer) RoundTrips() int64 { return d.pauses.Load() }
+
 type conn struct {
 	net.Conn
 	pause, free func() error

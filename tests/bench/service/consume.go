@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -79,14 +80,16 @@ func (s *service) runPlain(ctx context.Context) {
 	})
 }
 
-// event is what the hand-written consumers read from a message or a Kafka record.
+// event is what the hand-written consumers read from a message, a Kafka record or a delivery of RabbitMQ.
 type event struct {
 	id, entity, version string
 	payload             []byte
+	sent                string // only for Config.PrintLatency
 }
 
 func (s *service) deduplicateByHand(msg *message.Message) error {
-	return s.applyByHand(msg.Context(), event{msg.UUID, msg.Metadata["entity"], msg.Metadata["version"], msg.Payload})
+	e := event{id: msg.UUID, entity: msg.Metadata["entity"], version: msg.Metadata["version"], payload: msg.Payload}
+	return s.applyByHand(msg.Context(), e)
 }
 
 // applyByHand is the usual idempotent consumer: it inserts the key first, and does the work if that added a row.
@@ -128,7 +131,7 @@ func (s *service) runOnWatermillsClient(
 		router.AddConsumerHandler("stock", topic.Name, subscriber, handler)
 	} else {
 		config := amqp.NewDurableQueueConfig(topic.AMQP)
-		config.Consume.Qos.PrefetchCount = 100
+		config.Consume.Qos.PrefetchCount, config.TopologyBuilder = prefetch, &existingQueues{}
 		subscriber := must(amqp.NewSubscriber(config, watermill.NopLogger{}))
 		for shard := range topic.Shards {
 			router.AddConsumerHandler(topic.Queue(shard), topic.Queue(shard), subscriber, handler)
@@ -137,19 +140,36 @@ func (s *service) runOnWatermillsClient(
 	check(router.Run(ctx))
 }
 
+// existingQueues declares nothing, so that Watermill's subscriber reads whichever type of queue the benchmark has created.
+type existingQueues struct{ amqp.DefaultTopologyBuilder }
+
+func (*existingQueues) BuildTopology(*amqp091.Channel, string, string, amqp.Config, watermill.LoggerAdapter) error {
+	return nil
+}
+
 func (s *service) newRouter() *message.Router {
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	if s.config.PrintLatency {
 		router.AddMiddleware(printLatency)
 	}
 	if s.config.Replayed > 0 {
-		router.AddMiddleware(printRate(s.config.Replayed))
+		router.AddMiddleware(afterEach(ratePrinter(s.config.Replayed)))
+	}
+	if s.config.Turn > 0 {
+		router.AddMiddleware(afterEach(s.countDone))
 	}
 	return router
 }
 
+// countDone tells the benchmark when the last message of a turn is done.
+func (s *service) countDone() {
+	if done := s.done.Add(1); s.config.Turn > 0 && done%int64(s.config.Turn) == 0 {
+		fmt.Println(done)
+	}
+}
+
 // ratePrinter returns a function to call after each message. It prints the messages a second from the end of the first
-// one to the end of the last, and nothing if messages is 0.
+// one to the end of the last.
 func ratePrinter(messages int) func() {
 	var handled atomic.Int64
 	firstEnded := sync.OnceValue(time.Now)
@@ -160,8 +180,7 @@ func ratePrinter(messages int) func() {
 	}
 }
 
-func printRate(messages int) message.HandlerMiddleware {
-	handled := ratePrinter(messages)
+func afterEach(handled func()) message.HandlerMiddleware {
 	return func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
 			outputs := must(next(msg))
@@ -175,10 +194,13 @@ func printRate(messages int) message.HandlerMiddleware {
 func printLatency(next message.HandlerFunc) message.HandlerFunc {
 	return func(msg *message.Message) ([]*message.Message, error) {
 		outputs, err := next(msg)
-		sent := must(time.Parse(time.RFC3339Nano, msg.Metadata["sent"]))
-		fmt.Println(time.Since(sent).Seconds() * 1000)
+		printMillisecondsSince(msg.Metadata["sent"])
 		return outputs, err
 	}
+}
+
+func printMillisecondsSince(sent string) {
+	fmt.Println(time.Since(must(time.Parse(time.RFC3339Nano, sent))).Seconds() * 1000)
 }
 
 // runCeiling gives each worker entities of its own, so that none ever waits for another.

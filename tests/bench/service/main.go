@@ -1,6 +1,7 @@
 // Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. Releases without JoinDB need the build tag "nojoindb".
-// Those without NewFailureHandling also need "nofailurehandling", and those before format 5 "baseline".
+// earlier releases, so that two versions can run the same program. Releases without ForGroup need the build tag
+// "noforgroup". Those without JoinDB also need "nojoindb", those without NewFailureHandling "nofailurehandling", and
+// those before format 5 "baseline".
 package main
 
 import (
@@ -27,6 +28,7 @@ type service struct {
 	db     *sql.DB
 	store  *deduplicator.Store
 	fixed  atomic.Bool
+	done   atomic.Int64 // messages, for Config.Turn
 }
 
 func main() {
@@ -89,6 +91,12 @@ func (s *service) execute(ctx context.Context, line string) float64 {
 		return cpuMicros()
 	case workload.CommandAllocations:
 		return allocations()
+	case workload.CommandGoroutines:
+		return float64(runtime.NumGoroutine())
+	case workload.CommandConnections:
+		return float64(sockets() - s.db.Stats().OpenConnections)
+	case workload.CommandRoundTrips:
+		return float64(s.dialer.RoundTrips())
 	case workload.CommandProfile:
 		profile(argument)
 	case workload.CommandHeap:

@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"strings"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"go.opentelemetry.io/otel/exporters/prometheus"
@@ -30,18 +29,37 @@ func (s *service) runReadme(ctx context.Context) {
 	if s.config.RejectStale {
 		rejectStale = middleware.RejectStale(entityOf, version)
 	}
-	router.AddMiddleware(
-		must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)),
-		s.partitioning(),
-		must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, rejectStale)),
-	)
-	handler := router.AddConsumerHandler("stock", s.config.Topic.Name, subscriber, s.readmeHandler())
-	if s.config.StaleOnRouter {
-		router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers("stock"))))
-	} else if !s.config.RejectStale {
-		handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
+	router.AddMiddleware(must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)))
+	if s.config.OnlySales && s.config.ForGroup == 0 {
+		router.AddMiddleware(onlyOwnEvents(map[string]string{"stock": workload.SaleType}))
+	}
+	router.AddMiddleware(s.partitioning(), must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, rejectStale)))
+	for i := range max(1, s.config.ForGroup) {
+		name, own := workload.Numbered("stock", i), subscriber
+		if s.config.ForGroup > 0 {
+			own = s.forGroup(subscriber, workload.Numbered(s.group(), i))
+		}
+		handler := router.AddConsumerHandler(name, s.config.Topic.Name, own, s.readmeHandler())
+		if s.config.StaleOnRouter {
+			router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers(name))))
+		} else if !s.config.RejectStale {
+			handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
+		}
 	}
 	check(router.Run(ctx))
+}
+
+// onlyOwnEvents is the filter of examples/cqrs in the release 44a8dc11, which has no ForGroup. It takes each handler's type.
+func onlyOwnEvents(eventTypes map[string]string) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			own, isCQRS := eventTypes[message.HandlerNameFromCtx(msg.Context())]
+			if isCQRS && msg.Metadata.Get(workload.TypeField) != own {
+				return nil, nil
+			}
+			return next(msg)
+		}
+	}
 }
 
 func (s *service) readmeHandler() message.NoPublishHandlerFunc {
@@ -67,12 +85,18 @@ func (s *service) partitioning() message.HandlerMiddleware {
 }
 
 func (s *service) openBroker() (*broker.Publisher, *broker.Subscriber) {
-	topic := s.config.Topic
-	url, group := topic.AMQP, workload.AMQPGroup
-	if url == "" {
-		url, group = "kafka://"+strings.Join(topic.Kafka, ","), s.config.Group
+	config := broker.Config{Group: s.group(), Shards: s.config.Topic.Shards, Key: entityOf}
+	if s.config.ForGroup > 0 {
+		s.configureForGroups(&config)
 	}
-	publisher, subscriber, err := broker.Open(url, broker.Config{Group: group, Shards: topic.Shards, Key: entityOf}, nil)
+	publisher, subscriber, err := broker.Open(s.config.Topic.URL(), config, nil)
 	check(err)
 	return publisher, subscriber
+}
+
+func (s *service) group() string {
+	if s.config.Topic.AMQP != "" {
+		return workload.AMQPGroup
+	}
+	return s.config.Group
 }

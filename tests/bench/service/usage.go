@@ -22,6 +22,16 @@ func allocations() float64 {
 	return float64(samples[0].Value.Uint64() + samples[1].Value.Uint64())
 }
 
+// sockets returns how many the process has open.
+func sockets() (open int) {
+	for _, entry := range must(os.ReadDir("/dev/fd")) {
+		if info, err := os.Stat("/dev/fd/" + entry.Name()); err == nil && info.Mode().Type() == os.ModeSocket {
+			open++
+		}
+	}
+	return open
+}
+
 // profile writes path.cpu and path.allocs for the next two seconds.
 func profile(path string) {
 	cpu, allocs := must(os.Create(path+".cpu")), must(os.Create(path+".allocs")) //nolint:gosec // The caller chooses it.

@@ -2,11 +2,13 @@
 package workload
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -37,7 +39,7 @@ const (
 	// place of NewStaleRejection.
 	Readme Mode = "readme"
 
-	// Workers is HandWritten without Watermill: Concurrency workers share the entities of each poll from Kafka.
+	// Workers is HandWritten without Watermill: Concurrency workers share the entities that the client has read.
 	Workers Mode = "workers"
 
 	// BatchConsumer reads Kafka without Watermill, in batches of Groups. With RejectStale it writes keys and versions.
@@ -88,6 +90,13 @@ type Config struct {
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
 	Step          bool // With JoinDB, the write has a transaction of its own, which becomes a savepoint.
 
+	// ForGroup is the number of handlers in the mode Readme that each get their subscriber from ForGroup. With 0, there
+	// is one handler, on the subscriber of Open.
+	ForGroup int
+
+	// OnlySales skips the events that are no [SaleType]: with the types of ForGroup, or else with a middleware.
+	OnlySales bool
+
 	// GORMWrites is the number of writes that the handler makes with GORM, or 0 for a handler without GORM. In the mode
 	// Readme, GORM is opened on middleware.JoinDB. In the mode Workers, each worker passes GORM's transaction on.
 	GORMWrites             int
@@ -99,6 +108,7 @@ type Config struct {
 	PrintLatency bool          // Print the milliseconds from publish to commit for each message.
 
 	Replayed int // Print the rate at which this many messages were handled, since duplicates have no effect to count.
+	Turn     int // Print the number of handled or skipped messages whenever it is a multiple of this.
 
 	Size  int
 	Limit time.Duration // Of OutboxRefused, and of a Load.
@@ -114,6 +124,20 @@ type Topic struct {
 
 // AMQPGroup is the consumer group on RabbitMQ, where each run has a topic of its own.
 const AMQPGroup = "stock"
+
+// OwnerGroup is broker.Config.Group in a service whose handlers use ForGroup.
+const OwnerGroup = "shop"
+
+// Numbered returns the name or consumer group of one of several handlers. The first one has no number.
+func Numbered(name string, handler int) string {
+	if handler == 0 {
+		return name
+	}
+	return name + strconv.Itoa(handler)
+}
+
+// URL returns the argument for broker.Open.
+func (t Topic) URL() string { return cmp.Or(t.AMQP, "kafka://"+strings.Join(t.Kafka, ",")) }
 
 // QueueConfig returns a config of watermill-amqp that reads the topic's first queue.
 func (t Topic) QueueConfig() amqp.Config {
@@ -136,6 +160,16 @@ const (
 	CommandCPU         = "cpu"         // The processor time so far, in microseconds.
 	CommandAllocations = "allocations" // Their number so far.
 	CommandProfile     = "profile"     // Followed by a path: write profiles of the next two seconds.
+
+	CommandGoroutines  = "goroutines"  // Their present number.
+	CommandConnections = "connections" // The open connections to the broker.
+	CommandRoundTrips  = "round-trips" // Those to the database so far. They are counted only with a Distance.
+)
+
+// TypeField is the metadata that has an event's type, as in cqrs. SaleType is that of a [Sale] among other events.
+const (
+	TypeField = "name"
+	SaleType  = "Sale"
 )
 
 // Sale is a message's payload. The versions of an entity count up from 1, so its row shows any loss, duplicate or
