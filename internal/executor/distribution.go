@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
@@ -83,8 +84,14 @@ var numberedName = regexp.MustCompile(`^(.*[^\dvV])\d+$`)
 // first messages are mostly different. Either alone also fits correct set-ups. The zero value is ready to use.
 type WorkerWatch struct {
 	mu     sync.Mutex
-	first  map[routerbind.Route]*WorkerSample // The first complete sample of each route without its number.
+	first  map[workerSet]*WorkerSample // The first complete sample of each.
 	warned bool
+}
+
+// workerSet is what the workers of one queue have in common.
+type workerSet struct {
+	route routerbind.Route // without the number in the handler's name
+	group string           // the consumer group, if the subscriber tells it
 }
 
 // WorkerSample has the first messages of one handler. A nil sample ignores them.
@@ -120,13 +127,14 @@ func (s *WorkerSample) Note(msg *message.Message) {
 	}
 	s.complete.Store(true)
 	if w.first == nil {
-		w.first = map[routerbind.Route]*WorkerSample{}
+		w.first = map[workerSet]*WorkerSample{}
 	}
-	if w.first[s.route] == nil {
-		w.first[s.route] = s
+	set := workerSet{route: s.route, group: envelope.OriginFrom(msg.Context()).Group}
+	if w.first[set] == nil {
+		w.first[set] = s
 	}
 	shared := 0
-	for id := range w.first[s.route].messages {
+	for id := range w.first[set].messages {
 		if s.messages[id] {
 			shared++
 		}
