@@ -33,7 +33,7 @@ long/tests/accounting: export CHAOS_SETUP_EVENTS ?= 20000
 long/tests/amqp: export CONSUMER_TIMEOUTS ?= 25
 long/tests/amqp: export CREW_ROUNDS ?= 5
 long/tests/failover: export PROMOTIONS ?= 20
-long/tests/failover: PARALLEL = 2
+$(addprefix long/tests/,failover manyhandlers): PARALLEL = 2
 long/tests/pubsubs: test-pubsubs ;
 
 # The first run adds the mutation patches, the rolling deploys and each path to PostgreSQL, the second the race detector.
