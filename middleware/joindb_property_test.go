@@ -145,6 +145,10 @@ func TestJoinDBCommitsExactlyTheWritesThatItHasReported(t *testing.T) {
 			t.Run(fmt.Sprint(mode, "/seed ", seed), func(t *testing.T) {
 				t.Parallel()
 				testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
+					if database.Driver == testdb.SQLite {
+						// A late goroutine writes on the pool, where it waits for the transactions of later messages.
+						database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
+					}
 					base := newRig(t, database)
 					if mode == "ChainTransactions" {
 						base.db = openPipelined(t, database)
