@@ -3,10 +3,12 @@ package amqp_test
 import (
 	"errors"
 	"fmt"
+	"net"
 	"net/url"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -136,6 +138,46 @@ func TestRefusedAmongOthersB60(t *testing.T) {
 			require.ErrorAs(f, publisher.Publish(f.topic, batch...), &failed)
 			require.Equal(f, refused, failed.Refused)
 			require.Empty(f, append(failed.Unknown, failed.Unsent...))
+		}
+	})
+}
+
+func TestFullQueueCostsAtMostOneConnectionASecond(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		var dials atomic.Int64
+		counted := amqp.Config{Dial: func(network, address string) (net.Conn, error) {
+			dials.Add(1)
+			return net.Dial(network, address)
+		}}
+		config := f.config(oneShard)
+		f.subscriber(config)
+		full := f.topic + ".full"
+		f.with(func(ch *amqp.Channel) {
+			limit := amqp.Table{amqp.QueueMaxLenArg: int32(0), amqp.QueueOverflowArg: amqp.QueueOverflowRejectPublish}
+			_, err := ch.QueueDeclare(full, false, false, true, false, limit)
+			require.NoError(f, err)
+			require.NoError(f, ch.QueueBind(full, "", f.topic, false, nil))
+		})
+		stockConfig := amqpshard.ConsistentHash(f.url, config.Group, 1)
+		config.Connection, stockConfig.Connection.AmqpConfig = counted, &counted
+		began := time.Now()
+		own := f.publisher(config)
+		publishers := []message.Publisher{own, f.watermillPublisher(stockConfig)}
+		dials.Store(0)
+		for range 30 {
+			for _, publisher := range publishers {
+				require.Error(f, publisher.Publish(f.topic, newMessage("a", "")))
+			}
+		}
+		require.LessOrEqual(f, dials.Load(), int64(time.Since(began)/time.Second))
+
+		// RabbitMQ 3.10 can refuse a channel for ever, so the connection must still be replaced.
+		require.Eventually(f, func() bool {
+			return own.Publish(f.topic, newMessage("a", "")) != nil && dials.Load() > 0
+		}, timeout, 10*poll)
+		f.with(func(ch *amqp.Channel) { require.NoError(f, ch.QueueUnbind(full, "", f.topic, nil)) })
+		for _, publisher := range publishers {
+			require.NoError(f, publisher.Publish(f.topic, newMessage("a", "")))
 		}
 	})
 }

@@ -55,6 +55,33 @@ func TestWatermillPublisherKeepsItsChannelPoolWhenTheConnectionIsCut(t *testing.
 	})
 }
 
+func TestWatermillPublisherWithoutAFreeChannelAdvisesThePool(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		const channels, callers = 2, 8
+		network, url := f.proxied(f)
+		config := f.existing(f.plain(nil))
+		config.Connection.AmqpURI, config.Connection.AmqpConfig = url, &amqp.Config{ChannelMax: channels}
+		burst := func() <-chan error {
+			publisher, results := f.watermillPublisher(config), make(chan error, callers)
+			network.Stall()
+			for range callers {
+				go func() { results <- publisher.Publish(f.topic, newMessage("a", "")) }()
+			}
+			return results
+		}
+		err := f.result(burst())
+		network.Release()
+		require.ErrorContains(f, err, "ChannelPoolSize")
+
+		config.Publish.ChannelPoolSize = channels - 1
+		results := burst()
+		network.Release()
+		for range callers {
+			require.NoError(f, f.result(results))
+		}
+	})
+}
+
 func TestWatermillPublisherGivesUpOnABrokerThatDoesNotRead(t *testing.T) {
 	t.Parallel()
 	for name, channels := range map[string]int{"without a pool": 0, "with a pool": 2} {
