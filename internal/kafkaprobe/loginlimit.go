@@ -56,7 +56,10 @@ func OnSarama[T any](ctx context.Context, call func() (T, error)) (result T, err
 		result, err = call()
 		return err
 	})
-	return result, err
+	if errors.Is(err, sarama.ErrOutOfBrokers) { // The configured addresses have failed too.
+		return result, err
+	}
+	return result, ExplainUnreachable(err)
 }
 
 // Patient is a franz-go client that has connected, and whose requests wait for the login limit.
@@ -73,5 +76,5 @@ func (p Patient) Request(ctx context.Context, request kmsg.Request) (response km
 		}
 		return err
 	})
-	return response, err
+	return response, ExplainUnreachable(err)
 }

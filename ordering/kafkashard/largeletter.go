@@ -69,16 +69,19 @@ func errOf(failed *ordering.PublishError) error {
 	return failed
 }
 
-// tooLargeError adds the remedy to the refusal of a record.
+// tooLargeError adds the remedy to the refusal of a record. Kafka limits whole batches, and refuses each record of a
+// batch with the same code, so the text covers both causes.
 type tooLargeError struct {
 	refusal     error
 	clientLimit string // the name of the client's setting, or "" if only the topic's limit applies
+	batchLimit  string // the setting that limits a topic's batches
 }
 
 func (e *tooLargeError) Error() string {
 	limits := "the topic's max.message.bytes above its size as sent"
 	if e.clientLimit != "" {
-		limits = e.clientLimit + " above the record's uncompressed size, and " + limits
+		limits = e.clientLimit + " above the record's uncompressed size, and " + limits +
+			"; but if the record is small, its batch was too large: lower " + e.batchLimit + " to max.message.bytes"
 	}
 	return fmt.Sprintf("%v: raise %s: %v", ordering.ErrInvalidMessage, limits, e.refusal)
 }

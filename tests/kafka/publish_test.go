@@ -140,6 +140,7 @@ func TestPublishIsBoundedB84(t *testing.T) {
 	var failed *ordering.PublishError
 	require.ErrorAs(t, pub.Publish(topic, messages...), &failed)
 	require.ErrorIs(t, failed, context.DeadlineExceeded)
+	require.ErrorContains(t, failed, "advertised.listeners", "a wrong address looks the same")
 	require.Equal(t, uuids(messages[0]), failed.Unknown)
 	require.Equal(t, uuids(messages[1]), failed.Unsent)
 
