@@ -11,11 +11,11 @@ import (
 )
 
 func FuzzOriginSurvivesInADeadLetter(f *testing.F) {
-	f.Add("broker.Subscriber", "stock", "")
-	f.Add("one of group=many", "a of b&queue=c", "\xff%; ")
-	f.Add("amqp.Subscriber", "", "")
-	f.Fuzz(func(t *testing.T, subscriber, group, queue string) {
-		origin := envelope.Origin{Group: group, Queue: queue}
+	f.Add("broker.Subscriber", "stock", "", "shop")
+	f.Add("one of group=many", "a of b&queue=c", "\xff%; ", "&group=d")
+	f.Add("amqp.Subscriber", "", "", "")
+	f.Fuzz(func(t *testing.T, subscriber, group, queue, service string) {
+		origin := envelope.Origin{Group: group, Queue: queue, Service: service}
 		got := envelope.OriginOf(message.Metadata{envelope.PoisonedSubscriber: origin.Field(subscriber)})
 		if origin != (envelope.Origin{}) || !strings.Contains(subscriber, "=") {
 			require.Equal(t, origin, got)

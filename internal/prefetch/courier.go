@@ -73,6 +73,9 @@ func (c *courier[T]) newFlight(ctx context.Context) (*flight, context.CancelCaus
 // send hands the message to the handler, and waits for its ack or nack. It waits beyond the timeout too, because a
 // handler may ignore its context, and must not be started beside itself.
 func (c *courier[T]) send(ctx context.Context, f *flight, end context.CancelCauseFunc) outcome {
+	if c.isSkipped(f.msg) {
+		return acked
+	}
 	uuid, partitionKey := f.msg.UUID, f.msg.Metadata[envelope.PartitionKey]
 	select {
 	case c.Messages <- f.msg:

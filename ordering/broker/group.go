@@ -1,218 +1,255 @@
 package broker
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
-	"sync/atomic"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// ForGroup returns a subscriber for another consumer group of the same service, such as one for each cqrs handler. Group
-// is the whole name, under the rules of Config.Group, which it may equal. ForGroup does not connect, and its errors match
-// [ordering.ErrInvalidOption].
+// ForGroup returns a subscriber for a consumer group of the same service, such as one for each cqrs handler. Group is
+// the whole name, under the rules of Config.Group, which it may equal. ForGroup does not connect, and its errors match
+// [ordering.ErrInvalidOption]. See docs/guides/many-handlers.md.
 //
-// If types are given, a message whose Config.MessageType is none of them is acked, and reaches no middleware or handler.
-// A message without a type is delivered. Give no types for a topic that has only one, so that a renamed type fails
-// instead of being skipped. A skipped message keeps its turn in the shard, so it needs a partition key too.
+// If types are given, a message whose Config.MessageType is none of them is skipped: it is acked, and reaches no
+// decorator, middleware or handler. A message without a type is delivered. A type that no group of its topic lists is
+// logged once, up to 100 types. A skipped message keeps its turn in the shard, so it needs a partition key too.
+//
+// Give an event handler no types if its topic has only one, so that a renamed type fails instead of being skipped. Always
+// give a cqrs command handler its type, because cqrs itself acks other commands silently.
 //
 // The result belongs to the subscriber of [Open], whose Ready and Close cover it. Ready fails until the result has
 // subscribed or is closed. The result's Close ends only its own subscriptions. The poison queue remains that of
 // Config.Group, and the [PoisonQueue] of that group requeues the dead letters of all.
 //
-// Subscribing to a topic twice in one group gives [ordering.ErrSubscribed], whatever the types.
+// Subscribing to a topic twice in one group gives [ordering.ErrSubscribed], whatever the types. Config.Group cannot
+// subscribe to the poison topic with types, because that would delete the dead letters of other types.
 func (s *Subscriber) ForGroup(group string, types ...string) (*Subscriber, error) {
 	switch err := checkName("the group of ForGroup", group, maxGroupLength); {
 	case err != nil:
 		return nil, err
 	case s.service.group == "":
 		return nil, errNoGroup
-	case len(types) > 0 && s.service.typeOf == nil:
-		return nil, invalid("ForGroup has types, but Config.MessageType is nil: set it, such as to a cqrs marshaler's NameFromMessage")
+	case len(types) > 0 && s.service.messageType == nil:
+		return nil, invalid(fmt.Sprintf("ForGroup(%q) has types, but Config.MessageType is nil: "+
+			"set it, for example to a cqrs marshaler's NameFromMessage", group))
 	case slices.Contains(types, ""):
-		return nil, invalid("ForGroup has an empty type: name the type, or give none to receive all")
+		return nil, invalid(fmt.Sprintf("ForGroup(%q) has an empty type: name the type, or give none to receive all", group))
 	}
-	derived := &groupSubscriber{
-		shardSubscriber: s.service.subscriber, service: s.service,
-		group: group, types: slices.Clone(types), closed: make(chan struct{}),
-	}
-	s.service.unstarted.Store(derived, group)
-	return &Subscriber{shards: derived, system: s.system, service: s.service}, nil
+	g := &groupSubscriber{service: s.service, name: group, types: slices.Clone(types)}
+	g.open, g.close = context.WithCancel(context.Background())
+	s.service.mu.Lock()
+	defer s.service.mu.Unlock()
+	s.service.unstarted[g] = true
+	return &Subscriber{shards: g, service: s.service}, nil
 }
 
-// service is what the subscriber of [Open] shares with those of [Subscriber.ForGroup].
+// service is the subscriber of [Open], and what the results of [Subscriber.ForGroup] share. They subscribe through its
+// client, which therefore knows every subscription, and watches the poison queue even if Config.Group reads nothing.
 type service struct {
-	group      string
-	subscriber shardSubscriber
-	backend    backend
-	typeOf     func(*message.Message) string
-	logger     watermill.LoggerAdapter
+	shardSubscriber
+	backend     backend
+	group       string
+	messageType func(*message.Message) string
+	logger      watermill.LoggerAdapter
+	logPanic    sync.Once
 
-	unstarted    sync.Map // The group of each groupSubscriber that has yet to subscribe.
-	knownTypes   sync.Map // Each topicType that a subscription lists, or that has been logged.
-	poisonTopics sync.Map
-	loggedTypes  atomic.Int32
-}
-
-// checkStarted waits for all groups, because a Router subscribes one by one, and the first can be ready before the next begins.
-func (s *service) checkStarted() error {
-	for _, group := range s.unstarted.Range {
-		return fmt.Errorf("broker: group %q has not subscribed yet: run its handler, or close its subscriber", group)
-	}
-	return nil
+	mu             sync.Mutex // guards what follows, and each group's running.Add against its Wait
+	isClosed       bool
+	unstarted      map[*groupSubscriber]bool // These groups have neither subscribed nor been closed.
+	listed, logged map[topicType]bool
+	poisonTopics   map[string]bool
+	filtered       map[string]bool // Config.Group has subscribed to these topics with types.
 }
 
 type topicType struct{ topic, name string }
 
+func newService(client shardSubscriber, backend backend, config Config, logger watermill.LoggerAdapter) *Subscriber {
+	s := &service{
+		shardSubscriber: client, backend: backend, group: config.Group, messageType: config.MessageType, logger: logger,
+		unstarted: map[*groupSubscriber]bool{}, listed: map[topicType]bool{}, logged: map[topicType]bool{},
+		poisonTopics: map[string]bool{}, filtered: map[string]bool{},
+	}
+	return &Subscriber{shards: s, service: s}
+}
+
+func (s *service) InitializePoisonTopic(topic string) error {
+	s.mu.Lock()
+	s.poisonTopics[topic] = true
+	isFiltered := s.filtered[topic]
+	s.mu.Unlock()
+	if isFiltered {
+		return s.filteredPoisonError(topic)
+	}
+	return s.shardSubscriber.InitializePoisonTopic(topic)
+}
+
+func (s *service) filteredPoisonError(topic string) error {
+	return invalid(fmt.Sprintf("Config.Group %q reads the poison topic %q with types, which would delete the dead letters "+
+		"of other types: give that handler another group", s.group, topic))
+}
+
+// Ready waits for all groups, because a Router subscribes one by one, and the first can be ready before the next begins.
+// It asks the client last, so that it cannot miss a group that subscribes meanwhile.
+func (s *service) Ready(ctx context.Context) error {
+	var unstarted error
+	s.mu.Lock()
+	for g := range s.unstarted {
+		unstarted = fmt.Errorf("broker: group %q has not subscribed yet: run its handler, or close its subscriber", g.name)
+	}
+	s.mu.Unlock()
+	return cmp.Or(s.shardSubscriber.Ready(ctx), unstarted)
+}
+
+func (s *service) Close() error {
+	s.mu.Lock()
+	s.isClosed = true
+	s.mu.Unlock()
+	return s.shardSubscriber.Close()
+}
+
+// typeOf returns "" if the type cannot be read. The handler's middlewares then deal with the malformed message.
+func (s *service) typeOf(topic string, msg *message.Message) string {
+	defer func() {
+		if reason := recover(); reason != nil {
+			s.logPanic.Do(func() {
+				s.logger.Error("Config.MessageType panicked, so the message is delivered to every group",
+					text.Loggable(fmt.Errorf("%v", reason)), watermill.LogFields{"topic": topic, "message_uuid": text.ID(msg.UUID)})
+			})
+		}
+	}()
+	return s.messageType(msg)
+}
+
 // maxLoggedTypes bounds the log and the memory, because types come from messages.
 const maxLoggedTypes = 100
 
-// logUnknownType leaves a trace of a type that no handler takes, which may be a renamed one.
-func (s *service) logUnknownType(topic, name string) {
-	for group := range s.unstarted.Range { // Its topic is not known yet.
-		if g, ok := group.(*groupSubscriber); ok && slices.Contains(g.types, name) {
-			return
+// isNewUnlistedType reports, once for each, a type that no group of the topic lists. It may be a renamed one.
+func (s *service) isNewUnlistedType(topic, name string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.listed[topicType{topic, name}] || len(s.logged) >= maxLoggedTypes || s.logged[topicType{topic, text.ID(name)}] {
+		return false
+	}
+	for g := range s.unstarted { // Its topic is not known yet.
+		if slices.Contains(g.types, name) {
+			return false
 		}
 	}
-	id := topicType{topic, name}
-	if _, isKnown := s.knownTypes.Load(id); isKnown || s.loggedTypes.Load() >= maxLoggedTypes {
-		return
-	}
-	if _, isKnown := s.knownTypes.LoadOrStore(id, true); !isKnown {
-		s.loggedTypes.Add(1)
-		s.logger.Info("Messages of a type that no group lists are skipped", watermill.LogFields{"topic": topic, "type": text.ID(name)})
-	}
+	s.logged[topicType{topic, strings.Clone(text.ID(name))}] = true // The name may be part of a large payload.
+	return true
 }
 
-// groupSubscriber subscribes through the service's subscriber. That one therefore knows every subscription, and goes on
-// watching the poison queue although its own group may read nothing.
+// groupSubscriber is the result of [Subscriber.ForGroup].
 type groupSubscriber struct {
-	shardSubscriber
-	service *service
-	group   string
-	types   []string
+	*service
+	name  string
+	types []string
 
-	mu      sync.Mutex // orders running.Add before its Wait
-	closed  chan struct{}
+	open    context.Context //nolint:containedctx // It ends the subscriptions at Close.
+	close   context.CancelFunc
 	running sync.WaitGroup
 }
 
 func (g *groupSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *message.Message, error) {
-	if _, isPoison := g.service.poisonTopics.Load(topic); isPoison && g.group == g.service.group && len(g.types) > 0 {
-		return nil, invalid("Config.Group would ack the dead letters of other types unread: give this handler its own group")
-	}
-	ctx, end, err := g.begin(ctx)
-	if err != nil {
+	if err := g.begin(topic); err != nil {
 		return nil, err
-	}
-	if g.group != g.service.group {
-		ctx = prefetch.SubscribeAs(ctx, g.origin())
-	}
-	all, err := g.shardSubscriber.Subscribe(ctx, topic)
-	if err != nil {
-		end()
-		return nil, err
-	}
-	for _, name := range g.types {
-		g.service.knownTypes.Store(topicType{topic, name}, true)
-	}
-	g.service.unstarted.Delete(g)
-	selected := make(chan *message.Message)
-	go func() {
-		defer end()
-		defer close(selected)
-		for msg := range all {
-			g.pass(topic, msg, selected)
-		}
-	}()
-	return selected, nil
-}
-
-// begin returns a context that Close cancels. Close then waits for the call of end.
-func (g *groupSubscriber) begin(ctx context.Context) (_ context.Context, end func(), _ error) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if async.IsClosed(g.closed) {
-		return nil, nil, ordering.ErrClosed
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	ended := make(chan struct{})
-	g.running.Go(func() {
-		select {
-		case <-g.closed:
-		case <-ended:
-		}
+	unwatch := context.AfterFunc(g.open, cancel)
+	group := prefetch.Group{Origin: g.origin(), Ended: sync.OnceFunc(func() {
+		unwatch()
 		cancel()
-		<-ended
-	})
-	return ctx, func() { close(ended) }, nil
+		g.running.Done()
+	})}
+	if len(g.types) > 0 {
+		group.Skips = func(msg *message.Message) bool { return g.skips(topic, msg) }
+	}
+	messages, err := g.service.Subscribe(group.Context(ctx), topic)
+	if err != nil {
+		group.Ended()
+		return nil, err
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, name := range g.types {
+		g.listed[topicType{topic, name}] = true
+	}
+	delete(g.unstarted, g)
+	return messages, nil
+}
+
+// begin counts a subscription in running, unless it refuses it.
+func (g *groupSubscriber) begin(topic string) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.open.Err() != nil {
+		return ordering.ErrClosed
+	}
+	if g.name == g.service.group && len(g.types) > 0 {
+		if g.poisonTopics[topic] {
+			return g.filteredPoisonError(topic)
+		}
+		g.filtered[topic] = true
+	}
+	g.running.Add(1)
+	return nil
 }
 
 func (g *groupSubscriber) origin() envelope.Origin {
-	if systemOf(g.service.backend) == envelope.RabbitMQ {
-		return envelope.Origin{Group: queueGroup(g.group), Service: g.service.group}
+	switch {
+	case g.name == g.service.group:
+		return envelope.Origin{}
+	case systemOf(g.backend) == envelope.RabbitMQ:
+		return envelope.Origin{Group: queueGroup(g.name), Service: g.service.group}
 	}
-	return envelope.Origin{Group: g.group, Service: g.service.group}
+	return envelope.Origin{Group: g.name, Service: g.service.group}
 }
 
-func (g *groupSubscriber) pass(topic string, msg *message.Message, to chan<- *message.Message) {
-	if name := g.typeOf(msg); name != "" && !slices.Contains(g.types, name) {
-		g.service.logUnknownType(topic, name)
-		msg.Ack()
-		return
+func (g *groupSubscriber) skips(topic string, msg *message.Message) bool {
+	name := g.typeOf(topic, msg)
+	if name == "" || slices.Contains(g.types, name) {
+		return false
 	}
-	ctx := msg.Context()
-	if !prefetch.IsReleasing(ctx) { // Otherwise it could overtake a message that was nacked below.
-		select {
-		case to <- msg:
-			return
-		case <-prefetch.Releasing(ctx):
-		case <-ctx.Done():
-		}
+	if g.isNewUnlistedType(topic, name) {
+		g.logger.Info("Messages of a type that no group lists are skipped",
+			watermill.LogFields{"topic": topic, "type": text.ID(name)})
 	}
-	prefetch.Keep(ctx) // Nobody may be reading any more, and the shard waits for an ack or nack.
-	msg.Nack()
-}
-
-// typeOf returns "" if the type does not matter, or cannot be read.
-func (g *groupSubscriber) typeOf(msg *message.Message) string {
-	if len(g.types) == 0 {
-		return ""
-	}
-	defer func() { _ = recover() }() // The handler's middlewares deal with a malformed message.
-	return g.service.typeOf(msg)
+	return true
 }
 
 func (g *groupSubscriber) SubscribeInitialize(topic string) error {
-	if async.IsClosed(g.closed) {
+	g.mu.Lock()
+	isClosed := g.service.isClosed || g.open.Err() != nil
+	g.mu.Unlock()
+	if isClosed {
 		return ordering.ErrClosed
 	}
-	_, err := declareForGroup(g.service.backend, g.group, []string{topic}, g.service.logger)
+	_, err := declareForGroup(g.backend, g.name, []string{topic}, g.logger)
 	return err
 }
 
 func (g *groupSubscriber) Ready(ctx context.Context) error {
-	if async.IsClosed(g.closed) {
+	if g.open.Err() != nil {
 		return ordering.ErrClosed
 	}
-	return g.shardSubscriber.Ready(ctx)
+	return g.service.Ready(ctx)
 }
 
 func (g *groupSubscriber) Close() error {
-	g.service.unstarted.Delete(g)
 	g.mu.Lock()
-	if !async.IsClosed(g.closed) {
-		close(g.closed)
-	}
+	delete(g.unstarted, g)
+	g.close()
 	g.mu.Unlock()
 	g.running.Wait()
 	return nil

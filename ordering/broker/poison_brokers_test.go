@@ -122,6 +122,49 @@ func TestRepairRemovesExactlyWhatItHasRequeuedOrDiscarded(t *testing.T) {
 	})
 }
 
+// Neither service's own group reads a topic, so Kafka does not know those groups.
+func TestOneRepairCoversAServicesGroupsAndSparesAServiceWithALongerName(t *testing.T) {
+	onEveryPoisonQueue(t, 1, func(r *poisonRig) {
+		failIn := func(service, group string) <-chan *message.Message {
+			_, root := r.open(service)
+			subscriber, err := root.ForGroup(r.topic + "-" + group)
+			require.NoError(r, err)
+			messages := r.subscribe(r.Context(), subscriber)
+			msg := r.receive(messages)
+			letter := message.NewMessage(service, []byte(service))
+			letter.Metadata = message.Metadata{
+				"entity": service, envelope.PoisonedReason: "broken", envelope.PoisonedTopic: r.topic,
+				envelope.PoisonedSubscriber: envelope.OriginFrom(msg.Context()).Field("test"),
+			}
+			require.NoError(r, r.publisher.Publish(r.poisonTopic, letter))
+			msg.Ack()
+			return messages
+		}
+		_, shop := r.open("shop")
+		require.NoError(r, shop.InitializePoisonTopic(r.poisonTopic))
+		event := message.NewMessage("1", nil)
+		event.Metadata.Set("entity", "a")
+		require.NoError(r, r.publisher.Publish(r.topic, event)) // It waits under the names in Config.Topics.
+		failIn("shop-eu", "mail")
+		ours := failIn("shop", "stock")
+
+		queue, err := broker.NewPoisonQueue(r.url, r.config, r.poisonTopic, broker.PoisonOptions{})
+		require.NoError(r, err)
+		count, err := queue.Requeue(r.Context(), nil, broker.RepairOptions{AllGroups: r.isKafka()})
+		require.ErrorIs(r, err, broker.ErrDeadLettersStay)
+		require.Equal(r, 1, count)
+		requeued := r.receive(ours)
+		require.Equal(r, "shop", requeued.UUID)
+		requeued.Ack()
+		var left []string
+		for letter, err := range queue.List(r.Context(), nil) {
+			require.NoError(r, err)
+			left = append(left, letter.Message.UUID)
+		}
+		require.Equal(r, []string{"shop-eu"}, left)
+	})
+}
+
 func TestRepairLeavesADurableStateInEveryShard(t *testing.T) {
 	onEveryPoisonQueue(t, orderShards, func(r *poisonRig) {
 		for entity := range strings.SplitSeq("abcdefgh", "") {

@@ -145,12 +145,13 @@ func (r *requeuer) target(origin Target, service string) (Target, error) {
 	named := Target{Topic: origin.Topic, Group: r.repair.ToGroup, Queue: r.repair.ToQueue}
 	isOrigin := func(group string) bool { return queueGroup(group) == queueGroup(origin.Group) }
 	isNamed := isOrigin(named.Group) && origin.Queue == named.Queue
+	isOtherService := service != "" && !r.isService(service)
 	switch {
 	case origin.Topic == "":
 		return Target{}, errNoTopic
 	case origin.Topic == r.topic:
 		return Target{}, errCircles
-	case service != "" && !r.isService(service) && !isNamed && !slices.ContainsFunc(r.options.AlsoGroups, isOrigin):
+	case isOtherService && !isNamed && !slices.ContainsFunc(r.options.AlsoGroups, isOrigin):
 		// Even if Config.Group is the reader's: its progress on Kafka lacks what the service has discarded.
 		return Target{}, fmt.Errorf("it failed for %s, whose service has Config.Group (--group) %.255q", origin, service)
 	case origin.namesReader() && (isNamed || r.isService(service) || r.store.owns(origin)):

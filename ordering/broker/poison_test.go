@@ -316,6 +316,35 @@ func TestWhereADeadLetterGoes(t *testing.T) {
 	}
 }
 
+func TestDeadLetterOfForGroupIsRequeuedOnlyByItsServiceOrByName(t *testing.T) {
+	for name, c := range map[string]struct {
+		group, alsoGroup, toGroup string
+		stays                     bool
+	}{
+		"its service":         {group: "shop-eu"},
+		"a shorter name":      {group: "shop", stays: true},
+		"a longer name":       {group: "shop-eu-2", stays: true},
+		"its handler's group": {group: "stock", stays: true},
+		"AlsoGroups":          {group: "shop", alsoGroup: "stock"},
+		"ToGroup":             {group: "shop", toGroup: "stock"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			reader := envelope.Origin{Group: "stock", Service: "shop-eu"}.Field("subscriber")
+			m := poisoned(failed("1", "a", envelope.PoisonedSubscriber, reader))
+			queue := m.queue()
+			queue.config.Group, queue.options.AlsoGroups = c.group, strings.Fields(c.alsoGroup)
+			_, err := queue.Requeue(t.Context(), nil, RepairOptions{ToGroup: c.toGroup})
+			if c.stays {
+				require.ErrorContains(t, err, `(--group) "shop-eu"`)
+				m.want(t, "", "1")
+			} else {
+				require.NoError(t, err)
+				assert.Equal(t, []Target{{Topic: "orders", Group: "stock"}}, m.targets)
+			}
+		})
+	}
+}
+
 func TestNothingChangesUnlessThePlanIsConfirmed(t *testing.T) {
 	m := poisoned(failed("1", "a"), failed("2", "b", envelope.PoisonedTopic, ""), failed("3", "c"), failed("4", "d"), failed("5", "e"))
 	m.undecodable = "4"

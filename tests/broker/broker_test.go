@@ -65,13 +65,13 @@ func newTopic(t *testing.T, url string, length, shards int) (topic, group string
 	return topic, group
 }
 
-func open(t *testing.T, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
+func open(t testing.TB, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
 	t.Helper()
 	return openWithLogger(t, s, config, nil)
 }
 
 func openWithLogger(
-	t *testing.T, s server, config broker.Config, logger watermill.LoggerAdapter,
+	t testing.TB, s server, config broker.Config, logger watermill.LoggerAdapter,
 ) (*broker.Publisher, *broker.Subscriber) {
 	t.Helper()
 	config.Key, config.WatermillClients = ordering.FromMetadata("entity"), s.watermill

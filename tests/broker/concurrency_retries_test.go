@@ -52,7 +52,7 @@ func whileWaitingOrFailing(t *testing.T, test func(t *testing.T, s server, err e
 	}
 }
 
-func throughProxy(t *testing.T, s server) (server, *proxy.Proxy) {
+func throughProxy(t testing.TB, s server) (server, *proxy.Proxy) {
 	address, start := testdb.Must(url.Parse(s.url))(t), proxy.New
 	if address.Scheme == "kafka" {
 		start = proxy.NewKafka

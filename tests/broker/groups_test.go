@@ -1,0 +1,76 @@
+package broker_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+func TestForGroupPassesTheSubscribersContract(t *testing.T) {
+	t.Parallel()
+	names := []services.Name{services.AMQP4, services.Kafka}
+	if need.Long() {
+		names = append(names, services.AMQP)
+	}
+	for _, name := range names {
+		t.Run(string(name), func(t *testing.T) {
+			t.Parallel()
+			withEachClient(t, func(t *testing.T, watermill bool) {
+				runContract(t, server{url: brokerURL(t, name), watermill: watermill})
+			})
+		})
+	}
+}
+
+func runContract(t *testing.T, s server) {
+	const shards = 2
+	brokers.Contract(t, func(t testing.TB) message.Publisher {
+		publisher, _ := open(t, s, broker.Config{Shards: shards})
+		return publisher
+	}, func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
+		if strings.HasPrefix(s.url, "amqp") {
+			t.Cleanup(func() { rabbitmq.Drop(t, s.url, topic, shards, group) })
+		} else {
+			group = topic + "." + group
+		}
+		proxied, network := throughProxy(t, s)
+		_, service := open(t, proxied, broker.Config{
+			Group: "service", Shards: shards, MessageType: func(*message.Message) string { return "Sold" },
+		})
+		return testdb.Must(service.ForGroup(group, "Sold"))(t), network
+	})
+}
+
+func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
+	t.Parallel()
+	s := server{url: kafkaURL(t), watermill: true}
+	publisher, service := open(t, s, broker.Config{Group: "service", Shards: 1, WatermillKafka: func(c *sarama.Config) {
+		c.Consumer.Group.InstanceId, c.Version = "one", sarama.V3_0_0_0
+	}})
+	settings := sarama.NewConfig()
+	settings.Version = sarama.V3_0_0_0
+	admin := testdb.Must(sarama.NewClusterAdmin(strings.Split(services.Value(t, services.Kafka), ","), settings))(t)
+	defer func() { require.NoError(t, admin.Close()) }()
+	for range 2 {
+		topic, group := newTopic(t, s.url, 40, 1)
+		messages := testdb.Must(testdb.Must(service.ForGroup(group))(t).Subscribe(t.Context(), topic))(t)
+		require.NoError(t, publisher.Publish(topic, event("a", "1")))
+		receive(t, messages)
+		members := testdb.Must(admin.DescribeConsumerGroups([]string{group}))(t)[0].Members
+		require.Len(t, members, 1)
+		for _, member := range members {
+			require.Equal(t, new("one"), member.GroupInstanceId)
+		}
+	}
+}
