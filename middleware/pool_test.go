@@ -9,6 +9,9 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -69,5 +72,38 @@ func useAtOnce(t *testing.T, db *sql.DB, n int) {
 	for range n {
 		conn := must(db.Conn(t.Context()))(t)
 		defer func() { noError(t, conn.Close()) }()
+	}
+}
+
+func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		duration time.Duration
+		warnings int
+	}{
+		"slow handlers":        {duration: 900 * time.Millisecond, warnings: 1},
+		"a queue that is fast": {duration: 100 * time.Millisecond},
+		"all handlers hang":    {duration: time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBothModes(t, func(r *plainRig, protect func(deduplicator.KeyFunc)) {
+				r.open(r.db, deduplicator.MaxTransactions(1))
+				protect(byID)
+				end := time.Now().Add(12 * time.Second)
+				for i := range 16 {
+					broker := aheadtest.New(1)
+					broker.Timeout = 5 * time.Second
+					broker.Add(0, event("a"), event("b"))
+					r.router.AddConsumerHandler(fmt.Sprint(i, "-handler"), "orders", broker, func(msg *message.Message) error {
+						async.Pause(msg.Context(), min(c.duration, time.Until(end)))
+						return msg.Context().Err()
+					})
+				}
+				r.run(r.router)
+				time.Sleep(time.Until(end) - time.Millisecond)
+				wantEqual(r, c.warnings, r.warnings("because they queue"))
+				time.Sleep(5 * time.Second) // Virtual time stops if a Router closes while its handlers run.
+			})
+		})
 	}
 }

@@ -14,6 +14,7 @@ import (
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
@@ -266,6 +267,55 @@ func TestRefusalsArePaced(t *testing.T) {
 			wantEqual(r, 0, r.redeliver(orderEvent("1", "a", "1"), 4))
 			wantEqual(r, 3*time.Second, time.Since(started))
 			wantEqual(r, 1, len(r.log.Errors()))
+		})
+	}
+}
+
+// namedQueue is an amqpQueue under another subscriber's name.
+type namedQueue struct {
+	amqpQueue
+	name string
+}
+
+func (q namedQueue) String() string { return q.name }
+
+func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
+	t.Parallel()
+	type source struct {
+		subscriber, topic, group string
+		system                   envelope.System
+	}
+	first := source{"broker.Subscriber", "orders", "stock", envelope.Kafka}
+	for name, second := range map[string]source{
+		"shared":         first,
+		"another group":  {"broker.Subscriber", "orders", "mail", envelope.Kafka},
+		"another topic":  {"broker.Subscriber", "returns", "stock", envelope.Kafka},
+		"another broker": {"broker.Subscriber", "orders", "stock", envelope.RabbitMQ},
+		"passed on":      {"gochannel.GoChannel", "orders", "stock", envelope.Kafka},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBothModes(t, func(r *plainRig, protect func(deduplicator.KeyFunc)) {
+				protect(byID)
+				queues := map[amqpQueue]source{newAMQPQueue(): first, newAMQPQueue(): second}
+				for queue, from := range queues { // Numbered names and different messages must not pass for workers.
+					handler := fmt.Sprint("handler-", len(r.router.Handlers()))
+					r.router.AddConsumerHandler(handler, from.topic, namedQueue{queue, from.subscriber}, effect)
+				}
+				r.run(r.router)
+				for queue, from := range queues {
+					for range 6 {
+						msg := event(watermill.NewUUID())
+						msg.SetContext(from.system.Context(envelope.Origin{Group: from.group}.Context(r.Context())))
+						queue.send(msg)
+					}
+				}
+				want := 0
+				if second == first {
+					want = 1
+				}
+				wantEqual(r, want, r.warnings(`also reads this topic in the consumer group "stock"`))
+				wantEqual(r, 0, r.warnings("as its workers"))
+			})
 		})
 	}
 }

@@ -2,6 +2,7 @@ package executor
 
 import (
 	"context"
+	"fmt"
 	"regexp"
 	"sync"
 	"sync/atomic"
@@ -9,6 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
@@ -73,49 +75,64 @@ const WarnWorkers = "several handlers seem to share one queue as its workers, bu
 	"duplicate that reaches another worker takes effect again: add one handler, and let it run messages in parallel " +
 	"with middleware.Concurrency, on NewPartitioning or the plugin, or with shards"
 
+const warnSharedGroup = "the handler %q also reads this topic in the consumer group %q, so each of the two misses the " +
+	"other's messages, unless their brokers differ: if both need every message, give each its own group, as " +
+	"broker.Subscriber.ForGroup does; if they do the same work, keep one handler"
+
 // sampleSize is how many of their first messages two handlers are compared by.
 const sampleSize = 5
 
 // numberedName matches worker-3, but not a version such as projection-v2.
 var numberedName = regexp.MustCompile(`^(.*[^\dvV])\d+$`)
 
-// WorkerWatch notices handlers that were added in a loop as the workers of one queue. Watermill does not tell which
-// queue a handler reads, so it takes two signs together: their routes differ only by a number in the name, and their
-// first messages are mostly different. Either alone also fits correct set-ups. The zero value is ready to use.
+// WorkerWatch notices handlers that compete for the messages of one queue or consumer group. This module's subscribers
+// tell their consumer group. Others do not, so for handlers that were added in a loop it takes two signs together: their
+// routes differ only by a number in the name, and their first messages are mostly different. Either alone also fits
+// correct set-ups. The zero value is ready to use.
 type WorkerWatch struct {
 	mu     sync.Mutex
-	first  map[workerSet]*WorkerSample // The first complete sample of each.
+	first  map[routerbind.Route]*WorkerSample // The first complete sample of each route without its number.
 	warned bool
 }
 
-// workerSet is what the workers of one queue have in common.
-type workerSet struct {
-	route routerbind.Route // without the number in the handler's name
-	group string           // the consumer group, if the subscriber tells it
-}
-
-// WorkerSample has the first messages of one handler. A nil sample ignores them.
+// WorkerSample has the first messages of one handler.
 type WorkerSample struct {
 	watch    *WorkerWatch
 	executor *Executor
 	route    routerbind.Route
 	messages map[uint64]bool
 	complete atomic.Bool
+	first    sync.Once
 }
 
-// Add returns the sample for an executor's handler, or nil if its name has no number.
+// Add returns the sample for an executor's handler.
 func (w *WorkerWatch) Add(e *Executor) *WorkerSample {
-	route, name := e.Route, numberedName.FindStringSubmatch(e.Route.Handler)
-	if name == nil {
-		return nil
+	s := &WorkerSample{watch: w, executor: e, route: e.Route, messages: map[uint64]bool{}}
+	if name := numberedName.FindStringSubmatch(e.Route.Handler); name != nil {
+		s.route.Handler = name[1]
+	} else {
+		s.complete.Store(true)
 	}
-	route.Handler = name[1]
-	return &WorkerSample{watch: w, executor: e, route: route, messages: map[uint64]bool{}}
+	return s
+}
+
+// checkGroup warns if another handler of the store has had a message of the same topic and consumer group.
+func (s *WorkerSample) checkGroup(ctx context.Context) {
+	e, group := s.executor, envelope.OriginFrom(ctx).Group
+	if group == "" || !routerbind.IsOwnSubscriber(e.Route.Subscriber) { // GoChannel can pass on another handler's context.
+		return
+	}
+	s.complete.Store(true) // A sample would take groups that skip each other's types for workers.
+	reading := core.Reading{System: envelope.SystemFrom(ctx), Topic: e.Route.SubscribeTopic, Group: group}
+	if first := e.Policy.Store.FirstHandler(reading, e.Route.Handler); first != e.Route.Handler {
+		e.Warn(fmt.Sprintf(warnSharedGroup, first, group))
+	}
 }
 
 // Note adds a message from the broker to the sample, and warns if the complete sample differs from another worker's.
 func (s *WorkerSample) Note(msg *message.Message) {
-	if s == nil || s.complete.Load() {
+	s.first.Do(func() { s.checkGroup(msg.Context()) })
+	if s.complete.Load() {
 		return
 	}
 	w := s.watch
@@ -127,14 +144,13 @@ func (s *WorkerSample) Note(msg *message.Message) {
 	}
 	s.complete.Store(true)
 	if w.first == nil {
-		w.first = map[workerSet]*WorkerSample{}
+		w.first = map[routerbind.Route]*WorkerSample{}
 	}
-	set := workerSet{route: s.route, group: envelope.OriginFrom(msg.Context()).Group}
-	if w.first[set] == nil {
-		w.first[set] = s
+	if w.first[s.route] == nil {
+		w.first[s.route] = s
 	}
 	shared := 0
-	for id := range w.first[set].messages {
+	for id := range w.first[s.route].messages {
 		if s.messages[id] {
 			shared++
 		}
