@@ -174,3 +174,35 @@ func TestSumOfAnEmptyTable(t *testing.T) {
 		}, newOrder, "SELECT SUM(amount) FROM payments")
 	})
 }
+
+func TestHandlerIsTestedAtTheIsolationLevelThatItNeeds(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		pool := database.Open(t)
+		db := middleware.JoinDB(pool)
+		t.Cleanup(func() { _ = db.Close() })
+		testdb.Exec(t, pool, "CREATE TABLE reservations (n integer)")
+		const effect = "SELECT COUNT(*) FROM reservations"
+		at := func(level sql.IsolationLevel, statement string) message.NoPublishHandlerFunc {
+			return func(msg *message.Message) error {
+				tx, err := db.BeginTx(msg.Context(), &sql.TxOptions{Isolation: level})
+				if err != nil {
+					return err
+				}
+				if _, err := tx.ExecContext(msg.Context(), statement); err != nil {
+					return errors.Join(err, tx.Rollback())
+				}
+				return tx.Commit()
+			}
+		}
+		const insert = "INSERT INTO reservations VALUES (1)"
+		handlertest.Test(t, pool, at(sql.LevelSerializable, insert), newOrder, effect)
+		handlertest.TestGroups(t, pool, at(sql.LevelRepeatableRead, insert), func(int) *message.Message { return newOrder() }, effect)
+
+		r := &recorder{TB: t}
+		handlertest.Test(r, pool, at(sql.LevelRepeatableRead, "DELETE FROM reservations WHERE n = 2"), newOrder, effect)
+		if len(r.errors) != 1 || !strings.Contains(r.errors[0], "returns the same as before") {
+			t.Errorf("of a handler without an effect, the test says %q", r.errors)
+		}
+	})
+}

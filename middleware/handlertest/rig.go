@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -45,6 +46,7 @@ type rig struct {
 	broker     source
 	alive      context.Context //nolint:containedctx // of the handler's runs
 	end        func()
+	isTooWeak  atomic.Bool // The handler has refused the store's isolation level.
 
 	mu         sync.Mutex // guards what follows
 	inside     bool       // the handler is running
