@@ -163,7 +163,7 @@ func (l *errorLog) logger() watermill.LoggerAdapter {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.chosen == nil {
-		return watermill.NewSlogLogger(nil)
+		return text.DefaultLogger()
 	}
 	return l.chosen
 }
