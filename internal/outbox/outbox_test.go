@@ -405,6 +405,30 @@ func TestOutboxesNeedTwoNames(t *testing.T) {
 	}
 }
 
+func TestPublishBlamesTheChoiceOfDatabaseOnlyIfThatCanBeTheCause(t *testing.T) {
+	t.Parallel()
+	on(t, func(t *testing.T, db *sql.DB) {
+		outbox := deduplicator.NewOutbox(open(t, db), &broker{})
+		isBlamedAfter := func(prepare func(*sql.Tx)) bool {
+			tx := must(db.BeginTx(t.Context(), nil))(t)
+			defer func() { _ = tx.Rollback() }()
+			prepare(tx)
+			err := outbox.Publish(t.Context(), tx, "orders", newMessage("1", ""))
+			return strings.Contains(fmt.Sprint(err), "store's database")
+		}
+		if isBlamedAfter(func(tx *sql.Tx) { _, _ = tx.ExecContext(t.Context(), "SELECT * FROM missing") }) {
+			t.Error("the database is blamed after a failed statement")
+		}
+		if isBlamedAfter(func(tx *sql.Tx) { noError(t, tx.Rollback()) }) {
+			t.Error("the database is blamed after a rollback")
+		}
+		exec(t, db, "DROP TABLE output_messages")
+		if !isBlamedAfter(func(*sql.Tx) {}) {
+			t.Error("a database without the outbox's table is not blamed")
+		}
+	})
+}
+
 // Publish says what is wrong, and an outbox that nobody runs is reported.
 func TestOutboxWrongUse(t *testing.T) {
 	t.Parallel()
