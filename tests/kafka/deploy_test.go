@@ -39,14 +39,14 @@ func TestSideBySideWithSaramaInADeployAndARollback(t *testing.T) {
 				t.Parallel()
 				d := newDeployment(t)
 				perInstance := len(d.topics) // The library has a member for each topic, and sarama one for all.
-				stopOld := d.startSarama(strategy, sarama.OffsetOldest)
+				stopOld := d.startSarama(strategy)
 				d.settle("before the deploy", 1)
 				stopNew := d.startLibrary(config)
 				require.Equal(t, strategy.Name(), d.settle("sarama leads", 1+perInstance))
 				stopOld()
 				preferred := map[bool]string{false: "cooperative-sticky", true: "range"}[config.WatermillClients]
 				require.Equal(t, preferred, d.settle("deployed", perInstance))
-				d.startSarama(strategy, sarama.OffsetOldest)
+				d.startSarama(strategy)
 				require.Equal(t, strategy.Name(), d.settle("the library leads", 1+perInstance))
 				stopNew()
 				d.settle("rolled back", 1)
@@ -65,11 +65,11 @@ type deployment struct {
 	sent      []string
 
 	mu      sync.Mutex
-	handled map[string]int // by payload
+	handled map[string]bool // by payload
 }
 
 func newDeployment(t *testing.T) *deployment {
-	d := &deployment{t: t, config: config(t), topics: []string{unique("a"), unique("b")}, handled: map[string]int{}}
+	d := &deployment{t: t, config: config(t), topics: []string{unique("a"), unique("b")}, handled: map[string]bool{}}
 	d.publisher = publisher(t, d.config)
 	var err error
 	d.admin, err = kgo.NewClient(kgo.SeedBrokers(d.config.Brokers...))
@@ -79,9 +79,8 @@ func newDeployment(t *testing.T) *deployment {
 	return d
 }
 
-// send publishes to every partition, and returns the payloads.
-func (d *deployment) send() []string {
-	first := len(d.sent)
+// send publishes events of enough entities to reach every partition.
+func (d *deployment) send() {
 	for _, topic := range d.topics {
 		var batch []*message.Message
 		for entity := range 16 {
@@ -90,19 +89,18 @@ func (d *deployment) send() []string {
 		require.NoError(d.t, d.publisher.Publish(topic, batch...))
 		d.sent = append(d.sent, payloads(batch)...)
 	}
-	return d.sent[first:]
 }
 
 func (d *deployment) handle(payload []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.handled[string(payload)]++
+	d.handled[string(payload)] = true
 }
 
-func (d *deployment) timesHandled(payload string) int {
+func (d *deployment) isMissing(payload string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.handled[payload]
+	return !d.handled[payload]
 }
 
 func (*deployment) Setup(sarama.ConsumerGroupSession) error   { return nil }
@@ -121,10 +119,10 @@ func rebalanceQuickly(settings *sarama.Config) {
 	settings.Consumer.Group.Rebalance.Retry.Backoff, settings.Metadata.Full = 100*time.Millisecond, false
 }
 
-func (d *deployment) startSarama(strategy sarama.BalanceStrategy, initial int64) (stop func()) {
+func (d *deployment) startSarama(strategy sarama.BalanceStrategy) (stop func()) {
 	settings := sarama.NewConfig()
 	rebalanceQuickly(settings)
-	settings.Consumer.Offsets.Initial = initial
+	settings.Consumer.Offsets.Initial = sarama.OffsetOldest
 	settings.Consumer.Group.Rebalance.GroupStrategies = []sarama.BalanceStrategy{strategy}
 	group := brokers.Open(sarama.NewConsumerGroup(d.config.Brokers, d.config.Group, settings))(d.t)
 	stopConsuming := async.Background(d.t.Context(), func(ctx context.Context) {
@@ -181,8 +179,7 @@ func (d *deployment) settle(step string, members int) string {
 			require.True(d.t, time.Now().Before(deadline), "%s: %v", step, err)
 			continue
 		}
-		isMissing := func(payload string) bool { return d.timesHandled(payload) == 0 }
-		require.Eventually(d.t, func() bool { return !slices.ContainsFunc(d.sent, isMissing) },
+		require.Eventually(d.t, func() bool { return !slices.ContainsFunc(d.sent, d.isMissing) },
 			2*patience, 10*time.Millisecond, "%s: events are lost", step)
 		return strategy
 	}
