@@ -219,10 +219,11 @@ func (d *deployment) sellByCommand() {
 }
 
 // poison makes a dead letter in each of the two handlers, for a product and a status of the given name.
+// Their orders differ, because a dead letter that stays also keeps the later ones of its key.
 func (d *deployment) poison(name string) (effects []string) {
 	testdb.Exec(d, d.db, "ALTER TABLE orders ADD CONSTRAINT known_status CHECK (status <> '"+name+"')")
 	require.NoError(d, d.publish(".events",
-		exampleMessage{kind: "ProductSold", EventID: "sale" + name, OrderID: name, Product: name},
+		exampleMessage{kind: "ProductSold", EventID: "sale" + name, OrderID: "sold" + name, Product: name},
 		exampleMessage{kind: "StatusChanged", EventID: "status" + name, OrderID: name, Status: name, Version: 1},
 	))
 	d.awaitDeadLetters(handlerOf, stockHandler, statusHandler)
