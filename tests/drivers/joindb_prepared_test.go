@@ -135,6 +135,11 @@ func onCachesOfPgx(t *testing.T, test func(t *testing.T, j joinedStore)) {
 			return testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t)
 		},
 		"PgBouncer": behindPgBouncer,
+		"pgxpool": func(t *testing.T) *sql.DB {
+			pool := testdb.Must(pgxpool.New(t.Context(), testdb.Create(t, testdb.PGX).DSN))(t)
+			t.Cleanup(pool.Close)
+			return stdlib.OpenDBFromPool(pool)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
