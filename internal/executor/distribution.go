@@ -124,7 +124,7 @@ func (s *WorkerSample) checkGroup(ctx context.Context) {
 	}
 	s.complete.Store(true) // A sample would take groups that skip each other's types for workers.
 	reading := core.Reading{System: envelope.SystemFrom(ctx), Topic: e.Route.SubscribeTopic, Group: group}
-	if first := e.Policy.Store.FirstHandler(reading, e.Route.Handler); first != e.Route.Handler {
+	if first := e.Policy.Store.FirstHandler(reading, e.Route.Handler, prefetch.Ending(ctx)); first != e.Route.Handler {
 		e.Warn(fmt.Sprintf(warnSharedGroup, first, group))
 	}
 }

@@ -1,15 +1,22 @@
 package broker_test
 
 import (
+	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -73,4 +80,30 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 			require.Equal(t, new("one"), member.GroupInstanceId)
 		}
 	}
+}
+
+func TestTwoOpensInOneGroupAreWarnedOfOnlyWhileBothRead(t *testing.T) {
+	t.Parallel()
+	onEachBroker(t, func(t *testing.T, s server) {
+		topic, group := newTopic(t, s.url, 40, 2)
+		store, log := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t), logs.NewRecorder()
+		handleOne := func(handler string) (stop func()) {
+			publisher, subscriber := open(t, s, broker.Config{Group: group, Shards: 2})
+			router, isCalled := message.NewDefaultRouter(nil), new(atomic.Bool)
+			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.Logger(log)))(t))
+			router.AddConsumerHandler(handler, topic, subscriber, func(*message.Message) error { isCalled.Store(true); return nil })
+			stop = routers.Run(t, router)
+			for i := 0; !isCalled.Load(); i++ {
+				require.Less(t, i, 1200, "%s gets no shard", handler)
+				require.NoError(t, publisher.Publish(topic, event(fmt.Sprint(i), fmt.Sprint(handler, i))))
+				time.Sleep(100 * time.Millisecond)
+			}
+			return stop
+		}
+		handleOne("retired")()
+		handleOne("stock")
+		require.NotContains(t, fmt.Sprint(log.Errors()), "also reads")
+		handleOne("bonus")
+		require.Equal(t, 1, strings.Count(fmt.Sprint(log.Errors()), `the handler "stock" also reads`))
+	})
 }

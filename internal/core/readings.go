@@ -1,0 +1,41 @@
+package core
+
+import (
+	"sync"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+)
+
+// Reading is a consumer group on one topic.
+type Reading struct {
+	System       envelope.System
+	Topic, Group string
+}
+
+// readings knows which handler has each [Reading]. The store keeps it, because a process's handlers share the store even
+// if each has its own middleware or plugin.
+type readings struct {
+	mu    sync.Mutex
+	first map[Reading]subscribedHandler
+}
+
+type subscribedHandler struct {
+	name   string
+	ending <-chan struct{}
+}
+
+// FirstHandler returns the handler that has a reading. If none has, the given handler takes it until ending is closed.
+func (e Engine) FirstHandler(reading Reading, handler string, ending <-chan struct{}) string {
+	r := &e.readings
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if first, exists := r.first[reading]; exists && !async.IsClosed(first.ending) {
+		return first.name
+	}
+	if r.first == nil {
+		r.first = map[Reading]subscribedHandler{}
+	}
+	r.first[reading] = subscribedHandler{name: handler, ending: ending}
+	return handler
+}
