@@ -91,6 +91,10 @@ func main() {
 		Group:       *prefix + "-warehouse-stock", // It owns the poison queue, so it must never change.
 		Key:         orderID,
 		MessageType: marshaler.NameFromMessage,
+		// On RabbitMQ, an unlisted group would miss the events that are published before it first subscribes.
+		Topics: map[string][]string{
+			*prefix + ".events": {*prefix + "-" + stockHandler, *prefix + "-" + statusHandler, *prefix + "-" + historyGroup},
+		},
 	}, logger)
 	if err != nil {
 		log.Fatal(err)
