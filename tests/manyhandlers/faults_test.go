@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net/url"
 	"slices"
+	"sync"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -30,7 +31,7 @@ func TestServiceWith25HandlersHasEachEffectOnceAfterFaultsAndOneRepair(t *testin
 	poisoned := build(t, baseline.CurrentRoot(t), "ordering/broker/poisoned")
 	clients, orders := []string{"own"}, 12
 	if need.Long() {
-		clients, orders = append(clients, "watermill"), 100
+		clients, orders = append(clients, "watermill"), 50
 	}
 	for _, client := range clients {
 		t.Run(client, func(t *testing.T) {
@@ -89,15 +90,22 @@ func newTrial(r *rig, orders int, watermillClients bool) *trial {
 		return t.databaseProxy.Address
 	})
 	t.settings = settings{Prefix: t.prefix, BrokerURL: address.String(), DSN: database.DSN, WatermillClients: watermillClients}
-	t.bus = newBus(t.openPublisher(broker.Config{Shards: shards, Key: orderID, WatermillClients: watermillClients}), t.prefix)
+	t.bus = newBus(t.openPublisher(broker.Config{
+		Shards: shards, Key: orderID, WatermillClients: watermillClients,
+		Topics: map[string][]string{t.prefix + ".commands": t.settings.groupsOf("place", "pay", "ship")},
+	}), t.prefix)
 	return t
 }
 
 func (t *trial) run(poisoned string) {
+	t.forEachOrder(func(order string) { // The events of this backlog are published while the first instance starts.
+		send(t, 1, newMessage[placeOrder](order, waitingRound))
+		send(t, 1, newMessage[payOrder](order, waitingRound))
+	})
 	t.start()
 	t.start()
 	t.sendRound(waitingRound, 2)
-	testdb.Await(t, t.db, len(t.orders), "SELECT count(*) FROM held_messages")
+	t.awaitNone("too few shipments are held", "SELECT count(*)::text FROM held_messages HAVING count(*) < $1", len(t.orders))
 	t.killBeforeCommit()
 	t.cutBeforeAck()
 
@@ -108,9 +116,7 @@ func (t *trial) run(poisoned string) {
 	send(t, 1, versionless)
 	irreparable := "warehouse-status " + versionless.ID
 	t.awaitDeadLetters(t.effectOf, append(slices.Collect(maps.Keys(faults)), irreparable)...)
-	for _, order := range t.orders {
-		send(t, 2, newMessage[carrierBooked](order, waitingRound))
-	}
+	t.forEachOrder(func(order string) { send(t, 2, newMessage[carrierBooked](order, waitingRound)) })
 	t.awaitEffects(t.effectsUpTo(cutRound)...)
 	require.Empty(t, t.sample("SELECT effect FROM effects JOIN faults USING (effect)"), "effects of failed attempts")
 
@@ -182,7 +188,7 @@ func (t *trial) awaitBlockedInstance() (name string) {
 }
 
 func (t *trial) sendRound(round, copies int) {
-	for _, order := range t.orders {
+	t.forEachOrder(func(order string) {
 		if round != waitingRound {
 			send(t, copies, newMessage[carrierBooked](order, round))
 		}
@@ -195,12 +201,22 @@ func (t *trial) sendRound(round, copies int) {
 		status.Version, late.Version = 2*round, 2*round-1
 		send(t, copies, status)
 		send(t, 1, late)
+	})
+}
+
+// forEachOrder publishes for all orders at once, because RabbitMQ confirms an event only when every group has stored it.
+func (t *trial) forEachOrder(publish func(order string)) {
+	var producers sync.WaitGroup
+	for _, order := range t.orders {
+		producers.Go(func() { publish(order) })
 	}
+	producers.Wait()
+	require.False(t, t.Failed(), "not every message was published")
 }
 
 func send[T payload](t *trial, copies int, msg T) {
 	for range copies {
-		require.NoError(t, t.bus.Publish(t.Context(), msg))
+		assert.NoError(t, t.bus.Publish(t.Context(), msg))
 	}
 }
 

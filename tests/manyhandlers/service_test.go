@@ -106,7 +106,7 @@ func (s *settings) serve(report func(string)) error {
 	store := must(deduplicator.Open(ctx, db))
 	publisher, subscriber, err := broker.Open(s.BrokerURL, broker.Config{
 		Group: s.Prefix + "-warehouse-status", Shards: shards, Key: orderID, MessageType: marshaler.NameFromMessage,
-		Topics: map[string][]string{s.Prefix + ".unread": {}},
+		Topics: map[string][]string{s.Prefix + ".events": s.eventReaders(), s.Prefix + ".unread": {}},
 
 		WatermillClients: s.WatermillClients,
 		WatermillAMQP:    func(c *amqp.Config) { c.Consume.Qos.PrefetchCount = 100 }, // Concurrency needs more than 1.
@@ -129,6 +129,22 @@ func (s *settings) serve(report func(string)) error {
 		report(ready)
 	}()
 	return errors.Join(router.Run(ctx), subscriber.Close(), publisher.Close(), db.Close())
+}
+
+// eventReaders returns the consumer groups of the events, which handlers can publish before all of them have subscribed.
+func (s *settings) eventReaders() []string {
+	handlers := []string{"status", "carriers", "shipments", "notices", "history"}
+	for i := range viewCount {
+		handlers = append(handlers, fmt.Sprint("view", i))
+	}
+	return s.groupsOf(handlers...)
+}
+
+func (s *settings) groupsOf(handlers ...string) (groups []string) {
+	for _, handler := range handlers {
+		groups = append(groups, s.Prefix+"-warehouse-"+handler)
+	}
+	return groups
 }
 
 // protect has the guide's recipe for a handler that waits for another event. tests/meta keeps the two equal.
