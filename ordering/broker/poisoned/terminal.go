@@ -91,6 +91,7 @@ var inFlags = strings.NewReplacer(
 	"ToGroup or ToQueue (--to-group, --to-queue)", "--to-group or --to-queue",
 	"if Config.Kafka or WatermillKafka sets the mechanism, use SSL:// or PLAINTEXT://", "other mechanisms need the Go API",
 	"kgo.ProducerBatchMaxBytes in kafkashard.Config.Options above the record's uncompressed size, and ", "",
+	"lower the client's limit for this topic (kgo.ProducerBatchMaxBytesFn) to max.message.bytes", "requeue fewer at a time",
 	", or call its SubscribeInitialize", "",
 	broker.ErrUnknownTopic.Error(), "there is no such topic",
 )
