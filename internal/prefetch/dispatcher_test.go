@@ -75,8 +75,10 @@ func (s *keyedShard) ack(offset int) []int {
 }
 
 // ask sets a concurrency through the first message.
-func (s *keyedShard) ask(limit int) {
-	prefetch.PlaceOf(s.inFlight[0], false).Ask(&prefetch.Concurrency{Limit: limit, Entity: ordering.FromMetadata("entity")})
+func (s *keyedShard) ask(limit int) { askThrough(s.inFlight[0], limit) }
+
+func askThrough(msg *message.Message, limit int) {
+	prefetch.PlaceOf(msg, false).Ask(&prefetch.Concurrency{Limit: limit, Entity: ordering.FromMetadata("entity")})
 }
 
 func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
@@ -151,5 +153,92 @@ func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *test
 		require.True(t, s.hasReturned)
 		require.Error(t, s.inFlight[2].Context().Err())
 		require.Zero(t, s.PlacesInUse())
+	})
+}
+
+func TestNewMessageWaitsForTheLatestUnfinishedOneOfItsPartitionKey(t *testing.T) {
+	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
+		s.add("0", "a", "")
+		for offset := range 3 {
+			s.add(strconv.Itoa(offset+1), "a", "")
+			require.Equal(t, []int{offset}, s.started())
+			s.ack(offset)
+		}
+		require.Equal(t, []int{3}, s.started())
+		s.ack(3)
+		s.add("4", "a", "")
+		require.Equal(t, []int{4}, s.started(), "its key has no unfinished message")
+	})
+}
+
+// A graceful shutdown waits until the context of each acked message has ended.
+func TestEndedQueueDeliversItsRestAndEndsEachContextAtTheAck(t *testing.T) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
+		s.add("", "", "")
+		s.add("", "", "")
+		s.End()
+		for offset := range s.added {
+			require.Equal(t, []int{offset}, s.started())
+			require.Equal(t, []int{offset}, s.ack(offset))
+			require.Error(t, s.inFlight[offset].Context().Err())
+		}
+		require.True(t, s.hasReturned)
+	})
+}
+
+func TestConcurrencyRepeatsNoMessageThatParallelHasFinished(t *testing.T) {
+	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
+		s.add("a", "", "x")
+		s.add("b", "", "y")
+		require.ElementsMatch(t, []int{0, 1}, s.started())
+		s.ack(1)
+		s.ask(8)
+		require.Empty(t, s.started())
+		require.Equal(t, []int{0, 1}, s.ack(0))
+	})
+}
+
+// The first message is acked while the second is read. The dispatcher then reserves a place, and its select takes either
+// that place or the ack, so only every other run has the request arrive between the reservation and the start.
+func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
+	t.Parallel()
+	for run := range 24 {
+		t.Run(strconv.Itoa(run), func(t *testing.T) {
+			onKeyedShard(t, func(q *prefetch.Queue[keyed]) {
+				var first *message.Message
+				withPosition := q.Context
+				q.Parallel, q.Advanced = 2, func() { askThrough(first, 8) }
+				q.Context = func(ctx context.Context, k keyed) context.Context {
+					if k.offset == 1 && first == nil {
+						first = <-q.Messages
+						first.Ack()
+						time.Sleep(time.Millisecond)
+					}
+					return withPosition(ctx, k)
+				}
+			}, func(t *testing.T, s *keyedShard) {
+				s.add("a", "", "x")
+				s.add("b", "", "y")
+				time.Sleep(time.Second)
+				require.Equal(t, []int{1}, s.started())
+				require.Equal(t, []int{1}, s.ack(1))
+				require.Zero(t, s.PlacesInUse())
+			})
+		})
+	}
+}
+
+func TestQueueWithAnObstacleIgnoresTheConcurrencyOfAnEarlierQueue(t *testing.T) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
+		s.add("", "", "x")
+		s.started()
+		s.ask(8)
+		s.ack(0)
+
+		later := prefetch.NewQueue(s.Subscription, func(id string) *message.Message { return newNode(id, "") }, func(string) {})
+		later.Limits.Obstacle = "it has other consumers"
+		later.Add("1", "2")
+		go later.Run(t.Context(), nil)
+		require.Equal(t, []int{1}, s.started())
 	})
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
@@ -72,4 +73,13 @@ func TestTimeoutStartsAnewAfterAWait(t *testing.T) {
 			t.Errorf("the handler had %s, want %s", got, u.Timeout)
 		}
 	})
+}
+
+func TestRequeuedMessageOfAnotherModulesSubscriberIsNotPoisonedHere(t *testing.T) {
+	t.Parallel()
+	msg := message.NewMessage("1", nil)
+	msg.Metadata[envelope.PoisonedHandler] = "stock"
+	if prefetch.IsPoisonedHere(msg) {
+		t.Error("the field of an earlier delivery counts for this one")
+	}
 }
