@@ -1,6 +1,7 @@
 package plain
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"slices"
@@ -33,4 +34,27 @@ func TestNothingIsPublishedToAQueueThatMayBeMissing(t *testing.T) {
 	refusal := errors.New("access refused")
 	queue := PoisonQueue{Traits: routerbind.PublisherTraits{DropsUnrouted: true}, Create: func() error { return refusal }}
 	require.ErrorIs(t, queue.store(message.NewMessage("1", nil), "why"), refusal)
+}
+
+// downPublisher fails each publish.
+type downPublisher struct {
+	message.Publisher
+	calls int
+}
+
+func (p *downPublisher) Publish(string, ...*message.Message) error {
+	p.calls++
+	return errors.New("connection refused")
+}
+
+// Each call can take a whole timeout of the broker's client.
+func TestShutdownCallsABrokerThatIsDownOnlyOnce(t *testing.T) {
+	t.Parallel()
+	broker, msg := &downPublisher{}, message.NewMessage("1", nil)
+	ctx, shutDown := context.WithCancel(t.Context())
+	msg.SetContext(ctx)
+	shutDown()
+	queue := PoisonQueue{Topic: "poison", Publisher: broker, Create: func() error { broker.calls++; return nil }}
+	require.Error(t, queue.store(msg, "a reason that could be shortened"))
+	require.Equal(t, 1, broker.calls)
 }

@@ -1,0 +1,181 @@
+package plain_test
+
+import (
+	"encoding/json"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+)
+
+var quiet = middleware.Logger(watermill.NopLogger{})
+
+// service has one handler and no database, and runs in virtual time. It is its own poison queue.
+type service struct {
+	*testing.T
+	broker          *aheadtest.Broker
+	beforePublish   func()
+	calls, poisoned atomic.Int32
+}
+
+func onService(t *testing.T, test func(s *service)) {
+	t.Helper()
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &service{T: t, broker: aheadtest.New(1), beforePublish: func() {}}
+		s.broker.Counted = new(atomic.Int32)
+		test(s)
+	})
+}
+
+func (s *service) Publish(string, ...*message.Message) error {
+	s.beforePublish()
+	s.poisoned.Add(1)
+	return nil
+}
+
+func (s *service) Close() error { return nil }
+
+func (s *service) handling(opts ...middleware.Option) message.HandlerMiddleware {
+	handling, err := middleware.NewFailureHandling(nil, s, nil, "poison", append(opts, quiet)...)
+	require.NoError(s, err)
+	return handling
+}
+
+// onePlace makes each message an entity of its own, and runs one attempt at a time.
+func (s *service) onePlace() message.HandlerMiddleware {
+	byUUID := func(msg *message.Message) (string, error) { return msg.UUID, nil }
+	partitioning, err := middleware.NewPartitioning(byUUID, middleware.Concurrency(1), quiet)
+	require.NoError(s, err)
+	return partitioning
+}
+
+// start runs the handler, and sends it the message "1".
+func (s *service) start(handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware) (stop func()) {
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddMiddleware(middlewares...)
+	router.AddConsumerHandler("stock", "orders", s.broker, func(msg *message.Message) error {
+		s.calls.Add(1)
+		return handler(msg)
+	})
+	stop = routers.Run(s, router)
+	s.broker.Add(0, message.NewMessage("1", nil))
+	return stop
+}
+
+func failsWith(err error) message.NoPublishHandlerFunc {
+	return func(*message.Message) error { return err }
+}
+
+func hangs(msg *message.Message) error {
+	<-msg.Context().Done()
+	return msg.Context().Err()
+}
+
+func TestEarlierOfTwoDeadlinesLeavesTimeForTheDeadLetter(t *testing.T) {
+	t.Parallel()
+	for name, deadline := range map[string]struct{ ofContext, ofAck time.Duration }{
+		"context": {10 * time.Second, time.Minute}, "ack": {time.Minute, 10 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onService(t, func(s *service) {
+				s.start(hangs, watermillmw.Timeout(deadline.ofContext), s.handling(middleware.AckDeadline(deadline.ofAck)))
+				time.Sleep(9 * time.Second)
+				require.EqualValues(s, 1, s.poisoned.Load())
+			})
+		})
+	}
+}
+
+func TestMessageThatArrivesAfterItsDeadlineIsNeitherPoisonedNorCounted(t *testing.T) {
+	onService(t, func(s *service) {
+		s.start(hangs, watermillmw.Timeout(0), s.handling())
+		time.Sleep(time.Second)
+		require.Zero(s, s.calls.Load())
+		require.Zero(s, s.poisoned.Load())
+		require.Zero(s, s.broker.Counted.Load())
+	})
+}
+
+func TestPermanentErrorPoisonsAlthoughAnOutageHasUsedPartOfTheDeadline(t *testing.T) {
+	onService(t, func(s *service) {
+		s.start(func(msg *message.Message) error {
+			if s.calls.Load() == 1 {
+				return deduplicator.ErrUnavailable
+			}
+			return middleware.Permanent(hangs(msg))
+		}, s.handling(middleware.AckDeadline(10*time.Second)))
+		time.Sleep(9 * time.Second)
+		require.EqualValues(s, 1, s.poisoned.Load())
+	})
+}
+
+// The first message gives up its place for a retry. The second one then keeps it for most of the first one's time.
+func TestDeadlinePoisonsNoMessageThatHasQueuedForItsPlace(t *testing.T) {
+	onService(t, func(s *service) {
+		s.start(func(msg *message.Message) error {
+			switch s.calls.Load() {
+			case 1:
+				s.broker.Add(0, message.NewMessage("2", nil))
+				return &json.SyntaxError{}
+			case 2:
+				time.Sleep(7 * time.Second)
+			case 3:
+				return hangs(msg)
+			}
+			return nil
+		}, s.handling(middleware.AckDeadline(10*time.Second)), s.onePlace())
+		s.broker.Wait()
+		require.Zero(s, s.poisoned.Load())
+		require.EqualValues(s, 4, s.calls.Load())
+	})
+}
+
+// The plugin nacks in this way when it gives up on a call.
+func TestNackWhileTheDeadLetterIsPublishedDoesNotCount(t *testing.T) {
+	onService(t, func(s *service) {
+		arrived := make(chan *message.Message, 2)
+		note := func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) { arrived <- msg; return next(msg) }
+		}
+		s.beforePublish = sync.OnceFunc(func() { (<-arrived).Nack(); time.Sleep(time.Millisecond) })
+		s.start(failsWith(middleware.Permanent(errors.New("rejected"))), note, s.handling())
+		s.broker.Wait()
+		require.EqualValues(s, 2, s.calls.Load())
+		require.Zero(s, s.broker.Counted.Load())
+	})
+}
+
+func TestMessageWithAMissingParentGetsNoAttemptAfterTheShutdown(t *testing.T) {
+	onService(t, func(s *service) {
+		stop := s.start(failsWith(&pgconn.PgError{Code: "23503"}), s.handling(), s.onePlace())
+		synctest.Wait()
+		stop()
+		require.EqualValues(s, 1, s.calls.Load())
+		require.Zero(s, s.poisoned.Load())
+	})
+}
+
+// GoChannel can hand a context on to a later message, which must not look as if it passed the middleware twice.
+func TestMessageMayComeBackWithTheContextOfAnAttemptThatHasEnded(t *testing.T) {
+	onService(t, func(s *service) {
+		handle := s.handling()(message.PassthroughHandler)
+		outputs, err := handle(message.NewMessage("1", nil))
+		require.NoError(s, err)
+		_, err = handle(outputs[0])
+		require.NoError(s, err)
+	})
+}
