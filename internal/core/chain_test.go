@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -146,6 +147,23 @@ func TestChainedDuplicateIsDropped(t *testing.T) {
 	require.False(t, isNew)
 	r.process(b, nil)
 	r.wantEffects("a b")
+}
+
+func TestChainedCombinedClaimTellsANewMessageFromADuplicate(t *testing.T) {
+	t.Parallel()
+	if testdb.OnCitus() {
+		t.Skip("Citus has no combined claim")
+	}
+	r := newChainRig(t, time.Hour)
+	combined := core.EngineOf(r.store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
+	link := func(key string) *core.Link {
+		return core.NewLink(t.Context(), combined.Of(claimOf(key), heldstore.Waiter{Entity: "order"}, nil))
+	}
+	b, duplicate := link("b"), link("b")
+	r.process(link("a"), b)
+	r.process(b, duplicate)
+	require.False(t, must(r.chain.Process(duplicate, nil, writeEffect))(t))
+	r.wantEffects("a b+")
 }
 
 func TestChainedOpeningIsRolledBackAfterAFailedCommit(t *testing.T) {

@@ -1,18 +1,25 @@
 package core_test
 
 import (
+	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -295,4 +302,190 @@ func TestOutcomeIsUnknownWhileTheDatabaseIsAway(t *testing.T) {
 			t.Errorf("the next attempt: new %v, error %v, want a copy", isNew, err)
 		}
 	})
+}
+
+// These are parts of the statements that claim a key and that read a recorded one.
+const claimsKey, readsKey = "(processed_at, consumer_name, message_key, fingerprint)", "SELECT fingerprint"
+
+// faultyStore is a store that calls a function before one of its statements, and counts its commits.
+type faultyStore struct {
+	core.Engine
+	statement string
+	fault     func(context.Context) error // It is called once. Its error takes the place of the statement.
+	commits   int
+}
+
+func openFaulty(t *testing.T, database *testdb.Database) *faultyStore {
+	t.Helper()
+	s := &faultyStore{}
+	s.Engine = core.EngineOf(open(t, testdb.Hook(t, database.Open(t), func(ctx context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.Commit {
+			s.commits++
+		}
+		if !e.InTx || e.Step != sqlhook.Statement || s.fault == nil || !strings.Contains(e.Query, s.statement) {
+			return nil
+		}
+		defer func() { s.fault = nil }()
+		return s.fault(ctx)
+	})))
+	return s
+}
+
+func TestFailedClaimIsRepeatedOrBlamedOnItsCause(t *testing.T) {
+	t.Parallel()
+	if testdb.OnCitus() {
+		t.Skip("Citus has no combined claim")
+	}
+	database := testdb.Create(t, testdb.PGX)
+	synctest.Test(t, func(t *testing.T) {
+		store := openFaulty(t, database)
+		combined := store.NewCombinedClaim(core.ClaimParts{Guard: "never sent", HoldCheck: true})
+		state := func(code string) func(context.Context) error {
+			return func(context.Context) error { return &pgconn.PgError{Code: code} }
+		}
+		waits := func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
+		isCut := func(ctx context.Context) error { <-ctx.Done(); return errors.New("interrupted") }
+		guard := []any{1}
+		for name, test := range map[string]struct {
+			fault     func(context.Context) error
+			guardArgs []any
+			timeout   time.Duration
+			want      error // It is nil if the claim is repeated.
+		}{
+			"deadlock":                 {fault: state("40P01")},
+			"lock timeout":             {fault: state("55P03"), want: core.ErrUnavailable},
+			"bad character":            {fault: state("22021"), want: core.ErrUnstorable},
+			"constraint":               {fault: state("23514"), want: core.ErrUnavailable},
+			"constraint with a guard":  {fault: state("23514"), guardArgs: guard},
+			"full disk with a guard":   {fault: state("53100"), guardArgs: guard, want: core.ErrUnavailable},
+			"long wait":                {fault: waits, want: core.ErrUnavailable},
+			"long wait with a guard":   {fault: waits, guardArgs: guard},
+			"deadline":                 {fault: waits, timeout: time.Second, want: context.DeadlineExceeded},
+			"deadline, driver's error": {fault: isCut, timeout: time.Second, want: context.DeadlineExceeded},
+		} {
+			store.statement, store.fault = claimsKey, test.fault
+			ctx, cancel := context.WithTimeout(t.Context(), cmp.Or(test.timeout, time.Minute))
+			isNew, err := store.Process(ctx, combined.Of(claimOf(name), heldstore.Waiter{}, test.guardArgs), nothing)
+			cancel()
+			require.Nil(t, store.fault, name)
+			require.ErrorIs(t, err, test.want, name)
+			require.Equal(t, errors.Is(test.want, core.ErrUnavailable), errors.Is(err, core.ErrUnavailable), name)
+			require.Equal(t, test.want == nil, isNew, name)
+		}
+	})
+}
+
+func TestPipelinedClaimThatKeepsWaitingIsRepeatedOnceAndThenUnavailable(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	synctest.Test(t, func(t *testing.T) {
+		waits := 0
+		store := open(t, testdb.Hook(t, database.Open(t), func(ctx context.Context, e sqlhook.Event) error {
+			if !e.InTx || !strings.Contains(e.Query, claimsKey) {
+				return nil
+			}
+			waits++
+			<-ctx.Done()
+			return ctx.Err()
+		}))
+		core.AssumePipelines(store)
+		_, err := store.Process(t.Context(), claimOf("a"), nothing)
+		require.ErrorIs(t, err, core.ErrUnavailable)
+		require.Equal(t, 2, waits)
+	})
+}
+
+func TestFailedClaimOnSQLiteIsAnOutage(t *testing.T) {
+	t.Parallel()
+	store := openFaulty(t, testdb.Create(t, testdb.SQLite))
+	store.statement, store.fault = claimsKey, func(context.Context) error { return errors.New("disk I/O error") }
+	_, err := store.Process(t.Context(), claimOf("a"), nothing)
+	require.ErrorIs(t, err, core.ErrUnavailable)
+}
+
+// DropHeld releases a key in this way, and its message has then had no effect.
+func TestKeyThatIsDeletedAfterItHasRefusedAClaimDropsNoMessage(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	store, other := openFaulty(t, database), database.Open(t)
+	must(store.Process(t.Context(), claimOf("a"), nothing))(t)
+	store.statement, store.fault = readsKey, func(ctx context.Context) error {
+		_, err := other.ExecContext(ctx, "DELETE FROM processed_messages")
+		return err
+	}
+	_, err := store.Process(t.Context(), claimOf("a"), nothing)
+	require.ErrorIs(t, err, core.ErrUnavailable)
+}
+
+// The commit is what waits for the standby. A function of the test's schema makes the server seem to have one.
+func TestDuplicateCommitsUnderASynchronousStandbyAndIsNoLongerHeld(t *testing.T) {
+	t.Parallel()
+	if testdb.OnCitus() {
+		t.Skip("the workers of Citus do not follow the search path")
+	}
+	database := testdb.Create(t, testdb.PGX)
+	db := database.Open(t)
+	exec(t, db, `CREATE FUNCTION current_setting(text) RETURNS text STABLE LANGUAGE sql AS
+		$$SELECT CASE $1 WHEN 'synchronous_standby_names' THEN 'standby' ELSE pg_catalog.current_setting($1) END$$`)
+	store := openFaulty(t, database.With(t, "search_path", database.Name+",pg_catalog"))
+	must(store.Process(t.Context(), claimOf("a"), nothing))(t)
+	held := heldClaim(t, store.Store, "unreadable")
+	held.Key = "a"
+	for _, duplicate := range []core.Claim{claimOf("a"), held} {
+		store.commits = 0
+		require.False(t, must(store.Process(t.Context(), duplicate, nothing))(t))
+		require.Equal(t, 1, store.commits)
+	}
+	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM held_messages")
+}
+
+func TestHeldMessageTakesItsKeyFromADuplicateThatWaitsBehindIt(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	store := open(t, db)
+	first := heldClaim(t, store, "unreadable")
+	duplicate := heldstore.Message{Entity: first.Held.Entity, Reason: heldstore.Behind, Message: first.Held.Message}
+	noError(t, core.EngineOf(store).HoldMessage(t.Context(), claimOf("a"), duplicate, 0))
+
+	first.Key = "a"
+	require.True(t, must(store.Process(t.Context(), first, nothing))(t), "both were dropped")
+	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM held_messages")
+}
+
+func TestAliasIsADuplicateOnlyIfItWasRecordedWithTheSameContent(t *testing.T) {
+	t.Parallel()
+	store := openFaulty(t, testdb.Create(t, testdb.SQLite))
+	claimAlias := func(key, content string) (isDuplicate bool, err error) {
+		_, err = store.Process(t.Context(), claimOf(key), func(ctx context.Context, tx *core.Tx) (err error) {
+			store.statement = claimsKey
+			isDuplicate, err = tx.ClaimAlias(ctx, core.Claim{Handler: "stock", Key: "alias", Fingerprint: []byte(content)})
+			return err
+		})
+		return isDuplicate, err
+	}
+	refusal := errors.New("refused")
+	store.statement, store.fault = "none before the alias", func(context.Context) error { return refusal }
+	_, err := claimAlias("a", "order")
+	require.ErrorIs(t, err, refusal, "the message must not commit without its alias")
+
+	require.False(t, must(claimAlias("a", "order"))(t))
+	require.True(t, must(claimAlias("b", "order"))(t))
+	require.False(t, must(claimAlias("c", "refund"))(t))
+}
+
+func TestImportedKeyKeepsItsMeaning(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	store := open(t, db)
+
+	claim, sum := claimOf("done"), sha256.Sum256([]byte("order"))
+	claim.Fingerprint = sum[:]
+	must(store.Process(t.Context(), claim, nothing))(t)
+	claim.Fingerprint = sum[:16]
+	require.False(t, must(store.Process(t.Context(), claim, nothing))(t), "the longer fingerprint is of the same content")
+
+	claim = heldClaim(t, store, "held")
+	claim.Held.Key = legacy.UnknownKey
+	exec(t, db, "UPDATE held_messages SET message_key = ?", legacy.UnknownKey)
+	require.True(t, must(store.Process(t.Context(), claim, nothing))(t), "a held message is no duplicate of itself")
 }

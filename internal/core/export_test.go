@@ -15,3 +15,6 @@ func ExpireRefusals(s *Store) {
 
 // DatabaseTime returns the store's estimate of the database's time.
 func DatabaseTime(s *Store) time.Time { return s.now() }
+
+// AssumePipelines makes the store treat a driver with a hook as that of pgxstore, which sends BEGIN with the claim.
+func AssumePipelines(s *Store) { s.pipelines = true }
