@@ -1,6 +1,7 @@
 package ordering_test
 
 import (
+	"context"
 	"database/sql"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -139,4 +141,33 @@ func verdict(err error) string {
 		return "invalid"
 	}
 	return fmt.Sprint(err)
+}
+
+// An invalid version is poisoned at once, whereas the function's own error may pass.
+func TestRejectStaleIgnoresTheVersionThatComesWithAnError(t *testing.T) {
+	t.Parallel()
+	guard := ordering.RejectStale(
+		func(*message.Message) (string, error) { return "a", nil },
+		func(*message.Message) (int64, error) { return -1, deduplicator.ErrUnavailable })
+	if err := guard.Admit(t.Context(), nil, "stock", message.NewMessage("1", nil)); !errors.Is(err, deduplicator.ErrUnavailable) {
+		t.Errorf("error %v, want that of the version function", err)
+	}
+}
+
+// The other tests usually run on MariaDB, which accepts that clause.
+func TestRejectStaleSendsNoReturningClauseToMySQL(t *testing.T) {
+	t.Parallel()
+	db := testdb.Hook(t, testdb.Open(t, testdb.MySQL), func(_ context.Context, e sqlhook.Event) error {
+		if strings.Contains(e.Query, "RETURNING") {
+			return errors.New("MySQL has no RETURNING")
+		}
+		return nil
+	})
+	guard := ordering.RejectStale(ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number"))
+	testdb.NoError(t, guard.Prepare(t.Context(), testdb.Must(deduplicator.Open(t.Context(), db))(t).Database()))
+	msg := message.NewMessage("1", nil)
+	msg.Metadata = message.Metadata{"entity": "a", "number": "1"}
+	if verdicts := judgeTogether(t, db, guard, "stock", 1, []*message.Message{msg}); verdicts[0] != "ok" {
+		t.Errorf("the first event is %s", verdicts[0])
+	}
 }
