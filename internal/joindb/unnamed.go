@@ -7,6 +7,8 @@ import (
 	"hash/maphash"
 	"sync"
 	"sync/atomic"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // maxChecked bounds the queries that [unnamedMode] remembers. One that it has forgotten is only checked again.
@@ -25,11 +27,17 @@ type unnamedMode struct {
 
 // detect observes how pgx sends text, since a wrapper can hide its configuration. An untyped parameter arrives in hexadecimal.
 func (m *unnamedMode) detect(ctx context.Context, conn *sql.Conn) {
-	const query = "SELECT $1::text = 'typed' AND " +
-		"NOT EXISTS (SELECT 1 FROM pg_prepared_statements WHERE statement = current_query()) AS joindb_mode"
-	var isUnnamed bool
-	if m.detected.Load() == nil && conn.QueryRowContext(ctx, query, []byte("typed")).Scan(&isUnnamed) == nil {
-		m.detected.Store(&isUnnamed)
+	const (
+		askTyped = "SELECT $1::text = 'typed' AS joindb_mode"
+		askNamed = "SELECT EXISTS (SELECT 1 FROM pg_prepared_statements WHERE statement = current_query()) AS joindb_mode"
+	)
+	var isTyped, isNamed bool
+	if m.detected.Load() != nil || conn.QueryRowContext(ctx, askTyped, []byte("typed")).Scan(&isTyped) != nil {
+		return
+	}
+	// If the server lacks that view, the mode counts as unnamed: a unique text is correct in the default mode too.
+	if err := conn.QueryRowContext(ctx, askNamed).Scan(&isNamed); err == nil || sqldb.Answered(err) && ctx.Err() == nil {
+		m.detected.Store(new(isTyped && !isNamed))
 	}
 }
 

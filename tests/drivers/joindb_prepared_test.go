@@ -100,8 +100,7 @@ func (j joinedStore) waysToPrepare(query string, use useStatement) map[string]fu
 		},
 	}
 	for name, work := range map[string]func(context.Context, *sql.Tx) error{
-		"Tx":            func(ctx context.Context, tx *sql.Tx) error { return withPrepared(ctx, tx, query, use) },
-		"DB in RunInTx": func(ctx context.Context, _ *sql.Tx) error { return withPrepared(ctx, j.db, query, use) },
+		"Tx": func(ctx context.Context, tx *sql.Tx) error { return withPrepared(ctx, tx, query, use) },
 		"Tx.Stmt": func(ctx context.Context, tx *sql.Tx) error {
 			return withPrepared(ctx, j.db, query, func(ctx context.Context, statement *sql.Stmt) error {
 				return use(ctx, tx.StmtContext(ctx, statement))
@@ -116,9 +115,8 @@ func (j joinedStore) waysToPrepare(query string, use useStatement) map[string]fu
 }
 
 // behindPgBouncer returns a pool whose connections change their session between any two transactions.
-func behindPgBouncer(t *testing.T) *sql.DB {
-	database := testdb.Create(t, testdb.PGX).ThroughPgBouncer(t, "server_round_robin = 1")
-	pool := database.With(t, "default_query_exec_mode", "cache_describe").Open(t)
+func behindPgBouncer(t *testing.T, database *testdb.Database, mode string) *sql.DB {
+	pool := database.ThroughPgBouncer(t, "server_round_robin = 1").With(t, "default_query_exec_mode", mode).Open(t)
 	for range 3 {
 		tx := testdb.Must(pool.Begin())(t)
 		defer func() { require.NoError(t, tx.Rollback()) }()
@@ -134,7 +132,7 @@ func onCachesOfPgx(t *testing.T, test func(t *testing.T, j joinedStore)) {
 		"cache_describe": func(t *testing.T) *sql.DB {
 			return testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t)
 		},
-		"PgBouncer": behindPgBouncer,
+		"PgBouncer": func(t *testing.T) *sql.DB { return behindPgBouncer(t, testdb.Create(t, testdb.PGX), "cache_describe") },
 		"pgxpool": func(t *testing.T) *sql.DB {
 			pool := testdb.Must(pgxpool.New(t.Context(), testdb.Create(t, testdb.PGX).DSN))(t)
 			t.Cleanup(pool.Close)
@@ -225,7 +223,8 @@ func TestPreparedStatementsServeGoroutinesBesideCancelledOnes(t *testing.T) {
 // The long form has more queries than the handle remembers.
 func TestManyStatementsThatArePreparedOnceWorkBehindPgBouncer(t *testing.T) {
 	t.Parallel()
-	db, statements := joinStore(t, behindPgBouncer(t)).db, make([]*sql.Stmt, 200)
+	db := joinStore(t, behindPgBouncer(t, testdb.Create(t, testdb.PGX), "cache_describe")).db
+	statements := make([]*sql.Stmt, 200)
 	if need.Long() {
 		statements = make([]*sql.Stmt, 17_000)
 	}
@@ -237,6 +236,45 @@ func TestManyStatementsThatArePreparedOnceWorkBehindPgBouncer(t *testing.T) {
 		require.NoError(t, errors.Join(statement.QueryRow(1).Scan(&sum), statement.Close()))
 		require.Equal(t, 1+i, sum)
 	}
+}
+
+func TestStatementThatJoinsRunInTxGoesAsText(t *testing.T) {
+	t.Parallel()
+	j := joinStore(t, behindPgBouncer(t, testdb.Create(t, testdb.PGX), "exec"))
+	shared := testdb.Must(j.db.Prepare("SELECT $1::int"))(t) // Its name stays in one of the sessions.
+	for range 6 {
+		assert.NoError(t, j.inTx(t.Context(), func(ctx context.Context, _ *sql.Tx) error {
+			return errors.Join(executing(1)(ctx, shared), withPrepared(ctx, j.db, "SELECT @n::int", executing(pgx.NamedArgs{"n": 1})))
+		}))
+	}
+	require.NoError(t, shared.Close())
+}
+
+func TestPrepareWorksBehindPgBouncerIfTheServerListsNoStatements(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	testdb.Exec(t, database.Open(t), "CREATE TABLE pg_prepared_statements ()")
+	database.Name += ", pg_catalog" // With this search path, the table hides the view.
+	db := joinStore(t, behindPgBouncer(t, database, "cache_describe")).db
+	for range 6 {
+		require.NoError(t, withPrepared(t.Context(), db, "SELECT $1::int", executing(1)))
+	}
+}
+
+// While rows are open, pgx cannot remove a named statement from the server.
+func TestStatementThatIsClosedBeforeItsRowsDoesNotStayOnTheServer(t *testing.T) {
+	t.Parallel()
+	const query = "SELECT $1::int"
+	j := joinStore(t, testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t))
+	require.NoError(t, withPrepared(t.Context(), j.db, query, executing(1)))
+	var left int
+	require.NoError(t, j.inTx(t.Context(), func(_ context.Context, tx *sql.Tx) error {
+		statement := testdb.Must(tx.Prepare(query))(t)
+		row := statement.QueryRow(1)
+		_ = statement.Close()
+		return errors.Join(row.Scan(new(int)), tx.QueryRow("SELECT COUNT(*) FROM pg_prepared_statements").Scan(&left))
+	}))
+	assert.Zero(t, left)
 }
 
 // queryHook is called when pgx is about to run a query.
