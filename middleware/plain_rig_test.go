@@ -125,6 +125,15 @@ func (r *plainRig) warnings(text string) (n int) {
 	return n
 }
 
+// stopInTurn is for several handlers in virtual time. In a Router's Close, the first to end would wait for a mutex, which
+// stops the clock for the others.
+func stopInTurn(handlers []*message.Handler) {
+	for _, handler := range handlers {
+		handler.Stop()
+		<-handler.Stopped()
+	}
+}
+
 type resultKey struct{}
 
 func reportResult(next message.HandlerFunc) message.HandlerFunc {

@@ -90,19 +90,21 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 				r.open(r.db, deduplicator.MaxTransactions(1))
 				protect(byID)
 				end := time.Now().Add(12 * time.Second)
+				var handlers []*message.Handler
 				for i := range 16 {
 					broker := aheadtest.New(1)
 					broker.Timeout = 5 * time.Second
-					broker.Add(0, event("a"), event("b"))
-					r.router.AddConsumerHandler(fmt.Sprint(i, "-handler"), "orders", broker, func(msg *message.Message) error {
+					time.AfterFunc(time.Second, func() { broker.Add(0, event("a"), event("b")) }) // when all have started
+					handle := func(msg *message.Message) error {
 						async.Pause(msg.Context(), min(c.duration, time.Until(end)))
 						return msg.Context().Err()
-					})
+					}
+					handlers = append(handlers, r.router.AddConsumerHandler(fmt.Sprint(i, "-handler"), "orders", broker, handle))
 				}
 				r.run(r.router)
 				time.Sleep(time.Until(end) - time.Millisecond)
 				wantEqual(r, c.warnings, r.warnings("because they queue"))
-				time.Sleep(5 * time.Second) // Virtual time stops if a Router closes while its handlers run.
+				stopInTurn(handlers)
 			})
 		})
 	}
