@@ -1,0 +1,24 @@
+package broker
+
+import (
+	"testing"
+
+	"github.com/IBM/sarama"
+	"github.com/stretchr/testify/require"
+)
+
+// Kafka passes over a strategy that a member offers twice.
+func TestFurtherStrategiesAreOfferedOnlyBesideTheDefault(t *testing.T) {
+	offered := func(adjust func(*sarama.Config)) (names []string) {
+		backend, err := newBackend("kafka://localhost", Config{WatermillClients: true, WatermillKafka: adjust})
+		require.NoError(t, err)
+		for _, strategy := range backend.(watermillKafka).settings.Consumer.Group.Rebalance.GroupStrategies {
+			names = append(names, strategy.Name())
+		}
+		return names
+	}
+	require.Equal(t, []string{"range", "roundrobin", "sticky"}, offered(nil))
+	require.Equal(t, []string{"roundrobin"}, offered(func(c *sarama.Config) {
+		c.Consumer.Group.Rebalance.GroupStrategies[0] = sarama.NewBalanceStrategyRoundRobin()
+	}))
+}
