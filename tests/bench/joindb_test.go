@@ -55,8 +55,9 @@ type lookUp func(ctx context.Context, id int) *sql.Row
 
 func (q pointQueries) compare(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
-	pool := q.openPool(b)
-	handle := middleware.JoinDB(pool)
+	database := testdb.Create(b, q.driver)
+	// On a shared pool, pgx would reuse the other side's prepared statement, and hide what preparing costs.
+	pool, handle := q.openPool(b, database), middleware.JoinDB(q.openPool(b, database))
 	b.Cleanup(func() { testdb.NoError(b, handle.Close()) })
 	testdb.Exec(b, pool, "CREATE TABLE stock (id bigint PRIMARY KEY, sold bigint NOT NULL)")
 	testdb.Exec(b, pool, "INSERT INTO stock SELECT i, 0 FROM "+testdb.Numbers(workload.Entities))
@@ -69,9 +70,10 @@ func (q pointQueries) compare(b *testing.B) {
 	compareRates(b, roundsOr(b, mainRounds), contender{"pool", "", rate(pool)}, contender{"handle", "pool", rate(handle)})
 }
 
-func (q pointQueries) openPool(b *testing.B) (pool *sql.DB) {
-	if database := testdb.Create(b, q.driver); q.driver == testdb.PGX {
+func (q pointQueries) openPool(b *testing.B, database *testdb.Database) (pool *sql.DB) {
+	if q.driver == testdb.PGX {
 		pool = pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(database.DSN))(b))
+		b.Cleanup(func() { testdb.NoError(b, pool.Close()) })
 	} else {
 		pool = database.Open(b)
 	}
