@@ -30,6 +30,7 @@ var pages = map[string]map[string]string{
 	"README.md":                  readmeSections,
 	base + ".md":                 sections,
 	"docs/plugin/performance.md": pluginSections,
+	"docs/operations/scaling.md": scalingSections,
 	regressionPage:               regressionSections,
 }
 

@@ -60,6 +60,13 @@ func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {
 	require.Equal(t, "2.20 (1.80 to 2.50); 6.00; not measured", r.expand("{A range-groups}; {A range-batch}; {A range-other}"))
 }
 
+func TestImpreciseRatioNeverStandsWithoutItsInterval(t *testing.T) {
+	r, err := parse("BenchmarkA-2 1 0.8 x-a 0.76 low-a 0.84 high-a 0.8 x-b 0.7 low-b 0.81 high-b 0.8 x-c 0.79 low-c 0.9 high-c")
+	require.NoError(t, err)
+	require.Equal(t, "0.80; 0.80 (0.70 to 0.81); 0.80 (0.79 to 0.90); not measured",
+		r.expand("{A brief-a}; {A brief-b}; {A brief-c}; {A brief-d}"))
+}
+
 func TestCountsAndFiguresThatRoundToTenHaveNoDecimals(t *testing.T) {
 	r, err := parse("BenchmarkA-2 1 9.998 with/s 9.99 without/s 0 deadlocks")
 	require.NoError(t, err)

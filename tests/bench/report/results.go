@@ -88,9 +88,13 @@ func (r results) value(benchmark, unit string) (float64, bool) {
 	return value, err == nil
 }
 
+// counts are the units that have no decimals.
+var counts = []string{"deadlocks", "round-trips"}
+
 var placeholder = regexp.MustCompile(`\{\S+ \S+\}`)
 
-// expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with its interval.
+// expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with its interval, and
+// brief-NAME omits an interval that is within [precision].
 // A tilde becomes a backquote, which a raw string cannot contain.
 func (r results) expand(template string) string {
 	expanded := placeholder.ReplaceAllStringFunc(template, func(match string) string {
@@ -98,11 +102,14 @@ func (r results) expand(template string) string {
 		if name, ok := strings.CutPrefix(unit, "range-"); ok {
 			return r.ratioWithRange(benchmark, name)
 		}
+		if name, ok := strings.CutPrefix(unit, "brief-"); ok {
+			return r.briefRatio(benchmark, name)
+		}
 		if limit, ok := r.value(benchmark, "over-"+unit); ok {
 			return "over " + format(limit)
 		}
 		if value, ok := r.value(benchmark, unit); ok {
-			if unit == "deadlocks" { // A count has no decimals.
+			if slices.Contains(counts, unit) {
 				return formatWhole(value)
 			}
 			return format(value)
@@ -123,6 +130,19 @@ func (r results) ratioWithRange(benchmark, name string) string {
 		return format(median)
 	}
 	return fmt.Sprintf("%s (%s to %s)", format(median), format(low), format(high))
+}
+
+// precision is how far both ends of a ratio's interval may be from it, if the ratio is to stand alone.
+const precision = 0.05
+
+func (r results) briefRatio(benchmark, name string) string {
+	median, measured := r.value(benchmark, "x-"+name)
+	low, _ := r.value(benchmark, "low-"+name)
+	high, _ := r.value(benchmark, "high-"+name)
+	if measured && max(median-low, high-median) <= precision {
+		return format(median)
+	}
+	return r.ratioWithRange(benchmark, name)
 }
 
 func format(value float64) string {
