@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -74,6 +75,9 @@ func TestManyInstancesOpenAtOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		const instances = 10
+		if database.Driver == testdb.SQLite { // The instances also race to create the file.
+			testdb.NoError(t, os.Remove(database.Name))
+		}
 		errs := make(chan error, instances)
 		for range instances {
 			db := database.Open(t)

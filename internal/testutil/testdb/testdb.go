@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
+	"errors"
 	"fmt"
 	"net/url"
 	"os"
@@ -149,8 +150,18 @@ func Create(t testing.TB, d Driver) *Database {
 		need.Selected(t, "sqlite")
 		database.Name = filepath.Join(t.TempDir(), "test.db")
 		database.DSN = SQLiteDSN(database.Name, 200*time.Millisecond)
+		createSQLiteFile(t, database.Name)
 	}
 	return database
+}
+
+// createSQLiteFile makes an empty database that already uses a write-ahead log. If several connections switch a file to
+// that mode at once, SQLite refuses some of them without waiting for their busy timeout.
+func createSQLiteFile(t testing.TB, path string) {
+	t.Helper()
+	db := Must(sql.Open(SQLite.driver, "file:"+path+"?_pragma=synchronous(OFF)"))(t)
+	_, err := db.Exec("PRAGMA journal_mode = WAL")
+	NoError(t, errors.Join(err, db.Close()))
 }
 
 // Through returns the database as it is reached through a TCP proxy, which proxy

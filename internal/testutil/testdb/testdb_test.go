@@ -2,6 +2,7 @@ package testdb_test
 
 import (
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -32,5 +33,22 @@ func TestNumbers(t *testing.T) {
 				t.Errorf("%s: %d rows, %d different, from %d to %d, want 1 to %d; error %v", d.Name, rows, distinct, lowest, highest, n, err)
 			}
 		}
+	}
+}
+
+func TestNewSQLiteDatabaseAcceptsItsFirstConnectionsAtOnce(t *testing.T) {
+	t.Parallel()
+	for range 50 {
+		db := testdb.Open(t, testdb.SQLite)
+		var callers sync.WaitGroup
+		for range testdb.PoolSize {
+			callers.Go(func() {
+				if err := db.PingContext(t.Context()); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		callers.Wait()
+		testdb.NoError(t, db.Close())
 	}
 }
