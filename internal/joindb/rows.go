@@ -55,12 +55,15 @@ type stream struct {
 	columns
 	pointers []any
 	row      []driver.Value // From Go 1.27 on, the driver keeps the current row.
+
+	isClosed   bool
+	closeLater []*stmt // Their callers have closed them while the rows were open.
 }
 
-func streamRows(rows *sql.Rows) (driver.Rows, error) {
-	s := &stream{}
-	s.start(rows)
-	return s, nil
+func (c *conn) streamRows(rows *sql.Rows) (driver.Rows, error) {
+	c.stream = &stream{}
+	c.stream.start(rows)
+	return c.stream, nil
 }
 
 // start begins a result set.
@@ -69,7 +72,14 @@ func (s *stream) start(rows *sql.Rows) {
 	s.columns, s.pointers, s.row = columns{names: names, rows: rows}, make([]any, 0, len(names)), nil
 }
 
-func (s *stream) Close() error { return s.rows.Close() }
+func (s *stream) Close() error {
+	err := s.rows.Close()
+	s.isClosed = true
+	for _, statement := range s.closeLater {
+		_ = statement.Close() // The session's next statement reports any fault.
+	}
+	return err
+}
 
 func (s *stream) Next(values []driver.Value) (err error) {
 	s.types = nil // On SQLite they depend on the row.

@@ -263,18 +263,32 @@ func TestPrepareWorksBehindPgBouncerIfTheServerListsNoStatements(t *testing.T) {
 
 // While rows are open, pgx cannot remove a named statement from the server.
 func TestStatementThatIsClosedBeforeItsRowsDoesNotStayOnTheServer(t *testing.T) {
-	t.Parallel()
-	const query = "SELECT $1::int"
-	j := joinStore(t, testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t))
-	require.NoError(t, withPrepared(t.Context(), j.db, query, executing(1)))
-	var left int
-	require.NoError(t, j.inTx(t.Context(), func(_ context.Context, tx *sql.Tx) error {
-		statement := testdb.Must(tx.Prepare(query))(t)
-		row := statement.QueryRow(1)
-		_ = statement.Close()
-		return errors.Join(row.Scan(new(int)), tx.QueryRow("SELECT COUNT(*) FROM pg_prepared_statements").Scan(&left))
-	}))
-	assert.Zero(t, left)
+	const (
+		query     = "SELECT $1::int"
+		countLeft = "SELECT COUNT(*) FROM pg_prepared_statements WHERE statement = $1"
+	)
+	type session interface {
+		preparer
+		QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+	}
+	onCachesOfPgx(t, func(t *testing.T, j joinedStore) {
+		require.NoError(t, withPrepared(t.Context(), j.db, query, executing(1)))
+		closeEarly := func(ctx context.Context, on session) error {
+			read, other := testdb.Must(on.PrepareContext(ctx, query))(t), testdb.Must(on.PrepareContext(ctx, query))(t)
+			row := read.QueryRowContext(ctx, 7)
+			var value, left int
+			err := errors.Join(read.Close(), other.Close(), row.Scan(&value), on.QueryRowContext(ctx, countLeft, query).Scan(&left))
+			assert.Equal(t, 7, value)
+			assert.Zero(t, left)
+			return err
+		}
+		transaction := func(ctx context.Context) error {
+			return j.inTx(ctx, func(ctx context.Context, tx *sql.Tx) error { return closeEarly(ctx, tx) })
+		}
+		assert.NoError(t, transaction(t.Context()), "Tx")
+		assert.NoError(t, j.handle(t.Context(), transaction), "Tx in a handler")
+		assert.NoError(t, j.onConn(t.Context(), func(conn *sql.Conn) error { return closeEarly(t.Context(), conn) }), "Conn")
+	})
 }
 
 // queryHook is called when pgx is about to run a query.
