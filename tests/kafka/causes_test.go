@@ -3,6 +3,7 @@ package kafka_test
 import (
 	"crypto/rand"
 	"errors"
+	"log/slog"
 	"net"
 	"strconv"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -105,4 +107,17 @@ func TestUnreachableAdvertisedAddressIsNamedAsACause(t *testing.T) {
 		_, _, err = broker.Open("kafka://"+seed, config, nil)
 		require.ErrorContains(t, err, "advertised.listeners")
 	})
+}
+
+func TestInstanceThatCannotJoinItsGroupBlamesNoKilledInstance(t *testing.T) {
+	t.Parallel()
+	config, log := config(t), &lines{}
+	config.Options = append(config.Options, kgo.SessionTimeout(24*time.Hour)) // above the brokers' limit
+	logger := watermill.NewSlogLogger(slog.New(slog.NewTextHandler(log, nil)))
+	_, err := brokers.Open(kafkashard.NewSubscriber(config, logger))(t).Subscribe(t.Context(), unique("topic"))
+	require.NoError(t, err)
+
+	require.Eventually(t, func() bool { return log.count("waits for partitions") > 0 }, patience, 50*time.Millisecond)
+	require.Zero(t, log.count("killed"))
+	require.Equal(t, 1, log.count(`cause="INVALID_SESSION_TIMEOUT`))
 }
