@@ -35,20 +35,10 @@ func stackWithin(function string) (_ stack, isWithin bool) {
 	return addresses, false
 }
 
-// userFrames leaves out the frames of database/sql and of this library.
-func (s stack) userFrames() (found []runtime.Frame) {
-	isLeftOut := func(function string) bool {
-		return slices.ContainsFunc([]string{"database/sql.", module + "internal/", module + "middleware."},
-			func(prefix string) bool { return strings.HasPrefix(function, prefix) })
-	}
-	frames := runtime.CallersFrames(s)
-	for more := len(s) > 0; more; {
-		var frame runtime.Frame
-		if frame, more = frames.Next(); !isLeftOut(frame.Function) {
-			found = append(found, frame)
-		}
-	}
-	return found
+// isLeftOut reports whether frame is that of database/sql or of this library.
+func isLeftOut(frame runtime.Frame) bool {
+	return slices.ContainsFunc([]string{"database/sql.", module + "internal/", module + "middleware."},
+		func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
 }
 
 // isInStatement reports whether the caller is a driver's hook for a savepoint's statement, which a rollback waits for.
@@ -66,7 +56,11 @@ func isOwn(frame runtime.Frame) bool {
 func (s stack) place() string {
 	const maxLines = 12
 	var own, all []string
-	for _, frame := range s.userFrames() {
+	for frames, more := runtime.CallersFrames(s), len(s) > 0; more; {
+		var frame runtime.Frame
+		if frame, more = frames.Next(); isLeftOut(frame) {
+			continue
+		}
 		line := fmt.Sprint(path.Base(frame.File), ":", frame.Line)
 		all = append(all, line)
 		if isOwn(frame) {
