@@ -21,4 +21,10 @@ func TestFurtherStrategiesAreOfferedOnlyBesideTheDefault(t *testing.T) {
 	require.Equal(t, []string{"roundrobin"}, offered(func(c *sarama.Config) {
 		c.Consumer.Group.Rebalance.GroupStrategies[0] = sarama.NewBalanceStrategyRoundRobin()
 	}))
+	require.Equal(t, []string{"range"}, offered(func(c *sarama.Config) {
+		c.Consumer.Group.Rebalance.GroupStrategies = []sarama.BalanceStrategy{sarama.NewBalanceStrategyRange()}
+	}))
+	require.Equal(t, []string{"range", "roundrobin"}, offered(func(c *sarama.Config) {
+		c.Consumer.Group.Member.UserData = []byte("zone-a")
+	}))
 }
