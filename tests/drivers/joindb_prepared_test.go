@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/multitracer"
@@ -291,6 +292,30 @@ func TestStatementThatIsClosedBeforeItsRowsDoesNotStayOnTheServer(t *testing.T) 
 	})
 }
 
+// Tx.Stmt takes no context, and the handle prepares the statement in that call.
+func TestStatementThatWaitsForATableEndsWithItsTransaction(t *testing.T) {
+	t.Parallel()
+	j := joinStore(t, testdb.Open(t, testdb.PGX))
+	testdb.Exec(t, j.db, "CREATE TABLE prices (price integer)")
+	shared := testdb.Must(j.db.Prepare(insertPrice))(t)
+	limit, unlock := context.WithTimeout(t.Context(), time.Minute)
+	defer unlock()
+	testdb.Must(testdb.Must(j.db.BeginTx(limit, nil))(t).Exec("LOCK TABLE prices"))(t)
+	insert := func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+		defer cancel()
+		tx, err := j.db.BeginTx(ctx, nil)
+		if err != nil {
+			return err
+		}
+		return errors.Join(executing(1)(ctx, tx.Stmt(shared)), tx.Rollback())
+	}
+
+	assert.Error(t, insert(t.Context()))
+	assert.Error(t, j.handle(t.Context(), insert))
+	assert.NoError(t, limit.Err(), "a statement has waited until the table was unlocked")
+}
+
 // queryHook is called when pgx is about to run a query.
 type queryHook struct {
 	multitracer.Tracer
@@ -312,28 +337,60 @@ func (c countingConn) Write(data []byte) (int, error) {
 	return c.Conn.Write(data)
 }
 
-// The connection is back in its pgxpool when the statement returns, and may have another user.
-func TestNothingIsSentAfterPgxHasRefusedACancelledStatement(t *testing.T) {
-	t.Parallel()
-	const query = "SELECT $1::int"
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	var writes atomic.Int32
+// lateCanceller is a handle on a pgxpool. It can end a call's context just before pgx would send insertPrice.
+// The connection is then back in the pgxpool when the call returns, and may have another user.
+type lateCanceller struct {
+	joinedStore
+	cancel context.CancelFunc
+	writes atomic.Int32 // since pgx was last about to send insertPrice
+}
+
+func newLateCanceller(t *testing.T) *lateCanceller {
+	l := &lateCanceller{}
 	config := testdb.Must(pgxpool.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t)
 	config.ConnConfig.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, network, address)
-		return countingConn{conn, &writes}, err
+		return countingConn{conn, &l.writes}, err
 	}
 	config.ConnConfig.Tracer = &queryHook{call: func(text string) {
-		if text == query {
-			writes.Store(0)
-			cancel()
+		if text == insertPrice {
+			l.writes.Store(0)
+			l.cancel()
 		}
 	}}
 	pool := testdb.Must(pgxpool.NewWithConfig(t.Context(), config))(t)
-	defer pool.Close()
-	db := middleware.JoinDB(stdlib.OpenDBFromPool(pool))
-	defer func() { _ = db.Close() }()
-	assert.ErrorIs(t, withPrepared(ctx, db, query, executing(1)), context.Canceled)
-	assert.Zero(t, writes.Load())
+	t.Cleanup(pool.Close)
+	l.joinedStore = joinStore(t, stdlib.OpenDBFromPool(pool))
+	pool.Reset() // From now on, all calls get the same connection.
+	testdb.Exec(t, l.db, "CREATE TABLE prices (price integer)")
+	return l
+}
+
+// insertAndCancel takes one of waysToPrepare.
+func (l *lateCanceller) insertAndCancel(ctx context.Context, way string) error {
+	ctx, l.cancel = context.WithCancel(ctx)
+	return l.waysToPrepare(insertPrice, executing(0))[way](ctx)
+}
+
+func TestNothingIsSentAfterPgxHasRefusedACancelledStatement(t *testing.T) {
+	t.Parallel()
+	for way, want := range map[string]error{"DB": context.Canceled, "Conn, used after a transaction": sql.ErrConnDone} {
+		l := newLateCanceller(t)
+		assert.ErrorIs(t, l.insertAndCancel(t.Context(), way), want, way)
+		assert.Zero(t, l.writes.Load(), way)
+	}
+}
+
+func TestPrepareSeesAColumnThatWasWidenedAfterACancelledStatement(t *testing.T) {
+	t.Parallel()
+	for _, way := range []string{"DB", "Conn", "Conn, used after a transaction"} {
+		l := newLateCanceller(t)
+		for name, insert := range l.waysToPrepare(insertPrice, executing(19.99)) {
+			testdb.Exec(t, l.db, "DELETE FROM prices; ALTER TABLE prices ALTER price TYPE integer")
+			require.Error(t, l.insertAndCancel(t.Context(), way))
+			testdb.Exec(t, l.db, "ALTER TABLE prices ALTER price TYPE numeric")
+			require.NoError(t, insert(t.Context()), "%s, then %s", way, name)
+			assert.Equal(t, 1999, testdb.Count(t, l.db, "SELECT (100 * SUM(price))::int FROM prices"), "%s, then %s", way, name)
+		}
+	}
 }
