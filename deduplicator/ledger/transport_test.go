@@ -57,8 +57,11 @@ func TestTransportSendsOnceB102(t *testing.T) {
 			sent, tries := "", atomic.Int32{}
 			_, err := ledger.Do(k.of(fmt.Sprint(name, i)), k.ledger, effect, nil, func(ctx context.Context, key string) (string, error) {
 				sent = key
-				if way.reused {
-					must(send(ctx, client, http.MethodGet, server.URL, ""))(t)
+				// Net/http does not keep an HTTP/1 connection whose writing goroutine is 50 ms late, as on a busy machine.
+				for isKept, gets := false, 0; way.reused && !isKept && gets < 20; gets++ {
+					trace := &httptrace.ClientTrace{PutIdleConn: func(err error) { isKept = err == nil }}
+					must(send(httptrace.WithClientTrace(ctx, trace), client, http.MethodGet, server.URL, ""))(t)
+					isKept = isKept || way.http2
 				}
 				ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GetConn: func(string) { tries.Add(1) }})
 				request := must(http.NewRequestWithContext(ctx, http.MethodPost, server.URL, strings.NewReader(way.body)))(t)
