@@ -301,19 +301,46 @@ func TestStatementThatWaitsForATableEndsWithItsTransaction(t *testing.T) {
 	limit, unlock := context.WithTimeout(t.Context(), time.Minute)
 	defer unlock()
 	testdb.Must(testdb.Must(j.db.BeginTx(limit, nil))(t).Exec("LOCK TABLE prices"))(t)
-	insert := func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
-		defer cancel()
-		tx, err := j.db.BeginTx(ctx, nil)
-		if err != nil {
-			return err
-		}
-		return errors.Join(executing(1)(ctx, tx.Stmt(shared)), tx.Rollback())
-	}
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	tx := testdb.Must(j.db.BeginTx(ctx, nil))(t)
 
-	assert.Error(t, insert(t.Context()))
-	assert.Error(t, j.handle(t.Context(), insert))
-	assert.NoError(t, limit.Err(), "a statement has waited until the table was unlocked")
+	inserted := make(chan error, 1)
+	go func() { inserted <- executing(1)(ctx, tx.Stmt(shared)) }()
+	testdb.Await(t, j.db, 1, countWaitingForPrices)
+	cancel()
+	assert.Error(t, <-inserted)
+	assert.NoError(t, limit.Err(), "the statement has waited until the table was unlocked")
+}
+
+const countWaitingForPrices = "SELECT COUNT(*) FROM pg_locks WHERE relation = 'prices'::regclass AND NOT granted"
+
+// A driver can interrupt a Prepare only by closing the connection, which in a step is that of the message.
+func TestHandlerCommitsAfterItsOptionalStepIsCancelledInPrepare(t *testing.T) {
+	t.Parallel()
+	j := joinStore(t, testdb.Open(t, testdb.PGX))
+	testdb.Exec(t, j.db, "CREATE TABLE prices (price integer)")
+	lock := testdb.Must(j.db.BeginTx(t.Context(), nil))(t)
+	testdb.Must(lock.Exec("LOCK TABLE prices"))(t)
+
+	attempts := 0
+	require.NoError(t, j.handle(t.Context(), func(ctx context.Context) error {
+		if attempts++; attempts > 1 {
+			return errors.New("the first attempt has failed")
+		}
+		stepCtx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		step := testdb.Must(j.db.BeginTx(stepCtx, nil))(t)
+		var preparing sync.WaitGroup
+		preparing.Go(func() { _, _ = step.Prepare(insertPrice) })
+		testdb.Await(t, j.db, 1, countWaitingForPrices)
+		cancel()
+		unlockErr := lock.Rollback()
+		preparing.Wait()
+		_, err := j.db.ExecContext(ctx, insertPrice, 7)
+		return errors.Join(unlockErr, err)
+	}))
+	testdb.Want(t, j.db, 7, "SELECT SUM(price) FROM prices")
 }
 
 // queryHook is called when pgx is about to run a query.
@@ -361,7 +388,9 @@ func newLateCanceller(t *testing.T) *lateCanceller {
 	pool := testdb.Must(pgxpool.NewWithConfig(t.Context(), config))(t)
 	t.Cleanup(pool.Close)
 	l.joinedStore = joinStore(t, stdlib.OpenDBFromPool(pool))
-	pool.Reset() // From now on, all calls get the same connection.
+	for _, conn := range pool.AcquireAllIdle(t.Context()) { // Open has used several, but later calls must share one.
+		require.NoError(t, conn.Hijack().Close(t.Context()))
+	}
 	testdb.Exec(t, l.db, "CREATE TABLE prices (price integer)")
 	return l
 }
