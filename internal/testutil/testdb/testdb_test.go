@@ -4,6 +4,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -39,7 +40,9 @@ func TestNumbers(t *testing.T) {
 func TestNewSQLiteDatabaseAcceptsItsFirstConnectionsAtOnce(t *testing.T) {
 	t.Parallel()
 	for range 50 {
-		db := testdb.Open(t, testdb.SQLite)
+		database := testdb.Create(t, testdb.SQLite)
+		database.DSN = testdb.SQLiteDSN(database.Name, time.Minute) // The first connection briefly locks the others out.
+		db := database.Open(t)
 		var callers sync.WaitGroup
 		for range testdb.PoolSize {
 			callers.Go(func() {
