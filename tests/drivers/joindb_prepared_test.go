@@ -292,6 +292,22 @@ func TestStatementThatIsClosedBeforeItsRowsDoesNotStayOnTheServer(t *testing.T) 
 	})
 }
 
+// In this mode the handle adds a comment to the query, so a search for its text would miss the statement.
+func TestEarlyCloseLeavesNoStatementAtAllInCacheDescribe(t *testing.T) {
+	t.Parallel()
+	const query = "SELECT $1::int"
+	j := joinStore(t, testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", "cache_describe").Open(t))
+	require.NoError(t, withPrepared(t.Context(), j.db, query, executing(1)))
+	var left int
+	require.NoError(t, j.inTx(t.Context(), func(_ context.Context, tx *sql.Tx) error {
+		statement := testdb.Must(tx.Prepare(query))(t)
+		row := statement.QueryRow(1)
+		_ = statement.Close()
+		return errors.Join(row.Scan(new(int)), tx.QueryRow("SELECT COUNT(*) FROM pg_prepared_statements").Scan(&left))
+	}))
+	assert.Zero(t, left)
+}
+
 // Tx.Stmt takes no context, and the handle prepares the statement in that call.
 func TestStatementThatWaitsForATableEndsWithItsTransaction(t *testing.T) {
 	t.Parallel()
