@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // callsBeforeWarning lets a handler ignore some messages before it is suspected of writing elsewhere.
@@ -123,6 +124,16 @@ func (e *Executor) noteTxUsage(used bool, err error) {
 			usage.warned = true
 			e.Warn(warnUnusedTx)
 		}
+	}
+}
+
+const warnRepeatedEffect = "the handler has called ledger.Do twice for the effect %s of one message, and only one call " +
+	"was made: give each call its own name or Part, also across the handlers of a cqrs event group"
+
+// warnOfAttempt follows the handler. Each warning is given once, because the name in it can come from a message.
+func (e *Executor) warnOfAttempt(attempt *txscope.Attempt) {
+	if name := attempt.RepeatedEffect.Load(); name != nil && e.warned.First(warnRepeatedEffect) {
+		e.Warn(fmt.Sprintf(warnRepeatedEffect, text.Quote(*name)))
 	}
 }
 

@@ -25,7 +25,7 @@ type step struct {
 	status  Status
 	failure *Failure
 	outputs []outbox.Output
-	scope   txscope.Scope
+	scope   txscope.Attempt
 }
 
 // runSteps runs the steps in order, until one fails or the batch is out of time.

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
@@ -161,7 +162,7 @@ func (t *try) judge(returned error) verdict {
 	err := errors.Join(returned, inner)
 	asked := executor.MiddlewareFailure(err).Retry
 	v := verdict{isPermanent: IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
-	v.restsHandler = executor.Wraps[*executor.RestError](err)
+	v.restsHandler = executor.Wraps[*errs.RestError](err)
 	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
 	v.isBadData = asked.Class == scheduler.Data && !sqldb.MissingParent(err)
 	v.getsFreeRetry = t.getsFreeRetry(err)

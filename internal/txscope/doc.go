@@ -4,4 +4,6 @@
 // The executor gives each attempt of a handler a [Scope], and runs its functions after the commit. WithTx of the packages
 // middleware and pgxstore does the same for a caller's own transaction. The package exists so that those three share one
 // context key and the errors of JoinTx without importing each other.
+//
+// Through an [Attempt], the ledger and the publishers tell the executor what a handler has done, for its warnings.
 package txscope

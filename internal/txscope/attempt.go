@@ -1,0 +1,53 @@
+package txscope
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+)
+
+// Attempt is the scope of one call of a handler. A context keeps it within savepoints and the handler's own transactions.
+// It is safe for concurrent use.
+type Attempt struct {
+	Scope
+
+	// IsHeldOnFailure must be set before the handler is called. See [PluginHolds].
+	IsHeldOnFailure bool
+
+	// RepeatedEffect is a name that [NoteEffect] has got twice, or nil.
+	RepeatedEffect atomic.Pointer[string]
+
+	effects sync.Map // Its keys are their names.
+}
+
+type attemptKey struct{}
+
+// Context returns ctx with the attempt and its scope.
+func (a *Attempt) Context(ctx context.Context) context.Context {
+	return a.Scope.Context(context.WithValue(ctx, attemptKey{}, a))
+}
+
+// attemptOf returns nil unless ctx is that of a protected handler.
+func attemptOf(ctx context.Context) *Attempt {
+	attempt, _ := ctx.Value(attemptKey{}).(*Attempt)
+	return attempt
+}
+
+// PluginHolds reports whether the plugin holds and retries the message of ctx if its handler fails. Otherwise that
+// is left to the Router's middlewares.
+func PluginHolds(ctx context.Context) bool {
+	attempt := attemptOf(ctx)
+	return attempt != nil && attempt.IsHeldOnFailure
+}
+
+// NoteEffect records that ledger.Do has returned a result for the effect of that name.
+func NoteEffect(ctx context.Context, name string) {
+	if attempt := attemptOf(ctx); attempt != nil {
+		if _, isRepeated := attempt.effects.LoadOrStore(name, nil); isRepeated {
+			attempt.RepeatedEffect.Store(new(name))
+		}
+	}
+}
+
+// InLedgerKey is the context key of a call that the ledger protects. Only the ledger reads the value.
+type InLedgerKey struct{}
