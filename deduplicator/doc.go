@@ -13,7 +13,7 @@
 // That is all that a service needs. An [Outbox] stores messages in a transaction of your
 // own, such as an HTTP handler's, and sends them once it is committed.
 //
-// The statement that inserts a key is in internal/core/claim.go: see docs/design.md#one-messages-path.
+// The statement that inserts a key is in internal/core/claim.go: see [one message's path].
 //
 // # Options of Open
 //
@@ -34,11 +34,14 @@
 //
 // # Extractors
 //
-// An extractor reads a value from a message. docs/guides/keys.md helps to choose one.
+// An extractor reads a value from a message. The [guide to keys] helps to choose one.
 //
 //   - A key or an entity: [FromMetadata], [FromUUID], [FromJSON], [FromWrappedJSON].
 //   - Combining those: [FromParts], [FirstOf], [Normalize].
 //   - Standard formats: [FromCloudEvent], [FromCloudEventAttribute], [FromDebezium], [FromDebeziumRow].
 //   - The time of the first publish, for [Retention]: [TimeFromMetadata], [TimeFromJSON], [TimeFromUnix],
 //     [TimeFromLayout], [TimeFromUUIDv7], [TimeFromULID].
+//
+// [one message's path]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/design.md#one-messages-path
+// [guide to keys]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/guides/keys.md
 package deduplicator

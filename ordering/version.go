@@ -142,11 +142,11 @@ func explainVersion(text string) string {
 // RequireApplied turns the result of a conditional update in the handler's own
 // table into [ErrStale] when it changed no row:
 //
-//	return ordering.RequireApplied(tx.ExecContext(ctx,
-//		`UPDATE orders SET status = $2, version = $3 WHERE id = $1 AND version < $3`, id, status, version))
+//	return ordering.RequireApplied(tx.ExecContext(ctx, `INSERT INTO orders (id, status, version) VALUES ($1, $2, $3)
+//		ON CONFLICT (id) DO UPDATE SET status = $2, version = $3 WHERE orders.version < $3`, id, status, version))
 //
-// An error of the statement comes back as it was. It also says stale for an
-// entity that has no row yet: insert it first, for example with version -1.
+// An error of the statement comes back as it was. A plain UPDATE … WHERE version < $3 also says stale for an
+// entity that has no row yet, and so drops its event: insert the row first, for example with version -1.
 //
 // ErrStale rolls back the whole transaction. In a cqrs event group, that includes the writes of the other handlers:
 // there, return nil instead of ErrStale.

@@ -8,7 +8,7 @@
 //
 // They say what is to be, not what is to change: "the balance is 90, as of version 7" instead
 // of "subtract 10". So they are right even for copies that nothing else recognises, such as one
-// that is published under another key. A relative change needs middleware.Deduplicate.
+// that is published under another key. A relative change needs middleware.NewDeduplication.
 //
 // Each is one statement for PostgreSQL, MySQL, MariaDB and SQLite. Transition needs a second
 // one to say why it changed nothing, and the first write of a [Table] asks what database it is.

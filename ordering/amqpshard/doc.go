@@ -7,7 +7,7 @@
 //	subscriber, err := amqpshard.NewSubscriber(config, logger)
 //
 // Each group gets every message of a topic. Within a group the messages of an entity go
-// through one shard, a queue that one instance reads at a time. docs/brokers/rabbitmq.md shows what is
+// through one shard, a queue that one instance reads at a time. The [guide to RabbitMQ] shows what is
 // on the broker, and tells how to operate it.
 //
 // Users of watermill-amqp can keep it: see [NewWatermillPublisher] and [NewWatermillSubscriber].
@@ -57,4 +57,6 @@
 // [WatermillPublisher] dials for watermill-amqp, whose Publish cannot be interrupted: closing the socket is its timeout.
 // It also keeps the channel pool, because watermill-amqp's pool loses a channel whenever reopening it fails, and blocks
 // for ever once it has none.
+//
+// [guide to RabbitMQ]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/brokers/rabbitmq.md
 package amqpshard

@@ -13,7 +13,7 @@ import (
 )
 
 // PoisonQueue lists, requeues and discards a service's dead letters: the messages in its poison topic. The command
-// poisoned does the same from a terminal. See docs/operations/poison-queue.md.
+// poisoned does the same from a terminal. See the [guide to the poison queue].
 //
 // Each call connects to the broker, and visits only the dead letters that are there when it starts, those of one
 // partition key in the order in which they failed. A killed call loses nothing, but may leave duplicates of one batch:
@@ -21,6 +21,8 @@ import (
 //
 // The function selects of each method chooses dead letters; nil chooses all. It may be called several times for one
 // dead letter, and must not change it.
+//
+// [guide to the poison queue]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/operations/poison-queue.md
 type PoisonQueue struct {
 	topic   string
 	config  Config

@@ -1,7 +1,7 @@
 // Package kafkashard runs Watermill on Kafka so that all messages of one entity go through one
 // partition, in order. [NewPublisher] and [NewSubscriber] are used like those of
 // watermill-kafka, and can share topics with them. [NewWatermillPublisher] and [NewWatermillSubscriber] do the same with
-// an existing configuration of watermill-kafka. See docs/brokers/kafka.md.
+// an existing configuration of watermill-kafka. See the [guide to Kafka].
 //
 // # Design of the package's own clients
 //
@@ -23,9 +23,9 @@
 // # Design of the clients on Watermill's configs
 //
 // Watermill's client is the specification for [WatermillPublisher] and [WatermillSubscriber]. They differ from it only
-// where that is their purpose or safer, and docs/brokers/watermill.md lists those differences. The partitioner and the
-// start offset stay as configured even at sarama's defaults, because a default cannot be told from a choice. Another
-// partitioner would move the keys of a live topic, and another start offset would replay its history.
+// where that is their purpose or safer, and the [guide to Watermill's clients] lists those differences. The partitioner
+// and the start offset stay as configured even at sarama's defaults, because a default cannot be told from a choice.
+// Another partitioner would move the keys of a live topic, and another start offset would replay its history.
 //
 // The subscriber replaces Watermill's consume loop. The tracer hook could run several copies of that loop, but they
 // would race to the output channel, ignore the end of the session while a message waits, and rejoin for ever at a
@@ -46,4 +46,7 @@
 //
 // Both subscribers pass a record's partition and raw key to the plugin in the message's context. Metadata would not do,
 // because handlers copy it to other topics, where it would be wrong.
+//
+// [guide to Kafka]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/brokers/kafka.md
+// [guide to Watermill's clients]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/brokers/watermill.md
 package kafkashard

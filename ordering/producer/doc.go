@@ -2,10 +2,11 @@
 // publishing after they were replaced. It is Kafka's idempotent producer for brokers that
 // have none, and it outlives the session and the process.
 //
-//	shop, err := producer.New(ctx, store, "shop-1")
-//	publisher := shop.Publisher(broker.Publisher(), ordering.FromMetadata("order_id"))
+//	host, err := os.Hostname() // Instances that share a name fence each other.
+//	shop, err := producer.New(ctx, store, "shop-"+host)
+//	numbered := shop.Publisher(publisher, ordering.FromMetadata("order_id"))
 //
-// Consumers use middleware.RejectReplayed.
+// Consumers give middleware.RejectReplayed to middleware.NewDeduplication, or to the plugin.
 //
 // # Design
 //

@@ -1,5 +1,5 @@
 // Package sqlshard runs Watermill on a SQL database so that all messages of one entity go
-// through one shard, in order, where a service has no broker. See docs/brokers/sql.md.
+// through one shard, in order, where a service has no broker. See the [guide to SQL as a broker].
 //
 // # Design
 //
@@ -13,4 +13,6 @@
 //
 // A turn reads the group's offset first and the messages in a second statement, because MariaDB does not seek an index
 // by the result of a subquery.
+//
+// [guide to SQL as a broker]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/brokers/sql.md
 package sqlshard

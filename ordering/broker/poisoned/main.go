@@ -1,11 +1,13 @@
 // Command poisoned lists, requeues and discards the messages in a service's poison queue, on RabbitMQ and Kafka: see
-// poisoned help, and docs/operations/poison-queue.md.
+// poisoned help, and the [guide to the poison queue].
 //
 //	go install github.com/watermillidempotent/watermill-idempotent/ordering/broker/poisoned@latest
 //	BROKER_URL=amqp://… poisoned list --topic orders.stock.poison --group stock
 //
 // It exits with 0 if it has done what it was told, with 1 if not, and with 2 for a wrong command line or a question that
 // nobody could answer. A service with a marshaler of its own uses broker.NewPoisonQueue instead.
+//
+// [guide to the poison queue]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/operations/poison-queue.md
 package main
 
 import (
