@@ -1,9 +1,12 @@
-// Cqrs is a service on Watermill's cqrs component and the plain middlewares. Each of its topics has several types of
-// message, with their ids in the payload:
+// Cqrs is a service on Watermill's cqrs component and the plain middlewares. It has each layout of
+// docs/guides/many-handlers.md:
 //
-//   - On shop.commands, one handler records a sale and announces it through the outbox. Another takes a return.
-//   - On shop.events, one handler keeps each order's latest status, one takes each sale from the stock, and an event
-//     group writes a history.
+//   - One event group reads shop.orders, so an order is placed, paid and shipped in the sequence of its events.
+//   - Each command has its own topic, such as shop.commands.PlaceOrder.
+//   - An independent handler selects the sales from shop.events, another service's topic, and skips its other types.
+//
+// A message has its type in the metadata "name", and its id in the payload. On the service's own topics, a missing or
+// unknown type goes to the poison queue.
 //
 // BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a database with these tables:
 //
@@ -13,22 +16,26 @@
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));
 //	INSERT INTO stock VALUES ('apple', 10);
 //
-// Each handler has its own consumer group, and all share a poison queue. Once the cause of a failure is fixed, this
-// command requeues the dead letters of all. On Kafka, add --all-groups: see docs/operations/poison-queue.md.
+// All handlers share a poison queue. Once the cause of a failure is fixed, this command requeues the dead letters of
+// all. On Kafka, add --all-groups: see docs/operations/poison-queue.md.
 //
 //	poisoned requeue --all --topic shop.warehouse.poison --group shop-warehouse-stock
 //
-// docs/guides/many-handlers.md explains the set-up. For retention and metrics, see examples/service.
+// Before you change a handler, type or topic, read docs/operations/changing.md. For retention and metrics, see
+// examples/service.
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
 	"flag"
+	"fmt"
 	"log"
 	"net/http"
 	"os"
+	"slices"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
@@ -39,43 +46,42 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
-// StatusChanged carries the order's whole state, so a late one can be dropped.
-type StatusChanged struct {
-	EventID, OrderID, Status string
-	Version                  int64
-}
-
-// ProductSold is a change, which must count even if it is late.
-type ProductSold struct{ EventID, OrderID, Product string }
-
-// SellProduct is a command to record a sale.
-type SellProduct struct{ CommandID, OrderID, Product string }
+// PlaceOrder is a command to record a sale.
+type PlaceOrder struct{ CommandID, OrderID, Product string }
 
 // ReturnProduct is a command to put a product back in stock.
 type ReturnProduct struct{ CommandID, OrderID, Product string }
 
-// Event ids are recorded per handler name, so no other service on these tables may use the same names.
+// OrderPlaced begins an order's life. An EventID is unique among all types of the event group.
+type OrderPlaced struct{ EventID, OrderID string }
+
+// OrderPaid is published after OrderPlaced.
+type OrderPaid struct{ EventID, OrderID string }
+
+// OrderShipped is published after OrderPaid.
+type OrderShipped struct{ EventID, OrderID string }
+
+// ProductSold is another service's event.
+type ProductSold struct{ EventID, OrderID, Product string }
+
+// Ids are recorded per handler name. So a handler keeps its name, and no other service on these tables may use it.
 const (
-	stockHandler   = "warehouse-stock"
-	statusHandler  = "warehouse-status"
+	ordersHandler  = "warehouse-orders" // the event group
 	salesHandler   = "warehouse-sales"
 	returnsHandler = "warehouse-returns"
-	historyGroup   = "warehouse-history"
+	stockHandler   = "warehouse-stock"
 )
 
 var (
 	prefix  = flag.String("prefix", "shop", "what the names of topics and consumer groups begin with")
 	address = flag.String("address", "127.0.0.1:8080", "where to serve the readiness probe /readyz")
 
-	marshaler = cqrs.JSONMarshaler{GenerateName: cqrs.StructName}
-	orderID   = deduplicator.FromJSON("OrderID")
-	version   = ordering.VersionFromJSON("Version")
+	marshaler = withAliases{cqrs.JSONMarshaler{GenerateName: cqrs.StructName}}
 
-	// A bus gives a resent message a new UUID.
+	orderID   = deduplicator.FromJSON("OrderID")
 	messageID = deduplicator.FirstOf(deduplicator.FromJSON("EventID"), deduplicator.FromJSON("CommandID"))
 )
 
@@ -87,29 +93,24 @@ func main() {
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
 	store := must(deduplicator.Open(ctx, db))
+
+	// On RabbitMQ, a consumer group that Topics omits would miss what is published before it first subscribes.
 	publisher, subscriber, err := broker.Open(url, broker.Config{
 		Group:       *prefix + "-warehouse-stock", // It owns the poison queue, so it must never change.
 		Key:         orderID,
 		MessageType: marshaler.NameFromMessage,
-		// On RabbitMQ, an unlisted group would miss the events that are published before it first subscribes.
-		Topics: map[string][]string{
-			*prefix + ".events": {*prefix + "-" + stockHandler, *prefix + "-" + statusHandler, *prefix + "-" + historyGroup},
-		},
+		Topics:      map[string][]string{*prefix + ".orders": {*prefix + "-lifecycle"}},
 	}, logger)
 	if err != nil {
 		log.Fatal(err)
 	}
-	outbox := deduplicator.NewOutbox(store, publisher)
+	forGroup := func(group string, types ...string) (message.Subscriber, error) {
+		return subscriber.ForGroup(group, types...)
+	}
 
 	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(plugin.SignalsHandler, outbox.Plugin)
-	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, publisher, subscriber, *prefix+".warehouse.poison")),
-		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
-		must(middleware.NewDeduplication(store, messageID)),
-		must(middleware.NewStaleRejection(store, orderID, version, middleware.Handlers(statusHandler))),
-	)
-	if err := addHandlers(router, subscriber, outbox); err != nil {
+	router.AddPlugin(plugin.SignalsHandler)
+	if err := wire(router, store, publisher, subscriber, forGroup); err != nil {
 		log.Fatal(err)
 	}
 
@@ -126,92 +127,171 @@ func main() {
 	}
 }
 
-// addHandlers gives each handler a consumer group. Both topics have several types, so ForGroup also selects the handler's
-// types. AckOnUnknownEvent cannot do that: it acts after the middlewares, where another type's version would make the
-// handler's own events stale.
-func addHandlers(router *message.Router, subscriber *broker.Subscriber, outbox *deduplicator.Outbox) error {
+// forGroupFunc is [broker.Subscriber.ForGroup], or its replacement in a test without a broker.
+//
+// Never derive the consumer group from a handler's name. After a rename, Kafka would deliver all past events again, and
+// RabbitMQ would leave the backlog in the old queues.
+type forGroupFunc func(group string, types ...string) (message.Subscriber, error)
+
+// wire adds the middlewares and the handlers.
+func wire(
+	router *message.Router, store *deduplicator.Store,
+	publisher message.Publisher, subscriber message.Subscriber, forGroup forGroupFunc,
+) error {
+	handled := map[string][]string{} // each handler's types; complete it before Run
+	ignored := map[string][]string{ordersHandler: {"OrderViewed"}}
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, *prefix+".warehouse.poison")),
+		onlyTypes(handled, ignored),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, messageID)),
+	)
+
+	outbox := deduplicator.NewOutbox(store, publisher)
+	router.AddPlugin(outbox.Plugin)
 	bus := must(cqrs.NewEventBusWithConfig(outbox.Publisher(), cqrs.EventBusConfig{
 		Marshaler: marshaler,
 		GeneratePublishTopic: func(cqrs.GenerateEventPublishTopicParams) (string, error) {
-			return *prefix + ".events", nil
+			return *prefix + ".orders", nil
 		},
 	}))
-	commands := must(cqrs.NewCommandProcessorWithConfig(router, cqrs.CommandProcessorConfig{
+	return errors.Join(
+		addEventGroup(router, forGroup, handled),
+		addCommandHandlers(router, forGroup, handled, bus),
+		addStockHandler(router, forGroup, handled),
+	)
+}
+
+// onlyTypes poisons a message at once unless its handler handles or ignores its type. Left to itself, cqrs acks such a
+// command without an effect, and fails such an event, whose retries stall the shard. Both maps have types by handler
+// name. A handler that handled omits, such as a Forwarder, gets all its messages.
+func onlyTypes(handled, ignored map[string][]string) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			handler, name := message.HandlerNameFromCtx(msg.Context()), marshaler.NameFromMessage(msg)
+			switch {
+			case handled[handler] == nil, slices.Contains(handled[handler], name):
+				return next(msg)
+			case slices.Contains(ignored[handler], name):
+				return nil, nil
+			}
+			return nil, middleware.Permanent(fmt.Errorf("unknown type %q: add its handler or alias, and requeue", name))
+		}
+	}
+}
+
+// withAliases also reads the former name of a type, which dead letters and scheduled messages keep.
+type withAliases struct{ cqrs.JSONMarshaler }
+
+func (m withAliases) NameFromMessage(msg *message.Message) string {
+	name := m.JSONMarshaler.NameFromMessage(msg)
+	return cmp.Or(map[string]string{"OrderSent": "OrderShipped"}[name], name)
+}
+
+// addEventGroup reads all types that change an order with one subscription, which keeps their sequence. It gives ForGroup
+// no types, because an old instance would then skip a type that a later release adds.
+func addEventGroup(router *message.Router, forGroup forGroupFunc, handled map[string][]string) error {
+	processor := must(cqrs.NewEventGroupProcessorWithConfig(router, cqrs.EventGroupProcessorConfig{
 		Marshaler: marshaler,
-		GenerateSubscribeTopic: func(cqrs.CommandProcessorGenerateSubscribeTopicParams) (string, error) {
-			return *prefix + ".commands", nil
+		GenerateSubscribeTopic: func(cqrs.EventGroupProcessorGenerateSubscribeTopicParams) (string, error) {
+			return *prefix + ".orders", nil
+		},
+		SubscriberConstructor: func(p cqrs.EventGroupProcessorSubscriberConstructorParams) (message.Subscriber, error) {
+			for _, h := range p.EventGroupHandlers {
+				handled[p.EventGroupName] = append(handled[p.EventGroupName], marshaler.Name(h.NewEvent()))
+			}
+			return forGroup(*prefix + "-lifecycle")
+		},
+	}))
+	return processor.AddHandlersGroup(ordersHandler,
+		cqrs.NewGroupEventHandler(onPlaced),
+		cqrs.NewGroupEventHandler(onPaid),
+		cqrs.NewGroupEventHandler(onShipped),
+	)
+}
+
+// addCommandHandlers gives each command a topic, and each topic a consumer group.
+func addCommandHandlers(
+	router *message.Router, forGroup forGroupFunc, handled map[string][]string, bus *cqrs.EventBus,
+) error {
+	processor := must(cqrs.NewCommandProcessorWithConfig(router, cqrs.CommandProcessorConfig{
+		Marshaler: marshaler,
+		GenerateSubscribeTopic: func(p cqrs.CommandProcessorGenerateSubscribeTopicParams) (string, error) {
+			return *prefix + ".commands." + p.CommandName, nil // Renaming a command also changes its topic.
 		},
 		SubscriberConstructor: func(p cqrs.CommandProcessorSubscriberConstructorParams) (message.Subscriber, error) {
-			return subscriber.ForGroup(*prefix+"-"+p.HandlerName, p.CommandName)
+			handled[p.HandlerName] = []string{p.CommandName}
+			return forGroup(*prefix + "-commands-" + p.CommandName)
 		},
 	}))
-	events := must(cqrs.NewEventProcessorWithConfig(router, cqrs.EventProcessorConfig{
+	return processor.AddHandlers(
+		cqrs.NewCommandHandler(salesHandler, sales{bus}.record),
+		cqrs.NewCommandHandler(returnsHandler, restock),
+	)
+}
+
+// addStockHandler has ForGroup skip all other types, because the topic's owner can add one at any time. A second handler
+// of this topic would need another consumer group.
+func addStockHandler(router *message.Router, forGroup forGroupFunc, handled map[string][]string) error {
+	processor := must(cqrs.NewEventProcessorWithConfig(router, cqrs.EventProcessorConfig{
 		Marshaler: marshaler,
 		GenerateSubscribeTopic: func(cqrs.EventProcessorGenerateSubscribeTopicParams) (string, error) {
 			return *prefix + ".events", nil
 		},
 		SubscriberConstructor: func(p cqrs.EventProcessorSubscriberConstructorParams) (message.Subscriber, error) {
-			return subscriber.ForGroup(*prefix+"-"+p.HandlerName, p.EventName)
+			handled[p.HandlerName] = []string{p.EventName} // ForGroup delivers a message without a type.
+			return forGroup(*prefix+"-warehouse-stock", p.EventName)
 		},
 	}))
-	groups := must(cqrs.NewEventGroupProcessorWithConfig(router, cqrs.EventGroupProcessorConfig{
-		Marshaler: marshaler,
-		GenerateSubscribeTopic: func(cqrs.EventGroupProcessorGenerateSubscribeTopicParams) (string, error) {
-			return *prefix + ".events", nil
-		},
-		SubscriberConstructor: func(p cqrs.EventGroupProcessorSubscriberConstructorParams) (message.Subscriber, error) {
-			var types []string
-			for _, handler := range p.EventGroupHandlers {
-				types = append(types, marshaler.Name(handler.NewEvent()))
-			}
-			return subscriber.ForGroup(*prefix+"-"+p.EventGroupName, types...)
-		},
-	}))
-	return errors.Join(
-		commands.AddHandlers(
-			cqrs.NewCommandHandler(salesHandler, sales{bus}.record),
-			cqrs.NewCommandHandler(returnsHandler, restock),
-		),
-		events.AddHandlers(cqrs.NewEventHandler(stockHandler, sell), cqrs.NewEventHandler(statusHandler, saveStatus)),
-		groups.AddHandlersGroup(historyGroup, cqrs.NewGroupEventHandler(noteSale), cqrs.NewGroupEventHandler(noteStatus)),
-	)
+	return processor.AddHandlers(cqrs.NewEventHandler(stockHandler, sell))
+}
+
+func onPlaced(ctx context.Context, event *OrderPlaced) error {
+	return advance(ctx, event.OrderID, "placed")
+}
+
+func onPaid(ctx context.Context, event *OrderPaid) error {
+	return advance(ctx, event.OrderID, "paid")
+}
+
+func onShipped(ctx context.Context, event *OrderShipped) error {
+	return advance(ctx, event.OrderID, "shipped")
+}
+
+// statuses has every status, in the sequence of an order's life.
+var statuses = []string{"placed", "paid", "shipped"}
+
+// advance writes the order's history and status. A requeued dead letter comes after newer events, so the status only
+// moves forward. Stale rejection would drop the entry in the history too.
+func advance(ctx context.Context, order, status string) error {
+	step := slices.Index(statuses, status)
+	if step < 0 {
+		return middleware.Permanent(fmt.Errorf("unknown status %q: add it to statuses, and requeue", status))
+	}
+	tx := middleware.Tx(ctx)
+	if _, err := tx.ExecContext(ctx, "INSERT INTO history (order_id, entry) VALUES ($1, $2)", order, status); err != nil {
+		return err
+	}
+	_, err := tx.ExecContext(ctx,
+		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = $2 WHERE orders.status <> ALL ($3)",
+		order, status, statuses[step:])
+	return err
 }
 
 type sales struct{ bus *cqrs.EventBus }
 
 // record passes ctx to the bus, so the event is published only if the sale commits.
-func (s sales) record(ctx context.Context, command *SellProduct) error {
+func (s sales) record(ctx context.Context, command *PlaceOrder) error {
 	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO sales VALUES ($1, $2)", command.OrderID, command.Product)
 	if err != nil {
 		return err
 	}
-	sold := ProductSold{EventID: command.CommandID + "/sold", OrderID: command.OrderID, Product: command.Product}
-	return s.bus.Publish(ctx, sold)
+	return s.bus.Publish(ctx, OrderPlaced{EventID: command.CommandID + "/placed", OrderID: command.OrderID})
 }
 
 func restock(ctx context.Context, command *ReturnProduct) error {
 	_, err := middleware.Tx(ctx).ExecContext(ctx,
 		"INSERT INTO stock VALUES ($1, 1) ON CONFLICT (product) DO UPDATE SET quantity = stock.quantity + 1", command.Product)
-	return err
-}
-
-func noteSale(ctx context.Context, event *ProductSold) error {
-	return note(ctx, event.OrderID, event.Product)
-}
-
-func noteStatus(ctx context.Context, event *StatusChanged) error {
-	return note(ctx, event.OrderID, event.Status)
-}
-
-func note(ctx context.Context, order, entry string) error {
-	_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO history (order_id, entry) VALUES ($1, $2)", order, entry)
-	return err
-}
-
-func saveStatus(ctx context.Context, event *StatusChanged) error {
-	_, err := middleware.Tx(ctx).ExecContext(ctx,
-		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status",
-		event.OrderID, event.Status)
 	return err
 }
 

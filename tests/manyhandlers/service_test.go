@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"testing"
 	"time"
 
@@ -117,7 +118,9 @@ func (s *settings) serve(report func(string)) error {
 	outbox := deduplicator.NewOutbox(store, publisher)
 	router := message.NewDefaultRouter(logger)
 	router.AddPlugin(plugin.SignalsHandler, outbox.Plugin)
-	protect(router, store, publisher, subscriber, s.Prefix+".warehouse.poison")
+	protect(router, store, publisher, subscriber, s.Prefix+".warehouse.poison", nil, nil)
+	version, status := ordering.VersionFromJSON("Version"), middleware.Handlers("warehouse-status")
+	router.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version, status)))
 	if err := s.addHandlers(router, subscriber, newBus(outbox.Publisher(), s.Prefix)); err != nil {
 		return err
 	}
@@ -150,7 +153,7 @@ func (s *settings) groupsOf(handlers ...string) (groups []string) {
 // protect has the guide's recipe for a handler that waits for another event. tests/meta keeps the two equal.
 func protect(
 	router *message.Router, store *deduplicator.Store,
-	publisher message.Publisher, subscriber message.Subscriber, poisonTopic string,
+	publisher message.Publisher, subscriber message.Subscriber, poisonTopic string, handled, ignored map[string][]string,
 ) {
 	waiting := []string{"warehouse-shipments"} // the handlers or event groups that wait
 	router.AddPlugin(middleware.Deduplicate(store, messageID, middleware.Handlers(waiting...),
@@ -159,12 +162,26 @@ func protect(
 	others := middleware.ExceptHandlers(waiting...)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, poisonTopic, others)),
+		onlyTypes(handled, ignored),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16), others)),
 		must(middleware.NewDeduplication(store, messageID, others)),
 	)
+}
 
-	version, status := ordering.VersionFromJSON("Version"), middleware.Handlers("warehouse-status")
-	router.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version, status)))
+// onlyTypes is a copy of the guide's middleware.
+func onlyTypes(handled, ignored map[string][]string) message.HandlerMiddleware {
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			handler, name := message.HandlerNameFromCtx(msg.Context()), marshaler.NameFromMessage(msg)
+			switch {
+			case handled[handler] == nil, slices.Contains(handled[handler], name):
+				return next(msg)
+			case slices.Contains(ignored[handler], name):
+				return nil, nil
+			}
+			return nil, middleware.Permanent(fmt.Errorf("unknown type %q: add its handler or alias, and requeue", name))
+		}
+	}
 }
 
 // newBus returns a bus that sends each type of message, including the commands, to its topic.
