@@ -1,0 +1,97 @@
+// Payments charges each order once through Stripe, and sends one email for each shipment. It is the README's service
+// with a ledger, which docs/guides/effects.md explains.
+//
+//	export POSTGRES_DSN=postgres://localhost/shop
+//	export BROKER_URL=amqp://guest:guest@localhost   # or kafka://localhost:9092
+//	export STRIPE_URL=https://api.stripe.com STRIPE_KEY=sk_test_...
+//	export SMTP_ADDRESS=localhost:25
+//
+// It reads the topics shop.orders and shop.shipments, whose messages have the metadata event_id and order_id.
+// Create its tables first:
+//
+//	CREATE TABLE payments (order_id text PRIMARY KEY, payment_id text NOT NULL, status text NOT NULL);
+//	CREATE TABLE notifications (order_id text NOT NULL, sent_at timestamptz NOT NULL DEFAULT now());
+package main
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"flag"
+	"log"
+	"os"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+func main() {
+	prefix := flag.String("prefix", "shop", "the prefix of the topics and the consumer group")
+	flag.Parse()
+	if err := serve(context.Background(), *prefix); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func serve(ctx context.Context, prefix string) error {
+	client, mailServer := newStripeClient(env("STRIPE_URL"), env("STRIPE_KEY")), env("SMTP_ADDRESS")
+
+	// Each running handler holds a connection during its call, so the ledger needs a pool of its own.
+	db, ledgerDB := openPool(36), openPool(3)
+	store := must(deduplicator.Open(ctx, db))
+	effects := must(ledger.New(ctx, store, ledgerDB))
+
+	logger, orderID := watermill.NewSlogLogger(nil), ordering.FromMetadata("order_id")
+	group, orders, shipments := prefix+"-payments", prefix+".orders", prefix+".shipments"
+	publisher, subscriber, err := broker.Open(env("BROKER_URL"), broker.Config{
+		Group:  group,
+		Key:    orderID,
+		Topics: map[string][]string{orders: {group}, shipments: {group}},
+	}, logger)
+	if err != nil {
+		return err
+	}
+
+	router := message.NewDefaultRouter(logger)
+	router.AddPlugin(plugin.SignalsHandler)
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, prefix+".payments.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
+	router.AddConsumerHandler("payments-charge", orders, subscriber, chargeOrders(effects, client))
+	router.AddConsumerHandler("payments-notify", shipments, subscriber, notifyCustomers(effects, mailServer))
+
+	return errors.Join(router.Run(ctx), publisher.Close())
+}
+
+func openPool(connections int) *sql.DB {
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(env("POSTGRES_DSN"))))
+	db.SetMaxOpenConns(connections)
+	db.SetMaxIdleConns(connections)
+	return db
+}
+
+func env(name string) string {
+	value := os.Getenv(name)
+	if value == "" {
+		log.Fatalf("%s is not set; go doc ./examples/payments shows a value for it", name)
+	}
+	return value
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
