@@ -2,12 +2,16 @@ package rename_test
 
 import (
 	"context"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -39,4 +43,23 @@ func TestLargeScheduleIsMovedInBatches(t *testing.T) {
 			t.Errorf("%d rows moved in %d statements", rows, moves.Load())
 		}
 	})
+}
+
+func TestNewNameWithAnInvisibleEndIsRefused(t *testing.T) {
+	t.Parallel()
+	store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+	plan := func(from, to string) error {
+		_, err := core.EngineOf(store).Renamer().Plan(t.Context(), from, to)
+		return err
+	}
+	for _, name := range []string{"pay\r", "pay\n", " pay", "pay\t", "pay\u00a0", "\ufeffpay", "pay\u200b", "pay\x1a"} {
+		err := plan("billing", name)
+		require.ErrorIs(t, err, rename.ErrRefused)
+		require.ErrorContains(t, err, strconv.Quote(name))
+		require.NoError(t, plan(name, "pay"), "an earlier mistake can be undone")
+	}
+	require.NoError(t, plan("billing", "Send invoice to café"))
+
+	testdb.Must(rename.Acquire(t.Context(), store.Database(), rename.Names{From: "billing", To: "pay\r"}))(t)
+	require.NoError(t, plan("billing", "pay\r"), "a rename that an earlier release has begun can finish")
 }
