@@ -3,6 +3,7 @@ package broker
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -17,16 +18,23 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// ForGroup returns a subscriber for a consumer group of the same service, such as one for each cqrs handler. Group is
-// the whole name, under the rules of Config.Group, which it may equal. ForGroup does not connect, and its errors match
-// [ordering.ErrInvalidOption]. See docs/guides/many-handlers.md.
+// ForGroup returns a subscriber for a consumer group of the same service. Group is the whole name, under the rules of
+// Config.Group, which it may equal. Do not derive it from a handler's name: a new group misses the backlog on RabbitMQ,
+// and reads all retained events on Kafka. ForGroup does not connect, and its errors match [ordering.ErrInvalidOption].
 //
-// If types are given, a message whose Config.MessageType is none of them is skipped: it is acked, and reaches no
-// decorator, middleware or handler. A message without a type is delivered. A type that no group of its topic lists is
-// logged once, up to 100 types. A skipped message keeps its turn in the shard, so it needs a partition key too.
+// Order holds only within one handler, and every group receives the whole topic. So choose a layout, as in the
+// [guide to many handlers]:
+//   - Types that change the same entity need one topic, and one cqrs event group or plain handler.
+//   - Independent types and commands get a topic each.
+//   - Give types only to read a few of somebody else's topic, or for a handler that must fail alone.
 //
-// Give an event handler no types if its topic has only one, so that a renamed type fails instead of being skipped. Always
-// give a cqrs command handler its type, because cqrs itself acks other commands silently.
+// In the first two layouts, give no types, and add a middleware to the handler that returns middleware.Permanent for a
+// missing or unknown type. Without it, cqrs silently acks an unknown command, and an unknown event's retries stall its shard.
+//
+// If types are given, a message whose Config.MessageType is none of them is skipped for good: it is acked, and reaches no
+// decorator, middleware or handler. A type that no group of its topic lists is logged once, up to 100 types. A skipped
+// message keeps its turn in the shard, so it needs a partition key too. A message without a type is delivered, and each
+// topic's first is logged, unless it is a tombstone.
 //
 // The result belongs to the subscriber of [Open], whose Ready and Close cover it. Ready fails until the result has
 // subscribed or is closed. The result's Close ends only its own subscriptions. The poison queue remains that of
@@ -34,6 +42,8 @@ import (
 //
 // Subscribing to a topic twice in one group gives [ordering.ErrSubscribed], whatever the types. Config.Group cannot
 // subscribe to the poison topic with types, because that would delete the dead letters of other types.
+//
+// [guide to many handlers]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/guides/many-handlers.md
 func (s *Subscriber) ForGroup(group string, types ...string) (*Subscriber, error) {
 	switch err := checkName("the group of ForGroup", group, maxGroupLength); {
 	case err != nil:
@@ -70,6 +80,7 @@ type service struct {
 	listed, logged map[topicType]bool
 	poisonTopics   map[string]bool
 	filtered       map[string]bool // Config.Group has subscribed to these topics with types.
+	untyped        map[string]bool // A message without a type has been logged for these topics.
 }
 
 type topicType struct{ topic, name string }
@@ -78,7 +89,7 @@ func newService(client shardSubscriber, backend backend, config Config, logger w
 	s := &service{
 		shardSubscriber: client, backend: backend, group: config.Group, messageType: config.MessageType, logger: logger,
 		unstarted: map[*groupSubscriber]bool{}, listed: map[topicType]bool{}, logged: map[topicType]bool{},
-		poisonTopics: map[string]bool{}, filtered: map[string]bool{},
+		poisonTopics: map[string]bool{}, filtered: map[string]bool{}, untyped: map[string]bool{},
 	}
 	return &Subscriber{shards: s, service: s}
 }
@@ -128,7 +139,22 @@ func (s *service) typeOf(topic string, msg *message.Message) string {
 			})
 		}
 	}()
-	return s.messageType(msg)
+	name := s.messageType(msg)
+	if isTombstone := msg.Payload == nil; name == "" && !isTombstone && s.isFirstUntyped(topic) {
+		s.logger.Error("A message has no type, and is delivered to every group", errNoType,
+			watermill.LogFields{"topic": topic, "message_uuid": text.ID(msg.UUID)})
+	}
+	return name
+}
+
+var errNoType = errors.New("a cqrs command handler acks it without an effect: check the producer and Config.MessageType")
+
+func (s *service) isFirstUntyped(topic string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	isFirst := !s.untyped[topic]
+	s.untyped[topic] = true
+	return isFirst
 }
 
 // maxLoggedTypes bounds the log and the memory, because types come from messages.

@@ -180,6 +180,32 @@ func TestForGroupSkipsOtherTypesAndDeliversInDoubt(t *testing.T) {
 		got := ackAll(r.subscribe(r.group("stock", "Sold", "Returned"), "events"))
 		require.Equal(r, []string{"Sold", "", "malformed", "Returned", "malformed"}, got)
 		require.EqualValues(r, 2*len(all), r.client.acked.Load())
+		require.Len(r, r.log.Errors(), 2)
+		require.ErrorContains(r, r.log.Errors()[0].Err, "check the producer")
+		require.EqualError(r, r.log.Errors()[1].Err, `no\ntype`)
+	})
+}
+
+func TestForGroupLogsEachTopicsFirstMessageWithoutAType(t *testing.T) {
+	var all []string
+	for i := range maxLoggedTypes { // They must not use up the warning.
+		all = append(all, fmt.Sprint("Unlisted", i))
+	}
+	onGroupRig(t, append(all, "", ""), func(r *groupRig) {
+		for i, topic := range []string{"events", "commands"} {
+			for _, group := range []string{"stock", "mail"} {
+				require.Equal(r, []string{"", ""}, ackAll(r.subscribe(r.group(group, "Sold"), topic)))
+			}
+			require.Len(r, r.log.Errors(), i+1)
+			require.Equal(r, topic, r.log.Errors()[i].Fields["topic"])
+		}
+	})
+}
+
+func TestForGroupLogsNoMissingTypeForATombstoneOrAPanic(t *testing.T) {
+	onGroupRig(t, []string{"malformed"}, func(r *groupRig) {
+		require.Empty(r, r.root.service.typeOf("events", message.NewMessage("tombstone", nil)))
+		ackAll(r.subscribe(r.group("stock", "Sold"), "events"))
 		require.Len(r, r.log.Errors(), 1)
 		require.EqualError(r, r.log.Errors()[0].Err, `no\ntype`)
 	})
