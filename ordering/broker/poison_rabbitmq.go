@@ -394,6 +394,11 @@ func (r *rabbitPoison) check(_ context.Context, target Target, _ bool) (string, 
 	return "", nil
 }
 
+func (r *rabbitPoison) isUnread(_ context.Context, target Target) bool {
+	queue, err := r.session.inspect(cmp.Or(target.Queue, shardName(target, 0)))
+	return err == nil && queue.Consumers == 0
+}
+
 func (r *rabbitPoison) publish(target Target, msg *message.Message) error {
 	msg.SetContext(envelope.OnlyFor(msg.Context(), envelope.Origin{Group: queueGroup(target.Group), Queue: target.Queue}))
 	if !target.namesReader() && r.options.Publisher != nil {

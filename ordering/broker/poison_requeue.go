@@ -131,6 +131,11 @@ func (r *requeuer) prepare(ctx context.Context, letter DeadLetter) (*message.Mes
 		if notice, r.checked[target] = r.store.check(ctx, target, r.repair.AllGroups); notice != "" {
 			r.options.Notice(notice)
 		}
+		// This is no refusal, because the service may be stopped for the repair.
+		if r.checked[target] == nil && target.namesReader() && r.store.isUnread(ctx, target) {
+			r.notice("%s has no consumer now: if its handler has moved or is gone, nobody will read what is requeued; "+
+				"to redirect it, see docs/operations/changing.md#changing-a-topic", target)
+		}
 	}
 	if err := cmp.Or(r.checked[target], r.correctKey(letter, msg)); err != nil {
 		return nil, Target{}, err
@@ -153,7 +158,8 @@ func (r *requeuer) target(origin Target, service string) (Target, error) {
 		return Target{}, errCircles
 	case isOtherService && !isNamed && !slices.ContainsFunc(r.options.AlsoGroups, isOrigin):
 		// Even if Config.Group is the reader's: its progress on Kafka lacks what the service has discarded.
-		return Target{}, fmt.Errorf("it failed for %s, whose service has Config.Group (--group) %.255q", origin, service)
+		return Target{}, fmt.Errorf("it failed for %s, whose service has Config.Group (--group) %.255q; if that is only "+
+			"a second client of this service, keep --group, and add --also-group %s", origin, service, shellWord(origin.Group))
 	case origin.namesReader() && (isNamed || r.isService(service) || r.store.owns(origin)):
 		return origin, nil
 	case origin.namesReader():

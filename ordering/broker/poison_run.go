@@ -32,6 +32,9 @@ type poisonStore interface {
 	// check returns why nothing may be published to the target, or else a notice for the operator, which may be empty.
 	check(ctx context.Context, target Target, allGroups bool) (notice string, err error)
 
+	// isUnread reports whether the target's reader has no running consumer of the topic. In doubt, it reports false.
+	isUnread(ctx context.Context, target Target) bool
+
 	// publish returns nil once the broker has stored the message. Calls may be concurrent if each of their targets has
 	// stored a message before.
 	publish(target Target, msg *message.Message) error

@@ -98,6 +98,10 @@ func (m *memoryPoison) check(_ context.Context, target Target, allGroups bool) (
 	return "", refusedIf(target.Topic == "shared" && !allGroups)
 }
 
+func (m *memoryPoison) isUnread(_ context.Context, target Target) bool {
+	return target.Topic == "retired"
+}
+
 func (m *memoryPoison) scan(_ context.Context, shard int, _ scanMode, visit func(poisonPage) error) error {
 	page := poisonPage{
 		reserve: func(first storedLetter) (int, error) {
@@ -336,6 +340,7 @@ func TestDeadLetterOfForGroupIsRequeuedOnlyByItsServiceOrByName(t *testing.T) {
 			_, err := queue.Requeue(t.Context(), nil, RepairOptions{ToGroup: c.toGroup})
 			if c.stays {
 				require.ErrorContains(t, err, `(--group) "shop-eu"`)
+				require.ErrorContains(t, err, "second client of this service, keep --group, and add --also-group stock")
 				m.want(t, "", "1")
 			} else {
 				require.NoError(t, err)
@@ -343,6 +348,18 @@ func TestDeadLetterOfForGroupIsRequeuedOnlyByItsServiceOrByName(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestRequeueWarnsOnceOfAnUnreadTargetBeforeTheConfirmation(t *testing.T) {
+	m := poisoned(failed("1", "a", envelope.PoisonedTopic, "retired"), failed("2", "a", envelope.PoisonedTopic, "retired"),
+		failed("3", "a"), failed("4", "b", envelope.PoisonedTopic, "retired", envelope.PoisonedSubscriber, ofGroup("mail")))
+	var before []string
+	_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{Confirm: func(RepairPlan) error { before = m.notices; return nil }})
+	require.ErrorIs(t, err, errOtherReader)
+	require.Len(t, before, 1)
+	require.Contains(t, before[0], Target{Topic: "retired", Group: "stock"}.String()+" has no consumer")
+	require.Equal(t, before, m.notices)
+	m.want(t, "123", "4")
 }
 
 func TestNothingChangesUnlessThePlanIsConfirmed(t *testing.T) {
