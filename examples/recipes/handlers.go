@@ -31,7 +31,7 @@ func reserve(msg *message.Message) error {
 	return err
 }
 
-// reserveAlone never shares its transaction with other messages, even under middleware.Groups.
+// reserveAlone never shares its transaction with other messages, even under the plugin's middleware.Groups.
 func reserveAlone(msg *message.Message) error {
 	if err := deduplicator.Alone(msg.Context()); err != nil {
 		return err // The handler is called again, alone.
@@ -41,12 +41,12 @@ func reserveAlone(msg *message.Message) error {
 
 // addTenantSetting tells PostgreSQL each message's tenant, for row-level security.
 func addTenantSetting(
-	router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc,
-	publisher message.Publisher, subscriber message.Subscriber,
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
 ) {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewDeduplication(store, key, middleware.InTransaction(setTenant))),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.InTransaction(setTenant))),
 	)
 }
 
@@ -62,12 +62,12 @@ func setTenant(next message.HandlerFunc) message.HandlerFunc {
 
 // addSharedTx replaces a service's own transaction middleware.
 func addSharedTx(
-	router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc,
-	publisher message.Publisher, subscriber message.Subscriber,
+	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
 ) {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewDeduplication(store, key, middleware.InTransaction(shareTx))),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.InTransaction(shareTx))),
 	)
 }
 
@@ -83,6 +83,7 @@ func shareTx(next message.HandlerFunc) message.HandlerFunc {
 
 // recordInOwnInbox keeps a service's own table of keys up to date, while instances without the library still run.
 func recordInOwnInbox(ctx context.Context, key string) error {
+	// This is your own table, so open the store with deduplicator.Prefix("inbox_").
 	result, err := middleware.Tx(ctx).ExecContext(ctx,
 		"INSERT INTO processed_messages (consumer_name, message_key) VALUES ('stock', $1) ON CONFLICT DO NOTHING", key)
 	if err := ordering.RequireApplied(result, err); err != nil {

@@ -15,7 +15,7 @@ import (
 
 func TestReserveInATransactionThatIsRolledBack(t *testing.T) {
 	t.Parallel()
-	db := newService(t, createReservations).db
+	db := newSQLService(t, createReservations).db
 
 	tx, err := db.Begin()
 	if err != nil {
@@ -37,7 +37,7 @@ func TestReserveInATransactionThatIsRolledBack(t *testing.T) {
 
 func TestReserveFollowsTheRulesForHandlers(t *testing.T) {
 	t.Parallel()
-	db := newService(t, createReservations).db
+	db := newSQLService(t, createReservations).db
 
 	newOrder := func() *message.Message {
 		id := watermill.NewUUID()
@@ -49,8 +49,8 @@ func TestReserveFollowsTheRulesForHandlers(t *testing.T) {
 
 func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, "CREATE TABLE reservations (item text, number serial, tx bigint DEFAULT txid_current())")
+	inEachMode(t, func(s *service, protect protection) {
+		s.exec("CREATE TABLE reservations (item text, number serial, tx bigint DEFAULT txid_current())")
 		protect(s, eventID)
 		s.handle("stock", reserveAlone)
 		s.run()
@@ -62,30 +62,29 @@ func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
 
 func TestEachMessageWritesForItsOwnTenant(t *testing.T) {
 	t.Parallel()
-	for name, protect := range map[string]protection{
-		"plain": func(s *service, key deduplicator.KeyFunc) {
-			addTenantSetting(s.router, s.store(), key, s.publisher, s.subscriber)
-		},
-		"groups": func(s *service, key deduplicator.KeyFunc) {
-			s.router.AddPlugin(middleware.Deduplicate(s.store(), key, middleware.InTransaction(setTenant), middleware.Groups(50)))
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			s := newService(t, "CREATE TABLE reservations (item text, tenant text DEFAULT current_setting('app.tenant'))")
-			protect(s, eventID)
-			s.handle("stock", reserve)
-			s.run()
-			s.deliver("stock", event("1", "a", "tenant", "eu"), event("2", "b", "tenant", "us"), event("3", "c"))
-			s.await("a:eu b:us c:", "SELECT string_agg(item || ':' || tenant, ' ' ORDER BY item) FROM reservations")
-		})
+	test := func(s *service) {
+		s.exec("CREATE TABLE reservations (item text, tenant text DEFAULT current_setting('app.tenant'))")
+		s.handle("stock", reserve)
+		s.run()
+		s.deliver("stock", event("1", "a", "tenant", "eu"), event("2", "b", "tenant", "us"), event("3", "c"))
+		s.await("a:eu b:us c:", "SELECT string_agg(item || ':' || tenant, ' ' ORDER BY item) FROM reservations")
 	}
+	inParallel(t, "middlewares", func(t *testing.T) {
+		s := newService(t)
+		s.protectWith(addTenantSetting)
+		test(s)
+	})
+	inParallel(t, "groups", func(t *testing.T) {
+		s := newSQLService(t)
+		withPlugin(middleware.InTransaction(setTenant), middleware.Groups(50))(s, eventID)
+		test(s)
+	})
 }
 
 func TestRepositoryFindsTheMessagesTransactionUnderItsOwnKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addSharedTx(s.router, s.store(), eventID, s.publisher, s.subscriber)
+	s.protectWith(addSharedTx)
 	s.handle("stock", failingOnce(func(msg *message.Message) error {
 		_, err := msg.Context().Value(txKey{}).(*sql.Tx).Exec("INSERT INTO reservations VALUES ($1)", string(msg.Payload))
 		return err
@@ -97,18 +96,21 @@ func TestRepositoryFindsTheMessagesTransactionUnderItsOwnKey(t *testing.T) {
 
 func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations,
-		"CREATE TABLE processed_messages (consumer_name text, message_key text, PRIMARY KEY (consumer_name, message_key))",
-		"INSERT INTO processed_messages VALUES ('stock', 'old')")
-	s.router.AddPlugin(middleware.Deduplicate(testdb.Must(openBesideOwnInbox(t.Context(), s.db))(t), eventID, middleware.Groups(50)))
-	s.handle("stock", failingOnce(func(msg *message.Message) error {
-		if err := recordInOwnInbox(msg.Context(), msg.Metadata.Get("event_id")); err != nil {
-			return err
-		}
-		return reserve(msg)
-	}))
-	s.run()
-	s.deliver("stock", event("1", "a"), event("old", "b"), event("1", "a"), event("2", "c"))
-	s.await("a c", selectReservations)
-	testdb.Want(t, s.db, 3, "SELECT COUNT(*) FROM processed_messages")
+	inEachMode(t, func(s *service, protect protection) {
+		s.exec(createReservations,
+			"CREATE TABLE processed_messages (consumer_name text, message_key text, PRIMARY KEY (consumer_name, message_key))",
+			"INSERT INTO processed_messages VALUES ('stock', 'old')")
+		s.useStore(deduplicator.Open(s.Context(), s.db, deduplicator.Prefix("inbox_")))
+		protect(s, eventID)
+		s.handle("stock", failingOnce(func(msg *message.Message) error {
+			if err := recordInOwnInbox(msg.Context(), msg.Metadata.Get("event_id")); err != nil {
+				return err
+			}
+			return reserve(msg)
+		}))
+		s.run()
+		s.deliver("stock", event("1", "a"), event("old", "b"), event("1", "a"), event("2", "c"))
+		s.await("a c", selectReservations)
+		testdb.Want(s, s.db, 3, "SELECT COUNT(*) FROM processed_messages")
+	})
 }

@@ -13,49 +13,53 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
+// addCloudEvents deduplicates by an event's source and id. If its subject names the entity, make orderID
+// deduplicator.FromCloudEventAttribute("subject"), also in the publisher.
 func addCloudEvents(
 	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
 ) {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromCloudEvent())),
 	)
 }
 
-// addCloudEventsInBothModes is for a topic on which one event can arrive in binary and in structured mode.
-func addCloudEventsInBothModes(
-	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
-) {
-	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewDeduplication(store, deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData))),
-	)
-}
-
-// eventData returns the data of a CloudEvent, which is the same in both modes.
+// eventData is for middleware.Fingerprint. It returns the same bytes for a CloudEvent in binary and in structured mode,
+// although the latter quotes text and may change the spacing of JSON.
 func eventData(msg *message.Message) []byte {
 	var event struct {
 		SpecVersion string          `json:"specversion"`
 		Data        json.RawMessage `json:"data"`
 		Binary      []byte          `json:"data_base64"`
 	}
-	if json.Unmarshal(msg.Payload, &event) != nil || event.SpecVersion == "" {
-		return msg.Payload
+	data := []byte(msg.Payload)
+	if json.Unmarshal(data, &event) == nil && event.SpecVersion != "" {
+		data = append(event.Data, event.Binary...)
 	}
-	return append(event.Data, event.Binary...)
+	var text string
+	if json.Unmarshal(data, &text) == nil {
+		data = []byte(text)
+	}
+	var compact bytes.Buffer
+	if json.Compact(&compact, data) != nil {
+		return data
+	}
+	return compact.Bytes()
 }
 
-// cloudEventExtractors returns what RejectStale and Retention read from a CloudEvent with the extension "sequence".
+// cloudEventExtractors returns the entity, version and time of a CloudEvent with the extension "sequence".
 func cloudEventExtractors() (deduplicator.KeyFunc, ordering.VersionFunc, deduplicator.TimeFunc) {
 	attribute := deduplicator.FromCloudEventAttribute
 	entity := deduplicator.FromParts(attribute("source"), attribute("subject"))
-	version := ordering.VersionFrom(attribute("sequence"))                              // for RejectStale; a numeric extension
+	version := ordering.VersionFrom(attribute("sequence"))                              // for stale rejection; a numeric extension
 	published := deduplicator.TimeFromLayout(attribute("time"), time.RFC3339, time.UTC) // for Retention
 	return entity, version, published
 }
 
-// addDebezium reads the changes of a table whose primary key has the columns tenant and id.
+// addDebezium needs the plugin. It reads the changes of a table whose primary key has the columns tenant and id.
 func addDebezium(router *message.Router, store *deduplicator.Store) {
+	// Needs the plugin, in place of the middlewares.
 	key, row := deduplicator.FromDebezium("tenant", "id"), deduplicator.FromDebeziumRow("tenant", "id")
 	router.AddMiddleware(skipTombstones)
 	router.AddPlugin(middleware.Deduplicate(store, key, middleware.Fingerprint(nil), middleware.KeepOrder(row)))

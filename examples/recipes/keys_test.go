@@ -8,13 +8,13 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/assert"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
 type cloudEvent struct {
@@ -57,13 +57,14 @@ var reserveSequence = reserveValue(deduplicator.FromCloudEventAttribute("sequenc
 // Debezium's CloudEvents converter makes the id from the log position, which the rows of a snapshot share.
 func TestCloudEventsThatShareAnIDArePoisoned(t *testing.T) {
 	t.Parallel()
-	for name, add := range map[string]func(*message.Router, *deduplicator.Store, message.Publisher, message.Subscriber){
-		"one mode": addCloudEvents, "both modes": addCloudEventsInBothModes,
+	for name, add := range map[string]func(*service){
+		"one mode":   func(s *service) { s.protectWith(addCloudEvents) },
+		"both modes": func(s *service) { s.protectBy(deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, now := newService(t, createReservations), time.Now()
-			add(s.router, s.store(), s.publisher, s.subscriber)
+			add(s)
 			s.handle("rows", reserveSequence)
 			s.run()
 			row := func(number int) cloudEvent {
@@ -71,7 +72,7 @@ func TestCloudEventsThatShareAnIDArePoisoned(t *testing.T) {
 			}
 			s.deliver("rows", row(1).structured(), row(1).structured(), row(2).structured(), row(3).binary("ce_"))
 			s.await("001", selectReservations)
-			s.awaitPublished("orders.stock.poison", 2)
+			s.awaitDeadLetters(2)
 		})
 	}
 }
@@ -80,16 +81,21 @@ func TestCloudEventsThatShareAnIDArePoisoned(t *testing.T) {
 func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addCloudEvents(s.router, s.store(), s.publisher, s.subscriber)
+	s.protectWith(addCloudEvents)
 	s.handle("invoices", reserveSequence)
 	s.run()
-	for number := range 2 {
-		s.deliver("invoices", testdb.Must(amqpshard.Marshaler{}.Unmarshal(amqp.Delivery{
-			DeliveryTag: 1,
-			ContentType: "application/cloudevents+json",
-			Headers:     amqp.Table{"ce-specversion": "1.0", "ce-source": "/orders", "ce-id": "cause"},
-			Body:        cloudEvent{"/billing", strconv.Itoa(number), number, time.Now()}.structured().Payload,
-		}))(t))
+
+	connection := testdb.Must(amqp.Dial(s.broker.url))(t)
+	defer func() { _ = connection.Close() }()
+	channel := testdb.Must(connection.Channel())(t)
+	const routingKey = "0.0.0.0.0.0.0.0" // of the first shard
+	for _, number := range []int{0, 0, 1} {
+		testdb.NoError(t, channel.PublishWithContext(t.Context(), "invoices", routingKey, false, false, amqp.Publishing{
+			DeliveryMode: amqp.Persistent,
+			ContentType:  "application/cloudevents+json",
+			Headers:      amqp.Table{"ce-specversion": "1.0", "ce-source": "/orders", "ce-id": "cause", "order_id": "7"},
+			Body:         cloudEvent{"/billing", strconv.Itoa(number), number, time.Time{}}.structured().Payload,
+		}))
 	}
 	s.await("000 001", selectReservations)
 }
@@ -98,10 +104,10 @@ func TestCloudEventsRecipe(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
 	entity, version, published := cloudEventExtractors()
-	store := testdb.Must(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))(t)
-	s.router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromCloudEvent(),
-		middleware.Fingerprint(eventData), middleware.RejectStale(entity, version), middleware.Groups(50)))
-	s.handle("orders", reserveSequence)
+	s.useStore(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))
+	s.protectBy(deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData))
+	s.router.AddPlugin(middleware.DeleteOldKeys(s.store()))
+	s.handle("orders", reserveSequence).AddMiddleware(s.staleRejection(entity, version))
 	s.run()
 
 	now := time.Now()
@@ -120,7 +126,21 @@ func TestCloudEventsRecipe(t *testing.T) {
 		cloudEvent{"/shop", "old", 12, now.AddDate(0, 0, -2)}.structured(),
 	)
 	s.await("009 010 001", selectReservations)
-	s.await("no_key too_old", "SELECT string_agg(reason, ' ' ORDER BY reason) FROM held_messages")
+	s.awaitDeadLetters(2)
+}
+
+func TestCloudEventHasTheSameDataInBothModes(t *testing.T) {
+	t.Parallel()
+	for binary, member := range map[string]string{
+		`{"id": 7}`:       `"data": { "id":7 }`,
+		`say "paid"`:      `"data": "say \"paid\""`,
+		`"a JSON string"`: `"data": "a JSON string"`,
+		"\x00\xff":        `"data_base64": "AP8="`,
+	} {
+		structured := eventData(event("", `{"specversion": "1.0", `+member+"}"))
+		assert.Equal(t, structured, eventData(event("", binary)), member)
+		assert.NotEqual(t, structured, eventData(event("", binary+"!")), member)
+	}
 }
 
 func TestDebeziumRecipe(t *testing.T) {
@@ -134,10 +154,10 @@ func TestDebeziumRecipe(t *testing.T) {
 	} {
 		t.Run(converter, func(t *testing.T) {
 			t.Parallel()
-			s := newService(t, createReservations)
+			s := newSQLService(t, createReservations)
 			addDebezium(s.router, s.store())
-			s.handle("orders", reserveValue(deduplicator.FirstOf(
-				deduplicator.FromWrappedJSON("/payload/source/lsn"), deduplicator.FromWrappedJSON("/source/lsn"))))
+			s.handle("orders", failingOnce(reserveValue(deduplicator.FirstOf(
+				deduplicator.FromWrappedJSON("/payload/source/lsn"), deduplicator.FromWrappedJSON("/source/lsn")))))
 			s.run()
 
 			// After a crash, the connector sends the same changes with a new processing time.
@@ -157,7 +177,7 @@ func TestDebeziumRecipe(t *testing.T) {
 				)
 			}
 			s.await("100 100 100 90 120 120", selectReservations)
-			s.awaitHeld("")
+			testdb.Want(t, s.db, 0, "SELECT COUNT(*) FROM held_messages")
 		})
 	}
 }
@@ -179,12 +199,12 @@ func TestProtobufEventWithItsMapInAnotherOrderIsADuplicate(t *testing.T) {
 	}
 	red, blue, size := entry("colour", "red"), entry("colour", "blue"), entry("size", "m")
 	s := newService(t, createReservations)
-	s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID, middleware.Fingerprint(sortedProto(&structpb.Struct{}))))
+	s.protect(middleware.Fingerprint(sortedProto(&structpb.Struct{})))
 	s.handle("orders", reserveValue(eventID))
 	s.run()
 	s.deliver("orders", event("1", red+size), event("1", size+red))
-	s.awaitHeld("")
+	s.awaitDeadLetters(0)
 	s.deliver("orders", event("1", blue+size), event("2", "no Protobuf"), event("2", "not either"))
-	s.awaitHeld("conflict conflict")
+	s.awaitDeadLetters(2)
 	s.await("1 2", selectReservations)
 }

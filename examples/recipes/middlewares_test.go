@@ -5,14 +5,14 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 func (s *service) addPlainMiddlewares(saveStatus message.NoPublishHandlerFunc) {
-	addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber, saveStatus)
+	store := s.store()
+	s.setUp(func() { addPlainMiddlewares(s.router, store, s.publisher, s.subscriber, saveStatus) })
 }
 
 func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testing.T) {
@@ -20,24 +20,26 @@ func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testin
 	for name, setUp := range map[string]func(*service, message.NoPublishHandlerFunc){
 		"NewFailureHandling": (*service).addPlainMiddlewares,
 		"Watermill's Retry": func(s *service, saveStatus message.NoPublishHandlerFunc) {
-			s.handle("orders", saveStatus)
-			testdb.NoError(s, addRetryAndPoisonQueue(s.router, s.store(), s.publisher, s.subscriber))
+			s.setUp(func() { require.NoError(s, addRetryAndPoisonQueue(s.router, s.store(), s.publisher, s.subscriber)) })
+			s.handle("orders", saveStatus).AddMiddleware(s.staleRejection(orderID, producersVersion))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newService(t, "CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
-			setUp(s, failingOnce(func(msg *message.Message) error {
-				if err := reserve(msg); string(msg.Payload) != "bad" {
-					return err
-				}
-				return middleware.Permanent(errPlanned)
-			}))
-			s.run()
-			s.deliver("orders", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
-				event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
-			s.await("1 3 4", selectReservations)
-			s.awaitPublished("orders.stock.poison", 1)
+			onEachBroker(t, func(s *service) {
+				s.exec("CREATE TABLE reservations (item text CHECK (item <> 'bad'), number serial)")
+				setUp(s, failingOnce(func(msg *message.Message) error {
+					if err := reserve(msg); string(msg.Payload) != "bad" {
+						return err
+					}
+					return middleware.Permanent(errPlanned)
+				}))
+				s.run()
+				s.deliver("orders", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
+					event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
+				s.await("1 3 4", selectReservations)
+				s.awaitDeadLetters(1)
+			})
 		})
 	}
 }
@@ -55,14 +57,21 @@ func TestSecondHandlerOfAPrintedSetUpKeepsItsLateEvents(t *testing.T) {
 func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	addDeadLetterHandler(s.router, s.store(), s.publisher, s.subscriber, s.subscriber, func(msg *message.Message) error {
+	var hasFailed atomic.Bool
+	report := func(msg *message.Message) error {
+		if !hasFailed.Swap(true) {
+			return errPlanned
+		}
 		_, err := s.db.ExecContext(msg.Context(), "INSERT INTO reservations VALUES ($1)", string(msg.Payload))
 		return err
-	})
+	}
+	store, deadLetters := s.store(), s.forGroup("reports")
+	s.setUp(func() { addDeadLetterHandler(s.router, store, s.publisher, s.subscriber, deadLetters, report) })
 	s.handle("orders", func(*message.Message) error { return middleware.Permanent(errPlanned) })
 	s.run()
-	s.deliver("orders", versioned("1"), versioned("1"), event("", "keyless"))
-	s.await("1 1 keyless", selectReservations)
+	s.deliver("orders", versioned("1"), event("", "keyless"))
+	s.await("1 keyless 1 keyless", selectReservations) // Their duplicates are poisoned too.
+	s.awaitDeadLetters(2)
 }
 
 // refusingPublisher fails its first two calls.
@@ -80,23 +89,23 @@ func (p *refusingPublisher) Publish(topic string, messages ...*message.Message) 
 
 func TestRefusedOutputsArePublishedInOrderWithTheirUUIDs(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	publisher := &refusingPublisher{Publisher: s.publisher}
-	s.router.AddMiddleware(
-		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"))),
-		deduplicationWithOutbox(s.router, s.store(), eventID, publisher),
-	)
-	s.router.AddHandler("billing", "orders", s.subscriber, "invoices", publisher,
-		func(msg *message.Message) ([]*message.Message, error) {
-			invoice := versioned(string(msg.Payload))
-			invoice.UUID = "invoice-" + string(msg.Payload)
-			return []*message.Message{invoice}, nil
+	onEachBroker(t, func(s *service) {
+		s.exec(createReservations)
+		publisher := &refusingPublisher{Publisher: s.publisher}
+		s.setUp(func() { s.addMiddlewares(deduplicationWithOutbox(s.router, s.store(), eventID, publisher)) })
+		s.router.AddHandler("billing", "orders", s.subscriber, "invoices", publisher,
+			func(msg *message.Message) ([]*message.Message, error) {
+				invoice := versioned(string(msg.Payload))
+				invoice.UUID = "invoice-" + string(msg.Payload)
+				return []*message.Message{invoice}, nil
+			})
+		s.handle("invoices", func(msg *message.Message) error {
+			msg.Payload = []byte(msg.UUID)
+			return reserve(msg)
 		})
-	s.handle("invoices", func(msg *message.Message) error {
-		msg.Payload = []byte(msg.UUID)
-		return reserve(msg)
+		s.run()
+		s.deliver("orders", versioned("1"), versioned("2"), versioned("3"))
+		s.awaitReceived("invoices", 3)
+		s.await("invoice-1 invoice-2 invoice-3", selectReservations)
 	})
-	s.run()
-	s.deliver("orders", versioned("1"), versioned("2"), versioned("3"))
-	s.await("invoice-1 invoice-2 invoice-3", selectReservations)
 }

@@ -1,9 +1,11 @@
 package recipes
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
+	"os"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -13,12 +15,16 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
 
+// addSequence needs the plugin. It applies each order's events in the order of their numbers.
 func addSequence(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	// Needs the plugin, in place of the middlewares.
 	order, number := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("number")
 	router.AddPlugin(middleware.Deduplicate(store, key, middleware.Sequence(order, number)))
 }
 
+// addStaleRejection needs the plugin. It affects every handler, so all events must carry the order's whole state.
 func addStaleRejection(router *message.Router, store *deduplicator.Store, key deduplicator.KeyFunc) {
+	// Needs the plugin, in place of the middlewares.
 	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
 	router.AddPlugin(middleware.Deduplicate(store, key, middleware.RejectStale(order, version)))
 }
@@ -32,65 +38,47 @@ func versionWithDeletes(msg *message.Message) (int64, error) {
 	return 2 * version, err
 }
 
-// forgetOrder deletes an order's version, once none of its events can arrive any more.
-func forgetOrder(ctx context.Context, store *deduplicator.Store, orderID string) error {
-	err := deduplicator.ForgetEntity(ctx, store, "update_order", orderID)
-	return err
-}
-
-// setStatus rejects stale events by a version in the service's own table.
+// setStatus rejects stale events by a version in the service's own table. An UPDATE alone would also drop an event
+// that arrives before its row exists, and a NULL version would drop all events of its row.
+//
+//	ALTER TABLE orders ADD version bigint NOT NULL DEFAULT -1;
 func setStatus(ctx context.Context, id, status string, version int64) error {
-	return ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx,
-		"UPDATE orders SET status = $2, version = $3 WHERE id = $1 AND version < $3", id, status, version))
+	return ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx, `
+		INSERT INTO orders (id, status, version) VALUES ($1, $2, $3)
+		ON CONFLICT (id) DO UPDATE SET status = $2, version = $3 WHERE orders.version < $3`, id, status, version))
 }
 
 // setStatusInEventGroup is for a handler of a cqrs event group, whose other handlers must keep their effects.
 func setStatusInEventGroup(ctx context.Context, id, status string, version int64) error {
-	err := ordering.RequireApplied(middleware.Tx(ctx).ExecContext(ctx,
-		"UPDATE orders SET version = $2 WHERE id = $1 AND version < $2", id, version))
+	err := setStatus(ctx, id, status, version)
 	if errors.Is(err, ordering.ErrStale) {
-		return nil // Skip only this handler's writes.
+		return nil // ErrStale would roll back the whole event group.
 	}
-	if err != nil {
-		return err
-	}
-	_, err = middleware.Tx(ctx).ExecContext(ctx, "UPDATE orders SET status = $2 WHERE id = $1", id, status)
 	return err
-}
-
-// addStaleRejectionPerEventType keeps cqrs events of one type from making those of another stale.
-func addStaleRejectionPerEventType(
-	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
-) {
-	orderAndType := deduplicator.FromParts(deduplicator.FromJSON("Order"), deduplicator.FromMetadata("name"))
-	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewDeduplication(store, deduplicator.FromUUID())),
-		must(middleware.NewStaleRejection(store, orderAndType, ordering.VersionFromJSON("Version"))),
-	)
 }
 
 // addNumberedProducer returns a publisher that numbers its messages, and has the router's handlers check the numbers.
 func addNumberedProducer(
 	ctx context.Context, router *message.Router, store *deduplicator.Store,
 	publisher message.Publisher, subscriber message.Subscriber,
-) (*producer.Producer, message.Publisher, error) {
-	shop, err := producer.New(ctx, store, "shop-1")
-	if err != nil {
-		return nil, nil, err
-	}
-	numbered := shop.Publisher(publisher, ordering.FromMetadata("order_id"))
+) (*producer.Producer, message.Publisher) {
+	instance := cmp.Or(os.Getenv("INSTANCE"), must(os.Hostname())) // unique among running processes
+	shop := must(producer.New(ctx, store, "shop-"+instance))
+	numbered := shop.Publisher(publisher, orderID)
 
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.RejectReplayed())),
 	)
-	return shop, numbered, nil
+	return shop, numbered
 }
 
+// storeNumbered numbers an event of an order, and stores it in the outbox.
 func storeNumbered(
 	ctx context.Context, tx *sql.Tx, shop *producer.Producer, outbox *deduplicator.Outbox, msg *message.Message,
 ) error {
+	msg.Metadata.Set(ordering.PartitionKeyMetadata, msg.Metadata.Get("order_id")) // Stamp ignores Config.Key.
 	if err := shop.Stamp(ctx, tx, msg); err != nil {
 		return err
 	}

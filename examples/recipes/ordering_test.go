@@ -3,15 +3,17 @@ package recipes
 import (
 	"context"
 	"fmt"
-	"net/http"
-	"net/http/httptest"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
 
 // versioned returns the event of order 7 with this version or sequence number, which is also its id and payload.
@@ -21,9 +23,9 @@ func versioned(version string) *message.Message {
 
 func TestNumberedEventsApplyInOrder(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
+	s := newSQLService(t, createReservations)
 	addSequence(s.router, s.store(), eventID)
-	s.handle("stock", reserve)
+	s.handle("stock", failingOnce(reserve))
 	s.run()
 	s.deliver("stock", versioned("1"), versioned("3"), versioned("1"), versioned("2"))
 	s.await("1 2 3", selectReservations)
@@ -31,27 +33,29 @@ func TestNumberedEventsApplyInOrder(t *testing.T) {
 
 func TestStaleEventIsDroppedUntilItsEntityIsForgotten(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
+	s := newSQLService(t, createReservations)
 	addStaleRejection(s.router, s.store(), eventID)
-	s.handle("update_order", reserve)
+	s.handle("update_order", failingOnce(reserve))
 	s.run()
 	s.deliver("update_order", versioned("3"), versioned("2"), versioned("4"))
-	testdb.NoError(t, forgetOrder(t.Context(), s.store(), "7"))
+	testdb.NoError(t, deduplicator.ForgetEntity(t.Context(), s.store(), "update_order", "7"))
 	s.deliver("update_order", versioned("4"), versioned("1"))
 	s.await("3 4 1", selectReservations)
 }
 
+const addVersionColumn = "ALTER TABLE orders ADD version bigint NOT NULL DEFAULT -1"
+
 func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, createReservations, "CREATE TABLE orders AS SELECT '7' AS id, '' AS status, 0 AS version")
+	inEachMode(t, func(s *service, protect protection) {
+		s.exec(createReservations, createOrders, "INSERT INTO orders VALUES ('7')", addVersionColumn)
 		protect(s, eventID)
 		after := func(update func(ctx context.Context, version int64) error) message.NoPublishHandlerFunc {
 			return func(msg *message.Message) error {
 				if err := reserve(msg); err != nil {
 					return err
 				}
-				return update(msg.Context(), testdb.Must(ordering.ParseVersion(string(msg.Payload)))(t))
+				return update(msg.Context(), testdb.Must(ordering.ParseVersion(string(msg.Payload)))(s))
 			}
 		}
 		s.handle("status", after(func(ctx context.Context, v int64) error { return setStatus(ctx, "7", "paid", v) }))
@@ -68,39 +72,63 @@ func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 	})
 }
 
-func TestEventOfOneTypeDoesNotMakeAnotherTypeStale(t *testing.T) {
+func TestStatusThatArrivesBeforeItsRowIsKept(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	addStaleRejectionPerEventType(s.router, s.store(), s.publisher, s.subscriber)
-	s.handle("stock", func(msg *message.Message) error {
-		msg.Payload = []byte(msg.Metadata.Get("event_id"))
-		return reserve(msg)
-	})
-	s.run()
-	typed := func(name, version string) *message.Message {
-		return event(name+version, `{"Order":"7","Version":`+version+"}", "name", name)
+	s := newService(t, createOrders, addVersionColumn)
+	s.protect()
+	for topic, set := range map[string]func(context.Context, string, string, int64) error{
+		"status": setStatus, "group": setStatusInEventGroup,
+	} {
+		s.handle(topic, func(msg *message.Message) error {
+			status := must(deduplicator.FromJSON("Status")(msg))
+			return set(msg.Context(), must(orderID(msg)), status, must(producersVersion(msg)))
+		})
 	}
-	s.deliver("stock", typed("note", "4"), typed("status", "3"), typed("status", "2"))
-	s.await("note4 status3", selectReservations)
+	s.run()
+	s.deliver("status", statusEvent("7", "2", "paid"))
+	s.deliver("group", statusEvent("8", "2", "paid"), statusEvent("7", "1", "placed"))
+	s.deliver("status", statusEvent("8", "1", "placed"))
+	s.await("7:paid 8:paid", selectStatuses)
+}
+
+func (s *service) addNumberedProducer(router *message.Router) (shop *producer.Producer, numbered message.Publisher) {
+	store := s.store()
+	s.setUp(func() { shop, numbered = addNumberedProducer(s.Context(), router, store, s.publisher, s.subscriber) })
+	return shop, numbered
 }
 
 func TestNumberedMessageAppliesOnceUnderANewKey(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	shop, numbered, err := addNumberedProducer(t.Context(), s.router, s.store(), s.publisher, s.subscriber)
-	testdb.NoError(t, err)
-	outbox := addOutbox(s.router, s.store(), numbered)
-	s.handle("orders", reserve)
+	onEachBroker(t, func(s *service) {
+		s.exec(createReservations)
+		shop, numbered := s.addNumberedProducer(s.router)
+		outbox := addOutbox(s.router, s.store(), numbered)
+		s.handle("orders", reserve)
+		s.run()
+
+		first := event("1", "direct")
+		require.NoError(s, numbered.Publish("orders", first))
+		first.Metadata.Set("event_id", "another key")
+		require.NoError(s, numbered.Publish("orders", first))
+
+		s.requestTwice(s.Context(), func(ctx context.Context) error {
+			return storeNumbered(ctx, middleware.Tx(ctx), shop, outbox, event(watermill.NewUUID(), "stored"))
+		})
+		s.awaitReceived("orders", 3)
+		s.await("direct stored", selectReservations)
+	})
+}
+
+func TestTwoInstancesOfAProducerDoNotFenceEachOther(t *testing.T) {
+	s := newService(t, createOrders)
+	_, earlier := s.addNumberedProducer(s.router)
+	t.Setenv("INSTANCE", "second on this host")
+	_, later := s.addNumberedProducer(message.NewDefaultRouter(s.log))
+	s.addStatusHandler()
 	s.run()
 
-	first := event("1", "direct", "order_id", "7")
-	testdb.NoError(t, numbered.Publish("orders", first))
-	first.Metadata.Set("event_id", "another key")
-	testdb.NoError(t, numbered.Publish("orders", first))
-
-	request := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/", nil)
-	testdb.NoError(t, inRequestTx(request, s.db, func(ctx context.Context) error {
-		return storeNumbered(ctx, middleware.Tx(ctx), shop, outbox, event("2", "stored", ordering.PartitionKeyMetadata, "7"))
-	}))
-	s.await("direct stored", selectReservations)
+	require.NoError(t, later.Publish("orders", statusEvent("7", "1", "placed")))
+	require.NoError(t, earlier.Publish("orders", statusEvent("7", "2", "paid")))
+	s.awaitAcks("orders")
+	s.await("7:paid", selectStatuses)
 }

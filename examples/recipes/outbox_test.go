@@ -1,6 +1,7 @@
 package recipes
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/baggage"
 	"go.opentelemetry.io/otel/propagation"
@@ -20,13 +22,14 @@ import (
 
 func TestEachEventOfAnOrderGetsItsOwnInvoice(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, createReservations)
+	inEachModeAndOnEachBroker(t, func(s *service, protect protection) {
+		s.exec(createReservations)
 		protect(s, eventID)
-		addBilling(s.router, s.subscriber, s.publisher)
+		addBilling(s.router, s.forGroup("billing"), s.publisher)
 		s.handle("invoices", reserve)
 		s.run()
 		s.deliver("orders", versioned("1"), versioned("1"), versioned("2"))
+		s.awaitReceived("invoices", 2)
 		s.await("1 2", selectReservations)
 	})
 }
@@ -35,44 +38,60 @@ func post(ctx context.Context, target string) *http.Request {
 	return httptest.NewRequestWithContext(ctx, http.MethodPost, target, nil)
 }
 
+// requestTwice runs work in a request that then fails, and again in one that commits.
+func (s *service) requestTwice(ctx context.Context, work func(context.Context) error) {
+	s.Helper()
+	failing := func(ctx context.Context) error { return cmp.Or(work(ctx), errPlanned) }
+	require.ErrorIs(s, inRequestTx(post(ctx, "/"), s.db, failing), errPlanned)
+	require.NoError(s, inRequestTx(post(ctx, "/"), s.db, work))
+}
+
 func TestEventIsPublishedOnlyIfItsTransactionCommits(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations, "CREATE TABLE orders (id text)")
-	s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID))
-	outbox := addOutbox(s.router, s.store(), s.publisher)
-	s.handle("orders", reserve)
-	s.run()
-	place := func(order string, then func(cancel func()) error) error {
-		ctx, cancel := context.WithCancel(t.Context())
+	onEachBroker(t, func(s *service) {
+		s.exec(createOrders)
+		s.protect()
+		s.addStatusHandler()
+		s.run()
+
+		ctx, cancel := context.WithCancel(s.Context())
 		defer cancel()
-		return inRequestTx(post(ctx, "/"), s.db, func(ctx context.Context) error {
-			testdb.NoError(t, storeOrder(ctx, middleware.Tx(ctx), outbox, order))
-			return then(cancel)
-		})
-	}
-	if place("failed", func(func()) error { return errPlanned }) == nil {
-		t.Error("a failed request has committed")
-	}
-	if place("abandoned", func(cancel func()) error { cancel(); return nil }) == nil {
-		t.Error("a request has committed after its context ended")
-	}
-	for range 2 {
-		testdb.NoError(t, place("7", func(func()) error { return nil }))
-	}
-	s.await("7 7", selectReservations)
-	s.await("7 7", "SELECT string_agg(id, ' ') FROM orders")
+		require.Error(s, inRequestTx(post(ctx, "/"), s.db, func(ctx context.Context) error {
+			require.NoError(s, storeOrder(ctx, middleware.Tx(ctx), s.outbox, "abandoned"))
+			cancel()
+			return nil
+		}))
+		for _, id := range []string{"7", "8"} {
+			s.requestTwice(s.Context(), func(ctx context.Context) error { return storeOrder(ctx, middleware.Tx(ctx), s.outbox, id) })
+		}
+		s.awaitReceived("orders", 2)
+		s.await("7:placed 8:placed", selectStatuses)
+		testdb.Want(s, s.db, 2, "SELECT COUNT(*) FROM processed_messages")
+	})
+}
+
+func TestRefusedCommitOfARequestLosesNoLaterWrite(t *testing.T) {
+	t.Parallel()
+	account := testdb.NewAccount(t, testdb.Create(t, testdb.MySQL))
+	db := account.Open(t)
+	db.SetMaxOpenConns(1) // The later write gets the request's connection, if that is still in the pool.
+	testdb.Exec(t, db, "CREATE TABLE orders (id text)")
+	require.Error(t, inRequestTx(post(t.Context(), "/"), db, func(ctx context.Context) error {
+		testdb.Must(middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO orders VALUES ('refused')"))(t)
+		account.UseUp(t, testdb.Queries)
+		return nil
+	}))
+	account.Lift(t)
+
+	testdb.Exec(t, db, "INSERT INTO orders VALUES ('later')")
+	require.NoError(t, db.Close())
+	testdb.Want(t, account.Admin, 1, "SELECT COUNT(*) FROM orders WHERE id = 'later'")
+	testdb.Want(t, account.Admin, 0, "SELECT COUNT(*) FROM orders WHERE id = 'refused'")
 }
 
 var marshaler = cqrs.JSONMarshaler{GenerateName: cqrs.StructName}
 
-// newBus returns a bus on an outbox. Each event's topic is the name of its type.
-func (s *service) newBus(onPublish cqrs.OnEventSendFn) *cqrs.EventBus {
-	s.Helper()
-	outbox := deduplicator.NewOutbox(s.store(), s.publisher, deduplicator.OutboxName("bus"))
-	s.router.AddPlugin(outbox.Plugin)
-	return s.busOn(outbox.Publisher(), onPublish)
-}
-
+// busOn returns a bus on which each event's topic is the name of its type.
 func (s *service) busOn(publisher message.Publisher, onPublish cqrs.OnEventSendFn) *cqrs.EventBus {
 	s.Helper()
 	return testdb.Must(cqrs.NewEventBusWithConfig(publisher, cqrs.EventBusConfig{
@@ -84,47 +103,42 @@ func (s *service) busOn(publisher message.Publisher, onPublish cqrs.OnEventSendF
 
 func TestHTTPHandlersAndMessageHandlersShareABus(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, createReservations)
-		protect(s, deduplicator.FromUUID())
-		bus := s.newBus(nil)
+	inEachMode(t, func(s *service, protect protection) {
+		s.exec(createReservations)
+		protect(s, eventID)
+		bus := s.busOn(s.outbox.Publisher(), copyIDs)
 		s.handle("imports", failingOnce(func(msg *message.Message) error {
-			if err := bus.Publish(context.Background(), orderPlaced{"lost"}); !errors.Is(err, deduplicator.ErrInvalidOption) {
-				t.Errorf("a handler that has lost its context gets %v", err)
+			if err := bus.Publish(context.Background(), placed("lost")); !errors.Is(err, deduplicator.ErrInvalidOption) {
+				s.Errorf("a handler that has lost its context gets %v", err)
 			}
-			return bus.Publish(msg.Context(), orderPlaced{string(msg.Payload)})
+			return bus.Publish(msg.Context(), placed(string(msg.Payload)))
 		}))
 		s.handle("orderPlaced", reserve)
 		s.run()
 
-		for range 2 {
-			response := httptest.NewRecorder()
-			placeOrderEndpoint(s.db, bus)(response, post(t.Context(), "/?order=7"))
-			if response.Code != http.StatusOK {
-				t.Fatalf("status %d", response.Code)
-			}
-		}
-		imported := event("", "8")
-		s.deliver("imports", imported, imported.Copy(), event("", "9"))
-		s.await("7 7 8 9", "SELECT string_agg(item::json ->> 'Order', ' ' ORDER BY item) FROM reservations")
+		s.requestTwice(s.Context(), func(ctx context.Context) error { return bus.Publish(ctx, placed("7")) })
+		s.deliver("imports", event("1", "8"), event("2", "9"))
+		s.awaitReceived("orderPlaced", 3)
+		s.await("7 8 9", selectPlacedOrders)
 	})
 }
 
 func TestOutboxCarriesTheCallersTraceContext(t *testing.T) {
 	t.Parallel()
 	otel.SetTextMapPropagator(propagation.Baggage{}) // No other test reads it.
-	s := newService(t, createReservations, "CREATE TABLE orders (id text)")
-	publisher := testdb.Must(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
-		msg.Payload = []byte(baggage.FromContext(msg.Context()).String())
-	})(s.publisher))(t)
-	outbox := newTracingOutbox(s.store(), publisher)
-	s.router.AddPlugin(outbox.Plugin, middleware.Deduplicate(s.store(), eventID))
-	s.handle("orders", reserve)
-	s.run()
+	onEachBroker(t, func(s *service) {
+		s.exec(createReservations, createOrders)
+		publisher := testdb.Must(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
+			msg.Payload = []byte(baggage.FromContext(msg.Context()).String())
+		})(s.publisher))(s)
+		outbox := newTracingOutbox(s.store(), publisher)
+		s.router.AddPlugin(outbox.Plugin)
+		s.addPlainMiddlewares(reserve)
+		s.run()
 
-	traced := baggage.ContextWithBaggage(t.Context(), testdb.Must(baggage.Parse("user=ada"))(t))
-	testdb.NoError(t, inRequestTx(post(traced, "/"), s.db, func(ctx context.Context) error {
-		return storeOrder(ctx, middleware.Tx(ctx), outbox, "7")
-	}))
-	s.await("user=ada", selectReservations)
+		traced := baggage.ContextWithBaggage(s.Context(), testdb.Must(baggage.Parse("user=ada"))(s))
+		s.requestTwice(traced, func(ctx context.Context) error { return storeOrder(ctx, middleware.Tx(ctx), outbox, "7") })
+		s.awaitReceived("orders", 1)
+		s.await("user=ada", selectReservations)
+	})
 }

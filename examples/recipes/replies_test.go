@@ -8,10 +8,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/requestreply"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/assert"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // failFirstCommit lets the first transaction that changes an account fail at its commit.
@@ -23,36 +23,41 @@ const failFirstCommit = `CREATE SEQUENCE commits;
 
 func TestReplyMatchesWhatWasCommitted(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, "CREATE TABLE accounts AS SELECT 'ann' AS id, 100 AS balance", failFirstCommit)
-		protect(s, deduplicator.FromUUID())
+	inEachModeAndOnEachBroker(t, func(s *service, protect protection) {
+		s.exec(createReservations, "CREATE TABLE accounts AS SELECT 'ann' AS id, 100 AS balance", failFirstCommit)
+		protect(s, eventID)
 		ask := startTeller(s)
 		for _, step := range []struct {
 			withdrawal
 			refusal string
 			balance int
 		}{
-			{withdrawal{"ann", 30}, "", 70},
-			{withdrawal{"ann", 80}, "the balance is too low", 70},
-			{withdrawal{"bob", 10}, "the account is unknown", 70},
-			{withdrawal{"ann", 70}, "", 0},
+			{withdrawal{"7", "ann", 30}, "", 70},
+			{withdrawal{"7", "ann", 80}, "the balance is too low", 70},
+			{withdrawal{"7", "bob", 10}, "the account is unknown", 70},
+			{withdrawal{"7", "ann", -5}, "the amount must be positive", 70},
+			{withdrawal{"7", "ann", 70}, "", 0},
 		} {
 			if reply := ask(step.withdrawal); reply.Error != nil || reply.HandlerResult.Refusal != step.refusal {
-				t.Fatalf("the reply to %v is %+v", step.withdrawal, reply)
+				s.Fatalf("the reply to %v is %+v", step.withdrawal, reply)
 			}
-			testdb.Want(t, s.db, step.balance, "SELECT balance FROM accounts")
+			testdb.Want(s, s.db, step.balance, "SELECT balance FROM accounts")
 		}
 		s.awaitAcks("withdrawals") // No refused command is left to run after a deposit.
-		testdb.Want(t, s.db, 0, "SELECT COUNT(*) FROM held_messages")
+		testdb.Want(s, s.db, 0, "SELECT COUNT(*) FROM held_messages")
+		s.awaitReceived("replies", 5)
+		testdb.Want(s, s.db, 5, "SELECT COUNT(*) FROM reservations") // No failed attempt or duplicate has replied.
 	})
 }
 
 func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) {
 	replies := gochannel.NewGoChannel(gochannel.Config{}, nil)
 	s.Cleanup(func() { _ = replies.Close() })
-	partitioned := ordering.NewPublisher(replies, ordering.FromMetadata("order_id"))
-	outbox := deduplicator.NewOutbox(s.store(), partitioned, deduplicator.OutboxName("replies"))
-	s.router.AddPlugin(outbox.Plugin)
+	// Each caller subscribes anew, so one handler passes the broker's replies on to them.
+	s.handle("replies", func(msg *message.Message) error {
+		middleware.AfterCommit(msg.Context(), func() { assert.NoError(s, replies.Publish("replies", msg.Copy())) })
+		return reserve(msg)
+	})
 	config := requestreply.PubSubBackendConfig{
 		Publisher: replies,
 		SubscriberConstructor: func(requestreply.PubSubBackendSubscribeParams) (message.Subscriber, error) {
@@ -71,12 +76,17 @@ func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) 
 		},
 		Marshaler: cqrs.JSONMarshaler{},
 	}))(s)
-	testdb.NoError(s, addTeller(commands, outbox, config))
+	testdb.NoError(s, addTeller(commands, s.outbox, config))
 	s.run()
 
 	bus := testdb.Must(cqrs.NewCommandBusWithConfig(s.publisher, cqrs.CommandBusConfig{
 		GeneratePublishTopic: func(cqrs.CommandBusGeneratePublishTopicParams) (string, error) { return "withdrawals", nil },
 		Marshaler:            cqrs.JSONMarshaler{},
+		OnSend: func(p cqrs.CommandBusOnSendParams) error {
+			p.Message.Metadata.Set("event_id", p.Message.UUID)
+			p.Message.Metadata.Set("order_id", p.Command.(*withdrawal).OrderID)
+			return nil
+		},
 	}))(s)
 	backend := testdb.Must(requestreply.NewPubSubBackend(config, requestreply.BackendPubsubJSONMarshaler[receipt]{}))(s)
 	return func(w withdrawal) requestreply.Reply[receipt] {

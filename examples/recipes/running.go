@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"net/http"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -25,17 +24,4 @@ func runUntilSignal(
 	addHandlers(router)                     // your middlewares and handlers
 	err = router.Run(context.Background())  // returns after the shutdown
 	return errors.Join(err, publisher.Close(), db.Close())
-}
-
-// readier is any subscriber of this library.
-type readier interface {
-	Ready(ctx context.Context) error
-}
-
-func addReadinessCheck(mux *http.ServeMux, subscriber readier) {
-	mux.HandleFunc("/readyz", func(w http.ResponseWriter, r *http.Request) {
-		if err := subscriber.Ready(r.Context()); err != nil {
-			http.Error(w, err.Error(), http.StatusServiceUnavailable)
-		}
-	})
 }

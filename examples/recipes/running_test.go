@@ -6,8 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"testing"
 	"time"
@@ -20,7 +18,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
@@ -55,7 +52,7 @@ func (i signalledInstance) run(report func(string)) error {
 		return err
 	}
 	config := sqlshard.Config{
-		DB: db, Group: "shop", Shards: 1, CloseTimeout: i.CloseTimeout, Key: ordering.FromMetadata("event_id"),
+		DB: db, Group: "stock", Shards: shards, CloseTimeout: i.CloseTimeout, Key: orderID,
 	}
 	store, err1 := deduplicator.Open(context.Background(), db)
 	publisher, err2 := sqlshard.NewPublisher(config, nil)
@@ -129,11 +126,11 @@ func TestSIGTERMLetsARunningHandlerCommitAckAndPublish(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newService(t, createReservations)
+			s := newSQLService(t, createReservations)
 			require.Equal(t, []string{"handling", "stopped"}, s.terminateWhileHandling(instance))
 			s.await("book", selectReservations)
-			s.awaitAcks("stock")
-			s.awaitPublished("reserved", 1)
+			s.await("true", "SELECT MAX(acked_offset) > 0 FROM sqlshard_groups WHERE topic = 'stock'")
+			s.await("1", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'reserved'")
 		})
 	}
 }
@@ -143,51 +140,32 @@ func TestHandlerThatOutlastsTheShutdownRollsBackAndRunsOnTheNextInstance(t *test
 	for name, watermillsRetry := range map[string]bool{"NewFailureHandling": false, "Watermill's Retry": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newService(t, createReservations)
+			s := newSQLService(t, createReservations)
 			instance := signalledInstance{Plain: true, WatermillsRetry: watermillsRetry, Work: time.Hour, CloseTimeout: 100 * time.Millisecond}
 			require.Equal(t, []string{"handling", "cancelled", "stopped"}, s.terminateWhileHandling(instance))
 			s.await("", selectReservations)
-			s.awaitPublished("orders.stock.poison", 0)
+			s.await("0", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'orders.stock.poison'")
 
-			addPlainMiddlewares(s.router, s.store(), s.publisher, s.subscriber, reserve)
+			s.protect()
 			s.handle("stock", reserve)
 			s.run()
 			s.awaitAcks("stock")
 			s.await("book", selectReservations)
+			s.awaitWarning("Concurrency has no effect: sqlshard")
 		})
 	}
 }
 
-func TestInstanceIsReadyOnlyWhileItSubscribes(t *testing.T) {
-	t.Parallel()
-	s, mux := newService(t, createReservations), http.NewServeMux()
-	addReadinessCheck(mux, s.subscriber)
-	status := func() int {
-		response := httptest.NewRecorder()
-		mux.ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/readyz", nil))
-		return response.Code
-	}
-	require.Equal(t, http.StatusServiceUnavailable, status())
-
-	s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID))
-	s.handle("stock", reserve)
-	stop := s.run()
-	require.Eventually(t, func() bool { return status() == http.StatusOK }, time.Minute, 20*time.Millisecond)
-
-	stop()
-	require.Equal(t, http.StatusServiceUnavailable, status())
-}
-
 func TestHandlerThatIsAddedAfterRunIsProtected(t *testing.T) {
 	t.Parallel()
-	inEachMode(t, func(t *testing.T, protect protection) {
-		s := newService(t, createReservations)
+	inEachMode(t, func(s *service, protect protection) {
+		s.exec(createReservations)
 		protect(s, eventID)
 		s.handle("stock", reserve)
 		s.run()
 
 		s.handle("late", reserve)
-		require.NoError(t, s.router.RunHandlers(context.WithoutCancel(t.Context())))
+		require.NoError(s, s.router.RunHandlers(context.WithoutCancel(s.Context())))
 		s.deliver("late", event("1", "book"), event("1", "book"), event("2", "pen"))
 		s.await("book pen", selectReservations)
 	})

@@ -35,8 +35,7 @@ func openJoined(ctx context.Context, pool *sql.DB) (*sql.DB, *deduplicator.Store
 
 // addStorePerLevel runs the handler "stock" at repeatable read, and all others at read committed.
 func addStorePerLevel(
-	ctx context.Context, db *sql.DB, router *message.Router, key deduplicator.KeyFunc,
-	publisher message.Publisher, subscriber message.Subscriber,
+	ctx context.Context, db *sql.DB, router *message.Router, publisher message.Publisher, subscriber message.Subscriber,
 ) error {
 	store, err1 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(12))
 	strict, err2 := deduplicator.Open(ctx, db, deduplicator.MaxTransactions(4),
@@ -44,18 +43,15 @@ func addStorePerLevel(
 	if err := errors.Join(err1, err2); err != nil {
 		return err
 	}
+	key := deduplicator.FromMetadata("event_id")
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(12), middleware.ExceptHandlers("stock"))),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(4), middleware.Handlers("stock"))),
 		must(middleware.NewDeduplication(store, key, middleware.ExceptHandlers("stock"))),
-		must(middleware.NewDeduplication(strict, key, middleware.Handlers("stock"))),
+		must(middleware.NewDeduplication(strict, key, middleware.Handlers("stock"))), // Its NewStaleRejection needs strict too.
 	)
 	return nil
-}
-
-// openBesideOwnInbox is for a service that has a table processed_messages of its own.
-func openBesideOwnInbox(ctx context.Context, db *sql.DB) (*deduplicator.Store, error) {
-	store, err := deduplicator.Open(ctx, db, deduplicator.Prefix("inbox_"))
-	return store, err
 }
 
 func openWithRetention(ctx context.Context, db *sql.DB) (*deduplicator.Store, error) {

@@ -13,7 +13,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// carts reminds a customer of a cart that has been idle for some time. Each visit moves the reminder.
+// carts reminds a customer of a cart that has been idle for some time. Each visit moves the reminder. A cart has the id
+// of its future order. The deduplication needs the option middleware.Outbox.
 //
 //	CREATE TABLE carts (id text PRIMARY KEY, reminder text NOT NULL, reminded integer NOT NULL DEFAULT 0);
 type carts struct {
@@ -21,8 +22,13 @@ type carts struct {
 	idleTime time.Duration
 }
 
+func addReminders(router *message.Router, c carts, publisher message.Publisher, subscriber message.Subscriber) {
+	router.AddHandler("cart-visits", "visits", subscriber, "reminders", publisher, c.visit)
+	router.AddConsumerHandler("cart-reminders", "reminders", subscriber, c.remind)
+}
+
 func (c carts) visit(msg *message.Message) ([]*message.Message, error) {
-	ctx, cart := msg.Context(), string(msg.Payload)
+	ctx, cart := msg.Context(), msg.Metadata.Get("order_id")
 	timer, eventID := "reminder-"+cart, uuid.Must(uuid.NewV7()).String()
 	tx := middleware.Tx(ctx)
 	if _, err := tx.ExecContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, $2)
@@ -32,8 +38,9 @@ func (c carts) visit(msg *message.Message) ([]*message.Message, error) {
 	if _, err := deduplicator.CancelScheduled(ctx, c.store, tx, timer); err != nil {
 		return nil, err
 	}
-	reminder := message.NewMessage(timer, msg.Payload) // The UUID names the timer.
-	reminder.Metadata.Set("event_id", eventID)         // Each reminder is a new event.
+	reminder := message.NewMessage(timer, []byte(cart)) // The UUID names the timer.
+	reminder.Metadata.Set("event_id", eventID)          // Each reminder is a new event.
+	reminder.Metadata.Set("order_id", cart)             // for the receiver's partitioning
 	delay.Message(reminder, delay.For(c.idleTime))
 	return []*message.Message{reminder}, nil
 }
@@ -46,43 +53,43 @@ func (carts) remind(msg *message.Message) error {
 	return err
 }
 
-// cqrsCarts is [carts] for a service whose key is deduplicator.FromUUID, as with Watermill's cqrs component. Each timer
-// needs a new UUID there, so the cart's row remembers the one to cancel.
+// cqrsCarts is [carts] for Watermill's cqrs component. Each timer gets a new UUID, as the key deduplicator.FromUUID
+// requires, so the cart's row remembers the one to cancel.
 type cqrsCarts struct {
 	carts
 	bus *cqrs.EventBus // on outbox.Publisher(), with nameTimer as its OnPublish
 }
 
-type cartVisited struct{ Cart string }
+type cartVisited struct{ EventID, OrderID string }
 
-type cartIdle struct{ Cart, Timer string }
+type cartIdle struct{ EventID, OrderID string }
 
 // nameTimer replaces the UUID that the marshaler has made, which the caller of Publish never learns.
 func nameTimer(params cqrs.OnEventSendParams) error {
 	if idle, ok := params.Event.(cartIdle); ok {
-		params.Message.UUID = idle.Timer
+		params.Message.UUID = idle.EventID
 	}
-	return nil
+	return copyIDs(params)
 }
 
 func (c cqrsCarts) onVisited(ctx context.Context, event *cartVisited) error {
 	tx, timer := middleware.Tx(ctx), uuid.Must(uuid.NewV7()).String()
 	var previous string // The statement locks the cart's row, and leaves an existing one as it is.
 	if err := tx.QueryRowContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, 'none')
-		ON CONFLICT (id) DO UPDATE SET id = excluded.id RETURNING reminder`, event.Cart).Scan(&previous); err != nil {
+		ON CONFLICT (id) DO UPDATE SET id = excluded.id RETURNING reminder`, event.OrderID).Scan(&previous); err != nil {
 		return err
 	}
 	if _, err := deduplicator.CancelScheduled(ctx, c.store, tx, previous); err != nil {
 		return err
 	}
-	if _, err := tx.ExecContext(ctx, "UPDATE carts SET reminder = $2 WHERE id = $1", event.Cart, timer); err != nil {
+	if _, err := tx.ExecContext(ctx, "UPDATE carts SET reminder = $2 WHERE id = $1", event.OrderID, timer); err != nil {
 		return err
 	}
-	return c.bus.Publish(delay.WithContext(ctx, delay.For(c.idleTime)), cartIdle{event.Cart, timer})
+	return c.bus.Publish(delay.WithContext(ctx, delay.For(c.idleTime)), cartIdle{EventID: timer, OrderID: event.OrderID})
 }
 
 func (cqrsCarts) onIdle(ctx context.Context, event *cartIdle) error {
 	_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE carts SET reminded = reminded + 1 WHERE id = $1 AND reminder = $2",
-		event.Cart, event.Timer)
+		event.OrderID, event.EventID)
 	return err
 }

@@ -1,9 +1,12 @@
 package recipes
 
 import (
+	"encoding/json"
+	"fmt"
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -18,7 +21,7 @@ type reminders struct {
 	key       deduplicator.KeyFunc
 	visits    string // topic
 	timers    string // topic
-	newVisit  func(s *service) *message.Message
+	newVisit  func() *message.Message
 	addVisit  func(s *service, idleTime time.Duration)
 	addRemind func(s *service)
 }
@@ -26,11 +29,7 @@ type reminders struct {
 var timerRecipes = map[string]reminders{
 	"event id": {
 		key: eventID, visits: "visits", timers: "reminders",
-		newVisit: func(*service) *message.Message {
-			visit := event("", "cart")
-			visit.Metadata.Set("event_id", visit.UUID)
-			return visit
-		},
+		newVisit: func() *message.Message { return event(watermill.NewUUID(), `{"ID": "7"}`) },
 		addVisit: func(s *service, idleTime time.Duration) {
 			s.router.AddHandler("visit", "visits", s.subscriber, "reminders", s.publisher, carts{s.store(), idleTime}.visit)
 		},
@@ -38,12 +37,18 @@ var timerRecipes = map[string]reminders{
 	},
 	"cqrs": {
 		key: deduplicator.FromUUID(), visits: "cartVisited", timers: "cartIdle",
-		newVisit: func(s *service) *message.Message { return testdb.Must(marshaler.Marshal(cartVisited{"cart"}))(s) },
+		newVisit: func() *message.Message { return newCartVisited("7") },
 		addVisit: func(s *service, idleTime time.Duration) {
-			s.process(cqrs.NewEventHandler("visit", cqrsCarts{carts{s.store(), idleTime}, s.newBus(nameTimer)}.onVisited))
+			bus := s.busOn(s.outbox.Publisher(), nameTimer)
+			s.process(cqrs.NewEventHandler("visit", cqrsCarts{carts{s.store(), idleTime}, bus}.onVisited))
 		},
 		addRemind: func(s *service) { s.process(cqrs.NewEventHandler("remind", cqrsCarts{}.onIdle)) },
 	},
+}
+
+func newCartVisited(cart string) *message.Message {
+	visited := cartVisited{EventID: watermill.NewUUID(), OrderID: cart}
+	return event(visited.EventID, string(must(json.Marshal(visited))), "order_id", cart, "name", "cartVisited")
 }
 
 func (s *service) process(handler cqrs.EventHandler) {
@@ -65,14 +70,35 @@ func eachTimerRecipe(t *testing.T, test func(s *service, recipe reminders, prote
 	for name, recipe := range timerRecipes {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			inEachMode(t, func(t *testing.T, protect protection) {
-				s := newService(t, createCarts)
-				testdb.NoError(t, s.subscriber.SubscribeInitialize(recipe.timers))
+			inEachMode(t, func(s *service, protect protection) {
+				s.exec(createCarts)
+				testdb.NoError(s, s.subscriber.SubscribeInitialize(recipe.timers))
 				protect(s, recipe.key)
 				test(s, recipe, protect)
 			})
 		})
 	}
+}
+
+func TestEachIdleCartIsRemindedOnce(t *testing.T) {
+	t.Parallel()
+	onEachBroker(t, func(s *service) {
+		const idleTime, cartsPerRecipe = 100 * time.Millisecond, 10
+		s.exec(createCarts)
+		s.protect()
+		addReminders(s.router, carts{s.store(), idleTime}, s.publisher, s.subscriber)
+		timerRecipes["cqrs"].addVisit(s, idleTime)
+		timerRecipes["cqrs"].addRemind(s)
+		s.run()
+		for name, recipe := range timerRecipes {
+			for cart := range cartsPerRecipe {
+				s.publish(recipe.visits, newCartVisited(fmt.Sprint(name, cart)))
+			}
+			s.awaitAcks(recipe.visits)
+			s.awaitReceived(recipe.timers, cartsPerRecipe)
+		}
+		testdb.Await(s, s.db, 2*cartsPerRecipe, "SELECT COUNT(*) FROM carts WHERE reminded = 1")
+	})
 }
 
 func TestEachVisitReplacesTheCartsReminder(t *testing.T) {
@@ -82,7 +108,7 @@ func TestEachVisitReplacesTheCartsReminder(t *testing.T) {
 		s.run()
 		var visits []*message.Message
 		for range 10 {
-			visits = append(visits, recipe.newVisit(s))
+			visits = append(visits, recipe.newVisit())
 		}
 		s.deliver(recipe.visits, visits...)
 		testdb.Want(s, s.db, 1, "SELECT COUNT(*) FROM scheduled_messages")
@@ -94,7 +120,7 @@ func TestReminderThatWasMovedTooLateIsIgnoredAndEachLaterOneTakesEffect(t *testi
 	eachTimerRecipe(t, func(s *service, recipe reminders, protect protection) {
 		const idleTime = 100 * time.Millisecond
 		visitAndAwaitReminder := func(count int) {
-			s.deliver(recipe.visits, recipe.newVisit(s))
+			s.deliver(recipe.visits, recipe.newVisit())
 			s.awaitPublished(recipe.timers, count)
 		}
 		recipe.addVisit(s, idleTime)

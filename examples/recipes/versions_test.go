@@ -4,10 +4,9 @@ import (
 	"context"
 	"os"
 	"regexp"
-	"sync/atomic"
+	"strings"
 	"testing"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -20,36 +19,21 @@ import (
 
 // These tests show each trap of docs/guides/keys.md#events-that-need-care, and then its remedy.
 
-var producersVersion = ordering.VersionFromMetadata("version")
-
 // versionedService has the handler "stock-status", and can be deployed again with another version function.
 type versionedService struct {
 	*service
 	usesPlugin bool
-	log        *staleLog
 	stop       func()
-}
-
-// staleLog keeps the fields of the last line about a stale event.
-type staleLog struct {
-	watermill.NopLogger
-	last atomic.Pointer[watermill.LogFields]
-}
-
-func (l *staleLog) Info(text string, fields watermill.LogFields) {
-	if text == "Event is stale and is dropped" {
-		l.last.Store(&fields)
-	}
 }
 
 func withPluginAndMiddlewares(t *testing.T, test func(s *versionedService)) {
 	t.Helper()
-	for name, usesPlugin := range map[string]bool{"plugin": true, "plain": false} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			test(&versionedService{newService(t, createReservations), usesPlugin, &staleLog{}, func() {}})
-		})
-	}
+	inParallel(t, "plugin", func(t *testing.T) {
+		test(&versionedService{service: newSQLService(t, createReservations), usesPlugin: true, stop: func() {}})
+	})
+	inParallel(t, "middlewares", func(t *testing.T) {
+		test(&versionedService{service: newService(t, createReservations), stop: func() {}})
+	})
 }
 
 // deploy stops the service, and starts it with handler on "stock-status" and on otherTopics. A nil version turns stale
@@ -57,20 +41,19 @@ func withPluginAndMiddlewares(t *testing.T, test func(s *versionedService)) {
 func (s *versionedService) deploy(version ordering.VersionFunc, handler message.NoPublishHandlerFunc, otherTopics ...string) {
 	s.stop()
 	s.connect()
-	order, options := ordering.FromMetadata("order_id"), []middleware.Option{middleware.Logger(s.log)}
-	if s.usesPlugin {
-		if version != nil {
-			options = append(options, middleware.RejectStale(order, version))
-		}
-		s.router.AddPlugin(middleware.Deduplicate(s.store(), eventID, options...))
-	} else {
-		s.router.AddMiddleware(testdb.Must(middleware.NewDeduplication(s.store(), eventID, options...))(s))
-		if version != nil {
-			s.router.AddMiddleware(testdb.Must(middleware.NewStaleRejection(s.store(), order, version, options...))(s))
-		}
+	switch {
+	case !s.usesPlugin:
+		s.protect()
+	case version == nil:
+		withPlugin()(s.service, eventID)
+	default:
+		withPlugin(middleware.RejectStale(orderID, version))(s.service, eventID)
 	}
 	for _, topic := range append(otherTopics, "stock-status") {
-		s.handle(topic, handler)
+		added := s.handle(topic, handler)
+		if version != nil && !s.usesPlugin {
+			added.AddMiddleware(s.staleRejection(orderID, version))
+		}
 	}
 	s.stop = s.run()
 }
@@ -122,25 +105,22 @@ func TestLiveHandlerMustConvertItsVersionsBeforeDoublingThem(t *testing.T) {
 
 func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T) {
 	t.Parallel()
-	s := &versionedService{newService(t, createReservations), false, &staleLog{}, func() {}}
+	s := &versionedService{newService(t, createReservations), false, func() {}}
 	s.deploy(nil, reserve)
 	s.deliver("stock-status", state("paid", "1"))
 	s.stop()
 
 	s.connect()
 	onlyOrder := middleware.Fingerprint(func(msg *message.Message) []byte { return []byte(msg.Metadata.Get("order_id")) })
-	s.router.AddMiddleware(
-		must(middleware.NewFailureHandling(s.store(), s.publisher, s.subscriber, "poison")),
-		must(middleware.NewDeduplication(s.store(), eventID, onlyOrder)),
-	)
+	s.protect(onlyOrder)
 	s.handle("stock-status", reserve)
 	s.run()
 	s.deliver("stock-status", state("paid", "1"))
-	s.awaitPublished("poison", 1)
+	s.awaitDeadLetters(1)
 
 	s.runPrinted("guides/keys.md", "UPDATE processed_messages")
 	s.deliver("stock-status", state("paid", "1"))
-	s.awaitPublished("poison", 1)
+	s.awaitDeadLetters(1)
 	s.await("paid", selectReservations)
 }
 
@@ -177,7 +157,7 @@ func TestVersionsArePerHandler(t *testing.T) {
 func TestHandlersShareAVersionInTheServicesOwnTable(t *testing.T) {
 	t.Parallel()
 	withPluginAndMiddlewares(t, func(s *versionedService) {
-		testdb.Exec(s, s.db, "CREATE TABLE orders AS SELECT '7' AS id, '' AS status, 0 AS version")
+		s.exec(createOrders, addVersionColumn)
 		s.deploy(nil, func(msg *message.Message) error {
 			return setStatus(msg.Context(), "7", string(msg.Payload), testdb.Must(producersVersion(msg))(s))
 		}, "activations")
@@ -201,9 +181,9 @@ func TestWronglyDroppedEventTakesEffectOnceItsKeyIsDeleted(t *testing.T) {
 				send := func() { s.deliver("stock-status", state("e1", "900"), state("e2", "2")) }
 				s.deploy(producersVersion, reserve)
 				send()
-				fields := s.log.last.Load()
-				require.NotNil(s, fields)
-				require.Subset(s, *fields, watermill.LogFields{"handler": "stock-status", "key": "e2", "entity": "7", "version": int64(2)})
+				lines := s.log.linesWith("Event is stale and is dropped")
+				require.NotEmpty(s, lines)
+				require.Subset(s, strings.Fields(lines[0]), []string{"handler=stock-status", "key=e2", "entity=7", "version=2"})
 
 				repair(s)
 				send()

@@ -9,60 +9,66 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
-
-// protectAndLog adds the deduplication middleware, and returns a function that lists the warnings of JoinDB.
-func (s *service) protectAndLog() (warnings func() []string) {
-	log := logs.NewRecorder()
-	s.router.AddMiddleware(must(middleware.NewDeduplication(s.store(), deduplicator.FromUUID(), middleware.Logger(log))))
-	return func() (texts []string) {
-		for _, entry := range log.Errors() {
-			text := fmt.Sprint(entry.Err)
-			if strings.HasPrefix(text, "the handler writes through") || strings.HasPrefix(text, "the handler releases") {
-				texts = append(texts, text)
-			}
-		}
-		return texts
-	}
-}
 
 func TestRecipesOnJoinDBGetNoWarning(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	warnings, bus := s.protectAndLog(), s.newSharedBus()
-	s.handle("stock", failingOnce(newHandler(s.db)))
+	s.protect()
+	bus := s.newSharedBus()
+	s.handle("stock", newHandler(s.db))
 	s.handle("imports", func(msg *message.Message) error {
 		request := make(chan error)
-		go func() { request <- bus.Publish(t.Context(), orderPlaced{"request"}) }()
-		return errors.Join(<-request, bus.Publish(msg.Context(), orderPlaced{"import"}))
+		go func() { request <- bus.Publish(t.Context(), placed("request")) }()
+		return errors.Join(<-request, bus.Publish(msg.Context(), placed("import")))
 	})
 	s.run()
 
-	s.deliver("stock", event("", `{"Order": "stock"}`))
-	s.deliver("imports", event("", ""))
-	s.await("stock request import", selectPlacedOrders)
-	if got := warnings(); len(got) > 0 {
-		t.Errorf("the log has %q", got)
-	}
+	s.deliver("stock", event("1", `{"OrderID": "stock"}`))
+	s.deliver("imports", event("1", ""))
+	s.await("import request request stock", selectPlacedOrders) // A request ran beside each attempt.
 }
 
 func TestSharedBusReportsAHandlerThatPublishesWithoutItsContext(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
-	warnings, bus := s.protectAndLog(), s.newSharedBus()
+	s.protect()
+	bus := s.newSharedBus()
 	_, _, line, _ := runtime.Caller(0)
-	forgetful := func(*message.Message) error { return bus.Publish(context.Background(), orderPlaced{"7"}) }
-	s.handle("imports", failingOnce(forgetful))
+	forgetful := func(*message.Message) error { return bus.Publish(context.Background(), placed("7")) }
+	s.handle("imports", forgetful)
 	s.run()
 
-	s.deliver("imports", event("", ""))
+	s.deliver("imports", event("1", ""))
 	s.await("7 7", selectPlacedOrders) // Each attempt has published it.
 	place := fmt.Sprint("warnings_test.go:", line+1)
-	if got := warnings(); len(got) != 1 || !strings.Contains(got[0], place) {
-		t.Errorf("the log has %q, want one warning with %s", got, place)
-	}
+	s.awaitWarning("the handler has not used its transaction")
+	s.awaitWarning(place)
+	require.Len(t, s.log.linesWith(place), 1)
+}
+
+func TestRigNoticesTheDeadLetterAndTheWarningOfAFaultyRecipe(t *testing.T) {
+	t.Parallel()
+	s := newService(t, createReservations)
+	joined := middleware.JoinDB(s.db)
+	s.addPlainMiddlewares(func(*message.Message) error { return reservations{joined}.add(context.Background(), "lost") })
+	s.run()
+
+	withoutEntity := event("2", "", "order_id", "")
+	require.Error(t, s.publisher.Publish("orders", withoutEntity))
+	withoutEntity.Metadata.Set(ordering.PartitionKeyMetadata, "7")
+	s.deliver("orders", versioned("1"), withoutEntity)
+	s.await("lost lost", selectReservations)   // one for each attempt
+	s.awaitPublished("orders.stock.poison", 2) // one for each copy
+
+	problems := strings.Join(s.unexpected(), "\n")
+	require.Contains(t, problems, "1 dead letters, want 0")
+	require.Contains(t, problems, "the handler writes through")
+	s.awaitDeadLetters(1)
+	s.awaitWarning("the handler has not used its transaction")
+	s.awaitWarning("the handler writes through")
 }

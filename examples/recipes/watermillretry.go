@@ -13,17 +13,18 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// addRetryAndPoisonQueue leaves the failures of the plain middlewares to Watermill's own middlewares.
+// addRetryAndPoisonQueue leaves the failures of the plain middlewares to Watermill's own middlewares. Afterwards, add
+// NewStaleRejection to each handler whose events carry the whole state.
 func addRetryAndPoisonQueue(
 	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.SubscribeInitializer,
 ) error {
 	// watermillmw is github.com/ThreeDotsLabs/watermill/message/router/middleware.
 	key := deduplicator.FromMetadata("event_id")
-	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+	order := ordering.FromMetadata("order_id")
 
 	err1 := subscriber.SubscribeInitialize("orders.stock.poison") // creates the poison queue
 	poisonQueue, err2 := watermillmw.PoisonQueueWithFilter(poisonLog{publisher}, "orders.stock.poison", middleware.IsPoison)
-	deduplication, err3 := middleware.NewDeduplication(store, key, middleware.RejectStale(order, version)) // whole states only
+	deduplication, err3 := middleware.NewDeduplication(store, key)
 	partitioning, err4 := middleware.NewPartitioning(order)
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return err

@@ -39,10 +39,10 @@ func (e event) message() *message.Message {
 	if e.fault == unreadable {
 		return msg
 	}
-	msg.Payload = fmt.Appendf(nil, `{"Event":%[1]s,"Order":%[2]q,"Version":%[3]s,`+
-		`"op":"u","after":{"tenant":"a","id":%[2]q},"source":{"table":"orders","lsn":%[1]s}}`, id, order, version)
+	msg.Payload = fmt.Appendf(nil, `{"Event":%[1]s,"Account":%[2]q,"Cents":%[1]s,`+
+		`"op":"u","after":{"tenant":"a","id":%[2]q},"source":{"table":"orders","lsn":%[1]s}}`, id, order)
 	msg.Metadata = message.Metadata{
-		"event_id": id, "order_id": order, "version": version, "number": version, "account": order, "cents": id,
+		"event_id": id, "order_id": order, "version": version, "number": version,
 		"tenant": "a", "name": "StatusChanged", "ce_specversion": "1.0", "ce_source": "shop", "ce_id": id,
 	}
 	return msg
