@@ -25,7 +25,7 @@
 // # How it works
 //
 // While a handler works on a message, its copies wait, on all instances of the service.
-// When the handler succeeds, they are acknowledged. When it fails, the next one is handled.
+// When the handler succeeds, they are acknowledged. When it fails or nacks, the next one is handled.
 // When the process dies, that takes up to 30 s. A copy that waits when its router closes
 // goes back to the broker. The wait counts for a Timeout middleware.
 package redisstore

@@ -174,6 +174,43 @@ func TestMessageIsHandledAgainAfterAFailure(t *testing.T) {
 	}
 }
 
+func TestNackedMessageIsHandledAgainUntilItSucceedsOnce(t *testing.T) {
+	t.Parallel()
+	for name, results := range map[string][]error{
+		"nil":                          {nil},
+		"an error, which is retried":   {errors.New("planned")},
+		"an error, and nil after that": {errors.New("planned"), nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			in := newInstance(t)
+			in.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
+				return func(msg *message.Message) ([]*message.Message, error) {
+					if outputs, err := next(msg); err == nil {
+						return outputs, nil
+					}
+					return next(msg)
+				}
+			})
+			in.AddPlugin(redisstore.Deduplicate(connect(t), eventID, redisstore.Service(watermill.NewUUID()), redisstore.Lease(time.Hour)))
+			var runs atomic.Int32
+			in.AddConsumerHandler("index", "events", in.GoChannel, func(msg *message.Message) error {
+				if run := int(runs.Add(1)); run <= len(results) {
+					msg.Nack()
+					return results[run-1]
+				}
+				return nil
+			})
+			routers.Run(t, in.Router)
+			in.publish(t, "a")
+			in.publish(t, "a")
+			if n := int(runs.Load()); n != len(results)+1 {
+				t.Errorf("the handler ran %d times, want %d nacks and a success", n, len(results))
+			}
+		})
+	}
+}
+
 // A copy waits for the first message even if that takes longer than the lease.
 func TestCopyWaitsForASlowHandler(t *testing.T) {
 	t.Parallel()
