@@ -17,7 +17,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -319,6 +321,32 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 				wantEqual(r, want, r.warnings(`also reads this topic in the consumer group "stock"`))
 				wantEqual(r, 0, r.warnings("as its workers"))
 			})
+		})
+	}
+}
+
+func TestConcurrencyAboveMaxTransactionsIsReportedOnceForAStore(t *testing.T) {
+	t.Parallel()
+	const warning = "Concurrency is 4, but the store runs at most 2"
+	for _, mode := range []string{"middlewares", "plugin"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			r := &failureRig{plainRig: asPlain(newRig(t, testdb.Create(t, testdb.PGX))), poisoned: strictTopic()}
+			r.open(r.db, deduplicator.MaxTransactions(2))
+			if mode == "plugin" {
+				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(4), middleware.Logger(r.log)))
+			}
+			for _, name := range []string{"stock", "mail", "billing"} {
+				broker := aheadtest.New(1)
+				broker.Add(0, eventsOfOrders(name, 2)...)
+				if handler := r.router.AddConsumerHandler(name, name, broker, effect); mode == "middlewares" {
+					handler.AddMiddleware(r.handling(), r.concurrency(4), r.deduplication())
+				}
+			}
+			r.run(r.router)
+			r.await(6, "SELECT COUNT(*) FROM effects")
+			wantEqual(r, 1, r.warnings(warning))
+			wantText(r, fmt.Sprint(r.store.Warnings()), warning)
 		})
 	}
 }

@@ -66,10 +66,7 @@ func (c *consumer) warnAboutSetUp() {
 	if slices.ContainsFunc(c.plugins.consumers(), c.sharesQueueWith) {
 		warn(executor.WarnWorkers)
 	}
-	wanted, limit := c.config.Scheduling.Concurrency, c.config.Execution.Store.MaxTransactions()
-	if wanted > limit {
-		warn(fmt.Sprintf(executor.WarnFewTransactions, wanted, limit))
-	}
+	c.executor.CheckConcurrency(c.config.Scheduling.Concurrency)
 	if c.config.Warning != "" {
 		warn(c.config.Warning)
 	}

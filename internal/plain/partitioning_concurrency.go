@@ -2,7 +2,6 @@ package plain
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 
@@ -61,15 +60,15 @@ func isOrderedBy(keys []string, entity string) bool {
 
 // fitPlacesTo gives the handler no more places than its store has transactions. Further attempts would use up their
 // timeouts while they wait for one. A nil try ignores it.
-func (t *try) fitPlacesTo(store core.Engine, warn func(warning string)) {
+func (t *try) fitPlacesTo(store core.Engine, check func(wanted int)) {
 	if t == nil || !t.isConcurrent.Load() {
 		return
 	}
 	limit := store.MaxTransactions()
 	wanted := t.place.Cap(limit)
 	isNew := t.maxTransactions.Swap(int64(limit)) != int64(limit)
-	if isNew && wanted > limit && store.Database().Dialect != sqldb.SQLite {
-		warn(fmt.Sprintf(executor.WarnFewTransactions, wanted, limit))
+	if isNew && store.Database().Dialect != sqldb.SQLite {
+		check(wanted)
 	}
 }
 

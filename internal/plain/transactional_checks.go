@@ -59,7 +59,7 @@ type checks struct {
 func (h *handler) check(ctx context.Context) {
 	store, name := h.Policy.Store, h.executor.Route.Handler
 	store.Retention().AddPlainHandler(name)
-	for _, warning := range store.Warnings() {
+	for _, warning := range store.WarningsToLog() {
 		h.warn("", warning)
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)

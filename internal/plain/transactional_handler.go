@@ -161,7 +161,7 @@ func (h *handler) handle(msg *message.Message, next message.HandlerFunc) error {
 	h.failures.checkCallers(ctx, &h.Common)
 	async.GrowStack() // The Router starts a goroutine for each message.
 	t := tryOf(ctx)
-	t.fitPlacesTo(h.Policy.Store, h.failures.warn)
+	t.fitPlacesTo(h.Policy.Store, h.executor.CheckConcurrency)
 	var result executor.Result
 	err := h.admit(msg)
 	if err == nil {

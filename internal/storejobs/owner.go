@@ -31,7 +31,7 @@ const (
 type Store interface {
 	Database() *sqldb.Database
 	SchemaStep() int
-	Warnings() []string
+	WarningsToLog() []string
 	OrphanWarnings(ctx context.Context, known map[string]bool) ([]string, error)
 }
 
@@ -113,7 +113,7 @@ func (o *Owner) logWarnings(ctx context.Context) {
 }
 
 func (o *Owner) logNewWarnings(handlers []*Handler) {
-	for _, warning := range o.Store.Warnings() {
+	for _, warning := range o.Store.WarningsToLog() {
 		for _, h := range handlers {
 			if _, isLogged := h.RouterWarnings.LoadOrStore(warning, true); !isLogged {
 				h.Logger.Error("Check the set-up", errors.New(warning), watermill.LogFields{"handler": h.Member.Handler()})
