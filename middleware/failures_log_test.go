@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -11,6 +12,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
@@ -335,6 +338,73 @@ func TestRepeatsAfterARebalanceAreLoggedUnlessSomethingDropsThem(t *testing.T) {
 			time.Sleep(time.Second)
 			wantEqual(r, test.warnings, r.warnings("NewDeduplication"))
 			wantEqual(r, test.notes, int(log.lines.Load()))
+		})
+	}
+}
+
+func swallowErrors(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		outputs, _ := next(msg)
+		return outputs, nil
+	}
+}
+
+// swallowed returns the entities of the messages whose error was logged as swallowed.
+func (r *failureRig) swallowed() (entities []string) {
+	for _, entry := range r.log.Errors() {
+		if strings.Contains(entry.Msg, "a middleware has swallowed") {
+			entities = append(entities, fmt.Sprint(entry.Fields["entity"]))
+		}
+	}
+	return entities
+}
+
+func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
+	t.Parallel()
+	for name, cause := range map[string]error{
+		"database":       nil,
+		"dependency":     deduplicator.ErrUnavailable,
+		"missing parent": &pgconn.PgError{Code: "23503", Message: "insert or update on table violates foreign key constraint"},
+	} {
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(failsWith(cause), chain{r.handling(), r.concurrency(4), swallowErrors, r.deduplication()})
+			r.down.Store(cause == nil)
+			r.sendAll("a", 3)
+			r.shard.Wait()
+			assert.ElementsMatch(r, []string{"a0", "a1", "a2"}, r.swallowed())
+		})
+	}
+}
+
+func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "the message's own error is ignored", func(r *failureRig) {
+		r.start(alwaysFails, chain{r.handling(), swallowErrors, r.deduplication()})
+		r.send("1", time.Minute)
+		assert.Len(r, r.lines("Message failed"), 1)
+		assert.Empty(r, r.swallowed())
+	})
+	virtualFailures(t, "a leftover PoisonQueue", func(r *failureRig) {
+		leftover := must(watermillmw.PoisonQueue(r.poisoned, "poison"))(r)
+		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.handling(), r.partitioning(), leftover, r.deduplication()})
+		r.send("1", time.Minute)
+		r.wantOutcome(0, "1")
+		assert.Empty(r, r.swallowed())
+	})
+	for name, protect := range protections {
+		virtualFailures(t, "a leftover Retry before "+name, func(r *failureRig) {
+			r.start(func(msg *message.Message) error {
+				switch r.calls.Load() {
+				case 1:
+					return deduplicator.ErrUnavailable
+				case 2:
+					return context.Canceled
+				}
+				return effect(msg)
+			}, chain{r.handling(), watermillmw.Retry{MaxRetries: 3}.Middleware}, protect(r.plainRig))
+			r.send("1", time.Minute)
+			r.wantOutcome(1)
+			assert.Empty(r, r.swallowed())
 		})
 	}
 }

@@ -87,6 +87,9 @@ func (t *try) call() (outputs []*message.Message, err error) {
 	if outputs, err = envelope.CallHandler(t.next, msg); err == nil && async.IsClosed(msg.Nacked()) {
 		err = errNacked
 	}
+	if err == nil {
+		t.logIfSwallowed(msg)
+	}
 	if err != nil && executor.TimedOut(t) && !errors.Is(err, context.Cause(t)) { // It may only say "context canceled".
 		err = fmt.Errorf("middleware: the message was not done in time: %w: %w", context.Cause(t), err)
 	}
@@ -142,6 +145,20 @@ func (t *try) logFailure(err error) watermill.LogFields {
 	}
 	t.Logger.Error(line, text.Loggable(err), fields)
 	return fields
+}
+
+// logIfSwallowed follows an attempt that has returned no error for its copy msg. A message's own failure has been logged,
+// and may be ignored on purpose. But a message that should have waited would vanish without a line. The plugin makes such a
+// message wait by itself.
+func (t *try) logIfSwallowed(msg *message.Message) {
+	err := t.transactionErr.Load()
+	if err == nil || *err == nil || IsPoison(*err) && !t.getsFreeRetry(*err) || executor.PluginProtects(t) {
+		return
+	}
+	if isPoisoned := msg.Metadata[envelope.PoisonedReason] != t.arrived.Metadata[envelope.PoisonedReason]; !isPoisoned {
+		t.Logger.Error("Message is acked without its effect, because a middleware has swallowed this error; "+
+			"return errors to NewFailureHandling, and publish the message again", text.Loggable(*err), t.fields())
+	}
 }
 
 // verdict is what a failed attempt means for its message.
