@@ -19,8 +19,8 @@ import (
 // This file notices when a broker distributes messages in a way that defeats a handler's protection.
 
 // SpreadRemedy ends the warning about an entity whose events arrive on several partitions.
-const SpreadRemedy = "make the entity the key in every producer, as NewWatermillPublisher of kafkashard or amqpshard " +
-	"does, and use one partitioner; this is also seen for a while after keys or partitions were added, " +
+const SpreadRemedy = "make the entity the key in every producer, with Config.Key or the key of NewWatermillPublisher, " +
+	"and use one partitioner; this is also seen for a while after keys or partitions were added, " +
 	"or after x-consistent-hash has moved keys (docs/brokers/watermill.md)"
 
 // rememberedEntities bounds the memory of a [SpreadWatch] to 64 KiB.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -127,11 +128,23 @@ func (e *Executor) noteTxUsage(used bool, err error) {
 	}
 }
 
+const warnDirectPublish = "the handler publishes to %s before its transaction commits, so a failed attempt's message is " +
+	"sent too: publish through outbox.Publisher(), or without the handler's context if the message must outlast a " +
+	"rollback; if the handler only reads, declare that with middleware.NoDatabaseEffects"
+
 const warnRepeatedEffect = "the handler has called ledger.Do twice for the effect %s of one message, and only one call " +
 	"was made: give each call its own name or Part, also across the handlers of a cqrs event group"
 
-// warnOfAttempt follows the handler. Each warning is given once, because the name in it can come from a message.
-func (e *Executor) warnOfAttempt(attempt *txscope.Attempt) {
+// warnOfAttempt follows the handler, and so precedes what AfterCommit functions and the outbox publish. Each warning is
+// given once, because the name in it can come from a message.
+func (e *Executor) warnOfAttempt(attempt *txscope.Attempt, joined *joindb.Call) {
+	if topic := attempt.PublishedTo.Load(); topic != nil {
+		// A handler that writes nothing, such as a Forwarder, has no rollback that its messages could contradict.
+		writes := !slices.Contains(e.Policy.NoDatabaseEffects, e.Route.Handler) && joined.MayHaveWritten()
+		if writes && e.warned.First(warnDirectPublish) {
+			e.Warn(fmt.Sprintf(warnDirectPublish, text.Quote(*topic)))
+		}
+	}
 	if name := attempt.RepeatedEffect.Load(); name != nil && e.warned.First(warnRepeatedEffect) {
 		e.Warn(fmt.Sprintf(warnRepeatedEffect, text.Quote(*name)))
 	}

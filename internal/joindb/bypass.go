@@ -34,6 +34,7 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 	if c == nil {
 		return func() {}
 	}
+	c.mayHaveWritten.Store(true)
 	c.beginBypass()
 	return func() {
 		c.mu.Lock()

@@ -68,6 +68,23 @@ func warnIfStray(query string) {
 	}
 }
 
+// noteWrite is called for a statement that joins c. Searching every WITH for a write would slow handlers down.
+func (c *Call) noteWrite(query string) {
+	switch word, _ := nextWord(query); {
+	case word == "WITH":
+		c.lastWith.Store(new(query))
+	case word == "CALL", word == "COPY", slices.Contains(writingWords, word):
+		c.mayHaveWritten.Store(true)
+	}
+}
+
+// MayHaveWritten reports whether the handle has seen a write, or a [Bypass] has hidden statements from it. It misses some
+// writes, such as those of a function in a SELECT, so it serves only for warnings.
+func (c *Call) MayHaveWritten() bool {
+	with := c.lastWith.Load()
+	return c.mayHaveWritten.Load() || with != nil && writeInWith.MatchString(*with)
+}
+
 // warnIfUnlock is called for a statement that joins c.
 func (c *Call) warnIfUnlock(query string) {
 	mayUnlock := strings.Contains(query, "lock") || strings.Contains(query, "LOCK") || strings.Contains(query, "Lock")

@@ -4,6 +4,10 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 )
 
 // Attempt is the scope of one call of a handler. A context keeps it within savepoints and the handler's own transactions.
@@ -13,6 +17,9 @@ type Attempt struct {
 
 	// IsHeldOnFailure must be set before the handler is called. See [PluginHolds].
 	IsHeldOnFailure bool
+
+	// PublishedTo is the latest topic of [NotePublish], or nil.
+	PublishedTo atomic.Pointer[string]
 
 	// RepeatedEffect is a name that [NoteEffect] has got twice, or nil.
 	RepeatedEffect atomic.Pointer[string]
@@ -51,3 +58,25 @@ func NoteEffect(ctx context.Context, name string) {
 
 // InLedgerKey is the context key of a call that the ledger protects. Only the ledger reads the value.
 type InLedgerKey struct{}
+
+// NotePublish records that a broker's publisher sends messages, for each one that has a handler's context.
+func NotePublish(topic string, messages []*message.Message) {
+	for _, msg := range messages {
+		if msg == nil {
+			continue
+		}
+		if attempt := attemptOf(msg.Context()); attempt != nil && !mayPrecedeCommit(msg) {
+			attempt.PublishedTo.Store(new(topic))
+		}
+	}
+}
+
+// These are OperationIDMetadataKey and HasErrorMetadataKey of Watermill's requestreply, which would link protobuf.
+const operationField, hasErrorField = "_watermill_requestreply_op_id", "_watermill_requestreply_has_error"
+
+// mayPrecedeCommit reports whether msg is rightly sent without the outbox. A request's sender awaits the reply before it
+// commits, an error reply or a dead letter must outlast a rollback, and the ledger protects its own calls.
+func mayPrecedeCommit(msg *message.Message) bool {
+	isRequestOrErrorReply := msg.Metadata[operationField] != "" && msg.Metadata[hasErrorField] != "0"
+	return isRequestOrErrorReply || envelope.IsDeadLetter(msg.Metadata) || msg.Context().Value(InLedgerKey{}) != nil
+}

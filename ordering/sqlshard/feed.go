@@ -57,6 +57,8 @@ func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
 	f.queue = prefetch.NewQueue(r.Subscription, func(m queued) *message.Message { return toMessage(*m.row, shard) }, f.ack)
 	f.queue.Number, f.queue.Finished = shard, f.finished
 	f.queue.ShardID = uint64(shard) + 1 //nolint:gosec // Shard numbers are not negative.
+	position := prefetch.Position{Partition: int32(shard)}
+	f.queue.Context = func(ctx context.Context, _ queued) context.Context { return position.Context(ctx) }
 	f.queue.Limits.Obstacle = "sqlshard gives the plain middlewares one message of a shard at a time; " +
 		"use more shards, or the plugin middleware.Deduplicate"
 	return f

@@ -1,6 +1,7 @@
 package sqlshard_test
 
 import (
+	"errors"
 	"strconv"
 	"testing"
 	"time"
@@ -9,7 +10,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
@@ -37,6 +40,7 @@ func TestEntityKeepsItsShardAndItsOrder(t *testing.T) {
 				entity := msg.Metadata.Get("entity")
 				require.Equal(t, strconv.Itoa(ordering.Shard(entity, shards)), msg.Metadata.Get(sqlshard.ShardMetadata))
 				require.Equal(t, strconv.Itoa(next[entity]), string(msg.Payload))
+				require.Equal(t, &prefetch.Position{Partition: int32(ordering.Shard(entity, shards))}, prefetch.PositionFrom(msg.Context()))
 				next[entity]++
 				msg.Ack()
 			case <-time.After(time.Minute):
@@ -44,4 +48,15 @@ func TestEntityKeepsItsShardAndItsOrder(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestPublishWithAHandlersContextIsNoted(t *testing.T) {
+	t.Parallel()
+	config := sqlshard.Config{DB: testdb.Open(t, testdb.PGX), Shards: 1, Key: ordering.FromMetadata("entity")}
+	publisher := testdb.Must(sqlshard.NewPublisher(config, nil))(t)
+	var attempt txscope.Attempt
+	msg := message.NewMessageWithContext(attempt.Context(t.Context()), "1", nil)
+	msg.Metadata.Set("entity", "7")
+	require.NoError(t, errors.Join(publisher.Publish("orders", msg), publisher.Close()))
+	require.Equal(t, new("orders"), attempt.PublishedTo.Load())
 }
