@@ -30,3 +30,20 @@ func ExampleTest() {
 	}
 	// Output:
 }
+
+// Every order takes an apple. Without FOR UPDATE, two orders would read the same quantity, and the test would fail.
+func ExampleTestOverlap() {
+	takeApple := func(msg *message.Message) error {
+		ctx, tx := msg.Context(), middleware.Tx(msg.Context())
+		var quantity int
+		err := tx.QueryRowContext(ctx, "SELECT quantity FROM stock WHERE product = 'apple' FOR UPDATE").Scan(&quantity)
+		if err != nil {
+			return err
+		}
+		_, err = tx.ExecContext(ctx, "UPDATE stock SET quantity = $1 WHERE product = 'apple'", quantity-1)
+		return err
+	}
+	_ = func(t *testing.T) { // func TestTakeApple(t *testing.T)
+		handlertest.TestOverlap(t, db, takeApple, newOrder, "SELECT quantity FROM stock WHERE product = 'apple'")
+	}
+}
