@@ -25,12 +25,19 @@ groups:
           summary: "{{ $labels.handler }} has a message that has been held for {{ $value | humanizeDuration }}"
           description: "It may block later events of its entity. Run held to see the cause."
 
+      # The second half is for the middlewares, which hold nothing. It fires for 15 minutes after such a message is poisoned.
       - alert: EffectNeedsDecision
-        expr: max by (job, store, handler) (idempotent_held_messages{reason="effect_unknown"}) > 0
+        expr: |
+          max by (job, store, handler) (idempotent_held_messages{reason="effect_unknown"}) > 0
+          or round(sum by (job, store, handler) (
+            (idempotent_deliveries_total{outcome="effect_unknown"} unless last_over_time(idempotent_deliveries_total{outcome="effect_unknown"}[1h] offset 15m))
+              or increase(idempotent_deliveries_total{outcome="effect_unknown"}[15m])
+          )) > 0
+            unless on (job, store, handler) max_over_time(idempotent_held_messages{reason="effect_unknown"}[20m]) > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.handler }}: the outcome of an external effect is unknown ({{ $value }})"
-          description: "A call such as a payment was interrupted. Check with the provider, then run held settle."
+          description: "A call such as a payment was interrupted. Run held effects, check with the provider, then run held effects settle. If no call is listed, read the message's error."
 
       # HandlerTimeout ends an attempt after 5 minutes by default, and the message is then poisoned or held. For a handler
       # whose healthy calls take over 2 minutes, copy this rule with a higher threshold, and exclude that handler here.

@@ -27,8 +27,19 @@ tests:
       - {series: 'idempotent_held_messages{job="shop",instance="a",handler="billing",reason="effect_unknown"}', values: '2x5 stale'}
       - {series: 'idempotent_held_messages{job="shop",instance="b",handler="billing",reason="effect_unknown"}', values: '_x4 2x20'}
     alert_rule_test:
-      - {eval_time: 5m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Check with the provider, then run held settle."}}]}
-      - {eval_time: 12m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Check with the provider, then run held settle."}}]}
+      - {eval_time: 5m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Run held effects, check with the provider, then run held effects settle. If no call is listed, read the message's error."}}]}
+      - {eval_time: 12m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (2)", description: "A call such as a payment was interrupted. Run held effects, check with the provider, then run held effects settle. If no call is listed, read the message's error."}}]}
+  - name: the middlewares poison two messages with unknown calls, and a call under the plugin is settled
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_deliveries_total{job="shop",instance="a",handler="billing",outcome="effect_unknown"}', values: '_x5 1x30 2x10'}
+      - {series: 'idempotent_deliveries_total{job="plugin",instance="a",handler="billing",outcome="effect_unknown"}', values: '1x45'}
+      - {series: 'idempotent_held_messages{job="plugin",instance="a",handler="billing",reason="effect_unknown"}', values: '1x2 stale'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EffectNeedsDecision, exp_alerts: []}
+      - {eval_time: 6m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (1)", description: "A call such as a payment was interrupted. Run held effects, check with the provider, then run held effects settle. If no call is listed, read the message's error."}}]}
+      - {eval_time: 30m, alertname: EffectNeedsDecision, exp_alerts: []}
+      - {eval_time: 40m, alertname: EffectNeedsDecision, exp_alerts: [{exp_labels: {severity: page, job: shop, handler: billing}, exp_annotations: {summary: "billing: the outcome of an external effect is unknown (1)", description: "A call such as a payment was interrupted. Run held effects, check with the provider, then run held effects settle. If no call is listed, read the message's error."}}]}
   - name: messages wait, outputs wait, effects are late
     interval: 1m
     input_series:

@@ -24,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 var errNacked = errors.New("middleware: the handler or a middleware has nacked the message")
@@ -51,8 +52,11 @@ type try struct {
 type tryKey struct{}
 
 func (t *try) Value(key any) any {
-	if _, ok := key.(tryKey); ok {
+	switch key.(type) {
+	case tryKey:
 		return t
+	case txscope.UnknownCallsKey:
+		return &t.unknownCalls
 	}
 	return t.Context.Value(key)
 }
@@ -123,6 +127,16 @@ func noteHandler(ctx context.Context, err error) {
 	if t := tryOf(ctx); t != nil && errors.Is(err, core.ErrUnavailable) {
 		t.isUnavailable.Store(true)
 	}
+}
+
+// leavesUnknownCall reports whether err ends the message's attempts while a call of the ledger has no outcome. The try
+// may be nil. Only logs and metrics depend on it.
+func (t *try) leavesUnknownCall(err error) bool {
+	if t == nil || !IsPoison(err) || t.isUnavailable.Load() {
+		return false
+	}
+	isLast := t.number >= t.Attempts || IsPermanent(err) || executor.TimedOut(t)
+	return isLast && len(t.unknownCalls.Keys()) > 0
 }
 
 // noteLogged gives the fields of a failure's log line the attempt's number, and keeps them for "Message poisoned". A nil

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // longestDelay bounds the delay that an error can ask for, because the message's shard or entity waits too.
@@ -33,6 +36,8 @@ type delivery struct {
 	lockWait core.LockWait
 
 	readEntity, readKey atomic.Pointer[string] // What the later middlewares have read from the message.
+
+	unknownCalls txscope.UnknownCalls
 
 	httpStatus routerbind.HTTPStatus // What the last attempt has set on its copy.
 
@@ -112,7 +117,7 @@ func (d *delivery) retry(ctx context.Context) (_ []*message.Message, isDone bool
 		if !v.isPermanent && (isEnding(ctx) || d.wasCutShort(ctx)) {
 			return nil, false
 		}
-		return nil, d.poison(ctx, err, fields)
+		return nil, d.poison(ctx, d.withUnknownCalls(err), fields)
 	}
 	return nil, false
 }
@@ -129,6 +134,17 @@ func (d *delivery) logMissingParent(err error) {
 	if d.missingParents.Allow(d.handler) {
 		d.Logger.Error("Parent row is missing, and the message is retried", text.Loggable(err), d.fields())
 	}
+}
+
+// withUnknownCalls makes a dead letter's error name each of the ledger's calls that has no outcome, and the remedy.
+func (d *delivery) withUnknownCalls(err error) error {
+	const command = "held effects settle"
+	for _, key := range d.unknownCalls.Keys() {
+		if says := err.Error(); !strings.Contains(says, key) || !strings.Contains(says, command) {
+			err = fmt.Errorf("%w; nobody knows whether the ledger's call took place: ask the provider, and run %s %s", err, command, key)
+		}
+	}
+	return err
 }
 
 // poison reports whether the dead letter is stored. It keeps trying until the delivery ends.

@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
@@ -22,10 +23,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // gracePeriod is how long a handler may ignore a cancelled context before it is abandoned.
-const gracePeriod = 5 * time.Second
+const gracePeriod = txscope.DefaultGrace
 
 var errContextLost = errors.New("middleware: an Observer has replaced the message's context; " +
 	"derive the new one from msg.Context()")
@@ -220,7 +222,7 @@ func (h *handler) attempt(
 	c.userTime.created = time.Now()
 	defer func() {
 		c.ended.Store(true)
-		ended(observation(result, err))
+		ended(observation(c, result, err))
 	}()
 	if h.hasKey() {
 		c.job = h.executor.NewJob(c, &executor.Input{Message: msg}, msg)
@@ -290,7 +292,7 @@ func (h *handler) logError(c *call, result executor.Result, err error) {
 	case tryOf(c).getsFreeRetry(err): // The FailureHandling logs these itself.
 		return
 	}
-	fields["reason"], _ = observation(result, err)
+	fields["reason"], _ = observation(c, result, err)
 	fields["attempt"] = h.failures.count(c.job.Message, 1).attempts
 	tryOf(c).noteLogged(fields)
 	h.Logger.Error(line, text.Loggable(err), fields)
@@ -342,8 +344,12 @@ func (h *handler) logDrops(title, field string, count int64, hint string) {
 	}
 }
 
-// observation is [executor.Result.Observation] with the reasons of a stale rejection that has joined.
-func observation(result executor.Result, err error) (outcome string, _ error) {
+// observation is [executor.Result.Observation] with the reasons of a stale rejection that has joined, and of a call
+// that the message's last attempt leaves unknown.
+func observation(ctx context.Context, result executor.Result, err error) (outcome string, _ error) {
+	if result.Status == executor.Failed && tryOf(ctx).leavesUnknownCall(err) {
+		return string(heldstore.Unknown), err
+	}
 	if permanent, ok := errors.AsType[*permanentError](err); ok && result.Status == executor.Failed {
 		return string(permanent.reason), err
 	}

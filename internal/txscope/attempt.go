@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -20,6 +21,9 @@ type Attempt struct {
 
 	// PublishedTo is the latest topic of [NotePublish], or nil.
 	PublishedTo atomic.Pointer[string]
+
+	// Grace must be set before the handler is called. See [Grace].
+	Grace time.Duration
 
 	// RepeatedEffect is a name that [NoteEffect] has got twice, or nil.
 	RepeatedEffect atomic.Pointer[string]
@@ -45,6 +49,17 @@ func attemptOf(ctx context.Context) *Attempt {
 func PluginHolds(ctx context.Context) bool {
 	attempt := attemptOf(ctx)
 	return attempt != nil && attempt.IsHeldOnFailure
+}
+
+// DefaultGrace is the longest [Grace].
+const DefaultGrace = 5 * time.Second
+
+// Grace returns how long the handler may ignore the cancellation of ctx before it is abandoned.
+func Grace(ctx context.Context) time.Duration {
+	if attempt := attemptOf(ctx); attempt != nil {
+		return attempt.Grace
+	}
+	return DefaultGrace
 }
 
 // NoteEffect records that ledger.Do has returned a result for the effect of that name.
