@@ -4,9 +4,11 @@ package ledger_test
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"encoding/json"
 	"flag"
+	"net/http"
 	"os"
 	"slices"
 	"strings"
@@ -87,6 +89,29 @@ func TestKilledAtEachPointB102(t *testing.T) {
 				})
 			}
 		}
+	}
+}
+
+func (p *provider) chargeUnderNewKey(ctx context.Context, _ string) (string, error) {
+	return send(ctx, client, http.MethodPost, p.url, rand.Text())
+}
+
+func TestKilledWorkerThatInventsKeysChargesOnce(t *testing.T) {
+	t.Parallel()
+	for at, want := range map[point]string{started: "ok", arrived: "needs a person", answered: "needs a person"} {
+		t.Run(string(at), func(t *testing.T) {
+			t.Parallel()
+			testdb.On(t, testdb.Servers, func(t *testing.T, database *testdb.Database) {
+				k := newKit(t, database, ledger.Lease)
+				k.provider.keys, k.inventsKeys = true, true
+				k.die(t, at)
+				k.later(ledger.Lease)
+				_, err := ledger.Do(k.of("order"), k.ledger, retried, 100, k.provider.chargeUnderNewKey)
+				equal(t, "verdict", verdict(err), want)
+				_, payments := k.provider.count()
+				equal(t, "payments", payments, 1)
+			})
+		})
 	}
 }
 
@@ -192,6 +217,8 @@ type settings struct {
 	Provider string
 	Lease    time.Duration
 	Stop     point
+
+	InventsKeys bool
 }
 
 // What a worker writes, one line each.
@@ -247,8 +274,13 @@ func (s settings) work(ctx context.Context, at func(point)) error {
 	}
 	_, err = store.Process(ctx, core.Claim{Handler: billing, Key: "order"}, func(ctx context.Context, _ *core.Tx) error {
 		// What a first delivery does is the same for all providers.
-		_, err := ledger.Do(ctx, l, ledger.AskOperator("charge"), 100, func(ctx context.Context, key string) (string, error) {
-			receipt, err := (&provider{url: s.Provider}).charge(ctx, key)
+		p := &provider{url: s.Provider}
+		effect, charge := ledger.AskOperator("charge"), p.charge
+		if s.InventsKeys {
+			effect, charge = retried, p.chargeUnderNewKey
+		}
+		_, err := ledger.Do(ctx, l, effect, 100, func(ctx context.Context, key string) (string, error) {
+			receipt, err := charge(ctx, key)
 			at(answered)
 			return receipt, err
 		})
@@ -266,6 +298,7 @@ func (k *kit) spawn(t *testing.T, lease time.Duration, stop point) *child.Proces
 	c := child.Spawn(t, settings{
 		Driver: map[deduplicator.Dialect]string{deduplicator.PostgreSQL: "pgx", deduplicator.MySQL: "mysql", deduplicator.SQLite: "sqlite"}[k.databases[0].Driver.Dialect],
 		DSN:    [2]string{k.databases[0].DSN, k.databases[1].DSN}, Provider: k.provider.url, Lease: lease, Stop: stop,
+		InventsKeys: k.inventsKeys,
 	})
 	t.Cleanup(c.Kill)
 	return c

@@ -1,11 +1,9 @@
 package ledger
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
-	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,23 +11,27 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // Do runs an effect of the message that ctx belongs to. If it took place at an earlier attempt,
 // Do returns the result of that time and does not call.
 //
 // Call makes the request. It gets the idempotency key, see [KeyFor], and should pass ctx on,
-// give the request a timeout and leave the handler's transaction alone. An http.Client with a
-// [Transport] does the rest. What it returns decides how it goes on:
+// give the request a timeout and leave the handler's transaction alone. It must give the key to the provider's
+// SDK, which otherwise invents a new one at each attempt. For HTTP, also see [Transport]. What it returns decides how it goes on:
 //
 //   - A result, which is stored as JSON, up to 1 MiB: it took place.
 //   - An error that wraps [ErrNotDone]: it did not, and is called again.
 //   - An error that is marked by middleware.Permanent: it never will. Do returns [ErrFailed],
 //     now and later.
 //   - Another error, or a panic: nobody knows. The [Effect] says what to do.
+//
+// The error can also wrap [deduplicator.ErrUnavailable], which makes the message wait without using up attempts. Under
+// [AskOperator] and [CallAgain], that needs ErrNotDone too. The plugin holds and retries such a message instead.
+// The marks of middleware.RetryAfter and RestHandler apply whenever there is a next attempt.
 //
 // Args is what the effect is about, such as the amount. It is compared at every attempt, so that
 // two payments of one message are not taken for one: see [Effect.Part]. Pass only what comes from
@@ -59,8 +61,11 @@ func Do[T any](ctx context.Context, l *Ledger, effect Effect, args any, call fun
 		return result, err
 	}
 	if err := json.Unmarshal(encoded, &result); err != nil {
-		return result, e.error(nil, true, "it took place, but its result is not a %T: %v", result, err)
+		// Without the mark nobody may replace a provider's result. If this statement fails, a requeue repeats it.
+		_, _ = e.exec(ctx, e.queries.markUnreadable, e.key)
+		return result, e.error(nil, true, "it took place, but its result is not a %T: %v; held effects settle replaces it", result, err)
 	}
+	txscope.NoteEffect(ctx, effect.name)
 	return result, nil
 }
 
@@ -77,24 +82,9 @@ type execution struct {
 	without   string // the state without this execution's call: planned, or unknown for a repetition
 
 	sent atomic.Bool // a Transport may have sent a request that changes something
-}
 
-// row is what is stored of an effect.
-type row struct {
-	state     string
-	token     string
-	leased    bool
-	arguments []byte
-	result    []byte
-	reason    sql.NullString // an error; of a success: why its result is lost
-	age       time.Duration  // since the first attempt that may have had an effect
-}
-
-// outcome is what is recorded of a call.
-type outcome struct {
-	state  string
-	result []byte
-	reason string // as of row
+	responses responses
+	foreign   foreignKeys
 }
 
 func succeeded(result any) outcome {
@@ -108,19 +98,26 @@ func succeeded(result any) outcome {
 	return outcome{state: stateSucceeded, result: encoded}
 }
 
-// failed returns what follows from a call's error.
-func (e *execution) failed(err error) outcome {
+// stateAfter returns the state that a call's error shows, if there was no earlier call.
+func (e *execution) stateAfter(err error) string {
 	var own *effectError // of a Do inside the call: it says nothing about this effect
-	var marked interface{ Permanent() bool }
-	state := stateUnknown
 	switch {
 	case errors.As(err, &own):
 	case errors.Is(err, ErrNotDone):
-		state = e.without
-	case errors.As(err, &marked) && marked.Permanent() && e.without == statePlanned:
-		state = stateFailed
+		if !e.responses.hideAnEffect(e.effect) {
+			return statePlanned
+		}
+	case isPermanent(err):
+		return stateFailed
 	}
-	return outcome{state: state, reason: err.Error()}
+	return stateUnknown
+}
+
+// noteState lets a dead letter name the call, even if a timeout or a panic replaces the error of Do.
+func (e *execution) noteState(ctx context.Context, state string) {
+	if !e.effect.repeats {
+		txscope.NoteCall(ctx, e.key, state == stateStarted || state == stateUnknown)
+	}
 }
 
 // maxTurns bounds how often an execution looks again because others were faster.
@@ -129,6 +126,9 @@ const maxTurns = 10
 // run returns the encoded result.
 func (e *execution) run(ctx context.Context, call func(context.Context) (any, error)) ([]byte, error) {
 	if err := e.useLegacyKey(ctx); err != nil {
+		return nil, e.unavailable(ctx, err)
+	}
+	if err := e.late.record(ctx, e.key); err != nil {
 		return nil, e.unavailable(ctx, err)
 	}
 	since := time.Now()
@@ -145,6 +145,7 @@ func (e *execution) run(ctx context.Context, call func(context.Context) (any, er
 		if err != nil {
 			return nil, e.unavailable(ctx, err)
 		}
+		e.noteState(ctx, r.state)
 		if string(r.arguments) != string(e.arguments) {
 			return nil, e.error(nil, true, "it was run with other arguments before; pass only what comes from the message, and use Part for what is another effect")
 		}
@@ -179,16 +180,11 @@ func (e *execution) run(ctx context.Context, call func(context.Context) (any, er
 func (e *execution) settled(o outcome) ([]byte, error) {
 	switch {
 	case o.state == stateFailed:
-		return nil, e.error(ErrFailed, true, "it has failed for good: %s", text.Cut(o.reason))
+		return nil, e.error(ErrFailed, true, "it has failed for good: %s; held effects settle clears the refusal", text.Cut(o.reason))
 	case o.reason != "":
-		return nil, e.error(nil, true, "it took place, but its result is lost: %s", text.Cut(o.reason))
+		return nil, e.error(nil, true, "it took place, but its result is lost: %s; held effects settle replaces it", text.Cut(o.reason))
 	}
 	return o.result, nil
-}
-
-func (e *execution) unknown(final bool, reason string) error {
-	reason = cmp.Or(reason, "the process died")
-	return e.error(errUnknown, final, "nobody knows whether it took place: %s", text.Cut(reason))
 }
 
 // ask takes the effect, so that others wait, and records what the provider says.
@@ -215,25 +211,9 @@ func (e *execution) ask(ctx context.Context, r row) error {
 		return err
 	}
 	if asked != nil {
-		return e.unknown(false, fmt.Sprintf("%s; the provider was asked: %v", r.reason.String, asked))
+		return e.unknown(false, fmt.Sprintf("%s; the provider was asked: %v", r.reason.String, asked)).withAdvice(ctx, asked, true)
 	}
 	return nil
-}
-
-// notStarted says that the ledger failed before the call. What it may have written all the same
-// is taken back, if it can be; otherwise the lease ends it.
-func (e *execution) notStarted(ctx context.Context, cause error) error {
-	undo, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
-	defer cancel()
-	_, _ = e.finishOnce(undo, outcome{state: e.without})
-	return e.unavailable(ctx, cause)
-}
-
-func (e *execution) unavailable(ctx context.Context, cause error) error {
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	return e.error(deduplicator.ErrUnavailable, false, "the ledger's database is not available: %v", cause)
 }
 
 // call calls and records how it ended.
@@ -253,108 +233,30 @@ func (e *execution) call(ctx context.Context, since time.Time, do func(context.C
 	}
 	var value any
 	var failure error
+	e.noteState(ctx, stateStarted)
 	e.hold(ctx, e, func(ctx context.Context) { value, failure = do(ctx) })
+	hasOtherKey := e.foreign.end()
 	var o outcome
-	if failure != nil {
-		o = e.failed(failure)
-	} else {
+	switch {
+	case hasOtherKey:
+		o = outcome{state: stateUnknown, reason: errOtherKey.Error()}
+	case failure == nil:
 		o = succeeded(value)
+	case e.without == stateUnknown:
+		o = outcome{state: stateUnknown, reason: failure.Error()}
+	default:
+		o = outcome{state: e.stateAfter(failure), reason: failure.Error()}
 	}
 	if err := e.finish(ctx, o); err != nil {
 		return nil, err
 	}
+	e.noteState(ctx, o.state)
 	switch o.state {
 	case statePlanned:
-		return nil, e.error(ErrNotDone, false, "%s", text.Cut(o.reason))
+		return nil, e.error(ErrNotDone, false, "%s", text.Cut(o.reason)).withAdvice(ctx, failure, true)
 	case stateUnknown:
-		return nil, e.unknown(e.effect.ask == nil && e.effect.window == 0, o.reason)
+		mayWait := !e.effect.repeats || e.stateAfter(failure) == statePlanned
+		return nil, e.unknown(hasOtherKey || e.effect.asksOperator(), o.reason).withAdvice(ctx, failure, mayWait)
 	}
 	return e.settled(o)
-}
-
-type callKey struct{}
-
-// hold calls do, and renews the lease until do returns. Of is the execution whose request do
-// makes, if any, for a Transport. When do panics or ends its goroutine, the effect is unknown.
-func (e *execution) hold(ctx context.Context, of *execution, do func(context.Context)) {
-	callCtx, cancel := context.WithCancelCause(context.WithValue(ctx, callKey{}, of))
-	stop := e.keepLease(ctx, cancel)
-	returned := false
-	defer func() {
-		stop()
-		cancel(nil)
-		if !returned {
-			_ = e.finish(ctx, outcome{state: stateUnknown, reason: "the call panicked"}) // otherwise the lease ends it
-		}
-	}()
-	do(callCtx)
-	returned = true
-}
-
-// keepLease renews the lease every third of it, and cancels the call when the lease is lost.
-// stop waits until it is at rest.
-func (e *execution) keepLease(ctx context.Context, cancel context.CancelCauseFunc) (stop func()) {
-	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) { // a call may go on after ctx ends
-		for async.Pause(ctx, e.lease/3) { // after an error too: the database may be back in time
-			if renewed, err := e.exec(ctx, e.queries.renew, e.key, e.token); err == nil && !renewed {
-				cancel(e.fenced())
-				return
-			}
-		}
-	})
-}
-
-func (e *execution) fenced() error {
-	return e.error(deduplicator.ErrUnavailable, false, "this process was away for too long, and another one has taken the effect over")
-}
-
-func (e *execution) read(ctx context.Context) (r row, err error) {
-	ctx, cancel := context.WithTimeout(ctx, statementLimit)
-	defer cancel()
-	err = sqldb.Retry(ctx, statementLimit, func() error {
-		var age int64
-		err := e.db.QueryRowContext(ctx, e.queries.read, e.key).Scan(&r.state, &r.token, &r.leased, &r.arguments, &r.result, &r.reason, &age)
-		r.age = time.Duration(age) * time.Microsecond
-		return sqldb.Confirmed(ctx, err)
-	})
-	return r, err
-}
-
-// take makes the effect, still as it was read, this execution's own.
-func (e *execution) take(ctx context.Context, r row, state string) (bool, error) {
-	attempt := 0
-	if state == stateStarted {
-		attempt = 1
-	}
-	return e.exec(ctx, e.queries.take, state, e.token, attempt, e.key, r.token, r.state)
-}
-
-// finish records how the effect ended, and tries for a while: what is lost here has to be found
-// out later.
-func (e *execution) finish(ctx context.Context, o outcome) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementLimit)
-	defer cancel()
-	for pauses := sqldb.Pauses(); ; {
-		finished, err := e.finishOnce(ctx, o)
-		if finished {
-			return nil
-		}
-		if err == nil { // an attempt before this one has done it and the answer was lost, or it is another's
-			r, readErr := e.read(ctx)
-			switch {
-			case readErr == nil && r.token == e.token && r.state == o.state:
-				return nil
-			case readErr == nil, errors.Is(readErr, sql.ErrNoRows):
-				return e.fenced()
-			}
-			err = readErr
-		}
-		if !async.Pause(ctx, pauses.NextBackOff()) {
-			return e.error(deduplicator.ErrUnavailable, false, "can't record that it is %s: %v", o.state, err)
-		}
-	}
-}
-
-func (e *execution) finishOnce(ctx context.Context, o outcome) (bool, error) {
-	return e.exec(ctx, e.queries.finish, o.state, o.result, sql.NullString{String: text.Cut(o.reason), Valid: o.reason != ""}, e.key, e.token)
 }

@@ -37,6 +37,10 @@
 // A running call has a lease and a token. The lease says when another instance may take the effect over, and the token
 // says who may still write to it. So a process that wakes up after its lease has expired changes nothing.
 //
+// A double charge is worse than a dead letter, and a dead letter is worse than a wait. So a provider's outage makes a
+// message wait only where repeating its call is safe. An outcome that the database has missed stays in memory, for an hour
+// and up to 32 MiB for each ledger, and is recorded under its attempt's token when the database is back.
+//
 // The result is always decoded from its stored JSON, even at the first attempt. A field that JSON drops is therefore
 // missing at once, and not only in the rare retry.
 package ledger

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -13,7 +12,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // Effect is something that a handler does outside its database: its name, and what [Do] does
@@ -25,7 +23,12 @@ type Effect struct {
 	name   string
 	window time.Duration // since the first call, in which it may be called again
 	ask    func(ctx context.Context, key string) (result any, done bool, err error)
+
+	repeats bool // Each call can take effect again.
 }
+
+func (e Effect) asksOperator() bool { return e.ask == nil && e.window == 0 }
+func (e Effect) reliesOnKey() bool  { return e.window != 0 && !e.repeats }
 
 // RetryWithKey is for a provider that recognises the idempotency key of a repeated request,
 // and then returns the first result. Window is how long it remembers a key, 24 hours at
@@ -51,10 +54,13 @@ func AskProvider(name string, ask func(ctx context.Context, key string) (result 
 
 // AskOperator is for a provider that neither recognises keys nor can be asked. The effect takes
 // place at most once: the message is poisoned or held until a person has looked it up. See [Ledger.Unknown].
+//
+// When the message's context is cancelled, as at a shutdown, a running call gets up to 4 seconds to finish. A deadline
+// is not extended.
 func AskOperator(name string) Effect { return Effect{name: name} }
 
 // CallAgain is for what may happen twice, such as a reminder.
-func CallAgain(name string) Effect { return Effect{name: name, window: math.MaxInt64} }
+func CallAgain(name string) Effect { return Effect{name: name, window: math.MaxInt64, repeats: true} }
 
 // Part returns the effect for one of several things that a handler does alike, such as the
 // label of one of an order's parcels. The id must come from the message: a counter could
@@ -100,46 +106,6 @@ func formatKey(sum [sha256.Size]byte) string {
 	sum[8] = sum[8]&0x3f | 0x80
 	text := hex.EncodeToString(sum[:16])
 	return text[:8] + "-" + text[8:12] + "-" + text[12:16] + "-" + text[16:20] + "-" + text[20:]
-}
-
-var (
-	// ErrNotDone marks the error of a call that certainly had no effect: the provider was not
-	// reached, or said "not now". The next attempt calls again, whatever the effect's rule is.
-	//
-	//	return "", fmt.Errorf("%w: %w", ledger.ErrNotDone, err)
-	ErrNotDone = errors.New("the effect did not take place")
-
-	// ErrFailed says that the provider has refused the effect for good, now or at an earlier
-	// attempt: the call returned an error that was marked by middleware.Permanent. The ledger remembers that
-	// refusal, also for a requeued message. docs/guides/effects.md#failures says how to call again.
-	ErrFailed = errors.New("the effect has failed for good")
-)
-
-// effectError is an error of Do. Of its cause it has only the text: that is all there is at the
-// next attempt, and what the cause says of another transaction or of itself must not be taken
-// for something about this message.
-type effectError struct {
-	text  string
-	kind  error // ErrNotDone, ErrFailed, deduplicator.ErrUnavailable or errUnknown; nil for a mistake
-	final bool  // trying again can't help
-}
-
-var errUnknown = errors.New("nobody knows whether the effect took place")
-
-func (e *effectError) Error() string { return e.text }
-func (e *effectError) Unwrap() error { return e.kind }
-
-// Permanent and EffectUnknown tell package middleware whether to hold the message at once, and
-// why.
-func (e *effectError) Permanent() bool     { return e.final }
-func (e *effectError) EffectUnknown() bool { return e.final && e.kind == errUnknown } //nolint:errorlint // it is never wrapped
-
-// error returns an error of this effect.
-func (e *execution) error(kind error, final bool, format string, args ...any) error {
-	return &effectError{
-		text: fmt.Sprintf("ledger: effect %q of message %q, key %s: ", text.Cut(e.effect.name), text.Cut(e.id.message), e.key) + fmt.Sprintf(format, args...),
-		kind: kind, final: final,
-	}
 }
 
 // useLegacyKey switches to the idempotency key of commit 08c0709 if the effect is recorded only under that key: it is

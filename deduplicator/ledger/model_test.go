@@ -15,15 +15,16 @@ import (
 
 // TestModel interleaves attempts of one message whose calls end in every way, workers that are
 // paused in their call and wake at any time, leases that end, days that pass and people whose
-// answers may be late. It compares what is durable, what is returned and what the provider has
+// answers may be late, and an instance that loses its database during a call. It compares what is durable, what is returned and what the provider has
 // done with a small model.
 func TestModel(t *testing.T) {
 	t.Parallel()
-	const runs, steps = 30, 30
+	const runs, steps = 30, 36
 	each(t, func(t *testing.T, k *kit) {
+		other := k.newInstance()
 		for seed := range uint64(runs) {
 			must(k.db.ExecContext(t.Context(), "DELETE FROM external_effects"))(t)
-			m := &model{kit: k, rng: rand.New(rand.NewPCG(seed, 0))} //nolint:gosec // it is to be repeatable
+			m := &model{kit: k, other: other, rng: rand.New(rand.NewPCG(seed, 0))} //nolint:gosec // it is to be repeatable
 			m.run(steps)
 			if t.Failed() {
 				t.Fatalf("seed %d: %v", seed, m.trace)
@@ -52,6 +53,9 @@ type model struct {
 	effectAge  time.Duration // of the last one
 	calls      int           // so far, which number the receipts
 	generation int           // at the provider, who refuses older calls since it said "not done"
+
+	other  *instance
+	missed *worker // whose outcome the other instance has yet to record
 
 	paused []*worker
 	listed []ledger.UnknownEffect // by a person, some time ago
@@ -88,6 +92,7 @@ func (m *model) run(steps int) {
 		"ask provider": ledger.AskProvider("charge", m.ask), "ask operator": ledger.AskOperator("charge"),
 	}[m.rule]
 	defer func() { // whatever happened: no goroutine stays
+		m.reconnect()
 		for _, w := range m.paused {
 			w.ends = func() (string, error) { return "", errLost }
 			close(w.goOn)
@@ -95,7 +100,11 @@ func (m *model) run(steps int) {
 		}
 	}()
 	for range steps {
-		switch m.pick("attempt", "attempt", "wake", "pass", "list", "resolve") {
+		switch m.pick("attempt", "attempt", "wake", "pass", "list", "resolve", "outage", "reconnect") {
+		case "outage":
+			m.outage()
+		case "reconnect":
+			m.reconnect()
 		case "attempt":
 			m.attempt()
 		case "wake":
@@ -154,7 +163,8 @@ func (m *model) unsettled() bool {
 
 func (m *model) attempt() {
 	m.fresh = false
-	ending := m.pick("done", "permanent", "not done", "lost before", "lost after", "panic", "paused before", "paused after")
+	ending := m.pick("done", "permanent", "not done", "lost before", "lost after", "panic", "paused before", "paused after",
+		"refused", "timeout")
 	before, unsettled := m.state, m.unsettled()
 	w := &worker{goOn: make(chan struct{}), done: make(chan error, 1)}
 	entered := make(chan struct{})
@@ -183,6 +193,11 @@ func (m *model) attempt() {
 			case "lost after":
 				_, _ = m.perform(call, generation)
 				return "", errLost
+			case "refused":
+				return "", errRefused
+			case "timeout":
+				_, _ = m.perform(call, generation)
+				return "", errTimeout
 			case "panic":
 				_, _ = m.perform(call, generation)
 				panic("boom")
@@ -252,6 +267,12 @@ func (m *model) called(ending string, repeated bool, w *worker, result string, e
 	case ending == "permanent" && !repeated:
 		m.state = "failed"
 		m.want("call", verdict(err), "failed")
+	case ending == "refused" && !repeated:
+		m.state = "planned"
+		m.want("call", verdict(err), "waits")
+	case ending == "refused", ending == "timeout" && (m.rule == "retry with key" || m.rule == "ask provider"):
+		m.state = "unknown"
+		m.want("call", verdict(err), "waits")
 	case ending == "not done" && !repeated:
 		m.state = "planned"
 		m.want("call", verdict(err), "not done")
@@ -292,6 +313,36 @@ func (m *model) wake() {
 		m.state, m.result = "succeeded", result
 	}
 	m.leased, m.owner = false, nil
+}
+
+// outage lets the other instance make a first call, whose outcome its database misses.
+func (m *model) outage() {
+	if m.missed != nil || m.state != "" && m.state != "planned" {
+		return
+	}
+	result, failure := "", ledger.ErrNotDone
+	err := m.other.miss(m.of("m"), m.effect, func() (string, error) {
+		if m.calls++; m.pick("done", "not done") == "done" {
+			result, failure = m.perform(m.calls, m.generation)
+		}
+		return result, failure
+	})
+	m.want("missed", verdict(err), "waits")
+	m.missed = &worker{ends: func() (string, error) { return result, failure }}
+	m.state, m.leased, m.owner, m.age, m.fresh = "started", true, m.missed, 0, false
+}
+
+// reconnect ends the outage. The missed outcome counts only if nobody else has acted on the effect since.
+func (m *model) reconnect() {
+	m.other.isCut.Store(false)
+	m.want("recorded", ledger.RecordLate(m.Context(), m.other.Ledger, ledger.KeyFor(m.of("m"), "charge")), nil)
+	if m.missed != nil && m.missed == m.owner {
+		m.state, m.leased, m.owner, m.fresh = "planned", false, nil, false
+		if result, failure := m.missed.ends(); failure == nil {
+			m.state, m.result = "succeeded", result
+		}
+	}
+	m.missed = nil
 }
 
 // resolve answers what was listed, now or some time ago.

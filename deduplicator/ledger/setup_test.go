@@ -42,6 +42,8 @@ type kit struct {
 	ledger    *ledger.Ledger
 	provider  *provider
 
+	inventsKeys bool // A worker process sends its request under a key of its own.
+
 	mu       sync.Mutex // guards contexts
 	contexts map[string]context.Context
 }

@@ -13,6 +13,13 @@ import (
 // the call gets; others pass as they are.
 //
 //   - It sends the idempotency key in the header Idempotency-Key, unless the request has one.
+//     An SDK may invent one at each attempt, so give it the call's key.
+//   - Under [RetryWithKey] it does not repeat a request under another Idempotency-Key while the outcome is
+//     unknown, and leaves the call to an operator. It recognizes a request by its method, URL and body, so it
+//     misses one that contains the present time. Each key that does not contain the call's key costs a statement.
+//     Once a request has been given the call's key, the call's other requests may be repeated under any key.
+//   - If a response is lost or has a status of 500 or more, and the client's own retry ends differently, the
+//     outcome stays unknown even if the call returns [ErrNotDone].
 //   - It marks an error by [ErrNotDone] if the provider has certainly got no request of the call
 //     that could change something.
 //   - It keeps net/http from repeating a request by itself, as that does when a connection
@@ -35,27 +42,48 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if e == nil {
 		return base.RoundTrip(req)
 	}
-	changes := true
-	switch req.Method {
+	var res *http.Response
+	var err error
+	switch out := req.Clone(req.Context()); req.Method {
 	case "", http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace:
-		changes = false
-	}
-	once := changes && e.effect.window == 0
-	out := req.Clone(req.Context())
-	if changes && out.Header.Get(keyHeader) == "" {
-		out.Header.Set(keyHeader, e.key)
-	}
-	if once {
-		unrepeatable(out)
-	}
-	res, arrived, err := send(base, out, once)
-	if changes && arrived {
-		e.sent.Store(true)
+		res, err = base.RoundTrip(out)
+	default:
+		res, err = e.sendChange(base, out)
 	}
 	if err != nil && !e.sent.Load() {
 		err = &notSentError{err, &e.sent}
 	}
 	return res, err
+}
+
+// sendChange sends a request that can change something. It modifies req.
+func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *http.Response, err error) {
+	var request keyedRequest
+	if e.effect.reliesOnKey() {
+		if request, err = e.checkKey(req); err != nil {
+			e.responses.note(statusNotSent)
+			if req.Body != nil {
+				_ = req.Body.Close() // A RoundTripper must close it.
+			}
+			return nil, err
+		}
+	}
+	if req.Header.Get(keyHeader) == "" {
+		req.Header.Set(keyHeader, e.key)
+	}
+	once := e.effect.window == 0
+	if once {
+		unrepeatable(req)
+	}
+	return send(base, req, once, func(status int) {
+		if status != statusNotSent {
+			e.sent.Store(true)
+		}
+		if isDoubtful(status) {
+			e.foreign.await(request)
+		}
+		e.responses.note(status)
+	})
 }
 
 // notSentError is [ErrNotDone] until a request of the call may have changed something: after a refused one the call can try
@@ -82,14 +110,14 @@ func unrepeatable(req *http.Request) {
 	}
 }
 
-// send sends req. arrived is false if the provider has certainly not got it: there was no
+// send sends req, and gives note the status of each try. The provider has certainly not got it if there was no
 // connection. A connection that was there may have carried it, even if it was not written yet
 // when RoundTrip returned.
 //
 // With once, net/http is stopped when it takes another connection or stream after it has written
 // the headers: over HTTP/2, Go 1.26 repeats what was reset with PROTOCOL_ERROR, too.
-func send(base http.RoundTripper, req *http.Request, once bool) (res *http.Response, arrived bool, err error) {
-	var asked, connected, wrote, stopped atomic.Bool
+func send(base http.RoundTripper, req *http.Request, once bool, note func(status int)) (res *http.Response, err error) {
+	var asked, connected, wrote, again atomic.Bool
 	ctx, stop := req.Context(), context.CancelFunc(nil)
 	if once {
 		ctx, stop = context.WithCancel(ctx) // until the call of Do ends: the response is read with it
@@ -98,8 +126,8 @@ func send(base http.RoundTripper, req *http.Request, once bool) (res *http.Respo
 		GetConn: func(string) { asked.Store(true) },
 		GotConn: func(httptrace.GotConnInfo) {
 			connected.Store(true)
-			if once && wrote.Load() {
-				stopped.Store(true)
+			again.Store(wrote.Load())
+			if once && again.Load() {
 				stop()
 			}
 		},
@@ -107,8 +135,24 @@ func send(base http.RoundTripper, req *http.Request, once bool) (res *http.Respo
 		WroteRequest: func(httptrace.WroteRequestInfo) { connected.Store(true) },
 	}
 	res, err = base.RoundTrip(req.WithContext(httptrace.WithClientTrace(ctx, trace)))
-	if err != nil && stopped.Load() {
-		err = fmt.Errorf("net/http was stopped from sending it again: %w", err)
+	if again.Load() {
+		note(statusLost)
+		if err != nil && once {
+			err = fmt.Errorf("net/http was stopped from sending it again: %w", err)
+		}
 	}
-	return res, connected.Load() || !asked.Load(), err // what does not say that it asked for one says nothing
+	switch {
+	case err == nil && res != nil:
+		note(res.StatusCode)
+		if res.Body != nil && res.StatusCode/100 == 2 {
+			res.Body = watchedBody{res.Body, note}
+		}
+	case connected.Load():
+		note(statusLost)
+	case asked.Load():
+		note(statusNotSent)
+	default:
+		note(statusUntraced)
+	}
+	return res, err
 }

@@ -1,0 +1,141 @@
+package ledger
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+)
+
+var errOtherKey = errors.New("a request was not repeated, because its Idempotency-Key has changed; pass the call's key to your SDK")
+
+const (
+	// maxForeignKeys bounds what is stored of a call. An SDK that invents keys does so from its first request on.
+	maxForeignKeys = 100
+
+	// maxHashedBody is how much of a body identifies its request, in bytes.
+	maxHashedBody = 1 << 20
+)
+
+// keyedRequest is a request and its idempotency key. Both are hashes, so the table gets no URL or payload.
+type keyedRequest struct {
+	Request string `json:"request"`
+	Key     string `json:"key"`
+}
+
+// foreignKeys keeps a call of [RetryWithKey] from repeating a request under another key, which would double its effect.
+// A foreign key is one that does not contain the call's key. It may be a program's own stable key, or one that an SDK
+// invents at each attempt, and only the next attempt shows which. The zero value is ready for concurrent use.
+//
+// The requests are stored before they are sent, as a JSON array of [keyedRequest] in the column result. A call without
+// an outcome has no other use for that column, and earlier releases ignore it.
+type foreignKeys struct {
+	mu      sync.Mutex
+	sent    []keyedRequest
+	earlier int            // So many of them come from earlier attempts.
+	awaited []keyedRequest // Their outcome is unknown, and this attempt has not repeated them yet.
+
+	isOff      bool // Further requests are not stored.
+	hasRefused bool
+}
+
+// load takes the column result of the call that an attempt takes over.
+func (f *foreignKeys) load(stored []byte) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if json.Unmarshal(stored, &f.sent) != nil {
+		f.sent = nil
+	}
+	f.earlier, f.awaited = len(f.sent), slices.Clone(f.sent)
+}
+
+// stored returns the value for the column result.
+func (f *foreignKeys) stored() []byte {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return encodeRequests(f.sent)
+}
+
+func encodeRequests(requests []keyedRequest) (encoded []byte) {
+	if len(requests) > 0 {
+		encoded, _ = json.Marshal(requests) // Strings cannot fail.
+	}
+	return encoded
+}
+
+// await notes that a request's outcome is unknown, because the call itself may repeat it.
+func (f *foreignKeys) await(request keyedRequest) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if slices.Contains(f.sent, request) {
+		f.awaited = append(f.awaited, request)
+	}
+}
+
+// end follows the call, and reports whether a request was refused.
+func (f *foreignKeys) end() (hasRefused bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.isOff = true
+	return f.hasRefused
+}
+
+// checkKey returns an error if req must not be sent. It may replace req's body by an equal one.
+func (e *execution) checkKey(req *http.Request) (request keyedRequest, err error) {
+	key, f := req.Header.Get(keyHeader), &e.foreign
+	isPassed := strings.Contains(key, e.key)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	mustStore := key != "" && !isPassed && !f.isOff && len(f.sent) < maxForeignKeys
+	if mustStore || len(f.awaited) > 0 {
+		request.Key = shortHash([]byte(key))
+		if request.Request, err = hashRequest(req); err != nil {
+			return request, err
+		}
+	}
+	sent := f.sent
+	switch {
+	case slices.Contains(f.sent, request):
+		f.awaited = slices.DeleteFunc(f.awaited, func(r keyedRequest) bool { return r == request })
+	case slices.ContainsFunc(f.awaited, func(r keyedRequest) bool { return r.Request == request.Request }):
+		f.hasRefused = true
+		return request, errOtherKey
+	case isPassed && !f.isOff: // A program that passes the call's key has chosen which of its requests need one.
+		sent, f.isOff = sent[:f.earlier], true
+	case mustStore:
+		sent = append(sent, request)
+	}
+	if len(sent) == len(f.sent) {
+		return request, nil
+	}
+	isStored, err := e.exec(req.Context(), e.queries.storeKeys, encodeRequests(sent), e.key, e.token)
+	if !isStored {
+		return request, errors.Join(fmt.Errorf("%w: the ledger can't record the request's key", deduplicator.ErrUnavailable), err)
+	}
+	f.sent = sent
+	return request, nil
+}
+
+// hashRequest identifies a request by its method, its URL and the beginning of its body. It leaves out a stream of
+// unknown length, whose writer may wait for the response. It does not call GetBody, which may only rewind the same reader.
+func hashRequest(req *http.Request) (_ string, err error) {
+	var body []byte
+	if req.Body != nil && req.Body != http.NoBody && (req.GetBody != nil || req.ContentLength > 0) {
+		body, err = io.ReadAll(io.LimitReader(req.Body, maxHashedBody))
+		req.Body = struct {
+			io.Reader
+			io.Closer
+		}{io.MultiReader(bytes.NewReader(body), req.Body), req.Body}
+	}
+	return shortHash(fmt.Appendf(nil, "%s %s %s", req.Method, req.URL, body)), err
+}
+
+func shortHash(data []byte) string { return fmt.Sprintf("%.8x", sha256.Sum256(data)) }

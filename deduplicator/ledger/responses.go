@@ -1,0 +1,58 @@
+package ledger
+
+import (
+	"errors"
+	"io"
+	"net/http"
+	"sync"
+)
+
+// These stand in for the HTTP status of a request that has none.
+const (
+	statusLost     = -1 // The request had a connection, and its response did not arrive whole.
+	statusUntraced = -2 // The Base has failed without saying whether it had a connection.
+	statusNotSent  = -3
+)
+
+// isDoubtful reports whether a request has failed, and may still have taken effect.
+func isDoubtful(status int) bool {
+	return status == statusLost || status == statusUntraced || status >= http.StatusInternalServerError
+}
+
+// responses follows the requests of one call that can change something. A client that retries by itself shows the
+// program only its last response, so the program's [ErrNotDone] says nothing about a different, earlier one.
+// The zero value is ready for concurrent use.
+type responses struct {
+	mu       sync.Mutex
+	last     int // A status.
+	isHidden bool
+}
+
+func (r *responses) note(status int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.isHidden = r.isHidden || isDoubtful(r.last) && status != r.last
+	r.last = status
+}
+
+// hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
+// repetition safe, the doubt costs little, so a lost response counts even if the program has seen it.
+func (r *responses) hideAnEffect(effect Effect) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.isHidden || r.last == statusLost && effect.reliesOnKey()
+}
+
+// watchedBody reports a response that breaks off, after which clients retry too.
+type watchedBody struct {
+	io.ReadCloser
+	note func(status int)
+}
+
+func (b watchedBody) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if err != nil && !errors.Is(err, io.EOF) {
+		b.note(statusLost)
+	}
+	return n, err
+}

@@ -1,0 +1,71 @@
+package ledger_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+// These stand among HTTP statuses.
+const (
+	lostResponse = -1
+	cutBody      = -2
+)
+
+// respondInTurn returns the URL of a server that gives one of the responses to each request.
+func respondInTurn(t *testing.T, statuses ...int) string {
+	var requests atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Connection", "close") // On a reused connection, net/http would retry by itself.
+		switch status := statuses[requests.Add(1)-1]; status {
+		case lostResponse:
+			panic(http.ErrAbortHandler)
+		case cutBody:
+			w.Header().Set("Content-Length", "10")
+			_, _ = io.WriteString(w, "half")
+		default:
+			w.WriteHeader(status)
+		}
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	for _, c := range []struct {
+		statuses            []int
+		withKey, withoutKey string
+	}{
+		{[]int{lostResponse, 429}, "unknown", "unknown"},
+		{[]int{lostResponse, 429, 429}, "unknown", "unknown"},
+		{[]int{cutBody, 429}, "unknown", "unknown"},
+		{[]int{504, 429}, "unknown", "unknown"},
+		{[]int{lostResponse}, "unknown", "planned"},
+		{[]int{429, 429}, "planned", "planned"},
+		{[]int{503, 503}, "planned", "planned"},
+		{[]int{200, 429}, "planned", "planned"}, // The first request may have fetched a token.
+	} {
+		for i, effect := range []ledger.Effect{retried, emailed} {
+			id, url := fmt.Sprint(c.statuses, i), respondInTurn(t, c.statuses...)
+			_, err := ledger.Do(k.of(id), k.ledger, effect, nil, func(ctx context.Context, key string) (string, error) {
+				for range c.statuses {
+					_, _ = send(ctx, client, http.MethodPost, url, key)
+				}
+				return "", ledger.ErrNotDone
+			})
+			require.Error(t, err)
+			equal(t, id, k.state(id), []string{c.withKey, c.withoutKey}[i])
+		}
+	}
+}
