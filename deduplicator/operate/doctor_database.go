@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/effectstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -169,6 +170,19 @@ func checkHeld(_ context.Context, c *checkup) (found []Finding, _ error) {
 		})
 	}
 	return found, nil
+}
+
+func checkEffects(ctx context.Context, c *checkup) ([]Finding, error) {
+	return read(ctx, c.Database, func(scan sqldb.Scan) (Finding, error) {
+		var handler string
+		var calls int
+		err := scan(&handler, &calls)
+		return Finding{
+			Level:  Warning,
+			Says:   fmt.Sprintf("%s has %s with an unknown outcome", handler, count(calls, "ledger call")),
+			Remedy: "see: held effects; unless a call's message is still being retried, ask the provider and run held effects settle",
+		}, err
+	}, "SELECT consumer_name, COUNT(*) FROM "+c.calls+" calls WHERE "+effectstore.IsUnknown(c.Dialect)+" GROUP BY consumer_name ORDER BY 1")
 }
 
 // forgotten is how long an output may be stored before the doctor reports it.

@@ -1,0 +1,165 @@
+package operate_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+)
+
+// desk has a ledger whose calls the rig's commands see. The messages' transactions are in another database, as SQLite needs.
+type desk struct {
+	*rig
+	service *deduplicator.Store
+	ledger  *ledger.Ledger
+}
+
+func onDesks(t *testing.T, test func(d *desk)) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		service := onSQLite(r.T).store
+		test(&desk{rig: r, service: service, ledger: must(ledger.New(r.Context(), service, r.db))(r)})
+	})
+}
+
+// callResult is what an attempt has got from the ledger.
+type callResult[T any] struct {
+	key   string
+	value T
+	err   error
+}
+
+// attempt makes the message's call in a transaction that is then rolled back.
+func attempt[T any](d *desk, id string, call func(key string) (T, error)) (got callResult[T]) {
+	_, err := d.service.Process(d.Context(), core.Claim{Handler: "billing", Key: id}, func(ctx context.Context, _ *core.Tx) error {
+		got.key = ledger.KeyFor(ctx, "email")
+		got.value, got.err = ledger.Do(ctx, d.ledger, ledger.AskOperator("email"), nil, func(_ context.Context, key string) (T, error) {
+			return call(key)
+		})
+		return errBug
+	})
+	require.ErrorIs(d, err, errBug)
+	return got
+}
+
+func (d *desk) send(id string, failure error) callResult[string] {
+	return attempt(d, id, func(string) (string, error) { return "sent", failure })
+}
+
+func (d *desk) settle(code int, want string, args ...string) {
+	d.Helper()
+	d.held(code, want, "", append([]string{"effects", "settle", "--yes", "--as", "ann"}, args...)...)
+}
+
+func TestUnknownCallsAreListedAndDiagnosed(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		d.send("done", nil)
+		d.send("refused", errBug)
+		d.held(0, "no call has an unknown outcome", "", "effects")
+		require.Empty(d, d.held(0, "", "", "effects", "--json"))
+		require.NotContains(d, d.held(3, "", "", "doctor"), "held effects")
+
+		keys := []string{d.send("1", io.EOF).key, d.send(hostile, errors.New(hostile)).key}
+		for _, key := range keys {
+			d.held(0, key, "", "effects")
+			d.held(0, `"idempotency_key":"`+key, "", "effects", "--json")
+		}
+		require.Equal(d, 1, strings.Count(d.held(0, "There are more", "", "effects", "--limit", "1"), "billing"))
+		require.Equal(d, 1, strings.Count(d.held(0, `"handler":"billing"`, "", "effects", "--limit", "1", "--json"), "\n"))
+		require.Equal(d, 2, strings.Count(d.held(0, "", "", "effects", "--limit", "0"), "billing"))
+		require.Contains(d, d.held(3, "billing has 2 ledger calls", "", "doctor"), "held effects settle")
+		require.Contains(d, fmt.Sprint(operate.Findings(d.Context(), d.store)), "billing has 2 ledger calls")
+
+		elsewhere := &rig{T: d.T, store: d.service}
+		elsewhere.held(0, "another database", "", "effects")
+		elsewhere.held(3, "another database", "", "doctor")
+		elsewhere.held(1, "another database", "", "effects", "settle", keys[0], "--not-happened")
+	})
+}
+
+func TestBadSettlementChangesNothing(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		key := d.send("1", io.EOF).key
+		d.settle(2, "one idempotency key", "--not-happened")
+		d.settle(2, "one idempotency key", key, key, "--not-happened")
+		d.settle(2, "one idempotency key", hostile, "--not-happened")
+		d.settle(1, "no call has the key", key+"\r", "--not-happened")
+		d.settle(1, "no call has the key", "' OR ''='", "--not-happened")
+		d.settle(2, "either --happened", key)
+		d.settle(2, "either --happened", key, "--happened", "--not-happened")
+		d.settle(2, "either --happened", key, "--not-happened", "--result", "1")
+		d.settle(1, "must be JSON", key, "--happened")
+		d.settle(1, `and is "ch_1"`, key, "--happened", "--result", "ch_1", "--dry-run")
+		d.settle(1, "may have up to", key, "--happened", "--result", strings.Repeat("1", 1<<20+1))
+		d.settle(2, "--handler is a flag of", key, "--not-happened", "--handler", "stock")
+		d.settle(0, "nothing changed", key, "--not-happened", "--dry-run")
+		d.held(2, "no terminal to confirm", "", "effects", "settle", key, "--not-happened", "--as", "ann")
+		d.held(1, key, "n\n", "effects", "settle", key, "--not-happened", "--as", "ann")
+		d.want(1, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
+		d.want(0, "SELECT COUNT(*) FROM actions WHERE action = 'settle'")
+	})
+}
+
+func TestSettledCallIsWhatTheNextAttemptGets(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		for id, failure := range map[string]error{"unknown": io.EOF, "refused": errBug} {
+			first := d.send(id, failure)
+			require.ErrorContains(d, first.err, "held effects settle")
+			d.settle(0, "poisoned requeue --error "+first.key, first.key, "--not-happened")
+			d.settle(1, "recorded as not done", first.key, "--not-happened")
+			require.Equal(d, "sent", d.send(id, nil).value)
+			d.settle(1, "recorded as done", first.key, "--not-happened")
+			d.settle(1, "recorded as done", first.key, "--happened", "--result", `"other"`)
+		}
+
+		key := d.send("held", io.EOF).key
+		held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("held", nil)}
+		noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "held"}, held, 0))
+		d.exec("UPDATE external_effects SET first_tried_at = '2001-01-01 00:00:00' WHERE message_key = 'held'")
+		d.settle(0, `"changed":1`, key, "--happened", "--result", "42", "--json")
+		d.want(1, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
+		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE first_tried_at < '2002-01-01 00:00:00'")
+		require.ErrorContains(d, d.send("held", nil).err, "not a string")
+		d.settle(0, "done", key, "--happened", "--result", `"by hand"`)
+		require.Equal(d, "by hand", d.send("held", nil).value)
+		d.want(4, "SELECT COUNT(*) FROM actions WHERE action = 'settle' AND person = 'ann'")
+	})
+}
+
+func TestResultOfTheWrongTypeCanBeReplacedWhoeverStoredIt(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		resolved := d.send("resolved", io.EOF).key
+		noError(d, d.ledger.Resolve(d.Context(), must(d.ledger.Unknown(d.Context(), 1))(d)[0], 42, true))
+		returned := attempt(d, "returned", func(string) (int, error) { return 42, nil }).key
+		require.ErrorContains(d, d.send("returned", nil).err, "held effects settle")
+		for id, key := range map[string]string{"resolved": resolved, "returned": returned} {
+			d.settle(1, "recorded as done", key, "--not-happened")
+			d.settle(0, "done", key, "--happened", "--result", `"42"`)
+			require.Equal(d, "42", d.send(id, nil).value)
+		}
+	})
+}
+
+func TestSettlingRefusesARunningCallAndFencesAFrozenOne(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		frozen := attempt(d, "1", func(key string) (string, error) {
+			d.held(0, "no call has", "", "effects")
+			d.settle(1, "is running", key, "--not-happened")
+			d.exec("UPDATE external_effects SET lease_until = first_tried_at")
+			d.settle(0, "done", key, "--happened", "--result", `"by hand"`)
+			return "", ledger.ErrNotDone
+		})
+		require.ErrorIs(d, frozen.err, deduplicator.ErrUnavailable)
+		require.Equal(d, "by hand", d.send("1", nil).value)
+	})
+}
