@@ -32,7 +32,7 @@ import (
 // missing or unknown type. Without it, cqrs silently acks an unknown command, and an unknown event's retries stall its shard.
 //
 // If types are given, a message whose Config.MessageType is none of them is skipped for good: it is acked, and reaches no
-// decorator, middleware or handler. A type that no group of its topic lists is logged once, up to 100 types. A skipped
+// decorator, middleware or handler. A type that all groups of its topic skip is logged once, up to 100 types. A skipped
 // message keeps its turn in the shard, so it needs a partition key too. A message without a type is delivered, and each
 // topic's first is logged, unless it is a tombstone.
 //
@@ -77,13 +77,16 @@ type service struct {
 	mu             sync.Mutex // guards what follows, and each group's running.Add against its Wait
 	isClosed       bool
 	unstarted      map[*groupSubscriber]bool // These groups have neither subscribed nor been closed.
-	listed, logged map[topicType]bool
+	listed, logged map[topicType]bool        // A group without types lists everyType.
 	poisonTopics   map[string]bool
 	filtered       map[string]bool // Config.Group has subscribed to these topics with types.
 	untyped        map[string]bool // A message without a type has been logged for these topics.
 }
 
 type topicType struct{ topic, name string }
+
+// everyType is no type's name, because ForGroup refuses it.
+const everyType = ""
 
 func newService(client shardSubscriber, backend backend, config Config, logger watermill.LoggerAdapter) *Subscriber {
 	s := &service{
@@ -164,11 +167,12 @@ const maxLoggedTypes = 100
 func (s *service) isNewUnlistedType(topic, name string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.listed[topicType{topic, name}] || len(s.logged) >= maxLoggedTypes || s.logged[topicType{topic, text.ID(name)}] {
+	isListed := s.listed[topicType{topic, name}] || s.listed[topicType{topic, everyType}]
+	if isListed || len(s.logged) >= maxLoggedTypes || s.logged[topicType{topic, text.ID(name)}] {
 		return false
 	}
 	for g := range s.unstarted { // Its topic is not known yet.
-		if slices.Contains(g.types, name) {
+		if len(g.types) == 0 || slices.Contains(g.types, name) {
 			return false
 		}
 	}
@@ -210,6 +214,9 @@ func (g *groupSubscriber) Subscribe(ctx context.Context, topic string) (<-chan *
 	defer g.mu.Unlock()
 	for _, name := range g.types {
 		g.listed[topicType{topic, name}] = true
+	}
+	if len(g.types) == 0 {
+		g.listed[topicType{topic, everyType}] = true
 	}
 	delete(g.unstarted, g)
 	return messages, nil

@@ -238,6 +238,18 @@ func TestForGroupLogsEachTypeThatNoGroupOfItsTopicLists(t *testing.T) {
 	})
 }
 
+func TestForGroupLogsNoTypeThatAGroupWithoutTypesReceives(t *testing.T) {
+	onGroupRig(t, []string{"Placed", "Paid"}, func(r *groupRig) {
+		lifecycle := r.group("lifecycle")
+		require.Equal(r, []string{"Paid"}, ackAll(r.subscribe(r.group("starts-first", "Paid"), "orders")))
+		ackAll(r.subscribe(lifecycle, "orders"))
+		require.Equal(r, []string{"Paid"}, ackAll(r.subscribe(r.group("mail", "Paid"), "orders")))
+		ackAll(r.subscribe(r.group("mail", "Paid"), "events"))
+		synctest.Wait()
+		require.Equal(r, []string{"events/Placed"}, r.log.skipped)
+	})
+}
+
 func TestForGroupBoundsItsLogOfTypes(t *testing.T) {
 	var types []string
 	for i := range 2 * maxLoggedTypes {
