@@ -29,6 +29,7 @@ func TestDeduplicate(t *testing.T) {
 	t.Parallel()
 	p := start(t, "pgx")
 	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
+	p.sellUnknownProduct(pub)
 	p.sellTwice(pub, "sales")
 }
 
@@ -37,6 +38,7 @@ func TestOutputs(t *testing.T) {
 	p := start(t, "outputs")
 	pub, sub := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
 	parcels := p.read(sub, "parcels")
+	p.sellUnknownProduct(pub)
 	p.sellTwice(pub, "sales")
 	for _, want := range []string{"apple", "pear"} {
 		if got := receive(t, parcels); string(got.Payload) != want || got.Metadata.Get("event_id") == "" {
@@ -57,6 +59,10 @@ func TestPoisonTopic(t *testing.T) {
 	if got := receive(t, poison); string(got.Payload) != "plum" || !strings.Contains(got.Metadata.Get("reason_poisoned"), "stock_quantity_check") {
 		t.Errorf("poison topic has %q with %v", got.Payload, got.Metadata)
 	}
+	p.publish(pub, "sales", event("unknown", "quince"))
+	if got := receive(t, poison); string(got.Payload) != "quince" {
+		t.Errorf("poison topic has %q, want the sale of the unknown product", got.Payload)
+	}
 }
 
 // program is a process with a schema on PostgreSQL and a virtual host on RabbitMQ of its own.
@@ -65,6 +71,12 @@ type program struct {
 	db  *sql.DB
 	dsn string
 	url string // of RabbitMQ
+}
+
+func newProgram(t *testing.T) *program {
+	t.Helper()
+	database := testdb.Create(t, testdb.PGX)
+	return &program{T: t, db: database.Open(t), dsn: database.DSN, url: virtualHost(t, database.Name)}
 }
 
 func start(t *testing.T, name string, environment ...string) *program {
@@ -77,8 +89,7 @@ func start(t *testing.T, name string, environment ...string) *program {
 // prepare creates the tables that the package comment of a program lists.
 func prepare(t *testing.T, name string) *program {
 	t.Helper()
-	database := testdb.Create(t, testdb.PGX)
-	p := &program{T: t, db: database.Open(t), dsn: database.DSN, url: virtualHost(t, database.Name)}
+	p := newProgram(t)
 	source := string(must(os.ReadFile(filepath.Join(name, "main.go")))(t))
 	for _, line := range regexp.MustCompile(`(?m)^//\t([A-Z].*)$`).FindAllStringSubmatch(source, -1) {
 		p.exec(line[1])
@@ -113,6 +124,9 @@ func (p *process) kill() {
 	_ = p.cmd.Process.Kill()
 }
 
+// setUpWarning matches the log lines in which the library reports a mistake in a program.
+var setUpWarning = regexp.MustCompile(`.*(Check the set-up|swallowed).*`)
+
 // launch starts an instance. Unless it is killed, it must shut down gracefully at the end of the test. It must not log
 // a warning about its set-up, because readers copy that set-up.
 func (p *program) launch(binary string, environment []string, args ...string) *process {
@@ -132,7 +146,7 @@ func (p *program) launch(binary string, environment []string, args ...string) *p
 		if err := cmd.Wait(); err != nil && !instance.killed || p.Failed() {
 			p.Errorf("the program ends with %v\n%s", err, &log)
 		}
-		for _, warning := range regexp.MustCompile(`.*Check the set-up.*`).FindAllString(log.String(), -1) {
+		for _, warning := range setUpWarning.FindAllString(log.String(), -1) {
 			p.Errorf("the program warns: %s", warning)
 		}
 	})
@@ -192,6 +206,13 @@ func (p *program) sellTwice(pub message.Publisher, topic string) {
 	p.publish(pub, topic, event("1", "apple"), event("1", "apple"), event("2", "pear"))
 	p.await("9", "SELECT quantity FROM stock WHERE product = 'pear'")
 	p.await("9", "SELECT quantity FROM stock WHERE product = 'apple'")
+}
+
+// sellUnknownProduct requires that the plugin holds such a sale, instead of acking it without an effect.
+func (p *program) sellUnknownProduct(pub message.Publisher) {
+	p.Helper()
+	p.publish(pub, "sales", event("unknown", "quince"))
+	p.await("unknown", "SELECT string_agg(message_key, ' ') FROM held_messages")
 }
 
 // writeHistory sends the events of three orders, and a copy of each after the next one.

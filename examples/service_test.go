@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -65,23 +66,35 @@ func (p *program) runWarehouse(binary string) {
 	send := func(topic, version, payload string) {
 		p.publish(publisher, topic, event(topic+version, payload, "order_id", "7", "version", version))
 	}
-	send(statuses, "2", "shipped")
-	send(statuses, "1", "paid") // stale
-	send(sales, "2", "apple")
-	send(sales, "2", "apple") // a duplicate
-	send(sales, "3", "plum")  // unknown
-	send(sales, "1", "pear")  // late, and still a sale
+	sale := func(product string) string { return `{"OrderID":"7","Product":"` + product + `"}` }
+	send(statuses, "2", `{"OrderID":"7","Status":"shipped"}`)
+	send(statuses, "1", `{"OrderID":"7","Status":"paid"}`) // stale
+	send(sales, "2", sale("apple"))
+	send(sales, "2", sale("apple")) // a duplicate
+	send(sales, "3", sale("plum"))  // unknown
+	send(sales, "1", sale("pear"))  // late, and still a sale
 
 	for _, want := range []string{"apple", "pear"} {
-		if got := receive(p.T, parcels); string(got.Payload) != want {
+		if got := receive(p.T, parcels); string(got.Payload) != sale(want) {
 			p.Errorf("parcel with %q, want %q", got.Payload, want)
 		}
 	}
-	if got := receive(p.T, deadLetters); string(got.Payload) != "plum" {
+	if got := receive(p.T, deadLetters); string(got.Payload) != sale("plum") {
 		p.Errorf("the poison queue has %q with %v", got.Payload, got.Metadata)
 	}
 	p.awaitMetric(address, `idempotent_messages_poisoned_total\{.*\} 1\n`)
 	p.awaitMetric(address, `idempotent_deliveries_total\{handler="warehouse-statuses".*outcome="stale"\} 1\n`)
+
+	for what, bad := range map[string]*message.Message{
+		"another order's sale with a reused id": event(sales+"2", `{"OrderID":"8","Product":"apple"}`, "order_id", "8"),
+		"a sale that omits its order":           event("no order", `{"Product":"apple"}`, "order_id", "8"),
+		"a sale that is not JSON":               event("text", "apple", "order_id", "8"),
+	} {
+		p.publish(publisher, sales, bad)
+		if got := receive(p.T, deadLetters); got.UUID != bad.UUID {
+			p.Errorf("the poison queue has %q, want %s", got.Payload, what)
+		}
+	}
 	p.await("shipped", "SELECT status FROM orders WHERE id = '7'")
 	p.await("9 9", "SELECT string_agg(quantity::text, ' ') FROM stock")
 }

@@ -39,3 +39,16 @@ func TestBatch(t *testing.T) {
 	p.await("10", "SELECT string_agg(message_key, ' ') FROM held_messages")
 	p.await("0", "SELECT quantity FROM stock")
 }
+
+func TestBatchHoldsOnlyTheSaleOfAnUnknownProduct(t *testing.T) {
+	t.Parallel()
+	p := prepare(t, "batch")
+	pub := p.shardPublisher("sales")
+	t.Cleanup(func() { _ = pub.Close() })
+	for i, product := range []string{"apple", "apple", "quince", "apple", "", "apple"} {
+		p.publish(pub, "sales", event(strconv.Itoa(i), product, ordering.PartitionKeyMetadata, "one shard"))
+	}
+	p.launch(build(t, "batch"), nil)
+	p.await("2 4", "SELECT string_agg(message_key, ' ' ORDER BY message_key) FROM held_messages")
+	p.await("6", "SELECT quantity FROM stock")
+}

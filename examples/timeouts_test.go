@@ -75,3 +75,17 @@ func TestTimeouts(t *testing.T) {
 	p.await("late", "SELECT string_agg(order_id, ',') FROM refunds")
 	awaitStatus("late", "cancelled")
 }
+
+func TestTimeoutNamesItsOrderAndAnEarlyPaymentWaits(t *testing.T) {
+	t.Parallel()
+	p := start(t, "timeouts", "PAYMENT_TIME=1h")
+	p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "payments")
+	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "orders")
+	p.publish(pub, "orders", event("placed 7", "7"))
+	p.await("7", "SELECT convert_from(metadata, 'UTF8')::json ->> 'order_id' FROM scheduled_messages")
+
+	p.publish(pub, "payments", event("paid 8", "8"))
+	p.await("1", "SELECT COUNT(*) FROM held_messages")
+	p.publish(pub, "orders", event("placed 8", "8"))
+	p.await("paid", "SELECT status FROM orders WHERE id = '8'")
+}

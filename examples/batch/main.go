@@ -1,4 +1,7 @@
-// Batch takes up to 500 sales from stock with one statement, each exactly once.
+// Batch needs the plugin. It takes up to 500 sales from stock with one statement, each exactly once.
+//
+// A sale's payload is its product, which is the entity here. If your sales belong to orders, name the order in the
+// payload too, as examples/service does.
 //
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity integer CHECK (quantity >= 0));
 //	INSERT INTO stock VALUES ('apple', 10);
@@ -42,16 +45,19 @@ func main() {
 func sell(ctx context.Context, sales []*message.Message) error {
 	products := make([]string, len(sales))
 	for i, sale := range sales {
-		if len(sale.Payload) == 0 {
-			return middleware.FailMessage(sale, middleware.Permanent(errors.New("the sale names no product")))
-		}
 		products[i] = string(sale.Payload)
 	}
+	var unknown *int // the index of the first sale that has changed no row
 	// A statement updates a row only once, so the sales of one product are added up first.
-	_, err := middleware.Tx(ctx).ExecContext(ctx, `
+	err := middleware.Tx(ctx).QueryRowContext(ctx, `WITH taken AS (
 		UPDATE stock SET quantity = quantity - sold.count
 		FROM (SELECT product, count(*) FROM unnest($1::text[]) AS product GROUP BY product) AS sold
-		WHERE stock.product = sold.product`, products)
+		WHERE stock.product = sold.product RETURNING stock.product
+	) SELECT min(n) - 1 FROM unnest($1::text[]) WITH ORDINALITY AS sale (product, n)
+	WHERE product NOT IN (SELECT product FROM taken)`, products).Scan(&unknown)
+	if unknown != nil {
+		return middleware.FailMessage(sales[*unknown], middleware.Permanent(errors.New("no such product")))
+	}
 	return err
 }
 

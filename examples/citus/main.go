@@ -1,5 +1,6 @@
-// Citus gives each tenant a distributed schema with a store and the handler's table, so that every message commits on
-// one worker. It publishes each deposit twice, and prints each tenant's balance and worker. See docs/operations/citus.md.
+// Citus runs on the plugin. It gives each tenant a distributed schema with a store and the handler's table, so that every
+// message commits on one worker. It publishes each deposit twice, and prints each tenant's balance and worker.
+// See docs/operations/citus.md.
 //
 //	CITUS_DSN=postgres://postgres@coordinator/shop go run ./examples/citus eu us
 //

@@ -1,4 +1,4 @@
-// Console runs a shop in which some things go wrong, and beside it the pages that show what is
+// Console needs the plugin. It runs a shop in which some things go wrong, and beside it the pages that show what is
 // stuck and why.
 //
 //	go run ./examples/console

@@ -1,5 +1,6 @@
-// Metrics is a service with metrics for Prometheus, and with sales that come twice or fail, so that
-// the dashboard of docs/grafana has something to show. It needs no server:
+// Metrics needs the plugin; examples/service has metrics on the plain middlewares. It is a service with metrics for
+// Prometheus, and with sales that come twice or fail, so that the dashboard of docs/grafana has something to show.
+// It needs no server:
 //
 //	go run ./examples/metrics
 package main

@@ -1,4 +1,7 @@
-// Outputs orders a parcel for each sale. Stock and parcel change together or not at all.
+// Outputs needs the plugin. It orders a parcel for each sale. Stock and parcel change together or not at all.
+//
+// A sale's payload is its product, which is the entity here. If your sales belong to orders, name the order in the
+// payload too, as examples/service does.
 //
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int);
 //	INSERT INTO stock VALUES ('apple', 10);
@@ -6,6 +9,8 @@ package main
 
 import (
 	"context"
+	"database/sql"
+	"errors"
 	"log"
 	"os"
 
@@ -36,7 +41,11 @@ func main() {
 	// What the handler returns is stored in its transaction, and sent after the commit. It is
 	// sent at least once, so it has an id for those who read it.
 	router.AddHandler("stock", "sales", sub, "parcels", pub, func(msg *message.Message) ([]*message.Message, error) {
-		_, err := middleware.Tx(msg.Context()).Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
+		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity"
+		err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), take, string(msg.Payload)).Scan(new(int))
+		if errors.Is(err, sql.ErrNoRows) {
+			return nil, middleware.Permanent(errors.New("no such product"))
+		}
 		parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
 		parcel.Metadata.Set("event_id", parcel.UUID)
 		return []*message.Message{parcel}, err

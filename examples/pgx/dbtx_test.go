@@ -24,7 +24,10 @@ const takeApple = "UPDATE stock SET quantity = quantity - 1 WHERE product = 'app
 
 // writes each lower the total quantity by one, with another method of the DBTX.
 var writes = map[string]func(context.Context, joiningPool) error{
-	"Exec":     func(ctx context.Context, db joiningPool) error { return New(db).TakeStock(ctx, "apple") },
+	"Exec": func(ctx context.Context, db joiningPool) error {
+		_, err := New(db).TakeStock(ctx, "apple")
+		return err
+	},
 	"QueryRow": func(ctx context.Context, db joiningPool) error { return db.QueryRow(ctx, takeApple).Scan(new(int)) },
 	"Query": func(ctx context.Context, db joiningPool) error {
 		rows, _ := db.Query(ctx, takeApple) // The rows report the error.

@@ -1,5 +1,8 @@
-// Pgx takes sold products from stock with pgx alone: a pgxpool, and code as sqlc generates it for
-// pgx/v5.
+// Pgx runs on the plugin, and takes sold products from stock with pgx alone: a pgxpool, and code as sqlc generates it for
+// pgx/v5. Its store and its handler work unchanged with the plain middlewares.
+//
+// A sale's payload is its product, which is the entity here. If your sales belong to orders, name the order in the
+// payload too, as examples/service does.
 //
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int);
 //	INSERT INTO stock VALUES ('apple', 10);
@@ -7,6 +10,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"log"
 	"os"
 
@@ -33,7 +37,11 @@ func main() {
 
 	queries := New(joiningPool{pool}) // instead of New(pool)
 	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
-		return queries.TakeStock(msg.Context(), string(msg.Payload))
+		rows, err := queries.TakeStock(msg.Context(), string(msg.Payload))
+		if err == nil && rows == 0 {
+			return middleware.Permanent(errors.New("no such product"))
+		}
+		return err
 	})
 	if err := router.Run(ctx); err != nil {
 		log.Fatal(err)

@@ -9,7 +9,7 @@ import (
 
 // What follows is what sqlc generates for
 //
-//	-- name: TakeStock :exec
+//	-- name: TakeStock :execrows
 //	UPDATE stock SET quantity = quantity - 1 WHERE product = $1;
 
 type DBTX interface {
@@ -24,7 +24,10 @@ type Queries struct{ db DBTX }
 
 const takeStock = `UPDATE stock SET quantity = quantity - 1 WHERE product = $1`
 
-func (q *Queries) TakeStock(ctx context.Context, product string) error {
-	_, err := q.db.Exec(ctx, takeStock, product)
-	return err
+func (q *Queries) TakeStock(ctx context.Context, product string) (int64, error) {
+	result, err := q.db.Exec(ctx, takeStock, product)
+	if err != nil {
+		return 0, err
+	}
+	return result.RowsAffected(), nil
 }

@@ -1,12 +1,17 @@
 // Poisontopic has the plugin send failed messages to a poison queue instead of holding them. What a failed attempt
 // wrote is rolled back.
 //
+// A sale's payload is its product, which is the entity here. If your sales belong to orders, name the order in the
+// payload too, as examples/service does.
+//
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));
 //	INSERT INTO stock VALUES ('apple', 10);
 package main
 
 import (
 	"context"
+	"database/sql"
+	"errors"
 	"log"
 	"os"
 
@@ -35,7 +40,11 @@ func main() {
 	router.AddMiddleware(must(middleware.NewFailureHandling(store, pub, sub, "sales.stock.poison")))
 
 	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
-		_, err := middleware.Tx(msg.Context()).Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
+		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity"
+		err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), take, string(msg.Payload)).Scan(new(int))
+		if errors.Is(err, sql.ErrNoRows) {
+			return middleware.Permanent(errors.New("no such product"))
+		}
 		return err
 	})
 	if err := router.Run(ctx); err != nil {

@@ -6,13 +6,15 @@
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));
 //	INSERT INTO stock VALUES ('apple', 10);
 //
-// Each event has the metadata event_id and order_id, and a status also has version. A message that keeps failing goes
+// Each event has the metadata event_id and order_id, and a status also has version. Its payload is JSON, such as
+// {"OrderID":"7","Product":"apple"} or {"OrderID":"7","Status":"paid"}. A message that keeps failing goes
 // to the topic shop.warehouse.poison: see docs/operations/poison-queue.md.
 package main
 
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"flag"
 	"log"
@@ -96,28 +98,46 @@ func main() {
 	}
 }
 
+// event is a payload. It names the order, because only payloads are compared when a producer reuses an event's id.
+type event struct{ OrderID, Status, Product string }
+
+func decode(msg *message.Message) (event, error) {
+	var e event
+	err := json.Unmarshal(msg.Payload, &e)
+	if err == nil && e.OrderID != msg.Metadata.Get("order_id") {
+		err = errors.New("the payload's OrderID must equal the metadata order_id")
+	}
+	return e, middleware.Permanent(err) // No retry can help. Permanent(nil) is nil.
+}
+
 func saveStatus(msg *message.Message) error {
+	e, err := decode(msg)
+	if err != nil {
+		return err
+	}
 	ctx := msg.Context()
-	_, err := middleware.Tx(ctx).ExecContext(ctx,
-		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status",
-		msg.Metadata.Get("order_id"), string(msg.Payload))
+	_, err = middleware.Tx(ctx).ExecContext(ctx,
+		"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET status = excluded.status", e.OrderID, e.Status)
 	return err
 }
 
 func sell(msg *message.Message) ([]*message.Message, error) {
+	e, err := decode(msg)
+	if err != nil {
+		return nil, err
+	}
 	ctx := msg.Context()
-	var product string
-	err := middleware.Tx(ctx).QueryRowContext(ctx,
-		"UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING product", string(msg.Payload)).Scan(&product)
+	err = middleware.Tx(ctx).QueryRowContext(ctx,
+		"UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity", e.Product).Scan(new(int))
 	if errors.Is(err, sql.ErrNoRows) {
 		return nil, middleware.Permanent(errors.New("no such product")) // to the poison queue, without retries
 	}
 	if err != nil {
 		return nil, err
 	}
-	parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), []byte(product))
+	parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
 	parcel.Metadata.Set("event_id", parcel.UUID)
-	parcel.Metadata.Set("order_id", msg.Metadata.Get("order_id"))
+	parcel.Metadata.Set("order_id", e.OrderID)
 	return []*message.Message{parcel}, nil
 }
 

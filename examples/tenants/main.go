@@ -1,5 +1,5 @@
-// Tenants serves several tenants from Kafka, each with its own PostgreSQL database. An outage of one database stops
-// only that tenant. See docs/operations/scaling.md.
+// Tenants needs the plugin. It serves several tenants from Kafka, each with its own PostgreSQL database. An outage of one
+// database stops only that tenant. See docs/operations/scaling.md.
 //
 //	export BROKER_URL=kafka://localhost:9092 DSN_eu=postgres://db1/shop DSN_us=postgres://db2/shop
 //	go run ./examples/tenants eu us
@@ -7,6 +7,9 @@
 // Tenant "eu" reads the topic "orders.eu". Each database needs this table:
 //
 //	CREATE TABLE history (number bigserial PRIMARY KEY, order_id text, event text);
+//
+// The payload is stored as it is. Let it name the order, as in {"ID":"7","Status":"paid"}, because only payloads are
+// compared when a producer reuses an event's id.
 package main
 
 import (

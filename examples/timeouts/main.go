@@ -1,5 +1,8 @@
-// Timeouts cancels an order that is still unpaid after PAYMENT_TIME, 15 minutes by default. Placing an unpaid order again
-// moves its timeout. A payment that comes too late is refunded.
+// Timeouts needs the plugin. It cancels an order that is still unpaid after PAYMENT_TIME, 15 minutes by default. Placing
+// an unpaid order again moves its timeout. A payment that comes too late is refunded.
+//
+// The plugin retries a payment until its order has arrived. The plain middlewares would poison that payment after about
+// 12 s. docs/guides/scheduling.md has a timer for them.
 //
 //	CREATE TABLE orders (id text PRIMARY KEY, status text NOT NULL, timeout_event text);
 //	CREATE TABLE refunds (order_id text NOT NULL);
@@ -34,7 +37,7 @@ type shop struct {
 func (s shop) place(msg *message.Message) ([]*message.Message, error) {
 	ctx, tx, order := msg.Context(), middleware.Tx(msg.Context()), string(msg.Payload)
 	timer, eventID := "timeout-"+order, uuid.Must(uuid.NewV7()).String()
-	if _, err := tx.Exec(`INSERT INTO orders VALUES ($1, 'unpaid', $2)
+	if _, err := tx.ExecContext(ctx, `INSERT INTO orders VALUES ($1, 'unpaid', $2)
 		ON CONFLICT (id) DO UPDATE SET timeout_event = excluded.timeout_event`, order, eventID); err != nil {
 		return nil, err
 	}
@@ -43,6 +46,7 @@ func (s shop) place(msg *message.Message) ([]*message.Message, error) {
 	}
 	timeout := message.NewMessage(timer, msg.Payload) // The UUID names the timer, so that others can cancel it.
 	timeout.Metadata.Set("event_id", eventID)         // With a repeated id, a second timeout would be a duplicate.
+	timeout.Metadata.Set("order_id", order)           // for a publisher or receiver that partitions by order
 	delay.Message(timeout, delay.For(s.paymentTime))
 	return []*message.Message{timeout}, nil
 }
@@ -51,11 +55,11 @@ func (s shop) place(msg *message.Message) ([]*message.Message, error) {
 func (s shop) pay(msg *message.Message) error {
 	ctx, tx, order := msg.Context(), middleware.Tx(msg.Context()), string(msg.Payload)
 	var status string
-	if err := tx.QueryRow("SELECT status FROM orders WHERE id = $1 FOR UPDATE", order).Scan(&status); err != nil {
-		return err // The payment may have overtaken its order. It is retried.
+	if err := tx.QueryRowContext(ctx, "SELECT status FROM orders WHERE id = $1 FOR UPDATE", order).Scan(&status); err != nil {
+		return err // The payment may have overtaken its order. The plugin retries it.
 	}
 	if status != "unpaid" {
-		_, err := tx.Exec("INSERT INTO refunds VALUES ($1)", order)
+		_, err := tx.ExecContext(ctx, "INSERT INTO refunds VALUES ($1)", order)
 		return err
 	}
 	inTime, err := deduplicator.CancelScheduled(ctx, s.store, tx, "timeout-"+order)
@@ -65,14 +69,14 @@ func (s shop) pay(msg *message.Message) error {
 	if !inTime {
 		log.Printf("the timeout of order %s is on its way, and will find it paid", order)
 	}
-	_, err = tx.Exec("UPDATE orders SET status = 'paid' WHERE id = $1", order)
+	_, err = tx.ExecContext(ctx, "UPDATE orders SET status = 'paid' WHERE id = $1", order)
 	return err
 }
 
 // expire does nothing if the order has been paid, or its timeout moved, too late to cancel this message.
 func (shop) expire(msg *message.Message) error {
 	const cancel = "UPDATE orders SET status = 'cancelled' WHERE id = $1 AND status = 'unpaid' AND timeout_event = $2"
-	_, err := middleware.Tx(msg.Context()).Exec(cancel, string(msg.Payload), msg.Metadata.Get("event_id"))
+	_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), cancel, string(msg.Payload), msg.Metadata.Get("event_id"))
 	return err
 }
 
