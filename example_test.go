@@ -3,6 +3,7 @@ package idempotent_test
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"fmt"
 	"log"
 
@@ -13,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // A payment is delivered twice, and is credited once.
@@ -21,19 +23,28 @@ func Example() {
 	db := must(sql.Open("sqlite", ":memory:"))
 	db.SetMaxOpenConns(1) // Each connection would have its own database.
 	defer func() { _ = db.Close() }()
-	must(db.ExecContext(ctx, "CREATE TABLE account (balance integer); INSERT INTO account VALUES (0)"))
+	must(db.ExecContext(ctx, "CREATE TABLE accounts (id text PRIMARY KEY, balance integer)"))
 
-	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	store := must(deduplicator.Open(ctx, db))
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, broker, broker, "payments.bank.poison")),
+		must(middleware.NewPartitioning(ordering.FromMetadata("account"), middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
 
 	router.AddConsumerHandler("bank-account", "payments", broker, func(msg *message.Message) error {
+		var payment struct {
+			Account string
+			Amount  int
+		}
+		if err := json.Unmarshal(msg.Payload, &payment); err != nil {
+			return middleware.Permanent(err)
+		}
 		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
-		_, err := tx.ExecContext(msg.Context(), "UPDATE account SET balance = balance + ?", string(msg.Payload))
+		_, err := tx.ExecContext(msg.Context(), `INSERT INTO accounts VALUES ($1, $2)
+			ON CONFLICT (id) DO UPDATE SET balance = accounts.balance + $2`, payment.Account, payment.Amount)
 		return err
 	})
 	go func() {
@@ -45,13 +56,13 @@ func Example() {
 	defer func() { _ = router.Close() }()
 
 	for _, id := range []string{"payment-1", "payment-1", "payment-2"} {
-		payment := message.NewMessage(watermill.NewUUID(), []byte("100"))
-		payment.Metadata.Set("event_id", id)
+		payment := message.NewMessage(watermill.NewUUID(), []byte(`{"Account": "7", "Amount": 100}`))
+		payment.Metadata = message.Metadata{"event_id": id, "account": "7"}
 		if err := broker.Publish("payments", payment); err != nil {
 			log.Fatal(err)
 		}
 		var balance int
-		if err := db.QueryRowContext(ctx, "SELECT balance FROM account").Scan(&balance); err != nil {
+		if err := db.QueryRowContext(ctx, "SELECT balance FROM accounts").Scan(&balance); err != nil {
 			log.Fatal(err)
 		}
 		fmt.Println(id, "leaves a balance of", balance)

@@ -3,6 +3,7 @@ package deduplicator_test
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
@@ -34,18 +35,23 @@ func Example() {
 	}
 
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromJSON("event_id")))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, broker, broker, "orders.stock.poison")),
+		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
 	router.AddConsumerHandler("orders", "orders", broker, func(msg *message.Message) error {
-		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO orders (id) VALUES (?)", msg.UUID)
+		order := msg.Metadata.Get("order_id")
+		fmt.Println("storing order", order)
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO orders (id) VALUES ($1)", order)
 		return err
 	})
 	stopped := make(chan error)
 	go func() { stopped <- router.Run(ctx) }()
 	<-router.Running()
 
-	event := []byte(`{"event_id": "e1"}`)
-	first, resent := message.NewMessage("first", event), message.NewMessage("resent", event)
+	first, resent := newEvent("e1", "7"), newEvent("e1", "7")
 	if err := errors.Join(broker.Publish("orders", first, resent), router.Close(), <-stopped); err != nil {
 		log.Print(err)
 	}
@@ -53,7 +59,17 @@ func Example() {
 	var orders int
 	err = db.QueryRowContext(ctx, "SELECT COUNT(*) FROM orders").Scan(&orders)
 	fmt.Println(orders, "order", err)
-	// Output: 1 order <nil>
+	// Output:
+	// storing order 7
+	// 1 order <nil>
+}
+
+// newEvent returns a message with what the middlewares read: the event's id, and its entity. The payload names the entity
+// too, because only payloads are compared when a producer reuses an id.
+func newEvent(id, order string) *message.Message {
+	msg := message.NewMessage(watermill.NewUUID(), must(json.Marshal(struct{ ID string }{order})))
+	msg.Metadata = message.Metadata{"event_id": id, "order_id": order}
+	return msg
 }
 
 // An HTTP handler stores an order and its event in one transaction. The event is sent after
@@ -78,9 +94,9 @@ func ExampleOutbox() {
 			return
 		}
 		defer tx.Rollback()
-		_, err = tx.ExecContext(r.Context(), "INSERT INTO orders (id) VALUES (?)", r.FormValue("id"))
+		_, err = tx.ExecContext(r.Context(), "INSERT INTO orders (id) VALUES ($1)", r.FormValue("id"))
 		if err == nil {
-			err = outbox.Publish(r.Context(), tx, "orders", message.NewMessage(watermill.NewUUID(), []byte("placed "+r.FormValue("id"))))
+			err = outbox.Publish(r.Context(), tx, "orders", newEvent(watermill.NewUUID(), r.FormValue("id")))
 		}
 		if err == nil {
 			err = tx.Commit()
@@ -101,7 +117,7 @@ func ExampleOutbox() {
 	stop()
 	fmt.Println(<-ended)
 	// Output:
-	// placed 7
+	// {"ID":"7"}
 	// <nil>
 }
 
@@ -133,8 +149,13 @@ func ExampleOpen() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	broker := gochannel.NewGoChannel(gochannel.Config{}, nil) // or the publisher and subscriber of broker.Open
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, broker, broker, "orders.stock.poison")),
+		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
 
 	var keys int
 	err = db.QueryRowContext(ctx, "SELECT COUNT(*) FROM shop_processed_messages").Scan(&keys)
@@ -142,7 +163,7 @@ func ExampleOpen() {
 	// Output: 0 keys <nil>
 }
 
-// Keys are deleted after 30 days. An older message might be a duplicate whose key is gone, so it is held.
+// Keys are deleted after 30 days. An older message might be a duplicate whose key is gone, so it is poisoned.
 func ExampleRetention() {
 	const day = 24 * time.Hour
 	ctx := context.Background()
@@ -153,34 +174,43 @@ func ExampleRetention() {
 		log.Fatal(err)
 	}
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	defer func() { _ = poison.Close() }()
+	router.AddPlugin(middleware.DeleteOldKeys(store))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, poison, broker, "orders.stock.poison")),
+		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
 	router.AddConsumerHandler("orders", "orders", broker, func(msg *message.Message) error {
-		middleware.AfterCommit(msg.Context(), func() { fmt.Println(msg.UUID, "is processed") })
-		return nil
+		middleware.AfterCommit(msg.Context(), func() { fmt.Println(msg.Metadata.Get("event_id"), "is processed") })
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
+			"INSERT INTO orders (id) VALUES ($1)", msg.Metadata.Get("order_id"))
+		return err
 	})
 	stopped := make(chan error)
 	go func() { stopped <- router.Run(ctx) }()
 	<-router.Running()
 
-	recent, old := message.NewMessage("order-2", nil), message.NewMessage("order-1", nil)
+	recent, old := newEvent("e2", "8"), newEvent("e1", "7")
 	recent.Metadata.Set("created_at", time.Now().Add(-day).Format(time.RFC3339))
 	old.Metadata.Set("created_at", time.Now().Add(-40*day).Format(time.RFC3339))
 	if err := errors.Join(broker.Publish("orders", recent, old), router.Close(), <-stopped); err != nil {
 		log.Print(err)
 	}
 
-	var key, reason string
-	err = db.QueryRowContext(ctx, "SELECT message_key, reason FROM held_messages").Scan(&key, &reason)
-	fmt.Println(key, "is held as", reason, err)
+	deadLetter := <-must(poison.Subscribe(ctx, "orders.stock.poison"))
+	fmt.Println(deadLetter.Metadata.Get("event_id"), "is poisoned")
 	// Output:
-	// order-2 is processed
-	// order-1 is held as too_old <nil>
+	// e2 is processed
+	// e1 is poisoned
 }
 
-// MySQL's binary log gets ordinary transactions, also from middleware.Groups. The example needs a server.
+// This example needs the plugin. MySQL's binary log gets ordinary transactions, also from middleware.Groups. It runs on a
+// MySQL server.
 func ExampleNoXA() {
-	db, err := sql.Open("mysql", os.Getenv("MYSQL_DSN"))
+	db, err := sql.Open("mysql", os.Getenv("MYSQL_DSN")) // Import github.com/go-sql-driver/mysql.
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -190,7 +220,7 @@ func ExampleNoXA() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.Groups(50)))
 }
 
@@ -198,7 +228,7 @@ func ExampleNoXA() {
 func ExampleReadHistory() {
 	db, remove := noOrders()
 	defer remove()
-	deployed := time.Now() // In a service, a constant: time.Date(2026, 12, 17, 0, 0, 0, 0, time.UTC).
+	deployed := time.Now() // In a service, a constant: the day on which the handler is first deployed.
 	store, err := deduplicator.Open(context.Background(), db,
 		deduplicator.Retention(7*24*time.Hour), deduplicator.ReadHistory("order-list-v2", deployed))
 	if err != nil {
@@ -206,18 +236,27 @@ func ExampleReadHistory() {
 	}
 
 	topic := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
-	event := message.NewMessage("1", []byte("order 7"))
+	event := newEvent("e1", "7")
 	event.Metadata.Set(ordering.PublishedAtMetadata, "2020-01-01T00:00:00Z")
 	if err := topic.Publish("orders", event); err != nil {
 		log.Fatal(err)
 	}
 
-	router := message.NewDefaultRouter(nil)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	router.AddPlugin(middleware.DeleteOldKeys(store))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, topic, topic, "orders.list.poison")),
+		must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
 	router.AddConsumerHandler("order-list-v2", "orders", topic, func(msg *message.Message) error {
-		fmt.Println("listed", string(msg.Payload))
-		go router.Close() //nolint:errcheck // It ends the example.
-		return nil
+		middleware.AfterCommit(msg.Context(), func() {
+			fmt.Println("listed order", msg.Metadata.Get("order_id"))
+			go router.Close() //nolint:errcheck // It ends the example.
+		})
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
+			"INSERT INTO orders (id) VALUES ($1)", msg.Metadata.Get("order_id"))
+		return err
 	})
 	if err := router.Run(context.Background()); err != nil {
 		log.Fatal(err)
@@ -302,7 +341,7 @@ func ExampleOutboxContext() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := outbox.Publish(request, tx, "orders", message.NewMessage(watermill.NewUUID(), nil)); err != nil {
+	if err := outbox.Publish(request, tx, "orders", newEvent(watermill.NewUUID(), "7")); err != nil {
 		log.Fatal(err)
 	}
 	if err := tx.Commit(); err != nil {
@@ -328,8 +367,10 @@ func ExampleCancelScheduled() {
 		log.Fatal(err)
 	}
 
+	timeout := newEvent(watermill.NewUUID(), "7") // Each timeout is a new event.
+	timeout.UUID = "timeout-7"                    // The UUID names the timer.
 	inAnHour := delay.WithContext(ctx, delay.For(time.Hour))
-	if err := outbox.Publish(inAnHour, tx, "timeouts", message.NewMessage("timeout-7", nil)); err != nil {
+	if err := outbox.Publish(inAnHour, tx, "timeouts", timeout); err != nil {
 		log.Fatal(err)
 	}
 	for range 2 { // Usually in a later transaction, such as that of the payment.
@@ -345,4 +386,11 @@ func ExampleCancelScheduled() {
 	// Output:
 	// in time: true
 	// in time: false
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
 }

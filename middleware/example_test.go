@@ -5,6 +5,7 @@ package middleware_test
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log"
@@ -27,7 +28,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
-// A sale comes twice, and takes one apple from stock.
+// The plugin replaces the plain middlewares. A sale comes twice, and takes one apple from stock.
 func ExampleDeduplicate() {
 	ctx := context.Background()
 	db, remove := tenApples() // *sql.DB
@@ -36,14 +37,14 @@ func ExampleDeduplicate() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
 
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router.AddConsumerHandler("stock", "sales", broker, func(msg *message.Message) error {
 		tx := middleware.Tx(msg.Context()) // committed after the handler returns nil
-		_, err := tx.Exec("UPDATE stock SET quantity = quantity - 1 WHERE product = ?", string(msg.Payload))
-		return err
+		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = ? RETURNING quantity"
+		return tx.QueryRowContext(msg.Context(), take, string(msg.Payload)).Scan(new(int)) // An unknown product fails.
 	})
 	go router.Run(ctx)
 	<-router.Running()
@@ -94,12 +95,7 @@ func Example() {
 		orExit(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
 	router.AddPlugin(middleware.DeleteOldKeys(store)) // if the store has a Retention
-	counts := router.AddConsumerHandler("stock-counts", "events", subscriber, func(msg *message.Message) error {
-		tx := middleware.Tx(msg.Context())
-		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = ? WHERE product = ?",
-			msg.Metadata.Get("counted"), msg.Metadata.Get("product"))
-		return err
-	})
+	counts := router.AddConsumerHandler("stock-counts", "events", subscriber, saveCount)
 	// Only for events that carry the whole state. A late change, such as a sale, would be lost.
 	counts.AddMiddleware(orExit(middleware.NewStaleRejection(store, product, version)))
 
@@ -114,6 +110,17 @@ func Example() {
 	// Output: 5 apples; poisoned: pear
 }
 
+// saveCount stores a product's whole state. It inserts a missing row, because an UPDATE alone would lose the count.
+func saveCount(msg *message.Message) error {
+	var count struct{ Product, Counted string }
+	if err := json.Unmarshal(msg.Payload, &count); err != nil {
+		return middleware.Permanent(err)
+	}
+	_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
+		"INSERT INTO stock VALUES ($1, $2) ON CONFLICT (product) DO UPDATE SET quantity = $2", count.Product, count.Counted)
+	return err
+}
+
 // A message fails twice, and goes to the poison queue.
 func ExampleNewFailureHandling() {
 	shop := openAppleShop()
@@ -124,6 +131,7 @@ func ExampleNewFailureHandling() {
 	twoAttempts := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2})
 	shop.router.AddMiddleware(
 		orExit(middleware.NewFailureHandling(shop.store, publisher, shop.broker, "events.stock.poison", twoAttempts)),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
 		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
 	)
 	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
@@ -131,7 +139,7 @@ func ExampleNewFailureHandling() {
 		return errors.New("the product has no price")
 	})
 
-	shop.send(message.Metadata{"event_id": "sale 7"})
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
 	deadLetter := <-orExit(publisher.Subscribe(context.Background(), "events.stock.poison"))
 	fmt.Println("poisoned:", deadLetter.Metadata.Get(watermillmw.ReasonForPoisonedKey))
 	// Output:
@@ -147,6 +155,7 @@ func ExampleNewDeduplication() {
 
 	shop.router.AddMiddleware(
 		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
 		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
 	)
 	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
@@ -155,51 +164,53 @@ func ExampleNewDeduplication() {
 		return err
 	})
 
-	shop.send(message.Metadata{"event_id": "sale 7"}, message.Metadata{"event_id": "sale 7"})
+	sale := message.Metadata{"event_id": "sale 7", "order_id": "7"}
+	shop.send(sale, sale)
 	fmt.Println(shop.apples(), "apples")
 	// Output: 9 apples
 }
 
-// The second stock count overtakes the first, which is then dropped.
+// The second stock count overtakes the first, which is then dropped. A count without a version goes to the poison queue.
 func ExampleNewStaleRejection() {
 	shop := openAppleShop()
 	defer shop.close()
 
 	product, version := ordering.FromMetadata("product"), ordering.VersionFromMetadata("version")
-	staleRejection, err := middleware.NewStaleRejection(shop.store, product, version)
-	if err != nil {
-		log.Fatal(err)
-	}
-	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
-		tx := middleware.Tx(msg.Context())
-		_, err := tx.ExecContext(msg.Context(), "UPDATE stock SET quantity = ?", msg.Metadata.Get("counted"))
-		return err
-	}).AddMiddleware(staleRejection)
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(product, middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	counts := shop.router.AddConsumerHandler("stock-counts", "events", shop.broker, saveCount)
+	// Only for a handler whose events carry the whole state. A late change, such as a sale, would be lost.
+	counts.AddMiddleware(orExit(middleware.NewStaleRejection(shop.store, product, version)))
 
 	shop.send(
-		message.Metadata{"product": "apple", "version": "2", "counted": "5"},
-		message.Metadata{"product": "apple", "version": "1", "counted": "8"},
+		message.Metadata{"event_id": "b", "product": "apple", "version": "2", "counted": "5"},
+		message.Metadata{"event_id": "a", "product": "apple", "version": "1", "counted": "8"},
+		message.Metadata{"event_id": "c", "product": "apple", "counted": "3"},
 	)
 	fmt.Println(shop.apples(), "apples")
 	// Output: 5 apples
 }
 
-// What the handler returns has the partition key of the order that it was handling.
+// The handler has one message of an order at a time. A message without an order goes to the poison queue.
 func ExampleNewPartitioning() {
-	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Lanes(32))
-	if err != nil {
-		log.Fatal(err)
-	}
-	handler := partitioning(func(*message.Message) ([]*message.Message, error) {
-		// No other message of this order is in the handler now.
-		return []*message.Message{message.NewMessage(watermill.NewUUID(), []byte("confirmed"))}, nil
+	shop := openAppleShop()
+	defer shop.close()
+
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		fmt.Println("handling order", msg.Metadata.Get("order_id"))
+		return takeApple(msg)
 	})
 
-	placed := message.NewMessage(watermill.NewUUID(), []byte("placed"))
-	placed.Metadata.Set("order_id", "order 7")
-	outputs, err := handler(placed)
-	fmt.Println(outputs[0].Metadata.Get(ordering.PartitionKeyMetadata), err)
-	// Output: order 7 <nil>
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"}, message.Metadata{"event_id": "sale 8"})
+	// Output: handling order 7
 }
 
 // A message without a key goes to the poison queue, and is not retried first. This is for services that keep Watermill's
@@ -215,8 +226,11 @@ func ExampleIsPoison() {
 		log.Fatal(err)
 	}
 	retry := watermillmw.Retry{
-		MaxRetries:  3,
-		ShouldRetry: func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
+		MaxRetries:      5,
+		InitialInterval: 100 * time.Millisecond,
+		MaxInterval:     5 * time.Second,
+		Multiplier:      3,
+		ShouldRetry:     func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
 	}
 	deduplication, err := middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))
 	if err != nil {
@@ -238,28 +252,28 @@ func ExampleIsPoison() {
 func ExampleOutbox() {
 	shop := openAppleShop()
 	defer shop.close()
-	receipts, err := shop.broker.Subscribe(context.Background(), "receipts")
-	if err != nil {
-		log.Fatal(err)
-	}
 
 	outbox := deduplicator.NewOutbox(shop.store, shop.broker)
-	deduplication, err := middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), middleware.Outbox(outbox))
-	if err != nil {
-		log.Fatal(err)
-	}
 	shop.router.AddPlugin(outbox.Plugin)
-	shop.router.AddMiddleware(deduplication)
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), middleware.Outbox(outbox))),
+	)
 	shop.router.AddHandler("stock", "events", shop.broker, "receipts", shop.broker,
 		func(msg *message.Message) ([]*message.Message, error) {
-			return []*message.Message{message.NewMessage(watermill.NewUUID(), []byte("1 apple"))}, takeApple(msg)
+			receipt := message.NewMessage(watermill.NewUUID(), msg.Payload)
+			receipt.Metadata.Set("event_id", receipt.UUID)                 // It is sent at least once, so receivers need an id.
+			receipt.Metadata.Set("order_id", msg.Metadata.Get("order_id")) // for the publisher's and the receivers' partitioning
+			return []*message.Message{receipt}, takeApple(msg)
 		})
 
-	shop.send(message.Metadata{"event_id": "sale 7"})
+	receipts := orExit(shop.broker.Subscribe(context.Background(), "receipts"))
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
 	receipt := <-receipts
 	receipt.Ack()
-	fmt.Println(string(receipt.Payload))
-	// Output: 1 apple
+	fmt.Println("a receipt for order", receipt.Metadata.Get("order_id"))
+	// Output: a receipt for order 7
 }
 
 // appleShop is what the examples of the plain middlewares have in common.
@@ -277,7 +291,7 @@ func openAppleShop() *appleShop {
 	if err != nil {
 		log.Fatal(err)
 	}
-	router := message.NewDefaultRouter(nil)
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	return &appleShop{db: db, store: store, router: router, broker: broker, close: func() {
 		_ = router.Close()
@@ -285,7 +299,8 @@ func openAppleShop() *appleShop {
 	}}
 }
 
-// send starts the router, and returns when a message with each of the metadata is acked.
+// send starts the router, and returns when a message with each of the metadata is acked. The payload repeats those
+// fields, because only payloads are compared when a producer reuses an event's id.
 func (s *appleShop) send(events ...message.Metadata) {
 	go func() {
 		if err := s.router.Run(context.Background()); err != nil {
@@ -294,7 +309,7 @@ func (s *appleShop) send(events ...message.Metadata) {
 	}()
 	<-s.router.Running()
 	for _, metadata := range events {
-		msg := message.NewMessage(watermill.NewUUID(), nil)
+		msg := message.NewMessage(watermill.NewUUID(), orExit(json.Marshal(metadata)))
 		msg.Metadata = metadata
 		if err := s.broker.Publish("events", msg); err != nil {
 			log.Fatal(err)
@@ -309,7 +324,7 @@ func (s *appleShop) apples() (quantity int) {
 	return quantity
 }
 
-// While the first event of order A is held, its second one waits, and order B goes on.
+// This example needs the plugin. While the first event of order A is held, its second one waits, and order B goes on.
 func ExampleKeepOrder() {
 	var isFixed atomic.Bool
 	applied := make(chan string, 3)
@@ -336,7 +351,7 @@ func ExampleKeepOrder() {
 	// A paid
 }
 
-// An event that arrives early is held until its predecessor has been processed.
+// This example needs the plugin. An event that arrives early is held until its predecessor has been processed.
 func ExampleSequence() {
 	applied := make(chan string, 3)
 	handler := func(msg *message.Message) error {
@@ -359,22 +374,27 @@ func ExampleSequence() {
 	// shipped
 }
 
-// An event that arrives late is dropped, so a shipped order does not become paid again.
+// A late stock count is dropped. The option applies to every handler of its middleware, so all their events must carry the
+// whole state. For one handler, use NewStaleRejection.
 func ExampleRejectStale() {
-	handler := func(msg *message.Message) error {
-		middleware.AfterCommit(msg.Context(), func() { fmt.Println("the order is", msg.UUID) })
-		return nil
-	}
-	order, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
-	publish, stop := startOrders(handler, middleware.RejectStale(order, version))
-	defer stop()
+	shop := openAppleShop()
+	defer shop.close()
 
-	publish("placed", message.Metadata{"order_id": "A", "version": "1"})
-	publish("shipped", message.Metadata{"order_id": "A", "version": "3"})
-	publish("paid", message.Metadata{"order_id": "A", "version": "2"})
-	// Output:
-	// the order is placed
-	// the order is shipped
+	product, version := ordering.FromMetadata("product"), ordering.VersionFromMetadata("version")
+	rejectStale := middleware.RejectStale(product, version)
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(product, middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), rejectStale)),
+	)
+	shop.router.AddConsumerHandler("stock-counts", "events", shop.broker, saveCount)
+
+	shop.send(
+		message.Metadata{"event_id": "b", "product": "apple", "version": "2", "counted": "5"},
+		message.Metadata{"event_id": "a", "product": "apple", "version": "1", "counted": "8"},
+	)
+	fmt.Println(shop.apples(), "apples")
+	// Output: 5 apples
 }
 
 // startOrders runs handler under the plugin, on SQLite. Publish returns once its message is acked.
@@ -388,8 +408,9 @@ func startOrders(
 		log.Fatal(err)
 	}
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), option))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	onlyPrints := middleware.NoDatabaseEffects("orders") // Omit this for a handler that writes.
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), option, onlyPrints))
 	router.AddConsumerHandler("orders", "orders", broker, handler)
 	stopped := make(chan error)
 	go func() { stopped <- router.Run(ctx) }()
@@ -410,6 +431,7 @@ func startOrders(
 	}
 }
 
+// This example needs the plugin.
 func ExampleSequenceFromFirstSeen() {
 	db, err := sql.Open("sqlite", "file:accounts.db")
 	if err != nil {
@@ -423,12 +445,28 @@ func ExampleSequenceFromFirstSeen() {
 
 	// If an account's events arrive as 41, 43, 42, they take effect as 41, 42, 43.
 	sequence := middleware.SequenceFromFirstSeen(deduplicator.FromJSON("account"), ordering.VersionFromJSON("number"))
-	router := message.NewDefaultRouter(nil)
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromJSON("id"), sequence))
 }
 
-// sell runs handler on a stock of ten apples until one sale is acked, and prints what is left.
-func sell(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+// sell runs handler behind the plain middlewares on a stock of ten apples until one sale is acked, and prints what is left.
+func sell(handler message.NoPublishHandlerFunc) {
+	shop := openAppleShop()
+	defer shop.close()
+
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, handler)
+
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
+	fmt.Println(shop.apples(), "apples")
+}
+
+// sellWithPlugin runs handler under the plugin until one sale is acked, and prints what is left of ten apples.
+func sellWithPlugin(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	ctx := context.Background()
 	db, remove := tenApples()
 	defer remove()
@@ -436,7 +474,7 @@ func sell(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	if err != nil {
 		panic(err)
 	}
-	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router.AddConsumerHandler("stock", "sales", broker, handler)
@@ -461,37 +499,73 @@ func takeApples(ctx context.Context, count int) error {
 
 func takeApple(msg *message.Message) error { return takeApples(msg.Context(), 1) }
 
+// A message goes to the poison queue after two attempts instead of six. An outage uses up none of them.
 func ExampleRetry() {
-	sell(func(msg *message.Message) error {
+	shop := openAppleShop()
+	defer shop.close()
+
+	retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: 50 * time.Millisecond})
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison", retry)),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	var isUp atomic.Bool
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		if !isUp.Swap(true) { // The first call meets an outage.
+			return fmt.Errorf("price service: %w", deduplicator.ErrUnavailable)
+		}
 		fmt.Println("attempt", middleware.Attempt(msg.Context()))
-		return errors.New("the price service is unavailable")
-	}, middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Minute, MaxAttempts: 10}))
+		return errors.New("the product has no price")
+	})
+
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
+	fmt.Println(shop.apples(), "apples")
 	// Output:
 	// attempt 1
 	// attempt 2
-	// 10 apples, 1 held
+	// 10 apples
 }
 
+// The handler chooses the delay before its next attempt, a minute at most. The failed attempt counts as one of the six.
 func ExampleRetryAfter() {
-	sell(func(*message.Message) error {
-		return middleware.RetryAfter(errors.New("the order is being edited"), time.Minute)
+	sell(func(msg *message.Message) error {
+		if middleware.Attempt(msg.Context()) == 1 {
+			return middleware.RetryAfter(errors.New("the order is being edited"), 50*time.Millisecond)
+		}
+		return takeApple(msg)
 	})
-	// Output: 10 apples, 1 held
+	// Output: 9 apples
 }
 
+// This example needs the plugin.
 func ExampleCircuitBreaker() {
 	// After 100 failures in a row, a struggling dependency gets at most 5 calls a second from this instance.
-	sell(takeApple, middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 100, MaxProbeRate: 5}))
+	sellWithPlugin(takeApple, middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 100, MaxProbeRate: 5}))
 	// Output: 9 apples, 0 held
 }
 
+// On a subscriber of broker.Open, this handler works on up to 16 orders at once, and needs a database connection for each.
+// The same set-up runs on GoChannel, as here, where the option has no effect.
 func ExampleConcurrency() {
-	sell(takeApple, middleware.Concurrency(32)) // See examples/concurrency for a subscriber that prefetches.
-	// Output: 9 apples, 0 held
+	shop := openAppleShop()
+	defer shop.close()
+
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
+
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
+	fmt.Println(shop.apples(), "apples")
+	// Output: 9 apples
 }
 
+// This example needs the plugin.
 func ExampleBatch() {
-	sell(middleware.Batch(func(ctx context.Context, sales []*message.Message) error {
+	sellWithPlugin(middleware.Batch(func(ctx context.Context, sales []*message.Message) error {
 		for _, sale := range sales {
 			if string(sale.Payload) != "apple" {
 				return middleware.FailMessage(sale, errors.New("unknown product"))
@@ -507,31 +581,44 @@ func ExampleAfterCommit() {
 		attempt := middleware.Attempt(msg.Context())
 		middleware.AfterCommit(msg.Context(), func() { fmt.Println("committed attempt", attempt) })
 		if attempt == 1 {
-			return errors.New("not yet")
+			return errors.New("the product has no price")
 		}
 		return takeApple(msg)
 	})
 	// Output:
 	// committed attempt 2
-	// 9 apples, 0 held
+	// 9 apples
 }
 
 func ExampleInTransaction() {
-	sell(takeApple, middleware.InTransaction(func(next message.HandlerFunc) message.HandlerFunc {
+	shop := openAppleShop()
+	defer shop.close()
+
+	inTransaction := middleware.InTransaction(func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
 			_, ok := middleware.TxFrom(msg.Context()) // On PostgreSQL, set the tenant here with set_config.
 			fmt.Println("has a transaction:", ok)
 			return next(msg)
 		}
-	}))
+	})
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), inTransaction)),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
+
+	shop.send(message.Metadata{"event_id": "sale 7", "order_id": "7"})
+	fmt.Println(shop.apples(), "apples")
 	// Output:
 	// has a transaction: true
-	// 9 apples, 0 held
+	// 9 apples
 }
 
+// This example needs the plugin.
 func ExampleKeepContext() {
 	type tenantKey struct{}
-	sell(takeApple, middleware.KeepContext("tenant",
+	sellWithPlugin(takeApple, middleware.KeepContext("tenant",
 		func(ctx context.Context) string { tenant, _ := ctx.Value(tenantKey{}).(string); return tenant },
 		func(ctx context.Context, tenant string) context.Context {
 			return context.WithValue(ctx, tenantKey{}, tenant)
@@ -563,7 +650,7 @@ func ExampleRestHandler() {
 	sell(func(msg *message.Message) error {
 		attempt := middleware.Attempt(msg.Context())
 		fmt.Println("attempt", attempt)
-		if attempt == 1 { // No message of this handler starts until the provider's limit has been reset.
+		if attempt == 1 { // The message pauses, for a minute at most. Under Concurrency(16), 16 such messages stop the handler.
 			return middleware.RestHandler(errors.New("429 Too Many Requests"), 200*time.Millisecond)
 		}
 		return takeApple(msg)
@@ -571,37 +658,42 @@ func ExampleRestHandler() {
 	// Output:
 	// attempt 1
 	// attempt 2
-	// 9 apples, 0 held
+	// 9 apples
 }
 
+// This example needs the plugin.
 func ExampleBreakerKey() {
 	// If one shop's endpoint is down, its messages are held without a call, and those of other shops do not wait.
-	sell(takeApple, middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("shop") }))
+	sellWithPlugin(takeApple, middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("shop") }))
 	// Output: 9 apples, 0 held
 }
 
-// All handlers but "metrics" are protected, and "notify" only calls an API.
+// The handler "metrics" is not deduplicated, so it sees both copies of a sale.
 func ExampleExceptHandlers() {
-	db, remove := tenApples()
-	defer remove()
-	store, err := deduplicator.Open(context.Background(), db)
-	if err != nil {
-		panic(err)
-	}
-	router, err := message.NewRouter(message.RouterConfig{}, nil)
-	if err != nil {
-		panic(err)
-	}
-	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromUUID(),
-		middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("notify"))
-	if err != nil {
-		panic(err)
-	}
-	router.AddMiddleware(deduplication)
-	fmt.Println("installed")
-	// Output: installed
+	shop := openAppleShop()
+	defer shop.close()
+
+	exceptMetrics := middleware.ExceptHandlers("metrics")
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"), exceptMetrics)),
+	)
+	// On a real broker, each handler of a topic needs its own consumer group: see broker.Subscriber.ForGroup.
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, takeApple)
+	var deliveries atomic.Int64
+	shop.router.AddConsumerHandler("metrics", "events", shop.broker, func(*message.Message) error {
+		deliveries.Add(1)
+		return nil
+	})
+
+	sale := message.Metadata{"event_id": "sale 7", "order_id": "7"}
+	shop.send(sale, sale)
+	fmt.Println(deliveries.Load(), "deliveries,", shop.apples(), "apples")
+	// Output: 2 deliveries, 9 apples
 }
 
+// This example needs the plugin.
 func ExampleChainTransactions() {
 	config, err := pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))
 	if err != nil {
@@ -614,7 +706,7 @@ func ExampleChainTransactions() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	router := message.NewDefaultRouter(nil)
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.ChainTransactions()))
 	// Add handlers on a prefetching subscriber, such as that of kafkashard. They are written as without the option.
 }
@@ -627,20 +719,17 @@ func ExampleTx() {
 			return err
 		}
 		if middleware.Attempt(ctx) == 1 {
-			return errors.New("the price service is unavailable")
+			return errors.New("the product has no price")
 		}
-		return nil // The plugin commits.
+		return nil // The transaction commits.
 	})
-	// Output: 9 apples, 0 held
+	// Output: 9 apples
 }
 
-// Up to 50 sales share a commit, and the handler stays as it is. The example needs PostgreSQL.
+// This example needs the plugin. Up to 50 sales share a commit, and the handler stays as it is. It runs on PostgreSQL.
 func ExampleGroups() {
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	db, err := sql.Open("pgx", os.Getenv("POSTGRES_DSN"))
-	if err != nil {
-		log.Fatal(err)
-	}
+	db := pgxstore.OpenDB(*orExit(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20)
 	store, err := deduplicator.Open(ctx, db)
@@ -656,11 +745,43 @@ func ExampleGroups() {
 	router := message.NewDefaultRouter(logger)
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.Groups(50)))
 	router.AddConsumerHandler("stock", "sales", subscriber, func(msg *message.Message) error {
-		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
-			"UPDATE stock SET quantity = quantity - 1 WHERE product = $1", string(msg.Payload))
-		return err
+		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity"
+		return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), take, string(msg.Payload)).Scan(new(int))
 	})
 	log.Print(router.Run(ctx))
+}
+
+// A repository's write joins the transaction of the message whose context it gets. The first attempt fails after that
+// write, and the sale comes twice, but only one of the ten apples is taken.
+func ExampleJoinDB() {
+	shop := openAppleShop()
+	defer shop.close()
+
+	db := middleware.JoinDB(shop.db) // Give this to GORM, Ent, sqlx, Bun, sqlc or your own repository.
+	takeFromStock := func(ctx context.Context) error {
+		_, err := db.ExecContext(ctx, "UPDATE stock SET quantity = quantity - 1")
+		return err
+	}
+
+	shop.router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(shop.store, shop.broker, shop.broker, "events.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(shop.store, deduplicator.FromMetadata("event_id"))),
+	)
+	shop.router.AddConsumerHandler("stock", "events", shop.broker, func(msg *message.Message) error {
+		if err := takeFromStock(msg.Context()); err != nil { // With another context, the write is not protected.
+			return err
+		}
+		if middleware.Attempt(msg.Context()) == 1 {
+			return errors.New("the product has no price")
+		}
+		return nil // Only now does the write commit.
+	})
+
+	sale := message.Metadata{"event_id": "sale 7", "order_id": "7"}
+	shop.send(sale, sale)
+	fmt.Println(shop.apples(), "apples")
+	// Output: 9 apples
 }
 
 func ExampleRunInTx() {

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log"
 
+	_ "modernc.org/sqlite"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 )
@@ -23,6 +25,7 @@ func exampleStore(ctx context.Context) *deduplicator.Store {
 	return store
 }
 
+// This example needs the plugin. The plain middlewares cannot be paused.
 func ExampleChangeHandler() {
 	ctx := context.Background()
 	store := exampleStore(ctx)

@@ -74,8 +74,8 @@ func TestPoolExhaustedBelowDatabaseSQLIsReported(t *testing.T) {
 func ExampleWithTx() {
 	// Message handlers call this with the message's context.
 	takeStock := func(ctx context.Context, product string) error {
-		_, err := pgxstore.Tx(ctx).Exec(ctx, "UPDATE stock SET quantity = quantity - 1 WHERE product = $1", product)
-		return err
+		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity"
+		return pgxstore.Tx(ctx).QueryRow(ctx, take, product).Scan(new(int)) // An unknown product fails.
 	}
 
 	ctx := context.Background()

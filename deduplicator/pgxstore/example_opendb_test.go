@@ -6,11 +6,13 @@ import (
 	"os"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 func ExampleOpenDB() {
@@ -27,5 +29,17 @@ func ExampleOpenDB() {
 		log.Fatal(err)
 	}
 	router := message.NewDefaultRouter(nil)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
+	broker := gochannel.NewGoChannel(gochannel.Config{}, nil) // or the publisher and subscriber of broker.Open
+	router.AddMiddleware(
+		orExit(middleware.NewFailureHandling(store, broker, broker, "orders.stock.poison")),
+		orExit(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+		orExit(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
+}
+
+func orExit[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
 }

@@ -15,6 +15,7 @@ import (
 )
 
 // A search index is updated once for most duplicates, and a rare repeat does no harm. The example needs Redis.
+// This plugin replaces the SQL deduplication, and has no poison queue of its own: the broker redelivers a failed message.
 func ExampleDeduplicate() {
 	client := redis.NewClient(&redis.Options{Addr: "localhost:6379"})
 	defer func() { _ = client.Close() }()

@@ -18,11 +18,12 @@ var (
 )
 
 func Example() {
-	// An order is paid once.
+	// An order is paid once. Its events must come in order, through one topic and one handler: the plain middlewares
+	// poison a payment that overtakes its order, and only the plugin retries until the order is there.
 	_ = func(ctx context.Context, order string) error { // in a handler, with msg.Context()
 		result, err := orders.Transition(ctx, middleware.Tx(ctx), write.Row{"id": order}, "status", "placed", "paid")
 		if result == write.OtherState {
-			return fmt.Errorf("order %s is not placed", order) // yet: tried again
+			return fmt.Errorf("order %s is not placed", order)
 		}
 		return err
 	}

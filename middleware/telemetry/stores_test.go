@@ -24,17 +24,31 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
+// Each region has its own store and router, and its name labels their metrics.
 func ExampleReportStore() {
-	var stores map[string]*deduplicator.Store // by region, from deduplicator.Open
-	for region, store := range stores {
-		router, err := message.NewRouter(message.RouterConfig{}, nil)
+	var regions []struct {
+		name       string
+		store      *deduplicator.Store
+		router     *message.Router
+		publisher  message.Publisher
+		subscriber message.Subscriber
+	}
+	must := func(m message.HandlerMiddleware, err error) message.HandlerMiddleware {
 		if err != nil {
 			log.Fatal(err)
 		}
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
-			telemetry.ReportStore(region, otel.GetMeterProvider(), otel.GetTracerProvider())))
+		return m
+	}
+	for _, r := range regions {
+		report := telemetry.ReportStore(r.name, otel.GetMeterProvider(), otel.GetTracerProvider())
+		r.router.AddMiddleware(
+			must(middleware.NewFailureHandling(r.store, r.publisher, r.subscriber, "orders.stock.poison", report)),
+			must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))),
+			must(middleware.NewDeduplication(r.store, deduplicator.FromMetadata("event_id"), report)),
+		)
 	}
 }
 

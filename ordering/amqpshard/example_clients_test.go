@@ -3,10 +3,15 @@ package amqpshard_test
 import (
 	"context"
 	"log"
+	"os"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
@@ -20,32 +25,47 @@ func ExampleNewPublisher() {
 	}
 	defer func() { _ = publisher.Close() }()
 
-	msg := message.NewMessage(watermill.NewUUID(), []byte(`{"status": "paid"}`))
+	msg := message.NewMessage(watermill.NewUUID(), []byte(`{"ID": "order-17", "Status": "paid"}`))
+	msg.Metadata.Set("event_id", msg.UUID) // Keep it when you resend the event.
+	msg.Metadata.Set("version", "2")       // for stale rejection
 	msg.Metadata.Set("order_id", "order-17")
 	if err := publisher.Publish("orders", msg); err != nil {
 		log.Print(err)
 	}
 }
 
-// The instances of a group share the topic's shards, and each order's events arrive in order. Add the plugin
-// middleware.Deduplicate to the router for exactly-once effects. The example needs RabbitMQ.
+// The instances of a group share the topic's shards, and each order's events arrive in order. The middlewares make each
+// event's write happen once. The example needs RabbitMQ and PostgreSQL.
 func ExampleNewSubscriber() {
-	logger := watermill.NewSlogLogger(nil)
-	config := amqpshard.Config{
-		URLs:   []string{"amqp://localhost"},
-		Group:  "billing",
-		Shards: 8,
-		Key:    ordering.FromMetadata("order_id"),
-	}
-	subscriber, err := amqpshard.NewSubscriber(config, logger)
+	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
+	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
+	db.SetMaxOpenConns(20)
+	db.SetMaxIdleConns(20)
+	store := must(deduplicator.Open(ctx, db))
+
+	orderID := ordering.FromMetadata("order_id")
+	config := amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "billing", Shards: 8, Key: orderID}
+	subscriber := must(amqpshard.NewSubscriber(config, logger))
+	publisher := must(amqpshard.NewPublisher(config, logger)) // for the poison queue
+	defer func() { _ = publisher.Close() }()
+
+	router := message.NewDefaultRouter(logger) // It closes the subscriber.
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.billing.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
+	)
+	router.AddConsumerHandler("billing-invoices", "orders", subscriber, func(msg *message.Message) error {
+		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
+			"INSERT INTO invoices (order_id) VALUES ($1)", msg.Metadata.Get("order_id"))
+		return err
+	})
+	log.Print(router.Run(ctx))
+}
+
+func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
 	}
-
-	router := message.NewDefaultRouter(logger) // It closes the subscriber.
-	router.AddConsumerHandler("billing", "orders", subscriber, func(msg *message.Message) error {
-		log.Printf("event %s of %s", msg.UUID, msg.Metadata.Get("order_id"))
-		return nil
-	})
-	log.Print(router.Run(context.Background()))
+	return value
 }

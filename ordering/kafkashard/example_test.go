@@ -8,7 +8,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
 
-// A Java producer's LongSerializer writes keys that are not text. Pass RecordKey to middleware.KeepOrder for them.
+// A Java producer's LongSerializer writes keys that are not text. Pass RecordKey to middleware.NewPartitioning for them.
 func ExampleRecordKey() {
 	msg, _ := kafkashard.Marshaler{}.Unmarshal(&sarama.ConsumerMessage{Key: []byte{0, 0, 0, 0, 0, 0, 0, 128}})
 

@@ -23,7 +23,9 @@ func ExampleNewWatermillPublisher() {
 	}
 	defer func() { _ = publisher.Close() }()
 
-	msg := message.NewMessage(watermill.NewUUID(), []byte(`{"status": "paid"}`))
+	msg := message.NewMessage(watermill.NewUUID(), []byte(`{"ID": "order-17", "Status": "paid"}`))
+	msg.Metadata.Set("event_id", msg.UUID)   // Keep it when you resend the event.
+	msg.Metadata.Set("version", "2")         // for stale rejection
 	msg.Metadata.Set("order_id", "order-17") // It becomes the record key.
 	fmt.Println(publisher.Publish("orders", msg))
 }
