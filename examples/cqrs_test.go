@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -17,34 +18,65 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
+// The released program has a consumer group for each type. Today's then takes over its database and broker.
 func TestCQRSServiceFailsAndIsRepairedOnBothBrokers(t *testing.T) {
 	t.Parallel()
 	poisoned := build(t, "../ordering/broker/poisoned")
-	onBothBrokers(t, "cqrs", func(p *program, binary string) { p.runCQRS(binary, poisoned) })
+	released := compile(t, "released", "../tests/manyhandlers/testdata/released/main.go")
+	onBothBrokers(t, "cqrs", func(p *program, binary string) {
+		shop := newCQRSShop(p, poisoned)
+		shop.runReleased(released)
+		shop.takeOver(binary)
+	})
 }
 
-func (p *program) runCQRS(binary, poisoned string) {
-	const (
-		statuses = "SELECT string_agg(id || ':' || status, ' ' ORDER BY id) FROM orders"
-		stock    = "SELECT string_agg(product || ':' || quantity, ' ' ORDER BY product) FROM stock"
-	)
-	prefix, address := "shop-"+watermill.NewShortUUID(), p.freeAddress()
-	p.exec("ALTER TABLE orders ADD CONSTRAINT known_status CHECK (status <> 'returned')")
-	p.launch(binary, []string{"BROKER_URL=" + p.url}, "-prefix", prefix, "-address", address)
-	p.awaitReady(address)
+const (
+	cqrsStatuses = "SELECT string_agg(id || ':' || status, ' ' ORDER BY id) FROM orders"
+	cqrsStock    = "SELECT string_agg(product || ':' || quantity, ' ' ORDER BY product) FROM stock"
+)
 
+// cqrsShop is the producer and the operator of examples/cqrs.
+type cqrsShop struct {
+	*program
+	prefix, poisoned string
+	publisher        *broker.Publisher
+	queue            *broker.PoisonQueue
+}
+
+func newCQRSShop(p *program, poisoned string) *cqrsShop {
+	prefix := "shop-" + watermill.NewShortUUID()
 	key := deduplicator.FirstOf(deduplicator.FromJSON("OrderID"), deduplicator.FromJSON("Customer"))
 	publisher, _, err := broker.Open(p.url, broker.Config{Key: key}, nil)
 	testdb.NoError(p, err)
 	p.Cleanup(func() { _ = publisher.Close() })
+	queue := must(broker.NewPoisonQueue(p.url, broker.Config{Group: prefix + "-warehouse-stock"},
+		prefix+".warehouse.poison", broker.PoisonOptions{}))(p)
+	return &cqrsShop{program: p, prefix: prefix, poisoned: poisoned, publisher: publisher, queue: queue}
+}
+
+func (p *cqrsShop) deploy(binary string) *process {
+	address := p.freeAddress()
+	instance := p.launch(binary, []string{"BROKER_URL=" + p.url}, "-prefix", p.prefix, "-address", address)
+	p.awaitReady(address)
+	return instance
+}
+
+func (p *cqrsShop) sendTo(topic, messageType, payload string) {
+	msg := message.NewMessage(watermill.NewUUID(), []byte(payload))
+	msg.Metadata.Set("name", messageType)
+	p.publish(p.publisher, p.prefix+topic, msg)
+}
+
+// runReleased leaves a dead letter behind, for a pear.
+func (p *cqrsShop) runReleased(binary string) {
+	p.exec("ALTER TABLE orders ADD CONSTRAINT known_status CHECK (status <> 'returned')")
+	instance := p.deploy(binary)
 	send := func(messageType, payload string) {
-		msg := message.NewMessage(watermill.NewUUID(), []byte(payload))
-		msg.Metadata.Set("name", messageType)
-		topic := prefix + ".events"
+		topic := ".events"
 		if strings.Contains(payload, "CommandID") {
-			topic = prefix + ".commands"
+			topic = ".commands"
 		}
-		p.publish(publisher, topic, msg)
+		p.sendTo(topic, messageType, payload)
 	}
 	send("CustomerRegistered", `{"Customer": "ann"}`)                   // must not be poisoned
 	send("NoteAdded", `{"EventID": "a", "OrderID": "7", "Version": 9}`) // must make nothing stale
@@ -56,27 +88,53 @@ func (p *program) runCQRS(binary, poisoned string) {
 	// Each handler fails once. An order's events run in sequence, so the two dead letters come after all of the above.
 	send("ProductSold", `{"EventID": "e", "OrderID": "7", "Product": "plum"}`)
 	send("StatusChanged", `{"EventID": "f", "OrderID": "7", "Version": 3, "Status": "returned"}`)
-	queue := must(broker.NewPoisonQueue(p.url, broker.Config{Group: prefix + "-warehouse-stock"},
-		prefix+".warehouse.poison", broker.PoisonOptions{}))(p)
-	p.awaitDeadLetters(queue, 2)
-	p.await("7:shipped", statuses)
-	p.await("apple:9", stock)
+	p.awaitDeadLetters(p.queue, 2)
+	p.await("7:shipped", cqrsStatuses)
+	p.await("apple:9", cqrsStock)
 
 	p.exec("INSERT INTO stock VALUES ('plum', 10)")
 	p.exec("ALTER TABLE orders DROP CONSTRAINT known_status")
-	p.requeueAsDocumented(poisoned, prefix)
-	p.await("7:returned", statuses)
-	p.await("apple:9 plum:9", stock)
+	p.requeueAsDocumented(p.poisoned, p.prefix)
+	p.await("7:returned", cqrsStatuses)
+	p.await("apple:9 plum:9", cqrsStock)
 
 	send("SellProduct", `{"CommandID": "h", "OrderID": "7", "Product": "apple"}`)
 	send("SellProduct", `{"CommandID": "h", "OrderID": "7", "Product": "apple"}`) // a duplicate
 	send("SellProduct", `{"CommandID": "i", "OrderID": "7", "Product": "plum"}`)
-	p.await("apple:8 plum:8", stock)
+	p.await("apple:8 plum:8", cqrsStock)
 	send("ReturnProduct", `{"CommandID": "j", "OrderID": "7", "Product": "plum"}`)
-	p.await("apple:8 plum:9", stock)
+	p.await("apple:8 plum:9", cqrsStock)
 	p.await("2", "SELECT count(*) FROM sales")
 	p.await("shipped paid apple plum returned apple plum", "SELECT string_agg(entry, ' ' ORDER BY seq) FROM history")
-	p.awaitDeadLetters(queue, 0)
+	p.awaitDeadLetters(p.queue, 0)
+
+	send("ProductSold", `{"EventID": "k", "OrderID": "7", "Product": "pear"}`)
+	p.awaitDeadLetters(p.queue, 1)
+	p.await("8", "SELECT count(*) FROM history")
+	testdb.NoError(p, instance.cmd.Process.Signal(syscall.SIGTERM))
+}
+
+// takeOver begins each topic with a message that the released program has handled, which must not take effect again.
+func (p *cqrsShop) takeOver(binary string) {
+	p.deploy(binary)
+	p.sendTo(".events", "ProductSold", `{"EventID": "d", "OrderID": "7", "Product": "apple"}`)
+	p.sendTo(".events", "CustomerRegistered", `{"Customer": "ann"}`) // must not be poisoned
+	p.exec("INSERT INTO stock VALUES ('pear', 10)")
+	p.requeueAsDocumented(p.poisoned, p.prefix)
+	p.await("apple:8 pear:9 plum:9", cqrsStock)
+
+	p.sendTo(".commands.ReturnProduct", "ReturnProduct", `{"CommandID": "j", "OrderID": "7", "Product": "plum"}`)
+	p.sendTo(".commands.ReturnProduct", "ReturnProduct", `{"CommandID": "l", "OrderID": "7", "Product": "pear"}`)
+	p.await("apple:8 pear:10 plum:9", cqrsStock)
+
+	p.sendTo(".commands.PlaceOrder", "PlaceOrder", `{"CommandID": "h", "OrderID": "7", "Product": "apple"}`)
+	p.sendTo(".commands.PlaceOrder", "PlaceOrder", `{"CommandID": "m", "OrderID": "8", "Product": "apple"}`)
+	p.await("7:returned 8:placed", cqrsStatuses)
+	p.sendTo(".orders", "OrderPaid", `{"EventID": "n", "OrderID": "8"}`)
+	p.await("7:returned 8:paid", cqrsStatuses)
+	p.await("3", "SELECT count(*) FROM sales")
+	p.await("10", "SELECT count(*) FROM history")
+	p.awaitDeadLetters(p.queue, 0)
 }
 
 // requeueAsDocumented runs the command in the program's package comment.

@@ -3,25 +3,9 @@
 package manyhandlers_test
 
 import (
-	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
-	"net"
-	"net/http"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"regexp"
-	"strings"
-	"sync"
-	"syscall"
 	"testing"
-	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -31,18 +15,19 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// The released examples/cqrs calls broker.Open for each handler. Today's has the same groups on ForGroup, and more.
+// In 44a8dc11, examples/cqrs calls broker.Open for each handler. Its successor has the same groups on ForGroup, and runs
+// here on today's library.
 func TestLiveServiceMovesToForGroupAndBack(t *testing.T) {
 	if !need.Long() {
 		t.Skip("it builds an earlier release: run make test-long SUITES=tests/manyhandlers")
 	}
 	t.Parallel()
-	root := baseline.CurrentRoot(t)
-	released, current := buildRelease(t, baseline.Commit44a8dc1.Checkout(t)), buildRelease(t, root)
+	released := buildRelease(t, baseline.Commit44a8dc1.Checkout(t), "examples/cqrs")
+	current := buildRelease(t, baseline.CurrentRoot(t), "tests/manyhandlers/testdata/released")
 	onBothBrokers(t, stockHandler, func(r *rig) {
-		d := newDeployment(r, root)
+		d := newDeployment(r)
 		alsoStatus := "--also-group=" + d.prefix + "-" + statusHandler
-		d.stops = []func(){d.start(released), d.start(released)}
+		d.stops = []func(){d.launch(released.service).stop, d.launch(released.service).stop}
 		d.underTraffic(func() {})
 
 		failed := d.poison("released")
@@ -78,16 +63,8 @@ const (
 // release has the paths of a checkout's programs.
 type release struct{ service, poisoned string }
 
-func buildRelease(t *testing.T, root string) release {
-	return release{service: build(t, root, "examples/cqrs"), poisoned: build(t, root, "ordering/broker/poisoned")}
-}
-
-// exampleMessage has the fields of all messages of examples/cqrs.
-type exampleMessage struct {
-	kind string
-
-	EventID, CommandID, OrderID, Product, Status string `json:",omitempty"`
-	Version                                      int    `json:",omitempty"`
+func buildRelease(t *testing.T, root, service string) release {
+	return release{service: build(t, root, service), poisoned: build(t, root, "ordering/broker/poisoned")}
 }
 
 // deployment is examples/cqrs on two instances.
@@ -110,46 +87,17 @@ CREATE TRIGGER saved AFTER INSERT OR UPDATE ON orders FOR EACH ROW EXECUTE FUNCT
 
 const addProduct = "INSERT INTO stock VALUES ($1, 10)"
 
-func newDeployment(r *rig, root string) *deployment {
-	source := testdb.Must(os.ReadFile(filepath.Join(root, "examples/cqrs/main.go")))(r)
-	for _, table := range regexp.MustCompile(`CREATE TABLE .*`).FindAllString(string(source), -1) {
-		testdb.Exec(r, r.db, table)
-	}
+func newDeployment(r *rig) *deployment {
+	r.createTables("testdata/released/main.go")
 	testdb.Exec(r, r.db, recordEffects)
 	return &deployment{rig: r, publisher: r.openPublisher(broker.Config{Key: deduplicator.FromJSON("OrderID")})}
-}
-
-// start adds an instance, and waits for its readiness probe. Stop requires a graceful shutdown.
-func (d *deployment) start(of release) (stop func()) {
-	listener := testdb.Must(new(net.ListenConfig).Listen(d.Context(), "tcp", "127.0.0.1:0"))(d)
-	address := listener.Addr().String()
-	require.NoError(d, listener.Close())
-
-	var log strings.Builder
-	cmd := exec.CommandContext(context.WithoutCancel(d.Context()), of.service, "-prefix", d.prefix, "-address", address)
-	cmd.Env, cmd.Stderr = append(cmd.Environ(), "BROKER_URL="+d.url, "POSTGRES_DSN="+d.database.DSN), &log
-	require.NoError(d, cmd.Start())
-	stop = sync.OnceFunc(func() {
-		hanging := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
-		defer hanging.Stop()
-		assert.NoError(d, errors.Join(cmd.Process.Signal(syscall.SIGTERM), cmd.Wait()))
-	})
-	d.Cleanup(func() {
-		stop()
-		d.checkLog(log.String())
-	})
-	require.Eventually(d, func() bool {
-		response, err := http.Get("http://" + address + "/readyz")
-		return err == nil && response.Body.Close() == nil && response.StatusCode == http.StatusOK
-	}, patience, pollInterval, "the instance is not ready")
-	return stop
 }
 
 // rollTo replaces one instance at a time.
 func (d *deployment) rollTo(next release) {
 	for i, stop := range d.stops {
 		d.underTraffic(func() {
-			d.stops[i] = d.start(next)
+			d.stops[i] = d.launch(next.service).stop
 			stop()
 		})
 	}
@@ -159,18 +107,7 @@ const trafficOrders = 32
 
 // underTraffic publishes while change runs, and then twice more for each order. It waits for the effects.
 func (d *deployment) underTraffic(change func()) {
-	ctx, cancel := context.WithCancel(d.Context())
-	var producer sync.WaitGroup
-	defer producer.Wait()
-	defer cancel()
-	producer.Go(func() {
-		for ctx.Err() == nil && assert.NoError(d, d.step()) {
-			time.Sleep(20 * time.Millisecond)
-		}
-	})
-	change()
-	cancel()
-	producer.Wait()
+	d.repeatDuring(change, d.step)
 	for range 2 * trafficOrders {
 		require.NoError(d, d.step())
 	}
@@ -200,16 +137,10 @@ func (d *deployment) step() error {
 }
 
 func (d *deployment) publish(topic string, payloads ...exampleMessage) error {
-	var messages []*message.Message
-	for _, payload := range payloads {
-		msg := message.NewMessage(watermill.NewUUID(), must(json.Marshal(payload)))
-		msg.Metadata.Set("name", payload.kind)
-		messages = append(messages, msg)
-	}
-	return d.publisher.Publish(d.prefix+topic, messages...)
+	return d.publisher.Publish(d.prefix+topic, encode(payloads...)...)
 }
 
-// sellByCommand uses what only today's example has. The released one has no relay, so the outbox must then be empty.
+// sellByCommand uses what only the later example has. The earlier one has no relay, so the outbox must then be empty.
 func (d *deployment) sellByCommand() {
 	testdb.Exec(d, d.db, addProduct, "pear")
 	command := exampleMessage{kind: "SellProduct", CommandID: "pear", OrderID: "0", Product: "pear"}

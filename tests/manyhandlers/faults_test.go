@@ -3,7 +3,6 @@
 package manyhandlers_test
 
 import (
-	"database/sql"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -150,7 +149,7 @@ func (t *trial) start() {
 func (t *trial) killBeforeCommit() {
 	lock := t.lockEffects()
 	t.sendRound(killRound, 2)
-	name := t.awaitBlockedInstance()
+	name := t.awaitBlockedInstance(slices.Collect(maps.Keys(t.instances))...)
 	t.instances[name].Kill()
 	delete(t.instances, name)
 	require.NoError(t, lock.Rollback())
@@ -161,30 +160,13 @@ func (t *trial) killBeforeCommit() {
 func (t *trial) cutBeforeAck() {
 	lock := t.lockEffects()
 	t.sendRound(cutRound, 2)
-	t.awaitBlockedInstance()
+	t.awaitBlockedInstance(slices.Collect(maps.Keys(t.instances))...)
 	t.brokerProxy.Stall()
 	require.NoError(t, lock.Rollback())
 	require.NoError(t, t.lockEffects().Rollback()) // This lock is granted once the blocked transactions have ended.
 	t.brokerProxy.Cut()
 	t.brokerProxy.Release()
 	t.databaseProxy.Cut()
-}
-
-// lockEffects blocks every handler at its insert, until the returned transaction ends.
-func (t *trial) lockEffects() *sql.Tx {
-	tx := testdb.Must(t.db.BeginTx(t.Context(), nil))(t)
-	testdb.Must(tx.ExecContext(t.Context(), "LOCK effects IN SHARE MODE"))(t)
-	return tx
-}
-
-func (t *trial) awaitBlockedInstance() (name string) {
-	const query = "SELECT application_name FROM pg_locks JOIN pg_stat_activity USING (pid) " +
-		"WHERE relation = 'effects'::regclass AND NOT granted AND application_name = ANY ($1)"
-	running := slices.Collect(maps.Keys(t.instances))
-	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		assert.NoError(c, t.db.QueryRowContext(t.Context(), query, running).Scan(&name))
-	}, patience, pollInterval)
-	return name
 }
 
 func (t *trial) sendRound(round, copies int) {

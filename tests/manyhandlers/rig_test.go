@@ -47,12 +47,17 @@ type rig struct {
 
 // onBothBrokers runs test for a service whose poison queue belongs to the consumer group of the handler owner.
 func onBothBrokers(t *testing.T, owner string, test func(r *rig)) {
-	for name, prepare := range map[string]func(*rig){"rabbitmq": (*rig).useRabbitMQ, "kafka": (*rig).useKafka} {
+	onBrokers(t, []string{"rabbitmq", "kafka"}, owner, test)
+}
+
+func onBrokers(t *testing.T, names []string, owner string, test func(r *rig)) {
+	prepare := map[string]func(*rig){"rabbitmq": (*rig).useRabbitMQ, "kafka": (*rig).useKafka}
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			database, prefix := testdb.Create(t, testdb.PGX), "shop-"+watermill.NewShortUUID()
 			r := &rig{T: t, database: database, db: database.Open(t), prefix: prefix, group: prefix + "-" + owner}
-			prepare(r)
+			prepare[name](r)
 			testdb.Exec(t, r.db, "CREATE TABLE effects (effect text); CREATE INDEX ON effects (effect)")
 			test(r)
 		})
@@ -79,7 +84,9 @@ func (r *rig) useKafka() {
 	r.url = "kafka://" + address
 	r.Cleanup(func() {
 		admin := testdb.Must(sarama.NewClusterAdmin(strings.Split(address, ","), sarama.NewConfig()))(r)
-		for _, topic := range []string{".commands", ".events", ".unread", ".warehouse.poison"} {
+		for _, topic := range []string{
+			".commands", ".commands.PlaceOrder", ".commands.ReturnProduct", ".events", ".orders", ".unread", ".warehouse.poison",
+		} {
 			_ = admin.DeleteTopic(r.prefix + topic) // Not every service has each.
 		}
 		require.NoError(r, admin.Close())
@@ -115,12 +122,16 @@ func (r *rig) requeueAll(poisoned string, flags ...string) error {
 	return err
 }
 
+func (r *rig) poisonQueue() *broker.PoisonQueue {
+	topic := r.prefix + ".warehouse.poison"
+	return testdb.Must(broker.NewPoisonQueue(r.url, broker.Config{Group: r.group}, topic, broker.PoisonOptions{}))(r)
+}
+
 // awaitDeadLetters waits until the poison queue has the wanted dead letters, as name describes them, and fails if it has
 // another. A redelivered message can have several.
 func (r *rig) awaitDeadLetters(name func(*message.Message) string, want ...string) {
 	r.Helper()
-	topic := r.prefix + ".warehouse.poison"
-	queue := testdb.Must(broker.NewPoisonQueue(r.url, broker.Config{Group: r.group}, topic, broker.PoisonOptions{}))(r)
+	queue := r.poisonQueue()
 	for deadline := time.Now().Add(patience); ; time.Sleep(time.Second) {
 		found := map[string]bool{}
 		for letter, err := range queue.List(r.Context(), nil) {
@@ -170,6 +181,22 @@ func (r *rig) requireOnlyEffects(want []string) {
 func (r *rig) awaitEmptyOutbox() {
 	r.Helper()
 	r.awaitNone("outputs that are not published", "SELECT topic FROM output_messages")
+}
+
+// lockEffects blocks every handler at its insert, until the returned transaction ends.
+func (r *rig) lockEffects() *sql.Tx {
+	tx := testdb.Must(r.db.BeginTx(r.Context(), nil))(r)
+	testdb.Must(tx.ExecContext(r.Context(), "LOCK effects IN SHARE MODE"))(r)
+	return tx
+}
+
+func (r *rig) awaitBlockedInstance(running ...string) (name string) {
+	const query = "SELECT application_name FROM pg_locks JOIN pg_stat_activity USING (pid) " +
+		"WHERE relation = 'effects'::regclass AND NOT granted AND application_name = ANY ($1)"
+	require.EventuallyWithT(r, func(c *assert.CollectT) {
+		assert.NoError(c, r.db.QueryRowContext(r.Context(), query, running).Scan(&name))
+	}, patience, pollInterval)
+	return name
 }
 
 // checkLog fails if an instance has warned about its set-up. After any failure it prints the end of the log.

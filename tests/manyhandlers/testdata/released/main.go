@@ -1,3 +1,5 @@
+// This is examples/cqrs as released in a4279517. It must keep working unchanged.
+
 // Cqrs is a service on Watermill's cqrs component and the plain middlewares. Each of its topics has several types of
 // message, with their ids in the payload:
 //
