@@ -4,10 +4,12 @@ package bench_test
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"os"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
@@ -67,9 +69,53 @@ func BenchmarkRelease(b *testing.B) {
 		orm := threeDistantWrites
 		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog/4)
 	}
+	if earlierRelease().AtLeast(baseline.Commit25ff907) {
+		b.Run("close", compareClosely)
+	}
 	slow := concurrent
 	slow.Wait = handlerWait
 	compare("concurrency", slow, 1, 1500)
 	compare("groups", grouped, shards, groupedBacklog/4)
 	compare("batch", batched, shards, batchedBacklog/4)
+}
+
+// compareClosely has more rounds, for the paths that must keep 0.95 of their rate.
+func compareClosely(b *testing.B) {
+	consume := func(name string, on brokerKind, config workload.Config, events int) {
+		released := config
+		released.Baseline = true
+		b.Run(name, func(b *testing.B) {
+			localColumn.turns(on, mainRounds).compare(b, entrant{"baseline", released, events}, entrant{"current", config, events})
+		})
+	}
+	for _, on := range bothBrokers {
+		consume("readme-"+on.name, on, readme, 1000)
+		for _, goroutines := range []int{1, 16} {
+			b.Run(fmt.Sprintf("publish-from-%d-%s", goroutines, on.name), func(b *testing.B) {
+				compareProducers(b, on.newTopic(b, defaultShards), goroutines)
+			})
+		}
+	}
+	for _, effect := range []workload.Effect{workload.RetryWithKey, workload.AskOperator} {
+		config := readme
+		config.Ledger = effect
+		consume("ledger-"+string(effect), onKafka, config, 400)
+	}
+}
+
+// compareProducers lets both builds publish to one topic, for a tenth of a second in each turn.
+func compareProducers(b *testing.B, to *topic, goroutines int) {
+	const window = 100 * time.Millisecond
+	start := func(isReleased bool) func() float64 {
+		t := startTrial(b, to, workload.Config{
+			Mode: workload.Producer, Baseline: isReleased, Concurrency: goroutines, Limit: scaled(b, window),
+		})
+		turn := func() float64 { return t.service.ask(workload.CommandPublish) }
+		for range warmUp / window {
+			turn()
+		}
+		return turn
+	}
+	compareRates(b, roundsOr(b, closeRounds),
+		contender{"baseline", "", start(true)}, contender{"current", "baseline", start(false)})
 }

@@ -1,14 +1,14 @@
 .PHONY: bench bench-database bench-more
 
 ## bench: failures, Concurrency, Batch and the outbox on real brokers (BENCH, BENCH_ROUNDS)
-BENCH ?= Headline|Readme|Publish|ForGroup|JoinDB|GORM|SharedRows|Entities|Single|AllThree|Replay|BatchConsumers|Usage|Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap|SlowTenant|TenantBacklog|Contention|Relay|DroppedEvents
+BENCH ?= Headline|Readme|Publish|ForGroup|Layouts|JoinDB|GORM|SharedRows|Entities|Single|AllThree|Replay|BatchConsumers|Usage|Watermill|Middleware|BadDay|SlowRetries|DeadCustomer|HungCall|Passes|Outbox|Scheduled|Concurrency|Brokers|BatchFaults|Latency|Heap|SlowTenant|TenantBacklog|Contention|Relay|DroppedEvents
 bench:
 	$(SERVICES) run postgres mariadb amqp4 kafka -- go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 3h ./tests/bench
 
 ## bench-release: today's rate and processor time, relative to an earlier release (BENCH_RELEASE, BENCH_ROUNDS)
 .PHONY: bench-release
 bench-release:
-	$(SERVICES) run postgres kafka -- go test -run '^$$' -bench '^BenchmarkRelease$$' -benchtime 1x -timeout 1h ./tests/bench
+	$(SERVICES) run postgres amqp4 kafka -- go test -run '^$$' -bench '^BenchmarkRelease$$' -benchtime 1x -timeout 1h ./tests/bench
 
 ## bench-poisoned: the repair of a long poison queue
 .PHONY: bench-poisoned

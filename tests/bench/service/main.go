@@ -16,6 +16,8 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/distant"
@@ -29,6 +31,8 @@ type service struct {
 	store  *deduplicator.Store
 	fixed  atomic.Bool
 	done   atomic.Int64 // messages, for Config.Turn
+
+	publisher message.Publisher // The first CommandPublish opens it.
 }
 
 func main() {
@@ -61,6 +65,9 @@ func (s *service) run(ctx context.Context) {
 		s.runOnWatermillsClient(ctx, s.sellProtected, s.wholeSetUp()...)
 	case workload.Readme:
 		s.runReadme(ctx)
+	case workload.CQRS:
+		s.runLayout(ctx)
+	case workload.Producer:
 	case workload.LoadOnMiddlewares, workload.LoadOnPlugin:
 		fmt.Println(s.healthyRate(ctx))
 	case workload.HandWritten:
@@ -87,6 +94,8 @@ func (s *service) run(ctx context.Context) {
 func (s *service) execute(ctx context.Context, line string) float64 {
 	command, argument, _ := strings.Cut(line, " ")
 	switch command {
+	case workload.CommandPublish:
+		return s.publishRate()
 	case workload.CommandCPU:
 		return cpuMicros()
 	case workload.CommandAllocations:

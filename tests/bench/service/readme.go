@@ -64,6 +64,8 @@ func onlyOwnEvents(eventTypes map[string]string) message.HandlerMiddleware {
 
 func (s *service) readmeHandler() message.NoPublishHandlerFunc {
 	switch {
+	case s.config.Ledger != "":
+		return s.ledgerHandler()
 	case s.config.GORMWrites > 0:
 		return s.gormHandler()
 	case s.config.JoinDB && s.config.Step:

@@ -39,6 +39,9 @@ const (
 	// place of NewStaleRejection.
 	Readme Mode = "readme"
 
+	// CQRS is the handlers of Config.Layout, on the clients of broker.Open.
+	CQRS Mode = "cqrs"
+
 	// Workers is HandWritten without Watermill: Concurrency workers share the entities that the client has read.
 	Workers Mode = "workers"
 
@@ -59,6 +62,18 @@ const (
 	OutboxRefused    Mode = "outbox refused"    // Seconds until an output behind Size refused ones is published.
 	OutboxLatency    Mode = "outbox latency"    // The median of Size times from commit to publish, in milliseconds.
 	OutboxRowsRead   Mode = "outbox rows read"  // Rows read a second, with Size outputs behind a refused one.
+)
+
+// Producer is the mode that only waits for [CommandPublish].
+const Producer Mode = "producer"
+
+// Effect is a kind of call through the ledger.
+type Effect string
+
+// The effects, named after their constructors.
+const (
+	RetryWithKey Effect = "retry-with-key"
+	AskOperator  Effect = "ask-operator"
 )
 
 // Config is the service's argument, in JSON.
@@ -94,6 +109,9 @@ type Config struct {
 	// is one handler, on the subscriber of Open.
 	ForGroup int
 
+	Layout Layout // Of the mode CQRS.
+	Ledger Effect // In the mode Readme, the handler first makes this call, if any.
+
 	// OnlySales skips the events that are no [SaleType]: with the types of ForGroup, or else with a middleware.
 	OnlySales bool
 
@@ -111,7 +129,7 @@ type Config struct {
 	Turn     int // Print the number of handled or skipped messages whenever it is a multiple of this.
 
 	Size  int
-	Limit time.Duration // Of OutboxRefused, and of a Load.
+	Limit time.Duration // Of OutboxRefused, a Load and CommandPublish.
 }
 
 // Topic is a topic on Kafka, or on RabbitMQ if AMQP is set.
@@ -156,6 +174,8 @@ func (t Topic) Queue(shard int) string { return fmt.Sprintf("%s.%s.%03d", t.Name
 const (
 	CommandHeap  = "heap"  // The live heap in MiB.
 	CommandRetry = "retry" // Fix the handler and retry all held messages.
+
+	CommandPublish = "publish" // The rate at which Concurrency goroutines publish, until Limit has passed.
 
 	CommandCPU         = "cpu"         // The processor time so far, in microseconds.
 	CommandAllocations = "allocations" // Their number so far.
