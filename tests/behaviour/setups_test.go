@@ -51,7 +51,7 @@ func variants() []setUp {
 	for _, excerpt := range pluginVariants {
 		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
 	}
-	for _, excerpt := range append(slices.Clone(plainVariants), plainReadModel) {
+	for _, excerpt := range append(slices.Concat(plainVariants, manyHandlers), plainReadModel) {
 		all = append(all, newSetUp(excerpt.Name, excerpt.Name, "timeout"))
 	}
 	return all
@@ -70,7 +70,8 @@ var rareSetUps = []setUp{
 // firstReleases has the excerpts, and the set-ups of the same names, whose API some compared release lacks.
 var firstReleases = map[string]baseline.Release{
 	"two-tables": baseline.Commit31e430e, "failure-handling": baseline.Commit3d541e2,
-	"plain-read-model": baseline.Commit25ff907,
+	"plain-read-model": baseline.Commit25ff907, "plain-many-handlers": baseline.Commit44a8dc1,
+	"plugin-beside-plain": baseline.Commit44a8dc1,
 }
 
 func existsIn(release baseline.Release, name string) bool {
@@ -160,6 +161,16 @@ var plainReadModel = printedPlain("plain-read-model", "guides/read-models.md", "
 	manual.Replace(`balances_v1`, "stock"), manual.Replace(`deposits\.balances`, "orders.stock"),
 	manual.Replace(`"account"`, `"order_id"`))
 
+// manyHandlers select handlers by name, which here is always that of the program's one handler.
+var manyHandlers = []manual.Excerpt{
+	printedPlain("plain-many-handlers", "guides/many-handlers.md", "Handlers(statusHandler)",
+		manual.Replace(`(?s).*(router.AddMiddleware)`, "$1"), manual.Replace(`\*prefix\+".warehouse`, `"orders.stock`),
+		manual.Replace(`messageID`, "key"), manual.Replace(`orderID`, "entity"), manual.Replace(`statusHandler`, `"stock"`)),
+	printedPlain("plugin-beside-plain", "guides/many-handlers.md", "Handlers(waiting...)",
+		manual.Replace(`poisonTopic`, `"orders.stock.poison"`), manual.Replace(`warehouse-shipments`, "stock"),
+		manual.Replace(`messageID`, "key"), manual.Replace(`orderID`, "entity")),
+}
+
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Commit51db3e4: {plain.Edited("plain-three")},
@@ -176,6 +187,7 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 	},
 	baseline.Commit25ff907: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
 	baseline.CommitF72175e: {plainReadModel},
+	baseline.CommitA427951: manyHandlers,
 }
 
 // This fails when a release is added whose manual has a new set-up.
