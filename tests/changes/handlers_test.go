@@ -1,0 +1,287 @@
+package changes_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+var stock = newHandler("stock-levels", "stock", writes[ProductSold]("stock"))
+
+// sendWithoutKeys leaves processed events without keys, as Retention does. A new Kafka group would repeat them.
+func (r *rig) sendWithoutKeys(effects ...string) {
+	r.sendOnce(sold, "expired", effects...)
+	r.finish()
+	testdb.Exec(r, r.db, "DELETE FROM processed_messages WHERE message_key LIKE 'expired/%'")
+	r.start(r.release)
+}
+
+func TestAddedHandlerStartsAtThePresent(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		mail := newHandler("mail", "stock-mail", writes[ProductSold]("mail"))
+		r.start(with(stock))
+		r.sendOnce(sold, "history", "stock")
+		resent := r.sendOnce(sold, "resent", "stock")
+		r.follow(section(r.T, "Adding a handler"),
+			step{"Create its consumer group", func(string) {
+				r.server.createGroup(mail.group)
+				r.send(sold, "backlog", "stock", "mail")
+			}},
+			step{"including resent old events", func(string) {
+				r.roll(with(stock, mail), func() { r.send(sold, "overlap", "stock", "mail") })
+				r.expect(resent, "mail")
+				r.publish(resent)
+			}},
+		)
+		r.verify()
+	})
+}
+
+// rename leaves a backlog with duplicates and a late event for the new name.
+func (r *rig) rename(from, to handler) {
+	late := r.newBatch(placed, "late for "+to.name)
+	r.send(placed, "before "+to.name, "status")
+	r.send(sold, "before "+to.name, "invoice")
+	r.awaitEffects()
+	r.follow(section(r.T, "Renaming a handler"),
+		step{"Stop all instances", func(string) {
+			r.stop()
+			r.publish(late)
+			r.resend()
+			r.send(sold, "backlog of "+to.name, "invoice")
+		}},
+		step{"With `MinimalTables`, [copy its keys and versions]", func(string) {
+			if r.tables == minimalTables {
+				r.copyKeysAndVersions(from.name, to.name)
+			} else {
+				require.Equal(r, []int{0, 0}, r.heldRename(from.name, to.name))
+			}
+		}},
+		step{"keep the consumer group", func(string) { r.start(with(to)) }},
+	)
+}
+
+func renameAndRollBack(r *rig) {
+	billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"), writes[OrderPlaced]("status"))
+	payments := newHandler("payments", billing.group, billing.functions...)
+	r.start(with(billing).failingIn(billing))
+	r.sendWithoutKeys("invoice")
+	dead := r.poison(sold)
+	var timers batch
+	if r.tables == allTables {
+		timers = r.schedule(sold)
+	}
+
+	r.rename(billing, payments)
+	r.expect(dead, "invoice")
+	r.requeueAll()
+	if r.tables == allTables {
+		r.expect(timers, "invoice")
+		r.fireTimers()
+	}
+	r.rename(payments, billing)
+	r.verify()
+}
+
+func TestRenamedHandlerContinuesAndRollsBack(t *testing.T) {
+	onBothBrokers(t, allTables, renameAndRollBack)
+}
+
+func TestRenamedHandlerContinuesAndRollsBackOnMinimalTables(t *testing.T) {
+	onBothBrokers(t, minimalTables, renameAndRollBack)
+}
+
+// The dead letters have been charged. Under the new name they would get other idempotency keys, and be charged again.
+func TestSplitHandlerRepeatsNoWriteOrLedgerCall(t *testing.T) {
+	onBothBrokers(t, allTables, func(r *rig) {
+		charges := r.charges()
+		whole := newHandler(stock.name, stock.group, charges, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
+		billing := newHandler("billing", "stock-billing", charges, writes[ProductSold]("invoice"))
+		r.start(with(whole).failingIn(whole))
+		dead := r.poison(sold, "charge")
+		r.finish()
+		require.Len(r, r.unfinishedCalls(whole.name), orders)
+		require.Equal(r, []int{1, 1}, r.heldRename(whole.name, billing.name))
+
+		r.start(with(whole))
+		r.expect(dead, "stock", "invoice")
+		r.sent = append(r.sent, dead)
+		r.split(billing, "stock", "invoice", "charge")
+		r.verify()
+	})
+}
+
+func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		whole := newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
+		r.start(with(whole))
+		r.sendWithoutKeys("stock", "invoice")
+		r.split(newHandler("billing", "stock-billing", writes[ProductSold]("invoice")), "stock", "invoice")
+		r.merge(with(whole), func() bool {
+			r.send(sold, "merged", "stock", "invoice")
+			return true
+		})
+		r.verify()
+	})
+}
+
+// split moves a part out of the handler stock. Each sale has the given effects, before and afterwards.
+func (r *rig) split(part handler, effects ...string) {
+	r.send(sold, "history", effects...)
+	r.follow(section(r.T, "Splitting a handler"),
+		step{"Create the new handler's consumer group", func(string) {
+			r.server.createGroup(part.group)
+			r.send(sold, "in both groups", effects...)
+		}},
+		step{"[catch up](#catching-up), and stop all instances", func(string) {
+			r.catchUp()
+			if r.tables == minimalTables { // With a ledger, a stop between call and commit means starting again.
+				r.sendOnce(sold, "in flight", effects...)
+			}
+			r.stop()
+			r.resend()
+			r.send(sold, "backlog", effects...)
+		}},
+		step{"Copy the keys and versions", func(string) { r.copyKeysAndVersions(stock.name, part.name) }},
+		step{"Deploy both handlers", func(string) { r.start(with(stock, part)) }},
+	)
+}
+
+// merge replaces the running handlers by the one of next. Resume sends the traffic, and reports whether the merge stays.
+func (r *rig) merge(next release, resume func() (isFinal bool)) {
+	old, merged, isFinal := r.release.handlers, next.handlers[0], false
+	steps, _, _ := strings.Cut(section(r.T, "Merging handlers"), "To roll back")
+	r.follow(steps,
+		step{"Drain the topic", func(string) { r.drain(r.catchUp) }},
+		step{"Copy each handler's keys and versions", func(string) {
+			for _, h := range old {
+				r.copyKeysAndVersions(h.name, merged.name)
+			}
+		}},
+		step{"on one of the old consumer groups", func(string) {
+			r.start(next)
+			isFinal = resume()
+		}},
+		step{"the other consumer groups and the unused names' rows", func(string) {
+			for _, h := range old {
+				if isFinal && h.group != merged.group {
+					r.server.deleteGroup(r.topic, h.group)
+				}
+				if isFinal && h.name != merged.name {
+					r.runSQL(strings.ReplaceAll(section(r.T, "Removing a handler"), "stock-status", h.name))
+				}
+			}
+		}},
+	)
+}
+
+func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		// The handler with the highest versions is copied first, so that a later copy could lower them.
+		apart := with(
+			newHandler("shipping", "stock-shipping", writes[OrderShipped]("status")).skipping(),
+			newHandler("placing", "stock-placing", writes[OrderPlaced]("status")).skipping(),
+			stock.skipping(),
+		)
+		merged := newHandler("lifecycle", "stock-placing",
+			writes[OrderPlaced]("status"), writes[OrderShipped]("status"), writes[ProductSold]("stock"))
+		r.start(apart.failingIn(stock))
+		r.sendWithoutKeys("stock")
+		dead := r.poison(sold)
+		r.stop()
+		r.send(placed, "backlog", "status")
+		late := r.newBatch(placed, "late for the merge")
+		r.send(shipped, "backlog", "status")
+		r.send(sold, "backlog", "stock")
+		r.expect(dead, "stock")
+		r.start(apart)
+
+		r.merge(with(merged).failingIn(merged), func() bool {
+			r.publish(late)
+			r.resend()
+			late = r.newBatch(placed, "late for the rollback")
+			r.send(shipped, "merged", "status")
+			r.send(sold, "merged", "stock")
+			r.awaitEffects()
+			return false
+		})
+		ofReusedGroup, ofIdleGroup := r.poison(placed), r.poison(shipped)
+
+		_, rollback, _ := strings.Cut(section(r.T, "Merging handlers"), "To roll back")
+		r.follow(rollback,
+			step{"Stop all instances", func(string) {
+				r.sendOnce(sold, "in flight", "stock")
+				r.stop()
+				r.publish(late)
+				r.resend()
+				r.send(shipped, "backlog of the rollback", "status")
+			}},
+			step{"to each old name", func(string) {
+				for _, h := range apart.handlers {
+					r.copyKeysAndVersions(merged.name, h.name)
+				}
+			}},
+			step{"Deploy the old release", func(text string) {
+				r.expect(ofReusedGroup, "status")
+				r.expect(ofIdleGroup, "status")
+				r.start(apart)
+				r.poisoned(text)
+			}},
+		)
+		r.verify()
+	})
+}
+
+// The removed handler's consumer group is Config.Group, whose poison queue must go on working.
+func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		status := newHandler("stock-status", "stock", writes[OrderPlaced]("status")).skipping()
+		billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice")).skipping()
+		r.start(with(status, billing).failingIn(status))
+		r.send(placed, "backlog", "status")
+		r.send(sold, "backlog", "invoice")
+		var dead batch
+		r.follow(section(r.T, "Removing a handler"),
+			step{"catch up", func(string) {
+				r.catchUp()
+				r.poison(placed)
+			}},
+			step{"Deploy without the handler", func(string) {
+				r.roll(with(billing).failingIn(billing), func() { r.send(sold, "overlap", "invoice") })
+				dead = r.poison(sold)
+			}},
+			step{"discard", func(text string) { r.poisoned(text) }},
+			step{"Delete its consumer group", func(string) { r.server.deleteGroup(r.topic, status.group) }},
+			step{"Delete its rows", r.runSQL},
+		)
+		r.stop()
+		r.start(with(billing))
+		r.expect(dead, "invoice")
+		r.requeueAll()
+		r.verify()
+		const names = "SELECT consumer_name FROM processed_messages UNION SELECT consumer_name FROM entity_versions"
+		require.Equal(r, []string{billing.name}, column(r.T, r.db, names))
+	})
+}
+
+func TestProducerOutlivesTheLastRabbitMQGroupOfItsTopic(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, services.AMQP, testdb.PGX, minimalTables)
+	r.start(with(stock))
+	r.stop()
+	publisher, subscriber := r.connect(with(), withAliases{}) // Config.Topics has the topic without groups.
+	defer func() { require.NoError(t, errors.Join(publisher.Close(), subscriber.Close())) }()
+	r.producer = publisher
+	r.send(sold, "before the deletion")
+	r.server.deleteGroup(r.topic, stock.group)
+	if err := publisher.Publish(r.topic, r.messages(r.sent[0])...); err != nil {
+		require.ErrorContains(t, err, "no exchange") // RabbitMQ deletes the topic's exchange with its last group.
+	}
+	r.send(sold, "unread")
+	require.Empty(t, r.server.stranded())
+}

@@ -1,0 +1,155 @@
+package changes_test
+
+import (
+	"database/sql"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+)
+
+// find returns the first group of a regular expression, which must match.
+func find(t *testing.T, text, pattern string) string {
+	t.Helper()
+	require.Regexp(t, pattern, text)
+	return regexp.MustCompile(pattern).FindStringSubmatch(text)[1]
+}
+
+func sectionOf(t *testing.T, page, heading string) string {
+	return find(t, manual.Read(t, "../../docs/"+page), `(?s)# `+heading+`\n(.*?)(\n#|$)`)
+}
+
+func section(t *testing.T, heading string) string {
+	return sectionOf(t, "operations/changing.md", heading)
+}
+
+// step is what an operator does for a numbered step, whose text must contain says.
+type step struct {
+	says string
+	do   func(text string)
+}
+
+var numbered = regexp.MustCompile(`(?m)^\d\. .*\n(\n?   .*\n)*`)
+
+// follow fails if the text has other steps than the test, or another order.
+func (r *rig) follow(text string, steps ...step) {
+	r.Helper()
+	printed := numbered.FindAllString(text, -1)
+	require.Len(r, printed, len(steps))
+	for i, s := range steps {
+		require.Contains(r, strings.Join(strings.Fields(printed[i]), " "), s.says)
+		r.Logf("step %d: %s", i+1, s.says)
+		s.do(printed[i])
+	}
+}
+
+var topicName = regexp.MustCompile(`\b(orders|sales)\b`)
+
+func (r *rig) withOwnTopics(text string) string {
+	return topicName.ReplaceAllString(text, r.prefix+"$1")
+}
+
+func runScript(t *testing.T, db *sql.DB, script string) {
+	for statement := range strings.SplitSeq(strings.TrimRight(script, "; \n"), ";") {
+		testdb.Exec(t, db, statement)
+	}
+}
+
+func (r *rig) runSQL(text string) {
+	runScript(r.T, r.db, r.withOwnTopics(find(r.T, text, "(?s)```sql\n(.*?)```")))
+}
+
+var buildPoisoned = sync.OnceValues(func() ([]byte, error) {
+	return exec.Command("go", "build", "-ldflags=-s -w", "-o", programs, baseline.Module+"/ordering/broker/poisoned").CombinedOutput()
+})
+
+// poisoned runs the first such command in the text, confirms it, and returns its output.
+func (r *rig) poisoned(text string) string {
+	r.Helper()
+	output, err := buildPoisoned()
+	require.NoError(r, err, "%s", output)
+	args := strings.Fields(r.withOwnTopics(find(r.T, text, "poisoned ((?:list|requeue|discard) [^`\n]*)")))
+	if args[0] != "list" {
+		args = append(args, "--yes")
+	}
+	if _, isKafka := r.server.(kafka); isKafka && args[0] == "requeue" {
+		args = append(args, "--all-groups")
+	}
+	cmd := exec.CommandContext(r.Context(), filepath.Join(programs, "poisoned"), args...)
+	cmd.Env = []string{"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.prefix + poisonTopic, "POISONED_GROUP=" + r.config().Group}
+	output, err = cmd.CombinedOutput()
+	require.NoError(r, err, "%s\n%s", cmd, output)
+	return string(output)
+}
+
+func (r *rig) requeueAll() { r.poisoned("poisoned requeue --all") }
+
+// heldRename runs the printed commands for two names, and returns their exit codes.
+func (r *rig) heldRename(from, to string) (codes []int) {
+	text := strings.NewReplacer("billing", from, "payments", to).Replace(section(r.T, "Renaming a handler"))
+	for _, command := range regexp.MustCompile(`(?m)^ +held ([^#\n]*)`).FindAllStringSubmatch(text, -1) {
+		codes = append(codes, operate.Command(r.Context(), r.store, strings.Fields(command[1]+" --yes --as ann")))
+	}
+	return codes
+}
+
+// copyingSQL returns the block that begins with a comment.
+func copyingSQL(t *testing.T, comment, from, to string) string {
+	block := find(t, section(t, "Copying keys and versions"), "(?s)-- "+comment+"\n(.*?)```")
+	return strings.NewReplacer("OLD", from, "NEW", to).Replace(block)
+}
+
+func copyScript(t *testing.T, dialect sqldb.Dialect, from, to string) string {
+	if dialect == sqldb.MySQL {
+		return copyingSQL(t, "MySQL and MariaDB", from, to)
+	}
+	return copyingSQL(t, "PostgreSQL and SQLite", from, to)
+}
+
+func (r *rig) unfinishedCalls(name string) []string {
+	return column(r.T, r.db, copyingSQL(r.T, "unfinished calls", name, ""))
+}
+
+func (r *rig) copyKeysAndVersions(from, to string) {
+	if r.tables == allTables {
+		require.Empty(r, r.unfinishedCalls(from))
+	}
+	runScript(r.T, r.db, copyScript(r.T, r.database.Driver.Dialect, from, to))
+}
+
+// catchUp requeues any dead letters, so the running release must be able to process them.
+func (r *rig) catchUp() {
+	r.Helper()
+	r.awaitNone("backlog", r.backlog)
+	for _, h := range r.release.handlers {
+		if list := r.poisoned(strings.ReplaceAll(section(r.T, "Catching up"), "billing", h.name)); strings.Contains(list, "a bug") {
+			r.poisoned("poisoned requeue --handler " + h.name)
+		}
+	}
+	r.awaitEffects()
+}
+
+// drain calls catchUp for the second step. The test's own producer is paused while it sends nothing.
+func (r *rig) drain(catchUp func()) {
+	r.Helper()
+	r.follow(section(r.T, "Draining a topic"),
+		step{"deploy without `outbox.Plugin`", func(string) {
+			if next := r.release; r.tables == allTables {
+				next.pausesOutbox = true
+				r.roll(next, nil)
+			}
+		}},
+		step{"catch up", func(string) { catchUp() }},
+		step{"Stop all instances, and check again", func(string) { r.finish() }},
+	)
+}

@@ -1,0 +1,106 @@
+package changes_test
+
+import (
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	watermillamqp "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+const (
+	dryRun        = "poisoned requeue --all --dry-run"
+	unreadWarning = "has no consumer now"
+)
+
+func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
+	onBothBrokers(t, allTables, func(r *rig) {
+		shop := with(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderShipped]("status")))
+		r.start(shop.failingIn(stock))
+		dead, timers, outputs := r.poison(sold), r.schedule(sold), r.newBatch(sold, "output")
+		require.NotContains(r, r.poisoned(dryRun), unreadWarning)
+		r.send(sold, "backlog", "stock")
+		r.follow(section(r.T, "Changing a topic"),
+			step{"Dead letters can stay", func(string) {
+				r.drain(func() {
+					r.send(shipped, outputs.label, "status")
+					r.fireTimers()
+					r.awaitEffects()
+				})
+			}},
+			step{"Redirect the stored messages", r.runSQL},
+			step{"with the new topic", func(string) {
+				r.topic = "sales"
+				r.expect(timers, "stock")
+				r.expect(outputs, "stock")
+				r.start(shop)
+				r.send(sold, "new", "stock")
+				r.awaitEffects()
+			}},
+			step{"Redirect the dead letters", func(text string) {
+				require.Contains(r, r.poisoned(dryRun), unreadWarning)
+				r.expect(dead, "stock")
+				require.NotContains(r, r.poisoned(text), unreadWarning)
+			}},
+			step{"Delete the old topic", func(string) {
+				require.Zero(r, r.server.backlog(r.prefix+"orders", r.prefix+stock.group))
+				if k, isKafka := r.server.(kafka); isKafka {
+					require.NoError(r, k.admin.DeleteTopic(r.prefix+"orders"))
+				} else {
+					r.server.deleteGroup("orders", stock.group)
+				}
+			}},
+		)
+		r.verify()
+	})
+}
+
+func TestDeadLettersFollowTheirHandlerToANewRabbitMQGroup(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, services.AMQP, testdb.PGX, minimalTables)
+	billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
+	r.start(with(billing).failingIn(billing))
+	dead := r.poison(sold)
+	r.finish()
+	r.start(with(newHandler(billing.name, "stock-payments", billing.functions...)))
+	require.Contains(r, r.poisoned(dryRun), unreadWarning)
+	r.expect(dead, "invoice")
+	r.poisoned(find(t, section(t, "Changing a topic"), "`(poisoned [^`]*--to-group[^`]*)`"))
+	r.verify()
+}
+
+// The producer stays on watermill-amqp.
+func TestMoveFromWatermillAMQPStrandsNoEvent(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, services.AMQP, testdb.PGX, minimalTables)
+	config := watermillamqp.NewDurablePubSubConfig(r.url, watermillamqp.GenerateQueueNameTopicNameWithSuffix("stock"))
+	config.Publish.ConfirmDelivery = true
+	old := testdb.Must(watermillamqp.NewSubscriber(config, watermill.NopLogger{}))(t)
+	r.producer = testdb.Must(watermillamqp.NewPublisher(config, watermill.NopLogger{}))(t)
+	t.Cleanup(func() { assert.NoError(t, r.producer.Close()) })
+	messages := testdb.Must(old.Subscribe(t.Context(), r.topic))(t)
+	r.sendOnce(sold, "backlog", "stock")
+	r.follow(sectionOf(t, "start/adopting.md", "RabbitMQ queues"),
+		step{"wait until the old queues are empty", func(string) {
+			for range orders {
+				msg := <-messages
+				testdb.Exec(t, r.db, insertion("stock", testdb.Must(eventID(msg))(t)))
+				msg.Ack()
+			}
+			require.NoError(t, old.Close())
+		}},
+		step{"Deploy with `broker.Open`, and delete the old queues", func(string) {
+			r.start(with(stock))
+			testdb.Must(r.server.(rabbitMQ).channel.QueueDelete("orders_stock", false, false, false))(t)
+		}},
+		step{"Resume the producers", func(string) { r.send(sold, "new", "stock") }},
+	)
+	r.resend()
+	r.sendOnce(sold, "behind the rerouted duplicates", "stock")
+	r.finish()
+	require.Empty(t, r.deadLetters())
+}

@@ -1,0 +1,99 @@
+package changes_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+var withRefunds = with(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderRefunded]("refund")))
+
+// addRefunds expects that the running release has poisoned the batches dead.
+func (r *rig) addRefunds(dead ...batch) {
+	r.follow(section(r.T, "Adding a type"),
+		step{"Deploy every consumer", func(string) {
+			r.send(sold, "backlog", "stock")
+			r.roll(withRefunds, func() {
+				dead = append(dead, r.sendOnce(refunded, "too early")) // Either release may get them.
+				r.send(sold, "overlap", "stock")
+			})
+		}},
+		step{"Deploy the producer", func(string) { r.send(refunded, "new", "refund") }},
+		step{"If an old instance has met the type", func(text string) { r.poisoned(text) }},
+	)
+	for _, b := range dead {
+		r.expect(b, "refund")
+	}
+}
+
+func TestAddedTypeTakesEffectEvenIfItMeetsAnOldInstance(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		r.start(with(stock))
+		r.send(sold, "history", "stock")
+		r.addRefunds(r.poison(refunded))
+		r.verify()
+	})
+}
+
+func TestRolledBackTypeWaitsInThePoisonQueue(t *testing.T) {
+	onBothBrokers(t, allTables, func(r *rig) {
+		r.start(withRefunds)
+		r.send(refunded, "history", "refund")
+		r.awaitEffects()
+		dead := []batch{r.schedule(refunded)}
+		r.follow(section(r.T, "Rolling back a type"),
+			step{"Roll back the producer, then the consumers", func(string) {
+				r.stop()
+				r.resend()
+				dead = append(dead, r.sendOnce(refunded, "backlog"))
+				r.send(sold, "behind the refunds", "stock")
+				r.fireTimers()
+				r.start(with(stock))
+				r.awaitEffects()
+			}},
+			step{"Keep those dead letters", func(string) {
+				for _, b := range dead {
+					r.awaitDeadLetters(b)
+				}
+				r.addRefunds(dead...)
+			}},
+		)
+		r.verify()
+	})
+}
+
+func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
+	onBothBrokers(t, allTables, func(r *rig) {
+		const newName = "ItemSold"
+		prepared, renamed := with(stock), with(newHandler(stock.name, stock.group, writes[ItemSold]("stock")))
+		prepared.aliases, renamed.aliases = map[string]string{newName: sold}, map[string]string{sold: newName}
+		r.start(with(stock).failingIn(stock))
+		r.send(sold, "history", "stock")
+		dead, timers := r.poison(sold), r.schedule(sold)
+		r.finish()
+		r.send(sold, "backlog", "stock")
+		r.start(r.release)
+		r.follow(section(r.T, "Renaming a type"),
+			step{"reads the new name as the old one", func(string) { r.roll(prepared, nil) }},
+			step{"reverse the alias", func(string) {
+				r.send(newName, "producer first", "stock")
+				r.awaitEffects()
+				r.roll(renamed, func() {
+					r.send(sold, "overlap", "stock")
+					r.send(newName, "overlap", "stock")
+				})
+			}},
+			step{"Keep the alias", func(string) {
+				r.expect(dead, "stock")
+				r.expect(timers, "stock")
+				r.fireTimers()
+				r.requeueAll()
+			}},
+		)
+		for _, duplicate := range r.messages(r.sent[0]) {
+			duplicate.Metadata.Set("name", newName)
+			require.NoError(r, r.producer.Publish(r.prefix+r.topic, duplicate))
+		}
+		r.verify()
+	})
+}
