@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
@@ -107,7 +108,7 @@ func (e *execution) stateAfter(err error) string {
 		if !e.responses.hideAnEffect(e.effect) {
 			return statePlanned
 		}
-	case isPermanent(err):
+	case isPermanent(err) && e.responses.confirmARefusal(e.effect):
 		return stateFailed
 	}
 	return stateUnknown
@@ -211,7 +212,8 @@ func (e *execution) ask(ctx context.Context, r row) error {
 		return err
 	}
 	if asked != nil {
-		return e.unknown(false, fmt.Sprintf("%s; the provider was asked: %v", r.reason.String, asked)).withAdvice(ctx, asked, true)
+		return e.unknown(false, fmt.Sprintf("%s; the provider was asked: %s", r.reason.String, errs.WithoutDatabase(asked))).
+			withAdvice(ctx, asked, true)
 	}
 	return nil
 }
@@ -235,17 +237,17 @@ func (e *execution) call(ctx context.Context, since time.Time, do func(context.C
 	var failure error
 	e.noteState(ctx, stateStarted)
 	e.hold(ctx, e, func(ctx context.Context) { value, failure = do(ctx) })
-	hasOtherKey := e.foreign.end()
+	keys := e.foreign.end()
 	var o outcome
 	switch {
-	case hasOtherKey:
+	case keys.hasRefused:
 		o = outcome{state: stateUnknown, reason: errOtherKey.Error()}
 	case failure == nil:
 		o = succeeded(value)
 	case e.without == stateUnknown:
-		o = outcome{state: stateUnknown, reason: failure.Error()}
+		o = outcome{state: stateUnknown, reason: errs.WithoutDatabase(failure)}
 	default:
-		o = outcome{state: e.stateAfter(failure), reason: failure.Error()}
+		o = outcome{state: e.stateAfter(failure), reason: errs.WithoutDatabase(failure)}
 	}
 	if err := e.finish(ctx, o); err != nil {
 		return nil, err
@@ -255,8 +257,9 @@ func (e *execution) call(ctx context.Context, since time.Time, do func(context.C
 	case statePlanned:
 		return nil, e.error(ErrNotDone, false, "%s", text.Cut(o.reason)).withAdvice(ctx, failure, true)
 	case stateUnknown:
-		mayWait := !e.effect.repeats || e.stateAfter(failure) == statePlanned
-		return nil, e.unknown(hasOtherKey || e.effect.asksOperator(), o.reason).withAdvice(ctx, failure, mayWait)
+		mayHaveDoubled := e.effect.repeats || keys.hasNewKey && e.without == stateUnknown
+		mayWait := !mayHaveDoubled || e.stateAfter(failure) == statePlanned
+		return nil, e.unknown(keys.isFinal || e.effect.asksOperator(), o.reason).withAdvice(ctx, failure, mayWait)
 	}
 	return e.settled(o)
 }

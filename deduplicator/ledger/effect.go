@@ -55,8 +55,8 @@ func AskProvider(name string, ask func(ctx context.Context, key string) (result 
 // AskOperator is for a provider that neither recognises keys nor can be asked. The effect takes
 // place at most once: the message is poisoned or held until a person has looked it up. See [Ledger.Unknown].
 //
-// When the message's context is cancelled, as at a shutdown, a running call gets up to 4 seconds to finish. A deadline
-// is not extended.
+// When the context of [Do] is cancelled, by a shutdown or by the handler itself, a running call gets up to 4 seconds
+// to finish. A deadline is not extended.
 func AskOperator(name string) Effect { return Effect{name: name} }
 
 // CallAgain is for what may happen twice, such as a reminder.

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
@@ -27,7 +28,7 @@ const (
 
 // keyedRequest is a request and its idempotency key. Both are hashes, so the table gets no URL or payload.
 type keyedRequest struct {
-	Request string `json:"request"`
+	Request string `json:"request"` // It is empty if the request may be repeated under another key.
 	Key     string `json:"key"`
 }
 
@@ -43,8 +44,15 @@ type foreignKeys struct {
 	earlier int            // So many of them come from earlier attempts.
 	awaited []keyedRequest // Their outcome is unknown, and this attempt has not repeated them yet.
 
-	isOff      bool // Further requests are not stored.
-	hasRefused bool
+	isOff bool // Further requests may be repeated under another key.
+	keyFindings
+}
+
+// keyFindings is what an attempt's foreign keys have shown.
+type keyFindings struct {
+	hasNewKey  bool // It has used a foreign key that no earlier attempt had, so its keys may be invented.
+	hasRefused bool // A request was not sent.
+	isFinal    bool // That was because of an earlier attempt's request, so the next attempt would fare no better.
 }
 
 // load takes the column result of the call that an attempt takes over.
@@ -75,52 +83,59 @@ func encodeRequests(requests []keyedRequest) (encoded []byte) {
 func (f *foreignKeys) await(request keyedRequest) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if slices.Contains(f.sent, request) {
+	if slices.Contains(f.sent[f.earlier:], request) {
 		f.awaited = append(f.awaited, request)
 	}
 }
 
-// end follows the call, and reports whether a request was refused.
-func (f *foreignKeys) end() (hasRefused bool) {
+// end follows the call.
+func (f *foreignKeys) end() keyFindings {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.isOff = true
-	return f.hasRefused
+	return f.keyFindings
 }
 
 // checkKey returns an error if req must not be sent. It may replace req's body by an equal one.
 func (e *execution) checkKey(req *http.Request) (request keyedRequest, err error) {
 	key, f := req.Header.Get(keyHeader), &e.foreign
 	isPassed := strings.Contains(key, e.key)
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	mustStore := key != "" && !isPassed && !f.isOff && len(f.sent) < maxForeignKeys
-	if mustStore || len(f.awaited) > 0 {
+	isForeign := key != "" && !isPassed
+	if isForeign || f.stored() != nil {
 		request.Key = shortHash([]byte(key))
-		if request.Request, err = hashRequest(req); err != nil {
+		request.Request, err = hashRequest(req)
+		if err = cmp.Or(err, req.Context().Err()); err != nil {
 			return request, err
 		}
 	}
-	sent := f.sent
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	sent, mustStore := slices.Clone(f.sent), false
+	isNewKey := isForeign && !slices.ContainsFunc(sent, func(r keyedRequest) bool { return r.Key == request.Key })
+	other := slices.IndexFunc(f.awaited, func(r keyedRequest) bool { return r.Request == request.Request })
 	switch {
-	case slices.Contains(f.sent, request):
+	case slices.Contains(sent, request):
 		f.awaited = slices.DeleteFunc(f.awaited, func(r keyedRequest) bool { return r == request })
-	case slices.ContainsFunc(f.awaited, func(r keyedRequest) bool { return r.Request == request.Request }):
-		f.hasRefused = true
+	case other >= 0:
+		f.hasRefused, f.isFinal = true, f.isFinal || slices.Contains(sent[:f.earlier], f.awaited[other])
 		return request, errOtherKey
 	case isPassed && !f.isOff: // A program that passes the call's key has chosen which of its requests need one.
-		sent, f.isOff = sent[:f.earlier], true
-	case mustStore:
-		sent = append(sent, request)
+		for i := f.earlier; i < len(sent); i++ {
+			sent[i].Request, mustStore = "", true
+		}
+		f.isOff = true
+	case !isForeign, len(sent) >= maxForeignKeys:
+	case !f.isOff:
+		sent, mustStore = append(sent, request), true
+	case isNewKey:
+		sent = append(sent, keyedRequest{Key: request.Key})
 	}
-	if len(sent) == len(f.sent) {
-		return request, nil
+	if mustStore {
+		if isStored, err := e.exec(req.Context(), e.queries.storeKeys, encodeRequests(sent), e.key, e.token); !isStored {
+			return request, errors.Join(fmt.Errorf("%w: the ledger can't record the request's key", deduplicator.ErrUnavailable), err)
+		}
 	}
-	isStored, err := e.exec(req.Context(), e.queries.storeKeys, encodeRequests(sent), e.key, e.token)
-	if !isStored {
-		return request, errors.Join(fmt.Errorf("%w: the ledger can't record the request's key", deduplicator.ErrUnavailable), err)
-	}
-	f.sent = sent
+	f.sent, f.hasNewKey = sent, f.hasNewKey || isNewKey
 	return request, nil
 }
 

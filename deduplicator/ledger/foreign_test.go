@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"strings"
@@ -44,7 +45,9 @@ func (k *kit) post(id string, effect ledger.Effect, last error, requests ...requ
 				}
 				return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody}, nil
 			})}
-			if _, err := transport.RoundTrip(req); err != nil && !errors.Is(err, errLost) {
+			if res, err := transport.RoundTrip(req); err == nil {
+				equal(k, "an empty response is recognizable", res.Body == http.NoBody, true)
+			} else if !errors.Is(err, errLost) {
 				return false, err
 			}
 		}
@@ -78,10 +81,48 @@ func TestRequestIsNotRepeatedUnderAnotherKey(t *testing.T) {
 			k.operator()
 			equal(t, id+", settled as not done", must(k.post(id, retried, nil, attempts[1]))(t), 1)
 		}
-		sent, err := k.post("own loop", retried, nil, request{"lost", "invented"}, request{"lost", "invented"})
-		equal(t, "requests of the call's own retry loop", sent, 1)
-		equal(t, "verdict", verdict(err), "needs a person")
 	})
+}
+
+func TestCallsOwnRetryLoopIsNotRepeatedUnderAnotherKey(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	for key, wants := range map[string][]string{"invented": {"1 unknown", "0 needs a person"}, "stable": {"1 unknown", "2 ok"}} {
+		for _, want := range wants {
+			sent, err := k.post(key, retried, nil, request{"lost", key + " 1"}, request{"lost", key + " 2"})
+			equal(t, key, fmt.Sprint(sent, " ", verdict(err)), want)
+		}
+	}
+}
+
+// The Transport lets these requests through, so only the limit on attempts ends their repetition.
+func TestRepetitionUnderANewKeyUsesUpAnAttempt(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	for key, later := range map[string]string{"invented": "unknown", "stable": "waits"} {
+		for attempt, want := range []string{"waits", later, later} {
+			for name, requests := range map[string][]request{
+				"after the passed key":  {{"pay", "passed"}, {"transfer", key}},
+				"before the passed key": {{"update", key}, {"pay", "passed"}},
+				"changing body":         {{fmt.Sprint("pay at ", attempt), key}},
+			} {
+				_, err := k.post(key+name, retried, errTimeout, requests...)
+				equal(t, key+" key, "+name, verdict(err), want)
+				require.NotContains(t, err.Error(), "database", "it is the provider that is unavailable")
+			}
+		}
+	}
+}
+
+func TestRequestPastItsDeadlineIsNoOutage(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	_, err := ledger.Do(k.of("m"), k.ledger, retried, nil, func(ctx context.Context, _ string) (string, error) {
+		ctx, cancel := context.WithTimeout(ctx, 0)
+		defer cancel()
+		return send(ctx, client, http.MethodPost, k.provider.url, "own")
+	})
+	equal(t, "verdict", verdict(err), "not done")
 }
 
 func TestRequestsWithStableKeysAreRepeated(t *testing.T) {

@@ -15,7 +15,10 @@ const (
 )
 
 // isDoubtful reports whether a request has failed, and may still have taken effect.
-func isDoubtful(status int) bool {
+func (e Effect) isDoubtful(status int) bool {
+	if status == http.StatusServiceUnavailable { // It rarely hides an effect, and without a key each doubt needs a decision.
+		return e.reliesOnKey()
+	}
 	return status == statusLost || status == statusUntraced || status >= http.StatusInternalServerError
 }
 
@@ -28,10 +31,10 @@ type responses struct {
 	isHidden bool
 }
 
-func (r *responses) note(status int) {
+func (r *responses) note(effect Effect, status int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.isHidden = r.isHidden || isDoubtful(r.last) && status != r.last
+	r.isHidden = r.isHidden || effect.isDoubtful(r.last) && status != r.last
 	r.last = status
 }
 
@@ -41,6 +44,14 @@ func (r *responses) hideAnEffect(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.isHidden || r.last == statusLost && effect.reliesOnKey()
+}
+
+// confirmARefusal reports whether the call's permanent error also speaks for its earlier requests. A provider that knows
+// the key repeats its verdict on a payment, but can refuse a retry for other reasons before it looks at the key.
+func (r *responses) confirmARefusal(effect Effect) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.isHidden || effect.repeats || r.last == http.StatusPaymentRequired && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

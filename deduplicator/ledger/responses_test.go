@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // These stand among HTTP statuses.
@@ -52,6 +53,10 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 		{[]int{cutBody, 429}, "unknown", "unknown"},
 		{[]int{504, 429}, "unknown", "unknown"},
 		{[]int{lostResponse}, "unknown", "planned"},
+		{[]int{503, 429}, "unknown", "planned"},
+		{[]int{lostResponse, 403}, "unknown", "unknown"},
+		{[]int{lostResponse, 402}, "failed", "unknown"},
+		{[]int{429, 403}, "failed", "failed"},
 		{[]int{429, 429}, "planned", "planned"},
 		{[]int{503, 503}, "planned", "planned"},
 		{[]int{200, 429}, "planned", "planned"}, // The first request may have fetched a token.
@@ -61,6 +66,9 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 			_, err := ledger.Do(k.of(id), k.ledger, effect, nil, func(ctx context.Context, key string) (string, error) {
 				for range c.statuses {
 					_, _ = send(ctx, client, http.MethodPost, url, key)
+				}
+				if last := c.statuses[len(c.statuses)-1]; last == 402 || last == 403 {
+					return "", middleware.Permanent(errProvider)
 				}
 				return "", ledger.ErrNotDone
 			})

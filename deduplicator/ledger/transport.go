@@ -18,8 +18,11 @@ import (
 //     unknown, and leaves the call to an operator. It recognizes a request by its method, URL and body, so it
 //     misses one that contains the present time. Each key that does not contain the call's key costs a statement.
 //     Once a request has been given the call's key, the call's other requests may be repeated under any key.
+//     A repetition with a new key always uses up an attempt, even if it wraps deduplicator.ErrUnavailable.
 //   - If a response is lost or has a status of 500 or more, and the client's own retry ends differently, the
-//     outcome stays unknown even if the call returns [ErrNotDone].
+//     outcome stays unknown even if the call returns [ErrNotDone]. For 503, that applies only under RetryWithKey.
+//     The same holds for a permanent error, except under [CallAgain], and after a 402 under RetryWithKey.
+//     A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
 //   - It marks an error by [ErrNotDone] if the provider has certainly got no request of the call
 //     that could change something.
 //   - It keeps net/http from repeating a request by itself, as that does when a connection
@@ -61,7 +64,7 @@ func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *ht
 	var request keyedRequest
 	if e.effect.reliesOnKey() {
 		if request, err = e.checkKey(req); err != nil {
-			e.responses.note(statusNotSent)
+			e.responses.note(e.effect, statusNotSent)
 			if req.Body != nil {
 				_ = req.Body.Close() // A RoundTripper must close it.
 			}
@@ -79,10 +82,10 @@ func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *ht
 		if status != statusNotSent {
 			e.sent.Store(true)
 		}
-		if isDoubtful(status) {
+		if e.effect.isDoubtful(status) {
 			e.foreign.await(request)
 		}
-		e.responses.note(status)
+		e.responses.note(e.effect, status)
 	})
 }
 
@@ -144,7 +147,7 @@ func send(base http.RoundTripper, req *http.Request, once bool, note func(status
 	switch {
 	case err == nil && res != nil:
 		note(res.StatusCode)
-		if res.Body != nil && res.StatusCode/100 == 2 {
+		if res.Body != nil && res.Body != http.NoBody && res.StatusCode/100 == 2 {
 			res.Body = watchedBody{res.Body, note}
 		}
 	case connected.Load():

@@ -30,7 +30,7 @@ var effectsCommand = command{
 var settleCallCommand = command{
 	name: "effects settle", section: ledgerCalls, summary: "record a call's outcome, or clear its refusal",
 	details: "KEY is the idempotency key. Check with the provider first, and requeue a poisoned message afterwards.\n" +
-		"--happened also replaces a result that is lost, has the wrong type, or was given by an operator.",
+		"--happened also replaces an operator's earlier decision, or a result that is lost or has the wrong type.",
 	arguments: arguments{usage: "KEY", add: func(o *options, key string) error {
 		o.names = append(o.names, key)
 		return nil
@@ -104,7 +104,7 @@ func (t *terminal) settleCall(ctx context.Context) error {
 	}
 	condition := effectstore.IsUnknown(db.Dialect) + " OR " + effectstore.IsRefused
 	if s.Happened {
-		condition += " OR " + effectstore.IsCorrectable
+		condition += " OR " + effectstore.IsCorrectable + " OR " + effectstore.IsDecided
 	}
 	calls, err := readCalls(ctx, db, 1, "idempotency_key = ? AND ("+condition+")", key)
 	if err != nil {
@@ -142,7 +142,7 @@ func (t *terminal) refuseCall(ctx context.Context, key string) error {
 		t.warnOfSeparateLedger(ctx)
 		return fmt.Errorf("%w: no call has the key %s; held effects lists the keys", ErrRefused, text.Quote(key))
 	case calls[0].State == "succeeded":
-		return fmt.Errorf("%w: call %q is recorded as done, so its message only needs a requeue or a retry", ErrRefused, key)
+		return fmt.Errorf("%w: call %q is recorded as done, and is never made again; requeue or retry its message", ErrRefused, key)
 	case calls[0].State == "planned":
 		return fmt.Errorf("%w: call %q is recorded as not done, so a requeue or a retry makes it again", ErrRefused, key)
 	}

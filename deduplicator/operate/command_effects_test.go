@@ -132,7 +132,12 @@ func TestSettledCallIsWhatTheNextAttemptGets(t *testing.T) {
 		require.ErrorContains(d, d.send("held", nil).err, "not a string")
 		d.settle(0, "done", key, "--happened", "--result", `"by hand"`)
 		require.Equal(d, "by hand", d.send("held", nil).value)
-		d.want(4, "SELECT COUNT(*) FROM actions WHERE action = 'settle' AND person = 'ann'")
+
+		key = d.send("mistaken", io.EOF).key
+		d.settle(0, "done", key, "--not-happened")
+		d.settle(0, "done", key, "--happened", "--result", `"found later"`)
+		require.Equal(d, "found later", d.send("mistaken", nil).value)
+		d.want(6, "SELECT COUNT(*) FROM actions WHERE action = 'settle' AND person = 'ann'")
 	})
 }
 

@@ -33,8 +33,10 @@ const (
 	IsUnreadable = "token = '" + UnreadableToken + "'"
 
 	// IsCorrectable is true if the call has succeeded, and its result is lost, unreadable or an operator's.
-	IsCorrectable = "state = 'succeeded' AND (error IS NOT NULL OR " + IsUnreadable + " OR token LIKE '" + ResolvedPrefix +
-		"%' OR token IN (SELECT id FROM {actions}))"
+	IsCorrectable = "state = 'succeeded' AND (error IS NOT NULL OR " + IsUnreadable + " OR " + IsDecided + ")"
+
+	// IsDecided is true if an operator has settled the call, and it has not been made again since.
+	IsDecided = "(token LIKE '" + ResolvedPrefix + "%' OR token IN (SELECT id FROM {actions}))"
 )
 
 // IsUnknown returns the SQL condition that a call has no outcome, and is not running.
