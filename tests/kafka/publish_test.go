@@ -268,3 +268,37 @@ func (c cutConn) Write(b []byte) (int, error) {
 	}
 	return c.Conn.Write(b)
 }
+
+func TestTimeoutOfALargePublishNamesItsSizeUnlessTheBrokersFallSilent(t *testing.T) {
+	t.Parallel()
+	const remedy, blame = "publish fewer messages in each call", "check that the brokers are healthy"
+	for name, test := range map[string]struct {
+		responses    int32
+		want, wantNo string
+	}{
+		"healthy": {responses: 1000, want: remedy, wantNo: blame},
+		"silent":  {responses: 2, want: blame, wantNo: remedy},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cluster := fake(t)
+			config, topic := configFor(cluster.ListenAddrs()), unique("topic")
+			config.PublishTimeout = 5 * time.Second
+			pub := publisher(t, config)
+			require.NoError(t, subscriber(t, config).SubscribeInitialize(topic))
+			var requests atomic.Int32
+			cluster.ControlKey(int16(kmsg.Produce), func(kmsg.Request) (kmsg.Response, error, bool) {
+				cluster.KeepControl()
+				if requests.Add(1) > test.responses {
+					return nil, errors.New("cut"), true
+				}
+				time.Sleep(20 * time.Millisecond) // a round trip
+				return nil, nil, false
+			})
+			err := pub.Publish(topic, series("a", 1000)...)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			require.ErrorContains(t, err, test.want)
+			require.NotContains(t, err.Error(), test.wantNo)
+		})
+	}
+}

@@ -266,6 +266,7 @@ func (s *shop) finish() {
 	app.Await(s.t, "all effects", func() bool { return testdb.Count(s.t, s.DB, "SELECT COUNT(*) FROM effects") >= events })
 	s.AwaitHeld(s.t, 0)
 	require.NotContains(s.t, s.Log(), "Message poisoned")
+	require.NotRegexp(s.t, "several partitions|has swallowed|before its transaction commits", s.Log())
 	for _, entity := range shopEntities() {
 		require.Equal(s.t, want, s.Effects(s.t, entity), entity)
 	}
