@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -15,6 +16,9 @@ const mainVariable = "ORDERS_MAIN"
 // reportRow captures the two counts of a row: without and with the middlewares.
 var reportRow = regexp.MustCompile(`(?m)\) +(\d+) +(\d+)$`)
 
+// setUpWarning matches the log lines in which the library reports a mistake in a program.
+var setUpWarning = regexp.MustCompile(`.*(Check the set-up|swallowed).*`)
+
 func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
 	t.Parallel()
 	for _, server := range []struct{ name, prefix, variable string }{
@@ -24,10 +28,16 @@ func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
 		t.Run(server.name, func(t *testing.T) {
 			t.Parallel()
 			url := server.prefix + testdb.Server(t, server.variable)
-			program := exec.CommandContext(t.Context(), testdb.Must(os.Executable())(t))
+			program := exec.CommandContext(t.Context(), testdb.Must(os.Executable())(t), "-v")
 			program.Env = append(os.Environ(), mainVariable+"=1", "BROKER_URL="+url)
 			out, err := program.CombinedOutput()
 			t.Logf("\n%s", out)
+			for _, warning := range setUpWarning.FindAllString(string(out), -1) {
+				// On a busy machine, all connections can be waiting for SQLite's one writer.
+				if !strings.Contains(warning, "the connection pool is exhausted") {
+					t.Errorf("the program warns: %s", warning)
+				}
+			}
 			rows := reportRow.FindAllStringSubmatch(string(out), -1)
 			if err != nil || len(rows) != 4 {
 				t.Fatalf("got %d rows and error %v, want a report with 4 rows", len(rows), err)
