@@ -144,6 +144,8 @@ func TestFirstOf(t *testing.T) {
 	}
 }
 
+// Both modes give an event the same key, but their payloads differ. If both can arrive, give middleware.Fingerprint a
+// function that returns the event's data, or the second copy is poisoned as a conflict.
 func ExampleFromCloudEvent() {
 	binary := message.NewMessage("", []byte(`{"id":"order-7"}`))
 	binary.Metadata = message.Metadata{"Ce-Specversion": "1.0", "Ce-Source": "/shop", "Ce-Id": "e1"}

@@ -11,6 +11,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
+// This publisher is for the queues of NewWatermillSubscriber. Start that subscriber first, because RabbitMQ drops a
+// message that no queue receives. For the README's service, use the publisher of broker.Open instead.
 func ExampleNewWatermillPublisher() {
 	config := amqp.NewDurablePubSubConfig(os.Getenv("AMQP_URL"), nil)
 	config.Publish.ConfirmDelivery = true
