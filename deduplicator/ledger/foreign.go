@@ -16,7 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 )
 
-var errOtherKey = errors.New("a request was not repeated, because its Idempotency-Key has changed; pass the call's key to your SDK")
+var errOtherKey = errors.New("a request was not repeated, because its Idempotency-Key has changed; " +
+	"pass the call's key to your SDK for every request, with a suffix for each if there are several")
 
 const (
 	// maxForeignKeys bounds what is stored of a call. An SDK that invents keys does so from its first request on.
@@ -98,7 +99,7 @@ func (f *foreignKeys) end() keyFindings {
 
 // checkKey returns an error if req must not be sent. It may replace req's body by an equal one.
 func (e *execution) checkKey(req *http.Request) (request keyedRequest, err error) {
-	key, f := req.Header.Get(keyHeader), &e.foreign
+	key, f := cmp.Or(req.Header.Get(keyHeader), req.Header.Get(otherKeyHeader)), &e.foreign
 	isPassed := strings.Contains(key, e.key)
 	isForeign := key != "" && !isPassed
 	if isForeign || f.stored() != nil {

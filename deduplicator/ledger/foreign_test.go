@@ -35,11 +35,15 @@ func (k *kit) post(id string, effect ledger.Effect, last error, requests ...requ
 			}
 			req := must(http.NewRequestWithContext(ctx, http.MethodPost, "https://payments.example/charges", body))(k)
 			given := strings.NewReplacer("invented", rand.Text(), "passed", key).Replace(r.key)
-			req.Header.Set("Idempotency-Key", given)
+			header := "Idempotency-Key"
+			if strings.HasPrefix(given, "X-") {
+				header = "X-Idempotency-Key"
+			}
+			req.Header.Set(header, given)
 			transport := ledger.Transport{Base: roundTripper(func(req *http.Request) (*http.Response, error) {
 				sent++
 				equal(k, "the body is whole", string(must(io.ReadAll(req.Body))(k)) == r.body, true)
-				equal(k, "key", req.Header.Get("Idempotency-Key"), cmp.Or(given, key))
+				equal(k, "key", req.Header.Get(header), cmp.Or(given, key))
 				if r.body == "lost" {
 					return nil, errLost
 				}
@@ -62,6 +66,7 @@ func TestRequestIsNotRepeatedUnderAnotherKey(t *testing.T) {
 	each(t, func(t *testing.T, k *kit) {
 		for id, attempts := range map[string][2]request{
 			"invented":             {{"pay", "invented"}, {"pay", "invented"}},
+			"other header":         {{"pay", "X-invented"}, {"pay", "X-invented"}},
 			"then passed":          {{"pay", "invented"}, {"pay", "passed"}},
 			"then left to be set":  {{"pay", "invented"}, {"pay", ""}},
 			"long body":            {{long, "invented"}, {long, "invented"}},

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"slices"
 	"sync"
 )
 
@@ -27,15 +28,29 @@ func (e Effect) isDoubtful(status int) bool {
 // The zero value is ready for concurrent use.
 type responses struct {
 	mu       sync.Mutex
-	last     int // A status.
-	isHidden bool
+	last     response
+	doubtful []response // No success at the same path has followed these.
 }
 
-func (r *responses) note(effect Effect, status int) {
+type response struct {
+	path   string
+	status int
+}
+
+func (r *responses) note(effect Effect, req *http.Request, status int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.isHidden = r.isHidden || effect.isDoubtful(r.last) && status != r.last
-	r.last = status
+	r.last = response{req.URL.Path, status}
+	if status/100 == 2 {
+		r.doubtful = slices.DeleteFunc(r.doubtful, func(d response) bool { return d.path == r.last.path })
+	} else if effect.isDoubtful(status) {
+		r.doubtful = append(r.doubtful, r.last)
+	}
+}
+
+// hasHidden reports whether the program may have missed a doubtful response. The caller holds mu.
+func (r *responses) hasHidden() bool {
+	return slices.ContainsFunc(r.doubtful, func(d response) bool { return d != r.last })
 }
 
 // hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
@@ -43,7 +58,7 @@ func (r *responses) note(effect Effect, status int) {
 func (r *responses) hideAnEffect(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.isHidden || r.last == statusLost && effect.reliesOnKey()
+	return r.hasHidden() || r.last.status == statusLost && effect.reliesOnKey()
 }
 
 // confirmARefusal reports whether the call's permanent error also speaks for its earlier requests. A provider that knows
@@ -51,7 +66,7 @@ func (r *responses) hideAnEffect(effect Effect) bool {
 func (r *responses) confirmARefusal(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return !r.isHidden || effect.repeats || r.last == http.StatusPaymentRequired && effect.reliesOnKey()
+	return !r.hasHidden() || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

@@ -14,15 +14,6 @@ import (
 //
 //   - It sends the idempotency key in the header Idempotency-Key, unless the request has one.
 //     An SDK may invent one at each attempt, so give it the call's key.
-//   - Under [RetryWithKey] it does not repeat a request under another Idempotency-Key while the outcome is
-//     unknown, and leaves the call to an operator. It recognizes a request by its method, URL and body, so it
-//     misses one that contains the present time. Each key that does not contain the call's key costs a statement.
-//     Once a request has been given the call's key, the call's other requests may be repeated under any key.
-//     A repetition with a new key always uses up an attempt, even if it wraps deduplicator.ErrUnavailable.
-//   - If a response is lost or has a status of 500 or more, and the client's own retry ends differently, the
-//     outcome stays unknown even if the call returns [ErrNotDone]. For 503, that applies only under RetryWithKey.
-//     The same holds for a permanent error, except under [CallAgain], and after a 402 under RetryWithKey.
-//     A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
 //   - It marks an error by [ErrNotDone] if the provider has certainly got no request of the call
 //     that could change something.
 //   - It keeps net/http from repeating a request by itself, as that does when a connection
@@ -31,6 +22,24 @@ import (
 //
 // It does not repeat a request: return the error, and the message is tried again with growing
 // pauses, during which no transaction is open.
+//
+// # Keys that change
+//
+// Under [RetryWithKey], a request whose outcome is unknown is not repeated under another key: the call is left to an
+// operator. For that, each key that does not contain the call's key costs a statement. The Transport reads the headers
+// Idempotency-Key and X-Idempotency-Key, and cannot protect a key that an SDK sends elsewhere.
+//
+// It recognizes a request by its method, URL and body, so it misses one that contains the present time. And once one
+// request has been given the call's key, the call's other requests may be repeated under any key. Each such repetition
+// uses up an attempt, even if its error wraps deduplicator.ErrUnavailable.
+//
+// # Clients that retry
+//
+// If a response is lost or has a status of 500 or more, and the client's own retry fails in another way, the outcome
+// stays unknown, even if the call returns ErrNotDone or a permanent error. There are three exceptions: 503 raises that
+// doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always under [CallAgain].
+//
+// A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
 type Transport struct {
 	Base http.RoundTripper // nil is http.DefaultTransport
 }
@@ -64,7 +73,7 @@ func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *ht
 	var request keyedRequest
 	if e.effect.reliesOnKey() {
 		if request, err = e.checkKey(req); err != nil {
-			e.responses.note(e.effect, statusNotSent)
+			e.responses.note(e.effect, req, statusNotSent)
 			if req.Body != nil {
 				_ = req.Body.Close() // A RoundTripper must close it.
 			}
@@ -85,7 +94,7 @@ func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *ht
 		if e.effect.isDoubtful(status) {
 			e.foreign.await(request)
 		}
-		e.responses.note(e.effect, status)
+		e.responses.note(e.effect, req, status)
 	})
 }
 
@@ -99,13 +108,13 @@ type notSentError struct {
 func (e *notSentError) Is(target error) bool { return target == ErrNotDone && !e.sent.Load() }
 func (e *notSentError) Unwrap() error        { return e.error }
 
-const keyHeader = "Idempotency-Key"
+const keyHeader, otherKeyHeader = "Idempotency-Key", "X-Idempotency-Key"
 
 // unrepeatable keeps net/http from sending req again over HTTP/1, where it repeats what has one
 // of these headers in its canonical form (Request.isReplayable). To stop it as send does could be
 // too late there.
 func unrepeatable(req *http.Request) {
-	for _, name := range []string{keyHeader, "X-Idempotency-Key"} {
+	for _, name := range []string{keyHeader, otherKeyHeader} {
 		if values, ok := req.Header[name]; ok {
 			delete(req.Header, name)
 			req.Header[strings.ToLower(name)] = values

@@ -133,7 +133,7 @@ const warnDirectPublish = "the handler publishes to %s before its transaction co
 	"rollback; if the handler only reads, declare that with middleware.NoDatabaseEffects"
 
 const warnRepeatedEffect = "the handler has called ledger.Do twice for the effect %s of one message, and only one call " +
-	"was made: give each call its own name or Part, also across the handlers of a cqrs event group"
+	"was made: unless it was retrying that call, give each call its own name or Part, also across a cqrs event group"
 
 // warnOfAttempt follows the handler, and so precedes what AfterCommit functions and the outbox publish. Each warning is
 // given once, because the name in it can come from a message.
