@@ -66,7 +66,7 @@ func (s *service) addMiddlewares(beforeTransaction ...message.HandlerMiddleware)
 	s.router.AddMiddleware(must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), middleware.Logger(s.log)))(s))
 }
 
-// run delivers one message for each id, and lets ten minutes pass.
+// run delivers one message for each id, and lets three minutes pass.
 func (s *service) run(handler message.NoPublishHandlerFunc, ids ...string) {
 	s.router.AddConsumerHandler(billing, "orders", s.broker, handler)
 	routers.Run(s, s.router)
@@ -74,7 +74,7 @@ func (s *service) run(handler message.NoPublishHandlerFunc, ids ...string) {
 		noError(s, s.broker.Publish("orders", message.NewMessage(id, []byte(`{"ID": "7", "Cents": 4200}`))))
 		time.Sleep(time.Second)
 	}
-	time.Sleep(10 * time.Minute)
+	time.Sleep(3 * time.Minute)
 }
 
 func (s *service) calling(effect ledger.Effect, call func(ctx context.Context, key string) error) message.NoPublishHandlerFunc {
