@@ -280,7 +280,9 @@ func TestProducerOutlivesTheLastRabbitMQGroupOfItsTopic(t *testing.T) {
 	r.send(sold, "before the deletion")
 	r.server.deleteGroup(r.topic, stock.group)
 	if err := publisher.Publish(r.topic, r.messages(r.sent[0])...); err != nil {
-		require.ErrorContains(t, err, "no exchange") // RabbitMQ deletes the topic's exchange with its last group.
+		// RabbitMQ deletes the topic's exchange with its last group, and closes a channel that publishes to it.
+		// The publisher can meet the closed channel before it has got the reason.
+		require.Regexp(t, "no exchange|channel/connection is not open", err.Error())
 	}
 	r.send(sold, "unread")
 	require.Empty(t, r.server.stranded())
