@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"slices"
 	"sync"
 )
 
@@ -25,11 +24,13 @@ func (e Effect) isDoubtful(status int) bool {
 
 // responses follows the requests of one call that can change something. A client that retries by itself shows the
 // program only its last response, so the program's [ErrNotDone] says nothing about a different, earlier one.
+//
+// A later success does not end the doubt: it can be a login at the same URL, or have an error in its body.
 // The zero value is ready for concurrent use.
 type responses struct {
 	mu       sync.Mutex
 	last     response
-	doubtful []response // No success at the same path has followed these.
+	isHidden bool // A different response has followed a doubtful one.
 }
 
 type response struct {
@@ -40,17 +41,9 @@ type response struct {
 func (r *responses) note(effect Effect, req *http.Request, status int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.last = response{req.URL.Path, status}
-	if status/100 == 2 {
-		r.doubtful = slices.DeleteFunc(r.doubtful, func(d response) bool { return d.path == r.last.path })
-	} else if effect.isDoubtful(status) {
-		r.doubtful = append(r.doubtful, r.last)
-	}
-}
-
-// hasHidden reports whether the program may have missed a doubtful response. The caller holds mu.
-func (r *responses) hasHidden() bool {
-	return slices.ContainsFunc(r.doubtful, func(d response) bool { return d != r.last })
+	next := response{req.URL.Path, status}
+	r.isHidden = r.isHidden || effect.isDoubtful(r.last.status) && next != r.last
+	r.last = next
 }
 
 // hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
@@ -58,7 +51,7 @@ func (r *responses) hasHidden() bool {
 func (r *responses) hideAnEffect(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.hasHidden() || r.last.status == statusLost && effect.reliesOnKey()
+	return r.isHidden || r.last.status == statusLost && effect.reliesOnKey()
 }
 
 // confirmARefusal reports whether the call's permanent error also speaks for its earlier requests. A provider that knows
@@ -66,7 +59,7 @@ func (r *responses) hideAnEffect(effect Effect) bool {
 func (r *responses) confirmARefusal(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return !r.hasHidden() || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
+	return !r.isHidden || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

@@ -57,7 +57,9 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 		{[]int{lostResponse, 403}, "unknown", "unknown"},
 		{[]int{lostResponse, 402}, "failed", "unknown"},
 		{[]int{429, 403}, "failed", "failed"},
-		{[]int{504, 200, 403}, "failed", "failed"},
+		{[]int{lostResponse, 200}, "unknown", "unknown"},      // Some APIs send their errors with status 200.
+		{[]int{lostResponse, 200, 429}, "unknown", "unknown"}, // Some have one URL for logins and charges.
+		{[]int{504, 200, 403}, "unknown", "unknown"},
 		{[]int{429, 429}, "planned", "planned"},
 		{[]int{503, 503}, "planned", "planned"},
 		{[]int{200, 429}, "planned", "planned"}, // The first request may have fetched a token.

@@ -26,8 +26,9 @@ import (
 // # Keys that change
 //
 // Under [RetryWithKey], a request whose outcome is unknown is not repeated under another key: the call is left to an
-// operator. For that, each key that does not contain the call's key costs a statement. The Transport reads the headers
-// Idempotency-Key and X-Idempotency-Key, and cannot protect a key that an SDK sends elsewhere.
+// operator. For that, each key that does not contain the call's key costs a statement. The Transport reads the header
+// Idempotency-Key, or else X-Idempotency-Key, and cannot protect a key that an SDK sends elsewhere. It does not see a key
+// that Base sets, so replace an SDK's key before the request reaches the Transport.
 //
 // It recognizes a request by its method, URL and body, so it misses one that contains the present time. And once one
 // request has been given the call's key, the call's other requests may be repeated under any key. Each such repetition
@@ -38,6 +39,9 @@ import (
 // If a response is lost or has a status of 500 or more, and the client's own retry fails in another way, the outcome
 // stays unknown, even if the call returns ErrNotDone or a permanent error. There are three exceptions: 503 raises that
 // doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always under [CallAgain].
+//
+// The Transport cannot tell a login from a charge, so a failed login raises the same doubt, even if its retry succeeds.
+// Fetch tokens through a client without the Transport.
 //
 // A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
 type Transport struct {
