@@ -61,7 +61,7 @@ func main() {
 	quiet := middleware.Logger(watermill.NopLogger{})
 	router.AddConsumerHandler("mails", "parcels", broker, sendMail).AddMiddleware(
 		must(middleware.NewFailureHandling(store, broker, nil, "parcels.mails.poison", report, quiet)),
-		must(middleware.NewDeduplication(store, key, report, quiet)),
+		must(middleware.NewDeduplication(store, key, report, quiet, middleware.NoDatabaseEffects("mails"))),
 	)
 	go func() {
 		<-router.Running()
