@@ -8,7 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/exp/apidiff"
-	"golang.org/x/tools/go/packages"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
@@ -39,14 +38,10 @@ func requireCompatible(t *testing.T, released, current map[string]*types.Package
 
 func publicPackages(t *testing.T, root string) map[string]*types.Package {
 	t.Helper()
-	config := &packages.Config{Context: t.Context(), Dir: root, Mode: packages.NeedName | packages.NeedTypes}
-	loaded, err := packages.Load(config, "./deduplicator/...", "./middleware/...", "./ordering/...")
-	require.NoError(t, err)
 	public := map[string]*types.Package{}
-	for _, p := range loaded {
-		require.Empty(t, p.Errors)
-		if p.Name != "main" && !isInternal(p.Types) {
-			public[p.PkgPath] = p.Types
+	for _, p := range checkWithOwnLibrary(t, root, "./deduplicator/...", "./middleware/...", "./ordering/...") {
+		if p.Name() != "main" && !isInternal(p) {
+			public[p.Path()] = p
 		}
 	}
 	return public

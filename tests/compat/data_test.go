@@ -35,7 +35,7 @@ func TestBaselineDataIsContinued(t *testing.T) {
 func continueData(t *testing.T, release baseline.Release) {
 	source := sharedSource(t, release)
 	replaceDir(t, filepath.Join(source, "tests/compat/shop"), "shop")
-	baseline.Go(t, source, "build", "-tags", "release_"+string(release), "-ldflags=-s", "-o", "populate", "./tests/compat/shop/populate")
+	buildProgram(t, source, "-tags", "release_"+string(release), "-o", "populate", "./tests/compat/shop/populate")
 
 	for _, variant := range []struct {
 		name     string

@@ -3,7 +3,7 @@ package compat_test
 import (
 	"os"
 	"path/filepath"
-	"sync"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,41 +13,34 @@ import (
 
 func TestBaselineProgramsCompile(t *testing.T) {
 	t.Parallel()
-	// The releases take turns in one directory, so that today's library is compiled once.
-	dir := t.TempDir()
-	var turn sync.Mutex
 	baseline.Each(t, func(t *testing.T, release baseline.Release) {
 		source := sharedSource(t, release)
 		replaceDir(t, filepath.Join(source, "examples/storecaller"), "testdata/storecaller")
-		compile(t, source, "./examples/storecaller") // It is a valid program for the baseline.
-
-		turn.Lock()
-		defer turn.Unlock()
-		compileAgainstCurrent(t, release, dir)
+		checkWithOwnLibrary(t, source, "./examples/storecaller") // It is a valid program for the baseline.
+		require.NoError(t, checkWithCurrentLibrary(t, source, "./examples/...", "./examples/querylayers/..."))
 	})
 }
 
-func compileAgainstCurrent(t *testing.T, release baseline.Release, dir string) {
-	current := baseline.CurrentRoot(t)
-	replaceDir(t, dir, release.Checkout(t))
-	replaceDir(t, filepath.Join(dir, "examples/storecaller"), "testdata/storecaller")
+func TestProgramThatCallsARemovedFunctionIsReported(t *testing.T) {
+	t.Parallel()
+	source := baseline.Latest(1)[0].Checkout(t)
+	for name, code := range map[string]string{
+		"ordering/removed.go":        `package ordering; func Removed() {}`,
+		"examples/readme/removed.go": `package main; import "` + baseline.Module + `/ordering"; func init() { ordering.Removed() }`,
+	} {
+		require.NoError(t, os.WriteFile(filepath.Join(source, name), []byte(code), 0o600))
+	}
+	checkWithOwnLibrary(t, source, "./examples/readme")
+	require.ErrorContains(t, checkWithCurrentLibrary(t, source, "./examples/readme"), "undefined: ordering.Removed")
+}
 
-	// Put today's library under the baseline's examples. examples/orders injects faults with a test helper that is no
-	// part of the API, so it keeps the baseline's.
-	helper, kept := filepath.Join(dir, "internal/testutil/sqlhook"), filepath.Join(dir, "sqlhook")
-	if release == baseline.Format2 {
-		helper = filepath.Join(dir, "internal/sqlhook")
+// checkWithCurrentLibrary returns the first type error that a release's examples have with today's library.
+func checkWithCurrentLibrary(t *testing.T, source string, patterns ...string) error {
+	t.Helper()
+	// examples/orders injects faults with sqlhook, a test helper that is no part of the API, so it keeps the release's.
+	isProgram := func(path string) bool {
+		return strings.HasPrefix(path, baseline.Module+"/examples") || strings.HasSuffix(path, "/sqlhook")
 	}
-	require.NoError(t, os.Rename(helper, kept))
-	for _, name := range []string{"deduplicator", "internal", "middleware", "ordering"} {
-		replaceDir(t, filepath.Join(dir, name), filepath.Join(current, name))
-	}
-	require.NoError(t, os.RemoveAll(helper))
-	require.NoError(t, os.Rename(kept, helper))
-	for _, name := range []string{"go.mod", "go.sum", "go.work.sum", "tests/go.mod", "tests/go.sum"} {
-		content, err := os.ReadFile(filepath.Join(current, name))
-		require.NoError(t, err)
-		require.NoError(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
-	}
-	compile(t, dir, "./examples/...", "./examples/querylayers/...")
+	_, err := typeCheck{source: source, isChecked: isProgram, against: baseline.CurrentRoot(t)}.run(t, patterns...)
+	return err
 }

@@ -30,8 +30,8 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// sharedSource returns the directory of a release whose library is compiled. A test may put its own programs there, but
-// must not change the library.
+// sharedSource returns the directory of a release. A test may put its own programs there, but must not change the
+// library.
 func sharedSource(t *testing.T, release baseline.Release) string {
 	t.Helper()
 	sourcesMu.Lock()
@@ -39,7 +39,6 @@ func sharedSource(t *testing.T, release baseline.Release) string {
 	if sources[release] == "" {
 		dir := filepath.Join(sourcesDir, string(release))
 		replaceDir(t, dir, release.Checkout(t))
-		compile(t, dir, "./deduplicator/...", "./middleware/...", "./ordering/...")
 		sources[release] = dir
 	}
 	return sources[release]
@@ -52,8 +51,20 @@ func replaceDir(t *testing.T, dir, original string) {
 	require.NoError(t, os.CopyFS(dir, os.DirFS(original)))
 }
 
-// compile is go build without linking.
-func compile(t *testing.T, dir string, patterns ...string) {
+var compilerMu sync.Mutex
+
+// runCompiler runs a go command that compiles. These commands take turns: together they would each compile the same
+// dependencies, and starve the tests that wait with a timeout.
+func runCompiler(t *testing.T, dir string, args ...string) string {
 	t.Helper()
-	baseline.Go(t, dir, append([]string{"list", "-export"}, patterns...)...)
+	compilerMu.Lock()
+	defer compilerMu.Unlock()
+	return baseline.Go(t, dir, args...)
+}
+
+// buildProgram builds a program in a release's directory. It runs only briefly, so the release is not optimized.
+func buildProgram(t *testing.T, source string, args ...string) {
+	t.Helper()
+	build := []string{"build", "-gcflags=" + baseline.Module + "/...=-dwarf=false -N -l", "-ldflags=-s"}
+	runCompiler(t, source, append(build, args...)...)
 }

@@ -24,7 +24,7 @@ func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 	t.Parallel()
 	source := sharedSource(t, baseline.Commit51db3e4)
 	replaceDir(t, filepath.Join(source, "tests/holder"), "testdata/holder")
-	baseline.Go(t, source, "build", "-ldflags=-s", "-o", "holder", "./tests/holder")
+	buildProgram(t, source, "-o", "holder", "./tests/holder")
 
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		ctx, db := t.Context(), database.Open(t)
