@@ -27,7 +27,7 @@ import (
 func shop(t *testing.T) string {
 	t.Helper()
 	program := filepath.Join(t.TempDir(), "shop")
-	build := exec.CommandContext(t.Context(), "go", "build", "-o", program, "../../examples/console")
+	build := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s", "-o", program, "../../examples/console")
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}

@@ -40,7 +40,7 @@ func TestDatabaseOutageStopsOnlyItsTenant(t *testing.T) {
 	brokerURL := "kafka://" + services.Value(t, services.Kafka)
 	failing, healthy := newTenant(t), newTenant(t)
 	binary := filepath.Join(t.TempDir(), "tenants")
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, "../../examples/tenants").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s", "-o", binary, "../../examples/tenants").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	metricsURL, stopService := startService(t, binary, brokerURL, failing, healthy)
 	stopLoad := startLoad(t, brokerURL, failing, healthy)

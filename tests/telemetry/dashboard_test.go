@@ -62,7 +62,7 @@ func TestDashboardAndAlerts(t *testing.T) {
 func serve(t *testing.T, address string) {
 	t.Helper()
 	binary := filepath.Join(t.TempDir(), "metrics")
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, "../../examples/metrics").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s", "-o", binary, "../../examples/metrics").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	service := exec.CommandContext(t.Context(), binary, "-address", address) //nolint:gosec // it was built here
 	require.NoError(t, service.Start())
