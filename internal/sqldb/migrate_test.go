@@ -4,6 +4,8 @@ import (
 	"context"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -23,4 +25,10 @@ func TestMigrationLeavesNothingInTheSession(t *testing.T) {
 		testdb.Want(t, borrowed, 0, "SELECT RELEASE_ALL_LOCKS()")
 		testdb.Want(t, borrowed, 77, "SELECT @@lock_wait_timeout")
 	}
+}
+
+func TestStatementsHaveNoComments(t *testing.T) {
+	t.Parallel()
+	const script = "-- first; second\nCREATE TABLE a (\n\tn int DEFAULT -1, \t-- one; -- two\n\t-- three\n\tm int\n);;\nSELECT 1 -- last"
+	require.Equal(t, []string{"CREATE TABLE a (\n\tn int DEFAULT -1,\n\n\tm int\n)", "SELECT 1"}, sqldb.Statements(script))
 }
