@@ -33,4 +33,4 @@ JOBS ?= $(shell getconf _NPROCESSORS_ONLN)
 
 # SQLite's translated C code takes several times as long with the race detector and its pointer checks. Its data is outside
 # Go's heap, where the detector does not look. The driver around that code is still checked for races.
-RACE = -race -gcflags=modernc.org/...=-d=checkptr=0 $(foreach p,libc sqlite/lib,-gcflags=modernc.org/$p=-race=false)
+RACE = -race -gcflags=modernc.org/...=-d=checkptr=0 $(foreach p,libc memory sqlite/lib,-gcflags=modernc.org/$p=-race=false)
