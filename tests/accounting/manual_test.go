@@ -22,7 +22,7 @@ var release = baseline.Release(os.Getenv("ACCOUNTING_RELEASE"))
 func buildService(t *testing.T, release baseline.Release, setups []setup) (binary string) {
 	root := baseline.CurrentRoot(t)
 	if release != "" {
-		root = release.Checkout(t)
+		root = release.SharedCheckout(t)
 	}
 	var declarations []string
 	for _, setup := range setups {

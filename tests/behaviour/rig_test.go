@@ -60,7 +60,7 @@ func rootOf(t *testing.T, release baseline.Release) string {
 	if release == checkout {
 		return baseline.CurrentRoot(t)
 	}
-	return release.Checkout(t)
+	return release.SharedCheckout(t)
 }
 
 func (s source) build(t *testing.T, release baseline.Release) program {

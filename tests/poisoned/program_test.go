@@ -46,9 +46,9 @@ var poisonedProgram = sync.OnceValues(func() (string, error) {
 // releasedCommand returns the first release of the command.
 func releasedCommand(t testing.TB) func() (string, error) {
 	return sync.OnceValues(func() (string, error) {
-		dir := baseline.Commit3d541e2.Checkout(t)
-		baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", "poisoned", "./ordering/broker/poisoned")
-		return filepath.Join(dir, "poisoned"), nil
+		dir, path := baseline.Commit3d541e2.SharedCheckout(t), filepath.Join(t.TempDir(), "poisoned")
+		baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", path, "./ordering/broker/poisoned")
+		return path, nil
 	})
 }
 

@@ -1,7 +1,6 @@
 package poisoned_test
 
 import (
-	"os"
 	"path/filepath"
 	"sync"
 	"testing"
@@ -51,10 +50,11 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 }
 
 func buildReleased(t *testing.T, release baseline.Release) (path string) {
-	dir := filepath.Join(release.Checkout(t), "released")
-	require.NoError(t, os.CopyFS(dir, os.DirFS("testdata/released")))
-	baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", "service", ".")
-	return filepath.Join(dir, "service")
+	source, err := filepath.Abs("testdata/released/main.go")
+	require.NoError(t, err)
+	path = filepath.Join(t.TempDir(), "service")
+	baseline.Go(t, release.SharedCheckout(t), "build", "-ldflags=-s -w", "-o", path, source)
+	return path
 }
 
 func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {

@@ -4,8 +4,11 @@ package baseline
 import (
 	"archive/zip"
 	"bytes"
+	"crypto/rand"
+	"errors"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -61,18 +64,51 @@ func Each(t *testing.T, test func(t *testing.T, release Release)) {
 	}
 }
 
-// Checkout extracts the release into a temporary directory. It needs a clone with the full history.
+// Checkout extracts the release into a temporary directory, which the test may change.
 func (r Release) Checkout(t testing.TB) (dir string) {
 	t.Helper()
-	git := exec.CommandContext(t.Context(), "git", "archive", "--format=zip", "-0", string(r))
-	git.Dir = CurrentRoot(t)
-	archive, err := git.Output()
-	require.NoError(t, err, "cannot read commit %s; in a shallow clone, run git fetch --unshallow", r)
+	dir = t.TempDir()
+	r.extract(t, dir)
+	return dir
+}
+
+// SharedCheckout returns the release's directory in the user's cache, which no test may change. Go compiles the same
+// source again for each directory that it is in, so suites that build here share that work.
+func (r Release) SharedCheckout(t testing.TB) (dir string) {
+	t.Helper()
+	cache, err := os.UserCacheDir()
+	require.NoError(t, err)
+	commit := bytes.TrimSpace(r.git(t, "rev-parse")) // A suite's variable can also name a branch, which moves.
+	dir = filepath.Join(cache, "watermill-idempotent", "releases", string(commit))
+	if _, err := os.Stat(dir); err == nil {
+		return dir
+	}
+	// Other test processes must never see half a checkout. If one of them finishes first, the rename fails.
+	partial := dir + "." + rand.Text()
+	defer func() { require.NoError(t, os.RemoveAll(partial)) }()
+	r.extract(t, partial)
+	if err := os.Rename(partial, dir); !errors.Is(err, os.ErrExist) {
+		require.NoError(t, err)
+	}
+	return dir
+}
+
+func (r Release) extract(t testing.TB, dir string) {
+	t.Helper()
+	archive := r.git(t, "archive", "--format=zip", "-0")
 	files, err := zip.NewReader(bytes.NewReader(archive), int64(len(archive)))
 	require.NoError(t, err)
-	dir = t.TempDir()
 	require.NoError(t, os.CopyFS(dir, files))
-	return dir
+}
+
+// git runs git with the release as its last argument. It needs a clone with the full history.
+func (r Release) git(t testing.TB, args ...string) []byte {
+	t.Helper()
+	git := exec.CommandContext(t.Context(), "git", append(args, string(r))...)
+	git.Dir = CurrentRoot(t)
+	output, err := git.Output()
+	require.NoError(t, err, "cannot read commit %s; in a shallow clone, run git fetch --unshallow", r)
+	return output
 }
 
 // Module is the path of the library's module.
