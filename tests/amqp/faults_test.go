@@ -30,6 +30,7 @@ func TestBrokerFaults(t *testing.T) {
 			}{
 				{"restarts under load B61 B86", testRestarts},
 				{"memory alarm B63", testMemoryAlarm},
+				{"stall during a declaration", testStalledDeclaration},
 				{"consumer timeout B64", testConsumerTimeout}, // last: it stays short
 			} {
 				t.Run(fault.name, func(t *testing.T) { fault.test(connect(t, server.Value()), server) })
@@ -101,6 +102,18 @@ func testMemoryAlarm(f *fixture, server *services.Instance) {
 			break
 		}
 	}
+}
+
+// RabbitMQ gives a new quorum queue five seconds to elect its leader. Then it deletes the queue, and closes the connection
+// with INTERNAL_ERROR. Here the process that stores the election's result stands still, as it does on a slow disk.
+func testStalledDeclaration(f *fixture, server *services.Instance) {
+	config := f.config(oneShard)
+	ctl(f, server, "eval", "sys:suspend(ra_log_meta), timer:apply_after(8000, sys, resume, [ra_log_meta]).")
+	messages := f.subscribe(f.subscriber(config))
+	f.publish(f.publisher(config), newMessage("a", "1"))
+	msg := f.receive(messages)
+	require.Equal(f, "1", string(msg.Payload))
+	msg.Ack()
 }
 
 // A handler takes longer than the broker's consumer_timeout: its context ends, and the message comes again. Then the

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
@@ -18,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -123,6 +125,44 @@ func TestConnectionDropsWhileAForeignExchangeIsDeclared(t *testing.T) {
 		f.publish(f.publisher(f.config(oneShard)), newMessage("a", "1"))
 		r.Expect(1, 1)
 		require.False(f, armed.Load())
+	})
+}
+
+// failingTopology fails its first declarations with an AMQP error code.
+type failingTopology struct {
+	stock.DefaultTopologyBuilder
+	code, failures, calls int
+}
+
+func (b *failingTopology) BuildTopology(
+	ch *amqp.Channel, queue, exchange string, config stock.Config, logger watermill.LoggerAdapter,
+) error {
+	if b.calls++; b.calls <= b.failures {
+		return &amqp.Error{Code: b.code, Reason: "injected"}
+	}
+	return b.DefaultTopologyBuilder.BuildTopology(ch, queue, exchange, config, logger)
+}
+
+func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		subscribe := func(code, failures int) (calls int, err error) {
+			config, topology := f.plain(nil), &failingTopology{code: code, failures: failures}
+			config.TopologyBuilder = topology
+			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
+			_, err = subscriber.Subscribe(f.Context(), f.topic)
+			require.NoError(f, subscriber.Close())
+			return topology.calls, err
+		}
+		calls, err := subscribe(amqp.AccessRefused, 1)
+		require.ErrorContains(f, err, "injected")
+		require.Equal(f, 1, calls)
+
+		calls, err = subscribe(amqp.InternalError, 100)
+		require.ErrorContains(f, err, "injected")
+		require.Equal(f, 3, calls)
+
+		_, err = subscribe(amqp.InternalError, 2)
+		require.NoError(f, err)
 	})
 }
 
