@@ -105,7 +105,7 @@ func testMemoryAlarm(f *fixture, server *services.Instance) {
 }
 
 // RabbitMQ gives a new quorum queue five seconds to elect its leader. Then it deletes the queue, and closes the connection
-// with INTERNAL_ERROR. Here the process that stores the election's result stands still, as it does on a slow disk.
+// with INTERNAL_ERROR. Here the process that stores the election's result is blocked, as on a slow disk.
 func testStalledDeclaration(f *fixture, server *services.Instance) {
 	config := f.config(oneShard)
 	ctl(f, server, "eval", "sys:suspend(ra_log_meta), timer:apply_after(8000, sys, resume, [ra_log_meta]).")

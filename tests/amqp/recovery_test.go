@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -145,10 +146,11 @@ func (b *failingTopology) BuildTopology(
 
 func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
 	onBoth(t, func(f *fixture) {
+		recorder := logs.NewRecorder()
 		subscribe := func(code, failures int) (calls int, err error) {
 			config, topology := f.plain(nil), &failingTopology{code: code, failures: failures}
 			config.TopologyBuilder = topology
-			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
+			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, recorder))(f)
 			_, err = subscriber.Subscribe(f.Context(), f.topic)
 			require.NoError(f, subscriber.Close())
 			return topology.calls, err
@@ -160,6 +162,7 @@ func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
 		calls, err = subscribe(amqp.InternalError, 100)
 		require.ErrorContains(f, err, "injected")
 		require.Equal(f, 3, calls)
+		require.Len(f, recorder.Errors(), 2)
 
 		_, err = subscribe(amqp.InternalError, 2)
 		require.NoError(f, err)
