@@ -39,7 +39,7 @@ func readSource(t *testing.T) source {
 	}
 	roots := map[baseline.Release]string{}
 	for release, excerpts := range excerpts {
-		roots[release] = release.Checkout(t)
+		roots[release] = release.SharedCheckout(t)
 		for _, excerpt := range excerpts {
 			s.declarations[excerpt.Name] = excerpt.Source(t, roots[release])
 		}

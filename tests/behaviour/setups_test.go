@@ -196,12 +196,12 @@ func TestEverySetUpOfTheLastManualIsCompared(t *testing.T) {
 	sameNames := strings.NewReplacer("eventID", "key", `deduplicator.FromMetadata("event_id")`, "key", "orderID", "order")
 	var compared string
 	for release, excerpts := range excerpts {
-		root := release.Checkout(t)
+		root := release.SharedCheckout(t)
 		for _, excerpt := range excerpts {
 			compared += sameNames.Replace(excerpt.Block(t, root))
 		}
 	}
-	root, protects := baseline.Latest(1)[0].Checkout(t), regexp.MustCompile(`middleware\.(Deduplicate|New\w+)\(.*`)
+	root, protects := baseline.Latest(1)[0].SharedCheckout(t), regexp.MustCompile(`middleware\.(Deduplicate|New\w+)\(.*`)
 	for _, page := range append(must(filepath.Glob(root+"/docs/*/*.md"))(t), root+"/README.md") {
 		code := sameNames.Replace(strings.Join(manual.Blocks(t, page), ""))
 		for _, call := range protects.FindAllString(code, -1) {

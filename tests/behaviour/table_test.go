@@ -90,7 +90,7 @@ func unannounced(before, after []row, changelog string) (changes []string) {
 
 func TestChangedRowsOfTheTableAreAnnounced(t *testing.T) {
 	release, rows := baseline.Latest(1)[0], readTable(t, ".")
-	released := readTable(t, release.Checkout(t)+"/tests/behaviour")
+	released := readTable(t, release.SharedCheckout(t)+"/tests/behaviour")
 	assert.Empty(t, unannounced(released, rows, changelogSince(t, "../..", release)),
 		"restore these rows, or announce the change in CHANGELOG.md and accept it in accepted_test.go")
 
