@@ -31,6 +31,9 @@ type responses struct {
 	mu       sync.Mutex
 	last     response
 	isHidden bool // A different response has followed a doubtful one.
+
+	isAccepted bool // The provider has accepted a request that can change something.
+	hasFailed  bool // A request of any kind has failed, and none has begun since.
 }
 
 type response struct {
@@ -44,14 +47,24 @@ func (r *responses) note(effect Effect, req *http.Request, status int) {
 	next := response{req.URL.Path, status}
 	r.isHidden = r.isHidden || effect.isDoubtful(r.last.status) && next != r.last
 	r.last = next
+	r.isAccepted = r.isAccepted || status >= http.StatusOK && status <= http.StatusSeeOther // 307 and 308 ask to send it elsewhere.
 }
+
+func (r *responses) setFailed(hasFailed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.hasFailed = hasFailed
+}
+
+// isInDoubt reports whether the call's error leaves a request unaccounted for. The caller holds mu.
+func (r *responses) isInDoubt() bool { return r.isHidden || r.isAccepted && r.hasFailed }
 
 // hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
 // repetition safe, the doubt costs little, so a lost response counts even if the program has seen it.
 func (r *responses) hideAnEffect(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.isHidden || r.last.status == statusLost && effect.reliesOnKey()
+	return r.isInDoubt() || r.last.status == statusLost && effect.reliesOnKey()
 }
 
 // confirmARefusal reports whether the call's permanent error also speaks for its earlier requests. A provider that knows
@@ -59,7 +72,7 @@ func (r *responses) hideAnEffect(effect Effect) bool {
 func (r *responses) confirmARefusal(effect Effect) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return !r.isHidden || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
+	return !r.isInDoubt() || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

@@ -62,7 +62,7 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 		{[]int{504, 200, 403}, "unknown", "unknown"},
 		{[]int{429, 429}, "planned", "planned"},
 		{[]int{503, 503}, "planned", "planned"},
-		{[]int{200, 429}, "planned", "planned"}, // The first request may have fetched a token.
+		{[]int{200, 429}, "unknown", "unknown"}, // The first request may have been a charge.
 	} {
 		for i, effect := range []ledger.Effect{retried, emailed} {
 			id, url := fmt.Sprint(c.statuses, i), respondInTurn(t, c.statuses...)
@@ -79,4 +79,31 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 			equal(t, id, k.state(id), []string{c.withKey, c.withoutKey}[i])
 		}
 	}
+}
+
+// On a reused connection, net/http repeats a request that has a key, and shows the program only the second response.
+func TestRetryOfNetHTTPCannotHideAnEffect(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	var posts atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodPost {
+			return
+		}
+		if posts.Add(1) == 1 {
+			panic(http.ErrAbortHandler) // The provider has charged, and its response is lost.
+		}
+		w.WriteHeader(http.StatusTooManyRequests)
+	}))
+	t.Cleanup(server.Close)
+	keepsAlive := &http.Client{Transport: &ledger.Transport{Base: &http.Transport{MaxConnsPerHost: 1}}}
+	must(send(t.Context(), keepsAlive, http.MethodGet, server.URL, ""))(t) // This leaves a connection to reuse.
+
+	_, err := ledger.Do(k.of("m"), k.ledger, retried, nil, func(ctx context.Context, key string) (string, error) {
+		_, _ = send(ctx, keepsAlive, http.MethodPost, server.URL, key)
+		return "", ledger.ErrNotDone
+	})
+	require.Error(t, err)
+	equal(t, "requests", posts.Load(), int32(2))
+	equal(t, "state", k.state("m"), "unknown")
 }

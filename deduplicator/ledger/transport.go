@@ -40,8 +40,8 @@ import (
 // stays unknown, even if the call returns ErrNotDone or a permanent error. There are three exceptions: 503 raises that
 // doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always under [CallAgain].
 //
-// The Transport cannot tell a login from a charge, so a failed login raises the same doubt, even if its retry succeeds.
-// Fetch tokens through a client without the Transport.
+// The same doubt arises if the provider accepts one of the call's writes, and its last request fails. The Transport cannot
+// tell a login from a charge, so fetch tokens through a client without the Transport.
 //
 // A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
 type Transport struct {
@@ -58,6 +58,7 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if e == nil {
 		return base.RoundTrip(req)
 	}
+	e.responses.setFailed(false)
 	var res *http.Response
 	var err error
 	switch out := req.Clone(req.Context()); req.Method {
@@ -65,6 +66,9 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 		res, err = base.RoundTrip(out)
 	default:
 		res, err = e.sendChange(base, out)
+	}
+	if res == nil || res.StatusCode >= http.StatusBadRequest {
+		e.responses.setFailed(true)
 	}
 	if err != nil && !e.sent.Load() {
 		err = &notSentError{err, &e.sent}
