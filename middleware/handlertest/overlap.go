@@ -20,10 +20,12 @@ import (
 
 // TestOverlap finds a handler that loses updates of a row that entities share, because it reads the row without a lock,
 // or under a mutex. It keeps one message's transaction open after the handler has returned, until a second message
-// waits for that transaction or fails. Both messages must then take effect.
+// waits for that transaction or fails. It also starts a second message before each statement of the first, until one has
+// to wait. Both messages must take effect each time, so allow for two events per statement.
 //
 // Its arguments, isolation level and tables are as in [Test]. Each event must have a new entity, and all must change the
-// same row, such as one product's stock. Let them share no other row, because its lock would hide the missing one.
+// same row, such as one product's stock. Effect must read that row: a count of other rows misses every lost update. Let
+// the events share no other row, because its lock would hide the missing one.
 //
 // It also fails where it cannot judge: on SQLite, with a pool of fewer than three connections, if the two messages
 // change different rows, and if the second neither waits in the database nor returns within 10 s. MySQL and MariaDB
@@ -60,15 +62,22 @@ type overlap struct {
 	session  atomic.Int64          // the database's id of the second message's connection
 	returned chan error            // the result of the second message's first attempt
 	met      chan error            // the result of awaitConflict
+
+	pause atomic.Pointer[func()] // for the statements of the next attempt
 }
 
 func (o *overlap) run(ctx context.Context) error {
+	var statements atomic.Int64 // They are counted once, because a handler's number may grow with each event.
+	o.pause.Store(new(func() { statements.Add(1) }))
 	once, err := o.deliver(ctx, 1)
 	if err != nil || once == 0 {
 		return cmp.Or(err, fmt.Errorf("cannot judge, because a message has not changed %q", o.query))
 	}
 	err = o.round(ctx, 2*once)
 	failedAfterWaiting := len(o.returned) > 0 && <-o.returned != nil
+	for statement, hasPassed := int64(2), true; err == nil && hasPassed && statement <= statements.Load(); statement++ {
+		hasPassed, err = o.interleave(ctx, statement, 2*once)
+	}
 	if err != nil || !failedAfterWaiting || o.store.Database().Dialect != sqldb.MySQL {
 		return err
 	}
@@ -96,8 +105,45 @@ func (o *overlap) round(ctx context.Context, want int64) error {
 	if failure != nil || err != nil || after-before == want {
 		return cmp.Or(failure, err, <-o.met)
 	}
+	return o.lostUpdate(after-before, want)
+}
+
+func (o *overlap) lostUpdate(got, want int64) error {
 	return fmt.Errorf("overlapping messages have changed %q by %d instead of %d, so an update is lost. Read the row "+
-		"with FOR UPDATE, or change it in one statement. A mutex is released before the commit", o.query, after-before, want)
+		"with FOR UPDATE, or change it in one statement. A mutex is released before the commit", o.query, got, want)
+}
+
+// interleave starts a second message before a statement of the first, if that has so many. A round is not enough: an
+// INSERT with ON CONFLICT DO NOTHING waits for an uncommitted write, but takes no lock. The pause can only miss a fault.
+// It reports whether the second message has passed the first. If it had to wait, so it would at each later statement.
+func (o *overlap) interleave(ctx context.Context, statement, want int64) (bool, error) {
+	before, err := o.effect(ctx)
+	if err != nil {
+		return false, err
+	}
+	second := o.newMessage().Copy()
+	second.Metadata.Set(keyField, rand.Text())
+	var seen atomic.Int64
+	var hasPassed atomic.Bool
+	o.pause.Store(new(func() {
+		if seen.Add(1) == statement {
+			o.broker <- second
+			select {
+			case <-second.Acked():
+				hasPassed.Store(true)
+			case <-time.After(time.Second):
+			}
+		}
+	}))
+	if _, err := o.deliver(ctx, 1); err != nil || seen.Load() < statement {
+		return false, err
+	}
+	failure := cmp.Or(o.done(second), o.held(ctx))
+	after, err := o.effect(ctx)
+	if failure != nil || err != nil || after-before == want {
+		return hasPassed.Load(), cmp.Or(failure, err)
+	}
+	return false, o.lostUpdate(after-before, want)
 }
 
 func (o *overlap) handle(msg *message.Message) error {
@@ -111,7 +157,9 @@ func (o *overlap) handle(msg *message.Message) error {
 		}
 		return err
 	}
+	o.beforeStatement.Store(o.pause.Swap(nil))
 	err := o.handler(msg)
+	o.beforeStatement.Store(nil)
 	if err == nil && len(o.extra) > 0 {
 		extra := <-o.extra
 		extra.SetContext(ctx)

@@ -48,6 +48,8 @@ type rig struct {
 	end        func()
 	isTooWeak  atomic.Bool // The handler has refused the store's isolation level.
 
+	beforeStatement atomic.Pointer[func()] // see overlap.interleave
+
 	mu         sync.Mutex // guards what follows
 	inside     bool       // the handler is running
 	points     []string   // that its last run has passed
@@ -81,6 +83,9 @@ func (r *rig) pass(point string) error {
 
 // hook sees the statements of the store's connections.
 func (r *rig) hook(_ context.Context, e sqlhook.Event) error {
+	if pause := r.beforeStatement.Load(); pause != nil && e.Step == sqlhook.Statement && e.InTx {
+		(*pause)()
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if e.Step != sqlhook.Statement || !e.InTx || !r.inside {
