@@ -171,7 +171,8 @@ func (t *try) logIfSwallowed(msg *message.Message) {
 	}
 	if isPoisoned := msg.Metadata[envelope.PoisonedReason] != t.arrived.Metadata[envelope.PoisonedReason]; !isPoisoned {
 		t.Logger.Error("Message is acked without its effect, because a middleware has swallowed this error; "+
-			"return errors to NewFailureHandling, and publish the message again", text.Loggable(*err), t.fields())
+			"unless it has kept the message, return errors to NewFailureHandling, and publish the message again",
+			text.Loggable(*err), t.fields())
 	}
 }
 
