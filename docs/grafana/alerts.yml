@@ -160,6 +160,28 @@ groups:
           summary: "Kafka has deleted records before {{ $labels.handler }} read them"
           description: "The log line 'Delivery or order is at risk' has their offsets. Publish them again, and raise the topic's retention.ms and retention.bytes."
 
+      # It must follow MessagesHaveExpired, which reports the same records once a later message has arrived.
+      - alert: BrokerHasLostMessages
+        expr: |
+          max by (job, store, topic, group) (idempotent_subscription_problem{reason="lost"}) > 0
+            unless on (job, store) ALERTS{alertname="MessagesHaveExpired"}
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The broker has deleted a queue or records of {{ $labels.topic }}"
+          description: "The log line 'Delivery or order is at risk' names them. See docs/operations/lost-messages.md."
+
+      # While one instance is ready, it takes the shards of those that are not.
+      - alert: TopicIsNotRead
+        expr: |
+          min by (job, store, topic, group) (max_over_time(idempotent_subscription_problem{reason="unready"}[30s])) > 0
+          or max by (job, store, topic, group) (idempotent_subscription_problem{reason="stalled"}) > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: "Shards of {{ $labels.topic }} are not being read"
+          description: "The readiness check, or the log line 'Shard is not read', has the cause."
+
       - alert: CircuitBreakerIsOpen
         expr: max by (job, store, handler) (idempotent_breaker_open) > 0
         for: 2m

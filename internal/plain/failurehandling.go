@@ -51,6 +51,11 @@ type LoadObserver interface {
 	WatchLoad(handler string, read func() (prefetch.Load, bool))
 }
 
+// SubscriptionObserver is an observer that also reads the problems of subscriptions, even before their first message.
+type SubscriptionObserver interface {
+	WatchSubscriptions(subscriptions *prefetch.Subscriptions)
+}
+
 // FailureHandling is the middleware of NewFailureHandling. It keeps a message until that has succeeded or is in the
 // poison queue, and returns an error only if the delivery ends first. It is safe for concurrent use once its fields are
 // set.

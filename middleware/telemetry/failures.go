@@ -24,6 +24,7 @@ const shortestWait = time.Second
 var (
 	_ middleware.FailureObserver = (*observer)(nil)
 	_ plain.LoadObserver         = (*observer)(nil)
+	_ plain.SubscriptionObserver = (*observer)(nil)
 )
 
 // failureInstruments report what [middleware.NewFailureHandling] does.

@@ -30,7 +30,10 @@ var (
 
 // tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, slow
 // queries could cost each of them the readTimeout, and the whole scrape would time out.
-type tableReaders struct{ byStore sync.Map }
+type tableReaders struct {
+	byStore     sync.Map
+	subscribers sync.Map // The keys are the *prefetch.Subscriptions that any of the observers knows.
+}
 
 // claim reports whether o is its store's reader, which the first to ask becomes.
 func (r *tableReaders) claim(o *observer) bool {
@@ -41,7 +44,7 @@ func (r *tableReaders) claim(o *observer) bool {
 // observables are the instruments that are read when somebody collects.
 type observables struct {
 	deliveries, expired, splits metric.Int64ObservableCounter
-	inWork                      metric.Float64ObservableGauge
+	inWork, problems            metric.Float64ObservableGauge
 
 	held, heldAge, parked, outputs, outputAge     metric.Float64ObservableGauge
 	scheduled, late, overdue                      metric.Float64ObservableGauge
@@ -76,6 +79,7 @@ func (o *observer) create(meter metric.Meter) error {
 		expired:    counter("idempotent.messages.expired", "{message}", "Messages that the broker deleted before they were read"),
 		splits:     counter("idempotent.group.splits", "{transaction}", "Transactions of several messages that were rolled back and split"),
 		inWork:     gauge("idempotent.deliveries.age", "s", "Age of the oldest delivery in flight on this instance"),
+		problems:   gauge("idempotent.subscription.problem", "{subscription}", "Subscriptions that are unready or stalled, or have had a loss"),
 		held:       gauge("idempotent.held.messages", "{message}", "Held messages by reason"),
 		heldAge:    gauge("idempotent.held.age", "s", "Age of the oldest held message"),
 		parked:     gauge("idempotent.parked.messages", "{message}", "Held messages that wait for an operator"),
@@ -105,6 +109,7 @@ func (o *observer) collect(ctx context.Context, observer metric.Observer) error 
 		return true
 	})
 	o.observeLoads(observer)
+	o.observeProblems(observer)
 	if o.onlyFailures.Load() || !o.tableReaders.claim(o) {
 		return nil
 	}

@@ -43,6 +43,8 @@ func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) er
 	if err != nil {
 		return err
 	}
+	ctx, unwatch := s.watch(ctx, s.group.unrouted(), &watchedConsumer{})
+	defer unwatch()
 	// The client's channel is unbuffered, so it cannot tell how many deliveries are ready for a batch.
 	ready := make(chan *amqp.Delivery, window)
 	var buffering sync.WaitGroup
@@ -68,7 +70,7 @@ func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) er
 		}
 		s.complain("Message without a shard was taken to its own", errUnrouted, nil)
 	}
-	return ctx.Err()
+	return context.Cause(ctx)
 }
 
 // nextBatch waits for one delivery and adds those that are ready. It returns none if ctx or the consumer has ended.

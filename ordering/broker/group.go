@@ -61,7 +61,7 @@ func (s *Subscriber) ForGroup(group string, types ...string) (*Subscriber, error
 	s.service.mu.Lock()
 	defer s.service.mu.Unlock()
 	s.service.unstarted[g] = true
-	return &Subscriber{shards: g, service: s.service}, nil
+	return &Subscriber{problemLink: s.problemLink, shards: g, service: s.service}, nil
 }
 
 // service is the subscriber of [Open], and what the results of [Subscriber.ForGroup] share. They subscribe through its
@@ -94,7 +94,7 @@ func newService(client shardSubscriber, backend backend, config Config, logger w
 		unstarted: map[*groupSubscriber]bool{}, listed: map[topicType]bool{}, logged: map[topicType]bool{},
 		poisonTopics: map[string]bool{}, filtered: map[string]bool{}, untyped: map[string]bool{},
 	}
-	return &Subscriber{shards: s, service: s}
+	return &Subscriber{problemLink: prefetch.LinkTo(prefetch.SubscriptionsOf(client)), shards: s, service: s}
 }
 
 func (s *service) InitializePoisonTopic(topic string) error {

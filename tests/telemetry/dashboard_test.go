@@ -26,8 +26,8 @@ const grafana = "../../docs/grafana"
 const patience = 2 * time.Minute
 
 // concurrencyMetric matches what examples/metrics cannot report, because GoChannel has no shards.
-// [TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels] covers these metrics.
-var concurrencyMetric = regexp.MustCompile(`idempotent_(places|retries|shards)_`)
+// [TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels] covers those of Concurrency.
+var concurrencyMetric = regexp.MustCompile(`idempotent_(places|retries|shards|subscription)_`)
 
 // Each query of the dashboard has an answer, and the alerts do what their own tests say.
 func TestDashboardAndAlerts(t *testing.T) {

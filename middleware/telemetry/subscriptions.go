@@ -1,0 +1,36 @@
+package telemetry
+
+import (
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+)
+
+// WatchSubscriptions has all observers of the option report the problems of a subscriber, which may be nil.
+func (o *observer) WatchSubscriptions(subscriptions *prefetch.Subscriptions) {
+	if subscriptions != nil {
+		o.tableReaders.subscribers.Store(subscriptions, true)
+	}
+}
+
+// observeProblems adds up the subscribers, so that a healthy one cannot hide another with the same topic.
+func (o *observer) observeProblems(observer metric.Observer) {
+	type series struct{ topic, group, reason string }
+	counts := map[series]float64{}
+	for key := range o.tableReaders.subscribers.Range {
+		subscriptions := key.(*prefetch.Subscriptions) //nolint:forcetypeassert // there is nothing else
+		if subscriptions.Closed() {
+			o.tableReaders.subscribers.Delete(key)
+		}
+		for _, p := range subscriptions.Problems() {
+			counts[series{p.Topic, p.Group, "unready"}] += oneIf(p.IsUnready)
+			counts[series{p.Topic, p.Group, "stalled"}] += oneIf(p.IsStalled)
+			counts[series{p.Topic, p.Group, "lost"}] += oneIf(p.HasLoss)
+		}
+	}
+	for s, n := range counts {
+		observer.ObserveFloat64(o.problems, n, o.with(
+			attribute.String("topic", s.topic), attribute.String("group", s.group), attribute.String("reason", s.reason)))
+	}
+}
