@@ -115,11 +115,16 @@ func txFrom(ctx context.Context) (pgx.Tx, error) {
 	t := &tx{sql: sqlTx}
 	probe := &use{work: func(conn *pgx.Conn) error { t.conn = conn; return nil }}
 	err := t.submit(ctx, probe)
-	// A probe that has arrived fails only with its pending BEGIN, as on a lost connection. Statements will report that.
-	if err != nil && probe.conn == nil && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) {
+	if isForeign(ctx, probe, err) {
 		t.unusable = fmt.Errorf("the store must be one of pgxstore.Open or on a pool of pgxstore.OpenDB: %w", err)
 	}
 	return t, t.unusable
+}
+
+// isForeign reports whether a probe's error says that the connection is not one of this package. A probe that has arrived
+// fails only with its pending BEGIN, as on a lost connection. Statements will report that.
+func isForeign(ctx context.Context, probe *use, err error) bool {
+	return err != nil && probe.conn == nil && ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone)
 }
 
 // Transaction is tx for [deduplicator.Outbox.Publish], in code that is no handler of a Router:

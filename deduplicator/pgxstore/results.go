@@ -14,14 +14,15 @@ import (
 type rows struct {
 	pgx.Rows // closed; nil if the query was not sent
 	types    *pgtype.Map
+	turn     *turn // It guards types, unless it is nil.
 	fields   []pgconn.FieldDescription
 	values   [][][]byte // of the rows that come
 	current  [][]byte
 	err      error
 }
 
-func read(result pgx.Rows, err error) *rows {
-	r := &rows{Rows: result, err: err}
+func (t *tx) read(result pgx.Rows, err error) *rows {
+	r := &rows{Rows: result, turn: t.turn, err: err}
 	if err != nil {
 		return r
 	}
@@ -65,11 +66,13 @@ func (r *rows) Scan(dest ...any) (err error) {
 			return whole.ScanRow(r)
 		}
 	}
+	defer r.turn.lockTypes()()
 	return pgx.ScanRow(r.types, r.fields, r.current, dest...)
 }
 
 // Values are those of pgx: of unknown types, text is a string and the rest is bytes.
 func (r *rows) Values() ([]any, error) {
+	defer r.turn.lockTypes()()
 	values := make([]any, len(r.current))
 	for i, value := range r.current {
 		field := r.fields[i]

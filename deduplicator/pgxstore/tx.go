@@ -1,6 +1,7 @@
 package pgxstore
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"strconv"
@@ -19,6 +20,8 @@ type tx struct {
 	sql    *sql.Tx
 	conn   *pgx.Conn
 
+	turn *turn // nil unless it is from a [Pool]
+
 	unusable error // The transaction is not on a connection of this package.
 }
 
@@ -31,7 +34,14 @@ func (t *tx) submit(ctx context.Context, request *use) error {
 	if t.unusable != nil {
 		return t.unusable
 	}
-	if _, err := t.sql.ExecContext(ctx, "-- pgxstore", request); err != nil {
+	if t.turn != nil {
+		return t.turn.submit(ctx, request)
+	}
+	return request.send(ctx, t.sql)
+}
+
+func (request *use) send(ctx context.Context, tx *sql.Tx) error {
+	if _, err := tx.ExecContext(ctx, "-- pgxstore", request); err != nil {
 		return err
 	}
 	return request.err
@@ -59,6 +69,9 @@ func (t *tx) Prepare(ctx context.Context, name, query string) (description *pgco
 }
 
 func (t *tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, source pgx.CopyFromSource) (n int64, err error) {
+	if t.turn != nil {
+		source = watchedSource{source, t.turn}
+	}
 	err = t.do(ctx, "COPY "+table.Sanitize(), func(conn *pgx.Conn) (err error) {
 		n, err = conn.CopyFrom(ctx, table, columns, source)
 		return err
@@ -69,7 +82,7 @@ func (t *tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 func (t *tx) Query(ctx context.Context, query string, args ...any) (pgx.Rows, error) {
 	var result *rows
 	err := t.do(ctx, query, func(conn *pgx.Conn) error {
-		result = read(conn.Query(ctx, query, args...))
+		result = t.read(conn.Query(ctx, query, args...))
 		return result.err
 	})
 	if result == nil {
@@ -89,13 +102,13 @@ func (t *tx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	if batch.Len() > 0 {
 		first = batch.QueuedQueries[0].SQL
 	}
-	results.err = t.do(ctx, first, func(conn *pgx.Conn) error {
+	results.err = t.submit(ctx, &use{query: first, batch: batch.QueuedQueries, work: func(conn *pgx.Conn) error {
 		sent := conn.SendBatch(ctx, batch)
 		for range batch.Len() {
-			results.all = append(results.all, read(sent.Query()))
+			results.all = append(results.all, t.read(sent.Query()))
 		}
 		return sent.Close()
-	})
+	}})
 	return results
 }
 
@@ -109,6 +122,8 @@ type savepoint struct {
 	*tx
 	name  string
 	ended bool
+
+	isStep bool // It is from [Pool.BeginTx], and its turn ends it.
 
 	// scope has the AfterCommit functions that were registered under [WithTx]. Commit passes them on to its parent.
 	scope txscope.Scope
@@ -133,7 +148,19 @@ func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 }
 
 func (s *savepoint) Commit(ctx context.Context) error {
-	if s.ended {
+	err := s.release(ctx)
+	if err == nil && s.scope.Parent != nil {
+		s.scope.RunHooks(s.scope.Parent.AfterCommit)
+	}
+	return err
+}
+
+func (s *savepoint) release(ctx context.Context) error {
+	switch {
+	case s.isStep:
+		cancelled := ctx.Err() // On the pool, that rolls back too.
+		return cmp.Or(s.turn.end(cancelled == nil), cancelled)
+	case s.ended:
 		return pgx.ErrTxClosed
 	}
 	if _, err := s.Exec(ctx, "RELEASE SAVEPOINT "+s.name); err != nil {
@@ -141,14 +168,14 @@ func (s *savepoint) Commit(ctx context.Context) error {
 		return err
 	}
 	s.ended = true
-	if s.scope.Parent != nil {
-		s.scope.RunHooks(s.scope.Parent.AfterCommit)
-	}
 	return nil
 }
 
 func (s *savepoint) Rollback(ctx context.Context) error {
-	if s.ended {
+	switch {
+	case s.isStep:
+		return s.turn.end(false)
+	case s.ended:
 		return pgx.ErrTxClosed
 	}
 	s.ended = true

@@ -37,7 +37,8 @@ func stackWithin(function string) (_ stack, isWithin bool) {
 
 // isLeftOut reports whether frame is that of database/sql or of this library.
 func isLeftOut(frame runtime.Frame) bool {
-	return slices.ContainsFunc([]string{"database/sql.", module + "internal/", module + "middleware."},
+	return slices.ContainsFunc([]string{"database/sql.", module + "internal/", module + "middleware.",
+		module + "deduplicator/pgxstore."},
 		func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
 }
 

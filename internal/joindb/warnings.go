@@ -49,12 +49,19 @@ var (
 	unlock       = regexp.MustCompile(`(?i)\b(pg_advisory_unlock\w*|release_lock|release_all_locks)\s*\(`)
 )
 
-// warnIfStray is called for a statement that goes to the pool. It warns of a write on the goroutine of a handler.
-func warnIfStray(query string) {
+// WatchHandlers makes [WarnOfStray] work in a program that opens no handle.
+func WatchHandlers() { handles.isUsed.Store(true) }
+
+// WarnIfStray is called for a statement that goes to the pool. It warns of a write on the goroutine of a handler.
+func WarnIfStray(query string) {
 	word, rest := nextWord(query)
-	if isWrite := slices.Contains(writingWords, word) || word == "WITH" && writeInWith.MatchString(rest); !isWrite {
-		return
+	if slices.Contains(writingWords, word) || word == "WITH" && writeInWith.MatchString(rest) {
+		WarnOfStray(warnStray)
 	}
+}
+
+// WarnOfStray gives warning, followed by the place in the code, if the caller is on the goroutine of a handler.
+func WarnOfStray(warning string) {
 	within, isHandler := stackWithin("(*Call).Run")
 	if !isHandler { // This spares the writes of requests the slower goroutineNumber.
 		return
@@ -64,7 +71,7 @@ func warnIfStray(query string) {
 	call := running.byGoroutine[goroutine]
 	running.Unlock()
 	if call != nil { // After a panic, Run stays on the stack until that is recovered.
-		call.warn(warnStray + within.place())
+		call.warn(warning + within.place())
 	}
 }
 

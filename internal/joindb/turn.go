@@ -1,0 +1,85 @@
+package joindb
+
+import (
+	"context"
+	"database/sql"
+	"time"
+)
+
+// Turn gives pgxstore.JoinPool, which has no handle, the handle's rules. It lasts for one statement, or from [Turn.Begin]
+// to the end of that step. It is not safe for concurrent use.
+type Turn struct {
+	call *Call
+	step *savepoint // nil until Begin
+}
+
+// TakeTurn waits for the turn in the transaction of ctx. It returns nil if the pool serves ctx.
+func TakeTurn(ctx context.Context) (*Turn, error) {
+	for {
+		call, err := callOf(ctx)
+		if err == nil {
+			call, err = call.current(ctx)
+		}
+		if call == nil {
+			return nil, err
+		}
+		if err := call.takeTurn(ctx); err != nil {
+			return nil, call.noteError(err)
+		}
+		if !call.ended() {
+			call.state.addConn()
+			return &Turn{call: call}, nil
+		}
+		call.giveTurn() // The handler has returned meanwhile.
+	}
+}
+
+// Tx returns the transaction in which t is the turn.
+func (t *Turn) Tx() *sql.Tx { return t.call.tx }
+
+// Send calls send, which sends query and reads all of its result.
+func (t *Turn) Send(query string, send func() error) error {
+	if t.step != nil {
+		return t.step.send(query, func(*sql.Tx) error { return send() })
+	}
+	return t.call.noteError(t.call.run(query, func(*sql.Tx) error { return send() }))
+}
+
+// InCallback calls user code in the midst of a statement. If that waits for the turn, it gets an error instead of hanging.
+func (t *Turn) InCallback(callback func()) {
+	t.call.setIdleSince(time.Now())
+	t.call.isInCallback.Store(true)
+	defer t.call.isInCallback.Store(false)
+	defer t.call.setIdleSince(time.Time{})
+	callback()
+}
+
+// Release ends a turn that has not begun a step.
+func (t *Turn) Release() {
+	t.call.state.removeConn()
+	t.call.giveTurn()
+}
+
+// Begin starts a step. As with pgx, the end of no context rolls it back. An error ends the turn.
+func (t *Turn) Begin() (err error) {
+	if t.step, err = newSavepoint(context.Background(), t.call); err != nil {
+		t.call.state.removeConn()
+	}
+	return err
+}
+
+// End commits or rolls back the step, and ends the turn.
+func (t *Turn) End(commit bool) error {
+	defer t.call.state.removeConn()
+	if commit {
+		return t.step.Commit()
+	}
+	return t.step.Rollback()
+}
+
+// FailAttempt ends the attempt with cause, whatever its handler returns. It does nothing outside a running handler.
+func FailAttempt(ctx context.Context, cause error) {
+	if call, _ := callOf(ctx); call.handler() != nil && !call.handler().ended() {
+		_ = call.handler().fail(cause)
+	}
+}
