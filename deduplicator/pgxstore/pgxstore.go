@@ -112,7 +112,7 @@ func txFrom(ctx context.Context) (pgx.Tx, error) {
 	if point, ok := ctx.Value(savepointKey{}).(*savepoint); ok && point.sql == sqlTx {
 		return point, nil
 	}
-	t := &tx{sql: sqlTx}
+	t := &tx{sql: sqlTx, conflict: joindb.ConflictFlag(ctx, sqlTx)}
 	probe := &use{work: func(conn *pgx.Conn) error { t.conn = conn; return nil }}
 	err := t.submit(ctx, probe)
 	if isForeign(ctx, probe, err) {
@@ -171,6 +171,9 @@ func JoinTx(ctx context.Context, level pgx.TxIsoLevel) (pgx.Tx, error) {
 	}
 	if err == nil && level != "" {
 		err = requireIsolation(ctx, tx, required)
+	}
+	if errors.Is(err, txscope.ErrIsolation) {
+		joindb.WarnOfError(ctx, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("pgxstore.JoinTx: %w", err)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -20,7 +21,8 @@ type tx struct {
 	sql    *sql.Tx
 	conn   *pgx.Conn
 
-	turn *turn // nil unless it is from a [Pool]
+	conflict *atomic.Bool // nil outside handlers
+	turn     *turn        // nil unless it is from a [Pool]
 
 	unusable error // The transaction is not on a connection of this package.
 }
@@ -37,7 +39,11 @@ func (t *tx) submit(ctx context.Context, request *use) error {
 	if t.turn != nil {
 		return t.turn.submit(ctx, request)
 	}
-	return request.send(ctx, t.sql)
+	err := request.send(ctx, t.sql)
+	if t.conflict != nil && sqldb.Transient(err) && !sqldb.LockTimeout(err) {
+		t.conflict.Store(true)
+	}
+	return err
 }
 
 func (request *use) send(ctx context.Context, tx *sql.Tx) error {

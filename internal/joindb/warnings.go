@@ -1,10 +1,13 @@
 package joindb
 
 import (
+	"context"
+	"database/sql"
 	"regexp"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 )
 
 const (
@@ -102,5 +105,24 @@ func (c *Call) warnIfUnlock(query string) {
 	if word, _ := nextWord(query); !slices.Contains(writingWords, word) && unlock.MatchString(query) {
 		within, _ := stackWithin("(*Call).Run")
 		c.warn(warnUnlock + within.place())
+	}
+}
+
+const warnConflict = "the handler has succeeded after a deadlock or serialization failure on pgxstore.Tx, so it may have " +
+	"taken a conflict for a refusal: unless it retries or skips that savepoint on purpose, return the error, " +
+	"or use pgxstore.JoinPool"
+
+// ConflictFlag returns what a [Bypass] of tx sets when it meets a conflict, or nil unless tx is that of a handler.
+func ConflictFlag(ctx context.Context, tx *sql.Tx) *atomic.Bool {
+	if c, _ := callOf(ctx); c != nil && c.tx == tx && c.owner != nil {
+		return &c.hasMetConflict
+	}
+	return nil
+}
+
+// WarnOfError gives err as a warning if ctx is that of a handler. It is for a mistake that the handler may hide.
+func WarnOfError(ctx context.Context, err error) {
+	if c, _ := callOf(ctx); c.handler() != nil && c.handler().warn != nil {
+		c.handler().warn(err.Error())
 	}
 }
