@@ -13,16 +13,30 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  # Together these jobs run every step of .ci/run, and every part of make test-all.
   ci:
+    name: ${{ matrix.parts || matrix.steps }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - steps: demo test
+          - steps: lint
+          - { steps: test-all, parts: test-library }
+          - { steps: test-all, parts: test-integration }
+          - { steps: test-all, parts: test-heavy }
+          - steps: compat test-behaviour test-oldest-publishers
+    env:
+      PARTS: ${{ matrix.parts }}
     runs-on: ubuntu-latest
     container:
       image: golang:1.26-bookworm # .ci/run expects to be root on Debian.
       options: --init --shm-size=1g # The init process reaps the servers that tests kill.
-    timeout-minutes: 90 # .ci/run may take 70, and here it also compiles golangci-lint.
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # make compat builds the earlier releases.
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.steps }}
