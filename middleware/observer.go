@@ -7,6 +7,8 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
+	"github.com/watermillidempotent/watermill-idempotent/internal/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
 // Observer learns what becomes of messages: package telemetry makes metrics and traces of it.
@@ -102,6 +104,14 @@ func (o nestedObservers) Split(ctx context.Context) {
 	for _, observer := range []Observer{o.outer, o.inner} {
 		if splits, ok := observer.(consumer.SplitObserver); ok {
 			splits.Split(ctx)
+		}
+	}
+}
+
+func (o nestedObservers) WatchSubscriptions(subscriptions *prefetch.Subscriptions) {
+	for _, observer := range []Observer{o.outer, o.inner} {
+		if watcher, ok := observer.(plain.SubscriptionObserver); ok {
+			watcher.WatchSubscriptions(subscriptions)
 		}
 	}
 }

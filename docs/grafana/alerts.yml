@@ -182,6 +182,19 @@ groups:
           summary: "Shards of {{ $labels.topic }} are not being read"
           description: "The readiness check, or the log line 'Shard is not read', has the cause."
 
+      # It judges a topic only while every instance of the job reports a share of that topic. It also fires for your own
+      # instances under another job, as in a blue-green deploy. If you have none, raise its severity to page.
+      - alert: ShardsAreReadElsewhere
+        expr: |
+          sum by (job, store, topic, group) (idempotent_subscription_share) < 0.9999
+          and count by (job, store, topic, group) (idempotent_subscription_share) >= on (job) group_left count by (job) (up)
+          unless min by (job, store, topic, group) (idempotent_subscription_problem{reason="unready"}) > 0
+        for: 8m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Instances outside {{ $labels.job }} have shards of {{ $labels.topic }}"
+          description: "Another deployment uses this consumer group, and may be taking its events. Find it among the broker's consumers, and stop it. Then follow steps 2 and 3 of docs/operations/lost-messages.md."
+
       - alert: CircuitBreakerIsOpen
         expr: max by (job, store, handler) (idempotent_breaker_open) > 0
         for: 2m

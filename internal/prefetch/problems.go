@@ -18,13 +18,21 @@ const (
 type Problems struct {
 	Topic, Group                  string // Group is "" for the subscriber's own.
 	IsUnready, IsStalled, HasLoss bool
+	OwnShards, AllShards          int64 // AllShards is 0 while it is unknown, or the reader stands aside.
 }
 
 // findings are what a subscription has noticed on its broker.
 type findings struct {
-	isStalled atomic.Bool
-	lastLoss  atomic.Pointer[time.Time]
+	isStalled            atomic.Bool
+	lastLoss             atomic.Pointer[time.Time]
+	ownShards, allShards atomic.Int64
 }
+
+// SetOwnShards records how many shards the consumer group has assigned to this instance.
+func (s Subscription) SetOwnShards(n int) { s.findings.ownShards.Store(int64(n)) }
+
+// SetAllShards records how many shards the topic has.
+func (s Subscription) SetAllShards(n int) { s.findings.allShards.Store(int64(n)) }
 
 // SetStall says why the broker does not deliver a shard of this instance, or with nil that it delivers all. A handler
 // that is slow, waits or is paused is never a reason.
@@ -48,10 +56,14 @@ func (s *Subscriptions) Problems() (all []Problems) {
 	for id, t := range s.topics {
 		isAside, _ := t.reader.Aside() // That is a problem of the database.
 		lastLoss := t.findings.lastLoss.Load()
-		all = append(all, Problems{
+		p := Problems{
 			Topic: id.name, Group: id.group, IsUnready: t.missing != nil && !isAside,
 			IsStalled: t.findings.isStalled.Load(), HasLoss: lastLoss != nil && time.Since(*lastLoss) < lossMemory,
-		})
+		}
+		if !isAside { // If all instances stand aside, nobody has the shards of a Kafka topic.
+			p.OwnShards, p.AllShards = t.findings.ownShards.Load(), t.findings.allShards.Load()
+		}
+		all = append(all, p)
 	}
 	return all
 }

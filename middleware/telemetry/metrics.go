@@ -44,7 +44,7 @@ func (r *tableReaders) claim(o *observer) bool {
 // observables are the instruments that are read when somebody collects.
 type observables struct {
 	deliveries, expired, splits metric.Int64ObservableCounter
-	inWork, problems            metric.Float64ObservableGauge
+	inWork, problems, shares    metric.Float64ObservableGauge
 
 	held, heldAge, parked, outputs, outputAge     metric.Float64ObservableGauge
 	scheduled, late, overdue                      metric.Float64ObservableGauge
@@ -80,6 +80,7 @@ func (o *observer) create(meter metric.Meter) error {
 		splits:     counter("idempotent.group.splits", "{transaction}", "Transactions of several messages that were rolled back and split"),
 		inWork:     gauge("idempotent.deliveries.age", "s", "Age of the oldest delivery in flight on this instance"),
 		problems:   gauge("idempotent.subscription.problem", "{subscription}", "Subscriptions that are unready or stalled, or have had a loss"),
+		shares:     gauge("idempotent.subscription.share", "{topic}", "Part of a topic's shards that is assigned to this instance"),
 		held:       gauge("idempotent.held.messages", "{message}", "Held messages by reason"),
 		heldAge:    gauge("idempotent.held.age", "s", "Age of the oldest held message"),
 		parked:     gauge("idempotent.parked.messages", "{message}", "Held messages that wait for an operator"),

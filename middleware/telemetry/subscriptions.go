@@ -17,7 +17,7 @@ func (o *observer) WatchSubscriptions(subscriptions *prefetch.Subscriptions) {
 // observeProblems adds up the subscribers, so that a healthy one cannot hide another with the same topic.
 func (o *observer) observeProblems(observer metric.Observer) {
 	type series struct{ topic, group, reason string }
-	counts := map[series]float64{}
+	counts, shares := map[series]float64{}, map[series]float64{}
 	for key := range o.tableReaders.subscribers.Range {
 		subscriptions := key.(*prefetch.Subscriptions) //nolint:forcetypeassert // there is nothing else
 		if subscriptions.Closed() {
@@ -27,7 +27,13 @@ func (o *observer) observeProblems(observer metric.Observer) {
 			counts[series{p.Topic, p.Group, "unready"}] += oneIf(p.IsUnready)
 			counts[series{p.Topic, p.Group, "stalled"}] += oneIf(p.IsStalled)
 			counts[series{p.Topic, p.Group, "lost"}] += oneIf(p.HasLoss)
+			if p.AllShards > 0 {
+				shares[series{topic: p.Topic, group: p.Group}] += float64(p.OwnShards) / float64(p.AllShards)
+			}
 		}
+	}
+	for s, share := range shares {
+		observer.ObserveFloat64(o.shares, share, o.with(attribute.String("topic", s.topic), attribute.String("group", s.group)))
 	}
 	for s, n := range counts {
 		observer.ObserveFloat64(o.problems, n, o.with(
