@@ -174,6 +174,16 @@ func TestMessageIsHandledAgainAfterAFailure(t *testing.T) {
 	}
 }
 
+// tryTwice is a service's own retry loop, which ignores the message's context.
+func tryTwice(next message.HandlerFunc) message.HandlerFunc {
+	return func(msg *message.Message) ([]*message.Message, error) {
+		if outputs, err := next(msg); err == nil {
+			return outputs, nil
+		}
+		return next(msg)
+	}
+}
+
 func TestNackedMessageIsHandledAgainUntilItSucceedsOnce(t *testing.T) {
 	t.Parallel()
 	for name, results := range map[string][]error{
@@ -184,14 +194,7 @@ func TestNackedMessageIsHandledAgainUntilItSucceedsOnce(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			in := newInstance(t)
-			in.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
-				return func(msg *message.Message) ([]*message.Message, error) {
-					if outputs, err := next(msg); err == nil {
-						return outputs, nil
-					}
-					return next(msg)
-				}
-			})
+			in.AddMiddleware(tryTwice)
 			in.AddPlugin(redisstore.Deduplicate(connect(t), eventID, redisstore.Service(watermill.NewUUID()), redisstore.Lease(time.Hour)))
 			var runs atomic.Int32
 			in.AddConsumerHandler("index", "events", in.GoChannel, func(msg *message.Message) error {
@@ -206,6 +209,61 @@ func TestNackedMessageIsHandledAgainUntilItSucceedsOnce(t *testing.T) {
 			in.publish(t, "a")
 			if n := int(runs.Load()); n != len(results)+1 {
 				t.Errorf("the handler ran %d times, want %d nacks and a success", n, len(results))
+			}
+		})
+	}
+}
+
+// deliverOnce is a subscriber that never delivers a nacked message again, like watermill-amqp with NoRequeueOnNack.
+type deliverOnce chan *message.Message
+
+func (d deliverOnce) Subscribe(ctx context.Context, _ string) (<-chan *message.Message, error) {
+	context.AfterFunc(ctx, func() { close(d) })
+	return d, nil
+}
+
+func (deliverOnce) Close() error { return nil }
+
+func TestRetryAfterANackRunsAlthoughTheBrokerDropsNackedMessages(t *testing.T) {
+	t.Parallel()
+	errBusy := errors.New("the search index is busy")
+	for name, test := range map[string]struct {
+		failures int
+		want     error // reaches the outer middlewares, such as PoisonQueue
+	}{"retry succeeds": {1, nil}, "retry fails": {2, errBusy}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			router, broker, results := message.NewDefaultRouter(nil), make(deliverOnce), make(chan error)
+			router.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
+				return func(msg *message.Message) ([]*message.Message, error) {
+					outputs, err := next(msg)
+					results <- err
+					return outputs, err
+				}
+			}, tryTwice)
+			router.AddPlugin(redisstore.Deduplicate(connect(t), deduplicator.FromUUID(), redisstore.Service(watermill.NewUUID())))
+			ctx, endContext := context.WithCancel(t.Context())
+			defer endContext()
+			calls := 0
+			router.AddConsumerHandler("index", "events", broker, func(msg *message.Message) error {
+				if calls++; calls > test.failures {
+					return nil
+				}
+				msg.Nack()
+				endContext() // as the subscriber does after a nack
+				return errBusy
+			})
+			routers.Run(t, router)
+
+			msg := message.NewMessage("a", nil)
+			msg.SetContext(ctx)
+			broker <- msg
+			if err := <-results; !errors.Is(err, test.want) || calls != 2 {
+				t.Fatalf("%d calls have returned %v, want 2 and %v", calls, err, test.want)
+			}
+			broker <- message.NewMessage("a", nil) // The producer resends the event, or an operator requeues it.
+			if err := <-results; err != nil || calls != test.failures+1 {
+				t.Errorf("%d calls have returned %v, want %d nacks and one success", calls, err, test.failures)
 			}
 		})
 	}
