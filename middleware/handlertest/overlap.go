@@ -20,8 +20,11 @@ import (
 
 // TestOverlap finds a handler that loses updates of a row that entities share, because it reads the row without a lock,
 // or under a mutex. It keeps one message's transaction open after the handler has returned, until a second message
-// waits for that transaction or fails. It also starts a second message before each statement of the first, until one has
-// to wait. Both messages must take effect each time, so allow for two events per statement.
+// waits for that transaction or fails. It then pauses a message before each of its later statements in turn, and runs a
+// second message meanwhile, until one has to wait. Both messages must take effect each time.
+//
+// The test therefore needs up to six events, and two more for each statement of the handler. Give the row enough stock
+// or balance for them.
 //
 // Its arguments, isolation level and tables are as in [Test]. Each event must have a new entity, and all must change the
 // same row, such as one product's stock. Effect must read that row: a count of other rows misses every lost update. Let
@@ -54,102 +57,123 @@ func TestOverlap(t testing.TB, db *sql.DB, handler message.NoPublishHandlerFunc,
 // secondPrefix begins the deduplication key of the message that runs while another one's transaction is open.
 const secondPrefix = "second-"
 
-// overlap runs two messages so that the second meets the uncommitted writes of the first.
+// overlap runs a second message while the transaction of a first one is open.
 type overlap struct {
 	*rig
-	pending  chan *message.Message // the second message, until the first one's handler has succeeded
-	extra    chan *message.Message // another event for the first message's transaction
-	session  atomic.Int64          // the database's id of the second message's connection
-	returned chan error            // the result of the second message's first attempt
-	met      chan error            // the result of awaitConflict
-
-	pause atomic.Pointer[func()] // for the statements of the next attempt
+	pause    atomic.Pointer[func()] // runs before each statement of the next attempt
+	pending  chan *message.Message  // the second message, until the first one's handler has succeeded
+	extra    chan *message.Message  // another event for the first message's transaction
+	session  atomic.Int64           // the database's id of the second message's connection
+	returned chan error             // the result of the second message's first attempt
+	met      chan error             // the result of awaitConflict
 }
 
 func (o *overlap) run(ctx context.Context) error {
 	var statements atomic.Int64 // They are counted once, because a handler's number may grow with each event.
 	o.pause.Store(new(func() { statements.Add(1) }))
+	began := time.Now()
 	once, err := o.deliver(ctx, 1)
 	if err != nil || once == 0 {
 		return cmp.Or(err, fmt.Errorf("cannot judge, because a message has not changed %q", o.query))
 	}
+	handlerTime := time.Since(began)
 	err = o.round(ctx, 2*once)
 	failedAfterWaiting := len(o.returned) > 0 && <-o.returned != nil
-	for statement, hasPassed := int64(2), true; err == nil && hasPassed && statement <= statements.Load(); statement++ {
-		hasPassed, err = o.interleave(ctx, statement, 2*once)
+	if err == nil && failedAfterWaiting && o.store.Database().Dialect == sqldb.MySQL {
+		// Without a lock both messages write the same value, for which MySQL reports no affected row. A handler that fails
+		// on that looks like an optimistic lock. With two events in the first transaction, the values differ.
+		o.extra <- o.newMessage().Copy()
+		err = o.round(ctx, 3*once)
 	}
-	if err != nil || !failedAfterWaiting || o.store.Database().Dialect != sqldb.MySQL {
-		return err
+	// A second message that has to wait at one statement would wait at each later one too.
+	for statement, hasOvertaken := int64(2), true; err == nil && hasOvertaken && statement <= statements.Load(); statement++ {
+		hasOvertaken, err = o.interleave(ctx, statement, 2*once, handlerTime)
 	}
-	// Without a lock both messages write the same value, for which MySQL reports no affected row. A handler that fails
-	// on that looks like an optimistic lock. With two events in the first transaction, the values differ.
-	o.extra <- o.newMessage().Copy()
-	return o.round(ctx, 3*once)
+	return err
 }
 
-// round overlaps two transactions, which together must change the effect by want.
+// newSecond returns a new second message, and forgets the previous one.
+func (o *overlap) newSecond() *message.Message {
+	second := o.newMessage().Copy()
+	second.Metadata.Set(keyField, secondPrefix+rand.Text())
+	o.session.Store(0)
+	if len(o.returned) > 0 {
+		<-o.returned
+	}
+	return second
+}
+
+// round lets a second message meet the uncommitted writes of the first. Together they must change the effect by want.
 func (o *overlap) round(ctx context.Context, want int64) error {
 	before, err := o.effect(ctx)
 	if err != nil {
 		return err
 	}
-	second := o.newMessage().Copy()
-	second.Metadata.Set(keyField, secondPrefix+rand.Text())
-	o.session.Store(0)
+	second := o.newSecond()
 	o.pending <- second
 	if _, err := o.deliver(ctx, 1); err != nil || len(o.met) == 0 {
 		return cmp.Or(err, errors.New("cannot judge, because the handler has dropped a message: is each one a new event?"))
 	}
-	failure := cmp.Or(o.done(second), o.held(ctx))
-	after, err := o.effect(ctx)
-	if failure != nil || err != nil || after-before == want {
-		return cmp.Or(failure, err, <-o.met)
-	}
-	return o.lostUpdate(after-before, want)
+	return cmp.Or(o.checkEffect(ctx, second, before, want), <-o.met)
 }
 
-func (o *overlap) lostUpdate(got, want int64) error {
-	return fmt.Errorf("overlapping messages have changed %q by %d instead of %d, so an update is lost. Read the row "+
-		"with FOR UPDATE, or change it in one statement. A mutex is released before the commit", o.query, got, want)
-}
-
-// interleave starts a second message before a statement of the first, if that has so many. A round is not enough: an
-// INSERT with ON CONFLICT DO NOTHING waits for an uncommitted write, but takes no lock. The pause can only miss a fault.
-// It reports whether the second message has passed the first. If it had to wait, so it would at each later statement.
-func (o *overlap) interleave(ctx context.Context, statement, want int64) (bool, error) {
+// interleave pauses a first message before one of its statements, and reports whether a second message has overtaken it
+// meanwhile. Together they must change the effect by want.
+//
+// A round alone misses a handler that begins with INSERT … ON CONFLICT DO NOTHING. That statement takes no lock, but
+// waits for the first message's uncommitted write, so that the second message reads after the commit.
+func (o *overlap) interleave(ctx context.Context, statement, want int64, handlerTime time.Duration) (bool, error) {
 	before, err := o.effect(ctx)
 	if err != nil {
 		return false, err
 	}
-	second := o.newMessage().Copy()
-	second.Metadata.Set(keyField, rand.Text())
+	second := o.newSecond()
 	var seen atomic.Int64
-	var hasPassed atomic.Bool
+	var hasOvertaken atomic.Bool
 	o.pause.Store(new(func() {
 		if seen.Add(1) == statement {
 			o.broker <- second
-			select {
-			case <-second.Acked():
-				hasPassed.Store(true)
-			case <-time.After(time.Second):
-			}
+			hasOvertaken.Store(o.overtakes(ctx, second, handlerTime))
 		}
 	}))
 	if _, err := o.deliver(ctx, 1); err != nil || seen.Load() < statement {
 		return false, err
 	}
+	return hasOvertaken.Load(), o.checkEffect(ctx, second, before, want)
+}
+
+// overtakes reports whether the second message commits while the first one is paused. It gives up after a while, because
+// a correct handler may hold a mutex as well as a lock.
+func (o *overlap) overtakes(ctx context.Context, second *message.Message, handlerTime time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, patience/4+handlerTime)
+	defer cancel()
+	// The paused statement occupies the first message's connection, so the question needs another.
+	if err := o.awaitConflict(ctx, o.store.Database().DB, handlerTime); !errors.Is(err, errNoConflict) {
+		return false
+	}
+	select {
+	case <-second.Acked():
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// checkEffect waits for the second message, and checks that the effect has grown by want.
+func (o *overlap) checkEffect(ctx context.Context, second *message.Message, before, want int64) error {
 	failure := cmp.Or(o.done(second), o.held(ctx))
 	after, err := o.effect(ctx)
 	if failure != nil || err != nil || after-before == want {
-		return hasPassed.Load(), cmp.Or(failure, err)
+		return cmp.Or(failure, err)
 	}
-	return false, o.lostUpdate(after-before, want)
+	return fmt.Errorf("overlapping messages have changed %q by %d instead of %d, so an update is lost. Read the row "+
+		"with FOR UPDATE, or change it in one statement. A mutex is released before the commit", o.query, after-before, want)
 }
 
 func (o *overlap) handle(msg *message.Message) error {
 	ctx, began := msg.Context(), time.Now()
 	if strings.HasPrefix(msg.Metadata.Get(keyField), secondPrefix) && o.session.Load() == 0 {
-		session, err := o.ask(ctx, "SELECT pg_backend_pid()", "SELECT CONNECTION_ID()")
+		session, err := o.ask(ctx, middleware.Tx(ctx), "SELECT pg_backend_pid()", "SELECT CONNECTION_ID()")
 		if err == nil {
 			o.session.Store(session)
 			err = o.handler(msg)
@@ -169,23 +193,25 @@ func (o *overlap) handle(msg *message.Message) error {
 	}
 	if err == nil && len(o.pending) > 0 {
 		o.broker <- <-o.pending
-		o.met <- o.awaitConflict(ctx, time.Since(began))
+		o.met <- o.awaitConflict(ctx, middleware.Tx(ctx), time.Since(began))
 	}
 	return err
 }
 
-// awaitConflict returns nil once the second message has failed, or waits for the transaction of ctx. A fixed pause
-// would not do: a slow second message could read after the commit, and so pass without a lock.
-func (o *overlap) awaitConflict(ctx context.Context, handlerTime time.Duration) error {
+var errNoConflict = errors.New("cannot judge, because two messages have not waited for each other: let all change the same row")
+
+// awaitConflict returns nil once the second message has failed or waits for a lock, and errNoConflict if its handler
+// succeeds. A fixed pause would not do: a slow second message could read after the commit, and so pass without a lock.
+func (o *overlap) awaitConflict(ctx context.Context, db rowReader, handlerTime time.Duration) error {
 	for deadline := time.Now().Add(patience / 2); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
 		if len(o.returned) > 0 {
 			if <-o.returned != nil {
 				return nil
 			}
-			return errors.New("cannot judge, because two messages have not waited for each other: let all change the same row")
+			return errNoConflict
 		}
-		waiting, err := o.ask(ctx,
-			fmt.Sprintf("SELECT COUNT(*) WHERE pg_backend_pid() = ANY(pg_blocking_pids(%d))", o.session.Load()),
+		waiting, err := o.ask(ctx, db,
+			fmt.Sprintf("SELECT cardinality(pg_blocking_pids(%d))", o.session.Load()),
 			fmt.Sprintf("SELECT COUNT(*) FROM information_schema.processlist WHERE id = %d AND info IS NOT NULL AND time >= %.0f",
 				o.session.Load(), 2+handlerTime.Seconds()))
 		if err != nil || waiting > 0 {
@@ -196,12 +222,17 @@ func (o *overlap) awaitConflict(ctx context.Context, handlerTime time.Duration) 
 		"Does it wait for a lock in memory? That would not stop other instances", patience/2)
 }
 
-// ask runs the query of the store's dialect in the transaction of ctx.
-func (o *overlap) ask(ctx context.Context, onPostgreSQL, onMySQL string) (n int64, err error) {
+// rowReader is a pool or a transaction.
+type rowReader interface {
+	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+}
+
+// ask runs the query of the store's dialect.
+func (o *overlap) ask(ctx context.Context, db rowReader, onPostgreSQL, onMySQL string) (n int64, err error) {
 	query := onMySQL
 	if o.store.Database().Dialect == sqldb.PostgreSQL {
 		query = onPostgreSQL
 	}
-	err = middleware.Tx(ctx).QueryRowContext(ctx, query).Scan(&n)
+	err = db.QueryRowContext(ctx, query).Scan(&n)
 	return n, err
 }

@@ -46,6 +46,15 @@ func readAndWrite(lock string) increment {
 
 var withoutLock = readAndWrite("")
 
+// optimistic fails if the counter has changed since it was read.
+func optimistic(ctx context.Context, c *counter) error {
+	var n int
+	if err := c.db.QueryRowContext(ctx, "SELECT n FROM counter").Scan(&n); err != nil {
+		return err
+	}
+	return c.exec(ctx, fmt.Sprintf("UPDATE counter SET n = %d WHERE n = %d", n+1, n))
+}
+
 // exec fails unless the statement changes a row.
 func (c *counter) exec(ctx context.Context, statement string) error {
 	err := ordering.RequireApplied(c.db.ExecContext(ctx, statement))
@@ -112,13 +121,7 @@ func TestOverlapPassesCorrectLocks(t *testing.T) {
 		"one statement": func(ctx context.Context, c *counter) error {
 			return c.exec(ctx, "UPDATE counter SET n = n + 1")
 		},
-		"optimistic": func(ctx context.Context, c *counter) error {
-			var n int
-			if err := c.db.QueryRowContext(ctx, "SELECT n FROM counter").Scan(&n); err != nil {
-				return err
-			}
-			return c.exec(ctx, fmt.Sprintf("UPDATE counter SET n = %d WHERE n = %d", n+1, n))
-		},
+		"optimistic": optimistic,
 		"serializable": func(ctx context.Context, c *counter) error {
 			if _, err := middleware.JoinTx(ctx, sql.LevelSerializable); err != nil {
 				return err
@@ -126,6 +129,58 @@ func TestOverlapPassesCorrectLocks(t *testing.T) {
 			return withoutLock(ctx, c)
 		},
 	}, func(t *testing.T, report string) { require.Empty(t, report) })
+}
+
+// afterCreating first creates the counter if it is missing, which on PostgreSQL takes no lock.
+func afterCreating(handle increment) increment {
+	return func(ctx context.Context, c *counter) error {
+		if _, err := c.db.ExecContext(ctx, "INSERT INTO counter VALUES (0, 0) ON CONFLICT DO NOTHING"); err != nil {
+			return err
+		}
+		return handle(ctx, c)
+	}
+}
+
+func TestOverlapJudgesHandlersThatCreateTheRowIfItIsMissing(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		handle    increment
+		isCorrect bool
+	}{
+		"no lock": {handle: withoutLock},
+		"no lock in a slow handler": {handle: func(ctx context.Context, c *counter) error {
+			if c.calls.Add(1) > overlappingCall {
+				time.Sleep(1200 * time.Millisecond)
+			}
+			return withoutLock(ctx, c)
+		}},
+		"FOR UPDATE": {readAndWrite("FOR UPDATE"), true},
+		"NOWAIT":     {readAndWrite("FOR UPDATE NOWAIT"), true},
+		"optimistic": {optimistic, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			pool := testdb.Open(t, testdb.PGX)
+			pool.SetMaxOpenConns(3)
+			if report := overlapReport(t, pool, afterCreating(test.handle)); test.isCorrect {
+				require.Empty(t, report)
+			} else {
+				require.Contains(t, report, "an update is lost")
+			}
+		})
+	}
+}
+
+// Each further try would cost two events from a stock that may be small.
+func TestOverlapStopsPausingOnceTheSecondMessageWaits(t *testing.T) {
+	t.Parallel()
+	pool := testdb.Open(t, testdb.PGX)
+	require.Empty(t, overlapReport(t, pool, func(ctx context.Context, c *counter) error {
+		return errors.Join(readAndWrite("FOR UPDATE")(ctx, c), c.exec(ctx, "SELECT 1"), c.exec(ctx, "SELECT 2"))
+	}))
+	var events int
+	require.NoError(t, pool.QueryRow("SELECT n FROM counter").Scan(&events))
+	require.Equal(t, 5, events)
 }
 
 func TestOverlapPassesAnAdvisoryLockOnTheSmallestPool(t *testing.T) {

@@ -48,7 +48,7 @@ type rig struct {
 	end        func()
 	isTooWeak  atomic.Bool // The handler has refused the store's isolation level.
 
-	beforeStatement atomic.Pointer[func()] // see overlap.interleave
+	beforeStatement atomic.Pointer[func()] // runs before each statement of a transaction, and may pause it
 
 	mu         sync.Mutex // guards what follows
 	inside     bool       // the handler is running
