@@ -359,6 +359,18 @@ func (r *failureRig) swallowed() (entities []string) {
 	return entities
 }
 
+// The library cannot see that a middleware has moved the message, so its advice must be right in both cases.
+func TestLogDoesNotAskToResendAMessageThatWentToARetryTopic(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "retry topic", func(r *failureRig) {
+		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.handling(), swallowErrors, r.deduplication()})
+		r.sendAll("a", 1)
+		r.shard.Wait()
+		entries := r.log.Errors()
+		assert.Contains(r, entries[len(entries)-1].Msg, "in a retry topic, nothing is lost. Otherwise")
+	})
+}
+
 func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
 	t.Parallel()
 	for name, cause := range map[string]error{

@@ -170,8 +170,9 @@ func (t *try) logIfSwallowed(msg *message.Message) {
 		return
 	}
 	if isPoisoned := msg.Metadata[envelope.PoisonedReason] != t.arrived.Metadata[envelope.PoisonedReason]; !isPoisoned {
-		t.Logger.Error("Message is acked without its effect, because a middleware has swallowed this error; "+
-			"unless it has kept the message, return errors to NewFailureHandling, and publish the message again",
+		t.Logger.Error("Message is acked without its effect, because a middleware has swallowed this error. "+
+			"If that middleware has kept the message, for example in a retry topic, nothing is lost. "+
+			"Otherwise let it return errors to NewFailureHandling, and publish the message again",
 			text.Loggable(*err), t.fields())
 	}
 }
