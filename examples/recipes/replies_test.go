@@ -1,6 +1,9 @@
 package recipes
 
 import (
+	"errors"
+	"fmt"
+	"sync"
 	"testing"
 	"time"
 
@@ -48,6 +51,27 @@ func TestReplyMatchesWhatWasCommitted(t *testing.T) {
 		s.awaitReceived("replies", 5)
 		testdb.Want(s, s.db, 5, "SELECT COUNT(*) FROM reservations") // No failed attempt or duplicate has replied.
 	})
+}
+
+// Withdrawals of different orders run at the same time, so only the row's lock protects the balance.
+func TestOverlappingWithdrawalsCannotOverdrawAnAccount(t *testing.T) {
+	t.Parallel()
+	db := newSQLService(t, "CREATE TABLE accounts AS SELECT 'ann' AS id, 100 AS balance").db
+	first, second := testdb.Must(db.BeginTx(t.Context(), nil))(t), testdb.Must(db.BeginTx(t.Context(), nil))(t)
+	var session int
+	testdb.NoError(t, second.QueryRow("SELECT pg_backend_pid()").Scan(&session))
+	assert.Empty(t, testdb.Must(withdraw(middleware.WithTx(t.Context(), first), &withdrawal{"7", "ann", 70}))(t).Refusal)
+
+	var overlapping sync.WaitGroup
+	overlapping.Go(func() {
+		reply, err := withdraw(middleware.WithTx(t.Context(), second), &withdrawal{"8", "ann", 70})
+		assert.NoError(t, errors.Join(err, second.Commit()))
+		assert.Equal(t, "the balance is too low", reply.Refusal)
+	})
+	testdb.Await(t, db, 1, fmt.Sprintf("SELECT cardinality(pg_blocking_pids(%d))", session))
+	assert.NoError(t, first.Commit())
+	overlapping.Wait()
+	testdb.Want(t, db, 30, "SELECT balance FROM accounts")
 }
 
 func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) {
