@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a command with the newest release of each client that the library requires, which is what a service gets from
-# go get -u. It prints the versions, and changes no file of the checkout.
+# Runs a command with the newest release of each client and database driver that the library requires, which is what
+# a service gets from go get -u. It prints the versions, and changes no file of the checkout.
 #
 #   tests/newest.sh go test ./ordering/kafkashard
 set -euo pipefail
@@ -9,7 +9,7 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 
-clients='ThreeDotsLabs|IBM/sarama|franz-go|amqp091|pgx|mysql|go-redis'
+clients='ThreeDotsLabs|IBM/sarama|franz-go|amqp091|pgx|mysql|go-redis|modernc.org/sqlite'
 mapfile -t modules < <(cd "$root" && go list -m -f '{{.Dir}}')
 mapfile -t queries < <(awk -v clients="$clients" '$1 ~ clients && $2 ~ /^v[0-9]/ { print $1 "@latest" }' "$root/go.mod")
 

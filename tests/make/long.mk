@@ -74,10 +74,11 @@ test-oldest:
 test-oldest-publishers:
 	$(SERVICES) run kafka -- tests/oldest.sh $(GOTEST) ./tests/publishers
 
-## test-newest: the suites of the broker clients, on the newest versions of the libraries that they use; needs the network
+## test-newest: the store, the middlewares and the broker clients, on the newest drivers and clients; needs the network
 .PHONY: test-newest
 test-newest:
-	$(SERVICES) run postgres $(MYSQL) amqp amqp4 kafka -- tests/newest.sh $(GOTEST) -p $(JOBS) ./ordering/... \
+	$(SERVICES) run postgres $(MYSQL) amqp amqp4 kafka redis -- tests/newest.sh $(GOTEST) -p $(JOBS) \
+		./middleware ./deduplicator/... ./ordering/... ./tests/drivers \
 		./tests/amqp ./tests/kafka ./tests/broker ./tests/publishers ./tests/requeue ./tests/poisoned ./tests/sqlshard
 
 ## test-install: the README's commands add the library to a service with older clients, from git and from a module zip
