@@ -121,6 +121,43 @@ func ExampleOutbox() {
 	// <nil>
 }
 
+// Message handlers and HTTP requests publish through the same publisher. A handler's message commits with the handler's
+// writes. A request needs no transaction, but can put one in the context.
+func ExampleOutbox_SharedPublisher() {
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	db, remove := noOrders() // *sql.DB
+	defer remove()
+	broker := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
+	outbox := deduplicator.NewOutbox(must(deduplicator.Open(ctx, db)), broker)
+
+	publisher := outbox.SharedPublisher() // Give it to your cqrs bus, which passes the context on.
+	announce := func(ctx context.Context, order string) error {
+		event := newEvent(watermill.NewUUID(), order)
+		event.SetContext(ctx)
+		return publisher.Publish("orders", event)
+	}
+
+	// In a transaction, as in a handler, a rollback discards the message.
+	fmt.Println(middleware.RunInTx(ctx, db, sql.LevelDefault, func(ctx context.Context, _ *sql.Tx) error {
+		return errors.Join(announce(ctx, "7"), errors.New("out of stock"))
+	}))
+	// Without one, the message is stored at once.
+	fmt.Println(announce(ctx, "8"))
+
+	ended := make(chan error)
+	go func() { ended <- outbox.Run(ctx) }() // in each instance; or router.AddPlugin(outbox.Plugin)
+	event := <-must(broker.Subscribe(ctx, "orders"))
+	event.Ack()
+	fmt.Println(string(event.Payload))
+	stop()
+	<-ended
+	// Output:
+	// out of stock
+	// <nil>
+	// {"ID":"8"}
+}
+
 func noOrders() (db *sql.DB, remove func()) {
 	folder, err := os.MkdirTemp("", "")
 	if err == nil {

@@ -1,0 +1,57 @@
+package outbox
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// ownTxTimeout also ends the deadlock of callers whose open transactions have taken every connection of the pool.
+const ownTxTimeout = 10 * time.Second
+
+const warnStrayPublish = "the handler publishes through Outbox.SharedPublisher without its message's context, so every " +
+	"attempt sends the message: pass that context. It is at "
+
+// SharedPublisher is [Outbox.Publisher], but gives messages without a transaction one of their own. See
+// deduplicator.Outbox.SharedPublisher.
+func (o *Outbox) SharedPublisher() message.Publisher {
+	joindb.WatchHandlers()
+	return txPublisher{outbox: o, isShared: true}
+}
+
+// Both are false for a nil message, which [Outbox.Publish] reports.
+func hasTx(msg *message.Message) bool   { return msg != nil && msg.Context().Value(sqldb.TxKey{}) != nil }
+func lacksTx(msg *message.Message) bool { return msg != nil && !hasTx(msg) }
+
+// publishInOwnTx stores all messages or none.
+//
+// Its context does not derive from a message's. The caller may have committed its writes, so a client that hangs up must
+// not drop the messages. And Publish applies the values of its context, such as a delay, to every message.
+func (o *Outbox) publishInOwnTx(topic string, messages []*message.Message) error {
+	if o.table == nil {
+		return errNilStore
+	}
+	if slices.ContainsFunc(messages, hasTx) {
+		return fmt.Errorf("%w: outbox %q: message %d for topic %q has no transaction in its context, but others of the call "+
+			"have one: give all of them the same context", errs.ErrInvalidOption, o.name, slices.IndexFunc(messages, lacksTx)+1, topic)
+	}
+	joindb.WarnOfStray(warnStrayPublish)
+	ctx, cancel := context.WithTimeout(context.Background(), ownTxTimeout)
+	defer cancel()
+	// The pool itself serves it, so that a request does not wait for a turn behind the store's own statements.
+	err := sqldb.InTx(ctx, o.table.db.DB, nil, func(tx *sql.Tx) error { return o.Publish(ctx, tx, topic, messages...) })
+	if err != nil && ctx.Err() != nil {
+		return fmt.Errorf("outbox %q: the messages for topic %q have not committed within %v; unless the database is down, "+
+			"check whether callers publish while they have a transaction open, and put that in the context with "+
+			"middleware.WithTx or pgxstore.WithTx: %w", o.name, topic, ownTxTimeout, err)
+	}
+	return err
+}
