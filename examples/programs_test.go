@@ -27,7 +27,7 @@ const patience = time.Minute
 
 func TestDeduplicate(t *testing.T) {
 	t.Parallel()
-	p := start(t, "pgx")
+	p := start(t, "internal/released/pgx")
 	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
 	p.sellUnknownProduct(pub)
 	p.sellTwice(pub, "sales")

@@ -1,51 +1,90 @@
-// Pgx runs on the plugin, and takes sold products from stock with pgx alone: a pgxpool, and code as sqlc generates it for
-// pgx/v5. Its store and its handler work unchanged with the plain middlewares.
+// Pgx is a shop on a pgxpool and sqlc, with the README's middlewares. Its HTTP requests and its message handler share the
+// queries, a transaction helper and a bus.
 //
-// A sale's payload is its product, which is the entity here. If your sales belong to orders, name the order in the
-// payload too, as examples/service does.
+// BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a database with the tables of schema.sql.
 //
-//	CREATE TABLE stock (product text PRIMARY KEY, quantity int);
-//	INSERT INTO stock VALUES ('apple', 10);
+//	curl -X POST 'localhost:8080/orders/7?product=apple'
+//	curl localhost:8080/orders/7
+//
+// After a change to queries.sql, run "sqlc generate" in this folder.
 package main
 
 import (
 	"context"
 	"errors"
+	"flag"
 	"log"
+	"net/http"
 	"os"
 
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/examples/pgx/sqlc"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+)
+
+var (
+	address = flag.String("address", "127.0.0.1:8080", "where to serve HTTP")
+
+	orderID = deduplicator.FromJSON("OrderID")
+	eventID = deduplicator.FromJSON("EventID")
 )
 
 func main() {
+	flag.Parse()
 	ctx, logger := context.Background(), watermill.NewSlogLogger(nil)
-	config := must(pgxpool.ParseConfig(os.Getenv("POSTGRES_DSN")))
-	config.MaxConns = 20 // The default is the number of CPUs, or 4 if that is more.
-	pool := must(pgxpool.NewWithConfig(ctx, config))
-	sub := must(amqp.NewSubscriber(amqp.NewDurableQueueConfig(os.Getenv("AMQP_URL")), logger))
-	router := message.NewDefaultRouter(logger)
-	store := must(pgxstore.Open(ctx, pool)) // instead of deduplicator.Open
-	router.AddPlugin(plugin.SignalsHandler, middleware.Deduplicate(store, deduplicator.FromMetadata("event_id")))
 
-	queries := New(joiningPool{pool}) // instead of New(pool)
-	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
-		rows, err := queries.TakeStock(msg.Context(), string(msg.Payload))
-		if err == nil && rows == 0 {
-			return middleware.Permanent(errors.New("no such product"))
-		}
-		return err
-	})
-	if err := router.Run(ctx); err != nil {
+	config := must(pgxpool.ParseConfig(os.Getenv("POSTGRES_DSN")))
+	config.MaxConns = 20 // or pool_max_conns=20 in the DSN
+	pool := must(pgxpool.NewWithConfig(ctx, config))
+	defer pool.Close()
+
+	store := must(pgxstore.Open(ctx, pool))
+	db := pgxstore.JoinPool(pool)
+	queries := sqlc.New(db) // instead of sqlc.New(pool)
+
+	publisher, subscriber, err := broker.Open(os.Getenv("BROKER_URL"), broker.Config{
+		Group:  "stock",
+		Key:    orderID,
+		Topics: map[string][]string{"OrderPlaced": {"stock"}, "OrderDecided": {"mail"}, "OrderViewed": {"analytics"}},
+	}, logger)
+	if err != nil {
 		log.Fatal(err)
 	}
+	router := message.NewDefaultRouter(logger)
+	router.AddPlugin(plugin.SignalsHandler)
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
+		must(middleware.NewDeduplication(store, eventID)),
+	)
+
+	outbox := deduplicator.NewOutbox(store, publisher)
+	router.AddPlugin(outbox.Plugin)
+	bus := must(cqrs.NewEventBusWithConfig(outbox.SharedPublisher(), busConfig)) // instead of the broker's publisher
+
+	s := shop{db: db, queries: queries, bus: bus}
+	router.AddConsumerHandler("stock-reservations", "OrderPlaced", subscriber, s.reserve)
+	http.HandleFunc("POST /orders/{id}", s.placeOrder)
+	http.HandleFunc("GET /orders/{id}", s.viewOrder)
+	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
+
+	if err := errors.Join(router.Run(ctx), publisher.Close()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+// busConfig gives each type of event a topic of its name.
+var busConfig = cqrs.EventBusConfig{
+	Marshaler:            cqrs.JSONMarshaler{GenerateName: cqrs.StructName},
+	GeneratePublishTopic: func(p cqrs.GenerateEventPublishTopicParams) (string, error) { return p.EventName, nil },
 }
 
 func must[T any](value T, err error) T {

@@ -17,38 +17,42 @@ import (
 
 func TestRecipesOnJoinDBGetNoWarning(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	s.protect()
-	bus := s.newSharedBus()
-	s.handle("stock", newHandler(s.db))
-	s.handle("imports", func(msg *message.Message) error {
-		request := make(chan error)
-		go func() { request <- bus.Publish(t.Context(), placed("request")) }()
-		return errors.Join(<-request, bus.Publish(msg.Context(), placed("import")))
-	})
-	s.run()
+	withEachSharedPublisher(t, func(t *testing.T, shared sharing) {
+		s := newService(t, createReservations)
+		s.protect()
+		bus := s.newSharedBus(shared)
+		s.handle("stock", newHandler(s.db))
+		s.handle("imports", func(msg *message.Message) error {
+			request := make(chan error)
+			go func() { request <- bus.Publish(t.Context(), placed("request")) }()
+			return errors.Join(<-request, bus.Publish(msg.Context(), placed("import")))
+		})
+		s.run()
 
-	s.deliver("stock", event("1", `{"OrderID": "stock"}`))
-	s.deliver("imports", event("1", ""))
-	s.await("import request request stock", selectPlacedOrders) // A request ran beside each attempt.
+		s.deliver("stock", event("1", `{"OrderID": "stock"}`))
+		s.deliver("imports", event("1", ""))
+		s.await("import request request stock", selectPlacedOrders) // A request ran beside each attempt.
+	})
 }
 
 func TestSharedBusReportsAHandlerThatPublishesWithoutItsContext(t *testing.T) {
 	t.Parallel()
-	s := newService(t, createReservations)
-	s.protect()
-	bus := s.newSharedBus()
-	_, _, line, _ := runtime.Caller(0)
-	forgetful := func(*message.Message) error { return bus.Publish(context.Background(), placed("7")) }
-	s.handle("imports", forgetful)
-	s.run()
+	withEachSharedPublisher(t, func(t *testing.T, shared sharing) {
+		s := newService(t, createReservations)
+		s.protect()
+		bus := s.newSharedBus(shared)
+		_, _, line, _ := runtime.Caller(0)
+		forgetful := func(*message.Message) error { return bus.Publish(context.Background(), placed("7")) }
+		s.handle("imports", forgetful)
+		s.run()
 
-	s.deliver("imports", event("1", ""))
-	s.await("7 7", selectPlacedOrders) // Each attempt has published it.
-	place := fmt.Sprint("warnings_test.go:", line+1)
-	s.awaitWarning("the handler has not used its transaction")
-	s.awaitWarning(place)
-	require.Len(t, s.log.linesWith(place), 1)
+		s.deliver("imports", event("1", ""))
+		s.await("7 7", selectPlacedOrders) // Each attempt has published it.
+		place := fmt.Sprint("warnings_test.go:", line+1)
+		s.awaitWarning("the handler has not used its transaction")
+		s.awaitWarning(place)
+		require.Len(t, s.log.linesWith(place), 1)
+	})
 }
 
 func TestRigNoticesTheDeadLetterAndTheWarningOfAFaultyRecipe(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -59,7 +60,8 @@ func TestJoiningPoolWritesOncePerMessageAndAlsoOutsideHandlers(t *testing.T) {
 
 			broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 			router, calls := message.NewDefaultRouter(watermill.NopLogger{}), 0
-			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID()))(t))
+			log := logs.NewRecorder()
+			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.Logger(log)))(t))
 			router.AddConsumerHandler("stock", "sales", broker, func(msg *message.Message) error {
 				assert.NoError(t, write(msg.Context(), joiningPool{pool}))
 				if calls++; calls == 1 {
@@ -73,6 +75,9 @@ func TestJoiningPoolWritesOncePerMessageAndAlsoOutsideHandlers(t *testing.T) {
 				require.NoError(t, broker.Publish("sales", message.NewMessage("1", nil)))
 			}
 			require.Equal(t, 2, calls)
+			for _, entry := range log.Errors() {
+				require.NotEqual(t, "Check the set-up", entry.Msg, entry.Err)
+			}
 			testdb.Want(t, observer, 9, "SELECT SUM(quantity) FROM stock")
 
 			require.NoError(t, write(t.Context(), joiningPool{pool}))
