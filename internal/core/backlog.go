@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
@@ -78,6 +79,9 @@ func (s *Store) countBacklogs(ctx context.Context, handlers []string) ([]Backlog
 	})
 	return all, err
 }
+
+// Observers is a set in which package telemetry notes its observers of the store, so that they can find each other.
+func (s Engine) Observers() *sync.Map { return &s.observers }
 
 // maxBacklogAge is how long the count of a large backlog is reused at most.
 const maxBacklogAge = 2 * time.Minute

@@ -10,5 +10,5 @@ import (
 
 // NewObserver returns the observer of a new [Report] option.
 func NewObserver(store *deduplicator.Store, meters metric.MeterProvider, tracers trace.TracerProvider) (middleware.Observer, error) {
-	return newObserver(store, new(tableReaders), meters, tracers)
+	return newObserver(store, new(optionState), meters, tracers)
 }

@@ -3,7 +3,6 @@ package telemetry
 import (
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"go.opentelemetry.io/otel"
@@ -28,16 +27,13 @@ var (
 	}
 )
 
-// tableReaders chooses, among the observers of one option, the one that reads each store's tables. If all did, slow
-// queries could cost each of them the readTimeout, and the whole scrape would time out.
-type tableReaders struct {
-	byStore     sync.Map
-	subscribers sync.Map // The keys are the *prefetch.Subscriptions that any of the observers knows.
-}
-
-// claim reports whether o is its store's reader, which the first to ask becomes.
-func (r *tableReaders) claim(o *observer) bool {
-	reader, _ := r.byStore.LoadOrStore(o.store, o)
+// readsTables chooses, among the observers of one option, the one that reads each store's tables: the first to ask. If all
+// did, slow queries could cost each of them the readTimeout, and the whole scrape would time out.
+func (o *observer) readsTables() bool {
+	if o.onlyFailures.Load() || o.onlyTables && o.isCovered() {
+		return false
+	}
+	reader, _ := o.shared.tableReaders.LoadOrStore(o.store, o)
 	return reader == o
 }
 
@@ -54,7 +50,9 @@ type observables struct {
 
 // create creates the instruments. What is counted in the process is noted by the observer's
 // methods; what is in the tables is read when somebody collects.
-func (o *observer) create(meter metric.Meter) error {
+func (o *observer) create(meters metric.MeterProvider) error {
+	meter := meters.Meter(scope, metric.WithSchemaURL(schemaURL))
+	o.meter = meter
 	var durationErr, delayErr error
 	o.duration, durationErr = meter.Float64Histogram(processDuration, metric.WithUnit("s"),
 		metric.WithDescription("Duration of processing operation."),
@@ -110,8 +108,8 @@ func (o *observer) collect(ctx context.Context, observer metric.Observer) error 
 		return true
 	})
 	o.observeLoads(observer)
-	o.observeProblems(observer)
-	if o.onlyFailures.Load() || !o.tableReaders.claim(o) {
+	o.observeSubscriptions(observer)
+	if !o.readsTables() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)

@@ -7,21 +7,22 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
-// WatchSubscriptions has all observers of the option report the problems of a subscriber, which may be nil.
+// WatchSubscriptions has all observers of the option report the subscriptions of a subscriber, which may be nil.
 func (o *observer) WatchSubscriptions(subscriptions *prefetch.Subscriptions) {
 	if subscriptions != nil {
-		o.tableReaders.subscribers.Store(subscriptions, true)
+		o.shared.subscribers.Store(subscriptions, true)
 	}
 }
 
-// observeProblems adds up the subscribers, so that a healthy one cannot hide another with the same topic.
-func (o *observer) observeProblems(observer metric.Observer) {
+// observeSubscriptions reports their problems and shares. It adds up the subscribers, so that a healthy one cannot hide
+// another with the same topic.
+func (o *observer) observeSubscriptions(observer metric.Observer) {
 	type series struct{ topic, group, reason string }
 	counts, shares := map[series]float64{}, map[series]float64{}
-	for key := range o.tableReaders.subscribers.Range {
+	for key := range o.shared.subscribers.Range {
 		subscriptions := key.(*prefetch.Subscriptions) //nolint:forcetypeassert // there is nothing else
 		if subscriptions.Closed() {
-			o.tableReaders.subscribers.Delete(key)
+			o.shared.subscribers.Delete(key)
 		}
 		for _, p := range subscriptions.Problems() {
 			counts[series{p.Topic, p.Group, "unready"}] += oneIf(p.IsUnready)
