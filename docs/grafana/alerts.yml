@@ -49,8 +49,13 @@ groups:
           summary: "A message of {{ $labels.handler }} has been in flight for {{ $value | humanizeDuration }}"
           description: "It waits for a handler that hangs, a lock on a row or table, the database or another dependency. See the log lines 'Handler is still running' and 'Message waits'."
 
+      # Only the leader reports the age, so a missed scrape would restart the wait. The last value then stands in.
       - alert: OutputsAreNotPublished
-        expr: max by (job, store, handler) (idempotent_outputs_age_seconds) > 60
+        expr: |
+          (
+            max by (job, store, handler) (idempotent_outputs_age_seconds)
+              or max by (job, store, handler) (last_over_time(idempotent_outputs_age_seconds[3m]))
+          ) > 60
         for: 2m
         labels: {severity: page}
         annotations:
@@ -58,7 +63,11 @@ groups:
           description: "Their effects are committed, but other services have not received them. Run held to see the publisher's errors."
 
       - alert: ScheduledMessagesAreLate
-        expr: max by (job, store, handler) (idempotent_scheduled_overdue_seconds) > 60
+        expr: |
+          (
+            max by (job, store, handler) (idempotent_scheduled_overdue_seconds)
+              or max by (job, store, handler) (last_over_time(idempotent_scheduled_overdue_seconds[3m]))
+          ) > 60
         for: 2m
         labels: {severity: page}
         annotations:
@@ -158,42 +167,52 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Kafka has deleted records before {{ $labels.handler }} read them"
-          description: "The log line 'Delivery or order is at risk' has their offsets. Publish them again, and raise the topic's retention.ms and retention.bytes."
+          description: "The log line 'Delivery or order is at risk' has their offsets. Raise the topic's retention.ms and retention.bytes. Read docs/operations/lost-messages.md before you publish them again."
 
-      # It must follow MessagesHaveExpired, which reports the same records once a later message has arrived.
+      # An instance reports a loss for 15 minutes. max_over_time keeps the alert if that instance restarts.
+      # The second half leaves out a topic for which MessagesHaveExpired fires; the histogram has each handler's topic.
       - alert: BrokerHasLostMessages
         expr: |
-          max by (job, store, topic, group) (idempotent_subscription_problem{reason="lost"}) > 0
-            unless on (job, store) ALERTS{alertname="MessagesHaveExpired"}
+          max by (job, store, topic, group) (max_over_time(idempotent_subscription_problem{reason="lost"}[5m])) > 0
+          unless on (job, store, topic) label_replace(
+            messaging_process_duration_seconds_count and on (job, store, handler) ALERTS{alertname="MessagesHaveExpired"},
+            "topic", "$1", "messaging_destination_name", "(.+)"
+          )
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "The broker has deleted a queue or records of {{ $labels.topic }}"
           description: "The log line 'Delivery or order is at risk' names them. See docs/operations/lost-messages.md."
 
-      # While one instance is ready, it takes the shards of those that are not.
+      # The first half needs all instances to be unready, because a ready one takes the shards of the others. A stalled
+      # instance keeps its shards, so one is enough. The averages bridge a missed scrape, and a moment of readiness
+      # between two attempts to connect. The alert fires after about four minutes.
       - alert: TopicIsNotRead
         expr: |
-          min by (job, store, topic, group) (max_over_time(idempotent_subscription_problem{reason="unready"}[30s])) > 0
-          or max by (job, store, topic, group) (idempotent_subscription_problem{reason="stalled"}) > 0
+          min by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="unready"}[2m])) > 0.5
+          or max by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="stalled"}[2m])) > 0.5
         for: 3m
         labels: {severity: page}
         annotations:
           summary: "Shards of {{ $labels.topic }} are not being read"
-          description: "The readiness check, or the log line 'Shard is not read', has the cause."
+          description: "The readiness check, or the log line 'Shard is not read', has the cause. See docs/operations/incidents.md#a-shard-is-not-read."
 
-      # It judges a topic only while every instance of the job reports a share of that topic. It also fires for your own
-      # instances under another job, as in a blue-green deploy. If you have none, raise its severity to page.
+      # The shares of a job's instances add up to 1. The rule judges a topic only while every instance reports a share of it,
+      # and leaves an unreachable broker to TopicIsNotRead. last_over_time bridges a missed scrape. It also keeps counting an
+      # instance that a deploy has stopped, while Prometheus has yet to find its successor.
+      # The alert also fires for your own instances under another job, as in a blue-green deploy. If you have none, raise
+      # its severity to page.
       - alert: ShardsAreReadElsewhere
         expr: |
-          sum by (job, store, topic, group) (idempotent_subscription_share) < 0.9999
-          and count by (job, store, topic, group) (idempotent_subscription_share) >= on (job) group_left count by (job) (up)
-          unless min by (job, store, topic, group) (idempotent_subscription_problem{reason="unready"}) > 0
+          sum by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m])) < 0.9999
+          and count by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m]))
+            >= on (job) group_left count by (job) (last_over_time(up[3m]))
+          unless min by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="unready"}[2m])) > 0.5
         for: 8m
         labels: {severity: ticket}
         annotations:
           summary: "Instances outside {{ $labels.job }} have shards of {{ $labels.topic }}"
-          description: "Another deployment uses this consumer group, and may be taking its events. Find it among the broker's consumers, and stop it. Then follow steps 2 and 3 of docs/operations/lost-messages.md."
+          description: "Another deployment uses this consumer group, and may be taking its events. See docs/operations/incidents.md#another-deployment-reads-our-shards."
 
       - alert: CircuitBreakerIsOpen
         expr: max by (job, store, handler) (idempotent_breaker_open) > 0

@@ -180,7 +180,7 @@ tests:
           - exp_labels: {severity: page, job: shop, handler: stock}
             exp_annotations:
               summary: "Kafka has deleted records before stock read them"
-              description: "The log line 'Delivery or order is at risk' has their offsets. Publish them again, and raise the topic's retention.ms and retention.bytes."
+              description: "The log line 'Delivery or order is at risk' has their offsets. Raise the topic's retention.ms and retention.bytes. Read docs/operations/lost-messages.md before you publish them again."
       - {eval_time: 60m, alertname: MessagesHaveExpired, exp_alerts: *expired}
       - {eval_time: 67m, alertname: MessagesHaveExpired, exp_alerts: []}
       - {eval_time: 78m, alertname: MessagesHaveExpired, exp_alerts: []}
@@ -325,3 +325,188 @@ tests:
       - expr: *paged
         eval_time: 9m
         exp_samples: []
+
+  # In the following tests, each job is one case.
+  - name: a missed scrape does not silence the alerts of an outbox
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_outputs_age_seconds{job="outputs",instance="a",handler="outbox"}', values: '0 70 stale 190 stale 310 stale 430'}
+      - {series: 'idempotent_scheduled_overdue_seconds{job="scheduled",instance="a",handler="outbox"}', values: '0 70 stale 190 stale 310 stale 430'}
+      - {series: 'idempotent_outputs_age_seconds{job="recovered",instance="a",handler="outbox"}', values: '0 70 130 0x5'}
+      - {series: 'idempotent_outputs_age_seconds{job="new_leader",instance="a",handler="outbox"}', values: '0 70 stale'}
+      - {series: 'idempotent_outputs_age_seconds{job="new_leader",instance="b",handler="outbox"}', values: '_ _ 0x6'}
+    promql_expr_test:
+      - expr: &fired group by (alertname, job) (last_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="OutputsAreNotPublished",job="outputs"}', value: 1}
+          - {labels: '{alertname="ScheduledMessagesAreLate",job="scheduled"}', value: 1}
+  - name: a shard stalls for ten minutes
+    interval: 15s
+    input_series:
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="stalled"}', values: '0x80'}
+      - {series: 'idempotent_subscription_problem{job="shop",instance="b",topic="orders",reason="stalled"}', values: '0x8 1x40 0x30'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TopicIsNotRead, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TopicIsNotRead
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, topic: orders}
+            exp_annotations:
+              summary: "Shards of orders are not being read"
+              description: "The readiness check, or the log line 'Shard is not read', has the cause. See docs/operations/incidents.md#a-shard-is-not-read."
+      - {eval_time: 14m, alertname: TopicIsNotRead, exp_alerts: []}
+  - name: no instance reads a topic
+    interval: 15s
+    input_series:
+      - {series: 'idempotent_subscription_problem{job="unreachable",instance="a",topic="orders",reason="unready"}', values: '0x8 1x40'}
+      - {series: 'idempotent_subscription_problem{job="unreachable",instance="b",topic="orders",reason="unready"}', values: '0x8 1x40'}
+      - {series: 'idempotent_subscription_problem{job="flapping",instance="a",topic="orders",reason="unready"}', values: '1x4 0 1x4 0 1x4 0 1x4 0 1x4 0 1x4 0 1x4 0 1x4 0'}
+      - {series: 'idempotent_subscription_problem{job="missed_scrapes",instance="a",topic="orders",reason="stalled"}', values: '1x6 stale 1x6 stale 1x6 stale 1x6 stale 1x6 stale 1x6 stale'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="TopicIsNotRead",job="unreachable"}', value: 1}
+          - {labels: '{alertname="TopicIsNotRead",job="flapping"}', value: 1}
+          - {labels: '{alertname="TopicIsNotRead",job="missed_scrapes"}', value: 1}
+  - name: no instance reads a topic, and scrapes are a minute apart
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="unready"}', values: '0 1x10'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="TopicIsNotRead",job="shop"}', value: 1}
+  - name: a topic is read despite an unready instance, a deploy or a short outage
+    interval: 15s
+    input_series:
+      - {series: 'idempotent_subscription_problem{job="one_unready",instance="a",topic="orders",reason="unready"}', values: '0x60'}
+      - {series: 'idempotent_subscription_problem{job="one_unready",instance="b",topic="orders",reason="unready"}', values: '1x60'}
+      - {series: 'idempotent_subscription_problem{job="short_outage",instance="a",topic="orders",reason="unready"}', values: '0x8 1x9 0x40'}
+      - {series: 'idempotent_subscription_problem{job="election",instance="a",topic="orders",reason="stalled"}', values: '0x8 1x7 0x40'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="0",topic="orders",reason="unready"}', values: '1 0x6 stale'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="1",topic="orders",reason="unready"}', values: '_x6 1 0x6 stale'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="2",topic="orders",reason="unready"}', values: '_x12 1 0x6 stale'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="3",topic="orders",reason="unready"}', values: '_x18 1 0x6 stale'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="4",topic="orders",reason="unready"}', values: '_x24 1 0x6 stale'}
+      - {series: 'idempotent_subscription_problem{job="deploy",instance="5",topic="orders",reason="unready"}', values: '_x30 1 0x30'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 15m
+        exp_samples: []
+  - name: the broker loses messages, and the instance restarts after one scrape
+    interval: 15s
+    input_series:
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="lost"}', values: '0x7 1 stale 0x60'}
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="sales",reason="lost"}', values: '0x70'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: BrokerHasLostMessages, exp_alerts: []}
+      - eval_time: 4m
+        alertname: BrokerHasLostMessages
+        exp_alerts:
+          - exp_labels: {severity: page, job: shop, topic: orders}
+            exp_annotations:
+              summary: "The broker has deleted a queue or records of orders"
+              description: "The log line 'Delivery or order is at risk' names them. See docs/operations/lost-messages.md."
+      - {eval_time: 8m, alertname: BrokerHasLostMessages, exp_alerts: []}
+  - name: expired records page once, and do not hide the loss of another topic
+    interval: 1m
+    input_series:
+      - {series: 'idempotent_messages_expired_total{job="same_topic",instance="a",handler="stock"}', values: '0 0 3x10'}
+      - {series: 'messaging_process_duration_seconds_count{job="same_topic",instance="a",handler="stock",messaging_destination_name="orders"}', values: '1x12'}
+      - {series: 'idempotent_subscription_problem{job="same_topic",instance="a",topic="orders",reason="lost"}', values: '0 0 1x10'}
+      - {series: 'idempotent_messages_expired_total{job="other_topic",instance="a",handler="stock"}', values: '0 0 3x10'}
+      - {series: 'messaging_process_duration_seconds_count{job="other_topic",instance="a",handler="stock",messaging_destination_name="orders"}', values: '1x12'}
+      - {series: 'idempotent_subscription_problem{job="other_topic",instance="a",topic="sales",reason="lost"}', values: '0 0 1x10'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="MessagesHaveExpired",job="same_topic"}', value: 1}
+          - {labels: '{alertname="MessagesHaveExpired",job="other_topic"}', value: 1}
+          - {labels: '{alertname="BrokerHasLostMessages",job="other_topic"}', value: 1}
+  - name: another deployment has shards for ten minutes
+    interval: 15s
+    input_series:
+      - {series: 'up{job="shop",instance="a"}', values: '1x80'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="a",topic="orders"}', values: '0.5x7 0.375x40 0.5x30'}
+      - {series: 'up{job="shop",instance="b"}', values: '1x80'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="b",topic="orders"}', values: '0.5x7 0.25x40 0.5x30'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: ShardsAreReadElsewhere, exp_alerts: []}
+      - eval_time: 10m
+        alertname: ShardsAreReadElsewhere
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, topic: orders}
+            exp_annotations:
+              summary: "Instances outside shop have shards of orders"
+              description: "Another deployment uses this consumer group, and may be taking its events. See docs/operations/incidents.md#another-deployment-reads-our-shards."
+      - {eval_time: 13m, alertname: ShardsAreReadElsewhere, exp_alerts: []}
+  - name: another deployment is found despite missed scrapes, or if it has all shards or those of one group
+    interval: 15s
+    input_series:
+      - {series: 'up{job="missed_scrapes",instance="a"}', values: '1x15 0 1x15 0 1x10'}
+      - {series: 'idempotent_subscription_share{job="missed_scrapes",instance="a",topic="orders"}', values: '0.5x15 stale 0.5x15 stale 0.5x10'}
+      - {series: 'up{job="all_shards",instance="a"}', values: '1x44'}
+      - {series: 'idempotent_subscription_share{job="all_shards",instance="a",topic="orders"}', values: '0x44'}
+      - {series: 'up{job="one_group",instance="a"}', values: '1x44'}
+      - {series: 'idempotent_subscription_share{job="one_group",instance="a",topic="orders",group="refunds"}', values: '0.5x44'}
+      - {series: 'idempotent_subscription_share{job="one_group",instance="a",topic="orders",group="stock"}', values: '1x44'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="missed_scrapes"}', value: 1}
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="all_shards"}', value: 1}
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="one_group"}', value: 1}
+  - name: shares that are unknown or briefly too low are no sign of another deployment
+    interval: 1m
+    input_series:
+      - {series: 'up{job="thirds",instance="a"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="thirds",instance="a",topic="orders"}', values: '0.333333333x20'}
+      - {series: 'up{job="thirds",instance="b"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="thirds",instance="b",topic="orders"}', values: '0.333333333x20'}
+      - {series: 'up{job="thirds",instance="c"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="thirds",instance="c",topic="orders"}', values: '0.333333333x20'}
+      - {series: 'up{job="older_release",instance="a"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="older_release",instance="a",topic="orders"}', values: '0.5x20'}
+      - {series: 'up{job="older_release",instance="b"}', values: '1x20'}
+      - {series: 'up{job="not_scraped",instance="a"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="not_scraped",instance="a",topic="orders"}', values: '0.5x20'}
+      - {series: 'up{job="not_scraped",instance="b"}', values: '1 0x19'}
+      - {series: 'idempotent_subscription_share{job="not_scraped",instance="b",topic="orders"}', values: '0.5 stale'}
+      - {series: 'up{job="killed",instance="a"}', values: '1x20'}
+      - {series: 'idempotent_subscription_share{job="killed",instance="a",topic="orders"}', values: '0.5x4 1x15'}
+      - {series: 'up{job="killed",instance="b"}', values: '1 stale'}
+      - {series: 'idempotent_subscription_share{job="killed",instance="b",topic="orders"}', values: '0.5 stale'}
+      - {series: 'idempotent_subscription_share{job="pushed",instance="a",topic="orders"}', values: '0.5x20'}
+      # At every moment of this deploy, an instance that Prometheus has not found yet has half of the shards.
+      - {series: 'up{job="deploy",instance="0"}', values: '1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="0",topic="orders"}', values: '0.5 0.5 stale'}
+      - {series: 'up{job="deploy",instance="1"}', values: '_x2 1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="1",topic="orders"}', values: '_x2 0.5 0.5 stale'}
+      - {series: 'up{job="deploy",instance="2"}', values: '_x4 1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="2",topic="orders"}', values: '_x4 0.5 0.5 stale'}
+      - {series: 'up{job="deploy",instance="3"}', values: '_x6 1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="3",topic="orders"}', values: '_x6 0.5 0.5 stale'}
+      - {series: 'up{job="deploy",instance="4"}', values: '_x8 1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="4",topic="orders"}', values: '_x8 0.5 0.5 stale'}
+      - {series: 'up{job="deploy",instance="5"}', values: '_x10 1 1 stale'}
+      - {series: 'idempotent_subscription_share{job="deploy",instance="5",topic="orders"}', values: '_x10 0.5 0.5 stale'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 20m
+        exp_samples: []
+  - name: an unreachable broker is no sign of another deployment
+    interval: 1m
+    input_series:
+      - {series: 'up{job="shop",instance="a"}', values: '1x15'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="a",topic="orders"}', values: '1 0x14'}
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="unready"}', values: '0 1x14'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TopicIsNotRead",job="shop"}', value: 1}
