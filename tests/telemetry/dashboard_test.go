@@ -25,9 +25,9 @@ const grafana = "../../docs/grafana"
 // patience is for what must happen.
 const patience = 2 * time.Minute
 
-// concurrencyMetric matches what examples/metrics cannot report, because GoChannel has no shards.
-// [TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels] covers those of Concurrency.
-var concurrencyMetric = regexp.MustCompile(`idempotent_(places|retries|shards|subscription)_`)
+// shardMetric matches what examples/metrics cannot report, because GoChannel has no shards.
+// [TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels] and [TestFaultsOfABrokerAreReported] cover these metrics.
+var shardMetric = regexp.MustCompile(`idempotent_(places|retries|shards|subscription)_`)
 
 // Each query of the dashboard has an answer, and the alerts do what their own tests say.
 func TestDashboardAndAlerts(t *testing.T) {
@@ -49,7 +49,7 @@ func TestDashboardAndAlerts(t *testing.T) {
 	for _, query := range queries(t) {
 		answers(t, server.Value(), query)        // Prometheus understands all of it
 		query, _, _ = strings.Cut(query, " or ") // what a panel shows when there is no answer
-		if concurrencyMetric.MatchString(query) {
+		if shardMetric.MatchString(query) {
 			continue
 		}
 		for deadline := time.Now().Add(patience); !answers(t, server.Value(), query); time.Sleep(100 * time.Millisecond) {

@@ -39,9 +39,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// monitor is a Prometheus that scrapes one target for each job, and evaluates alerts.yml, every 15 s.
+// monitor is a Prometheus that scrapes its targets, and evaluates alerts.yml, every 15 s. The jobs that it starts with
+// have one target each. [monitor.discover] adds others.
 type monitor struct {
 	url     string
+	dir     string
 	targets sync.Map // an http.Handler for each job's path
 }
 
@@ -50,11 +52,13 @@ func startMonitor(t *testing.T, jobs []string) *monitor {
 	if _, err := exec.LookPath("prometheus"); err != nil {
 		need.Missing(t, "prometheus", err)
 	}
-	m, dir := new(monitor), t.TempDir()
+	dir := t.TempDir()
+	m := &monitor{dir: dir}
 	targets := httptest.NewServer(m)
 	t.Cleanup(targets.Close)
 	config := fmt.Appendf(nil, "global: {scrape_interval: 15s, evaluation_interval: 15s}\nrule_files: [%q]\nscrape_configs:\n",
 		must(filepath.Abs(filepath.Join(grafana, "alerts.yml")))(t))
+	config = append(config, "- {job_name: discovered, file_sd_configs: [{files: ['*.json'], refresh_interval: 15s}]}\n"...)
 	for _, job := range jobs {
 		config = fmt.Appendf(config, "- {job_name: %s, metrics_path: /%[1]s, static_configs: [{targets: ['%s']}]}\n",
 			job, targets.Listener.Addr())
@@ -79,6 +83,15 @@ func startMonitor(t *testing.T, jobs []string) *monitor {
 func (m *monitor) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	target, _ := m.targets.LoadOrStore(r.URL.Path, http.NotFoundHandler())
 	target.(http.Handler).ServeHTTP(w, r)
+}
+
+// discover replaces the targets of a job.
+func (m *monitor) discover(t *testing.T, job string, addresses []string) {
+	t.Helper()
+	path := filepath.Join(m.dir, job)
+	group := fmt.Appendf(nil, `[{"targets": %s, "labels": {"job": %q}}]`, must(json.Marshal(addresses))(t), job)
+	require.NoError(t, os.WriteFile(path, group, 0o600))
+	require.NoError(t, os.Rename(path, path+".json")) // Prometheus must not read half of it.
 }
 
 // orders is the number of a shop's entities.
@@ -219,17 +232,22 @@ func (s sample) at(t testing.TB) time.Time { return time.Unix(must(s[0].Int64())
 
 // query returns this shop's series of a PromQL expression, from start until now.
 func (s *shop) query(expression string, start time.Time, interval time.Duration) []series {
+	return s.monitor.query(s.T, s.job, expression, start, interval)
+}
+
+func (m *monitor) query(t *testing.T, job, expression string, start time.Time, interval time.Duration) []series {
+	t.Helper()
 	parameters := url.Values{
-		"query": {fmt.Sprintf("(%s) and on (job) up{job=%q}", expression, s.job)},
+		"query": {fmt.Sprintf("(%s) and on (job) up{job=%q}", expression, job)},
 		"start": {fmt.Sprint(start.Unix())}, "end": {fmt.Sprint(time.Now().Unix())}, "step": {interval.String()},
 	}
-	response := must(http.PostForm(s.monitor.url+"/api/v1/query_range", parameters))(s)
+	response := must(http.PostForm(m.url+"/api/v1/query_range", parameters))(t)
 	var answer struct {
 		Error string
 		Data  struct{ Result []series }
 	}
-	require.NoError(s, errors.Join(json.NewDecoder(response.Body).Decode(&answer), response.Body.Close()))
-	require.Empty(s, answer.Error, expression)
+	require.NoError(t, errors.Join(json.NewDecoder(response.Body).Decode(&answer), response.Body.Close()))
+	require.Empty(t, answer.Error, expression)
 	return answer.Data.Result
 }
 

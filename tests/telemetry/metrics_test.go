@@ -35,7 +35,8 @@ func TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels(t *testing.T) {
 
 		var queries []string
 		for _, name := range plainMetrics(s.T) {
-			if name != expiredMetric { // It needs Kafka: see TestRecordsThatKafkaDeletesUnreadAreCounted.
+			// These need a broker: see TestRecordsThatKafkaDeletesUnreadAreCounted and TestFaultsOfABrokerAreReported.
+			if name != expiredMetric && name != problemMetric && name != shareMetric {
 				queries = append(queries, fmt.Sprintf(`changes({__name__=~"%s(_count)?"}[1h]) > 0`, name))
 			}
 		}
@@ -45,7 +46,9 @@ func TestPlainMiddlewaresChangeTheirMetricsAndFillTheirPanels(t *testing.T) {
 			}
 			for _, query := range p.queries() {
 				query, _, _ = strings.Cut(query, " or ") // without the panel's fallback
-				queries = append(queries, "("+query+") >= 0")
+				if !strings.Contains(query, shareMetric) {
+					queries = append(queries, "("+query+") >= 0")
+				}
 			}
 		}
 		s.RequireAnswers(queries...)

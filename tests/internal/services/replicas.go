@@ -27,7 +27,7 @@ var clustered = []*definition{standby(), {
 		}
 	},
 	command: func(in *Instance) []string { return []string{in.at.find("pgbouncer"), in.path("pgbouncer.ini")} },
-}, galera(), mariadbSource(), mysqlGroupMember(), securedKafka(), expiringKafka()}
+}, galera(), mariadbSource(), mysqlGroupMember(), securedKafka(), expiringKafka(), patientKafka()}
 
 var postgres, mariadb = definitions[0], definitions[1]
 
