@@ -2,7 +2,9 @@ package prefetch
 
 import (
 	"context"
-	"sync/atomic"
+	"errors"
+	"maps"
+	"sync"
 	"time"
 )
 
@@ -16,56 +18,114 @@ const (
 
 // Problems are those of one subscription. Stalls and losses do not fail its readiness, because a restart does not end them.
 type Problems struct {
-	Topic, Group                  string // Group is "" for the subscriber's own.
+	Topic string
+	Group string // the consumer group on the broker, or the name of a RabbitMQ queue without shards; it may be ""
+
 	IsUnready, IsStalled, HasLoss bool
 	OwnShards, AllShards          int64 // AllShards is 0 while it is unknown, or the reader stands aside.
 }
 
 // findings are what a subscription has noticed on its broker.
 type findings struct {
-	isStalled            atomic.Bool
-	lastLoss             atomic.Pointer[time.Time]
-	ownShards, allShards atomic.Int64
+	mu                   sync.Mutex // guards what follows
+	group                string
+	ownShards, allShards int
+	lastLoss             time.Time
+	standstills          map[int]standstill // by shard
 }
 
+// standstill is a time in which the broker does not deliver a shard. It becomes a stall when it has outlasted its grace.
+type standstill struct {
+	since   time.Time
+	grace   time.Duration
+	isStall bool
+}
+
+// note changes the findings. A subscription that is not from [Subscriptions.Begin] has none.
+func (s Subscription) note(change func(*findings)) {
+	if f := s.findings; f != nil {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		change(f)
+	}
+}
+
+// SetGroup records the name under which the broker knows the subscription's consumer group.
+func (s Subscription) SetGroup(name string) { s.note(func(f *findings) { f.group = name }) }
+
 // SetOwnShards records how many shards the consumer group has assigned to this instance.
-func (s Subscription) SetOwnShards(n int) { s.findings.ownShards.Store(int64(n)) }
+func (s Subscription) SetOwnShards(n int) { s.note(func(f *findings) { f.ownShards = n }) }
 
 // SetAllShards records how many shards the topic has.
-func (s Subscription) SetAllShards(n int) { s.findings.allShards.Store(int64(n)) }
+func (s Subscription) SetAllShards(n int) { s.note(func(f *findings) { f.allShards = n }) }
 
-// SetStall says why the broker does not deliver a shard of this instance, or with nil that it delivers all. A handler
-// that is slow, waits or is paused is never a reason.
-func (s Subscription) SetStall(why error) {
-	if wasStalled := s.findings.isStalled.Swap(why != nil); why != nil && !wasStalled {
+// NoteStandstill records that the broker does not deliver a shard of this instance now. A handler that is slow, waits or
+// is paused is never a reason. Grace is how long that state can last in a healthy service. If it is noted again after
+// that time, and has not been ended meanwhile, it is a stall, and why is logged once.
+func (s Subscription) NoteStandstill(shard int, why error, grace time.Duration) {
+	isNewStall := false
+	s.note(func(f *findings) {
+		known, isKnown := f.standstills[shard]
+		if !isKnown || known.grace != grace { // Time that was harmless for one cause must not count for another.
+			known.since, known.grace = time.Now(), grace
+		}
+		if isNewStall = !known.isStall && time.Since(known.since) >= grace; isNewStall {
+			known.isStall = true
+		}
+		f.standstills[shard] = known
+	})
+	if isNewStall {
 		s.Logger.Error("Shard is not read", why, nil)
 	}
 }
 
-// NoteLoss records that the broker has deleted a queue, a topic or records that may have been unread.
-func (s Subscription) NoteLoss() {
-	if s.findings != nil {
-		s.findings.lastLoss.Store(new(time.Now()))
-	}
+// EndStandstill records that the broker delivers a shard, or that the shard is no longer this instance's.
+func (s Subscription) EndStandstill(shard int) {
+	s.note(func(f *findings) { delete(f.standstills, shard) })
 }
+
+// EndStandstills ends those of all shards for which keep returns false, or of all if it is nil.
+func (s Subscription) EndStandstills(keep func(shard int) bool) {
+	s.note(func(f *findings) {
+		maps.DeleteFunc(f.standstills, func(shard int, _ standstill) bool { return keep == nil || !keep(shard) })
+	})
+}
+
+// ReportLoss records that the broker has deleted a queue, a topic or records that may have been unread. Unlike
+// [Subscription.Warn], it logs a repeated text again, because each loss needs its own repair.
+func (s Subscription) ReportLoss(text string) {
+	s.Logger.Error("Delivery or order is at risk", errors.New(text), nil)
+	s.Reader.Warn(text)
+	s.noteLoss()
+}
+
+func (s Subscription) noteLoss() { s.note(func(f *findings) { f.lastLoss = time.Now() }) }
 
 // Problems returns those of each running subscription. It sends no request.
 func (s *Subscriptions) Problems() (all []Problems) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for id, t := range s.topics {
-		isAside, _ := t.reader.Aside() // That is a problem of the database.
-		lastLoss := t.findings.lastLoss.Load()
-		p := Problems{
-			Topic: id.name, Group: id.group, IsUnready: t.missing != nil && !isAside,
-			IsStalled: t.findings.isStalled.Load(), HasLoss: lastLoss != nil && time.Since(*lastLoss) < lossMemory,
-		}
-		if !isAside { // If all instances stand aside, nobody has the shards of a Kafka topic.
-			p.OwnShards, p.AllShards = t.findings.ownShards.Load(), t.findings.allShards.Load()
+		p := t.findings.problems()
+		p.Topic, p.IsUnready = id.name, t.missing != nil
+		// That is a problem of the database. And if all instances stand aside, nobody has the shards of a Kafka topic.
+		if isAside, _ := t.reader.Aside(); isAside {
+			p.IsUnready, p.OwnShards, p.AllShards = false, 0, 0
 		}
 		all = append(all, p)
 	}
 	return all
+}
+
+func (f *findings) problems() Problems {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	p := Problems{Group: f.group, OwnShards: int64(f.ownShards), AllShards: int64(f.allShards)}
+	p.HasLoss = !f.lastLoss.IsZero() && time.Since(f.lastLoss) < lossMemory
+	for _, known := range f.standstills {
+		p.IsStalled = p.IsStalled || known.isStall
+	}
+	return p
 }
 
 // Link leads from a public subscriber to its subscriptions. The subscriber embeds it under an unexported alias, and its

@@ -34,6 +34,11 @@
 // instance that has lost its database leaves its queues to the others. The last consumer stays, because the broker
 // deletes an unused queue that has an expiry.
 //
+// AMQP does not say which consumer is the active one, nor whether a queue has a leader. So every 45 s, a subscription
+// asks for the numbers of messages and consumers of each quorum queue from which it has no unfinished message. Messages
+// without any consumer mean that the broker has forgotten this one, which then starts again. Messages that keep waiting
+// in a shard of this instance mean that another consumer holds it.
+//
 // An ack is cumulative only below the oldest unfinished message. Later messages are acked singly, or they would fill
 // the prefetch behind one slow call. A busy quorum queue can drop the last acks of a closing channel, which causes
 // duplicates. The broker's consumer timeout is overridden per consumer, since a queue argument would conflict with

@@ -31,7 +31,7 @@ func (s *subscription) reroute(ctx context.Context, conn *connection) {
 		if !async.Pause(ctx, repairPause) {
 			return
 		}
-		if isRefused(err, amqp.NotFound, "") || errors.Is(err, errCancelled) {
+		if isRefused(err, amqp.NotFound, "") || errors.Is(err, errCancelled) || errors.Is(err, errForgotten) {
 			s.redeclare(conn)
 		}
 	}
@@ -39,11 +39,12 @@ func (s *subscription) reroute(ctx context.Context, conn *connection) {
 
 func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) error {
 	window := unroutedWindows * s.config.Prefetch
-	ch, deliveries, err := consume(conn, intake{queue: s.group.unrouted(), prefetch: window})
+	in := intake{queue: s.group.unrouted(), prefetch: window}
+	ch, deliveries, err := s.consume(conn, in)
 	if err != nil {
 		return err
 	}
-	ctx, unwatch := s.watch(ctx, s.group.unrouted(), &watchedConsumer{})
+	ctx, unwatch := s.watch(ctx, &watchedConsumer{shard: unroutedShard, intake: in})
 	defer unwatch()
 	// The client's channel is unbuffered, so it cannot tell how many deliveries are ready for a batch.
 	ready := make(chan *amqp.Delivery, window)
@@ -55,6 +56,9 @@ func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) er
 		for d := range deliveries {
 			ready <- &d
 		}
+		if !ch.IsClosed() {
+			s.noteCancelled(conn, in)
+		}
 	})
 	if err := ch.Confirm(false); err != nil {
 		return err
@@ -63,7 +67,7 @@ func (s *subscription) consumeUnrouted(ctx context.Context, conn *connection) er
 	for limit := 1; ctx.Err() == nil; limit = min(2*limit, window) {
 		batch := nextBatch(ctx, ready, limit)
 		if len(batch) == 0 {
-			return errCancelled
+			return cmp.Or(context.Cause(ctx), errCancelled)
 		}
 		if err := s.forward(conn, ch, batch); err != nil {
 			return err

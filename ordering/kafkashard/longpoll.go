@@ -70,6 +70,13 @@ func (l *longPoller) revoke(numbers []int32) {
 	}
 }
 
+// numbers returns the assigned partitions.
+func (l *longPoller) numbers() []int32 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Collect(maps.Keys(l.assigned))
+}
+
 // allIdle reports whether long polls cover every assigned partition, so that none has unread records.
 func (l *longPoller) allIdle() bool {
 	l.mu.Lock()
@@ -172,7 +179,6 @@ func (l *longPoller) poll(ctx context.Context, client *kgo.Client, broker int32,
 
 // longFetch asks for one byte. The broker responds with at most one record batch.
 func longFetch(topic string, topicID [16]byte, offsets map[int32]int64) *kmsg.FetchRequest {
-	const readCommitted = 1
 	wanted := kmsg.FetchRequestTopic{Topic: topic, TopicID: topicID}
 	for number, offset := range offsets {
 		p := kmsg.NewFetchRequestTopicPartition()

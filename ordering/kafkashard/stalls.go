@@ -20,45 +20,63 @@ const (
 )
 
 var (
-	errNoLeader = errors.New("its leader does not respond: check the brokers and the network")
-	errHanging  = errors.New("its records cannot be fetched, as behind an open transaction: run kafka-transactions find-hanging")
+	errNoLeader = errors.New("no broker responds for it: check that it has a leader, and that this instance can reach that broker")
+	errHanging  = errors.New("its records wait behind an open transaction: find that with kafka-transactions.sh " +
+		"describe-producers, and stop its producer or abort it")
 )
 
-// watchStalls reports partitions of this member that the brokers do not deliver, until ctx ends. It judges by what was
-// fetched, because the group's offset also stands still while a handler is slow, waits or is paused.
-func (m *member) watchStalls(ctx context.Context) {
-	type progress struct {
-		next             int64
-		responded, moved time.Time
-	}
-	defer m.SetStall(nil)
-	var known map[int32]progress
+// stallWatch reports the partitions of a member that the brokers do not deliver. It judges only by what their leaders
+// say, because the group's offset also stands still while a handler is slow, waits or is paused.
+type stallWatch struct {
+	sub   prefetch.Subscription
+	topic string
+
+	assigned func() []int32
+
+	// ends returns the end of those partitions whose leaders respond, as a reader with that isolation level sees it.
+	ends func(ctx context.Context, numbers []int32, isolation int8) map[int32]int64
+}
+
+// run checks the partitions until ctx ends.
+func (w stallWatch) run(ctx context.Context) {
+	defer w.sub.EndStandstills(nil)
+	var stable map[int32]int64
 	for async.Pause(ctx, async.Jitter(stallInterval)) {
-		numbers := slices.Sorted(maps.Keys(m.poller.leaders(m.client)))
-		var ends, nexts map[int32]int64
-		if len(numbers) > 0 {
-			ends, nexts = listOffsets(ctx, m.monitor.client, m.topic, numbers, latest), m.monitor.fetchOffsets(ctx, numbers)
-		}
-		paused, last, now := m.client.PauseFetchPartitions(nil)[m.topic], known, time.Now()
-		known = map[int32]progress{}
-		var stalls error
-		for _, number := range numbers {
-			p, isKnown := last[number]
-			if next, hasResponded := nexts[number]; hasResponded || !isKnown {
-				if !isKnown || next != p.next || next >= ends[number] || slices.Contains(paused, number) {
-					p.moved = now
-				}
-				p.next, p.responded = next, now
-			}
-			switch known[number] = p; {
-			case now.Sub(p.responded) > prefetch.StallAfter:
-				stalls = errors.Join(stalls, fmt.Errorf("topic %q, partition %d: %w", m.topic, number, errNoLeader))
-			case now.Sub(p.moved) > hangsAfter:
-				stalls = errors.Join(stalls, fmt.Errorf("topic %q, partition %d: %w", m.topic, number, errHanging))
-			}
-		}
-		if ctx.Err() == nil {
-			m.SetStall(stalls)
+		stable = w.check(ctx, stable)
+	}
+}
+
+// check returns the last stable offsets, which the next call gets as before. Such an offset is the first of the oldest
+// open transaction, or else the partition's end.
+func (w stallWatch) check(ctx context.Context, before map[int32]int64) (stable map[int32]int64) {
+	numbers := w.assigned()
+	var written map[int32]int64
+	if len(numbers) > 0 {
+		written = w.ends(ctx, numbers, readUncommitted)
+	}
+	if len(written) > 0 {
+		stable = w.ends(ctx, slices.Collect(maps.Keys(written)), readCommitted)
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
+	assigned := w.assigned()                                                                      // The requests can take long, and a rebalance may have passed.
+	w.sub.EndStandstills(func(shard int) bool { return slices.Contains(assigned, int32(shard)) }) //nolint:gosec // It was an int32.
+	for _, number := range numbers {
+		offset, hasResponded := stable[number]
+		switch {
+		case !slices.Contains(assigned, number):
+		case !hasResponded:
+			w.sub.NoteStandstill(int(number), w.explain(number, errNoLeader), prefetch.StallAfter)
+		case offset < written[number] && offset == before[number]:
+			w.sub.NoteStandstill(int(number), w.explain(number, errHanging), hangsAfter)
+		default:
+			w.sub.EndStandstill(int(number))
 		}
 	}
+	return stable
+}
+
+func (w stallWatch) explain(number int32, cause error) error {
+	return fmt.Errorf("topic %q, partition %d: %w", w.topic, number, cause)
 }

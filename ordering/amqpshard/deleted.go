@@ -1,0 +1,66 @@
+package amqpshard
+
+import (
+	"fmt"
+	"slices"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// A session restores a deleted queue, which hides that the queue's messages are lost. So it reports the deletion when it
+// first sees a sign of it: the broker has cancelled a consumer, has refused a new one, or lacks the queue before a
+// declaration. The last sign alone would miss a deletion that the broker completes late, and a queue that another client
+// has created again.
+
+// noteExisting has the deletion of these queues reported from now on.
+func (s *session) noteExisting(queues ...string) {
+	if s.isTransient {
+		return
+	}
+	for _, queue := range queues {
+		s.existing.Store(queue, true)
+	}
+}
+
+// reportDeleted reports a queue's deletion once, and not at all if the queue has never existed.
+func (s *session) reportDeleted(queue string) {
+	if s.existing.CompareAndDelete(queue, true) {
+		s.ReportLoss(fmt.Sprintf("RabbitMQ %s: the queue %q has been deleted, with any messages in it "+
+			"(docs/operations/lost-messages.md)", s.name, queue))
+	}
+}
+
+// consume starts a consumer of one of the session's queues, and notes whether that queue exists.
+func (s *session) consume(conn *connection, in intake) (*amqp.Channel, <-chan amqp.Delivery, error) {
+	ch, deliveries, err := consume(conn, in)
+	if err == nil {
+		s.noteExisting(in.queue)
+	} else if isNoQueue(err) {
+		s.reportDeleted(in.queue)
+	}
+	return ch, deliveries, err
+}
+
+// noteCancelled is for a consumer that the broker has cancelled. RabbitMQ does that to a quorum queue's consumers when
+// the queue is deleted, and from version 4.3 on after a consumer timeout, which [consume] turns off unless the config has
+// its own. A classic queue's consumers are also cancelled when its node stops, and LavinMQ lets an operator cancel any.
+func (s *session) noteCancelled(conn *connection, in intake) {
+	if in.isQuorum() && in.consume.Arguments[consumerTimeoutArg] == nil && !conn.isLavinMQ() {
+		s.reportDeleted(in.queue)
+	}
+}
+
+// declareAgain restores what the broker has lost of a topic that was declared before.
+func (s *session) declareAgain(conn *connection) error {
+	existing := slices.DeleteFunc(s.source.queues(), func(queue string) bool {
+		_, exists := s.existing.Load(queue)
+		return !exists
+	})
+	responded := conn.within(declareTimeout)
+	missing := missingQueue(conn, existing)
+	responded()
+	if missing != "" {
+		s.reportDeleted(missing)
+	}
+	return s.source.declare(conn)
+}
