@@ -43,7 +43,12 @@ func on(t *testing.T, test func(r *rig)) {
 
 func newRig(t *testing.T, database *testdb.Database) *rig {
 	t.Helper()
-	r := &rig{T: t, db: database.Open(t)}
+	return newRigOn(t, database.Open(t))
+}
+
+func newRigOn(t *testing.T, db *sql.DB) *rig {
+	t.Helper()
+	r := &rig{T: t, db: db}
 	r.open(r.db)
 	r.exec("CREATE TABLE effects (id varchar(100) NOT NULL, n integer NOT NULL)")
 	r.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
