@@ -51,7 +51,7 @@ func variants() []setUp {
 	for _, excerpt := range pluginVariants {
 		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
 	}
-	for _, excerpt := range append(slices.Concat(plainVariants, manyHandlers), plainReadModel) {
+	for _, excerpt := range append(slices.Concat(plainVariants, manyHandlers, limitedMiddlewares), plainReadModel) {
 		all = append(all, newSetUp(excerpt.Name, excerpt.Name, "timeout"))
 	}
 	return all
@@ -71,7 +71,8 @@ var rareSetUps = []setUp{
 var firstReleases = map[string]baseline.Release{
 	"two-tables": baseline.Commit31e430e, "failure-handling": baseline.Commit3d541e2,
 	"plain-read-model": baseline.Commit25ff907, "plain-many-handlers": baseline.Commit44a8dc1,
-	"plugin-beside-plain": baseline.Commit44a8dc1,
+	"plugin-beside-plain": baseline.Commit44a8dc1, "plain-two-limits": baseline.Commit44a8dc1,
+	"plain-whole-states": baseline.Commit44a8dc1,
 }
 
 func existsIn(release baseline.Release, name string) bool {
@@ -171,6 +172,20 @@ var manyHandlers = []manual.Excerpt{
 		manual.Replace(`messageID`, "key"), manual.Replace(`orderID`, "entity")),
 }
 
+// limitedMiddlewares apply a middleware to only some handlers or types.
+var limitedMiddlewares = []manual.Excerpt{
+	printedPlain("plain-two-limits", "guides/transactions.md", "middleware.Concurrency(12)", manual.Replace(`orderID`, "entity")),
+	{
+		Name: "plain-whole-states", Page: "guides/many-handlers.md", Marker: "Handlers(ordersHandler)",
+		Edits: []manual.Edit{
+			// The block follows the deduplication, and all of the program's events have the whole state.
+			manual.Replace(`^`, `for _, step := range []string{"poison", "retry", "deduplication"} { check(steps[step]()) };`),
+			manual.Replace(`slices.Contains\(wholeStateTypes, .*\)`, "true"),
+			manual.Replace(`orderID`, "entity"), manual.Replace(`ordersHandler`, `"stock"`),
+		},
+	},
+}
+
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Commit51db3e4: {plain.Edited("plain-three")},
@@ -188,6 +203,7 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Commit25ff907: append([]manual.Excerpt{printedEntities("entities", "../README.md", "eventID :=")}, plainVariants...),
 	baseline.CommitF72175e: {plainReadModel},
 	baseline.CommitA427951: manyHandlers,
+	baseline.Commit77c5640: limitedMiddlewares,
 }
 
 // This fails when a release is added whose manual has a new set-up.
