@@ -137,6 +137,32 @@ func (in *Instance) NeedTool(t testing.TB, program string) {
 	}
 }
 
+// ClientPath returns a PATH with a server's client programs, such as pg_dump, which must not be older than the server. It
+// looks where [Manager.Up] finds the server itself, and downloads nothing. If a program is missing, the test ends as
+// [need.Missing] describes.
+func ClientPath(t testing.TB, name Name, programs ...string) string {
+	t.Helper()
+	m, err := Open("")
+	if err != nil {
+		t.Fatal(err)
+	}
+	def, err := define(name.withChosenVersion())
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.cache.download = false
+	at, err := def.software.obtain(t.Context(), m.cache)
+	if err != nil || at.root != "" {
+		at = location{} // The server runs elsewhere, or in a chroot, so the clients must be installed on this machine.
+	}
+	for _, program := range programs {
+		if at.find(program) == "" {
+			need.Missing(t, program, fmt.Errorf("%s is not in PATH: install the client programs of %s", program, name))
+		}
+	}
+	return at.searchPath()
+}
+
 func newInstance(ctx context.Context, t testing.TB, name Name) *Instance {
 	t.Helper()
 	need.Selected(t, string(name.Server()))
