@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
@@ -34,6 +35,12 @@ type server interface {
 	// createGroup and deleteGroup follow the page's steps for adding and removing a handler.
 	createGroup(group string)
 	deleteGroup(topic, group string)
+
+	// discardBacklog follows the printed step for the consumer group stock.
+	discardBacklog(text string)
+
+	// loseBacklog deletes the queues of the consumer group stock, or on Kafka the topic.
+	loseBacklog()
 }
 
 type kafka struct {
@@ -48,7 +55,7 @@ func (r *rig) useKafka() {
 	k := kafka{rig: r, client: client, admin: testdb.Must(sarama.NewClusterAdminFromClient(client))(r)}
 	r.server, r.url, r.prefix = k, "kafka://"+address, watermill.NewShortUUID()+"-"
 	r.Cleanup(func() {
-		for _, topic := range []string{"orders", "sales", poisonTopic} {
+		for _, topic := range []string{"orders", "sales", "invoices", poisonTopic, "invoices.mail.poison", "orders.audit.poison"} {
 			_ = k.admin.DeleteTopic(r.prefix + topic) // Not every test has each.
 		}
 		assert.NoError(r, k.admin.Close())
@@ -59,10 +66,15 @@ func (k kafka) end(topic string, partition int32) int64 {
 	return testdb.Must(k.client.GetOffset(topic, partition, sarama.OffsetNewest))(k)
 }
 
+// committed returns -1 if the consumer group has no offset.
+func (k kafka) committed(topic, group string, partition int32) int64 {
+	offsets := testdb.Must(k.admin.ListConsumerGroupOffsets(group, map[string][]int32{topic: {partition}}))(k)
+	return offsets.GetBlock(topic, partition).Offset
+}
+
 func (k kafka) backlog(topic, group string) (lag int) {
 	for partition := range int32(shards) {
-		offsets := testdb.Must(k.admin.ListConsumerGroupOffsets(group, map[string][]int32{topic: {partition}}))(k)
-		lag += int(k.end(topic, partition) - max(0, offsets.GetBlock(topic, partition).Offset))
+		lag += int(k.end(topic, partition) - max(0, k.committed(topic, group, partition)))
 	}
 	return lag
 }
@@ -72,15 +84,60 @@ func (kafka) stranded() []string { return nil }
 
 func (k kafka) createGroup(group string) {
 	const command = `kafka-consumer-groups.sh .* --group \S+ --topic (\S+) \\\s+--reset-offsets --to-latest --execute`
-	topic := k.prefix + find(k.T, section(k.T, "Adding a handler"), command)
-	ends := map[int32]sarama.OffsetAndMetadata{}
+	text := section(k.T, "Adding a handler")
+	k.resetOffsets(text, find(k.T, text, command), group, sarama.OffsetNewest)
+}
+
+// rewind follows the manual's command for the consumer group stock.
+func (k kafka) rewind(to time.Time) {
+	const command = `kafka-consumer-groups.sh .* --group stock --topic (\S+) \\\s+--reset-offsets --to-datetime \S+Z --execute`
+	text := failover(k.T, "Replaying by a rewind")
+	k.resetOffsets(text, find(k.T, text, command), "stock", to.UnixMilli())
+}
+
+func (k kafka) discardBacklog(text string) {
+	require.Contains(k, text, "`--to-latest`")
+	k.resetOffsets(text, "orders", "stock", sarama.OffsetNewest)
+}
+
+// resetOffsets commits the offsets of a time in milliseconds, or of [sarama.OffsetNewest]. Its first run changes nothing and
+// reports nothing, like a kafka-consumer-groups.sh that times out. So only a text that has the reset confirmed succeeds.
+func (k kafka) resetOffsets(text, topic, group string, to int64) {
+	if !strings.Contains(text, "#confirming-a-reset-of-offsets") {
+		return
+	}
+	require.Regexp(k, `(?s)CURRENT-OFFSET.*repeat the reset.*--describe --group`, section(k.T, "Confirming a reset of offsets"))
+	topic, group = k.prefix+topic, k.prefix+group
+	wanted := map[int32]sarama.OffsetAndMetadata{}
 	for partition := range int32(shards) {
-		ends[partition] = sarama.OffsetAndMetadata{Offset: k.end(topic, partition), LeaderEpoch: -1}
+		offset := testdb.Must(k.client.GetOffset(topic, partition, to))(k)
+		if offset < 0 { // No record is that new.
+			offset = k.end(topic, partition)
+		}
+		wanted[partition] = sarama.OffsetAndMetadata{Offset: offset, LeaderEpoch: -1}
 	}
-	offsets := map[string]map[int32]sarama.OffsetAndMetadata{topic: ends}
-	for _, err := range testdb.Must(k.admin.AlterConsumerGroupOffsets(k.prefix+group, offsets, nil))(k).Errors[topic] {
-		require.ErrorIs(k, err, sarama.ErrNoError)
-	}
+	k.awaitNone("partitions with another offset", func() (others []string) {
+		for partition, want := range wanted {
+			if k.committed(topic, group, partition) != want.Offset {
+				others = append(others, fmt.Sprint(partition))
+			}
+		}
+		if others != nil {
+			testdb.Must(k.admin.AlterConsumerGroupOffsets(group, map[string]map[int32]sarama.OffsetAndMetadata{topic: wanted}, nil))(k)
+		}
+		return others
+	})
+}
+
+func (k kafka) loseBacklog() {
+	topic := k.prefix + "orders"
+	require.NoError(k, k.admin.DeleteTopic(topic))
+	k.awaitNone("deleted topics that are still listed", func() []string {
+		if _, isListed := testdb.Must(k.admin.ListTopics())(k)[topic]; isListed {
+			return []string{topic}
+		}
+		return nil
+	})
 }
 
 // deleteGroup does at once what Kafka does to an idle group after a week.
@@ -165,6 +222,23 @@ func (q rabbitMQ) createGroup(group string) {
 	next := q.release
 	next.newGroups = []string{group}
 	q.roll(next, nil)
+}
+
+func (q rabbitMQ) discardBacklog(text string) {
+	for _, command := range regexp.MustCompile(`rabbitmqctl purge_queue (\S+)`).FindAllStringSubmatch(text, -1) {
+		queues := q.names("queues", strings.Replace(command[1], "000", "<number>", 1))
+		require.NotEmpty(q, queues, command[0])
+		for _, name := range queues {
+			q.length(name) // waits until the queue has no consumers
+			testdb.Must(q.channel.QueuePurge(name, false))(q)
+		}
+	}
+}
+
+func (q rabbitMQ) loseBacklog() {
+	for _, name := range q.names("queues", "orders.stock.<number>") {
+		testdb.Must(q.channel.QueueDelete(name, false, false, false))(q)
+	}
 }
 
 func (q rabbitMQ) deleteGroup(topic, group string) {

@@ -2,6 +2,7 @@ package changes_test
 
 import (
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 
@@ -130,6 +131,23 @@ func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
 	})
 }
 
+// The dead letters have the handler's former name. If they stayed until after the split, RabbitMQ would return them only to
+// the old consumer group.
+func TestSplitAfterARenameFindsTheDeadLettersOfTheFormerName(t *testing.T) {
+	onBothBrokers(t, minimalTables, func(r *rig) {
+		former := newHandler("warehouse", stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
+		r.start(with(former).failingIn(former))
+		dead := r.poison(sold)
+		r.finish()
+		r.copyKeysAndVersions(former.name, stock.name)
+		r.start(with(newHandler(stock.name, stock.group, former.functions...)))
+
+		r.expect(dead, "stock", "invoice")
+		r.split(newHandler("billing", "stock-billing", writes[ProductSold]("invoice")), "stock", "invoice")
+		r.verify()
+	})
+}
+
 // split moves a part out of the handler stock. Each sale has the given effects, before and afterwards.
 func (r *rig) split(part handler, effects ...string) {
 	r.send(sold, "history", effects...)
@@ -235,6 +253,38 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 		)
 		r.verify()
 	})
+}
+
+// The consumer groups have no backlog, but the merged handler would never retry what the old ones hold.
+func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
+	onBothBrokers(t, allTables, func(r *rig) {
+		billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
+		apart := with(stock, billing).underThePlugin()
+		r.start(apart.failingIn(billing))
+		held := r.poison(sold, "stock")
+		r.finish()
+		r.start(apart)
+
+		r.expect(held, "invoice")
+		r.sent = append(r.sent, held)
+		merged := newHandler("sales", stock.group, slices.Concat(stock.functions, billing.functions)...)
+		r.merge(with(merged).underThePlugin(), func() bool {
+			r.send(sold, "merged", "stock", "invoice")
+			return true
+		})
+		r.verify()
+	})
+}
+
+func TestRemovedHandlerLeavesNoHeldMessage(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, services.Kafka, testdb.PGX, allTables)
+	status := newHandler("stock-status", "stock", writes[OrderPlaced]("status"))
+	r.start(with(status).underThePlugin().failingIn(status))
+	r.poison(placed)
+	r.finish()
+	r.held(section(t, "Removing a handler"), "skip")
+	require.Empty(t, r.deadLetters())
 }
 
 // The removed handler's consumer group is Config.Group, whose poison queue must go on working.

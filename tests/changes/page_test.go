@@ -33,6 +33,14 @@ func section(t *testing.T, heading string) string {
 	return sectionOf(t, "operations/changing.md", heading)
 }
 
+func failover(t *testing.T, heading string) string {
+	return sectionOf(t, "operations/failover.md", heading)
+}
+
+func lostMessages(t *testing.T, heading string) string {
+	return sectionOf(t, "operations/lost-messages.md", heading)
+}
+
 // step is what an operator does for a numbered step, whose text must contain says.
 type step struct {
 	says string
@@ -69,16 +77,36 @@ func (r *rig) runSQL(text string) {
 	runScript(r.T, r.db, r.withOwnTopics(find(r.T, text, "(?s)```sql\n(.*?)```")))
 }
 
-var buildPoisoned = sync.OnceValues(func() ([]byte, error) {
-	return exec.Command("go", "build", "-ldflags=-s -w", "-o", programs, baseline.Module+"/ordering/broker/poisoned").CombinedOutput()
-})
+func buildOnce(command string) func() ([]byte, error) {
+	return sync.OnceValues(func() ([]byte, error) {
+		return exec.Command("go", "build", "-ldflags=-s -w", "-o", programs, baseline.Module+command).CombinedOutput()
+	})
+}
+
+var buildPoisoned, buildHeld = buildOnce("/ordering/broker/poisoned"), buildOnce("/deduplicator/operate/held")
+
+// held runs the text's first command of that name, confirms it, and returns its output.
+func (r *rig) held(text, name string) string {
+	r.Helper()
+	output, err := buildHeld()
+	require.NoError(r, err, "%s", output)
+	args := strings.Fields(find(r.T, text, "held ("+name+" [^`#\n]*)"))
+	if name == "retry" || name == "skip" {
+		args = append(args, "--yes")
+	}
+	cmd := exec.CommandContext(r.Context(), filepath.Join(programs, "held"), args...)
+	cmd.Env = []string{"HELD_DSN=" + r.database.DSN, "HELD_USER=ann"}
+	output, err = cmd.CombinedOutput()
+	require.NoError(r, err, "%s\n%s", cmd, output)
+	return string(output)
+}
 
 // poisoned runs the first such command in the text, confirms it, and returns its output.
 func (r *rig) poisoned(text string) string {
 	r.Helper()
 	output, err := buildPoisoned()
 	require.NoError(r, err, "%s", output)
-	args := strings.Fields(r.withOwnTopics(find(r.T, text, "poisoned ((?:list|requeue|discard) [^`\n]*)")))
+	args := strings.Fields(r.withOwnTopics(find(r.T, text, "poisoned ((?:list|requeue|discard)\\b[^`#\n]*)")))
 	if args[0] != "list" {
 		args = append(args, "--yes")
 	}
@@ -125,15 +153,36 @@ func (r *rig) copyKeysAndVersions(from, to string) {
 		require.Empty(r, r.unfinishedCalls(from))
 	}
 	runScript(r.T, r.db, copyScript(r.T, r.database.Driver.Dialect, from, to))
+	if r.release.hasPlugin {
+		text := strings.ReplaceAll(section(r.T, "Copying keys and versions"), "OLD", from)
+		for _, name := range []string{"list", "outputs", "scheduled"} {
+			require.NotContains(r, r.held(text, name), from)
+		}
+	}
 }
 
-// catchUp requeues any dead letters, so the running release must be able to process them.
+// listedHandler matches the column HANDLER of a dead letter in poisoned list.
+var listedHandler = regexp.MustCompile(`(?m)^(?:\S+ +){5}(\S+) .*a bug`)
+
+// catchUp requeues or retries the failed messages that the printed commands show, so the running release must be able to
+// process them.
 func (r *rig) catchUp() {
 	r.Helper()
 	r.awaitNone("backlog", r.backlog)
 	for _, h := range r.release.handlers {
-		if list := r.poisoned(strings.ReplaceAll(section(r.T, "Catching up"), "billing", h.name)); strings.Contains(list, "a bug") {
-			r.poisoned("poisoned requeue --handler " + h.name)
+		text := strings.ReplaceAll(section(r.T, "Catching up"), "billing", h.name)
+		if r.release.hasPlugin {
+			if strings.Contains(r.held(text, "list"), "a bug") {
+				r.held(text, "retry")
+			}
+			continue
+		}
+		names := map[string]bool{}
+		for _, row := range listedHandler.FindAllStringSubmatch(r.poisoned(text), -1) {
+			names[row[1]] = true
+		}
+		for name := range names {
+			r.poisoned(strings.Replace(find(r.T, text, "`(poisoned requeue .*?)`"), h.name, name, 1))
 		}
 	}
 	r.awaitEffects()

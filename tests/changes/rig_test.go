@@ -1,4 +1,5 @@
-// Package changes_test follows each procedure of docs/operations/changing.md, with the commands and SQL of that page.
+// Package changes_test follows each procedure of changing.md, failover.md and lost-messages.md in docs/operations, with the
+// commands and SQL of those pages.
 package changes_test
 
 import (
@@ -33,7 +34,7 @@ const (
 	poisonTopic = "orders.stock.poison"
 )
 
-// programs is the folder in which the command poisoned is built.
+// programs is the folder in which the commands poisoned and held are built.
 var programs string
 
 func TestMain(m *testing.M) {
@@ -95,8 +96,27 @@ func onBothBrokers(t *testing.T, tables tables, test func(r *rig)) {
 	}
 }
 
+// casesOnBrokers runs each case on both brokers in the long form. Otherwise the cases take turns on the brokers.
+func casesOnBrokers[C fmt.Stringer](t *testing.T, cases []C, test func(*rig, C)) {
+	t.Parallel()
+	for i, c := range cases {
+		for j, name := range []services.Name{services.AMQP4, services.Kafka} {
+			if need.Long() || i%2 == j {
+				t.Run(c.String()+"/"+string(name), func(t *testing.T) {
+					t.Parallel()
+					test(newRig(t, name, testdb.Remote[(i/2+j)%2], allTables), c)
+				})
+			}
+		}
+	}
+}
+
 func newRig(t *testing.T, name services.Name, driver testdb.Driver, tables tables) *rig {
-	r := &rig{T: t, database: testdb.Create(t, driver), tables: tables, topic: "orders"}
+	return newRigOn(t, name, testdb.Create(t, driver), tables)
+}
+
+func newRigOn(t *testing.T, name services.Name, database *testdb.Database, tables tables) *rig {
+	r := &rig{T: t, database: database, tables: tables, topic: "orders"}
 	r.db = r.database.Open(t)
 	r.store = r.openStore(r.db)
 	testdb.Exec(t, r.db, "CREATE TABLE effects (effect varchar(100))")
@@ -105,11 +125,15 @@ func newRig(t *testing.T, name services.Name, driver testdb.Driver, tables table
 	} else {
 		r.useRabbitMQ(name)
 	}
-	producer, _, err := broker.Open(r.url, broker.Config{Key: orderID, Shards: shards}, nil)
-	require.NoError(t, err)
-	t.Cleanup(func() { assert.NoError(t, producer.Close()) })
-	r.producer = producer
+	r.connectProducer()
 	return r
+}
+
+func (r *rig) connectProducer() {
+	producer, _, err := broker.Open(r.url, broker.Config{Key: orderID, Shards: shards}, nil)
+	require.NoError(r, err)
+	r.Cleanup(func() { assert.NoError(r, producer.Close()) })
+	r.producer = producer
 }
 
 // batch has one event of the same type for each order.
@@ -227,7 +251,7 @@ func column(t *testing.T, db *sql.DB, query string) (values []string) {
 }
 
 // without removes one occurrence of each of others.
-func without(all, others []string) []string {
+func without[T comparable](all, others []T) []T {
 	all = slices.Clone(all)
 	for _, other := range others {
 		if i := slices.Index(all, other); i >= 0 {
@@ -247,9 +271,16 @@ func (r *rig) awaitEffects() {
 	})
 }
 
-// deadLetters returns the event ids in the poison queue.
-func (r *rig) deadLetters() (ids []string) {
-	queue := testdb.Must(broker.NewPoisonQueue(r.url, r.config(), r.prefix+poisonTopic, broker.PoisonOptions{}))(r)
+// deadLetters returns the event ids in the poison queue, or under the plugin those of the held messages.
+func (r *rig) deadLetters() []string {
+	if r.release.hasPlugin {
+		return column(r.T, r.db, "SELECT message_key FROM held_messages")
+	}
+	return r.deadLettersIn(r.config(), poisonTopic)
+}
+
+func (r *rig) deadLettersIn(config broker.Config, topic string) (ids []string) {
+	queue := testdb.Must(broker.NewPoisonQueue(r.url, config, r.prefix+topic, broker.PoisonOptions{}))(r)
 	for letter, err := range queue.List(r.Context(), nil) {
 		require.NoError(r, err)
 		ids = append(ids, testdb.Must(eventID(letter.Message))(r))

@@ -59,12 +59,18 @@ type release struct {
 	aliases      map[string]string
 	faulty       string // This handler fails on the events with faultyLabel, after it has done its work.
 	pausesOutbox bool
+	hasPlugin    bool // in place of the plain middlewares, and without stale rejection
 }
 
 func with(handlers ...handler) release { return release{handlers: handlers} }
 
 func (v release) failingIn(h handler) release {
 	v.faulty = h.name
+	return v
+}
+
+func (v release) underThePlugin() release {
+	v.hasPlugin = true
 	return v
 }
 
@@ -186,6 +192,10 @@ func (r *rig) config() broker.Config {
 	return broker.Config{Group: r.prefix + "stock", Key: orderID, Shards: shards}
 }
 
+func shortenRebalances(c *kafkashard.Config) {
+	c.Options = append(c.Options, kgo.HeartbeatInterval(300*time.Millisecond))
+}
+
 func (r *rig) connect(v release, marshaler withAliases) (*broker.Publisher, *broker.Subscriber) {
 	groups := slices.Clone(v.newGroups)
 	for _, h := range v.handlers {
@@ -193,9 +203,7 @@ func (r *rig) connect(v release, marshaler withAliases) (*broker.Publisher, *bro
 	}
 	config := r.config()
 	config.Topics, config.MessageType = map[string][]string{r.prefix + r.topic: groups}, marshaler.NameFromMessage
-	config.Kafka = func(c *kafkashard.Config) { // It shortens the rebalances.
-		c.Options = append(c.Options, kgo.HeartbeatInterval(300*time.Millisecond))
-	}
+	config.Kafka = shortenRebalances
 	publisher, subscriber, err := broker.Open(r.url, config, nil)
 	require.NoError(r, err)
 	return publisher, subscriber
@@ -209,14 +217,18 @@ func (r *rig) start(v release) {
 	db, logger, handled := r.database.Open(r), logs.ToTest(r), map[string][]string{}
 	store, logged := r.openStore(db), middleware.Logger(logger)
 	router := message.NewDefaultRouter(logger)
-	router.AddMiddleware(
-		testdb.Must(middleware.NewFailureHandling(store, publisher, subscriber, r.prefix+poisonTopic, logged))(r),
-		marshaler.onlyTypes(handled),
-		testdb.Must(middleware.NewPartitioning(orderID, middleware.Concurrency(4), logged))(r),
-		testdb.Must(middleware.NewDeduplication(store, eventID, logged))(r),
-		forWholeStates(testdb.Must(middleware.NewStaleRejection(store, orderID, ordering.VersionFromJSON("Version"), logged))(r)),
-		v.fault,
-	)
+	if v.hasPlugin {
+		router.AddPlugin(middleware.Deduplicate(store, eventID, middleware.InTransaction(v.fault)))
+	} else {
+		router.AddMiddleware(
+			testdb.Must(middleware.NewFailureHandling(store, publisher, subscriber, r.prefix+poisonTopic, logged))(r),
+			marshaler.onlyTypes(handled),
+			testdb.Must(middleware.NewPartitioning(orderID, middleware.Concurrency(4), logged))(r),
+			testdb.Must(middleware.NewDeduplication(store, eventID, logged))(r),
+			forWholeStates(testdb.Must(middleware.NewStaleRejection(store, orderID, ordering.VersionFromJSON("Version"), logged))(r)),
+			v.fault,
+		)
+	}
 	if r.tables == allTables {
 		outbox := deduplicator.NewOutbox(store, publisher)
 		router.AddMiddleware(sellsWhenShipped(outbox.Publisher(), r.prefix+r.topic))
