@@ -30,6 +30,9 @@ import (
 //     now and later.
 //   - Another error, or a panic: nobody knows. The [Effect] says what to do.
 //
+// ErrNotDone and a permanent error speak for the whole call. So make one request in each call, and turn the SDK's own
+// retries off.
+//
 // The error can also wrap [deduplicator.ErrUnavailable], which makes the message wait without using up attempts. Under
 // [AskOperator] and [CallAgain], that needs ErrNotDone too. The plugin holds and retries such a message instead.
 // The marks of middleware.RetryAfter and RestHandler apply whenever there is a next attempt.
@@ -248,6 +251,9 @@ func (e *execution) call(ctx context.Context, since time.Time, do func(context.C
 		o = outcome{state: stateUnknown, reason: errs.WithoutDatabase(failure)}
 	default:
 		o = outcome{state: e.stateAfter(failure), reason: errs.WithoutDatabase(failure)}
+		if o.state == stateUnknown && e.responses.isInDoubt() { // The error alone would tell an operator that nothing happened.
+			o.reason = "one of the call's requests may have taken effect, despite this error: " + o.reason
+		}
 	}
 	if err := e.finish(ctx, o); err != nil {
 		return nil, err

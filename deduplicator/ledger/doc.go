@@ -41,6 +41,10 @@
 // message wait only where repeating its call is safe. An outcome that the database has missed stays in memory, for an hour
 // and up to 32 MiB for each ledger, and is recorded under its attempt's token when the database is back.
 //
+// No rule is right for every call that makes several requests: a login and then a 429 looks like a charge and then a 429.
+// [Transport] assumes the charge. It believes a program that denies its call when no request has failed, because the
+// program has then read the provider's refusal in a response's body.
+//
 // The result is always decoded from its stored JSON, even at the first attempt. A field that JSON drops is therefore
 // missing at once, and not only in the rare retry.
 package ledger

@@ -22,57 +22,94 @@ func (e Effect) isDoubtful(status int) bool {
 	return status == statusLost || status == statusUntraced || status >= http.StatusInternalServerError
 }
 
-// responses follows the requests of one call that can change something. A client that retries by itself shows the
-// program only its last response, so the program's [ErrNotDone] says nothing about a different, earlier one.
+// responses follows the requests of one call. A program derives its error from one failed request, so its [ErrNotDone] or
+// permanent error says nothing about the call's other writes, which are the requests that can change something.
 //
-// A later success does not end the doubt: it can be a login at the same URL, or have an error in its body.
-// The zero value is ready for concurrent use.
+// The order of the responses does not matter, because any of several parallel requests can be the last. For the same
+// reason, a later success does not cancel a failed write. The zero value is ready for concurrent use.
 type responses struct {
-	mu       sync.Mutex
-	last     response
-	isHidden bool // A different response has followed a doubtful one.
+	mu          sync.Mutex
+	inFlight    int  // The number of writes that have no response yet.
+	lastStatus  int  // The status of the last write.
+	hasAccepted bool // The provider has accepted a write.
+	hasDoubtful bool // A write has failed, and may still have taken effect.
 
-	isAccepted bool // The provider has accepted a request that can change something.
-	hasFailed  bool // A request of any kind has failed, and none has begun since.
+	failures map[failure]bool
 }
 
-type response struct {
-	path   string
-	status int
+// failure is one way in which a request has failed. Equal failures count once: the program's error speaks for all of them.
+type failure struct {
+	target string // The path of a write, or the URL of a read.
+	status int    // It is 0 for a read.
 }
 
-func (r *responses) note(effect Effect, req *http.Request, status int) {
+// beginWrite counts a write as in flight until end is called.
+func (r *responses) beginWrite() (end func()) {
+	add := func(n int) {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.inFlight += n
+	}
+	add(1)
+	return func() { add(-1) }
+}
+
+func (r *responses) noteWrite(effect Effect, req *http.Request, status int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	next := response{req.URL.Path, status}
-	r.isHidden = r.isHidden || effect.isDoubtful(r.last.status) && next != r.last
-	r.last = next
-	r.isAccepted = r.isAccepted || status >= http.StatusOK && status <= http.StatusSeeOther // 307 and 308 ask to send it elsewhere.
+	r.lastStatus = status
+	isSentElsewhere := status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
+	switch {
+	case status >= http.StatusOK && status <= http.StatusSeeOther: // A provider that has acted can redirect to the result.
+		r.hasAccepted = true
+	case isSentElsewhere && !r.hasDoubtful: // The response from the other address counts instead.
+	default:
+		r.hasDoubtful = r.hasDoubtful || effect.isDoubtful(status)
+		r.addFailure(failure{req.URL.Path, status})
+	}
 }
 
-func (r *responses) setFailed(hasFailed bool) {
+// noteRead forgets a failed read once its repetition succeeds, so that a poll can still bring the provider's refusal.
+func (r *responses) noteRead(req *http.Request, hasFailed bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.hasFailed = hasFailed
+	if read := (failure{target: req.URL.String()}); hasFailed {
+		r.addFailure(read)
+	} else {
+		delete(r.failures, read)
+	}
 }
 
-// isInDoubt reports whether the call's error leaves a request unaccounted for. The caller holds mu.
-func (r *responses) isInDoubt() bool { return r.isHidden || r.isAccepted && r.hasFailed }
+func (r *responses) addFailure(f failure) {
+	if r.failures == nil {
+		r.failures = map[failure]bool{}
+	}
+	r.failures[f] = true
+}
+
+// isInDoubt reports whether a write may have taken effect, while the call's error may come from another request.
+func (r *responses) isInDoubt() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.inFlight > 0 || r.hasAccepted && len(r.failures) > 0 || r.hasDoubtful && len(r.failures) > 1
+}
+
+func (r *responses) endWith(status int) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.lastStatus == status
+}
 
 // hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
 // repetition safe, the doubt costs little, so a lost response counts even if the program has seen it.
 func (r *responses) hideAnEffect(effect Effect) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.isInDoubt() || r.last.status == statusLost && effect.reliesOnKey()
+	return r.isInDoubt() || r.endWith(statusLost) && effect.reliesOnKey()
 }
 
-// confirmARefusal reports whether the call's permanent error also speaks for its earlier requests. A provider that knows
+// confirmARefusal reports whether the call's permanent error also speaks for its other requests. A provider that knows
 // the key repeats its verdict on a payment, but can refuse a retry for other reasons before it looks at the key.
 func (r *responses) confirmARefusal(effect Effect) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return !r.isInDoubt() || effect.repeats || r.last.status == http.StatusPaymentRequired && effect.reliesOnKey()
+	return !r.isInDoubt() || effect.repeats || r.endWith(http.StatusPaymentRequired) && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

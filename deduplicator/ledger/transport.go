@@ -34,16 +34,24 @@ import (
 // request has been given the call's key, the call's other requests may be repeated under any key. Each such repetition
 // uses up an attempt, even if its error wraps deduplicator.ErrUnavailable.
 //
-// # Clients that retry
+// # Calls with several requests
 //
-// If a response is lost or has a status of 500 or more, and the client's own retry fails in another way, the outcome
-// stays unknown, even if the call returns ErrNotDone or a permanent error. There are three exceptions: 503 raises that
-// doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always under [CallAgain].
+// Make one request in each call, and turn the client's own retries off. Unless the provider knows the key, such a retry
+// repeats the effect, whether it comes from Base or from a client around the Transport. A retry within Base also counts
+// as a lost response.
 //
-// The same doubt arises if the provider accepts one of the call's writes, and its last request fails. The Transport cannot
-// tell a login from a charge, so fetch tokens through a client without the Transport.
+// [ErrNotDone] and a permanent error deny the whole call, but a program derives them from one response. So the outcome
+// stays unknown, in spite of such an error, if a write (any method but GET, HEAD, OPTIONS and TRACE)
 //
-// A retry within Base counts as a lost response, so put a retrying RoundTripper around the Transport.
+//   - was accepted, with a status from 200 to 303, and a request of the call has failed;
+//   - has lost its response or got a status of 500 or more, and another request has failed in another way; or
+//   - is still in flight when the call returns.
+//
+// A failed read no longer counts once a read of the same URL has succeeded, as in a poll. There are three more exceptions:
+// 503 raises a doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always
+// under [CallAgain].
+//
+// The Transport cannot tell a login from a charge, so fetch tokens through a client without the Transport.
 type Transport struct {
 	Base http.RoundTripper // nil is http.DefaultTransport
 }
@@ -58,17 +66,14 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if e == nil {
 		return base.RoundTrip(req)
 	}
-	e.responses.setFailed(false)
 	var res *http.Response
 	var err error
 	switch out := req.Clone(req.Context()); req.Method {
 	case "", http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace:
 		res, err = base.RoundTrip(out)
+		e.responses.noteRead(req, res == nil || res.StatusCode >= http.StatusBadRequest)
 	default:
 		res, err = e.sendChange(base, out)
-	}
-	if res == nil || res.StatusCode >= http.StatusBadRequest {
-		e.responses.setFailed(true)
 	}
 	if err != nil && !e.sent.Load() {
 		err = &notSentError{err, &e.sent}
@@ -78,10 +83,12 @@ func (t *Transport) RoundTrip(req *http.Request) (*http.Response, error) {
 
 // sendChange sends a request that can change something. It modifies req.
 func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *http.Response, err error) {
+	end := e.responses.beginWrite()
+	defer end()
 	var request keyedRequest
 	if e.effect.reliesOnKey() {
 		if request, err = e.checkKey(req); err != nil {
-			e.responses.note(e.effect, req, statusNotSent)
+			e.responses.noteWrite(e.effect, req, statusNotSent)
 			if req.Body != nil {
 				_ = req.Body.Close() // A RoundTripper must close it.
 			}
@@ -102,7 +109,7 @@ func (e *execution) sendChange(base http.RoundTripper, req *http.Request) (_ *ht
 		if e.effect.isDoubtful(status) {
 			e.foreign.await(request)
 		}
-		e.responses.note(e.effect, req, status)
+		e.responses.noteWrite(e.effect, req, status)
 	})
 }
 
