@@ -3,9 +3,11 @@ package operate
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/effectstore"
@@ -118,6 +120,7 @@ func (t *terminal) settleCall(ctx context.Context) error {
 		t.print("This records that %s.\n", s.outcome())
 	}
 	call := calls[0]
+	t.warnOfMissingFields(ctx, call.Handler, call.Name)
 	if sure, err := t.sure(Settle, "effect "+line(call.Name)); !sure {
 		return err
 	}
@@ -130,6 +133,29 @@ func (t *terminal) settleCall(ctx context.Context) error {
 	}
 	says := "done: 1 settled. If its message stays held, run held retry. If it is poisoned, run poisoned requeue --error " + line(key)
 	return errors.Join(heldstore.RetryUnknownNow(ctx, db, call.Handler, call.MessageKey), t.done(Settle, 1, 0, says))
+}
+
+// warnOfMissingFields compares --result with what the handler has recorded for other calls of that name. The command
+// cannot know the handler's type, and JSON leaves a field empty if its name is missing. A result can hold personal data,
+// so only names are shown.
+func (t *terminal) warnOfMissingFields(ctx context.Context, handler, name string) {
+	var given any
+	if !t.happened || json.Unmarshal([]byte(t.result), &given) != nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkLimit)
+	defer cancel()
+	recorded, err := readResults(ctx, t.store.Database(), handler, name)
+	if err != nil || len(recorded) == 0 {
+		if _, isObject := given.(map[string]any); isObject && !t.json {
+			t.print("No recorded result was found to compare with. Check that --result has the field names of the handler's type.\n")
+		}
+		return
+	}
+	if missing := missingFields(given, recorded); len(missing) > 0 {
+		t.warn(fmt.Sprintf("--result lacks fields that the handler has recorded for %s, and would leave them empty: %s; "+
+			"use the field names of the handler's type", text.Quote(recorded[0].name), text.Short(line(strings.Join(missing, ", ")), 300)))
+	}
 }
 
 // refuseCall says why the call with a key cannot be settled.

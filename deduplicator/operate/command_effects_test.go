@@ -2,6 +2,7 @@ package operate_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -15,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // desk has a ledger whose calls the rig's commands see. The messages' transactions are in another database, as SQLite needs.
@@ -166,5 +168,98 @@ func TestSettlingRefusesARunningCallAndFencesAFrozenOne(t *testing.T) {
 		})
 		require.ErrorIs(d, frozen.err, deduplicator.ErrUnavailable)
 		require.Equal(d, "by hand", d.send("1", nil).value)
+	})
+}
+
+type payment struct {
+	ID, Status string
+	Note       string `json:"note,omitempty"`
+	Card       *struct{ Brand string }
+	Fees       []struct{ Cents int }
+}
+
+const lacksFields = "--result lacks fields"
+
+// pay makes a call that returns the JSON of a result as a T, or else has an unknown outcome. It returns the call's key.
+func pay[T any](d *desk, handler, id, name, result string) (key string) {
+	_, err := d.service.Process(d.Context(), core.Claim{Handler: handler, Key: id}, func(ctx context.Context, _ *core.Tx) error {
+		_, _ = ledger.Do(ctx, d.ledger, ledger.AskOperator(name), nil, func(_ context.Context, callKey string) (value T, _ error) {
+			key = callKey
+			return value, json.Unmarshal([]byte(result), &value)
+		})
+		return errBug
+	})
+	require.ErrorIs(d, err, errBug)
+	return key
+}
+
+// tryResult returns what a dry run of effects settle prints.
+func (d *desk) tryResult(key, result string) string {
+	return d.held(0, "nothing changed", "", "effects", "settle", key, "--happened", "--result", result, "--dry-run")
+}
+
+func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		const paid = `{"ID": "secret", "Status": "paid", "Card": {"Brand": "secret"}, "Fees": [{"Cents": 1}]}`
+		pay[payment](d, "billing", "1", "charge", paid)
+		pay[payment](d, "billing", "2", "charge", paid)
+		pay[payment](d, "billing", "3", "charge", `{"note": "secret"}`)
+		key := pay[payment](d, "billing", "4", "charge", "")
+		for result, missing := range map[string]string{
+			paid: "",
+			`{"id": "p", "status": "paid", "card": null, "fees": [], "currency": "eur"}`:    "",
+			`{"payment_id": "p", "status": "paid", "card": null, "fees": null}`:             "ID",
+			`{"id": "p", "status": "paid", "card": {"name": "v"}, "fees": [{"amount": 1}]}`: "Card.Brand, Fees.Cents",
+			`{}`:   "Card, Fees, ID, Status",
+			`null`: "Card, Fees, ID, Status",
+		} {
+			out := d.tryResult(key, result)
+			require.NotContains(d, out, "secret")
+			if missing == "" {
+				require.NotContains(d, out, "field", result)
+			} else {
+				require.Contains(d, out, "empty: "+missing+";", result)
+			}
+		}
+		require.NotContains(d, d.held(0, "", "", "effects", "settle", key, "--not-happened", "--dry-run"), "field")
+
+		out := d.held(1, "nothing changed", "n\n", "effects", "settle", key, "--happened", "--result", "{}", "--as", "ann")
+		require.Regexp(d, "(?s)"+lacksFields+".*y/N", out)
+
+		held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("4", nil)}
+		noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "4"}, held, 0))
+		id := fmt.Sprint(testdb.Count(d, d.db, "SELECT id FROM held_messages"))
+		d.held(0, lacksFields, "", "settle", id, "--happened", "--result", "{}", "--dry-run")
+
+		d.settle(0, lacksFields, key, "--happened", "--result", "{}", "--json")
+		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
+	})
+}
+
+func TestSettleComparesOnlyWithWhatTheSameCallHasReturned(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		type fields = map[string]int
+		pay[fields](d, "refunds", "1", "charge", `{"other_handler": 1}`)
+		pay[fields](d, "billing", "1", "charges", `{"other_call": 1}`)
+		d.settle(0, "done", pay[fields](d, "billing", "1", "charge", ""), "--happened", "--result", `{"by_hand": 1}`)
+		out := d.tryResult(pay[fields](d, "billing", "2", "charge", ""), `{"id": 1}`)
+		require.NotContains(d, out, lacksFields)
+		require.Contains(d, out, "No recorded result")
+
+		pay[fields](d, "billing", "1", "label/7", `{"tracking\u001b": 1}`)
+		require.Contains(d, d.tryResult(pay[fields](d, "billing", "2", "label/8", ""), `{"id": 1}`), `"label/7"`)
+
+		pay[fields](d, "billing", "1", "bank/debit", `{"debit": 1}`)
+		pay[fields](d, "billing", "1", "bank/credit", `{"credit": 1}`)
+		key := pay[fields](d, "billing", "2", "bank/debit", "")
+		require.NotContains(d, d.tryResult(key, `{"debit": 1}`), "field")
+		require.Contains(d, d.tryResult(key, `{"credit": 1}`), lacksFields)
+
+		pay[fields](d, "billing", "1", "stock", `{"apples": 1}`)
+		pay[fields](d, "billing", "2", "stock", `{"pears": 1}`)
+		require.NotContains(d, d.tryResult(pay[fields](d, "billing", "3", "stock", ""), `{"plums": 1}`), "field")
+
+		d.send("1", nil)
+		require.NotContains(d, d.tryResult(d.send("2", io.EOF).key, `"sent"`), "field")
 	})
 }

@@ -1,0 +1,81 @@
+package operate
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/effectstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// recordedResult is what a handler's call has returned.
+type recordedResult struct {
+	name  string // The call's name.
+	value any    // The decoded JSON.
+}
+
+// readResults returns the newest results of a handler's calls with a name, without those that operators have given.
+// Each Part of a call has a name of its own, such as "label/7", so other parts stand in if none has that name.
+func readResults(ctx context.Context, db *sqldb.Database, handler, name string) ([]recordedResult, error) {
+	first, last := name, name
+	if i := strings.LastIndex(name, "/"); i >= 0 {
+		first, last = name[:i]+"/", name[:i]+"/\U0010FFFF"
+	}
+	const query = "SELECT effect, result FROM {external_effects} WHERE consumer_name = ? AND effect BETWEEN ? AND ? " +
+		"AND state = 'succeeded' AND NOT (" + effectstore.IsCorrectable + ") ORDER BY first_tried_at DESC LIMIT 10"
+	results, err := read(ctx, db, func(scan sqldb.Scan) (r recordedResult, err error) {
+		var encoded []byte
+		if err := scan(&r.name, &encoded); err != nil {
+			return r, err
+		}
+		return r, json.Unmarshal(encoded, &r.value)
+	}, query, handler, first, last)
+	if slices.ContainsFunc(results, func(r recordedResult) bool { return r.name == name }) {
+		results = slices.DeleteFunc(results, func(r recordedResult) bool { return r.name != name })
+	}
+	return results, err
+}
+
+// missingFields returns the paths of the fields that most recorded results have, and the given result lacks. It takes
+// a majority because the keys of a map, and fields that are omitted when empty, differ between results.
+func missingFields(given any, recorded []recordedResult) (missing []string) {
+	if given == nil {
+		given = map[string]any{} // Null leaves every field empty.
+	}
+	counts := map[string]int{}
+	for _, r := range recorded {
+		for _, path := range fieldsNotIn(given, r.value, "") {
+			if counts[path]++; counts[path] == len(recorded)/2+1 {
+				missing = append(missing, path)
+			}
+		}
+	}
+	slices.Sort(missing)
+	return missing
+}
+
+// fieldsNotIn compares objects by their fields, in any case as encoding/json does, and arrays by their first elements.
+func fieldsNotIn(given, recorded any, prefix string) (paths []string) {
+	switch given := given.(type) {
+	case []any:
+		if elements, _ := recorded.([]any); len(given) > 0 && len(elements) > 0 {
+			return fieldsNotIn(given[0], elements[0], prefix)
+		}
+	case map[string]any:
+		folded := map[string]any{}
+		for name, value := range given {
+			folded[strings.ToLower(name)] = value
+		}
+		fields, _ := recorded.(map[string]any)
+		for name, value := range fields {
+			if counterpart, ok := folded[strings.ToLower(name)]; ok {
+				paths = append(paths, fieldsNotIn(counterpart, value, prefix+name+".")...)
+			} else {
+				paths = append(paths, prefix+name)
+			}
+		}
+	}
+	return paths
+}
