@@ -88,9 +88,9 @@ func chargeOutcome(intent *stripe.PaymentIntent, err error) (payment, error) {
 		return payment{Status: "declined"}, nil
 	case http.StatusConflict, http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
 		err = fmt.Errorf("%w: %w", deduplicator.ErrUnavailable, err)
-	case http.StatusUnauthorized, http.StatusTooManyRequests:
+	case http.StatusUnauthorized, http.StatusForbidden, http.StatusTooManyRequests: // 403: the API key lacks a permission.
 		err = fmt.Errorf("%w: %w: %w", deduplicator.ErrUnavailable, ledger.ErrNotDone, err)
-	case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound:
+	case http.StatusBadRequest, http.StatusNotFound:
 		if response.Type != stripe.ErrorTypeIdempotency { // Otherwise an earlier request may have charged.
 			err = middleware.Permanent(err)
 		}

@@ -62,6 +62,7 @@ func TestStripesErrorsAreMarkedAsTheGuideSays(t *testing.T) {
 		"truncated success":  {200, `{"id": "pi_`, marks{unavailable: true}},
 		"rate limit":         {429, ofType("invalid_request_error"), marks{unavailable: true, notDone: true}},
 		"expired API key":    {401, ofType("invalid_request_error"), marks{unavailable: true, notDone: true}},
+		"missing permission": {403, ofType("invalid_request_error"), marks{unavailable: true, notDone: true}},
 		"invalid request":    {400, ofType("invalid_request_error"), marks{permanent: true}},
 		"changed parameters": {400, ofType("idempotency_error"), marks{}},
 		"internal error":     {500, ofType("api_error"), marks{}},

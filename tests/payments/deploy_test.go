@@ -16,19 +16,35 @@ import (
 
 func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	skipUnlessLong(t)
-	released, current := serviceOn(t, baseline.CommitA427951), currentService(t)
-	onBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
-		// The release poisons a charge after six lost responses, whereas today's code lets it wait.
-		charges := s.sendUnknownCharges()
-		s.awaitDone(charges)
-		s.rollTo(current)
-		s.requeueCharges(charges)
-		s.repairExpected()
+	t.Parallel()
+	t.Run(string(baseline.CommitA427951), func(t *testing.T) {
+		released, current := serviceOn(t, baseline.CommitA427951), currentService(t)
+		onBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
+			// This release poisons a charge after six lost responses, whereas later code lets it wait.
+			charges := s.sendUnknownCharges()
+			s.awaitDone(charges)
+			s.requeueUnknownEmails(s.rollTo(current))
+			s.requeueCharges(charges)
+			s.repairExpected()
 
-		charges = s.sendUnknownCharges()
-		s.rollTo(released)
-		s.requeueCharges(charges)
-		s.repairExpected()
+			charges = s.sendUnknownCharges()
+			s.requeueUnknownEmails(s.rollTo(released))
+			s.requeueCharges(charges)
+			s.repairExpected()
+		})
+	})
+	t.Run(string(baseline.Commit77c5640), func(t *testing.T) {
+		released, current := serviceOn(t, baseline.Commit77c5640), currentService(t)
+		onBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
+			for _, binary := range []string{current, released} {
+				charges := s.sendUnknownCharges()
+				s.expectNoRepair(charges)
+				emails := s.rollTo(binary)
+				s.stripe.plan(charges) // The new instances must continue each call with the key that their predecessors used.
+				s.requeueUnknownEmails(emails)
+				s.repairExpected()
+			}
+		})
 	})
 }
 
@@ -43,7 +59,7 @@ func serviceOn(t *testing.T, release baseline.Release) (binary string) {
 	return buildService(t, checkout)
 }
 
-// sendUnknownCharges sends orders that Stripe charges, but whose responses are all lost until requeueCharges.
+// sendUnknownCharges sends orders that Stripe charges, but whose responses are all lost until their plan is cleared.
 func (s *shop) sendUnknownCharges() (orders []string) {
 	orders = s.sendWithFaults(3, slices.Repeat([]stripeFault{responseLost}, 10_000)...)
 	s.needsRepair = append(s.needsRepair, events(placed, orders)...)
@@ -54,15 +70,20 @@ func (s *shop) sendUnknownCharges() (orders []string) {
 	return orders
 }
 
-// rollTo replaces both instances during their calls, one by SIGTERM and one by a kill.
-func (s *shop) rollTo(binary string) {
-	emails := s.sendUnknownEmails()
+// rollTo replaces both instances during their calls, one by SIGTERM and one by a kill. It returns the orders whose
+// emails the old instances had poisoned before.
+func (s *shop) rollTo(binary string) (emails []string) {
+	emails = s.sendUnknownEmails()
 	s.awaitDone(emails)
 	s.replaceGracefully(0, binary)
 	s.replaceByKill(1, binary)
-	s.awaitDone(s.orders)
+	return emails
+}
 
-	// The new instances must not send what the old ones have left unknown, so these come back to the poison queue.
+// requeueUnknownEmails settles nothing. The new instances must not send what the old ones have left unknown, so these
+// emails come back to the poison queue.
+func (s *shop) requeueUnknownEmails(emails []string) {
+	s.awaitDone(s.orders)
 	letters := s.deadLetters()
 	for _, event := range events(shipped, emails) {
 		s.confirm(s.command("requeue"), letters[event][0])
@@ -77,6 +98,12 @@ func (s *shop) requeueCharges(orders []string) {
 	for _, event := range events(placed, orders) {
 		require.Contains(s, letters, event)
 		s.confirm(s.command("requeue"), letters[event][0])
-		s.needsRepair = slices.DeleteFunc(s.needsRepair, func(other string) bool { return other == event })
 	}
+	s.expectNoRepair(orders)
+}
+
+func (s *shop) expectNoRepair(charges []string) {
+	s.needsRepair = slices.DeleteFunc(s.needsRepair, func(event string) bool {
+		return slices.Contains(events(placed, charges), event)
+	})
 }

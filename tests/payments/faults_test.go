@@ -26,7 +26,9 @@ func TestPaymentsOutlastTheFaultsOfTheirProvider(t *testing.T) {
 		s.sendDuringOutages()
 		s.sendUnanswerable()
 		s.repairExpected()
-		for _, status := range []int{http.StatusConflict, http.StatusTooManyRequests, http.StatusServiceUnavailable} {
+		for _, status := range []int{
+			http.StatusForbidden, http.StatusConflict, http.StatusTooManyRequests, http.StatusServiceUnavailable,
+		} {
 			require.Greater(s, s.stripe.timesReturned(status), attempts, "responses with the status %d", status)
 		}
 	})
@@ -130,6 +132,7 @@ const attempts = 6
 
 var (
 	rateLimited  = stripeFault{rejects: http.StatusTooManyRequests}
+	forbidden    = stripeFault{rejects: http.StatusForbidden}
 	unavailable  = stripeFault{rejects: http.StatusServiceUnavailable}
 	disconnected = stripeFault{rejects: http.StatusServiceUnavailable, isLost: true}
 	responseLost = stripeFault{isLost: true}
@@ -154,7 +157,7 @@ func (s *shop) sendWithFaults(n int, faults ...stripeFault) (orders []string) {
 // sendDuringOutages sends orders that need no operator.
 func (s *shop) sendDuringOutages() {
 	for _, plan := range [][]stripeFault{
-		lasting(rateLimited), lasting(unavailable), lasting(disconnected), lasting(responseLost),
+		lasting(rateLimited), lasting(forbidden), lasting(unavailable), lasting(disconnected), lasting(responseLost),
 		append([]stripeFault{responseLost, responseLost}, lasting(rateLimited)...),
 		append([]stripeFault{{hangs: true}}, lasting(stripeFault{})...), // a timeout, and then 409
 	} {
@@ -170,7 +173,7 @@ func (s *shop) sendDuringOutages() {
 
 // sendUnanswerable sends orders that only an operator can complete.
 func (s *shop) sendUnanswerable() {
-	refused := s.sendWithFaults(1, stripeFault{rejects: http.StatusForbidden})
+	refused := s.sendWithFaults(1, stripeFault{rejects: http.StatusBadRequest})
 	failed := s.sendWithFaults(1, stripeFault{stores: http.StatusInternalServerError})
 	s.needsRepair = append(s.needsRepair, events(placed, slices.Concat(refused, failed))...)
 	s.sendUnknownEmails()
