@@ -253,7 +253,7 @@ func (p program) mark(r reply) error {
 		return fmt.Errorf("%w: %w", deduplicator.ErrUnavailable, err)
 	case http.StatusForbidden, http.StatusTooManyRequests:
 		return notDone
-	case http.StatusBadRequest, http.StatusNotFound:
+	case http.StatusPermanentRedirect, http.StatusBadRequest, http.StatusNotFound:
 		return middleware.Permanent(err)
 	}
 	return err

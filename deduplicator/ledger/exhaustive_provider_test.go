@@ -22,6 +22,7 @@ const (
 	isRejectedLater event = "202" // Only a poll shows that the job has been turned down.
 
 	// The provider does not look at the key for these.
+	isMisdirected event = "308" // The client cannot follow it.
 	isForbidden   event = "403"
 	isNotFound    event = "404"
 	conflicts     event = "409"
@@ -43,6 +44,7 @@ const (
 var statusOf = map[event]int{
 	isDeclined: 402, isInvalid: 400, fails: 500, failsAfterwards: 500, isRejectedLater: 202, isForbidden: 403,
 	isNotFound: 404, conflicts: 409, isLimited: 429, isUnavailable: 503, gatewayIsUnavailable: 503, gatewayTimesOut: 504,
+	isMisdirected: 308,
 }
 
 func (e event) takesEffect() bool { return strings.HasSuffix(string(e), "!") }

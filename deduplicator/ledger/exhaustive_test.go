@@ -74,6 +74,7 @@ func programsOf(policy policy) (all []program) {
 	}
 	add(program{keys: inventedKeys, retries: retriesInProgram}, charge)
 	add(program{marks: deniesTimeouts}, charge)
+	add(program{marks: trustsStatuses}, movedCharge)
 	add(program{}, charge, annotate)
 	if need.Long() {
 		for _, keys := range []keying{ownKeys, inventedKeys} {
@@ -93,7 +94,7 @@ func (t *trial) eventsFor(req *http.Request, isRepeated bool) []event {
 	}
 	events := []event{succeeds, isInvalid, isLimited, responseGetsLost}
 	isOneRequest := slices.Equal(t.steps, []step{charge})
-	meetsAll := t.attempt == 0 && isOneRequest
+	meetsAll := t.attempt == 0 && (isOneRequest || t.marks != byTheTable)
 	if need.Long() {
 		meetsAll = t.attempt == 0 || isOneRequest && t.retries == noRetries
 	}
@@ -104,7 +105,7 @@ func (t *trial) eventsFor(req *http.Request, isRepeated bool) []event {
 		return events
 	}
 	events = append(events, findsNoServer, fails, failsAfterwards, isUnavailable, gatewayTimesOut, bodyBreaksOff,
-		connectionIsDropped, streamIsReset, processDies)
+		connectionIsDropped, streamIsReset, processDies, isMisdirected)
 	if need.Long() {
 		events = append(events, isForbidden, conflicts, getsLost)
 	}
@@ -295,7 +296,7 @@ func (t *trial) needlessDoubt() error {
 	writesMet := func(events ...event) bool {
 		return !slices.ContainsFunc(t.events, func(c choice) bool { return c.isWrite && !slices.Contains(events, c.event) })
 	}
-	refusals := []event{isDeclined, isInvalid, isForbidden, conflicts, isLimited, findsNoServer}
+	refusals := []event{isDeclined, isInvalid, isForbidden, conflicts, isLimited, isMisdirected, findsNoServer}
 	if t.keys == noKeys {
 		refusals = append(refusals, isUnavailable)
 	}
@@ -308,6 +309,8 @@ func (t *trial) needlessDoubt() error {
 		return errors.New("nothing was sent")
 	case writesMet(refusals...) && (isPermanent || isNotDone):
 		return errors.New("the provider has refused each write")
+	case writesMet(isUnavailable) && t.marks == trustsStatuses:
+		return errors.New("the program has seen the only failure, and denies its effect")
 	case writesMet(isRejectedLater) && errors.Is(t.returned, errJobRejected):
 		return errors.New("a poll has brought the provider's refusal")
 	case t.policy == retryWithKey && errors.Is(t.returned, errDeclined):

@@ -6,11 +6,15 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httptrace"
+	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -96,8 +100,13 @@ func TestRetryOfNetHTTPCannotHideAnEffect(t *testing.T) {
 		w.WriteHeader(http.StatusTooManyRequests)
 	}))
 	t.Cleanup(server.Close)
-	keepsAlive := &http.Client{Transport: &ledger.Transport{Base: &http.Transport{MaxConnsPerHost: 1}}}
-	must(send(t.Context(), keepsAlive, http.MethodGet, server.URL, ""))(t) // This leaves a connection to reuse.
+	base := &http.Transport{MaxConnsPerHost: 1}
+	keepsAlive := &http.Client{Transport: &ledger.Transport{Base: base}}
+	t.Cleanup(base.CloseIdleConnections)
+	for isKept := false; !isKept; { // On a busy machine, net/http does not keep every connection.
+		trace := &httptrace.ClientTrace{PutIdleConn: func(err error) { isKept = err == nil }}
+		must(send(httptrace.WithClientTrace(t.Context(), trace), keepsAlive, http.MethodGet, server.URL, ""))(t)
+	}
 
 	_, err := ledger.Do(k.of("m"), k.ledger, retried, nil, func(ctx context.Context, key string) (string, error) {
 		_, _ = send(ctx, keepsAlive, http.MethodPost, server.URL, key)
@@ -106,4 +115,55 @@ func TestRetryOfNetHTTPCannotHideAnEffect(t *testing.T) {
 	require.Error(t, err)
 	equal(t, "requests", posts.Load(), int32(2))
 	equal(t, "state", k.state("m"), "unknown")
+}
+
+var errRateLimit = fmt.Errorf("%w: %w: 429", deduplicator.ErrUnavailable, ledger.ErrNotDone)
+
+func TestLastingRateLimitOnASecondRequestDoesNotRepeatTheFirst(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	limited := respondInTurn(t, slices.Repeat([]int{http.StatusTooManyRequests}, 50)...)
+	for range 50 {
+		_, err := ledger.Do(k.of("m"), k.ledger, emailed, nil, func(ctx context.Context, key string) (string, error) {
+			must(k.provider.charge(ctx, key))(t)
+			must(send(ctx, client, http.MethodPost, limited, key+"-capture"))(t)
+			return "", errRateLimit
+		})
+		equal(t, "verdict", verdict(err), "needs a person")
+		require.ErrorContains(t, err, "one of the call's requests may have taken effect")
+	}
+	_, payments := k.provider.count()
+	equal(t, "payments", payments, 1)
+}
+
+// An errgroup returns its first error, and cancels the other requests, which the provider may already have executed.
+func TestRateLimitOnAParallelRequestDoesNotDenyTheCancelledOnes(t *testing.T) {
+	t.Parallel()
+	const requests = 16
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	for _, waitsForAll := range []bool{true, false} {
+		var executed, running sync.WaitGroup
+		executed.Add(requests)
+		slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			executed.Done()
+			<-r.Context().Done()
+		}))
+		t.Cleanup(slow.Close)
+		_, err := ledger.Do(k.of(fmt.Sprint(waitsForAll)), k.ledger, emailed, nil, func(ctx context.Context, key string) (string, error) {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			for range requests {
+				running.Go(func() { _, _ = send(ctx, client, http.MethodPost, slow.URL, key) })
+			}
+			executed.Wait()
+			must(send(ctx, client, http.MethodPost, respondInTurn(t, http.StatusTooManyRequests), key))(t)
+			if waitsForAll {
+				cancel()
+				running.Wait()
+			}
+			return "", errRateLimit
+		})
+		running.Wait()
+		equal(t, "verdict", verdict(err), "needs a person")
+	}
 }
