@@ -1,18 +1,21 @@
 // Package pgxstore is the recommended way to PostgreSQL. It sends BEGIN with the claim and outputs with COMMIT, so a
 // protected message takes no more round trips than an ordinary transaction.
 //
-// Services that use database/sql open their pool with [OpenDB]. Those that use pgx directly call [Open]: their handlers
-// write through a [pgx.Tx], so code that sqlc generates for pgx/v5 works as it is.
+// Services that use database/sql open their pool with [OpenDB]. Those on a pgxpool call [Open], and give their
+// repositories the result of [JoinPool] in place of the pool. Code that sqlc generates for pgx/v5 then works as it is.
 //
 //	pool, err := pgxpool.New(ctx, os.Getenv("POSTGRES_DSN"))
 //	store, err := pgxstore.Open(ctx, pool)
+//	stock := queries.New(pgxstore.JoinPool(pool))
 //	failures, err := middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")
 //	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16))
 //	deduplication, err := middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))
 //	router.AddMiddleware(failures, partitioning, deduplication)
 //
-//	// in a handler
-//	err := queries.New(pgxstore.Tx(msg.Context())).TakeStock(msg.Context(), product)
+//	// In a handler, this commits with the message's key. In a request, it uses the pool.
+//	err := stock.TakeStock(ctx, product)
+//
+// A handler can also take its transaction directly, with [Tx].
 //
 // # Design
 //
@@ -31,4 +34,7 @@
 //
 // [Tx] buffers each result. Package database/sql rolls back when a context ends, so the connection must be locked while
 // rows are read.
+//
+// [Pool] sends its statements as [Tx] does, but within a turn of the internal package joindb, which has the rules. Its
+// goroutines share one connection's type map, whose caches change during a scan, so a lock guards that too.
 package pgxstore

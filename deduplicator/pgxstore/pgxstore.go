@@ -20,9 +20,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
-// Open is [deduplicator.Open] on a pool of pgx. The pool's size sets how many messages are handled
-// at once (see [deduplicator.MaxTransactions]); what else uses the pool has its share. Closing the pool
+// Open is [deduplicator.Open] on a pool of pgx. Give your repositories the result of [JoinPool] for the same pool.
+//
+// The pool's size sets how many messages are handled at once (see [deduplicator.MaxTransactions]); what else uses the
+// pool has its share. The default can be as low as 4, so set pool_max_conns in the connection string. Closing the pool
 // ends the store.
+//
+// Where the library takes a *sql.DB, as package handlertest does, pass store.Database().DB.
 func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) (*deduplicator.Store, error) {
 	if pool == nil {
 		return nil, fmt.Errorf("%w: pool is nil", deduplicator.ErrInvalidOption)
@@ -45,6 +49,9 @@ func Open(ctx context.Context, pool *pgxpool.Pool, opts ...deduplicator.Option) 
 // Its Begin starts a savepoint. If that is rolled back or its Commit fails, its writes are undone, even if its context
 // has ended. If they cannot be undone, the message fails.
 //
+// Tx leaves every error to its caller. A handler that succeeds after a deadlock or serialization failure in a savepoint
+// commits, and only gets a warning. [JoinPool] repeats such an attempt.
+//
 // It also returns the transaction of [WithTx]. It panics if ctx has no transaction, or if the store is not one of
 // [Open] or [OpenDB]; [TxFrom] does not.
 func Tx(ctx context.Context) pgx.Tx {
@@ -63,7 +70,7 @@ func TxFrom(ctx context.Context) (pgx.Tx, bool) {
 	return t, t != nil
 }
 
-// WithTx returns a context in which [Tx], [TxFrom] and the publisher of [deduplicator.Outbox.Publisher] use tx. So HTTP
+// WithTx returns a context in which [JoinPool], [Tx], [TxFrom] and the publishers of [deduplicator.Outbox] use tx. So HTTP
 // handlers and tests can share repositories with message handlers. The caller commits or rolls back tx, and nothing is
 // deduplicated. It hides a transaction that ctx already has, also from middleware.Tx; with a nil tx there is none.
 //
@@ -112,7 +119,7 @@ func txFrom(ctx context.Context) (pgx.Tx, error) {
 	if point, ok := ctx.Value(savepointKey{}).(*savepoint); ok && point.sql == sqlTx {
 		return point, nil
 	}
-	t := &tx{sql: sqlTx, conflict: joindb.ConflictFlag(ctx, sqlTx)}
+	t := &tx{sql: sqlTx, call: joindb.CallFor(ctx, sqlTx)}
 	probe := &use{work: func(conn *pgx.Conn) error { t.conn = conn; return nil }}
 	err := t.submit(ctx, probe)
 	if isForeign(ctx, probe, err) {
@@ -160,10 +167,9 @@ func OpenDB(config pgx.ConnConfig, opts ...stdlib.OptionOpenDB) *sql.DB {
 // It returns middleware.ErrNoTx if ctx has none, and middleware.ErrIsolation for a weaker level. Under [WithTx] the
 // check costs one statement.
 func JoinTx(ctx context.Context, level pgx.TxIsoLevel) (pgx.Tx, error) {
-	required := txscope.ParseIsolation(string(level))
-	if required == sql.LevelDefault && level != "" {
-		return nil, fmt.Errorf("%w: pgxstore.JoinTx: level is %q, must be one of pgx's, such as pgx.RepeatableRead",
-			deduplicator.ErrInvalidOption, level)
+	required, err := parseLevel("pgxstore.JoinTx", level)
+	if err != nil {
+		return nil, err
 	}
 	tx, err := txFrom(ctx)
 	if tx == nil {
@@ -173,12 +179,22 @@ func JoinTx(ctx context.Context, level pgx.TxIsoLevel) (pgx.Tx, error) {
 		err = requireIsolation(ctx, tx, required)
 	}
 	if errors.Is(err, txscope.ErrIsolation) {
-		joindb.WarnOfError(ctx, err)
+		joindb.NoteIsolationError(ctx, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("pgxstore.JoinTx: %w", err)
 	}
 	return tx, nil
+}
+
+// parseLevel returns [sql.LevelDefault] for an empty level. An error names function.
+func parseLevel(function string, level pgx.TxIsoLevel) (sql.IsolationLevel, error) {
+	parsed := txscope.ParseIsolation(string(level))
+	if parsed == sql.LevelDefault && level != "" {
+		return parsed, fmt.Errorf("%w: %s: level is %q, must be one of pgx's, such as pgx.RepeatableRead",
+			deduplicator.ErrInvalidOption, function, level)
+	}
+	return parsed, nil
 }
 
 func requireIsolation(ctx context.Context, tx pgx.Tx, required sql.IsolationLevel) error {

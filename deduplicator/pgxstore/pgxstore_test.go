@@ -33,7 +33,7 @@ func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(v
 var noError = testdb.NoError
 
 // open returns a store on a pool of n connections, and the pool.
-func open(t *testing.T, n int32) (*deduplicator.Store, *pgxpool.Pool) {
+func open(t testing.TB, n int32) (*deduplicator.Store, *pgxpool.Pool) {
 	t.Helper()
 	config := must(pgxpool.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t)
 	config.MaxConns = n

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
-	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -16,25 +14,36 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
-// Pool is the result of [JoinPool]. It is safe for concurrent use.
+// Pool is the result of [JoinPool]. It has the methods of [pgxpool.Pool] that can run in a transaction, and is safe for
+// concurrent use.
 type Pool struct {
 	pool *pgxpool.Pool
 	dsn  string
 }
 
-// JoinPool is middleware.JoinDB for pgx: the result uses the transaction of each call's context, and otherwise pool, which
-// must be that of [Open]. Give it to your repositories, or to sqlc as its DBTX. JoinPool panics if pool is nil.
+// JoinPool returns a stand-in for pool that uses the transaction of each call's context, and otherwise pool. Give it to
+// sqlc as its DBTX, to scany, to go-transaction-manager or to your own repositories: those that pass the message's context
+// on then commit with the message's key. A call without that context is not protected, and such a write on the handler's
+// goroutine is logged. The pool must be the one that was given to [Open]. JoinPool panics if pool is nil.
 //
-// In a handler, nothing commits until the handler has returned, and the rules, errors and warnings are those of JoinDB.
-// Results are read completely. A deadlock or serialization failure repeats the attempt, even if the handler ignores it.
+// In a handler, nothing commits until the handler has returned, and the [rules] are those of middleware.JoinDB:
+//   - Calls run one at a time, and their results are read completely. Scan them before the handler returns.
+//   - A transaction is a savepoint: see [Pool.BeginTx]. A failed statement outside one fails the attempt.
+//   - A deadlock, a serialization failure or a lost connection repeats the attempt, even if the handler ignores the error.
+//   - Statements that would end the message's transaction, such as COMMIT, get a permanent error.
+//   - Once the handler has returned, a call waits for the commit and then uses pool. If there is no commit, it fails.
 //
-// There is no Acquire, because a connection of pool cannot join a transaction.
+// Outside handlers, it also uses the transaction of [WithTx].
+//
+// There is no Acquire, because a connection of pool cannot join a transaction. Call that, Stat and Config on pool.
+//
+// [rules]: https://github.com/watermillidempotent/watermill-idempotent/blob/main/docs/reference/joindb.md
 func JoinPool(pool *pgxpool.Pool) *Pool {
 	if pool == nil {
 		panic("pgxstore.JoinPool: pool is nil")
 	}
 	joindb.WatchHandlers()
-	return &Pool{pool, pool.Config().ConnString()}
+	return &Pool{pool: pool, dsn: pool.Config().ConnString()}
 }
 
 // Exec is [pgxpool.Pool.Exec].
@@ -58,7 +67,7 @@ func (p *Pool) QueryRow(ctx context.Context, sql string, args ...any) pgx.Row {
 	return target.QueryRow(ctx, sql, args...)
 }
 
-// CopyFrom is [pgxpool.Pool.CopyFrom]. In a handler, source must not use the database.
+// CopyFrom is [pgxpool.Pool.CopyFrom]. In a handler, source must neither use the database nor publish.
 func (p *Pool) CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, source pgx.CopyFromSource) (int64, error) {
 	target, done := p.route(ctx, "INSERT")
 	defer done()
@@ -76,60 +85,81 @@ func (p *Pool) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults
 	return target.SendBatch(ctx, batch)
 }
 
-// Ping is [pgxpool.Pool.Ping]. In a handler it takes no second connection.
+// Ping is [pgxpool.Pool.Ping]. In a transaction, it tests that one's connection and takes no other.
 func (p *Pool) Ping(ctx context.Context) error {
-	_, err := p.Exec(ctx, "-- ping")
+	const query = "-- ping"
+	target, done := p.route(ctx, query)
+	defer done()
+	if pool, ok := target.(*pgxpool.Pool); ok {
+		return pool.Ping(ctx)
+	}
+	_, err := target.Exec(ctx, query)
 	return err
 }
 
 // Close closes the pool, and so ends the store.
 func (p *Pool) Close() { p.pool.Close() }
 
-// Begin is [Pool.BeginTx] at any isolation level.
+// Begin is [Pool.BeginTx] without options.
 func (p *Pool) Begin(ctx context.Context) (pgx.Tx, error) { return p.BeginTx(ctx, pgx.TxOptions{}) }
 
 const warnStrayBegin = "the handler begins a transaction on pgxstore.JoinPool without its message's context, so every " +
 	"attempt repeats its writes: pass that context, or use the pool itself if they must outlast a rollback. It is at "
 
-// BeginTx starts a savepoint if ctx has a transaction, and otherwise a transaction of the pool. Of the options, a savepoint
-// has only its level checked, as by [JoinTx]. In a handler, too weak a level fails the attempt.
+// BeginTx starts a savepoint if ctx has a transaction, and otherwise a transaction of the pool. As with pgx, the result
+// takes one call at a time, and the end of ctx does not roll it back.
 //
-// Until the savepoint ends, other calls wait, unless their context is from [WithTx] for it. If it stays idle for 5 s
-// meanwhile, the attempt fails.
+// A savepoint cannot have options of its own. Its IsoLevel is checked as by [JoinTx], a BeginQuery or CommitQuery is
+// refused, and the modes are ignored. In a handler, such an error is permanent and fails the attempt even if it is ignored.
+//
+// Until a handler's savepoint ends, other calls wait, unless their context is from [WithTx] for it. If it stays idle for
+// 5 s meanwhile, the attempt fails. Its rollback also discards what the handler has published since it began.
 func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, error) {
-	open, taken, err := p.join(ctx)
+	joined, err := p.join(ctx)
 	switch {
 	case err != nil:
 		return nil, err
-	case open == nil:
+	case joined.tx == nil:
 		if options.AccessMode != pgx.ReadOnly {
 			joindb.WarnOfStray(warnStrayBegin)
 		}
 		return p.pool.BeginTx(ctx, options)
 	}
-	if options.IsoLevel != "" {
-		err = requireIsolation(ctx, open, txscope.ParseIsolation(string(options.IsoLevel)))
-	}
-	if errors.Is(err, txscope.ErrIsolation) { // The pool has no such error, so a handler may take it for a refusal.
-		joindb.FailAttempt(ctx, err)
-	}
-	switch {
-	case err != nil:
-		if taken != nil {
-			taken.turn.Release()
-		}
-		return nil, err
-	case taken == nil:
-		return open.Begin(ctx)
-	}
-	if err := taken.turn.Begin(); err != nil {
+	if err := checkOptions(ctx, joined.tx, options); err != nil {
+		joined.release()
 		return nil, err
 	}
-	step := &savepoint{tx: taken, isStep: true}
-	step.scope.Commit = step.Commit
-	return step, nil
+	if joined.turn != nil {
+		return joined.turn.beginStep()
+	}
+	nested, err := joined.tx.Begin(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return nested, nil
 }
 
+// checkOptions returns an error if a savepoint of tx cannot stand in for a transaction with options. On the pool there is
+// no such error, so a handler may take it for a refusal of its message. That is why it fails the attempt.
+func checkOptions(ctx context.Context, tx pgx.Tx, options pgx.TxOptions) error {
+	if options.BeginQuery != "" || options.CommitQuery != "" {
+		return joindb.FailAttempt(ctx, joindb.JoinPool.Refusal("BeginQuery and CommitQuery cannot run within the "+
+			"context's transaction; state the level with IsoLevel, and send other statements after BeginTx"))
+	}
+	if options.IsoLevel == "" {
+		return nil
+	}
+	required, err := parseLevel(string(joindb.JoinPool), options.IsoLevel)
+	if err != nil {
+		return joindb.FailAttempt(ctx, err)
+	}
+	if err = requireIsolation(ctx, tx, required); errors.Is(err, txscope.ErrIsolation) {
+		return joindb.FailAttempt(ctx, fmt.Errorf("%s: %w", joindb.JoinPool, err))
+	}
+	return err
+}
+
+// querier is a pool or a transaction.
 type querier interface {
 	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
 	Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error)
@@ -140,142 +170,57 @@ type querier interface {
 
 // route returns where queries belong. Call done when the target's method has returned.
 func (p *Pool) route(ctx context.Context, queries ...string) (target querier, done func()) {
-	open, taken, err := p.join(ctx)
+	joined, err := p.join(ctx)
 	switch {
 	case err != nil:
 		return &tx{unusable: err}, func() {}
-	case taken != nil:
-		return taken, taken.turn.Release
-	case open != nil:
-		return open, func() {}
+	case joined.tx != nil:
+		return joined.tx, joined.release
 	}
 	for _, query := range queries {
-		joindb.WarnIfStray(query)
+		joindb.JoinPool.WarnIfStray(query)
 	}
 	return p.pool, func() {}
 }
 
-// otherPoolError is permanent, because only a change of code can fix it.
-type otherPoolError struct{}
-
-func (otherPoolError) Permanent() bool { return true }
-func (otherPoolError) Error() string {
-	return "pgxstore.JoinPool: the context's transaction belongs to another pool; " +
-		"join only the pool of pgxstore.Open, and use another database without JoinPool"
+// joinedTx is the transaction of a context.
+type joinedTx struct {
+	tx   pgx.Tx // nil if the pool serves the context
+	turn *turn  // that was taken for tx; nil under [WithTx], whose transaction needs none or has its own
 }
 
-// join returns the transaction of ctx, or nil if the pool serves ctx. If it has taken a turn, it also returns it as taken.
-func (p *Pool) join(ctx context.Context) (open pgx.Tx, taken *tx, err error) {
+func (j joinedTx) release() {
+	if j.turn != nil {
+		j.turn.Release()
+	}
+}
+
+var errOtherPool = joindb.JoinPool.Refusal("the context's transaction belongs to another pool; " +
+	"join only the pool of pgxstore.Open, and use another database without JoinPool")
+
+// join finds the transaction of ctx. One of another pool fails the attempt, for the reason given at [checkOptions].
+func (p *Pool) join(ctx context.Context) (joinedTx, error) {
 	current := ctx.Value(sqldb.TxKey{})
+	if current == nil {
+		return joinedTx{}, nil
+	}
 	if given, ok := current.(transaction); ok {
 		if conn := given.Conn(); conn != nil && conn.Config().ConnString() != p.dsn { // A pool does not list its connections.
-			return nil, nil, otherPoolError{}
+			return joinedTx{}, joindb.FailAttempt(ctx, errOtherPool)
 		}
-		return given.Tx, nil, nil
+		return joinedTx{tx: given.Tx}, nil
 	}
+	// Once a step has committed, its context is as good as the handler's. AfterCommit functions rely on that.
 	point, _ := ctx.Value(savepointKey{}).(*savepoint)
 	if point != nil && point.sql == current && point.turn != nil && !point.turn.isCommitted.Load() {
 		if point.turn.conn.pool != p.pool {
-			return nil, nil, otherPoolError{}
+			return joinedTx{}, joindb.FailAttempt(ctx, errOtherPool)
 		}
-		return point, nil, nil
+		return joinedTx{tx: point}, nil
 	}
-	inner, err := joindb.TakeTurn(ctx)
-	if inner == nil {
-		return nil, nil, err
+	taken, err := takeTurn(ctx, p.pool)
+	if taken == nil {
+		return joinedTx{}, err
 	}
-	taken = &tx{sql: inner.Tx()}
-	probe := &use{work: func(conn *pgx.Conn) error { taken.conn = conn; return nil }}
-	err = inner.Send("", func() error {
-		err := probe.send(ctx, taken.sql)
-		if isForeign(ctx, probe, err) || probe.conn != nil && probe.conn.pool != p.pool {
-			return otherPoolError{}
-		}
-		return err
-	})
-	if err != nil {
-		inner.Release()
-		return nil, nil, err
-	}
-	taken.turn = &turn{Turn: inner, conn: probe.conn}
-	return taken, taken, nil
-}
-
-// turn is that of a statement or a step. Transaction managers can end a step from another goroutine.
-type turn struct {
-	*joindb.Turn
-	conn *conn
-
-	mu          sync.Mutex
-	hasEnded    bool
-	isCommitted atomic.Bool
-}
-
-var errBusy = errors.New("pgxstore.JoinPool: the transaction is busy; like one of pgx, it takes one call at a time")
-
-func (t *turn) submit(ctx context.Context, request *use) error {
-	if !t.mu.TryLock() {
-		return errBusy
-	}
-	defer t.mu.Unlock()
-	if t.hasEnded {
-		return pgx.ErrTxClosed
-	}
-	for _, query := range request.batch { // One of them may be a COMMIT.
-		if err := t.Send(query.SQL, func() error { return nil }); err != nil {
-			return err
-		}
-	}
-	work := request.work
-	request.work = func(conn *pgx.Conn) error {
-		defer t.lockTypes()()
-		return work(conn)
-	}
-	return t.Send(request.query, func() error { return request.send(ctx, t.Tx()) })
-}
-
-func (t *turn) end(commit bool) error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.hasEnded {
-		return pgx.ErrTxClosed
-	}
-	t.hasEnded = true
-	err := t.End(commit)
-	t.isCommitted.Store(commit && err == nil)
-	if err != nil {
-		return fmt.Errorf("pgxstore.JoinPool: end a savepoint: %w", err)
-	}
-	return nil
-}
-
-// lockTypes does nothing for a nil t.
-func (t *turn) lockTypes() (unlock func()) {
-	if t == nil {
-		return func() {}
-	}
-	t.conn.types.Lock()
-	return t.conn.types.Unlock
-}
-
-// watchedSource lets the source of a CopyFrom scan earlier rows, and keeps it from waiting for its own statement for ever.
-type watchedSource struct {
-	pgx.CopyFromSource
-	turn *turn
-}
-
-func (s watchedSource) call(callback func()) {
-	s.turn.conn.types.Unlock()
-	defer s.turn.conn.types.Lock()
-	s.turn.InCallback(callback)
-}
-
-func (s watchedSource) Next() (ok bool) {
-	s.call(func() { ok = s.CopyFromSource.Next() })
-	return ok
-}
-
-func (s watchedSource) Values() (values []any, err error) {
-	s.call(func() { values, err = s.CopyFromSource.Values() })
-	return values, err
+	return joinedTx{tx: taken.tx(), turn: taken}, nil
 }

@@ -14,7 +14,7 @@ import (
 type rows struct {
 	pgx.Rows // closed; nil if the query was not sent
 	types    *pgtype.Map
-	turn     *turn // It guards types, unless it is nil.
+	turn     *turn // nil unless the rows are from a [Pool], whose goroutines must lock types
 	fields   []pgconn.FieldDescription
 	values   [][][]byte // of the rows that come
 	current  [][]byte
@@ -66,13 +66,19 @@ func (r *rows) Scan(dest ...any) (err error) {
 			return whole.ScanRow(r)
 		}
 	}
-	defer r.turn.lockTypes()()
+	if r.turn != nil {
+		r.turn.conn.types.Lock()
+		defer r.turn.conn.types.Unlock()
+	}
 	return pgx.ScanRow(r.types, r.fields, r.current, dest...)
 }
 
 // Values are those of pgx: of unknown types, text is a string and the rest is bytes.
 func (r *rows) Values() ([]any, error) {
-	defer r.turn.lockTypes()()
+	if r.turn != nil {
+		r.turn.conn.types.Lock()
+		defer r.turn.conn.types.Unlock()
+	}
 	values := make([]any, len(r.current))
 	for i, value := range r.current {
 		field := r.fields[i]

@@ -1,7 +1,6 @@
 package pgxstore
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"strconv"
@@ -11,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
@@ -21,10 +21,14 @@ type tx struct {
 	sql    *sql.Tx
 	conn   *pgx.Conn
 
-	conflict *atomic.Bool // nil outside handlers
-	turn     *turn        // nil unless it is from a [Pool]
+	call *joindb.Call // of [Tx], which bypasses its rules; it may be nil
+	turn *turn        // of a [Pool], which follows them; otherwise nil
 
-	unusable error // The transaction is not on a connection of this package.
+	// hasEnded makes a nested savepoint of a [Pool] refuse statements after its end, as pgx does. It is nil for those of
+	// [Tx], because released programs may rely on such statements.
+	hasEnded *atomic.Bool
+
+	unusable error // Each statement returns it, as for a transaction that is not on a connection of this package.
 }
 
 // do calls work, which sends query, while nobody else has the connection.
@@ -36,12 +40,15 @@ func (t *tx) submit(ctx context.Context, request *use) error {
 	if t.unusable != nil {
 		return t.unusable
 	}
+	if t.hasEnded != nil && t.hasEnded.Load() {
+		return pgx.ErrTxClosed
+	}
 	if t.turn != nil {
 		return t.turn.submit(ctx, request)
 	}
 	err := request.send(ctx, t.sql)
-	if t.conflict != nil && sqldb.Transient(err) && !sqldb.LockTimeout(err) {
-		t.conflict.Store(true)
+	if err != nil {
+		t.call.NoteBypassError(err)
 	}
 	return err
 }
@@ -54,6 +61,10 @@ func (request *use) send(ctx context.Context, tx *sql.Tx) error {
 }
 
 func (t *tx) Conn() *pgx.Conn { return t.conn }
+
+func (t *tx) LargeObjects() pgx.LargeObjects {
+	panic("pgxstore: a handler's transaction has no LargeObjects; use the server's functions, such as lo_get and lo_put")
+}
 
 func (t *tx) Commit(context.Context) error   { return t.sql.Commit() } // the store notices, as with middleware.Tx
 func (t *tx) Rollback(context.Context) error { return t.sql.Rollback() }
@@ -127,7 +138,7 @@ const undoTimeout = 30 * time.Second
 type savepoint struct {
 	*tx
 	name  string
-	ended bool
+	ended atomic.Bool
 
 	isStep bool // It is from [Pool.BeginTx], and its turn ends it.
 
@@ -142,6 +153,10 @@ type savepointKey struct{}
 func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 	point, request := &savepoint{tx: t}, &use{query: "SAVEPOINT"}
 	point.scope.Commit = point.Commit
+	if t.turn != nil {
+		point.tx = t.turn.tx()
+		point.hasEnded = &point.ended
+	}
 	request.work = func(conn *pgx.Conn) error {
 		request.conn.savepoints++ // Each call of [Tx] returns a new tx, so only the connection can count.
 		point.name = "pgxstore_" + strconv.Itoa(request.conn.savepoints)
@@ -149,7 +164,7 @@ func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 		return err
 	}
 	err := t.submit(ctx, request)
-	point.ended = err != nil
+	point.ended.Store(err != nil)
 	return point, err
 }
 
@@ -164,16 +179,15 @@ func (s *savepoint) Commit(ctx context.Context) error {
 func (s *savepoint) release(ctx context.Context) error {
 	switch {
 	case s.isStep:
-		cancelled := ctx.Err() // On the pool, that rolls back too.
-		return cmp.Or(s.turn.end(cancelled == nil), cancelled)
-	case s.ended:
+		return s.turn.commit(ctx)
+	case s.ended.Load():
 		return pgx.ErrTxClosed
 	}
 	if _, err := s.Exec(ctx, "RELEASE SAVEPOINT "+s.name); err != nil {
 		_ = s.Rollback(ctx) // If it fails, so does the transaction.
 		return err
 	}
-	s.ended = true
+	s.ended.Store(true)
 	return nil
 }
 
@@ -181,14 +195,18 @@ func (s *savepoint) Rollback(ctx context.Context) error {
 	switch {
 	case s.isStep:
 		return s.turn.end(false)
-	case s.ended:
+	case s.ended.Load():
 		return pgx.ErrTxClosed
 	}
-	s.ended = true
+	s.ended.Store(true)
 	ctx = context.WithoutCancel(ctx)
 	undo, cancel := context.WithTimeout(ctx, undoTimeout)
 	defer cancel()
-	_, err := s.Exec(undo, "ROLLBACK TO SAVEPOINT "+s.name+"; RELEASE SAVEPOINT "+s.name)
+	statement := "ROLLBACK TO SAVEPOINT " + s.name + "; RELEASE SAVEPOINT " + s.name
+	if s.turn != nil {
+		return s.turn.undoNested(undo, statement)
+	}
+	_, err := s.Exec(undo, statement)
 	if err != nil && !sqldb.Answered(err) { // After an error of its own, the server refuses to commit anyway.
 		_ = s.do(ctx, "", func(conn *pgx.Conn) error { return conn.Close(undo) })
 	}

@@ -3,15 +3,20 @@ package joindb
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
-var errUndoesOthers = errors.New("middleware.JoinDB: the rollback of a repository's transaction could have undone " +
-	"another goroutine's use of middleware.Tx, TxFrom, RunInTx on the pool or the outbox; in goroutines, write " +
-	"through JoinDB and give Outbox.Publish a transaction of JoinDB, or wait until the other goroutines have finished")
+func (c *Call) errUndoesOthers() error {
+	bypasses, remedy := "middleware.Tx, TxFrom, RunInTx on the pool", "JoinDB"
+	if c.entry() == JoinPool {
+		bypasses, remedy = "pgxstore.Tx, TxFrom", "JoinPool"
+	}
+	return c.errorf("the rollback of a repository's transaction could have undone another goroutine's use of %s or the "+
+		"outbox; in goroutines, write through %s and give Outbox.Publish a transaction of %[2]s, "+
+		"or wait until the other goroutines have finished", bypasses, remedy)
+}
 
 // bypassState is what a savepoint knows of bypasses.
 type bypassState struct {
@@ -27,14 +32,11 @@ type bypassState struct {
 // A bypass from the goroutine of the open savepoint belongs to that savepoint, and shares its fate. One from another
 // goroutine is undone all the same, so the savepoint's rollback then fails the whole transaction.
 func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
-	c, _ := ctx.Value(callKey{}).(*Call)
-	for c != nil && c.tx != tx {
-		c = c.outer
-	}
+	c := CallFor(ctx, tx)
 	if c == nil {
 		return func() {}
 	}
-	c.mayHaveWritten.Store(true)
+	c.writes.isSeen.Store(true)
 	c.beginBypass()
 	return func() {
 		c.mu.Lock()
@@ -54,7 +56,7 @@ func (c *Call) beginBypass() {
 		case <-c.state.ctx.Done():
 		case <-time.After(idleLimit):
 			if c.idleTime() >= idleLimit { // The rollback waits for rows that the caller is still reading.
-				_ = c.fail(errIdle)
+				_ = c.failAsIdle()
 			}
 		}
 		c.mu.Lock()
@@ -65,6 +67,7 @@ func (c *Call) beginBypass() {
 		user := goroutineNumber()
 		s.hasStranger = s.hasStranger || s.user != "" && s.user != user
 		s.user = user
+		s.writes.isSeen.Store(true)
 	}
 }
 
@@ -99,7 +102,7 @@ func (s *savepoint) beginRollback() error {
 	s.isRollingBack = true
 	isOthers := s.user != "" && s.ctx.Err() == nil && s.user != goroutineNumber()
 	if isOthers || s.hasStranger || s.call.bypasses > 0 {
-		return errUndoesOthers
+		return s.call.errUndoesOthers()
 	}
 	return nil
 }

@@ -3,7 +3,6 @@ package joindb
 import (
 	"context"
 	"database/sql"
-	"fmt"
 	"sync"
 	"time"
 )
@@ -11,12 +10,9 @@ import (
 // outcomeLimit bounds the wait for an outcome. In a transaction group, a later handler may be waiting for the waiter.
 const outcomeLimit = 30 * time.Second
 
-var (
-	errNotCommitted = fmt.Errorf("middleware.JoinDB: the context is that of an attempt that has failed, "+
-		"or whose commit was not confirmed: %w", sql.ErrTxDone)
-	errNoOutcome = fmt.Errorf("middleware.JoinDB: the context's handler has returned, but its transaction has not "+
-		"ended within %v; start background work in middleware.AfterCommit", outcomeLimit)
-)
+func (c *Call) errNotCommitted() error {
+	return c.errorf("the context is that of an attempt that has failed, or whose commit was not confirmed: %w", sql.ErrTxDone)
+}
 
 // outcome is what became of a transaction. It is safe for concurrent use.
 type outcome struct {
@@ -43,10 +39,11 @@ func (c *Call) awaitOutcome(ctx context.Context) error {
 		if c.owner != nil { // The group must not commit without this statement, if that can still be prevented.
 			c.owner.RepeatAlone()
 		}
-		return errNoOutcome
+		return c.errorf("the context's handler has returned, but its transaction has not ended within %v; "+
+			"start background work in middleware.AfterCommit", outcomeLimit)
 	}
 	if !c.state.isCommitted {
-		return errNotCommitted
+		return c.errNotCommitted()
 	}
 	return nil
 }

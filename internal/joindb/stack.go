@@ -38,7 +38,7 @@ func stackWithin(function string) (_ stack, isWithin bool) {
 // isLeftOut reports whether frame is that of database/sql or of this library.
 func isLeftOut(frame runtime.Frame) bool {
 	return slices.ContainsFunc([]string{"database/sql.", module + "internal/", module + "middleware.",
-		module + "deduplicator/pgxstore."},
+		module + "deduplicator.", module + "deduplicator/pgxstore."},
 		func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
 }
 
@@ -51,6 +51,12 @@ func isInStatement() bool {
 // isOwn reports whether frame is not that of a dependency.
 func isOwn(frame runtime.Frame) bool {
 	return !strings.Contains(frame.File, "@v") && !strings.Contains(frame.File, "/vendor/")
+}
+
+// callersPlace is [stack.place] for the code between the handler's start and the caller.
+func callersPlace() string {
+	within, _ := stackWithin("(*Call).Run")
+	return within.place()
 }
 
 // place returns the files and lines of the user's code in s. It names those of dependencies only if there are no others.

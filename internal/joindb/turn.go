@@ -18,6 +18,7 @@ func TakeTurn(ctx context.Context) (*Turn, error) {
 	for {
 		call, err := callOf(ctx)
 		if err == nil {
+			call.enterThrough(JoinPool)
 			call, err = call.current(ctx)
 		}
 		if call == nil {
@@ -54,6 +55,11 @@ func (t *Turn) InCallback(callback func()) {
 	callback()
 }
 
+// Fail rolls the whole transaction back, because a part of it cannot be undone alone.
+func (t *Turn) Fail(cause error) {
+	_ = t.call.fail(t.call.errorf("roll back to a savepoint: %w", cause))
+}
+
 // Release ends a turn that has not begun a step.
 func (t *Turn) Release() {
 	t.call.state.removeConn()
@@ -77,9 +83,16 @@ func (t *Turn) End(commit bool) error {
 	return t.step.Rollback()
 }
 
-// FailAttempt ends the attempt with cause, whatever its handler returns. It does nothing outside a running handler.
-func FailAttempt(ctx context.Context, cause error) {
-	if call, _ := callOf(ctx); call.handler() != nil && !call.handler().ended() {
-		_ = call.handler().fail(cause)
+// FailAttempt ends the attempt of ctx with cause, whatever its handler returns. Outside a running handler it only returns
+// cause. If the attempt has already failed, that may be the true cause, so FailAttempt returns an error about that.
+func FailAttempt(ctx context.Context, cause error) error {
+	handler := innermostCall(ctx).handler()
+	if handler == nil || handler.ended() {
+		return cause
 	}
+	handler.enterThrough(JoinPool)
+	if err := handler.checkNotFailed(); err != nil {
+		return err
+	}
+	return handler.fail(cause)
 }

@@ -1,8 +1,6 @@
 package joindb
 
 import (
-	"context"
-	"database/sql"
 	"regexp"
 	"slices"
 	"strings"
@@ -11,8 +9,8 @@ import (
 )
 
 const (
-	warnStray = "the handler writes through middleware.JoinDB without its message's context, so every attempt repeats " +
-		"the write: pass that context, or use the pool itself if the write must outlast a rollback. It is at "
+	warnStray = " without its message's context, so every attempt repeats the write: pass that context, " +
+		"or use the pool itself if the write must outlast a rollback. It is at "
 	warnUnlock = "the handler releases a session's lock before its message commits, so the lock's next holder reads " +
 		"old rows and can lose updates: use SELECT FOR UPDATE or pg_advisory_xact_lock instead. It is at "
 )
@@ -56,10 +54,10 @@ var (
 func WatchHandlers() { handles.isUsed.Store(true) }
 
 // WarnIfStray is called for a statement that goes to the pool. It warns of a write on the goroutine of a handler.
-func WarnIfStray(query string) {
+func (e Entry) WarnIfStray(query string) {
 	word, rest := nextWord(query)
 	if slices.Contains(writingWords, word) || word == "WITH" && writeInWith.MatchString(rest) {
-		WarnOfStray(warnStray)
+		WarnOfStray("the handler writes through " + string(e) + warnStray)
 	}
 }
 
@@ -78,22 +76,30 @@ func WarnOfStray(warning string) {
 	}
 }
 
-// noteWrite is called for a statement that joins c. Searching every WITH for a write would slow handlers down.
-func (c *Call) noteWrite(query string) {
+// writeWatch guesses whether statements have written. It misses some writes, such as those of a function in a SELECT, so
+// it serves only for warnings. It is safe for concurrent use.
+type writeWatch struct {
+	isSeen   atomic.Bool            // A [Bypass] sets it too, because it hides its statements.
+	lastWith atomic.Pointer[string] // Searching every WITH for a write would slow handlers down.
+}
+
+func (w *writeWatch) note(query string) {
 	switch word, _ := nextWord(query); {
 	case word == "WITH":
-		c.lastWith.Store(new(query))
+		w.lastWith.Store(new(query))
 	case word == "CALL", word == "COPY", slices.Contains(writingWords, word):
-		c.mayHaveWritten.Store(true)
+		w.isSeen.Store(true)
 	}
 }
 
-// MayHaveWritten reports whether the handle has seen a write, or a [Bypass] has hidden statements from it. It misses some
-// writes, such as those of a function in a SELECT, so it serves only for warnings.
-func (c *Call) MayHaveWritten() bool {
-	with := c.lastWith.Load()
-	return c.mayHaveWritten.Load() || with != nil && writeInWith.MatchString(*with)
+func (w *writeWatch) isLikely() bool {
+	with := w.lastWith.Load()
+	return w.isSeen.Load() || with != nil && writeInWith.MatchString(*with)
 }
+
+// MayHaveWritten reports whether the handle has seen a write, or a [Bypass] has hidden statements from it. It serves only
+// for warnings.
+func (c *Call) MayHaveWritten() bool { return c.writes.isLikely() }
 
 // warnIfUnlock is called for a statement that joins c.
 func (c *Call) warnIfUnlock(query string) {
@@ -103,26 +109,6 @@ func (c *Call) warnIfUnlock(query string) {
 	}
 	// A write can contain users' text, since some query layers put the arguments into it.
 	if word, _ := nextWord(query); !slices.Contains(writingWords, word) && unlock.MatchString(query) {
-		within, _ := stackWithin("(*Call).Run")
-		c.warn(warnUnlock + within.place())
-	}
-}
-
-const warnConflict = "the handler has succeeded after a deadlock or serialization failure on pgxstore.Tx, so it may have " +
-	"taken a conflict for a refusal: unless it retries or skips that savepoint on purpose, return the error, " +
-	"or use pgxstore.JoinPool"
-
-// ConflictFlag returns what a [Bypass] of tx sets when it meets a conflict, or nil unless tx is that of a handler.
-func ConflictFlag(ctx context.Context, tx *sql.Tx) *atomic.Bool {
-	if c, _ := callOf(ctx); c != nil && c.tx == tx && c.owner != nil {
-		return &c.hasMetConflict
-	}
-	return nil
-}
-
-// WarnOfError gives err as a warning if ctx is that of a handler. It is for a mistake that the handler may hide.
-func WarnOfError(ctx context.Context, err error) {
-	if c, _ := callOf(ctx); c.handler() != nil && c.handler().warn != nil {
-		c.handler().warn(err.Error())
+		c.warn(warnUnlock + callersPlace())
 	}
 }

@@ -1,0 +1,309 @@
+package pgxstore_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"runtime"
+	"sync/atomic"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
+)
+
+func TestJoinPoolKeepsTheHabitsOfPgx(t *testing.T) {
+	t.Parallel()
+	pgxCases.run(t, bothPools)
+}
+
+// ignoresConflictOfPgx is ignoresConflict within [pgx.BeginTxFunc].
+func ignoresConflictOfPgx(write func(ctx context.Context, tx pgx.Tx, product int) error) func(*shop) {
+	return ignoresConflict(func(ctx context.Context, s *shop, id int) error {
+		return pgx.BeginTxFunc(ctx, s.joined, pgx.TxOptions{IsoLevel: pgx.RepeatableRead},
+			func(tx pgx.Tx) error { return write(ctx, tx, id%3) })
+	})
+}
+
+// inStepOfJoinDB runs work in a transaction of JoinDB on the store's own *sql.DB.
+func (s *shop) inStepOfJoinDB(ctx context.Context, work func(context.Context, *sql.Tx) error) error {
+	return middleware.RunInTx(ctx, middleware.JoinDB(s.store.Database().DB), sql.LevelDefault, work)
+}
+
+func (s *shop) copyNotes(ctx context.Context, source pgx.CopyFromSource) error {
+	_, err := s.joined.CopyFrom(ctx, pgx.Identifier{"notes"}, []string{"id", "what"}, source)
+	return err
+}
+
+func batchOf(queries ...string) *pgx.Batch {
+	batch := &pgx.Batch{}
+	for _, query := range queries {
+		batch.Queue(query)
+	}
+	return batch
+}
+
+// pgxCases are those that database/sql has no counterpart to.
+var pgxCases = cases{
+	"an ignored conflict of a batch repeats the attempt": ignoresConflictOfPgx(func(ctx context.Context, tx pgx.Tx, product int) error {
+		batch := batchOf("SELECT 1")
+		batch.Queue(takeOne, product)
+		batch.Queue("SELECT 2")
+		return tx.SendBatch(ctx, batch).Close()
+	}),
+
+	"an ignored conflict of CopyFrom repeats the attempt": ignoresConflictOfPgx(func(ctx context.Context, tx pgx.Tx, product int) error {
+		_, err := tx.CopyFrom(ctx, pgx.Identifier{"moves"}, []string{"product"}, pgx.CopyFromRows([][]any{{product}}))
+		return err
+	}),
+
+	"an ignored conflict of a nested transaction repeats the attempt": ignoresConflictOfPgx(
+		func(ctx context.Context, tx pgx.Tx, product int) error {
+			return pgx.BeginFunc(ctx, tx, func(tx pgx.Tx) error { return take(ctx, pgxSession{tx}, product) })
+		}),
+
+	"an ignored conflict in a step of JoinDB repeats the attempt": ignoresConflict(func(ctx context.Context, s *shop, id int) error {
+		return s.inStepOfJoinDB(ctx, func(ctx context.Context, _ *sql.Tx) error { return take(ctx, s.db, id) })
+	}),
+
+	"a call after a conflict of JoinDB is not taken for another pool's": ignoresConflict(func(ctx context.Context, s *shop, id int) error {
+		return s.inStepOfJoinDB(ctx, func(ctx context.Context, tx *sql.Tx) error {
+			_ = take(ctx, sqlSession{tx}, id)
+			err := s.db.exec(ctx, "SELECT 1")
+			assert.False(s, core.HasRetryMark(err), "the error is permanent: %v", err)
+			return err
+		})
+	}),
+
+	"transactions nest": func(s *shop) {
+		s.expect(outcome{effects: "a c e hook"}, func(ctx context.Context, id int) error {
+			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+				_ = pgx.BeginFunc(ctx, tx, func(tx pgx.Tx) error {
+					return errors.Join(note(ctx, pgxSession{tx}, id, "b"), pgxSession{tx}.exec(ctx, "SELECT 1/0"))
+				})
+				inner := pgxstore.WithTx(ctx, tx)
+				s.afterCommit(inner, id)
+				_ = s.inStep(inner, func(tx step) error { return errors.Join(note(tx.context(inner), s.db, id, "d"), errStep) })
+				return errors.Join(note(ctx, pgxSession{tx}, id, "a"), note(inner, s.db, id, "c"),
+					s.inStep(inner, func(tx step) error { return note(inner, tx, id, "e") }))
+			})
+		})
+	},
+
+	"a nested transaction refuses statements after its end": func(s *shop) {
+		s.expect(outcome{}, func(ctx context.Context, id int) error {
+			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+				for _, end := range []func(pgx.Tx, context.Context) error{pgx.Tx.Commit, pgx.Tx.Rollback} {
+					nested, err := tx.Begin(ctx)
+					if err != nil {
+						return err
+					}
+					assert.NoError(s, end(nested, ctx))
+					assert.ErrorIs(s, take(ctx, pgxSession{nested}, id), pgx.ErrTxClosed)
+					assert.ErrorIs(s, nested.Rollback(ctx), pgx.ErrTxClosed)
+				}
+				return nil
+			})
+		})
+	},
+
+	"a nested rollback from another goroutine waits for the statement": func(s *shop) {
+		s.expect(outcome{}, func(ctx context.Context, id int) error {
+			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+				nested, err := tx.Begin(ctx)
+				if err != nil {
+					return err
+				}
+				undone := make(chan error, 1)
+				_, err = nested.CopyFrom(ctx, pgx.Identifier{"moves"}, []string{"product"}, pgx.CopyFromSlice(1, func(int) ([]any, error) {
+					assert.ErrorContains(s, pgxSession{tx}.exec(ctx, "SELECT 1"), "is busy")
+					go func() { undone <- nested.Rollback(ctx) }()
+					return []any{id % 3}, nil
+				}))
+				return errors.Join(err, <-undone)
+			})
+		})
+	},
+
+	"a commit after a failed statement reports the rollback": func(s *shop) {
+		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+			err := s.inStep(ctx, func(tx step) error {
+				_, _ = take(ctx, tx, id), tx.exec(ctx, "SELECT 1/0")
+				return nil
+			})
+			assert.ErrorIs(s, err, pgx.ErrTxCommitRollback)
+			return s.answer(ctx, id, err)
+		})
+	},
+
+	"the context of Begin covers only Begin": func(s *shop) {
+		s.expect(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
+			_, err := s.joined.Begin(cancelled(ctx))
+			assert.ErrorIs(s, err, context.Canceled)
+			short, cancel := context.WithCancel(ctx)
+			tx, err := s.db.begin(short, sql.TxOptions{})
+			if cancel(); err != nil {
+				return err
+			}
+			return s.answer(ctx, id, errors.Join(take(ctx, tx, id), tx.commit(ctx)))
+		})
+	},
+
+	"rows are the source of a CopyFrom": func(s *shop) {
+		s.expect(outcome{effects: "0 1 2"}, func(ctx context.Context, id int) error {
+			rows, _ := s.joined.Query(ctx, "SELECT $1::int, id::text FROM stock", id)
+			return s.copyNotes(ctx, rows)
+		})
+	},
+
+	"COMMIT in a batch is refused": func(s *shop) {
+		s.expect(outcome{dead: joinPool + ": COMMIT would end"}, func(ctx context.Context, id int) error {
+			return errors.Join(note(ctx, s.db, id, "half"), s.joined.SendBatch(ctx, batchOf("SELECT 1", "COMMIT")).Close())
+		})
+	},
+
+	"a CopyFrom or a batch without the context gets a warning": func(s *shop) {
+		s.expect(outcome{effects: "stray", warning: "writes through " + joinPool}, func(_ context.Context, id int) error {
+			if id%2 == 0 {
+				return s.copyNotes(context.Background(), pgx.CopyFromRows([][]any{{id, "stray"}}))
+			}
+			batch := batchOf("SELECT 1", fmt.Sprintf("INSERT INTO notes VALUES (%d, 'stray')", id))
+			return s.joined.SendBatch(context.Background(), batch).Close()
+		})
+		assert.Len(s, s.warnings(), handlers)
+	},
+
+	"options that a savepoint cannot have fail the attempt": func(s *shop) {
+		s.expect(outcome{dead: joinPool + `: (BeginQuery and CommitQuery cannot|level is "snapshot")`}, func(ctx context.Context, id int) error {
+			options := []pgx.TxOptions{{BeginQuery: "BEGIN ISOLATION LEVEL SERIALIZABLE"}, {CommitQuery: "END"}, {IsoLevel: "snapshot"}}
+			_, err := s.joined.BeginTx(ctx, options[id%3])
+			return s.answer(ctx, id, err)
+		})
+	},
+
+	"Ping takes no second connection": func(s *shop) {
+		s.expect(outcome{}, func(ctx context.Context, _ int) error { return s.joined.Ping(ctx) })
+		before := s.pool.Stat().AcquireCount()
+		require.NoError(s, s.joined.Ping(s.Context()))
+		assert.Greater(s, s.pool.Stat().AcquireCount(), before)
+	},
+}
+
+func TestJoinPoolRefusesTheTransactionOfAnotherPool(t *testing.T) {
+	t.Parallel()
+	const reason = joinPool + ": the context's transaction belongs to another pool; join only the pool of pgxstore.Open"
+	archive := newBackend(t, bothPools[0])
+	ignoring := func(s *shop, write handler) {
+		s.expect(outcome{dead: reason}, func(ctx context.Context, id int) error {
+			_ = write(ctx, id)
+			return nil
+		})
+	}
+	toArchive := func(ctx context.Context, id int) error { return note(ctx, archive.db, id, "archived") }
+	cases{
+		"in a handler": func(s *shop) { ignoring(s, toArchive) },
+		"in a step": func(s *shop) {
+			ignoring(s, func(ctx context.Context, id int) error {
+				return s.inStep(ctx, func(tx step) error { return toArchive(tx.context(ctx), id) })
+			})
+		},
+		"in a request": func(s *shop) {
+			err := s.inStep(s.Context(), func(tx step) error { return toArchive(tx.context(s.Context()), 0) })
+			assert.ErrorContains(s, err, reason)
+		},
+		"on a store of database/sql": func(s *shop) {
+			s.use(must(deduplicator.Open(s.Context(), s.database.Open(s)))(s))
+			ignoring(s, toArchive)
+		},
+		"on a store of OpenDB": func(s *shop) {
+			s.use(must(deduplicator.Open(s.Context(), openDB(s.T, s.database)))(s))
+			ignoring(s, toArchive)
+		},
+	}.run(t, bothPools)
+	testdb.Want(t, archive.other, 0, "SELECT count(*) FROM notes")
+}
+
+func TestJoinPoolFailsAnAttemptWhoseCopySourceQueries(t *testing.T) {
+	t.Parallel()
+	waitsForItself(t, bothPools, "the source of a CopyFrom .* must not use the database", func(ctx context.Context, s *shop, id int) error {
+		return s.copyNotes(ctx, pgx.CopyFromSlice(1, func(int) ([]any, error) {
+			what := "a default"
+			_ = s.db.scan(ctx, &what, "SELECT 'looked up'")
+			return []any{id, what}, nil
+		}))
+	})
+}
+
+func TestJoinPoolPassesHandlertest(t *testing.T) {
+	t.Parallel()
+	s := newBackend(t, bothPools[0]).newShop(t)
+	var next atomic.Int64
+	handlertest.Test(t, s.store.Database().DB, func(msg *message.Message) error {
+		ctx := msg.Context()
+		if err := note(ctx, s.db, 1, "a"); err != nil {
+			return err
+		}
+		return s.inStep(ctx, func(tx step) error { return note(ctx, tx, 1, "b") })
+	}, func() *message.Message { return numbered(context.Background(), int(next.Add(1))) }, "SELECT count(*) FROM notes")
+}
+
+func TestJoinPoolPanicsWithoutAPool(t *testing.T) {
+	t.Parallel()
+	assert.PanicsWithValue(t, "pgxstore.JoinPool: pool is nil", func() { pgxstore.JoinPool(nil) })
+}
+
+func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
+	t.Parallel()
+	cases{"": func(s *shop) {
+		own, other := "pool_max_conns", "SetMaxOpenConns"
+		if s.entry == joinDB {
+			own, other = other, own
+		}
+		engine := core.EngineOf(s.store)
+		assert.Empty(s, engine.ConcurrencyWarning(s.store.MaxTransactions()))
+		warning := engine.ConcurrencyWarning(handlers)
+		assert.Contains(s, warning, own)
+		assert.NotContains(s, warning, other)
+	}}.run(t, []setup{bothPools[0], bothDBs[0]})
+}
+
+// BenchmarkResultInAHandler reports the memory of a result, which JoinPool reads completely.
+func BenchmarkResultInAHandler(b *testing.B) {
+	store, pool := open(b, 2)
+	joined := pgxstore.JoinPool(pool)
+	for _, size := range []int{10_000, 100_000} {
+		b.Run(fmt.Sprint(size, " rows"), func(b *testing.B) {
+			b.ReportAllocs()
+			var held uint64
+			for b.Loop() {
+				claim := core.Claim{Handler: "report", Key: watermill.NewUUID()}
+				must(store.Process(b.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
+					before := liveHeap()
+					rows, _ := joined.Query(ctx, "SELECT n, md5(n::text) FROM generate_series(1, $1::int) n", size)
+					held = liveHeap() - before
+					_, err := pgx.ForEachRow(rows, []any{new(int), new(string)}, func() error { return nil })
+					return err
+				}))(b)
+			}
+			b.ReportMetric(float64(held), "held-B")
+		})
+	}
+}
+
+func liveHeap() uint64 {
+	var stats runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&stats)
+	return stats.HeapAlloc
+}

@@ -1,0 +1,97 @@
+package joindb
+
+import (
+	"context"
+	"database/sql"
+	"slices"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
+)
+
+// These warnings are about what a handler may have overlooked. They are given only if it succeeds, because a failed
+// attempt commits nothing and is logged anyway. Each is followed by the place in the code.
+const (
+	warnConflict = "the handler has succeeded after a deadlock or serialization failure on pgxstore.Tx, so it may have " +
+		"taken a conflict for a refusal: unless it retries or skips that savepoint on purpose, return the error, " +
+		"or use pgxstore.JoinPool. It is at "
+	warnIsolation = "the handler has succeeded after middleware.ErrIsolation, so it may have taken a mistake of the " +
+		"set-up for a refusal. The error is: "
+	warnDiscarded = "the handler publishes inside a transaction that has only read, and its rollback has discarded the " +
+		"message: unless that is intended, publish after the transaction has ended, or commit it. It is at "
+)
+
+// warnOnSuccess keeps a warning for the end of the handler that c is or hides. It does nothing if there is none.
+func (c *Call) warnOnSuccess(warning string) {
+	if c = c.handler(); c == nil {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.hasEnded && !slices.Contains(c.warningsOnSuccess, warning) {
+		c.warningsOnSuccess = append(c.warningsOnSuccess, warning)
+	}
+}
+
+// NoteBypassError takes the error of a statement of pgxstore.Tx. That stays raw, so a handler may recover from a conflict
+// with a savepoint, and nothing tells whether it has done so on purpose. It does nothing for a nil c.
+func (c *Call) NoteBypassError(err error) {
+	if c == nil || !isConflict(err) {
+		return
+	}
+	if isInHandlersTx := c.owner != nil || txscope.IsOfHandle(c.tx); isInHandlersTx {
+		c.warnOnSuccess(warnConflict + callersPlace())
+	}
+}
+
+// isConflict reports whether only a new transaction is sure to get past err.
+func isConflict(err error) bool { return sqldb.Transient(err) && !sqldb.LockTimeout(err) }
+
+// NoteIsolationError takes a [txscope.ErrIsolation] that is about to be returned to the owner of ctx.
+func NoteIsolationError(ctx context.Context, err error) {
+	innermostCall(ctx).warnOnSuccess(warnIsolation + err.Error() + ". It is at " + callersPlace())
+}
+
+// StoreOutputs calls store, which is the outbox's write in tx, as a [Bypass]. Tx is nil for a transaction of pgx.
+//
+// Code that only reads often leaves its transaction to a deferred Rollback. On the pool that undoes nothing, but in a
+// handler it discards the outputs that were stored meanwhile. So the open step remembers them, and not as its own write.
+func StoreOutputs(ctx context.Context, tx *sql.Tx, store func() error) error {
+	step := innermostStep(ctx)
+	hasOnlyRead := step != nil && !step.writes.isLikely()
+	defer Bypass(ctx, tx)()
+	if err := store(); err != nil {
+		return err
+	}
+	if hasOnlyRead && step.writes.isSeen.Swap(false) { // Otherwise the outputs are in another transaction.
+		step.outputPlace.Store(new(callersPlace()))
+	}
+	return nil
+}
+
+// ExpectRollback says that the open step of ctx, if there is one, has failed, and so must lose its outputs.
+func ExpectRollback(ctx context.Context) {
+	if step := innermostStep(ctx); step != nil {
+		step.writes.isSeen.Store(true)
+	}
+}
+
+// warnIfOutputIsDiscarded is called for the rollback of s.
+func (s *savepoint) warnIfOutputIsDiscarded() {
+	if place := s.outputPlace.Load(); place != nil && !s.writes.isLikely() {
+		s.call.warnOnSuccess(warnDiscarded + *place)
+	}
+}
+
+// innermostStep returns nil if no call of ctx has an open savepoint.
+func innermostStep(ctx context.Context) *savepoint {
+	for c := innermostCall(ctx); c != nil; c = c.outer {
+		c.mu.Lock()
+		latest := c.latest
+		c.mu.Unlock()
+		if latest.isOpen() {
+			return latest
+		}
+	}
+	return nil
+}
