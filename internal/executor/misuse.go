@@ -25,8 +25,8 @@ import (
 const callsBeforeWarning = 20
 
 const warnUnusedTx = "the handler has not used its transaction so far, and writes through any other connection can " +
-	"be lost or doubled: pass the message's context to the handle of middleware.JoinDB, write through middleware.Tx, " +
-	"or declare with middleware.NoDatabaseEffects that it writes nothing"
+	"be lost or doubled: pass the message's context to the handle of middleware.JoinDB or pgxstore.JoinPool, " +
+	"write through middleware.Tx, or declare with middleware.NoDatabaseEffects that it writes nothing"
 
 // subscriberTxError fails a handler that asks for the transaction of watermill-sql's subscriber. That one commits
 // after the key. If it is rolled back, the redelivery is dropped as a duplicate and the effect is lost.

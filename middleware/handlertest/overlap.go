@@ -42,7 +42,8 @@ func TestOverlap(t testing.TB, db *sql.DB, handler message.NoPublishHandlerFunc,
 			return errors.New("cannot judge on SQLite, which has one writer at a time: use PostgreSQL, MySQL or MariaDB")
 		}
 		if r.store.MaxTransactions() < 2 {
-			return errors.New("cannot judge, because the pool allows one transaction: give SetMaxOpenConns at least 3")
+			return errors.New("cannot judge, because the pool allows one transaction: " +
+				"give SetMaxOpenConns at least 3, or pool_max_conns for a pgxpool")
 		}
 		r.handler, r.newMessage, r.broker, r.end = handler, newMessage, make(source), func() {}
 		o := &overlap{

@@ -33,7 +33,7 @@ var (
 // outside is what makes a message wait for its own transaction, or meet what a failed attempt
 // has left.
 const outside = "Does the handler write outside of its transaction? Pass msg.Context() to every call on the handle " +
-	"of middleware.JoinDB, or write through middleware.Tx(msg.Context())"
+	"of middleware.JoinDB or pgxstore.JoinPool, or write through middleware.Tx(msg.Context())"
 
 // rig is a handler with faults. A run of it passes points at which it can fail: each of its
 // statements, and its end.
