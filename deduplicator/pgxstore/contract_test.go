@@ -249,6 +249,38 @@ var stepCases = cases{
 		})
 	},
 
+	"a request's nested transaction commits only with the enclosing one": func(s *shop) {
+		request := func(id int, end func(context.Context) error) error {
+			return s.inStep(s.Context(), func(tx step) error {
+				ctx := tx.context(s.Context())
+				own, cancel := context.WithCancel(ctx)
+				assert.Error(s, s.inStep(own, func(tx step) error {
+					defer cancel()
+					return note(own, tx, id, "cancelled")
+				}))
+				assert.Error(s, s.inStep(ctx, func(tx step) error {
+					_, _ = note(ctx, tx, id, "failed"), tx.exec(ctx, "SELECT 1/0")
+					return nil
+				}))
+				nested, err := s.db.begin(ctx, sql.TxOptions{})
+				if err != nil {
+					return err
+				}
+				inner := nested.context(ctx)
+				s.afterCommit(inner, id)
+				assert.NoError(s, errors.Join(note(inner, s.db, id, "nested"), middleware.Commit(inner)))
+				assert.NoError(s, end(ctx))
+				return errStep
+			})
+		}
+		assert.ErrorIs(s, together(handlers, func(id int) error {
+			return request(id, func(context.Context) error { return nil })
+		}), errStep)
+		s.check(outcome{}, &deadLetters{})
+		assert.ErrorIs(s, together(handlers, func(id int) error { return request(id, middleware.Commit) }), errStep)
+		s.check(outcome{effects: "nested hook"}, &deadLetters{})
+	},
+
 	"requests use the pool": func(s *shop) {
 		ctx := s.Context()
 		assert.NoError(s, together(handlers, func(id int) error {

@@ -98,6 +98,9 @@ func WithTx(ctx context.Context, tx pgx.Tx) context.Context {
 		return ctx
 	}
 	scope := &txscope.Scope{Commit: tx.Commit}
+	if point, ok := tx.(*callersSavepoint); ok {
+		scope = &point.scope
+	}
 	return scope.Context(context.WithValue(ctx, sqldb.TxKey{}, transaction{tx}))
 }
 

@@ -15,8 +15,9 @@ import (
 
 // These are the states in which the server reports a session after each request.
 const (
-	noTransaction = 'I'
-	inTransaction = 'T'
+	noTransaction     = 'I'
+	inTransaction     = 'T'
+	failedTransaction = 'E'
 )
 
 func (c *conn) runPipeline(ctx context.Context, p *sqldb.Pipeline) error {

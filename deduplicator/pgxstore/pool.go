@@ -136,7 +136,10 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	if err != nil {
 		return nil, err
 	}
-	return nested, nil
+	if _, isOfHandler := joined.tx.(*savepoint); isOfHandler {
+		return nested, nil
+	}
+	return newCallersSavepoint(nested, txscope.From(ctx)), nil
 }
 
 // checkOptions returns an error if a savepoint of tx cannot stand in for a transaction with options. On the pool there is
