@@ -171,11 +171,10 @@ const (
 	unlockWarning    = "the handler releases a session's lock before its message commits"
 )
 
-// warnings returns those that JoinDB has logged.
+// warnings returns those that name a place in the code, as all of JoinDB's do.
 func (s *service) warnings() (texts []string) {
 	for _, entry := range s.log.Errors() {
-		text := fmt.Sprint(entry.Err)
-		if strings.HasPrefix(text, noContextWarning) || strings.HasPrefix(text, unlockWarning) {
+		if text := fmt.Sprint(entry.Err); strings.Contains(text, ". It is at ") {
 			texts = append(texts, text)
 		}
 	}
