@@ -33,6 +33,9 @@
 // after the cursor had passed shows that numbers were reused, and sets the cursor back. Likewise, a due time that no
 // reservation or backoff explains shows that the database's clock was set back, and counts as reached.
 //
+// The scanner remembers about 65,000 gaps, each for over 8 minutes. An output that commits later than that is found by
+// the scan of the whole table, which delays it only if 100 or more outputs are stored.
+//
 // Each topic has its own queue and circuit breaker, so a topic that refuses or hangs delays only itself. The backoff of
 // a refused output grows only while its topic accepts other outputs. An outage therefore leaves no long backoffs
 // behind.
@@ -52,6 +55,10 @@
 // its call has not returned for that long, or if it is that old and the relay's calls are slow. An instance that
 // publishes it promptly takes over. So the role stays in place while the broker is down or slow for all. Package
 // membership has the election.
+//
+// Each other instance makes its trial every 10 seconds, with one stuck output per topic, for up to eight topics. If the
+// broker had refused the output, the trial must succeed within 15 seconds of its start. If the relay's calls hang or
+// take over 3 seconds, the trial must succeed within a second.
 //
 // # Scheduled messages
 //

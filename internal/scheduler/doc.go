@@ -38,7 +38,8 @@
 // proportional to the work that is done. The same applies after contention: a group has waited for a lock, a handler
 // has asked to run alone, or middlewares have throttled the group or timed it out. Under constant contention even pairs
 // would lose more than they gain. So when contention costs more than groups have recently earned, messages run alone
-// for a cooldown, which grows while that recurs.
+// for a cooldown, which grows while that recurs. Contention shrinks groups to 2 messages. If it occurs more than about
+// once per 64 messages, the cooldown is 32 messages. It quadruples each time that the contention returns, up to 64,000.
 //
 // Without Concurrency, only half of the active shards run a group at once, but at least 16. A busy database is faster
 // with few large groups, and a distant one needs many.
@@ -66,4 +67,8 @@
 //
 // After an instance has crashed, the messages that may have been in flight are suspects. They run alone, and the
 // executor marks them in the database while they run, which finds a message that kills the process.
+//
+// The suspects are the first 100 held messages, and the first 100 messages of each newly assigned shard. With another
+// library's subscriber, or with ReturnErrors, every message is a suspect. After two crashes a suspect runs while no other
+// message does: it waits up to 5 seconds for running messages to end, and new messages wait up to 10 seconds for it.
 package scheduler
