@@ -45,7 +45,8 @@ long/tests/system: export FAILOVER_EVENTS ?= 12000
 long/tests/system: export GALERA_MESSAGES ?= 3000
 long/tests/system: TIMEOUT = 300m
 long/tests/system:
-	RULES_WEAKER=1 DEPLOY_ROUNDS=4 DEPLOY_STAGE_EVENTS=1000 CHAOS_PATH_ROUNDS=$(or $(CHAOS_PATH_ROUNDS),1) $(GOTEST) -v ./tests/system
+	RULES_WEAKER=1 DEPLOY_ROUNDS=4 DEPLOY_STAGE_EVENTS=1000 CHAOS_PATH_ROUNDS=$(or $(CHAOS_PATH_ROUNDS),1) \
+		SHOP_MINUTES=$(or $(SHOP_MINUTES),10) $(GOTEST) -v ./tests/system
 	TEST_LONG=1 $(GOTEST) $(RACE) ./tests/system
 
 ## fuzz: every fuzzer in SUITES, by default in all packages, for FUZZ_TIME each

@@ -25,9 +25,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// TestMain makes this binary a worker if a test has started it as one.
+// TestMain makes this binary a worker or a shop if a test has started it as one.
 func TestMain(m *testing.M) {
-	child.Main(runWorker)
+	child.Main(runChild)
 	flag.Parse()
 	if f := flag.Lookup("test.parallel"); f.Value.String() == f.DefValue {
 		_ = f.Value.Set("8") // they wait most of the time
