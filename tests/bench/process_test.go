@@ -45,8 +45,11 @@ func serviceBinary(b *testing.B, isReleased bool) string {
 			require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
 			require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
 		}
+		if baseline.Commit77c5640.AtLeast(release) {
+			tags = "nojoinpool"
+		}
 		if baseline.Commit44a8dc1.AtLeast(release) {
-			tags = "noforgroup"
+			tags += ",noforgroup"
 		}
 		if !release.AtLeast(baseline.CommitF72175e) {
 			tags += ",nojoindb"

@@ -66,6 +66,7 @@ func BenchmarkRelease(b *testing.B) {
 	if earlierRelease().AtLeast(baseline.CommitF72175e) {
 		compare("loopback-readme-joindb", readmeJoined, defaultShards, localColumn.events)
 		compare("loopback-readme-steps", readmeInSteps, defaultShards, localColumn.events)
+		compare("loopback-readme-pgxpool", readmeOnPGXPool, defaultShards, localColumn.events)
 		orm := threeDistantWrites
 		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog/4)
 	}

@@ -1,7 +1,7 @@
 // Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. Releases without ForGroup need the build tag
-// "noforgroup". Those without JoinDB also need "nojoindb", those without NewFailureHandling "nofailurehandling", and
-// those before format 5 "baseline".
+// earlier releases, so that two versions can run the same program. Releases without JoinPool need the build tag
+// "nojoinpool". Those without ForGroup also need "noforgroup", those without JoinDB "nojoindb", those without
+// NewFailureHandling "nofailurehandling", and those before format 5 "baseline".
 package main
 
 import (

@@ -20,6 +20,10 @@ import (
 // runReadme runs the README's four middlewares.
 func (s *service) runReadme(ctx context.Context) {
 	s.seedVersions(ctx)
+	var onPGXPool message.NoPublishHandlerFunc
+	if s.config.PGXPool {
+		onPGXPool = s.moveToPGXPool(ctx)
+	}
 	publisher, subscriber := s.openBroker()
 	router, version := s.newRouter(), ordering.VersionFromMetadata("version")
 	var metrics, rejectStale middleware.Option // A nil option is ignored.
@@ -39,7 +43,11 @@ func (s *service) runReadme(ctx context.Context) {
 		if s.config.ForGroup > 0 {
 			own = s.forGroup(subscriber, workload.Numbered(s.group(), i))
 		}
-		handler := router.AddConsumerHandler(name, s.config.Topic.Name, own, s.readmeHandler())
+		handle := onPGXPool
+		if handle == nil {
+			handle = s.readmeHandler()
+		}
+		handler := router.AddConsumerHandler(name, s.config.Topic.Name, own, handle)
 		if s.config.StaleOnRouter {
 			router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers(name))))
 		} else if !s.config.RejectStale {

@@ -103,7 +103,9 @@ type Config struct {
 	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
 	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
-	Step          bool // With JoinDB, the write has a transaction of its own, which becomes a savepoint.
+	PGXPool       bool // In the mode Readme, the store is on a pgxpool, and the handler writes through pgxstore.Tx.
+	JoinPool      bool // With PGXPool, the handler writes through pgxstore.JoinPool instead.
+	Step          bool // With JoinDB or PGXPool, the write has a transaction of its own, which becomes a savepoint.
 
 	// ForGroup is the number of handlers in the mode Readme that each get their subscriber from ForGroup. With 0, there
 	// is one handler, on the subscriber of Open.
