@@ -4,6 +4,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -22,11 +23,12 @@ import (
 // life is what happens to two sites on one broker, of which one has this library's client and one Watermill's.
 type life struct {
 	*testing.T
-	sites           []*site
-	nodes           []*services.Instance
-	length          time.Duration // of each phase
-	end             time.Time     // of the current phase
-	releasedProgram string
+	sites  []*site
+	nodes  []*services.Instance
+	length time.Duration // of each phase
+	end    time.Time     // of the current phase
+
+	program, releasedProgram string
 }
 
 // phase is a part of a healthy service's life. It begins and ends with two instances.
@@ -34,18 +36,18 @@ type phase struct {
 	name string
 	run  func(*life)
 
-	// shows is a PromQL expression that proves that the phase has happened, or "".
-	shows string
-
 	// hasErrors says that a dependency fails, which the log may report.
 	hasErrors bool
+
+	// If they are set, a text of the log and a PromQL expression prove that the phase has happened.
+	logs, shows string
 }
 
 var (
-	canary         = phase{name: "a canary beside the last release", run: runCanary, shows: "count by (job) (up == 1) > count by (job) (" + shareMetric + ")"}
+	canary         = phase{name: "a canary", run: runCanary, shows: "count by (job) (up == 1) > count by (job) (" + shareMetric + ")"}
 	rollingDeploy  = phase{name: "a rolling deploy", run: runRollingDeploy}
 	killAndBacklog = phase{name: "a killed instance and a backlog", run: runKillAndBacklog}
-	databaseOutage = phase{name: "an outage of the database", run: runDatabaseOutage, hasErrors: true, shows: `ALERTS{alertname="DependencyIsUnavailable"}`}
+	databaseOutage = phase{name: "an outage of the database", run: runDatabaseOutage, hasErrors: true, logs: "database is not available"}
 	openBreaker    = phase{name: "an open breaker", run: runOpenBreaker, hasErrors: true, shows: "idempotent_breaker_open > 0"}
 	memoryAlarm    = phase{name: "a memory alarm", run: runMemoryAlarm, hasErrors: true}
 	nodeRestarts   = phase{name: "restarts of the nodes", run: runNodeRestarts, hasErrors: true}
@@ -85,7 +87,7 @@ func TestHealthyLifeFiresNoAlertAboutTheBroker(t *testing.T) {
 		running.Go(func() {
 			t.Run(name, func(t *testing.T) {
 				on := c.on(t)
-				l := &life{T: t, nodes: on.nodes, length: length, releasedProgram: released}
+				l := &life{T: t, nodes: on.nodes, length: length, program: must(os.Executable())(t), releasedProgram: released}
 				for _, isWatermills := range []bool{false, true} {
 					l.sites = append(l.sites, newSite(t, on, stock.Settings{Shards: 4, WatermillClients: isWatermills, Plugin: c.isPlugin}, m))
 				}
@@ -98,8 +100,8 @@ func TestHealthyLifeFiresNoAlertAboutTheBroker(t *testing.T) {
 
 func (l *life) live(phases []phase) {
 	for _, s := range l.sites {
-		s.start()
-		s.start()
+		l.start(s)
+		l.start(s)
 		s.await("all shards", patience, s.readsAllShards)
 		s.startTraffic()
 	}
@@ -125,6 +127,7 @@ func (l *life) pass(p phase) {
 	for _, s := range l.sites {
 		lines := s.loggedErrors()[earlierErrors[s]:]
 		l.Logf("%s, Watermill's client: %t, %d error lines", p.name, s.settings.WatermillClients, len(lines))
+		assert.Contains(l, strings.Join(lines, "\n"), p.logs, "%s has not had %s", s.name, p.name)
 		if p.hasErrors {
 			lines = slices.DeleteFunc(lines, func(line string) bool { return !falseClaim.MatchString(line) })
 		}
@@ -152,6 +155,10 @@ func (l *life) each(do func(*site)) {
 	}
 }
 
+// start gives each instance a process, because the library warns of two handlers with one name in a process.
+func (l *life) start(s *site) { s.spawn(l.program) }
+
+// One instance runs the last release, which reports no share, and one the code under test.
 func runCanary(l *life) {
 	l.each(func(s *site) {
 		s.spawn(l.releasedProgram)
@@ -160,16 +167,16 @@ func runCanary(l *life) {
 	l.sleepUntil(1)
 	l.each(func(s *site) {
 		s.stopOldest()
-		s.start()
+		l.start(s)
 		s.stopOldest()
-		s.start()
+		l.start(s)
 	})
 }
 
 func runRollingDeploy(l *life) {
 	const steps = 20
 	for step := 1.0; step <= steps && time.Now().Before(l.end); step++ {
-		l.each((*site).start)
+		l.each(l.start)
 		l.sleepUntil(step / steps)
 		l.each((*site).stopOldest)
 	}
@@ -178,18 +185,22 @@ func runRollingDeploy(l *life) {
 // The survivor needs three quarters of the phase for the backlog.
 func runKillAndBacklog(l *life) {
 	const events, concurrency = 600, 4
+	kill := map[*site]func(){}
 	l.each(func(s *site) {
-		s.spawn(must(os.Executable())(l))
+		kill[s] = s.spawn(l.program)
 		s.stopOldest()
+		l.start(s)
 		s.stopOldest()
-		s.start()
 		s.await("shards of both instances", patience, s.readsAllShards)
 		require.NoError(l, s.publish(events, stock.Order{Takes: l.length * 3 / 4 * concurrency / events}))
 	})
 	l.sleepUntil(0.1)
-	l.each((*site).stopOldest)
+	l.each(func(s *site) {
+		kill[s]()
+		s.stopOldest()
+	})
 	l.sleepUntil(1)
-	l.each((*site).start)
+	l.each(l.start)
 }
 
 func runDatabaseOutage(l *life) {

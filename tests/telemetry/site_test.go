@@ -143,8 +143,6 @@ func newStockDatabase(t *testing.T) *testdb.Database {
 
 // run starts an instance that Prometheus does not know.
 func (s *site) run(settings stock.Settings, logError func(string)) *stock.Instance {
-	opening.Lock()
-	defer opening.Unlock()
 	instance := must(stock.Start(s.Context(), settings, logError))(s)
 	instance.Stop = sync.OnceValue(instance.Stop)
 	s.Cleanup(func() { _ = instance.Stop() }) // Its broker may be out of reach.
@@ -153,23 +151,23 @@ func (s *site) run(settings stock.Settings, logError func(string)) *stock.Instan
 
 func (s *site) start() { s.add(s.run(s.settings, s.logError)) }
 
-// spawn starts an instance in a process of its own. Stopping it kills that process.
-func (s *site) spawn(binary string) {
-	opening.Lock()
-	defer opening.Unlock()
+// spawn starts an instance in a process of its own.
+func (s *site) spawn(binary string) (kill func()) {
 	process := child.SpawnBinary(s.T, binary, s.settings, func(line string) {
 		if !strings.HasPrefix(line, stock.Serving) {
 			s.logError(line)
 		}
 	})
-	kill := sync.OnceFunc(process.Kill)
+	var ending sync.Once
+	kill = func() { ending.Do(process.Kill) }
 	s.Cleanup(kill)
-	instance := &stock.Instance{Stop: func() error { kill(); return nil }}
+	instance := &stock.Instance{Stop: func() error { ending.Do(process.Terminate); return nil }}
 	process.Await("its address", func(line string) (isServing bool) {
 		instance.Address, isServing = strings.CutPrefix(line, stock.Serving)
 		return isServing
 	})
 	s.add(instance)
+	return kill
 }
 
 func (s *site) add(instance *stock.Instance) {

@@ -9,7 +9,9 @@ import (
 	"errors"
 	"log/slog"
 	"net/http/httptest"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -135,18 +137,28 @@ func handle(msg *message.Message) error {
 // Serving begins the line in which a child reports its [Instance.Address]. Its other lines are errors.
 const Serving = "serving "
 
-// RunChild is the work of a child process, whose settings are [Settings].
+// RunChild is the work of a child process, whose settings are [Settings]. SIGTERM shuts it down.
 func RunChild(settings []byte, report func(line string)) error {
 	var s Settings
 	if err := json.Unmarshal(settings, &s); err != nil {
 		return err
 	}
-	instance, err := Start(context.Background(), s, report)
-	if err == nil {
-		report(Serving + instance.Address)
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	instance, err := Start(ctx, s, report)
+	if err != nil {
+		return err
 	}
-	return err
+	report(Serving + instance.Address)
+	<-ctx.Done()
+	if err := instance.Stop(); err != nil {
+		report(err.Error())
+	}
+	return errTerminated
 }
+
+// errTerminated ends the child, which would otherwise wait to be killed.
+var errTerminated = errors.New("terminated")
 
 // Logger calls logError with each line that is logged as an error.
 func Logger(logError func(line string)) watermill.LoggerAdapter {
