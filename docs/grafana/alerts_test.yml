@@ -370,10 +370,10 @@ tests:
           - {labels: '{alertname="TopicIsNotRead",job="unreachable"}', value: 1}
           - {labels: '{alertname="TopicIsNotRead",job="flapping"}', value: 1}
           - {labels: '{alertname="TopicIsNotRead",job="missed_scrapes"}', value: 1}
-  - name: no instance reads a topic, and scrapes are a minute apart
-    interval: 1m
+  - name: no instance reads a topic, and scrapes come 45 s before each evaluation
+    interval: 15s
     input_series:
-      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="unready"}', values: '0 1x10'}
+      - {series: 'idempotent_subscription_problem{job="shop",instance="a",topic="orders",reason="unready"}', values: '_ 0 _x3 1 _x3 1 _x3 1 _x3 1 _x3 1 _x3 1 _x3 1 _x3 1'}
     promql_expr_test:
       - expr: *fired
         eval_time: 7m

@@ -120,6 +120,9 @@ func faults() map[string]fault {
 		"Kafka/open transaction": {
 			on: patientKafka, settings: ownClient, sign: stalled, prepare: openTransaction, within: 25 * time.Minute,
 		},
+		"Kafka/open transaction, Watermill": {
+			on: patientKafka, settings: watermillClient, sign: stalled, prepare: openTransaction, within: 25 * time.Minute,
+		},
 	}
 }
 
