@@ -40,7 +40,9 @@
 //
 // A claim waits for five seconds. If it has shared its round trip with a guard or with BEGIN, a timeout does not tell
 // what it waited for: a duplicate, another event of its entity, or a busy pooler. The message then begins again with
-// separate statements.
+// separate statements. If it times out again while the database responds to another statement, it reports [ErrLocked].
+// MySQL and MariaDB have a second limit, for a lock on the whole table, whose default is a day or more. Each claim lowers
+// that for its own statement, so a backup that locks the tables shows in the log, and costs no connection.
 //
 // On Citus every commit has one phase, on one worker. After two phases, a worker that restarts hides a committed effect
 // from its entity's next event. So there the store uses separate statements, and lists rows in VALUES instead of
@@ -74,6 +76,10 @@
 // retry one at a time within a store. First attempts do not queue, but each waiting victim occupies its shard or one of
 // the handler's places, so fewer transactions run at once for as long as they deadlock. A waiting victim has neither a
 // slot nor a connection. A group is not retried: the executor runs its messages alone, and those can become victims.
+//
+// A retry that takes over 5 s, or up to 15 s while deadlocks continue, admits one more victim. That time halves for each
+// 10 s without a deadlock, so 64 slow or hanging victims all begin within a minute. Retries that deadlock again can prolong
+// that wait. Under NewFailureHandling, a victim whose timeout passes in the queue returns to it.
 //
 // # Connections and sessions
 //

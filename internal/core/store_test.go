@@ -5,9 +5,14 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"fmt"
+	"log"
+	"log/slog"
+	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/go-sql-driver/mysql"
@@ -78,5 +83,29 @@ func TestV61_StoreOnADatabaseThatAbortsTransactions(t *testing.T) {
 			t.Cleanup(func() { _ = db.Close() })
 			storetest.Test(t, db)
 		})
+	}
+}
+
+// It is not parallel, because it replaces slog's default logger.
+func TestOnlyAnOpenThatWaitsForItsTablesSaysSo(t *testing.T) {
+	defer log.SetOutput(log.Writer())
+	defer log.SetFlags(log.Flags())
+	defer slog.SetDefault(slog.Default())
+	for lock, wantsLine := range map[time.Duration]bool{0: false, time.Minute: true} {
+		database, output := testdb.Create(t, testdb.SQLite), must(os.Create(filepath.Join(t.TempDir(), "log")))(t)
+		slog.SetDefault(slog.New(slog.NewTextHandler(output, nil)))
+		synctest.Test(t, func(t *testing.T) {
+			open(t, testdb.Hook(t, database.Open(t), func(_ context.Context, e sqlhook.Event) error {
+				if e.Step == sqlhook.Statement && strings.HasSuffix(e.Query, `"processed_messages" WHERE 1 = 0`) {
+					time.Sleep(lock)
+				}
+				return nil
+			}))
+			time.Sleep(time.Hour)
+		})
+		noError(t, output.Close())
+		if said := string(must(os.ReadFile(output.Name()))(t)); strings.Contains(said, "Open is still waiting") != wantsLine {
+			t.Errorf("after a lock of %v, the log has %q", lock, said)
+		}
 	}
 }

@@ -1,6 +1,7 @@
 package schema_test
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"sync"
@@ -9,6 +10,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -96,5 +98,22 @@ func TestLastTableEndsTheFirstStep(t *testing.T) {
 		if tables := schema.Tables(dialect, 1); tables[len(tables)-1] != schema.LastTable {
 			t.Errorf("%s creates %v", dialect, tables)
 		}
+	}
+}
+
+// On MySQL, another instance's first start creates one table after the other.
+func TestMinimalStoreThatIsBeingCreatedGetsNoWarning(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.MySQL)
+	creates := sqldb.Statements(must(deduplicator.Schema(deduplicator.MySQL, deduplicator.MinimalTables()))(t))
+	exec(t, db, creates[0])
+	hooked := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.Statement && strings.Contains(e.Query, "GET_LOCK") {
+			exec(t, db, creates[1]) // The other instance finishes before it releases the lock.
+		}
+		return nil
+	})
+	if warnings := strings.Join(open(t, hooked, deduplicator.MinimalTables()).Warnings(), "\n"); strings.Contains(warnings, "was missing") {
+		t.Errorf("a first start gets the warning %q", warnings)
 	}
 }

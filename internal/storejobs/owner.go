@@ -55,6 +55,8 @@ type Owner struct {
 	Store  Store
 	Poller *poll.Poller
 
+	newTablesLine sync.Once
+
 	mu       sync.Mutex
 	users    int
 	stop     func()
@@ -64,6 +66,9 @@ type Owner struct {
 // Start runs the jobs until all users have called their stop. The last of them waits for the jobs to end. The end of ctx
 // does not stop them. The jobs serve the given handlers until this user stops.
 func (o *Owner) Start(ctx context.Context, handlers ...*Handler) (stop func()) {
+	for _, h := range handlers {
+		o.LogNewTables(h.Logger)
+	}
 	o.logNewWarnings(handlers)
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -103,6 +108,22 @@ func (o *Owner) served() []*Handler {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return slices.Clone(o.handlers)
+}
+
+// LogNewTables says, once for the store, that Open has created its tables. Nothing in the database tells a first start
+// from a loss of all tables, so that is no warning. Opening has no logger, so the store's first user calls this.
+func (o *Owner) LogNewTables(logger watermill.LoggerAdapter) {
+	db := o.Store.Database()
+	if !sqldb.IsNew(db) {
+		return
+	}
+	o.newTablesLine.Do(func() {
+		logger.Info("Open has created the store's tables", watermill.LogFields{
+			"table": db.Table("processed_messages"),
+			"hint": "that is normal at the first start. Otherwise the old tables were dropped, or the DSN, search_path or " +
+				"Prefix has changed, and duplicates take effect: stop the service, and see docs/operations/databases.md#lost-tables",
+		})
+	})
 }
 
 // logWarnings needs no connection, so it goes on when the pool is exhausted.
