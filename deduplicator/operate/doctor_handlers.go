@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/preflight"
 	"github.com/watermillidempotent/watermill-idempotent/internal/rename"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 )
@@ -140,28 +141,34 @@ func (c *checkup) openKeyFindings(i core.Instance) (found []Finding) {
 	return found
 }
 
-// checkWarnings reports each warning of the instances and of this store once, with those that have it.
-func checkWarnings(_ context.Context, c *checkup) (found []Finding, _ error) {
+// checkWarnings reports each warning of the instances and of this store once, with those that have it. It looks at
+// the primary keys again, because they may have changed since Open, and a store that is only for reading has not looked.
+func checkWarnings(ctx context.Context, c *checkup) (found []Finding, _ error) {
 	sources := map[string][]string{}
 	for _, i := range c.instances {
 		for _, warning := range i.Warnings {
 			sources[warning] = append(sources[warning], i.Handler+" on "+i.Host)
 		}
 	}
-	for _, warning := range c.store.Warnings() {
+	changedKeys, err := preflight.ChangedKeys(ctx, c.Database, c.store.SchemaStep())
+	for _, warning := range append(changedKeys, c.store.Warnings()...) {
 		if sources[warning] == nil {
 			sources[warning] = []string{"this process"}
 		}
 	}
 	for _, warning := range slices.Sorted(maps.Keys(sources)) {
 		by := short(strings.Join(slices.Compact(sources[warning]), ", "), 200)
+		level := Warning
+		if strings.HasSuffix(warning, executor.IfOnlyReads) {
+			level = Note
+		}
 		found = append(found, Finding{
-			Level:  Warning,
+			Level:  level,
 			Says:   warning, // It names its own remedy.
 			Remedy: "reported by " + by + "; once the cause is fixed, a restart clears the warning",
 		})
 	}
-	return found, nil
+	return found, err
 }
 
 func checkTopics(_ context.Context, c *checkup) (found []Finding, _ error) {

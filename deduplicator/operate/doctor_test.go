@@ -17,8 +17,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -250,5 +252,56 @@ func TestDoctorNotesMessagesThatNeedAnOperator(t *testing.T) {
 	r.hold("a", 2, deduplicator.Behind)
 	if out := r.held(0, "stock has 1 message held as permanent", "", "doctor", "--strict"); strings.Contains(out, "behind") {
 		r.Errorf("a blocked message needs no operator:\n%s", out)
+	}
+}
+
+func TestDoctorFindsAKeyThatHasChangedSinceTheStart(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		const says = "table entity_versions lacks its primary key (consumer_name, entity)"
+		r.join(r.store, "stock", "orders")
+		require.NotContains(r, r.held(0, "", "", "doctor"), "primary key")
+		r.exec("CREATE UNIQUE INDEX too_narrow ON entity_versions (entity)")
+		r.held(3, says, "", "doctor", "--strict")
+
+		r.store = must(core.OpenForReading(r.Context(), r.db, ""))(r)
+		r.held(3, says, "", "doctor", "--strict")
+
+		r.store = must(deduplicator.Open(r.Context(), r.db))(r)
+		require.Equal(r, 1, strings.Count(r.held(0, says, "", "doctor"), says))
+	})
+}
+
+func TestStrictDoctorFailsForADirectPublishOnlyAfterAWrite(t *testing.T) {
+	t.Parallel()
+	const read, write = "SELECT 1", "INSERT INTO effects VALUES ('1')"
+	for name, test := range map[string]struct {
+		statement string
+		isJoined  bool
+		level     operate.Level
+		exitCode  int
+	}{
+		"a read on the transaction": {read, false, operate.Note, 0},
+		"a write through JoinDB":    {write, true, operate.Warning, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r, broker, router := onSQLite(t), aheadtest.New(1), message.NewDefaultRouter(watermill.NopLogger{})
+			joined := middleware.JoinDB(r.db)
+			router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromUUID()))
+			router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) (err error) {
+				txscope.NotePublish("answers", []*message.Message{msg}) // This module's publishers do that first.
+				if test.isJoined {
+					_, err = joined.ExecContext(msg.Context(), test.statement)
+				} else {
+					_, err = middleware.Tx(msg.Context()).ExecContext(msg.Context(), test.statement)
+				}
+				return err
+			})
+			routers.Run(t, router)
+			broker.Add(0, message.NewMessage("1", nil))
+			r.finds("warnings", test.level, `publishes to "answers"`)
+			r.held(test.exitCode, `publishes to "answers"`, "", "doctor", "--strict")
+		})
 	}
 }

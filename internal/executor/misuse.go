@@ -130,7 +130,11 @@ func (e *Executor) noteTxUsage(used bool, err error) {
 
 const warnDirectPublish = "the handler publishes to %s before its transaction commits, so a failed attempt's message is " +
 	"sent too: publish through outbox.Publisher(), or without the handler's context if the message must outlast a " +
-	"rollback; if the handler only reads, declare that with middleware.NoDatabaseEffects"
+	"rollback"
+
+// IfOnlyReads ends a warning that applies only if the handler writes, when the library cannot see the handler's statements.
+// Held doctor shows such a warning as a note, so that --strict passes for a handler that only reads.
+const IfOnlyReads = "; if the handler only reads, declare that with middleware.NoDatabaseEffects"
 
 const warnRepeatedEffect = "the handler has called ledger.Do twice for the effect %s of one message, and only one call " +
 	"was made: unless it was retrying that call, give each call its own name or Part, also across a cqrs event group"
@@ -141,8 +145,12 @@ func (e *Executor) warnOfAttempt(attempt *txscope.Attempt, joined *joindb.Call) 
 	if topic := attempt.PublishedTo.Load(); topic != nil {
 		// A handler that writes nothing, such as a Forwarder, has no rollback that its messages could contradict.
 		writes := !slices.Contains(e.Policy.NoDatabaseEffects, e.Route.Handler) && joined.MayHaveWritten()
-		if writes && e.warned.First(warnDirectPublish) {
-			e.Warn(fmt.Sprintf(warnDirectPublish, text.Quote(*topic)))
+		warning := warnDirectPublish
+		if !joined.HasWritten() {
+			warning += IfOnlyReads
+		}
+		if writes && e.warned.First(warning) {
+			e.Warn(fmt.Sprintf(warning, text.Quote(*topic)))
 		}
 	}
 	if name := attempt.RepeatedEffect.Load(); name != nil && e.warned.First(warnRepeatedEffect) {

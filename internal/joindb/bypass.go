@@ -36,7 +36,7 @@ func Bypass(ctx context.Context, tx *sql.Tx) (done func()) {
 	if c == nil {
 		return func() {}
 	}
-	c.writes.isSeen.Store(true)
+	c.wasBypassed.Store(true)
 	c.beginBypass()
 	return func() {
 		c.mu.Lock()

@@ -79,7 +79,7 @@ func WarnOfStray(warning string) {
 // writeWatch guesses whether statements have written. It misses some writes, such as those of a function in a SELECT, so
 // it serves only for warnings. It is safe for concurrent use.
 type writeWatch struct {
-	isSeen   atomic.Bool            // A [Bypass] sets it too, because it hides its statements.
+	isSeen   atomic.Bool
 	lastWith atomic.Pointer[string] // Searching every WITH for a write would slow handlers down.
 }
 
@@ -99,7 +99,10 @@ func (w *writeWatch) isLikely() bool {
 
 // MayHaveWritten reports whether the handle has seen a write, or a [Bypass] has hidden statements from it. It serves only
 // for warnings.
-func (c *Call) MayHaveWritten() bool { return c.writes.isLikely() }
+func (c *Call) MayHaveWritten() bool { return c.wasBypassed.Load() || c.HasWritten() }
+
+// HasWritten is [Call.MayHaveWritten] for the statements that the handle has seen.
+func (c *Call) HasWritten() bool { return c.writes.isLikely() }
 
 // warnIfUnlock is called for a statement that joins c.
 func (c *Call) warnIfUnlock(query string) {
