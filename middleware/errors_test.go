@@ -133,7 +133,7 @@ func isSetAsideAfter(
 func waitsAfter(err error) func(*errorRig) {
 	return func(r *errorRig) {
 		r.startFailing(failsWith(err))
-		r.sendAndWait(badEvent(), 2*time.Minute)
+		r.sendAndWait(badEvent(), time.Minute)
 		assert.Greater(r, r.failures.Load(), int32(12))
 		r.wantEffects("other")
 		r.wantRecovery()
@@ -169,8 +169,8 @@ var errorRows = map[string]func(r *errorRig){
 		r.wantSetAside(0)
 		r.wantEffects("later", "other")
 	},
-	"`RetryAfter`":          isSetAsideAfter(6, 1, failsWith(middleware.RetryAfter(errNotYet, 30*time.Second))),
-	"`RestHandler`":         isSetAsideAfter(6, 3, failsWith(middleware.RestHandler(errNotYet, 30*time.Second))),
+	"`RetryAfter`":          isSetAsideAfter(6, 1, failsWith(middleware.RetryAfter(errNotYet, 5*time.Second))),
+	"`RestHandler`":         isSetAsideAfter(6, 3, failsWith(middleware.RestHandler(errNotYet, 100*time.Millisecond))),
 	"`ErrUnavailable`":      waitsAfter(fmt.Errorf("provider: %w", deduplicator.ErrUnavailable)),
 	"Watermill's `Timeout`": isSetAsideAfter(6, 3, awaitsItsContext, watermillmw.Timeout(time.Second)),
 	"`HandlerTimeout`":      isSetAsideAfter(1, 1, awaitsItsContext),
@@ -181,7 +181,7 @@ var errorRows = map[string]func(r *errorRig){
 	"The database is unavailable": func(r *errorRig) {
 		r.startFailing(failsWith(errNotYet))
 		r.down.Store(true)
-		r.sendAndWait(badEvent(), 2*time.Minute)
+		r.sendAndWait(badEvent(), time.Minute)
 		wantEqual(r, 0, r.calls.Load())
 		r.isRepaired.Store(true)
 		r.down.Store(false)
@@ -203,7 +203,7 @@ var errorRows = map[string]func(r *errorRig){
 			return nil
 		})
 		r.startFailing(failsWith(middleware.Permanent(errNotYet)))
-		r.sendAndWait(badEvent(), 2*time.Minute)
+		r.sendAndWait(badEvent(), time.Minute)
 		r.wantEffects("other")
 		isBack.Store(true)
 		r.shard.Wait()
