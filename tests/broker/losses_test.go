@@ -13,6 +13,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -73,7 +75,7 @@ func TestQueueOrTopicThatIsDeletedUnderABacklogIsReported(t *testing.T) {
 	t.Parallel()
 	for number := range subscribers {
 		isPlugin := number == 1 || number == 2 // Each broker and each kind of client gets both set-ups.
-		t.Run(fmt.Sprint("plugin=", isPlugin), func(t *testing.T) {
+		t.Run(fmt.Sprint(number, ",plugin=", isPlugin), func(t *testing.T) {
 			t.Parallel()
 			onOneSubscriber(t, number, func(t *testing.T, server server) {
 				s := newSite(t, server).declare()
@@ -209,6 +211,26 @@ func TestQuietWhenAnAutoDeletedQueueEndsWithItsConnection(t *testing.T) {
 	network.Refuse(false)
 	s.await("the instance", in.isReady)
 	s.requireQuiet(in)
+}
+
+// The subscriber may not create the topic again, so it never sees a new id.
+func TestKafkaTopicThatStaysDeletedIsReported(t *testing.T) {
+	t.Parallel()
+	onBothKafkaClients(t, func(s fakeSite) {
+		in := s.start()
+		s.awaitShards(2, in)
+		s.cluster.ControlKey(kmsg.CreateTopics.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+			s.cluster.KeepControl()
+			refusal := kmsg.CreateTopicsResponseTopic{Topic: s.topic, ErrorCode: kerr.TopicAuthorizationFailed.Code}
+			return &kmsg.CreateTopicsResponse{Version: request.GetVersion(), Topics: []kmsg.CreateTopicsResponseTopic{refusal}}, nil, true
+		})
+		request := kmsg.DeleteTopicsRequest{Topics: []kmsg.DeleteTopicsRequestTopic{{Topic: &s.topic}}}
+		testdb.Must(request.RequestWith(s.Context(), s.kafka(kgo.Dialer(s.DialContext))))(s)
+		s.await("the loss", in.hasLoss)
+		time.Sleep(time.Minute)
+		require.Len(s, s.log.linesWith(logsLoss), 1)
+		require.Contains(s, s.log.linesWith(logsLoss)[0], "it has been deleted")
+	})
 }
 
 func (s *site) deleteRecords() {
