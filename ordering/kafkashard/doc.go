@@ -17,6 +17,8 @@
 // therefore sends a long fetch of its own on the client's connection. The client's next fetch queues behind it, and is
 // answered without a further round trip as soon as a record arrives. The long fetch's records are discarded.
 //
+// A record that later ones overtake is copied, so that it does not keep its whole fetch in memory.
+//
 // Offsets are committed past the markers that end Kafka transactions. A marker that expired behind the committed offset
 // would otherwise look like a record that was deleted unread.
 //
