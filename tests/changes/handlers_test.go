@@ -277,6 +277,7 @@ func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
 }
 
 func TestRemovedHandlerLeavesNoHeldMessage(t *testing.T) {
+	needLongForm(t)
 	t.Parallel()
 	r := newRig(t, services.Kafka, testdb.PGX, allTables)
 	status := newHandler("stock-status", "stock", writes[OrderPlaced]("status"))

@@ -117,8 +117,8 @@ func (l *loss) resendNewest() {
 	}
 }
 
-func (p *pipeline) backlogOfStock() []string {
-	if p.server.backlog(p.prefix+"orders", p.prefix+"stock") > 0 {
+func (l *loss) backlogOfStock() []string {
+	if l.server.backlog(l.prefix+"orders", l.prefix+"stock") > 0 {
 		return []string{"stock"}
 	}
 	return nil
@@ -176,9 +176,7 @@ func TestLostMessagesAreRepaired(t *testing.T) {
 
 // This is why a handler without stale rejection gets only the newest events.
 func TestResendOfAllEventsLeavesAnOldStateWithoutStaleRejection(t *testing.T) {
-	if !need.Long() {
-		t.Skip("TEST_LONG is not set")
-	}
+	needLongForm(t)
 	casesOnBrokers(t, []handlerKind{plainState}, func(r *rig, kind handlerKind) {
 		l := newLoss(r, kind)
 		l.loseBacklog()
@@ -189,9 +187,7 @@ func TestResendOfAllEventsLeavesAnOldStateWithoutStaleRejection(t *testing.T) {
 }
 
 func TestCurrentStateReplacesLostEventsThatTheProducerHasNotKept(t *testing.T) {
-	if !need.Long() {
-		t.Skip("TEST_LONG is not set")
-	}
+	needLongForm(t)
 	casesOnBrokers(t, []handlerKind{guardedState}, func(r *rig, kind handlerKind) {
 		require.Regexp(r, `current state and version under a new event id`, lostMessages(r.T, "If the producer cannot resend"))
 		l := newLoss(r, kind)

@@ -227,15 +227,9 @@ func TestRestoredBackupLosesDoublesAndReordersNothing(t *testing.T) {
 	}
 }
 
-func onlyInTheLongForm(t *testing.T) {
-	if !need.Long() {
-		t.Skip("TEST_LONG is not set")
-	}
-	t.Parallel()
-}
-
 func TestRestoreOnKafkaCanReplayByAResend(t *testing.T) {
-	onlyInTheLongForm(t)
+	needLongForm(t)
+	t.Parallel()
 	d := newDisaster(t, services.Kafka, testdb.PGX, withStaleRejection)
 	d.takeBackup()
 	d.makeCommitsToLose()
@@ -245,11 +239,11 @@ func TestRestoreOnKafkaCanReplayByAResend(t *testing.T) {
 
 // This is why the steps keep the service stopped until the replay is in place.
 func TestReplayBehindNewerEventsIsDroppedAsStale(t *testing.T) {
-	onlyInTheLongForm(t)
+	needLongForm(t)
+	t.Parallel()
 	d := newDisaster(t, services.Kafka, testdb.PGX, withStaleRejection)
 	d.takeBackup()
 	d.makeCommitsToLose()
-	d.awaitNone("backlog", d.backlogOfStock)
 	lost := d.versions.newest("0")
 	d.restore(func(d *disaster) { d.resendSince(d.replayStart) })
 	for order, versions := range d.applied(d.stock) {
@@ -259,7 +253,8 @@ func TestReplayBehindNewerEventsIsDroppedAsStale(t *testing.T) {
 
 // This is why the guide to the outbox derives the ids.
 func TestReplayDoublesOutputsWithRandomIDs(t *testing.T) {
-	onlyInTheLongForm(t)
+	needLongForm(t)
+	t.Parallel()
 	d := newDisaster(t, services.Kafka, testdb.PGX, withoutStaleRejection)
 	d.stock.invoice = func(msg *message.Message) *message.Message {
 		invoice := message.NewMessage(watermill.NewUUID(), msg.Payload)

@@ -96,6 +96,12 @@ func onBothBrokers(t *testing.T, tables tables, test func(r *rig)) {
 	}
 }
 
+func needLongForm(t *testing.T) {
+	if !need.Long() {
+		t.Skip("only the long form has this test: set TEST_LONG=1")
+	}
+}
+
 // casesOnBrokers runs each case on both brokers in the long form. Otherwise the cases take turns on the brokers.
 func casesOnBrokers[C fmt.Stringer](t *testing.T, cases []C, test func(*rig, C)) {
 	t.Parallel()
