@@ -48,7 +48,7 @@ func TestCluster(t *testing.T) {
 					for _, node := range nodes {
 						c.Slowest()
 						if replicasAreThere(t, node, time.Minute) != nil {
-							t.Log("autoheal hangs, as docs/reference/limits.md says: the node that was away is restarted")
+							t.Log("autoheal hangs, as docs/brokers/rabbitmq.md says: the node that was away is restarted")
 							require.NoError(t, errors.Join(before.Kill(), before.Start(t.Context())))
 						}
 						require.NoError(t, replicasAreThere(t, node, timeout)) // or the fault would be that of two nodes
