@@ -125,8 +125,8 @@ func (s *shopTrial) start(i int) {
 var (
 	port = regexp.MustCompile(`127\.0\.0\.1:\d+`)
 
-	// mistake matches a dead letter, and the warnings about a handler's code.
-	mistake = regexp.MustCompile(`.*(Message poisoned|Check the set-up.*("the handler |swallowed)).*`)
+	// mistake matches a dead letter, a data race, and the warnings about a handler's code.
+	mistake = regexp.MustCompile(`.*(Message poisoned|DATA RACE|Check the set-up.*("the handler |swallowed)).*`)
 )
 
 // end ends an instance, and reads its log.

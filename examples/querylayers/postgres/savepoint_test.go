@@ -3,6 +3,7 @@ package postgres_test
 import (
 	"context"
 	"database/sql"
+	"fmt"
 	"strconv"
 	"sync"
 	"testing"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
@@ -18,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/postgres"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -132,6 +135,33 @@ func TestStepInACallersOwnPGXTransactionIsUndoneWhenItsContextEnds(t *testing.T)
 		return nil
 	}))
 	require.Zero(t, b.balance(t))
+}
+
+func TestInPGXGetsNoWarningForAStepThatFailsOnItsOwn(t *testing.T) {
+	t.Parallel()
+	b, log := newBank(t), logs.NewRecorder()
+	pool := testdb.Must(pgxpool.New(t.Context(), b.DSN))(t)
+	t.Cleanup(pool.Close)
+	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+	router := message.NewDefaultRouter(log)
+	router.AddPlugin(middleware.Deduplicate(testdb.Must(pgxstore.Open(t.Context(), pool))(t), deduplicator.FromUUID()))
+	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error {
+		step := func(statement string) error {
+			return postgres.InPGX(msg.Context(), pool, pgx.ReadCommitted, func(tx pgx.Tx) error {
+				_, err := tx.Exec(msg.Context(), statement)
+				return err
+			})
+		}
+		assert.ErrorContains(t, step("INSERT INTO accounts VALUES (1, 0)"), "duplicate key")
+		return step(increment)
+	})
+	stop := routers.Run(t, router)
+	require.NoError(t, broker.Publish("deposits", message.NewMessage("1", nil), message.NewMessage("2", nil)))
+	stop()
+	require.Equal(t, 2, b.balance(t))
+	for _, entry := range log.Errors() {
+		require.NotContains(t, fmt.Sprint(entry.Err), "the handler", entry.Msg)
+	}
 }
 
 func TestFailedStepKeepsTheWritesOfAParallelOne(t *testing.T) {
