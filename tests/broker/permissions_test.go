@@ -35,7 +35,6 @@ func TestKafkaChecksNeedOnlyReadOnTheTopicAndTheGroup(t *testing.T) {
 
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		s := newSiteWithoutCleanup(t, server{url: "kafka://" + cluster.Value(), watermill: watermill}).declare()
-		s.serviceURL = address.String()
 		for kind, name := range map[sarama.AclResourceType]string{sarama.AclResourceTopic: s.topic, sarama.AclResourceGroup: s.config.Group} {
 			require.NoError(t, admin.CreateACLs([]*sarama.ResourceAcls{{
 				Resource: sarama.Resource{ResourceType: kind, ResourceName: name, ResourcePatternType: sarama.AclPatternLiteral},
@@ -50,6 +49,9 @@ func TestKafkaChecksNeedOnlyReadOnTheTopicAndTheGroup(t *testing.T) {
 				}))(t)) > 0
 			})
 		}
+		s.serviceURL = address.String()
+		// The publisher of broker.Open is not under test. Sarama's idempotent one needs Write even to connect.
+		s.config.WatermillKafka = func(c *sarama.Config) { c.Producer.Idempotent = false }
 		in := s.start()
 		s.awaitShards(2, in)
 		s.publish(20)
