@@ -12,8 +12,8 @@ import (
 type UniqueKey struct {
 	Columns Columns
 
-	// IsLossy says that MySQL can take different values for equal: it keeps less of a column than [EncodeKey] can return,
-	// or compares it by a collation that ignores case or accents.
+	// IsLossy says that MySQL can take different values for equal: it keeps less of a column than a value can have, or
+	// compares it by a collation that ignores case or accents.
 	IsLossy bool
 
 	name string
@@ -109,7 +109,8 @@ func readMySQLKeyColumns(ctx context.Context, db *Database, tables []string) (fo
 	prefix := Base(db.Prefix) // Like the tables' names, it has only letters, digits and underscores.
 	ofTables := " WHERE table_schema = COALESCE(NULLIF(?, ''), DATABASE())" +
 		" AND table_name IN ('" + prefix + strings.Join(tables, "', '"+prefix) + "')"
-	width := strconv.Itoa(MaxKeyBytes)
+	// The ledger's keys are UUIDs, and a table that was imported from format 1 has room for no more.
+	width := "IF(column_name = 'idempotency_key', 36, " + strconv.Itoa(MaxKeyBytes) + ")"
 	var views [3][]keyColumn
 	for i, query := range []string{
 		"SELECT table_name, '', '', '', false FROM information_schema.tables" + ofTables + " AND table_type = 'BASE TABLE'",

@@ -25,7 +25,7 @@ func TestInstancesImportAtOnce(t *testing.T) {
 			instances.Go(func() {
 				store, err := deduplicator.Open(t.Context(), db)
 				if assert.NoError(t, err) {
-					assert.NotContains(t, strings.Join(store.Warnings(), "\n"), "08c0709")
+					assert.NotRegexp(t, "08c0709|primary key|created empty", strings.Join(store.Warnings(), "\n"))
 				}
 			})
 		}
