@@ -87,7 +87,8 @@ func programsOf(policy policy) (all []program) {
 }
 
 // eventsFor returns what can happen to a request. The number of sequences grows exponentially, so some requests meet only
-// one event of each kind: those of later attempts, those that net/http repeats, and in the short form those of longer calls.
+// one event of each kind. In the short form, only the first attempt of a simple call meets all. The long form adds the
+// first attempt of every program without retries, and the later attempts of a single charge.
 func (t *trial) eventsFor(req *http.Request, isRepeated bool) []event {
 	if req.Method == http.MethodGet {
 		return []event{succeeds, isNotFound, isLimited, getsLost}
@@ -96,7 +97,7 @@ func (t *trial) eventsFor(req *http.Request, isRepeated bool) []event {
 	isOneRequest := slices.Equal(t.steps, []step{charge})
 	meetsAll := t.attempt == 0 && (isOneRequest || t.marks != byTheTable)
 	if need.Long() {
-		meetsAll = t.attempt == 0 || isOneRequest && t.retries == noRetries
+		meetsAll = meetsAll || t.retries == noRetries && (t.attempt == 0 || isOneRequest)
 	}
 	if t.attempt == 0 && req.URL.Path == "/charges" && t.steps[0] == polledJob {
 		events = append(events, isRejectedLater)

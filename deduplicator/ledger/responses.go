@@ -39,7 +39,7 @@ type responses struct {
 
 // failure is one way in which a request has failed. Equal failures count once: the program's error speaks for all of them.
 type failure struct {
-	target string // The path of a write, or the URL of a read.
+	target string // The path of a write, or the URL of a read. It is empty for a redirect.
 	status int    // It is 0 for a read.
 }
 
@@ -58,11 +58,14 @@ func (r *responses) noteWrite(effect Effect, req *http.Request, status int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastStatus = status
-	isSentElsewhere := status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
+	if req.Response != nil { // The client has followed a redirect, so this response counts instead.
+		delete(r.failures, failure{status: req.Response.StatusCode})
+	}
 	switch {
 	case status >= http.StatusOK && status <= http.StatusSeeOther: // A provider that has acted can redirect to the result.
 		r.hasAccepted = true
-	case isSentElsewhere && !r.hasDoubtful: // The response from the other address counts instead.
+	case status == http.StatusTemporaryRedirect, status == http.StatusPermanentRedirect:
+		r.addFailure(failure{status: status})
 	default:
 		r.hasDoubtful = r.hasDoubtful || effect.isDoubtful(status)
 		r.addFailure(failure{req.URL.Path, status})

@@ -67,6 +67,7 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 		{[]int{429, 429}, "planned", "planned"},
 		{[]int{503, 503}, "planned", "planned"},
 		{[]int{200, 429}, "unknown", "unknown"}, // The first request may have been a charge.
+		{[]int{200, 307}, "unknown", "unknown"}, // Without a Location, the client cannot follow it.
 	} {
 		for i, effect := range []ledger.Effect{retried, emailed} {
 			id, url := fmt.Sprint(c.statuses, i), respondInTurn(t, c.statuses...)
