@@ -34,7 +34,7 @@
 // instance that has lost its database leaves its queues to the others. The last consumer stays, because the broker
 // deletes an unused queue that has an expiry.
 //
-// AMQP does not say which consumer is the active one, nor whether a queue has a leader. So every 45 s, a subscription
+// AMQP does not say which consumer is the active one, nor whether a queue has a leader. So every 50 s, a subscription
 // asks for the numbers of messages and consumers of each quorum queue from which it has no unfinished message. Messages
 // without any consumer mean that the broker has forgotten this one, which then starts again. Messages that keep waiting
 // in a shard of this instance mean that another consumer holds it.

@@ -50,7 +50,7 @@ func TestOnlyAQueueThatStandsStillForItsOwnerIsAStall(t *testing.T) {
 				consumer := &watchedConsumer{shard: c.shard}
 				for _, waiting := range c.waiting {
 					s.judge(consumer, amqp.Queue{Messages: waiting, Consumers: c.consumers})
-					time.Sleep(consumerRounds * unreadPause)
+					time.Sleep(consumerPause)
 				}
 				if c.want == nil {
 					require.Empty(t, log.Errors())

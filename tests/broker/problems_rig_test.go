@@ -32,7 +32,7 @@ import (
 
 const (
 	// stallTime exceeds the time after which a standstill is reported, on both brokers.
-	stallTime = 150 * time.Second
+	stallTime = 170 * time.Second
 
 	logsStall, logsLoss = "Shard is not read", "lost-messages.md"
 )
