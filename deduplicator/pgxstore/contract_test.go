@@ -509,7 +509,7 @@ const sessionLockCase = "a session whose lock was not released leaves the pool"
 func refusesAfter(fault func(ctx context.Context, s *shop, on session, id int) error) func(*shop) {
 	return func(s *shop) {
 		s.attempts = 5
-		s.expect(outcome{effects: "a ok out hook", taken: 1}, func(ctx context.Context, id int) error {
+		s.expect(outcome{effects: "a ok out", taken: 1}, func(ctx context.Context, id int) error {
 			_ = note(ctx, s.db, id, "a")
 			reserve := func(on session) error { return errors.Join(fault(ctx, s, on, id), take(ctx, on, id)) }
 			var err error
@@ -518,7 +518,6 @@ func refusesAfter(fault func(ctx context.Context, s *shop, on session, id int) e
 			} else {
 				err = s.inStep(ctx, func(tx step) error { return reserve(tx) })
 			}
-			s.afterCommit(ctx, id)
 			_, _ = s.answer(ctx, id, err), s.publish(ctx, id)
 			return nil
 		})
