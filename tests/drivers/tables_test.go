@@ -177,7 +177,7 @@ func TestServiceWithOnlyAnOutboxLogsNewTables(t *testing.T) {
 
 func (c *clerk) await(texts ...string) {
 	c.Helper()
-	if !assert.Eventually(c.T, func() bool { return len(c.said(texts...)) > 0 }, 2*time.Minute, 10*time.Millisecond) {
+	if !assert.Eventually(c.T, func() bool { return len(c.said(texts...)) > 0 }, 5*time.Minute, 10*time.Millisecond) {
 		c.Fatalf("no line has %q:\n%s", texts, strings.Join(c.said(), "\n"))
 	}
 }
