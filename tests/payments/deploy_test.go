@@ -51,6 +51,7 @@ func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 // serviceOn builds today's example on a released library.
 func serviceOn(t *testing.T, release baseline.Release) (binary string) {
 	checkout := release.Checkout(t)
+	require.NoError(t, os.RemoveAll(filepath.Join(checkout, example)))
 	require.NoError(t, os.CopyFS(filepath.Join(checkout, example), os.DirFS(filepath.Join(root, example))))
 	for _, file := range []string{"examples/go.mod", "examples/go.sum"} { // They add stripe-go.
 		text := manual.Read(t, filepath.Join(root, file))
