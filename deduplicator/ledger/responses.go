@@ -103,6 +103,20 @@ func (r *responses) endWith(status int) bool {
 	return r.lastStatus == status
 }
 
+// endWithADecline reports whether the last write has got a 402, and no other request can explain a permanent error.
+func (r *responses) endWithADecline() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for f := range r.failures {
+		isPassing := f.status < 0 || f.status >= http.StatusInternalServerError ||
+			f.status == http.StatusConflict || f.status == http.StatusTooManyRequests
+		if !isPassing && f.status != http.StatusPaymentRequired {
+			return false
+		}
+	}
+	return r.lastStatus == http.StatusPaymentRequired && r.inFlight == 0
+}
+
 // hideAnEffect reports whether the call may have taken effect although it returns ErrNotDone. Where the key makes a
 // repetition safe, the doubt costs little, so a lost response counts even if the program has seen it.
 func (r *responses) hideAnEffect(effect Effect) bool {
@@ -112,7 +126,7 @@ func (r *responses) hideAnEffect(effect Effect) bool {
 // confirmARefusal reports whether the call's permanent error also speaks for its other requests. A provider that knows
 // the key repeats its verdict on a payment, but can refuse a retry for other reasons before it looks at the key.
 func (r *responses) confirmARefusal(effect Effect) bool {
-	return !r.isInDoubt() || effect.repeats || r.endWith(http.StatusPaymentRequired) && effect.reliesOnKey()
+	return !r.isInDoubt() || effect.repeats || r.endWithADecline() && effect.reliesOnKey()
 }
 
 // watchedBody reports a response that breaks off, after which clients retry too.

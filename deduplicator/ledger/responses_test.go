@@ -60,6 +60,7 @@ func TestClientsOwnRetryCannotHideAnEffect(t *testing.T) {
 		{[]int{503, 429}, "unknown", "planned"},
 		{[]int{lostResponse, 403}, "unknown", "unknown"},
 		{[]int{lostResponse, 402}, "failed", "unknown"},
+		{[]int{200, 400, 402}, "unknown", "unknown"}, // The permanent error may come from the 400.
 		{[]int{429, 403}, "failed", "failed"},
 		{[]int{lostResponse, 200}, "unknown", "unknown"},      // Some APIs send their errors with status 200.
 		{[]int{lostResponse, 200, 429}, "unknown", "unknown"}, // Some have one URL for logins and charges.

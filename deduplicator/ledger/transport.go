@@ -48,8 +48,8 @@ import (
 //   - is still in flight when the call returns.
 //
 // A failed read no longer counts once a read of the same URL has succeeded, as in a poll. There are three more exceptions:
-// 503 raises a doubt only under RetryWithKey, and a permanent error counts after a 402 under RetryWithKey, and always
-// under [CallAgain].
+// 503 raises a doubt only under RetryWithKey, and a permanent error counts under RetryWithKey if a 402 is the call's
+// only refusal, and always under [CallAgain].
 //
 // The Transport cannot tell a login from a charge, so fetch tokens through a client without the Transport.
 type Transport struct {
