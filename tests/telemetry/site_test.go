@@ -125,9 +125,13 @@ func newSite(t *testing.T, on server, settings stock.Settings, m *monitor) *site
 
 	config := s.settings.Config()
 	config.Topics = map[string][]string{s.name: {s.settings.Group}}
-	var err error
-	s.producer, _, err = broker.Open(s.url, config, nil)
-	require.NoError(t, err)
+	s.await("the topic", 2*patience, func() bool { // An overloaded RabbitMQ gives up new quorum queues.
+		var err error
+		if s.producer, _, err = broker.Open(s.url, config, nil); err != nil {
+			t.Log(err)
+		}
+		return err == nil
+	})
 	t.Cleanup(func() { _ = s.producer.Close() })
 	return s
 }
