@@ -56,6 +56,10 @@ var (
 // falseClaim matches the log lines that report a stall or a loss.
 var falseClaim = regexp.MustCompile("Shard is not read|Delivery or order is at risk|without notice|has been deleted")
 
+// kafkasOwnError is in a line in which sarama passes on a broker's response. An overloaded broker can refuse a request at
+// any time, so such a line is true in every phase.
+const kafkasOwnError = "kafka server: "
+
 // Each phase lasts for longer than any of the alerts waits. PHASE_SECONDS shortens it, to debug this test.
 func TestHealthyLifeFiresNoAlertAboutTheBroker(t *testing.T) {
 	if !need.Long() {
@@ -128,9 +132,9 @@ func (l *life) pass(p phase) {
 		lines := s.loggedErrors()[earlierErrors[s]:]
 		l.Logf("%s, Watermill's client: %t, %d error lines", p.name, s.settings.WatermillClients, len(lines))
 		assert.Contains(l, strings.Join(lines, "\n"), p.logs, "%s has not had %s", s.name, p.name)
-		if p.hasErrors {
-			lines = slices.DeleteFunc(lines, func(line string) bool { return !falseClaim.MatchString(line) })
-		}
+		lines = slices.DeleteFunc(lines, func(line string) bool {
+			return !falseClaim.MatchString(line) && (p.hasErrors || strings.Contains(line, kafkasOwnError))
+		})
 		assert.Empty(l, summarize(lines), "%s: false errors during %s", s.name, p.name)
 		for _, alert := range s.query(`ALERTS{`+brokerAlerts+`}`, began) {
 			name, state := alert.Metric["alertname"], alert.Metric["alertstate"]
