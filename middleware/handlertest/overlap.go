@@ -70,14 +70,16 @@ type overlap struct {
 }
 
 func (o *overlap) run(ctx context.Context) error {
-	var statements atomic.Int64 // They are counted once, because a handler's number may grow with each event.
-	o.pause.Store(new(func() { statements.Add(1) }))
 	began := time.Now()
 	once, err := o.deliver(ctx, 1)
 	if err != nil || once == 0 {
 		return cmp.Or(err, fmt.Errorf("cannot judge, because a message has not changed %q", o.query))
 	}
 	handlerTime := time.Since(began)
+	// Statements are counted once, because their number may grow with each event. The event above may have needed fewer,
+	// if it has created the row.
+	var statements atomic.Int64
+	o.pause.Store(new(func() { statements.Add(1) }))
 	err = o.round(ctx, 2*once)
 	failedAfterWaiting := len(o.returned) > 0 && <-o.returned != nil
 	if err == nil && failedAfterWaiting && o.store.Database().Dialect == sqldb.MySQL {

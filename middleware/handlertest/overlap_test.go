@@ -171,6 +171,22 @@ func TestOverlapJudgesHandlersThatCreateTheRowIfItIsMissing(t *testing.T) {
 	}
 }
 
+// The test's first event creates the row here, and so runs fewer statements than all later ones.
+func TestOverlapJudgesAHandlerThatReturnsOnceItHasCreatedTheRow(t *testing.T) {
+	t.Parallel()
+	createOrIncrement := func(ctx context.Context, c *counter) error {
+		if err := c.exec(ctx, "INSERT INTO counter VALUES (1, 1) ON CONFLICT DO NOTHING"); !errors.Is(err, sql.ErrNoRows) {
+			return err
+		}
+		var n int
+		if err := c.db.QueryRowContext(ctx, "SELECT n FROM counter WHERE id = 1").Scan(&n); err != nil {
+			return err
+		}
+		return c.exec(ctx, fmt.Sprintf("UPDATE counter SET n = %d WHERE id = 1", n+1))
+	}
+	require.Contains(t, overlapReport(t, testdb.Open(t, testdb.PGX), createOrIncrement), "an update is lost")
+}
+
 // Each further try would cost two events from a stock that may be small.
 func TestOverlapStopsPausingOnceTheSecondMessageWaits(t *testing.T) {
 	t.Parallel()
