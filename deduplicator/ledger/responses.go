@@ -132,12 +132,14 @@ func (r *responses) confirmARefusal(effect Effect) bool {
 // watchedBody reports a response that breaks off, after which clients retry too.
 type watchedBody struct {
 	io.ReadCloser
-	note func(status int)
+	note    func(status int)
+	isWhole bool // Some clients drain a body that they have read and closed, and that error says nothing.
 }
 
-func (b watchedBody) Read(p []byte) (int, error) {
+func (b *watchedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
-	if err != nil && !errors.Is(err, io.EOF) {
+	b.isWhole = b.isWhole || errors.Is(err, io.EOF)
+	if err != nil && !b.isWhole {
 		b.note(statusLost)
 	}
 	return n, err

@@ -119,6 +119,25 @@ func TestRetryOfNetHTTPCannotHideAnEffect(t *testing.T) {
 	equal(t, "state", k.state("m"), "unknown")
 }
 
+// Some SDKs drain a body that they have already read and closed, which net/http answers with an error.
+func TestReadAfterTheEndOfABodyRaisesNoDoubt(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"error": "no such recipient"}`)
+	}))
+	t.Cleanup(server.Close)
+	_, err := ledger.Do(k.of("m"), k.ledger, emailed, nil, func(ctx context.Context, _ string) (string, error) {
+		res := must(client.Do(must(http.NewRequestWithContext(ctx, http.MethodPost, server.URL, http.NoBody))(t)))(t) //nolint:bodyclose // It is closed below.
+		must(io.ReadAll(res.Body))(t)
+		require.NoError(t, res.Body.Close())
+		_, err := io.Copy(io.Discard, res.Body)
+		require.Error(t, err)
+		return "", middleware.Permanent(errProvider)
+	})
+	require.ErrorIs(t, err, ledger.ErrFailed)
+}
+
 var errRateLimit = fmt.Errorf("%w: %w: 429", deduplicator.ErrUnavailable, ledger.ErrNotDone)
 
 func TestLastingRateLimitOnASecondRequestDoesNotRepeatTheFirst(t *testing.T) {

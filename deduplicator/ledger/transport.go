@@ -172,7 +172,7 @@ func send(base http.RoundTripper, req *http.Request, once bool, note func(status
 	case err == nil && res != nil:
 		note(res.StatusCode)
 		if res.Body != nil && res.Body != http.NoBody && res.StatusCode/100 == 2 {
-			res.Body = watchedBody{res.Body, note}
+			res.Body = &watchedBody{ReadCloser: res.Body, note: note}
 		}
 	case connected.Load():
 		note(statusLost)
