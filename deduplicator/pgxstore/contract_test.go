@@ -409,6 +409,24 @@ var goroutineCases = cases{
 		})
 	},
 
+	"goroutines take turns within a step's context": func(s *shop) {
+		s.expect(outcome{effects: "kept kept", taken: 2}, func(ctx context.Context, id int) error {
+			return s.inStep(ctx, func(tx step) error {
+				inner := tx.context(ctx)
+				return together(4, func(i int) error {
+					if i%2 == 0 {
+						return errors.Join(note(inner, s.db, id, "kept"), s.inStep(inner, func(tx step) error { return take(inner, tx, id) }))
+					}
+					assert.ErrorIs(s, s.inStep(inner, func(tx step) error {
+						assert.NoError(s, errors.Join(note(inner, tx, id, "undone"), tx.exec(inner, "SELECT pg_sleep(0.01)")))
+						return errStep
+					}), errStep)
+					return nil
+				})
+			})
+		})
+	},
+
 	"a rollback that undoes another goroutine's output fails the attempt": func(s *shop) {
 		s.expect(outcome{dead: s.entry + ": the rollback .* could have undone"}, func(ctx context.Context, id int) error {
 			_ = s.inStep(ctx, func(step) error {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -30,7 +31,7 @@ type Pool struct {
 //   - Calls run one at a time, and their results are read completely. Scan them before the handler returns.
 //   - A transaction is a savepoint: see [Pool.BeginTx]. A failed statement outside one fails the attempt.
 //   - A deadlock, a serialization failure or a lost connection repeats the attempt, even if the handler ignores the error.
-//   - Statements that would end the message's transaction, such as COMMIT, get a permanent error.
+//   - Statements that would end the message's transaction, such as COMMIT, fail the attempt with a permanent error.
 //   - Once the handler has returned, a call waits for the commit and then uses pool. If there is no commit, it fails.
 //
 // Outside handlers, it also uses the transaction of [WithTx].
@@ -134,10 +135,12 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	}
 	nested, err := joined.tx.Begin(ctx)
 	if err != nil {
+		joined.release()
 		return nil, err
 	}
-	if _, isOfHandler := joined.tx.(*savepoint); isOfHandler {
-		return nested, nil
+	if point, ok := nested.(*savepoint); ok && joined.inner != nil {
+		point.giveTurn = sync.OnceFunc(joined.release)
+		return point, nil
 	}
 	return newCallersSavepoint(nested, txscope.From(ctx)), nil
 }
@@ -188,13 +191,16 @@ func (p *Pool) route(ctx context.Context, queries ...string) (target querier, do
 
 // joinedTx is the transaction of a context.
 type joinedTx struct {
-	tx   pgx.Tx // nil if the pool serves the context
-	turn *turn  // that was taken for tx; nil under [WithTx], whose transaction needs none or has its own
+	tx    pgx.Tx        // nil if the pool serves the context
+	turn  *turn         // that was taken for tx; nil under [WithTx]
+	inner chan struct{} // that was taken in its place, if tx is within a step
 }
 
 func (j joinedTx) release() {
 	if j.turn != nil {
 		j.turn.Release()
+	} else if j.inner != nil {
+		<-j.inner
 	}
 }
 
@@ -219,7 +225,10 @@ func (p *Pool) join(ctx context.Context) (joinedTx, error) {
 		if point.turn.conn.pool != p.pool {
 			return joinedTx{}, joindb.FailAttempt(ctx, errOtherPool)
 		}
-		return joinedTx{tx: point}, nil
+		if err := point.turn.TakeInner(ctx, point.inner); err != nil {
+			return joinedTx{}, err
+		}
+		return joinedTx{tx: point, inner: point.inner}, nil
 	}
 	taken, err := takeTurn(ctx, p.pool)
 	if taken == nil {

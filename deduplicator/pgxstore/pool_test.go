@@ -173,6 +173,44 @@ var pgxCases = cases{
 		})
 	},
 
+	"a batch with its own transaction fails the attempt": func(s *shop) {
+		s.expect(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
+			batch := &pgx.Batch{}
+			batch.BeginTx(pgx.TxOptions{})
+			batch.Queue(takeOne, id%3)
+			batch.Queue("COMMIT")
+			return s.answer(ctx, id, s.joined.SendBatch(ctx, batch).Close())
+		})
+	},
+
+	"a goroutine scans while another publishes": func(s *shop) { // It is for the race detector.
+		s.pool.Reset() // The type map of a new connection has cached nothing.
+		s.expect(outcome{effects: "out"}, func(ctx context.Context, id int) error {
+			row := s.joined.QueryRow(ctx, "SELECT 1.5")
+			return together(2, func(i int) error {
+				if i == 0 {
+					return row.Scan(new(asText))
+				}
+				return s.publish(ctx, id)
+			})
+		})
+	},
+
+	"a step's rollback ends the wait for its nested transaction": func(s *shop) {
+		s.expect(outcome{}, func(ctx context.Context, id int) error {
+			written := make(chan error, 1)
+			_ = s.inStep(ctx, func(tx step) error {
+				inner := tx.context(ctx)
+				_, err := s.joined.Begin(inner) // It is left open.
+				assert.NoError(s, err)
+				go func() { written <- note(inner, s.db, id, "late") }()
+				return errStep
+			})
+			assert.Error(s, <-written)
+			return nil
+		})
+	},
+
 	"a CopyFrom or a batch without the context gets a warning": func(s *shop) {
 		s.expect(outcome{effects: "stray", warning: "writes through " + joinPool}, func(_ context.Context, id int) error {
 			if id%2 == 0 {

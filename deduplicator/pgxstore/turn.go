@@ -86,7 +86,7 @@ func (t *turn) beginStep() (pgx.Tx, error) {
 	if err := t.Begin(); err != nil {
 		return nil, err
 	}
-	step := &savepoint{tx: t.tx(), isStep: true}
+	step := &savepoint{tx: t.tx(), isStep: true, inner: make(chan struct{}, 1)}
 	step.scope.Commit = step.Commit
 	return step, nil
 }

@@ -142,6 +142,9 @@ type savepoint struct {
 
 	isStep bool // It is from [Pool.BeginTx], and its turn ends it.
 
+	inner    chan struct{} // full while a [Pool]'s statement or savepoint under [WithTx] has the turn within this one
+	giveTurn func()        // if this is such a savepoint; it may be called again
+
 	// scope has the AfterCommit functions that were registered under [WithTx]. Commit passes them on to its parent.
 	scope txscope.Scope
 }
@@ -155,7 +158,7 @@ func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 	point.scope.Commit = point.Commit
 	if t.turn != nil {
 		point.tx = t.turn.tx()
-		point.hasEnded = &point.ended
+		point.hasEnded, point.inner = &point.ended, make(chan struct{}, 1)
 	}
 	request.work = func(conn *pgx.Conn) error {
 		request.conn.savepoints++ // Each call of [Tx] returns a new tx, so only the connection can count.
@@ -169,6 +172,9 @@ func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 }
 
 func (s *savepoint) Commit(ctx context.Context) error {
+	if s.giveTurn != nil {
+		defer s.giveTurn()
+	}
 	err := s.release(ctx)
 	if err == nil && s.scope.Parent != nil {
 		s.scope.RunHooks(s.scope.Parent.AfterCommit)
@@ -199,6 +205,9 @@ func (s *savepoint) Rollback(ctx context.Context) error {
 		return pgx.ErrTxClosed
 	}
 	s.ended.Store(true)
+	if s.giveTurn != nil {
+		defer s.giveTurn()
+	}
 	ctx = context.WithoutCancel(ctx)
 	undo, cancel := context.WithTimeout(ctx, undoTimeout)
 	defer cancel()

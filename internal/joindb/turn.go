@@ -38,8 +38,18 @@ func TakeTurn(ctx context.Context) (*Turn, error) {
 // Tx returns the transaction in which t is the turn.
 func (t *Turn) Tx() *sql.Tx { return t.call.tx }
 
+// TakeInner fills inner, a turn within the step of t, by the rules of [TakeTurn]. Goroutines can call it at any time.
+func (t *Turn) TakeInner(ctx context.Context, inner chan<- struct{}) error {
+	return t.call.noteError(t.call.take(ctx, inner, t.step.ended))
+}
+
 // Send calls send, which sends query and reads all of its result.
+//
+// A refusal fails the attempt. The pool accepts a batch with BEGIN and COMMIT, so the handler may blame its message.
 func (t *Turn) Send(query string, send func() error) error {
+	if err := t.call.screen(query); err != nil {
+		return t.call.fail(err)
+	}
 	if t.step != nil {
 		return t.step.send(query, func(*sql.Tx) error { return send() })
 	}
