@@ -108,6 +108,7 @@ func (b *Broker) Subscribe(ctx context.Context, topic string) (<-chan *message.M
 		return nil, err
 	}
 	sub.Patience, sub.Logger = 10*time.Second, watermill.NopLogger{}
+	sub.Missing(nil) // It has no group to join.
 	go func() {
 		defer sub.Close()
 		sub.Run(ctx, func(ctx context.Context) {
