@@ -108,10 +108,10 @@ func (b *Broker) Subscribe(ctx context.Context, topic string) (<-chan *message.M
 		return nil, err
 	}
 	sub.Patience, sub.Logger = 10*time.Second, watermill.NopLogger{}
-	sub.Missing(nil) // It has no group to join.
 	go func() {
 		defer sub.Close()
 		sub.Run(ctx, func(ctx context.Context) {
+			sub.Missing(nil) // It has no group to join.
 			var all sync.WaitGroup
 			for _, s := range b.shards {
 				all.Go(func() {
