@@ -37,7 +37,8 @@
 // AMQP does not say which consumer is the active one, nor whether a queue has a leader. So every 50 s, a subscription
 // asks for the numbers of messages and consumers of each quorum queue from which it has no unfinished message. Messages
 // without any consumer mean that the broker has forgotten this one, which then starts again. Messages that keep waiting
-// in a shard of this instance mean that another consumer holds it.
+// in a shard of this instance mean that another consumer holds it. If the broker reports neither, a second consumer finds
+// out whether the queue has a leader, but only behind a single active consumer, where it can take no message from that.
 //
 // An ack is cumulative only below the oldest unfinished message. Later messages are acked singly, or they would fill
 // the prefetch behind one slow call. A busy quorum queue can drop the last acks of a closing channel, which causes

@@ -8,6 +8,7 @@ import (
 
 	amqp "github.com/rabbitmq/amqp091-go"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
@@ -61,19 +62,28 @@ func (s *session) checkConsumers(ctx context.Context, conn *connection) {
 			idle = append(idle, c)
 		}
 	}
+	s.checkStates(ctx, conn.url, s.inspectQueues(conn, idle))
+}
+
+// checkStates ends the consumers that the broker has forgotten, and judges the queues of the others.
+func (s *session) checkStates(ctx context.Context, url string, states map[*watchedConsumer]amqp.Queue) {
 	mayProbe := true
-	for c, state := range s.inspectQueues(conn, idle) {
-		isForgotten := state.Consumers == 0 && state.Messages > 0
-		if state.Consumers == 0 && state.Messages == 0 && mayProbe {
+	for c, state := range states {
+		isForgotten, hasLeader := state.Consumers == 0 && state.Messages > 0, false
+		if state.Consumers == 0 && state.Messages == 0 && mayProbe && c.intake.isSingleActive() {
 			var err error
-			isForgotten, err = s.isOnlyConsumer(ctx, conn.url, c.intake)
-			mayProbe = err == nil // Queues lose their leaders together, and each probe could wait for answerTimeout.
+			isForgotten, err = s.lacksConsumers(ctx, url, c.intake)
+			hasLeader = err == nil
+			mayProbe = hasLeader // Queues lose their leaders together, and each probe could wait for answerTimeout.
 		}
-		if isForgotten {
+		switch {
+		case isForgotten:
 			c.end(errForgotten)
-			continue
+		case hasLeader:
+			s.EndStandstill(c.shard)
+		default:
+			s.judge(c, state)
 		}
-		s.judge(c, state)
 		if _, isWatched := s.consumers.Load(c); !isWatched { // It has ended during the look.
 			s.EndStandstill(c.shard)
 		}
@@ -107,10 +117,13 @@ func (s *session) inspectQueues(conn *connection, consumers []*watchedConsumer) 
 	return states
 }
 
-// isOnlyConsumer tells a forgotten consumer of an empty queue from a queue without a leader. Both report neither
-// messages nor consumers, but only the first accepts a new consumer, which it then counts as its only one. The probe has
-// its own connection, because the broker answers it for a queue without a leader by closing the connection, or not at all.
-func (s *session) isOnlyConsumer(ctx context.Context, url string, in intake) (isOnly bool, err error) {
+// lacksConsumers probes a queue that reports neither messages nor consumers. That is also the report for a queue whose
+// leader is missing or slow. Only a queue with a leader accepts a new consumer, and otherwise the result is an error.
+//
+// The queue must have a single active consumer, so that the probe stands in line and takes no message from a live one. The
+// broker counts only the active consumer, so the count means something only after the probe has left. The probe has its
+// own connection, because the broker answers it for a queue without a leader by closing the connection, or not at all.
+func (s *session) lacksConsumers(ctx context.Context, url string, in intake) (lacks bool, err error) {
 	config := s.config
 	config.URLs = []string{url}
 	conn, err := open(ctx, nil, config, s.name, func(conn *connection) error {
@@ -119,16 +132,23 @@ func (s *session) isOnlyConsumer(ctx context.Context, url string, in intake) (is
 		if err != nil {
 			return err
 		}
-		defer conn.closeChannel(ch)
-		state, err := ch.QueueDeclarePassive(in.queue, true, false, false, false, nil)
-		isOnly = state.Consumers == 1
-		return err
+		during, err := ch.QueueDeclarePassive(in.queue, true, false, false, false, nil)
+		conn.closeChannel(ch)
+		if err != nil || during.Consumers == 0 { // A count that misses the probe cannot be trusted.
+			return err
+		}
+		async.Pause(ctx, answer) // The queue learns of the closed channel a moment later.
+		return conn.withChannel(func(ch *amqp.Channel) error {
+			after, err := ch.QueueDeclarePassive(in.queue, true, false, false, false, nil)
+			lacks = after.Consumers == 0
+			return err
+		})
 	})
 	if err != nil {
 		return false, err
 	}
 	conn.close()
-	return isOnly, nil
+	return lacks, nil
 }
 
 // judge notes whether the queue of an idle consumer stands still.

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
@@ -85,7 +86,7 @@ func TestOnlyAnIdleConsumerThatTheBrokerHasForgottenIsEnded(t *testing.T) {
 
 	require.NoError(t, declareQueue(ch, in.queue))
 	defer func() { _, _ = ch.QueueDelete(in.queue, false, false, false) }()
-	require.ErrorIs(t, check(0), errForgotten, "the queue is empty")
+	require.Eventually(t, func() bool { return check(0) != nil }, time.Minute, 10*time.Millisecond, "the queue is empty")
 
 	require.NoError(t, ch.Confirm(false))
 	stored, err := ch.PublishWithDeferredConfirm("", in.queue, true, false, amqp.Publishing{})
@@ -97,4 +98,63 @@ func TestOnlyAnIdleConsumerThatTheBrokerHasForgottenIsEnded(t *testing.T) {
 	_, _, err = consume(conn, in)
 	require.NoError(t, err)
 	require.NoError(t, check(0), "the broker knows the consumer")
+}
+
+// RabbitMQ also reports neither messages nor consumers if a queue's leader is slow to respond.
+func TestWrongReportOfAnEmptyQueueDoesNoHarm(t *testing.T) {
+	t.Parallel()
+	config := Config{URLs: []string{need.Variable(t, "TEST_AMQP4_URL")}}
+	conn, err := dial(t.Context(), config, "test")
+	require.NoError(t, err)
+	defer conn.close()
+	ch, err := conn.Channel()
+	require.NoError(t, err)
+	require.NoError(t, ch.Confirm(false))
+	check := func(t *testing.T, s *session, in intake) {
+		consumer := &watchedConsumer{intake: in}
+		ctx, _ := s.watch(t.Context(), consumer)
+		s.checkStates(t.Context(), conn.url, map[*watchedConsumer]amqp.Queue{consumer: {}})
+		require.NoError(t, context.Cause(ctx))
+	}
+
+	t.Run("a live consumer goes on, and its queue has a leader", func(t *testing.T) {
+		in := intake{queue: "test." + rand.Text(), prefetch: 1}
+		require.NoError(t, declareQueue(ch, in.queue))
+		defer func() { _, _ = ch.QueueDelete(in.queue, false, false, false) }()
+		_, _, err := consume(conn, in)
+		require.NoError(t, err)
+		subscriptions := new(prefetch.Subscriptions)
+		_, shared, err := subscriptions.Begin(t.Context(), "orders", 0)
+		require.NoError(t, err)
+		defer shared.Close()
+		s := newSession(shared, config.withDefaults(), "orders", logs.NewRecorder())
+		s.NoteStandstill(0, errNoLeader, 0)
+		check(t, s, in)
+		require.False(t, subscriptions.Problems()[0].IsStalled)
+	})
+
+	t.Run("no delivery of a shared queue is used up", func(t *testing.T) {
+		arguments := amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, deliveryLimitArg: int32(0)}
+		in := intake{queue: "test." + rand.Text(), prefetch: 1, marshaler: stock.DefaultMarshaler{}}
+		in.traits = traitsOf(stock.Config{Queue: stock.QueueConfig{Arguments: arguments}}, conn.majorVersion())
+		_, err := ch.QueueDeclare(in.queue, true, false, false, false, arguments)
+		require.NoError(t, err)
+		defer func() { _, _ = ch.QueueDelete(in.queue, false, false, false) }()
+		_, deliveries, err := consume(conn, in)
+		require.NoError(t, err)
+		bodies := []string{"first", "second", "third"}
+		for _, body := range bodies {
+			stored, err := ch.PublishWithDeferredConfirm("", in.queue, true, false, amqp.Publishing{Body: []byte(body)})
+			require.NoError(t, err)
+			require.True(t, stored.Wait())
+		}
+		s, _ := newIdleSession(t, config)
+		check(t, s, in)
+		for _, body := range bodies {
+			d := <-deliveries
+			require.Equal(t, body, string(d.Body))
+			require.False(t, d.Redelivered)
+			require.NoError(t, d.Ack(false))
+		}
+	})
 }
