@@ -302,13 +302,16 @@ func unreachableBroker(s *site) strike {
 	}
 }
 
+// RabbitMQ caches the permissions of a busy channel, so it may enforce a change only on the next connection.
 func revokedPermissions(s *site) strike {
+	network := s.behindProxy()
 	grant := func(pattern string) {
 		path := "permissions/" + s.name + "/" + must(url.Parse(s.url))(s).User.Username()
 		s.manage(http.MethodPut, path, fmt.Sprintf(`{"configure": %q, "write": %q, "read": %[1]q}`, pattern, "^"+s.name+"$|"+pattern))
 	}
 	return func() func() {
 		grant("^$")
+		network.Cut()
 		return func() { grant(".*") }
 	}
 }
