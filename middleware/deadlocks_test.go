@@ -225,8 +225,13 @@ func TestErrorOfAMessageThatWaitsForDeadlocksWrapsOne(t *testing.T) {
 
 func TestShutdownDoesNotWaitForQueuedDeadlockVictims(t *testing.T) {
 	t.Parallel()
+	run := virtualFailures
+	if virtualDriver(t).Dialect == sqldb.SQLite {
+		// There the first retry can take the write lock before the last message has had its deadlock, and so has queued.
+		run = virtualPostgres
+	}
 	for name, build := range singleAttempts {
-		virtualFailures(t, name, func(r *failureRig) {
+		run(t, name, func(r *failureRig) {
 			r.startShards(4, time.Hour, deadlocksOnce(0, 4*time.Second), build(r, nil))
 			time.Sleep(2 * time.Second)
 			r.stop()
