@@ -22,7 +22,7 @@ const warnStrayPublish = "the handler publishes through Outbox.SharedPublisher w
 
 // SharedPublisher is [Outbox.Publisher], but gives messages without a transaction one of their own. See
 // deduplicator.Outbox.SharedPublisher.
-func (o *Outbox) SharedPublisher() message.Publisher {
+func SharedPublisher(o *Outbox) message.Publisher {
 	joindb.WatchHandlers()
 	return txPublisher{outbox: o, isShared: true}
 }
