@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// StallAfter is how long a shard must stand still before that is reported. It exceeds the election of a leader.
+	// StallAfter is how long a shard must be undelivered before that is reported. It exceeds the election of a leader.
 	StallAfter = time.Minute
 
 	// lossMemory is how long a loss is reported, so that an alert sees it.

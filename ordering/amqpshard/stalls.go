@@ -151,7 +151,7 @@ func (s *session) lacksConsumers(ctx context.Context, url string, in intake) (la
 	return lacks, nil
 }
 
-// judge notes whether the queue of an idle consumer stands still.
+// judge notes whether the queue of an idle consumer has stopped delivering.
 func (s *session) judge(c *watchedConsumer, state amqp.Queue) {
 	// Instances that have not divided the shards all stand in line at every queue, as they do at the unrouted one.
 	isOwn := c.shard != unroutedShard && s.isAssigned.Load()

@@ -26,7 +26,7 @@ var (
 )
 
 // stallWatch reports the partitions of a member that the brokers do not deliver. It judges only by what their leaders
-// say, because the group's offset also stands still while a handler is slow, waits or is paused.
+// say, because the group's offset also stops advancing while a handler is slow, waits or is paused.
 type stallWatch struct {
 	sub   prefetch.Subscription
 	topic string

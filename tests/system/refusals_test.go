@@ -165,7 +165,7 @@ func (s *shopTrial) await(what string, condition func() bool) {
 	}
 }
 
-// number returns the result of a query, or -1 while the database is away.
+// number returns the result of a query, or -1 while the database is unavailable.
 func (s *shopTrial) number(query string) (n int) {
 	if err := s.db.QueryRowContext(s.Context(), query).Scan(&n); err != nil {
 		return -1
