@@ -185,7 +185,7 @@ func (r *rig) merge(next release, resume func() (isFinal bool)) {
 			r.start(next)
 			isFinal = resume()
 		}},
-		step{"the other consumer groups and the unused names' rows", func(string) {
+		step{"remove the other consumer groups, and delete the keys and versions", func(string) {
 			for _, h := range old {
 				if isFinal && h.group != merged.group {
 					r.server.deleteGroup(r.topic, h.group)

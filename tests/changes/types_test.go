@@ -19,7 +19,7 @@ func (r *rig) addRefunds(dead ...batch) {
 			})
 		}},
 		step{"Deploy the producer", func(string) { r.send(refunded, "new", "refund") }},
-		step{"If an old instance has met the type", func(text string) { r.poisoned(text) }},
+		step{"If an old instance has received events of the new type", func(text string) { r.poisoned(text) }},
 	)
 	for _, b := range dead {
 		r.expect(b, "refund")
