@@ -51,7 +51,7 @@ func TestEachResultKeepsItsProcessor(t *testing.T) {
 	require.NoError(t, err)
 	stored, err := parse(r.String())
 	require.NoError(t, err)
-	require.Equal(t, "old; new for `D`", stored.expand("{cpu}"))
+	require.Equal(t, "old.\nThese benchmarks have results from new: `D`", stored.expand("{cpu}"))
 }
 
 func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {

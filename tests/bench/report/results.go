@@ -74,9 +74,10 @@ func (r results) hardware() string {
 		for j, name := range benchmarks {
 			benchmarks[j], _, _ = strings.Cut(name, "/")
 		}
-		parts[i] += " for `" + strings.Join(slices.Compact(benchmarks), "`, `") + "`"
+		names := strings.Join(slices.Compact(benchmarks), "`, `")
+		parts[i] = "These benchmarks have results from " + parts[i] + ": `" + names + "`"
 	}
-	return strings.Join(parts, "; ")
+	return strings.Join(parts, ".\n")
 }
 
 func (r results) value(benchmark, unit string) (float64, bool) {
