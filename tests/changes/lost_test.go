@@ -86,7 +86,7 @@ func (l *loss) repair() {
 	switch anchor := find(l.T, lostMessages(l.T, "Repairing a handler"), row); anchor {
 	case "resending-all-events":
 		l.follow(lostMessages(l.T, "Resending all events"),
-			step{"resend all events since the repair's start", func(string) { l.resendAll(l.repairStart) }},
+			step{"resend all events since that time", func(string) { l.resendAll(l.repairStart) }},
 			step{"catch up", func(string) { l.awaitNone("backlog", l.backlogOfStock) }},
 		)
 	case "resending-the-newest-events":
@@ -249,8 +249,8 @@ func TestEventsThatAnotherDeploymentHasReadAreRepaired(t *testing.T) {
 				l.overtake(affected)
 				require.NotEqual(r, l.versions, l.applied(l.stock), "stock has missed nothing")
 			}},
-			step{"the repair's start", func(string) {}},
-			step{"your receivers may have its outputs", func(string) {}},
+			step{"choose an earlier time", func(string) {}},
+			step{"your downstream services may have received", func(string) {}},
 			step{"Repair each handler", func(string) { l.repair() }},
 		)
 		l.verify()
