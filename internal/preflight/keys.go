@@ -25,8 +25,9 @@ func ChangedKeys(ctx context.Context, db *sqldb.Database, step int) (warnings []
 	for _, key := range wanted {
 		isChanged := func(table sqldb.KeyedTable) bool { return table.Name == key.Table && !enforces(table.Keys, key) }
 		if slices.ContainsFunc(found, isChanged) {
-			warnings = append(warnings, fmt.Sprintf("table %s lacks its primary key (%s), or has a changed one, so effects "+
-				"can be doubled or lost, or messages can wait; repair it by docs/operations/databases.md#a-changed-primary-key",
+			warnings = append(warnings, fmt.Sprintf("table %s lacks its primary key (%s), or has a changed one, or has a "+
+				"unique index that refuses more rows than that key, so effects can be doubled or lost, or messages can wait; "+
+				"repair it by docs/operations/databases.md#a-changed-primary-key",
 				db.Prefix+key.Table, strings.Join(key.Columns, ", ")))
 		}
 	}

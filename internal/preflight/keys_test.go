@@ -39,7 +39,15 @@ const (
 	replaceOnMySQL   = "ALTER TABLE T DROP PRIMARY KEY, ADD PRIMARY KEY "
 	partitionOnMySQL = "ALTER TABLE T TABLESPACE innodb_file_per_table PARTITION BY "
 	dropOnPostgres   = "ALTER TABLE T DROP CONSTRAINT T_pkey; "
+
+	caselessOnPostgres = "CREATE COLLATION caseless (provider = icu, locale = 'und-u-ks-level2', deterministic = false); "
 )
+
+// recreateOnSQLite gives the entity of entity_versions a collation. SQLite cannot alter a column.
+func recreateOnSQLite(collation string) string {
+	return "DROP TABLE T; CREATE TABLE T (consumer_name TEXT NOT NULL, entity TEXT NOT NULL COLLATE " + collation +
+		", version INTEGER NOT NULL, previous INTEGER, PRIMARY KEY (consumer_name, entity)) WITHOUT ROWID"
+}
 
 var keyChangesOnAll = []keyChange{
 	{"copied without its key", versions, copyWithoutKey, true},
@@ -76,6 +84,14 @@ var keyChanges = map[sqldb.Dialect][]keyChange{
 		{"keys only within each date", keys, "ALTER TABLE T RENAME TO renamed;" +
 			"CREATE TABLE T (LIKE renamed) PARTITION BY RANGE (processed_at);" +
 			"CREATE TABLE part PARTITION OF T (PRIMARY KEY (message_key, consumer_name)) DEFAULT", true},
+		{"another sort order", versions, `ALTER TABLE T ALTER entity TYPE text COLLATE "und-x-icu"`, false},
+		{"a column that ignores case", versions, caselessOnPostgres + "ALTER TABLE T ALTER entity TYPE text COLLATE caseless", true},
+		{"an index that ignores case", versions, caselessOnPostgres + "CREATE UNIQUE INDEX ON T (consumer_name, entity COLLATE caseless)", true},
+	},
+	sqldb.SQLite: {
+		{"a column that ignores case", versions, recreateOnSQLite("NOCASE"), true},
+		{"a column that names the default collation", versions, recreateOnSQLite("binary"), false},
+		{"an index that ignores case", versions, "CREATE UNIQUE INDEX other ON T (consumer_name, entity COLLATE NOCASE)", true},
 	},
 }
 

@@ -12,8 +12,8 @@ import (
 type UniqueKey struct {
 	Columns Columns
 
-	// IsLossy says that MySQL can take different values for equal: it keeps less of a column than a value can have, or
-	// compares it by a collation that ignores case or accents.
+	// IsLossy says that the database can take different values for equal: the key keeps less of a column than a value
+	// can have, as MySQL allows, or its collation or type ignores case or accents.
 	IsLossy bool
 
 	name string
@@ -35,7 +35,9 @@ type keyColumn struct {
 
 // postgresKeys leaves out the indexes that ON CONFLICT cannot use. Under the option Partitions, only the partitions of
 // processed_messages have keys.
-const postgresKeys = `SELECT t.name, COALESCE(h.inhrelid::text, ''), COALESCE(i.indexrelid::text, ''), COALESCE(a.attname::text, ''), false
+const postgresKeys = `SELECT t.name, COALESCE(h.inhrelid::text, ''), COALESCE(i.indexrelid::text, ''), COALESCE(a.attname::text, ''),
+		EXISTS (SELECT FROM pg_collation l WHERE l.oid = ANY (i.indcollation::oid[] || a.attcollation) AND NOT l.collisdeterministic)
+		OR EXISTS (SELECT FROM pg_type y WHERE y.oid = a.atttypid AND y.typname = 'citext')
 	FROM json_each_text(CAST(CAST(? AS text) AS json)) AS t (name, quoted)
 	JOIN pg_class c ON c.oid = to_regclass(t.quoted) AND c.relkind IN ('r', 'p')
 	LEFT JOIN pg_inherits h ON h.inhparent = c.oid AND pg_get_partkeydef(c.oid) LIKE '%octet_length%message_key%) = 26%'
@@ -48,8 +50,8 @@ const sqliteKeys = `WITH t AS (SELECT j.key AS name, m.name AS stored FROM json_
 		JOIN sqlite_master m ON m.type = 'table' AND '"' || m.name || '"' = j.value COLLATE NOCASE)
 	SELECT t.name, '', CASE WHEN c.pk > 0 THEN 'PRIMARY' ELSE '' END, c.name, false FROM t, pragma_table_info(t.stored) c
 	UNION ALL
-	SELECT t.name, '', i.name, COALESCE(c.name, ''), false FROM t, pragma_index_list(t.stored) i, pragma_index_info(i.name) c
-		WHERE i."unique" AND NOT i.partial`
+	SELECT t.name, '', i.name, COALESCE(c.name, ''), upper(c.coll) <> 'BINARY'
+		FROM t, pragma_index_list(t.stored) i, pragma_index_xinfo(i.name) c WHERE i."unique" AND NOT i.partial AND c."key"`
 
 // UniqueKeys returns the keys of some of this module's tables, which are named without the prefix. It leaves out those
 // for which the catalog cannot tell: views, and tables to whose keys MariaDB's system versioning has added a column.
