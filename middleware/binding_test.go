@@ -64,6 +64,24 @@ func TestOneHandlerNameOnTwoRoutersIsReported(t *testing.T) {
 	}
 }
 
+// A deploy that changes the topic causes the warning too. A new name would then repeat the handler's effects.
+func TestOneHandlerNameOnTwoTopicsIsReportedWithBothRemedies(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	r.handle(effect)
+	r.store = must(deduplicator.Open(t.Context(), r.db))(t)
+	logged := r.captureErrors()
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddConsumerHandler("stock", "sales", r.broker, effect)
+	r.run(r.router)
+	log := logged()
+	for _, want := range []string{"reads another topic", "give different handlers different names", "keep its name"} {
+		if !strings.Contains(log, want) {
+			t.Errorf("the log lacks %q: %s", want, log)
+		}
+	}
+}
+
 func TestMiddlewareThatDoesNotWaitForTheHandlerLosesNothing(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)

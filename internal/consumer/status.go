@@ -59,7 +59,8 @@ func (c *consumer) warnAboutSetUp() {
 	member, warn := c.member, c.executor.Warn
 	const remedy = "handlers with one name share their keys and held messages, so give different handlers different names"
 	if member.OtherTopic != "" {
-		warn(fmt.Sprintf("another instance of this handler reads another topic, %q: %s", member.OtherTopic, remedy))
+		warn(fmt.Sprintf("another instance of this handler reads another topic, %q: %s; "+
+			"but if you are moving one handler to a new topic, keep its name", member.OtherTopic, remedy))
 	} else if member.SharesProcess {
 		warn("another router in this process runs a handler of the same name: " + remedy)
 	}
