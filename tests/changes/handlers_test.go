@@ -56,7 +56,7 @@ func (r *rig) rename(from, to handler) {
 			r.resend()
 			r.send(sold, "backlog of "+to.name, "invoice")
 		}},
-		step{"With `MinimalTables`, [copy its keys and versions]", func(string) {
+		step{"[copy the handler's keys and versions]", func(string) {
 			if r.tables == minimalTables {
 				r.copyKeysAndVersions(from.name, to.name)
 			} else {

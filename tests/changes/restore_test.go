@@ -169,7 +169,7 @@ func (d *disaster) restore(replay func(*disaster)) {
 		}},
 		step{"Choose the replay's start", func(string) {}},
 		step{"what the replay repeats", func(string) {}},
-		step{"Put the replay ahead of the new events", func(string) {
+		step{"Make the replayed events arrive before the newer events", func(string) {
 			replay(d)
 			d.changeAll()
 		}},
