@@ -51,7 +51,7 @@ func TestEachResultKeepsItsProcessor(t *testing.T) {
 	require.NoError(t, err)
 	stored, err := parse(r.String())
 	require.NoError(t, err)
-	require.Equal(t, "old.\nThese benchmarks have results from new: `D`", stored.expand("{cpu}"))
+	require.Equal(t, "old.\nSome or all results of `D` come from another processor: new", stored.expand("{cpu}"))
 }
 
 func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {

@@ -75,7 +75,7 @@ func (r results) hardware() string {
 			benchmarks[j], _, _ = strings.Cut(name, "/")
 		}
 		names := strings.Join(slices.Compact(benchmarks), "`, `")
-		parts[i] = "These benchmarks have results from " + parts[i] + ": `" + names + "`"
+		parts[i] = "Some or all results of `" + names + "` come from another processor: " + parts[i]
 	}
 	return strings.Join(parts, ".\n")
 }
