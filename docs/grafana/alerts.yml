@@ -200,15 +200,18 @@ groups:
       # The shares of a job's instances add up to 1. The rule judges a topic only while every instance reports a share of it,
       # and leaves an unreachable broker to TopicIsNotRead. last_over_time bridges a missed scrape. It also keeps counting an
       # instance that a deploy has stopped, while Prometheus has yet to find its successor.
+      # Shards must have been missing for eight of the last ten minutes, which are 32 steps of 15 s. With "for", the wait
+      # would begin again whenever the other deployment restarts, or its heartbeats on RabbitMQ are late.
       # The alert also fires for your own instances under another job, as in a blue-green deploy. If you have none, raise
       # its severity to page.
       - alert: ShardsAreReadElsewhere
         expr: |
-          sum by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m])) < 0.9999
-          and count by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m]))
-            >= on (job) group_left count by (job) (last_over_time(up[3m]))
-          unless min by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="unready"}[2m])) > 0.5
-        for: 8m
+          count_over_time((
+            sum by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m])) < 0.9999
+            and count by (job, store, topic, group) (last_over_time(idempotent_subscription_share[3m]))
+              >= on (job) group_left count by (job) (last_over_time(up[3m]))
+            unless min by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="unready"}[2m])) > 0.5
+          )[10m:15s]) > 32
         labels: {severity: ticket}
         annotations:
           summary: "Instances outside {{ $labels.job }} have shards of {{ $labels.topic }}"

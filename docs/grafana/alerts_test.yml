@@ -443,7 +443,23 @@ tests:
             exp_annotations:
               summary: "Instances outside shop have shards of orders"
               description: "Another deployment uses this consumer group, and may be taking its events. See docs/operations/incidents.md#another-deployment-reads-our-shards."
-      - {eval_time: 13m, alertname: ShardsAreReadElsewhere, exp_alerts: []}
+      - {eval_time: 15m, alertname: ShardsAreReadElsewhere, exp_alerts: []}
+  - name: another deployment is found although it briefly loses its shards, as at a restart or a late heartbeat
+    interval: 15s
+    input_series:
+      - {series: 'up{job="one_scrape",instance="a"}', values: '1x44'}
+      - {series: 'idempotent_subscription_share{job="one_scrape",instance="a",topic="orders"}', values: '0.5x27 1 0.5x15'}
+      - {series: 'up{job="restarts",instance="a"}', values: '1x44'}
+      - {series: 'idempotent_subscription_share{job="restarts",instance="a",topic="orders"}', values: '0.5x10 1 1 0.5x9 1 1 0.5x9 1 1 0.5x7'}
+      # Shards that are missing for three minutes in each of several deploys do not add up to an alert.
+      - {series: 'up{job="deploys",instance="a"}', values: '1x44'}
+      - {series: 'idempotent_subscription_share{job="deploys",instance="a",topic="orders"}', values: '0.5x11 1x5 0.5x11 1x5 0.5x8'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="one_scrape"}', value: 1}
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="restarts"}', value: 1}
   - name: another deployment is found despite missed scrapes, or if it has all shards or those of one group
     interval: 15s
     input_series:
