@@ -139,6 +139,9 @@ func (l Link) linked() *Subscriptions { return l.to }
 
 // SubscriptionsOf returns nil unless the subscriber embeds a [Link].
 func SubscriptionsOf(subscriber any) *Subscriptions {
+	// A user's wrapper can embed a nil subscriber, and override every method that it knows. It cannot override this one,
+	// and Go then panics on the way to the Link.
+	defer func() { _ = recover() }()
 	if link, ok := subscriber.(interface{ linked() *Subscriptions }); ok {
 		return link.linked()
 	}

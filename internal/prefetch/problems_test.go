@@ -97,3 +97,13 @@ func TestSubscriptionThatStandsAsideIsNotUnreadyAndHasNoShare(t *testing.T) {
 		require.Equal(t, prefetch.Problems{Topic: "orders", Group: "stock"}, s.problems())
 	})
 }
+
+// A user's fake can embed one of the module's subscribers without setting it, and override the methods that it needs.
+func TestSubscriberThatEmbedsANilSubscriberHasNoSubscriptions(t *testing.T) {
+	t.Parallel()
+	type subscriber struct{ prefetch.Link }
+	type wrapper struct{ *subscriber }
+	subscriptions := new(prefetch.Subscriptions)
+	require.Same(t, subscriptions, prefetch.SubscriptionsOf(wrapper{&subscriber{prefetch.LinkTo(subscriptions)}}))
+	require.Nil(t, prefetch.SubscriptionsOf(wrapper{}))
+}
