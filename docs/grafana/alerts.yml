@@ -202,6 +202,7 @@ groups:
       # instance that a deploy has stopped, while Prometheus has yet to find its successor.
       # Shards must have been missing for eight of the last ten minutes, which are 32 steps of 15 s. With "for", the wait
       # would begin again whenever the other deployment restarts, or its heartbeats on RabbitMQ are late.
+      # A job that has just grown is not judged, because its new instances get shards before Prometheus finds them.
       # The alert also fires for your own instances under another job, as in a blue-green deploy. If you have none, raise
       # its severity to page.
       - alert: ShardsAreReadElsewhere
@@ -212,6 +213,7 @@ groups:
               >= on (job) group_left count by (job) (last_over_time(up[3m]))
             unless min by (job, store, topic, group) (avg_over_time(idempotent_subscription_problem{reason="unready"}[2m])) > 0.5
           )[10m:15s]) > 32
+          unless on (job) count by (job) (up) > count by (job) (up offset 8m)
         labels: {severity: ticket}
         annotations:
           summary: "Instances outside {{ $labels.job }} have shards of {{ $labels.topic }}"

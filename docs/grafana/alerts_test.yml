@@ -460,6 +460,33 @@ tests:
         exp_samples:
           - {labels: '{alertname="ShardsAreReadElsewhere",job="one_scrape"}', value: 1}
           - {labels: '{alertname="ShardsAreReadElsewhere",job="restarts"}', value: 1}
+  - name: instances that Prometheus finds late, one after the other, are no sign of another deployment
+    interval: 15s
+    input_series:
+      # Every two minutes an instance starts, and has shards for seven scrapes before it is found.
+      - {series: 'up{job="shop",instance="a"}', values: '1x60'}
+      - series: 'idempotent_subscription_share{job="shop",instance="a",topic="orders"}'
+        values: '0.875x7 0.75x7 0.625x7 0.5x7 0.375x28'
+      - {series: 'up{job="shop",instance="b"}', values: '_x7 1x53'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="b",topic="orders"}', values: '_x7 0.125x53'}
+      - {series: 'up{job="shop",instance="c"}', values: '_x15 1x45'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="c",topic="orders"}', values: '_x15 0.125x45'}
+      - {series: 'up{job="shop",instance="d"}', values: '_x23 1x37'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="d",topic="orders"}', values: '_x23 0.125x37'}
+      - {series: 'up{job="shop",instance="e"}', values: '_x31 1x29'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="e",topic="orders"}', values: '_x31 0.125x29'}
+      - {series: 'up{job="shop",instance="f"}', values: '_x39 1x21'}
+      - {series: 'idempotent_subscription_share{job="shop",instance="f",topic="orders"}', values: '_x39 0.125x21'}
+      # This job grows once, while another deployment has half of its shards.
+      - {series: 'up{job="grown",instance="a"}', values: '1x60'}
+      - {series: 'idempotent_subscription_share{job="grown",instance="a",topic="orders"}', values: '0.5x7 0.25x52'}
+      - {series: 'up{job="grown",instance="b"}', values: '_x8 1x52'}
+      - {series: 'idempotent_subscription_share{job="grown",instance="b",topic="orders"}', values: '_x8 0.25x52'}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="ShardsAreReadElsewhere",job="grown"}', value: 1}
   - name: another deployment is found despite missed scrapes, or if it has all shards or those of one group
     interval: 15s
     input_series:
