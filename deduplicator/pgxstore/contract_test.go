@@ -620,7 +620,7 @@ func TestBothHandlesFailAnAttemptThatLeavesOrPassesItsOpenStep(t *testing.T) {
 
 func TestLogNamesAConflictThatTheSchemaRaises(t *testing.T) {
 	t.Parallel()
-	cases{"": func(s *shop) {
+	cases{"": needingTrigger(func(s *shop) {
 		hint := func() (text string) {
 			for _, entry := range s.log.Errors() {
 				if entry.Msg == "Message waits" {
@@ -644,5 +644,5 @@ func TestLogNamesAConflictThatTheSchemaRaises(t *testing.T) {
 		s.provokeConflict(0)
 		_, err := tx.Exec("INSERT INTO moves VALUES (0)")
 		assert.True(s, sqldb.Transient(err) && !sqldb.RaisedConflict(err), "a true conflict in a trigger is blamed: %v", err)
-	}}.run(t, []setup{bothPools[0], bothDBs[0]})
+	})}.run(t, []setup{bothPools[0], bothDBs[0]})
 }

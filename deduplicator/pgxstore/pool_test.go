@@ -63,10 +63,11 @@ var pgxCases = cases{
 		return tx.SendBatch(ctx, batch).Close()
 	}),
 
-	"an ignored conflict of CopyFrom repeats the attempt": ignoresConflictOfPgx(func(ctx context.Context, tx pgx.Tx, product int) error {
-		_, err := tx.CopyFrom(ctx, pgx.Identifier{"moves"}, []string{"product"}, pgx.CopyFromRows([][]any{{product}}))
-		return err
-	}),
+	"an ignored conflict of CopyFrom repeats the attempt": needingTrigger(ignoresConflictOfPgx(
+		func(ctx context.Context, tx pgx.Tx, product int) error {
+			_, err := tx.CopyFrom(ctx, pgx.Identifier{"moves"}, []string{"product"}, pgx.CopyFromRows([][]any{{product}}))
+			return err
+		})),
 
 	"an ignored conflict of a nested transaction repeats the attempt": ignoresConflictOfPgx(
 		func(ctx context.Context, tx pgx.Tx, product int) error {

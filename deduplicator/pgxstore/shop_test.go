@@ -90,10 +90,12 @@ func newBackend(t *testing.T, how setup) *backend {
 	b := &backend{setup: how, database: testdb.Create(t, testdb.PGX)}
 	b.other = b.database.Open(t)
 	testdb.Exec(t, b.other, `CREATE TABLE stock (id int PRIMARY KEY, taken int); CREATE TABLE notes (id int, what text);
-		CREATE TABLE moves (product int);
-		CREATE FUNCTION move() RETURNS trigger LANGUAGE plpgsql AS
-			'BEGIN UPDATE stock SET taken = taken + 1 WHERE id = NEW.product; RETURN NEW; END';
-		CREATE TRIGGER move AFTER INSERT ON moves FOR EACH ROW EXECUTE FUNCTION move()`)
+		CREATE TABLE moves (product int)`)
+	if !testdb.OnCitus() {
+		testdb.Exec(t, b.other, `CREATE FUNCTION move() RETURNS trigger LANGUAGE plpgsql AS
+				'BEGIN UPDATE stock SET taken = taken + 1 WHERE id = NEW.product; RETURN NEW; END';
+			CREATE TRIGGER move AFTER INSERT ON moves FOR EACH ROW EXECUTE FUNCTION move()`)
+	}
 
 	dsn := b.database.With(t, "synchronous_commit", "off").DSN
 	if how.pgBouncer {
@@ -187,6 +189,16 @@ func (b *backend) newShop(t *testing.T) *shop {
 
 func (s *shop) use(store *deduplicator.Store) {
 	s.store, s.outbox = store, deduplicator.NewOutbox(store, &deadLetters{}, deduplicator.OutboxLogger(watermill.NopLogger{}))
+}
+
+// needingTrigger is for a case in which a row of moves must take from the stock.
+func needingTrigger(test func(s *shop)) func(s *shop) {
+	return func(s *shop) {
+		if testdb.OnCitus() {
+			s.Skip("Citus allows no trigger on a distributed table")
+		}
+		test(s)
+	}
 }
 
 // cases are tests by their names.
