@@ -11,6 +11,10 @@ import (
 // first sees a sign of it: the broker has cancelled a consumer, has refused a new one, or lacks the queue before a
 // declaration. The last sign alone would miss a deletion that the broker completes late, and a queue that another client
 // has created again.
+//
+// One deletion leaves no sign. If the queue exists again by the time that the broker's channel learns of the deletion,
+// RabbitMQ 3.10 moves the consumer to the new queue instead of cancelling it. Its quorum queues refuse
+// x-cancel-on-ha-failover, which would prevent that. Often that consumer gets no deliveries, which is reported as a stall.
 
 // noteExisting has the deletion of these queues reported from now on.
 func (s *session) noteExisting(queues ...string) {

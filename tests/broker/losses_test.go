@@ -103,7 +103,8 @@ func TestQueueOrTopicThatIsDeletedUnderABacklogIsReported(t *testing.T) {
 	}
 }
 
-// Every other time, a starting producer restores the queue before the subscriber can find it missing.
+// Every other time, a starting producer restores the queue before the subscriber can find it missing. That is left out on
+// RabbitMQ 3, which can hide such a deletion from the consumer when it is busy: docs/operations/metrics.md lists that limit.
 func TestEveryDeletionOfAQueueIsReported(t *testing.T) {
 	t.Parallel()
 	deletions := 2
@@ -115,13 +116,14 @@ func TestEveryDeletionOfAQueueIsReported(t *testing.T) {
 		_, other := open(s, s.server, s.config)
 		s.traffic(20 * time.Millisecond)
 		ch := s.channel()
+		mayHideDeletion := strings.Contains(s.Name(), "/"+string(services.AMQP)+"/")
 		for deletion := range deletions {
 			queue := s.queue(deletion % 2)
 			s.await("the repair", func() bool { return other.SubscribeInitialize(s.topic) == nil && in.isReady() })
 			s.awaitConsumer(ch, queue)
 			before := len(s.log.linesWith(queue + `" has been deleted`))
 			testdb.Must(ch.QueueDelete(queue, false, false, false))(s)
-			if deletion%4 == 0 || deletion%4 == 3 {
+			if !mayHideDeletion && (deletion%4 == 0 || deletion%4 == 3) {
 				_ = other.SubscribeInitialize(s.topic) // The broker may still be deleting it.
 			}
 			s.await(fmt.Sprint("deletion ", deletion+1), func() bool { return len(s.log.linesWith(queue+`" has been deleted`)) > before })
