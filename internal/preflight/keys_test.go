@@ -121,7 +121,12 @@ func TestOnlyAHarmfulChangeOfAKeyGetsAWarning(t *testing.T) {
 					if change.isHarmful {
 						want = []string{"inbox_" + change.table}
 					}
-					assert.Equal(t, want, warnedTables(change.changeAndOpen(t, testdb.Open(t, driver), "inbox_").Warnings()))
+					db := testdb.Open(t, driver)
+					const icuCollations = "SELECT COUNT(*) FROM pg_collation WHERE collprovider = 'i'"
+					if strings.Contains(change.statements, "icu") && count(t, db, icuCollations) == 0 {
+						t.Skip("this PostgreSQL was built without ICU, so it has no such collation")
+					}
+					assert.Equal(t, want, warnedTables(change.changeAndOpen(t, db, "inbox_").Warnings()))
 				})
 			}
 		})
