@@ -56,12 +56,16 @@ func before(first func(*message.Message) error) message.HandlerMiddleware {
 	}
 }
 
+// outboxNames are for the stores of a set-up, in turn. The outboxes of one router need different names.
+var outboxNames = []string{"outbox", "second-outbox"}
+
 // newDeduplication adds an outbox if the handler returns messages, as the manual says.
 func newDeduplication(
 	store *deduplicator.Store, key deduplicator.KeyFunc, options ...middleware.Option,
 ) (message.HandlerMiddleware, error) {
 	if job.Handler.HasOutputs() {
-		outbox := deduplicator.NewOutbox(store, publisher)
+		outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxName(outboxNames[0]))
+		outboxNames = outboxNames[1:]
 		router.AddPlugin(outbox.Plugin)
 		options = append(options, middleware.Outbox(outbox))
 	}
