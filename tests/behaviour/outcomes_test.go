@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 	"time"
 
@@ -31,26 +32,32 @@ func TestOnlyBadMessagesAreSetAside(t *testing.T) {
 	if hasJoinDB(release) {
 		paths = append(paths, access.Handle, access.Step)
 	}
+	var machine sync.RWMutex // The first runs share it, and a second run has it alone.
 	for i, row := range rows {
 		for _, site := range withPaths(i, sitesOf(i, row), paths) {
 			t.Run(fmt.Sprint(row, ",", site), func(t *testing.T) {
 				t.Parallel()
-				for _, timeout := range attemptTimeouts {
+				passes := func(lock sync.Locker, timeout time.Duration) bool {
+					lock.Lock()
+					defer lock.Unlock()
 					err := servers.try(t, service, row, site, timeout)
-					if err == nil {
-						return
+					if err != nil {
+						t.Logf("at a timeout of %v: %v", timeout, err)
 					}
-					t.Logf("at a timeout of %v: %v", timeout, err)
+					return err == nil
 				}
-				t.Error("restore the outcome, or change its row in README.md and announce that")
+				if !passes(machine.RLocker(), firstTimeout) && !passes(&machine, secondTimeout) {
+					t.Error("restore the outcome, or change its row in README.md and announce that")
+				}
 			})
 		}
 	}
 }
 
-// attemptTimeouts are those of a row's runs. On a starved machine, a healthy attempt can run out of time. So a wrong
-// outcome has to show again when everything has more time.
-var attemptTimeouts = []time.Duration{2 * time.Second, 8 * time.Second}
+// These are an attempt's timeouts in the two runs of a row. On a starved machine, a healthy attempt can run out of time.
+// So a wrong outcome has to show again when everything has more time. It also has to show while no other row runs: the
+// library does not count a hang if the database then takes over a second to respond, and that second is fixed.
+const firstTimeout, secondTimeout = 2 * time.Second, 8 * time.Second
 
 // site is a database, a broker, and the path on which the handler writes.
 type site struct {
