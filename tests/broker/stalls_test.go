@@ -89,14 +89,26 @@ func newFakeSite(t *testing.T, watermill bool, dial dialFunc, options ...kfake.O
 	return s
 }
 
+// addKafkaOption configures this module's client in the instances that start later.
+func (s fakeSite) addKafkaOption(option kgo.Opt) {
+	earlier := s.config.Kafka
+	s.config.Kafka = func(c *kafkashard.Config) {
+		earlier(c)
+		c.Options = append(c.Options, option)
+	}
+}
+
 // inFakeTime runs this module's client on a simulated network and clock. Sarama cannot run there, because it waits for
 // responses under a mutex.
 func inFakeTime(t *testing.T, test func(s fakeSite)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		network := &kfake.VirtualNetwork{}
-		test(newFakeSite(t, false, network.DialContext, kfake.ListenFn(network.Listen), kfake.Ports(9092, 9093),
-			kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "3600000"})))
+		s := newFakeSite(t, false, network.DialContext, kfake.ListenFn(network.Listen), kfake.Ports(9092, 9093),
+			kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "3600000"}))
+		// The client's periodic commit waits for a mutex while a join is retried, and that would stop the simulated clock.
+		s.addKafkaOption(kgo.AutoCommitInterval(24 * time.Hour))
+		test(s)
 	})
 }
 
@@ -169,11 +181,7 @@ func TestOpenKafkaTransactionIsAStallOnlyBeyondTheBrokersDefaultLimit(t *testing
 	t.Parallel()
 	inFakeTime(t, func(s fakeSite) {
 		// Without it, the client fetches ten times a second while the transaction is open.
-		withDialer := s.config.Kafka
-		s.config.Kafka = func(c *kafkashard.Config) {
-			withDialer(c)
-			c.Options = append(c.Options, kgo.FetchMaxWait(5*time.Second))
-		}
+		s.addKafkaOption(kgo.FetchMaxWait(5 * time.Second))
 		in := s.start()
 		producer := s.kafka(kgo.Dialer(s.DialContext), kgo.TransactionalID("producer"), kgo.TransactionTimeout(time.Hour),
 			kgo.RecordPartitioner(kgo.ManualPartitioner()))
