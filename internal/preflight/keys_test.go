@@ -122,7 +122,8 @@ func TestOnlyAHarmfulChangeOfAKeyGetsAWarning(t *testing.T) {
 						want = []string{"inbox_" + change.table}
 					}
 					db := testdb.Open(t, driver)
-					const icuCollations = "SELECT COUNT(*) FROM pg_collation WHERE collprovider = 'i'"
+					// From version 16 on, the catalog lists the ICU collation "unicode" even in a build without ICU.
+					const icuCollations = "SELECT COUNT(*) FROM pg_collation WHERE collname = 'und-x-icu'"
 					if strings.Contains(change.statements, "icu") && count(t, db, icuCollations) == 0 {
 						t.Skip("this PostgreSQL was built without ICU, so it has no such collation")
 					}
