@@ -58,10 +58,8 @@ fuzz:
 ## test-deploy: DEPLOY_ROUNDS of a rolling deploy from each earlier release, under load; needs the git history
 .PHONY: test-deploy test-mutations
 test-deploy: export DEPLOY_ROUNDS ?= 4
-# Each deploy has three busy workers. If more deploys run at once, a starved RabbitMQ fails to declare their queues.
 test-deploy:
-	$(SERVICES) run postgres $(MYSQL) amqp kafka -- go test -count=1 -parallel $$((2 * $(JOBS))) -timeout 120m -v \
-		-run TestRollingDeploy $(TESTFLAGS) ./tests/system
+	$(SERVICES) run postgres $(MYSQL) amqp kafka -- go test -count=1 -timeout 120m -v -run TestRollingDeploy $(TESTFLAGS) ./tests/system
 
 ## test-mutations: each patch in tests/system/weaker removes one rule from the code, and a test must notice
 test-mutations:

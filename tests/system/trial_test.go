@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -28,9 +29,10 @@ import (
 // TestMain makes this binary a worker or a shop if a test has started it as one.
 func TestMain(m *testing.M) {
 	child.Main(runChild)
-	flag.Parse()
-	if f := flag.Lookup("test.parallel"); f.Value.String() == f.DefValue {
-		_ = f.Value.Set("8") // they wait most of the time
+	// The tests wait much of the time, but each has several busy workers. If more than two tests for each processor run at
+	// once, a starved RabbitMQ fails to declare their queues. A -parallel on the command line replaces this default.
+	if err := flag.Set("test.parallel", strconv.Itoa(2*runtime.GOMAXPROCS(0))); err != nil {
+		panic(err)
 	}
 	goleak.VerifyTestMain(m,
 		// Watermill leaves one behind when Run can't subscribe, as with a database that is away.
