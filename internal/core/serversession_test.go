@@ -2,6 +2,8 @@ package core_test
 
 import (
 	"context"
+	"database/sql"
+	"runtime/pprof"
 	"slices"
 	"strconv"
 	"strings"
@@ -184,46 +186,81 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 	}
 }
 
+// lostSession is a moment at which a store loses its connection, and can make no new one.
+type lostSession struct {
+	driver  testdb.Driver
+	request string // The connection is lost when a request contains it.
+	arrives bool   // The server still gets that request.
+}
+
+var lostSessions = map[string]lostSession{
+	"PostgreSQL, in the claim":   {testdb.PGX, "LOST KEY", true},
+	"PostgreSQL, in the handler": {testdb.PGX, "IN THE HANDLER", false},
+	"PostgreSQL, at the commit":  {testdb.PGX, "COMMIT\x00", false},
+	"MySQL, in the handler":      {testdb.MySQL, "IN THE HANDLER", false},
+	"MySQL, at the commit":       {testdb.MySQL, "\x03COMMIT", false},
+}
+
+// provoke returns when the store is trying to end the lost session in the background. The network is still down.
+func (l lostSession) provoke(t *testing.T) (*core.Store, *sql.DB, *proxy) {
+	t.Helper()
+	var armed atomic.Bool
+	network := &proxy{}
+	network.before = func(request string) bool {
+		if strings.Contains(strings.ToUpper(request), l.request) && armed.Swap(false) {
+			network.cut()
+			return l.arrives
+		}
+		return true
+	}
+	db := network.inFrontOf(t, testdb.Create(t, l.driver)).Open(t)
+	store := open(t, db)
+
+	armed.Store(true)
+	_, err := processLostKey(t.Context(), store)
+	require.Error(t, err)
+	refused := network.refused.Load()
+	require.Eventually(t, func() bool { return network.refused.Load() > refused }, patience, 10*time.Millisecond,
+		"the store has stopped trying to end the session")
+	return store, db, network
+}
+
+func processLostKey(ctx context.Context, store *core.Store) (isNew bool, err error) {
+	return store.Process(ctx, claimOf("lost key"), func(ctx context.Context, _ *core.Tx) error {
+		return access.Exec(ctx, "SELECT 'in the handler'")
+	})
+}
+
 // The server keeps the lost session and its claim. Only the store can end it, once it can connect again.
 func TestLostSessionIsEndedAfterAnOutage(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
-		driver  testdb.Driver
-		request string // The connection is lost when a request contains it.
-		arrives bool   // The server still gets that request.
-	}{
-		"PostgreSQL, in the claim":   {testdb.PGX, "LOST KEY", true},
-		"PostgreSQL, in the handler": {testdb.PGX, "IN THE HANDLER", false},
-		"PostgreSQL, at the commit":  {testdb.PGX, "COMMIT\x00", false},
-		"MySQL, in the handler":      {testdb.MySQL, "IN THE HANDLER", false},
-		"MySQL, at the commit":       {testdb.MySQL, "\x03COMMIT", false},
-	} {
+	for name, lost := range lostSessions {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var armed atomic.Bool
-			network := &proxy{}
-			network.before = func(request string) bool {
-				if strings.Contains(strings.ToUpper(request), c.request) && armed.Swap(false) {
-					network.cut()
-					return c.arrives
-				}
-				return true
-			}
-			store := open(t, network.inFrontOf(t, testdb.Create(t, c.driver)).Open(t))
-			work := func(ctx context.Context, _ *core.Tx) error { return access.Exec(ctx, "SELECT 'in the handler'") }
-
-			armed.Store(true)
-			_, err := store.Process(t.Context(), claimOf("lost key"), work)
-			require.Error(t, err)
-			refused := network.refused.Load()
-			require.Eventually(t, func() bool { return network.refused.Load() > refused }, patience, 10*time.Millisecond,
-				"the store has stopped trying to end the session")
+			store, _, network := lost.provoke(t)
 			network.down.Store(false)
 
 			require.Eventually(t, func() bool {
-				isNew, err := store.Process(t.Context(), claimOf("lost key"), work)
+				isNew, err := processLostKey(t.Context(), store)
 				return isNew && err == nil
 			}, patience, 10*time.Millisecond, "the lost session still has the key")
+		})
+	}
+}
+
+// A store has no Close. Unless it notices that its pool is closed, it goes on trying for a quarter of an hour.
+func TestStoreGivesUpALostSessionWhenThePoolIsClosed(t *testing.T) { //nolint:paralleltest // It sees all goroutines.
+	hasGivenUp := func() bool {
+		var stacks strings.Builder
+		_ = pprof.Lookup("goroutine").WriteTo(&stacks, 1)
+		return !strings.Contains(stacks.String(), "core.persist")
+	}
+	for name, lost := range lostSessions { //nolint:paralleltest // See above.
+		t.Run(name, func(t *testing.T) {
+			_, db, _ := lost.provoke(t)
+			require.Eventually(t, func() bool { return !hasGivenUp() }, patience, 10*time.Millisecond, "no goroutine tries")
+			require.NoError(t, db.Close())
+			require.Eventually(t, hasGivenUp, patience, 50*time.Millisecond, "a goroutine still tries")
 		})
 	}
 }

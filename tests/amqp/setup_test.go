@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/leaks"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -31,12 +32,9 @@ const (
 // TestMain runs more tests at a time than there are processors: they wait most of the time.
 func TestMain(m *testing.M) {
 	child.Main(runInstance)
-	flag.Parse()
-	if f := flag.Lookup("test.parallel"); f.Value.String() == f.DefValue {
-		_ = f.Value.Set("8")
-	}
+	_ = flag.Set("test.parallel", "8")                                                              // The command line still overrides this.
 	multiplier := "github.com/ThreeDotsLabs/watermill/internal/subscriber.(*multiplier).Subscribe." // of Watermill's suite
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"))
+	leaks.Main(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"))
 }
 
 // onBoth runs test on both versions, with a topic of its own.

@@ -3,8 +3,6 @@
 package kafka_test
 
 import (
-	"fmt"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/leaks"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -26,16 +25,8 @@ const patience = 30 * time.Second // for an event that must come
 
 // TestMain checks that no goroutine is left (V54).
 func TestMain(m *testing.M) {
-	code := m.Run()
 	// sarama's metrics share one ticker per process, which never ends.
-	ticker := goleak.IgnoreTopFunction("github.com/rcrowley/go-metrics.(*meterArbiter).tick")
-	if code == 0 {
-		if err := goleak.Find(ticker); err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			code = 1
-		}
-	}
-	os.Exit(code)
+	leaks.Main(m, goleak.IgnoreTopFunction("github.com/rcrowley/go-metrics.(*meterArbiter).tick"))
 }
 
 func config(t testing.TB) kafkashard.Config {

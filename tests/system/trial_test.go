@@ -24,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/leaks"
 )
 
 // TestMain makes this binary a worker or a shop if a test has started it as one.
@@ -31,10 +32,8 @@ func TestMain(m *testing.M) {
 	child.Main(runChild)
 	// The tests wait much of the time, but each has several busy workers. If more than two tests for each processor run at
 	// once, a starved RabbitMQ fails to declare their queues. A -parallel on the command line replaces this default.
-	if err := flag.Set("test.parallel", strconv.Itoa(2*runtime.GOMAXPROCS(0))); err != nil {
-		panic(err)
-	}
-	goleak.VerifyTestMain(m,
+	_ = flag.Set("test.parallel", strconv.Itoa(2*runtime.GOMAXPROCS(0)))
+	leaks.Main(m,
 		// Watermill leaves one behind when Run can't subscribe, as with a database that is away.
 		goleak.IgnoreAnyFunction("github.com/ThreeDotsLabs/watermill/message.(*Router).watchAllHandlersStopped.func1"),
 		// sarama's metrics share one ticker per process, which never ends.
