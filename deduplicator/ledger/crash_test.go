@@ -26,10 +26,7 @@ import (
 
 func TestMain(m *testing.M) {
 	child.Main(runWorker)
-	flag.Parse()
-	if parallel := flag.Lookup("test.parallel"); parallel.Value.String() == parallel.DefValue {
-		_ = parallel.Value.Set("8") // the tests wait for databases, not for the CPU
-	}
+	_ = flag.Set("test.parallel", "8") // The tests wait for databases, not for the CPU. The command line still overrides this.
 	os.Exit(m.Run())
 }
 
