@@ -80,7 +80,6 @@ func stalledPostgres(t *testing.T, dsn string) stalledServer {
 		admin:   standby.Open(t, "pgx", dsn+"&synchronous_commit=local"),
 		waiting: "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'",
 	}
-	// The checkpointer tells the other processes of the setting, and a checkpoint shows that it has read it.
 	set := func(t *testing.T, names string) {
 		t.Helper()
 		for _, statement := range []string{
@@ -91,7 +90,11 @@ func stalledPostgres(t *testing.T, dsn string) stalledServer {
 	}
 	s.stall = func(t *testing.T) {
 		standby.Set(t, s.admin, "synchronous_standby_names", "absent")
-		testdb.Exec(t, s.admin, "CHECKPOINT")
+		// One session can know of the reload before the others. The server signals all its processes before it accepts a new
+		// connection. Commits wait once the checkpointer has read the setting, which it does before its next checkpoint.
+		fresh := standby.Open(t, "pgx", dsn)
+		testdb.Exec(t, fresh, "CHECKPOINT")
+		testdb.NoError(t, fresh.Close())
 	}
 	s.resume = func(t *testing.T) { set(t, "") }
 	return s
