@@ -56,17 +56,15 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 			}
 			apply(t, dir, patch)
 			defer apply(t, dir, patch, "--reverse")
-			tests := filepath.Join(dir, "tests")
 			named := namedTest.FindStringSubmatch(string(patch))
 			switch {
 			case env.Number(t, "RULES_WEAKER", 0) == 0:
 			case named != nil:
-				pkg := filepath.Join(dir, named[1]) // It may be in either module.
-				expectViolation(t, pkg, string(promise[1]), suite{pkg: ".", flags: []string{"-test.run=^" + named[2] + "$"}})
+				expectViolation(t, dir, string(promise[1]), suite{pkg: named[1], flags: []string{"-test.run=^" + named[2] + "$"}})
 			case bytes.Contains(patch, []byte("\nNeeds: overlapping transactions\n")):
-				expectViolation(t, tests, string(promise[1]), realServers)
+				expectViolation(t, dir, string(promise[1]), realServers)
 			default:
-				expectViolation(t, tests, string(promise[1]), simulator)
+				expectViolation(t, dir, string(promise[1]), simulator)
 			}
 		})
 	}
@@ -74,35 +72,38 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 
 // suite is a test that can catch a patch.
 type suite struct {
-	pkg        string
+	pkg        string // a folder of either module, from the root
 	flags, env []string
 }
 
 var (
 	simulator = suite{
-		pkg:   "./sim",
+		pkg:   "./tests/sim",
 		flags: []string{"-test.run=^TestRandomSchedules$"},
 		env:   []string{"SIM_PROCESSES=1", "SIM_SCHEDULES=2000", "SIM_SEED=1"},
 	}
 	realServers = suite{
-		pkg:   "./system",
+		pkg:   "./tests/system",
 		flags: []string{"-test.run=^TestRules$", "-test.failfast"},
 		env:   []string{"RULES_EVENTS=1000", "RULES_RUNS=5", "RULES_SEED="},
 	}
 )
 
-// expectViolation builds a suite in the module at dir, and runs it until it reports the promise as broken.
+// expectViolation builds a suite from the copy at dir, and runs it until it reports the promise as broken. The suite runs
+// in the repository itself, because a test can start a server of its own only there.
 func expectViolation(t *testing.T, dir, promise string, s suite) {
 	binary := filepath.Join(t.TempDir(), "suite")
-	baseline.Go(t, dir, "test", "-c", "-vet=off", "-ldflags=-s", "-o", binary, s.pkg)
+	baseline.Go(t, filepath.Join(dir, s.pkg), "test", "-c", "-vet=off", "-ldflags=-s", "-o", binary, ".")
 	cmd := exec.CommandContext(t.Context(), binary, append([]string{"-test.v", "-test.timeout=30m"}, s.flags...)...)
-	cmd.Dir, cmd.Env, cmd.Stderr = filepath.Join(dir, s.pkg), append(os.Environ(), s.env...), t.Output()
+	cmd.Dir, cmd.Env, cmd.Stderr = filepath.Join("../..", s.pkg), append(os.Environ(), s.env...), t.Output()
 	lines := bufio.NewScanner(check(cmd.StdoutPipe())(t))
 	require.NoError(t, cmd.Start())
 
+	var output strings.Builder
 	test, caught := "", false
 	for lines.Scan() {
 		line := strings.TrimSpace(lines.Text())
+		output.WriteString(line + "\n")
 		if strings.HasPrefix(line, "=== ") {
 			test = line[strings.LastIndexByte(line, ' ')+1:]
 		}
@@ -116,7 +117,7 @@ func expectViolation(t *testing.T, dir, promise string, s suite) {
 	}
 	require.NoError(t, lines.Err())
 	err := cmd.Wait()
-	require.True(t, caught, "%s never reported %q; its result was %v", s.pkg, promise, err)
+	require.True(t, caught, "%s never reported %q; its result was %v, after this output:\n%s", s.pkg, promise, err, &output)
 }
 
 func apply(t *testing.T, dir string, patch []byte, flags ...string) {
