@@ -90,6 +90,9 @@
 // where a dirty read finds the claim with its tag, still locked. A driver's own cancellation is out of reach behind a
 // tracing wrapper.
 //
+// The store tries about once a second to end such a session. Package database/sql does not announce that a pool is
+// closed, so the goroutine that tries can outlive the pool until its next try.
+//
 // Every transaction reserves its connection. One whose session may be ended never returns to the pool, or the kill could
 // hit its next user.
 //
