@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	child.Main(runInstance)
 	_ = flag.Set("test.parallel", "8")                                                              // The command line still overrides this.
 	multiplier := "github.com/ThreeDotsLabs/watermill/internal/subscriber.(*multiplier).Subscribe." // of Watermill's suite
-	leaks.Main(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"))
+	leaks.Main(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"), leaks.OfWatermillAMQP)
 }
 
 // onBoth runs test on both versions, with a topic of its own.

@@ -25,7 +25,7 @@ long/%:
 	TEST_LONG=1 $(GOTEST) $(LONG_FLAGS) ./$*
 
 $(addprefix long/tests/,accounting poisoned requeue runbooks): TIMEOUT = 120m
-$(addprefix long/tests/,kafka model sqlshard system): PARALLEL = $(JOBS)
+$(addprefix long/tests/,amqp kafka model sqlshard system): PARALLEL = $(JOBS)
 $(addprefix long/tests/,behaviour halffailure): PARALLEL = 12
 $(addprefix long/tests/,amqp kafka sqlshard): LONG_FLAGS += $(RACE)
 $(addprefix long/tests/,accounting amqp failover halffailure model): LONG_FLAGS += -v

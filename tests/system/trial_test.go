@@ -38,8 +38,7 @@ func TestMain(m *testing.M) {
 		goleak.IgnoreAnyFunction("github.com/ThreeDotsLabs/watermill/message.(*Router).watchAllHandlersStopped.func1"),
 		// sarama's metrics share one ticker per process, which never ends.
 		goleak.IgnoreTopFunction("github.com/rcrowley/go-metrics.(*meterArbiter).tick"),
-		// watermill-amqp leaves one behind when a connection is closed that was lost before.
-		goleak.IgnoreTopFunction("github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp.(*ConnectionWrapper).handleConnectionClose"))
+		leaks.OfWatermillAMQP)
 }
 
 // hangs is when a test gives up, on a busy machine.

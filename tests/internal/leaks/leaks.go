@@ -15,6 +15,12 @@ import (
 // database/sql tells it only at the next try that the pool has been closed.
 const patience = 15 * time.Second
 
+// OfWatermillAMQP ignores the goroutine with which watermill-amqp watches a connection. That goroutine never ends if Close
+// comes while it reconnects. The same can happen if Close comes before it has begun to watch. A connection that stays open
+// is still found, by the goroutines of amqp091-go.
+var OfWatermillAMQP = goleak.IgnoreTopFunction(
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp.(*ConnectionWrapper).handleConnectionClose")
+
 // Main runs the tests and exits. If they pass, the suite still fails when a goroutine remains that no option ignores.
 func Main(m *testing.M, options ...goleak.Option) {
 	code := m.Run()
