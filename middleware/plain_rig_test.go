@@ -153,7 +153,9 @@ type oneShot struct {
 	once     sync.Once
 }
 
-func (s *oneShot) Subscribe(context.Context, string) (<-chan *message.Message, error) {
+// Subscribe closes the channel when ctx ends, as a subscriber must. Watermill v1.5.1's Router does not always call Close.
+func (s *oneShot) Subscribe(ctx context.Context, _ string) (<-chan *message.Message, error) {
+	context.AfterFunc(ctx, func() { _ = s.Close() })
 	return s.messages, nil
 }
 
