@@ -255,7 +255,7 @@ func (i instance) labelValues(name string) (values []string) {
 	for _, family := range must(i.registry.Gather())(i.t) {
 		for _, series := range family.GetMetric() {
 			for _, label := range series.GetLabel() {
-				if label.GetName() == name {
+				if asScraped(label.GetName()) == name {
 					values = append(values, label.GetValue())
 				}
 			}
@@ -264,10 +264,13 @@ func (i instance) labelValues(name string) (values []string) {
 	return values
 }
 
+// asScraped returns a name as a plain scrape shows it. Exporters before version 0.61 keep the dots in the registry.
+func asScraped(name string) string { return strings.ReplaceAll(name, ".", "_") }
+
 // value returns the sum of a counter's or gauge's series.
 func (i instance) value(name string) (sum float64) {
 	for _, family := range must(i.registry.Gather())(i.t) {
-		if family.GetName() == name {
+		if asScraped(family.GetName()) == name {
 			for _, series := range family.GetMetric() {
 				sum += series.GetCounter().GetValue() + series.GetGauge().GetValue()
 			}
