@@ -85,7 +85,7 @@ func (s virtualStmt) QueryContext(ctx context.Context, args []driver.NamedValue)
 }
 
 // awaitLock repeats try while the database is locked, for up to busyTimeout. It replaces SQLite's own busy timeout, for
-// which older versions of the driver sleep in real time. The bubble's clock would stand still meanwhile, so a handler
+// which older versions of the driver sleep in real time. Virtual time would stand still meanwhile, so a handler
 // that sleeps in its transaction would never release the lock.
 func awaitLock[V any](ctx context.Context, try func() (V, error)) (V, error) {
 	const longestPause = 100 * time.Millisecond
