@@ -39,12 +39,13 @@ const (
 	Commit44a8dc1 Release = "44a8dc11"
 	CommitA427951 Release = "a4279517"
 	Commit77c5640 Release = "77c56409"
+	CommitFdfb604 Release = "fdfb6047"
 )
 
 var releases = []Release{
 	Format2, Format3, Format4, Format5,
 	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661, CommitF72175e,
-	Commit44a8dc1, CommitA427951, Commit77c5640,
+	Commit44a8dc1, CommitA427951, Commit77c5640, CommitFdfb604,
 }
 
 // AtLeast reports whether r is the other release or a later one.
