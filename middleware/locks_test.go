@@ -1,8 +1,10 @@
 package middleware_test
 
 import (
+	"errors"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -16,6 +18,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -137,6 +140,38 @@ func TestAttemptWithoutFailureHandlingOutlastsTenLockTimeouts(t *testing.T) {
 		r.accept(event("1"))
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
+}
+
+// Nothing redelivers or retries these messages, so an error would lose or poison them.
+func TestAttemptWithoutFailureHandlingOutwaitsABackup(t *testing.T) {
+	t.Parallel()
+	length := 6 * time.Second
+	if need.Long() {
+		length = 30 * time.Second
+	}
+	var backups sync.WaitGroup // Unlike t.Parallel, it lets all cases wait at once.
+	defer backups.Wait()
+	for _, name := range []string{"all three", "RejectStale", "no version", "stale rejection"} {
+		backups.Go(func() {
+			t.Run(name, func(t *testing.T) {
+				database := testdb.Create(t, testdb.MySQL)
+				if !testdb.IsMariaDB(testdb.MySQL) { // Without this setting, the claim's context ends any wait on MySQL.
+					database = database.With(t, "innodb_lock_wait_timeout", "5")
+				}
+				r := asPlain(newRig(t, database))
+				r.consume(effect, plainSetUps[name](r)...)
+				dump, unlocked := must(r.db.Conn(t.Context()))(t), make(chan error, 1)
+				must(dump.ExecContext(t.Context(), "LOCK TABLES processed_messages READ, entity_versions READ, effects READ"))(t)
+				time.AfterFunc(length, func() {
+					_, err := dump.ExecContext(t.Context(), "UNLOCK TABLES")
+					unlocked <- errors.Join(err, dump.Close())
+				})
+				assert.NoError(t, r.deliver(orderEvent("1", "a", "1")))
+				require.NoError(t, <-unlocked)
+				r.want(1, "SELECT COUNT(*) FROM effects")
+			})
+		})
+	}
 }
 
 func TestSerializationFailuresAreNotLoggedAsAnOutage(t *testing.T) {
