@@ -41,7 +41,8 @@ func buildService(t *testing.T, release baseline.Release, setups []setup) (binar
 func TestEveryPrintedSetUpIsRun(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
-	var run []string
+	// This whole program has its own tables and topics, so tests/adoption/service runs it.
+	run := []string{manual.Read(t, "../adoption/service/main.go")}
 	for _, setup := range allSetups() {
 		for _, excerpt := range setup.excerpts() {
 			run = append(run, excerpt.Block(t, root))
