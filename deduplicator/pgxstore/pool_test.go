@@ -6,12 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"strings"
 	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -184,6 +186,39 @@ var pgxCases = cases{
 		})
 	},
 
+	"a deferred rollback of a batch's own transaction does not hide the refusal": func(s *shop) {
+		s.expect(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
+			batch := &pgx.Batch{}
+			batch.BeginTx(pgx.TxOptions{})
+			batch.Queue(takeOne, id%3)
+			results := s.joined.SendBatch(ctx, batch)
+			defer func() { assert.ErrorIs(s, results.Tx().Rollback(ctx), pgx.ErrTxClosed) }()
+			return results.Close()
+		})
+	},
+
+	"a prepared statement's name is no command": func(s *shop) {
+		s.expect(outcome{taken: 1}, func(ctx context.Context, id int) error {
+			name := []string{"commit_reservation", "end2end", "start-job", "rollback.order"}[id%4]
+			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+				_, err := tx.Prepare(ctx, name, takeOne)
+				return errors.Join(err, pgxSession{tx}.exec(ctx, name, id%3))
+			})
+		})
+	},
+
+	"goroutines each call WithTx with one step": func(s *shop) { // It is for the race detector.
+		s.expect(outcome{effects: "a a a hook"}, func(ctx context.Context, id int) error {
+			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+				return together(3, func(int) error {
+					inner := pgxstore.WithTx(ctx, tx)
+					s.afterCommit(inner, id)
+					return note(inner, s.db, id, "a")
+				})
+			})
+		})
+	},
+
 	"a goroutine scans while another publishes": func(s *shop) { // It is for the race detector.
 		s.pool.Reset() // The type map of a new connection has cached nothing.
 		s.expect(outcome{effects: "out"}, func(ctx context.Context, id int) error {
@@ -273,6 +308,87 @@ func TestJoinPoolRefusesTheTransactionOfAnotherPool(t *testing.T) {
 	testdb.Want(t, archive.other, 0, "SELECT count(*) FROM notes")
 }
 
+func TestJoinPoolTellsTenantsPoolsFromOneStringApart(t *testing.T) {
+	t.Parallel()
+	ctx, b := t.Context(), newBackend(t, bothPools[0])
+	joinFrom := func(change func(*pgx.ConnConfig)) error {
+		config := b.pool.Config()
+		change(config.ConnConfig)
+		other := pgxstore.JoinPool(must(pgxpool.NewWithConfig(ctx, config))(t))
+		defer other.Close()
+		return pgx.BeginFunc(ctx, b.pool, func(tx pgx.Tx) error { return other.Ping(pgxstore.WithTx(ctx, tx)) })
+	}
+	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.Database = "acme" }), "another pool")
+	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["search_path"] = "acme" }), "another pool")
+	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["application_name"] = "reports" }))
+
+	config := b.pool.Config()
+	config.BeforeConnect = func(_ context.Context, c *pgx.ConnConfig) error {
+		c.RuntimeParams["search_path"] = "acme"
+		return nil
+	}
+	own := pgxstore.JoinPool(must(pgxpool.NewWithConfig(ctx, config))(t))
+	defer own.Close()
+	assert.NoError(t, pgx.BeginFunc(ctx, own, func(tx pgx.Tx) error { return own.Ping(pgxstore.WithTx(ctx, tx)) }))
+}
+
+// readings are the ways to read a query's result. Each returns the errors of its calls, in order.
+var readings = map[string]func(ctx context.Context, tx pgx.Tx, query string) []error{
+	"rows": func(ctx context.Context, tx pgx.Tx, query string) []error {
+		rows, errOfQuery := tx.Query(ctx, query)
+		_, errOfRows := pgx.CollectOneRow(rows, pgx.RowTo[int])
+		return []error{errOfQuery, errOfRows}
+	},
+	"a batch's results": func(ctx context.Context, tx pgx.Tx, query string) (errs []error) {
+		results := tx.SendBatch(ctx, batchOf("SELECT 1", query, "SELECT 2"))
+		for range 3 {
+			_, err := results.Exec()
+			errs = append(errs, err)
+		}
+		return append(errs, results.Close())
+	},
+	"a batch's callbacks": func(ctx context.Context, tx pgx.Tx, query string) (errs []error) {
+		batch := batchOf("SELECT 1", query, "SELECT 2")
+		for _, queued := range batch.QueuedQueries {
+			queued.QueryRow(func(row pgx.Row) error {
+				err := row.Scan(new(int))
+				errs = append(errs, err)
+				return err
+			})
+		}
+		err := tx.SendBatch(ctx, batch).Close()
+		return append(errs, err)
+	},
+}
+
+func TestJoinPoolReportsErrorsWhereThePoolDoes(t *testing.T) {
+	t.Parallel()
+	all := cases{}
+	for name, read := range readings {
+		all[name] = func(s *shop) {
+			queries := []string{"INSERT INTO stock VALUES (1, 0) RETURNING id", "SELECT FROM FROM", "SELECT 3"}
+			errorsOf := func(ctx context.Context, query string) (errs string) {
+				_ = pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
+					errs = fmt.Sprint(read(ctx, tx, query))
+					return errStep
+				})
+				return errs
+			}
+			onPool := map[string]string{}
+			for _, query := range queries {
+				onPool[query] = errorsOf(s.Context(), query)
+			}
+			require.Contains(s, onPool[queries[0]], "23505")
+			s.expect(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+				query := queries[id%len(queries)]
+				assert.Equal(s, onPool[query], errorsOf(ctx, query), query)
+				return s.answer(ctx, id, nil)
+			})
+		}
+	}
+	all.run(t, bothPools[:1])
+}
+
 func TestJoinPoolFailsAnAttemptWhoseCopySourceQueries(t *testing.T) {
 	t.Parallel()
 	waitsForItself(t, bothPools, "the source of a CopyFrom .* must not use the database", func(ctx context.Context, s *shop, id int) error {
@@ -314,6 +430,7 @@ func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 		warning := engine.ConcurrencyWarning(handlers)
 		assert.Contains(s, warning, own)
 		assert.NotContains(s, warning, other)
+		assert.Equal(s, s.entry == joinDB, strings.Contains(warning, "never limit a sql.DB above a pgxpool"))
 	}}.run(t, []setup{bothPools[0], bothDBs[0]})
 }
 

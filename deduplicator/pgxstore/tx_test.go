@@ -4,11 +4,13 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -53,6 +55,25 @@ func TestTxLeavesErrorsToItsHandlerAndWarnsOfDoubtfulOnes(t *testing.T) {
 			_, errOfSQL := middleware.JoinTx(ctx, sql.LevelReadCommitted)
 			return errors.Join(err, errOfSQL)
 		}),
+
+		"only a survived conflict is a note of the doctor": func(s *shop) {
+			s.deliver(func(ctx context.Context, _ int) error {
+				_, _ = pgxstore.JoinTx(ctx, pgx.Serializable)
+				_ = raiseInSavepoint(ctx, "40P01")
+				return nil
+			})
+			store := must(pgxstore.Open(s.Context(), s.pool))(s)
+			for _, warning := range s.warnings() {
+				store.Warn(warning) // Under the plugin, heartbeats carry the warning to the doctor.
+			}
+			levelIfConflict := map[bool]operate.Level{}
+			for _, finding := range operate.Findings(s.Context(), store) {
+				if strings.Contains(finding.Says, "has succeeded after") {
+					levelIfConflict[strings.Contains(finding.Says, warnConflict)] = finding.Level
+				}
+			}
+			assert.Equal(s, map[bool]operate.Level{true: operate.Note, false: operate.Warning}, levelIfConflict)
+		},
 
 		"a returned conflict": func(s *shop) {
 			s.expect(outcome{effects: "ok"}, func(ctx context.Context, id int) error {

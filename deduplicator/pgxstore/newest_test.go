@@ -1,0 +1,30 @@
+//go:build newest
+
+// These tests need a newer pgx than go.mod requires. make test-newest runs them.
+
+package pgxstore_test
+
+import (
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+)
+
+func TestRequestJoinsItsTransactionOnAPoolOfNew2(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	newPool := func() *pgxpool.Pool {
+		pool := must(pgxpool.New2(ctx, testdb.Create(t, testdb.PGX).DSN+"&pool_max_conns=4", pgxpool.Options{}))(t)
+		t.Cleanup(pool.Close)
+		return pool
+	}
+	joined := pgxstore.JoinPool(newPool())
+	request := func(tx pgx.Tx) error { return joined.Ping(pgxstore.WithTx(ctx, tx)) }
+	assert.NoError(t, pgx.BeginFunc(ctx, joined, request))
+	assert.ErrorContains(t, pgx.BeginFunc(ctx, newPool(), request), "another pool")
+}
