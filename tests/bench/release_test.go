@@ -97,6 +97,20 @@ func compareClosely(b *testing.B) {
 			})
 		}
 	}
+	consume("readme-mariadb", onKafka, workload.Config{Mode: workload.Readme, MariaDB: true, Concurrency: 16}, 1000)
+	if earlierRelease().AtLeast(baseline.CommitFdfb604) {
+		for _, size := range []int{4, 20} {
+			config := readmeOnPGXPool
+			config.JoinPool, config.PoolSize = true, size
+			consume(fmt.Sprint("joinpool-of-", size), onKafka, config, 1000)
+		}
+		config := grouped
+		config.PGXPool = true
+		consume("groups-pgxpool", onKafka, config, 2000)
+		config.PoolHook = true
+		consume("groups-pgxpool-hook", onKafka, config, 2000)
+		consume("gorm", onKafka, workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, GORMWrites: 3}, 400)
+	}
 	for _, effect := range []workload.Effect{workload.RetryWithKey, workload.AskOperator} {
 		config := readme
 		config.Ledger = effect

@@ -45,6 +45,9 @@ func (s *service) runPlugin(ctx context.Context) {
 	if c.Chained {
 		options = append(options, chained())
 	}
+	if c.PGXPool {
+		s.moveToPGXPool(ctx)
+	}
 	handler := s.sellProtected
 	if c.Batch {
 		handler = middleware.Batch(s.sellAll)

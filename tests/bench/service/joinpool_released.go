@@ -1,4 +1,4 @@
-//go:build nojoinpool && !nofailurehandling
+//go:build nojoinpool
 
 package main
 

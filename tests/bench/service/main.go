@@ -6,6 +6,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"database/sql"
 	"encoding/json"
@@ -42,7 +43,7 @@ func main() {
 	ctx, s := context.Background(), &service{}
 	check(json.Unmarshal([]byte(os.Args[1]), &s.config))
 	s.db = s.openDatabase()
-	pool := max(16, s.config.Concurrency) + 8
+	pool := cmp.Or(s.config.PoolSize, max(16, s.config.Concurrency)+8)
 	s.db.SetMaxOpenConns(pool)
 	s.db.SetMaxIdleConns(pool)
 	s.store = must(deduplicator.Open(ctx, s.db))

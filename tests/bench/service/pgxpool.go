@@ -1,5 +1,3 @@
-//go:build !nofailurehandling
-
 package main
 
 import (
@@ -34,6 +32,9 @@ func (s *service) moveToPGXPool(ctx context.Context) message.NoPublishHandlerFun
 	config.MaxConns = int32(s.db.Stats().MaxOpenConnections)
 	if s.config.Distance > 0 {
 		config.ConnConfig.DialFunc = s.dialer.Dial
+	}
+	if s.config.PoolHook {
+		config.PrepareConn = func(ctx context.Context, conn *pgx.Conn) (bool, error) { return true, conn.Ping(ctx) }
 	}
 	pool := must(pgxpool.NewWithConfig(ctx, config))
 	s.store = must(pgxstore.Open(ctx, pool))

@@ -88,6 +88,7 @@ type Config struct {
 
 	Distance  time.Duration // What each round trip to PostgreSQL takes in addition.
 	Pipelined bool          // Open PostgreSQL through pgxstore's connector.
+	PoolSize  int           // With 0, the pool has more connections than the handlers need.
 
 	WatermillClients bool // Read with a config of watermill-kafka or watermill-amqp, the latter from one queue.
 
@@ -103,7 +104,8 @@ type Config struct {
 	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
 	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
-	PGXPool       bool // In the mode Readme, the store is on a pgxpool, and the handler writes through pgxstore.Tx.
+	PGXPool       bool // The store is on a pgxpool. In the mode Readme, the handler writes through pgxstore.Tx.
+	PoolHook      bool // With PGXPool, the pool has a hook that pings each connection that is taken.
 	JoinPool      bool // With PGXPool, the handler writes through pgxstore.JoinPool instead.
 	Step          bool // With JoinDB or PGXPool, the write has a transaction of its own, which becomes a savepoint.
 
