@@ -39,27 +39,6 @@ func reserveAlone(msg *message.Message) error {
 	return reserve(msg)
 }
 
-// addTenantSetting tells PostgreSQL each message's tenant, for row-level security.
-func addTenantSetting(
-	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,
-) {
-	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
-		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
-		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.InTransaction(setTenant))),
-	)
-}
-
-func setTenant(next message.HandlerFunc) message.HandlerFunc {
-	return func(msg *message.Message) ([]*message.Message, error) {
-		ctx, tenant := msg.Context(), msg.Metadata.Get("tenant")
-		if _, err := middleware.Tx(ctx).ExecContext(ctx, "SELECT set_config('app.tenant', $1, true)", tenant); err != nil {
-			return nil, err
-		}
-		return next(msg)
-	}
-}
-
 // addSharedTx replaces a service's own transaction middleware.
 func addSharedTx(
 	router *message.Router, store *deduplicator.Store, publisher message.Publisher, subscriber message.Subscriber,

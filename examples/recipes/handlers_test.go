@@ -60,27 +60,6 @@ func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
 	})
 }
 
-func TestEachMessageWritesForItsOwnTenant(t *testing.T) {
-	t.Parallel()
-	test := func(s *service) {
-		s.exec("CREATE TABLE reservations (item text, tenant text DEFAULT current_setting('app.tenant'))")
-		s.handle("stock", reserve)
-		s.run()
-		s.deliver("stock", event("1", "a", "tenant", "eu"), event("2", "b", "tenant", "us"), event("3", "c"))
-		s.await("a:eu b:us c:", "SELECT string_agg(item || ':' || tenant, ' ' ORDER BY item) FROM reservations")
-	}
-	inParallel(t, "middlewares", func(t *testing.T) {
-		s := newService(t)
-		s.protectWith(addTenantSetting)
-		test(s)
-	})
-	inParallel(t, "groups", func(t *testing.T) {
-		s := newSQLService(t)
-		withPlugin(middleware.InTransaction(setTenant), middleware.Groups(50))(s, eventID)
-		test(s)
-	})
-}
-
 func TestRepositoryFindsTheMessagesTransactionUnderItsOwnKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)

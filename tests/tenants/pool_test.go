@@ -1,0 +1,79 @@
+package tenants_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
+)
+
+// Publishers use the store's sql.DB. If that passed connections among them, none would return to the pgxpool.
+func TestPublishersDoNotStarveRequests(t *testing.T) {
+	t.Parallel()
+	const publishers = 32
+	s := newSite(t, technique{}, joinPool)
+	var published atomic.Int64
+	defer repeat(publishers, func(int) {
+		assert.NoError(t, s.publish(t.Context()))
+		published.Add(1)
+	})()
+	app.Await(t, "busy publishers", func() bool { return published.Load() > 4*publishers })
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for range 20 {
+		_, err := s.db.query(ctx, "SELECT 'answer'")
+		require.NoError(t, err, "the request got no connection during %d publishes", published.Load())
+	}
+}
+
+// A cancellation ends the transaction, so the deferred reset fails. MySQL's rollback undoes neither USE nor SET.
+func TestCancelledAttemptLeavesNoTenantOnMySQL(t *testing.T) {
+	t.Parallel()
+	for _, setting := range []string{"USE", "@tenant"} {
+		for _, mode := range []string{"middlewares", "plugin"} {
+			t.Run(setting+"/"+mode, func(t *testing.T) {
+				t.Parallel()
+				s := newSite(t, technique{setting: setting}, mysqlTx)
+				broker, router := aheadtest.New(1), s.newRouter(mode)
+				var isRetry atomic.Bool
+				router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
+					// The retry does nothing, because its reset would hide the fault.
+					if isRetry.Swap(true) {
+						return nil
+					}
+					ctx, tx := msg.Context(), middleware.Tx(msg.Context())
+					return s.asTenant(ctx, queryOn(tx), msg.Metadata.Get("tenant"), func() error {
+						err := cancelAttempt(ctx)
+						assert.Eventually(t, func() bool {
+							_, err := tx.Exec("DO 1")
+							return err != nil
+						}, time.Minute, time.Millisecond, "the transaction has not ended")
+						return err
+					})
+				})
+				stop := routers.Run(t, router)
+				broker.Add(0, newEvent(s.tenants[1], "1", "1"))
+				broker.Wait()
+				stop()
+
+				// The transactions stay open until the test ends, so each gets another connection.
+				for range poolSize {
+					tx := testdb.Must(s.store.Database().DB.BeginTx(t.Context(), nil))(t)
+					require.NoError(t, s.check(t.Context(), queryOn(tx), "request", ""))
+				}
+				assert.Empty(t, s.wrong)
+			})
+		}
+	}
+}
