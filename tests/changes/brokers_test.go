@@ -21,6 +21,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -91,12 +92,12 @@ func (k kafka) createGroup(group string) {
 // rewind follows the manual's command for the consumer group stock.
 func (k kafka) rewind(to time.Time) {
 	const command = `kafka-consumer-groups.sh .* --group stock --topic (\S+) \\\s+--reset-offsets --to-datetime \S+Z --execute`
-	text := failover(k.T, "Replaying by a rewind")
+	text := lostMessages(k.T, "Replaying by a rewind")
 	k.resetOffsets(text, find(k.T, text, command), "stock", to.UnixMilli())
 }
 
 func (k kafka) discardBacklog(text string) {
-	require.Contains(k, text, "`--to-latest`")
+	require.Contains(k, text, "--reset-offsets --to-latest --execute")
 	k.resetOffsets(text, "orders", "stock", sarama.OffsetNewest)
 }
 
@@ -106,7 +107,7 @@ func (k kafka) resetOffsets(text, topic, group string, to int64) {
 	if !strings.Contains(text, "#confirming-a-reset-of-offsets") {
 		return
 	}
-	require.Regexp(k, `(?s)CURRENT-OFFSET.*repeat the reset.*--describe --group`, section(k.T, "Confirming a reset of offsets"))
+	require.Regexp(k, `(?s)CURRENT-OFFSET.*--describe --group`, section(k.T, "Confirming a reset of offsets"))
 	topic, group = k.prefix+topic, k.prefix+group
 	wanted := map[int32]sarama.OffsetAndMetadata{}
 	for partition := range int32(shards) {
@@ -225,7 +226,7 @@ func (q rabbitMQ) createGroup(group string) {
 }
 
 func (q rabbitMQ) discardBacklog(text string) {
-	for _, command := range regexp.MustCompile(`rabbitmqctl purge_queue (\S+)`).FindAllStringSubmatch(text, -1) {
+	for _, command := range regexp.MustCompile(`rabbitmqctl purge_queue --vhost shop (\S+)`).FindAllStringSubmatch(text, -1) {
 		queues := q.names("queues", strings.Replace(command[1], "000", "<number>", 1))
 		require.NotEmpty(q, queues, command[0])
 		for _, name := range queues {
@@ -242,19 +243,21 @@ func (q rabbitMQ) loseBacklog() {
 }
 
 func (q rabbitMQ) deleteGroup(topic, group string) {
-	printed := func(kind string) (names []string) {
-		list := find(q.T, section(q.T, "Removing a handler"), "the "+kind+"\\s+(`\\S+`\\s+and\\s+`\\S+`)")
-		for _, suffix := range regexp.MustCompile("`orders.stock(.*?)`").FindAllStringSubmatch(list, -1) {
+	// Step 4 names two exchanges, and then two queues.
+	listed := regexp.MustCompile("`orders.stock(\\..*?)?`").FindAllStringSubmatch(procedure.RemoveHandler.Steps(q.T)[3], -1)
+	require.Len(q, listed, 4)
+	printed := func(kind string, suffixes [][]string) (names []string) {
+		for _, suffix := range suffixes {
 			matches := q.names(kind, topic+"."+group+suffix[1])
 			require.NotEmpty(q, matches, suffix[0])
 			names = append(names, matches...)
 		}
 		return names
 	}
-	for _, name := range printed("exchanges") {
+	for _, name := range printed("exchanges", listed[:2]) {
 		require.NoError(q, q.channel.ExchangeDelete(name, false, false))
 	}
-	for _, name := range printed("queues") {
+	for _, name := range printed("queues", listed[2:]) {
 		testdb.Must(q.channel.QueueDelete(name, false, false, false))(q)
 	}
 }

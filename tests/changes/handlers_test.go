@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -28,16 +29,18 @@ func TestAddedHandlerStartsAtThePresent(t *testing.T) {
 		r.start(with(stock))
 		r.sendOnce(sold, "history", "stock")
 		resent := r.sendOnce(sold, "resent", "stock")
-		r.follow(section(r.T, "Adding a handler"),
-			step{"Create its consumer group", func(string) {
+		procedure.AddHandler.Follow(r.T,
+			// Create its consumer group.
+			func(string) {
 				r.server.createGroup(mail.group)
 				r.send(sold, "backlog", "stock", "mail")
-			}},
-			step{"including resent old events", func(string) {
+			},
+			// Deploy the handler.
+			func(string) {
 				r.roll(with(stock, mail), func() { r.send(sold, "overlap", "stock", "mail") })
 				r.expect(resent, "mail")
 				r.publish(resent)
-			}},
+			},
 		)
 		r.verify()
 	})
@@ -49,21 +52,24 @@ func (r *rig) rename(from, to handler) {
 	r.send(placed, "before "+to.name, "status")
 	r.send(sold, "before "+to.name, "invoice")
 	r.awaitEffects()
-	r.follow(section(r.T, "Renaming a handler"),
-		step{"Stop all instances", func(string) {
+	procedure.RenameHandler.Follow(r.T,
+		// Stop all instances.
+		func(string) {
 			r.stop()
 			r.publish(late)
 			r.resend()
 			r.send(sold, "backlog of "+to.name, "invoice")
-		}},
-		step{"[copy the handler's keys and versions]", func(string) {
+		},
+		// Move the handler's rows.
+		func(string) {
 			if r.tables == minimalTables {
 				r.copyKeysAndVersions(from.name, to.name)
 			} else {
 				require.Equal(r, []int{0, 0}, r.heldRename(from.name, to.name))
 			}
-		}},
-		step{"keep the consumer group", func(string) { r.start(with(to)) }},
+		},
+		// Deploy the new name.
+		func(string) { r.start(with(to)) },
 	)
 }
 
@@ -151,12 +157,14 @@ func TestSplitAfterARenameFindsTheDeadLettersOfTheFormerName(t *testing.T) {
 // split moves a part out of the handler stock. Each sale has the given effects, before and afterwards.
 func (r *rig) split(part handler, effects ...string) {
 	r.send(sold, "history", effects...)
-	r.follow(section(r.T, "Splitting a handler"),
-		step{"Create the new handler's consumer group", func(string) {
+	procedure.SplitHandler.Follow(r.T,
+		// Create the new handler's consumer group.
+		func(string) {
 			r.server.createGroup(part.group)
 			r.send(sold, "in both groups", effects...)
-		}},
-		step{"[catch up](#catching-up), and stop all instances", func(string) {
+		},
+		// Catch up, and stop all instances.
+		func(string) {
 			r.catchUp()
 			if r.tables == minimalTables { // With a ledger, a stop between call and commit means starting again.
 				r.sendOnce(sold, "in flight", effects...)
@@ -164,28 +172,33 @@ func (r *rig) split(part handler, effects ...string) {
 			r.stop()
 			r.resend()
 			r.send(sold, "backlog", effects...)
-		}},
-		step{"Copy the keys and versions", func(string) { r.copyKeysAndVersions(stock.name, part.name) }},
-		step{"Deploy both handlers", func(string) { r.start(with(stock, part)) }},
+		},
+		// Copy the keys and versions.
+		func(string) { r.copyKeysAndVersions(stock.name, part.name) },
+		// Deploy both handlers.
+		func(string) { r.start(with(stock, part)) },
 	)
 }
 
 // merge replaces the running handlers by the one of next. Resume sends the traffic, and reports whether the merge stays.
 func (r *rig) merge(next release, resume func() (isFinal bool)) {
 	old, merged, isFinal := r.release.handlers, next.handlers[0], false
-	steps, _, _ := strings.Cut(section(r.T, "Merging handlers"), "To roll back")
-	r.follow(steps,
-		step{"Drain the topic", func(string) { r.drain(r.catchUp) }},
-		step{"Copy each handler's keys and versions", func(string) {
+	procedure.MergeHandlers.Follow(r.T,
+		// Drain the topic.
+		func(string) { r.drain(r.catchUp) },
+		// Copy each handler's keys and versions.
+		func(string) {
 			for _, h := range old {
 				r.copyKeysAndVersions(h.name, merged.name)
 			}
-		}},
-		step{"on one of the old consumer groups", func(string) {
+		},
+		// Deploy the event group.
+		func(string) {
 			r.start(next)
 			isFinal = resume()
-		}},
-		step{"remove the other consumer groups, and delete the keys and versions", func(string) {
+		},
+		// Remove the other consumer groups, and delete the keys and versions.
+		func(string) {
 			for _, h := range old {
 				if isFinal && h.group != merged.group {
 					r.server.deleteGroup(r.topic, h.group)
@@ -194,7 +207,7 @@ func (r *rig) merge(next release, resume func() (isFinal bool)) {
 					r.runSQL(strings.ReplaceAll(section(r.T, "Removing a handler"), "stock-status", h.name))
 				}
 			}
-		}},
+		},
 	)
 }
 
@@ -230,26 +243,28 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 		})
 		ofReusedGroup, ofIdleGroup := r.poison(placed), r.poison(shipped)
 
-		_, rollback, _ := strings.Cut(section(r.T, "Merging handlers"), "To roll back")
-		r.follow(rollback,
-			step{"Stop all instances", func(string) {
+		procedure.RollBackMerge.Follow(r.T,
+			// Stop all instances.
+			func(string) {
 				r.sendOnce(sold, "in flight", "stock")
 				r.stop()
 				r.publish(late)
 				r.resend()
 				r.send(shipped, "backlog of the rollback", "status")
-			}},
-			step{"to each old name", func(string) {
+			},
+			// Copy the keys and versions back.
+			func(string) {
 				for _, h := range apart.handlers {
 					r.copyKeysAndVersions(merged.name, h.name)
 				}
-			}},
-			step{"Deploy the old release", func(text string) {
+			},
+			// Deploy the old release.
+			func(text string) {
 				r.expect(ofReusedGroup, "status")
 				r.expect(ofIdleGroup, "status")
 				r.start(apart)
 				r.poisoned(text)
-			}},
+			},
 		)
 		r.verify()
 	})
@@ -297,18 +312,23 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 		r.send(placed, "backlog", "status")
 		r.send(sold, "backlog", "invoice")
 		var dead batch
-		r.follow(section(r.T, "Removing a handler"),
-			step{"catch up", func(string) {
+		procedure.RemoveHandler.Follow(r.T,
+			// Catch up.
+			func(string) {
 				r.catchUp()
 				r.poison(placed)
-			}},
-			step{"Deploy without the handler", func(string) {
+			},
+			// Deploy without the handler.
+			func(string) {
 				r.roll(with(billing).failingIn(billing), func() { r.send(sold, "overlap", "invoice") })
 				dead = r.poison(sold)
-			}},
-			step{"discard", func(text string) { r.poisoned(text) }},
-			step{"Delete its consumer group", func(string) { r.server.deleteGroup(r.topic, status.group) }},
-			step{"Delete its rows", r.runSQL},
+			},
+			// Discard its dead letters.
+			func(text string) { r.poisoned(text) },
+			// Delete its consumer group.
+			func(string) { r.server.deleteGroup(r.topic, status.group) },
+			// Delete its rows.
+			r.runSQL,
 		)
 		r.stop()
 		r.start(with(billing))

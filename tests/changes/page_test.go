@@ -15,7 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
 // find returns the first group of a regular expression, which must match.
@@ -25,40 +25,16 @@ func find(t *testing.T, text, pattern string) string {
 	return regexp.MustCompile(pattern).FindStringSubmatch(text)[1]
 }
 
-func sectionOf(t *testing.T, page, heading string) string {
-	return find(t, manual.Read(t, "../../docs/"+page), `(?s)# `+heading+`\n(.*?)(\n#|$)`)
-}
-
 func section(t *testing.T, heading string) string {
-	return sectionOf(t, "operations/changing.md", heading)
+	return procedure.Section(t, "operations/changing.md", heading)
 }
 
 func failover(t *testing.T, heading string) string {
-	return sectionOf(t, "operations/failover.md", heading)
+	return procedure.Section(t, "operations/failover.md", heading)
 }
 
 func lostMessages(t *testing.T, heading string) string {
-	return sectionOf(t, "operations/lost-messages.md", heading)
-}
-
-// step is what an operator does for a numbered step, whose text must contain says.
-type step struct {
-	says string
-	do   func(text string)
-}
-
-var numbered = regexp.MustCompile(`(?m)^\d\. .*\n(\n?   .*\n)*`)
-
-// follow fails if the text has other steps than the test, or another order.
-func (r *rig) follow(text string, steps ...step) {
-	r.Helper()
-	printed := numbered.FindAllString(text, -1)
-	require.Len(r, printed, len(steps))
-	for i, s := range steps {
-		require.Contains(r, strings.Join(strings.Fields(printed[i]), " "), s.says)
-		r.Logf("step %d: %s", i+1, s.says)
-		s.do(printed[i])
-	}
+	return procedure.Section(t, "operations/lost-messages.md", heading)
 }
 
 var topicName = regexp.MustCompile(`\b(orders|sales)\b`)
@@ -131,21 +107,21 @@ func (r *rig) heldRename(from, to string) (codes []int) {
 	return codes
 }
 
-// copyingSQL returns the block that begins with a comment.
-func copyingSQL(t *testing.T, comment, from, to string) string {
-	block := find(t, section(t, "Copying keys and versions"), "(?s)-- "+comment+"\n(.*?)```")
+// copyingSQL returns the section's block that begins with a comment.
+func copyingSQL(t *testing.T, heading, comment, from, to string) string {
+	block := find(t, section(t, heading), "(?s)-- "+comment+"\n(.*?)```")
 	return strings.NewReplacer("OLD", from, "NEW", to).Replace(block)
 }
 
 func copyScript(t *testing.T, dialect sqldb.Dialect, from, to string) string {
 	if dialect == sqldb.MySQL {
-		return copyingSQL(t, "MySQL and MariaDB", from, to)
+		return copyingSQL(t, "Copying keys and versions", "MySQL and MariaDB", from, to)
 	}
-	return copyingSQL(t, "PostgreSQL and SQLite", from, to)
+	return copyingSQL(t, "Copying keys and versions", "PostgreSQL and SQLite", from, to)
 }
 
 func (r *rig) unfinishedCalls(name string) []string {
-	return column(r.T, r.db, copyingSQL(r.T, "unfinished calls", name, ""))
+	return column(r.T, r.db, copyingSQL(r.T, "Unfinished ledger calls", "unfinished calls", name, ""))
 }
 
 func (r *rig) copyKeysAndVersions(from, to string) {
@@ -154,7 +130,8 @@ func (r *rig) copyKeysAndVersions(from, to string) {
 	}
 	runScript(r.T, r.db, copyScript(r.T, r.database.Driver.Dialect, from, to))
 	if r.release.hasPlugin {
-		text := strings.ReplaceAll(section(r.T, "Copying keys and versions"), "OLD", from)
+		commands := find(r.T, section(r.T, "Under the plugin"), "(?s)```sh\n(.*?)```")
+		text := strings.ReplaceAll(commands, "OLD", from)
 		for _, name := range []string{"list", "outputs", "scheduled"} {
 			require.NotContains(r, r.held(text, name), from)
 		}
@@ -191,14 +168,17 @@ func (r *rig) catchUp() {
 // drain calls catchUp for the second step. The test's own producer is paused while it sends nothing.
 func (r *rig) drain(catchUp func()) {
 	r.Helper()
-	r.follow(section(r.T, "Draining a topic"),
-		step{"deploy without `outbox.Plugin`", func(string) {
+	procedure.DrainTopic.Follow(r.T,
+		// Pause the producers.
+		func(string) {
 			if next := r.release; r.tables == allTables {
 				next.pausesOutbox = true
 				r.roll(next, nil)
 			}
-		}},
-		step{"catch up", func(string) { catchUp() }},
-		step{"Stop all instances, and check again", func(string) { r.finish() }},
+		},
+		// Catch up.
+		func(string) { catchUp() },
+		// Stop all instances, and check again.
+		func(string) { r.finish() },
 	)
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -158,22 +159,28 @@ func (d *disaster) loadBackup(text string) {
 
 // restore follows the printed steps. New events keep arriving unless a step has paused the producer.
 func (d *disaster) restore(replay func(*disaster)) {
-	d.follow(failover(d.T, "Restoring a backup"),
-		step{"Stop all instances", func(string) {
+	procedure.RestoreBackup.Follow(d.T,
+		// Stop all instances.
+		func(string) {
 			d.stop()
 			d.changeAll()
-		}},
-		step{"Load the backup into an empty database", func(text string) {
+		},
+		// Load the backup into an empty database.
+		func(text string) {
 			d.loadBackup(text)
 			d.changeAll()
-		}},
-		step{"Choose the replay's start", func(string) {}},
-		step{"what the replay repeats", func(string) {}},
-		step{"Make the replayed events arrive before the newer events", func(string) {
+		},
+		// Choose the replay's start.
+		func(string) {},
+		// Check what the replay repeats.
+		func(string) {},
+		// Make the replayed events arrive before the newer events.
+		func(string) {
 			replay(d)
 			d.changeAll()
-		}},
-		step{"Start the instances", func(string) { d.restartStock(false) }},
+		},
+		// Start the instances.
+		func(string) { d.restartStock(false) },
 	)
 	d.deliver()
 }
@@ -187,12 +194,17 @@ func (d *disaster) replayAsTheBrokerNeeds() {
 }
 
 func (d *disaster) replayByAResend() {
-	d.follow(failover(d.T, "Replaying by a resend"),
-		step{"the producers can resend every event", func(string) { d.changeAll() }},
-		step{"Pause the producers", func(string) {}},
-		step{"Discard the consumer group's backlog", d.server.discardBacklog},
-		step{"resend all events since the replay's start", func(string) { d.resendSince(d.replayStart) }},
-		step{"Resume the producers", func(string) { d.changeAll() }},
+	procedure.ReplayByResend.Follow(d.T,
+		// Check that the producers can resend.
+		func(string) { d.changeAll() },
+		// Pause the producers.
+		func(string) {},
+		// Discard the consumer group's backlog.
+		d.server.discardBacklog,
+		// Resend all events since the replay's start.
+		func(string) { d.resendSince(d.replayStart) },
+		// Resume the producers.
+		func(string) { d.changeAll() },
 	)
 }
 
@@ -297,10 +309,13 @@ func TestRestoredProducersNewEventsTakeEffect(t *testing.T) {
 		changeAll()
 		runScript(t, db, "DELETE FROM orders; INSERT INTO orders SELECT * FROM saved")
 
-		p.follow(failover(t, "A restored producer"),
-			step{"Raise all versions", func(text string) { runScript(t, db, find(t, text, "(?s)```sql\n(.*?)```")) }},
-			step{"come from a database sequence", func(string) {}}, // These ids are random.
-			step{"publish each entity's current state with a new event id", func(string) { publishAll() }},
+		procedure.RestoreProducer.Follow(t,
+			// Raise all versions.
+			func(text string) { runScript(t, db, find(t, text, "(?s)```sql\n(.*?)```")) },
+			// Advance the sequence of ids, which these random ids do not need.
+			func(string) {},
+			// Publish each entity's current state with a new event id.
+			func(string) { publishAll() },
 		)
 		changeAll(createLost)
 		p.deliver()

@@ -1,5 +1,5 @@
 // Package changes_test follows each procedure of changing.md, failover.md and lost-messages.md in docs/operations, with the
-// commands and SQL of those pages.
+// commands and SQL of those pages. Package tests/internal/procedure says how it recognizes each step.
 package changes_test
 
 import (

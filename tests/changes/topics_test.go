@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -24,36 +25,41 @@ func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 		dead, timers, outputs := r.poison(sold), r.schedule(sold), r.newBatch(sold, "output")
 		require.NotContains(r, r.poisoned(dryRun), unreadWarning)
 		r.send(sold, "backlog", "stock")
-		r.follow(section(r.T, "Changing a topic"),
-			step{"Dead letters can stay", func(string) {
+		procedure.ChangeTopic.Follow(r.T,
+			// Drain the old topic.
+			func(string) {
 				r.drain(func() {
 					r.send(shipped, outputs.label, "status")
 					r.fireTimers()
 					r.awaitEffects()
 				})
-			}},
-			step{"Redirect the stored messages", r.runSQL},
-			step{"with the new topic", func(string) {
+			},
+			// Redirect the stored messages.
+			r.runSQL,
+			// Deploy with the new topic.
+			func(string) {
 				r.topic = "sales"
 				r.expect(timers, "stock")
 				r.expect(outputs, "stock")
 				r.start(shop)
 				r.send(sold, "new", "stock")
 				r.awaitEffects()
-			}},
-			step{"Redirect the dead letters", func(text string) {
+			},
+			// Redirect the dead letters.
+			func(text string) {
 				require.Contains(r, r.poisoned(dryRun), unreadWarning)
 				r.expect(dead, "stock")
 				require.NotContains(r, r.poisoned(text), unreadWarning)
-			}},
-			step{"Delete the old topic", func(string) {
+			},
+			// Delete the old topic.
+			func(string) {
 				require.Zero(r, r.server.backlog(r.prefix+"orders", r.prefix+stock.group))
 				if k, isKafka := r.server.(kafka); isKafka {
 					require.NoError(r, k.admin.DeleteTopic(r.prefix+"orders"))
 				} else {
 					r.server.deleteGroup("orders", stock.group)
 				}
-			}},
+			},
 		)
 		r.verify()
 	})
@@ -84,20 +90,23 @@ func TestMoveFromWatermillAMQPStrandsNoEvent(t *testing.T) {
 	t.Cleanup(func() { assert.NoError(t, r.producer.Close()) })
 	messages := testdb.Must(old.Subscribe(t.Context(), r.topic))(t)
 	r.sendOnce(sold, "backlog", "stock")
-	r.follow(sectionOf(t, "start/adopting.md", "RabbitMQ queues"),
-		step{"wait until the old queues are empty", func(string) {
+	procedure.MoveQueues.Follow(t,
+		// Wait until the old queues are empty.
+		func(string) {
 			for range orders {
 				msg := <-messages
 				testdb.Exec(t, r.db, insertion("stock", testdb.Must(eventID(msg))(t)))
 				msg.Ack()
 			}
 			require.NoError(t, old.Close())
-		}},
-		step{"Deploy with `broker.Open`, and delete the old queues", func(string) {
+		},
+		// Deploy with broker.Open, and delete the old queues.
+		func(string) {
 			r.start(with(stock))
 			testdb.Must(r.server.(rabbitMQ).channel.QueueDelete("orders_stock", false, false, false))(t)
-		}},
-		step{"Resume the producers", func(string) { r.send(sold, "new", "stock") }},
+		},
+		// Resume the producers.
+		func(string) { r.send(sold, "new", "stock") },
 	)
 	r.resend()
 	r.sendOnce(sold, "behind the rerouted duplicates", "stock")

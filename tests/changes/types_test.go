@@ -4,22 +4,27 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
 var withRefunds = with(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderRefunded]("refund")))
 
 // addRefunds expects that the running release has poisoned the batches dead.
 func (r *rig) addRefunds(dead ...batch) {
-	r.follow(section(r.T, "Adding a type"),
-		step{"Deploy every consumer", func(string) {
+	procedure.AddType.Follow(r.T,
+		// Deploy every consumer.
+		func(string) {
 			r.send(sold, "backlog", "stock")
 			r.roll(withRefunds, func() {
 				dead = append(dead, r.sendOnce(refunded, "too early")) // Either release may get them.
 				r.send(sold, "overlap", "stock")
 			})
-		}},
-		step{"Deploy the producer", func(string) { r.send(refunded, "new", "refund") }},
-		step{"If an old instance has received events of the new type", func(text string) { r.poisoned(text) }},
+		},
+		// Deploy the producer.
+		func(string) { r.send(refunded, "new", "refund") },
+		// Requeue the new type.
+		func(text string) { r.poisoned(text) },
 	)
 	for _, b := range dead {
 		r.expect(b, "refund")
@@ -41,8 +46,9 @@ func TestRolledBackTypeWaitsInThePoisonQueue(t *testing.T) {
 		r.send(refunded, "history", "refund")
 		r.awaitEffects()
 		dead := []batch{r.schedule(refunded)}
-		r.follow(section(r.T, "Rolling back a type"),
-			step{"Roll back the producer, then the consumers", func(string) {
+		procedure.RollBackType.Follow(r.T,
+			// Roll back the producer, then the consumers.
+			func(string) {
 				r.stop()
 				r.resend()
 				dead = append(dead, r.sendOnce(refunded, "backlog"))
@@ -50,13 +56,14 @@ func TestRolledBackTypeWaitsInThePoisonQueue(t *testing.T) {
 				r.fireTimers()
 				r.start(with(stock))
 				r.awaitEffects()
-			}},
-			step{"Keep those dead letters", func(string) {
+			},
+			// Keep those dead letters.
+			func(string) {
 				for _, b := range dead {
 					r.awaitDeadLetters(b)
 				}
 				r.addRefunds(dead...)
-			}},
+			},
 		)
 		r.verify()
 	})
@@ -73,22 +80,25 @@ func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
 		r.finish()
 		r.send(sold, "backlog", "stock")
 		r.start(r.release)
-		r.follow(section(r.T, "Renaming a type"),
-			step{"reads the new name as the old one", func(string) { r.roll(prepared, nil) }},
-			step{"reverse the alias", func(string) {
+		procedure.RenameType.Follow(r.T,
+			// Deploy the alias.
+			func(string) { r.roll(prepared, nil) },
+			// Reverse the alias.
+			func(string) {
 				r.send(newName, "producer first", "stock")
 				r.awaitEffects()
 				r.roll(renamed, func() {
 					r.send(sold, "overlap", "stock")
 					r.send(newName, "overlap", "stock")
 				})
-			}},
-			step{"Keep the alias", func(string) {
+			},
+			// Keep the alias.
+			func(string) {
 				r.expect(dead, "stock")
 				r.expect(timers, "stock")
 				r.fireTimers()
 				r.requeueAll()
-			}},
+			},
 		)
 		for _, duplicate := range r.messages(r.sent[0]) {
 			duplicate.Metadata.Set("name", newName)

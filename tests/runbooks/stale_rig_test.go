@@ -28,6 +28,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
 const repairedHandler, otherHandler = "stock-status", "billing-status"
@@ -179,7 +180,6 @@ func (s *statusSite) isOnRabbitMQ() bool { return strings.HasPrefix(s.url, "amqp
 
 // stopWithEmptyQueues follows step 1 on RabbitMQ, once the producer has paused.
 func (s *statusSite) stopWithEmptyQueues(stop func()) {
-	s.printed(`On RabbitMQ, first (pause the producer)`)
 	s.awaitKeys()
 	for stop(); s.queued() > 0; stop() { // The broker has missed the last acks.
 		stop = s.start(versionAsSent)
@@ -250,7 +250,10 @@ func (s *statusSite) deleteKeys(since time.Time) {
 // replay rewinds on Kafka, and resends on RabbitMQ.
 func (s *statusSite) replay(since time.Time) {
 	if addresses, isKafka := strings.CutPrefix(s.url, "kafka://"); isKafka {
-		to := withTime(s.printed(`--reset-offsets --to-datetime (\S+) --execute`), since)
+		text := procedure.Section(s.T, "operations/lost-messages.md", "Replaying by a rewind")
+		command := regexp.MustCompile(`--reset-offsets --to-datetime (\S+) --execute`).FindStringSubmatch(text)
+		require.NotNil(s, command, "the manual has no command that rewinds")
+		to := withTime(command[1], since)
 		s.rewind(strings.Split(addresses, ","), testdb.Must(time.Parse(time.RFC3339, to))(s))
 		return
 	}

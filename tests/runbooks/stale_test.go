@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
 var versionAsSent = ordering.VersionFromMetadata("version")
@@ -102,6 +103,8 @@ func (r versionReset) follow(s *statusSite, dropped int) {
 	testdb.Want(s, s.db, 0, "SELECT COUNT(*) FROM states WHERE era = 'new' AND order_id LIKE 'order-%'")
 	live := &producer{site: s, event: func(n int) state { return newState("busy", n) }}
 	live.resume()
+
+	require.Len(s, procedure.RecoverStaleEvents.Steps(s.T), 5)
 
 	// Step 1.
 	if s.isOnRabbitMQ() {
