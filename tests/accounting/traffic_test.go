@@ -35,7 +35,7 @@ func (e event) isBad() bool { return e.fault != healthy && e.fault != flaky }
 func (e event) message() *message.Message {
 	id, order, version := strconv.Itoa(e.id), fmt.Sprint("order-", e.order), strconv.Itoa(e.version)
 	msg := message.NewMessage("uuid-"+id, fmt.Appendf(nil, `{"Event":%s}`, id))
-	msg.Metadata.Set("order_id", order)
+	msg.Metadata = message.Metadata{"order_id": order, "tenant": "a"} // Even an unreadable event has an entity.
 	if e.fault == unreadable {
 		return msg
 	}

@@ -1,4 +1,4 @@
-// Package readmodel_test follows docs/guides/read-models.md, and docs/operations/incidents.md#rebuilding-a-projection.
+// Package readmodel_test follows docs/guides/read-models.md.
 package readmodel_test
 
 import (

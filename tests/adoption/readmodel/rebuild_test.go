@@ -82,11 +82,11 @@ func (p *projection) catchUp() (rows string) {
 	return rows
 }
 
-// This follows docs/operations/incidents.md#rebuilding-a-projection, with the statements that are printed there.
+// This follows docs/guides/read-models.md#rebuilding-a-table, with the statements that are printed there.
 func TestRebuiltProjectionHasTheSameRows(t *testing.T) {
 	t.Parallel()
-	page := testdb.Must(os.ReadFile("../../../docs/operations/incidents.md"))(t)
-	printed := regexp.MustCompile("(?s)## Rebuilding a projection.*?```sql(.*?)```").FindSubmatch(page)
+	page := testdb.Must(os.ReadFile("../../../docs/guides/read-models.md"))(t)
+	printed := regexp.MustCompile("(?s)## Rebuilding a table.*?```sql(.*?)```").FindSubmatch(page)
 	require.NotNil(t, printed)
 	for name, c := range map[string]struct{ isKafka, hasRetention bool }{
 		"RabbitMQ":               {},
