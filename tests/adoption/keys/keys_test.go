@@ -81,7 +81,7 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 
 	// The plugin's further step.
 	if hasPlugin {
-		list := documented(t, "plugin/adopting.md", "(?s)-- all databases\n(.*?);")
+		list := documented(t, "plugin/setup.md", "(?s)-- all databases\n(.*?);")
 		id := strconv.Itoa(testdb.Count(t, s.db, list))
 		require.Zero(t, operate.Command(t.Context(), store, []string{"retry", "--yes", id}))
 		testdb.Await(t, s.db, 0, "SELECT COUNT(*) FROM ("+list+") listed")
