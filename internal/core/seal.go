@@ -14,7 +14,7 @@ import (
 
 // A seal keeps the handlers of a group from ending its transaction. The claims of all messages are written first, so
 // an early commit would lose the messages that have not run yet, and after an early rollback their writes would be
-// committed without claims. docs/plugin/limits.md says what each seal prevents. A seal serves one transaction.
+// committed without claims. docs/reference/guarantees.md compares the seals. A seal serves one transaction.
 type seal interface {
 	// begin starts the sealed transaction.
 	begin(ctx context.Context, conn *sqldb.Conn) error
