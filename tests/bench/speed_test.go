@@ -13,7 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// Run these benchmarks with -benchtime 1x. README.md and docs/plugin/performance.md describe each row.
+// Run these benchmarks with -benchtime 1x. README.md and docs/reference/performance.md describe each row.
 
 const (
 	workers     = 32

@@ -29,7 +29,6 @@ const base = "docs/reference/performance"
 var pages = map[string]map[string]string{
 	"README.md":                  readmeSections,
 	base + ".md":                 sections,
-	"docs/plugin/performance.md": pluginSections,
 	"docs/operations/scaling.md": scalingSections,
 	regressionPage:               regressionSections,
 }
