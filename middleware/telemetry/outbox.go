@@ -20,6 +20,8 @@ import (
 // Every metric has the given attributes. In a process with several stores, pass attribute.String("store", name), which is
 // what [ReportStore] adds.
 //
+// ReportOutbox does not pass traces on. The example does that with [deduplicator.OutboxContext].
+//
 // While deduplication or the plugin reports the same store to the same meters, ReportOutbox reports nothing, so no series
 // is doubled. It returns [deduplicator.ErrInvalidOption] if store or meters is nil, or an attribute is invalid.
 func ReportOutbox(store *deduplicator.Store, meters metric.MeterProvider, attributes ...attribute.KeyValue) error {

@@ -14,6 +14,7 @@ import (
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	otelmetric "go.opentelemetry.io/otel/metric"
+	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 
@@ -33,7 +34,10 @@ func ExampleReportOutbox() {
 	if err := telemetry.ReportOutbox(store, otel.GetMeterProvider()); err != nil {
 		log.Fatal(err)
 	}
-	outbox := deduplicator.NewOutbox(store, publisher)
+	saveTrace := func(ctx context.Context, metadata message.Metadata) {
+		propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(metadata))
+	}
+	outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxContext(saveTrace, nil))
 	if err := outbox.Run(context.Background()); err != nil {
 		log.Fatal(err)
 	}
