@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -30,6 +31,7 @@ type firewall struct {
 
 	mu      sync.Mutex
 	blocked map[string]bool
+	silent  []string
 	open    map[net.Conn]string
 }
 
@@ -44,7 +46,31 @@ func (f *firewall) DialContext(ctx context.Context, network, address string) (ne
 		return nil, &net.OpError{Op: "dial", Net: network, Err: errors.Join(errors.New("no route to host"), conn.Close())}
 	}
 	f.open[conn] = address
-	return conn, nil
+	return filteredConn{conn, f, address}, nil
+}
+
+// filteredConn discards its requests while its address is silenced.
+type filteredConn struct {
+	net.Conn
+	firewall *firewall
+	address  string
+}
+
+func (c filteredConn) Write(request []byte) (int, error) {
+	c.firewall.mu.Lock()
+	isSilent := slices.Contains(c.firewall.silent, c.address)
+	c.firewall.mu.Unlock()
+	if isSilent {
+		return len(request), nil
+	}
+	return c.Conn.Write(request)
+}
+
+// silence replaces the addresses that accept connections and never respond.
+func (f *firewall) silence(addresses ...string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.silent = addresses
 }
 
 func (f *firewall) Dial(network, address string) (net.Conn, error) {
@@ -158,6 +184,68 @@ func TestInstanceThatReachesNoKafkaBrokerIsOnlyUnready(t *testing.T) {
 		require.True(s, in.isReady())
 		s.requireQuiet(in)
 	})
+}
+
+// Two services run side by side, and only one's brokers go silent. The other's session is older, and gets no record.
+func TestSaramaIsUnreadyOnlyWhileItsBrokersAreSilent(t *testing.T) {
+	t.Parallel()
+	start := func() (fakeSite, *instance) {
+		const timeout = 3 * time.Second
+		s := newFakeSite(t, true, new(net.Dialer).DialContext, kfake.GroupMinSessionTimeout(timeout))
+		throughFirewall := s.config.WatermillKafka
+		s.config.WatermillKafka = func(c *sarama.Config) {
+			throughFirewall(c)
+			c.Net.ReadTimeout, c.Consumer.Group.Session.Timeout, c.Consumer.Group.Heartbeat.Interval = timeout, timeout, timeout/10
+			c.Metadata.Retry.Max = 1000 // Despite the short timeouts, sarama itself must not end the session.
+		}
+		in := s.start()
+		t.Cleanup(func() { s.silence() })
+		s.awaitShards(2, in)
+		return s, in
+	}
+	healthy, _ := start()
+	s, in := start()
+
+	s.silence(s.cluster.ListenAddrs()...)
+	s.await("the report of the silence", in.isUnready)
+	s.await("its log line", func() bool { return len(s.log.linesWith("Can't read from Kafka")) > 0 })
+	s.silence()
+	s.publish(20)
+	s.awaitReceived(20)
+	s.awaitShards(2, in)
+	require.Empty(t, healthy.log.linesWith("has not responded"))
+}
+
+// The other instances take its partitions, so it must not report them as stalled.
+func TestSaramaWithSilentBrokersIsOnlyUnready(t *testing.T) {
+	skipUnlessLong(t)
+	t.Parallel()
+	s := newFakeSite(t, true, new(net.Dialer).DialContext)
+	in := s.start()
+	defer s.silence()
+	s.awaitShards(2, in)
+	s.silence(s.cluster.ListenAddrs()...)
+	s.await("the report of the silence", in.isUnready)
+	require.Never(t, in.isReady, 2*stallTime, time.Second)
+	s.silence()
+	s.awaitShards(2, in)
+	s.requireQuiet(in)
+}
+
+// The coordinator responds, so the instance keeps the silent leader's partition.
+func TestSaramaReportsASilentLeaderAsAStall(t *testing.T) {
+	skipUnlessLong(t)
+	t.Parallel()
+	s := newFakeSite(t, true, new(net.Dialer).DialContext)
+	in := s.start()
+	defer s.silence()
+	s.awaitShards(2, in)
+	s.publish(20)
+	s.awaitReceived(20)
+	s.silence(s.cluster.ListenAddrs()[s.far])
+	s.requireStall(in, "partition 0: no broker responds")
+	s.silence()
+	s.await("the end of the stall", in.isFlowing)
 }
 
 func TestQuietWhileKafkaLeadersMoveAndHandlersBlock(t *testing.T) {

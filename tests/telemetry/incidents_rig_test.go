@@ -85,12 +85,17 @@ func (m *monitor) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	target.(http.Handler).ServeHTTP(w, r)
 }
 
-// discover replaces the targets of a job.
-func (m *monitor) discover(t *testing.T, job string, addresses []string) {
+// targetGroup is an entry of Prometheus's service discovery. Prometheus drops the empty labels.
+type targetGroup struct {
+	Targets []string          `json:"targets"`
+	Labels  map[string]string `json:"labels"`
+}
+
+// discover replaces the targets of a deployment.
+func (m *monitor) discover(t *testing.T, deployment string, groups []targetGroup) {
 	t.Helper()
-	path := filepath.Join(m.dir, job)
-	group := fmt.Appendf(nil, `[{"targets": %s, "labels": {"job": %q}}]`, must(json.Marshal(addresses))(t), job)
-	require.NoError(t, os.WriteFile(path, group, 0o600))
+	path := filepath.Join(m.dir, deployment)
+	require.NoError(t, os.WriteFile(path, must(json.Marshal(groups))(t), 0o600))
 	require.NoError(t, os.Rename(path, path+".json")) // Prometheus must not read half of it.
 }
 

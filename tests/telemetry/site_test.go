@@ -83,12 +83,14 @@ type site struct {
 	*testing.T
 	server
 	name       string
+	namespace  string         // in Prometheus. If it is not empty, the virtual host's name ends with it.
 	settings   stock.Settings // of the instances that start next
 	db         *sql.DB
 	toDatabase *proxy.Proxy
 	monitor    *monitor // If it is nil, only the test reads the metrics.
 	producer   *broker.Publisher
-	instances  []*stock.Instance // the oldest first
+	instances  []*stock.Instance          // the oldest first
+	clusters   map[*stock.Instance]string // the label in Prometheus, for the instances that have one
 
 	order       atomic.Pointer[stock.Order] // of the traffic
 	stopTraffic func()
@@ -101,9 +103,18 @@ type site struct {
 // newSite creates the site's topic. It starts no instance.
 func newSite(t *testing.T, on server, settings stock.Settings, m *monitor) *site {
 	t.Helper()
+	return newSiteIn(t, "", newSiteName(), on, settings, m)
+}
+
+func newSiteName() string { return "orders-" + strings.ToLower(rand.Text()[:10]) }
+
+// newSiteIn is [newSite] for a namespace. On RabbitMQ, sites in different namespaces can have the same name.
+func newSiteIn(t *testing.T, namespace, name string, on server, settings stock.Settings, m *monitor) *site {
+	t.Helper()
 	opening.Lock()
 	defer opening.Unlock()
-	s := &site{T: t, server: on, name: "orders-" + strings.ToLower(rand.Text()[:10]), settings: settings, monitor: m}
+	s := &site{T: t, server: on, name: name, namespace: namespace, settings: settings, monitor: m}
+	s.clusters = map[*stock.Instance]string{}
 	s.order.Store(new(stock.Order))
 	t.Cleanup(func() { t.Logf("errors of %s:%s", s.name, summarize(s.loggedErrors())) })
 	database := newStockDatabase(t)
@@ -117,9 +128,10 @@ func newSite(t *testing.T, on server, settings stock.Settings, m *monitor) *site
 		admin := s.kafkaClient()
 		t.Cleanup(func() { deleteTopics(admin, s.name, s.settings.PoisonTopic()) })
 	} else {
-		s.url = strings.TrimSuffix(s.url, "/") + "/" + s.name
-		s.manage(http.MethodPut, "vhosts/"+s.name, "")
-		t.Cleanup(func() { s.manage(http.MethodDelete, "vhosts/"+s.name, "") })
+		virtualHost := name + namespace
+		s.url = strings.TrimSuffix(s.url, "/") + "/" + virtualHost
+		s.manage(http.MethodPut, "vhosts/"+virtualHost, "")
+		t.Cleanup(func() { s.manage(http.MethodDelete, "vhosts/"+virtualHost, "") })
 	}
 	s.settings.URL = s.url
 
@@ -154,6 +166,12 @@ func (s *site) run(settings stock.Settings, logError func(string)) *stock.Instan
 }
 
 func (s *site) start() { s.add(s.run(s.settings, s.logError)) }
+
+func (s *site) startIn(cluster string) {
+	instance := s.run(s.settings, s.logError)
+	s.clusters[instance] = cluster
+	s.add(instance)
+}
 
 // spawn starts an instance in a process of its own.
 func (s *site) spawn(binary string) (kill func()) {
@@ -191,11 +209,12 @@ func (s *site) announce() {
 	if s.monitor == nil {
 		return
 	}
-	addresses := []string{}
+	groups := []targetGroup{}
 	for _, instance := range s.instances {
-		addresses = append(addresses, instance.Address)
+		labels := map[string]string{"job": s.name, "namespace": s.namespace, "cluster": s.clusters[instance]}
+		groups = append(groups, targetGroup{Targets: []string{instance.Address}, Labels: labels})
 	}
-	s.monitor.discover(s.T, s.name, addresses)
+	s.monitor.discover(s.T, s.name+s.namespace, groups)
 }
 
 // behindProxy returns the proxy through which the instances that start next reach the broker.

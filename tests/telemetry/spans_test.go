@@ -1,13 +1,18 @@
 package telemetry_test
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/stretchr/testify/require"
 	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
@@ -17,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 )
 
 // The second instance begins with the held message, so no delivery has told it the broker.
@@ -50,4 +56,40 @@ func TestSpansOfAHeldMessageAndOfItsOutputNameTheBroker(t *testing.T) {
 			require.Contains(d, span.Attributes(), attribute.String("messaging.system.name", system), span.Name())
 		}
 	})
+}
+
+func TestServiceWithoutHandlersPassesTracesOnAsTheManualPrintsIt(t *testing.T) {
+	t.Parallel()
+	recipe := manual.Excerpt{Page: "operations/metrics.md", Marker: "telemetry.ReportOutbox("}.Block(t, "../..")
+	require.Contains(t, recipe, "propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(metadata))")
+	require.Contains(t, recipe, "deduplicator.OutboxContext(saveTrace, nil)")
+
+	db, publisher := testdb.Open(t, testdb.SQLite), gochannel.NewGoChannel(gochannel.Config{}, nil)
+	store, outputs := must(deduplicator.Open(t.Context(), db))(t), must(publisher.Subscribe(t.Context(), "orders"))(t)
+	require.NoError(t, telemetry.ReportOutbox(store, metric.NewMeterProvider()))
+	saveTrace := func(ctx context.Context, metadata message.Metadata) {
+		propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(metadata))
+	}
+	outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxContext(saveTrace, nil))
+	ended := make(chan error, 1)
+	go func() { ended <- outbox.Run(t.Context()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+
+	publishedTrace := func(request context.Context) string {
+		tx := must(db.BeginTx(request, nil))(t)
+		require.NoError(t, outbox.Publish(request, tx, "orders", events(healthy, 1, 1)...))
+		require.NoError(t, tx.Commit())
+		select {
+		case output := <-outputs:
+			output.Ack()
+			return output.Metadata.Get("traceparent")
+		case <-time.After(patience):
+			require.FailNow(t, "the output was not published")
+			return ""
+		}
+	}
+	request, span := trace.NewTracerProvider().Tracer("api").Start(t.Context(), "request")
+	defer span.End()
+	require.Contains(t, publishedTrace(request), span.SpanContext().TraceID().String())
+	require.Empty(t, publishedTrace(t.Context()), "a request without a trace")
 }
