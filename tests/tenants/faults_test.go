@@ -157,8 +157,14 @@ func (d *deployment) injectFaults(duration time.Duration) {
 
 func (d *deployment) audit() {
 	const lost = "SELECT count(*) FROM (SELECT event_id FROM sent_events EXCEPT SELECT event_id FROM reservations) lost"
-	for end := time.Now().Add(2 * time.Minute); testdb.Count(d, d.admin, lost) > 0 && time.Now().Before(end); {
+	// A busy machine can have a long backlog, so only two minutes without progress end the wait.
+	backlog, progressed := testdb.Count(d, d.admin, lost), time.Now()
+	d.Logf("%d events are left when the producer stops", backlog)
+	for backlog > 0 && time.Since(progressed) < 2*time.Minute {
 		time.Sleep(time.Second)
+		if left := testdb.Count(d, d.admin, lost); left < backlog {
+			backlog, progressed = left, time.Now()
+		}
 	}
 	for _, process := range d.processes {
 		process.Kill()

@@ -69,7 +69,7 @@ func TestCancelledAttemptLeavesNoTenantOnMySQL(t *testing.T) {
 
 				// The transactions stay open until the test ends, so each gets another connection.
 				for range poolSize {
-					tx := testdb.Must(s.store.Database().DB.BeginTx(t.Context(), nil))(t)
+					tx := testdb.Must(s.store.Database().BeginTx(t.Context(), nil))(t)
 					require.NoError(t, s.check(t.Context(), queryOn(tx), "request", ""))
 				}
 				assert.Empty(t, s.wrong)
