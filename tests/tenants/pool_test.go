@@ -37,12 +37,24 @@ func TestPublishersDoNotStarveRequests(t *testing.T) {
 	}
 }
 
-// A cancellation ends the transaction, so the deferred reset fails. MySQL's rollback undoes neither USE nor SET.
-func TestCancelledAttemptLeavesNoTenantOnMySQL(t *testing.T) {
+// earlyEnds end a handler's transaction while the handler still runs.
+var earlyEnds = map[string]func(ctx context.Context, s *site) error{
+	"cancellation": func(ctx context.Context, _ *site) error { return cancelAttempt(ctx) },
+	"own rollback": func(ctx context.Context, _ *site) error { return middleware.Tx(ctx).Rollback() },
+	"deadlock on JoinDB": func(ctx context.Context, s *site) error {
+		db := middleware.JoinDB(s.store.Database().DB)
+		s.Cleanup(func() { _ = db.Close() })
+		_, err := db.ExecContext(ctx, "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
+		return err
+	},
+}
+
+// Once the transaction has ended, the deferred reset fails. MySQL's rollback undoes neither USE nor SET.
+func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 	t.Parallel()
-	for _, setting := range []string{"USE", "@tenant"} {
-		for _, mode := range []string{"middlewares", "plugin"} {
-			t.Run(setting+"/"+mode, func(t *testing.T) {
+	for name, end := range earlyEnds {
+		for mode, setting := range map[string]string{"middlewares": "USE", "plugin": "@tenant"} {
+			t.Run(name+"/"+mode, func(t *testing.T) {
 				t.Parallel()
 				s := newSite(t, technique{setting: setting}, mysqlTx)
 				broker, router := aheadtest.New(1), s.newRouter(mode)
@@ -54,7 +66,7 @@ func TestCancelledAttemptLeavesNoTenantOnMySQL(t *testing.T) {
 					}
 					ctx, tx := msg.Context(), middleware.Tx(msg.Context())
 					return s.asTenant(ctx, queryOn(tx), msg.Metadata.Get("tenant"), func() error {
-						err := cancelAttempt(ctx)
+						err := end(ctx, s)
 						assert.Eventually(t, func() bool {
 							_, err := tx.Exec("DO 1")
 							return err != nil
