@@ -89,7 +89,7 @@ func (e *Executor) readBreakerKey(job *Job) {
 	if extractor == nil {
 		return
 	}
-	key, err := call(e, func(msg *message.Message) (string, error) { return extractor(msg), nil }, job.msg)
+	key, err := callRecovering(e, func(msg *message.Message) (string, error) { return extractor(msg), nil }, job.msg)
 	job.identity.fail(heldstore.Failed, err)
 	if key != "" {
 		job.identity.breakerKey, job.breaker.keys = sqldb.EncodeKey(key), e.Keys
