@@ -18,8 +18,8 @@ func (o *Outbox) Poller(entity string) func(context.Context) ([]int64, error) {
 		for more := true; more && err == nil; {
 			more, err = s.poll(ctx, now, func(h header) { numbers = append(numbers, h.number) })
 		}
-		_, headErr := o.table.readHeads(ctx, o.consumer, []laneKey{{entity: entity}, {entity: "absent"}})
-		_, entityErr := o.table.readEntity(ctx, o.consumer, entity, laneDepth)
+		_, headErr := o.table.readHeads(ctx, o.consumer, []streamKey{{entity: entity}, {entity: "absent"}})
+		_, entityErr := o.table.readEntity(ctx, o.consumer, entity, streamDepth)
 		return numbers, errors.Join(err, headErr, entityErr)
 	}
 }

@@ -6,38 +6,38 @@ const (
 	maxJobs      = 512
 	maxExtraJobs = 64 // Beyond this many jobs, a topic gets only one, so that hanging topics leave room for others.
 
-	// reservedRecheck is how often a lane is checked whose due outputs wait for a reserved one.
+	// reservedRecheck is how often a stream is checked whose due outputs wait for a reserved one.
 	reservedRecheck = 100 * time.Millisecond
 )
 
-// laneKey identifies a lane: the outputs of an entity, or a single output that has no entity.
-type laneKey struct {
+// streamKey identifies a stream: the outputs of an entity, or a single output that has no entity.
+type streamKey struct {
 	entity string
 	number int64
 }
 
-func (h header) lane() laneKey {
+func (h header) stream() streamKey {
 	if h.entity != "" {
-		return laneKey{entity: h.entity}
+		return streamKey{entity: h.entity}
 	}
-	return laneKey{number: h.number}
+	return streamKey{number: h.number}
 }
 
-type laneState uint8
+type streamState uint8
 
 const (
-	laneReady laneState = iota
-	laneWaiting
-	laneInFlight
+	streamReady streamState = iota
+	streamWaiting
+	streamInFlight
 )
 
-// lane is a sequence of outputs that must be published in order. It takes the same memory however long it is.
-type lane struct {
-	head    header // The oldest output that is known. It decides in which topic's queue the lane is.
-	state   laneState
+// stream is a sequence of outputs that must be published in order. It takes the same memory however long it is.
+type stream struct {
+	head    header // The oldest output that is known. It decides in which topic's queue the stream is.
+	state   streamState
 	dueAt   time.Time // While waiting.
 	lastDue int64     // The highest number that was seen to be due.
-	missed  *header   // An output that was found while the lane was in flight.
+	missed  *header   // An output that was found while the stream was in flight.
 	long    bool      // Outputs remained after the last one that was published.
 
 	// strikes counts the retries of head that failed although the topic had accepted other outputs since the attempt
@@ -46,15 +46,15 @@ type lane struct {
 	accepted int // The topic's count of accepted outputs at the last refusal.
 }
 
-// queue decides which lanes the relay publishes next. It has no goroutine, lock, clock or I/O.
+// queue decides which streams the relay publishes next. It has no goroutine, lock, clock or I/O.
 type queue struct {
-	lanes  map[laneKey]*lane
-	topics map[string]*topicQueue
-	jobs   int
+	streams map[streamKey]*stream
+	topics  map[string]*topicQueue
+	jobs    int
 }
 
 func newQueue() *queue {
-	return &queue{lanes: map[laneKey]*lane{}, topics: map[string]*topicQueue{}}
+	return &queue{streams: map[streamKey]*stream{}, topics: map[string]*topicQueue{}}
 }
 
 // add takes note of a stored output. Adding one several times, or one that is gone, is harmless.
@@ -62,36 +62,36 @@ func (q *queue) add(h header, now time.Time) {
 	if h.reserved() { // The scanner finds it again if it is released or its reservation expires.
 		return
 	}
-	l := q.lanes[h.lane()]
-	if l == nil {
-		q.place(&lane{head: h, lastDue: h.number}, now)
+	s := q.streams[h.stream()]
+	if s == nil {
+		q.place(&stream{head: h, lastDue: h.number}, now)
 		return
 	}
-	l.lastDue = max(l.lastDue, h.number)
-	isNewHead := h.number < l.head.number || h.isHead && h.id() != l.head.id()
+	s.lastDue = max(s.lastDue, h.number)
+	isNewHead := h.number < s.head.number || h.isHead && h.id() != s.head.id()
 	switch {
-	case l.state == laneInFlight:
-		if h.id() != l.head.id() { // The job reads its head again. Kept here, it would take a place in the next batch.
-			l.missed = &h
+	case s.state == streamInFlight:
+		if h.id() != s.head.id() { // The job reads its head again. Kept here, it would take a place in the next batch.
+			s.missed = &h
 		}
 	case isNewHead:
-		q.topics[l.head.topic].remove(l)
-		q.place(&lane{head: h, lastDue: l.lastDue}, now)
-	case l.state == laneWaiting && h.due():
-		q.topics[l.head.topic].wait(l, now)
+		q.topics[s.head.topic].remove(s)
+		q.place(&stream{head: h, lastDue: s.lastDue}, now)
+	case s.state == streamWaiting && h.due():
+		q.topics[s.head.topic].wait(s, now)
 	}
 }
 
-// place puts a lane into the queue of its head's topic.
-func (q *queue) place(l *lane, now time.Time) {
-	t := q.topics[l.head.topic]
+// place puts a stream into the queue of its head's topic.
+func (q *queue) place(s *stream, now time.Time) {
+	t := q.topics[s.head.topic]
 	if t == nil {
 		t = newTopicQueue()
-		q.topics[l.head.topic] = t
+		q.topics[s.head.topic] = t
 	}
-	q.lanes[l.head.lane()] = l
-	if dropped := t.admit(l, now); dropped != nil {
-		delete(q.lanes, dropped.head.lane())
+	q.streams[s.head.stream()] = s
+	if dropped := t.admit(s, now); dropped != nil {
+		delete(q.streams, dropped.head.stream())
 	}
 }
 
@@ -113,11 +113,11 @@ func (q *queue) refill(consumer, topic string, page []header, now time.Time) {
 
 // assignment is the work of one [job].
 type assignment struct {
-	topic string
-	lanes []lane // Copies, because the job runs on another goroutine.
-	probe bool
-	slow  bool // The topic's calls take longer than slowCall.
-	trial bool // See [relay.standBy].
+	topic   string
+	streams []stream // Copies, because the job runs on another goroutine.
+	probe   bool
+	slow    bool // The topic's calls take longer than slowCall.
+	trial   bool // See [relay.standBy].
 }
 
 // next returns the jobs to start now.
@@ -130,17 +130,17 @@ func (q *queue) next(now time.Time) []assignment {
 		}
 		t.promote(now)
 		for q.jobs < maxExtraJobs || t.jobs == 0 && q.jobs < maxJobs {
-			lanes := q.take(t, now)
-			if len(lanes) == 0 {
+			streams := q.take(t, now)
+			if len(streams) == 0 {
 				break
 			}
-			assignments = append(assignments, q.assign(name, lanes))
+			assignments = append(assignments, q.assign(name, streams))
 		}
 	}
 	return assignments
 }
 
-func (q *queue) take(t *topicQueue, now time.Time) []*lane {
+func (q *queue) take(t *topicQueue, now time.Time) []*stream {
 	if !t.health.isOpen() {
 		return t.takeBatch()
 	}
@@ -150,41 +150,41 @@ func (q *queue) take(t *topicQueue, now time.Time) []*lane {
 	// A run of bad outputs looks like an outage. Every other probe is the newest output, so that it need not wait for them.
 	preferNewest := t.health.probes%2 == 0
 	if preferNewest && t.newest != nil {
-		l := &lane{head: *t.newest}
+		s := &stream{head: *t.newest}
 		t.newest = nil
-		if q.lanes[l.head.lane()] == nil {
-			q.lanes[l.head.lane()] = l
-			return []*lane{l}
+		if q.streams[s.head.stream()] == nil {
+			q.streams[s.head.stream()] = s
+			return []*stream{s}
 		}
 	}
 	return t.takeProbe(preferNewest)
 }
 
-func (q *queue) assign(topic string, lanes []*lane) assignment {
+func (q *queue) assign(topic string, streams []*stream) assignment {
 	t := q.topics[topic]
-	a := assignment{topic: topic, probe: t.health.isOpen(), lanes: make([]lane, len(lanes))}
+	a := assignment{topic: topic, probe: t.health.isOpen(), streams: make([]stream, len(streams))}
 	a.slow = t.health.latency > slowCall
-	for i, l := range lanes {
-		l.state = laneInFlight
-		a.lanes[i] = *l
-		if l.head.attempts > 0 && l.accepted != t.health.accepted {
-			a.lanes[i].strikes++
+	for i, s := range streams {
+		s.state = streamInFlight
+		a.streams[i] = *s
+		if s.head.attempts > 0 && s.accepted != t.health.accepted {
+			a.streams[i].strikes++
 		}
 	}
 	q.jobs++
 	t.jobs++
-	t.jobsOfKind[lanes[0].kind()]++
+	t.jobsOfKind[streams[0].kind()]++
 	return a
 }
 
 // outcome is the result of a job.
 type outcome struct {
 	assignment assignment
-	heads      map[laneKey]header // The oldest output of each lane that is not empty now.
+	heads      map[streamKey]header // The oldest output of each stream that is not empty now.
 	published  int
-	refused    map[laneKey]bool // The value is true if the output itself is known to be at fault.
-	collided   bool             // Another instance had deleted a published output already.
-	tooLarge   bool             // The batch failed as a whole, or exceeded its limit of bytes.
+	refused    map[streamKey]bool // The value is true if the output itself is known to be at fault.
+	collided   bool               // Another instance had deleted a published output already.
+	tooLarge   bool               // The batch failed as a whole, or exceeded its limit of bytes.
 
 	largestCall call // Zero if no call succeeded.
 }
@@ -195,43 +195,43 @@ type call struct {
 	took    time.Duration
 }
 
-// finish puts the lanes of a completed job back.
+// finish puts the streams of a completed job back.
 func (q *queue) finish(o outcome, now time.Time) {
 	t := q.topics[o.assignment.topic]
 	q.jobs--
 	t.jobs--
-	t.jobsOfKind[o.assignment.lanes[0].kind()]--
+	t.jobsOfKind[o.assignment.streams[0].kind()]--
 	unexplained := 0
-	for _, assigned := range o.assignment.lanes {
-		key := assigned.head.lane()
-		l := q.lanes[key]
-		delete(q.lanes, key)
+	for _, assigned := range o.assignment.streams {
+		key := assigned.head.stream()
+		s := q.streams[key]
+		delete(q.streams, key)
 		if atFault, refused := o.refused[key]; refused {
-			if !atFault && assigned.strikes == l.strikes {
+			if !atFault && assigned.strikes == s.strikes {
 				unexplained++
 			}
-			l.strikes, l.accepted = assigned.strikes, t.health.accepted
+			s.strikes, s.accepted = assigned.strikes, t.health.accepted
 		}
 		head, exists := o.heads[key]
 		switch {
-		case exists && (!head.reserved() || l.lastDue > head.number):
-			l.advance(head)
-			q.place(l, now)
-		case l.missed != nil: // It may have been committed after the job's last read.
-			q.add(*l.missed, now)
+		case exists && (!head.reserved() || s.lastDue > head.number):
+			s.advance(head)
+			q.place(s, now)
+		case s.missed != nil: // It may have been committed after the job's last read.
+			q.add(*s.missed, now)
 		}
 	}
 	t.health.record(o, unexplained, now)
 }
 
-func (l *lane) advance(head header) {
-	if head.id() != l.head.id() {
-		l.strikes, l.long = 0, true
+func (s *stream) advance(head header) {
+	if head.id() != s.head.id() {
+		s.strikes, s.long = 0, true
 	}
 	if head.reserved() {
 		head.wait = min(head.wait, reservedRecheck)
 	}
-	l.head, l.missed = head, nil
+	s.head, s.missed = head, nil
 }
 
 // wakeAt returns when [queue.next] may have new work, or latest if that is sooner.

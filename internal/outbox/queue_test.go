@@ -13,24 +13,24 @@ type queueModel struct {
 	queue   *queue
 	now     time.Time
 	rows    []header // By number.
-	lanes   map[laneKey][]int64
+	streams map[streamKey][]int64
 	gone    map[int64]bool
 	refuses func(header) bool
 
-	refusals, mostLanes int
+	refusals, mostStreams int
 }
 
 func newQueueModel(refuses func(header) bool) *queueModel {
 	return &queueModel{
 		queue: newQueue(), now: time.Unix(0, 0), refuses: refuses,
-		lanes: map[laneKey][]int64{}, gone: map[int64]bool{},
+		streams: map[streamKey][]int64{}, gone: map[int64]bool{},
 	}
 }
 
 func (m *queueModel) store(topic, entity string) int64 {
 	h := header{number: int64(len(m.rows)), topic: topic, entity: entity}
 	m.rows = append(m.rows, h)
-	m.lanes[h.lane()] = append(m.lanes[h.lane()], h.number)
+	m.streams[h.stream()] = append(m.streams[h.stream()], h.number)
 	m.queue.add(h, m.now)
 	return h.number
 }
@@ -38,7 +38,7 @@ func (m *queueModel) store(topic, entity string) int64 {
 func (m *queueModel) runFor(d time.Duration) {
 	for end := m.now.Add(d); m.now.Before(end); {
 		busy := m.refill()
-		m.mostLanes = max(m.mostLanes, len(m.queue.lanes))
+		m.mostStreams = max(m.mostStreams, len(m.queue.streams))
 		for _, a := range m.queue.next(m.now) {
 			m.queue.finish(m.execute(a), m.now)
 			busy = true
@@ -67,25 +67,25 @@ func (m *queueModel) refill() (refilled bool) {
 }
 
 func (m *queueModel) execute(a assignment) outcome {
-	o := outcome{assignment: a, heads: map[laneKey]header{}, refused: map[laneKey]bool{}}
-	for _, l := range a.lanes {
-		key, wait := l.head.lane(), time.Duration(0)
-		if len(m.lanes[key]) == 0 {
+	o := outcome{assignment: a, heads: map[streamKey]header{}, refused: map[streamKey]bool{}}
+	for _, s := range a.streams {
+		key, wait := s.head.stream(), time.Duration(0)
+		if len(m.streams[key]) == 0 {
 			continue
 		}
-		head := &m.rows[m.lanes[key][0]]
+		head := &m.rows[m.streams[key][0]]
 		switch {
 		case head.topic != a.topic:
 		case m.refuses(*head):
-			wait, o.refused[key] = backoff(head.attempts, l.strikes), false
+			wait, o.refused[key] = backoff(head.attempts, s.strikes), false
 			head.attempts++
 			m.refusals++
 		default:
-			m.gone[head.number], m.lanes[key] = true, m.lanes[key][1:]
+			m.gone[head.number], m.streams[key] = true, m.streams[key][1:]
 			o.published++
 		}
-		if len(m.lanes[key]) > 0 {
-			next := m.rows[m.lanes[key][0]]
+		if len(m.streams[key]) > 0 {
+			next := m.rows[m.streams[key][0]]
 			next.wait = wait
 			o.heads[key] = next
 		}
@@ -101,8 +101,8 @@ func TestOutageIsProbedAndEndsWithOneSuccess(t *testing.T) {
 			m.store("orders", strconv.Itoa(i))
 		}
 		m.runFor(10 * time.Minute)
-		if m.refusals > 1250 || m.mostLanes > 4000 {
-			t.Errorf("backlog %d: %d refusals in ten minutes, %d lanes in memory", backlog, m.refusals, m.mostLanes)
+		if m.refusals > 1250 || m.mostStreams > 4000 {
+			t.Errorf("backlog %d: %d refusals in ten minutes, %d streams in memory", backlog, m.refusals, m.mostStreams)
 		}
 		down = false
 		m.runFor(recovery)
@@ -157,9 +157,9 @@ func TestQueuePublishesAllThatIsNotBlocked(t *testing.T) {
 			m.runFor(time.Second)
 		}
 		m.runFor(time.Minute)
-		for key, numbers := range m.lanes {
+		for key, numbers := range m.streams {
 			if len(numbers) > 0 && m.rows[numbers[0]].topic != "0" {
-				t.Fatalf("seed %d: lane %v is stuck at output %d", seed, key, numbers[0])
+				t.Fatalf("seed %d: stream %v is stuck at output %d", seed, key, numbers[0])
 			}
 		}
 	}
@@ -173,7 +173,7 @@ func TestRetriesLeaveJobsForNewOutputs(t *testing.T) {
 		}
 		q.next(now) // These jobs never finish.
 		q.add(header{number: 100, entity: entity(100)}, now)
-		if started := q.next(now); len(started) != 1 || started[0].lanes[0].head.number != 100 {
+		if started := q.next(now); len(started) != 1 || started[0].streams[0].head.number != 100 {
 			t.Errorf("entity %q: started %+v, want the new output", entity(100), started)
 		}
 	}

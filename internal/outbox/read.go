@@ -22,7 +22,7 @@ type header struct {
 	attempts int
 	wait     time.Duration // Until it is due.
 	size     int64         // Of payload and metadata, in bytes. Scans leave it 0, because MySQL would read the blobs.
-	isHead   bool          // It is known to be the oldest output of its lane.
+	isHead   bool          // It is known to be the oldest output of its stream.
 }
 
 func (h header) due() bool { return h.wait <= 0 }
@@ -173,14 +173,14 @@ func (t *Table) readNumbers(ctx context.Context, consumer string, numbers []int6
 	return slices.DeleteFunc(headers, func(h header) bool { return h.consumer != consumer }), err
 }
 
-// readHeads returns the oldest output of each lane that has one. Either all lanes have an entity or none has.
-func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey) ([]header, error) {
+// readHeads returns the oldest output of each stream that has one. Either all streams have an entity or none has.
+func (t *Table) readHeads(ctx context.Context, consumer string, streams []streamKey) ([]header, error) {
 	dialect := t.db.Dialect
-	numbers, entities := make([]int64, len(lanes)), make([]sqldb.Row, len(lanes))
-	for i, lane := range lanes {
-		numbers[i], entities[i].Key = lane.number, lane.entity
+	numbers, entities := make([]int64, len(streams)), make([]sqldb.Row, len(streams))
+	for i, stream := range streams {
+		numbers[i], entities[i].Key = stream.number, stream.entity
 	}
-	if lanes[0].entity == "" {
+	if streams[0].entity == "" {
 		heads, err := t.readNumbers(ctx, consumer, numbers)
 		return slices.DeleteFunc(heads, func(h header) bool { return h.entity != "" }), err // Its number was reused.
 	}
@@ -190,7 +190,7 @@ func (t *Table) readHeads(ctx context.Context, consumer string, lanes []laneKey)
 	case sqldb.PostgreSQL:
 		// The limit never applies. It gives each order of magnitude its own cached plan, so that a plan made for a
 		// nearly empty table does not scan a backlog once per entity.
-		magnitude := strings.Repeat("9", len(strconv.Itoa(len(lanes))))
+		magnitude := strings.Repeat("9", len(strconv.Itoa(len(streams))))
 		query += ", LATERAL (SELECT o.* FROM " + oldest + ") o LIMIT " + magnitude
 	case sqldb.MySQL:
 		query += " STRAIGHT_JOIN {output_messages} o ON o.number = (SELECT o.number FROM " + oldest + ")"

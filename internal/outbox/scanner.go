@@ -148,10 +148,10 @@ func continuation(page []header) header {
 	return page[sweepPage-1]
 }
 
-// reportHeads calls found for the first output of each lane. Headers are sorted by entity and number.
+// reportHeads calls found for the first output of each stream. Headers are sorted by entity and number.
 func reportHeads(headers []header, found func(header)) {
 	for i, h := range headers {
-		h.isHead = i == 0 || h.lane() != headers[i-1].lane()
+		h.isHead = i == 0 || h.stream() != headers[i-1].stream()
 		if h.isHead {
 			found(h)
 		}

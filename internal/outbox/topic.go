@@ -12,7 +12,7 @@ const (
 	maxWaiting   = 10_000
 )
 
-// jobKind separates the lanes that do not share a job.
+// jobKind separates the streams that do not share a job.
 type jobKind uint8
 
 const (
@@ -26,8 +26,8 @@ const (
 // order while none is refused. Retries are older than all else, so without a limit slow refusals would take every job.
 var jobLimits = [...]int{entityJob: jobsPerTopic, keylessJob: 1, entityRetryJob: 2, keylessRetryJob: 1}
 
-func (l *lane) kind() jobKind {
-	keyless, retry := l.head.entity == "", l.head.attempts > 0
+func (s *stream) kind() jobKind {
+	keyless, retry := s.head.entity == "", s.head.attempts > 0
 	switch {
 	case keyless && retry:
 		return keylessRetryJob
@@ -40,12 +40,12 @@ func (l *lane) kind() jobKind {
 	}
 }
 
-// topicQueue holds the lanes whose next output is for one topic. Topics share no capacity, so one that refuses or hangs
+// topicQueue holds the streams whose next output is for one topic. Topics share no capacity, so one that refuses or hangs
 // delays only itself.
 type topicQueue struct {
-	ready   []*lane // Sorted by number.
-	waiting map[*lane]struct{}
-	nextDue time.Time // No waiting lane is due before it.
+	ready   []*stream // Sorted by number.
+	waiting map[*stream]struct{}
+	nextDue time.Time // No waiting stream is due before it.
 
 	overflow *span   // Covers the due outputs for which ready had no room. They are read again when it has.
 	newest   *header // The last output of overflow, until it is probed.
@@ -56,7 +56,7 @@ type topicQueue struct {
 }
 
 func newTopicQueue() *topicQueue {
-	return &topicQueue{waiting: map[*lane]struct{}{}, health: topicHealth{tolerance: minTolerance, fitting: maxBatch}}
+	return &topicQueue{waiting: map[*stream]struct{}{}, health: topicHealth{tolerance: minTolerance, fitting: maxBatch}}
 }
 
 func (t *topicQueue) idle() bool {
@@ -67,19 +67,19 @@ func (t *topicQueue) needsRefill() bool {
 	return t.overflow != nil && len(t.ready) <= maxReady-tailPage
 }
 
-// admit adds a lane, and returns the lane that was dropped for lack of room, if any.
-func (t *topicQueue) admit(l *lane, now time.Time) (dropped *lane) {
+// admit adds a stream, and returns the stream that was dropped for lack of room, if any.
+func (t *topicQueue) admit(s *stream, now time.Time) (dropped *stream) {
 	switch {
-	case !l.head.due() && len(t.waiting) >= maxWaiting:
-		return l // The sweep finds it again.
-	case !l.head.due():
-		t.wait(l, now.Add(l.head.wait))
+	case !s.head.due() && len(t.waiting) >= maxWaiting:
+		return s // The sweep finds it again.
+	case !s.head.due():
+		t.wait(s, now.Add(s.head.wait))
 		return nil
-	case t.overflow != nil && l.head.number >= t.overflow.from:
-		t.spill(l.head)
-		return l
+	case t.overflow != nil && s.head.number >= t.overflow.from:
+		t.spill(s.head)
+		return s
 	}
-	t.makeReady(l)
+	t.makeReady(s)
 	if len(t.ready) <= maxReady {
 		return nil
 	}
@@ -99,32 +99,32 @@ func (t *topicQueue) spill(h header) {
 	}
 }
 
-func (t *topicQueue) makeReady(l *lane) {
-	at, _ := slices.BinarySearchFunc(t.ready, l, func(a, b *lane) int { return byNumber(a.head, b.head) })
-	l.state, t.ready = laneReady, slices.Insert(t.ready, at, l)
+func (t *topicQueue) makeReady(s *stream) {
+	at, _ := slices.BinarySearchFunc(t.ready, s, func(a, b *stream) int { return byNumber(a.head, b.head) })
+	s.state, t.ready = streamReady, slices.Insert(t.ready, at, s)
 }
 
-func (t *topicQueue) wait(l *lane, until time.Time) {
+func (t *topicQueue) wait(s *stream, until time.Time) {
 	if len(t.waiting) == 0 || until.Before(t.nextDue) {
 		t.nextDue = until
 	}
-	l.state, l.dueAt, t.waiting[l] = laneWaiting, until, struct{}{}
+	s.state, s.dueAt, t.waiting[s] = streamWaiting, until, struct{}{}
 }
 
-func (t *topicQueue) remove(l *lane) {
-	delete(t.waiting, l)
-	if at := slices.Index(t.ready, l); at >= 0 {
+func (t *topicQueue) remove(s *stream) {
+	delete(t.waiting, s)
+	if at := slices.Index(t.ready, s); at >= 0 {
 		t.takeAt(at)
 	}
 }
 
-func (t *topicQueue) takeAt(index int) *lane {
-	l := t.ready[index]
+func (t *topicQueue) takeAt(index int) *stream {
+	s := t.ready[index]
 	t.ready = slices.Delete(t.ready, index, index+1)
-	return l
+	return s
 }
 
-// promote makes waiting lanes ready when they are due. While the breaker is open, no output is probed again before all
+// promote makes waiting streams ready when they are due. While the breaker is open, no output is probed again before all
 // others have been.
 func (t *topicQueue) promote(now time.Time) {
 	othersFirst := t.health.isOpen() && len(t.ready) > 0
@@ -132,20 +132,20 @@ func (t *topicQueue) promote(now time.Time) {
 		return
 	}
 	t.nextDue = now.Add(maxBackoff)
-	for l := range t.waiting {
-		if !l.dueAt.After(now) {
-			delete(t.waiting, l)
-			t.makeReady(l)
-		} else if l.dueAt.Before(t.nextDue) {
-			t.nextDue = l.dueAt
+	for s := range t.waiting {
+		if !s.dueAt.After(now) {
+			delete(t.waiting, s)
+			t.makeReady(s)
+		} else if s.dueAt.Before(t.nextDue) {
+			t.nextDue = s.dueAt
 		}
 	}
 }
 
-// takeBatch removes the lanes for one job. Entities are spread over the free jobs, because many publishers send a
+// takeBatch removes the streams for one job. Entities are spread over the free jobs, because many publishers send a
 // batch one message at a time.
-func (t *topicQueue) takeBatch() []*lane {
-	first := slices.IndexFunc(t.ready, func(l *lane) bool { return t.jobsOfKind[l.kind()] < jobLimits[l.kind()] })
+func (t *topicQueue) takeBatch() []*stream {
+	first := slices.IndexFunc(t.ready, func(s *stream) bool { return t.jobsOfKind[s.kind()] < jobLimits[s.kind()] })
 	if first < 0 || t.jobs == jobsPerTopic {
 		return nil
 	}
@@ -153,26 +153,26 @@ func (t *topicQueue) takeBatch() []*lane {
 	if kind == entityJob {
 		size = min(size, (len(t.ready)-1)/(jobsPerTopic-t.jobs)+1)
 	}
-	var batch []*lane
-	t.ready = slices.DeleteFunc(t.ready, func(l *lane) bool {
-		fits := len(batch) < size && l.kind() == kind
+	var batch []*stream
+	t.ready = slices.DeleteFunc(t.ready, func(s *stream) bool {
+		fits := len(batch) < size && s.kind() == kind
 		if fits {
-			batch = append(batch, l)
+			batch = append(batch, s)
 		}
 		return fits
 	})
 	return batch
 }
 
-// takeProbe removes the newest or the oldest ready lane.
-func (t *topicQueue) takeProbe(newest bool) []*lane {
+// takeProbe removes the newest or the oldest ready stream.
+func (t *topicQueue) takeProbe(newest bool) []*stream {
 	switch {
 	case len(t.ready) == 0:
 		return nil
 	case newest:
-		return []*lane{t.takeAt(len(t.ready) - 1)}
+		return []*stream{t.takeAt(len(t.ready) - 1)}
 	default:
-		return []*lane{t.takeAt(0)}
+		return []*stream{t.takeAt(0)}
 	}
 }
 
@@ -256,7 +256,7 @@ func (h *topicHealth) limitBatchTime(c call) {
 	h.fitting = int(min(time.Duration(c.outputs)*limit/max(c.took, 1), maxBatch))
 }
 
-// backoff returns the time until a refused output is retried. It doubles with each strike; see [lane]. Without strikes,
+// backoff returns the time until a refused output is retried. It doubles with each strike; see [stream]. Without strikes,
 // it grows by a second every 30 attempts, for a bad output that is alone in its topic.
 func backoff(attempts, strikes int) time.Duration {
 	duringOutage := min(time.Duration(1+attempts/30)*time.Second, maxOutageBackoff)
