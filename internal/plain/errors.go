@@ -27,10 +27,10 @@ type permanentError struct {
 func (e *permanentError) Unwrap() error   { return e.error }
 func (e *permanentError) Permanent() bool { return true }
 
-// blamelessError says nothing about its message: any other message would have got it too.
+// blamelessError marks a failure that is not the message's fault: any other message would have failed too.
 type blamelessError struct {
 	error
-	pause time.Duration // It is positive for a refusal that has not passed [Common.pace] yet.
+	pause time.Duration // Delays the refusal of an unsafe set-up. [Common.pace] resets it to zero.
 }
 
 func (e *blamelessError) Unwrap() error { return e.error }
@@ -52,7 +52,7 @@ func isLate(msg *message.Message) bool {
 	return msg.Context().Err() != nil && executor.TimedOut(msg.Context())
 }
 
-// reasonError has a text that fits into the header in which a PoisonQueue sends it.
+// reasonError shortens an error's text to fit the header in which a PoisonQueue sends the reason.
 type reasonError struct {
 	error
 	text string
@@ -61,8 +61,9 @@ type reasonError struct {
 func (e *reasonError) Error() string { return e.text }
 func (e *reasonError) Unwrap() error { return e.error }
 
-// asReason wraps err only if a broker might refuse its text. A message that has come back may have been refused by a
-// Pub/Sub with very small headers, such as Google's, so its text is cut further.
+// asReason replaces the text of err if a broker might refuse it as a dead letter's header. For a redelivered message the
+// text is cut further, because a Pub/Sub with very small headers, such as Google's, may have refused the last dead
+// letter.
 func asReason(err error, hasComeBack bool) error {
 	reason := cmp.Or(envelope.ShortReason(err.Error()), "an error without a text")
 	if hasComeBack {
@@ -87,8 +88,8 @@ func interrupted(ctx context.Context) error {
 	return &blamelessError{error: fmt.Errorf("middleware: the message was interrupted: %w", cause)}
 }
 
-// blame decides by the state of the message's context whether the error of a handler that has run is the message's
-// fault, and marks the error where [IsPoison] could not tell.
+// blame decides from the state of ctx whether a handler's error is the message's fault. It marks the error if
+// [IsPoison], which sees no context, could not tell.
 func blame(ctx context.Context, err error) error {
 	switch {
 	case executor.Wraps[*blamelessError](err), executor.Wraps[*executor.OwnError](err):

@@ -34,7 +34,8 @@ func (q *PoisonQueue) isTooLarge(err error) bool {
 // store publishes the dead letter of msg, and returns nil only if a queue has it.
 func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 	var err error
-	if q.Traits.DropsUnrouted { // Someone may have deleted the queue, and the publish would succeed all the same.
+	if q.Traits.DropsUnrouted {
+		// Someone may have deleted the queue, and the publish would then succeed without storing anything.
 		err = q.Create()
 	}
 	if err == nil {
@@ -48,7 +49,7 @@ func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 		remedy = "if the dead letter is too large, raise the size limits of the poison topic and its publisher"
 	}
 	if !q.Traits.DropsUnrouted && !isEnding(msg.Context()) {
-		err = errors.Join(err, q.Create()) // The next publish may find it.
+		err = errors.Join(err, q.Create()) // If the queue was missing, the next publish finds it.
 	}
 	return fmt.Errorf("cannot publish message to poison queue %q (%s): %w", q.Topic, remedy, err)
 }
@@ -67,7 +68,8 @@ func (q *PoisonQueue) publish(msg *message.Message, reason string) error {
 // deadLetter returns a new message for each publish, because a publisher may change what it gets.
 func (q *PoisonQueue) deadLetter(msg *message.Message, reason string) *message.Message {
 	letter := envelope.NewDeadLetter(msg, reason)
-	for _, field := range envelope.PoisonedFields { // SQS would refuse the dead letter, and SNS would discard it.
+	// Drop fields while the dead letter has too many attributes. SQS would refuse it, and SNS would discard it.
+	for _, field := range envelope.PoisonedFields {
 		if q.Traits.HasTooManyAttributes(letter) {
 			delete(letter.Metadata, field)
 		}
@@ -82,8 +84,9 @@ const warnPoisonReader = "the handler reads the poison topic behind this library
 // poisonReaderKey is the context key of the [FailureHandling] whose poison topic the handler reads.
 type poisonReaderKey struct{ handler string }
 
-// warnOfPoisonReader is for a handler's first message. A handler that the option Handlers names is meant to have the
-// middleware. The failure handling logs the warning, so that several middlewares give only one.
+// warnOfPoisonReader warns, at a handler's first message, if the handler reads the poison topic behind this middleware.
+// It is silent if the option Handlers names the handler, which shows intent. The [FailureHandling] logs the warning, so
+// that several middlewares give only one.
 func (c *Common) warnOfPoisonReader(ctx context.Context) {
 	handler := message.HandlerNameFromCtx(ctx)
 	if f, ok := ctx.Value(poisonReaderKey{handler}).(*FailureHandling); ok && len(c.Handlers) == 0 {

@@ -30,7 +30,8 @@ const warnPoisonCommits = "a message was poisoned inside its transaction, which 
 const problemPoisonedCommit = "middleware: the message was poisoned inside its transaction, which cannot commit, so each " +
 	"redelivery poisons it again: add the PoisonQueue first, or replace it with NewFailureHandling"
 
-// deadLetterWatch is the context of all the user's code in one transaction.
+// deadLetterWatch is the context of the user's code in one transaction. It records whether that code has poisoned the
+// message, and whether the transaction may contain the dead letter.
 type deadLetterWatch struct {
 	context.Context //nolint:containedctx // It is a context.
 
@@ -90,13 +91,15 @@ func (h *handler) backOffFromCommit(c *call) {
 	}
 }
 
-// watchPoisonFields calls next, and tells the [deadLetterWatch] if that sets a PoisonQueue's fields on the message.
+// watchPoisonFields calls next, and tells the [deadLetterWatch] if next sets a PoisonQueue's metadata fields on the
+// message.
 //
 // A requeued message has those fields already, and a second poisoning writes equal values. So the message gets its own
 // copy of the handler's name, and the field has been written if it no longer refers to that copy.
 func watchPoisonFields(msg *message.Message, next message.HandlerFunc) ([]*message.Message, error) {
 	ctx, before := msg.Context(), msg.Metadata[envelope.PoisonedHandler]
-	if before != "" && callFrom(ctx).versioned == nil { // A stale rejection that has joined finds the copy in place.
+	// If stale rejection has joined the transaction, the deduplication has made the copy already.
+	if before != "" && callFrom(ctx).versioned == nil {
 		before = strings.Clone(before)
 		msg.Metadata[envelope.PoisonedHandler] = before
 	}

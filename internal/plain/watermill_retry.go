@@ -16,8 +16,8 @@ import (
 )
 
 // Filter is middleware.IsPoison. An open circuit breaker fails a message before any of this module's middlewares sees
-// it, so the poison queue's filter is the only place that can tell the subscribers that such a nack is nobody's fault.
-// It does not say that of a timeout, which a message can cause in every delivery.
+// it, so the poison queue's filter is the only place that can tell the subscribers that such a nack is nobody's fault. A
+// timeout is excused only if the database is down, because a message can cause one in every delivery.
 func Filter(err error) (isPoison bool) {
 	isPoison = IsPoison(err)
 	switch {
@@ -42,7 +42,8 @@ func ReportFault(msg *message.Message, err error) {
 }
 
 const (
-	// maxFailedDeliveries is how many deliveries of a message may fail before its error is hurried past Retry.
+	// maxFailedDeliveries is how many deliveries of a message may fail before [failures.report] stops Watermill's Retry,
+	// so that the error reaches the PoisonQueue.
 	maxFailedDeliveries = 3
 
 	// maxFailures bounds the failed messages that are remembered.
@@ -56,7 +57,7 @@ const (
 		"middleware runs between this one and its handler: pass its HandlerName to middleware.ExceptHandlers"
 )
 
-// failures returns the errors of one handler to the earlier middlewares, and notices a failed message that comes back.
+// failures prepares one handler's errors for the earlier middlewares, and notices when a failed message is redelivered.
 type failures struct {
 	warn         func(warning string)
 	callersCheck sync.Once
@@ -66,13 +67,13 @@ type failures struct {
 }
 
 type failedMessage struct {
-	attempts   int             // Those that have failed in this process, for the log.
-	deliveries int             // Those in which it has failed by itself.
-	nacked     <-chan struct{} // Of the last of them.
+	attempts   int             // The failed attempts in this process, for the log.
+	deliveries int             // The deliveries in which the message has failed through its own fault.
+	nacked     <-chan struct{} // The Nacked channel of the last such delivery.
 }
 
-// checkCallers looks once at the earlier middlewares. It only warns of Watermill's Deduplicator, because that would drop
-// the redelivery of each message that is refused.
+// checkCallers looks once for unsafe earlier middlewares on the stack. Watermill's Deduplicator gets a warning instead
+// of a refusal, because it would drop the redelivery of each refused message.
 func (f *failures) checkCallers(ctx context.Context, middleware *Common) {
 	f.callersCheck.Do(func() {
 		middleware.warnOfPoisonReader(ctx)
@@ -92,7 +93,7 @@ func (f *failures) checkCallers(ctx context.Context, middleware *Common) {
 // in two cases. The first is a cancelled context, whose cause would replace err. The second is a message that keeps
 // failing and coming back: an open circuit breaker or a deadline may have hidden each failure from the PoisonQueue.
 func (f *failures) report(msg *message.Message, err error) error {
-	stopsRetry := errors.Is(msg.Context().Err(), context.Canceled) || isAcked(msg) // An ack cancels it soon.
+	stopsRetry := errors.Is(msg.Context().Err(), context.Canceled) || isAcked(msg) // An ack soon cancels the context.
 	if IsPoison(err) {
 		deliveries := f.count(msg, 0).deliveries
 		prefetch.SetProvisional(msg.Context(), deliveries < maxFailedDeliveries)
@@ -101,7 +102,8 @@ func (f *failures) report(msg *message.Message, err error) error {
 		if IsPermanent(err) && routerbind.IsEnvelope(msg) {
 			f.warn(warnForwarder)
 		}
-		if IsPermanent(err) && deliveries > 1 && tryOf(msg.Context()) == nil { // A first nack may lead to a dead letter queue.
+		// Warn only after a redelivery, because the first nack may send the message to the broker's dead letter queue.
+		if IsPermanent(err) && deliveries > 1 && tryOf(msg.Context()) == nil {
 			f.warn(warnLoop)
 		}
 	}

@@ -23,7 +23,8 @@ type betweenAttempts struct {
 	attempt context.Context //nolint:containedctx // The next attempt continues in it.
 	err     error
 
-	// isFollowed says that another context follows this one's cancellation. A user's own retry may cut that link.
+	// isFollowed says that Done was called, so another context inherits this one's cancellation. A user's own retry
+	// middleware may cut that link.
 	isFollowed atomic.Bool
 }
 
@@ -57,10 +58,12 @@ func beginAttempt(msg *message.Message) error {
 	if !isRetry {
 		return nil
 	}
+	// Calling Done sets isFollowed if the present context still inherits its cancellation from last.
 	if msg.Context().Done(); !last.isFollowed.Load() {
 		return nil
 	}
-	if last.attempt.Err() != nil && msg.Context() == last { // A user's own retry may wait for the context to end.
+	if last.attempt.Err() != nil && msg.Context() == last {
+		// Put the ended context back, because a user's own retry middleware may go on until the context ends.
 		msg.SetContext(&betweenAttempts{Context: last.attempt, key: last.key, attempt: last.attempt, err: last.err})
 		return blame(last.attempt, last.err)
 	}
