@@ -27,7 +27,7 @@ type Reader struct {
 	mu      sync.Mutex // guards what follows
 	aside   bool
 	changed chan struct{}
-	shards  []*Shard // that may have messages in transit, oldest first
+	shards  []*Shard // the shards that may have messages in transit, oldest first
 }
 
 type readerKey struct{}
@@ -93,7 +93,7 @@ type Shard struct {
 	released chan struct{}
 	once     sync.Once
 
-	reader  *Reader // nil unless it supervises
+	reader  *Reader // nil unless [Reader.Supervise] was called
 	transit transit
 }
 
@@ -112,7 +112,7 @@ func (s *Shard) Context(ctx context.Context) context.Context {
 	return context.WithValue(ctx, shardKey{}, s)
 }
 
-// ShardFrom returns the shard that a message belongs to, or nil if it was not delivered ahead.
+// ShardFrom returns the shard that a message belongs to, or nil if the message was not prefetched for a [Reader].
 func ShardFrom(ctx context.Context) *Shard {
 	s, _ := ctx.Value(shardKey{}).(*Shard)
 	return s
@@ -124,7 +124,7 @@ type followedKey struct{}
 // A decorator on the way can still delay or drop it.
 func Followed(ctx context.Context) bool { return ctx.Value(followedKey{}) != nil }
 
-// Release asks the reader for the shard.
+// Release asks the reader to give the shard back.
 func (s *Shard) Release() { s.once.Do(func() { close(s.released) }) }
 
 // Released is closed by [Shard.Release].
@@ -134,8 +134,8 @@ func (s *Shard) Released() <-chan struct{} { return s.released }
 // of the message, unless the message was only waiting, for example for an unavailable database.
 var ErrTimeout = errors.New("message was not done within HandlerTimeout")
 
-// Obstacle is why a subscriber that can read ahead delivers one message at a time. The reader knows whether its handler
-// needs more, so it is the one to warn.
+// Obstacle says why a subscriber that could prefetch delivers only one message at a time. The warning is left to the
+// reader, which knows whether its handler needs several messages at once.
 type Obstacle struct {
 	// Text names the queue, what it lacks, and the remedy.
 	Text string
@@ -204,7 +204,7 @@ func PositionFrom(ctx context.Context) *Position {
 	return p
 }
 
-// HandlerTimeout is where a subscriber tells its caller how long a handler may take, whether or not that is a [Reader].
+// HandlerTimeout receives a subscriber's time limit for handlers during Subscribe. The caller need not be a [Reader].
 type HandlerTimeout struct{ value atomic.Int64 }
 
 type timeoutKey struct{}
