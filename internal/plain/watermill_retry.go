@@ -53,7 +53,8 @@ const (
 		"as the first middleware, or let the broker dead-letter nacked messages"
 	warnDeduplicator = "Watermill's Deduplicator drops the retry of a message that has failed, which loses that message: " +
 		"remove it, and deduplicate with middleware.NewDeduplication"
-	warnForwarder = "the handler refuses an envelope of Watermill's Forwarder. A Forwarder is recognized only if no other " +
+	warnForwarder = "this handler seems to be a Forwarder, to which this library's middleware should not apply: " +
+		"the handler refuses an envelope of Watermill's Forwarder. A Forwarder is recognized only if no other " +
 		"middleware runs between this one and its handler: pass its HandlerName to middleware.ExceptHandlers"
 )
 
