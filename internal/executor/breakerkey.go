@@ -19,8 +19,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// KeyBreakers are the circuit breakers of a handler's keys. The executor has them, and not the event loop, because a
-// key is known only after the middlewares, and a refused message is held within its group's transaction.
+// KeyBreakers holds one circuit breaker for each breaker key of a handler. The executor owns them, and not the event loop,
+// because a key is known only after the middlewares, and a refused message is held within its group's transaction.
 type KeyBreakers struct {
 	mu    sync.Mutex
 	state *scheduler.KeyBreakers
@@ -74,7 +74,7 @@ func withBreakerKey(description, key string) string {
 	return strings.ToValidUTF8(description[:min(len(description), text.Max-len(suffix))], "") + suffix
 }
 
-// keyState is what a job has to do with the breaker of its key.
+// keyState is what the circuit breaker of a job's key has decided about the job.
 type keyState struct {
 	keys    *KeyBreakers // Nil if the job has no key.
 	isProbe bool
@@ -111,9 +111,9 @@ func (j *Job) Attribute(outcome *scheduler.Outcome) {
 	}
 }
 
-// screen decides for each job that its key's breaker restricts whether it is a probe or is refused. Only the first job
-// can be a probe, since only that one is sure to run. Screen returns the refusal of the first job if that is held
-// already: it needs no transaction.
+// screen decides for each job that its key's breaker restricts whether the job runs as a probe or is refused. Only the
+// first job can be a probe, since no other is sure to run. If the first job is refused and is held already, it needs no
+// transaction, and screen returns its refusal.
 func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -123,7 +123,8 @@ func (k *KeyBreakers) screen(now time.Time, jobs []*Job) *Failure {
 			continue
 		}
 		mayProbe := k.state.MayProbe(now, key, job.candidate())
-		if i > 0 && (mayProbe || isHeld) { // It is screened again after the jobs before it, which may close the breaker.
+		if i > 0 && (mayProbe || isHeld) {
+			// Screen this job again after the earlier jobs have run, because they may close the breaker.
 			job.startsBatch = true
 			break
 		}
@@ -186,7 +187,7 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 	defer k.mu.Unlock()
 	key := job.identity.breakerKey
 	if result.Status.IsDurable() || result.Status == Failed && result.Failure.Reason.OutOfTurn() {
-		took = 0 // It has succeeded, or has made no call.
+		took = 0 // The job has succeeded or has made no call, so its duration does not count.
 	}
 	if job.breaker.isProbe {
 		job.breaker.isProbe = false
@@ -208,7 +209,8 @@ func isTimeout(err error) bool {
 	return err != nil && sqldb.Any(err, func(e interface{ Timeout() bool }) bool { return e.Timeout() })
 }
 
-// markRefused finds the steps that are held instead of run because of their key. It follows the hold check.
+// markRefused marks the steps that are held instead of run because their key's breaker has refused them. Call it after
+// the hold check.
 func (e *Executor) markRefused(steps []*step) {
 	if e.Keys == nil {
 		return
@@ -222,7 +224,8 @@ func (e *Executor) markRefused(steps []*step) {
 		case blocked[entity] && !isSequence:
 			step.blockedBy = entity
 		case refusal != nil:
-			if isSequence && (step.wake || blocked[entity]) { // It then follows its predecessor without a backoff.
+			if isSequence && (step.wake || blocked[entity]) {
+				// Hold the event as Behind, so that it runs right after its predecessor, without a backoff.
 				refusal = &Failure{Err: errBehind, Reason: heldstore.Behind}
 			}
 			step.status, step.failure, step.wake = Held, refusal, false

@@ -16,9 +16,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// Another payload under a recorded key may be a correction, or a second event of a producer that reuses ids. It is held
-// as a conflict, and an operator decides. The operator's tools have none of the user's extractors, so what that
-// decision needs is stored in the conflict's record.
+// A message with a recorded key but a different payload may be a correction, or a second event of a producer that
+// reuses ids. It is held as a conflict, and an operator decides. The operator's tools have none of the user's
+// extractors, so what that decision needs is stored in the conflict's record.
 
 // Subject is what the extractors have read from a held message. Zero values are unknown, and entities are encoded as
 // in a column. It is part of the stored record. A retry does not use it, but calls the extractors again.
@@ -30,7 +30,8 @@ type Subject struct {
 	Version         int64  `json:"version,omitempty"`
 }
 
-// RecordedSubject returns what is known about a held message. It is zero if an earlier release stored it last.
+// RecordedSubject returns what is known about a held message. The result is zero if an earlier release of this library
+// last wrote the row.
 func (in *Input) RecordedSubject() Subject { return in.record().Subject }
 
 func subjectOf(id identity) Subject {
@@ -42,16 +43,17 @@ func subjectOf(id identity) Subject {
 	return s
 }
 
-// conflictRecord is the claim that a conflict could not make.
+// conflictRecord has the key and fingerprint that a conflicting message could not claim.
 type conflictRecord struct {
 	Key         string `json:"key"` // as it is stored
 	Fingerprint []byte `json:"fingerprint"`
 
-	// Original stands in for the subject of an original whose own record has none.
+	// Original is the subject of the message that has the key. It is used if that message's own record has no subject.
 	Original Subject `json:"original,omitzero"`
 }
 
-// describeConflict gives the hold of a conflict its record. If the original is stored, the error then names it.
+// describeConflict adds a conflictRecord to h if the message is held as a conflict. If the original, which is the
+// message that has the key, is stored too, it also adds the original's id to the error.
 func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 	if h.Failure.Reason != heldstore.Conflict || h.Job == nil {
 		return nil
@@ -63,14 +65,15 @@ func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 	}
 	original := &originals[0].Held
 	h.conflict.Original = subjectOf(e.storedIdentity(ctx, original))
-	// A correction that is refused for its metadata may be resent with the same UUID and payload, and is no duplicate.
+	// A correction that is refused for its metadata may be resent with the same UUID and payload. The variant gives the
+	// resent message another surrogate key, so that it is not dropped as a duplicate.
 	h.variant = fmt.Sprint(original.Identity, subjectOf(h.Job.identity), h.Input.Message.Metadata[envelope.PartitionKey])
 	advice := fmt.Sprintf("the original, message %d, has had no effect; "+
 		"if this message corrects it, use held correct or the console", original.ID)
 	if doubt := checkNoEffect(originals); doubt != nil {
 		advice = doubt.Error()
 	}
-	failure := *h.Failure // The caller may hold it again.
+	failure := *h.Failure // Change a copy, because the caller may pass the same failure again.
 	failure.Err = fmt.Errorf("%w; %s", failure.Err, advice)
 	h.Failure = &failure
 	return nil
@@ -79,7 +82,8 @@ func (e *Executor) describeConflict(ctx context.Context, h *Hold) error {
 // isReplacedOriginal reports whether a message whose key is taken is a copy of one that a correction has replaced.
 //
 // A message that fails before its claim normally blocks its entity even if its key is taken, since the middlewares may
-// yet give it another key. Of this one, an operator has decided that it is no event of its own.
+// yet give it another key. A replaced message is the exception, because an operator has decided that it is not a
+// separate event.
 func (e *Executor) isReplacedOriginal(ctx context.Context, msg *message.Message, id *identity) (bool, error) {
 	replaced, err := e.Policy.Store.Held().Replaced(ctx, sqldb.EncodeKey(e.Route.Handler), msg.Payload)
 	return slices.ContainsFunc(replaced, func(row heldstore.Message) bool {
@@ -88,13 +92,14 @@ func (e *Executor) isReplacedOriginal(ctx context.Context, msg *message.Message,
 	}), err
 }
 
-// replacedFailure turns the failure of such a copy into a conflict, which blocks nothing.
+// replacedFailure turns the failure of a replaced original's copy into a conflict, which blocks nothing.
 func replacedFailure(failure *Failure) *Failure {
 	return newFailure(heldstore.Conflict, fmt.Errorf("middleware: a correction has replaced this message, "+
 		"so skip this copy of it; it has failed with: %w", failure.Err))
 }
 
-// ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release stored it last.
+// ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release of this library
+// last wrote the row.
 func (in *Input) ConflictingKey() string {
 	if in.record().Conflict == nil {
 		return ""
@@ -102,8 +107,8 @@ func (in *Input) ConflictingKey() string {
 	return in.record().Conflict.Key
 }
 
-// Replacing returns how a conflict replaces its original, given all messages with its [Input.ConflictingKey]. An error
-// says why it must not.
+// Replacing returns the changes by which this conflicting message replaces its original, or an error that says why it
+// must not. Originals are all stored messages with its [Input.ConflictingKey].
 func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacement, error) {
 	if err := checkNoEffect(originals); err != nil {
 		return heldstore.Replacement{}, err
@@ -116,7 +121,7 @@ func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacemen
 	snap := snapshot{record: *in.record(), pinned: message.Metadata{}}
 	record := &snap.record
 	record.Conflict, record.Unreached = nil, false
-	record.Attempts = -(original.Held.Attempts + 1) // The row goes on counting, but the correction has not failed yet.
+	record.Attempts = -(original.Held.Attempts + 1) // The correction has not failed yet, so offset the row's count.
 	// The key has kept duplicates out since the original claimed it, so it is the original's age that counts.
 	record.AgeUnchecked, record.Published = original.record().AgeUnchecked, original.record().Published
 
@@ -160,7 +165,8 @@ func (in *Input) checkSameEvent(original *Input) error {
 		other.Entity, other.Number = cmp.Or(other.Entity, original.Held.Entity), cmp.Or(other.Number, original.Held.Position)
 	}
 	var partitionErr error
-	if other.Entity == "" && other.VersionedEntity == "" { // Nothing else says which entity it is about.
+	if other.Entity == "" && other.VersionedEntity == "" {
+		// The original's entity is unknown, so compare the partition keys instead.
 		const field = envelope.PartitionKey
 		partitionErr = checkSame("partition key", in.Message.Metadata[field], original.Message.Metadata[field])
 	}

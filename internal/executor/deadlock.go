@@ -13,9 +13,11 @@ import (
 const warnDeadlocks = "a deadlock has undone the handler's transaction, and frequent deadlocks make it very slow: " +
 	"write the rows that messages share in a fixed order, such as sorted by their key, in all handlers"
 
-// Deadlocked implements [core.DeadlockWatcher]. The warning is given once, so a line a minute shows that deadlocks go on.
+// Deadlocked implements [core.DeadlockWatcher]. The warning is given once, so it also logs up to one line a minute to
+// show that deadlocks go on.
 func (e *Executor) Deadlocked(err error) {
-	// On MySQL, the claims and the version checks of duplicates can deadlock too, whatever the handler writes.
+	// Warn only of the handler's own statements. On MySQL, the claims and the version checks of duplicates can deadlock
+	// too, whatever the handler writes.
 	if isWorkError(err) && !errors.Is(err, core.ErrUnavailable) {
 		e.Warn(warnDeadlocks)
 	}
@@ -26,8 +28,8 @@ func (e *Executor) Deadlocked(err error) {
 	}
 }
 
-// Queued implements [core.DeadlockWatcher]. The subscriber's HandlerTimeout starts anew after the wait, and neither a
-// shutdown nor a rebalance waits for the queue.
+// Queued implements [core.DeadlockWatcher]. While the message waits in the store's queue of deadlock victims, the
+// subscriber's HandlerTimeout is suspended, and it starts anew afterwards. A shutdown or a rebalance ends the wait.
 func (e *Executor) Queued(ctx context.Context) (released, closing <-chan struct{}, done func()) {
 	prefetch.SetWaiting(ctx, true)
 	return prefetch.Releasing(ctx), e.Closing, func() { prefetch.SetWaiting(ctx, false) }

@@ -11,7 +11,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// These names of package ordering are deprecated for applications, not for the engine. It uses them through this file.
+// These names of package ordering are deprecated for applications, but the engine still needs them, and uses these aliases.
 type (
 	// Guard decides in a handler's transaction whether an event may take effect.
 	//lint:ignore SA1019 It is deprecated only for applications.
@@ -74,11 +74,13 @@ func (t *transaction) admit(ctx context.Context, tx *core.Tx, p *progress, step 
 	for _, judge := range judges {
 		switch err := judge.Admit(ctx, step.standIn); {
 		case err == nil:
-		case job.Held != nil && isProducerRefusal(err): // It was not fenced when it arrived, or an operator wants it.
+		case job.Held != nil && isProducerRefusal(err):
+			// Let a held message run: its producer was not fenced when it arrived, or an operator has asked for the retry.
 		case errors.Is(err, ordering.ErrStale):
 			step.status = Stale
 			return nil
-		case guardReason(err) == heldstore.Failed: // It is the database's error, which the store classifies.
+		case guardReason(err) == heldstore.Failed:
+			// This is a database error, which the store classifies.
 			return err
 		default:
 			p.reason = guardReason(err)

@@ -18,15 +18,16 @@ const (
 
 // lookups decides when a handler's keys are looked up.
 type lookups struct {
-	groups atomic.Int32 // The number of coming groups that do so.
+	groups atomic.Int32 // The number of coming groups that will look their keys up.
 	streak atomic.Int32 // The number of single messages in a row for which a look-up would have sufficed.
 }
 
-// count takes the result of a transaction, and the streak at its start. Duplicates that overlap in time count as one.
-// Otherwise many shards, with a duplicate each, would pass for a replay.
+// count updates the streak of duplicates after a transaction, given its value at the transaction's start. Duplicates
+// that overlap in time count as one. Otherwise many shards, with a duplicate each, would pass for a replay.
 func (l *lookups) count(t *transaction, err error, streak int32) {
 	switch job := t.jobs[0]; {
-	case len(t.claimed) == 0, job.Held != nil: // Nothing from the broker was claimed.
+	case len(t.claimed) == 0, job.Held != nil:
+		// Nothing from the broker was claimed.
 	case err == nil && t.duplicate && job.finding.LookupSuffices:
 		l.streak.CompareAndSwap(streak, streak+1)
 	default:
@@ -43,7 +44,7 @@ func (e *Executor) lookUp(ctx context.Context, batch []*Job) {
 		e.markDuplicates(ctx, batch)
 	case len(batch) == 1 && e.lookups.streak.Load() >= streakOfReplay:
 		if first.Chain != nil {
-			first.Chain.Close() // A transaction that it has opened may have the only slot.
+			first.Chain.Close() // The look-up needs a slot, and the chain's open transaction may have the only one.
 		}
 		first.duplicate = e.Policy.Store.IsDuplicate(first.ctx, first.claim)
 		if !first.duplicate {
@@ -70,7 +71,9 @@ func (e *Executor) markDuplicates(ctx context.Context, jobs []*Job) (found bool)
 	}
 	e.lookups.groups.Store(lookupsAfterDuplicate)
 	originals, err := e.unreadOriginals(ctx, duplicates)
-	if err != nil || len(originals) > 0 { // A correction is applied when it runs alone.
+	if err != nil || len(originals) > 0 {
+		// A duplicate may correct an unreadable original. Leave the jobs unmarked: a correction is applied only when its
+		// job runs alone.
 		return false
 	}
 	for _, job := range duplicates {

@@ -18,7 +18,7 @@ import (
 // correlationID is the metadata field of Watermill's CorrelationID middleware.
 const correlationID = "correlation_id"
 
-// unpublishable is an output that would be refused after every commit, so retrying its handler is pointless.
+// unpublishable is the error for an output that would be refused after every commit, so retrying its handler is pointless.
 type unpublishable struct{ error }
 
 func (unpublishable) Permanent() bool { return true }
@@ -45,7 +45,7 @@ func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Ou
 
 // prepareOutput gives msg its correlation id and partition key, which must be known when it is stored.
 func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
-	metadata := message.Metadata{} // Several outputs can share one map.
+	metadata := message.Metadata{} // Copy the metadata, because several outputs can share one map.
 	maps.Copy(metadata, msg.Metadata)
 	msg.Metadata = metadata
 	delays := outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}
@@ -66,13 +66,15 @@ func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
 		key = cmp.Or(inherited, job.subject())
 	}
 	if key != "" {
-		if ordering.CheckKey(key) != "" { // An entity can be binary or long, and publishers would refuse that.
+		if ordering.CheckKey(key) != "" {
+			// An entity can be binary or long, and publishers would refuse it as a partition key.
 			key = sqldb.EncodeKey(key)
 		}
 		msg.Metadata[envelope.PartitionKey] = key
 		return nil
 	}
-	if e.Decorated || !outbox.Stamps(e.Publisher) { // A decorator may still add what the publisher needs.
+	if e.Decorated || !outbox.Stamps(e.Publisher) {
+		// A decorator may still add what the publisher needs.
 		return nil
 	}
 	return refusal

@@ -15,7 +15,8 @@ const warnSplits = "the handler keeps failing only when several messages share a
 	"handlertest.TestGroups, or lower Groups. The error is: "
 
 // An error is unexplained if all messages of its batch commit later without a failure of their own. A dependency that
-// fails at random causes some of those, so they are weighed. Each batch that commits at once takes 1 off the score.
+// fails at random causes such errors too, so each only adds a weight to a score, and a high score gives the warning.
+// Each batch that commits at once takes 1 off the score.
 const (
 	statementErrorWeight = 10
 	otherErrorWeight     = 4 // Only in batches of up to smallBatch messages, which random errors rarely hit.
@@ -23,7 +24,7 @@ const (
 	scoreForWarning      = 50
 )
 
-// splitWatch finds a handler that fails because of sharing, and not because of any one message.
+// splitWatch finds a handler that fails because messages share a transaction, and not because of any one message.
 type splitWatch struct {
 	score atomic.Int64 // Written under mu.
 
@@ -32,14 +33,16 @@ type splitWatch struct {
 	warned bool
 }
 
-// incident is a handler's error in a shared transaction. Its jobs point to it until they are part of another.
+// incident is a handler's error in a shared transaction. The transaction's jobs point to it until they are part of
+// another incident.
 type incident struct {
 	failure     *Failure
 	weight      int64
 	uncommitted atomic.Int64
 }
 
-// noteSplit is called when a shared transaction is split because of err.
+// noteSplit reports the split of a shared transaction to the observer, and opens an incident if a handler's error
+// caused it.
 func (e *Executor) noteSplit(t *transaction, err error) {
 	if e.ObserveSplit != nil {
 		e.ObserveSplit(t.jobs[0].ctx)
@@ -62,7 +65,7 @@ func (e *Executor) noteSplit(t *transaction, err error) {
 	}
 }
 
-// noteCommitted is called for the jobs that a transaction has settled.
+// noteCommitted updates the score of the [splitWatch] after jobs have committed, and warns if it gets too high.
 func (e *Executor) noteCommitted(jobs []*Job) {
 	for _, job := range jobs {
 		if job.incident != nil && job.incident.uncommitted.Add(-1) == 0 && e.splits.add(job.incident) {
@@ -76,7 +79,7 @@ func (e *Executor) noteCommitted(jobs []*Job) {
 	}
 }
 
-// add reports whether it is time for the warning.
+// add adds the incident's weight to the score, and reports whether it is time for the warning.
 func (w *splitWatch) add(unexplained *incident) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -88,7 +91,8 @@ func (w *splitWatch) add(unexplained *incident) bool {
 	return true
 }
 
-// failedAlone is called with the result of a job that had a transaction of its own.
+// failedAlone resets the score if a job has failed in its own transaction with the cause of the last unexplained error.
+// Sharing a transaction was then not to blame.
 func (w *splitWatch) failedAlone(job *Job, result Result) {
 	job.incident = nil
 	if result.Failure == nil || w.score.Load() == 0 {
