@@ -7,11 +7,11 @@ import (
 )
 
 // A look-up reads keys without a transaction, which makes duplicates cheap. It can only prove that a message is a
-// duplicate. After any other result the claim decides, because only that waits for an original in flight.
+// duplicate. After any other result the claim decides, because only a claim waits for an original in flight.
 //
-// A proxy may send a statement outside a transaction to a replica. If that lags, it still has keys that were deleted so
-// that their messages can run again. So no look-up trusts a read-only server, and that of a single message trusts only the
-// server on which the last duplicate was claimed.
+// A proxy may send a statement outside a transaction to a replica. A lagging replica still has keys that were deleted
+// so that their messages can run again. So no look-up trusts a read-only server, and a single message's look-up trusts
+// only the server on which the last duplicate was claimed.
 
 // Finding is what a claim has learned about the recorded key of a duplicate. See [WithFinding].
 type Finding struct {
@@ -22,7 +22,7 @@ type Finding struct {
 	LookupSuffices bool
 }
 
-// WithFinding returns claim with a place for one more result, which is set if its key turns out to be recorded.
+// WithFinding returns a copy of claim that fills in finding if its key turns out to be recorded.
 func WithFinding(claim Claim, finding *Finding) Claim {
 	claim.finding = finding
 	return claim
@@ -47,8 +47,9 @@ func (e Engine) IsDuplicate(ctx context.Context, claim Claim) bool {
 	return err == nil && key.settles(claim) && key.server == e.primary.Load()
 }
 
-// Duplicates is [Store.Recorded] for the messages of a group, which are acked on its word. It finds none on a server
-// that is read-only. It cannot recognize a replica that takes writes, since a group's claim does not name its server.
+// Duplicates is [Store.Recorded] for the messages of a group, which are acked without a further check. It finds no
+// duplicates on a server that is read-only. It cannot recognize a replica that takes writes, since a group's claim does
+// not name its server.
 func (e Engine) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
 	recorded, onReadOnly, err := e.readKeys(ctx, claims)
 	if onReadOnly {
@@ -64,7 +65,7 @@ func isReadOnly(db *sqldb.Database) string {
 	case sqldb.PostgreSQLServer:
 		return "current_setting('transaction_read_only') = 'on'"
 	case sqldb.MySQLServer, sqldb.MariaDBServer:
-		// MariaDB 12 has names instead of numbers. A reader of Aurora has only innodb_read_only on.
+		// MariaDB 12 reports read_only as a name instead of a number. A reader of Aurora has only innodb_read_only on.
 		return "(CAST(@@global.read_only AS BINARY) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)"
 	default:
 		return "1 = 0"
@@ -79,7 +80,8 @@ func serverID(db *sqldb.Database) string {
 	switch product := sqldb.ProductOf(db); {
 	case product.Cluster != "":
 		return "0"
-	case product.Name == sqldb.PostgreSQLServer: // A standby shares the primary's system identifier.
+	case product.Name == sqldb.PostgreSQLServer:
+		// Use the server's start time, because a standby shares the primary's system identifier.
 		id = "CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS bigint)"
 	case product.Name == sqldb.MySQLServer, product.Name == sqldb.MariaDBServer:
 		id = "@@global.server_id + 1"

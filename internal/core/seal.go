@@ -48,8 +48,8 @@ var (
 // sealName names the cursor, savepoint or table of a seal, so it shows in the errors that a seal causes.
 const sealName = "deduplicator_seal"
 
-// afterCommit takes the error of restoring a connection after a group's commit, and closes the connection if there is one.
-// It returns nil, because the group has succeeded either way.
+// afterCommit closes the connection if restoring its settings after a group's commit has failed. It returns nil,
+// because the group has succeeded either way.
 func afterCommit(conn *sqldb.Conn, restoreErr error) error {
 	if restoreErr != nil {
 		conn.Discard()
@@ -87,13 +87,13 @@ func newCursorSeal(readOnlySession bool) func(*Tx) seal {
 	return func(tx *Tx) seal { return &cursorSeal{tx: tx, readOnlySession: readOnlySession} }
 }
 
-// xaProbeInterval is how long a refusal of XA is believed.
+// xaProbeInterval is how long the store waits before it tries XA again after the database has refused it.
 const xaProbeInterval = time.Minute
 
 // sealChoice is the seal that a store's groups get. It changes only from sealWhileXARefused to sealByXA.
 type sealChoice struct {
 	kind      atomic.Pointer[sealKind]
-	nextProbe atomic.Pointer[time.Time] // Nil until a group has met the refusal too.
+	nextProbe atomic.Pointer[time.Time] // When to try XA again. Nil until a group's probe has been refused.
 }
 
 // chooseSeal finds the strongest seal that the database and the options allow.
@@ -158,11 +158,11 @@ func (s *Store) describeSeal(handler string) string {
 }
 
 const (
-	// maxRefusedGroups is how many groups in a row must fail by a refused statement before their handler runs alone.
-	// A rare message with such a statement costs only its own group.
+	// maxRefusedGroups is how many groups in a row must fail by a refused statement before each of their handler's
+	// messages gets its own transaction. A rare message with such a statement costs only its own group.
 	maxRefusedGroups = 3
 
-	// refusedGroupsPause is how long the handler then gets no group.
+	// refusedGroupsPause is how long a handler runs without groups after maxRefusedGroups refusals.
 	refusedGroupsPause = time.Minute
 )
 
@@ -186,7 +186,8 @@ func (r *refusedGroups) mustRunAlone(handler string, now time.Time) bool {
 	return streak.groups >= maxRefusedGroups && now.Sub(streak.last) < refusedGroupsPause
 }
 
-// record takes the result of a group. Only a success ends a streak, so after a pause one refusal starts the next.
+// record updates the handler's streak of refusals after a group. Only a success ends a streak, so after a pause a
+// single refusal starts the next pause.
 func (r *refusedGroups) record(handler string, err error, now time.Time) {
 	isRefused := sqldb.RefusedInXA(err)
 	r.mu.Lock()

@@ -15,7 +15,7 @@ import (
 // application's own tables behave. Then a commit is only noticed, by the row that outlives the transaction.
 type foreignKeySeal struct {
 	tx        *Tx
-	present   *sql.Stmt // affects the row if it is there
+	present   *sql.Stmt // updates the seal's row; the row count shows whether the row still exists
 	created   bool      // The table exists.
 	enabled   bool      // The seal has turned foreign keys on.
 	committed atomic.Bool
@@ -38,7 +38,7 @@ func (f *foreignKeySeal) begin(ctx context.Context, conn *sqldb.Conn) (err error
 	f.created = true
 	f.enabled, err = conn.Ask(ctx, mayEnableForeignKeys)
 	if err == nil && f.enabled {
-		err = conn.Exec(ctx, "PRAGMA foreign_keys = ON") // Within a transaction it has no effect.
+		err = conn.Exec(ctx, "PRAGMA foreign_keys = ON") // It must precede BEGIN, or it has no effect.
 	}
 	if err != nil {
 		return err
@@ -47,7 +47,7 @@ func (f *foreignKeySeal) begin(ctx context.Context, conn *sqldb.Conn) (err error
 	if err != nil {
 		return err
 	}
-	f.present, err = f.tx.PrepareContext(ctx, "UPDATE "+sealTable+" SET seen = 1") // It ends with the transaction.
+	f.present, err = f.tx.PrepareContext(ctx, "UPDATE "+sealTable+" SET seen = 1") // The transaction closes it.
 	if err != nil {
 		return err
 	}
@@ -55,7 +55,7 @@ func (f *foreignKeySeal) begin(ctx context.Context, conn *sqldb.Conn) (err error
 }
 
 func (f *foreignKeySeal) verify(ctx context.Context, _ *sqldb.Conn) error {
-	// The statement never waits, and drivers start a goroutine for a context that can end.
+	// Drop the cancellation, for which drivers would start a goroutine. The statement never waits.
 	rows, err := rowsAffected(f.present.ExecContext(context.WithoutCancel(ctx)))
 	if err == nil && rows == 0 {
 		return errRollbackStatement
@@ -64,14 +64,15 @@ func (f *foreignKeySeal) verify(ctx context.Context, _ *sqldb.Conn) error {
 }
 
 func (f *foreignKeySeal) lift(ctx context.Context) error {
-	ended := f.tx.execAll(ctx, "BEGIN") == nil // It fails within a transaction.
+	ended := f.tx.execAll(ctx, "BEGIN") == nil // BEGIN fails if the transaction is still open.
 	rows, err := rowsAffected(f.tx.ExecContext(ctx, "DELETE FROM "+sealTable+" WHERE id = 1"))
 	switch {
 	case err != nil:
 		return err
 	case rows == 0:
 		return errGroupRolledBack
-	case ended: // Every handler has succeeded, and the group is complete.
+	case ended:
+		// A handler has committed early. But every handler has succeeded, so the group is complete.
 		f.tx.noteEarlyCommit()
 	}
 	return nil

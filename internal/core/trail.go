@@ -15,8 +15,8 @@ type Event struct {
 	Stale  bool  // it came too late to have an effect
 }
 
-// Trail notes that events are done, so that people can follow what happened to an entity. Those
-// without one leave no trail.
+// Trail notes that events are done, so that people can follow what happened to an entity. Events without an entity
+// leave no trail.
 func (tx *Tx) Trail(ctx context.Context, events ...Event) error {
 	rows, args := 0, []any(nil)
 	for _, e := range events {
