@@ -11,8 +11,8 @@ const (
 	JoinPool Entry = "pgxstore.JoinPool"
 )
 
-// enterThrough makes the errors of c, and of the calls that it hides, name entry. A program that uses both entries finds
-// the latest one there. It does nothing for a nil c.
+// enterThrough sets the entry that the errors of c and of its enclosing calls name. If a program uses both entries,
+// they name the one used last. It does nothing for a nil c.
 func (c *Call) enterThrough(entry Entry) {
 	for ; c != nil; c = c.outer {
 		c.isOfPool.Store(entry == JoinPool)

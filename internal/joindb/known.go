@@ -32,8 +32,8 @@ func (k *knownQueries) add(query string) {
 	k.hashes[maphash.String(querySeed, query)] = true
 }
 
-// check reports a mistake in a new query in an [unnamedMode]. Behind a pooler, its statement can stay on the server, so it
-// is not repeated.
+// check prepares a new query in an [unnamedMode], only to report any mistake in it. It does so once per query, because
+// behind a pooler the prepared statement can stay on the server.
 func (k *knownQueries) check(ctx context.Context, on session, query string) error {
 	if k.has(query) {
 		return nil

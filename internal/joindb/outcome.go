@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// outcomeLimit bounds the wait for an outcome. In a transaction group, a later handler may be waiting for the waiter.
+// outcomeLimit bounds how long a goroutine that outlives its handler waits for the transaction to end. In a transaction
+// group, a later handler may be waiting for that goroutine.
 const outcomeLimit = 30 * time.Second
 
 func (c *Call) errNotCommitted() error {
@@ -36,7 +37,8 @@ func (c *Call) awaitOutcome(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-time.After(outcomeLimit):
-		if c.owner != nil { // The group must not commit without this statement, if that can still be prevented.
+		if c.owner != nil {
+			// The group must not commit without this statement, if that can still be prevented.
 			c.owner.RepeatAlone()
 		}
 		return c.errorf("the context's handler has returned, but its transaction has not ended within %v; "+

@@ -21,7 +21,8 @@ func (s *stream) NextRow() error {
 	return s.Next(s.row)
 }
 
-// ScanColumn asks the pool's driver only if it must, because sql.Rows can scan only a whole row.
+// ScanColumn asks the pool's driver only for a type that database/sql cannot convert, because that scans the whole row
+// again.
 func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) error {
 	err := sql.ConvertAssign(scanCtx, dest, s.row[index])
 	if err == nil || !strings.HasPrefix(err.Error(), "unsupported Scan") {
@@ -31,5 +32,5 @@ func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) err
 	defer func() { s.pointers[index] = column }()
 	s.pointers[index] = dest
 	err = s.rows.Scan(s.pointers...)
-	return cmp.Or(errors.Unwrap(err), err) // The caller names the column again.
+	return cmp.Or(errors.Unwrap(err), err) // Unwrap it, or the error would name the column twice.
 }
