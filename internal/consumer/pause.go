@@ -32,7 +32,7 @@ func (l *loop) applyControls(controls storejobs.Controls) {
 	l.updatePause()
 }
 
-// updatePause applies an operator's pause and a rest.
+// updatePause pauses the handler while an operator's pause or a rest is in force, and resumes it otherwise.
 func (l *loop) updatePause() {
 	paused := l.controls.Paused || l.rest.active
 	l.scheduler.SetPaused(paused)
@@ -41,16 +41,17 @@ func (l *loop) updatePause() {
 }
 
 const (
-	// restPrecision is how much later a rest must end to be stored again. Many attempts may ask for it at once.
+	// A rest is written to the database again only if it ends at least restPrecision later than the stored one, because
+	// many attempts may ask for a rest at once.
 	restPrecision = time.Second
 
 	restWriteTimeout = 5 * time.Second
 )
 
-// rest is a pause that an error of the handler has asked for. It begins here at once, and on the other instances when
-// they read it. It belongs to the event loop.
+// rest is a pause that an error of the handler has asked for. It begins on this instance at once, and on the others
+// when they read it from the database. It belongs to the event loop.
 type rest struct {
-	until       time.Time // What this instance has asked for.
+	until       time.Time // The end of the rest that this instance has asked for.
 	cause       error
 	storedUntil time.Time
 	active      bool
@@ -86,7 +87,8 @@ func (l *loop) beginRest(now time.Time, failure *executor.Failure) {
 	}
 }
 
-// storeRest does not retry. An instance that misses the rest gets the same error, and stores it then.
+// storeRest writes a rest to the database for the other instances. It does not retry: an instance that misses the rest
+// gets the same error from its own handler, and stores the rest then.
 func (c *consumer) storeRest(ctx context.Context, until time.Time, cause string) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), restWriteTimeout)
 	defer cancel()

@@ -13,9 +13,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// What a consumer tells the log and held doctor.
+// This file reports a consumer's state to the log and to the command "held doctor".
 
-// waitShownFor outlasts the longest backoff between two tries of a waiting message.
+// waitShownFor is how long at most "held doctor" shows why a message waits. It outlasts the longest backoff between two
+// tries of that message.
 const waitShownFor = 15 * time.Second
 
 func (l *loop) logOutcome(now time.Time, item reportItem) {
@@ -83,10 +84,10 @@ func (c *consumer) sharesQueueWith(other *consumer) bool {
 		c.executor.Route.SubscribeTopic == other.executor.Route.SubscribeTopic
 }
 
-// warnAboutPrefetch is called for the first message that was not prefetched.
+// warnAboutPrefetch warns about options that need prefetching. It is called for the first message that was not prefetched.
 func (c *consumer) warnAboutPrefetch() {
 	if c.reader.Obstacle() != nil {
-		return // checkQueue names the cause.
+		return // checkQueue gives a warning that names the obstacle.
 	}
 	const why = "the subscriber delivers one message at a time; pass its config to NewWatermillSubscriber of " +
 		"kafkashard or amqpshard, which prefetches, as do those packages' own subscribers and sqlshard's"

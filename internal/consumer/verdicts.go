@@ -7,9 +7,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 )
 
-// A middleware gives a verdict when it keeps a message from the handler, with or without an error. It may have read
-// state for that, so a verdict that is early, given while an earlier event of the key was unfinished, does not count.
-// The message passes the middlewares again in its turn.
+// A middleware gives a verdict when it keeps a message from the handler, with or without an error. A verdict is early if an
+// earlier event of the message's key was still unfinished. An early verdict does not count, because the middleware may have
+// read state that the earlier event then changes. The message passes the middlewares again in its turn.
 
 // lastOfKey has the newest unfinished delivery of each partition key. It belongs to the event loop, and is nil unless
 // messages are identified ahead of their turn.
@@ -35,13 +35,15 @@ func (m lastOfKey) remove(d *delivery) {
 	}
 }
 
-// noteOvertaking is called by the event loop when a delivery is about to be identified.
+// noteOvertaking records whether d goes through the middlewares while earlier messages may be unfinished. The event
+// loop calls it before d's Identify batch starts.
 func (d *delivery) noteOvertaking() {
 	d.overtakesKey = slices.ContainsFunc(d.waitsFor[:], func(earlier *delivery) bool { return earlier != nil && !earlier.finished })
 	d.overtakesShard = d.source.Len() > 1
 }
 
-// markEarlyVerdicts is called once the deliveries have been sent through the middlewares together.
+// markEarlyVerdicts marks each pass that a middleware has kept from the handler while an earlier event may have been
+// unfinished. It is called once the deliveries have been sent through the middlewares together.
 func (w *worker) markEarlyVerdicts(deliveries []*delivery) {
 	for i, d := range deliveries {
 		p := d.pass
@@ -59,7 +61,8 @@ func (w *worker) markEarlyVerdicts(deliveries []*delivery) {
 	}
 }
 
-// dependsOn reports whether the effect of an earlier delivery may bear on the verdict for d. Both have a pass.
+// dependsOn reports whether the effect of an earlier delivery may change whether the middlewares let d through. Both
+// deliveries must have a pass.
 func (d *delivery) dependsOn(earlier *delivery) bool {
 	theirs := earlier.pass.entities
 	if job := earlier.pass.job(); job != nil {
@@ -81,8 +84,8 @@ func (d *delivery) dependsOn(earlier *delivery) bool {
 	return d.source == earlier.source && !entitiesDiffer
 }
 
-// repeatPass replaces the early verdict for the i-th pending delivery, whose earlier events are done. It reports whether
-// the delivery is gathered again.
+// repeatPass sends the i-th pending delivery through the middlewares again, now that its earlier events are done. It
+// reports whether the delivery still counts among the gathered ones, so that the batch can go on with it.
 func (w *worker) repeatPass(i int) bool {
 	d := w.pending[i]
 	if w.isRevoked(d) || w.watchdog.ctx.Err() != nil {
@@ -104,11 +107,11 @@ func (w *worker) repeatPass(i int) bool {
 // isFiltered reports whether a middleware has dealt with a message from the broker instead of the handler.
 func (w *worker) isFiltered(d *delivery) bool { return d.input.Held == nil && d.isFiltered() }
 
-// isFiltered is not believed of a message that has been at the handler: a middleware that remembers messages would take
-// the retry for a duplicate.
+// isFiltered reports whether a middleware has acked the message without calling the handler. It is false if an earlier
+// pass has reached the handler, because a middleware that remembers messages would take the retry for a duplicate.
 func (d *delivery) isFiltered() bool { return d.pass.isFiltered() && d.input.NeverPassed() }
 
-// bypassFailure says why a message that has not reached the handler is not done.
+// bypassFailure returns the failure to record for a message that the middlewares have kept from the handler.
 func (d *delivery) bypassFailure() *executor.Failure {
 	switch err := d.pass.state().err; {
 	case err != nil:
@@ -126,11 +129,11 @@ const (
 	minParkTime = 50 * time.Millisecond
 	maxParkTime = 2 * time.Second
 
-	// congestionMemory is for how long one slow pass cuts parking short.
+	// For congestionMemory after a pass was slow to come through the middlewares, parked passes get only minParkTime.
 	congestionMemory = 10 * time.Second
 )
 
-// parkedPass is an entry of the event loop's list, which is ordered by checkAt.
+// parkedPass is an entry of loop.parked, which is ordered by checkAt.
 type parkedPass struct {
 	delivery *delivery
 	since    time.Time // The entry is obsolete unless this is the delivery's parkedAt.
@@ -169,10 +172,10 @@ func (p *pass) canWait() bool {
 	return job != nil && !job.HasDeadline()
 }
 
-// watchCongestion notes if the middlewares take longer than minParkTime from now until stop is called.
+// watchCongestion marks the middlewares as congested unless stop is called within minParkTime.
 func (c *consumer) watchCongestion() (stop func() bool) {
 	if scheduling := &c.config.Scheduling; scheduling.MaxBatch <= 1 && scheduling.Concurrency <= 1 {
-		return func() bool { return false } // Nothing is ever parked.
+		return func() bool { return false } // Messages run one at a time, so no pass is ever parked.
 	}
 	return time.AfterFunc(minParkTime, func() {
 		now := time.Now()

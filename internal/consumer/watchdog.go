@@ -21,7 +21,7 @@ type watchdog struct {
 	cancel context.CancelCauseFunc
 	grace  time.Duration
 
-	// abandoned is closed one grace period after the interruption.
+	// abandoned is closed one grace period after the batch is interrupted.
 	abandoned chan struct{}
 
 	watches []func() bool
@@ -40,7 +40,7 @@ func newWatchdog(values context.Context, grace time.Duration) *watchdog {
 	return w
 }
 
-// startClock does nothing if timeout is 0.
+// startClock interrupts the batch after timeout. It does nothing if timeout is 0.
 func (w *watchdog) startClock(timeout time.Duration) {
 	if timeout > 0 {
 		w.allowance, w.clock = timeout, time.AfterFunc(timeout, func() { w.interrupt(prefetch.ErrTimeout) })
@@ -54,8 +54,8 @@ func (w *watchdog) Restart() {
 	}
 }
 
-// watch follows the oldest of the deliveries from each source, since a subscriber takes back a whole shard.
-// Call unwatch before one of them can be acked: that also ends its context.
+// watch interrupts the batch when a delivery's context ends. It watches only the oldest delivery of each source, since a
+// subscriber takes back a whole shard. Call unwatch before a delivery can be acked, because an ack also ends its context.
 func (w *watchdog) watch(deliveries []*delivery) {
 	for i, d := range deliveries {
 		if i == 0 || d.source != deliveries[i-1].source {
@@ -90,9 +90,11 @@ func (w *watchdog) interrupt(cause error) {
 	w.cancel(cause)
 	for _, p := range w.passes {
 		if errors.Is(cause, prefetch.ErrTimeout) && p.state().reached {
-			p.cancel(&executor.OwnError{Err: cause}) // Retry returns the cause in place of the handler's failure.
+			// Watermill's Retry returns the context's cause in place of the handler's error, so mark the cause as the
+			// message's own failure.
+			p.cancel(&executor.OwnError{Err: cause})
 		}
-		p.cancel(cause) // Only the first cause counts.
+		p.cancel(cause) // This has no effect if the pass was cancelled above.
 	}
 	time.AfterFunc(w.grace, func() { close(w.abandoned) })
 }
@@ -108,7 +110,7 @@ func (w *watchdog) stop() {
 	w.cancel(nil)
 }
 
-// lateHoldTimeout is the time for holding a message whose own time is up.
+// lateHoldTimeout is the extra time allowed for storing a message as held after its own timeout has passed.
 const lateHoldTimeout = 15 * time.Second
 
 // timeout returns the HandlerTimeout that the engine applies to a delivery, or 0 if there is none. A message that was
@@ -120,7 +122,8 @@ func (c *consumer) timeout(d *delivery) time.Duration {
 	return c.handlerTimeout.Get()
 }
 
-// holdContext bounds the storing of a failed message, and lets it outlast a delivery that has no time left.
+// holdContext returns the context for storing a failed message as held. If the delivery has no time left, that context
+// outlasts the delivery's.
 func (w *worker) holdContext(d *delivery) (context.Context, context.CancelFunc) {
 	if executor.TimedOut(d.ctx) || d.failure.Retry.TimedOut || d.failure.EndedTransaction() {
 		return context.WithTimeout(context.WithoutCancel(d.ctx), lateHoldTimeout)
