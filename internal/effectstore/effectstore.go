@@ -14,8 +14,9 @@ import (
 // MaxResult is the longest result of a call in bytes, as JSON.
 const MaxResult = 1 << 20
 
-// Nobody owns a call that has succeeded, so its token says where its result comes from. These values are stored data.
-// The command held and the console store the id of their audit entry.
+// The column token normally identifies a call's owner. A call that has succeeded has no owner, so its token says where
+// its result comes from. The command held and the console use the id of their audit entry as the token. The values
+// below are stored data.
 const (
 	// ResolvedPrefix begins the token that Ledger.Resolve stores.
 	ResolvedPrefix = "resolved "
@@ -32,7 +33,7 @@ const (
 	// IsUnreadable is true if the call has the [UnreadableToken].
 	IsUnreadable = "token = '" + UnreadableToken + "'"
 
-	// IsCorrectable is true if the call has succeeded, and its result is lost, unreadable or an operator's.
+	// IsCorrectable is true if the call has succeeded, and its result is lost, unreadable or was supplied by an operator.
 	IsCorrectable = "state = 'succeeded' AND (error IS NOT NULL OR " + IsUnreadable + " OR " + IsDecided + ")"
 
 	// IsDecided is true if an operator has settled the call, and it has not been made again since.
@@ -51,7 +52,7 @@ type Decision struct {
 	Result   []byte // JSON. It is ignored unless the call has happened.
 }
 
-// Check returns an error if the handler could not get the result.
+// Check returns an error if the result is too long or is not JSON, so that the handler could not receive it.
 func (d Decision) Check() error {
 	switch {
 	case !d.Happened:
@@ -64,8 +65,8 @@ func (d Decision) Check() error {
 	return nil
 }
 
-// Statement returns the unbound statement that records the decision if the call meets a condition, and its arguments.
-// The condition's own arguments must follow those.
+// Statement returns the statement that records the decision if the call meets a condition, and its arguments. The
+// caller must pass the statement to Bind. The condition's own arguments must follow the returned ones.
 //
 // The new token fences a frozen process that wakes up later. The call's age starts again, or the retention could delete
 // the decision on an old call before its message is requeued.
