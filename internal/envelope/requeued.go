@@ -22,8 +22,9 @@ type requeuedKey struct{}
 // poisonTopicName matches the usual names of poison topics.
 var poisonTopicName = regexp.MustCompile(`(?i)poison|dead.?letter|\bdl[qt]\b|_dl[qt]`)
 
-// isRequeued reports whether a message with a reason has certainly come back to where it failed. If a reader of the
-// poison topic fails, its dead letter also comes back, and only the topic's name tells.
+// isRequeued reports whether a message with a [PoisonedReason] has certainly been requeued to where it failed. If a
+// reader of the poison topic fails, its dead letter also arrives where it failed, and only the topic's name
+// distinguishes that case.
 func isRequeued(msg *message.Message) bool {
 	topic, handler := msg.Metadata[PoisonedTopic], msg.Metadata[PoisonedHandler]
 	switch ctx := msg.Context(); {
@@ -43,7 +44,8 @@ func CallHandler(handler message.HandlerFunc, msg *message.Message) ([]*message.
 	if !hasReason || !isRequeued(msg) {
 		return handler(msg)
 	}
-	msg.Metadata[PoisonedReason] = strings.Clone(reason) // Nothing that the handler writes is then the same string.
+	// Give the reason an address of its own, so that [IsSameString] is false for any reason that the handler writes.
+	msg.Metadata[PoisonedReason] = strings.Clone(reason)
 	ctx := context.WithValue(msg.Context(), requeuedKey{}, requeued(maps.Clone(msg.Metadata)))
 	msg.SetContext(ctx)
 	outputs, err := handler(msg)
@@ -55,8 +57,8 @@ func CallHandler(handler message.HandlerFunc, msg *message.Message) ([]*message.
 	return outputs, err
 }
 
-// DropInheritedPoison removes the [PoisonedFields] of an output that has copied them from the requeued message with ctx.
-// An output whose reason was written anew is a dead letter, even if the text is equal.
+// DropInheritedPoison removes the [PoisonedFields] of an output that has copied them from a requeued message, whose
+// context is ctx. An output whose reason was written anew is a dead letter, even if the text is equal.
 func DropInheritedPoison(ctx context.Context, output *message.Message) {
 	reason, hasReason := output.Metadata[PoisonedReason]
 	if !hasReason {
@@ -65,7 +67,7 @@ func DropInheritedPoison(ctx context.Context, output *message.Message) {
 	input, ok := ctx.Value(requeuedKey{}).(requeued)
 	differs := func(field string) bool { return output.Metadata[field] != input[field] }
 	if ok && IsSameString(reason, input[PoisonedReason]) && !slices.ContainsFunc(PoisonedFields, differs) {
-		output.Metadata = maps.Clone(output.Metadata) // It may be the input's map.
+		output.Metadata = maps.Clone(output.Metadata) // The output may share its map with the input.
 		maps.DeleteFunc(output.Metadata, func(field, _ string) bool { return slices.Contains(PoisonedFields, field) })
 	}
 }
