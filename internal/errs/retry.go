@@ -11,7 +11,7 @@ type RetryAfterError struct {
 func (e *RetryAfterError) Error() string { return e.Err.Error() }
 func (e *RetryAfterError) Unwrap() error { return e.Err }
 
-// RetryMark tells the store not to retry a lock error inside by itself.
+// RetryMark is a marker method. It tells the store not to rerun the transaction by itself, even if Err is a lock error.
 func (e *RetryAfterError) RetryMark() {}
 
 // RestError is an error that pauses the whole handler.
@@ -23,5 +23,5 @@ type RestError struct {
 func (e *RestError) Error() string { return e.Err.Error() }
 func (e *RestError) Unwrap() error { return e.Err }
 
-// RetryMark is as for [RetryAfterError].
+// RetryMark is the same marker as [RetryAfterError.RetryMark].
 func (e *RestError) RetryMark() {}
