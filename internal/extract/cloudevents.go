@@ -21,7 +21,7 @@ func CloudEventAttribute(msg *message.Message, name string) (string, error) {
 		return "", errors.New("the message is a batch of CloudEvents: publish one event per message")
 	}
 
-	// The content type decides first, because a service may have copied the headers from the event that it consumed.
+	// Check the content type before the attribute headers, which a service may have copied from the event that it consumed.
 	if !hasContentType(msg, "application/cloudevents+json") {
 		if prefixes := prefixesInUse(msg.Metadata); len(prefixes) > 0 {
 			return binaryAttribute(msg.Metadata, prefixes, name)
@@ -57,8 +57,8 @@ func hasContentType(msg *message.Message, mediaType string) bool {
 	return false
 }
 
-// prefixesInUse returns the prefixes under which a message has a specversion. The empty one counts only if there is no
-// other, because applications have headers such as "id" of their own.
+// prefixesInUse returns the prefixes under which a message has a specversion. The empty prefix counts only if there is
+// no other, because applications have headers such as "id" of their own.
 func prefixesInUse(metadata message.Metadata) []string {
 	has := func(name string) bool {
 		value, err := header(metadata, name)
@@ -88,7 +88,7 @@ func binaryAttribute(metadata message.Metadata, prefixes []string, name string) 
 	return "", fmt.Errorf("the CloudEvent is in binary mode, and its header %q is missing or empty", names[0])
 }
 
-// header returns the value that a message has under any of names, in any case, or "". Several values are an error.
+// header returns the value that a message has under any of names, ignoring case, or "". Differing values are an error.
 func header(metadata message.Metadata, names ...string) (string, error) {
 	var found string
 	for field, value := range metadata {

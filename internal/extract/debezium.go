@@ -109,7 +109,7 @@ func (c Change) Row(primaryKey []string) (string, error) {
 		value := row.text(column)
 		if value == "" || strings.ContainsRune(value, utf8.RuneError) {
 			var compact bytes.Buffer
-			_ = json.Compact(&compact, row[column]) // It has been parsed already.
+			_ = json.Compact(&compact, row[column]) // This cannot fail: the value has been parsed already.
 			value = compact.String()
 		}
 		if len(primaryKey) == 1 {
@@ -128,7 +128,8 @@ var logPositions = map[string][]string{
 }
 
 // identifying are the fields of "source" that go into a key. Others, such as "version" and "sequence", can differ when
-// a restarted connector resends a change. "ts_ms" is the database's time here, and tells a reused position apart.
+// a restarted connector resends a change. "ts_ms" is the database's time here, and distinguishes two changes if a log
+// position is reused.
 var identifying = []string{"name", "db", "schema", "table", "ts_ms", "lsn", "server_id", "file", "pos", "row"}
 
 // Key returns the idempotency key of the change. Keys are stored, so its rules must never change.
@@ -140,7 +141,8 @@ func (c Change) Key(primaryKey []string) (string, error) {
 		return "", err
 	}
 	op, hasPosition := c.envelope.text("op"), c.hasPosition()
-	if op != "t" || len(primaryKey) == 0 { // A truncate has no row.
+	// A truncate ("t") has no row to check.
+	if op != "t" || len(primaryKey) == 0 {
 		if _, err := c.Row(primaryKey); err != nil {
 			return "", err
 		}
@@ -155,7 +157,8 @@ func (c Change) Key(primaryKey []string) (string, error) {
 			identity[field] = c.source[field]
 		}
 	}
-	// An incremental snapshot has no position of its own, so only the time of reading tells two of them apart.
+	// An incremental snapshot has no position of its own, so only the time of reading tells the rows of two such
+	// snapshots apart.
 	isIncremental := c.source.text("snapshot") == "incremental"
 	if op == "r" && (!hasPosition || isIncremental) {
 		hasSnapshotTime := !isIncremental && c.source.has("ts_ms") && string(c.source["ts_ms"]) != "0"

@@ -36,8 +36,8 @@ type failure struct{ kind, cause error }
 func (f *failure) Error() string { return fmt.Sprintf("%v: %v", f.kind, f.cause) }
 func (f *failure) Unwrap() error { return f.kind }
 
-// Alternatives returns an error with the text of all failures, of which there is at least one. It matches what the last
-// one matches.
+// Alternatives returns an error with the text of all failures, of which there is at least one. Under errors.Is, it
+// matches the same errors as the last failure.
 func Alternatives(failures []error) error {
 	last := failures[len(failures)-1]
 	var earlier strings.Builder
@@ -51,7 +51,8 @@ func Alternatives(failures []error) error {
 }
 
 // MissingField describes a metadata field that is missing or empty, with the names of the fields that are there. Its
-// text is built on demand, because each output is asked for an entity that it need not have.
+// text is built on demand, because the entity extractor runs on every output, and the error is ignored for outputs that
+// need no entity.
 func MissingField(metadata message.Metadata, field string) error {
 	return &missingFieldError{metadata: maps.Clone(metadata), field: field}
 }
@@ -81,7 +82,7 @@ func spellingHint[V any](fields map[string]V, wanted string) string {
 			continue
 		}
 		if strings.EqualFold(withoutSeparators.Replace(name), letters) {
-			similar = max(similar, name) // The same message always gets the same error.
+			similar = max(similar, name) // Choose independently of map order, so a message always gets the same error.
 		}
 	}
 	if similar == "" {
@@ -147,7 +148,8 @@ func unenclosed(text, opening, closing string) string {
 	return text
 }
 
-// decimal bounds the digits and the exponent, so that a value such as 1e999999999 costs nothing.
+// decimal matches a decimal number. It bounds the digits and the exponent, so that a value such as 1e999999999 costs
+// nothing.
 var decimal = regexp.MustCompile(`^-?\d{1,40}(\.\d{1,40})?([eE][+-]?\d{1,3})?$`)
 
 var (

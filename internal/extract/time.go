@@ -31,7 +31,8 @@ var (
 	// zoneName matches what Java's ZonedDateTime and Go's Time.String print after the offset.
 	zoneName = regexp.MustCompile(`\[[\w/+:-]+\]$|( [+-]\d{4}) [A-Z\d+-]+( M=[+-][\d.]+)?$`)
 
-	// longYear matches a time in RFC 3339 but for a year after 9999, which package time formats and does not parse.
+	// longYear matches a time that is in RFC 3339, except that its year is after 9999. Package time formats such a time,
+	// but cannot parse it.
 	longYear = regexp.MustCompile(`^([1-9]\d{4,11})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)Z$`)
 
 	localTime = regexp.MustCompile(`^\d{4}-\d\d-\d\d([T ][\d:.,]+)?$`)
@@ -93,7 +94,8 @@ func rescaledTime(text string) (time.Time, error) {
 	return time.Time{}, errors.New("its year is after 9999: the producer must send its timestamp in seconds since 1970")
 }
 
-// The end of the plausible range is less than 1,000 times its start, so a timestamp is plausible in one unit at most.
+// As a Unix time, the end of this range is less than 1,000 times its start. So a number is a plausible time in at most
+// one of the units from seconds to nanoseconds.
 const (
 	firstPlausibleYear = 1980
 	lastPlausibleYear  = 2200
@@ -155,7 +157,7 @@ var (
 	zoneComment = regexp.MustCompile(` \([^()]*\)$`)
 )
 
-// frameworkTime parses the spellings of single frameworks. Text is in upper case.
+// frameworkTime parses the time formats that are specific to one framework or language. Text must be in upper case.
 func frameworkTime(text string) (time.Time, bool) {
 	if groups := dotNetDate.FindStringSubmatch(text); groups != nil {
 		milliseconds, err := strconv.ParseInt(groups[1], 10, 64)
@@ -191,8 +193,8 @@ func explainNumber(text string) error {
 		"deduplicator.TimeFromLayout, and another epoch with a function of your own", firstPlausibleYear, lastPlausibleYear)
 }
 
-// explainTicks returns an error for a count of 100 ns since another epoch that lies in this century. Read as
-// nanoseconds since 1970, it would be a time before 1991.
+// explainTicks returns an error if count looks like a time of this century in .NET ticks or as a Windows FILETIME. Both
+// count 100 ns from an epoch of their own. Read as nanoseconds since 1970, such a count would be a time before 1991.
 func explainTicks(count *big.Rat) error {
 	const ticksPerSecond, year2000, year2100 = 1e7, 946684800, 4102444800
 	ticks, _ := count.Float64()

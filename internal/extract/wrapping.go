@@ -22,7 +22,7 @@ const (
 	registryFrameSize = 5
 )
 
-// wrapping names what surrounds a JSON document, in words that follow "it is".
+// wrapping names what surrounds a JSON document, worded to follow "it is" in an error.
 type wrapping string
 
 const (
@@ -62,7 +62,8 @@ func embeddedJSON(quoted json.RawMessage) (json.RawMessage, bool) {
 		return nil, false
 	}
 	content, err := base64.StdEncoding.DecodeString(text)
-	if err != nil { // Neither { nor [ is in the base64 alphabet, so the two forms cannot be confused.
+	if err != nil {
+		// The string is plain text. Neither { nor [ is in the base64 alphabet, so the two forms cannot be confused.
 		content = []byte(text)
 	}
 	content, _ = unwrapPayload(content)
@@ -120,8 +121,8 @@ const (
 	apicurioFrameSize = 9
 )
 
-// withTrueCause replaces the error of reading a payload that is in another format. The first bytes of Avro and Protobuf
-// can be valid JSON, so err may be about a number or a string that the producer never sent.
+// withTrueCause replaces err by an error that names the payload's format, if that is recognizably not JSON. The first
+// bytes of Avro and Protobuf can be valid JSON, so err may be about a number or a string that the producer never sent.
 func withTrueCause(payload []byte, err error) error {
 	if format := foreignFormat(payload); format != "" {
 		return fmt.Errorf("the payload is not JSON: it %s%s", format, decodeFirst)
@@ -129,7 +130,7 @@ func withTrueCause(payload []byte, err error) error {
 	return err
 }
 
-// foreignFormat describes a payload that is certainly not JSON, in words that follow "it", or returns "".
+// foreignFormat describes a payload that is certainly not JSON, worded to follow "it" in an error, or returns "".
 func foreignFormat(payload []byte) string {
 	document, form := unwrapPayload(payload)
 	switch {
@@ -146,7 +147,7 @@ func foreignFormat(payload []byte) string {
 	case form != notWrapped || hasPrefix(bytes.TrimLeft(payload, jsonSpace), `{"`, "[{", "{\n", "{\r", "{ "):
 		return ""
 	case hasPrefix(payload, "<") && !bytes.ContainsFunc(payload, isControl):
-		return "" // XML can be in any encoding.
+		return "" // XML can be in any encoding, so do not call it binary.
 	case formatBySignature(payload) != "" && !hasPrefix(payload, "<"):
 		return ""
 	case IsBinary(string(payload)) || isProtobufText(payload):
@@ -167,7 +168,8 @@ func formatBySignature(payload []byte) string {
 	return ""
 }
 
-// isProtobufText recognizes a message whose only field is a string. Its tag is a line feed, so all of it can be text.
+// isProtobufText recognizes a Protobuf message whose only field is a string. That field's tag byte is a line feed, so
+// the whole message can look like text.
 func isProtobufText(payload []byte) bool {
 	rest, isFirstField := bytes.CutPrefix(payload, []byte("\n"))
 	length, size := binary.Uvarint(rest)
