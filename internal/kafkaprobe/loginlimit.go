@@ -26,7 +26,8 @@ func IsLoginLimit(err error) bool {
 	if !errors.Is(err, kerr.SaslAuthenticationFailed) && !errors.Is(err, sarama.ErrSASLAuthenticationFailed) {
 		return false
 	}
-	// Sarama joins the errors of all brokers, and one of them may have refused the password.
+	// Sarama joins the errors of all brokers, and one of them may have refused the password. So every refusal must name
+	// the limit.
 	refusals := max(1, strings.Count(err.Error(), sarama.ErrSASLAuthenticationFailed.Error()))
 	return strings.Count(err.Error(), tooManyConnects) >= refusals
 }
@@ -56,7 +57,8 @@ func OnSarama[T any](ctx context.Context, call func() (T, error)) (result T, err
 		result, err = call()
 		return err
 	})
-	if errors.Is(err, sarama.ErrOutOfBrokers) { // The configured addresses have failed too.
+	if errors.Is(err, sarama.ErrOutOfBrokers) {
+		// The configured addresses have failed too, so a hint about the advertised ones would mislead.
 		return result, err
 	}
 	return result, ExplainUnreachable(err)
