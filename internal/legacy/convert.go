@@ -14,7 +14,7 @@ import (
 type rule struct {
 	problem string
 	query   string                  // selects a name for each row, and a value
-	valid   func(value []byte) bool // nil if all selected rows have the problem
+	valid   func(value []byte) bool // tests a row's value; nil if all selected rows have the problem
 }
 
 func (s session) checkVersions(ctx context.Context) (string, error) {
@@ -57,8 +57,8 @@ func (s session) checkOutbox(ctx context.Context) (string, error) {
 	})
 }
 
-// checkParked accepts parked events only together with their sequences. If those were replaced by hand, a later
-// release has gone on without the events, and applying them now could repeat what somebody has repaired.
+// checkParked accepts parked events only if entity_sequences is still in its old form. If that table was replaced by
+// hand, a later release has gone on without the events, and applying them now could repeat what somebody has repaired.
 func (s session) checkParked(ctx context.Context) (string, error) {
 	sequences, err := s.Catalog().Columns(ctx, s.db.Table("entity_sequences"))
 	if err != nil {
@@ -134,7 +134,8 @@ func (s session) convertSequences(ctx context.Context) (more bool, err error) {
 		"DROP COLUMN blocked_reason", "DROP COLUMN parked", "DROP COLUMN updated_at", "RENAME COLUMN last_seq TO last_number")
 }
 
-// convertStreams keeps the newest 63 of the 1,024 numbers in each window: the low bits of its first word.
+// convertStreams shrinks each stream's bitmap of seen message numbers from 1,024 bits to the newest 63, which are the
+// low bits of the bitmap's first word.
 func (s session) convertStreams(ctx context.Context) (more bool, err error) {
 	err = s.Run(ctx, s.db.Bind("ALTER TABLE {producer_streams} ADD COLUMN newest bigint NOT NULL DEFAULT 0;"+
 		"UPDATE {producer_streams} SET newest = ("+firstWord(s.db.Dialect)+") & 9223372036854775807"))
@@ -152,7 +153,8 @@ func firstWord(dialect sqldb.Dialect) string {
 		return "('x' || encode(substr(seen, 1, 8), 'hex'))::bit(64)::bigint"
 	case sqldb.MySQL:
 		return "CAST(CONV(HEX(LEFT(seen, 8)), 16, 10) AS UNSIGNED)"
-	default: // SQLite cannot parse hexadecimal text.
+	default:
+		// SQLite cannot parse hexadecimal text, so build the number digit by digit.
 		digits := make([]string, 16)
 		for i := range digits {
 			digits[i] = fmt.Sprintf("(instr('123456789ABCDEF', substr(hex(seen), %d, 1)) << %d)", i+1, 60-4*i)

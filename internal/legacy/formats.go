@@ -24,15 +24,15 @@ func SameFingerprint(old, current []byte) bool {
 	return bytes.HasPrefix(sum[:], current)
 }
 
-// RedisDone reports whether a Redis value marks a message as processed: a letter, then the fingerprint. Current lease
-// tokens have no lower-case letters.
+// RedisDone reports whether a Redis value marks a message as processed in the old format: "d" or "o", then the
+// fingerprint. A current lease token cannot match, because it has no lower-case letters.
 func RedisDone(value string) bool {
 	return strings.HasPrefix(value, "d") || strings.HasPrefix(value, "o")
 }
 
 // EffectHash returns the hash from which an effect's idempotency key was made.
 func EffectHash(handler, messageKey, effect string) [sha256.Size]byte {
-	const epoch = 0 // The import refuses all others.
+	const epoch = 0 // The import refuses rows with any other epoch.
 	input := []byte("effect 1")
 	for _, part := range []string{handler, messageKey, effect} {
 		input = append(binary.BigEndian.AppendUint64(input, uint64(len(part))), part...)
@@ -41,7 +41,7 @@ func EffectHash(handler, messageKey, effect string) [sha256.Size]byte {
 }
 
 // HasEffects reports whether the ledger may have rows under keys of [EffectHash]. The import marks such a table with
-// a column. One that was altered by hand instead still has its old index.
+// the column legacy_keys. A table that was altered by hand is recognized by its old index.
 func HasEffects(ctx context.Context, db *sqldb.Database) (bool, error) {
 	table := db.Table("external_effects")
 	columns, err := db.Catalog().Columns(ctx, table)
@@ -67,7 +67,7 @@ type Stamp struct {
 	Entity   string // the name of the stream
 	Number   int64
 	Message  string // the UUID of the message that was numbered
-	Stored   bool   // it was published from a table, and must not be fenced
+	Stored   bool   // the message was published from a table, so it must not be refused for an old epoch (fenced)
 }
 
 // ParseStamp reports false unless metadata has all headers of a numbered message, with valid values.

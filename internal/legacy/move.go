@@ -71,7 +71,8 @@ func (s session) moveProduced(ctx context.Context) (more bool, err error) {
 		if err != nil {
 			return err
 		}
-		// It may have been published back then, and must not look new to a consumer with a Retention.
+		// Stamp the message with its original time. The old release may have published it already, so it must not look new
+		// to a consumer with a Retention.
 		msg := &message.Message{Metadata: metadata}
 		envelope.Stamp(msg, time.UnixMicro(created))
 		markStored(msg.Metadata)
@@ -107,7 +108,8 @@ func decodeForwarded(encoded []byte) (forwarded, error) {
 	return f, err
 }
 
-// moveOutbox imports the outbox, under the default name of today's. Constants pad its primary key to a rowKey.
+// moveOutbox moves the old outbox's messages to the current outbox with the default name. The old primary key has fewer
+// columns than a rowKey, so the queries pad it with empty strings.
 func (s session) moveOutbox(ctx context.Context) (more bool, err error) {
 	from := source{
 		keys: "SELECT '', '', `offset` FROM {outbox_messages} ORDER BY `offset`",
@@ -164,7 +166,8 @@ func (s session) moveParked(ctx context.Context) (more bool, err error) {
 		if err != nil {
 			return err
 		}
-		removeStamp(metadata) // Its number was recorded when it was parked, so the retry would be dropped as a replay.
+		// The message's number was recorded when it was parked, so a retry with that number would be dropped as a replay.
+		removeStamp(metadata)
 		uuid, encoded, _ = envelope.EncodeMessage(uuid, metadata, message.Payload{})
 		_, err = s.ExecContext(ctx, insert, UnknownKey, uuid, encoded, failure, s.cause(failure), key.handler, key.scope, key.number)
 		return err
