@@ -35,7 +35,8 @@ func ChangedKeys(ctx context.Context, db *sqldb.Database, step int) (warnings []
 }
 
 // enforces reports whether a table's unique keys refuse exactly the rows that the wanted key would. A wider key lets
-// duplicates in, and a narrower one takes different rows for one. A key on other columns, such as an added id, does neither.
+// duplicates in, and a narrower one mistakes different rows for duplicates. A key on other columns, such as an added
+// id, does neither.
 func enforces(found []sqldb.UniqueKey, wanted schema.PrimaryKey) (isEnforced bool) {
 	for _, key := range found {
 		hasAll := key.Columns.Has(wanted.Columns...) && !key.IsLossy

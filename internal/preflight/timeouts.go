@@ -16,16 +16,17 @@ type timeout struct {
 }
 
 // checkLockTimeouts warns if a statement timeout, which some hosts set, ends a wait for a lock before the lock timeout
-// does. Its error is that of a slow statement, and so uses up a message's attempts.
+// does. The wait then fails like a slow statement, and so uses up a message's attempts.
 func (c *checker) checkLockTimeouts(ctx context.Context) (err error) {
 	var statement timeout
-	var lockSettings []string // those that are not below it
+	var lockSettings []string // the lock timeouts that are not shorter than the statement timeout
 	switch c.db.Dialect {
 	case sqldb.PostgreSQL:
 		statement, lockSettings, err = c.postgresTimeouts(ctx)
 	case sqldb.MySQL:
 		statement, lockSettings, err = c.mysqlTimeouts(ctx)
-	case sqldb.SQLite: // It has no statement timeout.
+	case sqldb.SQLite:
+		// SQLite has no statement timeout.
 	}
 	if statement.length > 0 && len(lockSettings) > 0 {
 		c.warn(fmt.Sprintf("%s is %v and ends a wait for a lock, so healthy messages are poisoned or held while a migration "+
@@ -50,7 +51,7 @@ func (c *checker) postgresTimeouts(ctx context.Context) (statement timeout, lock
 
 func (c *checker) mysqlTimeouts(ctx context.Context) (statement timeout, lockSettings []string, err error) {
 	const rows, tables = "innodb_lock_wait_timeout", "lock_wait_timeout"
-	name, unit := "max_execution_time", "ms" // It limits each SELECT, also one that locks.
+	name, unit := "max_execution_time", "ms" // MySQL's limit for each SELECT, including a locking one.
 	if c.server.MariaDB {
 		name, unit = "max_statement_time", "s"
 	}
