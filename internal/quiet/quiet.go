@@ -38,15 +38,15 @@ func (o *Once) First(warning string) bool {
 
 // Rate allows each kind of line a number of times per window. Set its fields before the first call of Allow.
 type Rate struct {
-	Lines  int           // of each kind in one window; 1 if 0
-	Window time.Duration // a minute if 0
+	Lines  int           // How many lines of each kind one window allows. 0 means 1.
+	Window time.Duration // The length of a window. 0 means a minute.
 
 	mu      sync.Mutex
 	windows map[string]window
 	swept   time.Time
 }
 
-// window begins with the first line of its kind.
+// window counts the log lines of one kind. It starts with the first of them.
 type window struct {
 	start time.Time
 	lines int
@@ -62,7 +62,8 @@ func (r *Rate) Allow(kind string) bool {
 	if r.windows == nil {
 		r.windows = map[string]window{}
 	}
-	if now.Sub(r.swept) > length { // Kinds can be as many as topics, so forget those that have stopped.
+	if now.Sub(r.swept) > length {
+		// There can be a kind for each topic, so forget the kinds whose window is over.
 		maps.DeleteFunc(r.windows, isOver)
 		r.swept = now
 	}
