@@ -15,12 +15,12 @@ type amqpRoute struct {
 	virtualHost   string // "" if it is unknown
 	exchange, key string
 
-	// These are a subscriber's. The queue is empty if it has shards.
+	// These are set only for a subscriber. queue is empty if the topic is sharded over several queues.
 	queue, exchangeType string
 }
 
-// MissedQueue says why what watermill-amqp's publisher sends to a topic does not reach the queue that sub creates for that
-// topic. It returns "" unless the two configs show that.
+// MissedQueue explains why messages that pub, a watermill-amqp publisher, sends to topic would not reach the queue that
+// sub creates for that topic. It returns "" unless the two configs show such a mismatch.
 func MissedQueue(pub message.Publisher, sub message.Subscriber, topic string) string {
 	sent, knowsPublisher := publishedRoute(pub, topic)
 	bound, knowsSubscriber := boundRoute(sub, topic)
@@ -28,7 +28,8 @@ func MissedQueue(pub message.Publisher, sub message.Subscriber, topic string) st
 	case !knowsPublisher || !knowsSubscriber:
 	case sent.virtualHost != "" && bound.virtualHost != "" && sent.virtualHost != bound.virtualHost:
 		return fmt.Sprintf("it publishes in the virtual host %q, and the queue is in %q", sent.virtualHost, bound.virtualHost)
-	case sent.exchange == "" && bound.queue != "": // The default exchange routes to every queue by its name.
+	case sent.exchange == "" && bound.queue != "":
+		// The default exchange routes to every queue by its name.
 		if sent.key != bound.queue {
 			return fmt.Sprintf("it uses the default exchange with the routing key %q, and the queue is %q", sent.key, bound.queue)
 		}
@@ -55,7 +56,8 @@ func publishedRoute(pub message.Publisher, topic string) (_ amqpRoute, isKnown b
 // shardedTopology is the topology builder of amqpshard.WithConsistentHash.
 type shardedTopology interface{ UnshardedQueue(topic string) string }
 
-// boundRoute does not know the bindings of a user's own topology builder.
+// boundRoute returns the route from which sub's queue gets the messages of topic. The route is unknown if the user has
+// a topology builder of their own.
 func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool) {
 	for layer := range layers(sub, decorated[message.Subscriber]) {
 		config := nestedField(layer, "config")
@@ -76,7 +78,8 @@ func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool
 		if hasShards {
 			route.queue, boundAs = "", sharded.UnshardedQueue(topic)
 		}
-		if strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v2/") { // Other versions may derive the key from the topic.
+		// v2 derives the binding key from the queue's name. Other versions may derive it from the topic.
+		if strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v2/") {
 			route.key = generate(nestedField(config, "QueueBind", "GenerateRoutingKey"), boundAs)
 			route.exchangeType = nestedField(config, "Exchange", "Type").String()
 		}
@@ -100,7 +103,7 @@ func exchangeOf(config reflect.Value, topic string) amqpRoute {
 	return route
 }
 
-// generate calls one of a config's functions for names. It returns "" if there is none.
+// generate calls the function in a config's field, such as GenerateName. It returns "" if the field has no such function.
 func generate(field reflect.Value, argument string) string {
 	if !field.CanAddr() || !field.Type().ConvertibleTo(reflect.TypeFor[func(string) string]()) || field.IsNil() {
 		return ""
@@ -115,7 +118,8 @@ func wordsOf(key string) []string {
 	return strings.Split(key, ".")
 }
 
-// matchesPattern follows a topic exchange, in whose bindings "*" stands for one word, and "#" for any number of words.
+// matchesPattern matches a routing key's words as a topic exchange does: "*" stands for one word, and "#" for any
+// number of words.
 func matchesPattern(pattern, words []string) bool {
 	switch {
 	case len(pattern) == 0:

@@ -12,8 +12,8 @@ import (
 
 const firstErrorStatus = 400
 
-// HTTPStatus is a status that was given to watermill-http's SetResponseStatusCode. That function puts it into the
-// context of a message, but handlers get a copy of the one that the subscriber looks at. The zero value is no status.
+// HTTPStatus is a status that was given to watermill-http's SetResponseStatusCode. That function puts it into the context of
+// a message, but handlers get a copy of the message that the subscriber looks at. The zero value is no status.
 type HTTPStatus struct {
 	key  any
 	code int
@@ -23,7 +23,7 @@ type HTTPStatus struct {
 // package and by its value, an int.
 func HTTPStatusOf(msg *message.Message) HTTPStatus {
 	for current := range layers(msg.Context(), parentContext) {
-		key, value := nestedField(current, "key"), nestedField(current, "val") // as context.WithValue names them
+		key, value := nestedField(current, "key"), nestedField(current, "val") // The fields of context.WithValue's struct.
 		if key.Kind() == reflect.Struct && strings.HasPrefix(key.Type().PkgPath(), httpModule) && value.Kind() == reflect.Int {
 			return HTTPStatus{key: reflect.Zero(key.Type()).Interface(), code: int(value.Int())}
 		}
@@ -31,8 +31,8 @@ func HTTPStatusOf(msg *message.Message) HTTPStatus {
 	return HTTPStatus{}
 }
 
-// Set sets the status on msg. Unless the message is safe, it sets only an error status: a handler reports success
-// before its transaction is committed, and a sender that is told so does not send the message again.
+// Set sets the status on msg, but a success status only if isSafe says that the message can no longer be lost. A handler
+// reports success before its transaction is committed, and a sender that sees success does not send the message again.
 func (s HTTPStatus) Set(msg *message.Message, isSafe bool) {
 	if s.key != nil && (isSafe || s.code >= firstErrorStatus) {
 		msg.SetContext(context.WithValue(msg.Context(), s.key, s.code))
@@ -44,9 +44,10 @@ func (s HTTPStatus) Set(msg *message.Message, isSafe bool) {
 // the same for all messages.
 func KafkaPartitionKey(ctx context.Context) any {
 	for current := range layers(ctx, parentContext) {
-		key, value := nestedField(current, "key"), nestedField(current, "val") // as context.WithValue names them
+		key, value := nestedField(current, "key"), nestedField(current, "val") // The fields of context.WithValue's struct.
 		if key.CanInt() && strings.HasPrefix(key.Type().PkgPath(), kafkaModule) && value.Kind() == reflect.Int32 {
-			usable := reflect.New(key.Type()).Elem() // A value from a private field cannot become an interface.
+			// Copy the key, because reflect does not allow Interface on a value from a private field.
+			usable := reflect.New(key.Type()).Elem()
 			usable.SetInt(key.Int())
 			return usable.Interface()
 		}
@@ -58,7 +59,7 @@ func KafkaPartitionKey(ctx context.Context) any {
 func parentContext(ctx reflect.Value) reflect.Value {
 	for _, field := range reflect.VisibleFields(ctx.Type()) {
 		if field.Type == reflect.TypeFor[context.Context]() {
-			parent, _ := ctx.FieldByIndexErr(field.Index) // It is the zero Value behind a nil pointer.
+			parent, _ := ctx.FieldByIndexErr(field.Index) // A nil embedded pointer gives the zero Value.
 			return concreteValue(parent)
 		}
 	}
