@@ -31,31 +31,33 @@ func (s *Scheduler[T]) Breaker() BreakerState {
 func (s *Scheduler[T]) ResetBreaker() { s.breaker.close() }
 
 const (
-	// firstProbeRate is the number of probes in the first second. It doubles each second.
+	// firstProbeRate is the number of probes in the first second after a breaker opens. The rate doubles each second.
 	firstProbeRate = 4
 
 	// After this many failures in a row, an outage is more likely than a run of bad messages.
 	outageFailures = 10_000
 
-	// A breaker that has seen no failure for this long has had no traffic to close it.
+	// breakerExpiry is how long after its last failure a breaker closes by itself. Without traffic, no success would close it.
 	breakerExpiry = 10 * time.Minute
 
-	// maxCountedCauses bounds the memory for errors that all differ.
+	// maxCountedCauses bounds the breaker's maps, which would keep growing if every error had a different cause.
 	maxCountedCauses = 1000
 
-	// The first entity or key with this many untried messages under an open breaker is no longer paced.
+	// exemptAfter is how many messages of one entity or breaker key must be held without an attempt, under an open breaker,
+	// before its further messages stop delaying live ones. Only the first entity or key to get there is exempted.
 	exemptAfter = 3
 )
 
-// circuitBreaker limits the rate of attempts while all messages fail for one cause. A run of bad messages and an
-// outage look alike, so it never stops: the rate bounds both the delay of healthy messages and the number held.
+// circuitBreaker limits the rate of attempts while all messages fail for one cause. A run of bad messages and an outage
+// look alike, so the breaker never stops attempts altogether. The rate bounds both the delay of healthy messages and
+// the number of messages that get held.
 type circuitBreaker struct {
 	policy BreakerPolicy
 
 	failures         int             // Messages held in a row.
-	byCause          map[string]int  // The same for each cause, because those of one outage can alternate.
-	keys             map[string]bool // The breaker keys among them. Each key's own breaker deals with its messages.
-	distinctFailures int             // Messages held in a row, of which those of one breaker key count once.
+	byCause          map[string]int  // Failures per cause, because one outage can alternate between causes.
+	keys             map[string]bool // The failed messages' breaker keys. Each key's own breaker deals with its messages.
+	distinctFailures int             // Like failures, but all messages of one breaker key count as one.
 	cause            string
 	lastError        string
 	class            Class
@@ -65,12 +67,12 @@ type circuitBreaker struct {
 	openedAt  time.Time
 	nextProbe time.Time
 
-	// A message is untried if it is held without a call, for example behind an earlier event. That says nothing about the
-	// outage, but takes a row. So it delays the next live message, and leaves its probe to the held messages: only their
-	// retries can close the breaker when all entities are blocked.
+	// A message is untried if it is held without a call of the handler, for example behind an earlier event. Such a message
+	// says nothing about the outage, but adds a row to the table. So the next live message waits until nextUntried. Held
+	// messages may probe meanwhile, because only their retries can close the breaker when all entities are blocked.
 	nextUntried time.Time
 	untried     map[string]int
-	exempt      string // One blocked entity or key must not delay the others.
+	exempt      string // The entity or key whose untried messages must not delay other messages. See exemptAfter.
 }
 
 func (c Class) mayBeOutage() bool { return c == Opaque || c == Network }
@@ -88,7 +90,8 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key strin
 	if key == "" {
 		b.byCause[failure.Cause]++
 		isOutage = b.byCause[failure.Cause] >= b.policy.Threshold
-	} else { // Causes are not compared, because they often name the host.
+	} else {
+		// Count the failing keys and ignore the causes, which often name the host and so differ between keys.
 		b.keys[key] = true
 		isOutage = len(b.keys) >= max(2, b.policy.Threshold) || b.failures >= outageFailures
 	}
@@ -113,8 +116,8 @@ func (b *circuitBreaker) expire(now time.Time) {
 	}
 }
 
-// takeProbe uses up the budget for one attempt. Unlike those of a key, the handler's probes are paced by time alone:
-// all messages wait for them, so one that hangs must block no other.
+// takeProbe notes that a probe starts, and sets the time of the next one. Unlike a key's breaker, the handler's breaker
+// does not wait for a probe to end: all messages wait for probes, so a probe that hangs must not block the next.
 func (b *circuitBreaker) takeProbe(now time.Time) {
 	b.nextProbe = now.Add(b.policy.probeInterval(b.class, b.failures, now.Sub(b.openedAt)))
 }
@@ -127,7 +130,7 @@ func (p BreakerPolicy) probeInterval(class Class, failures int, openFor time.Dur
 	return time.Second / time.Duration(min(firstProbeRate<<doublings, p.MaxProbeRate))
 }
 
-// settleProbe gives back the budget of a probe that told nothing about the cause, such as a duplicate.
+// settleProbe allows the next probe at once if the finished probe told nothing about the outage, as with a duplicate.
 func (b *circuitBreaker) settleProbe(now time.Time, outcome *Outcome, isLive bool) {
 	reachedDependency := outcome.Status == Failed && outcome.Failure.Class.mayBeOutage()
 	if reachedDependency || !b.open {
@@ -140,7 +143,8 @@ func (b *circuitBreaker) settleProbe(now time.Time, outcome *Outcome, isLive boo
 	b.nextProbe = time.Time{}
 }
 
-// isExempt counts an untried message of an entity or key, and reports whether that is the one that is not paced.
+// isExempt counts an untried message of the named entity or key, and reports whether that entity or key is exempt from
+// the rate limit. See exemptAfter.
 func (b *circuitBreaker) isExempt(name string) bool {
 	if b.exempt == "" && name != "" {
 		if b.untried == nil || len(b.untried) > maxCountedCauses {

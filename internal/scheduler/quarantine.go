@@ -9,16 +9,16 @@ const suspectsPerShard = 100
 // maxTrackedShards bounds the memory for past assignments. Forgetting a shard only makes its front suspect again.
 const maxTrackedShards = 10_000
 
-// quarantine decides which messages may have been in flight when an instance crashed. Those are the first unprocessed
-// ones of a shard that this instance has taken over, and of the held messages. An unordered subscriber can redeliver
-// them at any time.
+// quarantine decides which messages may have been in flight when an instance crashed. The suspects are the first
+// unprocessed messages of each shard that this instance has taken over, and the first held messages. Every message of
+// an unordered subscriber is a suspect, because such a subscriber can redeliver at any time.
 type quarantine struct {
 	recentCrash bool
 	noticedAt   time.Time
-	cleared     map[uint64]int // Messages processed here, by shard.
+	cleared     map[uint64]int // How many messages this instance has processed, by shard.
 }
 
-// heldShard is the shard that held messages count as.
+// heldShard is the shard ID under which the quarantine counts held messages.
 const heldShard = 0
 
 // SetRecentCrash says whether an instance of the handler has crashed recently.

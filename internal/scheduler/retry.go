@@ -23,7 +23,7 @@ const (
 	FirstOutOfTurnRetry = 200 * time.Millisecond
 )
 
-// fail decides whether a task is retried in place or held.
+// fail decides whether a failed task gets an immediate retry or is held.
 func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure, breakerKey string) {
 	isLive := !task.source.Origin.isHeld()
 	if failure.Class == OutOfTurn {
@@ -33,7 +33,9 @@ func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure, break
 	task.Attempts++
 	task.Cause = failure.Cause
 	canRetryInPlace := isLive && failure.Class != Permanent && failure.RetryAfter <= 0 && !failure.TimedOut
-	rests := failure.Rest > 0 // The rest limits the rate, and the shard waits anyway.
+	// A rest pauses the whole handler, so it already limits the rate and keeps the shard waiting. Such a failure
+	// therefore bypasses the circuit breaker and the exhausted causes.
+	rests := failure.Rest > 0
 	if canRetryInPlace && (rests || !s.exhausted.contains(now, failure.Cause) && !s.breaker.open) {
 		policy := s.config.Retry
 		if task.Attempts < policy.ImmediateAttempts && !s.isOutOfAttempts(task) {
@@ -42,8 +44,8 @@ func (s *Scheduler[T]) fail(now time.Time, task *Task[T], failure Failure, break
 		}
 		s.exhausted.add(now, failure.Cause)
 	}
-	// Held messages are known to fail, so they say nothing about an outage. A task that was unavailable may have been
-	// counted already, before storing it failed.
+	// The breaker does not count held messages: they are known to fail, so they say nothing about an outage. Nor does it
+	// count a task that was unavailable, whose failure may have been counted before a failed try to hold it.
 	if isLive && failure.Class.mayBeOutage() && task.unavailable == 0 && !rests {
 		s.breaker.recordFailure(now, failure, breakerKey)
 	}
@@ -78,16 +80,18 @@ func backoff(first, limit time.Duration, factor, steps int) time.Duration {
 	return min(first, limit)
 }
 
-// withJitter returns between half and one and a half times d, so that what failed together is not retried together.
+// withJitter returns between half and one and a half times d, so that tasks that failed together are not retried together.
 func (s *Scheduler[T]) withJitter(d time.Duration) time.Duration {
 	return d/2 + time.Duration(s.jitter.Int64N(max(1, int64(d))))
 }
 
 const (
-	// exhaustedFor is how long a cause counts as exhausted, unless a retry for it succeeds earlier.
+	// exhaustedFor is how long errors of one cause get no immediate retries after such retries did not help. A successful
+	// retry for that cause ends the period early.
 	exhaustedFor = time.Minute
 
-	// With this many exhausted causes, the error text probably differs for each message, and any cause counts.
+	// Once immediate retries have failed for maxExhausted different causes, the error text probably differs for each
+	// message. Immediate retries are then skipped whatever the cause.
 	maxExhausted = 10
 )
 

@@ -6,18 +6,19 @@ const (
 	// heldWorkers is how many held messages are retried at a time, unless Concurrency allows more.
 	heldWorkers = 16
 
-	// shareDivisor divides the capacity: a quarter is guaranteed to held work, and a quarter is kept free of it.
+	// shareDivisor divides the slots into quarters. Held messages are guaranteed one quarter, and must leave another free.
 	shareDivisor = 4
 
-	// demandWindow is how long a peak of live work counts at least. It counts twice as long at most.
+	// A peak in the number of slots that live messages use is remembered for one to two times demandWindow.
 	demandWindow = time.Second
 
-	// maxSavedTime is how much time held work can save up, and so how long it can keep live work waiting.
+	// maxSavedTime caps the unused share of time that held messages can save up, and so how long they can keep live
+	// messages waiting.
 	maxSavedTime = time.Second
 )
 
-// Demand is the recent peak of live work. An attempt cannot be preempted, so a slow retry must not take a slot that is
-// free only between two live messages.
+// Demand is the recent peak in the number of slots that live messages need. A slot is room for one running batch. An
+// attempt cannot be preempted, so a slow retry must not take a slot that is free only between two live messages.
 type Demand struct {
 	current           int
 	peak, earlierPeak int
@@ -38,8 +39,8 @@ func (d *Demand) Set(now time.Time, live int) {
 
 func (d *Demand) recent() int { return max(d.peak, d.earlierPeak) }
 
-// HeldLimit returns how many of capacity slots held work may use: its guaranteed quarter, or all that live work has
-// recently left free apart from a quarter for new messages.
+// HeldLimit returns how many of capacity slots held messages may use. They get the slots that live messages have
+// recently left free, minus a quarter of capacity that is kept for new messages, but at least [HeldGuarantee].
 func (d *Demand) HeldLimit(capacity int) int {
 	quarter := HeldGuarantee(capacity)
 	return max(quarter, capacity-quarter-d.recent())
@@ -48,10 +49,10 @@ func (d *Demand) HeldLimit(capacity int) int {
 // HeldGuarantee returns how many of capacity slots go to held work before live work.
 func HeldGuarantee(capacity int) int { return max(1, capacity/shareDivisor) }
 
-// timeShare gives held work its quarter in time where there are too few slots to give it one of them.
+// timeShare gives held messages a quarter of the time, when there are too few slots to give them a quarter of the slots.
 type timeShare struct {
-	balance time.Duration // What held work is owed, in time of one slot. It is negative after it has had more.
-	rate    float64       // How the balance changes until the next update.
+	balance time.Duration // The slot time that held messages are owed. Negative if they have exceeded their share.
+	rate    float64       // The change of balance per unit of time, until the next update.
 	limit   time.Duration // The highest balance.
 	updated time.Time
 }
@@ -79,7 +80,7 @@ func (s *Scheduler[T]) capacity() int {
 	return capacity
 }
 
-// updateShare accounts for the time since its last call, and notes what runs and waits from now on.
+// updateShare brings the held messages' time balance up to date, and records the current demand of live messages.
 func (s *Scheduler[T]) updateShare(now time.Time) {
 	live := s.running - s.runningHeld + min(1, len(s.live))
 	s.demand.Set(now, live)
@@ -89,7 +90,8 @@ func (s *Scheduler[T]) updateShare(now time.Time) {
 		return
 	}
 	share.advance(now)
-	share.rate, share.limit = float64(capacity), 0 // Without live work, time is free and pays off debts.
+	// Without live work, held messages are not charged for their time, and a negative balance recovers to zero.
+	share.rate, share.limit = float64(capacity), 0
 	if live > 0 {
 		share.rate = float64(capacity)/shareDivisor - float64(s.runningHeld)
 	}

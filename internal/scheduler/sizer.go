@@ -10,7 +10,8 @@ type Stats struct {
 	// Gathering is how long the messages took through the Router's middlewares, and Handling how long in handlers.
 	Gathering, Handling time.Duration
 
-	// Contended says that sharing did harm: the batch met another transaction's locks, or middlewares delayed it.
+	// Contended says that sharing a transaction did harm: the batch met another transaction's locks, or middlewares
+	// delayed it.
 	Contended bool
 
 	// Failed says that the batch has ended with the failure of a message.
@@ -27,8 +28,8 @@ const (
 	firstBatchSize = 8
 
 	// Each message that a group completes earns one credit. A contended group costs contentionCost, which is about how
-	// many messages could have run alone during its lock timeout. maxCredits pays for the groups that fail until the one
-	// message of a large group that must run alone is found.
+	// many messages could have run alone during its lock timeout. If one message of a large group must run alone, several
+	// groups fail before it is found, and maxCredits is enough to pay for them.
 	contentionCost = 64
 	maxCredits     = 8 * contentionCost
 
@@ -44,15 +45,15 @@ type batchSizer struct {
 	setBased bool
 	pace     time.Duration // Moving average of the time per message.
 
-	// ceiling is what the last failed or contended batch had completed, and doubles with each that succeeds. So the work
-	// that is wasted is proportional to the work that is done. It is 0 until then.
+	// ceiling caps the batch size, and is 0 until a batch fails or is contended. It then drops to the number of messages that
+	// this batch completed, and doubles with each full batch that succeeds. So wasted work is proportional to useful work.
 	ceiling int
 
 	// The ceiling alone would keep trying pairs under constant contention, and each would wait for a lock timeout or run
 	// its handler twice. So groups pause for a cooldown when they have not earned what their contention costs.
 	credits      int
 	cooldown     int
-	lastCooldown int // It is forgotten when groups have earned maxCredits.
+	lastCooldown int // The length of the last cooldown. It is reset when credits reach maxCredits.
 }
 
 func (b *batchSizer) size() int {
@@ -86,12 +87,14 @@ func (b *batchSizer) started(origin Origin) {
 func (b *batchSizer) record(stats Stats) {
 	b.setBased = b.setBased || stats.SetBased
 	if stats.Failed || stats.Contended {
-		b.ceiling = max(2, stats.Messages) // A single message reports no stats, and so could not raise it again.
+		// Keep at least 2, because a batch of one message reports no stats and so could never raise the ceiling again.
+		b.ceiling = max(2, stats.Messages)
 	} else if b.ceiling > 0 {
 		b.ceiling = max(b.ceiling, 2*stats.Messages)
 	}
 	if stats.Messages > 0 {
-		// Not the sum, since gathering holds no locks. A set-based handler gets no faster with smaller batches.
+		// Take the longer of the two times and not their sum, since gathering holds no locks. Ignore the time of a
+		// set-based handler, which gets no faster with smaller batches.
 		took := stats.Gathering
 		if !b.setBased {
 			took = max(took, stats.Handling)
@@ -104,7 +107,9 @@ func (b *batchSizer) record(stats Stats) {
 	}
 	if b.cooldown == 0 {
 		b.updateCredits(stats)
-	} else if stats.Contended { // It ran beside the batch that began the cooldown, so many shards make that longer.
+	} else if stats.Contended {
+		// This batch was already running when the cooldown began. Each such batch extends the cooldown, so contention among
+		// many shards gives a longer one.
 		b.cooldown, b.lastCooldown = b.cooldown+contentionCost, b.lastCooldown+contentionCost
 	}
 }
