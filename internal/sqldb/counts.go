@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// An exact count reads every row, so a large one is reused for longer the larger it is.
+// An exact count reads every row. So a count above largeCount is cached, for reusePerRow times the number of rows.
 const (
 	largeCount  = 10_000
 	reusePerRow = 500 * time.Microsecond

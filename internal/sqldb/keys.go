@@ -12,8 +12,8 @@ import (
 type UniqueKey struct {
 	Columns Columns
 
-	// IsLossy says that the database can take different values for equal: the key keeps less of a column than a value
-	// can have, as MySQL allows, or its collation or type ignores case or accents.
+	// IsLossy says that the key can treat different values as equal. Either it stores only a prefix of long values, as
+	// MySQL allows, or its collation or type ignores case or accents.
 	IsLossy bool
 
 	name string
@@ -27,7 +27,8 @@ type KeyedTable struct {
 	partition string
 }
 
-// keyColumn is a row of the catalog. One without a key says only that the table exists.
+// keyColumn is one column of a unique key, as read from the catalog. If key is empty, the row says only that the table
+// exists.
 type keyColumn struct {
 	table, partition, key, column string
 	isLossy                       bool
@@ -53,8 +54,9 @@ const sqliteKeys = `WITH t AS (SELECT j.key AS name, m.name AS stored FROM json_
 	SELECT t.name, '', i.name, COALESCE(c.name, ''), upper(c.coll) <> 'BINARY'
 		FROM t, pragma_index_list(t.stored) i, pragma_index_xinfo(i.name) c WHERE i."unique" AND NOT i.partial AND c."key"`
 
-// UniqueKeys returns the keys of some of this module's tables, which are named without the prefix. It leaves out those
-// for which the catalog cannot tell: views, and tables to whose keys MariaDB's system versioning has added a column.
+// UniqueKeys returns the keys of some of this module's tables, which are named without the prefix. It leaves out the
+// tables whose keys cannot be judged from the catalog: views, and tables to whose keys MariaDB's system versioning has
+// added a column.
 func UniqueKeys(ctx context.Context, db *Database, tables []string) (found []KeyedTable, err error) {
 	var columns []keyColumn
 	err = Retry(ctx, catalogPatience, func() (err error) {
@@ -95,7 +97,7 @@ func readKeyColumns(ctx context.Context, db *Database, tables []string) ([]keyCo
 	for _, table := range tables {
 		quotedNames[table] = db.Table(table)
 	}
-	encoded, _ := json.Marshal(quotedNames) // Strings always have a form.
+	encoded, _ := json.Marshal(quotedNames) // A map of strings always marshals.
 	rows, err := db.QueryContext(ctx, db.Dialect.Rebind(query), string(encoded))
 	return Collect(rows, err, scanKeyColumn)
 }
@@ -106,12 +108,15 @@ func scanKeyColumn(scan Scan) (c keyColumn, err error) {
 	return c, err
 }
 
-// readMySQLKeyColumns joins the catalog's views itself. In a join, MariaDB can open the tables of all databases.
+// readMySQLKeyColumns reads three views of information_schema separately, and joins them in Go. A join in SQL can make
+// MariaDB open the tables of all databases.
 func readMySQLKeyColumns(ctx context.Context, db *Database, tables []string) (found []keyColumn, _ error) {
-	prefix := Base(db.Prefix) // Like the tables' names, it has only letters, digits and underscores.
+	// The prefix and the tables' names have only letters, digits and underscores, so they need no escaping.
+	prefix := Base(db.Prefix)
 	ofTables := " WHERE table_schema = COALESCE(NULLIF(?, ''), DATABASE())" +
 		" AND table_name IN ('" + prefix + strings.Join(tables, "', '"+prefix) + "')"
-	// The ledger's keys are UUIDs, and a table that was imported from format 1 has room for no more.
+	// width is how many bytes a key column must keep. 36 suffice for the ledger, whose keys are UUIDs. A table that was
+	// imported from format 1 (see package legacy) has room for no more.
 	width := "IF(column_name = 'idempotency_key', 36, " + strconv.Itoa(MaxKeyBytes) + ")"
 	var views [3][]keyColumn
 	for i, query := range []string{
@@ -130,7 +135,8 @@ func readMySQLKeyColumns(ctx context.Context, db *Database, tables []string) (fo
 	for _, c := range slices.Concat(baseTables, keyColumns) {
 		if slices.Contains(baseTables, keyColumn{table: c.table}) {
 			c.isLossy = c.isLossy || slices.Contains(lossyColumns, keyColumn{table: c.table, column: c.column, isLossy: true})
-			c.table = c.table[len(prefix):] // Under lower_case_table_names, the prefix may have another case.
+			// Cut the prefix by its length, because lower_case_table_names may have changed its case.
+			c.table = c.table[len(prefix):]
 			found = append(found, c)
 		}
 	}

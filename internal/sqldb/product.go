@@ -41,7 +41,7 @@ const (
 // Product is the engine behind a pool, as [Identify] found it.
 type Product struct {
 	Name    ProductName
-	Version string // For an engine that imitates another, all that it reports, because that has both versions.
+	Version string // For an engine that imitates another, the whole reported string, which has the versions of both.
 
 	Cluster        Clustering // Empty for a single server, or one with plain replicas.
 	ClusterVersion string     // Citus only.
@@ -85,7 +85,7 @@ func (p Product) Tested() bool {
 		return false
 	}
 	major, _ := strconv.Atoi(numbers[1])
-	minor, _ := strconv.Atoi(numbers[2]) // A beta of PostgreSQL has none.
+	minor, _ := strconv.Atoi(numbers[2]) // A beta of PostgreSQL has no minor number.
 	found := []int{major, minor}
 	return slices.Compare(found, tested.oldest[:]) >= 0 && slices.Compare(found, tested.newest[:]) <= 0
 }
@@ -133,7 +133,8 @@ func identifyMySQL(ctx context.Context, db *sql.DB) (Product, error) {
 		return Product{}, err
 	}
 	product := recognize(MySQLServer, version)
-	if product.Name == MySQLServer && found["version"] != "" { // A proxy may respond to only one of the two itself.
+	// Check the variable as well as version(), because a proxy may answer one of the two itself, in place of the server.
+	if product.Name == MySQLServer && found["version"] != "" {
 		product = recognize(MySQLServer, found["version"])
 	}
 	switch {
@@ -145,10 +146,10 @@ func identifyMySQL(ctx context.Context, db *sql.DB) (Product, error) {
 	return product, nil
 }
 
-// imitators has what each engine adds to the version of the one that it imitates, in lower case.
+// imitators has the marker, in lower case, that each engine adds to the PostgreSQL or MySQL version that it reports.
 var imitators = map[ProductName]string{OceanBase: "-oceanbase", TiDB: "-tidb", Vitess: "-vitess", YugabyteDB: "-yb-"}
 
-// recognize returns the engine that reports a version. Without a known mark it is the usual one of the dialect.
+// recognize identifies an engine by its version string. If the string has no known marker, the engine is usual.
 func recognize(usual ProductName, version string) Product {
 	for name, mark := range imitators {
 		if strings.Contains(strings.ToLower(version), mark) {
