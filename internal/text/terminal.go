@@ -12,8 +12,8 @@ import (
 	"unicode/utf8"
 )
 
-// Visible shows control and direction characters as ⟨202E⟩: what comes from a message must not
-// steer a terminal or turn a line around.
+// Visible shows control and direction characters as ⟨202E⟩, so that text from a message cannot control a terminal or
+// reverse the direction of a line.
 func Visible(s string) string {
 	return escapeRunes(s, func(_ int, r rune) bool { return r != '\n' && r != '\t' && !unicode.IsGraphic(r) })
 }
@@ -35,7 +35,7 @@ var escapes = regexp.MustCompile(`⟨([0-9A-F]{2}|[0-9A-F]{4,6})⟩`)
 func Unescaped(text string) string {
 	return escapes.ReplaceAllStringFunc(text, func(escape string) string {
 		digits := strings.Trim(escape, "⟨⟩")
-		code, _ := strconv.ParseInt(digits, 16, 32) // The pattern has only such numbers.
+		code, _ := strconv.ParseInt(digits, 16, 32) // The pattern matches only valid hexadecimal numbers.
 		if len(digits) == 2 {
 			return string([]byte{byte(code)})
 		}
