@@ -93,7 +93,8 @@ func (c *consumer) storeRest(ctx context.Context, until time.Time, cause string)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), restWriteTimeout)
 	defer cancel()
 	if err := c.config.Execution.Store.Rest(ctx, c.executor.Route.Handler, time.Until(until), cause); err != nil {
-		c.config.Logger.Error("Can't tell the other instances that the handler rests", err, c.fields())
+		c.config.Logger.Error("Can't tell the other instances that the handler rests, so middleware.RestHandler "+
+			"pauses only this instance", err, c.fields())
 	}
 }
 
@@ -119,13 +120,13 @@ func (l *loop) updateRest(now time.Time) {
 
 	logger, fields := l.consumer.config.Logger, l.consumer.fields()
 	if !active {
-		logger.Info("Handler has rested and continues", fields)
+		logger.Info("Handler has rested and continues: the pause of middleware.RestHandler is over", fields)
 		return
 	}
 	fields = fields.Add(watermill.LogFields{"until": until.Format(time.RFC3339)})
 	if now.Before(r.until) {
-		logger.Error("Handler rests: its messages wait", r.cause, fields)
+		logger.Error("Handler rests: its messages wait, because an error was marked with middleware.RestHandler", r.cause, fields)
 	} else {
-		logger.Info("Handler rests, as another instance has asked", fields)
+		logger.Info("Handler rests, as another instance has asked with middleware.RestHandler", fields)
 	}
 }
