@@ -24,7 +24,7 @@ import (
 
 const (
 	policyInterval = time.Minute
-	maxPolicyBytes = 4 << 20 // of one response
+	maxPolicyBytes = 4 << 20 // limits the size of one response of the management API
 
 	// unreachableLimit is a delivery limit that restarts and rebalances do not reach in practice.
 	unreachableLimit = 1_000_000
@@ -75,8 +75,8 @@ func (p *policy) hazards() (found []string) {
 	return found
 }
 
-// losses describes each setting that drops messages which are never delivered. whenUnused says when the queues have no
-// consumer.
+// losses describes each setting that drops messages before their delivery. whenUnused is a phrase for the warning that
+// says when the queues have no consumer, such as "while the service is stopped".
 func (p *policy) losses(whenUnused string) (found []string) {
 	dropsOldest := p.Overflow != "reject-publish"
 	if p.MaxLength != nil && dropsOldest {
@@ -128,7 +128,8 @@ func (s *session) watchPolicies(ctx context.Context) {
 	}
 }
 
-// fetchPolicies returns the effective policies of the named queues. With errNoPolicies it returns those it has found.
+// fetchPolicies returns the effective policies of the named queues. If the management API omits some queues, it returns
+// the policies of the others together with errNoPolicies.
 func fetchPolicies(ctx context.Context, config Config, names []string) ([]*policy, error) {
 	request, err := queuesRequest(ctx, config, names)
 	if err != nil {
@@ -167,7 +168,8 @@ func fetchPolicies(ctx context.Context, config Config, names []string) ([]*polic
 	return policies, nil
 }
 
-// queuesRequest lists one queue, or those of a group, whose names differ only after the last dot.
+// queuesRequest builds the management API's request for the named queues. names is either a single queue, or the queues
+// of one consumer group, whose names differ only after the last dot.
 func queuesRequest(ctx context.Context, config Config, names []string) (*http.Request, error) {
 	address, err := parseManagementURL(config.ManagementURL)
 	if err != nil {
@@ -176,7 +178,7 @@ func queuesRequest(ctx context.Context, config Config, names []string) (*http.Re
 	broker, _ := amqp.ParseURI(config.URLs[0]) // NewSubscriber has validated it.
 	user := cmp.Or(address.User, url.UserPassword(broker.Username, broker.Password))
 	address = address.JoinPath("api", "queues", url.PathEscape(cmp.Or(config.Connection.Vhost, broker.Vhost)))
-	address.User = nil // Errors quote the URL.
+	address.User = nil // The HTTP client's errors quote the URL, so keep the credentials out of it.
 	pattern := regexp.QuoteMeta(names[0])
 	if len(names) > 1 {
 		pattern = regexp.QuoteMeta(names[0][:strings.LastIndex(names[0], ".")]) + `\.(\d{3}|unrouted)`
@@ -195,7 +197,7 @@ func queuesRequest(ctx context.Context, config Config, names []string) (*http.Re
 }
 
 func parseManagementURL(text string) (*url.URL, error) {
-	address, err := url.Parse(text) // Its error would show the password.
+	address, err := url.Parse(text) // This error is not returned, because it would show the password.
 	if err != nil || address.Host == "" || address.Scheme != "http" && address.Scheme != "https" {
 		return nil, invalidOption("ManagementURL is no http:// or https:// URL; " +
 			"special characters of a password must be percent-encoded")
@@ -203,7 +205,7 @@ func parseManagementURL(text string) (*url.URL, error) {
 	return address, nil
 }
 
-// managementTLS returns the TLS settings of the AMQP connections for the management API on host.
+// managementTLS derives the TLS settings for the management API on host from those of the AMQP connections.
 func managementTLS(config Config, host string) (*tls.Config, error) {
 	nodes := make([]amqp.URI, len(config.URLs))
 	for i, url := range config.URLs {
@@ -212,7 +214,8 @@ func managementTLS(config Config, host string) (*tls.Config, error) {
 	index := slices.IndexFunc(nodes, func(node amqp.URI) bool { return strings.EqualFold(node.Host, host) })
 
 	settings := config.Connection.TLSClientConfig.Clone()
-	if settings == nil { // amqp091-go reads the URL's parameters only in this case.
+	if settings == nil {
+		// Like amqp091-go, use the URL's TLS parameters only if there is no TLSClientConfig.
 		var err error
 		settings, err = tlsOfURI(nodes[max(0, index)])
 		if err != nil {
@@ -223,14 +226,16 @@ func managementTLS(config Config, host string) (*tls.Config, error) {
 		settings.NextProtos = nil
 		return settings, nil
 	}
-	// A server name, or a verification that is custom or switched off, was meant for the nodes alone.
+	// The API's host is not one of the AMQP nodes. Leave out the server name and any custom or disabled verification,
+	// which the user meant only for those nodes.
 	return &tls.Config{
 		MinVersion: settings.MinVersion, RootCAs: settings.RootCAs,
 		Certificates: settings.Certificates, GetClientCertificate: settings.GetClientCertificate,
 	}, nil
 }
 
-// tlsOfURI also trusts the system's authorities, because the management API often has a public certificate.
+// tlsOfURI builds TLS settings from an AMQP URL's parameters. They also trust the system's certificate authorities,
+// because the management API often has a public certificate.
 func tlsOfURI(uri amqp.URI) (*tls.Config, error) {
 	settings := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: uri.ServerName}
 	if uri.CACertFile != "" {
@@ -238,7 +243,7 @@ func tlsOfURI(uri amqp.URI) (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the URL's cacertfile: %w", err)
 		}
-		system, _ := x509.SystemCertPool() // Without them, the file alone counts.
+		system, _ := x509.SystemCertPool() // If the system's pool is unavailable, only the file is trusted.
 		settings.RootCAs = cmp.Or(system, x509.NewCertPool())
 		settings.RootCAs.AppendCertsFromPEM(pem)
 	}
@@ -252,7 +257,7 @@ func tlsOfURI(uri amqp.URI) (*tls.Config, error) {
 	return settings, nil
 }
 
-// manyRequeues is more than one rolling deploy usually causes.
+// manyRequeues is the delivery count from which inspect warns. One rolling deploy usually requeues a message less often.
 const manyRequeues = 3
 
 // inspect warns if a delivery shows that the broker may drop or reorder messages.

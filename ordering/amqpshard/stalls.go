@@ -12,7 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 
-// unroutedShard stands for the unrouted queue where a shard's number is needed.
+// unroutedShard stands for the queue of messages that match no shard, wherever a shard's number is needed.
 const unroutedShard = -1
 
 var (
@@ -31,13 +31,14 @@ type watchedConsumer struct {
 	end                context.CancelCauseFunc
 	delivered, settled atomic.Uint64
 
-	// Only checkConsumers uses these. They are as of its last call.
+	// The values of delivered and of the queue's length at the last call of checkConsumers, which alone uses these fields.
 	lastDelivered uint64
 	lastWaiting   int
 }
 
-// watch has a consumer checked until stop is called. The result's context ends with errForgotten if the broker has lost
-// that consumer. RabbitMQ tells nobody when it deletes a new quorum queue that has not elected its leader in time.
+// watch registers a consumer for checkConsumers until stop is called. The returned context ends with errForgotten if
+// the broker has lost that consumer. RabbitMQ tells nobody when it deletes a new quorum queue that has not elected its
+// leader in time.
 func (s *session) watch(ctx context.Context, c *watchedConsumer) (_ context.Context, stop func()) {
 	ctx, c.end = context.WithCancelCause(ctx)
 	s.consumers.Store(c, true)
@@ -48,8 +49,8 @@ func (s *session) watch(ctx context.Context, c *watchedConsumer) (_ context.Cont
 	}
 }
 
-// checkConsumers looks at the queues of the consumers that have no unfinished message. So it cannot take a slow handler
-// for a standstill, and ending a consumer interrupts no handler.
+// checkConsumers looks for queues that have stopped delivering. It skips consumers that have an unfinished message, so
+// it cannot mistake a slow handler for a stalled queue, and ending a consumer interrupts no handler.
 func (s *session) checkConsumers(ctx context.Context, conn *connection) {
 	var idle []*watchedConsumer
 	for key := range s.consumers.Range {
@@ -66,7 +67,8 @@ func (s *session) checkConsumers(ctx context.Context, conn *connection) {
 	s.checkStates(ctx, conn.url, s.inspectQueues(conn, idle))
 }
 
-// checkStates ends the consumers that the broker has forgotten, and judges the queues of the others.
+// checkStates ends the consumers that the broker has forgotten, and notes whether the other consumers' queues have
+// stopped delivering.
 func (s *session) checkStates(ctx context.Context, url string, states map[*watchedConsumer]amqp.Queue) {
 	mayProbe := true
 	for c, state := range states {
@@ -75,7 +77,9 @@ func (s *session) checkStates(ctx context.Context, url string, states map[*watch
 			var err error
 			isForgotten, err = s.lacksConsumers(ctx, url, c.intake)
 			hasLeader = err == nil
-			mayProbe = hasLeader // Queues lose their leaders together, and each probe could wait for answerTimeout.
+			// Stop probing after the first failure. Queues lose their leaders together, and each further probe could
+			// wait for answerTimeout.
+			mayProbe = hasLeader
 		}
 		switch {
 		case isForgotten:
@@ -85,7 +89,8 @@ func (s *session) checkStates(ctx context.Context, url string, states map[*watch
 		default:
 			s.judge(c, state)
 		}
-		if _, isWatched := s.consumers.Load(c); !isWatched { // It has ended during the look.
+		if _, isWatched := s.consumers.Load(c); !isWatched {
+			// The consumer has stopped during this check, so withdraw any standstill that was just noted for its shard.
 			s.EndStandstill(c.shard)
 		}
 	}
@@ -98,13 +103,15 @@ func (s *session) inspectQueues(conn *connection, consumers []*watchedConsumer) 
 		return nil
 	}
 	states := map[*watchedConsumer]amqp.Queue{}
-	_ = conn.withChannel(func(ch *amqp.Channel) error { // Other errors prove nothing.
+	// The error is ignored, because only the refusals that are handled below prove anything about a queue.
+	_ = conn.withChannel(func(ch *amqp.Channel) error {
 		for _, c := range consumers {
 			state, err := ch.QueueDeclarePassive(c.intake.queue, true, false, false, false, nil)
 			switch {
 			case isNoQueue(err):
 				c.end(errForgotten)
-			case isRefused(err, amqp.AccessRefused, ""): // The broker logs every denied request.
+			case isRefused(err, amqp.AccessRefused, ""):
+				// Stop checking this consumer, because the broker logs every denied request.
 				s.consumers.Delete(c)
 				s.EndStandstill(c.shard)
 			}
@@ -118,12 +125,13 @@ func (s *session) inspectQueues(conn *connection, consumers []*watchedConsumer) 
 	return states
 }
 
-// lacksConsumers probes a queue that reports neither messages nor consumers. That is also the report for a queue whose
-// leader is missing or slow. Only a queue with a leader accepts a new consumer, and otherwise the result is an error.
+// lacksConsumers reports whether a queue that shows neither messages nor consumers really has no consumer. The broker
+// shows the same counts for a queue whose leader is missing or slow. So lacksConsumers starts a second consumer as a
+// probe. Only a queue with a leader accepts the probe, and otherwise the result is an error.
 //
-// The queue must have a single active consumer, so that the probe stands in line and takes no message from a live one. The
-// broker counts only the active consumer, so the count means something only after the probe has left. The probe has its
-// own connection, because the broker answers it for a queue without a leader by closing the connection, or not at all.
+// The queue must have a single active consumer, so that the probe waits behind a live consumer and takes no message from
+// it. The broker counts only the active consumer, so the count means something only after the probe has left. The probe has
+// its own connection, because the broker answers it for a queue without a leader by closing the connection, or not at all.
 func (s *session) lacksConsumers(ctx context.Context, url string, in intake) (lacks bool, err error) {
 	config := s.config
 	config.URLs = []string{url}
@@ -135,7 +143,8 @@ func (s *session) lacksConsumers(ctx context.Context, url string, in intake) (la
 		}
 		during, err := ch.QueueDeclarePassive(in.queue, true, false, false, false, nil)
 		conn.closeChannel(ch)
-		if err != nil || during.Consumers == 0 { // A count that misses the probe cannot be trusted.
+		// The probe was consuming during this count, so a count of 0 shows that the broker's counts cannot be trusted.
+		if err != nil || during.Consumers == 0 {
 			return err
 		}
 		async.Pause(ctx, answer) // The queue learns of the closed channel a moment later.
@@ -154,13 +163,14 @@ func (s *session) lacksConsumers(ctx context.Context, url string, in intake) (la
 
 // judge notes whether the queue of an idle consumer has stopped delivering.
 func (s *session) judge(c *watchedConsumer, state amqp.Queue) {
-	// Instances that have not divided the shards all stand in line at every queue, as they do at the unrouted one.
+	// Waiting messages are suspicious only in a shard that is assigned to this instance. All instances consume the unrouted
+	// queue, and every queue if they have not divided the shards, so there another consumer may rightly be the active one.
 	isOwn := c.shard != unroutedShard && s.isAssigned.Load()
 	switch {
 	case state.Consumers == 0:
 		s.NoteStandstill(c.shard, queueError(c.intake.queue, errNoLeader), prefetch.StallAfter)
 	case isOwn && state.Messages >= max(1, c.lastWaiting):
-		// The shard's previous owner may take its CloseTimeout.
+		// Allow extra time, because the shard's previous owner may take its CloseTimeout (s.Patience) to release it.
 		s.NoteStandstill(c.shard, queueError(c.intake.queue, errHeld), prefetch.StallAfter+s.Patience)
 	default:
 		s.EndStandstill(c.shard)

@@ -8,11 +8,13 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 )
 
-// sendsPerChannel bounds the returned messages that a [repairChannel] must have room for, since nothing receives them.
+// sendsPerChannel is the number of messages after which a [repairChannel] replaces its AMQP channel. Nothing drains the
+// buffer of messages that the broker returns as unroutable, so that buffer must have room for every message sent.
 const sendsPerChannel = 1024
 
-// repairChannel is the channel that the calls of a repair share on a [WatermillPublisher]. A repair makes hundreds of
-// calls at once. With a channel each, they could exceed the user's limit, and the broker would close the connection.
+// repairChannel is the AMQP channel that a [WatermillPublisher] uses while an operator requeues dead letters (a
+// repair). A repair makes hundreds of Publish calls at once. With a channel each, they could exceed the user's channel
+// limit, and the broker would close the connection.
 //
 // The channel is replaced after any failure, because a quorum queue goes on refusing a channel that it has refused once.
 type repairChannel struct {
@@ -26,11 +28,11 @@ type repairChannel struct {
 	// These change only under mu, while no message is unconfirmed.
 	ch       *amqp.Channel
 	returned chan amqp.Return
-	closed   func() error // waits for the reason
+	closed   func() error // waits until ch is closed, and returns the reason
 }
 
 // publish returns nil once a queue has stored the message. The user's marshaler need not put anything into a message that
-// identifies it, so a returned message fails all that are unconfirmed with it.
+// identifies it, so if the broker returns one message as unroutable, all calls that still await a confirmation fail.
 func (c *repairChannel) publish(conn *connection, config stock.Config, to destination, msg *prepared) error {
 	confirmation, err := c.send(conn, config, to, msg)
 	if err != nil {
@@ -38,7 +40,8 @@ func (c *repairChannel) publish(conn *connection, config stock.Config, to destin
 	}
 	defer c.unconfirmed.Done()
 	switch isConfirmed := confirmation.Wait(); {
-	case len(c.returned) > 0: // The broker returns a message before it confirms it.
+	case len(c.returned) > 0:
+		// The broker also confirms an unroutable message, but returns it first.
 		err = errNotTaken
 	case isConfirmed:
 		return nil
@@ -62,7 +65,8 @@ func (c *repairChannel) send(
 		}
 	}
 	if !c.prepared[to] {
-		c.unconfirmed.Wait() // A refusal closes the channel.
+		// Wait for the pending confirmations first, because the broker closes the channel if it refuses prepare.
+		c.unconfirmed.Wait()
 		if err := to.prepare(c.ch, config); err != nil {
 			return nil, err
 		}
