@@ -19,10 +19,10 @@ import (
 
 // largeLetters sends a dead letter or a requeue again after it was refused for its size.
 //
-// Clients apply their size limit before compression, and brokers after it. So a subscriber can receive a record that its
-// own publisher refuses, and that record would stop its partition if it failed. Raising the publisher's limit is no
-// remedy, because ordinary batches would then outgrow their topics' limits. These records therefore get clients of
-// their own, which have no limit and send one record at a time.
+// Clients apply their size limit before compression, and brokers after it. So a subscriber can receive a record that
+// its own publisher refuses, and that record could not be poisoned after a failure, which would stop its partition.
+// Raising the publisher's limit is no remedy, because ordinary batches would then outgrow their topics' limits. These
+// records therefore get clients of their own, which have no limit and send one record at a time.
 //
 // The first client uses gzip, because the record's producer may have compressed it better than the publisher does, and
 // because older consumers cannot read zstd. The second keeps the publisher's codec, for brokers that refuse gzip.
@@ -61,7 +61,7 @@ func (l *largeLetters[Client]) resend(
 	return failed
 }
 
-// errOf keeps a nil pointer from becoming an error that is not nil.
+// errOf converts failed to an error. A plain conversion would turn a nil pointer into a non-nil error.
 func errOf(failed *ordering.PublishError) error {
 	if failed == nil {
 		return nil
@@ -70,7 +70,7 @@ func errOf(failed *ordering.PublishError) error {
 }
 
 // tooLargeError adds the remedy to the refusal of a record. Kafka limits whole batches, and refuses each record of a
-// batch with the same code, so the text covers both causes.
+// batch with the same code, so the text covers both an oversized record and an oversized batch.
 type tooLargeError struct {
 	refusal     error
 	clientLimit string // the name of the client's setting, or "" if only the topic's limit applies
@@ -93,10 +93,12 @@ func isTooLarge(failed *ordering.PublishError) bool {
 	return ok
 }
 
-// mayBeTooLarge reports whether a dead letter is sent alone, so that [largeLetters] can take it over.
+// mayBeTooLarge reports whether a dead letter is large enough to be sent on its own. [largeLetters] can only resend a
+// record that was sent alone.
 func mayBeTooLarge(record *kgo.Record) bool { return recordSize(record) > 64<<10 }
 
-// resendIfLarge returns the outcome of records whose sending has ended with failed, which may be nil.
+// resendIfLarge resends a single dead letter or requeue through [largeLetters] if failed says that it was too large.
+// Otherwise it returns failed, which may be nil.
 func (p *Publisher) resendIfLarge(
 	ctx context.Context, topic string, records []*kgo.Record, failed *ordering.PublishError,
 ) *ordering.PublishError {
@@ -110,7 +112,8 @@ func (p *Publisher) resendIfLarge(
 
 func (p *Publisher) connectForLargeLetters(withGzip bool) (*producer, error) {
 	config := p.config
-	config.Group, config.TransactionalID = "", "" // The id would fence the publisher, and one record needs no transaction.
+	// A second client with the same transactional id would fence the publisher, and one record needs no transaction.
+	config.Group, config.TransactionalID = "", ""
 	requestLimit, _ := p.producer.client().OptValue(kgo.BrokerMaxWriteBytes).(int32)
 	config.Options = append(slices.Clip(config.Options), kgo.ProducerBatchMaxBytes(requestLimit), kgo.MaxBufferedBytes(0))
 	if withGzip {
@@ -120,11 +123,13 @@ func (p *Publisher) connectForLargeLetters(withGzip bool) (*producer, error) {
 	return connectProducer(config, &p.shards)
 }
 
-// resendIfLarge returns the outcome of a message whose sending has ended with failed, which may be nil.
+// resendIfLarge resends a dead letter or requeue through [largeLetters] if failed says that it was too large. Otherwise
+// it returns failed, which may be nil.
 func (p *WatermillPublisher) resendIfLarge(
 	topic string, msg *message.Message, failed *ordering.PublishError,
 ) *ordering.PublishError {
-	isTransactional := p.config.OverwriteSaramaConfig.Producer.Transaction.ID != "" // A second client would fence the first.
+	// A transactional publisher cannot resend, because a second client with its transactional id would fence it.
+	isTransactional := p.config.OverwriteSaramaConfig.Producer.Transaction.ID != ""
 	if !isTooLarge(failed) || isTransactional || envelope.PurposeOf(topic, msg) == envelope.NewMessage {
 		return failed
 	}
