@@ -15,7 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// feed reads ahead for one turn with a shard, in the transaction that holds the shard's lock.
+// feed prefetches a shard's messages for one turn, which is one transaction that holds the shard's lock.
 type feed struct {
 	reader *reader
 	tx     *sql.Tx
@@ -24,13 +24,13 @@ type feed struct {
 	queue  *prefetch.Queue[queued]
 
 	began    time.Time
-	offset   int64 // of the last message read
-	caughtUp bool  // the last read reached the end of the shard, or a message that does not fit yet
+	offset   int64 // the offset of the last message read
+	caughtUp bool  // The last read reached the end of the shard, or a message that PrefetchBytes has no room for yet.
 	overtime int   // how many more messages may be read after turnTime has passed
 
 	pending      atomic.Int64 // messages read and not acknowledged
 	pendingBytes atomic.Int64
-	overtakers   atomic.Int64  // acknowledged messages whose offset waits for an earlier one
+	overtakers   atomic.Int64  // how many messages are acknowledged while an earlier message is not
 	ackedCount   atomic.Int64  // how many messages this turn has moved the offset past
 	progress     chan struct{} // signals an acknowledgement
 
@@ -42,7 +42,7 @@ type feed struct {
 	acked int64 // the offset up to which every message is acknowledged
 }
 
-// queued is a message that has been read, for as long as the acknowledged offset has not passed it.
+// queued is a message that has been read. It stays in the queue until it and all earlier messages are acknowledged.
 type queued struct {
 	offset int64
 	row    *row // nil once it is acknowledged ahead of an earlier one
@@ -81,7 +81,7 @@ func (f *feed) finished(m queued) queued {
 	return queued{offset: m.offset}
 }
 
-// free makes room for another message.
+// free removes an acknowledged message from the pending counts, and wakes supply to read more.
 func (f *feed) free(m *row) {
 	f.pendingBytes.Add(-int64(m.size()))
 	f.pending.Add(-1)
@@ -91,8 +91,9 @@ func (f *feed) free(m *row) {
 	}
 }
 
-// deliver returns when all that was read is acknowledged, or when release is closed and the handlers have finished.
-// An error means that the lock may be lost, so it ends the contexts of all messages.
+// deliver passes messages to the handlers. It returns when all messages that were read are acknowledged, or when
+// release is closed and the handlers have finished. After an error the shard's lock may be lost, so deliver cancels the
+// contexts of all messages.
 func (f *feed) deliver(ctx context.Context, release <-chan struct{}) error {
 	ctx, abort := context.WithCancel(ctx)
 	if f.reader.Reader == nil {
@@ -148,9 +149,9 @@ func (f *feed) ping(ctx context.Context) error {
 	return err
 }
 
-// refill reads the next window while the current one is being handled. After turnTime it lets the queue drain, because
-// the offset can only be stored by giving up the lock. If a slow message stalls the drain, it reads up to one more
-// window, to find out whether other entities can overtake it.
+// refill reads the next window of messages while the current one is being handled. After turnTime it lets the queue
+// drain, because the offset can only be stored by committing, which gives up the shard's lock. If a slow message stalls
+// the drain, it reads up to one more window, to find out whether other entities can overtake it.
 func (f *feed) refill(ctx context.Context, stalled bool) error {
 	pending := int(f.pending.Load())
 	full := pending > f.window || f.pendingBytes.Load() > int64(f.reader.PrefetchBytes/2)
@@ -208,10 +209,11 @@ func (f *feed) read(ctx context.Context, limit int) (int, error) {
 	return len(found), nil
 }
 
-// measure returns how many of the next messages fit. It asks for their sizes first, because a driver downloads every
-// row of a result, used or not.
+// measure returns how many of the next messages fit into Config.PrefetchBytes. It asks for their sizes first, because a
+// driver downloads every row of a result, used or not.
 func (f *feed) measure(ctx context.Context, limit int) (int, error) {
-	// MySQL reads a payload to measure it, so after large messages the limit starts low and doubles.
+	// MySQL reads a payload to measure it, so after large messages the query's row limit starts low, and doubles with
+	// each call.
 	stored, _ := f.reader.limits.LoadOrStore(f.shard, f.window)
 	ceiling, _ := stored.(int)
 	limit = min(limit, ceiling)
@@ -245,16 +247,20 @@ func (f *feed) query(ctx context.Context, columns string, limit int) (*sql.Rows,
 }
 
 const (
-	turnTime   = time.Second      // after which another instance can have the shard
-	aliveEvery = 5 * time.Second  // a turn asks whether it still has its lock, and waits as long for the answer
-	lockTime   = 30 * time.Second // to wait for the lock before asking again: a silent network says nothing for up to an hour
+	// turnTime is how long a turn runs before it starts to finish, so that another instance can have the shard.
+	turnTime = time.Second
+	// aliveEvery is how often a turn checks that it still has its lock, and also the timeout of that check.
+	aliveEvery = 5 * time.Second
+	// lockTime limits one wait for the shard's lock. Without it, a dead connection could go unnoticed for up to an hour.
+	lockTime = 30 * time.Second
 
-	// endIfSilent lets PostgreSQL end this transaction, and give its locks to others, when its machine has vanished.
+	// endIfSilent makes PostgreSQL end an idle transaction and release its locks, in case this instance's machine has
+	// vanished.
 	endIfSilent = "set_config('idle_in_transaction_session_timeout', '15s', true)"
 )
 
-// turn hands out the next messages of a shard and returns how many were acknowledged. Instances
-// take turns: the row of the group's offset is locked until they are done, and the others wait.
+// turn delivers the next messages of a shard, and returns how many were acknowledged. It locks the row of the consumer
+// group's offset until those messages are done, so other instances wait for their turn.
 func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	alive, lost := context.WithCancel(context.WithoutCancel(ctx))
 	defer lost()
@@ -267,14 +273,15 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	}
 	defer func() { _ = tx.Rollback() }() // after Commit it does nothing
 	silence := "''"
-	if r.dialect == sqldb.PostgreSQL { // MySQL has no such setting for one transaction
+	if r.dialect == sqldb.PostgreSQL {
+		// MySQL has no idle timeout that can be set for a single transaction.
 		silence = endIfSilent
 	}
-	var acked, last int64 // up to last, all messages are committed
+	var acked, last int64 // The group's offset, and the offset up to which publishers have committed all messages.
 	err = tx.QueryRowContext(waiting, r.dialect.Rebind("SELECT acked_offset, COALESCE((SELECT last_offset FROM sqlshard_shards s WHERE s.topic = g.topic AND s.shard = g.shard), 0), "+
 		silence+" FROM sqlshard_groups g WHERE consumer_group = ? AND topic = ? AND shard = ? FOR UPDATE"), r.Group, r.topic, shard).Scan(&acked, &last, &silence)
 	if !locked() || sqldb.LockTimeout(err) {
-		return 0, nil // another instance still has it
+		return 0, nil // Another instance still has the shard's lock.
 	}
 	if err != nil {
 		return 0, err
@@ -285,7 +292,7 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 		return 0, err
 	}
 	if found == 0 {
-		f.acked = last // the messages were deleted before the group came
+		f.acked = last // The messages up to last were deleted before the consumer group read them.
 	} else if err := f.deliver(alive, ctx.Done()); err != nil {
 		return 0, err
 	}
@@ -297,9 +304,8 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	return int(f.ackedCount.Load()), tx.Commit()
 }
 
-// toMessage never fails for what a row holds, because the shard would stand still: one whose
-// metadata is not a JSON object of strings, which a publisher does not write, becomes a
-// message without metadata.
+// toMessage converts a row to a message. It never fails, because a bad row would block its shard. If the row's metadata
+// is not a JSON object of strings, as a publisher always writes, that metadata is dropped.
 func toMessage(m row, shard int) *message.Message {
 	msg := message.NewMessage(m.uuid, append(message.Payload{}, m.payload...))
 	if err := json.Unmarshal([]byte(m.metadata), &msg.Metadata); err != nil || msg.Metadata == nil {
