@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// Kafka has no lock for a repair, and no conditional commit. So a call reads the stored progress again before it
-// publishes and before it commits, and stops if another call has changed it. Only two calls that are in the middle of
-// a batch at the same moment can miss each other.
+// Kafka has no lock that could exclude a concurrent Requeue or Discard, and no conditional commit. So each such call
+// reads the stored progress again before it publishes and before it commits, and stops if another call has changed it.
+// Only two calls that are in the middle of a batch at the same moment can miss each other.
 
 var (
 	errSuperseded   = errors.New("broker: another repair has run since this one began: try again")
@@ -18,7 +18,7 @@ var (
 		"requeue or discard older dead letters first")
 )
 
-// page returns dead letters whose removal commits their spans.
+// page returns a page of letters. Removing a dead letter commits its span of offsets to the progress group.
 func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []storedLetter, spans []span) poisonPage {
 	return poisonPage{
 		letters: letters,
@@ -32,7 +32,8 @@ func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []st
 			if err := k.reread(ctx, k.group); err != nil {
 				return err
 			}
-			// The batch is published, so even a superseded call records it, beside what the other call has removed.
+			// The batch is already published, so record it even if another call has changed the progress meanwhile. In
+			// that case, merge the progress of both calls.
 			commit := k.stored[k.group][p.number]
 			stored, err := parseProgress(commit.offset, commit.metadata)
 			if err != nil {
@@ -49,9 +50,10 @@ func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []st
 	}
 }
 
-// checkTurn returns why this call may not start a batch.
+// checkTurn returns an error if the next batch must not start, because the progress cannot be committed, or another
+// Requeue or Discard has changed it.
 func (k *kafkaPoison) checkTurn(ctx context.Context) error {
-	// A batch that directly follows a commit relies on that commit's check, which saves it a round trip.
+	// The progress is reread before each commit, so a batch that directly follows a commit can skip that round trip.
 	const directly = 5 * time.Millisecond
 	err := k.canCommit()
 	if err == nil && time.Since(k.committedAt) > directly {
@@ -63,8 +65,8 @@ func (k *kafkaPoison) checkTurn(ctx context.Context) error {
 	return err
 }
 
-// commitFirst shows a missing permission before anything is published. It also renews the offsets of all partitions,
-// which expire one by one.
+// commitFirst commits the current progress, so that a missing permission shows before anything is published. It also
+// renews the offsets of all partitions, which expire one by one.
 func (k *kafkaPoison) commitFirst(ctx context.Context) error {
 	for group := range k.stored {
 		if err := k.reread(ctx, group); err != nil {
@@ -81,7 +83,7 @@ func (k *kafkaPoison) commitFirst(ctx context.Context) error {
 	return k.commit(ctx, k.partitions...)
 }
 
-// reread updates what a progress group has stored, and notes whether another call has changed it.
+// reread fetches a progress group's offsets again, and sets isSuperseded if another call has changed them.
 func (k *kafkaPoison) reread(ctx context.Context, group string) error {
 	return k.uninterrupted(ctx, func(ctx context.Context) error {
 		commits, err := k.admin.commits(ctx, group, k.topic)
@@ -106,7 +108,8 @@ func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition)
 	return nil
 }
 
-// uninterrupted outlasts ctx: an interrupt must not come between publishing a message and recording that.
+// uninterrupted runs request with retries and a timeout, even if ctx is cancelled. An interrupt must not come between
+// publishing a message and recording its removal.
 func (k *kafkaPoison) uninterrupted(ctx context.Context, request func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), k.timeout())
 	defer cancel()

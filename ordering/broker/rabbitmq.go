@@ -55,7 +55,8 @@ func rabbitMQConfig(e endpoint, c Config) (amqpshard.Config, error) {
 		switch {
 		case err != nil:
 			return amqpshard.Config{}, err
-		case name == paramFrameMax: // The client does not read this one from a URL.
+		case name == paramFrameMax:
+			// amqp091-go does not read frame_max from a URL.
 			config.Connection.FrameSize = value
 		default:
 			tuning[name] = e.params[name]
@@ -87,7 +88,7 @@ func (e endpoint) tuning(name string) (int, error) {
 	return int(value), nil
 }
 
-// roundUpToPowerOfTwo keeps 0, which stands for the default.
+// roundUpToPowerOfTwo returns 0 for 0, which stands for the default number of shards.
 func roundUpToPowerOfTwo(n int) int {
 	power := min(n, 1)
 	for power < n {
@@ -96,8 +97,8 @@ func roundUpToPowerOfTwo(n int) int {
 	return power
 }
 
-// queueGroup returns a group's name in queue names, where a dot separates topic and group. No valid group has a colon,
-// so two groups never collide.
+// queueGroup returns a consumer group's name as it appears in queue names. Dots become colons, because a dot separates
+// topic and group there. No valid group has a colon, so two groups never collide.
 func queueGroup(group string) string { return strings.ReplaceAll(group, ".", ":") }
 
 func (r rabbitMQ) newSubscriber(group string, logger watermill.LoggerAdapter) (shardSubscriber, error) {
@@ -114,7 +115,7 @@ func (r rabbitMQ) newPublisher(logger watermill.LoggerAdapter) (shardPublisher, 
 	return rabbitMQPublisher{shardPublisher: publisher, topics: r.rabbitMQTopics}, nil
 }
 
-// rabbitMQTopics is what both kinds of RabbitMQ client make of Config.Topics.
+// rabbitMQTopics records which topics Config.Topics lists without any group. Both RabbitMQ backends embed it.
 type rabbitMQTopics struct{ needsNoReader map[string]bool }
 
 func newRabbitMQTopics(c Config) rabbitMQTopics {
@@ -139,7 +140,8 @@ func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) e
 		return err
 	}
 	switch refusal, refused := errors.AsType[*amqp.Error](failed.Err); {
-	case refused && refusal.Code == amqp.PreconditionFailed: // That exchange may have readers.
+	case refused && refusal.Code == amqp.PreconditionFailed:
+		// The existing exchange may have readers, so the messages must not be discarded as they are in the next case.
 		failed.Err = fmt.Errorf("an exchange of another type has this name; choose another topic: %w", ErrUnknownTopic)
 	case p.topics.needsNoReader[topic] && mayDiscard(messages, failed):
 		return nil
@@ -149,8 +151,9 @@ func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) e
 	return err
 }
 
-// mayDiscard reports whether a Publish that found no group can count as done. The error gives only the first message's
-// cause. A group may have subscribed after that, and once it has one of the messages it must get the later ones too.
+// mayDiscard reports whether a Publish that found no consumer group may report success. That requires that no message
+// is a dead letter, and that none was stored. The error gives only the first message's cause. A group may have
+// subscribed since, and once it has one of the messages it must get the later ones too.
 func mayDiscard(messages []*message.Message, failed *ordering.PublishError) bool {
 	notStored := len(failed.Refused) + len(failed.Unsent)
 	if slices.Contains(failed.Unknown, messages[0].UUID) {

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// amqpHeartbeat is that of amqpshard's own clients. The URL's parameter overrides it.
+	// amqpHeartbeat is the same interval as amqpshard's own clients use. The URL's parameter heartbeat overrides it.
 	amqpHeartbeat = 3 * time.Second
 
 	// nodeTimeout limits connecting to one of several nodes, so that one that hangs does not delay the others for long.
@@ -59,7 +59,8 @@ func newWatermillAMQP(e endpoint, c Config) (backend, error) {
 		// watermill-amqp takes one URL, and would check every node's certificate against that host. So the dialer
 		// chooses the node and encrypts, and the client sees a plain connection.
 		url = schemeAMQP + strings.TrimPrefix(url, e.scheme)
-		milliseconds, _ := e.tuning(paramConnectionTimeout) // It is valid, or absent and so 0.
+		// rabbitMQConfig has validated the parameter, so an error means that it is absent, and the result is then 0.
+		milliseconds, _ := e.tuning(paramConnectionTimeout)
 		timeout := cmp.Or(time.Duration(milliseconds)*time.Millisecond, nodeTimeout)
 		connection.Dial, connection.TLSClientConfig = dialAnyNode(e.hosts, c.TLS, timeout), nil
 	}
@@ -106,7 +107,7 @@ func dialNode(network, host string, encryption *tls.Config, timeout time.Duratio
 	if err != nil || encryption == nil {
 		return conn, err
 	}
-	name, _, _ := net.SplitHostPort(host) // The URL's parser has joined it.
+	name, _, _ := net.SplitHostPort(host) // This cannot fail, because parseURL has built host with net.JoinHostPort.
 	encryption = encryption.Clone()
 	encryption.ServerName = cmp.Or(encryption.ServerName, name)
 	encrypted := tls.Client(conn, encryption)
