@@ -8,13 +8,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// Deferred is outputs whose inserts travel with the commit of a PostgreSQL transaction.
+// Deferred holds outputs whose inserts are sent in the same request as the COMMIT of a PostgreSQL transaction.
 type Deferred struct {
 	// Steps must be the transaction's last statements. It is empty if nothing is left to insert.
 	Steps []*sqldb.Step
 
 	outputs []Output // The caller's slice.
-	results []Output // Copies of the outputs without a delay. The steps of an overdue commit may write here at any time.
+	// results has copies of the outputs without a delay. Steps write to the copies, because the steps of a commit that
+	// has timed out may still run at any time.
+	results []Output
 	queued  map[string]bool
 }
 
@@ -77,7 +79,7 @@ func (d *Deferred) Confirm() {
 	for i, out := range d.results {
 		numbers[i] = out.Number
 	}
-	slices.Sort(numbers) // They are assigned in the order of the rows, but may be returned in any.
+	slices.Sort(numbers) // Numbers are assigned in row order, but RETURNING may list them in any order.
 	for i := range d.results {
 		out := &d.results[i]
 		out.Number = numbers[i]
@@ -85,14 +87,15 @@ func (d *Deferred) Confirm() {
 			out.First = !d.queued[sqldb.EncodeKey(out.Entity)]
 			continue
 		}
-		// An output of the same transaction does not count as one to queue behind.
+		// Only outputs of earlier transactions make First false, so an entity's outputs in this transaction all get the
+		// same value.
 		out.First = d.results[slices.IndexFunc(d.results, func(o Output) bool { return o.Entity == out.Entity })].First
 	}
 	fillIn(d.outputs, d.results)
 }
 
-// Recover looks up the numbers of outputs of [Defer] whose commit had no response. It returns the outputs without those
-// whose rows it does not find: the commit failed, or the relay has taken them over as it would after a crash.
+// Recover looks up the numbers of outputs of [Defer] whose commit had no response. It leaves out the outputs whose rows
+// are missing: either the commit failed, or the relay has taken them over, as it would after a crash.
 func Recover(ctx context.Context, o *Outbox, outputs []Output) (found []Output, err error) {
 	numbers := map[string][]int64{}
 	for i, out := range outputs {

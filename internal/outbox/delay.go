@@ -19,12 +19,12 @@ import (
 const warnNoSchedule = "an output has a delay and goes to the publisher at once, because scheduling needs schema step 4: " +
 	"apply the SQL of deduplicator.SchemaFrom and restart (see docs/operations/upgrading.md)"
 
-// PassDelays makes o leave delays to its publisher. It must be called before o is used.
+// PassDelays makes o pass delayed messages to its publisher instead of scheduling them. Call it before o is used.
 func PassDelays(o *Outbox) { o.passesDelays = true }
 
 func (o *Outbox) schedules() bool { return !o.passesDelays && o.table.hasSchedule }
 
-// delayFields is Watermill's delay as metadata has it. The zero value is no delay.
+// delayFields holds the two metadata fields of Watermill's delay. The zero value is no delay.
 type delayFields struct{ until, duration string }
 
 func fieldsOf(metadata message.Metadata) delayFields {
@@ -46,9 +46,9 @@ func (f delayFields) applyTo(msg *message.Message) {
 
 func (f delayFields) stated() (time.Time, error) { return time.Parse(time.RFC3339, f.until) }
 
-// due returns the earliest time that cannot be before the one that the user gave. Watermill cuts the fraction off that
-// time, so a time without a fraction stands for the end of its second. The exception is a delay that was over when it
-// was made, such as delay.For(0), which Watermill's duration reveals.
+// due returns when the delay ends, which is never before the time that the user gave. Watermill truncates that time to
+// whole seconds, so due adds a second to a time without a fraction. It adds nothing if the delay's duration is not
+// positive, as with delay.For(0).
 func (f delayFields) due() (time.Time, error) {
 	stated, err := f.stated()
 	duration, durationErr := time.ParseDuration(f.duration)
@@ -59,7 +59,8 @@ func (f delayFields) due() (time.Time, error) {
 	return stated.Add(time.Second), nil
 }
 
-// delayKey is the private key of delay.WithContext. Watermill's delay publisher reveals it by asking a context for it.
+// delayKey is the unexported context key of delay.WithContext. To learn it, we give Watermill's delay publisher a
+// context that records which key is looked up.
 var delayKey = func() any {
 	probe := &keyProbe{Context: context.Background()}
 	blank := &message.Message{}
@@ -92,7 +93,8 @@ type InputDelays []InputDelay
 
 type inputDelayKey struct{}
 
-// DelayOfInput takes an input as it was received, and as the Router's middlewares have passed it on.
+// DelayOfInput returns the delay of a handler's input. It reads the context of the message as it was received, and the
+// metadata as the Router's middlewares have passed it on.
 func DelayOfInput(received, passed *message.Message) InputDelay {
 	inContext, _ := received.Context().Value(delayKey).(delay.Delay)
 	return InputDelay{uuid: passed.UUID, fields: fieldsOf(passed.Metadata), inContext: inContext}
@@ -101,7 +103,7 @@ func DelayOfInput(received, passed *message.Message) InputDelay {
 // IsSet reports whether the input has a delay.
 func (in InputDelay) IsSet() bool { return in.fields != delayFields{} || !in.inContext.IsZero() }
 
-// Context returns the context for the inputs' handler.
+// Context adds the input delays to a handler's context, so that the outbox can recognize an inherited delay.
 func (ins InputDelays) Context(ctx context.Context) context.Context {
 	if !slices.ContainsFunc(ins, InputDelay.IsSet) {
 		return ctx
@@ -124,7 +126,7 @@ func (ins InputDelays) haveInContext(d delay.Delay) bool {
 }
 
 // passedOnTo reports whether the delay in the metadata of output is that of the input from which it was copied. The
-// UUID tells which input that is. If the handler has replaced the UUID, it can be any.
+// UUID tells which input that is. If the handler has replaced the UUID, every input is compared.
 func (ins InputDelays) passedOnTo(output *message.Message) bool {
 	if !envelope.Copied(output.Metadata) {
 		return false
@@ -136,7 +138,7 @@ func (ins InputDelays) passedOnTo(output *message.Message) bool {
 	})
 }
 
-// contextDelay returns the delay of delay.WithContext, unless it is only inherited.
+// contextDelay returns the delay of delay.WithContext, unless it is inherited from the handler's input.
 func (o *Outbox) contextDelay(ctx context.Context) (delayFields, bool) {
 	d, ok := ctx.Value(delayKey).(delay.Delay)
 	if !ok || o.schedules() && inputDelaysOf(ctx).haveInContext(d) {
@@ -152,8 +154,8 @@ func (o *Outbox) saveContextDelay(ctx context.Context, msg *message.Message) {
 	}
 }
 
-// Prepare removes from an output for o the delay that it has inherited, and checks the one that remains. The output
-// must own its metadata.
+// Prepare removes a delay that output has inherited from an input, and returns an error for a malformed delay. It
+// changes the output's metadata, so no other message may share that map.
 func (ins InputDelays) Prepare(o *Outbox, output *message.Message) error {
 	fields := fieldsOf(output.Metadata)
 	if fields == (delayFields{}) || !o.schedules() {
@@ -171,7 +173,8 @@ func (ins InputDelays) Prepare(o *Outbox, output *message.Message) error {
 	return nil
 }
 
-// dueTime returns until when msg must wait in the schedule, or the zero time. It gives msg the publisher's default delay.
+// dueTime returns until when msg must wait in the schedule, or the zero time. If msg has no delay, dueTime first gives
+// it the publisher's default delay.
 func (o *Outbox) dueTime(topic string, msg *message.Message) time.Time {
 	if o.passesDelays {
 		return time.Time{}
@@ -209,7 +212,8 @@ func (o *Outbox) pending(fields delayFields) time.Time {
 	return due
 }
 
-// applyDefaultDelay ignores a generator that fails. The publisher calls it again, and then refuses the message.
+// applyDefaultDelay gives msg the delay of the publisher's DefaultDelayGenerator. An error or panic is ignored here,
+// because the publisher calls the generator again, and then refuses the message.
 func (o *Outbox) applyDefaultDelay(topic string, msg *message.Message) {
 	defer func() { _ = recover() }()
 	if d, err := o.defaultDelay(delay.DefaultDelayGeneratorParams{Topic: topic, Message: msg}); err == nil {

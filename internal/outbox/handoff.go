@@ -18,7 +18,7 @@ type Handoff struct {
 	outputs      []Output
 	predecessors map[string]*Handoff // By entity, the previous handoff of the transaction with an output for it.
 
-	// Whichever of publish and Finish claims the handoff first decides about its outputs, and then closes done.
+	// publish and Finish race to set claimed. The winner publishes or releases the outputs, and then closes done.
 	claimed atomic.Bool
 	done    chan struct{}
 	queued  map[string]bool // The entities with an output that is left to the relay. Later handoffs read it after done.
@@ -79,8 +79,8 @@ func (h *Handoff) Messages() []*message.Message {
 	return messages
 }
 
-// Returned takes what the outermost middleware has returned without an error, so that [Outbox.Intercept] also
-// recognizes messages that a middleware has built anew.
+// Returned tags the messages that the outermost middleware has returned without an error, so that [Outbox.Intercept]
+// also finds the handoff of messages that a middleware has created.
 func (h *Handoff) Returned(messages []*message.Message) {
 	if h == nil {
 		return
@@ -113,7 +113,8 @@ func (h *Handoff) Finish(ctx context.Context) {
 	h.stopReserving()
 }
 
-// complete has published outputs deleted and all others released, and lets the next handoffs proceed.
+// complete tells the tracker to delete the published outputs and to release the others to the relay. It then unblocks
+// the transaction's later handoffs.
 func (h *Handoff) complete(ctx context.Context, d *delivery) {
 	defer close(h.done)
 	h.outbox.track(ctx, func(t *tracker) {
@@ -149,7 +150,8 @@ func (h *Handoff) complete(ctx context.Context, d *delivery) {
 }
 
 // A scheduled output that a handler returns passes the Router's middlewares like any other. Its row is reserved
-// meanwhile, so that it cannot be moved without their changes. The reservation of one that is due later just runs out.
+// meanwhile, so that the mover cannot put it into the outbox before the middlewares' changes are stored. If the output
+// is due only after the reservation ends, the reservation is left to expire.
 
 const warnDelayedLate = "a middleware sets the delay of messages that the handler returns; if the process crashes or a " +
 	"middleware fails right after the commit, they are published at once: set it in the handler or in InTransaction"
@@ -160,7 +162,7 @@ func (o *Outbox) isDueSoon(out Output) bool {
 }
 
 func (o *Outbox) reserveScheduled(ctx context.Context, out Output, until string) {
-	// If this fails, the previous reservation runs out.
+	// The error can be ignored: the existing reservation then expires by itself.
 	_ = o.table.changeScheduled(ctx, out, "UPDATE {scheduled_messages} SET reserved_until = "+until)
 }
 
@@ -204,7 +206,8 @@ func (h *Handoff) settleScheduled(ctx context.Context, d *delivery) {
 	d.items = slices.DeleteFunc(d.items, func(it *item) bool { return it.output.isScheduled() })
 }
 
-// deleteMerged deletes the scheduled outputs that a middleware has merged into other messages, once those are durable.
+// deleteMerged deletes the scheduled outputs that a middleware has merged into other messages, once those messages are
+// stored or published.
 func (h *Handoff) deleteMerged(ctx context.Context, d *delivery) {
 	if slices.ContainsFunc(d.items, func(it *item) bool { return it.unsaved && !it.added && !it.published }) {
 		return

@@ -13,7 +13,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 )
 
-// predecessorWait is how long a handoff waits for earlier ones before it leaves the affected outputs to the relay.
+// predecessorWait is how long a handoff waits for its transaction's earlier handoffs before it leaves the affected
+// outputs to the relay.
 const predecessorWait = 2 * time.Second
 
 const (
@@ -24,8 +25,9 @@ const (
 		"so they are published as it returned them: filter in the handler or in a publisher decorator"
 )
 
-// Intercept returns the publisher that the Router must use for the handler. It wraps the outbox's publisher. An output
-// that is refused or must queue is no error, because the relay publishes it.
+// Intercept returns the publisher that the Router must use for the handler. It wraps the outbox's publisher. Its
+// Publish returns no error for an output that the broker refuses or that must wait behind another, because the relay
+// publishes that output later.
 func (o *Outbox) Intercept() message.Publisher { return interceptor{o.publisher, o} }
 
 type interceptor struct {
@@ -39,7 +41,8 @@ func (p interceptor) Publish(topic string, messages ...*message.Message) error {
 			return h.publish(msg.Context(), topic, messages)
 		}
 	}
-	// Only middlewares produced these. Of several messages in one call, a broker may accept only a later one.
+	// No message belongs to a handoff, so middlewares have created them all. Publish them one by one to keep their
+	// order: within one call, a broker may refuse a message and accept a later one.
 	for _, msg := range messages {
 		if err := p.outbox.publishUnstored(topic, msg); err != nil {
 			return err
@@ -50,7 +53,8 @@ func (p interceptor) Publish(topic string, messages ...*message.Message) error {
 
 func (h *Handoff) publish(ctx context.Context, topic string, messages []*message.Message) error {
 	d := h.match(topic, messages)
-	if h.claimed.Swap(true) { // Finish came first, and has left the outputs to the relay.
+	if h.claimed.Swap(true) {
+		// Finish came first, and has left the outputs to the relay.
 		return nil
 	}
 	defer h.complete(ctx, d)
@@ -76,7 +80,7 @@ func (h *Handoff) storeChanges(ctx context.Context, d *delivery) {
 		}
 		if it.unsaved && !it.added && err == nil {
 			err = o.table.rewrite(ctx, it.output, it.final)
-			it.unsaved = err != nil // The flusher retries it, unless the publish succeeds.
+			it.unsaved = err != nil // runFlusher retries the rewrite, unless the publish succeeds.
 		}
 		if !it.unsaved {
 			o.tracker.settle(it.output.id())
@@ -84,7 +88,7 @@ func (h *Handoff) storeChanges(ctx context.Context, d *delivery) {
 	}
 }
 
-// findQueued finds the entities that have an earlier output which is not published.
+// findQueued marks in h.queued the entities whose outputs must wait behind an earlier, unpublished output.
 func (h *Handoff) findQueued(d *delivery) {
 	for _, out := range d.dropped {
 		h.queued[out.Entity] = out.Entity != ""
@@ -145,7 +149,8 @@ func (h *Handoff) publishDirectly(ctx context.Context, topic string, d *delivery
 	}
 }
 
-// untagged hides the handoff from a published message's context, which can come back to the same handler.
+// untagged hides the handoff in a published message's context, because GoChannel can deliver that context to the same
+// handler again.
 type untagged struct{ context.Context }
 
 func (c untagged) Value(key any) any {
@@ -189,8 +194,8 @@ func (h *Handoff) storeAdditions(ctx context.Context, d *delivery) error {
 // delivery relates what the Router publishes to the stored outputs of a handoff.
 type delivery struct {
 	items   []*item
-	dropped []Output // Missing without a replacement. The relay publishes them.
-	merged  []Output // Missing because fewer, new messages replace them.
+	dropped []Output // Outputs that a middleware has removed. The relay publishes them.
+	merged  []Output // Outputs that a middleware has replaced with fewer, new messages.
 }
 
 // item is one message that the Router publishes.
@@ -264,7 +269,8 @@ func (h *Handoff) newItem(out Output, final *message.Message) *item {
 	return &item{output: out, final: final, unsaved: !sameContent(out.Message, final)}
 }
 
-// sameContent treats an empty field like a missing one: Watermill's CorrelationID adds one to every output.
+// sameContent compares UUID, payload and metadata. An empty metadata field counts as missing, because Watermill's
+// CorrelationID middleware adds such a field to every output.
 func sameContent(a, b *message.Message) bool {
 	samePayload := bytes.Equal(a.Payload, b.Payload) && (a.Payload == nil) == (b.Payload == nil)
 	return a.UUID == b.UUID && samePayload && hasFields(a.Metadata, b.Metadata) && hasFields(b.Metadata, a.Metadata)

@@ -14,7 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// schedulePoll bounds how late a message is found that was stored shortly before it is due.
+// schedulePoll is how often the schedule is polled. A message with a shorter delay can be found up to this late.
 const schedulePoll = poll.Interval
 
 // mover moves the due messages of one outbox from the schedule into the outbox. Every instance runs one.
@@ -34,12 +34,14 @@ func (m *mover) run(ctx context.Context) {
 		moved := 0
 		if err == nil && m.shouldMove(front) {
 			moved, err = o.moveDue(ctx)
-			nextRead = time.Now().Add(backoff) // What is due may be reserved, or locked by a cancellation.
+			// A due message may remain, because it is reserved or a cancellation has locked it.
+			nextRead = time.Now().Add(backoff)
 			backoff = min(2*backoff, schedulePoll)
 		}
 		switch {
 		case err != nil:
-			if ctx.Err() == nil && m.isRelay() && !membership.IsOutage(ctx, o.member.Load()) { // The relay logs an outage.
+			// An outage is not logged here, because the relay's loop reports it.
+			if ctx.Err() == nil && m.isRelay() && !membership.IsOutage(ctx, o.member.Load()) {
 				o.log.error("Can't move scheduled messages to the outbox", err)
 			}
 			async.Pause(ctx, errorPause)
@@ -58,7 +60,7 @@ func (m *mover) run(ctx context.Context) {
 	}
 }
 
-// awaitPoll leaves the schedule to the store's poll, until that finds a message or stops working.
+// awaitPoll waits until the store's shared poll finds a message that is due soon, or until that poll stops working.
 func awaitPoll(ctx context.Context, watch *poll.Watch) {
 	watch.Sleep()
 	for {
@@ -75,7 +77,8 @@ func awaitPoll(ctx context.Context, watch *poll.Watch) {
 	}
 }
 
-// shouldMove prefers the relay's instance, because it publishes a moved message at once.
+// shouldMove reports whether this instance should move due messages now. The instance that runs the relay goes first,
+// because it can publish a moved message at once.
 func (m *mover) shouldMove(f front) bool {
 	isDue := !f.due.IsZero() && !f.due.After(time.Now())
 	return isDue && (m.isRelay() || m.standIn.isNeededFor(f))
@@ -87,7 +90,8 @@ type front struct {
 	due time.Time // By this process's clock.
 }
 
-// readFronts reads the first index entry of each consumer, however many messages are scheduled.
+// readFronts returns each consumer's next scheduled message. It reads one index entry per consumer, however many
+// messages are scheduled.
 func (t *Table) readFronts(ctx context.Context, consumers []string) (map[string]front, error) {
 	dialect := t.db.Dialect
 	first := func(column string) string {
@@ -104,7 +108,7 @@ func (t *Table) readFronts(ctx context.Context, consumers []string) (map[string]
 		var id, overdue sql.NullInt64
 		err := rows.Scan(&consumer, &id, &overdue)
 		if err == nil && id.Valid {
-			wait := min(-overdue.Int64, time.Hour.Microseconds()) // A Duration ends at 292 years.
+			wait := min(-overdue.Int64, time.Hour.Microseconds()) // A Duration would overflow at 292 years.
 			read[consumer] = front{id.Int64, time.Now().Add(time.Duration(wait) * time.Microsecond)}
 		}
 		return err
@@ -127,7 +131,7 @@ var scheduleSource = &poll.Source{Name: "schedule", From: func(d sqldb.Dialect, 
 
 const (
 	rowsPerMove = 1000
-	maxPassed   = 10_000 // A pass ends when it has had to leave this many entities behind.
+	maxPassed   = 10_000 // moveDue stops once it has skipped this many entities for locked or reserved rows.
 )
 
 // dueMessage is a scheduled message whose time has come, without its content.
@@ -137,8 +141,8 @@ type dueMessage struct {
 	size        int
 }
 
-// moveDue makes one pass through what is due, by due time and then in stored order. It never waits for a row: one that
-// is locked or reserved is left to a later pass, together with all that follow it in its entity.
+// moveDue moves the due messages into the outbox, by due time and then in stored order. It never waits for a row: a
+// locked or reserved message is left to a later call, together with the later messages of its entity.
 func (o *Outbox) moveDue(ctx context.Context) (moved int, err error) {
 	var position dueMessage
 	passed := map[string]bool{}
@@ -168,7 +172,8 @@ func (o *Outbox) moveDue(ctx context.Context) (moved int, err error) {
 func (t *Table) readDue(ctx context.Context, consumer string, after dueMessage) (page []dueMessage, more bool, err error) {
 	dialect := t.db.Dialect
 	follows, args := "(s.due_at, s.id) > ("+stampParameter(dialect)+", ?)", []any{consumer, stampValue(after.due), after.id}
-	if dialect == sqldb.MySQL { // It does not search an index for a row of values.
+	if dialect == sqldb.MySQL {
+		// MySQL does not use an index for a tuple comparison.
 		follows, args = "(s.due_at = ? AND s.id > ? OR s.due_at > ?)", append(args, stampValue(after.due))
 	}
 	query := "SELECT s.id, " + ExactEpoch(dialect, "s.due_at") + ", s.message_key, s.entity, " +
@@ -188,7 +193,8 @@ func (t *Table) readDue(ctx context.Context, consumer string, after dueMessage) 
 	return page, len(page) == rowsPerMove || size > bytesPerInsert, err
 }
 
-// movePage adds the entities that it leaves behind to passed.
+// movePage moves the messages of a page that it can lock, and returns their count. It adds the entity of a skipped
+// message to passed, so that the entity's later messages are skipped too.
 func (o *Outbox) movePage(ctx context.Context, tx *sql.Tx, page []dueMessage, passed map[string]bool) (int, error) {
 	t := o.table
 	locked, err := t.lockDue(ctx, tx, o.consumer, page)
@@ -212,12 +218,13 @@ func (o *Outbox) movePage(ctx context.Context, tx *sql.Tx, page []dueMessage, pa
 	return len(moving), o.insertAndDelete(ctx, tx, moving, locked)
 }
 
-// movesWithinServer is false on Citus, whose coordinator would read the payloads all the same.
+// movesWithinServer reports whether to use moveWithinServer. Citus gains nothing by it, because its coordinator would
+// still read the payloads.
 func (t *Table) movesWithinServer() bool {
 	return t.db.Dialect == sqldb.PostgreSQL && !sqldb.IsCitus(t.db)
 }
 
-// moveWithinServer takes one statement, and no payload leaves PostgreSQL.
+// moveWithinServer moves messages into the outbox in one statement, so that their payloads never leave PostgreSQL.
 func (t *Table) moveWithinServer(ctx context.Context, tx *sql.Tx, moving []dueMessage, locked map[int64]scheduledRow) error {
 	dialect, now := t.db.Dialect, t.now()
 	rows := make([]sqldb.Row, len(moving))
@@ -249,8 +256,9 @@ func (o *Outbox) insertAndDelete(ctx context.Context, tx *sql.Tx, moving []dueMe
 	return err
 }
 
-// deleteListed returns the statement that deletes the rows s whose keys and ids are given as [sqldb.Dialect.Rows]. It
-// ends with a condition. With a list for each of the two columns, MySQL would expect their product and scan the table.
+// deleteListed returns the statement that deletes the scheduled messages (alias s) whose keys and ids are given as
+// [sqldb.Dialect.Rows]. Callers can append an AND. With separate IN lists for keys and ids, MySQL would expect a row
+// for every combination, and scan the table.
 func deleteListed(dialect sqldb.Dialect) string {
 	switch dialect {
 	case sqldb.PostgreSQL:
@@ -272,7 +280,8 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 	movable := "s.consumer_name = ? AND s.due_at <= " + now + " AND (s.reserved_until IS NULL OR s.reserved_until <= " + now + ")"
 	var query string
 	switch dialect {
-	case sqldb.PostgreSQL: // IS TRUE keeps the planner from reading all that is due.
+	case sqldb.PostgreSQL:
+		// IS TRUE keeps the planner from using the index of due times, through which it would read every due row.
 		read := columns
 		if t.movesWithinServer() {
 			read = "SELECT s.id, '', '', s.metadata, '' FROM "
@@ -281,7 +290,8 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 			" WHERE s.message_key = r.k AND s.id = r.n AND (" + movable + ") IS TRUE FOR UPDATE SKIP LOCKED) f"
 	case sqldb.MySQL:
 		query = columns + joinByKey() + " WHERE " + movable + " FOR UPDATE SKIP LOCKED"
-	default: // Write first: a transaction that has read cannot wait for the write lock.
+	default:
+		// Take the write lock with an empty DELETE: on SQLite, a transaction that has read cannot wait for that lock.
 		if _, err := tx.ExecContext(ctx, t.db.Bind("DELETE FROM {scheduled_messages} WHERE 1 = 0")); err != nil {
 			return nil, err
 		}
@@ -293,7 +303,8 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 		var id int64
 		var row scheduledRow
 		err := rows.Scan(&id, &row.topic, &row.uuid, &row.metadata, &row.payload)
-		if row.payload == nil { // Some drivers read an empty value as nil, and write nil as NULL.
+		if row.payload == nil {
+			// Some drivers read an empty value as nil, and write nil as NULL.
 			row.payload = []byte{}
 		}
 		locked[id] = row
@@ -301,8 +312,8 @@ func (t *Table) lockDue(ctx context.Context, tx *sql.Tx, consumer string, page [
 	})
 }
 
-// joinByKey joins MySQL's rows by their primary key, as a cancellation finds them. Through another index, the two would
-// take their locks in opposite orders.
+// joinByKey returns MySQL's join of the listed keys with the schedule. It forces the primary key, which a cancellation
+// uses too. Through another index, a move and a cancellation would take their locks in opposite orders.
 func joinByKey() string {
 	return sqldb.MySQL.From() + " STRAIGHT_JOIN {scheduled_messages} s FORCE INDEX (PRIMARY) ON s.message_key = r.k AND s.id = r.n"
 }
@@ -315,7 +326,8 @@ func (t *Table) keysOf(messages []dueMessage) string {
 	return t.db.Dialect.Rows(keys)
 }
 
-// withPublishTime leaves damaged metadata as it is, so that the relay reports it.
+// withPublishTime sets the publish time in encoded metadata. It leaves damaged metadata unchanged, so that the relay
+// reports the damage.
 func withPublishTime(encoded []byte, now time.Time) []byte {
 	metadata, err := envelope.Decode(encoded)
 	if err != nil || metadata == nil {

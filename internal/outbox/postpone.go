@@ -43,9 +43,10 @@ func (o *Outbox) notDue(topic string, msg *message.Message) *notDueError {
 	return nil
 }
 
-// hasLeftSchedule reports whether the row of msg was stored after the time that its delay states, as the mover does.
-// Such a message must not return to the schedule, where later outputs of its entity would overtake it. Its due time
-// would not tell: this process may lag behind the database's clock, and earlier releases did not round that time up.
+// hasLeftSchedule reports whether msg has already waited for its delay: its outbox row was stored after the time in its
+// metadata, as the mover's rows are. Such a message must not return to the schedule, where later outputs of its entity
+// would overtake it. Comparing its due time with the clock would be unreliable: this process may lag behind the
+// database's clock, and earlier releases did not round due times up.
 func hasLeftSchedule(h header, msg *message.Message) bool {
 	fields := fieldsOf(msg.Metadata)
 	if fields.until == "" {
@@ -61,7 +62,7 @@ func hasLeftSchedule(h header, msg *message.Message) bool {
 // check must then let it pass. It knows such a message by its context or its UUID, since a decorator may replace either.
 type delayCheck struct {
 	mu     sync.Mutex
-	waited map[string]int // By UUID, the running calls with a message whose delay has passed.
+	waited map[string]int // Counts, by UUID, the messages that are being published after their delay.
 }
 
 type waitedKey struct{ check *delayCheck }
@@ -111,7 +112,7 @@ func (c *delayCheck) count(uuids []string, change int) {
 // [notDueError], which does not say which.
 func (o *Outbox) publishDue(topic string, messages []*message.Message) error {
 	if o.delayCheck == nil {
-		// With decorators, the plugin fits the metadata after them.
+		// There are no publisher decorators. If there are, the plugin calls FitMetadata after they have run.
 		return o.publisher.Publish(topic, FitMetadata(o, topic, messages)...)
 	}
 	var waited []string
@@ -171,8 +172,9 @@ func (j *job) postpone(ctx context.Context, outputs []header, e *notDueError) *r
 	return nil
 }
 
-// postponeDelayed postpones the messages to which a middleware has given a delay. That includes those that must queue,
-// because the relay cannot tell an output whose delay ends within this second from one that has left the schedule.
+// postponeDelayed postpones the messages to which a middleware has given a delay. That includes messages that wait
+// behind another output, because the relay cannot tell an output whose delay ends within this second from one that has
+// left the schedule.
 func (h *Handoff) postponeDelayed(ctx context.Context, topic string, d *delivery) {
 	for _, it := range d.items {
 		if delayed := h.outbox.notDue(topic, it.final); delayed != nil && !h.postpone(ctx, it, delayed) {
@@ -181,7 +183,8 @@ func (h *Handoff) postponeDelayed(ctx context.Context, topic string, d *delivery
 	}
 }
 
-// postpone reports whether the item has left the outbox. Otherwise the relay postpones it.
+// postpone moves a delayed item into the schedule, and reports whether that succeeded. If not, the relay moves it
+// later.
 func (h *Handoff) postpone(ctx context.Context, it *item, e *notDueError) bool {
 	out := it.output
 	it.published = h.outbox.postpone(ctx, out.id(), sqldb.EncodeKey(out.Entity), out.Topic, it.final, e) == nil

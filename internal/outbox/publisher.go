@@ -46,7 +46,7 @@ type refusalError struct {
 	cause   error
 	invalid bool // The publisher blames a message, not the topic or the broker.
 
-	accepted []bool // By message, if the broker is known to have a part of the call.
+	accepted []bool // For each message of the call, whether the broker accepted it; nil if that is unknown.
 }
 
 func (e *refusalError) hasAccepted(index int) bool {
@@ -87,7 +87,7 @@ func clone(ctx context.Context, msg *message.Message) *message.Message {
 	return own
 }
 
-// acceptedPart returns, for each message of a failed call, whether the broker is known to have it all the same.
+// acceptedPart returns, for each message of a failed call, whether the broker is known to have accepted it.
 func acceptedPart(publisher message.Publisher, messages []*message.Message, err error) []bool {
 	named := errs.NamedByPublishError(err)
 	if len(named) == 0 || !passesCallsOn(publisher) {
@@ -106,16 +106,17 @@ func acceptedPart(publisher message.Publisher, messages []*message.Message, err 
 		}
 	}
 	for _, inCall := range matched {
-		if !inCall { // The error is about other messages, such as a forwarder's envelopes.
+		if !inCall {
+			// The error is about other messages, such as a forwarder's envelopes.
 			return nil
 		}
 	}
 	return accepted
 }
 
-// passesCallsOn reports whether an ordering.PublishError of publisher is about the whole call. An application's
-// decorator may publish one by one, or to two topics, and return at the first error. The messages that this error does
-// not name were then never sent.
+// passesCallsOn reports whether each layer of publisher passes a call on whole, so that an ordering.PublishError names
+// every message that was not published. An application's decorator may publish one by one, or to two topics, and return
+// at the first error. The messages that this error does not name were then never sent.
 func passesCallsOn(publisher message.Publisher) bool {
 	for layer := range routerbind.Publishers(publisher) {
 		if kind := reflect.TypeOf(layer); !isKnownPublisher(kind) && mayDelegate(kind, 0) {
@@ -172,7 +173,8 @@ func (o *Outbox) warnOfPublisher(warning string) { o.warnOf("Check the set-up", 
 
 // FitMetadata returns messages as SQS and SNS accept them, if o publishes there. The given messages stay unchanged.
 //
-// It runs at the publish, not when a message is stored, so that it also frees the messages that are stuck already.
+// It runs at publish time, not when a message is stored, so that it also fixes stored messages that the broker has been
+// refusing.
 func FitMetadata(o *Outbox, topic string, messages []*message.Message) []*message.Message {
 	if !o.traits.RefusesEmpty {
 		return messages
@@ -181,7 +183,8 @@ func FitMetadata(o *Outbox, topic string, messages []*message.Message) []*messag
 	for i, msg := range messages {
 		own := msg.Copy()
 		own.SetContext(msg.Context())
-		// Metadata.Get returns the same for a missing field.
+		// SQS and SNS refuse empty fields. Dropping them is safe, because Metadata.Get returns "" for a missing field
+		// too.
 		maps.DeleteFunc(own.Metadata, func(_, value string) bool { return value == "" })
 		for _, field := range envelope.Optional {
 			if o.traits.HasTooManyAttributes(own) {

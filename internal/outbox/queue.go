@@ -6,7 +6,7 @@ const (
 	maxJobs      = 512
 	maxExtraJobs = 64 // Beyond this many jobs, a topic gets only one, so that hanging topics leave room for others.
 
-	// reservedRecheck is how often a stream is checked whose due outputs wait for a reserved one.
+	// reservedRecheck is how often the relay checks a stream in which due outputs wait behind a reserved output.
 	reservedRecheck = 100 * time.Millisecond
 )
 
@@ -35,10 +35,10 @@ const (
 type stream struct {
 	head    header // The oldest output that is known. It decides in which topic's queue the stream is.
 	state   streamState
-	dueAt   time.Time // While waiting.
+	dueAt   time.Time // When the state streamWaiting ends.
 	lastDue int64     // The highest number that was seen to be due.
 	missed  *header   // An output that was found while the stream was in flight.
-	long    bool      // Outputs remained after the last one that was published.
+	long    bool      // The stream has had more than one output, so jobs read several at a time.
 
 	// strikes counts the retries of head that failed although the topic had accepted other outputs since the attempt
 	// before. Only such retries lengthen the backoff, so that outputs are due soon after an outage.
@@ -59,7 +59,8 @@ func newQueue() *queue {
 
 // add takes note of a stored output. Adding one several times, or one that is gone, is harmless.
 func (q *queue) add(h header, now time.Time) {
-	if h.reserved() { // The scanner finds it again if it is released or its reservation expires.
+	if h.reserved() {
+		// The scanner finds the output again if it is released or its reservation expires.
 		return
 	}
 	s := q.streams[h.stream()]
@@ -71,7 +72,9 @@ func (q *queue) add(h header, now time.Time) {
 	isNewHead := h.number < s.head.number || h.isHead && h.id() != s.head.id()
 	switch {
 	case s.state == streamInFlight:
-		if h.id() != s.head.id() { // The job reads its head again. Kept here, it would take a place in the next batch.
+		// The running job rereads the stream's head itself. If the head were recorded as missed, it would be queued
+		// again after its publish, and waste room in the next batch.
+		if h.id() != s.head.id() {
 			s.missed = &h
 		}
 	case isNewHead:
@@ -95,7 +98,8 @@ func (q *queue) place(s *stream, now time.Time) {
 	}
 }
 
-// refill adds a page of the table, read from the start of a topic's overflow.
+// refill queues outputs for which the topic had no room earlier. Page has the rows from the start of the topic's
+// overflow.
 func (q *queue) refill(consumer, topic string, page []header, now time.Time) {
 	t := q.topics[topic]
 	end := t.overflow.to
@@ -147,7 +151,8 @@ func (q *queue) take(t *topicQueue, now time.Time) []*stream {
 	if t.jobs > 0 || now.Before(t.health.nextProbe) {
 		return nil
 	}
-	// A run of bad outputs looks like an outage. Every other probe is the newest output, so that it need not wait for them.
+	// A series of invalid outputs opens the breaker as an outage does. So every second probe tries the newest output,
+	// and new outputs need not wait until all the invalid ones have been probed.
 	preferNewest := t.health.probes%2 == 0
 	if preferNewest && t.newest != nil {
 		s := &stream{head: *t.newest}
@@ -195,7 +200,7 @@ type call struct {
 	took    time.Duration
 }
 
-// finish puts the streams of a completed job back.
+// finish queues the streams of a completed job again if they still have outputs, and updates the topic's health.
 func (q *queue) finish(o outcome, now time.Time) {
 	t := q.topics[o.assignment.topic]
 	q.jobs--
@@ -217,7 +222,8 @@ func (q *queue) finish(o outcome, now time.Time) {
 		case exists && (!head.reserved() || s.lastDue > head.number):
 			s.advance(head)
 			q.place(s, now)
-		case s.missed != nil: // It may have been committed after the job's last read.
+		case s.missed != nil:
+			// The output that was found during the job may have been committed after the job's last read.
 			q.add(*s.missed, now)
 		}
 	}

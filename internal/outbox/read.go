@@ -30,8 +30,9 @@ func (h header) due() bool { return h.wait <= 0 }
 // reserved reports whether the process that stored the output may still publish it directly.
 func (h header) reserved() bool { return h.attempts == 0 && !h.due() }
 
-// longestWait returns how far ahead the due time of an output can be. One beyond it shows that the database's clock has
-// been set back, and counts as reached. The margin is for a read that has waited for a lock since it took the time.
+// longestWait returns how far ahead the due time of an output can be. A later due time shows that the database's clock
+// has been set back, so the output counts as due. The margin allows for a query that reads the clock and then waits for
+// a lock.
 func longestWait(attempts int) time.Duration {
 	const margin = 5 * time.Second
 	if attempts == 0 {
@@ -67,10 +68,11 @@ func (t *Table) readHeaders(ctx context.Context, query string, args ...any) ([]h
 	return headers, err
 }
 
-// The table goes from empty to huge faster than its statistics, so the queries leave the planner little choice.
+// The table can grow from empty to huge before its statistics are updated, so these queries leave the planner little
+// choice.
 
-// limit returns a LIMIT clause. If PostgreSQL expects fewer rows than the limit, it reads and sorts all of them. With a
-// limit that it cannot see, it follows the index.
+// limit returns a LIMIT clause. If PostgreSQL expects fewer rows than the limit, it reads and sorts all of them. If a
+// subquery hides the limit from the planner, it follows the index.
 func (t *Table) limit(rows int) string {
 	if t.db.Dialect == sqldb.PostgreSQL {
 		return " LIMIT (SELECT " + strconv.Itoa(rows) + ")"
@@ -82,7 +84,8 @@ func (t *Table) limit(rows int) string {
 func (t *Table) ofEntity(entity string) string {
 	from := t.byEntityIndex() + " WHERE o.consumer_name = ? AND o.entity "
 	if t.db.Dialect == sqldb.PostgreSQL {
-		// With "=", the primary key would give the order too, and be searched through the whole backlog.
+		// BETWEEN keeps the planner on the entity index. With "=", the primary key would give the same order, and the
+		// planner could scan the whole backlog through it.
 		return from + "BETWEEN " + entity + " AND " + entity + " ORDER BY o.entity, o.number"
 	}
 	if entity == "?" {
@@ -145,7 +148,7 @@ func (t *Table) readFirst(ctx context.Context, consumer string, limit int) ([]he
 	return t.readHeaders(ctx, t.inEntityOrder("", limit), consumer)
 }
 
-// readEntitiesAfter returns the outputs of the entities that follow one, sorted by entity and number.
+// readEntitiesAfter returns the outputs of the entities that sort after the given entity, sorted by entity and number.
 func (t *Table) readEntitiesAfter(ctx context.Context, consumer, entity string, limit int) ([]header, error) {
 	return t.readHeaders(ctx, t.inEntityOrder(" AND o.entity > ?", limit), consumer, entity)
 }
@@ -154,9 +157,11 @@ func (t *Table) readEntitiesAfter(ctx context.Context, consumer, entity string, 
 func (t *Table) readKeylessAfter(ctx context.Context, consumer string, number int64, limit int) ([]header, error) {
 	condition := "o.entity = '' AND o.number > ?"
 	switch t.db.Dialect {
-	case sqldb.MySQL: // With "=" alone, MariaDB reads and sorts all outputs without an entity.
+	case sqldb.MySQL:
+		// With "=" alone, MariaDB reads and sorts all outputs without an entity.
 		condition = "(o.entity < '' OR " + condition + ")"
-	case sqldb.PostgreSQL: // See ofEntity.
+	case sqldb.PostgreSQL:
+		// Avoiding "=" keeps the planner on the entity index: see ofEntity.
 		condition = "o.entity <= '' AND (o.entity, o.number) > ('', ?)"
 	}
 	return t.readHeaders(ctx, t.inEntityOrder(" AND "+condition, limit), consumer, number)
@@ -182,14 +187,15 @@ func (t *Table) readHeads(ctx context.Context, consumer string, streams []stream
 	}
 	if streams[0].entity == "" {
 		heads, err := t.readNumbers(ctx, consumer, numbers)
-		return slices.DeleteFunc(heads, func(h header) bool { return h.entity != "" }), err // Its number was reused.
+		// A row with an entity is a different output, which has reused the number.
+		return slices.DeleteFunc(heads, func(h header) bool { return h.entity != "" }), err
 	}
 	oldest := t.ofEntity("r.k") + " LIMIT 1"
 	query := t.selectHeaders(withSize) + dialect.From()
 	switch dialect {
 	case sqldb.PostgreSQL:
-		// The limit never applies. It gives each order of magnitude its own cached plan, so that a plan made for a
-		// nearly empty table does not scan a backlog once per entity.
+		// The LIMIT exceeds the number of rows. It only varies the statement's text, so that each order of magnitude of
+		// streams gets its own cached plan. A plan made for a nearly empty table would scan a backlog once per entity.
 		magnitude := strings.Repeat("9", len(strconv.Itoa(len(streams))))
 		query += ", LATERAL (SELECT o.* FROM " + oldest + ") o LIMIT " + magnitude
 	case sqldb.MySQL:
@@ -204,7 +210,7 @@ func (t *Table) readHeads(ctx context.Context, consumer string, streams []stream
 func (t *Table) readEntity(ctx context.Context, consumer, entity string, limit int) ([]header, error) {
 	parameter := "?"
 	if t.db.Dialect == sqldb.PostgreSQL {
-		parameter = "$2" // It appears twice.
+		parameter = "$2" // ofEntity uses the parameter twice.
 	}
 	return t.readHeaders(ctx, t.selectHeaders(withSize)+t.ofEntity(parameter)+t.limit(limit), consumer, entity)
 }
@@ -215,8 +221,8 @@ type content struct {
 	metadata, payload []byte
 }
 
-// readContents returns the messages of the outputs with those numbers. Deleted ones are missing. It waits until
-// a synchronous standby has them, so that no failover takes back what is published.
+// readContents returns the messages of the outputs with those numbers. Deleted ones are missing. It waits until a
+// synchronous standby has them, so that a failover cannot undo the transaction of a published output.
 func (t *Table) readContents(ctx context.Context, numbers []int64) (map[rowID]content, error) {
 	contents := make(map[rowID]content, len(numbers))
 	const table = "{output_messages}"

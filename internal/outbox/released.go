@@ -7,8 +7,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 )
 
-// This file has what only earlier releases need: the methods that programs can reach through deduplicator.Store, and
-// the work that an instance does in place of a leader of such a release.
+// This file keeps compatibility with earlier releases of the library. It has the methods that existing programs can
+// reach through deduplicator.Store, and the work that an instance takes on while the leader runs an earlier release.
 
 // Relay is [RelayHandler], starting when awaitStart has returned.
 func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
@@ -38,13 +38,14 @@ func (o *Outbox) Sent(ctx context.Context, outputs ...Output) {
 	})
 }
 
-// standInAfter is how long other instances leave a due message to the relay, whose release may not know the schedule.
+// standInAfter is how long other instances wait for the leader to move a due message before they move it themselves.
+// The leader may run an earlier version of the library, which ignores the schedule.
 const standInAfter = time.Second
 
 // standIn notices a due message that the relay's instance does not move.
 type standIn struct {
-	message int64     // The id of the schedule's first message,
-	since   time.Time // and since when this instance has seen it there.
+	message int64     // The id of the schedule's first message.
+	since   time.Time // When this instance first saw that message at the front.
 }
 
 func (s *standIn) isNeededFor(first front) bool {
@@ -54,8 +55,9 @@ func (s *standIn) isNeededFor(first front) bool {
 	return time.Since(s.since) >= standInAfter
 }
 
-// readRefused returns refused outputs that have been stored for a while. They are the only sign that a relay of an
-// earlier release is stuck, because its heartbeats do not name them. It may read the consumer's whole backlog.
+// readRefused returns refused outputs that have been stored for a while. They are the only sign that a leader on an
+// earlier version of the library is stuck, because its heartbeats do not list stuck outputs. The query may read the
+// consumer's whole backlog.
 func (t *Table) readRefused(ctx context.Context, consumer string, age time.Duration, limit int) ([]header, error) {
 	condition := " AND o.attempts > 0 AND o.stored_at < " + t.db.Dialect.FromNow(-age)
 	return t.readHeaders(ctx, t.inEntityOrder(condition, limit), consumer)

@@ -13,7 +13,8 @@ const (
 	sweepPage     = 500
 	sweepInterval = time.Second
 
-	// The tail starts this far back, and at least minLookBack numbers, to learn the gaps of open transactions.
+	// The tail starts at rows that are lookBack old, and at least minLookBack numbers before the table's end, so that
+	// it records the gaps that still open transactions will fill.
 	lookBack    = time.Minute
 	minLookBack = 4 * tailPage
 )
@@ -50,7 +51,7 @@ type scanner struct {
 	tailStamp int64     // No row behind the tail has a later stamp, unless its number was reused.
 
 	gaps   gapList
-	review *span // The numbers that remain of a pass through the older gaps.
+	review *span // While the older gaps are being reread, the numbers that remain to be read.
 }
 
 // poll calls found for outputs that may need the relay, and reports whether there are more to read at once.
@@ -73,7 +74,8 @@ func (s *scanner) poll(ctx context.Context, now time.Time, found func(header)) (
 		return false, err
 	}
 	seen := func(h header) {
-		// An output without an entity would overtake the older ones that the sweep has yet to reach.
+		// Leave an output without an entity to the sweep's first cycle. Otherwise it would overtake older outputs that
+		// the sweep has not reached yet.
 		leftToSweep := h.entity == "" && s.unreadKeyless && h.number > s.position.number
 		if h.consumer == s.consumer && !leftToSweep {
 			found(h)
@@ -102,7 +104,7 @@ func (s *scanner) start(ctx context.Context, now time.Time) error {
 			break
 		}
 	}
-	unread := distance < last // Otherwise the tail reads every row, and the sweep need not hurry.
+	unread := distance < last // If the tail starts at 0, it reads every row, and the sweep need not hurry.
 	*s = scanner{
 		table: s.table, consumer: s.consumer, large: true, nextSweep: now, unreadKeyless: unread, unreadKeyed: unread,
 		tail: max(0, last-distance), tailRead: now, tailStamp: stamp,
@@ -110,7 +112,8 @@ func (s *scanner) start(ctx context.Context, now time.Time) error {
 	return nil
 }
 
-// sweep reads the next pages if they are due. Once a second it also schedules the older gaps.
+// sweep reads the next page of outputs without an entity, and the next page of outputs with one, if it is time to. Once
+// a second it also chooses which older gaps to reread.
 func (s *scanner) sweep(ctx context.Context, now time.Time, found func(header)) (err error) {
 	isTime, wasAtStart := !now.Before(s.nextSweep), s.position == sweepPosition{}
 	var keyless, keyed []header
@@ -168,7 +171,8 @@ func (s *scanner) readTail(ctx context.Context, now time.Time, seen func(header)
 		return false, nil
 	}
 	if first := headers[0]; first.number < s.tail && first.stamp > s.tailStamp {
-		// It was stored after the tail had passed its number, so a failover or a restore has set the numbers back.
+		// This row was stored after the tail had passed its number, so a failover or a restore has set the numbers
+		// back.
 		s.tail = max(0, first.number-tailPage)
 		s.gaps = s.gaps.before(s.tail)
 		return true, nil
@@ -197,7 +201,7 @@ func (s *scanner) scheduleReview(now time.Time) {
 	}
 }
 
-// readGaps reads the next page of the review, or else the newest gaps.
+// readGaps looks for late commits: in the next page of older gaps if a review is under way, or else in the newest gaps.
 func (s *scanner) readGaps(ctx context.Context, now time.Time, seen func(header)) error {
 	review := s.review
 	if review == nil {
@@ -255,8 +259,9 @@ type gap struct {
 // gapList is sorted by number, and so from old to new.
 type gapList []gap
 
-// gapAge returns the age up to which gaps are read in the nth second: 8 s in each, 16 s in every second one, 32 s in
-// every fourth, and so on. So a commit is found within a second, or within a quarter of the time that it was late.
+// gapAge returns the age of the oldest gaps to reread in the nth second. Gaps up to 8 s old are read every second,
+// those up to 16 s old every 2 s, those up to 32 s old every 4 s, and so on. So a late commit is found within a second,
+// or within a quarter of its delay.
 func gapAge(n int) time.Duration {
 	age := 8 * time.Second
 	for ; n%2 == 0 && age < gapLifetime; n /= 2 {
@@ -271,7 +276,7 @@ func (gaps gapList) index(number int64) int {
 	return at
 }
 
-// since returns the gaps that were passed at or after a time.
+// since returns the gaps that the tail passed at or after t.
 func (gaps gapList) since(t time.Time) gapList {
 	at, _ := slices.BinarySearchFunc(gaps, t, func(g gap, t time.Time) int { return g.since.Compare(t) })
 	return gaps[at:]
@@ -279,7 +284,7 @@ func (gaps gapList) since(t time.Time) gapList {
 
 func (gaps gapList) newest(n int) gapList { return gaps[max(0, len(gaps)-n):] }
 
-// spans returns what one statement reads of the gaps from a number on.
+// spans returns the gaps from a number on as up to spansPerRead ranges, for one query. It merges gaps that are close.
 func (gaps gapList) spans(from int64) []span {
 	var spans []span
 	for _, g := range gaps[gaps.index(from):] {
@@ -324,7 +329,7 @@ func (gaps gapList) fill(headers []header, seen func(header)) gapList {
 	return slices.Replace(gaps, start, end, remaining...)
 }
 
-// before returns the gaps without the numbers from one on.
+// before returns the parts of the gaps that lie below number.
 func (gaps gapList) before(number int64) gapList {
 	at := gaps.index(number)
 	if at < len(gaps) && gaps[at].span.from < number {

@@ -14,7 +14,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// ownTxTimeout also ends the deadlock of callers whose open transactions have taken every connection of the pool.
+// ownTxTimeout bounds the transaction of publishInOwnTx. It also ends the deadlock in which callers wait for a
+// connection while their own open transactions hold the whole pool.
 const ownTxTimeout = 10 * time.Second
 
 const warnStrayPublish = "the handler publishes through Outbox.SharedPublisher without its message's context, so every " +
@@ -27,14 +28,15 @@ func SharedPublisher(o *Outbox) message.Publisher {
 	return txPublisher{outbox: o, isShared: true}
 }
 
-// Both are false for a nil message, which [Outbox.Publish] reports.
+// hasTx and lacksTx are both false for a nil message, which [Outbox.Publish] reports.
 func hasTx(msg *message.Message) bool   { return msg != nil && msg.Context().Value(sqldb.TxKey{}) != nil }
 func lacksTx(msg *message.Message) bool { return msg != nil && !hasTx(msg) }
 
-// publishInOwnTx stores all messages or none.
+// publishInOwnTx stores the messages in a new transaction, so all of them or none.
 //
-// Its context does not derive from a message's. The caller may have committed its writes, so a client that hangs up must
-// not drop the messages. And Publish applies the values of its context, such as a delay, to every message.
+// The transaction does not use a message's context, for two reasons. The caller may have committed its writes already,
+// so a client that hangs up must not cancel the messages. And Publish would apply that context's values, such as a
+// delay, to every message.
 func (o *Outbox) publishInOwnTx(topic string, messages []*message.Message) error {
 	if o.table == nil {
 		return errNilStore
@@ -46,7 +48,7 @@ func (o *Outbox) publishInOwnTx(topic string, messages []*message.Message) error
 	joindb.WarnOfStray(warnStrayPublish)
 	ctx, cancel := context.WithTimeout(context.Background(), ownTxTimeout)
 	defer cancel()
-	// The pool itself serves it, so that a request does not wait for a turn behind the store's own statements.
+	// Use the pool directly, so that the caller does not queue behind the store's own statements.
 	err := sqldb.InTx(ctx, o.table.db.DB, nil, func(tx *sql.Tx) error { return o.Publish(ctx, tx, topic, messages...) })
 	if err != nil && ctx.Err() != nil {
 		return fmt.Errorf("outbox %q: the messages for topic %q have not committed within %v; unless the database is down, "+

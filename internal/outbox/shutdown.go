@@ -14,10 +14,11 @@ import (
 )
 
 const (
-	lastPassTime = 3 * time.Second // No publish starts later than this.
+	lastPassTime = 3 * time.Second // No publish starts later than this after the shutdown has begun.
 	shutdownTime = 4 * time.Second // Publishes that have not returned by then are abandoned. Their outputs stay stored.
 
-	// leaderWait is how long a closing instance leaves its outputs to a relay that makes no progress.
+	// leaderWait is how long a closing instance waits for progress by the leader before it publishes its outputs
+	// itself.
 	leaderWait = handlerIdlePoll + 500*time.Millisecond
 	leaderPoll = 50 * time.Millisecond
 )
@@ -29,7 +30,8 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 	defer close(r.stopped)
 	r.awaitStart(life)
 	defer r.watch.Wake()
-	if r.outbox.table.hasSchedule { // Also if it passes delays on: the option may be new.
+	// The mover runs even with PassDelays, because messages may have been scheduled before that option was set.
+	if r.outbox.table.hasSchedule {
 		defer async.Background(ctx, (&mover{outbox: r.outbox, isRelay: r.role.Relays}).run)()
 	}
 
@@ -61,12 +63,12 @@ func (r *relay) run(ctx context.Context, life Lifecycle) {
 }
 
 // losesMessagesAtShutdown reports whether publisher is a GoChannel. Its subscribers end with the process, and it
-// reports success for a message that has none.
+// reports success for a message that has no subscriber.
 func losesMessagesAtShutdown(publisher message.Publisher) bool {
 	return hasLayer[*gochannel.GoChannel](publisher)
 }
 
-// lastPass publishes until nothing is due, because no other instance may be left to do so.
+// lastPass runs at shutdown. It publishes until nothing is due, because no other instance may be left to do so.
 func (r *relay) lastPass(ctx context.Context) {
 	if ctx.Err() != nil || r.member.DatabaseUnavailable() || !r.role.Relays() && !r.isLeftAlone(ctx) {
 		return
@@ -124,7 +126,8 @@ func (r *relay) isLeftAlone(ctx context.Context) bool {
 	return true
 }
 
-// handlerWait is how long the last pass waits for the Router's handlers. Protected ones get as long to finish.
+// handlerWait is how long the last pass waits for the Router's handlers. It equals consumer.DrainTimeout, the time that
+// the plugin gives running handlers to finish.
 const handlerWait = 20 * time.Second
 
 // routerLink orders the shutdown of a Router around the last pass of an outbox: first the running handlers finish,
@@ -138,7 +141,8 @@ type relayRun struct{ closing, stopped <-chan struct{} }
 
 func linkTo(router *message.Router) *routerLink {
 	link := &routerLink{}
-	if bound, err := routerbind.Bind(router); err == nil { // Otherwise the last pass does not wait.
+	// If the Router cannot be bound, the last pass does not wait for its handlers.
+	if bound, err := routerbind.Bind(router); err == nil {
 		bound.AddOutermostMiddleware(link.count)
 		bound.AddOutermostPublisherDecorator(link.guard)
 	}
@@ -184,7 +188,9 @@ func (p guardedPublisher) Close() error {
 		select {
 		case <-relay.closing:
 			<-relay.stopped
-		case <-time.After(leaderPoll): // Close signals the handlers just before it cancels their context.
+		case <-time.After(leaderPoll):
+			// The relay is not closing. The short wait is needed because Router.Close signals the handlers just before
+			// it cancels their context.
 		}
 	}
 	return p.Publisher.Close()

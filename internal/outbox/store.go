@@ -27,13 +27,17 @@ const (
 type insertQueries struct {
 	dueRow, reservedRow string // Rows of a VALUES list. The latter also takes the stamp.
 
-	due            sqldb.Statement // One row that is not reserved.
-	one            sqldb.Statement // On PostgreSQL it also returns whether the output is first.
-	isQueued       sqldb.Statement // Elsewhere this asks: in MySQL's INSERT, a subquery would lock what it reads.
-	queuedEntities sqldb.Statement // Empty on MySQL, which unlike MariaDB cannot return the numbers of several rows.
-	fromArrays     string          // PostgreSQL only.
+	due sqldb.Statement // Inserts one row that is not reserved.
+	one sqldb.Statement // Inserts one reserved row. On PostgreSQL it also returns Output.First.
+	// isQueued asks whether an entity has unpublished outputs, on databases whose insert does not return that. In
+	// MySQL's INSERT, a subquery would lock the rows that it reads.
+	isQueued sqldb.Statement
+	// queuedEntities is isQueued for a multi-row insert. It is empty on MySQL, which unlike MariaDB cannot return the
+	// numbers of several rows.
+	queuedEntities sqldb.Statement
+	fromArrays     string // Inserts many reserved rows. PostgreSQL only.
 
-	// oldest takes the place of isQueued and queuedEntities where reads lock gaps: see markFirst.
+	// oldest takes the place of isQueued and queuedEntities where MySQL's reads take gap locks: see markFirst.
 	oldest sqldb.Statement
 }
 
@@ -62,14 +66,15 @@ func newInsertQueries(config TableConfig) insertQueries {
 	}
 	q.one.Text, q.due.Text = db.Bind(one), db.Bind(insertInto+"VALUES "+q.dueRow)
 	if dialect != sqldb.MySQL || config.MariaDB {
-		stamp := "CAST(r.b AS INTEGER)" // The bytes are its decimal digits.
+		stamp := "CAST(r.b AS INTEGER)" // r.b holds the stamp as decimal digits.
 		if dialect == sqldb.PostgreSQL {
 			stamp = "CAST(encode(r.b, 'escape') AS bigint)"
 		}
 		q.queuedEntities.Text = db.Bind("SELECT r.k FROM " + dialect.From() +
 			" WHERE (" + unpublished("r.k", "r.n", stamp) + ") IS NOT NULL")
 	}
-	if config.Locking != "" { // MySQL sorts unless the order includes the entity.
+	if config.Locking != "" {
+		// ORDER BY includes the entity, because MySQL would otherwise sort instead of following the index.
 		q.oldest.Text = db.Bind("SELECT r.k, (SELECT w.number FROM {output_messages} w" +
 			dialect.IndexHint("output_messages_entity") + whereUnpublished(dialect, "r.k", "r.n", "r.m") +
 			" ORDER BY w.entity, w.number LIMIT 1" + config.Locking + ") FROM " + dialect.From())
@@ -77,7 +82,8 @@ func newInsertQueries(config TableConfig) insertQueries {
 	return q
 }
 
-// whereUnpublished selects the outputs w of an entity that follow a watermark. Its first parameter is the consumer.
+// whereUnpublished selects an entity's outputs (alias w) after its watermark, the last row that this process knows to
+// be published. Its first parameter is the consumer.
 func whereUnpublished(dialect sqldb.Dialect, entity, number, stamp string) string {
 	// The watermark counts only while its row exists. If a failover has lost it, lower numbers are in use again.
 	watermark := "COALESCE((SELECT p.number FROM {output_messages} p WHERE p.number = " + number +
@@ -120,7 +126,9 @@ func (o *Outbox) stampAndSchedule(ctx context.Context, tx *sql.Tx, outputs []Out
 		}
 		if !out.isScheduled() {
 			outputs[i].stamp = stamp
-		} else if o.isDueSoon(out) && now.Sub(time.UnixMicro(out.stamp)) > reservation/5 { // A later handler was slow.
+		} else if o.isDueSoon(out) && now.Sub(time.UnixMicro(out.stamp)) > reservation/5 {
+			// Schedule stored this output a while ago, and a later handler of the transaction was slow. Renew the
+			// reservation.
 			renew := "UPDATE {scheduled_messages} SET reserved_until = " + o.table.db.Dialect.FromNow(reservation) +
 				" WHERE message_key = ? AND stored_at = " + stampParameter(o.table.db.Dialect)
 			_, err := tx.ExecContext(ctx, o.table.db.Bind(renew), sqldb.EncodeKey(out.Message.UUID), stampValue(out.stamp))
@@ -132,7 +140,7 @@ func (o *Outbox) stampAndSchedule(ctx context.Context, tx *sql.Tx, outputs []Out
 	return o.schedule(ctx, tx, outputs, true)
 }
 
-// fillIn replaces the outputs that are not scheduled.
+// fillIn copies immediate, in order, over the elements of outputs that are not scheduled.
 func fillIn(outputs, immediate []Output) {
 	for i := range outputs {
 		if !outputs[i].isScheduled() {
@@ -148,9 +156,9 @@ func (o *Outbox) storeImmediate(ctx context.Context, tx *sql.Tx, outputs []Outpu
 	return o.markFirst(ctx, tx, outputs)
 }
 
-// insertsMany reports whether outputs share their inserts.
+// insertsMany reports whether outputs are stored with multi-row inserts.
 func (o *Outbox) insertsMany(outputs []Output) bool {
-	// Citus allows no subquery in an INSERT, so it takes the statements for many outputs.
+	// Citus allows no subquery in an INSERT, so it uses the multi-row statements even for a single output.
 	return len(outputs) > 2 && o.table.inserts.queuedEntities.Text != "" || sqldb.IsCitus(o.table.db)
 }
 
@@ -164,7 +172,8 @@ func (o *Outbox) insertReserved(ctx context.Context, tx *sql.Tx, outputs []Outpu
 		if err := o.storeOne(ctx, tx, out); err != nil {
 			return err
 		}
-		// An output of the same transaction does not count as one to queue behind.
+		// Only outputs of earlier transactions make First false, so an entity's outputs in this transaction all get the
+		// same value.
 		if wasFirst, seen := first[out.Entity]; seen {
 			out.First = wasFirst
 		}
@@ -211,7 +220,7 @@ func (o *Outbox) storeMany(ctx context.Context, tx *sql.Tx, outputs []Output) er
 		if err != nil {
 			return err
 		}
-		slices.Sort(numbers) // They are assigned in the order of the rows, but may be returned in any.
+		slices.Sort(numbers) // Numbers are assigned in row order, but RETURNING may list them in any order.
 		for i := range chunk {
 			chunk[i].Number, chunk[i].First = numbers[i], !queued[sqldb.EncodeKey(chunk[i].Entity)]
 		}
@@ -219,7 +228,7 @@ func (o *Outbox) storeMany(ctx context.Context, tx *sql.Tx, outputs []Output) er
 	return nil
 }
 
-// queuedEntities returns the encoded entities of outputs that have unpublished outputs in the table.
+// queuedEntities returns which of the outputs' entities, in encoded form, already have unpublished rows in the table.
 func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Output) (map[string]bool, error) {
 	queued, entities := map[string]bool{}, o.watermarkRows(outputs)
 	if len(entities) == 0 || o.table.inserts.asksAfterwards() {
@@ -233,7 +242,7 @@ func (o *Outbox) queuedEntities(ctx context.Context, tx *sql.Tx, outputs []Outpu
 	return queued, err
 }
 
-// watermarkRows returns each entity of outputs once, with its watermark.
+// watermarkRows returns each entity of outputs once, with the last row that is known to be published for it.
 func (o *Outbox) watermarkRows(outputs []Output) (entities []sqldb.Row) {
 	seen := map[string]bool{"": true}
 	for _, out := range outputs {
@@ -250,7 +259,8 @@ func (o *Outbox) watermarkRows(outputs []Output) (entities []sqldb.Row) {
 func (o *Outbox) rowValues(out Output) []any {
 	uuid, metadata, payload := envelope.EncodeMessage(out.Message.UUID, out.Message.Metadata, out.Message.Payload)
 	values := []any{o.consumer, sqldb.EncodeKey(out.Entity), out.Topic, uuid, metadata, payload}
-	if out.stamp != 0 { // It is reserved.
+	if out.stamp != 0 {
+		// Only a reserved output has a stamp already. The database stamps the others.
 		values = append(values, stampValue(out.stamp))
 	}
 	return values
@@ -311,8 +321,8 @@ func insertChunks(outputs []Output) iter.Seq[[]Output] {
 
 // Above read committed, MySQL sees the latest commits only with a locking read, which also locks the gap where the
 // entity's next output would go. Unrelated entities share gaps, so two transactions that read and then insert deadlock.
-// There the outputs are inserted first. The read then stops at the transaction's own row at the latest: it waits for no
-// other entity, and no insert follows it.
+// At those isolation levels, the outputs are therefore inserted first. The read then stops at the transaction's own row
+// at the latest: it waits for no other entity, and no insert follows it.
 
 // markFirst fills in First for outputs that tx has inserted.
 func (o *Outbox) markFirst(ctx context.Context, tx *sql.Tx, outputs []Output) error {

@@ -12,7 +12,7 @@ const (
 	maxWaiting   = 10_000
 )
 
-// jobKind separates the streams that do not share a job.
+// jobKind classifies streams. All streams of one job are of the same kind.
 type jobKind uint8
 
 const (
@@ -23,7 +23,8 @@ const (
 )
 
 // jobLimits bounds a topic's concurrent jobs of each kind. Outputs without an entity use one job, which keeps their
-// order while none is refused. Retries are older than all else, so without a limit slow refusals would take every job.
+// order while none is refused. Retried outputs are the oldest and go first, so without a limit, retries that fail
+// slowly would occupy every job.
 var jobLimits = [...]int{entityJob: jobsPerTopic, keylessJob: 1, entityRetryJob: 2, keylessRetryJob: 1}
 
 func (s *stream) kind() jobKind {
@@ -40,15 +41,15 @@ func (s *stream) kind() jobKind {
 	}
 }
 
-// topicQueue holds the streams whose next output is for one topic. Topics share no capacity, so one that refuses or hangs
-// delays only itself.
+// topicQueue holds the streams whose next output is for one topic. Topics share no capacity, so a topic that refuses or
+// hangs delays only itself.
 type topicQueue struct {
 	ready   []*stream // Sorted by number.
 	waiting map[*stream]struct{}
 	nextDue time.Time // No waiting stream is due before it.
 
-	overflow *span   // Covers the due outputs for which ready had no room. They are read again when it has.
-	newest   *header // The last output of overflow, until it is probed.
+	overflow *span   // The numbers of due outputs that did not fit into ready. They are reread when there is room.
+	newest   *header // The newest output in overflow, until the circuit breaker uses it as a probe.
 
 	jobs       int
 	jobsOfKind [len(jobLimits)]int
@@ -188,8 +189,8 @@ const (
 	warmUp   = 16
 	maxBatch = 250
 
-	// A batch may take batchTimeFactor times as long as one output, within these bounds. A shutdown waits for a call of
-	// minBatchTime, and one of maxBatchTime is not yet taken for a hang.
+	// A batch may take batchTimeFactor times as long as one output, within these bounds. A publish that takes
+	// minBatchTime can still finish during a shutdown, and one that takes maxBatchTime does not yet count as hanging.
 	batchTimeFactor = 4
 	minBatchTime    = shutdownTime / 2
 	maxBatchTime    = hangTimeout - 5*time.Second
@@ -202,11 +203,11 @@ const (
 type topicHealth struct {
 	accepted  int
 	streak    int // Accepted outputs that count towards the batch size.
-	refusals  int // In a row.
+	refusals  int // Consecutive refusals. The breaker is open once they reach tolerance.
 	tolerance int
 	probes    int
 	nextProbe time.Time
-	latency   time.Duration // What a call with one output takes.
+	latency   time.Duration // How long a publish of one output takes.
 	fitting   int           // How many outputs a call is sure to publish in time, up to maxBatch.
 }
 
@@ -214,7 +215,8 @@ func (h *topicHealth) isOpen() bool { return h.refusals >= h.tolerance }
 
 func (h *topicHealth) batchSize() int { return max(1, min(h.streak-warmUp, h.fitting)) }
 
-// accept closes the breaker. It may have opened for a run of bad outputs, so it tolerates a longer run next time.
+// accept counts published outputs and closes the breaker. A series of invalid outputs may have opened the breaker, so
+// it tolerates more refusals before it opens again.
 func (h *topicHealth) accept(outputs int) {
 	if h.isOpen() {
 		h.tolerance = min(8*h.tolerance, maxTolerance)
@@ -224,7 +226,8 @@ func (h *topicHealth) accept(outputs int) {
 	h.streak += outputs
 }
 
-// record counts a job. Unexplained refusals are those for which the topic may be at fault.
+// record updates the breaker and the batch size with a job's outcome. Unexplained refusals are those for which the
+// topic may be at fault.
 func (h *topicHealth) record(o outcome, unexplained int, now time.Time) {
 	if o.published > 0 {
 		h.accept(o.published)
@@ -246,8 +249,8 @@ func (h *topicHealth) record(o outcome, unexplained int, now time.Time) {
 	}
 }
 
-// limitBatchTime keeps the next batch within its time, even if the publisher sends its outputs one by one. With a broker
-// that takes a batch as fast as one output, batches go on growing, however slow it is.
+// limitBatchTime caps the size of the next batch so that it is published in time, even if the publisher sends outputs
+// one by one. If the broker takes a batch as fast as one output, batches go on growing, however slow that broker is.
 func (h *topicHealth) limitBatchTime(c call) {
 	if c.outputs == 1 || c.took < h.latency {
 		h.latency = c.took
@@ -256,8 +259,9 @@ func (h *topicHealth) limitBatchTime(c call) {
 	h.fitting = int(min(time.Duration(c.outputs)*limit/max(c.took, 1), maxBatch))
 }
 
-// backoff returns the time until a refused output is retried. It doubles with each strike; see [stream]. Without strikes,
-// it grows by a second every 30 attempts, for a bad output that is alone in its topic.
+// backoff returns the time until a refused output is retried. It doubles with each strike, which is a refusal while the
+// topic accepts other outputs. An invalid output that is alone in its topic gets no strikes, so the backoff also grows
+// by a second every 30 attempts.
 func backoff(attempts, strikes int) time.Duration {
 	duringOutage := min(time.Duration(1+attempts/30)*time.Second, maxOutageBackoff)
 	return max(duringOutage, min(time.Second<<min(strikes, 10), maxBackoff))
@@ -284,7 +288,8 @@ func (h *directHealth) allow() bool {
 	if time.Now().Before(h.nextProbe) {
 		return false
 	}
-	h.nextProbe = time.Now().Add(hangTimeout) // The probe's result sets it again.
+	// This publish is the probe. Allow no other until its result is known, or until it counts as hanging.
+	h.nextProbe = time.Now().Add(hangTimeout)
 	return true
 }
 
@@ -292,7 +297,8 @@ func (h *directHealth) refuse(took time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.refusals++
-	h.nextProbe = time.Now().Add(max(reservation, 10*took)) // A probe blocks its message.
+	// A probe delays the message whose outputs it publishes, so probe less often if refusals are slow.
+	h.nextProbe = time.Now().Add(max(reservation, 10*took))
 }
 
 func (h *directHealth) accept(topic string) {

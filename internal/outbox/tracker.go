@@ -12,12 +12,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
-// tracker knows what has become of the outputs that this process has committed, until the table says the same.
-// It is safe for concurrent use.
+// tracker remembers which of this process's outputs are published or released, until a background goroutine, the
+// flusher, has written that to the table. It is safe for concurrent use.
 type tracker struct {
 	mu sync.Mutex
 
-	// unsettled has the outputs whose stored form may not be final, with the time of their last reservation.
+	// unsettled has the outputs that a middleware may still change, or whose change is not stored yet, with the time of
+	// their last reservation.
 	unsettled map[rowID]time.Time
 
 	published map[string]rowID     // By entity, the last output that is published but not yet deleted.
@@ -34,7 +35,7 @@ type tracker struct {
 type pendingWrites struct {
 	deletes  []Output
 	releases []rowID
-	rewrites []rewrite // Failed ones. Their outputs are released when they succeed.
+	rewrites []rewrite // Rewrites to retry. Each output is released once its rewrite succeeds.
 }
 
 // rewrite is a stored output and the message that the middlewares made of it.
@@ -56,8 +57,9 @@ func newTracker() tracker {
 func (t *tracker) watermark(entity string) rowID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	// Two concurrent transactions store outputs 1 and 2 of an entity. If 2 is published and 1 is released, the next
-	// output must still queue behind 1.
+	// Trust no watermark if an output of the entity was released recently. Suppose that two concurrent transactions
+	// store outputs 1 and 2 of an entity. If 2 is published and 1 is released to the relay, the next output must still
+	// queue behind 1.
 	if _, recently := t.released[entity]; recently {
 		return rowID{}
 	}
@@ -87,7 +89,7 @@ func (t *tracker) markPublished(out Output) {
 	t.markSuperseded(out)
 }
 
-// markSuperseded has an output deleted without raising its entity's watermark.
+// markSuperseded queues an output for deletion, without recording it as its entity's last published output.
 func (t *tracker) markSuperseded(out Output) {
 	delete(t.unsettled, out.id())
 	t.pending.deletes = append(t.pending.deletes, Output{Number: out.Number, Entity: out.Entity, stamp: out.stamp})
@@ -155,7 +157,7 @@ func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 		}
 		t.pruneReleased(time.Now())
 	})
-	_ = o.table.setDue(ctx, idsOf(outputs), 0) // Otherwise the reservation runs out.
+	_ = o.table.setDue(ctx, idsOf(outputs), 0) // If this fails, the reservations expire by themselves.
 	o.wakeup.wake()
 }
 
@@ -183,7 +185,8 @@ func (o *Outbox) track(ctx context.Context, change func(*tracker)) {
 	}
 }
 
-// runFlusher writes in batches, off the path of messages, until nothing is left.
+// runFlusher makes the pending writes in batches until none is left. It runs in the background, so no message waits for
+// it.
 func (o *Outbox) runFlusher(ctx context.Context) {
 	t := &o.tracker
 	for running := true; running; {
@@ -213,11 +216,11 @@ func (o *Outbox) flush(ctx context.Context) {
 	relayHasWork := len(t.released) > 0
 	t.mu.Unlock()
 
-	_ = o.table.setDue(ctx, expiring, reservation) // It is repeated in a second.
+	_ = o.table.setDue(ctx, expiring, reservation) // A failed renewal is repeated in a second.
 	if _, err := o.table.delete(ctx, idsOf(writes.deletes)); err != nil {
 		o.log.error(logNotDeleted, err)
 	}
-	_ = o.table.setDue(ctx, writes.releases, 0) // Otherwise the reservation runs out.
+	_ = o.table.setDue(ctx, writes.releases, 0) // If this fails, the reservations expire by themselves.
 	o.track(ctx, func(t *tracker) {
 		for _, out := range writes.deletes {
 			t.markDeleted(out)
