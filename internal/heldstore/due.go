@@ -13,14 +13,14 @@ import (
 // wakeLimit is how many of an entity's messages Wake looks at. The rest follow as their predecessors succeed.
 const wakeLimit = 64
 
-// ManualDueAt is the SQL for the due_at of a manual retry: the present time, mirrored at 1970. It sorts before every
+// ManualDueAt is the SQL for the due_at of a manual retry: the current Unix time, negated. It sorts before every
 // scheduled retry and every earlier manual one, and its absolute value still says when the retry was requested.
 func ManualDueAt(d sqldb.Dialect) string { return mirrored(d, d.FromNow(0)) }
 
-// setManualRetry is the assignment of every manual retry.
+// setManualRetry returns the SET clause of a manual retry.
 func setManualRetry(d sqldb.Dialect) string { return "due_at = " + ManualDueAt(d) }
 
-// RetryNow makes held messages due ahead of all others. Tx must have read their ids itself.
+// RetryNow makes held messages due ahead of all others. The ids must have been read in tx: see [Identity].
 func RetryNow(ctx context.Context, tx audit.Tx, ids []int64) error {
 	if len(ids) == 0 {
 		return nil
@@ -38,8 +38,8 @@ func RetryUnknownNow(ctx context.Context, db *sqldb.Database, handler, key strin
 
 func mirrored(d sqldb.Dialect, at string) string { return d.FromEpoch("-" + d.Epoch(at)) }
 
-// dueIn is the argument of [sqldb.FromNowParameter] for the next attempt of a held message. NULL parks it until an
-// operator retries it.
+// dueIn is the argument of [sqldb.FromNowParameter] for the next attempt of a held message. NULL parks the message
+// until an operator retries it.
 func dueIn(reason Reason, pause time.Duration) sql.NullInt64 {
 	return sql.NullInt64{Int64: pause.Microseconds(), Valid: pause >= 0 && reason.Retried()}
 }
@@ -70,8 +70,9 @@ func (tx Tx) Wake(ctx context.Context, entity string) error {
 	return err
 }
 
-// wakeLanes makes the first message of each candidate's lane due now, unless it is parked or retried manually. One that
-// is due already gets the new time too, because the scanners have passed its old one while it was blocked.
+// wakeLanes makes the first message of each candidate's lane due now, unless it is parked or retried manually. A
+// message that is already due gets the new time too, because the scanners' cursors passed its old due time while it was
+// blocked.
 func wakeLanes(ctx context.Context, tx audit.Tx, changed []Candidate) error {
 	d, woken := tx.DB.Dialect, map[laneID]bool{}
 	var heads []int64
@@ -97,8 +98,8 @@ func wakeLanes(ctx context.Context, tx audit.Tx, changed []Candidate) error {
 }
 
 // Postpone records that a held message failed again, for h.Reason and h.Error, and makes it due after pause. A negative
-// pause, or a reason that is not retried, parks it until an operator retries it. A message that was woken or retried
-// manually since the attempt began, took ago, stays due, unless it has now failed for a risky reason.
+// pause, or a reason that is not retried, parks it until an operator retries it. Took is the duration of the attempt. A
+// message that was woken or retried manually during the attempt stays due, unless its new reason is [Reason.Risky].
 func (t *Table) Postpone(ctx context.Context, h Message, took, pause time.Duration) error {
 	d := t.db.Dialect
 	args := []any{h.Attempts + 1, string(h.Reason), t.StorableText(ctx, h.Error), CauseOf(h.Error), t.triesAfterFailure(h, took)}
@@ -114,8 +115,8 @@ func (t *Table) Postpone(ctx context.Context, h Message, took, pause time.Durati
 	return t.db.Write(ctx, query+whereVersion(d), h.versionArgs(append(args, dueIn(h.Reason, pause))...)...)
 }
 
-// Reschedule makes a message that has had no attempt due after pause. One that an operator has retried or that is
-// parked stays as it is.
+// Reschedule makes a message due after pause, without counting an attempt. It does not change a message that is parked
+// or that an operator has retried.
 func (t *Table) Reschedule(ctx context.Context, h Message, pause time.Duration) error {
 	d := t.db.Dialect
 	query := "UPDATE {held_messages} SET due_at = " + sqldb.FromNowParameter(d) + whereVersion(d) +
@@ -139,10 +140,12 @@ func WatchDue(poller *poll.Poller, handler string) *poll.Watch {
 
 var dueSource = &poll.Source{Name: "held", From: func(d sqldb.Dialect, handlers []string) (string, []any) {
 	due := " FROM {held_messages} h" + d.IndexHint("held_messages_due") + " WHERE h.due_at <= " + d.FromNow(0)
-	if d != sqldb.MySQL { // The order keeps the planner on the index, whatever it expects to be due.
+	if d != sqldb.MySQL {
+		// ORDER BY keeps the planner on the index, however many rows it expects to be due.
 		return poll.Where(d, handlers, "(SELECT 1"+due+" AND h.consumer_name = r.k ORDER BY h.due_at, h.id LIMIT 1) IS NOT NULL")
 	}
-	// MySQL searches no range in a correlated subquery, and would read all of a handler's messages that are not due.
+	// MySQL does no index range scan in a correlated subquery, and would read all of a handler's messages that are not
+	// due.
 	among, args := sqldb.In(handlers)
 	return "(SELECT DISTINCT h.consumer_name AS k" + due + " AND h.consumer_name" + among + ") AS r", args
 }}

@@ -19,8 +19,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// maxInsertRows is how many messages share a statement. Fewer are sent in powers of two, so that there are few
-// statements to prepare.
+// maxInsertRows is the most messages that one INSERT stores. Row counts are powers of two, so that there are few
+// distinct statements to prepare.
 const maxInsertRows = 32
 
 // Claimed is a message to store under a key that the transaction has claimed.
@@ -29,7 +29,7 @@ type Claimed struct {
 	Message Message
 	Row     Row // from [Table.NewRow]
 
-	// Pause is when the message is due, if its reason is retried. A negative pause parks it.
+	// Pause is the time until the message is due, if its reason is [Reason.Retried]. A negative pause parks it.
 	Pause time.Duration
 }
 
@@ -42,7 +42,7 @@ func (tx Tx) Insert(ctx context.Context, key string, h Message, row Row, pause t
 func (tx Tx) InsertAll(ctx context.Context, messages []Claimed) error {
 	for len(messages) > 0 {
 		shared := messages[:sharingStatement(messages)]
-		// Only a message that is alone can be near the limit.
+		// Checking the first row suffices, because a message near the size limit gets a statement of its own.
 		err := tx.table.WithinSizeLimit(ctx, tx.Tx, shared[0].Row, func() error { return tx.insert(ctx, shared) })
 		if err != nil {
 			return err
@@ -52,8 +52,8 @@ func (tx Tx) InsertAll(ctx context.Context, messages []Claimed) error {
 	return nil
 }
 
-// sharingStatement returns how many leading messages go into one statement: a power of two, and no more than every
-// server takes.
+// sharingStatement returns how many leading messages go into one statement: a power of two, and few enough to fit every
+// server's size limit.
 func sharingStatement(messages []Claimed) int {
 	size, count := 0, uint(0)
 	for _, m := range messages[:min(len(messages), maxInsertRows)] {
@@ -70,7 +70,8 @@ func (tx Tx) insert(ctx context.Context, messages []Claimed) error {
 	var args []any
 	for _, m := range messages {
 		h, row := m.Message, m.Row
-		if h.StartsSequence && row.entity == sqldb.EncodeKey(h.Entity) { // An unstorable entity can have no sequence.
+		// The two entities differ if the database cannot store the entity's name. Such an entity can have no sequence.
+		if h.StartsSequence && row.entity == sqldb.EncodeKey(h.Entity) {
 			if err := tx.StartSequence(ctx, h.Entity, h.Position); err != nil {
 				return err
 			}
@@ -90,13 +91,13 @@ func (tx Tx) insert(ctx context.Context, messages []Claimed) error {
 	return err
 }
 
-// encodingCheckTimeout bounds the wait for a second connection.
+// encodingCheckTimeout bounds canStore's query, which needs a connection besides the caller's.
 const encodingCheckTimeout = 5 * time.Second
 
 // Row has the columns of a held message that come from outside, in a form that the database can store. Holding is
 // the way out for a message that fails, so it must not fail on that message's content.
 type Row struct {
-	Key               string // "" for that of the claim
+	Key               string // "" means the key that the transaction has claimed
 	entity            string
 	topic             string
 	uuid              string
@@ -112,7 +113,7 @@ func (t *Table) NewRow(ctx context.Context, h Message) Row {
 		row.Key = h.Key
 	}
 	if !t.canStore(ctx, row.entity) {
-		row.entity = sqldb.EncodeKey("\x00" + h.Entity) // The NUL makes it a hash.
+		row.entity = sqldb.EncodeKey("\x00" + h.Entity) // The NUL makes EncodeKey hash the name.
 	}
 	id, fields := h.Message.UUID, h.Message.Metadata
 	if !t.canStore(ctx, id) {
@@ -123,7 +124,7 @@ func (t *Table) NewRow(ctx context.Context, h Message) Row {
 }
 
 // canStore reports whether the database's encoding has all characters of value. If the database does not respond, it
-// reports true, and the statement that stores the value has the last word.
+// reports true, and the statement that stores the value fails if that was wrong.
 func (t *Table) canStore(ctx context.Context, value string) bool {
 	if !t.config.NarrowEncoding || !strings.ContainsFunc(value, isWide) {
 		return true
@@ -147,15 +148,15 @@ func (t *Table) StorableText(ctx context.Context, value string) string {
 }
 
 const (
-	// smallRow is a size that every usable server takes, even with each byte escaped.
+	// smallRow is a row size, in bytes, that every usable server accepts, even with each byte escaped.
 	smallRow = 256 << 10
 
-	// rowOverhead is more than the statement and the short columns of a row take.
+	// rowOverhead is an upper bound on the bytes of an INSERT's text and a row's short columns.
 	rowOverhead = 32 << 10
 )
 
-// WithinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server drops the connection over
-// such a statement, which would pass for an outage.
+// WithinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server closes the connection on an
+// oversized statement, which would otherwise be mistaken for an outage.
 func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, insert func() error) error {
 	size := row.size()
 	if size < smallRow {
@@ -169,7 +170,8 @@ func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, ins
 	if max(len(row.metadata), len(row.payload)) > limit {
 		return tooLarge
 	}
-	// Near the limit it depends on the driver, which may escape each byte or send the columns separately.
+	// Whether a row near the limit fits depends on the driver, which may escape each byte or send the columns
+	// separately. So try the insert.
 	err = insert()
 	nearLimit := 2*size+rowOverhead > limit
 	refused := sqldb.Unstorable(err) || !sqldb.Answered(err) && !t.config.IsClassified(err)
@@ -179,7 +181,8 @@ func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, ins
 	return err
 }
 
-// sizeLimit returns the bytes that one statement may have. It asks each time, so that raising it needs no restart.
+// sizeLimit returns the bytes that one statement may have. It asks MySQL each time, so that raising the limit needs no
+// restart.
 func (t *Table) sizeLimit(ctx context.Context, db rowQuerier) (limit int, remedy string, err error) {
 	switch t.db.Dialect {
 	case sqldb.MySQL:
@@ -236,9 +239,9 @@ func selectOriginals(db *sqldb.Database) string {
 //
 // These tables are usually empty, and PostgreSQL keeps the plan that it has made for them until they are analyzed. That
 // plan scans the table, or any index that begins with the handler, so after a burst of failures it reads every row.
-// There is no index hint. Instead, the query asks for an order that only the key's index has, and for a range, since the
-// planner ignores the order of a constant. The series makes sorting look more expensive than using that index. It is not
-// evaluated unless a row is found.
+// There is no index hint. Instead, the query asks for an order that only the key's index has. It uses BETWEEN, since
+// the planner drops ORDER BY for a column that equals a constant. generate_series makes sorting look more expensive
+// than using that index, and is not evaluated unless a row is found.
 func FirstWithKey(d sqldb.Dialect, table, handler, key string) string {
 	where := " WHERE o.consumer_name = " + handler + " AND o.message_key "
 	if d != sqldb.PostgreSQL {

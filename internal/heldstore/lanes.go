@@ -42,7 +42,7 @@ func fromEntity(d sqldb.Dialect, handler, entity string) string {
 		" WHERE b.consumer_name = " + handler + " AND b.entity = " + entity + " ORDER BY " + order
 }
 
-// OnHold reports whether a message of an entity is held. Ask after the claim, as for [Tx.LaneStates].
+// OnHold reports whether a message of an entity is held. Call it after claiming the key: see [Tx.LaneStates].
 func (tx Tx) OnHold(ctx context.Context, entity string) (bool, error) {
 	query := "SELECT 1 FROM {held_messages} WHERE consumer_name = ? AND entity = ?" + tx.table.byLaneIndex() + " LIMIT 1" +
 		tx.table.config.Locking
@@ -80,12 +80,13 @@ type LaneState struct {
 	Linked    bool // Its entity is linked to other lanes, which [Tx.PlaceOf] looks at.
 }
 
-// LaneStates returns the state for each waiter, in one statement. Ask after the claim: a statement that began earlier
-// may miss what a duplicate's transaction has held meanwhile.
+// LaneStates returns the state for each waiter, in one statement. Call it after claiming the keys: a statement that
+// began earlier may miss a message that a duplicate's transaction has held meanwhile.
 func (tx Tx) LaneStates(ctx context.Context, waiters []Waiter) ([]LaneState, error) {
 	t, handler := tx.table, sqldb.EncodeKey(tx.handler)
 	states := make([]LaneState, len(waiters))
-	if len(waiters) == 1 { // This is faster than passing a list.
+	if len(waiters) == 1 {
+		// The statement for one waiter is faster than the one that takes a list.
 		var state LaneState
 		args := AppendLaneArgs(nil, handler, waiters[0])
 		err := t.checkOne.ScanTx(ctx, tx.Tx, args, &state.Partition, &state.Linked, &state.Entity)
@@ -117,8 +118,8 @@ func (tx Tx) LaneStates(ctx context.Context, waiters []Waiter) ([]LaneState, err
 	})
 }
 
-// LaneQuery is the hold check of one waiter, not yet bound. It takes [AppendLaneArgs], and selects the fields
-// Partition, Linked and Entity of a state that [LaneStateOf] completes.
+// LaneQuery returns the SQL of the hold check for one waiter, not yet passed to Bind. Its arguments come from
+// [AppendLaneArgs]. Scan its row into the fields Partition, Linked and Entity, and pass that state to [LaneStateOf].
 func (t *Table) LaneQuery() string {
 	return "SELECT " + t.isOccupied("?") + ", " + t.isLinked("?") + ", " + t.isOccupied("?")
 }
@@ -133,7 +134,8 @@ func AppendLaneArgs(args []any, handler any, w Waiter) []any {
 	return append(args, handler, partition, handler, entity, handler, entity)
 }
 
-// LaneStateOf completes the result of [Table.LaneQuery], in which the entity stands in for a missing partition key.
+// LaneStateOf corrects the result of [Table.LaneQuery]. For a waiter without a partition key, the query has checked the
+// entity's lane twice, so Partition must be cleared.
 func LaneStateOf(w Waiter, selected LaneState) LaneState {
 	selected.Partition = selected.Partition && w.PartitionLane != ""
 	return selected
@@ -145,7 +147,8 @@ func (t *Table) lanesQuery() string {
 		" WHERE " + t.isOccupied("r.k") + " OR " + linked
 }
 
-// ofLane completes a query for one committed row of a lane, which is an expression. The handler is a parameter.
+// ofLane returns the part from FROM on of a query for one committed row of a lane. Lane is an SQL expression, and the
+// handler is a parameter.
 func (t *Table) ofLane(lane, rest string) string {
 	return " FROM {held_messages}" + t.db.Dialect.IndexHint("held_messages_entity") +
 		" WHERE consumer_name = ? AND entity = " + lane + rest + " LIMIT 1" + t.config.Locking
@@ -165,7 +168,8 @@ func (t *Table) byLaneIndex() string {
 	return " ORDER BY position, id"
 }
 
-// isLinked is the SQL for whether an entity has links. It has the same parameters without the table of links.
+// isLinked is the SQL for whether an entity has links. If the schema lacks entity_lanes, the SQL is always false, but
+// takes the same parameters.
 func (t *Table) isLinked(entity string) string {
 	if !t.config.HasLinks {
 		return "(SELECT 1" + t.ofLane(entity, " AND 1 = 0") + ") IS NOT NULL"
@@ -191,14 +195,14 @@ func (t *Table) Move(ctx context.Context, h Message, lane string, position int64
 // PartitionLanePrefix begins the name of a partition key's lane.
 const PartitionLanePrefix = "partition key: "
 
-// PartitionLane returns the lane of a partition key, or "" without one. The name is stored as it is.
+// PartitionLane returns the lane of a partition key, or "" without one. The lane's name needs no further encoding.
 func (t *Table) PartitionLane(key string) string {
 	if key == "" {
 		return ""
 	}
 	lane := PartitionLanePrefix + key
 	if sqldb.EncodeKey(lane) != lane || t.config.NarrowEncoding && strings.ContainsFunc(key, isWide) {
-		return PartitionLanePrefix + sqldb.EncodeKey("\x00"+key) // The NUL makes it a hash.
+		return PartitionLanePrefix + sqldb.EncodeKey("\x00"+key) // The NUL makes EncodeKey hash the key.
 	}
 	return lane
 }
@@ -208,7 +212,7 @@ type Waiter struct {
 	Entity        string
 	PartitionLane string
 
-	// ID is that of its own row, if it is held already. Only messages with a lower one come first.
+	// ID is the id of the waiter's row, if it is held already. It then waits only for messages with a lower id.
 	ID int64
 }
 
@@ -236,7 +240,8 @@ func (t *Table) ReservePlace(ctx context.Context, handler string, w Waiter) (Pla
 	return place, err
 }
 
-// HoldLast stores a message that tx has claimed at the end of lane, which may have positions from Sequence.
+// HoldLast stores a message that tx has claimed at the end of lane. The message gets the lane's highest position, which
+// may be above 0 under the Sequence option.
 func (tx Tx) HoldLast(ctx context.Context, key string, h Message, lane string) error {
 	t := tx.table
 	end, err := t.laneEnd(ctx, tx.Tx, tx.handler, lane, math.MaxInt64)
@@ -251,8 +256,9 @@ func (tx Tx) HoldLast(ctx context.Context, key string, h Message, lane string) e
 	return t.WithinSizeLimit(ctx, tx.Tx, row, func() error { return tx.Insert(ctx, key, h, row, 0) })
 }
 
-// placeOf looks at lanes in the order in which messages move through them, so it misses none that moves meanwhile.
-// The entity's own lane is last: its first message runs without another check.
+// placeOf checks the partition key's lane, then linked lanes, and then the entity's lane. Held messages move through
+// lanes in that order, so none is missed if it moves meanwhile. The entity's lane must be the last choice, because its
+// first message runs without another check.
 func (t *Table) placeOf(ctx context.Context, db rowQuerier, handler string, w Waiter) (place Place, err error) {
 	before := cmp.Or(w.ID, math.MaxInt64)
 	if w.PartitionLane != "" {
@@ -271,7 +277,7 @@ func (t *Table) placeOf(ctx context.Context, db rowQuerier, handler string, w Wa
 // laneEnd returns the place behind the messages of a lane whose ids are below before.
 func (t *Table) laneEnd(ctx context.Context, db rowQuerier, handler, lane string, before int64) (Place, error) {
 	var position sql.NullInt64
-	// The sum keeps planners from reading all older messages by the primary key.
+	// "id + 0" keeps planners from reading all older messages by the primary key.
 	query := t.db.Bind("SELECT (SELECT position" + t.ofLane("?", " AND id + 0 < ? ORDER BY position DESC") + ")")
 	err := db.QueryRowContext(ctx, query, sqldb.EncodeKey(handler), sqldb.EncodeKey(lane), before).Scan(&position)
 	if !position.Valid {
@@ -300,8 +306,8 @@ func (t *Table) needsLink(entity, lane string) bool {
 	return entity != "" && lane != "" && lane != entity && t.config.HasLinks
 }
 
-// insertLink returns the statement that stores a link. It renews one that exists, so that Clean does not delete it
-// while its message is being stored.
+// insertLink returns the statement that stores a link. It renews an existing link's timestamp, so that retention does
+// not delete the link while its message is being stored.
 func (t *Table) insertLink() string {
 	insert := "INSERT INTO {entity_lanes} (consumer_name, entity, lane, linked_at) VALUES (?, ?, ?, " +
 		t.db.Dialect.Now() + ")"

@@ -22,7 +22,8 @@ const (
 // errDamaged marks a row that can't be decoded. It does not keep other rows from being read.
 var errDamaged = errors.New("is damaged")
 
-// AtLaneEnds returns the first message of a handler's first lane and the last of its last lane, if there are any.
+// AtLaneEnds samples a handler's held messages: it returns one from the lane whose name sorts first, and one from the
+// lane whose name sorts last, if there are any.
 func (t *Table) AtLaneEnds(ctx context.Context, handler string) ([]Message, error) {
 	var ends []Message
 	for _, order := range []string{"entity", "entity DESC"} {
@@ -36,8 +37,8 @@ func (t *Table) AtLaneEnds(ctx context.Context, handler string) ([]Message, erro
 	return ends, nil
 }
 
-// EachNewEvent visits, oldest first, the held messages of a handler that are new events and in no lane, or in any lane
-// too if withLanes is set. Visit may use the database.
+// EachNewEvent visits, oldest first, the held messages of a handler that are known to be new events. It leaves out
+// messages that are in a lane, unless withLanes is set. Visit may use the database.
 func (t *Table) EachNewEvent(ctx context.Context, handler string, withLanes bool, visit func(Message) error) error {
 	query := "SELECT " + IdentityColumns(t.db.Dialect) +
 		" FROM {held_messages} WHERE consumer_name = ? AND reason NOT IN (?, ?, ?, ?)"
@@ -83,7 +84,8 @@ func (t *Table) Lane(ctx context.Context, handler, entity string, limit int) ([]
 	return t.read(ctx, handler, from, name, entity, fitting)
 }
 
-// read reads whole messages; from is the query after its columns. With errDamaged it returns the intact ones.
+// read reads whole messages; from is the query after its columns. If some rows cannot be decoded, it returns the others
+// together with errDamaged.
 func (t *Table) read(ctx context.Context, handler, from string, args ...any) ([]Message, error) {
 	query := "SELECT " + IdentityColumns(t.db.Dialect) + ", message_key, entity, position, reason, error, attempts, " +
 		t.db.Dialect.Epoch("due_at") + ", tries, topic, uuid, metadata, payload" + from

@@ -57,7 +57,8 @@ var reasons = []traits{
 	{reason: TooOld, label: "Too old", risky: true, blocksNothing: true},
 }
 
-// traits has no trait for a stored value that the table lacks, so its message waits for an operator.
+// traits returns the reason's row of the table. An unknown reason has every flag false, so its message waits for an
+// operator.
 func (r Reason) traits() traits {
 	if i := slices.IndexFunc(reasons, func(t traits) bool { return t.reason == r }); i >= 0 {
 		return reasons[i]
@@ -80,7 +81,8 @@ func (r Reason) Risky() bool { return r.traits().risky }
 // BlocksNothing reports whether the message is not known to be a new event, so that later ones need not wait for it.
 func (r Reason) BlocksNothing() bool { return r.traits().blocksNothing }
 
-// HadNoEffect reports whether the message's key is known to have had no effect, so that a correction may take it over.
+// HadNoEffect reports whether the message's key is known to have had no effect, so that a correction may replace the
+// message: see [Replacement].
 func (r Reason) HadNoEffect() bool { return r.traits().hadNoEffect }
 
 // Reasons returns all reasons.

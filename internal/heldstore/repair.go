@@ -60,7 +60,8 @@ func (r Repair) changesLanes() bool { return r.Action == Restore || r.Action != 
 // changesSequences reports whether the action may advance or rewind a sequence.
 func (r Repair) changesSequences() bool { return r.changesLanes() && r.Action != Drop }
 
-// Apply changes messages within tx. It leaves out those that are in flight, and those behind a message that stays.
+// Apply changes messages within tx. It leaves out those that are in flight, and those that are behind a message that
+// remains in their lane.
 func (r Repair) Apply(ctx context.Context, tx audit.Tx, messages []Identity) (Repaired, error) {
 	chosen, err := r.lock(ctx, tx, messages)
 	if err == nil && len(chosen) > 0 && r.changesSequences() {
@@ -96,9 +97,10 @@ type fates struct {
 	refused       []*SequenceError
 }
 
-// decide updates the sequences of the messages, and inserts those that are restored.
+// decide sorts the messages into [fates]. It also updates their entities' sequences, and inserts restored messages.
 func (r Repair) decide(ctx context.Context, tx audit.Tx, chosen []Candidate) (fates, error) {
-	if r.Action == Restore { // Start with the last event, so that a sequence is rewound one step at a time.
+	if r.Action == Restore {
+		// Start with the last event, so that a sequence is rewound one step at a time.
 		slices.SortFunc(chosen, func(a, b Candidate) int { return cmp.Compare(b.number, a.number) })
 	}
 	var fate fates
@@ -114,14 +116,16 @@ func (r Repair) decide(ctx context.Context, tx audit.Tx, chosen []Candidate) (fa
 				continue
 			}
 			fate.gone = append(fate.gone, c.ID)
-		case r.Skipped, r.Action == Drop, c.number == 0: // No sequence advances.
+		case r.Skipped, r.Action == Drop, c.number == 0:
+			// In these cases the message is removed without advancing a sequence.
 			fate.gone = append(fate.gone, c.ID)
 		case r.skipsPredecessor(c):
 			_, err = advanceSequence(ctx, tx, c, 0, c.number-1)
 			fate.due = append(fate.due, c.ID)
 		default:
 			var advanced bool
-			advanced, err = advanceSequence(ctx, tx, c, c.number-1, c.number) // Earlier events may still arrive.
+			// Advance the sequence only if this event is its next one, because earlier events may still arrive.
+			advanced, err = advanceSequence(ctx, tx, c, c.number-1, c.number)
 			if !advanced {
 				fate.outOfSequence = append(fate.outOfSequence, c.ID)
 			}
@@ -134,7 +138,8 @@ func (r Repair) decide(ctx context.Context, tx audit.Tx, chosen []Candidate) (fa
 	return fate, nil
 }
 
-// remove deletes the messages that leave their table. It keeps those that can be restored as skipped messages.
+// remove deletes the messages that leave their table. Skip and Drop first copy them to skipped_messages, so that they
+// can be restored.
 func (r Repair) remove(ctx context.Context, tx audit.Tx, fate fates) error {
 	if len(fate.gone) == 0 {
 		return nil
@@ -165,11 +170,11 @@ func restore(ctx context.Context, tx audit.Tx, c Candidate) error {
 	if d == sqldb.PostgreSQL {
 		into += "OVERRIDING SYSTEM VALUE "
 	}
-	// With FromNow, Citus 13.2 sends its worker a statement that is not valid.
+	// This uses Now because, with FromNow, Citus 13.2 sends its worker a statement that is not valid.
 	return tx.Write(ctx, into+"SELECT "+storedColumns+", "+d.Now()+" FROM {skipped_messages} WHERE id = ?", c.ID)
 }
 
-// Which messages a repair may change.
+// The code below decides which messages a repair may change.
 
 // laneID names a lane by its stored columns.
 type laneID struct{ handler, entity string }
@@ -193,7 +198,7 @@ func ScanCandidate(scan func(...any) error) (c Candidate, err error) {
 func (r Repair) Candidates(d sqldb.Dialect, condition string) string {
 	ahead := "0"
 	if !r.Skipped {
-		// Two ranges, because with OR the database reads all messages of the entity.
+		// Two counts are added, because a single count with OR would read all messages of the entity.
 		const count = "(SELECT COUNT(*) FROM {held_messages} b WHERE b.consumer_name = h.consumer_name" +
 			" AND b.entity = h.entity AND "
 		ahead = "CASE WHEN " + IsFirst(d) + " THEN 0 ELSE " +
@@ -203,7 +208,8 @@ func (r Repair) Candidates(d sqldb.Dialect, condition string) string {
 		" FROM " + TableFor(r.Skipped) + " h WHERE " + condition + InLaneOrder
 }
 
-// Eligible returns the candidates before which no message of their lane would stay.
+// Eligible returns the candidates that are first in their lane, or that follow only messages which this repair handles
+// too.
 func (r Repair) Eligible(candidates []Candidate) []Identity {
 	return identitiesOf(r.eligible(candidates))
 }
@@ -226,7 +232,8 @@ func (r Repair) skipsPredecessor(c Candidate) bool {
 	return r.Action == Skip && c.reason == Missing && c.ahead == 0
 }
 
-// lock locks and returns the eligible messages. One that is in flight is locked already, and stays with those behind it.
+// lock locks and returns the eligible messages. A message that is being retried is locked already, so it is left out,
+// along with the messages behind it.
 func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]Candidate, error) {
 	among, args := sqldb.In(IDs(messages))
 	query := r.Candidates(tx.DB.Dialect, "h.id"+among) + skipLocked(tx.DB.Dialect)
@@ -239,7 +246,8 @@ func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]C
 	return r.eligible(locked), err
 }
 
-// skipLocked ends a query that locks the rows which are not in flight. SQLite has only one writer.
+// skipLocked ends a query that locks the rows which are not in flight. SQLite needs no clause, because it has only one
+// writer.
 func skipLocked(d sqldb.Dialect) string {
 	if d == sqldb.SQLite {
 		return ""
@@ -255,7 +263,7 @@ func identitiesOf(candidates []Candidate) []Identity {
 	return identities
 }
 
-// What a repair does to the sequences of its messages' entities.
+// The code below updates the sequences of the repaired messages' entities.
 
 // SequenceError says that an entity has gone past the number of a skipped message.
 type SequenceError struct {
@@ -273,7 +281,7 @@ func (e *SequenceError) Error() string {
 }
 
 // lockSequences locks the sequences of the messages' entities, and returns the messages that are still eligible:
-// meanwhile, another operator may have restored one before them, or advanced the sequence.
+// meanwhile, another operator may have restored an earlier message of their lane, or advanced the sequence.
 func (r Repair) lockSequences(ctx context.Context, tx audit.Tx, chosen []Candidate) ([]Candidate, error) {
 	numbered := map[laneID]bool{}
 	for _, c := range chosen {
@@ -281,7 +289,8 @@ func (r Repair) lockSequences(ctx context.Context, tx audit.Tx, chosen []Candida
 			numbered[c.laneID] = true
 		}
 	}
-	// All operators lock in the same order. The lanes are listed, because Citus commits INSERT ... SELECT in two phases.
+	// Sort the lanes, so that concurrent repairs lock them in the same order. They are passed as VALUES, because Citus
+	// would commit an INSERT ... SELECT in two phases.
 	lanes := slices.SortedFunc(maps.Keys(numbered), func(a, b laneID) int {
 		return cmp.Or(cmp.Compare(a.handler, b.handler), cmp.Compare(a.entity, b.entity))
 	})
@@ -336,9 +345,9 @@ func checkSequence(ctx context.Context, db *sqldb.Database, from rowQuerier, c C
 	return nil
 }
 
-// recordAsDropped is for skipped events that did not advance their sequence: another event has taken their number, or
-// still can. Restoring a skipped event rewinds the sequence, which would apply that number twice; restoring a dropped
-// event never does.
+// recordAsDropped changes the recorded action from Skip to Drop for events that did not advance their sequence: another
+// event has taken their number, or still can. Restoring a skipped event rewinds the sequence, which would apply that
+// number twice; restoring a dropped event never does.
 func (r Repair) recordAsDropped(ctx context.Context, tx audit.Tx, ids []int64) error {
 	if r.Action != Skip || len(ids) == 0 {
 		return nil

@@ -8,19 +8,22 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// An operator can let a conflict replace the message that has recorded its key, if that has had no effect. The two
-// swap ids, because ids order a lane: the correction is held in the original's row, and the original is kept as a
-// skipped message. A key thus never has two rows that could run.
+// A conflict is a message that reuses the key of a different message, the original. If the original has had no effect,
+// an operator can replace it with the conflict, which is then called the correction. The two swap ids, because ids
+// order a lane: the correction is held in the original's row, and the original is kept as a skipped message. A key thus
+// never has two rows that could run.
 
-// ReplacedLane is the entity under which replaced originals are kept. Every release restores any skipped message,
-// except an event whose sequence has gone past it. So each is stored as event 1 of this entity, whose sequence is at 2.
+// ReplacedLane is the entity under which replaced originals are kept. They must never be restored, but every release of
+// the library restores a skipped message unless its sequence has gone past it. So each original is stored as event 1 of
+// this entity, whose sequence is at 2.
 const ReplacedLane = "ordering_replaced_by_correction"
 
 // fromSkipped gives skipped messages the columns of held ones.
 const fromSkipped = " FROM (SELECT s.*, skipped_at AS due_at FROM {skipped_messages} s) h"
 
-// Replaced returns the replaced originals that have a payload. It leaves out damaged ones. They are stored under their
-// corrections' surrogate keys, so no index leads to them, and Key is left empty. Handler is given as it is stored.
+// Replaced returns the replaced originals that have the given payload. It leaves out damaged ones. They are stored
+// under their corrections' surrogate keys, so no index leads to them, and Key is left empty. Handler is given as it is
+// stored.
 func (t *Table) Replaced(ctx context.Context, handler string, payload []byte) ([]Message, error) {
 	if payload == nil {
 		payload = []byte{} // Nil would be NULL.
@@ -35,8 +38,8 @@ func (t *Table) Replaced(ctx context.Context, handler string, payload []byte) ([
 	return found, nil
 }
 
-// WithKey returns the held and skipped messages that have a key, with their payloads. It leaves out damaged ones.
-// Handler and key are given as they are stored.
+// WithKey returns the held and skipped messages that have the given key, with their payloads. It leaves out damaged
+// ones. Handler and key are given as they are stored.
 func (t *Table) WithKey(ctx context.Context, handler, key string) ([]Original, error) {
 	var all []Original
 	for _, skipped := range []bool{false, true} {
@@ -62,7 +65,7 @@ type Replacement struct {
 	// Correction is the conflict, with the metadata, reason, error, lane and position that it is to have.
 	Correction Message
 
-	// Fingerprint is the correction's. Once the key has it, a resent original is a conflict.
+	// Fingerprint is the correction's. Once it is stored with the key, a resent original counts as a conflict.
 	Fingerprint []byte
 
 	// OriginalError is the error with which the original is kept.
@@ -76,7 +79,8 @@ func (t *Table) CheckPlace(ctx context.Context, r Replacement) error {
 	}
 	c := Candidate{Identity: r.Correction.Identity, number: r.Correction.Position}
 	c.handler, c.entity = r.Correction.Handler, r.Correction.Entity
-	if r.Original.Held.Position > 0 { // If skipping it has advanced the sequence, that can be undone.
+	if r.Original.Held.Position > 0 {
+		// Check the original instead: if skipping it has advanced the sequence, the replacement can undo that.
 		c.Identity = r.Original.Held.Identity
 	}
 	return checkSequence(ctx, t.db, t.db, c)
@@ -87,7 +91,7 @@ func (t *Table) CheckPlace(ctx context.Context, r Replacement) error {
 func (t *Table) Replace(ctx context.Context, entry *audit.Entry, r Replacement) error {
 	row := t.NewRow(ctx, r.Correction)
 	_, err := entry.Change(ctx, t.db, func(tx audit.Tx) (int, error) {
-		// The original comes first, so that one of two operators gets both locks.
+		// Always lock the original first, so that of two concurrent replacements one gets both locks.
 		for _, stored := range []Original{r.Original, {Held: r.Correction}} {
 			if err := lockUnchanged(ctx, tx, stored); err != nil {
 				return 0, err
@@ -104,7 +108,8 @@ func (t *Table) Replace(ctx context.Context, entry *audit.Entry, r Replacement) 
 	return err
 }
 
-// lockUnchanged compares handler and key too, because they can change without an attempt being counted.
+// lockUnchanged locks a message's row, or returns [ErrChanged]. Besides the identity and the count of attempts, it
+// compares handler and key, because those can change without an attempt being counted.
 func lockUnchanged(ctx context.Context, tx audit.Tx, stored Original) error {
 	h := stored.Held
 	h.IfUnchanged = true
@@ -144,8 +149,8 @@ func (r Replacement) keepOriginal(ctx context.Context, tx audit.Tx) error {
 		tx.EntryID, r.Original.Held.ID)
 }
 
-// moveCorrection overwrites the original's row, and gives its key to the correction. The row gets a new [Identity],
-// so that the original is gone for an instance that has read it, and for an operator who is looking at it.
+// moveCorrection overwrites the original's row, and gives its key to the correction. The row gets a new [Identity], so
+// that an instance or an operator who has read the original earlier can no longer act on that row.
 func (r Replacement) moveCorrection(ctx context.Context, tx audit.Tx, row Row) error {
 	h, original, now := r.Correction, r.Original.Held, tx.DB.Dialect.FromNow(0)
 	overwrite := "UPDATE {held_messages} SET entity = ?, position = ?, reason = ?, error = ?, cause = ?, tries = NULL," +

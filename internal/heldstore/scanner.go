@@ -17,10 +17,10 @@ const (
 	minDuePage = 50
 	maxDuePage = 3200
 
-	// commitLag is how long after a statement that sets due_at its transaction has normally committed.
+	// commitLag is the time that a transaction normally needs, at most, between setting due_at and committing.
 	commitLag = 2 * time.Second
 
-	// maxWatched bounds a scanner's memory. The sweep finds what does not fit.
+	// maxWatched bounds a scanner's memory. The sweep cursor finds the queues that do not fit into watched.
 	maxWatched = 10_000
 )
 
@@ -91,7 +91,8 @@ func (t *Table) NewDueScanner(handler string) *DueScanner {
 // Manual retries come first, the latest request before earlier ones. No messages means that nothing is runnable now.
 //
 // Busy, which may be nil, reports whether the caller is working on a message or its entity, given as it is stored. A
-// message that is still due is returned again as soon as it is not busy. Messages that come with an error are valid.
+// message that is still due is returned again as soon as it is not busy. Next can return valid messages together with
+// an error.
 func (s *DueScanner) Next(ctx context.Context, limit int, busy func(id int64, entity string) bool) ([]Message, error) {
 	s.isIdle = false
 	if limit <= 0 {
@@ -131,7 +132,8 @@ func (p *duePoll) run(ctx context.Context) error {
 		return err
 	}
 	s.hasBacklog = !atEnd
-	if atEnd { // The usual case: few rows are due, and this poll has seen them all.
+	if atEnd {
+		// This is the usual case: few rows are due, and this poll has seen them all.
 		s.leading, s.trailing, s.sweep, s.watched = dueCursor{}, dueCursor{}, dueCursor{}, nil
 		return nil
 	}
@@ -181,7 +183,7 @@ func (p *duePoll) unseen(rows []dueRow) []dueRow {
 	return fresh
 }
 
-// notBusy returns the rows that the caller is not working on, and watches the others.
+// notBusy returns the rows that the caller is not working on, and keeps the others for the next poll.
 func (p *duePoll) notBusy(rows []dueRow) []dueRow {
 	var free []dueRow
 	for _, row := range rows {
@@ -194,7 +196,8 @@ func (p *duePoll) notBusy(rows []dueRow) []dueRow {
 	return free
 }
 
-// visit takes the due heads of the rows' queues. It watches every queue unless it finds that the head is not due.
+// visit loads the first message of each row's queue, if that message is due. It keeps each queue for the next poll,
+// unless it finds that the first message is not due.
 func (p *duePoll) visit(ctx context.Context, rows []dueRow) error {
 	rows = p.notBusy(p.unseen(rows))
 	defer func() { p.keep = append(p.keep, rows...) }()
@@ -213,7 +216,8 @@ func (p *duePoll) visit(ctx context.Context, rows []dueRow) error {
 	return nil
 }
 
-// load reads as many of the messages as fit. Those that are damaged or no longer due take no room.
+// load reads messages until the poll's limit on count or bytes is reached. Messages that are damaged or no longer due
+// do not count.
 func (p *duePoll) load(ctx context.Context, heads []dueRow) error {
 	table := p.scanner.table
 	d := table.db.Dialect
@@ -241,8 +245,8 @@ func (p *duePoll) load(ctx context.Context, heads []dueRow) error {
 	return nil
 }
 
-// fromDueIDs completes a query for those of its parameter's ids that are due. Comparing the age rather than the column
-// keeps the planner on the primary key.
+// fromDueIDs completes a query for the due messages among a list of ids. Comparing the age rather than the column keeps
+// the planner on the primary key.
 func fromDueIDs(d sqldb.Dialect) string {
 	return " FROM {held_messages} WHERE " + d.Among("id") + " AND " + d.Age("due_at") + " >= 0"
 }
@@ -283,8 +287,8 @@ func (s *DueScanner) page(ctx context.Context, at *dueCursor, lag time.Duration,
 	}
 	var err error
 	if d == sqldb.PostgreSQL && (s.hasBacklog || *at != dueCursor{}) {
-		// A backlog appears faster than its statistics, and without them PostgreSQL sorts all of it for each page.
-		// The comment keeps this statement from sharing a cached plan with the other one.
+		// A backlog can grow before the table's statistics are updated, and PostgreSQL would then sort all of it for
+		// each page. The SQL comment keeps this statement from sharing a cached plan with the one in the else branch.
 		err = sqldb.InTx(ctx, db, nil, func(tx *sql.Tx) error {
 			if _, err := tx.ExecContext(ctx, sqldb.SetLocal(db, "enable_sort = off")); err != nil {
 				return err
@@ -315,7 +319,8 @@ func (s *DueScanner) dueHeads(ctx context.Context, of []dueRow) ([]dueRow, error
 		var head dueRow
 		var handler, topic string
 		err := rows.Scan(&head.id, &head.heldAt, &handler, &head.entity, &topic, &head.size)
-		// After a failover, a watched id may be another handler's. A condition in SQL could change the query's plan.
+		// After a failover, a watched id may be another handler's. That is checked here, because a condition in SQL
+		// could change the query's plan.
 		isOwn := handler == sqldb.EncodeKey(s.handler)
 		if isOwn && (s.AcceptTopic == nil || s.AcceptTopic(topic)) {
 			due[head.id] = head
