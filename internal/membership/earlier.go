@@ -16,7 +16,7 @@ import (
 
 const instancesTable = "{handler_instances}"
 
-// protocol returns how this registry's members send heartbeats. It is the only place that chooses.
+// protocol returns how this registry's members send heartbeats. No other code chooses between the protocols.
 func (r *Registry) protocol() protocol {
 	if r.config.HasProcesses() {
 		return mirroringProtocol{processProtocol{r}}
@@ -94,16 +94,17 @@ func (r *Registry) readRows(ctx context.Context, where string, args ...any) ([]I
 		return instances, err
 	}
 	_, err = db.ExecContext(ctx, db.Bind("DELETE FROM {handler_instances} WHERE seen_at < "+db.Dialect.FromNow(-crashRetention)))
-	if sqldb.PermissionDenied(err) { // An operator's role may only read.
+	// An operator's database role may be read-only, and the deletion is optional.
+	if sqldb.PermissionDenied(err) {
 		err = nil
 	}
 	return slices.DeleteFunc(instances, isExpired), err
 }
 
-// mirroringProtocol is [processProtocol] beside earlier instances. While one of them is alive, each process keeps a row
-// in handler_instances for each of its members: a mirror. A mirror names its process, or two current instances would
-// take each other's mirrors for earlier instances and keep them for ever. Mirrors are deleted afterwards, because the
-// next earlier instance would take them for crashes.
+// mirroringProtocol is [processProtocol] with support for earlier instances. While one of them is alive, each process
+// keeps a row in handler_instances for each of its members: a mirror. A mirror names its process, or two current
+// instances would take each other's mirrors for earlier instances and keep them for ever. Mirrors are deleted
+// afterwards, because the next earlier instance would take them for crashes.
 type mirroringProtocol struct{ processProtocol }
 
 func (r mirroringProtocol) greet(ctx context.Context, m *Member, instances []Instance) error {
@@ -125,7 +126,7 @@ func (r mirroringProtocol) instances(ctx context.Context, where string, args ...
 // hasInstanceRows is a column of the query for live processes, so that an empty table costs no further statement.
 const hasInstanceRows = "EXISTS (SELECT 1 FROM {handler_instances})"
 
-// isMirror applies to a row of handler_instances.
+// isMirror reports whether a row of handler_instances was written by a current process, and not by an earlier instance.
 func isMirror(i Instance) bool { return i.process != "" }
 
 func needsMirror(i Instance) bool { return i.process == "" && i.Alive() }

@@ -8,25 +8,27 @@ import (
 )
 
 const (
-	// Reports that differ only in what operators read are written with the next heartbeat, until a burst is used up, and
-	// then once per interval. Beside a long PostgreSQL transaction, each version of a row slows down the next write.
+	// Status changes, which only operators read, are rate-limited: statusBurst writes without delay, and then one per
+	// statusInterval. While a long PostgreSQL transaction is open, each version of a row slows down the next write.
 	statusInterval = 10 * time.Second
 	statusBurst    = 10
 
-	// statusTimeout leaves time for the next heartbeat before the process would count as crashed.
+	// statusTimeout bounds the optional writes after a heartbeat. It leaves time for the next heartbeat before the
+	// process would count as crashed.
 	statusTimeout = 2 * time.Second
 )
 
-// heartbeater sends the heartbeats of a process. While nothing changes, each takes two statements. It belongs to one goroutine.
+// heartbeater sends the heartbeats of a process. While nothing changes, each heartbeat takes two statements. It belongs
+// to one goroutine.
 type heartbeater struct {
 	*process
 	peers peers
 
-	stored      map[*Member]snapshot // The zero value stands for a row that must be written again.
+	stored      map[*Member]snapshot // Each member's last written report. A zero snapshot forces a new write.
 	statusSpent time.Time            // When the whole burst of status writes is available again.
 
-	// recheckAt is when the process reads its own reports once more, if it is not zero. Another process may have found it
-	// expired, and still be deleting them when they are first read.
+	// recheckAt is when the process reads its own reports once more, if it is not zero. Another process may have taken
+	// this one for expired, and may still be deleting its reports during the first read.
 	recheckAt time.Time
 }
 
@@ -55,7 +57,7 @@ func (h *heartbeater) beat(ctx context.Context, members []*Member) error {
 		m.observe(instances, sentAt)
 	}
 
-	// The rest is no sign of life, and a later heartbeat repeats what fails.
+	// The remaining writes do not affect liveness, so their errors are ignored. A later heartbeat repeats them.
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	if len(statusChanges) > 0 && h.spendStatusWrite() {
@@ -87,7 +89,8 @@ func (h *heartbeater) changes(members []*Member) (leadershipChanges, statusChang
 	return leadershipChanges, statusChanges
 }
 
-// renew writes the reports before the revision, so whoever reads the new revision then finds them.
+// renew writes the changed reports and then the process's row, so that a peer that sees the new revision also finds the
+// new reports.
 func (h *heartbeater) renew(ctx context.Context, leadershipChanges []memberReport) error {
 	revise := h.owesRevision.Swap(false) || len(leadershipChanges) > 0
 	err := h.store(ctx, leadershipChanges)
@@ -123,7 +126,8 @@ func (h *heartbeater) spendStatusWrite() bool {
 }
 
 func (h *heartbeater) readPeers(ctx context.Context, live liveProcesses, members []*Member) error {
-	// A failing member yields if a peer completes messages, which changes no revision.
+	// A member whose circuit breaker is open yields if a peer completes messages. Completing messages changes no
+	// revision, so the peers' reports must then be reread periodically.
 	needsStatus := slices.ContainsFunc(members, func(m *Member) bool { _, fails := m.failsToHandle(); return fails })
 	isRecheck := !h.recheckAt.IsZero() && time.Now().After(h.recheckAt)
 	if own := h.peers[h.id]; own == nil || own.revision != live.byID[h.id].revision {
@@ -142,8 +146,8 @@ func (h *heartbeater) readPeers(ctx context.Context, live liveProcesses, members
 }
 
 // repair compares the process's reports, which have just been read, with what it has written. They differ after a
-// failover that lost commits, after the process was taken for expired, and if Leave could not delete one. A report that
-// stayed behind would lead for as long as the process lives.
+// failover that lost commits, after the process was taken for expired, and if Leave could not delete a report. A
+// departed member whose report remained could be elected leader for as long as the process lives.
 func (h *heartbeater) repair(ctx context.Context, members []*Member) error {
 	own := h.peers[h.id].byHandler
 	for _, m := range members {

@@ -22,7 +22,8 @@ type liveProcesses struct {
 	hasInstanceRows bool // handler_instances is not empty.
 }
 
-// readLiveProcesses also measures the database's clock. It must follow a write of this process's row.
+// readLiveProcesses reads process_heartbeats, and measures the database's clock in the same query. Call it after
+// writing this process's row, so that the query returns at least one row.
 func (r *Registry) readLiveProcesses(ctx context.Context) (liveProcesses, error) {
 	db, d := r.config.DB, r.config.DB.Dialect
 	live := liveProcesses{byID: map[string]liveness{}}
@@ -50,7 +51,8 @@ func (r *Registry) readLiveProcesses(ctx context.Context) (liveProcesses, error)
 	return live, err
 }
 
-// deleteExpired deletes the processes that crashed long ago. One that was only cut off notices by its new revision.
+// deleteExpired deletes the processes that crashed long ago. A process that was only cut off from the database notices
+// the deletion, because its next heartbeat recreates its row with a new revision.
 func (r *Registry) deleteExpired(ctx context.Context) error {
 	db := r.config.DB
 	err := db.Write(ctx, "DELETE FROM {process_heartbeats} WHERE seen_at < "+db.Dialect.FromNow(-crashRetention))

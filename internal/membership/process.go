@@ -16,7 +16,7 @@ import (
 type process struct {
 	registry *Registry
 	id       string
-	names    map[string]bool // Of its members and of those that are joining. The registry's mutex guards it.
+	names    map[string]bool // The instance names of its members, also joining ones. registry.mu guards it.
 
 	hasRow       atomic.Bool
 	owesRevision atomic.Bool // Its reports may have changed since the revision was replaced.
@@ -27,7 +27,7 @@ type process struct {
 // processProtocol is the protocol of this release: one row of process_heartbeats shows that all members are alive.
 type processProtocol struct{ *Registry }
 
-// enter adds a joining member to the registry's process, and begins one if there is none.
+// enter adds a joining member to the registry's process, and creates the process if there is none.
 func (r processProtocol) enter(m *Member) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -38,7 +38,7 @@ func (r processProtocol) enter(m *Member) {
 	m.process, m.processID = r.process, r.process.id
 }
 
-// exit reports whether the process has ended.
+// exit removes a member from the process, and reports whether it was the last one.
 func (p *process) exit(m *Member) bool {
 	p.registry.mu.Lock()
 	defer p.registry.mu.Unlock()
@@ -55,7 +55,8 @@ func (p *process) has(instance string) bool {
 func (r processProtocol) announce(ctx context.Context, m *Member) error {
 	r.enter(m)
 	p := m.process
-	if !p.hasRow.Load() { // A report without it would be deleted as that of an expired process.
+	if !p.hasRow.Load() {
+		// Write the process's row first. Peers would delete a report without that row, taking the process for expired.
 		if err := p.touch(ctx, false); err != nil {
 			return err
 		}
@@ -68,8 +69,8 @@ func (r processProtocol) announce(ctx context.Context, m *Member) error {
 	return p.touch(ctx, true)
 }
 
-// withdraw deletes a member's rows, and with the last member that of the process. What it fails to delete is left to the
-// next heartbeat, or expires like the rows of a crash.
+// withdraw deletes a member's rows, and the process's row too if no member is left. Rows that it fails to delete are
+// left to the next heartbeat, or expire as after a crash.
 func (r processProtocol) withdraw(ctx context.Context, m *Member) {
 	p := m.process
 	hasEnded := p.exit(m)
@@ -93,7 +94,7 @@ func (r processProtocol) instances(ctx context.Context, where string, args ...an
 }
 
 // revise replaces the revision without waiting for the next heartbeat. At shutdown all members call it at once, so one
-// writes for the others, which would queue for the row.
+// caller writes on behalf of the others, which would otherwise queue for the row's lock.
 func (p *process) revise(ctx context.Context) {
 	p.owesRevision.Store(true)
 	if !p.isRevising.CompareAndSwap(false, true) {

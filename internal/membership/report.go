@@ -45,7 +45,9 @@ type Report struct {
 	Warnings   []string      `json:"warnings,omitempty"` // Those of the store, then those of the handler.
 	Breaker    Breaker       `json:"breaker,omitzero"`
 	OpenKeys   OpenKeys      `json:"open_keys,omitzero"`
-	Seal       string        `json:"seal,omitempty"` // That of the handler's groups, once it has run one.
+	// Seal describes how the handler is kept from ending the shared transaction of a transaction group. It is empty
+	// until the handler has run such a group.
+	Seal string `json:"seal,omitempty"`
 }
 
 // Breaker is the state of a handler's circuit breaker on one instance.
@@ -68,7 +70,7 @@ type OpenKey struct {
 	Since time.Time `json:"since"`
 }
 
-// These keep a report within MySQL's 64 KiB blob, even if JSON takes six bytes for each character.
+// These limits keep a report within MySQL's 64 KiB blob, even if JSON takes six bytes for each character.
 const (
 	maxReportedKeys  = 5
 	maxKeyCauseBytes = 200
@@ -117,7 +119,7 @@ func (s snapshot) encode() ([]byte, error) {
 // decodeReport returns a report whose Minutes end at now, which is by the database's clock.
 func decodeReport(encoded []byte, now time.Time) storedReport {
 	var r storedReport
-	_ = json.Unmarshal(encoded, &r) // Another version may use another format.
+	_ = json.Unmarshal(encoded, &r) // Ignore errors: another release may use another format.
 	if !r.Minute.IsZero() && now.After(r.Minute) {
 		passed := min(int(now.Sub(r.Minute)/time.Minute), len(r.Minutes))
 		r.Minutes = append(r.Minutes[passed:], make([]int, passed)...)
@@ -125,7 +127,7 @@ func decodeReport(encoded []byte, now time.Time) storedReport {
 	return r
 }
 
-// agreesOnLeadership reports whether the snapshot agrees with a report in all that can move the leadership.
+// agreesOnLeadership reports whether the snapshot agrees with a report in every field that affects the election.
 func (s snapshot) agreesOnLeadership(r Report, relay *relayReport) bool {
 	return s.Hangs == r.Hangs && s.Breaker.Open == r.Breaker.Open && reflect.DeepEqual(s.Relay, relay)
 }
@@ -135,11 +137,12 @@ func (s snapshot) saysTheSame(earlier snapshot) bool {
 	if (s.Clock - earlier.Clock).Abs() < clockTolerance {
 		s.Clock = earlier.Clock
 	}
-	s.Minute, s.Minutes = earlier.Minute, earlier.Minutes // Readers advance them, and a new message also changes Last.
+	// Ignore the counts per minute. decodeReport shifts them as time passes, and a completed message also changes Last.
+	s.Minute, s.Minutes = earlier.Minute, earlier.Minutes
 	return reflect.DeepEqual(s, earlier)
 }
 
-// maxWarningBytes bounds a set's size in JSON. A report has two sets, is written every second, and must fit into
+// maxWarningBytes bounds a set's size in JSON. A report has two sets, may be written every second, and must fit into
 // MySQL's 64 KiB blob.
 const maxWarningBytes = 12 << 10
 

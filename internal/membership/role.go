@@ -16,13 +16,14 @@ type Duty uint8
 const (
 	Starting       Duty = iota // Waiting for the Router's other handlers.
 	ReadingOutputs             // The relay's polls.
-	Querying                   // A handler's background queries, which stand for those on held messages and keys.
+	Querying                   // The query of the controls, as a proxy for the queries of held messages and keys.
 	duties
 )
 
 // relayReport is the part of a heartbeat that decides who relays outputs. Earlier releases send none.
 type relayReport struct {
-	// Term is positive if the instance has published an output that the relay before it could not. The highest wins.
+	// Term is positive if the instance has published an output that the previous relay could not. The instance with the
+	// highest term relays.
 	Term int64 `json:"term,omitempty"`
 
 	// Stuck has the numbers of some outputs that the instance fails to publish, for the others to try.
@@ -34,7 +35,8 @@ type storedReport struct {
 	Report
 	Relay *relayReport `json:"relay,omitempty"`
 
-	// Process tells the row that a process keeps in handler_instances for earlier releases from one of theirs.
+	// Process is the id of the writing process. Earlier instances leave it empty, which tells their rows of
+	// handler_instances from the rows that current processes write there for them.
 	Process string `json:"process,omitempty"`
 
 	// Minute is when the last of Minutes began.
@@ -49,10 +51,10 @@ type Role struct {
 
 	mu           sync.Mutex
 	own          relayReport
-	failsToRelay bool // It outlasts own.Stuck, until a publish succeeds.
+	failsToRelay bool // Set with own.Stuck, and cleared only by a successful publish while nothing is stuck.
 	pendingSince [duties]time.Time
 
-	// These follow from the last heartbeat.
+	// observe sets these fields at each heartbeat.
 	leaseEnd       time.Time
 	peerTerm       int64
 	peersStuck     []int64
@@ -64,7 +66,7 @@ type Role struct {
 func RoleOf(m *Member) *Role { return &m.role }
 
 // Relays reports whether this instance publishes stored outputs. That is the leader, unless an instance has taken over.
-// Beside a leader of an earlier release, which does not step back, both do.
+// A leader that runs an earlier release ignores a takeover, so both instances then relay.
 func (r *Role) Relays() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -88,8 +90,8 @@ func (r *Role) HasTakenOver() bool {
 	return r.own.Term > 0
 }
 
-// Collided notes that another instance has published an output too. If that is a leader of an earlier release, it works
-// again, and this instance stops relaying beside it.
+// Collided notes that another instance has published the same output as this one. If the leader runs an earlier
+// release, that shows that it has recovered, so this instance gives up its takeover.
 func (r *Role) Collided() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -144,7 +146,7 @@ func (r *Role) IsPending(duty Duty) bool {
 	return !r.pendingSince[duty].IsZero()
 }
 
-// observe takes in a heartbeat that was sent at sentAt.
+// observe updates the role from the instances that a heartbeat has read. The heartbeat began at sentAt.
 func (r *Role) observe(instances []Instance, sentAt time.Time) {
 	m := r.member
 	failingSince, failsToHandle := m.failsToHandle()
@@ -174,7 +176,8 @@ func (r *Role) observe(instances []Instance, sentAt time.Time) {
 		}
 	}
 	isReplaced := r.own.Term == 0 && r.peerTerm > 0
-	// An earlier release does not try stuck outputs, so it gets the leadership without evidence.
+	// A peer on an earlier release never tries stuck outputs, so a failing relay yields without proof that the peer
+	// does better.
 	r.stepsBack = isOverdue || isReplaced || failsToHandle && peerHandles || r.failsToRelay && r.hasEarlierPeer
 }
 
@@ -197,6 +200,6 @@ func (r *Role) report() *relayReport {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	own := r.own
-	own.Stuck = slices.Sorted(slices.Values(own.Stuck)) // Another order is no change.
+	own.Stuck = slices.Sorted(slices.Values(own.Stuck)) // Sorted, so that reordering does not count as a change.
 	return &own
 }
