@@ -13,16 +13,16 @@ import (
 
 const (
 	cleanRows    = 1000           // in a batch
-	maxCleanRows = 64 * cleanRows // in a batch of rows that all have the same time
+	maxCleanRows = 64 * cleanRows // rows per batch, at most, while all rows have the same timestamp
 )
 
 // oldRows are the rows that [Policy.deleteOld] deletes from a table that grows with each message.
 type oldRows struct {
-	table     string   // in braces
+	table     string   // the table's placeholder, such as "{trail}"
 	key       []string // the primary key
-	column    string   // the rows' time, which has an index
+	column    string   // the indexed timestamp column
 	age       time.Duration
-	condition string // on the rows, which are p there. It begins with AND, and its only parameter is the handler.
+	condition string // SQL on the alias p. It begins with AND, and its only parameter is the handler.
 }
 
 // deleteOld deletes a handler's old rows in batches. Each batch after the first begins at the oldest row that is left.
@@ -44,11 +44,12 @@ type sweep struct {
 	size     int
 }
 
-// deleteBatch runs at read committed, for the reason that [sqldb.DeleteBatch] gives.
+// deleteBatch runs at read committed, because MySQL's default level would also lock the gaps between rows.
 func (s *sweep) deleteBatch(ctx context.Context) (deleted int64, err error) {
 	d := s.db.Dialect
 	err = sqldb.InTx(ctx, s.db, d.ReadCommitted(), func(tx *sql.Tx) error {
-		if s.hasBegun && d != sqldb.SQLite { // SQLite's snapshots leave nothing in the index.
+		// SQLite keeps no deleted rows in its index, so there is nothing to skip.
+		if s.hasBegun && d != sqldb.SQLite {
 			if err := s.advance(ctx, tx); err != nil {
 				return err
 			}
@@ -65,19 +66,21 @@ func (s *sweep) deleteBatch(ctx context.Context) (deleted int64, err error) {
 	return deleted, err
 }
 
-// advance moves to the oldest row that is left, or returns [sql.ErrNoRows].
+// advance sets s.from to the time of the oldest row that is left, or returns [sql.ErrNoRows].
 //
-// Among rows of the same time, as an import leaves them, the index has no place to move to. On PostgreSQL the batches
-// then grow, so that few of them read the same rows.
+// The sweep cannot advance among rows with the same timestamp, such as imported ones. On PostgreSQL the batches then
+// grow, so that fewer batches reread the deleted rows.
 func (s *sweep) advance(ctx context.Context, tx *sql.Tx) error {
 	d := s.db.Dialect
-	if d == sqldb.PostgreSQL { // Its cached plans expect few rows between two times, and would sort them all for each batch.
+	if d == sqldb.PostgreSQL {
+		// PostgreSQL's cached plans expect few rows between two times, and would sort them all for each batch.
 		if _, err := tx.ExecContext(ctx, sqldb.SetLocal(s.db, "enable_sort = off")); err != nil {
 			return err
 		}
 	}
 	condition, args := s.remaining()
-	since1970 := d.Epoch("GREATEST(" + s.column + ", " + d.FromEpoch("0") + ")") // An earlier time may not convert exactly.
+	// A time before 1970 may not convert exactly.
+	since1970 := d.Epoch("GREATEST(" + s.column + ", " + d.FromEpoch("0") + ")")
 	query := "SELECT " + since1970 + " FROM " + s.table + " p WHERE " + s.column + " < " + d.FromNow(-s.age) + condition +
 		" ORDER BY " + s.column + " LIMIT 1"
 	var oldest int64
@@ -118,10 +121,12 @@ func repeatBatch(ctx context.Context, deleteBatch func() (int64, error)) (delete
 			return deleted, fmt.Errorf("deduplicator: clean: %w", err)
 		}
 		deleted += n
-		if n == 0 { // fewer than a batch can be what another instance has left
+		// Stop only at an empty batch. A short batch may just mean that another instance has deleted some of its rows.
+		if n == 0 {
 			return deleted, nil
 		}
-		if !async.Pause(ctx, 2*time.Since(began)) { // a busy server has more time for others
+		// Pause for twice as long as the batch took, so that a busy server gets more time for other work.
+		if !async.Pause(ctx, 2*time.Since(began)) {
 			return deleted, ctx.Err()
 		}
 	}
