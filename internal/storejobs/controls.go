@@ -12,7 +12,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// Controls is what operators and errors have set for a handler, on all instances.
+// Controls is the state of a handler that all its instances obey. Operators set pauses and reset breakers. A rest is a
+// timed pause that an error of the handler has asked for.
 type Controls struct {
 	Paused        bool
 	BreakerResets int64 // grows by one with each request to close the circuit breaker
@@ -53,15 +54,17 @@ func (o *Owner) ReadControls(ctx context.Context) (map[string]Controls, error) {
 
 // controlsJob sends the handlers their controls.
 //
-// While no handler is paused or rests, it leaves it to the poll to notice a change. The counters of the controls only
-// grow, so the poll needs to compare only their sum.
+// While no handler is paused or rests, the job relies on the shared poll to notice a change. The counters of the
+// controls only grow, so the poll needs to compare only their sum.
 type controlsJob struct {
 	owner    *Owner
 	watch    *poll.Watch
 	requests atomic.Int64 // The sum of the counters in latest. The poll's goroutine reads it.
 
-	latest  map[string]Controls
-	readFor []*Handler // A handler that has joined since the last query may know newer controls than latest.
+	latest map[string]Controls
+	// readFor has the handlers at the time of the last query. A handler that has joined since may have read newer
+	// controls than latest, so it forces a new query.
+	readFor []*Handler
 }
 
 func (o *Owner) followControls(ctx context.Context) {
@@ -90,7 +93,8 @@ func (j *controlsJob) changed(d sqldb.Dialect, keys []string) (from string, args
 	return poll.Where(d, keys, inForce+" OR "+requests+" <> ?", j.requests.Load())
 }
 
-// update is also the duty [membership.Querying] of each handler: an instance where it keeps failing yields the leadership.
+// update sends each handler its controls, after rereading them if they may have changed. It also serves as the health
+// check [membership.Querying]: an instance where it keeps failing yields the leadership.
 func (j *controlsJob) update(ctx context.Context, handlers []*Handler) {
 	for _, h := range handlers {
 		membership.RoleOf(h.Member).Attempt(membership.Querying)
@@ -103,7 +107,8 @@ func (j *controlsJob) update(ctx context.Context, handlers []*Handler) {
 	for _, h := range handlers {
 		membership.RoleOf(h.Member).Succeed(membership.Querying)
 		select {
-		case <-h.Controls: // A handler that is busy or stopping must not delay the others.
+		case <-h.Controls:
+			// Discard an unread value, so that the send below cannot block on a handler that is busy or stopping.
 		default:
 		}
 		h.Controls <- j.latest[sqldb.EncodeKey(h.Member.Handler())]

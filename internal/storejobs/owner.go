@@ -83,8 +83,8 @@ func (o *Owner) Start(ctx context.Context, handlers ...*Handler) (stop func()) {
 	}
 }
 
-// leave returns what stops the jobs if the last user has left, and otherwise nil. The owner forgets that function,
-// because its context may lead to a Router.
+// leave removes a user. For the last user it returns the function that stops the jobs, and otherwise nil. The owner
+// forgets that function, because its context could keep a Router from being garbage-collected.
 func (o *Owner) leave(handlers []*Handler) (stopJobs func()) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -110,8 +110,8 @@ func (o *Owner) served() []*Handler {
 	return slices.Clone(o.handlers)
 }
 
-// LogNewTables says, once for the store, that Open has created its tables. Nothing in the database tells a first start
-// from a loss of all tables, so that is no warning. Opening has no logger, so the store's first user calls this.
+// LogNewTables logs, once per store, that Open has created the tables. The line is not a warning, because a first start
+// cannot be told from a loss of all tables. Open has no logger, so the store's first user calls this.
 func (o *Owner) LogNewTables(logger watermill.LoggerAdapter) {
 	db := o.Store.Database()
 	if !sqldb.IsNew(db) {
@@ -126,7 +126,8 @@ func (o *Owner) LogNewTables(logger watermill.LoggerAdapter) {
 	})
 }
 
-// logWarnings needs no connection, so it goes on when the pool is exhausted.
+// logWarnings logs the store's new warnings every second. It needs no connection, so it goes on when the pool is
+// exhausted.
 func (o *Owner) logWarnings(ctx context.Context) {
 	for async.Pause(ctx, interval) {
 		o.logNewWarnings(o.served())
@@ -143,7 +144,8 @@ func (o *Owner) logNewWarnings(handlers []*Handler) {
 	}
 }
 
-// watchOrphans warns of rows that no instance will process. Held doctor finds them by itself.
+// watchOrphans warns of rows that no instance will process. It only logs them, because the command "held doctor" finds
+// them by itself.
 func (o *Owner) watchOrphans(ctx context.Context) {
 	for len(o.startedRouters()) == 0 {
 		if !async.Pause(ctx, poll.Interval) {
@@ -163,7 +165,7 @@ func (o *Owner) logOrphans(ctx context.Context, known map[string]bool) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	warnings, _ := o.Store.OrphanWarnings(ctx, known) // The heartbeats report an outage.
+	warnings, _ := o.Store.OrphanWarnings(ctx, known) // The error is ignored, because failing heartbeats reveal an outage.
 	for _, warning := range warnings {
 		for _, logger := range routers {
 			logger.Error("Check the set-up", errors.New(warning), nil)
