@@ -14,12 +14,12 @@ import (
 type Table struct {
 	Name string // without the prefix
 
-	// Cursor is a text or number column in whose order an index gives a handler's rows: its first, or the one after
-	// consumer_name. With consumer_name itself, all rows move in one transaction.
+	// Cursor is the text or number column by which rows are split into batches. It must be the first column of an
+	// index, or the one after consumer_name. If it is consumer_name itself, all rows move in one transaction.
 	Cursor string
 
-	// Key is the rest of the primary key, if that has consumer_name. Where both names have a row with one key, only one
-	// stays: the one with the higher value in the column Higher, or else that of the new name.
+	// Key lists the other columns of the primary key, if that includes consumer_name. If both names have a row with the
+	// same key, only one stays: the row with the higher value in the column Higher, or else the new name's row.
 	Key    []string
 	Higher string
 }
@@ -35,7 +35,7 @@ func (t Table) Count(ctx context.Context, db *sqldb.Database, name string) (rows
 
 func (t Table) table() string { return "{" + t.Name + "}" }
 
-// Move moves all rows, in transactions that are recorded under entry. Each is durable by itself.
+// Move moves all rows, in transactions that are recorded under entry. Each transaction commits separately.
 func (t Table) Move(ctx context.Context, db *sqldb.Database, entry *audit.Entry, names Names) error {
 	for b := (batch{Table: t, Names: names}); ; b.after = b.last {
 		err := b.findLast(ctx, db)
@@ -58,7 +58,7 @@ type batch struct {
 	after, last sql.NullString
 }
 
-// start returns the lower bound for the row with an alias.
+// start returns the SQL condition for the batch's lower bound on a table alias. It is empty for the first batch.
 func (b batch) start(alias string) (condition string, args []any) {
 	if !b.after.Valid {
 		return "", nil
@@ -73,7 +73,7 @@ func (b *batch) findLast(ctx context.Context, db *sqldb.Database) error {
 	return db.QueryRowContext(ctx, db.Bind(query), append([]any{b.From}, args...)...).Scan(&b.last)
 }
 
-// within is the condition that the row with an alias is one of the batch, and has the old name.
+// within returns the SQL condition that a row of a table alias is in the batch and has the old name.
 func (b batch) within(alias string) (condition string, args []any) {
 	start, args := b.start(alias)
 	return alias + ".consumer_name = ? AND " + alias + "." + b.Cursor + " <= ?" + start, append([]any{b.From, b.last.String}, args...)
@@ -94,7 +94,8 @@ func (b batch) move(ctx context.Context, tx audit.Tx) error {
 	return tx.Write(ctx, "UPDATE "+b.table()+" AS a SET consumer_name = ? WHERE "+within, append([]any{b.To}, args...)...)
 }
 
-// deleteOfPair deletes one of each two rows that have the same key: moved has the old name, and kept the new one.
+// deleteOfPair deletes one row of each pair that has the same key under both names. Victim is the alias of the row to
+// delete: "moved" for the old name's row, or "kept" for the new name's.
 func (b batch) deleteOfPair(ctx context.Context, tx audit.Tx, victim, condition string) error {
 	within, args := b.within("moved")
 	pairs := b.table() + " moved JOIN " + b.table() + " kept ON kept.consumer_name = ?"
