@@ -16,9 +16,10 @@ import (
 const unroutedShard = -1
 
 var (
-	errForgotten = errors.New("the broker has dropped the consumer without notice, as when it gives up a new queue")
-	errNoLeader  = errors.New("it has no leader: check that most of its nodes run, with rabbitmq-queues quorum_status")
-	errHeld      = errors.New("messages wait in it, and another consumer is the active one: " +
+	errForgotten = errors.New("the broker has dropped the consumer without notice, as when it gives up a new queue " +
+		"that has not elected its leader in time")
+	errNoLeader = errors.New("it has no leader: check that most of its nodes run, with rabbitmq-queues quorum_status")
+	errHeld     = errors.New("messages wait in it, and another consumer is the active one: " +
 		"find that with rabbitmqctl list_consumers, and close it; if it is this instance's, the queue may have been " +
 		"deleted and created again (docs/operations/incidents.md#a-shard-is-not-read)")
 )

@@ -15,7 +15,7 @@ import (
 var (
 	errSuperseded   = errors.New("broker: another repair has run since this one began: try again")
 	errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
-		"requeue or discard older dead letters first")
+		"requeue or discard older dead letters first (each one that stays before a removed one can leave a gap)")
 )
 
 // page returns a page of letters. Removing a dead letter commits its span of offsets to the progress group.
