@@ -21,7 +21,8 @@ const (
 	// ShortInterval applies while an urgent watch is asleep.
 	ShortInterval = Interval / 2
 
-	trustedFor = Interval + time.Second // From the start of a successful poll.
+	// trustedFor is how long after the start of a successful poll the loops may skip their own queries.
+	trustedFor = Interval + time.Second
 	timeout    = 10 * time.Second
 
 	// PostgreSQL may keep a plan that it made for empty tables, and then read all of a new backlog for each key. So after
@@ -33,14 +34,14 @@ const (
 
 // Source is a kind of work, such as due held messages.
 type Source struct {
-	Name string // It is unique, and orders the parts of the statement.
+	Name string // Unique. The poll's subqueries are sorted by it.
 
 	// From returns what follows "SELECT r.k FROM " in a query for those of the keys that have work. Its cost must not
 	// depend on the number of rows that are not due.
 	From func(d sqldb.Dialect, keys []string) (from string, args []any)
 }
 
-// Where is a [Source.From] for a condition on the key, r.k.
+// Where builds the result of a [Source.From] from an SQL condition, in which r.k is the key.
 func Where(d sqldb.Dialect, keys []string, condition string, args ...any) (from string, allArgs []any) {
 	rows := make([]sqldb.Row, len(keys))
 	for i, key := range keys {
@@ -147,8 +148,8 @@ func (p *Poller) report(found []*Watch, trustedUntil time.Time) {
 	}
 }
 
-// Watch is one loop's interest in the work of a key. It begins awake, and must be woken when the loop ends. It is safe for
-// concurrent use.
+// Watch lets one loop ask the poll to look for the work of one key. It begins awake. Call Wake when the loop ends, to
+// take the key out of the poll. It is safe for concurrent use.
 type Watch struct {
 	// Urgent asks for [ShortInterval]. Set it before the first Sleep.
 	Urgent bool
@@ -164,7 +165,7 @@ func (p *Poller) Watch(source *Source, key string) *Watch {
 	return &Watch{poller: p, source: source, key: key, found: make(chan struct{}, 1)}
 }
 
-// Sleep leaves it to the poll to look for work, until that finds some or Wake is called.
+// Sleep adds the key to the poll, until the poll finds work for it or Wake is called.
 func (w *Watch) Sleep() {
 	w.poller.mu.Lock()
 	defer w.poller.mu.Unlock()
