@@ -28,7 +28,7 @@ type Entry struct {
 	isStored bool
 }
 
-// Tx is a transaction that has written its entry.
+// Tx is a transaction that has written its [Entry] to the audit log.
 type Tx struct {
 	*sql.Tx
 	DB      *sqldb.Database
@@ -62,8 +62,8 @@ func (e *Entry) Record(ctx context.Context, db *sqldb.Database, work func(Tx) er
 	return err
 }
 
-// Change is [Entry.Record] for work that returns how many messages it has changed, which the entry adds up. If that is
-// none, the transaction is rolled back.
+// Change is [Entry.Record] for work that returns how many messages it has changed. That count is added to the entry. If
+// it is zero, the transaction is rolled back.
 func (e *Entry) Change(ctx context.Context, db *sqldb.Database, work func(Tx) (int, error)) (changed int, err error) {
 	err = e.Record(ctx, db, func(tx Tx) (err error) {
 		changed, err = work(tx)
@@ -134,7 +134,8 @@ var (
 	SeparateLedger = Mark{Kind: "separate ledger"}
 )
 
-// id sorts before those of entries, so earlier releases list a mark last.
+// id returns the id of the mark's row. The "!" sorts before the ids of entries, so earlier releases, which list marks
+// as entries, show them last.
 func (m Mark) id() string {
 	subject := sha256.Sum256([]byte(m.Subject))
 	return fmt.Sprintf("!%s %x", m.Kind, subject[:16])
@@ -161,7 +162,7 @@ func (m Mark) Clear(ctx context.Context, db *sqldb.Database, value string) error
 	return db.Write(ctx, "DELETE FROM {actions} WHERE id = ? AND selection = ?", m.id(), value)
 }
 
-// Replace changes the mark's value, and reports whether it had the old one.
+// Replace changes the mark's value, and reports whether it did. It changes nothing unless the value is old.
 func (m Mark) Replace(ctx context.Context, tx Tx, old, value string) (bool, error) {
 	rows, err := tx.Count(ctx, "UPDATE {actions} SET selection = ? WHERE id = ? AND selection = ?", value, m.id(), old)
 	return rows == 1, err
