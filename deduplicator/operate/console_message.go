@@ -16,14 +16,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 )
 
-// tryRow is a try as it is shown.
+// tryRow is a row in the table of a message's attempts.
 type tryRow struct {
 	Try
 	Lasted string
-	Same   bool // as the error above it
+	Same   bool // The attempt's error equals the error that is shown above it.
 }
 
-// dot is a try on the line of time.
+// dot marks an attempt on the timeline of a message's page.
 type dot struct{ X, Class, Label, Anchor string }
 
 func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) error {
@@ -90,7 +90,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 	return c.render(w, http.StatusOK, "message", view)
 }
 
-// dots puts tries on a line of time whose beginning is stretched, as their pauses grow.
+// dots places attempts on a timeline. Its scale is logarithmic, because the backoff grows with each attempt.
 func dots(tries []Try, nextTry time.Time, f *frame) (all []dot) {
 	if len(tries) < 2 {
 		return nil
@@ -127,7 +127,7 @@ func (c *console) payload(w http.ResponseWriter, r *http.Request, f *frame) erro
 	return nil
 }
 
-// one returns the message that a request names, and logs that its content is seen if the user may read it.
+// one returns the message that a request names. If the user may read payloads, it logs that access.
 func (c *console) one(r *http.Request, f *frame) (Message, []Try, Content, error) {
 	id, err := parseID(r.Form.Get("id"))
 	if err != nil {
@@ -152,7 +152,8 @@ type comparedView struct {
 	Content *contentView // nil if the user may not read it
 }
 
-// compare returns both messages of a correction, under the same rules as on their own pages.
+// compare returns the original and its correction for a preview. As on a message's own page, a payload is shown only to a
+// user who may read it, and that access is logged.
 func (c *console) compare(ctx context.Context, f *frame, plan Plan) ([]comparedView, error) {
 	both, err := plan.compared(ctx, c.store)
 	views := make([]comparedView, len(both))
@@ -179,18 +180,18 @@ func (c *console) contentView(topic string, content Content) *contentView {
 	return &contentView{Size: size, Cut: size > shown, Payload: c.pieces(topic, content.Payload), Metadata: content.Metadata}
 }
 
-// piece is a part of a payload with its colour.
+// piece is a part of a payload, with the CSS class that highlights its syntax.
 type piece struct{ Class, Text string }
 
-// shown is how much of a payload a page has.
+// shown is the most bytes of a payload that a page shows.
 const shown = 256 << 10
 
-// deepest is how many brackets may be around a value that has a line of its own: all of them indent it.
+// deepest is the deepest nesting of JSON that is pretty-printed. Each level adds indentation to every line within it.
 const deepest = 50
 
 var quoted = regexp.MustCompile(`(?s)"(?:[^"\\]|\\.)*"`)
 
-// nested returns how many brackets are around the innermost value of JSON.
+// nested returns the nesting depth of a JSON payload.
 func nested(payload []byte) (most int) {
 	depth := 0
 	for _, b := range quoted.ReplaceAll(payload, nil) {

@@ -23,7 +23,7 @@ func (k *outgoingKind) filterFrom(form url.Values) outgoingFilter {
 	return f
 }
 
-// Fields are the filter's for a form.
+// Fields encodes the filter as form fields.
 func (f outgoingFilter) Fields() []field {
 	return []field{
 		{"handler", f.Handler}, {"topic", f.Topic}, {"entity", f.Entity}, {"uuid", f.UUID},
@@ -47,7 +47,7 @@ func (o outgoing) Link() string {
 	return outgoingFilter{Kind: o.Kind, UUID: o.UUID, numbers: []int64{o.Number}}.Link(o.Kind.ListPage)
 }
 
-// Pick is the message's value in a form: see [seen].
+// Pick returns the form value that selects this message, in the format of [seen].
 func (o outgoing) Pick() string { return seen{o.Number: o.stamp}.String() }
 
 func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
@@ -97,8 +97,9 @@ func (k *outgoingKind) serveExport(c *console, w http.ResponseWriter, r *http.Re
 	return sendLines(w, k.ListPage, func(w io.Writer) error { return filter.export(r.Context(), c.store, 0, w) })
 }
 
-// planPosted plans the action of a form on the messages that it has picked. Without a scope, a UUID picks all messages
-// that have it. If mayTakeAll, the scope "all" picks all that match.
+// planPosted plans a posted form's action on the messages that the operator has picked. A form without picks and without
+// the field "scope" selects all messages with its UUID. If mayTakeAll is set, the scope "all" selects all messages that
+// match the filter.
 func (k *outgoingKind) planPosted(c *console, r *http.Request, mayTakeAll bool) (outgoingPlan, error) {
 	filter, scope, picks := k.filterFrom(r.PostForm), r.PostForm.Get("scope"), r.PostForm["pick"]
 	if r.PostForm.Has("only") { // The button in a message's row overrides the checkboxes.
@@ -155,11 +156,12 @@ func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Re
 		return err
 	}
 	back := plan.First.Filter
-	back.UUID, back.numbers = "", nil // That message is usually gone now.
+	back.UUID, back.numbers = "", nil // Return to the list, because the selected message is usually gone now.
 	return seeOther(w, fmt.Sprintf("%s&did=%s&changed=%d", back.Link(k.ListPage), plan.Action, changed))
 }
 
-// findOutgoing is [findOutgoing] for a part of a page. With very many messages, that part may be missing.
+// findOutgoing gives the function [findOutgoing] half of the page's time limit. If the search fails, as it may with very
+// many messages, the page says that this part is missing.
 func (c *console) findOutgoing(ctx context.Context, f *frame, filters ...outgoingFilter) []outgoingList {
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
 	defer cancel()

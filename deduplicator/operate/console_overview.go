@@ -16,14 +16,14 @@ import (
 // handlerRow is a handler with all its instances.
 type handlerRow struct {
 	Name, Topic        string
-	Line               string // of an SVG path
+	Line               string // the SVG path of the throughput's sparkline
 	AMinute, Instances int
 	Backlog            backlog
 	Paused             bool
-	Rest               string              // until when and why it rests, or empty
+	Rest               string              // the end and cause of a pause by middleware.RestHandler, or empty
 	Waiting            int                 // instances whose messages wait, for a lock for example
-	OpenBreakers       int                 // instances
-	OpenKeys           membership.OpenKeys // of the instance that has the most
+	OpenBreakers       int                 // instances whose circuit breaker is open
+	OpenKeys           membership.OpenKeys // open breakers of middleware.BreakerKey, on the instance that has the most
 }
 
 // Notice says why the handler does not run at full speed, or is empty.
@@ -43,7 +43,7 @@ func (h handlerRow) Notice() string {
 	return ""
 }
 
-// describeKeys returns the number of open keys, and names those that the instance has reported.
+// describeKeys says how many keys have an open circuit breaker, and names the keys that the instance has reported.
 func describeKeys(open membership.OpenKeys) string {
 	var names []string
 	for _, k := range open.Oldest {
@@ -64,11 +64,11 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	view := struct {
 		*frame
 		Causes               []Cause
-		More                 int // causes
+		More                 int // the number of causes that are not listed
 		Copies, AMinute      int
 		Oldest               time.Time
 		Outputs              []refusal
-		Refused, MoreOutputs int // outputs, and causes that are not listed
+		Refused, MoreOutputs int // the number of failed outputs, and of their causes that are not listed
 		Handlers             []handlerRow
 		IsPlain              bool
 		Findings             []findingRow
@@ -126,7 +126,7 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 			sum[n] += i.Minutes[n]
 		}
 		minutes[i.Handler] = sum
-		all[len(all)-1].Instances++ // they come by handler
+		all[len(all)-1].Instances++ // Instances are sorted by handler, so the last row is this handler's.
 		if i.Waiting != "" {
 			all[len(all)-1].Waiting++
 		}
@@ -138,7 +138,8 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 		}
 	}
 	for _, p := range paused {
-		if minutes[p.handler] == nil { // It can be resumed although no instance runs it.
+		if minutes[p.handler] == nil {
+			// List a paused handler even if no instance runs it, so that an operator can resume it.
 			minutes[p.handler] = make([]int, 60)
 			all = append(all, handlerRow{Name: p.handler})
 		}
@@ -159,7 +160,7 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 	return all
 }
 
-// spark draws the minutes of an hour into 118 by 24 units.
+// spark returns the SVG path of a sparkline, 118 by 24 units, for an hour's message counts per minute.
 func spark(minutes []int) string {
 	var b strings.Builder
 	most := max(slices.Max(minutes), 1)

@@ -11,8 +11,8 @@ import (
 	"strings"
 )
 
-// search leads to the page of an entity or a message, or shows the state of a key in each handler and the
-// outgoing messages with that UUID.
+// search redirects to the page of an entity or a message, or shows the state of a key in each handler and the outgoing
+// messages with that UUID.
 func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text string) error {
 	ctx := r.Context()
 	matches, err := Find(ctx, c.store, text)
@@ -37,7 +37,8 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 	view.IsEntity = len(steps) > 0 || lists > len(view.Outgoing)
 	f.Title = short(escaped(text), 200)
 	view.Others = c.searchMetadata(ctx, f, metadataSearch{Value: text}, withSteps(matches, steps))
-	if len(view.Others.Hits) > 0 { // The entity's own messages must not be harder to see than these.
+	if len(view.Others.Hits) > 0 {
+		// List the entity's own messages too, so that they are as visible as the matches in metadata.
 		view.Matches = withSteps(matches, slices.DeleteFunc(steps, func(s Step) bool { return s.ID == 0 }))
 	}
 	switch {
@@ -54,7 +55,7 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 	return c.render(w, http.StatusOK, "search", view)
 }
 
-// searchMetadata leaves time for the rest of the page, which says so if the search has not finished.
+// searchMetadata gives the search half of the page's time limit. If it does not finish, the page says so.
 func (c *console) searchMetadata(ctx context.Context, f *frame, search metadataSearch, known []Match) metadataSearch {
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
 	defer cancel()
@@ -95,7 +96,7 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		Outputs  []refusal
 		Outgoing []outgoingList
 		Others   metadataSearch
-		Trail    bool // there is one
+		Trail    bool // The steps include processed events, which middleware.Trail records.
 	}{frame: f, Outputs: outputs}
 	if id != "" {
 		view.Outgoing = c.findOutgoing(r.Context(), f, outgoingFilter{Entity: id})
@@ -108,7 +109,7 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		states[s.State]++
 	}
 	view.Names = slices.Sorted(maps.Keys(names))
-	rows := map[string]int{} // by event
+	rows := map[string]int{} // indexes into view.Events, by the event's name
 	for _, s := range steps {
 		name := s.Key
 		if s.Event > 0 {
@@ -126,7 +127,8 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		row := &view.Events[n]
 		row.Stuck = row.Stuck || s.State == "held"
 		place := slices.Index(view.Names, s.Handler)
-		if row.Cells[place].State == "" || row.Cells[place].State == Drop.past() { // whose place another event took
+		// A dropped event gives up its cell to another event that has taken its sequence number.
+		if row.Cells[place].State == "" || row.Cells[place].State == Drop.past() {
 			row.Cells[place] = cell{s, map[string]string{"done": "ok", "held": "bad", "behind": "warn", "stale": ""}[s.State]}
 		}
 	}

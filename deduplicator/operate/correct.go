@@ -15,14 +15,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// correction is a conflict that may replace its original.
+// correction is a message that is held as a conflict, because it has the key of an original message but other content,
+// and that may replace that original.
 type correction struct {
 	heldstore.Replacement
 	conflict Message
 	warnings []string
 }
 
-// digest changes with whatever an operator has been told about the original.
+// digest hashes the original's identity and the warnings, to detect a change since the operator saw the preview.
 func (c correction) digest() string {
 	return fmt.Sprintf("%.8x", sha256.Sum256(fmt.Append(nil, c.Original.Held.Identity, c.warnings)))
 }
@@ -94,7 +95,7 @@ func readCorrection(ctx context.Context, store *deduplicator.Store, f Filter) (c
 	return c, err
 }
 
-// readConflict returns the filter's one message, as it is listed and with its record.
+// readConflict returns the one conflict that f selects, both as a list shows it and as the executor would run it.
 func readConflict(ctx context.Context, store *deduplicator.Store, f Filter) (m Message, in executor.Input, err error) {
 	if len(f.IDs) != 1 {
 		return m, in, fmt.Errorf("%w: correct takes the id of one conflict", ErrRefused)

@@ -6,7 +6,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// The console, held and poisoned escape a message's text in the same way.
+// The console and the commands "held" and "poisoned" share these functions, so they escape a message's text alike.
 var (
 	visible   = text.Visible
 	escaped   = text.Escaped

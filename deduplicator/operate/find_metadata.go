@@ -17,26 +17,26 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// The column entity names a lane, so it is empty without KeepOrder or Sequence. The search therefore also looks for a
-// whole value in the stored metadata. Such a hit is no proof: "7" may be another order's version. So a hit names its
-// fields, and no action selects by them.
+// The column entity is set only for messages that KeepOrder or Sequence keeps in order. So the search also looks for
+// metadata fields that equal the search term. Such a hit may be a coincidence: "7" may be another order's version. That
+// is why a hit names the fields that have matched, and no action selects messages by metadata.
 
 // hit is a result of the search.
 type hit struct {
 	Match
 
 	// These are set if the message was found by its metadata.
-	Fields []string            `json:"fields,omitempty"` // those that have the value
+	Fields []string            `json:"fields,omitempty"` // the metadata fields that equal the search term
 	Reason deduplicator.Reason `json:"reason,omitempty"`
 }
 
-// entityField stands for the entity that an ordering option has read from a message.
+// entityField is the field name that a hit shows if the match is the entity that an option such as RejectStale has read.
 const entityField = "(entity)"
 
 // namesEntity reports whether a field is known to be an id, which every user may see.
 func namesEntity(field string) bool { return field == entityField || field == envelope.PartitionKey }
 
-// What is said where held messages may be missing from a list.
+// These notices tell the operator that a list may lack some held messages.
 const (
 	onlyLanes = "Selecting by entity covers only the messages that KeepOrder or Sequence keeps in order under that name."
 	moreHits  = "More messages have this value: at most 100 are listed for each field."
@@ -49,17 +49,19 @@ type metadataSearch struct {
 	// AllFields is false for a user who may not read metadata, and who must not learn it by guessing either.
 	AllFields bool
 
-	// OutsideLanes leaves out the messages in lanes, so that a blocked backlog is not read. Otherwise all rows are.
+	// OutsideLanes searches only those held messages that have no entity, to avoid reading a large backlog of blocked
+	// messages. If it is false, all rows are read.
 	OutsideLanes bool
 
 	Hits []hit
 	More bool // Some field has more hits than are listed.
 
 	counts map[string]int // of hits, by field
-	full   [][]byte       // the stored form of each field, with the value, that needs no further hits
+	full   [][]byte       // the storedForm of each field that already has more than a page of hits
 }
 
-// query selects a superset of the hits. Metadata that is not UTF-8 is no JSON object, and is always selected.
+// query selects a superset of the hits. Metadata that is not UTF-8 is not stored as a JSON object, so the patterns cannot
+// match it, and its row is always selected.
 func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyField, inRecord []byte) (*sql.Rows, error) {
 	contains := "INSTR(metadata, ?) > 0"
 	if db.Dialect == sqldb.PostgreSQL {
@@ -73,11 +75,11 @@ func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyFie
 	held, args := from("{held_messages}", stateHeld, "held_at"), []any{key(s.Value), inAnyField, inRecord, objectStart}
 	var handlerArgs []any
 	if s.OutsideLanes {
-		handlers, err := heldQueues.handlers(ctx, db) // The index of lanes starts with the handler.
+		handlers, err := heldQueues.handlers(ctx, db) // The index on entity starts with the handler, so name them all.
 		if err != nil {
 			return nil, err
 		}
-		among, names := sqldb.In(append(handlers, "")) // SQL has no empty list.
+		among, names := sqldb.In(append(handlers, "")) // The "" avoids an empty IN list, which is invalid SQL.
 		held, handlerArgs = held+" AND entity = '' AND consumer_name"+among, names
 	}
 	query := held + " UNION ALL " + from("{skipped_messages}", stateSkipped, "skipped_at")
@@ -86,7 +88,7 @@ func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyFie
 
 var objectStart = []byte("{")
 
-// run sets Hits, without the known messages and those in the lane of that name.
+// run searches, and sets Hits. It leaves out the messages in known, and those whose column entity equals s.Value.
 func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Match) error {
 	inAnyField, inRecord := []byte(":"+jsonString(s.Value)), s.storedForm(entityField)
 	s.counts = map[string]int{}
@@ -96,7 +98,8 @@ func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Ma
 		var topic string
 		var metadata sql.RawBytes
 		m, err := scanMatch(func(columns ...any) error { return rows.Scan(append(columns, &reason, &topic, &metadata)...) })
-		// A value such as a version may be in every row, and decoding them all would take seconds.
+		// Decode a row only if it matches in a field that still needs hits. A value such as a version may be in every
+		// row, and decoding them all would take seconds.
 		unlisted := bytes.Count(metadata, inAnyField) + bytes.Count(metadata, inRecord)
 		for _, field := range s.full {
 			unlisted -= bytes.Count(metadata, field)
@@ -114,7 +117,8 @@ func (s *metadataSearch) run(ctx context.Context, db *sqldb.Database, known []Ma
 	return err
 }
 
-// rank puts entities and partition keys first. Of the other fields, the rarest is the likeliest to be an id.
+// rank is a hit's sort key. Matches of an entity or a partition key come first. Other fields follow by rarity, because
+// the field with the fewest hits is the likeliest to be an id.
 func (s *metadataSearch) rank(h hit) int {
 	if slices.ContainsFunc(h.Fields, namesEntity) {
 		return 0
@@ -122,8 +126,8 @@ func (s *metadataSearch) rank(h hit) int {
 	return s.rarity(h)
 }
 
-// add lists a message unless all its fields have a page of hits. With one limit for all fields, the events with
-// version 7 would crowd out those of order 7.
+// add lists a message unless each of its matching fields already has a full page of hits. With one limit for all fields,
+// the events with version 7 would crowd out those of order 7.
 func (s *metadataSearch) add(found hit, fields []string) {
 	for _, field := range fields {
 		if s.counts[field]++; s.counts[field] == pageSize+1 {
@@ -161,12 +165,13 @@ func (s *metadataSearch) matchingFields(in *executor.Input) (fields []string) {
 	return fields
 }
 
-// storedForm returns the bytes by which the column metadata shows that a field has the value.
+// storedForm returns the bytes that the column metadata contains if field equals s.Value.
 func (s *metadataSearch) storedForm(field string) []byte {
 	if field != entityField {
 		return []byte(jsonString(field) + ":" + jsonString(s.Value))
 	}
-	// The record is JSON within a JSON string. The names of both entities of an executor.Subject end alike.
+	// The executor stores the message's executor.Subject as JSON inside a JSON string, so the pattern is escaped twice.
+	// It matches both Entity and VersionedEntity, whose JSON names end in "entity".
 	return []byte(strings.TrimSuffix(jsonString(`entity":` + jsonString(key(s.Value)))[1:], `"`))
 }
 

@@ -53,11 +53,11 @@ var (
 	outputQueues = queueTable{name: "{output_messages}", index: "output_messages_entity", id: "number", order: "number"}
 )
 
-// queueKey names a queue as it is stored.
+// queueKey identifies a queue by the stored forms of its handler and entity.
 type queueKey struct{ handler, entity string }
 
-// The columns of the index that vary among the rows of a query. MariaDB sorts all matching rows if ORDER BY names a
-// column that is compared with a parameter.
+// These prefixes of ORDER BY list only the index columns that vary among a query's rows. MariaDB would sort all matching
+// rows if ORDER BY named a column that is compared with a parameter.
 const (
 	acrossHandlers = "consumer_name, entity, "
 	withinHandler  = "entity, "
@@ -75,8 +75,8 @@ func (t queueTable) handlers(ctx context.Context, db *sqldb.Database) ([]string,
 	return handlersIn(ctx, db, t.query(db.Dialect, acrossHandlers, "consumer_name", "consumer_name >= ?"))
 }
 
-// handlersIn seeks from name to name, whatever the size of the table. The query's parameters are the lowest name and a
-// limit.
+// handlersIn returns a table's handler names with one index seek for each, so the table's size does not matter. The
+// query's parameters are the lowest name and a limit.
 func handlersIn(ctx context.Context, db *sqldb.Database, query string) ([]string, error) {
 	var all []string
 	for from := ""; ; from = successor(all[len(all)-1]) {
@@ -88,7 +88,8 @@ func handlersIn(ctx context.Context, db *sqldb.Database, query string) ([]string
 	}
 }
 
-// With more queues than this, listing their heads costs more than a scan that stops when its page is full.
+// amongHeads gives up at these limits. Beyond them, listing each queue's first row costs more than a scan that stops when
+// its page is full.
 const (
 	maxHeads = 5000
 	maxSeeks = 250
@@ -129,7 +130,7 @@ func (t queueTable) amongHeads(ctx context.Context, db *sqldb.Database) (conditi
 			}
 			heads = append(heads, unordered...)
 		}
-		// Pages grow while queues are short, and shrink while they are long.
+		// Only each queue's first row is needed, so read larger pages while queues are short, and smaller ones otherwise.
 		from, size = queueKey{last.handler, successor(last.entity)}, min(16*len(page), maxHeads)
 	}
 	return "1 = 1", nil, nil
@@ -141,7 +142,7 @@ var (
 	byCause  = []string{"consumer_name", "reason", "cause"}
 )
 
-// heldGroup is the held messages that agree in some columns.
+// heldGroup summarizes the held messages that have the same values in the grouping columns.
 type heldGroup struct {
 	values []string
 	count  int
@@ -178,7 +179,7 @@ func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit
 		if len(page) == 1 {
 			from[len(from)-1] = successor(from[len(from)-1])
 		} else {
-			page = page[:len(page)-1] // The page may have cut the last group, so the next one starts with it.
+			page = page[:len(page)-1] // The limit may have cut the last group short, so the next page reads it again.
 		}
 		all = append(all, page...)
 	}
@@ -193,8 +194,8 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 		return seek(ctx, db, scan, query, args...)
 	}
 	err = sqldb.InTx(ctx, db, &sql.TxOptions{ReadOnly: true}, func(tx *sql.Tx) error {
-		// Where many messages are held, it would compile a query for longer than the query takes.
-		// A generic plan would not know that one entity has most of the rows.
+		// With many held messages, PostgreSQL's JIT would take longer to compile a query than to run it. And a generic
+		// plan would not know that one entity has most of the rows.
 		const settings = "SELECT set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_custom_plan', true)"
 		if _, err := tx.ExecContext(ctx, settings); err != nil {
 			return err
@@ -206,7 +207,7 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 	return all, err
 }
 
-// How far messages are counted. The console and the doctor must respond however large the backlog is; exported
+// Counts of messages stop at these limits. The console and the doctor must respond however large the backlog is; exported
 // functions and JSON have exact numbers.
 const (
 	countLimit    = 1000
@@ -252,7 +253,8 @@ func total(causes []Cause, limit int, handler string) (b backlog) {
 	return b
 }
 
-// countReasons returns Handler, Reason and Held, counted up to countLimit + 1, sorted by handler.
+// countReasons counts held messages by handler and reason, each up to countLimit + 1. The results are sorted by handler,
+// and have only Handler, Reason and Held set.
 func countReasons(ctx context.Context, db *sqldb.Database) ([]Cause, error) {
 	groups, err := heldGroups(ctx, db, byReason, countLimit)
 	all := make([]Cause, len(groups))
@@ -312,7 +314,7 @@ type behindCounter struct {
 // count returns how many messages are behind m, up to the limit + 1.
 func (c *behindCounter) count(ctx context.Context, db *sqldb.Database, m Message) (int, error) {
 	queue, place := queueKey{m.Handler, m.Entity}, queuePlace{m.Event, m.ID}
-	window := int64(c.limit) + pageSize + 1 // It serves a page of consecutive messages.
+	window := int64(c.limit) + pageSize + 1 // One read of this many rows serves a whole page of consecutive messages.
 	places, known := c.queues[queue]
 	at, found := slices.BinarySearchFunc(places, place, queuePlace.compare)
 	outsideWindow := !found || int64(len(places)) == window && at >= pageSize

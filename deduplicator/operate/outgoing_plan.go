@@ -32,8 +32,8 @@ type outgoingPlan struct {
 // previewed is how many messages [outgoingPlan.First] has at most.
 const previewed = 5
 
-// plan plans an action on up to limit messages, where 0 means all. If picked is not nil, it takes only those. It returns
-// errNotScheduled if the filter names the UUID of a scheduled message that is gone.
+// plan plans an action on up to limit messages, where 0 means all. If picked is not nil, it takes only the picked
+// messages. It returns errNotScheduled if the filter names the UUID of a scheduled message that is gone.
 func (f outgoingFilter) plan(
 	ctx context.Context, store *deduplicator.Store, action Action, picked seen, limit int,
 ) (outgoingPlan, error) {
@@ -44,12 +44,13 @@ func (f outgoingFilter) plan(
 	switch {
 	case !slices.Contains(f.Kind.actions, action):
 		return p, fmt.Errorf("%w: an output can be retried or skipped, and a scheduled message cancelled", ErrRefused)
-	case action == Skip && !f.isNarrow(): // as after a script's empty list of numbers
+	case action == Skip && !f.isNarrow():
+		// A script's empty list of numbers must not select every output.
 		return p, fmt.Errorf("%w: select the outputs to skip by handler, topic, entity or number", ErrRefused)
 	case action == cancelScheduled && !f.isNarrow():
 		return p, fmt.Errorf("%w: select the messages to cancel by handler, topic, entity or UUID", ErrRefused)
 	}
-	f.Stuck = f.Stuck || action == Retry // The others have no backoff to end.
+	f.Stuck = f.Stuck || action == Retry // Only failed outputs have a backoff that Retry could end.
 	err := f.each(ctx, store, limit, func(o outgoing) error {
 		if picked != nil && picked[o.Number] != o.stamp {
 			return nil
@@ -93,8 +94,8 @@ func (p outgoingPlan) Risk() string {
 }
 
 // apply changes the messages in transactions of up to 500, each of which counts them in the audit log. It returns how
-// many it has changed, also after an error. The others have left their table meanwhile. If a cancellation comes too late
-// for all its messages, it returns errNotScheduled.
+// many it has changed, also after an error. Without an error, the plan's other messages have left their table meanwhile.
+// If a cancellation comes too late for all its messages, it returns errNotScheduled.
 func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, note string) (changed int, err error) {
 	if err := p.Action.signed(person, note); err != nil {
 		return 0, err
@@ -116,7 +117,7 @@ func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, not
 	return changed, nil
 }
 
-// outputNumber reads the number of an output. They begin with 1, so that 0 is none.
+// outputNumber parses the number of an output. Numbers start at 1, so callers can use 0 for "no output".
 func outputNumber(s string) (int64, error) {
 	number, err := strconv.ParseInt(s, 10, 64)
 	if err != nil || number < 1 {
@@ -125,13 +126,13 @@ func outputNumber(s string) (int64, error) {
 	return number, nil
 }
 
-// ChangeOutput sends a refused output again now (Retry), or gives it up (Skip): its message's
-// effect stays, and later outputs of its entity leave.
+// ChangeOutput acts on an output whose publish has failed. [Retry] ends its backoff. [Skip] deletes it unpublished: the
+// writes of the handler that stored it stay committed, and its entity's later outputs are then published.
 func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
 	return changeOutput(ctx, store, action, outbox.Identity{Number: number}, person, note)
 }
 
-// changeOutput takes any output with that number if the stamp is 0.
+// changeOutput is [ChangeOutput] that also checks when the output was stored, unless output.Stamp is 0.
 func changeOutput(ctx context.Context, store *deduplicator.Store, action Action, output outbox.Identity, person, note string) error {
 	var picked seen
 	if output.Stamp != 0 {
