@@ -11,26 +11,28 @@ import (
 )
 
 const (
-	// maxLateBytes bounds the memory of a ledger's late outcomes. Each counts as lateOverhead plus its variable parts.
+	// maxLateBytes bounds the memory of [lateOutcomes]. Each outcome counts as lateOverhead plus its result and texts.
 	maxLateBytes = 32 << 20
 	lateOverhead = 8 << 10
 
-	// lateLifetime ends the tries on a closed pool, and the wait of a message whose outcome the database always refuses.
+	// lateLifetime is how long the write of an outcome is retried. Without a limit, retries on a closed pool would never
+	// end, and a message whose outcome the database always refuses would wait for ever.
 	lateLifetime = time.Hour
 
 	latePause = 250 * time.Millisecond
 )
 
-// lateOutcomes keeps the outcomes that the database has missed, and records them when it is back. Each is written under
-// its attempt's token, so it changes nothing once anyone has taken the call over. A call whose outcome does not fit or
-// has expired becomes unknown, as if its process had died. The zero value is ready for concurrent use.
+// lateOutcomes keeps in memory the outcomes that could not be written, and records them when the database is back. Each
+// is written under its attempt's token, so it changes nothing once anyone has taken the call over. A call whose outcome
+// exceeds maxLateBytes or has expired becomes unknown, as if its process had died. The zero value is ready for concurrent
+// use.
 type lateOutcomes struct {
 	mu      sync.Mutex
 	waiting []*lateOutcome
 	bytes   int
 
-	// A timer drives the tries, because the message may have moved to another instance. A ledger has no Close that could
-	// wait for a goroutine.
+	// A timer retries the writes, because the message's next attempt may run on another instance. It is not a goroutine,
+	// because a ledger has no Close that could wait for one.
 	hasTimer bool
 }
 
@@ -41,7 +43,8 @@ type lateOutcome struct {
 	expires time.Time
 }
 
-// add prefers older outcomes: those are of the calls that ran when the outage began, and no call starts during it.
+// add keeps an outcome for a later write, or drops it if the memory is used up. Older outcomes matter more: their calls
+// were running when the outage began, and no call starts during it.
 func (l *lateOutcomes) add(of *execution, o outcome) {
 	size := lateOverhead + len(o.result) + len(o.reason) + len(of.id.message) + len(of.id.name)
 	l.mu.Lock()
@@ -57,7 +60,7 @@ func (l *lateOutcomes) add(of *execution, o outcome) {
 	}
 }
 
-// record writes the outcomes of one call, which its next attempt must see.
+// record writes the pending outcomes of the call with that key now, because the call's next attempt must see them.
 func (l *lateOutcomes) record(ctx context.Context, key string) error {
 	for late := l.find(key); late != nil; late = l.find(key) {
 		if _, err := l.write(ctx, late); err != nil {
@@ -73,7 +76,8 @@ func (l *lateOutcomes) recordAll() {
 		ctx, cancel := context.WithTimeout(context.Background(), statementLimit)
 		isRecorded, err := l.write(ctx, late)
 		if e := late.of; isRecorded && late.state != stateUnknown {
-			// Another instance may have seen the lease expire, and held the message. If this fails, an operator retries it.
+			// Another instance may have seen the lease expire, and held the message as effect_unknown. Make that message
+			// due. If this statement fails, an operator has to retry the message.
 			_ = heldstore.RetryUnknownNow(ctx, e.store, sqldb.EncodeKey(e.id.handler), sqldb.EncodeKey(e.id.message))
 		}
 		cancel()
@@ -93,7 +97,8 @@ func (l *lateOutcomes) find(key string) *lateOutcome {
 	return nil
 }
 
-// next returns the outcomes in turn, so that one which always fails blocks no other. After nil, add starts a new timer.
+// next returns the outcomes round-robin, so that a write that always fails blocks no other. Once next has returned nil,
+// add starts a new timer.
 func (l *lateOutcomes) next() *lateOutcome {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -106,7 +111,7 @@ func (l *lateOutcomes) next() *lateOutcome {
 	return first
 }
 
-// write tries to record an outcome, and forgets it unless another try is due.
+// write tries to record an outcome. It keeps the outcome only if the write fails and the outcome has not expired.
 func (l *lateOutcomes) write(ctx context.Context, late *lateOutcome) (isRecorded bool, err error) {
 	isRecorded, err = late.of.finishOnce(ctx, late.outcome)
 	l.mu.Lock()

@@ -10,8 +10,8 @@ import (
 
 type callKey = txscope.InLedgerKey
 
-// hold calls do, and renews the lease until do returns. Of is the execution whose request do
-// makes, if any, for a Transport. When do panics or ends its goroutine, the effect is unknown.
+// hold calls do, and renews the lease until do returns. A [Transport] attributes do's requests to the argument "of",
+// which is nil for the lookup of [AskProvider]. If do panics or ends its goroutine, the outcome is recorded as unknown.
 func (e *execution) hold(ctx context.Context, of *execution, do func(context.Context)) {
 	callCtx, cancel := e.callContext(ctx)
 	stop := e.keepLease(ctx, cancel)
@@ -20,15 +20,17 @@ func (e *execution) hold(ctx context.Context, of *execution, do func(context.Con
 		stop()
 		cancel(nil)
 		if !returned {
-			_ = e.finish(ctx, outcome{state: stateUnknown, reason: "the call panicked"}) // otherwise the lease ends it
+			// If this write fails, the outcome becomes unknown anyway when the lease expires.
+			_ = e.finish(ctx, outcome{state: stateUnknown, reason: "the call panicked"})
 		}
 	}()
 	do(context.WithValue(callCtx, callKey{}, of))
 	returned = true
 }
 
-// callContext delays a cancellation that would leave the outcome to an operator, and keeps the deadline. The delay ends
-// in time to record the outcome before the handler is abandoned.
+// callContext returns the context for the call. Under [AskOperator], an interrupted call needs an operator's decision, so
+// the context passes on a cancellation of ctx only after a delay. The delay ends in time to record the outcome before the
+// handler is abandoned. The deadline of ctx applies unchanged.
 func (e *execution) callContext(ctx context.Context) (context.Context, context.CancelCauseFunc) {
 	outer, _ := ctx.Value(callKey{}).(*execution)
 	if isDelayed := outer != nil && outer.effect.asksOperator(); isDelayed || !e.effect.asksOperator() {
@@ -46,11 +48,13 @@ func (e *execution) callContext(ctx context.Context) (context.Context, context.C
 	return call, func(cause error) { stop(); cancel(cause); release() }
 }
 
-// keepLease renews the lease every third of it, and cancels the call when the lease is lost.
-// stop waits until it is at rest.
+// keepLease renews the lease after each third of its duration, and cancels the call if the lease is lost. The function
+// stop ends the renewals, and waits for their goroutine.
 func (e *execution) keepLease(ctx context.Context, cancel context.CancelCauseFunc) (stop func()) {
-	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) { // a call may go on after ctx ends
-		for async.Pause(ctx, e.lease/3) { // after an error too: the database may be back in time
+	// The renewals outlast ctx, because the call may do so too.
+	return async.Background(context.WithoutCancel(ctx), func(ctx context.Context) {
+		// Keep trying after an error, because the database may be back before the lease expires.
+		for async.Pause(ctx, e.lease/3) {
 			if renewed, err := e.exec(ctx, e.queries.renew, e.key, e.token); err == nil && !renewed {
 				cancel(e.fenced())
 				return

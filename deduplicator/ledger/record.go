@@ -12,14 +12,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
-// row is what is stored of an effect.
+// row is an effect's row in the table external_effects.
 type row struct {
 	state     string
 	token     string
 	leased    bool
 	arguments []byte
 	result    []byte
-	reason    sql.NullString // an error; of a success: why its result is lost
+	reason    sql.NullString // the call's error or, after a success, why the result could not be stored
 	age       time.Duration  // since the first attempt that may have had an effect
 }
 
@@ -27,7 +27,7 @@ type row struct {
 type outcome struct {
 	state  string
 	result []byte
-	reason string // as of row
+	reason string // see row.reason
 }
 
 func (e *execution) read(ctx context.Context) (r row, err error) {
@@ -42,7 +42,8 @@ func (e *execution) read(ctx context.Context) (r row, err error) {
 	return r, err
 }
 
-// take makes the effect, still as it was read, this execution's own.
+// take acquires the effect's lease for this execution, and sets its state. It reports false if the row has changed since
+// r was read, or is still leased.
 func (e *execution) take(ctx context.Context, r row, state string) (bool, error) {
 	e.foreign.load(r.result)
 	attempt := 0
@@ -52,8 +53,8 @@ func (e *execution) take(ctx context.Context, r row, state string) (bool, error)
 	return e.exec(ctx, e.queries.take, state, e.token, attempt, e.key, r.token, r.state)
 }
 
-// finish records how the effect ended, and tries for a while: after that, the outcome is kept
-// in [lateOutcomes].
+// finish records the call's outcome, and retries for up to finishLimit. After that, it leaves the outcome to
+// [lateOutcomes] and returns an error.
 func (e *execution) finish(ctx context.Context, o outcome) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), e.finishLimit)
 	defer cancel()
@@ -62,7 +63,9 @@ func (e *execution) finish(ctx context.Context, o outcome) error {
 		if finished {
 			return nil
 		}
-		if err == nil { // an attempt before this one has done it and the answer was lost, or it is another's
+		if err == nil {
+			// No row has changed. Either an earlier try has succeeded and its response was lost, or another execution has
+			// taken the effect over.
 			r, readErr := e.read(ctx)
 			switch {
 			case readErr == nil && r.token == e.token && r.state == o.state:
@@ -86,8 +89,8 @@ func (e *execution) finishOnce(ctx context.Context, o outcome) (bool, error) {
 	return e.exec(ctx, e.queries.finish, o.state, o.result, sql.NullString{String: text.Cut(o.reason), Valid: o.reason != ""}, e.key, e.token)
 }
 
-// notStarted says that the ledger failed before the call. What it may have written all the same
-// is taken back, now or when the database is back.
+// notStarted returns the error for a ledger statement that failed before the call. That statement may still have marked
+// the effect as started, so notStarted resets the state, now or when the database is back.
 func (e *execution) notStarted(ctx context.Context, cause error) error {
 	undo, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
