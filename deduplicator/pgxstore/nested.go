@@ -9,9 +9,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
-// callersSavepoint is one that [Pool.BeginTx] has started in the transaction of [WithTx], as in a request. Its caller takes
-// it for a transaction of the pool, so its writes are undone unless it commits. Its AfterCommit functions wait for the
-// enclosing transaction.
+// callersSavepoint is a savepoint that [Pool.BeginTx] has started in the transaction of [WithTx], as in an HTTP request.
+// Its caller treats it as a transaction of the pool, so its writes are undone unless it commits. Its AfterCommit
+// functions wait for the enclosing transaction.
 type callersSavepoint struct {
 	pgx.Tx
 	scope txscope.Scope
@@ -24,7 +24,8 @@ func newCallersSavepoint(nested pgx.Tx, parent *txscope.Scope) *callersSavepoint
 }
 
 func (s *callersSavepoint) Commit(ctx context.Context) error {
-	// After a Commit that fails, pgx refuses the Rollback, and would leave the writes to the enclosing transaction.
+	// If the commit is bound to fail, roll back instead. After a failed Commit pgx refuses Rollback, which would leave
+	// the savepoint's writes in the enclosing transaction.
 	failure := ctx.Err()
 	if conn := s.Conn(); failure == nil && conn != nil && conn.PgConn().TxStatus() == failedTransaction {
 		failure = pgx.ErrTxCommitRollback

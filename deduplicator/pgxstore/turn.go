@@ -15,8 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
-// turn is a [Pool]'s sole use of a transaction, for one statement or one step. It is safe for concurrent use, because
-// transaction managers can end a step from another goroutine.
+// turn is a [Pool]'s exclusive use of a transaction, for one statement or one step (a savepoint). It is safe for
+// concurrent use, because transaction managers can end a step from another goroutine.
 type turn struct {
 	*joindb.Turn
 	conn *conn
@@ -26,13 +26,14 @@ type turn struct {
 	isCommitted atomic.Bool
 }
 
-// takeTurn waits for the turn in the transaction of ctx, which must be one of pool. It returns nil if pool serves ctx.
+// takeTurn waits for the exclusive use of the transaction of ctx, which must belong to pool. It returns a nil turn and no
+// error if the call must run on pool instead.
 func takeTurn(ctx context.Context, pool *pgxpool.Pool) (*turn, error) {
 	taken, err := joindb.TakeTurn(ctx)
 	if taken == nil {
 		return nil, err
 	}
-	probe := &use{work: func(*pgx.Conn) error { return nil }} // It finds the connection, and sends nothing.
+	probe := &use{work: func(*pgx.Conn) error { return nil }} // The probe finds the connection, and has no statement.
 	err = taken.Send("", func() error {
 		err := probe.send(ctx, taken.Tx())
 		if isForeign(ctx, probe, err) || probe.conn != nil && probe.conn.pool != pool {
@@ -61,12 +62,13 @@ func (t *turn) submit(ctx context.Context, request *use) error {
 	return t.send(ctx, request)
 }
 
-// send needs the lock of t.
+// send runs a request under the rules of joindb. The caller must hold t.mu.
 func (t *turn) send(ctx context.Context, request *use) error {
 	if t.hasEnded {
 		return pgx.ErrTxClosed
 	}
-	for _, query := range request.batch { // The rules must see them all, since any one may be a COMMIT.
+	// Let joindb check every statement of a batch first, because any of them may be a COMMIT.
+	for _, query := range request.batch {
 		if err := t.Send(query.SQL, func() error { return nil }); err != nil {
 			return err
 		}
@@ -81,7 +83,7 @@ func (t *turn) send(ctx context.Context, request *use) error {
 	return t.Send(request.query, func() error { return request.send(ctx, t.Tx()) })
 }
 
-// beginStep returns a savepoint that keeps t until it ends. An error ends t.
+// beginStep starts a savepoint, which holds the turn until it ends. If beginStep fails, the turn is released.
 func (t *turn) beginStep() (pgx.Tx, error) {
 	if err := t.Begin(); err != nil {
 		return nil, err
@@ -91,7 +93,8 @@ func (t *turn) beginStep() (pgx.Tx, error) {
 	return step, nil
 }
 
-// commit ends the step with the results of a transaction of the pool, which a cancelled Commit rolls back.
+// commit ends the step as pgx ends a real transaction: it rolls back if ctx is cancelled, and returns
+// pgx.ErrTxCommitRollback if a statement has failed.
 func (t *turn) commit(ctx context.Context) error {
 	cancelled := ctx.Err()
 	err := t.end(cancelled == nil)
@@ -113,8 +116,8 @@ func (t *turn) end(commit bool) error {
 	return err
 }
 
-// undoNested rolls back to a savepoint within the step, or else the whole transaction. Callers ignore a rollback's error,
-// so it waits for a statement that is running.
+// undoNested rolls back to a savepoint within the step, and rolls the whole transaction back if it cannot. It waits for a
+// running statement instead of returning errBusy, because callers ignore a rollback's error.
 func (t *turn) undoNested(ctx context.Context, statement string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -122,13 +125,16 @@ func (t *turn) undoNested(ctx context.Context, statement string) error {
 		_, err := conn.Exec(ctx, statement)
 		return err
 	}})
-	if err != nil && !t.hasEnded && !sqldb.Answered(err) { // After an error of its own, the server refuses the step's commit.
+	// If the error comes from the server, nothing more is needed: the server will refuse the step's commit.
+	if err != nil && !t.hasEnded && !sqldb.Answered(err) {
 		t.Fail(err)
 	}
 	return err
 }
 
-// watchedSource lets the source of a CopyFrom scan earlier rows, and keeps it from waiting for its own statement for ever.
+// watchedSource wraps the source of a CopyFrom. It unlocks the type map during each callback, so that the source can scan
+// the rows of an earlier query. A source that sends a statement gets an error, instead of waiting for ever for its own
+// COPY.
 type watchedSource struct {
 	pgx.CopyFromSource
 	turn *turn
