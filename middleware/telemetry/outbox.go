@@ -33,7 +33,7 @@ func ReportOutbox(store *deduplicator.Store, meters metric.MeterProvider, attrib
 			deduplicator.ErrInvalidOption)
 	}
 	for _, a := range attributes {
-		// An exporter would refuse the whole scrape.
+		// One invalid attribute would make an exporter refuse the whole scrape.
 		if !a.Valid() || !utf8.ValidString(string(a.Key)) || !utf8.ValidString(a.Value.AsString()) {
 			return fmt.Errorf("%w: telemetry.ReportOutbox: attribute %q needs a name and a value, both in UTF-8",
 				deduplicator.ErrInvalidOption, a.Key)
@@ -43,10 +43,11 @@ func ReportOutbox(store *deduplicator.Store, meters metric.MeterProvider, attrib
 	return o.create(meters)
 }
 
-// isCovered reports whether an option reads the same store's tables for the same meter. The answer can change, because
-// the plugin creates its observer only when the router starts.
+// isCovered reports whether the observer of a middleware or of the plugin already reports this store's tables to the same
+// meter. The answer can change, because the plugin creates its observer only when the router starts.
 func (o *observer) isCovered() bool {
-	if !reflect.ValueOf(o.meter).Comparable() { // The comparison could panic.
+	if !reflect.ValueOf(o.meter).Comparable() {
+		// Comparing the meters below could panic.
 		return false
 	}
 	for key := range core.EngineOf(o.store).Observers().Range {
