@@ -64,5 +64,6 @@ func (e *execution) keepLease(ctx context.Context, cancel context.CancelCauseFun
 }
 
 func (e *execution) fenced() error {
-	return e.error(deduplicator.ErrUnavailable, false, "this process was away for too long, and another one has taken the effect over")
+	return e.error(deduplicator.ErrUnavailable, false, "this process was away for too long, and another one has taken the effect over; "+
+		"the call's lease was not renewed in time, and the next attempt reads the recorded outcome")
 }

@@ -43,7 +43,8 @@ func (f outgoingFilter) plan(
 	}
 	switch {
 	case !slices.Contains(f.Kind.actions, action):
-		return p, fmt.Errorf("%w: an output can be retried or skipped, and a scheduled message cancelled", ErrRefused)
+		return p, fmt.Errorf("%w: an output can be retried or skipped, and a scheduled message cancelled; "+
+			"no other action applies to them", ErrRefused)
 	case action == Skip && !f.isNarrow():
 		// A script's empty list of numbers must not select every output.
 		return p, fmt.Errorf("%w: select the outputs to skip by handler, topic, entity or number", ErrRefused)
