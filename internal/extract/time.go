@@ -48,7 +48,7 @@ func Time(text string) (time.Time, error) {
 		return parsed, nil
 	}
 	if len(text) > maxLength {
-		return time.Time{}, fmt.Errorf("it has %d bytes", len(text))
+		return time.Time{}, fmt.Errorf("it has %d bytes, which is too long for a timestamp", len(text))
 	}
 
 	isBinary := IsBinary(text)
