@@ -37,8 +37,8 @@ type Change struct {
 	envelope, source object
 }
 
-// tombstone matches the record that follows a delete event, unless its payload is empty. Converters write null, alone or
-// in a schema envelope, and Debezium Server's sinks for RabbitMQ and Redis write "default".
+// tombstone matches the non-empty forms of the record that Debezium sends after a delete event. Converters write null,
+// alone or in a schema envelope, and Debezium Server's sinks for RabbitMQ and Redis write "default".
 var tombstone = regexp.MustCompile(`(?s)^\s*(null|default|\{\s*"schema"\s*:.*,\s*"payload"\s*:\s*null\s*\})\s*$`)
 
 // ParseChange reads a change event in JSON, with or without Kafka Connect's schema envelope.
