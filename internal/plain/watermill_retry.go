@@ -55,7 +55,8 @@ const (
 		"remove it, and deduplicate with middleware.NewDeduplication"
 	warnForwarder = "this handler seems to be a Forwarder, to which this library's middleware should not apply: " +
 		"the handler refuses an envelope of Watermill's Forwarder. A Forwarder is recognized only if no other " +
-		"middleware runs between this one and its handler: pass its HandlerName to middleware.ExceptHandlers"
+		"middleware runs between this one and its handler: pass its HandlerName to middleware.ExceptHandlers" +
+		" (HandlerName is in forwarder.Config)"
 )
 
 // failures prepares one handler's errors for the earlier middlewares, and notices when a failed message is redelivered.
