@@ -5,6 +5,7 @@
 package pgxstore_test
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -19,7 +20,9 @@ func TestRequestJoinsItsTransactionOnAPoolOfNew2(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
 	newPool := func() *pgxpool.Pool {
-		pool := must(pgxpool.New2(ctx, testdb.Create(t, testdb.PGX).DSN+"&pool_max_conns=4", pgxpool.Options{}))(t)
+		// New2 takes the server's settings only as options.
+		dsn := strings.Replace(testdb.Create(t, testdb.PGX).DSN, "search_path=", "options=-csearch_path%3D", 1)
+		pool := must(pgxpool.New2(ctx, dsn+"&pool_max_conns=4", pgxpool.Options{}))(t)
 		t.Cleanup(pool.Close)
 		return pool
 	}

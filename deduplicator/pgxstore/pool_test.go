@@ -320,6 +320,8 @@ func TestJoinPoolTellsTenantsPoolsFromOneStringApart(t *testing.T) {
 	}
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.Database = "acme" }), "another pool")
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["search_path"] = "acme" }), "another pool")
+	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["options"] = "-c search_path=acme" }), "another pool")
+	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["options"] = "-c lock_timeout=5s" }))
 	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["application_name"] = "reports" }))
 
 	config := b.pool.Config()
