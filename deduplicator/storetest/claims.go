@@ -210,10 +210,13 @@ func (k *kit) take(first int) work {
 
 func lostAnswers(k *kit) {
 	lose := func(step sqlhook.Step) outcome {
-		return k.process(k.claim(string(step)), func(ctx context.Context, tx *core.Tx) error {
-			k.fault.Store(&step)
+		f := &fault{step: step}
+		ctx := context.WithValue(k.Context(), faultKey{}, f)
+		ended := k.start(ctx, k.claim(string(step)), func(ctx context.Context, tx *core.Tx) error {
+			f.isArmed.Store(true)
 			return k.effect(string(step))(ctx, tx)
 		})
+		return await(k, "Process to return", ended)
 	}
 	if o := lose(sqlhook.CommitDone); o != (outcome{}) {
 		k.Errorf("committed, and the answer is lost: %v, want it known", o)

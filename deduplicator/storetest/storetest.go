@@ -31,9 +31,8 @@ func Test(t *testing.T, db *sql.DB, opts ...deduplicator.Option) {
 	// The promises need two transactions at once, also on a pool of two.
 	opts = append(slices.Clone(opts), deduplicator.MaxTransactions(16))
 	s := &suite{opts: opts}
-	s.store = scratch.Open(t, db, func(_ context.Context, e sqlhook.Event) error {
-		if fault := s.fault.Load(); fault != nil && e.Step == *fault {
-			s.fault.Store(nil)
+	s.store = scratch.Open(t, db, func(ctx context.Context, e sqlhook.Event) error {
+		if f, ok := ctx.Value(faultKey{}).(*fault); ok && e.Step == f.step && f.isArmed.Swap(false) {
 			return sqlhook.ErrCut
 		}
 		return nil
@@ -85,8 +84,16 @@ type suite struct {
 	store *deduplicator.Store
 	db    *sqldb.Database
 	opts  []deduplicator.Option
-	fault atomic.Pointer[sqlhook.Step] // the next step of this kind loses its connection
 }
+
+// fault cuts the connection at the next step of its kind, once it is armed. It travels in one message's context, so
+// that it cannot hit a transaction that the store runs in the background.
+type fault struct {
+	step    sqlhook.Step
+	isArmed atomic.Bool
+}
+
+type faultKey struct{}
 
 // kit is what one subtest works with.
 type kit struct {
