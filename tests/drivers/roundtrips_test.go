@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -114,7 +115,7 @@ func TestRoundTripsOnPostgreSQL(t *testing.T) {
 				if c.pipelines {
 					want = m.pipelined
 				}
-				if got := m.perMessage(t, store, &w.roundTrips); got != want {
+				if got := m.perMessage(t, store, &w.roundTrips, want); got != want {
 					t.Errorf("%s: %d round trips, want %d", m.name, got, want)
 				}
 			}
@@ -132,15 +133,16 @@ func TestNothingIsPreparedPerMessageOnMySQL(t *testing.T) {
 	store := openStore(t, database.Open(t))
 	require.Positive(t, w.prepares.Load(), "the proxy sees no prepared statement at all")
 	for _, m := range modes() {
-		if got := m.perMessage(t, store, &w.prepares); got != 0 {
+		if got := m.perMessage(t, store, &w.prepares, 0); got != 0 {
 			t.Errorf("%s: %d statements are prepared per message", m.name, got)
 		}
 	}
 }
 
 // perMessage returns by how much a counter grows between a message's delivery and its ack. That is the least of
-// several, because connections prepare statements once, and background queries add to some.
-func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomic.Int64) int64 {
+// several, because connections prepare statements once, and background queries add to some. With a sequence, a
+// transaction that is slow also costs a query. So it measures further messages while the result is above want.
+func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomic.Int64, want int64) int64 {
 	t.Helper()
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	sink := gochannel.NewGoChannel(gochannel.Config{}, nil)
@@ -176,9 +178,15 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 	}
 	send(1, false)
 	least := int64(math.MaxInt64)
-	for i := 2; i <= 20; i++ {
+	const minMessages, maxMessages = 20, 50
+	for i := 2; i <= minMessages || least > want && i <= maxMessages; i++ {
 		if m.mixed {
 			send(i, !m.duplicate)
+		}
+		if i > minMessages {
+			// A message causes background work up to 100 ms after its ack, such as the deletion of its outputs. On a slow
+			// machine, that work always falls within the next message, unless there is a pause between them.
+			time.Sleep(300 * time.Millisecond)
 		}
 		before := counter.Load()
 		send(i, m.duplicate)
