@@ -180,3 +180,32 @@ func TestErrorNumberOfTemporaryTablesMeansSomethingElseOnMariaDB(t *testing.T) {
 	require.True(t, sqldb.RefusedInXA(&mysql.MySQLError{Number: 4091, SQLState: [5]byte([]byte("HY000"))}))
 	require.False(t, sqldb.RefusedInXA(&mysql.MySQLError{Number: 4091, SQLState: [5]byte([]byte("42S02"))}))
 }
+
+// MySQL's rollback keeps the session's variables, and a handler that has ended its transaction cannot reset them.
+func TestGroupLosesItsMySQLSessionOnlyIfItsTransactionEndsEarly(t *testing.T) {
+	t.Parallel()
+	for seal, options := range map[string][]deduplicator.Option{"XA": nil, "savepoint": {deduplicator.NoXA()}} {
+		for _, endsEarly := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s, ends early: %v", seal, endsEarly), func(t *testing.T) {
+				t.Parallel()
+				db := testdb.Open(t, testdb.MySQL)
+				db.SetMaxOpenConns(1)
+				store := open(t, db, options...)
+				planned := errors.New("planned")
+				claims := []core.Claim{{Handler: "stock", Key: "1"}, {Handler: "stock", Key: "2"}}
+				err := store.ProcessGroup(t.Context(), claims, func(tx *core.Tx) (int, error) {
+					if _, err := tx.ExecContext(t.Context(), "SET @tenant = 'a'"); err != nil {
+						return 1, err
+					}
+					if endsEarly {
+						_ = tx.Rollback() // XA refuses the statement, but database/sql ends its Tx all the same.
+					}
+					return 1, &core.WorkError{Err: planned}
+				})
+				require.ErrorIs(t, err, planned)
+				isNewSession := count(t, db, "SELECT @tenant IS NULL") == 1
+				require.Equal(t, endsEarly, isNewSession)
+			})
+		}
+	}
+}
