@@ -1,7 +1,10 @@
 package amqpshard
 
 import (
+	"bytes"
+	"crypto/rand"
 	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,6 +12,8 @@ import (
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
 func TestDialKeepsTheURLsConnectionTimeout(t *testing.T) {
@@ -39,4 +44,39 @@ func TestClientsOwnRecoveryIsTurnedOffInACopy(t *testing.T) {
 	require.Nil(t, Config{Connection: given}.withDefaults().Connection.Recovery)
 	require.Nil(t, WatermillOptions{}.config(stock.ConnectionConfig{AmqpConfig: &given}).Connection.Recovery)
 	require.NotNil(t, given.Recovery)
+}
+
+// greetingConn records when an instance sends its first heartbeat.
+type greetingConn struct {
+	net.Conn
+	greeted *atomic.Pointer[time.Time]
+}
+
+func (c greetingConn) Write(p []byte) (int, error) {
+	if bytes.Contains(p, []byte(hello)) {
+		now := time.Now()
+		c.greeted.Store(&now)
+	}
+	return c.Conn.Write(p)
+}
+
+// On a slow broker, the declarations before that heartbeat can take longer than the whole wait.
+func TestWaitForTheOtherInstancesBeginsWithTheFirstHeartbeat(t *testing.T) {
+	t.Parallel()
+	url := need.Variable(t, "TEST_AMQP4_URL")
+	var greeted atomic.Pointer[time.Time]
+	config := Config{}.withDefaults()
+	config.Connection.Dial = func(network, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(t.Context(), network, address)
+		return greetingConn{conn, &greeted}, err
+	}
+	g := group{topic: "test." + rand.Text(), name: "stock"}
+	m, err := join(t.Context(), config, url, meeting{group: g, exchange: g.exchange() + ".m", dedicated: true}, "newcomer")
+	require.NoError(t, err)
+	defer m.conn.close()
+
+	const wait = 2 * answer
+	require.NotNil(t, greeted.Load())
+	require.False(t, m.othersResponded(greeted.Load().Add(wait)), "the wait has begun before the heartbeat")
+	require.True(t, m.othersResponded(time.Now().Add(wait+time.Millisecond)))
 }
