@@ -320,7 +320,6 @@ func TestJoinPoolTellsTenantsPoolsFromOneStringApart(t *testing.T) {
 	}
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.Database = "acme" }), "another pool")
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["search_path"] = "acme" }), "another pool")
-	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["options"] = "-c search_path=acme" }), "another pool")
 	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["options"] = "-c lock_timeout=5s" }))
 	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["application_name"] = "reports" }))
 
@@ -332,6 +331,50 @@ func TestJoinPoolTellsTenantsPoolsFromOneStringApart(t *testing.T) {
 	own := pgxstore.JoinPool(must(pgxpool.NewWithConfig(ctx, config))(t))
 	defer own.Close()
 	assert.NoError(t, pgx.BeginFunc(ctx, own, func(tx pgx.Tx) error { return own.Ping(pgxstore.WithTx(ctx, tx)) }))
+}
+
+// The server says whether two pools have the same search_path.
+func TestJoinPoolReadsTheSearchPathAsPostgreSQLDoes(t *testing.T) {
+	t.Parallel()
+	type params = map[string]string
+	ctx, dsn := t.Context(), testdb.Create(t, testdb.PGX).DSN
+	open := func(spelling params, tenant string) (pool *pgxpool.Pool, path string) {
+		config := must(pgxpool.ParseConfig(dsn))(t)
+		clear(config.ConnConfig.RuntimeParams)
+		for name, value := range spelling {
+			config.ConnConfig.RuntimeParams[name] = strings.ReplaceAll(value, "TENANT", tenant)
+		}
+		pool = must(pgxpool.NewWithConfig(ctx, config))(t)
+		require.NoError(t, pool.QueryRow(ctx, "SHOW search_path").Scan(&path))
+		return pool, path
+	}
+	for _, spelling := range []params{
+		{"SEARCH_PATH": "TENANT"},
+		{"options": "-csearch_path=TENANT"},
+		{"options": "-c SEARCH_PATH=TENANT"},
+		{"options": "--search-path=TENANT"},
+		{"options": `-c search_path=public,\ TENANT`},
+		{"options": "-c search_path=public -c search_path=TENANT"},
+		{"options": "-c search_path=TENANT -c search_path=public"},
+		{"options": "-c search_path=TENANT -c app.search_path=public"},
+		{"options": "-c search_path=public -c application_name=TENANT"},
+		{"options": "-c search_path=public", "search_path": "TENANT"},
+		{"options": "-c search_path=TENANT", "search_path": "public"},
+	} {
+		acme, acmePath := open(spelling, "acme")
+		bolt, boltPath := open(spelling, "bolt")
+		err := pgx.BeginFunc(ctx, acme, func(tx pgx.Tx) error {
+			assert.NoError(t, pgxstore.JoinPool(acme).Ping(pgxstore.WithTx(ctx, tx)), spelling)
+			return pgxstore.JoinPool(bolt).Ping(pgxstore.WithTx(ctx, tx))
+		})
+		if acmePath == boltPath {
+			assert.NoError(t, err, spelling)
+		} else {
+			assert.ErrorContains(t, err, "another pool", spelling)
+		}
+		acme.Close()
+		bolt.Close()
+	}
 }
 
 // readings are the ways to read a query's result. Each returns the errors of its calls, in order.
