@@ -89,3 +89,17 @@ func TestEndOfTheContextFreesTheConnectionOfWorkThatHangs(t *testing.T) {
 		}))
 	})
 }
+
+func TestOnlyAnEarlyEndOnMySQLCostsAConnection(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, []testdb.Driver{testdb.PGX, testdb.MySQL}, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		keepsConnection := func(work func(*sql.Tx) error, want error) bool {
+			require.ErrorIs(t, sqldb.InTx(t.Context(), db, nil, work), want)
+			return db.Stats().Idle == 1
+		}
+		require.True(t, keepsConnection(func(*sql.Tx) error { return nil }, nil), "after a commit")
+		require.True(t, keepsConnection(func(*sql.Tx) error { return sql.ErrNoRows }, sql.ErrNoRows), "after an error")
+		require.Equal(t, database.Driver.Name == testdb.PGX.Name, keepsConnection((*sql.Tx).Rollback, sql.ErrTxDone))
+	})
+}

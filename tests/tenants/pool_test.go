@@ -2,6 +2,7 @@ package tenants_test
 
 import (
 	"context"
+	"database/sql"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -78,14 +79,45 @@ func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 				broker.Add(0, newEvent(s.tenants[1], "1", "1"))
 				broker.Wait()
 				stop()
-
-				// The transactions stay open until the test ends, so each gets another connection.
-				for range poolSize {
-					tx := testdb.Must(s.store.Database().BeginTx(t.Context(), nil))(t)
-					require.NoError(t, s.check(t.Context(), queryOn(tx), "request", ""))
-				}
-				assert.Empty(t, s.wrong)
+				s.expectNoTenantInPool()
 			})
 		}
 	}
+}
+
+func TestRequestsDeadlockLeavesNoTenantOnMySQL(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		technique      technique
+		beginsOnJoinDB bool
+	}{
+		"RunInTx on the pool, with USE":     {technique: technique{setting: "USE"}},
+		"RunInTx on the pool, with @tenant": {technique: technique{setting: "@tenant"}},
+		"another transaction, with a hook":  {technique: technique{setting: "@tenant", hook: "ResetSession"}, beginsOnJoinDB: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t, test.technique, mysqlTx)
+			db := s.store.Database().DB
+			if test.beginsOnJoinDB {
+				db = middleware.JoinDB(db)
+			}
+			err := middleware.RunInTx(t.Context(), db, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
+				return s.asTenant(ctx, queryOn(tx), s.tenants[1], func() error { return earlyEnds["deadlock on JoinDB"](ctx, s) })
+			})
+			require.ErrorContains(t, err, "1213")
+			s.expectNoTenantInPool()
+		})
+	}
+}
+
+// expectNoTenantInPool checks the session of every connection, and leaves none of them free.
+func (s *site) expectNoTenantInPool() {
+	s.Helper()
+	// The transactions stay open until the test ends, so each gets another connection.
+	for range poolSize {
+		tx := testdb.Must(s.store.Database().BeginTx(s.Context(), nil))(s)
+		require.NoError(s, s.check(s.Context(), queryOn(tx), "request", ""))
+	}
+	assert.Empty(s, s.wrong)
 }
