@@ -320,6 +320,9 @@ func TestJoinPoolTellsTenantsPoolsFromOneStringApart(t *testing.T) {
 	}
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.Database = "acme" }), "another pool")
 	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["search_path"] = "acme" }), "another pool")
+	assert.ErrorContains(t, joinFrom(func(c *pgx.ConnConfig) {
+		c.RuntimeParams["SEARCH_PATH"], c.RuntimeParams["search_path"] = c.RuntimeParams["search_path"], "acme"
+	}), "another pool")
 	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["options"] = "-c lock_timeout=5s" }))
 	assert.NoError(t, joinFrom(func(c *pgx.ConnConfig) { c.RuntimeParams["application_name"] = "reports" }))
 
@@ -351,6 +354,8 @@ func TestJoinPoolReadsTheSearchPathAsPostgreSQLDoes(t *testing.T) {
 	for _, spelling := range []params{
 		{"SEARCH_PATH": "TENANT"},
 		{"options": "-csearch_path=TENANT"},
+		{"options": "-ec search_path=TENANT"},
+		{"options": "-c search_path=TENANT -c application_name=x--search_path=y"},
 		{"options": "-c SEARCH_PATH=TENANT"},
 		{"options": "--search-path=TENANT"},
 		{"options": `-c search_path=public,\ TENANT`},
