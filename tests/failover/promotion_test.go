@@ -33,7 +33,10 @@ const (
 	shards       = 4
 	entities     = 5 * shards
 	eventsInWave = 2 * entities
-	timeout      = 500 * time.Millisecond
+
+	// timeout is each message's. Healthy attempts must meet it on a busy machine too, because an attempt that misses it
+	// can lose its connection, and reconnecting slows the next attempts further.
+	timeout = 2 * time.Second
 )
 
 var modes = map[string][]middleware.Option{
