@@ -15,6 +15,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -437,5 +438,47 @@ func TestRolledBackOutputStays(t *testing.T) {
 		if len(sent) != 1 || next.Load() != sqlhook.Step("") {
 			t.Errorf("%d outputs, want 1", len(sent))
 		}
+	})
+}
+
+// answersAtClose is a publisher whose calls hang until it is closed, and then succeed.
+type answersAtClose struct {
+	topic
+	closed chan struct{}
+}
+
+func (p *answersAtClose) Publish(name string, messages ...*message.Message) error {
+	<-p.closed
+	return p.topic.Publish(name, messages...)
+}
+
+func (p *answersAtClose) Close() error {
+	close(p.closed)
+	return nil
+}
+
+// A program exits when its router has closed. If a published output is still stored then, it is published again.
+func TestOutputsThatArePublishedWhileTheRouterClosesAreDeleted(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		const events = 16
+		broker, out := aheadtest.New(1), &answersAtClose{closed: make(chan struct{})}
+		broker.Timeout = time.Second
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
+			return []*message.Message{event(msg.Metadata["event_id"])}, effect(msg)
+		})
+		stop := r.run(r.router)
+		for i := range events {
+			broker.Add(0, event(fmt.Sprint(i)))
+			broker.Wait()
+		}
+		r.want(events, "SELECT COUNT(*) FROM output_messages")
+
+		stop()
+		if ids := slices.Compact(slices.Sorted(slices.Values(out.ids()))); len(ids) != events {
+			r.Errorf("%v were published, want %d events", ids, events)
+		}
+		r.want(0, "SELECT COUNT(*) FROM output_messages")
 	})
 }

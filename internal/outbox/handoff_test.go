@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 )
 
 // handoffRig plays the engine and the Router around a handler's outbox.
@@ -216,4 +217,28 @@ func TestHandoffsStopCallingABrokerThatIsDown(t *testing.T) {
 	}
 	r.outbox.Wait()
 	testdb.Want(t, r.db, 26, "SELECT COUNT(*) FROM output_messages")
+}
+
+func TestPublishWaitsForAHangingDatabaseOnlyAfterStopAndOnlyBriefly(t *testing.T) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		r := newHandoffRig(t, testdb.Hook(t, db, func(ctx context.Context, e sqlhook.Event) error {
+			if strings.HasPrefix(e.Query, `DELETE FROM "output_messages"`) {
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		}))
+		timeToRoute := func(h *outbox.Handoff) time.Duration {
+			began := time.Now()
+			r.route(h, unchanged)
+			return time.Since(began)
+		}
+		handoffs := r.commit("a1", "b1")
+		if took := timeToRoute(handoffs[0]); took != 0 {
+			t.Errorf("the publish of a running handler took %v, want no wait", took)
+		}
+		outbox.Stop(r.outbox)
+		if took := timeToRoute(handoffs[1]); took != time.Second {
+			t.Errorf("the publish of a stopped handler took %v, want a second", took)
+		}
+	})
 }

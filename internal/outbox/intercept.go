@@ -57,6 +57,7 @@ func (h *Handoff) publish(ctx context.Context, topic string, messages []*message
 		// Finish came first, and has left the outputs to the relay.
 		return nil
 	}
+	defer h.outbox.awaitLateWrites()
 	defer h.complete(ctx, d)
 	h.settleScheduled(ctx, d)
 	h.storeChanges(ctx, d)

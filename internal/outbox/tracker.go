@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -29,6 +30,8 @@ type tracker struct {
 	flushed  chan struct{} // Closed when the flusher exits; nil if none runs.
 	hurry    chan struct{}
 	draining bool
+
+	stopped atomic.Bool // Set by [Stop].
 }
 
 // pendingWrites is what the flusher has to write.
@@ -78,6 +81,15 @@ func (t *tracker) settle(id rowID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.unsettled, id)
+}
+
+// drain tells the flusher to exit after its pending writes, without retrying those that fail. It returns a channel that
+// is closed at that exit, or nil if no flusher runs.
+func (t *tracker) drain() <-chan struct{} {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.draining = t.flushed != nil
+	return t.flushed
 }
 
 // The methods below are called with the mutex held; see [Outbox.track].
@@ -138,8 +150,10 @@ func (t *tracker) pruneReleased(now time.Time) {
 	})
 }
 
+func (t *tracker) isDraining() bool { return t.draining || t.stopped.Load() }
+
 func (t *tracker) hasWork() bool {
-	awaitsHandoffs := len(t.unsettled) > 0 && !t.draining
+	awaitsHandoffs := len(t.unsettled) > 0 && !t.isDraining()
 	return awaitsHandoffs || len(t.pending.deletes)+len(t.pending.releases)+len(t.pending.rewrites) > 0
 }
 
@@ -163,13 +177,33 @@ func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 
 // Wait returns when the background writes for finished handoffs are done. Those that fail are not retried any more.
 func (o *Outbox) Wait() {
-	t := &o.tracker
-	t.mu.Lock()
-	flushed := t.flushed
-	t.draining = flushed != nil
-	t.mu.Unlock()
-	if flushed != nil {
+	if flushed := o.tracker.drain(); flushed != nil {
 		<-flushed
+	}
+}
+
+// Stop is the last [Outbox.Wait] of a handler. A publish that hangs can outlast the handler, and then waits for its
+// background writes itself.
+func Stop(o *Outbox) {
+	o.tracker.stopped.Store(true)
+	o.Wait()
+}
+
+// lateWriteWait is how long a publish that returns after [Stop] waits for its background writes. It is short, because
+// the shutdown may have used most of the Router's CloseTimeout by then.
+const lateWriteWait = time.Second
+
+// awaitLateWrites waits for the flusher if the handler has stopped. It runs on the Router's goroutine, for which
+// Router.Close waits. Otherwise the program would exit before a published output is deleted, and publish it again later.
+func (o *Outbox) awaitLateWrites() {
+	if !o.tracker.stopped.Load() {
+		return
+	}
+	if flushed := o.tracker.drain(); flushed != nil {
+		select {
+		case <-flushed:
+		case <-time.After(lateWriteWait):
+		}
 	}
 }
 
@@ -190,10 +224,13 @@ func (o *Outbox) track(ctx context.Context, change func(*tracker)) {
 func (o *Outbox) runFlusher(ctx context.Context) {
 	t := &o.tracker
 	for running := true; running; {
-		select {
-		case <-time.After(flushInterval):
-		case <-t.hurry:
-			async.Pause(ctx, minPoll) // Linger so that the outputs of a transaction share a statement.
+		// Collect a batch, unless the handler has stopped and the shutdown waits for these writes.
+		if !t.stopped.Load() {
+			select {
+			case <-time.After(flushInterval):
+			case <-t.hurry:
+				async.Pause(ctx, minPoll) // Linger so that the outputs of a transaction share a statement.
+			}
 		}
 		o.flush(ctx)
 
@@ -210,7 +247,7 @@ func (o *Outbox) runFlusher(ctx context.Context) {
 func (o *Outbox) flush(ctx context.Context) {
 	t := &o.tracker
 	t.mu.Lock()
-	writes, expiring, draining := t.pending, t.expiring(time.Now()), t.draining
+	writes, expiring, draining := t.pending, t.expiring(time.Now()), t.isDraining()
 	t.pending = pendingWrites{}
 	t.pruneReleased(time.Now())
 	relayHasWork := len(t.released) > 0
