@@ -2,6 +2,7 @@ package middleware_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -18,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -441,13 +443,18 @@ func TestRolledBackOutputStays(t *testing.T) {
 	})
 }
 
-// answersAtClose is a publisher whose calls hang until it is closed, and then succeed.
+// answersAtClose is a publisher whose first call for each message hangs until the publisher is closed, and then
+// succeeds. It refuses further calls, which come from the relay.
 type answersAtClose struct {
 	topic
+	seen   sync.Map
 	closed chan struct{}
 }
 
 func (p *answersAtClose) Publish(name string, messages ...*message.Message) error {
+	if _, isRepeated := p.seen.LoadOrStore(messages[0].UUID, true); isRepeated {
+		return errors.New("the broker is busy")
+	}
 	<-p.closed
 	return p.topic.Publish(name, messages...)
 }
@@ -459,9 +466,9 @@ func (p *answersAtClose) Close() error {
 
 // A program exits when its router has closed. If a published output is still stored then, it is published again.
 func TestOutputsThatArePublishedWhileTheRouterClosesAreDeleted(t *testing.T) {
-	t.Parallel()
-	virtual(t, func(r *rig) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 		const events = 16
+		r := newRigOn(t, db)
 		broker, out := aheadtest.New(1), &answersAtClose{closed: make(chan struct{})}
 		broker.Timeout = time.Second
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
@@ -476,7 +483,7 @@ func TestOutputsThatArePublishedWhileTheRouterClosesAreDeleted(t *testing.T) {
 		r.want(events, "SELECT COUNT(*) FROM output_messages")
 
 		stop()
-		if ids := slices.Compact(slices.Sorted(slices.Values(out.ids()))); len(ids) != events {
+		if ids := out.ids(); len(ids) != events {
 			r.Errorf("%v were published, want %d events", ids, events)
 		}
 		r.want(0, "SELECT COUNT(*) FROM output_messages")

@@ -242,3 +242,22 @@ func TestPublishWaitsForAHangingDatabaseOnlyAfterStopAndOnlyBriefly(t *testing.T
 		}
 	})
 }
+
+// After Handler.Stop, the process lives on, and can still store what a middleware has changed.
+func TestRewriteThatFailsAfterStopIsRetried(t *testing.T) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		writableAt := time.Now().Add(3 * time.Second)
+		r := newHandoffRig(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+			if strings.Contains(e.Query, "SET uuid") && time.Now().Before(writableAt) {
+				return errors.New("the server is read-only")
+			}
+			return nil
+		}))
+		r.down.Store(true)
+		handoff := r.commit("a1")[0]
+		outbox.Stop(r.outbox)
+		r.route(handoff, encryptInPlace)
+		time.Sleep(time.Until(writableAt) + time.Second)
+		r.wantAfterRelay("A1")
+	})
+}

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -30,8 +29,7 @@ type tracker struct {
 	flushed  chan struct{} // Closed when the flusher exits; nil if none runs.
 	hurry    chan struct{}
 	draining bool
-
-	stopped atomic.Bool // Set by [Stop].
+	stopped  bool // Set by [Stop].
 }
 
 // pendingWrites is what the flusher has to write.
@@ -83,13 +81,11 @@ func (t *tracker) settle(id rowID) {
 	delete(t.unsettled, id)
 }
 
-// drain tells the flusher to exit after its pending writes, without retrying those that fail. It returns a channel that
-// is closed at that exit, or nil if no flusher runs.
-func (t *tracker) drain() <-chan struct{} {
+// hasLateWrites reports whether outputs of a stopped handler wait to be deleted or released.
+func (t *tracker) hasLateWrites() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.draining = t.flushed != nil
-	return t.flushed
+	return t.stopped && len(t.pending.deletes)+len(t.pending.releases) > 0
 }
 
 // The methods below are called with the mutex held; see [Outbox.track].
@@ -150,10 +146,8 @@ func (t *tracker) pruneReleased(now time.Time) {
 	})
 }
 
-func (t *tracker) isDraining() bool { return t.draining || t.stopped.Load() }
-
 func (t *tracker) hasWork() bool {
-	awaitsHandoffs := len(t.unsettled) > 0 && !t.isDraining()
+	awaitsHandoffs := len(t.unsettled) > 0 && !t.draining
 	return awaitsHandoffs || len(t.pending.deletes)+len(t.pending.releases)+len(t.pending.rewrites) > 0
 }
 
@@ -177,15 +171,22 @@ func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 
 // Wait returns when the background writes for finished handoffs are done. Those that fail are not retried any more.
 func (o *Outbox) Wait() {
-	if flushed := o.tracker.drain(); flushed != nil {
+	t := &o.tracker
+	t.mu.Lock()
+	flushed := t.flushed
+	t.draining = flushed != nil
+	t.mu.Unlock()
+	if flushed != nil {
 		<-flushed
 	}
 }
 
-// Stop is the last [Outbox.Wait] of a handler. A publish that hangs can outlast the handler, and then waits for its
-// background writes itself.
+// Stop notes that the outbox's handler has stopped, and calls [Outbox.Wait]. A publish that hangs can outlast the handler.
+// From now on, such a publish waits for its own background writes when it returns.
 func Stop(o *Outbox) {
-	o.tracker.stopped.Store(true)
+	o.tracker.mu.Lock()
+	o.tracker.stopped = true
+	o.tracker.mu.Unlock()
 	o.Wait()
 }
 
@@ -194,12 +195,14 @@ func Stop(o *Outbox) {
 const lateWriteWait = time.Second
 
 // awaitLateWrites waits for the flusher if the handler has stopped. It runs on the Router's goroutine, for which
-// Router.Close waits. Otherwise the program would exit before a published output is deleted, and publish it again later.
+// Router.Close waits. Without this wait, the program could exit before a published output is deleted, and publish it
+// again after a restart. Unlike [Outbox.Wait], it lets retries go on, because the process outlives Handler.Stop.
 func (o *Outbox) awaitLateWrites() {
-	if !o.tracker.stopped.Load() {
-		return
-	}
-	if flushed := o.tracker.drain(); flushed != nil {
+	t := &o.tracker
+	t.mu.Lock()
+	stopped, flushed := t.stopped, t.flushed
+	t.mu.Unlock()
+	if stopped && flushed != nil {
 		select {
 		case <-flushed:
 		case <-time.After(lateWriteWait):
@@ -219,13 +222,14 @@ func (o *Outbox) track(ctx context.Context, change func(*tracker)) {
 	}
 }
 
-// runFlusher makes the pending writes in batches until none is left. It runs in the background, so no message waits for
-// it.
+// runFlusher makes the pending writes in batches until none is left. It runs in the background, so no message of a
+// running handler waits for it.
 func (o *Outbox) runFlusher(ctx context.Context) {
 	t := &o.tracker
 	for running := true; running; {
-		// Collect a batch, unless the handler has stopped and the shutdown waits for these writes.
-		if !t.stopped.Load() {
+		// Pause to collect a batch, unless Router.Close may be waiting for the writes. Under testing/synctest such a
+		// pause would never end, because goroutines that wait for the Router's mutexes stop the clock.
+		if !t.hasLateWrites() {
 			select {
 			case <-time.After(flushInterval):
 			case <-t.hurry:
@@ -247,7 +251,7 @@ func (o *Outbox) runFlusher(ctx context.Context) {
 func (o *Outbox) flush(ctx context.Context) {
 	t := &o.tracker
 	t.mu.Lock()
-	writes, expiring, draining := t.pending, t.expiring(time.Now()), t.isDraining()
+	writes, expiring, draining := t.pending, t.expiring(time.Now()), t.draining
 	t.pending = pendingWrites{}
 	t.pruneReleased(time.Now())
 	relayHasWork := len(t.released) > 0
