@@ -3,14 +3,17 @@ package main
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"flag"
 	"log"
 	"os"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
 
@@ -28,6 +31,11 @@ func serve() error {
 	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
 
 	publisher, subscriber := connect("stock")
+	return errors.Join(newRouter(db, publisher, subscriber).Run(context.Background()), publisher.Close())
+}
+
+// newRouter takes interfaces, so that a test can pass a GoChannel.
+func newRouter(db *sql.DB, publisher message.Publisher, subscriber message.Subscriber) *message.Router {
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddPlugin(plugin.SignalsHandler)
 
@@ -38,6 +46,7 @@ func serve() error {
 	// Keep the middlewares in this order. They log to slog.Default().
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		watermillmw.Timeout(30*time.Second), // for each attempt
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
@@ -48,7 +57,7 @@ func serve() error {
 	version := ordering.VersionFromMetadata("version")
 	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
 
-	return errors.Join(router.Run(context.Background()), publisher.Close())
+	return router
 }
 
 // order is the payload of an event.
