@@ -1,0 +1,59 @@
+package core
+
+import (
+	"context"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+)
+
+// A statement on a lost machine gets no response until its attempt times out. By then another server may have taken
+// over, so a database that responds does not prove that the handler has hung. The store therefore remembers which
+// PostgreSQL server it has seen last. The server's start time cannot simply be compared with the attempt's, because a
+// promoted standby has started long before.
+//
+// The store looks at Open, after each timeout, and in the periodic statement of [Engine.HasHeld]. It may thus notice a
+// replacement late. That can give a message that really hangs one more attempt.
+
+// sighting is the server that the store has seen last.
+type sighting struct {
+	id    int64     // See serverID.
+	since time.Time // When the store first saw this id.
+}
+
+// identifyServer records the first sighting. A store without one, as on other databases, notices no replacement.
+func (s *Store) identifyServer(ctx context.Context) error {
+	if s.db.Dialect != sqldb.PostgreSQL {
+		return nil
+	}
+	if _, err := s.askServerID(ctx); err != nil && !sqldb.Answered(err) {
+		return sqldb.Unusable(err)
+	}
+	return nil
+}
+
+func (s *Store) askServerID(ctx context.Context) (id int64, err error) {
+	err = s.db.QueryRowContext(ctx, "SELECT "+serverID(s.db)).Scan(&id)
+	s.noteServer(id)
+	return id, err
+}
+
+// noteServer ignores the id 0, which identifies no server.
+func (s *Store) noteServer(id int64) {
+	if last := s.lastServer.Load(); id != 0 && (last == nil || last.id != id) {
+		s.lastServer.CompareAndSwap(last, &sighting{id: id, since: time.Now()})
+	}
+}
+
+// IsDownOrReplaced is [Engine.IsDown], but also reports true if the store has first seen the present server after the
+// given time. A restarted server counts as another one.
+func (e Engine) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
+	if e.lastServer.Load() == nil {
+		return e.isDown(ctx)
+	}
+	ctx, cancel := healthCheckContext(ctx)
+	defer cancel()
+	id, err := e.askServerID(ctx)
+	takesWrites := err == nil && id != 0
+	return !takesWrites || e.lastServer.Load().since.After(since)
+}
