@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log"
@@ -19,18 +20,16 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 func main() {
 	ctx, url, logger := context.Background(), os.Getenv("BROKER_URL"), watermill.NewSlogLogger(nil)
 
 	poolConfig := must(pgxpool.ParseConfig(os.Getenv("POSTGRES_DSN")))
-	poolConfig.MaxConns = 20                                   // Each running handler needs a connection.
-	poolConfig.ConnConfig.RuntimeParams["lock_timeout"] = "5s" // Otherwise a long lock poisons messages.
+	poolConfig.MaxConns = 20 // Each running handler needs a connection.
 	pool := must(pgxpool.NewWithConfig(ctx, poolConfig))
 	defer pool.Close()
-	store := must(pgxstore.Open(ctx, pool)) // It creates the library's tables.
-	s := stock{db: pgxstore.JoinPool(pool)} // instead of the pool
 
 	// These are your existing clients. Only ConfirmDelivery is new.
 	config := amqp.NewDurablePubSubConfig(url, nil)
@@ -47,10 +46,26 @@ func main() {
 	poisonPublisher := must(amqp.NewPublisher(poisonConfig, logger))
 	poisonSubscriber := must(amqp.NewSubscriber(poisonConfig, logger)) // It only creates the queue.
 
+	router := newRouter(ctx, pool, publisher, subscriber, poisonPublisher, poisonSubscriber)
+	router.AddPlugin(plugin.SignalsHandler)
+	err := errors.Join(router.Run(ctx), publisher.Close(), poisonPublisher.Close(), poisonSubscriber.Close())
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func newRouter(
+	ctx context.Context, pool *pgxpool.Pool,
+	publisher message.Publisher, subscriber func(suffix string) message.Subscriber,
+	poisonPublisher message.Publisher, poisonSubscriber message.Subscriber,
+) *message.Router {
+	store := must(pgxstore.Open(ctx, pool)) // It creates the library's tables.
+	s := stock{db: pgxstore.JoinPool(pool)} // instead of the pool
+
 	// The outbox stores returned messages in the transaction, and publishes them after the commit.
-	outbox := deduplicator.NewOutbox(store, publisher)
-	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(plugin.SignalsHandler, outbox.Plugin)
+	outbox := deduplicator.NewOutbox(store, ordering.NewPublisher(publisher, partitionKey))
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+	router.AddPlugin(outbox.Plugin)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, poisonPublisher, poisonSubscriber, "orders.stock.poison")),
 		watermillmw.Timeout(30*time.Second),
@@ -59,11 +74,12 @@ func main() {
 	)
 	router.AddHandler("stock-reserve", "orders", subscriber("reserve"), "orders.reserved", publisher, s.reserve)
 	router.AddConsumerHandler("stock-audit", "orders", subscriber("audit"), s.audit)
+	return router
+}
 
-	err := errors.Join(router.Run(ctx), publisher.Close(), poisonPublisher.Close(), poisonSubscriber.Close())
-	if err != nil {
-		log.Fatal(err)
-	}
+// partitionKey returns an output's entity. Outputs without an entity share one key.
+func partitionKey(output *message.Message) (string, error) {
+	return cmp.Or(output.Metadata.Get("order_id"), "stock"), nil
 }
 
 // stock's statements run in the message's transaction, because they get the message's context.
@@ -75,6 +91,7 @@ func (s stock) reserve(msg *message.Message) ([]*message.Message, error) {
 	}
 	reserved := message.NewMessage(ledger.KeyFor(msg.Context(), "reserved"), msg.Payload) // a stable id
 	reserved.Metadata.Set("event_id", reserved.UUID)
+	reserved.Metadata.Set("order_id", msg.Metadata.Get("order_id"))
 	return []*message.Message{reserved}, nil
 }
 

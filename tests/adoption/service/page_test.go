@@ -4,6 +4,7 @@ package main
 
 import (
 	"bytes"
+	"net/url"
 	"os"
 	"os/exec"
 	"regexp"
@@ -14,6 +15,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
 	"github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -30,20 +32,59 @@ const page = "../../../docs/start/adopting.md"
 
 // The program and the commands are those that the page prints. Only the topic gets another name.
 func TestPrintedServiceAppliesEventsOnceAndItsDeadLetterIsRequeued(t *testing.T) {
-	t.Run("v3", func(t *testing.T) { followPage(t, "v3", services.Value(t, services.AMQP4)) })
+	t.Run("v3", func(t *testing.T) { followPage(t, "v3", services.Value(t, services.AMQP4), directDSN) })
 	if need.Long() {
-		t.Run("v2", func(t *testing.T) { followPage(t, "v2", services.Value(t, services.AMQP)) })
+		t.Run("v2", func(t *testing.T) { followPage(t, "v2", services.Value(t, services.AMQP), directDSN) })
 	}
 }
 
-func followPage(t *testing.T, version, url string) {
+func TestPrintedServiceRunsBehindPgBouncer(t *testing.T) {
+	followPage(t, "v3", services.Value(t, services.AMQP4), pgBouncerDSN)
+}
+
+// printedSettings returns the settings of the page's DSN.
+func printedSettings(t *testing.T) url.Values {
+	match := regexp.MustCompile(`export POSTGRES_DSN='(.*)'`).FindStringSubmatch(manual.Read(t, page))
+	require.NotNil(t, match, "the page has no DSN")
+	return testdb.Must(url.Parse(match[1]))(t).Query()
+}
+
+func directDSN(t *testing.T, database *testdb.Database) string {
+	for name, values := range printedSettings(t) {
+		database = database.With(t, name, values[0])
+	}
+	return database.DSN
+}
+
+// pgBouncerDSN follows docs/operations/databases.md#pgbouncer. The service gets its own role, because other tests share
+// the default one.
+func pgBouncerDSN(t *testing.T, database *testdb.Database) string {
+	admin, role, settings := database.Open(t), database.Name, printedSettings(t)
+	testdb.Exec(t, admin, "CREATE ROLE "+role+" LOGIN PASSWORD 'secret' IN ROLE CURRENT_USER")
+	t.Cleanup(func() {
+		_, err := admin.Exec("DROP OWNED BY " + role + " CASCADE; DROP ROLE " + role)
+		assert.NoError(t, err)
+	})
+	testdb.Exec(t, admin, "ALTER ROLE "+role+" SET lock_timeout = '"+settings.Get("lock_timeout")+"'")
+	pooled := database.With(t, "user", role).With(t, "password", "secret").ThroughPgBouncer(t)
+
+	_, err := pgx.Connect(t.Context(), directDSN(t, pooled))
+	require.ErrorContains(t, err, "unsupported startup parameter: lock_timeout")
+
+	settings.Del("lock_timeout")
+	settings.Set("default_query_exec_mode", "exec")
+	return pooled.DSN + "&" + settings.Encode()
+}
+
+func followPage(t *testing.T, version, brokerURL string, dsnOf func(*testing.T, *testdb.Database) string) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.PGX)
 	db := database.Open(t)
 	testdb.Exec(t, db, "CREATE TABLE reservations (item text CONSTRAINT fault CHECK (item <> 'pear'))")
-	testdb.Exec(t, db, "CREATE TABLE audit (item text CHECK (item <> 'plum'))")
-	r := newRig(t, url)
-	stop := r.startService(version, database.DSN)
+	testdb.Exec(t, db, `CREATE TABLE audit (
+		item text CHECK (item <> 'plum'), lock_timeout text DEFAULT current_setting('lock_timeout'))`)
+	r := newRig(t, brokerURL)
+	stop := r.startService(version, dsnOf(t, database))
 
 	// Each handler fails on another event, so the command must tell their dead letters apart.
 	r.publish("apple", "apple", "pear", "plum", "last")
@@ -57,9 +98,11 @@ func followPage(t *testing.T, version, url string) {
 	r.awaitLength(".stock.poison", 1)
 	r.awaitLength(".reserved_mail", 4)
 
-	assert.Equal(t, 2, strings.Count(stop(), "Handler is protected"))
+	logged := stop()
+	assert.Equal(t, 2, strings.Count(logged, "Handler is protected"))
+	assert.NotContains(t, logged, "Check the")
 	testdb.Want(t, db, 4, "SELECT COUNT(*) FROM reservations")
-	testdb.Want(t, db, 3, "SELECT COUNT(*) FROM audit")
+	testdb.Want(t, db, 3, "SELECT COUNT(*) FROM audit WHERE lock_timeout = '5s'")
 }
 
 // rig has the queues of a service that ran before it adopted the library. Their names begin with topic.
