@@ -51,7 +51,7 @@ func variants() []setUp {
 	for _, excerpt := range pluginVariants {
 		all = append(all, newSetUp(excerpt.Name, "timeout", excerpt.Name))
 	}
-	for _, excerpt := range append(slices.Concat(plainVariants, manyHandlers, limitedMiddlewares), plainReadModel) {
+	for _, excerpt := range append(slices.Concat(plainVariants, manyHandlers, limitedMiddlewares, wholeServices), plainReadModel) {
 		all = append(all, newSetUp(excerpt.Name, excerpt.Name, "timeout"))
 	}
 	return all
@@ -72,7 +72,8 @@ var firstReleases = map[string]baseline.Release{
 	"two-tables": baseline.Commit31e430e, "failure-handling": baseline.Commit3d541e2,
 	"plain-read-model": baseline.Commit25ff907, "plain-many-handlers": baseline.Commit44a8dc1,
 	"plugin-beside-plain": baseline.Commit44a8dc1, "plain-two-limits": baseline.Commit44a8dc1,
-	"plain-whole-states": baseline.Commit44a8dc1,
+	"plain-whole-states": baseline.Commit44a8dc1, "plain-tenants": baseline.Commit8a4e8f7,
+	"plain-adopting": baseline.Commit8a4e8f7,
 }
 
 func existsIn(release baseline.Release, name string) bool {
@@ -186,6 +187,17 @@ var limitedMiddlewares = []manual.Excerpt{
 	},
 }
 
+// wholeServices are the middlewares of the services in Tenants and Adopting.
+var wholeServices = []manual.Excerpt{
+	printedPlain("plain-tenants", "guides/tenants.md", "InTransaction(",
+		manual.Replace(`setTenant`, "setLocalTenant"), // An earlier manual has another function of that name.
+		manual.Replace(`poisonTopic`, `"orders.stock.poison"`)),
+	printedPlain("plain-adopting", "start/adopting.md", "poisonSubscriber",
+		manual.Replace(`(?s).*(router.AddMiddleware.*?\n\t\)).*`, "$1"), shortTimeout,
+		manual.Replace(`poisonPublisher, poisonSubscriber`, "publisher, subscriber"),
+		manual.Replace(`, middleware.Outbox\(outbox\)`, "")),
+}
+
 // excerpts are listed under a release whose manual has them.
 var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.Commit51db3e4: {plain.Edited("plain-three")},
@@ -204,6 +216,7 @@ var excerpts = map[baseline.Release][]manual.Excerpt{
 	baseline.CommitF72175e: {plainReadModel},
 	baseline.CommitA427951: manyHandlers,
 	baseline.Commit77c5640: limitedMiddlewares,
+	baseline.Commit46c961b: wholeServices,
 }
 
 // This fails when a release is added whose manual has a new set-up.
