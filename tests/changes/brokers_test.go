@@ -56,7 +56,9 @@ func (r *rig) useKafka() {
 	k := kafka{rig: r, client: client, admin: testdb.Must(sarama.NewClusterAdminFromClient(client))(r)}
 	r.server, r.url, r.prefix = k, "kafka://"+address, watermill.NewShortUUID()+"-"
 	r.Cleanup(func() {
-		for _, topic := range []string{"orders", "sales", "invoices", poisonTopic, "invoices.mail.poison", "orders.audit.poison"} {
+		for _, topic := range []string{
+			"orders", "sales", "invoices", poisonTopic, "invoices.mail.poison", "orders.audit.poison", "orders.billing.poison",
+		} {
 			_ = k.admin.DeleteTopic(r.prefix + topic) // Not every test has each.
 		}
 		assert.NoError(r, k.admin.Close())

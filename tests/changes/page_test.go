@@ -5,6 +5,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -49,8 +50,16 @@ func runScript(t *testing.T, db *sql.DB, script string) {
 	}
 }
 
-func (r *rig) runSQL(text string) {
-	runScript(r.T, r.db, r.withOwnTopics(find(r.T, text, "(?s)```sql\n(.*?)```")))
+func sqlBlock(t *testing.T, text string) string { return find(t, text, "(?s)```sql\n(.*?)```") }
+
+func (r *rig) runSQL(text string) { runScript(r.T, r.db, r.withOwnTopics(sqlBlock(r.T, text))) }
+
+// statementForDialect returns the statement that follows the comment with the name of the rig's database.
+func (r *rig) statementForDialect(text string) string {
+	if r.database.Driver.Dialect == sqldb.MySQL {
+		return find(r.T, text, "-- MySQL and MariaDB\n([^;]*)")
+	}
+	return find(r.T, text, "-- PostgreSQL\n([^;]*)")
 }
 
 func buildOnce(command string) func() ([]byte, error) {
@@ -80,21 +89,32 @@ func (r *rig) held(text, name string) string {
 // poisoned runs the first such command in the text, confirms it, and returns its output.
 func (r *rig) poisoned(text string) string {
 	r.Helper()
-	output, err := buildPoisoned()
-	require.NoError(r, err, "%s", output)
 	args := strings.Fields(r.withOwnTopics(find(r.T, text, "poisoned ((?:list|requeue|discard)\\b[^`#\n]*)")))
-	if args[0] != "list" {
-		args = append(args, "--yes")
-	}
 	if _, isKafka := r.server.(kafka); isKafka && args[0] == "requeue" {
 		args = append(args, "--all-groups")
 	}
-	cmd := exec.CommandContext(r.Context(), filepath.Join(programs, "poisoned"), args...)
-	cmd.Env = []string{"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.prefix + poisonTopic, "POISONED_GROUP=" + r.config().Group}
-	output, err = cmd.CombinedOutput()
-	require.NoError(r, err, "%s\n%s", cmd, output)
-	return string(output)
+	output, err := r.tryPoisoned("stock", args...)
+	require.NoError(r, err, "poisoned %s\n%s", args, output)
+	return output
 }
+
+// tryPoisoned runs the command on a service's poison queue, and confirms it.
+func (r *rig) tryPoisoned(service string, args ...string) (string, error) {
+	output, err := buildPoisoned()
+	require.NoError(r, err, "%s", output)
+	if args[0] != "list" {
+		args = append(args, "--yes")
+	}
+	cmd := exec.CommandContext(r.Context(), filepath.Join(programs, "poisoned"), args...)
+	cmd.Env = []string{"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopicOf(service)}
+	if !slices.Contains(args, "--queue") {
+		cmd.Env = append(cmd.Env, "POISONED_GROUP="+r.prefix+service)
+	}
+	output, err = cmd.CombinedOutput()
+	return string(output), err
+}
+
+func (r *rig) poisonTopicOf(service string) string { return r.prefix + "orders." + service + ".poison" }
 
 func (r *rig) requeueAll() { r.poisoned("poisoned requeue --all") }
 

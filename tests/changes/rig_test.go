@@ -1,5 +1,8 @@
 // Package changes_test follows each procedure of changing.md, failover.md and lost-messages.md in docs/operations, with the
 // commands and SQL of those pages. Package tests/internal/procedure says how it recognizes each step.
+//
+// The tests named TestShop run every procedure that deletes, copies, replays or moves data, including those of other
+// pages, beside everything that it could harm: see [shop].
 package changes_test
 
 import (

@@ -46,10 +46,10 @@ func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 				r.awaitEffects()
 			},
 			// Redirect the dead letters.
-			func(text string) {
+			func(string) {
 				require.Contains(r, r.poisoned(dryRun), unreadWarning)
 				r.expect(dead, "stock")
-				require.NotContains(r, r.poisoned(text), unreadWarning)
+				require.NotContains(r, r.poisoned(section(r.T, "Redirecting dead letters")), unreadWarning)
 			},
 			// Delete the old topic.
 			func(string) {
@@ -75,7 +75,7 @@ func TestDeadLettersFollowTheirHandlerToANewRabbitMQGroup(t *testing.T) {
 	r.start(with(newHandler(billing.name, "stock-payments", billing.functions...)))
 	require.Contains(r, r.poisoned(dryRun), unreadWarning)
 	r.expect(dead, "invoice")
-	r.poisoned(find(t, section(t, "Changing a topic"), "`(poisoned [^`]*--to-group[^`]*)`"))
+	r.poisoned(find(t, section(t, "Redirecting dead letters"), "`(poisoned [^`]*--to-group[^`]*)`"))
 	r.verify()
 }
 

@@ -32,9 +32,10 @@ var (
 
 	DrainTopic  = define(changing, "Draining a topic", pause, catchUp, unmarked)
 	ChangeTopic = define(changing, "Changing a topic",
-		drain, "UPDATE output_messages", "Config.Topics", "--set topic_poisoned", "#removing-a-handler")
+		drain, "UPDATE output_messages", "Config.Topics", "#redirecting-dead-letters", "#removing-a-handler")
 
-	MoveQueues = define("start/adopting.md", "RabbitMQ queues", unmarked, "broker.Open", "#other-producers")
+	MoveQueues = define("start/adopting.md", "RabbitMQ queues",
+		"#requeueing-a-dead-letter", "broker.Open", "#other-producers")
 )
 
 // These procedures bring back lost or dropped events.

@@ -1,0 +1,76 @@
+package adoption_test
+
+import (
+	"errors"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
+)
+
+func choosingHandlers(t *testing.T) string {
+	return procedure.Section(t, "guides/middlewares.md", "Choosing which handlers to protect")
+}
+
+func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
+	t.Parallel()
+	for page, text := range map[string]string{
+		"Adopting":    procedure.Section(t, "start/adopting.md", "Converting your service"),
+		"Middlewares": choosingHandlers(t),
+	} {
+		t.Run(page, func(t *testing.T) {
+			a, q, onlyAnother := newApp(t), make(queue), middleware.Handlers("another")
+			options := []middleware.Option{middleware.Logger(a.Logger)}
+			if !regexp.MustCompile("except\\s+`NewFailureHandling`").MatchString(text) {
+				options = append(options, onlyAnother)
+			}
+			router, poisonQueue := a.Router(t), gochannel.NewGoChannel(gochannel.Config{}, nil)
+			router.AddMiddleware(
+				testdb.Must(middleware.NewFailureHandling(a.Store, poisonQueue, nil, "poison", options...))(t),
+				testdb.Must(middleware.NewDeduplication(a.Store, app.Key, onlyAnother))(t),
+			)
+			attempts := 0
+			q.consume(t, router, func(*message.Message) error {
+				if attempts++; attempts == 100 { // Give up, so that the test ends.
+					return nil
+				}
+				return middleware.Permanent(errors.New("a bad event"))
+			})
+
+			q.sendEvents(t, "order", 1)
+			require.Equal(t, 1, attempts)
+			require.Contains(t, a.Log(), "Message poisoned")
+		})
+	}
+}
+
+func TestAdvisedCheckOfTheLogFindsAMisspeltHandler(t *testing.T) {
+	t.Parallel()
+	check := "Handler is protected"
+	if strings.Contains(choosingHandlers(t), "`guards`") {
+		check += `.* guards=[^=]*deduplication`
+	}
+	for spelling, wantRuns := range map[string]int{handlerName: 1, "stok": 2} {
+		t.Run(spelling, func(t *testing.T) {
+			a, q, runs := newApp(t), make(queue), 0
+			router, logged := a.Router(t), middleware.Logger(a.Logger)
+			router.AddMiddleware(
+				testdb.Must(middleware.NewPartitioning(app.Entity, middleware.Handlers(handlerName), logged))(t),
+				testdb.Must(middleware.NewDeduplication(a.Store, app.Key, middleware.Handlers(spelling), logged))(t),
+			)
+			q.consume(t, router, func(*message.Message) error { runs++; return nil })
+
+			q.sendEvents(t, "order", 1, 1)
+			require.Equal(t, wantRuns, runs)
+			require.Equal(t, runs == 1, regexp.MustCompile(check).MatchString(a.Log()), "the check passes")
+		})
+	}
+}
