@@ -14,8 +14,9 @@ import (
 )
 
 const (
-	connectTimeout = 15 * time.Second // for all addresses, one after the other
+	connectTimeout = 15 * time.Second // for all addresses, one after the other, unless loginTimeout needs more
 	firstTimeout   = time.Second      // for each of them at first: one that stands still must not hold up the others
+	loginTimeout   = 5 * time.Second  // at least, for each of them afterwards: RabbitMQ takes 3 s to refuse a password
 	declareTimeout = time.Minute
 	answerTimeout  = 15 * time.Second
 	closeTimeout   = 3 * time.Second
@@ -36,7 +37,7 @@ func dial(ctx context.Context, config Config, purpose string) (*connection, erro
 		problems = nil
 		for _, i := range rand.Perm(len(config.URLs)) {
 			address, _ := amqp.ParseURI(config.URLs[i])
-			limit := connectTimeout / time.Duration(len(config.URLs))
+			limit := max(connectTimeout/time.Duration(len(config.URLs)), loginTimeout)
 			if address.ConnectionTimeout > 0 {
 				limit = time.Duration(address.ConnectionTimeout) * time.Millisecond
 			}

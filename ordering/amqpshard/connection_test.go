@@ -3,7 +3,9 @@ package amqpshard
 import (
 	"bytes"
 	"crypto/rand"
+	"io"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -36,6 +38,34 @@ func TestDialKeepsTheURLsConnectionTimeout(t *testing.T) {
 			time.Sleep(time.Minute) // The client's own goroutines end.
 		})
 	}
+}
+
+func TestWrongPasswordIsNamedHoweverManyNodesThereAre(t *testing.T) {
+	t.Parallel()
+	for _, nodes := range []int{1, 5, 9} {
+		synctest.Test(t, func(t *testing.T) {
+			config := Config{URLs: slices.Repeat([]string{"amqp://stock:old@broker.invalid/"}, nodes)}
+			config.Connection.Dial = func(string, string) (net.Conn, error) {
+				client, server := net.Pipe()
+				go refuseLogin(server)
+				return client, nil
+			}
+			_, err := dial(t.Context(), config, "test")
+			time.Sleep(time.Minute) // The goroutines of client and server end.
+			require.ErrorIs(t, err, amqp.ErrCredentials, "%d nodes", nodes)
+		})
+	}
+}
+
+// refuseLogin does what RabbitMQ does after a wrong password: it closes the connection after a little more than 3 s.
+func refuseLogin(conn net.Conn) {
+	const connectionStart = "\x01\x00\x00\x00\x00\x00\x1c" + // a method frame on channel 0, with 28 bytes
+		"\x00\x0a\x00\x0a\x00\x09\x00\x00\x00\x00" + // connection.start, version 0-9, no properties
+		"\x00\x00\x00\x05PLAIN\x00\x00\x00\x05en_US\xce"
+	time.AfterFunc(3100*time.Millisecond, func() { _ = conn.Close() })
+	_, _ = io.CopyN(io.Discard, conn, 8) // the protocol header
+	_, _ = io.WriteString(conn, connectionStart)
+	_, _ = io.Copy(io.Discard, conn)
 }
 
 func TestClientsOwnRecoveryIsTurnedOffInACopy(t *testing.T) {
