@@ -2,6 +2,7 @@ package broker
 
 import (
 	"cmp"
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -107,11 +108,16 @@ func dialNode(network, host string, encryption *tls.Config, timeout time.Duratio
 	if err != nil || encryption == nil {
 		return conn, err
 	}
-	name, _, _ := net.SplitHostPort(host) // This cannot fail, because parseURL has built host with net.JoinHostPort.
+	return startTLS(context.Background(), conn, host, encryption)
+}
+
+// startTLS encrypts a connection to host, which must have a port. It closes the connection if the handshake fails.
+func startTLS(ctx context.Context, conn net.Conn, host string, encryption *tls.Config) (net.Conn, error) {
+	name, _, _ := net.SplitHostPort(host)
 	encryption = encryption.Clone()
 	encryption.ServerName = cmp.Or(encryption.ServerName, name)
 	encrypted := tls.Client(conn, encryption)
-	if err := encrypted.Handshake(); err != nil {
+	if err := encrypted.HandshakeContext(ctx); err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
 	return encrypted, nil

@@ -1,14 +1,19 @@
 package broker_test
 
 import (
+	"crypto/tls"
+	"errors"
 	"fmt"
+	"net"
 	"net/url"
 	"strings"
 	"testing"
 
+	"github.com/IBM/sarama"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -34,6 +39,78 @@ func TestKafkaWithMutualTLSAndSASL(t *testing.T) {
 			})
 		})
 	}
+}
+
+// tunnel is a proxy dialer. Only it knows where a broker listens, by the address that the broker advertises.
+type tunnel map[string]string
+
+func (t tunnel) Dial(network, advertised string) (net.Conn, error) {
+	if t[advertised] == "" {
+		return nil, errors.New("502 Bad Gateway")
+	}
+	return net.Dial(network, t[advertised])
+}
+
+// hiddenListener advertises another address than its own.
+type hiddenListener struct {
+	net.Listener
+	advertised net.Addr
+}
+
+func (l hiddenListener) Addr() net.Addr { return l.advertised }
+
+func TestPoisonQueueUsesSaramasProxy(t *testing.T) {
+	t.Parallel()
+	for _, hasTLS := range []bool{false, true} {
+		t.Run(fmt.Sprint("tls=", hasTLS), func(t *testing.T) {
+			t.Parallel()
+			listener, params := testdb.Must(net.Listen("tcp", "127.0.0.1:0"))(t), url.Values{}
+			inside := listener.Addr().String()
+			if hasTLS {
+				var encryption *tls.Config
+				encryption, params = tlstest.Mutual(t)
+				params.Set("tls", "true")
+				listener = tls.NewListener(listener, encryption)
+			}
+			firewalled, down := proxy.New(t, inside), proxy.New(t, inside)
+			firewalled.Refuse(true)
+			down.Refuse(true)
+			listen := func(string, string) (net.Listener, error) {
+				advertised, err := net.ResolveTCPAddr("tcp", firewalled.Address)
+				return hiddenListener{listener, advertised}, err
+			}
+			t.Cleanup(testdb.Must(kfake.NewCluster(kfake.NumBrokers(1), kfake.ListenFn(listen)))(t).Close)
+
+			checkDiscard(t, "kafka://"+down.Address+","+firewalled.Address+"?"+params.Encode(), func(c *sarama.Config) {
+				c.Net.Proxy.Enable, c.Net.Proxy.Dialer = true, tunnel{firewalled.Address: inside}
+			})
+		})
+	}
+}
+
+// Like Kafka, kfake would refuse this authorization id.
+func TestSCRAMLoginIgnoresSaramasAuthorizationID(t *testing.T) {
+	t.Parallel()
+	user := kfake.Superuser("SCRAM-SHA-256", "app", "secret")
+	cluster := testdb.Must(kfake.NewCluster(kfake.NumBrokers(1), kfake.EnableSASL(), user))(t)
+	t.Cleanup(cluster.Close)
+	checkDiscard(t, "kafka://app:secret@"+cluster.ListenAddrs()[0]+"?auth_mechanism=scram-sha-256", func(c *sarama.Config) {
+		c.Net.SASL.SCRAMAuthzID = "other"
+	})
+}
+
+// checkDiscard publishes a message with sarama's settings, and discards it through a poison queue with the same ones.
+func checkDiscard(t *testing.T, address string, adjust func(*sarama.Config)) {
+	t.Helper()
+	config := broker.Config{
+		Group: "stock", Shards: 1, Topics: map[string][]string{"poison": {"stock"}},
+		WatermillClients: true, WatermillKafka: adjust,
+	}
+	publisher, _ := open(t, server{url: address, watermill: true}, config)
+	require.NoError(t, publisher.Publish("poison", event("a", "1")))
+	options := broker.PoisonOptions{ProgressGroup: "progress", Unmarked: true}
+	queue := testdb.Must(broker.NewPoisonQueue(address, config, "poison", options))(t)
+	require.Equal(t, 1, testdb.Must(queue.Discard(t.Context(), nil, broker.RepairOptions{}))(t))
 }
 
 func TestRabbitMQWithMutualTLS(t *testing.T) {
