@@ -8,9 +8,12 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -36,6 +39,27 @@ func TestPublishersDoNotStarveRequests(t *testing.T) {
 		_, err := s.db.query(ctx, "SELECT 'answer'")
 		require.NoError(t, err, "the request got no connection during %d publishes", published.Load())
 	}
+}
+
+// This is the security notice's remedy for pools that JoinPool cannot otherwise tell apart.
+func TestJoinPoolRefusesAnotherTenantsPoolByItsApplicationName(t *testing.T) {
+	t.Parallel()
+	ctx, dsn := t.Context(), testdb.Create(t, testdb.PGX).DSN
+	open := func(tenant string) *pgxstore.Pool {
+		config := testdb.Must(pgxpool.ParseConfig(dsn + "&application_name=" + tenant))(t)
+		config.BeforeConnect = func(_ context.Context, c *pgx.ConnConfig) error {
+			c.RuntimeParams["app.tenant"] = tenant
+			return nil
+		}
+		pool := testdb.Must(pgxpool.NewWithConfig(ctx, config))(t)
+		t.Cleanup(pool.Close)
+		return pgxstore.JoinPool(pool)
+	}
+	own, other := open("acme"), open("globex")
+	require.NoError(t, pgx.BeginFunc(ctx, own, func(tx pgx.Tx) error {
+		assert.ErrorContains(t, other.Ping(pgxstore.WithTx(ctx, tx)), "another pool")
+		return own.Ping(pgxstore.WithTx(ctx, tx))
+	}))
 }
 
 // earlyEnds end a handler's transaction while the handler still runs.

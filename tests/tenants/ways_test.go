@@ -132,6 +132,8 @@ func (c resettingConnector) Connect(ctx context.Context) (driver.Conn, error) {
 type mysqlConn interface {
 	driver.Conn
 	driver.ConnBeginTx
+	driver.ConnPrepareContext
+	driver.Pinger
 	driver.ExecerContext
 	driver.QueryerContext
 	driver.NamedValueChecker
