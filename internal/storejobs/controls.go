@@ -8,8 +8,10 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
+	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // Controls is the state of a handler that all its instances obey. Operators set pauses and reset breakers. A rest is a
@@ -59,6 +61,7 @@ func (o *Owner) ReadControls(ctx context.Context) (map[string]Controls, error) {
 type controlsJob struct {
 	owner    *Owner
 	watch    *poll.Watch
+	errorLog quiet.Rate
 	requests atomic.Int64 // The sum of the counters in latest. The poll's goroutine reads it.
 
 	latest map[string]Controls
@@ -100,8 +103,13 @@ func (j *controlsJob) update(ctx context.Context, handlers []*Handler) {
 		membership.RoleOf(h.Member).Attempt(membership.Querying)
 	}
 	mayBeOutdated := !j.watch.Asleep() || !slices.Equal(handlers, j.readFor)
-	if len(handlers) > 0 && mayBeOutdated && j.read(ctx) != nil {
-		return // The last known controls stay in force.
+	if len(handlers) > 0 && mayBeOutdated {
+		if err := j.read(ctx); err != nil {
+			if j.owner.isWorthLogging(ctx, err) && j.errorLog.Allow(text.Cause(err.Error())) {
+				j.owner.logError("Can't read which handlers are paused; the last known state stays in force", err)
+			}
+			return
+		}
 	}
 	j.readFor = handlers
 	for _, h := range handlers {

@@ -13,6 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/poll"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 const (
@@ -163,13 +164,29 @@ func (o *Owner) logOrphans(ctx context.Context, known map[string]bool) {
 	if len(routers) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	bounded, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	warnings, _ := o.Store.OrphanWarnings(ctx, known) // The error is ignored, because failing heartbeats reveal an outage.
+	warnings, err := o.Store.OrphanWarnings(bounded, known)
+	if o.isWorthLogging(ctx, err) {
+		o.logError("Can't read whether all stored messages have a running handler or outbox", err)
+	}
 	for _, warning := range warnings {
 		for _, logger := range routers {
 			logger.Error("Check the set-up", errors.New(warning), nil)
 		}
+	}
+}
+
+// isWorthLogging leaves out a job's errors during shutdown, and during a database outage, which the handlers log.
+func (o *Owner) isWorthLogging(ctx context.Context, err error) bool {
+	handlers := o.served()
+	return err != nil && ctx.Err() == nil && len(handlers) > 0 && !membership.IsOutage(ctx, handlers[0].Member)
+}
+
+// logError logs a job's error once for each Router.
+func (o *Owner) logError(line string, err error) {
+	for _, logger := range o.startedRouters() {
+		logger.Error(line, text.Loggable(err), nil)
 	}
 }
 
