@@ -162,8 +162,7 @@ func (o *Outbox) isDueSoon(out Output) bool {
 }
 
 func (o *Outbox) reserveScheduled(ctx context.Context, out Output, until string) {
-	// The error can be ignored: the existing reservation then expires by itself.
-	_ = o.table.changeScheduled(ctx, out, "UPDATE {scheduled_messages} SET reserved_until = "+until)
+	o.logReservation(ctx, o.table.changeScheduled(ctx, out, "UPDATE {scheduled_messages} SET reserved_until = "+until))
 }
 
 // keepReserved renews the reservations of scheduled outputs until the middlewares have returned. The function that it

@@ -41,7 +41,7 @@ func (m *mover) run(ctx context.Context) {
 		switch {
 		case err != nil:
 			// An outage is not logged here, because the relay's loop reports it.
-			if ctx.Err() == nil && m.isRelay() && !membership.IsOutage(ctx, o.member.Load()) {
+			if ctx.Err() == nil && !membership.IsOutage(ctx, o.member.Load()) {
 				o.log.error("Can't move scheduled messages to the outbox", err)
 			}
 			async.Pause(ctx, errorPause)

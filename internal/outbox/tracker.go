@@ -165,8 +165,15 @@ func (o *Outbox) Release(ctx context.Context, outputs ...Output) {
 		}
 		t.pruneReleased(time.Now())
 	})
-	_ = o.table.setDue(ctx, idsOf(outputs), 0) // If this fails, the reservations expire by themselves.
+	o.logReservation(ctx, o.table.setDue(ctx, idsOf(outputs), 0))
 	o.wakeup.wake()
+}
+
+// logReservation logs the error, if any, of a statement that renews or ends reservations.
+func (o *Outbox) logReservation(ctx context.Context, err error) {
+	if err != nil && ctx.Err() == nil {
+		o.log.error("Can't update the reservation of outputs; it expires by itself", err)
+	}
 }
 
 // Wait returns when the background writes for finished handoffs are done. Those that fail are not retried any more.
@@ -257,11 +264,11 @@ func (o *Outbox) flush(ctx context.Context) {
 	relayHasWork := len(t.released) > 0
 	t.mu.Unlock()
 
-	_ = o.table.setDue(ctx, expiring, reservation) // A failed renewal is repeated in a second.
+	o.logReservation(ctx, o.table.setDue(ctx, expiring, reservation)) // A failed renewal is repeated in a second.
 	if _, err := o.table.delete(ctx, idsOf(writes.deletes)); err != nil {
 		o.log.error(logNotDeleted, err)
 	}
-	_ = o.table.setDue(ctx, writes.releases, 0) // If this fails, the reservations expire by themselves.
+	o.logReservation(ctx, o.table.setDue(ctx, writes.releases, 0))
 	o.track(ctx, func(t *tracker) {
 		for _, out := range writes.deletes {
 			t.markDeleted(out)
