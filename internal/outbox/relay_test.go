@@ -334,7 +334,7 @@ func cutDatabase(t *testing.T, db *sql.DB, isCut func(query string) bool) *sql.D
 	})
 }
 
-func TestOutageOfAnIdleServiceIsOneLineInItsLog(t *testing.T) {
+func TestOutageOfAnIdleServiceIsOneLineAMinuteInItsLog(t *testing.T) {
 	t.Parallel()
 	for name, start := range map[string]func(*testing.T, *deduplicator.Store, watermill.LoggerAdapter){
 		"outbox": func(t *testing.T, store *deduplicator.Store, logger watermill.LoggerAdapter) {
@@ -355,7 +355,7 @@ func TestOutageOfAnIdleServiceIsOneLineInItsLog(t *testing.T) {
 					time.Sleep(90 * time.Second)
 					down.Store(false)
 					logged := logger.Errors()
-					if len(logged) != outages || !strings.Contains(logged[outages-1].Msg, "can't reach its database") {
+					if len(logged) != 2*outages || !strings.Contains(logged[len(logged)-1].Msg, "can't reach its database") {
 						t.Fatalf("after %d outages the log has %v", outages, logged)
 					}
 				}
