@@ -17,7 +17,8 @@ type (
 	//lint:ignore SA1019 It is deprecated only for applications.
 	Guard = ordering.Guard
 
-	// Judge is a guard's view of the events of one transaction.
+	// Judge applies a Guard within one transaction. It admits or rejects each event in turn, and before the commit
+	// saves what it has admitted, such as the entities' new versions.
 	//lint:ignore SA1019 It is deprecated only for applications.
 	Judge = ordering.Judge
 )

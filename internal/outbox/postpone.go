@@ -16,7 +16,8 @@ import (
 // This file handles delays that appear after an output was stored: those of the Router's middlewares and publisher
 // decorators, and those that an earlier release has stored. Such an output moves from the outbox to the schedule.
 
-// notDueError stops a call of the publisher that has a message with a delay.
+// notDueError aborts a publish before it reaches the broker, because one of its messages has a delay that has not
+// passed. It is no failure: the outbox moves that message to the schedule.
 type notDueError struct {
 	fields delayFields
 	due    time.Time

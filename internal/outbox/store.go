@@ -108,8 +108,9 @@ func (o *Outbox) Store(ctx context.Context, tx *sql.Tx, outputs []Output) error 
 	return err
 }
 
-// Schedule is the part of [Outbox.Store] that stores the outputs with a delay, so that the rest of tx can cancel them.
-// Pass all outputs to Store afterwards.
+// Schedule stores only those outputs that have a delay. Call it between the handlers that share tx, so that a later
+// handler can cancel a message that an earlier one has scheduled. Before the commit, pass all outputs to
+// [Outbox.Store], which stores the others.
 func Schedule(ctx context.Context, o *Outbox, tx *sql.Tx, outputs []Output) error {
 	_, err := o.stampAndSchedule(ctx, tx, outputs)
 	return err

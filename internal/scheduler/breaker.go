@@ -101,7 +101,8 @@ func (b *circuitBreaker) recordFailure(now time.Time, failure Failure, key strin
 	}
 }
 
-// isFailing reports whether the next message is likely to fail, and would only roll back a group.
+// isFailing reports whether the next message is likely to fail. The scheduler then forms no transaction groups, because
+// one failing message rolls back the work of its whole group.
 func (b *circuitBreaker) isFailing() bool { return b.open || b.distinctFailures > 2 }
 
 func (b *circuitBreaker) close() {
