@@ -125,7 +125,8 @@ func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.R
 	case plan.Count() == 0 && k.IsScheduled:
 		return errNotScheduled
 	case plan.Count() == 0:
-		return fmt.Errorf("%w: no such output is stored any more, or none has failed and could be retried", ErrRefused)
+		return fmt.Errorf("%w: the selected outputs are no longer stored, or you asked to retry outputs that have "+
+			"not failed; reload the list", ErrRefused)
 	}
 	view := struct {
 		*frame

@@ -146,7 +146,8 @@ func (in *Input) Replacing(originals []heldstore.Original) (heldstore.Replacemen
 func checkNoEffect(originals []heldstore.Original) error {
 	for _, o := range originals {
 		if !o.Held.Reason.HadNoEffect() {
-			return fmt.Errorf("the original, message %d, may have had its effect: its reason is %s", o.Held.ID, o.Held.Reason)
+			return fmt.Errorf("the original, message %d, may have had its effect: its reason is %s, which does not "+
+				"rule that out, so a correction could repeat the effect; resolve the original instead", o.Held.ID, o.Held.Reason)
 		}
 	}
 	switch len(originals) {

@@ -154,7 +154,8 @@ func (h *Handoff) complete(ctx context.Context, d *delivery) {
 // is due only after the reservation ends, the reservation is left to expire.
 
 const warnDelayedLate = "a middleware sets the delay of messages that the handler returns; if the process crashes or a " +
-	"middleware fails right after the commit, they are published at once: set it in the handler or in InTransaction"
+	"middleware fails right after the commit, those messages are published without their delay: set the delay in the " +
+	"handler, or move that middleware into the option InTransaction"
 
 // isDueSoon reports whether a scheduled output may be due before a reservation that is made now has run out.
 func (o *Outbox) isDueSoon(out Output) bool {
