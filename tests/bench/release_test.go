@@ -20,6 +20,12 @@ func earlierRelease() baseline.Release {
 	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Latest(1)[0])
 }
 
+// hasReadmesTimeouts reports whether a service runs the set-up of a README that limits attempts and waits for locks.
+func hasReadmesTimeouts(config workload.Config) bool {
+	predatesTimeouts := config.Baseline && baseline.Commit46c961b.AtLeast(earlierRelease())
+	return config.Mode == workload.Readme && !predatesTimeouts
+}
+
 // BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.
 // It reports today's rate as a ratio to the release's, and each service's processor time per message. The
 // manual does not publish these figures.
@@ -97,6 +103,12 @@ func compareClosely(b *testing.B) {
 			})
 		}
 	}
+	b.Run("replay", func(b *testing.B) {
+		released := readme
+		released.Baseline = true
+		replayColumn.turns(onKafka, mainRounds).compare(b,
+			replayColumn.entrant("baseline", released), replayColumn.entrant("current", readme))
+	})
 	consume("readme-mariadb", onKafka, workload.Config{Mode: workload.Readme, MariaDB: true, Concurrency: 16}, 1000)
 	if earlierRelease().AtLeast(baseline.CommitFdfb604) {
 		for _, size := range []int{4, 20} {

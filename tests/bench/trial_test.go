@@ -67,6 +67,10 @@ func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
 	} else {
 		database, storage = testdb.Create(b, testdb.PGX), " WITH (fillfactor = 50)"
 	}
+	config.Timeout = hasReadmesTimeouts(config)
+	if config.Timeout && !config.MariaDB {
+		database = database.With(b, "lock_timeout", "5s")
+	}
 	config.Mode = cmp.Or(config.Mode, workload.Plugin)
 	config.DSN, config.Group, config.Topic = database.DSN, database.Name, from.address
 	db := database.Open(b)

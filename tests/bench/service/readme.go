@@ -4,8 +4,10 @@ package main
 
 import (
 	"context"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"go.opentelemetry.io/otel/exporters/prometheus"
 	"go.opentelemetry.io/otel/sdk/metric"
 
@@ -17,7 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
 
-// runReadme runs the README's four middlewares.
+// runReadme runs the README's middlewares.
 func (s *service) runReadme(ctx context.Context) {
 	s.seedVersions(ctx)
 	var onPGXPool message.NoPublishHandlerFunc
@@ -34,6 +36,9 @@ func (s *service) runReadme(ctx context.Context) {
 		rejectStale = middleware.RejectStale(entityOf, version)
 	}
 	router.AddMiddleware(must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)))
+	if s.config.Timeout {
+		router.AddMiddleware(watermillmw.Timeout(30 * time.Second))
+	}
 	if s.config.OnlySales && s.config.ForGroup == 0 {
 		router.AddMiddleware(onlyOwnEvents(map[string]string{"stock": workload.SaleType}))
 	}

@@ -35,7 +35,7 @@ const (
 	FailureHandling Mode = "failure handling"  // NewFailureHandling comes first.
 	WatermillsRetry Mode = "watermill's retry" // Watermill's PoisonQueue and Retry come first.
 
-	// Readme is the README's four middlewares on the clients of broker.Open. With RejectStale, that option takes the
+	// Readme is the README's middlewares on the clients of broker.Open. With RejectStale, that option takes the
 	// place of NewStaleRejection.
 	Readme Mode = "readme"
 
@@ -102,6 +102,7 @@ type Config struct {
 
 	SeparateStale bool // In the mode FailureHandling, NewStaleRejection takes the place of the option RejectStale.
 	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
+	Timeout       bool // In the mode Readme, each attempt has Watermill's Timeout. The trial sets this field.
 	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
 	PGXPool       bool // The store is on a pgxpool. In the mode Readme, the handler writes through pgxstore.Tx.
