@@ -27,7 +27,11 @@ func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(v
 
 func openStore(t *testing.T, driver, dsn string) *deduplicator.Store {
 	t.Helper()
-	const connections = 12
+	return openStoreOfSize(t, driver, dsn, 12)
+}
+
+func openStoreOfSize(t *testing.T, driver, dsn string, connections int) *deduplicator.Store {
+	t.Helper()
 	store, closePool, err := stores.Open(t.Context(), driver, dsn, connections)
 	testdb.NoError(t, err)
 	t.Cleanup(closePool)

@@ -71,6 +71,9 @@ func writableOf(first, second *services.Instance) (dsn string) {
 	return both + "&target_session_attrs=read-write"
 }
 
+// Addresses returns the host and port of each server.
+func (p *Pair) Addresses() (primary, standby string) { return p.primary.Addr(), p.standby.Addr() }
+
 // AddPoolers starts a PgBouncer before each server, and returns a DSN that is [Pair.DSN] for those.
 func (p *Pair) AddPoolers() (dsn string) {
 	p.t.Helper()
