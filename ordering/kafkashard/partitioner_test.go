@@ -9,6 +9,7 @@ import (
 	"github.com/IBM/sarama"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -28,7 +29,7 @@ func TestPartitioners(t *testing.T) {
 		t.Run(string(partitioner), func(t *testing.T) {
 			t.Parallel()
 			theirs := constructor("topic")
-			seed := rand.Uint64()
+			seed := seeds.FromEnv(t, "PARTITIONER_SEED")
 			random := rand.New(rand.NewPCG(seed, 0))
 			for range 20_000 {
 				key, n := make([]byte, random.IntN(ordering.MaxKeyLength+1)), 1+random.IntN(1000)

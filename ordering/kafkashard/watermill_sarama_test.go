@@ -10,6 +10,7 @@ import (
 	"github.com/IBM/sarama"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -18,7 +19,7 @@ func TestStockPartitionerAgreesWithShard(t *testing.T) {
 	ours, isDynamic := stockConfig().Producer.Partitioner("topic").(sarama.DynamicConsistencyPartitioner)
 	require.True(t, isDynamic)
 	require.True(t, ours.RequiresConsistency())
-	seed := rand.Uint64()
+	seed := seeds.FromEnv(t, "PARTITIONER_SEED")
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 20_000 {
 		key, partitions := make([]byte, random.IntN(300)), 1+random.Int32N(1000)

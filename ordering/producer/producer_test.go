@@ -17,6 +17,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -137,7 +138,7 @@ func TestNumbers(t *testing.T) {
 func TestNumbersAreASet(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		seed := rand.Uint64()
+		seed := seeds.FromEnv(t, "PRODUCER_SEED")
 		random := rand.New(rand.NewPCG(seed, 0))
 		seen, highest := map[int64]bool{}, int64(0)
 		planned := errors.New("planned")

@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 )
@@ -78,11 +78,7 @@ func TestServiceThatOmitsTheKeyStillChargesOnce(t *testing.T) {
 func TestBacklogIsChargedOnceThroughRandomFaults(t *testing.T) {
 	skipUnlessLong(t)
 	onBothBrokers(t, currentService, func(s *shop) {
-		seed := rand.Uint64()
-		if value := os.Getenv("CHAOS_SEED"); value != "" {
-			seed = testdb.Must(strconv.ParseUint(value, 10, 64))(s)
-		}
-		s.Logf("CHAOS_SEED=%d", seed)
+		seed := seeds.FromEnv(s, "CHAOS_SEED")
 		random := rand.New(rand.NewPCG(seed, 0))
 		restart := func(stop func(*instance)) {
 			slot := random.IntN(len(s.instances))

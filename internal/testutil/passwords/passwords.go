@@ -4,12 +4,11 @@ package passwords
 import (
 	"math/rand/v2"
 	"net/url"
-	"os"
-	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 )
 
 // Every word of a password is one of these marks, which no escaping changes. The number can pass for a port, but is below
@@ -22,11 +21,7 @@ const (
 // Random returns count passwords, and twenty times as many in the long form. PASSWORD_SEED repeats a run.
 func Random(t testing.TB, count int) []string {
 	t.Helper()
-	seed, err := strconv.ParseUint(os.Getenv("PASSWORD_SEED"), 10, 64)
-	if err != nil {
-		seed = rand.Uint64N(1 << 32)
-	}
-	t.Logf("PASSWORD_SEED=%d", seed)
+	seed := seeds.FromEnv(t, "PASSWORD_SEED")
 	if need.Long() {
 		count *= 20
 	}

@@ -2,10 +2,11 @@
 package env
 
 import (
-	"math/rand/v2"
 	"os"
 	"strconv"
 	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/seeds"
 )
 
 // Number returns what variable says, or unset.
@@ -25,7 +26,5 @@ func Number(t testing.TB, variable string, unset uint64) uint64 {
 // Seed returns what variable says, or a random number, and logs it.
 func Seed(t *testing.T, variable string) uint64 {
 	t.Helper()
-	seed := Number(t, variable, rand.Uint64N(1<<32))
-	t.Logf("%s=%d", variable, seed)
-	return seed
+	return seeds.FromEnv(t, variable)
 }
