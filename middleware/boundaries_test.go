@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -66,7 +65,7 @@ func TestKeysAndVersionsAreComparedExactlyAndPerHandler(t *testing.T) {
 						// Neither keys nor versions belong to the topic.
 						r.router.AddConsumerHandler(handler, fmt.Sprint("orders-", half), broker, effectOfUUID)
 						stop := r.run(r.router)
-						awaitAllAcked(r, broker)
+						broker.AwaitAcks(r)
 						stop()
 						for i, e := range events {
 							r.want(e.effects, "SELECT COUNT(*) FROM effects WHERE id = '"+id(i)+"'")
@@ -83,20 +82,6 @@ func TestKeysAndVersionsAreComparedExactlyAndPerHandler(t *testing.T) {
 func effectOfUUID(msg *message.Message) error {
 	_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO effects VALUES ('"+msg.UUID+"', 1)")
 	return err
-}
-
-func awaitAllAcked(t testing.TB, broker *aheadtest.Broker) {
-	t.Helper()
-	acked := make(chan struct{})
-	go func() {
-		broker.Wait()
-		close(acked)
-	}()
-	select {
-	case <-acked:
-	case <-time.After(patience):
-		t.Fatal("a message is not acked")
-	}
 }
 
 // Another release must recognize both.
@@ -171,7 +156,7 @@ func TestKeyThatComesWithOtherContentInTheSameGroupIsAConflict(t *testing.T) {
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
 	r.router.AddConsumerHandler("stock", "orders", broker, effect)
 	r.run(r.router)
-	awaitAllAcked(t, broker)
+	broker.AwaitAcks(t)
 	r.want(keys, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict'")
 }
 

@@ -3,7 +3,6 @@ package middleware_test
 import (
 	"database/sql"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -11,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -45,11 +45,11 @@ func (r *rig) publishBehind(msg *message.Message, end func(*sql.Tx) error, state
 	for _, statement := range statements {
 		must(other.ExecContext(r.Context(), statement))(r)
 	}
-	var publishing sync.WaitGroup
-	publishing.Go(func() { _ = r.broker.Publish("orders", msg) })
+	published := make(chan error, 1)
+	go func() { published <- r.broker.Publish("orders", msg) }()
 	r.await(1, "SELECT COUNT(DISTINCT pid) FROM pg_locks WHERE NOT granted AND "+pid+" = ANY (pg_blocking_pids(pid))")
 	noError(r, end(other))
-	publishing.Wait()
+	noError(r, wait.Receive(r, "the ack of "+wait.Describe(msg), published))
 }
 
 func TestEventBehindAHeldOneLeavesTheVersionAlone(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -150,9 +151,9 @@ func TestEventBusInAHandler(t *testing.T) {
 	published := make(chan int, 1)
 	go func() { published <- r.publishTwice() }()
 	for range 2 {
-		(<-sold).Ack()
+		wait.Receive(t, "an event on the topic sold", sold).Ack()
 	}
-	if n := <-published; n != 2 {
+	if n := wait.Receive(t, "the acks of the commands", published); n != 2 {
 		t.Errorf("%d effects, want 2", n)
 	}
 	r.await(0, "SELECT COUNT(*) FROM output_messages")

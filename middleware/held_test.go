@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -197,7 +198,7 @@ func TestOutageHoldsFewMessages(t *testing.T) {
 		r.await(11, "SELECT COUNT(*) FROM held_messages")
 		r.says("the stock service is down")
 		back.Store(true)
-		<-published
+		wait.Receive(r, "the acks of all 60 deliveries", published)
 		r.await(30, "SELECT COUNT(*) FROM effects")
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 	})
@@ -227,7 +228,7 @@ func TestHandlerThatDoesNotReturn(t *testing.T) {
 	go func() { defer close(published); _ = r.broker.Publish("orders", event("1")) }()
 	r.says("another connection than middleware.Tx")
 	close(end)
-	<-published
+	wait.Receive(t, "the ack of event 1", published)
 	r.await(1, "SELECT COUNT(*) FROM effects")
 }
 
@@ -306,7 +307,7 @@ func TestMessageTooLargeToBeHeld(t *testing.T) {
 	r.says("packet")
 	r.says("not yet")
 	mended.Store(true)
-	<-published
+	wait.Receive(t, "the ack of event 1", published)
 	r.want(1, "SELECT COUNT(*) FROM effects")
 }
 
@@ -335,7 +336,8 @@ func TestWaitingIsNotFailing(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 		noError(t, locker.Rollback())
-		if err := <-done; err != nil || r.count("SELECT n FROM effects") != 1 || r.held() != "" {
+		err := wait.Receive(t, "the ack of event 1", done)
+		if err != nil || r.count("SELECT n FROM effects") != 1 || r.held() != "" {
 			t.Errorf("want one effect and nothing held; error %v, held for %q", err, r.held())
 		}
 	})

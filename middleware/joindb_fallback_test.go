@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -96,7 +97,7 @@ func TestJoinDBCommitsAFallbackOfAnyShapeAfterAStepHasExpired(t *testing.T) {
 			router.AddConsumerHandler("book", "orders", broker, func(msg *message.Message) error { return handle(msg.Context(), b) })
 			routers.Run(t, router)
 
-			require.NoError(t, broker.Publish("orders", message.NewMessage("1", nil)))
+			wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
 			require.NoError(t, <-result)
 			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM bookings WHERE state = 'booked'")
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM bookings WHERE state = 'postponed'")

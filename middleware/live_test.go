@@ -10,6 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -56,7 +57,7 @@ func TestTakeoverFromATableOfKeys(t *testing.T) {
 			return effect(msg)
 		})
 		toOld := func(id string) {
-			noError(t, oldBroker.Publish("orders", event(id)))
+			wait.Publish(t, oldBroker, "orders", event(id))
 		}
 		toOld("1")
 		r.publish("orders", event("1"), event("2"))

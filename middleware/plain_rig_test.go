@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -96,15 +97,11 @@ func (r *plainRig) produce(handler message.HandlerFunc, middlewares ...message.H
 
 // deliver returns the error that the Router has got for msg, when it has acked or nacked it.
 func (r *plainRig) deliver(msg *message.Message) error {
-	result := make(chan error, 1)
+	r.Helper()
+	name, result := wait.Describe(msg), make(chan error, 1)
 	msg.SetContext(context.WithValue(msg.Context(), resultKey{}, result))
-	r.source.messages <- msg
-	err := <-result
-	select {
-	case <-msg.Acked():
-	case <-msg.Nacked():
-	}
-	return err
+	wait.Deliver(r, r.source.messages, msg)
+	return wait.Receive(r, "the result of "+name, result)
 }
 
 // accept delivers messages that must be acked.

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -146,9 +147,8 @@ func event(id string, fields ...string) *message.Message {
 	return msg
 }
 
+// publish returns when each message is acked.
 func (r *rig) publish(topic string, messages ...*message.Message) {
 	r.Helper()
-	for _, msg := range messages {
-		noError(r, r.broker.Publish(topic, msg))
-	}
+	wait.Publish(r, r.broker, topic, messages...)
 }

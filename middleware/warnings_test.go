@@ -20,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -45,9 +46,12 @@ func newAMQPQueue() amqpQueue { return amqpQueue{&oneShot{messages: make(chan *m
 
 func (amqpQueue) String() string { return "amqp.Subscriber" }
 
-func (q amqpQueue) send(msg *message.Message) {
-	q.messages <- msg
-	<-msg.Acked()
+// accept delivers a message that must be acked.
+func (q amqpQueue) accept(t testing.TB, msg *message.Message) {
+	t.Helper()
+	if !wait.Deliver(t, q.messages, msg) {
+		t.Fatalf("%s was nacked", wait.Describe(msg))
+	}
 }
 
 // startLines records the lines that say how a handler is protected.
@@ -184,7 +188,7 @@ func TestHandlersThatShareAQueueAsWorkersAreWarnedOf(t *testing.T) {
 		}
 		wantEqual(r, nil, r.log.Errors())
 		for i := range 40 {
-			workers[i%4].send(event(strconv.Itoa(i / 2)))
+			workers[i%4].accept(r, event(strconv.Itoa(i/2)))
 		}
 		wantEqual(r, 1, r.warnings("middleware.Concurrency"))
 	})
@@ -208,8 +212,8 @@ func TestPartitioningWarnsOfASubscriberThatDefeatsIt(t *testing.T) {
 		queue := newAMQPQueue()
 		r.router.AddConsumerHandler("stock", "orders", queue, effect).AddMiddleware(r.deduplication(), r.partitioning())
 		r.run(r.router)
-		queue.send(orderEvent("1", "a", "1"))
-		queue.send(orderEvent("2", "b", "1"))
+		queue.accept(r, orderEvent("1", "a", "1"))
+		queue.accept(r, orderEvent("2", "b", "1"))
 		wantEqual(r, 1, r.warnings("one message at a time"))
 	})
 	virtualPlain(t, "an entity on two partitions", func(r *plainRig) {
@@ -309,7 +313,7 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 					for range 6 {
 						msg := event(watermill.NewUUID())
 						msg.SetContext(from.system.Context(envelope.Origin{Group: from.group}.Context(r.Context())))
-						queue.send(msg)
+						queue.accept(r, msg)
 					}
 					noError(r, queue.Close())
 				}

@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -89,7 +90,7 @@ func (r *rig) publish(order string, first int, ids ...string) {
 	for i, id := range ids {
 		msg := message.NewMessage(watermill.NewUUID(), []byte(`{"id": "`+id+`"}`))
 		msg.Metadata = message.Metadata{"event_id": id, "order_id": order, "number": fmt.Sprint(first + i)}
-		noError(r, r.broker.Publish("orders", msg))
+		wait.Publish(r, r.broker, "orders", msg)
 	}
 }
 

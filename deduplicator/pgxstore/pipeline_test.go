@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -72,7 +73,7 @@ func (s *service) handle(msg *message.Message) (outputs []*message.Message, err 
 
 func (s *service) receive(t *testing.T, id string) {
 	t.Helper()
-	noError(t, s.broker.Publish("in", message.NewMessage(id, nil)))
+	wait.Publish(t, s.broker, "in", message.NewMessage(id, nil))
 }
 
 func (s *service) Publish(_ string, messages ...*message.Message) error {

@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -37,7 +38,7 @@ func TestPlainMiddlewaresGiveTheirHandlerATransactionOfPgx(t *testing.T) {
 	for _, version := range []string{"2", "2", "1", "3"} {
 		msg := message.NewMessage("sale "+version, nil)
 		msg.Metadata = message.Metadata{"product": "apple", "version": version}
-		noError(t, broker.Publish("sales", msg))
+		wait.Publish(t, broker, "sales", msg)
 	}
 	testdb.Want(t, store.Database().DB, 2, "SELECT quantity FROM stock")
 }

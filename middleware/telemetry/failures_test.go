@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 )
@@ -45,7 +46,7 @@ func TestPoisoningAndWaitingAreCountedOnce(t *testing.T) {
 		expect("idempotent.messages.poisoned", 0)
 
 		poisonQueue.refuse.Store(1 << 30)
-		noError(t, broker.Publish("orders", message.NewMessage("1", nil)))
+		wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
 		time.Sleep(5 * time.Minute)
 		expect("idempotent.waiting.messages poison_queue", 1)
 		expect("idempotent.messages.poisoned", 0)

@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 )
@@ -76,9 +77,9 @@ func TestOpenBreakerKeysAndRestsAreCounted(t *testing.T) {
 		}
 	}
 	for i := range 6 {
-		noError(t, broker.Publish("orders", message.NewMessage(fmt.Sprint(i), fmt.Append(nil, "tenant-", i%2))))
+		wait.Publish(t, broker, "orders", message.NewMessage(fmt.Sprint(i), fmt.Append(nil, "tenant-", i%2)))
 	}
 	await(2, 0)
-	noError(t, broker.Publish("orders", message.NewMessage("limited", nil)))
+	wait.Publish(t, broker, "orders", message.NewMessage("limited", nil))
 	await(2, 1)
 }

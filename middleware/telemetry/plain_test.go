@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -47,7 +48,7 @@ func TestPlainMiddlewaresReportEachOutcomeAndPassTheTraceOn(t *testing.T) {
 	for _, sent := range [][3]string{{"1", "a", "2"}, {"1", "a", "2"}, {"2", "a", "1"}, {"bad", "a", "3"}, {"3", "", "4"}, {"", "a", "5"}} {
 		msg := message.NewMessage(sent[0], nil)
 		msg.Metadata = message.Metadata{"order": sent[1], "version": sent[2]}
-		noError(t, broker.Publish("orders", msg))
+		wait.Publish(t, broker, "orders", msg)
 	}
 
 	var outcomes []string
@@ -85,7 +86,7 @@ func TestStaleEventIsNoErrorOfTheHandlerUnlessOneIsJoinedToIt(t *testing.T) {
 	for _, version := range []string{"2", "1", "3", "4"} {
 		msg := message.NewMessage(version, nil)
 		msg.Metadata = message.Metadata{"order": "a", "version": version}
-		noError(t, broker.Publish("orders", msg))
+		wait.Publish(t, broker, "orders", msg)
 	}
 
 	values := collect(t, reader)

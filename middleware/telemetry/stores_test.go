@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -63,7 +64,7 @@ func TestMetricsTellStoresApart(t *testing.T) {
 		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), telemetry.ReportStore(name, meters, tracers)))
 		router.AddConsumerHandler("stock", "orders", broker, func(*message.Message) error { return result })
 		routers.Run(t, router)
-		noError(t, broker.Publish("orders", message.NewMessage("1", nil)))
+		wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
 		return store
 	}
 	eu, us := run("eu", middleware.Permanent(errors.New("no such product"))), run("us", nil)

@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 )
@@ -43,7 +44,7 @@ func TestTraceContinuesThroughTheOutbox(t *testing.T) {
 		return outbox.Publish(ctx, middleware.Tx(ctx), "payments", message.NewMessage("2", nil))
 	})
 	routers.Run(t, router)
-	testdb.NoError(t, broker.Publish("orders", message.NewMessage("1", nil)))
+	wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
 
 	msg, want := <-published, <-traces
 	msg.Ack()
@@ -68,7 +69,7 @@ func TestTextsOfSpansAreShortAndValidUTF8(t *testing.T) {
 		stop := routers.Run(t, router)
 		msg := message.NewMessage(awkward, nil)
 		msg.Metadata.Set("event_id", "1")
-		require.NoError(t, broker.Publish("orders", msg))
+		wait.Publish(t, broker, "orders", msg)
 		stop()
 
 		require.NotEmpty(t, spans.Ended())

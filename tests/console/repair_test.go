@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -41,7 +42,7 @@ func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	for _, event := range []struct{ order, version, amount string }{{"7", "1", `"ten"`}, {"7", "1", "10"}, {"8", "7", `"ten"`}} {
 		msg := message.NewMessage("paid-"+event.order, []byte(`{"amount":`+event.amount+"}"))
 		msg.Metadata = message.Metadata{"order_id": event.order, "version": event.version}
-		testdb.NoError(t, broker.Publish("orders", msg))
+		wait.Publish(t, broker, "orders", msg)
 	}
 
 	p.size(1280, 800)

@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -174,7 +175,7 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 		sent[number] = true
 		msg := message.NewMessage(number, nil)
 		msg.Metadata = message.Metadata{"entity": "a", "version": number}
-		require.NoError(t, broker.Publish("in", msg))
+		wait.Publish(t, broker, "in", msg)
 	}
 	send(1, false)
 	least := int64(math.MaxInt64)
