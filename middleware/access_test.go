@@ -1,7 +1,6 @@
 package middleware_test
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
@@ -38,8 +37,9 @@ func TestFaultsThroughJoinDB(t *testing.T) {
 func TestFaultsInVirtualTimeThroughJoinDB(t *testing.T) {
 	t.Parallel()
 	for i, driver := range testdb.Remote {
-		t.Run(onServer(driver), func(t *testing.T) {
+		t.Run("server="+driver.Name, func(t *testing.T) {
 			t.Parallel()
+			configureRigs(t, rigSettings{virtualDriver: &driver})
 			access.Rotate(t, i,
 				TestTimeoutAroundAPlainMiddlewareRollsBack,
 				TestHandlerThatOutlastsItsTimeoutMiddlewareCommitsNothing,
@@ -56,17 +56,4 @@ func TestFaultsInVirtualTimeThroughJoinDB(t *testing.T) {
 			}
 		})
 	}
-}
-
-func onServer(driver testdb.Driver) string { return "server=" + driver.Name }
-
-// virtualDriver returns the driver for a test in virtual time. That is SQLite, unless the name of the test has a server.
-func virtualDriver(t *testing.T) testdb.Driver {
-	t.Helper()
-	for _, driver := range testdb.Remote {
-		if strings.Contains(t.Name(), "/"+onServer(driver)+"/") {
-			return driver
-		}
-	}
-	return testdb.SQLite
 }

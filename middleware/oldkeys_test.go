@@ -27,8 +27,9 @@ func (r *rig) addOldKey(handler string, age time.Duration) {
 
 // withVirtualClock runs a test on all tables and on two, in a database whose clock is virtual too.
 func withVirtualClock(t *testing.T, name string, test func(r *plainRig)) {
-	for _, tables := range []string{"OnAllTables", "OnTwoTables"} {
+	for tables, settings := range tableSettings {
 		t.Run(name+tables, func(t *testing.T) {
+			configureRigs(t, settings)
 			virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 				r := asPlain(&rig{T: t, db: db})
 				r.exec("CREATE TABLE effects (id text, n integer)")

@@ -34,9 +34,18 @@ var (
 
 const replayShards = 12
 
+// replayMode is what protects the handler of a replayRig.
+type replayMode int
+
+const (
+	middlewaresMode replayMode = iota
+	pluginMode
+)
+
 // replayRig is a rig that counts the look-ups and the transactions of its messages.
 type replayRig struct {
 	*rig
+	mode     replayMode
 	shards   *aheadtest.Broker
 	poisoned topic
 
@@ -46,8 +55,8 @@ type replayRig struct {
 
 type replayCountKey struct{}
 
-func newReplayRig(base *rig, opts ...deduplicator.Option) *replayRig {
-	r := &replayRig{rig: base, shards: aheadtest.New(replayShards)}
+func newReplayRig(base *rig, mode replayMode, opts ...deduplicator.Option) *replayRig {
+	r := &replayRig{rig: base, mode: mode, shards: aheadtest.New(replayShards)}
 	r.open(testdb.Hook(r, r.db, func(ctx context.Context, e sqlhook.Event) error {
 		switch {
 		case ctx.Value(replayCountKey{}) == nil:
@@ -67,14 +76,14 @@ func newReplayRig(base *rig, opts ...deduplicator.Option) *replayRig {
 	return r
 }
 
-// start runs the handler "stock": under the plugin if the name of the test says so, and otherwise under the middlewares.
+// start runs the handler "stock" in the rig's mode.
 func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	r.Helper()
 	counted := before(func(msg *message.Message) error {
 		msg.SetContext(context.WithValue(msg.Context(), replayCountKey{}, true))
 		return nil
 	})
-	if strings.Contains(r.Name(), "Plugin") {
+	if r.mode == pluginMode {
 		r.router.AddMiddleware(counted)
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	} else {
@@ -106,7 +115,7 @@ func (r *replayRig) beginReplay() {
 
 // setAside counts the messages that are held or poisoned.
 func (r *replayRig) setAside() int {
-	if strings.Contains(r.Name(), "Plugin") {
+	if r.mode == pluginMode {
 		return r.count("SELECT COUNT(*) FROM held_messages")
 	}
 	return len(r.poisoned.messages())
@@ -121,20 +130,28 @@ func (r *replayRig) operateOn(action operate.Action) {
 }
 
 // inReplaySetUps runs a test under the middlewares, also on two tables, and under the plugin.
-func inReplaySetUps(t *testing.T, where func(*testing.T, func(*rig)), test func(*rig)) {
+func inReplaySetUps(t *testing.T, where func(*testing.T, func(*rig)), test func(*rig, replayMode)) {
 	t.Helper()
 	t.Parallel()
-	for _, name := range []string{"Middlewares", "OnTwoTables", "Plugin"} {
+	for name, setUp := range map[string]struct {
+		mode     replayMode
+		settings rigSettings
+	}{
+		"Middlewares": {mode: middlewaresMode},
+		"OnTwoTables": {mode: middlewaresMode, settings: onTwoTables},
+		"Plugin":      {mode: pluginMode},
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			where(t, test)
+			configureRigs(t, setUp.settings)
+			where(t, func(r *rig) { test(r, setUp.mode) })
 		})
 	}
 }
 
 func TestReplayDropsOnlyDuplicates(t *testing.T) {
-	inReplaySetUps(t, on, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, on, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.exec("INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES ('other', 'new', CURRENT_TIMESTAMP)")
 		r.start(effect)
 
@@ -156,8 +173,8 @@ func TestReplayDropsOnlyDuplicates(t *testing.T) {
 }
 
 func TestReplayBeginsAfterARunOfDuplicatesAndEndsWithANewMessage(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.start(func(*message.Message) error { return nil })
 		hashed := strings.Repeat("long", 100)
 		r.send(event(hashed))
@@ -174,8 +191,8 @@ func TestReplayBeginsAfterARunOfDuplicatesAndEndsWithANewMessage(t *testing.T) {
 }
 
 func TestScatteredDuplicatesBeginNoReplay(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.start(effect)
 		for _, traffic := range []struct{ messages, duplicateEvery int }{{20, 21}, {201, 100}, {40, 2}} {
 			id := ""
@@ -191,8 +208,8 @@ func TestScatteredDuplicatesBeginNoReplay(t *testing.T) {
 
 // Shards in which every second message is a duplicate can fall into step.
 func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
-		r := newReplayRig(base, deduplicator.MaxTransactions(1))
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode, deduplicator.MaxTransactions(1))
 		r.start(effect)
 		r.send(event("old"))
 		r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error {
@@ -210,7 +227,7 @@ func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
 func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
 	t.Parallel()
 	on(t, func(base *rig) {
-		r := newReplayRig(base)
+		r := newReplayRig(base, pluginMode)
 		r.start(effect, middleware.RejectStale(byOrder, byVersion))
 
 		r.send(event("held", "order_id", "a")) // It lacks its version.
@@ -234,8 +251,8 @@ func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
 }
 
 func TestCopyInAReplayWaitsForItsOriginalInFlight(t *testing.T) {
-	inReplaySetUps(t, on, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, on, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.start(effect)
 		for id, effects := range map[string]int{"committed": 0, "rolled back": 1} {
 			r.beginReplay()
@@ -260,8 +277,8 @@ func TestCopyInAReplayWaitsForItsOriginalInFlight(t *testing.T) {
 }
 
 func TestOutageInAReplayLosesAndPoisonsNothing(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.start(effect)
 		for _, msg := range []*message.Message{replayedEvent(), event("new")} {
 			r.beginReplay()
@@ -278,8 +295,8 @@ func TestOutageInAReplayLosesAndPoisonsNothing(t *testing.T) {
 }
 
 func TestReplayGivesUpALookupOnASilentConnection(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
-		r := newReplayRig(base)
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
+		r := newReplayRig(base, mode)
 		r.start(effect)
 		r.beginReplay()
 		r.fault.Store(new(sqlhook.Hook(func(ctx context.Context, _ sqlhook.Event) error {
@@ -295,9 +312,9 @@ func TestReplayGivesUpALookupOnASilentConnection(t *testing.T) {
 }
 
 func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
-	inReplaySetUps(t, virtual, func(base *rig) {
+	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
 		const limit = 3
-		r := newReplayRig(base, deduplicator.MaxTransactions(limit))
+		r := newReplayRig(base, mode, deduplicator.MaxTransactions(limit))
 		r.start(effect)
 		r.beginReplay()
 		respond := make(chan struct{})
@@ -317,7 +334,7 @@ func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
 
 // newDisguisedRig returns a rig whose PostgreSQL reports the settings and the start time of the table "disguise".
 // Package tests/failover has real replicas.
-func newDisguisedRig(t *testing.T) *replayRig {
+func newDisguisedRig(t *testing.T, mode replayMode) *replayRig {
 	t.Helper()
 	database := testdb.Create(t, testdb.PGX)
 	testdb.Exec(t, database.Open(t), `CREATE TABLE disguise (name text, value text);
@@ -325,12 +342,12 @@ func newDisguisedRig(t *testing.T) *replayRig {
 			AS 'SELECT COALESCE((SELECT value FROM disguise WHERE name = $1), pg_catalog.current_setting($1))';
 		CREATE FUNCTION pg_postmaster_start_time() RETURNS timestamptz STABLE LANGUAGE sql
 			AS $$SELECT COALESCE((SELECT value FROM disguise WHERE name = 'start'), '2020-01-01')::timestamptz$$`)
-	return newReplayRig(newRig(t, database.With(t, "search_path", database.Name+",pg_catalog")))
+	return newReplayRig(newRig(t, database.With(t, "search_path", database.Name+",pg_catalog")), mode)
 }
 
 func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.T) {
 	t.Parallel()
-	r := newDisguisedRig(t)
+	r := newDisguisedRig(t, middlewaresMode)
 	r.start(effect)
 	for _, setting := range []string{"'synchronous_standby_names', 'standby'", "'transaction_read_only', 'on'"} {
 		r.beginReplay()
@@ -350,7 +367,7 @@ func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.
 
 func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 	t.Parallel()
-	r := newDisguisedRig(t)
+	r := newDisguisedRig(t, pluginMode)
 	r.start(effect, middleware.Groups(50))
 	events := func() []*message.Message { return []*message.Message{event("a"), event("b"), event("c"), event("d")} }
 	r.send(events()...)
@@ -364,7 +381,7 @@ func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {
 	t.Parallel()
 	on(t, func(base *rig) {
-		r := newReplayRig(base)
+		r := newReplayRig(base, pluginMode)
 		r.router.AddMiddleware(before(func(msg *message.Message) error {
 			if strings.HasPrefix(string(msg.Payload), "malformed") {
 				return middleware.Permanent(errors.New("malformed"))

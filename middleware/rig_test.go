@@ -3,7 +3,6 @@ package middleware_test
 import (
 	"database/sql"
 	"errors"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -57,10 +56,10 @@ func newRigOn(t *testing.T, db *sql.DB) *rig {
 	return r
 }
 
-// open gives the rig a new store. That has only two tables if the name of the test says so.
+// open gives the rig a new store, with the tables that the test's [rigSettings] ask for.
 func (r *rig) open(db *sql.DB, opts ...deduplicator.Option) {
 	r.Helper()
-	if strings.Contains(r.Name(), "OnTwoTables") {
+	if settingsOf(r).minimalTables {
 		opts = append(opts, deduplicator.MinimalTables())
 	}
 	access.Use(r, db)

@@ -20,9 +20,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
 
-// The tests of the plain middlewares run again here, except those that need the plugin, an outbox, the trail or the ledger.
+// The tests of the plain middlewares run again here, except those that have no store, or that need the plugin, an outbox,
+// the trail or the ledger.
 func TestPlainSuiteOnTwoTables(t *testing.T) {
 	t.Parallel()
+	configureRigs(t, onTwoTables)
 	for _, test := range []func(*testing.T){
 		TestRetryAroundAPlainMiddlewareGetsANewTransactionEachTime,
 		TestTimeoutAroundAPlainMiddlewareRollsBack,
@@ -57,11 +59,7 @@ func TestPlainSuiteOnTwoTables(t *testing.T) {
 		TestLogTellsAttemptsApartAndNamesTheEntity,
 		TestWatermillsDeduplicatorBeforeAPlainMiddlewareGetsOneWarning,
 		TestNoErrorTextKeepsAMessageOutOfThePoisonQueue,
-		TestLanesRunInParallelAndEachRunsOneMessageAtATime,
-		TestMessageThatWaitsForItsLaneHonoursItsContext,
-		TestPanicReleasesTheLane,
 		TestLaneIsHeldUntilTheCommitInEitherOrder,
-		TestPartitioningGivesReturnedMessagesAPartitionKey,
 		TestPoisonQueueInsideTheTransactionRecordsNoKey,
 		TestConfirmedDeadLetterRollsBackATransactionThatWasUsed,
 		TestPoisonQueueThatWritesToTheUsersTableCommits,
@@ -73,6 +71,7 @@ func TestPlainSuiteOnTwoTables(t *testing.T) {
 
 func TestWhatNeedsMoreIsRefusedOnTwoTables(t *testing.T) {
 	t.Parallel()
+	configureRigs(t, onTwoTables)
 	onPlain(t, func(r *plainRig) {
 		_, ledgerErr := ledger.New(r.Context(), r.store, r.db)
 		_, producerErr := producer.New(r.Context(), r.store, "shop")
@@ -94,6 +93,7 @@ func TestWhatNeedsMoreIsRefusedOnTwoTables(t *testing.T) {
 
 func TestRefusalOfAnEarlyAckNamesTheLossOnTwoTables(t *testing.T) {
 	t.Parallel()
+	configureRigs(t, onTwoTables)
 	r := newPlainRig(t)
 	r.consume(effect, watermillmw.InstantAck, r.deduplication())
 	wantErrorText(t, r.deliver(event("1")), "each message that fails is lost")
@@ -102,6 +102,7 @@ func TestRefusalOfAnEarlyAckNamesTheLossOnTwoTables(t *testing.T) {
 
 func TestMessageThatAnotherInstanceHoldsIsRespectedOnTwoTables(t *testing.T) {
 	t.Parallel()
+	configureRigs(t, onTwoTables)
 	onPlain(t, func(r *plainRig) {
 		r.open(r.db, deduplicator.Retention(time.Hour, func(*message.Message) (time.Time, error) { return time.Now(), nil }))
 		clean := func() {
@@ -132,9 +133,10 @@ func TestMessageThatAnotherInstanceHoldsIsRespectedOnTwoTables(t *testing.T) {
 
 func TestDuplicateTakesNoMoreStatementsThanANewMessage(t *testing.T) {
 	t.Parallel()
-	for _, store := range []string{"OnAllTables", "OnTwoTables"} {
+	for store, settings := range tableSettings {
 		t.Run(store, func(t *testing.T) {
 			t.Parallel()
+			configureRigs(t, settings)
 			onPlain(t, func(r *plainRig) {
 				var statements atomic.Int32
 				r.hook(func(_ context.Context, e sqlhook.Event) error {

@@ -116,7 +116,7 @@ func TestEveryDeletionOfAQueueIsReported(t *testing.T) {
 		_, other := open(s, s.server, s.config)
 		s.traffic(20 * time.Millisecond)
 		ch := s.channel()
-		mayHideDeletion := strings.Contains(s.Name(), "/"+string(services.AMQP)+"/")
+		mayHideDeletion := s.service == services.AMQP
 		for deletion := range deletions {
 			queue := s.queue(deletion % 2)
 			s.await("the repair", func() bool { return other.SubscribeInitialize(s.topic) == nil && in.isReady() })

@@ -40,9 +40,10 @@ const (
 // site is a topic with two shards, its producer, and the instances of one consumer group.
 type site struct {
 	*testing.T
-	server     server // as the producer reaches it
-	serviceURL string // as the instances reach it
-	management string // RabbitMQ's API
+	server     server        // as the producer reaches it
+	serviceURL string        // as the instances reach it
+	management string        // RabbitMQ's API
+	service    services.Name // which RabbitMQ, under onRabbitMQ
 
 	topic    string
 	config   broker.Config
@@ -99,7 +100,9 @@ func onRabbitMQ(t *testing.T, test func(s *site)) {
 		t.Run(string(name), func(t *testing.T) {
 			t.Parallel()
 			withEachClient(t, func(t *testing.T, watermill bool) {
-				test(newSite(t, server{url: services.Value(t, name), watermill: watermill}))
+				s := newSite(t, server{url: services.Value(t, name), watermill: watermill})
+				s.service = name
+				test(s)
 			})
 		})
 	}
