@@ -146,18 +146,21 @@ func TestKeysAreRecordedOnlyForTheChosenHandlers(t *testing.T) {
 func TestKeyThatComesWithOtherContentInTheSameGroupIsAConflict(t *testing.T) {
 	t.Parallel()
 	const keys = 20 // Groups start small, so one pair might be split.
-	r, broker := sqliteRig(t), aheadtest.New(1)
-	for i := range keys {
-		id := fmt.Sprint(i)
-		other := event(id)
-		other.Payload = []byte("other content")
-		broker.Add(0, event("before "+id), event(id), other)
-	}
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
-	r.router.AddConsumerHandler("stock", "orders", broker, effect)
-	r.run(r.router)
-	broker.AwaitAcks(t)
-	r.want(keys, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict'")
+	virtual(t, func(r *rig) {
+		broker := aheadtest.New(1)
+		for i := range keys {
+			id := fmt.Sprint(i)
+			other := event(id)
+			other.Payload = []byte("other content")
+			broker.Add(0, event("before "+id), event(id), other)
+		}
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
+		r.router.AddConsumerHandler("stock", "orders", broker, effect)
+		r.run(r.router)
+		broker.AwaitAcks(r)
+		r.wantInFlightTogether("before 0", "0", "0")
+		r.want(keys, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict'")
+	})
 }
 
 func TestHandlerThatReturnsMessagesWithAnErrorCommitsNothing(t *testing.T) {

@@ -2,6 +2,7 @@ package middleware_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"strings"
@@ -168,13 +169,19 @@ func TestMessagesOfAGroupThatMeetsALockPassTheMiddlewaresOnce(t *testing.T) {
 					broker.Add(0, ofOrder(id, "order", "order"))
 				}
 				var metLock atomic.Bool
+				var lastTx atomic.Pointer[sql.Tx]
 				record := r.logged()
 				r.workOff(broker, func(msg *message.Message) error {
-					if time.Sleep(time.Millisecond); msg.Metadata["event_id"] == "b" && !metLock.Swap(true) {
+					time.Sleep(time.Millisecond)
+					tx := middleware.Tx(msg.Context())
+					if isInGroup := lastTx.Swap(tx) == tx; isInGroup && !metLock.Swap(true) {
 						return errDeadlock
 					}
 					return record(msg)
 				}, overlapping[mode]...)
+				if !metLock.Load() {
+					r.Error("no two messages have shared a transaction")
+				}
 				r.want(0, "SELECT COUNT(*) FROM held_messages")
 				r.wantOrder("a b c d e f")
 			})

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -27,7 +28,7 @@ import (
 // acknowledged.
 func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50))...))
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50), r.watchGroups())...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	for i := range events {
 		id := string(rune('a' + i))
@@ -57,7 +58,7 @@ func (r *rig) onlyEffects(events int) {
 // event was dropped as a copy of itself.
 func TestGroupForgetsRefusedEvent(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broken := func(msg *message.Message) (int64, error) {
 			switch msg.Metadata["event_id"] {
 			case "c":
@@ -71,6 +72,8 @@ func TestGroupForgetsRefusedEvent(t *testing.T) {
 		}
 		one := func(*message.Message) (int64, error) { return 1, nil }
 		r.group(aheadtest.New(1), 6, effect, middleware.Sequence(byOrder, one), middleware.RejectStale(byOrder, broken))
+		r.wantSharedTransaction("a", "b")
+		r.wantInFlightTogether("a", "b", "c")
 		r.onlyEffects(3)
 		if n := r.count("SELECT COUNT(*) FROM held_messages"); n != 3 {
 			r.Errorf("%d messages are held, want 3", n)
@@ -82,7 +85,7 @@ func TestGroupForgetsRefusedEvent(t *testing.T) {
 // for what it had done.
 func TestGroupWhoseHandlerCommits(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		r.group(aheadtest.New(1), 8, func(msg *message.Message) error {
 			err := effect(msg)
 			if msg.Metadata["event_id"] == "c" {
@@ -90,6 +93,7 @@ func TestGroupWhoseHandlerCommits(t *testing.T) {
 			}
 			return err
 		}, middleware.RejectStale(byOrder, ordering.VersionFromMetadata("version")))
+		r.wantSharedTransaction("a", "b", "c")
 		r.onlyEffects(8)
 		if got := r.held(); got != "effect_unknown" {
 			r.Errorf("held for %q, want one effect_unknown", got)
@@ -101,7 +105,7 @@ func TestGroupWhoseHandlerCommits(t *testing.T) {
 // were dropped as copies.
 func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		var committed *sql.Tx
 		want := "permanent"
@@ -116,13 +120,14 @@ func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 					return err
 				}
 			case "e":
-				if tx == committed { // on a busy machine they may be in two groups
+				if tx == committed { // only if the COMMIT went unnoticed
 					want = "effect_unknown"
 				}
 				return middleware.Permanent(errors.New("no"))
 			}
 			return effect(msg)
 		})
+		r.wantSharedTransaction("b", "c")
 		r.onlyEffects(5)
 		if got := r.held(); got != want {
 			r.Errorf("held for %q, want one %s", got, want)
@@ -134,7 +139,7 @@ func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 // it ignores. What others had written was lost.
 func TestGroupThatIsUndone(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		if r.store.Database().Dialect != "sqlite" {
 			return // the others have the seal
 		}
@@ -146,6 +151,7 @@ func TestGroupThatIsUndone(t *testing.T) {
 			}
 			return effect(msg)
 		})
+		r.wantSharedTransaction("a", "b", "c")
 		if n := r.count("SELECT COUNT(*) FROM (SELECT id FROM effects UNION SELECT message_key FROM held_messages WHERE reason = 'effect_unknown') AS e"); n != 8 {
 			r.Errorf("%d events have their effect or are held, want 8", n)
 		}
@@ -159,7 +165,7 @@ func TestGroupThatIsUndone(t *testing.T) {
 // faster than the question who had ended the transaction: the events after it were lost.
 func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(2)
 		var undo sync.Once
 		r.group(broker, 1, func(msg *message.Message) error {
@@ -181,6 +187,7 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 			}
 			return effect(msg)
 		})
+		r.wantSharedTransaction("b", "c", "d")
 		r.onlyEffects(3)
 	})
 }
@@ -189,12 +196,12 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 // handler. The first stopped the shard.
 func TestGroupsAndOtherMiddlewares(t *testing.T) {
 	t.Parallel()
-	places := make(chan struct{}, 2)
 	for name, tt := range map[string]struct {
 		middleware message.HandlerMiddleware
 		effects    int
 	}{
 		"semaphore": {func(h message.HandlerFunc) message.HandlerFunc {
+			places := make(chan struct{}, 2)
 			return func(msg *message.Message) ([]*message.Message, error) {
 				places <- struct{}{}
 				defer func() { <-places }()
@@ -222,17 +229,19 @@ func TestGroupsAndOtherMiddlewares(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r := newRig(t, testdb.Create(t, testdb.SQLite))
-			var passes atomic.Int64
-			r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
-				return func(msg *message.Message) ([]*message.Message, error) { passes.Add(1); return h(msg) }
-			}, tt.middleware)
-			r.group(aheadtest.New(1), 20, effect)
-			r.await(tt.effects, "SELECT COUNT(*) FROM effects")
-			r.onlyEffects(tt.effects)
-			if n := passes.Load(); n > 60 {
-				t.Errorf("the middlewares have run %d times for 20 messages", n)
-			}
+			virtual(t, func(r *rig) {
+				var passes atomic.Int64
+				r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
+					return func(msg *message.Message) ([]*message.Message, error) { passes.Add(1); return h(msg) }
+				}, tt.middleware)
+				r.group(aheadtest.New(1), 20, effect)
+				r.await(tt.effects, "SELECT COUNT(*) FROM effects")
+				r.wantSeveralInFlight()
+				r.onlyEffects(tt.effects)
+				if n := passes.Load(); n > 60 {
+					r.Errorf("the middlewares have run %d times for 20 messages", n)
+				}
+			})
 		})
 	}
 }
@@ -241,40 +250,43 @@ func TestGroupsAndOtherMiddlewares(t *testing.T) {
 // several times. One that a middleware knew by then was taken for a copy, and was lost.
 func TestGroupPassesMiddlewaresAgain(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	var seen sync.Map
-	var poisoned atomic.Int64
-	r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
-		return func(msg *message.Message) ([]*message.Message, error) {
-			if msg.Metadata["event_id"] == "poison" {
-				poisoned.Add(1)
-				return nil, nil
+	virtual(t, func(r *rig) {
+		var seen sync.Map
+		var poisoned atomic.Int64
+		r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				if msg.Metadata["event_id"] == "poison" {
+					poisoned.Add(1)
+					return nil, nil
+				}
+				if _, known := seen.LoadOrStore(msg.UUID, true); known {
+					return nil, nil
+				}
+				return h(msg)
 			}
-			if _, known := seen.LoadOrStore(msg.UUID, true); known {
-				return nil, nil
+		})
+		broker := aheadtest.New(1)
+		r.group(broker, 1, func(msg *message.Message) error {
+			switch msg.Metadata["event_id"] {
+			case "a":
+				for _, id := range []string{"b", "c", "d", "poison", "e"} {
+					broker.Add(0, keyed(id, id))
+				}
+				comeBehind(broker)
+			case "c":
+				return errors.New("no")
 			}
-			return h(msg)
+			return effect(msg)
+		})
+		r.wantSharedTransaction("b", "c")
+		r.wantInFlightTogether("c", "d", "e")
+		if n := r.count("SELECT COUNT(*) FROM (SELECT id FROM effects UNION SELECT message_key FROM held_messages) AS e"); n != 5 {
+			r.Errorf("%d events have their effect or are held, want 5", n)
+		}
+		if n := poisoned.Load(); n != 1 {
+			r.Errorf("the middleware has seen %d times to its message, want once", n)
 		}
 	})
-	broker := aheadtest.New(1)
-	r.group(broker, 1, func(msg *message.Message) error {
-		switch msg.Metadata["event_id"] {
-		case "a":
-			for _, id := range []string{"b", "c", "d", "poison", "e"} {
-				broker.Add(0, keyed(id, id))
-			}
-			comeBehind(broker)
-		case "c":
-			return errors.New("no")
-		}
-		return effect(msg)
-	})
-	if n := r.count("SELECT COUNT(*) FROM (SELECT id FROM effects UNION SELECT message_key FROM held_messages) AS e"); n != 5 {
-		t.Errorf("%d events have their effect or are held, want 5", n)
-	}
-	if n := poisoned.Load(); n != 1 {
-		t.Errorf("the middleware has seen %d times to its message, want once", n)
-	}
 }
 
 // A later message of a group has a time limit too.
@@ -298,6 +310,7 @@ func TestGroupGivesEachItsTime(t *testing.T) {
 			}
 			return effect(msg)
 		})
+		r.wantInFlightTogether("b", "c")
 		r.onlyEffects(3)
 		if late.Load() > 0 {
 			r.Error("the context of a handler has not ended in time")
@@ -374,7 +387,7 @@ func TestGroupEndsWhenRouterCloses(t *testing.T) {
 		broker := aheadtest.New(1)
 		var calls atomic.Int64
 		second := make(chan struct{})
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 			if calls.Add(1) == 2 {
 				close(second)
@@ -386,8 +399,9 @@ func TestGroupEndsWhenRouterCloses(t *testing.T) {
 			broker.Add(0, event(fmt.Sprint(i)))
 		}
 		stop := r.run(r.router)
-		<-second
+		wait.Receive(r, "the second call", second)
 		stop()
+		r.wantInFlightTogether("1", "2", "3")
 		if n := calls.Load(); n > 3 {
 			r.Errorf("%d handlers have run, want 2 or 3", n)
 		}
@@ -426,6 +440,7 @@ func TestGroupWhoseDeadlinePasses(t *testing.T) {
 			}
 			return effect(msg)
 		})
+		r.wantSharedTransaction("0", "6")
 		r.onlyEffects(7)
 		if n := late.Load(); n > 2 {
 			r.Errorf("the handler has waited for its deadline %d times, want twice", n)
@@ -437,14 +452,13 @@ func TestGroupWhoseDeadlinePasses(t *testing.T) {
 func TestGroupsPauseWhereDeadlinesPass(t *testing.T) {
 	t.Parallel()
 	for _, burst := range []int{2, 100} { // With 2, only the last message of the first group is late.
-		testDeadlinesInGroups(t, burst)
+		virtual(t, func(r *rig) { testDeadlinesInGroups(r, burst) })
 	}
 }
 
-func testDeadlinesInGroups(t *testing.T, firstBurst int) {
-	t.Helper()
+func testDeadlinesInGroups(r *rig, firstBurst int) {
+	r.Helper()
 	const events = 100
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
 	var passes atomic.Int64
 	var deadlines sync.Map // what ends the context of an event
 	r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
@@ -470,9 +484,10 @@ func testDeadlinesInGroups(t *testing.T, firstBurst int) {
 		broker.Add(0, event(string(rune('a'+i))))
 	}
 	broker.Wait()
+	r.wantInFlightTogether("a", "b")
 	r.onlyEffects(events)
 	if n := passes.Load(); n > events+8 { // the first group has 8
-		t.Errorf("%d events passed the middleware %d times", events, n)
+		r.Errorf("%d events passed the middleware %d times", events, n)
 	}
 }
 
@@ -496,7 +511,7 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 	virtual(t, func(r *rig) {
 		broker, out := aheadtest.New(1), &stuck{over: make(chan struct{})}
 		broker.Timeout = time.Second
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
 			if msg.Metadata["event_id"] == "a" { // meanwhile the others come
 				time.Sleep(100 * time.Millisecond)
@@ -514,6 +529,7 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 		if took := time.Since(began); took > 9*time.Second { // it gives up after 11
 			r.Errorf("the shard stood for %v", took)
 		}
+		r.wantSharedTransaction("b", "c")
 		r.onlyEffects(4)
 	})
 }
@@ -521,16 +537,18 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 // A handler of a group returns a message with its own context, which had ended when it was published.
 func TestGroupsOutputHasContext(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, testdb.Create(t, testdb.SQLite))
-	broker, out := aheadtest.New(1), &picky{}
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
-	r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
-		return []*message.Message{msg.CopyWithContext()}, nil
+	virtual(t, func(r *rig) {
+		broker, out := aheadtest.New(1), &picky{}
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
+		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
+			return []*message.Message{msg.CopyWithContext()}, nil
+		})
+		broker.Add(0, event("a"), event("b"), event("c"))
+		r.run(r.router)
+		broker.Wait()
+		r.wantSharedTransaction("a", "b", "c")
+		if ids := out.ids(); len(ids) != 3 {
+			r.Errorf("%v were published at once, want 3 events", ids)
+		}
 	})
-	broker.Add(0, event("a"), event("b"), event("c"))
-	r.run(r.router)
-	broker.Wait()
-	if ids := out.ids(); len(ids) != 3 {
-		t.Errorf("%v were published at once, want 3 events", ids)
-	}
 }

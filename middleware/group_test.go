@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -29,7 +30,7 @@ import (
 // its event's id.
 func TestGroupHasOwnOutcomes(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		var groups atomic.Bool // whether two messages have shared a transaction
 		var last atomic.Value
@@ -70,7 +71,7 @@ func TestGroupHasOwnOutcomes(t *testing.T) {
 		r.run(r.router)
 		broker.Wait()
 		if !groups.Load() {
-			t.Error("there was no group")
+			r.Error("there was no group")
 		}
 		// PostgreSQL undoes a transaction with an ignored error; the others don't.
 		ignored := r.count("SELECT COUNT(*) FROM effects WHERE id = 'ignored'")
@@ -151,12 +152,13 @@ func TestRareRequestsToRunAloneLeaveMostMessagesInGroups(t *testing.T) {
 // With KeepOrder an entity's events wait behind the one that is held, and other entities go on.
 func TestGroupsKeepOrder(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		var mended atomic.Bool
 		var mu sync.Mutex
 		done := map[string][]string{}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), middleware.KeepOrder(ordering.FromMetadata("entity")), middleware.Trail()))
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups(),
+			middleware.KeepOrder(ordering.FromMetadata("entity")), middleware.Trail()))
 		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 			if msg.Metadata["event_id"] == "a2" && !mended.Load() {
 				return errors.New("no")
@@ -176,9 +178,11 @@ func TestGroupsKeepOrder(t *testing.T) {
 		}
 		r.run(r.router)
 		broker.Wait()
+		r.wantSharedTransaction("a1", "b1", "a2")
 		r.await(12, "SELECT COUNT(*) FROM effects")
 		r.await(3, "SELECT COUNT(*) FROM held_messages")
 		mended.Store(true)
+		r.retryAll() // The backoff runs on the database's clock.
 		r.await(15, "SELECT COUNT(*) FROM effects")
 		if got := fmt.Sprint(done); got != "map[a:[a0 a1 a2 a3 a4] b:[b0 b1 b2 b3 b4] c:[c0 c1 c2 c3 c4]]" {
 			t.Errorf("the order is %s", got)
@@ -192,7 +196,7 @@ func TestGroupsKeepOrder(t *testing.T) {
 // The entity that is on hold can be anywhere in a group: the database is asked in another order.
 func TestGroupFindsTheEntityOnHold(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		r.group(broker, 3, failsUntil(new(atomic.Bool), "c", effect), middleware.KeepOrder(byOrder))
 		for _, entities := range []string{"a", "acb", "cab", "bac", "dce"} {
@@ -203,41 +207,81 @@ func TestGroupFindsTheEntityOnHold(t *testing.T) {
 			broker.Add(0, events...)
 			broker.Wait()
 		}
+		r.wantInFlightTogether("a of acb", "c of acb")
+		r.wantInFlightTogether("c of cab", "a of cab")
 		r.want(0, "SELECT COUNT(*) FROM effects WHERE id LIKE 'c%'")
 		r.onlyEffects(11)
 	})
 }
 
-// What a group's handlers return leaves once, in the order of each entity.
+// What a group's handlers return leaves in the order of each entity.
 func TestGroupsPublishInOrder(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
-		broker := aheadtest.New(2)
-		out := &recorder{sent: map[string][]string{}}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), middleware.KeepOrder(ordering.FromMetadata("entity"))))
-		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
-			first, second := msg.Copy(), msg.Copy()
-			first.UUID, second.UUID = msg.Metadata["event_id"]+"x", msg.Metadata["event_id"]+"y"
-			return []*message.Message{first, second}, effect(msg)
-		})
-		for i := range 40 {
-			entity := string(rune('a' + i%5))
-			broker.Add(i%5%2, event(fmt.Sprintf("%s%02d", entity, i), "entity", entity))
-		}
-		r.run(r.router)
-		broker.Wait()
-		r.await(0, "SELECT COUNT(*) FROM output_messages")
-		out.mu.Lock()
-		defer out.mu.Unlock()
-		for entity, sent := range out.sent {
-			if len(sent) != 16 || !slices.IsSorted(sent) {
-				t.Errorf("of entity %s left %v, want 16 in order", entity, sent)
+	// An output that is published directly is reserved for this long, by the database's clock. If a stalled process has
+	// not deleted it by then, the relay publishes it again.
+	const reservation = 5 * time.Second
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		var sent map[string][]string
+		began := time.Now()
+		synctest.Test(t, func(t *testing.T) { sent = newRig(t, database).publishFromGroups() })
+		if time.Since(began) >= reservation {
+			for entity, uuids := range sent {
+				sent[entity] = withoutRepeats(uuids)
 			}
 		}
-		if len(out.sent) != 5 {
-			t.Errorf("%d entities have outputs, want 5", len(out.sent))
-		}
+		wantOutputsOnceAndInOrder(t, sent)
 	})
+}
+
+// Here the database's clock is virtual too, so no stall can excuse a repeat.
+func TestGroupsPublishEachOutputOnce(t *testing.T) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) { wantOutputsOnceAndInOrder(t, newRigOn(t, db).publishFromGroups()) })
+}
+
+// publishFromGroups handles 8 events for each of 5 entities, with two outputs per event. It returns the published UUIDs
+// by entity.
+func (r *rig) publishFromGroups() map[string][]string {
+	r.Helper()
+	broker := aheadtest.New(2)
+	out := &recorder{sent: map[string][]string{}}
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups(),
+		middleware.KeepOrder(ordering.FromMetadata("entity"))))
+	r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
+		first, second := msg.Copy(), msg.Copy()
+		first.UUID, second.UUID = msg.Metadata["event_id"]+"x", msg.Metadata["event_id"]+"y"
+		return []*message.Message{first, second}, effect(msg)
+	})
+	for i := range 40 {
+		entity := string(rune('a' + i%5))
+		broker.Add(i%5%2, event(fmt.Sprintf("%s%02d", entity, i), "entity", entity))
+	}
+	defer r.run(r.router)()
+	broker.AwaitAcks(r)
+	r.await(0, "SELECT COUNT(*) FROM output_messages")
+	r.wantSharedTransaction("a00", "a05")
+	return out.sent
+}
+
+func wantOutputsOnceAndInOrder(t *testing.T, byEntity map[string][]string) {
+	t.Helper()
+	for entity, sent := range byEntity {
+		if len(sent) != 16 || len(withoutRepeats(sent)) != 16 || !slices.IsSorted(sent) {
+			t.Errorf("of entity %s left %v, want 16 in order", entity, sent)
+		}
+	}
+	if len(byEntity) != 5 {
+		t.Errorf("%d entities have outputs, want 5", len(byEntity))
+	}
+}
+
+// withoutRepeats returns the first occurrence of each UUID.
+func withoutRepeats(uuids []string) (first []string) {
+	for _, uuid := range uuids {
+		if !slices.Contains(first, uuid) {
+			first = append(first, uuid)
+		}
+	}
+	return first
 }
 
 // recorder is a publisher.

@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -19,16 +20,20 @@ func TestHandlerThatXARefusesDoesNotRunTwiceEachTime(t *testing.T) {
 	}
 	const events = 26
 	var calls atomic.Int32
-	r := newRig(t, testdb.Create(t, testdb.MySQL))
-	r.group(aheadtest.New(1), events, func(msg *message.Message) error {
-		calls.Add(1)
-		if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), statement); err != nil {
-			return err
+	database := testdb.Create(t, testdb.MySQL)
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, database)
+		r.group(aheadtest.New(1), events, func(msg *message.Message) error {
+			calls.Add(1)
+			if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), statement); err != nil {
+				return err
+			}
+			return effect(msg)
+		})
+		r.wantInFlightTogether("a", "b")
+		r.onlyEffects(events)
+		if got := calls.Load(); got > events+3 {
+			t.Errorf("the handler ran %d times for %d events, want at most 3 repeats", got, events)
 		}
-		return effect(msg)
 	})
-	r.onlyEffects(events)
-	if got := calls.Load(); got > events+3 {
-		t.Errorf("the handler ran %d times for %d events, want at most 3 repeats", got, events)
-	}
 }

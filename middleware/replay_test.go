@@ -332,9 +332,9 @@ func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
 	})
 }
 
-// newDisguisedRig returns a rig whose PostgreSQL reports the settings and the start time of the table "disguise".
+// disguisedPostgres returns a database that reports the settings and the start time of the table "disguise".
 // Package tests/failover has real replicas.
-func newDisguisedRig(t *testing.T, mode replayMode) *replayRig {
+func disguisedPostgres(t *testing.T) *testdb.Database {
 	t.Helper()
 	database := testdb.Create(t, testdb.PGX)
 	testdb.Exec(t, database.Open(t), `CREATE TABLE disguise (name text, value text);
@@ -342,12 +342,12 @@ func newDisguisedRig(t *testing.T, mode replayMode) *replayRig {
 			AS 'SELECT COALESCE((SELECT value FROM disguise WHERE name = $1), pg_catalog.current_setting($1))';
 		CREATE FUNCTION pg_postmaster_start_time() RETURNS timestamptz STABLE LANGUAGE sql
 			AS $$SELECT COALESCE((SELECT value FROM disguise WHERE name = 'start'), '2020-01-01')::timestamptz$$`)
-	return newReplayRig(newRig(t, database.With(t, "search_path", database.Name+",pg_catalog")), mode)
+	return database.With(t, "search_path", database.Name+",pg_catalog")
 }
 
 func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.T) {
 	t.Parallel()
-	r := newDisguisedRig(t, middlewaresMode)
+	r := newReplayRig(newRig(t, disguisedPostgres(t)), middlewaresMode)
 	r.start(effect)
 	for _, setting := range []string{"'synchronous_standby_names', 'standby'", "'transaction_read_only', 'on'"} {
 		r.beginReplay()
@@ -367,15 +367,19 @@ func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.
 
 func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 	t.Parallel()
-	r := newDisguisedRig(t, pluginMode)
-	r.start(effect, middleware.Groups(50))
-	events := func() []*message.Message { return []*message.Message{event("a"), event("b"), event("c"), event("d")} }
-	r.send(events()...)
-	r.exec("INSERT INTO disguise VALUES ('transaction_read_only', 'on')")
-	if cost := r.send(events()...); cost.transactions < 4 {
-		t.Errorf("4 duplicates were dropped with %d transactions", cost.transactions)
-	}
-	r.onlyEffects(4)
+	database := disguisedPostgres(t)
+	synctest.Test(t, func(t *testing.T) {
+		r := newReplayRig(newRig(t, database), pluginMode)
+		r.start(effect, middleware.Groups(50), r.watchGroups())
+		events := func() []*message.Message { return []*message.Message{event("a"), event("b"), event("c"), event("d")} }
+		r.send(events()...)
+		r.wantSharedTransaction("a", "b", "c", "d")
+		r.exec("INSERT INTO disguise VALUES ('transaction_read_only', 'on')")
+		if cost := r.send(events()...); cost.transactions < 4 {
+			t.Errorf("4 duplicates were dropped with %d transactions", cost.transactions)
+		}
+		r.onlyEffects(4)
+	})
 }
 
 func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {

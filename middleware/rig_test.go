@@ -31,6 +31,7 @@ type rig struct {
 	store  *deduplicator.Store
 	broker *gochannel.GoChannel
 	router *message.Router
+	groups *groupLog // Set by watchGroups.
 }
 
 var byID = deduplicator.FromMetadata("event_id")

@@ -143,7 +143,7 @@ func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandl
 			return middleware.Permanent(errNotYet)
 		}
 		return handler(msg)
-	}, order, middleware.Groups(50))
+	}, order, middleware.Groups(50), r.watchGroups())
 	broker.Wait()
 }
 
@@ -175,7 +175,7 @@ func TestLaneDrainsInGroups(t *testing.T) {
 	})
 }
 
-// Event 3 uses up its group's time, so that the rest is put back. Event 6 fails.
+// Event 5 uses up its group's time, so that the rest is put back. Event 7 fails.
 func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 	t.Parallel()
 	orders := map[string]middleware.Option{
@@ -184,26 +184,28 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 	for name, order := range orders {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			on(t, func(r *rig) {
+			virtualOnEachDatabase(t, func(r *rig) {
 				write, events := r.logged(), numbered("a", 1, 12)
 				var fixed atomic.Bool
 				r.holdLane(events, func(msg *message.Message) error {
 					id := msg.Metadata.Get("event_id")
-					if id == "a3" {
+					if id == "a5" {
 						time.Sleep(110 * time.Millisecond)
 					}
-					if id == "a6" && !fixed.Load() {
+					if id == "a7" && !fixed.Load() {
 						return middleware.Permanent(errNotYet)
 					}
-					if attempt := middleware.Attempt(msg.Context()); attempt > 1 && id != "a1" && id != "a6" {
+					if attempt := middleware.Attempt(msg.Context()); attempt > 1 && id != "a1" && id != "a7" {
 						r.Errorf("%s has attempt %d", id, attempt)
 					}
 					return write(msg)
 				}, order)
 				r.retryFirst()
-				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a6' AND reason = 'permanent'")
-				r.wantOrder(idsOf(events[:5]))
-				r.want(6, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
+				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a7' AND reason = 'permanent'")
+				r.wantSharedTransaction("a4", "a5")
+				r.wantSharedTransaction("a6", "a7")
+				r.wantOrder(idsOf(events[:6]))
+				r.want(5, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
 				fixed.Store(true)
 				r.retryAll()
 				r.await(0, "SELECT COUNT(*) FROM held_messages")

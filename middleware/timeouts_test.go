@@ -197,7 +197,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 			middleware.AfterCommit(msg.Context(), func() { time.Sleep(900 * time.Millisecond) })
 			time.Sleep(110 * time.Millisecond) // The transaction ends after this message.
 			return effect(msg)
-		}, middleware.Groups(50))
+		}, middleware.Groups(50), r.watchGroups())
 		for i := range events {
 			broker.Add(0, event(fmt.Sprint(i)))
 		}
@@ -212,6 +212,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 
 		noError(r, operate.ChangeHandler(r.Context(), r.store, operate.Resume, "stock", "tester", "recovered"))
 		broker.Wait()
+		r.wantInFlightTogether("0", "7")
 		r.onlyEffects(events)
 		if log := logged(); log != "[]" {
 			r.Errorf("the log has %s", log)
@@ -222,7 +223,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 // The servers have sealed transactions, and must not take the end of one for the handler's doing.
 func TestDeadlineOfOneMessageEndsItsGroup(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	virtualOnEachDatabase(t, func(r *rig) {
 		r.router.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
 			return func(msg *message.Message) ([]*message.Message, error) {
 				if msg.Metadata["event_id"] == "c" {
@@ -238,6 +239,7 @@ func TestDeadlineOfOneMessageEndsItsGroup(t *testing.T) {
 				}
 			})
 		}, retriesLate)
+		r.wantSharedTransaction("a", "b", "c")
 		r.onlyEffects(4)
 		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'c' AND reason = 'failed'")
 	})
