@@ -45,7 +45,7 @@ func runPlainScenarios(r *rig, names []string) {
 	defer r.run(r.router)()
 	var publishing sync.WaitGroup
 	for _, run := range runs {
-		publishing.Go(run.publish)
+		publishing.Go(func() { run.publish(r) })
 	}
 	publishing.Wait()
 	r.await(0, "SELECT COUNT(*) FROM output_messages")

@@ -227,7 +227,7 @@ func runScenarios(r *rig, p path, names []string) {
 	defer r.run(r.router)()
 	var publishing sync.WaitGroup
 	for _, run := range runs {
-		publishing.Go(run.publish)
+		publishing.Go(func() { run.publish(r) })
 	}
 	publishing.Wait()
 	r.exec("UPDATE held_messages SET due_at = held_at WHERE error = 'held first'")
@@ -237,7 +237,7 @@ func runScenarios(r *rig, p path, names []string) {
 	}
 }
 
-func (c *contractRun) publish() {
+func (c *contractRun) publish(t testing.TB) {
 	next := func(id, entity, version string) *message.Message {
 		return event(id, "order_id", entity, ordering.PartitionKeyMetadata, entity, "version", version,
 			"at", time.Now().Format(time.RFC3339))
@@ -251,7 +251,7 @@ func (c *contractRun) publish() {
 	}
 	c.broker.Add(0, next(c.name+" before", "a", "1"), subject, next(c.name+" other", "b", "1"),
 		subject.Copy(), next(c.name+" after", "a", "3"))
-	c.broker.Wait()
+	c.broker.AwaitAcks(t)
 	c.retrying.Store(true)
 }
 

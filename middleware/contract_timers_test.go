@@ -146,7 +146,7 @@ func runStories(r *rig, p path, wantShared bool) {
 			}
 		}
 		broker.Add(0, events...)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		for name, story := range stories {
 			s.check(fmt.Sprint(name, " ", round), story)
 		}

@@ -114,7 +114,7 @@ func deadlocksOnce(lost, needed time.Duration) message.NoPublishHandlerFunc {
 func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
 		start(4, deadlocksOnce(0, 3400*time.Millisecond))
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(4, "SELECT COUNT(*) FROM effects")
 		wantEqual(r, 1, r.warnings(deadlockAdvice))
@@ -140,7 +140,7 @@ func TestTimeoutDoesNotReleaseTheQueueOfDeadlockVictims(t *testing.T) {
 			return effect(msg)
 		}, chain{r.handling(singleAttempt), watermillmw.Timeout(350 * time.Millisecond), r.concurrency(8), r.deduplication()})
 		r.shard.Add(0, eventsOfOrders("", 12)...)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		r.wantOutcome(12)
 	})
 }
@@ -179,7 +179,7 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 		r.start(deadlocksOnce(0, 0), chain{r.handling(), deduplication})
 		for _, burst := range []string{"first", "second"} {
 			r.shard.Add(0, eventsOfOrders(burst, 3)...)
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			time.Sleep(2 * time.Minute)
 		}
 		assert.Equal(r, []int64{1, 4}, log.counts)
@@ -189,7 +189,7 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 func TestTimeoutAfterADeadlockUsesNoAttempt(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
 		start(1, deadlocksOnce(2*time.Second, 9*time.Second))
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
@@ -267,7 +267,7 @@ func TestOrdersThatDeadlockTakeEffectOnceWithAWarning(t *testing.T) {
 				return sell("1 - " + own)
 			})
 		}, chain{r.handling(singleAttempt), r.concurrency(2), r.deduplication()})
-		r.shard.Wait()
+		r.shard.AwaitAcks(t)
 		r.want(2, "SELECT COUNT(*) FROM stock WHERE sold = 2")
 		wantEqual(r, 1, r.warnings(deadlockAdvice))
 	})

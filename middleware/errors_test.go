@@ -108,7 +108,7 @@ func (r *errorRig) wantFailures(underMiddlewares, underPlugin int32) {
 func (r *errorRig) wantRecovery() {
 	r.Helper()
 	r.isRepaired.Store(true)
-	r.shard.Wait()
+	r.shard.AwaitAcks(r)
 	r.wantEffects("bad", "later", "other")
 	r.wantSetAside(0)
 }
@@ -122,7 +122,7 @@ func isSetAsideAfter(
 	return func(r *errorRig) {
 		r.startFailing(fail, timeout...)
 		r.sendAndWait(badEvent(), 0)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		r.wantFailures(underMiddlewares, underPlugin)
 		r.wantSetAside(1)
 		r.wantEffects("later", "other")
@@ -164,7 +164,7 @@ var errorRows = map[string]func(r *errorRig){
 	"`ErrStale`": func(r *errorRig) {
 		r.startFailing(failsWith(ordering.ErrStale))
 		r.sendAndWait(badEvent(), time.Second)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		r.wantFailures(1, 1)
 		r.wantSetAside(0)
 		r.wantEffects("later", "other")
@@ -206,7 +206,7 @@ var errorRows = map[string]func(r *errorRig){
 		r.sendAndWait(badEvent(), time.Minute)
 		r.wantEffects("other")
 		isBack.Store(true)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		assert.Equal(r, r.isPlugin, r.failures.Load() > 1, "only the plugin calls the handler again")
 		r.wantSetAside(1)
 		r.wantEffects("later", "other")

@@ -252,7 +252,7 @@ func TestHighShareOfDuplicatesIsLoggedOnceAnHour(t *testing.T) {
 		r.start(effect, chain{r.handling(), must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)})
 		send := func(n int) int32 {
 			r.shard.Add(0, eventsOfOrders("good", n)...)
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			return log.lines.Load()
 		}
 		send(10)
@@ -278,7 +278,7 @@ func TestHighShareOfStaleEventsIsLoggedOnceAnHour(t *testing.T) {
 				for i := range n {
 					r.shard.Add(0, orderEvent(watermill.NewShortUUID(), "a", fmt.Sprint(first+i)))
 				}
-				r.shard.Wait()
+				r.shard.AwaitAcks(r)
 				return log.lines.Load()
 			}
 			sendVersions(1000, 90)
@@ -365,7 +365,7 @@ func TestLogDoesNotAskToResendAMessageThatWentToARetryTopic(t *testing.T) {
 	virtualFailures(t, "retry topic", func(r *failureRig) {
 		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.handling(), swallowErrors, r.deduplication()})
 		r.sendAll("a", 1)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		entries := r.log.Errors()
 		assert.Contains(r, entries[len(entries)-1].Msg, "in a retry topic, nothing is lost. Otherwise")
 	})
@@ -382,7 +382,7 @@ func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
 			r.start(failsWith(cause), chain{r.handling(), r.concurrency(4), swallowErrors, r.deduplication()})
 			r.down.Store(cause == nil)
 			r.sendAll("a", 3)
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			assert.ElementsMatch(r, []string{"a0", "a1", "a2"}, r.swallowed())
 		})
 	}

@@ -41,7 +41,7 @@ func (r *rig) workOff(broker *aheadtest.Broker, handler message.NoPublishHandler
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	r.run(r.router)
-	broker.Wait()
+	broker.AwaitAcks(r)
 }
 
 // retriesAtOnce is for virtual time, in which the database's clock hardly advances.

@@ -35,7 +35,7 @@ func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPubl
 		broker.Add(0, event(id, "order_id", id, "version", "1"))
 	}
 	r.run(r.router)
-	broker.Wait()
+	broker.AwaitAcks(r)
 }
 
 // comeBehind adds events behind the one that is handled, and gives them time to get in line: so they are a group.
@@ -342,7 +342,7 @@ func TestEndedTransactionIsHeldLater(t *testing.T) {
 			})
 			broker.Add(0, event("a"), event("b"))
 			defer r.run(r.router)()
-			broker.Wait()
+			broker.AwaitAcks(t)
 			if got := r.held(); got != "effect_unknown effect_unknown" || !refused.Load() {
 				t.Errorf("held for %q, want two effect_unknown", got)
 			}
@@ -368,7 +368,7 @@ func TestHandlersContextEnds(t *testing.T) {
 			})
 			broker.Add(0, event("a"), event("b"), event("c"), event("d"))
 			r.run(r.router)
-			broker.Wait()
+			broker.AwaitAcks(t)
 			ended := make(chan struct{})
 			go func() { running.Wait(); close(ended) }()
 			select {
@@ -483,7 +483,7 @@ func testDeadlinesInGroups(r *rig, firstBurst int) {
 	for i := firstBurst; i < events; i++ {
 		broker.Add(0, event(string(rune('a'+i))))
 	}
-	broker.Wait()
+	broker.AwaitAcks(r)
 	r.wantInFlightTogether("a", "b")
 	r.onlyEffects(events)
 	if n := passes.Load(); n > events+8 { // the first group has 8
@@ -525,7 +525,7 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 		defer time.Sleep(time.Second)
 		defer close(out.over)
 		began := time.Now()
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if took := time.Since(began); took > 9*time.Second { // it gives up after 11
 			r.Errorf("the shard stood for %v", took)
 		}
@@ -545,7 +545,7 @@ func TestGroupsOutputHasContext(t *testing.T) {
 		})
 		broker.Add(0, event("a"), event("b"), event("c"))
 		r.run(r.router)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		r.wantSharedTransaction("a", "b", "c")
 		if ids := out.ids(); len(ids) != 3 {
 			r.Errorf("%v were published at once, want 3 events", ids)

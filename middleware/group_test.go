@@ -69,7 +69,7 @@ func TestGroupHasOwnOutcomes(t *testing.T) {
 		}
 		broker.Add(0, event("ok-2"), other, event("ok-3"), nameless, event("ok-4"))
 		r.run(r.router)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if !groups.Load() {
 			r.Error("there was no group")
 		}
@@ -107,7 +107,7 @@ func TestGroupHasWhatCameTogether(t *testing.T) {
 			})
 			began = time.Now()
 			broker.Add(0, event("a"), event("b"), event("c"))
-			broker.Wait()
+			broker.AwaitAcks(t)
 			if got := fmt.Sprint(handled); got != want {
 				t.Errorf("the messages were handled after %s, want %s", got, want)
 			}
@@ -140,7 +140,7 @@ func TestRareRequestsToRunAloneLeaveMostMessagesInGroups(t *testing.T) {
 					}
 					return middleware.Tx(ctx).QueryRowContext(ctx, "SELECT 1").Scan(new(int))
 				}), middleware.Groups(50))
-				broker.Wait()
+				broker.AwaitAcks(r)
 				if shared < tt.leastShared || calls > tt.mostCalls {
 					r.Errorf("of %d messages %d have shared a transaction, and the handler has seen %d", events, shared, calls)
 				}
@@ -177,7 +177,7 @@ func TestGroupsKeepOrder(t *testing.T) {
 			}
 		}
 		r.run(r.router)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		r.wantSharedTransaction("a1", "b1", "a2")
 		r.await(12, "SELECT COUNT(*) FROM effects")
 		r.await(3, "SELECT COUNT(*) FROM held_messages")
@@ -205,7 +205,7 @@ func TestGroupFindsTheEntityOnHold(t *testing.T) {
 				events = append(events, event(entity+" of "+entities, "order_id", entity))
 			}
 			broker.Add(0, events...)
-			broker.Wait()
+			broker.AwaitAcks(r)
 		}
 		r.wantInFlightTogether("a of acb", "c of acb")
 		r.wantInFlightTogether("c of cab", "a of cab")
@@ -326,7 +326,7 @@ func TestV24_HandlerHangs(t *testing.T) {
 		}
 		defer r.run(r.router)()
 		defer close(over)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if n := r.count("SELECT COUNT(*) FROM effects"); n != 3 {
 			t.Errorf("there are %d effects, want 3", n)
 		}
@@ -380,7 +380,7 @@ func TestV22_StandsAsideWithoutDatabase(t *testing.T) {
 			}
 		}
 		broker.Add(0, event("a"))
-		broker.Wait()
+		broker.AwaitAcks(r)
 	})
 }
 
@@ -397,7 +397,7 @@ func TestSlowHandlerOnSQLiteIsNoOutage(t *testing.T) {
 			return effect(msg)
 		})
 		broker.Add(0, event("a"))
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if calls.Load() != 1 || strings.Contains(logged(), "stands aside") {
 			r.Errorf("%d calls, and the log has %s", calls.Load(), logged())
 		}

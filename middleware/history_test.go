@@ -77,7 +77,7 @@ func runHistory(r *plainRig, seed uint64) {
 		}
 		stop := r.run(router)
 		for _, h := range histories {
-			h.send(15)
+			h.send(r, 15)
 		}
 		stop()
 
@@ -138,7 +138,8 @@ func (h *history) apply(ctx context.Context, msgs []*message.Message) error {
 }
 
 // send returns when all events are acked.
-func (h *history) send(events int) {
+func (h *history) send(t testing.TB, events int) {
+	t.Helper()
 	var msgs []*message.Message
 	for range events {
 		msgs = append(msgs, h.newEvent())
@@ -150,7 +151,7 @@ func (h *history) send(events int) {
 		}
 	}
 	h.broker.Add(0, msgs...)
-	h.broker.Wait()
+	h.broker.AwaitAcks(t)
 }
 
 func (h *history) newEvent() *message.Message {

@@ -207,5 +207,5 @@ func (r *randomRepository) runEvents(mode string, events int) {
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	defer r.run(r.router)()
-	broker.Wait()
+	broker.AwaitAcks(r)
 }

@@ -158,7 +158,7 @@ func TestQuotaOfTheStoresDatabaseUsesUpNoAttempt(t *testing.T) {
 	r.useUp()
 	time.Sleep(4 * headStart) // The store looks at the errors meanwhile.
 	r.account.Lift(t)
-	broker.Wait()
+	broker.AwaitAcks(t)
 	require.Zero(t, r.count("SELECT COUNT(*) FROM held_messages"))
 	r.want(quotaOrders, "SELECT COUNT(*) FROM names")
 }

@@ -118,7 +118,7 @@ func (r *sessionRig) handleAll(events int, timeout time.Duration, handler messag
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	r.run(r.router)
-	broker.Wait()
+	broker.AwaitAcks(r)
 	r.await(0, "SELECT COUNT(*) FROM held_messages")
 }
 

@@ -32,16 +32,16 @@ func TestEntityStaysInOrderBehindABlockedPartitionKey(t *testing.T) {
 				r.router.AddConsumerHandler("stock", "orders", broker, r.logged())
 				r.run(r.router)
 				broker.Add(0, keyed("a1", blocked))
-				broker.Wait()
+				broker.AwaitAcks(r)
 				broker.Add(0, keyed("b1", blocked), keyed("b2", "q"), keyed("c1", "q"), keyed("b3", ""))
-				broker.Wait()
+				broker.AwaitAcks(r)
 				r.wantOrder("c1")
 
 				decodes.Store(true)
 				r.retryAll()
 				r.await(0, "SELECT COUNT(*) FROM held_messages")
 				broker.Add(0, keyed("b4", "q"))
-				broker.Wait()
+				broker.AwaitAcks(r)
 				r.wantOrder("c1 a1 b1 b2 b3 b4")
 			})
 		})
@@ -72,7 +72,7 @@ func TestEntitiesStayInOrderWhateverIsBlocked(t *testing.T) {
 
 			var broken []string
 			repairOne := func() {
-				broker.Wait()
+				broker.AwaitAcks(t)
 				i := random.IntN(len(broken))
 				undecodable.Delete(broken[i])
 				failing.Delete(broken[i])

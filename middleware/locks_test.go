@@ -52,7 +52,7 @@ func TestLockTimeoutsUseNoAttempt(t *testing.T) {
 		start(2, lockedFor(45*time.Second, 6*time.Second, errLockTimeout, effect))
 		time.Sleep(7 * time.Second)
 		r.wantWaitWithoutOutage("locks", errLockTimeout.Message)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(2, "SELECT COUNT(*) FROM effects")
 	})
@@ -72,7 +72,7 @@ func TestShortTimeoutAfterALockTimeoutUsesNoAttempt(t *testing.T) {
 					middlewares = slices.Insert(middlewares, 0, watermillmw.Timeout(timeouts.outer))
 				}
 				r.startShards(1, timeouts.subscriber, lockedFor(5*time.Second, limit*2/3, errLockTimeout, effect), middlewares)
-				r.shard.Wait()
+				r.shard.AwaitAcks(r)
 				wantEqual(r, 0, r.failedMessages())
 				r.want(1, "SELECT COUNT(*) FROM effects")
 			})
@@ -216,7 +216,7 @@ func TestMigrationsLockMakesMessagesWait(t *testing.T) {
 				testdb.Await(t, r.db, 1+others, "SELECT COUNT(*) FROM effects")
 				<-lockEnd
 				noError(t, migration.Commit())
-				r.shard.Wait()
+				r.shard.AwaitAcks(t)
 				wantEqual(r, 0, r.failedMessages())
 				r.want(100+blocked, "SELECT sold FROM stock")
 			})

@@ -31,7 +31,7 @@ func (r *plainRig) consumeQueue(handler message.NoPublishHandlerFunc, middleware
 // sendBehindAGoodOne delivers a message that succeeds and then msg, and reports whether a nack of msg has counted.
 func (r *plainRig) sendBehindAGoodOne(broker *aheadtest.Broker, msg *message.Message, between func()) (hasCounted bool) {
 	broker.Add(0, orderEvent("good", "a", "1"))
-	broker.Wait()
+	broker.AwaitAcks(r)
 	between()
 	broker.Add(0, msg)
 	time.Sleep(5 * time.Second)

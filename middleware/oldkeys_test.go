@@ -84,7 +84,7 @@ func TestOldKeysAreDeletedForEveryHandlerOfAStore(t *testing.T) {
 		r.router.AddPlugin(middleware.DeleteOldKeys(r.store))
 		r.consume(effect, r.deduplication())
 		payments.Add(0, event("1"))
-		payments.Wait()
+		payments.AwaitAcks(r)
 		r.accept(event("1"))
 		for range 2 {
 			r.addOldKey("stock", 2*day)

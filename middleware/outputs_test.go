@@ -478,7 +478,7 @@ func TestOutputsThatArePublishedWhileTheRouterClosesAreDeleted(t *testing.T) {
 		stop := r.run(r.router)
 		for i := range events {
 			broker.Add(0, event(fmt.Sprint(i)))
-			broker.Wait()
+			broker.AwaitAcks(t)
 		}
 		r.want(events, "SELECT COUNT(*) FROM output_messages")
 

@@ -167,7 +167,7 @@ func TestOnlyMessagesThatTakeEffectEarnPermits(t *testing.T) {
 				r.sendAll("good", completed)
 			}
 			r.shard.Add(0, orderEvent("stale", "good0", "1"), orderEvent("unreadable", "good0", ""))
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			r.deliveries.Store(0)
 			r.sendAll("bad", 10)
 			wantEqual(r, started, r.deliveries.Load())
@@ -211,7 +211,7 @@ func TestConcurrencyDoesNotReachTheSubscriptionOfAForwardingHandler(t *testing.T
 			r.sendAll("good", 5)
 			time.Sleep(time.Millisecond)
 			wantEqual(r, 2, r.deliveries.Load())
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			wantEqual(r, warnings, len(r.log.Errors()))
 		})
 	}
@@ -247,7 +247,7 @@ func TestConcurrencyWarnsOnceOfWhatLimitsIt(t *testing.T) {
 			for _, id := range []string{"a", "b", "c", "d"} {
 				broker.Add(0, event(id, ordering.PartitionKeyMetadata, fmt.Sprintf(test.keyForm, id)))
 			}
-			broker.Wait()
+			broker.AwaitAcks(r)
 			wantEqual(r, test.takes, time.Since(began))
 			wantEqual(r, min(1, len(warning)), r.warnings(warning))
 			wantEqual(r, r.warnings(warning), len(r.log.Errors()))
@@ -263,7 +263,7 @@ func TestConcurrencyRunsAnEntityOfTwoShardsOneEventAtATime(t *testing.T) {
 		r.run(r.router)
 		broker.Add(0, eventsOfOrders("a", 3)...)
 		broker.Add(1, eventsOfOrders("a", 3)...)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		wantEqual(r, 2*time.Second, time.Since(began))
 	})
 }
@@ -289,7 +289,7 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 		})
 		r.start(waitsFor(1500*time.Millisecond), chain{deadline, r.handling(), r.concurrency(4), outage})
 		r.sendAll("good", 100)
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		r.wantOutcome(0)
 		wantEqual(r, true, r.calls.Load() <= 100+4) // Only those that had a place when the outage ended can be cut short.
 	})
@@ -304,7 +304,7 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 			}))
 			r.start(waitsFor(5*time.Second), chain{deadline, r.handling(), r.concurrency(1), failAtFirst})
 			r.shard.Add(0, append(eventsOfOrders("bad", 1), eventsOfOrders("good", 1)...)...)
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			r.wantOutcome(0)
 		})
 	}
@@ -372,7 +372,7 @@ func TestOutageOfThirtySecondsPoisonsAboutOneMessagePerSlotAndRound(t *testing.T
 			r.sendAll("bad", 1000)
 			time.Sleep(29 * time.Second)
 			isFixed.Store(true)
-			r.shard.Wait()
+			r.shard.AwaitAcks(r)
 			if n := len(r.poisoned.ids()); n < 16 || n > most {
 				r.Errorf("%d dead letters, want 16 to %d", n, most)
 			}
@@ -433,7 +433,7 @@ func TestRetrySlotsGoOutInTheOrderOfTheFirstFailure(t *testing.T) {
 			r.shard.Add(0, orderEvent(fmt.Sprint(i), fmt.Sprint(i), "1"))
 			time.Sleep(time.Millisecond)
 		}
-		r.shard.Wait()
+		r.shard.AwaitAcks(r)
 		// The first ones can get the slot while the others are still in their uncounted round.
 		if later := r.poisoned.ids()[3:]; !slices.IsSorted(later) {
 			r.Errorf("slots go out in another order: %v", later)

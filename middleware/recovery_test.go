@@ -232,7 +232,7 @@ func TestOutputsOfAGroupPassMiddlewaresAfterALostCommitReply(t *testing.T) {
 			broker.Add(0, event(strconv.Itoa(i)))
 		}
 		r.run(r.router)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if got := out.await(r.T, events); !cut.Load() || !slices.Equal(got, slices.Repeat([]string{"sealed"}, events)) {
 			r.Errorf("published %q; a reply was lost: %v", got, cut.Load())
 		}

@@ -98,7 +98,7 @@ func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middlewa
 // send returns the cost of messages once they are acked.
 func (r *replayRig) send(messages ...*message.Message) replayCost {
 	r.shards.Add(0, messages...)
-	r.shards.Wait()
+	r.shards.AwaitAcks(r)
 	return replayCost{lookups: r.lookups.Swap(0), transactions: r.transactions.Swap(0)}
 }
 

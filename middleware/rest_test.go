@@ -111,7 +111,7 @@ func TestRestWithoutItsTableRestsThisInstanceAndCountsAsAnAttempt(t *testing.T) 
 					t.Errorf("%s: %d calls before rest %d is over", name, calls.Load(), want)
 				}
 			}
-			broker.Wait()
+			broker.AwaitAcks(t)
 			r.want(tt.held, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NULL")
 			if log := logged(); strings.Count(log, "RestHandler rests only the instance") != 1 {
 				t.Errorf("%s: the log has %s", name, log)

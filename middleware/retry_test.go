@@ -104,7 +104,7 @@ func TestPauseStopsLiveAndHeldMessages(t *testing.T) {
 		time.Sleep(40 * time.Second)
 		r.onlyEffects(0)
 		r.exec("UPDATE handler_controls SET paused = false")
-		broker.Wait()
+		broker.AwaitAcks(r)
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.onlyEffects(3)
 	})

@@ -224,7 +224,7 @@ func TestDelaysOfABatchAreNotInherited(t *testing.T) {
 		return err
 	}))
 	r.run(r.router)
-	broker.Wait()
+	broker.AwaitAcks(t)
 	if !shared.Load() {
 		t.Error("no batch had several messages")
 	}

@@ -76,7 +76,7 @@ func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 				return middleware.Permanent(errRefused)
 			}, option)
 			broker.Add(0, firstEvents("dead", 20, "tenant", "dead")...)
-			broker.Wait()
+			broker.AwaitAcks(t)
 			r.exec("UPDATE held_messages SET reason = 'failed', due_at = held_at")
 			<-hanging
 			broker.Add(0, firstEvents("healthy", 20)...)
@@ -144,7 +144,7 @@ func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandl
 		}
 		return handler(msg)
 	}, order, middleware.Groups(50), r.watchGroups())
-	broker.Wait()
+	broker.AwaitAcks(r)
 }
 
 func (r *rig) retryFirst() {

@@ -122,7 +122,7 @@ func TestBatchGetsOnlyNewMessages(t *testing.T) {
 			return event(id, "order_id", entity, "version", number)
 		}
 		broker.Add(0, next("c", "a", "2"), next("a", "a", "1"), next("s", "b", "1"), next("c", "a", "2"), next("d", "a", "3"))
-		broker.Wait()
+		broker.AwaitAcks(r)
 		if got := fmt.Sprint(batches); got != "[ab cd]" {
 			r.Errorf("batches are %s", got)
 		}

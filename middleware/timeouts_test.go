@@ -211,7 +211,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 		}
 
 		noError(r, operate.ChangeHandler(r.Context(), r.store, operate.Resume, "stock", "tester", "recovered"))
-		broker.Wait()
+		broker.AwaitAcks(r)
 		r.wantInFlightTogether("0", "7")
 		r.onlyEffects(events)
 		if log := logged(); log != "[]" {

@@ -73,7 +73,7 @@ func TestPublishOfASetBasedHandlerIsReported(t *testing.T) {
 			return effect(set[0])
 		}))
 		r.run(r.router)
-		broker.Wait()
+		broker.AwaitAcks(r)
 		assert.Equal(r, 1, r.warnings(warningOfPublish))
 	})
 }

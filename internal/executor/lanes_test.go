@@ -46,7 +46,7 @@ func TestFencedEventBlocksNothingAfterARestart(t *testing.T) {
 			event := message.NewMessage(id, nil)
 			event.Metadata.Set("order_id", "7")
 			require.NoError(t, from.Publisher(firstShard{broker}, orderID).Publish("orders", event))
-			broker.Wait()
+			broker.AwaitAcks(t)
 			time.Sleep(10 * time.Second) // in virtual time, for any retry
 		}
 		deliverToNewInstance(current, "first")

@@ -132,7 +132,7 @@ func (s *shop) run(t *testing.T) {
 	lateRoots := len(roots) - s.count(db, "parent IS NULL")
 	time.Sleep(time.Duration(s.levels-1) * longestRound)
 	late := len(healthy) - s.count(db, "true")
-	s.broker.Wait()
+	s.broker.AwaitAcks(t)
 	stop()
 
 	require.Empty(t, slices.DeleteFunc(s.poisoned.ids, isBad), "healthy events are poisoned")

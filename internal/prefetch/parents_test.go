@@ -74,7 +74,7 @@ func runWithOneSlot(t *testing.T, entities []string, handle message.NoPublishHan
 		broker.Add(0, newNode(entity, ""))
 		time.Sleep(time.Millisecond)
 	}
-	broker.Wait()
+	broker.AwaitAcks(t)
 	stop()
 	return letters.ids
 }

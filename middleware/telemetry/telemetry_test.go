@@ -133,7 +133,7 @@ func TestExpiredMessagesAreCounted(t *testing.T) {
 	})
 	routers.Run(t, router)
 	broker.Add(0, message.NewMessage("1", nil), message.NewMessage("2", nil))
-	broker.Wait()
+	broker.AwaitAcks(t)
 	if got := collect(t, reader)["idempotent.messages.expired"]; got != 14 {
 		t.Errorf("%v messages have expired, want 14", got)
 	}
@@ -158,7 +158,7 @@ func TestSplitsAreCounted(t *testing.T) {
 			broker.Add(0, message.NewMessage(id, nil))
 		}
 		routers.Run(t, router)
-		broker.Wait()
+		broker.AwaitAcks(t)
 		if got := collect(t, reader)["idempotent.group.splits"]; got != 3 {
 			t.Errorf("%v splits, want 3", got)
 		}

@@ -45,7 +45,7 @@ func TestMessageUsesNoAttemptWhileAWorkerIsDown(t *testing.T) {
 		return strings.Contains(service.Log(), "Message waits") || strings.Contains(service.Log(), "Message is held")
 	})
 	restart()
-	broker.Wait()
+	broker.AwaitAcks(t)
 	testdb.Want(t, service.DB, 0, "SELECT COUNT(*) FROM held_messages")
 	require.Equal(t, []int{1}, effects.Effects(t, "a"))
 }

@@ -125,7 +125,7 @@ func (m mode) perChainedMessage(t *testing.T, store *deduplicator.Store, counter
 		return outputs, err
 	})
 	stop := routers.Run(t, router)
-	broker.Wait()
+	broker.AwaitAcks(t)
 	stop()
 	require.Len(t, transactions, wave, m.name)
 	return least
@@ -144,7 +144,7 @@ func TestReplayInAChainAppliesEachNewMessageOnceAndInOrder(t *testing.T) {
 	for last := wave; last <= 3*wave; last += wave {
 		broker.Add(0, events(1, last)...)
 	}
-	broker.Wait()
+	broker.AwaitAcks(t)
 	stop()
 	for _, msg := range events(1, 3*wave) {
 		want = append(want, msg.UUID)
@@ -191,7 +191,7 @@ func TestWaitingInAChainCostsNoAttempt(t *testing.T) {
 				return ctx.Err()
 			})
 			routers.Run(t, router)
-			broker.Wait()
+			broker.AwaitAcks(t)
 			require.LessOrEqual(t, calls.Load(), c.calls)
 		})
 	}
@@ -277,7 +277,7 @@ func TestInterruptedChainLeavesNoTransactionOpen(t *testing.T) {
 			if interruption == "shutdown" {
 				require.NoError(t, <-closed)
 			} else {
-				s.broker.Wait()
+				s.broker.AwaitAcks(t)
 				testdb.Want(t, s.admin, s.sent, "SELECT COUNT(*) FROM effects")
 			}
 			stop()
@@ -332,7 +332,7 @@ func TestPauseStopsAChainBetweenTwoMessages(t *testing.T) {
 	testdb.Want(t, s.admin, last, "SELECT last_number FROM entity_sequences")
 
 	testdb.Exec(t, s.admin, "UPDATE handler_controls SET paused = false")
-	s.broker.Wait()
+	s.broker.AwaitAcks(t)
 	testdb.Want(t, s.admin, s.sent, "SELECT COUNT(*) FROM effects")
 	s.wantEffectsInOrder()
 }
@@ -353,7 +353,7 @@ func TestChainedMessageWhoseBreakerOpensMeanwhileIsNotLost(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}
 	})
-	s.broker.Wait()
+	s.broker.AwaitAcks(t)
 	const isAhead = "SELECT last_number - (SELECT COUNT(*) FROM effects) FROM entity_sequences WHERE entity = 'a'"
 	require.Zero(t, testdb.Count(t, s.admin, isAhead), "the sequence has passed an event without its effect")
 	s.wantEffectsInOrder()

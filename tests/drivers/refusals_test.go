@@ -121,7 +121,7 @@ func (k *bookkeeper) setAside() int {
 // wantOutcome waits until the broker has no event left.
 func (k *bookkeeper) wantOutcome(booked, setAside int) {
 	k.Helper()
-	k.broker.Wait()
+	k.broker.AwaitAcks(k)
 	testdb.Want(k, k.db, booked, "SELECT COUNT(*) FROM bookings")
 	require.Equal(k, setAside, k.setAside())
 }
@@ -150,7 +150,7 @@ func TestMissingPartitionSetsFewMessagesAside(t *testing.T) {
 		require.LessOrEqual(t, k.setAside(), 20)
 
 		testdb.Exec(t, k.db, "CREATE TABLE february PARTITION OF bookings FOR VALUES FROM (2) TO (3)")
-		k.broker.Wait()
+		k.broker.AwaitAcks(t)
 		time.Sleep(time.Minute) // The plugin retries what it has held.
 		booked := testdb.Count(t, k.db, "SELECT COUNT(*) FROM bookings")
 		require.GreaterOrEqual(t, booked, 20)

@@ -98,7 +98,7 @@ func ordersAt(version int) (events []*message.Message) {
 func (c *clerk) process(events []*message.Message) int {
 	before := c.effects.Load()
 	c.broker.Add(0, events...)
-	c.broker.Wait()
+	c.broker.AwaitAcks(c)
 	return int(c.effects.Load() - before)
 }
 
@@ -276,7 +276,7 @@ func TestLockedTablesAreLoggedAndCostNoMessage(t *testing.T) {
 					assert.NotEmpty(t, c.said("Error 1205"), "the server has not ended the wait")
 				}
 				release()
-				c.broker.Wait()
+				c.broker.AwaitAcks(t)
 				assert.EqualValues(t, 30, c.effects.Load())
 				assert.Zero(t, c.poison.Load())
 				testdb.Want(t, db, 0, "SELECT COUNT(*) FROM held_messages")

@@ -129,15 +129,15 @@ func (g mysqlGroup) testLaggingPrimary(t *testing.T) {
 			endLag := g.lockObstacle(t, 1)
 			testdb.Exec(t, db, "DELETE FROM obstacle")
 			brokers[0].Add(0, app.Event("order", 1))
-			brokers[0].Wait()
+			brokers[0].AwaitAcks(t)
 			brokers[1].Add(0, app.Event("order", 2))
 			if test.parameters == "" {
-				brokers[1].Wait()
+				brokers[1].AwaitAcks(t)
 			} else {
 				time.Sleep(time.Second) // It must not be applied meanwhile.
 			}
 			endLag()
-			brokers[1].Wait()
+			brokers[1].AwaitAcks(t)
 			failing.Store(false)
 			testdb.Await(t, db, 2, "SELECT COUNT(*) FROM effects")
 			require.Equal(t, test.want, column(t, db, "SELECT number FROM effects ORDER BY written"))

@@ -117,7 +117,7 @@ func TestGroups(t *testing.T) {
 					}
 				}
 			}()
-			broker.Wait()
+			broker.AwaitAcks(t)
 			stop()
 			used := 0
 			transactions.Range(func(any, any) bool { used++; return true })

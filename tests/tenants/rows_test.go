@@ -66,7 +66,7 @@ func TestSampleKeepsTenantsWithEqualIDsApart(t *testing.T) {
 	routers.Run(t, router)
 	for _, tenant := range []string{"eu", "us", "", "eu"} {
 		broker.Add(0, newEvent(tenant, "1", "1"))
-		broker.Wait()
+		broker.AwaitAcks(t)
 	}
 	owners := admin.QueryRow("SELECT string_agg(tenant, ' ' ORDER BY tenant) FROM reservations")
 	assert.Equal(t, "eu us", testdb.Must(valueOf(owners))(t))

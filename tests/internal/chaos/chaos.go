@@ -133,7 +133,7 @@ func (r *run) check() {
 	t.Helper()
 	app.Await(t, "the last events", func() bool { return r.slowest() == int64(last) })
 	for _, instance := range r.instances {
-		instance.awaitAcks()
+		instance.awaitAcks(t)
 	}
 	testdb.Await(t, r.db, 0, "SELECT COUNT(*) FROM held_messages")
 	testdb.Await(t, r.db, 0, "SELECT COUNT(*) FROM output_messages")

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"sync"
+	"testing"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -117,9 +118,10 @@ func (i *instance) deliver(shard int, entity string, number int) {
 	}
 }
 
-func (i *instance) awaitAcks() {
+func (i *instance) awaitAcks(t *testing.T) {
+	t.Helper()
 	for _, broker := range i.brokers {
-		broker.Wait()
+		broker.AwaitAcks(t)
 	}
 }
 
