@@ -55,17 +55,22 @@ func TestFailuresInABatchCostLinearWork(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				var passes, handled atomic.Int32
+				var hadBatch atomic.Bool
 				r.router.AddMiddleware(before(func(*message.Message) error {
 					passes.Add(1)
 					time.Sleep(c.delay)
 					return nil
 				}))
 				r.workOff(c.broker(), middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
+					hadBatch.CompareAndSwap(false, len(msgs) > 1)
 					handled.Add(int32(len(msgs))) //nolint:gosec // It is small.
 					time.Sleep(c.delay)
 					return middleware.FailMessage(msgs[0], c.failure)
 				}), middleware.Groups(500), c.option, retriesLate)
 				r.want(c.held, "SELECT COUNT(*) FROM held_messages")
+				if !hadBatch.Load() {
+					r.Error("no call had several messages")
+				}
 				if passes.Load() > 4*events || handled.Load() > 5*events {
 					r.Errorf("%d events took %d passes, and the handler got %d messages", events, passes.Load(), handled.Load())
 				}

@@ -191,6 +191,9 @@ func TestEarlierMiddlewareThatAdmitsOneMessageDoesNotStopConcurrency(t *testing.
 		r.start(failsIfBad(&json.SyntaxError{}, time.Second), chain{oneAtATime, r.handling(), r.concurrency(2)})
 		r.sendAll("bad", 1)
 		r.sendAll("good", 5)
+		if r.deliveries.Load() < 2 {
+			r.Error("no message waits at the semaphore while the bad one is retried")
+		}
 		time.Sleep(30 * time.Second)
 		wantEqual(r, 6+5, r.calls.Load())
 		r.wantOutcome(0, "bad0")

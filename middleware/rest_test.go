@@ -62,13 +62,17 @@ func TestRestOfABatchCostsOneCallPerHalving(t *testing.T) {
 	virtual(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		broker.Add(0, firstEvents("x", 100)...)
-		var calls atomic.Int32
-		r.consume(broker, middleware.Batch(func(context.Context, []*message.Message) error {
+		var calls, firstSize atomic.Int64
+		r.consume(broker, middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
 			calls.Add(1)
+			firstSize.CompareAndSwap(0, int64(len(msgs)))
 			return middleware.RestHandler(errRateLimited, time.Hour)
 		}), middleware.Groups(64))
 		time.Sleep(12 * time.Second)
 		r.want(0, "SELECT COUNT(*) FROM held_messages")
+		if firstSize.Load() < 2 {
+			r.Error("the first call had no batch to halve")
+		}
 		if calls.Load() > 7 {
 			r.Errorf("%d calls", calls.Load())
 		}

@@ -5,8 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -48,20 +49,33 @@ func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
 
 func TestConcurrencyGetsPastAMiddlewareThatAdmitsOneMessage(t *testing.T) {
 	t.Parallel()
-	r, broker := sqliteRig(t), aheadtest.New(1)
-	var mutex sync.Mutex
-	r.router.AddMiddleware(before(decodeEntity), func(next message.HandlerFunc) message.HandlerFunc {
-		return func(msg *message.Message) ([]*message.Message, error) {
-			mutex.Lock()
-			defer mutex.Unlock()
-			return next(msg)
-		}
-	})
-	for _, id := range strings.Fields("a1 a2 a3 a4 a5 a6") {
-		broker.Add(0, keyed(id, id))
+	for name, groups := range map[string]middleware.Option{"alone": nil, "with Groups": middleware.Groups(50)} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			virtual(t, func(r *rig) {
+				slot := make(chan struct{}, 1)
+				var hasQueued atomic.Bool
+				r.router.AddMiddleware(before(decodeEntity), func(next message.HandlerFunc) message.HandlerFunc {
+					return func(msg *message.Message) ([]*message.Message, error) {
+						hasQueued.CompareAndSwap(false, len(slot) > 0)
+						slot <- struct{}{}
+						defer func() { <-slot }()
+						defer time.Sleep(time.Millisecond) // The next message arrives meanwhile.
+						return next(msg)
+					}
+				})
+				broker := aheadtest.New(1)
+				for _, id := range strings.Fields("a1 a2 a3 a4 a5 a6") {
+					broker.Add(0, keyed(id, id))
+				}
+				r.workOff(broker, r.logged(), middleware.Concurrency(3), middleware.KeepOrder(byOrder), groups)
+				r.wantOrder("a1 a2 a3 a4 a5 a6")
+				if !hasQueued.Load() {
+					r.Error("no message has waited at the middleware")
+				}
+			})
+		})
 	}
-	r.group(broker, 0, r.logged(), middleware.Concurrency(3), middleware.KeepOrder(byOrder))
-	r.wantOrder("a1 a2 a3 a4 a5 a6")
 }
 
 func TestConcurrencyWarnsOfPoolAndSubscriber(t *testing.T) {
@@ -135,7 +149,14 @@ func TestBatchBesideOtherCodeKeepsTheOrder(t *testing.T) {
 		write := r.logged()
 		first, second := new(batchLog).handler(write), new(batchLog).handler(write)
 		handlers := map[string]message.NoPublishHandlerFunc{"a": first, "b": write, "c": first, "d": second, "e": first}
-		r.group(aheadtest.New(1), 5, func(msg *message.Message) error { return handlers[msg.Metadata.Get("event_id")](msg) })
+		calls := 0
+		r.group(aheadtest.New(1), 5, func(msg *message.Message) error {
+			calls++
+			return handlers[msg.Metadata.Get("event_id")](msg)
+		})
+		if calls == len(handlers) {
+			r.Error("no batch was rolled back, so no other code has run ahead of one")
+		}
 		r.wantOrder("a b c d e")
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -131,22 +132,41 @@ func (m mode) perChainedMessage(t *testing.T, store *deduplicator.Store, counter
 	return least
 }
 
+// isInChain reports whether the transaction of a handler's message was opened with the commit of another.
+func isInChain(t *testing.T, msg *message.Message) (inChain bool) {
+	t.Helper()
+	if err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), testdb.InChain).Scan(&inChain); err != nil {
+		t.Error(err)
+	}
+	return inChain
+}
+
 func TestReplayInAChainAppliesEachNewMessageOnceAndInOrder(t *testing.T) {
 	t.Parallel()
 	db := testdb.Create(t, testdb.PGX)
 	broker, router := aheadtest.New(1), chainedRouter(chainStore(t, stores.OpenDB, db.DSN), nil)
 	var want, committed []string
+	var chained atomic.Int32
 	router.AddConsumerHandler("stock", "in", broker, func(msg *message.Message) error {
 		middleware.AfterCommit(msg.Context(), func() { committed = append(committed, msg.UUID) })
+		if isInChain(t, msg) {
+			chained.Add(1)
+		}
 		return nil
 	})
 	stop := routers.Run(t, router)
-	for last := wave; last <= 3*wave; last += wave {
-		broker.Add(0, events(1, last)...)
+	// Each wave repeats all earlier events. On a busy machine, three waves may not be enough for a chain.
+	last := 0
+	for chained.Load() == 0 {
+		require.Less(t, last, 9*wave, "no transactions are chained")
+		for range 3 {
+			last += wave
+			broker.Add(0, events(1, last)...)
+		}
+		broker.AwaitAcks(t)
 	}
-	broker.AwaitAcks(t)
 	stop()
-	for _, msg := range events(1, 3*wave) {
+	for _, msg := range events(1, last) {
 		want = append(want, msg.UUID)
 	}
 	require.Equal(t, want, committed)
@@ -165,34 +185,41 @@ func TestWaitingInAChainCostsNoAttempt(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			store := chainStore(t, stores.OpenDB, testdb.Create(t, testdb.PGX).DSN)
-			broker, router := backlog(5), chainedRouter(store, nil)
-			router.AddMiddleware(routermiddleware.Timeout(timeout))
-			var calls atomic.Int32
-			var turn time.Time
-			router.AddConsumerHandler("stock", "in", broker, func(msg *message.Message) error {
-				ctx := msg.Context()
-				if attempt := middleware.Attempt(ctx); attempt > 1 {
-					t.Errorf("message %s has attempt %d", msg.UUID, attempt)
-				}
-				deadline, _ := ctx.Deadline()
-				switch msg.UUID {
-				case "1": // The next ones arrive meanwhile, and form a chain.
-					time.Sleep(20 * time.Millisecond)
-				case "3":
-					time.Sleep(c.wait)
-					turn = time.Now()
-				case "4": // It needs all of its timeout.
-					calls.Add(1)
-					if deadline.Before(turn.Add(timeout)) {
-						<-ctx.Done()
+			database := testdb.Create(t, testdb.PGX)
+			synctest.Test(t, func(t *testing.T) {
+				store := chainStore(t, stores.OpenDB, database.DSN)
+				broker, router := backlog(1), chainedRouter(store, nil)
+				router.AddMiddleware(routermiddleware.Timeout(timeout))
+				var calls atomic.Int32
+				var turn time.Time
+				router.AddConsumerHandler("stock", "in", broker, func(msg *message.Message) error {
+					ctx := msg.Context()
+					if attempt := middleware.Attempt(ctx); attempt > 1 {
+						t.Errorf("message %s has attempt %d", msg.UUID, attempt)
 					}
-				}
-				return ctx.Err()
+					deadline, _ := ctx.Deadline()
+					switch msg.UUID {
+					case "1": // The next ones arrive meanwhile, and form a chain.
+						broker.Add(0, events(2, 5)...)
+						time.Sleep(20 * time.Millisecond)
+					case "3":
+						if !isInChain(t, msg) {
+							t.Error("message 3 is in no chain")
+						}
+						time.Sleep(c.wait)
+						turn = time.Now()
+					case "4": // It needs all of its timeout.
+						calls.Add(1)
+						if deadline.Before(turn.Add(timeout)) {
+							<-ctx.Done()
+						}
+					}
+					return ctx.Err()
+				})
+				routers.Run(t, router)
+				broker.AwaitAcks(t)
+				require.Equal(t, c.calls, calls.Load())
 			})
-			routers.Run(t, router)
-			broker.AwaitAcks(t)
-			require.LessOrEqual(t, calls.Load(), c.calls)
 		})
 	}
 }
