@@ -72,7 +72,7 @@ func TestMessageWithARunawayStatementIsHeld(t *testing.T) {
 			t.Run(timeout+"/"+mode, func(t *testing.T) {
 				t.Parallel()
 				testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-					r, broker := newRig(t, database), aheadtest.New(1)
+					r, broker := newRig(t, database), aheadtest.NewSingleShard()
 					if timeout == "HandlerTimeout" {
 						broker.Timeout = time.Second
 					} else {
@@ -91,9 +91,9 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.O
 	const others = 20
 	for i := range others {
 		if i == others/2 {
-			broker.Add(0, event("runaway"))
+			broker.Send(event("runaway"))
 		}
-		broker.Add(0, event(strconv.Itoa(i)))
+		broker.Send(event(strconv.Itoa(i)))
 	}
 	job := must(r.db.BeginTx(r.Context(), nil))(r)
 	must(job.ExecContext(r.Context(), "UPDATE locked SET n = 1"))(r)

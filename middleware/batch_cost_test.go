@@ -18,9 +18,9 @@ import (
 
 // backlogOf returns a broker with events whose ids are their numbers.
 func backlogOf(events int) *aheadtest.Broker {
-	broker := aheadtest.New(1)
+	broker := aheadtest.NewSingleShard()
 	for i := range events {
-		broker.Add(0, ofOrder(fmt.Sprint(i), fmt.Sprint(i), fmt.Sprint(i)))
+		broker.Send(ofOrder(fmt.Sprint(i), fmt.Sprint(i), fmt.Sprint(i)))
 	}
 	return broker
 }
@@ -29,13 +29,13 @@ func TestFailuresInABatchCostLinearWork(t *testing.T) {
 	t.Parallel()
 	const events = 100
 	gaps := func() *aheadtest.Broker { // Every fourth event is of an entity whose first is missing.
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		for i := range events {
 			order, version := fmt.Sprint(i), 1
 			if i%4 == 0 {
 				order, version = "gap", i/4+2
 			}
-			broker.Add(0, event(fmt.Sprint(i), "order_id", order, "version", fmt.Sprint(version)))
+			broker.Send(event(fmt.Sprint(i), "order_id", order, "version", fmt.Sprint(version)))
 		}
 		return broker
 	}
@@ -126,7 +126,7 @@ func TestIgnoredEventsLeaveABatchWhole(t *testing.T) {
 	virtual(t, func(r *rig) {
 		var batches batchLog
 		batch := batches.handler(returning(nil))
-		r.group(aheadtest.New(1), 7, func(msg *message.Message) error {
+		r.group(aheadtest.NewSingleShard(), 7, func(msg *message.Message) error {
 			if strings.Contains("bdeg", msg.Metadata["event_id"]) {
 				return nil
 			}
@@ -144,7 +144,7 @@ func TestCodeBesideABatchCostsOneRollback(t *testing.T) {
 	virtual(t, func(r *rig) {
 		write, transactions := r.logged(), map[*sql.Tx]bool{}
 		batch := new(batchLog).handler(write)
-		r.group(aheadtest.New(1), 8, func(msg *message.Message) error {
+		r.group(aheadtest.NewSingleShard(), 8, func(msg *message.Message) error {
 			transactions[middleware.Tx(msg.Context())] = true
 			if strings.Contains("bdg", msg.Metadata["event_id"]) {
 				return write(msg)

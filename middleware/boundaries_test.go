@@ -54,12 +54,12 @@ func TestKeysAndVersionsAreComparedExactlyAndPerHandler(t *testing.T) {
 			on(t, func(base *rig) {
 				for half, events := range halves {
 					for _, handler := range []string{"stock", "mail"} {
-						r, broker := asPlain(base), aheadtest.New(1)
+						r, broker := asPlain(base), aheadtest.NewSingleShard()
 						id := func(i int) string { return fmt.Sprint(handler, half, "-", i) }
 						for i, e := range events {
-							msg := orderEvent(e.key, e.entity, fmt.Sprint(e.version))
+							msg := orderEvent{id: e.key, order: e.entity, version: fmt.Sprint(e.version)}.message()
 							msg.UUID = id(i)
-							broker.Add(0, msg)
+							broker.Send(msg)
 						}
 						install(r, middleware.RejectStale(byOrder, orderVersion))
 						// Neither keys nor versions belong to the topic.
@@ -91,7 +91,7 @@ func TestKeyAndFingerprintKeepTheirStoredForm(t *testing.T) {
 	r.consume(effect, r.deduplication())
 	hashed := fmt.Sprintf("sha256:%x", sha256.Sum256([]byte(longest+"x")))
 	for key, stored := range map[string]string{longest: longest, longest + "x": hashed} {
-		r.accept(event(key))
+		r.deliverAndWantAck(event(key))
 		sum := sha256.Sum256(event(key).Payload)
 		r.want(1, fmt.Sprintf("SELECT COUNT(*) FROM processed_messages WHERE consumer_name = 'stock'"+
 			" AND message_key = '%s' AND fingerprint = x'%x'", stored, sum[:4]))
@@ -107,9 +107,9 @@ func TestKeyIsADuplicateWhenFingerprintsAreSwitchedOnOrOff(t *testing.T) {
 		without := asPlain(base)
 		without.consume(effect, without.deduplication(middleware.Fingerprint(nil)))
 
-		with.accept(event("1", "amount", "5"))
-		without.accept(event("1", "amount", "6"), event("2", "amount", "5"))
-		with.accept(event("2", "amount", "6"))
+		with.deliverAndWantAck(event("1", "amount", "5"))
+		without.deliverAndWantAck(event("1", "amount", "6"), event("2", "amount", "5"))
+		with.deliverAndWantAck(event("2", "amount", "6"))
 		wantErrorIs(base, with.deliver(event("1", "amount", "6")), deduplicator.ErrConflict)
 		base.want(2, "SELECT COUNT(*) FROM effects")
 	})
@@ -147,12 +147,12 @@ func TestKeyThatComesWithOtherContentInTheSameGroupIsAConflict(t *testing.T) {
 	t.Parallel()
 	const keys = 20 // Groups start small, so one pair might be split.
 	virtual(t, func(r *rig) {
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		for i := range keys {
 			id := fmt.Sprint(i)
 			other := event(id)
 			other.Payload = []byte("other content")
-			broker.Add(0, event("before "+id), event(id), other)
+			broker.Send(event("before "+id), event(id), other)
 		}
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddConsumerHandler("stock", "orders", broker, effect)

@@ -37,7 +37,7 @@ func runPlainScenarios(r *rig, names []string) {
 	var runs []*plainRun
 	for _, name := range names {
 		if !notPlain[name] {
-			run := &plainRun{contractRun: &contractRun{name: name, scenario: scenarios()[name], broker: aheadtest.New(1)}}
+			run := &plainRun{contractRun: &contractRun{name: name, scenario: scenarios()[name], broker: aheadtest.NewSingleShard()}}
 			r.router.AddHandler(name, "orders", run.broker, "out", &topic{}, run.handler()).AddMiddleware(run.middlewares(r)...)
 			runs = append(runs, run)
 		}

@@ -220,7 +220,7 @@ func runScenarios(r *rig, p path, names []string) {
 	}, p.options...)...))
 	var runs []*contractRun
 	for _, name := range names {
-		run := &contractRun{name: name, scenario: scenarios()[name], path: p, broker: aheadtest.New(1)}
+		run := &contractRun{name: name, scenario: scenarios()[name], path: p, broker: aheadtest.NewSingleShard()}
 		r.router.AddHandler(name, "orders", run.broker, "out", &run.out, run.handler()).AddMiddleware(run.middleware)
 		runs = append(runs, run)
 	}
@@ -249,7 +249,7 @@ func (c *contractRun) publish(t testing.TB) {
 	if subject.Metadata.Get("order_id") == "" {
 		delete(subject.Metadata, ordering.PartitionKeyMetadata)
 	}
-	c.broker.Add(0, next(c.name+" before", "a", "1"), subject, next(c.name+" other", "b", "1"),
+	c.broker.Send(next(c.name+" before", "a", "1"), subject, next(c.name+" other", "b", "1"),
 		subject.Copy(), next(c.name+" after", "a", "3"))
 	c.broker.AwaitAcks(t)
 	c.retrying.Store(true)

@@ -122,7 +122,7 @@ type storyRun struct {
 }
 
 func runStories(r *rig, p path, wantShared bool) {
-	out, broker := &topic{}, aheadtest.New(1)
+	out, broker := &topic{}, aheadtest.NewSingleShard()
 	s := &storyRun{
 		rig: r, path: p, outbox: deduplicator.NewOutbox(r.store, out),
 		inTime: map[string][]bool{}, returnedIn: map[string]*sql.Tx{},
@@ -145,7 +145,7 @@ func runStories(r *rig, p path, wantShared bool) {
 					ordering.PartitionKeyMetadata, entity, "index", fmt.Sprint(i), "actions", actions))
 			}
 		}
-		broker.Add(0, events...)
+		broker.Send(events...)
 		broker.AwaitAcks(r)
 		for name, story := range stories {
 			s.check(fmt.Sprint(name, " ", round), story)

@@ -30,10 +30,10 @@ const deadlockAdvice = "in a fixed order"
 // singleAttempts are set-ups that poison or hold a message as soon as an attempt counts.
 var singleAttempts = map[string]func(r *failureRig, timeout chain) chain{
 	"deduplication": func(r *failureRig, timeout chain) chain {
-		return slices.Concat(chain{r.handling(singleAttempt)}, timeout, chain{r.concurrency(8), r.deduplication()})
+		return slices.Concat(chain{r.failureHandling(singleAttempt)}, timeout, chain{r.concurrency(8), r.deduplication()})
 	},
 	"stale rejection": func(r *failureRig, timeout chain) chain {
-		return slices.Concat(chain{r.handling(singleAttempt)}, timeout, chain{r.concurrency(8), r.staleRejection()})
+		return slices.Concat(chain{r.failureHandling(singleAttempt)}, timeout, chain{r.concurrency(8), r.staleRejection()})
 	},
 	"plugin": func(r *failureRig, timeout chain) chain {
 		r.addPlugin(singleAttempt, middleware.Concurrency(8))
@@ -41,7 +41,7 @@ var singleAttempts = map[string]func(r *failureRig, timeout chain) chain{
 	},
 	"ReturnErrors": func(r *failureRig, timeout chain) chain {
 		r.addPlugin(middleware.ReturnErrors())
-		return slices.Concat(chain{r.handling(singleAttempt)}, timeout)
+		return slices.Concat(chain{r.failureHandling(singleAttempt)}, timeout)
 	},
 }
 
@@ -117,7 +117,7 @@ func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(4, "SELECT COUNT(*) FROM effects")
-		wantEqual(r, 1, r.warnings(deadlockAdvice))
+		wantEqual(r, 1, r.countWarnings(deadlockAdvice))
 	})
 }
 
@@ -138,10 +138,12 @@ func TestTimeoutDoesNotReleaseTheQueueOfDeadlockVictims(t *testing.T) {
 			middleware.AfterCommit(msg.Context(), func() { unfinished.Add(-1) })
 			time.Sleep(100 * time.Millisecond)
 			return effect(msg)
-		}, chain{r.handling(singleAttempt), watermillmw.Timeout(350 * time.Millisecond), r.concurrency(8), r.deduplication()})
-		r.shard.Add(0, eventsOfOrders("", 12)...)
+		},
+			chain{r.failureHandling(singleAttempt), watermillmw.Timeout(350 * time.Millisecond), r.concurrency(8), r.deduplication()})
+		r.shard.Send(eventsOfOrders("", 12)...)
 		r.shard.AwaitAcks(r)
-		r.wantOutcome(12)
+		r.wantEffectCount(12)
+		r.wantNoDeadLetters()
 	})
 }
 
@@ -176,9 +178,9 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 	virtualPostgres(t, "two bursts", func(r *failureRig) {
 		log := &deadlockCounts{}
 		deduplication := must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)
-		r.start(deadlocksOnce(0, 0), chain{r.handling(), deduplication})
+		r.start(deadlocksOnce(0, 0), chain{r.failureHandling(), deduplication})
 		for _, burst := range []string{"first", "second"} {
-			r.shard.Add(0, eventsOfOrders(burst, 3)...)
+			r.shard.Send(eventsOfOrders(burst, 3)...)
 			r.shard.AwaitAcks(r)
 			time.Sleep(2 * time.Minute)
 		}
@@ -237,7 +239,7 @@ func TestShutdownDoesNotWaitForQueuedDeadlockVictims(t *testing.T) {
 			r.stop()
 			wantEqual(r, 0, r.failedMessages())
 			r.want(1, "SELECT COUNT(*) FROM effects")
-			assert.Len(r, r.lines("Handler is still running"), 1, "only the victim with the turn has been running")
+			assert.Len(r, r.logLines("Handler is still running"), 1, "only the victim with the turn has been running")
 		})
 	}
 }
@@ -266,9 +268,9 @@ func TestOrdersThatDeadlockTakeEffectOnceWithAWarning(t *testing.T) {
 				<-bothLocked
 				return sell("1 - " + own)
 			})
-		}, chain{r.handling(singleAttempt), r.concurrency(2), r.deduplication()})
+		}, chain{r.failureHandling(singleAttempt), r.concurrency(2), r.deduplication()})
 		r.shard.AwaitAcks(t)
 		r.want(2, "SELECT COUNT(*) FROM stock WHERE sold = 2")
-		wantEqual(r, 1, r.warnings(deadlockAdvice))
+		wantEqual(r, 1, r.countWarnings(deadlockAdvice))
 	})
 }

@@ -42,7 +42,7 @@ func withErrorRigs(t *testing.T, name string, test func(r *errorRig)) {
 		t.Run(name+"/"+mode, func(t *testing.T) {
 			virtualdb.Run(t, func(t *testing.T, db *sql.DB) { // The plugin reads its pauses from the database's clock.
 				r := asPlain(newRigOn(t, db))
-				test(&errorRig{failureRig: &failureRig{plainRig: r, poisoned: strictTopic(), down: r.outage()}, isPlugin: isPlugin})
+				test(&errorRig{failureRig: &failureRig{plainRig: r, poisoned: strictTopic(), down: r.outageSwitch()}, isPlugin: isPlugin})
 			})
 		})
 	}
@@ -71,11 +71,11 @@ func (r *errorRig) startFailing(fail message.NoPublishHandlerFunc, timeout ...me
 		r.start(handler)
 		return
 	}
-	r.start(handler, chain{r.handling()}, timeout, chain{r.concurrency(16), r.deduplication()})
+	r.start(handler, chain{r.failureHandling()}, timeout, chain{r.concurrency(16), r.deduplication()})
 }
 
 func (r *errorRig) sendAndWait(bad *message.Message, wait time.Duration) {
-	r.shard.Add(0, bad, publishedEvent("later", "a"), publishedEvent("other", "b"))
+	r.shard.Send(bad, publishedEvent("later", "a"), publishedEvent("other", "b"))
 	time.Sleep(wait)
 }
 
@@ -156,7 +156,7 @@ var errorRows = map[string]func(r *errorRig){
 		r.startFailing(failsWith(errNotYet))
 		first, changed := publishedEvent("first", "a"), publishedEvent("first", "a")
 		changed.Payload = []byte("another payload")
-		r.shard.Add(0, first)
+		r.shard.Send(first)
 		r.sendAndWait(changed, time.Second)
 		r.wantSetAside(1)
 		r.wantEffects("first", "later", "other")
@@ -220,7 +220,7 @@ var errorRows = map[string]func(r *errorRig){
 			return awaitsItsContext(msg)
 		})
 		for _, msg := range []*message.Message{publishedEvent("bad, but ends", "c"), badEvent()} {
-			r.shard.Add(0, msg)
+			r.shard.Send(msg)
 			time.Sleep(time.Second)
 		}
 		r.stop()
@@ -248,10 +248,10 @@ func TestSixteenPausingMessagesStopTheHandlerOnlyUnderTheMiddlewares(t *testing.
 	withErrorRigs(t, "RetryAfter", func(r *errorRig) {
 		r.startFailing(failsWith(middleware.RetryAfter(errNotYet, time.Minute)))
 		for i := range 16 {
-			r.shard.Add(0, publishedEvent(fmt.Sprint("bad", i), fmt.Sprint(i)))
+			r.shard.Send(publishedEvent(fmt.Sprint("bad", i), fmt.Sprint(i)))
 		}
 		time.Sleep(10 * time.Second)
-		r.shard.Add(0, publishedEvent("other", "b"))
+		r.shard.Send(publishedEvent("other", "b"))
 		time.Sleep(40 * time.Second)
 		if r.isPlugin {
 			r.wantEffects("other")

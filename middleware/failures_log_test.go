@@ -30,7 +30,7 @@ var errShipping = fmt.Errorf("%w: shipping API: 503", deduplicator.ErrUnavailabl
 // lastLine ends the test if nothing with that title was logged.
 func (r *plainRig) lastLine(title string) logs.Entry {
 	r.Helper()
-	lines := r.lines(title)
+	lines := r.logLines(title)
 	if len(lines) == 0 {
 		r.Fatalf("no line says %q: %v", title, r.log.Errors())
 	}
@@ -53,9 +53,9 @@ func TestWaitLineCountsTheMessagesAndListsTheTenLongestWaitingEntities(t *testin
 				return nil
 			}
 			return errShipping
-		}, chain{r.handling(), r.concurrency(4), r.deduplication()})
+		}, chain{r.failureHandling(), r.concurrency(4), r.deduplication()})
 		for i := range 13 {
-			r.shard.Add(0, orderEvent(fmt.Sprint("event-", i), fmt.Sprint("order-", i), "1"))
+			r.shard.Send(orderEvent{id: fmt.Sprint("event-", i), order: fmt.Sprint("order-", i), version: "1"}.message())
 			time.Sleep(time.Second)
 		}
 		wantFields(r, r.lastLine("Message waits"), map[string]string{"entity": "order-0", "key": "event-0", "waiting": "1"})
@@ -76,15 +76,15 @@ func TestWaitLineCountsOnlyItsOwnHandlersMessages(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "two handlers", func(r *failureRig) {
 		waiting := map[string]int{"stock": 2, "mail": 3}
-		r.router.AddMiddleware(r.handling(), r.concurrency(4))
+		r.router.AddMiddleware(r.failureHandling(), r.concurrency(4))
 		for handler, n := range waiting {
-			broker := aheadtest.New(1)
-			broker.Add(0, eventsOfOrders(handler, n)...)
+			broker := aheadtest.NewSingleShard()
+			broker.Send(eventsOfOrders(handler, n)...)
 			r.router.AddConsumerHandler(handler, "orders", broker, failsWith(errShipping))
 		}
 		r.run(r.router)
 		time.Sleep(90 * time.Second)
-		lines := r.lines("Message waits")
+		lines := r.logLines("Message waits")
 		wantEqual(r, 4, len(lines))
 		for _, line := range lines[2:] {
 			handler := fmt.Sprint(line.Fields["handler"])
@@ -96,8 +96,8 @@ func TestWaitLineCountsOnlyItsOwnHandlersMessages(t *testing.T) {
 
 func TestWaitLineBlamesTheDatabaseOnlyForItsOwnOutage(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
-		r.start(failsWith(errShipping), chain{r.handling()}, protection)
-		r.send("1", 30*time.Second)
+		r.start(failsWith(errShipping), chain{r.failureHandling()}, protection)
+		r.sendAndSleep("1", 30*time.Second)
 		line := r.lastLine("Message waits")
 		wantFields(r, line, map[string]string{"source": "handler"})
 		wantEqual(r, "shipping API: 503", line.Err.Error())
@@ -121,9 +121,9 @@ func TestWaitLineOmitsTheDatabaseHoweverTheUserWrapsErrUnavailable(t *testing.T)
 	} {
 		for place, position := range map[string]int{"before the partitioning": 1, "before the transaction": 2, "inside": 3} {
 			virtualFailures(t, want+", "+place, func(r *failureRig) {
-				all := chain{r.handling(), r.partitioning(), r.deduplication()}
+				all := chain{r.failureHandling(), r.partitioning(), r.deduplication()}
 				r.start(effect, all[:position], chain{before(failsWith(err))}, all[position:])
-				r.shard.Add(0, event("1", "order_id", "a", ordering.PartitionKeyMetadata, "a"))
+				r.shard.Send(event("1", "order_id", "a", ordering.PartitionKeyMetadata, "a"))
 				time.Sleep(time.Second)
 				line := r.lastLine("Message waits")
 				wantFields(r, line, map[string]string{"source": "handler", "entity": "a"})
@@ -142,8 +142,8 @@ func TestEveryLineAboutAHangingMessageNamesItsEntity(t *testing.T) {
 		"versions alone":  func(r *failureRig) chain { return chain{r.staleRejection()} },
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.start(awaitsItsContext, chain{r.handling(), watermillmw.Timeout(40 * time.Second)}, build(r))
-			r.send("1", 10*time.Minute)
+			r.start(awaitsItsContext, chain{r.failureHandling(), watermillmw.Timeout(40 * time.Second)}, build(r))
+			r.sendAndSleep("1", 10*time.Minute)
 			for _, title := range []string{"Handler is still running", "Message failed", "Message poisoned"} {
 				wantFields(r, r.lastLine(title), map[string]string{"entity": "a"})
 			}
@@ -155,9 +155,10 @@ func TestManyWaitingMessagesWithOddEntitiesLogTwoShortLinesAMinute(t *testing.T)
 	t.Parallel()
 	virtualFailures(t, "800 on eight shards", func(r *failureRig) {
 		broker := aheadtest.New(8)
-		r.startOn(broker, failsWith(errShipping), r.handling(), r.concurrency(16))
+		r.startOn(broker, failsWith(errShipping), r.failureHandling(), r.concurrency(16))
 		for shard := range 8 {
-			broker.Add(shard, orderEvent("odd", fmt.Sprint("line\nbreak", shard, strings.Repeat("x", 1<<20)), "1"))
+			broker.Add(shard,
+				orderEvent{id: "odd", order: fmt.Sprint("line\nbreak", shard, strings.Repeat("x", 1<<20)), version: "1"}.message())
 		}
 		time.Sleep(time.Second)
 		for shard := range 8 {
@@ -191,12 +192,12 @@ func TestFullShardIsLoggedWithItsLimitAndItsOldestEntity(t *testing.T) {
 		"hanging":    {oneOrder("bad0", 19), 20, awaitsItsContext, "the prefetch, with 20 messages"},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			broker := aheadtest.New(1)
+			broker := aheadtest.NewSingleShard()
 			broker.Prefetch = test.prefetch
-			r.startOn(broker, ifBad(test.bad), r.handling(), r.concurrency(4))
-			broker.Add(0, append(eventsOfOrders("bad", 1), test.events()...)...)
+			r.startOn(broker, ifBad(test.bad), r.failureHandling(), r.concurrency(4))
+			broker.Send(append(eventsOfOrders("bad", 1), test.events()...)...)
 			time.Sleep(15 * time.Second)
-			wantEqual(r, 0, len(r.lines("Shard is full")))
+			wantEqual(r, 0, len(r.logLines("Shard is full")))
 			time.Sleep(16 * time.Second)
 			line := r.lastLine("Shard is full")
 			wantFields(r, line, map[string]string{"handler": "stock", "shard": "0", "limit": test.limit})
@@ -215,7 +216,7 @@ func orders(prefix string, n int) func() []*message.Message {
 func oneOrder(order string, n int) func() []*message.Message {
 	return func() (events []*message.Message) {
 		for i := range n {
-			events = append(events, orderEvent(fmt.Sprint("good", i), order, "1"))
+			events = append(events, orderEvent{id: fmt.Sprint("good", i), order: order, version: "1"}.message())
 		}
 		return events
 	}
@@ -234,12 +235,12 @@ func TestHealthyBacklogIsNoFullShard(t *testing.T) {
 		"one entity beside two more": {oneOrder("busy", 200), 4, 2, time.Second},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			broker := aheadtest.New(1)
+			broker := aheadtest.NewSingleShard()
 			broker.Prefetch = 20
-			r.startOn(broker, waitsFor(test.takes), r.handling(), r.concurrency(test.places), before(ifBad(failsWith(errShipping))))
-			broker.Add(0, append(eventsOfOrders("bad", test.waiting), test.events()...)...)
+			r.startOn(broker, waitsFor(test.takes), r.failureHandling(), r.concurrency(test.places), before(ifBad(failsWith(errShipping))))
+			broker.Send(append(eventsOfOrders("bad", test.waiting), test.events()...)...)
 			time.Sleep(2 * time.Minute)
-			wantEqual(r, 0, len(r.lines("Shard is full")))
+			wantEqual(r, 0, len(r.logLines("Shard is full")))
 			noError(r, broker.Close())
 		})
 	}
@@ -249,9 +250,9 @@ func TestHighShareOfDuplicatesIsLoggedOnceAnHour(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "replays", func(r *failureRig) {
 		log := &infoLog{Recorder: r.log, title: "Many events are dropped as duplicates"}
-		r.start(effect, chain{r.handling(), must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)})
+		r.start(effect, chain{r.failureHandling(), must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)})
 		send := func(n int) int32 {
-			r.shard.Add(0, eventsOfOrders("good", n)...)
+			r.shard.Send(eventsOfOrders("good", n)...)
 			r.shard.AwaitAcks(r)
 			return log.lines.Load()
 		}
@@ -269,14 +270,14 @@ func TestHighShareOfStaleEventsIsLoggedOnceAnHour(t *testing.T) {
 	for name, isDeduplicated := range map[string]bool{"with deduplication": true, "alone": false} {
 		virtualFailures(t, name, func(r *failureRig) {
 			log := &infoLog{Recorder: r.log, title: "Many events are dropped as stale"}
-			all := chain{r.handling()}
+			all := chain{r.failureHandling()}
 			if isDeduplicated {
 				all = append(all, must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r))
 			}
 			r.start(effect, all, chain{must(middleware.NewStaleRejection(r.store, byOrder, orderVersion, middleware.Logger(log)))(r)})
 			sendVersions := func(first, n int) int32 {
 				for i := range n {
-					r.shard.Add(0, orderEvent(watermill.NewShortUUID(), "a", fmt.Sprint(first+i)))
+					r.shard.Send(orderEvent{id: watermill.NewShortUUID(), order: "a", version: fmt.Sprint(first + i)}.message())
 				}
 				r.shard.AwaitAcks(r)
 				return log.lines.Load()
@@ -326,17 +327,17 @@ func TestRepeatsAfterARebalanceAreLoggedUnlessSomethingDropsThem(t *testing.T) {
 		},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			broker, log := aheadtest.New(1), &infoLog{Recorder: r.log, title: "Finished events will be redelivered"}
+			broker, log := aheadtest.NewSingleShard(), &infoLog{Recorder: r.log, title: "Finished events will be redelivered"}
 			broker.HasOffsets = test.hasOffsets
 			partitioning := must(middleware.NewPartitioning(byOrder, middleware.Concurrency(4), middleware.Logger(log)))(r)
-			r.startOn(broker, ifBad(failsWith(errShipping)), append(chain{r.handling(), partitioning}, test.later(r)...)...)
-			broker.Add(0, append(eventsOfOrders(test.first, 1), eventsOfOrders("good", 3)...)...)
+			r.startOn(broker, ifBad(failsWith(errShipping)), append(chain{r.failureHandling(), partitioning}, test.later(r)...)...)
+			broker.Send(append(eventsOfOrders(test.first, 1), eventsOfOrders("good", 3)...)...)
 			for range 2 {
 				time.Sleep(time.Second)
 				broker.Release(0)
 			}
 			time.Sleep(time.Second)
-			wantEqual(r, test.warnings, r.warnings("NewDeduplication"))
+			wantEqual(r, test.warnings, r.countWarnings("NewDeduplication"))
 			wantEqual(r, test.notes, int(log.lines.Load()))
 		})
 	}
@@ -363,8 +364,8 @@ func (r *failureRig) swallowed() (entities []string) {
 func TestLogDoesNotAskToResendAMessageThatWentToARetryTopic(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "retry topic", func(r *failureRig) {
-		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.handling(), swallowErrors, r.deduplication()})
-		r.sendAll("a", 1)
+		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.failureHandling(), swallowErrors, r.deduplication()})
+		r.sendOrders("a", 1)
 		r.shard.AwaitAcks(r)
 		entries := r.log.Errors()
 		assert.Contains(r, entries[len(entries)-1].Msg, "in a retry topic, nothing is lost. Otherwise")
@@ -379,9 +380,9 @@ func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
 		"missing parent": &pgconn.PgError{Code: "23503", Message: "insert or update on table violates foreign key constraint"},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.start(failsWith(cause), chain{r.handling(), r.concurrency(4), swallowErrors, r.deduplication()})
+			r.start(failsWith(cause), chain{r.failureHandling(), r.concurrency(4), swallowErrors, r.deduplication()})
 			r.down.Store(cause == nil)
-			r.sendAll("a", 3)
+			r.sendOrders("a", 3)
 			r.shard.AwaitAcks(r)
 			assert.ElementsMatch(r, []string{"a0", "a1", "a2"}, r.swallowed())
 		})
@@ -391,16 +392,17 @@ func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
 func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "the message's own error is ignored", func(r *failureRig) {
-		r.start(alwaysFails, chain{r.handling(), swallowErrors, r.deduplication()})
-		r.send("1", time.Minute)
-		assert.Len(r, r.lines("Message failed"), 1)
+		r.start(alwaysFails, chain{r.failureHandling(), swallowErrors, r.deduplication()})
+		r.sendAndSleep("1", time.Minute)
+		assert.Len(r, r.logLines("Message failed"), 1)
 		assert.Empty(r, r.swallowed())
 	})
 	virtualFailures(t, "a leftover PoisonQueue", func(r *failureRig) {
 		leftover := must(watermillmw.PoisonQueue(r.poisoned, "poison"))(r)
-		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.handling(), r.partitioning(), leftover, r.deduplication()})
-		r.send("1", time.Minute)
-		r.wantOutcome(0, "1")
+		r.start(failsWith(deduplicator.ErrUnavailable), chain{r.failureHandling(), r.partitioning(), leftover, r.deduplication()})
+		r.sendAndSleep("1", time.Minute)
+		r.wantEffectCount(0)
+		r.wantDeadLetters("1")
 		assert.Empty(r, r.swallowed())
 	})
 	for name, protect := range protections {
@@ -413,9 +415,10 @@ func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
 					return context.Canceled
 				}
 				return effect(msg)
-			}, chain{r.handling(), watermillmw.Retry{MaxRetries: 3}.Middleware}, protect(r.plainRig))
-			r.send("1", time.Minute)
-			r.wantOutcome(1)
+			}, chain{r.failureHandling(), watermillmw.Retry{MaxRetries: 3}.Middleware}, protect(r.plainRig))
+			r.sendAndSleep("1", time.Minute)
+			r.wantEffectCount(1)
+			r.wantNoDeadLetters()
 			assert.Empty(r, r.swallowed())
 		})
 	}

@@ -42,24 +42,26 @@ func TestPoisonQueueIsCreatedAtTheStartAndAfterItsDeletion(t *testing.T) {
 		}
 		r.start(alwaysFails, chain{must(middleware.NewFailureHandling(nil, r.poisoned, creator, "poison", middleware.Logger(r.log)))(r)})
 		wantEqual(r, true, exists.Swap(false))
-		r.send("1", time.Minute)
-		r.wantOutcome(0, "1")
+		r.sendAndSleep("1", time.Minute)
+		r.wantEffectCount(0)
+		r.wantDeadLetters("1")
 	})
 }
 
 func TestMessageIsAckedOnlyOnceItsDeadLetterIsStored(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
 		r.poisoned.refuse = failsWith(errors.New("connection refused"))
-		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()}, protection)
-		r.send("1", 100*time.Second)
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.failureHandling()}, protection)
+		r.sendAndSleep("1", 100*time.Second)
 		wantEqual(r, 1, r.calls.Load())
 		wantEqual(r, "watch poison, poison_queue", r.seen.String())
-		wantEqual(r, 2, r.warnings("cannot publish message to poison queue"))
+		wantEqual(r, 2, r.countWarnings("cannot publish message to poison queue"))
 		r.shard.Release(0)
 		time.Sleep(time.Second)
 		r.poisoned.accept()
 		time.Sleep(5 * time.Second)
-		r.wantOutcome(0, "1")
+		r.wantEffectCount(0)
+		r.wantDeadLetters("1")
 		wantEqual(r, errNotYet.Error(), r.poisoned.messages()[0].Metadata["reason_poisoned"])
 	})
 }
@@ -74,14 +76,16 @@ func TestReasonIsShortenedUntilTheDeadLetterFits(t *testing.T) {
 				}
 				return nil
 			}
-			r.start(failsWith(middleware.Permanent(errors.New(strings.Repeat("€", 70_000)))), chain{r.handling()})
-			r.send("1", time.Second)
+			r.start(failsWith(middleware.Permanent(errors.New(strings.Repeat("€", 70_000)))), chain{r.failureHandling()})
+			r.sendAndSleep("1", time.Second)
 			if room == 0 {
-				r.wantOutcome(0)
-				wantEqual(r, 1, r.warnings("raise the size limits"))
+				r.wantEffectCount(0)
+				r.wantNoDeadLetters()
+				wantEqual(r, 1, r.countWarnings("raise the size limits"))
 				return
 			}
-			r.wantOutcome(0, "1")
+			r.wantEffectCount(0)
+			r.wantDeadLetters("1")
 			reason := r.poisoned.messages()[0].Metadata["reason_poisoned"]
 			wantEqual(r, true, len(reason) > room/5 && strings.ToValidUTF8(reason, "") == reason)
 		})
@@ -93,12 +97,12 @@ func TestDeadLetterThatComesBackDoesNotCirculateAtFullSpeed(t *testing.T) {
 	virtualFailures(t, "one queue for both topics", func(r *failureRig) {
 		r.poisoned.refuse = func(msg *message.Message) error {
 			if r.calls.Load() < 100 {
-				r.shard.Add(0, msg)
+				r.shard.Send(msg)
 			}
 			return nil
 		}
-		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()})
-		r.send("1", 9*time.Second)
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.failureHandling()})
+		r.sendAndSleep("1", 9*time.Second)
 		wantEqual(r, 5, len(r.poisoned.ids()))
 	})
 }
@@ -140,19 +144,20 @@ func TestRefusedSetUpPoisonsNothing(t *testing.T) {
 		remedy string
 		waits  bool
 	}{
-		"twice":          {func(r *failureRig) chain { return chain{r.handling(), rewriteError, r.handling()} }, "twice", true},
-		"in transaction": {func(r *failureRig) chain { return chain{r.deduplication(), r.handling()} }, "add it before", false},
-		"in a lane":      {func(r *failureRig) chain { return chain{r.partitioning(), r.handling()} }, "add it before", false},
+		"twice":          {func(r *failureRig) chain { return chain{r.failureHandling(), rewriteError, r.failureHandling()} }, "twice", true},
+		"in transaction": {func(r *failureRig) chain { return chain{r.deduplication(), r.failureHandling()} }, "add it before", false},
+		"in a lane":      {func(r *failureRig) chain { return chain{r.partitioning(), r.failureHandling()} }, "add it before", false},
 		"wrong order": {func(r *failureRig) chain {
-			return chain{r.handling(), rewriteError, r.staleRejection(), r.deduplication()}
+			return chain{r.failureHandling(), rewriteError, r.staleRejection(), r.deduplication()}
 		}, "add NewDeduplication first", true},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(effect, test.build(r))
-			r.send("1", 30*time.Second)
-			r.wantOutcome(0)
+			r.sendAndSleep("1", 30*time.Second)
+			r.wantEffectCount(0)
+			r.wantNoDeadLetters()
 			wantEqual(r, 0, r.calls.Load())
-			wantText(r, fmt.Sprint(r.lines("Check the set-up")), test.remedy)
+			wantText(r, fmt.Sprint(r.logLines("Check the set-up")), test.remedy)
 			wantEqual(r, test.waits, r.deliveries.Load() == 1 && strings.HasSuffix(r.seen.String(), "setup"))
 		})
 	}
@@ -167,10 +172,12 @@ func TestLeftoversOfWatermillsStackGetOneWarning(t *testing.T) {
 				if name == "Retry" {
 					leftover = watermillmw.Retry{MaxRetries: 1}.Middleware
 				}
-				r.start(alwaysFails, slices.Insert(chain{r.handling(), passOn, watermillmw.Timeout(time.Second), r.deduplication()}, at, leftover))
-				r.send("1", time.Minute)
-				r.wantOutcome(0, "1")
-				wantEqual(r, 1, r.warnings("replaces Watermill's "+name))
+				r.start(alwaysFails,
+					slices.Insert(chain{r.failureHandling(), passOn, watermillmw.Timeout(time.Second), r.deduplication()}, at, leftover))
+				r.sendAndSleep("1", time.Minute)
+				r.wantEffectCount(0)
+				r.wantDeadLetters("1")
+				wantEqual(r, 1, r.countWarnings("replaces Watermill's "+name))
 			})
 		}
 	}
@@ -180,23 +187,25 @@ func TestFailureHandlingStandsAside(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "for a plugin that holds", func(r *failureRig) {
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReportErrors()))
-		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.handling()})
-		r.send("1", time.Second)
-		r.wantOutcome(0)
+		r.start(failsWith(middleware.Permanent(errNotYet)), chain{r.failureHandling()})
+		r.sendAndSleep("1", time.Second)
+		r.wantEffectCount(0)
+		r.wantNoDeadLetters()
 		r.want(1, "SELECT COUNT(*) FROM held_messages")
-		wantEqual(r, 1, r.warnings("has no effect"))
+		wantEqual(r, 1, r.countWarnings("has no effect"))
 	})
 	virtualFailures(t, "after InstantAck", func(r *failureRig) {
-		r.start(effect, chain{watermillmw.InstantAck, r.handling(), r.deduplication()})
-		r.send("1", time.Second)
-		r.wantOutcome(1)
+		r.start(effect, chain{watermillmw.InstantAck, r.failureHandling(), r.deduplication()})
+		r.sendAndSleep("1", time.Second)
+		r.wantEffectCount(1)
+		r.wantNoDeadLetters()
 		wantText(r, fmt.Sprint(r.log.Errors()), "remove Watermill's InstantAck")
 	})
 	for name, option := range map[string]middleware.Option{
 		"Handlers": middleware.Handlers("other"), "ExceptHandlers": middleware.ExceptHandlers("stock"),
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.consume(alwaysFails, r.handling(option))
+			r.consume(alwaysFails, r.failureHandling(option))
 			wantEqual(r, errNotYet, r.deliver(event("1")))
 			wantEqual(r, 0, len(r.log.Errors()))
 		})
@@ -215,11 +224,11 @@ func TestDeadlineThatDoesNotFitTheSubscriberGetsAWarning(t *testing.T) {
 	t.Parallel()
 	for name, warning := range map[string]string{"amqp.Subscriber": "add Timeout after", "nats.Subscriber": "AckWaitTimeout"} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.router.AddMiddleware(watermillmw.Timeout(time.Minute), r.handling(), r.deduplication())
+			r.router.AddMiddleware(watermillmw.Timeout(time.Minute), r.failureHandling(), r.deduplication())
 			r.router.AddConsumerHandler("stock", "orders", namedSubscriber{r.source, name}, effect)
 			r.run(r.router)
-			r.accept(event("1"), event("2"))
-			wantEqual(r, 1, r.warnings(warning))
+			r.deliverAndWantAck(event("1"), event("2"))
+			wantEqual(r, 1, r.countWarnings(warning))
 		})
 	}
 }
@@ -228,11 +237,12 @@ func TestDeadlineThatDoesNotFitTheSubscriberGetsAWarning(t *testing.T) {
 func TestNoticeOfAClosedChannelIsNotPoisoned(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "watermill-amqp", func(r *failureRig) {
-		r.router.AddMiddleware(r.handling(), r.deduplication())
+		r.router.AddMiddleware(r.failureHandling(), r.deduplication())
 		r.router.AddConsumerHandler("stock", "orders", namedSubscriber{r.source, "amqp.Subscriber"}, effect)
 		r.run(r.router)
 		wantErrorIs(r, r.deliver(message.NewMessage("", nil)), context.Canceled)
-		r.wantOutcome(0)
+		r.wantEffectCount(0)
+		r.wantNoDeadLetters()
 	})
 }
 
@@ -249,13 +259,13 @@ func TestHandlerOfThePoisonTopicThatInheritsTheMiddlewaresGetsOneWarning(t *test
 		"named":               {nil, middleware.Handlers("archive"), 0},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			broker := aheadtest.New(1)
-			r.router.AddMiddleware(r.handling(test.ofFailureHandling), r.partitioning(test.ofOthers), r.deduplication(test.ofOthers))
+			broker := aheadtest.NewSingleShard()
+			r.router.AddMiddleware(r.failureHandling(test.ofFailureHandling), r.partitioning(test.ofOthers), r.deduplication(test.ofOthers))
 			r.router.AddConsumerHandler("archive", "poison", broker, failsWith(nil))
 			r.run(r.router)
-			broker.Add(0, orderEvent("1", "a", "1"), event("no entity"))
+			broker.Send(orderEvent{id: "1", order: "a", version: "1"}.message(), event("no entity"))
 			time.Sleep(time.Second)
-			wantEqual(r, test.warnings, r.warnings("ExceptHandlers"))
+			wantEqual(r, test.warnings, r.countWarnings("ExceptHandlers"))
 		})
 	}
 }

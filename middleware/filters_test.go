@@ -80,11 +80,11 @@ func TestVerdictAheadOfAnEarlierEventIsNotFinal(t *testing.T) {
 						_, isKnown := known.Load(msg.Metadata["order_id"])
 						return strings.HasPrefix(msg.Metadata["event_id"], "paid") && !isKnown, c.verdict
 					}))
-					broker := aheadtest.New(1)
+					broker := aheadtest.NewSingleShard()
 					for i := range orders {
 						order := fmt.Sprint(i)
 						for _, id := range []string{"created" + order, "paid" + order} {
-							broker.Add(0, ofOrder(id, order, c.key(id, order)))
+							broker.Send(ofOrder(id, order, c.key(id, order)))
 						}
 					}
 					r.workOff(broker, func(msg *message.Message) error {
@@ -113,9 +113,9 @@ func TestVerdictWithoutAnEarlierEventIsGivenOnce(t *testing.T) {
 					passes.Add(1)
 					return strings.HasPrefix(msg.Metadata["event_id"], "foreign"), nil
 				}))
-				broker := aheadtest.New(1)
+				broker := aheadtest.NewSingleShard()
 				for _, id := range strings.Fields("a foreign1 b foreign2 foreign3 c") {
-					broker.Add(0, ofOrder(id, id, id))
+					broker.Send(ofOrder(id, id, id))
 				}
 				r.workOff(broker, effect, options...)
 				r.onlyEffects(3)
@@ -143,8 +143,8 @@ func TestMessageThatOnlyWaitsForItsTurnPassesTheMiddlewaresOnce(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				r.router.AddMiddleware(remembering())
-				broker := aheadtest.New(1)
-				broker.Add(0, ofOrder("bad", "b", "b"), ofOrder("a1", "a", "a"), ofOrder("a2", "a", "a"), ofOrder("a3", "a", "a"))
+				broker := aheadtest.NewSingleShard()
+				broker.Send(ofOrder("bad", "b", "b"), ofOrder("a1", "a", "a"), ofOrder("a2", "a", "a"), ofOrder("a3", "a", "a"))
 				r.workOff(broker, func(msg *message.Message) error {
 					if time.Sleep(200 * time.Millisecond); msg.Metadata["event_id"] == "bad" {
 						return middleware.Permanent(errNotYet)
@@ -164,9 +164,9 @@ func TestMessagesOfAGroupThatMeetsALockPassTheMiddlewaresOnce(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				r.router.AddMiddleware(remembering())
-				broker := aheadtest.New(1)
+				broker := aheadtest.NewSingleShard()
 				for _, id := range strings.Fields("a b c d e f") {
-					broker.Add(0, ofOrder(id, "order", "order"))
+					broker.Send(ofOrder(id, "order", "order"))
 				}
 				var metLock atomic.Bool
 				var lastTx atomic.Pointer[sql.Tx]
@@ -268,7 +268,7 @@ func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
-				logged, broker := r.captureErrors(), aheadtest.New(1)
+				logged, broker := r.captureErrors(), aheadtest.NewSingleShard()
 				r.router.AddSubscriberDecorators(decorator(func(msg *message.Message) *message.Message {
 					replaced := c.replace(msg)
 					if replaced == nil {
@@ -285,7 +285,7 @@ func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 					return nil
 				}))
 				for _, id := range strings.Fields("a b c d e f g") {
-					broker.Add(0, ofOrder(id, "order", "order"))
+					broker.Send(ofOrder(id, "order", "order"))
 				}
 				r.workOff(broker, r.logged(), keepOrder)
 				r.wantOrder("a b c d e f g")
@@ -300,7 +300,7 @@ func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 func TestMessageThatADecoratorNacksIsNotOvertaken(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
-		nacked, broker := false, aheadtest.New(1)
+		nacked, broker := false, aheadtest.NewSingleShard()
 		r.router.AddSubscriberDecorators(decorator(func(msg *message.Message) *message.Message {
 			if msg.Metadata["event_id"] != "b" || nacked {
 				return msg
@@ -308,7 +308,7 @@ func TestMessageThatADecoratorNacksIsNotOvertaken(t *testing.T) {
 			nacked = msg.Nack()
 			return nil
 		}))
-		broker.Add(0, ofOrder("a", "x", "x"), ofOrder("b", "x", "x"), ofOrder("c", "x", "x"))
+		broker.Send(ofOrder("a", "x", "x"), ofOrder("b", "x", "x"), ofOrder("c", "x", "x"))
 		r.workOff(broker, r.logged(), middleware.Groups(50))
 		r.wantOrder("a b c")
 	})
@@ -356,7 +356,7 @@ func TestHeldMessageKeepsItsTopicAfterARename(t *testing.T) {
 		topics := make(chan string, 1)
 		r.router = newRouter(r.T)
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
-		r.router.AddConsumerHandler("stock", "orders.v2", aheadtest.New(1), func(msg *message.Message) error {
+		r.router.AddConsumerHandler("stock", "orders.v2", aheadtest.NewSingleShard(), func(msg *message.Message) error {
 			topics <- message.SubscribeTopicFromCtx(msg.Context())
 			return effect(msg)
 		})

@@ -23,7 +23,7 @@ func TestHandlerThatXARefusesDoesNotRunTwiceEachTime(t *testing.T) {
 	database := testdb.Create(t, testdb.MySQL)
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, database)
-		r.group(aheadtest.New(1), events, func(msg *message.Message) error {
+		r.group(aheadtest.NewSingleShard(), events, func(msg *message.Message) error {
 			calls.Add(1)
 			if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), statement); err != nil {
 				return err

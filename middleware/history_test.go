@@ -121,7 +121,7 @@ func (h *history) subscribe(router *message.Router, isBatch bool) {
 	if isBatch {
 		handle = middleware.Batch(h.apply)
 	}
-	h.broker = aheadtest.New(1)
+	h.broker = aheadtest.NewSingleShard()
 	router.AddConsumerHandler(h.handler, "orders", h.broker, handle)
 }
 
@@ -150,7 +150,7 @@ func (h *history) send(t testing.TB, events int) {
 			msgs = append(msgs, h.resend(h.random.IntN(len(h.originals))))
 		}
 	}
-	h.broker.Add(0, msgs...)
+	h.broker.Send(msgs...)
 	h.broker.AwaitAcks(t)
 }
 

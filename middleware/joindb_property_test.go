@@ -167,7 +167,7 @@ func TestJoinDBCommitsExactlyTheWritesThatItHasReported(t *testing.T) {
 					}
 					require.Equal(t, events, commits)
 					require.Greater(t, len(r.attempts), events, "no attempt has failed")
-					r.takeNames(want...)
+					r.wantCommittedAndClear(want...)
 				})
 			})
 		}
@@ -181,7 +181,7 @@ func (r *randomRepository) runEvents(mode string, events int) {
 		r.consume(handler, r.deduplication())
 		for i := range events {
 			if r.deliver(event(fmt.Sprint(i))) != nil {
-				r.accept(event(fmt.Sprint(i)))
+				r.deliverAndWantAck(event(fmt.Sprint(i)))
 			}
 		}
 		return
@@ -200,9 +200,9 @@ func (r *randomRepository) runEvents(mode string, events int) {
 			})
 		})
 	}
-	broker := aheadtest.New(1)
+	broker := aheadtest.NewSingleShard()
 	for i := range events {
-		broker.Add(0, event(fmt.Sprint(i)))
+		broker.Send(event(fmt.Sprint(i)))
 	}
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)

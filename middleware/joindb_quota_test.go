@@ -52,7 +52,7 @@ func TestPermanentErrorAboutAnotherDatabasesQuotaIsPoisoned(t *testing.T) {
 		var poisoned topic
 		events, handler := r.besideATenantOverQuota(middleware.Permanent)
 		r.consume(handler, r.poisonQueue(&poisoned), r.deduplication())
-		r.accept(events...)
+		r.deliverAndWantAck(events...)
 		assert.Len(r, poisoned.ids(), quotaExports)
 		r.want(quotaOrders, "SELECT COUNT(*) FROM names")
 	})
@@ -69,8 +69,8 @@ func TestErrorAboutAnotherDatabasesQuotaIsHeld(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			onJoined(t, testdb.Remote, func(r *joinRig) {
 				events, handler := r.besideATenantOverQuota(mark)
-				broker := aheadtest.New(1)
-				broker.Add(0, events...)
+				broker := aheadtest.NewSingleShard()
+				broker.Send(events...)
 				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, oneAttempt))
 				r.router.AddConsumerHandler("stock", "orders", broker, handler)
 				r.run(r.router)
@@ -139,7 +139,7 @@ func TestQuotaOfTheStoresDatabasePoisonsNothing(t *testing.T) {
 	deliveries.Wait()
 	r.account.Lift(t)
 	for id := range quotaOrders {
-		r.accept(event(fmt.Sprint(id)))
+		r.deliverAndWantAck(event(fmt.Sprint(id)))
 	}
 	r.want(quotaOrders, "SELECT COUNT(*) FROM names")
 }

@@ -144,7 +144,7 @@ func TestJoinDBKeepsAWriteThatFollowsAStepWhoseContextHasEnded(t *testing.T) {
 					return bypass.write(ctx, early)
 				}), "%s after %s has failed", name, ending)
 				assert.True(r, bypass.takeResult(), "%s after %s is lost", name, ending)
-				r.takeNames()
+				r.wantCommittedAndClear()
 			}
 		}
 	})
@@ -163,7 +163,7 @@ func TestJoinDBKeepsAWriteOfPgxThatFollowsAStepWhoseContextHasEnded(t *testing.T
 			_, err := pgxstore.Tx(ctx).Exec(ctx, "INSERT INTO names VALUES ('pgx')")
 			return err
 		}), ending)
-		r.takeNames("pgx")
+		r.wantCommittedAndClear("pgx")
 	}
 }
 
@@ -173,7 +173,7 @@ func TestJoinDBKeepsReturnedMessagesWhenAStepRollsBackLater(t *testing.T) {
 		"middleware": func(r *joinRig, handler message.HandlerFunc) func(*message.Message) {
 			outbox, _ := r.outbox()
 			r.produce(handler, r.deduplication(outbox))
-			return func(msg *message.Message) { r.accept(msg) }
+			return func(msg *message.Message) { r.deliverAndWantAck(msg) }
 		},
 		"plugin": func(r *joinRig, handler message.HandlerFunc) func(*message.Message) {
 			r.answer(&r.out, handler)
@@ -207,7 +207,7 @@ func TestJoinDBKeepsReturnedMessagesWhenAStepRollsBackLater(t *testing.T) {
 				}
 				r.await(0, "SELECT COUNT(*) FROM output_messages")
 				wantSameSet(r, "outputs", want, r.out.ids())
-				r.takeNames()
+				r.wantCommittedAndClear()
 			})
 		})
 	}
@@ -240,11 +240,11 @@ func TestJoinDBFailsAnAttemptWhoseWriteAnotherGoroutinesStepHasUndone(t *testing
 		for name, bypass := range r.bypasses() {
 			assert.False(r, call(r.besideStep(bypass, (*sql.Tx).Rollback)), "%s is lost silently", name)
 			assert.False(r, bypass.takeResult(), name)
-			r.takeNames()
+			r.wantCommittedAndClear()
 
 			assert.True(r, call(r.besideStep(bypass, (*sql.Tx).Commit)), "%s has failed beside a step that commits", name)
 			assert.True(r, bypass.takeResult(), name)
-			r.takeNames("step")
+			r.wantCommittedAndClear("step")
 		}
 	})
 }
@@ -272,7 +272,7 @@ func TestJoinDBUndoesAStepTogetherWithItsOwnGoroutinesWrites(t *testing.T) {
 					return tx.Rollback()
 				}), name)
 				assert.False(r, bypass.takeResult(), name)
-				r.takeNames()
+				r.wantCommittedAndClear()
 			}
 		}
 	})
@@ -286,7 +286,7 @@ func TestJoinDBKeepsAWriteThatFollowsAStepsRollback(t *testing.T) {
 				return errors.Join(r.begin(ctx, "undone").Rollback(), bypass.write(ctx, early))
 			}), name)
 			assert.True(r, bypass.takeResult(), name)
-			r.takeNames()
+			r.wantCommittedAndClear()
 		}
 	})
 }
@@ -323,7 +323,7 @@ func (r *joinRig) wantNoOutputOf(step func(ctx context.Context, publish txBody) 
 	publisher := deduplicator.NewOutbox(r.store, &topic{}).Publisher()
 	publish := func(ctx context.Context) error { return publishName(ctx, publisher, "announcement") }
 	_ = r.attempt(r.ignoring(func(ctx context.Context) error { return step(ctx, publish) }))
-	r.takeNames()
+	r.wantCommittedAndClear()
 	assert.False(r, r.deletes("output_messages")(), "the output has committed without its write")
 }
 
@@ -347,7 +347,7 @@ func TestJoinDBKeepsAnOutputThatFollowsACallbackWhoseDeadlineHasPassed(t *testin
 			}
 			return nil
 		}))
-		r.takeNames()
+		r.wantCommittedAndClear()
 		r.want(2, "SELECT COUNT(*) FROM output_messages")
 	})
 }
@@ -379,7 +379,7 @@ func TestJoinDBKeepsTheWriteOfAFallbackAfterAStepsDeadline(t *testing.T) {
 			}
 			return addName(ctx, middleware.Tx(ctx), "same function")
 		}))
-		r.takeNames("function literal", "same function")
+		r.wantCommittedAndClear("function literal", "same function")
 	})
 }
 
@@ -397,7 +397,7 @@ func TestJoinDBFailsAnAttemptWhoseRowsBlockAStepsRollback(t *testing.T) {
 			return writingBody(ctx)
 		})
 		assert.ErrorContains(r, err, "has been idle")
-		r.takeNames()
+		r.wantCommittedAndClear()
 	})
 }
 
@@ -419,6 +419,6 @@ func TestJoinDBLetsAHookOfTheDriverAskForTheTransactionOfACancelledStep(t *testi
 			assert.Error(r, r.begin(stepCtx, "undone").Commit())
 			return r.add(ctx, "kept")
 		}))
-		r.takeNames("kept")
+		r.wantCommittedAndClear("kept")
 	})
 }

@@ -103,9 +103,9 @@ func TestJoinDBBoundsTheSavepointsOfATransactionGroup(t *testing.T) {
 			var mu sync.Mutex
 			var kept []string
 			sizes := map[*sql.Tx]int{}
-			broker := aheadtest.New(1)
+			broker := aheadtest.NewSingleShard()
 			for id := range events {
-				broker.Add(0, event(fmt.Sprint(id)))
+				broker.Send(event(fmt.Sprint(id)))
 			}
 			r.group(broker, 0, func(msg *message.Message) error {
 				ctx := msg.Context()
@@ -165,7 +165,7 @@ func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
 			})(ctx))
 			return r.begin(ctx, "after").Commit()
 		}))
-		r.takeNames("before", "after")
+		r.wantCommittedAndClear("before", "after")
 		r.takeEffects(0, "the enclosing savepoint")
 	})
 }
@@ -181,7 +181,7 @@ func TestJoinDBNeverRollsBackToTheSavepointOfAnEarlierStep(t *testing.T) {
 			_ = tx.Rollback() // as a deferred one does
 			return nil
 		}), "roll back to a savepoint")
-		r.takeNames()
+		r.wantCommittedAndClear()
 	})
 }
 
@@ -197,7 +197,7 @@ func TestJoinDBEndsTheReadOnlyModeOfAStep(t *testing.T) {
 				assert.NoError(r, tx.Commit())
 				return r.add(ctx, "after")
 			}), statement)
-			r.takeNames("before", "after")
+			r.wantCommittedAndClear("before", "after")
 		}
 	})
 }

@@ -110,10 +110,10 @@ func (r *sessionRig) handleAll(events int, timeout time.Duration, handler messag
 	if r.mode == "Groups" {
 		options = append(options, middleware.Groups(10))
 	}
-	broker := aheadtest.New(1)
+	broker := aheadtest.NewSingleShard()
 	broker.Timeout = timeout
 	for id := range events {
-		broker.Add(0, event(fmt.Sprint(id)))
+		broker.Send(event(fmt.Sprint(id)))
 	}
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
@@ -134,7 +134,7 @@ func (r *sessionRig) failUnderLock(timeout time.Duration, fault connWork) {
 			return fault(ctx, conn)
 		})
 	})
-	r.takeNames("taken", "0", "1", "2")
+	r.wantCommittedAndClear("taken", "0", "1", "2")
 	r.await(0, r.countLocks) // The server takes a moment to end a session.
 }
 

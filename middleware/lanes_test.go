@@ -25,22 +25,22 @@ func TestEntityStaysInOrderBehindABlockedPartitionKey(t *testing.T) {
 			t.Parallel()
 			on(t, func(r *rig) {
 				var decodes atomic.Bool
-				broker, blocked := aheadtest.New(1), strings.Repeat("long", 100)
+				broker, blocked := aheadtest.NewSingleShard(), strings.Repeat("long", 100)
 				r.router.AddMiddleware(before(failsUntil(&decodes, "a1", decodeEntity)))
 				r.router.AddPlugin(middleware.Deduplicate(r.store, byID,
 					append(mode, middleware.KeepOrder(byOrder), manualOnly)...))
 				r.router.AddConsumerHandler("stock", "orders", broker, r.logged())
 				r.run(r.router)
-				broker.Add(0, keyed("a1", blocked))
+				broker.Send(keyed("a1", blocked))
 				broker.AwaitAcks(r)
-				broker.Add(0, keyed("b1", blocked), keyed("b2", "q"), keyed("c1", "q"), keyed("b3", ""))
+				broker.Send(keyed("b1", blocked), keyed("b2", "q"), keyed("c1", "q"), keyed("b3", ""))
 				broker.AwaitAcks(r)
 				r.wantOrder("c1")
 
 				decodes.Store(true)
 				r.retryAll()
 				r.await(0, "SELECT COUNT(*) FROM held_messages")
-				broker.Add(0, keyed("b4", "q"))
+				broker.Send(keyed("b4", "q"))
 				broker.AwaitAcks(r)
 				r.wantOrder("c1 a1 b1 b2 b3 b4")
 			})
@@ -66,7 +66,7 @@ func TestEntitiesStayInOrderWhateverIsBlocked(t *testing.T) {
 					return next(msg)
 				}
 			}
-			broker := aheadtest.New(1)
+			broker := aheadtest.NewSingleShard()
 			r.router.AddMiddleware(before(failIfIn(&undecodable, decodeEntity)))
 			r.group(broker, 0, failIfIn(&failing, r.logged()), middleware.KeepOrder(byOrder))
 
@@ -90,7 +90,7 @@ func TestEntitiesStayInOrderWhateverIsBlocked(t *testing.T) {
 					failing.Store(id, true)
 					broken = append(broken, id)
 				}
-				broker.Add(0, keyed(id, fmt.Sprint("key ", random.IntN(3))))
+				broker.Send(keyed(id, fmt.Sprint("key ", random.IntN(3))))
 				if len(broken) > 3 {
 					repairOne()
 				}

@@ -44,7 +44,7 @@ func (r *failureRig) wantWaitWithoutOutage(source, cause string) {
 	line := r.lastLine("Message waits")
 	wantFields(r, line, map[string]string{"source": source})
 	assert.Regexp(r, cause, line.Err.Error())
-	wantEqual(r, 0, r.warnings("not available"))
+	wantEqual(r, 0, r.countWarnings("not available"))
 }
 
 func TestLockTimeoutsUseNoAttempt(t *testing.T) {
@@ -117,19 +117,21 @@ func TestStatementTimeoutsAndMarkedLockTimeoutsUseAnAttempt(t *testing.T) {
 		"Permanent": middleware.Permanent(errLockTimeout), "RetryAfter": middleware.RetryAfter(errLockTimeout, time.Second),
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.start(lockedFor(time.Hour, 6*time.Second, err, effect), chain{r.handling(singleAttempt), r.deduplication()})
-			r.send("1", 7*time.Second)
-			r.wantOutcome(0, "1")
+			r.start(lockedFor(time.Hour, 6*time.Second, err, effect), chain{r.failureHandling(singleAttempt), r.deduplication()})
+			r.sendAndSleep("1", 7*time.Second)
+			r.wantEffectCount(0)
+			r.wantDeadLetters("1")
 		})
 	}
 }
 
 func TestBriefLockIsNoWait(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
-		r.start(lockedFor(200*time.Millisecond, 0, errLockTimeout, effect), chain{r.handling()}, protection)
-		r.send("1", time.Second)
-		r.wantOutcome(1)
-		assert.Empty(r, r.lines("Message waits"))
+		r.start(lockedFor(200*time.Millisecond, 0, errLockTimeout, effect), chain{r.failureHandling()}, protection)
+		r.sendAndSleep("1", time.Second)
+		r.wantEffectCount(1)
+		r.wantNoDeadLetters()
+		assert.Empty(r, r.logLines("Message waits"))
 	})
 }
 
@@ -137,7 +139,7 @@ func TestAttemptWithoutFailureHandlingOutlastsTenLockTimeouts(t *testing.T) {
 	t.Parallel()
 	virtualPlain(t, "deduplication", func(r *plainRig) {
 		r.consume(lockedFor(525*time.Second, 50*time.Second, errLockTimeout, effect), r.deduplication())
-		r.accept(event("1"))
+		r.deliverAndWantAck(event("1"))
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
 }
@@ -166,7 +168,7 @@ func TestAttemptWithoutFailureHandlingOutwaitsABackup(t *testing.T) {
 					_, err := dump.ExecContext(t.Context(), "UNLOCK TABLES")
 					unlocked <- errors.Join(err, dump.Close())
 				})
-				assert.NoError(t, r.deliver(orderEvent("1", "a", "1")))
+				assert.NoError(t, r.deliver(orderEvent{id: "1", order: "a", version: "1"}.message()))
 				require.NoError(t, <-unlocked)
 				r.want(1, "SELECT COUNT(*) FROM effects")
 			})
@@ -177,10 +179,11 @@ func TestAttemptWithoutFailureHandlingOutwaitsABackup(t *testing.T) {
 func TestSerializationFailuresAreNotLoggedAsAnOutage(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
 		conflict := &pgconn.PgError{Code: "40001", Message: "could not serialize access"}
-		r.start(lockedFor(10*time.Second, 0, conflict, effect), chain{r.handling()}, protection)
-		r.send("1", 20*time.Second)
+		r.start(lockedFor(10*time.Second, 0, conflict, effect), chain{r.failureHandling()}, protection)
+		r.sendAndSleep("1", 20*time.Second)
 		r.wantWaitWithoutOutage("conflicts", conflict.Message)
-		r.wantOutcome(1)
+		r.wantEffectCount(1)
+		r.wantNoDeadLetters()
 	})
 }
 
@@ -210,9 +213,9 @@ func TestMigrationsLockMakesMessagesWait(t *testing.T) {
 				}, singleAttempts[name](r, chain{watermillmw.Timeout(timeout)}))
 
 				lockEnd := time.After(timeout + time.Second)
-				require.Eventually(t, func() bool { return len(r.lines("Message waits")) > 0 }, patience, 10*time.Millisecond)
+				require.Eventually(t, func() bool { return len(r.logLines("Message waits")) > 0 }, patience, 10*time.Millisecond)
 				r.wantWaitWithoutOutage("locks", "lock timeout|Lock wait timeout")
-				r.shard.Add(0, eventsOfOrders("0-", others)...)
+				r.shard.Send(eventsOfOrders("0-", others)...)
 				testdb.Await(t, r.db, 1+others, "SELECT COUNT(*) FROM effects")
 				<-lockEnd
 				noError(t, migration.Commit())

@@ -21,7 +21,7 @@ import (
 
 // consumeQueue runs the handler "stock" on a subscriber that counts nacks, with a HandlerTimeout of a minute.
 func (r *plainRig) consumeQueue(handler message.NoPublishHandlerFunc, middlewares chain) *aheadtest.Broker {
-	broker := aheadtest.New(1)
+	broker := aheadtest.NewSingleShard()
 	broker.Timeout, broker.Counted = time.Minute, new(atomic.Int32)
 	r.router.AddConsumerHandler("stock", "orders", broker, handler).AddMiddleware(middlewares...)
 	r.run(r.router)
@@ -30,10 +30,10 @@ func (r *plainRig) consumeQueue(handler message.NoPublishHandlerFunc, middleware
 
 // sendBehindAGoodOne delivers a message that succeeds and then msg, and reports whether a nack of msg has counted.
 func (r *plainRig) sendBehindAGoodOne(broker *aheadtest.Broker, msg *message.Message, between func()) (hasCounted bool) {
-	broker.Add(0, orderEvent("good", "a", "1"))
+	broker.Send(orderEvent{id: "good", order: "a", version: "1"}.message())
 	broker.AwaitAcks(r)
 	between()
-	broker.Add(0, msg)
+	broker.Send(msg)
 	time.Sleep(5 * time.Second)
 	return broker.Counted.Load() > 0
 }
@@ -62,7 +62,7 @@ func TestNackCountsUnlessSomethingIsUnavailable(t *testing.T) {
 			t.Run(name+", "+place, func(t *testing.T) {
 				virtual(t, func(base *rig) {
 					r := asPlain(base)
-					down, middlewares := r.outage(), chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second)}
+					down, middlewares := r.outageSwitch(), chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second)}
 					if except := middleware.ExceptHandlers("stock"); place == "excepted handler" {
 						middlewares = append(middlewares, r.partitioning(except), r.deduplication(except))
 					} else {
@@ -83,7 +83,7 @@ func TestNackCountsIfAnEarlierMiddlewareIgnoresItsTimeout(t *testing.T) {
 			r := asPlain(base)
 			middlewares := append(chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second), slow}, plainSetUps[name](r)...)
 			broker := r.consumeQueue(effect, middlewares)
-			wantEqual(r, true, r.sendBehindAGoodOne(broker, orderEvent("1", "a", "2"), func() {}))
+			wantEqual(r, true, r.sendBehindAGoodOne(broker, orderEvent{id: "1", order: "a", version: "2"}.message(), func() {}))
 		})
 	}
 }
@@ -120,9 +120,9 @@ func TestNackOfAnOrdinaryErrorCountsUnlessItsDeadLetterIsRefused(t *testing.T) {
 func TestNackOfFailureHandlingNeverCounts(t *testing.T) {
 	virtual(t, func(base *rig) {
 		r := &failureRig{plainRig: asPlain(base), poisoned: &topic{refuse: alwaysFails}}
-		r.shard = r.consumeQueue(awaitsItsContext, chain{r.handling(), r.deduplication()})
-		r.send("1", 150*time.Second)
-		wantEqual(r, 2, len(r.lines("Message failed")))
+		r.shard = r.consumeQueue(awaitsItsContext, chain{r.failureHandling(), r.deduplication()})
+		r.sendAndSleep("1", 150*time.Second)
+		wantEqual(r, 2, len(r.logLines("Message failed")))
 		wantEqual(r, 0, r.shard.Counted.Load())
 	})
 }
@@ -131,11 +131,11 @@ func TestFirstMessageThatTimesOutBeforeTheTransactionCountsUnlessTheDatabaseIsDo
 	for _, isDown := range []bool{true, false} {
 		virtual(t, func(base *rig) {
 			r := asPlain(base)
-			down := r.outage()
+			down := r.outageSwitch()
 			broker := r.consumeQueue(effect,
 				chain{r.poisonQueue(&topic{}), watermillmw.Timeout(time.Second), before(awaitsItsContext), r.deduplication()})
 			down.Store(isDown)
-			broker.Add(0, event("1"))
+			broker.Send(event("1"))
 			time.Sleep(5 * time.Second)
 			wantEqual(r, !isDown, broker.Counted.Load() > 0)
 		})

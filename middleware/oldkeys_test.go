@@ -44,7 +44,7 @@ func TestOldKeysAreDeletedOnlyForTheHandlersOfTheirStore(t *testing.T) {
 	const oldKeys = "SELECT COUNT(*) FROM processed_messages WHERE message_key = 'old' AND consumer_name = "
 	withVirtualClock(t, "", func(r *plainRig) {
 		r.open(r.db, keepFor(30*day))
-		payments := aheadtest.New(1)
+		payments := aheadtest.NewSingleShard()
 		other := r.router.AddConsumerHandler("payments", "orders", payments, effect)
 		other.AddMiddleware(r.deduplication())
 		r.open(r.db, keepFor(day))
@@ -52,8 +52,8 @@ func TestOldKeysAreDeletedOnlyForTheHandlersOfTheirStore(t *testing.T) {
 		r.addOldKey("payments", 10*day)
 		r.router.AddPlugin(middleware.DeleteOldKeys(r.store))
 		r.consume(effect, r.deduplication(middleware.ExceptHandlers("payments")))
-		payments.Add(0, event("1"))
-		r.accept(event("1"))
+		payments.Send(event("1"))
+		r.deliverAndWantAck(event("1"))
 		time.Sleep(5 * time.Second)
 		r.want(0, oldKeys+"'stock'")
 
@@ -63,7 +63,7 @@ func TestOldKeysAreDeletedOnlyForTheHandlersOfTheirStore(t *testing.T) {
 		r.want(0, oldKeys+"'stock'")
 		r.want(1, oldKeys+"'payments'")
 		r.want(3, "SELECT COUNT(*) FROM processed_messages")
-		wantEqual(r, 0, r.warnings("DeleteOldKeys"))
+		wantEqual(r, 0, r.countWarnings("DeleteOldKeys"))
 
 		noError(r, r.source.Close()) // The router closes by itself when its last handler has stopped.
 		time.Sleep(time.Second)
@@ -79,13 +79,13 @@ func TestOldKeysAreDeletedForEveryHandlerOfAStore(t *testing.T) {
 	t.Parallel()
 	withVirtualClock(t, "", func(r *plainRig) {
 		r.open(r.db, keepFor(day))
-		payments := aheadtest.New(1)
+		payments := aheadtest.NewSingleShard()
 		r.router.AddConsumerHandler("payments", "orders", payments, effect)
 		r.router.AddPlugin(middleware.DeleteOldKeys(r.store))
 		r.consume(effect, r.deduplication())
-		payments.Add(0, event("1"))
+		payments.Send(event("1"))
 		payments.AwaitAcks(r)
-		r.accept(event("1"))
+		r.deliverAndWantAck(event("1"))
 		for range 2 {
 			r.addOldKey("stock", 2*day)
 			r.addOldKey("payments", 2*day)
@@ -103,8 +103,8 @@ func TestRetentionGetsAWarningOnlyIfNothingHasCleanedForDays(t *testing.T) {
 			r.open(r.db, keepFor(day))
 			r.addOldKey("stock", age)
 			r.consume(effect, r.deduplication())
-			r.accept(event("1"), event("2"))
-			wantEqual(r, warnings, r.warnings("DeleteOldKeys"))
+			r.deliverAndWantAck(event("1"), event("2"))
+			wantEqual(r, warnings, r.countWarnings("DeleteOldKeys"))
 		})
 	}
 }

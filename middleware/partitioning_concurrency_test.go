@@ -49,13 +49,14 @@ func (l *attemptLog) String() string {
 // eventsOfOrders returns events of as many orders. Their ids are the prefix with a number.
 func eventsOfOrders(prefix string, n int) (events []*message.Message) {
 	for i := range n {
-		events = append(events, orderEvent(fmt.Sprint(prefix, i), fmt.Sprint(prefix, i), "2"))
+		events = append(events, orderEvent{id: fmt.Sprint(prefix, i), order: fmt.Sprint(prefix, i), version: "2"}.message())
 	}
 	return events
 }
 
-func (r *failureRig) sendAll(prefix string, n int) {
-	r.shard.Add(0, eventsOfOrders(prefix, n)...)
+// sendOrders adds one event for each of n orders, and then lets a second pass.
+func (r *failureRig) sendOrders(prefix string, n int) {
+	r.shard.Send(eventsOfOrders(prefix, n)...)
 	time.Sleep(time.Second)
 }
 
@@ -97,7 +98,8 @@ func TestFreePlaceGoesToAReturningMessageAndThenToTheShardsInTurn(t *testing.T) 
 	t.Parallel()
 	virtualFailures(t, "one place", func(r *failureRig) {
 		broker, attempts := aheadtest.New(2), &attemptLog{}
-		r.router.AddMiddleware(r.handling(), r.concurrency(1), attempts.record, before(failsIfBad(&json.SyntaxError{}, 4500*time.Millisecond)))
+		r.router.AddMiddleware(r.failureHandling(), r.concurrency(1), attempts.record,
+			before(failsIfBad(&json.SyntaxError{}, 4500*time.Millisecond)))
 		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond)
 		r.run(r.router)
 		broker.Add(0, slices.Concat(eventsOfOrders("bad", 1), eventsOfOrders("a", 4))...)
@@ -123,9 +125,9 @@ func TestFailedMessagesStepAsideAsFarAsCompletedOnesHaveEarnedIt(t *testing.T) {
 		"a handler rest": {200, places, middleware.RestHandler(&json.SyntaxError{}, time.Second)},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.start(failsIfBad(test.err, 5*time.Second), chain{r.handling(), r.concurrency(places)})
-			r.sendAll("good", test.completed)
-			r.sendAll("bad", 150)
+			r.start(failsIfBad(test.err, 5*time.Second), chain{r.failureHandling(), r.concurrency(places)})
+			r.sendOrders("good", test.completed)
+			r.sendOrders("bad", 150)
 			wantEqual(r, test.started, int(r.deliveries.Load())-test.completed)
 		})
 	}
@@ -134,14 +136,14 @@ func TestFailedMessagesStepAsideAsFarAsCompletedOnesHaveEarnedIt(t *testing.T) {
 func TestPermitIsTakenDuringAPauseAndKeptForLaterOnes(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "two places", func(r *failureRig) {
-		r.start(failsIfBad(errNotYet, time.Minute), chain{r.handling(), r.concurrency(2)})
-		r.sendAll("bad-first", 1)
-		r.sendAll("good", 10)
-		r.sendAll("bad-second", 1)
-		r.sendAll("early", 1)
+		r.start(failsIfBad(errNotYet, time.Minute), chain{r.failureHandling(), r.concurrency(2)})
+		r.sendOrders("bad-first", 1)
+		r.sendOrders("good", 10)
+		r.sendOrders("bad-second", 1)
+		r.sendOrders("early", 1)
 		wantEqual(r, 13, r.deliveries.Load())
 		time.Sleep(90 * time.Second)
-		r.sendAll("late", 1)
+		r.sendOrders("late", 1)
 		wantEqual(r, 14, r.deliveries.Load())
 	})
 }
@@ -160,19 +162,24 @@ func TestOnlyMessagesThatTakeEffectEarnPermits(t *testing.T) {
 		virtualFailures(t, fmt.Sprint(completed), func(r *failureRig) {
 			r.open(r.db, deduplicator.MaxTransactions(1)) // That leaves one of the eight places.
 			r.start(effect, chain{
-				r.handling(), r.concurrency(8), filter, r.deduplication(), r.staleRejection(), before(failsIfBad(errNotYet, time.Minute)),
+				r.failureHandling(), r.concurrency(8), filter, r.deduplication(), r.staleRejection(),
+				before(failsIfBad(errNotYet, time.Minute)),
 			})
 			for range 2 {
-				r.sendAll("filtered", 15)
-				r.sendAll("good", completed)
+				r.sendOrders("filtered", 15)
+				r.sendOrders("good", completed)
 			}
-			r.shard.Add(0, orderEvent("stale", "good0", "1"), orderEvent("unreadable", "good0", ""))
+			r.shard.Send(
+				orderEvent{id: "stale", order: "good0", version: "1"}.message(),
+				orderEvent{id: "unreadable", order: "good0", version: ""}.message(),
+			)
 			r.shard.AwaitAcks(r)
 			r.deliveries.Store(0)
-			r.sendAll("bad", 10)
+			r.sendOrders("bad", 10)
 			wantEqual(r, started, r.deliveries.Load())
-			r.wantOutcome(completed, "unreadable")
-			wantEqual(r, 0, r.warnings("Concurrency"))
+			r.wantEffectCount(completed)
+			r.wantDeadLetters("unreadable")
+			wantEqual(r, 0, r.countWarnings("Concurrency"))
 		})
 	}
 }
@@ -188,15 +195,16 @@ func TestEarlierMiddlewareThatAdmitsOneMessageDoesNotStopConcurrency(t *testing.
 				return next(msg)
 			}
 		}
-		r.start(failsIfBad(&json.SyntaxError{}, time.Second), chain{oneAtATime, r.handling(), r.concurrency(2)})
-		r.sendAll("bad", 1)
-		r.sendAll("good", 5)
+		r.start(failsIfBad(&json.SyntaxError{}, time.Second), chain{oneAtATime, r.failureHandling(), r.concurrency(2)})
+		r.sendOrders("bad", 1)
+		r.sendOrders("good", 5)
 		if r.deliveries.Load() < 2 {
 			r.Error("no message waits at the semaphore while the bad one is retried")
 		}
 		time.Sleep(30 * time.Second)
 		wantEqual(r, 6+5, r.calls.Load())
-		r.wantOutcome(0, "bad0")
+		r.wantEffectCount(0)
+		r.wantDeadLetters("bad0")
 	})
 }
 
@@ -209,9 +217,9 @@ func TestConcurrencyDoesNotReachTheSubscriptionOfAForwardingHandler(t *testing.T
 			if warnings > 0 {
 				subscriber = struct{ message.Subscriber }{bus}
 			}
-			r.router.AddConsumerHandler("second", "orders", subscriber, sleepsASecond).AddMiddleware(r.handling(), r.concurrency(8))
+			r.router.AddConsumerHandler("second", "orders", subscriber, sleepsASecond).AddMiddleware(r.failureHandling(), r.concurrency(8))
 			r.start(func(msg *message.Message) error { return bus.Publish("orders", msg) })
-			r.sendAll("good", 5)
+			r.sendOrders("good", 5)
 			time.Sleep(time.Millisecond)
 			wantEqual(r, 2, r.deliveries.Load())
 			r.shard.AwaitAcks(r)
@@ -231,7 +239,7 @@ func TestConcurrencyWarnsOnceOfWhatLimitsIt(t *testing.T) {
 	}{
 		"needs middleware.NewFailureHandling": {earlier: func(*failureRig) chain { return nil }, keyForm: "%s", takes: 4 * time.Second},
 		"derive its context": {
-			earlier: func(r *failureRig) chain { return chain{loseContext, r.handling()} }, keyForm: "%s", takes: 4 * time.Second,
+			earlier: func(r *failureRig) chain { return chain{loseContext, r.failureHandling()} }, keyForm: "%s", takes: 4 * time.Second,
 		},
 		"no effect: a small prefetch": {obstacle: "a small prefetch", keyForm: "%s", takes: 4 * time.Second},
 		"runs alone in its shard":     {keyForm: "%.0s", takes: 4 * time.Second},
@@ -239,7 +247,7 @@ func TestConcurrencyWarnsOnceOfWhatLimitsIt(t *testing.T) {
 		"":                            {keyForm: "%s", takes: time.Second},
 	} {
 		virtualFailures(t, "warning: "+warning, func(r *failureRig) {
-			broker, earlier := aheadtest.New(1), chain{r.handling()}
+			broker, earlier := aheadtest.NewSingleShard(), chain{r.failureHandling()}
 			if broker.Limits.Obstacle = test.obstacle; test.earlier != nil {
 				earlier = test.earlier(r)
 			}
@@ -248,12 +256,12 @@ func TestConcurrencyWarnsOnceOfWhatLimitsIt(t *testing.T) {
 			r.run(r.router)
 			began := time.Now()
 			for _, id := range []string{"a", "b", "c", "d"} {
-				broker.Add(0, event(id, ordering.PartitionKeyMetadata, fmt.Sprintf(test.keyForm, id)))
+				broker.Send(event(id, ordering.PartitionKeyMetadata, fmt.Sprintf(test.keyForm, id)))
 			}
 			broker.AwaitAcks(r)
 			wantEqual(r, test.takes, time.Since(began))
-			wantEqual(r, min(1, len(warning)), r.warnings(warning))
-			wantEqual(r, r.warnings(warning), len(r.log.Errors()))
+			wantEqual(r, min(1, len(warning)), r.countWarnings(warning))
+			wantEqual(r, r.countWarnings(warning), len(r.log.Errors()))
 		})
 	}
 }
@@ -262,7 +270,7 @@ func TestConcurrencyRunsAnEntityOfTwoShardsOneEventAtATime(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "a producer without keys", func(r *failureRig) {
 		broker, began := aheadtest.New(2), time.Now()
-		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond).AddMiddleware(r.handling(), r.concurrency(8))
+		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond).AddMiddleware(r.failureHandling(), r.concurrency(8))
 		r.run(r.router)
 		broker.Add(0, eventsOfOrders("a", 3)...)
 		broker.Add(1, eventsOfOrders("a", 3)...)
@@ -290,10 +298,11 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 			}
 			return nil
 		})
-		r.start(waitsFor(1500*time.Millisecond), chain{deadline, r.handling(), r.concurrency(4), outage})
-		r.sendAll("good", 100)
+		r.start(waitsFor(1500*time.Millisecond), chain{deadline, r.failureHandling(), r.concurrency(4), outage})
+		r.sendOrders("good", 100)
 		r.shard.AwaitAcks(r)
-		r.wantOutcome(0)
+		r.wantEffectCount(0)
+		r.wantNoDeadLetters()
 		wantEqual(r, true, r.calls.Load() <= 100+4) // Only those that had a place when the outage ended can be cut short.
 	})
 	for name, failures := range map[string]int{"return from a pause": 1, "an earlier attempt has queued": 2} {
@@ -305,10 +314,11 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 				}
 				return nil
 			}))
-			r.start(waitsFor(5*time.Second), chain{deadline, r.handling(), r.concurrency(1), failAtFirst})
-			r.shard.Add(0, append(eventsOfOrders("bad", 1), eventsOfOrders("good", 1)...)...)
+			r.start(waitsFor(5*time.Second), chain{deadline, r.failureHandling(), r.concurrency(1), failAtFirst})
+			r.shard.Send(append(eventsOfOrders("bad", 1), eventsOfOrders("good", 1)...)...)
 			r.shard.AwaitAcks(r)
-			r.wantOutcome(0)
+			r.wantEffectCount(0)
+			r.wantNoDeadLetters()
 		})
 	}
 }
@@ -317,8 +327,8 @@ func TestBadEventsUnderADeadlineBeforeFailureHandlingArePoisonedInTheirFirstDeli
 	t.Parallel()
 	virtualFailures(t, "more than there are slots", func(r *failureRig) {
 		retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: 300 * time.Millisecond})
-		r.start(failsWith(errNotYet), chain{watermillmw.Timeout(3 * time.Second), r.handling(retry), r.concurrency(4)})
-		r.sendAll("bad", 60)
+		r.start(failsWith(errNotYet), chain{watermillmw.Timeout(3 * time.Second), r.failureHandling(retry), r.concurrency(4)})
+		r.sendOrders("bad", 60)
 		time.Sleep(30 * time.Second)
 		wantEqual(r, 60, len(r.poisoned.ids()))
 		wantEqual(r, 60, r.deliveries.Load())
@@ -336,9 +346,9 @@ func TestRetriesWithPermitsDoNotStarveFirstAttempts(t *testing.T) {
 			}
 			healthy.Add(1)
 			return nil
-		}, chain{r.handling(), r.concurrency(4)})
-		r.sendAll("bad", 40)
-		r.sendAll("good", 600)
+		}, chain{r.failureHandling(), r.concurrency(4)})
+		r.sendOrders("bad", 40)
+		r.sendOrders("good", 600)
 		time.Sleep((40 + 600) * 900 * time.Millisecond) // as on a single place
 		wantEqual(r, 600, healthy.Load())
 		noError(r, r.shard.Close())
@@ -349,7 +359,7 @@ func TestMessagesThatFailBeforeTheLimitIsKnownKeepNoPlace(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "three of four shards", func(r *failureRig) {
 		broker, attempts := aheadtest.New(4), &attemptLog{}
-		r.startOn(broker, failsWith(nil), r.handling(), before(ifBad(failsWith(errShipping))), r.concurrency(1), attempts.record)
+		r.startOn(broker, failsWith(nil), r.failureHandling(), before(ifBad(failsWith(errShipping))), r.concurrency(1), attempts.record)
 		for shard := range 3 {
 			broker.Add(shard, eventsOfOrders(fmt.Sprint("bad", shard), 1)...)
 		}
@@ -370,9 +380,9 @@ func TestOutageOfThirtySecondsPoisonsAboutOneMessagePerSlotAndRound(t *testing.T
 					return nil
 				}
 				return errNotYet
-			}), chain{r.handling(), r.concurrency(16)})
-			r.sendAll("good", healthyBefore)
-			r.sendAll("bad", 1000)
+			}), chain{r.failureHandling(), r.concurrency(16)})
+			r.sendOrders("good", healthyBefore)
+			r.sendOrders("bad", 1000)
 			time.Sleep(29 * time.Second)
 			isFixed.Store(true)
 			r.shard.AwaitAcks(r)
@@ -387,9 +397,9 @@ func TestSecondPartitioningWarnsThatConcurrencyIgnoresItsEntity(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "by version", func(r *failureRig) {
 		second := must(middleware.NewPartitioning(ordering.FromMetadata("version"), middleware.Logger(r.log)))(r)
-		r.start(failsWith(nil), chain{r.handling(), r.concurrency(4), second})
-		r.sendAll("good", 3)
-		wantEqual(r, 1, r.warnings("can reorder"))
+		r.start(failsWith(nil), chain{r.failureHandling(), r.concurrency(4), second})
+		r.sendOrders("good", 3)
+		wantEqual(r, 1, r.countWarnings("can reorder"))
 	})
 }
 
@@ -398,7 +408,7 @@ var errMissingParent = &pgconn.PgError{Code: "23503", Message: "violates foreign
 func TestMissingParentGetsARoundOfRetriesThatDoNotCount(t *testing.T) {
 	t.Parallel()
 	missing := errMissingParent
-	concurrent := func(r *failureRig) chain { return chain{r.handling(), r.concurrency(4)} }
+	concurrent := func(r *failureRig) chain { return chain{r.failureHandling(), r.concurrency(4)} }
 	for name, test := range map[string]struct {
 		setUp              func(r *failureRig) chain
 		err                error
@@ -408,20 +418,21 @@ func TestMissingParentGetsARoundOfRetriesThatDoNotCount(t *testing.T) {
 		"rewritten":      {func(r *failureRig) chain { return append(concurrent(r), rewriteError) }, missing, 5, 6},
 		"inner deadline": {func(r *failureRig) chain { return append(concurrent(r), watermillmw.Timeout(time.Hour)) }, missing, 5, 6},
 		"outer deadline": {func(r *failureRig) chain { return append(chain{watermillmw.Timeout(time.Hour)}, concurrent(r)...) }, missing, 0, 6},
-		"no Concurrency": {func(r *failureRig) chain { return chain{r.handling(), r.partitioning()} }, missing, 0, 6},
-		"one attempt":    {func(r *failureRig) chain { return chain{r.handling(singleAttempt), r.concurrency(4)} }, missing, 0, 1},
+		"no Concurrency": {func(r *failureRig) chain { return chain{r.failureHandling(), r.partitioning()} }, missing, 0, 6},
+		"one attempt":    {func(r *failureRig) chain { return chain{r.failureHandling(singleAttempt), r.concurrency(4)} }, missing, 0, 1},
 		"Permanent":      {concurrent, middleware.Permanent(missing), 0, 1},
 		"RetryAfter":     {concurrent, middleware.RetryAfter(missing, time.Second), 0, 6},
 		"RestHandler":    {concurrent, middleware.RestHandler(missing, time.Second), 0, 6},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(failsWith(test.err), test.setUp(r), chain{r.deduplication()})
-			r.send("1", time.Minute)
-			r.wantOutcome(0, "1")
+			r.sendAndSleep("1", time.Minute)
+			r.wantEffectCount(0)
+			r.wantDeadLetters("1")
 			wantEqual(r, test.uncounted+test.counted, int(r.calls.Load()))
-			wantEqual(r, min(test.uncounted, 1), len(r.lines("Parent row is missing, and the message is retried")))
-			wantEqual(r, test.counted, len(r.lines("Message failed")))
-			for i, line := range r.lines("Message failed") {
+			wantEqual(r, min(test.uncounted, 1), len(r.logLines("Parent row is missing, and the message is retried")))
+			wantEqual(r, test.counted, len(r.logLines("Message failed")))
+			for i, line := range r.logLines("Message failed") {
 				wantFields(r, line, map[string]string{"attempt": fmt.Sprint(i + 1)})
 			}
 		})
@@ -431,9 +442,9 @@ func TestMissingParentGetsARoundOfRetriesThatDoNotCount(t *testing.T) {
 func TestRetrySlotsGoOutInTheOrderOfTheFirstFailure(t *testing.T) {
 	t.Parallel()
 	virtualFailures(t, "missing parents", func(r *failureRig) {
-		r.start(failsWith(errMissingParent), chain{r.handling(), r.concurrency(1)})
+		r.start(failsWith(errMissingParent), chain{r.failureHandling(), r.concurrency(1)})
 		for i := 10; i < 30; i++ {
-			r.shard.Add(0, orderEvent(fmt.Sprint(i), fmt.Sprint(i), "1"))
+			r.shard.Send(orderEvent{id: fmt.Sprint(i), order: fmt.Sprint(i), version: "1"}.message())
 			time.Sleep(time.Millisecond)
 		}
 		r.shard.AwaitAcks(r)

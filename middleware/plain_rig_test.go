@@ -49,16 +49,19 @@ func asPlain(r *rig) *plainRig {
 	return p
 }
 
+// deduplication returns NewDeduplication by the field event_id, which logs to r.log.
 func (r *plainRig) deduplication(opts ...middleware.Option) message.HandlerMiddleware {
 	r.Helper()
 	return must(middleware.NewDeduplication(r.store, byID, append(opts, middleware.Logger(r.log))...))(r)
 }
 
+// staleRejection returns NewStaleRejection by the fields order_id and version, which logs to r.log.
 func (r *plainRig) staleRejection(opts ...middleware.Option) message.HandlerMiddleware {
 	r.Helper()
 	return must(middleware.NewStaleRejection(r.store, byOrder, orderVersion, append(opts, middleware.Logger(r.log))...))(r)
 }
 
+// partitioning returns NewPartitioning by the field order_id, which logs to r.log.
 func (r *plainRig) partitioning(opts ...middleware.Option) message.HandlerMiddleware {
 	r.Helper()
 	return must(middleware.NewPartitioning(byOrder, append(opts, middleware.Logger(r.log))...))(r)
@@ -104,16 +107,16 @@ func (r *plainRig) deliver(msg *message.Message) error {
 	return wait.Receive(r, "the result of "+name, result)
 }
 
-// accept delivers messages that must be acked.
-func (r *plainRig) accept(messages ...*message.Message) {
+// deliverAndWantAck delivers messages that must be acked.
+func (r *plainRig) deliverAndWantAck(messages ...*message.Message) {
 	r.Helper()
 	for _, msg := range messages {
 		noError(r, r.deliver(msg))
 	}
 }
 
-// warnings counts the logged errors that contain text.
-func (r *plainRig) warnings(text string) (n int) {
+// countWarnings counts the logged errors that contain text.
+func (r *plainRig) countWarnings(text string) (n int) {
 	for _, entry := range r.log.Errors() {
 		if strings.Contains(entry.Err.Error(), text) {
 			n++
@@ -161,8 +164,11 @@ func (s *oneShot) Close() error {
 	return nil
 }
 
-func orderEvent(id, order, version string) *message.Message {
-	return event(id, "order_id", order, "version", version)
+// orderEvent is an event that carries a version of an order. Its id is the key by which duplicates are recognized.
+type orderEvent struct{ id, order, version string }
+
+func (e orderEvent) message() *message.Message {
+	return event(e.id, "order_id", e.order, "version", e.version)
 }
 
 func wantEqual[V any](t testing.TB, want, got V) {

@@ -57,10 +57,10 @@ func TestPoolThatKeepsClosingIdleConnectionsGetsOneWarning(t *testing.T) {
 				}
 				for i := range 200 {
 					useAtOnce(t, db, size-2)
-					r.accept(event(fmt.Sprint(i)))
+					r.deliverAndWantAck(event(fmt.Sprint(i)))
 					time.Sleep(c.pause)
 				}
-				wantEqual(t, c.warnings, r.warnings("SetMaxIdleConns"))
+				wantEqual(t, c.warnings, r.countWarnings("SetMaxIdleConns"))
 			})
 		})
 	}
@@ -92,9 +92,9 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 				end := time.Now().Add(12 * time.Second)
 				var handlers []*message.Handler
 				for i := range 16 {
-					broker := aheadtest.New(1)
+					broker := aheadtest.NewSingleShard()
 					broker.Timeout = 5 * time.Second
-					time.AfterFunc(time.Second, func() { broker.Add(0, event("a"), event("b")) }) // when all have started
+					time.AfterFunc(time.Second, func() { broker.Send(event("a"), event("b")) }) // when all have started
 					handle := func(msg *message.Message) error {
 						async.Pause(msg.Context(), min(c.duration, time.Until(end)))
 						return msg.Context().Err()
@@ -103,7 +103,7 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 				}
 				r.run(r.router)
 				time.Sleep(time.Until(end) - time.Millisecond)
-				wantEqual(r, c.warnings, r.warnings("because they queue"))
+				wantEqual(r, c.warnings, r.countWarnings("because they queue"))
 				stopInTurn(handlers)
 			})
 		})

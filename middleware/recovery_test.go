@@ -224,12 +224,12 @@ func TestOutputsOfAGroupPassMiddlewaresAfterALostCommitReply(t *testing.T) {
 			}
 		})
 		const events = 8
-		broker, out := aheadtest.New(1), &topic{}
+		broker, out := aheadtest.NewSingleShard(), &topic{}
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
 		counted := before(func(*message.Message) error { calls.Add(1); return nil })
 		r.router.AddHandler("confirm", "orders", broker, "confirmed", out, counted(confirm))
 		for i := range events {
-			broker.Add(0, event(strconv.Itoa(i)))
+			broker.Send(event(strconv.Itoa(i)))
 		}
 		r.run(r.router)
 		broker.AwaitAcks(r)

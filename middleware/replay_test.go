@@ -97,12 +97,14 @@ func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middlewa
 
 // send returns the cost of messages once they are acked.
 func (r *replayRig) send(messages ...*message.Message) replayCost {
-	r.shards.Add(0, messages...)
+	r.shards.Send(messages...)
 	r.shards.AwaitAcks(r)
 	return replayCost{lookups: r.lookups.Swap(0), transactions: r.transactions.Swap(0)}
 }
 
-func replayedEvent() *message.Message { return orderEvent("old", "old", "1") }
+func replayedEvent() *message.Message {
+	return orderEvent{id: "old", order: "old", version: "1"}.message()
+}
 
 // beginReplay sends one event until a look-up drops it.
 func (r *replayRig) beginReplay() {
@@ -232,13 +234,13 @@ func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
 
 		r.send(event("held", "order_id", "a")) // It lacks its version.
 		r.beginReplay()
-		r.send(orderEvent("held", "a", "1"))
+		r.send(orderEvent{id: "held", order: "a", version: "1"}.message())
 		r.onlyEffects(2)
 
 		r.send(event("skipped", "order_id", "b"))
 		r.operateOn(operate.Skip)
 		r.beginReplay()
-		r.send(orderEvent("skipped", "b", "1"))
+		r.send(orderEvent{id: "skipped", order: "b", version: "1"}.message())
 		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%resent%'")
 
 		r.beginReplay()
@@ -398,24 +400,25 @@ func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {
 			return msg
 		}
 		for order, original := range map[string]*message.Message{
-			"a": withPayload(orderEvent("a1", "a", "1"), "malformed"),
-			"b": withPayload(orderEvent("b1", "b", "unreadable"), "wrong"),
+			"a": withPayload(orderEvent{id: "a1", order: "a", version: "1"}.message(), "malformed"),
+			"b": withPayload(orderEvent{id: "b1", order: "b", version: "unreadable"}.message(), "wrong"),
 		} {
-			r.send(original.Copy(), orderEvent(order+"1", order, "1"))
+			r.send(original.Copy(), orderEvent{id: order + "1", order: order, version: "1"}.message())
 			r.operateOn(operate.Correct)
 			r.await(1, "SELECT COUNT(*) FROM effects WHERE id = '"+order+"1'")
-			r.send(original.Copy(), orderEvent(order+"2", order, "2"))
+			r.send(original.Copy(), orderEvent{id: order + "2", order: order, version: "2"}.message())
 			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict' AND uuid = '"+original.UUID+"'")
 
 			r.operateOn(operate.Retry)
 			r.await(0, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
-			r.send(orderEvent(order+"3", order, "3"))
+			r.send(orderEvent{id: order + "3", order: order, version: "3"}.message())
 			r.want(3, "SELECT COUNT(*) FROM effects WHERE id LIKE '"+order+"%'")
 		}
 
 		// These differ from the original in payload, key or entity. The middlewares may yet give them keys of their own.
-		r.send(withPayload(orderEvent("a1", "a", "4"), "malformed too"), withPayload(orderEvent("a2", "a", "5"), "malformed"),
-			withPayload(orderEvent("a1", "c", "1"), "malformed"))
+		r.send(withPayload(orderEvent{id: "a1", order: "a", version: "4"}.message(), "malformed too"),
+			withPayload(orderEvent{id: "a2", order: "a", version: "5"}.message(), "malformed"),
+			withPayload(orderEvent{id: "a1", order: "c", version: "1"}.message(), "malformed"))
 		r.want(3, "SELECT COUNT(*) FROM held_messages WHERE entity <> ''")
 	})
 }

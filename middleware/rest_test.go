@@ -35,8 +35,8 @@ func TestRestAppliesToAllInstancesUntilAnOperatorEndsIt(t *testing.T) {
 			}
 			return effect(msg)
 		}
-		here, there := aheadtest.New(1), aheadtest.New(1)
-		here.Add(0, event("first"), event("second"))
+		here, there := aheadtest.NewSingleShard(), aheadtest.NewSingleShard()
+		here.Send(event("first"), event("second"))
 		r.consume(here, handler)
 		in := r.store.Database().Dialect.FromNow
 		r.await(1, "SELECT COUNT(*) FROM handler_rests WHERE error LIKE '429%' AND rests_until BETWEEN "+
@@ -44,7 +44,7 @@ func TestRestAppliesToAllInstancesUntilAnOperatorEndsIt(t *testing.T) {
 
 		other := *r
 		other.router, other.store = newRouter(r.T), must(deduplicator.Open(r.Context(), r.db))(r)
-		there.Add(0, event("third"))
+		there.Send(event("third"))
 		other.consume(there, handler)
 		r.await(2, "SELECT COUNT(*) FROM handler_reports")
 		time.Sleep(200 * time.Millisecond) // Nothing may happen.
@@ -60,8 +60,8 @@ func TestRestAppliesToAllInstancesUntilAnOperatorEndsIt(t *testing.T) {
 func TestRestOfABatchCostsOneCallPerHalving(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
-		broker := aheadtest.New(1)
-		broker.Add(0, firstEvents("x", 100)...)
+		broker := aheadtest.NewSingleShard()
+		broker.Send(firstEvents("x", 100)...)
 		var calls, firstSize atomic.Int64
 		r.consume(broker, middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
 			calls.Add(1)
@@ -94,7 +94,7 @@ func TestRestWithoutItsTableRestsThisInstanceAndCountsAsAnAttempt(t *testing.T) 
 		database := testdb.Create(t, testdb.SQLite)
 		testdb.Exec(t, database.Open(t), "CREATE TABLE handler_rests (of_the_application text)")
 		synctest.Test(t, func(t *testing.T) {
-			r, broker := newRig(t, database), aheadtest.New(1)
+			r, broker := newRig(t, database), aheadtest.NewSingleShard()
 			logged := r.captureErrors()
 			var calls atomic.Int32
 			handler := func(*message.Message) error {
@@ -107,7 +107,7 @@ func TestRestWithoutItsTableRestsThisInstanceAndCountsAsAnAttempt(t *testing.T) 
 				r.router.AddMiddleware(before(handler))
 				handler = effect
 			}
-			broker.Add(0, event("1"), event("2"))
+			broker.Send(event("1"), event("2"))
 			r.consume(broker, handler, tt.option)
 			for _, want := range []int32{1, 2} {
 				time.Sleep(19 * time.Second)

@@ -97,10 +97,10 @@ func TestPauseStopsLiveAndHeldMessages(t *testing.T) {
 		r.retryAll()
 		r.exec("INSERT INTO handler_controls (consumer_name, paused, paused_by, breaker_resets) VALUES ('stock', true, '', 0)")
 		time.Sleep(time.Second)
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		broker.Timeout = time.Second
 		r.group(broker, 0, effect)
-		broker.Add(0, event("2"), event("3"))
+		broker.Send(event("2"), event("3"))
 		time.Sleep(40 * time.Second)
 		r.onlyEffects(0)
 		r.exec("UPDATE handler_controls SET paused = false")
@@ -137,7 +137,7 @@ func TestReportErrorsShowsFailuresAndStillHolds(t *testing.T) {
 			return nil, nil
 		}
 	})
-	r.group(aheadtest.New(1), 6, failsUntil(new(atomic.Bool), "c", effect), middleware.ReportErrors())
+	r.group(aheadtest.NewSingleShard(), 6, failsUntil(new(atomic.Bool), "c", effect), middleware.ReportErrors())
 	r.onlyEffects(5)
 	if successes.Load() != 5 || r.held() != "failed" {
 		t.Errorf("the middleware saw %d successes, want 5; held for %q", successes.Load(), r.held())

@@ -25,7 +25,7 @@ import (
 func (r *plainRig) returnErrors(handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware) func() {
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Logger(r.log)))
 	broker, _ := r.consumeShard(time.Minute, handler, middlewares)
-	return func() { broker.Add(0, event("1")) }
+	return func() { broker.Send(event("1")) }
 }
 
 func TestReturnErrorsGetsAnyFailureOfTheHandlerIntoThePoisonQueue(t *testing.T) {
@@ -49,7 +49,7 @@ func TestReturnErrorsPoisonsNothingForATimeoutInAnOutage(t *testing.T) {
 	t.Parallel()
 	for name, timeout := range map[string]time.Duration{"Timeout": time.Second, "HandlerTimeout": time.Hour} {
 		virtualPlain(t, name, func(r *plainRig) {
-			down, poisoned, hasFrozen := r.outage(), &topic{}, new(atomic.Bool)
+			down, poisoned, hasFrozen := r.outageSwitch(), &topic{}, new(atomic.Bool)
 			r.returnErrors(func(msg *message.Message) error {
 				if !hasFrozen.Swap(true) {
 					down.Store(true)
@@ -70,7 +70,7 @@ func TestWaitingDoesNotUseUpTheHandlerTimeout(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(base *rig) {
 		r := asPlain(base)
-		down, poisoned := r.outage(), &topic{}
+		down, poisoned := r.outageSwitch(), &topic{}
 		send := r.returnErrors(func(msg *message.Message) error {
 			time.Sleep(50 * time.Second)
 			return effect(msg)
@@ -111,7 +111,7 @@ func TestReturnErrorsPoisonsNothingForALockOnTheLibrarysTable(t *testing.T) {
 			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors(), middleware.Trail(),
 				middleware.RejectStale(byOrder, orderVersion)))
 			broker, _ := r.consumeShard(3*time.Second, effect, chain{r.poisonQueue(poisoned), watermillmw.Timeout(timeout)})
-			broker.Add(0, orderEvent("1", "a", "1"))
+			broker.Send(orderEvent{id: "1", order: "a", version: "1"}.message())
 			time.Sleep(40 * time.Second)
 			wantEqual(r, nil, poisoned.ids())
 			r.want(1, "SELECT COUNT(*) FROM effects")
@@ -123,14 +123,14 @@ func TestReturnErrorsHandsAMessageBackInAnOutageOnlyOnASharedQueue(t *testing.T)
 	t.Parallel()
 	for _, isShared := range []bool{true, false} {
 		virtualPlain(t, strconv.FormatBool(isShared), func(r *plainRig) {
-			down, broker, deliveries := r.outage(), aheadtest.New(1), new(atomic.Int32)
+			down, broker, deliveries := r.outageSwitch(), aheadtest.NewSingleShard(), new(atomic.Int32)
 			broker.IsShared, broker.Counted = isShared, new(atomic.Int32)
 			r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(*message.Message) { deliveries.Add(1) }))
 			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.ReturnErrors()))
 			r.router.AddConsumerHandler("stock", "orders", broker, effect)
 			r.run(r.router)
 			down.Store(true)
-			broker.Add(0, event("1"))
+			broker.Send(event("1"))
 			time.Sleep(20 * time.Second)
 			down.Store(false)
 			broker.AwaitAcks(r)

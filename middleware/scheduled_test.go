@@ -188,7 +188,7 @@ func TestDelayOfTheInputIsNotInherited(t *testing.T) {
 
 func TestDelaysOfABatchAreNotInherited(t *testing.T) {
 	t.Parallel()
-	r, broker := sqliteRig(t), aheadtest.New(1)
+	r, broker := sqliteRig(t), aheadtest.NewSingleShard()
 	outbox := deduplicator.NewOutbox(r.store, &topic{})
 	r.router.AddPlugin(outbox.Plugin)
 	const inputs = 20
@@ -198,7 +198,7 @@ func TestDelaysOfABatchAreNotInherited(t *testing.T) {
 		if i%2 == 1 {
 			delay.Message(input, hour)
 		}
-		broker.Add(0, input)
+		broker.Send(input)
 	}
 	subscriber := must(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
 		msg.SetContext(delay.WithContext(msg.Context(), hour))

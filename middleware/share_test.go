@@ -61,7 +61,7 @@ func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 	for name, option := range map[string]middleware.Option{"pool": nil, "Concurrency": middleware.Concurrency(4)} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			r, broker := newRig(t, testdb.Create(t, testdb.PGX)), aheadtest.New(1)
+			r, broker := newRig(t, testdb.Create(t, testdb.PGX)), aheadtest.NewSingleShard()
 			r.db.SetMaxOpenConns(10)
 			hanging, release := make(chan struct{}, 20), make(chan struct{})
 			defer close(release)
@@ -75,11 +75,11 @@ func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 				}
 				return middleware.Permanent(errRefused)
 			}, option)
-			broker.Add(0, firstEvents("dead", 20, "tenant", "dead")...)
+			broker.Send(firstEvents("dead", 20, "tenant", "dead")...)
 			broker.AwaitAcks(t)
 			r.exec("UPDATE held_messages SET reason = 'failed', due_at = held_at")
 			<-hanging
-			broker.Add(0, firstEvents("healthy", 20)...)
+			broker.Send(firstEvents("healthy", 20)...)
 			r.await(20, "SELECT COUNT(*) FROM effects")
 		})
 	}
@@ -89,10 +89,10 @@ func TestOutageHoldsEventsOfBlockedEntitiesAtTheBreakersRate(t *testing.T) {
 	t.Parallel()
 	for _, option := range []middleware.Option{middleware.KeepOrder(byOrder), middleware.Sequence(byOrder, byVersion)} {
 		virtual(t, func(r *rig) {
-			broker := aheadtest.New(1)
+			broker := aheadtest.NewSingleShard()
 			for n := 1; n <= 10; n++ {
 				for entity := range 10 {
-					broker.Add(0, numbered(string(rune('a'+entity)), n, n)...)
+					broker.Send(numbered(string(rune('a'+entity)), n, n)...)
 				}
 			}
 			r.consume(broker, returning(errRefused), option)
@@ -119,13 +119,13 @@ func TestMarkWinsOverALockError(t *testing.T) {
 			"rest":      func(err error) error { return middleware.RestHandler(err, time.Millisecond) },
 		}
 		var calls atomic.Int32
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		r.consume(broker, func(msg *message.Message) error {
 			calls.Add(1)
 			_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "SELECT n FROM locked FOR UPDATE NOWAIT")
 			return marks[msg.Metadata.Get("event_id")](err)
 		}, middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: time.Hour}))
-		broker.Add(0, event("after"), event("permanent"), event("rest"))
+		broker.Send(event("after"), event("permanent"), event("rest"))
 		r.await(3, "SELECT COUNT(*) FROM held_messages")
 		if calls.Load() != 3 || r.held() != "failed permanent failed" {
 			t.Errorf("after %d calls the messages are held for %q", calls.Load(), r.held())
@@ -136,8 +136,8 @@ func TestMarkWinsOverALockError(t *testing.T) {
 // holdLane returns when all events are held, behind a first one that is parked.
 func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandlerFunc, order middleware.Option) {
 	r.Helper()
-	broker := aheadtest.New(1)
-	broker.Add(0, events...)
+	broker := aheadtest.NewSingleShard()
+	broker.Send(events...)
 	r.consume(broker, func(msg *message.Message) error {
 		if msg.Metadata.Get("version") == "1" && middleware.Attempt(msg.Context()) == 1 {
 			return middleware.Permanent(errNotYet)

@@ -87,7 +87,10 @@ func TestMarkOfAMiddlewareDoesNotOverruleAJoinedStaleRejection(t *testing.T) {
 	}
 	r := newPlainRig(t)
 	r.consume(effect, r.deduplication(middleware.InTransaction(markErrors)), r.staleRejection())
-	r.accept(orderEvent("new", "a", "2"), orderEvent("old", "a", "1"))
+	r.deliverAndWantAck(
+		orderEvent{id: "new", order: "a", version: "2"}.message(),
+		orderEvent{id: "old", order: "a", version: "1"}.message(),
+	)
 	r.want(1, "SELECT COUNT(*) FROM effects")
 }
 
@@ -96,6 +99,6 @@ func TestErrorOfAVersionFunctionIsNeverStale(t *testing.T) {
 	r := newPlainRig(t)
 	version := func(*message.Message) (int64, error) { return 0, ordering.ErrStale }
 	r.consume(effect, r.deduplication(), must(middleware.NewStaleRejection(r.store, byOrder, version))(t))
-	wantEqual(r, true, middleware.IsPoison(r.deliver(orderEvent("1", "a", "1"))))
+	wantEqual(r, true, middleware.IsPoison(r.deliver(orderEvent{id: "1", order: "a", version: "1"}.message())))
 	r.want(0, "SELECT COUNT(*) FROM processed_messages")
 }

@@ -213,12 +213,12 @@ func TestLostConnectionBeforeTheHandlerUsesNoAttempt(t *testing.T) {
 func TestCorrectedResendTakesThePlaceOfTheHeldMessage(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		r.group(broker, 0, r.logged(), middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, byVersion))
-		broker.Add(0, event("a1", "order_id", "a"), event("a2", "order_id", "a", "version", "2"))
+		broker.Send(event("a1", "order_id", "a"), event("a2", "order_id", "a", "version", "2"))
 		broker.AwaitAcks(r)
 		corrected := event("a1", "order_id", "a", "version", "1")
-		broker.Add(0, event("b1", "order_id", "b", "version", "1"), corrected, corrected.Copy())
+		broker.Send(event("b1", "order_id", "b", "version", "1"), corrected, corrected.Copy())
 		broker.AwaitAcks(r)
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.wantOrder("b1 a1 a2")

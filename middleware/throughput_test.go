@@ -27,7 +27,7 @@ func keyed(id, partitionKey string) *message.Message {
 func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-		r, broker := newRig(t, database), aheadtest.New(1)
+		r, broker := newRig(t, database), aheadtest.NewSingleShard()
 		write, overtaken := r.logged(), make(chan struct{})
 		r.router.AddMiddleware(before(decodeEntity))
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(3), middleware.KeepOrder(byOrder)))
@@ -40,7 +40,7 @@ func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
 			}
 			return write(msg)
 		})
-		broker.Add(0, keyed("b1", "x"), keyed("a2", "x"), keyed("a3", "y"), keyed("c1", "z"), event("d1"), keyed("e1", "w"))
+		broker.Send(keyed("b1", "x"), keyed("a2", "x"), keyed("a3", "y"), keyed("c1", "z"), event("d1"), keyed("e1", "w"))
 		r.run(r.router)
 		r.await(6, "SELECT COUNT(*) FROM log_of_effects")
 		r.wantOrder("c1 b1 a2 a3 d1 e1")
@@ -64,9 +64,9 @@ func TestConcurrencyGetsPastAMiddlewareThatAdmitsOneMessage(t *testing.T) {
 						return next(msg)
 					}
 				})
-				broker := aheadtest.New(1)
+				broker := aheadtest.NewSingleShard()
 				for _, id := range strings.Fields("a1 a2 a3 a4 a5 a6") {
-					broker.Add(0, keyed(id, id))
+					broker.Send(keyed(id, id))
 				}
 				r.workOff(broker, r.logged(), middleware.Concurrency(3), middleware.KeepOrder(byOrder), groups)
 				r.wantOrder("a1 a2 a3 a4 a5 a6")
@@ -109,7 +109,7 @@ func TestBatchFindsTheBadMessage(t *testing.T) {
 	for named, want := range map[bool]string{false: "[abcdefgh abcd efgh ef e f gh]", true: "[abcdefgh abcde f gh]"} {
 		virtual(t, func(r *rig) {
 			var batches batchLog
-			r.group(aheadtest.New(1), 8, batches.handler(func(msg *message.Message) (err error) {
+			r.group(aheadtest.NewSingleShard(), 8, batches.handler(func(msg *message.Message) (err error) {
 				if msg.Metadata.Get("event_id") == "f" {
 					err = middleware.Permanent(errNotYet)
 				}
@@ -130,12 +130,12 @@ func TestBatchGetsOnlyNewMessages(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
 		var batches batchLog
-		broker := aheadtest.New(1)
+		broker := aheadtest.NewSingleShard()
 		r.group(broker, 2, batches.handler(returning(nil)), middleware.Sequence(byOrder, byVersion))
 		next := func(id, entity, number string) *message.Message {
 			return event(id, "order_id", entity, "version", number)
 		}
-		broker.Add(0, next("c", "a", "2"), next("a", "a", "1"), next("s", "b", "1"), next("c", "a", "2"), next("d", "a", "3"))
+		broker.Send(next("c", "a", "2"), next("a", "a", "1"), next("s", "b", "1"), next("c", "a", "2"), next("d", "a", "3"))
 		broker.AwaitAcks(r)
 		if got := fmt.Sprint(batches); got != "[ab cd]" {
 			r.Errorf("batches are %s", got)
@@ -150,7 +150,7 @@ func TestBatchBesideOtherCodeKeepsTheOrder(t *testing.T) {
 		first, second := new(batchLog).handler(write), new(batchLog).handler(write)
 		handlers := map[string]message.NoPublishHandlerFunc{"a": first, "b": write, "c": first, "d": second, "e": first}
 		calls := 0
-		r.group(aheadtest.New(1), 5, func(msg *message.Message) error {
+		r.group(aheadtest.NewSingleShard(), 5, func(msg *message.Message) error {
 			calls++
 			return handlers[msg.Metadata.Get("event_id")](msg)
 		})

@@ -22,10 +22,10 @@ const handlerTimeout = 2 * time.Second
 
 // timedBroker has one shard with a message for each id, which is also its entity and its partition key.
 func timedBroker(ids string) *aheadtest.Broker {
-	broker := aheadtest.New(1)
+	broker := aheadtest.NewSingleShard()
 	broker.Timeout = handlerTimeout
 	for _, id := range strings.Fields(ids) {
-		broker.Add(0, ofOrder(id, id, id))
+		broker.Send(ofOrder(id, id, id))
 	}
 	return broker
 }
@@ -199,7 +199,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 			return effect(msg)
 		}, middleware.Groups(50), r.watchGroups())
 		for i := range events {
-			broker.Add(0, event(fmt.Sprint(i)))
+			broker.Send(event(fmt.Sprint(i)))
 		}
 		time.Sleep(500 * time.Millisecond)
 		noError(r, operate.ChangeHandler(r.Context(), r.store, operate.Pause, "stock", "tester", "slow provider"))
@@ -232,7 +232,7 @@ func TestDeadlineOfOneMessageEndsItsGroup(t *testing.T) {
 				return next(msg)
 			}
 		})
-		r.group(aheadtest.New(1), 5, func(msg *message.Message) error {
+		r.group(aheadtest.NewSingleShard(), 5, func(msg *message.Message) error {
 			return effectAnd(msg, func() {
 				if msg.Metadata["event_id"] == "c" {
 					<-msg.Context().Done()

@@ -111,21 +111,31 @@ func TestMessageThatAnotherInstanceHoldsIsRespectedOnTwoTables(t *testing.T) {
 		}
 		rejectStale := middleware.RejectStale(byOrder, orderVersion)
 		r.consume(effect, r.deduplication(rejectStale))
-		r.accept(orderEvent("1", "a", "1"), orderEvent("1", "a", "1"), orderEvent("2", "b", "1"))
+		r.deliverAndWantAck(
+			orderEvent{id: "1", order: "a", version: "1"}.message(),
+			orderEvent{id: "1", order: "a", version: "1"}.message(),
+			orderEvent{id: "2", order: "b", version: "1"}.message(),
+		)
 		noError(r, deduplicator.ForgetEntity(r.Context(), r.store, "stock", "b"))
 		r.want(1, "SELECT COUNT(*) FROM entity_versions")
 
 		plugin := *r.rig
 		plugin.router, plugin.store = newRouter(r.T), must(deduplicator.Open(r.Context(), r.db))(r)
 		stop := plugin.handle(effect, rejectStale)
-		plugin.publish("orders", orderEvent("1", "a", "1"), orderEvent("3", "a", "unreadable"))
+		plugin.publish("orders",
+			orderEvent{id: "1", order: "a", version: "1"}.message(),
+			orderEvent{id: "3", order: "a", version: "unreadable"}.message(),
+		)
 		stop()
 
 		clean()
 		r.want(1, "SELECT COUNT(*) FROM processed_messages")
 		wantErrorIs(r, deduplicator.ForgetEntity(r.Context(), r.store, "stock", "a"), deduplicator.ErrEntityHeld)
 		r.want(1, "SELECT COUNT(*) FROM entity_versions")
-		r.accept(orderEvent("3", "a", "2"), orderEvent("3", "a", "2"))
+		r.deliverAndWantAck(
+			orderEvent{id: "3", order: "a", version: "2"}.message(),
+			orderEvent{id: "3", order: "a", version: "2"}.message(),
+		)
 		r.want(3, "SELECT COUNT(*) FROM effects")
 		r.want(0, "SELECT COUNT(*) FROM held_messages")
 	})
@@ -146,9 +156,9 @@ func TestDuplicateTakesNoMoreStatementsThanANewMessage(t *testing.T) {
 					return nil
 				})
 				r.consume(effect, r.deduplication())
-				r.accept(event("1"))
+				r.deliverAndWantAck(event("1"))
 				statements.Store(0)
-				r.accept(event("1"))
+				r.deliverAndWantAck(event("1"))
 				wantEqual(r, 2, statements.Load()) // A new message has its claim and the handler's write.
 			})
 		})

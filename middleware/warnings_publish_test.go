@@ -33,9 +33,9 @@ func TestPublishBeforeTheCommitIsReportedOnceForAHandler(t *testing.T) {
 			publishDirectly(msg.Context(), "sold-"+msg.Metadata["event_id"])
 			return effect(msg)
 		})
-		r.accept(event("1"), event("2"))
-		assert.Equal(r, 1, r.warnings(warningOfPublish))
-		assert.Equal(r, 1, r.warnings(`"sold-1"`))
+		r.deliverAndWantAck(event("1"), event("2"))
+		assert.Equal(r, 1, r.countWarnings(warningOfPublish))
+		assert.Equal(r, 1, r.countWarnings(`"sold-1"`))
 	})
 }
 
@@ -55,7 +55,7 @@ func TestPublishBeforeTheCommitIsReportedOnlyIfTheHandlerWrites(t *testing.T) {
 					return err
 				})
 			}))
-			assert.Equal(r, want, r.warnings(warningOfPublish))
+			assert.Equal(r, want, r.countWarnings(warningOfPublish))
 		})
 	}
 }
@@ -64,8 +64,8 @@ func TestPublishOfASetBasedHandlerIsReported(t *testing.T) {
 	t.Parallel()
 	virtualPlain(t, "with the context of the last message", func(r *plainRig) {
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(10), middleware.Logger(r.log)))
-		broker := aheadtest.New(1)
-		broker.Add(0, eventsOfOrders("a", 30)...)
+		broker := aheadtest.NewSingleShard()
+		broker.Send(eventsOfOrders("a", 30)...)
 		r.router.AddConsumerHandler("stock", "orders", broker, middleware.Batch(func(_ context.Context, set []*message.Message) error {
 			if time.Sleep(time.Millisecond); len(set) > 1 {
 				publishDirectly(set[len(set)-1].Context(), "sold")
@@ -74,7 +74,7 @@ func TestPublishOfASetBasedHandlerIsReported(t *testing.T) {
 		}))
 		r.run(r.router)
 		broker.AwaitAcks(r)
-		assert.Equal(r, 1, r.warnings(warningOfPublish))
+		assert.Equal(r, 1, r.countWarnings(warningOfPublish))
 	})
 }
 
@@ -89,7 +89,7 @@ func TestPublishThatNeedsNoOutboxIsNotReported(t *testing.T) {
 			publishDirectly(ctx, "dead letters", envelope.PoisonedReason, "out of stock")
 			return effect(msg)
 		})
-		r.accept(event("1"), event("2"))
+		r.deliverAndWantAck(event("1"), event("2"))
 		assert.Empty(r, r.log.Errors())
 	})
 	virtualPlain(t, "NoDatabaseEffects", func(r *plainRig) {
@@ -97,7 +97,7 @@ func TestPublishThatNeedsNoOutboxIsNotReported(t *testing.T) {
 			publishDirectly(msg.Context(), "answers")
 			return middleware.Tx(msg.Context()).QueryRow("SELECT 1").Scan(new(int))
 		}, r.deduplication(middleware.NoDatabaseEffects("stock")))
-		r.accept(event("1"))
+		r.deliverAndWantAck(event("1"))
 		assert.Empty(r, r.log.Errors())
 	})
 }

@@ -46,8 +46,8 @@ func newAMQPQueue() amqpQueue { return amqpQueue{&oneShot{messages: make(chan *m
 
 func (amqpQueue) String() string { return "amqp.Subscriber" }
 
-// accept delivers a message that must be acked.
-func (q amqpQueue) accept(t testing.TB, msg *message.Message) {
+// deliverAndWantAck delivers a message that must be acked.
+func (q amqpQueue) deliverAndWantAck(t testing.TB, msg *message.Message) {
 	t.Helper()
 	if !wait.Deliver(t, q.messages, msg) {
 		t.Fatalf("%s was nacked", wait.Describe(msg))
@@ -101,7 +101,7 @@ func TestCorrectSetUpLogsOneLineAndNoError(t *testing.T) {
 			})
 			stop := r.run(r.router)
 			for i := range 50 { // with duplicates and stale events
-				r.publish("orders", orderEvent(strconv.Itoa(i/2), "a", strconv.Itoa(i/4)))
+				r.publish("orders", orderEvent{id: strconv.Itoa(i / 2), order: "a", version: strconv.Itoa(i / 4)}.message())
 			}
 			time.Sleep(10 * time.Second)
 			stop()
@@ -140,7 +140,7 @@ func TestStartLineSaysThatAQueueWithoutShardsIsSerial(t *testing.T) {
 	r.router.AddConsumerHandler("stock", "orders", singleQueue{r.source}, func(*message.Message) error { return nil }).
 		AddMiddleware(must(middleware.NewPartitioning(byOrder, middleware.Logger(logger)))(t))
 	r.run(r.router)
-	r.accept(orderEvent("1", "a", "1"))
+	r.deliverAndWantAck(orderEvent{id: "1", order: "a", version: "1"}.message())
 	wantEqual(t, []string{"stock: partitioning; none; 1"}, logger.lines)
 }
 
@@ -168,7 +168,7 @@ func TestCQRSHandlerThatIgnoresOtherEventTypesIsNotWarnedOf(t *testing.T) {
 		for range 25 {
 			r.publish("orders", must(marshaler.Marshal(cancelled{}))(r))
 		}
-		wantEqual(r, 1, r.warnings("has not used its transaction"))
+		wantEqual(r, 1, r.countWarnings("has not used its transaction"))
 	})
 }
 
@@ -188,9 +188,9 @@ func TestHandlersThatShareAQueueAsWorkersAreWarnedOf(t *testing.T) {
 		}
 		wantEqual(r, nil, r.log.Errors())
 		for i := range 40 {
-			workers[i%4].accept(r, event(strconv.Itoa(i/2)))
+			workers[i%4].deliverAndWantAck(r, event(strconv.Itoa(i/2)))
 		}
-		wantEqual(r, 1, r.warnings("middleware.Concurrency"))
+		wantEqual(r, 1, r.countWarnings("middleware.Concurrency"))
 	})
 }
 
@@ -203,7 +203,7 @@ func TestPluginWarnsOfTwoHandlersOnOneAMQPSubscription(t *testing.T) {
 	r.router.AddConsumerHandler("own queue", "orders", newAMQPQueue(), effect)
 	r.router.AddConsumerHandler("other topic", "prices", queue, effect)
 	r.run(r.router)
-	wantEqual(t, 1, r.warnings("middleware.Concurrency"))
+	wantEqual(t, 1, r.countWarnings("middleware.Concurrency"))
 }
 
 func TestPartitioningWarnsOfASubscriberThatDefeatsIt(t *testing.T) {
@@ -212,17 +212,17 @@ func TestPartitioningWarnsOfASubscriberThatDefeatsIt(t *testing.T) {
 		queue := newAMQPQueue()
 		r.router.AddConsumerHandler("stock", "orders", queue, effect).AddMiddleware(r.deduplication(), r.partitioning())
 		r.run(r.router)
-		queue.accept(r, orderEvent("1", "a", "1"))
-		queue.accept(r, orderEvent("2", "b", "1"))
-		wantEqual(r, 1, r.warnings("one message at a time"))
+		queue.deliverAndWantAck(r, orderEvent{id: "1", order: "a", version: "1"}.message())
+		queue.deliverAndWantAck(r, orderEvent{id: "2", order: "b", version: "1"}.message())
+		wantEqual(r, 1, r.countWarnings("one message at a time"))
 	})
 	virtualPlain(t, "an entity on two partitions", func(r *plainRig) {
 		r.consume(effect, r.deduplication(), r.partitioning())
 		for i, partition := range []int32{0, 0, 1, 2} {
-			msg := orderEvent(strconv.Itoa(i), "a", "1")
+			msg := orderEvent{id: strconv.Itoa(i), order: "a", version: "1"}.message()
 			msg.SetContext(prefetch.Position{Partition: partition}.Context(r.Context()))
-			r.accept(msg)
-			wantEqual(r, min(1, int(partition)), r.warnings("several partitions"))
+			r.deliverAndWantAck(msg)
+			wantEqual(r, min(1, int(partition)), r.countWarnings("several partitions"))
 		}
 	})
 }
@@ -253,8 +253,11 @@ func TestOutboxThatMisroutesReturnedMessagesIsWarnedOf(t *testing.T) {
 				return []*message.Message{event("output")}, effect(msg)
 			})
 			r.run(r.router)
-			r.accept(orderEvent("1", "a", "1"), orderEvent("2", "a", "2"))
-			wantEqual(r, min(1, len(test.warning)), r.warnings(test.warning))
+			r.deliverAndWantAck(
+				orderEvent{id: "1", order: "a", version: "1"}.message(),
+				orderEvent{id: "2", order: "a", version: "2"}.message(),
+			)
+			wantEqual(r, min(1, len(test.warning)), r.countWarnings(test.warning))
 		})
 	}
 }
@@ -270,7 +273,7 @@ func TestRefusalsArePaced(t *testing.T) {
 		virtualPlain(t, name, func(r *plainRig) {
 			r.consume(effect, build(r)...)
 			started := time.Now()
-			wantEqual(r, 0, r.redeliver(orderEvent("1", "a", "1"), 4))
+			wantEqual(r, 0, r.redeliver(orderEvent{id: "1", order: "a", version: "1"}.message(), 4))
 			wantEqual(r, 3*time.Second, time.Since(started))
 			wantEqual(r, 1, len(r.log.Errors()))
 		})
@@ -313,7 +316,7 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 					for range 6 {
 						msg := event(watermill.NewUUID())
 						msg.SetContext(from.system.Context(envelope.Origin{Group: from.group}.Context(r.Context())))
-						queue.accept(r, msg)
+						queue.deliverAndWantAck(r, msg)
 					}
 					noError(r, queue.Close())
 				}
@@ -322,8 +325,8 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 				if second == first {
 					want = 1
 				}
-				wantEqual(r, want, r.warnings(`also reads this topic in the consumer group "stock"`))
-				wantEqual(r, 0, r.warnings("as its workers"))
+				wantEqual(r, want, r.countWarnings(`also reads this topic in the consumer group "stock"`))
+				wantEqual(r, 0, r.countWarnings("as its workers"))
 			})
 		})
 	}
@@ -341,15 +344,15 @@ func TestConcurrencyAboveMaxTransactionsIsReportedOnceForAStore(t *testing.T) {
 				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(4), middleware.Logger(r.log)))
 			}
 			for _, name := range []string{"stock", "mail", "billing"} {
-				broker := aheadtest.New(1)
-				broker.Add(0, eventsOfOrders(name, 2)...)
+				broker := aheadtest.NewSingleShard()
+				broker.Send(eventsOfOrders(name, 2)...)
 				if handler := r.router.AddConsumerHandler(name, name, broker, effect); mode == "middlewares" {
-					handler.AddMiddleware(r.handling(), r.concurrency(4), r.deduplication())
+					handler.AddMiddleware(r.failureHandling(), r.concurrency(4), r.deduplication())
 				}
 			}
 			r.run(r.router)
 			r.await(6, "SELECT COUNT(*) FROM effects")
-			wantEqual(r, 1, r.warnings(warning))
+			wantEqual(r, 1, r.countWarnings(warning))
 			wantText(r, fmt.Sprint(r.store.Warnings()), warning)
 		})
 	}

@@ -60,53 +60,53 @@ func (d *desk) send(id string, failure error) callResult[string] {
 
 func (d *desk) settle(code int, want string, args ...string) {
 	d.Helper()
-	d.held(code, want, "", append([]string{"effects", "settle", "--yes", "--as", "ann"}, args...)...)
+	d.held(append([]string{"effects", "settle", "--yes", "--as", "ann"}, args...)...).wantExit(code, want)
 }
 
 func TestUnknownCallsAreListedAndDiagnosed(t *testing.T) {
 	onDesks(t, func(d *desk) {
 		d.send("done", nil)
 		d.send("refused", errBug)
-		d.held(0, "no call has an unknown outcome", "", "effects")
-		require.Empty(d, d.held(0, "", "", "effects", "--json"))
-		require.NotContains(d, d.held(3, "", "", "doctor"), "held effects")
+		d.held("effects").wantSuccess("no call has an unknown outcome")
+		require.Empty(d, d.held("effects", "--json").wantSuccess())
+		require.NotContains(d, d.held("doctor").wantExit(exitUnhealthy), "held effects")
 
 		keys := []string{d.send("1", io.EOF).key, d.send(hostile, errors.New(hostile)).key}
 		for _, key := range keys {
-			d.held(0, key, "", "effects")
-			d.held(0, `"idempotency_key":"`+key, "", "effects", "--json")
+			d.held("effects").wantSuccess(key)
+			d.held("effects", "--json").wantSuccess(`"idempotency_key":"` + key)
 		}
-		require.Equal(d, 1, strings.Count(d.held(0, "There are more", "", "effects", "--limit", "1"), "billing"))
-		require.Equal(d, 1, strings.Count(d.held(0, `"handler":"billing"`, "", "effects", "--limit", "1", "--json"), "\n"))
-		require.Equal(d, 2, strings.Count(d.held(0, "", "", "effects", "--limit", "0"), "billing"))
-		require.Contains(d, d.held(3, "billing has 2 ledger calls", "", "doctor"), "held effects settle")
+		require.Equal(d, 1, strings.Count(d.held("effects", "--limit", "1").wantSuccess("There are more"), "billing"))
+		require.Equal(d, 1, strings.Count(d.held("effects", "--limit", "1", "--json").wantSuccess(`"handler":"billing"`), "\n"))
+		require.Equal(d, 2, strings.Count(d.held("effects", "--limit", "0").wantSuccess(), "billing"))
+		require.Contains(d, d.held("doctor").wantExit(exitUnhealthy, "billing has 2 ledger calls"), "held effects settle")
 		require.Contains(d, fmt.Sprint(operate.Findings(d.Context(), d.store)), "billing has 2 ledger calls")
 
 		elsewhere := &rig{T: d.T, store: d.service}
-		elsewhere.held(0, "another database", "", "effects")
-		elsewhere.held(3, "another database", "", "doctor")
-		elsewhere.held(1, "another database", "", "effects", "settle", keys[0], "--not-happened")
+		elsewhere.held("effects").wantSuccess("another database")
+		elsewhere.held("doctor").wantExit(exitUnhealthy, "another database")
+		elsewhere.held("effects", "settle", keys[0], "--not-happened").wantExit(exitFailed, "another database")
 	})
 }
 
 func TestBadSettlementChangesNothing(t *testing.T) {
 	onDesks(t, func(d *desk) {
 		key := d.send("1", io.EOF).key
-		d.settle(2, "one idempotency key", "--not-happened")
-		d.settle(2, "one idempotency key", key, key, "--not-happened")
-		d.settle(2, "one idempotency key", hostile, "--not-happened")
-		d.settle(1, "no call has the key", key+"\r", "--not-happened")
-		d.settle(1, "no call has the key", "' OR ''='", "--not-happened")
-		d.settle(2, "either --happened", key)
-		d.settle(2, "either --happened", key, "--happened", "--not-happened")
-		d.settle(2, "either --happened", key, "--not-happened", "--result", "1")
-		d.settle(1, "must be JSON", key, "--happened")
-		d.settle(1, `and is "ch_1"`, key, "--happened", "--result", "ch_1", "--dry-run")
-		d.settle(1, "may have up to", key, "--happened", "--result", strings.Repeat("1", 1<<20+1))
-		d.settle(2, "--handler is a flag of", key, "--not-happened", "--handler", "stock")
-		d.settle(0, "nothing changed", key, "--not-happened", "--dry-run")
-		d.held(2, "no terminal to confirm", "", "effects", "settle", key, "--not-happened", "--as", "ann")
-		d.held(1, key, "n\n", "effects", "settle", key, "--not-happened", "--as", "ann")
+		d.settle(exitUsage, "one idempotency key", "--not-happened")
+		d.settle(exitUsage, "one idempotency key", key, key, "--not-happened")
+		d.settle(exitUsage, "one idempotency key", hostile, "--not-happened")
+		d.settle(exitFailed, "no call has the key", key+"\r", "--not-happened")
+		d.settle(exitFailed, "no call has the key", "' OR ''='", "--not-happened")
+		d.settle(exitUsage, "either --happened", key)
+		d.settle(exitUsage, "either --happened", key, "--happened", "--not-happened")
+		d.settle(exitUsage, "either --happened", key, "--not-happened", "--result", "1")
+		d.settle(exitFailed, "must be JSON", key, "--happened")
+		d.settle(exitFailed, `and is "ch_1"`, key, "--happened", "--result", "ch_1", "--dry-run")
+		d.settle(exitFailed, "may have up to", key, "--happened", "--result", strings.Repeat("1", 1<<20+1))
+		d.settle(exitUsage, "--handler is a flag of", key, "--not-happened", "--handler", "stock")
+		d.settle(exitOK, "nothing changed", key, "--not-happened", "--dry-run")
+		d.held("effects", "settle", key, "--not-happened", "--as", "ann").wantExit(exitUsage, "no terminal to confirm")
+		d.heldWithAnswer("n\n", "effects", "settle", key, "--not-happened", "--as", "ann").wantExit(exitFailed, key)
 		d.want(1, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
 		d.want(0, "SELECT COUNT(*) FROM actions WHERE action = 'settle'")
 	})
@@ -117,27 +117,27 @@ func TestSettledCallIsWhatTheNextAttemptGets(t *testing.T) {
 		for id, failure := range map[string]error{"unknown": io.EOF, "refused": errBug} {
 			first := d.send(id, failure)
 			require.ErrorContains(d, first.err, "held effects settle")
-			d.settle(0, "poisoned requeue --error "+first.key, first.key, "--not-happened")
-			d.settle(1, "recorded as not done", first.key, "--not-happened")
+			d.settle(exitOK, "poisoned requeue --error "+first.key, first.key, "--not-happened")
+			d.settle(exitFailed, "recorded as not done", first.key, "--not-happened")
 			require.Equal(d, "sent", d.send(id, nil).value)
-			d.settle(1, "recorded as done", first.key, "--not-happened")
-			d.settle(1, "recorded as done", first.key, "--happened", "--result", `"other"`)
+			d.settle(exitFailed, "recorded as done", first.key, "--not-happened")
+			d.settle(exitFailed, "recorded as done", first.key, "--happened", "--result", `"other"`)
 		}
 
 		key := d.send("held", io.EOF).key
 		held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("held", nil)}
 		noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "held"}, held, 0))
 		d.exec("UPDATE external_effects SET first_tried_at = '2001-01-01 00:00:00' WHERE message_key = 'held'")
-		d.settle(0, `"changed":1`, key, "--happened", "--result", "42", "--json")
+		d.settle(exitOK, `"changed":1`, key, "--happened", "--result", "42", "--json")
 		d.want(1, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
 		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE first_tried_at < '2002-01-01 00:00:00'")
 		require.ErrorContains(d, d.send("held", nil).err, "not a string")
-		d.settle(0, "done", key, "--happened", "--result", `"by hand"`)
+		d.settle(exitOK, "done", key, "--happened", "--result", `"by hand"`)
 		require.Equal(d, "by hand", d.send("held", nil).value)
 
 		key = d.send("mistaken", io.EOF).key
-		d.settle(0, "done", key, "--not-happened")
-		d.settle(0, "done", key, "--happened", "--result", `"found later"`)
+		d.settle(exitOK, "done", key, "--not-happened")
+		d.settle(exitOK, "done", key, "--happened", "--result", `"found later"`)
 		require.Equal(d, "found later", d.send("mistaken", nil).value)
 		d.want(6, "SELECT COUNT(*) FROM actions WHERE action = 'settle' AND person = 'ann'")
 	})
@@ -150,8 +150,8 @@ func TestResultOfTheWrongTypeCanBeReplacedWhoeverStoredIt(t *testing.T) {
 		returned := attempt(d, "returned", func(string) (int, error) { return 42, nil }).key
 		require.ErrorContains(d, d.send("returned", nil).err, "held effects settle")
 		for id, key := range map[string]string{"resolved": resolved, "returned": returned} {
-			d.settle(1, "recorded as done", key, "--not-happened")
-			d.settle(0, "done", key, "--happened", "--result", `"42"`)
+			d.settle(exitFailed, "recorded as done", key, "--not-happened")
+			d.settle(exitOK, "done", key, "--happened", "--result", `"42"`)
 			require.Equal(d, "42", d.send(id, nil).value)
 		}
 	})
@@ -160,10 +160,10 @@ func TestResultOfTheWrongTypeCanBeReplacedWhoeverStoredIt(t *testing.T) {
 func TestSettlingRefusesARunningCallAndFencesAFrozenOne(t *testing.T) {
 	onDesks(t, func(d *desk) {
 		frozen := attempt(d, "1", func(key string) (string, error) {
-			d.held(0, "no call has", "", "effects")
-			d.settle(1, "is running", key, "--not-happened")
+			d.held("effects").wantSuccess("no call has")
+			d.settle(exitFailed, "is running", key, "--not-happened")
 			d.exec("UPDATE external_effects SET lease_until = first_tried_at")
-			d.settle(0, "done", key, "--happened", "--result", `"by hand"`)
+			d.settle(exitOK, "done", key, "--happened", "--result", `"by hand"`)
 			return "", ledger.ErrNotDone
 		})
 		require.ErrorIs(d, frozen.err, deduplicator.ErrUnavailable)
@@ -195,7 +195,7 @@ func pay[T any](d *desk, handler, id, name, result string) (key string) {
 
 // tryResult returns what a dry run of effects settle prints.
 func (d *desk) tryResult(key, result string) string {
-	return d.held(0, "nothing changed", "", "effects", "settle", key, "--happened", "--result", result, "--dry-run")
+	return d.held("effects", "settle", key, "--happened", "--result", result, "--dry-run").wantSuccess("nothing changed")
 }
 
 func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
@@ -221,17 +221,18 @@ func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
 				require.Contains(d, out, "empty: "+missing+";", result)
 			}
 		}
-		require.NotContains(d, d.held(0, "", "", "effects", "settle", key, "--not-happened", "--dry-run"), "field")
+		require.NotContains(d, d.held("effects", "settle", key, "--not-happened", "--dry-run").wantSuccess(), "field")
 
-		out := d.held(1, "nothing changed", "n\n", "effects", "settle", key, "--happened", "--result", "{}", "--as", "ann")
+		out := d.heldWithAnswer("n\n", "effects", "settle", key, "--happened", "--result", "{}", "--as", "ann").
+			wantExit(exitFailed, "nothing changed")
 		require.Regexp(d, "(?s)"+lacksFields+".*y/N", out)
 
 		held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("4", nil)}
 		noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "4"}, held, 0))
 		id := fmt.Sprint(testdb.Count(d, d.db, "SELECT id FROM held_messages"))
-		d.held(0, lacksFields, "", "settle", id, "--happened", "--result", "{}", "--dry-run")
+		d.held("settle", id, "--happened", "--result", "{}", "--dry-run").wantSuccess(lacksFields)
 
-		d.settle(0, lacksFields, key, "--happened", "--result", "{}", "--json")
+		d.settle(exitOK, lacksFields, key, "--happened", "--result", "{}", "--json")
 		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
 	})
 }
@@ -241,7 +242,7 @@ func TestSettleComparesOnlyWithWhatTheSameCallHasReturned(t *testing.T) {
 		type fields = map[string]int
 		pay[fields](d, "refunds", "1", "charge", `{"other_handler": 1}`)
 		pay[fields](d, "billing", "1", "charges", `{"other_call": 1}`)
-		d.settle(0, "done", pay[fields](d, "billing", "1", "charge", ""), "--happened", "--result", `{"by_hand": 1}`)
+		d.settle(exitOK, "done", pay[fields](d, "billing", "1", "charge", ""), "--happened", "--result", `{"by_hand": 1}`)
 		out := d.tryResult(pay[fields](d, "billing", "2", "charge", ""), `{"id": 1}`)
 		require.NotContains(d, out, lacksFields)
 		require.Contains(d, out, "No recorded result")

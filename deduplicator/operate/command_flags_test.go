@@ -25,7 +25,7 @@ func TestFlagOfAnotherCommandIsRefusedWhereDataWouldChange(t *testing.T) {
 		"pause --handler stock --entity a --yes":                "give --handler NAME and no other selection",
 		"serve --act --handler stock --listen 127.0.0.1:0":      "held help serve",
 	} {
-		r.held(2, remedy, "", append(strings.Fields(line), "--as", "ann")...)
+		r.held(append(strings.Fields(line), "--as", "ann")...).wantExit(exitUsage, remedy)
 	}
 	r.want(0, "SELECT COUNT(*) FROM actions")
 }
@@ -44,7 +44,7 @@ func TestFlagOfAnotherCommandIsIgnoredWithAWarningElsewhere(t *testing.T) {
 		"schema --dialect sqlite --json":         "CREATE TABLE",
 		"skip 1 --note why --effect x --dry-run": "nothing changed",
 	} {
-		if out := r.held(0, result, "", strings.Fields(line)...); !strings.Contains(out, "is ignored") {
+		if out := r.held(strings.Fields(line)...).wantSuccess(result); !strings.Contains(out, "is ignored") {
 			t.Errorf("held %s gives no warning:\n%s", line, out)
 		}
 	}
@@ -68,7 +68,7 @@ func TestOwnFlagsGiveNoWarning(t *testing.T) {
 		"retry" + selection + change, "skip" + selection + change, "drop" + selection + change, "erase 1" + change,
 		"retry --output 1" + change, "pause --handler stock" + change, "reset-breaker --handler stock" + change,
 	} {
-		if out := r.held(0, "", "", strings.Fields(line)...); strings.Contains(out, "is ignored") {
+		if out := r.held(strings.Fields(line)...).wantSuccess(); strings.Contains(out, "is ignored") {
 			t.Errorf("held %s warns:\n%s", line, out)
 		}
 	}
@@ -107,10 +107,10 @@ func TestUsageErrorsNameTheRemedyAndPrintNoHelp(t *testing.T) {
 		"list --all":             "see held help",
 		"schema --retention 30d": "720h",
 	} {
-		if out := r.held(2, remedy, "", strings.Fields(args)...); strings.Count(out, "\n") > 1 {
+		if out := r.held(strings.Fields(args)...).wantExit(exitUsage, remedy); strings.Count(out, "\n") > 1 {
 			t.Errorf("held %s prints more than its error:\n%s", args, out)
 		}
 	}
-	r.held(0, "held doctor", "", "help", "no-such-command")
-	r.held(0, "held doctor", "", "--help")
+	r.held("help", "no-such-command").wantSuccess("held doctor")
+	r.held("--help").wantSuccess("held doctor")
 }

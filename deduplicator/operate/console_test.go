@@ -201,7 +201,7 @@ func TestManyCauses(t *testing.T) {
 	if page := r.mount(0).page(200, "300 messages are held", "", nil); strings.Count(page, "no such customer") > 200 || !strings.Contains(page, "and 200 more causes") {
 		t.Errorf("the page has %d bytes", len(page))
 	}
-	if out := r.held(0, "300 messages are held", ""); strings.Count(out, "no such customer") != 100 || !strings.Contains(out, "and 200 more causes") {
+	if out := r.held().wantSuccess("300 messages are held"); strings.Count(out, "no such customer") != 100 || !strings.Contains(out, "and 200 more causes") {
 		t.Errorf("the command prints %d bytes", len(out))
 	}
 }

@@ -43,14 +43,14 @@ func TestPauseReachesRunningAndLaterInstances(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(r *rig) {
 		running := r.startInstance()
-		r.held(0, "done", "", "pause", "--handler", "stock")
+		r.held("pause", "--handler", "stock").wantSuccess("done")
 		time.Sleep(2 * time.Second)
 		running.publish("a", 1, "a1")
 		r.startInstance().publish("b", 1, "b1")
 		r.hold("c", 0, deduplicator.Failed)
 		time.Sleep(10 * time.Second)
 		r.want(0, "SELECT COUNT(*) FROM effects")
-		r.held(0, "done", "", "resume", "--handler", "stock")
+		r.held("resume", "--handler", "stock").wantSuccess("done")
 		r.await(3, "SELECT COUNT(*) FROM effects")
 	})
 }
@@ -65,10 +65,10 @@ func TestOperatorSeesAndResetsTheCircuitBreaker(t *testing.T) {
 			r.publish("a", 1, fmt.Sprint(i))
 		}
 		time.Sleep(5 * time.Second)
-		if out := r.held(3, "circuit breaker of stock", "", "doctor"); strings.Count(out, "the provider is down") != 1 {
+		if out := r.held("doctor").wantExit(exitUnhealthy, "circuit breaker of stock"); strings.Count(out, "the provider is down") != 1 {
 			r.Errorf("want the cause once:\n%s", out)
 		}
-		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		r.held("reset-breaker", "--handler", "stock").wantSuccess("done")
 		time.Sleep(6 * time.Second)
 		for _, f := range operate.Findings(r.Context(), r.store) {
 			if strings.Contains(f.Says, "the provider is down") {
@@ -93,13 +93,13 @@ func TestOperatorSeesSelectsAndResetsAnOpenBreakerKey(t *testing.T) {
 		r.publish("acme-2", 1, "other")
 		time.Sleep(30 * time.Second) // Retries replace some errors.
 
-		r.held(3, `held list --handler stock --error "breaker key 'acme'"`, "", "doctor", "--strict")
-		r.held(0, `The circuit breaker of stock is open for 1 key: acme.`, "")
-		if listed := r.held(0, "", "", "list", "--error", "breaker key 'acme'", "--json"); strings.Count(listed, "\n") != 20 {
+		r.held("doctor", "--strict").wantExit(exitUnhealthy, `held list --handler stock --error "breaker key 'acme'"`)
+		r.held().wantSuccess(`The circuit breaker of stock is open for 1 key: acme.`)
+		if listed := r.held("list", "--error", "breaker key 'acme'", "--json").wantSuccess(); strings.Count(listed, "\n") != 20 {
 			r.Errorf("these are not the key's 20 messages:\n%s", listed)
 		}
-		r.held(0, "done", "", "pause", "--handler", "stock") // Further failures would open the breaker again.
-		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		r.held("pause", "--handler", "stock").wantSuccess("done") // Further failures would open the breaker again.
+		r.held("reset-breaker", "--handler", "stock").wantSuccess("done")
 		time.Sleep(15 * time.Second)
 		if _, out := operate.Run(r.Context(), r.store, "", "doctor"); strings.Contains(out, "acme") {
 			r.Errorf("after the reset the doctor says:\n%s", out)
@@ -115,17 +115,17 @@ func TestRestIsShownAndCanBeEnded(t *testing.T) {
 		noError(r, engine.Rest(r.Context(), "stock", time.Minute, "an earlier error"))
 		noError(r, engine.Rest(r.Context(), "stock", time.Hour, "429 "+hostile))
 		noError(r, engine.Rest(r.Context(), "stock", time.Second, "a shorter rest"))
-		r.held(0, " UTC: 429", "")
+		r.held().wantSuccess(" UTC: 429")
 		r.finds("paused", operate.Note, "stock rests until")
-		if page := v.page(200, "Resting", "", nil); !strings.Contains(page, `value="resume"`) {
+		if page := v.get(overviewPage, wantPage{text: "Resting"}); !strings.Contains(page, `value="resume"`) {
 			r.Errorf("the rest cannot be ended:\n%s", page)
 		}
 
-		v.page(200, "Running", "do", url.Values{"do": {"resume"}, "handler": {"stock"}})
+		v.post("do", url.Values{"do": {"resume"}, "handler": {"stock"}}, wantPage{text: "Running"})
 		r.awaitControls(storejobs.Controls{Resumes: 1})
 		noError(r, engine.Rest(r.Context(), "stock", time.Hour, "429"))
-		r.held(0, "done: resumed stock", "", "resume", "--handler", "stock")
-		r.held(0, "stock is not paused", "", "resume", "--handler", "stock")
+		r.held("resume", "--handler", "stock").wantSuccess("done: resumed stock")
+		r.held("resume", "--handler", "stock").wantSuccess("stock is not paused")
 	})
 }
 
@@ -135,28 +135,28 @@ func TestCommandsExplainAPause(t *testing.T) {
 	r.join(r.store, "stock", "orders")
 	r.hold("a", 1, deduplicator.Permanent)
 	r.hold("b", 1, deduplicator.Permanent)
-	r.held(0, "stock is not paused", "", "resume", "--handler", "stock")
-	r.held(0, `"changed":0`, "", "resume", "--handler", "stock", "--json")
-	r.held(0, "done", "", "pause", "--handler", "stock", "--note", "provider maintenance")
-	r.held(0, "provider maintenance", "", "doctor")
-	r.held(0, "until it is resumed", "", "retry", "--entity", "a")
-	r.held(0, "until it is resumed", "", "retry")
-	r.held(0, `"changed":1`, "", "resume", "--handler", "stock", "--json")
+	r.held("resume", "--handler", "stock").wantSuccess("stock is not paused")
+	r.held("resume", "--handler", "stock", "--json").wantSuccess(`"changed":0`)
+	r.held("pause", "--handler", "stock", "--note", "provider maintenance").wantSuccess("done")
+	r.held("doctor").wantSuccess("provider maintenance")
+	r.held("retry", "--entity", "a").wantSuccess("until it is resumed")
+	r.held("retry").wantSuccess("until it is resumed")
+	r.held("resume", "--handler", "stock", "--json").wantSuccess(`"changed":1`)
 }
 
 func TestNextRetryOfAPausedOrRestingHandlerIsNotNow(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
 	r.hold("a", 1, deduplicator.Failed)
-	d, v := r.store.Database().Dialect, r.mount(0)
+	d, v := r.store.Database().Dialect, r.mount(viewOnly)
 	r.exec("UPDATE held_messages SET due_at = " + d.Now())
 	want := func(next string) {
 		t.Helper()
 		for _, line := range []string{"", "list", "show 1"} {
-			r.held(0, next, "", strings.Fields(line)...)
+			r.held(strings.Fields(line)...).wantSuccess(next)
 		}
 		for _, page := range []string{"", "held", "message?id=1"} {
-			v.page(200, next, page, nil)
+			v.get(page, wantPage{text: next})
 		}
 	}
 	r.exec("INSERT INTO handler_rests VALUES ('stock', " + d.FromNow(72*time.Hour+time.Hour) + ", '429', 0)")
@@ -170,11 +170,11 @@ func TestHandlerThatWaitsIsNotShownAsRunning(t *testing.T) {
 	r := onSQLite(t)
 	member := must(r.store.Join(t.Context(), "stock", "orders"))(t)
 	t.Cleanup(member.Leave)
-	v := r.mount(0)
-	v.page(200, ">Running<", "", nil)
+	v := r.mount(viewOnly)
+	v.get(overviewPage, wantPage{text: ">Running<"})
 	member.Waits(errors.New("a row is locked"), time.Hour)
 	r.await(1, "SELECT COUNT(*) FROM handler_reports WHERE CAST(report AS text) LIKE '%a row is locked%'")
-	if page := v.page(200, ">Waiting<", "", nil); strings.Contains(page, ">Running<") {
+	if page := v.get(overviewPage, wantPage{text: ">Waiting<"}); strings.Contains(page, ">Running<") {
 		t.Errorf("the handler is shown as running:\n%s", page)
 	}
 }
@@ -196,17 +196,17 @@ func TestHandlerControls(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		member, v := r.join(r.store, "stock", "orders"), r.mount(operate.Act)
-		r.held(2, "--handler NAME", "", "pause")
-		r.held(2, "whole handler", "", "pause", "--handler", "stock", "--entity", "a")
-		r.held(1, "(stock); add --yes", "", "pause", "--handler", "stok")
-		r.held(0, "nothing changed", "", "pause", "--handler", "stock", "--dry-run")
-		r.mount(operate.Read).page(403, "", "do", url.Values{"do": {"pause"}, "handler": {"stock"}})
+		r.held("pause").wantExit(exitUsage, "--handler NAME")
+		r.held("pause", "--handler", "stock", "--entity", "a").wantExit(exitUsage, "whole handler")
+		r.held("pause", "--handler", "stok").wantExit(exitFailed, "(stock); add --yes")
+		r.held("pause", "--handler", "stock", "--dry-run").wantSuccess("nothing changed")
+		r.mount(operate.Read).post("do", url.Values{"do": {"pause"}, "handler": {"stock"}}, wantPage{status: 403})
 		r.want(0, "SELECT COUNT(*) FROM handler_controls")
 
-		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "bob")
-		r.held(0, "done: paused stock", "", "pause", "--handler", "stock", "--as", "eve")
+		r.held("pause", "--handler", "stock", "--as", "bob").wantSuccess("done: paused stock")
+		r.held("pause", "--handler", "stock", "--as", "eve").wantSuccess("done: paused stock")
 		r.awaitControls(storejobs.Controls{Paused: true})
-		r.held(0, "stock is paused.", "")
+		r.held().wantSuccess("stock is paused.")
 		r.finds("paused", operate.Warning, "stock was paused by bob")
 		r.exec("UPDATE handler_controls SET paused_at = " + r.store.Database().Dialect.FromNow(-time.Hour))
 		member.Done(true)
@@ -216,14 +216,14 @@ func TestHandlerControls(t *testing.T) {
 		r.finds("warnings", operate.Warning, "the pool is too small")
 		r.finds("breaker", operate.Error, "503")
 
-		v.page(200, "Circuit breaker open", "do", url.Values{"do": {"resume"}, "handler": {"stock"}})
-		r.held(0, "done", "", "reset-breaker", "--handler", "stock")
+		v.post("do", url.Values{"do": {"resume"}, "handler": {"stock"}}, wantPage{text: "Circuit breaker open"})
+		r.held("reset-breaker", "--handler", "stock").wantSuccess("done")
 		r.awaitControls(storejobs.Controls{BreakerResets: 1})
-		v.page(200, "<b>ann</b> resumed stock", "", nil)
+		v.get(overviewPage, wantPage{text: "<b>ann</b> resumed stock"})
 
-		r.held(0, "done", "", "pause", "--handler", "it's stopped", "--yes")
-		r.held(3, `held resume --handler 'it'\''s stopped'`, "", "doctor")
-		r.held(0, "done", "", "resume", "--handler", "it's stopped")
+		r.held("pause", "--handler", "it's stopped", "--yes").wantSuccess("done")
+		r.held("doctor").wantExit(exitUnhealthy, `held resume --handler 'it'\''s stopped'`)
+		r.held("resume", "--handler", "it's stopped").wantSuccess("done")
 	})
 }
 
@@ -240,8 +240,8 @@ func TestOnlyPausingNeedsItsSchemaStep(t *testing.T) {
 	r.publish("a", 1, "a1")
 	r.want(1, "SELECT COUNT(*) FROM effects")
 	v := r.mount(operate.Act)
-	v.page(409, "held schema --from 2", "do", url.Values{"do": {"pause"}, "handler": {"stock"}})
-	if page := v.page(200, "schema step 1", "", nil); strings.Contains(page, "page is missing") {
+	v.post("do", url.Values{"do": {"pause"}, "handler": {"stock"}}, wantPage{status: 409, text: "held schema --from 2"})
+	if page := v.get(overviewPage, wantPage{text: "schema step 1"}); strings.Contains(page, "page is missing") {
 		t.Errorf("the overview is incomplete:\n%s", page)
 	}
 }

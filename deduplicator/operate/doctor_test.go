@@ -181,7 +181,7 @@ func TestDoctorNamesTheEngine(t *testing.T) {
 		if testdb.IsMariaDB(database.Driver) {
 			name[sqldb.MySQL] = "MariaDB 1"
 		}
-		out := newRig(t, database.Open(t)).held(3, "engine   "+name[database.Driver.Dialect], "", "doctor")
+		out := newRig(t, database.Open(t)).held("doctor").wantExit(exitUnhealthy, "engine   "+name[database.Driver.Dialect])
 		if strings.Contains(out, "untested") || strings.Contains(out, "(experimental)") != testdb.OnCitus() {
 			t.Errorf("the doctor misjudges how far the engine is tested:\n%s", out)
 		}
@@ -194,7 +194,7 @@ func TestDoctorSaysThatAnEngineIsUntested(t *testing.T) {
 	db := database.With(t, "search_path", database.Name+",pg_catalog").Open(t) // The function below hides the server's.
 	testdb.Exec(t, db, "CREATE FUNCTION version() RETURNS text RETURN 'PostgreSQL 15.12-YB-2025.1.0.0-b0 on x86_64'")
 	r := newRig(t, db)
-	firstLine, _, _ := strings.Cut(r.held(3, "engine   YugabyteDB 15.12-YB-2025.1.0.0-b0", "", "doctor"), "\n")
+	firstLine, _, _ := strings.Cut(r.held("doctor").wantExit(exitUnhealthy, "engine   YugabyteDB 15.12-YB-2025.1.0.0-b0"), "\n")
 	if !strings.HasSuffix(firstLine, "(untested)") {
 		t.Errorf("the doctor begins with %q, want it to say that the engine is untested", firstLine)
 	}
@@ -213,7 +213,7 @@ func TestDoctorShowsTheSealOfEachInstance(t *testing.T) {
 	}
 	t.Cleanup(must(r.store.Join(t.Context(), "ungrouped", "orders"))(t).Leave)
 
-	out := r.held(0, "seal     XA transaction: stock on ", "", "doctor")
+	out := r.held("doctor").wantSuccess("seal     XA transaction: stock on ")
 	require.Contains(t, out, "seal     savepoint, because of deduplicator.NoXA: audit on ")
 	require.NotContains(t, out, "ungrouped on ")
 }
@@ -222,7 +222,7 @@ func TestDoctorExpectsNoHeartbeatsOfPlainMiddlewares(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		const complaint = "no instance runs a handler"
-		r.held(3, complaint, "", "doctor")
+		r.held("doctor").wantExit(exitUnhealthy, complaint)
 
 		router := r.routerOf("stock", watermill.NopLogger{})
 		router.AddMiddleware(must(middleware.NewDeduplication(r.store, byID))(r))
@@ -240,7 +240,7 @@ func TestDoctorExpectsNoHeartbeatsOfPlainMiddlewares(t *testing.T) {
 
 		stop := r.runAs("stock", watermill.NopLogger{}) // The service moves to the plugin.
 		stop()
-		r.held(3, complaint, "", "doctor")
+		r.held("doctor").wantExit(exitUnhealthy, complaint)
 	})
 }
 
@@ -250,7 +250,7 @@ func TestDoctorNotesMessagesThatNeedAnOperator(t *testing.T) {
 	r.join(r.store, "stock", "orders")
 	r.hold("a", 1, deduplicator.Permanent)
 	r.hold("a", 2, deduplicator.Behind)
-	if out := r.held(0, "stock has 1 message held as permanent", "", "doctor", "--strict"); strings.Contains(out, "behind") {
+	if out := r.held("doctor", "--strict").wantSuccess("stock has 1 message held as permanent"); strings.Contains(out, "behind") {
 		r.Errorf("a blocked message needs no operator:\n%s", out)
 	}
 }
@@ -260,15 +260,15 @@ func TestDoctorFindsAKeyThatHasChangedSinceTheStart(t *testing.T) {
 	on(t, func(r *rig) {
 		const says = "table entity_versions lacks its primary key (consumer_name, entity)"
 		r.join(r.store, "stock", "orders")
-		require.NotContains(r, r.held(0, "", "", "doctor"), "primary key")
+		require.NotContains(r, r.held("doctor").wantSuccess(), "primary key")
 		r.exec("CREATE UNIQUE INDEX too_narrow ON entity_versions (entity)")
-		r.held(3, says, "", "doctor", "--strict")
+		r.held("doctor", "--strict").wantExit(exitUnhealthy, says)
 
 		r.store = must(core.OpenForReading(r.Context(), r.db, ""))(r)
-		r.held(3, says, "", "doctor", "--strict")
+		r.held("doctor", "--strict").wantExit(exitUnhealthy, says)
 
 		r.store = must(deduplicator.Open(r.Context(), r.db))(r)
-		require.Equal(r, 1, strings.Count(r.held(0, says, "", "doctor"), says))
+		require.Equal(r, 1, strings.Count(r.held("doctor").wantSuccess(says), says))
 	})
 }
 
@@ -301,7 +301,7 @@ func TestStrictDoctorFailsForADirectPublishOnlyAfterAWrite(t *testing.T) {
 			routers.Run(t, router)
 			broker.Add(0, message.NewMessage("1", nil))
 			r.finds("warnings", test.level, `publishes to "answers"`)
-			r.held(test.exitCode, `publishes to "answers"`, "", "doctor", "--strict")
+			r.held("doctor", "--strict").wantExit(test.exitCode, `publishes to "answers"`)
 		})
 	}
 }

@@ -42,16 +42,16 @@ func TestSearchTellsProcessedFromUnknown(t *testing.T) {
 				r.Errorf("%.20q is %q, want %q", text, got, want)
 			}
 		}
-		r.held(0, `"state":"processed"`, "", "find", "42", "--json")
-		r.held(0, "a-1", "", "find", "a")
+		r.held("find", "42", "--json").wantSuccess(`"state":"processed"`)
+		r.held("find", "a").wantSuccess("a-1")
 		r.hold(heldstore.PartitionLanePrefix+"c", 0, deduplicator.Permanent)
-		r.held(0, "c-0", "", "find", "c")
-		r.held(1, `"43" is unknown`, "", "find", "43")
-		r.held(2, "one key", "", "find", "42", "43")
-		v := r.mount(0)
-		v.page(200, ">processed<", "held?find=42", nil)
-		v.page(200, "is unknown</h1>", "held?find="+url.QueryEscape(hostile), nil)
-		v.page(200, "1 message is held.", "held?find=a", nil)
+		r.held("find", "c").wantSuccess("c-0")
+		r.held("find", "43").wantExit(exitFailed, `"43" is unknown`)
+		r.held("find", "42", "43").wantExit(exitUsage, "one key")
+		v := r.mount(viewOnly)
+		v.get("held?find=42", wantPage{text: ">processed<"})
+		v.get("held?find="+url.QueryEscape(hostile), wantPage{text: "is unknown</h1>"})
+		v.get("held?find=a", wantPage{text: "1 message is held."})
 	})
 }
 
@@ -80,14 +80,14 @@ func TestSearchFindsConflictsByKey(t *testing.T) {
 			}
 		}
 		wantStates("processed", "held")
-		r.held(0, "5 skipped", "", "skip", "--reason", "conflict", "--note", "reused keys", "--yes")
+		r.held("skip", "--reason", "conflict", "--note", "reused keys", "--yes").wantSuccess("5 skipped")
 		wantStates("processed", "skipped")
 	})
 }
 
 func TestSearchExplainsAnUnknownEntity(t *testing.T) {
 	t.Parallel()
-	onSQLite(t).held(1, "only with middleware.Trail", "", "find", "a")
+	onSQLite(t).held("find", "a").wantExit(exitFailed, "only with middleware.Trail")
 }
 
 func TestFindUsesTheTermsOfTheConsoleAndKeepsItsJSON(t *testing.T) {
@@ -96,12 +96,12 @@ func TestFindUsesTheTermsOfTheConsoleAndKeepsItsJSON(t *testing.T) {
 	r.broken.Store("a2", errBug)
 	r.run(middleware.KeepOrder(byOrder), middleware.Trail())
 	r.publish("a", 1, "a1", "a2", "a3")
-	out, page := r.held(0, "", "", "find", "a"), r.mount(0).page(200, "", "entity?id=a", nil)
+	out, page := r.held("find", "a").wantSuccess(), r.mount(viewOnly).get("entity?id=a", wantPage{status: 200})
 	for _, term := range []string{"processed", "held", "blocked"} {
 		if !strings.Contains(out, "stock    "+term) || !strings.Contains(page, ">"+term+"</span>") {
 			t.Errorf("the command or the console lacks %q:\n%s\n%s", term, out, page)
 		}
 	}
-	r.held(0, `"state":"done"`, "", "find", "a", "--json")
-	r.held(0, `"state":"behind"`, "", "find", "a", "--json")
+	r.held("find", "a", "--json").wantSuccess(`"state":"done"`)
+	r.held("find", "a", "--json").wantSuccess(`"state":"behind"`)
 }

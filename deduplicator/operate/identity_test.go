@@ -78,14 +78,14 @@ func TestOldPageSparesAnotherMessageWithTheSameID(t *testing.T) {
 		v := r.mount(operate.Act)
 		for _, page := range []string{"held?", "message?id=%d"} {
 			id := r.holdBeforeFailover()
-			choice := lastForm(v.page(http.StatusOK, "lost", strings.Replace(page, "%d", fmt.Sprint(id), 1), nil))
+			choice := lastForm(v.get(strings.Replace(page, "%d", fmt.Sprint(id), 1), wantPage{text: "lost"}))
 			choice.Set("do", "skip")
-			confirmation := lastForm(v.page(http.StatusOK, "Skip 1 message?", "preview", choice))
+			confirmation := lastForm(v.post("preview", choice, wantPage{text: "Skip 1 message?"}))
 			confirmation.Set("note", "because")
 			r.failOver(id)
 
-			v.page(http.StatusNotFound, "has changed since you looked", "preview", choice)
-			v.page(http.StatusNotFound, "has changed since you looked", "do", confirmation)
+			v.post("preview", choice, wantPage{status: http.StatusNotFound, text: "has changed since you looked"})
+			v.post("do", confirmation, wantPage{status: http.StatusNotFound, text: "has changed since you looked"})
 			r.want(1, newMessageIsParked)
 		}
 	})
@@ -97,7 +97,7 @@ func TestConsoleRefusesAMalformedIdentity(t *testing.T) {
 	id := fmt.Sprint(r.holdBeforeFailover())
 	for _, seen := range []string{id, id + ".", "x.1", id + ".1.2"} {
 		form := url.Values{"do": {"skip"}, "note": {"because"}, "id": {id}, "seen": {seen}}
-		r.mount(operate.Act).page(http.StatusBadRequest, "Nothing has changed", "do", form)
+		r.mount(operate.Act).post("do", form, wantPage{status: http.StatusBadRequest, text: "Nothing has changed"})
 	}
 	r.want(1, "SELECT COUNT(*) FROM held_messages")
 }
@@ -120,9 +120,9 @@ func TestOldPageSparesAnotherOutputWithTheSameNumber(t *testing.T) {
 	on(t, func(r *rig) {
 		v := r.mount(operate.Act)
 		forms := func() (retry, skip url.Values) {
-			retry = lastForm(v.page(http.StatusOK, "no such topic", "entity?id=a", nil))
+			retry = lastForm(v.get("entity?id=a", wantPage{text: "no such topic"}))
 			retry.Set("do", "skip")
-			skip = lastForm(v.page(http.StatusOK, "Skip output 7?", "preview", retry))
+			skip = lastForm(v.post("preview", retry, wantPage{text: "Skip output 7?"}))
 			skip.Set("note", "because")
 			retry.Set("do", "retry")
 			return retry, skip
@@ -130,13 +130,13 @@ func TestOldPageSparesAnotherOutputWithTheSameNumber(t *testing.T) {
 		r.refuseOutput(time.Minute)
 		retry, skip := forms()
 		r.refuseOutput(0)
-		v.page(http.StatusConflict, "there is no refused output 7", "do", retry)
-		v.page(http.StatusConflict, "there is no refused output 7", "do", skip)
+		v.post("do", retry, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
+		v.post("do", skip, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
 		r.want(1, "SELECT COUNT(*) FROM output_messages WHERE due_at > "+r.store.Database().Dialect.FromNow(time.Minute))
 
 		retry, skip = forms()
-		v.page(http.StatusOK, "Done: 1 retried", "do", retry)
-		v.page(http.StatusOK, "Done: 1 skipped", "do", skip)
+		v.post("do", retry, wantPage{text: "Done: 1 retried"})
+		v.post("do", skip, wantPage{text: "Done: 1 skipped"})
 		r.want(0, "SELECT COUNT(*) FROM output_messages")
 	})
 }

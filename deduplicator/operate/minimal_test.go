@@ -21,9 +21,9 @@ func TestMinimalStoreIsRefusedWithTheRemedy(t *testing.T) {
 		store := must(deduplicator.Open(ctx, database.Open(t), deduplicator.MinimalTables()))(t)
 		r := &rig{T: t, store: store}
 		for _, command := range []string{"", "list", "doctor", "retry"} {
-			r.held(1, "MinimalTables", "", command)
+			r.held(command).wantExit(exitFailed, "MinimalTables")
 		}
-		r.mount(operate.Read).page(501, "MinimalTables", "", nil)
+		r.mount(operate.Read).get(overviewPage, wantPage{status: 501, text: "MinimalTables"})
 		assert.Contains(t, fmt.Sprint(operate.Findings(ctx, store)), "MinimalTables")
 		for name, err := range map[string]error{
 			"Held":         errorOf(operate.Held(ctx, store, operate.Filter{}, 0)),
@@ -37,9 +37,9 @@ func TestMinimalStoreIsRefusedWithTheRemedy(t *testing.T) {
 			assert.ErrorContains(t, err, "MinimalTables", name)
 		}
 
-		script := r.held(0, "entity_versions", "", "schema")
+		script := r.held("schema").wantSuccess("entity_versions")
 		assert.Equal(t, 2, strings.Count(script, "CREATE TABLE"))
-		r.held(0, "held_messages", "", "schema", "--minimal=false")
-		(&rig{T: t}).held(0, script, "", "schema", "--minimal", "--dialect", string(database.Driver.Dialect))
+		r.held("schema", "--minimal=false").wantSuccess("held_messages")
+		(&rig{T: t}).held("schema", "--minimal", "--dialect", string(database.Driver.Dialect)).wantSuccess(script)
 	})
 }

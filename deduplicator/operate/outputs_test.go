@@ -75,7 +75,7 @@ func TestOutputsOfAMisspelledTopicAreListedExportedAndSkipped(t *testing.T) {
 		selection := []string{"--handler", "outbox", "--topic", "odrers"}
 		held := func(code int, want, line string) string {
 			r.Helper()
-			return r.held(code, want, "", append(strings.Fields(line), selection...)...)
+			return r.held(append(strings.Fields(line), selection...)...).wantExit(code, want)
 		}
 		held(0, "501 outputs in all", "outputs")
 		held(0, "no such topic", "outputs --failed")
@@ -91,7 +91,7 @@ func TestOutputsOfAMisspelledTopicAreListedExportedAndSkipped(t *testing.T) {
 			r.Errorf("exported: %+v", exported)
 		}
 
-		r.held(2, "needs numbers, --handler, --topic or --entity", "", "outputs", "skip", "--note", "why", "--yes")
+		r.held("outputs", "skip", "--note", "why", "--yes").wantExit(exitUsage, "needs numbers, --handler, --topic or --entity")
 		held(2, "--note", "outputs skip --yes")
 		held(2, "--reason is a flag of", "outputs skip --note why --yes --reason failed")
 		held(2, "--topic is a flag of outputs", "skip --note why --yes")
@@ -117,9 +117,9 @@ func TestRetryOfOutputsEndsOnlyTheBackoffOfTheSelectedOnes(t *testing.T) {
 		r.refuse("paid", "down", 4)
 		r.exec("UPDATE output_messages SET due_at = " + d.FromNow(time.Hour))
 		r.exec("UPDATE output_messages SET attempts = 0 WHERE number = 3") // It is reserved for its process.
-		r.held(0, "done: 2 retried", "", "outputs", "retry", "--topic", "sold")
+		r.held("outputs", "retry", "--topic", "sold").wantSuccess("done: 2 retried")
 		r.want(3, "SELECT SUM(number) FROM output_messages WHERE due_at < "+d.FromNow(time.Minute))
-		r.held(0, "no output matches", "", "outputs", "retry", "--topic", "Sold")
+		r.held("outputs", "retry", "--topic", "Sold").wantSuccess("no output matches")
 	})
 }
 
@@ -129,20 +129,21 @@ func TestConsoleChangesOnlyTheOutputsThatItHasShown(t *testing.T) {
 		r.refuse("sold", "down", 1, 2, 3)
 		r.refuse("paid", "down", 4)
 		v := r.mount(operate.Act | operate.Read)
-		v.page(200, "3 outputs match", "outputs?topic=sold", nil)
-		v.page(200, `"number":4`, "export-outputs?topic=paid", nil)
-		v.page(409, "by handler, topic, entity or number", "preview-outputs", url.Values{"do": {"skip"}, "scope": {"all"}})
+		v.get("outputs?topic=sold", wantPage{text: "3 outputs match"})
+		v.get("export-outputs?topic=paid", wantPage{text: `"number":4`})
+		v.post("preview-outputs", url.Values{"do": {"skip"}, "scope": {"all"}},
+			wantPage{status: 409, text: "by handler, topic, entity or number"})
 		form := url.Values{"do": {"skip"}, "scope": {"all"}, "topic": {"sold"}, "note": {"why"}}
-		v.page(409, "choose some outputs", "change-outputs", form) // Only a preview takes all.
-		preview := v.page(200, "Skip 3 outputs?", "preview-outputs", form)
+		v.post("change-outputs", form, wantPage{status: 409, text: "choose some outputs"}) // Only a preview takes all.
+		preview := v.post("preview-outputs", form, wantPage{text: "Skip 3 outputs?"})
 		form.Set("pick", regexp.MustCompile(`name="pick" value="([^"]+)"`).FindStringSubmatch(preview)[1])
 
 		// A new output arrives, and after a failover another one gets the number 2.
 		r.refuse("sold", "down", 5)
 		r.exec("UPDATE output_messages SET stored_at = " + r.store.Database().Dialect.FromNow(time.Second) + " WHERE number = 2")
-		r.mount(operate.Read).page(403, "You may not", "change-outputs", form)
-		r.mount(operate.Act).page(403, "You may not", "export-outputs", nil)
-		v.page(200, "Done: 2 skipped", "change-outputs", form)
+		r.mount(operate.Read).post("change-outputs", form, wantPage{status: 403, text: "You may not"})
+		r.mount(operate.Act).get("export-outputs", wantPage{status: 403, text: "You may not"})
+		v.post("change-outputs", form, wantPage{text: "Done: 2 skipped"})
 		r.want(2+4+5, "SELECT SUM(number) FROM output_messages")
 	})
 }
@@ -153,7 +154,7 @@ func TestDoctorReportsOldOutputsOfARunningOutbox(t *testing.T) {
 		r.join(r.store, "outbox", "") // It runs, and no publish fails.
 		r.storeOutputs(deduplicator.NewOutbox(r.store, nil), "sold", 3)
 		r.exec("UPDATE output_messages SET stored_at = " + r.store.Database().Dialect.FromNow(-2*time.Minute))
-		r.held(3, "outbox has 3 stored outputs, and the oldest has waited for 2m", "", "doctor", "--strict")
+		r.held("doctor", "--strict").wantExit(exitUnhealthy, "outbox has 3 stored outputs, and the oldest has waited for 2m")
 	})
 }
 
@@ -164,7 +165,7 @@ func TestJSONHasNoCharactersThatSteerATerminal(t *testing.T) {
 	r.hold(odd, 1, deduplicator.Permanent)
 	r.refuse(odd, odd, 1)
 	v := r.mount(operate.Read)
-	printed := []string{v.page(200, "", "export", nil), v.page(200, "", "export-outputs", nil)}
+	printed := []string{v.get("export", wantPage{status: 200}), v.get("export-outputs", wantPage{status: 200})}
 	for _, line := range []string{"export", "list --json", "show 1 --json", "doctor --json", "outputs --json", "outputs export"} {
 		_, out := operate.Run(t.Context(), r.store, "", strings.Fields(line)...)
 		printed = append(printed, out)

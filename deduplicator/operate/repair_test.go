@@ -38,11 +38,12 @@ func TestRiskyReasonsRunOnlyWhenNamed(t *testing.T) {
 		} {
 			r.hold(string(reason), 0, reason)
 		}
-		r.mount(operate.Act).page(200, "Left out: 4 messages", "preview", url.Values{"do": {"retry"}, "scope": {"all"}})
-		r.held(0, "Left out: 4 messages", "", "retry", "--handler", "stock", "--json")
+		r.mount(operate.Act).post("preview", url.Values{"do": {"retry"}, "scope": {"all"}},
+			wantPage{text: "Left out: 4 messages"})
+		r.held("retry", "--handler", "stock", "--json").wantSuccess("Left out: 4 messages")
 		r.want(1, countDue)
-		r.held(0, "may repeat an effect", "", "retry", "--reason", "too_old", "--json")
-		r.held(0, "may repeat an effect", "", "retry", fmt.Sprint(r.id("crashing-0")), "--json")
+		r.held("retry", "--reason", "too_old", "--json").wantSuccess("may repeat an effect")
+		r.held("retry", fmt.Sprint(r.id("crashing-0")), "--json").wantSuccess("may repeat an effect")
 		r.want(3, countDue)
 		r.some(operate.Skip, operate.Filter{})
 		r.some(operate.Restore, operate.Filter{})
@@ -88,8 +89,8 @@ func TestExhaustedRetriesWaitForAnOperator(t *testing.T) {
 	on(t, func(r *rig) {
 		r.hold("a", 0, deduplicator.Failed)
 		noError(r, r.store.Postpone(r.Context(), must(r.store.Due(r.Context(), "stock", 1))(r)[0], 0, -1))
-		r.held(0, "needs an operator", "", "list")
-		r.mount(0).page(200, "no retries left", "message?id=1", nil)
+		r.held("list").wantSuccess("needs an operator")
+		r.mount(viewOnly).get("message?id=1", wantPage{text: "no retries left"})
 		r.finds("retries", operate.Warning, "stock has 1 failed message")
 	})
 }

@@ -17,17 +17,17 @@ func TestMessageOutsideALaneIsShownWithItsEntity(t *testing.T) {
 		p, v := r.payments(orderings["RejectStale"]...), r.mount(operate.Act)
 		id := p.sendWith("bad", message.Metadata{"event_id": "paid", "order_id": "order-7", "number": "1"})
 		const title = "order-7, paid"
-		r.held(0, title, "", "list")
-		r.held(0, title, "", "show", id)
-		v.page(200, ">order-7</a>", "held", nil)
-		v.page(200, `<a href="entity?id=order-7">`, "message?id="+id, nil)
-		v.page(200, ">order-7</a>", "preview", url.Values{"do": {"skip"}, "id": {id}})
+		r.held("list").wantSuccess(title)
+		r.held("show", id).wantSuccess(title)
+		v.get("held", wantPage{text: ">order-7</a>"})
+		v.get("message?id="+id, wantPage{text: `<a href="entity?id=order-7">`})
+		v.post("preview", url.Values{"do": {"skip"}, "id": {id}}, wantPage{text: ">order-7</a>"})
 
-		r.held(0, "no message matches", "", "list", "--entity", "order-7")
-		assert.NotContains(r, r.held(0, `"key":"paid"`, "", "list", "--json"), "order-7")
+		r.held("list", "--entity", "order-7").wantSuccess("no message matches")
+		assert.NotContains(r, r.held("list", "--json").wantSuccess(`"key":"paid"`), "order-7")
 
-		p.change(0, title, "skip", id)
-		r.held(0, title, "", "list", "--skipped")
+		p.change(exitOK, title, "skip", id)
+		r.held("list", "--skipped").wantSuccess(title)
 	})
 }
 
@@ -41,18 +41,19 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 			form := url.Values{"do": {"correct"}, "id": {conflict}}
 			const both = `(?s)Original.*bad-sum.*Correction.*good-sum`
 
-			assert.Regexp(t, both, p.mount(operate.Read|operate.Act).page(200, "order-7</a>", "preview", form))
-			assert.NotContains(t, p.mount(operate.Act).page(200, "<td>paid<", "preview", form), "-sum")
+			assert.Regexp(t, both, p.mount(operate.Read|operate.Act).post("preview", form, wantPage{text: "order-7</a>"}))
+			assert.NotContains(t, p.mount(operate.Act).post("preview", form, wantPage{text: "<td>paid<"}), "-sum")
 			upper := operate.FormatPayload(func(_ string, payload []byte) (string, error) {
 				return strings.ToUpper(string(payload)), nil
 			})
-			assert.NotContains(t, p.mount(operate.Read|operate.Act, upper).page(200, "BAD-SUM", "preview", form), "-sum")
+			assert.NotContains(t, p.mount(operate.Read|operate.Act, upper).post("preview", form,
+				wantPage{text: "BAD-SUM"}), "-sum")
 
-			assert.NotContains(t, p.change(0, "order-7, paid", "correct", conflict, "--dry-run"), "-sum")
-			p.change(0, "done", "skip", original)
+			assert.NotContains(t, p.change(exitOK, "order-7, paid", "correct", conflict, "--dry-run"), "-sum")
+			p.change(exitOK, "done", "skip", original)
 			if name != "Sequence" { // There a skip uses up the event's number.
-				assert.Regexp(t, both, p.change(0, "done", "correct", conflict, "--payload"))
-				p.held(0, "order-7, ", "", "list", "--skipped")
+				assert.Regexp(t, both, p.change(exitOK, "done", "correct", conflict, "--payload"))
+				p.held("list", "--skipped").wantSuccess("order-7, ")
 			}
 		})
 	}
@@ -62,7 +63,7 @@ func TestNoArgumentReachesTheTerminalAsAControlCharacter(t *testing.T) {
 	t.Parallel()
 	p := onSQLite(t).payments()
 	p.send("paid", "order-7", 1, "bad")
-	p.held(0, "held find -- 'a⟨001B⟩[2J⟨000A⟩b'", "", "list", "--entity", "a\x1b[2J\nb")
+	p.held("list", "--entity", "a\x1b[2J\nb").wantSuccess("held find -- 'a⟨001B⟩[2J⟨000A⟩b'")
 
 	const text = "a\x1b[2J\u202e\u009b"
 	for _, command := range []string{
@@ -79,10 +80,10 @@ func TestNoArgumentReachesTheTerminalAsAControlCharacter(t *testing.T) {
 func TestSentencesNameTheirSubject(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
-	r.mount(0).page(200, "Messages that are held under another entity or a partition key", "entity?id=order-7", nil)
+	r.mount(viewOnly).get("entity?id=order-7", wantPage{text: "Messages that are held under another entity or a partition key"})
 	r.db.SetMaxOpenConns(1)
 	r.exec("PRAGMA query_only = ON")
-	r.held(3, "the database is not writable", "", "doctor")
+	r.held("doctor").wantExit(exitUnhealthy, "the database is not writable")
 	noError(t, r.db.Close())
-	r.held(3, "the database is unavailable", "", "doctor")
+	r.held("doctor").wantExit(exitUnhealthy, "the database is unavailable")
 }

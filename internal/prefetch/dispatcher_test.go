@@ -47,8 +47,10 @@ func onKeyedShard(t *testing.T, configure func(*prefetch.Queue[keyed]), test fun
 	})
 }
 
-func (s *keyedShard) add(recordKey, partitionKey, entity string) {
-	s.Add(keyed{s.added, recordKey, partitionKey, entity})
+// add appends a record at the next offset, from 0 on.
+func (s *keyedShard) add(record keyed) {
+	record.offset = s.added
+	s.Add(record)
 	s.added++
 }
 
@@ -74,8 +76,8 @@ func (s *keyedShard) ack(offset int) []int {
 	return s.committed
 }
 
-// ask sets a concurrency through the first message.
-func (s *keyedShard) ask(limit int) { askThrough(s.inFlight[0], limit) }
+// setConcurrency sets the limit through the first message, as NewPartitioning does.
+func (s *keyedShard) setConcurrency(limit int) { askThrough(s.inFlight[0], limit) }
 
 func askThrough(msg *message.Message, limit int) {
 	prefetch.PlaceOf(msg, false).Ask(&prefetch.Concurrency{Limit: limit, Entity: ordering.FromMetadata("entity")})
@@ -83,14 +85,14 @@ func askThrough(msg *message.Message, limit int) {
 
 func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
 	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
-		s.add("a", "a", "")
-		s.add("b", "", "")
-		s.add("a", "b", "")
+		s.add(keyed{recordKey: "a", partitionKey: "a"})
+		s.add(keyed{recordKey: "b"})
+		s.add(keyed{recordKey: "a", partitionKey: "b"})
 		require.ElementsMatch(t, []int{0, 1}, s.started())
 		require.Empty(t, s.ack(1))
-		s.add("", "b", "")
-		s.add("", "", "") // Without a key it runs alone.
-		s.add("c", "c", "")
+		s.add(keyed{partitionKey: "b"})
+		s.add(keyed{}) // Without a key it runs alone.
+		s.add(keyed{recordKey: "c", partitionKey: "c"})
 		require.Empty(t, s.started())
 		require.Equal(t, []int{0, 1}, s.ack(0))
 		for offset := 2; offset < s.added; offset++ {
@@ -104,10 +106,10 @@ func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
 func TestConcurrencyAdoptsTheMessagesThatParallelHasStarted(t *testing.T) {
 	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
 		for key, entity := range []string{"x", "x", "x", "y", "z"} {
-			s.add(strconv.Itoa(key), "", entity)
+			s.add(keyed{recordKey: strconv.Itoa(key), entity: entity})
 		}
 		require.ElementsMatch(t, []int{0, 1}, s.started())
-		s.ask(8)
+		s.setConcurrency(8)
 		require.ElementsMatch(t, []int{3, 4}, s.started())
 		s.ack(1)
 		require.Empty(t, s.started(), "the first event of x is unfinished")
@@ -119,12 +121,12 @@ func TestConcurrencyAdoptsTheMessagesThatParallelHasStarted(t *testing.T) {
 func TestConcurrencyGetsNoFurtherThanMaxAhead(t *testing.T) {
 	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
 		for range prefetch.MaxAhead {
-			s.add("", "", "x")
+			s.add(keyed{entity: "x"})
 		}
-		s.add("", "", "y")
-		s.add("", "", "z")
+		s.add(keyed{entity: "y"})
+		s.add(keyed{entity: "z"})
 		require.Equal(t, []int{0}, s.started())
-		s.ask(8)
+		s.setConcurrency(8)
 		require.Equal(t, []int{prefetch.MaxAhead}, s.started())
 		s.ack(0)
 		require.ElementsMatch(t, []int{1, prefetch.MaxAhead + 1}, s.started())
@@ -137,10 +139,10 @@ func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *test
 		q.Modified = func(k keyed) bool { return k.entity == "modified" }
 	}, func(t *testing.T, s *keyedShard) {
 		for _, entity := range []string{"kept", "rejected", "rejected", "modified"} {
-			s.add("", "", entity)
+			s.add(keyed{entity: entity})
 		}
 		s.started()
-		s.ask(8)
+		s.setConcurrency(8)
 		s.started()
 		s.inFlight[0].Nack()
 		s.inFlight[1].Nack()
@@ -158,15 +160,15 @@ func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *test
 
 func TestNewMessageWaitsForTheLatestUnfinishedOneOfItsPartitionKey(t *testing.T) {
 	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
-		s.add("0", "a", "")
+		s.add(keyed{recordKey: "0", partitionKey: "a"})
 		for offset := range 3 {
-			s.add(strconv.Itoa(offset+1), "a", "")
+			s.add(keyed{recordKey: strconv.Itoa(offset + 1), partitionKey: "a"})
 			require.Equal(t, []int{offset}, s.started())
 			s.ack(offset)
 		}
 		require.Equal(t, []int{3}, s.started())
 		s.ack(3)
-		s.add("4", "a", "")
+		s.add(keyed{recordKey: "4", partitionKey: "a"})
 		require.Equal(t, []int{4}, s.started(), "its key has no unfinished message")
 	})
 }
@@ -174,8 +176,8 @@ func TestNewMessageWaitsForTheLatestUnfinishedOneOfItsPartitionKey(t *testing.T)
 // A graceful shutdown waits until the context of each acked message has ended.
 func TestEndedQueueDeliversItsRestAndEndsEachContextAtTheAck(t *testing.T) {
 	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
-		s.add("", "", "")
-		s.add("", "", "")
+		s.add(keyed{})
+		s.add(keyed{})
 		s.End()
 		for offset := range s.added {
 			require.Equal(t, []int{offset}, s.started())
@@ -188,11 +190,11 @@ func TestEndedQueueDeliversItsRestAndEndsEachContextAtTheAck(t *testing.T) {
 
 func TestConcurrencyRepeatsNoMessageThatParallelHasFinished(t *testing.T) {
 	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
-		s.add("a", "", "x")
-		s.add("b", "", "y")
+		s.add(keyed{recordKey: "a", entity: "x"})
+		s.add(keyed{recordKey: "b", entity: "y"})
 		require.ElementsMatch(t, []int{0, 1}, s.started())
 		s.ack(1)
-		s.ask(8)
+		s.setConcurrency(8)
 		require.Empty(t, s.started())
 		require.Equal(t, []int{0, 1}, s.ack(0))
 	})
@@ -217,8 +219,8 @@ func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
 					return withPosition(ctx, k)
 				}
 			}, func(t *testing.T, s *keyedShard) {
-				s.add("a", "", "x")
-				s.add("b", "", "y")
+				s.add(keyed{recordKey: "a", entity: "x"})
+				s.add(keyed{recordKey: "b", entity: "y"})
 				time.Sleep(time.Second)
 				require.Equal(t, []int{1}, s.started())
 				require.Equal(t, []int{1}, s.ack(1))
@@ -230,9 +232,9 @@ func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
 
 func TestQueueWithAnObstacleIgnoresTheConcurrencyOfAnEarlierQueue(t *testing.T) {
 	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
-		s.add("", "", "x")
+		s.add(keyed{entity: "x"})
 		s.started()
-		s.ask(8)
+		s.setConcurrency(8)
 		s.ack(0)
 
 		later := prefetch.NewQueue(s.Subscription, func(id string) *message.Message { return newNode(id, "") }, func(string) {})

@@ -62,7 +62,7 @@ func TestChildLeavesItsRetrySlotToItsParent(t *testing.T) {
 // runWithOneSlot sends an event for each entity, a millisecond apart, to a handler with Concurrency(1) and the default
 // retry policy. It returns the poisoned ones when all are acked.
 func runWithOneSlot(t *testing.T, entities []string, handle message.NoPublishHandlerFunc) (poisoned []string) {
-	broker, letters, quiet := aheadtest.New(1), &deadLetters{}, middleware.Logger(watermill.NopLogger{})
+	broker, letters, quiet := aheadtest.NewSingleShard(), &deadLetters{}, middleware.Logger(watermill.NopLogger{})
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddMiddleware(
 		testdb.Must(middleware.NewFailureHandling(nil, letters, nil, "poison", quiet))(t),
@@ -71,7 +71,7 @@ func runWithOneSlot(t *testing.T, entities []string, handle message.NoPublishHan
 	router.AddConsumerHandler("nodes", "nodes", broker, handle)
 	stop := routers.Run(t, router)
 	for _, entity := range entities {
-		broker.Add(0, newNode(entity, ""))
+		broker.Send(newNode(entity, ""))
 		time.Sleep(time.Millisecond)
 	}
 	broker.AwaitAcks(t)

@@ -52,7 +52,7 @@ func TestBindingFunctionOfWatermillAMQPv3IsReported(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f, log := connect(t, services.Value(t, services.AMQP4)), logs.NewRecorder()
-			config := f.plain(nil)
+			config := f.watermillConfig(nil)
 			config.Exchange.Type = test.kind
 			config.QueueBind.GenerateRoutingKey, config.Publish.GenerateRoutingKey = test.bind, test.publish
 			if test.change != nil {

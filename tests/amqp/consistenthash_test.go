@@ -239,7 +239,7 @@ func TestConsistentHashKeepsAnAutoDeletedTopicAndRefusesAnotherType(t *testing.T
 		second.Exchange.AutoDeleted = false
 		messages := f.subscribe(f.watermillSubscriber(second))
 		require.NoError(f, f.watermillPublisher(first).Publish(f.topic, newMessage("a", "1")))
-		f.take(messages, "1")
+		f.ackPayloads(messages, "1")
 
 		second.Exchange.Type = amqp.ExchangeDirect
 		_, err := f.shardsSubscriber(second).Subscribe(f.Context(), f.topic)

@@ -53,7 +53,7 @@ func TestDeadLetterFailsUntilAQueueHasIt(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				config, stored := f.plain(nil), new(confirmations)
+				config, stored := f.watermillConfig(nil), new(confirmations)
 				change(&config)
 				publisher := f.watermillPublisher(config)
 				require.ErrorIs(f, publisher.Publish(f.topic, stored.deadLetter()), amqpshard.ErrNoGroup)
@@ -65,7 +65,7 @@ func TestDeadLetterFailsUntilAQueueHasIt(t *testing.T) {
 				subscriber := f.watermillSubscriber(config)
 				require.NoError(f, publisher.Publish(f.topic, batch...))
 				require.EqualValues(f, 1, *stored)
-				f.take(f.subscribe(subscriber), "1", "dead", "2")
+				f.ackPayloads(f.subscribe(subscriber), "1", "dead", "2")
 			})
 		})
 	}
@@ -75,7 +75,7 @@ func TestReasonIsCutToTheRoomInAFrame(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		messages := f.subscribe(f.subscriber(f.config()))
 		for _, frame := range []int{8 << 10, 128 << 10} {
-			config, stored := f.plain(nil), new(confirmations)
+			config, stored := f.watermillConfig(nil), new(confirmations)
 			config.Exchange.AutoDeleted, config.Connection.AmqpConfig = true, &amqp.Config{FrameSize: frame}
 			own := f.publisher(f.config(func(c *amqpshard.Config) { c.Connection.FrameSize = frame }))
 			for _, publisher := range []message.Publisher{own, f.watermillPublisher(config)} {
@@ -91,18 +91,18 @@ func TestReasonIsCutToTheRoomInAFrame(t *testing.T) {
 
 func TestOutboxKeepsADeadLetterUntilAQueueHasIt(t *testing.T) {
 	onService(t, func(s *service) {
-		poison, config := connect(s.T, s.url), s.plain(nil)
+		poison, config := connect(s.T, s.url), s.watermillConfig(nil)
 		router := s.router()
 		router.AddHandler("stock", s.topic, s.watermillSubscriber(config), poison.topic, s.watermillPublisher(config),
 			func(msg *message.Message) ([]*message.Message, error) {
 				msg.Metadata.Set(watermillmw.ReasonForPoisonedKey, "rejected")
 				return []*message.Message{msg.Copy()}, nil
 			})
-		poisonConfig := poison.plain(nil)
+		poisonConfig := poison.watermillConfig(nil)
 		routers.Run(s, router)
 		s.backlog(config, 1, 1)
 		s.awaitLogged(s.log, "no queue has taken")
-		poison.take(poison.subscribe(poison.watermillSubscriber(poisonConfig)), "0")
+		poison.ackPayloads(poison.subscribe(poison.watermillSubscriber(poisonConfig)), "0")
 	})
 }
 
@@ -123,7 +123,7 @@ func onStrictQueues(t *testing.T, test func(s *service, start starter)) {
 			onService(t, func(s *service) {
 				test(s, func(handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware) string {
 					arguments, dead := s.deadLetters()
-					config := s.plain(arguments)
+					config := s.watermillConfig(arguments)
 					config.Consume.NoRequeueOnNack = true
 					if strings.HasSuffix(name, "quorum") {
 						arguments[amqp.QueueTypeArg], arguments["x-delivery-limit"] = amqp.QueueTypeQuorum, int32(1)

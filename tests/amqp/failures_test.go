@@ -36,7 +36,7 @@ func (s *service) unchangedClients(config stock.Config) (*stock.Publisher, *stoc
 func TestWatermillsPublisherStoresADeadLetterAfterItsQueueWasDeleted(t *testing.T) {
 	onService(t, func(s *service) {
 		poison := connect(s.T, s.url)
-		config := poison.plain(nil)
+		config := poison.watermillConfig(nil)
 		publisher, subscriber := s.unchangedClients(config)
 		_, err := middleware.NewFailureHandling(s.store, publisher, nil, poison.topic)
 		require.ErrorContains(s, err, "SubscribeInitialize")
@@ -51,7 +51,7 @@ func TestWatermillsPublisherStoresADeadLetterAfterItsQueueWasDeleted(t *testing.
 		testdb.Must(channel.QueueDelete(config.Queue.GenerateName(poison.topic), false, false, false))(s)
 		fails := func(*message.Message) ([]*message.Message, error) { return nil, middleware.Permanent(errBroken) }
 		testdb.Must(handling(fails)(newMessage("a", "dead")))(s)
-		poison.take(poison.subscribe(poison.watermillSubscriber(config)), "dead")
+		poison.ackPayloads(poison.subscribe(poison.watermillSubscriber(config)), "dead")
 	})
 }
 
@@ -111,7 +111,7 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 	} {
 		t.Run(warning, func(t *testing.T) {
 			onService(t, func(s *service) {
-				config, sink := s.plain(quorum()), publisherFunc(func() error { return nil })
+				config, sink := s.watermillConfig(quorum()), publisherFunc(func() error { return nil })
 				config.Marshaler = amqpshard.Marshaler{}
 				_, subscriber := s.unchangedClients(config)
 				router, hasFailed := message.NewDefaultRouter(nil), new(atomic.Bool)
@@ -133,7 +133,7 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 
 func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *testing.T) {
 	onService(t, func(s *service) {
-		config, handled := s.plain(nil), make(chan error, 1)
+		config, handled := s.watermillConfig(nil), make(chan error, 1)
 		start := func(handler message.NoPublishHandlerFunc) {
 			router := s.router(middleware.ReturnErrors())
 			router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), handler)
@@ -150,7 +150,7 @@ func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *te
 
 func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T) {
 	onService(t, func(s *service) {
-		config, handled := s.plain(nil), make(chan error, 1)
+		config, handled := s.watermillConfig(nil), make(chan error, 1)
 		config.Consume.Qos.PrefetchCount = 10
 		var first string
 		var began time.Time
@@ -174,7 +174,7 @@ func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T)
 
 func TestDefaultMarshalerOnAQuorumQueueGetsAWarning(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.plain(quorum())
+		config := s.watermillConfig(quorum())
 		for warnings, marshaler := range []stock.Marshaler{amqpshard.Marshaler{}, stock.DefaultMarshaler{}} {
 			config.Marshaler = marshaler
 			_, subscriber := s.unchangedClients(config)

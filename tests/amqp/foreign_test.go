@@ -62,7 +62,7 @@ func TestPropertiesReachTheHandlerAndAMissingTimeStaysMissing(t *testing.T) {
 				Type: "OrderPaid", CorrelationId: "c-1", AppId: "shop", ContentType: "application/json",
 				ContentEncoding: "gzip", ReplyTo: "replies", Body: []byte("1"),
 			})
-			require.Equal(f, want, r.Expect(1, 1)[0].Metadata)
+			require.Equal(f, want, r.ReceiveRange(1, 1)[0].Metadata)
 			delete(want, amqpshard.RoutingKeyMetadata)
 		}
 		require.Empty(f, r.Warnings())
@@ -80,10 +80,10 @@ func TestRoutingKeyOfHeartbeatsIsDeliveredLikeAnyOther(t *testing.T) {
 		publishings := numbered(total, 1)
 		subscriber := f.subscriber(f.config(oneShard))
 		publishRaw(f, f.raw, f.topic, "members", publishings[:2]...) // No instance has a heartbeat queue yet.
-		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
-		brokers.AckBackward(r.Expect(1, 2))
+		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
+		brokers.AckBackward(r.ReceiveRange(1, 2))
 		publishRaw(f, f.raw, f.topic, "members", publishings[2:]...)
-		for _, msg := range r.Expect(3, total) {
+		for _, msg := range r.ReceiveRange(3, total) {
 			require.Equal(f, "members", msg.Metadata.Get(amqpshard.RoutingKeyMetadata))
 		}
 		require.Empty(f, r.Warnings())
@@ -95,7 +95,7 @@ func TestRoutingKeyOfHeartbeatsWithoutPermissionIsReported(t *testing.T) {
 		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted(\.1)?)?)?|amq\.gen.*)$`
 		r := f.readAhead(f.config(oneShard, f.user(permissions{exactNames, exactNames, exactNames})))
 		publishRaw(f, f.raw, f.topic, "order.paid", numbered(1, 1)...)
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 		require.Empty(f, r.Warnings())
 		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
 		r.AwaitWarning(fmt.Sprintf("needs configure permission on %q", f.topic+".group.unrouted.m"))
@@ -115,7 +115,7 @@ func TestEntityThatCannotBeAPartitionKeyIsReroutedToOneShard(t *testing.T) {
 				publishings[i].Headers, publishings[i].MessageId = headers, strconv.Itoa(i)
 			}
 			publishRaw(f, f.raw, f.topic, "order.paid", publishings...)
-			received := r.Expect(1, events)
+			received := r.ReceiveRange(1, events)
 			for _, msg := range received {
 				require.Same(f, prefetch.ShardFrom(received[0].Context()), prefetch.ShardFrom(msg.Context()))
 			}
@@ -130,7 +130,7 @@ func TestReroutingKeepsOrderThroughLostConnections(t *testing.T) {
 		network, through := f.through(f)
 		subscriber := f.subscriber(f.config(through))
 		publishRaw(f, f.raw, f.topic, "order.paid", numbered(total, 1)...)
-		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
 		for next := 1; next <= total; {
 			msg := f.receive(r.Messages)
 			msg.Ack()
@@ -167,7 +167,7 @@ func benchmarkForeignRoutingKey(b *testing.B, address string, shards int) {
 	b.Cleanup(func() { rabbitmq.Drop(b, address, topic, shards, config.Group) })
 	ch, err := brokers.Open(amqp.Dial(address))(b).Channel()
 	require.NoError(b, err)
-	r := brokers.ReadAhead(b, brokers.Open(amqpshard.NewSubscriber(config, nil))(b), topic, 0)
+	r := brokers.ReadAhead(b, brokers.Open(amqpshard.NewSubscriber(config, nil))(b), topic, brokers.DefaultWindow)
 	measure := func(key func(i int) string) time.Duration {
 		began := time.Now()
 		var publishing sync.WaitGroup
@@ -204,7 +204,7 @@ func TestProducerDeclaresTheTopicAsTheManualSays(t *testing.T) {
 				messages := f.subscribe(f.subscriber(f.config(oneShard)))
 				f.with(declare)
 				f.foreign(amqp.Publishing{Body: []byte("1")})
-				f.take(messages, "1")
+				f.ackPayloads(messages, "1")
 			})
 		})
 	}

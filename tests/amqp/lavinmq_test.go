@@ -106,7 +106,7 @@ func TestLavinMQsRoutingIsReportedWhereItLosesMessages(t *testing.T) {
 
 	own, log := *f, logs.NewRecorder() // A queue of watermill-amqp needs no alternate exchange.
 	own.topic += ".own"
-	own.subscribe(brokers.Open(amqpshard.NewWatermillSubscriber(own.plain(nil), amqpshard.WatermillOptions{}, log))(f))
+	own.subscribe(brokers.Open(amqpshard.NewWatermillSubscriber(own.watermillConfig(nil), amqpshard.WatermillOptions{}, log))(f))
 	require.Empty(t, log.Errors())
 }
 
@@ -132,7 +132,7 @@ func TestProducersOwnExchangeOnLavinMQIsUsedIfItIsAFanout(t *testing.T) {
 				}
 				messages := f.subscribe(subscriber)
 				f.foreign(amqp.Publishing{Headers: amqp.Table{"entity": "a"}, Body: []byte("1")})
-				f.take(messages, "1")
+				f.ackPayloads(messages, "1")
 			})
 		}
 	}
@@ -140,9 +140,9 @@ func TestProducersOwnExchangeOnLavinMQIsUsedIfItIsAFanout(t *testing.T) {
 
 func TestExistingQueueOnLavinMQIsRead(t *testing.T) {
 	f := onLavinMQ(t)
-	messages := f.subscribe(f.watermillSubscriber(f.existing(f.plain(nil))))
+	messages := f.subscribe(f.watermillSubscriber(f.existing(f.watermillConfig(nil))))
 	f.foreign(amqp.Publishing{Body: []byte("1")})
-	f.take(messages, "1")
+	f.ackPayloads(messages, "1")
 }
 
 func TestDeletedPoisonQueueOnLavinMQIsReported(t *testing.T) {

@@ -42,7 +42,7 @@ func (f *fixture) awaitLogged(log *logs.Recorder, text string) {
 
 // prefetching returns a config with one shard.
 func (f *fixture) prefetching(count int, arguments amqp.Table) stock.Config {
-	config := amqpshard.WithConsistentHash(f.plain(arguments), "group", 1)
+	config := amqpshard.WithConsistentHash(f.watermillConfig(arguments), "group", 1)
 	config.Consume.Qos.PrefetchCount = count
 	return config
 }
@@ -50,7 +50,7 @@ func (f *fixture) prefetching(count int, arguments amqp.Table) stock.Config {
 func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 	t.Parallel()
 	oneQueue := func(f *fixture) stock.Config {
-		config := f.plain(nil)
+		config := f.watermillConfig(nil)
 		config.Consume.Qos.PrefetchCount = 10
 		return config
 	}
@@ -63,7 +63,7 @@ func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 			onBoth(t, func(f *fixture) {
 				messages, log := f.withoutPlugin(configure(f), amqpshard.WatermillOptions{})
 				f.firstPrefetched(messages).Nack()
-				f.take(messages, "1", "2", "3")
+				f.ackPayloads(messages, "1", "2", "3")
 				require.Empty(f, log.Errors())
 			})
 		})
@@ -73,10 +73,10 @@ func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 // RabbitMQ 3 requeues it at the back of a quorum queue that has no delivery limit.
 func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		config := f.existing(f.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
 		messages, _ := f.withoutPlugin(config, amqpshard.WatermillOptions{})
 		f.next(messages, "1").Nack()
-		f.take(messages, "1", "2", "3")
+		f.ackPayloads(messages, "1", "2", "3")
 	})
 }
 
@@ -84,18 +84,18 @@ func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
 	onService(t, func(s *service) {
 		messages, _ := s.withoutPlugin(s.prefetching(1, amqp.Table{"x-delivery-limit": int32(-1)}), amqpshard.WatermillOptions{})
 		s.next(messages, "1").Nack()
-		s.take(messages, "1", "2", "3")
+		s.ackPayloads(messages, "1", "2", "3")
 	})
 }
 
 func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
 	onService(t, func(s *service) {
 		s.policy(1, `{"delivery-limit":-1,"message-ttl":3600000}`) // The warning about the latter shows that it was read.
-		config := s.existing(s.plain(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		config := s.existing(s.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
 		messages, log := s.withoutPlugin(config, amqpshard.WatermillOptions{ManagementURL: s.managementURL()})
 		s.awaitLogged(log, "message-ttl")
 		s.next(messages, "1").Nack()
-		s.take(messages, "1", "2", "3")
+		s.ackPayloads(messages, "1", "2", "3")
 	})
 }
 
@@ -104,11 +104,11 @@ func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
 		config, fixed := f.prefetching(10, nil), new(atomic.Bool)
 		config.Marshaler = pickyMarshaler{fixed: fixed}
 		messages, log := f.withoutPlugin(config, amqpshard.WatermillOptions{})
-		f.take(messages, "1")
+		f.ackPayloads(messages, "1")
 		f.awaitLogged(log, "holds up its queue")
 		f.expectSilence(messages)
 		fixed.Store(true)
-		f.take(messages, "2", "3")
+		f.ackPayloads(messages, "2", "3")
 	})
 }
 
@@ -183,7 +183,7 @@ func TestRejectedNackIsReportedAsAGapInTheOrder(t *testing.T) {
 // watermill-amqp's own subscriber would dead-letter it.
 func TestNackAtShutdownIsRequeuedDespiteNoRequeueOnNack(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(nil)
+		config := f.watermillConfig(nil)
 		config.Consume.NoRequeueOnNack = true
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{CloseTimeout: poll}, nil))(f)
 		messages := f.subscribe(subscriber)
@@ -191,6 +191,6 @@ func TestNackAtShutdownIsRequeuedDespiteNoRequeueOnNack(t *testing.T) {
 		running := f.receive(messages)
 		require.NoError(f, subscriber.Close())
 		running.Nack()
-		f.take(f.subscribe(f.watermillSubscriber(config)), "1")
+		f.ackPayloads(f.subscribe(f.watermillSubscriber(config)), "1")
 	})
 }

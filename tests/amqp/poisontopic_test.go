@@ -72,7 +72,7 @@ func TestPoisonQueueOfAWatermillConfigIsChecked(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				poison, config, log := f.groupsPoisonTopic(), f.plain(test.arguments), logs.NewRecorder()
+				poison, config, log := f.groupsPoisonTopic(), f.watermillConfig(test.arguments), logs.NewRecorder()
 				if test.hasFixedName {
 					config.Queue.GenerateName = stock.GenerateQueueNameConstant(f.plainQueue())
 				}
@@ -107,7 +107,7 @@ func TestMessageForOneReaderReachesNoOther(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		own := f.config(func(c *amqpshard.Config) { c.Group = "own" })
 		f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 2, "hashed") })
-		hashed, single := amqpshard.ConsistentHash(f.url, "hashed", 2), f.plain(nil)
+		hashed, single := amqpshard.ConsistentHash(f.url, "hashed", 2), f.watermillConfig(nil)
 		single.Exchange.AutoDeleted = true
 		readers := map[envelope.Origin]<-chan *message.Message{
 			{Group: "own"}:          f.subscribe(f.subscriber(own)),
@@ -157,7 +157,7 @@ func onEachPoisonLayout(t *testing.T, test func(poison *fixture, subscriber pois
 			return watermills(f, amqpshard.ConsistentHash(f.url, "group", 1), log)
 		},
 		"one queue": func(f *fixture, log *logs.Recorder) poisonSubscriber {
-			return watermills(f, f.plain(quorum()), log)
+			return watermills(f, f.watermillConfig(quorum()), log)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

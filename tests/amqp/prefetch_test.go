@@ -32,20 +32,20 @@ func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
 	const events = 350
 	for name, open := range map[string]func(f *fixture) message.Subscriber{
 		"Subscriber":          func(f *fixture) message.Subscriber { return f.subscriber(f.config(oneShard)) },
-		"WatermillSubscriber": func(f *fixture) message.Subscriber { return f.watermillSubscriber(f.plain(nil)) },
+		"WatermillSubscriber": func(f *fixture) message.Subscriber { return f.watermillSubscriber(f.watermillConfig(nil)) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				r, publisher := brokers.ReadAhead(f, open(f), f.topic, 0), f.publisher(f.config(oneShard))
+				r, publisher := brokers.ReadAhead(f, open(f), f.topic, brokers.DefaultWindow), f.publisher(f.config(oneShard))
 				require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", events)...))
-				r.Expect(1, 1)
+				r.ReceiveRange(1, 1)
 				for n := 2; n <= events; n++ {
-					r.Expect(n, n)[0].Ack()
+					r.ReceiveRange(n, n)[0].Ack()
 				}
 				r.Stop()
 
 				// Duplicates may follow it: a busy quorum queue drops the last acks of a channel that closes.
-				brokers.ReadAhead(f, open(f), f.topic, 0).Expect(1, 1)
+				brokers.ReadAhead(f, open(f), f.topic, brokers.DefaultWindow).ReceiveRange(1, 1)
 			})
 		})
 	}
@@ -56,21 +56,21 @@ func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		f.backlog(f.config(oneShard), 400)
 		initial := f.readAhead(f.config(oneShard))
-		inFlight := initial.Expect(1, 100)
+		inFlight := initial.ReceiveRange(1, 100)
 		initial.ExpectNothing() // The reader's larger window does not change the prefetch.
 		brokers.AckBackward(inFlight[:10])
 		initial.Stop()
 
 		raised := f.readAhead(f.config(withPrefetch(200)))
-		raised.Expect(11, 210)
+		raised.ReceiveRange(11, 210)
 		raised.Stop()
 
 		lowered := f.readAhead(f.config(withPrefetch(20)))
 		for n := 11; n <= 210; n++ { // One instance works through the old prefetch.
-			lowered.Expect(n, n)[0].Ack()
+			lowered.ReceiveRange(n, n)[0].Ack()
 		}
 		lowered.Stop()
-		f.readAhead(f.config(withPrefetch(20))).Expect(211, 230)
+		f.readAhead(f.config(withPrefetch(20))).ReceiveRange(211, 230)
 	})
 }
 
@@ -87,14 +87,14 @@ func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 			})
 		})
 		defer stop()
-		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
 		r.AwaitWarning("Config.Prefetch 10 and another has 100")
 		for range 3 {
 			r.ExpectNothing()
 		}
 		require.ErrorContains(f, subscriber.Ready(f.Context()), "Config.Prefetch")
 		stop()
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 
 		f.readAhead(f.config(oneShard)).AwaitWarning("Config.Prefetch 100 and another has 10,")
 	})
@@ -105,13 +105,13 @@ func TestPrefetchedPayloadIsNotCopiedAndSurvivesChanges(t *testing.T) {
 		config := f.config(oneShard)
 		f.backlog(config, 1)
 		r := f.readAhead(config)
-		first := r.Expect(1, 1)[0]
+		first := r.ReceiveRange(1, 1)[0]
 		first.Nack()
-		second := r.Expect(1, 1)[0]
+		second := r.ReceiveRange(1, 1)[0]
 		require.Same(f, &first.Payload[0], &second.Payload[0])
 
 		second.Payload[0] = 'x' // as a decorator that decrypts in place
 		second.Nack()
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 	})
 }

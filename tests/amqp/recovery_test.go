@@ -124,7 +124,7 @@ func TestConnectionDropsWhileAForeignExchangeIsDeclared(t *testing.T) {
 		armed.Store(true)
 		network.Cut()
 		f.publish(f.publisher(f.config(oneShard)), newMessage("a", "1"))
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 		require.False(f, armed.Load())
 	})
 }
@@ -148,7 +148,7 @@ func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		recorder := logs.NewRecorder()
 		subscribe := func(code, failures int) (calls int, err error) {
-			config, topology := f.plain(nil), &failingTopology{code: code, failures: failures}
+			config, topology := f.watermillConfig(nil), &failingTopology{code: code, failures: failures}
 			config.TopologyBuilder = topology
 			subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, recorder))(f)
 			_, err = subscriber.Subscribe(f.Context(), f.topic)
@@ -181,13 +181,13 @@ func TestDeletedTopologyIsRestored(t *testing.T) {
 			require.NoError(f, ch.QueueUnbind(group+".000", "*.*.*.*.*.*.*.*", group, nil))
 		})
 		f.publish(publisher, newMessage("a", "1"))
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 
 		f.with(func(ch *amqp.Channel) { require.NoError(f, ch.ExchangeDelete(f.topic, false, false)) })
 		require.Eventually(f, func() bool {
 			return publisher.Publish(f.topic, newMessage("a", "2")) == nil
 		}, timeout, 200*time.Millisecond)
-		r.Expect(2, 2)
+		r.ReceiveRange(2, 2)
 	})
 }
 
@@ -203,6 +203,6 @@ func TestGroupIsBoundToATopicThatAnotherClientRecreated(t *testing.T) {
 		require.Eventually(f, func() bool {
 			return publisher.Publish(f.topic, newMessage("a", "1")) == nil
 		}, timeout, 200*time.Millisecond)
-		r.Expect(1, 1)
+		r.ReceiveRange(1, 1)
 	})
 }

@@ -49,7 +49,7 @@ type side struct {
 }
 
 func newSide(f *fixture, isStock bool) *side {
-	return &side{fixture: f, isStock: isStock, config: f.plain(nil)}
+	return &side{fixture: f, isStock: isStock, config: f.watermillConfig(nil)}
 }
 
 func onEachSide(t *testing.T, script func(s *side)) {
@@ -102,8 +102,8 @@ func (f *fixture) next(messages <-chan *message.Message, payload string) *messag
 	return msg
 }
 
-// take acks the next messages, which must have these payloads.
-func (f *fixture) take(messages <-chan *message.Message, payloads ...string) {
+// ackPayloads acks the next messages, which must have these payloads.
+func (f *fixture) ackPayloads(messages <-chan *message.Message, payloads ...string) {
 	f.Helper()
 	require.Equal(f, payloads, brokers.Payloads(brokers.Take(f, messages, len(payloads))))
 }
@@ -130,7 +130,7 @@ func TestSideBySideNack(t *testing.T) {
 		require.NoError(s, again.Context().Err())
 		again.Ack()
 		await(s, again.Context().Done(), "an ack ends the context")
-		s.take(messages, "2", "3")
+		s.ackPayloads(messages, "2", "3")
 	})
 }
 
@@ -144,7 +144,7 @@ func TestSideBySideSlowHandler(t *testing.T) {
 			await(s, slow.Context().Done(), "HandlerTimeout ends the context")
 		}
 		slow.Ack()
-		s.take(messages, "2", "3")
+		s.ackPayloads(messages, "2", "3")
 	})
 }
 
@@ -162,7 +162,7 @@ func TestSideBySideShutdown(t *testing.T) {
 		waiting := s.next(attempted, "1")
 		stop() // It fails the test if the Router's Close times out.
 		require.ErrorIs(s, context.Cause(waiting.Context()), context.Canceled)
-		s.take(s.subscribe(s.newSubscriber()), "1", "2", "3")
+		s.ackPayloads(s.subscribe(s.newSubscriber()), "1", "2", "3")
 	})
 }
 
@@ -188,7 +188,7 @@ func TestSideBySideCut(t *testing.T) {
 			require.ErrorIs(s, context.Cause(running.Context()), context.Canceled)
 		}
 		running.Ack()
-		s.take(messages, "1", "2", "3")
+		s.ackPayloads(messages, "1", "2", "3")
 	})
 }
 
@@ -203,7 +203,7 @@ func TestSideBySideNetworkPause(t *testing.T) {
 		require.NoError(s, running.Context().Err())
 		running.Ack()
 		network.Release()
-		s.take(messages, "2", "3")
+		s.ackPayloads(messages, "2", "3")
 	})
 }
 
@@ -246,7 +246,7 @@ func TestSideBySideOperatorsPause(t *testing.T) {
 		p.run(s, s.start())
 		s.expectSilence(p.handled)
 		require.NoError(s, operate.ChangeHandler(s.Context(), p.store, operate.Resume, "stock", "tester", ""))
-		s.take(p.handled, "1", "2", "3")
+		s.ackPayloads(p.handled, "1", "2", "3")
 	})
 }
 
@@ -263,7 +263,7 @@ func TestSideBySideDatabaseOutageOutlastsTheQueuesExpiry(t *testing.T) {
 		}, timeout, poll)
 		time.Sleep(expiry + 2*silence)
 		p.database.Refuse(false)
-		s.take(p.handled, "1", "2", "3")
+		s.ackPayloads(p.handled, "1", "2", "3")
 	})
 }
 
@@ -282,7 +282,7 @@ func TestSideBySideDatabaseOutageWithoutThePlugin(t *testing.T) {
 		}, testdb.Must(middleware.NewDeduplication(p.store, deduplicator.FromUUID()))(s))
 		p.database.Refuse(true)
 		p.run(s, s.start())
-		s.take(p.handled, "1", "2", "3")
+		s.ackPayloads(p.handled, "1", "2", "3")
 		require.GreaterOrEqual(s, failures.Load(), int32(3))
 	})
 }

@@ -120,7 +120,7 @@ func (t *tally) await(s *service, events int) {
 func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
 	onService(t, func(s *service) {
 		const workers = 6
-		config := s.plain(nil)
+		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
 		s.backlog(config, workers, 5)
 		var seen tally
@@ -144,7 +144,7 @@ func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
 
 func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.plain(nil)
+		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
 		s.backlog(config, 20, 1)
 		var seen tally
@@ -162,7 +162,7 @@ func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
 
 func TestBatchGetsSeveralMessagesOfOneQueue(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.plain(nil)
+		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
 		s.backlog(config, 10, 10)
 		var seen tally
@@ -189,7 +189,7 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 		for _, queue := range s.queues("group", 3) {
 			s.eventually(queue, func(state amqp.Queue) bool { return isConsumed(state) && state.Messages == 0 })
 		}
-		other := brokers.ReadAhead(s, s.watermillSubscriber(config), s.topic, 0)
+		other := brokers.ReadAhead(s, s.watermillSubscriber(config), s.topic, brokers.DefaultWindow)
 		select {
 		case msg := <-other.Messages:
 			msg.Nack()
@@ -203,7 +203,7 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 // On a queue that is not read ahead, the subscriber waits for the plugin's nack as for any handler's.
 func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.existing(s.plain(nil))
+		config := s.existing(s.watermillConfig(nil))
 		s.backlog(config, 1, 3)
 		network, url := s.proxied(s)
 		config.Connection.AmqpURI = url
@@ -223,7 +223,7 @@ func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 
 func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.existing(s.plain(nil))
+		config := s.existing(s.watermillConfig(nil))
 		s.backlog(config, 2, 2)
 		var seen tally
 		s.start(s.watermillSubscriber(config), seen.handle, middleware.Concurrency(4))
@@ -246,7 +246,7 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onService(t, func(s *service) {
-				shared, single := s.existing(s.plain(nil)), s.plain(amqp.Table{amqp.SingleActiveConsumerArg: true})
+				shared, single := s.existing(s.watermillConfig(nil)), s.watermillConfig(amqp.Table{amqp.SingleActiveConsumerArg: true})
 				single.Queue.GenerateName = func(string) string { return s.queues("group", 2)[1] }
 				s.Cleanup(func() { rabbitmq.Drop(s, s.url, s.topic, 2, "group") })
 
@@ -277,7 +277,7 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 func TestHandlerWhosePublisherHasNoConfirmsIsReported(t *testing.T) {
 	onService(t, func(s *service) {
 		const warning = "set Publish.ConfirmDelivery"
-		config := s.plain(nil)
+		config := s.watermillConfig(nil)
 		run := func(handler string) {
 			router := s.router()
 			router.AddHandler(handler, s.topic, s.watermillSubscriber(config), "outputs", s.watermillPublisher(config),
@@ -315,7 +315,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
 func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
 	onService(t, func(s *service) {
 		const handlerTimeout = time.Second
-		config, options := s.existing(s.plain(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
+		config, options := s.existing(s.watermillConfig(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
 		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
 		s.start(brokers.Open(amqpshard.NewWatermillSubscriber(config, options, s.log))(s), ignore)
 		s.backlog(config, 1, 1)

@@ -40,8 +40,8 @@ func plainConfig(url, group string) stock.Config {
 	return config
 }
 
-// plain returns a plainConfig whose queue has the arguments, and is deleted at the end.
-func (f *fixture) plain(arguments amqp.Table) stock.Config {
+// watermillConfig returns a plainConfig whose queue has the arguments, and is deleted at the end.
+func (f *fixture) watermillConfig(arguments amqp.Table) stock.Config {
 	f.Cleanup(func() { rabbitmq.Drop(f, f.url, f.topic, 1, "group") })
 	config := plainConfig(f.url, "group")
 	config.Queue.Arguments = arguments
@@ -144,16 +144,16 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				config, lacks := f.plain(row.arguments), row.lacks
+				config, lacks := f.watermillConfig(row.arguments), row.lacks
 				if row.exists {
 					f.existing(config)
 				}
 				if row.lacks4 != "" && f.atLeast(4, 0) {
 					lacks = row.lacks4
 				}
-				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-				first := r.Expect(1, 1)[0]
+				first := r.ReceiveRange(1, 1)[0]
 				if lacks == "" {
 					require.Nil(f, r.Obstacle())
 				} else {
@@ -161,7 +161,7 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 					r.ExpectNothing()
 					first.Ack()
 				}
-				r.Expect(2, 2)
+				r.ReceiveRange(2, 2)
 				require.Empty(f, r.Warnings())
 				if row.exists {
 					f.existing(config) // The broker would refuse it if the arguments had changed.
@@ -173,7 +173,7 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 
 func TestWatermillSubscriberNamesTheSettingThatConflicts(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(nil)
+		config := f.watermillConfig(nil)
 		f.watermillSubscriber(config)
 		config.Exchange.Type = amqp.ExchangeTopic
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
@@ -193,9 +193,9 @@ func (b *fixedArguments) BuildTopology(
 
 func TestWatermillSubscriberChecksTheQueueOfACustomTopology(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(nil)
+		config := f.watermillConfig(nil)
 		config.TopologyBuilder = &fixedArguments{}
-		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 		require.True(f, r.Obstacle().Shared)
 	})
 }
@@ -223,7 +223,7 @@ func TestAdviceForAQueueThatCannotBeVerifiedTurnsConcurrencyOn(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				config := f.plain(nil)
+				config := f.watermillConfig(nil)
 				config.TopologyBuilder, config.Consume.Qos.PrefetchCount = &addedArguments{own: own}, 10
 				before := f.watermillSubscriber(config)
 				publisher := f.watermillPublisher(config)
@@ -261,20 +261,20 @@ func TestWatermillSubscriberSeesThatQuorumIsTheDefaultQueueType(t *testing.T) {
 
 		old := plainConfig(address.String(), "old")
 		old.Queue.Arguments = amqp.Table{amqp.SingleActiveConsumerArg: true}
-		r := brokers.ReadAhead(f, f.watermillSubscriber(f.existing(old)), f.topic, 0)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(f.existing(old)), f.topic, brokers.DefaultWindow)
 		require.Contains(f, r.Obstacle().Text, "limit of 20")
-		r = brokers.ReadAhead(f, f.watermillSubscriber(plainConfig(address.String(), "new")), f.topic, 0)
+		r = brokers.ReadAhead(f, f.watermillSubscriber(plainConfig(address.String(), "new")), f.topic, brokers.DefaultWindow)
 		require.Nil(f, r.Obstacle())
 	})
 }
 
 func TestWatermillSubscriberBoundsItsReadAhead(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(nil)
+		config := f.watermillConfig(nil)
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{Prefetch: 10}, nil))(f)
 		r := brokers.ReadAhead(f, subscriber, f.topic, 1000)
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 30)...))
-		r.Expect(1, 10)
+		r.ReceiveRange(1, 10)
 		r.ExpectNothing()
 		require.Equal(f, 20, f.depth(f.plainQueue()))
 	})
@@ -283,7 +283,7 @@ func TestWatermillSubscriberBoundsItsReadAhead(t *testing.T) {
 func TestWatermillSubscriberPassesNacksOnWithoutThePlugin(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		arguments, dead := f.deadLetters()
-		config := f.plain(arguments)
+		config := f.watermillConfig(arguments)
 		config.Consume.NoRequeueOnNack, config.Consume.Qos.PrefetchCount = true, 10
 		messages := f.subscribe(f.watermillSubscriber(config))
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
@@ -297,12 +297,12 @@ func TestWatermillSubscriberPassesNacksOnWithoutThePlugin(t *testing.T) {
 // The plugin nacks only to give a message back, as at shutdown.
 func TestNacksOfThePluginNeverDropAMessage(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.plain(nil))
+		config := f.existing(f.watermillConfig(nil))
 		config.Consume.NoRequeueOnNack = true
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 1)...))
-		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
-		r.Expect(1, 1)[0].Nack()
-		r.Expect(1, 1)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
+		r.ReceiveRange(1, 1)[0].Nack()
+		r.ReceiveRange(1, 1)
 		r.Stop()
 		f.eventually(f.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 1 })
 	})
@@ -310,7 +310,7 @@ func TestNacksOfThePluginNeverDropAMessage(t *testing.T) {
 
 func TestWatermillClientsKeepTheMarshalerOnQuorumQueues(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(quorum())
+		config := f.watermillConfig(quorum())
 		config.Marshaler = stock.DefaultMarshaler{MessageUUIDHeaderKey: "x-message-id"}
 		messages, sent := f.subscribe(f.watermillSubscriber(config)), newMessage("a", "1")
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, sent))
@@ -336,13 +336,13 @@ func (m pickyMarshaler) Unmarshal(d amqp.Delivery) (*message.Message, error) {
 
 func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config, fixed := f.plain(nil), new(atomic.Bool)
+		config, fixed := f.watermillConfig(nil), new(atomic.Bool)
 		config.Marshaler = pickyMarshaler{fixed: fixed}
 		log := logs.NewRecorder()
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
-		r := brokers.ReadAhead(f, subscriber, f.topic, 0)
+		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
-		r.Expect(1, 1)[0].Ack()
+		r.ReceiveRange(1, 1)[0].Ack()
 		r.AwaitWarning("holds up its queue")
 		require.True(f, slices.ContainsFunc(log.Errors(), func(e logs.Entry) bool { return e.Fields["entity"] == "a" }))
 		r.ExpectNothing()
@@ -351,7 +351,7 @@ func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), "unknown schema")
 		}, timeout, poll)
 		fixed.Store(true)
-		r.Expect(2, 3)
+		r.ReceiveRange(2, 3)
 	})
 }
 
@@ -373,12 +373,12 @@ func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
 				arguments, dead := f.deadLetters()
-				config := f.plain(arguments)
+				config := f.watermillConfig(arguments)
 				config.Marshaler, config.Consume.NoRequeueOnNack = marshaler, true
-				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
-				r.Expect(1, 1)
-				r.Expect(3, 3)
+				r.ReceiveRange(1, 1)
+				r.ReceiveRange(3, 3)
 				require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
 			})
 		})
@@ -387,21 +387,21 @@ func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
 
 func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.plain(quorum())
+		config := f.watermillConfig(quorum())
 		publisher := f.watermillPublisher(config)
 		network, url := f.proxied(f)
 		config.Connection = stock.ConnectionConfig{AmqpURI: url, Reconnect: stock.DefaultReconnectConfig()}
-		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 3)...))
-		cut := r.Expect(1, 3)
+		cut := r.ReceiveRange(1, 3)
 		network.Cut()
 		await(f, cut[0].Context().Done(), "the context of a message ends with its connection")
-		brokers.AckBackward(r.Expect(1, 3))
+		brokers.AckBackward(r.ReceiveRange(1, 3))
 
 		f.deleteQueues(f.plainQueue())
 		f.eventually(f.plainQueue(), isConsumed)
 		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "4")))
-		r.Expect(4, 4)
+		r.ReceiveRange(4, 4)
 	})
 }
 
@@ -415,8 +415,8 @@ func TestAddedSingleActiveConsumerIsLogged(t *testing.T) {
 			require.Empty(f, log.Captured()[watermill.ErrorLogLevel])
 			return strings.Contains(fmt.Sprint(log.Captured()[watermill.InfoLogLevel]), amqp.SingleActiveConsumerArg)
 		}
-		require.True(f, logged(f.plain(nil)))
-		require.False(f, logged(f.plain(amqp.Table{amqp.SingleActiveConsumerArg: true})), "the config has asked for it")
+		require.True(f, logged(f.watermillConfig(nil)))
+		require.False(f, logged(f.watermillConfig(amqp.Table{amqp.SingleActiveConsumerArg: true})), "the config has asked for it")
 	})
 }
 
@@ -425,10 +425,10 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 	for name, configure := range map[string]func(f *fixture) stock.Config{
 		"a policy": func(f *fixture) stock.Config {
 			f.policy(1, fmt.Sprintf(`{"expires":%d}`, expiry.Milliseconds()))
-			return f.plain(nil)
+			return f.watermillConfig(nil)
 		},
 		"an argument, and an exclusive consumer": func(f *fixture) stock.Config {
-			config := f.plain(amqp.Table{"x-expires": int32(expiry.Milliseconds())})
+			config := f.watermillConfig(amqp.Table{"x-expires": int32(expiry.Milliseconds())})
 			config.Consume.Exclusive = true
 			return f.existing(config)
 		},
@@ -438,7 +438,7 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 				config := configure(f)
 				var stops []func()
 				for range 2 {
-					r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+					r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 					r.StandAside(true)
 					stops = append(stops, r.Stop)
 					go nackWhenReleased(r.Messages)
@@ -451,7 +451,7 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 						stop()
 					}
 				}
-				f.take(messages, "1", "2", "3")
+				f.ackPayloads(messages, "1", "2", "3")
 			})
 		})
 	}
@@ -469,16 +469,16 @@ func nackWhenReleased(messages <-chan *message.Message) {
 
 func TestExclusiveConsumerReadsAheadAndOthersStandBy(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.plain(nil))
+		config := f.existing(f.watermillConfig(nil))
 		config.Consume.Exclusive = true
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-		first := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
-		first.Expect(1, 2)
+		first := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
+		first.ReceiveRange(1, 2)
 		standby := f.watermillSubscriber(config)
-		second := brokers.ReadAhead(f, standby, f.topic, 0)
+		second := brokers.ReadAhead(f, standby, f.topic, brokers.DefaultWindow)
 		require.Eventually(f, func() bool { return standby.Ready(f.Context()) == nil }, timeout, poll)
 		first.Stop()
-		second.Expect(1, 2)
+		second.ReceiveRange(1, 2)
 		require.Empty(f, second.Warnings())
 	})
 }
@@ -578,7 +578,7 @@ func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
 		old, publisher := f.watermillSubscriber(config), f.watermillPublisher(config)
 		messages := f.subscribe(old)
 		f.eventually(f.queues("group", 3)[0], isConsumed)
-		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, 0)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 		f.bothWork(publisher, messages, r.Messages)
 		require.NoError(f, old.Close())
 		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 2)...))
@@ -608,10 +608,10 @@ func TestConsistentHashWorksWithoutPermissionForHeartbeats(t *testing.T) {
 				config, user := f.hashing("group"), amqpshard.Config{}
 				f.user(granted)(&user)
 				config.Connection.AmqpURI = user.URLs[0]
-				r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, 0)
+				r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, brokers.DefaultWindow)
 				r.AwaitWarning("instances cannot share the shards")
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-				r.Expect(1, 2)
+				r.ReceiveRange(1, 2)
 			})
 		})
 	}
@@ -646,7 +646,7 @@ func TestMissingPluginIsNamed(t *testing.T) {
 
 func TestWatermillPublisherSaysWhatWasNotStored(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.plain(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
+		config := f.existing(f.watermillConfig(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
 		publisher, batch := f.watermillPublisher(config), brokers.Series("a", 3)
 		invalid := newMessage("a", "")
 		invalid.Metadata.Set("CC", "x")

@@ -212,8 +212,8 @@ func TestAfterPartitionsWereAddedAConsumerStartsAndItsPublisherRefuses(t *testin
 		other, _ := newTopic(t, kafkaURL(t), 30, 1)
 		topic.config.Topics = map[string][]string{other: {topic.config.Group}}
 		publisher, subscriber := topic.open()
-		reader := brokers.ReadAhead(t, subscriber, topic.name, 0)
-		reader.Expect(1, 1)
+		reader := brokers.ReadAhead(t, subscriber, topic.name, brokers.DefaultWindow)
+		reader.ReceiveRange(1, 1)
 		reader.AwaitWarning("2 partitions")
 		require.ErrorIs(t, publisher.Publish(topic.name, event("a", "subscribed")), ordering.ErrShards)
 		require.NoError(t, publisher.Publish(other, event("a", "unchanged")))

@@ -53,8 +53,8 @@ func events(first, last int) (messages []*message.Message) {
 }
 
 func backlog(n int) *aheadtest.Broker {
-	broker := aheadtest.New(1)
-	broker.Add(0, events(1, n)...)
+	broker := aheadtest.NewSingleShard()
+	broker.Send(events(1, n)...)
 	return broker
 }
 
@@ -144,7 +144,7 @@ func isInChain(t *testing.T, msg *message.Message) (inChain bool) {
 func TestReplayInAChainAppliesEachNewMessageOnceAndInOrder(t *testing.T) {
 	t.Parallel()
 	db := testdb.Create(t, testdb.PGX)
-	broker, router := aheadtest.New(1), chainedRouter(chainStore(t, stores.OpenDB, db.DSN), nil)
+	broker, router := aheadtest.NewSingleShard(), chainedRouter(chainStore(t, stores.OpenDB, db.DSN), nil)
 	var want, committed []string
 	var chained atomic.Int32
 	router.AddConsumerHandler("stock", "in", broker, func(msg *message.Message) error {
@@ -161,7 +161,7 @@ func TestReplayInAChainAppliesEachNewMessageOnceAndInOrder(t *testing.T) {
 		require.Less(t, last, 9*wave, "no transactions are chained")
 		for range 3 {
 			last += wave
-			broker.Add(0, events(1, last)...)
+			broker.Send(events(1, last)...)
 		}
 		broker.AwaitAcks(t)
 	}
@@ -200,7 +200,7 @@ func TestWaitingInAChainCostsNoAttempt(t *testing.T) {
 					deadline, _ := ctx.Deadline()
 					switch msg.UUID {
 					case "1": // The next ones arrive meanwhile, and form a chain.
-						broker.Add(0, events(2, 5)...)
+						broker.Send(events(2, 5)...)
 						time.Sleep(20 * time.Millisecond)
 					case "3":
 						if !isInChain(t, msg) {
@@ -264,7 +264,7 @@ func (s *chainedService) run(strike func(event int)) (stop func()) {
 	stop = routers.Run(s, s.router)
 	for !s.struck.Load() {
 		require.Less(s, s.sent, 100*wave, "no transactions are chained")
-		s.broker.Add(0, events(s.sent+1, s.sent+wave)...)
+		s.broker.Send(events(s.sent+1, s.sent+wave)...)
 		s.sent += wave
 		for !s.struck.Load() && testdb.Count(s, s.admin, "SELECT COUNT(*) FROM effects") < s.sent {
 			time.Sleep(10 * time.Millisecond)

@@ -49,7 +49,7 @@ func onBookkeepers[D any](
 			database := create(t)
 			synctest.Test(t, func(t *testing.T) {
 				test(t, database, func(db *sql.DB) *bookkeeper {
-					k := &bookkeeper{T: t, db: db, broker: aheadtest.New(1)}
+					k := &bookkeeper{T: t, db: db, broker: aheadtest.NewSingleShard()}
 					router := testdb.Must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
 					access.Use(t, db)
 					install(k, router)
@@ -108,7 +108,7 @@ func (k *bookkeeper) send(n int, payloads ...string) {
 			k.events++
 			msg := message.NewMessage(fmt.Sprint(k.events), []byte(payload))
 			msg.Metadata.Set("id", msg.UUID)
-			k.broker.Add(0, msg)
+			k.broker.Send(msg)
 		}
 	}
 }

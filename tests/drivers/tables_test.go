@@ -70,7 +70,7 @@ func underPlugin(opts ...middleware.Option) clerkMode {
 
 func startClerk(t *testing.T, db *sql.DB, mode clerkMode, opts ...deduplicator.Option) *clerk {
 	t.Helper()
-	c := &clerk{T: t, store: teststore.Open(t, db, opts...), broker: aheadtest.New(1)}
+	c := &clerk{T: t, store: teststore.Open(t, db, opts...), broker: aheadtest.NewSingleShard()}
 	router := message.NewDefaultRouter(c)
 	mode(c, router)
 	router.AddConsumerHandler("stock", "orders", c.broker, func(msg *message.Message) error {
@@ -78,7 +78,7 @@ func startClerk(t *testing.T, db *sql.DB, mode clerkMode, opts ...deduplicator.O
 		middleware.AfterCommit(msg.Context(), func() { c.effects.Add(1) })
 		return nil
 	})
-	router.AddConsumerHandler("idle", "returns", aheadtest.New(1), func(*message.Message) error { return nil })
+	router.AddConsumerHandler("idle", "returns", aheadtest.NewSingleShard(), func(*message.Message) error { return nil })
 	c.stop = routers.Run(t, router)
 	return c
 }
@@ -97,8 +97,8 @@ func ordersAt(version int) (events []*message.Message) {
 // process returns how many of the events take effect.
 func (c *clerk) process(events []*message.Message) int {
 	before := c.effects.Load()
-	c.broker.Add(0, events...)
-	c.broker.AwaitAcks(c)
+	c.broker.Send(events...)
+	c.broker.AwaitAcks(c.T)
 	return int(c.effects.Load() - before)
 }
 
@@ -270,7 +270,7 @@ func TestLockedTablesAreLoggedAndCostNoMessage(t *testing.T) {
 					require.Equal(t, 5, c.process(ordersAt(version)))
 				}
 				release := lockTables(t, database)
-				c.broker.Add(0, ordersAt(5)...)
+				c.broker.Send(ordersAt(5)...)
 				c.await("Message waits", "source:locks", "processed_messages is locked", "--single-transaction")
 				if database.Driver.Dialect == sqldb.MySQL { // Only then does the server keep no session of the attempt.
 					assert.NotEmpty(t, c.said("Error 1205"), "the server has not ended the wait")

@@ -178,13 +178,13 @@ func TestIdleSubscriberNoticesAddedPartitions(t *testing.T) {
 	t.Parallel()
 	config, topic := config(t), unique("topic")
 	reading, tap := tapped(config)
-	r := brokers.ReadAhead(t, subscriber(t, reading), topic, 0)
+	r := brokers.ReadAhead(t, subscriber(t, reading), topic, brokers.DefaultWindow)
 	tap.awaitLongPolls(t, 1)
 	require.NoError(t, clusterAdmin(t, config).CreatePartitions(topic, 5, nil, false))
 	r.AwaitWarning("had 4 partitions and has 5 now")
 	config.Shards = 5
 	produceTo(t, config, topic, 4)
-	r.Expect(1, 1)
+	r.ReceiveRange(1, 1)
 }
 
 func TestNoLongPollWhereItCouldDelayAnotherBroker(t *testing.T) {

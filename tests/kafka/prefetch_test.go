@@ -48,10 +48,10 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 	config.PrefetchBytes = 1_500_000
 	produce(t, config, topic, numbered(6, 600_000)...) // A fetch has room for one.
 	r := brokers.ReadAhead(t, subscriber(t, config), topic, 1000)
-	inFlight := r.Expect(1, 3)
+	inFlight := r.ReceiveRange(1, 3)
 	r.ExpectNothing()
 	brokers.AckBackward(inFlight)
-	r.Expect(4, 6)
+	r.ReceiveRange(4, 6)
 }
 
 // BenchmarkReadAhead drains one partition beside three idle ones, acknowledging batches out of order. The run

@@ -69,12 +69,12 @@ func TestSubscriberRecoversWhenGroupPermissionIsGranted(t *testing.T) {
 	require.NoError(t, publisher(t, config).Publish("orders", event("a", "1")))
 	denied := cluster.Fault(kfake.Fault{Group: config.Group, Err: kerr.GroupAuthorizationFailed, Count: -1})
 	sub := subscriber(t, config)
-	r := brokers.ReadAhead(t, sub, "orders", 0)
+	r := brokers.ReadAhead(t, sub, "orders", brokers.DefaultWindow)
 	require.Eventually(t, func() bool {
 		return strings.Contains(fmt.Sprint(sub.Ready(t.Context())), kerr.GroupAuthorizationFailed.Message)
 	}, patience, 10*time.Millisecond)
 	denied.Remove()
-	r.Expect(1, 1)
+	r.ReceiveRange(1, 1)
 	require.Eventually(t, func() bool { return sub.Ready(t.Context()) == nil }, patience, 10*time.Millisecond)
 }
 
@@ -97,7 +97,7 @@ func TestLeastPermissions(t *testing.T) {
 		return config
 	}
 	require.NoError(t, publisher(t, as("writer")).Publish("orders", event("a", "1")))
-	r := brokers.ReadAhead(t, subscriber(t, as("reader")), "orders", 0)
-	r.Expect(1, 1)
+	r := brokers.ReadAhead(t, subscriber(t, as("reader")), "orders", brokers.DefaultWindow)
+	r.ReceiveRange(1, 1)
 	require.Empty(t, r.Warnings())
 }

@@ -30,15 +30,15 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 			t.Parallel()
 			config, topic := config(t), unique("topic")
 			produce(t, config, topic, numbered(10, 0)...)
-			before := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
-			brokers.AckBackward(before.Expect(1, 3))
+			before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
+			brokers.AckBackward(before.ReceiveRange(1, 3))
 			before.Stop()
 			require.Empty(t, before.Warnings())
 			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: logStart}))
 
-			after := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
+			after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", logStart-1))
-			after.Expect(int(logStart)+1, 10)
+			after.ReceiveRange(int(logStart)+1, 10)
 			require.Equal(t, logStart-3, after.Expired())
 		})
 	}
@@ -49,8 +49,8 @@ func expiredTopic(t *testing.T, logStart int64) *stockTopic {
 	t.Helper()
 	topic := newStockTopic(t, 1)
 	produce(t, topic.own(), topic.name, numbered(10, 0)...)
-	before := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
-	brokers.AckBackward(before.Expect(1, 3))
+	before := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
+	brokers.AckBackward(before.ReceiveRange(1, 3))
 	before.Stop()
 	require.Empty(t, before.Warnings())
 	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: logStart}))
@@ -64,14 +64,14 @@ func TestWatermillSubscriberCountsExpiredRecordsOnce(t *testing.T) {
 			t.Parallel()
 			topic := expiredTopic(t, 10)
 			topic.settings.Consumer.Offsets.Initial = initial
-			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 			r.AwaitWarning("partition 0: offsets 3 to 9 were deleted")
 			r.Stop()
 			require.EqualValues(t, 7, r.Expired())
 
 			produce(t, topic.own(), topic.name, numbered(1, 0)...)
-			r = brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
-			r.Expect(1, 1)
+			r = brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
+			r.ReceiveRange(1, 1)
 			require.Zero(t, r.Expired())
 		})
 	}
@@ -82,7 +82,7 @@ func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T
 	topic := newStockTopic(t, 1)
 	topic.options.PrefetchBytes = 1
 	produce(t, topic.own(), topic.name, numbered(20, 600_000)...) // A fetch has room for one.
-	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	msg := receive(t, r.Messages)
 	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: 19}))
 	read := 1
@@ -96,8 +96,8 @@ func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T
 func TestWatermillSubscriberDoesNotWarnOfWhatMayBeATransactionMarker(t *testing.T) {
 	t.Parallel()
 	topic := expiredTopic(t, 4)
-	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
-	r.Expect(5, 10)
+	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
+	r.ReceiveRange(5, 10)
 	require.Empty(t, r.Warnings())
 	require.Zero(t, r.Expired())
 }
@@ -130,8 +130,8 @@ func TestExpiredTransactionMarkerIsNoLoss(t *testing.T) {
 	config.Shards, config.TransactionalID = 1, unique("id")
 	pub, admin := publisher(t, config), clusterAdmin(t, config)
 	require.NoError(t, pub.Publish(topic, event("a", "1")))
-	before := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
-	brokers.AckBackward(before.Expect(1, 1))
+	before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
+	brokers.AckBackward(before.ReceiveRange(1, 1))
 	require.Eventually(t, func() bool {
 		offsets, err := admin.ListConsumerGroupOffsets(config.Group, map[string][]int32{topic: {0}})
 		return err == nil && offsets.GetBlock(topic, 0).Offset == 2
@@ -141,8 +141,8 @@ func TestExpiredTransactionMarkerIsNoLoss(t *testing.T) {
 	require.NoError(t, pub.Publish(topic, event("a", "2")))
 
 	for _, config.Group = range []string{config.Group, unique("new")} {
-		after := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
-		after.Expect(2, 2)
+		after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
+		after.ReceiveRange(2, 2)
 		require.Empty(t, after.Warnings())
 	}
 }
@@ -153,7 +153,7 @@ func TestCompactedTopicIsReported(t *testing.T) {
 	require.NoError(t, clusterAdmin(t, config).CreateTopic(topic, &sarama.TopicDetail{
 		NumPartitions: 4, ReplicationFactor: 1, ConfigEntries: map[string]*string{"cleanup.policy": new("delete,compact")},
 	}, false))
-	brokers.ReadAhead(t, subscriber(t, config), topic, 0).AwaitWarning("set cleanup.policy=delete")
+	brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow).AwaitWarning("set cleanup.policy=delete")
 }
 
 func TestUnsafeClusterSettingsAreReported(t *testing.T) {
@@ -166,7 +166,7 @@ func TestUnsafeClusterSettingsAreReported(t *testing.T) {
 	}))
 	config := configFor(cluster.ListenAddrs())
 	config.Options = append(config.Options, kgo.RebalanceTimeout(time.Second))
-	r := brokers.ReadAhead(t, subscriber(t, config), "orders", 0)
+	r := brokers.ReadAhead(t, subscriber(t, config), "orders", brokers.DefaultWindow)
 	r.AwaitWarning("min.insync.replicas=1")
 	r.AwaitWarning("unclean.leader.election.enable=true")
 	r.AwaitWarning("kgo.RebalanceTimeout (1s)")
@@ -177,8 +177,8 @@ func TestAddedPartitionsAreNoticedByDefault(t *testing.T) {
 	config, topic := config(t), unique("topic")
 	pub, admin := publisher(t, config), clusterAdmin(t, config)
 	require.NoError(t, pub.Publish(topic, event("a", "1")))
-	r := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
-	r.Expect(1, 1)
+	r := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
+	r.ReceiveRange(1, 1)
 	require.NoError(t, admin.CreatePartitions(topic, 8, nil, false))
 	publishes := func() bool { return pub.Publish(topic, event("a", "")) == nil }
 	require.Eventually(t, func() bool { return !publishes() }, patience, 100*time.Millisecond)
@@ -197,8 +197,8 @@ func TestPropagatedPartitionHeaderIsReported(t *testing.T) {
 		Key: []byte("payment\xff"), Value: []byte("1"),
 		Headers: []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("order")}},
 	})
-	r := brokers.ReadAhead(t, subscriber(t, config), topic, 0)
-	msg := r.Expect(1, 1)[0]
+	r := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
+	msg := r.ReceiveRange(1, 1)[0]
 	require.Contains(t, r.Warnings(), "kafkashard.RecordKey")
 	require.Equal(t, "order", msg.Metadata[ordering.PartitionKeyMetadata])
 	key, err := kafkashard.RecordKey(msg)

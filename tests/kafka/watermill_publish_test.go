@@ -153,14 +153,14 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 			topic := newStockTopic(t, 1)
 			topic.publishing.Marshaler = keyedBy("tenant")
 			topic.publish(t, event("order", "1"))
-			r := brokers.ReadAhead(t, subscribe(t, topic), topic.name, 0)
-			r.Expect(1, 1)
+			r := brokers.ReadAhead(t, subscribe(t, topic), topic.name, brokers.DefaultWindow)
+			r.ReceiveRange(1, 1)
 			require.NotContains(t, r.Warnings(), warning)
 
 			copied := event("payment", "2")
 			copied.Metadata.Set(ordering.PartitionKeyMetadata, "order")
 			topic.publish(t, copied)
-			r.Expect(2, 2)
+			r.ReceiveRange(2, 2)
 			require.Contains(t, r.Warnings(), warning)
 		})
 	}

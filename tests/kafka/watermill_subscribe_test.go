@@ -39,13 +39,13 @@ func TestWatermillSubscriberMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 1)
 	produce(t, topic.own(), topic.name, numbered(20, 0)...)
-	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
-	inFlight := first.Expect(1, 20)
+	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
+	inFlight := first.ReceiveRange(1, 20)
 	brokers.AckBackward(inFlight[8:])
 	brokers.AckBackward(inFlight[:7])
 	first.Stop()
 
-	brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0).Expect(8, 20)
+	brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).ReceiveRange(8, 20)
 	require.Empty(t, first.Warnings())
 }
 
@@ -54,7 +54,7 @@ func TestWatermillSubscriberKeepsUnfinishedMessagesOfAGroupThatStartsAtTheNewest
 	topic := newStockTopic(t, 1)
 	topic.settings.Consumer.Offsets.Initial = sarama.OffsetNewest
 	publisher := topic.publisher(t)
-	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
+	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	first.AwaitWarning("set it to sarama.OffsetOldest")
 	var unfinished *message.Message
 	for n := 0; unfinished == nil; n++ {
@@ -81,7 +81,7 @@ func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 		require.NoError(t, publisher.Publish(topic.name, msg))
 	}
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 1000)
-	inFlight := r.Expect(1, 3)
+	inFlight := r.ReceiveRange(1, 3)
 	for more := true; more; {
 		select {
 		case msg := <-r.Messages:
@@ -93,7 +93,7 @@ func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 	brokers.AckBackward(inFlight)
 	require.Less(t, len(inFlight), records/2)
 	for n := len(inFlight) + 1; n <= records; n++ {
-		r.Expect(n, n)[0].Ack()
+		r.ReceiveRange(n, n)[0].Ack()
 	}
 }
 
@@ -182,7 +182,7 @@ func TestWatermillSubscriberKeepsWatermillsContextValues(t *testing.T) {
 	produce(t, topic.own(), topic.name,
 		&kgo.Record{Partition: 1, Value: []byte("1")},
 		&kgo.Record{Partition: 1, Value: []byte("2"), Key: key, Timestamp: written})
-	msg := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0).Expect(1, 2)[1]
+	msg := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).ReceiveRange(1, 2)[1]
 
 	partition, _ := kafka.MessagePartitionFromCtx(msg.Context())
 	offset, _ := kafka.MessagePartitionOffsetFromCtx(msg.Context())
@@ -223,16 +223,16 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 				return kafka.DefaultMarshaler{}.Unmarshal(raw)
 			})
 			produce(t, topic.own(), topic.name, numbered(3, 0)...)
-			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 0)
-			r.Expect(1, 1)[0].Ack()
+			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
+			r.ReceiveRange(1, 1)[0].Ack()
 			r.AwaitWarning("partition 0 stopped at offset 1")
 			require.Contains(t, r.Warnings(), "unknown schema (entity: a)")
 
 			produce(t, topic.own(), topic.name, &kgo.Record{Partition: 1, Value: []byte("9")})
-			r.Expect(9, 9)[0].Ack()
+			r.ReceiveRange(9, 9)[0].Ack()
 			r.ExpectNothing()
 			fixed.Store(true)
-			r.Expect(2, 3)
+			r.ReceiveRange(2, 3)
 			require.Less(t, failures.Load(), int32(15), "the retries back off")
 		})
 	}
@@ -395,8 +395,8 @@ func BenchmarkWatermillBacklogHeap(b *testing.B) {
 			produce(b, topic.own(), topic.name, numbered(backlog, 1000)...)
 			for b.Loop() {
 				before := heapMiB()
-				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, 0)
-				r.Expect(1, prefetch.Window)
+				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, brokers.DefaultWindow)
+				r.ReceiveRange(1, prefetch.Window)
 				time.Sleep(2 * time.Second) // Fetching stops without an event.
 				b.ReportMetric(heapMiB()-before, "heap-MiB")
 				r.Stop()

@@ -44,7 +44,7 @@ func TestSettingsThatLoseMessagesInACrashAreReported(t *testing.T) {
 		for _, line := range logger.Errors() {
 			ofPublisher += line.Err.Error()
 		}
-		r := brokers.ReadAhead(t, brokers.Open(sqlshard.NewSubscriber(config, nil))(t), topic, 0)
+		r := brokers.ReadAhead(t, brokers.Open(sqlshard.NewSubscriber(config, nil))(t), topic, brokers.DefaultWindow)
 		defer r.Stop()
 		return ofPublisher, r.Warnings()
 	}

@@ -28,7 +28,10 @@ type Reader struct {
 	warnings []string
 }
 
-// ReadAhead subscribes with a window, 0 for the default, until Stop or the end of the test.
+// DefaultWindow leaves it to the subscriber how many messages it delivers ahead of their acks.
+const DefaultWindow = 0
+
+// ReadAhead subscribes with a window of unacked messages, until Stop or the end of the test.
 func ReadAhead(t testing.TB, subscriber message.Subscriber, topic string, window int) *Reader {
 	t.Helper()
 	ctx, reader := prefetch.NewReader(t.Context())
@@ -46,8 +49,8 @@ func ReadAhead(t testing.TB, subscriber message.Subscriber, topic string, window
 	return r
 }
 
-// Expect receives the messages of a [Series] from first to last, in order, and leaves them unacknowledged.
-func (r *Reader) Expect(first, last int) []*message.Message {
+// ReceiveRange receives the messages of a [Series] from first to last, in order, and leaves them unacknowledged.
+func (r *Reader) ReceiveRange(first, last int) []*message.Message {
 	r.t.Helper()
 	before := len(r.received)
 	for n := first; n <= last; n++ {
@@ -109,16 +112,16 @@ func AckBackward(messages []*message.Message) {
 func SlidingWindow(t *testing.T, newSubscriber func() message.Subscriber, topic string, window int) {
 	t.Helper()
 	r := ReadAhead(t, newSubscriber(), topic, window)
-	inFlight := r.Expect(1, window)
+	inFlight := r.ReceiveRange(1, window)
 	r.ExpectNothing()
 
 	finished := window / 2
 	AckBackward(inFlight[:finished])
-	later := r.Expect(window+1, window+finished)
+	later := r.ReceiveRange(window+1, window+finished)
 	r.ExpectNothing()
 	AckBackward(later)
 	AckBackward(inFlight[finished+1:])
 	r.Stop()
 
-	ReadAhead(t, newSubscriber(), topic, window).Expect(finished+1, finished+1)
+	ReadAhead(t, newSubscriber(), topic, window).ReceiveRange(finished+1, finished+1)
 }
