@@ -28,7 +28,7 @@ import (
 // acknowledged.
 func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50), r.watchGroups())...))
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50))...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	for i := range events {
 		id := string(rune('a' + i))
@@ -71,7 +71,7 @@ func TestGroupForgetsRefusedEvent(t *testing.T) {
 			return 1, nil
 		}
 		one := func(*message.Message) (int64, error) { return 1, nil }
-		r.group(aheadtest.New(1), 6, effect, middleware.Sequence(byOrder, one), middleware.RejectStale(byOrder, broken))
+		r.group(aheadtest.New(1), 6, effect, middleware.Sequence(byOrder, one), middleware.RejectStale(byOrder, broken), r.watchGroups())
 		r.wantSharedTransaction("a", "b")
 		r.wantInFlightTogether("a", "b", "c")
 		r.onlyEffects(3)
@@ -92,7 +92,7 @@ func TestGroupWhoseHandlerCommits(t *testing.T) {
 				err = errors.Join(err, middleware.Tx(msg.Context()).Commit())
 			}
 			return err
-		}, middleware.RejectStale(byOrder, ordering.VersionFromMetadata("version")))
+		}, middleware.RejectStale(byOrder, ordering.VersionFromMetadata("version")), r.watchGroups())
 		r.wantSharedTransaction("a", "b", "c")
 		r.onlyEffects(8)
 		if got := r.held(); got != "effect_unknown" {
@@ -126,7 +126,7 @@ func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 				return middleware.Permanent(errors.New("no"))
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantSharedTransaction("b", "c")
 		r.onlyEffects(5)
 		if got := r.held(); got != want {
@@ -150,7 +150,7 @@ func TestGroupThatIsUndone(t *testing.T) {
 				}
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantSharedTransaction("a", "b", "c")
 		if n := r.count("SELECT COUNT(*) FROM (SELECT id FROM effects UNION SELECT message_key FROM held_messages WHERE reason = 'effect_unknown') AS e"); n != 8 {
 			r.Errorf("%d events have their effect or are held, want 8", n)
@@ -186,7 +186,7 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 				return middleware.Permanent(errors.New("no"))
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantSharedTransaction("b", "c", "d")
 		r.onlyEffects(3)
 	})
@@ -234,7 +234,7 @@ func TestGroupsAndOtherMiddlewares(t *testing.T) {
 				r.router.AddMiddleware(func(h message.HandlerFunc) message.HandlerFunc {
 					return func(msg *message.Message) ([]*message.Message, error) { passes.Add(1); return h(msg) }
 				}, tt.middleware)
-				r.group(aheadtest.New(1), 20, effect)
+				r.group(aheadtest.New(1), 20, effect, r.watchGroups())
 				r.await(tt.effects, "SELECT COUNT(*) FROM effects")
 				r.wantSeveralInFlight()
 				r.onlyEffects(tt.effects)
@@ -277,7 +277,7 @@ func TestGroupPassesMiddlewaresAgain(t *testing.T) {
 				return errors.New("no")
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantSharedTransaction("b", "c")
 		r.wantInFlightTogether("c", "d", "e")
 		if n := r.count("SELECT COUNT(*) FROM (SELECT id FROM effects UNION SELECT message_key FROM held_messages) AS e"); n != 5 {
@@ -309,7 +309,7 @@ func TestGroupGivesEachItsTime(t *testing.T) {
 				}
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantInFlightTogether("b", "c")
 		r.onlyEffects(3)
 		if late.Load() > 0 {
@@ -439,7 +439,7 @@ func TestGroupWhoseDeadlinePasses(t *testing.T) {
 				return middleware.Permanent(msg.Context().Err())
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantSharedTransaction("0", "6")
 		r.onlyEffects(7)
 		if n := late.Load(); n > 2 {
@@ -479,7 +479,7 @@ func testDeadlinesInGroups(r *rig, firstBurst int) {
 			}
 		}
 		return effect(msg)
-	})
+	}, r.watchGroups())
 	for i := firstBurst; i < events; i++ {
 		broker.Add(0, event(string(rune('a'+i))))
 	}

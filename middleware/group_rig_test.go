@@ -12,7 +12,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -28,7 +27,8 @@ func virtualOnEachDatabase(t *testing.T, test func(r *rig)) {
 	})
 }
 
-// watchGroups returns the plugin's option that the checks below need.
+// watchGroups returns the plugin's option that the checks below need. It does not suit a Batch handler, because it uses
+// each message's transaction, which splits the batch.
 func (r *rig) watchGroups() middleware.Option {
 	log := &groupLog{transactions: map[*sql.Tx][]string{}}
 	r.groups = log
@@ -111,10 +111,8 @@ func (l *groupLog) Handler(next message.HandlerFunc) message.HandlerFunc {
 	return before(func(msg *message.Message) error {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		// Avoid middleware.Tx: the library notes a call of it, and would then split a Batch.
-		if tx, ok := msg.Context().Value(sqldb.TxKey{}).(*sql.Tx); ok {
-			l.transactions[tx] = append(l.transactions[tx], msg.Metadata.Get("event_id"))
-		}
+		tx := middleware.Tx(msg.Context())
+		l.transactions[tx] = append(l.transactions[tx], msg.Metadata.Get("event_id"))
 		return nil
 	})(next)
 }

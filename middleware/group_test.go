@@ -198,7 +198,7 @@ func TestGroupFindsTheEntityOnHold(t *testing.T) {
 	t.Parallel()
 	virtualOnEachDatabase(t, func(r *rig) {
 		broker := aheadtest.New(1)
-		r.group(broker, 3, failsUntil(new(atomic.Bool), "c", effect), middleware.KeepOrder(byOrder))
+		r.group(broker, 3, failsUntil(new(atomic.Bool), "c", effect), middleware.KeepOrder(byOrder), r.watchGroups())
 		for _, entities := range []string{"a", "acb", "cab", "bac", "dce"} {
 			var events []*message.Message
 			for _, entity := range strings.Split(entities, "") {

@@ -29,7 +29,7 @@ func TestHandlerThatXARefusesDoesNotRunTwiceEachTime(t *testing.T) {
 				return err
 			}
 			return effect(msg)
-		})
+		}, r.watchGroups())
 		r.wantInFlightTogether("a", "b")
 		r.onlyEffects(events)
 		if got := calls.Load(); got > events+3 {

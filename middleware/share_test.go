@@ -134,7 +134,7 @@ func TestMarkWinsOverALockError(t *testing.T) {
 }
 
 // holdLane returns when all events are held, behind a first one that is parked.
-func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandlerFunc, order middleware.Option) {
+func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
 	r.Helper()
 	broker := aheadtest.NewSingleShard()
 	broker.Send(events...)
@@ -143,7 +143,7 @@ func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandl
 			return middleware.Permanent(errNotYet)
 		}
 		return handler(msg)
-	}, order, middleware.Groups(50), r.watchGroups())
+	}, append(opts, middleware.Groups(50))...)
 	broker.AwaitAcks(r)
 }
 
@@ -199,7 +199,7 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 						r.Errorf("%s has attempt %d", id, attempt)
 					}
 					return write(msg)
-				}, order)
+				}, order, r.watchGroups())
 				r.retryFirst()
 				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a7' AND reason = 'permanent'")
 				r.wantSharedTransaction("a4", "a5")

@@ -238,7 +238,7 @@ func TestDeadlineOfOneMessageEndsItsGroup(t *testing.T) {
 					<-msg.Context().Done()
 				}
 			})
-		}, retriesLate)
+		}, retriesLate, r.watchGroups())
 		r.wantSharedTransaction("a", "b", "c")
 		r.onlyEffects(4)
 		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'c' AND reason = 'failed'")
