@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -212,6 +213,8 @@ func TestMessageThatOnlyWaitedIsNotHeld(t *testing.T) {
 	case <-msg.Nacked():
 	case <-msg.Acked():
 		t.Error("it is acknowledged")
+	case <-time.After(wait.Limit()):
+		wait.TimedOut(t, "the nack of event 1")
 	}
 	r.want(0, "SELECT COUNT(*) FROM held_messages")
 }

@@ -23,8 +23,20 @@ type Router interface {
 func Run(t testing.TB, router Router) (stop func()) {
 	t.Helper()
 	done := make(chan error, 1)
-	go func() { done <- router.Run(context.WithoutCancel(t.Context())) }()
+	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
+	go func() { done <- router.Run(ctx) }()
 	stop = sync.OnceFunc(func() {
+		defer cancel()
+		if t.Failed() {
+			// A handler may still have an unacked message, and so need time to stop. Let it stop before Close, in which the
+			// other handlers would wait for a mutex, and so halt virtual time for ever.
+			cancel()
+			select {
+			case err := <-done:
+				done <- err
+			case <-time.After(patience):
+			}
+		}
 		if err := errors.Join(router.Close(), <-done); err != nil {
 			t.Error(err)
 		}
