@@ -207,6 +207,9 @@ func TestLostConnectionBeforeTheHandlerUsesNoAttempt(t *testing.T) {
 	r.handle(effect, middleware.KeepOrder(byOrder), manualOnly)
 	cut.Store(true)
 	r.publish("orders", event("1", "order_id", "a"))
+	if cut.Load() {
+		t.Error("no connection was cut")
+	}
 	r.onlyEffects(1)
 }
 
