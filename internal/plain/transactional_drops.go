@@ -8,6 +8,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // dropShare counts the dropped events in each sample of a handler's finished messages.
@@ -24,6 +25,13 @@ const (
 	hintStale = "old events are harmless. But new ones are lost if the producer's versions have started again, have " +
 		"changed their unit, or do not grow: see docs/operations/stale-events.md"
 )
+
+// logDuplicate writes the same debug line as the plugin.
+func (h *handler) logDuplicate(job *executor.Job) {
+	if text.MayLogDebug(h.Logger) {
+		h.Logger.Debug("Message is a duplicate and is dropped", h.executor.Fields(job.Input, job))
+	}
+}
 
 // countDrops logs a high share of duplicates or of stale events, which is the only sign of some mistakes that lose effects.
 func (h *handler) countDrops(status executor.Status) {
