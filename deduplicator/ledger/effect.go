@@ -76,6 +76,7 @@ func (e Effect) Part(id string) Effect {
 // The key is a UUID. It depends on the handler's name, the key of the message that ctx belongs
 // to, and name, so it is the same at every attempt and in every instance. KeyFor panics if ctx
 // is not that of a message in a handler that middleware.NewDeduplication or middleware.Deduplicate protects.
+// A test that calls the handler directly can use handlertest.WithKey.
 func KeyFor(ctx context.Context, name string) string { return identify(ctx, name).key() }
 
 // identity is what makes an effect one and the same.
@@ -85,7 +86,8 @@ func identify(ctx context.Context, name string) identity {
 	claim, ok := core.ClaimFromContext(ctx)
 	if !ok {
 		panic("ledger: the context must be that of a message in a handler that middleware.NewDeduplication or " +
-			"middleware.Deduplicate protects; in a test, run the handler with handlertest.Test instead of middleware.WithTx")
+			"middleware.Deduplicate protects; in a test, run the handler with handlertest.Test instead of middleware.WithTx" +
+			", or give its context a key with handlertest.WithKey")
 	}
 	return identity{claim.Handler, claim.Key, name}
 }
