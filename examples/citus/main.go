@@ -2,7 +2,7 @@
 // message commits on one worker. It publishes each deposit twice, and prints each tenant's balance and worker.
 // See docs/operations/citus.md.
 //
-//	CITUS_DSN=postgres://postgres@coordinator/shop go run ./examples/citus eu us
+//	CITUS_DSN='postgres://postgres@coordinator/shop?connect_timeout=10' go run ./examples/citus eu us
 //
 // The broker is in memory. examples/tenants runs the same layout on Kafka, if each of its DSNs has a search_path.
 package main

@@ -1,7 +1,7 @@
-// Payments charges each order once through Stripe, and sends one email for each shipment. It is the README's service
-// with a ledger, which docs/guides/effects.md explains.
+// Payments charges each order once through Stripe, and sends one email for each shipment. It uses the plain
+// middlewares and a ledger, which docs/guides/effects.md explains.
 //
-//	export POSTGRES_DSN=postgres://localhost/shop
+//	export POSTGRES_DSN='postgres://localhost/shop?connect_timeout=10'
 //	export BROKER_URL=amqp://guest:guest@localhost   # or kafka://localhost:9092
 //	export STRIPE_URL=https://api.stripe.com STRIPE_KEY=sk_test_...
 //	export SMTP_ADDRESS=localhost:25
@@ -25,6 +25,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
+	"github.com/stripe/stripe-go/v82"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
@@ -43,35 +44,49 @@ func main() {
 }
 
 func serve(ctx context.Context, prefix string) error {
-	client, mailServer := newStripeClient(env("STRIPE_URL"), env("STRIPE_KEY")), env("SMTP_ADDRESS")
+	s := service{prefix: prefix, stripe: newStripeClient(env("STRIPE_URL"), env("STRIPE_KEY")), mailServer: env("SMTP_ADDRESS")}
 
 	// Each running handler holds a connection during its call, so the ledger needs a pool of its own.
-	db, ledgerDB := openPool(36), openPool(3)
-	store := must(deduplicator.Open(ctx, db))
-	effects := must(ledger.New(ctx, store, ledgerDB))
+	s.db, s.ledgerDB = openPool(36), openPool(3)
 
-	logger, orderID := watermill.NewSlogLogger(nil), ordering.FromMetadata("order_id")
 	group, orders, shipments := prefix+"-payments", prefix+".orders", prefix+".shipments"
 	publisher, subscriber, err := broker.Open(env("BROKER_URL"), broker.Config{
 		Group:  group,
 		Key:    orderID,
 		Topics: map[string][]string{orders: {group}, shipments: {group}},
-	}, logger)
+	}, watermill.NewSlogLogger(nil))
 	if err != nil {
 		return err
 	}
 
-	router := message.NewDefaultRouter(logger)
+	router := s.newRouter(ctx, publisher, subscriber)
 	router.AddPlugin(plugin.SignalsHandler)
+	return errors.Join(router.Run(ctx), publisher.Close())
+}
+
+var orderID = ordering.FromMetadata("order_id")
+
+// service has the router's dependencies, which a test replaces.
+type service struct {
+	prefix       string
+	db, ledgerDB *sql.DB
+	stripe       *stripe.Client
+	mailServer   string
+}
+
+func (s service) newRouter(ctx context.Context, publisher message.Publisher, subscriber message.Subscriber) *message.Router {
+	store := must(deduplicator.Open(ctx, s.db))
+	effects := must(ledger.New(ctx, store, s.ledgerDB))
+
+	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, publisher, subscriber, prefix+".payments.poison")),
+		must(middleware.NewFailureHandling(store, publisher, subscriber, s.prefix+".payments.poison")),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
-	router.AddConsumerHandler("payments-charge", orders, subscriber, chargeOrders(effects, client))
-	router.AddConsumerHandler("payments-notify", shipments, subscriber, notifyCustomers(effects, mailServer))
-
-	return errors.Join(router.Run(ctx), publisher.Close())
+	router.AddConsumerHandler("payments-charge", s.prefix+".orders", subscriber, chargeOrders(effects, s.stripe))
+	router.AddConsumerHandler("payments-notify", s.prefix+".shipments", subscriber, notifyCustomers(effects, s.mailServer))
+	return router
 }
 
 func openPool(connections int) *sql.DB {

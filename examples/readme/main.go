@@ -31,13 +31,14 @@ func serve() error {
 	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
 
 	publisher, subscriber := connect("stock")
-	return errors.Join(newRouter(db, publisher, subscriber).Run(context.Background()), publisher.Close())
+	router := newRouter(db, publisher, subscriber)
+	router.AddPlugin(plugin.SignalsHandler)
+	return errors.Join(router.Run(context.Background()), publisher.Close())
 }
 
 // newRouter takes interfaces, so that a test can pass a GoChannel.
 func newRouter(db *sql.DB, publisher message.Publisher, subscriber message.Subscriber) *message.Router {
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
-	router.AddPlugin(plugin.SignalsHandler)
 
 	// Open creates the library's tables in the default schema.
 	store := must(deduplicator.Open(context.Background(), db))

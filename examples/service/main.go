@@ -1,6 +1,6 @@
 // Service is a whole service on the plain middlewares. One handler keeps each order's latest status. The other takes
 // each sale from the stock, and publishes a parcel. BROKER_URL chooses RabbitMQ or Kafka, and POSTGRES_DSN names a
-// database with these tables:
+// database, as in postgres://localhost/shop?connect_timeout=10&lock_timeout=5s, with these tables:
 //
 //	CREATE TABLE orders (id text PRIMARY KEY, status text);
 //	CREATE TABLE stock (product text PRIMARY KEY, quantity int CHECK (quantity >= 0));

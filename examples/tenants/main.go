@@ -1,7 +1,8 @@
 // Tenants needs the plugin. It serves several tenants from Kafka, each with its own PostgreSQL database. An outage of one
 // database stops only that tenant. See docs/operations/scaling.md.
 //
-//	export BROKER_URL=kafka://localhost:9092 DSN_eu=postgres://db1/shop DSN_us=postgres://db2/shop
+//	export BROKER_URL=kafka://localhost:9092
+//	export DSN_eu='postgres://db1/shop?connect_timeout=10' DSN_us='postgres://db2/shop?connect_timeout=10'
 //	go run ./examples/tenants eu us
 //
 // Tenant "eu" reads the topic "orders.eu". Each database needs this table:
