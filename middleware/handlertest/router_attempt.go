@@ -86,7 +86,8 @@ func (d *delivery) runHandler(msg *message.Message) (outputs []*message.Message,
 	record := func(err error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		d.seen.handlerErr, d.seen.usesTx = err, ctx.wasAsked.Load()
+		d.seen.handlerErr, d.seen.asksForTx = err, ctx.wasAsked.Load()
+		d.seen.usesTx = d.seen.asksForTx && ctx.wasUsed.Load()
 	}
 	record(errRunning)
 	err = errPanicked // unless the handler returns
@@ -107,10 +108,16 @@ func (d *delivery) runHandler(msg *message.Message) (outputs []*message.Message,
 var errEndsTransaction = ruleCommit.broken("it ends the message's transaction",
 	"Remove its Commit or Rollback, also a deferred one, and send no COMMIT. Return nil to commit, and an error to roll back.")
 
-// txWatcher is a context that notes whether it is asked for the transaction.
+// txWatcher is a context that notes whether it is asked for the transaction. A handler may ask and then send no
+// statement, so it also notes a call of Done, which every statement with this context makes.
 type txWatcher struct {
-	context.Context //nolint:containedctx // It is a context.
-	wasAsked        atomic.Bool
+	context.Context   //nolint:containedctx // It is a context.
+	wasAsked, wasUsed atomic.Bool
+}
+
+func (w *txWatcher) Done() <-chan struct{} {
+	w.wasUsed.Store(true)
+	return w.Context.Done()
 }
 
 func (w *txWatcher) Value(key any) any {

@@ -34,8 +34,8 @@ func (j *judge) checkRules() error {
 		j.eachVersion(j.returnsAndWrapsErrors),
 		j.eachVersion(j.retryWritesTheSameRows),
 		j.eachVersion(j.lateEventLosesNothing),
+		j.callsShowAnEffect,
 		j.callsHappenOnce,
-		j.returnsErrorsOfTheOutbox,
 		j.eachVersionIsVisible,
 	} {
 		err := check()
@@ -187,11 +187,10 @@ func (j *judge) writesOnlyThroughTheTransaction(version int) error {
 
 func (j *judge) returnsAndWrapsErrors(version int) error {
 	t, err := j.try(version, plan{fault: failingStatements, skipsHandler: true})
-	j.aborted[version] = t
 	switch {
 	case err != nil:
 		return err
-	case t.reportsNoFailure() && j.changesRows(version):
+	case t.usesTx && t.failure() == nil && j.changesRows(version):
 		return ruleErrors.broken(fmt.Sprintf("it reports no failure for version %d although its statements fail", version),
 			"Return the error instead of logging or ignoring it. With cqrs, turn AckCommandHandlingErrors off.")
 	case onlyQuotes(t.handlerErr, sql.ErrTxDone) && !errors.Is(t.handlerErr, deduplicator.ErrUnavailable):
@@ -200,10 +199,6 @@ func (j *judge) returnsAndWrapsErrors(version int) error {
 	}
 	return nil
 }
-
-// reportsNoFailure is for a trial whose statements have failed. It proves nothing unless the event has an effect, because
-// a handler may ask for its transaction and then ignore the event.
-func (t trial) reportsNoFailure() bool { return t.usesTx && t.failure() == nil }
 
 func onlyQuotes(err, cause error) bool {
 	return err != nil && strings.Contains(err.Error(), cause.Error()) && !errors.Is(err, cause)
@@ -272,43 +267,49 @@ func (j *judge) tryOutOfOrder(versions []int) (err error) {
 		"If a late event may lose some rows, such as those of a history, leave them out of Rows.")
 }
 
-func (j *judge) callsHappenOnce() error {
+func (j *judge) callsShowAnEffect() error {
 	return j.awaitCalls(func(counts []callCount) error {
-		for i, count := range counts {
-			if count.retried != count.healthy {
-				return ruleOutbox.broken(
-					fmt.Sprintf("after a retry of version %d, Calls returns %d instead of %d", i+1, count.retried, count.healthy),
-					"Publish with outbox.Publisher(), and call APIs in ledger.Do, with the same effect name at each attempt. "+
-						"If the provider recognizes your idempotency keys, let Calls count each key once.")
-			}
+		if j.Calls == nil || slices.ContainsFunc(counts, func(c callCount) bool { return c.healthy != c.skipped }) {
+			return nil
 		}
-		if j.Calls != nil && !slices.ContainsFunc(counts, func(c callCount) bool { return c.healthy != c.skipped }) {
-			return cannotJudge(fmt.Sprintf("Calls returns %d whether or not the handler runs", counts[0].healthy),
-				"If the handler publishes through an outbox, add router.AddPlugin(outbox.Plugin). Otherwise let Calls "+
-					"count this entity's calls, or leave it nil.")
-		}
-		return nil
+		return cannotJudge(fmt.Sprintf("Calls returns %d whether or not the handler runs", counts[0].healthy),
+			"If the handler publishes through an outbox, add router.AddPlugin(outbox.Plugin). Otherwise let Calls "+
+				"count this entity's calls, or leave it nil.")
 	})
 }
 
-// returnsErrorsOfTheOutbox completes [judge.returnsAndWrapsErrors] for a version that only publishes.
-func (j *judge) returnsErrorsOfTheOutbox() error {
-	return j.awaitCalls(func(counts []callCount) error {
-		for i, count := range counts {
-			if j.aborted[i+1].reportsNoFailure() && count.aborted < count.healthy {
-				return ruleErrors.broken(fmt.Sprintf("it reports no failure for version %d although its output is not stored", i+1),
-					"Return the error of the outbox's Publish. With cqrs, turn AckCommandHandlingErrors off.")
-			}
-		}
+func (j *judge) callsHappenOnce() error {
+	if j.awaitCalls(retriesAddNoCall) == nil {
 		return nil
-	})
+	}
+	// An outbox may repeat a publish now and then, so new entities must show a difference too.
+	for _, step := range []func() error{
+		j.eachVersion(j.newEventTakesEffect), j.eachVersion(j.retryWritesTheSameRows), j.callsShowAnEffect,
+	} {
+		if err := step(); err != nil {
+			return err
+		}
+	}
+	return j.awaitCalls(retriesAddNoCall)
+}
+
+func retriesAddNoCall(counts []callCount) error {
+	for i, count := range counts {
+		if count.retried != count.healthy {
+			return ruleOutbox.broken(
+				fmt.Sprintf("after a retry of version %d, Calls returns %d instead of %d", i+1, count.retried, count.healthy),
+				"Publish with outbox.Publisher(), and call APIs in ledger.Do, with the same effect name at each attempt. "+
+					"If the provider recognizes your idempotency keys, let Calls count each key once.")
+		}
+	}
+	return nil
 }
 
 // eachVersionIsVisible fails a test whose checks were blind to a version. It accepts a version that the handler ignores.
 func (j *judge) eachVersionIsVisible() error {
 	return j.awaitCalls(func(counts []callCount) error {
 		for i, count := range counts {
-			if version := i + 1; j.healthy[version].usesTx && !j.changesRows(version) && count.healthy == count.skipped {
+			if version := i + 1; j.healthy[version].asksForTx && !j.changesRows(version) && count.healthy == count.skipped {
 				return cannotJudge(fmt.Sprintf("version %d uses the transaction, but changes neither Rows nor Calls", version),
 					"Give each version other data, and let Rows or Calls show its effect. Leave out a version that has none.")
 			}

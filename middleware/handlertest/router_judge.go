@@ -22,7 +22,6 @@ type judge struct {
 	healthy map[int]trial
 	resent  map[int]trial // It is healthy too, until its last event is published again.
 	skipped map[int]trial // The handler has not run for that version, so only Publish and the middlewares had an effect.
-	aborted map[int]trial // The handler has run once, and all its statements have failed.
 	retried map[int]trial // The handler has run twice, with a rollback in between.
 }
 
@@ -39,8 +38,7 @@ func newJudge(test RouterTest, p *probe) *judge {
 	const lowest = 100_000_000
 	return &judge{
 		RouterTest: test, probe: p, lastEntity: lowest + rand.IntN(8*lowest),
-		healthy: map[int]trial{}, resent: map[int]trial{}, skipped: map[int]trial{},
-		aborted: map[int]trial{}, retried: map[int]trial{},
+		healthy: map[int]trial{}, resent: map[int]trial{}, skipped: map[int]trial{}, retried: map[int]trial{},
 	}
 }
 
@@ -136,13 +134,13 @@ func (j *judge) changesRows(version int) bool {
 }
 
 // callCount has the results of [RouterTest.Calls] for the trials of one version.
-type callCount struct{ healthy, skipped, aborted, retried int }
+type callCount struct{ healthy, skipped, retried int }
 
 func (j *judge) countCalls() []callCount {
 	counts := make([]callCount, j.Versions)
 	for v := 1; v <= j.Versions && j.Calls != nil; v++ {
 		calls := func(trials map[int]trial) int { return j.Calls(trials[v].entity) }
-		counts[v-1] = callCount{calls(j.healthy), calls(j.skipped), calls(j.aborted), calls(j.retried)}
+		counts[v-1] = callCount{calls(j.healthy), calls(j.skipped), calls(j.retried)}
 	}
 	return counts
 }
@@ -150,6 +148,7 @@ func (j *judge) countCalls() []callCount {
 const (
 	pollInterval = 20 * time.Millisecond
 	settleTime   = 200 * time.Millisecond
+	repeatTime   = 2 * time.Second // for which a repeated call must stand before it counts
 )
 
 // awaitCalls returns check's verdict on the calls once they have stopped changing, because an outbox publishes after the
@@ -164,7 +163,7 @@ func (j *judge) awaitCalls(check func([]callCount) error) error {
 		if now := j.countCalls(); !slices.Equal(now, counts) {
 			counts, unchanged = now, 0
 		}
-		if unchanged >= patience/4 && slices.ContainsFunc(counts, callCount.isRepeated) {
+		if unchanged >= repeatTime && slices.ContainsFunc(counts, callCount.isRepeated) {
 			break
 		}
 	}

@@ -57,9 +57,12 @@ func TestRouterFindsMistakesInAHandler(t *testing.T) {
 		{name: "ignored error after a call of the ledger", want: "Return the error instead", onPostgres: true, change: func(s *service) {
 			s.handlerDoes(s.ledgerCall(sameArgs), ignoringErrors(addSale))
 		}},
-		{name: "ignored error of the outbox", want: "error of the outbox's Publish", change: func(s *service) {
-			s.handlerDoes(ignoringErrors(s.outboxCall()))
-			s.test.Rows = nil
+		{name: "ignored error of JoinDB", want: "Return the error instead", change: func(s *service) {
+			db := s.joinDB()
+			s.handlerDoes(ignoringErrors(func(ctx context.Context, e sale) error { return e.insert(ctx, db) }))
+		}},
+		{name: "ignored error of JoinPool", want: "Return the error instead", onPostgres: true, change: func(s *service) {
+			s.handlerDoes(ignoringErrors(s.addSaleOnPgxpool()))
 		}},
 		{name: "AckCommandHandlingErrors", want: "turn AckCommandHandlingErrors off", change: func(s *service) {
 			s.useCQRS(cqrs.CommandProcessorConfig{AckCommandHandlingErrors: true})

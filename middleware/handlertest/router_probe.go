@@ -63,7 +63,8 @@ type observation struct {
 	isRetried      bool // Another attempt has followed the fault.
 	isFaultCounted bool // The fault has used up one of the message's attempts.
 
-	usesTx     bool  // In its last run, the handler has asked for its transaction.
+	asksForTx  bool  // In its last run, the handler has asked for its transaction.
+	usesTx     bool  // It has also passed its context on, as it does to a statement.
 	handlerErr error // of that run
 	attemptErr error // of the last failed attempt, as NewFailureHandling has got it
 	poisonErr  error
@@ -198,7 +199,7 @@ func (p *probe) deliver(entity, version int, plan plan) (observation, error) {
 		case <-acked:
 			isAcked, acked = true, nil
 		case <-timeout:
-			p.stop(d.whyStuck(version))
+			p.stop(d.whyStuck(version, plan))
 		case <-p.stopped.Done():
 			return observation{}, context.Cause(p.stopped)
 		}
@@ -219,7 +220,7 @@ func (d *delivery) publish(entity, version int) {
 	err = d.probe.publish(entity, version)
 }
 
-func (d *delivery) whyStuck(version int) error {
+func (d *delivery) whyStuck(version int, plan plan) error {
 	msg, seen := d.state()
 	what := fmt.Sprintf("version %d is not done after %v", version, patience)
 	failure := seen.handlerErr
@@ -234,7 +235,7 @@ func (d *delivery) whyStuck(version int) error {
 			"topic %q of the handler's Pub/Sub, not through another handler. On a broker, also check the types in ForGroup, "+
 			"and that nobody else reads the consumer group.", d.probe.route.SubscribeTopic))
 	case failure != nil:
-		return cannotJudge(fmt.Sprintf("%s: %v", what, failure), d.plan.remedyFor(failure))
+		return cannotJudge(fmt.Sprintf("%s: %v", what, failure), plan.remedyFor(failure))
 	case async.IsClosed(msg.Nacked()):
 		return cannotJudge(what+": its message was nacked, and has not come back",
 			"Use a subscriber that redelivers nacked messages, or a failed event is lost.")

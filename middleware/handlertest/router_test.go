@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -70,6 +71,38 @@ func TestRouterPassesCorrectHandlers(t *testing.T) {
 		}},
 		{name: "Rows has the entity's number", change: func(s *service) {
 			s.test.Rows = func(order int) string { return fmt.Sprint(order, ": ", s.rows(order)) }
+		}},
+		{name: "asks for the transaction, but sends no statement", change: func(s *service) {
+			call := s.directCall()
+			s.handlerDoes(onVersion(1, addSale), func(ctx context.Context, e sale) error {
+				middleware.Tx(ctx)
+				middleware.AfterCommit(ctx, func() { _ = call(ctx, e) })
+				return nil
+			})
+		}},
+		{name: "leaves its write to a unit of work", change: func(s *service) {
+			type flushKey struct{}
+			s.addOptions(middleware.InTransaction(around(func(msg *message.Message, next func() error) error {
+				flush := func() error { return nil }
+				msg.SetContext(context.WithValue(msg.Context(), flushKey{}, &flush))
+				if err := next(); err != nil {
+					return err
+				}
+				return flush()
+			})))
+			s.handlerDoes(func(ctx context.Context, e sale) error {
+				tx := middleware.Tx(ctx)
+				*ctx.Value(flushKey{}).(*func() error) = func() error { return e.insert(ctx, tx) }
+				return nil
+			})
+		}},
+		{name: "its outbox repeats one publish", change: func(s *service) {
+			var once sync.Once
+			repeatFirst := message.MessageTransformPublisherDecorator(func(msg *message.Message) {
+				once.Do(func() { _ = s.calls.Publish("sold", msg) })
+			})
+			outbox := s.runningOutbox(testdb.Must(repeatFirst(s.countedPublisher()))(s.t))
+			s.handlerDoes(addSale, publishTo(outbox.Publisher(), "sold"))
 		}},
 		{name: "cqrs", change: func(s *service) {
 			s.useCQRS(cqrs.CommandProcessorConfig{})
