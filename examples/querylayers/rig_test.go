@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -161,7 +162,7 @@ func (s *service) deliver(t *testing.T, attempts ...attempt) {
 		t.Logf("attempt %d returns %v", call, err)
 		return err
 	})))
-	require.NoError(t, s.broker.Publish("sales", message.NewMessage(t.Name(), nil)))
+	wait.Publish(t, s.broker, "sales", message.NewMessage(t.Name(), nil))
 	require.EqualValues(t, len(attempts), calls.Load(), "calls of the handler")
 }
 

@@ -101,7 +101,7 @@ func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 				})
 				stop := routers.Run(t, router)
 				broker.Add(0, newEvent(s.tenants[1], "1", "1"))
-				broker.Wait()
+				broker.AwaitAcks(t)
 				stop()
 				s.expectNoTenantInPool()
 			})

@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -68,5 +69,5 @@ func consume(t *testing.T, store *deduplicator.Store, handle func(context.Contex
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
 	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error { return handle(msg.Context()) })
 	routers.Run(t, router)
-	return func(id string) { require.NoError(t, broker.Publish("deposits", message.NewMessage(id, nil))) }
+	return func(id string) { wait.Publish(t, broker, "deposits", message.NewMessage(id, nil)) }
 }

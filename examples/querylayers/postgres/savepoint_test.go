@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
@@ -156,7 +157,7 @@ func TestInPGXGetsNoWarningForAStepThatFailsOnItsOwn(t *testing.T) {
 		return step(increment)
 	})
 	stop := routers.Run(t, router)
-	require.NoError(t, broker.Publish("deposits", message.NewMessage("1", nil), message.NewMessage("2", nil)))
+	wait.Publish(t, broker, "deposits", message.NewMessage("1", nil), message.NewMessage("2", nil))
 	stop()
 	require.Equal(t, 2, b.balance(t))
 	for _, entry := range log.Errors() {
