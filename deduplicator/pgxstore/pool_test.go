@@ -472,6 +472,7 @@ func TestJoinPoolPanicsWithoutAPool(t *testing.T) {
 	assert.PanicsWithValue(t, "pgxstore.JoinPool: pool is nil", func() { pgxstore.JoinPool(nil) })
 }
 
+// If Concurrency exceeds the pool, the warning names the setting to raise, which differs for a pgxpool and a sql.DB.
 func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 	t.Parallel()
 	cases{"": func(s *shop) {
@@ -481,11 +482,11 @@ func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 		}
 		engine := core.EngineOf(s.store)
 		assert.Empty(s, engine.ConcurrencyWarning(s.store.MaxTransactions()))
-		warning := engine.ConcurrencyWarning(handlers)
+		warning := engine.ConcurrencyWarning(handlers) // They outnumber the connections.
 		assert.Contains(s, warning, own)
 		assert.NotContains(s, warning, other)
 		assert.Equal(s, s.entry == joinDB, strings.Contains(warning, "never limit a sql.DB above a pgxpool"))
-	}}.run(t, []setup{bothPools[0], bothDBs[0]})
+	}}.run(t, []setup{{entry: joinPool, size: 4}, {entry: joinDB, size: 4}})
 }
 
 // BenchmarkResultInAHandler reports the memory of a result, which JoinPool reads completely.

@@ -26,6 +26,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -200,13 +201,13 @@ func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
 	t.Parallel()
 	for name, startOther := range map[string]func(*testing.T, *sql.DB){
 		"alone":                   func(*testing.T, *sql.DB) {},
-		"beside a leader":         func(t *testing.T, db *sql.DB) { newPeer(t, db, false).start(t) },
-		"beside a cut-off leader": func(t *testing.T, db *sql.DB) { newPeer(t, db, true).start(t) },
+		"beside a leader":         func(t *testing.T, db *sql.DB) { newPeer(t, db, reachesBroker).start(t) },
+		"beside a cut-off leader": func(t *testing.T, db *sql.DB) { newPeer(t, db, cutOffFromBroker).start(t) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 				startOther(t, db)
-				p := newPeer(t, db, false)
+				p := newPeer(t, db, reachesBroker)
 				stop := runUntilStopped(t, p.Outbox)
 				storeOutputs(t, db, p, "orders", 5)
 				stop()
@@ -221,7 +222,7 @@ func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
 
 func TestLastPassIsBounded(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		p := newPeer(t, db, false)
+		p := newPeer(t, db, reachesBroker)
 		p.broker.do = func(string, *message.Message) error {
 			time.Sleep(time.Minute)
 			return errRefused

@@ -36,6 +36,12 @@ type peer struct {
 	cut    atomic.Bool
 }
 
+const (
+	reachesBroker    = false
+	cutOffFromBroker = true
+)
+
+// newPeer returns another instance on the same database.
 func newPeer(t *testing.T, db *sql.DB, cut bool) *peer {
 	p := &peer{store: open(t, db)}
 	p.cut.Store(cut)
@@ -82,7 +88,7 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-				leader := newPeer(t, db, false)
+				leader := newPeer(t, db, reachesBroker)
 				leader.broker.do = func(topic string, msg *message.Message) error {
 					if refuses(topic, msg) {
 						return errRefused
@@ -90,8 +96,8 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 					return nil
 				}
 				leader.start(t)
-				newPeer(t, db, true).start(t)
-				healthy := newPeer(t, db, false).start(t)
+				newPeer(t, db, cutOffFromBroker).start(t)
+				healthy := newPeer(t, db, reachesBroker).start(t)
 				storeOutputs(t, db, healthy, "orders", 3)
 				storeOutputs(t, db, healthy, "mail", 1)
 				wantEmptyWithin(t, db, takeoverTime)
@@ -108,7 +114,7 @@ func TestInstanceThatCanPublishTakesOver(t *testing.T) {
 
 func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		first, second, released := newPeer(t, db, true), newPeer(t, db, false), make(chan struct{})
+		first, second, released := newPeer(t, db, cutOffFromBroker), newPeer(t, db, reachesBroker), make(chan struct{})
 		first.broker.do = func(topic string, _ *message.Message) error {
 			if topic == "orders" {
 				return errRefused
@@ -134,7 +140,7 @@ func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 
 func TestLeaderStaysWhileAllFail(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		leader, other := newPeer(t, db, true).start(t), newPeer(t, db, true).start(t)
+		leader, other := newPeer(t, db, cutOffFromBroker).start(t), newPeer(t, db, cutOffFromBroker).start(t)
 		storeOutputs(t, db, leader, "orders", 1)
 		for range 9 {
 			time.Sleep(5 * time.Second)
@@ -169,7 +175,7 @@ func runEarlierRelease(t *testing.T, db *sql.DB, name string, work func()) {
 
 func TestLeaderYieldsToAnEarlierRelease(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		leader := newPeer(t, db, true).start(t)
+		leader := newPeer(t, db, cutOffFromBroker).start(t)
 		runEarlierRelease(t, db, "younger", func() {})
 		storeOutputs(t, db, leader, "orders", 1)
 		for range 2 {
@@ -183,7 +189,7 @@ func TestLeaderYieldsToAnEarlierRelease(t *testing.T) {
 
 func TestInstanceStandsInForALeaderOfAnEarlierRelease(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		p := newPeer(t, db, false).start(t)
+		p := newPeer(t, db, reachesBroker).start(t)
 		runEarlierRelease(t, db, "0 older", func() {
 			_, _ = db.Exec("UPDATE output_messages SET attempts = 9, due_at = " + sqldb.SQLite.FromNow(4*time.Minute))
 		})
@@ -212,8 +218,8 @@ func TestLeaderThatCannotReadYieldsUntilItCan(t *testing.T) {
 				return errors.New("statement timeout")
 			}
 			return nil
-		}), false).start(t)
-		other := newPeer(t, db, false).start(t)
+		}), reachesBroker).start(t)
+		other := newPeer(t, db, reachesBroker).start(t)
 		failing.Store(true)
 		storeOutputs(t, db, other, "orders", 1)
 		wantEmptyWithin(t, db, takeoverTime/2)
@@ -267,8 +273,8 @@ func TestHandlerThatCanPublishTakesOver(t *testing.T) {
 			time.Sleep(time.Second)
 			return in
 		}
-		healthy := newPeer(t, db, false)
-		in := start(newPeer(t, db, true))
+		healthy := newPeer(t, db, reachesBroker)
+		in := start(newPeer(t, db, cutOffFromBroker))
 		start(healthy)
 		for _, uuid := range []string{"1", "2", "3"} {
 			noError(t, in.Publish("in", message.NewMessage(uuid, nil)))

@@ -75,7 +75,9 @@ func wantTables(t *testing.T, database *testdb.Database, want ...string) {
 	}
 }
 
-// wantStep checks the usable step, and a part of the warning: "" for none.
+const noWarning = ""
+
+// wantStep checks the usable step, and a part of the warning.
 func wantStep(t *testing.T, m *migration, step int, warning string) {
 	t.Helper()
 	got := strings.Join(m.warnings, "\n")
@@ -121,8 +123,9 @@ func TestFailedStepIsAnErrorAndIsRepeated(t *testing.T) {
 		testdb.Want(t, db, 1, "SELECT MAX(step) FROM schema_steps")
 
 		exec(t, db, "CREATE TABLE not_yet (id integer)")
+		// In the second round, the tables exist but the record of the steps is lost.
 		for range 2 {
-			wantStep(t, must(migrateWith(t, db, step))(t), 2, "")
+			wantStep(t, must(migrateWith(t, db, step))(t), 2, noWarning)
 			testdb.Want(t, db, 2, "SELECT MAX(step) FROM schema_steps")
 			exec(t, db, "DELETE FROM schema_steps")
 		}
@@ -168,7 +171,7 @@ func TestStepBehindAnOpenTransactionLetsClaimsPass(t *testing.T) {
 			works(t, store) // The first attempt has left the lock queue.
 			return report.Rollback()
 		})
-		wantStep(t, must(migrateWith(t, hooked, secondStep))(t), 2, "")
+		wantStep(t, must(migrateWith(t, hooked, secondStep))(t), 2, noWarning)
 	})
 }
 
@@ -189,10 +192,10 @@ func TestServiceWithoutDDLPermissionStaysAtTheFirstStep(t *testing.T) {
 
 		exec(t, admin, "GRANT SELECT, INSERT, UPDATE, DELETE ON tenants TO "+user)
 		migrated = must(migrateWith(t, db, secondStep))(t)
-		wantStep(t, migrated, 2, "")
+		wantStep(t, migrated, 2, noWarning)
 
 		exec(t, admin, "REVOKE ALL ON schema_steps FROM "+user)
-		wantStep(t, must(migrateWith(t, db))(t), 1, "")
+		wantStep(t, must(migrateWith(t, db))(t), 1, noWarning)
 	})
 }
 

@@ -523,8 +523,8 @@ func TestWithConsistentHashShardsAQueueConfig(t *testing.T) {
 	})
 }
 
-// bothWork publishes until each subscription has received a message.
-func (f *fixture) bothWork(publisher message.Publisher, first, second <-chan *message.Message) {
+// publishUntilBothReceive publishes until each subscription has received a message.
+func (f *fixture) publishUntilBothReceive(publisher message.Publisher, first, second <-chan *message.Message) {
 	f.Helper()
 	for deadline, entity, served := time.Now().Add(timeout), 0, 0; served != 0b11; entity++ {
 		require.True(f, time.Now().Before(deadline), "only one instance gets messages")
@@ -567,11 +567,12 @@ func TestConsistentHashInstancesShareTheShards(t *testing.T) {
 		for _, queue := range f.queues("group", 3) {
 			f.eventually(queue, isConsumed)
 		}
-		f.bothWork(f.watermillPublisher(config), first, f.read(config))
+		f.publishUntilBothReceive(f.watermillPublisher(config), first, f.read(config))
 	})
 }
 
-// The instance without the plugin has watermill-amqp's prefetch of 1.
+// The old instance has watermill-amqp's prefetch of 1, and the new one reads ahead as the plugin does. They share the
+// three shards, and the new one takes them all when the old one stops.
 func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.hashing("group")
@@ -579,7 +580,7 @@ func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
 		messages := f.subscribe(old)
 		f.eventually(f.queues("group", 3)[0], isConsumed)
 		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
-		f.bothWork(publisher, messages, r.Messages)
+		f.publishUntilBothReceive(publisher, messages, r.Messages)
 		require.NoError(f, old.Close())
 		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 2)...))
 		// The second message arrives only by read-ahead, since the first is never acked.

@@ -2,6 +2,7 @@
 package broker_test
 
 import (
+	"cmp"
 	"crypto/rand"
 	"fmt"
 	"strconv"
@@ -54,13 +55,20 @@ func brokerURL(t *testing.T, name services.Name) string {
 	return services.Value(t, name)
 }
 
+// topicOptions describe a test's topic.
+type topicOptions struct {
+	shards     int // On RabbitMQ, the queues of this many shards are deleted.
+	nameLength int // By default 30.
+}
+
 // newTopic returns a topic and a group with dots, the group half as long, and deletes their queues after the test.
-func newTopic(t *testing.T, url string, length, shards int) (topic, group string) {
+func newTopic(t *testing.T, url string, options topicOptions) (topic, group string) {
 	t.Helper()
+	length := cmp.Or(options.nameLength, 30)
 	long := "test." + rand.Text() + strings.Repeat("x", length)
 	topic, group = long[:length], long[:length/2]
 	if strings.HasPrefix(url, "amqp") {
-		t.Cleanup(func() { rabbitmq.Drop(t, url, topic, shards, strings.ReplaceAll(group, ".", ":")) })
+		t.Cleanup(func() { rabbitmq.Drop(t, url, topic, options.shards, strings.ReplaceAll(group, ".", ":")) })
 	}
 	return topic, group
 }
@@ -106,7 +114,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 	t.Parallel()
 	onEachBroker(t, func(t *testing.T, s server) {
 		const events = 60
-		topic, group := newTopic(t, s.url, 30, 16)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 16})
 		publisher, _ := open(t, s, broker.Config{Shards: 12, Topics: map[string][]string{topic: {group}}})
 		want, got := map[string][]string{}, map[string][]string{}
 		for i := range events {
@@ -136,7 +144,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 	t.Parallel()
 	onEachBroker(t, func(t *testing.T, s server) {
-		topic, group := newTopic(t, s.url, 160, 1) // These are the longest valid names.
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1, nameLength: 160}) // These are the longest valid names.
 		publisher, subscriber := open(t, s, broker.Config{Shards: 1, Group: group})
 		want := &ordering.PublishError{Topic: topic, Unsent: []string{"early"}, Err: broker.ErrUnknownTopic}
 		require.Equal(t, want, publisher.Publish(topic, event("a", "early")))

@@ -22,7 +22,7 @@ import (
 func TestBothKafkaClientsPutAnEntityOnTheSamePartition(t *testing.T) {
 	t.Parallel()
 	url := "kafka://" + services.Value(t, services.Kafka)
-	topic, group := newTopic(t, url, 30, 0)
+	topic, group := newTopic(t, url, topicOptions{})
 	stock, subscriber := open(t, server{url: url, watermill: true}, broker.Config{Group: group})
 	own, _ := open(t, server{url: url}, broker.Config{})
 	messages, err := subscriber.Subscribe(t.Context(), topic)
@@ -44,7 +44,7 @@ func TestARabbitMQGroupCannotChangeItsClients(t *testing.T) {
 	t.Parallel()
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		url := services.Value(t, services.AMQP4)
-		topic, group := newTopic(t, url, 30, 1)
+		topic, group := newTopic(t, url, topicOptions{shards: 1})
 		_, before := open(t, server{url: url, watermill: watermill}, broker.Config{Group: group, Shards: 1})
 		_, after := open(t, server{url: url, watermill: !watermill}, broker.Config{Group: group, Shards: 1})
 		require.NoError(t, before.SubscribeInitialize(topic))
@@ -56,7 +56,7 @@ func TestARabbitMQGroupCannotChangeItsClients(t *testing.T) {
 func TestWatermillClientsReadAnExistingProducerAndWarnOfMissingKeys(t *testing.T) {
 	t.Parallel()
 	url := services.Value(t, services.AMQP4)
-	topic, group := newTopic(t, url, 30, 2)
+	topic, group := newTopic(t, url, topicOptions{shards: 2})
 	existing := amqp.NewDurablePubSubConfig(url, nil)
 	existing.Publish.ConfirmDelivery = true
 	producer := brokers.Open(amqp.NewPublisher(existing, watermill.NopLogger{}))(t)

@@ -48,14 +48,14 @@ func TestDeadLetterIsStoredAndConfirmedWhateverItsReason(t *testing.T) {
 		}
 	}
 	onEachBroker(t, func(t *testing.T, s server) {
-		topic, group := newTopic(t, s.url, 30, 1)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		publisher, subscriber := open(t, s, broker.Config{Group: group, Shards: 1})
 		check(t, topic, publisher, subscriber)
 	})
 	t.Run("kafkashard", func(t *testing.T) {
 		t.Parallel()
 		withEachClient(t, func(t *testing.T, watermill bool) {
-			topic, group := newTopic(t, kafkaURL(t), 30, 1)
+			topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 			config := kafkashard.Config{
 				Brokers: strings.Split(services.Value(t, services.Kafka), ","),
 				Group:   group, Shards: 1, Key: ordering.FromMetadata("entity"),
@@ -82,7 +82,7 @@ func TestDeadLetterIsStoredAndConfirmedWhateverItsReason(t *testing.T) {
 
 func TestDeadLetterIsConfirmedOnlyIfItsKafkaTransactionCommits(t *testing.T) {
 	t.Parallel()
-	topic, group := newTopic(t, kafkaURL(t), 30, 1)
+	topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 	publisher, _ := open(t, server{url: kafkaURL(t)}, broker.Config{
 		Shards: 1, Topics: map[string][]string{topic: {group}},
 		Kafka: func(config *kafkashard.Config) { config.TransactionalID = group },
@@ -97,7 +97,7 @@ func TestDeadLetterIsConfirmedOnlyIfItsKafkaTransactionCommits(t *testing.T) {
 
 func TestDeadLetterIsNotConfirmedWithoutKafkasResponse(t *testing.T) {
 	t.Parallel()
-	topic, group := newTopic(t, kafkaURL(t), 30, 1)
+	topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 	publisher, _ := open(t, server{url: kafkaURL(t), watermill: true}, broker.Config{
 		Shards: 1, Topics: map[string][]string{topic: {group}},
 		WatermillKafka: func(settings *sarama.Config) {
@@ -112,7 +112,7 @@ func TestDeadLetterIsNotConfirmedWithoutKafkasResponse(t *testing.T) {
 func TestMessageWhoseDeadLetterIsRefusedBeforeSendingStaysInItsQueue(t *testing.T) {
 	t.Parallel()
 	s := server{url: services.Value(t, services.AMQP4), watermill: true}
-	topic, group := newTopic(t, s.url, 30, 1)
+	topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 	publisher, subscriber := open(t, s, broker.Config{
 		Group: group, Shards: 1, WatermillAMQP: func(config *amqp.Config) { config.Consume.NoRequeueOnNack = true },
 	})

@@ -70,7 +70,7 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 	admin := testdb.Must(sarama.NewClusterAdmin(strings.Split(services.Value(t, services.Kafka), ","), settings))(t)
 	defer func() { require.NoError(t, admin.Close()) }()
 	for range 2 {
-		topic, group := newTopic(t, s.url, 40, 1)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1, nameLength: 40})
 		messages := testdb.Must(testdb.Must(service.ForGroup(group))(t).Subscribe(t.Context(), topic))(t)
 		require.NoError(t, publisher.Publish(topic, event("a", "1")))
 		receive(t, messages)
@@ -85,7 +85,7 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 func TestTwoOpensInOneGroupAreWarnedOfOnlyWhileBothRead(t *testing.T) {
 	t.Parallel()
 	onEachBroker(t, func(t *testing.T, s server) {
-		topic, group := newTopic(t, s.url, 40, 2)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 2, nameLength: 40})
 		store, log := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t), logs.NewRecorder()
 		handleOne := func(handler string) (stop func()) {
 			publisher, subscriber := open(t, s, broker.Config{Group: group, Shards: 2})

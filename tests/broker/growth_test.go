@@ -28,7 +28,7 @@ func TestPublishAllocatesInProportionToItsMessages(t *testing.T) {
 	}
 	check := func(t *testing.T, s server, config broker.Config, small int) {
 		t.Helper()
-		topic, group := newTopic(t, s.url, 30, 2)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 2})
 		config.Shards, config.Topics, config.PublishTimeout = 2, map[string][]string{topic: {group}}, timeout
 		publisher, _ := open(t, s, config)
 		requireLinearPublish(t, publisher, topic, small)
@@ -39,7 +39,7 @@ func TestPublishAllocatesInProportionToItsMessages(t *testing.T) {
 		})
 	}
 	t.Run("kafka/transactional", func(t *testing.T) {
-		id, _ := newTopic(t, kafkaURL(t), 30, 0)
+		id, _ := newTopic(t, kafkaURL(t), topicOptions{})
 		check(t, server{url: kafkaURL(t)}, broker.Config{Kafka: func(c *kafkashard.Config) { c.TransactionalID = id }}, batched)
 	})
 	db := testdb.Open(t, testdb.PGX)

@@ -90,7 +90,7 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 	t.Parallel()
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		s := server{url: kafkaURL(t), watermill: watermill}
-		topic, group := newTopic(t, s.url, 30, 1)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		createKafkaTopic(t, topic, 2<<20)
 		publisher, subscriber := open(t, s, broker.Config{Group: group})
 		var confirmed confirmations
@@ -130,7 +130,7 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 func TestLargeDeadLetterDoesNotFenceATransactionalPublisher(t *testing.T) {
 	t.Parallel()
 	s := server{url: kafkaURL(t)}
-	topic, group := newTopic(t, s.url, 30, 1)
+	topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 	createKafkaTopic(t, topic, 2<<20)
 	publisher, subscriber := open(t, s, broker.Config{
 		Group: group, Kafka: func(c *kafkashard.Config) { c.TransactionalID = group },
@@ -151,7 +151,7 @@ func TestTopicThatAllowsMoreThanItsPoisonTopicIsReported(t *testing.T) {
 	t.Parallel()
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		s := server{url: kafkaURL(t), watermill: watermill}
-		topic, group := newTopic(t, s.url, 30, 1)
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		createKafkaTopic(t, topic, 5<<20)
 		createKafkaTopic(t, topic+".poison", 1<<20)
 		log := &serviceLog{Recorder: logs.NewRecorder()}

@@ -120,7 +120,7 @@ func TestRabbitMQWithMutualTLS(t *testing.T) {
 			t.Parallel()
 			withEachClient(t, func(t *testing.T, watermill bool) {
 				direct := services.Value(t, services.AMQP4)
-				topic, group := newTopic(t, direct, 30, 1)
+				topic, group := newTopic(t, direct, topicOptions{shards: 1})
 				address, err := url.Parse(direct)
 				require.NoError(t, err)
 				encryption, params := tlstest.Mutual(t)

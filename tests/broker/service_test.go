@@ -119,7 +119,7 @@ func newService(t *testing.T, s server, with setUp) *service {
 	t.Helper()
 	config := &with.broker
 	config.Shards = cmp.Or(config.Shards, 1)
-	topic, group := newTopic(t, s.url, 30, config.Shards)
+	topic, group := newTopic(t, s.url, topicOptions{shards: config.Shards})
 	t.Cleanup(func() {
 		if hosts, isKafka := strings.CutPrefix(s.url, "kafka://"); isKafka {
 			deleteKafkaTopics(t, hosts, topic, topic+".poison")

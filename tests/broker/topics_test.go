@@ -35,8 +35,8 @@ func TestEventThatNobodyReadsBlocksNoLaterEventOfItsEntity(t *testing.T) {
 	type paid struct{}
 	onEachBroker(t, func(t *testing.T, s server) {
 		const orders = 10
-		unread, _ := newTopic(t, s.url, 30, 1)
-		read, group := newTopic(t, s.url, 30, 1)
+		unread, _ := newTopic(t, s.url, topicOptions{shards: 1})
+		read, group := newTopic(t, s.url, topicOptions{shards: 1})
 		publisher, subscriber := open(t, s, broker.Config{
 			Group: group, Shards: 1, Topics: map[string][]string{unread: {}, read: {group}},
 		})
@@ -76,7 +76,7 @@ func TestRabbitMQDiscardsOnlyOrdinaryMessagesAndOnlyWhileATopicHasNoReader(t *te
 			t.Parallel()
 			withEachClient(t, func(t *testing.T, watermill bool) {
 				s := server{url: services.Value(t, services.AMQP4), watermill: watermill}
-				topic, group := newTopic(t, s.url, 30, 1)
+				topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 				if exchangeExists {
 					declareExchange(t, s.url, topic, amqp.ExchangeFanout)
 				}
@@ -108,7 +108,7 @@ func TestRabbitMQDiscardsOnlyOrdinaryMessagesAndOnlyWhileATopicHasNoReader(t *te
 func TestMessagesForAnExchangeOfAnotherTypeAreNotDiscarded(t *testing.T) {
 	t.Parallel()
 	s := server{url: services.Value(t, services.AMQP4)}
-	topic, _ := newTopic(t, s.url, 30, 1)
+	topic, _ := newTopic(t, s.url, topicOptions{shards: 1})
 	declareExchange(t, s.url, topic, amqp.ExchangeTopic)
 	publisher, _ := open(t, s, broker.Config{Topics: map[string][]string{topic: nil}})
 	require.ErrorIs(t, publisher.Publish(topic, event("a", "1")), broker.ErrUnknownTopic)
@@ -131,7 +131,7 @@ type sharedTopic struct {
 }
 
 func newSharedTopic(t *testing.T, watermill bool) *sharedTopic {
-	name, group := newTopic(t, kafkaURL(t), 30, 1)
+	name, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 	addresses := strings.Split(services.Value(t, services.Kafka), ",")
 	return &sharedTopic{
 		T: t, name: name, addresses: addresses, admin: brokers.Open(sarama.NewClusterAdmin(addresses, nil))(t),
@@ -209,11 +209,12 @@ func TestAfterPartitionsWereAddedAConsumerStartsAndItsPublisherRefuses(t *testin
 		require.True(t, topic.hasLogged("2 partitions"))
 		require.ErrorIs(t, publisher.Publish(topic.name, event("a", "listed")), ordering.ErrShards)
 
-		other, _ := newTopic(t, kafkaURL(t), 30, 1)
+		// The same holds for a topic that the service subscribes to, but does not list in its config.
+		other, _ := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 		topic.config.Topics = map[string][]string{other: {topic.config.Group}}
 		publisher, subscriber := topic.open()
 		reader := brokers.ReadAhead(t, subscriber, topic.name, brokers.DefaultWindow)
-		reader.ReceiveRange(1, 1)
+		reader.ReceiveRange(1, 1) // The record that addPartition has published.
 		reader.AwaitWarning("2 partitions")
 		require.ErrorIs(t, publisher.Publish(topic.name, event("a", "subscribed")), ordering.ErrShards)
 		require.NoError(t, publisher.Publish(other, event("a", "unchanged")))
@@ -225,7 +226,7 @@ func TestRunningConsumerReadsAnAddedPartitionAndWarns(t *testing.T) {
 	t.Parallel()
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		topic := newSharedTopic(t, watermill)
-		other, _ := newTopic(t, kafkaURL(t), 30, 1)
+		other, _ := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
 		publisher, subscriber := topic.open()
 		var messages <-chan *message.Message
 		for _, name := range []string{other, topic.name} {

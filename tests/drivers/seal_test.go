@@ -81,6 +81,9 @@ func TestSealOnSQLite(t *testing.T) {
 	}
 }
 
+// The seal keeps a handler from committing its transaction group early, for example by sending COMMIT. It must hold
+// behind PgBouncer too: testSeal tries each way to end the transaction, and checks on a second pool what has become
+// durable.
 func TestSealThroughPgBouncer(t *testing.T) {
 	t.Parallel()
 	dsn := services.NewInstance(t, services.PgBouncer, services.NewInstance(t, services.Postgres)).Value()

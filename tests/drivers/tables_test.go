@@ -164,6 +164,8 @@ func TestNewTablesAreLoggedOnceAtTheStart(t *testing.T) {
 	}
 }
 
+// Open has no logger, so in a service without handlers the outbox must log that Open has created the tables. The clerk
+// is both its publisher and its logger.
 func TestServiceWithOnlyAnOutboxLogsNewTables(t *testing.T) {
 	t.Parallel()
 	c := &clerk{T: t, store: teststore.Open(t, testdb.Open(t, testdb.SQLite))}

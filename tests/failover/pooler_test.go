@@ -20,7 +20,8 @@ func TestAbandonedSessionIsEndedBehindAPooler(t *testing.T) {
 	const sleeping = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
 	for _, driver := range drivers {
 		t.Run(driver, func(t *testing.T) {
-			endsItsOwnSession(t, driver, stores.ForPooler(driver, pooled), func() { testdb.Await(t, admin, 1, sleeping) })
+			wantTimeoutEndsOnlyItsOwnSession(t, driver, stores.ForPooler(driver, pooled),
+				func() { testdb.Await(t, admin, 1, sleeping) })
 		})
 	}
 
@@ -28,11 +29,13 @@ func TestAbandonedSessionIsEndedBehindAPooler(t *testing.T) {
 	t.Run("with a role", func(t *testing.T) {
 		testdb.Exec(t, admin, "CREATE ROLE shop; CREATE ROLE app LOGIN IN ROLE shop; ALTER ROLE app SET role = shop;"+
 			"GRANT ALL ON ALL TABLES IN SCHEMA public TO shop; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO shop")
-		endsItsOwnSession(t, "pgx", server.Value()+"&user=app", func() { testdb.Await(t, admin, 1, sleeping) })
+		wantTimeoutEndsOnlyItsOwnSession(t, "pgx", server.Value()+"&user=app", func() { testdb.Await(t, admin, 1, sleeping) })
 	})
 }
 
-func endsItsOwnSession(t *testing.T, driver, dsn string, awaitStatement func()) {
+// wantTimeoutEndsOnlyItsOwnSession lets a handler time out in pg_sleep, and checks that its statement ends while
+// another transaction goes on.
+func wantTimeoutEndsOnlyItsOwnSession(t *testing.T, driver, dsn string, awaitStatement func()) {
 	t.Helper()
 	store := openStore(t, driver, dsn)
 	ctx, timeOut := context.WithCancelCause(t.Context())
