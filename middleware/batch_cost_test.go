@@ -20,7 +20,7 @@ import (
 func backlogOf(events int) *aheadtest.Broker {
 	broker := aheadtest.NewSingleShard()
 	for i := range events {
-		broker.Send(ofOrder(fmt.Sprint(i), fmt.Sprint(i), fmt.Sprint(i)))
+		broker.Send(keyedEvent{id: fmt.Sprint(i), order: fmt.Sprint(i), partitionKey: fmt.Sprint(i)}.message())
 	}
 	return broker
 }

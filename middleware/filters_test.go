@@ -30,9 +30,11 @@ func filter(verdict func(*message.Message) (keepOut bool, err error)) message.Ha
 	}
 }
 
-// ofOrder is an event with an entity and a partition key.
-func ofOrder(id, order, partitionKey string) *message.Message {
-	return event(id, "order_id", order, ordering.PartitionKeyMetadata, partitionKey)
+// keyedEvent is an event with an entity and a partition key.
+type keyedEvent struct{ id, order, partitionKey string }
+
+func (e keyedEvent) message() *message.Message {
+	return event(e.id, "order_id", e.order, ordering.PartitionKeyMetadata, e.partitionKey)
 }
 
 // workOff runs the handler "stock" until the broker's messages are acked.
@@ -84,7 +86,7 @@ func TestVerdictAheadOfAnEarlierEventIsNotFinal(t *testing.T) {
 					for i := range orders {
 						order := fmt.Sprint(i)
 						for _, id := range []string{"created" + order, "paid" + order} {
-							broker.Send(ofOrder(id, order, c.key(id, order)))
+							broker.Send(keyedEvent{id: id, order: order, partitionKey: c.key(id, order)}.message())
 						}
 					}
 					r.workOff(broker, func(msg *message.Message) error {
@@ -115,7 +117,7 @@ func TestVerdictWithoutAnEarlierEventIsGivenOnce(t *testing.T) {
 				}))
 				broker := aheadtest.NewSingleShard()
 				for _, id := range strings.Fields("a foreign1 b foreign2 foreign3 c") {
-					broker.Send(ofOrder(id, id, id))
+					broker.Send(keyedEvent{id: id, order: id, partitionKey: id}.message())
 				}
 				r.workOff(broker, effect, options...)
 				r.onlyEffects(3)
@@ -144,7 +146,10 @@ func TestMessageThatOnlyWaitsForItsTurnPassesTheMiddlewaresOnce(t *testing.T) {
 			virtual(t, func(r *rig) {
 				r.router.AddMiddleware(remembering())
 				broker := aheadtest.NewSingleShard()
-				broker.Send(ofOrder("bad", "b", "b"), ofOrder("a1", "a", "a"), ofOrder("a2", "a", "a"), ofOrder("a3", "a", "a"))
+				broker.Send(keyedEvent{id: "bad", order: "b", partitionKey: "b"}.message(),
+					keyedEvent{id: "a1", order: "a", partitionKey: "a"}.message(),
+					keyedEvent{id: "a2", order: "a", partitionKey: "a"}.message(),
+					keyedEvent{id: "a3", order: "a", partitionKey: "a"}.message())
 				r.workOff(broker, func(msg *message.Message) error {
 					if time.Sleep(200 * time.Millisecond); msg.Metadata["event_id"] == "bad" {
 						return middleware.Permanent(errNotYet)
@@ -166,7 +171,7 @@ func TestMessagesOfAGroupThatMeetsALockPassTheMiddlewaresOnce(t *testing.T) {
 				r.router.AddMiddleware(remembering())
 				broker := aheadtest.NewSingleShard()
 				for _, id := range strings.Fields("a b c d e f") {
-					broker.Send(ofOrder(id, "order", "order"))
+					broker.Send(keyedEvent{id: id, order: "order", partitionKey: "order"}.message())
 				}
 				var metLock atomic.Bool
 				var lastTx atomic.Pointer[sql.Tx]
@@ -200,10 +205,10 @@ func TestHeldMessageThatNeverPassedTheMiddlewaresIsDoneWhenFiltered(t *testing.T
 			return msg.Metadata["event_id"] == "ignored", nil
 		}))
 		r.handle(effect, keepOrder, retriesAtOnce)
-		r.publish("orders", ofOrder("ignored", "a", "a"))
+		r.publish("orders", keyedEvent{id: "ignored", order: "a", partitionKey: "a"}.message())
 		r.want(1, "SELECT COUNT(*) FROM held_messages")
 		registryIsUp.Store(true)
-		r.publish("orders", ofOrder("a2", "a", "a"))
+		r.publish("orders", keyedEvent{id: "a2", order: "a", partitionKey: "a"}.message())
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.onlyEffects(1)
 	})
@@ -285,7 +290,7 @@ func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 					return nil
 				}))
 				for _, id := range strings.Fields("a b c d e f g") {
-					broker.Send(ofOrder(id, "order", "order"))
+					broker.Send(keyedEvent{id: id, order: "order", partitionKey: "order"}.message())
 				}
 				r.workOff(broker, r.logged(), keepOrder)
 				r.wantOrder("a b c d e f g")
@@ -308,7 +313,9 @@ func TestMessageThatADecoratorNacksIsNotOvertaken(t *testing.T) {
 			nacked = msg.Nack()
 			return nil
 		}))
-		broker.Send(ofOrder("a", "x", "x"), ofOrder("b", "x", "x"), ofOrder("c", "x", "x"))
+		broker.Send(keyedEvent{id: "a", order: "x", partitionKey: "x"}.message(),
+			keyedEvent{id: "b", order: "x", partitionKey: "x"}.message(),
+			keyedEvent{id: "c", order: "x", partitionKey: "x"}.message())
 		r.workOff(broker, r.logged(), middleware.Groups(50))
 		r.wantOrder("a b c")
 	})

@@ -82,7 +82,7 @@ func (r *randomRepository) handle(ctx context.Context, event string) error {
 func (r *randomRepository) write(ctx context.Context, random *rand.Rand, name string) (written []string, err error) {
 	switch kind := random.IntN(8); kind {
 	case 0:
-		err = r.add(ctx, name)
+		err = r.insertName(ctx, name)
 	case 1: // Each goroutine of an enclosing step has a transaction of its own.
 		var inner [2][]string
 		randoms := [2]*rand.Rand{rand.New(rand.NewPCG(random.Uint64(), 0)), rand.New(rand.NewPCG(random.Uint64(), 1))}

@@ -38,7 +38,7 @@ func (r *joinRig) besideATenantOverQuota(mark func(error) error) ([]*message.Mes
 	}
 	return events, func(msg *message.Message) error {
 		id := msg.Metadata["event_id"]
-		if err := r.add(msg.Context(), id); err != nil || strings.HasPrefix(id, "order") {
+		if err := r.insertName(msg.Context(), id); err != nil || strings.HasPrefix(id, "order") {
 			return err
 		}
 		_, err := tenant.ExecContext(msg.Context(), "DELETE FROM quota_filler")
@@ -105,12 +105,12 @@ func newOwnQuotaRig(t *testing.T) *ownQuotaRig {
 
 func (r *ownQuotaRig) handler(msg *message.Message) error {
 	if r.calls.Add(1) > quotaVictims {
-		return r.add(msg.Context(), msg.Metadata["event_id"])
+		return r.insertName(msg.Context(), msg.Metadata["event_id"])
 	}
 	r.running.Done()
 	defer r.refused.Done()
 	<-r.isUsedUp
-	err := r.add(msg.Context(), msg.Metadata["event_id"])
+	err := r.insertName(msg.Context(), msg.Metadata["event_id"])
 	assert.True(r, sqldb.OverQuota(err), "got %v", err)
 	return fmt.Errorf("add the order: %w", err)
 }

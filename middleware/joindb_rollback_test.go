@@ -66,7 +66,7 @@ func (r *joinRig) bypasses() map[string]bypass {
 			r.deletes("output_messages"),
 		},
 		"Tx":                  {func(ctx context.Context, _ *sql.Tx) error { return writingBody(ctx) }, r.deletes("effects")},
-		"RunInTx on the pool": {func(ctx context.Context, _ *sql.Tx) error { return r.step()(ctx) }, r.deletes("effects")},
+		"RunInTx on the pool": {func(ctx context.Context, _ *sql.Tx) error { return r.effectInRunInTx()(ctx) }, r.deletes("effects")},
 		"CancelScheduled": {
 			func(ctx context.Context, tx *sql.Tx) error {
 				_, err := deduplicator.CancelScheduled(ctx, r.store, tx, "timer")
@@ -158,7 +158,7 @@ func TestJoinDBKeepsAWriteOfPgxThatFollowsAStepWhoseContextHasEnded(t *testing.T
 	base.open(base.db)
 	r := asJoined(base)
 	for ending, step := range r.stepsEndedByContext() {
-		require.NoError(t, r.attempt(func(ctx context.Context) error {
+		require.NoError(t, r.runAsHandler(func(ctx context.Context) error {
 			step(ctx)
 			_, err := pgxstore.Tx(ctx).Exec(ctx, "INSERT INTO names VALUES ('pgx')")
 			return err
@@ -188,7 +188,7 @@ func TestJoinDBKeepsReturnedMessagesWhenAStepRollsBackLater(t *testing.T) {
 				steps["a goroutine's rollback"] = func(ctx context.Context) {
 					isOpen := make(chan struct{})
 					background.Go(func() {
-						tx := r.begin(ctx, "undone")
+						tx := r.beginAndInsert(ctx, "undone")
 						close(isOpen)
 						time.Sleep(headStart)
 						assert.NoError(r, tx.Rollback())
@@ -221,7 +221,7 @@ func (r *joinRig) besideStep(bypass bypass, end func(*sql.Tx) error) txBody {
 		var goroutine sync.WaitGroup
 		defer goroutine.Wait()
 		goroutine.Go(func() {
-			tx := r.begin(ctx, "step")
+			tx := r.beginAndInsert(ctx, "step")
 			close(isOpen)
 			<-isWritten
 			_ = end(tx)
@@ -251,7 +251,7 @@ func TestJoinDBFailsAnAttemptWhoseWriteAnotherGoroutinesStepHasUndone(t *testing
 
 func TestJoinDBNamesTheRemedyForAWriteBesideAnotherGoroutinesStep(t *testing.T) {
 	onJoined(t, []testdb.Driver{testdb.SQLite}, func(r *joinRig) {
-		err := r.attempt(r.besideStep(r.bypasses()["Outbox.Publisher"], (*sql.Tx).Rollback))
+		err := r.runAsHandler(r.besideStep(r.bypasses()["Outbox.Publisher"], (*sql.Tx).Rollback))
 		assert.ErrorContains(r, err, "another goroutine")
 		assert.ErrorContains(r, err, "a transaction of JoinDB")
 	})
@@ -261,11 +261,11 @@ func TestJoinDBUndoesAStepTogetherWithItsOwnGoroutinesWrites(t *testing.T) {
 	onJoined(t, testdb.Remote, func(r *joinRig) {
 		for name, bypass := range r.bypasses() {
 			for _, isCancelled := range []bool{false, true} {
-				assert.NoError(r, r.attempt(func(ctx context.Context) error {
+				assert.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 					early := middleware.Tx(ctx)
 					stepCtx, cancel := context.WithCancel(ctx)
 					defer cancel()
-					tx := r.begin(stepCtx, "undone")
+					tx := r.beginAndInsert(stepCtx, "undone")
 					if err := bypass.write(ctx, early); isCancelled || err != nil {
 						return err
 					}
@@ -281,9 +281,9 @@ func TestJoinDBUndoesAStepTogetherWithItsOwnGoroutinesWrites(t *testing.T) {
 func TestJoinDBKeepsAWriteThatFollowsAStepsRollback(t *testing.T) {
 	onJoined(t, testdb.Remote, func(r *joinRig) {
 		for name, bypass := range r.bypasses() {
-			assert.NoError(r, r.attempt(func(ctx context.Context) error {
+			assert.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 				early := middleware.Tx(ctx)
-				return errors.Join(r.begin(ctx, "undone").Rollback(), bypass.write(ctx, early))
+				return errors.Join(r.beginAndInsert(ctx, "undone").Rollback(), bypass.write(ctx, early))
 			}), name)
 			assert.True(r, bypass.takeResult(), name)
 			r.wantCommittedAndClear()
@@ -322,7 +322,7 @@ func (r *joinRig) wantNoOutputOf(step func(ctx context.Context, publish txBody) 
 	r.Helper()
 	publisher := deduplicator.NewOutbox(r.store, &topic{}).Publisher()
 	publish := func(ctx context.Context) error { return publishName(ctx, publisher, "announcement") }
-	_ = r.attempt(r.ignoring(func(ctx context.Context) error { return step(ctx, publish) }))
+	_ = r.runAsHandler(r.ignoring(func(ctx context.Context) error { return step(ctx, publish) }))
 	r.wantCommittedAndClear()
 	assert.False(r, r.deletes("output_messages")(), "the output has committed without its write")
 }
@@ -340,7 +340,7 @@ func TestJoinDBCommitsNoOutputOfACallbackWhoseDeadlineHasPassed(t *testing.T) {
 func TestJoinDBKeepsAnOutputThatFollowsACallbackWhoseDeadlineHasPassed(t *testing.T) {
 	onJoined(t, testdb.Remote, func(r *joinRig) {
 		repository, publisher := deadlineRepository{r.joined}, deduplicator.NewOutbox(r.store, &topic{}).Publisher()
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 			for range 2 {
 				assert.Error(r, repository.inTx(ctx, func(ctx context.Context, tx *sql.Tx) error { return writeAndTimeOut(ctx, tx) }))
 				assert.NoError(r, publishName(ctx, publisher, "timed out"))
@@ -367,10 +367,10 @@ func (r *joinRig) timeOutAndCall(ctx context.Context, fallback func() error) err
 
 func TestJoinDBKeepsTheWriteOfAFallbackAfterAStepsDeadline(t *testing.T) {
 	onJoined(t, []testdb.Driver{testdb.PGX}, func(r *joinRig) {
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 			return r.timeOutAndCall(ctx, func() error { return addName(ctx, middleware.Tx(ctx), "function literal") })
 		}))
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 			stepCtx, cancel := context.WithTimeout(ctx, headStart)
 			defer cancel()
 			if tx, err := r.joined.BeginTx(stepCtx, nil); err == nil { // On a busy machine, the time may be up already.
@@ -386,10 +386,10 @@ func TestJoinDBKeepsTheWriteOfAFallbackAfterAStepsDeadline(t *testing.T) {
 // A scan into sql.RawBytes keeps the rows locked, and database/sql's rollback waits for them.
 func TestJoinDBFailsAnAttemptWhoseRowsBlockAStepsRollback(t *testing.T) {
 	onJoined(t, []testdb.Driver{testdb.PGX}, func(r *joinRig) {
-		err := r.attempt(func(ctx context.Context) error {
+		err := r.runAsHandler(func(ctx context.Context) error {
 			stepCtx, cancel := context.WithCancel(ctx)
 			defer cancel()
-			rows := must(r.begin(stepCtx, "undone").Query("SELECT name FROM names"))(r)
+			rows := must(r.beginAndInsert(stepCtx, "undone").Query("SELECT name FROM names"))(r)
 			defer rows.Close()
 			assert.True(r, rows.Next())
 			assert.NoError(r, rows.Scan(new(sql.RawBytes)))
@@ -412,12 +412,12 @@ func TestJoinDBLetsAHookOfTheDriverAskForTheTransactionOfACancelledStep(t *testi
 			}
 			return nil
 		})
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 			stepCtx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			cancelStep = cancel
-			assert.Error(r, r.begin(stepCtx, "undone").Commit())
-			return r.add(ctx, "kept")
+			assert.Error(r, r.beginAndInsert(stepCtx, "undone").Commit())
+			return r.insertName(ctx, "kept")
 		}))
 		r.wantCommittedAndClear("kept")
 	})

@@ -39,7 +39,7 @@ func TestSavepointNamesAreReusedAfterGarbageCollections(t *testing.T) { //nolint
 	})
 	nothing := func(context.Context, *sql.Tx) error { return nil }
 	for range 10 {
-		require.NoError(t, r.attempt(func(ctx context.Context) error {
+		require.NoError(t, r.runAsHandler(func(ctx context.Context) error {
 			assert.NoError(t, middleware.RunInTx(ctx, r.store.Database().DB, sql.LevelDefault, nothing))
 			return middleware.RunInTx(ctx, r.joined, sql.LevelDefault, nothing)
 		}))
@@ -54,7 +54,7 @@ func TestSavepointNamesAreReusedAfterGarbageCollections(t *testing.T) { //nolint
 func (r *joinRig) mixedSteps(ctx context.Context, prefix string, steps int) (kept []string) {
 	for i := range steps {
 		name := fmt.Sprint(prefix, "/", i)
-		tx := r.begin(ctx, name)
+		tx := r.beginAndInsert(ctx, name)
 		switch i % 7 {
 		case 2:
 			assert.NoError(r, tx.Rollback())
@@ -84,7 +84,7 @@ func (r *joinRig) wantFewLocks(ctx context.Context) {
 func TestJoinDBRunsAThousandStepsInOneMessage(t *testing.T) {
 	onJoined(t, testdb.Servers, func(r *joinRig) {
 		var kept []string
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 			kept = r.mixedSteps(ctx, "step", 1000)
 			r.wantFewLocks(ctx)
 			return nil
@@ -137,10 +137,10 @@ func TestJoinDBLeavesTheReleaseOfAFewStepsToTheCommit(t *testing.T) {
 			return nil
 		})
 		releasesOf := func(steps int) (count int64) {
-			require.NoError(r, r.attempt(func(ctx context.Context) error {
+			require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
 				releases.Store(0)
 				for i := range steps {
-					assert.NoError(r, r.begin(ctx, fmt.Sprint(r.attempts, "/", i)).Commit())
+					assert.NoError(r, r.beginAndInsert(ctx, fmt.Sprint(r.attempts, "/", i)).Commit())
 				}
 				count = releases.Load()
 				return nil
@@ -157,13 +157,13 @@ func TestJoinDBLeavesTheReleaseOfAFewStepsToTheCommit(t *testing.T) {
 // The release of an earlier savepoint would also end the handler's own.
 func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
 	onJoined(t, testdb.Servers, func(r *joinRig) {
-		require.NoError(r, r.attempt(func(ctx context.Context) error {
-			assert.NoError(r, r.begin(ctx, "before").Commit())
-			assert.Equal(r, errNotYet, r.step(func(ctx context.Context) error {
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
+			assert.NoError(r, r.beginAndInsert(ctx, "before").Commit())
+			assert.Equal(r, errNotYet, r.effectInRunInTx(func(ctx context.Context) error {
 				r.mixedSteps(ctx, "undone", 50)
 				return errNotYet
 			})(ctx))
-			return r.begin(ctx, "after").Commit()
+			return r.beginAndInsert(ctx, "after").Commit()
 		}))
 		r.wantCommittedAndClear("before", "after")
 		r.takeEffects(0, "the enclosing savepoint")
@@ -173,10 +173,10 @@ func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
 // The step destroys its own savepoint. If an earlier one that was left open had the same name, the rollback would go there.
 func TestJoinDBNeverRollsBackToTheSavepointOfAnEarlierStep(t *testing.T) {
 	onJoined(t, []testdb.Driver{testdb.PGX, testdb.MySQL, testdb.SQLite}, func(r *joinRig) {
-		assert.ErrorContains(r, r.attempt(func(ctx context.Context) error {
-			assert.NoError(r, r.begin(ctx, "earlier").Commit())
+		assert.ErrorContains(r, r.runAsHandler(func(ctx context.Context) error {
+			assert.NoError(r, r.beginAndInsert(ctx, "earlier").Commit())
 			must(r.joined.ExecContext(ctx, "SAVEPOINT mine"))(r)
-			tx := r.begin(ctx, "later")
+			tx := r.beginAndInsert(ctx, "later")
 			must(tx.Exec("ROLLBACK TO SAVEPOINT mine"))(r)
 			_ = tx.Rollback() // as a deferred one does
 			return nil
@@ -191,11 +191,11 @@ func TestJoinDBEndsTheReadOnlyModeOfAStep(t *testing.T) {
 		for _, statement := range []string{
 			"SET TRANSACTION READ ONLY", "SELECT 1; SET TRANSACTION READ ONLY", "SELECT set_config('transaction_read_only', 'on', true)",
 		} {
-			assert.NoError(r, r.attempt(func(ctx context.Context) error {
-				tx := r.begin(ctx, "before")
+			assert.NoError(r, r.runAsHandler(func(ctx context.Context) error {
+				tx := r.beginAndInsert(ctx, "before")
 				must(tx.Exec(statement))(r)
 				assert.NoError(r, tx.Commit())
-				return r.add(ctx, "after")
+				return r.insertName(ctx, "after")
 			}), statement)
 			r.wantCommittedAndClear("before", "after")
 		}

@@ -127,7 +127,7 @@ func (r *sessionRig) failUnderLock(timeout time.Duration, fault connWork) {
 	var hasFailed atomic.Bool
 	r.handleAll(3, timeout, func(msg *message.Message) error {
 		if msg.Metadata["event_id"] != "1" || hasFailed.Load() {
-			return r.add(msg.Context(), msg.Metadata["event_id"])
+			return r.insertName(msg.Context(), msg.Metadata["event_id"])
 		}
 		return r.locked(msg.Context(), func(ctx context.Context, conn *sql.Conn) error {
 			hasFailed.Store(true)
@@ -191,7 +191,7 @@ func TestJoinDBKeepsTheConnectionOfAHandlerThatHasCleanedUp(t *testing.T) {
 			func(ctx context.Context) error { return r.locked(ctx, succeed) },
 			func(ctx context.Context) error { // A step fails, and the handler goes on.
 				return r.locked(ctx, func(ctx context.Context, _ *sql.Conn) error {
-					tx := r.begin(ctx, "undone")
+					tx := r.beginAndInsert(ctx, "undone")
 					assert.Error(r, addName(ctx, tx, "taken"))
 					return tx.Rollback()
 				})
@@ -199,7 +199,7 @@ func TestJoinDBKeepsTheConnectionOfAHandlerThatHasCleanedUp(t *testing.T) {
 			func(ctx context.Context) error {
 				return r.locked(ctx, func(context.Context, *sql.Conn) error { return errNotYet })
 			},
-			func(ctx context.Context) error { return r.add(ctx, "taken") },
+			func(ctx context.Context) error { return r.insertName(ctx, "taken") },
 			func(ctx context.Context) error { return r.joined.QueryRowContext(ctx, "SELECT 1").Err() }, // The rows stay open.
 			func(context.Context) error { return nil },                                                 // Meanwhile, the server would end the sessions.
 		}

@@ -127,7 +127,7 @@ func TestJoinDBDoesNotMakeAHandlerWaitForARequest(t *testing.T) {
 					err := statementBody(takeRow)(ctx)
 					close(hasRow)
 					r.waitFor(goOn)
-					return errors.Join(err, r.add(ctx, "handler"))
+					return errors.Join(err, r.insertName(ctx, "handler"))
 				})
 				r.waitFor(hasRow)
 				assert.NoError(r, useLate(r.limit, r.joined, "INSERT INTO names VALUES ('request')", func() {

@@ -114,7 +114,7 @@ func mayDieInAMiddleware(t *testing.T, dsn string, options []middleware.Option) 
 	}))
 	broker := aheadtest.New(1)
 	for _, id := range []string{"1", "2", "killer", "3"} {
-		broker.Add(0, ofOrder(id, id, id))
+		broker.Add(0, keyedEvent{id: id, order: id, partitionKey: id}.message())
 	}
 	r.workOff(broker, effect, options...)
 }

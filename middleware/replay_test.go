@@ -95,8 +95,8 @@ func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middlewa
 	r.run(r.router)
 }
 
-// send returns the cost of messages once they are acked.
-func (r *replayRig) send(messages ...*message.Message) replayCost {
+// sendAndMeasure returns the cost of messages once they are acked.
+func (r *replayRig) sendAndMeasure(messages ...*message.Message) replayCost {
 	r.shards.Send(messages...)
 	r.shards.AwaitAcks(r)
 	return replayCost{lookups: r.lookups.Swap(0), transactions: r.transactions.Swap(0)}
@@ -110,9 +110,9 @@ func replayedEvent() *message.Message {
 func (r *replayRig) beginReplay() {
 	r.Helper()
 	for range 1 + duplicatesBeforeReplay {
-		r.send(replayedEvent())
+		r.sendAndMeasure(replayedEvent())
 	}
-	wantEqual(r, lookupOnly, r.send(replayedEvent()))
+	wantEqual(r, lookupOnly, r.sendAndMeasure(replayedEvent()))
 }
 
 // setAside counts the messages that are held or poisoned.
@@ -158,18 +158,18 @@ func TestReplayDropsOnlyDuplicates(t *testing.T) {
 		r.start(effect)
 
 		r.beginReplay()
-		r.send(event("new"), event("new"))
+		r.sendAndMeasure(event("new"), event("new"))
 		r.onlyEffects(2)
 
 		r.beginReplay()
 		conflict := replayedEvent()
 		conflict.Payload = []byte("another event")
-		r.send(conflict)
+		r.sendAndMeasure(conflict)
 		wantEqual(r, 1, r.setAside())
 
 		r.beginReplay()
 		r.exec("DELETE FROM processed_messages WHERE message_key = 'old'")
-		r.send(replayedEvent())
+		r.sendAndMeasure(replayedEvent())
 		r.want(2, "SELECT COUNT(*) FROM effects WHERE id = 'old'")
 	})
 }
@@ -179,15 +179,15 @@ func TestReplayBeginsAfterARunOfDuplicatesAndEndsWithANewMessage(t *testing.T) {
 		r := newReplayRig(base, mode)
 		r.start(func(*message.Message) error { return nil })
 		hashed := strings.Repeat("long", 100)
-		r.send(event(hashed))
+		r.sendAndMeasure(event(hashed))
 		for round := range 2 {
 			for range duplicatesBeforeReplay {
-				wantEqual(r, transactionOnly, r.send(event(hashed)))
+				wantEqual(r, transactionOnly, r.sendAndMeasure(event(hashed)))
 			}
 			for range 3 * duplicatesBeforeReplay {
-				wantEqual(r, lookupOnly, r.send(event(hashed)))
+				wantEqual(r, lookupOnly, r.sendAndMeasure(event(hashed)))
 			}
-			wantEqual(r, lookupInVain, r.send(event(fmt.Sprint(round))))
+			wantEqual(r, lookupInVain, r.sendAndMeasure(event(fmt.Sprint(round))))
 		}
 	})
 }
@@ -202,7 +202,7 @@ func TestScatteredDuplicatesBeginNoReplay(t *testing.T) {
 				if n%traffic.duplicateEvery != 0 {
 					id = fmt.Sprint(traffic, n)
 				}
-				wantEqual(r, transactionOnly, r.send(event(id)))
+				wantEqual(r, transactionOnly, r.sendAndMeasure(event(id)))
 			}
 		}
 	})
@@ -213,7 +213,7 @@ func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
 	inReplaySetUps(t, virtual, func(base *rig, mode replayMode) {
 		r := newReplayRig(base, mode, deduplicator.MaxTransactions(1))
 		r.start(effect)
-		r.send(event("old"))
+		r.sendAndMeasure(event("old"))
 		r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error {
 			time.Sleep(time.Millisecond)
 			return nil
@@ -221,8 +221,8 @@ func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
 		for shard := range replayShards {
 			r.shards.Add(shard, event("old"))
 		}
-		r.send()
-		wantEqual(r, transactionOnly, r.send(event("new")))
+		r.sendAndMeasure()
+		wantEqual(r, transactionOnly, r.sendAndMeasure(event("new")))
 	})
 }
 
@@ -232,23 +232,23 @@ func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
 		r := newReplayRig(base, pluginMode)
 		r.start(effect, middleware.RejectStale(byOrder, byVersion))
 
-		r.send(event("held", "order_id", "a")) // It lacks its version.
+		r.sendAndMeasure(event("held", "order_id", "a")) // It lacks its version.
 		r.beginReplay()
-		r.send(orderEvent{id: "held", order: "a", version: "1"}.message())
+		r.sendAndMeasure(orderEvent{id: "held", order: "a", version: "1"}.message())
 		r.onlyEffects(2)
 
-		r.send(event("skipped", "order_id", "b"))
+		r.sendAndMeasure(event("skipped", "order_id", "b"))
 		r.operateOn(operate.Skip)
 		r.beginReplay()
-		r.send(orderEvent{id: "skipped", order: "b", version: "1"}.message())
+		r.sendAndMeasure(orderEvent{id: "skipped", order: "b", version: "1"}.message())
 		r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%resent%'")
 
 		r.beginReplay()
 		r.operateOn(operate.Retry)
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.onlyEffects(3)
-		wantEqual(r, 0, r.send().lookups)
-		wantEqual(r, lookupOnly, r.send(replayedEvent()))
+		wantEqual(r, 0, r.sendAndMeasure().lookups)
+		wantEqual(r, lookupOnly, r.sendAndMeasure(replayedEvent()))
 	})
 }
 
@@ -270,7 +270,7 @@ func TestCopyInAReplayWaitsForItsOriginalInFlight(t *testing.T) {
 				}
 				return original.Rollback()
 			})))
-			if r.send(event(id)).transactions == 0 {
+			if r.sendAndMeasure(event(id)).transactions == 0 {
 				r.Fatal("the copy was acked while its original was in flight")
 			}
 			r.want(effects, "SELECT COUNT(*) FROM effects WHERE id = '"+id+"'")
@@ -286,7 +286,7 @@ func TestOutageInAReplayLosesAndPoisonsNothing(t *testing.T) {
 			r.beginReplay()
 			r.fault.Store(new(sqlhook.Hook(func(context.Context, sqlhook.Event) error { return sqlhook.ErrCut })))
 			time.AfterFunc(2*time.Minute, func() { r.fault.Store(nil) })
-			wantEqual(r, 1, r.send(msg).lookups)
+			wantEqual(r, 1, r.sendAndMeasure(msg).lookups)
 			if r.fault.Load() != nil {
 				r.Error("a message was acked during the outage")
 			}
@@ -307,7 +307,7 @@ func TestReplayGivesUpALookupOnASilentConnection(t *testing.T) {
 			return ctx.Err()
 		})))
 		started := time.Now()
-		wantEqual(r, lookupInVain, r.send(event("new")))
+		wantEqual(r, lookupInVain, r.sendAndMeasure(event("new")))
 		wantEqual(r, 5*time.Second, time.Since(started).Round(time.Second))
 		r.onlyEffects(2)
 	})
@@ -330,7 +330,7 @@ func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
 		synctest.Wait()
 		wantEqual(r, limit, r.lookups.Load())
 		close(respond)
-		wantEqual(r, replayCost{lookups: replayShards}, r.send())
+		wantEqual(r, replayCost{lookups: replayShards}, r.sendAndMeasure())
 	})
 }
 
@@ -354,16 +354,16 @@ func TestReplayTrustsOnlyThePrimaryAndOnlyWithoutASynchronousReplica(t *testing.
 	for _, setting := range []string{"'synchronous_standby_names', 'standby'", "'transaction_read_only', 'on'"} {
 		r.beginReplay()
 		r.exec("INSERT INTO disguise VALUES (" + setting + ")")
-		wantEqual(r, lookupInVain, r.send(replayedEvent()))
+		wantEqual(r, lookupInVain, r.sendAndMeasure(replayedEvent()))
 		for range 2 * duplicatesBeforeReplay {
-			wantEqual(r, transactionOnly, r.send(replayedEvent()))
+			wantEqual(r, transactionOnly, r.sendAndMeasure(replayedEvent()))
 		}
 		r.exec("DELETE FROM disguise")
 	}
 
 	r.beginReplay()
 	r.exec("INSERT INTO disguise VALUES ('start', '2021-01-01')")
-	wantEqual(r, lookupInVain, r.send(replayedEvent()))
+	wantEqual(r, lookupInVain, r.sendAndMeasure(replayedEvent()))
 	r.beginReplay() // Transactions reach the other server too, so it is the new primary.
 }
 
@@ -374,10 +374,10 @@ func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 		r := newReplayRig(newRig(t, database), pluginMode)
 		r.start(effect, middleware.Groups(50), r.watchGroups())
 		events := func() []*message.Message { return []*message.Message{event("a"), event("b"), event("c"), event("d")} }
-		r.send(events()...)
+		r.sendAndMeasure(events()...)
 		r.wantSharedTransaction("a", "b", "c", "d")
 		r.exec("INSERT INTO disguise VALUES ('transaction_read_only', 'on')")
-		if cost := r.send(events()...); cost.transactions < 4 {
+		if cost := r.sendAndMeasure(events()...); cost.transactions < 4 {
 			t.Errorf("4 duplicates were dropped with %d transactions", cost.transactions)
 		}
 		r.onlyEffects(4)
@@ -403,20 +403,20 @@ func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {
 			"a": withPayload(orderEvent{id: "a1", order: "a", version: "1"}.message(), "malformed"),
 			"b": withPayload(orderEvent{id: "b1", order: "b", version: "unreadable"}.message(), "wrong"),
 		} {
-			r.send(original.Copy(), orderEvent{id: order + "1", order: order, version: "1"}.message())
+			r.sendAndMeasure(original.Copy(), orderEvent{id: order + "1", order: order, version: "1"}.message())
 			r.operateOn(operate.Correct)
 			r.await(1, "SELECT COUNT(*) FROM effects WHERE id = '"+order+"1'")
-			r.send(original.Copy(), orderEvent{id: order + "2", order: order, version: "2"}.message())
+			r.sendAndMeasure(original.Copy(), orderEvent{id: order + "2", order: order, version: "2"}.message())
 			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict' AND uuid = '"+original.UUID+"'")
 
 			r.operateOn(operate.Retry)
 			r.await(0, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
-			r.send(orderEvent{id: order + "3", order: order, version: "3"}.message())
+			r.sendAndMeasure(orderEvent{id: order + "3", order: order, version: "3"}.message())
 			r.want(3, "SELECT COUNT(*) FROM effects WHERE id LIKE '"+order+"%'")
 		}
 
 		// These differ from the original in payload, key or entity. The middlewares may yet give them keys of their own.
-		r.send(withPayload(orderEvent{id: "a1", order: "a", version: "4"}.message(), "malformed too"),
+		r.sendAndMeasure(withPayload(orderEvent{id: "a1", order: "a", version: "4"}.message(), "malformed too"),
 			withPayload(orderEvent{id: "a2", order: "a", version: "5"}.message(), "malformed"),
 			withPayload(orderEvent{id: "a1", order: "c", version: "1"}.message(), "malformed"))
 		r.want(3, "SELECT COUNT(*) FROM held_messages WHERE entity <> ''")

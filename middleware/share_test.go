@@ -22,8 +22,8 @@ import (
 
 var errRefused = &net.OpError{Op: "dial", Net: "tcp", Err: errors.New("connection refused")}
 
-// numbered returns the events from to to of an entity, with ids such as "a1".
-func numbered(entity string, from, to int, fields ...string) (events []*message.Message) {
+// eventsOfEntity returns the events from to to of an entity, with ids such as "a1".
+func eventsOfEntity(entity string, from, to int, fields ...string) (events []*message.Message) {
 	for n := from; n <= to; n++ {
 		number := strconv.Itoa(n)
 		own := []string{"order_id", entity, "version", number, ordering.PartitionKeyMetadata, entity}
@@ -35,7 +35,7 @@ func numbered(entity string, from, to int, fields ...string) (events []*message.
 // firstEvents returns the first event of each of count entities.
 func firstEvents(prefix string, count int, fields ...string) (events []*message.Message) {
 	for i := range count {
-		events = append(events, numbered(fmt.Sprint(prefix, i, "-"), 1, 1, fields...)...)
+		events = append(events, eventsOfEntity(fmt.Sprint(prefix, i, "-"), 1, 1, fields...)...)
 	}
 	return events
 }
@@ -92,7 +92,7 @@ func TestOutageHoldsEventsOfBlockedEntitiesAtTheBreakersRate(t *testing.T) {
 			broker := aheadtest.NewSingleShard()
 			for n := 1; n <= 10; n++ {
 				for entity := range 10 {
-					broker.Send(numbered(string(rune('a'+entity)), n, n)...)
+					broker.Send(eventsOfEntity(string(rune('a'+entity)), n, n)...)
 				}
 			}
 			r.consume(broker, returning(errRefused), option)
@@ -154,7 +154,7 @@ func (r *rig) retryFirst() {
 func TestLaneDrainsInGroups(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		write, events := r.logged(), numbered("a", 1, 40)
+		write, events := r.logged(), eventsOfEntity("a", 1, 40)
 		var largest atomic.Int32
 		r.holdLane(events, middleware.Batch(func(_ context.Context, msgs []*message.Message) (err error) {
 			largest.Store(max(largest.Load(), int32(len(msgs)))) //nolint:gosec // It is at most 50.
@@ -185,7 +185,7 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			virtualOnEachDatabase(t, func(r *rig) {
-				write, events := r.logged(), numbered("a", 1, 12)
+				write, events := r.logged(), eventsOfEntity("a", 1, 12)
 				var fixed atomic.Bool
 				r.holdLane(events, func(msg *message.Message) error {
 					id := msg.Metadata.Get("event_id")
@@ -226,7 +226,7 @@ func TestLaneDoesNotOvertakeAMessageThatBecomesItsFirst(t *testing.T) {
 			}
 			return nil
 		}))
-		r.holdLane(numbered("a", 1, 5), r.logged(), middleware.KeepOrder(byOrder))
+		r.holdLane(eventsOfEntity("a", 1, 5), r.logged(), middleware.KeepOrder(byOrder))
 		r.retryFirst()
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		if order := r.order(); len(order) != 5 || order[3] != "a3" || order[4] != "a4" {
@@ -240,7 +240,7 @@ func TestHandlerThatCommitsALanesGroupRepeatsNoEffect(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
 		r.exec("CREATE TABLE children (parent text REFERENCES effects (id))")
-		r.holdLane(numbered("a", 1, 6), func(msg *message.Message) error {
+		r.holdLane(eventsOfEntity("a", 1, 6), func(msg *message.Message) error {
 			err := effect(msg)
 			if msg.Metadata.Get("event_id") == "a3" {
 				_, err = middleware.Tx(msg.Context()).ExecContext(msg.Context(), "COMMIT")
@@ -271,9 +271,9 @@ func TestSequenceContinuesWhenARunningPredecessorCommits(t *testing.T) {
 		}
 		return write(msg)
 	}, middleware.Sequence(byOrder, byVersion), middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))
-	broker.Add(0, numbered("a", 1, 2)...)
+	broker.Add(0, eventsOfEntity("a", 1, 2)...)
 	<-running
-	broker.Add(1, numbered("a", 3, 3)...)
+	broker.Add(1, eventsOfEntity("a", 3, 3)...)
 	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE due_at > now() + interval '1 minute'")
 	release()
 	r.await(3, "SELECT COUNT(*) FROM log_of_effects")

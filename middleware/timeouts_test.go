@@ -25,7 +25,7 @@ func timedBroker(ids string) *aheadtest.Broker {
 	broker := aheadtest.NewSingleShard()
 	broker.Timeout = handlerTimeout
 	for _, id := range strings.Fields(ids) {
-		broker.Send(ofOrder(id, id, id))
+		broker.Send(keyedEvent{id: id, order: id, partitionKey: id}.message())
 	}
 	return broker
 }

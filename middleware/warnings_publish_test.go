@@ -48,7 +48,7 @@ func TestPublishBeforeTheCommitIsReportedOnlyIfTheHandlerWrites(t *testing.T) {
 		"WITH n AS (SELECT 'a') SELECT * FROM n":                   0,
 	} {
 		virtualJoined(t, query, func(r *joinRig) {
-			noError(r, r.attempt(func(ctx context.Context) error {
+			noError(r, r.runAsHandler(func(ctx context.Context) error {
 				return middleware.RunInTx(ctx, r.joined, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
 					publishDirectly(ctx, "sold")
 					_, err := tx.ExecContext(ctx, query)

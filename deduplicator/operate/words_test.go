@@ -14,7 +14,7 @@ import (
 func TestMessageOutsideALaneIsShownWithItsEntity(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		p, v := r.payments(orderings["RejectStale"]...), r.mount(operate.Act)
+		p, v := r.startPayments(orderings["RejectStale"]...), r.mount(operate.Act)
 		id := p.sendWith("bad", message.Metadata{"event_id": "paid", "order_id": "order-7", "number": "1"})
 		const title = "order-7, paid"
 		r.held("list").wantSuccess(title)
@@ -26,7 +26,7 @@ func TestMessageOutsideALaneIsShownWithItsEntity(t *testing.T) {
 		r.held("list", "--entity", "order-7").wantSuccess("no message matches")
 		assert.NotContains(r, r.held("list", "--json").wantSuccess(`"key":"paid"`), "order-7")
 
-		p.change(exitOK, title, "skip", id)
+		p.runAndWantExit(exitOK, title, "skip", id)
 		r.held("list", "--skipped").wantSuccess(title)
 	})
 }
@@ -36,8 +36,8 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 	for name, options := range orderings {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			p := onSQLite(t).payments(options...)
-			original, conflict := p.send("paid", "order-7", 1, "bad-sum"+hostile), p.send("paid", "order-7", 1, "good-sum")
+			p := onSQLite(t).startPayments(options...)
+			original, conflict := p.sendAndGetHeldID("paid", "order-7", 1, "bad-sum"+hostile), p.sendAndGetHeldID("paid", "order-7", 1, "good-sum")
 			form := url.Values{"do": {"correct"}, "id": {conflict}}
 			const both = `(?s)Original.*bad-sum.*Correction.*good-sum`
 
@@ -49,10 +49,10 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 			assert.NotContains(t, p.mount(operate.Read|operate.Act, upper).post("preview", form,
 				wantPage{text: "BAD-SUM"}), "-sum")
 
-			assert.NotContains(t, p.change(exitOK, "order-7, paid", "correct", conflict, "--dry-run"), "-sum")
-			p.change(exitOK, "done", "skip", original)
+			assert.NotContains(t, p.runAndWantExit(exitOK, "order-7, paid", "correct", conflict, "--dry-run"), "-sum")
+			p.runAndWantExit(exitOK, "done", "skip", original)
 			if name != "Sequence" { // There a skip uses up the event's number.
-				assert.Regexp(t, both, p.change(exitOK, "done", "correct", conflict, "--payload"))
+				assert.Regexp(t, both, p.runAndWantExit(exitOK, "done", "correct", conflict, "--payload"))
 				p.held("list", "--skipped").wantSuccess("order-7, ")
 			}
 		})
@@ -61,8 +61,8 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 
 func TestNoArgumentReachesTheTerminalAsAControlCharacter(t *testing.T) {
 	t.Parallel()
-	p := onSQLite(t).payments()
-	p.send("paid", "order-7", 1, "bad")
+	p := onSQLite(t).startPayments()
+	p.sendAndGetHeldID("paid", "order-7", 1, "bad")
 	p.held("list", "--entity", "a\x1b[2J\nb").wantSuccess("held find -- 'a⟨001B⟩[2J⟨000A⟩b'")
 
 	const text = "a\x1b[2J\u202e\u009b"

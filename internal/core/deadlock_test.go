@@ -50,8 +50,8 @@ func withVictims(t *testing.T, slots int, test func(r *victimRig)) {
 	})
 }
 
-// add starts a victim whose retry takes some time, and lets it reach the queue.
-func (r *victimRig) add(handler string, takes time.Duration) {
+// queueVictim starts a victim whose retry takes some time, and lets it reach the queue.
+func (r *victimRig) queueVictim(handler string, takes time.Duration) {
 	claim, second := core.Claim{Handler: handler, Key: fmt.Sprint(len(r.retries))}, new(int)
 	r.retries = append(r.retries, second)
 	r.running.Go(func() {
@@ -78,22 +78,22 @@ func (r *victimRig) wantRetriesAt(seconds ...int) {
 func TestDeadlockVictimsRetryInTurnAndLeaveTheirSlotsToOtherHandlers(t *testing.T) {
 	withVictims(t, 3, func(r *victimRig) {
 		for range 5 {
-			r.add("stock", 3*time.Second)
+			r.queueVictim("stock", 3*time.Second)
 		}
-		r.add("mail", time.Second)
+		r.queueVictim("mail", time.Second)
 		r.wantRetriesAt(0, 3, 6, 9, 12, 0)
 	})
 }
 
 func TestDeadlockVictimThatHangsAdmitsOneMore(t *testing.T) {
 	withVictims(t, 4, func(r *victimRig) {
-		r.add("stock", time.Hour)
-		r.add("stock", time.Hour)
-		r.add("stock", time.Second)
-		r.add("stock", time.Second)
+		r.queueVictim("stock", time.Hour)
+		r.queueVictim("stock", time.Hour)
+		r.queueVictim("stock", time.Second)
+		r.queueVictim("stock", time.Second)
 		time.Sleep(time.Minute)
-		r.add("stock", 4*time.Second) // Later victims get a whole turn again.
-		r.add("stock", time.Second)
+		r.queueVictim("stock", 4*time.Second) // Later victims get a whole turn again.
+		r.queueVictim("stock", time.Second)
 		r.wantRetriesAt(0, 5, 10, 11, 60, 64)
 	})
 }
@@ -111,11 +111,11 @@ func TestLastOf64SlowDeadlockVictimsWaitsAboutAMinute(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withVictims(t, 66, func(r *victimRig) {
 				for range 64 {
-					r.add("stock", test.takes)
+					r.queueVictim("stock", test.takes)
 				}
 				for range test.laterVictims {
 					time.Sleep(4 * time.Second)
-					r.add("stock", 0)
+					r.queueVictim("stock", 0)
 				}
 				r.running.Wait()
 				assert.LessOrEqual(r, *r.retries[63], test.seconds)
@@ -126,10 +126,10 @@ func TestLastOf64SlowDeadlockVictimsWaitsAboutAMinute(t *testing.T) {
 
 func TestFurtherDeadlocksProlongATurnUpToALimit(t *testing.T) {
 	withVictims(t, 4, func(r *victimRig) {
-		r.add("stock", time.Hour)
+		r.queueVictim("stock", time.Hour)
 		for range 3 {
 			time.Sleep(4 * time.Second)
-			r.add("stock", time.Second)
+			r.queueVictim("stock", time.Second)
 		}
 		r.wantRetriesAt(0, 15, 16, 17)
 	})
@@ -137,15 +137,15 @@ func TestFurtherDeadlocksProlongATurnUpToALimit(t *testing.T) {
 
 func TestDeadlockVictimLeavesTheQueueWhenItsContextEnds(t *testing.T) {
 	withVictims(t, 2, func(r *victimRig) {
-		r.add("stock", 4*time.Second)
+		r.queueVictim("stock", 4*time.Second)
 		ctx, cancel := context.WithTimeout(r.Context(), time.Second)
 		defer cancel()
 		_, err := r.store.Process(ctx, claimOf("late"), afterDeadlock(nothing))
 		assert.ErrorIs(r, err, context.DeadlineExceeded)
 		assert.ErrorIs(r, err, core.ErrDeadlockDelay)
 		assert.True(r, sqldb.Deadlock(err))
-		r.add("mail", 0)
-		r.add("stock", 0)
+		r.queueVictim("mail", 0)
+		r.queueVictim("stock", 0)
 		r.wantRetriesAt(0, 1, 4)
 	})
 }
@@ -155,7 +155,7 @@ func TestDeadlockVictimThatPanicsPassesItsTurnOn(t *testing.T) {
 		assert.Panics(r, func() {
 			_, _ = r.store.Process(r.Context(), claimOf("bad"), afterDeadlock(func(context.Context, *core.Tx) error { panic("bug") }))
 		})
-		r.add("stock", 0)
+		r.queueVictim("stock", 0)
 		r.wantRetriesAt(0)
 	})
 }
@@ -163,9 +163,9 @@ func TestDeadlockVictimThatPanicsPassesItsTurnOn(t *testing.T) {
 func TestHeldMessageQueuesAfterADeadlock(t *testing.T) {
 	withVictims(t, 2, func(r *victimRig) {
 		held := heldClaim(r.T, r.store, "held")
-		r.add("stock", 3*time.Second)
+		r.queueVictim("stock", 3*time.Second)
 		assert.True(r, must(r.store.Process(r.Context(), held, afterDeadlock(nothing)))(r))
-		r.add("mail", 0)
+		r.queueVictim("mail", 0)
 		r.wantRetriesAt(0, 3)
 	})
 }

@@ -45,10 +45,10 @@ func TestRelayChangesOnlyTheRowThatItHasRead(t *testing.T) {
 					<-respond
 					return response
 				}}
-				store := open(t, db)
+				store := openStore(t, db)
 				outbox := deduplicator.NewOutbox(store, b, deduplicator.OutboxLogger(watermill.NopLogger{}))
 				publish(t, db, outbox, "before", newMessage("", "a"))
-				run(t, outbox)
+				startRelay(t, outbox)
 				<-atBroker
 				failOver(t, store, 1)
 				publish(t, db, outbox, "after", newMessage("", "a"))
@@ -69,10 +69,10 @@ func TestHandoffChangesOnlyTheRowThatItHasStored(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		r := newHandoffRig(t, db)
-		lost := r.commit("a1 a2 a3")[0]
+		lost := r.commitOutputs("a1 a2 a3")[0]
 		failOver(t, r.store, 1)
 		publish(t, db, deduplicator.NewOutbox(r.store, nil), "out", message.NewMessage("a1", []byte("new")))
-		r.route(lost, encryptInPlace)
+		r.publishThrough(lost, encryptInPlace)
 		r.wantAfterRelay("A1 A2 A3 new")
 	})
 }
@@ -80,7 +80,7 @@ func TestHandoffChangesOnlyTheRowThatItHasStored(t *testing.T) {
 func TestLostOutputLetsNoNewOneOvertake(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		store := open(t, db)
+		store := openStore(t, db)
 		for _, together := range []int{1, 3} {
 			o := outbox.New(store, fmt.Sprint("handler ", together), nil, nil)
 			commit := func(n int) []outbox.Output {
@@ -112,13 +112,13 @@ func TestReusedNumbersAreFoundBehindABacklog(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db := testdb.Open(t, testdb.PGX)
-			store := open(t, db)
+			store := openStore(t, db)
 			commit := func(n int) {
 				for i := range n {
 					publish(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("", fmt.Sprint("z", i)))
 				}
 			}
-			fill(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
+			storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
 			commit(10)
 			poll := outbox.New(store, "outbox", nil, nil).Poller("z")
 			must(poll(t.Context()))(t)
@@ -137,13 +137,13 @@ func TestReusedNumbersAreFoundBehindABacklog(t *testing.T) {
 func TestClockThatIsSetBackBlocksNoOutput(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		store, b := open(t, db), &broker{}
+		store, b := openStore(t, db), &broker{}
 		outbox := deduplicator.NewOutbox(store, b)
 		publish(t, db, outbox, "orders", newMessage("new", "a"), newMessage("refused", "b"), newMessage("keyless", ""))
 		ahead := store.Database().Dialect.FromNow(2 * time.Minute)
 		exec(t, db, "UPDATE output_messages SET stored_at = "+ahead+", due_at = "+ahead)
 		exec(t, db, "UPDATE output_messages SET attempts = 2 WHERE uuid = 'refused'")
-		run(t, outbox)
+		startRelay(t, outbox)
 		b.await(t, 3)
 	})
 }

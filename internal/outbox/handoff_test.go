@@ -38,7 +38,7 @@ type handoffRig struct {
 }
 
 func newHandoffRig(t *testing.T, db *sql.DB) *handoffRig {
-	r := &handoffRig{t: t, db: db, store: open(t, db), logger: logs.NewRecorder()}
+	r := &handoffRig{t: t, db: db, store: openStore(t, db), logger: logs.NewRecorder()}
 	r.broker = &broker{do: func(_ string, msg *message.Message) error {
 		r.calls.Add(1)
 		if r.down.Load() {
@@ -52,9 +52,9 @@ func newHandoffRig(t *testing.T, db *sql.DB) *handoffRig {
 	return r
 }
 
-// commit stores the outputs of one transaction. Each argument lists those of one message, such as "a1 b1", where the
+// commitOutputs stores the outputs of one transaction. Each argument lists those of one message, such as "a1 b1", where the
 // letter is the entity.
-func (r *handoffRig) commit(messages ...string) []*outbox.Handoff {
+func (r *handoffRig) commitOutputs(messages ...string) []*outbox.Handoff {
 	var outputs []outbox.Output
 	for id := range strings.FieldsSeq(strings.Join(messages, " ")) {
 		outputs = append(outputs, outbox.Output{Entity: id[:1], Topic: "out", Message: message.NewMessage(id, []byte(id))})
@@ -82,7 +82,7 @@ func encryptInPlace(messages []*message.Message) []*message.Message {
 	return messages
 }
 
-func (r *handoffRig) route(h *outbox.Handoff, middleware transform) {
+func (r *handoffRig) publishThrough(h *outbox.Handoff, middleware transform) {
 	messages := middleware(h.Messages())
 	h.Returned(messages)
 	if err := r.outbox.Intercept().Publish("out", messages...); err != nil {
@@ -97,10 +97,10 @@ func (r *handoffRig) wantAfterRelay(want string) {
 	r.outbox.Wait()
 	r.down.Store(false)
 	if count(r.t, r.db, "SELECT COUNT(*) FROM output_messages") > 0 {
-		run(r.t, deduplicator.NewOutbox(r.store, r.broker))
+		startRelay(r.t, deduplicator.NewOutbox(r.store, r.broker))
 	}
 	await(r.t, r.db, 0, "SELECT COUNT(*) FROM output_messages")
-	if got := strings.Join(r.broker.has(), " "); got != want {
+	if got := strings.Join(r.broker.publishedUUIDs(), " "); got != want {
 		r.t.Errorf("published %q, want %q", got, want)
 	}
 }
@@ -133,7 +133,7 @@ func TestOutputsAreResentAsTheMiddlewaresReturnedThem(t *testing.T) {
 				t.Parallel()
 				r := newHandoffRig(t, testdb.Open(t, testdb.SQLite))
 				r.down.Store(down)
-				r.route(r.commit("a1 a2")[0], c.middleware)
+				r.publishThrough(r.commitOutputs("a1 a2")[0], c.middleware)
 				r.wantAfterRelay(c.want)
 				if got := strings.Count(fmt.Sprint(r.logger.Errors()), "Check the handler's"); got != c.warnings {
 					t.Errorf("%d warnings, want %d", got, c.warnings)
@@ -147,12 +147,12 @@ func TestQueuedOutputsPassTheMiddlewares(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		r := newHandoffRig(t, db)
-		batch := r.commit("a1", "", "a2")
+		batch := r.commitOutputs("a1", "", "a2")
 		r.down.Store(true)
-		r.route(batch[0], encryptInPlace)
+		r.publishThrough(batch[0], encryptInPlace)
 		r.down.Store(false)
-		for _, h := range slices.Concat(batch[1:], r.commit("a3 b1"), r.commit("a4 a5 a6")) {
-			r.route(h, encryptInPlace)
+		for _, h := range slices.Concat(batch[1:], r.commitOutputs("a3 b1"), r.commitOutputs("a4 a5 a6")) {
+			r.publishThrough(h, encryptInPlace)
 		}
 		r.wantAfterRelay("B1 A1 A2 A3 A4 A5 A6")
 	})
@@ -163,8 +163,8 @@ func TestConcurrentHandoffsKeepTheOrder(t *testing.T) {
 	r := newHandoffRig(t, testdb.Open(t, testdb.SQLite))
 	const ids = "a1 a2 a3 a4 a5 a6 a7 a8 a9"
 	var router sync.WaitGroup
-	for _, h := range slices.Backward(r.commit(strings.Fields(ids)...)) {
-		router.Go(func() { r.route(h, unchanged) })
+	for _, h := range slices.Backward(r.commitOutputs(strings.Fields(ids)...)) {
+		router.Go(func() { r.publishThrough(h, unchanged) })
 	}
 	router.Wait()
 	r.wantAfterRelay(ids)
@@ -173,20 +173,20 @@ func TestConcurrentHandoffsKeepTheOrder(t *testing.T) {
 func TestAbandonedHandoffIsPublishedOnce(t *testing.T) {
 	t.Parallel()
 	r := newHandoffRig(t, testdb.Open(t, testdb.SQLite))
-	handoffs := r.commit("a1", "a2")
+	handoffs := r.commitOutputs("a1", "a2")
 	handoffs[0].Finish(t.Context())
-	r.route(handoffs[1], unchanged)
-	r.route(handoffs[0], unchanged)
+	r.publishThrough(handoffs[1], unchanged)
+	r.publishThrough(handoffs[0], unchanged)
 	r.wantAfterRelay("a1 a2")
 }
 
 func TestSlowMiddlewareKeepsItsReservation(t *testing.T) {
 	t.Parallel()
 	r := newHandoffRig(t, testdb.Open(t, testdb.SQLite))
-	h := r.commit("a1")[0]
+	h := r.commitOutputs("a1")[0]
 	exec(t, r.db, "UPDATE output_messages SET due_at = stored_at")
 	await(t, r.db, 1, "SELECT COUNT(*) FROM output_messages WHERE due_at > stored_at")
-	r.route(h, encryptInPlace)
+	r.publishThrough(h, encryptInPlace)
 	r.wantAfterRelay("A1")
 }
 
@@ -200,7 +200,7 @@ func TestChangeIsStoredAfterTheDatabaseRecovers(t *testing.T) {
 		return nil
 	}))
 	r.down.Store(true)
-	r.route(r.commit("a1 a2")[0], encryptInPlace)
+	r.publishThrough(r.commitOutputs("a1 a2")[0], encryptInPlace)
 	await(t, r.db, 2, "SELECT COUNT(*) FROM output_messages WHERE hex(payload) LIKE '41%'")
 	r.wantAfterRelay("A1 A2")
 }
@@ -209,8 +209,8 @@ func TestHandoffsStopCallingABrokerThatIsDown(t *testing.T) {
 	t.Parallel()
 	r := newHandoffRig(t, testdb.Open(t, testdb.SQLite))
 	r.down.Store(true)
-	for _, h := range r.commit(strings.Split("abcdefghijklmnopqrstuvwxyz", "")...) {
-		r.route(h, unchanged)
+	for _, h := range r.commitOutputs(strings.Split("abcdefghijklmnopqrstuvwxyz", "")...) {
+		r.publishThrough(h, unchanged)
 	}
 	if calls := r.calls.Load(); calls > 13 {
 		t.Errorf("%d of 26 messages called the broker", calls)
@@ -229,10 +229,10 @@ func TestPublishWaitsForAHangingDatabaseOnlyAfterStopAndOnlyBriefly(t *testing.T
 		}))
 		timeToRoute := func(h *outbox.Handoff) time.Duration {
 			began := time.Now()
-			r.route(h, unchanged)
+			r.publishThrough(h, unchanged)
 			return time.Since(began)
 		}
-		handoffs := r.commit("a1", "b1")
+		handoffs := r.commitOutputs("a1", "b1")
 		if took := timeToRoute(handoffs[0]); took != 0 {
 			t.Errorf("the publish of a running handler took %v, want no wait", took)
 		}
@@ -254,9 +254,9 @@ func TestRewriteThatFailsAfterStopIsRetried(t *testing.T) {
 			return nil
 		}))
 		r.down.Store(true)
-		handoff := r.commit("a1")[0]
+		handoff := r.commitOutputs("a1")[0]
 		outbox.Stop(r.outbox)
-		r.route(handoff, encryptInPlace)
+		r.publishThrough(handoff, encryptInPlace)
 		time.Sleep(time.Until(writableAt) + time.Second)
 		r.wantAfterRelay("A1")
 	})

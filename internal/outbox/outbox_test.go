@@ -50,7 +50,7 @@ func (b *broker) Publish(topic string, messages ...*message.Message) error {
 
 func (b *broker) Close() error { return nil }
 
-func (b *broker) has() []string {
+func (b *broker) publishedUUIDs() []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.Clone(b.taken)
@@ -58,15 +58,15 @@ func (b *broker) has() []string {
 
 func (b *broker) await(t *testing.T, n int) []string {
 	t.Helper()
-	for deadline := time.Now().Add(patience); len(b.has()) < n; time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(patience); len(b.publishedUUIDs()) < n; time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("%d messages came, want %d", len(b.has()), n)
+			t.Fatalf("%d messages came, want %d", len(b.publishedUUIDs()), n)
 		}
 	}
-	return b.has()
+	return b.publishedUUIDs()
 }
 
-func run(t *testing.T, outbox *deduplicator.Outbox) {
+func startRelay(t *testing.T, outbox *deduplicator.Outbox) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
 	done := make(chan error, 1)
@@ -111,8 +111,8 @@ func TestOutboxSendsWhatIsCommitted(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		b := &broker{}
-		outbox := deduplicator.NewOutbox(open(t, db), b)
-		run(t, outbox)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b)
+		startRelay(t, outbox)
 		for i, commit := range []bool{true, false, true} {
 			tx := uncommitted(t, db, outbox, "orders", newMessage(fmt.Sprint(i), "7"))
 			if end := map[bool]func() error{true: tx.Commit, false: tx.Rollback}[commit]; end() != nil {
@@ -132,11 +132,11 @@ func TestOutboxKeepsTombstones(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		published := make(chan message.Payload, 2)
-		outbox := deduplicator.NewOutbox(open(t, db), &broker{do: func(_ string, msg *message.Message) error {
+		outbox := deduplicator.NewOutbox(openStore(t, db), &broker{do: func(_ string, msg *message.Message) error {
 			published <- msg.Payload
 			return nil
 		}})
-		run(t, outbox)
+		startRelay(t, outbox)
 		tombstone, empty := newMessage("1", "7"), newMessage("2", "7")
 		tombstone.Payload, empty.Payload = nil, message.Payload{}
 		publish(t, db, outbox, "customers", tombstone, empty)
@@ -154,7 +154,7 @@ func TestOutboxKeepsTombstones(t *testing.T) {
 func TestOutboxLeavesSharedMetadataAlone(t *testing.T) {
 	t.Parallel()
 	db, shared := testdb.Open(t, testdb.SQLite), message.Metadata{"source": "shop"}
-	outbox := deduplicator.NewOutbox(open(t, db), &broker{})
+	outbox := deduplicator.NewOutbox(openStore(t, db), &broker{})
 	tx := must(db.BeginTx(t.Context(), nil))(t)
 	defer tx.Rollback() //nolint:errcheck // nothing is to stay
 	msg := message.NewMessage("1", nil)
@@ -175,7 +175,7 @@ func (tx bunTx) ExecContext(ctx context.Context, query string, _ ...any) (sql.Re
 func TestOutboxTakesATransactionOfBun(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		outbox := deduplicator.NewOutbox(open(t, db), nil)
+		outbox := deduplicator.NewOutbox(openStore(t, db), nil)
 		tx := must(db.BeginTx(t.Context(), nil))(t)
 		defer tx.Rollback() //nolint:errcheck // nothing is to stay
 		noError(t, outbox.Publish(t.Context(), bunTx{tx}, "orders", newMessage("1", "7")))
@@ -188,8 +188,8 @@ func TestOutboxSendsWhatCommitsLate(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has one writer
 		db, b := database.Open(t), &broker{}
-		outbox := deduplicator.NewOutbox(open(t, db), b)
-		run(t, outbox)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b)
+		startRelay(t, outbox)
 		var txs []*sql.Tx
 		for _, uuid := range []string{"0", "1"} {
 			txs = append(txs, uncommitted(t, db, outbox, "orders", newMessage(uuid, uuid)))
@@ -199,7 +199,7 @@ func TestOutboxSendsWhatCommitsLate(t *testing.T) {
 			noError(t, tx.Commit())
 			b.await(t, i+1)
 		}
-		if got := b.has(); !slices.Equal(got, []string{"1", "0"}) {
+		if got := b.publishedUUIDs(); !slices.Equal(got, []string{"1", "0"}) {
 			t.Errorf("sent %v", got)
 		}
 	})
@@ -211,7 +211,7 @@ func TestOutputsCommitDuringAPass(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has one writer
 		db, b := database.Open(t), &broker{}
-		outbox := deduplicator.NewOutbox(open(t, db), b)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b)
 		late := uncommitted(t, db, outbox, "orders", newMessage("first", "7"))
 		const others = 150 // more than a page
 		var messages []*message.Message
@@ -227,7 +227,7 @@ func TestOutputsCommitDuringAPass(t *testing.T) {
 			})
 			return err
 		}
-		run(t, outbox)
+		startRelay(t, outbox)
 		sent := b.await(t, others+2)
 		if slices.Index(sent, "first") > slices.Index(sent, "second") {
 			t.Error("the second message of an order was sent before the first")
@@ -246,14 +246,14 @@ func TestRefusedMessagesKeepBackTheirEntityOnly(t *testing.T) {
 			}
 			return nil
 		}}
-		outbox := deduplicator.NewOutbox(open(t, db), b)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b)
 		var messages []*message.Message
 		for i := range 110 {
 			order := fmt.Sprint(i)
 			messages = append(messages, newMessage(order+" first", order), newMessage(order+" second", order))
 		}
 		publish(t, db, outbox, "orders", append(messages, newMessage("other first", "other"), newMessage("other second", "other"))...)
-		run(t, outbox)
+		startRelay(t, outbox)
 		if got := b.await(t, 2); !slices.Equal(got, []string{"other first", "other second"}) {
 			t.Errorf("sent %v", got)
 		}
@@ -261,7 +261,7 @@ func TestRefusedMessagesKeepBackTheirEntityOnly(t *testing.T) {
 		accept.Store(true)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 		place := map[string]int{}
-		for i, uuid := range b.has() {
+		for i, uuid := range b.publishedUUIDs() {
 			place[uuid] = i
 		}
 		for i := range 110 {
@@ -293,13 +293,13 @@ func TestOutboxKeepsTheOrderOfADecoratedPublisher(t *testing.T) {
 		}
 		return nil
 	}}
-	outbox := deduplicator.NewOutbox(open(t, db), metered{ordering.NewPublisher(b, ordering.FromMetadata("order_id"))})
+	outbox := deduplicator.NewOutbox(openStore(t, db), metered{ordering.NewPublisher(b, ordering.FromMetadata("order_id"))})
 	for _, uuid := range []string{"1", "2"} {
 		msg := message.NewMessage(uuid, nil)
 		msg.Metadata.Set("order_id", "7")
 		publish(t, db, outbox, "orders", msg)
 	}
-	run(t, outbox)
+	startRelay(t, outbox)
 	if sent := b.await(t, 2); !slices.Equal(sent, []string{"1", "2"}) {
 		t.Errorf("sent %v", sent)
 	}
@@ -320,20 +320,20 @@ func TestOutboxGoesOnBesideABrokenPublisher(t *testing.T) {
 			}
 			return nil
 		}}
-		outbox := deduplicator.NewOutbox(open(t, db), bad)
+		outbox := deduplicator.NewOutbox(openStore(t, db), bad)
 		const slow = 50
 		for i := range slow {
 			publish(t, db, outbox, "blocked", newMessage(fmt.Sprint("slow ", i), fmt.Sprint(i)))
 		}
 		publish(t, db, outbox, "orders", newMessage("panics", "a"), newMessage("fine", "b"))
-		run(t, outbox)
+		startRelay(t, outbox)
 		t.Cleanup(func() { close(release) }) // before it must end
 		if got := bad.await(t, 1); got[0] != "fine" {
 			t.Errorf("sent %v", got)
 		}
 		await(t, db, 1, "SELECT COUNT(*) FROM output_messages WHERE error LIKE '%no such exchange'")
 
-		run(t, deduplicator.NewOutbox(open(t, db), good))
+		startRelay(t, deduplicator.NewOutbox(openStore(t, db), good))
 		time.Sleep(takeoverTime)
 		good.await(t, slow+1)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
@@ -344,7 +344,7 @@ func TestOutboxGoesOnBesideABrokenPublisher(t *testing.T) {
 func TestPublishManyLargeMessages(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQLParseTime) // which puts arguments into the text
-	outbox := deduplicator.NewOutbox(open(t, db), &broker{})
+	outbox := deduplicator.NewOutbox(openStore(t, db), &broker{})
 	messages := make([]*message.Message, 60)
 	for i := range messages {
 		messages[i] = message.NewMessage(fmt.Sprint(i), bytes.Repeat([]byte("x"), 300<<10))
@@ -357,10 +357,10 @@ func TestDamagedOutput(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		b := &broker{}
-		outbox := deduplicator.NewOutbox(open(t, db), b)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b)
 		publish(t, db, outbox, "orders", newMessage("1", "7"), newMessage("2", "8"))
 		exec(t, db, "UPDATE output_messages SET metadata = 'not JSON' WHERE uuid = '1'")
-		run(t, outbox)
+		startRelay(t, outbox)
 		if got := b.await(t, 1); got[0] != "2" {
 			t.Errorf("sent %v", got)
 		}
@@ -372,7 +372,7 @@ func TestDamagedOutput(t *testing.T) {
 func TestOutboxPlugin(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		store := open(t, db)
+		store := openStore(t, db)
 		router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
 		b := &broker{}
 		outbox := deduplicator.NewOutbox(store, b)
@@ -381,7 +381,7 @@ func TestOutboxPlugin(t *testing.T) {
 		publish(t, db, outbox, "orders", newMessage("1", "7"))
 		b.await(t, 1)
 
-		other := deduplicator.NewOutbox(open(t, db, deduplicator.Service("billing")), b)
+		other := deduplicator.NewOutbox(openStore(t, db, deduplicator.Service("billing")), b)
 		if err := other.Run(t.Context()); !errors.Is(err, deduplicator.ErrHandlerTaken) {
 			t.Errorf("Run returned %v", err)
 		}
@@ -393,9 +393,9 @@ func TestOutboxPlugin(t *testing.T) {
 func TestOutboxesNeedTwoNames(t *testing.T) {
 	t.Parallel()
 	db, kafka := testdb.Open(t, testdb.SQLite), &broker{}
-	store := open(t, db)
+	store := openStore(t, db)
 	first := deduplicator.NewOutbox(store, kafka)
-	run(t, first)
+	startRelay(t, first)
 	publish(t, db, first, "orders", newMessage("1", ""))
 	kafka.await(t, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -408,7 +408,7 @@ func TestOutboxesNeedTwoNames(t *testing.T) {
 func TestPublishBlamesTheChoiceOfDatabaseOnlyIfThatCanBeTheCause(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		outbox := deduplicator.NewOutbox(open(t, db), &broker{})
+		outbox := deduplicator.NewOutbox(openStore(t, db), &broker{})
 		isBlamedAfter := func(prepare func(*sql.Tx)) bool {
 			tx := must(db.BeginTx(t.Context(), nil))(t)
 			defer func() { _ = tx.Rollback() }()
@@ -433,7 +433,7 @@ func TestPublishBlamesTheChoiceOfDatabaseOnlyIfThatCanBeTheCause(t *testing.T) {
 func TestOutboxWrongUse(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
-	store, logger := open(t, db, nil), logs.NewRecorder()
+	store, logger := openStore(t, db, nil), logs.NewRecorder()
 	unrun := outbox.New(store, "outbox", &broker{}, logger)
 	outbox := deduplicator.NewOutbox(store, &broker{}, nil)
 	tx := must(db.BeginTx(t.Context(), nil))(t)
@@ -455,7 +455,7 @@ func TestOutboxWrongUse(t *testing.T) {
 		t.Errorf("%d errors are logged, want that nobody runs the outbox", n)
 	}
 
-	run(t, deduplicator.NewOutbox(open(t, db), &broker{})) // in another process: many services only store messages
+	startRelay(t, deduplicator.NewOutbox(openStore(t, db), &broker{})) // in another process: many services only store messages
 	await(t, db, 1, "SELECT COUNT(*) FROM handler_reports")
 	unrun.Remind()
 	if n := len(logger.Errors()); n != 1 {
@@ -467,7 +467,7 @@ func TestOutboxWrongUse(t *testing.T) {
 func TestPublishedMessageIsDueAtOnce(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		outbox := deduplicator.NewOutbox(open(t, db), nil)
+		outbox := deduplicator.NewOutbox(openStore(t, db), nil)
 		publish(t, db, outbox, "orders", newMessage("1", ""))
 		if due := count(t, db, "SELECT COUNT(*) FROM output_messages WHERE due_at <= stored_at"); due != 1 {
 			t.Errorf("%d messages are due, want 1", due)
@@ -482,7 +482,7 @@ func TestStoredOutputKeepsNoOther(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has one writer
 		db := database.Open(t)
-		store := open(t, db)
+		store := openStore(t, db)
 		outbox := outbox.New(store, "outbox", nil, watermill.NopLogger{})
 		process := func(key string, outputs []core.Output, then func()) {
 			t.Helper()
@@ -514,7 +514,7 @@ func TestStoredOutputKeepsNoOther(t *testing.T) {
 func TestRefusedOutputIsNotOvertaken(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) { // SQLite has one writer
-		store := open(t, database.Open(t))
+		store := openStore(t, database.Open(t))
 		for _, refusedFirst := range []bool{true, false} {
 			name := fmt.Sprint(refusedFirst)
 			outbox := outbox.New(store, name, nil, watermill.NopLogger{})
@@ -553,7 +553,7 @@ func TestEndedOutboxDeletesWhatItSent(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		outbox := deduplicator.NewOutbox(open(t, db), &broker{do: func(string, *message.Message) error {
+		outbox := deduplicator.NewOutbox(openStore(t, db), &broker{do: func(string, *message.Message) error {
 			cancel()
 			return nil
 		}})
@@ -578,13 +578,13 @@ func TestOutputThatCantBeDeletedIsSentOnce(t *testing.T) {
 			return nil
 		})
 		good := &broker{}
-		outbox := deduplicator.NewOutbox(open(t, pool), good)
+		outbox := deduplicator.NewOutbox(openStore(t, pool), good)
 		refusing.Store(5)
 		publish(t, db, outbox, "orders", newMessage("1", "a"), newMessage("2", ""))
-		run(t, outbox)
+		startRelay(t, outbox)
 		good.await(t, 2)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
-		if sent := good.has(); len(sent) != 2 {
+		if sent := good.publishedUUIDs(); len(sent) != 2 {
 			t.Errorf("sent %v", sent)
 		}
 	})
@@ -595,7 +595,7 @@ func TestRunReturnsNilWhenCancelledDuringItsStart(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
 	logger := logs.NewRecorder()
-	relay := outbox.New(open(t, db), "outbox", &broker{}, logger)
+	relay := outbox.New(openStore(t, db), "outbox", &broker{}, logger)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if err := relay.Run(ctx); err != nil {
@@ -616,7 +616,7 @@ func TestRunReturnsNilWhenCancelledDuringItsStart(t *testing.T) {
 func TestOutboxRefusesAStoreWithMinimalTables(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
-	store := open(t, db, deduplicator.MinimalTables())
+	store := openStore(t, db, deduplicator.MinimalTables())
 	o, router := deduplicator.NewOutbox(store, &broker{}), message.NewDefaultRouter(nil)
 	router.AddPlugin(o.Plugin)
 	refusals := map[string]error{"Run": o.Run(t.Context()), "Plugin": router.Run(t.Context())}

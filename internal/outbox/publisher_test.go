@@ -62,7 +62,7 @@ func TestOnlyWhatPublishErrorNamesIsResent(t *testing.T) {
 					if decorated {
 						publisher = oneByOne(b.Publish)
 					}
-					o := outbox.New(open(t, db), "outbox", publisher, watermill.NopLogger{})
+					o := outbox.New(openStore(t, db), "outbox", publisher, watermill.NopLogger{})
 					stored := make([]outbox.Output, outputs) // Without an entity, they are published by one job at a time.
 					for i := range stored {
 						stored[i] = outbox.Output{Topic: "orders", Message: message.NewMessage(fmt.Sprint(i), nil)}
@@ -77,7 +77,7 @@ func TestOnlyWhatPublishErrorNamesIsResent(t *testing.T) {
 					} else {
 						o.Release(t.Context(), stored...)
 					}
-					stop := runUntilStopped(t, deduplicator.NewOutbox(open(t, db), publisher, deduplicator.OutboxLogger(watermill.NopLogger{})))
+					stop := runUntilStopped(t, deduplicator.NewOutbox(openStore(t, db), publisher, deduplicator.OutboxLogger(watermill.NopLogger{})))
 					time.Sleep(5 * time.Second)
 					stop()
 					duplicated := slices.ContainsFunc(stored, func(out outbox.Output) bool { return b.taken[out.Message.UUID] > 1 })

@@ -26,7 +26,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -47,10 +46,10 @@ func TestRefusingTopicIsProbedAndDelaysOnlyItself(t *testing.T) {
 			return nil
 		}}
 		logger := logs.NewRecorder()
-		outbox := deduplicator.NewOutbox(open(t, db), b, deduplicator.OutboxLogger(logger))
-		fill(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
+		outbox := deduplicator.NewOutbox(openStore(t, db), b, deduplicator.OutboxLogger(logger))
+		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
 		publish(t, db, outbox, "orders", newMessage("healthy", "z"))
-		run(t, outbox)
+		startRelay(t, outbox)
 		b.await(t, 1)
 		await(t, db, 1, "SELECT CASE WHEN SUM(attempts) > 23 THEN 1 ELSE 0 END FROM output_messages") // A probe has run.
 		lines := len(logger.Errors())
@@ -60,7 +59,7 @@ func TestRefusingTopicIsProbedAndDelaysOnlyItself(t *testing.T) {
 
 		recovered.Store(true)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
-		if got := len(b.has()); got != backlog+1 {
+		if got := len(b.publishedUUIDs()); got != backlog+1 {
 			t.Errorf("%d outputs were published, want %d", got, backlog+1)
 		}
 	})
@@ -102,7 +101,7 @@ func TestBatchesKeepTheOrderOfEachEntityAcrossTopics(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		const entities, each = 80, 8
 		b := &carelessBroker{t: t, next: map[string]int{}, refuse: map[string]int{"7/2": 2, "60/1": 2, "31/5": 1, "44/6": 2}}
-		outbox := deduplicator.NewOutbox(open(t, db), b, deduplicator.OutboxLogger(watermill.NopLogger{}))
+		outbox := deduplicator.NewOutbox(openStore(t, db), b, deduplicator.OutboxLogger(watermill.NopLogger{}))
 		for position := range each {
 			var messages []*message.Message
 			for entity := range entities {
@@ -110,7 +109,7 @@ func TestBatchesKeepTheOrderOfEachEntityAcrossTopics(t *testing.T) {
 			}
 			publish(t, db, outbox, fmt.Sprint("topic ", position/4), messages...)
 		}
-		run(t, outbox)
+		startRelay(t, outbox)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -129,9 +128,9 @@ func TestOutputsWithoutAnEntityKeepTheirOrder(t *testing.T) {
 	t.Parallel()
 	const backlog = 2500
 	db, b := testdb.Open(t, testdb.PGX), &broker{}
-	outbox := deduplicator.NewOutbox(open(t, db), b)
-	fill(t, db, "outbox", "orders", "''", backlog)
-	run(t, outbox)
+	outbox := deduplicator.NewOutbox(openStore(t, db), b)
+	storeDueOutputs(t, db, "outbox", "orders", "''", backlog)
+	startRelay(t, outbox)
 	numerically := func(a, b string) int { return cmp.Or(len(a)-len(b), cmp.Compare(a, b)) }
 	if !slices.IsSortedFunc(b.await(t, backlog), numerically) {
 		t.Error("the outputs were reordered")
@@ -147,7 +146,7 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 		published <- msg
 		return nil
 	}}, delay.PublisherConfig{AllowNoDelay: true}))(t)
-	outbox := deduplicator.NewOutbox(open(t, db), publisher, deduplicator.OutboxPassDelays(), deduplicator.OutboxContext(
+	outbox := deduplicator.NewOutbox(openStore(t, db), publisher, deduplicator.OutboxPassDelays(), deduplicator.OutboxContext(
 		func(ctx context.Context, metadata message.Metadata) {
 			metadata["tenant"], _ = ctx.Value(tenantKey{}).(string)
 		},
@@ -155,7 +154,7 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 			return context.WithValue(ctx, tenantKey{}, metadata["tenant"])
 		},
 	))
-	run(t, outbox)
+	startRelay(t, outbox)
 	msg := newMessage("1", "7")
 	for _, wait := range []time.Duration{time.Hour, time.Minute} {
 		msg.SetContext(delay.WithContext(context.WithValue(t.Context(), tenantKey{}, "acme"), delay.For(wait)))
@@ -170,14 +169,14 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 func TestRefusalsAreSafeToLog(t *testing.T) {
 	t.Parallel()
 	db, logger := testdb.Open(t, testdb.SQLite), logs.NewRecorder()
-	outbox := deduplicator.NewOutbox(open(t, db), &broker{do: func(_ string, msg *message.Message) error {
+	outbox := deduplicator.NewOutbox(openStore(t, db), &broker{do: func(_ string, msg *message.Message) error {
 		if msg.UUID == "typed nil" {
 			return (*ordering.PublishError)(nil)
 		}
 		return errors.New("refused " + msg.UUID)
 	}}, deduplicator.OutboxLogger(logger))
 	publish(t, db, outbox, "two\nlines", newMessage(strings.Repeat("forged line\n", 10_000), "7"), newMessage("typed nil", "8"))
-	run(t, outbox)
+	startRelay(t, outbox)
 	await(t, db, 2, "SELECT COUNT(*) FROM output_messages WHERE attempts > 0")
 	for _, entry := range logger.Errors()[:2] {
 		line := fmt.Sprint(entry.Err, entry.Fields)
@@ -212,7 +211,7 @@ func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
 				storeOutputs(t, db, p, "orders", 5)
 				stop()
 				wantEmptyWithin(t, db, 0)
-				if name == "beside a leader" && len(p.broker.has()) > 0 {
+				if name == "beside a leader" && len(p.broker.publishedUUIDs()) > 0 {
 					t.Error("the instance competed with a leader that works")
 				}
 			})
@@ -242,10 +241,10 @@ func TestLastPassIsBounded(t *testing.T) {
 
 func TestLastPassSkipsGoChannel(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		outbox := deduplicator.NewOutbox(open(t, db), gochannel.NewGoChannel(gochannel.Config{}, nil))
+		outbox := deduplicator.NewOutbox(openStore(t, db), gochannel.NewGoChannel(gochannel.Config{}, nil))
 		stop := runUntilStopped(t, outbox)
 		time.Sleep(time.Millisecond) // The relay is between two polls.
-		fill(t, db, "outbox", "orders", "''", 1)
+		storeDueOutputs(t, db, "outbox", "orders", "''", 1)
 		stop()
 		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
 	})
@@ -273,7 +272,7 @@ func (b *closingBroker) Close() error {
 func TestRouterClosesAroundTheLastPass(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, []testdb.Driver{testdb.SQLite}, func(t *testing.T, database *testdb.Database) {
-		store, shared := open(t, database.Open(t)), &closingBroker{}
+		store, shared := openStore(t, database.Open(t)), &closingBroker{}
 		outbox := deduplicator.NewOutbox(store, shared)
 		router, in := newRouter(t, store)
 		router.AddPlugin(outbox.Plugin)
@@ -287,7 +286,7 @@ func TestRouterClosesAroundTheLastPass(t *testing.T) {
 		noError(t, in.Publish("in", message.NewMessage("1", nil)))
 		<-running
 		stop()
-		if got := shared.has(); !slices.Equal(got, []string{"stored"}) {
+		if got := shared.publishedUUIDs(); !slices.Equal(got, []string{"stored"}) {
 			t.Errorf("published %v", got)
 		}
 	})
@@ -295,11 +294,11 @@ func TestRouterClosesAroundTheLastPass(t *testing.T) {
 
 func TestHandlerMakesALastPass(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		router, in := newRouter(t, open(t, db))
+		router, in := newRouter(t, openStore(t, db))
 		router.AddHandler("stock", "in", in, "out", &closingBroker{}, echo)
 		stop := routers.Run(t, router)
 		time.Sleep(1500 * time.Millisecond)
-		fill(t, db, "stock", "out", "''", 3)
+		storeDueOutputs(t, db, "stock", "out", "''", 3)
 		exec(t, db, "UPDATE output_messages SET due_at = "+sqldb.SQLite.Now())
 		stop()
 		wantEmptyWithin(t, db, 0)
@@ -308,7 +307,7 @@ func TestHandlerMakesALastPass(t *testing.T) {
 
 func TestShortLivedInstanceDeletesOldKeys(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		router, in := newRouter(t, open(t, db, deduplicator.Retention(time.Hour)))
+		router, in := newRouter(t, openStore(t, db, deduplicator.Retention(time.Hour)))
 		exec(t, db, "INSERT INTO processed_messages (processed_at, consumer_name, message_key) VALUES ('1999-01-01', 'stock', 'old')")
 		router.AddHandler("stock", "in", in, "out", &broker{}, echo)
 		routers.Run(t, router)
@@ -339,7 +338,7 @@ func TestOutageOfAnIdleServiceIsOneLineAMinuteInItsLog(t *testing.T) {
 	t.Parallel()
 	for name, start := range map[string]func(*testing.T, *deduplicator.Store, watermill.LoggerAdapter){
 		"outbox": func(t *testing.T, store *deduplicator.Store, logger watermill.LoggerAdapter) {
-			run(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
+			startRelay(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
 		},
 		"handler": func(t *testing.T, store *deduplicator.Store, logger watermill.LoggerAdapter) {
 			runHandler(t, store, "stock", logger)
@@ -349,7 +348,7 @@ func TestOutageOfAnIdleServiceIsOneLineAMinuteInItsLog(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 				var down atomic.Bool
 				logger := logs.NewRecorder()
-				start(t, open(t, cutDatabase(t, db, func(string) bool { return down.Load() })), logger)
+				start(t, openStore(t, cutDatabase(t, db, func(string) bool { return down.Load() })), logger)
 				for outages := 1; outages <= 2; outages++ {
 					time.Sleep(5 * time.Second)
 					down.Store(true)
@@ -375,8 +374,8 @@ func TestTableThatCannotBeReadIsLogged(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 				var broken atomic.Bool
 				logger := logs.NewRecorder()
-				store := open(t, cutDatabase(t, db, func(query string) bool { return broken.Load() && strings.Contains(query, table) }))
-				run(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
+				store := openStore(t, cutDatabase(t, db, func(query string) bool { return broken.Load() && strings.Contains(query, table) }))
+				startRelay(t, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxLogger(logger)))
 				broken.Store(true)
 				time.Sleep(5 * time.Second)
 				if logged := logger.Errors(); len(logged) == 0 || logged[0].Msg != want {

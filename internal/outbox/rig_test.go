@@ -13,7 +13,7 @@ import (
 // patience is for what must happen.
 const patience = 30 * time.Second
 
-func open(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
+func openStore(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
 	t.Helper()
 	return must(deduplicator.Open(t.Context(), db, opts...))(t)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-// fill stores n due outputs. Entity is an SQL expression of the row's index i.
-func fill(t *testing.T, db *sql.DB, consumer, topic, entity string, n int) {
+// storeDueOutputs stores n due outputs. Entity is an SQL expression of the row's index i.
+func storeDueOutputs(t *testing.T, db *sql.DB, consumer, topic, entity string, n int) {
 	t.Helper()
 	exec(t, db, "INSERT INTO output_messages (consumer_name, entity, topic, uuid, metadata, payload, error, stored_at, due_at)"+
 		" SELECT '"+consumer+"', "+entity+", '"+topic+"', CONCAT('u', i), '{}', '', '', '2020-01-01', '2020-01-01' FROM "+
@@ -45,7 +45,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 	const backlog, limit = 5000, 1500
 	testdb.On(t, []testdb.Driver{testdb.PGX, testdb.MySQLParseTime}, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		store := open(t, db)
+		store := openStore(t, db)
 		db.SetMaxOpenConns(1)
 		analyze := "ANALYZE TABLE output_messages"
 		if store.Database().Dialect == sqldb.PostgreSQL {
@@ -61,7 +61,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 			{"another outbox", "other", "CONCAT('e', i)"},
 		} {
 			exec(t, db, "TRUNCATE output_messages")
-			fill(t, db, c.consumer, "orders", c.entity, backlog)
+			storeDueOutputs(t, db, c.consumer, "orders", c.entity, backlog)
 			poll := outbox.New(store, "outbox", nil, nil).Poller("e1")
 			must(poll(t.Context()))(t)
 			for _, statistics := range []string{"stale", "fresh"} {
@@ -79,9 +79,9 @@ func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		store := open(t, db)
+		store := openStore(t, db)
 		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
-		fill(t, db, "outbox", "broken", "CONCAT('e', i)", 2000)
+		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", 2000)
 		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
 		must(poll(t.Context()))(t)
 		noError(t, late.Commit())
@@ -94,9 +94,9 @@ func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
 func TestPollCreatesNoTemporaryFilesOnMariaDB(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQL)
-	poll := outbox.New(open(t, db), "outbox", nil, nil).Poller("e1")
+	poll := outbox.New(openStore(t, db), "outbox", nil, nil).Poller("e1")
 	db.SetMaxOpenConns(1)
-	fill(t, db, "outbox", "orders", "CONCAT('e', i)", 200)
+	storeDueOutputs(t, db, "outbox", "orders", "CONCAT('e', i)", 200)
 	files := func() (n int) {
 		noError(t, db.QueryRowContext(t.Context(), "SHOW SESSION STATUS LIKE 'Created_tmp_disk_tables'").Scan(new(string), &n))
 		return n
@@ -114,12 +114,12 @@ func TestLateCommitIsFoundAmongManyGaps(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		store := open(t, db)
-		fill(t, db, "outbox", "broken", "CONCAT('e', i)", 6000)
+		store := openStore(t, db)
+		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", 6000)
 		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
 		must(poll(t.Context()))(t)
 		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
-		fill(t, db, "outbox", "broken", "CONCAT('f', i)", 3000)
+		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('f', i)", 3000)
 		var published []int64
 		last := int64(count(t, db, "SELECT MAX(number) FROM output_messages"))
 		for i := range int64(1400) {
@@ -142,13 +142,13 @@ func TestFirstPollSkipsTheBacklogOfAnotherOutbox(t *testing.T) {
 	t.Parallel()
 	const others, own = 20_000, 1200
 	db := testdb.Open(t, testdb.PGX)
-	store := open(t, db)
+	store := openStore(t, db)
 	if count(t, db, "SHOW server_version_num") < 150000 {
 		t.Skip("row counters can be flushed only from PostgreSQL 15 on")
 	}
 	db.SetMaxOpenConns(1)
-	fill(t, db, "outbox", "orders", "CONCAT('e', i)", own)
-	fill(t, db, "other", "broken", "CONCAT('e', i)", others)
+	storeDueOutputs(t, db, "outbox", "orders", "CONCAT('e', i)", own)
+	storeDueOutputs(t, db, "other", "broken", "CONCAT('e', i)", others)
 	var found []int64
 	rows := rowsRead(t, store.Database(), func() {
 		found = must(outbox.New(store, "outbox", nil, nil).Poller("e1")(t.Context()))(t)

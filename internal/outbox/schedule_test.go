@@ -46,7 +46,7 @@ func cancel(t *testing.T, db *sql.DB, store *deduplicator.Store, uuid string) (*
 func TestScheduledMessagesArePublishedWhenDueByAnotherProcess(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		writer := deduplicator.NewOutbox(open(t, db), &broker{})
+		writer := deduplicator.NewOutbox(openStore(t, db), &broker{})
 		due := time.Now().Add(4 * time.Second).Truncate(time.Second)
 		binary, empty := delayedMessage("\xff", strings.Repeat("long", 100), due), delayedMessage("empty", "7", due)
 		empty.Payload = nil
@@ -67,7 +67,7 @@ func TestScheduledMessagesArePublishedWhenDueByAnotherProcess(t *testing.T) {
 			}
 			return nil
 		}}
-		run(t, deduplicator.NewOutbox(open(t, db), b))
+		startRelay(t, deduplicator.NewOutbox(openStore(t, db), b))
 		got := slices.DeleteFunc(b.await(t, 6), func(uuid string) bool { return uuid == binary.UUID })
 		if !slices.Equal(got, []string{"now", "passed", "z", "empty", "last"}) {
 			t.Errorf("published %q", got)
@@ -80,7 +80,7 @@ func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		const total = 1100 // More than one transaction moves.
-		store := open(t, db)
+		store := openStore(t, db)
 		var messages []*message.Message
 		for i := range total {
 			messages = append(messages, delayedMessage(fmt.Sprint(total-i), fmt.Sprint(i%7), time.Now().Add(time.Hour)))
@@ -103,7 +103,7 @@ func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
 func TestCancellationSaysWhetherItWasInTime(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		store, b, later := open(t, db), &broker{}, time.Now().Add(time.Hour)
+		store, b, later := openStore(t, db), &broker{}, time.Now().Add(time.Hour)
 		box := deduplicator.NewOutbox(store, b)
 		publish(t, db, box, "orders", delayedMessage("cancelled", "7", later), delayedMessage("kept", "7", later))
 		expect := func(uuid string, want bool, end func(*sql.Tx) error) {
@@ -120,9 +120,9 @@ func TestCancellationSaysWhetherItWasInTime(t *testing.T) {
 		makeDue(t, db)
 		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
 		expect("kept", false, (*sql.Tx).Commit)
-		run(t, box)
+		startRelay(t, box)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
-		if got := b.has(); !slices.Equal(got, []string{"kept"}) {
+		if got := b.publishedUUIDs(); !slices.Equal(got, []string{"kept"}) {
 			t.Errorf("published %q", got)
 		}
 	})
@@ -132,7 +132,7 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		store, b, later := open(t, db), &broker{}, time.Now().Add(time.Hour)
+		store, b, later := openStore(t, db), &broker{}, time.Now().Add(time.Hour)
 		box := deduplicator.NewOutbox(store, b)
 		publish(t, db, box, "orders",
 			delayedMessage("first", "7", later), delayedMessage("second", "7", later), delayedMessage("other", "8", later))
@@ -143,7 +143,7 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
 		}
 		noError(t, tx.Rollback())
-		run(t, box)
+		startRelay(t, box)
 		if got := b.await(t, 3); slices.Index(got, "first") > slices.Index(got, "second") {
 			t.Errorf("published %q", got)
 		}
@@ -153,10 +153,10 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 func TestDelayedOutputOfAnEarlierReleaseIsScheduled(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		store, b := open(t, db), &broker{}
+		store, b := openStore(t, db), &broker{}
 		publish(t, db, deduplicator.NewOutbox(store, b, deduplicator.OutboxPassDelays()), "orders",
 			delayedMessage("later", "7", time.Now().Add(time.Hour)), newMessage("now", "7"))
-		run(t, deduplicator.NewOutbox(store, b))
+		startRelay(t, deduplicator.NewOutbox(store, b))
 		if got := b.await(t, 1); got[0] != "now" {
 			t.Errorf("published %q", got)
 		}
@@ -167,7 +167,7 @@ func TestDelayedOutputOfAnEarlierReleaseIsScheduled(t *testing.T) {
 func TestDueTimeIsNeverBeforeTheGivenTime(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		box := deduplicator.NewOutbox(open(t, db), &broker{})
+		box := deduplicator.NewOutbox(openStore(t, db), &broker{})
 		for i, c := range []struct{ until, duration, due string }{
 			{"2040-01-01T10:00:05Z", "1h0m0s", "2040-01-01 10:00:06.000000"},
 			{"2040-01-01T12:00:05+02:00", "", "2040-01-01 10:00:06.000000"},
@@ -179,7 +179,7 @@ func TestDueTimeIsNeverBeforeTheGivenTime(t *testing.T) {
 			msg.Metadata[delay.DelayedUntilKey], msg.Metadata[delay.DelayedForKey] = c.until, c.duration
 			publish(t, db, box, "orders", msg)
 			due := c.due
-			if open(t, db).Database().Dialect == deduplicator.PostgreSQL {
+			if openStore(t, db).Database().Dialect == deduplicator.PostgreSQL {
 				due += "+00"
 			}
 			testdb.Want(t, db, 1, fmt.Sprintf("%s WHERE uuid = '%d' AND due_at = '%s'", countScheduled, i, due))
@@ -194,7 +194,7 @@ func sleepUntilFraction(fraction time.Duration) {
 
 func TestDelayThatIsZeroOrHasPassedIsNoDelay(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		box := deduplicator.NewOutbox(open(t, db), &broker{})
+		box := deduplicator.NewOutbox(openStore(t, db), &broker{})
 		sleepUntilFraction(500 * time.Millisecond)
 		old := delay.For(time.Millisecond)
 		time.Sleep(time.Second)
@@ -212,12 +212,12 @@ func TestDelayThatIsZeroOrHasPassedIsNoDelay(t *testing.T) {
 func TestMessagesThatAreScheduledAlreadyKeepTheirTime(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		b := &broker{}
-		box, due := deduplicator.NewOutbox(open(t, db), b), time.Now().Add(time.Minute).Truncate(time.Second)
+		box, due := deduplicator.NewOutbox(openStore(t, db), b), time.Now().Add(time.Minute).Truncate(time.Second)
 		publish(t, db, box, "orders", delayedMessage("1", "7", due), delayedMessage("2", "7", due))
 		exec(t, db, "UPDATE scheduled_messages SET due_at = '"+due.UTC().Format("2006-01-02 15:04:05.000000")+"'")
-		run(t, box)
+		startRelay(t, box)
 		time.Sleep(time.Until(due) + 500*time.Millisecond)
-		if got := b.has(); !slices.Equal(got, []string{"1", "2"}) {
+		if got := b.publishedUUIDs(); !slices.Equal(got, []string{"1", "2"}) {
 			t.Errorf("published %q", got)
 		}
 	})
@@ -225,11 +225,11 @@ func TestMessagesThatAreScheduledAlreadyKeepTheirTime(t *testing.T) {
 
 func TestDelayedOutputOfAnEarlierReleaseWaitsForTheEndOfItsSecond(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		store, b := open(t, db), &broker{}
+		store, b := openStore(t, db), &broker{}
 		due := time.Now().Truncate(time.Second).Add(time.Minute + 900*time.Millisecond)
 		publish(t, db, deduplicator.NewOutbox(store, b, deduplicator.OutboxPassDelays()), "orders", delayedMessage("1", "7", due))
 		time.Sleep(time.Until(due) - 800*time.Millisecond)
-		run(t, deduplicator.NewOutbox(store, b))
+		startRelay(t, deduplicator.NewOutbox(store, b))
 		b.await(t, 1)
 		if early := time.Until(due); early > 0 {
 			t.Errorf("it was published %v early", early)
@@ -242,8 +242,8 @@ func TestDelayOfAMiddlewareHoldsForAnOutputThatIsQueuedOrAdded(t *testing.T) {
 		r := newHandoffRig(t, db)
 		sleepUntilFraction(100 * time.Millisecond)
 		r.down.Store(true)
-		r.route(r.commit("a1")[0], unchanged)
-		r.route(r.commit("a2")[0], func(messages []*message.Message) []*message.Message {
+		r.publishThrough(r.commitOutputs("a1")[0], unchanged)
+		r.publishThrough(r.commitOutputs("a2")[0], func(messages []*message.Message) []*message.Message {
 			messages = append(messages, message.NewMessage("a3", []byte("a3")))
 			for _, msg := range messages {
 				delay.Message(msg, delay.For(800*time.Millisecond))
@@ -251,7 +251,7 @@ func TestDelayOfAMiddlewareHoldsForAnOutputThatIsQueuedOrAdded(t *testing.T) {
 			return messages
 		})
 		testdb.Want(t, db, 2, countScheduled)
-		run(t, deduplicator.NewOutbox(r.store, r.broker))
+		startRelay(t, deduplicator.NewOutbox(r.store, r.broker))
 		r.down.Store(false)
 		r.broker.await(t, 3)
 		r.wantAfterRelay("a1 a2 a3")
@@ -260,7 +260,7 @@ func TestDelayOfAMiddlewareHoldsForAnOutputThatIsQueuedOrAdded(t *testing.T) {
 
 func TestScheduledMessagesThatNoInstanceWillPublishAreWarnedOf(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		store, logger, later := open(t, db), logs.NewRecorder(), time.Now().Add(30*24*time.Hour)
+		store, logger, later := openStore(t, db), logs.NewRecorder(), time.Now().Add(30*24*time.Hour)
 		for _, name := range []string{"trial", "trials"} {
 			publish(t, db, deduplicator.NewOutbox(store, &broker{}, deduplicator.OutboxName(name)), "reminders",
 				delayedMessage(name, "7", later))
@@ -277,7 +277,7 @@ func TestScheduledMessagesThatNoInstanceWillPublishAreWarnedOf(t *testing.T) {
 func TestSchedulingRefusesBadInput(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)
-	store, tx := open(t, db), must(db.BeginTx(t.Context(), nil))(t)
+	store, tx := openStore(t, db), must(db.BeginTx(t.Context(), nil))(t)
 	defer func() { _ = tx.Rollback() }()
 	msg := newMessage("1", "7")
 	msg.Metadata[delay.DelayedUntilKey] = "tomorrow"
@@ -302,7 +302,7 @@ func TestCancellingAListReadsOnlyItsRows(t *testing.T) {
 	for name, key := range map[string]string{"own UUIDs": "CONCAT('u', i)", "one UUID": "'u'"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			db := open(t, testdb.Open(t, testdb.MySQL)).Database()
+			db := openStore(t, testdb.Open(t, testdb.MySQL)).Database()
 			db.SetMaxOpenConns(1)
 			exec(t, db.DB, "INSERT INTO scheduled_messages (consumer_name, entity, topic, message_key, uuid, metadata,"+
 				" payload, stored_at, due_at) SELECT 'outbox', '', 'orders', "+key+", '', '{}', '',"+

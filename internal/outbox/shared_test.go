@@ -69,7 +69,7 @@ func onEachPool(t *testing.T, test func(r *sharedRig)) {
 func newRigOnDB(t *testing.T, pool, observer *sql.DB, size int) *sharedRig {
 	pool.SetMaxOpenConns(size)
 	pool.SetMaxIdleConns(size)
-	r := &sharedRig{T: t, observer: observer, poolSize: size, store: open(t, pool)}
+	r := &sharedRig{T: t, observer: observer, poolSize: size, store: openStore(t, pool)}
 	r.bus = deduplicator.NewOutbox(r.store, &broker{}, deduplicator.OutboxLogger(watermill.NopLogger{})).SharedPublisher()
 	r.inTx = func(ctx context.Context, work func(context.Context) error) error {
 		return middleware.RunInTx(ctx, pool, sql.LevelDefault, func(ctx context.Context, _ *sql.Tx) error { return work(ctx) })
@@ -319,7 +319,7 @@ func TestSharedPublisherGivesUpOnAFullPool(t *testing.T) {
 
 func TestSharedPublisherIsRefusedWhereAMessageHasLostItsTransaction(t *testing.T) {
 	t.Parallel()
-	store, events := open(t, testdb.Open(t, testdb.SQLite)), gochannel.NewGoChannel(gochannel.Config{}, nil)
+	store, events := openStore(t, testdb.Open(t, testdb.SQLite)), gochannel.NewGoChannel(gochannel.Config{}, nil)
 	bus := deduplicator.NewOutbox(store, events).SharedPublisher()
 	_, err := middleware.NewFailureHandling(store, bus, events, "poison")
 	require.ErrorIs(t, err, deduplicator.ErrInvalidOption)

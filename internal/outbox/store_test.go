@@ -47,7 +47,7 @@ func FuzzOutputs(f *testing.F) {
 
 func TestOutputQueuesBehindOneThatItsSnapshotLacks(t *testing.T) {
 	t.Parallel()
-	store := open(t, testdb.Open(t, testdb.MySQL), deduplicator.Isolation(sql.LevelRepeatableRead))
+	store := openStore(t, testdb.Open(t, testdb.MySQL), deduplicator.Isolation(sql.LevelRepeatableRead))
 	box := outbox.New(store, "stock", nil, nil)
 	storeFor := func(key string, before func(*core.Tx), entities ...string) (first []bool) {
 		var outputs []core.Output

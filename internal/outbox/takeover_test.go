@@ -43,7 +43,7 @@ const (
 
 // newPeer returns another instance on the same database.
 func newPeer(t *testing.T, db *sql.DB, cut bool) *peer {
-	p := &peer{store: open(t, db)}
+	p := &peer{store: openStore(t, db)}
 	p.cut.Store(cut)
 	p.broker = &broker{do: func(string, *message.Message) error {
 		if p.cut.Load() {
@@ -57,7 +57,7 @@ func newPeer(t *testing.T, db *sql.DB, cut bool) *peer {
 
 // start makes the peer the youngest instance.
 func (p *peer) start(t *testing.T) *peer {
-	run(t, p.Outbox)
+	startRelay(t, p.Outbox)
 	time.Sleep(time.Second)
 	return p
 }
@@ -204,7 +204,7 @@ func TestInstanceStandsInForALeaderOfAnEarlierRelease(t *testing.T) {
 		wantEmptyWithin(t, db, 2*time.Second)
 		storeOutputs(t, db, p, "orders", 1)
 		time.Sleep(5 * time.Second)
-		if published := len(p.broker.has()); published != 4 {
+		if published := len(p.broker.publishedUUIDs()); published != 4 {
 			t.Errorf("%d outputs were published, want 4: the instance goes on beside the leader", published)
 		}
 	})
@@ -234,7 +234,7 @@ func TestLeaderThatCannotReadYieldsUntilItCan(t *testing.T) {
 func TestLeaderWithAnOpenBreakerYieldsToAnInstanceThatSucceeds(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		join := func() *membership.Member {
-			member := must(open(t, db).Join(t.Context(), "stock", "orders"))(t)
+			member := must(openStore(t, db).Join(t.Context(), "stock", "orders"))(t)
 			t.Cleanup(member.Leave)
 			time.Sleep(time.Second)
 			return member
@@ -281,7 +281,7 @@ func TestHandlerThatCanPublishTakesOver(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		wantEmptyWithin(t, db, takeoverTime)
-		if got := healthy.broker.has(); !slices.Equal(got, []string{"1", "2", "3"}) {
+		if got := healthy.broker.publishedUUIDs(); !slices.Equal(got, []string{"1", "2", "3"}) {
 			t.Errorf("published %v", got)
 		}
 	})

@@ -39,8 +39,8 @@ func startSlow(t *testing.T, db *sql.DB, b *slowBroker) *deduplicator.Outbox {
 		}
 		time.Sleep(time.Minute) // The calls that the shutdown has abandoned return.
 	})
-	box := deduplicator.NewOutbox(open(t, db), b, deduplicator.OutboxLogger(logger))
-	run(t, box)
+	box := deduplicator.NewOutbox(openStore(t, db), b, deduplicator.OutboxLogger(logger))
+	startRelay(t, box)
 	time.Sleep(time.Second)
 	return box
 }

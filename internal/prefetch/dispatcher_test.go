@@ -54,8 +54,8 @@ func (s *keyedShard) add(record keyed) {
 	s.added++
 }
 
-// started returns the offsets of the new deliveries.
-func (s *keyedShard) started() (offsets []int) {
+// newlyDelivered returns the offsets of the new deliveries.
+func (s *keyedShard) newlyDelivered() (offsets []int) {
 	for {
 		select {
 		case msg := <-s.Messages:
@@ -68,8 +68,8 @@ func (s *keyedShard) started() (offsets []int) {
 	}
 }
 
-// ack returns the offsets that it has committed.
-func (s *keyedShard) ack(offset int) []int {
+// ackAndGetCommitted returns the offsets that it has committed.
+func (s *keyedShard) ackAndGetCommitted(offset int) []int {
 	s.committed = nil
 	s.inFlight[offset].Ack()
 	synctest.Wait()
@@ -88,16 +88,16 @@ func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
 		s.add(keyed{recordKey: "a", partitionKey: "a"})
 		s.add(keyed{recordKey: "b"})
 		s.add(keyed{recordKey: "a", partitionKey: "b"})
-		require.ElementsMatch(t, []int{0, 1}, s.started())
-		require.Empty(t, s.ack(1))
+		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
+		require.Empty(t, s.ackAndGetCommitted(1))
 		s.add(keyed{partitionKey: "b"})
 		s.add(keyed{}) // Without a key it runs alone.
 		s.add(keyed{recordKey: "c", partitionKey: "c"})
-		require.Empty(t, s.started())
-		require.Equal(t, []int{0, 1}, s.ack(0))
+		require.Empty(t, s.newlyDelivered())
+		require.Equal(t, []int{0, 1}, s.ackAndGetCommitted(0))
 		for offset := 2; offset < s.added; offset++ {
-			require.Equal(t, []int{offset}, s.started())
-			require.Equal(t, []int{offset}, s.ack(offset))
+			require.Equal(t, []int{offset}, s.newlyDelivered())
+			require.Equal(t, []int{offset}, s.ackAndGetCommitted(offset))
 		}
 		require.Empty(t, s.freed, "records that overtake count towards the prefetch")
 	})
@@ -108,13 +108,13 @@ func TestConcurrencyAdoptsTheMessagesThatParallelHasStarted(t *testing.T) {
 		for key, entity := range []string{"x", "x", "x", "y", "z"} {
 			s.add(keyed{recordKey: strconv.Itoa(key), entity: entity})
 		}
-		require.ElementsMatch(t, []int{0, 1}, s.started())
+		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
 		s.setConcurrency(8)
-		require.ElementsMatch(t, []int{3, 4}, s.started())
-		s.ack(1)
-		require.Empty(t, s.started(), "the first event of x is unfinished")
-		require.Equal(t, []int{0, 1}, s.ack(0))
-		require.Equal(t, []int{2}, s.started())
+		require.ElementsMatch(t, []int{3, 4}, s.newlyDelivered())
+		s.ackAndGetCommitted(1)
+		require.Empty(t, s.newlyDelivered(), "the first event of x is unfinished")
+		require.Equal(t, []int{0, 1}, s.ackAndGetCommitted(0))
+		require.Equal(t, []int{2}, s.newlyDelivered())
 	})
 }
 
@@ -125,11 +125,11 @@ func TestConcurrencyGetsNoFurtherThanMaxAhead(t *testing.T) {
 		}
 		s.add(keyed{entity: "y"})
 		s.add(keyed{entity: "z"})
-		require.Equal(t, []int{0}, s.started())
+		require.Equal(t, []int{0}, s.newlyDelivered())
 		s.setConcurrency(8)
-		require.Equal(t, []int{prefetch.MaxAhead}, s.started())
-		s.ack(0)
-		require.ElementsMatch(t, []int{1, prefetch.MaxAhead + 1}, s.started())
+		require.Equal(t, []int{prefetch.MaxAhead}, s.newlyDelivered())
+		s.ackAndGetCommitted(0)
+		require.ElementsMatch(t, []int{1, prefetch.MaxAhead + 1}, s.newlyDelivered())
 	})
 }
 
@@ -141,17 +141,17 @@ func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *test
 		for _, entity := range []string{"kept", "rejected", "rejected", "modified"} {
 			s.add(keyed{entity: entity})
 		}
-		s.started()
+		s.newlyDelivered()
 		s.setConcurrency(8)
-		s.started()
+		s.newlyDelivered()
 		s.inFlight[0].Nack()
 		s.inFlight[1].Nack()
-		require.ElementsMatch(t, []int{0, 2}, s.started())
-		require.Equal(t, []int{0}, s.ack(0), "the broker has the nack, and must get no ack")
+		require.ElementsMatch(t, []int{0, 2}, s.newlyDelivered())
+		require.Equal(t, []int{0}, s.ackAndGetCommitted(0), "the broker has the nack, and must get no ack")
 		require.Empty(t, s.freed)
 
 		s.inFlight[3].Nack()
-		require.Empty(t, s.started())
+		require.Empty(t, s.newlyDelivered())
 		require.True(t, s.hasReturned)
 		require.Error(t, s.inFlight[2].Context().Err())
 		require.Zero(t, s.PlacesInUse())
@@ -163,13 +163,13 @@ func TestNewMessageWaitsForTheLatestUnfinishedOneOfItsPartitionKey(t *testing.T)
 		s.add(keyed{recordKey: "0", partitionKey: "a"})
 		for offset := range 3 {
 			s.add(keyed{recordKey: strconv.Itoa(offset + 1), partitionKey: "a"})
-			require.Equal(t, []int{offset}, s.started())
-			s.ack(offset)
+			require.Equal(t, []int{offset}, s.newlyDelivered())
+			s.ackAndGetCommitted(offset)
 		}
-		require.Equal(t, []int{3}, s.started())
-		s.ack(3)
+		require.Equal(t, []int{3}, s.newlyDelivered())
+		s.ackAndGetCommitted(3)
 		s.add(keyed{recordKey: "4", partitionKey: "a"})
-		require.Equal(t, []int{4}, s.started(), "its key has no unfinished message")
+		require.Equal(t, []int{4}, s.newlyDelivered(), "its key has no unfinished message")
 	})
 }
 
@@ -180,8 +180,8 @@ func TestEndedQueueDeliversItsRestAndEndsEachContextAtTheAck(t *testing.T) {
 		s.add(keyed{})
 		s.End()
 		for offset := range s.added {
-			require.Equal(t, []int{offset}, s.started())
-			require.Equal(t, []int{offset}, s.ack(offset))
+			require.Equal(t, []int{offset}, s.newlyDelivered())
+			require.Equal(t, []int{offset}, s.ackAndGetCommitted(offset))
 			require.Error(t, s.inFlight[offset].Context().Err())
 		}
 		require.True(t, s.hasReturned)
@@ -192,11 +192,11 @@ func TestConcurrencyRepeatsNoMessageThatParallelHasFinished(t *testing.T) {
 	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
 		s.add(keyed{recordKey: "a", entity: "x"})
 		s.add(keyed{recordKey: "b", entity: "y"})
-		require.ElementsMatch(t, []int{0, 1}, s.started())
-		s.ack(1)
+		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
+		s.ackAndGetCommitted(1)
 		s.setConcurrency(8)
-		require.Empty(t, s.started())
-		require.Equal(t, []int{0, 1}, s.ack(0))
+		require.Empty(t, s.newlyDelivered())
+		require.Equal(t, []int{0, 1}, s.ackAndGetCommitted(0))
 	})
 }
 
@@ -222,8 +222,8 @@ func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
 				s.add(keyed{recordKey: "a", entity: "x"})
 				s.add(keyed{recordKey: "b", entity: "y"})
 				time.Sleep(time.Second)
-				require.Equal(t, []int{1}, s.started())
-				require.Equal(t, []int{1}, s.ack(1))
+				require.Equal(t, []int{1}, s.newlyDelivered())
+				require.Equal(t, []int{1}, s.ackAndGetCommitted(1))
 				require.Zero(t, s.PlacesInUse())
 			})
 		})
@@ -233,14 +233,14 @@ func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
 func TestQueueWithAnObstacleIgnoresTheConcurrencyOfAnEarlierQueue(t *testing.T) {
 	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
 		s.add(keyed{entity: "x"})
-		s.started()
+		s.newlyDelivered()
 		s.setConcurrency(8)
-		s.ack(0)
+		s.ackAndGetCommitted(0)
 
 		later := prefetch.NewQueue(s.Subscription, func(id string) *message.Message { return newNode(id, "") }, func(string) {})
 		later.Limits.Obstacle = "it has other consumers"
 		later.Add("1", "2")
 		go later.Run(t.Context(), nil)
-		require.Equal(t, []int{1}, s.started())
+		require.Equal(t, []int{1}, s.newlyDelivered())
 	})
 }

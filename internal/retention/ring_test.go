@@ -34,8 +34,8 @@ func addKeys(t *testing.T, db *sql.DB, handler string, keys, days int) {
 		handler, oneTime, days, testdb.Numbers(keys)))
 }
 
-// clean checks how many keys Clean deletes as rows, and how many are left.
-func clean(t *testing.T, store *deduplicator.Store, deleted int64, left int) {
+// cleanAndWantDeletedAndLeft checks how many keys Clean deletes as rows, and how many are left.
+func cleanAndWantDeletedAndLeft(t *testing.T, store *deduplicator.Store, deleted int64, left int) {
 	t.Helper()
 	if n, err := store.Clean(t.Context(), "stock"); n != deleted || err != nil {
 		t.Errorf("%d rows were deleted, want %d; error %v", n, deleted, err)
@@ -84,16 +84,16 @@ func TestPartitionStaysWhileAKeyIsNeeded(t *testing.T) {
 	addKeys(t, db, "Mail", 1000, 11)
 	for handler, days := range map[string]int{"Mail": 10, "Audit": 12, "billing": 12, "tax": 12} { // young; of other services, around the own names
 		addKeys(t, db, handler, 1, days)
-		clean(t, store, 0, 2001)
+		cleanAndWantDeletedAndLeft(t, store, 0, 2001)
 		exec(t, db, fmt.Sprintf("DELETE FROM processed_messages WHERE message_key = '%s%d-1'", oneTime, days))
 	}
 
 	noError(t, store.Hold(t.Context(), claim(oneTime+"held", 0), core.Held{Reason: deduplicator.Failed, Message: message.NewMessage("1", nil)}, 0))
 	exec(t, db, "UPDATE processed_messages SET processed_at = now() - interval '11 days'")
-	clean(t, store, 0, 2001)
+	cleanAndWantDeletedAndLeft(t, store, 0, 2001)
 	exec(t, db, "WITH h AS (DELETE FROM held_messages RETURNING *) INSERT INTO skipped_messages"+
 		" SELECT id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid, metadata, payload, cause, tries, now(), '' FROM h")
-	clean(t, store, 0, 2001)
+	cleanAndWantDeletedAndLeft(t, store, 0, 2001)
 
 	withoutOption := open(t, db, partitioned[0])
 	if behind, err := withoutOption.CleaningBehind(t.Context(), core.Instance{Handler: "stock", Service: core.MainPackage()}); behind != 0 || err != nil {
@@ -104,7 +104,7 @@ func TestPartitionStaysWhileAKeyIsNeeded(t *testing.T) {
 	}
 
 	exec(t, db, "DELETE FROM skipped_messages")
-	clean(t, store, 0, 0)
+	cleanAndWantDeletedAndLeft(t, store, 0, 0)
 }
 
 func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
@@ -113,7 +113,7 @@ func TestTruncateKeepsAKeyThatComesMeanwhile(t *testing.T) {
 	db := testdb.Create(t, testdb.PGX).With(t, "default_transaction_isolation", "serializable").Open(t)
 	other := open(t, db, partitioned...)
 	addKeys(t, db, "stock", 2000, 11)
-	clean(t, open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) (err error) {
+	cleanAndWantDeletedAndLeft(t, open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) (err error) {
 		if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "LOCK") {
 			_, err = other.Process(t.Context(), claim(oneTime+"late", 0), nothing)
 		}
@@ -155,7 +155,7 @@ func TestPartitionsThatArePublished(t *testing.T) {
 			addKeys(t, db, "stock", 2000, 11)
 			exec(t, db, "CREATE PUBLICATION "+name+" FOR "+publication)
 			defer exec(t, db, "DROP PUBLICATION "+name)
-			clean(t, store, 0, left)
+			cleanAndWantDeletedAndLeft(t, store, 0, left)
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM pg_class WHERE oid = 'processed_messages'::regclass AND relreplident = 'f'")
 		})
 	}
@@ -168,7 +168,7 @@ func TestPartitionsWithQuotedNamesAndAnotherColumn(t *testing.T) {
 	store := open(t, db, partitioned...)
 	exec(t, db, "ALTER TABLE processed_messages ADD COLUMN note text")
 	addKeys(t, db, "stock", 2000, 11)
-	clean(t, store, 0, 0)
+	cleanAndWantDeletedAndLeft(t, store, 0, 0)
 }
 
 // Where a partition can't be truncated, its keys are deleted later.
@@ -181,12 +181,12 @@ func TestPartitionThatIsInUse(t *testing.T) {
 	addKeys(t, db, "stock", 5, 16)
 	backup := must(db.BeginTx(t.Context(), nil))(t)
 	must(backup.ExecContext(t.Context(), "SELECT COUNT(*) FROM processed_messages"))(t)
-	clean(t, store, 5, 2000)
+	cleanAndWantDeletedAndLeft(t, store, 5, 2000)
 	noError(t, backup.Rollback())
 
 	addKeys(t, db, "stock", 1, 1) // as with random keys
 	addKeys(t, db, "stock", 5, 16)
-	clean(t, store, 5, 2001)
+	cleanAndWantDeletedAndLeft(t, store, 5, 2001)
 }
 
 // Rows were deleted by their ctid, which rows of other partitions have too: young keys went with old ones.
@@ -198,7 +198,7 @@ func TestDeletesStayInTheirPartition(t *testing.T) {
 	addKeys(t, db, "stock", 1, 16)
 	noError(t, store.ProcessGroup(t.Context(), []core.Claim{claim("00001000", 0), claim("00002000", 0)}, func(*core.Tx) (int, error) { return 1, nil }))
 	testdb.Want(t, db, 2, "SELECT COUNT(DISTINCT tableoid) FROM processed_messages")
-	clean(t, store, 1, 1)
+	cleanAndWantDeletedAndLeft(t, store, 1, 1)
 }
 
 // A table without partitions is refused, until its keys are moved as the documents say.
@@ -213,7 +213,7 @@ func TestPartitionsForAnExistingTable(t *testing.T) {
 	}
 	script := regexp.MustCompile(`(?s)BEGIN;.*COMMIT;`).Find(must(os.ReadFile("../../docs/operations/storage.md"))(t))
 	exec(t, db, regexp.MustCompile(`--.*`).ReplaceAllLiteralString(string(script), must(deduplicator.Schema(deduplicator.PostgreSQL, partitioned...))(t)))
-	clean(t, open(t, db, partitioned...), 0, 3)
+	cleanAndWantDeletedAndLeft(t, open(t, db, partitioned...), 0, 3)
 }
 
 func TestPartitionsAreRefused(t *testing.T) {

@@ -18,8 +18,8 @@ func TestHandlerBreakerAppliesOnlyWhenManyKeysFail(t *testing.T) {
 		"nine keys and nothing else": {9, 10_900, 803},
 		"twenty keys":                {20, 200, 184},
 	} {
-		d := newDriver(defaults())
-		d.add(&source{}, tt.messages)
+		d := newDriver(defaultConfig())
+		d.addTasks(&source{}, tt.messages)
 		took := d.drain(func(_ *batch, t *task) scheduler.Outcome {
 			key := strconv.Itoa(t.Payload % tt.keys)
 			return scheduler.Outcome{Status: scheduler.Stored, Refused: true, BreakerKey: key, Failure: refusedConnection}
@@ -32,10 +32,10 @@ func TestHandlerBreakerAppliesOnlyWhenManyKeysFail(t *testing.T) {
 
 func TestFailedLaneLeavesItsLaterMessagesHeld(t *testing.T) {
 	t.Parallel()
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch = 8
 	d := newDriver(config)
-	d.add(&source{Origin: scheduler.Held}, 12)
+	d.addTasks(&source{Origin: scheduler.Held}, 12)
 	first := d.start()[0]
 	for _, task := range first.Tasks {
 		outcome := scheduler.Outcome{Status: scheduler.Deferred}

@@ -9,7 +9,7 @@ import (
 )
 
 func chainDriver() *driver {
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch, config.Chains = 8, true
 	return newDriver(config)
 }
@@ -34,7 +34,7 @@ func TestEveryShardRunsItsChainAtOnce(t *testing.T) {
 func TestHeldMessagesAreNotChained(t *testing.T) {
 	t.Parallel()
 	d := chainDriver()
-	d.add(&source{Origin: scheduler.Held}, 3)
+	d.addTasks(&source{Origin: scheduler.Held}, 3)
 	batches := d.start()
 	require.Len(t, batches, 1)
 	require.Len(t, batches[0].Tasks, 1)

@@ -27,7 +27,7 @@ func TestOpenBreakerPacesTheEventsOfBlockedEntities(t *testing.T) {
 		// The events of one entity are free, and the rest takes longer than an idle breaker stays open.
 		for entities, want := range map[int]time.Duration{1: 3 * time.Second, 10: 903 * time.Second} {
 			d := openBreaker()
-			d.add(&source{}, 1000)
+			d.addTasks(&source{}, 1000)
 			took := d.drain(func(_ *batch, t *task) scheduler.Outcome { return blocked(t.Payload % entities) })
 			if (took - want).Abs() > time.Second {
 				t.Errorf("%s: 1,000 events of %d blocked entities took %v, want %v", name, entities, took, want)
@@ -39,7 +39,7 @@ func TestOpenBreakerPacesTheEventsOfBlockedEntities(t *testing.T) {
 func TestRetryClosesTheBreakerWhenAllEntitiesAreBlocked(t *testing.T) {
 	t.Parallel()
 	d := openBreaker()
-	d.add(&source{}, 1000)
+	d.addTasks(&source{}, 1000)
 	d.Add(&source{Origin: scheduler.Held}, &task{Payload: -1, Cause: "down"})
 	took := d.drain(func(_ *batch, t *task) scheduler.Outcome {
 		if t.Payload < 0 {
@@ -67,7 +67,7 @@ func TestUnavailableHandlerHasOneBackoff(t *testing.T) {
 	t.Parallel()
 	const outage = time.Minute
 	for _, origin := range []scheduler.Origin{scheduler.Shard, scheduler.Held} {
-		config := defaults()
+		config := defaultConfig()
 		config.Concurrency = 8
 		d, calls := newDriver(config), 0
 		d.addParallel(origin, 500)
@@ -87,7 +87,7 @@ func TestUnavailableHandlerHasOneBackoff(t *testing.T) {
 func TestMessagesThatStayUnavailableStarveNoOther(t *testing.T) {
 	t.Parallel()
 	const stuck = 20
-	config := defaults()
+	config := defaultConfig()
 	config.Concurrency = 8
 	d := newDriver(config)
 	d.addParallel(scheduler.Shard, 500)
@@ -120,7 +120,7 @@ func TestDelayBehindFailuresIsAsDocumented(t *testing.T) {
 		"unavailable": {unavailable, func(n float64) float64 { return n }},
 	} {
 		for _, n := range []int{1, 9, 10, 50, 1000, 10_500} {
-			config := defaults()
+			config := defaultConfig()
 			if tt.outcome == unavailable {
 				config.Concurrency, n = 8, min(n, 1000)
 			}

@@ -42,7 +42,7 @@ func TestRandomSchedulesKeepOrderAndFinish(t *testing.T) {
 
 func runModel(t *testing.T, seed uint64) []int {
 	t.Helper()
-	m := &model{t: t, random: rand.New(rand.NewPCG(seed, 1)), config: defaults(), sources: []*source{{}, {}}}
+	m := &model{t: t, random: rand.New(rand.NewPCG(seed, 1)), config: defaultConfig(), sources: []*source{{}, {}}}
 	m.config.Seed, m.config.MaxBatch = seed, 1+m.random.IntN(6)
 	m.config.Concurrency, m.config.OrderByEntity = m.random.IntN(6), m.random.IntN(2) == 0
 	m.driver = newDriver(m.config)

@@ -23,7 +23,7 @@ func failed(class scheduler.Class, cause string) scheduler.Outcome {
 	return scheduler.Outcome{Status: scheduler.Failed, Failure: scheduler.Failure{Class: class, Cause: cause}}
 }
 
-func defaults() scheduler.Config {
+func defaultConfig() scheduler.Config {
 	return scheduler.Config{
 		MaxBatch: 1,
 		Retry: scheduler.RetryPolicy{
@@ -44,7 +44,7 @@ func newDriver(config scheduler.Config) *driver {
 	return &driver{Scheduler: scheduler.New[int](config), now: epoch}
 }
 
-func (d *driver) add(to *source, count int) {
+func (d *driver) addTasks(to *source, count int) {
 	for range count {
 		d.tasks = append(d.tasks, &task{Payload: len(d.tasks)})
 		d.Add(to, d.tasks[len(d.tasks)-1])
@@ -105,14 +105,14 @@ func TestBreakerBoundsTheDelayBehindFailures(t *testing.T) {
 		"permanent errors":     {1000, scheduler.Permanent, false, 0, 0},
 		"disabled":             {1000, scheduler.Network, true, 0, 1},
 	} {
-		config := defaults()
+		config := defaultConfig()
 		config.Breaker.Disabled = tt.disabled
 		d := newDriver(config)
-		d.add(&source{}, tt.failures)
+		d.addTasks(&source{}, tt.failures)
 		if took := d.drain(always(failed(tt.class, "cause"))); took.Seconds() < tt.least || took.Seconds() > tt.most {
 			t.Errorf("%s took %v, want %v to %v s", name, took, tt.least, tt.most)
 		}
-		d.add(&source{}, 1000)
+		d.addTasks(&source{}, 1000)
 		if took := d.drain(always(processed)); took > time.Second || d.Breaker().Open {
 			t.Errorf("after %s healthy messages took %v, and the breaker is %+v", name, took, d.Breaker())
 		}
@@ -123,8 +123,8 @@ func TestBreakerBoundsTheDelayBehindFailures(t *testing.T) {
 func TestBreakerOpensWhenCausesAlternate(t *testing.T) {
 	t.Parallel()
 	for causes, wantOpen := range map[int]bool{2: true, 5: true, 100: false} {
-		d := newDriver(defaults())
-		d.add(&source{}, 100)
+		d := newDriver(defaultConfig())
+		d.addTasks(&source{}, 100)
 		d.drain(func(_ *batch, t *task) scheduler.Outcome {
 			return failed(scheduler.Opaque, strconv.Itoa(t.Payload%causes))
 		})
@@ -135,8 +135,8 @@ func TestBreakerOpensWhenCausesAlternate(t *testing.T) {
 }
 
 func openBreaker() *driver {
-	d := newDriver(defaults())
-	d.add(&source{}, 10)
+	d := newDriver(defaultConfig())
+	d.addTasks(&source{}, 10)
 	d.drain(always(failed(scheduler.Network, "down")))
 	return d
 }
@@ -144,7 +144,7 @@ func openBreaker() *driver {
 func TestDuplicatesNeitherCloseTheBreakerNorUseItsBudget(t *testing.T) {
 	t.Parallel()
 	d := openBreaker()
-	d.add(&source{}, 100)
+	d.addTasks(&source{}, 100)
 	if took := d.drain(always(scheduler.Outcome{Status: scheduler.Skipped})); took > time.Second || !d.Breaker().Open {
 		t.Errorf("duplicates took %v, and the breaker is %+v", took, d.Breaker())
 	}
@@ -176,10 +176,10 @@ func TestProbesGoToEveryShardAndThenToHeldMessages(t *testing.T) {
 
 func TestAnExhaustedCauseIsHeldAfterOneAttempt(t *testing.T) {
 	t.Parallel()
-	d := newDriver(defaults())
+	d := newDriver(defaultConfig())
 	want := func(attempts int, cause, when string) {
 		t.Helper()
-		d.add(&source{}, 1)
+		d.addTasks(&source{}, 1)
 		d.drain(always(failed(scheduler.Data, cause)))
 		if got := d.tasks[len(d.tasks)-1].Attempts; got != attempts {
 			t.Errorf("%s: %d attempts, want %d", when, got, attempts)
@@ -200,11 +200,11 @@ func TestAnExhaustedCauseIsHeldAfterOneAttempt(t *testing.T) {
 
 func TestOnlyTheFrontOfAShardIsSuspect(t *testing.T) {
 	t.Parallel()
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch = 8
 	d := newDriver(config)
 	d.SetRecentCrash(d.now, true)
-	d.add(&source{ShardID: 1}, 230)
+	d.addTasks(&source{ShardID: 1}, 230)
 	d.drain(func(b *batch, task *task) scheduler.Outcome {
 		if suspect := task.Payload < 150; b.Suspect != suspect || (len(b.Tasks) == 1) != suspect {
 			t.Fatalf("message %d runs in a batch of %d, suspect: %t", task.Payload, len(b.Tasks), b.Suspect)
@@ -218,12 +218,12 @@ func TestOnlyTheFrontOfAShardIsSuspect(t *testing.T) {
 
 func TestAShardOwnedSinceBeforeTheCrashIsNotSuspect(t *testing.T) {
 	t.Parallel()
-	d := newDriver(defaults())
-	d.add(&source{ShardID: 1}, 100)
+	d := newDriver(defaultConfig())
+	d.addTasks(&source{ShardID: 1}, 100)
 	d.drain(always(processed))
 	d.SetRecentCrash(d.now, true)
-	d.add(&source{ShardID: 1}, 1)
-	d.add(&source{ShardID: 2}, 1)
+	d.addTasks(&source{ShardID: 1}, 1)
+	d.addTasks(&source{ShardID: 2}, 1)
 	if batches := d.start(); batches[0].Suspect || !batches[1].Suspect {
 		t.Errorf("the old shard is suspect: %t, the new one: %t", batches[0].Suspect, batches[1].Suspect)
 	}
@@ -232,10 +232,10 @@ func TestAShardOwnedSinceBeforeTheCrashIsNotSuspect(t *testing.T) {
 func TestMessagesPublishedAfterTheCrashAreNotSuspect(t *testing.T) {
 	t.Parallel()
 	for sinceCrash, want := range map[time.Duration]bool{-time.Second: true, time.Second: false, time.Hour: true} {
-		d, shard := newDriver(defaults()), &source{ShardID: 1}
+		d, shard := newDriver(defaultConfig()), &source{ShardID: 1}
 		d.SetRecentCrash(epoch, true)
 		d.NoteFront(epoch.Add(time.Minute), shard, epoch.Add(sinceCrash))
-		d.add(shard, 1)
+		d.addTasks(shard, 1)
 		if got := d.start()[0].Suspect; got != want {
 			t.Errorf("a message published %v after the crash is suspect: %t", sinceCrash, got)
 		}
@@ -244,12 +244,12 @@ func TestMessagesPublishedAfterTheCrashAreNotSuspect(t *testing.T) {
 
 func TestHalfOfManyShardsRunAGroupUntilTheseStall(t *testing.T) {
 	t.Parallel()
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch = 8
 	for shards, want := range map[int]int{10: 10, 20: 16, 64: 32} {
 		d := newDriver(config)
 		for range shards {
-			d.add(&source{}, 2)
+			d.addTasks(&source{}, 2)
 		}
 		first := len(d.start())
 		d.now = d.now.Add(time.Second)

@@ -23,7 +23,7 @@ func (l load) run() (live, held float64) {
 		batch *batch
 		ends  time.Time
 	}
-	config := defaults()
+	config := defaultConfig()
 	config.Concurrency = l.concurrency
 	d := newDriver(config)
 	d.SetSlots(l.slots)

@@ -12,10 +12,10 @@ import (
 // contend drains a backlog. A group with a message that must run alone completes only its first message, as it does in
 // the executor. Contend returns how many messages ran alone, and how many groups were contended.
 func contend(maxBatch, messages int, mustRunAlone func(message int) bool) (alone, contended int) {
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch = maxBatch
 	d := newDriver(config)
-	d.add(&source{}, messages)
+	d.addTasks(&source{}, messages)
 	for next, _ := d.Next(d.now); next != nil; next, _ = d.Next(d.now) {
 		stats := scheduler.Stats{Messages: len(next.Tasks)}
 		switch {
@@ -64,11 +64,11 @@ func TestGroupsReturnWhenContentionEnds(t *testing.T) {
 
 func TestContentionOfManyShardsPausesGroupsForLonger(t *testing.T) {
 	t.Parallel()
-	config := defaults()
+	config := defaultConfig()
 	config.MaxBatch = 8
 	d := newDriver(config)
 	for range 16 {
-		d.add(&source{}, 100)
+		d.addTasks(&source{}, 100)
 	}
 	for _, group := range d.start() {
 		for _, task := range group.Tasks {

@@ -21,9 +21,9 @@ import (
 
 // withKeys returns a queue with a dead letter for each key.
 func withKeys(keys []string, fields ...string) *memoryPoison {
-	m := poisoned()
+	m := storeWithLetters()
 	for i, key := range keys {
-		m.stored[0] = append(m.stored[0], failed(fmt.Sprintf("%03d", i), key, fields...))
+		m.stored[0] = append(m.stored[0], newDeadLetter(fmt.Sprintf("%03d", i), key, fields...))
 	}
 	return m
 }
@@ -95,7 +95,7 @@ func TestRefusalsAndInterruptsNeitherLoseNorReorder(t *testing.T) {
 }
 
 func TestReturnThatIsBlamedOnTheWrongMessageLosesNothing(t *testing.T) {
-	m := poisoned(failed("1", "first"), failed("2", "stored"), failed("2", "returned"))
+	m := storeWithLetters(newDeadLetter("1", "first"), newDeadLetter("2", "stored"), newDeadLetter("2", "returned"))
 	attempts := map[string]int{}
 	m.onPublish = func(msg *message.Message) error {
 		key := msg.Metadata[ordering.PartitionKeyMetadata]
@@ -111,7 +111,7 @@ func TestReturnThatIsBlamedOnTheWrongMessageLosesNothing(t *testing.T) {
 }
 
 func TestSuggestedFlagsAreSafeToPaste(t *testing.T) {
-	m := poisoned(failed("1", "a", envelope.PoisonedSubscriber, ofGroup("it's $HOME")))
+	m := storeWithLetters(newDeadLetter("1", "a", envelope.PoisonedSubscriber, ofGroup("it's $HOME")))
 	_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{})
 	require.ErrorContains(t, err, `--also-group 'it'\''s $HOME'`)
 }

@@ -155,6 +155,8 @@ func TestMutexThatIsKeptBesideARowLockIsHeldByTheWaitingHandler(t *testing.T) {
 	testdb.Want(t, s.DB, 8, readStock)
 }
 
+// The handler writes on s.db, which joins the message's transaction, and fails once. The consumer reads on the pool
+// s.DB. A direct publish waits for that consumer, which so runs before the commit, once for each attempt.
 func TestOnlyTheOutboxKeepsAMessageFromOvertakingItsRows(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {

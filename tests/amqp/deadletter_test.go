@@ -100,7 +100,7 @@ func TestOutboxKeepsADeadLetterUntilAQueueHasIt(t *testing.T) {
 			})
 		poisonConfig := poison.watermillConfig(nil)
 		routers.Run(s, router)
-		s.backlog(config, 1, 1)
+		s.publishRounds(config, 1, 1)
 		s.awaitLogged(s.log, "no queue has taken")
 		poison.ackPayloads(poison.subscribe(poison.watermillSubscriber(poisonConfig)), "0")
 	})
@@ -136,9 +136,9 @@ func onStrictQueues(t *testing.T, test func(s *service, start starter)) {
 							middleware.NewDeduplication(s.store, deduplicator.FromUUID(), middleware.Logger(s.log)))(s))
 					}
 					router.AddMiddleware(middlewares...)
-					router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), handler)
+					router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), handler)
 					routers.Run(s, router)
-					s.backlog(config, 1, 1)
+					s.publishRounds(config, 1, 1)
 					return dead
 				})
 			})

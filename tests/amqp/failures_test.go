@@ -124,7 +124,7 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 					return []*message.Message{msg}, nil
 				})
 				routers.Run(s, router)
-				s.backlog(config, 1, 1)
+				s.publishRounds(config, 1, 1)
 				s.awaitLogged(s.log, warning)
 			})
 		})
@@ -136,12 +136,12 @@ func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *te
 		config, handled := s.watermillConfig(nil), make(chan error, 1)
 		start := func(handler message.NoPublishHandlerFunc) {
 			router := s.router(middleware.ReturnErrors())
-			router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), handler)
+			router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), handler)
 			routers.Run(s, router)
 		}
 		report := sync.OnceFunc(func() { handled <- nil })
 		start(func(*message.Message) error { report(); return deduplicator.ErrUnavailable })
-		s.backlog(config, 1, 1)
+		s.publishRounds(config, 1, 1)
 		require.NoError(s, s.result(handled))
 		start(func(*message.Message) error { handled <- nil; return nil })
 		require.NoError(s, s.result(handled))
@@ -156,7 +156,7 @@ func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T)
 		var began time.Time
 		var afterOutage sync.Once
 		router := s.router(middleware.ReturnErrors())
-		router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.existing(config)), func(msg *message.Message) error {
+		router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), func(msg *message.Message) error {
 			if first == "" {
 				first, began = msg.UUID, time.Now()
 			}
@@ -167,7 +167,7 @@ func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T)
 			return nil
 		})
 		routers.Run(s, router)
-		s.backlog(config, 1, 10)
+		s.publishRounds(config, 1, 10)
 		require.NoError(s, s.result(handled))
 	})
 }

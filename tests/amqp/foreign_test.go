@@ -62,7 +62,7 @@ func TestPropertiesReachTheHandlerAndAMissingTimeStaysMissing(t *testing.T) {
 				Type: "OrderPaid", CorrelationId: "c-1", AppId: "shop", ContentType: "application/json",
 				ContentEncoding: "gzip", ReplyTo: "replies", Body: []byte("1"),
 			})
-			require.Equal(f, want, r.ReceiveRange(1, 1)[0].Metadata)
+			require.Equal(f, want, r.WantPayloadsFromTo(1, 1)[0].Metadata)
 			delete(want, amqpshard.RoutingKeyMetadata)
 		}
 		require.Empty(f, r.Warnings())
@@ -81,9 +81,9 @@ func TestRoutingKeyOfHeartbeatsIsDeliveredLikeAnyOther(t *testing.T) {
 		subscriber := f.subscriber(f.config(oneShard))
 		publishRaw(f, f.raw, f.topic, "members", publishings[:2]...) // No instance has a heartbeat queue yet.
 		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
-		brokers.AckBackward(r.ReceiveRange(1, 2))
+		brokers.AckBackward(r.WantPayloadsFromTo(1, 2))
 		publishRaw(f, f.raw, f.topic, "members", publishings[2:]...)
-		for _, msg := range r.ReceiveRange(3, total) {
+		for _, msg := range r.WantPayloadsFromTo(3, total) {
 			require.Equal(f, "members", msg.Metadata.Get(amqpshard.RoutingKeyMetadata))
 		}
 		require.Empty(f, r.Warnings())
@@ -95,7 +95,7 @@ func TestRoutingKeyOfHeartbeatsWithoutPermissionIsReported(t *testing.T) {
 		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted(\.1)?)?)?|amq\.gen.*)$`
 		r := f.readAhead(f.config(oneShard, f.user(permissions{exactNames, exactNames, exactNames})))
 		publishRaw(f, f.raw, f.topic, "order.paid", numbered(1, 1)...)
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 		require.Empty(f, r.Warnings())
 		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
 		r.AwaitWarning(fmt.Sprintf("needs configure permission on %q", f.topic+".group.unrouted.m"))
@@ -115,7 +115,7 @@ func TestEntityThatCannotBeAPartitionKeyIsReroutedToOneShard(t *testing.T) {
 				publishings[i].Headers, publishings[i].MessageId = headers, strconv.Itoa(i)
 			}
 			publishRaw(f, f.raw, f.topic, "order.paid", publishings...)
-			received := r.ReceiveRange(1, events)
+			received := r.WantPayloadsFromTo(1, events)
 			for _, msg := range received {
 				require.Same(f, prefetch.ShardFrom(received[0].Context()), prefetch.ShardFrom(msg.Context()))
 			}

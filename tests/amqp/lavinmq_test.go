@@ -140,7 +140,7 @@ func TestProducersOwnExchangeOnLavinMQIsUsedIfItIsAFanout(t *testing.T) {
 
 func TestExistingQueueOnLavinMQIsRead(t *testing.T) {
 	f := onLavinMQ(t)
-	messages := f.subscribe(f.watermillSubscriber(f.existing(f.watermillConfig(nil))))
+	messages := f.subscribe(f.watermillSubscriber(f.declareWithWatermill(f.watermillConfig(nil))))
 	f.foreign(amqp.Publishing{Body: []byte("1")})
 	f.ackPayloads(messages, "1")
 }

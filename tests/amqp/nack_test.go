@@ -30,7 +30,7 @@ func (f *fixture) withoutPlugin(
 // firstPrefetched returns the first message when the subscriber has prefetched the other two.
 func (f *fixture) firstPrefetched(messages <-chan *message.Message) *message.Message {
 	f.Helper()
-	first := f.next(messages, "1")
+	first := f.receivePayload(messages, "1")
 	f.eventually(f.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
 	return first
 }
@@ -73,9 +73,9 @@ func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 // RabbitMQ 3 requeues it at the back of a quorum queue that has no delivery limit.
 func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		config := f.declareWithWatermill(f.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
 		messages, _ := f.withoutPlugin(config, amqpshard.WatermillOptions{})
-		f.next(messages, "1").Nack()
+		f.receivePayload(messages, "1").Nack()
 		f.ackPayloads(messages, "1", "2", "3")
 	})
 }
@@ -83,7 +83,7 @@ func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
 	onService(t, func(s *service) {
 		messages, _ := s.withoutPlugin(s.prefetching(1, amqp.Table{"x-delivery-limit": int32(-1)}), amqpshard.WatermillOptions{})
-		s.next(messages, "1").Nack()
+		s.receivePayload(messages, "1").Nack()
 		s.ackPayloads(messages, "1", "2", "3")
 	})
 }
@@ -91,10 +91,10 @@ func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
 func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
 	onService(t, func(s *service) {
 		s.policy(1, `{"delivery-limit":-1,"message-ttl":3600000}`) // The warning about the latter shows that it was read.
-		config := s.existing(s.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
+		config := s.declareWithWatermill(s.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
 		messages, log := s.withoutPlugin(config, amqpshard.WatermillOptions{ManagementURL: s.managementURL()})
 		s.awaitLogged(log, "message-ttl")
-		s.next(messages, "1").Nack()
+		s.receivePayload(messages, "1").Nack()
 		s.ackPayloads(messages, "1", "2", "3")
 	})
 }
@@ -116,7 +116,7 @@ func TestMessageThatKeepsReturningIsReported(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		messages, log := f.withoutPlugin(f.prefetching(10, nil), amqpshard.WatermillOptions{})
 		for range 10 {
-			f.next(messages, "1").Nack()
+			f.receivePayload(messages, "1").Nack()
 		}
 		f.awaitLogged(log, "delivery-limit policy")
 	})

@@ -38,14 +38,14 @@ func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
 			onBoth(t, func(f *fixture) {
 				r, publisher := brokers.ReadAhead(f, open(f), f.topic, brokers.DefaultWindow), f.publisher(f.config(oneShard))
 				require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", events)...))
-				r.ReceiveRange(1, 1)
+				r.WantPayloadsFromTo(1, 1)
 				for n := 2; n <= events; n++ {
-					r.ReceiveRange(n, n)[0].Ack()
+					r.WantPayloadsFromTo(n, n)[0].Ack()
 				}
 				r.Stop()
 
 				// Duplicates may follow it: a busy quorum queue drops the last acks of a channel that closes.
-				brokers.ReadAhead(f, open(f), f.topic, brokers.DefaultWindow).ReceiveRange(1, 1)
+				brokers.ReadAhead(f, open(f), f.topic, brokers.DefaultWindow).WantPayloadsFromTo(1, 1)
 			})
 		})
 	}
@@ -56,21 +56,21 @@ func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		f.backlog(f.config(oneShard), 400)
 		initial := f.readAhead(f.config(oneShard))
-		inFlight := initial.ReceiveRange(1, 100)
+		inFlight := initial.WantPayloadsFromTo(1, 100)
 		initial.ExpectNothing() // The reader's larger window does not change the prefetch.
 		brokers.AckBackward(inFlight[:10])
 		initial.Stop()
 
 		raised := f.readAhead(f.config(withPrefetch(200)))
-		raised.ReceiveRange(11, 210)
+		raised.WantPayloadsFromTo(11, 210)
 		raised.Stop()
 
 		lowered := f.readAhead(f.config(withPrefetch(20)))
 		for n := 11; n <= 210; n++ { // One instance works through the old prefetch.
-			lowered.ReceiveRange(n, n)[0].Ack()
+			lowered.WantPayloadsFromTo(n, n)[0].Ack()
 		}
 		lowered.Stop()
-		f.readAhead(f.config(withPrefetch(20))).ReceiveRange(211, 230)
+		f.readAhead(f.config(withPrefetch(20))).WantPayloadsFromTo(211, 230)
 	})
 }
 
@@ -94,7 +94,7 @@ func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 		}
 		require.ErrorContains(f, subscriber.Ready(f.Context()), "Config.Prefetch")
 		stop()
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 
 		f.readAhead(f.config(oneShard)).AwaitWarning("Config.Prefetch 100 and another has 10,")
 	})
@@ -105,13 +105,13 @@ func TestPrefetchedPayloadIsNotCopiedAndSurvivesChanges(t *testing.T) {
 		config := f.config(oneShard)
 		f.backlog(config, 1)
 		r := f.readAhead(config)
-		first := r.ReceiveRange(1, 1)[0]
+		first := r.WantPayloadsFromTo(1, 1)[0]
 		first.Nack()
-		second := r.ReceiveRange(1, 1)[0]
+		second := r.WantPayloadsFromTo(1, 1)[0]
 		require.Same(f, &first.Payload[0], &second.Payload[0])
 
 		second.Payload[0] = 'x' // as a decorator that decrypts in place
 		second.Nack()
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 	})
 }

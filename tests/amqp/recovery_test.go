@@ -124,7 +124,7 @@ func TestConnectionDropsWhileAForeignExchangeIsDeclared(t *testing.T) {
 		armed.Store(true)
 		network.Cut()
 		f.publish(f.publisher(f.config(oneShard)), newMessage("a", "1"))
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 		require.False(f, armed.Load())
 	})
 }
@@ -181,13 +181,13 @@ func TestDeletedTopologyIsRestored(t *testing.T) {
 			require.NoError(f, ch.QueueUnbind(group+".000", "*.*.*.*.*.*.*.*", group, nil))
 		})
 		f.publish(publisher, newMessage("a", "1"))
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 
 		f.with(func(ch *amqp.Channel) { require.NoError(f, ch.ExchangeDelete(f.topic, false, false)) })
 		require.Eventually(f, func() bool {
 			return publisher.Publish(f.topic, newMessage("a", "2")) == nil
 		}, timeout, 200*time.Millisecond)
-		r.ReceiveRange(2, 2)
+		r.WantPayloadsFromTo(2, 2)
 	})
 }
 
@@ -203,6 +203,6 @@ func TestGroupIsBoundToATopicThatAnotherClientRecreated(t *testing.T) {
 		require.Eventually(f, func() bool {
 			return publisher.Publish(f.topic, newMessage("a", "1")) == nil
 		}, timeout, 200*time.Millisecond)
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)
 	})
 }

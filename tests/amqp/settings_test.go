@@ -32,7 +32,7 @@ func TestLeastPermissions(t *testing.T) {
 			r := f.readAhead(f.config(oneShard, f.user(p)))
 			require.NoError(f, publisher.Publish(f.topic, newMessage("a", "1")))
 			f.foreign(amqp.Publishing{Body: []byte("2")})
-			brokers.AckBackward(r.ReceiveRange(1, 2))
+			brokers.AckBackward(r.WantPayloadsFromTo(1, 2))
 			r.Stop()
 			require.Empty(f, r.Warnings())
 		}
@@ -95,7 +95,7 @@ func TestOverridingPolicyKeepsABacklogThroughRestarts(t *testing.T) {
 		f.backlog(config, 50)
 		for restarts := range 4 {
 			r := f.readAhead(config)
-			r.ReceiveRange(1, 50)
+			r.WantPayloadsFromTo(1, 50)
 			r.Stop()
 			require.Equal(f, restarts == 3, strings.Contains(r.Warnings(), "delivery-limit"), "after %d restarts", restarts)
 		}
@@ -120,7 +120,7 @@ func TestLongestTopicName(t *testing.T) {
 		f.topic += strings.Repeat("x", 242-len(f.topic+".group"))
 		config := f.config(oneShard)
 		f.backlog(config, 1)
-		f.readAhead(config).ReceiveRange(1, 1)
+		f.readAhead(config).WantPayloadsFromTo(1, 1)
 		config.Shards = 2
 		require.ErrorIs(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f).SubscribeInitialize(f.topic), ordering.ErrShards)
 	})

@@ -168,7 +168,7 @@ func (s *side) observe(v variant) observation {
 		rabbitmq.Drop(s, s.url, s.topic, 2, "group")
 	})
 	if v.exists {
-		s.existing(s.config)
+		s.declareWithWatermill(s.config)
 	}
 	publisher := s.newPublisher()
 	s.config.Marshaler = revealingMarshaler{s.config.Marshaler}

@@ -94,8 +94,8 @@ func (s *side) send(messages ...*message.Message) {
 	require.NoError(s, direct.newPublisher().Publish(s.topic, messages...))
 }
 
-// next returns the next message, which must have this payload.
-func (f *fixture) next(messages <-chan *message.Message, payload string) *message.Message {
+// receivePayload returns the next message, which must have this payload.
+func (f *fixture) receivePayload(messages <-chan *message.Message, payload string) *message.Message {
 	f.Helper()
 	msg := f.receive(messages)
 	require.Equal(f, payload, string(msg.Payload))
@@ -120,12 +120,12 @@ func (f *fixture) expectSilence(messages <-chan *message.Message) {
 func TestSideBySideNack(t *testing.T) {
 	onEachSide(t, func(s *side) {
 		messages := s.subscribe(s.start())
-		nacked := s.next(messages, "1")
+		nacked := s.receivePayload(messages, "1")
 		nacked.Metadata.Set("changed", "by the handler")
 		nacked.Payload[0] = 'x'
 		nacked.Nack()
 		await(s, nacked.Context().Done(), "a nack ends the context")
-		again := s.next(messages, "1")
+		again := s.receivePayload(messages, "1")
 		require.Empty(s, again.Metadata.Get("changed"))
 		require.NoError(s, again.Context().Err())
 		again.Ack()
@@ -138,7 +138,7 @@ func TestSideBySideSlowHandler(t *testing.T) {
 	onEachSide(t, func(s *side) {
 		s.config.Consume.Qos.PrefetchCount, s.options.HandlerTimeout = 10, silence/10
 		messages := s.subscribe(s.start())
-		slow := s.next(messages, "1")
+		slow := s.receivePayload(messages, "1")
 		s.expectSilence(messages)
 		if !s.isStock {
 			await(s, slow.Context().Done(), "HandlerTimeout ends the context")
@@ -159,7 +159,7 @@ func TestSideBySideShutdown(t *testing.T) {
 			return sql.ErrConnDone
 		})
 		stop := routers.Run(s, router)
-		waiting := s.next(attempted, "1")
+		waiting := s.receivePayload(attempted, "1")
 		stop() // It fails the test if the Router's Close times out.
 		require.ErrorIs(s, context.Cause(waiting.Context()), context.Canceled)
 		s.ackPayloads(s.subscribe(s.newSubscriber()), "1", "2", "3")
@@ -180,7 +180,7 @@ func TestSideBySideCut(t *testing.T) {
 		var network *proxy.Proxy
 		network, s.config.Connection.AmqpURI = s.proxied(s)
 		messages := s.subscribe(s.start())
-		running := s.next(messages, "1")
+		running := s.receivePayload(messages, "1")
 		network.Cut()
 		s.expectSilence(messages)
 		if !s.isStock { // The ack cannot reach the broker any more, so the handler is told to stop.
@@ -197,7 +197,7 @@ func TestSideBySideNetworkPause(t *testing.T) {
 		var network *proxy.Proxy
 		network, s.config.Connection.AmqpURI = s.proxied(s)
 		messages := s.subscribe(s.start())
-		running := s.next(messages, "1")
+		running := s.receivePayload(messages, "1")
 		network.Silence()
 		s.expectSilence(messages)
 		require.NoError(s, running.Context().Err())

@@ -62,8 +62,8 @@ func (s *service) start(
 	return routers.Run(s, router)
 }
 
-// backlog publishes rounds of one event per entity. The payload is the round.
-func (s *service) backlog(config stock.Config, entities, rounds int) {
+// publishRounds publishes rounds of one event per entity. The payload is the round.
+func (s *service) publishRounds(config stock.Config, entities, rounds int) {
 	s.Helper()
 	var batch []*message.Message
 	for n := range entities * rounds {
@@ -122,7 +122,7 @@ func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
 		const workers = 6
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.backlog(config, workers, 5)
+		s.publishRounds(config, workers, 5)
 		var seen tally
 		var entered atomic.Int32
 		allRun := make(chan struct{})
@@ -146,7 +146,7 @@ func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.backlog(config, 20, 1)
+		s.publishRounds(config, 20, 1)
 		var seen tally
 		var running, overlaps atomic.Int32
 		s.start(subscriber, func(msg *message.Message) error {
@@ -164,7 +164,7 @@ func TestBatchGetsSeveralMessagesOfOneQueue(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.backlog(config, 10, 10)
+		s.publishRounds(config, 10, 10)
 		var seen tally
 		var batches atomic.Int32
 		s.start(subscriber, middleware.Batch(func(_ context.Context, batch []*message.Message) error {
@@ -183,7 +183,7 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.hashing("group")
 		subscriber := s.watermillSubscriber(config)
-		s.backlog(config, 30, 2)
+		s.publishRounds(config, 30, 2)
 		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
 		s.start(subscriber, ignore, middleware.KeepOrder(byEntity))
 		for _, queue := range s.queues("group", 3) {
@@ -203,8 +203,8 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 // On a queue that is not read ahead, the subscriber waits for the plugin's nack as for any handler's.
 func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.existing(s.watermillConfig(nil))
-		s.backlog(config, 1, 3)
+		config := s.declareWithWatermill(s.watermillConfig(nil))
+		s.publishRounds(config, 1, 3)
 		network, url := s.proxied(s)
 		config.Connection.AmqpURI = url
 		var seen tally
@@ -223,8 +223,8 @@ func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 
 func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
 	onService(t, func(s *service) {
-		config := s.existing(s.watermillConfig(nil))
-		s.backlog(config, 2, 2)
+		config := s.declareWithWatermill(s.watermillConfig(nil))
+		s.publishRounds(config, 2, 2)
 		var seen tally
 		s.start(s.watermillSubscriber(config), seen.handle, middleware.Concurrency(4))
 		seen.await(s, 4)
@@ -246,7 +246,7 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			onService(t, func(s *service) {
-				shared, single := s.existing(s.watermillConfig(nil)), s.watermillConfig(amqp.Table{amqp.SingleActiveConsumerArg: true})
+				shared, single := s.declareWithWatermill(s.watermillConfig(nil)), s.watermillConfig(amqp.Table{amqp.SingleActiveConsumerArg: true})
 				single.Queue.GenerateName = func(string) string { return s.queues("group", 2)[1] }
 				s.Cleanup(func() { rabbitmq.Drop(s, s.url, s.topic, 2, "group") })
 
@@ -298,7 +298,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
 		config := s.hashing("group")
 		var seen tally
 		s.start(s.watermillSubscriber(config), seen.handle, middleware.KeepOrder(byEntity))
-		s.backlog(config, 10, 3)
+		s.publishRounds(config, 10, 3)
 		seen.await(s, 30)
 		require.NotContains(s, errorsOf(s.log), warning)
 
@@ -315,10 +315,10 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
 func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
 	onService(t, func(s *service) {
 		const handlerTimeout = time.Second
-		config, options := s.existing(s.watermillConfig(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
+		config, options := s.declareWithWatermill(s.watermillConfig(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
 		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
 		s.start(brokers.Open(amqpshard.NewWatermillSubscriber(config, options, s.log))(s), ignore)
-		s.backlog(config, 1, 1)
+		s.publishRounds(config, 1, 1)
 		s.eventually(s.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
 		time.Sleep(2 * handlerTimeout)
 		require.NotContains(s, fmt.Sprint(s.log.Errors()), "takes too long")

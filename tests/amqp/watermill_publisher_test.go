@@ -17,7 +17,7 @@ import (
 func (f *fixture) proxiedPublisher(channels int) (*amqpshard.WatermillPublisher, *proxy.Proxy) {
 	f.Helper()
 	network, url := f.proxied(f)
-	config := f.existing(f.watermillConfig(nil))
+	config := f.declareWithWatermill(f.watermillConfig(nil))
 	config.Connection.AmqpURI, config.Publish.ChannelPoolSize = url, channels
 	publisher := f.watermillPublisher(config)
 	require.NoError(f, publisher.Publish(f.topic, newMessage("a", "first")))
@@ -59,7 +59,7 @@ func TestWatermillPublisherWithoutAFreeChannelAdvisesThePool(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		const channels, callers = 2, 8
 		network, url := f.proxied(f)
-		config := f.existing(f.watermillConfig(nil))
+		config := f.declareWithWatermill(f.watermillConfig(nil))
 		config.Connection.AmqpURI, config.Connection.AmqpConfig = url, &amqp.Config{ChannelMax: channels}
 		burst := func() <-chan error {
 			publisher, results := f.watermillPublisher(config), make(chan error, callers)
@@ -109,7 +109,7 @@ func TestWatermillPublisherGivesUpOnABrokerThatDoesNotRead(t *testing.T) {
 // In a transaction, watermill-amqp rolls back after such an error, and then reports the success of an empty commit.
 func TestWatermillPublisherRefusesAHeaderThatTheClientCannotEncode(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.watermillConfig(nil))
+		config := f.declareWithWatermill(f.watermillConfig(nil))
 		config.Publish.ConfirmDelivery, config.Publish.Transactional = false, true
 		config.Marshaler = stock.DefaultMarshaler{PostprocessPublishing: func(p amqp.Publishing) amqp.Publishing {
 			p.Headers["tags"] = []string{"not", "a", "list", "of", "AMQP"}

@@ -52,8 +52,8 @@ func (f *fixture) plainQueue() string { return f.queues("group", 1)[0] }
 
 func quorum() amqp.Table { return amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum} }
 
-// existing declares the queue with watermill-amqp's own subscriber.
-func (f *fixture) existing(config stock.Config) stock.Config {
+// declareWithWatermill declares the queue with watermill-amqp's own subscriber.
+func (f *fixture) declareWithWatermill(config stock.Config) stock.Config {
 	f.Helper()
 	subscriber := brokers.Open(stock.NewSubscriber(config, watermill.NopLogger{}))(f)
 	require.NoError(f, subscriber.SubscribeInitialize(f.topic))
@@ -146,14 +146,14 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 			onBoth(t, func(f *fixture) {
 				config, lacks := f.watermillConfig(row.arguments), row.lacks
 				if row.exists {
-					f.existing(config)
+					f.declareWithWatermill(config)
 				}
 				if row.lacks4 != "" && f.atLeast(4, 0) {
 					lacks = row.lacks4
 				}
 				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-				first := r.ReceiveRange(1, 1)[0]
+				first := r.WantPayloadsFromTo(1, 1)[0]
 				if lacks == "" {
 					require.Nil(f, r.Obstacle())
 				} else {
@@ -161,10 +161,10 @@ func TestWatermillSubscriberReadsAheadOnlyWhereItIsSafe(t *testing.T) {
 					r.ExpectNothing()
 					first.Ack()
 				}
-				r.ReceiveRange(2, 2)
+				r.WantPayloadsFromTo(2, 2)
 				require.Empty(f, r.Warnings())
 				if row.exists {
-					f.existing(config) // The broker would refuse it if the arguments had changed.
+					f.declareWithWatermill(config) // The broker would refuse it if the arguments had changed.
 				}
 			})
 		})
@@ -261,7 +261,7 @@ func TestWatermillSubscriberSeesThatQuorumIsTheDefaultQueueType(t *testing.T) {
 
 		old := plainConfig(address.String(), "old")
 		old.Queue.Arguments = amqp.Table{amqp.SingleActiveConsumerArg: true}
-		r := brokers.ReadAhead(f, f.watermillSubscriber(f.existing(old)), f.topic, brokers.DefaultWindow)
+		r := brokers.ReadAhead(f, f.watermillSubscriber(f.declareWithWatermill(old)), f.topic, brokers.DefaultWindow)
 		require.Contains(f, r.Obstacle().Text, "limit of 20")
 		r = brokers.ReadAhead(f, f.watermillSubscriber(plainConfig(address.String(), "new")), f.topic, brokers.DefaultWindow)
 		require.Nil(f, r.Obstacle())
@@ -274,7 +274,7 @@ func TestWatermillSubscriberBoundsItsReadAhead(t *testing.T) {
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{Prefetch: 10}, nil))(f)
 		r := brokers.ReadAhead(f, subscriber, f.topic, 1000)
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 30)...))
-		r.ReceiveRange(1, 10)
+		r.WantPayloadsFromTo(1, 10)
 		r.ExpectNothing()
 		require.Equal(f, 20, f.depth(f.plainQueue()))
 	})
@@ -297,12 +297,12 @@ func TestWatermillSubscriberPassesNacksOnWithoutThePlugin(t *testing.T) {
 // The plugin nacks only to give a message back, as at shutdown.
 func TestNacksOfThePluginNeverDropAMessage(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.watermillConfig(nil))
+		config := f.declareWithWatermill(f.watermillConfig(nil))
 		config.Consume.NoRequeueOnNack = true
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 1)...))
 		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
-		r.ReceiveRange(1, 1)[0].Nack()
-		r.ReceiveRange(1, 1)
+		r.WantPayloadsFromTo(1, 1)[0].Nack()
+		r.WantPayloadsFromTo(1, 1)
 		r.Stop()
 		f.eventually(f.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 1 })
 	})
@@ -342,7 +342,7 @@ func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, log))(f)
 		r := brokers.ReadAhead(f, subscriber, f.topic, brokers.DefaultWindow)
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
-		r.ReceiveRange(1, 1)[0].Ack()
+		r.WantPayloadsFromTo(1, 1)[0].Ack()
 		r.AwaitWarning("holds up its queue")
 		require.True(f, slices.ContainsFunc(log.Errors(), func(e logs.Entry) bool { return e.Fields["entity"] == "a" }))
 		r.ExpectNothing()
@@ -351,7 +351,7 @@ func TestUnreadableMessageIsNeitherLostNorOvertaken(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), "unknown schema")
 		}, timeout, poll)
 		fixed.Store(true)
-		r.ReceiveRange(2, 3)
+		r.WantPayloadsFromTo(2, 3)
 	})
 }
 
@@ -377,8 +377,8 @@ func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
 				config.Marshaler, config.Consume.NoRequeueOnNack = marshaler, true
 				r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 3)...))
-				r.ReceiveRange(1, 1)
-				r.ReceiveRange(3, 3)
+				r.WantPayloadsFromTo(1, 1)
+				r.WantPayloadsFromTo(3, 3)
 				require.Equal(f, "2", string(f.consume(dead, 1)[0].Body))
 			})
 		})
@@ -393,15 +393,15 @@ func TestWatermillSubscriberSurvivesALostConnectionAndADeletedQueue(t *testing.T
 		config.Connection = stock.ConnectionConfig{AmqpURI: url, Reconnect: stock.DefaultReconnectConfig()}
 		r := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
 		require.NoError(f, publisher.Publish(f.topic, brokers.Series("a", 3)...))
-		cut := r.ReceiveRange(1, 3)
+		cut := r.WantPayloadsFromTo(1, 3)
 		network.Cut()
 		await(f, cut[0].Context().Done(), "the context of a message ends with its connection")
-		brokers.AckBackward(r.ReceiveRange(1, 3))
+		brokers.AckBackward(r.WantPayloadsFromTo(1, 3))
 
 		f.deleteQueues(f.plainQueue())
 		f.eventually(f.plainQueue(), isConsumed)
 		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "4")))
-		r.ReceiveRange(4, 4)
+		r.WantPayloadsFromTo(4, 4)
 	})
 }
 
@@ -430,7 +430,7 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 		"an argument, and an exclusive consumer": func(f *fixture) stock.Config {
 			config := f.watermillConfig(amqp.Table{"x-expires": int32(expiry.Milliseconds())})
 			config.Consume.Exclusive = true
-			return f.existing(config)
+			return f.declareWithWatermill(config)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -469,16 +469,16 @@ func nackWhenReleased(messages <-chan *message.Message) {
 
 func TestExclusiveConsumerReadsAheadAndOthersStandBy(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.watermillConfig(nil))
+		config := f.declareWithWatermill(f.watermillConfig(nil))
 		config.Consume.Exclusive = true
 		require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
 		first := brokers.ReadAhead(f, f.watermillSubscriber(config), f.topic, brokers.DefaultWindow)
-		first.ReceiveRange(1, 2)
+		first.WantPayloadsFromTo(1, 2)
 		standby := f.watermillSubscriber(config)
 		second := brokers.ReadAhead(f, standby, f.topic, brokers.DefaultWindow)
 		require.Eventually(f, func() bool { return standby.Ready(f.Context()) == nil }, timeout, poll)
 		first.Stop()
-		second.ReceiveRange(1, 2)
+		second.WantPayloadsFromTo(1, 2)
 		require.Empty(f, second.Warnings())
 	})
 }
@@ -612,7 +612,7 @@ func TestConsistentHashWorksWithoutPermissionForHeartbeats(t *testing.T) {
 				r := brokers.ReadAhead(f, f.shardsSubscriber(config), f.topic, brokers.DefaultWindow)
 				r.AwaitWarning("instances cannot share the shards")
 				require.NoError(f, f.watermillPublisher(config).Publish(f.topic, brokers.Series("a", 2)...))
-				r.ReceiveRange(1, 2)
+				r.WantPayloadsFromTo(1, 2)
 			})
 		})
 	}
@@ -647,7 +647,7 @@ func TestMissingPluginIsNamed(t *testing.T) {
 
 func TestWatermillPublisherSaysWhatWasNotStored(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config := f.existing(f.watermillConfig(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
+		config := f.declareWithWatermill(f.watermillConfig(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
 		publisher, batch := f.watermillPublisher(config), brokers.Series("a", 3)
 		invalid := newMessage("a", "")
 		invalid.Metadata.Set("CC", "x")

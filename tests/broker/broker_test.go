@@ -73,7 +73,7 @@ func newTopic(t *testing.T, url string, options topicOptions) (topic, group stri
 	return topic, group
 }
 
-func open(t testing.TB, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
+func openClients(t testing.TB, s server, config broker.Config) (*broker.Publisher, *broker.Subscriber) {
 	t.Helper()
 	return openWithLogger(t, s, config, nil)
 }
@@ -115,7 +115,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 	onEachBroker(t, func(t *testing.T, s server) {
 		const events = 60
 		topic, group := newTopic(t, s.url, topicOptions{shards: 16})
-		publisher, _ := open(t, s, broker.Config{Shards: 12, Topics: map[string][]string{topic: {group}}})
+		publisher, _ := openClients(t, s, broker.Config{Shards: 12, Topics: map[string][]string{topic: {group}}})
 		want, got := map[string][]string{}, map[string][]string{}
 		for i := range events {
 			entity, id := strconv.Itoa(i%20), strconv.Itoa(i)
@@ -123,7 +123,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 			want[entity] = append(want[entity], id)
 		}
 
-		_, subscriber := open(t, s, broker.Config{Shards: 12, Group: group})
+		_, subscriber := openClients(t, s, broker.Config{Shards: 12, Group: group})
 		messages, err := subscriber.Subscribe(t.Context(), topic)
 		require.NoError(t, err)
 		for range events {
@@ -136,7 +136,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 
 		_, err = subscriber.Subscribe(t.Context(), topic)
 		require.ErrorIs(t, err, ordering.ErrSubscribed)
-		_, resized := open(t, s, broker.Config{Shards: 32, Group: group})
+		_, resized := openClients(t, s, broker.Config{Shards: 32, Group: group})
 		require.ErrorIs(t, resized.SubscribeInitialize(topic), ordering.ErrShards)
 	})
 }
@@ -145,7 +145,7 @@ func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 	t.Parallel()
 	onEachBroker(t, func(t *testing.T, s server) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1, nameLength: 160}) // These are the longest valid names.
-		publisher, subscriber := open(t, s, broker.Config{Shards: 1, Group: group})
+		publisher, subscriber := openClients(t, s, broker.Config{Shards: 1, Group: group})
 		want := &ordering.PublishError{Topic: topic, Unsent: []string{"early"}, Err: broker.ErrUnknownTopic}
 		require.Equal(t, want, publisher.Publish(topic, event("a", "early")))
 
@@ -159,7 +159,7 @@ func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 func TestWhatEitherBrokerRejectsIsRefusedOnBoth(t *testing.T) {
 	t.Parallel()
 	onEachBroker(t, func(t *testing.T, s server) {
-		publisher, subscriber := open(t, s, broker.Config{})
+		publisher, subscriber := openClients(t, s, broker.Config{})
 		for _, topic := range []string{"", "new orders", "amq.orders", "..", strings.Repeat("t", 161)} {
 			require.ErrorIs(t, publisher.Publish(topic, event("a", "1")), ordering.ErrInvalidOption)
 			require.ErrorContains(t, subscriber.SubscribeInitialize(topic), fmt.Sprintf("%q", topic))

@@ -23,8 +23,8 @@ func TestBothKafkaClientsPutAnEntityOnTheSamePartition(t *testing.T) {
 	t.Parallel()
 	url := "kafka://" + services.Value(t, services.Kafka)
 	topic, group := newTopic(t, url, topicOptions{})
-	stock, subscriber := open(t, server{url: url, watermill: true}, broker.Config{Group: group})
-	own, _ := open(t, server{url: url}, broker.Config{})
+	stock, subscriber := openClients(t, server{url: url, watermill: true}, broker.Config{Group: group})
+	own, _ := openClients(t, server{url: url}, broker.Config{})
 	messages, err := subscriber.Subscribe(t.Context(), topic)
 	require.NoError(t, err)
 
@@ -45,8 +45,8 @@ func TestARabbitMQGroupCannotChangeItsClients(t *testing.T) {
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		url := services.Value(t, services.AMQP4)
 		topic, group := newTopic(t, url, topicOptions{shards: 1})
-		_, before := open(t, server{url: url, watermill: watermill}, broker.Config{Group: group, Shards: 1})
-		_, after := open(t, server{url: url, watermill: !watermill}, broker.Config{Group: group, Shards: 1})
+		_, before := openClients(t, server{url: url, watermill: watermill}, broker.Config{Group: group, Shards: 1})
+		_, after := openClients(t, server{url: url, watermill: !watermill}, broker.Config{Group: group, Shards: 1})
 		require.NoError(t, before.SubscribeInitialize(topic))
 		require.ErrorContains(t, after.SubscribeInitialize(topic), "new group")
 	})
@@ -94,7 +94,7 @@ func TestSettingsOfTheOtherClientsAreNotDroppedSilently(t *testing.T) {
 
 		config.WatermillAMQP = func(*amqp.Config) { applied = append(applied, "watermill") }
 		config.WatermillKafka = func(*sarama.Config) { applied = append(applied, "watermill") }
-		open(t, s, config)
+		openClients(t, s, config)
 		require.Equal(t, []string{map[bool]string{false: "own", true: "watermill"}[s.watermill]}, applied)
 	})
 }

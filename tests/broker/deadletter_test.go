@@ -49,7 +49,7 @@ func TestDeadLetterIsStoredAndConfirmedWhateverItsReason(t *testing.T) {
 	}
 	onEachBroker(t, func(t *testing.T, s server) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
-		publisher, subscriber := open(t, s, broker.Config{Group: group, Shards: 1})
+		publisher, subscriber := openClients(t, s, broker.Config{Group: group, Shards: 1})
 		check(t, topic, publisher, subscriber)
 	})
 	t.Run("kafkashard", func(t *testing.T) {
@@ -83,7 +83,7 @@ func TestDeadLetterIsStoredAndConfirmedWhateverItsReason(t *testing.T) {
 func TestDeadLetterIsConfirmedOnlyIfItsKafkaTransactionCommits(t *testing.T) {
 	t.Parallel()
 	topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
-	publisher, _ := open(t, server{url: kafkaURL(t)}, broker.Config{
+	publisher, _ := openClients(t, server{url: kafkaURL(t)}, broker.Config{
 		Shards: 1, Topics: map[string][]string{topic: {group}},
 		Kafka: func(config *kafkashard.Config) { config.TransactionalID = group },
 	})
@@ -98,7 +98,7 @@ func TestDeadLetterIsConfirmedOnlyIfItsKafkaTransactionCommits(t *testing.T) {
 func TestDeadLetterIsNotConfirmedWithoutKafkasResponse(t *testing.T) {
 	t.Parallel()
 	topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
-	publisher, _ := open(t, server{url: kafkaURL(t), watermill: true}, broker.Config{
+	publisher, _ := openClients(t, server{url: kafkaURL(t), watermill: true}, broker.Config{
 		Shards: 1, Topics: map[string][]string{topic: {group}},
 		WatermillKafka: func(settings *sarama.Config) {
 			settings.Producer.Idempotent, settings.Producer.RequiredAcks = false, sarama.NoResponse
@@ -113,7 +113,7 @@ func TestMessageWhoseDeadLetterIsRefusedBeforeSendingStaysInItsQueue(t *testing.
 	t.Parallel()
 	s := server{url: services.Value(t, services.AMQP4), watermill: true}
 	topic, group := newTopic(t, s.url, topicOptions{shards: 1})
-	publisher, subscriber := open(t, s, broker.Config{
+	publisher, subscriber := openClients(t, s, broker.Config{
 		Group: group, Shards: 1, WatermillAMQP: func(config *amqp.Config) { config.Consume.NoRequeueOnNack = true },
 	})
 	messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)

@@ -43,7 +43,7 @@ func TestForGroupPassesTheSubscribersContract(t *testing.T) {
 func runContract(t *testing.T, s server) {
 	const shards = 2
 	brokers.Contract(t, func(t testing.TB) message.Publisher {
-		publisher, _ := open(t, s, broker.Config{Shards: shards})
+		publisher, _ := openClients(t, s, broker.Config{Shards: shards})
 		return publisher
 	}, func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
 		if strings.HasPrefix(s.url, "amqp") {
@@ -52,7 +52,7 @@ func runContract(t *testing.T, s server) {
 			group = topic + "." + group
 		}
 		proxied, network := throughProxy(t, s)
-		_, service := open(t, proxied, broker.Config{
+		_, service := openClients(t, proxied, broker.Config{
 			Group: "service", Shards: shards, MessageType: func(*message.Message) string { return "Sold" },
 		})
 		return testdb.Must(service.ForGroup(group, "Sold"))(t), network
@@ -62,7 +62,7 @@ func runContract(t *testing.T, s server) {
 func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 	t.Parallel()
 	s := server{url: kafkaURL(t), watermill: true}
-	publisher, service := open(t, s, broker.Config{Group: "service", Shards: 1, WatermillKafka: func(c *sarama.Config) {
+	publisher, service := openClients(t, s, broker.Config{Group: "service", Shards: 1, WatermillKafka: func(c *sarama.Config) {
 		c.Consumer.Group.InstanceId, c.Version = "one", sarama.V3_0_0_0
 	}})
 	settings := sarama.NewConfig()
@@ -88,7 +88,7 @@ func TestTwoOpensInOneGroupAreWarnedOfOnlyWhileBothRead(t *testing.T) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 2, nameLength: 40})
 		store, log := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t), logs.NewRecorder()
 		handleOne := func(handler string) (stop func()) {
-			publisher, subscriber := open(t, s, broker.Config{Group: group, Shards: 2})
+			publisher, subscriber := openClients(t, s, broker.Config{Group: group, Shards: 2})
 			router, isCalled := message.NewDefaultRouter(nil), new(atomic.Bool)
 			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.Logger(log)))(t))
 			router.AddConsumerHandler(handler, topic, subscriber, func(*message.Message) error { isCalled.Store(true); return nil })

@@ -30,7 +30,7 @@ func TestPublishAllocatesInProportionToItsMessages(t *testing.T) {
 		t.Helper()
 		topic, group := newTopic(t, s.url, topicOptions{shards: 2})
 		config.Shards, config.Topics, config.PublishTimeout = 2, map[string][]string{topic: {group}}, timeout
-		publisher, _ := open(t, s, config)
+		publisher, _ := openClients(t, s, config)
 		requireLinearPublish(t, publisher, topic, small)
 	}
 	for _, client := range subscribers {

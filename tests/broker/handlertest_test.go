@@ -33,8 +33,8 @@ type statusService struct {
 
 // report returns what handlertest.TestRouter says of the service.
 func (c statusService) report(t *testing.T, s server) string {
-	topic, group := newTopic(t, s.url, 30, 2)
-	publisher, all := open(t, s, broker.Config{
+	topic, group := newTopic(t, s.url, topicOptions{shards: 2})
+	publisher, all := openClients(t, s, broker.Config{
 		Shards: 2, Group: group, Topics: map[string][]string{topic: {group}},
 		MessageType: func(*message.Message) string { return "Changed" },
 	})

@@ -95,7 +95,7 @@ func TestURLChoosesTheCompressionOfPublishesAndRequeues(t *testing.T) {
 			withEachClient(t, func(t *testing.T, watermill bool) {
 				url, stored := pickyKafka(t, codecs...)
 				s := server{url: url + "?compression=" + codec, watermill: watermill}
-				publisher, subscriber := open(t, s, broker.Config{Group: "stock"})
+				publisher, subscriber := openClients(t, s, broker.Config{Group: "stock"})
 				payload := make([]byte, 1000)
 				require.NoError(t, publisher.Publish("poison", failedOrder("a", "1", payload)))
 				require.Equal(t, 1, requeueAll(t, s))
@@ -110,7 +110,7 @@ func TestRefusedCompressionNamesTheParameter(t *testing.T) {
 	t.Parallel()
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		url, _ := pickyKafka(t, "none")
-		publisher, _ := open(t, server{url: url + "?compression=snappy", watermill: watermill}, broker.Config{})
+		publisher, _ := openClients(t, server{url: url + "?compression=snappy", watermill: watermill}, broker.Config{})
 		msg := event("a", "1")
 		msg.Payload = make([]byte, 1000)
 		err := publisher.Publish("orders", msg)
@@ -124,7 +124,7 @@ func TestRefusedCompressionNamesTheParameter(t *testing.T) {
 func TestLargeDeadLetterIsStoredByABrokerThatRefusesGzip(t *testing.T) {
 	t.Parallel()
 	url, stored := pickyKafka(t, "none")
-	publisher, _ := open(t, server{url: url + "?compression=none"}, broker.Config{})
+	publisher, _ := openClients(t, server{url: url + "?compression=none"}, broker.Config{})
 	require.NoError(t, publisher.Publish("poison", failedOrder("a", "1", make([]byte, 1_020_000))))
 	require.Equal(t, []string{"none"}, stored())
 }
@@ -172,7 +172,7 @@ func fourLoginsASecond() func(node int32) string {
 // poisonAndRequeue starts a service's clients on a new cluster, and takes messages of several partitions through the
 // poison topic.
 func poisonAndRequeue(t *testing.T, s server) {
-	publisher, subscriber := open(t, s, broker.Config{Group: "stock", Shards: 3, Topics: map[string][]string{"orders": {"stock"}}})
+	publisher, subscriber := openClients(t, s, broker.Config{Group: "stock", Shards: 3, Topics: map[string][]string{"orders": {"stock"}}})
 	require.NoError(t, subscriber.InitializePoisonTopic("poison"))
 	messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
 	var ids []string
@@ -220,7 +220,7 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 				}
 				return ""
 			}, kfake.SeedTopics(4, "orders"))
-			publisher, _ := open(t, server{url: asShop + hosts, watermill: client.watermill}, broker.Config{
+			publisher, _ := openClients(t, server{url: asShop + hosts, watermill: client.watermill}, broker.Config{
 				Kafka:          func(c *kafkashard.Config) { c.TransactionalID = client.transactionalID },
 				WatermillKafka: func(*sarama.Config) {},
 			})
@@ -237,7 +237,7 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 			require.False(t, t.Failed())
 
 			isLimited.Store(false)
-			_, subscriber := open(t, server{url: asShop + hosts}, broker.Config{Group: "stock"})
+			_, subscriber := openClients(t, server{url: asShop + hosts}, broker.Config{Group: "stock"})
 			messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
 			received := map[string]string{}
 			for range 3 * len(entities) {
@@ -277,7 +277,7 @@ func TestPublishRepeatsOnlyTheRecordsThatTheLoginLimitHasStopped(t *testing.T) {
 		c.Options = append(c.Options, kgo.MetadataMinAge(10*time.Millisecond),
 			kgo.RetryBackoffFn(func(int) time.Duration { return 10 * time.Millisecond }))
 	}
-	publisher, _ := open(t, server{url: asShop + strings.Join(cluster.ListenAddrs(), ",")}, broker.Config{Kafka: giveUpSoon})
+	publisher, _ := openClients(t, server{url: asShop + strings.Join(cluster.ListenAddrs(), ",")}, broker.Config{Kafka: giveUpSoon})
 	require.NoError(t, publisher.Publish("orders", event("first", "1")))
 
 	var messages []*message.Message
@@ -321,6 +321,6 @@ func TestInstanceStartsUnderTheLoginLimitWhileTheFirstAddressIsSilent(t *testing
 		}
 		return ""
 	}, kfake.SeedTopics(1, "orders"))
-	publisher, _ := open(t, server{url: asShop + silent.Addr().String() + "," + hosts}, broker.Config{Group: "stock"})
+	publisher, _ := openClients(t, server{url: asShop + silent.Addr().String() + "," + hosts}, broker.Config{Group: "stock"})
 	require.NoError(t, publisher.Publish("orders", event("a", "1")))
 }

@@ -66,7 +66,7 @@ func TestLargeKafkaEventsArePoisonedAndRequeued(t *testing.T) {
 			return nil
 		})
 		own := svc.publisher
-		svc.publisher, _ = open(t, server{url: s.url}, broker.Config{Kafka: func(c *kafkashard.Config) {
+		svc.publisher, _ = openClients(t, server{url: s.url}, broker.Config{Kafka: func(c *kafkashard.Config) {
 			c.Options = append(c.Options, kgo.ProducerBatchMaxBytes(32<<20), kgo.ProducerBatchCompression(kgo.GzipCompression()))
 		}})
 		large := [][]byte{noise(1_020_000), digits(1_500_000), make([]byte, 5<<20)}
@@ -92,7 +92,7 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		s := server{url: kafkaURL(t), watermill: watermill}
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		createKafkaTopic(t, topic, 2<<20)
-		publisher, subscriber := open(t, s, broker.Config{Group: group})
+		publisher, subscriber := openClients(t, s, broker.Config{Group: group})
 		var confirmed confirmations
 		letter := func(id string, size int) *message.Message {
 			msg := confirmed.deadLetter(id, "failed")
@@ -132,7 +132,7 @@ func TestLargeDeadLetterDoesNotFenceATransactionalPublisher(t *testing.T) {
 	s := server{url: kafkaURL(t)}
 	topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 	createKafkaTopic(t, topic, 2<<20)
-	publisher, subscriber := open(t, s, broker.Config{
+	publisher, subscriber := openClients(t, s, broker.Config{
 		Group: group, Kafka: func(c *kafkashard.Config) { c.TransactionalID = group },
 	})
 	var confirmed confirmations

@@ -84,7 +84,7 @@ func TestQueueOrTopicThatIsDeletedUnderABacklogIsReported(t *testing.T) {
 				s.awaitShards(2, in)
 				s.publish(20)
 				s.awaitReceived(1)
-				s.requireQuiet(in)
+				s.requireNoStallOrLossReported(in)
 
 				cause := fmt.Sprintf("the queue %q has been deleted", s.queue(0))
 				if hosts, isKafka := strings.CutPrefix(server.url, "kafka://"); isKafka {
@@ -113,7 +113,7 @@ func TestEveryDeletionOfAQueueIsReported(t *testing.T) {
 	}
 	onRabbitMQ(t, func(s *site) {
 		in := s.declare().start()
-		_, other := open(s, s.server, s.config)
+		_, other := openClients(s, s.server, s.config)
 		s.traffic(20 * time.Millisecond)
 		ch := s.channel()
 		mayHideDeletion := s.service == services.AMQP
@@ -154,7 +154,7 @@ func TestRabbitMQThatComesBackEmptyIsReported(t *testing.T) {
 		s.await("the lost connection", in.isUnready)
 		network.Refuse(false)
 		s.awaitShards(2, in)
-		s.requireQuiet(in)
+		s.requireNoStallOrLossReported(in)
 
 		network.Refuse(true)
 		s.await("the lost connection", func() bool { return in.isUnready() && in.problems().OwnShards == 0 })
@@ -191,7 +191,7 @@ func TestSingleQueueIsReportedAsDeletedOnlyIfItHasExisted(t *testing.T) {
 	s.await("the refused consumer", func() bool { return len(s.log.linesWith("Shard interrupted")) > 0 })
 	testdb.Must(ch.QueueDeclare(s.topic, true, false, false, false, nil))(t)
 	s.await("the instance", in.isReady)
-	s.requireQuiet(in)
+	s.requireNoStallOrLossReported(in)
 
 	testdb.Must(ch.QueueDelete(s.topic, false, false, false))(t)
 	s.await("the loss", in.hasLoss)
@@ -212,7 +212,7 @@ func TestQuietWhenAnAutoDeletedQueueEndsWithItsConnection(t *testing.T) {
 	})
 	network.Refuse(false)
 	s.await("the instance", in.isReady)
-	s.requireQuiet(in)
+	s.requireNoStallOrLossReported(in)
 }
 
 // The subscriber may not create the topic again, so it never sees a new id.
@@ -257,7 +257,7 @@ func TestExpiredRecordsOfAQuietTopicAreReportedOnlyIfTheyWereUnread(t *testing.T
 		second := s.start()
 		s.publish(20)
 		s.awaitReceived(40)
-		s.requireQuiet(second)
+		s.requireNoStallOrLossReported(second)
 		require.NoError(s, second.subscriber.Close())
 
 		s.publish(20)

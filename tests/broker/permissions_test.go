@@ -57,7 +57,7 @@ func TestKafkaChecksNeedOnlyReadOnTheTopicAndTheGroup(t *testing.T) {
 		s.publish(20)
 		s.awaitReceived(20)
 		time.Sleep(stallTime)
-		s.requireQuiet(in)
+		s.requireNoStallOrLossReported(in)
 		require.Empty(t, s.log.Errors())
 
 		require.NoError(t, admin.DeleteTopic(s.topic))

@@ -127,7 +127,7 @@ func (s *site) declare() *site {
 	s.Helper()
 	config := s.config
 	config.Group, config.Topics = "", map[string][]string{s.topic: {s.config.Group}}
-	s.producer, _ = open(s, s.server, config)
+	s.producer, _ = openClients(s, s.server, config)
 	return s
 }
 
@@ -271,8 +271,8 @@ func (s *site) requireStall(in *instance, cause string) {
 	require.False(s, in.hasLoss())
 }
 
-// requireQuiet checks that neither a gauge nor the log has reported a stall or a loss.
-func (s *site) requireQuiet(instances ...*instance) {
+// requireNoStallOrLossReported checks that neither a gauge nor the log has reported a stall or a loss.
+func (s *site) requireNoStallOrLossReported(instances ...*instance) {
 	s.Helper()
 	for _, text := range []string{logsStall, logsLoss, "without notice"} {
 		require.Empty(s, s.log.linesWith(text))

@@ -40,7 +40,7 @@ func TestQuiet(t *testing.T) {
 		for _, server := range c.servers {
 			s := newSite(t, server)
 			instances := c.run(s)
-			checks[c.name+" on "+s.topic] = func() { s.requireQuiet(instances...) }
+			checks[c.name+" on "+s.topic] = func() { s.requireNoStallOrLossReported(instances...) }
 		}
 	}
 	time.Sleep(stallTime)

@@ -106,7 +106,7 @@ func checkDiscard(t *testing.T, address string, adjust func(*sarama.Config)) {
 		Group: "stock", Shards: 1, Topics: map[string][]string{"poison": {"stock"}},
 		WatermillClients: true, WatermillKafka: adjust,
 	}
-	publisher, _ := open(t, server{url: address, watermill: true}, config)
+	publisher, _ := openClients(t, server{url: address, watermill: true}, config)
 	require.NoError(t, publisher.Publish("poison", event("a", "1")))
 	options := broker.PoisonOptions{ProgressGroup: "progress", Unmarked: true}
 	queue := testdb.Must(broker.NewPoisonQueue(address, config, "poison", options))(t)
@@ -140,7 +140,7 @@ func TestRabbitMQWithMutualTLS(t *testing.T) {
 func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bool, topic, group string) {
 	t.Helper()
 	address.RawQuery = params.Encode()
-	publisher, subscriber := open(t, server{url: address.String(), watermill: watermill}, broker.Config{Group: group, Shards: 1})
+	publisher, subscriber := openClients(t, server{url: address.String(), watermill: watermill}, broker.Config{Group: group, Shards: 1})
 	messages, err := subscriber.Subscribe(t.Context(), topic)
 	require.NoError(t, err)
 	require.NoError(t, publisher.Publish(topic, event("a", "1")))

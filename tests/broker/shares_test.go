@@ -30,7 +30,7 @@ func requireSharesFollowTheGroup(s *site) {
 	require.NoError(s, second.subscriber.Close())
 	require.Empty(s, second.watched.Problems())
 	s.awaitShards(2, first)
-	s.requireQuiet(first, second)
+	s.requireNoStallOrLossReported(first, second)
 }
 
 func TestShareFallsWhileAnotherDeploymentIsInTheGroup(t *testing.T) {

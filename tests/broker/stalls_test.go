@@ -182,7 +182,7 @@ func TestInstanceThatReachesNoKafkaBrokerIsOnlyUnready(t *testing.T) {
 		s.awaitShards(2, in)
 		time.Sleep(10 * time.Second) // No record arrives, and an error that is polled late must not make it unready.
 		require.True(s, in.isReady())
-		s.requireQuiet(in)
+		s.requireNoStallOrLossReported(in)
 	})
 }
 
@@ -229,7 +229,7 @@ func TestSaramaWithSilentBrokersIsOnlyUnready(t *testing.T) {
 	require.Never(t, in.isReady, 2*stallTime, time.Second)
 	s.silence()
 	s.awaitShards(2, in)
-	s.requireQuiet(in)
+	s.requireNoStallOrLossReported(in)
 }
 
 // The coordinator responds, so the instance keeps the silent leader's partition.
@@ -261,7 +261,7 @@ func TestQuietWhileKafkaLeadersMoveAndHandlersBlock(t *testing.T) {
 		s.publish(20)
 		s.awaitReceived(1)
 		time.Sleep(stallTime)
-		s.requireQuiet(in)
+		s.requireNoStallOrLossReported(in)
 	})
 }
 
@@ -282,7 +282,7 @@ func TestOpenKafkaTransactionIsAStallOnlyBeyondTheBrokersDefaultLimit(t *testing
 		require.NoError(s, producer.EndTransaction(s.Context(), kgo.TryCommit))
 		begin()
 		time.Sleep(15 * time.Minute)
-		s.requireQuiet(in)
+		s.requireNoStallOrLossReported(in)
 
 		s.requireStall(in, "partition 1: its records wait behind an open transaction")
 		require.True(s, in.isReady())
@@ -304,7 +304,7 @@ func TestRevokedRabbitMQPermissionsMakeAnInstanceUnready(t *testing.T) {
 	require.True(t, in.isUnready())
 	grant(".*", ".*", ".*")
 	s.awaitShards(2, in)
-	s.requireQuiet(in)
+	s.requireNoStallOrLossReported(in)
 }
 
 // The instances have only the permissions that the manual names.

@@ -37,7 +37,7 @@ func TestEventThatNobodyReadsBlocksNoLaterEventOfItsEntity(t *testing.T) {
 		const orders = 10
 		unread, _ := newTopic(t, s.url, topicOptions{shards: 1})
 		read, group := newTopic(t, s.url, topicOptions{shards: 1})
-		publisher, subscriber := open(t, s, broker.Config{
+		publisher, subscriber := openClients(t, s, broker.Config{
 			Group: group, Shards: 1, Topics: map[string][]string{unread: {}, read: {group}},
 		})
 		db, log := testdb.Open(t, testdb.SQLite), logs.NewRecorder()
@@ -80,7 +80,7 @@ func TestRabbitMQDiscardsOnlyOrdinaryMessagesAndOnlyWhileATopicHasNoReader(t *te
 				if exchangeExists {
 					declareExchange(t, s.url, topic, amqp.ExchangeFanout)
 				}
-				publisher, subscriber := open(t, s, broker.Config{
+				publisher, subscriber := openClients(t, s, broker.Config{
 					Group: group, Shards: 1, Topics: map[string][]string{topic: nil},
 				})
 				require.NoError(t, publisher.Publish(topic, event("a", "1"), event("a", "2")))
@@ -110,7 +110,7 @@ func TestMessagesForAnExchangeOfAnotherTypeAreNotDiscarded(t *testing.T) {
 	s := server{url: services.Value(t, services.AMQP4)}
 	topic, _ := newTopic(t, s.url, topicOptions{shards: 1})
 	declareExchange(t, s.url, topic, amqp.ExchangeTopic)
-	publisher, _ := open(t, s, broker.Config{Topics: map[string][]string{topic: nil}})
+	publisher, _ := openClients(t, s, broker.Config{Topics: map[string][]string{topic: nil}})
 	require.ErrorIs(t, publisher.Publish(topic, event("a", "1")), broker.ErrUnknownTopic)
 }
 
@@ -214,7 +214,7 @@ func TestAfterPartitionsWereAddedAConsumerStartsAndItsPublisherRefuses(t *testin
 		topic.config.Topics = map[string][]string{other: {topic.config.Group}}
 		publisher, subscriber := topic.open()
 		reader := brokers.ReadAhead(t, subscriber, topic.name, brokers.DefaultWindow)
-		reader.ReceiveRange(1, 1) // The record that addPartition has published.
+		reader.WantPayloadsFromTo(1, 1) // The record that addPartition has published.
 		reader.AwaitWarning("2 partitions")
 		require.ErrorIs(t, publisher.Publish(topic.name, event("a", "subscribed")), ordering.ErrShards)
 		require.NoError(t, publisher.Publish(other, event("a", "unchanged")))

@@ -26,7 +26,7 @@ func (r *rig) sendWithoutKeys(effects ...string) {
 func TestAddedHandlerStartsAtThePresent(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
 		mail := newHandler("mail", "stock-mail", writes[ProductSold]("mail"))
-		r.start(with(stock))
+		r.start(releaseWith(stock))
 		r.sendOnce(sold, "history", "stock")
 		resent := r.sendOnce(sold, "resent", "stock")
 		procedure.AddHandler.Follow(r.T,
@@ -37,12 +37,12 @@ func TestAddedHandlerStartsAtThePresent(t *testing.T) {
 			},
 			// Deploy the handler.
 			func(string) {
-				r.roll(with(stock, mail), func() { r.send(sold, "overlap", "stock", "mail") })
+				r.roll(releaseWith(stock, mail), func() { r.send(sold, "overlap", "stock", "mail") })
 				r.expect(resent, "mail")
 				r.publish(resent)
 			},
 		)
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -69,14 +69,14 @@ func (r *rig) rename(from, to handler) {
 			}
 		},
 		// Deploy the new name.
-		func(string) { r.start(with(to)) },
+		func(string) { r.start(releaseWith(to)) },
 	)
 }
 
 func renameAndRollBack(r *rig) {
 	billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"), writes[OrderPlaced]("status"))
 	payments := newHandler("payments", billing.group, billing.functions...)
-	r.start(with(billing).failingIn(billing))
+	r.start(releaseWith(billing).failingIn(billing))
 	r.sendWithoutKeys("invoice")
 	dead := r.poison(sold)
 	var timers batch
@@ -92,7 +92,7 @@ func renameAndRollBack(r *rig) {
 		r.fireTimers()
 	}
 	r.rename(payments, billing)
-	r.verify()
+	r.resendAndWantEachEffectOnce()
 }
 
 func TestRenamedHandlerContinuesAndRollsBack(t *testing.T) {
@@ -109,31 +109,31 @@ func TestSplitHandlerRepeatsNoWriteOrLedgerCall(t *testing.T) {
 		charges := r.charges()
 		whole := newHandler(stock.name, stock.group, charges, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
 		billing := newHandler("billing", "stock-billing", charges, writes[ProductSold]("invoice"))
-		r.start(with(whole).failingIn(whole))
+		r.start(releaseWith(whole).failingIn(whole))
 		dead := r.poison(sold, "charge")
 		r.finish()
 		require.Len(r, r.unfinishedCalls(whole.name), orders)
 		require.Equal(r, []int{1, 1}, r.heldRename(whole.name, billing.name))
 
-		r.start(with(whole))
+		r.start(releaseWith(whole))
 		r.expect(dead, "stock", "invoice")
 		r.sent = append(r.sent, dead)
 		r.split(billing, "stock", "invoice", "charge")
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
 func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
 		whole := newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
-		r.start(with(whole))
+		r.start(releaseWith(whole))
 		r.sendWithoutKeys("stock", "invoice")
 		r.split(newHandler("billing", "stock-billing", writes[ProductSold]("invoice")), "stock", "invoice")
-		r.merge(with(whole), func() bool {
+		r.merge(releaseWith(whole), func() bool {
 			r.send(sold, "merged", "stock", "invoice")
 			return true
 		})
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -142,15 +142,15 @@ func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
 func TestSplitAfterARenameFindsTheDeadLettersOfTheFormerName(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
 		former := newHandler("warehouse", stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
-		r.start(with(former).failingIn(former))
+		r.start(releaseWith(former).failingIn(former))
 		dead := r.poison(sold)
 		r.finish()
 		r.copyKeysAndVersions(former.name, stock.name)
-		r.start(with(newHandler(stock.name, stock.group, former.functions...)))
+		r.start(releaseWith(newHandler(stock.name, stock.group, former.functions...)))
 
 		r.expect(dead, "stock", "invoice")
 		r.split(newHandler("billing", "stock-billing", writes[ProductSold]("invoice")), "stock", "invoice")
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -176,7 +176,7 @@ func (r *rig) split(part handler, effects ...string) {
 		// Copy the keys and versions.
 		func(string) { r.copyKeysAndVersions(stock.name, part.name) },
 		// Deploy both handlers.
-		func(string) { r.start(with(stock, part)) },
+		func(string) { r.start(releaseWith(stock, part)) },
 	)
 }
 
@@ -214,7 +214,7 @@ func (r *rig) merge(next release, resume func() (isFinal bool)) {
 func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
 		// The handler with the highest versions is copied first, so that a later copy could lower them.
-		apart := with(
+		apart := releaseWith(
 			newHandler("shipping", "stock-shipping", writes[OrderShipped]("status")).skipping(),
 			newHandler("placing", "stock-placing", writes[OrderPlaced]("status")).skipping(),
 			stock.skipping(),
@@ -232,7 +232,7 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 		r.expect(dead, "stock")
 		r.start(apart)
 
-		r.merge(with(merged).failingIn(merged), func() bool {
+		r.merge(releaseWith(merged).failingIn(merged), func() bool {
 			r.publish(late)
 			r.resend()
 			late = r.newBatch(placed, "late for the rollback")
@@ -266,7 +266,7 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 				r.poisoned(text)
 			},
 		)
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -274,7 +274,7 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
 	onBothBrokers(t, allTables, func(r *rig) {
 		billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
-		apart := with(stock, billing).underThePlugin()
+		apart := releaseWith(stock, billing).underThePlugin()
 		r.start(apart.failingIn(billing))
 		held := r.poison(sold, "stock")
 		r.finish()
@@ -283,11 +283,11 @@ func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
 		r.expect(held, "invoice")
 		r.sent = append(r.sent, held)
 		merged := newHandler("sales", stock.group, slices.Concat(stock.functions, billing.functions)...)
-		r.merge(with(merged).underThePlugin(), func() bool {
+		r.merge(releaseWith(merged).underThePlugin(), func() bool {
 			r.send(sold, "merged", "stock", "invoice")
 			return true
 		})
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -296,7 +296,7 @@ func TestRemovedHandlerLeavesNoHeldMessage(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, services.Kafka, testdb.PGX, allTables)
 	status := newHandler("stock-status", "stock", writes[OrderPlaced]("status"))
-	r.start(with(status).underThePlugin().failingIn(status))
+	r.start(releaseWith(status).underThePlugin().failingIn(status))
 	r.poison(placed)
 	r.finish()
 	r.held(section(t, "Removing a handler"), "skip")
@@ -308,7 +308,7 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
 		status := newHandler("stock-status", "stock", writes[OrderPlaced]("status")).skipping()
 		billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice")).skipping()
-		r.start(with(status, billing).failingIn(status))
+		r.start(releaseWith(status, billing).failingIn(status))
 		r.send(placed, "backlog", "status")
 		r.send(sold, "backlog", "invoice")
 		var dead batch
@@ -320,7 +320,7 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 			},
 			// Deploy without the handler.
 			func(string) {
-				r.roll(with(billing).failingIn(billing), func() { r.send(sold, "overlap", "invoice") })
+				r.roll(releaseWith(billing).failingIn(billing), func() { r.send(sold, "overlap", "invoice") })
 				dead = r.poison(sold)
 			},
 			// Discard its dead letters.
@@ -331,10 +331,10 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 			r.runSQL,
 		)
 		r.stop()
-		r.start(with(billing))
+		r.start(releaseWith(billing))
 		r.expect(dead, "invoice")
 		r.requeueAll()
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 		const names = "SELECT consumer_name FROM processed_messages UNION SELECT consumer_name FROM entity_versions"
 		require.Equal(r, []string{billing.name}, column(r.T, r.db, names))
 	})
@@ -343,9 +343,9 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 func TestProducerOutlivesTheLastRabbitMQGroupOfItsTopic(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, services.AMQP, testdb.PGX, minimalTables)
-	r.start(with(stock))
+	r.start(releaseWith(stock))
 	r.stop()
-	publisher, subscriber := r.connect(with(), withAliases{}) // Config.Topics has the topic without groups.
+	publisher, subscriber := r.connect(releaseWith(), withAliases{}) // Config.Topics has the topic without groups.
 	defer func() { require.NoError(t, errors.Join(publisher.Close(), subscriber.Close())) }()
 	r.producer = publisher
 	r.send(sold, "before the deletion")

@@ -333,8 +333,8 @@ func (r *rig) finish() {
 	})
 }
 
-// verify sends the duplicates, stops the service, and checks that nothing is lost, doubled or stranded.
-func (r *rig) verify() {
+// resendAndWantEachEffectOnce sends the duplicates, stops the service, and checks that nothing is lost, doubled or stranded.
+func (r *rig) resendAndWantEachEffectOnce() {
 	r.Helper()
 	r.awaitEffects()
 	r.resend()

@@ -62,7 +62,7 @@ type release struct {
 	hasPlugin    bool // in place of the plain middlewares, and without stale rejection
 }
 
-func with(handlers ...handler) release { return release{handlers: handlers} }
+func releaseWith(handlers ...handler) release { return release{handlers: handlers} }
 
 func (v release) failingIn(h handler) release {
 	v.faulty = h.name

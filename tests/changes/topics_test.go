@@ -20,7 +20,7 @@ const (
 
 func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 	onBothBrokers(t, allTables, func(r *rig) {
-		shop := with(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderShipped]("status")))
+		shop := releaseWith(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderShipped]("status")))
 		r.start(shop.failingIn(stock))
 		dead, timers, outputs := r.poison(sold), r.schedule(sold), r.newBatch(sold, "output")
 		require.NotContains(r, r.poisoned(dryRun), unreadWarning)
@@ -61,7 +61,7 @@ func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 				}
 			},
 		)
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -69,14 +69,14 @@ func TestDeadLettersFollowTheirHandlerToANewRabbitMQGroup(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, services.AMQP, testdb.PGX, minimalTables)
 	billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
-	r.start(with(billing).failingIn(billing))
+	r.start(releaseWith(billing).failingIn(billing))
 	dead := r.poison(sold)
 	r.finish()
-	r.start(with(newHandler(billing.name, "stock-payments", billing.functions...)))
+	r.start(releaseWith(newHandler(billing.name, "stock-payments", billing.functions...)))
 	require.Contains(r, r.poisoned(dryRun), unreadWarning)
 	r.expect(dead, "invoice")
 	r.poisoned(find(t, section(t, "Redirecting dead letters"), "`(poisoned [^`]*--to-group[^`]*)`"))
-	r.verify()
+	r.resendAndWantEachEffectOnce()
 }
 
 // The producer stays on watermill-amqp.
@@ -102,7 +102,7 @@ func TestMoveFromWatermillAMQPStrandsNoEvent(t *testing.T) {
 		},
 		// Deploy with broker.Open, and delete the old queues.
 		func(string) {
-			r.start(with(stock))
+			r.start(releaseWith(stock))
 			testdb.Must(r.server.(rabbitMQ).channel.QueueDelete("orders_stock", false, false, false))(t)
 		},
 		// Resume the producers.

@@ -8,7 +8,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
-var withRefunds = with(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderRefunded]("refund")))
+var withRefunds = releaseWith(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderRefunded]("refund")))
 
 // addRefunds expects that the running release has poisoned the batches dead.
 func (r *rig) addRefunds(dead ...batch) {
@@ -33,10 +33,10 @@ func (r *rig) addRefunds(dead ...batch) {
 
 func TestAddedTypeTakesEffectEvenIfItMeetsAnOldInstance(t *testing.T) {
 	onBothBrokers(t, minimalTables, func(r *rig) {
-		r.start(with(stock))
+		r.start(releaseWith(stock))
 		r.send(sold, "history", "stock")
 		r.addRefunds(r.poison(refunded))
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
@@ -54,7 +54,7 @@ func TestRolledBackTypeWaitsInThePoisonQueue(t *testing.T) {
 				dead = append(dead, r.sendOnce(refunded, "backlog"))
 				r.send(sold, "behind the refunds", "stock")
 				r.fireTimers()
-				r.start(with(stock))
+				r.start(releaseWith(stock))
 				r.awaitEffects()
 			},
 			// Keep those dead letters.
@@ -65,16 +65,16 @@ func TestRolledBackTypeWaitsInThePoisonQueue(t *testing.T) {
 				r.addRefunds(dead...)
 			},
 		)
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }
 
 func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
 	onBothBrokers(t, allTables, func(r *rig) {
 		const newName = "ItemSold"
-		prepared, renamed := with(stock), with(newHandler(stock.name, stock.group, writes[ItemSold]("stock")))
+		prepared, renamed := releaseWith(stock), releaseWith(newHandler(stock.name, stock.group, writes[ItemSold]("stock")))
 		prepared.aliases, renamed.aliases = map[string]string{newName: sold}, map[string]string{sold: newName}
-		r.start(with(stock).failingIn(stock))
+		r.start(releaseWith(stock).failingIn(stock))
 		r.send(sold, "history", "stock")
 		dead, timers := r.poison(sold), r.schedule(sold)
 		r.finish()
@@ -104,6 +104,6 @@ func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
 			duplicate.Metadata.Set("name", newName)
 			require.NoError(r, r.producer.Publish(r.prefix+r.topic, duplicate))
 		}
-		r.verify()
+		r.resendAndWantEachEffectOnce()
 	})
 }

@@ -14,7 +14,7 @@ func TestClusterSealOnGroupReplication(t *testing.T) {
 	for _, mode := range []services.GroupMode{services.SinglePrimary, services.MultiPrimary} {
 		t.Run(string(mode), func(t *testing.T) {
 			group := services.NewGroup(t, mode, 1)
-			testSeal(t, openStore(t, group.Open(t, 0, "")), group.Open(t, 0, ""), complete)
+			endTransactionEachWayAndWantSeal(t, openStore(t, group.Open(t, 0, "")), group.Open(t, 0, ""), complete)
 		})
 	}
 }

@@ -43,13 +43,13 @@ func TestHandlerCannotEndItsGroup(t *testing.T) {
 		t.Run(level.String(), func(t *testing.T) {
 			testdb.On(t, []testdb.Driver{testdb.PGX, testdb.PQ, testdb.MySQL}, func(t *testing.T, database *testdb.Database) {
 				store := openStore(t, database.Open(t), deduplicator.Isolation(level))
-				testSeal(t, store, database.Open(t), complete)
+				endTransactionEachWayAndWantSeal(t, store, database.Open(t), complete)
 				checkIsolation(t, store, database.Open(t), level)
 			})
 			t.Run("pgxstore", func(t *testing.T) {
 				database := testdb.Create(t, testdb.PGX)
 				store := openPgxStore(t, database.DSN, deduplicator.Isolation(level))
-				testSeal(t, store, database.Open(t), complete)
+				endTransactionEachWayAndWantSeal(t, store, database.Open(t), complete)
 				checkIsolation(t, store, database.Open(t), level)
 			})
 		})
@@ -74,7 +74,7 @@ func TestSealOnSQLite(t *testing.T) {
 				testdb.Exec(t, db, "CREATE TABLE "+test.table)
 				store := openStore(t, db)
 				db.SetMaxOpenConns(1)
-				testSeal(t, store, database.Open(t), test.want)
+				endTransactionEachWayAndWantSeal(t, store, database.Open(t), test.want)
 				testdb.Want(t, db, test.enforced, "PRAGMA foreign_keys")
 			})
 		})
@@ -82,8 +82,7 @@ func TestSealOnSQLite(t *testing.T) {
 }
 
 // The seal keeps a handler from committing its transaction group early, for example by sending COMMIT. It must hold
-// behind PgBouncer too: testSeal tries each way to end the transaction, and checks on a second pool what has become
-// durable.
+// behind PgBouncer too: a second pool may see nothing but what the offender itself writes after a rollback.
 func TestSealThroughPgBouncer(t *testing.T) {
 	t.Parallel()
 	dsn := services.NewInstance(t, services.PgBouncer, services.NewInstance(t, services.Postgres)).Value()
@@ -93,20 +92,20 @@ func TestSealThroughPgBouncer(t *testing.T) {
 		"pq":       openStore(t, openPool(t, "postgres", pq)),
 		"pgxstore": openPgxStore(t, pgx),
 	} {
-		t.Run(name, func(t *testing.T) { testSeal(t, store, openPool(t, "pgx", pgx), noCommit) })
+		t.Run(name, func(t *testing.T) { endTransactionEachWayAndWantSeal(t, store, openPool(t, "pgx", pgx), noCommit) })
 	}
 }
 
 func TestSealOnGalera(t *testing.T) {
 	t.Parallel()
 	dsn := services.NewInstance(t, services.Galera).Value() + "&interpolateParams=true"
-	testSeal(t, openStore(t, openPool(t, "mysql", dsn)), openPool(t, "mysql", dsn), detectOnly)
+	endTransactionEachWayAndWantSeal(t, openStore(t, openPool(t, "mysql", dsn)), openPool(t, "mysql", dsn), detectOnly)
 }
 
 func TestSealWithoutXA(t *testing.T) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.MySQL)
-	testSeal(t, openStore(t, database.Open(t), deduplicator.NoXA()), database.Open(t), detectOnly)
+	endTransactionEachWayAndWantSeal(t, openStore(t, database.Open(t), deduplicator.NoXA()), database.Open(t), detectOnly)
 }
 
 func openPool(t *testing.T, driver, dsn string) *sql.DB {
@@ -131,8 +130,8 @@ func openPgxStore(t *testing.T, dsn string, opts ...deduplicator.Option) *dedupl
 	return testdb.Must(pgxstore.Open(t.Context(), pool, opts...))(t)
 }
 
-// testSeal lets one handler of a group end the transaction in every way, ignore the errors and write on.
-func testSeal(t *testing.T, store *deduplicator.Store, observer *sql.DB, want strength) {
+// endTransactionEachWayAndWantSeal lets one handler of a group end the transaction in every way, ignore the errors and write on.
+func endTransactionEachWayAndWantSeal(t *testing.T, store *deduplicator.Store, observer *sql.DB, want strength) {
 	t.Helper()
 	testdb.Exec(t, observer, "CREATE TABLE IF NOT EXISTS effects (handler varchar(200), n int, PRIMARY KEY (handler, n))")
 	harmless := []string{"DELETE FROM suspect_messages", "SAVEPOINT s;ROLLBACK TO SAVEPOINT s"}

@@ -29,9 +29,9 @@ import (
 )
 
 const (
-	saysNew     = "Open has created the store's tables"
-	saysEmpty   = "has been created empty"
-	saysChanged = "lacks its primary key"
+	saysTablesWereCreated = "Open has created the store's tables"
+	saysEmpty             = "has been created empty"
+	saysChanged           = "lacks its primary key"
 )
 
 // clerk is a service that counts its committed effects, and keeps its log from the info level on.
@@ -94,8 +94,8 @@ func ordersAt(version int) (events []*message.Message) {
 	return events
 }
 
-// process returns how many of the events take effect.
-func (c *clerk) process(events []*message.Message) int {
+// sendAndCountEffects returns how many of the events take effect.
+func (c *clerk) sendAndCountEffects(events []*message.Message) int {
 	before := c.effects.Load()
 	c.broker.Send(events...)
 	c.broker.AwaitAcks(c.T)
@@ -112,7 +112,7 @@ func (c *clerk) said(texts ...string) []string {
 }
 
 func (c *clerk) saidOfTables() []string {
-	return slices.Concat(c.said(saysNew), c.said(saysEmpty), c.said(saysChanged))
+	return slices.Concat(c.said(saysTablesWereCreated), c.said(saysEmpty), c.said(saysChanged))
 }
 
 func (c *clerk) With(watermill.LogFields) watermill.LoggerAdapter { return c }
@@ -146,19 +146,19 @@ func TestNewTablesAreLoggedOnceAtTheStart(t *testing.T) {
 			t.Parallel()
 			teststore.OnEach(t, func(t *testing.T, db *sql.DB) {
 				first := startClerk(t, db, mode)
-				require.Equal(t, 5, first.process(ordersAt(1)))
+				require.Equal(t, 5, first.sendAndCountEffects(ordersAt(1)))
 				first.stop()
-				require.Len(t, first.said(saysNew), 1)
+				require.Len(t, first.said(saysTablesWereCreated), 1)
 
 				restarted := startClerk(t, db, mode)
-				require.Zero(t, restarted.process(ordersAt(1)))
+				require.Zero(t, restarted.sendAndCountEffects(ordersAt(1)))
 				restarted.stop()
 				require.Empty(t, restarted.saidOfTables())
 
 				dropTables(t, db, allTables()...)
 				afterLoss := startClerk(t, db, mode)
 				afterLoss.stop()
-				require.Len(t, afterLoss.said(saysNew, "processed_messages", "databases.md#lost-tables"), 1)
+				require.Len(t, afterLoss.said(saysTablesWereCreated, "processed_messages", "databases.md#lost-tables"), 1)
 			})
 		})
 	}
@@ -174,10 +174,10 @@ func TestServiceWithOnlyAnOutboxLogsNewTables(t *testing.T) {
 	defer relay.Wait()
 	defer stop()
 	relay.Go(func() { assert.NoError(t, deduplicator.NewOutbox(c.store, c, deduplicator.OutboxLogger(c)).Run(ctx)) })
-	c.await(saysNew)
+	c.awaitLogLine(saysTablesWereCreated)
 }
 
-func (c *clerk) await(texts ...string) {
+func (c *clerk) awaitLogLine(texts ...string) {
 	c.Helper()
 	if !assert.Eventually(c.T, func() bool { return len(c.said(texts...)) > 0 }, 5*time.Minute, 10*time.Millisecond) {
 		c.Fatalf("no line has %q:\n%s", texts, strings.Join(c.said(), "\n"))
@@ -190,7 +190,7 @@ func TestTablesThatTheSearchPathHasLeftBehindAreLoggedAsNew(t *testing.T) {
 	teststore.Open(t, home.Open(t))
 	stillInPath := startClerk(t, home.With(t, "search_path", other.Name+","+home.Name).Open(t), underMiddlewares())
 	require.Empty(t, stillInPath.saidOfTables())
-	require.Len(t, startClerk(t, other.Open(t), underMiddlewares()).said(saysNew, other.Name), 1)
+	require.Len(t, startClerk(t, other.Open(t), underMiddlewares()).said(saysTablesWereCreated, other.Name), 1)
 }
 
 func TestLossOfSomeTablesGetsAWarning(t *testing.T) {
@@ -223,14 +223,14 @@ func TestFirstStartsAndUpgradesGetNoWarning(t *testing.T) {
 		}
 		upgradeQuietly := func() {
 			c := startClerk(t, pools[0], underMiddlewares())
-			require.Zero(t, c.process(ordersAt(1)))
+			require.Zero(t, c.sendAndCountEffects(ordersAt(1)))
 			c.stop()
 			require.Empty(t, c.saidOfTables())
 		}
 		openThree()
 		dropTables(t, pools[0], allTables()...)
 		openThree(deduplicator.MinimalTables())
-		require.Equal(t, 5, startClerk(t, pools[0], underMiddlewares(), deduplicator.MinimalTables()).process(ordersAt(1)))
+		require.Equal(t, 5, startClerk(t, pools[0], underMiddlewares(), deduplicator.MinimalTables()).sendAndCountEffects(ordersAt(1)))
 		upgradeQuietly()
 
 		dialect := database.Driver.Dialect
@@ -269,11 +269,11 @@ func TestLockedTablesAreLoggedAndCostNoMessage(t *testing.T) {
 				db := database.Open(t)
 				c := startClerk(t, db, mode)
 				for version := range 5 { // Groups grow with each success.
-					require.Equal(t, 5, c.process(ordersAt(version)))
+					require.Equal(t, 5, c.sendAndCountEffects(ordersAt(version)))
 				}
 				release := lockTables(t, database)
 				c.broker.Send(ordersAt(5)...)
-				c.await("Message waits", "source:locks", "processed_messages is locked", "--single-transaction")
+				c.awaitLogLine("Message waits", "source:locks", "processed_messages is locked", "--single-transaction")
 				if database.Driver.Dialect == sqldb.MySQL { // Only then does the server keep no session of the attempt.
 					assert.NotEmpty(t, c.said("Error 1205"), "the server has not ended the wait")
 				}

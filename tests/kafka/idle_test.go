@@ -184,7 +184,7 @@ func TestIdleSubscriberNoticesAddedPartitions(t *testing.T) {
 	r.AwaitWarning("had 4 partitions and has 5 now")
 	config.Shards = 5
 	produceTo(t, config, topic, 4)
-	r.ReceiveRange(1, 1)
+	r.WantPayloadsFromTo(1, 1)
 }
 
 func TestNoLongPollWhereItCouldDelayAnotherBroker(t *testing.T) {

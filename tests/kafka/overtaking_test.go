@@ -34,7 +34,7 @@ func (o overtaking) String() string { return o.client + "/" + o.through }
 // start returns the first message that arrives, which it leaves unacked, and the channel of the others.
 func (o overtaking) start(t testing.TB, topic *stockTopic, hooks ...kgo.Hook) (*message.Message, <-chan *message.Message) {
 	t.Helper()
-	own := topic.own()
+	own := topic.kafkashardConfig()
 	own.Options = append(own.Options, kgo.WithHooks(hooks...))
 	own.CloseTimeout, topic.options.CloseTimeout = time.Second, time.Second
 	if o.through == "Parallel" {
@@ -147,9 +147,9 @@ func TestOvertakersShareACommitIfAutoCommitIsOff(t *testing.T) {
 				return nil, nil, false
 			})
 			topic.reading.Brokers, topic.settings.Consumer.Offsets.AutoCommit.Enable = cluster.ListenAddrs(), false
-			produce(t, topic.own(), topic.name, keyed("waits")...)
+			produce(t, topic.kafkashardConfig(), topic.name, keyed("waits")...)
 			first, messages := overtaking{"sarama", through}.start(t, topic)
-			produce(t, topic.own(), topic.name, numbered(count-1, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(count-1, 0)...)
 			take(t, messages, count-1)
 			first.Ack()
 			admin := topic.admin(t)
@@ -180,7 +180,7 @@ func BenchmarkWaitingRecordsHeap(b *testing.B) {
 				b.ReportMetric(0, "ns/op")
 			})
 		}
-		require.NoError(b, clusterAdmin(b, topic.own()).DeleteTopic(topic.name))
+		require.NoError(b, clusterAdmin(b, topic.kafkashardConfig()).DeleteTopic(topic.name))
 	}
 }
 

@@ -120,7 +120,7 @@ func (s *service) meeting(n int32) message.NoPublishHandlerFunc {
 type subscriberOf func(t *testing.T, topic *stockTopic) message.Subscriber
 
 func ownSubscriber(t *testing.T, topic *stockTopic) message.Subscriber {
-	return subscriber(t, topic.own())
+	return subscriber(t, topic.kafkashardConfig())
 }
 
 func watermillSubscriber(t *testing.T, topic *stockTopic) message.Subscriber {
@@ -140,7 +140,7 @@ func TestConcurrencyRunsBinaryKeysInParallelAndInOrder(t *testing.T) {
 			t.Parallel()
 			const entities, events = 3, 10
 			s := newService(t, 1)
-			produce(t, s.topic.own(), s.topic.name, foreign(history(entities, events), func(i int, r *kgo.Record) {
+			produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(entities, events), func(i int, r *kgo.Record) {
 				r.Key = []byte{0xff, byte(i % entities)}
 			})...)
 			s.start(newSubscriber(t, s.topic), s.meeting(entities), middleware.Concurrency(entities))
@@ -153,7 +153,7 @@ func TestConcurrencyRunsBinaryKeysInParallelAndInOrder(t *testing.T) {
 func TestConcurrencyWarnsOnceOfRecordsWithoutAKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, 1)
-	produce(t, s.topic.own(), s.topic.name, foreign(history(2, 3), func(int, *kgo.Record) {})...)
+	produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(2, 3), func(int, *kgo.Record) {})...)
 	s.start(s.topic.subscriber(t), s.Handle, middleware.Concurrency(2))
 	s.requireOrder(2, 3)
 	s.requireWarning(warningOfKeyless)
@@ -167,7 +167,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralPartitions(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newService(t, 2)
-			produce(t, s.topic.own(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
+			produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
 				r.Partition = int32(i % 2)
 			})...)
 			s.start(newSubscriber(t, s.topic), s.Handle, middleware.KeepOrder(app.Entity))
@@ -180,7 +180,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralPartitions(t *testing.T) {
 func TestGuardsThatNeedNoDeliveryOrderDoNotWarnOfSeveralPartitions(t *testing.T) {
 	t.Parallel()
 	s := newService(t, 2)
-	produce(t, s.topic.own(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
+	produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
 		r.Partition = int32(i % 2)
 	})...)
 	s.start(s.topic.subscriber(t), s.Handle, middleware.RejectStale(app.Entity, app.Number))

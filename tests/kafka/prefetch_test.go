@@ -24,8 +24,8 @@ func produce(t testing.TB, config kafkashard.Config, topic string, records ...*k
 	require.NoError(t, client.ProduceSync(t.Context(), records...).FirstErr())
 }
 
-// numbered returns records with the values 1 to n and a header of the given size.
-func numbered(n, padding int) []*kgo.Record {
+// numberedRecords returns records with the values 1 to n and a header of the given size.
+func numberedRecords(n, padding int) []*kgo.Record {
 	headers := []kgo.RecordHeader{{Key: "padding", Value: make([]byte, padding)}}
 	records := make([]*kgo.Record, n)
 	for i := range records {
@@ -38,7 +38,7 @@ func TestReadAheadFollowsTheWindow(t *testing.T) {
 	t.Parallel()
 	const window = 3000
 	config, topic := config(t), unique("topic")
-	produce(t, config, topic, numbered(2*window, 0)...)
+	produce(t, config, topic, numberedRecords(2*window, 0)...)
 	brokers.SlidingWindow(t, func() message.Subscriber { return subscriber(t, config) }, topic, window)
 }
 
@@ -46,12 +46,12 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 	t.Parallel()
 	config, topic := config(t), unique("topic")
 	config.PrefetchBytes = 1_500_000
-	produce(t, config, topic, numbered(6, 600_000)...) // A fetch has room for one.
+	produce(t, config, topic, numberedRecords(6, 600_000)...) // A fetch has room for one.
 	r := brokers.ReadAhead(t, subscriber(t, config), topic, 1000)
-	inFlight := r.ReceiveRange(1, 3)
+	inFlight := r.WantPayloadsFromTo(1, 3)
 	r.ExpectNothing()
 	brokers.AckBackward(inFlight)
-	r.ReceiveRange(4, 6)
+	r.WantPayloadsFromTo(4, 6)
 }
 
 // BenchmarkReadAhead drains one partition beside three idle ones, acknowledging batches out of order. The run
@@ -65,7 +65,7 @@ func benchmarkReadAhead(b *testing.B, prefetchBytes int) {
 	const batch = 500
 	config, topic := config(b), unique("topic")
 	config.PrefetchBytes = prefetchBytes
-	produce(b, config, topic, numbered(b.N+1, 200)...)
+	produce(b, config, topic, numberedRecords(b.N+1, 200)...)
 	r := brokers.ReadAhead(b, subscriber(b, config), topic, 4*batch)
 	take(b, r.Messages, 1)
 	b.ResetTimer()

@@ -74,7 +74,7 @@ func TestSubscriberRecoversWhenGroupPermissionIsGranted(t *testing.T) {
 		return strings.Contains(fmt.Sprint(sub.Ready(t.Context())), kerr.GroupAuthorizationFailed.Message)
 	}, patience, 10*time.Millisecond)
 	denied.Remove()
-	r.ReceiveRange(1, 1)
+	r.WantPayloadsFromTo(1, 1)
 	require.Eventually(t, func() bool { return sub.Ready(t.Context()) == nil }, patience, 10*time.Millisecond)
 }
 
@@ -98,6 +98,6 @@ func TestLeastPermissions(t *testing.T) {
 	}
 	require.NoError(t, publisher(t, as("writer")).Publish("orders", event("a", "1")))
 	r := brokers.ReadAhead(t, subscriber(t, as("reader")), "orders", brokers.DefaultWindow)
-	r.ReceiveRange(1, 1)
+	r.WantPayloadsFromTo(1, 1)
 	require.Empty(t, r.Warnings())
 }

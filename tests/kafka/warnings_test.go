@@ -29,16 +29,16 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			config, topic := config(t), unique("topic")
-			produce(t, config, topic, numbered(10, 0)...)
+			produce(t, config, topic, numberedRecords(10, 0)...)
 			before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-			brokers.AckBackward(before.ReceiveRange(1, 3))
+			brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
 			before.Stop()
 			require.Empty(t, before.Warnings())
 			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: logStart}))
 
 			after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", logStart-1))
-			after.ReceiveRange(int(logStart)+1, 10)
+			after.WantPayloadsFromTo(int(logStart)+1, 10)
 			require.Equal(t, logStart-3, after.Expired())
 		})
 	}
@@ -48,12 +48,12 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 func expiredTopic(t *testing.T, logStart int64) *stockTopic {
 	t.Helper()
 	topic := newStockTopic(t, 1)
-	produce(t, topic.own(), topic.name, numbered(10, 0)...)
+	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(10, 0)...)
 	before := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-	brokers.AckBackward(before.ReceiveRange(1, 3))
+	brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
 	before.Stop()
 	require.Empty(t, before.Warnings())
-	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: logStart}))
+	require.NoError(t, clusterAdmin(t, topic.kafkashardConfig()).DeleteRecords(topic.name, map[int32]int64{0: logStart}))
 	return topic
 }
 
@@ -69,9 +69,9 @@ func TestWatermillSubscriberCountsExpiredRecordsOnce(t *testing.T) {
 			r.Stop()
 			require.EqualValues(t, 7, r.Expired())
 
-			produce(t, topic.own(), topic.name, numbered(1, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(1, 0)...)
 			r = brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-			r.ReceiveRange(1, 1)
+			r.WantPayloadsFromTo(1, 1)
 			require.Zero(t, r.Expired())
 		})
 	}
@@ -81,10 +81,10 @@ func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T
 	t.Parallel()
 	topic := newStockTopic(t, 1)
 	topic.options.PrefetchBytes = 1
-	produce(t, topic.own(), topic.name, numbered(20, 600_000)...) // A fetch has room for one.
+	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(20, 600_000)...) // A fetch has room for one.
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	msg := receive(t, r.Messages)
-	require.NoError(t, clusterAdmin(t, topic.own()).DeleteRecords(topic.name, map[int32]int64{0: 19}))
+	require.NoError(t, clusterAdmin(t, topic.kafkashardConfig()).DeleteRecords(topic.name, map[int32]int64{0: 19}))
 	read := 1
 	for ; msg.Ack() && string(msg.Payload) != "20"; read++ {
 		msg = receive(t, r.Messages)
@@ -97,7 +97,7 @@ func TestWatermillSubscriberDoesNotWarnOfWhatMayBeATransactionMarker(t *testing.
 	t.Parallel()
 	topic := expiredTopic(t, 4)
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-	r.ReceiveRange(5, 10)
+	r.WantPayloadsFromTo(5, 10)
 	require.Empty(t, r.Warnings())
 	require.Zero(t, r.Expired())
 }
@@ -110,7 +110,7 @@ func TestExpiredRecordsAreLoggedWithoutThePlugin(t *testing.T) {
 			topic, log := expiredTopic(t, 6), logs.NewRecorder()
 			var sub message.Subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(topic.reading, topic.options, log))(t)
 			if client == "franz-go" {
-				sub = brokers.Open(kafkashard.NewSubscriber(topic.own(), log))(t)
+				sub = brokers.Open(kafkashard.NewSubscriber(topic.kafkashardConfig(), log))(t)
 			}
 			messages, err := sub.Subscribe(t.Context(), topic.name)
 			require.NoError(t, err)
@@ -131,7 +131,7 @@ func TestExpiredTransactionMarkerIsNoLoss(t *testing.T) {
 	pub, admin := publisher(t, config), clusterAdmin(t, config)
 	require.NoError(t, pub.Publish(topic, event("a", "1")))
 	before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-	brokers.AckBackward(before.ReceiveRange(1, 1))
+	brokers.AckBackward(before.WantPayloadsFromTo(1, 1))
 	require.Eventually(t, func() bool {
 		offsets, err := admin.ListConsumerGroupOffsets(config.Group, map[string][]int32{topic: {0}})
 		return err == nil && offsets.GetBlock(topic, 0).Offset == 2
@@ -142,7 +142,7 @@ func TestExpiredTransactionMarkerIsNoLoss(t *testing.T) {
 
 	for _, config.Group = range []string{config.Group, unique("new")} {
 		after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-		after.ReceiveRange(2, 2)
+		after.WantPayloadsFromTo(2, 2)
 		require.Empty(t, after.Warnings())
 	}
 }
@@ -178,7 +178,7 @@ func TestAddedPartitionsAreNoticedByDefault(t *testing.T) {
 	pub, admin := publisher(t, config), clusterAdmin(t, config)
 	require.NoError(t, pub.Publish(topic, event("a", "1")))
 	r := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-	r.ReceiveRange(1, 1)
+	r.WantPayloadsFromTo(1, 1)
 	require.NoError(t, admin.CreatePartitions(topic, 8, nil, false))
 	publishes := func() bool { return pub.Publish(topic, event("a", "")) == nil }
 	require.Eventually(t, func() bool { return !publishes() }, patience, 100*time.Millisecond)
@@ -198,7 +198,7 @@ func TestPropagatedPartitionHeaderIsReported(t *testing.T) {
 		Headers: []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("order")}},
 	})
 	r := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-	msg := r.ReceiveRange(1, 1)[0]
+	msg := r.WantPayloadsFromTo(1, 1)[0]
 	require.Contains(t, r.Warnings(), "kafkashard.RecordKey")
 	require.Equal(t, "order", msg.Metadata[ordering.PartitionKeyMetadata])
 	key, err := kafkashard.RecordKey(msg)

@@ -146,7 +146,9 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 	const warning = "the record's key differs"
 	for name, subscribe := range map[string]func(*testing.T, *stockTopic) message.Subscriber{
 		"WatermillSubscriber": func(t *testing.T, topic *stockTopic) message.Subscriber { return topic.subscriber(t) },
-		"Subscriber":          func(t *testing.T, topic *stockTopic) message.Subscriber { return subscriber(t, topic.own()) },
+		"Subscriber": func(t *testing.T, topic *stockTopic) message.Subscriber {
+			return subscriber(t, topic.kafkashardConfig())
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -154,13 +156,13 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 			topic.publishing.Marshaler = keyedBy("tenant")
 			topic.publish(t, event("order", "1"))
 			r := brokers.ReadAhead(t, subscribe(t, topic), topic.name, brokers.DefaultWindow)
-			r.ReceiveRange(1, 1)
+			r.WantPayloadsFromTo(1, 1)
 			require.NotContains(t, r.Warnings(), warning)
 
 			copied := event("payment", "2")
 			copied.Metadata.Set(ordering.PartitionKeyMetadata, "order")
 			topic.publish(t, copied)
-			r.ReceiveRange(2, 2)
+			r.WantPayloadsFromTo(2, 2)
 			require.Contains(t, r.Warnings(), warning)
 		})
 	}

@@ -80,8 +80,8 @@ func (s *stockTopic) subscribe(t testing.TB) <-chan *message.Message {
 	return messages
 }
 
-// own returns a config of kafkashard's own clients for the same group.
-func (s *stockTopic) own() kafkashard.Config {
+// kafkashardConfig returns a config of kafkashard's own clients for the same group.
+func (s *stockTopic) kafkashardConfig() kafkashard.Config {
 	own := configFor(s.reading.Brokers)
 	own.Group, own.Shards = s.reading.ConsumerGroup, 0
 	return own

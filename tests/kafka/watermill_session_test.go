@@ -65,14 +65,14 @@ func TestGroupThatStartsAtTheNewestKeepsItsPlaceOnQuietPartitions(t *testing.T) 
 			topic := newStockTopic(t, 2)
 			offsets := &topic.settings.Consumer.Offsets
 			offsets.Initial, offsets.AutoCommit.Enable, offsets.AutoCommit.Interval = sarama.OffsetNewest, autoCommit, time.Hour
-			produce(t, topic.own(), topic.name, &kgo.Record{Value: []byte("before the group")})
+			produce(t, topic.kafkashardConfig(), topic.name, &kgo.Record{Value: []byte("before the group")})
 			first, admin := topic.subscriber(t), topic.admin(t)
 			_, err := first.Subscribe(t.Context(), topic.name)
 			require.NoError(t, err)
 			require.Eventually(t, func() bool { return len(topic.committed(t, admin)) == 2 }, patience, 20*time.Millisecond)
 			require.NoError(t, first.Close())
 
-			produce(t, topic.own(), topic.name, &kgo.Record{Value: []byte("1")}, &kgo.Record{Value: []byte("2"), Partition: 1})
+			produce(t, topic.kafkashardConfig(), topic.name, &kgo.Record{Value: []byte("1")}, &kgo.Record{Value: []byte("2"), Partition: 1})
 			require.ElementsMatch(t, []string{"1", "2"}, payloads(take(t, topic.subscribe(t), 2)))
 		})
 	}

@@ -38,14 +38,14 @@ func TestWatermillClientsPassTheContract(t *testing.T) {
 func TestWatermillSubscriberMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 1)
-	produce(t, topic.own(), topic.name, numbered(20, 0)...)
+	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(20, 0)...)
 	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-	inFlight := first.ReceiveRange(1, 20)
+	inFlight := first.WantPayloadsFromTo(1, 20)
 	brokers.AckBackward(inFlight[8:])
 	brokers.AckBackward(inFlight[:7])
 	first.Stop()
 
-	brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).ReceiveRange(8, 20)
+	brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).WantPayloadsFromTo(8, 20)
 	require.Empty(t, first.Warnings())
 }
 
@@ -81,7 +81,7 @@ func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 		require.NoError(t, publisher.Publish(topic.name, msg))
 	}
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, 1000)
-	inFlight := r.ReceiveRange(1, 3)
+	inFlight := r.WantPayloadsFromTo(1, 3)
 	for more := true; more; {
 		select {
 		case msg := <-r.Messages:
@@ -93,7 +93,7 @@ func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 	brokers.AckBackward(inFlight)
 	require.Less(t, len(inFlight), records/2)
 	for n := len(inFlight) + 1; n <= records; n++ {
-		r.ReceiveRange(n, n)[0].Ack()
+		r.WantPayloadsFromTo(n, n)[0].Ack()
 	}
 }
 
@@ -109,11 +109,11 @@ func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
 			topic := newStockTopic(t, 2)
 			topic.options.PrefetchBytes, topic.options.CloseTimeout = 1000, 100*time.Millisecond
 			topic.settings.Version, topic.settings.Consumer.Group.Rebalance.Timeout = sarama.V2_8_0_0, 10*time.Minute
-			records := numbered(2000, 0)
+			records := numberedRecords(2000, 0)
 			for i, r := range records {
 				r.Partition = int32(i % 2)
 			}
-			produce(t, topic.own(), topic.name, records...)
+			produce(t, topic.kafkashardConfig(), topic.name, records...)
 			start := func() <-chan *message.Message {
 				settings := *topic.settings
 				settings.Consumer.Group.Rebalance.GroupStrategies = []sarama.BalanceStrategy{strategy()}
@@ -179,10 +179,10 @@ func TestWatermillSubscriberKeepsWatermillsContextValues(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 2)
 	key, written := []byte{0, 0xff}, time.Now().Truncate(time.Millisecond)
-	produce(t, topic.own(), topic.name,
+	produce(t, topic.kafkashardConfig(), topic.name,
 		&kgo.Record{Partition: 1, Value: []byte("1")},
 		&kgo.Record{Partition: 1, Value: []byte("2"), Key: key, Timestamp: written})
-	msg := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).ReceiveRange(1, 2)[1]
+	msg := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow).WantPayloadsFromTo(1, 2)[1]
 
 	partition, _ := kafka.MessagePartitionFromCtx(msg.Context())
 	offset, _ := kafka.MessagePartitionOffsetFromCtx(msg.Context())
@@ -222,17 +222,17 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 				}
 				return kafka.DefaultMarshaler{}.Unmarshal(raw)
 			})
-			produce(t, topic.own(), topic.name, numbered(3, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(3, 0)...)
 			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-			r.ReceiveRange(1, 1)[0].Ack()
+			r.WantPayloadsFromTo(1, 1)[0].Ack()
 			r.AwaitWarning("partition 0 stopped at offset 1")
 			require.Contains(t, r.Warnings(), "unknown schema (entity: a)")
 
-			produce(t, topic.own(), topic.name, &kgo.Record{Partition: 1, Value: []byte("9")})
-			r.ReceiveRange(9, 9)[0].Ack()
+			produce(t, topic.kafkashardConfig(), topic.name, &kgo.Record{Partition: 1, Value: []byte("9")})
+			r.WantPayloadsFromTo(9, 9)[0].Ack()
 			r.ExpectNothing()
 			fixed.Store(true)
-			r.ReceiveRange(2, 3)
+			r.WantPayloadsFromTo(2, 3)
 			require.Less(t, failures.Load(), int32(15), "the retries back off")
 		})
 	}
@@ -260,7 +260,7 @@ func TestWatermillSubscriberCommitsEachAckIfAutoCommitIsOff(t *testing.T) {
 
 // keyed returns records with the values 1, 2, … and the given keys.
 func keyed(keys ...string) []*kgo.Record {
-	records := numbered(len(keys), 0)
+	records := numberedRecords(len(keys), 0)
 	for i, key := range keys {
 		records[i].Key = nil
 		if key != "" {
@@ -287,7 +287,7 @@ func expectOnly(t *testing.T, messages <-chan *message.Message, want ...string) 
 func TestWatermillSubscriberDeliversOneAtATimeByDefault(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 1)
-	produce(t, topic.own(), topic.name, keyed("a", "b")...)
+	produce(t, topic.kafkashardConfig(), topic.name, keyed("a", "b")...)
 	messages := topic.subscribe(t)
 	expectOnly(t, messages, "1")["1"].Ack()
 	expectOnly(t, messages, "2")["2"].Ack()
@@ -299,7 +299,7 @@ func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
 	topic.options.Parallel = 3
 	records := keyed("a", "a", "\xff", "c", "d", "", "e", "f", "g")
 	records[8].Headers = []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("e")}}
-	produce(t, topic.own(), topic.name, records...)
+	produce(t, topic.kafkashardConfig(), topic.name, records...)
 	messages := topic.subscribe(t)
 
 	first := expectOnly(t, messages, "1", "3", "4")
@@ -321,7 +321,7 @@ func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
 	topic := newStockTopic(t, 1)
 	topic.options.Parallel, topic.options.CloseTimeout = 3, time.Second
-	produce(t, topic.own(), topic.name, keyed("a", "b", "c")...)
+	produce(t, topic.kafkashardConfig(), topic.name, keyed("a", "b", "c")...)
 	first := topic.subscriber(t)
 	messages, err := first.Subscribe(t.Context(), topic.name)
 	require.NoError(t, err)
@@ -344,7 +344,7 @@ func TestWatermillSubscriberSkipsAbortedTransactions(t *testing.T) {
 	defer client.Close()
 	for i, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
 		require.NoError(t, client.BeginTransaction())
-		require.NoError(t, client.ProduceSync(t.Context(), numbered(2, 0)[i]).FirstErr())
+		require.NoError(t, client.ProduceSync(t.Context(), numberedRecords(2, 0)[i]).FirstErr())
 		require.NoError(t, client.EndTransaction(t.Context(), end))
 	}
 	require.Equal(t, []string{"2"}, payloads(take(t, topic.subscribe(t), 1)))
@@ -392,11 +392,11 @@ func BenchmarkWatermillBacklogHeap(b *testing.B) {
 	for _, backlog := range []int{10_000, 100_000} {
 		b.Run(strconv.Itoa(backlog), func(b *testing.B) {
 			topic := newStockTopic(b, 1)
-			produce(b, topic.own(), topic.name, numbered(backlog, 1000)...)
+			produce(b, topic.kafkashardConfig(), topic.name, numberedRecords(backlog, 1000)...)
 			for b.Loop() {
 				before := heapMiB()
 				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, brokers.DefaultWindow)
-				r.ReceiveRange(1, prefetch.Window)
+				r.WantPayloadsFromTo(1, prefetch.Window)
 				time.Sleep(2 * time.Second) // Fetching stops without an event.
 				b.ReportMetric(heapMiB()-before, "heap-MiB")
 				r.Stop()

@@ -97,7 +97,7 @@ func TestWatermillClientsHonourOTELEnabled(t *testing.T) {
 	topic.publishing.OTELEnabled, topic.reading.OTELEnabled = true, true //lint:ignore SA1019 Services still set it.
 	topic.publish(t, series("a", 3)...)
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
-	first := r.ReceiveRange(1, 3)[0]
+	first := r.WantPayloadsFromTo(1, 3)[0]
 	r.Stop()
 
 	ended := spans.Ended()

@@ -60,21 +60,21 @@ func (r *rig) requireFirstCopiesInOrder(count int) (copies int) {
 func TestDeadLettersShareRoundTripsAlthoughKeysRepeat(t *testing.T) {
 	on(t, []setUp{quorumOn4, kafka}, func(r *rig) {
 		const count = 900
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: 1, perOrder: 3, bytes: 950_000}) // It must not slow the others down.
 		r.store(incident{first: 1, count: count - 1, perOrder: 3})
 		far := r.newLink(10*time.Millisecond, 0)
-		r.poisoned("requeue", "--all", "--yes", "--url", far.url)
+		r.runPoisonedCommand("requeue", "--all", "--yes", "--url", far.url)
 		require.Less(r, int(far.trips.Load()), count/2)
 		require.Zero(r, r.requireFirstCopiesInOrder(count))
-		require.Empty(r, r.uuids(r.poisonTopic))
+		require.Empty(r, r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
 func TestRequeueNeedsFewChannels(t *testing.T) {
 	on(t, []setUp{shardsOn4, {services.AMQP4, watermillClients}}, func(r *rig) {
 		const count = 150
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		address := r.user(`.*`, `.*`, `.*`)
 		user := testdb.Must(url.Parse(address))(r).User.Username()
 		r.manage(http.MethodPut, "user-limits/"+user+"/max-channels", `{"value":10}`)
@@ -99,7 +99,7 @@ var throughWatermill = broker.PoisonOptions{AMQPMarshaler: amqpshard.Marshaler{}
 
 func TestBatchStaysIfItsQueueIsDeletedDuringTheRequeue(t *testing.T) {
 	on(t, []setUp{{services.AMQP4, config}}, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: 8, perOrder: 1})
 		ch := r.channel()
 		requeued, err := r.queue(r.poisonTopic, throughWatermill).Requeue(r.Context(), nil, broker.RepairOptions{
@@ -115,11 +115,11 @@ func TestBatchStaysIfItsQueueIsDeletedDuringTheRequeue(t *testing.T) {
 
 func TestRequeueThroughWatermillNamesAMissingPermission(t *testing.T) {
 	on(t, []setUp{{services.AMQP4, watermillClients}}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		limited := r.service("stock", r.user(`.*`, `^amq\.default$`, `.*`))
 		_, err := limited.poisonQueue().Requeue(r.Context(), nil, broker.RepairOptions{})
 		require.ErrorContains(r, err, "ACCESS_REFUSED")
-		require.Equal(r, "1234", r.uuids(r.poisonTopic))
+		require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
@@ -128,14 +128,14 @@ func TestRecordRefusedInABatchHoldsBackOnlyItsKey(t *testing.T) {
 		require.NoError(r, r.admin().CreateTopic(r.topic, &sarama.TopicDetail{
 			NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"max.message.bytes": new("20000")},
 		}, false))
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: 31, perOrder: 3})
 		r.store(incident{first: 31, count: 1, perOrder: 3, bytes: 30_000})
 		r.store(incident{first: 32, count: 28, perOrder: 3})
 
 		_, err := r.poisonQueue().Requeue(r.Context(), nil, broker.RepairOptions{})
 		require.ErrorIs(r, err, broker.ErrDeadLettersStay)
-		require.Equal(r, "event-000031event-000032", r.uuids(r.poisonTopic))
+		require.Equal(r, "event-000031event-000032", r.joinedUUIDs(r.poisonTopic))
 		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "raise the topic's max.message.bytes")
 
 		shorten := broker.RepairOptions{Correct: func(msg *message.Message) { msg.Payload = nil }}
@@ -155,7 +155,7 @@ func testQueueThatFillsUp(t *testing.T, publishing broker.PoisonOptions) {
 	on(t, []setUp{{services.AMQP, config}, {services.AMQP4, config}}, func(r *rig) {
 		const count = 24
 		r.policy("full", "^orders_stock$", "0", `{"max-length":10,"overflow":"reject-publish"}`)
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: count, perOrder: 3})
 
 		// After the first refusal the queue has room again, so a later message of that key could overtake.
@@ -193,7 +193,7 @@ func TestScatteredRemovalsFillTheProgressWithoutDuplicates(t *testing.T) {
 	requireLong(t)
 	on(t, []setUp{kafka}, func(r *rig) {
 		const count = 80_000
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: count, perOrder: 1})
 		random := rand.New(rand.NewPCG(1, 0))
 		var chosen []string

@@ -41,7 +41,7 @@ func BenchmarkRepair(b *testing.B) {
 // measure reports the time, the round trips and the peak memory of one run.
 func measure(b *testing.B, s setUp, program func() (string, error), action string, in incident) {
 	r := newRig(b, s)
-	r.create(r.topic, r.poisonTopic)
+	r.createTopics(r.topic, r.poisonTopic)
 	r.store(in)
 	far := r.newLink(20*time.Millisecond, 0)
 	args := []string{action, "--json", "--url", far.url}
@@ -64,7 +64,7 @@ func measure(b *testing.B, s setUp, program func() (string, error), action strin
 
 	require.Equal(b, in.count, strings.Count(output.String(), `"uuid":"event-`))
 	if action != "list" {
-		require.Empty(b, r.uuids(r.poisonTopic))
+		require.Empty(b, r.joinedUUIDs(r.poisonTopic))
 	}
 }
 

@@ -57,7 +57,7 @@ func TestClusterUnderTheReadmesSetUp(t *testing.T) {
 				c.replaceInstancesWhileSilent(c.nodes[0])
 			}
 			c.fixBug()
-			c.poisoned("requeue", "--all", "--yes")
+			c.runPoisonedCommand("requeue", "--all", "--yes")
 			c.account("the last requeue")
 		})
 	}
@@ -337,7 +337,7 @@ func (c *cluster) replaceInstancesWhileSilent(node *services.Instance) {
 	c.send("healthy", 16, succeeds)
 	c.awaitEffects("a silent broker", slices.DeleteFunc(c.sentIDs(false), needsRequeue))
 	c.Logf("its first events have taken effect after %.1f s", time.Since(start).Seconds())
-	c.poisoned("requeue", "--all", "--yes")
+	c.runPoisonedCommand("requeue", "--all", "--yes")
 	c.sendMix()
 	c.account("a start with a silent broker")
 	require.NoError(c, node.Resume())

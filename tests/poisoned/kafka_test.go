@@ -27,7 +27,7 @@ func (r *rig) kafkaClient(options ...kgo.Opt) *kgo.Client {
 
 func TestTransactionalServiceIsRepairedAndNotFenced(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		transactional := r.config()
 		transactional.Kafka = func(c *kafkashard.Config) { c.TransactionalID = r.topic }
 		publisher, reading, err := broker.Open(r.url, transactional, nil)
@@ -38,19 +38,19 @@ func TestTransactionalServiceIsRepairedAndNotFenced(t *testing.T) {
 
 		aborting := r.kafkaClient(kgo.TransactionalID(r.topic + "-aborting"))
 		for _, uuids := range []string{"01234", "56789"} {
-			running.poison(uuids)
+			running.poisonEachCharacter(uuids)
 			require.NoError(r, aborting.BeginTransaction())
 			require.NoError(r, aborting.ProduceSync(r.Context(), &kgo.Record{Topic: r.poisonTopic, Key: []byte("order-7")}).FirstErr())
-			require.Contains(r, r.poisoned("list"), "open transaction")
+			require.Contains(r, r.runPoisonedCommand("list"), "open transaction")
 			require.NoError(r, aborting.EndTransaction(r.Context(), kgo.TryAbort))
 		}
-		r.await("the markers", func() bool { return !strings.Contains(r.poisoned("list"), "open transaction") })
+		r.await("the markers", func() bool { return !strings.Contains(r.runPoisonedCommand("list"), "open transaction") })
 
 		queue := testdb.Must(broker.NewPoisonQueue(r.url, transactional, r.poisonTopic, broker.PoisonOptions{}))(r)
 		require.Equal(r, 10, testdb.Must(queue.Requeue(r.Context(), nil, broker.RepairOptions{}))(r))
 		require.Empty(r, r.list(r.poisonTopic))
-		require.Equal(r, "0123456789", r.uuids(r.topic))
-		running.poison("a")
+		require.Equal(r, "0123456789", r.joinedUUIDs(r.topic))
+		running.poisonEachCharacter("a")
 	})
 }
 
@@ -60,16 +60,16 @@ func TestCompactedTopicNeedsTheFlag(t *testing.T) {
 			NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"cleanup.policy": new("compact,delete")},
 		}
 		require.NoError(r, r.admin().CreateTopic(r.topic, &compacted, false))
-		r.fill()
+		r.createAndPoison1234()
 		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "it is compacted")
-		require.Contains(r, r.poisoned("requeue", "1", "--yes", "--all-groups"), "it is compacted")
-		require.Equal(r, "1", r.uuids(r.topic))
+		require.Contains(r, r.runPoisonedCommand("requeue", "1", "--yes", "--all-groups"), "it is compacted")
+		require.Equal(r, "1", r.joinedUUIDs(r.topic))
 	})
 }
 
 func TestGroupWithoutOffsetsCountsAsAReader(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		member := r.kafkaClient(kgo.ConsumerGroup(r.topic+".mail"), kgo.ConsumeTopics(r.topic), kgo.DisableAutoCommit())
 		r.await("the member", func() bool { _, generation := member.GroupMetadata(); return generation > 0 })
 		require.Contains(r, r.poisonedFails("requeue", "1"), r.topic+".mail")
@@ -80,15 +80,15 @@ func TestGroupWithoutOffsetsCountsAsAReader(t *testing.T) {
 func TestOperatorLearnsOfExpiryAndOfMissingOffsets(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
 		const warning = "already requeued or discarded may be included"
-		r.fill()
-		require.Contains(r, r.poisoned("list"), "the oldest dead letter expires at")
-		require.Contains(r, r.poisoned("requeue", "--all", "--dry-run"), "this check cannot see")
-		require.Contains(r, r.poisoned("discard", "2", "--yes"), warning)
-		require.NotContains(r, r.poisoned("discard", "4", "--yes"), warning)
+		r.createAndPoison1234()
+		require.Contains(r, r.runPoisonedCommand("list"), "the oldest dead letter expires at")
+		require.Contains(r, r.runPoisonedCommand("requeue", "--all", "--dry-run"), "this check cannot see")
+		require.Contains(r, r.runPoisonedCommand("discard", "2", "--yes"), warning)
+		require.NotContains(r, r.runPoisonedCommand("discard", "4", "--yes"), warning)
 
 		require.NoError(r, r.admin().DeleteConsumerGroup(r.group+".poisoned"))
 		require.Contains(r, r.run(2, r.command(poisonedProgram, "requeue", "--all")), warning)
-		require.Equal(r, "1234", r.uuids(r.poisonTopic), "a repair neither deletes nor copies records")
+		require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic), "a repair neither deletes nor copies records")
 	})
 }
 
@@ -102,7 +102,7 @@ func TestForeignRecordsReturnWithTheirKeysAndHeaders(t *testing.T) {
 			require.NoError(r, producer.ProduceSync(r.Context(), record).FirstErr())
 		}
 		s.repairAfter(orders)
-		r.poisoned("requeue", "--all", "--yes")
+		r.runPoisonedCommand("requeue", "--all", "--yes")
 		keys := map[string]bool{}
 		for range orders {
 			msg := s.next()
@@ -142,7 +142,7 @@ func TestRepairWaitsForKafkasGroupCoordinator(t *testing.T) {
 
 func TestGroupsOfTheNewProtocolAreFound(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		join := func(group string) {
 			member := r.kafkaClient(kgo.ConsumerGroup(group), kgo.ConsumeTopics(r.topic), kgo.DisableAutoCommit(),
 				kgo.ServerSideBalancer())
@@ -150,7 +150,7 @@ func TestGroupsOfTheNewProtocolAreFound(t *testing.T) {
 		}
 		join(r.group)
 		require.Contains(r, r.poisonedFails("list", "--group", r.group+"s"), "there is no consumer group")
-		r.poisoned("requeue", "1")
+		r.runPoisonedCommand("requeue", "1")
 
 		status := r.topic + ".status"
 		join(status)

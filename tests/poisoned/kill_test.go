@@ -60,7 +60,7 @@ func requeueUntilKilled(settings []byte, report func(string)) error {
 
 func TestKilledRunRepeatsOnlyTheMessageThatItHasPublished(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		for _, uuid := range []string{"2", "3"} {
 			run := killedRun{URL: r.url, Topic: r.poisonTopic, Reader: r.reader(r.poisonTopic), UUID: uuid, Publishes: uuid == "3"}
 			process := child.Spawn(r.TB.(*testing.T), run)
@@ -68,8 +68,8 @@ func TestKilledRunRepeatsOnlyTheMessageThatItHasPublished(t *testing.T) {
 			process.Kill()
 		}
 		r.requeue(nil)
-		require.Empty(r, r.uuids(r.poisonTopic))
-		require.Equal(r, "12334", r.uuids(r.topic))
+		require.Empty(r, r.joinedUUIDs(r.poisonTopic))
+		require.Equal(r, "12334", r.joinedUUIDs(r.topic))
 	})
 }
 
@@ -85,7 +85,7 @@ func TestCommandKilledAtEachStepLosesNothing(t *testing.T) {
 		setUps = append(setUps, shardsOn3)
 	}
 	on(t, setUps, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		steps := 0
 		for step, isKilled := first, true; isKilled; step += stride {
 			// Each batch has several orders. The event "x" is not selected.

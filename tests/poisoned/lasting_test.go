@@ -24,25 +24,25 @@ func TestDiscardOutlastsTheOffsetsRetentionAndARestart(t *testing.T) {
 	services.Value(t, services.Kafka) // Start a second Kafka only where the tests run with one.
 	server := services.NewInstance(t, services.ExpiringKafka)
 	r := (&rig{TB: t, setUp: kafka, topic: "orders"}).service("stock", "kafka://"+server.Value())
-	r.fill()
-	r.poisoned("discard", "1", "3", "--yes")
+	r.createAndPoison1234()
+	r.runPoisonedCommand("discard", "1", "3", "--yes")
 
 	// An ordinary offset that is committed after the discard shows when the retention has passed.
 	outlast := func() {
-		r.create(r.topic)
+		r.createTopics(r.topic)
 		admin := r.admin()
 		r.await("the expiry of the service's offset", func() bool {
 			offsets, err := admin.ListConsumerGroupOffsets(r.group, nil)
 			return err == nil && len(offsets.Blocks) == 0
 		})
-		r.create(r.topic)
-		require.Equal(t, "24", r.uuids(r.poisonTopic))
+		r.createTopics(r.topic)
+		require.Equal(t, "24", r.joinedUUIDs(r.poisonTopic))
 	}
 	outlast()
 	require.NoError(t, server.Restart(t.Context()))
 	outlast()
-	r.poisoned("requeue", "--all", "--yes")
-	require.Equal(t, "24", r.uuids(r.topic))
+	r.runPoisonedCommand("requeue", "--all", "--yes")
+	require.Equal(t, "24", r.joinedUUIDs(r.topic))
 }
 
 func TestCommitCarriesItsRetentionOrTheOperatorIsTold(t *testing.T) {
@@ -70,7 +70,7 @@ func TestCommitCarriesItsRetentionOrTheOperatorIsTold(t *testing.T) {
 			return nil, nil, false
 		})
 
-		output := r.poisoned("discard", "--all", "--yes", "--progress-group", "stock.poisoned")
+		output := r.runPoisonedCommand("discard", "--all", "--yes", "--progress-group", "stock.poisoned")
 		require.Equal(t, !lasts, strings.Contains(output, "offsets.retention.minutes"), output)
 		require.Empty(t, r.list(r.poisonTopic))
 	}
@@ -82,7 +82,7 @@ func TestDiscardInASecondTerminalIsNeverUndone(t *testing.T) {
 	} {
 		t.Run(moment, func(t *testing.T) {
 			on(t, []setUp{kafka}, func(r *rig) {
-				r.fill()
+				r.createAndPoison1234()
 				second := sync.OnceValue(r.command(poisonedProgram, "discard", "3", "--yes").Run)
 				at := func(now string) {
 					if now == moment {
@@ -98,8 +98,8 @@ func TestDiscardInASecondTerminalIsNeverUndone(t *testing.T) {
 					Report:  func(broker.DeadLetter, error) { at("report") },
 				})
 				require.ErrorContains(r, err, "another repair has run")
-				require.Equal(r, want.requeued, r.uuids(r.topic))
-				require.Equal(r, want.staying, r.uuids(r.poisonTopic))
+				require.Equal(r, want.requeued, r.joinedUUIDs(r.topic))
+				require.Equal(r, want.staying, r.joinedUUIDs(r.poisonTopic))
 			})
 		})
 	}
@@ -107,12 +107,12 @@ func TestDiscardInASecondTerminalIsNeverUndone(t *testing.T) {
 
 func TestWhatAnotherGroupOfTheServiceHasDiscardedStaysDiscarded(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		status := r.otherGroup("status")
-		status.poisoned("discard", "1", "3", "--yes")
+		status.runPoisonedCommand("discard", "1", "3", "--yes")
 		require.Contains(r, r.poisonedFails("list", "--also-group", status.group+"s"), "there is no consumer group")
 		require.Contains(r, r.poisonedFails("list", "--group=stokc", "--also-group", status.group), "--progress-group")
-		r.poisoned("discard", "2", "--yes", "--also-group", status.group)
-		require.Equal(r, "4", r.uuids(r.poisonTopic), "also for a run that does not name that group")
+		r.runPoisonedCommand("discard", "2", "--yes", "--also-group", status.group)
+		require.Equal(r, "4", r.joinedUUIDs(r.poisonTopic), "also for a run that does not name that group")
 	})
 }

@@ -93,7 +93,7 @@ func (r *rig) run(code int, cmd *exec.Cmd) string {
 	return string(output)
 }
 
-func (r *rig) poisoned(args ...string) string {
+func (r *rig) runPoisonedCommand(args ...string) string {
 	r.Helper()
 	return r.run(0, r.command(poisonedProgram, args...))
 }

@@ -26,16 +26,16 @@ import (
 
 func TestListingAndFailedRunsLoseNothing(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		refusing := r.queue(r.poisonTopic, through(func(string, *message.Message) error { return errBroken }))
 		for range r.manyRuns() {
-			require.Equal(r, "1234", r.uuids(r.poisonTopic))
+			require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
 			_, err := refusing.Requeue(r.Context(), only("2"), toTopic)
 			require.ErrorIs(r, err, errBroken)
 		}
 		require.Equal(r, 4, r.requeue(nil))
 		require.Zero(r, r.requeue(nil))
-		require.Equal(r, "1234", r.uuids(r.topic))
+		require.Equal(r, "1234", r.joinedUUIDs(r.topic))
 	})
 }
 
@@ -64,12 +64,12 @@ var toTopic = broker.RepairOptions{
 
 func TestMessagesThatAreNotSelectedStayInOrder(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		before := r.list(r.poisonTopic)
 		require.Equal(r, 1, r.requeue(only("2")))
 		require.Equal(r, 1, testdb.Must(r.poisonQueue().Discard(r.Context(), only("3"), broker.RepairOptions{}))(r))
-		require.Equal(r, "14", r.uuids(r.poisonTopic))
-		require.Equal(r, "2", r.uuids(r.topic))
+		require.Equal(r, "14", r.joinedUUIDs(r.poisonTopic))
+		require.Equal(r, "2", r.joinedUUIDs(r.topic))
 		last := r.list(r.poisonTopic)[1]
 		require.Equal(r, before[3].ID, last.ID)
 		require.Equal(r, before[3].Message.Metadata, last.Message.Metadata)
@@ -78,26 +78,26 @@ func TestMessagesThatAreNotSelectedStayInOrder(t *testing.T) {
 
 func TestMessageThatFailsAgainDoesNotCirculate(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		failsAtOnce := r.queue(r.poisonTopic, through(func(_ string, msg *message.Message) error {
 			return r.publisher.Publish(r.poisonTopic, r.failed(msg))
 		}))
 		require.Equal(r, 4, testdb.Must(failsAtOnce.Requeue(r.Context(), nil, toTopic))(r))
-		require.Equal(r, "1234", r.uuids(r.poisonTopic))
+		require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
 func TestDeadLetterThatArrivesDuringAListingKeepsItsPlace(t *testing.T) {
 	onSetUps(t, func(r *rig) {
 		const many = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMN" // more than one batch
-		r.create(r.topic, r.poisonTopic)
-		r.poison(many)
-		arrive := sync.OnceFunc(func() { r.poison("0") })
+		r.createTopics(r.topic, r.poisonTopic)
+		r.poisonEachCharacter(many)
+		arrive := sync.OnceFunc(func() { r.poisonEachCharacter("0") })
 		busy := r.queue(r.poisonTopic, broker.PoisonOptions{Progress: func(int, int) { arrive() }})
 		require.Len(r, testdb.Must(collect(r.Context(), busy))(r), len(many))
-		require.Equal(r, many+"0", r.uuids(r.poisonTopic))
+		require.Equal(r, many+"0", r.joinedUUIDs(r.poisonTopic))
 		r.requeue(nil)
-		require.Equal(r, many+"0", r.uuids(r.topic))
+		require.Equal(r, many+"0", r.joinedUUIDs(r.topic))
 	})
 }
 
@@ -107,8 +107,8 @@ func TestWrongNameIsNotReportedAsEmpty(t *testing.T) {
 			_, err := collect(r.Context(), r.poisonQueue())
 			require.ErrorContains(r, err, r.poisonTopic)
 		}
-		r.create(r.topic, r.poisonTopic)
-		require.Equal(r, "The poison queue is empty\n", withoutProgress(r.poisoned("list")))
+		r.createTopics(r.topic, r.poisonTopic)
+		require.Equal(r, "The poison queue is empty\n", withoutProgress(r.runPoisonedCommand("list")))
 		require.Contains(r, r.poisonedFails("list", "--queue=", "--group=stokc"), "stokc")
 
 		down := proxy.New(r, r.host())
@@ -126,7 +126,7 @@ func withoutProgress(output string) string {
 
 func TestDeadLetterForAMissingTopicBlocksOnlyItsKey(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		gone, impossible := *r, *r
 		gone.topic, impossible.topic = r.topic+"-gone", "\x1b[2J"+strings.Repeat("x", 300)
 		require.NoError(r, r.publisher.Publish(r.poisonTopic,
@@ -134,15 +134,15 @@ func TestDeadLetterForAMissingTopicBlocksOnlyItsKey(t *testing.T) {
 		output := r.poisonedFails("requeue", "--all", "--yes")
 		require.Contains(r, output, "left 3 dead letters")
 		require.NotContains(r, output, "\x1b")
-		require.Equal(r, "4", r.uuids(r.topic))
+		require.Equal(r, "4", r.joinedUUIDs(r.topic))
 
 		r.poisonedFails("requeue", "1", "--unset", envelope.PoisonedSubscriber, "--all-groups", "--yes")
 		_, err := collect(r.Context(), r.queue(gone.topic, broker.PoisonOptions{}))
 		require.ErrorContains(r, err, "there is no")
 
-		r.poisoned("requeue", "--field", "order_id=a", "--set", envelope.PoisonedTopic+"="+r.topic,
+		r.runPoisonedCommand("requeue", "--field", "order_id=a", "--set", envelope.PoisonedTopic+"="+r.topic,
 			"--unset", envelope.PoisonedSubscriber, r.toReader(), "--yes")
-		require.Equal(r, "3", r.uuids(r.poisonTopic))
+		require.Equal(r, "3", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
@@ -152,11 +152,11 @@ func TestCorrectedEntityGoesToItsShard(t *testing.T) {
 		for ordering.Shard(other, shards) == ordering.Shard("order-7", shards) {
 			other += "8"
 		}
-		r.fill()
+		r.createAndPoison1234()
 		require.NoError(r, r.publisher.Publish(r.topic, event("a", other)))
-		r.poisoned("requeue", "1", "--set", "order_id="+other, "--yes")
+		r.runPoisonedCommand("requeue", "1", "--set", "order_id="+other, "--yes")
 		require.NoError(r, r.publisher.Publish(r.topic, event("b", other)))
-		require.Equal(r, "a1b", r.uuids(r.topic))
+		require.Equal(r, "a1b", r.joinedUUIDs(r.topic))
 		require.Equal(r, other, r.list(r.topic)[1].Key)
 	})
 }
@@ -194,7 +194,7 @@ func unseal(msg *message.Message, err error) (*message.Message, error) {
 
 func TestUndecodableDeadLetterStaysAndCanBeDiscarded(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		require.NoError(r, r.publisher.Publish(r.poisonTopic,
 			r.failed(event("1", "a")), seal(r.failed(event("2", "a"))), seal(r.failed(event("3", "b")))))
 		options := through(func(topic string, msg *message.Message) error { return r.publisher.Publish(topic, seal(msg)) })
@@ -203,11 +203,11 @@ func TestUndecodableDeadLetterStaysAndCanBeDiscarded(t *testing.T) {
 
 		_, err := queue.Requeue(r.Context(), nil, broker.RepairOptions{})
 		require.ErrorIs(r, err, errBroken)
-		require.Equal(r, "12", r.uuids(r.poisonTopic))
+		require.Equal(r, "12", r.joinedUUIDs(r.poisonTopic))
 		require.Equal(r, "sealed paid", string(r.list(r.topic)[0].Message.Payload))
 
 		isUndecodable := func(letter broker.DeadLetter) bool { return letter.Err != nil }
 		testdb.Must(queue.Discard(r.Context(), isUndecodable, broker.RepairOptions{}))(r)
-		require.Equal(r, "2", r.uuids(r.poisonTopic))
+		require.Equal(r, "2", r.joinedUUIDs(r.poisonTopic))
 	})
 }

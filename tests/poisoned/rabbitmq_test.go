@@ -40,14 +40,14 @@ func (r *rig) policy(name, pattern, priority, definition string) {
 
 func TestListingWithoutPermissionUsesUpNoDelivery(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		limited := *r
 		limited.url = r.user(`^orders`, `^orders`, `^orders`)
 		for range r.manyRuns() {
 			_, err := collect(r.Context(), limited.poisonQueue())
 			require.ErrorContains(r, err, "write permission on amq.default")
 		}
-		require.Equal(r, "1234", r.uuids(r.poisonTopic))
+		require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
@@ -58,8 +58,8 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 	}{{"drop-head", 40, 40}, {"reject-publish", 40, 40}, {"reject-publish", 4, 1}, {"reject-publish", 100, 5}} {
 		t.Run(fmt.Sprint(c), func(t *testing.T) {
 			on(t, []setUp{quorumOn4}, func(r *rig) {
-				r.create(r.topic, r.poisonTopic)
-				r.poison(strings.Repeat("1234", c.length/4))
+				r.createTopics(r.topic, r.poisonTopic)
+				r.poisonEachCharacter(strings.Repeat("1234", c.length/4))
 				r.policy("full", ".", "0", fmt.Sprintf(`{"max-length":%d,"overflow":%q,"delivery-limit":2}`, c.limit, c.overflow))
 				// The operator follows the notice of a run that waits.
 				lift := sync.OnceFunc(func() { r.policy("full", ".", "0", `{"max-length":1000,"delivery-limit":2}`) })
@@ -72,7 +72,7 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 				}
 				lift()
 				r.await("the policy", func() bool { _, err := collect(r.Context(), queue); return err == nil })
-				require.Equal(r, strings.Repeat("1234", c.length/4), r.uuids(r.poisonTopic))
+				require.Equal(r, strings.Repeat("1234", c.length/4), r.joinedUUIDs(r.poisonTopic))
 			})
 		})
 	}
@@ -81,7 +81,7 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
 	on(t, []setUp{shardsOn3, shardsOn4}, func(r *rig) {
 		r.policy("full", "poison", "0", `{"max-length":100,"overflow":"reject-publish"}`)
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		count := 0
 		for ; r.publisher.Publish(r.poisonTopic, r.failed(event(fmt.Sprintf("%03d", count), "order-7"))) == nil; count++ {
 			require.Less(r, count, 200, "the policy has no effect")
@@ -93,7 +93,7 @@ func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
 
 func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		for range r.poisonQueue().List(r.Context(), only("1")) {
 			require.Regexp(r, "another listing or repair is running.*until that node returns", r.poisonedFails("list"))
 		}
@@ -104,27 +104,27 @@ func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 
 func TestDeadLetterIsLookedForAmongTheFirst32Messages(t *testing.T) {
 	on(t, []setUp{shardsOn3, shardsOn4, quorumOn4}, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		const strays = "abcdefghijklmnopqrstuvwxyzABCDE"
 		for id := range strings.SplitSeq(strays, "") {
 			require.NoError(r, r.publisher.Publish(r.poisonTopic, event(id, "order-7")))
 		}
 		_, err := collect(r.Context(), r.poisonQueue())
 		require.ErrorContains(r, err, "--unmarked")
-		r.poison("1")
-		require.Equal(r, strays+"1", r.uuids(r.poisonTopic))
+		r.poisonEachCharacter("1")
+		require.Equal(r, strays+"1", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
 func TestDeadLetterOfAGroupThatIsGoneStays(t *testing.T) {
 	on(t, []setUp{shardsOn4}, func(r *rig) {
-		r.create(r.poisonTopic)
-		r.poison("12")
+		r.createTopics(r.poisonTopic)
+		r.poisonEachCharacter("12")
 		successor := r.service("stock.v2", r.url)
-		successor.create(r.topic)
+		successor.createTopics(r.topic)
 		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes", "--all-groups", successor.toReader()), "no such queue")
-		r.poisoned("requeue", "--all", "--yes", "--unset", envelope.PoisonedSubscriber, successor.toReader())
-		require.Equal(r, "12", successor.uuids(r.topic))
+		r.runPoisonedCommand("requeue", "--all", "--yes", "--unset", envelope.PoisonedSubscriber, successor.toReader())
+		require.Equal(r, "12", successor.joinedUUIDs(r.topic))
 	})
 }
 
@@ -141,7 +141,7 @@ func TestDeletedShardAndStrayMessagesHideNothing(t *testing.T) {
 			}
 			testdb.Must(ch.PublishWithDeferredConfirm("", name, false, false, publishing))(r).Wait()
 		}
-		require.Equal(r, "001007009015", r.uuids(r.poisonTopic))
+		require.Equal(r, "001007009015", r.joinedUUIDs(r.poisonTopic))
 	})
 }
 
@@ -152,7 +152,7 @@ func TestForeignMessageReturnsWithItsProperties(t *testing.T) {
 			Type: "OrderPaid", ContentType: "text/plain", Headers: amqp.Table{ordering.PartitionKeyMetadata: "7"},
 		}))
 		s.repairAfter(1)
-		r.poisoned("requeue", "--all", "--yes")
+		r.runPoisonedCommand("requeue", "--all", "--yes")
 		fields := s.next().Metadata
 		require.Equal(r, "OrderPaid", fields[amqpshard.TypeMetadata])
 		require.Equal(r, "text/plain", fields[amqpshard.ContentTypeMetadata])
@@ -173,7 +173,7 @@ func TestAutoDeletedQueueIsNotRead(t *testing.T) {
 func TestListingOverASlowUplinkAddsNoDeadLetters(t *testing.T) {
 	requireLong(t)
 	on(t, []setUp{quorumOn4}, func(r *rig) {
-		r.create(r.poisonTopic)
+		r.createTopics(r.poisonTopic)
 		r.store(incident{count: 32, perOrder: 1, bytes: 256 << 10})
 		impatient := broker.Config{PublishTimeout: 5 * time.Second} // All copies together take 8 seconds.
 		queue := testdb.Must(broker.NewPoisonQueue(r.newLink(0, 1<<20).url, impatient, r.poisonTopic,
@@ -190,20 +190,20 @@ func TestPagerOpenBeyondTheConsumerTimeoutAddsNoDeadLetters(t *testing.T) {
 		t.Run(action, func(t *testing.T) {
 			on(t, []setUp{quorumOn4}, func(r *rig) {
 				r.policy("timeout", ".", "0", `{"consumer-timeout":10000}`)
-				r.fill()
+				r.createAndPoison1234()
 				// The broker checks once a minute, and there is no event for a timeout that does not happen.
 				pause := sync.OnceFunc(func() { time.Sleep(80 * time.Second) })
 				if action == "discard" { // It may fail, because it holds the other deliveries.
 					_, _ = r.poisonQueue().Discard(r.Context(), only("1"),
 						broker.RepairOptions{Report: func(broker.DeadLetter, error) { pause() }})
-					require.Equal(r, "234", r.uuids(r.poisonTopic))
+					require.Equal(r, "234", r.joinedUUIDs(r.poisonTopic))
 					return
 				}
 				for _, err := range r.poisonQueue().List(r.Context(), nil) {
 					require.NoError(r, err)
 					pause()
 				}
-				require.Equal(r, "1234", r.uuids(r.poisonTopic))
+				require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
 			})
 		})
 	}
@@ -212,7 +212,7 @@ func TestPagerOpenBeyondTheConsumerTimeoutAddsNoDeadLetters(t *testing.T) {
 func TestLargeDeadLettersAreTakenAFewAtATime(t *testing.T) {
 	on(t, []setUp{{services.AMQP4, config}}, func(r *rig) {
 		const count, size = 20, 1 << 20
-		r.create(r.poisonTopic)
+		r.createTopics(r.poisonTopic)
 		r.store(incident{count: count, perOrder: 1, bytes: size})
 		between, reading := proxy.New(r, r.host()), *r
 		reading.url = strings.Replace(r.url, r.host(), between.Address, 1)

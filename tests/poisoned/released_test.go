@@ -23,7 +23,7 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 		program := sync.OnceValues(func() (string, error) { return buildReleased(t, release), nil })
 		for _, s := range []setUp{shardsOn4, kafka} {
 			r := newRig(t, s)
-			r.create(r.topic, r.poisonTopic)
+			r.createTopics(r.topic, r.poisonTopic)
 			require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
 			r.run(0, r.command(program, r.topic))
 			r.takeAll(r.topic) // Kafka keeps what the service has read.
@@ -31,11 +31,11 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 
 			require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "--to-group")
 			if r.isKafka() { // The test's own offsets on the topic make it a reader.
-				r.poisoned("requeue", "--handler", "reserve", "--yes", "--all-groups")
+				r.runPoisonedCommand("requeue", "--handler", "reserve", "--yes", "--all-groups")
 			} else {
-				r.poisoned("requeue", "--handler", "reserve", "--yes", r.toReader())
+				r.runPoisonedCommand("requeue", "--handler", "reserve", "--yes", r.toReader())
 			}
-			require.Equal(r, "123", r.uuids(r.topic))
+			require.Equal(r, "123", r.joinedUUIDs(r.topic))
 			first := r.list(r.topic)[0]
 			require.Equal(r, "order-7", first.Key)
 			require.Equal(r, published, first.Message.Metadata[ordering.PublishedAtMetadata])
@@ -66,7 +66,7 @@ func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
 		r.run(0, r.command(recipeProgram, "requeue", "2"))
 		require.Equal(r, "2", s.next().UUID)
 
-		require.Contains(r, r.poisoned("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
+		require.Contains(r, r.runPoisonedCommand("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
 		require.Equal(r, "13", s.next().UUID+s.next().UUID)
 		require.Empty(r, r.run(0, r.command(recipeProgram, "list")))
 	})
@@ -75,7 +75,7 @@ func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
 // Earlier releases and Watermill's own publishers write such dead letters.
 func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		for _, key := range [][]byte{nil, []byte(envelope.NoEntity)} {
 			fields := r.failed(message.NewMessage("", nil)).Metadata
 			if key != nil {
@@ -106,15 +106,15 @@ func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
 func TestReleasedCommandAndTodaysContinueEachOther(t *testing.T) {
 	released := releasedCommand(t)
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
-		r.fill()
-		r.poison("5678")
+		r.createAndPoison1234()
+		r.poisonEachCharacter("5678")
 		r.run(0, r.command(released, "discard", "2", "--yes"))
-		r.poisoned("discard", "4", "7", "--yes")
-		r.poisoned("requeue", "1")
+		r.runPoisonedCommand("discard", "4", "7", "--yes")
+		r.runPoisonedCommand("requeue", "1")
 		r.run(0, r.command(released, "discard", "6", "--yes"))
-		require.Equal(r, "358", r.uuids(r.poisonTopic))
+		require.Equal(r, "358", r.joinedUUIDs(r.poisonTopic))
 		r.run(0, r.command(released, "requeue", "--all", "--yes"))
 		require.Zero(r, r.requeue(nil))
-		require.Equal(r, "1358", r.uuids(r.topic))
+		require.Equal(r, "1358", r.joinedUUIDs(r.topic))
 	})
 }

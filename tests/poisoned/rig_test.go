@@ -135,7 +135,7 @@ func (r *rig) service(name, url string) *rig {
 func (r *rig) otherGroup(name string) *rig {
 	other := r.service(name, r.url)
 	other.poisonTopic = r.poisonTopic
-	other.create(r.topic)
+	other.createTopics(r.topic)
 	return other
 }
 
@@ -199,8 +199,8 @@ func (r *rig) admin() sarama.ClusterAdmin {
 	return admin
 }
 
-// create leaves the topics as a service does that has run and stopped.
-func (r *rig) create(topics ...string) {
+// createTopics leaves the topics as a service does that has run and stopped.
+func (r *rig) createTopics(topics ...string) {
 	r.Helper()
 	for _, topic := range topics {
 		if r.clients == existingQuorum { // Watermill's subscriber leaves it the default delivery limit.
@@ -266,8 +266,8 @@ func (r *rig) list(topic string) []broker.DeadLetter {
 	return testdb.Must(collect(r.Context(), r.queue(topic, broker.PoisonOptions{})))(r)
 }
 
-// uuids returns those of a topic's messages, joined.
-func (r *rig) uuids(topic string) (all string) {
+// joinedUUIDs returns those of a topic's messages, joined.
+func (r *rig) joinedUUIDs(topic string) (all string) {
 	r.Helper()
 	for _, letter := range r.list(topic) {
 		all += letter.Message.UUID
@@ -297,17 +297,17 @@ func (r *rig) failed(msg *message.Message) *message.Message {
 	return msg
 }
 
-// poison stores a dead letter of one order for each character of uuids.
-func (r *rig) poison(uuids string) {
+// poisonEachCharacter stores a dead letter of one order for each character of uuids.
+func (r *rig) poisonEachCharacter(uuids string) {
 	r.Helper()
 	for id := range strings.SplitSeq(uuids, "") {
 		require.NoError(r, r.publisher.Publish(r.poisonTopic, r.failed(event(id, "order-7"))))
 	}
 }
 
-// fill creates both topics, and poisons the events "1" to "4".
-func (r *rig) fill() {
+// createAndPoison1234 creates both topics, and poisons the events "1" to "4".
+func (r *rig) createAndPoison1234() {
 	r.Helper()
-	r.create(r.topic, r.poisonTopic)
-	r.poison("1234")
+	r.createTopics(r.topic, r.poisonTopic)
+	r.poisonEachCharacter("1234")
 }

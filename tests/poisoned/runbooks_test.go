@@ -117,7 +117,7 @@ func age(d time.Duration) step {
 
 // editPayload corrects the payload in a file.
 func editPayload(s *service, msg *message.Message) {
-	s.poisoned("show", msg.UUID, "--save-payload", s.file)
+	s.runPoisonedCommand("show", msg.UUID, "--save-payload", s.file)
 	require.Equal(s, "malformed", string(testdb.Must(os.ReadFile(s.file))(s)))
 	require.NoError(s, os.WriteFile(s.file, []byte("paid"), 0o600))
 }
@@ -171,7 +171,7 @@ func startService(r *rig, handling failureHandling) *service {
 			middleware.RejectStale(byOrder, ordering.VersionFromMetadata("version")), middleware.Logger(s.log)))(r),
 		testdb.Must(middleware.NewPartitioning(byOrder, middleware.Logger(s.log)))(r),
 	)
-	r.create(r.topic)
+	r.createTopics(r.topic)
 	router.AddConsumerHandler("stock", r.topic, r.subscriber, s.handle)
 	routers.Run(r, router)
 	return s
@@ -261,7 +261,7 @@ func TestRunbooksEmptyWatermillsPoisonQueue(t *testing.T) {
 
 func followRunbooks(handling failureHandling, namesReader bool) func(*rig) {
 	return func(r *rig) {
-		r.create(r.poisonTopic)
+		r.createTopics(r.poisonTopic)
 		s := startService(r, handling)
 		for name, book := range runbooks {
 			msg := event(name, orderOf(name))
@@ -278,7 +278,7 @@ func followRunbooks(handling failureHandling, namesReader bool) func(*rig) {
 		}
 		// Without its remedy each event returns, except the one whose key has committed.
 		names := slices.DeleteFunc(slices.Collect(maps.Keys(runbooks)), func(name string) bool { return name == "commit" })
-		require.Contains(r, r.poisoned(slices.Concat(requeue, names)...), fmt.Sprintf("Requeued %d dead letters", len(names)))
+		require.Contains(r, r.runPoisonedCommand(slices.Concat(requeue, names)...), fmt.Sprintf("Requeued %d dead letters", len(names)))
 		s.drain("unrepaired ")
 		poisoned := r.list(r.poisonTopic)
 		require.Equal(r, len(runbooks), len(poisoned))
@@ -302,13 +302,13 @@ func followRunbooks(handling failureHandling, namesReader bool) func(*rig) {
 				discard = append(discard, letter.ID)
 			} else if book.flags != "" {
 				flags := strings.NewReplacer("FILE", s.file, "NOW", time.Now().Format(time.RFC3339)).Replace(book.flags)
-				r.poisoned(slices.Concat(requeue, []string{letter.ID}, strings.Fields(flags))...)
+				r.runPoisonedCommand(slices.Concat(requeue, []string{letter.ID}, strings.Fields(flags))...)
 			}
 		}
-		r.poisoned(discard...)
-		r.poisoned(append(requeue, "--all")...)
+		r.runPoisonedCommand(discard...)
+		r.runPoisonedCommand(append(requeue, "--all")...)
 		s.drain("repaired ")
-		require.Equal(r, "", r.uuids(r.poisonTopic))
+		require.Equal(r, "", r.joinedUUIDs(r.poisonTopic))
 		for name, book := range runbooks {
 			want := 1
 			if book.isDropped || book.discards && book.remedy == nil {
@@ -329,10 +329,10 @@ func TestRunbookForAMissingPoisonQueue(t *testing.T) {
 			poisoned, _ := collect(r.Context(), r.poisonQueue())
 			return len(poisoned) > 0 || strings.Contains(fmt.Sprint(s.log.Errors()), "cannot publish message to poison queue")
 		})
-		r.create(r.poisonTopic)
-		r.await("the poisoned message", func() bool { return r.uuids(r.poisonTopic) == "error" })
+		r.createTopics(r.poisonTopic)
+		r.await("the poisoned message", func() bool { return r.joinedUUIDs(r.poisonTopic) == "error" })
 		s.isRepaired.Store(true)
-		require.Contains(r, r.poisoned("requeue", "error", r.toReader()), "Requeued 1 dead letter")
+		require.Contains(r, r.runPoisonedCommand("requeue", "error", r.toReader()), "Requeued 1 dead letter")
 		r.await("its effect", func() bool { return s.effects("error") == 1 })
 	})
 }
@@ -340,7 +340,7 @@ func TestRunbookForAMissingPoisonQueue(t *testing.T) {
 // The handler "charge" needs only an id, and "status" also an entity and a version.
 func TestRunbookForFieldsInThePayloadChargesOnce(t *testing.T) {
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		charging := r.otherGroup("charge")
 		store := testdb.Must(deduplicator.Open(r.Context(), testdb.Open(r, testdb.PGX)))(r)
 		quiet := middleware.Logger(watermill.NopLogger{})
@@ -366,16 +366,16 @@ func TestRunbookForFieldsInThePayloadChargesOnce(t *testing.T) {
 		r.await("the charge", func() bool { return charged.Load() == 1 })
 
 		requeue := []string{"requeue", "--entity", "order-7", "--yes", "--all-groups"}
-		r.poisoned(append(requeue, "--set", "version=7")...)
+		r.runPoisonedCommand(append(requeue, "--set", "version=7")...)
 		awaitError("invalid version")
 
 		file := filepath.Join(r.TempDir(), "payload")
 		require.NoError(r, os.WriteFile(file, []byte(`{"id":"1","order":"order-7","version":7}`), 0o600))
-		r.poisoned(append(requeue, "--payload-file", file)...)
+		r.runPoisonedCommand(append(requeue, "--payload-file", file)...)
 		r.await("the status", func() bool { return saved.Load() == 1 })
 		if r.isKafka() {
 			awaitError("same key, other content")
-			r.poisoned("discard", "--handler", "charge", "--yes")
+			r.runPoisonedCommand("discard", "--handler", "charge", "--yes")
 		}
 		require.Empty(r, r.list(r.poisonTopic))
 		require.EqualValues(r, 1, charged.Load())

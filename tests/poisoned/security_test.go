@@ -22,7 +22,7 @@ const password = "p@ss/w:rd"
 
 func TestCommandReachesARabbitMQClusterOverTLS(t *testing.T) {
 	on(t, []setUp{shardsOn4}, func(r *rig) {
-		r.fill()
+		r.createAndPoison1234()
 		encryption, params := tlstest.Mutual(r)
 		down := proxy.New(r, r.host())
 		down.Refuse(true)
@@ -37,7 +37,7 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 	services.Value(t, services.Kafka) // Start a second Kafka only where the tests run with one.
 	server := services.NewInstance(t, services.SecuredKafka)
 	r := (&rig{TB: t, setUp: kafka, topic: "orders"}).service("stock", "kafka://"+server.Value())
-	r.fill()
+	r.createAndPoison1234()
 	admin := r.admin()
 	testdb.Must(admin.UpsertUserScramCredentials([]sarama.AlterUserScramCredentialsUpsert{{
 		Name: "repair", Mechanism: sarama.SCRAM_MECHANISM_SHA_512, Iterations: 4096, Salt: []byte("salt"), Password: []byte(password),
@@ -88,8 +88,8 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 // checkSecured requeues the four dead letters, and checks that a wrong password or an untrusted server fails.
 func (r *rig) checkSecured(address url.URL, params url.Values) {
 	address.RawQuery = params.Encode()
-	require.NotContains(r, r.poisoned("requeue", "--all", "--yes", "--url", address.String()), "rd@")
-	require.Equal(r, "1234", r.uuids(r.topic))
+	require.NotContains(r, r.runPoisonedCommand("requeue", "--all", "--yes", "--url", address.String()), "rd@")
+	require.Equal(r, "1234", r.joinedUUIDs(r.topic))
 
 	mistyped := address
 	mistyped.User = url.UserPassword(address.User.Username(), "mistyped")

@@ -24,7 +24,7 @@ type recorder struct {
 
 func (r *rig) startRecorder() *recorder {
 	s := &recorder{rig: r, handled: make(chan *message.Message, 100)}
-	r.create(r.topic, r.poisonTopic)
+	r.createTopics(r.topic, r.poisonTopic)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddMiddleware(ownHandling(r, nil)...)
 	router.AddConsumerHandler("reserve", r.topic, r.subscriber, func(msg *message.Message) error {
@@ -82,19 +82,19 @@ func TestRepairOfOneServiceChangesNothingInAnother(t *testing.T) {
 		stock.repairAfter(3)
 		mail.repairAfter(3)
 
-		stock.poisoned("discard", "2", "--yes")
+		stock.runPoisonedCommand("discard", "2", "--yes")
 		requeue := []string{"requeue", "--all", "--yes", "--set", "version=2"}
 		if r.isKafka() {
 			require.Contains(r, stock.poisonedFails(requeue...), mail.group)
-			require.Equal(r, "13", stock.uuids(stock.poisonTopic))
+			require.Equal(r, "13", stock.joinedUUIDs(stock.poisonTopic))
 		} else {
-			stock.poisoned(requeue...)
+			stock.runPoisonedCommand(requeue...)
 			require.Equal(r, "13", stock.next().UUID+stock.next().UUID)
 		}
 		require.NoError(r, r.publisher.Publish(r.topic, event("last", "order-7")))
 		require.Equal(r, "last", stock.next().UUID)
 		require.Equal(r, "last", mail.next().UUID)
-		require.Equal(r, "123", mail.uuids(mail.poisonTopic))
+		require.Equal(r, "123", mail.joinedUUIDs(mail.poisonTopic))
 	})
 }
 
@@ -102,26 +102,26 @@ func TestSharedPoisonTopicSendsNothingToTheOtherServiceUnasked(t *testing.T) {
 	onSetUps(t, func(r *rig) {
 		mail := r.service("mail", r.url)
 		mail.poisonTopic = r.poisonTopic
-		r.create(r.topic, r.poisonTopic)
-		mail.create(r.topic, r.poisonTopic)
-		mail.poison("m")
-		r.poison("s")
+		r.createTopics(r.topic, r.poisonTopic)
+		mail.createTopics(r.topic, r.poisonTopic)
+		mail.poisonEachCharacter("m")
+		r.poisonEachCharacter("s")
 		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes", "--all-groups"), "may be another service")
-		require.Equal(r, "s", r.uuids(r.topic))
-		require.NotContains(r, mail.uuids(r.topic), "m")
-		require.Equal(r, "ms", mail.uuids(r.poisonTopic))
+		require.Equal(r, "s", r.joinedUUIDs(r.topic))
+		require.NotContains(r, mail.joinedUUIDs(r.topic), "m")
+		require.Equal(r, "ms", mail.joinedUUIDs(r.poisonTopic))
 
-		r.poisoned("requeue", "m", "--yes", "--all-groups", mail.toReader())
-		require.Contains(r, mail.uuids(r.topic), "m")
+		r.runPoisonedCommand("requeue", "m", "--yes", "--all-groups", mail.toReader())
+		require.Contains(r, mail.joinedUUIDs(r.topic), "m")
 	})
 }
 
 func TestOneRunRepairsAllGroupsOfAServiceWithTheFlagsThatItSuggests(t *testing.T) {
 	onSetUps(t, func(r *rig) {
-		r.create(r.topic, r.poisonTopic)
+		r.createTopics(r.topic, r.poisonTopic)
 		groups := []*rig{r, r.otherGroup("stock-status"), r.otherGroup("stock-charge")}
 		for i, group := range groups {
-			group.poison("123"[i : i+1])
+			group.poisonEachCharacter("123"[i : i+1])
 		}
 		refusal := r.poisonedFails("requeue", "2", "3", "--yes")
 		flags := regexp.MustCompile(`add (--also-group.*)`).FindStringSubmatch(refusal)
@@ -129,7 +129,7 @@ func TestOneRunRepairsAllGroupsOfAServiceWithTheFlagsThatItSuggests(t *testing.T
 		require.Equal(r, r.isKafka(), strings.Contains(flags[1], "--all-groups"))
 
 		mail := r.otherGroup("mail") // of another service
-		mail.poison("m")
+		mail.poisonEachCharacter("m")
 		operator := *r
 		if !r.isKafka() && !r.isUnsharded() {
 			granted := r.printed("reference/poisoned.md", `set_permissions repair '(.*)' '(.*)' '(.*)'`, "stock")
@@ -137,13 +137,13 @@ func TestOneRunRepairsAllGroupsOfAServiceWithTheFlagsThatItSuggests(t *testing.T
 		}
 		output := operator.poisonedFails(strings.Fields("requeue --all --yes " + flags[1])...)
 		require.Contains(r, output, "Requeued 3 dead letters")
-		require.Equal(r, "m", r.uuids(r.poisonTopic))
+		require.Equal(r, "m", r.joinedUUIDs(r.poisonTopic))
 		want := []string{"1", "2", "3", ""}
 		if r.isKafka() {
 			want = []string{"123", "123", "123", "123"}
 		}
 		for i, group := range append(groups, mail) {
-			require.Equal(r, want[i], group.uuids(r.topic), group.group)
+			require.Equal(r, want[i], group.joinedUUIDs(r.topic), group.group)
 		}
 	})
 }

@@ -31,7 +31,7 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 		require.NoError(k, k.publisher(config).Publish(topic, messages...))
 		r := brokers.ReadAhead(k, k.subscriber(config), topic, 1000)
 		for _, together := range [][2]int{{1, 3}, {4, 4}, {5, 5}} {
-			inFlight := r.ReceiveRange(together[0], together[1])
+			inFlight := r.WantPayloadsFromTo(together[0], together[1])
 			r.ExpectNothing()
 			brokers.AckBackward(inFlight)
 		}
@@ -45,7 +45,7 @@ func TestSlowMessageDoesNotDelayLaterOnes(t *testing.T) {
 		r := brokers.ReadAhead(k, k.subscriber(k.config("group")), topic, brokers.DefaultWindow)
 		for i, msg := range series("a", 3) {
 			require.NoError(k, publisher.Publish(topic, msg))
-			r.ReceiveRange(i+1, i+1)
+			r.WantPayloadsFromTo(i+1, i+1)
 			time.Sleep(600 * time.Millisecond) // The last one is published after the turn's first second.
 		}
 	})

@@ -49,8 +49,8 @@ func ReadAhead(t testing.TB, subscriber message.Subscriber, topic string, window
 	return r
 }
 
-// ReceiveRange receives the messages of a [Series] from first to last, in order, and leaves them unacknowledged.
-func (r *Reader) ReceiveRange(first, last int) []*message.Message {
+// WantPayloadsFromTo receives the messages of a [Series] from first to last, in order, and leaves them unacknowledged.
+func (r *Reader) WantPayloadsFromTo(first, last int) []*message.Message {
 	r.t.Helper()
 	before := len(r.received)
 	for n := first; n <= last; n++ {
@@ -112,16 +112,16 @@ func AckBackward(messages []*message.Message) {
 func SlidingWindow(t *testing.T, newSubscriber func() message.Subscriber, topic string, window int) {
 	t.Helper()
 	r := ReadAhead(t, newSubscriber(), topic, window)
-	inFlight := r.ReceiveRange(1, window)
+	inFlight := r.WantPayloadsFromTo(1, window)
 	r.ExpectNothing()
 
 	finished := window / 2
 	AckBackward(inFlight[:finished])
-	later := r.ReceiveRange(window+1, window+finished)
+	later := r.WantPayloadsFromTo(window+1, window+finished)
 	r.ExpectNothing()
 	AckBackward(later)
 	AckBackward(inFlight[finished+1:])
 	r.Stop()
 
-	ReadAhead(t, newSubscriber(), topic, window).ReceiveRange(finished+1, finished+1)
+	ReadAhead(t, newSubscriber(), topic, window).WantPayloadsFromTo(finished+1, finished+1)
 }
