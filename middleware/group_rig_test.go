@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -111,8 +112,10 @@ func (l *groupLog) Handler(next message.HandlerFunc) message.HandlerFunc {
 	return before(func(msg *message.Message) error {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		tx := middleware.Tx(msg.Context())
-		l.transactions[tx] = append(l.transactions[tx], msg.Metadata.Get("event_id"))
+		// Avoid middleware.Tx, which would change a rerun through JoinDB.
+		if tx, ok := msg.Context().Value(sqldb.TxKey{}).(*sql.Tx); ok {
+			l.transactions[tx] = append(l.transactions[tx], msg.Metadata.Get("event_id"))
+		}
 		return nil
 	})(next)
 }
