@@ -126,9 +126,15 @@ func (s *statusSite) send(events ...state) {
 	s.awaitKeys()
 }
 
+// awaitKeys limits the wait for each further key, not for all: on a slow machine, the producer leaves a longer backlog.
 func (s *statusSite) awaitKeys() {
 	s.Helper()
-	testdb.Await(s, s.db, 2*len(s.sent), "SELECT COUNT(*) FROM processed_messages")
+	count := func() int { return testdb.Count(s, s.db, "SELECT COUNT(*) FROM processed_messages") }
+	want := 2 * len(s.sent)
+	for keys := count(); keys < want; keys = count() {
+		app.Await(s.T, fmt.Sprintf("key %d of %d", keys+1, want), func() bool { return count() > keys })
+	}
+	require.Equal(s, want, count())
 }
 
 func (s *statusSite) publishStates(events ...state) error {
