@@ -121,12 +121,17 @@ func (s *shop) send(number int, payload string, changes ...string) {
 	}
 }
 
-// run runs held, and returns what it has printed.
+// run runs held, and returns its output. Only after a failure does that include the log, where a slow start adds a line.
 func (s *shop) run(args ...string) (string, error) {
 	cmd := exec.CommandContext(s.Context(), s.held, args...)
 	cmd.Env = append(cmd.Environ(), "HELD_DSN="+s.DSN, "HELD_USER=ann")
-	out, err := cmd.CombinedOutput()
-	return string(out), err
+	var logged strings.Builder
+	cmd.Stderr = &logged
+	out, err := cmd.Output()
+	if err != nil {
+		return string(out) + logged.String(), err
+	}
+	return string(out), nil
 }
 
 // list runs a command that prints messages.
