@@ -26,7 +26,7 @@ func (s *Store) identifyServer(ctx context.Context) error {
 	if s.db.Dialect != sqldb.PostgreSQL {
 		return nil
 	}
-	if _, err := s.askServerID(ctx); err != nil && !sqldb.Answered(err) {
+	if _, err := s.askServerID(ctx); err != nil && !sqldb.CannotCall(err) {
 		return sqldb.Unusable(err)
 	}
 	return nil
