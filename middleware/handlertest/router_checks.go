@@ -114,7 +114,7 @@ func (j *judge) resendIsADuplicate(version int) error {
 	case again.isReached:
 		return ruleEventID.broken(
 			fmt.Sprintf("a resend of version %d runs again: its key is %q instead of %q", version, again.claim.Key, first.claim.Key),
-			"Resend with the same id, and let the deduplication read that id. If the key is a UUID that your bus makes, and "+
+			"Resend with the same id, and let the deduplication read that id. Only if the key is a UUID that your bus makes, and "+
 				"your producer resends the stored message, let Publish derive the UUID from its arguments.")
 	case errors.Is(again.poisonErr, deduplicator.ErrConflict), comparesPayloads && !bytes.Equal(again.payload, first.payload):
 		return ruleEventID.broken(fmt.Sprintf("a resend of version %d has another payload, so it is a conflict", version),
@@ -257,7 +257,8 @@ func (j *judge) tryOutOfOrder(versions []int) (err error) {
 		return nil
 	case !last.isDropped():
 		return ruleLateEvent.broken(what, "If each event carries the whole state, add NewStaleRejection or RejectStale, and "+
-			"check its entity, version and Handlers. If the handler relies on the broker's order, set InOrder.")
+			"check its entity, version and Handlers. Otherwise set InOrder if the handler must rely on the broker's order; "+
+			"a requeued dead letter can then still come late.")
 	case !j.changesRows(newest):
 		return ruleWholeState.broken(what, fmt.Sprintf("The handler ignores version %d, which still makes earlier events "+
 			"stale. Filter such events in a middleware before the deduplication.", newest))

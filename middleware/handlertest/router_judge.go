@@ -94,7 +94,8 @@ func (j *judge) whyDropped(version int, t trial) error {
 			"Let Publish set the fields that your middlewares read.")
 	case isConflict, j.reusesEarlierKey(version):
 		return ruleEventID.broken(fmt.Sprintf("version %d is lost, because it has the key of another event", version),
-			"Let the deduplication read the event's id, not the entity's, and let Publish derive that id from both arguments.")
+			"Let the deduplication read the event's id, not the entity's, and let your producer and Publish give each "+
+				"event another id.")
 	case version == 1 || j.healthy[version].isReached:
 		return ruleEventID.broken(fmt.Sprintf("version %d of a new entity is dropped or held", version),
 			"Let Publish derive the ids of the event and the entity from its arguments, and check which fields the "+
