@@ -520,7 +520,7 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 		})
 		broker.Add(0, event("a"), event("b"), event("c"), event("d"))
 		defer r.run(r.router)()
-		// Let the late publish finish first. Virtual time stands still at the end of Router.Close, so a write that
+		// Let the late publish finish first. Virtual time does not advance at the end of Router.Close, so a write that
 		// waits for SQLite's lock then would never go on.
 		defer time.Sleep(time.Second)
 		defer close(out.over)

@@ -200,6 +200,9 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 					}
 					return write(msg)
 				}, order, r.watchGroups())
+				// The database's clock ignores virtual time, so a7 would seem to have become due during its slow attempt.
+				anHourAgo := r.store.Database().Dialect.FromNow(-time.Hour)
+				r.exec("UPDATE held_messages SET held_at = " + anHourAgo + ", due_at = " + anHourAgo + " WHERE message_key <> 'a1'")
 				r.retryFirst()
 				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a7' AND reason = 'permanent'")
 				r.wantSharedTransaction("a4", "a5")
