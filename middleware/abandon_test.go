@@ -51,7 +51,7 @@ func TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned(t *testing.T) {
 						return nil
 					})
 				}
-				broker, started := timedBroker("a b c d"), time.Now()
+				broker, started := brokerWithTimeout("a", "b", "c", "d"), time.Now()
 				broker.Timeout = time.Minute
 				r.router.AddMiddleware(watermillmw.Timeout(time.Second))
 				r.workOff(broker, handler, options...)
@@ -154,7 +154,7 @@ func TestSlowHandlerIsReported(t *testing.T) {
 		return nil
 	})
 	go func() { _ = r.broker.Publish("orders", event("1")) }()
-	<-log.began
+	wait.Receive(t, "the report of the slow handler", log.began)
 	close(log.release)
 	stop()
 	if told != "Handler is still running" {
@@ -187,7 +187,7 @@ func TestAHandlerLearnsWhyItsMessageWasTakenBack(t *testing.T) {
 		return nil
 	})
 	r.run(r.router)
-	if got := <-cause; !errors.Is(got, reason) {
+	if got := wait.Receive(t, "the end of the handler's context", cause); !errors.Is(got, reason) {
 		t.Errorf("the cause is %v, want %v", got, reason)
 	}
 }

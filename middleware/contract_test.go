@@ -48,7 +48,7 @@ func returning(err error) func(*message.Message) error {
 	return func(*message.Message) error { return err }
 }
 
-func setting(field, value string) func(*message.Message) {
+func setsMetadata(field, value string) func(*message.Message) {
 	return func(msg *message.Message) { msg.Metadata.Set(field, value) }
 }
 
@@ -60,6 +60,7 @@ func scenarios() map[string]scenario {
 	failsOutside := func(text string, middleware func(*message.Message) error) scenario {
 		return scenario{middleware: middleware, reason: failed, text: text, blocks: true}
 	}
+	const anyText = "" // Every error contains it.
 	var typedNil *nilError
 	boom := errors.New("boom")
 	panics := func(*message.Message) error { panic("boom") }
@@ -77,11 +78,11 @@ func scenarios() map[string]scenario {
 		"later":     fails("boom", returning(middleware.RetryAfter(boom, time.Hour))),
 		"typed nil": fails("nilError", returning(typedNil)),
 		"panic":     fails("contract_test.go", panics),
-		"nil panic": fails("", func(*message.Message) error { panic(typedNil) }),
+		"nil panic": fails(anyText, func(*message.Message) error { panic(typedNil) }),
 		"goexit":    fails("goroutine", exits),
 		"nack":      fails("nacked", nacks),
-		"rollback":  fails("", func(msg *message.Message) error { return middleware.Tx(msg.Context()).Rollback() }),
-		"constraint": fails("", func(msg *message.Message) error {
+		"rollback":  fails(anyText, func(msg *message.Message) error { return middleware.Tx(msg.Context()).Rollback() }),
+		"constraint": fails(anyText, func(msg *message.Message) error {
 			return access.Exec(msg.Context(), "INSERT INTO effects VALUES (NULL, 1)")
 		}),
 		"deadline": fails("canceled", func(msg *message.Message) error {
@@ -98,12 +99,12 @@ func scenarios() map[string]scenario {
 		"middleware permanent": {middleware: returning(middleware.Permanent(boom)), reason: permanent, text: "boom", blocks: true},
 		"early ack":            {middleware: acks, handle: returning(boom), reason: failed, text: "boom", blocks: true},
 
-		"stale":            {prepare: setting("version", "1")},
+		"stale":            {prepare: setsMetadata("version", "1")},
 		"stale by handler": {handle: returning(ordering.ErrStale)},
-		"invalid version":  {prepare: setting("version", "x"), reason: permanent, blocks: true},
-		"version not JSON": {prepare: setting("version", "json"), reason: failed, blocks: true},
-		"no entity":        {prepare: setting("order_id", ""), reason: deduplicator.NoEntity},
-		"too old":          {prepare: setting("at", "2001-01-01T00:00:00Z"), reason: deduplicator.TooOld},
+		"invalid version":  {prepare: setsMetadata("version", "x"), reason: permanent, blocks: true},
+		"version not JSON": {prepare: setsMetadata("version", "json"), reason: failed, blocks: true},
+		"no entity":        {prepare: setsMetadata("order_id", ""), reason: deduplicator.NoEntity},
+		"too old":          {prepare: setsMetadata("at", "2001-01-01T00:00:00Z"), reason: deduplicator.TooOld},
 	}
 }
 

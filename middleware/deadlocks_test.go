@@ -97,15 +97,18 @@ func onTimeouts(t *testing.T, test func(r *failureRig, start func(orders int, ha
 	}
 }
 
-// deadlocksOnce fails each event's first call after lost, and then needs some time for its effect.
-func deadlocksOnce(lost, needed time.Duration) message.NoPublishHandlerFunc {
+// callTimes says how long the handler takes in an event's first call, and in its retry.
+type callTimes struct{ first, retry time.Duration }
+
+// deadlocksOnce ends each event's first call with a deadlock, and writes the effect in its retry.
+func deadlocksOnce(takes callTimes) message.NoPublishHandlerFunc {
 	var called sync.Map
 	return func(msg *message.Message) error {
 		if _, isRetry := called.LoadOrStore(msg.Metadata["event_id"], true); !isRetry {
-			time.Sleep(lost)
+			time.Sleep(takes.first)
 			return errDeadlock
 		}
-		time.Sleep(needed)
+		time.Sleep(takes.retry)
 		return effect(msg)
 	}
 }
@@ -113,7 +116,7 @@ func deadlocksOnce(lost, needed time.Duration) message.NoPublishHandlerFunc {
 // The third victim's time runs out during its retry, and the fourth one's in the queue.
 func TestTimeoutBehindOtherDeadlockVictimsUsesNoAttempt(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
-		start(4, deadlocksOnce(0, 3400*time.Millisecond))
+		start(4, deadlocksOnce(callTimes{retry: 3400 * time.Millisecond}))
 		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(4, "SELECT COUNT(*) FROM effects")
@@ -178,7 +181,7 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 	virtualPostgres(t, "two bursts", func(r *failureRig) {
 		log := &deadlockCounts{}
 		deduplication := must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)
-		r.start(deadlocksOnce(0, 0), chain{r.failureHandling(), deduplication})
+		r.start(deadlocksOnce(callTimes{}), chain{r.failureHandling(), deduplication})
 		for _, burst := range []string{"first", "second"} {
 			r.shard.Send(eventsOfOrders(burst, 3)...)
 			r.shard.AwaitAcks(r)
@@ -190,7 +193,7 @@ func TestDeadlocksAreCountedInOneLineAMinute(t *testing.T) {
 
 func TestTimeoutAfterADeadlockUsesNoAttempt(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
-		start(1, deadlocksOnce(2*time.Second, 9*time.Second))
+		start(1, deadlocksOnce(callTimes{first: 2 * time.Second, retry: 9 * time.Second}))
 		r.shard.AwaitAcks(r)
 		wantEqual(r, 0, r.failedMessages())
 		r.want(1, "SELECT COUNT(*) FROM effects")
@@ -214,7 +217,7 @@ func TestErrorOfAMessageThatWaitsForDeadlocksWrapsOne(t *testing.T) {
 	t.Parallel()
 	for name, handler := range map[string]message.NoPublishHandlerFunc{
 		"retries used up": failsWith(errDeadlock),
-		"timeout":         deadlocksOnce(9*time.Second, 2*time.Second),
+		"timeout":         deadlocksOnce(callTimes{first: 9 * time.Second, retry: 2 * time.Second}),
 	} {
 		virtualPlain(t, name, func(r *plainRig) {
 			r.consume(handler, watermillmw.Timeout(10*time.Second), r.deduplication())
@@ -234,7 +237,7 @@ func TestShutdownDoesNotWaitForQueuedDeadlockVictims(t *testing.T) {
 	}
 	for name, build := range singleAttempts {
 		run(t, name, func(r *failureRig) {
-			r.startShards(4, time.Hour, deadlocksOnce(0, 4*time.Second), build(r, nil))
+			r.startShards(4, time.Hour, deadlocksOnce(callTimes{retry: 4 * time.Second}), build(r, nil))
 			time.Sleep(2 * time.Second)
 			r.stop()
 			wantEqual(r, 0, r.failedMessages())

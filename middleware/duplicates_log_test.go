@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -43,9 +44,9 @@ func TestDuplicateIsLoggedWhileTheLevelIsDebug(t *testing.T) {
 			router.AddConsumerHandler("stock", "orders", pubSub, func(*message.Message) error { return nil })
 			routers.Run(t, router)
 
-			require.NoError(t, pubSub.Publish("orders", message.NewMessage("e1", nil), message.NewMessage("e1", nil)))
+			wait.Publish(t, pubSub, "orders", message.NewMessage("e1", nil), message.NewMessage("e1", nil))
 			level.Set(slog.LevelDebug)
-			require.NoError(t, pubSub.Publish("orders", message.NewMessage("e2", nil), message.NewMessage("e2", nil)))
+			wait.Publish(t, pubSub, "orders", message.NewMessage("e2", nil), message.NewMessage("e2", nil))
 
 			lines := regexp.MustCompile(`Message is a duplicate and is dropped.*`).FindAllString(output.String(), -1)
 			require.Len(t, lines, 1)

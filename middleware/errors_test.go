@@ -74,7 +74,8 @@ func (r *errorRig) startFailing(fail message.NoPublishHandlerFunc, timeout ...me
 	r.start(handler, chain{r.failureHandling()}, timeout, chain{r.concurrency(16), r.deduplication()})
 }
 
-func (r *errorRig) sendAndWait(bad *message.Message, wait time.Duration) {
+// sendWithFollowersAndSleep sends bad, and then the events "later" of the order "a" and "other" of the order "b".
+func (r *errorRig) sendWithFollowersAndSleep(bad *message.Message, wait time.Duration) {
 	r.shard.Send(bad, publishedEvent("later", "a"), publishedEvent("other", "b"))
 	time.Sleep(wait)
 }
@@ -94,12 +95,20 @@ func (r *errorRig) wantSetAside(n int) {
 	}
 }
 
+// failureCounts says how often the handler fails in each mode.
+type failureCounts struct{ middlewares, plugin int32 }
+
+var (
+	allAttempts = failureCounts{middlewares: 6, plugin: 3}
+	oneAttempt  = failureCounts{middlewares: 1, plugin: 1}
+)
+
 // wantFailures checks how often the bad event has failed before its entity's later event ran.
-func (r *errorRig) wantFailures(underMiddlewares, underPlugin int32) {
+func (r *errorRig) wantFailures(counts failureCounts) {
 	r.Helper()
-	want := underMiddlewares
+	want := counts.middlewares
 	if r.isPlugin {
-		want = underPlugin
+		want = counts.plugin
 	}
 	wantEqual(r, want, r.failuresBeforeLater.Load())
 }
@@ -117,13 +126,13 @@ func badEvent() *message.Message { return publishedEvent("bad", "a") }
 
 // isSetAsideAfter is the row of an error that uses attempts.
 func isSetAsideAfter(
-	underMiddlewares, underPlugin int32, fail message.NoPublishHandlerFunc, timeout ...message.HandlerMiddleware,
+	counts failureCounts, fail message.NoPublishHandlerFunc, timeout ...message.HandlerMiddleware,
 ) func(*errorRig) {
 	return func(r *errorRig) {
 		r.startFailing(fail, timeout...)
-		r.sendAndWait(badEvent(), 0)
+		r.sendWithFollowersAndSleep(badEvent(), 0)
 		r.shard.AwaitAcks(r)
-		r.wantFailures(underMiddlewares, underPlugin)
+		r.wantFailures(counts)
 		r.wantSetAside(1)
 		r.wantEffects("later", "other")
 	}
@@ -133,7 +142,7 @@ func isSetAsideAfter(
 func waitsAfter(err error) func(*errorRig) {
 	return func(r *errorRig) {
 		r.startFailing(failsWith(err))
-		r.sendAndWait(badEvent(), time.Minute)
+		r.sendWithFollowersAndSleep(badEvent(), time.Minute)
 		assert.Greater(r, r.failures.Load(), int32(12))
 		r.wantEffects("other")
 		r.wantRecovery()
@@ -142,13 +151,13 @@ func waitsAfter(err error) func(*errorRig) {
 
 // errorRows are named as in the table. The errors of PostgreSQL are imitated here; tests/behaviour has real ones.
 var errorRows = map[string]func(r *errorRig){
-	"An ordinary error": isSetAsideAfter(6, 3, failsWith(errNotYet)),
-	"A panic":           isSetAsideAfter(6, 3, func(*message.Message) error { panic("bug") }),
-	"A nack":            isSetAsideAfter(6, 3, func(msg *message.Message) error { msg.Nack(); return nil }),
-	"`Permanent`":       isSetAsideAfter(1, 1, failsWith(middleware.Permanent(errNotYet))),
+	"An ordinary error": isSetAsideAfter(allAttempts, failsWith(errNotYet)),
+	"A panic":           isSetAsideAfter(allAttempts, func(*message.Message) error { panic("bug") }),
+	"A nack":            isSetAsideAfter(allAttempts, func(msg *message.Message) error { msg.Nack(); return nil }),
+	"`Permanent`":       isSetAsideAfter(oneAttempt, failsWith(middleware.Permanent(errNotYet))),
 	"A missing key": func(r *errorRig) {
 		r.startFailing(failsWith(errNotYet))
-		r.sendAndWait(publishedEvent("", "a"), time.Second)
+		r.sendWithFollowersAndSleep(publishedEvent("", "a"), time.Second)
 		r.wantSetAside(1)
 		r.wantEffects("later", "other")
 	},
@@ -157,31 +166,33 @@ var errorRows = map[string]func(r *errorRig){
 		first, changed := publishedEvent("first", "a"), publishedEvent("first", "a")
 		changed.Payload = []byte("another payload")
 		r.shard.Send(first)
-		r.sendAndWait(changed, time.Second)
+		r.sendWithFollowersAndSleep(changed, time.Second)
 		r.wantSetAside(1)
 		r.wantEffects("first", "later", "other")
 	},
 	"`ErrStale`": func(r *errorRig) {
 		r.startFailing(failsWith(ordering.ErrStale))
-		r.sendAndWait(badEvent(), time.Second)
+		r.sendWithFollowersAndSleep(badEvent(), time.Second)
 		r.shard.AwaitAcks(r)
-		r.wantFailures(1, 1)
+		r.wantFailures(oneAttempt)
 		r.wantSetAside(0)
 		r.wantEffects("later", "other")
 	},
-	"`RetryAfter`":          isSetAsideAfter(6, 1, failsWith(middleware.RetryAfter(errNotYet, 5*time.Second))),
-	"`RestHandler`":         isSetAsideAfter(6, 3, failsWith(middleware.RestHandler(errNotYet, 100*time.Millisecond))),
+	"`RetryAfter`": isSetAsideAfter(failureCounts{middlewares: 6, plugin: 1},
+		failsWith(middleware.RetryAfter(errNotYet, 5*time.Second))),
+	"`RestHandler`":         isSetAsideAfter(allAttempts, failsWith(middleware.RestHandler(errNotYet, 100*time.Millisecond))),
 	"`ErrUnavailable`":      waitsAfter(fmt.Errorf("provider: %w", deduplicator.ErrUnavailable)),
-	"Watermill's `Timeout`": isSetAsideAfter(6, 3, awaitsItsContext, watermillmw.Timeout(time.Second)),
-	"`HandlerTimeout`":      isSetAsideAfter(1, 1, awaitsItsContext),
+	"Watermill's `Timeout`": isSetAsideAfter(allAttempts, awaitsItsContext, watermillmw.Timeout(time.Second)),
+	"`HandlerTimeout`":      isSetAsideAfter(oneAttempt, awaitsItsContext),
 
-	"A foreign key violation": isSetAsideAfter(5+6, 3, failsWith(&pgconn.PgError{Code: "23503"})),
-	"A deadlock":              waitsAfter(&pgconn.PgError{Code: "40P01"}),
-	"A lock timeout":          waitsAfter(&pgconn.PgError{Code: "55P03"}),
+	"A foreign key violation": isSetAsideAfter(failureCounts{middlewares: 5 + 6, plugin: 3},
+		failsWith(&pgconn.PgError{Code: "23503"})),
+	"A deadlock":     waitsAfter(&pgconn.PgError{Code: "40P01"}),
+	"A lock timeout": waitsAfter(&pgconn.PgError{Code: "55P03"}),
 	"The database is unavailable": func(r *errorRig) {
 		r.startFailing(failsWith(errNotYet))
 		r.down.Store(true)
-		r.sendAndWait(badEvent(), time.Minute)
+		r.sendWithFollowersAndSleep(badEvent(), time.Minute)
 		wantEqual(r, 0, r.calls.Load())
 		r.isRepaired.Store(true)
 		r.down.Store(false)
@@ -203,7 +214,7 @@ var errorRows = map[string]func(r *errorRig){
 			return nil
 		})
 		r.startFailing(failsWith(middleware.Permanent(errNotYet)))
-		r.sendAndWait(badEvent(), time.Minute)
+		r.sendWithFollowersAndSleep(badEvent(), time.Minute)
 		r.wantEffects("other")
 		isBack.Store(true)
 		r.shard.AwaitAcks(r)

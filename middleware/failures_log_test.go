@@ -350,8 +350,8 @@ func swallowErrors(next message.HandlerFunc) message.HandlerFunc {
 	}
 }
 
-// swallowed returns the entities of the messages whose error was logged as swallowed.
-func (r *failureRig) swallowed() (entities []string) {
+// entitiesLoggedAsSwallowed returns the entities of the messages whose error was logged as swallowed.
+func (r *failureRig) entitiesLoggedAsSwallowed() (entities []string) {
 	for _, entry := range r.log.Errors() {
 		if strings.Contains(entry.Msg, "a middleware has swallowed") {
 			entities = append(entities, fmt.Sprint(entry.Fields["entity"]))
@@ -384,7 +384,7 @@ func TestEachMessageWhoseWaitIsSwallowedIsLogged(t *testing.T) {
 			r.down.Store(cause == nil)
 			r.sendOrders("a", 3)
 			r.shard.AwaitAcks(r)
-			assert.ElementsMatch(r, []string{"a0", "a1", "a2"}, r.swallowed())
+			assert.ElementsMatch(r, []string{"a0", "a1", "a2"}, r.entitiesLoggedAsSwallowed())
 		})
 	}
 }
@@ -395,7 +395,7 @@ func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
 		r.start(alwaysFails, chain{r.failureHandling(), swallowErrors, r.deduplication()})
 		r.sendAndSleep("1", time.Minute)
 		assert.Len(r, r.logLines("Message failed"), 1)
-		assert.Empty(r, r.swallowed())
+		assert.Empty(r, r.entitiesLoggedAsSwallowed())
 	})
 	virtualFailures(t, "a leftover PoisonQueue", func(r *failureRig) {
 		leftover := must(watermillmw.PoisonQueue(r.poisoned, "poison"))(r)
@@ -403,7 +403,7 @@ func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
 		r.sendAndSleep("1", time.Minute)
 		r.wantEffectCount(0)
 		r.wantDeadLetters("1")
-		assert.Empty(r, r.swallowed())
+		assert.Empty(r, r.entitiesLoggedAsSwallowed())
 	})
 	for name, protect := range protections {
 		virtualFailures(t, "a leftover Retry before "+name, func(r *failureRig) {
@@ -419,7 +419,7 @@ func TestErrorThatAMiddlewareDealsWithIsNotLoggedAsSwallowed(t *testing.T) {
 			r.sendAndSleep("1", time.Minute)
 			r.wantEffectCount(1)
 			r.wantNoDeadLetters()
-			assert.Empty(r, r.swallowed())
+			assert.Empty(r, r.entitiesLoggedAsSwallowed())
 		})
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -368,7 +369,7 @@ func TestHeldMessageKeepsItsTopicAfterARename(t *testing.T) {
 			return effect(msg)
 		})
 		r.run(r.router)
-		if topic := <-topics; topic != "orders" {
+		if topic := wait.Receive(r, "the retry of the held message", topics); topic != "orders" {
 			r.Errorf("the topic is %q", topic)
 		}
 	})

@@ -98,7 +98,7 @@ func TestJoinDBCommitsAFallbackOfAnyShapeAfterAStepHasExpired(t *testing.T) {
 			routers.Run(t, router)
 
 			wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
-			require.NoError(t, <-result)
+			require.NoError(t, wait.Receive(t, "the handler's result", result))
 			testdb.Want(t, db, 0, "SELECT COUNT(*) FROM bookings WHERE state = 'booked'")
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM bookings WHERE state = 'postponed'")
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")

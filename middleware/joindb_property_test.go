@@ -71,7 +71,7 @@ func (r *randomRepository) handle(ctx context.Context, event string) error {
 			assert.False(r, attempt.isCommitted.Load(), "a late call of a committed attempt has failed: %v", err)
 		}
 	})
-	err := together(3, func(i int) error { return work(ctx, fmt.Sprint(i)) })
+	err := inGoroutines(3, func(i int) error { return work(ctx, fmt.Sprint(i)) })
 	if assert.NoError(r, err) && call == 1 && randomFor(event).IntN(4) == 0 {
 		return errNotYet
 	}
@@ -87,7 +87,7 @@ func (r *randomRepository) write(ctx context.Context, random *rand.Rand, name st
 		var inner [2][]string
 		randoms := [2]*rand.Rand{rand.New(rand.NewPCG(random.Uint64(), 0)), rand.New(rand.NewPCG(random.Uint64(), 1))}
 		err = middleware.RunInTx(ctx, r.joined, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
-			return errors.Join(addName(ctx, tx, name), together(2, func(i int) (err error) {
+			return errors.Join(addName(ctx, tx, name), inGoroutines(2, func(i int) (err error) {
 				inner[i], err = r.writeInTx(ctx, 2+randoms[i].IntN(5), fmt.Sprint(name, "/", i))
 				return err
 			}))
@@ -195,7 +195,7 @@ func (r *randomRepository) runEvents(mode string, events int) {
 	case "Batch":
 		options = append(options, middleware.Groups(4))
 		handler = middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
-			return together(len(msgs), func(i int) error { // The handler may use either context.
+			return inGoroutines(len(msgs), func(i int) error { // The handler may use either context.
 				return r.handle([]context.Context{ctx, msgs[i].Context()}[i%2], msgs[i].Metadata["event_id"])
 			})
 		})

@@ -322,7 +322,7 @@ func (r *joinRig) wantNoOutputOf(step func(ctx context.Context, publish txBody) 
 	r.Helper()
 	publisher := deduplicator.NewOutbox(r.store, &topic{}).Publisher()
 	publish := func(ctx context.Context) error { return publishName(ctx, publisher, "announcement") }
-	_ = r.runAsHandler(r.ignoring(func(ctx context.Context) error { return step(ctx, publish) }))
+	_ = r.runAsHandler(r.ignoringFailureOf(func(ctx context.Context) error { return step(ctx, publish) }))
 	r.wantCommittedAndClear()
 	assert.False(r, r.deletes("output_messages")(), "the output has committed without its write")
 }

@@ -166,7 +166,7 @@ func TestJoinDBKeepsASavepointThatTheHandlerBeginsBetweenSteps(t *testing.T) {
 			return r.beginAndInsert(ctx, "after").Commit()
 		}))
 		r.wantCommittedAndClear("before", "after")
-		r.takeEffects(0, "the enclosing savepoint")
+		r.wantEffectCountAndClear(0, "the enclosing savepoint")
 	})
 }
 

@@ -145,7 +145,7 @@ func TestJoinDBReturnsOneHandleForEachPool(t *testing.T) {
 	t.Parallel()
 	pool, other := testdb.Open(t, testdb.SQLite), testdb.Open(t, testdb.SQLite)
 	var handles [8]*sql.DB
-	require.NoError(t, together(len(handles), func(i int) error {
+	require.NoError(t, inGoroutines(len(handles), func(i int) error {
 		handles[i] = join(t, pool)
 		return handles[i].Ping()
 	}))

@@ -282,7 +282,7 @@ func (c *stressCaller) fork(ctx context.Context) error {
 		goroutine.row, goroutine.isHandler, goroutine.isGoroutine = c.row, c.isHandler, true
 		goroutines[i] = goroutine
 	}
-	err := together(len(goroutines), func(i int) error { return goroutines[i].call(ctx) })
+	err := inGoroutines(len(goroutines), func(i int) error { return goroutines[i].call(ctx) })
 	for _, goroutine := range goroutines {
 		c.written.add(goroutine.written)
 		c.unread = append(c.unread, goroutine.unread...)

@@ -25,15 +25,21 @@ import (
 
 var errLockTimeout = &pgconn.PgError{Code: "55P03", Message: "canceling statement due to lock timeout"}
 
-// lockedFor returns a handler that fails with err after each timeout, until a lock ends. Then it calls next.
-func lockedFor(length, timeout time.Duration, err error, next message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
-	end := time.Now().Add(length)
+// rowLock imitates a lock of another session. While it lasts, each wait for it fails with err after the timeout.
+type rowLock struct {
+	lasts, timeout time.Duration
+	err            error
+}
+
+// delays takes the lock now, and returns a handler that calls next only when the lock has ended.
+func (l rowLock) delays(next message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
+	end := time.Now().Add(l.lasts)
 	return func(msg *message.Message) error {
 		switch ctx := msg.Context(); {
-		case !async.Pause(ctx, min(timeout, time.Until(end))):
+		case !async.Pause(ctx, min(l.timeout, time.Until(end))):
 			return ctx.Err()
 		case time.Now().Before(end):
-			return err
+			return l.err
 		}
 		return next(msg)
 	}
@@ -49,7 +55,8 @@ func (r *failureRig) wantWaitWithoutOutage(source, cause string) {
 
 func TestLockTimeoutsUseNoAttempt(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
-		start(2, lockedFor(45*time.Second, 6*time.Second, errLockTimeout, effect))
+		lock := rowLock{lasts: 45 * time.Second, timeout: 6 * time.Second, err: errLockTimeout}
+		start(2, lock.delays(effect))
 		time.Sleep(7 * time.Second)
 		r.wantWaitWithoutOutage("locks", errLockTimeout.Message)
 		r.shard.AwaitAcks(r)
@@ -71,7 +78,8 @@ func TestShortTimeoutAfterALockTimeoutUsesNoAttempt(t *testing.T) {
 				if timeouts.outer > 0 {
 					middlewares = slices.Insert(middlewares, 0, watermillmw.Timeout(timeouts.outer))
 				}
-				r.startShards(1, timeouts.subscriber, lockedFor(5*time.Second, limit*2/3, errLockTimeout, effect), middlewares)
+				lock := rowLock{lasts: 5 * time.Second, timeout: limit * 2 / 3, err: errLockTimeout}
+				r.startShards(1, timeouts.subscriber, lock.delays(effect), middlewares)
 				r.shard.AwaitAcks(r)
 				wantEqual(r, 0, r.failedMessages())
 				r.want(1, "SELECT COUNT(*) FROM effects")
@@ -82,7 +90,8 @@ func TestShortTimeoutAfterALockTimeoutUsesNoAttempt(t *testing.T) {
 
 func TestMessageThatHangsAfterALockFails(t *testing.T) {
 	onTimeouts(t, func(r *failureRig, start func(int, message.NoPublishHandlerFunc)) {
-		start(1, lockedFor(5*time.Second, 2*time.Second, errLockTimeout, awaitsItsContext))
+		lock := rowLock{lasts: 5 * time.Second, timeout: 2 * time.Second, err: errLockTimeout}
+		start(1, lock.delays(awaitsItsContext))
 		time.Sleep(time.Minute)
 		wantEqual(r, 1, r.failedMessages())
 	})
@@ -117,7 +126,8 @@ func TestStatementTimeoutsAndMarkedLockTimeoutsUseAnAttempt(t *testing.T) {
 		"Permanent": middleware.Permanent(errLockTimeout), "RetryAfter": middleware.RetryAfter(errLockTimeout, time.Second),
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
-			r.start(lockedFor(time.Hour, 6*time.Second, err, effect), chain{r.failureHandling(singleAttempt), r.deduplication()})
+			lock := rowLock{lasts: time.Hour, timeout: 6 * time.Second, err: err}
+			r.start(lock.delays(effect), chain{r.failureHandling(singleAttempt), r.deduplication()})
 			r.sendAndSleep("1", 7*time.Second)
 			r.wantEffectCount(0)
 			r.wantDeadLetters("1")
@@ -127,7 +137,8 @@ func TestStatementTimeoutsAndMarkedLockTimeoutsUseAnAttempt(t *testing.T) {
 
 func TestBriefLockIsNoWait(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
-		r.start(lockedFor(200*time.Millisecond, 0, errLockTimeout, effect), chain{r.failureHandling()}, protection)
+		lock := rowLock{lasts: 200 * time.Millisecond, err: errLockTimeout}
+		r.start(lock.delays(effect), chain{r.failureHandling()}, protection)
 		r.sendAndSleep("1", time.Second)
 		r.wantEffectCount(1)
 		r.wantNoDeadLetters()
@@ -138,7 +149,8 @@ func TestBriefLockIsNoWait(t *testing.T) {
 func TestAttemptWithoutFailureHandlingOutlastsTenLockTimeouts(t *testing.T) {
 	t.Parallel()
 	virtualPlain(t, "deduplication", func(r *plainRig) {
-		r.consume(lockedFor(525*time.Second, 50*time.Second, errLockTimeout, effect), r.deduplication())
+		lock := rowLock{lasts: 525 * time.Second, timeout: 50 * time.Second, err: errLockTimeout}
+		r.consume(lock.delays(effect), r.deduplication())
 		r.deliverAndWantAck(event("1"))
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
@@ -179,7 +191,8 @@ func TestAttemptWithoutFailureHandlingOutwaitsABackup(t *testing.T) {
 func TestSerializationFailuresAreNotLoggedAsAnOutage(t *testing.T) {
 	onProtections(t, func(r *failureRig, protection chain) {
 		conflict := &pgconn.PgError{Code: "40001", Message: "could not serialize access"}
-		r.start(lockedFor(10*time.Second, 0, conflict, effect), chain{r.failureHandling()}, protection)
+		lock := rowLock{lasts: 10 * time.Second, err: conflict}
+		r.start(lock.delays(effect), chain{r.failureHandling()}, protection)
 		r.sendAndSleep("1", 20*time.Second)
 		r.wantWaitWithoutOutage("conflicts", conflict.Message)
 		r.wantEffectCount(1)

@@ -127,10 +127,11 @@ func (r *plainRig) countWarnings(text string) (n int) {
 
 // stopInTurn is for several handlers in virtual time. In a Router's Close, the first to end would wait for a mutex, which
 // stops the clock for the others.
-func stopInTurn(handlers []*message.Handler) {
+func stopInTurn(t testing.TB, handlers []*message.Handler) {
+	t.Helper()
 	for _, handler := range handlers {
 		handler.Stop()
-		<-handler.Stopped()
+		wait.Receive(t, "a handler to stop", handler.Stopped())
 	}
 }
 

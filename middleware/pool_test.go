@@ -104,7 +104,7 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 				r.run(r.router)
 				time.Sleep(time.Until(end) - time.Millisecond)
 				wantEqual(r, c.warnings, r.countWarnings("because they queue"))
-				stopInTurn(handlers)
+				stopInTurn(r, handlers)
 			})
 		})
 	}

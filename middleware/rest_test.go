@@ -61,7 +61,7 @@ func TestRestOfABatchCostsOneCallPerHalving(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
 		broker := aheadtest.NewSingleShard()
-		broker.Send(firstEvents("x", 100)...)
+		broker.Send(firstEventsOfEntities("x", 100)...)
 		var calls, firstSize atomic.Int64
 		r.consume(broker, middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
 			calls.Add(1)

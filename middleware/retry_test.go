@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -120,7 +121,7 @@ func TestHungHandlerAfterACrashStopsNoOtherHandler(t *testing.T) {
 	r.router.AddConsumerHandler("billing", "payments", r.broker, effect)
 	r.handle(func(*message.Message) error { close(hanging); <-release; return nil })
 	go func() { _ = r.broker.Publish("orders", event("hangs")) }()
-	<-hanging
+	wait.Receive(t, "the handler to hang", hanging)
 	go func() { _ = r.broker.Publish("payments", event("1")) }()
 	r.await(1, "SELECT COUNT(*) FROM effects")
 }

@@ -38,7 +38,7 @@ func TestCancelledRunInTxCommitsNoStatementThatWasUnderWay(t *testing.T) {
 			for range requests {
 				ctx, cancel := context.WithCancel(r.Context())
 				err := middleware.RunInTx(ctx, db, sql.LevelDefault, func(_ context.Context, tx *sql.Tx) error {
-					return together(3, func(int) error {
+					return inGoroutines(3, func(int) error {
 						_, err := tx.Exec(insert, slowArgument{cancel})
 						return err
 					})
@@ -48,7 +48,7 @@ func TestCancelledRunInTxCommitsNoStatementThatWasUnderWay(t *testing.T) {
 			}
 			assert.Eventually(r, func() bool { return r.db.Stats().InUse == 0 }, patience, time.Millisecond,
 				"%s: a connection stays reserved", name)
-			r.takeEffects(0, name)
+			r.wantEffectCountAndClear(0, name)
 		}
 	})
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -32,8 +33,8 @@ func eventsOfEntity(entity string, from, to int, fields ...string) (events []*me
 	return events
 }
 
-// firstEvents returns the first event of each of count entities.
-func firstEvents(prefix string, count int, fields ...string) (events []*message.Message) {
+// firstEventsOfEntities returns the first event of each of count entities.
+func firstEventsOfEntities(prefix string, count int, fields ...string) (events []*message.Message) {
 	for i := range count {
 		events = append(events, eventsOfEntity(fmt.Sprint(prefix, i, "-"), 1, 1, fields...)...)
 	}
@@ -75,11 +76,11 @@ func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 				}
 				return middleware.Permanent(errRefused)
 			}, option)
-			broker.Send(firstEvents("dead", 20, "tenant", "dead")...)
+			broker.Send(firstEventsOfEntities("dead", 20, "tenant", "dead")...)
 			broker.AwaitAcks(t)
 			r.exec("UPDATE held_messages SET reason = 'failed', due_at = held_at")
-			<-hanging
-			broker.Send(firstEvents("healthy", 20)...)
+			wait.Receive(t, "a retry to hang", hanging)
+			broker.Send(firstEventsOfEntities("healthy", 20)...)
 			r.await(20, "SELECT COUNT(*) FROM effects")
 		})
 	}
@@ -275,7 +276,7 @@ func TestSequenceContinuesWhenARunningPredecessorCommits(t *testing.T) {
 		return write(msg)
 	}, middleware.Sequence(byOrder, byVersion), middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))
 	broker.Add(0, eventsOfEntity("a", 1, 2)...)
-	<-running
+	wait.Receive(t, "the handler to run a2", running)
 	broker.Add(1, eventsOfEntity("a", 3, 3)...)
 	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE due_at > now() + interval '1 minute'")
 	release()

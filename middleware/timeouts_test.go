@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -20,11 +19,12 @@ import (
 
 const handlerTimeout = 2 * time.Second
 
-// timedBroker has one shard with a message for each id, which is also its entity and its partition key.
-func timedBroker(ids string) *aheadtest.Broker {
+// brokerWithTimeout has one shard with a message for each id, which is also its entity and its partition key.
+// It gives a handler [handlerTimeout] for each message.
+func brokerWithTimeout(ids ...string) *aheadtest.Broker {
 	broker := aheadtest.NewSingleShard()
 	broker.Timeout = handlerTimeout
-	for _, id := range strings.Fields(ids) {
+	for _, id := range ids {
 		broker.Send(keyedEvent{id: id, order: id, partitionKey: id}.message())
 	}
 	return broker
@@ -61,7 +61,7 @@ func TestEachAttemptIsTimedFromItsOwnStart(t *testing.T) {
 	virtual(t, func(r *rig) {
 		var calls hangs
 		r.router.AddMiddleware(before(calls.hang))
-		r.workOff(timedBroker("a b c d"), effect, middleware.Concurrency(4), retriesLate)
+		r.workOff(brokerWithTimeout("a", "b", "c", "d"), effect, middleware.Concurrency(4), retriesLate)
 		calls.want(r.T, 4, handlerTimeout)
 		r.want(4, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%HandlerTimeout%'")
 	})
@@ -71,7 +71,7 @@ func TestEachAttemptIsTimedFromItsOwnStart(t *testing.T) {
 func TestWaitingForATransactionDoesNotShortenAnAttempt(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
-		r.workOff(timedBroker("a b c d"), func(msg *message.Message) error {
+		r.workOff(brokerWithTimeout("a", "b", "c", "d"), func(msg *message.Message) error {
 			time.Sleep(handlerTimeout * 9 / 10)
 			return effect(msg)
 		}, middleware.Concurrency(4), retriesLate)
@@ -84,7 +84,7 @@ func TestMiddlewaresAndHandlerShareAnAttemptsTime(t *testing.T) {
 	virtual(t, func(r *rig) {
 		var calls hangs
 		r.router.AddMiddleware(before(func(*message.Message) error { time.Sleep(handlerTimeout / 4); return nil }))
-		r.workOff(timedBroker("a"), calls.hang, retriesLate)
+		r.workOff(brokerWithTimeout("a"), calls.hang, retriesLate)
 		calls.want(r.T, 1, handlerTimeout*3/4)
 	})
 }
@@ -92,7 +92,7 @@ func TestMiddlewaresAndHandlerShareAnAttemptsTime(t *testing.T) {
 func TestRetryInPlaceHasTheWholeTimeout(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
-		r.workOff(timedBroker("a"), func(msg *message.Message) error {
+		r.workOff(brokerWithTimeout("a"), func(msg *message.Message) error {
 			if time.Sleep(handlerTimeout * 9 / 10); middleware.Attempt(msg.Context()) == 1 {
 				return errNotYet
 			}
@@ -114,7 +114,7 @@ func TestMessageThatHangsInAMiddlewareIsHeld(t *testing.T) {
 					}
 					return nil
 				}))
-				broker := timedBroker("a b c")
+				broker := brokerWithTimeout("a", "b", "c")
 				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(slices.Clone(options), retriesLate)...))
 				r.router.AddConsumerHandler("stock", "orders", broker, effect)
 				r.run(r.router)
@@ -138,7 +138,7 @@ func TestHeldRetryIsTimedByHandlerTimeout(t *testing.T) {
 				r.leaveDue()
 				r.router = newRouter(r.T)
 				var calls hangs
-				r.workOff(timedBroker(""), func(msg *message.Message) error {
+				r.workOff(brokerWithTimeout(), func(msg *message.Message) error {
 					if middleware.Attempt(msg.Context()) > 2 {
 						return effect(msg)
 					}
@@ -178,7 +178,7 @@ func TestHandlerThatOutlastsItsTimeoutMiddlewareCommitsNothing(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				r.router.AddMiddleware(watermillmw.Timeout(handlerTimeout / 4))
-				r.workOff(timedBroker("a b c d"), c.handler, c.option, retriesLate)
+				r.workOff(brokerWithTimeout("a", "b", "c", "d"), c.handler, c.option, retriesLate)
 				r.onlyEffects(3)
 				r.want(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'c' AND reason = 'failed'")
 			})
@@ -190,7 +190,7 @@ func TestPauseStopsASlowGroupAndLogsNoError(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
 		const events = 8
-		logged, broker := r.captureErrors(), timedBroker("")
+		logged, broker := r.captureErrors(), brokerWithTimeout()
 		var calls atomic.Int32
 		r.workOff(broker, func(msg *message.Message) error {
 			calls.Add(1)

@@ -273,7 +273,7 @@ func TestRefusalsArePaced(t *testing.T) {
 		virtualPlain(t, name, func(r *plainRig) {
 			r.consume(effect, build(r)...)
 			started := time.Now()
-			wantEqual(r, 0, r.redeliver(orderEvent{id: "1", order: "a", version: "1"}.message(), 4))
+			wantEqual(r, 0, r.deliveriesUntilAck(orderEvent{id: "1", order: "a", version: "1"}.message(), 4))
 			wantEqual(r, 3*time.Second, time.Since(started))
 			wantEqual(r, 1, len(r.log.Errors()))
 		})
@@ -320,7 +320,7 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 					}
 					noError(r, queue.Close())
 				}
-				stopInTurn(handlers)
+				stopInTurn(r, handlers)
 				want := 0
 				if second == first {
 					want = 1

@@ -14,6 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
@@ -40,7 +41,7 @@ func TestMessageUsesNoAttemptWhileAWorkerIsDown(t *testing.T) {
 
 	restart := remote.kill(t, own)
 	broker.Add(0, app.Event("a", 1))
-	<-failed
+	wait.Receive(t, "the write to the killed worker to fail", failed)
 	app.Await(t, "the message to wait or be held", func() bool {
 		return strings.Contains(service.Log(), "Message waits") || strings.Contains(service.Log(), "Message is held")
 	})
