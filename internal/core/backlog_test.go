@@ -62,7 +62,7 @@ func TestOnlyALargeBacklogIsCountedLessOften(t *testing.T) {
 			wait time.Duration
 			want int64
 		}{{1, 0, 1}, {1, 0, 2}, {10_000, 0, 10_002}, {1, 0, 10_002}, {1, 5500 * time.Millisecond, 10_004}} {
-			r.insert("key", "", "NULL", step.add)
+			r.insert(heldRows{key: "key", dueAt: "NULL", count: step.add})
 			time.Sleep(step.wait)
 			if got := must(sampler.Sample(t.Context(), r.store))(t); len(got) != 1 || got[0].Parked != step.want {
 				t.Fatalf("the backlogs are %+v, want %d parked messages", got, step.want)

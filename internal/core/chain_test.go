@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // chainRig drives a chain without the engine. Its store has a single slot, so one that is not returned stops the test.
@@ -53,6 +54,7 @@ func writeEffect(ctx context.Context, _ *core.Tx) error {
 	return access.Exec(ctx, "INSERT INTO effects VALUES ($1, ("+testdb.InChain+"))", claim.Key)
 }
 
+// process commits the effect of link's message, which must be new, and offers next to the chain.
 func (r *chainRig) process(link, next *core.Link) {
 	r.Helper()
 	isNew, err := r.chain.Process(link, next, writeEffect)
@@ -113,7 +115,7 @@ func TestChainedOpeningDoesNotWaitForALock(t *testing.T) {
 			})
 			// The store may give up on the commit's response first, and then finds the key.
 			require.True(t, giveUp.Stop() && isNew, "an ack has waited for the next claim; error %v", err)
-			require.NoError(t, errors.Join(err, <-locked))
+			require.NoError(t, errors.Join(err, wait.Receive(t, "the other transaction to get its lock", locked)))
 			require.NoError(t, other.Rollback())
 			r.process(b, c)
 			r.process(c, nil)

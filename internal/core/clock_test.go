@@ -18,9 +18,10 @@ import (
 // An estimate that is ahead would publish a scheduled message early.
 func TestSlowHeartbeatDoesNotShiftTheEstimateOfTheDatabasesTime(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
-		var isSlow atomic.Bool
+		var isSlow, wasDelayed atomic.Bool
 		store := open(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
 			if e.Step == sqlhook.Statement && isSlow.Load() {
+				wasDelayed.Store(true)
 				time.Sleep(2 * time.Second)
 			}
 			return nil
@@ -33,5 +34,6 @@ func TestSlowHeartbeatDoesNotShiftTheEstimateOfTheDatabasesTime(t *testing.T) {
 			time.Sleep(time.Second)
 			require.WithinDuration(t, time.Now(), core.DatabaseTime(store), 2*time.Millisecond)
 		}
+		require.True(t, wasDelayed.Load(), "no heartbeat was slow")
 	})
 }

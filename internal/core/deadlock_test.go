@@ -65,7 +65,8 @@ func (r *victimRig) queueVictim(handler string, takes time.Duration) {
 	time.Sleep(20 * time.Millisecond)
 }
 
-func (r *victimRig) wantRetriesAt(seconds ...int) {
+// wantRetriesAtSeconds waits for all victims, and checks when each one's retry began, in the order of their queueing.
+func (r *victimRig) wantRetriesAtSeconds(seconds ...int) {
 	r.Helper()
 	r.running.Wait()
 	var got []int
@@ -81,7 +82,7 @@ func TestDeadlockVictimsRetryInTurnAndLeaveTheirSlotsToOtherHandlers(t *testing.
 			r.queueVictim("stock", 3*time.Second)
 		}
 		r.queueVictim("mail", time.Second)
-		r.wantRetriesAt(0, 3, 6, 9, 12, 0)
+		r.wantRetriesAtSeconds(0, 3, 6, 9, 12, 0)
 	})
 }
 
@@ -94,7 +95,7 @@ func TestDeadlockVictimThatHangsAdmitsOneMore(t *testing.T) {
 		time.Sleep(time.Minute)
 		r.queueVictim("stock", 4*time.Second) // Later victims get a whole turn again.
 		r.queueVictim("stock", time.Second)
-		r.wantRetriesAt(0, 5, 10, 11, 60, 64)
+		r.wantRetriesAtSeconds(0, 5, 10, 11, 60, 64)
 	})
 }
 
@@ -131,7 +132,7 @@ func TestFurtherDeadlocksProlongATurnUpToALimit(t *testing.T) {
 			time.Sleep(4 * time.Second)
 			r.queueVictim("stock", time.Second)
 		}
-		r.wantRetriesAt(0, 15, 16, 17)
+		r.wantRetriesAtSeconds(0, 15, 16, 17)
 	})
 }
 
@@ -146,7 +147,7 @@ func TestDeadlockVictimLeavesTheQueueWhenItsContextEnds(t *testing.T) {
 		assert.True(r, sqldb.Deadlock(err))
 		r.queueVictim("mail", 0)
 		r.queueVictim("stock", 0)
-		r.wantRetriesAt(0, 1, 4)
+		r.wantRetriesAtSeconds(0, 1, 4)
 	})
 }
 
@@ -156,7 +157,7 @@ func TestDeadlockVictimThatPanicsPassesItsTurnOn(t *testing.T) {
 			_, _ = r.store.Process(r.Context(), claimOf("bad"), afterDeadlock(func(context.Context, *core.Tx) error { panic("bug") }))
 		})
 		r.queueVictim("stock", 0)
-		r.wantRetriesAt(0)
+		r.wantRetriesAtSeconds(0)
 	})
 }
 
@@ -166,7 +167,7 @@ func TestHeldMessageQueuesAfterADeadlock(t *testing.T) {
 		r.queueVictim("stock", 3*time.Second)
 		assert.True(r, must(r.store.Process(r.Context(), held, afterDeadlock(nothing)))(r))
 		r.queueVictim("mail", 0)
-		r.wantRetriesAt(0, 3)
+		r.wantRetriesAtSeconds(0, 3)
 	})
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 var errHandler = &core.WorkError{Err: errors.New("planned")}
@@ -207,7 +208,7 @@ func TestBurstLeavesAConnectionFree(t *testing.T) {
 		})
 	}
 	for range store.MaxTransactions() {
-		<-started
+		wait.Receive(t, "a transaction of the burst to start", started)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()

@@ -108,6 +108,7 @@ func TestErrorAtStartDoesNotWeakenTheSeal(t *testing.T) {
 	proxy := newXAProxy(t)
 	proxy.refuses.Store(true)
 	store := open(t, proxy.db)
+	require.Positive(t, proxy.starts.Load(), "the start has met no error")
 	proxy.refuses.Store(false)
 
 	require.True(t, sqldb.RefusedInXA(runGroup(t.Context(), store, "stock", "COMMIT")))

@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // The handler's statement waits for a row that stays locked. Its transaction must not keep the claim, or the message
@@ -175,9 +176,7 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 		result <- err
 	}()
 	// The wait of the first try is counted when that gives up.
-	for db.Stats().WaitDuration == 0 && len(result) == 0 {
-		time.Sleep(50 * time.Millisecond)
-	}
+	wait.Until(t, "the first try to end the session", func() bool { return db.Stats().WaitDuration > 0 || len(result) > 0 })
 	noError(t, spare.Close())
 	select {
 	case <-result:
@@ -313,9 +312,9 @@ func loseConnection(t *testing.T, database *testdb.Database, script string) {
 	// Where the fault comes first, a step begins after it.
 	actions := strings.Fields(script)
 	firstWrite := slices.Index(actions, "write")
-	var wasCalled atomic.Bool
+	var calls atomic.Int32
 	work := func(ctx context.Context, _ *core.Tx) error {
-		if wasCalled.Swap(true) {
+		if calls.Add(1) > 1 {
 			return access.Exec(ctx, write)
 		}
 		for _, fault := range actions[:firstWrite] {
@@ -351,6 +350,7 @@ func loseConnection(t *testing.T, database *testdb.Database, script string) {
 		return err == nil
 	}, patience, 10*time.Millisecond, "the lost session still has the key")
 	testdb.Want(t, db, 1, "SELECT n FROM stock")
+	require.Greater(t, calls.Load(), int32(1), "the first attempt has not lost its connection")
 }
 
 // The statement ends by itself while the KILL is on its way.
@@ -387,7 +387,7 @@ func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
 	testdb.Await(t, side, 1,
 		"SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND info = 'UPDATE locked SET n = 2'")
 	cancel()
-	<-killing
+	wait.Receive(t, "the store to send its KILL", killing)
 	noError(t, job.Rollback())
 	require.Eventually(t, func() bool { return db.Stats().InUse <= 1 }, patience, 10*time.Millisecond)
 

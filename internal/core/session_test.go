@@ -39,6 +39,7 @@ func TestDeadIdleConnectionsAreSkipped(t *testing.T) {
 	}
 	dead.Store(testdb.PoolSize)
 	works(t, store)
+	require.Negative(t, dead.Load(), "the store has not met the dead connections")
 }
 
 // Closing the connection would delete the database, and SQLite has no session that could be ended.
@@ -118,17 +119,19 @@ func TestConnectionIsReplacedAfterAnIgnoredError(t *testing.T) {
 // BEGIN travels with the claim here, whose wait is limited to five seconds.
 func TestClaimWaitsForABusyPooler(t *testing.T) {
 	t.Parallel()
-	const serverConnections = 3
+	const serverConnections, busyFor = 3, 6 * time.Second
 	pooled := testdb.Create(t, testdb.PGX).ThroughPgBouncer(t, "default_pool_size = 3")
 	pooled.DSN += "&default_query_exec_mode=exec"
 	db, others := openPipelined(t, pooled), pooled.Open(t)
 	store := open(t, db)
 	db.SetMaxIdleConns(0) // An idle connection would be pinged, and wait there.
+	began := time.Now()
 	for range serverConnections {
 		busy := must(others.BeginTx(t.Context(), nil))(t)
-		defer time.AfterFunc(6*time.Second, func() { _ = busy.Rollback() }).Stop()
+		defer time.AfterFunc(busyFor, func() { _ = busy.Rollback() }).Stop()
 	}
 	works(t, store)
+	require.GreaterOrEqual(t, time.Since(began), busyFor, "the claim has not had to wait")
 }
 
 func TestTransactionThatMySQLRefusesToEndLeavesThePool(t *testing.T) {

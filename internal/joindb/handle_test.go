@@ -155,12 +155,14 @@ func TestHandleSkipsDeadConnections(t *testing.T) {
 	dead.Store(testdb.PoolSize)
 	handle := open(t, pool)
 	testdb.Want(t, handle, 2, "SELECT 2")
+	require.Negative(t, dead.Load(), "the statement has not met the dead connections")
 
 	// A server that has become read-only can still prepare a write. That connection counts as dead only afterwards.
 	prepared := testdb.Must(handle.Prepare("SELECT 2"))(t)
 	fillWithIdleConnections(t, pool, "SELECT 1")
 	dead.Store(testdb.PoolSize)
 	testdb.Must(prepared.Exec())(t)
+	require.Negative(t, dead.Load(), "the statement has not met the dead connections")
 	require.NoError(t, prepared.Close())
 }
 
@@ -288,6 +290,7 @@ func TestPreparedStatementMovesToAnotherConnectionAfterAReset(t *testing.T) {
 		var echo string
 		require.NoError(t, statement.QueryRow([]byte("hello")).Scan(&echo), name)
 		assert.Equal(t, "hello", echo, name)
+		assert.LessOrEqual(t, writesLeft.Load(), int32(0), "the connection was not reset %s", name)
 	}
 	require.NoError(t, statement.Close())
 }

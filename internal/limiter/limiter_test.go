@@ -8,11 +8,13 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
-// queue starts n transactions of a handler, one after the other. Each reports its number once it has a slot, and keeps
-// the slot until ctx ends or it receives from finish.
-func queue(ctx context.Context, l *Limiter, handler string, n int) (started chan int, finish chan struct{}) {
+// queueTransactions starts n transactions of a handler, one after the other. Each reports its number once it has
+// a slot, and keeps the slot until ctx ends or it receives from finish.
+func queueTransactions(ctx context.Context, l *Limiter, handler string, n int) (started chan int, finish chan struct{}) {
 	started, finish = make(chan int, n), make(chan struct{})
 	for i := range n {
 		go func() {
@@ -35,13 +37,13 @@ func queue(ctx context.Context, l *Limiter, handler string, n int) (started chan
 
 func TestLimiterServesInOrderOfArrival(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		started, finish := queue(t.Context(), New(func() int { return 2 }), "stock", 6)
+		started, finish := queueTransactions(t.Context(), New(func() int { return 2 }), "stock", 6)
 		if len(started) != 2 {
 			t.Fatalf("%d transactions run, want 2", len(started))
 		}
 		var order []int
 		for range 6 {
-			order = append(order, <-started)
+			order = append(order, wait.Receive(t, "a transaction to get its slot", started))
 			finish <- struct{}{}
 			synctest.Wait()
 		}
@@ -55,8 +57,8 @@ func TestLimiterFreesSlotsWhenContextsEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := New(func() int { return 2 })
 		ctx, cancel := context.WithCancel(t.Context())
-		queue(ctx, l, "stock", 5)
-		started, _ := queue(t.Context(), l, "stock", 5)
+		queueTransactions(ctx, l, "stock", 5)
+		started, _ := queueTransactions(t.Context(), l, "stock", 5)
 		cancel()
 		synctest.Wait()
 		if len(started) != 2 {
@@ -72,8 +74,8 @@ func TestLimiterSharesSlotsWithASlowHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := New(func() int { return 8 })
 		l.Register("fast")
-		slow, finish := queue(t.Context(), l, "slow", 100)
-		fast, _ := queue(t.Context(), l, "fast", 100)
+		slow, finish := queueTransactions(t.Context(), l, "slow", 100)
+		fast, _ := queueTransactions(t.Context(), l, "fast", 100)
 		if len(slow) != 7 || len(fast) != 1 {
 			t.Fatalf("%d slow and %d fast transactions run, want 7 and 1", len(slow), len(fast))
 		}
@@ -90,7 +92,7 @@ func TestLimiterSharesSlotsWithASlowHandler(t *testing.T) {
 func TestLimiterLendsHalfOfItsSlotsToStatements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := New(func() int { return 8 })
-		transactions, finish := queue(t.Context(), l, "stock", 100)
+		transactions, finish := queueTransactions(t.Context(), l, "stock", 100)
 		statements := make(chan struct{}, 100)
 		for range cap(statements) {
 			go func() {

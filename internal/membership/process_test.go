@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
@@ -24,9 +26,10 @@ const beat = 1100 * time.Millisecond
 
 // host is a process whose statements are recorded, and can be refused.
 type host struct {
-	t       *testing.T
-	store   *deduplicator.Store
-	refuses atomic.Pointer[string] // Statements that contain it.
+	t        *testing.T
+	store    *deduplicator.Store
+	refuses  atomic.Pointer[string] // Statements that contain it.
+	refusals atomic.Int32
 
 	mu         sync.Mutex
 	statements []string
@@ -40,6 +43,7 @@ func newHost(t *testing.T, db *sql.DB) *host {
 			return nil
 		}
 		if text := h.refuses.Load(); text != nil && strings.Contains(e.Query, *text) {
+			h.refusals.Add(1)
 			return errors.New("refused")
 		}
 		h.mu.Lock()
@@ -58,13 +62,21 @@ func (h *host) join(handler string) *membership.Member {
 	return m
 }
 
+// anyStatement is a text that all statements contain.
+const anyStatement = ""
+
+// refuse fails the statements that contain text until allow is called, which checks that some have failed.
 func (h *host) refuse(text string) (allow func()) {
 	h.refuses.Store(&text)
-	return func() { h.refuses.Store(nil) }
+	return func() {
+		h.t.Helper()
+		h.refuses.Store(nil)
+		require.Positive(h.t, h.refusals.Swap(0), "no statement was refused")
+	}
 }
 
-// count returns how many statements that contain text are sent while do runs.
-func (h *host) count(text string, do func()) int {
+// countStatements returns how many statements that contain text are sent while do runs.
+func (h *host) countStatements(text string, do func()) int {
 	h.mu.Lock()
 	h.statements = nil
 	h.mu.Unlock()
@@ -92,7 +104,7 @@ func TestIdleProcessSendsTwoStatementsASecond(t *testing.T) {
 			b.join(fmt.Sprint(i))
 		}
 		time.Sleep(10 * time.Second)
-		if n := a.count("", func() { time.Sleep(2 * time.Minute) }); n != 2*120 {
+		if n := a.countStatements(anyStatement, func() { time.Sleep(2 * time.Minute) }); n != 2*120 {
 			t.Errorf("%d statements in two minutes", n)
 		}
 		if minutes := b.instances()[0].Minutes; len(minutes) != 60 || slices.Index(minutes, 1) != 57 {
@@ -114,7 +126,7 @@ func TestBusyProcessWritesItsReportsEveryTenSeconds(t *testing.T) {
 		}
 		work()
 		writes := 0
-		reads := b.count("handler_reports", func() { writes = a.count("handler_reports", work) })
+		reads := b.countStatements("handler_reports", func() { writes = a.countStatements("handler_reports", work) })
 		if writes != 6 || reads != 0 {
 			t.Errorf("%d writes and %d reads of reports in a minute", writes, reads)
 		}
@@ -132,8 +144,8 @@ func TestLateHeartbeatsCauseNoFurtherReads(t *testing.T) {
 		a.join("stock")
 		b.join("stock")
 		time.Sleep(10 * time.Second)
-		reads := b.count("handler_reports", func() {
-			allow := a.refuse("")
+		reads := b.countStatements("handler_reports", func() {
+			allow := a.refuse(anyStatement)
 			time.Sleep(10 * time.Second)
 			allow()
 			time.Sleep(10 * time.Second)
@@ -152,9 +164,9 @@ func TestLeadershipMovesInTime(t *testing.T) {
 	}{
 		"leave": {func(_ *host, m *membership.Member) { m.Leave() }, beat, false},
 		"yield": {func(_ *host, m *membership.Member) { m.Yield() }, 2 * beat, false},
-		"crash": {func(h *host, _ *membership.Member) { h.refuse("") }, 5*time.Second + beat, true},
+		"crash": {func(h *host, _ *membership.Member) { h.refuse(anyStatement) }, 5*time.Second + beat, true},
 		"leave during an outage": {func(h *host, m *membership.Member) {
-			defer h.refuse("")()
+			defer h.refuse(anyStatement)()
 			m.Leave()
 		}, 3 * beat, false},
 	} {
@@ -195,7 +207,7 @@ func TestProcessThatWasTakenForExpiredComesBack(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 		a, b := newHost(t, db), newHost(t, db)
 		older, younger := a.join("stock"), b.join("stock")
-		allow := a.refuse("")
+		allow := a.refuse(anyStatement)
 		time.Sleep(10*time.Minute + 2*beat)
 		testdb.Want(t, db, 2, "SELECT (SELECT COUNT(*) FROM process_heartbeats) + (SELECT COUNT(*) FROM handler_reports)")
 		if younger.RecentCrash() {

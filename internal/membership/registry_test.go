@@ -10,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // When the database's clock was set back, as by a failover, an instance that had just ended
@@ -53,12 +54,12 @@ func TestLeaveDuringABeat(t *testing.T) {
 			defer member.Leave()
 			if handler == "mail" {
 				armed.Store(true)
-				<-beating
+				wait.Receive(t, "a heartbeat to begin", beating)
 				member.Leave()
 				close(left)
 			}
 		}
-		<-done
+		wait.Receive(t, "the late heartbeat to end", done)
 		await(t, plain, 0, "SELECT COUNT(*) FROM handler_reports WHERE consumer_name = 'mail'")
 	})
 }

@@ -14,10 +14,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
-// failOver leaves the table as a standby has it that lacks the outputs from a number on.
-func failOver(t *testing.T, store *deduplicator.Store, from int) {
+const noUUID, noEntity = "", ""
+
+// loseOutputsFrom leaves the table as a standby has it that lacks the outputs from a number on.
+func loseOutputsFrom(t *testing.T, store *deduplicator.Store, from int) {
 	t.Helper()
 	db := store.Database()
 	exec(t, db.DB, fmt.Sprint("DELETE FROM output_messages WHERE number >= ", from))
@@ -47,11 +50,11 @@ func TestRelayChangesOnlyTheRowThatItHasRead(t *testing.T) {
 				}}
 				store := openStore(t, db)
 				outbox := deduplicator.NewOutbox(store, b, deduplicator.OutboxLogger(watermill.NopLogger{}))
-				publish(t, db, outbox, "before", newMessage("", "a"))
+				publish(t, db, outbox, "before", newMessage(noUUID, "a"))
 				startRelay(t, outbox)
-				<-atBroker
-				failOver(t, store, 1)
-				publish(t, db, outbox, "after", newMessage("", "a"))
+				wait.Receive(t, "the first output to reach the broker", atBroker)
+				loseOutputsFrom(t, store, 1)
+				publish(t, db, outbox, "after", newMessage(noUUID, "a"))
 				close(respond)
 				await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 				if len(attempts) == 0 {
@@ -70,7 +73,7 @@ func TestHandoffChangesOnlyTheRowThatItHasStored(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		r := newHandoffRig(t, db)
 		lost := r.commitOutputs("a1 a2 a3")[0]
-		failOver(t, r.store, 1)
+		loseOutputsFrom(t, r.store, 1)
 		publish(t, db, deduplicator.NewOutbox(r.store, nil), "out", message.NewMessage("a1", []byte("new")))
 		r.publishThrough(lost, encryptInPlace)
 		r.wantAfterRelay("A1 A2 A3 new")
@@ -86,7 +89,7 @@ func TestLostOutputLetsNoNewOneOvertake(t *testing.T) {
 			commit := func(n int) []outbox.Output {
 				outputs := make([]outbox.Output, n)
 				for i := range outputs {
-					outputs[i] = outbox.Output{Entity: "a", Topic: "out", Message: newMessage("", "a")}
+					outputs[i] = outbox.Output{Entity: "a", Topic: "out", Message: newMessage(noUUID, "a")}
 				}
 				tx := must(db.BeginTx(t.Context(), nil))(t)
 				noError(t, o.Store(t.Context(), tx, outputs))
@@ -94,7 +97,7 @@ func TestLostOutputLetsNoNewOneOvertake(t *testing.T) {
 				return outputs
 			}
 			lost := commit(2)
-			failOver(t, store, int(lost[0].Number))
+			loseOutputsFrom(t, store, int(lost[0].Number))
 			commit(1)
 			o.Sent(t.Context(), lost...)
 			if commit(together)[0].First {
@@ -115,14 +118,14 @@ func TestReusedNumbersAreFoundBehindABacklog(t *testing.T) {
 			store := openStore(t, db)
 			commit := func(n int) {
 				for i := range n {
-					publish(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("", fmt.Sprint("z", i)))
+					publish(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage(noUUID, fmt.Sprint("z", i)))
 				}
 			}
 			storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
 			commit(10)
 			poll := outbox.New(store, "outbox", nil, nil).Poller("z")
 			must(poll(t.Context()))(t)
-			failOver(t, store, backlog+1)
+			loseOutputsFrom(t, store, backlog+1)
 			commit(stored)
 			found := must(poll(t.Context()))(t)
 			for i := range int64(stored) {
@@ -139,7 +142,7 @@ func TestClockThatIsSetBackBlocksNoOutput(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		store, b := openStore(t, db), &broker{}
 		outbox := deduplicator.NewOutbox(store, b)
-		publish(t, db, outbox, "orders", newMessage("new", "a"), newMessage("refused", "b"), newMessage("keyless", ""))
+		publish(t, db, outbox, "orders", newMessage("new", "a"), newMessage("refused", "b"), newMessage("keyless", noEntity))
 		ahead := store.Database().Dialect.FromNow(2 * time.Minute)
 		exec(t, db, "UPDATE output_messages SET stored_at = "+ahead+", due_at = "+ahead)
 		exec(t, db, "UPDATE output_messages SET attempts = 2 WHERE uuid = 'refused'")

@@ -15,6 +15,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
@@ -82,6 +83,7 @@ func encryptInPlace(messages []*message.Message) []*message.Message {
 	return messages
 }
 
+// publishThrough passes a message's outputs through a middleware, and publishes them as the Router does.
 func (r *handoffRig) publishThrough(h *outbox.Handoff, middleware transform) {
 	messages := middleware(h.Messages())
 	h.Returned(messages)
@@ -147,7 +149,8 @@ func TestQueuedOutputsPassTheMiddlewares(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		r := newHandoffRig(t, db)
-		batch := r.commitOutputs("a1", "", "a2")
+		const noOutputs = ""
+		batch := r.commitOutputs("a1", noOutputs, "a2")
 		r.down.Store(true)
 		r.publishThrough(batch[0], encryptInPlace)
 		r.down.Store(false)
@@ -202,6 +205,7 @@ func TestChangeIsStoredAfterTheDatabaseRecovers(t *testing.T) {
 	r.down.Store(true)
 	r.publishThrough(r.commitOutputs("a1 a2")[0], encryptInPlace)
 	await(t, r.db, 2, "SELECT COUNT(*) FROM output_messages WHERE hex(payload) LIKE '41%'")
+	require.Greater(t, attempts.Load(), int32(2), "the database has not refused the change")
 	r.wantAfterRelay("A1 A2")
 }
 
@@ -212,7 +216,7 @@ func TestHandoffsStopCallingABrokerThatIsDown(t *testing.T) {
 	for _, h := range r.commitOutputs(strings.Split("abcdefghijklmnopqrstuvwxyz", "")...) {
 		r.publishThrough(h, unchanged)
 	}
-	if calls := r.calls.Load(); calls > 13 {
+	if calls := r.calls.Load(); calls == 0 || calls > 13 {
 		t.Errorf("%d of 26 messages called the broker", calls)
 	}
 	r.outbox.Wait()
@@ -246,9 +250,11 @@ func TestPublishWaitsForAHangingDatabaseOnlyAfterStopAndOnlyBriefly(t *testing.T
 // After Handler.Stop, the process lives on, and can still store what a middleware has changed.
 func TestRewriteThatFailsAfterStopIsRetried(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		var hasFailed atomic.Bool
 		writableAt := time.Now().Add(3 * time.Second)
 		r := newHandoffRig(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
 			if strings.Contains(e.Query, "SET uuid") && time.Now().Before(writableAt) {
+				hasFailed.Store(true)
 				return errors.New("the server is read-only")
 			}
 			return nil
@@ -258,6 +264,7 @@ func TestRewriteThatFailsAfterStopIsRetried(t *testing.T) {
 		outbox.Stop(r.outbox)
 		r.publishThrough(handoff, encryptInPlace)
 		time.Sleep(time.Until(writableAt) + time.Second)
+		require.True(t, hasFailed.Load(), "no rewrite has failed")
 		r.wantAfterRelay("A1")
 	})
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -23,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -73,7 +75,7 @@ func startRelay(t *testing.T, outbox *deduplicator.Outbox) {
 	go func() { done <- outbox.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		if err := <-done; err != nil {
+		if err := wait.Receive(t, "the outbox's Run to return", done); err != nil {
 			t.Error(err)
 		}
 	})
@@ -140,10 +142,10 @@ func TestOutboxKeepsTombstones(t *testing.T) {
 		tombstone, empty := newMessage("1", "7"), newMessage("2", "7")
 		tombstone.Payload, empty.Payload = nil, message.Payload{}
 		publish(t, db, outbox, "customers", tombstone, empty)
-		if got := <-published; got != nil {
+		if got := wait.Receive(t, "the tombstone", published); got != nil {
 			t.Errorf("the tombstone was sent with payload %q", got)
 		}
-		if got := <-published; got == nil || len(got) > 0 {
+		if got := wait.Receive(t, "the empty message", published); got == nil || len(got) > 0 {
 			t.Errorf("the empty payload was sent as %#v", got)
 		}
 	})
@@ -584,6 +586,7 @@ func TestOutputThatCantBeDeletedIsSentOnce(t *testing.T) {
 		startRelay(t, outbox)
 		good.await(t, 2)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
+		require.Negative(t, refusing.Load(), "fewer deletions have failed than planned")
 		if sent := good.publishedUUIDs(); len(sent) != 2 {
 			t.Errorf("sent %v", sent)
 		}

@@ -18,14 +18,15 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -118,6 +119,9 @@ func TestBatchesKeepTheOrderOfEachEntityAcrossTopics(t *testing.T) {
 				t.Errorf("entity %d: %d outputs were published, want %d", entity, got, each)
 			}
 		}
+		for output, left := range b.refuse {
+			require.Zero(t, left, "output %s was refused less often than planned", output)
+		}
 		if b.largest < 2 {
 			t.Error("no call had more than one message")
 		}
@@ -156,12 +160,12 @@ func TestContextSurvivesTheOutbox(t *testing.T) {
 	))
 	startRelay(t, outbox)
 	msg := newMessage("1", "7")
-	for _, wait := range []time.Duration{time.Hour, time.Minute} {
-		msg.SetContext(delay.WithContext(context.WithValue(t.Context(), tenantKey{}, "acme"), delay.For(wait)))
+	for _, length := range []time.Duration{time.Hour, time.Minute} {
+		msg.SetContext(delay.WithContext(context.WithValue(t.Context(), tenantKey{}, "acme"), delay.For(length)))
 		publish(t, db, outbox, "orders", msg)
-		got := <-published
-		if got.Metadata[delay.DelayedForKey] != wait.String() || got.Context().Value(tenantKey{}) != "acme" {
-			t.Errorf("delay %v: metadata %v, tenant %v", wait, got.Metadata, got.Context().Value(tenantKey{}))
+		got := wait.Receive(t, "the output to be published", published)
+		if got.Metadata[delay.DelayedForKey] != length.String() || got.Context().Value(tenantKey{}) != "acme" {
+			t.Errorf("delay %v: metadata %v, tenant %v", length, got.Metadata, got.Context().Value(tenantKey{}))
 		}
 	}
 }
@@ -186,14 +190,17 @@ func TestRefusalsAreSafeToLog(t *testing.T) {
 	}
 }
 
+// runUntilStopped runs an outbox, and lets a second pass.
 func runUntilStopped(t *testing.T, outbox *deduplicator.Outbox) (stop func()) {
-	stop = async.Background(t.Context(), func(ctx context.Context) {
-		if err := outbox.Run(ctx); err != nil {
-			t.Error(err)
-		}
-	})
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- outbox.Run(ctx) }()
 	time.Sleep(time.Second)
-	return stop
+	return func() {
+		t.Helper()
+		cancel()
+		noError(t, wait.Receive(t, "the outbox's Run to return", done))
+	}
 }
 
 func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
@@ -222,13 +229,16 @@ func TestLastPassPublishesWhatWasJustCommitted(t *testing.T) {
 func TestLastPassIsBounded(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 		p := newPeer(t, db, reachesBroker)
+		var hasHung atomic.Bool
 		p.broker.do = func(string, *message.Message) error {
+			hasHung.Store(true)
 			time.Sleep(time.Minute)
 			return errRefused
 		}
 		stop := runUntilStopped(t, p.Outbox)
 		storeOutputs(t, db, p, "orders", 1)
 		time.Sleep(time.Second)
+		require.True(t, hasHung.Load(), "no publish hangs")
 		closing := time.Now()
 		stop()
 		if took := time.Since(closing); took > 4*time.Second {
@@ -284,7 +294,7 @@ func TestRouterClosesAroundTheLastPass(t *testing.T) {
 		})
 		stop := routers.Run(t, router)
 		noError(t, in.Publish("in", message.NewMessage("1", nil)))
-		<-running
+		wait.Receive(t, "the handler to be called", running)
 		stop()
 		if got := shared.publishedUUIDs(); !slices.Equal(got, []string{"stored"}) {
 			t.Errorf("published %v", got)

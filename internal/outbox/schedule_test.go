@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -87,11 +88,13 @@ func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
 		}
 		publish(t, db, deduplicator.NewOutbox(store, &broker{}), "orders", messages...)
 		makeDue(t, db)
-		results := make(chan error)
+		results := make(chan error, 3)
 		for range 3 {
 			go func() { results <- outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)) }()
 		}
-		noError(t, errors.Join(<-results, <-results, <-results))
+		for range 3 {
+			noError(t, wait.Receive(t, "a move to end", results))
+		}
 		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
 		testdb.Want(t, db, 0, countScheduled)
 		testdb.Want(t, db, total, "SELECT COUNT(*) FROM output_messages")
@@ -106,20 +109,21 @@ func TestCancellationSaysWhetherItWasInTime(t *testing.T) {
 		store, b, later := openStore(t, db), &broker{}, time.Now().Add(time.Hour)
 		box := deduplicator.NewOutbox(store, b)
 		publish(t, db, box, "orders", delayedMessage("cancelled", "7", later), delayedMessage("kept", "7", later))
-		expect := func(uuid string, want bool, end func(*sql.Tx) error) {
+		const found, notFound = true, false
+		cancelAndWant := func(uuid string, want bool, end func(*sql.Tx) error) {
 			tx, inTime := cancel(t, db, store, uuid)
 			if inTime != want {
 				t.Errorf("cancelling %q returned %v", uuid, inTime)
 			}
 			noError(t, end(tx))
 		}
-		expect("kept", true, (*sql.Tx).Rollback)
-		expect("cancelled", true, (*sql.Tx).Commit)
-		expect("cancelled", false, (*sql.Tx).Commit)
-		expect("KEPT", false, (*sql.Tx).Commit)
+		cancelAndWant("kept", found, (*sql.Tx).Rollback)
+		cancelAndWant("cancelled", found, (*sql.Tx).Commit)
+		cancelAndWant("cancelled", notFound, (*sql.Tx).Commit)
+		cancelAndWant("KEPT", notFound, (*sql.Tx).Commit)
 		makeDue(t, db)
 		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
-		expect("kept", false, (*sql.Tx).Commit)
+		cancelAndWant("kept", notFound, (*sql.Tx).Commit)
 		startRelay(t, box)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 		if got := b.publishedUUIDs(); !slices.Equal(got, []string{"kept"}) {

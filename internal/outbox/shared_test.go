@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -132,8 +133,9 @@ func (r *sharedRig) wantStored(names ...string) {
 	exec(r, r.observer, "DELETE FROM output_messages")
 }
 
-// handle delivers an event for each caller twice, all at once, until it is acked. It returns the warnings about handlers.
-func (r *sharedRig) handle(handler func(ctx context.Context, caller int) error) (warnings []string) {
+// deliverTwice delivers an event for each caller twice, all at once, until it is acked.
+// It returns the warnings about handlers.
+func (r *sharedRig) deliverTwice(handler func(ctx context.Context, caller int) error) (warnings []string) {
 	r.Helper()
 	log := logs.NewRecorder()
 	events := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
@@ -145,9 +147,13 @@ func (r *sharedRig) handle(handler func(ctx context.Context, caller int) error) 
 		router.AddConsumerHandler(topic, topic, events, func(msg *message.Message) error { return handler(msg.Context(), caller) })
 	}
 	stop := routers.Run(r, router)
-	together(callers, func(caller int) {
-		assert.NoError(r, events.Publish(strconv.Itoa(caller), message.NewMessage(run, nil), message.NewMessage(run, nil)))
+	acked := make(chan error, callers)
+	go together(callers, func(caller int) {
+		acked <- events.Publish(strconv.Itoa(caller), message.NewMessage(run, nil), message.NewMessage(run, nil))
 	})
+	for range callers {
+		require.NoError(r, wait.Receive(r, "the acks of message "+run+" and its duplicate", acked))
+	}
 	stop()
 	for _, entry := range log.Errors() {
 		// Other warnings are about the store. On a busy machine, it may say that messages wait for a connection.
@@ -163,14 +169,14 @@ func TestSharedPublisherInAHandler(t *testing.T) {
 		// Only the attempt that commits has outputs. A request beside it is no mistake of the handler's.
 		var attempts [callers]atomic.Int32
 		var requests sync.WaitGroup
-		require.Empty(r, r.handle(func(ctx context.Context, caller int) error {
+		require.Empty(r, r.deliverTwice(func(ctx context.Context, caller int) error {
 			if attempts[caller].Add(1) == 1 {
 				return errors.Join(r.publish(ctx, caller, "failed"), errRolledBack)
 			}
 			return r.publish(ctx, caller, "a", "b", "c")
 		}))
 		r.wantStored("a", "b", "c")
-		require.Empty(r, r.handle(func(_ context.Context, caller int) error {
+		require.Empty(r, r.deliverTwice(func(_ context.Context, caller int) error {
 			requests.Go(func() { assert.NoError(r, r.publish(r.Context(), caller, "request")) })
 			return nil
 		}))
@@ -178,7 +184,7 @@ func TestSharedPublisherInAHandler(t *testing.T) {
 		r.wantStored("request")
 
 		var refused atomic.Int32
-		r.handle(func(ctx context.Context, caller int) error {
+		r.deliverTwice(func(ctx context.Context, caller int) error {
 			middleware.AfterCommit(ctx, func() {
 				if assert.ErrorIs(r, r.publish(ctx, caller, "late"), sql.ErrTxDone) {
 					refused.Add(1)
@@ -196,7 +202,9 @@ func TestSharedPublisherWarnsOfAHandlerWithoutItsContext(t *testing.T) {
 		if r.poolSize == 1 {
 			return // The handler waits for its own connection: see TestSharedPublisherGivesUpOnAFullPool.
 		}
-		warnings := r.handle(func(_ context.Context, caller int) error { return r.publish(context.Background(), caller, "stray") })
+		warnings := r.deliverTwice(func(_ context.Context, caller int) error {
+			return r.publish(context.Background(), caller, "stray")
+		})
 		r.wantStored("stray")
 		require.Len(r, warnings, callers, "one for each handler")
 		require.Contains(r, warnings[0], "SharedPublisher without its message's context")
@@ -328,7 +336,9 @@ func TestSharedPublisherIsRefusedWhereAMessageHasLostItsTransaction(t *testing.T
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
 	router.AddHandler("echo", "in", events, "out", bus, echo)
-	require.ErrorContains(t, router.Run(t.Context()), "add it with the broker's")
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+	defer cancel()
+	require.ErrorContains(t, router.Run(ctx), "add it with the broker's")
 }
 
 func TestSharedPublisherOfAnOutboxWithoutAStoreSaysSo(t *testing.T) {

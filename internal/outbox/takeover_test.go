@@ -14,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
@@ -31,9 +32,10 @@ const takeoverTime = time.Minute
 // peer is an instance whose broker refuses everything while it is cut.
 type peer struct {
 	*deduplicator.Outbox
-	store  *deduplicator.Store
-	broker *broker
-	cut    atomic.Bool
+	store    *deduplicator.Store
+	broker   *broker
+	cut      atomic.Bool
+	refusals atomic.Int32
 }
 
 const (
@@ -47,6 +49,7 @@ func newPeer(t *testing.T, db *sql.DB, cut bool) *peer {
 	p.cut.Store(cut)
 	p.broker = &broker{do: func(string, *message.Message) error {
 		if p.cut.Load() {
+			p.refusals.Add(1)
 			return errRefused
 		}
 		return nil
@@ -64,12 +67,14 @@ func (p *peer) start(t *testing.T) *peer {
 
 func (p *peer) leads(t *testing.T) bool { return len(must(p.store.Backlogs(t.Context()))(t)) > 0 }
 
+// storeOutputs commits n outputs, each of an entity of its own.
 func storeOutputs(t *testing.T, db *sql.DB, p *peer, topic string, n int) {
 	for i := range n {
 		publish(t, db, p.Outbox, topic, newMessage(fmt.Sprint(i), fmt.Sprint(topic, i)))
 	}
 }
 
+// wantEmptyWithin checks that the outbox has no stored output left after that time at the latest.
 func wantEmptyWithin(t *testing.T, db *sql.DB, wait time.Duration) {
 	t.Helper()
 	const stored = "SELECT COUNT(*) FROM output_messages"
@@ -122,8 +127,10 @@ func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 			time.Sleep(2 * time.Second) // Too slow to take over by a trial.
 			return nil
 		}
+		var hasHung atomic.Bool
 		second.broker.do = func(topic string, _ *message.Message) error {
 			if topic == "mail" {
+				hasHung.Store(true)
 				<-released
 			}
 			return nil
@@ -135,6 +142,7 @@ func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 		wantEmptyWithin(t, db, takeoverTime)
 		storeOutputs(t, db, first, "mail", 30)
 		wantEmptyWithin(t, db, takeoverTime)
+		require.True(t, hasHung.Load(), "no publish has hung")
 	})
 }
 
@@ -148,6 +156,7 @@ func TestLeaderStaysWhileAllFail(t *testing.T) {
 				t.Fatal("the leadership has moved")
 			}
 		}
+		require.Positive(t, leader.refusals.Load(), "no publish has failed")
 		other.cut.Store(false)
 		wantEmptyWithin(t, db, takeoverTime)
 
@@ -212,9 +221,10 @@ func TestInstanceStandsInForALeaderOfAnEarlierRelease(t *testing.T) {
 
 func TestLeaderThatCannotReadYieldsUntilItCan(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-		var failing atomic.Bool
+		var failing, hasFailed atomic.Bool
 		leader := newPeer(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
 			if failing.Load() && strings.Contains(e.Query, "output_messages") {
+				hasFailed.Store(true)
 				return errors.New("statement timeout")
 			}
 			return nil
@@ -223,6 +233,7 @@ func TestLeaderThatCannotReadYieldsUntilItCan(t *testing.T) {
 		failing.Store(true)
 		storeOutputs(t, db, other, "orders", 1)
 		wantEmptyWithin(t, db, takeoverTime/2)
+		require.True(t, hasFailed.Load(), "no read has failed")
 		failing.Store(false)
 		time.Sleep(takeoverTime / 2)
 		if !leader.leads(t) {
@@ -273,14 +284,15 @@ func TestHandlerThatCanPublishTakesOver(t *testing.T) {
 			time.Sleep(time.Second)
 			return in
 		}
-		healthy := newPeer(t, db, reachesBroker)
-		in := start(newPeer(t, db, cutOffFromBroker))
+		healthy, cutOff := newPeer(t, db, reachesBroker), newPeer(t, db, cutOffFromBroker)
+		in := start(cutOff)
 		start(healthy)
 		for _, uuid := range []string{"1", "2", "3"} {
 			noError(t, in.Publish("in", message.NewMessage(uuid, nil)))
 			time.Sleep(time.Second)
 		}
 		wantEmptyWithin(t, db, takeoverTime)
+		require.Positive(t, cutOff.refusals.Load(), "no publish has failed")
 		if got := healthy.broker.publishedUUIDs(); !slices.Equal(got, []string{"1", "2", "3"}) {
 			t.Errorf("published %v", got)
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
@@ -90,9 +91,11 @@ func TestLeaderThatFallsBehindYieldsToAFastInstance(t *testing.T) {
 	for name, entities := range map[string]int{"one entity": 1, "many entities": 300} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
-				startSlow(t, db, &slowBroker{perCall: 10 * time.Second})
+				slow := &slowBroker{perCall: 10 * time.Second}
+				startSlow(t, db, slow)
 				publish(t, db, startSlow(t, db, &slowBroker{perCall: time.Millisecond}), "orders", backlog(300, entities)...)
 				wantEmptyWithin(t, db, 45*time.Second)
+				require.Positive(t, slow.calls.Load(), "the slow instance has never led")
 			})
 		})
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -25,12 +26,12 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 const (
-	patience = time.Minute
-	handler  = "größe 1" // It is not ASCII, since names travel as JSON and come back as rows.
+	handler = "größe 1" // It is not ASCII, since names travel as JSON and come back as rows.
 
 	controlled = "übrig" // The handler whose controls the test receives.
 )
@@ -46,6 +47,7 @@ type service struct {
 
 	statements  atomic.Int32
 	cleanings   atomic.Int32
+	faultyPolls atomic.Int32
 	quietPolls  atomic.Int32 // Since the last statement that was neither the shared poll nor a heartbeat.
 	onEveryPoll atomic.Pointer[func(context.Context) error]
 }
@@ -98,6 +100,7 @@ func (s *service) observe(ctx context.Context, e sqlhook.Event) error {
 	case strings.HasPrefix(e.Query, "SELECT 0, r.k"):
 		s.quietPolls.Add(1)
 		if hook := s.onEveryPoll.Load(); hook != nil {
+			s.faultyPolls.Add(1)
 			return (*hook)(ctx)
 		}
 	case !strings.Contains(e.Query, "process_heartbeats"):
@@ -106,26 +109,16 @@ func (s *service) observe(ctx context.Context, e sqlhook.Event) error {
 	return nil
 }
 
-func (s *service) await(what string, condition func() bool) {
-	s.Helper()
-	for deadline := time.Now().Add(patience); !condition(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			s.Fatal("no " + what)
-		}
-	}
-}
-
 // awaitSleep returns when no loop has sent a query of its own for longer than its interval.
 func (s *service) awaitSleep() {
 	s.Helper()
 	s.quietPolls.Store(0)
-	s.await("time in which only the shared poll runs", func() bool { return s.quietPolls.Load() > 5 })
+	wait.Until(s, "a time in which only the shared poll runs", func() bool { return s.quietPolls.Load() > 5 })
 }
 
 func (s *service) awaitDone() {
 	s.Helper()
-	s.await("message", func() bool { return len(s.done) > 0 })
-	<-s.done
+	wait.Receive(s, "a message to be handled or published", s.done)
 }
 
 func (s *service) publish(ctx context.Context) {
@@ -139,7 +132,7 @@ func (s *service) publish(ctx context.Context) {
 // awaitControls also ends a pause or a rest, so that the service can be idle again.
 func (s *service) awaitControls(change string, applies func(storejobs.Controls) bool, undo string) {
 	testdb.Exec(s, s.db, change)
-	s.await("change of the controls", func() bool {
+	wait.Until(s, "a change of the controls", func() bool {
 		select {
 		case controls := <-s.controls:
 			return applies(controls)
@@ -265,6 +258,7 @@ func TestWorkIsFoundWhileTheSharedPollDoesNotWork(t *testing.T) {
 						t.Errorf("%s: found after %v", work.name, took)
 					}
 				}
+				require.Positive(t, s.faultyPolls.Load(), "no poll has met the fault")
 			})
 		})
 	}

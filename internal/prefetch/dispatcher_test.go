@@ -237,7 +237,8 @@ func TestQueueWithAnObstacleIgnoresTheConcurrencyOfAnEarlierQueue(t *testing.T) 
 		s.setConcurrency(8)
 		s.ackAndGetCommitted(0)
 
-		later := prefetch.NewQueue(s.Subscription, func(id string) *message.Message { return newNode(id, "") }, func(string) {})
+		later := prefetch.NewQueue(s.Subscription,
+			func(id string) *message.Message { return newNode(id, noParent) }, func(string) {})
 		later.Limits.Obstacle = "it has other consumers"
 		later.Add("1", "2")
 		go later.Run(t.Context(), nil)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // It does not run in parallel, because ExcuseAll reaches the whole process.
@@ -45,7 +46,7 @@ func TestOnlyABlamelessNackIsExcused(t *testing.T) {
 				q.Add(1, 2)
 				go q.Run(t.Context(), nil)
 				for _, handle := range test.deliveries {
-					msg := <-u.Messages
+					msg := wait.Receive(t, "the next delivery", u.Messages)
 					handle(msg)
 					msg.Nack()
 				}
@@ -63,12 +64,12 @@ func TestTimeoutStartsAnewAfterAWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		u := subscribeUnordered(t)
 		u.run(t.Context(), nil, 0, "1")
-		ctx := u.expect(t, "1").Context()
+		ctx := u.awaitNext(t, "1").Context()
 		prefetch.SetWaiting(ctx, true)
 		time.Sleep(time.Hour - time.Second)
 		prefetch.SetWaiting(ctx, false)
 		resumed := time.Now()
-		<-ctx.Done()
+		wait.Receive(t, "the end of the message's context", ctx.Done())
 		if got := time.Since(resumed); got != u.Timeout {
 			t.Errorf("the handler had %s, want %s", got, u.Timeout)
 		}

@@ -25,6 +25,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -79,9 +80,10 @@ type shop struct {
 	broker      *aheadtest.Broker
 	concurrency int
 
-	isFaulty atomic.Bool
-	faultEnd chan struct{}
-	poisoned deadLetters
+	isFaulty  atomic.Bool
+	hasStruck atomic.Bool
+	faultEnd  chan struct{}
+	poisoned  deadLetters
 }
 
 const (
@@ -104,13 +106,13 @@ func (s *shop) run(t *testing.T) {
 
 	if s.hasBadEvents {
 		for i := range 6 * s.concurrency {
-			s.send(newNode(fmt.Sprint("bad", i), ""))
+			s.send(newNode(fmt.Sprint("bad", i), noParent))
 		}
 		time.Sleep(time.Second)
 	}
 	var healthy []*message.Message
 	for len(healthy) < 10*s.concurrency {
-		healthy = append(healthy, s.family(fmt.Sprint("root", len(healthy)), "", s.levels)...)
+		healthy = append(healthy, s.family(fmt.Sprint("root", len(healthy)), noParent, s.levels)...)
 	}
 	length := s.faultLength()
 	s.isFaulty.Store(true)
@@ -138,6 +140,7 @@ func (s *shop) run(t *testing.T) {
 	require.Empty(t, slices.DeleteFunc(s.poisoned.ids, isBad), "healthy events are poisoned")
 	require.Equal(t, len(healthy), s.count(db, "true"), "healthy events are lost")
 	require.Zero(t, lateRoots, "healthy entities do not resume")
+	require.True(t, s.fault == noFault || s.hasStruck.Load(), "the fault has not struck")
 	// A grandchild can use up its uncounted retries during its parent's backoffs. It then queues behind the bad events.
 	if mayQueue := s.hasBadEvents && s.levels > 2; !mayQueue {
 		require.Zero(t, late, "children do not follow their parents")
@@ -168,6 +171,9 @@ func (s *shop) family(id, parent string, levels int) []*message.Message {
 	return events
 }
 
+const noParent = ""
+
+// newNode returns the event of an entity whose row refers to that of parent.
 func newNode(id, parent string) *message.Message {
 	event := message.NewMessage(id, []byte(parent))
 	event.Metadata["entity"] = id
@@ -181,15 +187,20 @@ func (s *shop) count(db *sql.DB, condition string) (n int) {
 	return n
 }
 
-func (s *shop) has(faults ...fault) bool {
-	return s.isFaulty.Load() && slices.Contains(faults, s.fault)
+// strikes reports whether the caller meets one of the faults now, and records it if so.
+func (s *shop) strikes(faults ...fault) bool {
+	if !s.isFaulty.Load() || !slices.Contains(faults, s.fault) {
+		return false
+	}
+	s.hasStruck.Store(true)
+	return true
 }
 
 func (s *shop) openStore() *deduplicator.Store {
 	pool := s.database.Open(s)
 	pool.SetMaxOpenConns(s.concurrency + 4)
 	db := sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(pool), func(_ context.Context, e sqlhook.Event) error {
-		if s.has(databaseOutage, restart) && (e.Step == sqlhook.Begin || e.Step == sqlhook.Statement) {
+		if (e.Step == sqlhook.Begin || e.Step == sqlhook.Statement) && s.strikes(databaseOutage, restart) {
 			return &pgconn.PgError{Code: "57P03", Message: "the database system is in recovery mode"}
 		}
 		return nil
@@ -214,7 +225,7 @@ func (s *shop) start(store *deduplicator.Store) (stop func()) {
 	closeRouter := routers.Run(s, router)
 	return func() {
 		handler.Stop() // First, because a closing Router makes new messages wait for a mutex, which stops the clock.
-		<-handler.Stopped()
+		wait.Receive(s, "the handler to stop", handler.Stopped())
 		closeRouter()
 	}
 }
@@ -224,9 +235,9 @@ func (s *shop) handle(msg *message.Message) error {
 	switch {
 	case isBad(msg.UUID):
 		return errAPI
-	case s.has(apiOutage):
+	case s.strikes(apiOutage):
 		return deduplicator.ErrUnavailable
-	case s.has(lockedRow): // A real lock would stop the clock.
+	case s.strikes(lockedRow): // A real lock would stop the clock.
 		select {
 		case <-s.faultEnd:
 		case <-time.After(lockTimeout):

@@ -71,7 +71,7 @@ func runWithOneSlot(t *testing.T, entities []string, handle message.NoPublishHan
 	router.AddConsumerHandler("nodes", "nodes", broker, handle)
 	stop := routers.Run(t, router)
 	for _, entity := range entities {
-		broker.Send(newNode(entity, ""))
+		broker.Send(newNode(entity, noParent))
 		time.Sleep(time.Millisecond)
 	}
 	broker.AwaitAcks(t)

@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // unordered is a subscription without a [prefetch.Reader]. Use it in a synctest bubble.
@@ -49,8 +50,10 @@ func (u *unordered) run(ctx context.Context, release <-chan struct{}, shard int,
 	return done
 }
 
-// expect waits an hour for the next message, which must have this UUID. "" expects none.
-func (u *unordered) expect(t *testing.T, uuid string) *message.Message {
+const noMessage = ""
+
+// awaitNext waits an hour for the next message, which must have this UUID, or must not come for noMessage.
+func (u *unordered) awaitNext(t *testing.T, uuid string) *message.Message {
 	t.Helper()
 	select {
 	case msg := <-u.Messages:
@@ -59,7 +62,7 @@ func (u *unordered) expect(t *testing.T, uuid string) *message.Message {
 		}
 		return msg
 	case <-time.After(time.Hour):
-		if uuid != "" {
+		if uuid != noMessage {
 			t.Fatalf("message %q was not delivered", uuid)
 		}
 		return nil
@@ -71,15 +74,15 @@ func TestHandlerThatOutlastsItsTimeoutIsAwaitedAndItsAckCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		u := subscribeUnordered(t)
 		u.run(t.Context(), nil, 0, "1", "2")
-		began, slow := time.Now(), u.expect(t, "1")
-		<-slow.Context().Done()
+		began, slow := time.Now(), u.awaitNext(t, "1")
+		wait.Receive(t, "the end of the message's context", slow.Context().Done())
 		took, cause := time.Since(began), context.Cause(slow.Context())
 		if took != time.Minute || !errors.Is(cause, prefetch.ErrTimeout) {
 			t.Errorf("the context ended after %s: %v", took, cause)
 		}
-		u.expect(t, "")
+		u.awaitNext(t, noMessage)
 		slow.Ack()
-		u.expect(t, "2")
+		u.awaitNext(t, "2")
 		if !slices.Equal(u.acked, []string{"1"}) {
 			t.Errorf("acked %q", u.acked)
 		}
@@ -96,13 +99,13 @@ func TestShardThatComesBackWaitsForItsLastHandler(t *testing.T) {
 				defer cut()
 				release := make(chan struct{})
 				done := u.run(connection, release, 3, "1", "2")
-				began, running := time.Now(), u.expect(t, "1")
+				began, running := time.Now(), u.awaitNext(t, "1")
 				if interruption == "rebalance" {
 					close(release)
 				} else {
 					cut()
 				}
-				<-done
+				wait.Receive(t, "the queue to give up its shard", done)
 				if took := time.Since(began); took > u.Patience || running.Context().Err() == nil {
 					t.Errorf("the shard was given up after %s, with the context's error %v", took, running.Context().Err())
 				}
@@ -110,16 +113,16 @@ func TestShardThatComesBackWaitsForItsLastHandler(t *testing.T) {
 				// A wait for that handler delays no rebalance, and no other shard.
 				release = make(chan struct{})
 				done = u.run(t.Context(), release, 3, "1", "2")
-				u.expect(t, "")
+				u.awaitNext(t, noMessage)
 				close(release)
-				<-done
+				wait.Receive(t, "the queue to give up its shard", done)
 				u.run(t.Context(), nil, 3, "1", "2")
 				u.run(t.Context(), nil, 4, "other")
-				u.expect(t, "other")
-				u.expect(t, "")
+				u.awaitNext(t, "other")
+				u.awaitNext(t, noMessage)
 
 				running.Ack()
-				u.expect(t, "1")
+				u.awaitNext(t, "1")
 				if len(u.acked) > 0 {
 					t.Errorf("acked %q", u.acked)
 				}
@@ -172,14 +175,14 @@ func TestShutdownBehindADrainCountsFromItsStart(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				running := <-messages
+				running := wait.Receive(t, "the message", messages)
 				time.Sleep(time.Hour)
 				began := time.Now()
 				shutDown()
 				if nacks {
 					running.Nack()
 				}
-				<-messages
+				wait.Receive(t, "the subscription to close", messages)
 				if took := time.Since(began); !nacks && took != prefetch.DefaultPatience {
 					t.Errorf("the shutdown took %s", took)
 				}
@@ -201,11 +204,11 @@ func TestHangingMessageIsHeldFirst(t *testing.T) {
 			func(payload string) *message.Message { return message.NewMessage("", []byte(payload)) }, func(string) {})
 		q.Add("1", "2")
 		go q.Run(t.Context(), nil)
-		hangs := <-messages
-		<-hangs.Context().Done()
+		hangs := wait.Receive(t, "message 1", messages)
+		wait.Receive(t, "the end of the message's context", hangs.Context().Done())
 		time.Sleep(10 * time.Second) // until it is held
 		hangs.Ack()
-		if next := <-messages; string(next.Payload) != "2" {
+		if next := wait.Receive(t, "message 2", messages); string(next.Payload) != "2" {
 			t.Errorf("%s came again", next.Payload)
 		}
 	})
@@ -241,7 +244,8 @@ func TestAckBehindANackEndsItsContextAndCommitsNothing(t *testing.T) {
 		q.Add("waiting", "running", "unread")
 		go q.Run(ctx, nil)
 
-		waiting, running := <-messages, <-messages
+		waiting := wait.Receive(t, "the first message", messages)
+		running := wait.Receive(t, "the second message", messages)
 		synctest.Wait()
 		waiting.Nack()
 		running.Ack()
@@ -261,9 +265,9 @@ func TestTimeoutAlsoAppliesWhileTheShardIsReleased(t *testing.T) {
 		q.Add("hangs")
 		go q.Run(t.Context(), release)
 
-		began, hangs := time.Now(), <-messages
+		began, hangs := time.Now(), wait.Receive(t, "the message", messages)
 		close(release)
-		<-hangs.Context().Done()
+		wait.Receive(t, "the end of the message's context", hangs.Context().Done())
 		if took, cause := time.Since(began), context.Cause(hangs.Context()); took != time.Second || !errors.Is(cause, prefetch.ErrTimeout) {
 			t.Errorf("the context ended after %v: %v", took, cause)
 		}
@@ -284,7 +288,8 @@ func TestLinesAboutAReadersOverdueMessageNameItsEntity(t *testing.T) {
 			q := prefetch.NewQueue(sub, (*message.Message).Copy, func(*message.Message) {})
 			q.Add(msg)
 			go q.Run(ctx, nil)
-			<-(<-sub.Messages).Context().Done()
+			overdue := wait.Receive(t, "the message", sub.Messages)
+			wait.Receive(t, "the end of the message's context", overdue.Context().Done())
 			if lines := log.Errors(); len(lines) != 1 || lines[0].Fields["entity"] != "order-7" {
 				t.Errorf("logged %v", lines)
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // record is what a broker's client reads.
@@ -157,7 +158,7 @@ func TestSubscriberOnlyGuardsASupervisedMessage(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t, 1)
-				msg := <-r.messages
+				msg := wait.Receive(t, "the message", r.messages)
 				if c.received {
 					r.reader.Receive(msg)
 				}
@@ -186,7 +187,7 @@ func TestReaderFindsTheShardOfAMessageWhoseContextWasReplaced(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t, 1)
-				msg := <-r.messages
+				msg := wait.Receive(t, "the message", r.messages)
 				shard, arrived := prefetch.ShardFrom(msg.Context()), decorate(msg)
 				arrived.SetContext(context.WithValue(t.Context(), traceKey{}, "trace"))
 				receipt := r.reader.Receive(arrived)
@@ -194,7 +195,7 @@ func TestReaderFindsTheShardOfAMessageWhoseContextWasReplaced(t *testing.T) {
 					t.Fatalf("got %+v", receipt)
 				}
 				msg.Nack()
-				<-receipt.Context.Done()
+				wait.Receive(t, "the end of the message's context", receipt.Context.Done())
 			})
 		})
 	}
@@ -214,11 +215,11 @@ func TestNackIsPassedOnWithoutAReader(t *testing.T) {
 		}
 		q.Add("1", "2", "3")
 		go q.Run(t.Context(), release)
-		first := <-messages
+		first := wait.Receive(t, "message 1", messages)
 		time.Sleep(time.Hour) // There is no timeout.
 		first.Nack()
-		(<-messages).Ack()
-		last := <-messages
+		wait.Receive(t, "message 2", messages).Ack()
+		last := wait.Receive(t, "message 3", messages)
 		close(release)
 		last.Nack()
 		synctest.Wait()

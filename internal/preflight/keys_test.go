@@ -151,9 +151,9 @@ func TestKeyOfEachTableIsChecked(t *testing.T) {
 
 		const named = "table processed_messages lacks its primary key (message_key, consumer_name)"
 		if database.Driver.Dialect == sqldb.PostgreSQL {
-			warned(t, open(t, db), named)
+			wantWarning(t, open(t, db), named)
 		} else { // These cannot prepare the store's statements.
-			refused(t, db, deduplicator.ErrSchema, named, "databases.md#a-changed-primary-key")
+			wantOpenRefused(t, db, deduplicator.ErrSchema, named, "databases.md#a-changed-primary-key")
 		}
 	})
 }
@@ -191,7 +191,8 @@ func TestSystemVersioningGetsNoWarning(t *testing.T) {
 	}
 	change := keyChange{table: keys, statements: "ALTER TABLE T ADD since timestamp(6) GENERATED ALWAYS AS ROW START INVISIBLE," +
 		" ADD until timestamp(6) GENERATED ALWAYS AS ROW END INVISIBLE, ADD PERIOD FOR SYSTEM_TIME (since, until), ADD SYSTEM VERSIONING"}
-	require.Empty(t, warnedTables(change.changeAndOpen(t, testdb.Open(t, testdb.MySQL), "").Warnings()))
+	const noPrefix = ""
+	require.Empty(t, warnedTables(change.changeAndOpen(t, testdb.Open(t, testdb.MySQL), noPrefix).Warnings()))
 }
 
 func TestKeysAreCheckedThroughAPoolerByARoleWithoutDDL(t *testing.T) {

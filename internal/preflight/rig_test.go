@@ -8,14 +8,14 @@ import (
 )
 
 var (
-	open      = teststore.Open
-	works     = teststore.Works
-	refused   = teststore.Refused
-	warned    = teststore.Warned
-	writer    = teststore.WriterRole
-	heldClaim = teststore.HeldClaim
-	exec      = testdb.Exec
-	count     = testdb.Count
+	open            = teststore.Open
+	works           = teststore.Works
+	wantOpenRefused = teststore.Refused
+	wantWarning     = teststore.Warned
+	writer          = teststore.WriterRole
+	heldClaim       = teststore.HeldClaim
+	exec            = testdb.Exec
+	count           = testdb.Count
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

@@ -21,38 +21,38 @@ func TestHarmfulSettingsAreRefused(t *testing.T) {
 		settings["sql_mode"] = "EMPTY_STRING_IS_NULL"
 		settings["sql_safe_updates"] = "ON"
 	} else {
-		warned(t, open(t, database.With(t, "sql_safe_updates", "1").Open(t)), "sql_safe_updates")
+		wantWarning(t, open(t, database.With(t, "sql_safe_updates", "1").Open(t)), "sql_safe_updates")
 	}
 	if count(t, database.Open(t), "SELECT @@log_bin") == 1 {
 		settings["binlog_format"] = "STATEMENT"
 	}
 	for setting, value := range settings {
-		refused(t, database.With(t, setting, "'"+value+"'").Open(t), deduplicator.ErrInvalidOption, setting, value)
+		wantOpenRefused(t, database.With(t, setting, "'"+value+"'").Open(t), deduplicator.ErrInvalidOption, setting, value)
 	}
 	database = testdb.Create(t, testdb.SQLite)
 	database.DSN = strings.Replace(database.DSN, "(WAL)", "(OFF)", 1)
-	refused(t, database.Open(t), deduplicator.ErrInvalidOption, "journal_mode")
+	wantOpenRefused(t, database.Open(t), deduplicator.ErrInvalidOption, "journal_mode")
 }
 
 func TestRiskySettingsAreReported(t *testing.T) {
 	t.Parallel()
 	postgres, mysql := testdb.Create(t, testdb.PGX), testdb.Create(t, testdb.MySQL)
 	open(t, mysql.Open(t))
-	warned(t, open(t, postgres.With(t, "synchronous_commit", "off").Open(t)), "synchronous_commit")
-	warned(t, open(t, postgres.Open(t), deduplicator.MaxTransactions(testdb.PoolSize)), "MaxTransactions")
-	warned(t, open(t, mysql.With(t, "completion_type", "'RELEASE'").Open(t)), "completion_type")
+	wantWarning(t, open(t, postgres.With(t, "synchronous_commit", "off").Open(t)), "synchronous_commit")
+	wantWarning(t, open(t, postgres.Open(t), deduplicator.MaxTransactions(testdb.PoolSize)), "MaxTransactions")
+	wantWarning(t, open(t, mysql.With(t, "completion_type", "'RELEASE'").Open(t)), "completion_type")
 	db := postgres.Open(t)
 	exec(t, db, "ALTER TABLE processed_messages SET UNLOGGED")
-	warned(t, open(t, db), "unlogged table processed_messages")
+	wantWarning(t, open(t, db), "unlogged table processed_messages")
 }
 
 func TestTablesThatCannotRollBackAreNoticed(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQL)
 	exec(t, db, "CREATE TABLE effects (n int) ENGINE = MyISAM")
-	warned(t, open(t, db), `"effects" (MyISAM)`)
+	wantWarning(t, open(t, db), `"effects" (MyISAM)`)
 	exec(t, db, "ALTER TABLE processed_messages ENGINE = MyISAM")
-	refused(t, db, deduplicator.ErrSchema, "processed_messages (MyISAM)")
+	wantOpenRefused(t, db, deduplicator.ErrSchema, "processed_messages (MyISAM)")
 }
 
 func TestIdentitiesOutOfOrderAreNoticed(t *testing.T) {
@@ -66,14 +66,14 @@ func TestIdentitiesOutOfOrderAreNoticed(t *testing.T) {
 	for _, pool := range []*sql.DB{db, database.With(t, "role", writer(t, database)).Open(t)} {
 		for _, restart := range []string{"1", "2"} {
 			exec(t, db, "ALTER TABLE held_messages ALTER id RESTART "+restart)
-			refused(t, pool, deduplicator.ErrSchema, "ALTER SEQUENCE held_messages_id_seq RESTART 3")
+			wantOpenRefused(t, pool, deduplicator.ErrSchema, "ALTER SEQUENCE held_messages_id_seq RESTART 3")
 		}
 		exec(t, db, "ALTER SEQUENCE held_messages_id_seq RESTART 3")
 		open(t, pool)
 	}
 	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM held_messages")
 	exec(t, db, "ALTER TABLE output_messages ALTER number SET CACHE 100")
-	warned(t, open(t, db), "CACHE 1")
+	wantWarning(t, open(t, db), "CACHE 1")
 }
 
 // Connections that lose what is written, or read what may be undone.
@@ -83,22 +83,22 @@ func TestUnsafeConnectionsAreRefused(t *testing.T) {
 		db := must(sql.Open("sqlite", dsn))(t)
 		defer db.Close() //nolint:errcheck // nothing is in it
 		db.SetMaxOpenConns(connections)
-		refused(t, db, deduplicator.ErrInvalidOption, "SetMaxOpenConns(1)")
+		wantOpenRefused(t, db, deduplicator.ErrInvalidOption, "SetMaxOpenConns(1)")
 		db.SetMaxOpenConns(1)
 		works(t, open(t, db))
 	}
 	dirty := testdb.Create(t, testdb.SQLite)
 	dirty.DSN += "&cache=shared&_pragma=read_uncommitted(1)"
-	refused(t, dirty.Open(t), deduplicator.ErrInvalidOption, "read uncommitted")
+	wantOpenRefused(t, dirty.Open(t), deduplicator.ErrInvalidOption, "read uncommitted")
 
 	database := testdb.Create(t, testdb.MySQL)
-	refused(t, database.With(t, "autocommit", "0").Open(t), deduplicator.ErrInvalidOption, "autocommit")
+	wantOpenRefused(t, database.With(t, "autocommit", "0").Open(t), deduplicator.ErrInvalidOption, "autocommit")
 	var name, level string // MariaDB and MySQL 8 have different names for it
 	err := database.Open(t).QueryRowContext(t.Context(), "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')").Scan(&name, &level)
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused(t, database.With(t, name, "'READ-UNCOMMITTED'").Open(t), deduplicator.ErrInvalidOption, "read uncommitted")
+	wantOpenRefused(t, database.With(t, name, "'READ-UNCOMMITTED'").Open(t), deduplicator.ErrInvalidOption, "read uncommitted")
 }
 
 func TestServerThatDoesNotAnswer(t *testing.T) {

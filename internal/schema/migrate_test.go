@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
@@ -172,6 +173,7 @@ func TestStepBehindAnOpenTransactionLetsClaimsPass(t *testing.T) {
 			return report.Rollback()
 		})
 		wantStep(t, must(migrateWith(t, hooked, secondStep))(t), 2, noWarning)
+		require.GreaterOrEqual(t, attempts, 2, "the open transaction has not blocked the step")
 	})
 }
 
@@ -220,7 +222,7 @@ func TestApplicationTableIsRefusedBeforeAnyDDL(t *testing.T) {
 			{"processed_messages", inbox + ", fingerprint text, PRIMARY KEY (consumer_name, message_key)"},
 		} {
 			exec(t, db, "CREATE TABLE "+own.table+" ("+own.columns+")")
-			refused(t, db, deduplicator.ErrSchema, "table "+own.table, "deduplicator.Prefix")
+			wantOpenRefused(t, db, deduplicator.ErrSchema, "table "+own.table, "deduplicator.Prefix")
 			wantTables(t, database, own.table)
 			exec(t, db, "DROP TABLE "+own.table)
 		}
@@ -235,7 +237,7 @@ func TestMissingTableIsCreatedOnlyInAnUnusedStore(t *testing.T) {
 		exec(t, db, "DROP TABLE actions")
 		works(t, open(t, db))
 		exec(t, db, "DROP TABLE held_messages")
-		refused(t, db, deduplicator.ErrSchema, "held_messages", "restore")
+		wantOpenRefused(t, db, deduplicator.ErrSchema, "held_messages", "restore")
 	})
 }
 
@@ -281,25 +283,25 @@ func TestUnrecordedStepIsUsedOnlyIfItIsComplete(t *testing.T) {
 		open(t, admin)
 		exec(t, admin, "DELETE FROM schema_steps")
 		db, _ := withoutDDL(t, database)
-		want := func(step int, warning string) {
+		openAndWantStep := func(step int, warning string) {
 			t.Helper()
 			store := open(t, db)
 			others := func(warning string) bool { return !strings.Contains(warning, "schema step") }
 			wantStep(t, &migration{step: store.SchemaStep(), warnings: slices.DeleteFunc(store.Warnings(), others)}, step, warning)
 		}
-		want(schema.Latest(), "")
+		openAndWantStep(schema.Latest(), noWarning)
 
 		primaryKey := "PRIMARY KEY"
 		if database.Driver.Dialect == sqldb.PostgreSQL {
 			primaryKey = "CONSTRAINT handler_rests_pkey"
 			exec(t, admin, "DROP INDEX handler_reports_owner")
-			want(4, "SchemaFrom for step 5")
+			openAndWantStep(4, "SchemaFrom for step 5")
 		}
 		exec(t, admin, "ALTER TABLE scheduled_messages DROP COLUMN reserved_until")
-		want(3, "reserved_until")
+		openAndWantStep(3, "reserved_until")
 		exec(t, admin, "ALTER TABLE handler_rests DROP "+primaryKey)
-		want(2, "SchemaFrom for step 3")
+		openAndWantStep(2, "SchemaFrom for step 3")
 		exec(t, admin, "DROP TABLE entity_lanes")
-		want(1, "SchemaFrom for step 2")
+		openAndWantStep(1, "SchemaFrom for step 2")
 	})
 }

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -107,13 +109,16 @@ func TestMinimalStoreThatIsBeingCreatedGetsNoWarning(t *testing.T) {
 	db := testdb.Open(t, testdb.MySQL)
 	creates := sqldb.Statements(must(deduplicator.Schema(deduplicator.MySQL, deduplicator.MinimalTables()))(t))
 	exec(t, db, creates[0])
+	hasOtherFinished := false
 	hooked := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
 		if e.Step == sqlhook.Statement && strings.Contains(e.Query, "GET_LOCK") {
 			exec(t, db, creates[1]) // The other instance finishes before it releases the lock.
+			hasOtherFinished = true
 		}
 		return nil
 	})
 	if warnings := strings.Join(open(t, hooked, deduplicator.MinimalTables()).Warnings(), "\n"); strings.Contains(warnings, "was missing") {
 		t.Errorf("a first start gets the warning %q", warnings)
 	}
+	require.True(t, hasOtherFinished, "the start has not met the other instance")
 }

@@ -11,15 +11,15 @@ import (
 const day = 24 * time.Hour
 
 var (
-	open    = teststore.Open
-	on      = teststore.OnEach
-	works   = teststore.Works
-	refused = teststore.Refused
-	writer  = teststore.WriterRole
-	claimOf = teststore.Claim
-	noError = testdb.NoError
-	exec    = testdb.Exec
-	count   = testdb.Count
+	open            = teststore.Open
+	on              = teststore.OnEach
+	works           = teststore.Works
+	wantOpenRefused = teststore.Refused
+	writer          = teststore.WriterRole
+	claimOf         = teststore.Claim
+	noError         = testdb.NoError
+	exec            = testdb.Exec
+	count           = testdb.Count
 )
 
 func must[V any](value V, err error) func(t testing.TB) V { return testdb.Must(value, err) }

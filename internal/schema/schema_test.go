@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // Migrate does not add a missing column to an existing table, so the error must give another remedy.
@@ -87,7 +88,7 @@ func TestManyInstancesOpenAtOnce(t *testing.T) {
 			}()
 		}
 		for range instances {
-			if err := <-errs; err != nil {
+			if err := wait.Receive(t, "an instance's Open to return", errs); err != nil {
 				t.Error(err)
 			}
 		}

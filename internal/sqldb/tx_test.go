@@ -11,6 +11,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 var errWork = errors.New("the work has failed")
@@ -84,6 +85,7 @@ func TestEndOfTheContextFreesTheConnectionOfWorkThatHangs(t *testing.T) {
 		defer cancel()
 		require.Error(t, sqldb.InTx(ctx, db, nil, func(*sql.Tx) error {
 			cancel()
+			wait.Until(t, "the connection to be free", func() bool { return db.Stats().InUse == 0 })
 			testdb.Want(t, db, 1, "SELECT 1")
 			return nil
 		}))

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 const pauseStock = "INSERT INTO handler_controls (consumer_name, paused, paused_by, breaker_resets) VALUES ('stock', TRUE, '', 0)"
@@ -73,17 +74,17 @@ func TestJobsRunOnceForAllRoutersUntilTheLastHandlerStops(t *testing.T) {
 		_, stopFirst := r.start("billing", &router{})
 		controls, stopSecond := r.start("stock", &router{})
 		require.Equal(t, 10, r.readsIn(10500*time.Millisecond))
-		require.True(t, (<-controls).Paused)
+		require.True(t, wait.Receive(t, "the pause", controls).Paused)
 
 		stopFirst()
 		testdb.Exec(t, db, "UPDATE handler_controls SET paused = FALSE")
 		time.Sleep(time.Second)
-		require.False(t, (<-controls).Paused)
+		require.False(t, wait.Receive(t, "the end of the pause", controls).Paused)
 
 		stopSecond()
 		require.Zero(t, r.readsIn(time.Minute))
 		controls, _ = r.start("shipping", &router{})
-		require.Zero(t, <-controls, "the jobs start again")
+		require.Zero(t, wait.Receive(t, "the controls", controls), "the jobs start again")
 	})
 }
 

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // patience is for what must happen.
@@ -37,7 +39,15 @@ func Run(t testing.TB, router Router) (stop func()) {
 			case <-time.After(patience):
 			}
 		}
-		if err := errors.Join(router.Close(), <-done); err != nil {
+		err := router.Close()
+		select {
+		case errOfRun := <-done:
+			err = errors.Join(err, errOfRun)
+		case <-time.After(wait.Limit()):
+			// Any goroutine may call stop, so it must not end the test.
+			t.Errorf("timed out after %v waiting for the closed router's Run to return", wait.Limit())
+		}
+		if err != nil {
 			t.Error(err)
 		}
 	})
