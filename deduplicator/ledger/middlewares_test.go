@@ -26,6 +26,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -77,6 +78,7 @@ func (s *service) run(handler message.NoPublishHandlerFunc, ids ...string) {
 	time.Sleep(3 * time.Minute)
 }
 
+// calling returns a handler that makes the call through the ledger.
 func (s *service) calling(effect ledger.Effect, call func(ctx context.Context, key string) error) message.NoPublishHandlerFunc {
 	return func(msg *message.Message) error {
 		_, err := ledger.Do(msg.Context(), s.ledger, effect, nil, func(ctx context.Context, key string) (bool, error) {
@@ -130,14 +132,17 @@ func TestProviderOutageMakesAMessageWaitOnlyWhereRepeatingIsSafe(t *testing.T) {
 func TestMessageWaitsWhileItsProviderCannotBeAsked(t *testing.T) {
 	inService(t, func(s *service) {
 		began := time.Now()
+		var wasRefused atomic.Bool
 		effect := ledger.AskProvider("label", func(context.Context, string) (any, bool, error) {
 			if time.Since(began) < 2*time.Minute {
+				wasRefused.Store(true)
 				return nil, false, errRefused
 			}
 			return true, true, nil
 		})
 		s.addMiddlewares()
 		s.run(s.calling(effect, func(context.Context, string) error { return errTimeout }), "order")
+		require.True(s, wasRefused.Load(), "no look-up was refused")
 		testdb.Want(s, s.db, 1, "SELECT COUNT(*) FROM processed_messages")
 	})
 }
@@ -153,7 +158,7 @@ func TestDelayThatACallAsksForIsKept(t *testing.T) {
 					calls <- time.Now()
 					return mark(ledger.ErrNotDone, 40*time.Second)
 				}), "order")
-				first, second := <-calls, <-calls
+				first, second := wait.Receive(s, "the first call", calls), wait.Receive(s, "the second call", calls)
 				if pause := second.Sub(first); pause < 40*time.Second {
 					s.Errorf("the pause is %v", pause)
 				}

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -105,10 +106,13 @@ func TestRetryOfNetHTTPCannotHideAnEffect(t *testing.T) {
 	base := &http.Transport{MaxConnsPerHost: 1}
 	keepsAlive := &http.Client{Transport: &ledger.Transport{Base: base}}
 	t.Cleanup(base.CloseIdleConnections)
-	for isKept := false; !isKept; { // On a busy machine, net/http does not keep every connection.
+	// On a busy machine, net/http does not keep every connection.
+	wait.Until(t, "an idle connection", func() (isKept bool) {
+		const noKey = ""
 		trace := &httptrace.ClientTrace{PutIdleConn: func(err error) { isKept = err == nil }}
-		must(send(httptrace.WithClientTrace(t.Context(), trace), keepsAlive, http.MethodGet, server.URL, ""))(t)
-	}
+		must(send(httptrace.WithClientTrace(t.Context(), trace), keepsAlive, http.MethodGet, server.URL, noKey))(t)
+		return isKept
+	})
 
 	_, err := ledger.Do(k.of("m"), k.ledger, retried, nil, func(ctx context.Context, key string) (string, error) {
 		_, _ = send(ctx, keepsAlive, http.MethodPost, server.URL, key)
@@ -163,10 +167,10 @@ func TestRateLimitOnAParallelRequestDoesNotDenyTheCancelledOnes(t *testing.T) {
 	const requests = 16
 	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
 	for _, waitsForAll := range []bool{true, false} {
-		var executed, running sync.WaitGroup
-		executed.Add(requests)
+		var executed atomic.Int32
+		var running sync.WaitGroup
 		slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-			executed.Done()
+			executed.Add(1)
 			<-r.Context().Done()
 		}))
 		t.Cleanup(slow.Close)
@@ -176,7 +180,7 @@ func TestRateLimitOnAParallelRequestDoesNotDenyTheCancelledOnes(t *testing.T) {
 			for range requests {
 				running.Go(func() { _, _ = send(ctx, client, http.MethodPost, slow.URL, key) })
 			}
-			executed.Wait()
+			wait.Until(t, "all requests to reach the provider", func() bool { return executed.Load() == requests })
 			must(send(ctx, client, http.MethodPost, respondInTurn(t, http.StatusTooManyRequests), key))(t)
 			if waitsForAll {
 				cancel()

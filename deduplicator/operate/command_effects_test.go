@@ -54,24 +54,26 @@ func attempt[T any](d *desk, id string, call func(key string) (T, error)) (got c
 	return got
 }
 
-func (d *desk) send(id string, failure error) callResult[string] {
+// sendEmail makes the call "email" of message id, which returns "sent" and failure.
+func (d *desk) sendEmail(id string, failure error) callResult[string] {
 	return attempt(d, id, func(string) (string, error) { return "sent", failure })
 }
 
-func (d *desk) settle(code int, want string, args ...string) {
+// settle runs held effects settle, with a person and --yes.
+func (d *desk) settle(args ...string) commandResult {
 	d.Helper()
-	d.held(append([]string{"effects", "settle", "--yes", "--as", "ann"}, args...)...).wantExit(code, want)
+	return d.held(append([]string{"effects", "settle", "--yes", "--as", "ann"}, args...)...)
 }
 
 func TestUnknownCallsAreListedAndDiagnosed(t *testing.T) {
 	onDesks(t, func(d *desk) {
-		d.send("done", nil)
-		d.send("refused", errBug)
+		d.sendEmail("done", nil)
+		d.sendEmail("refused", errBug)
 		d.held("effects").wantSuccess("no call has an unknown outcome")
 		require.Empty(d, d.held("effects", "--json").wantSuccess())
 		require.NotContains(d, d.held("doctor").wantExit(exitUnhealthy), "held effects")
 
-		keys := []string{d.send("1", io.EOF).key, d.send(hostile, errors.New(hostile)).key}
+		keys := []string{d.sendEmail("1", io.EOF).key, d.sendEmail(hostile, errors.New(hostile)).key}
 		for _, key := range keys {
 			d.held("effects").wantSuccess(key)
 			d.held("effects", "--json").wantSuccess(`"idempotency_key":"` + key)
@@ -91,20 +93,20 @@ func TestUnknownCallsAreListedAndDiagnosed(t *testing.T) {
 
 func TestBadSettlementChangesNothing(t *testing.T) {
 	onDesks(t, func(d *desk) {
-		key := d.send("1", io.EOF).key
-		d.settle(exitUsage, "one idempotency key", "--not-happened")
-		d.settle(exitUsage, "one idempotency key", key, key, "--not-happened")
-		d.settle(exitUsage, "one idempotency key", hostile, "--not-happened")
-		d.settle(exitFailed, "no call has the key", key+"\r", "--not-happened")
-		d.settle(exitFailed, "no call has the key", "' OR ''='", "--not-happened")
-		d.settle(exitUsage, "either --happened", key)
-		d.settle(exitUsage, "either --happened", key, "--happened", "--not-happened")
-		d.settle(exitUsage, "either --happened", key, "--not-happened", "--result", "1")
-		d.settle(exitFailed, "must be JSON", key, "--happened")
-		d.settle(exitFailed, `and is "ch_1"`, key, "--happened", "--result", "ch_1", "--dry-run")
-		d.settle(exitFailed, "may have up to", key, "--happened", "--result", strings.Repeat("1", 1<<20+1))
-		d.settle(exitUsage, "--handler is a flag of", key, "--not-happened", "--handler", "stock")
-		d.settle(exitOK, "nothing changed", key, "--not-happened", "--dry-run")
+		key := d.sendEmail("1", io.EOF).key
+		d.settle("--not-happened").wantExit(exitUsage, "one idempotency key")
+		d.settle(key, key, "--not-happened").wantExit(exitUsage, "one idempotency key")
+		d.settle(hostile, "--not-happened").wantExit(exitUsage, "one idempotency key")
+		d.settle(key+"\r", "--not-happened").wantExit(exitFailed, "no call has the key")
+		d.settle("' OR ''='", "--not-happened").wantExit(exitFailed, "no call has the key")
+		d.settle(key).wantExit(exitUsage, "either --happened")
+		d.settle(key, "--happened", "--not-happened").wantExit(exitUsage, "either --happened")
+		d.settle(key, "--not-happened", "--result", "1").wantExit(exitUsage, "either --happened")
+		d.settle(key, "--happened").wantExit(exitFailed, "must be JSON")
+		d.settle(key, "--happened", "--result", "ch_1", "--dry-run").wantExit(exitFailed, `and is "ch_1"`)
+		d.settle(key, "--happened", "--result", strings.Repeat("1", 1<<20+1)).wantExit(exitFailed, "may have up to")
+		d.settle(key, "--not-happened", "--handler", "stock").wantExit(exitUsage, "--handler is a flag of")
+		d.settle(key, "--not-happened", "--dry-run").wantSuccess("nothing changed")
 		d.held("effects", "settle", key, "--not-happened", "--as", "ann").wantExit(exitUsage, "no terminal to confirm")
 		d.heldWithAnswer("n\n", "effects", "settle", key, "--not-happened", "--as", "ann").wantExit(exitFailed, key)
 		d.want(1, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
@@ -115,44 +117,44 @@ func TestBadSettlementChangesNothing(t *testing.T) {
 func TestSettledCallIsWhatTheNextAttemptGets(t *testing.T) {
 	onDesks(t, func(d *desk) {
 		for id, failure := range map[string]error{"unknown": io.EOF, "refused": errBug} {
-			first := d.send(id, failure)
+			first := d.sendEmail(id, failure)
 			require.ErrorContains(d, first.err, "held effects settle")
-			d.settle(exitOK, "poisoned requeue --error "+first.key, first.key, "--not-happened")
-			d.settle(exitFailed, "recorded as not done", first.key, "--not-happened")
-			require.Equal(d, "sent", d.send(id, nil).value)
-			d.settle(exitFailed, "recorded as done", first.key, "--not-happened")
-			d.settle(exitFailed, "recorded as done", first.key, "--happened", "--result", `"other"`)
+			d.settle(first.key, "--not-happened").wantSuccess("poisoned requeue --error " + first.key)
+			d.settle(first.key, "--not-happened").wantExit(exitFailed, "recorded as not done")
+			require.Equal(d, "sent", d.sendEmail(id, nil).value)
+			d.settle(first.key, "--not-happened").wantExit(exitFailed, "recorded as done")
+			d.settle(first.key, "--happened", "--result", `"other"`).wantExit(exitFailed, "recorded as done")
 		}
 
-		key := d.send("held", io.EOF).key
+		key := d.sendEmail("held", io.EOF).key
 		held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("held", nil)}
 		noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "held"}, held, 0))
 		d.exec("UPDATE external_effects SET first_tried_at = '2001-01-01 00:00:00' WHERE message_key = 'held'")
-		d.settle(exitOK, `"changed":1`, key, "--happened", "--result", "42", "--json")
+		d.settle(key, "--happened", "--result", "42", "--json").wantSuccess(`"changed":1`)
 		d.want(1, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
 		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE first_tried_at < '2002-01-01 00:00:00'")
-		require.ErrorContains(d, d.send("held", nil).err, "not a string")
-		d.settle(exitOK, "done", key, "--happened", "--result", `"by hand"`)
-		require.Equal(d, "by hand", d.send("held", nil).value)
+		require.ErrorContains(d, d.sendEmail("held", nil).err, "not a string")
+		d.settle(key, "--happened", "--result", `"by hand"`).wantSuccess("done")
+		require.Equal(d, "by hand", d.sendEmail("held", nil).value)
 
-		key = d.send("mistaken", io.EOF).key
-		d.settle(exitOK, "done", key, "--not-happened")
-		d.settle(exitOK, "done", key, "--happened", "--result", `"found later"`)
-		require.Equal(d, "found later", d.send("mistaken", nil).value)
+		key = d.sendEmail("mistaken", io.EOF).key
+		d.settle(key, "--not-happened").wantSuccess("done")
+		d.settle(key, "--happened", "--result", `"found later"`).wantSuccess("done")
+		require.Equal(d, "found later", d.sendEmail("mistaken", nil).value)
 		d.want(6, "SELECT COUNT(*) FROM actions WHERE action = 'settle' AND person = 'ann'")
 	})
 }
 
 func TestResultOfTheWrongTypeCanBeReplacedWhoeverStoredIt(t *testing.T) {
 	onDesks(t, func(d *desk) {
-		resolved := d.send("resolved", io.EOF).key
+		resolved := d.sendEmail("resolved", io.EOF).key
 		noError(d, d.ledger.Resolve(d.Context(), must(d.ledger.Unknown(d.Context(), 1))(d)[0], 42, true))
 		returned := attempt(d, "returned", func(string) (int, error) { return 42, nil }).key
-		require.ErrorContains(d, d.send("returned", nil).err, "held effects settle")
+		require.ErrorContains(d, d.sendEmail("returned", nil).err, "held effects settle")
 		for id, key := range map[string]string{"resolved": resolved, "returned": returned} {
-			d.settle(exitFailed, "recorded as done", key, "--not-happened")
-			d.settle(exitOK, "done", key, "--happened", "--result", `"42"`)
-			require.Equal(d, "42", d.send(id, nil).value)
+			d.settle(key, "--not-happened").wantExit(exitFailed, "recorded as done")
+			d.settle(key, "--happened", "--result", `"42"`).wantSuccess("done")
+			require.Equal(d, "42", d.sendEmail(id, nil).value)
 		}
 	})
 }
@@ -161,13 +163,13 @@ func TestSettlingRefusesARunningCallAndFencesAFrozenOne(t *testing.T) {
 	onDesks(t, func(d *desk) {
 		frozen := attempt(d, "1", func(key string) (string, error) {
 			d.held("effects").wantSuccess("no call has")
-			d.settle(exitFailed, "is running", key, "--not-happened")
+			d.settle(key, "--not-happened").wantExit(exitFailed, "is running")
 			d.exec("UPDATE external_effects SET lease_until = first_tried_at")
-			d.settle(exitOK, "done", key, "--happened", "--result", `"by hand"`)
+			d.settle(key, "--happened", "--result", `"by hand"`).wantSuccess("done")
 			return "", ledger.ErrNotDone
 		})
 		require.ErrorIs(d, frozen.err, deduplicator.ErrUnavailable)
-		require.Equal(d, "by hand", d.send("1", nil).value)
+		require.Equal(d, "by hand", d.sendEmail("1", nil).value)
 	})
 }
 
@@ -179,6 +181,9 @@ type payment struct {
 }
 
 const lacksFields = "--result lacks fields"
+
+// unknownOutcome is a result that makes the call of pay fail.
+const unknownOutcome = ""
 
 // pay makes a call that returns the JSON of a result as a T, or else has an unknown outcome. It returns the call's key.
 func pay[T any](d *desk, handler, id, name, result string) (key string) {
@@ -204,7 +209,7 @@ func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
 		pay[payment](d, "billing", "1", "charge", paid)
 		pay[payment](d, "billing", "2", "charge", paid)
 		pay[payment](d, "billing", "3", "charge", `{"note": "secret"}`)
-		key := pay[payment](d, "billing", "4", "charge", "")
+		key := pay[payment](d, "billing", "4", "charge", unknownOutcome)
 		for result, missing := range map[string]string{
 			paid: "",
 			`{"id": "p", "status": "paid", "card": null, "fees": [], "currency": "eur"}`:    "",
@@ -232,7 +237,7 @@ func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
 		id := fmt.Sprint(testdb.Count(d, d.db, "SELECT id FROM held_messages"))
 		d.held("settle", id, "--happened", "--result", "{}", "--dry-run").wantSuccess(lacksFields)
 
-		d.settle(exitOK, lacksFields, key, "--happened", "--result", "{}", "--json")
+		d.settle(key, "--happened", "--result", "{}", "--json").wantSuccess(lacksFields)
 		d.want(0, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
 	})
 }
@@ -242,25 +247,26 @@ func TestSettleComparesOnlyWithWhatTheSameCallHasReturned(t *testing.T) {
 		type fields = map[string]int
 		pay[fields](d, "refunds", "1", "charge", `{"other_handler": 1}`)
 		pay[fields](d, "billing", "1", "charges", `{"other_call": 1}`)
-		d.settle(exitOK, "done", pay[fields](d, "billing", "1", "charge", ""), "--happened", "--result", `{"by_hand": 1}`)
-		out := d.tryResult(pay[fields](d, "billing", "2", "charge", ""), `{"id": 1}`)
+		byHand := pay[fields](d, "billing", "1", "charge", unknownOutcome)
+		d.settle(byHand, "--happened", "--result", `{"by_hand": 1}`).wantSuccess("done")
+		out := d.tryResult(pay[fields](d, "billing", "2", "charge", unknownOutcome), `{"id": 1}`)
 		require.NotContains(d, out, lacksFields)
 		require.Contains(d, out, "No recorded result")
 
 		pay[fields](d, "billing", "1", "label/7", `{"tracking\u001b": 1}`)
-		require.Contains(d, d.tryResult(pay[fields](d, "billing", "2", "label/8", ""), `{"id": 1}`), `"label/7"`)
+		require.Contains(d, d.tryResult(pay[fields](d, "billing", "2", "label/8", unknownOutcome), `{"id": 1}`), `"label/7"`)
 
 		pay[fields](d, "billing", "1", "bank/debit", `{"debit": 1}`)
 		pay[fields](d, "billing", "1", "bank/credit", `{"credit": 1}`)
-		key := pay[fields](d, "billing", "2", "bank/debit", "")
+		key := pay[fields](d, "billing", "2", "bank/debit", unknownOutcome)
 		require.NotContains(d, d.tryResult(key, `{"debit": 1}`), "field")
 		require.Contains(d, d.tryResult(key, `{"credit": 1}`), lacksFields)
 
 		pay[fields](d, "billing", "1", "stock", `{"apples": 1}`)
 		pay[fields](d, "billing", "2", "stock", `{"pears": 1}`)
-		require.NotContains(d, d.tryResult(pay[fields](d, "billing", "3", "stock", ""), `{"plums": 1}`), "field")
+		require.NotContains(d, d.tryResult(pay[fields](d, "billing", "3", "stock", unknownOutcome), `{"plums": 1}`), "field")
 
-		d.send("1", nil)
-		require.NotContains(d, d.tryResult(d.send("2", io.EOF).key, `"sent"`), "field")
+		d.sendEmail("1", nil)
+		require.NotContains(d, d.tryResult(d.sendEmail("2", io.EOF).key, `"sent"`), "field")
 	})
 }

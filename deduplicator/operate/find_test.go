@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -65,7 +66,7 @@ func TestSearchFindsConflictsByKey(t *testing.T) {
 			for _, payload := range []string{"first", "second"} {
 				msg := message.NewMessage(watermill.NewUUID(), []byte(payload))
 				msg.Metadata.Set("event_id", key)
-				noError(r, r.broker.Publish("orders", msg))
+				wait.Publish(r, r.broker, "orders", msg)
 			}
 		}
 		wantStates := func(want ...string) {

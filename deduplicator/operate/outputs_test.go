@@ -73,33 +73,33 @@ func TestOutputsOfAMisspelledTopicAreListedExportedAndSkipped(t *testing.T) {
 		r.await(1, "SELECT COUNT(DISTINCT topic) FROM output_messages WHERE attempts > 0")
 
 		selection := []string{"--handler", "outbox", "--topic", "odrers"}
-		held := func(code int, want, line string) string {
+		heldOnSelection := func(line string) commandResult {
 			r.Helper()
-			return r.held(append(strings.Fields(line), selection...)...).wantExit(code, want)
+			return r.held(append(strings.Fields(line), selection...)...)
 		}
-		held(0, "501 outputs in all", "outputs")
-		held(0, "no such topic", "outputs --failed")
-		if lines := strings.Count(held(0, `"uuid":"odrers-500"`, "outputs --json"), "\n"); lines != 501 {
+		heldOnSelection("outputs").wantSuccess("501 outputs in all")
+		heldOnSelection("outputs --failed").wantSuccess("no such topic")
+		if lines := strings.Count(heldOnSelection("outputs --json").wantSuccess(`"uuid":"odrers-500"`), "\n"); lines != 501 {
 			r.Errorf("%d outputs are listed as JSON", lines)
 		}
 		var exported struct {
 			UUID    string
 			Payload []byte
 		}
-		noError(r, json.Unmarshal([]byte(held(0, "", "outputs export --entity order-7 --limit 1")), &exported))
+		noError(r, json.Unmarshal([]byte(heldOnSelection("outputs export --entity order-7 --limit 1").wantSuccess()), &exported))
 		if exported.UUID != "odrers-7" || string(exported.Payload) != "payload 7" {
 			r.Errorf("exported: %+v", exported)
 		}
 
 		r.held("outputs", "skip", "--note", "why", "--yes").wantExit(exitUsage, "needs numbers, --handler, --topic or --entity")
-		held(2, "--note", "outputs skip --yes")
-		held(2, "--reason is a flag of", "outputs skip --note why --yes --reason failed")
-		held(2, "--topic is a flag of outputs", "skip --note why --yes")
-		held(2, "no terminal to confirm: skip 501 outputs", "outputs skip --note why")
-		held(0, "have not failed", "outputs skip --note why --dry-run")
+		heldOnSelection("outputs skip --yes").wantExit(exitUsage, "--note")
+		heldOnSelection("outputs skip --note why --yes --reason failed").wantExit(exitUsage, "--reason is a flag of")
+		heldOnSelection("skip --note why --yes").wantExit(exitUsage, "--topic is a flag of outputs")
+		heldOnSelection("outputs skip --note why").wantExit(exitUsage, "no terminal to confirm: skip 501 outputs")
+		heldOnSelection("outputs skip --note why --dry-run").wantSuccess("have not failed")
 		r.want(506, "SELECT COUNT(*) FROM output_messages")
 
-		held(0, "done: 501 skipped", "outputs skip --note misspelled --as ann --yes")
+		heldOnSelection("outputs skip --note misspelled --as ann --yes").wantSuccess("done: 501 skipped")
 		r.await(0, "SELECT COUNT(*) FROM output_messages WHERE consumer_name = 'outbox'")
 		r.want(2, "SELECT COUNT(*) FROM output_messages")
 		r.want(501, "SELECT messages FROM actions WHERE selection = 'outputs of outbox to odrers' AND person = 'ann'")

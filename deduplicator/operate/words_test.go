@@ -26,7 +26,7 @@ func TestMessageOutsideALaneIsShownWithItsEntity(t *testing.T) {
 		r.held("list", "--entity", "order-7").wantSuccess("no message matches")
 		assert.NotContains(r, r.held("list", "--json").wantSuccess(`"key":"paid"`), "order-7")
 
-		p.runAndWantExit(exitOK, title, "skip", id)
+		p.heldConfirmed("skip", id).wantSuccess(title)
 		r.held("list", "--skipped").wantSuccess(title)
 	})
 }
@@ -37,7 +37,8 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			p := onSQLite(t).startPayments(options...)
-			original, conflict := p.sendAndGetHeldID("paid", "order-7", 1, "bad-sum"+hostile), p.sendAndGetHeldID("paid", "order-7", 1, "good-sum")
+			original := p.sendAndGetHeldID(event{key: "paid", order: "order-7", number: 1, payload: "bad-sum" + hostile})
+			conflict := p.sendAndGetHeldID(event{key: "paid", order: "order-7", number: 1, payload: "good-sum"})
 			form := url.Values{"do": {"correct"}, "id": {conflict}}
 			const both = `(?s)Original.*bad-sum.*Correction.*good-sum`
 
@@ -49,10 +50,10 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 			assert.NotContains(t, p.mount(operate.Read|operate.Act, upper).post("preview", form,
 				wantPage{text: "BAD-SUM"}), "-sum")
 
-			assert.NotContains(t, p.runAndWantExit(exitOK, "order-7, paid", "correct", conflict, "--dry-run"), "-sum")
-			p.runAndWantExit(exitOK, "done", "skip", original)
+			assert.NotContains(t, p.heldConfirmed("correct", conflict, "--dry-run").wantSuccess("order-7, paid"), "-sum")
+			p.heldConfirmed("skip", original).wantSuccess("done")
 			if name != "Sequence" { // There a skip uses up the event's number.
-				assert.Regexp(t, both, p.runAndWantExit(exitOK, "done", "correct", conflict, "--payload"))
+				assert.Regexp(t, both, p.heldConfirmed("correct", conflict, "--payload").wantSuccess("done"))
 				p.held("list", "--skipped").wantSuccess("order-7, ")
 			}
 		})
@@ -62,7 +63,7 @@ func TestConfirmationOfACorrectionShowsItsEntityAndBothPayloads(t *testing.T) {
 func TestNoArgumentReachesTheTerminalAsAControlCharacter(t *testing.T) {
 	t.Parallel()
 	p := onSQLite(t).startPayments()
-	p.sendAndGetHeldID("paid", "order-7", 1, "bad")
+	p.sendAndGetHeldID(event{key: "paid", order: "order-7", number: 1, payload: "bad"})
 	p.held("list", "--entity", "a\x1b[2J\nb").wantSuccess("held find -- 'a⟨001B⟩[2J⟨000A⟩b'")
 
 	const text = "a\x1b[2J\u202e\u009b"

@@ -56,7 +56,7 @@ func TestJoinPoolKeepsTheContractBehindPgBouncer(t *testing.T) {
 func ignoresConflict(write func(ctx context.Context, s *shop, id int) error) func(*shop) {
 	return func(s *shop) {
 		s.use(s.repeatableRead)
-		s.expect(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
 			s.provokeConflict(id)
 			return s.answer(ctx, id, write(ctx, s, id))
 		})
@@ -100,7 +100,7 @@ var conflictCases = cases{
 	}),
 
 	"an ignored deadlock repeats the attempt": func(s *shop) {
-		s.expect(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.inStep(ctx, func(tx step) error {
 				if s.isFirst(id) {
 					return tx.exec(ctx, raise("40P01"))
@@ -114,7 +114,7 @@ var conflictCases = cases{
 		blocker := must(s.other.Begin())(s)
 		defer func() { _ = blocker.Rollback() }()
 		must(blocker.Exec("SELECT FROM stock FOR UPDATE"))(s)
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.inStep(ctx, func(tx step) error { return tx.exec(ctx, "SELECT FROM stock FOR UPDATE NOWAIT") }))
 		})
 	},
@@ -131,7 +131,7 @@ var conflictCases = cases{
 			assert.ErrorIs(s, err, deduplicator.ErrAlone)
 			return nil
 		}))
-		s.check(outcome{}, &deadLetters{})
+		s.wantOutcome(outcome{}, &deadLetters{})
 	},
 }
 
@@ -152,7 +152,7 @@ func forEach(ctx context.Context, on session, dest any, do func() error, query s
 
 var stepCases = cases{
 	"writes commit only with the message": func(s *shop) {
-		s.expect(outcome{effects: "a b", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "a b", taken: 1}, func(ctx context.Context, id int) error {
 			err := errors.Join(note(ctx, s.db, id, "a"),
 				s.inStep(ctx, func(tx step) error { return errors.Join(note(ctx, tx, id, "b"), take(ctx, tx, id)) }))
 			if err == nil && s.isFirst(id) {
@@ -163,7 +163,7 @@ var stepCases = cases{
 	},
 
 	"the handler judges a violated constraint in a step": func(s *shop) {
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.inStep(ctx, func(tx step) error {
 				return errors.Join(note(ctx, tx, id, "undone"), tx.exec(ctx, "INSERT INTO stock VALUES (0, 0)"))
 			}))
@@ -171,13 +171,13 @@ var stepCases = cases{
 	},
 
 	"a failed statement outside a step fails the attempt": func(s *shop) {
-		s.expect(outcome{dead: "ignore the error of a statement"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: "ignore the error of a statement"}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.db.exec(ctx, "SELECT 1/0"))
 		})
 	},
 
 	"a rollback after the commit undoes nothing": func(s *shop) {
-		s.expect(outcome{effects: "kept", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "kept", taken: 1}, func(ctx context.Context, id int) error {
 			assert.Error(s, s.inStep(ctx, func(tx step) error {
 				assert.NoError(s, errors.Join(note(ctx, tx, id, "kept"), take(ctx, tx, id), tx.commit(ctx)))
 				assert.Error(s, tx.rollback(ctx))
@@ -188,7 +188,7 @@ var stepCases = cases{
 	},
 
 	"a statement after the rollback is refused": func(s *shop) {
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.inStep(ctx, func(tx step) error {
 				assert.NoError(s, tx.rollback(ctx))
 				assert.Error(s, take(tx.context(ctx), s.db, id))
@@ -198,7 +198,7 @@ var stepCases = cases{
 	},
 
 	"a step is undone although its context has ended": func(s *shop) {
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			own, cancel := context.WithCancel(ctx)
 			defer cancel()
 			return s.answer(ctx, id, s.inStep(own, func(tx step) error {
@@ -216,7 +216,7 @@ var stepCases = cases{
 	},
 
 	"a read-only step reads the attempt's writes": func(s *shop) {
-		s.expect(outcome{effects: "a ok"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "a ok"}, func(ctx context.Context, id int) error {
 			assert.NoError(s, note(ctx, s.db, id, "a"))
 			tx, err := s.db.begin(ctx, sql.TxOptions{ReadOnly: true, Isolation: sql.LevelReadCommitted})
 			if err == nil {
@@ -227,7 +227,7 @@ var stepCases = cases{
 	},
 
 	"open rows block no statement": func(s *shop) {
-		s.expect(outcome{effects: "row row row"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "row row row"}, func(ctx context.Context, id int) error {
 			leftOpen, _, err := s.db.query(ctx, "SELECT id FROM stock")
 			if err != nil || !leftOpen.Next() {
 				return errors.Join(err, errStep)
@@ -237,7 +237,7 @@ var stepCases = cases{
 	},
 
 	"AfterCommit functions use the pool": func(s *shop) {
-		s.expect(outcome{effects: "after step"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "after step"}, func(ctx context.Context, id int) error {
 			middleware.AfterCommit(ctx, func() { assert.NoError(s, note(ctx, s.db, id, "after")) })
 			tx, err := s.db.begin(ctx, sql.TxOptions{})
 			if err != nil {
@@ -276,9 +276,9 @@ var stepCases = cases{
 		assert.ErrorIs(s, together(handlers, func(id int) error {
 			return request(id, func(context.Context) error { return nil })
 		}), errStep)
-		s.check(outcome{}, &deadLetters{})
+		s.wantOutcome(outcome{}, &deadLetters{})
 		assert.ErrorIs(s, together(handlers, func(id int) error { return request(id, middleware.Commit) }), errStep)
-		s.check(outcome{effects: "nested hook"}, &deadLetters{})
+		s.wantOutcome(outcome{effects: "nested hook"}, &deadLetters{})
 	},
 
 	"requests use the pool": func(s *shop) {
@@ -296,7 +296,7 @@ var stepCases = cases{
 			return errors.Join(readOnly.rollback(ctx), note(ctx, s.db, id, "ok"),
 				s.inStep(ctx, func(tx step) error { return take(ctx, tx, id) }))
 		}))
-		s.check(outcome{effects: "ok", taken: 1}, &deadLetters{})
+		s.wantOutcome(outcome{effects: "ok", taken: 1}, &deadLetters{})
 	},
 }
 
@@ -308,7 +308,7 @@ const (
 // publishesInARead is a case whose repository reads, publishes, and leaves its transaction to a deferred rollback.
 func publishesInARead(publish func(ctx context.Context, s *shop, tx step, id int) error) func(*shop) {
 	return func(s *shop) {
-		s.expect(outcome{warning: warnDiscarded}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{warning: warnDiscarded}, func(ctx context.Context, id int) error {
 			tx, err := s.db.begin(ctx, sql.TxOptions{})
 			if err != nil {
 				return err
@@ -321,7 +321,7 @@ func publishesInARead(publish func(ctx context.Context, s *shop, tx step, id int
 
 var outputCases = cases{
 	"a rollback drops the outputs and hooks of a step that has written": func(s *shop) {
-		s.expect(outcome{effects: "refused out"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused out"}, func(ctx context.Context, id int) error {
 			err := s.inStep(ctx, func(tx step) error {
 				inner := tx.context(ctx)
 				s.afterCommit(inner, id)
@@ -351,7 +351,7 @@ var outputCases = cases{
 		}),
 
 	"outputs around a read, or in one that commits, get no warning": func(s *shop) {
-		s.expect(outcome{effects: "out out out"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "out out out"}, func(ctx context.Context, id int) error {
 			assert.NoError(s, s.publish(ctx, id))
 			_ = s.inStep(ctx, func(tx step) error { return errors.Join(tx.scan(ctx, new(int), readStock), errStep) })
 			return errors.Join(s.publish(ctx, id),
@@ -360,7 +360,7 @@ var outputCases = cases{
 	},
 
 	"an output of a read that fails gets no warning": func(s *shop) {
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			err := s.inStep(ctx, func(tx step) error {
 				if err := s.publish(ctx, id); err != nil || s.isFirst(id) {
 					return errStep
@@ -385,7 +385,7 @@ func (t *asText) Scan(value any) error {
 
 var goroutineCases = cases{
 	"goroutines lose no update in their own transactions": func(s *shop) {
-		s.expect(outcome{taken: 4}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{taken: 4}, func(ctx context.Context, id int) error {
 			return together(4, func(int) error {
 				return s.inStep(ctx, func(tx step) error {
 					var taken int
@@ -399,7 +399,7 @@ var goroutineCases = cases{
 	},
 
 	"a write survives another goroutine's rollback": func(s *shop) {
-		s.expect(outcome{effects: "kept"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "kept"}, func(ctx context.Context, id int) error {
 			written := make(chan error, 1)
 			_ = s.inStep(ctx, func(tx step) error {
 				go func() { written <- note(ctx, s.db, id, "kept") }()
@@ -410,7 +410,7 @@ var goroutineCases = cases{
 	},
 
 	"goroutines take turns within a step's context": func(s *shop) {
-		s.expect(outcome{effects: "kept kept", taken: 2}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "kept kept", taken: 2}, func(ctx context.Context, id int) error {
 			return s.inStep(ctx, func(tx step) error {
 				inner := tx.context(ctx)
 				return together(4, func(i int) error {
@@ -428,7 +428,7 @@ var goroutineCases = cases{
 	},
 
 	"a rollback that undoes another goroutine's output fails the attempt": func(s *shop) {
-		s.expect(outcome{dead: s.entry + ": the rollback .* could have undone"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: s.entry + ": the rollback .* could have undone"}, func(ctx context.Context, id int) error {
 			_ = s.inStep(ctx, func(step) error {
 				return errors.Join(together(1, func(int) error { return s.publish(ctx, id) }), errStep)
 			})
@@ -437,7 +437,7 @@ var goroutineCases = cases{
 	},
 
 	"goroutines scan at the same time": func(s *shop) { // It is for the race detector.
-		s.expect(outcome{}, func(ctx context.Context, _ int) error {
+		s.runAndWant(outcome{}, func(ctx context.Context, _ int) error {
 			return together(4, func(i int) error {
 				return forEach(ctx, s.db, new(asText), func() error { return nil },
 					"SELECT n::numeric FROM generate_series(1, $1::int) n", 20+i)
@@ -460,25 +460,26 @@ var goroutineCases = cases{
 			return nil
 		})
 		late.Wait()
-		s.check(outcome{effects: "late"}, dead)
+		s.wantOutcome(outcome{effects: "late"}, dead)
 	},
 }
 
 var mistakeCases = cases{
 	"a write without the context gets a warning": func(s *shop) {
-		s.expect(outcome{effects: "stray", warning: "writes through " + s.entry + " without its message's context"},
+		s.runAndWant(outcome{effects: "stray", warning: "writes through " + s.entry + " without its message's context"},
 			func(_ context.Context, id int) error { return note(context.Background(), s.db, id, "stray") })
 	},
 
 	"a transaction without the context gets a warning": func(s *shop) {
-		s.expect(outcome{effects: "stray", warning: s.entry + " without its message's context"}, func(_ context.Context, id int) error {
+		want := outcome{effects: "stray", warning: s.entry + " without its message's context"}
+		s.runAndWant(want, func(_ context.Context, id int) error {
 			ctx := context.Background()
 			return s.inStep(ctx, func(tx step) error { return note(ctx, tx, id, "stray") })
 		})
 	},
 
 	"a read without the context gets no warning": func(s *shop) {
-		s.expect(outcome{}, func(context.Context, int) error {
+		s.runAndWant(outcome{}, func(context.Context, int) error {
 			ctx := context.Background()
 			tx, err := s.db.begin(ctx, sql.TxOptions{ReadOnly: true})
 			if err != nil {
@@ -489,13 +490,13 @@ var mistakeCases = cases{
 	},
 
 	"COMMIT as a statement is refused": func(s *shop) {
-		s.expect(outcome{dead: s.entry + ": COMMIT would end"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: s.entry + ": COMMIT would end"}, func(ctx context.Context, id int) error {
 			return errors.Join(note(ctx, s.db, id, "half"), s.db.exec(ctx, "COMMIT"))
 		})
 	},
 
 	"ROLLBACK as a statement fails the attempt": func(s *shop) {
-		s.expect(outcome{dead: s.entry + ": ROLLBACK would end"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: s.entry + ": ROLLBACK would end"}, func(ctx context.Context, id int) error {
 			return s.answer(ctx, id, s.db.exec(ctx, "ROLLBACK"))
 		})
 	},
@@ -505,7 +506,7 @@ var mistakeCases = cases{
 		if s.entry == joinDB { // Released programs may rely on its commit.
 			want = outcome{effects: "refused", warning: "succeeded after middleware.ErrIsolation.*deduplicator.Isolation"}
 		}
-		s.expect(want, func(ctx context.Context, id int) error {
+		s.runAndWant(want, func(ctx context.Context, id int) error {
 			_, err := s.db.begin(ctx, sql.TxOptions{Isolation: sql.LevelSerializable})
 			assert.ErrorIs(s, err, middleware.ErrIsolation)
 			return s.answer(ctx, id, err)
@@ -513,7 +514,7 @@ var mistakeCases = cases{
 	},
 
 	"a returned ErrIsolation is permanent, and gets no warning": func(s *shop) {
-		s.expect(outcome{dead: "deduplicator.Isolation"}, func(ctx context.Context, _ int) error {
+		s.runAndWant(outcome{dead: "deduplicator.Isolation"}, func(ctx context.Context, _ int) error {
 			_, err := s.db.begin(ctx, sql.TxOptions{Isolation: sql.LevelSerializable})
 			return err
 		})
@@ -527,7 +528,7 @@ const sessionLockCase = "a session whose lock was not released leaves the pool"
 func refusesAfter(fault func(ctx context.Context, s *shop, on session, id int) error) func(*shop) {
 	return func(s *shop) {
 		s.attempts = 5
-		s.expect(outcome{effects: "a ok out", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "a ok out", taken: 1}, func(ctx context.Context, id int) error {
 			_ = note(ctx, s.db, id, "a")
 			reserve := func(on session) error { return errors.Join(fault(ctx, s, on, id), take(ctx, on, id)) }
 			var err error
@@ -539,6 +540,7 @@ func refusesAfter(fault func(ctx context.Context, s *shop, on session, id int) e
 			_, _ = s.answer(ctx, id, err), s.publish(ctx, id)
 			return nil
 		})
+		assert.Greater(s, s.calls.Load(), int64(s.events), "the fault has failed no attempt")
 	}
 }
 
@@ -580,7 +582,8 @@ var connectionCases = cases{
 
 	sessionLockCase: func(s *shop) {
 		const key = "(current_schema()::regnamespace::int, $1::int)"
-		s.expect(outcome{dead: "division by zero", warning: "releases a session's lock"}, func(ctx context.Context, id int) error {
+		want := outcome{dead: "division by zero", warning: "releases a session's lock"}
+		s.runAndWant(want, func(ctx context.Context, id int) error {
 			return s.inStep(ctx, func(tx step) error {
 				assert.NoError(s, tx.exec(ctx, "SELECT pg_advisory_lock"+key, id))
 				defer func() { assert.Error(s, tx.exec(ctx, "SELECT pg_advisory_unlock"+key, id)) }()
@@ -598,7 +601,8 @@ func waitsForItself(t *testing.T, setups []setup, reason string, handle func(ctx
 		if s.attempts = 1; !need.Long() {
 			s.events = min(handlers, s.store.MaxTransactions())
 		}
-		s.expect(outcome{dead: s.entry + ": " + reason}, func(ctx context.Context, id int) error { return handle(ctx, s, id) })
+		want := outcome{dead: s.entry + ": " + reason}
+		s.runAndWant(want, func(ctx context.Context, id int) error { return handle(ctx, s, id) })
 	}}.run(t, setups)
 }
 
@@ -630,7 +634,7 @@ func TestLogNamesAConflictThatTheSchemaRaises(t *testing.T) {
 			return ""
 		}
 		s.events = 1
-		s.expect(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
 			if hint() != "" {
 				return s.answer(ctx, id, nil)
 			}

@@ -36,8 +36,9 @@ type service struct {
 	broker *gochannel.GoChannel
 	calls  atomic.Int32
 
+	refuses, hasRefused atomic.Bool
+
 	mu        sync.Mutex
-	refuses   bool
 	published []string // payloads
 }
 
@@ -79,7 +80,8 @@ func (s *service) receive(t *testing.T, id string) {
 func (s *service) Publish(_ string, messages ...*message.Message) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.refuses {
+	if s.refuses.Load() {
+		s.hasRefused.Store(true)
 		return io.ErrClosedPipe
 	}
 	for _, msg := range messages {
@@ -157,14 +159,10 @@ func TestOutputsOfTheCommitQueueBehindEarlierOnes(t *testing.T) {
 			if got := len(s.payloads()); got != outputs {
 				t.Errorf("%d outputs were published with the ack, want %d", got, outputs)
 			}
-			refuse := func(refuses bool) {
-				s.mu.Lock()
-				defer s.mu.Unlock()
-				s.refuses = refuses
-			}
-			refuse(true)
+			s.refuses.Store(true)
 			s.receive(t, "b")
-			refuse(false)
+			wait.Until(t, "the broker to refuse an output", s.hasRefused.Load)
+			s.refuses.Store(false)
 			s.receive(t, "c")
 			testdb.Await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 

@@ -90,7 +90,7 @@ var pgxCases = cases{
 	}),
 
 	"transactions nest": func(s *shop) {
-		s.expect(outcome{effects: "a c e hook"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "a c e hook"}, func(ctx context.Context, id int) error {
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
 				_ = pgx.BeginFunc(ctx, tx, func(tx pgx.Tx) error {
 					return errors.Join(note(ctx, pgxSession{tx}, id, "b"), pgxSession{tx}.exec(ctx, "SELECT 1/0"))
@@ -105,7 +105,7 @@ var pgxCases = cases{
 	},
 
 	"a nested transaction refuses statements after its end": func(s *shop) {
-		s.expect(outcome{}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{}, func(ctx context.Context, id int) error {
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
 				for _, end := range []func(pgx.Tx, context.Context) error{pgx.Tx.Commit, pgx.Tx.Rollback} {
 					nested, err := tx.Begin(ctx)
@@ -122,7 +122,7 @@ var pgxCases = cases{
 	},
 
 	"a nested rollback from another goroutine waits for the statement": func(s *shop) {
-		s.expect(outcome{}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{}, func(ctx context.Context, id int) error {
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
 				nested, err := tx.Begin(ctx)
 				if err != nil {
@@ -140,7 +140,7 @@ var pgxCases = cases{
 	},
 
 	"a commit after a failed statement reports the rollback": func(s *shop) {
-		s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 			err := s.inStep(ctx, func(tx step) error {
 				_, _ = take(ctx, tx, id), tx.exec(ctx, "SELECT 1/0")
 				return nil
@@ -151,7 +151,7 @@ var pgxCases = cases{
 	},
 
 	"the context of Begin covers only Begin": func(s *shop) {
-		s.expect(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "ok", taken: 1}, func(ctx context.Context, id int) error {
 			_, err := s.joined.Begin(cancelled(ctx))
 			assert.ErrorIs(s, err, context.Canceled)
 			short, cancel := context.WithCancel(ctx)
@@ -164,20 +164,20 @@ var pgxCases = cases{
 	},
 
 	"rows are the source of a CopyFrom": func(s *shop) {
-		s.expect(outcome{effects: "0 1 2"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "0 1 2"}, func(ctx context.Context, id int) error {
 			rows, _ := s.joined.Query(ctx, "SELECT $1::int, id::text FROM stock", id)
 			return s.copyNotes(ctx, rows)
 		})
 	},
 
 	"COMMIT in a batch is refused": func(s *shop) {
-		s.expect(outcome{dead: joinPool + ": COMMIT would end"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: joinPool + ": COMMIT would end"}, func(ctx context.Context, id int) error {
 			return errors.Join(note(ctx, s.db, id, "half"), s.joined.SendBatch(ctx, batchOf("SELECT 1", "COMMIT")).Close())
 		})
 	},
 
 	"a batch with its own transaction fails the attempt": func(s *shop) {
-		s.expect(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
 			batch := &pgx.Batch{}
 			batch.BeginTx(pgx.TxOptions{})
 			batch.Queue(takeOne, id%3)
@@ -187,7 +187,7 @@ var pgxCases = cases{
 	},
 
 	"a deferred rollback of a batch's own transaction does not hide the refusal": func(s *shop) {
-		s.expect(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: joinPool + ": BEGIN would end"}, func(ctx context.Context, id int) error {
 			batch := &pgx.Batch{}
 			batch.BeginTx(pgx.TxOptions{})
 			batch.Queue(takeOne, id%3)
@@ -198,7 +198,7 @@ var pgxCases = cases{
 	},
 
 	"a prepared statement's name is no command": func(s *shop) {
-		s.expect(outcome{taken: 1}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{taken: 1}, func(ctx context.Context, id int) error {
 			name := []string{"commit_reservation", "end2end", "start-job", "rollback.order"}[id%4]
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
 				_, err := tx.Prepare(ctx, name, takeOne)
@@ -208,7 +208,7 @@ var pgxCases = cases{
 	},
 
 	"goroutines each call WithTx with one step": func(s *shop) { // It is for the race detector.
-		s.expect(outcome{effects: "a a a hook"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "a a a hook"}, func(ctx context.Context, id int) error {
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
 				return together(3, func(int) error {
 					inner := pgxstore.WithTx(ctx, tx)
@@ -221,7 +221,7 @@ var pgxCases = cases{
 
 	"a goroutine scans while another publishes": func(s *shop) { // It is for the race detector.
 		s.pool.Reset() // The type map of a new connection has cached nothing.
-		s.expect(outcome{effects: "out"}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{effects: "out"}, func(ctx context.Context, id int) error {
 			row := s.joined.QueryRow(ctx, "SELECT 1.5")
 			return together(2, func(i int) error {
 				if i == 0 {
@@ -233,7 +233,7 @@ var pgxCases = cases{
 	},
 
 	"a step's rollback ends the wait for its nested transaction": func(s *shop) {
-		s.expect(outcome{}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{}, func(ctx context.Context, id int) error {
 			written := make(chan error, 1)
 			_ = s.inStep(ctx, func(tx step) error {
 				inner := tx.context(ctx)
@@ -248,7 +248,7 @@ var pgxCases = cases{
 	},
 
 	"a CopyFrom or a batch without the context gets a warning": func(s *shop) {
-		s.expect(outcome{effects: "stray", warning: "writes through " + joinPool}, func(_ context.Context, id int) error {
+		s.runAndWant(outcome{effects: "stray", warning: "writes through " + joinPool}, func(_ context.Context, id int) error {
 			if id%2 == 0 {
 				return s.copyNotes(context.Background(), pgx.CopyFromRows([][]any{{id, "stray"}}))
 			}
@@ -259,7 +259,8 @@ var pgxCases = cases{
 	},
 
 	"options that a savepoint cannot have fail the attempt": func(s *shop) {
-		s.expect(outcome{dead: joinPool + `: (BeginQuery and CommitQuery cannot|level is "snapshot")`}, func(ctx context.Context, id int) error {
+		want := outcome{dead: joinPool + `: (BeginQuery and CommitQuery cannot|level is "snapshot")`}
+		s.runAndWant(want, func(ctx context.Context, id int) error {
 			options := []pgx.TxOptions{{BeginQuery: "BEGIN ISOLATION LEVEL SERIALIZABLE"}, {CommitQuery: "END"}, {IsoLevel: "snapshot"}}
 			_, err := s.joined.BeginTx(ctx, options[id%3])
 			return s.answer(ctx, id, err)
@@ -267,7 +268,7 @@ var pgxCases = cases{
 	},
 
 	"Ping takes no second connection": func(s *shop) {
-		s.expect(outcome{}, func(ctx context.Context, _ int) error { return s.joined.Ping(ctx) })
+		s.runAndWant(outcome{}, func(ctx context.Context, _ int) error { return s.joined.Ping(ctx) })
 		before := s.pool.Stat().AcquireCount()
 		require.NoError(s, s.joined.Ping(s.Context()))
 		assert.Greater(s, s.pool.Stat().AcquireCount(), before)
@@ -279,7 +280,7 @@ func TestJoinPoolRefusesTheTransactionOfAnotherPool(t *testing.T) {
 	const reason = joinPool + ": the context's transaction belongs to another pool; join only the pool of pgxstore.Open"
 	archive := newBackend(t, bothPools[0])
 	ignoring := func(s *shop, write handler) {
-		s.expect(outcome{dead: reason}, func(ctx context.Context, id int) error {
+		s.runAndWant(outcome{dead: reason}, func(ctx context.Context, id int) error {
 			_ = write(ctx, id)
 			return nil
 		})
@@ -433,7 +434,7 @@ func TestJoinPoolReportsErrorsWhereThePoolDoes(t *testing.T) {
 				onPool[query] = errorsOf(s.Context(), query)
 			}
 			require.Contains(s, onPool[queries[0]], "23505")
-			s.expect(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+			s.runAndWant(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
 				query := queries[id%len(queries)]
 				assert.Equal(s, onPool[query], errorsOf(ctx, query), query)
 				return s.answer(ctx, id, nil)

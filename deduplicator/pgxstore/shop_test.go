@@ -278,12 +278,14 @@ type outcome struct {
 	warning string // If set, all warnings about a place match this expression. Otherwise there are none.
 }
 
-func (s *shop) expect(want outcome, handle handler) {
+// runAndWant delivers the shop's events to handle, and checks the outcome of each.
+func (s *shop) runAndWant(want outcome, handle handler) {
 	s.Helper()
-	s.check(want, s.deliver(handle))
+	s.wantOutcome(want, s.deliver(handle))
 }
 
-func (s *shop) check(want outcome, dead *deadLetters) {
+// wantOutcome checks each event's effects and dead letter, and the shop's stock and warnings.
+func (s *shop) wantOutcome(want outcome, dead *deadLetters) {
 	s.Helper()
 	wanted, got := make([]string, s.events), s.effects()
 	for id := range wanted {
@@ -400,6 +402,7 @@ const takeOne = "UPDATE stock SET taken = taken + 1 WHERE id = $1"
 // take changes the product of an event, which it shares with a third of the others.
 func take(ctx context.Context, on session, id int) error { return on.exec(ctx, takeOne, id%3) }
 
+// note inserts a row that appears in the [outcome.effects] of event id.
 func note(ctx context.Context, on session, id int, what string) error {
 	return on.exec(ctx, "-- name: Note :exec\nINSERT INTO notes VALUES ($1, $2)", id, what)
 }

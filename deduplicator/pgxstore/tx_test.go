@@ -27,7 +27,7 @@ func TestTxLeavesErrorsToItsHandlerAndWarnsOfDoubtfulOnes(t *testing.T) {
 	t.Parallel()
 	answers := func(want outcome, fail func(ctx context.Context, s *shop) error) func(*shop) {
 		return func(s *shop) {
-			s.expect(want, func(ctx context.Context, id int) error { return s.answer(ctx, id, fail(ctx, s)) })
+			s.runAndWant(want, func(ctx context.Context, id int) error { return s.answer(ctx, id, fail(ctx, s)) })
 			assert.EqualValues(s, s.events, s.calls.Load())
 		}
 	}
@@ -76,7 +76,7 @@ func TestTxLeavesErrorsToItsHandlerAndWarnsOfDoubtfulOnes(t *testing.T) {
 		},
 
 		"a returned conflict": func(s *shop) {
-			s.expect(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+			s.runAndWant(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
 				if s.isFirst(id) {
 					return raiseInSavepoint(ctx, "40001")
 				}
@@ -85,7 +85,7 @@ func TestTxLeavesErrorsToItsHandlerAndWarnsOfDoubtfulOnes(t *testing.T) {
 		},
 
 		"an output of RunInTx that fails on purpose": func(s *shop) {
-			s.expect(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+			s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
 				return s.answer(ctx, id, s.inStepOfJoinDB(ctx, func(ctx context.Context, _ *sql.Tx) error {
 					return errors.Join(s.publish(ctx, id), errStep)
 				}))

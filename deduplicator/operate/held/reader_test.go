@@ -59,7 +59,8 @@ func TestRoleWithOnlySelectCanInspect(t *testing.T) {
 		testdb.Exec(t, admin, "INSERT INTO handler_instances (consumer_name, instance, service, topic, seen_at)"+
 			" VALUES ('stock', 'i', 's', 't', "+service.Database().Dialect.FromNow(-time.Hour)+")")
 
-		store := testdb.Must(open(ctx, readerOf(t, database, admin), ""))(t)
+		const noPrefix = ""
+		store := testdb.Must(open(ctx, readerOf(t, database, admin), noPrefix))(t)
 		t.Cleanup(func() { _ = store.Database().Close() })
 		for line, want := range map[string]int{
 			"": 0, "list": 0, "show 1": 0, "find 1": 0, "export": 0, "outputs": 0, "scheduled": 0,

@@ -63,8 +63,8 @@ func TestDoctorReachesTheSecondServerWhenTheFirstIsSilent(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
-	const failed = 1
-	verdict := run(ctx, database.DSN, "", []string{"doctor"}) // It depends on the server's settings.
+	const failed, noPrefix = 1, ""
+	verdict := run(ctx, database.DSN, noPrefix, []string{"doctor"}) // It depends on the server's settings.
 	require.NotEqual(t, failed, verdict)
-	assert.Equal(t, verdict, run(ctx, twoServers.DSN+"&target_session_attrs=read-write", "", []string{"doctor"}))
+	assert.Equal(t, verdict, run(ctx, twoServers.DSN+"&target_session_attrs=read-write", noPrefix, []string{"doctor"}))
 }
