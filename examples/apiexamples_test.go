@@ -42,7 +42,7 @@ func TestAPIExamplesOfSubscribersDropDuplicatesAndPassBadEvents(t *testing.T) {
 		t.Run(client, func(t *testing.T) {
 			t.Parallel()
 			b := startBilling(t, client, client+"/example_clients_test.go", "NewSubscriber")
-			b.send(orderEvent("1", ""), orderEvent("1", ""), orderEvent("", ""), orderEvent("2", ""))
+			b.send(orderEvent("1"), orderEvent("1"), orderEvent(noID), orderEvent("2"))
 			b.await("2", "SELECT COUNT(*) FROM processed_messages")
 			b.await("2", "SELECT COUNT(*) FROM invoices")
 		})
@@ -52,7 +52,7 @@ func TestAPIExamplesOfSubscribersDropDuplicatesAndPassBadEvents(t *testing.T) {
 func TestAPIExampleOfOpenPublishesOneInvoiceWithIDAndEntity(t *testing.T) {
 	t.Parallel()
 	b := startBilling(t, "kafkashard", "broker/example_test.go", "Open")
-	b.send(orderEvent("1", ""), orderEvent("1", ""), orderEvent("", ""))
+	b.send(orderEvent("1"), orderEvent("1"), orderEvent(noID))
 	receive(t, b.read(b.subscriber, b.prefix+"orders.billing.poison"))
 	invoice := receive(t, b.read(b.subscriber, b.prefix+"invoices"))
 	require.NotEmpty(t, invoice.Metadata.Get("event_id"))
@@ -64,14 +64,20 @@ func TestAPIExampleOfForGroupKeepsOrderAndPoisonsAnUnknownType(t *testing.T) {
 	t.Parallel()
 	b := startBilling(t, "amqpshard", "broker/example_test.go", "Subscriber_ForGroup", "billing-lifecycle")
 	deadLetters := b.read(b.subscriber, b.prefix+"orders.billing.poison")
-	b.send(orderEvent("1", "OrderPlaced"), orderEvent("2", "OrderPaid"), orderEvent("1", "OrderPlaced"),
-		orderEvent("3", "OrderViewed"), orderEvent("4", "OrderSplit"))
+	b.send(typedEvent("1", "OrderPlaced"), typedEvent("2", "OrderPaid"), typedEvent("1", "OrderPlaced"),
+		typedEvent("3", "OrderViewed"), typedEvent("4", "OrderSplit"))
 	require.Equal(t, "OrderSplit", receive(t, deadLetters).Metadata.Get("name"))
 	b.await("paid", "SELECT status FROM orders")
 	b.await("1", "SELECT COUNT(*) FROM invoices")
 }
 
-func orderEvent(id, typeName string) *message.Message {
+// noID leaves the event id in a message's metadata empty.
+const noID = ""
+
+// orderEvent returns an event of order 7 that has no type.
+func orderEvent(id string) *message.Message { return typedEvent(id, "") }
+
+func typedEvent(id, typeName string) *message.Message {
 	return event(id, `{"ID":"7"}`, "order_id", "7", "name", typeName)
 }
 

@@ -66,6 +66,9 @@ func TestComparedProgramsTreatFailuresAsTheManualStates(t *testing.T) {
 			database.refuse(20) // That outlasts the retries of one delivery.
 			p.publish(publisher, topic, status("f", "sent", "4"))
 			p.await("7/paid 7/packed 7/sent", selectStatuses)
+			if left := database.refusalsLeft(); left > 0 {
+				t.Errorf("the program has missed the outage: %d refusals are left", left)
+			}
 			p.await("2", "SELECT COUNT(*) FROM pg_tables WHERE schemaname = current_schema() AND tablename <> 'statuses'")
 		})
 	}
@@ -127,4 +130,10 @@ func (r *databaseRelay) refuse(n int) {
 	for _, conn := range r.open {
 		_ = conn.Close()
 	}
+}
+
+func (r *databaseRelay) refusalsLeft() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.refusals
 }

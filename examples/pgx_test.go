@@ -49,7 +49,7 @@ func TestPGXShopSellsEachAppleOnce(t *testing.T) {
 
 	// Another producer sends its order twice, and then the shop's own customers order at once.
 	p.exec("INSERT INTO orders VALUES ('0', 'apple', 'placed')")
-	foreign := event("", `{"EventID": "e0", "OrderID": "0", "Product": "apple"}`)
+	foreign := event(noID, `{"EventID": "e0", "OrderID": "0", "Product": "apple"}`)
 	p.publish(publisher, "OrderPlaced", foreign, foreign.Copy())
 	p.await("reserved", "SELECT status FROM orders WHERE id = '0'")
 	var customers sync.WaitGroup

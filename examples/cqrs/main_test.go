@@ -3,7 +3,6 @@ package main
 import (
 	"crypto/rand"
 	"database/sql"
-	"errors"
 	"fmt"
 	"os"
 	"regexp"
@@ -94,7 +93,15 @@ func TestWiringRunsWithoutABroker(t *testing.T) {
 	router, pubSub := newTestRouter(t, db)
 	ended := make(chan error, 1)
 	go func() { ended <- router.Run(t.Context()) }()
-	defer func() { require.NoError(t, errors.Join(router.Close(), <-ended)) }()
+	defer func() {
+		assert.NoError(t, router.Close())
+		select {
+		case err := <-ended:
+			assert.NoError(t, err)
+		case <-time.After(time.Minute):
+			t.Error("the router does not stop")
+		}
+	}()
 
 	// GoChannel keeps no order, so wait for each message's effect before publishing the next.
 	require.NoError(t, pubSub.Publish("shop.commands.PlaceOrder", must(marshaler.Marshal(PlaceOrder{"a", "7", "apple"}))))

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/examples/pgx/sqlc"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 )
@@ -90,6 +91,7 @@ func TestHelperKeepsWritesEventsAndHooksOnlyOfWorkThatCommits(t *testing.T) {
 		return nil
 	})
 	routers.Run(t, router)
-	require.NoError(t, events.Publish("orders", newOrder()))
+	wait.Publish(t, events, "orders", newOrder())
+	require.Greater(t, attempts, 1, "the first attempt must have failed")
 	wantCommitted(2)
 }

@@ -75,7 +75,7 @@ func TestPropagationRequiresNewFailsTheAttemptAndCommitsNothing(t *testing.T) {
 		}))
 		return nil
 	}
-	s.deliver(t, ignoring, func(context.Context) error { return nil })
+	s.deliverAndWantAttempts(t, ignoring, func(context.Context) error { return nil })
 	require.Empty(t, s.committed(t))
 }
 
@@ -103,19 +103,19 @@ func (s *service) sell(ctx context.Context) error {
 }
 
 func duplicateHasNoEffect(t *testing.T, s *service) {
-	s.deliver(t, s.sell)
-	s.deliver(t)
+	s.deliverAndWantAttempts(t, s.sell)
+	s.deliverAndWantAttempts(t) // The duplicate gets none.
 	require.Equal(t, quantities{"apple": 9, "pear": 1}, s.committed(t))
 }
 
 func failedAttemptIsUndone(t *testing.T, s *service) {
-	s.deliver(t, thenFail(t, s.sell), s.sell)
+	s.deliverAndWantAttempts(t, thenFail(t, s.sell), s.sell)
 	require.Equal(t, quantities{"apple": 9, "pear": 1}, s.committed(t))
 }
 
 func writesCommitOnlyWithTheMessage(t *testing.T, s *service) {
 	var inside, outside int
-	s.deliver(t, func(ctx context.Context) (err error) {
+	s.deliverAndWantAttempts(t, func(ctx context.Context) (err error) {
 		assert.NoError(t, s.stocks.Set(ctx, "apple", 3))
 		assert.NoError(t, s.pool.QueryRowContext(ctx, "SELECT quantity FROM stocks").Scan(&outside))
 		inside, err = s.stocks.Lock(ctx, "apple")
@@ -138,12 +138,12 @@ func nestedTransactionsEndWithTheEnclosingOne(t *testing.T, s *service) {
 		assert.ErrorIs(t, nest(ctx, "undone", errPlanned), errPlanned)
 		return nest(ctx, "kept", nil)
 	}
-	s.deliver(t, thenFail(t, run), run)
+	s.deliverAndWantAttempts(t, thenFail(t, run), run)
 	require.Equal(t, quantities{"apple": 9, "kept": 1}, s.committed(t))
 }
 
 func failedNestedTransactionIsUndone(t *testing.T, s *service) {
-	s.deliver(t, func(ctx context.Context) error {
+	s.deliverAndWantAttempts(t, func(ctx context.Context) error {
 		_ = s.stocks.InTx(ctx, func(ctx context.Context, stocks querylayers.Stocks) error {
 			assert.NoError(t, stocks.Add(ctx, "outer", 1))
 			err := stocks.InTx(ctx, adding("inner", errPlanned))
@@ -163,7 +163,7 @@ func failedNestedTransactionIsUndone(t *testing.T, s *service) {
 }
 
 func failedOptionalStepIsUndone(t *testing.T, s *service) {
-	s.deliver(t, func(ctx context.Context) error {
+	s.deliverAndWantAttempts(t, func(ctx context.Context) error {
 		assert.NoError(t, s.stocks.Add(ctx, "before", 1))
 		assert.ErrorIs(t, s.stocks.InTx(ctx, adding("given up", errPlanned)), errPlanned)
 		assert.Error(t, s.stocks.InTx(ctx, func(ctx context.Context, stocks querylayers.Stocks) error {
@@ -194,7 +194,7 @@ func goroutinesLoseNoUpdate(t *testing.T, s *service) {
 		group.Wait()
 		return nil
 	}
-	s.deliver(t, thenFail(t, run), run)
+	s.deliverAndWantAttempts(t, thenFail(t, run), run)
 	require.Equal(t, want, s.committed(t))
 }
 
@@ -206,7 +206,7 @@ func outputsFollowTheirWrites(t *testing.T, s *service) {
 			return result
 		}
 	}
-	s.deliver(t,
+	s.deliverAndWantAttempts(t,
 		func(ctx context.Context) error {
 			return addAndPublish("in a failed attempt", errPlanned)(ctx, s.stocks)
 		},
@@ -232,7 +232,7 @@ func afterCommitCanUseTheRepository(t *testing.T, s *service) {
 		})
 		return querylayers.Take(ctx, s.stocks, "apple")
 	}
-	s.deliver(t, thenFail(t, run), run)
+	s.deliverAndWantAttempts(t, thenFail(t, run), run)
 	require.Equal(t, []int{9}, seen)
 	require.Equal(t, quantities{"apple": 9, "afterwards": 1}, s.committed(t))
 }

@@ -46,7 +46,7 @@ func restockOr(ctx context.Context, orm *gorm.DB, fallback func() error) error {
 func TestFallbackCommitsAfterAnExpiredTransactionOfGORM(t *testing.T) {
 	t.Parallel()
 	onGORM(t, func(t *testing.T, s *service, orm *gorm.DB) {
-		s.deliver(t, func(ctx context.Context) error {
+		s.deliverAndWantAttempts(t, func(ctx context.Context) error {
 			return restockOr(ctx, orm, func() error {
 				_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO stocks VALUES ('ordered', 1)")
 				return err

@@ -24,6 +24,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/ent"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/sqlc"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -64,13 +66,10 @@ func TestLayersWriteInTheTransaction(t *testing.T) {
 				}
 				return write(msg)
 			})
-			done := make(chan error, 1)
-			go func() { done <- router.Run(context.WithoutCancel(t.Context())) }()
-			t.Cleanup(func() { check(t, errors.Join(router.Close(), <-done)) })
-			<-router.Running()
+			routers.Run(t, router)
 
 			for range 2 {
-				check(t, broker.Publish("sales", message.NewMessage("1", []byte("apple"))))
+				wait.Publish(t, broker, "sales", message.NewMessage("1", []byte("apple")))
 			}
 			var quantity int
 			check(t, db.QueryRowContext(t.Context(), "SELECT quantity FROM stocks").Scan(&quantity))

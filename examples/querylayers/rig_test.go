@@ -148,9 +148,9 @@ func startService(t *testing.T, l layer, protect protection) *service {
 // attempt is one run of the handler.
 type attempt func(ctx context.Context) error
 
-// deliver sends a message with the test's name as its key, and returns after its ack. The handler must run exactly once
-// for each of the attempts, so only the last may succeed.
-func (s *service) deliver(t *testing.T, attempts ...attempt) {
+// deliverAndWantAttempts sends a message with the test's name as its key, and returns after its ack. The handler
+// must run exactly once for each of the attempts, so only the last may succeed.
+func (s *service) deliverAndWantAttempts(t *testing.T, attempts ...attempt) {
 	t.Helper()
 	var calls atomic.Int64
 	s.handler.Store(new(message.NoPublishHandlerFunc(func(msg *message.Message) error {

@@ -53,7 +53,7 @@ func (s *service) deliverWithARetry(t *testing.T, run attempt) {
 			return result
 		}
 	}
-	s.deliver(t, then(errPlanned), then(nil))
+	s.deliverAndWantAttempts(t, then(errPlanned), then(nil))
 }
 
 // onGORM runs test with each way in which GORM sends a write. By default, each has a transaction of its own.

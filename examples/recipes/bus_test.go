@@ -41,7 +41,7 @@ func withEachSharedPublisher(t *testing.T, test func(t *testing.T, shared sharin
 // newSharedBus also adds a handler that makes a reservation for each of the bus's events.
 func (s *service) newSharedBus(shared sharing) *cqrs.EventBus {
 	s.Helper()
-	s.handle("orderPlaced", reserve)
+	s.addHandler("orderPlaced", reserve)
 	return s.busOn(shared(s), copyIDs)
 }
 
@@ -58,7 +58,7 @@ func TestSharedBusPublishesARequestsEventWithOrWithoutATransaction(t *testing.T)
 			require.NoError(s, bus.Publish(s.Context(), placed("plain")))
 			require.ErrorContains(s, bus.Publish(s.Context(), orderPlaced{OrderID: "7"}), "needs both an EventID and an OrderID")
 			s.awaitReceived("orderPlaced", 2)
-			s.await("committed plain", selectPlacedOrders)
+			s.awaitValue("committed plain", selectPlacedOrders)
 		})
 	})
 }
@@ -70,7 +70,7 @@ func TestSharedBusPublishesAHandlersEventOnlyWithItsCommit(t *testing.T) {
 			s.exec(createReservations)
 			protect(s, eventID)
 			bus := s.newSharedBus(shared)
-			s.handle("imports", failingOnce(func(msg *message.Message) error {
+			s.addHandler("imports", failingOnce(func(msg *message.Message) error {
 				ctx := msg.Context()
 				middleware.AfterCommit(ctx, func() {
 					if err := bus.Publish(ctx, placed("too late")); !errors.Is(err, sql.ErrTxDone) {
@@ -83,7 +83,7 @@ func TestSharedBusPublishesAHandlersEventOnlyWithItsCommit(t *testing.T) {
 
 			s.deliver("imports", event("1", "8"), event("2", "9"))
 			s.awaitReceived("orderPlaced", 2)
-			s.await("8 9", selectPlacedOrders)
+			s.awaitValue("8 9", selectPlacedOrders)
 		})
 	})
 }

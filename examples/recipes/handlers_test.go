@@ -52,11 +52,11 @@ func TestMessageThatAsksToRunAloneHasItsOwnTransaction(t *testing.T) {
 	inEachMode(t, func(s *service, protect protection) {
 		s.exec("CREATE TABLE reservations (item text, number serial, tx bigint DEFAULT txid_current())")
 		protect(s, eventID)
-		s.handle("stock", reserveAlone)
+		s.addHandler("stock", reserveAlone)
 		s.run()
 		s.deliver("stock", event("1", "a"), event("2", "a"), event("1", "a"), event("3", "b"), event("4", "c"))
-		s.await("a a b c", selectReservations)
-		s.await("4", "SELECT COUNT(DISTINCT tx) FROM reservations")
+		s.awaitValue("a a b c", selectReservations)
+		s.awaitValue("4", "SELECT COUNT(DISTINCT tx) FROM reservations")
 	})
 }
 
@@ -64,13 +64,13 @@ func TestRepositoryFindsTheMessagesTransactionUnderItsOwnKey(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
 	s.protectWith(addSharedTx)
-	s.handle("stock", failingOnce(func(msg *message.Message) error {
+	s.addHandler("stock", failingOnce(func(msg *message.Message) error {
 		_, err := msg.Context().Value(txKey{}).(*sql.Tx).Exec("INSERT INTO reservations VALUES ($1)", string(msg.Payload))
 		return err
 	}))
 	s.run()
 	s.deliver("stock", event("1", "a"), event("1", "a"), event("2", "a"))
-	s.await("a a", selectReservations)
+	s.awaitValue("a a", selectReservations)
 }
 
 func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
@@ -81,7 +81,7 @@ func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 			"INSERT INTO processed_messages VALUES ('stock', 'old')")
 		s.useStore(deduplicator.Open(s.Context(), s.db, deduplicator.Prefix("inbox_")))
 		protect(s, eventID)
-		s.handle("stock", failingOnce(func(msg *message.Message) error {
+		s.addHandler("stock", failingOnce(func(msg *message.Message) error {
 			if err := recordInOwnInbox(msg.Context(), msg.Metadata.Get("event_id")); err != nil {
 				return err
 			}
@@ -89,7 +89,7 @@ func TestKeyInTheServicesOwnInboxIsADuplicate(t *testing.T) {
 		}))
 		s.run()
 		s.deliver("stock", event("1", "a"), event("old", "b"), event("1", "a"), event("2", "c"))
-		s.await("a c", selectReservations)
+		s.awaitValue("a c", selectReservations)
 		testdb.Want(s, s.db, 3, "SELECT COUNT(*) FROM processed_messages")
 	})
 }

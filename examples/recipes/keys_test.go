@@ -24,13 +24,13 @@ type cloudEvent struct {
 }
 
 func (e cloudEvent) structured() *message.Message {
-	return event("", fmt.Sprintf(
+	return event(noID, fmt.Sprintf(
 		`{"specversion":"1.0","type":"paid","subject":"7","source":%q,"id":%q,"sequence":"%03d","time":%q,"data":{"id":%d}}`,
 		e.source, e.id, e.sequence, e.time.Format(time.RFC3339Nano), e.sequence))
 }
 
 func (e cloudEvent) binary(prefix string) *message.Message {
-	msg := event("", fmt.Sprintf(`{"id":%d}`, e.sequence))
+	msg := event(noID, fmt.Sprintf(`{"id":%d}`, e.sequence))
 	for name, value := range map[string]string{
 		"specversion": "1.0", "type": "paid", "subject": "7", "source": e.source, "id": e.id,
 		"sequence": fmt.Sprintf("%03d", e.sequence), "time": e.time.Format(time.RFC3339Nano),
@@ -65,13 +65,13 @@ func TestCloudEventsThatShareAnIDArePoisoned(t *testing.T) {
 			t.Parallel()
 			s, now := newService(t, createReservations), time.Now()
 			add(s)
-			s.handle("rows", reserveSequence)
+			s.addHandler("rows", reserveSequence)
 			s.run()
 			row := func(number int) cloudEvent {
 				return cloudEvent{"/debezium/postgresql/shop", "name:shop;lsn:5000", number, now}
 			}
 			s.deliver("rows", row(1).structured(), row(1).structured(), row(2).structured(), row(3).binary("ce_"))
-			s.await("001", selectReservations)
+			s.awaitValue("001", selectReservations)
 			s.awaitDeadLetters(2)
 		})
 	}
@@ -82,7 +82,7 @@ func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
 	s.protectWith(addCloudEvents)
-	s.handle("invoices", reserveSequence)
+	s.addHandler("invoices", reserveSequence)
 	s.run()
 
 	connection := testdb.Must(amqp.Dial(s.broker.url))(t)
@@ -97,7 +97,7 @@ func TestContentTypeOfRabbitMQDecidesOverCopiedHeaders(t *testing.T) {
 			Body:         cloudEvent{"/billing", strconv.Itoa(number), number, time.Time{}}.structured().Payload,
 		}))
 	}
-	s.await("000 001", selectReservations)
+	s.awaitValue("000 001", selectReservations)
 }
 
 func TestCloudEventsRecipe(t *testing.T) {
@@ -107,12 +107,12 @@ func TestCloudEventsRecipe(t *testing.T) {
 	s.useStore(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(24*time.Hour, published)))
 	s.protectBy(deduplicator.FromCloudEvent(), middleware.Fingerprint(eventData))
 	s.router.AddPlugin(middleware.DeleteOldKeys(s.store()))
-	s.handle("orders", reserveSequence).AddMiddleware(s.staleRejection(entity, version))
+	s.addHandler("orders", reserveSequence).AddMiddleware(s.staleRejection(entity, version))
 	s.run()
 
 	now := time.Now()
 	first := cloudEvent{"/shop", "a", 9, now}
-	inBase64 := event("", fmt.Sprintf(`{"specversion":"1.0","subject":"7","source":"/shop","id":"a","sequence":"9",
+	inBase64 := event(noID, fmt.Sprintf(`{"specversion":"1.0","subject":"7","source":"/shop","id":"a","sequence":"9",
 		"time":%q,"data_base64":"eyJpZCI6OX0="}`, now.Format(time.RFC3339)))
 	s.deliver("orders", first.structured(), inBase64,
 		first.binary("ce_"), first.binary("Ce-"), first.binary(""), first.binary("cloudEvents:"))
@@ -125,7 +125,7 @@ func TestCloudEventsRecipe(t *testing.T) {
 		cloudEvent{"/shop", "", 11, now}.binary("ce_"),     // The id in the data must not stand in.
 		cloudEvent{"/shop", "old", 12, now.AddDate(0, 0, -2)}.structured(),
 	)
-	s.await("009 010 001", selectReservations)
+	s.awaitValue("009 010 001", selectReservations)
 	s.awaitDeadLetters(2)
 }
 
@@ -137,9 +137,9 @@ func TestCloudEventHasTheSameDataInBothModes(t *testing.T) {
 		`"a JSON string"`: `"data": "a JSON string"`,
 		"\x00\xff":        `"data_base64": "AP8="`,
 	} {
-		structured := eventData(event("", `{"specversion": "1.0", `+member+"}"))
-		assert.Equal(t, structured, eventData(event("", binary)), member)
-		assert.NotEqual(t, structured, eventData(event("", binary+"!")), member)
+		structured := eventData(event(noID, `{"specversion": "1.0", `+member+"}"))
+		assert.Equal(t, structured, eventData(event(noID, binary)), member)
+		assert.NotEqual(t, structured, eventData(event(noID, binary+"!")), member)
 	}
 }
 
@@ -156,14 +156,14 @@ func TestDebeziumRecipe(t *testing.T) {
 			t.Parallel()
 			s := newSQLService(t, createReservations)
 			addDebezium(s.router, s.store())
-			s.handle("orders", failingOnce(reserveValue(deduplicator.FirstOf(
+			s.addHandler("orders", failingOnce(reserveValue(deduplicator.FirstOf(
 				deduplicator.FromWrappedJSON("/payload/source/lsn"), deduplicator.FromWrappedJSON("/source/lsn")))))
 			s.run()
 
 			// After a crash, the connector sends the same changes with a new processing time.
 			for processedAt := range 2 {
 				change := func(op, field, row string, lsn int) *message.Message {
-					return event("", fmt.Sprintf(tt.format,
+					return event(noID, fmt.Sprintf(tt.format,
 						fmt.Sprintf(`{%q:{"tenant":"a",%s},"source":{"lsn":%d},"op":%q,"ts_ms":%d}`, field, row, lsn, op, processedAt)))
 				}
 				s.deliver("orders",
@@ -172,11 +172,11 @@ func TestDebeziumRecipe(t *testing.T) {
 					change("r", "after", `"id":2,"region":"b"`, 100), // The extractors were not told of this column.
 					change("u", "after", `"id":1`, 90),               // written before the snapshot and committed after it
 					change("d", "before", `"id":2`, 120),             // A new primary key is a delete, a tombstone and a create.
-					event("", tt.tombstone),
+					event(noID, tt.tombstone),
 					change("c", "after", `"id":3`, 120),
 				)
 			}
-			s.await("100 100 100 90 120 120", selectReservations)
+			s.awaitValue("100 100 100 90 120 120", selectReservations)
 			testdb.Want(t, s.db, 0, "SELECT COUNT(*) FROM held_messages")
 		})
 	}
@@ -200,11 +200,11 @@ func TestProtobufEventWithItsMapInAnotherOrderIsADuplicate(t *testing.T) {
 	red, blue, size := entry("colour", "red"), entry("colour", "blue"), entry("size", "m")
 	s := newService(t, createReservations)
 	s.protect(middleware.Fingerprint(sortedProto(&structpb.Struct{})))
-	s.handle("orders", reserveValue(eventID))
+	s.addHandler("orders", reserveValue(eventID))
 	s.run()
 	s.deliver("orders", event("1", red+size), event("1", size+red))
 	s.awaitDeadLetters(0)
 	s.deliver("orders", event("1", blue+size), event("2", "no Protobuf"), event("2", "not either"))
 	s.awaitDeadLetters(2)
-	s.await("1 2", selectReservations)
+	s.awaitValue("1 2", selectReservations)
 }

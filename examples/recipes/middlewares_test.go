@@ -21,7 +21,7 @@ func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testin
 		"NewFailureHandling": (*service).addPlainMiddlewares,
 		"Watermill's Retry": func(s *service, saveStatus message.NoPublishHandlerFunc) {
 			s.setUp(func() { require.NoError(s, addRetryAndPoisonQueue(s.router, s.store(), s.publisher, s.subscriber)) })
-			s.handle("orders", saveStatus).AddMiddleware(s.staleRejection(orderID, producersVersion))
+			s.addHandler("orders", saveStatus).AddMiddleware(s.staleRejection(orderID, producersVersion))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -37,7 +37,7 @@ func TestPlainMiddlewaresDropDuplicatesAndStaleEventsAndPoisonFailures(t *testin
 				s.run()
 				s.deliver("orders", versioned("1"), versioned("1"), versioned("3"), versioned("2"),
 					event("x", "bad", "order_id", "7", "version", "9"), versioned("4"))
-				s.await("1 3 4", selectReservations)
+				s.awaitValue("1 3 4", selectReservations)
 				s.awaitDeadLetters(1)
 			})
 		})
@@ -48,10 +48,10 @@ func TestSecondHandlerOfAPrintedSetUpKeepsItsLateEvents(t *testing.T) {
 	t.Parallel()
 	s := newService(t, createReservations)
 	s.addPlainMiddlewares(reserve)
-	s.handle("sales", reserve)
+	s.addHandler("sales", reserve)
 	s.run()
 	s.deliver("sales", versioned("2"), versioned("1"), versioned("1"), event("x", "unversioned", "order_id", "7"))
-	s.await("2 1 unversioned", selectReservations)
+	s.awaitValue("2 1 unversioned", selectReservations)
 }
 
 func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {
@@ -67,10 +67,10 @@ func TestHandlerOfThePoisonTopicGetsEveryDeadLetter(t *testing.T) {
 	}
 	store, deadLetters := s.store(), s.forGroup("reports")
 	s.setUp(func() { addDeadLetterHandler(s.router, store, s.publisher, s.subscriber, deadLetters, report) })
-	s.handle("orders", func(*message.Message) error { return middleware.Permanent(errPlanned) })
+	s.addHandler("orders", func(*message.Message) error { return middleware.Permanent(errPlanned) })
 	s.run()
-	s.deliver("orders", versioned("1"), event("", "keyless"))
-	s.await("1 keyless 1 keyless", selectReservations) // Their duplicates are poisoned too.
+	s.deliver("orders", versioned("1"), event(noID, "keyless"))
+	s.awaitValue("1 keyless 1 keyless", selectReservations) // Their duplicates are poisoned too.
 	s.awaitDeadLetters(2)
 }
 
@@ -99,13 +99,14 @@ func TestRefusedOutputsArePublishedInOrderWithTheirUUIDs(t *testing.T) {
 				invoice.UUID = "invoice-" + string(msg.Payload)
 				return []*message.Message{invoice}, nil
 			})
-		s.handle("invoices", func(msg *message.Message) error {
+		s.addHandler("invoices", func(msg *message.Message) error {
 			msg.Payload = []byte(msg.UUID)
 			return reserve(msg)
 		})
 		s.run()
 		s.deliver("orders", versioned("1"), versioned("2"), versioned("3"))
 		s.awaitReceived("invoices", 3)
-		s.await("invoice-1 invoice-2 invoice-3", selectReservations)
+		s.awaitValue("invoice-1 invoice-2 invoice-3", selectReservations)
+		require.Greater(s, publisher.calls.Load(), int32(2), "the outputs must have met both refusals")
 	})
 }

@@ -25,22 +25,22 @@ func TestNumberedEventsApplyInOrder(t *testing.T) {
 	t.Parallel()
 	s := newSQLService(t, createReservations)
 	addSequence(s.router, s.store(), eventID)
-	s.handle("stock", failingOnce(reserve))
+	s.addHandler("stock", failingOnce(reserve))
 	s.run()
 	s.deliver("stock", versioned("1"), versioned("3"), versioned("1"), versioned("2"))
-	s.await("1 2 3", selectReservations)
+	s.awaitValue("1 2 3", selectReservations)
 }
 
 func TestStaleEventIsDroppedUntilItsEntityIsForgotten(t *testing.T) {
 	t.Parallel()
 	s := newSQLService(t, createReservations)
 	addStaleRejection(s.router, s.store(), eventID)
-	s.handle("update_order", failingOnce(reserve))
+	s.addHandler("update_order", failingOnce(reserve))
 	s.run()
 	s.deliver("update_order", versioned("3"), versioned("2"), versioned("4"))
 	testdb.NoError(t, deduplicator.ForgetEntity(t.Context(), s.store(), "update_order", "7"))
 	s.deliver("update_order", versioned("4"), versioned("1"))
-	s.await("3 4 1", selectReservations)
+	s.awaitValue("3 4 1", selectReservations)
 }
 
 const addVersionColumn = "ALTER TABLE orders ADD version bigint NOT NULL DEFAULT -1"
@@ -58,17 +58,17 @@ func TestVersionInTheServicesOwnTableRejectsStaleEvents(t *testing.T) {
 				return update(msg.Context(), testdb.Must(ordering.ParseVersion(string(msg.Payload)))(s))
 			}
 		}
-		s.handle("status", after(func(ctx context.Context, v int64) error { return setStatus(ctx, "7", "paid", v) }))
-		s.handle("group", after(func(ctx context.Context, v int64) error {
+		s.addHandler("status", after(func(ctx context.Context, v int64) error { return setStatus(ctx, "7", "paid", v) }))
+		s.addHandler("group", after(func(ctx context.Context, v int64) error {
 			return setStatusInEventGroup(ctx, "7", fmt.Sprint("shipped-", v), v)
 		}))
 		s.run()
 
 		s.deliver("status", versioned("1"), versioned("3"), versioned("2"), versioned("4"))
-		s.await("1 3 4", selectReservations)
+		s.awaitValue("1 3 4", selectReservations)
 		s.deliver("group", versioned("6"), versioned("5"), versioned("5")) // The other handlers' writes stay.
-		s.await("1 3 4 6 5", selectReservations)
-		s.await("shipped-6 6", "SELECT status || ' ' || version FROM orders")
+		s.awaitValue("1 3 4 6 5", selectReservations)
+		s.awaitValue("shipped-6 6", "SELECT status || ' ' || version FROM orders")
 	})
 }
 
@@ -79,7 +79,7 @@ func TestStatusThatArrivesBeforeItsRowIsKept(t *testing.T) {
 	for topic, set := range map[string]func(context.Context, string, string, int64) error{
 		"status": setStatus, "group": setStatusInEventGroup,
 	} {
-		s.handle(topic, func(msg *message.Message) error {
+		s.addHandler(topic, func(msg *message.Message) error {
 			status := must(deduplicator.FromJSON("Status")(msg))
 			return set(msg.Context(), must(orderID(msg)), status, must(producersVersion(msg)))
 		})
@@ -88,7 +88,7 @@ func TestStatusThatArrivesBeforeItsRowIsKept(t *testing.T) {
 	s.deliver("status", statusEvent("7", "2", "paid"))
 	s.deliver("group", statusEvent("8", "2", "paid"), statusEvent("7", "1", "placed"))
 	s.deliver("status", statusEvent("8", "1", "placed"))
-	s.await("7:paid 8:paid", selectStatuses)
+	s.awaitValue("7:paid 8:paid", selectStatuses)
 }
 
 func (s *service) addNumberedProducer(router *message.Router) (shop *producer.Producer, numbered message.Publisher) {
@@ -103,7 +103,7 @@ func TestNumberedMessageAppliesOnceUnderANewKey(t *testing.T) {
 		s.exec(createReservations)
 		shop, numbered := s.addNumberedProducer(s.router)
 		outbox := addOutbox(s.router, s.store(), numbered)
-		s.handle("orders", reserve)
+		s.addHandler("orders", reserve)
 		s.run()
 
 		first := event("1", "direct")
@@ -115,7 +115,7 @@ func TestNumberedMessageAppliesOnceUnderANewKey(t *testing.T) {
 			return storeNumbered(ctx, middleware.Tx(ctx), shop, outbox, event(watermill.NewUUID(), "stored"))
 		})
 		s.awaitReceived("orders", 3)
-		s.await("direct stored", selectReservations)
+		s.awaitValue("direct stored", selectReservations)
 	})
 }
 
@@ -130,5 +130,5 @@ func TestTwoInstancesOfAProducerDoNotFenceEachOther(t *testing.T) {
 	require.NoError(t, later.Publish("orders", statusEvent("7", "1", "placed")))
 	require.NoError(t, earlier.Publish("orders", statusEvent("7", "2", "paid")))
 	s.awaitAcks("orders")
-	s.await("7:paid", selectStatuses)
+	s.awaitValue("7:paid", selectStatuses)
 }

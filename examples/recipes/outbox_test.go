@@ -26,11 +26,11 @@ func TestEachEventOfAnOrderGetsItsOwnInvoice(t *testing.T) {
 		s.exec(createReservations)
 		protect(s, eventID)
 		addBilling(s.router, s.forGroup("billing"), s.publisher)
-		s.handle("invoices", reserve)
+		s.addHandler("invoices", reserve)
 		s.run()
 		s.deliver("orders", versioned("1"), versioned("1"), versioned("2"))
 		s.awaitReceived("invoices", 2)
-		s.await("1 2", selectReservations)
+		s.awaitValue("1 2", selectReservations)
 	})
 }
 
@@ -65,7 +65,7 @@ func TestEventIsPublishedOnlyIfItsTransactionCommits(t *testing.T) {
 			s.requestTwice(s.Context(), func(ctx context.Context) error { return storeOrder(ctx, middleware.Tx(ctx), s.outbox, id) })
 		}
 		s.awaitReceived("orders", 2)
-		s.await("7:placed 8:placed", selectStatuses)
+		s.awaitValue("7:placed 8:placed", selectStatuses)
 		testdb.Want(s, s.db, 2, "SELECT COUNT(*) FROM processed_messages")
 	})
 }
@@ -107,19 +107,19 @@ func TestHTTPHandlersAndMessageHandlersShareABus(t *testing.T) {
 		s.exec(createReservations)
 		protect(s, eventID)
 		bus := s.busOn(s.outbox.Publisher(), copyIDs)
-		s.handle("imports", failingOnce(func(msg *message.Message) error {
+		s.addHandler("imports", failingOnce(func(msg *message.Message) error {
 			if err := bus.Publish(context.Background(), placed("lost")); !errors.Is(err, deduplicator.ErrInvalidOption) {
 				s.Errorf("a handler that has lost its context gets %v", err)
 			}
 			return bus.Publish(msg.Context(), placed(string(msg.Payload)))
 		}))
-		s.handle("orderPlaced", reserve)
+		s.addHandler("orderPlaced", reserve)
 		s.run()
 
 		s.requestTwice(s.Context(), func(ctx context.Context) error { return bus.Publish(ctx, placed("7")) })
 		s.deliver("imports", event("1", "8"), event("2", "9"))
 		s.awaitReceived("orderPlaced", 3)
-		s.await("7 8 9", selectPlacedOrders)
+		s.awaitValue("7 8 9", selectPlacedOrders)
 	})
 }
 
@@ -139,6 +139,6 @@ func TestOutboxCarriesTheCallersTraceContext(t *testing.T) {
 		traced := baggage.ContextWithBaggage(s.Context(), testdb.Must(baggage.Parse("user=ada"))(s))
 		s.requestTwice(traced, func(ctx context.Context) error { return storeOrder(ctx, middleware.Tx(ctx), outbox, "7") })
 		s.awaitReceived("orders", 1)
-		s.await("user=ada", selectReservations)
+		s.awaitValue("user=ada", selectReservations)
 	})
 }

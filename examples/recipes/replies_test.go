@@ -78,7 +78,7 @@ func startTeller(s *service) (ask func(withdrawal) requestreply.Reply[receipt]) 
 	replies := gochannel.NewGoChannel(gochannel.Config{}, nil)
 	s.Cleanup(func() { _ = replies.Close() })
 	// Each caller subscribes anew, so one handler passes the broker's replies on to them.
-	s.handle("replies", func(msg *message.Message) error {
+	s.addHandler("replies", func(msg *message.Message) error {
 		middleware.AfterCommit(msg.Context(), func() { assert.NoError(s, replies.Publish("replies", msg.Copy())) })
 		return reserve(msg)
 	})

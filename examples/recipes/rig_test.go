@@ -191,11 +191,12 @@ func inParallel(t *testing.T, name string, test func(t *testing.T)) {
 	})
 }
 
-// handle adds a handler for the topic of its own name.
-func (s *service) handle(name string, handler message.NoPublishHandlerFunc) *message.Handler {
+// addHandler adds a handler for the topic of its own name.
+func (s *service) addHandler(name string, handler message.NoPublishHandlerFunc) *message.Handler {
 	return s.router.AddConsumerHandler(name, name, s.subscriber, handler)
 }
 
+// run starts the router, with [failFirstAttempt] as its last middleware.
 func (s *service) run() (stop func()) {
 	s.router.AddMiddleware(failFirstAttempt)
 	return routers.Run(s, s.router)
@@ -234,7 +235,7 @@ func (s *service) awaitAcks(topic string) {
 		s.eventually(func(t *assert.CollectT) { assert.True(t, s.traffic.isHandled(topic), "%s is handled", topic) })
 		return
 	}
-	s.await("true", "SELECT bool_and(acked_offset = last_offset) FROM sqlshard_groups "+
+	s.awaitValue("true", "SELECT bool_and(acked_offset = last_offset) FROM sqlshard_groups "+
 		"JOIN sqlshard_shards USING (topic, shard) WHERE topic = '"+topic+"'")
 }
 
@@ -251,8 +252,8 @@ func (s *service) awaitReceived(topic string, count int) {
 	s.awaitAcks(topic)
 }
 
-// await waits until query selects want.
-func (s *service) await(want, query string) {
+// awaitValue waits until query selects want.
+func (s *service) awaitValue(want, query string) {
 	s.Helper()
 	s.eventually(func(t *assert.CollectT) {
 		var got sql.NullString
@@ -271,6 +272,9 @@ const (
 	createReservations = "CREATE TABLE reservations (item text, number serial)"
 	selectReservations = "SELECT string_agg(item, ' ' ORDER BY number) FROM reservations"
 )
+
+// These leave an argument of [event] empty.
+const noID, noPayload = "", ""
 
 // event returns a message with a new UUID, by default of order 7. Fields are pairs of a name and a value.
 func event(id, payload string, fields ...string) *message.Message {

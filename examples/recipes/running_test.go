@@ -73,7 +73,7 @@ func (i signalledInstance) run(report func(string)) error {
 			report("cancelled")
 			return ctx.Err()
 		}
-		return outbox.Publish(ctx, middleware.Tx(ctx), "reserved", event("reserved-1", ""))
+		return outbox.Publish(ctx, middleware.Tx(ctx), "reserved", event("reserved-1", noPayload))
 	}
 	protect := middleware.Deduplicate(store, eventID)
 	if i.Plain {
@@ -128,9 +128,9 @@ func TestSIGTERMLetsARunningHandlerCommitAckAndPublish(t *testing.T) {
 			t.Parallel()
 			s := newSQLService(t, createReservations)
 			require.Equal(t, []string{"handling", "stopped"}, s.terminateWhileHandling(instance))
-			s.await("book", selectReservations)
-			s.await("true", "SELECT MAX(acked_offset) > 0 FROM sqlshard_groups WHERE topic = 'stock'")
-			s.await("1", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'reserved'")
+			s.awaitValue("book", selectReservations)
+			s.awaitValue("true", "SELECT MAX(acked_offset) > 0 FROM sqlshard_groups WHERE topic = 'stock'")
+			s.awaitValue("1", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'reserved'")
 		})
 	}
 }
@@ -143,14 +143,14 @@ func TestHandlerThatOutlastsTheShutdownRollsBackAndRunsOnTheNextInstance(t *test
 			s := newSQLService(t, createReservations)
 			instance := signalledInstance{Plain: true, WatermillsRetry: watermillsRetry, Work: time.Hour, CloseTimeout: 100 * time.Millisecond}
 			require.Equal(t, []string{"handling", "cancelled", "stopped"}, s.terminateWhileHandling(instance))
-			s.await("", selectReservations)
-			s.await("0", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'orders.stock.poison'")
+			s.awaitValue("0", "SELECT COUNT(*) FROM reservations")
+			s.awaitValue("0", "SELECT SUM(last_offset) FROM sqlshard_shards WHERE topic = 'orders.stock.poison'")
 
 			s.protect()
-			s.handle("stock", reserve)
+			s.addHandler("stock", reserve)
 			s.run()
 			s.awaitAcks("stock")
-			s.await("book", selectReservations)
+			s.awaitValue("book", selectReservations)
 			s.awaitWarning("Concurrency has no effect: sqlshard")
 		})
 	}
@@ -161,12 +161,12 @@ func TestHandlerThatIsAddedAfterRunIsProtected(t *testing.T) {
 	inEachMode(t, func(s *service, protect protection) {
 		s.exec(createReservations)
 		protect(s, eventID)
-		s.handle("stock", reserve)
+		s.addHandler("stock", reserve)
 		s.run()
 
-		s.handle("late", reserve)
+		s.addHandler("late", reserve)
 		require.NoError(s, s.router.RunHandlers(context.WithoutCancel(s.Context())))
 		s.deliver("late", event("1", "book"), event("1", "book"), event("2", "pen"))
-		s.await("book pen", selectReservations)
+		s.awaitValue("book pen", selectReservations)
 	})
 }

@@ -23,26 +23,26 @@ func TestWriteThroughTheJoinedHandleCommitsOnce(t *testing.T) {
 	s.useStore(store, err)
 	t.Cleanup(func() { testdb.NoError(t, db.Close()) })
 	s.protect()
-	s.handle("stock", func(msg *message.Message) error {
+	s.addHandler("stock", func(msg *message.Message) error {
 		_, err := db.ExecContext(msg.Context(), "INSERT INTO reservations VALUES ($1)", string(msg.Payload))
 		return err
 	})
 	s.run()
 	s.deliver("stock", event("1", "apple"), event("1", "apple"))
-	s.await("apple", selectReservations)
+	s.awaitValue("apple", selectReservations)
 }
 
 func TestEachHandlerRunsAtItsStoresLevel(t *testing.T) {
 	t.Parallel()
 	s := newService(t, "CREATE TABLE reservations (item text, level text DEFAULT current_setting('transaction_isolation'))")
 	s.setUp(func() { require.NoError(t, addStorePerLevel(t.Context(), s.db, s.router, s.publisher, s.subscriber)) })
-	s.handle("stock", reserve)
-	s.handle("mail", reserve)
+	s.addHandler("stock", reserve)
+	s.addHandler("mail", reserve)
 	s.run()
 	for _, topic := range []string{"mail", "stock"} {
 		s.deliver(topic, event("1", topic), event("1", topic))
 	}
-	s.await("read committed, repeatable read", "SELECT string_agg(level, ', ' ORDER BY item) FROM reservations")
+	s.awaitValue("read committed, repeatable read", "SELECT string_agg(level, ', ' ORDER BY item) FROM reservations")
 }
 
 // aged returns an event whose id is a UUID of version 7 from some time ago.
@@ -60,11 +60,11 @@ func TestEventThatIsOlderThanTheRetentionIsPoisoned(t *testing.T) {
 			s := newService(t, createReservations)
 			s.useStore(open(t.Context(), s.db))
 			s.addPlainMiddlewares(reserve)
-			s.handle("stock", reserve)
+			s.addHandler("stock", reserve)
 			s.run()
 			recent := aged("recent", 29*24*time.Hour)
 			s.deliver("stock", recent, recent.Copy(), aged("old", 31*24*time.Hour))
-			s.await("recent", selectReservations)
+			s.awaitValue("recent", selectReservations)
 			s.awaitDeadLetters(1)
 		})
 	}
@@ -77,11 +77,11 @@ func TestOldKeysOfThePlainMiddlewareAreDeleted(t *testing.T) {
 	testdb.Exec(t, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
 		"VALUES ('stock', 'old', now() - interval '40 days')")
 	s.addPlainMiddlewares(reserve)
-	s.handle("stock", reserve)
+	s.addHandler("stock", reserve)
 	s.run()
 	recent := aged("recent", 0)
 	s.deliver("stock", recent)
-	s.await(recent.Metadata.Get("event_id"), "SELECT string_agg(message_key, ' ') FROM processed_messages")
+	s.awaitValue(recent.Metadata.Get("event_id"), "SELECT string_agg(message_key, ' ') FROM processed_messages")
 }
 
 func TestReadModelCountsEachEventOfItsHistoryOnce(t *testing.T) {
@@ -98,7 +98,7 @@ func TestReadModelCountsEachEventOfItsHistoryOnce(t *testing.T) {
 	s.setUp(func() { require.NoError(t, add()) })
 	s.run()
 	s.awaitAcks("deposits")
-	s.await("10 5", "SELECT string_agg(cents::text, ' ' ORDER BY account) FROM balances_v1")
+	s.awaitValue("10 5", "SELECT string_agg(cents::text, ' ' ORDER BY account) FROM balances_v1")
 
 	s.deliver("deposits", deposit("1", "b"), event("4", "no JSON")) // The first reuses an id.
 	s.awaitDeadLetters(2)
@@ -113,13 +113,13 @@ func TestRetentionRecipeAcceptsTheEventsOfTheOtherRecipes(t *testing.T) {
 	s.addStatusHandler()
 	addBilling(s.router, s.forGroup("billing"), s.publisher)
 	s.router.AddHandler("visits", "invoices", s.subscriber, "reminders", s.publisher, carts{s.store(), time.Millisecond}.visit)
-	s.handle("reminders", reserve)
+	s.addHandler("reminders", reserve)
 	s.run()
 
 	// The order causes an invoice, and that a reminder. Each recipe makes the id of its event.
 	testdb.NoError(t, inRequestTx(post(t.Context(), "/"), s.db, func(ctx context.Context) error {
 		return storeOrder(ctx, middleware.Tx(ctx), s.outbox, "7")
 	}))
-	s.await("7", selectReservations)
-	s.await("7:placed", selectStatuses)
+	s.awaitValue("7", selectReservations)
+	s.awaitValue("7:placed", selectStatuses)
 }

@@ -33,7 +33,7 @@ var timerRecipes = map[string]reminders{
 		addVisit: func(s *service, idleTime time.Duration) {
 			s.router.AddHandler("visit", "visits", s.subscriber, "reminders", s.publisher, carts{s.store(), idleTime}.visit)
 		},
-		addRemind: func(s *service) { s.handle("reminders", carts{}.remind) },
+		addRemind: func(s *service) { s.addHandler("reminders", carts{}.remind) },
 	},
 	"cqrs": {
 		key: deduplicator.FromUUID(), visits: "cartVisited", timers: "cartIdle",
@@ -138,6 +138,6 @@ func TestReminderThatWasMovedTooLateIsIgnoredAndEachLaterOneTakesEffect(t *testi
 		testdb.Want(s, s.db, 1, "SELECT reminded FROM carts")
 
 		visitAndAwaitReminder(3)
-		s.await("2", "SELECT reminded FROM carts")
+		s.awaitValue("2", "SELECT reminded FROM carts")
 	})
 }

@@ -50,7 +50,7 @@ func (s *versionedService) deploy(version ordering.VersionFunc, handler message.
 		withPlugin(middleware.RejectStale(orderID, version))(s.service, eventID)
 	}
 	for _, topic := range append(otherTopics, "stock-status") {
-		added := s.handle(topic, handler)
+		added := s.addHandler(topic, handler)
 		if version != nil && !s.usesPlugin {
 			added.AddMiddleware(s.staleRejection(orderID, version))
 		}
@@ -81,7 +81,7 @@ func TestDeleteThatRepeatsTheLastVersionNeedsDoubledVersions(t *testing.T) {
 			s.deploy(version, reserve)
 			s.deliver("stock-status", state("created", "0"), state("edited", "1"), state("deleted", "1"), state("late", "1"),
 				state("restored", "2"))
-			s.await(want, selectReservations)
+			s.awaitValue(want, selectReservations)
 		})
 	}
 }
@@ -98,7 +98,7 @@ func TestLiveHandlerMustConvertItsVersionsBeforeDoublingThem(t *testing.T) {
 			}
 			s.deploy(versionWithDeletes, reserve)
 			s.deliver("stock-status", state("edited", "5"), state("late", "4"), state("deleted", "5"))
-			s.await(want, selectReservations)
+			s.awaitValue(want, selectReservations)
 		})
 	}
 }
@@ -113,7 +113,7 @@ func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T
 	s.connect()
 	onlyOrder := middleware.Fingerprint(func(msg *message.Message) []byte { return []byte(msg.Metadata.Get("order_id")) })
 	s.protect(onlyOrder)
-	s.handle("stock-status", reserve)
+	s.addHandler("stock-status", reserve)
 	s.run()
 	s.deliver("stock-status", state("paid", "1"))
 	s.awaitDeadLetters(1)
@@ -121,7 +121,7 @@ func TestNewFingerprintAcceptsDuplicatesOnceTheStoredOnesAreCleared(t *testing.T
 	s.runPrinted("guides/keys.md", "UPDATE processed_messages")
 	s.deliver("stock-status", state("paid", "1"))
 	s.awaitDeadLetters(1)
-	s.await("paid", selectReservations)
+	s.awaitValue("paid", selectReservations)
 }
 
 func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T) {
@@ -137,7 +137,7 @@ func TestForgettingADeletedEntityAdmitsItsSuccessorAndItsLateEvents(t *testing.T
 				return reserve(msg)
 			})
 			s.deliver("stock-status", state("created", "1"), state("deleted", "3"), state("recreated", "1"), state("late", "2"))
-			s.await(want, selectReservations)
+			s.awaitValue(want, selectReservations)
 		})
 	}
 }
@@ -149,7 +149,7 @@ func TestVersionsArePerHandler(t *testing.T) {
 			s.deploy(producersVersion, reserve, "activations")
 			s.deliver("stock-status", state("cancelled", "3"))
 			s.deliver(topic, state("active", "2"))
-			s.await(want, selectReservations)
+			s.awaitValue(want, selectReservations)
 		})
 	}
 }
@@ -163,7 +163,7 @@ func TestHandlersShareAVersionInTheServicesOwnTable(t *testing.T) {
 		}, "activations")
 		s.deliver("stock-status", state("cancelled", "3"))
 		s.deliver("activations", state("active", "2"))
-		s.await("cancelled", "SELECT status FROM orders")
+		s.awaitValue("cancelled", "SELECT status FROM orders")
 	})
 }
 
@@ -187,11 +187,11 @@ func TestWronglyDroppedEventTakesEffectOnceItsKeyIsDeleted(t *testing.T) {
 
 				repair(s)
 				send()
-				s.await("e1", selectReservations)
+				s.awaitValue("e1", selectReservations)
 				s.runPrinted("operations/troubleshooting.md", "DELETE FROM processed_messages")
 				send()
 				send()
-				s.await("e1 e2", selectReservations)
+				s.awaitValue("e1 e2", selectReservations)
 			})
 		})
 	}

@@ -21,8 +21,8 @@ func TestRecipesOnJoinDBGetNoWarning(t *testing.T) {
 		s := newService(t, createReservations)
 		s.protect()
 		bus := s.newSharedBus(shared)
-		s.handle("stock", newHandler(s.db))
-		s.handle("imports", func(msg *message.Message) error {
+		s.addHandler("stock", newHandler(s.db))
+		s.addHandler("imports", func(msg *message.Message) error {
 			request := make(chan error)
 			go func() { request <- bus.Publish(t.Context(), placed("request")) }()
 			return errors.Join(<-request, bus.Publish(msg.Context(), placed("import")))
@@ -30,8 +30,8 @@ func TestRecipesOnJoinDBGetNoWarning(t *testing.T) {
 		s.run()
 
 		s.deliver("stock", event("1", `{"OrderID": "stock"}`))
-		s.deliver("imports", event("1", ""))
-		s.await("import request request stock", selectPlacedOrders) // A request ran beside each attempt.
+		s.deliver("imports", event("1", noPayload))
+		s.awaitValue("import request request stock", selectPlacedOrders) // A request ran beside each attempt.
 	})
 }
 
@@ -43,11 +43,11 @@ func TestSharedBusReportsAHandlerThatPublishesWithoutItsContext(t *testing.T) {
 		bus := s.newSharedBus(shared)
 		_, _, line, _ := runtime.Caller(0)
 		forgetful := func(*message.Message) error { return bus.Publish(context.Background(), placed("7")) }
-		s.handle("imports", forgetful)
+		s.addHandler("imports", forgetful)
 		s.run()
 
-		s.deliver("imports", event("1", ""))
-		s.await("7 7", selectPlacedOrders) // Each attempt has published it.
+		s.deliver("imports", event("1", noPayload))
+		s.awaitValue("7 7", selectPlacedOrders) // Each attempt has published it.
 		place := fmt.Sprint("warnings_test.go:", line+1)
 		s.awaitWarning("the handler has not used its transaction")
 		s.awaitWarning(place)
@@ -62,12 +62,12 @@ func TestRigNoticesTheDeadLetterAndTheWarningOfAFaultyRecipe(t *testing.T) {
 	s.addPlainMiddlewares(func(*message.Message) error { return reservations{joined}.add(context.Background(), "lost") })
 	s.run()
 
-	withoutEntity := event("2", "", "order_id", "")
+	withoutEntity := event("2", noPayload, "order_id", "")
 	require.Error(t, s.publisher.Publish("orders", withoutEntity))
 	withoutEntity.Metadata.Set(ordering.PartitionKeyMetadata, "7")
 	s.deliver("orders", versioned("1"), withoutEntity)
-	s.await("lost lost", selectReservations)   // one for each attempt
-	s.awaitPublished("orders.stock.poison", 2) // one for each copy
+	s.awaitValue("lost lost", selectReservations) // one for each attempt
+	s.awaitPublished("orders.stock.poison", 2)    // one for each copy
 
 	problems := strings.Join(s.unexpected(), "\n")
 	require.Contains(t, problems, "1 dead letters, want 0")

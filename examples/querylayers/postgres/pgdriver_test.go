@@ -30,13 +30,13 @@ func TestLockWaitOnPGDriverUsesNoAttempt(t *testing.T) {
 	const lockWaits = 3
 	var waits atomic.Int32
 	store := openStore(t, openPGDriver(t, b.With(t, "lock_timeout", "20")))
-	consume(t, store, func(ctx context.Context) error {
+	handleOneMessage(t, store, func(ctx context.Context) error {
 		_, err := middleware.Tx(ctx).ExecContext(ctx, increment)
 		if err != nil && waits.Add(1) == lockWaits {
 			assert.NoError(t, blocker.Commit())
 		}
 		return err
-	}, oneAttempt)("1")
+	}, oneAttempt)
 	require.EqualValues(t, lockWaits, waits.Load())
 	require.Equal(t, 2, b.balance(t))
 	require.Empty(t, store.Warnings())
@@ -47,11 +47,11 @@ func TestFailedStatementOnPGDriverIsOneFailedAttempt(t *testing.T) {
 	t.Parallel()
 	b := newBank(t)
 	var calls atomic.Int32
-	consume(t, openStore(t, openPGDriver(t, b.Database)), func(ctx context.Context) error {
+	handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), func(ctx context.Context) error {
 		calls.Add(1)
 		_, err := middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
 		return err
-	}, oneAttempt)("1")
+	}, oneAttempt)
 	require.EqualValues(t, 1, calls.Load())
 	testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%23505%' AND error NOT LIKE '%connection%'")
 }
@@ -63,11 +63,11 @@ func TestIgnoredErrorOnPGDriverLosesNoMessage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			b := newBank(t)
-			consume(t, openStore(t, openPGDriver(t, b.Database)), func(ctx context.Context) error {
+			handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), func(ctx context.Context) error {
 				_, err := middleware.Tx(ctx).ExecContext(ctx, increment)
 				_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
 				return err
-			}, opts...)("1")
+			}, opts...)
 			require.Zero(t, b.balance(t))
 			testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%did the handler ignore%'")
 		})

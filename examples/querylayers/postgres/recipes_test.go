@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers/postgres"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -49,8 +50,9 @@ func eachLayer(t *testing.T, test func(t *testing.T, l layer, b bank)) {
 	}
 }
 
-// race delivers each message twice. Between the read and the write of its first attempt, a request deposits too.
-func race(t *testing.T, s service, level sql.IsolationLevel, messages int) {
+// raceWithRequests delivers each message twice. Between the read and the write of its first attempt, a request
+// deposits too.
+func raceWithRequests(t *testing.T, s service, level sql.IsolationLevel, messages int) {
 	t.Helper()
 	var requestIsDue atomic.Bool
 	deliver := consume(t, s.store, func(ctx context.Context) error {
@@ -63,6 +65,7 @@ func race(t *testing.T, s service, level sql.IsolationLevel, messages int) {
 	for i := range messages {
 		requestIsDue.Store(true)
 		deliver(strconv.Itoa(i))
+		require.False(t, requestIsDue.Load(), "no request has overlapped message %d", i)
 		deliver(strconv.Itoa(i))
 	}
 }
@@ -70,16 +73,16 @@ func race(t *testing.T, s service, level sql.IsolationLevel, messages int) {
 func TestConcurrentUpdatesOfOneRowAreAllKept(t *testing.T) {
 	t.Parallel()
 	eachLayer(t, func(t *testing.T, l layer, b bank) {
-		race(t, l.open(t, b, deduplicator.Isolation(repeatableRead)), repeatableRead, 10)
+		raceWithRequests(t, l.open(t, b, deduplicator.Isolation(repeatableRead)), repeatableRead, 10)
 		require.Equal(t, 20, b.balance(t))
 	})
 }
 
-// This is the loss that the recipes prevent, and shows that race provokes it.
+// This is the loss that the recipes prevent, and shows that raceWithRequests provokes it.
 func TestJoiningWithoutALevelLosesUpdates(t *testing.T) {
 	t.Parallel()
 	b := newBank(t)
-	race(t, openTRM(t, b), sql.LevelDefault, 10)
+	raceWithRequests(t, openTRM(t, b), sql.LevelDefault, 10)
 	require.Equal(t, 10, b.balance(t))
 }
 
@@ -87,12 +90,12 @@ func TestWeakerStoreGivesAnErrorInsteadOfALoss(t *testing.T) {
 	t.Parallel()
 	eachLayer(t, func(t *testing.T, l layer, b bank) {
 		s, results := l.open(t, b), make(chan error, 10)
-		consume(t, s.store, func(ctx context.Context) error {
+		handleOneMessage(t, s.store, func(ctx context.Context) error {
 			err := s.deposit(ctx, script{level: repeatableRead})
 			results <- err
 			return err
-		})("1")
-		require.ErrorIs(t, <-results, middleware.ErrIsolation)
+		})
+		require.ErrorIs(t, wait.Receive(t, "the handler's result", results), middleware.ErrIsolation)
 		require.Zero(t, b.balance(t))
 		testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'permanent'")
 	})
@@ -102,10 +105,10 @@ func TestFailedAttemptUndoesTheRepositorysWrites(t *testing.T) {
 	t.Parallel()
 	eachLayer(t, func(t *testing.T, l layer, b bank) {
 		s := l.open(t, b)
-		consume(t, s.store, func(ctx context.Context) error {
+		handleOneMessage(t, s.store, func(ctx context.Context) error {
 			assert.NoError(t, s.deposit(ctx, script{}))
 			return errPlanned
-		}, oneAttempt)("1")
+		}, oneAttempt)
 		require.ErrorIs(t, s.deposit(t.Context(), script{result: errPlanned}), errPlanned)
 		require.Zero(t, b.balance(t))
 	})
@@ -115,10 +118,10 @@ func TestDepositJoinsOnlyATransactionOfItsOwnPool(t *testing.T) {
 	t.Parallel()
 	b := newBank(t)
 	store := openPGX(t, b, deduplicator.Isolation(repeatableRead)).store
-	consume(t, store, func(ctx context.Context) error {
+	handleOneMessage(t, store, func(ctx context.Context) error {
 		assert.ErrorContains(t, postgres.Deposit(ctx, b.pool, 1, 100), "another pool")
 		return postgres.Deposit(ctx, store.Database().DB, 1, 1)
-	})("1")
+	})
 	require.NoError(t, postgres.Deposit(t.Context(), b.pool, 1, 10))
 
 	conn := testdb.Must(pgx.Connect(t.Context(), b.DSN))(t)
@@ -156,13 +159,16 @@ func TestGORMRepositoryWithoutATransactionJoinsTheMessages(t *testing.T) {
 				func(a *account) error { return postgres.JoinGORM(ctx, db).First(a).Error },
 				func(a *account) error { return postgres.JoinGORM(ctx, db).Save(a).Error })
 		}
-		consume(t, openStore(t, b.pool), func(ctx context.Context) error {
+		var hasFailed atomic.Bool
+		handleOneMessage(t, openStore(t, b.pool), func(ctx context.Context) error {
 			assert.NoError(t, errors.Join(deposit(ctx), deposit(ctx)))
 			if middleware.Attempt(ctx) == 1 {
+				hasFailed.Store(true)
 				return errPlanned
 			}
 			return nil
-		})("1")
+		})
+		require.True(t, hasFailed.Load(), "no attempt has failed")
 		require.Equal(t, 2, b.balance(t), "only the second attempt's deposits commit")
 
 		require.NoError(t, deposit(t.Context()))
@@ -217,13 +223,13 @@ func TestTransactionManagerKeepsItsPropagationRules(t *testing.T) {
 			b := newBank(t)
 			db := sqlx.NewDb(b.Open(t), "pgx")
 			getter, transactions := postgres.JoiningGetter(db), manager.Must(postgres.JoiningFactory(db))
-			consume(t, openStore(t, db.DB), func(ctx context.Context) error {
+			handleOneMessage(t, openStore(t, db.DB), func(ctx context.Context) error {
 				return c.handle(ctx, transactions, func(ctx context.Context) error {
 					err := runSQLX(ctx, script{}, getter.DefaultTrOrDB(ctx, db))
 					assert.NoError(t, err)
 					return err
 				})
-			}, oneAttempt)("1")
+			}, oneAttempt)
 			require.Equal(t, c.want, b.balance(t))
 		})
 	}
@@ -235,7 +241,7 @@ func TestTransactionManagerThatDoesNotJoinIsReported(t *testing.T) {
 	db := sqlx.NewDb(b.Open(t), "pgx")
 	store := openStore(t, db.DB)
 	getter, transactions := postgres.JoiningGetter(db), manager.Must(trmsqlx.NewDefaultFactory(db))
-	consume(t, store, func(ctx context.Context) error {
+	handleOneMessage(t, store, func(ctx context.Context) error {
 		err := transactions.Do(ctx, func(ctx context.Context) error {
 			return runSQLX(ctx, script{}, getter.DefaultTrOrDB(ctx, db))
 		})
@@ -243,7 +249,7 @@ func TestTransactionManagerThatDoesNotJoinIsReported(t *testing.T) {
 			return errors.Join(err, errPlanned)
 		}
 		return err
-	})("1")
+	})
 	require.Equal(t, 2, b.balance(t), "the manager commits on each attempt")
 
 	isWarning := func(f operate.Finding) bool { return strings.Contains(f.Says, "has not used its transaction") }

@@ -3,6 +3,7 @@ package postgres_test
 import (
 	"context"
 	"database/sql"
+	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -67,7 +68,21 @@ func consume(t *testing.T, store *deduplicator.Store, handle func(context.Contex
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
-	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error { return handle(msg.Context()) })
+	var hasRun atomic.Bool
+	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error {
+		hasRun.Store(true)
+		return handle(msg.Context())
+	})
 	routers.Run(t, router)
-	return func(id string) { wait.Publish(t, broker, "deposits", message.NewMessage(id, nil)) }
+	return func(id string) {
+		t.Helper()
+		wait.Publish(t, broker, "deposits", message.NewMessage(id, nil))
+		require.True(t, hasRun.Load(), "the handler has never run")
+	}
+}
+
+// handleOneMessage runs handle under the plugin, delivers one message, and waits for its ack.
+func handleOneMessage(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option) {
+	t.Helper()
+	consume(t, store, handle, opts...)("1")
 }

@@ -75,6 +75,7 @@ func TestFailedStepIsUndoneAlthoughTheHandlerIgnoresItsError(t *testing.T) {
 			before := b.balance(t)
 			steps <- step
 			deliver(name)
+			require.Empty(t, steps, "the handler has not run the step %q", name)
 			assert.Equal(t, before+2, b.balance(t), name)
 		}
 	})
@@ -84,13 +85,13 @@ func TestStepThatHidesAFailedStatementIsUndone(t *testing.T) {
 	t.Parallel()
 	eachLayer(t, func(t *testing.T, l layer, b bank) {
 		s := l.open(t, b)
-		consume(t, s.store, func(ctx context.Context) error {
+		handleOneMessage(t, s.store, func(ctx context.Context) error {
 			assert.Error(t, s.deposit(ctx, script{afterWrite: func(ctx context.Context) error {
 				_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
 				return nil
 			}}))
 			return s.deposit(ctx, script{})
-		}, oneAttempt)("1")
+		}, oneAttempt)
 
 		// pgdriver closes its connection at the failed RELEASE, which fails the message.
 		held := testdb.Count(t, b.pool, "SELECT COUNT(*) FROM held_messages")
@@ -102,7 +103,7 @@ func TestMessageFailsIfItsStepCannotBeUndone(t *testing.T) {
 	t.Parallel()
 	b := newBank(t)
 	db := b.Open(t)
-	consume(t, openStore(t, db), func(ctx context.Context) error {
+	handleOneMessage(t, openStore(t, db), func(ctx context.Context) error {
 		var unread *sql.Rows // Open rows keep the connection from running another statement.
 		assert.Error(t, postgres.InTx(ctx, db, sql.LevelDefault, func(tx *sql.Tx) (err error) {
 			if _, err := tx.ExecContext(ctx, increment); err != nil {
@@ -115,7 +116,7 @@ func TestMessageFailsIfItsStepCannotBeUndone(t *testing.T) {
 		}))
 		_ = unread.Close()
 		return nil
-	}, oneAttempt)("1")
+	}, oneAttempt)
 	require.Zero(t, b.balance(t))
 	testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages")
 }
@@ -175,7 +176,7 @@ func TestFailedStepKeepsTheWritesOfAParallelOne(t *testing.T) {
 			t.Parallel()
 			b := newBank(t)
 			s := l.open(t, b)
-			consume(t, s.store, func(ctx context.Context) error {
+			handleOneMessage(t, s.store, func(ctx context.Context) error {
 				required := make(chan error, 1)
 				assert.ErrorIs(t, s.deposit(ctx, script{afterWrite: func(context.Context) error {
 					finished := make(chan struct{})
@@ -190,7 +191,7 @@ func TestFailedStepKeepsTheWritesOfAParallelOne(t *testing.T) {
 					return errPlanned
 				}}), errPlanned)
 				return <-required
-			}, oneAttempt)("1")
+			}, oneAttempt)
 			require.Equal(t, 1, b.balance(t))
 		})
 	}

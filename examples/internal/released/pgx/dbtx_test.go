@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -72,7 +73,7 @@ func TestJoiningPoolWritesOncePerMessageAndAlsoOutsideHandlers(t *testing.T) {
 			routers.Run(t, router)
 
 			for range 2 {
-				require.NoError(t, broker.Publish("sales", message.NewMessage("1", nil)))
+				wait.Publish(t, broker, "sales", message.NewMessage("1", nil))
 			}
 			require.Equal(t, 2, calls)
 			for _, entry := range log.Errors() {
