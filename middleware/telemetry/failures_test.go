@@ -52,7 +52,7 @@ func TestPoisoningAndWaitingAreCountedOnce(t *testing.T) {
 		expect("idempotent.messages.poisoned", 0)
 
 		poisonQueue.refuse.Store(0)
-		<-poisonQueue.taken
+		wait.Receive(t, "the dead letter", poisonQueue.taken)
 		stored := time.Now()
 		time.Sleep(time.Minute)
 		expect("idempotent.waiting.messages poison_queue", 0)

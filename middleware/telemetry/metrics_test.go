@@ -64,22 +64,23 @@ func TestOpenBreakerKeysAndRestsAreCounted(t *testing.T) {
 		return errors.New("503")
 	})
 	routers.Run(t, router)
-	await := func(keys, resting float64) {
+	type gauges struct{ openKeys, resting float64 }
+	await := func(want gauges) {
 		t.Helper()
 		for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 			values := collect(t, reader)
-			if values["idempotent.breaker.open_keys"] == keys && values["idempotent.handler.resting"] == resting {
+			if values["idempotent.breaker.open_keys"] == want.openKeys && values["idempotent.handler.resting"] == want.resting {
 				return
 			}
 			if time.Now().After(deadline) {
-				t.Fatalf("the metrics are %v, want %v open keys and resting %v", values, keys, resting)
+				t.Fatalf("the metrics are %v, want %v open keys and resting %v", values, want.openKeys, want.resting)
 			}
 		}
 	}
 	for i := range 6 {
 		wait.Publish(t, broker, "orders", message.NewMessage(fmt.Sprint(i), fmt.Append(nil, "tenant-", i%2)))
 	}
-	await(2, 0)
+	await(gauges{openKeys: 2, resting: 0})
 	wait.Publish(t, broker, "orders", message.NewMessage("limited", nil))
-	await(2, 1)
+	await(gauges{openKeys: 2, resting: 1})
 }

@@ -64,7 +64,8 @@ func TestPlainMiddlewaresReportEachOutcomeAndPassTheTraceOn(t *testing.T) {
 		t.Errorf("the outcomes are %q, want %q", outcomes, want)
 	}
 	first := spans.Ended()[0].SpanContext()
-	if got, want := (<-out.taken).Metadata["traceparent"], "00-"+first.TraceID().String()+"-"+first.SpanID().String()+"-01"; got != want {
+	got := wait.Receive(t, "the output", out.taken).Metadata["traceparent"]
+	if want := "00-" + first.TraceID().String() + "-" + first.SpanID().String() + "-01"; got != want {
 		t.Errorf("the output has the trace %q, want %q", got, want)
 	}
 }

@@ -1,6 +1,7 @@
 package telemetry_test
 
 import (
+	"context"
 	"errors"
 	"log"
 	"maps"
@@ -129,7 +130,9 @@ func TestStoreNameMustNotBeEmpty(t *testing.T) {
 	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), telemetry.ReportStore("", nil, nil)))
-	if err := router.Run(t.Context()); !errors.Is(err, deduplicator.ErrInvalidOption) {
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+	defer cancel()
+	if err := router.Run(ctx); !errors.Is(err, deduplicator.ErrInvalidOption) {
 		t.Errorf("error %v, want %v", err, deduplicator.ErrInvalidOption)
 	}
 }

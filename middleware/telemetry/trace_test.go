@@ -46,7 +46,7 @@ func TestTraceContinuesThroughTheOutbox(t *testing.T) {
 	routers.Run(t, router)
 	wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
 
-	msg, want := <-published, <-traces
+	msg, want := wait.Receive(t, "the output", published), wait.Receive(t, "the handler's trace", traces)
 	msg.Ack()
 	if got := msg.Metadata["traceparent"]; !strings.Contains(got, want.String()) {
 		t.Errorf("traceparent is %q, want trace %s", got, want)
