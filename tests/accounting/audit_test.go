@@ -12,10 +12,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// account finds each event where it is predicted to be. It then repairs the faults, brings the failed events back as the
-// manual says, and finds each event again.
-func (t *trial) account() {
-	before := t.traffic.predict(t.protection.rule, false)
+// repairAndAccountForAll finds each event where it is predicted to be. It then repairs the faults, brings the failed
+// events back as the manual says, and finds each event again.
+func (t *trial) repairAndAccountForAll() {
+	before := t.traffic.predict(t.protection.rule)
 	t.awaitEffects(before)
 	t.awaitParked(before)
 	if canRequeue := release == "" && t.server != services.Postgres; t.protection.isPlain && !canRequeue {
@@ -24,14 +24,15 @@ func (t *trial) account() {
 
 	testdb.Exec(t, t.db, "DELETE FROM faults")
 	if t.hasOldPoisonTopic {
-		t.requeue(t.topic+oldPoisonSuffix, true)
+		const needsTarget = true
+		t.requeue(t.topic+oldPoisonSuffix, needsTarget)
 	}
 	if t.protection.isPlain {
 		t.requeue(t.topic+poisonSuffix, t.clients.isUnchanged || t.protection.isWatermills)
 	} else {
 		t.startTool(job{Steps: []string{"held retry"}})()
 	}
-	after := t.traffic.predict(t.protection.rule, true)
+	after := t.traffic.predictAfterRepair(t.protection.rule)
 	t.awaitEffects(after)
 	stale := len(t.traffic) - after.countEffects() - len(after.parked)
 	t.Logf("%d events, of which %d were parked; after the repair %d have taken effect, %d are stale and %d unreadable",

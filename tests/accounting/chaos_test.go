@@ -35,7 +35,7 @@ func TestChaosWithTheDocumentedSetUp(t *testing.T) {
 		if t.protection.isConcurrent && !t.clients.isUnchanged {
 			t.whileEntitiesRunInParallel(func() { c.replace((*child.Process).Kill) })
 		}
-		t.account()
+		t.repairAndAccountForAll()
 		if t.protection.isPlain {
 			t.checkOrder()
 		}

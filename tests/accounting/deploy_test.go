@@ -36,7 +36,7 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 		old := []*child.Process{t.startAs(oldBinary, released(t.setup)), t.startAs(oldBinary, released(t.setup))}
 		t.hasOldPoisonTopic = true
 		t.send(t.deployStage(0)...)
-		t.awaitParked(t.traffic.predict(rejectStale, false))
+		t.awaitParked(t.traffic.predict(rejectStale))
 		for i, instance := range old {
 			wait := t.startSending(t.deployStage(1+i), 200*time.Millisecond)
 			t.start()
@@ -44,7 +44,7 @@ func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
 			wait()
 		}
 		t.send(t.deployStage(1 + len(old))...)
-		t.account()
+		t.repairAndAccountForAll()
 	})
 }
 
@@ -86,12 +86,12 @@ func deployAndRollBack(t *testing.T, from baseline.Release) {
 			}
 		}
 		t.send(t.deployStage(stage)...)
-		t.awaitEffects(t.traffic.predict(rejectStale, false))
+		t.awaitEffects(t.traffic.predict(rejectStale))
 		deploy(t.binary)
 		t.whileEntitiesRunInParallel(func() {})
 		deploy(oldBinary)
 		t.send(t.deployStage(stage + 1)...)
-		t.account()
+		t.repairAndAccountForAll()
 		t.checkOrder()
 	})
 }

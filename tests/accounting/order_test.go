@@ -31,7 +31,7 @@ func (t *trial) checkOrder() {
 // whileEntitiesRunInParallel sends events of new orders, and calls interrupt when more of their transactions are open
 // than there are shards. So a test cannot pass while Concurrency has no effect.
 func (t *trial) whileEntitiesRunInParallel(interrupt func()) {
-	t.awaitEffects(t.traffic.predict(t.protection.rule, false))
+	t.awaitEffects(t.traffic.predict(t.protection.rule))
 	var events []event
 	lastOrder := -1 - len(t.traffic) // Only these orders are negative.
 	for version := range 2 {

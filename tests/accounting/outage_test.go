@@ -37,7 +37,7 @@ func TestOutageOfTenMinutesLosesNothingAndFiresAnAlert(t *testing.T) {
 		t.send(t.traffic.add(1, 9, failing))
 		metrics.Record(3 * time.Minute)
 		metrics.RequireFiring(poisoned)
-		t.account()
+		t.repairAndAccountForAll()
 		t.checkPoisonLog()
 	})
 }
@@ -56,7 +56,7 @@ func TestOutageBeyondTheConsumerTimeoutLosesNothing(t *testing.T) {
 		t.broker.setPolicy(`{"consumer-timeout": 20000}`)
 		t.start()
 		t.throughOutage(func() { time.Sleep(200 * time.Second) })
-		t.account()
+		t.repairAndAccountForAll()
 		t.checkPoisonLog()
 		timeouts := len(timedOut.FindAllString(strings.Join(t.stopAll(), "\n"), -1))
 		require.Positive(t, timeouts, "the broker must have closed a channel")
@@ -75,13 +75,13 @@ func (t *trial) throughOutage(wait func()) {
 	add := t.traffic.add
 	first := add(1, 1, healthy)
 	t.send(first, add(2, 1, flaky))
-	t.awaitEffects(t.traffic.predict(rejectStale, false))
+	t.awaitEffects(t.traffic.predict(rejectStale))
 
 	t.databaseProxy.Refuse(true)
 	t.send(add(1, 2, healthy), first, add(1, 3, flaky), add(2, 2, healthy), add(3, 1, healthy))
 	wait()
 	t.databaseProxy.Refuse(false)
-	t.awaitEffects(t.traffic.predict(rejectStale, false))
+	t.awaitEffects(t.traffic.predict(rejectStale))
 }
 
 // startScraped starts an instance that serves metrics.

@@ -51,6 +51,7 @@ func (e event) message() *message.Message {
 // traffic is every event of a test, once, in the order of sending. An event's id is its place, from 1.
 type traffic []event
 
+// add returns a new event of an order, which the caller must send.
 func (t *traffic) add(order, version int, fault fault) event {
 	e := event{id: len(*t) + 1, order: order, version: version, fault: fault}
 	*t = append(*t, e)
@@ -74,7 +75,8 @@ type prediction struct {
 	parked  []event       // held, or in the poison queue
 }
 
-func (t traffic) predict(rule rule, isRepaired bool) prediction {
+// predict says what becomes of the events while the bad ones still fail.
+func (t traffic) predict(rule rule) prediction {
 	p := prediction{effects: map[int][]int{}, newest: map[int]int{}}
 	events := slices.Clone(t)
 	if rule == sequence {
@@ -89,10 +91,14 @@ func (t traffic) predict(rule rule, isRepaired bool) prediction {
 			p.deliver(rule, e)
 		}
 	}
-	if !isRepaired {
-		return p
-	}
-	events, p.parked = p.parked, nil
+	return p
+}
+
+// predictAfterRepair says what becomes of the events once the faults are repaired and the parked events have come back.
+func (t traffic) predictAfterRepair(rule rule) prediction {
+	p := t.predict(rule)
+	events := p.parked
+	p.parked = nil
 	for _, e := range events {
 		if e.fault == unreadable {
 			p.parked = append(p.parked, e)

@@ -141,7 +141,7 @@ func TestCopiedVersionsAdmitOnlyNewerEvents(t *testing.T) {
 			q.consume(t, plainRouter(t, a, testdb.Must(middleware.NewStaleRejection(a.Store, app.Entity, version))(t)), a.Handle)
 			stored := int(versions.version)
 			for n := range existingRows {
-				q.sendEvents(t, ids.id(n), stored-1, stored, stored+1)
+				q.deliverNumbered(t, ids.id(n), stored-1, stored, stored+1)
 				require.Equal(t, []int{stored + 1}, a.Effects(t, ids.id(n)))
 			}
 		})

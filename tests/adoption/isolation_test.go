@@ -15,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
@@ -84,9 +85,9 @@ func TestRepositoryThatJoinsLosesNoUpdate(t *testing.T) {
 			})
 			routers.Run(t, router)
 
-			strictQueue.sendEvents(t, "order", 1)
-			weakQueue.sendEvents(t, "order", 1)
-			refusal := <-refusals
+			strictQueue.deliverNumbered(t, "order", 1)
+			weakQueue.deliverNumbered(t, "order", 1)
+			refusal := wait.Receive(t, "the weak handler's result", refusals)
 			require.ErrorIs(t, refusal, middleware.ErrIsolation)
 			require.ErrorContains(t, refusal, "deduplicator.Isolation")
 			require.True(t, middleware.IsPermanent(refusal))

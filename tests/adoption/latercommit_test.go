@@ -105,9 +105,9 @@ func (s *joinedService) sellTwice(t *testing.T, sell sale, whileBlocked func()) 
 		}
 		return nil
 	})
-	sales.Go(func() { assert.NoError(t, s.Publish("", app.Event("first", 1))) })
+	sales.Go(func() { assert.NoError(t, s.Publish(anyTopic, app.Event("first", 1))) })
 	app.Await(t, "the first sale", func() bool { return len(hasSold) == 1 })
-	sales.Go(func() { assert.NoError(t, s.Publish("", app.Event("second", 1))) })
+	sales.Go(func() { assert.NoError(t, s.Publish(anyTopic, app.Event("second", 1))) })
 
 	// MariaDB's table of lock waits is a cache, which frequent reads keep from being refreshed.
 	waiting := "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() " +
@@ -187,7 +187,7 @@ func TestOnlyTheOutboxKeepsAMessageFromOvertakingItsRows(t *testing.T) {
 				return errors.Join(err, publisher.Publish("placed", message.NewMessageWithContext(ctx, order, nil)))
 			}))
 
-			s.sendEvents(t, "order", 1)
+			s.deliverNumbered(t, "order", 1)
 			testdb.Await(t, s.DB, 0, "SELECT count(*) FROM output_messages")
 			var got []int
 			for range len(found) {
@@ -254,7 +254,7 @@ func TestClaimStopsASecondEmailOnlyWithARemedy(t *testing.T) {
 			tt.change(m, t, s)
 			s.run(t, failingOnce(m.confirm))
 
-			s.sendEvents(t, "order", 1, 1, 2)
+			s.deliverNumbered(t, "order", 1, 1, 2)
 			assert.Equal(t, tt.emails, m.sent.Load())
 			testdb.Want(t, s.DB, 1, "SELECT count(*) FROM claims")
 			assert.Empty(t, s.warnings(noContextWarning))
@@ -276,7 +276,7 @@ func TestLedgerDoesNotStopTheEmailOfAnotherEventAfterARolledBackClaim(t *testing
 		return nil
 	})
 
-	s.sendEvents(t, "order", 1, 2)
+	s.deliverNumbered(t, "order", 1, 2)
 	require.EqualValues(t, 2, m.sent.Load())
 }
 
@@ -310,7 +310,7 @@ func TestOnlyAfterCommitKeepsAnOldRowOutOfTheCache(t *testing.T) {
 				return err
 			}))
 
-			s.sendEvents(t, "order", 1)
+			s.deliverNumbered(t, "order", 1)
 			testdb.Want(t, s.DB, 9, readStock)
 			assert.Equal(t, tt.cached, request())
 			assert.Equal(t, tt.hookCalls, hookCalls.Load())
@@ -348,7 +348,7 @@ func TestStagingTableKeepsItsRowsUntilItIsEmptied(t *testing.T) {
 			}
 			s.run(t, func(ctx context.Context, _ string) error { return errors.Join(load(ctx, 1), load(ctx, 2)) })
 
-			s.sendEvents(t, "file", 1)
+			s.deliverNumbered(t, "file", 1)
 			require.Equal(t, tt.want, s.Effects(t, "import"))
 		})
 	}

@@ -3,6 +3,7 @@ package adoption_test
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"strings"
 	"testing"
@@ -13,10 +14,14 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
 const handlerName = "stock"
+
+// anyTopic is for a [queue], which ignores the topic.
+const anyTopic = ""
 
 // queue is a broker with one topic and competing consumers. Publish returns when a consumer has acked the message,
 // and redelivers it until then.
@@ -30,14 +35,14 @@ func (q queue) Publish(_ string, messages ...*message.Message) error {
 		select {
 		case q <- delivery:
 		case <-ctx.Done():
-			return ctx.Err()
+			return fmt.Errorf("waiting for a handler to take %s: %w", wait.Describe(messages[0]), ctx.Err())
 		}
 		select {
 		case <-delivery.Acked():
 			messages = messages[1:]
 		case <-delivery.Nacked():
 		case <-ctx.Done():
-			return ctx.Err()
+			return fmt.Errorf("waiting for the ack of %s: %w", wait.Describe(messages[0]), ctx.Err())
 		}
 	}
 	return nil
@@ -63,10 +68,11 @@ func (queue) Close() error { return nil }
 
 func (q queue) send(t *testing.T, messages ...*message.Message) {
 	t.Helper()
-	require.NoError(t, q.Publish("", messages...))
+	require.NoError(t, q.Publish(anyTopic, messages...))
 }
 
-func (q queue) sendEvents(t *testing.T, entity string, numbers ...int) {
+// deliverNumbered sends an entity's events with these numbers, and waits for each ack. A repeated number is a duplicate.
+func (q queue) deliverNumbered(t *testing.T, entity string, numbers ...int) {
 	t.Helper()
 	for _, number := range numbers {
 		q.send(t, app.Event(entity, number))

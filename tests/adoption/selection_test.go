@@ -45,7 +45,7 @@ func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
 				return middleware.Permanent(errors.New("a bad event"))
 			})
 
-			q.sendEvents(t, "order", 1)
+			q.deliverNumbered(t, "order", 1)
 			require.Equal(t, 1, attempts)
 			require.Contains(t, a.Log(), "Message poisoned")
 		})
@@ -68,7 +68,7 @@ func TestAdvisedCheckOfTheLogFindsAMisspeltHandler(t *testing.T) {
 			)
 			q.consume(t, router, func(*message.Message) error { runs++; return nil })
 
-			q.sendEvents(t, "order", 1, 1)
+			q.deliverNumbered(t, "order", 1, 1)
 			require.Equal(t, wantRuns, runs)
 			require.Equal(t, runs == 1, regexp.MustCompile(check).MatchString(a.Log()), "the check passes")
 		})

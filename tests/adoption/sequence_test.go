@@ -25,7 +25,7 @@ func TestSequenceStartsAtTheFirstNumberSeen(t *testing.T) {
 
 		// A deploy with Sequence has held everything, since event 1 never comes.
 		stop := q.consume(t, a.Router(t, a.Plugin(middleware.Sequence(app.Entity, app.Number))), a.Handle)
-		q.sendEvents(t, "stuck", 5, 6)
+		q.deliverNumbered(t, "stuck", 5, 6)
 		stop()
 
 		router := a.Router(t, a.Plugin(middleware.SequenceFromFirstSeen(app.Entity, app.Number)))
@@ -35,16 +35,16 @@ func TestSequenceStartsAtTheFirstNumberSeen(t *testing.T) {
 			}
 			return a.Handle(msg)
 		})
-		q.sendEvents(t, "stuck", 7)
-		q.sendEvents(t, "midway", 41, 43, 42, 40)
-		q.sendEvents(t, "new", 1, 3, 2)
+		q.deliverNumbered(t, "stuck", 7)
+		q.deliverNumbered(t, "midway", 41, 43, 42, 40)
+		q.deliverNumbered(t, "new", 1, 3, 2)
 
 		// A first event that fails still starts the sequence, so its correction is not taken for stale.
 		broken := app.Event("corrected", 8)
 		broken.Metadata.Set("event_id", "broken")
 		q.send(t, broken)
 		a.Operate(t, operate.Drop)
-		q.sendEvents(t, "corrected", 9, 8)
+		q.deliverNumbered(t, "corrected", 9, 8)
 
 		a.AwaitHeld(t, 0)
 		require.Equal(t, []int{5, 6, 7}, a.Effects(t, "stuck"))
@@ -114,15 +114,15 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 				original, copying, guarded, final := make(queue), make(queue), make(queue), make(queue)
 				stopOriginal := original.consume(t, unguardedRouter(), ownCheck)
 				stopCopying := copying.consume(t, unguardedRouter(), dualWrite)
-				copying.sendEvents(t, "busy", 11)
-				original.sendEvents(t, "busy", 12)
+				copying.deliverNumbered(t, "busy", 11)
+				original.deliverNumbered(t, "busy", 12)
 				stopOriginal()
 
 				testdb.Exec(t, a.DB, copyAll)
 
 				stopGuarded := guarded.consume(t, guardedRouter(), dualWrite)
-				guarded.sendEvents(t, "busy", 13)
-				copying.sendEvents(t, "busy", 14, 15)
+				guarded.deliverNumbered(t, "busy", 13)
+				copying.deliverNumbered(t, "busy", 14, 15)
 				stopCopying()
 
 				final.consume(t, guardedRouter(), a.Handle)
@@ -130,8 +130,8 @@ func TestSeedingDuringRollingDeploys(t *testing.T) {
 				late := app.Event("busy", 14)
 				late.Metadata.Set("event_id", "not a duplicate")
 				final.send(t, late)
-				final.sendEvents(t, "busy", 17, 16)
-				final.sendEvents(t, "idle", 9, 12, 11)
+				final.deliverNumbered(t, "busy", 17, 16)
+				final.deliverNumbered(t, "idle", 9, 12, 11)
 
 				a.AwaitHeld(t, 0)
 				require.Equal(t, tt.busy, a.Effects(t, "busy"))

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
@@ -54,7 +55,7 @@ func TestLoweredDefaultIsolationIsReported(t *testing.T) {
 			a, q := app.New(t, database, tt.options...), make(queue)
 			require.NotContains(t, fmt.Sprint(a.Store.Warnings()), "isolation", "a console runs no handlers")
 			q.consume(t, a.Router(t, a.Plugin()), a.Handle)
-			q.sendEvents(t, "order", 1)
+			q.deliverNumbered(t, "order", 1)
 			require.Equal(t, tt.warns, strings.Contains(fmt.Sprint(a.Store.Warnings()), "isolation"))
 			if tt.warns {
 				awaitWarning(t, a, "default isolation level is serializable")
@@ -80,7 +81,7 @@ func TestMiddlewareThatNeverSeesAnErrorIsReported(t *testing.T) {
 			router := a.Router(t, a.Plugin(options...))
 			router.AddMiddleware(tt.middleware)
 			q.consume(t, router, a.Handle)
-			q.sendEvents(t, "order", 1)
+			q.deliverNumbered(t, "order", 1)
 			return a
 		}
 		t.Run(fmt.Sprint(tt.name, i), func(t *testing.T) {
@@ -117,8 +118,8 @@ func TestEveryAfterCommitFunctionRunsInOrder(t *testing.T) {
 			contexts <- msg.Context()
 			return nil
 		})
-		q.sendEvents(t, "order", 1)
-		check(<-contexts, t, ran)
+		q.deliverNumbered(t, "order", 1)
+		check(wait.Receive(t, "the handler's context", contexts), t, ran)
 	})
 	t.Run("Commit", func(t *testing.T) {
 		var ran []string
@@ -164,9 +165,9 @@ func TestHandlersCanBeLeftOutOrDeclaredWithoutEffects(t *testing.T) {
 			const events = 21 // The warning comes after 20.
 			for name, q := range queues {
 				for number := range events {
-					q.sendEvents(t, name, number)
+					q.deliverNumbered(t, name, number)
 				}
-				q.sendEvents(t, name, 0)
+				q.deliverNumbered(t, name, 0)
 			}
 			assert.EqualValues(t, events+1, calls["metrics"].Load(), "it is not protected")
 			assert.EqualValues(t, events, calls["api"].Load())

@@ -95,7 +95,7 @@ func TestServiceWithItsOwnTransactionMiddlewareMovesUnderLoad(t *testing.T) {
 					if sendTwice.Load() {
 						events = append(events, events[0])
 					}
-					assert.NoError(t, q.Publish("", events...))
+					assert.NoError(t, q.Publish(anyTopic, events...))
 					published.Add(1)
 				}
 			})
@@ -138,8 +138,8 @@ func TestReportErrorsLetsAnOuterTransactionRollBack(t *testing.T) {
 		return err
 	})
 
-	q.sendEvents(t, "retried", 1, 1)
-	q.sendEvents(t, "invalid", 1)
+	q.deliverNumbered(t, "retried", 1, 1)
+	q.deliverNumbered(t, "invalid", 1)
 	a.AwaitHeld(t, 1)
 	require.Equal(t, []int{1}, a.Effects(t, "retried"))
 	require.Empty(t, a.Effects(t, "invalid"))
@@ -159,14 +159,14 @@ func TestUnusedTransactionIsReportedUntilItIsUsed(t *testing.T) {
 		return strings.Contains(fmt.Sprint(operate.Findings(t.Context(), a.Store)), unusedTxWarning)
 	}
 
-	q.sendEvents(t, "ignored", 1, 2, 3)
+	q.deliverNumbered(t, "ignored", 1, 2, 3)
 	require.NotContains(t, a.Log(), unusedTxWarning)
 	for number := range 50 {
-		q.sendEvents(t, "ignored", number)
+		q.deliverNumbered(t, "ignored", number)
 	}
 	app.Await(t, "the finding", isReported)
 
-	q.sendEvents(t, "order", 1)
+	q.deliverNumbered(t, "order", 1)
 	app.Await(t, "the retraction", func() bool { return !isReported() })
 	require.Equal(t, 1, strings.Count(a.Log(), unusedTxWarning))
 }
@@ -183,7 +183,7 @@ func TestPoisonQueueOnTheRouterCommitsNoPartialEffect(t *testing.T) {
 		return errors.Join(a.Handle(msg), errors.New("the second statement failed"))
 	})
 
-	q.sendEvents(t, "order", 1)
+	q.deliverNumbered(t, "order", 1)
 	app.Await(t, "the poisoned message", func() bool { return len(poisoned) == 1 })
 	require.Empty(t, a.Effects(t, "order"))
 	testdb.Want(t, a.DB, 0, "SELECT count(*) FROM processed_messages")

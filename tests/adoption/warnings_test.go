@@ -49,7 +49,7 @@ func (s *joinedService) runFourTimes(t *testing.T, handler func(ctx context.Cont
 		assert.NoError(t, handler(ctx))
 		return nil
 	}))
-	s.sendEvents(t, "order", 1, 2, 3)
+	s.deliverNumbered(t, "order", 1, 2, 3)
 }
 
 // places are the lines of a handler that must be reported, as "file.go:line".
@@ -122,7 +122,7 @@ func TestWriteThatWaitsForItsOwnHandlersRowIsReportedMeanwhile(t *testing.T) {
 		assert.Error(t, errorOf(s.db.ExecContext(other, "UPDATE stock SET quantity = 0 WHERE quantity = 10")))
 		return nil
 	})
-	delivery.Go(func() { assert.NoError(t, s.Publish("", app.Event("order", 1))) })
+	delivery.Go(func() { assert.NoError(t, s.Publish(anyTopic, app.Event("order", 1))) })
 	app.Await(t, "the warning", func() bool { return len(s.warnings(noContextWarning)) == 1 })
 }
 
@@ -152,7 +152,7 @@ func TestWarningNamesItsHandlerAmongThoseThatRun(t *testing.T) {
 	}
 	routers.Run(t, s.router)
 	for name, q := range queues {
-		deliveries.Go(func() { assert.NoError(t, q.Publish("", app.Event(name, 1))) })
+		deliveries.Go(func() { assert.NoError(t, q.Publish(anyTopic, app.Event(name, 1))) })
 	}
 	deliveries.Wait()
 
@@ -243,7 +243,7 @@ func TestWarningsOfAHandlerAreBounded(t *testing.T) {
 			})
 			return nil
 		})
-		s.sendEvents(t, "order", 1, 2)
+		s.deliverNumbered(t, "order", 1, 2)
 		require.Len(t, s.warnings(noContextWarning, unlockWarning), maxWarnings)
 	})
 }
@@ -304,7 +304,7 @@ func TestCorrectCodeGetsNoWarning(t *testing.T) {
 			return nil
 		})
 		for name := range cases {
-			s.sendEvents(t, name, 1)
+			s.deliverNumbered(t, name, 1)
 			require.Empty(t, s.warnings(noContextWarning, unlockWarning), name)
 		}
 		require.EqualValues(t, len(cases), calls.Load())

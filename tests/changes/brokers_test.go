@@ -87,15 +87,15 @@ func (kafka) stranded() []string { return nil }
 
 func (k kafka) createGroup(group string) {
 	const command = `kafka-consumer-groups.sh .* --group \S+ --topic (\S+) \\\s+--reset-offsets --to-latest --execute`
-	text := section(k.T, "Adding a handler")
-	k.resetOffsets(text, find(k.T, text, command), group, sarama.OffsetNewest)
+	text := changingSection(k.T, "Adding a handler")
+	k.resetOffsets(text, firstSubmatch(k.T, text, command), group, sarama.OffsetNewest)
 }
 
 // rewind follows the manual's command for the consumer group stock.
 func (k kafka) rewind(to time.Time) {
 	const command = `kafka-consumer-groups.sh .* --group stock --topic (\S+) \\\s+--reset-offsets --to-datetime \S+Z --execute`
-	text := lostMessages(k.T, "Replaying by a rewind")
-	k.resetOffsets(text, find(k.T, text, command), "stock", to.UnixMilli())
+	text := lostMessagesSection(k.T, "Replaying by a rewind")
+	k.resetOffsets(text, firstSubmatch(k.T, text, command), "stock", to.UnixMilli())
 }
 
 func (k kafka) discardBacklog(text string) {
@@ -109,7 +109,7 @@ func (k kafka) resetOffsets(text, topic, group string, to int64) {
 	if !strings.Contains(text, "#confirming-a-reset-of-offsets") {
 		return
 	}
-	require.Regexp(k, `(?s)CURRENT-OFFSET.*--describe --group`, section(k.T, "Confirming a reset of offsets"))
+	require.Regexp(k, `(?s)CURRENT-OFFSET.*--describe --group`, changingSection(k.T, "Confirming a reset of offsets"))
 	topic, group = k.prefix+topic, k.prefix+group
 	wanted := map[int32]sarama.OffsetAndMetadata{}
 	for partition := range int32(shards) {

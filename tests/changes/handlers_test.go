@@ -18,7 +18,7 @@ var stock = newHandler("stock-levels", "stock", writes[ProductSold]("stock"))
 // sendWithoutKeys leaves processed events without keys, as Retention does. A new Kafka group would repeat them.
 func (r *rig) sendWithoutKeys(effects ...string) {
 	r.sendOnce(sold, "expired", effects...)
-	r.finish()
+	r.stopOnceAllIsAcked()
 	testdb.Exec(r, r.db, "DELETE FROM processed_messages WHERE message_key LIKE 'expired/%'")
 	r.start(r.release)
 }
@@ -38,7 +38,7 @@ func TestAddedHandlerStartsAtThePresent(t *testing.T) {
 			// Deploy the handler.
 			func(string) {
 				r.roll(releaseWith(stock, mail), func() { r.send(sold, "overlap", "stock", "mail") })
-				r.expect(resent, "mail")
+				r.expectEffects(resent, "mail")
 				r.publish(resent)
 			},
 		)
@@ -85,10 +85,10 @@ func renameAndRollBack(r *rig) {
 	}
 
 	r.rename(billing, payments)
-	r.expect(dead, "invoice")
+	r.expectEffects(dead, "invoice")
 	r.requeueAll()
 	if r.tables == allTables {
-		r.expect(timers, "invoice")
+		r.expectEffects(timers, "invoice")
 		r.fireTimers()
 	}
 	r.rename(payments, billing)
@@ -111,12 +111,12 @@ func TestSplitHandlerRepeatsNoWriteOrLedgerCall(t *testing.T) {
 		billing := newHandler("billing", "stock-billing", charges, writes[ProductSold]("invoice"))
 		r.start(releaseWith(whole).failingIn(whole))
 		dead := r.poison(sold, "charge")
-		r.finish()
+		r.stopOnceAllIsAcked()
 		require.Len(r, r.unfinishedCalls(whole.name), orders)
 		require.Equal(r, []int{1, 1}, r.heldRename(whole.name, billing.name))
 
 		r.start(releaseWith(whole))
-		r.expect(dead, "stock", "invoice")
+		r.expectEffects(dead, "stock", "invoice")
 		r.sent = append(r.sent, dead)
 		r.split(billing, "stock", "invoice", "charge")
 		r.resendAndWantEachEffectOnce()
@@ -144,11 +144,11 @@ func TestSplitAfterARenameFindsTheDeadLettersOfTheFormerName(t *testing.T) {
 		former := newHandler("warehouse", stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
 		r.start(releaseWith(former).failingIn(former))
 		dead := r.poison(sold)
-		r.finish()
+		r.stopOnceAllIsAcked()
 		r.copyKeysAndVersions(former.name, stock.name)
 		r.start(releaseWith(newHandler(stock.name, stock.group, former.functions...)))
 
-		r.expect(dead, "stock", "invoice")
+		r.expectEffects(dead, "stock", "invoice")
 		r.split(newHandler("billing", "stock-billing", writes[ProductSold]("invoice")), "stock", "invoice")
 		r.resendAndWantEachEffectOnce()
 	})
@@ -204,7 +204,7 @@ func (r *rig) merge(next release, resume func() (isFinal bool)) {
 					r.server.deleteGroup(r.topic, h.group)
 				}
 				if isFinal && h.name != merged.name {
-					r.runSQL(strings.ReplaceAll(section(r.T, "Removing a handler"), "stock-status", h.name))
+					r.runSQL(strings.ReplaceAll(changingSection(r.T, "Removing a handler"), "stock-status", h.name))
 				}
 			}
 		},
@@ -229,7 +229,7 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 		late := r.newBatch(placed, "late for the merge")
 		r.send(shipped, "backlog", "status")
 		r.send(sold, "backlog", "stock")
-		r.expect(dead, "stock")
+		r.expectEffects(dead, "stock")
 		r.start(apart)
 
 		r.merge(releaseWith(merged).failingIn(merged), func() bool {
@@ -260,10 +260,10 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 			},
 			// Deploy the old release.
 			func(text string) {
-				r.expect(ofReusedGroup, "status")
-				r.expect(ofIdleGroup, "status")
+				r.expectEffects(ofReusedGroup, "status")
+				r.expectEffects(ofIdleGroup, "status")
 				r.start(apart)
-				r.poisoned(text)
+				r.runPoisoned(text)
 			},
 		)
 		r.resendAndWantEachEffectOnce()
@@ -277,10 +277,10 @@ func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
 		apart := releaseWith(stock, billing).underThePlugin()
 		r.start(apart.failingIn(billing))
 		held := r.poison(sold, "stock")
-		r.finish()
+		r.stopOnceAllIsAcked()
 		r.start(apart)
 
-		r.expect(held, "invoice")
+		r.expectEffects(held, "invoice")
 		r.sent = append(r.sent, held)
 		merged := newHandler("sales", stock.group, slices.Concat(stock.functions, billing.functions)...)
 		r.merge(releaseWith(merged).underThePlugin(), func() bool {
@@ -298,8 +298,8 @@ func TestRemovedHandlerLeavesNoHeldMessage(t *testing.T) {
 	status := newHandler("stock-status", "stock", writes[OrderPlaced]("status"))
 	r.start(releaseWith(status).underThePlugin().failingIn(status))
 	r.poison(placed)
-	r.finish()
-	r.held(section(t, "Removing a handler"), "skip")
+	r.stopOnceAllIsAcked()
+	r.runHeld(changingSection(t, "Removing a handler"), "skip")
 	require.Empty(t, r.deadLetters())
 }
 
@@ -324,7 +324,7 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 				dead = r.poison(sold)
 			},
 			// Discard its dead letters.
-			func(text string) { r.poisoned(text) },
+			func(text string) { r.runPoisoned(text) },
 			// Delete its consumer group.
 			func(string) { r.server.deleteGroup(r.topic, status.group) },
 			// Delete its rows.
@@ -332,7 +332,7 @@ func TestRemovedHandlerLeavesNothingBehind(t *testing.T) {
 		)
 		r.stop()
 		r.start(releaseWith(billing))
-		r.expect(dead, "invoice")
+		r.expectEffects(dead, "invoice")
 		r.requeueAll()
 		r.resendAndWantEachEffectOnce()
 		const names = "SELECT consumer_name FROM processed_messages UNION SELECT consumer_name FROM entity_versions"

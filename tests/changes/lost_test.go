@@ -87,7 +87,7 @@ var linkedRepair = regexp.MustCompile(`(?m)^\|[^|]*\| \[.*?\]\([^#]*#(.*?)\)`)
 
 // repair follows the section that the table names for the handler.
 func (l *loss) repair() {
-	rows := linkedRepair.FindAllStringSubmatch(lostMessages(l.T, "Repairing a handler"), -1)
+	rows := linkedRepair.FindAllStringSubmatch(lostMessagesSection(l.T, "Repairing a handler"), -1)
 	require.Len(l, rows, 5)
 	switch anchor := rows[l.kind.row][1]; anchor {
 	case "resending-all-events":
@@ -112,7 +112,7 @@ func (l *loss) repair() {
 			func(string) { l.drainStock() },
 			// Delete the handler's rows, keys and versions.
 			func(text string) {
-				runScript(l.T, l.stock.db, find(l.T, text, "(?s)```sql\n(.*?)```"))
+				runScript(l.T, l.stock.db, firstSubmatch(l.T, text, "(?s)```sql\n(.*?)```"))
 			},
 			// Resend all events since the very first.
 			func(string) { l.resendAll(l.log[0].at) },
@@ -151,8 +151,9 @@ func (l *loss) drainStock() {
 	})
 }
 
-// verify checks the results that the table promises. A further event of each order shows that the repair has passed.
-func (l *loss) verify() {
+// wantPromisedResults checks the results that the table promises. A further event of each order shows that the repair
+// has passed.
+func (l *loss) wantPromisedResults() {
 	l.deliver()
 	ofMail := l.applied(l.mail)
 	for order, applied := range l.applied(l.stock) {
@@ -188,7 +189,7 @@ func TestLostMessagesAreRepaired(t *testing.T) {
 			// Repair each handler.
 			func(string) { l.repair() },
 		)
-		l.verify()
+		l.wantPromisedResults()
 	})
 }
 
@@ -207,7 +208,7 @@ func TestResendOfAllEventsLeavesAnOldStateWithoutStaleRejection(t *testing.T) {
 func TestCurrentStateReplacesLostEventsThatTheProducerHasNotKept(t *testing.T) {
 	needLongForm(t)
 	casesOnBrokers(t, []handlerKind{guardedState}, func(r *rig, kind handlerKind) {
-		require.NotEmpty(r, lostMessages(r.T, "If the producer cannot resend"))
+		require.NotEmpty(r, lostMessagesSection(r.T, "If the producer cannot resend"))
 		l := newLoss(r, kind)
 		l.loseBacklog()
 		for _, order := range allOrders() {
@@ -248,7 +249,7 @@ func TestEventsThatAnotherDeploymentHasReadAreRepaired(t *testing.T) {
 		kinds = append(kinds, plainState, everyChange, sequence, keepOrderKind)
 	}
 	casesOnBrokers(t, kinds, func(r *rig, kind handlerKind) {
-		l, text := newLoss(r, kind), lostMessages(r.T, "After another deployment has read the shards")
+		l, text := newLoss(r, kind), lostMessagesSection(r.T, "After another deployment has read the shards")
 		if k, isKafka := r.server.(kafka); isKafka {
 			require.Contains(r, text, "#replaying-by-a-rewind")
 			l.resendAll = func(start time.Time) {
@@ -275,6 +276,6 @@ func TestEventsThatAnotherDeploymentHasReadAreRepaired(t *testing.T) {
 			// Repair each handler.
 			func(string) { l.repair() },
 		)
-		l.verify()
+		l.wantPromisedResults()
 	})
 }

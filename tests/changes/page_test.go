@@ -19,22 +19,25 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
-// find returns the first group of a regular expression, which must match.
-func find(t *testing.T, text, pattern string) string {
+// firstSubmatch returns the first group of a regular expression, which must match.
+func firstSubmatch(t *testing.T, text, pattern string) string {
 	t.Helper()
 	require.Regexp(t, pattern, text)
 	return regexp.MustCompile(pattern).FindStringSubmatch(text)[1]
 }
 
-func section(t *testing.T, heading string) string {
+// changingSection returns the text under a heading of changing.md.
+func changingSection(t *testing.T, heading string) string {
 	return procedure.Section(t, "operations/changing.md", heading)
 }
 
-func failover(t *testing.T, heading string) string {
+// failoverSection returns the text under a heading of failover.md.
+func failoverSection(t *testing.T, heading string) string {
 	return procedure.Section(t, "operations/failover.md", heading)
 }
 
-func lostMessages(t *testing.T, heading string) string {
+// lostMessagesSection returns the text under a heading of lost-messages.md.
+func lostMessagesSection(t *testing.T, heading string) string {
 	return procedure.Section(t, "operations/lost-messages.md", heading)
 }
 
@@ -50,16 +53,18 @@ func runScript(t *testing.T, db *sql.DB, script string) {
 	}
 }
 
-func sqlBlock(t *testing.T, text string) string { return find(t, text, "(?s)```sql\n(.*?)```") }
+func sqlBlock(t *testing.T, text string) string {
+	return firstSubmatch(t, text, "(?s)```sql\n(.*?)```")
+}
 
 func (r *rig) runSQL(text string) { runScript(r.T, r.db, r.withOwnTopics(sqlBlock(r.T, text))) }
 
 // statementForDialect returns the statement that follows the comment with the name of the rig's database.
 func (r *rig) statementForDialect(text string) string {
 	if r.database.Driver.Dialect == sqldb.MySQL {
-		return find(r.T, text, "-- MySQL and MariaDB\n([^;]*)")
+		return firstSubmatch(r.T, text, "-- MySQL and MariaDB\n([^;]*)")
 	}
-	return find(r.T, text, "-- PostgreSQL\n([^;]*)")
+	return firstSubmatch(r.T, text, "-- PostgreSQL\n([^;]*)")
 }
 
 func buildOnce(command string) func() ([]byte, error) {
@@ -70,12 +75,12 @@ func buildOnce(command string) func() ([]byte, error) {
 
 var buildPoisoned, buildHeld = buildOnce("/ordering/broker/poisoned"), buildOnce("/deduplicator/operate/held")
 
-// held runs the text's first command of that name, confirms it, and returns its output.
-func (r *rig) held(text, name string) string {
+// runHeld runs the text's first command of that name, confirms it, and returns its output.
+func (r *rig) runHeld(text, name string) string {
 	r.Helper()
 	output, err := buildHeld()
 	require.NoError(r, err, "%s", output)
-	args := strings.Fields(find(r.T, text, "held ("+name+" [^`#\n]*)"))
+	args := strings.Fields(firstSubmatch(r.T, text, "held ("+name+" [^`#\n]*)"))
 	if name == "retry" || name == "skip" {
 		args = append(args, "--yes")
 	}
@@ -86,10 +91,10 @@ func (r *rig) held(text, name string) string {
 	return string(output)
 }
 
-// poisoned runs the first such command in the text, confirms it, and returns its output.
-func (r *rig) poisoned(text string) string {
+// runPoisoned runs the text's first command of the program poisoned, confirms it, and returns its output.
+func (r *rig) runPoisoned(text string) string {
 	r.Helper()
-	args := strings.Fields(r.withOwnTopics(find(r.T, text, "poisoned ((?:list|requeue|discard)\\b[^`#\n]*)")))
+	args := strings.Fields(r.withOwnTopics(firstSubmatch(r.T, text, "poisoned ((?:list|requeue|discard)\\b[^`#\n]*)")))
 	if _, isKafka := r.server.(kafka); isKafka && args[0] == "requeue" {
 		args = append(args, "--all-groups")
 	}
@@ -116,11 +121,11 @@ func (r *rig) tryPoisoned(service string, args ...string) (string, error) {
 
 func (r *rig) poisonTopicOf(service string) string { return r.prefix + "orders." + service + ".poison" }
 
-func (r *rig) requeueAll() { r.poisoned("poisoned requeue --all") }
+func (r *rig) requeueAll() { r.runPoisoned("poisoned requeue --all") }
 
 // heldRename runs the printed commands for two names, and returns their exit codes.
 func (r *rig) heldRename(from, to string) (codes []int) {
-	text := strings.NewReplacer("billing", from, "payments", to).Replace(section(r.T, "Renaming a handler"))
+	text := strings.NewReplacer("billing", from, "payments", to).Replace(changingSection(r.T, "Renaming a handler"))
 	for _, command := range regexp.MustCompile(`(?m)^ +held ([^#\n]*)`).FindAllStringSubmatch(text, -1) {
 		codes = append(codes, operate.Command(r.Context(), r.store, strings.Fields(command[1]+" --yes --as ann")))
 	}
@@ -129,7 +134,7 @@ func (r *rig) heldRename(from, to string) (codes []int) {
 
 // copyingSQL returns the section's block that begins with a comment.
 func copyingSQL(t *testing.T, heading, comment, from, to string) string {
-	block := find(t, section(t, heading), "(?s)-- "+comment+"\n(.*?)```")
+	block := firstSubmatch(t, changingSection(t, heading), "(?s)-- "+comment+"\n(.*?)```")
 	return strings.NewReplacer("OLD", from, "NEW", to).Replace(block)
 }
 
@@ -150,10 +155,10 @@ func (r *rig) copyKeysAndVersions(from, to string) {
 	}
 	runScript(r.T, r.db, copyScript(r.T, r.database.Driver.Dialect, from, to))
 	if r.release.hasPlugin {
-		commands := find(r.T, section(r.T, "Under the plugin"), "(?s)```sh\n(.*?)```")
+		commands := firstSubmatch(r.T, changingSection(r.T, "Under the plugin"), "(?s)```sh\n(.*?)```")
 		text := strings.ReplaceAll(commands, "OLD", from)
 		for _, name := range []string{"list", "outputs", "scheduled"} {
-			require.NotContains(r, r.held(text, name), from)
+			require.NotContains(r, r.runHeld(text, name), from)
 		}
 	}
 }
@@ -167,19 +172,19 @@ func (r *rig) catchUp() {
 	r.Helper()
 	r.awaitNone("backlog", r.backlog)
 	for _, h := range r.release.handlers {
-		text := strings.ReplaceAll(section(r.T, "Catching up"), "billing", h.name)
+		text := strings.ReplaceAll(changingSection(r.T, "Catching up"), "billing", h.name)
 		if r.release.hasPlugin {
-			if strings.Contains(r.held(text, "list"), "a bug") {
-				r.held(text, "retry")
+			if strings.Contains(r.runHeld(text, "list"), "a bug") {
+				r.runHeld(text, "retry")
 			}
 			continue
 		}
 		names := map[string]bool{}
-		for _, row := range listedHandler.FindAllStringSubmatch(r.poisoned(text), -1) {
+		for _, row := range listedHandler.FindAllStringSubmatch(r.runPoisoned(text), -1) {
 			names[row[1]] = true
 		}
 		for name := range names {
-			r.poisoned(strings.Replace(find(r.T, text, "`(poisoned requeue .*?)`"), h.name, name, 1))
+			r.runPoisoned(strings.Replace(firstSubmatch(r.T, text, "`(poisoned requeue .*?)`"), h.name, name, 1))
 		}
 	}
 	r.awaitEffects()
@@ -199,6 +204,6 @@ func (r *rig) drain(catchUp func()) {
 		// Catch up.
 		func(string) { catchUp() },
 		// Stop all instances, and check again.
-		func(string) { r.finish() },
+		func(string) { r.stopOnceAllIsAcked() },
 	)
 }

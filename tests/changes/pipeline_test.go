@@ -95,6 +95,9 @@ func (p *pipeline) newConsumer(database *testdb.Database, group, topic string, p
 
 func (p *pipeline) startStock() { p.running = append(p.running, p.run(p.stock)) }
 
+// These are the arguments of [pipeline.restartStock].
+const outboxPaused, outboxRunning = true, false
+
 // restartStock stops stock, and starts it with or without its relay.
 func (p *pipeline) restartStock(pausesOutbox bool) {
 	p.stop()

@@ -97,15 +97,18 @@ func (s *backupShell) useMariaDB() (server *sql.DB) {
 
 // start begins the text's command for the server, and returns a channel that gets its result.
 func (s *backupShell) start(text string) <-chan error {
-	command := find(s.T, text, `(?m)^(.*)# `+s.label)
+	command := firstSubmatch(s.T, text, `(?m)^(.*)# `+s.label)
 	command = regexp.MustCompile(`\bshop\b`).ReplaceAllString(command, s.shop.Name)
 	command = regexp.MustCompile(`\brestored\b`).ReplaceAllString(command, s.restored.Name)
-	cmd, done := exec.CommandContext(s.Context(), "sh", "-c", command), make(chan error, 1)
+	ctx, cancel := context.WithTimeout(s.Context(), 2*patience)
+	cmd, done := exec.CommandContext(ctx, "sh", "-c", command), make(chan error, 1)
 	cmd.Dir, cmd.Env = s.dir, s.env
+	cmd.WaitDelay = time.Minute // A child of the killed shell can keep its output open.
 	go func() {
+		defer cancel()
 		output, err := cmd.CombinedOutput()
 		if err != nil {
-			err = fmt.Errorf("%s: %w\n%s", command, err, output)
+			err = fmt.Errorf("%s: %w\n%s", command, errors.Join(err, ctx.Err()), output)
 		}
 		done <- err
 	}()
@@ -129,10 +132,10 @@ func newDisaster(t *testing.T, name services.Name, driver testdb.Driver, protect
 // takeBackup runs the dump while events flow. With the plain middlewares, the backup has unpublished outputs.
 func (d *disaster) takeBackup() {
 	d.replayStart = time.Now()
-	d.restartStock(true)
+	d.restartStock(outboxPaused)
 	d.changeAll()
 	d.awaitNewest(allOrders(), d.stock)
-	done := d.shell.start(failover(d.T, "Taking a backup"))
+	done := d.shell.start(failoverSection(d.T, "Taking a backup"))
 	for waves := 0; len(done) == 0 && waves < 5; waves++ {
 		d.changeAll()
 	}
@@ -141,9 +144,9 @@ func (d *disaster) takeBackup() {
 
 // makeCommitsToLose processes events whose outputs mail gets, and then events whose outputs stay unpublished.
 func (d *disaster) makeCommitsToLose() {
-	d.restartStock(false)
+	d.restartStock(outboxRunning)
 	d.deliver()
-	d.restartStock(true)
+	d.restartStock(outboxPaused)
 	d.changeAll()
 	d.awaitNewest(allOrders(), d.stock)
 }
@@ -180,7 +183,7 @@ func (d *disaster) restore(replay func(*disaster)) {
 			d.changeAll()
 		},
 		// Start the instances.
-		func(string) { d.restartStock(false) },
+		func(string) { d.restartStock(outboxRunning) },
 	)
 	d.deliver()
 }
@@ -311,7 +314,7 @@ func TestRestoredProducersNewEventsTakeEffect(t *testing.T) {
 
 		procedure.RestoreProducer.Follow(t,
 			// Raise all versions.
-			func(text string) { runScript(t, db, find(t, text, "(?s)```sql\n(.*?)```")) },
+			func(text string) { runScript(t, db, firstSubmatch(t, text, "(?s)```sql\n(.*?)```")) },
 			// Advance the sequence of ids, which these random ids do not need.
 			func(string) {},
 			// Publish each entity's current state with a new event id.

@@ -157,11 +157,12 @@ func (b batch) id(order int) string { return fmt.Sprint(b.label, "/", b.typeName
 func (r *rig) newBatch(typeName, label string, effects ...string) batch {
 	r.version++
 	b := batch{typeName: typeName, label: label, version: r.version}
-	r.expect(b, effects...)
+	r.expectEffects(b, effects...)
 	return b
 }
 
-func (r *rig) expect(b batch, effects ...string) {
+// expectEffects adds the effects of a batch's events to those that [rig.awaitEffects] waits for.
+func (r *rig) expectEffects(b batch, effects ...string) {
 	for _, effect := range effects {
 		for order := range orders {
 			r.wanted = append(r.wanted, effect+" "+b.id(order))
@@ -318,8 +319,8 @@ func (r *rig) backlog() (groups []string) {
 	return groups
 }
 
-// finish stops the service once it has acked everything.
-func (r *rig) finish() {
+// stopOnceAllIsAcked stops the service once it has acked everything.
+func (r *rig) stopOnceAllIsAcked() {
 	r.Helper()
 	r.awaitNone("backlog after a stop", func() []string {
 		r.awaitEffects()
@@ -338,7 +339,7 @@ func (r *rig) resendAndWantEachEffectOnce() {
 	r.Helper()
 	r.awaitEffects()
 	r.resend()
-	r.finish()
+	r.stopOnceAllIsAcked()
 	r.awaitEffects()
 	require.Empty(r, r.deadLetters())
 	require.Empty(r, r.server.stranded())

@@ -37,7 +37,7 @@ func useOwnVersions(s *shop) {
 
 func TestShopAdoptsItsExistingVersions(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.stop()
 		s.copyOwnVersions()
 		s.stock.version, s.stock.ownChecks = ordering.VersionFromJSON("Version"), nil
@@ -50,7 +50,7 @@ func TestShopAdoptsItsExistingVersions(t *testing.T) {
 func useOwnInbox(s *shop) {
 	runScript(s.T, s.db, `DROP TABLE processed_messages;
 		CREATE TABLE processed_messages (consumer_name text, message_key text, PRIMARY KEY (consumer_name, message_key))`)
-	insert := find(s.T, adopting(s.T, "1. Deploy with both tables"), `"(INSERT .*)"`)
+	insert := firstSubmatch(s.T, adopting(s.T, "1. Deploy with both tables"), `"(INSERT .*)"`)
 	recordKey := func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
 			ctx := msg.Context()
@@ -77,13 +77,15 @@ func (s *shop) adoptInbox(withBothTables func()) {
 
 func TestShopAdoptsItsInboxTable(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{unchangedAMQP}, func(s *shop) { s.adoptInbox(func() { s.trade("in-both-tables") }) }, useOwnInbox)
+	followAndVerifyInShops(t, []clients{unchangedAMQP}, func(s *shop) {
+		s.adoptInbox(func() { s.publishSalesAndStates("in-both-tables") })
+	}, useOwnInbox)
 }
 
 // A new instance holds sales whose duplicates an old instance then processes.
 func TestShopAdoptsItsInboxTableUnderThePlugin(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{openKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openKafka}, func(s *shop) {
 		const countHeld = "SELECT COUNT(*) FROM inbox_held_messages"
 		old := s.stock
 		s.stock.hasPlugin = true
@@ -109,7 +111,7 @@ func TestShopAdoptsItsInboxTableUnderThePlugin(t *testing.T) {
 // The producer and billing stay on watermill-amqp.
 func TestShopMovesToTheQueuesOfBrokerOpen(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{unchangedAMQP}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{unchangedAMQP}, func(s *shop) {
 		if strings.Contains(adopting(s.T, "RabbitMQ queues"), "#requeueing-a-dead-letter") {
 			s.catchUp()
 		}
@@ -119,17 +121,17 @@ func TestShopMovesToTheQueuesOfBrokerOpen(t *testing.T) {
 		s.stock.clients = openRabbitMQ
 		s.declare(stockRoute)
 		s.deploy()
-		s.trade("moved")
+		s.publishSalesAndStates("moved")
 	})
 }
 
 // The dead letters stay in watermill-amqp's poison queue until after the move.
 func TestShopMovesToTheQueuesOfBrokerOpenWithoutAPause(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{unchangedAMQP}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{unchangedAMQP}, func(s *shop) {
 		s.stock.clients = openRabbitMQ
 		s.declare(stockRoute)
-		s.trade("in-both")
+		s.publishSalesAndStates("in-both")
 		s.deploy()
 		s.repair(s.stock, s.redirectionToGroup(stockRoute)+" --queue "+route{topic: poisonTopic, group: "stock"}.queue())
 	})
@@ -138,11 +140,11 @@ func TestShopMovesToTheQueuesOfBrokerOpenWithoutAPause(t *testing.T) {
 // Stock's consumer group has no offsets. Without the reset, it would run the discarded events.
 func TestShopMovesToTheKafkaSubscriberOfBrokerOpen(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{unchangedKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{unchangedKafka}, func(s *shop) {
 		noted := time.Now()
 		s.stop()
 		s.deleteGroup(stockRoute)
-		s.trade("backlog")
+		s.publishSalesAndStates("backlog")
 		s.server.(kafka).resetOffsets(adopting(s.T, "Kafka offsets"), "orders", "stock", noted.UnixMilli())
 		moved := s.stock // The dead letters and the producer are still watermill-kafka's, and need its flags.
 		moved.clients = openKafka
@@ -151,13 +153,13 @@ func TestShopMovesToTheKafkaSubscriberOfBrokerOpen(t *testing.T) {
 }
 
 func TestShopMovesToThePluginAndBack(t *testing.T) {
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		if strings.Contains(procedure.Section(s.T, "plugin/setup.md", "Moving to the plugin"), "#versions-of-several-types") {
 			useOwnVersions(s)
 		}
 		s.stock.hasPlugin = true
 		s.deploy()
-		s.trade("plugin")
+		s.publishSalesAndStates("plugin")
 		s.catchUp()
 		s.checkEffects()
 

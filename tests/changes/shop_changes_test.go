@@ -27,14 +27,14 @@ func (s *shop) finishLedgerCalls() {
 	s.catchUp()
 	s.stop()
 	require.Len(s, s.unfinishedCalls(stockRoute.handler), len(shopOrders), "the calls of the discarded sales")
-	s.blockIfToldBy(section(s.T, "Unfinished ledger calls"), s.stock, discarded)
+	s.blockIfToldBy(changingSection(s.T, "Unfinished ledger calls"), s.stock, discarded)
 }
 
 func TestShopRenamesAHandler(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.finishLedgerCalls()
-		s.trade("backlog")
+		s.publishSalesAndStates("backlog")
 		require.Equal(s, []int{0, 0}, s.heldRename(stockRoute.handler, "stock-orders"), "exit codes")
 		s.stock.routes[0].handler = "stock-orders"
 		s.deploy()
@@ -43,7 +43,7 @@ func TestShopRenamesAHandler(t *testing.T) {
 
 func TestShopSplitsAHandlerMergesItAndRollsBack(t *testing.T) {
 	needLongForm(t)
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		states, merged := stockRoute, stockRoute
 		states.effects, merged.handler = []effect{savesState, counts}, "stock-orders"
 		sales := route{handler: "stock-sales", group: "stock-sales", topic: "orders", effects: []effect{invoices}}
@@ -55,14 +55,14 @@ func TestShopSplitsAHandlerMergesItAndRollsBack(t *testing.T) {
 				}
 			}
 			s.stock.routes = to
-			s.trade("backlog")
+			s.publishSalesAndStates("backlog")
 			s.deploy()
 			s.checkEffects()
 		}
 		apart := []route{states, sales}
 
 		s.createGroup(sales)
-		s.trade("in-both-groups")
+		s.publishSalesAndStates("in-both-groups")
 		s.finishLedgerCalls()
 		replace([]route{stockRoute}, apart)
 		replace(apart, []route{merged})
@@ -72,11 +72,11 @@ func TestShopSplitsAHandlerMergesItAndRollsBack(t *testing.T) {
 
 func TestShopAddsAndRemovesAHandler(t *testing.T) {
 	needLongForm(t)
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		added := route{handler: "stock-counts", group: "stock-counts", topic: "orders", effects: []effect{counts}}
 		s.createGroup(added)
 		created := time.Now()
-		s.trade("backlog")
+		s.publishSalesAndStates("backlog")
 		s.stock.routes = []route{stockRoute, added}
 		s.deploy()
 		s.settle()
@@ -101,7 +101,7 @@ func (s *shop) removeHandler(r route) {
 			s.deploy()
 		},
 		// Discard its dead letters. Those of the other handler must stay.
-		func(text string) { s.repair(s.stock, named(find(s.T, text, "`poisoned (discard .*?)`"))) },
+		func(text string) { s.repair(s.stock, named(firstSubmatch(s.T, text, "`poisoned (discard .*?)`"))) },
 		// Delete its consumer group.
 		func(string) { s.deleteGroup(r) },
 		// Delete its rows.
@@ -120,17 +120,17 @@ func (s *shop) moveConsumers(change func(*route)) {
 }
 
 func (s *shop) redirectToSales() {
-	s.repair(s.stock, s.withOwnTopics(find(s.T, section(s.T, "Redirecting dead letters"), "\npoisoned (.*)")))
+	s.repair(s.stock, s.withOwnTopics(firstSubmatch(s.T, changingSection(s.T, "Redirecting dead letters"), "\npoisoned (.*)")))
 }
 
 func (s *shop) redirectionToGroup(to route) (command string) {
-	command = find(s.T, section(s.T, "Redirecting dead letters"), "`poisoned (.*--to-group.*)`")
+	command = firstSubmatch(s.T, changingSection(s.T, "Redirecting dead letters"), "`poisoned (.*--to-group.*)`")
 	return strings.NewReplacer("billing", to.handler, "stock-payments", to.group).Replace(command)
 }
 
 func TestShopChangesItsTopic(t *testing.T) {
 	needLongForm(t)
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		procedure.ChangeTopic.Follow(s.T,
 			// Drain the old topic.
 			func(string) {
@@ -143,7 +143,7 @@ func TestShopChangesItsTopic(t *testing.T) {
 			func(string) {
 				s.topic = "sales"
 				s.moveConsumers(func(r *route) { r.topic = s.topic })
-				s.trade("moved")
+				s.publishSalesAndStates("moved")
 			},
 			// Redirect the dead letters.
 			func(string) { s.redirectToSales() },
@@ -165,10 +165,10 @@ func (s *shop) deleteOrders() {
 // reshard moves the consumers while stock's old shards have a backlog, which the steps allow. It redirects the dead
 // letters afterwards if the page says so, and otherwise requeues them before the move.
 func (s *shop) reshard(move, redirect func()) {
-	s.trade("in-both")
+	s.publishSalesAndStates("in-both")
 	s.settle()
 	s.stop()
-	s.trade("backlog")
+	s.publishSalesAndStates("backlog")
 	text := procedure.Section(s.T, "operations/resharding.md", "Changing the number of shards")
 	if strings.Contains(text, "#redirecting-dead-letters") {
 		move()
@@ -191,7 +191,7 @@ func (p alsoTo) Publish(topic string, messages ...*message.Message) error {
 }
 
 func TestShopReshardsByANewTopic(t *testing.T) {
-	inShops(t, []clients{openKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openKafka}, func(s *shop) {
 		s.declare(route{group: "stock", topic: "sales", secondClient: true})
 		second := s.publisherOf(s.connectByURL("stock", moreShards))
 		s.producer = alsoTo{s.producer, second, s.prefix + "sales"}
@@ -203,7 +203,7 @@ func TestShopReshardsByANewTopic(t *testing.T) {
 
 func TestShopReshardsByANewGroup(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{openRabbitMQ}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openRabbitMQ}, func(s *shop) {
 		moved := &s.stock.routes[0]
 		moved.group, moved.secondClient = "stock-payments", true
 		s.declare(*moved)
@@ -214,7 +214,7 @@ func TestShopReshardsByANewGroup(t *testing.T) {
 
 func TestShopReshardsWithAPause(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{openKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openKafka}, func(s *shop) {
 		s.stop()
 		s.stopBilling()
 		k, topic := s.server.(kafka), s.prefix+"orders"
@@ -227,6 +227,6 @@ func TestShopReshardsWithAPause(t *testing.T) {
 		})
 		s.moveConsumers(func(r *route) { r.secondClient = true })
 		s.producer = s.publisherOf(s.connectByURL("stock", moreShards))
-		s.trade("resharded")
+		s.publishSalesAndStates("resharded")
 	})
 }

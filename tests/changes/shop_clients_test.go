@@ -136,7 +136,7 @@ func (s *shop) createGroup(r route) {
 	case openRabbitMQ:
 		s.declare(r)
 	case unchangedAMQP: // It has no Config.Topics.
-		if strings.Contains(section(s.T, "Changing a live service"), "`SubscribeInitialize`") {
+		if strings.Contains(changingSection(s.T, "Changing a live service"), "`SubscribeInitialize`") {
 			s.declare(r)
 		}
 	default:
@@ -155,7 +155,7 @@ func (s *shop) deleteGroup(r route) {
 // discardBacklog follows that step of "Replaying by a resend" for stock, which must have stopped.
 func (s *shop) discardBacklog() {
 	if s.stock.clients != unchangedAMQP {
-		s.server.discardBacklog(lostMessages(s.T, "Replaying by a resend"))
+		s.server.discardBacklog(lostMessagesSection(s.T, "Replaying by a resend"))
 		return
 	}
 	q := s.server.(rabbitMQ)

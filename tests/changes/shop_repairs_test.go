@@ -25,7 +25,7 @@ func staleEvents(t *testing.T, heading string) string {
 // meetReplaysConditions keeps the discarded events from running in the given services.
 func (s *shop) meetReplaysConditions(receivers ...service) {
 	for _, v := range receivers {
-		s.blockIfToldBy(lostMessages(s.T, "Replaying events"), v, discarded)
+		s.blockIfToldBy(lostMessagesSection(s.T, "Replaying events"), v, discarded)
 	}
 }
 
@@ -44,7 +44,7 @@ func (s *shop) replay() {
 func (s *shop) sendCurrentState(text string) {
 	typeName := placed
 	if strings.Contains(text, "#sending-the-current-state") {
-		require.Contains(s, lostMessages(s.T, "Sending the current state"), "#adding-a-type")
+		require.Contains(s, lostMessagesSection(s.T, "Sending the current state"), "#adding-a-type")
 		typeName = snapshot
 	}
 	events := s.newEvents(snapshot, "current") // Whatever type they are sent as, they must not be billed.
@@ -56,7 +56,7 @@ func (s *shop) sendCurrentState(text string) {
 
 func TestShopRequeuesAfterAnOutageOfBothGroups(t *testing.T) {
 	needLongForm(t)
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		s.poisonIn("outage", s.stock, s.billing)
 		s.repair(s.stock, "requeue --entity 1")
 		s.repair(s.stock, "requeue --error bug")
@@ -67,14 +67,14 @@ func TestShopRequeuesAfterAnOutageOfBothGroups(t *testing.T) {
 // One release poisons certain events, as onlyTypes and quarantine do, and the next can process them.
 func TestShopRequeuesAnAddedTypeAndQuarantinedEvents(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.stock.ownChecks = []message.HandlerMiddleware{func(message.HandlerFunc) message.HandlerFunc {
 			return func(msg *message.Message) ([]*message.Message, error) {
 				return nil, middleware.Permanent(errors.New(decode(msg).Label))
 			}
 		}}
 		s.deploy()
-		s.awaitPoisoned(s.stock, slices.Concat(s.trade("quarantined"), s.trade("added")))
+		s.awaitPoisoned(s.stock, slices.Concat(s.publishSalesAndStates("quarantined"), s.publishSalesAndStates("added")))
 
 		s.stock.ownChecks = nil
 		s.deploy()
@@ -105,7 +105,7 @@ func (s *shop) remedy(text string, sale shopEvent, selection, flag string) {
 }
 
 func TestShopRepairsAnEventOlderThanTheRetention(t *testing.T) {
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		s.stock.storeOptions = []deduplicator.Option{deduplicator.Retention(time.Hour)}
 		s.deploy()
 		sales := s.newEvents(sold, expired)
@@ -117,7 +117,7 @@ func TestShopRepairsAnEventOlderThanTheRetention(t *testing.T) {
 		s.expireKeysOfBilling()
 
 		text := procedure.Section(s.T, "operations/poison-queue.md", "Events older than the retention")
-		flag := find(s.T, text, "`(--set .*?=)") + time.Now().Format(time.RFC3339)
+		flag := firstSubmatch(s.T, text, "`(--set .*?=)") + time.Now().Format(time.RFC3339)
 		for _, sale := range sales {
 			s.remedy(text, sale, "--field event_id="+sale.EventID, flag)
 		}
@@ -127,7 +127,7 @@ func TestShopRepairsAnEventOlderThanTheRetention(t *testing.T) {
 // Sales reuse the ids of expired ones. Stock poisons them, and billing, which no longer has those keys, applies them.
 func TestShopRepairsAnEventWithAReusedID(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		earlier := s.events[:len(shopOrders)]
 		sales := s.sellWithIDsOf(earlier, expired) // With this label, they get no duplicates, which would have other ids.
 		s.awaitPoisoned(s.stock, earlier)
@@ -141,7 +141,7 @@ func TestShopRepairsAnEventWithAReusedID(t *testing.T) {
 
 func TestShopRepairsAnIDThatEveryGroupHasRejected(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{openKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openKafka}, func(s *shop) {
 		earlier := s.publishNext(sold, "earlier")
 		sales := s.sellWithIDsOf(earlier, "rejected")
 		for _, v := range []service{s.stock, s.billing} {
@@ -169,7 +169,7 @@ func (s *shop) resetVersions() time.Time {
 	testdb.Exec(s, s.db, "UPDATE processed_messages SET processed_at = processed_at - INTERVAL '10' MINUTE")
 	between, states := time.Now().Add(-time.Minute), s.applied(savesState)
 	s.version = 0
-	s.trade("reset")
+	s.publishSalesAndStates("reset")
 	s.settle()
 	require.Equal(s, states, s.applied(savesState), "the new states are dropped")
 	return between
@@ -181,13 +181,13 @@ func (s *shop) deleteKeysSince(since time.Time) {
 	statement := strings.Replace(s.statementForDialect(steps), "2026-09-01 11:00:00", since.UTC().Format(time.DateTime), 1)
 	if strings.Contains(before, "#versions-of-several-types") {
 		keys := "'" + strings.Join(idsOf(s.eventsWhere(savesState.appliesTo)), "', '") + "'"
-		statement += " " + strings.Replace(find(s.T, before, "`(AND .*?)`"), "…", keys, 1)
+		statement += " " + strings.Replace(firstSubmatch(s.T, before, "`(AND .*?)`"), "…", keys, 1)
 	}
 	testdb.Exec(s, s.db, statement)
 }
 
 func TestShopRecoversFromAVersionReset(t *testing.T) {
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		resetAt := s.resetVersions()
 		s.stop()
 		s.stock.version = func(msg *message.Message) (int64, error) {
@@ -205,7 +205,7 @@ func TestShopRecoversFromAVersionReset(t *testing.T) {
 }
 
 func TestShopRecoversFromAVersionResetIfEventsLookAlike(t *testing.T) {
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		text := staleEvents(s.T, "If old and new events look alike")
 		resetAt := s.resetVersions()
 		s.stop()
@@ -220,7 +220,7 @@ func TestShopRecoversFromAVersionResetIfEventsLookAlike(t *testing.T) {
 
 func TestShopRecoversFromAVersionResetByRaisedVersions(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.resetVersions()
 		s.version += 1000
 		s.sendCurrentState(staleEvents(s.T, "If old and new events look alike"))
@@ -228,7 +228,7 @@ func TestShopRecoversFromAVersionResetByRaisedVersions(t *testing.T) {
 }
 
 func TestShopRunsABackfill(t *testing.T) {
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		text := staleEvents(s.T, "A backfill")
 		s.catchUp()
 		s.version = testdb.Count(s, s.db, "SELECT MAX(version) FROM entity_versions")
@@ -239,7 +239,7 @@ func TestShopRunsABackfill(t *testing.T) {
 
 func TestShopRestoresItsProducer(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		const versionInBackup = 2
 		s.version = versionInBackup + 1_000_000
 		s.sendCurrentState(procedure.RestoreProducer.Steps(s.T)[2])
@@ -260,7 +260,7 @@ func (s *shop) lose(types ...string) (lost []shopEvent) {
 }
 
 func TestShopRepairsALossByResendingAllEvents(t *testing.T) {
-	inShops(t, allClients, func(s *shop) {
+	followAndVerifyInShops(t, allClients, func(s *shop) {
 		s.lose(sold, placed)
 		s.meetReplaysConditions(s.stock, s.billing)
 		s.resendSince(s.replayStart)
@@ -284,22 +284,22 @@ func TestShopRepairsALossByResendingTheNewestEvents(t *testing.T) {
 
 func TestShopRepairsALossWithoutAResend(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.lose(placed)
-		s.sendCurrentState(lostMessages(s.T, "If the producer cannot resend"))
+		s.sendCurrentState(lostMessagesSection(s.T, "If the producer cannot resend"))
 	})
 }
 
 // The other deployment has its own database. It has made the calls and outputs of the events that it has taken.
 func TestShopRepairsWhatAnotherDeploymentHasRead(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		production := s.stock.database
 		s.stop()
 		s.useDatabase(testdb.Create(s, production.Driver))
 		testdb.Exec(s, s.db, createOrders)
 		s.deploy()
-		s.trade("taken")
+		s.publishSalesAndStates("taken")
 		s.settle()
 		s.stop()
 
@@ -322,12 +322,12 @@ func inRestoredShops(t *testing.T, on []clients, replay func(s *shop, backupAt t
 		s := newShop(t, c, shell.shop)
 		s.open()
 		backupAt := time.Now()
-		require.NoError(t, <-shell.start(failover(t, "Taking a backup")))
-		s.trade("lost")
+		require.NoError(t, <-shell.start(failoverSection(t, "Taking a backup")))
+		s.publishSalesAndStates("lost")
 		s.catchUp()
 
 		s.stop()
-		s.trade("backlog")
+		s.publishSalesAndStates("backlog")
 		require.NoError(t, <-shell.start(procedure.RestoreBackup.Steps(t)[1]))
 		s.useDatabase(shell.restored)
 		s.meetReplaysConditions(s.stock)
@@ -373,7 +373,7 @@ func (s *shop) rebuildTable(replay func()) {
 
 func TestShopRebuildsATableInANewKafkaGroup(t *testing.T) {
 	needLongForm(t)
-	inShops(t, []clients{openKafka, unchangedKafka}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openKafka, unchangedKafka}, func(s *shop) {
 		s.rebuildTable(func() { s.stock.routes[0].group = "stock-rebuilt" })
 	})
 }
@@ -382,7 +382,7 @@ func TestShopRebuildsATableInANewKafkaGroup(t *testing.T) {
 func TestShopRebuildsATableByAResend(t *testing.T) {
 	needLongForm(t)
 	withoutRetention := func(s *shop) { s.billing.storeOptions = nil }
-	inShops(t, []clients{openRabbitMQ}, func(s *shop) {
+	followAndVerifyInShops(t, []clients{openRabbitMQ}, func(s *shop) {
 		s.rebuildTable(func() {
 			s.meetReplaysConditions(s.billing)
 			s.publishTo(s.topic, s.events)
@@ -393,7 +393,7 @@ func TestShopRebuildsATableByAResend(t *testing.T) {
 // On RabbitMQ, the producer republishes the history to a separate topic.
 func TestShopBuildsASecondVersionOfAReadModel(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		first := route{handler: "counts_v1", group: "counts_v1", topic: "orders", effects: []effect{"count_v1"}}
 		second := route{handler: "counts_v2", group: "counts_v2", topic: "orders", effects: []effect{counts}}
 		s.declare(first)
@@ -416,10 +416,10 @@ func TestShopBuildsASecondVersionOfAReadModel(t *testing.T) {
 
 func TestShopSeparatesServicesThatShareAHandlersName(t *testing.T) {
 	needLongForm(t)
-	inShops(t, bothBrokers, func(s *shop) {
+	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		// The other service has processed these events first.
 		s.stop()
-		for _, id := range idsOf(s.trade("dropped")) {
+		for _, id := range idsOf(s.publishSalesAndStates("dropped")) {
 			testdb.Exec(s, s.db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) "+
 				"VALUES ('stock-status', '"+id+"', now())")
 		}

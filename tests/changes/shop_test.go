@@ -69,9 +69,9 @@ var (
 	bothBrokers = allClients[:2]
 )
 
-// inShops runs a procedure in a shop on each of the clients, and verifies the shop. The short form takes only the first.
-// Each prepare function changes the shop before its services start.
-func inShops(t *testing.T, on []clients, follow func(*shop), prepare ...func(*shop)) {
+// followAndVerifyInShops runs a procedure in a shop on each of the clients, and verifies the shop. The short form takes
+// only the first. Each prepare function changes the shop before its services start.
+func followAndVerifyInShops(t *testing.T, on []clients, follow func(*shop), prepare ...func(*shop)) {
 	onClients(t, on, func(t *testing.T, c clients, driver testdb.Driver) {
 		s := newShop(t, c, testdb.Create(t, driver))
 		for _, change := range prepare {
@@ -137,13 +137,13 @@ func (s *shop) open() {
 	}
 	s.stopBilling = s.run(s.billing)
 	s.deploy()
-	s.trade(expired)
+	s.publishSalesAndStates(expired)
 	s.settle()
 	s.replayStart = time.Now()
 
 	s.poisonIn(dead, s.stock)
 	s.poisonIn(discarded, s.stock, s.billing)
-	s.trade("newer")
+	s.publishSalesAndStates("newer")
 	s.settle()
 	s.awaitCommittedOffsets()
 	s.repair(s.stock, "discard --field label="+discarded)
@@ -215,8 +215,8 @@ func (s *shop) publishNext(typeName, label string) []shopEvent {
 	return events
 }
 
-// trade publishes a sale and a new state of each order.
-func (s *shop) trade(label string) []shopEvent {
+// publishSalesAndStates publishes a sale and a new state of each order.
+func (s *shop) publishSalesAndStates(label string) []shopEvent {
 	return slices.Concat(s.publishNext(sold, label), s.publishNext(placed, label))
 }
 
@@ -235,12 +235,12 @@ func idsOf(events []shopEvent) (ids []string) {
 	return ids
 }
 
-// poisonIn trades while the first handler of each given service fails.
+// poisonIn publishes sales and states while the first handler of each given service fails.
 func (s *shop) poisonIn(label string, failing ...service) {
 	for _, v := range failing {
 		s.failing.Store(v.routes[0].handler, true)
 	}
-	events := s.trade(label)
+	events := s.publishSalesAndStates(label)
 	for _, v := range failing {
 		s.awaitPoisoned(v, events)
 	}
@@ -271,7 +271,7 @@ func (s *shop) blockIfToldBy(text string, v service, prefix string) {
 	text = procedure.Section(s.T, "operations/poison-queue.md", "Blocking an event")
 	insert, db := sqlBlock(s.T, text), v.database.Open(s)
 	if v.database.Driver.Dialect == sqldb.MySQL {
-		insert = strings.Replace(insert, "CURRENT_TIMESTAMP", find(s.T, text, "by `(.*?)`"), 1)
+		insert = strings.Replace(insert, "CURRENT_TIMESTAMP", firstSubmatch(s.T, text, "by `(.*?)`"), 1)
 	}
 	for _, key := range s.poisonedKeys(v) {
 		if strings.HasPrefix(key, prefix) {

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
@@ -23,7 +24,7 @@ func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 		shop := releaseWith(newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[OrderShipped]("status")))
 		r.start(shop.failingIn(stock))
 		dead, timers, outputs := r.poison(sold), r.schedule(sold), r.newBatch(sold, "output")
-		require.NotContains(r, r.poisoned(dryRun), unreadWarning)
+		require.NotContains(r, r.runPoisoned(dryRun), unreadWarning)
 		r.send(sold, "backlog", "stock")
 		procedure.ChangeTopic.Follow(r.T,
 			// Drain the old topic.
@@ -39,17 +40,17 @@ func TestChangedTopicGetsTheTimersOutputsAndDeadLetters(t *testing.T) {
 			// Deploy with the new topic.
 			func(string) {
 				r.topic = "sales"
-				r.expect(timers, "stock")
-				r.expect(outputs, "stock")
+				r.expectEffects(timers, "stock")
+				r.expectEffects(outputs, "stock")
 				r.start(shop)
 				r.send(sold, "new", "stock")
 				r.awaitEffects()
 			},
 			// Redirect the dead letters.
 			func(string) {
-				require.Contains(r, r.poisoned(dryRun), unreadWarning)
-				r.expect(dead, "stock")
-				require.NotContains(r, r.poisoned(section(r.T, "Redirecting dead letters")), unreadWarning)
+				require.Contains(r, r.runPoisoned(dryRun), unreadWarning)
+				r.expectEffects(dead, "stock")
+				require.NotContains(r, r.runPoisoned(changingSection(r.T, "Redirecting dead letters")), unreadWarning)
 			},
 			// Delete the old topic.
 			func(string) {
@@ -71,11 +72,11 @@ func TestDeadLettersFollowTheirHandlerToANewRabbitMQGroup(t *testing.T) {
 	billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
 	r.start(releaseWith(billing).failingIn(billing))
 	dead := r.poison(sold)
-	r.finish()
+	r.stopOnceAllIsAcked()
 	r.start(releaseWith(newHandler(billing.name, "stock-payments", billing.functions...)))
-	require.Contains(r, r.poisoned(dryRun), unreadWarning)
-	r.expect(dead, "invoice")
-	r.poisoned(find(t, section(t, "Redirecting dead letters"), "`(poisoned [^`]*--to-group[^`]*)`"))
+	require.Contains(r, r.runPoisoned(dryRun), unreadWarning)
+	r.expectEffects(dead, "invoice")
+	r.runPoisoned(firstSubmatch(t, changingSection(t, "Redirecting dead letters"), "`(poisoned [^`]*--to-group[^`]*)`"))
 	r.resendAndWantEachEffectOnce()
 }
 
@@ -94,7 +95,7 @@ func TestMoveFromWatermillAMQPStrandsNoEvent(t *testing.T) {
 		// Wait until the old queues are empty.
 		func(string) {
 			for range orders {
-				msg := <-messages
+				msg := wait.Receive(t, "an event of the old queue", messages)
 				testdb.Exec(t, r.db, insertion("stock", testdb.Must(eventID(msg))(t)))
 				msg.Ack()
 			}
@@ -110,6 +111,6 @@ func TestMoveFromWatermillAMQPStrandsNoEvent(t *testing.T) {
 	)
 	r.resend()
 	r.sendOnce(sold, "behind the rerouted duplicates", "stock")
-	r.finish()
+	r.stopOnceAllIsAcked()
 	require.Empty(t, r.deadLetters())
 }

@@ -24,10 +24,10 @@ func (r *rig) addRefunds(dead ...batch) {
 		// Deploy the producer.
 		func(string) { r.send(refunded, "new", "refund") },
 		// Requeue the new type.
-		func(text string) { r.poisoned(text) },
+		func(text string) { r.runPoisoned(text) },
 	)
 	for _, b := range dead {
-		r.expect(b, "refund")
+		r.expectEffects(b, "refund")
 	}
 }
 
@@ -77,7 +77,7 @@ func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
 		r.start(releaseWith(stock).failingIn(stock))
 		r.send(sold, "history", "stock")
 		dead, timers := r.poison(sold), r.schedule(sold)
-		r.finish()
+		r.stopOnceAllIsAcked()
 		r.send(sold, "backlog", "stock")
 		r.start(r.release)
 		procedure.RenameType.Follow(r.T,
@@ -94,8 +94,8 @@ func TestRenamedTypeTakesEffectOnceUnderEitherName(t *testing.T) {
 			},
 			// Keep the alias.
 			func(string) {
-				r.expect(dead, "stock")
-				r.expect(timers, "stock")
+				r.expectEffects(dead, "stock")
+				r.expectEffects(timers, "stock")
 				r.fireTimers()
 				r.requeueAll()
 			},

@@ -2,6 +2,7 @@ package compat_test
 
 import (
 	"bufio"
+	"context"
 	"os/exec"
 	"path/filepath"
 	"testing"
@@ -14,6 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
@@ -34,11 +36,13 @@ func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 		send := runPlainService(t, store)
 		send("first", "1")
 
-		holder := exec.CommandContext(ctx, filepath.Join(source, "holder"), database.Driver.Name, database.DSN)
+		limit, cancel := context.WithTimeout(ctx, 5*time.Minute)
+		defer cancel()
+		holder := exec.CommandContext(limit, filepath.Join(source, "holder"), database.Driver.Name, database.DSN)
 		holder.Stderr = t.Output()
 		input, output := testdb.Must(holder.StdinPipe())(t), testdb.Must(holder.StdoutPipe())(t)
 		require.NoError(t, holder.Start())
-		require.True(t, bufio.NewScanner(output).Scan(), "the release has ended early")
+		require.True(t, bufio.NewScanner(output).Scan(), "the release has ended early, or holds no message in time")
 
 		testdb.Exec(t, db, "UPDATE processed_messages SET processed_at = "+store.Database().Dialect.FromNow(-24*time.Hour))
 		require.EqualValues(t, 1, testdb.Must(store.Clean(ctx, "stock"))(t))
@@ -50,7 +54,7 @@ func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM held_messages")
 
 		require.NoError(t, input.Close())
-		require.NoError(t, holder.Wait())
+		require.NoError(t, holder.Wait(), "waiting for the release to exit")
 	})
 }
 
@@ -68,6 +72,6 @@ func runPlainService(t *testing.T, store *deduplicator.Store) (send func(id, ver
 	return func(id, version string) {
 		msg := message.NewMessage(id, nil)
 		msg.Metadata = message.Metadata{"order": "a", "version": version}
-		require.NoError(t, bus.Publish("orders", msg))
+		wait.Publish(t, bus, "orders", msg)
 	}
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
 )
@@ -244,8 +245,8 @@ func newChainedService(t *testing.T, logger watermill.LoggerAdapter, options ...
 	return s
 }
 
-// run sends waves of events until strike has been called, after the commit of the given event.
-func (s *chainedService) run(strike func(event int)) (stop func()) {
+// runAndStrikeInAChain sends waves of events until strike has been called, after the commit of the given event.
+func (s *chainedService) runAndStrikeInAChain(strike func(event int)) (stop func()) {
 	s.Helper()
 	s.router.AddConsumerHandler("stock", "in", s.broker, func(msg *message.Message) error {
 		ctx := msg.Context()
@@ -266,9 +267,9 @@ func (s *chainedService) run(strike func(event int)) (stop func()) {
 		require.Less(s, s.sent, 100*wave, "no transactions are chained")
 		s.broker.Send(events(s.sent+1, s.sent+wave)...)
 		s.sent += wave
-		for !s.struck.Load() && testdb.Count(s, s.admin, "SELECT COUNT(*) FROM effects") < s.sent {
-			time.Sleep(10 * time.Millisecond)
-		}
+		wait.Until(s, "a chain, or the effect of event "+strconv.Itoa(s.sent), func() bool {
+			return s.struck.Load() || testdb.Count(s, s.admin, "SELECT COUNT(*) FROM effects") >= s.sent
+		})
 	}
 	return stop
 }
@@ -291,7 +292,7 @@ func TestInterruptedChainLeavesNoTransactionOpen(t *testing.T) {
 			t.Parallel()
 			s := newChainedService(t, nil, middleware.KeepOrder(byEntity))
 			closed := make(chan error, 1)
-			stop := s.run(func(int) {
+			stop := s.runAndStrikeInAChain(func(int) {
 				switch interruption {
 				case "release":
 					s.broker.Release(0)
@@ -302,7 +303,7 @@ func TestInterruptedChainLeavesNoTransactionOpen(t *testing.T) {
 				}
 			})
 			if interruption == "shutdown" {
-				require.NoError(t, <-closed)
+				require.NoError(t, wait.Receive(t, "the router to close", closed))
 			} else {
 				s.broker.AwaitAcks(t)
 				testdb.Want(t, s.admin, s.sent, "SELECT COUNT(*) FROM effects")
@@ -337,14 +338,14 @@ func TestPauseStopsAChainBetweenTwoMessages(t *testing.T) {
 	log := pauseLog{noticed: make(chan struct{})}
 	s := newChainedService(t, log, middleware.Sequence(byEntity, byVersion))
 	struckAt, proceed := make(chan int, 1), make(chan struct{})
-	s.run(func(event int) {
+	s.runAndStrikeInAChain(func(event int) {
 		struckAt <- event
 		select {
 		case <-proceed:
 		case <-t.Context().Done():
 		}
 	})
-	last := <-struckAt
+	last := wait.Receive(t, "the commit of a chained event", struckAt)
 	testdb.Exec(t, s.admin, "INSERT INTO handler_controls (consumer_name, paused, paused_by, breaker_resets) VALUES ('stock', true, '', 0)")
 	select {
 	case <-log.noticed:
@@ -372,7 +373,7 @@ func TestChainedMessageWhoseBreakerOpensMeanwhileIsNotLost(t *testing.T) {
 		middleware.BreakerKey(func(msg *message.Message) string { return strings.TrimPrefix(msg.UUID, "fails for ") }),
 		middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 1}))
 	isOpen := func(entry logs.Entry) bool { return strings.HasPrefix(entry.Msg, "Circuit breaker of a key is open") }
-	s.run(func(event int) {
+	s.runAndStrikeInAChain(func(event int) {
 		failing := message.NewMessage("fails for "+strconv.Itoa(event+1), nil)
 		failing.Metadata = message.Metadata{"entity": "b", "version": "1"}
 		s.broker.Add(1, failing)

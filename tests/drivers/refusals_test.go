@@ -101,8 +101,8 @@ func (k *bookkeeper) Publish(_ string, messages ...*message.Message) error {
 
 func (k *bookkeeper) Close() error { return nil }
 
-// send sends n rounds of events, each of an entity of its own.
-func (k *bookkeeper) send(n int, payloads ...string) {
+// sendRounds sends n rounds of events, each of an entity of its own.
+func (k *bookkeeper) sendRounds(n int, payloads ...string) {
 	for range n {
 		for _, payload := range payloads {
 			k.events++
@@ -118,12 +118,21 @@ func (k *bookkeeper) setAside() int {
 	return int(k.deadLetters.Load()) + testdb.Count(k, k.db, "SELECT COUNT(*) FROM held_messages")
 }
 
-// wantOutcome waits until the broker has no event left.
-func (k *bookkeeper) wantOutcome(booked, setAside int) {
+// wantNothingBooked checks that a fault has stopped every event so far.
+func (k *bookkeeper) wantNothingBooked() {
+	k.Helper()
+	testdb.Want(k, k.db, 0, "SELECT COUNT(*) FROM bookings")
+}
+
+// eventCounts says how many events have taken effect, and how many are poisoned or held.
+type eventCounts struct{ booked, setAside int }
+
+// awaitOutcome waits until the broker has no event left, and checks what has become of them.
+func (k *bookkeeper) awaitOutcome(want eventCounts) {
 	k.Helper()
 	k.broker.AwaitAcks(k)
-	testdb.Want(k, k.db, booked, "SELECT COUNT(*) FROM bookings")
-	require.Equal(k, setAside, k.setAside())
+	testdb.Want(k, k.db, want.booked, "SELECT COUNT(*) FROM bookings")
+	require.Equal(k, want.setAside, k.setAside())
 }
 
 const (
@@ -145,7 +154,7 @@ func TestMissingPartitionSetsFewMessagesAside(t *testing.T) {
 	t.Parallel()
 	onBookkeepers(t, onlyJanuary, func(t *testing.T, database *testdb.Database, start func(*sql.DB) *bookkeeper) {
 		k := start(database.Open(t))
-		k.send(40, inFebruary)
+		k.sendRounds(40, inFebruary)
 		time.Sleep(k.badDataTime)
 		require.LessOrEqual(t, k.setAside(), 20)
 
@@ -162,8 +171,8 @@ func TestMessagesThatNoPartitionWillTakeAreSetAside(t *testing.T) {
 	t.Parallel()
 	onBookkeepers(t, onlyJanuary, func(t *testing.T, database *testdb.Database, start func(*sql.DB) *bookkeeper) {
 		k := start(database.Open(t))
-		k.send(20, inFebruary, inJanuary, badAmount, inJanuary)
-		k.wantOutcome(40, 40)
+		k.sendRounds(20, inFebruary, inJanuary, badAmount, inJanuary)
+		k.awaitOutcome(eventCounts{booked: 40, setAside: 40})
 	})
 }
 
@@ -171,7 +180,7 @@ func TestViolatedCheckStillSetsManyMessagesAsideAtOnce(t *testing.T) {
 	t.Parallel()
 	onBookkeepers(t, onlyJanuary, func(t *testing.T, database *testdb.Database, start func(*sql.DB) *bookkeeper) {
 		k := start(database.Open(t))
-		k.send(40, badAmount)
+		k.sendRounds(40, badAmount)
 		time.Sleep(k.badDataTime)
 		require.Equal(t, 40, k.setAside())
 	})
@@ -187,12 +196,13 @@ func TestMessagesWaitForTheQuotaOfUpdates(t *testing.T) {
 		k := start(account.Open(t))
 		testdb.Exec(t, k.db, createBookings)
 		account.UseUp(t, testdb.Updates)
-		k.send(10, inJanuary, inJanuary, inJanuary, badAmount)
+		k.sendRounds(10, inJanuary, inJanuary, inJanuary, badAmount)
 		time.Sleep(time.Minute)
 		require.Zero(t, k.setAside())
+		k.wantNothingBooked()
 
 		account.Lift(t)
-		k.wantOutcome(30, 10)
+		k.awaitOutcome(eventCounts{booked: 30, setAside: 10})
 	})
 }
 
@@ -211,12 +221,13 @@ func TestMessagesWaitForARowThatNoWaitFindsLocked(t *testing.T) {
 		job := testdb.Must(database.Open(t).BeginTx(t.Context(), nil))(t)
 		testdb.Must(job.ExecContext(t.Context(), "DELETE FROM accounts"))(t)
 		const lock = "SELECT id FROM accounts WHERE id = 1 FOR UPDATE NOWAIT;"
-		k.send(5, lock+inJanuary, lock+inJanuary, lock+badAmount)
+		k.sendRounds(5, lock+inJanuary, lock+inJanuary, lock+badAmount)
 		time.Sleep(40 * time.Second)
 		require.Zero(t, k.setAside())
+		k.wantNothingBooked()
 
 		require.NoError(t, job.Rollback())
-		k.wantOutcome(10, 5)
+		k.awaitOutcome(eventCounts{booked: 10, setAside: 5})
 	})
 }
 

@@ -65,6 +65,7 @@ func modes() []mode {
 
 func TestRoundTripsOnPostgreSQL(t *testing.T) {
 	t.Parallel()
+	const defaultSettings = ""
 	type opener func(t *testing.T, dsn string, opts ...deduplicator.Option) *deduplicator.Store
 	through := func(driver, settings string) opener {
 		return func(t *testing.T, dsn string, opts ...deduplicator.Option) *deduplicator.Store {
@@ -89,13 +90,13 @@ func TestRoundTripsOnPostgreSQL(t *testing.T) {
 		pipelines bool
 		pooled    bool
 	}{
-		"pgx":                 {open: through("pgx", "")},
-		"pgx at serializable": {open: through("pgx", ""), isolation: sql.LevelSerializable},
+		"pgx":                 {open: through("pgx", defaultSettings)},
+		"pgx at serializable": {open: through("pgx", defaultSettings), isolation: sql.LevelSerializable},
 		"pq":                  {open: through("postgres", "&binary_parameters=yes")},
 
 		"pgxstore.Open":                     {open: openPgxStore, pipelines: true},
-		"pgxstore.OpenDB":                   {open: pipelined(""), pipelines: true},
-		"pgxstore.OpenDB at serializable":   {open: pipelined(""), pipelines: true, isolation: sql.LevelSerializable},
+		"pgxstore.OpenDB":                   {open: pipelined(defaultSettings), pipelines: true},
+		"pgxstore.OpenDB at serializable":   {open: pipelined(defaultSettings), pipelines: true, isolation: sql.LevelSerializable},
 		"pgxstore.OpenDB through PgBouncer": {open: pipelined("&default_query_exec_mode=exec"), pipelines: true, pooled: true},
 	} {
 		t.Run(name, func(t *testing.T) {

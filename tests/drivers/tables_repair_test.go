@@ -73,14 +73,14 @@ func TestKeysThatWerePartitionedByDateAreRepairedAsPrinted(t *testing.T) {
 		ALTER TABLE processed_messages TABLESPACE innodb_file_per_table
 			PARTITION BY RANGE (TO_DAYS(processed_at)) (PARTITION rest VALUES LESS THAN MAXVALUE)`)
 	broken := startClerk(t, db, underMiddlewares())
-	require.Equal(t, 11, broken.sendAndCountEffects(slices.Concat(ordersAt(1), ordersAt(1), ordersAt(2)[:1])))
+	require.Equal(t, 11, broken.sendAndCountEffects(slices.Concat(fiveOrdersAt(1), fiveOrdersAt(1), fiveOrdersAt(2)[:1])))
 	broken.stop()
-	require.Len(t, broken.said("processed_messages "+saysChanged, "databases.md#a-changed-primary-key"), 1)
+	require.Len(t, broken.logLinesWith("processed_messages "+saysChanged, "databases.md#a-changed-primary-key"), 1)
 
 	require.Equal(t, 5, repairKey(t, db, sqldb.MySQL, "processed_messages"))
 	repaired := startClerk(t, db, underMiddlewares())
-	assert.Equal(t, 4, repaired.sendAndCountEffects(slices.Concat(ordersAt(1), ordersAt(2), ordersAt(2))))
-	assert.Empty(t, repaired.saidOfTables())
+	assert.Equal(t, 4, repaired.sendAndCountEffects(slices.Concat(fiveOrdersAt(1), fiveOrdersAt(2), fiveOrdersAt(2))))
+	assert.Empty(t, repaired.logLinesAboutTables())
 }
 
 func TestShortenedKeyIsRepairedAsPrinted(t *testing.T) {
@@ -89,14 +89,14 @@ func TestShortenedKeyIsRepairedAsPrinted(t *testing.T) {
 	teststore.Open(t, db)
 	testdb.Exec(t, db, "ALTER TABLE entity_versions DROP PRIMARY KEY, ADD PRIMARY KEY (consumer_name, entity(50))")
 	broken := startClerk(t, db, underMiddlewares(rejectStale))
-	require.Equal(t, 1, broken.sendAndCountEffects(ordersAt(1)))
+	require.Equal(t, 1, broken.sendAndCountEffects(fiveOrdersAt(1)))
 	broken.stop()
-	require.Len(t, broken.said("entity_versions "+saysChanged), 1)
+	require.Len(t, broken.logLinesWith("entity_versions "+saysChanged), 1)
 
 	repairKey(t, db, sqldb.MySQL, "entity_versions")
 	repaired := startClerk(t, db, underMiddlewares(rejectStale))
-	assert.Equal(t, 5, repaired.sendAndCountEffects(ordersAt(2)))
-	assert.Empty(t, repaired.saidOfTables())
+	assert.Equal(t, 5, repaired.sendAndCountEffects(fiveOrdersAt(2)))
+	assert.Empty(t, repaired.logLinesAboutTables())
 }
 
 func TestRepairKeepsTheMostAdvancedRowOfEachKey(t *testing.T) {
@@ -130,15 +130,15 @@ func TestTablesThatWereCopiedWithoutKeysAreRepairedAsPrinted(t *testing.T) {
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db, dialect := database.Open(t), database.Driver.Dialect
 		before := startClerk(t, db, underMiddlewares(rejectStale))
-		require.Equal(t, 5, before.sendAndCountEffects(ordersAt(2)))
+		require.Equal(t, 5, before.sendAndCountEffects(fiveOrdersAt(2)))
 		before.stop()
 		for _, table := range []string{"processed_messages", "entity_versions", "external_effects"} {
 			execAll(t, db, fmt.Sprintf("CREATE TABLE copied AS SELECT * FROM %s; DROP TABLE %[1]s; ALTER TABLE copied RENAME TO %[1]s", table))
 			repairKey(t, db, dialect, table)
 		}
 		repaired := startClerk(t, db, underMiddlewares(rejectStale))
-		assert.Equal(t, 5, repaired.sendAndCountEffects(slices.Concat(ordersAt(1), ordersAt(2), ordersAt(3))))
-		assert.Empty(t, repaired.saidOfTables())
+		assert.Equal(t, 5, repaired.sendAndCountEffects(slices.Concat(fiveOrdersAt(1), fiveOrdersAt(2), fiveOrdersAt(3))))
+		assert.Empty(t, repaired.logLinesAboutTables())
 		testdb.Want(t, db, 15, "SELECT COUNT(*) FROM processed_messages")
 	})
 }
@@ -178,7 +178,7 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	t.Parallel()
 	mysql, postgres := testdb.Open(t, testdb.MySQL), testdb.Open(t, testdb.PGX)
 	before := startClerk(t, mysql, underPlugin(rejectStale, middleware.Trail()))
-	require.Equal(t, 5, before.sendAndCountEffects(ordersAt(2)))
+	require.Equal(t, 5, before.sendAndCountEffects(fiveOrdersAt(2)))
 	before.stop()
 	held := teststore.HeldClaim(t, before.store, "held")
 	storeOutputs := func(c *clerk) {
@@ -204,10 +204,10 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	execAll(t, postgres, blocks[1])
 
 	after := startClerk(t, postgres, underMiddlewares(rejectStale))
-	assert.Zero(t, after.sendAndCountEffects(ordersAt(1)), "stale events")
-	assert.Zero(t, startClerk(t, postgres, underMiddlewares()).sendAndCountEffects(ordersAt(2)), "duplicates")
-	assert.Equal(t, 5, after.sendAndCountEffects(ordersAt(3)))
-	assert.Empty(t, after.saidOfTables())
+	assert.Zero(t, after.sendAndCountEffects(fiveOrdersAt(1)), "stale events")
+	assert.Zero(t, startClerk(t, postgres, underMiddlewares()).sendAndCountEffects(fiveOrdersAt(2)), "duplicates")
+	assert.Equal(t, 5, after.sendAndCountEffects(fiveOrdersAt(3)))
+	assert.Empty(t, after.logLinesAboutTables())
 
 	moved := testdb.Must(after.store.HeldOf(t.Context(), "stock", "held", 1))(t)
 	require.Len(t, moved, 1)

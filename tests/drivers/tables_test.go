@@ -24,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -83,8 +84,8 @@ func startClerk(t *testing.T, db *sql.DB, mode clerkMode, opts ...deduplicator.O
 	return c
 }
 
-// ordersAt returns an event of each of five orders, whose long ids differ only at their end.
-func ordersAt(version int) (events []*message.Message) {
+// fiveOrdersAt returns an event of each of five orders, whose long ids differ only at their end.
+func fiveOrdersAt(version int) (events []*message.Message) {
 	for order := range 5 {
 		event := message.NewMessage(fmt.Sprintf(`é\%d-%d`, order, version), nil)
 		event.Metadata.Set("order_id", strings.Repeat("tenant/", 8)+strconv.Itoa(order))
@@ -102,8 +103,8 @@ func (c *clerk) sendAndCountEffects(events []*message.Message) int {
 	return int(c.effects.Load() - before)
 }
 
-// said returns the lines that contain all texts.
-func (c *clerk) said(texts ...string) []string {
+// logLinesWith returns the lines that contain all texts.
+func (c *clerk) logLinesWith(texts ...string) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(c.lines), func(line string) bool {
@@ -111,8 +112,8 @@ func (c *clerk) said(texts ...string) []string {
 	})
 }
 
-func (c *clerk) saidOfTables() []string {
-	return slices.Concat(c.said(saysTablesWereCreated), c.said(saysEmpty), c.said(saysChanged))
+func (c *clerk) logLinesAboutTables() []string {
+	return slices.Concat(c.logLinesWith(saysTablesWereCreated), c.logLinesWith(saysEmpty), c.logLinesWith(saysChanged))
 }
 
 func (c *clerk) With(watermill.LogFields) watermill.LoggerAdapter { return c }
@@ -146,19 +147,19 @@ func TestNewTablesAreLoggedOnceAtTheStart(t *testing.T) {
 			t.Parallel()
 			teststore.OnEach(t, func(t *testing.T, db *sql.DB) {
 				first := startClerk(t, db, mode)
-				require.Equal(t, 5, first.sendAndCountEffects(ordersAt(1)))
+				require.Equal(t, 5, first.sendAndCountEffects(fiveOrdersAt(1)))
 				first.stop()
-				require.Len(t, first.said(saysTablesWereCreated), 1)
+				require.Len(t, first.logLinesWith(saysTablesWereCreated), 1)
 
 				restarted := startClerk(t, db, mode)
-				require.Zero(t, restarted.sendAndCountEffects(ordersAt(1)))
+				require.Zero(t, restarted.sendAndCountEffects(fiveOrdersAt(1)))
 				restarted.stop()
-				require.Empty(t, restarted.saidOfTables())
+				require.Empty(t, restarted.logLinesAboutTables())
 
 				dropTables(t, db, allTables()...)
 				afterLoss := startClerk(t, db, mode)
 				afterLoss.stop()
-				require.Len(t, afterLoss.said(saysTablesWereCreated, "processed_messages", "databases.md#lost-tables"), 1)
+				require.Len(t, afterLoss.logLinesWith(saysTablesWereCreated, "processed_messages", "databases.md#lost-tables"), 1)
 			})
 		})
 	}
@@ -170,17 +171,19 @@ func TestServiceWithOnlyAnOutboxLogsNewTables(t *testing.T) {
 	t.Parallel()
 	c := &clerk{T: t, store: teststore.Open(t, testdb.Open(t, testdb.SQLite))}
 	ctx, stop := context.WithCancel(t.Context())
-	var relay sync.WaitGroup
-	defer relay.Wait()
-	defer stop()
-	relay.Go(func() { assert.NoError(t, deduplicator.NewOutbox(c.store, c, deduplicator.OutboxLogger(c)).Run(ctx)) })
+	ended := make(chan error, 1)
+	go func() { ended <- deduplicator.NewOutbox(c.store, c, deduplicator.OutboxLogger(c)).Run(ctx) }()
+	defer func() {
+		stop()
+		assert.NoError(t, wait.Receive(t, "the outbox to stop", ended))
+	}()
 	c.awaitLogLine(saysTablesWereCreated)
 }
 
 func (c *clerk) awaitLogLine(texts ...string) {
 	c.Helper()
-	if !assert.Eventually(c.T, func() bool { return len(c.said(texts...)) > 0 }, 5*time.Minute, 10*time.Millisecond) {
-		c.Fatalf("no line has %q:\n%s", texts, strings.Join(c.said(), "\n"))
+	if !assert.Eventually(c.T, func() bool { return len(c.logLinesWith(texts...)) > 0 }, 5*time.Minute, 10*time.Millisecond) {
+		c.Fatalf("no line has %q:\n%s", texts, strings.Join(c.logLinesWith(), "\n"))
 	}
 }
 
@@ -189,8 +192,8 @@ func TestTablesThatTheSearchPathHasLeftBehindAreLoggedAsNew(t *testing.T) {
 	home, other := testdb.Create(t, testdb.PGX), testdb.Create(t, testdb.PGX)
 	teststore.Open(t, home.Open(t))
 	stillInPath := startClerk(t, home.With(t, "search_path", other.Name+","+home.Name).Open(t), underMiddlewares())
-	require.Empty(t, stillInPath.saidOfTables())
-	require.Len(t, startClerk(t, other.Open(t), underMiddlewares()).said(saysTablesWereCreated, other.Name), 1)
+	require.Empty(t, stillInPath.logLinesAboutTables())
+	require.Len(t, startClerk(t, other.Open(t), underMiddlewares()).logLinesWith(saysTablesWereCreated, other.Name), 1)
 }
 
 func TestLossOfSomeTablesGetsAWarning(t *testing.T) {
@@ -223,14 +226,14 @@ func TestFirstStartsAndUpgradesGetNoWarning(t *testing.T) {
 		}
 		upgradeQuietly := func() {
 			c := startClerk(t, pools[0], underMiddlewares())
-			require.Zero(t, c.sendAndCountEffects(ordersAt(1)))
+			require.Zero(t, c.sendAndCountEffects(fiveOrdersAt(1)))
 			c.stop()
-			require.Empty(t, c.saidOfTables())
+			require.Empty(t, c.logLinesAboutTables())
 		}
 		openThree()
 		dropTables(t, pools[0], allTables()...)
 		openThree(deduplicator.MinimalTables())
-		require.Equal(t, 5, startClerk(t, pools[0], underMiddlewares(), deduplicator.MinimalTables()).sendAndCountEffects(ordersAt(1)))
+		require.Equal(t, 5, startClerk(t, pools[0], underMiddlewares(), deduplicator.MinimalTables()).sendAndCountEffects(fiveOrdersAt(1)))
 		upgradeQuietly()
 
 		dialect := database.Driver.Dialect
@@ -269,13 +272,13 @@ func TestLockedTablesAreLoggedAndCostNoMessage(t *testing.T) {
 				db := database.Open(t)
 				c := startClerk(t, db, mode)
 				for version := range 5 { // Groups grow with each success.
-					require.Equal(t, 5, c.sendAndCountEffects(ordersAt(version)))
+					require.Equal(t, 5, c.sendAndCountEffects(fiveOrdersAt(version)))
 				}
 				release := lockTables(t, database)
-				c.broker.Send(ordersAt(5)...)
+				c.broker.Send(fiveOrdersAt(5)...)
 				c.awaitLogLine("Message waits", "source:locks", "processed_messages is locked", "--single-transaction")
 				if database.Driver.Dialect == sqldb.MySQL { // Only then does the server keep no session of the attempt.
-					assert.NotEmpty(t, c.said("Error 1205"), "the server has not ended the wait")
+					assert.NotEmpty(t, c.logLinesWith("Error 1205"), "the server has not ended the wait")
 				}
 				release()
 				c.broker.AwaitAcks(t)

@@ -55,8 +55,8 @@ type stalledServer struct {
 	resume  func(t *testing.T)
 }
 
-// start runs do, and returns once it waits for the replica. Finish ends the stall and returns do's result.
-func (s stalledServer) start(t *testing.T, do func() error) (finish func() error) {
+// startStalled runs do, and returns once it waits for the replica. Finish ends the stall and returns do's result.
+func (s stalledServer) startStalled(t *testing.T, do func() error) (finish func() error) {
 	t.Helper()
 	s.stall(t)
 	t.Cleanup(func() { s.resume(t) })
@@ -70,6 +70,7 @@ func (s stalledServer) start(t *testing.T, do func() error) (finish func() error
 	})
 	return func() error {
 		s.resume(t)
+		await(t, "the operation to return after the stall", func() bool { return len(result) > 0 })
 		return <-result
 	}
 }
@@ -114,7 +115,7 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 			t.Run(driver+"/a timeout leaves the commit of a "+name+" alone", func(t *testing.T) {
 				ctx, timeOut := context.WithCancelCause(t.Context())
 				defer timeOut(nil)
-				finish := server.start(t, func() error { return commit(ctx, store, t.Name()) })
+				finish := server.startStalled(t, func() error { return commit(ctx, store, t.Name()) })
 				timeOut(context.DeadlineExceeded)
 				time.Sleep(200 * time.Millisecond) // A cancellation would arrive meanwhile.
 				testdb.Want(t, server.admin, 1, server.waiting)
@@ -124,13 +125,13 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 		for name, find := range findsTheKey {
 			t.Run(driver+"/a duplicate's "+name+" waits", func(t *testing.T) {
 				testdb.NoError(t, hold(t.Context(), local, t.Name()))
-				finish := server.start(t, func() error { return find(t.Context(), store, t.Name()) })
+				finish := server.startStalled(t, func() error { return find(t.Context(), store, t.Name()) })
 				testdb.NoError(t, finish())
 			})
 		}
 		t.Run(driver+"/a replay waits", func(t *testing.T) {
 			deliver := beginReplay(t, store)
-			finish := server.start(t, func() error {
+			finish := server.startStalled(t, func() error {
 				return errors.Join(process(t.Context(), local, t.Name()), deliver(t.Name()))
 			})
 			testdb.NoError(t, finish())
@@ -139,7 +140,7 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 			testdb.NoError(t, process(t.Context(), local, t.Name()))
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
-			finish := server.start(t, func() error { return lookUp(ctx, store, t.Name()) })
+			finish := server.startStalled(t, func() error { return lookUp(ctx, store, t.Name()) })
 			cancel()
 			testdb.Await(t, server.admin, 0, server.waiting)
 			if finish() == nil {
@@ -154,7 +155,7 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 		ctx, timeOut := context.WithCancelCause(t.Context())
 		defer timeOut(nil)
 		first, next := core.NewLink(ctx, claimOf("first of a chain")), core.NewLink(ctx, claimOf("next of a chain"))
-		finish := server.start(t, func() error {
+		finish := server.startStalled(t, func() error {
 			_, err := chain.Process(first, next, nothing)
 			return err
 		})
@@ -192,7 +193,7 @@ func TestNothingIsAcknowledgedBeforeTheStandbyHasIt(t *testing.T) {
 		effects := must(ledger.New(t.Context(), store, standby.Open(t, "pgx", dsn)))(t)
 		ctx, timeOut := context.WithCancelCause(t.Context())
 		defer timeOut(nil)
-		finish := server.start(t, func() error {
+		finish := server.startStalled(t, func() error {
 			_, err := store.Process(ctx, claimOf("payment"), func(ctx context.Context, _ *core.Tx) error {
 				_, err := ledger.Do(ctx, effects, ledger.AskOperator("pay"), nil, func(context.Context, string) (int, error) {
 					t.Error("the provider is called")
@@ -230,7 +231,7 @@ func TestDuplicateWaitsForTheSemiSynchronousReplica(t *testing.T) {
 	for name, find := range findsTheKey {
 		t.Run(name, func(t *testing.T) {
 			testdb.NoError(t, process(t.Context(), store, name))
-			finish := server.start(t, func() error { return find(t.Context(), store, name) })
+			finish := server.startStalled(t, func() error { return find(t.Context(), store, name) })
 			testdb.NoError(t, finish())
 		})
 	}
@@ -238,7 +239,7 @@ func TestDuplicateWaitsForTheSemiSynchronousReplica(t *testing.T) {
 	t.Run("replay", func(t *testing.T) {
 		testdb.NoError(t, process(t.Context(), store, t.Name()))
 		deliver := beginReplay(t, store)
-		finish := server.start(t, func() error { return deliver(t.Name()) })
+		finish := server.startStalled(t, func() error { return deliver(t.Name()) })
 		testdb.NoError(t, finish())
 	})
 	t.Run("a look-up trusts only the primary", func(t *testing.T) {

@@ -55,8 +55,8 @@ type path struct {
 
 // Their number is odd, so that each meets both kinds of timeout.
 var paths = []path{
-	{"pgx", false}, {"postgres", false}, {stores.Pool, false}, {stores.OpenDB, false},
-	{"pgx", true}, {stores.Pool, true}, {stores.OpenDB, true},
+	{driver: "pgx"}, {driver: "postgres"}, {driver: stores.Pool}, {driver: stores.OpenDB},
+	{driver: "pgx", pooled: true}, {driver: stores.Pool, pooled: true}, {driver: stores.OpenDB, pooled: true},
 }
 
 func (p path) String() string {

@@ -4,8 +4,10 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"fmt"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -32,9 +34,19 @@ func beginReplay(t *testing.T, store *deduplicator.Store) (deliver func(key stri
 	router.AddMiddleware(must(middleware.NewDeduplication(store, deduplicator.FromUUID(), quiet))(t))
 	router.AddConsumerHandler("stock", "orders", broker, func(*message.Message) error { return nil })
 	routers.Run(t, router)
-	deliver = func(key string) error { return broker.Publish("orders", message.NewMessage(key, nil)) }
+	deliver = func(key string) error { // Other goroutines call it too, so it must not end the test.
+		result := make(chan error, 1)
+		go func() { result <- broker.Publish("orders", message.NewMessage(key, nil)) }()
+		select {
+		case err := <-result:
+			return err
+		case <-time.After(patience):
+			return fmt.Errorf("timed out waiting for the ack of message %q", key)
+		}
+	}
 	await(t, "a look-up that finds a duplicate", func() bool { // The reload that ends a stall may still be under way.
-		return deliver(replayedKey) == nil && core.EngineOf(store).IsDuplicate(t.Context(), claimOf(replayedKey))
+		require.NoError(t, deliver(replayedKey))
+		return core.EngineOf(store).IsDuplicate(t.Context(), claimOf(replayedKey))
 	})
 	for range 20 {
 		require.NoError(t, deliver(replayedKey))

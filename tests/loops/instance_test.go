@@ -40,6 +40,7 @@ type fault struct {
 	err        error
 }
 
+// failing returns a fault that fails each statement whose shape matches pattern.
 func failing(pattern string, err error) fault { return fault{regexp.MustCompile(pattern), err} }
 
 var (

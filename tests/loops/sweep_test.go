@@ -86,11 +86,17 @@ type sweep struct {
 	found map[string]string // By the name of its trial, the pattern of each statement seen so far.
 }
 
+// These trials are in every sweep.
+const allStatements, allWrites = "all statements", "all writes"
+
+// busyTables are those that every set-up uses on every schedule.
+var busyTables = []string{"process_heartbeats", "output_messages", "scheduled_messages", "external_effects"}
+
 func (s *sweep) run(t *testing.T) {
-	s.found = map[string]string{"all statements": `.`, "all writes": `^(INSERT|UPDATE|DELETE)`}
+	s.found = map[string]string{allStatements: `.`, allWrites: `^(INSERT|UPDATE|DELETE)`}
 	// Trials are parallel, and t.Run waits for those of its round.
 	t.Run("round 0", func(t *testing.T) { s.startTrial(t, "healthy", fault{}) })
-	for _, table := range []string{"process_heartbeats", "output_messages", "scheduled_messages", "external_effects"} {
+	for _, table := range busyTables {
 		require.Contains(t, fmt.Sprint(s.found), table, "the healthy run must use this table")
 	}
 
@@ -146,7 +152,11 @@ func (s *sweep) startTrial(t *testing.T, name string, f fault) {
 	t.Run(name, func(t *testing.T) {
 		virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 			service := startService(t, db, s.setUp)
-			s.failWhileRunning(t, service, f)
+			failures := s.failWhileRunning(t, service, f)
+			// Other faults may miss, because their statements depend on the schedule, or only follow another fault.
+			if name == allStatements || name == allWrites || slices.Contains(busyTables, name) {
+				require.Positive(t, failures, "the fault has struck no statement")
+			}
 			s.awaitAccounted(t, service, f)
 			s.failWhileStopping(t, service, f)
 			s.awaitAccounted(t, service, f)
@@ -160,7 +170,7 @@ func (s *sweep) setFault(service *service, f fault) {
 	}
 }
 
-func (s *sweep) failWhileRunning(t *testing.T, service *service, f fault) {
+func (s *sweep) failWhileRunning(t *testing.T, service *service, f fault) (failures int) {
 	for _, in := range service.running {
 		in.takeHistory() // Leave out the statements of the start, whose errors are returned to the program.
 	}
@@ -179,6 +189,7 @@ func (s *sweep) failWhileRunning(t *testing.T, service *service, f fault) {
 
 	for number, in := range service.running {
 		h := s.collect(in)
+		failures += len(h.failed)
 		t.Logf("instance %d: %d failures of %v", number, len(h.failed), f.statements)
 		checkNoSpin(t, h, maxPerSecond*int(faultLength.Seconds()))
 		checkNoFlood(t, h)
@@ -188,6 +199,7 @@ func (s *sweep) failWhileRunning(t *testing.T, service *service, f fault) {
 			checkCauseIsLogged(t, h, f, end)
 		}
 	}
+	return failures
 }
 
 func (s *sweep) failWhileStopping(t *testing.T, service *service, f fault) {

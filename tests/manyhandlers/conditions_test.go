@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
@@ -33,28 +34,28 @@ func TestHandlerPerTypeLetsALaterEventOvertakeDespiteStaleRejection(t *testing.T
 	inLayout(t, func(l *layout) {
 		l.addMiddlewares(messageID, middleware.Retry(middleware.RetryPolicy{MaxAttempts: 100}))
 		l.router.AddMiddleware(must(middleware.NewStaleRejection(l.store, orderID, ordering.VersionFromJSON("Version"))))
-		l.addApart("paid", "orderPaid", writes[orderPaid]("paid", after("shipped")))
+		l.addApart("paid", "orderPaid", writes[orderPaid]("paid", failsBefore("shipped")))
 		l.addApart("shipped", "orderShipped", writes[orderShipped]("shipped"))
-		l.run(event[orderPaid]("a", 1), event[orderShipped]("b", 2))
-		l.requireSequence("shipped", "paid")
+		l.startAndPublish(event[orderPaid]("a", 1), event[orderShipped]("b", 2))
+		l.awaitEffectsInOrder("shipped", "paid")
 	})
 }
 
 func TestEventGroupKeepsALaterTypeBehindARetry(t *testing.T) {
 	inLayout(t, func(l *layout) {
 		l.addMiddlewares(messageID)
-		l.addGroup(ordersHandler, writes[orderPaid]("paid", failOnce), writes[orderShipped]("shipped"))
-		l.run(event[orderPaid]("a", 1), event[orderShipped]("b", 2))
-		l.requireSequence("paid", "shipped")
+		l.addGroup(ordersHandler, writes[orderPaid]("paid", l.failOnce()), writes[orderShipped]("shipped"))
+		l.startAndPublish(event[orderPaid]("a", 1), event[orderShipped]("b", 2))
+		l.awaitEffectsInOrder("paid", "shipped")
 	})
 }
 
 func TestEventGroupPoisonsAnEventThatAwaitsALaterOne(t *testing.T) {
 	inLayout(t, func(l *layout) {
 		l.addMiddlewares(messageID, middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2}))
-		l.addGroup(ordersHandler, writes[orderPlaced]("placed"), writes[orderPaid]("paid", after("placed")))
-		l.run(event[orderPaid]("b", 2), event[orderPlaced]("a", 1))
-		l.requireSequence("placed")
+		l.addGroup(ordersHandler, writes[orderPlaced]("placed"), writes[orderPaid]("paid", failsBefore("placed")))
+		l.startAndPublish(event[orderPaid]("b", 2), event[orderPlaced]("a", 1))
+		l.awaitEffectsInOrder("placed")
 		l.awaitDeadLetters(marshaler.NameFromMessage, "orderPaid")
 	})
 }
@@ -64,9 +65,9 @@ func TestEventGroupOnThePluginAwaitsALaterEventAndHoldsAnUnknownType(t *testing.
 		const waiting = "warehouse-shipments"
 		ignored := map[string][]string{waiting: {"noteAdded"}}
 		protect(l.router, l.store, l.publisher, l.subscriber, l.prefix+".warehouse.poison", l.handled, ignored)
-		l.addGroup(waiting, writes[orderPlaced]("placed"), writes[orderPaid]("paid", after("placed")))
-		l.run(event[noteAdded]("", 0), event[orderShipped]("c", 3), event[orderPaid]("b", 2), event[orderPlaced]("a", 1))
-		l.requireSequence("placed", "paid")
+		l.addGroup(waiting, writes[orderPlaced]("placed"), writes[orderPaid]("paid", failsBefore("placed")))
+		l.startAndPublish(event[noteAdded]("", 0), event[orderShipped]("c", 3), event[orderPaid]("b", 2), event[orderPlaced]("a", 1))
+		l.awaitEffectsInOrder("placed", "paid")
 		l.awaitNone("other held messages", "SELECT message_key FROM held_messages WHERE message_key IS DISTINCT FROM 'c'")
 		require.Equal(l, "c", l.sample("SELECT message_key FROM held_messages"))
 	})
@@ -78,8 +79,8 @@ func TestEventGroupNeedsIDsThatAreUniqueAcrossItsTypes(t *testing.T) {
 			inLayout(t, func(l *layout) {
 				l.addMiddlewares(key)
 				l.addGroup(ordersHandler, writes[orderPlaced]("placed"), writes[orderPaid]("paid"), writes[orderShipped]("shipped"))
-				l.run(event[orderPlaced]("a", 0), event[orderPaid]("a", 0), event[orderShipped]("b", 0))
-				l.requireSequence(want...)
+				l.startAndPublish(event[orderPlaced]("a", 0), event[orderPaid]("a", 0), event[orderShipped]("b", 0))
+				l.awaitEffectsInOrder(want...)
 			})
 		})
 	}
@@ -102,8 +103,8 @@ func TestEventGroupMakesOneLedgerCallForEachName(t *testing.T) {
 		}
 		l.addMiddlewares(messageID)
 		l.addGroup(ordersHandler, mail("email", "buyer"), mail("email", "seller"), mail("carrier-email", "carrier"))
-		l.run(event[orderPlaced]("a", 1))
-		l.requireSequence("buyer", "carrier")
+		l.startAndPublish(event[orderPlaced]("a", 1))
+		l.awaitEffectsInOrder("buyer", "carrier")
 	})
 }
 
@@ -118,9 +119,9 @@ func TestEventGroupsHandlersFailTogetherAndAnIndependentOneAlone(t *testing.T) {
 			writes[orderShipped]("shipped"),
 		)
 		l.addApart("mail", "orderShipped", writes[orderShipped]("mailed", refused))
-		l.run(event[orderPlaced]("a", 1), event[orderPaid]("b", 2), event[orderShipped]("c", 3))
+		l.startAndPublish(event[orderPlaced]("a", 1), event[orderPaid]("b", 2), event[orderShipped]("c", 3))
 		l.awaitDeadLetters(handlerOf, ordersHandler, "mail")
-		l.requireSequence("shipped")
+		l.awaitEffectsInOrder("shipped")
 	})
 }
 
@@ -129,12 +130,12 @@ func TestEventGroupRejectsStaleEventsOnlyOfTheListedTypes(t *testing.T) {
 		l.addMiddlewares(messageID)
 		rejectStaleOf(l.router, l.store, "orderPaid", "orderShipped")
 		l.addGroup(ordersHandler,
-			writes[orderShipped]("shipped", failOnce),
+			writes[orderShipped]("shipped", l.failOnce()),
 			writes[orderPaid]("paid"), writes[orderPaid]("invoiced"), // A listed type loses its other effects too.
 			writes[noteAdded]("noted"), writes[carrierBooked]("booked"),
 		)
-		l.run(event[orderShipped]("d", 4), event[orderPaid]("b", 2), event[noteAdded]("c", 3), event[carrierBooked]("e", 0))
-		l.requireSequence("shipped", "noted", "booked")
+		l.startAndPublish(event[orderShipped]("d", 4), event[orderPaid]("b", 2), event[noteAdded]("c", 3), event[carrierBooked]("e", 0))
+		l.awaitEffectsInOrder("shipped", "noted", "booked")
 	})
 }
 
@@ -161,9 +162,9 @@ func TestOnlyTypesLeavesAHandlerWithoutCQRSAlone(t *testing.T) {
 		l.router.AddConsumerHandler("audit", l.prefix+".orders", subscriber, func(msg *message.Message) error {
 			return insertEffect(msg.Context(), "audited")
 		})
-		l.run(message.NewMessage("untyped", event[orderPlaced]("a", 1).Payload))
+		l.startAndPublish(message.NewMessage("untyped", event[orderPlaced]("a", 1).Payload))
 		l.awaitDeadLetters(handlerOf, ordersHandler)
-		l.requireSequence("audited")
+		l.awaitEffectsInOrder("audited")
 	})
 }
 
@@ -245,13 +246,15 @@ func (l *layout) add(name string, subscriber message.Subscriber, handlers ...cqr
 	require.NoError(l, processor.AddHandlersGroup(name, handlers...))
 }
 
-func (l *layout) run(events ...*message.Message) {
+// startAndPublish runs the router, and publishes the events once its subscriber is ready.
+func (l *layout) startAndPublish(events ...*message.Message) {
 	routers.Run(l, l.router)
 	require.Eventually(l, func() bool { return l.subscriber.Ready(l.Context()) == nil }, patience, pollInterval)
 	require.NoError(l, l.publisher.Publish(l.prefix+".orders", events...))
 }
 
-func (l *layout) requireSequence(effects ...string) {
+// awaitEffectsInOrder waits for the effects, and checks that there are exactly these, in this order.
+func (l *layout) awaitEffectsInOrder(effects ...string) {
 	l.Helper()
 	l.awaitEffects(effects...)
 	require.Equal(l, strings.Join(effects, ", "), l.sample("SELECT effect FROM effects ORDER BY seq"))
@@ -278,16 +281,21 @@ func insertEffect(ctx context.Context, effect string) error {
 	return err
 }
 
-// after fails until another effect exists.
-func after(effect string) func(context.Context) error {
+// failsBefore fails until another effect exists.
+func failsBefore(effect string) func(context.Context) error {
 	return func(ctx context.Context) error {
 		return middleware.Tx(ctx).QueryRowContext(ctx, "SELECT 1 FROM effects WHERE effect = $1", effect).Scan(new(int))
 	}
 }
 
-func failOnce(ctx context.Context) error {
-	if middleware.Attempt(ctx) == 1 {
-		return errors.New("a passing fault")
+// failOnce returns a check that fails the first time. The test fails if that never happens.
+func (l *layout) failOnce() func(context.Context) error {
+	var hasFailed atomic.Bool
+	l.Cleanup(func() { assert.True(l, hasFailed.Load(), "no attempt has failed") })
+	return func(context.Context) error {
+		if !hasFailed.Swap(true) {
+			return errors.New("a passing fault")
+		}
+		return nil
 	}
-	return nil
 }

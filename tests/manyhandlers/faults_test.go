@@ -98,30 +98,30 @@ func newTrial(r *rig, orders int, watermillClients bool) *trial {
 
 func (t *trial) run(poisoned string) {
 	t.forEachOrder(func(order string) { // The events of this backlog are published while the first instance starts.
-		send(t, 1, newMessage[placeOrder](order, waitingRound))
-		send(t, 1, newMessage[payOrder](order, waitingRound))
+		send(t, once, newMessage[placeOrder](order, waitingRound))
+		send(t, once, newMessage[payOrder](order, waitingRound))
 	})
 	t.start()
 	t.start()
-	t.sendRound(waitingRound, 2)
+	t.sendRound(waitingRound, twice)
 	t.awaitNone("too few shipments are held", "SELECT count(*)::text FROM held_messages HAVING count(*) < $1", len(t.orders))
 	t.killBeforeCommit()
 	t.cutBeforeAck()
 
 	// The read model has begun to wait before these messages are sent, so it outlasts all their attempts. They have no
 	// duplicates, which could take effect in place of the requeued ones.
-	t.sendRound(badRound, 1)
+	t.sendRound(badRound, once)
 	versionless := newMessage[statusChanged](t.orders[0], 0)
-	send(t, 1, versionless)
+	send(t, once, versionless)
 	irreparable := "warehouse-status " + versionless.ID
 	t.awaitDeadLetters(t.effectOf, append(slices.Collect(maps.Keys(faults)), irreparable)...)
-	t.forEachOrder(func(order string) { send(t, 2, newMessage[carrierBooked](order, waitingRound)) })
+	t.forEachOrder(func(order string) { send(t, twice, newMessage[carrierBooked](order, waitingRound)) })
 	t.awaitEffects(t.effectsUpTo(cutRound)...)
 	require.Empty(t, t.sample("SELECT effect FROM effects JOIN faults USING (effect)"), "effects of failed attempts")
 
 	testdb.Exec(t, t.db, "DELETE FROM faults")
 	require.NoError(t, t.requeueAll(poisoned))
-	t.sendRound(lastRound, 1)
+	t.sendRound(lastRound, once)
 	t.awaitEffects(t.effectsUpTo(lastRound)...)
 	t.awaitNone("held messages", "SELECT reason FROM held_messages")
 	t.awaitEmptyOutbox()
@@ -148,7 +148,7 @@ func (t *trial) start() {
 // killBeforeCommit replaces an instance whose handlers are in their transactions.
 func (t *trial) killBeforeCommit() {
 	lock := t.lockEffects()
-	t.sendRound(killRound, 2)
+	t.sendRound(killRound, twice)
 	name := t.awaitBlockedInstance(slices.Collect(maps.Keys(t.instances))...)
 	t.instances[name].Kill()
 	delete(t.instances, name)
@@ -159,7 +159,7 @@ func (t *trial) killBeforeCommit() {
 // cutBeforeAck lets handlers commit while their acks cannot reach the broker, and then cuts all connections.
 func (t *trial) cutBeforeAck() {
 	lock := t.lockEffects()
-	t.sendRound(cutRound, 2)
+	t.sendRound(cutRound, twice)
 	t.awaitBlockedInstance(slices.Collect(maps.Keys(t.instances))...)
 	t.brokerProxy.Stall()
 	require.NoError(t, lock.Rollback())
@@ -168,6 +168,9 @@ func (t *trial) cutBeforeAck() {
 	t.brokerProxy.Release()
 	t.databaseProxy.Cut()
 }
+
+// These say how often a message is sent.
+const once, twice = 1, 2
 
 func (t *trial) sendRound(round, copies int) {
 	t.forEachOrder(func(order string) {
@@ -178,11 +181,11 @@ func (t *trial) sendRound(round, copies int) {
 		send(t, copies, newMessage[payOrder](order, round))
 		send(t, copies, newMessage[shipOrder](order, round))
 
-		send(t, 1, noteAdded{Order: order, Version: 1000}) // It has no ID, and its version must make no status stale.
+		send(t, once, noteAdded{Order: order, Version: 1000}) // It has no ID, and its version must make no status stale.
 		status, late := newMessage[statusChanged](order, round), newMessage[statusChanged](order, -round)
 		status.Version, late.Version = 2*round, 2*round-1
 		send(t, copies, status)
-		send(t, 1, late)
+		send(t, once, late)
 	})
 }
 

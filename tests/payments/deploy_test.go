@@ -19,7 +19,7 @@ func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	t.Parallel()
 	t.Run(string(baseline.CommitA427951), func(t *testing.T) {
 		released, current := serviceOn(t, baseline.CommitA427951), currentService(t)
-		onBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
+		wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
 			// This release poisons a charge after six lost responses, whereas later code lets it wait.
 			charges := s.sendUnknownCharges()
 			s.awaitDone(charges)
@@ -35,7 +35,7 @@ func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	})
 	t.Run(string(baseline.Commit77c5640), func(t *testing.T) {
 		released, current := serviceOn(t, baseline.Commit77c5640), currentService(t)
-		onBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
+		wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
 			for _, binary := range []string{current, released} {
 				charges := s.sendUnknownCharges()
 				s.expectNoRepair(charges)
@@ -63,7 +63,7 @@ func serviceOn(t *testing.T, release baseline.Release) (binary string) {
 // sendUnknownCharges sends orders that Stripe charges, but whose responses are all lost until their plan is cleared.
 func (s *shop) sendUnknownCharges() (orders []string) {
 	orders = s.sendWithFaults(3, slices.Repeat([]stripeFault{responseLost}, 10_000)...)
-	s.needsRepair = append(s.needsRepair, events(placed, orders)...)
+	s.needsRepair = append(s.needsRepair, eventIDs(placed, orders)...)
 	s.await("the charges and their emails", func() bool {
 		isUncharged := func(order string) bool { return len(s.stripe.chargesOf(order)) == 0 }
 		return !slices.ContainsFunc(orders, isUncharged) && len(s.unfinished(orders)) == len(orders)
@@ -86,7 +86,7 @@ func (s *shop) rollTo(binary string) (emails []string) {
 func (s *shop) requeueUnknownEmails(emails []string) {
 	s.awaitDone(s.orders)
 	letters := s.deadLetters()
-	for _, event := range events(shipped, emails) {
+	for _, event := range eventIDs(shipped, emails) {
 		s.confirm(s.command("requeue"), letters[event][0])
 	}
 	s.awaitDone(emails)
@@ -96,7 +96,7 @@ func (s *shop) requeueUnknownEmails(emails []string) {
 func (s *shop) requeueCharges(orders []string) {
 	s.stripe.plan(orders)
 	letters := s.deadLetters()
-	for _, event := range events(placed, orders) {
+	for _, event := range eventIDs(placed, orders) {
 		require.Contains(s, letters, event)
 		s.confirm(s.command("requeue"), letters[event][0])
 	}
@@ -105,6 +105,6 @@ func (s *shop) requeueCharges(orders []string) {
 
 func (s *shop) expectNoRepair(charges []string) {
 	s.needsRepair = slices.DeleteFunc(s.needsRepair, func(event string) bool {
-		return slices.Contains(events(placed, charges), event)
+		return slices.Contains(eventIDs(placed, charges), event)
 	})
 }

@@ -22,7 +22,7 @@ import (
 )
 
 func TestPaymentsOutlastTheFaultsOfTheirProvider(t *testing.T) {
-	onBothBrokers(t, currentService, func(s *shop) {
+	wantEachEffectOnceOnBothBrokers(t, currentService, func(s *shop) {
 		s.sendDuringOutages()
 		s.sendUnanswerable()
 		s.repairExpected()
@@ -35,7 +35,7 @@ func TestPaymentsOutlastTheFaultsOfTheirProvider(t *testing.T) {
 }
 
 func TestRunningCallsNeedNoOperatorAfterOutagesAndSIGTERM(t *testing.T) {
-	onBothBrokers(t, currentService, func(s *shop) {
+	wantEachEffectOnceOnBothBrokers(t, currentService, func(s *shop) {
 		s.duringCalls(s.instances[0], s.interruptDatabase)
 		s.awaitDone(s.orders)
 		s.duringCalls(s.instances[1], s.cutBroker)
@@ -45,7 +45,7 @@ func TestRunningCallsNeedNoOperatorAfterOutagesAndSIGTERM(t *testing.T) {
 }
 
 func TestKillLeavesOnlyItsRunningEmailsToAnOperator(t *testing.T) {
-	onBothBrokers(t, currentService, func(s *shop) {
+	wantEachEffectOnceOnBothBrokers(t, currentService, func(s *shop) {
 		s.replaceByKill(0, currentService(s.T))
 		s.repairExpected()
 	})
@@ -63,9 +63,9 @@ func TestServiceThatOmitsTheKeyStillChargesOnce(t *testing.T) {
 		require.NoError(t, os.WriteFile(overlay, fmt.Appendf(nil, `{"Replace": {%q: %q}}`, original, edited), 0o600))
 		return buildService(t, root, "-overlay", overlay)
 	}
-	onBothBrokers(t, withoutKey, func(s *shop) {
+	wantEachEffectOnceOnBothBrokers(t, withoutKey, func(s *shop) {
 		orders := s.sendWithFaults(10, stripeFault{hangs: true})
-		s.needsRepair = events(placed, orders)
+		s.needsRepair = eventIDs(placed, orders)
 		s.awaitDone(orders)
 		for _, order := range orders {
 			require.Len(s, s.stripe.chargesOf(order), 1)
@@ -77,7 +77,7 @@ func TestServiceThatOmitsTheKeyStillChargesOnce(t *testing.T) {
 // Here the faults overlap, and hit at any point of a call. So any email may need an operator, but no payment.
 func TestBacklogIsChargedOnceThroughRandomFaults(t *testing.T) {
 	skipUnlessLong(t)
-	onBothBrokers(t, currentService, func(s *shop) {
+	wantEachEffectOnceOnBothBrokers(t, currentService, func(s *shop) {
 		seed := seeds.FromEnv(s, "CHAOS_SEED")
 		random := rand.New(rand.NewPCG(seed, 0))
 		restart := func(stop func(*instance)) {
@@ -96,7 +96,7 @@ func TestBacklogIsChargedOnceThroughRandomFaults(t *testing.T) {
 			for order := range slices.Chunk(orders, 1) {
 				s.stripe.plan(order, randomPlan(random)...)
 			}
-			s.needsRepair = append(s.needsRepair, events(shipped, orders)...)
+			s.needsRepair = append(s.needsRepair, eventIDs(shipped, orders)...)
 			s.send(orders[:25])
 			s.await("progress", func() bool { return len(s.unfinished(orders[:25])) < 25 })
 			s.send(orders[25:])
@@ -171,7 +171,7 @@ func (s *shop) sendDuringOutages() {
 func (s *shop) sendUnanswerable() {
 	refused := s.sendWithFaults(1, stripeFault{rejects: http.StatusBadRequest})
 	failed := s.sendWithFaults(1, stripeFault{stores: http.StatusInternalServerError})
-	s.needsRepair = append(s.needsRepair, events(placed, slices.Concat(refused, failed))...)
+	s.needsRepair = append(s.needsRepair, eventIDs(placed, slices.Concat(refused, failed))...)
 	s.sendUnknownEmails()
 	s.awaitDone(failed)
 	s.stripe.chargeByHand(failed[0]) // Stripe would only replay its 500.
@@ -182,7 +182,7 @@ func (s *shop) sendUnknownEmails() (orders []string) {
 	orders = s.newOrders(2)
 	s.mail.plan(orders[:1], replyIsLost)
 	s.mail.plan(orders[1:], emailIsLost)
-	s.needsRepair = append(s.needsRepair, events(shipped, orders)...)
+	s.needsRepair = append(s.needsRepair, eventIDs(shipped, orders)...)
 	s.send(orders)
 	return orders
 }
@@ -219,6 +219,6 @@ func (s *shop) replaceGracefully(slot int, binary string) {
 func (s *shop) replaceByKill(slot int, binary string) {
 	old := s.instances[slot]
 	emails := s.duringCalls(old, func() { s.kill(old) })
-	s.needsRepair = append(s.needsRepair, events(shipped, emails)...)
+	s.needsRepair = append(s.needsRepair, eventIDs(shipped, emails)...)
 	s.instances[slot] = s.start(binary)
 }

@@ -61,8 +61,9 @@ type shop struct {
 	needsRepair []string // the events that may be poisoned
 }
 
-// onBothBrokers runs test on two instances of a service. Afterwards, each order must have one charge and one email.
-func onBothBrokers(t *testing.T, service func(*testing.T) string, test func(s *shop)) {
+// wantEachEffectOnceOnBothBrokers runs test on two instances of a service. Afterwards, each order must have one charge
+// and one email.
+func wantEachEffectOnceOnBothBrokers(t *testing.T, service func(*testing.T) string, test func(s *shop)) {
 	t.Parallel()
 	for _, name := range []services.Name{services.AMQP, services.Kafka} {
 		t.Run(string(name), func(t *testing.T) {
@@ -147,7 +148,8 @@ const (
 	shipped = "shipped-" // gets an email
 )
 
-func events(kind string, orders []string) (ids []string) {
+// eventIDs returns the id of each order's event of a kind.
+func eventIDs(kind string, orders []string) (ids []string) {
 	for _, order := range orders {
 		ids = append(ids, kind+order)
 	}
@@ -206,7 +208,7 @@ func (s *shop) unfinished(orders []string) []string {
 		done := s.column("SELECT order_id FROM " + table)
 		return slices.DeleteFunc(slices.Clone(orders), func(order string) bool { return slices.Contains(done, order) })
 	}
-	return slices.Concat(events(placed, missingIn("payments")), events(shipped, missingIn("notifications")))
+	return slices.Concat(eventIDs(placed, missingIn("payments")), eventIDs(shipped, missingIn("notifications")))
 }
 
 // deadLetters returns each poisoned event's messages, without redeliveries. It fails if a healthy event is among them.

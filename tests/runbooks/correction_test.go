@@ -35,7 +35,7 @@ func withConflict(t *testing.T, p programs, test func(s *shop, effects string)) 
 
 func TestCorrectionSurvivesAKillAtEachStep(t *testing.T) {
 	t.Parallel()
-	programs := build(t, "")
+	programs := build(t, currentCode)
 	for _, original := range some("skipped", "held") {
 		t.Run(original, func(t *testing.T) {
 			t.Parallel()
@@ -45,7 +45,7 @@ func TestCorrectionSurvivesAKillAtEachStep(t *testing.T) {
 					s.act("skip", s.find(deduplicator.Permanent))
 				}
 				state := func() string {
-					return testdb.Must(s.run("export"))(s) + testdb.Must(s.run("export", "--skipped"))(s)
+					return testdb.Must(s.runHeld("export"))(s) + testdb.Must(s.runHeld("export", "--skipped"))(s)
 				}
 				operator, before := s.settings, state()
 				operator.Command = []string{"correct", s.find(deduplicator.Conflict), "--as", "ann", "--note", "resent", "--yes"}
@@ -63,7 +63,7 @@ func TestCorrectionSurvivesAKillAtEachStep(t *testing.T) {
 				s.killWhenItHangs(service)
 				s.start()
 				s.send(1, "paid")
-				s.wantEnd(effects, "malformed")
+				s.awaitEffectsAndGivenUp(effects, "malformed")
 			})
 		})
 	}
@@ -82,12 +82,12 @@ func (s *shop) killWhenItHangs(config settings) {
 
 func TestCorrectionBesideAnEarlierRelease(t *testing.T) {
 	t.Parallel()
-	current := build(t, "")
+	current := build(t, currentCode)
 	withConflict(t, build(t, baseline.Commit51db3e4), func(old *shop, effects string) {
 		s := *old
 		s.programs = current
 		conflict := s.find(deduplicator.Conflict)
-		out, err := s.run("correct", conflict, "--note", "resent", "--yes")
+		out, err := s.runHeld("correct", conflict, "--note", "resent", "--yes")
 		require.Error(s, err)
 		require.Contains(s, out, "run held retry "+conflict)
 
@@ -100,15 +100,15 @@ func TestCorrectionBesideAnEarlierRelease(t *testing.T) {
 		old.start()
 		s.send(1, "other", "order_id", "order-8", "ordering_partition_key", "order-8")
 		other := fmt.Sprint(s.list("find", "order-8")[0].ID)
-		out, _ = s.run("correct", other, "--note", "resent", "--yes")
+		out, _ = s.runHeld("correct", other, "--note", "resent", "--yes")
 		require.Contains(s, out, "it is another event")
 		s.act("erase", other)
 
 		s.process.Terminate() // The earlier release runs the correction.
 		s.act("correct", conflict)
-		s.wantEnd(effects, "malformed")
+		s.awaitEffectsAndGivenUp(effects, "malformed")
 
-		out, err = old.run("restore", conflict)
+		out, err = old.runHeld("restore", conflict)
 		require.Error(s, err)
 		require.Contains(s, out, "whose sequence is already at")
 		old.send(1, "paid")
@@ -117,6 +117,6 @@ func TestCorrectionBesideAnEarlierRelease(t *testing.T) {
 		old.act("retry", resent)
 		testdb.Await(s, s.db, 1, "SELECT attempts FROM held_messages WHERE id = "+resent)
 		old.act("erase", resent)
-		s.wantEnd(effects, "malformed")
+		s.awaitEffectsAndGivenUp(effects, "malformed")
 	})
 }

@@ -1,6 +1,7 @@
 package runbooks_test
 
 import (
+	"context"
 	"database/sql"
 	"encoding/json"
 	"fmt"
@@ -36,7 +37,10 @@ func some[T any](cases ...T) []T {
 // programs are the paths of the service and of held.
 type programs struct{ service, held string }
 
-// build compiles the programs of a release, or the current ones for "".
+// currentCode stands for the checkout in place of a release.
+const currentCode baseline.Release = ""
+
+// build compiles the programs of a release, or of currentCode.
 func build(t *testing.T, release baseline.Release) programs {
 	t.Helper()
 	root := baseline.CurrentRoot(t)
@@ -121,13 +125,20 @@ func (s *shop) send(number int, payload string, changes ...string) {
 	}
 }
 
-// run runs held, and returns its output. Only after a failure does that include the log, where a slow start adds a line.
-func (s *shop) run(args ...string) (string, error) {
-	cmd := exec.CommandContext(s.Context(), s.held, args...)
+// commandLimit is how long the operator waits for a command to have its effect.
+const commandLimit = 5 * time.Minute
+
+// runHeld runs held, and returns its output. Only after a failure does that include the log, where a slow start adds
+// a line.
+func (s *shop) runHeld(args ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(s.Context(), commandLimit)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, s.held, args...)
 	cmd.Env = append(cmd.Environ(), "HELD_DSN="+s.DSN, "HELD_USER=ann")
 	var logged strings.Builder
 	cmd.Stderr = &logged
 	out, err := cmd.Output()
+	require.NoError(s, ctx.Err(), "waiting for held %v", args)
 	if err != nil {
 		return string(out) + logged.String(), err
 	}
@@ -137,7 +148,7 @@ func (s *shop) run(args ...string) (string, error) {
 // list runs a command that prints messages.
 func (s *shop) list(args ...string) (all []operate.Message) {
 	s.Helper()
-	out, err := s.run(append(args, "--json")...)
+	out, err := s.runHeld(append(args, "--json")...)
 	require.NoError(s, err, "held %v: %s", args, out)
 	for line := range strings.Lines(out) {
 		var m operate.Message
@@ -163,18 +174,20 @@ func (s *shop) find(reason deduplicator.Reason) string {
 func (s *shop) act(action, id string, flags ...string) {
 	s.Helper()
 	s.actions = append(s.actions, action)
-	for {
-		out, err := s.run(append([]string{action, id, "--note", "as the manual says", "--yes", "--json"}, flags...)...)
+	for deadline := time.Now().Add(commandLimit); ; {
+		out, err := s.runHeld(append([]string{action, id, "--note", "as the manual says", "--yes", "--json"}, flags...)...)
 		require.NoError(s, err, "held %s: %s", action, out)
 		if !strings.Contains(out, `"left_alone":1`) {
 			require.Contains(s, out, `"changed":1`)
 			return
 		}
+		require.True(s, time.Now().Before(deadline), "held %s keeps leaving message %s alone: %s", action, id, out)
 	}
 }
 
-// wantEnd waits until nothing is held, and checks the effects, in order, and the payloads given up on purpose.
-func (s *shop) wantEnd(effects, givenUp string) {
+// awaitEffectsAndGivenUp waits until nothing is held, and checks the effects, in order, and the payloads given up on
+// purpose.
+func (s *shop) awaitEffectsAndGivenUp(effects, givenUp string) {
 	s.Helper()
 	testdb.Await(s, s.db, 0, "SELECT COUNT(*) FROM held_messages")
 	column := func(query string) string {

@@ -169,7 +169,7 @@ func TestRunbooksLeadToTheirEnd(t *testing.T) {
 				book.cause(s)
 				testdb.Await(t, s.db, 1, "SELECT COUNT(*) FROM held_messages WHERE reason = '"+string(book.reason)+"'")
 				book.remedy(s, s.find(book.reason))
-				s.wantEnd(book.effects, book.givenUp)
+				s.awaitEffectsAndGivenUp(book.effects, book.givenUp)
 				assert.Subset(t, commandsInManual(t, book.reason), s.actions, "the manual's remedy lacks a command")
 			})
 		})

@@ -159,7 +159,8 @@ func (r versionReset) follow(s *statusSite, dropped int) {
 func TestBackfillWithTheStoredVersionsTakesEffectOnce(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-		s := newStatusSite(t, "rabbitmq", database, false)
+		const hasPlugin = false
+		s := newStatusSite(t, "rabbitmq", database, hasPlugin)
 		current := func(era string) []state { return []state{{"first", era, 0}, {"quiet", era, 5}, {"busy", era, 5}} }
 		s.start(versionAsSent)
 		s.send(current("live")...)

@@ -64,8 +64,8 @@ func TestDatabaseOutageStopsOnlyItsTenant(t *testing.T) {
 	failing.awaitProgress(t)
 
 	rounds := stopLoad()
-	failing.verify(t, rounds)
-	healthy.verify(t, rounds)
+	failing.awaitAllOnceAndInOrder(t, rounds)
+	healthy.awaitAllOnceAndInOrder(t, rounds)
 	t.Logf("verified %d events per tenant", rounds*orders)
 }
 
@@ -102,8 +102,8 @@ func (n tenant) await(t *testing.T, atLeast int, query string) {
 	}
 }
 
-// verify checks that each of the tenant's own orders has exactly the events 1 to rounds, in that order.
-func (n tenant) verify(t *testing.T, rounds int) {
+// awaitAllOnceAndInOrder checks that each of the tenant's own orders gets exactly the events 1 to rounds, in that order.
+func (n tenant) awaitAllOnceAndInOrder(t *testing.T, rounds int) {
 	t.Helper()
 	n.await(t, orders, "SELECT count(DISTINCT order_id) FROM history WHERE event::int = "+strconv.Itoa(rounds))
 	testdb.Want(t, n.db, rounds*orders, "SELECT count(*) FROM history")
@@ -176,8 +176,10 @@ func startService(t *testing.T, binary, brokerURL string, tenants ...tenant) (me
 		assert.ErrorIs(t, service.Wait(), context.Canceled, "the service must exit with status 0")
 	})
 	t.Cleanup(stop)
+	hanging := time.AfterFunc(timeout, func() { _ = service.Process.Kill() })
+	defer hanging.Stop()
 	metricsURL, err = bufio.NewReader(stdout).ReadString('\n')
-	require.NoError(t, err)
+	require.NoError(t, err, "waiting for the service to print its address")
 	return strings.TrimSpace(metricsURL), stop
 }
 

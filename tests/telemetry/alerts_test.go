@@ -7,7 +7,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 func TestEachFaultFiresItsAlertAndNoOther(t *testing.T) {
@@ -58,6 +60,7 @@ func TestFlakyMessagesAndAShortOutageFireNoAlert(t *testing.T) {
 					s.send(slices.Repeat([]string{flaky, healthy}, c.flaky)...)
 					s.Record(2 * time.Minute)
 				}
+				require.Regexp(s, `outcome="failed".*\} [1-9]`, s.scrape(), "no attempt has failed")
 				outage(30 * time.Second)(s)
 				s.Record(6 * time.Minute)
 				s.RequireFired()
@@ -139,7 +142,7 @@ func later(fault func(*service)) func(*service) {
 			s.send(healthy)
 			s.Record(time.Minute)
 		}
-		s.send(healthy)()
+		wait.Receive(s, "the ack of the last message before the fault", s.send(healthy))
 		fault(s)
 	}
 }
@@ -147,11 +150,12 @@ func later(fault func(*service)) func(*service) {
 func outage(duration time.Duration) func(*service) {
 	return func(s *service) {
 		s.isDatabaseDown.Store(true)
-		awaitAck := s.send(healthy)
+		acked := s.send(healthy)
 		s.Record(duration)
+		require.False(s, async.IsClosed(acked), "the outage has not stopped the message")
 		s.isDatabaseDown.Store(false)
 		s.Record(3 * time.Minute)
-		awaitAck()
+		wait.Receive(s, "the ack of the message that has met the outage", acked)
 		require.Zero(s, s.poisonQueue.stored.Load(), "poisoned messages")
 		s.RequireFiring()
 	}

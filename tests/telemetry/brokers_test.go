@@ -51,7 +51,7 @@ func TestRecordsThatKafkaDeletesUnreadAreCounted(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d := newDeployment(t, services.Kafka, broker.Config{Shards: 1, WatermillClients: c.watermill})
-			d.publish(events(healthy, 1, 1))
+			d.publish(oneEvent(healthy))
 			first := d.start(c.partitioning...)
 			d.awaitEffects(1)
 			first.stop()
@@ -116,6 +116,7 @@ func TestHealthyServiceShowsNoFaultThroughABacklogADeployAndDuplicates(t *testin
 
 			testdb.Want(t, d.db, count, countEffects)
 			deliveries := old.value("idempotent_deliveries_total") + successor.value("idempotent_deliveries_total")
+			require.Greater(t, deliveries, float64(count), "no duplicate has arrived")
 			require.Less(t, 1-float64(count)/deliveries, 0.3, "the share of duplicates, against that of ManyDuplicates")
 			require.Contains(t, d.log(), "Handler is protected")
 			require.NotRegexp(t, "level=(WARN|ERROR)|dropped as duplicates", d.log())
@@ -126,7 +127,7 @@ func TestHealthyServiceShowsNoFaultThroughABacklogADeployAndDuplicates(t *testin
 func TestMetricsNameTheBrokerBehindAURL(t *testing.T) {
 	t.Parallel()
 	eachClient(t, func(d *deployment, system string) {
-		d.publish(events(healthy, 1, 1))
+		d.publish(oneEvent(healthy))
 		running := d.start(middleware.Concurrency(4))
 		d.awaitEffects(1)
 		require.Equal(d, []string{system}, running.labelValues("messaging_system_name"))

@@ -19,7 +19,7 @@ import (
 var orderID = ordering.FromMetadata("order_id")
 
 func TestFullShardFiresItsAlertUntilItsMessagesSucceed(t *testing.T) {
-	run(t, concurrency(4, 0), func(s *service) {
+	run(t, concurrency(4, instantCall), func(s *service) {
 		full, queued := panelQueries(s.T, "Full shards")[0], panelQueries(s.T, "Messages queued for a retry")[0]
 		s.isAPIDown.Store(true)
 		s.shard.Add(0, events(waiting, 2, 2)...)
@@ -68,7 +68,7 @@ func TestOnlyALastingHighShareOfDuplicatesFiresAnAlert(t *testing.T) {
 		"all":  {20, []string{"ManyDuplicates"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			run(t, concurrency(16, 0), func(s *service) {
+			run(t, concurrency(16, instantCall), func(s *service) {
 				old := events(healthy, 20, 20)
 				s.shard.Add(0, slices.Repeat(old, 2)...)
 				s.Record(time.Minute)
@@ -84,6 +84,8 @@ func TestOnlyALastingHighShareOfDuplicatesFiresAnAlert(t *testing.T) {
 		})
 	}
 }
+
+const instantCall time.Duration = 0
 
 // slowCall never ends at the instant of a scrape, when its place could be between two attempts.
 const slowCall = 4*time.Second + time.Microsecond
@@ -105,6 +107,9 @@ func concurrency(n int, delay time.Duration) func(*service) {
 			must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), s.report, quiet))(s))
 	}
 }
+
+// oneEvent returns a single event of a new entity.
+func oneEvent(payload string) []*message.Message { return events(payload, 1, 1) }
 
 // events returns count events, in which some new entities take turns. Each entity's versions rise.
 func events(payload string, count, entities int) []*message.Message {

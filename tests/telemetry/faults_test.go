@@ -59,11 +59,11 @@ var (
 		panel: "Topics that are not read", inPanel: "> 0", inLog: "level=ERROR",
 	}
 	readElsewhere = sign{
-		alert: "ShardsAreReadElsewhere", inGauge: func(s *site) bool { return s.gauge(shareMetric, "") == 0.5 },
+		alert: "ShardsAreReadElsewhere", inGauge: func(s *site) bool { return s.gauge(shareMetric, anyLabel) == 0.5 },
 		panel: "Shards that this service has", inPanel: "== 0.5",
 	}
 	unpublished = sign{
-		alert: "OutputsAreNotPublished", inGauge: func(s *site) bool { return s.gauge("idempotent_outputs_age_seconds", "") > 1 },
+		alert: "OutputsAreNotPublished", inGauge: func(s *site) bool { return s.gauge("idempotent_outputs_age_seconds", anyLabel) > 1 },
 		panel: "Oldest output to publish", inPanel: "> 60", inLog: "level=ERROR",
 	}
 )
@@ -112,8 +112,8 @@ func faults() map[string]fault {
 		"Kafka/quiet topic expires, plugin":  {on: kafka, settings: underPlugin, sign: lost, prepare: expiredRecords, isQuick: true},
 		"Kafka/second deployment, plugin":    {on: kafka, settings: underPlugin, sign: readElsewhere, prepare: secondDeployment, isQuick: true},
 		"Kafka/second deployment, Watermill": {on: kafka, settings: watermillClient, sign: readElsewhere, prepare: secondDeployment},
-		"Kafka/foreign member that commits":  {on: kafka, settings: ownClient, sign: readElsewhere, prepare: foreignMember(true)},
-		"Kafka/idle foreign member":          {on: kafka, settings: ownClient, sign: readElsewhere, prepare: foreignMember(false)},
+		"Kafka/foreign member that commits":  {on: kafka, settings: ownClient, sign: readElsewhere, prepare: foreignMember(thatReads)},
+		"Kafka/idle foreign member":          {on: kafka, settings: ownClient, sign: readElsewhere, prepare: foreignMember(thatIdles)},
 		"Kafka/unreachable leader":           {on: fakeKafka, settings: ownClient, sign: stalled, prepare: unreachableLeader},
 		"Kafka/unreachable":                  {on: kafka, settings: ownClient, sign: cutOff, prepare: unreachableBroker},
 		"Kafka/unreachable, Watermill":       {on: kafka, settings: watermillClient, sign: cutOff, prepare: unreachableBroker},
@@ -148,7 +148,7 @@ func (f fault) test(s *site) {
 	s.await("all shards", patience, s.readsAllShards)
 	require.NoError(s, s.publish(40, stock.Order{})) // Both shards get some.
 	s.awaitEffects(patience)
-	require.Zero(s, s.gauge(problemMetric, ""))
+	require.Zero(s, s.gauge(problemMetric, anyLabel))
 	if s.monitor != nil {
 		s.await("a scrape", patience, func() bool { return len(s.query(shareMetric, time.Now())) > 0 })
 	}
@@ -207,7 +207,7 @@ func loss(cause func()) strike {
 func deletedQueue(s *site) strike {
 	return loss(func() {
 		s.addBacklog()
-		s.manage(http.MethodDelete, "queues/"+s.name+"/"+s.firstQueue(), "")
+		s.manage(http.MethodDelete, "queues/"+s.name+"/"+s.firstQueue(), noBody)
 	})
 }
 
@@ -215,8 +215,8 @@ func deletedQueue(s *site) strike {
 func deletedVirtualHost(s *site) strike {
 	return loss(func() {
 		s.addBacklog()
-		s.manage(http.MethodDelete, "vhosts/"+s.name, "")
-		s.manage(http.MethodPut, "vhosts/"+s.name, "")
+		s.manage(http.MethodDelete, "vhosts/"+s.name, noBody)
+		s.manage(http.MethodPut, "vhosts/"+s.name, noBody)
 	})
 }
 
@@ -250,6 +250,9 @@ func secondDeployment(s *site) strike {
 		return func() { require.NoError(s, instance.Stop()) }
 	}
 }
+
+// These are the arguments of [foreignMember].
+const thatReads, thatIdles = true, false
 
 // A member that reads is what kafka-console-consumer becomes with the service's group.
 func foreignMember(reads bool) func(*site) strike {

@@ -35,36 +35,42 @@ type scenario struct {
 func outcome(name string) string { return `idempotent_deliveries_total{outcome="` + name + `"}` }
 
 var scenarios = map[string]scenario{
-	"reset":        {act: every(1, (*shop).late), shows: outcome("stale"), fires: []string{"ManyStaleEvents"}},
-	"reset_plugin": {underPlugin: true, onRabbitMQ: true, act: every(1, (*shop).late), shows: outcome("stale"), fires: []string{"ManyStaleEvents"}},
-	"reset_quiet":  {act: every(18, (*shop).late), shows: outcome("stale"), fires: []string{"ManyStaleEvents"}},
+	"reset": {act: everyNthStep(1, (*shop).late), shows: outcome("stale"), fires: []string{"ManyStaleEvents"}},
+	"reset_plugin": {
+		underPlugin: true, onRabbitMQ: true, act: everyNthStep(1, (*shop).late),
+		shows: outcome("stale"), fires: []string{"ManyStaleEvents"},
+	},
+	"reset_quiet": {act: everyNthStep(18, (*shop).late), shows: outcome("stale"), fires: []string{"ManyStaleEvents"}},
 	"long_backfill": { // Its events have new ids and the stored versions, so none takes effect.
 		act:   func(s *shop, _ int) { s.send(s.next(healthy), s.backfilled(), s.backfilled()) },
 		shows: outcome("stale"), fires: []string{"ManyStaleEvents"},
 	},
 	"hang": {
-		onRabbitMQ: true, act: every(2, saying(hanging)), shows: outcome("failed"),
+		onRabbitMQ: true, act: everyNthStep(2, saying(hanging)), shows: outcome("failed"),
 		fires: []string{"MessageWaits", "MessageWasPoisoned"}, may: []string{"EveryAttemptFails"},
 	},
 	"hang_plugin": {
-		underPlugin: true, act: every(2, saying(hanging)), shows: outcome("failed"),
+		underPlugin: true, act: everyNthStep(2, saying(hanging)), shows: outcome("failed"),
 		fires: []string{"MessageWaits"}, may: []string{"MessagesAreHeld"},
 	},
 	"hang_timeout": {
-		timeout: 30 * time.Second, act: every(2, saying(hanging)), shows: outcome("failed"),
+		timeout: 30 * time.Second, act: everyNthStep(2, saying(hanging)), shows: outcome("failed"),
 		fires: []string{"EveryAttemptFails"}, may: []string{"MessageWasPoisoned"},
 	},
-	"no_ids": {act: every(2, without("event_id")), shows: outcome("no_key"), fires: []string{"EveryAttemptFails", "MessageWasPoisoned"}},
+	"no_ids": {
+		act:   everyNthStep(2, without("event_id")),
+		shows: outcome("no_key"), fires: []string{"EveryAttemptFails", "MessageWasPoisoned"},
+	},
 	"no_entities": {
-		act: every(2, without("order_id")), shows: "idempotent_messages_poisoned_total",
+		act: everyNthStep(2, without("order_id")), shows: "idempotent_messages_poisoned_total",
 		fires: []string{"EveryAttemptFails", "MessageWasPoisoned"},
 	},
 	"no_ids_plugin": {
-		underPlugin: true, act: every(2, without("event_id")), shows: outcome("no_key"),
+		underPlugin: true, act: everyNthStep(2, without("event_id")), shows: outcome("no_key"),
 		fires: []string{"MessagesAreHeld", "MessagesNeedAnOperator"},
 	},
 	"api_outage_plugin": {
-		underPlugin: true, act: every(stepsPerMinute, saying(waiting)), shows: "idempotent_deliveries_age_seconds",
+		underPlugin: true, act: everyNthStep(stepsPerMinute, saying(waiting)), shows: "idempotent_deliveries_age_seconds",
 		fires: []string{"MessageWaits"},
 	},
 	"database_outage_plugin": {
@@ -72,24 +78,24 @@ var scenarios = map[string]scenario{
 		shows: outcome("processed"), fires: []string{"DependencyIsUnavailable"},
 	},
 
-	"backlog":        {act: once(320, saying(slow)), shows: outcome("processed")},
-	"backlog_plugin": {underPlugin: true, act: once(120, saying(slow)), shows: outcome("processed")},
+	"backlog":        {act: burstOf(320, saying(slow)), shows: outcome("processed")},
+	"backlog_plugin": {underPlugin: true, act: burstOf(120, saying(slow)), shows: outcome("processed")},
 	"deploy":         {onRabbitMQ: true, act: deploys, shows: outcome("processed")},
 	"deploy_plugin":  {underPlugin: true, act: deploys, shows: outcome("processed")},
-	"idle_plugin":    {underPlugin: true, act: once(1, saying(healthy)), shows: outcome("processed")},
+	"idle_plugin":    {underPlugin: true, act: burstOf(1, saying(healthy)), shows: outcome("processed")},
 	"late":           {act: fewAreLate, shows: outcome("stale")},
 	"requeue": {shows: outcome("stale"), act: func(s *shop, step int) {
 		fewAreLate(s, step)
-		once(100, (*shop).late)(s, step-stepsPerMinute)
+		burstOf(100, (*shop).late)(s, step-stepsPerMinute)
 	}},
-	"requeue_quiet":  {act: once(100, (*shop).late), shows: outcome("stale")},
-	"short_backfill": {act: once(300, (*shop).backfilled), shows: outcome("stale")},
+	"requeue_quiet":  {act: burstOf(100, (*shop).late), shows: outcome("stale")},
+	"short_backfill": {act: burstOf(300, (*shop).backfilled), shows: outcome("stale")},
 	"replay":         {act: func(s *shop, step int) { s.send(s.history[step%orders].Copy()) }, shows: outcome("duplicate")},
-	"one_bad":        {act: once(1, saying(failing)), shows: outcome("failed"), fires: []string{"MessageWasPoisoned"}},
+	"one_bad":        {act: burstOf(1, saying(failing)), shows: outcome("failed"), fires: []string{"MessageWasPoisoned"}},
 	"one_bad_timeout": {
-		timeout: 30 * time.Second, act: once(1, saying(hanging)), shows: outcome("failed"), fires: []string{"MessageWasPoisoned"},
+		timeout: 30 * time.Second, act: burstOf(1, saying(hanging)), shows: outcome("failed"), fires: []string{"MessageWasPoisoned"},
 	},
-	"one_bad_plugin": {underPlugin: true, act: once(1, saying(failing)), shows: outcome("failed")},
+	"one_bad_plugin": {underPlugin: true, act: burstOf(1, saying(failing)), shows: outcome("failed")},
 }
 
 // With -v, this test prints the series that the recorded cases of alerts_test.yml follow.
@@ -140,7 +146,8 @@ func (s *shop) requireAlerts(began time.Time) {
 
 type eventMaker func(*shop) *message.Message
 
-func every(steps int, event eventMaker) func(*shop, int) {
+// everyNthStep sends one event in the first step, and then at that interval.
+func everyNthStep(steps int, event eventMaker) func(*shop, int) {
 	return func(s *shop, step int) {
 		if step%steps == 0 {
 			s.send(event(s))
@@ -148,7 +155,8 @@ func every(steps int, event eventMaker) func(*shop, int) {
 	}
 }
 
-func once(count int, event eventMaker) func(*shop, int) {
+// burstOf sends count events in the first step, and none later.
+func burstOf(count int, event eventMaker) func(*shop, int) {
 	return func(s *shop, step int) {
 		if step != 0 {
 			return

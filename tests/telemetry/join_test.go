@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -17,7 +18,7 @@ import (
 func TestInstanceThatJoinsAsTheLastOneLeavesLogsNoError(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t, services.AMQP4, broker.Config{Shards: 1, WatermillClients: true})
-	d.publish(events(healthy, 1, 1))
+	d.publish(oneEvent(healthy))
 	old := d.start()
 	d.awaitEffects(1)
 
@@ -36,9 +37,9 @@ func TestInstanceThatJoinsAsTheLastOneLeavesLogsNoError(t *testing.T) {
 	behindProxy := *d
 	behindProxy.url = address.String()
 	behindProxy.start()
-	<-stopped
+	wait.Receive(t, "the old instance to stop while the new one binds its queue", stopped)
 
-	d.publish(events(healthy, 1, 1))
+	d.publish(oneEvent(healthy))
 	d.awaitEffects(2)
 	require.NotContains(t, d.log(), "level=ERROR")
 }

@@ -144,16 +144,17 @@ func (s *service) handle(msg *message.Message) ([]*message.Message, error) {
 }
 
 // send publishes in the background, each message when the one before it is acked.
-func (s *service) send(payloads ...string) (wait func()) {
-	var sending sync.WaitGroup
-	sending.Go(func() {
+func (s *service) send(payloads ...string) (allAcked <-chan struct{}) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
 		for _, payload := range payloads {
 			if err := s.broker.Publish("orders", message.NewMessage(watermill.NewUUID(), []byte(payload))); err != nil {
 				s.Error(err)
 			}
 		}
-	})
-	return sending.Wait
+	}()
+	return done
 }
 
 func (s *service) scrape() string {

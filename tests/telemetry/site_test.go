@@ -130,8 +130,8 @@ func newSiteIn(t *testing.T, namespace, name string, on server, settings stock.S
 	} else {
 		virtualHost := name + namespace
 		s.url = strings.TrimSuffix(s.url, "/") + "/" + virtualHost
-		s.manage(http.MethodPut, "vhosts/"+virtualHost, "")
-		t.Cleanup(func() { s.manage(http.MethodDelete, "vhosts/"+virtualHost, "") })
+		s.manage(http.MethodPut, "vhosts/"+virtualHost, noBody)
+		t.Cleanup(func() { s.manage(http.MethodDelete, "vhosts/"+virtualHost, noBody) })
 	}
 	s.settings.URL = s.url
 
@@ -291,10 +291,13 @@ func (s *site) await(what string, limit time.Duration, condition func() bool) {
 	}
 }
 
+// anyLabel makes [site.gauge] add up all series of a metric.
+const anyLabel = ""
+
 // gauge adds up the series of all instances whose name and labels contain the given texts.
 func (s *site) gauge(name, label string) (sum float64) {
 	for _, instance := range s.instances {
-		_, page := s.request(http.MethodGet, "http://"+instance.Address+"/metrics", "")
+		_, page := s.request(http.MethodGet, "http://"+instance.Address+"/metrics", noBody)
 		for line := range strings.Lines(page) {
 			if strings.HasPrefix(line, name+"{") && strings.Contains(line, label) {
 				sum += must(strconv.ParseFloat(strings.TrimSpace(line[strings.LastIndexByte(line, ' '):]), 64))(s)
@@ -307,7 +310,7 @@ func (s *site) gauge(name, label string) (sum float64) {
 func (s *site) problems(reason string) float64 { return s.gauge(problemMetric, `reason="`+reason+`"`) }
 
 func (s *site) readsAllShards() bool {
-	return s.gauge(shareMetric, "") == 1 && s.problems("unready")+s.problems("stalled") == 0
+	return s.gauge(shareMetric, anyLabel) == 1 && s.problems("unready")+s.problems("stalled") == 0
 }
 
 const queryStep = 5 * time.Second
@@ -348,6 +351,8 @@ func summarize(lines []string) (summary string) {
 	}
 	return summary
 }
+
+const noBody = ""
 
 // manage calls RabbitMQ's management API.
 func (s *site) manage(method, path, body string) {

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
@@ -38,14 +39,14 @@ func TestSpansOfAHeldMessageAndOfItsOutputNameTheBroker(t *testing.T) {
 			router.AddHandler("stock", d.topic, subscriber, d.topic, publisher, handle)
 			return routers.Run(d, router)
 		}
-		d.publish(events(flaky, 1, 1))
+		d.publish(oneEvent(flaky))
 		stop := start(func(*message.Message) ([]*message.Message, error) { return nil, errors.New("no stock") })
 		app.Await(d.T, "the held message", func() bool { return testdb.Count(d, d.db, "SELECT COUNT(*) FROM held_messages") == 1 })
 		stop()
 
 		start(func(msg *message.Message) ([]*message.Message, error) {
 			if string(msg.Payload) == flaky {
-				return events(healthy, 1, 1), nil
+				return oneEvent(healthy), nil
 			}
 			return nil, nil
 		})
@@ -73,11 +74,11 @@ func TestServiceWithoutHandlersPassesTracesOnAsTheManualPrintsIt(t *testing.T) {
 	outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxContext(saveTrace, nil))
 	ended := make(chan error, 1)
 	go func() { ended <- outbox.Run(t.Context()) }()
-	t.Cleanup(func() { require.NoError(t, <-ended) })
+	t.Cleanup(func() { require.NoError(t, wait.Receive(t, "the outbox to stop", ended)) })
 
 	publishedTrace := func(request context.Context) string {
 		tx := must(db.BeginTx(request, nil))(t)
-		require.NoError(t, outbox.Publish(request, tx, "orders", events(healthy, 1, 1)...))
+		require.NoError(t, outbox.Publish(request, tx, "orders", oneEvent(healthy)...))
 		require.NoError(t, tx.Commit())
 		select {
 		case output := <-outputs:

@@ -83,7 +83,7 @@ func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 				t.Parallel()
 				s := newSite(t, technique{setting: setting}, mysqlTx)
 				broker, router := aheadtest.New(1), s.newRouter(mode)
-				var isRetry atomic.Bool
+				var isRetry, hasEnded atomic.Bool
 				router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 					// The retry does nothing, because its reset would hide the fault.
 					if isRetry.Swap(true) {
@@ -92,6 +92,7 @@ func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 					ctx, tx := msg.Context(), middleware.Tx(msg.Context())
 					return s.asTenant(ctx, queryOn(tx), msg.Metadata.Get("tenant"), func() error {
 						err := end(ctx, s)
+						hasEnded.Store(true)
 						assert.Eventually(t, func() bool {
 							_, err := tx.Exec("DO 1")
 							return err != nil
@@ -103,6 +104,7 @@ func TestTransactionThatEndsEarlyLeavesNoTenantOnMySQL(t *testing.T) {
 				broker.Add(0, newEvent(s.tenants[1], "1", "1"))
 				broker.AwaitAcks(t)
 				stop()
+				require.True(t, hasEnded.Load(), "no transaction has ended with a tenant set")
 				s.expectNoTenantInPool()
 			})
 		}
@@ -141,7 +143,7 @@ func (s *site) expectNoTenantInPool() {
 	// The transactions stay open until the test ends, so each gets another connection.
 	for range poolSize {
 		tx := testdb.Must(s.store.Database().BeginTx(s.Context(), nil))(s)
-		require.NoError(s, s.check(s.Context(), queryOn(tx), "request", ""))
+		require.NoError(s, s.check(s.Context(), queryOn(tx), "request", noTenant))
 	}
 	assert.Empty(s, s.wrong)
 }

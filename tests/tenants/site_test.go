@@ -74,6 +74,8 @@ type scope bool
 
 const forSession, forTransaction scope = false, true
 
+const noTenant = ""
+
 // set returns the statement that sets a tenant. An empty tenant clears the setting.
 func (s *site) set(tenant string, lasts scope) string {
 	switch s.setting {
@@ -113,7 +115,7 @@ func (s *site) check(ctx context.Context, query queryFunc, who, want string) err
 func (s *site) asTenant(ctx context.Context, query queryFunc, tenant string, work func() error) (err error) {
 	if s.isOnMySQL() && s.hook == "" {
 		defer func() {
-			_, resetErr := query(context.WithoutCancel(ctx), s.set("", forSession))
+			_, resetErr := query(context.WithoutCancel(ctx), s.set(noTenant, forSession))
 			err = cmp.Or(err, resetErr)
 		}()
 	}

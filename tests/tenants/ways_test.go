@@ -109,7 +109,7 @@ func (s *site) openDB(pool string) *sql.DB {
 	case pool == "pq":
 		return sql.OpenDB(must(pq.NewConnector(dsn)))
 	case s.hook == "ResetSession":
-		return sql.OpenDB(resettingConnector{must(mysql.MySQLDriver{}.OpenConnector(dsn)), s.set("", forSession)})
+		return sql.OpenDB(resettingConnector{must(mysql.MySQLDriver{}.OpenConnector(dsn)), s.set(noTenant, forSession)})
 	default:
 		return s.database.Open(s)
 	}

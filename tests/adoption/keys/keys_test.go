@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"os"
 	"regexp"
@@ -26,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
@@ -97,10 +99,9 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	load.stop()
 
 	if !hasPlugin { // The copied key recognizes the dead letter, even if it is requeued this late.
-		require.Eventually(t, func() bool { return len(deadLetters) > 0 }, time.Minute, 10*time.Millisecond)
-		letter := <-deadLetters
+		letter := wait.Receive(t, "the dead letter", deadLetters)
 		require.Equal(t, unlucky, letter.UUID)
-		require.NoError(t, last.broker.Publish("orders", letter))
+		wait.Publish(t, last.broker, "orders", letter)
 	}
 
 	events := int(load.events.Load())
@@ -207,7 +208,23 @@ func (s *service) start(t *testing.T, handle message.NoPublishHandlerFunc, route
 
 // deliver returns when the message is acknowledged.
 func (i instance) deliver(t *testing.T, key string) {
-	assert.NoError(t, i.broker.Publish("orders", message.NewMessage(key, nil)))
+	t.Helper()
+	require.NoError(t, i.tryDeliver(key))
+}
+
+// patience is how long a test waits for an ack, or for progress of the traffic.
+const patience = 2 * time.Minute
+
+// tryDeliver is deliver for goroutines other than the test's own.
+func (i instance) tryDeliver(key string) error {
+	result := make(chan error, 1)
+	go func() { result <- i.broker.Publish("orders", message.NewMessage(key, nil)) }()
+	select {
+	case err := <-result:
+		return err
+	case <-time.After(patience):
+		return fmt.Errorf("timed out waiting for the ack of message %q", key)
+	}
 }
 
 // traffic sends each new event twice at once, with a duplicate of an earlier one, each to a random instance.
@@ -224,13 +241,13 @@ func startTraffic(t *testing.T, first instance) *traffic {
 	random := rand.New(rand.NewPCG(env.Seed(t, "ADOPTION_SEED"), 0))
 	load := &traffic{instances: []instance{first}}
 	load.stop = async.Background(t.Context(), func(ctx context.Context) {
-		for async.Pause(ctx, time.Millisecond) {
+		for async.Pause(ctx, time.Millisecond) && !t.Failed() {
 			load.mu.Lock()
 			next := load.events.Add(1)
 			var round sync.WaitGroup
 			for _, event := range []int64{next, next, 1 + random.Int64N(next)} {
 				to := load.instances[random.IntN(len(load.instances))]
-				round.Go(func() { to.deliver(t, strconv.FormatInt(event, 10)) })
+				round.Go(func() { assert.NoError(t, to.tryDeliver(strconv.FormatInt(event, 10))) })
 			}
 			round.Wait()
 			load.mu.Unlock()
@@ -247,5 +264,6 @@ func (l *traffic) sendTo(t *testing.T, instances ...instance) {
 	l.instances = instances
 	enough := l.events.Load() + 50
 	l.mu.Unlock()
-	require.Eventually(t, func() bool { return l.events.Load() > enough }, 2*time.Minute, 10*time.Millisecond)
+	require.False(t, t.Failed(), "the traffic has stopped")
+	require.Eventually(t, func() bool { return l.events.Load() > enough }, patience, 10*time.Millisecond, "50 more events")
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
@@ -151,7 +152,9 @@ func (r *rig) startService(version, dsn string) (stop func() string) {
 	})
 	return func() string {
 		require.NoError(r, service.Process.Signal(syscall.SIGTERM))
-		require.NoError(r, service.Wait())
+		hanging := time.AfterFunc(2*time.Minute, func() { _ = service.Process.Kill() })
+		defer hanging.Stop()
+		require.NoError(r, service.Wait(), "waiting for the service to exit after SIGTERM")
 		return output.String()
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/redisstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -49,5 +50,5 @@ func TestRedisValuesAreHonoured(t *testing.T) {
 	published := make(chan error, 1)
 	go func() { published <- broker.Publish("index", old.Delivered["index"][0], event("a", 2)) }()
 	seen.await(t, "index", "a-2")
-	require.NoError(t, <-published)
+	require.NoError(t, wait.Receive(t, "the ack of a-2", published))
 }

@@ -30,7 +30,7 @@ func TestInstancesImportAtOnce(t *testing.T) {
 			})
 		}
 		instances.Wait()
-		verify(t, old)
+		wantServiceContinues(t, old)
 	})
 }
 
@@ -47,7 +47,7 @@ func TestImportAfterARefusedUpgrade(t *testing.T) {
 		old := writeOldData(t, database, 3)
 		applySchema(t, database)
 		testdb.Exec(t, old.ledgerDB, "ALTER TABLE external_effects DROP COLUMN epoch") // an attempt to fix it by hand
-		verify(t, old)
+		wantServiceContinues(t, old)
 	})
 }
 

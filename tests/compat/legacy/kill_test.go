@@ -84,6 +84,6 @@ func TestImportIsKilledAfterEachStatement(t *testing.T) {
 		}
 		require.Contains(t, settings.Passed, secondBatch)
 		t.Logf("killed at %d points", len(settings.Passed)-1)
-		verify(t, old)
+		wantServiceContinues(t, old)
 	})
 }

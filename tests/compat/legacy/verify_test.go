@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -65,32 +66,32 @@ func startService(t *testing.T, old oldData) *service {
 	return s
 }
 
-// verify checks that the service continues where the old program stopped.
-func verify(t *testing.T, old oldData) {
+// wantServiceContinues checks that the service continues where the old program stopped.
+func wantServiceContinues(t *testing.T, old oldData) {
 	t.Helper()
 	s := startService(t, old)
 
 	t.Log("duplicates have no effect, and are no conflicts")
 	for handler, messages := range old.Delivered {
-		require.NoError(t, s.broker.Publish(handler, messages...))
+		wait.Publish(t, s.broker, handler, messages...)
 	}
 	testdb.Want(t, old.db, 5, "SELECT COUNT(*) FROM held_messages")
 	testdb.Want(t, old.db, 2, "SELECT COUNT(*) FROM held_messages WHERE reason = 'permanent' AND error LIKE '%out of stock%'")
 
 	t.Log("versions are kept")
-	require.NoError(t, s.broker.Publish("status", event("a", 4), event("nul\x00", 4), event("a", 6)))
+	wait.Publish(t, s.broker, "status", event("a", 4), event("nul\x00", 4), event("a", 6))
 	s.seen.await(t, "status", "a-6")
 
 	t.Log("the last 63 producer numbers are known under any key, and missing ones are accepted")
 	for _, msg := range old.Delivered["audit"][7:] {
 		msg.Metadata["event_id"] += " again"
-		require.NoError(t, s.broker.Publish("audit", msg))
+		wait.Publish(t, s.broker, "audit", msg)
 	}
-	require.NoError(t, s.broker.Publish("audit", old.InBroker...))
+	wait.Publish(t, s.broker, "audit", old.InBroker...)
 	s.seen.await(t, "audit", "n-7", "n-14", "n-21", "n-28", "n-35", "n-42", "n-49", "n-56", "n-63", "n-70")
 
 	t.Log("parked events follow their predecessor, and failed ones wait for an operator")
-	require.NoError(t, s.broker.Publish("stock", event("gap", 2)))
+	wait.Publish(t, s.broker, "stock", event("gap", 2))
 	s.seen.await(t, "gap", ids("gap", 2, 4)...)
 	require.Empty(t, s.seen.get("paid"))
 	require.Zero(t, operate.Command(t.Context(), s.store, []string{"retry", "--reason", "permanent", "--yes"}))
@@ -112,6 +113,6 @@ func verify(t *testing.T, old oldData) {
 	t.Log("other content under an old key is still a conflict")
 	changed := event("n", 1)
 	changed.Payload = []byte("changed")
-	require.NoError(t, s.broker.Publish("audit", changed))
+	wait.Publish(t, s.broker, "audit", changed)
 	testdb.Want(t, old.db, 1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'conflict'")
 }
