@@ -59,17 +59,24 @@ func TestFailedStatementOnPGDriverIsOneFailedAttempt(t *testing.T) {
 // pgdriver's Commit returns nil although PostgreSQL has rolled back.
 func TestIgnoredErrorOnPGDriverLosesNoMessage(t *testing.T) {
 	t.Parallel()
-	for name, opts := range map[string][]middleware.Option{"alone": {oneAttempt}, "in a group": {oneAttempt, middleware.Groups(10)}} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			b := newBank(t)
-			handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), func(ctx context.Context) error {
-				_, err := middleware.Tx(ctx).ExecContext(ctx, increment)
-				_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
-				return err
-			}, opts...)
-			require.Zero(t, b.balance(t))
-			testdb.Want(t, b.pool, 1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%did the handler ignore%'")
-		})
+	const countHeld = "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%did the handler ignore%'"
+	ignoresAnError := func(ctx context.Context) error {
+		_, err := middleware.Tx(ctx).ExecContext(ctx, increment)
+		_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
+		return err
 	}
+	t.Run("alone", func(t *testing.T) {
+		t.Parallel()
+		b := newBank(t)
+		handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), ignoresAnError, oneAttempt)
+		require.Zero(t, b.balance(t))
+		testdb.Want(t, b.pool, 1, countHeld)
+	})
+	t.Run("in a group", func(t *testing.T) {
+		t.Parallel()
+		b := newBank(t)
+		counts := handleInAGroup(t, openStore(t, openPGDriver(t, b.Database)), ignoresAnError, oneAttempt)
+		require.Zero(t, b.balance(t))
+		testdb.Want(t, b.pool, counts.joined, countHeld)
+	})
 }

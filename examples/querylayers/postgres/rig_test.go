@@ -3,6 +3,7 @@ package postgres_test
 import (
 	"context"
 	"database/sql"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -15,6 +16,9 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -85,4 +89,54 @@ func consume(t *testing.T, store *deduplicator.Store, handle func(context.Contex
 func handleOneMessage(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option) {
 	t.Helper()
 	consume(t, store, handle, opts...)("1")
+}
+
+// groupCounts says how many messages were sent, and how many of them joined an earlier message's transaction.
+type groupCounts struct{ sent, joined int }
+
+// handleInAGroup delivers messages under the plugin until some join an earlier message's transaction. Only those run
+// handle, also in their later attempts. It waits for all acks.
+func handleInAGroup(
+	t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option,
+) (counts groupCounts) {
+	t.Helper()
+	const groupSize = 6
+	var mu sync.Mutex
+	usedTransactions, joined := map[*sql.Tx]bool{}, map[string]bool{}
+	hasJoined := func(msg *message.Message) bool {
+		mu.Lock()
+		defer mu.Unlock()
+		// Avoid middleware.Tx, which would change a rerun through JoinDB.
+		tx := msg.Context().Value(sqldb.TxKey{}).(*sql.Tx)
+		if usedTransactions[tx] {
+			joined[msg.UUID] = true
+		}
+		usedTransactions[tx] = true
+		return joined[msg.UUID]
+	}
+
+	broker, router := aheadtest.NewSingleShard(), message.NewDefaultRouter(logs.ToTest(t))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(opts, middleware.Groups(groupSize))...))
+	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error {
+		if !hasJoined(msg) {
+			return nil
+		}
+		return handle(msg.Context())
+	})
+	routers.Run(t, router)
+
+	// A group waits only briefly for its messages, so a busy machine can need several rounds.
+	wait.Until(t, "messages to share a transaction", func() bool {
+		round := make([]*message.Message, groupSize)
+		for i := range round {
+			round[i] = message.NewMessage(watermill.NewUUID(), nil)
+		}
+		broker.Send(round...)
+		broker.AwaitAcks(t)
+		mu.Lock()
+		defer mu.Unlock()
+		counts = groupCounts{sent: counts.sent + groupSize, joined: len(joined)}
+		return counts.joined > 0
+	})
+	return counts
 }

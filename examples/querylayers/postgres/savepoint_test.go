@@ -4,12 +4,10 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
@@ -25,7 +23,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 )
 
 // failingSteps each deposit, and then fail in their own way.
@@ -201,34 +198,18 @@ func TestFailedStepKeepsTheWritesOfAParallelOne(t *testing.T) {
 func TestOptionalStepIsNotSkippedForTheShortLockWaitOfAGroup(t *testing.T) {
 	t.Parallel()
 	eachLayer(t, func(t *testing.T, l layer, b bank) {
-		const deposits = 10
-		s, logger := l.open(t, b), watermill.NopLogger{}
-		config := sqlshard.Config{DB: b.Open(t), Group: "bank", Shards: 1, Key: deduplicator.FromUUID()}
-		subscriber := testdb.Must(sqlshard.NewSubscriber(config, logger))(t)
-		require.NoError(t, subscriber.SubscribeInitialize("deposits"))
-		publisher := testdb.Must(sqlshard.NewPublisher(config, logger))(t)
-		defer func() { assert.NoError(t, publisher.Close()) }()
-		for i := range deposits {
-			require.NoError(t, publisher.Publish("deposits", message.NewMessage(strconv.Itoa(i), nil)))
-		}
-
+		s := l.open(t, b)
 		blocker := testdb.Must(b.pool.BeginTx(t.Context(), nil))(t)
 		unlock := sync.OnceFunc(func() { _ = blocker.Rollback() })
 		defer unlock()
 		testdb.Must(blocker.ExecContext(t.Context(), "SELECT 1 FROM accounts FOR UPDATE"))(t)
 
-		router := message.NewDefaultRouter(logger)
-		router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), middleware.Groups(deposits)))
-		router.AddConsumerHandler("deposits", "deposits", subscriber, func(msg *message.Message) error {
-			if number, _ := strconv.Atoi(msg.UUID); number < deposits/2 {
-				return nil // The first transactions may be too small to be groups.
-			}
+		counts := handleInAGroup(t, s.store, func(ctx context.Context) error {
 			time.AfterFunc(500*time.Millisecond, unlock)
-			_ = s.deposit(msg.Context(), script{})
+			_ = s.deposit(ctx, script{})
 			return nil
 		})
-		routers.Run(t, router)
-		testdb.Await(t, b.pool, deposits, "SELECT COUNT(*) FROM processed_messages")
-		require.Equal(t, deposits/2, b.balance(t))
+		require.Equal(t, counts.joined, b.balance(t))
+		testdb.Want(t, b.pool, counts.sent, "SELECT COUNT(*) FROM processed_messages")
 	})
 }
