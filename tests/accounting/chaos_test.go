@@ -126,8 +126,8 @@ func (c *chaos) run(events []event) {
 		func() { c.replace((*child.Process).Kill) },
 		func() { c.replace((*child.Process).Terminate) },
 		c.joinAndLeave,
-		c.broker.proxy.Cut,
-		c.databaseProxy.Cut,
+		func() { c.broker.proxy.CutWhenConnected(c) },
+		func() { c.databaseProxy.CutWhenConnected(c) },
 		func() { switchOn(c.databaseProxy.LoseAnswers, 300*time.Millisecond) },
 		func() { switchOn(c.databaseProxy.Refuse, outage) },
 	}, 1+len(events)/10_000)

@@ -164,9 +164,9 @@ func (t *trial) cutBeforeAck() {
 	t.brokerProxy.Stall()
 	require.NoError(t, lock.Rollback())
 	require.NoError(t, t.lockEffects().Rollback()) // This lock is granted once the blocked transactions have ended.
-	t.brokerProxy.Cut()
+	t.brokerProxy.CutWhenConnected(t)
 	t.brokerProxy.Release()
-	t.databaseProxy.Cut()
+	t.databaseProxy.CutWhenConnected(t)
 }
 
 // These say how often a message is sent.

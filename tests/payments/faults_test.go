@@ -199,7 +199,7 @@ func (s *shop) interruptDatabase() {
 const timeToNotice = 500 * time.Millisecond
 
 func (s *shop) cutBroker() {
-	s.toBroker.Cut()
+	s.toBroker.CutWhenConnected(s)
 	time.Sleep(timeToNotice)
 }
 

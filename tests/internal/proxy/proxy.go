@@ -9,6 +9,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // Proxy is a TCP proxy. It listens on its port until the end of the test, whatever it does to
@@ -70,13 +72,24 @@ func kafkaAddress(address string) []byte {
 }
 
 // Cut ends all connections. New ones are accepted.
-func (p *Proxy) Cut() {
+func (p *Proxy) Cut() { p.closeAll() }
+
+// CutWhenConnected is a Cut that is sure to strike: it waits for an open connection, and ends the test if none comes.
+func (p *Proxy) CutWhenConnected(t testing.TB) {
+	t.Helper()
+	wait.Until(t, "a connection to cut at the proxy of "+p.upstream, p.closeAll)
+}
+
+func (p *Proxy) closeAll() (wasAnyOpen bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, conn := range p.conns {
-		_ = conn.Close()
+		if conn.Close() == nil {
+			wasAnyOpen = true
+		}
 	}
 	p.conns = nil
+	return wasAnyOpen
 }
 
 // Refuse ends all connections, and new ones too, until it is called with false.
