@@ -14,6 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // These tests call the checks directly. Those of tests/broker wait for them, and so have only a long form.
@@ -151,7 +152,7 @@ func TestWrongReportOfAnEmptyQueueDoesNoHarm(t *testing.T) {
 		s, _ := newIdleSession(t, config)
 		check(t, s, in)
 		for _, body := range bodies {
-			d := <-deliveries
+			d := wait.Receive(t, "the "+body+" delivery", deliveries)
 			require.Equal(t, body, string(d.Body))
 			require.False(t, d.Redelivered)
 			require.NoError(t, d.Ack(false))

@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -158,14 +159,14 @@ func TestForGroupRefusesBadArgumentsWithARemedy(t *testing.T) {
 func TestForGroupNamesItsWholeGroupAndItsService(t *testing.T) {
 	onGroupRig(t, []string{"Sold"}, func(r *groupRig) {
 		originOf := func(messages <-chan *message.Message) envelope.Origin {
-			return envelope.OriginFrom((<-messages).Context())
+			return envelope.OriginFrom(wait.Receive(r, "the subscription's first message", messages).Context())
 		}
 		require.Equal(r, envelope.Origin{Group: "a.b", Service: "shop"}, originOf(r.subscribe(r.group("a.b"), "events")))
 		require.Zero(r, originOf(r.subscribe(r.group("shop"), "events")), "the client knows its own group")
 		r.root.service.backend = rabbitMQ{}
 		require.Equal(r, envelope.Origin{Group: "c:d", Service: "shop"}, originOf(r.subscribe(r.group("c.d"), "events")))
 
-		handled := <-r.subscribe(r.group("sales"), "commands")
+		handled := wait.Receive(r, "the command", r.subscribe(r.group("sales"), "commands"))
 		replies, err := r.root.Subscribe(handled.Context(), "replies")
 		require.NoError(r, err)
 		require.Zero(r, originOf(replies), "a handler's context must not pass its group on")
@@ -215,7 +216,7 @@ func TestForGroupSkipsNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	all := strings.Fields("Paid Sold " + strings.Repeat("Paid ", 3*prefetch.Window))
 	withAndWithoutReader(t, all, func(r *groupRig) {
 		messages := r.subscribe(r.group("stock", "Sold"), "events")
-		sold := <-messages
+		sold := wait.Receive(r, "the event Sold", messages)
 		time.Sleep(time.Second)
 		sold.Nack()
 		time.Sleep(time.Second)
@@ -327,7 +328,7 @@ func TestForGroupCloseWaitsForAHandlerButNotForAnAbsentReader(t *testing.T) {
 	onGroupRig(t, []string{"Sold", "Sold"}, func(r *groupRig) {
 		busy, unread, began := r.group("busy", "Sold"), r.group("unread", "Sold"), time.Now()
 		r.subscribe(unread, "events")
-		running := <-r.subscribe(busy, "events")
+		running := wait.Receive(r, "the busy group's first event", r.subscribe(busy, "events"))
 		time.AfterFunc(time.Second, func() { running.Ack() })
 		synctest.Wait()
 		require.NoError(r, unread.Close())

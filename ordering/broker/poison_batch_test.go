@@ -2,6 +2,7 @@ package broker
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -56,11 +57,12 @@ func TestSilentBrokerGetsOnlyThePartOfABatchThatFitsTheByteLimit(t *testing.T) {
 		m.hanging = "001"
 		_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{})
 		require.ErrorContains(t, err, `stopped at dead letter "001"`)
-		m.want(t, "000002", "001003004")
+		m.want(t, repairOutcome{published: "000002", staying: "001003004"})
 	})
 }
 
 func TestRefusalsAndInterruptsNeitherLoseNorReorder(t *testing.T) {
+	var wasRefused, wasInterrupted bool
 	for seed := range uint64(100) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		keys, refusals := make([]string, 60), map[string]int{}
@@ -69,7 +71,8 @@ func TestRefusalsAndInterruptsNeitherLoseNorReorder(t *testing.T) {
 		}
 		m := withKeys(keys)
 		random.Shuffle(len(keys), func(i, j int) { m.stored[0][i], m.stored[0][j] = m.stored[0][j], m.stored[0][i] })
-		for len(m.stored[0]) > 0 {
+		for run := 0; len(m.stored[0]) > 0; run++ {
+			require.Less(t, run, 1000, "seed %d: the requeues do not empty the queue", seed)
 			ctx, interrupt := context.WithCancel(t.Context())
 			before, last := len(m.published), len(m.published)+random.IntN(60)
 			m.onPublish = func(msg *message.Message) error {
@@ -80,6 +83,8 @@ func TestRefusalsAndInterruptsNeitherLoseNorReorder(t *testing.T) {
 				return refusedIf(refusals[msg.UUID] >= 0)
 			}
 			count, err := m.queue().Requeue(ctx, nil, RepairOptions{})
+			wasRefused = wasRefused || errors.Is(err, errRefused)
+			wasInterrupted = wasInterrupted || errors.Is(err, context.Canceled)
 			interrupt()
 			require.Len(t, m.published, before+count, "seed %d", seed)
 			require.Len(t, m.stored[0], len(keys)-len(m.published), "seed %d", seed)
@@ -92,6 +97,8 @@ func TestRefusalsAndInterruptsNeitherLoseNorReorder(t *testing.T) {
 			previous[key] = msg.UUID
 		}
 	}
+	require.True(t, wasRefused, "no requeue has met a refusal")
+	require.True(t, wasInterrupted, "no requeue was interrupted")
 }
 
 func TestReturnThatIsBlamedOnTheWrongMessageLosesNothing(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/IBM/sarama"
@@ -218,20 +219,23 @@ func (r *poisonRig) checkOtherReaderIsProtected() {
 }
 
 func (r *poisonRig) checkSlowQueueIsNotEmpty() {
+	var hasMisreported atomic.Bool
 	r.config.WatermillClients = false
 	r.config.RabbitMQ = func(c *amqpshard.Config) {
 		c.Connection.Dial = func(network, address string) (net.Conn, error) {
 			conn, err := net.Dial(network, address)
-			return &slowQueue{Conn: conn, reports: 4}, err
+			return &slowQueue{Conn: conn, reports: 4, hasMisreported: &hasMisreported}, err
 		}
 	}
 	require.Equal(r, "mg3", r.payloads(r.poisonTopic, "stock"))
+	require.True(r, hasMisreported.Load(), "the queue was never reported as empty")
 }
 
 // slowQueue makes the first shard report no messages and no consumers, as a quorum queue does that responds too late.
 type slowQueue struct {
 	net.Conn
-	reports int
+	reports        int
+	hasMisreported *atomic.Bool
 }
 
 func (s *slowQueue) Read(p []byte) (int, error) {
@@ -240,6 +244,7 @@ func (s *slowQueue) Read(p []byte) (int, error) {
 	_, report, _ := bytes.Cut(p[:n], []byte(declareOK))
 	if _, rest, _ := bytes.Cut(report, []byte(".000")); len(rest) >= counts && s.reports > 0 {
 		s.reports--
+		s.hasMisreported.Store(true)
 		clear(rest[:counts])
 	}
 	return n, err

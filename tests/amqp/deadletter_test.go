@@ -100,7 +100,7 @@ func TestOutboxKeepsADeadLetterUntilAQueueHasIt(t *testing.T) {
 			})
 		poisonConfig := poison.watermillConfig(nil)
 		routers.Run(s, router)
-		s.publishRounds(config, 1, 1)
+		s.publishRounds(config, workload{entities: 1, rounds: 1})
 		s.awaitLogged(s.log, "no queue has taken")
 		poison.ackPayloads(poison.subscribe(poison.watermillSubscriber(poisonConfig)), "0")
 	})
@@ -138,7 +138,7 @@ func onStrictQueues(t *testing.T, test func(s *service, start starter)) {
 					router.AddMiddleware(middlewares...)
 					router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), handler)
 					routers.Run(s, router)
-					s.publishRounds(config, 1, 1)
+					s.publishRounds(config, workload{entities: 1, rounds: 1})
 					return dead
 				})
 			})
@@ -172,8 +172,8 @@ func (f *fault) middleware(next message.HandlerFunc) message.HandlerFunc {
 	}
 }
 
-// survives checks that the message outlasts the fault.
-func (s *service) survives(f *fault, dead string) {
+// requireMessageSurvives checks that the message outlasts the fault.
+func (s *service) requireMessageSurvives(f *fault, dead string) {
 	s.Helper()
 	require.Eventually(s, func() bool { return f.calls.Load() > 3 || s.depth(dead) > 0 }, timeout, 10*poll)
 	require.Zero(s, s.depth(dead), "dead letters")
@@ -189,28 +189,30 @@ func TestOutageBehindACircuitBreakerDeadLettersNothing(t *testing.T) {
 		breaker := watermillmw.NewCircuitBreaker(gobreaker.Settings{
 			Timeout: 400 * time.Millisecond, ReadyToTrip: func(gobreaker.Counts) bool { return true },
 		})
-		s.survives(outage, start(outage.handle, breaker.Middleware))
+		s.requireMessageSurvives(outage, start(outage.handle, breaker.Middleware))
 	})
 }
 
 func TestBreakerThatAnotherHandlerHasOpenedDeadLettersNothing(t *testing.T) {
 	onStrictQueues(t, func(s *service, start starter) {
 		breaker := &fault{err: gobreaker.ErrOpenState}
-		s.survives(breaker, start(ignore, s.poisonQueue(publisherFunc(func() error { return nil })), breaker.middleware))
+		s.requireMessageSurvives(breaker,
+			start(ignore, s.poisonQueue(publisherFunc(func() error { return nil })), breaker.middleware))
 	})
 }
 
 func TestFailedPublishToThePoisonTopicDeadLettersNothing(t *testing.T) {
 	onStrictQueues(t, func(s *service, start starter) {
 		topic := &fault{err: errBroken}
-		s.survives(topic, start(func(*message.Message) error { return errBroken }, s.poisonQueue(publisherFunc(topic.call))))
+		s.requireMessageSurvives(topic,
+			start(func(*message.Message) error { return errBroken }, s.poisonQueue(publisherFunc(topic.call))))
 	})
 }
 
 func TestInvalidMessageWaitsForItsPoisonQueue(t *testing.T) {
 	onStrictQueues(t, func(s *service, start starter) {
 		validation := &fault{err: errBroken}
-		s.survives(validation, start(ignore, s.poisonQueue(s.publisher(s.config())), validation.middleware))
+		s.requireMessageSurvives(validation, start(ignore, s.poisonQueue(s.publisher(s.config())), validation.middleware))
 	})
 }
 

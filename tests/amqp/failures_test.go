@@ -124,7 +124,7 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 					return []*message.Message{msg}, nil
 				})
 				routers.Run(s, router)
-				s.publishRounds(config, 1, 1)
+				s.publishRounds(config, workload{entities: 1, rounds: 1})
 				s.awaitLogged(s.log, warning)
 			})
 		})
@@ -141,10 +141,10 @@ func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *te
 		}
 		report := sync.OnceFunc(func() { handled <- nil })
 		start(func(*message.Message) error { report(); return deduplicator.ErrUnavailable })
-		s.publishRounds(config, 1, 1)
-		require.NoError(s, s.result(handled))
+		s.publishRounds(config, workload{entities: 1, rounds: 1})
+		require.NoError(s, s.awaitResult(handled))
 		start(func(*message.Message) error { handled <- nil; return nil })
-		require.NoError(s, s.result(handled))
+		require.NoError(s, s.awaitResult(handled))
 	})
 }
 
@@ -167,8 +167,8 @@ func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T)
 			return nil
 		})
 		routers.Run(s, router)
-		s.publishRounds(config, 1, 10)
-		require.NoError(s, s.result(handled))
+		s.publishRounds(config, workload{entities: 1, rounds: 10})
+		require.NoError(s, s.awaitResult(handled))
 	})
 }
 

@@ -142,6 +142,7 @@ func TestReroutingKeepsOrderThroughLostConnections(t *testing.T) {
 			}
 			next++
 			if n == 50 || n == 400 {
+				require.Positive(f, network.Bytes.Load(), "the subscriber does not connect through the proxy")
 				network.Cut()
 			}
 		}

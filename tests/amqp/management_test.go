@@ -16,6 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
+const noBody = ""
+
 // manage calls the management API of the fixture's broker, and returns the response.
 func (f *fixture) manage(method, path, body string) []byte {
 	f.Helper()
@@ -44,13 +46,19 @@ func (f *fixture) managementURL() string {
 
 func (f *fixture) vhost() string { return url.PathEscape(f.raw.Config.Vhost) }
 
-// policy applies a definition to the queues of the fixture's topic alone.
-func (f *fixture) policy(priority int, definition string) {
+// applyPolicy applies a definition to the queues of the fixture's topic alone.
+func (f *fixture) applyPolicy(definition string) {
+	f.Helper()
+	f.applyPolicyWithPriority(0, definition)
+}
+
+// applyPolicyWithPriority is applyPolicy for a policy that overrides those with a lower priority.
+func (f *fixture) applyPolicyWithPriority(priority int, definition string) {
 	f.Helper()
 	path := fmt.Sprintf("policies/%s/%s-%d", f.vhost(), f.topic, priority)
 	f.manage(http.MethodPut, path,
 		fmt.Sprintf(`{"pattern":%q,"apply-to":"queues","priority":%d,"definition":%s}`, "^"+f.topic, priority, definition))
-	f.Cleanup(func() { f.manage(http.MethodDelete, path, "") })
+	f.Cleanup(func() { f.manage(http.MethodDelete, path, noBody) })
 }
 
 // permissions are regular expressions, in which TOPIC stands for the fixture's topic.
@@ -61,7 +69,7 @@ func (f *fixture) user(p permissions) func(*amqpshard.Config) {
 	f.Helper()
 	name := watermill.NewShortUUID()
 	f.manage(http.MethodPut, "users/"+name, `{"password":"test","tags":"management"}`)
-	f.Cleanup(func() { f.manage(http.MethodDelete, "users/"+name, "") })
+	f.Cleanup(func() { f.manage(http.MethodDelete, "users/"+name, noBody) })
 	body := fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, p.configure, p.write, p.read)
 	f.manage(http.MethodPut, "permissions/"+f.vhost()+"/"+name, strings.ReplaceAll(body, "TOPIC", f.topic))
 	address, err := url.Parse(f.url)
@@ -78,13 +86,14 @@ func (f *fixture) atLeast(major, minor int) bool {
 	return hasMajor > major || hasMajor == major && hasMinor >= minor
 }
 
+// readAhead subscribes as the plugin does, with a window that exceeds the prefetch.
 func (f *fixture) readAhead(config amqpshard.Config) *brokers.Reader {
 	f.Helper()
 	return brokers.ReadAhead(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f), f.topic, 1000)
 }
 
-// backlog declares the group and publishes a series of n messages.
-func (f *fixture) backlog(config amqpshard.Config, n int) {
+// publishBacklog declares the group and publishes a series of n messages.
+func (f *fixture) publishBacklog(config amqpshard.Config, n int) {
 	f.Helper()
 	f.subscriber(config)
 	require.NoError(f, f.publisher(config).Publish(f.topic, brokers.Series("a", n)...))

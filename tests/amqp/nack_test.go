@@ -15,8 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// withoutPlugin subscribes to a queue that has the messages "1" to "3", and returns the subscriber's log.
-func (f *fixture) withoutPlugin(
+// subscribeTo123 publishes the messages "1" to "3", subscribes without the plugin, and also returns the log.
+func (f *fixture) subscribeTo123(
 	config stock.Config, options amqpshard.WatermillOptions,
 ) (<-chan *message.Message, *logs.Recorder) {
 	f.Helper()
@@ -40,8 +40,8 @@ func (f *fixture) awaitLogged(log *logs.Recorder, text string) {
 	require.Eventually(f, func() bool { return strings.Contains(errorsOf(log), text) }, timeout, poll, "%q is not logged", text)
 }
 
-// prefetching returns a config with one shard.
-func (f *fixture) prefetching(count int, arguments amqp.Table) stock.Config {
+// shardWithPrefetch returns a config with one shard, whose queue has the arguments.
+func (f *fixture) shardWithPrefetch(count int, arguments amqp.Table) stock.Config {
 	config := amqpshard.WithConsistentHash(f.watermillConfig(arguments), "group", 1)
 	config.Consume.Qos.PrefetchCount = count
 	return config
@@ -55,13 +55,13 @@ func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 		return config
 	}
 	for name, configure := range map[string]func(f *fixture) stock.Config{
-		"a shard":                  func(f *fixture) stock.Config { return f.prefetching(10, nil) },
-		"a shard without a limit":  func(f *fixture) stock.Config { return f.prefetching(0, nil) },
+		"a shard":                  func(f *fixture) stock.Config { return f.shardWithPrefetch(10, nil) },
+		"a shard without a limit":  func(f *fixture) stock.Config { return f.shardWithPrefetch(0, nil) },
 		"a single active consumer": oneQueue,
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				messages, log := f.withoutPlugin(configure(f), amqpshard.WatermillOptions{})
+				messages, log := f.subscribeTo123(configure(f), amqpshard.WatermillOptions{})
 				f.firstPrefetched(messages).Nack()
 				f.ackPayloads(messages, "1", "2", "3")
 				require.Empty(f, log.Errors())
@@ -74,7 +74,7 @@ func TestNackedMessageComesBackFirstAtAnyPrefetch(t *testing.T) {
 func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.declareWithWatermill(f.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
-		messages, _ := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		messages, _ := f.subscribeTo123(config, amqpshard.WatermillOptions{})
 		f.receivePayload(messages, "1").Nack()
 		f.ackPayloads(messages, "1", "2", "3")
 	})
@@ -82,7 +82,8 @@ func TestNackedMessageComesBackFirstOnAnExistingQuorumQueue(t *testing.T) {
 
 func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
 	onService(t, func(s *service) {
-		messages, _ := s.withoutPlugin(s.prefetching(1, amqp.Table{"x-delivery-limit": int32(-1)}), amqpshard.WatermillOptions{})
+		messages, _ := s.subscribeTo123(s.shardWithPrefetch(1, amqp.Table{"x-delivery-limit": int32(-1)}),
+			amqpshard.WatermillOptions{})
 		s.receivePayload(messages, "1").Nack()
 		s.ackPayloads(messages, "1", "2", "3")
 	})
@@ -90,9 +91,10 @@ func TestNackedMessageComesBackFirstOnAnUnlimitedQuorumQueue(t *testing.T) {
 
 func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
 	onService(t, func(s *service) {
-		s.policy(1, `{"delivery-limit":-1,"message-ttl":3600000}`) // The warning about the latter shows that it was read.
+		// The warning about the latter shows that it was read.
+		s.applyPolicyWithPriority(1, `{"delivery-limit":-1,"message-ttl":3600000}`)
 		config := s.declareWithWatermill(s.watermillConfig(amqp.Table{amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.SingleActiveConsumerArg: true}))
-		messages, log := s.withoutPlugin(config, amqpshard.WatermillOptions{ManagementURL: s.managementURL()})
+		messages, log := s.subscribeTo123(config, amqpshard.WatermillOptions{ManagementURL: s.managementURL()})
 		s.awaitLogged(log, "message-ttl")
 		s.receivePayload(messages, "1").Nack()
 		s.ackPayloads(messages, "1", "2", "3")
@@ -101,9 +103,9 @@ func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
 
 func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		config, fixed := f.prefetching(10, nil), new(atomic.Bool)
+		config, fixed := f.shardWithPrefetch(10, nil), new(atomic.Bool)
 		config.Marshaler = pickyMarshaler{fixed: fixed}
-		messages, log := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		messages, log := f.subscribeTo123(config, amqpshard.WatermillOptions{})
 		f.ackPayloads(messages, "1")
 		f.awaitLogged(log, "holds up its queue")
 		f.expectSilence(messages)
@@ -114,7 +116,7 @@ func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
 
 func TestMessageThatKeepsReturningIsReported(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		messages, log := f.withoutPlugin(f.prefetching(10, nil), amqpshard.WatermillOptions{})
+		messages, log := f.subscribeTo123(f.shardWithPrefetch(10, nil), amqpshard.WatermillOptions{})
 		for range 10 {
 			f.receivePayload(messages, "1").Nack()
 		}
@@ -154,14 +156,14 @@ func TestNacksReachAKnownDeliveryLimit(t *testing.T) {
 				arguments, dead := f.deadLetters()
 				var options amqpshard.WatermillOptions
 				if row.byPolicy {
-					f.policy(1, `{"delivery-limit":2}`)
+					f.applyPolicyWithPriority(1, `{"delivery-limit":2}`)
 				} else {
 					arguments["x-delivery-limit"] = int32(2)
 				}
 				if row.listed {
 					options.ManagementURL = f.managementURL()
 				}
-				messages, log := f.withoutPlugin(f.prefetching(row.prefetch, arguments), options)
+				messages, log := f.subscribeTo123(f.shardWithPrefetch(row.prefetch, arguments), options)
 				f.nackUntilDead(messages, dead)
 				require.Equal(f, row.prefetch > 1, strings.Contains(errorsOf(log), "overtake"), errorsOf(log))
 			})
@@ -172,9 +174,9 @@ func TestNacksReachAKnownDeliveryLimit(t *testing.T) {
 func TestRejectedNackIsReportedAsAGapInTheOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		arguments, dead := f.deadLetters()
-		config := f.prefetching(10, arguments)
+		config := f.shardWithPrefetch(10, arguments)
 		config.Consume.NoRequeueOnNack = true
-		messages, log := f.withoutPlugin(config, amqpshard.WatermillOptions{})
+		messages, log := f.subscribeTo123(config, amqpshard.WatermillOptions{})
 		f.nackUntilDead(messages, dead)
 		f.awaitLogged(log, "NoRequeueOnNack")
 	})

@@ -49,7 +49,7 @@ func TestPoliciesOfThePoisonQueueAreReported(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		poison := *f
 		poison.topic = f.groupsPoisonTopic()
-		poison.policy(0, `{"message-ttl":60000,"expires":600000}`)
+		poison.applyPolicy(`{"message-ttl":60000,"expires":600000}`)
 		subscriber := f.subscriber(f.config(oneShard, func(c *amqpshard.Config) { c.ManagementURL = f.managementURL() }))
 		require.NoError(f, subscriber.SubscribeInitialize(poison.topic))
 		r := brokers.ReadAhead(f, subscriber, f.topic, 1)
@@ -176,7 +176,7 @@ func TestPoisonQueueThatExpiresIsReported(t *testing.T) {
 	onEachPoisonLayout(t, func(poison *fixture, subscriber poisonSubscriber, topic string, log *logs.Recorder) {
 		_, err := subscriber.Subscribe(poison.Context(), topic)
 		require.NoError(poison, err)
-		poison.policy(0, `{"expires":1000}`)
+		poison.applyPolicy(`{"expires":1000}`)
 		poison.awaitLogged(log, "has been deleted")
 
 		require.NoError(poison, subscriber.InitializePoisonTopic(poison.topic))

@@ -21,7 +21,7 @@ func TestReadAheadFollowsThePrefetch(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		const window = 300
 		config := f.config(withPrefetch(window))
-		f.backlog(config, 2*window)
+		f.publishBacklog(config, 2*window)
 		brokers.SlidingWindow(f.T, func() message.Subscriber { return f.subscriber(config) }, f.topic, window)
 	})
 }
@@ -54,7 +54,7 @@ func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
 // The procedure is that of docs/brokers/rabbitmq.md, with a backlog.
 func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		f.backlog(f.config(oneShard), 400)
+		f.publishBacklog(f.config(oneShard), 400)
 		initial := f.readAhead(f.config(oneShard))
 		inFlight := initial.WantPayloadsFromTo(1, 100)
 		initial.ExpectNothing() // The reader's larger window does not change the prefetch.
@@ -77,7 +77,7 @@ func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.config(withPrefetch(10))
-		f.backlog(config, 1)
+		f.publishBacklog(config, 1)
 		subscriber := f.subscriber(config)
 		stop := async.Background(f.Context(), func(ctx context.Context) { // an instance that predates the setting
 			f.with(func(ch *amqp.Channel) {
@@ -103,7 +103,7 @@ func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 func TestPrefetchedPayloadIsNotCopiedAndSurvivesChanges(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.config(oneShard)
-		f.backlog(config, 1)
+		f.publishBacklog(config, 1)
 		r := f.readAhead(config)
 		first := r.WantPayloadsFromTo(1, 1)[0]
 		first.Nack()

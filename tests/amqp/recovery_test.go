@@ -46,7 +46,7 @@ func testLongDatabaseOutage(f *fixture) {
 	if f.atLeast(4, 3) {
 		pace = 200 * time.Millisecond
 	}
-	f.policy(0, `{"consumer-timeout":4000}`)
+	f.applyPolicy(`{"consumer-timeout":4000}`)
 	config, database := f.config(oneShard), testdb.Create(f.T, testdb.PGX)
 	db := database.Open(f.T)
 	testdb.Exec(f, db, "CREATE TABLE effects (id serial PRIMARY KEY, event text NOT NULL)")
@@ -75,6 +75,7 @@ func testLongDatabaseOutage(f *fixture) {
 		f.publish(publisher, msg)
 		time.Sleep(pace)
 	}
+	require.Zero(f, testdb.Count(f, db, "SELECT COUNT(*) FROM effects"), "effects during the outage")
 	network.Refuse(false)
 
 	require.Eventually(f, func() bool {

@@ -67,7 +67,7 @@ func TestHarmfulPoliciesAreReported(t *testing.T) {
 		if f.atLeast(4, 3) {
 			settings = append(settings, `"delayed-retry-type":"all","delayed-retry-min":5000`)
 		}
-		f.policy(0, "{"+strings.Join(settings, ",")+"}")
+		f.applyPolicy("{" + strings.Join(settings, ",") + "}")
 		address, err := url.Parse(f.managementURL())
 		require.NoError(f, err)
 		address.User = nil
@@ -89,10 +89,10 @@ func TestHarmfulPoliciesAreReported(t *testing.T) {
 // The overriding policy is that of docs/brokers/rabbitmq.md.
 func TestOverridingPolicyKeepsABacklogThroughRestarts(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		f.policy(0, `{"delivery-limit":1,"max-length":10}`)
-		f.policy(100, `{"overflow":"reject-publish"}`)
+		f.applyPolicy(`{"delivery-limit":1,"max-length":10}`)
+		f.applyPolicyWithPriority(100, `{"overflow":"reject-publish"}`)
 		config := f.config(oneShard)
-		f.backlog(config, 50)
+		f.publishBacklog(config, 50)
 		for restarts := range 4 {
 			r := f.readAhead(config)
 			r.WantPayloadsFromTo(1, 50)
@@ -119,7 +119,7 @@ func TestLongestTopicName(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		f.topic += strings.Repeat("x", 242-len(f.topic+".group"))
 		config := f.config(oneShard)
-		f.backlog(config, 1)
+		f.publishBacklog(config, 1)
 		f.readAhead(config).WantPayloadsFromTo(1, 1)
 		config.Shards = 2
 		require.ErrorIs(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f).SubscribeInitialize(f.topic), ordering.ErrShards)

@@ -143,8 +143,9 @@ func TestSideBySideConfigs(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			url := services.Value(t, services.AMQP4)
-			want := newSide(connect(t, url), true).observe(v)
-			require.Equal(t, want, newSide(connect(t, url), false).observe(v))
+			const stockClients, ownClients = true, false
+			want := newSide(connect(t, url), stockClients).observe(v)
+			require.Equal(t, want, newSide(connect(t, url), ownClients).observe(v))
 		})
 	}
 }
@@ -242,10 +243,10 @@ func (s *side) topology(exchange string, existed bool) []string {
 	queuePath := "queues/" + s.vhost() + "/" + s.config.Queue.GenerateName(s.topic)
 	var queue, source object
 	var objects []object
-	require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, queuePath+"?disable_stats=true", ""), &queue))
-	require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, queuePath+"/bindings", ""), &objects))
+	require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, queuePath+"?disable_stats=true", noBody), &queue))
+	require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, queuePath+"/bindings", noBody), &objects))
 	if exchange != "" {
-		require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, "exchanges/"+s.vhost()+"/"+exchange, ""), &source))
+		require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, "exchanges/"+s.vhost()+"/"+exchange, noBody), &source))
 	}
 	if !s.isStock && !existed { // A new queue gets the arguments that keep its order.
 		require.Contains(s, queue.Arguments, amqp.SingleActiveConsumerArg)

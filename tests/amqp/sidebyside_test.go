@@ -198,6 +198,7 @@ func TestSideBySideNetworkPause(t *testing.T) {
 		network, s.config.Connection.AmqpURI = s.proxied(s)
 		messages := s.subscribe(s.start())
 		running := s.receivePayload(messages, "1")
+		require.Positive(s, network.Bytes.Load(), "the subscriber does not connect through the proxy")
 		network.Silence()
 		s.expectSilence(messages)
 		require.NoError(s, running.Context().Err())

@@ -62,12 +62,15 @@ func (s *service) start(
 	return routers.Run(s, router)
 }
 
+// workload is a number of entities, each of which gets one event per round.
+type workload struct{ entities, rounds int }
+
 // publishRounds publishes rounds of one event per entity. The payload is the round.
-func (s *service) publishRounds(config stock.Config, entities, rounds int) {
+func (s *service) publishRounds(config stock.Config, w workload) {
 	s.Helper()
 	var batch []*message.Message
-	for n := range entities * rounds {
-		batch = append(batch, newMessage(strconv.Itoa(n%entities), strconv.Itoa(n/entities)))
+	for n := range w.entities * w.rounds {
+		batch = append(batch, newMessage(strconv.Itoa(n%w.entities), strconv.Itoa(n/w.entities)))
 	}
 	require.NoError(s, s.watermillPublisher(config).Publish(s.topic, batch...))
 }
@@ -104,7 +107,8 @@ func (t *tally) handle(msg *message.Message) error {
 	return nil
 }
 
-func (t *tally) await(s *service, events int) {
+// awaitInOrder waits for that many events, and checks that each was the next one of its entity.
+func (t *tally) awaitInOrder(s *service, events int) {
 	s.Helper()
 	require.Eventually(s, func() bool {
 		t.mu.Lock()
@@ -122,7 +126,7 @@ func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
 		const workers = 6
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.publishRounds(config, workers, 5)
+		s.publishRounds(config, workload{entities: workers, rounds: 5})
 		var seen tally
 		var entered atomic.Int32
 		allRun := make(chan struct{})
@@ -137,7 +141,7 @@ func TestConcurrencyRunsTheEntitiesOfOneQueueInParallel(t *testing.T) {
 				return s.Context().Err()
 			}
 		}, middleware.KeepOrder(byEntity), middleware.Concurrency(workers))
-		seen.await(s, workers*5)
+		seen.awaitInOrder(s, workers*5)
 		require.NotContains(s, errorsOf(s.log), "one message")
 	})
 }
@@ -146,7 +150,7 @@ func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.publishRounds(config, 20, 1)
+		s.publishRounds(config, workload{entities: 20, rounds: 1})
 		var seen tally
 		var running, overlaps atomic.Int32
 		s.start(subscriber, func(msg *message.Message) error {
@@ -155,7 +159,7 @@ func TestHandlerWithoutConcurrencyStaysSequential(t *testing.T) {
 			running.Add(-1)
 			return seen.handle(msg)
 		})
-		seen.await(s, 20)
+		seen.awaitInOrder(s, 20)
 		require.Zero(s, overlaps.Load())
 	})
 }
@@ -164,7 +168,7 @@ func TestBatchGetsSeveralMessagesOfOneQueue(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.watermillConfig(nil)
 		subscriber := s.watermillSubscriber(config)
-		s.publishRounds(config, 10, 10)
+		s.publishRounds(config, workload{entities: 10, rounds: 10})
 		var seen tally
 		var batches atomic.Int32
 		s.start(subscriber, middleware.Batch(func(_ context.Context, batch []*message.Message) error {
@@ -174,7 +178,7 @@ func TestBatchGetsSeveralMessagesOfOneQueue(t *testing.T) {
 			}
 			return nil
 		}), middleware.Groups(50))
-		seen.await(s, 100)
+		seen.awaitInOrder(s, 100)
 		require.Less(s, batches.Load(), int32(100))
 	})
 }
@@ -183,7 +187,7 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.hashing("group")
 		subscriber := s.watermillSubscriber(config)
-		s.publishRounds(config, 30, 2)
+		s.publishRounds(config, workload{entities: 30, rounds: 2})
 		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
 		s.start(subscriber, ignore, middleware.KeepOrder(byEntity))
 		for _, queue := range s.queues("group", 3) {
@@ -204,7 +208,7 @@ func TestPausedHandlerHandsItsShardsOver(t *testing.T) {
 func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.declareWithWatermill(s.watermillConfig(nil))
-		s.publishRounds(config, 1, 3)
+		s.publishRounds(config, workload{entities: 1, rounds: 3})
 		network, url := s.proxied(s)
 		config.Connection.AmqpURI = url
 		var seen tally
@@ -217,17 +221,17 @@ func TestPluginResumesASharedQueueAfterACut(t *testing.T) {
 			<-msg.Context().Done()
 			return context.Cause(msg.Context())
 		})
-		seen.await(s, 3)
+		seen.awaitInOrder(s, 3)
 	})
 }
 
 func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
 	onService(t, func(s *service) {
 		config := s.declareWithWatermill(s.watermillConfig(nil))
-		s.publishRounds(config, 2, 2)
+		s.publishRounds(config, workload{entities: 2, rounds: 2})
 		var seen tally
 		s.start(s.watermillSubscriber(config), seen.handle, middleware.Concurrency(4))
-		seen.await(s, 4)
+		seen.awaitInOrder(s, 4)
 		s.awaitWarning("has no single active consumer")
 		require.NotContains(s, errorsOf(s.log), "only an upper limit")
 	})
@@ -298,8 +302,8 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {
 		config := s.hashing("group")
 		var seen tally
 		s.start(s.watermillSubscriber(config), seen.handle, middleware.KeepOrder(byEntity))
-		s.publishRounds(config, 10, 3)
-		seen.await(s, 30)
+		s.publishRounds(config, workload{entities: 10, rounds: 3})
+		seen.awaitInOrder(s, 30)
 		require.NotContains(s, errorsOf(s.log), warning)
 
 		publisher := s.watermillPublisher(config)
@@ -317,8 +321,12 @@ func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
 		const handlerTimeout = time.Second
 		config, options := s.declareWithWatermill(s.watermillConfig(nil)), amqpshard.WatermillOptions{HandlerTimeout: handlerTimeout}
 		require.NoError(s, operate.ChangeHandler(s.Context(), s.store, operate.Pause, "stock", "tester", ""))
-		s.start(brokers.Open(amqpshard.NewWatermillSubscriber(config, options, s.log))(s), ignore)
-		s.publishRounds(config, 1, 1)
+		subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, options, s.log))(s)
+		s.start(subscriber, func(*message.Message) error {
+			s.Error("the handler is not paused")
+			return nil
+		})
+		s.publishRounds(config, workload{entities: 1, rounds: 1})
 		s.eventually(s.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
 		time.Sleep(2 * handlerTimeout)
 		require.NotContains(s, fmt.Sprint(s.log.Errors()), "takes too long")

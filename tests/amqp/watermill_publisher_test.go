@@ -24,7 +24,8 @@ func (f *fixture) proxiedPublisher(channels int) (*amqpshard.WatermillPublisher,
 	return publisher, network
 }
 
-func (f *fixture) result(results <-chan error) error {
+// awaitResult returns the next result of a call that runs in another goroutine.
+func (f *fixture) awaitResult(results <-chan error) error {
 	f.Helper()
 	select {
 	case err := <-results:
@@ -48,7 +49,7 @@ func TestWatermillPublisherKeepsItsChannelPoolWhenTheConnectionIsCut(t *testing.
 		network.Refuse(true)
 		network.Release()
 		for range callers {
-			require.Error(f, f.result(results))
+			require.Error(f, f.awaitResult(results))
 		}
 		network.Refuse(false)
 		f.publish(publisher, newMessage("a", "reconnected"))
@@ -69,7 +70,7 @@ func TestWatermillPublisherWithoutAFreeChannelAdvisesThePool(t *testing.T) {
 			}
 			return results
 		}
-		err := f.result(burst())
+		err := f.awaitResult(burst())
 		network.Release()
 		require.ErrorContains(f, err, "ChannelPoolSize")
 
@@ -77,7 +78,7 @@ func TestWatermillPublisherWithoutAFreeChannelAdvisesThePool(t *testing.T) {
 		results := burst()
 		network.Release()
 		for range callers {
-			require.NoError(f, f.result(results))
+			require.NoError(f, f.awaitResult(results))
 		}
 	})
 }
@@ -93,14 +94,14 @@ func TestWatermillPublisherGivesUpOnABrokerThatDoesNotRead(t *testing.T) {
 				results := make(chan error, 1)
 				go func() { results <- publisher.Publish(f.topic, newMessage("a", "blocked")) }()
 				var failed *ordering.PublishError
-				require.ErrorAs(f, f.result(results), &failed)
+				require.ErrorAs(f, f.awaitResult(results), &failed)
 				require.ErrorContains(f, failed, "not confirmed within 1s")
 				network.Release()
 				f.publish(publisher, newMessage("a", "reconnected"))
 
 				network.Stall()
 				go func() { results <- publisher.Close() }()
-				require.NoError(f, f.result(results))
+				require.NoError(f, f.awaitResult(results))
 			})
 		})
 	}

@@ -254,7 +254,7 @@ func TestWatermillSubscriberSeesThatQuorumIsTheDefaultQueueType(t *testing.T) {
 		}
 		vhost := "vhosts/" + f.topic
 		f.manage("PUT", vhost, `{"default_queue_type":"quorum"}`)
-		f.Cleanup(func() { f.manage("DELETE", vhost, "") })
+		f.Cleanup(func() { f.manage("DELETE", vhost, noBody) })
 		address, err := url.Parse(f.url)
 		require.NoError(f, err)
 		address.Path = "/" + f.topic
@@ -424,7 +424,7 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 	t.Parallel()
 	for name, configure := range map[string]func(f *fixture) stock.Config{
 		"a policy": func(f *fixture) stock.Config {
-			f.policy(1, fmt.Sprintf(`{"expires":%d}`, expiry.Milliseconds()))
+			f.applyPolicyWithPriority(1, fmt.Sprintf(`{"expires":%d}`, expiry.Milliseconds()))
 			return f.watermillConfig(nil)
 		},
 		"an argument, and an exclusive consumer": func(f *fixture) stock.Config {

@@ -26,6 +26,9 @@ type server struct {
 	watermill bool
 }
 
+// The choices of clients: this module's, or Watermill's.
+const ownClients, watermillClients = false, true
+
 // withEachClient runs a parallel subtest on this module's clients and one on Watermill's.
 func withEachClient(t *testing.T, test func(t *testing.T, watermill bool)) {
 	t.Helper()
@@ -98,7 +101,8 @@ func event(entity, id string) *message.Message {
 	return msg
 }
 
-func receive(t *testing.T, messages <-chan *message.Message) *message.Message {
+// receiveAndAck returns the next message, which it has acked.
+func receiveAndAck(t *testing.T, messages <-chan *message.Message) *message.Message {
 	t.Helper()
 	select {
 	case msg := <-messages:
@@ -127,7 +131,7 @@ func TestTwelveShardsAndADottedGroupReceiveEarlierMessagesInOrder(t *testing.T) 
 		messages, err := subscriber.Subscribe(t.Context(), topic)
 		require.NoError(t, err)
 		for range events {
-			msg := receive(t, messages)
+			msg := receiveAndAck(t, messages)
 			entity := msg.Metadata.Get(ordering.PartitionKeyMetadata)
 			got[entity] = append(got[entity], msg.UUID)
 		}
@@ -152,7 +156,7 @@ func TestUnknownTopicIsRefusedUntilAGroupSubscribes(t *testing.T) {
 		messages, err := subscriber.Subscribe(t.Context(), topic)
 		require.NoError(t, err)
 		require.NoError(t, publisher.Publish(topic, event("a", "late")))
-		require.Equal(t, "late", receive(t, messages).UUID)
+		require.Equal(t, "late", receiveAndAck(t, messages).UUID)
 	})
 }
 

@@ -34,7 +34,7 @@ func TestBothKafkaClientsPutAnEntityOnTheSamePartition(t *testing.T) {
 		require.NoError(t, stock.Publish(topic, event(strconv.Itoa(i), "stock")))
 	}
 	for range 2 * entities {
-		msg := receive(t, messages)
+		msg := receiveAndAck(t, messages)
 		want := ordering.Shard(msg.Metadata.Get("entity"), 8)
 		require.Equal(t, strconv.Itoa(want), msg.Metadata.Get(kafkashard.PartitionMetadata))
 	}
@@ -70,11 +70,11 @@ func TestWatermillClientsReadAnExistingProducerAndWarnOfMissingKeys(t *testing.T
 	messages, err := subscriber.Subscribe(t.Context(), topic)
 	require.NoError(t, err)
 	require.NoError(t, publisher.Publish(topic, event("a", "keyed")))
-	require.Equal(t, "keyed", receive(t, messages).UUID)
+	require.Equal(t, "keyed", receiveAndAck(t, messages).UUID)
 	require.Empty(t, log.Errors())
 
 	require.NoError(t, producer.Publish(topic, event("a", "keyless")))
-	require.Equal(t, "keyless", receive(t, messages).UUID)
+	require.Equal(t, "keyless", receiveAndAck(t, messages).UUID)
 	require.Len(t, log.Errors(), 1)
 	require.ErrorContains(t, log.Errors()[0].Err, ordering.PartitionKeyMetadata)
 }

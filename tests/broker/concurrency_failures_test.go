@@ -33,25 +33,26 @@ func TestConcurrencyLetsOtherEntitiesPassAFirstMessageThatHangs(t *testing.T) {
 	}
 	onEachSubscriber(t, func(t *testing.T, s server) {
 		svc, release := newService(t, s, setUp{broker: broker.Config{HandlerTimeout: 15 * time.Minute}}), make(chan struct{})
-		svc.publish(1, 3)
+		svc.publish(workload{entities: 1, eventsEach: 3})
 		svc.start(func(msg *message.Message) error {
 			if numberOf(msg) == 0 {
 				svc.block(release)
 			}
 			return nil
 		})
-		svc.publish(others, 1)
-		svc.await(&svc.applied, others)
+		svc.publish(workload{entities: others, eventsEach: 1})
+		svc.awaitAtLeast(&svc.applied, others)
 		testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE entity = 'order-0'")
 
 		close(release)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 		require.LessOrEqual(t, svc.running.highest(), concurrency)
 	})
 }
 
 func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 	t.Parallel()
+	const defaultPool, smallPool, placesInSmallPool = 0, 4, 3
 	check := func(driver testdb.Driver, pool, places int) func(*testing.T, server) {
 		return func(t *testing.T, s server) {
 			var network *proxy.Proxy
@@ -64,7 +65,7 @@ func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 					return network.Address
 				}),
 			})
-			svc.publish(40, 2)
+			svc.publish(workload{entities: 40, eventsEach: 2})
 			beginOutage := sync.OnceFunc(func() { network.Refuse(true) })
 			svc.start(func(msg *message.Message) error {
 				if numberOf(msg) == 30 {
@@ -72,22 +73,22 @@ func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 				}
 				return nil
 			})
-			svc.await(&failures, 25+3*(places+3)) // one for each entity that is left, and three for each slot and permit
+			svc.awaitAtLeast(&failures, 25+3*(places+3)) // one for each entity that is left, and three for each slot and permit
 			network.Refuse(false)
-			svc.awaitEffects(0)
+			svc.awaitAllEffects()
 		}
 	}
 	t.Run("large pool", func(t *testing.T) {
 		t.Parallel()
-		onEachSubscriber(t, check(testdb.PGX, 0, concurrency))
+		onEachSubscriber(t, check(testdb.PGX, defaultPool, concurrency))
 	})
 	t.Run("pool of 4", func(t *testing.T) {
 		t.Parallel()
-		onEachSubscriber(t, check(testdb.PGX, 4, 3))
+		onEachSubscriber(t, check(testdb.PGX, smallPool, placesInSmallPool))
 	})
 	t.Run("pool of 4 on MySQL", func(t *testing.T) {
 		t.Parallel()
-		onOneSubscriber(t, 0, check(testdb.MySQL, 4, 3))
+		onOneSubscriber(t, ownKafka, check(testdb.MySQL, smallPool, placesInSmallPool))
 	})
 }
 
@@ -112,10 +113,11 @@ func TestConcurrencyShutsDownWithoutWaitingForAHundredBackoffs(t *testing.T) {
 		svc := newService(t, s, setUp{
 			broker: broker.Config{CloseTimeout: 45 * time.Second}, aroundAttempt: countFailures(&failures),
 		})
-		svc.publish(failing, 1)
-		svc.publish(5, 2) // These wait, because the shard has as many messages in flight as it may.
+		svc.publish(workload{entities: failing, eventsEach: 1})
+		// These wait, because the shard has as many messages in flight as it may.
+		svc.publish(workload{entities: 5, eventsEach: 2})
 		stop := svc.start(func(*message.Message) error { return middleware.RetryAfter(errBadData, time.Minute) })
-		svc.await(&failures, failing)
+		svc.awaitAtLeast(&failures, failing)
 		began := time.Now()
 		stop()
 		require.NoError(t, svc.subscriber.Close())
@@ -124,7 +126,7 @@ func TestConcurrencyShutsDownWithoutWaitingForAHundredBackoffs(t *testing.T) {
 
 		svc.connect(s)
 		svc.start(succeed)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 	})
 }
 
@@ -134,7 +136,8 @@ func TestConcurrencyKeepsAnEntityWaitingForAHandlerThatIgnoresItsContext(t *test
 		return func(t *testing.T, s server) {
 			svc, release := newService(t, s, with), make(chan struct{})
 			var expired atomic.Int64
-			svc.publish(1, 1) // It warms the connections up, so that the timeout ends inside the handler.
+			// It warms the connections up, so that the timeout ends inside the handler.
+			svc.publish(workload{entities: 1, eventsEach: 1})
 			svc.start(func(msg *message.Message) error {
 				if numberOf(msg) == 1 {
 					svc.block(msg.Context().Done())
@@ -143,19 +146,19 @@ func TestConcurrencyKeepsAnEntityWaitingForAHandlerThatIgnoresItsContext(t *test
 				}
 				return nil
 			})
-			svc.awaitEffects(0)
-			svc.publish(1, 3)
-			svc.await(&expired, 1)
+			svc.awaitAllEffects()
+			svc.publish(workload{entities: 1, eventsEach: 3})
+			svc.awaitAtLeast(&expired, 1)
 			abandonedAt := time.Now().Add(4 * time.Second) // After 5 s the handler is abandoned, and its entity goes on.
-			svc.publish(30, 1)
-			svc.await(&svc.applied, 1+30)
+			svc.publish(workload{entities: 30, eventsEach: 1})
+			svc.awaitAtLeast(&svc.applied, 1+30)
 			var overtakers int64
 			row := svc.db.QueryRowContext(t.Context(), "SELECT COUNT(*) FROM effects WHERE entity = 'order-1'")
 			require.NoError(t, row.Scan(&overtakers))
 			require.True(t, overtakers+svc.poisoned.Load() == 0 || time.Now().After(abandonedAt), "the entity has not waited")
 
 			close(release)
-			svc.awaitEffects(1)
+			svc.awaitEffectsExceptPoisoned(1)
 			testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE event = 1")
 		}
 	}
@@ -169,10 +172,10 @@ func TestConcurrencyKeepsAnEntityWaitingForAHandlerThatIgnoresItsContext(t *test
 				return next(msg)
 			}
 		}
-		onOneSubscriber(t, 1, check(setUp{aroundAttempt: timeOutOne, retry: middleware.RetryPolicy{MaxAttempts: 2}}))
+		onOneSubscriber(t, ownAMQP, check(setUp{aroundAttempt: timeOutOne, retry: middleware.RetryPolicy{MaxAttempts: 2}}))
 	})
 	t.Run("HandlerTimeout", func(t *testing.T) {
 		t.Parallel()
-		onOneSubscriber(t, 2, check(setUp{broker: broker.Config{HandlerTimeout: 8 * time.Second}}))
+		onOneSubscriber(t, watermillKafka, check(setUp{broker: broker.Config{HandlerTimeout: 8 * time.Second}}))
 	})
 }

@@ -32,12 +32,14 @@ type api struct {
 	err      error
 	isNeeded func(event int) bool
 	isUp     atomic.Bool
+	failures atomic.Int64
 }
 
 func (a *api) call(msg *message.Message) error {
 	if a.isUp.Load() || !a.isNeeded(numberOf(msg)) {
 		return nil
 	}
+	a.failures.Add(1)
 	return a.err
 }
 
@@ -70,12 +72,13 @@ func TestConcurrencyRunsHealthyEventsAfterADeployACutAndAJoin(t *testing.T) {
 		svc.mayOverlap = true
 		carrier := &api{err: err, isNeeded: func(event int) bool { return event < failing }}
 		healthyEventsRun := func() {
-			svc.publish(healthy, 1)
+			svc.publish(workload{entities: healthy, eventsEach: 1})
 			testdb.Await(t, svc.db, svc.published-failing, "SELECT COUNT(*) FROM effects")
 		}
-		svc.publish(failing, 1)
+		svc.publish(workload{entities: failing, eventsEach: 1})
 		stop := svc.start(carrier.call)
 		healthyEventsRun()
+		svc.awaitAtLeast(&carrier.failures, 1)
 
 		stop()
 		require.NoError(t, svc.subscriber.Close())
@@ -84,6 +87,7 @@ func TestConcurrencyRunsHealthyEventsAfterADeployACutAndAJoin(t *testing.T) {
 		svc.start(carrier.call)
 		healthyEventsRun()
 
+		require.Positive(t, network.Bytes.Load(), "the subscriber does not connect through the proxy")
 		network.Cut()
 		healthyEventsRun()
 
@@ -93,11 +97,11 @@ func TestConcurrencyRunsHealthyEventsAfterADeployACutAndAJoin(t *testing.T) {
 			secondCalls.Add(1)
 			return carrier.call(msg)
 		})
-		svc.await(&secondCalls, concurrency)
+		svc.awaitAtLeast(&secondCalls, concurrency)
 		healthyEventsRun()
 
 		carrier.isUp.Store(true)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 		require.Empty(t, svc.log.linesWith("NewDeduplication"))
 	})
 }
@@ -106,11 +110,12 @@ func TestConcurrencyRunsHealthyEventsWhileOneInThreeFails(t *testing.T) {
 	whileWaitingOrFailing(t, func(t *testing.T, s server, err error) {
 		svc := newService(t, s, setUp{retry: manyAttempts})
 		carrier := &api{err: err, isNeeded: func(event int) bool { return event%3 == 0 }}
-		svc.publish(120, 1)
+		svc.publish(workload{entities: 120, eventsEach: 1})
 		svc.start(carrier.call)
-		svc.await(&svc.applied, 80)
+		svc.awaitAtLeast(&svc.applied, 80)
+		svc.awaitAtLeast(&carrier.failures, 1)
 		carrier.isUp.Store(true)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 	})
 }
 
@@ -120,7 +125,7 @@ func TestConcurrencyRunsHealthyEventsWhileRetriesHang(t *testing.T) {
 		const hanging = 2 * concurrency
 		svc, release := newService(t, s, setUp{}), make(chan struct{})
 		var retries atomic.Int64
-		svc.publish(hanging, 1)
+		svc.publish(workload{entities: hanging, eventsEach: 1})
 		svc.start(func(msg *message.Message) error {
 			switch {
 			case numberOf(msg) >= hanging:
@@ -133,12 +138,12 @@ func TestConcurrencyRunsHealthyEventsWhileRetriesHang(t *testing.T) {
 			}
 			return nil
 		})
-		svc.await(&retries, concurrency/2)
-		svc.publish(40, 1)
-		svc.await(&svc.applied, 40)
+		svc.awaitAtLeast(&retries, concurrency/2)
+		svc.publish(workload{entities: 40, eventsEach: 1})
+		svc.awaitAtLeast(&svc.applied, 40)
 		require.EqualValues(t, concurrency/2, retries.Load())
 		close(release)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 	})
 }
 
@@ -165,12 +170,12 @@ func TestConcurrencyPoisonsFewMessagesPerRoundWhileAnAPIIsDown(t *testing.T) {
 					countRound(&inRound, msg)
 					return errAPI
 				})
-				svc.publish(c.healthyBefore, 1)
-				svc.awaitEffects(0)
+				svc.publish(workload{entities: c.healthyBefore, eventsEach: 1})
+				svc.awaitAllEffects()
 
 				const failing = 4 * concurrency
-				svc.publish(failing*c.failEvery, 1)
-				svc.awaitEffects(failing)
+				svc.publish(workload{entities: failing * c.failEvery, eventsEach: 1})
+				svc.awaitEffectsExceptPoisoned(failing)
 				saved, earned := min(c.healthyBefore/10, concurrency), failing*(c.failEvery-1)/10
 				t.Logf("the largest round had %d dead letters", inRound.highest())
 				require.LessOrEqual(t, inRound.highest(), concurrency+saved+earned)
@@ -196,7 +201,7 @@ func TestConcurrencyPoisonsFewMessagesPerRoundWhileTheirParentRowsAreMissing(t *
 	for name, driver := range map[string]testdb.Driver{"PostgreSQL": testdb.PGX, "MySQL": testdb.MySQL, "SQLite": testdb.SQLite} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			onOneSubscriber(t, 1, func(t *testing.T, s server) {
+			onOneSubscriber(t, ownAMQP, func(t *testing.T, s server) {
 				database := testdb.Create(t, driver)
 				if name == "SQLite" {
 					database.DSN += "&_pragma=foreign_keys(1)"
@@ -205,13 +210,13 @@ func TestConcurrencyPoisonsFewMessagesPerRoundWhileTheirParentRowsAreMissing(t *
 				testdb.Exec(t, svc.db, "CREATE TABLE customers (id integer PRIMARY KEY)")
 				testdb.Exec(t, svc.db, "CREATE TABLE orders (customer integer, FOREIGN KEY (customer) REFERENCES customers (id))")
 				var inRound gauge
-				svc.publish(4*concurrency, 1)
+				svc.publish(workload{entities: 4 * concurrency, eventsEach: 1})
 				svc.start(func(msg *message.Message) error {
 					countRound(&inRound, msg)
 					_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO orders VALUES (1)")
 					return err
 				})
-				svc.awaitEffects(4 * concurrency)
+				svc.awaitEffectsExceptPoisoned(4 * concurrency)
 				require.LessOrEqual(t, inRound.highest(), concurrency)
 			})
 		})
@@ -227,7 +232,7 @@ func TestLogNamesTheEntityThatWaitsAndFillsItsShard(t *testing.T) {
 		if strings.HasPrefix(s.url, "kafka") {
 			svc.payload = make([]byte, 50<<10)
 		}
-		svc.publish(1, 110)
+		svc.publish(workload{entities: 1, eventsEach: 110})
 		svc.start(carrier.call)
 
 		waits := svc.awaitLine("Message waits")
@@ -239,7 +244,7 @@ func TestLogNamesTheEntityThatWaitsAndFillsItsShard(t *testing.T) {
 		require.Contains(t, full.Fields["limit"], "prefetch")
 
 		carrier.isUp.Store(true)
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 	})
 }
 
@@ -255,9 +260,10 @@ func TestConcurrencyWithoutDeduplicationWarnsWhereAShutdownRepeatsEvents(t *test
 	onEachSubscriber(t, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{withoutDeduplication: true})
 		carrier := &api{err: errAPIIsDown, isNeeded: func(event int) bool { return event == 0 }}
-		svc.publish(5, 1)
+		svc.publish(workload{entities: 5, eventsEach: 1})
 		stop := svc.start(carrier.call)
-		svc.await(&svc.applied, 4)
+		svc.awaitAtLeast(&svc.applied, 4)
+		svc.awaitAtLeast(&carrier.failures, 1)
 		stop()
 		require.NoError(t, svc.subscriber.Close())
 		if strings.HasPrefix(s.url, "kafka") {

@@ -3,7 +3,9 @@ package broker_test
 import (
 	"context"
 	"crypto/rand"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -27,19 +29,28 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// runBacklog handles a backlog with duplicates and with events that fail once. The first calls wait until atOnce run.
-func (s *service) runBacklog(atOnce int) {
+// runBacklogWithCallsAtOnce handles a backlog with duplicates and with events that fail once. The first calls wait
+// until atOnce run.
+func (s *service) runBacklogWithCallsAtOnce(atOnce int) {
 	s.t.Helper()
-	require.NoError(s.t, s.publisher.Publish(s.topic, s.publish(12, 3)[:6]...))
-	s.publish(8, 2)
-	meet := s.meeting(atOnce)
+	duplicates := s.publish(workload{entities: 12, eventsEach: 3})[:6]
+	require.NoError(s.t, s.publisher.Publish(s.topic, duplicates...))
+	for ofEntity := range slices.Chunk(duplicates, 3) {
+		// This event takes effect only after its entity's duplicates have been handled.
+		s.publishFor(ofEntity[0].Metadata.Get("entity"))
+	}
+	s.publish(workload{entities: 8, eventsEach: 2})
+	meet := s.blockUntilCallsAtOnce(atOnce)
+	var hasFailed atomic.Bool
 	s.start(func(msg *message.Message) error {
 		if numberOf(msg)%10 == 9 && middleware.Attempt(msg.Context()) == 1 {
+			hasFailed.Store(true)
 			return errBadData
 		}
 		return meet(msg)
 	})
-	s.awaitEffects(0)
+	s.awaitAllEffects()
+	require.True(s.t, hasFailed.Load(), "no event has failed")
 }
 
 // requireWarning checks that the option has got one warning, which contains remedy.
@@ -54,8 +65,8 @@ func TestConcurrencyIsOneLimitOverAllShardsAndGetsNoWarning(t *testing.T) {
 	t.Parallel()
 	onEachSubscriber(t, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{broker: broker.Config{Shards: 2}})
-		svc.runBacklog(concurrency)
-		svc.requireLimit(concurrency)
+		svc.runBacklogWithCallsAtOnce(concurrency)
+		svc.requireCallsAtOnce(concurrency)
 		require.Empty(t, svc.log.linesWith("Concurrency"))
 	})
 }
@@ -86,8 +97,8 @@ func TestConcurrencyWorksWithOtherStoresAndWithDecorators(t *testing.T) {
 				with := c.with
 				with.database = testdb.Create(t, c.driver)
 				svc := newService(t, s, with)
-				svc.runBacklog(c.limit)
-				svc.requireLimit(c.limit)
+				svc.runBacklogWithCallsAtOnce(c.limit)
+				svc.requireCallsAtOnce(c.limit)
 				require.Empty(t, svc.log.linesWith("Concurrency"))
 			})
 		})
@@ -96,11 +107,11 @@ func TestConcurrencyWorksWithOtherStoresAndWithDecorators(t *testing.T) {
 
 func TestConcurrencyWorksOnASubscriberThatWasDecoratedOutsideTheRouter(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 2, func(t *testing.T, s server) {
+	onOneSubscriber(t, watermillKafka, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{})
 		svc.subscriber = testdb.Must(message.MessageTransformSubscriberDecorator(func(*message.Message) {})(svc.subscriber))(t)
-		svc.runBacklog(concurrency)
-		svc.requireLimit(concurrency)
+		svc.runBacklogWithCallsAtOnce(concurrency)
+		svc.requireCallsAtOnce(concurrency)
 		require.Empty(t, svc.log.linesWith("Concurrency"))
 	})
 }
@@ -108,9 +119,11 @@ func TestConcurrencyWorksOnASubscriberThatWasDecoratedOutsideTheRouter(t *testin
 // The messages that wait in such a decorator must leave a place for the retry of the one that it has passed on.
 func TestConcurrencyDoesNotDeadlockBehindADecoratorThatWaitsForEachAck(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 3, func(t *testing.T, s server) {
-		serial := func(s message.Subscriber) (message.Subscriber, error) { return copier{s, true}, nil }
-		newService(t, s, setUp{decorator: serial}).runBacklog(1)
+	onOneSubscriber(t, watermillAMQP, func(t *testing.T, s server) {
+		serial := func(s message.Subscriber) (message.Subscriber, error) {
+			return copier{Subscriber: s, oneAtATime: true}, nil
+		}
+		newService(t, s, setUp{decorator: serial}).runBacklogWithCallsAtOnce(1)
 	})
 }
 
@@ -152,53 +165,53 @@ func (c copier) Subscribe(ctx context.Context, topic string) (<-chan *message.Me
 // If an entity's event of the second producer overtook one of the first, that one would be poisoned as fenced.
 func TestConcurrencyKeepsTheOrderThatRejectReplayedNeeds(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 0, func(t *testing.T, s server) {
+	onOneSubscriber(t, ownKafka, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{deduplication: []middleware.Option{middleware.RejectReplayed()}})
 		plain := svc.publisher
 		restartProducer := func() {
 			svc.publisher = testdb.Must(producer.New(t.Context(), svc.store, "shop"))(t).Publisher(plain, entityOf)
 		}
 		restartProducer()
-		first := svc.publish(concurrency, 3)
+		first := svc.publish(workload{entities: concurrency, eventsEach: 3})
 		restartProducer()
 		for _, msg := range first {
 			svc.publishFor(msg.Metadata.Get("entity"))
 		}
 		svc.publisher = plain
-		svc.start(svc.meeting(concurrency))
-		svc.awaitEffects(0)
-		svc.requireLimit(concurrency)
+		svc.start(svc.blockUntilCallsAtOnce(concurrency))
+		svc.awaitAllEffects()
+		svc.requireCallsAtOnce(concurrency)
 
 		restartProducer()
-		replayed := svc.publish(concurrency, 1)
-		svc.awaitEffects(0)
+		replayed := svc.publish(workload{entities: concurrency, eventsEach: 1})
+		svc.awaitAllEffects()
 		testdb.Exec(t, svc.db, "DELETE FROM processed_messages") // Now only its number identifies a replay.
 		require.NoError(t, svc.publisher.Publish(svc.topic, replayed...))
 		for _, msg := range replayed {
 			svc.publishFor(msg.Metadata.Get("entity"))
 		}
-		svc.awaitEffects(0)
+		svc.awaitAllEffects()
 	})
 }
 
 func TestConcurrencyOrdersAnEntityWhoseEventsHaveDifferentPartitionKeys(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 1, func(t *testing.T, s server) {
+	onOneSubscriber(t, ownAMQP, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{})
 		svc.publisher = testdb.Must(message.MessageTransformPublisherDecorator(func(msg *message.Message) {
 			msg.Metadata.Set(ordering.PartitionKeyMetadata, msg.UUID)
 		})(svc.publisher))(t)
-		svc.runBacklog(concurrency)
-		svc.requireLimit(concurrency)
+		svc.runBacklogWithCallsAtOnce(concurrency)
+		svc.requireCallsAtOnce(concurrency)
 	})
 }
 
 func TestConcurrencyIsLoweredToWhatASmallPoolAllows(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 2, func(t *testing.T, s server) {
+	onOneSubscriber(t, watermillKafka, func(t *testing.T, s server) {
 		svc := newService(t, s, setUp{pool: 4})
-		svc.runBacklog(3)
-		svc.requireLimit(3)
+		svc.runBacklogWithCallsAtOnce(3)
+		svc.requireCallsAtOnce(3)
 		svc.requireWarning("SetMaxOpenConns")
 	})
 }
@@ -208,10 +221,10 @@ func TestConcurrencyLeavesASmallPrefetchAsItIs(t *testing.T) {
 	withEachClient(t, func(t *testing.T, watermill bool) {
 		const prefetch = 3
 		svc := newService(t, server{brokerURL(t, services.AMQP4), watermill}, withPrefetch(prefetch))
-		svc.publish(30, 1)
-		svc.start(svc.meeting(prefetch))
-		svc.awaitEffects(0)
-		svc.requireLimit(prefetch)
+		svc.publish(workload{entities: 30, eventsEach: 1})
+		svc.start(svc.blockUntilCallsAtOnce(prefetch))
+		svc.awaitAllEffects()
+		svc.requireCallsAtOnce(prefetch)
 	})
 }
 
@@ -230,18 +243,19 @@ func TestConcurrencyOverridesParallel(t *testing.T) {
 			svc := newService(t, server{url: kafkaURL(t)}, setUp{})
 			options := kafkashard.WatermillOptions{Parallel: parallel}
 			svc.subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(svc.kafkaConfig(), options, svc.log))(t)
-			meet := svc.meeting(concurrency)
-			svc.publish(1, 1) // Parallel applies until the first message has reached the middleware.
+			meet := svc.blockUntilCallsAtOnce(concurrency)
+			// Parallel applies until the first message has reached the middleware.
+			svc.publish(workload{entities: 1, eventsEach: 1})
 			svc.start(func(msg *message.Message) error {
 				if numberOf(msg) == 0 {
 					return nil
 				}
 				return meet(msg)
 			})
-			svc.awaitEffects(0)
-			svc.publish(40, 3)
-			svc.awaitEffects(0)
-			svc.requireLimit(concurrency)
+			svc.awaitAllEffects()
+			svc.publish(workload{entities: 40, eventsEach: 3})
+			svc.awaitAllEffects()
+			svc.requireCallsAtOnce(concurrency)
 			require.Empty(t, svc.log.linesWith("Concurrency"))
 		})
 		t.Run(name+" with a backlog", func(t *testing.T) {
@@ -249,7 +263,7 @@ func TestConcurrencyOverridesParallel(t *testing.T) {
 			svc := newService(t, server{url: kafkaURL(t)}, setUp{})
 			options := kafkashard.WatermillOptions{Parallel: parallel}
 			svc.subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(svc.kafkaConfig(), options, svc.log))(t)
-			svc.runBacklog(concurrency)
+			svc.runBacklogWithCallsAtOnce(concurrency)
 		})
 	}
 }
@@ -268,20 +282,20 @@ func TestConcurrencyThatCannotWorkChangesNothingAndWarnsOnce(t *testing.T) {
 	}{
 		{"watermill-amqp's default prefetch", "PrefetchCount", func(t *testing.T) *service {
 			unchanged := broker.Config{WatermillAMQP: func(*amqp.Config) {}}
-			return newService(t, server{brokerURL(t, services.AMQP4), true}, setUp{broker: unchanged})
+			return newService(t, server{brokerURL(t, services.AMQP4), watermillClients}, setUp{broker: unchanged})
 		}},
 		{"amqpshard with a prefetch of 1", "Config.Prefetch", func(t *testing.T) *service {
 			return newService(t, server{url: brokerURL(t, services.AMQP4)}, withPrefetch(1))
 		}},
 		{"queue without a single active consumer", "single active consumer", func(t *testing.T) *service {
-			return onExistingQueue(t, nil, true)
+			return onExistingQueue(t, existingQueue{readWithAMQPShard: true})
 		}},
 		{"queue with a delivery limit", "limit", func(t *testing.T) *service {
 			limited := amqp091.Table{"x-queue-type": "quorum", "x-single-active-consumer": true, "x-delivery-limit": 5}
-			return onExistingQueue(t, limited, true)
+			return onExistingQueue(t, existingQueue{arguments: limited, readWithAMQPShard: true})
 		}},
 		{"watermill-amqp's subscriber", "NewWatermillSubscriber", func(t *testing.T) *service {
-			return onExistingQueue(t, nil, false)
+			return onExistingQueue(t, existingQueue{readWithAMQPShard: false})
 		}},
 		{"watermill-kafka's subscriber", "NewWatermillSubscriber", func(t *testing.T) *service {
 			svc := newService(t, server{url: kafkaURL(t)}, setUp{})
@@ -300,18 +314,18 @@ func TestConcurrencyThatCannotWorkChangesNothingAndWarnsOnce(t *testing.T) {
 			return newService(t, server{url: kafkaURL(t)}, setUp{withoutFailureHandling: true})
 		}},
 		{"no failure handling on RabbitMQ", "NewFailureHandling", func(t *testing.T) *service {
-			return newService(t, server{brokerURL(t, services.AMQP4), true}, setUp{withoutFailureHandling: true})
+			return newService(t, server{brokerURL(t, services.AMQP4), watermillClients}, setUp{withoutFailureHandling: true})
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			svc := c.open(t)
-			svc.publish(10, 2)
+			svc.publish(workload{entities: 10, eventsEach: 2})
 			svc.start(func(*message.Message) error {
 				time.Sleep(5 * time.Millisecond) // so that concurrent calls would overlap
 				return nil
 			})
-			svc.awaitEffects(0)
+			svc.awaitAllEffects()
 			require.Equal(t, 1, svc.running.highest())
 			testdb.Want(t, svc.db, 0, "SELECT COUNT(*) FROM effects WHERE call_number <> event + 1")
 			svc.requireWarning(c.remedy)
@@ -320,8 +334,13 @@ func TestConcurrencyThatCannotWorkChangesNothingAndWarnsOnce(t *testing.T) {
 	}
 }
 
-// onExistingQueue returns a service on a queue that watermill-amqp has declared with those arguments.
-func onExistingQueue(t *testing.T, arguments amqp091.Table, readWithAMQPShard bool) *service {
+type existingQueue struct {
+	arguments         amqp091.Table
+	readWithAMQPShard bool // Otherwise watermill-amqp's subscriber reads it.
+}
+
+// onExistingQueue returns a service on a queue that watermill-amqp has declared.
+func onExistingQueue(t *testing.T, queue existingQueue) *service {
 	url, svc := brokerURL(t, services.AMQP4), newServiceWithoutClients(t, "test."+rand.Text(), setUp{})
 	channel := testdb.Must(brokers.Open(amqp091.Dial(url))(t).Channel())(t)
 	t.Cleanup(func() {
@@ -329,11 +348,11 @@ func onExistingQueue(t *testing.T, arguments amqp091.Table, readWithAMQPShard bo
 		testdb.Must(channel.QueueDelete(svc.topic+".poison", false, false, false))(t)
 	})
 	config := amqp.NewDurableQueueConfig(url)
-	config.Queue.Arguments, config.Consume.Qos.PrefetchCount, config.Publish.ConfirmDelivery = arguments, 100, true
+	config.Queue.Arguments, config.Consume.Qos.PrefetchCount, config.Publish.ConfirmDelivery = queue.arguments, 100, true
 	stock := brokers.Open(amqp.NewSubscriber(config, svc.log))(t)
 	require.NoError(t, stock.SubscribeInitialize(svc.topic))
 	svc.publisher, svc.subscriber = brokers.Open(amqp.NewPublisher(config, svc.log))(t), stock
-	if readWithAMQPShard {
+	if queue.readWithAMQPShard {
 		svc.subscriber = brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, svc.log))(t)
 	}
 	return svc

@@ -41,7 +41,7 @@ func TestDeadLetterIsStoredAndConfirmedWhateverItsReason(t *testing.T) {
 		for _, quoted := range []string{strings.Repeat("é", 70_000), strings.Repeat("x", 2<<20), "\xff\x00"} {
 			var confirmed confirmations
 			require.NoError(t, publisher.Publish(topic, confirmed.deadLetter("1", "parse "+quoted+": invalid")))
-			reason := receive(t, messages).Metadata.Get(envelope.PoisonedReason)
+			reason := receiveAndAck(t, messages).Metadata.Get(envelope.PoisonedReason)
 			require.LessOrEqual(t, len(reason), envelope.MaxReason)
 			require.Regexp(t, "^parse .*: invalid$", reason)
 			require.Equal(t, confirmations{"1"}, confirmed)
@@ -123,5 +123,5 @@ func TestMessageWhoseDeadLetterIsRefusedBeforeSendingStaysInItsQueue(t *testing.
 	failed.Metadata.Set(envelope.PoisonedReason, "failed")
 	require.ErrorIs(t, publisher.Publish("invalid name", failed), ordering.ErrInvalidOption)
 	failed.Nack()
-	require.Equal(t, "1", receive(t, messages).UUID)
+	require.Equal(t, "1", receiveAndAck(t, messages).UUID)
 }

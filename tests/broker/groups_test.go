@@ -73,7 +73,7 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1, nameLength: 40})
 		messages := testdb.Must(testdb.Must(service.ForGroup(group))(t).Subscribe(t.Context(), topic))(t)
 		require.NoError(t, publisher.Publish(topic, event("a", "1")))
-		receive(t, messages)
+		receiveAndAck(t, messages)
 		members := testdb.Must(admin.DescribeConsumerGroups([]string{group}))(t)[0].Members
 		require.Len(t, members, 1)
 		for _, member := range members {

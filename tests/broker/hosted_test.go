@@ -100,7 +100,7 @@ func TestURLChoosesTheCompressionOfPublishesAndRequeues(t *testing.T) {
 				require.NoError(t, publisher.Publish("poison", failedOrder("a", "1", payload)))
 				require.Equal(t, 1, requeueAll(t, s))
 				require.Equal(t, []string{codec, codec}, stored())
-				require.EqualValues(t, payload, receive(t, testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)).Payload)
+				require.EqualValues(t, payload, receiveAndAck(t, testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)).Payload)
 			})
 		})
 	}
@@ -183,7 +183,7 @@ func poisonAndRequeue(t *testing.T, s server) {
 	require.Equal(t, len(ids), requeueAll(t, s))
 	received := map[string]bool{}
 	for len(received) < len(ids) { // A member that rejoins its group gets some again.
-		received[receive(t, messages).UUID] = true
+		received[receiveAndAck(t, messages).UUID] = true
 	}
 	require.Equal(t, ids, slices.Sorted(maps.Keys(received)))
 }
@@ -204,6 +204,20 @@ func TestServiceStartsPublishesAndRequeuesWithFourLoginsASecond(t *testing.T) {
 	})
 }
 
+// loginLimit refuses all logins while it is on. It ends four seconds after its first refusal, which is later than
+// sarama's own retries end.
+type loginLimit struct{ isOn, hasRefused atomic.Bool }
+
+func (l *loginLimit) refusal(int32) string {
+	if !l.isOn.Load() {
+		return ""
+	}
+	if !l.hasRefused.Swap(true) {
+		time.AfterFunc(4*time.Second, func() { l.isOn.Store(false) })
+	}
+	return tooManyConnects
+}
+
 // Other instances use up the limit after this one has started.
 func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 	t.Parallel()
@@ -213,19 +227,13 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 	}{"own": {}, "transactional": {transactionalID: "stock"}, "watermill": {watermill: true}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var isLimited atomic.Bool
-			hosts := guardedKafka(t, func(int32) string {
-				if isLimited.Load() {
-					return tooManyConnects
-				}
-				return ""
-			}, kfake.SeedTopics(4, "orders"))
+			var limit loginLimit
+			hosts := guardedKafka(t, limit.refusal, kfake.SeedTopics(4, "orders"))
 			publisher, _ := openClients(t, server{url: asShop + hosts, watermill: client.watermill}, broker.Config{
 				Kafka:          func(c *kafkashard.Config) { c.TransactionalID = client.transactionalID },
 				WatermillKafka: func(*sarama.Config) {},
 			})
-			isLimited.Store(true)
-			defer time.AfterFunc(4*time.Second, func() { isLimited.Store(false) }).Stop() // Sarama's own retries end sooner.
+			limit.isOn.Store(true)
 			const entities = "abcdefgh"
 			var publishing sync.WaitGroup
 			for entity := range strings.SplitSeq(entities, "") {
@@ -235,13 +243,17 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 			}
 			publishing.Wait()
 			require.False(t, t.Failed())
+			// Sarama may already be connected to each leader, whereas franz-go publishes on connections of its own.
+			if !client.watermill {
+				require.True(t, limit.hasRefused.Load(), "no login was refused")
+			}
 
-			isLimited.Store(false)
+			limit.isOn.Store(false)
 			_, subscriber := openClients(t, server{url: asShop + hosts}, broker.Config{Group: "stock"})
 			messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
 			received := map[string]string{}
 			for range 3 * len(entities) {
-				msg := receive(t, messages)
+				msg := receiveAndAck(t, messages)
 				received[msg.Metadata["entity"]] += msg.UUID
 			}
 			for entity, ids := range received {
@@ -256,19 +268,14 @@ func TestPublishWaitsForTheLoginLimitAndKeepsItsOrder(t *testing.T) {
 func TestPublishRepeatsOnlyTheRecordsThatTheLoginLimitHasStopped(t *testing.T) {
 	t.Parallel()
 	const partitions, entities = 6, 40
-	var isLimited atomic.Bool
-	cluster := guardedCluster(t, func(int32) string {
-		if isLimited.Load() {
-			return tooManyConnects
-		}
-		return ""
-	}, kfake.SeedTopics(partitions, "orders"))
+	var limit loginLimit
+	cluster := guardedCluster(t, limit.refusal, kfake.SeedTopics(partitions, "orders"))
 	for partition := range int32(partitions) {
 		require.NoError(t, cluster.MoveTopicPartition("orders", partition, partition%3))
 	}
 	cluster.ControlKey(kmsg.Metadata.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
 		cluster.KeepControl()
-		if isLimited.Load() {
+		if limit.isOn.Load() {
 			return nil, errors.New("the connection is lost"), true
 		}
 		return nil, nil, false
@@ -284,9 +291,9 @@ func TestPublishRepeatsOnlyTheRecordsThatTheLoginLimitHasStopped(t *testing.T) {
 	for entity := range entities {
 		messages = append(messages, event(fmt.Sprint(entity), "1"))
 	}
-	isLimited.Store(true)
-	defer time.AfterFunc(4*time.Second, func() { isLimited.Store(false) }).Stop()
+	limit.isOn.Store(true)
 	require.NoError(t, publisher.Publish("orders", messages...))
+	require.True(t, limit.hasRefused.Load(), "no login was refused")
 	var stored int64
 	for _, partition := range cluster.PartitionInfos("orders") {
 		stored += partition.HighWatermark
@@ -314,13 +321,15 @@ func TestInstanceStartsUnderTheLoginLimitWhileTheFirstAddressIsSilent(t *testing
 	t.Parallel()
 	silent := testdb.Must(new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0"))(t) // It never accepts.
 	t.Cleanup(func() { _ = silent.Close() })
+	const refusals = 6
 	var logins atomic.Int32
 	hosts := guardedKafka(t, func(int32) string {
-		if logins.Add(1) <= 6 {
+		if logins.Add(1) <= refusals {
 			return tooManyConnects
 		}
 		return ""
 	}, kfake.SeedTopics(1, "orders"))
 	publisher, _ := openClients(t, server{url: asShop + silent.Addr().String() + "," + hosts}, broker.Config{Group: "stock"})
 	require.NoError(t, publisher.Publish("orders", event("a", "1")))
+	require.Greater(t, logins.Load(), int32(refusals), "the instance has not met the login limit")
 }

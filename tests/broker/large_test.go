@@ -71,11 +71,11 @@ func TestLargeKafkaEventsArePoisonedAndRequeued(t *testing.T) {
 		}})
 		large := [][]byte{noise(1_020_000), digits(1_500_000), make([]byte, 5<<20)}
 		for _, svc.payload = range large {
-			svc.publish(1, 1)
+			svc.publish(workload{entities: 1, eventsEach: 1})
 		}
 		svc.publisher, svc.payload = own, nil
-		svc.publish(20, 1)
-		svc.awaitEffects(len(large))
+		svc.publish(workload{entities: 20, eventsEach: 1})
+		svc.awaitEffectsExceptPoisoned(len(large))
 		require.Empty(t, svc.log.linesWith("max.message.bytes"))
 
 		isRepaired.Store(true)
@@ -122,7 +122,7 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		require.Eventually(t, func() bool { return publisher.Publish(topic, huge) == nil }, patience, 100*time.Millisecond)
 		messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
 		for _, id := range []string{"small", "large", "last", "huge"} {
-			require.Equal(t, id, receive(t, messages).UUID)
+			require.Equal(t, id, receiveAndAck(t, messages).UUID)
 		}
 	})
 }
@@ -143,7 +143,7 @@ func TestLargeDeadLetterDoesNotFenceATransactionalPublisher(t *testing.T) {
 	}
 	messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
 	for _, id := range []string{"before", "large", "after"} {
-		require.Equal(t, id, receive(t, messages).UUID)
+		require.Equal(t, id, receiveAndAck(t, messages).UUID)
 	}
 }
 

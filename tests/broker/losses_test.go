@@ -74,7 +74,8 @@ func (s *site) awaitConsumer(ch *amqp.Channel, queue string) {
 func TestQueueOrTopicThatIsDeletedUnderABacklogIsReported(t *testing.T) {
 	t.Parallel()
 	for number := range subscribers {
-		isPlugin := number == 1 || number == 2 // Each broker and each kind of client gets both set-ups.
+		// Each broker and each kind of client gets both set-ups.
+		isPlugin := number == ownAMQP || number == watermillKafka
 		t.Run(fmt.Sprint(number, ",plugin=", isPlugin), func(t *testing.T) {
 			t.Parallel()
 			onOneSubscriber(t, number, func(t *testing.T, server server) {
@@ -159,8 +160,8 @@ func TestRabbitMQThatComesBackEmptyIsReported(t *testing.T) {
 		network.Refuse(true)
 		s.await("the lost connection", func() bool { return in.isUnready() && in.problems().OwnShards == 0 })
 		require.NotEmpty(s, s.log.linesWith("Connection lost"))
-		s.manage(http.MethodDelete, "vhosts/"+s.topic, "")
-		s.manage(http.MethodPut, "vhosts/"+s.topic, "")
+		s.manage(http.MethodDelete, "vhosts/"+s.topic, noBody)
+		s.manage(http.MethodPut, "vhosts/"+s.topic, noBody)
 		network.Refuse(false)
 		s.awaitShards(2, in)
 		require.True(s, in.hasLoss())

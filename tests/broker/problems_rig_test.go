@@ -76,8 +76,8 @@ func newSiteOnRabbitMQ(t *testing.T, s server, management string) *site {
 	site.management = management
 	site.server.url = strings.TrimSuffix(s.url, "/") + "/" + site.topic + "?heartbeat=60"
 	site.serviceURL = site.server.url
-	site.manage(http.MethodPut, "vhosts/"+site.topic, "")
-	t.Cleanup(func() { site.manage(http.MethodDelete, "vhosts/"+site.topic, "") })
+	site.manage(http.MethodPut, "vhosts/"+site.topic, noBody)
+	t.Cleanup(func() { site.manage(http.MethodDelete, "vhosts/"+site.topic, noBody) })
 	return site
 }
 
@@ -311,6 +311,9 @@ func (s *site) channel() *amqp.Channel {
 	return testdb.Must(conn.Channel())(s)
 }
 
+const noBody = ""
+
+// manage calls RabbitMQ's management API.
 func (s *site) manage(method, path, body string) {
 	s.Helper()
 	ctx := context.WithoutCancel(s.Context()) // Cleanups call it too.
@@ -326,7 +329,7 @@ func (s *site) manage(method, path, body string) {
 // asUser lets later instances connect as a RabbitMQ user, whose permissions grant then sets.
 func (s *site) asUser() (grant func(configure, write, read string)) {
 	s.manage(http.MethodPut, "users/"+s.topic, `{"password":"test","tags":""}`)
-	s.Cleanup(func() { s.manage(http.MethodDelete, "users/"+s.topic, "") })
+	s.Cleanup(func() { s.manage(http.MethodDelete, "users/"+s.topic, noBody) })
 	address := testdb.Must(url.Parse(s.serviceURL))(s)
 	address.User = url.UserPassword(s.topic, "test")
 	s.serviceURL = address.String()

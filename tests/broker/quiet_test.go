@@ -19,7 +19,9 @@ func TestQuiet(t *testing.T) {
 	skipUnlessLong(t)
 	t.Parallel()
 	rabbitMQ, kafka := services.Value(t, services.AMQP4), kafkaURL(t)
-	everywhere := []server{{rabbitMQ, false}, {rabbitMQ, true}, {kafka, false}, {kafka, true}}
+	everywhere := []server{
+		{rabbitMQ, ownClients}, {rabbitMQ, watermillClients}, {kafka, ownClients}, {kafka, watermillClients},
+	}
 	cases := []struct {
 		name    string
 		servers []server

@@ -144,7 +144,7 @@ func checkSecured(t *testing.T, address url.URL, params url.Values, watermill bo
 	messages, err := subscriber.Subscribe(t.Context(), topic)
 	require.NoError(t, err)
 	require.NoError(t, publisher.Publish(topic, event("a", "1")))
-	require.Equal(t, "1", receive(t, messages).UUID)
+	require.Equal(t, "1", receiveAndAck(t, messages).UUID)
 
 	// Any topic without a consumer can stand for a poison topic.
 	require.NoError(t, subscriber.Close())

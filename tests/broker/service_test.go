@@ -40,16 +40,24 @@ const (
 
 var entityOf = ordering.FromMetadata("entity")
 
+// The indexes of subscribers.
+const (
+	ownKafka = iota
+	ownAMQP
+	watermillKafka
+	watermillAMQP
+)
+
 // subscribers are the four that can deliver a shard's messages concurrently.
 var subscribers = []struct {
 	name      string
 	broker    services.Name
 	watermill bool
 }{
-	{"kafka/own", services.Kafka, false},
-	{"amqp4/own", services.AMQP4, false},
-	{"kafka/watermill", services.Kafka, true},
-	{"amqp4/watermill", services.AMQP4, true},
+	ownKafka:       {"kafka/own", services.Kafka, ownClients},
+	ownAMQP:        {"amqp4/own", services.AMQP4, ownClients},
+	watermillKafka: {"kafka/watermill", services.Kafka, watermillClients},
+	watermillAMQP:  {"amqp4/watermill", services.AMQP4, watermillClients},
 }
 
 // onOneSubscriber runs the case with that number on one of the four subscribers, so that a table's cases take turns.
@@ -216,11 +224,14 @@ func numberOf(msg *message.Message) int {
 	return number
 }
 
-// publish sends perEntity consecutive events for each of some new entities. It returns the events.
-func (s *service) publish(entities, perEntity int) []*message.Message {
-	events := make([]*message.Message, entities*perEntity)
+// workload is a number of new entities, each with some consecutive events.
+type workload struct{ entities, eventsEach int }
+
+// publish sends a workload, and returns its events.
+func (s *service) publish(w workload) []*message.Message {
+	events := make([]*message.Message, w.entities*w.eventsEach)
 	for i := range events {
-		events[i] = event(fmt.Sprint("order-", s.published+i/perEntity), strconv.Itoa(s.published+i))
+		events[i] = event(fmt.Sprint("order-", s.published+i/w.eventsEach), strconv.Itoa(s.published+i))
 		events[i].Payload = s.payload
 	}
 	s.published += len(events)
@@ -236,8 +247,8 @@ func (s *service) publishFor(entity string) {
 	s.published++
 }
 
-// await returns when counter has reached want. It gives up if the counter stops rising.
-func (s *service) await(counter *atomic.Int64, want int) {
+// awaitAtLeast returns when counter has reached want. It gives up if the counter stops rising.
+func (s *service) awaitAtLeast(counter *atomic.Int64, want int) {
 	s.t.Helper()
 	for last := counter.Load(); last < int64(want); last = counter.Load() {
 		require.Eventually(s.t, func() bool { return counter.Load() > last }, patience, 10*time.Millisecond,
@@ -245,10 +256,16 @@ func (s *service) await(counter *atomic.Int64, want int) {
 	}
 }
 
-// awaitEffects waits until all events but the poisoned ones have taken effect, once and in their entity's order.
-func (s *service) awaitEffects(poisoned int) {
+// awaitAllEffects waits until all events have taken effect, once and in their entity's order, and none is poisoned.
+func (s *service) awaitAllEffects() {
 	s.t.Helper()
-	s.await(&s.poisoned, poisoned)
+	s.awaitEffectsExceptPoisoned(0)
+}
+
+// awaitEffectsExceptPoisoned is awaitAllEffects where exactly that many events become dead letters instead.
+func (s *service) awaitEffectsExceptPoisoned(poisoned int) {
+	s.t.Helper()
+	s.awaitAtLeast(&s.poisoned, poisoned)
 	testdb.Await(s.t, s.db, s.published-poisoned, "SELECT COUNT(*) FROM effects")
 	testdb.Want(s.t, s.db, 0, `SELECT COUNT(*) FROM (
 		SELECT event, LAG(event) OVER (PARTITION BY entity ORDER BY call_number) AS previous FROM effects
@@ -264,8 +281,8 @@ func (s *service) block(release <-chan struct{}) {
 	}
 }
 
-// meeting returns a behaviour that lets no call return until n calls run at once.
-func (s *service) meeting(n int) message.NoPublishHandlerFunc {
+// blockUntilCallsAtOnce returns a behaviour that lets no call return until n calls run at once.
+func (s *service) blockUntilCallsAtOnce(n int) message.NoPublishHandlerFunc {
 	var arrived atomic.Int64
 	complete := make(chan struct{})
 	return func(*message.Message) error {
@@ -277,8 +294,8 @@ func (s *service) meeting(n int) message.NoPublishHandlerFunc {
 	}
 }
 
-// requireLimit checks that exactly n calls have run at once, and that the log has announced that limit.
-func (s *service) requireLimit(n int) {
+// requireCallsAtOnce checks that exactly n calls have run at once, and that the log has announced that limit.
+func (s *service) requireCallsAtOnce(n int) {
 	s.t.Helper()
 	require.Equal(s.t, n, s.running.highest(), "calls at once")
 	require.EqualValues(s.t, n, s.log.maxParallel.Load(), `max_parallel of "Handler is protected"`)

@@ -92,6 +92,9 @@ func (f *firewall) block(addresses ...string) {
 	}
 }
 
+func (f *firewall) unblockAll() { f.block() }
+func (f *firewall) endSilence() { f.silence() }
+
 // fakeSite is on two simulated Kafka brokers. The one that does not coordinate the group leads partition 0.
 type fakeSite struct {
 	*site
@@ -130,7 +133,7 @@ func inFakeTime(t *testing.T, test func(s fakeSite)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		network := &kfake.VirtualNetwork{}
-		s := newFakeSite(t, false, network.DialContext, kfake.ListenFn(network.Listen), kfake.Ports(9092, 9093),
+		s := newFakeSite(t, ownClients, network.DialContext, kfake.ListenFn(network.Listen), kfake.Ports(9092, 9093),
 			kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "3600000"}))
 		// The client's periodic commit waits for a mutex while a join is retried, and that would stop the simulated clock.
 		s.addKafkaOption(kgo.AutoCommitInterval(24 * time.Hour))
@@ -148,7 +151,7 @@ func onBothKafkaClients(t *testing.T, test func(s fakeSite)) {
 	t.Run("watermill", func(t *testing.T) {
 		skipUnlessLong(t)
 		t.Parallel()
-		test(newFakeSite(t, true, new(net.Dialer).DialContext))
+		test(newFakeSite(t, watermillClients, new(net.Dialer).DialContext))
 	})
 }
 
@@ -159,7 +162,7 @@ func TestUnreachableKafkaLeaderIsAStallUntilItIsBack(t *testing.T) {
 		s.awaitShards(2, in)
 		s.block(s.cluster.ListenAddrs()[s.far])
 		s.requireStall(in, "partition 0: no broker responds")
-		s.block()
+		s.unblockAll()
 		s.await("the end of the stall", in.isFlowing)
 		s.publish(20)
 		s.awaitReceived(20)
@@ -178,7 +181,7 @@ func TestInstanceThatReachesNoKafkaBrokerIsOnlyUnready(t *testing.T) {
 		time.Sleep(stallTime)
 		require.True(s, in.isUnready())
 		require.NotEmpty(s, s.log.linesWith("Can't read from Kafka"))
-		s.block()
+		s.unblockAll()
 		s.awaitShards(2, in)
 		time.Sleep(10 * time.Second) // No record arrives, and an error that is polled late must not make it unready.
 		require.True(s, in.isReady())
@@ -191,7 +194,7 @@ func TestSaramaIsUnreadyOnlyWhileItsBrokersAreSilent(t *testing.T) {
 	t.Parallel()
 	start := func() (fakeSite, *instance) {
 		const timeout = 3 * time.Second
-		s := newFakeSite(t, true, new(net.Dialer).DialContext, kfake.GroupMinSessionTimeout(timeout))
+		s := newFakeSite(t, watermillClients, new(net.Dialer).DialContext, kfake.GroupMinSessionTimeout(timeout))
 		throughFirewall := s.config.WatermillKafka
 		s.config.WatermillKafka = func(c *sarama.Config) {
 			throughFirewall(c)
@@ -199,7 +202,7 @@ func TestSaramaIsUnreadyOnlyWhileItsBrokersAreSilent(t *testing.T) {
 			c.Metadata.Retry.Max = 1000 // Despite the short timeouts, sarama itself must not end the session.
 		}
 		in := s.start()
-		t.Cleanup(func() { s.silence() })
+		t.Cleanup(func() { s.endSilence() })
 		s.awaitShards(2, in)
 		return s, in
 	}
@@ -209,7 +212,7 @@ func TestSaramaIsUnreadyOnlyWhileItsBrokersAreSilent(t *testing.T) {
 	s.silence(s.cluster.ListenAddrs()...)
 	s.await("the report of the silence", in.isUnready)
 	s.await("its log line", func() bool { return len(s.log.linesWith("Can't read from Kafka")) > 0 })
-	s.silence()
+	s.endSilence()
 	s.publish(20)
 	s.awaitReceived(20)
 	s.awaitShards(2, in)
@@ -220,14 +223,14 @@ func TestSaramaIsUnreadyOnlyWhileItsBrokersAreSilent(t *testing.T) {
 func TestSaramaWithSilentBrokersIsOnlyUnready(t *testing.T) {
 	skipUnlessLong(t)
 	t.Parallel()
-	s := newFakeSite(t, true, new(net.Dialer).DialContext)
+	s := newFakeSite(t, watermillClients, new(net.Dialer).DialContext)
 	in := s.start()
-	defer s.silence()
+	defer s.endSilence()
 	s.awaitShards(2, in)
 	s.silence(s.cluster.ListenAddrs()...)
 	s.await("the report of the silence", in.isUnready)
 	require.Never(t, in.isReady, 2*stallTime, time.Second)
-	s.silence()
+	s.endSilence()
 	s.awaitShards(2, in)
 	s.requireNoStallOrLossReported(in)
 }
@@ -236,15 +239,15 @@ func TestSaramaWithSilentBrokersIsOnlyUnready(t *testing.T) {
 func TestSaramaReportsASilentLeaderAsAStall(t *testing.T) {
 	skipUnlessLong(t)
 	t.Parallel()
-	s := newFakeSite(t, true, new(net.Dialer).DialContext)
+	s := newFakeSite(t, watermillClients, new(net.Dialer).DialContext)
 	in := s.start()
-	defer s.silence()
+	defer s.endSilence()
 	s.awaitShards(2, in)
 	s.publish(20)
 	s.awaitReceived(20)
 	s.silence(s.cluster.ListenAddrs()[s.far])
 	s.requireStall(in, "partition 0: no broker responds")
-	s.silence()
+	s.endSilence()
 	s.await("the end of the stall", in.isFlowing)
 }
 
@@ -383,14 +386,14 @@ func TestFaultsOfAQuorumQueue(t *testing.T) {
 	})
 	t.Run("a forgotten consumer of an empty queue starts again", func(t *testing.T) {
 		t.Parallel()
-		s := newSite(t, false)
+		s := newSite(t, ownClients)
 		giveUp(s)
 		s.awaitConsumer(s.channel(), s.queue(0))
 		require.Empty(t, s.log.linesWith(logsStall))
 	})
 	t.Run("a queue without a leader is a stall, and the other shard goes on", func(t *testing.T) {
 		t.Parallel()
-		s := newSite(t, false).declare()
+		s := newSite(t, ownClients).declare()
 		in := s.start()
 		s.awaitShards(2, in)
 		eval(s, "ra:stop_server(quorum_queues, amqqueue:get_pid(Q)).")

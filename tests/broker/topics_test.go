@@ -62,7 +62,7 @@ func TestEventThatNobodyReadsBlocksNoLaterEventOfItsEntity(t *testing.T) {
 
 		messages := testdb.Must(subscriber.Subscribe(t.Context(), read))(t)
 		for arrived := map[string]bool{}; len(arrived) < orders; {
-			arrived[receive(t, messages).Metadata.Get("entity")] = true
+			arrived[receiveAndAck(t, messages).Metadata.Get("entity")] = true
 		}
 		testdb.Await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
 		require.Empty(t, log.Errors())
@@ -92,7 +92,7 @@ func TestRabbitMQDiscardsOnlyOrdinaryMessagesAndOnlyWhileATopicHasNoReader(t *te
 
 				messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
 				require.NoError(t, publisher.Publish(topic, event("a", "6")))
-				require.Equal(t, "6", receive(t, messages).UUID)
+				require.Equal(t, "6", receiveAndAck(t, messages).UUID)
 
 				require.NoError(t, subscriber.Close())
 				rabbitmq.Drop(t, s.url, topic, 1, strings.ReplaceAll(group, ".", ":"))
@@ -188,7 +188,7 @@ func TestKafkaKeepsTheMessagesOfATopicWithoutReadersAndNeedsTheTopic(t *testing.
 		topic.config.Topics[topic.name] = nil
 		publisher, subscriber := topic.open()
 		require.NoError(t, publisher.Publish(topic.name, event("a", "early")))
-		require.Equal(t, "early", receive(t, testdb.Must(subscriber.Subscribe(t.Context(), topic.name))(t)).UUID)
+		require.Equal(t, "early", receiveAndAck(t, testdb.Must(subscriber.Subscribe(t.Context(), topic.name))(t)).UUID)
 		require.NoError(t, subscriber.Close())
 
 		publisher, _ = topic.open()
@@ -232,16 +232,16 @@ func TestRunningConsumerReadsAnAddedPartitionAndWarns(t *testing.T) {
 		for _, name := range []string{other, topic.name} {
 			messages = testdb.Must(subscriber.Subscribe(t.Context(), name))(t)
 			require.NoError(t, publisher.Publish(name, event("a", "before")))
-			receive(t, messages)
+			receiveAndAck(t, messages)
 		}
 		topic.addPartition()
-		require.Equal(t, "1", receive(t, messages).Metadata.Get(kafkashard.PartitionMetadata))
+		require.Equal(t, "1", receiveAndAck(t, messages).Metadata.Get(kafkashard.PartitionMetadata))
 		topic.awaitWarning("had 1 partitions and has 2 now")
 
 		if watermill { // Its publisher must not learn of the partition together with the subscriber.
 			for entity := range 10 {
 				require.NoError(t, publisher.Publish(topic.name, event(strconv.Itoa(entity), "after")))
-				require.Equal(t, "0", receive(t, messages).Metadata.Get(kafkashard.PartitionMetadata))
+				require.Equal(t, "0", receiveAndAck(t, messages).Metadata.Get(kafkashard.PartitionMetadata))
 			}
 		}
 	})
@@ -249,7 +249,7 @@ func TestRunningConsumerReadsAnAddedPartitionAndWarns(t *testing.T) {
 
 func TestWatermillClientsWarnWhereAddedPartitionsMoveEntitiesOrSkipRecords(t *testing.T) {
 	t.Parallel()
-	topic := newSharedTopic(t, true)
+	topic := newSharedTopic(t, watermillClients)
 	topic.config.WatermillKafka = func(settings *sarama.Config) {
 		settings.Metadata.Full, settings.Metadata.RefreshFrequency = false, 200*time.Millisecond
 		settings.Consumer.Offsets.Initial = sarama.OffsetNewest
@@ -291,7 +291,7 @@ func TestTopicThatIsCreatedAgainUnderARunningConsumerIsReported(t *testing.T) {
 				publisher.Publish(topic.name, brokers.Series("a", 30)...) == nil
 		})
 		topic.awaitWarning("deleted and created again")
-		for string(receive(t, messages).Payload) != "30" {
+		for string(receiveAndAck(t, messages).Payload) != "30" {
 		}
 	})
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -94,14 +95,14 @@ func TestOnlyAPublishThatBypassesTheOutboxIsReported(t *testing.T) {
 
 func TestForwarderBehindTheDeduplicationIsNotReported(t *testing.T) {
 	t.Parallel()
-	onOneSubscriber(t, 0, func(t *testing.T, server server) {
+	onOneSubscriber(t, ownKafka, func(t *testing.T, server server) {
 		s, router := newService(t, server, setUp{}), message.NewDefaultRouter(nil)
 		envelopes := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 		router.AddMiddleware(testdb.Must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(),
 			middleware.ExceptHandlers("sales"), middleware.Logger(s.log)))(t))
 		testdb.Must(forwarder.NewForwarder(envelopes, s.publisher, s.log, forwarder.Config{Router: router}))(t)
 		s.runWriting(router, func(*message.Message) error { return nil })
-		require.NoError(t, forwarder.NewPublisher(envelopes, forwarder.PublisherConfig{}).Publish(s.topic, event("a", "1")))
+		wait.Publish(t, forwarder.NewPublisher(envelopes, forwarder.PublisherConfig{}), s.topic, event("a", "1"))
 		require.Empty(t, s.warningsAfter(1, "before its transaction commits"))
 	})
 }

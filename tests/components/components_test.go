@@ -73,6 +73,7 @@ func TestComponentHasOneEffectOrAWarning(t *testing.T) {
 					return
 				}
 				testdb.Want(t, s.db, different, "SELECT COUNT(*) FROM effects")
+				require.True(t, first.hasFailed.Load() || s.hasFailed.Load(), "the flaky message has not failed")
 				if outputs, _ := s.published(c.outputs); c.outputs != "" {
 					require.Equal(t, different, outputs)
 				}

@@ -24,6 +24,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
@@ -101,6 +102,7 @@ func TestAddressThatWasSilentAtTheStartLeadsBackToTheCluster(t *testing.T) {
 	for payload := ""; payload != "2"; { // The first event is redelivered if its offset was not committed.
 		payload = payloads(take(t, messages, 1))[0]
 	}
+	require.Positive(t, first.Bytes.Load(), "no client has used the address that was silent")
 }
 
 func TestSilentAddressDoesNotHideARejectedLogin(t *testing.T) {
@@ -200,7 +202,7 @@ func TestSoleInstanceWithoutBrokersBlamesNoOtherInstance(t *testing.T) {
 		return nil, nil, true
 	})
 	testdb.Must(sub.Subscribe(t.Context(), "joining"))(t)
-	<-joining
+	wait.Receive(t, "the second subscription's request to join", joining)
 	cluster.Close()
 
 	require.Eventually(t, func() bool { return log.count("topic=joined") > 0 }, patience, 50*time.Millisecond)

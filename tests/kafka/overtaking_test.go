@@ -98,10 +98,10 @@ func TestOvertakenRecordsLetGoOfTheirFetchAndStayIntact(t *testing.T) {
 	for _, setUp := range overtakingSetUps {
 		t.Run(setUp.String(), func(t *testing.T) {
 			t.Parallel()
-			topic, probe := newStockTopic(t, 1), &fetchProbe{}
+			topic, probe := topicWithPartitions(t, 1), &fetchProbe{}
 			topic.reading.Unmarshaler = probe
 			values := [][]byte{[]byte("1"), nil, {}}
-			records := keyed("waits", "waits", "waits", "passes")
+			records := recordsWithKeys("waits", "waits", "waits", "passes")
 			for i, value := range values {
 				records[i].Value, records[i].Headers = value, []kgo.RecordHeader{{Key: "version", Value: []byte("7")}}
 			}
@@ -112,7 +112,7 @@ func TestOvertakenRecordsLetGoOfTheirFetchAndStayIntact(t *testing.T) {
 				waiting = append(waiting, receive(t, messages), receive(t, messages))
 			}
 			take(t, messages, 1)
-			topic.produceBatched(t, kgo.NoCompression(), keyed("passes")...) // A client may keep its latest fetch.
+			topic.produceBatched(t, kgo.NoCompression(), recordsWithKeys("passes")...) // A client may keep its latest fetch.
 			take(t, messages, 1)
 
 			require.Eventually(t, func() bool {
@@ -147,9 +147,9 @@ func TestOvertakersShareACommitIfAutoCommitIsOff(t *testing.T) {
 				return nil, nil, false
 			})
 			topic.reading.Brokers, topic.settings.Consumer.Offsets.AutoCommit.Enable = cluster.ListenAddrs(), false
-			produce(t, topic.kafkashardConfig(), topic.name, keyed("waits")...)
+			produce(t, topic.kafkashardConfig(), topic.name, recordsWithKeys("waits")...)
 			first, messages := overtaking{"sarama", through}.start(t, topic)
-			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(count-1, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(count-1)...)
 			take(t, messages, count-1)
 			first.Ack()
 			admin := topic.admin(t)
@@ -165,7 +165,7 @@ func BenchmarkWaitingRecordsHeap(b *testing.B) {
 	const count, every = 20_000, 100
 	value := bytes.Repeat([]byte("0123456789"), 1000)
 	for name, codec := range map[string]kgo.CompressionCodec{"none": kgo.NoCompression(), "snappy": kgo.SnappyCompression()} {
-		topic, records := newStockTopic(b, 1), make([]*kgo.Record, count)
+		topic, records := topicWithPartitions(b, 1), make([]*kgo.Record, count)
 		for i := range records {
 			records[i] = &kgo.Record{Key: []byte(strconv.Itoa(i % every)), Value: value}
 		}

@@ -35,9 +35,10 @@ type service struct {
 	topic *stockTopic
 }
 
-func newService(t *testing.T, partitions int32) *service {
+// serviceWithPartitions returns a service with a new database and a new topic.
+func serviceWithPartitions(t *testing.T, partitions int32) *service {
 	t.Helper()
-	return &service{App: app.New(t, testdb.Create(t, testdb.PGX)), t: t, topic: newStockTopic(t, partitions)}
+	return &service{App: app.New(t, testdb.Create(t, testdb.PGX)), t: t, topic: topicWithPartitions(t, partitions)}
 }
 
 // start runs an instance of the service.
@@ -53,7 +54,8 @@ func (s *service) awaitEffects(n int) {
 	testdb.Await(s.t, s.DB, n, "SELECT count(*) FROM effects")
 }
 
-func (s *service) requireOrder(entities, events int) {
+// awaitEffectsInOrder waits for the effects of a history of that size, and checks the order of each entity.
+func (s *service) awaitEffectsInOrder(entities, events int) {
 	s.t.Helper()
 	s.awaitEffects(entities * events)
 	want := make([]int, events)
@@ -98,8 +100,8 @@ func foreign(messages []*message.Message, place func(i int, r *kgo.Record)) []*k
 	return records
 }
 
-// meeting returns a handler whose calls wait until n of them have run at the same time.
-func (s *service) meeting(n int32) message.NoPublishHandlerFunc {
+// blockUntilCallsAtOnce returns a handler whose calls wait until n of them have run at the same time.
+func (s *service) blockUntilCallsAtOnce(n int32) message.NoPublishHandlerFunc {
 	var running atomic.Int32
 	met := make(chan struct{})
 	meet := sync.OnceFunc(func() { close(met) })
@@ -139,12 +141,12 @@ func TestConcurrencyRunsBinaryKeysInParallelAndInOrder(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			const entities, events = 3, 10
-			s := newService(t, 1)
+			s := serviceWithPartitions(t, 1)
 			produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(entities, events), func(i int, r *kgo.Record) {
 				r.Key = []byte{0xff, byte(i % entities)}
 			})...)
-			s.start(newSubscriber(t, s.topic), s.meeting(entities), middleware.Concurrency(entities))
-			s.requireOrder(entities, events)
+			s.start(newSubscriber(t, s.topic), s.blockUntilCallsAtOnce(entities), middleware.Concurrency(entities))
+			s.awaitEffectsInOrder(entities, events)
 			require.NotContains(t, s.Log(), "level=ERROR")
 		})
 	}
@@ -152,10 +154,10 @@ func TestConcurrencyRunsBinaryKeysInParallelAndInOrder(t *testing.T) {
 
 func TestConcurrencyWarnsOnceOfRecordsWithoutAKey(t *testing.T) {
 	t.Parallel()
-	s := newService(t, 1)
+	s := serviceWithPartitions(t, 1)
 	produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(2, 3), func(int, *kgo.Record) {})...)
 	s.start(s.topic.subscriber(t), s.Handle, middleware.Concurrency(2))
-	s.requireOrder(2, 3)
+	s.awaitEffectsInOrder(2, 3)
 	s.requireWarning(warningOfKeyless)
 }
 
@@ -166,7 +168,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralPartitions(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := newService(t, 2)
+			s := serviceWithPartitions(t, 2)
 			produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
 				r.Partition = int32(i % 2)
 			})...)
@@ -179,7 +181,7 @@ func TestKeepOrderWarnsOfAnEntityOnSeveralPartitions(t *testing.T) {
 
 func TestGuardsThatNeedNoDeliveryOrderDoNotWarnOfSeveralPartitions(t *testing.T) {
 	t.Parallel()
-	s := newService(t, 2)
+	s := serviceWithPartitions(t, 2)
 	produce(t, s.topic.kafkashardConfig(), s.topic.name, foreign(history(3, 4), func(i int, r *kgo.Record) {
 		r.Partition = int32(i % 2)
 	})...)
@@ -195,10 +197,10 @@ func TestWatermillPublisherKeepsOrderAcrossPartitions(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			const entities, events = 5, 20
-			s := newService(t, 8)
+			s := serviceWithPartitions(t, 8)
 			s.topic.publish(t, history(entities, events)...)
 			s.start(newSubscriber(t, s.topic), s.Handle, middleware.KeepOrder(app.Entity))
-			s.requireOrder(entities, events)
+			s.awaitEffectsInOrder(entities, events)
 			require.NotContains(t, s.Log(), "level=ERROR")
 		})
 	}
@@ -207,7 +209,7 @@ func TestWatermillPublisherKeepsOrderAcrossPartitions(t *testing.T) {
 func TestHandlerWithoutConcurrencyStaysSequentialOnAWatermillSubscriber(t *testing.T) {
 	t.Parallel()
 	const entities = 20
-	s := newService(t, 1)
+	s := serviceWithPartitions(t, 1)
 	s.topic.options.Parallel = 8 // It is not for protected handlers.
 	s.topic.publish(t, history(entities, 1)...)
 	var running, next atomic.Int64
@@ -228,7 +230,7 @@ func TestHandlerWithoutConcurrencyStaysSequentialOnAWatermillSubscriber(t *testi
 func TestBatchGetsSeveralMessagesFromAWatermillSubscriber(t *testing.T) {
 	t.Parallel()
 	const entities, events = 5, 40
-	s := newService(t, 1)
+	s := serviceWithPartitions(t, 1)
 	s.topic.publish(t, history(entities, events)...)
 	var calls atomic.Int32
 	s.start(s.topic.subscriber(t), middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
@@ -240,14 +242,14 @@ func TestBatchGetsSeveralMessagesFromAWatermillSubscriber(t *testing.T) {
 		}
 		return nil
 	}), middleware.Groups(50), middleware.KeepOrder(app.Entity))
-	s.requireOrder(entities, events)
+	s.awaitEffectsInOrder(entities, events)
 	require.Less(t, int(calls.Load()), entities*events)
 }
 
 func TestInstancesSharePartitionsAlthoughOneIsPaused(t *testing.T) {
 	t.Parallel()
 	const entities, events = 8, 5
-	s := newService(t, 2)
+	s := serviceWithPartitions(t, 2)
 	s.topic.options.CloseTimeout = time.Hour // Only the release of the shards can end the rebalance.
 	var handled [2]atomic.Int32
 	start := func(instance int, sub message.Subscriber) {
@@ -271,7 +273,7 @@ func TestInstancesSharePartitionsAlthoughOneIsPaused(t *testing.T) {
 	start(1, second)
 	app.Await(t, "the rebalance", func() bool { return second.Ready(t.Context()) == nil })
 	control(operate.Resume)
-	s.requireOrder(entities, events)
+	s.awaitEffectsInOrder(entities, events)
 	require.Positive(t, handled[0].Load())
 	require.Positive(t, handled[1].Load())
 }

@@ -24,8 +24,11 @@ func produce(t testing.TB, config kafkashard.Config, topic string, records ...*k
 	require.NoError(t, client.ProduceSync(t.Context(), records...).FirstErr())
 }
 
-// numberedRecords returns records with the values 1 to n and a header of the given size.
-func numberedRecords(n, padding int) []*kgo.Record {
+// numberedRecords returns records of one key with the values 1 to n.
+func numberedRecords(n int) []*kgo.Record { return recordsWithPadding(n, 0) }
+
+// recordsWithPadding returns records with the values 1 to n and a header of the given size.
+func recordsWithPadding(n, padding int) []*kgo.Record {
 	headers := []kgo.RecordHeader{{Key: "padding", Value: make([]byte, padding)}}
 	records := make([]*kgo.Record, n)
 	for i := range records {
@@ -38,7 +41,7 @@ func TestReadAheadFollowsTheWindow(t *testing.T) {
 	t.Parallel()
 	const window = 3000
 	config, topic := config(t), unique("topic")
-	produce(t, config, topic, numberedRecords(2*window, 0)...)
+	produce(t, config, topic, numberedRecords(2*window)...)
 	brokers.SlidingWindow(t, func() message.Subscriber { return subscriber(t, config) }, topic, window)
 }
 
@@ -46,7 +49,7 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 	t.Parallel()
 	config, topic := config(t), unique("topic")
 	config.PrefetchBytes = 1_500_000
-	produce(t, config, topic, numberedRecords(6, 600_000)...) // A fetch has room for one.
+	produce(t, config, topic, recordsWithPadding(6, 600_000)...) // A fetch has room for one.
 	r := brokers.ReadAhead(t, subscriber(t, config), topic, 1000)
 	inFlight := r.WantPayloadsFromTo(1, 3)
 	r.ExpectNothing()
@@ -65,7 +68,7 @@ func benchmarkReadAhead(b *testing.B, prefetchBytes int) {
 	const batch = 500
 	config, topic := config(b), unique("topic")
 	config.PrefetchBytes = prefetchBytes
-	produce(b, config, topic, numberedRecords(b.N+1, 200)...)
+	produce(b, config, topic, recordsWithPadding(b.N+1, 200)...)
 	r := brokers.ReadAhead(b, subscriber(b, config), topic, 4*batch)
 	take(b, r.Messages, 1)
 	b.ResetTimer()

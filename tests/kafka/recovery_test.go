@@ -54,11 +54,12 @@ func TestPublisherRecoversFromAnExpiredTransactionalID(t *testing.T) {
 	config.TransactionalID = "id"
 	pub := publisher(t, config)
 	require.NoError(t, pub.Publish("orders", event("a", "1")))
-	for _, request := range []kmsg.Key{kmsg.Produce, kmsg.EndTxn} {
-		cluster.Fault(kfake.Fault{Keys: []kmsg.Key{request}, Err: kerr.InvalidProducerIDMapping})
-	}
+	atProduce := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Err: kerr.InvalidProducerIDMapping})
+	atEnd := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.EndTxn}, Err: kerr.InvalidProducerIDMapping})
 	require.NoError(t, pub.Publish("orders", event("a", "2")))
 	require.NoError(t, pub.Publish("orders", event("a", "3")))
+	require.Positive(t, atProduce.Hits(), "no record was refused")
+	require.Positive(t, atEnd.Hits(), "no end of a transaction was refused")
 	require.Equal(t, []string{"1", "2", "3"}, payloads(take(t, subscribe(t, config, "orders"), 3)))
 }
 

@@ -1,6 +1,7 @@
 package kafka_test
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -29,7 +31,7 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			config, topic := config(t), unique("topic")
-			produce(t, config, topic, numberedRecords(10, 0)...)
+			produce(t, config, topic, numberedRecords(10)...)
 			before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
 			before.Stop()
@@ -44,11 +46,11 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 	}
 }
 
-// expiredTopic has ten records, of which its group has read three. Those below logStart are deleted.
-func expiredTopic(t *testing.T, logStart int64) *stockTopic {
+// topicExpiredBelowOffset has ten records, of which its group has read three. Those below logStart are deleted.
+func topicExpiredBelowOffset(t *testing.T, logStart int64) *stockTopic {
 	t.Helper()
-	topic := newStockTopic(t, 1)
-	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(10, 0)...)
+	topic := topicWithPartitions(t, 1)
+	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(10)...)
 	before := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
 	before.Stop()
@@ -62,14 +64,14 @@ func TestWatermillSubscriberCountsExpiredRecordsOnce(t *testing.T) {
 	for name, initial := range map[string]int64{"oldest": sarama.OffsetOldest, "newest": sarama.OffsetNewest} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			topic := expiredTopic(t, 10)
+			topic := topicExpiredBelowOffset(t, 10)
 			topic.settings.Consumer.Offsets.Initial = initial
 			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 			r.AwaitWarning("partition 0: offsets 3 to 9 were deleted")
 			r.Stop()
 			require.EqualValues(t, 7, r.Expired())
 
-			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(1, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(1)...)
 			r = brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 			r.WantPayloadsFromTo(1, 1)
 			require.Zero(t, r.Expired())
@@ -79,9 +81,9 @@ func TestWatermillSubscriberCountsExpiredRecordsOnce(t *testing.T) {
 
 func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.PrefetchBytes = 1
-	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(20, 600_000)...) // A fetch has room for one.
+	produce(t, topic.kafkashardConfig(), topic.name, recordsWithPadding(20, 600_000)...) // A fetch has room for one.
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	msg := receive(t, r.Messages)
 	require.NoError(t, clusterAdmin(t, topic.kafkashardConfig()).DeleteRecords(topic.name, map[int32]int64{0: 19}))
@@ -95,7 +97,7 @@ func TestWatermillSubscriberReportsRecordsThatExpireWhileItIsPaused(t *testing.T
 
 func TestWatermillSubscriberDoesNotWarnOfWhatMayBeATransactionMarker(t *testing.T) {
 	t.Parallel()
-	topic := expiredTopic(t, 4)
+	topic := topicExpiredBelowOffset(t, 4)
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	r.WantPayloadsFromTo(5, 10)
 	require.Empty(t, r.Warnings())
@@ -107,7 +109,7 @@ func TestExpiredRecordsAreLoggedWithoutThePlugin(t *testing.T) {
 	for _, client := range []string{"franz-go", "sarama"} {
 		t.Run(client, func(t *testing.T) {
 			t.Parallel()
-			topic, log := expiredTopic(t, 6), logs.NewRecorder()
+			topic, log := topicExpiredBelowOffset(t, 6), logs.NewRecorder()
 			var sub message.Subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(topic.reading, topic.options, log))(t)
 			if client == "franz-go" {
 				sub = brokers.Open(kafkashard.NewSubscriber(topic.kafkashardConfig(), log))(t)
@@ -213,7 +215,11 @@ func TestReplayedRecordKeepsItsFirstPublishTime(t *testing.T) {
 	tool, err := kgo.NewClient(kgo.SeedBrokers(config.Brokers...), kgo.ConsumeTopics(topic))
 	require.NoError(t, err)
 	defer tool.Close()
-	old := tool.PollRecords(t.Context(), 1).Records()[0]
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+	defer cancel()
+	fetched := tool.PollRecords(ctx, 1)
+	require.NoError(t, fetched.Err(), "waiting for the published record")
+	old := fetched.Records()[0]
 	produce(t, config, topic, &kgo.Record{Key: old.Key, Headers: old.Headers, Timestamp: old.Timestamp.Add(time.Minute)})
 	for _, msg := range take(t, subscribe(t, config, topic), 2) {
 		require.Equal(t, old.Timestamp.UTC().Format(time.RFC3339Nano), msg.Metadata[ordering.PublishedAtMetadata])

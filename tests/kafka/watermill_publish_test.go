@@ -28,7 +28,7 @@ func recordKey(msg *message.Message) string {
 
 func TestWatermillPublisherSetsOnlyAMissingRecordKey(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	for _, marshaler := range []kafka.Marshaler{kafka.DefaultMarshaler{}, keyedBy(""), keyedBy("tenant")} {
 		topic.publishing.Marshaler = marshaler
 		topic.publish(t, event("order", "1"))
@@ -41,7 +41,7 @@ func TestWatermillPublisherSetsOnlyAMissingRecordKey(t *testing.T) {
 
 func TestWatermillPublisherWithoutAKeyFunctionUsesTheMarshalersKey(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	publish := func(marshaler kafka.Marshaler) (*message.Message, error) {
 		topic.publishing.Marshaler = marshaler
 		msg := event("ignored", "1")
@@ -62,7 +62,7 @@ func TestWatermillPublisherWithoutAKeyFunctionUsesTheMarshalersKey(t *testing.T)
 func TestWatermillPublisherKeepsThePartitioner(t *testing.T) {
 	t.Parallel()
 	const partitions, entities = 8, 10
-	topic := newStockTopic(t, partitions)
+	topic := topicWithPartitions(t, partitions)
 	messages := topic.subscribe(t)
 	java := kafka.DefaultSaramaSyncPublisherConfig()
 	java.Producer.Partitioner = kafkashard.PublisherConfig(nil).OverwriteSaramaConfig.Producer.Partitioner
@@ -78,7 +78,7 @@ func TestWatermillPublisherKeepsThePartitioner(t *testing.T) {
 
 func TestWatermillPublisherMakesDefaultsSafeInACopy(t *testing.T) {
 	t.Parallel()
-	topic, spy, log := newStockTopic(t, 1), newSpyTracer(), logs.NewRecorder()
+	topic, spy, log := topicWithPartitions(t, 1), newSpyTracer(), logs.NewRecorder()
 	given := kafka.DefaultSaramaSyncPublisherConfig()
 	topic.publishing.OverwriteSaramaConfig, topic.publishing.Tracer = given, spy
 	publisher := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log))(t)
@@ -94,7 +94,7 @@ func TestWatermillPublisherMakesDefaultsSafeInACopy(t *testing.T) {
 
 func TestWatermillPublisherWarnsOfUnsafeSettings(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	for setting, change := range map[string]func(*sarama.Config){
 		"Producer.RequiredAcks": func(c *sarama.Config) { c.Producer.RequiredAcks = sarama.NoResponse },
 		"Net.MaxOpenRequests":   func(c *sarama.Config) { c.Net.MaxOpenRequests = 10 },
@@ -112,7 +112,7 @@ func TestWatermillPublisherWarnsOfUnsafeSettings(t *testing.T) {
 
 func TestWatermillPublisherSaysWhatBecameOfEachMessage(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	errRegistry := errors.New("the schema registry is down")
 	topic.publishing.Marshaler = kafka.NewWithPartitioningMarshaler(func(_ string, msg *message.Message) (string, error) {
 		if string(msg.Payload) == "unknown schema" {
@@ -152,7 +152,7 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			topic := newStockTopic(t, 1)
+			topic := topicWithPartitions(t, 1)
 			topic.publishing.Marshaler = keyedBy("tenant")
 			topic.publish(t, event("order", "1"))
 			r := brokers.ReadAhead(t, subscribe(t, topic), topic.name, brokers.DefaultWindow)
@@ -170,7 +170,7 @@ func TestInheritedPartitionKeyIsReportedButNotAnIntendedOne(t *testing.T) {
 
 func TestConfigsWithoutAMarshalerGetWatermillsDefault(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.publishing.Marshaler, topic.reading.Unmarshaler = nil, nil
 	sent := event("a", "1")
 	topic.publish(t, sent)

@@ -51,7 +51,8 @@ func stockConfigs(t testing.TB, partitions int32) *stockTopic {
 	}
 }
 
-func newStockTopic(t testing.TB, partitions int32) *stockTopic {
+// topicWithPartitions creates a topic, and returns it with the configs of watermill-kafka.
+func topicWithPartitions(t testing.TB, partitions int32) *stockTopic {
 	t.Helper()
 	topic := stockConfigs(t, partitions)
 	require.NoError(t, topic.subscriber(t).SubscribeInitialize(topic.name))

@@ -20,7 +20,7 @@ import (
 
 func TestWatermillSubscriberLetsAHandlerFinishInARebalance(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.CloseTimeout = time.Hour
 	topic.publish(t, event("a", "1"))
 	running := receive(t, topic.subscribe(t))
@@ -39,7 +39,7 @@ func TestWatermillSubscriberLetsAHandlerFinishInARebalance(t *testing.T) {
 
 func TestWatermillSubscriberCancelsHandlersWhenItIsExpelled(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.CloseTimeout = time.Hour
 	topic.publish(t, event("a", "1"))
 	messages := topic.subscribe(t)
@@ -62,7 +62,7 @@ func TestGroupThatStartsAtTheNewestKeepsItsPlaceOnQuietPartitions(t *testing.T) 
 	for name, autoCommit := range map[string]bool{"auto-commit": true, "manual commit": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			topic := newStockTopic(t, 2)
+			topic := topicWithPartitions(t, 2)
 			offsets := &topic.settings.Consumer.Offsets
 			offsets.Initial, offsets.AutoCommit.Enable, offsets.AutoCommit.Interval = sarama.OffsetNewest, autoCommit, time.Hour
 			produce(t, topic.kafkashardConfig(), topic.name, &kgo.Record{Value: []byte("before the group")})
@@ -81,7 +81,7 @@ func TestGroupThatStartsAtTheNewestKeepsItsPlaceOnQuietPartitions(t *testing.T) 
 // The broker answers a connection's requests in order, and holds a fetch at the end of a partition for MaxWaitTime.
 func TestCommitDoesNotWaitBehindAnIdleFetch(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.settings.Consumer.Offsets.AutoCommit.Enable = false
 	topic.settings.Consumer.MaxWaitTime, topic.settings.Net.ReadTimeout = 5*time.Minute, time.Hour
 	topic.settings.Consumer.Group.Session.Timeout = 5 * time.Minute
@@ -96,15 +96,15 @@ func TestCommitDoesNotWaitBehindAnIdleFetch(t *testing.T) {
 // keeps its partitions for longer than the test waits.
 func staticTopics(t *testing.T) (orders, payments *stockTopic) {
 	t.Helper()
-	orders, payments = newStockTopic(t, 1), newStockTopic(t, 1)
+	orders, payments = topicWithPartitions(t, 1), topicWithPartitions(t, 1)
 	orders.settings.Version, orders.settings.Consumer.Group.InstanceId = sarama.V2_8_0_0, "pod-0"
 	orders.settings.Consumer.Group.Session.Timeout = 5 * time.Minute
 	payments.reading = orders.reading
 	return orders, payments
 }
 
-// readEach subscribes to the topics in turn, and requires a new message of each, and no error in the log.
-func readEach(t *testing.T, topics ...*stockTopic) {
+// requireMessageFromEach subscribes to the topics in turn, and requires a new message of each, and no error in the log.
+func requireMessageFromEach(t *testing.T, topics ...*stockTopic) {
 	t.Helper()
 	log := logs.NewRecorder()
 	sub := brokers.Open(kafkashard.NewWatermillSubscriber(topics[0].reading, topics[0].options, log))(t)
@@ -130,7 +130,7 @@ func TestStaticMemberWithOneTopicKeepsItsID(t *testing.T) {
 	t.Parallel()
 	orders, _ := staticTopics(t)
 	for range 2 {
-		readEach(t, orders)
+		requireMessageFromEach(t, orders)
 		require.Equal(t, []string{"pod-0"}, orders.instanceIDs(t))
 	}
 }
@@ -139,12 +139,12 @@ func TestStaticMemberWithOneTopicKeepsItsID(t *testing.T) {
 func TestStaticMemberReadsTwoTopicsUnderTheSameIDsAfterARestart(t *testing.T) {
 	t.Parallel()
 	orders, payments := staticTopics(t)
-	readEach(t, orders, payments)
+	requireMessageFromEach(t, orders, payments)
 	ids := orders.instanceIDs(t)
 	require.Len(t, ids, 2)
 	require.Equal(t, "pod-0", ids[0])
 
-	readEach(t, payments, orders)
+	requireMessageFromEach(t, payments, orders)
 	require.Equal(t, ids, orders.instanceIDs(t))
 }
 
@@ -166,10 +166,10 @@ func TestStaticMemberDoesNotInheritThePartitionsOfAnotherTopic(t *testing.T) {
 	orders, payments := staticTopics(t)
 	orders.settings.Consumer.Group.InstanceId = strings.Repeat("p", 249) // the longest that Kafka accepts
 	orders.settings.Consumer.Group.Rebalance.Timeout, orders.options.CloseTimeout = time.Second, time.Second
-	readEach(t, orders)
+	requireMessageFromEach(t, orders)
 	orders.publish(t, event("a", orders.name))
 	payments.options = orders.options
-	readEach(t, payments)
+	requireMessageFromEach(t, payments)
 }
 
 func (s *stockTopic) admin(t *testing.T) *kgo.Client {

@@ -21,6 +21,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -59,9 +60,10 @@ func TestSideBySideWithWatermillsClients(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			theirs, ours := map[string]string{}, map[string]string{}
+			const stockClients, ownClients = false, true
 			var running sync.WaitGroup
-			running.Go(func() { t.Run("theirs", func(t *testing.T) { script(newSide(t, false, theirs)) }) })
-			running.Go(func() { t.Run("ours", func(t *testing.T) { script(newSide(t, true, ours)) }) })
+			running.Go(func() { t.Run("theirs", func(t *testing.T) { script(newSide(t, stockClients, theirs)) }) })
+			running.Go(func() { t.Run("ours", func(t *testing.T) { script(newSide(t, ownClients, ours)) }) })
 			running.Wait()
 
 			require.NotEmpty(t, theirs)
@@ -309,14 +311,13 @@ func (s *side) shutdown() {
 	running, closed := receive(s, messages), make(chan error, 1)
 	go func() { closed <- sub.Close() }()
 	if !s.ours {
-		closed <- <-closed // It does not wait for the handler.
+		closed <- wait.Receive(s, "Close to return", closed) // It does not wait for the handler.
 	}
 	time.Sleep(quiet)
 	s.note("a handler's context ends with Close", running.Context().Err() != nil)
 	running.Ack()
-	require.NoError(s, <-closed)
-	_, open := <-messages
-	s.note("the channel is open", open)
+	require.NoError(s, wait.Receive(s, "Close to return after the ack", closed))
+	s.note("the channel is open", wait.Receive(s, "the end of the subscription", messages) != nil)
 
 	messages, _ = s.subscribe()
 	next := receive(s, messages)
@@ -367,6 +368,7 @@ func (s *side) interrupted(fault func(*proxy.Proxy)) {
 	network := s.topic.throughProxy(s)
 	messages, _ := s.subscribe()
 	take(s, messages, 1)
+	require.Positive(s, network.Bytes.Load(), "the subscriber does not connect through the proxy")
 	fault(network)
 	s.publish(all[3:]...)
 	s.note("deliveries", slices.DeleteFunc(s.takeUntil(messages, "6"), func(payload string) bool { return payload == "1" }))
@@ -379,6 +381,7 @@ func (s *side) cutBesideHandler() {
 	messages, _ := s.subscribe()
 	running := receive(s, messages)
 	defer running.Ack()
+	require.Positive(s, network.Bytes.Load(), "the subscriber does not connect through the proxy")
 	network.Refuse(true)
 	if s.ours {
 		brokers.Await(s, running.Context().Done(), "the loss of the session")
@@ -427,6 +430,7 @@ func (s *side) databaseOutage() {
 		})
 	}
 	s.publish(history(entities, 2)...)
+	require.Error(s, service.DB.PingContext(s.Context()), "the service still reaches its database")
 	database.Refuse(false)
 	app.Await(s.T, "all effects", func() bool {
 		var effects int

@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -26,7 +27,9 @@ import (
 func TestWatermillClientsPassTheContract(t *testing.T) {
 	t.Parallel()
 	brokers.Contract(t,
-		func(t testing.TB) message.Publisher { return stockConfigs(t, brokers.Shards).publisher(t) },
+		func(t testing.TB) message.Publisher {
+			return stockConfigs(t, brokers.Shards).publisher(t)
+		},
 		func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
 			stock := stockConfigs(t, brokers.Shards)
 			stock.reading.ConsumerGroup = topic + "." + group
@@ -37,8 +40,8 @@ func TestWatermillClientsPassTheContract(t *testing.T) {
 
 func TestWatermillSubscriberMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
-	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(20, 0)...)
+	topic := topicWithPartitions(t, 1)
+	produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(20)...)
 	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	inFlight := first.WantPayloadsFromTo(1, 20)
 	brokers.AckBackward(inFlight[8:])
@@ -51,19 +54,20 @@ func TestWatermillSubscriberMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 
 func TestWatermillSubscriberKeepsUnfinishedMessagesOfAGroupThatStartsAtTheNewest(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.settings.Consumer.Offsets.Initial = sarama.OffsetNewest
 	publisher := topic.publisher(t)
 	first := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 	first.AwaitWarning("set it to sarama.OffsetOldest")
 	var unfinished *message.Message
-	for n := 0; unfinished == nil; n++ {
-		require.NoError(t, publisher.Publish(topic.name, event("a", strconv.Itoa(n))))
+	wait.Until(t, "a message that was published after the group had joined", func() bool {
+		require.NoError(t, publisher.Publish(topic.name, event("a", "probe")))
 		select {
 		case unfinished = <-first.Messages:
 		case <-time.After(quiet):
 		}
-	}
+		return unfinished != nil
+	})
 	unfinished.Nack()
 	first.Stop()
 
@@ -73,7 +77,7 @@ func TestWatermillSubscriberKeepsUnfinishedMessagesOfAGroupThatStartsAtTheNewest
 func TestWatermillSubscriberBoundsReadAheadInBytes(t *testing.T) {
 	t.Parallel()
 	const records, size = 40, 100_000
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.PrefetchBytes, topic.settings.Consumer.Fetch.Default = 3*size, size+1000
 	publisher := topic.publisher(t)
 	for _, msg := range series("a", records) {
@@ -106,10 +110,10 @@ func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
 	for name, strategy := range balanceStrategies {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			topic := newStockTopic(t, 2)
+			topic := topicWithPartitions(t, 2)
 			topic.options.PrefetchBytes, topic.options.CloseTimeout = 1000, 100*time.Millisecond
 			topic.settings.Version, topic.settings.Consumer.Group.Rebalance.Timeout = sarama.V2_8_0_0, 10*time.Minute
-			records := numberedRecords(2000, 0)
+			records := numberedRecords(2000)
 			for i, r := range records {
 				r.Partition = int32(i % 2)
 			}
@@ -131,7 +135,7 @@ func TestWatermillSubscriberReleasesAFullBufferInARebalance(t *testing.T) {
 
 func TestWatermillSubscriberFetchesAgainWhatWasPausedBeforeARebalance(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.PrefetchBytes, topic.options.CloseTimeout = 1, 100*time.Millisecond
 	topic.publish(t, event("a", "1"))
 	messages := topic.subscribe(t)
@@ -148,7 +152,7 @@ func TestWatermillSubscriberFetchesAgainWhatWasPausedBeforeARebalance(t *testing
 
 func TestWatermillSubscriberCancelsHandlersWhenItLosesTheGroup(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.CloseTimeout = time.Hour
 	broker := topic.throughProxy(t)
 	topic.publish(t, event("a", "1"))
@@ -164,7 +168,7 @@ func TestWatermillSubscriberCancelsHandlersWhenItLosesTheGroup(t *testing.T) {
 
 func TestPartitionWaitsForAHandlerThatOutlastsHandlerTimeout(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.HandlerTimeout = quiet
 	topic.publish(t, series("a", 2)...)
 	messages := topic.subscribe(t)
@@ -177,7 +181,7 @@ func TestPartitionWaitsForAHandlerThatOutlastsHandlerTimeout(t *testing.T) {
 
 func TestWatermillSubscriberKeepsWatermillsContextValues(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 2)
+	topic := topicWithPartitions(t, 2)
 	key, written := []byte{0, 0xff}, time.Now().Truncate(time.Millisecond)
 	produce(t, topic.kafkashardConfig(), topic.name,
 		&kgo.Record{Partition: 1, Value: []byte("1")},
@@ -214,7 +218,7 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 			t.Parallel()
 			var fixed atomic.Bool
 			var failures atomic.Int32
-			topic := newStockTopic(t, 2)
+			topic := topicWithPartitions(t, 2)
 			topic.reading.Unmarshaler = unmarshalerFunc(func(raw *sarama.ConsumerMessage) (*message.Message, error) {
 				if string(raw.Value) == "2" && !fixed.Load() {
 					failures.Add(1)
@@ -222,7 +226,7 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 				}
 				return kafka.DefaultMarshaler{}.Unmarshal(raw)
 			})
-			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(3, 0)...)
+			produce(t, topic.kafkashardConfig(), topic.name, numberedRecords(3)...)
 			r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)
 			r.WantPayloadsFromTo(1, 1)[0].Ack()
 			r.AwaitWarning("partition 0 stopped at offset 1")
@@ -240,7 +244,7 @@ func TestRecordThatCannotBeUnmarshalledStopsOnlyItsPartition(t *testing.T) {
 
 func TestWatermillSubscriberCommitsEachAckIfAutoCommitIsOff(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.settings.Consumer.Offsets.AutoCommit.Enable = false
 	topic.publish(t, series("a", 3)...)
 	first := topic.subscriber(t)
@@ -258,9 +262,9 @@ func TestWatermillSubscriberCommitsEachAckIfAutoCommitIsOff(t *testing.T) {
 	require.Equal(t, []string{"3"}, payloads(take(t, topic.subscribe(t), 1)))
 }
 
-// keyed returns records with the values 1, 2, … and the given keys.
-func keyed(keys ...string) []*kgo.Record {
-	records := numberedRecords(len(keys), 0)
+// recordsWithKeys returns records with the values 1, 2, … and the given keys.
+func recordsWithKeys(keys ...string) []*kgo.Record {
+	records := numberedRecords(len(keys))
 	for i, key := range keys {
 		records[i].Key = nil
 		if key != "" {
@@ -286,8 +290,8 @@ func expectOnly(t *testing.T, messages <-chan *message.Message, want ...string) 
 
 func TestWatermillSubscriberDeliversOneAtATimeByDefault(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
-	produce(t, topic.kafkashardConfig(), topic.name, keyed("a", "b")...)
+	topic := topicWithPartitions(t, 1)
+	produce(t, topic.kafkashardConfig(), topic.name, recordsWithKeys("a", "b")...)
 	messages := topic.subscribe(t)
 	expectOnly(t, messages, "1")["1"].Ack()
 	expectOnly(t, messages, "2")["2"].Ack()
@@ -295,9 +299,9 @@ func TestWatermillSubscriberDeliversOneAtATimeByDefault(t *testing.T) {
 
 func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.Parallel = 3
-	records := keyed("a", "a", "\xff", "c", "d", "", "e", "f", "g")
+	records := recordsWithKeys("a", "a", "\xff", "c", "d", "", "e", "f", "g")
 	records[8].Headers = []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("e")}}
 	produce(t, topic.kafkashardConfig(), topic.name, records...)
 	messages := topic.subscribe(t)
@@ -319,9 +323,9 @@ func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
 
 func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.options.Parallel, topic.options.CloseTimeout = 3, time.Second
-	produce(t, topic.kafkashardConfig(), topic.name, keyed("a", "b", "c")...)
+	produce(t, topic.kafkashardConfig(), topic.name, recordsWithKeys("a", "b", "c")...)
 	first := topic.subscriber(t)
 	messages, err := first.Subscribe(t.Context(), topic.name)
 	require.NoError(t, err)
@@ -337,14 +341,14 @@ func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 
 func TestWatermillSubscriberSkipsAbortedTransactions(t *testing.T) {
 	t.Parallel()
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	client, err := kgo.NewClient(kgo.SeedBrokers(topic.reading.Brokers...), kgo.DefaultProduceTopic(topic.name),
 		kgo.TransactionalID(unique("producer")))
 	require.NoError(t, err)
 	defer client.Close()
 	for i, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
 		require.NoError(t, client.BeginTransaction())
-		require.NoError(t, client.ProduceSync(t.Context(), numberedRecords(2, 0)[i]).FirstErr())
+		require.NoError(t, client.ProduceSync(t.Context(), numberedRecords(2)[i]).FirstErr())
 		require.NoError(t, client.EndTransaction(t.Context(), end))
 	}
 	require.Equal(t, []string{"2"}, payloads(take(t, topic.subscribe(t), 1)))
@@ -391,8 +395,8 @@ func TestPoisonTopicNeedsTopicDetailsOnBrokersWithoutDefaults(t *testing.T) {
 func BenchmarkWatermillBacklogHeap(b *testing.B) {
 	for _, backlog := range []int{10_000, 100_000} {
 		b.Run(strconv.Itoa(backlog), func(b *testing.B) {
-			topic := newStockTopic(b, 1)
-			produce(b, topic.kafkashardConfig(), topic.name, numberedRecords(backlog, 1000)...)
+			topic := topicWithPartitions(b, 1)
+			produce(b, topic.kafkashardConfig(), topic.name, recordsWithPadding(backlog, 1000)...)
 			for b.Loop() {
 				before := heapMiB()
 				r := brokers.ReadAhead(b, topic.subscriber(b), topic.name, brokers.DefaultWindow)

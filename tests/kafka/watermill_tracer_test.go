@@ -70,7 +70,7 @@ func (s spySession) MarkMessage(record *sarama.ConsumerMessage, metadata string)
 
 func TestWatermillClientsUseTheUsersTracer(t *testing.T) {
 	t.Parallel()
-	topic, spy := newStockTopic(t, 1), newSpyTracer()
+	topic, spy := topicWithPartitions(t, 1), newSpyTracer()
 	topic.publishing.Tracer, topic.reading.Tracer = spy, spy
 	topic.publish(t, event("a", "1"))
 	reader := topic.subscriber(t)
@@ -93,7 +93,7 @@ func TestWatermillClientsHonourOTELEnabled(t *testing.T) {
 	otel.SetTracerProvider(provider)
 	otel.SetTextMapPropagator(propagation.TraceContext{})
 
-	topic := newStockTopic(t, 1)
+	topic := topicWithPartitions(t, 1)
 	topic.publishing.OTELEnabled, topic.reading.OTELEnabled = true, true //lint:ignore SA1019 Services still set it.
 	topic.publish(t, series("a", 3)...)
 	r := brokers.ReadAhead(t, topic.subscriber(t), topic.name, brokers.DefaultWindow)

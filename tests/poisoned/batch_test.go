@@ -65,6 +65,7 @@ func TestDeadLettersShareRoundTripsAlthoughKeysRepeat(t *testing.T) {
 		r.store(incident{first: 1, count: count - 1, perOrder: 3})
 		far := r.newLink(10*time.Millisecond, 0)
 		r.runPoisonedCommand("requeue", "--all", "--yes", "--url", far.url)
+		require.Positive(r, far.trips.Load(), "the command has not used the slow link")
 		require.Less(r, int(far.trips.Load()), count/2)
 		require.Zero(r, r.requireFirstCopiesInOrder(count))
 		require.Empty(r, r.joinedUUIDs(r.poisonTopic))
@@ -154,7 +155,7 @@ func TestQueueThatFillsUpInABatchKeepsEachKeysOrder(t *testing.T) {
 func testQueueThatFillsUp(t *testing.T, publishing broker.PoisonOptions) {
 	on(t, []setUp{{services.AMQP, config}, {services.AMQP4, config}}, func(r *rig) {
 		const count = 24
-		r.policy("full", "^orders_stock$", "0", `{"max-length":10,"overflow":"reject-publish"}`)
+		r.policy("full", "^orders_stock$", lowestPriority, `{"max-length":10,"overflow":"reject-publish"}`)
 		r.createTopics(r.topic, r.poisonTopic)
 		r.store(incident{count: count, perOrder: 3})
 
@@ -179,7 +180,7 @@ func testQueueThatFillsUp(t *testing.T, publishing broker.PoisonOptions) {
 		require.ErrorIs(r, err, broker.ErrDeadLettersStay)
 		require.Greater(r, requeued, 10)
 		consume()
-		require.Equal(r, count-requeued, r.requeue(nil))
+		require.Equal(r, count-requeued, r.requeueAll())
 		consume()
 		require.Len(r, arrived, count/3)
 		for _, events := range arrived {
@@ -190,7 +191,7 @@ func testQueueThatFillsUp(t *testing.T, publishing broker.PoisonOptions) {
 }
 
 func TestScatteredRemovalsFillTheProgressWithoutDuplicates(t *testing.T) {
-	requireLong(t)
+	skipUnlessLong(t)
 	on(t, []setUp{kafka}, func(r *rig) {
 		const count = 80_000
 		r.createTopics(r.topic, r.poisonTopic)
@@ -205,7 +206,7 @@ func TestScatteredRemovalsFillTheProgressWithoutDuplicates(t *testing.T) {
 			return isChosen
 		}, broker.RepairOptions{})
 		require.ErrorContains(r, err, "cannot record more gaps")
-		r.requeue(nil)
+		r.requeueAll()
 		require.Zero(r, r.requireFirstCopiesInOrder(count))
 	})
 }

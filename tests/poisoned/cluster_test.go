@@ -114,7 +114,7 @@ func newCluster(t *testing.T, s setUp) *cluster {
 	})
 	c.db = c.openDB()
 	testdb.Exec(t, c.db, "CREATE TABLE effects (id text)")
-	c.publisher, _ = c.openBroker("")
+	c.publisher, _ = c.openBroker(noGroup)
 	return c
 }
 
@@ -125,6 +125,9 @@ func (c *cluster) openDB() *sql.DB {
 	db.SetMaxIdleConns(20)
 	return db
 }
+
+// noGroup is the group of a client that only publishes.
+const noGroup = ""
 
 func (c *cluster) openBroker(group string) (*broker.Publisher, *broker.Subscriber) {
 	config := c.config()
@@ -202,6 +205,8 @@ func (c *cluster) sendMix() {
 	c.send("bug"+bug, 8, bug)
 }
 
+const healthyEvents, brokenEvents = false, true
+
 // sentIDs returns the sorted ids of the events that are broken, or of the others.
 func (c *cluster) sentIDs(broken bool) (ids []string) {
 	c.mu.Lock()
@@ -231,7 +236,7 @@ func (c *cluster) awaitEffects(when string, ids []string) {
 // account waits until the poison queue has exactly the broken events, some perhaps twice, and all others have one effect.
 func (c *cluster) account(when string) {
 	c.Helper()
-	healthy, broken, queue := c.sentIDs(false), c.sentIDs(true), c.poisonQueue()
+	healthy, broken, queue := c.sentIDs(healthyEvents), c.sentIDs(brokenEvents), c.poisonQueue()
 	c.awaitEffects(when, healthy)
 	require.EventuallyWithT(c, func(t *assert.CollectT) {
 		letters, err := collect(c.Context(), queue)
@@ -308,7 +313,7 @@ func (c *cluster) survive(name string, node *services.Instance, fault func(*serv
 	require.NoError(c, faultErr)
 	c.isAPIDown.Store(false)
 	c.sendMix()
-	c.awaitEffects(name, slices.DeleteFunc(c.sentIDs(false), needsRequeue))
+	c.awaitEffects(name, slices.DeleteFunc(c.sentIDs(healthyEvents), needsRequeue))
 
 	require.NoError(c, node.Start(c.Context())) // A RabbitMQ node that was killed keeps the requeue's lock until now.
 	c.awaitReplicas(node)
@@ -333,9 +338,9 @@ func (c *cluster) replaceInstancesWhileSilent(node *services.Instance) {
 	start := time.Now()
 	c.startInstance()
 	c.Logf("an instance has started in %.1f s", time.Since(start).Seconds())
-	c.publisher, _ = c.openBroker("")
+	c.publisher, _ = c.openBroker(noGroup)
 	c.send("healthy", 16, succeeds)
-	c.awaitEffects("a silent broker", slices.DeleteFunc(c.sentIDs(false), needsRequeue))
+	c.awaitEffects("a silent broker", slices.DeleteFunc(c.sentIDs(healthyEvents), needsRequeue))
 	c.Logf("its first events have taken effect after %.1f s", time.Since(start).Seconds())
 	c.runPoisonedCommand("requeue", "--all", "--yes")
 	c.sendMix()

@@ -87,7 +87,7 @@ func TestOperatorLearnsOfExpiryAndOfMissingOffsets(t *testing.T) {
 		require.NotContains(r, r.runPoisonedCommand("discard", "4", "--yes"), warning)
 
 		require.NoError(r, r.admin().DeleteConsumerGroup(r.group+".poisoned"))
-		require.Contains(r, r.run(2, r.command(poisonedProgram, "requeue", "--all")), warning)
+		require.Contains(r, r.runAndWantExit(2, r.command(poisonedProgram, "requeue", "--all")), warning)
 		require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic), "a repair neither deletes nor copies records")
 	})
 }
@@ -101,7 +101,7 @@ func TestForeignRecordsReturnWithTheirKeysAndHeaders(t *testing.T) {
 			record := &kgo.Record{Topic: r.topic, Key: []byte{0xff, i}, Headers: []kgo.RecordHeader{{Key: "CC", Value: []byte("x")}}}
 			require.NoError(r, producer.ProduceSync(r.Context(), record).FirstErr())
 		}
-		s.repairAfter(orders)
+		s.repairAfterDeadLetters(orders)
 		r.runPoisonedCommand("requeue", "--all", "--yes")
 		keys := map[string]bool{}
 		for range orders {
@@ -137,6 +137,7 @@ func TestRepairWaitsForKafkasGroupCoordinator(t *testing.T) {
 	require.NoError(t, err)
 	_, err = queue.Discard(t.Context(), nil, broker.RepairOptions{})
 	require.False(t, kerr.IsRetriable(err), "%v", err)
+	require.Greater(t, refusals.Load(), int32(3), "the repair has not met all three refusals")
 	require.ErrorContains(t, err, `"stock"`) // The coordinator has said that this group does not exist.
 }
 

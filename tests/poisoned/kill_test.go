@@ -67,7 +67,7 @@ func TestKilledRunRepeatsOnlyTheMessageThatItHasPublished(t *testing.T) {
 			process.Await("the stop", func(line string) bool { return line == "stopped" })
 			process.Kill()
 		}
-		r.requeue(nil)
+		r.requeueAll()
 		require.Empty(r, r.joinedUUIDs(r.poisonTopic))
 		require.Equal(r, "12334", r.joinedUUIDs(r.topic))
 	})
@@ -101,7 +101,7 @@ func TestCommandKilledAtEachStepLosesNothing(t *testing.T) {
 			require.NoError(r, r.publisher.Publish(r.poisonTopic, slices.Insert(letters, 3, other)...))
 			isKilled = r.killAt(step, "requeue", "--handler", "reserve", "--yes")
 			r.requeue(func(letter broker.DeadLetter) bool { return letter.Key != "other" })
-			require.Regexp(r, "^x+$", r.takeAll(r.poisonTopic), "step %d", step)
+			require.Regexp(r, "^x+$", r.discardAll(r.poisonTopic), "step %d", step)
 			requeued := r.requeuedByOrder()
 			for order := range strings.SplitSeq("abcde", "") {
 				require.Regexp(r, "^1[12]*2$", requeued[prefix+order], "step %d", step)
@@ -113,8 +113,8 @@ func TestCommandKilledAtEachStepLosesNothing(t *testing.T) {
 	})
 }
 
-// takeAll discards a topic's messages, and returns their UUIDs.
-func (r *rig) takeAll(topic string) (uuids string) {
+// discardAll discards a topic's messages, and returns their UUIDs.
+func (r *rig) discardAll(topic string) (uuids string) {
 	note := broker.RepairOptions{Report: func(letter broker.DeadLetter, _ error) { uuids += letter.Message.UUID }}
 	testdb.Must(r.queue(topic, broker.PoisonOptions{}).Discard(r.Context(), nil, note))(r)
 	return uuids
@@ -153,7 +153,7 @@ func (r *rig) killAt(step int, args ...string) bool {
 	})
 	require.NoError(r, cmd.Start())
 	close(started)
-	_ = cmd.Wait()
+	_ = r.awaitExit(cmd)
 	require.LessOrEqual(r, cmd.ProcessState.ExitCode(), 0, "step %d", step)
 	return !cmd.ProcessState.Exited()
 }

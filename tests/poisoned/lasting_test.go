@@ -3,6 +3,7 @@ package poisoned_test
 import (
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -19,7 +20,7 @@ import (
 )
 
 func TestDiscardOutlastsTheOffsetsRetentionAndARestart(t *testing.T) {
-	requireLong(t)
+	skipUnlessLong(t)
 	t.Parallel()
 	services.Value(t, services.Kafka) // Start a second Kafka only where the tests run with one.
 	server := services.NewInstance(t, services.ExpiringKafka)
@@ -65,12 +66,15 @@ func TestCommitCarriesItsRetentionOrTheOperatorIsTold(t *testing.T) {
 			cluster.KeepControl()
 			return &kmsg.ApiVersionsResponse{Version: request.GetVersion(), ApiKeys: keys}, nil, true
 		})
+		var hasCommitted atomic.Bool
 		cluster.ControlKey(kmsg.OffsetCommit.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+			hasCommitted.Store(true)
 			assert.Equal(t, lasts, request.(*kmsg.OffsetCommitRequest).RetentionTimeMillis > 0)
 			return nil, nil, false
 		})
 
 		output := r.runPoisonedCommand("discard", "--all", "--yes", "--progress-group", "stock.poisoned")
+		require.True(t, hasCommitted.Load(), "no commit was checked")
 		require.Equal(t, !lasts, strings.Contains(output, "offsets.retention.minutes"), output)
 		require.Empty(t, r.list(r.poisonTopic))
 	}

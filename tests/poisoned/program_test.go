@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -85,22 +86,37 @@ func (r *rig) command(program func() (string, error), args ...string) *exec.Cmd 
 	return cmd
 }
 
-// run checks the exit code, and returns both outputs.
-func (r *rig) run(code int, cmd *exec.Cmd) string {
+// runAndWantExit runs a command, checks its exit code, and returns both outputs.
+func (r *rig) runAndWantExit(code int, cmd *exec.Cmd) string {
 	r.Helper()
-	output, err := cmd.CombinedOutput()
-	require.Equal(r, code, cmd.ProcessState.ExitCode(), "%s: %v\n%s", cmd, err, output)
-	return string(output)
+	var output strings.Builder
+	cmd.Stdout, cmd.Stderr = &output, &output
+	require.NoError(r, cmd.Start())
+	err := r.awaitExit(cmd)
+	require.Equal(r, code, cmd.ProcessState.ExitCode(), "%s: %v\n%s", cmd, err, &output)
+	return output.String()
 }
 
+// awaitExit is cmd.Wait with a limit, which leaves a command the time to sit out the election of a cluster.
+func (r *rig) awaitExit(cmd *exec.Cmd) error {
+	r.Helper()
+	const limit = 5 * time.Minute
+	killer := time.AfterFunc(limit, func() { _ = cmd.Process.Kill() })
+	err := cmd.Wait()
+	require.True(r, killer.Stop(), "timed out after %v waiting for the exit of %s", limit, cmd)
+	return err
+}
+
+// runPoisonedCommand runs the command poisoned, which must succeed, and returns both outputs.
 func (r *rig) runPoisonedCommand(args ...string) string {
 	r.Helper()
-	return r.run(0, r.command(poisonedProgram, args...))
+	return r.runAndWantExit(0, r.command(poisonedProgram, args...))
 }
 
+// poisonedFails runs the command poisoned, which must exit with 1, and returns both outputs.
 func (r *rig) poisonedFails(args ...string) string {
 	r.Helper()
-	return r.run(1, r.command(poisonedProgram, args...))
+	return r.runAndWantExit(1, r.command(poisonedProgram, args...))
 }
 
 // toReader is the flag for dead letters that name no reader.

@@ -30,11 +30,11 @@ func TestListingAndFailedRunsLoseNothing(t *testing.T) {
 		refusing := r.queue(r.poisonTopic, through(func(string, *message.Message) error { return errBroken }))
 		for range r.manyRuns() {
 			require.Equal(r, "1234", r.joinedUUIDs(r.poisonTopic))
-			_, err := refusing.Requeue(r.Context(), only("2"), toTopic)
+			_, err := refusing.Requeue(r.Context(), withUUID("2"), toTopic)
 			require.ErrorIs(r, err, errBroken)
 		}
-		require.Equal(r, 4, r.requeue(nil))
-		require.Zero(r, r.requeue(nil))
+		require.Equal(r, 4, r.requeueAll())
+		require.Zero(r, r.requeueAll())
 		require.Equal(r, "1234", r.joinedUUIDs(r.topic))
 	})
 }
@@ -66,8 +66,8 @@ func TestMessagesThatAreNotSelectedStayInOrder(t *testing.T) {
 	onSetUps(t, func(r *rig) {
 		r.createAndPoison1234()
 		before := r.list(r.poisonTopic)
-		require.Equal(r, 1, r.requeue(only("2")))
-		require.Equal(r, 1, testdb.Must(r.poisonQueue().Discard(r.Context(), only("3"), broker.RepairOptions{}))(r))
+		require.Equal(r, 1, r.requeue(withUUID("2")))
+		require.Equal(r, 1, testdb.Must(r.poisonQueue().Discard(r.Context(), withUUID("3"), broker.RepairOptions{}))(r))
 		require.Equal(r, "14", r.joinedUUIDs(r.poisonTopic))
 		require.Equal(r, "2", r.joinedUUIDs(r.topic))
 		last := r.list(r.poisonTopic)[1]
@@ -96,7 +96,7 @@ func TestDeadLetterThatArrivesDuringAListingKeepsItsPlace(t *testing.T) {
 		busy := r.queue(r.poisonTopic, broker.PoisonOptions{Progress: func(int, int) { arrive() }})
 		require.Len(r, testdb.Must(collect(r.Context(), busy))(r), len(many))
 		require.Equal(r, many+"0", r.joinedUUIDs(r.poisonTopic))
-		r.requeue(nil)
+		r.requeueAll()
 		require.Equal(r, many+"0", r.joinedUUIDs(r.topic))
 	})
 }

@@ -26,13 +26,16 @@ import (
 func (r *rig) user(configure, write, read string) string {
 	name := watermill.NewShortUUID()
 	r.manage(http.MethodPut, "users/"+name, fmt.Sprintf(`{"password":%q,"tags":""}`, password))
-	r.Cleanup(func() { r.manage(http.MethodDelete, "users/"+name, "") })
+	r.Cleanup(func() { r.manage(http.MethodDelete, "users/"+name, noBody) })
 	r.manage(http.MethodPut, "permissions/"+r.vhost+"/"+name, fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, configure, write, read))
 	address := testdb.Must(url.Parse(r.url))(r)
 	address.User = url.UserPassword(name, password)
 	return address.String()
 }
 
+const lowestPriority = "0"
+
+// policy sets a RabbitMQ policy for the queues whose names match pattern.
 func (r *rig) policy(name, pattern, priority, definition string) {
 	r.manage(http.MethodPut, "policies/"+r.vhost+"/"+name,
 		fmt.Sprintf(`{"pattern":%q,"apply-to":"queues","priority":%s,"definition":%s}`, pattern, priority, definition))
@@ -60,9 +63,10 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 			on(t, []setUp{quorumOn4}, func(r *rig) {
 				r.createTopics(r.topic, r.poisonTopic)
 				r.poisonEachCharacter(strings.Repeat("1234", c.length/4))
-				r.policy("full", ".", "0", fmt.Sprintf(`{"max-length":%d,"overflow":%q,"delivery-limit":2}`, c.limit, c.overflow))
+				r.policy("full", ".", lowestPriority,
+					fmt.Sprintf(`{"max-length":%d,"overflow":%q,"delivery-limit":2}`, c.limit, c.overflow))
 				// The operator follows the notice of a run that waits.
-				lift := sync.OnceFunc(func() { r.policy("full", ".", "0", `{"max-length":1000,"delivery-limit":2}`) })
+				lift := sync.OnceFunc(func() { r.policy("full", ".", lowestPriority, `{"max-length":1000,"delivery-limit":2}`) })
 				queue := r.queue(r.poisonTopic, broker.PoisonOptions{Notice: func(string) { lift() }})
 				for range 5 {
 					if _, err := collect(r.Context(), queue); err != nil {
@@ -80,13 +84,13 @@ func TestListingAFullQueueLosesNothing(t *testing.T) {
 
 func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
 	on(t, []setUp{shardsOn3, shardsOn4}, func(r *rig) {
-		r.policy("full", "poison", "0", `{"max-length":100,"overflow":"reject-publish"}`)
+		r.policy("full", "poison", lowestPriority, `{"max-length":100,"overflow":"reject-publish"}`)
 		r.createTopics(r.topic, r.poisonTopic)
 		count := 0
 		for ; r.publisher.Publish(r.poisonTopic, r.failed(event(fmt.Sprintf("%03d", count), "order-7"))) == nil; count++ {
 			require.Less(r, count, 200, "the policy has no effect")
 		}
-		require.Equal(r, count, r.requeue(nil))
+		require.Equal(r, count, r.requeueAll())
 		require.Zero(r, r.requireFirstCopiesInOrder(count))
 	})
 }
@@ -94,7 +98,7 @@ func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
 func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
 		r.createAndPoison1234()
-		for range r.poisonQueue().List(r.Context(), only("1")) {
+		for range r.poisonQueue().List(r.Context(), withUUID("1")) {
 			require.Regexp(r, "another listing or repair is running.*until that node returns", r.poisonedFails("list"))
 		}
 		testdb.Must(r.channel().Consume(r.reader(r.poisonTopic).Queue, "", false, false, false, false, nil))(r)
@@ -151,7 +155,7 @@ func TestForeignMessageReturnsWithItsProperties(t *testing.T) {
 		require.NoError(r, r.channel().Publish(r.topic, "order.paid", false, false, amqp.Publishing{
 			Type: "OrderPaid", ContentType: "text/plain", Headers: amqp.Table{ordering.PartitionKeyMetadata: "7"},
 		}))
-		s.repairAfter(1)
+		s.repairAfterDeadLetters(1)
 		r.runPoisonedCommand("requeue", "--all", "--yes")
 		fields := s.next().Metadata
 		require.Equal(r, "OrderPaid", fields[amqpshard.TypeMetadata])
@@ -171,7 +175,7 @@ func TestAutoDeletedQueueIsNotRead(t *testing.T) {
 }
 
 func TestListingOverASlowUplinkAddsNoDeadLetters(t *testing.T) {
-	requireLong(t)
+	skipUnlessLong(t)
 	on(t, []setUp{quorumOn4}, func(r *rig) {
 		r.createTopics(r.poisonTopic)
 		r.store(incident{count: 32, perOrder: 1, bytes: 256 << 10})
@@ -185,16 +189,16 @@ func TestListingOverASlowUplinkAddsNoDeadLetters(t *testing.T) {
 }
 
 func TestPagerOpenBeyondTheConsumerTimeoutAddsNoDeadLetters(t *testing.T) {
-	requireLong(t)
+	skipUnlessLong(t)
 	for _, action := range []string{"list", "discard"} {
 		t.Run(action, func(t *testing.T) {
 			on(t, []setUp{quorumOn4}, func(r *rig) {
-				r.policy("timeout", ".", "0", `{"consumer-timeout":10000}`)
+				r.policy("timeout", ".", lowestPriority, `{"consumer-timeout":10000}`)
 				r.createAndPoison1234()
 				// The broker checks once a minute, and there is no event for a timeout that does not happen.
 				pause := sync.OnceFunc(func() { time.Sleep(80 * time.Second) })
 				if action == "discard" { // It may fail, because it holds the other deliveries.
-					_, _ = r.poisonQueue().Discard(r.Context(), only("1"),
+					_, _ = r.poisonQueue().Discard(r.Context(), withUUID("1"),
 						broker.RepairOptions{Report: func(broker.DeadLetter, error) { pause() }})
 					require.Equal(r, "234", r.joinedUUIDs(r.poisonTopic))
 					return
@@ -222,6 +226,7 @@ func TestLargeDeadLettersAreTakenAFewAtATime(t *testing.T) {
 			received, most = total, max(most, total-received)
 		}}
 		require.Equal(r, count, testdb.Must(reading.queue(r.poisonTopic, note).Discard(r.Context(), nil, broker.RepairOptions{}))(r))
+		require.Positive(r, most, "no bytes were measured")
 		require.LessOrEqual(r, most/size, int64(8))
 	})
 }

@@ -25,8 +25,8 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 			r := newRig(t, s)
 			r.createTopics(r.topic, r.poisonTopic)
 			require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
-			r.run(0, r.command(program, r.topic))
-			r.takeAll(r.topic) // Kafka keeps what the service has read.
+			r.runAndWantExit(0, r.command(program, r.topic))
+			r.discardAll(r.topic) // Kafka keeps what the service has read.
 			published := r.list(r.poisonTopic)[0].Message.Metadata[ordering.PublishedAtMetadata]
 
 			require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "--to-group")
@@ -61,14 +61,14 @@ func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
 	onSetUps(t, func(r *rig) {
 		s := r.startRecorder()
 		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
-		s.repairAfter(3)
-		require.ElementsMatch(r, []byte("123"), []byte(r.run(0, r.command(recipeProgram, "list"))))
-		r.run(0, r.command(recipeProgram, "requeue", "2"))
+		s.repairAfterDeadLetters(3)
+		require.ElementsMatch(r, []byte("123"), []byte(r.runAndWantExit(0, r.command(recipeProgram, "list"))))
+		r.runAndWantExit(0, r.command(recipeProgram, "requeue", "2"))
 		require.Equal(r, "2", s.next().UUID)
 
 		require.Contains(r, r.runPoisonedCommand("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
 		require.Equal(r, "13", s.next().UUID+s.next().UUID)
-		require.Empty(r, r.run(0, r.command(recipeProgram, "list")))
+		require.Empty(r, r.runAndWantExit(0, r.command(recipeProgram, "list")))
 	})
 }
 
@@ -93,7 +93,7 @@ func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
 			}
 		}
 		r.await("the dead letters", func() bool { return len(r.list(r.poisonTopic)) == 2 })
-		r.requeue(nil)
+		r.requeueAll()
 		requeued := r.list(r.topic)
 		require.Len(r, requeued, 2)
 		for _, letter := range requeued {
@@ -108,13 +108,13 @@ func TestReleasedCommandAndTodaysContinueEachOther(t *testing.T) {
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
 		r.createAndPoison1234()
 		r.poisonEachCharacter("5678")
-		r.run(0, r.command(released, "discard", "2", "--yes"))
+		r.runAndWantExit(0, r.command(released, "discard", "2", "--yes"))
 		r.runPoisonedCommand("discard", "4", "7", "--yes")
 		r.runPoisonedCommand("requeue", "1")
-		r.run(0, r.command(released, "discard", "6", "--yes"))
+		r.runAndWantExit(0, r.command(released, "discard", "6", "--yes"))
 		require.Equal(r, "358", r.joinedUUIDs(r.poisonTopic))
-		r.run(0, r.command(released, "requeue", "--all", "--yes"))
-		require.Zero(r, r.requeue(nil))
+		r.runAndWantExit(0, r.command(released, "requeue", "--all", "--yes"))
+		require.Zero(r, r.requeueAll())
 		require.Equal(r, "1358", r.joinedUUIDs(r.topic))
 	})
 }

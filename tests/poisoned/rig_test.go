@@ -72,7 +72,7 @@ func onSetUps(t *testing.T, test func(r *rig)) {
 	on(t, setUps, test)
 }
 
-func requireLong(t *testing.T) {
+func skipUnlessLong(t *testing.T) {
 	t.Helper()
 	if !need.Long() {
 		t.Skip("it is slow: set TEST_LONG=1")
@@ -112,7 +112,7 @@ func newRig(t testing.TB, s setUp) *rig {
 		r.vhost = watermill.NewShortUUID()
 		r.url = r.url[:strings.LastIndex(r.url, "/")+1] + r.vhost
 		r.manage(http.MethodPut, "vhosts/"+r.vhost, "{}")
-		t.Cleanup(func() { r.manage(http.MethodDelete, "vhosts/"+r.vhost, "") })
+		t.Cleanup(func() { r.manage(http.MethodDelete, "vhosts/"+r.vhost, noBody) })
 	}
 	return r.service("stock", r.url)
 }
@@ -172,6 +172,8 @@ func (r *rig) amqpConfig() watermillamqp.Config {
 	}
 	return c
 }
+
+const noBody = ""
 
 // manage calls RabbitMQ's management API.
 func (r *rig) manage(method, path, body string) {
@@ -275,12 +277,19 @@ func (r *rig) joinedUUIDs(topic string) (all string) {
 	return all
 }
 
+// requeue requeues the selected dead letters, and returns their number.
 func (r *rig) requeue(selects func(broker.DeadLetter) bool) int {
 	r.Helper()
 	return testdb.Must(r.poisonQueue().Requeue(r.Context(), selects, broker.RepairOptions{}))(r)
 }
 
-func only(uuid string) func(broker.DeadLetter) bool {
+// requeueAll requeues all dead letters, and returns their number.
+func (r *rig) requeueAll() int {
+	r.Helper()
+	return r.requeue(nil)
+}
+
+func withUUID(uuid string) func(broker.DeadLetter) bool {
 	return func(letter broker.DeadLetter) bool { return letter.Message.UUID == uuid }
 }
 

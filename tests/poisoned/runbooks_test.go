@@ -253,11 +253,16 @@ func TestEachReasonForPoisonHasARunbook(t *testing.T) {
 	}
 }
 
-func TestRunbooksEmptyThePoisonQueue(t *testing.T) { onSetUps(t, followRunbooks(ownHandling, true)) }
+func TestRunbooksEmptyThePoisonQueue(t *testing.T) {
+	onSetUps(t, followRunbooks(ownHandling, lettersNameReader))
+}
 
 func TestRunbooksEmptyWatermillsPoisonQueue(t *testing.T) {
-	onSetUps(t, followRunbooks(watermillsHandling, false))
+	onSetUps(t, followRunbooks(watermillsHandling, operatorNamesReader))
 }
+
+// Either the dead letters say which group or queue has read them, or the operator must.
+const lettersNameReader, operatorNamesReader = true, false
 
 func followRunbooks(handling failureHandling, namesReader bool) func(*rig) {
 	return func(r *rig) {

@@ -81,7 +81,7 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 		c.Options = append(c.Options, kgo.SASL(scram.Auth{User: "repair", Pass: password}.AsSha512Mechanism()))
 	}}
 	queue := testdb.Must(broker.NewPoisonQueue(anonymous.String(), fromGo, r.poisonTopic, broker.PoisonOptions{}))(t)
-	require.Equal(t, 1, testdb.Must(queue.Requeue(t.Context(), only("1"), broker.RepairOptions{}))(t))
+	require.Equal(t, 1, testdb.Must(queue.Requeue(t.Context(), withUUID("1"), broker.RepairOptions{}))(t))
 	r.checkSecured(address, params)
 }
 

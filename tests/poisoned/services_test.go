@@ -38,7 +38,8 @@ func (r *rig) startRecorder() *recorder {
 	return s
 }
 
-func (s *recorder) repairAfter(deadLetters int) {
+// repairAfterDeadLetters waits for that many dead letters, and then lets the handler succeed.
+func (s *recorder) repairAfterDeadLetters(deadLetters int) {
 	s.Helper()
 	s.await("the dead letters", func() bool { return len(s.list(s.poisonTopic)) == deadLetters })
 	s.isRepaired.Store(true)
@@ -75,12 +76,12 @@ func (r *rig) startAsPrinted(name string) *recorder {
 func TestRepairOfOneServiceChangesNothingInAnother(t *testing.T) {
 	on(t, []setUp{shardsOn3, shardsOn4, kafka}, func(r *rig) {
 		if !r.isKafka() {
-			r.policy("everything", ".", "0", `{"message-ttl":1}`)
+			r.policy("everything", ".", lowestPriority, `{"message-ttl":1}`)
 		}
 		stock, mail := r.startAsPrinted("stock"), r.startAsPrinted("mail")
 		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
-		stock.repairAfter(3)
-		mail.repairAfter(3)
+		stock.repairAfterDeadLetters(3)
+		mail.repairAfterDeadLetters(3)
 
 		stock.runPoisonedCommand("discard", "2", "--yes")
 		requeue := []string{"requeue", "--all", "--yes", "--set", "version=2"}

@@ -59,7 +59,7 @@ func TestRequeueOnWatermillsOwnClientsGivesNoHandlerAnotherTopicsEvent(t *testin
 				Replace(string(printed[1]))
 			cmd := exec.CommandContext(r.Context(), testdb.Must(poisonedProgram())(r), strings.Fields(line+" --yes")...)
 			cmd.Env = []string{"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic}
-			r.run(0, cmd)
+			r.runAndWantExit(0, cmd)
 			r.await("the requeued event", func() bool { return len(handled) > 0 })
 			require.Equal(r, handler+" got "+topic, <-handled)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -94,9 +95,10 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 			eventually(publish, "before")
 
 			network.isArmed.Store(true)
-			for !network.isOn.Load() {
+			wait.Until(t, "a commit that begins the outage", func() bool {
 				require.ErrorAs(t, publish("in doubt"), new(*ordering.PublishError))
-			}
+				return network.isOn.Load()
+			})
 			if test.expires {
 				awaitAbort(t, brokers, topic)
 			}

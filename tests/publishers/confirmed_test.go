@@ -85,6 +85,7 @@ func TestTopicHasEveryConfirmedRecordInOrder(t *testing.T) {
 			for goal := int64(eventsPerFault); goal <= events; goal += eventsPerFault {
 				require.Eventually(t, func() bool { return load.successes.Load() >= goal }, patience, time.Millisecond,
 					"the publisher does not recover")
+				require.Positive(t, network.Bytes.Load(), "the publisher does not connect through the proxy")
 				breakNetwork(network, random)
 			}
 			stop()

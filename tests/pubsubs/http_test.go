@@ -15,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/contract"
@@ -121,8 +122,8 @@ func serve(t *testing.T, router *message.Router, handler message.NoPublishHandle
 	app.Await(t, "the server", func() bool { return server.Addr() != nil })
 	return func(event *message.Message) int {
 		request := testdb.Must(wmhttp.DefaultMarshalMessageFunc("http://"+server.Addr().String()+"/orders", event))(t)
-		response, err := http.DefaultClient.Do(request)
-		require.NoError(t, err)
+		response, err := (&http.Client{Timeout: wait.Limit()}).Do(request)
+		require.NoError(t, err, "waiting for the response to %s", wait.Describe(event))
 		require.NoError(t, response.Body.Close())
 		return response.StatusCode
 	}
@@ -209,7 +210,7 @@ func TestRouterStopsWithHandlersThatShareAnHTTPSubscriber(t *testing.T) {
 			defer cancel()
 			stopped := make(chan error, 1)
 			go func() { stopped <- router.Run(ctx) }()
-			<-router.Running()
+			wait.Receive(t, "the router to start", router.Running())
 
 			if how == "context" {
 				cancel()

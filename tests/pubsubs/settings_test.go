@@ -25,7 +25,7 @@ func TestSettingsThatLoseMessagesAreReported(t *testing.T) {
 		remedy string
 	}{
 		"jetstream": {jetStreamAutoAck, "nats.ManualAck()"},
-		"queue":     {sqlQueue(0, contract.AckDeadline), "SubscribeBatchSize"},
+		"queue":     {sqlQueueWithBatch(defaultBatchSize, contract.AckDeadline), "SubscribeBatchSize"},
 		"delayed":   {sqlDelayed(contract.AckDeadline), "AckDeadline to 0"},
 	} {
 		t.Run(name, func(t *testing.T) {

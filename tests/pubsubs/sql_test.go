@@ -17,6 +17,9 @@ import (
 
 const pollInterval = 50 * time.Millisecond
 
+// What watermill-sql makes of a zero.
+const noAckDeadline, defaultBatchSize = 0, 0
+
 func sqlV3(driver testdb.Driver, deadline time.Duration) contract.Opener {
 	return func(t *testing.T, _ ...string) contract.PubSub {
 		db := testdb.Open(t, driver)
@@ -43,7 +46,7 @@ func sqlV4(driver testdb.Driver, deadline time.Duration) contract.Opener {
 	return sqlV4With(driver, sql4.DefaultPostgreSQLSchema{}, sql4.DefaultPostgreSQLOffsetsAdapter{}, deadline)
 }
 
-func sqlQueue(batchSize int, deadline time.Duration) contract.Opener {
+func sqlQueueWithBatch(batchSize int, deadline time.Duration) contract.Opener {
 	schema := sql4.PostgreSQLQueueSchema{SubscribeBatchSize: batchSize}
 	return sqlV4With(testdb.PGX, schema, sql4.PostgreSQLQueueOffsetsAdapter{DeleteOnAck: true}, deadline)
 }

@@ -25,7 +25,7 @@ func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
 			_, err := tx.ExecContext(ctx, "SELECT 1")
 			return err
 		}},
-		"v4, skipped if missing": {sqlQueue(1, 0), func(ctx context.Context) (err error) {
+		"v4, skipped if missing": {sqlQueueWithBatch(1, noAckDeadline), func(ctx context.Context) (err error) {
 			if tx, ok := sql4.TxFromContext(ctx); ok {
 				_, err = tx.ExecContext(ctx, "SELECT 1")
 			}

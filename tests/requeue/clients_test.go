@@ -39,8 +39,8 @@ func clients() []client {
 		return msg.Metadata[ordering.PartitionKeyMetadata], nil
 	})
 	all := []client{
-		{"kafka", func(s *site) { s.open("kafka://"+strings.Join(s.onKafka(), ","), false) }},
-		{"kafka WatermillClients", func(s *site) { s.open("kafka://"+strings.Join(s.onKafka(), ","), true) }},
+		{"kafka", func(s *site) { s.open("kafka://"+strings.Join(s.onKafka(), ","), ownClients) }},
+		{"kafka WatermillClients", func(s *site) { s.open("kafka://"+strings.Join(s.onKafka(), ","), stockClients) }},
 		{"kafka DefaultMarshaler", func(s *site) { s.openKafkaConfig(kafka.DefaultMarshaler{}) }},
 		{"kafka partitioning marshaler", func(s *site) { s.openKafkaConfig(partitioning) }},
 		{"kafka unchanged clients", func(s *site) {
@@ -57,8 +57,8 @@ func clients() []client {
 	for _, server := range servers {
 		name := string(server)
 		all = append(all,
-			client{name, func(s *site) { s.open(s.onRabbitMQ(server), false) }},
-			client{name + " WatermillClients", func(s *site) { s.open(s.onRabbitMQ(server), true) }},
+			client{name, func(s *site) { s.open(s.onRabbitMQ(server), ownClients) }},
+			client{name + " WatermillClients", func(s *site) { s.open(s.onRabbitMQ(server), stockClients) }},
 			client{name + " Marshaler", func(s *site) { s.openAMQPConfig(s.amqpConfig(server, amqpshard.Marshaler{})) }},
 			client{name + " DefaultMarshaler", func(s *site) { s.openAMQPConfig(s.amqpConfig(server, stock.DefaultMarshaler{})) }},
 			client{name + " unchanged clients", func(s *site) {
@@ -70,6 +70,9 @@ func clients() []client {
 	}
 	return all
 }
+
+// The values of broker.Config.WatermillClients.
+const ownClients, stockClients = false, true
 
 func (s *site) open(url string, watermillClients bool) {
 	config := broker.Config{Group: s.topic, Shards: shards, Key: byEntity, WatermillClients: watermillClients}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // The database fails over between reading the acknowledged offset and deleting up to it. On the new primary, that
@@ -39,8 +40,8 @@ func TestCleaningSparesMessagesWithReusedOffsets(t *testing.T) {
 	})
 	messages, err := k.subscriber(config).Subscribe(t.Context(), topic)
 	require.NoError(t, err)
-	require.NoError(t, k.publisher(k.config("")).Publish(topic, event(entities()[0], "1")))
+	require.NoError(t, k.publisher(k.config(noGroup)).Publish(topic, event(entities()[0], "1")))
 	k.receive(messages).Ack()
-	<-nextShard
+	wait.Receive(t, "the cleaning of the next shard after the failover", nextShard)
 	require.Equal(t, 1, k.count("SELECT COUNT(*) FROM sqlshard_messages"))
 }

@@ -11,11 +11,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
+// noGroup is the group of a client that only publishes.
+const noGroup = ""
+
 func TestReadAheadFollowsTheWindow(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {
 		const window = 1000
-		require.NoError(k, k.publisher(k.config("")).Publish(topic, series("a", 2*window)...))
+		require.NoError(k, k.publisher(k.config(noGroup)).Publish(topic, series("a", 2*window)...))
 		brokers.SlidingWindow(k.T, func() message.Subscriber { return k.subscriber(k.config("group")) }, topic, window)
 	})
 }
@@ -41,7 +44,7 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 func TestSlowMessageDoesNotDelayLaterOnes(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {
-		publisher := k.publisher(k.config(""))
+		publisher := k.publisher(k.config(noGroup))
 		r := brokers.ReadAhead(k, k.subscriber(k.config("group")), topic, brokers.DefaultWindow)
 		for i, msg := range series("a", 3) {
 			require.NoError(k, publisher.Publish(topic, msg))

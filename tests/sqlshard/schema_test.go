@@ -29,9 +29,13 @@ func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 		for statement := range strings.SplitSeq(strings.TrimSuffix(schema+schema, ";\n"), ";") {
 			k.exec(statement)
 		}
-		writer := k.as("SELECT, INSERT, UPDATE", "SELECT", "SELECT, INSERT")
-		reader := k.as("SELECT, INSERT", "SELECT, INSERT, UPDATE", "SELECT, DELETE")
-		require.NoError(k, k.publisher(writer.config("")).Publish(topic, event("a", "1")))
+		writer := k.asUserWith(privileges{
+			onShards: "SELECT, INSERT, UPDATE", onGroups: "SELECT", onMessages: "SELECT, INSERT",
+		})
+		reader := k.asUserWith(privileges{
+			onShards: "SELECT, INSERT", onGroups: "SELECT, INSERT, UPDATE", onMessages: "SELECT, DELETE",
+		})
+		require.NoError(k, k.publisher(writer.config(noGroup)).Publish(topic, event("a", "1")))
 		require.Equal(k, []string{"1"}, k.take(reader.subscribe("group"), 1))
 		require.Eventually(k, func() bool {
 			return k.count("SELECT MAX(acked_offset) FROM sqlshard_groups") == 1
@@ -39,8 +43,10 @@ func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 	})
 }
 
-// as returns the kit for a new user with these privileges on the three tables.
-func (k *kit) as(onShards, onGroups, onMessages string) *kit {
+type privileges struct{ onShards, onGroups, onMessages string }
+
+// asUserWith returns the kit for a new user with these privileges on the three tables.
+func (k *kit) asUserWith(granted privileges) *kit {
 	name := "u" + strings.ToLower(rand.Text())
 	limited, server := *k, *k.server
 	limited.server = &server
@@ -62,8 +68,8 @@ func (k *kit) as(onShards, onGroups, onMessages string) *kit {
 		_, err := k.db.ExecContext(context.WithoutCancel(k.Context()), drop)
 		require.NoError(k, err)
 	})
-	k.exec("GRANT " + onShards + " ON sqlshard_shards TO " + name)
-	k.exec("GRANT " + onGroups + " ON sqlshard_groups TO " + name)
-	k.exec("GRANT " + onMessages + " ON sqlshard_messages TO " + name)
+	k.exec("GRANT " + granted.onShards + " ON sqlshard_shards TO " + name)
+	k.exec("GRANT " + granted.onGroups + " ON sqlshard_groups TO " + name)
+	k.exec("GRANT " + granted.onMessages + " ON sqlshard_messages TO " + name)
 	return &limited
 }
