@@ -95,6 +95,14 @@ type groupLog struct {
 	transactions map[*sql.Tx][]string
 }
 
+// forget makes later checks ignore the groups so far.
+func (l *groupLog) forget() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.snapshots = nil
+	clear(l.transactions)
+}
+
 func (l *groupLog) Try(ctx context.Context, msg *message.Message) (context.Context, func(string, error)) {
 	id := msg.Metadata.Get("event_id")
 	l.mu.Lock()

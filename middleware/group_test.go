@@ -181,6 +181,7 @@ func TestGroupsKeepOrder(t *testing.T) {
 		r.wantSharedTransaction("a1", "b1", "a2")
 		r.await(12, "SELECT COUNT(*) FROM effects")
 		r.await(3, "SELECT COUNT(*) FROM held_messages")
+		r.want(0, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NULL") // Each would be retried without help.
 		mended.Store(true)
 		r.retryAll() // The backoff runs on the database's clock.
 		r.await(15, "SELECT COUNT(*) FROM effects")

@@ -377,9 +377,11 @@ func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 		r.sendAndMeasure(events()...)
 		r.wantSharedTransaction("a", "b", "c", "d")
 		r.exec("INSERT INTO disguise VALUES ('transaction_read_only', 'on')")
+		r.groups.forget()
 		if cost := r.sendAndMeasure(events()...); cost.transactions < 4 {
 			t.Errorf("4 duplicates were dropped with %d transactions", cost.transactions)
 		}
+		r.wantInFlightTogether("a", "b", "c", "d")
 		r.onlyEffects(4)
 	})
 }

@@ -190,26 +190,26 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 				var fixed atomic.Bool
 				r.holdLane(events, func(msg *message.Message) error {
 					id := msg.Metadata.Get("event_id")
-					if id == "a5" {
+					if id == "a4" {
 						time.Sleep(110 * time.Millisecond)
 					}
-					if id == "a7" && !fixed.Load() {
+					if id == "a6" && !fixed.Load() {
 						return middleware.Permanent(errNotYet)
 					}
-					if attempt := middleware.Attempt(msg.Context()); attempt > 1 && id != "a1" && id != "a7" {
+					if attempt := middleware.Attempt(msg.Context()); attempt > 1 && id != "a1" && id != "a6" {
 						r.Errorf("%s has attempt %d", id, attempt)
 					}
 					return write(msg)
 				}, order, r.watchGroups())
-				// The database's clock ignores virtual time, so a7 would seem to have become due during its slow attempt.
+				// The database's clock ignores virtual time, so a6 would seem to have become due during its slow attempt.
 				anHourAgo := r.store.Database().Dialect.FromNow(-time.Hour)
 				r.exec("UPDATE held_messages SET held_at = " + anHourAgo + ", due_at = " + anHourAgo + " WHERE message_key <> 'a1'")
 				r.retryFirst()
-				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a7' AND reason = 'permanent'")
-				r.wantSharedTransaction("a4", "a5")
-				r.wantSharedTransaction("a6", "a7")
-				r.wantOrder(idsOf(events[:6]))
-				r.want(5, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
+				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a6' AND reason = 'permanent'")
+				r.wantInFlightTogether("a4", "a6", "a7")
+				r.wantSharedTransaction("a5", "a6")
+				r.wantOrder(idsOf(events[:5]))
+				r.want(6, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NOT NULL")
 				fixed.Store(true)
 				r.retryAll()
 				r.await(0, "SELECT COUNT(*) FROM held_messages")

@@ -65,13 +65,17 @@ func TestIgnoredErrorOnPGDriverLosesNoMessage(t *testing.T) {
 		_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
 		return err
 	}
-	t.Run("alone", func(t *testing.T) {
-		t.Parallel()
-		b := newBank(t)
-		handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), ignoresAnError, oneAttempt)
-		require.Zero(t, b.balance(t))
-		testdb.Want(t, b.pool, 1, countHeld)
-	})
+	for name, opts := range map[string][]middleware.Option{
+		"alone": {oneAttempt}, "alone under Groups": {oneAttempt, middleware.Groups(10)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			b := newBank(t)
+			handleOneMessage(t, openStore(t, openPGDriver(t, b.Database)), ignoresAnError, opts...)
+			require.Zero(t, b.balance(t))
+			testdb.Want(t, b.pool, 1, countHeld)
+		})
+	}
 	t.Run("in a group", func(t *testing.T) {
 		t.Parallel()
 		b := newBank(t)
