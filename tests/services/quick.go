@@ -149,5 +149,9 @@ func (c *totals) add(event testEvent, outputs map[string]string) (text string) {
 	default:
 		c.passed++
 	}
+	// go test attributes the report of a panic or timeout to the test that ended last. It names the tests that still ran.
+	if start := strings.Index("\n"+text, "\npanic: "); start >= 0 {
+		return text[start:]
+	}
 	return ""
 }

@@ -54,3 +54,19 @@ func TestSummaryShowsOnlyPackagesAndWhatWentWrong(t *testing.T) {
 	require.Equal(t, totals{passed: 1, failed: 1, left: 1}, count)
 	require.Equal(t, "ok a\ngot 2, want 1\npanic: test timed out\nFAIL b\nc.go:1: syntax error\n", out.String())
 }
+
+// go test attributes a timeout's report to the test that ended last, even if that test has passed.
+func TestSummaryShowsATimeoutThatFollowsAPassedTest(t *testing.T) {
+	t.Parallel()
+	const events = `
+		{"Action":"output","Package":"a","Test":"TestGood","Output":"noise\n"}
+		{"Action":"output","Package":"a","Test":"TestGood","Output":"panic: test timed out after 20m0s\n"}
+		{"Action":"output","Package":"a","Test":"TestGood","Output":"running tests: TestHangs\n"}
+		{"Action":"pass","Package":"a","Test":"TestGood"}
+		{"Action":"output","Package":"a","Output":"FAIL a\n"}
+		{"Action":"fail","Package":"a"}`
+	var out strings.Builder
+	_, err := summarize(strings.NewReader(events), &out)
+	require.NoError(t, err)
+	require.Equal(t, "panic: test timed out after 20m0s\nrunning tests: TestHangs\nFAIL a\n", out.String())
+}
