@@ -6,7 +6,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -38,7 +37,6 @@ func TestDuplicateIsLoggedWhileTheLevelIsDebug(t *testing.T) {
 				options = append(options, middleware.Logger(watermill.NewSlogLogger(logger)))
 			}
 			pubSub := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-			defer time.AfterFunc(time.Minute, func() { _ = pubSub.Close() }).Stop() // This ends a Publish that gets no ack.
 			router := message.NewDefaultRouter(nil)
 			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
 			router.AddConsumerHandler("stock", "orders", pubSub, func(*message.Message) error { return nil })
