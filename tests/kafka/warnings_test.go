@@ -27,21 +27,31 @@ func clusterAdmin(t testing.TB, config kafkashard.Config) sarama.ClusterAdmin {
 
 func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 	t.Parallel()
-	for name, logStart := range map[string]int64{"some": 8, "all": 10} {
+	for name, c := range map[string]struct {
+		logStart int64
+		within   time.Duration
+		options  []kgo.Opt
+	}{
+		"some": {logStart: 8, within: time.Minute},
+		"all":  {logStart: 10, within: brokers.QuietExpiryLimit},
+
+		"all, without long polls": {logStart: 10, within: time.Minute, options: []kgo.Opt{kgo.MaxConcurrentFetches(1)}},
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			config, topic := config(t), unique("topic")
+			config.Options = append(config.Options, c.options...)
 			produce(t, config, topic, numberedRecords(10)...)
 			before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
 			before.Stop()
 			require.Empty(t, before.Warnings())
-			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: logStart}))
+			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: c.logStart}))
 
 			after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", logStart-1))
-			after.WantPayloadsFromTo(int(logStart)+1, 10)
-			require.Equal(t, logStart-3, after.Expired())
+			after.AwaitWarningWithin(c.within, fmt.Sprintf("partition 0: offsets 3 to %d were deleted", c.logStart-1))
+			after.WantPayloadsFromTo(int(c.logStart)+1, 10)
+			require.Equal(t, c.logStart-3, after.Expired())
 		})
 	}
 }
