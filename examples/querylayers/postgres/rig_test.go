@@ -94,8 +94,8 @@ func handleOneMessage(t *testing.T, store *deduplicator.Store, handle func(conte
 // groupCounts says how many messages were sent, and how many of them joined an earlier message's transaction.
 type groupCounts struct{ sent, joined int }
 
-// handleInAGroup delivers messages under the plugin until some join an earlier message's transaction. Only those run
-// handle, also in their later attempts. It waits for all acks.
+// handleInAGroup delivers messages under the plugin until at least five have joined an earlier message's transaction.
+// Only those run handle, also in their later attempts. It waits for all acks.
 func handleInAGroup(
 	t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option,
 ) (counts groupCounts) {
@@ -136,7 +136,7 @@ func handleInAGroup(
 		mu.Lock()
 		defer mu.Unlock()
 		counts = groupCounts{sent: counts.sent + groupSize, joined: len(joined)}
-		return counts.joined > 0
+		return counts.joined >= groupSize-1
 	})
 	return counts
 }
