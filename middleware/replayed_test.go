@@ -11,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 )
@@ -144,9 +145,9 @@ func TestV02_MessageThatWasSetAsideIsNotFenced(t *testing.T) {
 			r.handle(failsUntil(&mended, "1", effect), middleware.RejectReplayed(), middleware.ReturnErrors())
 			poison := must(r.broker.Subscribe(r.Context(), "poison"))(r.T)
 			r.send(r.start("shop"), "0", "1")
-			aside := []*message.Message{<-poison, nil}
+			aside := []*message.Message{wait.Receive(r, "the first poisoned message", poison), nil}
 			aside[0].Ack()
-			aside[1] = <-poison
+			aside[1] = wait.Receive(r, "the second poisoned message", poison)
 			aside[1].Ack()
 			r.send(r.start("shop"), "2")
 			r.await(1, "SELECT COUNT(*) FROM effects")

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -163,9 +164,9 @@ func TestCloseLetsHandlersFinish(t *testing.T) {
 		})
 		stop := r.run(r.router)
 		go func() { _ = r.broker.Publish("orders", event("1")) }()
-		<-running
+		wait.Receive(r, "the handler to run", running)
 		go func() { _ = other.Publish("closing", event("1")) }()
-		<-running
+		wait.Receive(r, "the handler to run", running)
 		stop()
 		r.want(1, "SELECT COUNT(*) FROM effects")
 	})
@@ -203,7 +204,7 @@ func TestCloseOfASharedSubscriberLetsHandlersFinish(t *testing.T) {
 			})
 			stop := r.run(r.router)
 			go func() { _ = r.broker.Publish("orders", event("1")) }()
-			<-running
+			wait.Receive(r, "the handler to run", running)
 			stop()
 			r.want(1, "SELECT COUNT(*) FROM effects")
 		})
@@ -239,7 +240,7 @@ func TestCloseOfASharedPublisherLetsHandlersFinish(t *testing.T) {
 		})
 		stop := r.run(r.router)
 		go func() { _ = r.broker.Publish("orders", event("1")) }()
-		<-running
+		wait.Receive(r, "the handler to run", running)
 		stop()
 		if shared.late.Load() || !shared.closed.Load() {
 			r.Errorf("published after it was closed: %t, closed in the end: %t", shared.late.Load(), shared.closed.Load())
@@ -316,7 +317,7 @@ func TestOthersAreLeftAlone(t *testing.T) {
 	envelope := forwarder.NewPublisher(r.broker, forwarder.PublisherConfig{})
 	for range 2 {
 		noError(t, envelope.Publish("orders", event("1")))
-		if err := <-seen; err != nil {
+		if err := wait.Receive(t, "the forwarded message", seen); err != nil {
 			t.Error(err)
 		}
 	}
@@ -352,13 +353,13 @@ func TestRunHandlersRefusesWhatLosesMessages(t *testing.T) {
 	router.AddPlugin(middleware.Deduplicate(r.store, byID))
 	done := make(chan error, 1)
 	go func() { done <- router.Run(context.WithoutCancel(t.Context())) }()
-	<-router.Running()
+	wait.Receive(t, "the router to start", router.Running())
 	router.AddConsumerHandler("stock", "orders", r.broker, effect).AddMiddleware(watermillmw.InstantAck)
 	if err := router.RunHandlers(t.Context()); err == nil || !strings.Contains(err.Error(), "remove Watermill's InstantAck") {
 		t.Errorf("RunHandlers returned %v", err)
 	}
 	_ = router.Close()
-	<-done
+	_ = wait.Receive(t, "the router to end", done)
 }
 
 // A middleware that replaces the message's context takes the protection away: that is an
