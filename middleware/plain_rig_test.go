@@ -125,16 +125,6 @@ func (r *plainRig) countWarnings(text string) (n int) {
 	return n
 }
 
-// stopInTurn is for several handlers in virtual time. In a Router's Close, the first to end would wait for a mutex, which
-// stops the clock for the others.
-func stopInTurn(t testing.TB, handlers []*message.Handler) {
-	t.Helper()
-	for _, handler := range handlers {
-		handler.Stop()
-		wait.Receive(t, "a handler to stop", handler.Stopped())
-	}
-}
-
 type resultKey struct{}
 
 func reportResult(next message.HandlerFunc) message.HandlerFunc {

@@ -90,7 +90,6 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 				r.open(r.db, deduplicator.MaxTransactions(1))
 				protect(byID)
 				end := time.Now().Add(12 * time.Second)
-				var handlers []*message.Handler
 				for i := range 16 {
 					broker := aheadtest.NewSingleShard()
 					broker.Timeout = 5 * time.Second
@@ -99,12 +98,11 @@ func TestTimeoutsInTheQueueForATransactionGetOneWarning(t *testing.T) {
 						async.Pause(msg.Context(), min(c.duration, time.Until(end)))
 						return msg.Context().Err()
 					}
-					handlers = append(handlers, r.router.AddConsumerHandler(fmt.Sprint(i, "-handler"), "orders", broker, handle))
+					r.router.AddConsumerHandler(fmt.Sprint(i, "-handler"), "orders", broker, handle)
 				}
 				r.run(r.router)
 				time.Sleep(time.Until(end) - time.Millisecond)
 				wantEqual(r, c.warnings, r.countWarnings("because they queue"))
-				stopInTurn(r, handlers)
 			})
 		})
 	}

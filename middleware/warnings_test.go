@@ -306,10 +306,9 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 			inBothModes(t, func(r *plainRig, protect func(deduplicator.KeyFunc)) {
 				protect(byID)
 				queues := map[amqpQueue]source{newAMQPQueue(): first, newAMQPQueue(): second}
-				var handlers []*message.Handler
 				for queue, from := range queues { // Numbered names and different messages must not pass for workers.
-					handler := fmt.Sprint("handler-", len(handlers))
-					handlers = append(handlers, r.router.AddConsumerHandler(handler, from.topic, namedQueue{queue, from.subscriber}, effect))
+					handler := fmt.Sprint("handler-", len(r.router.Handlers()))
+					r.router.AddConsumerHandler(handler, from.topic, namedQueue{queue, from.subscriber}, effect)
 				}
 				r.run(r.router)
 				for queue, from := range queues {
@@ -320,7 +319,6 @@ func TestHandlersThatShareAConsumerGroupGetOneWarning(t *testing.T) {
 					}
 					noError(r, queue.Close())
 				}
-				stopInTurn(r, handlers)
 				want := 0
 				if second == first {
 					want = 1

@@ -29,14 +29,18 @@ func Run(t testing.TB, router Router) (stop func()) {
 	go func() { done <- router.Run(ctx) }()
 	stop = sync.OnceFunc(func() {
 		defer cancel()
-		if t.Failed() {
-			// A handler may still have an unacked message, and so need time to stop. Let it stop before Close, in which the
-			// other handlers would wait for a mutex, and so halt virtual time for ever.
+		if isTestOver := t.Failed() || t.Context().Err() != nil; isTestOver && wait.IsVirtual() {
+			// During Close, a handler that has stopped waits for the Router's mutex, which halts virtual time. Another
+			// handler would then wait for ever, for an ack or for SQLite's write lock. So the context stops them first.
+			began := time.Now()
 			cancel()
 			select {
 			case err := <-done:
 				done <- err
-			case <-time.After(patience):
+			case <-time.After(wait.Limit()):
+			}
+			if waited := time.Since(began); waited >= patience { // A Router that closes itself only logs its timeout.
+				t.Errorf("waited %v for the router to stop", waited)
 			}
 		}
 		err := router.Close()

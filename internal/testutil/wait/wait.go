@@ -22,10 +22,12 @@ const (
 
 var processStart = time.Now()
 
+// IsVirtual reports whether the caller runs in virtual time, which begins in the year 2000.
+func IsVirtual() bool { return time.Now().Before(processStart) }
+
 // Limit returns how long a test waits for something that must happen: one minute, or 15 minutes of virtual time.
 func Limit() time.Duration {
-	// Virtual time begins in the year 2000.
-	if time.Now().Before(processStart) {
+	if IsVirtual() {
 		return virtualLimit
 	}
 	return realLimit
