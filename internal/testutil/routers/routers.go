@@ -21,7 +21,8 @@ type Router interface {
 	Close() error
 }
 
-// Run runs router and returns when it does. Stop closes it, and so does the end of t.
+// Run runs router and returns when it does. Stop closes it, and so does the end of t. In virtual time, the end of t
+// cancels its context instead, so the router needs a handler, and all its subscriptions must end with that context.
 func Run(t testing.TB, router Router) (stop func()) {
 	t.Helper()
 	done := make(chan error, 1)
