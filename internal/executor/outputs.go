@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
@@ -24,7 +23,21 @@ type unpublishable struct{ error }
 func (unpublishable) Permanent() bool { return true }
 func (e unpublishable) Unwrap() error { return e.error }
 
-// toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it.
+// copyReturned copies the messages that a handler has returned, with their payloads. The handler may reuse their memory
+// before they are stored or published, as in its next call within a transaction group.
+func copyReturned(returned []*message.Message) []*message.Message {
+	copies := make([]*message.Message, len(returned))
+	for i, msg := range returned {
+		if msg != nil { // toOutputs reports a nil message.
+			copies[i] = envelope.Clone(msg)
+			copies[i].SetContext(msg.Context())
+		}
+	}
+	return copies
+}
+
+// toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it. It changes
+// and keeps the messages, so they must be copies.
 func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Output, error) {
 	if len(returned) > 0 && !e.Route.HasPublisher() {
 		return nil, unpublishable{message.ErrOutputInNoPublisherHandler}
@@ -45,9 +58,7 @@ func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Ou
 
 // prepareOutput gives msg its correlation id and partition key, which must be known when it is stored.
 func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
-	metadata := message.Metadata{} // Copy the metadata, because several outputs can share one map.
-	maps.Copy(metadata, msg.Metadata)
-	msg.Metadata = metadata
+	metadata := msg.Metadata
 	delays := outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}
 	if err := delays.Prepare(e.Outbox, msg); err != nil {
 		return err
