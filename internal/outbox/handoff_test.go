@@ -268,3 +268,27 @@ func TestRewriteThatFailsAfterStopIsRetried(t *testing.T) {
 		r.wantAfterRelay("A1")
 	})
 }
+
+func TestRewriteThatIsRetriedIgnoresLaterChangesToTheMiddlewaresBuffer(t *testing.T) {
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		var isWritable, hasFailed atomic.Bool
+		r := newHandoffRig(t, testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+			if strings.Contains(e.Query, "SET uuid") && !isWritable.Load() {
+				hasFailed.Store(true)
+				return errors.New("the server is read-only")
+			}
+			return nil
+		}))
+		r.down.Store(true)
+		buffer := []byte("A1")
+		r.publishThrough(r.commitOutputs("a1")[0], func(messages []*message.Message) []*message.Message {
+			messages[0].Payload = buffer
+			return messages
+		})
+		copy(buffer, "B2")
+		require.True(t, hasFailed.Load(), "no rewrite has failed")
+		isWritable.Store(true)
+		time.Sleep(5 * time.Second)
+		r.wantAfterRelay("A1")
+	})
+}

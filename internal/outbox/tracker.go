@@ -114,6 +114,7 @@ func (t *tracker) markReleased(out Output) {
 }
 
 func (t *tracker) markRewriteFailed(r rewrite) {
+	r.final = clone(r.final.Context(), r.final) // The middleware that has returned it may reuse its memory.
 	t.released[r.output.Entity] = time.Now()
 	t.pending.rewrites = append(t.pending.rewrites, r)
 }
