@@ -77,6 +77,10 @@ func TestInvalidURLNamesTheRemedyButNotThePassword(t *testing.T) {
 	t.Parallel()
 	for raw, want := range map[string]string{
 		"":                      "must begin with",
+		" \n":                   "SASL_SSL://; it is empty",
+		`""`:                    "remove the quotes",
+		`"amqp://u:s3cret@a"`:   "remove the quotes",
+		"'kafka://u:s3cret@a'":  "remove the quotes",
 		"u:s3cret@a:9092":       "must begin with",
 		"nats://u:s3cret@a":     "must begin with",
 		"amqp://u:s3cret":       "host 1",
