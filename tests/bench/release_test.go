@@ -78,6 +78,7 @@ func BenchmarkRelease(b *testing.B) {
 	}
 	if earlierRelease().AtLeast(baseline.Commit25ff907) {
 		b.Run("close", compareClosely)
+		b.Run("payloads", comparePayloadSizes)
 	}
 	slow := concurrent
 	slow.Wait = handlerWait
@@ -99,7 +100,7 @@ func compareClosely(b *testing.B) {
 		consume("readme-"+on.name, on, readme, 1000)
 		for _, goroutines := range []int{1, 16} {
 			b.Run(fmt.Sprintf("publish-from-%d-%s", goroutines, on.name), func(b *testing.B) {
-				compareProducers(b, on.newTopic(b, defaultShards), goroutines)
+				compareProducers(b, on.newTopic(b, defaultShards), workload.Config{Concurrency: goroutines})
 			})
 		}
 	}
@@ -130,13 +131,29 @@ func compareClosely(b *testing.B) {
 	}
 }
 
+// comparePayloadSizes measures the two paths that copy a caller's payload: Kafka's publisher, and the plugin's outputs.
+func comparePayloadSizes(b *testing.B) {
+	for _, size := range []struct{ bytes, events, rounds int }{{200, 2000, mainRounds}, {256 << 10, 200, sideRounds}} {
+		b.Run(fmt.Sprint("publish-", size.bytes), func(b *testing.B) {
+			compareProducers(b, onKafka.newTopic(b, defaultShards), workload.Config{Concurrency: 16, PayloadBytes: size.bytes})
+		})
+		b.Run(fmt.Sprint("groups-output-", size.bytes), func(b *testing.B) {
+			current := grouped
+			current.PayloadBytes = size.bytes
+			released := current
+			released.Baseline = true
+			localColumn.turns(onKafka, size.rounds).compare(b,
+				entrant{"baseline", released, size.events}, entrant{"current", current, size.events})
+		})
+	}
+}
+
 // compareProducers lets both builds publish to one topic, for a tenth of a second in each turn.
-func compareProducers(b *testing.B, to *topic, goroutines int) {
+func compareProducers(b *testing.B, to *topic, config workload.Config) {
 	const window = 100 * time.Millisecond
 	start := func(isReleased bool) func() float64 {
-		t := startTrial(b, to, workload.Config{
-			Mode: workload.Producer, Baseline: isReleased, Concurrency: goroutines, Limit: scaled(b, window),
-		})
+		config.Mode, config.Baseline, config.Limit = workload.Producer, isReleased, scaled(b, window)
+		t := startTrial(b, to, config)
 		turn := func() float64 { return t.service.ask(workload.CommandPublish) }
 		for range warmUp / window {
 			turn()

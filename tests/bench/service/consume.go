@@ -54,9 +54,22 @@ func (s *service) runPlugin(ctx context.Context) {
 	}
 	router := s.newRouter()
 	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
-	router.AddConsumerHandler("stock", c.Topic.Name, s.shardSubscriber(), handler)
+	if payload := c.Payload(); len(payload) > 0 {
+		router.AddHandler("stock", c.Topic.Name, s.shardSubscriber(), "invoices", discard{},
+			func(msg *message.Message) ([]*message.Message, error) {
+				return []*message.Message{message.NewMessage(msg.UUID, payload)}, handler(msg)
+			})
+	} else {
+		router.AddConsumerHandler("stock", c.Topic.Name, s.shardSubscriber(), handler)
+	}
 	check(router.Run(ctx))
 }
+
+// discard is a publisher that costs nothing.
+type discard struct{}
+
+func (discard) Publish(string, ...*message.Message) error { return nil }
+func (discard) Close() error                              { return nil }
 
 // seedVersions is for a service that has run for a while, which updates versions and does not insert them.
 func (s *service) seedVersions(ctx context.Context) {

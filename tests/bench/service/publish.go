@@ -18,12 +18,16 @@ func (s *service) publishRate() float64 {
 	}
 	var published atomic.Int64
 	var producers sync.WaitGroup
-	began := time.Now()
+	payload, began := s.config.Payload(), time.Now()
 	for range s.config.Concurrency {
 		producers.Go(func() {
 			for isOver := false; !isOver; isOver = time.Since(began) >= s.config.Limit {
 				sale := workload.Sale{Entity: 1 + rand.Int64N(workload.Entities), Version: 1}
-				check(s.publisher.Publish(s.config.Topic.Name, sale.Message()))
+				msg := sale.Message()
+				if len(payload) > 0 {
+					msg.Payload = payload
+				}
+				check(s.publisher.Publish(s.config.Topic.Name, msg))
 				published.Add(1)
 			}
 		})

@@ -133,8 +133,18 @@ type Config struct {
 	Replayed int // Print the rate at which this many messages were handled, since duplicates have no effect to count.
 	Turn     int // Print the number of handled or skipped messages whenever it is a multiple of this.
 
+	// PayloadBytes is the size of the payloads that the mode Producer publishes, if they are not to be sales. In the mode
+	// Plugin, it makes the handler return an output of that size, which its publisher discards.
+	PayloadBytes int
+
 	Size  int
 	Limit time.Duration // Of OutboxRefused, a Load and CommandPublish.
+}
+
+// Payload returns a text of Config.PayloadBytes.
+func (c Config) Payload() []byte {
+	const field = `"quantity":1,`
+	return []byte(strings.Repeat(field, c.PayloadBytes/len(field)+1)[:c.PayloadBytes])
 }
 
 // Topic is a topic on Kafka, or on RabbitMQ if AMQP is set.
