@@ -29,13 +29,12 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		logStart int64
-		within   time.Duration
 		options  []kgo.Opt
 	}{
-		"some": {logStart: 8, within: time.Minute},
-		"all":  {logStart: 10, within: brokers.QuietExpiryLimit},
+		"some": {logStart: 8},
+		"all":  {logStart: 10},
 
-		"all, without long polls": {logStart: 10, within: time.Minute, options: []kgo.Opt{kgo.MaxConcurrentFetches(1)}},
+		"all, without long polls": {logStart: 10, options: []kgo.Opt{kgo.MaxConcurrentFetches(1)}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -49,7 +48,7 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: c.logStart}))
 
 			after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
-			after.AwaitWarningWithin(c.within, fmt.Sprintf("partition 0: offsets 3 to %d were deleted", c.logStart-1))
+			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", c.logStart-1))
 			after.WantPayloadsFromTo(int(c.logStart)+1, 10)
 			require.Equal(t, c.logStart-3, after.Expired())
 		})

@@ -31,7 +31,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 	"github.com/watermillidempotent/watermill-idempotent/tests/telemetry/stock"
@@ -80,7 +79,7 @@ type fault struct {
 	on       func(*testing.T) server
 	settings stock.Settings
 	sign     sign
-	within   time.Duration // for a fault that shows late; a gauge gets at least patience, and an alert ten minutes
+	within   time.Duration // from the fault to its alert; ten minutes if it is 0
 	isQuick  bool          // The short form has it.
 
 	prepare func(*site) strike // It runs before the first instance starts.
@@ -109,6 +108,8 @@ func faults() map[string]fault {
 		"Kafka/deleted topic":                {on: kafka, settings: ownClient, sign: lost, prepare: deletedTopic},
 		"Kafka/deleted topic, plugin":        {on: kafka, settings: underPlugin, sign: lost, prepare: deletedTopic},
 		"Kafka/deleted topic, Watermill":     {on: kafka, settings: watermillClient, sign: lost, prepare: deletedTopic},
+		"Kafka/quiet topic expires":          {on: kafka, settings: ownClient, sign: lost, prepare: expiredRecords, isQuick: true},
+		"Kafka/quiet topic expires, plugin":  {on: kafka, settings: underPlugin, sign: lost, prepare: expiredRecords, isQuick: true},
 		"Kafka/second deployment, plugin":    {on: kafka, settings: underPlugin, sign: readElsewhere, prepare: secondDeployment, isQuick: true},
 		"Kafka/second deployment, Watermill": {on: kafka, settings: watermillClient, sign: readElsewhere, prepare: secondDeployment},
 		"Kafka/foreign member that commits":  {on: kafka, settings: ownClient, sign: readElsewhere, prepare: foreignMember(thatReads)},
@@ -116,12 +117,6 @@ func faults() map[string]fault {
 		"Kafka/unreachable leader":           {on: fakeKafka, settings: ownClient, sign: stalled, prepare: unreachableLeader},
 		"Kafka/unreachable":                  {on: kafka, settings: ownClient, sign: cutOff, prepare: unreachableBroker},
 		"Kafka/unreachable, Watermill":       {on: kafka, settings: watermillClient, sign: cutOff, prepare: unreachableBroker},
-		"Kafka/quiet topic expires": {
-			on: kafka, settings: ownClient, sign: lost, prepare: expiredRecords, within: brokers.QuietExpiryLimit, isQuick: true,
-		},
-		"Kafka/quiet topic expires, plugin": {
-			on: kafka, settings: underPlugin, sign: lost, prepare: expiredRecords, within: brokers.QuietExpiryLimit, isQuick: true,
-		},
 		"Kafka/open transaction": {
 			on: patientKafka, settings: ownClient, sign: stalled, prepare: openTransaction, within: 25 * time.Minute,
 		},
@@ -162,7 +157,7 @@ func (f fault) test(s *site) {
 	began, limit, earlierErrors := time.Now(), max(f.within, 10*time.Minute), len(s.loggedErrors())
 	repair := begin()
 	if s.monitor == nil {
-		limit = max(f.within, patience)
+		limit = patience
 	}
 	s.await("the gauge", limit, func() bool { return f.sign.inGauge(s) })
 	s.Logf("the gauge shows it after %v", time.Since(began).Round(time.Second))

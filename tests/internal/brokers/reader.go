@@ -95,15 +95,9 @@ func (r *Reader) Warnings() string {
 // AwaitWarning waits for a warning that contains text.
 func (r *Reader) AwaitWarning(text string) {
 	r.t.Helper()
-	r.AwaitWarningWithin(timeout, text)
-}
-
-// AwaitWarningWithin is [Reader.AwaitWarning] with a limit of its own.
-func (r *Reader) AwaitWarningWithin(limit time.Duration, text string) {
-	r.t.Helper()
 	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
 		assert.Contains(t, r.Warnings(), text)
-	}, limit, 20*time.Millisecond)
+	}, timeout, 20*time.Millisecond)
 }
 
 // AckBackward acknowledges messages in reverse order.
