@@ -62,7 +62,8 @@ services:
       - rabbitmq-plugins enable --offline rabbitmq_consistent_hash_exchange rabbitmq_management && exec docker-entrypoint.sh rabbitmq-server
     ports: ["127.0.0.1:5672:5672", "127.0.0.1:15672:15672"]
     healthcheck:
-      test: [CMD, rabbitmq-diagnostics, -q, check_port_connectivity]
+      # As root, an early check would create a cookie that the server cannot read.
+      test: [CMD, gosu, rabbitmq, rabbitmq-diagnostics, -q, check_port_connectivity]
       interval: 5s
       timeout: 10s
       retries: 24
@@ -75,7 +76,8 @@ services:
       - rabbitmq-plugins enable --offline rabbitmq_consistent_hash_exchange rabbitmq_management && exec docker-entrypoint.sh rabbitmq-server
     ports: ["127.0.0.1:5673:5672", "127.0.0.1:15673:15672"]
     healthcheck:
-      test: [CMD, rabbitmq-diagnostics, -q, check_port_connectivity]
+      # As root, an early check would create a cookie that the server cannot read.
+      test: [CMD, gosu, rabbitmq, rabbitmq-diagnostics, -q, check_port_connectivity]
       interval: 5s
       timeout: 10s
       retries: 24

@@ -28,22 +28,22 @@ runs:
           echo "builds=$(go env GOCACHE)"
         } >>"$GITHUB_OUTPUT"
     - if: inputs.save == 'true'
-      uses: actions/cache@v4
+      uses: actions/cache@v5
       with:
         key: ${{ steps.cache.outputs.downloads-key }}
         path: ${{ steps.cache.outputs.downloads }}
     - if: inputs.save == 'true'
-      uses: actions/cache@v4
+      uses: actions/cache@v5
       with:
         key: ${{ steps.cache.outputs.builds-key }}
         path: ${{ steps.cache.outputs.builds }}
     - if: inputs.save != 'true'
-      uses: actions/cache/restore@v4
+      uses: actions/cache/restore@v5
       with:
         key: ${{ steps.cache.outputs.downloads-key }}
         path: ${{ steps.cache.outputs.downloads }}
     - if: inputs.save != 'true'
-      uses: actions/cache/restore@v4
+      uses: actions/cache/restore@v5
       with:
         key: ${{ steps.cache.outputs.builds-key }}
         path: ${{ steps.cache.outputs.builds }}
