@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprogress"
 )
 
 // Kafka has no lock that could exclude a concurrent Requeue or Discard, and no conditional commit. So each such call
@@ -19,14 +21,16 @@ var (
 )
 
 // page returns a page of letters. Removing a dead letter commits its span of offsets to the progress group.
-func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []storedLetter, spans []span) poisonPage {
+func (k *kafkaPoison) page(
+	ctx context.Context, p *poisonPartition, letters []storedLetter, spans []kafkaprogress.Span,
+) poisonPage {
 	return poisonPage{
 		letters: letters,
 		reserve: func(first storedLetter) (int, error) {
-			if !p.hasRoomFor(spans[first.index]) {
+			if !p.HasRoomFor(spans[first.index]) {
 				return 0, errTooScattered
 			}
-			return max(p.roomForAnySpans(), 1), k.checkTurn(ctx)
+			return max(p.RoomForAnySpans(), 1), k.checkTurn(ctx)
 		},
 		remove: func(removed []storedLetter) error {
 			if err := k.reread(ctx, k.group); err != nil {
@@ -35,15 +39,15 @@ func (k *kafkaPoison) page(ctx context.Context, p *poisonPartition, letters []st
 			// The batch is already published, so record it even if another call has changed the progress meanwhile. In
 			// that case, merge the progress of both calls.
 			commit := k.stored[k.group][p.number]
-			stored, err := parseProgress(commit.offset, commit.metadata)
+			stored, err := kafkaprogress.Parse(commit.Offset, commit.Metadata)
 			if err != nil {
 				return err
 			}
 			if k.isSuperseded {
-				p.progress = p.union(stored)
+				p.Progress = p.Union(stored)
 			}
 			for _, letter := range removed {
-				p.progress = p.with(spans[letter.index])
+				p.Progress = p.With(spans[letter.index])
 			}
 			return k.commit(ctx, *p)
 		},
@@ -86,7 +90,7 @@ func (k *kafkaPoison) commitFirst(ctx context.Context) error {
 // reread fetches a progress group's offsets again, and sets isSuperseded if another call has changed them.
 func (k *kafkaPoison) reread(ctx context.Context, group string) error {
 	return k.uninterrupted(ctx, func(ctx context.Context) error {
-		commits, err := k.admin.commits(ctx, group, k.topic)
+		commits, err := kafkaprogress.Fetch(ctx, k.admin.client, group, k.topic)
 		if err == nil && !maps.Equal(commits, k.stored[group]) {
 			k.stored[group], k.isSuperseded = commits, true
 		}
@@ -95,9 +99,9 @@ func (k *kafkaPoison) reread(ctx context.Context, group string) error {
 }
 
 func (k *kafkaPoison) commit(ctx context.Context, partitions ...poisonPartition) error {
-	commits := map[int32]offsetCommit{}
+	commits := map[int32]kafkaprogress.Commit{}
 	for _, p := range partitions {
-		commits[p.number] = offsetCommit{offset: p.offset, metadata: p.metadata()}
+		commits[p.number] = kafkaprogress.Commit{Offset: p.Offset, Metadata: p.Metadata()}
 	}
 	commit := func(ctx context.Context) error { return k.admin.commit(ctx, k.group, k.topic, k.topicID, commits) }
 	if err := k.uninterrupted(ctx, commit); err != nil {
