@@ -74,6 +74,16 @@ func (p Progress) Union(other Progress) Progress {
 	return p.With(Span{End: other.Offset})
 }
 
+// Waiting returns how many offsets of s are not removed.
+func (p Progress) Waiting(s Span) int64 {
+	s.Start = max(s.Start, p.Offset)
+	count := max(0, s.End-s.Start)
+	for _, r := range p.removed {
+		count -= max(0, min(r.End, s.End)-max(r.Start, s.Start))
+	}
+	return count
+}
+
 // Reach returns the offset after the last removed record.
 func (p Progress) Reach() int64 {
 	if len(p.removed) == 0 {

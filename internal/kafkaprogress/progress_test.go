@@ -32,6 +32,9 @@ func TestProgressHasExactlyWhatWasRemoved(t *testing.T) {
 			}
 			require.Equal(t, isRemoved, has, "seed %d", seed)
 			require.EqualValues(t, slices.Index(isRemoved, false), p.Offset, "seed %d", seed)
+			from, to := random.Int64N(records/2), records/2+random.Int64N(records/2)
+			waiting := slices.DeleteFunc(slices.Clone(isRemoved[from:to]), func(isRemoved bool) bool { return isRemoved })
+			require.EqualValues(t, len(waiting), p.Waiting(Span{Start: from, End: to}), "seed %d", seed)
 			require.True(t, isRemoved[p.Reach()-1] && !slices.Contains(isRemoved[p.Reach():], true), "seed %d", seed)
 		}
 	}

@@ -41,6 +41,7 @@ func (o *observer) readsTables() bool {
 type observables struct {
 	deliveries, expired, splits metric.Int64ObservableCounter
 	inWork, problems, shares    metric.Float64ObservableGauge
+	deadLetters, letterExpiry   metric.Float64ObservableGauge
 
 	held, heldAge, parked, outputs, outputAge     metric.Float64ObservableGauge
 	scheduled, late, overdue                      metric.Float64ObservableGauge
@@ -92,6 +93,9 @@ func (o *observer) create(meters metric.MeterProvider) error {
 		breakers:   gauge("idempotent.breaker.open", "{instance}", "Instances whose circuit breaker is open"),
 		openKeys:   gauge("idempotent.breaker.open_keys", "{key}", "Keys whose circuit breaker is open, on the instance with the most"),
 
+		deadLetters:  gauge("idempotent.dead_letters", "{message}", "Messages that wait in the poison queue"),
+		letterExpiry: gauge("idempotent.dead_letters.expiry.timestamp", "s", "Unix time from which Kafka may delete the oldest dead letter"),
+
 		busyPlaces:    gauge("idempotent.places.busy", "{place}", "Places of the option Concurrency that messages occupy"),
 		places:        gauge("idempotent.places.limit", "{place}", "Concurrency, or the store's MaxTransactions if that is lower"),
 		queuedRetries: gauge("idempotent.retries.queued", "{message}", "Failed messages that queue for a retry slot"),
@@ -109,6 +113,7 @@ func (o *observer) collect(ctx context.Context, observer metric.Observer) error 
 	})
 	o.observeLoads(observer)
 	o.observeSubscriptions(observer)
+	o.observeDeadLetters(observer)
 	if !o.readsTables() {
 		return nil
 	}

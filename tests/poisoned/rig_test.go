@@ -102,6 +102,10 @@ type rig struct {
 	topic, poisonTopic, group string
 	publisher                 message.Publisher
 	subscriber                subscriber
+
+	// These apply to the clients that connect makes, and may be nil.
+	logger watermill.LoggerAdapter
+	adjust func(*broker.Config)
 }
 
 func newRig(t testing.TB, s setUp) *rig {
@@ -142,22 +146,26 @@ func (r *rig) otherGroup(name string) *rig {
 func (r *rig) brokers() []string { return strings.Split(strings.TrimPrefix(r.url, "kafka://"), ",") }
 
 func (r *rig) config() broker.Config {
-	return broker.Config{Group: r.group, Shards: shards, Key: byOrder, WatermillClients: r.clients == watermillClients}
+	c := broker.Config{Group: r.group, Shards: shards, Key: byOrder, WatermillClients: r.clients == watermillClients}
+	if r.adjust != nil {
+		r.adjust(&c)
+	}
+	return c
 }
 
 func (r *rig) connect() (message.Publisher, subscriber, error) {
 	switch {
 	case r.clients == open || r.clients == watermillClients:
-		return broker.Open(r.url, r.config(), nil)
+		return broker.Open(r.url, r.config(), r.logger)
 	case r.isKafka():
 		reading := kafkashard.SubscriberConfig(r.brokers(), r.group)
 		reading.InitializeTopicDetails = &sarama.TopicDetail{NumPartitions: shards, ReplicationFactor: 1}
 		publisher, err1 := kafkashard.NewWatermillPublisher(kafkashard.PublisherConfig(r.brokers()), byOrder, nil)
-		subscriber, err2 := kafkashard.NewWatermillSubscriber(reading, kafkashard.WatermillOptions{}, nil)
+		subscriber, err2 := kafkashard.NewWatermillSubscriber(reading, kafkashard.WatermillOptions{}, r.logger)
 		return publisher, subscriber, errors.Join(err1, err2)
 	}
 	publisher, err1 := amqpshard.NewWatermillPublisher(r.amqpConfig(), byOrder, nil)
-	subscriber, err2 := amqpshard.NewWatermillSubscriber(r.amqpConfig(), amqpshard.WatermillOptions{}, nil)
+	subscriber, err2 := amqpshard.NewWatermillSubscriber(r.amqpConfig(), amqpshard.WatermillOptions{}, r.logger)
 	return publisher, subscriber, errors.Join(err1, err2)
 }
 

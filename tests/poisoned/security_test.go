@@ -38,22 +38,7 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 	server := services.NewInstance(t, services.SecuredKafka)
 	r := (&rig{TB: t, setUp: kafka, topic: "orders"}).service("stock", "kafka://"+server.Value())
 	r.createAndPoison1234()
-	admin := r.admin()
-	testdb.Must(admin.UpsertUserScramCredentials([]sarama.AlterUserScramCredentialsUpsert{{
-		Name: "repair", Mechanism: sarama.SCRAM_MECHANISM_SHA_512, Iterations: 4096, Salt: []byte("salt"), Password: []byte(password),
-	}}))(t)
-	grant := func(operation sarama.AclOperation, kind sarama.AclResourceType, name string) {
-		require.NoError(t, admin.CreateACLs([]*sarama.ResourceAcls{{
-			Resource: sarama.Resource{ResourceType: kind, ResourceName: name, ResourcePatternType: sarama.AclPatternLiteral},
-			Acls:     []*sarama.Acl{{Principal: "User:repair", Host: "*", Operation: operation, PermissionType: sarama.AclPermissionAllow}},
-		}}))
-		r.await("the ACL", func() bool {
-			return len(testdb.Must(admin.ListAcls(sarama.AclFilter{
-				ResourceType: kind, ResourceName: &name, ResourcePatternTypeFilter: sarama.AclPatternLiteral,
-				Operation: operation, PermissionType: sarama.AclPermissionAllow,
-			}))(t)) > 0
-		})
-	}
+	grant := r.kafkaUser("repair")
 	_, params := tlstest.Mutual(t)
 	params.Set("tls", "true")
 	params.Set("auth_mechanism", "scram-sha-512")
@@ -83,6 +68,26 @@ func TestCommandUsesSCRAMOverTLSWithTheManualsKafkaPermissions(t *testing.T) {
 	queue := testdb.Must(broker.NewPoisonQueue(anonymous.String(), fromGo, r.poisonTopic, broker.PoisonOptions{}))(t)
 	require.Equal(t, 1, testdb.Must(queue.Requeue(t.Context(), withUUID("1"), broker.RepairOptions{}))(t))
 	r.checkSecured(address, params)
+}
+
+// kafkaUser creates a user who logs in with SCRAM and password, and returns a function that grants it a permission.
+func (r *rig) kafkaUser(user string) (grant func(sarama.AclOperation, sarama.AclResourceType, string)) {
+	admin := r.admin()
+	testdb.Must(admin.UpsertUserScramCredentials([]sarama.AlterUserScramCredentialsUpsert{{
+		Name: user, Mechanism: sarama.SCRAM_MECHANISM_SHA_512, Iterations: 4096, Salt: []byte("salt"), Password: []byte(password),
+	}}))(r)
+	return func(operation sarama.AclOperation, kind sarama.AclResourceType, name string) {
+		require.NoError(r, admin.CreateACLs([]*sarama.ResourceAcls{{
+			Resource: sarama.Resource{ResourceType: kind, ResourceName: name, ResourcePatternType: sarama.AclPatternLiteral},
+			Acls:     []*sarama.Acl{{Principal: "User:" + user, Host: "*", Operation: operation, PermissionType: sarama.AclPermissionAllow}},
+		}}))
+		r.await("the ACL", func() bool {
+			return len(testdb.Must(admin.ListAcls(sarama.AclFilter{
+				Principal: new("User:" + user), ResourceType: kind, ResourceName: &name, ResourcePatternTypeFilter: sarama.AclPatternLiteral,
+				Operation: operation, PermissionType: sarama.AclPermissionAllow,
+			}))(r)) > 0
+		})
+	}
 }
 
 // checkSecured requeues the four dead letters, and checks that a wrong password or an untrusted server fails.
