@@ -22,18 +22,25 @@ type sighting struct {
 }
 
 // identifyServer records the first sighting. A store without one, as on other databases, notices no replacement.
+//
+// If the role may not ask for the server's id, no statement of the store does, because PostgreSQL would refuse all of
+// it. The id is then 0, with which no look-up is trusted, and each duplicate is found by its claim.
 func (s *Store) identifyServer(ctx context.Context) error {
+	s.server.id = serverID(s.db)
 	if s.db.Dialect != sqldb.PostgreSQL {
 		return nil
 	}
-	if _, err := s.askServerID(ctx); err != nil && !sqldb.CannotCall(err) {
+	switch _, err := s.askServerID(ctx); {
+	case sqldb.CannotCall(err):
+		s.server.id = "0"
+	case err != nil:
 		return sqldb.Unusable(err)
 	}
 	return nil
 }
 
 func (s *Store) askServerID(ctx context.Context) (id int64, err error) {
-	err = s.db.QueryRowContext(ctx, "SELECT "+serverID(s.db)).Scan(&id)
+	err = s.db.QueryRowContext(ctx, "SELECT "+s.server.id).Scan(&id)
 	s.noteServer(id)
 	return id, err
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/standby"
@@ -102,4 +103,22 @@ func TestStoreNoticesOnlyARestartThatFollowsTheGivenTime(t *testing.T) {
 	restricted := core.EngineOf(openStore(t, "pgx", server.Value()+"&user=app"))
 	require.False(t, must(restricted.HasHeld(ctx, "stock"))(t))
 	awaitSameServerSince(restricted, beforeRestart)
+}
+
+func TestRoleThatMayNotReadTheStartTimeDropsDuplicates(t *testing.T) {
+	t.Parallel()
+	ctx, server := t.Context(), services.NewInstance(t, services.Postgres)
+	trusted := core.EngineOf(openStore(t, "pgx", server.Value()))
+	testdb.Exec(t, standby.Open(t, "pgx", server.Value()), "REVOKE EXECUTE ON FUNCTION pg_postmaster_start_time FROM PUBLIC;"+
+		"CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app")
+	restricted := core.EngineOf(openStore(t, "pgx", server.Value()+"&user=app"))
+
+	teststore.Works(t, restricted.Store)
+	claim := teststore.Claim("works")
+	require.Equal(t, []bool{true}, must(restricted.Duplicates(ctx, []core.Claim{claim}))(t))
+
+	// Without the server's id, a look-up could not tell a replica from the primary.
+	require.False(t, restricted.IsDuplicate(ctx, claim))
+	require.False(t, must(trusted.Process(ctx, claim, teststore.Nothing))(t))
+	require.True(t, trusted.IsDuplicate(ctx, claim))
 }
