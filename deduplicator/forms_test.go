@@ -102,6 +102,22 @@ func TestJSONErrorsNameTheForm(t *testing.T) {
 	wantError(t, err, deduplicator.ErrNoKey, "one event per message")
 }
 
+func TestAdviceToPointIntoAnArraySaysToSplitABatch(t *testing.T) {
+	t.Parallel()
+	const advice = "split a batch of events"
+	for field, payload := range map[string]string{
+		"id": `[{"id":7},{"id":8}]`, "/events/id": `{"events":[{"id":7},{"id":8}]}`, "ids": `{"ids":[7,8]}`,
+	} {
+		for _, key := range []deduplicator.KeyFunc{deduplicator.FromJSON(field), deduplicator.FromWrappedJSON(field)} {
+			_, err := key(withPayload(payload))
+			wantError(t, err, deduplicator.ErrNoKey, advice)
+		}
+		if _, err := deduplicator.TimeFromJSON(field)(withPayload(payload)); err == nil || !strings.Contains(err.Error(), advice) {
+			t.Errorf("the time at %q: got %v, want the advice %q", field, err, advice)
+		}
+	}
+}
+
 func TestMissingMetadataPointsToASimilarField(t *testing.T) {
 	t.Parallel()
 	msg := withPayload("")

@@ -224,6 +224,7 @@ func TestPartitioningWarnsOfASubscriberThatDefeatsIt(t *testing.T) {
 			r.deliverAndWantAck(msg)
 			wantEqual(r, min(1, int(partition)), r.countWarnings("several partitions"))
 		}
+		wantEqual(r, 1, r.countWarnings("copies a published message"))
 	})
 }
 

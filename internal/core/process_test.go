@@ -231,6 +231,7 @@ func TestPoolExhaustedByOthersIsReported(t *testing.T) {
 	noError(t, taken.Close())
 	waiting.Wait()
 	warned(t, store, "pool is exhausted")
+	warned(t, store, "or the database, or this process, has stood still") // The store cannot tell these causes apart.
 }
 
 func TestStoreWorksAfterSetLocalRole(t *testing.T) {

@@ -220,7 +220,8 @@ func (p Path) Time(payload []byte) (time.Time, error) {
 	}
 	if node[0] == '[' {
 		return time.Time{}, fmt.Errorf("the payload at %q is an array: point to one of its elements, or if these are the "+
-			"parts of a date, turn off the producer's WRITE_DATES_AS_TIMESTAMPS or parse them in a function of your own", p.field)
+			"parts of a date, turn off the producer's WRITE_DATES_AS_TIMESTAMPS or parse them in a function of your own%s",
+			p.field, splitBatch)
 	}
 	var fields object
 	_ = json.Unmarshal(node, &fields) // Any other type leaves it nil.
