@@ -8,7 +8,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/quiet"
-	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
 // dropShare counts the dropped events in each sample of a handler's finished messages.
@@ -22,16 +21,7 @@ const (
 
 	hintDuplicates = "a replay or a redelivery is harmless. But effects are missing if a projection is being rebuilt while " +
 		"its keys remain, or if two services share this handler's name: see docs/operations/troubleshooting.md"
-	hintStale = "old events are harmless. But new ones are lost if the producer's versions have started again, have " +
-		"changed their unit, or do not grow: see docs/operations/stale-events.md"
 )
-
-// logDuplicate writes the same debug line as the plugin.
-func (h *handler) logDuplicate(job *executor.Job) {
-	if text.MayLogDebug(h.Logger) {
-		h.Logger.Debug("Message is a duplicate and is dropped", h.executor.Fields(job.Input, job))
-	}
-}
 
 // countDrops logs a high share of duplicates or of stale events, which is the only sign of some mistakes that lose effects.
 func (h *handler) countDrops(status executor.Status) {
@@ -43,7 +33,7 @@ func (h *handler) countDrops(status executor.Status) {
 	}
 	if status.IsDurable() && h.drops.finished.Add(1)%dropSample == 0 {
 		h.logDrops("Many events are dropped as duplicates", "duplicates", h.drops.duplicates.Swap(0), hintDuplicates)
-		h.logDrops("Many events are dropped as stale", "stale", h.drops.stale.Swap(0), hintStale)
+		h.logDrops("Many events are dropped as stale", "stale", h.drops.stale.Swap(0), executor.HintStale)
 	}
 }
 
