@@ -25,10 +25,11 @@ type RouterTest struct {
 	Versions int
 
 	// Publish sends one event directly to the handler's topic, as your producer would. Versions count from 1. A second
-	// call with the same arguments stands for the producer's resend of that event.
+	// call with the same arguments stands for the producer's resend of that event. If your producer resends the stored
+	// message, as an outbox does, build each message once, and send it again.
 	//
-	// Entities are new, so Publish must first create any row that the handler expects, unless that row exists. It runs on
-	// another goroutine than the test, so it must return its errors instead of calling t.Fatal.
+	// Entities are new, so Publish must create the rows that the handler expects, but only once for each entity. It runs
+	// on another goroutine than the test, so it must return its errors instead of calling t.Fatal.
 	Publish func(entity, version int) error
 
 	// Rows describes all that the handler has written for the entity, which a rollback must undo. It is also called for

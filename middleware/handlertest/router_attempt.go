@@ -20,6 +20,7 @@ import (
 // plan says what a delivery's attempts do once they have passed all middlewares. With the zero plan, they run the handler.
 type plan struct {
 	fault        fault  // takes the handler's place in the first attempt
+	undoesWrites bool   // The first attempt commits without the writes of the handler's function.
 	skipsHandler bool   // The other attempts succeed without the handler.
 	ifItFails    string // the remedy for an error that the test has not planned, if the check knows one
 }
@@ -58,6 +59,8 @@ func (d *delivery) attempt(msg, arrived *message.Message) ([]*message.Message, e
 					"NewDeduplication, and let it return an error."))
 		})
 		return nil, plan.fault(d, msg)
+	case plan.undoesWrites:
+		return d.runHandlerAndUndoItsWrites(msg)
 	case plan.skipsHandler:
 		return nil, nil
 	}
@@ -69,6 +72,7 @@ func (d *delivery) beginAttempt(ctx context.Context) plan {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	plan, seen, number := d.plan, &d.seen, middleware.Attempt(ctx)
+	d.plan.undoesWrites = false
 	if plan.fault != nil {
 		d.plan.fault, seen.faultAttempt = nil, number
 	} else if seen.isReached && !seen.isRetried {
@@ -88,6 +92,7 @@ func (d *delivery) runHandler(msg *message.Message) (outputs []*message.Message,
 		defer d.mu.Unlock()
 		d.seen.handlerErr, d.seen.asksForTx = err, ctx.wasAsked.Load()
 		d.seen.usesTx = d.seen.asksForTx && ctx.wasUsed.Load()
+		d.seen.returnsOutputs = len(outputs) > 0
 	}
 	record(errRunning)
 	err = errPanicked // unless the handler returns
@@ -102,6 +107,27 @@ func (d *delivery) runHandler(msg *message.Message) (outputs []*message.Message,
 	if hasEnded := wasOpen && !core.InHandler(ctx); hasEnded && err == nil && ctx.Err() == nil {
 		d.probe.stop(errEndsTransaction)
 	}
+	return outputs, err
+}
+
+// runHandlerAndUndoItsWrites runs the handler in a savepoint, and rolls back to it. The attempt then continues, so that
+// the writes which the handler has left to a middleware, such as a unit of work, still commit.
+func (d *delivery) runHandlerAndUndoItsWrites(msg *message.Message) ([]*message.Message, error) {
+	ctx := msg.Context()
+	tx := middleware.Tx(ctx)
+	if _, err := tx.ExecContext(ctx, "SAVEPOINT handlertest"); err != nil {
+		return nil, err
+	}
+	outputs, err := d.runHandler(msg)
+	if err != nil {
+		return nil, err
+	}
+	middleware.AfterCommit(ctx, func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.seen.isUndone = true
+	})
+	_, err = tx.ExecContext(ctx, "ROLLBACK TO SAVEPOINT handlertest")
 	return outputs, err
 }
 

@@ -36,6 +36,7 @@ func (j *judge) checkRules() error {
 		j.eachVersion(j.lateEventLosesNothing),
 		j.callsShowAnEffect,
 		j.callsHappenOnce,
+		j.eachVersion(j.ignoredErrorLeavesAnEffect),
 		j.eachVersionIsVisible,
 	} {
 		err := check()
@@ -101,6 +102,8 @@ func (j *judge) rowsShowAnEffect() error {
 }
 
 func (j *judge) resendIsADuplicate(version int) error {
+	const ifStored = " If your producer makes an event's id or time once, and resends the stored message as an outbox does, " +
+		"change only the test: let Publish send the same message again."
 	// Wait for the clock's next second, because a time in an id or a payload often has no finer unit.
 	first := j.resent[version]
 	time.Sleep(time.Until(first.acked.Truncate(time.Second).Add(time.Second)))
@@ -115,14 +118,15 @@ func (j *judge) resendIsADuplicate(version int) error {
 		return ruleEventID.broken(
 			fmt.Sprintf("a resend of version %d runs again: its key is %q instead of %q", version, again.claim.Key, first.claim.Key),
 			"Resend with the same id, and let the deduplication read that id. Only if the key is a UUID that your bus makes, and "+
-				"your producer resends the stored message, let Publish derive the UUID from its arguments.")
+				"your producer resends the stored message, let Publish derive the UUID from its arguments."+ifStored)
 	case errors.Is(again.poisonErr, deduplicator.ErrConflict), comparesPayloads && !bytes.Equal(again.payload, first.payload):
 		return ruleEventID.broken(fmt.Sprintf("a resend of version %d has another payload, so it is a conflict", version),
-			"Put no current time or random value into a resent payload, or leave it out with middleware.Fingerprint.")
+			"Put no current time or random value into a resent payload, or leave it out with middleware.Fingerprint."+ifStored)
 	case again.rows != first.rows:
 		return cannotJudge(fmt.Sprintf("a dropped duplicate changes Rows from %q to %q", first.rows, again.rows),
 			"Let Publish create only rows that are missing. If a middleware writes before the deduplication, move it into "+
-				"the transaction with middleware.InTransaction.")
+				"the transaction with middleware.InTransaction. If the handler deletes a row, let Publish create that row "+
+				"only once for each entity.")
 	}
 	return nil
 }
@@ -173,6 +177,9 @@ func (j *judge) interruptedMessageIsKept() error {
 	return err
 }
 
+// ifCache ends the remedies for an effect that a rollback has not undone.
+const ifCache = " Update a cache or a counter in middleware.AfterCommit, but publish nothing there, because a crash would lose it."
+
 // writesOnlyThroughTheTransaction rolls the handler's work back, and does not repeat it. So it also finds an upsert.
 func (j *judge) writesOnlyThroughTheTransaction(version int) error {
 	t, err := j.try(version, plan{fault: outageAfterWork, skipsHandler: true})
@@ -180,24 +187,52 @@ func (j *judge) writesOnlyThroughTheTransaction(version int) error {
 		return ruleTransaction.broken(
 			fmt.Sprintf("writes of version %d remain after a rollback: Rows returns %q instead of %q", version, t.rows, want),
 			"Write through middleware.Tx or pgxstore.Tx instead of the pool, or pass msg.Context() to every call on "+
-				"middleware.JoinDB or pgxstore.JoinPool. Send no COMMIT.")
+				"middleware.JoinDB or pgxstore.JoinPool. Send no COMMIT."+ifCache)
 	}
 	return err
 }
 
 func (j *judge) returnsAndWrapsErrors(version int) error {
 	t, err := j.try(version, plan{fault: failingStatements, skipsHandler: true})
+	j.failed[version] = t
 	switch {
 	case err != nil:
 		return err
 	case t.usesTx && t.failure() == nil && j.changesRows(version):
-		return ruleErrors.broken(fmt.Sprintf("it reports no failure for version %d although its statements fail", version),
-			"Return the error instead of logging or ignoring it. With cqrs, turn AckCommandHandlingErrors off.")
+		return ignoresErrors(version)
 	case onlyQuotes(t.handlerErr, sql.ErrTxDone) && !errors.Is(t.handlerErr, deduplicator.ErrUnavailable):
 		return ruleWrap.broken(fmt.Sprintf("when the test fails a statement, it returns only that error's text: %q", t.handlerErr),
 			"Replace %v, %s or err.Error() by %w where that error is made.")
 	}
 	return nil
+}
+
+// ignoredErrorLeavesAnEffect judges a handler that has asked for its transaction and reported no failure, but in which
+// [txWatcher] has seen no statement. The handler may have ignored the error of RunInTx, whose savepoint fails before any
+// statement gets the context. That is allowed for optional work, and a handler that leaves its writes to a unit of work
+// looks the same. So the rule is broken only if nothing remains of the event without the handler's own writes.
+func (j *judge) ignoredErrorLeavesAnEffect(version int) error {
+	failed := j.failed[version]
+	mayIgnoreErrors := failed.asksForTx && failed.failure() == nil && j.changesRows(version)
+	if !mayIgnoreErrors || failed.returnsOutputs || j.healthy[version].returnsOutputs {
+		return nil
+	}
+	t, err := j.try(version, plan{undoesWrites: true})
+	if err != nil || !t.isUndone || t.rows != j.skipped[version].rows {
+		return err
+	}
+	return j.awaitCalls(func(counts []callCount) error {
+		if j.Calls != nil && j.Calls(t.entity) != counts[version-1].skipped {
+			return nil
+		}
+		return ignoresErrors(version)
+	})
+}
+
+func ignoresErrors(version int) error {
+	return ruleErrors.broken(fmt.Sprintf("it reports no failure for version %d although its statements fail", version),
+		"Return the error instead of logging or ignoring it. With cqrs, turn AckCommandHandlingErrors off. "+
+			"Ignore the error of RunInTx only if its writes may be lost, and then leave them out of Rows.")
 }
 
 func onlyQuotes(err, cause error) bool {
@@ -300,7 +335,7 @@ func retriesAddNoCall(counts []callCount) error {
 			return ruleOutbox.broken(
 				fmt.Sprintf("after a retry of version %d, Calls returns %d instead of %d", i+1, count.retried, count.healthy),
 				"Publish with outbox.Publisher(), and call APIs in ledger.Do, with the same effect name at each attempt. "+
-					"If the provider recognizes your idempotency keys, let Calls count each key once.")
+					"If the provider recognizes your idempotency keys, let Calls count each key once."+ifCache)
 		}
 	}
 	return nil

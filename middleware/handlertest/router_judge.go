@@ -22,6 +22,7 @@ type judge struct {
 	healthy map[int]trial
 	resent  map[int]trial // It is healthy too, until its last event is published again.
 	skipped map[int]trial // The handler has not run for that version, so only Publish and the middlewares had an effect.
+	failed  map[int]trial // The handler's statements have failed.
 	retried map[int]trial // The handler has run twice, with a rollback in between.
 }
 
@@ -38,7 +39,8 @@ func newJudge(test RouterTest, p *probe) *judge {
 	const lowest = 100_000_000
 	return &judge{
 		RouterTest: test, probe: p, lastEntity: lowest + rand.IntN(8*lowest),
-		healthy: map[int]trial{}, resent: map[int]trial{}, skipped: map[int]trial{}, retried: map[int]trial{},
+		healthy: map[int]trial{}, resent: map[int]trial{}, skipped: map[int]trial{},
+		failed: map[int]trial{}, retried: map[int]trial{},
 	}
 }
 
@@ -91,7 +93,8 @@ func (j *judge) whyDropped(version int, t trial) error {
 	switch isConflict := errors.Is(t.poisonErr, deduplicator.ErrConflict); {
 	case t.poisonErr != nil && !isConflict:
 		return cannotJudge(fmt.Sprintf("version %d is poisoned before it reaches the handler: %v", version, t.poisonErr),
-			"Let Publish set the fields that your middlewares read.")
+			"Let Publish set the fields that your middlewares read. If Publish already sets the fields that your producer "+
+				"does, correct the key function, or the function that reads the entity or version.")
 	case isConflict, j.reusesEarlierKey(version):
 		return ruleEventID.broken(fmt.Sprintf("version %d is lost, because it has the key of another event", version),
 			"Let the deduplication read the event's id, not the entity's, and let your producer and Publish give each "+

@@ -64,6 +64,17 @@ func TestRouterFindsMistakesInAHandler(t *testing.T) {
 		{name: "ignored error of JoinPool", want: "Return the error instead", onPostgres: true, change: func(s *service) {
 			s.handlerDoes(ignoringErrors(s.addSaleOnPgxpool()))
 		}},
+		{name: "ignored error of RunInTx on the pool", want: "Return the error instead", change: func(s *service) {
+			s.handlerDoes(ignoringErrors(s.inRunInTx(addSale)))
+		}},
+		{name: "ignored error of RunInTx with an output", want: "version 2 although its statements fail", change: func(s *service) {
+			s.handlerDoes(onVersion(1, addSale), onVersion(2, ignoringErrors(s.inRunInTx(addSale, s.outboxCall()))))
+		}},
+		{name: "ignored error of a statement without the context", want: "Return the error instead", change: func(s *service) {
+			s.handlerDoes(ignoringErrors(func(ctx context.Context, e sale) error {
+				return e.insert(context.Background(), middleware.Tx(ctx))
+			}))
+		}},
 		{name: "AckCommandHandlingErrors", want: "turn AckCommandHandlingErrors off", change: func(s *service) {
 			s.useCQRS(cqrs.CommandProcessorConfig{AckCommandHandlingErrors: true})
 		}},
@@ -75,6 +86,13 @@ func TestRouterFindsMistakesInAHandler(t *testing.T) {
 		}},
 		{name: "direct call", want: "through the ledger", change: func(s *service) {
 			s.handlerDoes(addSale, s.directCall())
+		}},
+		{name: "update of a cache that Calls counts", want: "in middleware.AfterCommit", only: middlewares, change: func(s *service) {
+			s.handlerDoes(addSale, s.directCall())
+		}},
+		{name: "update of a cache that Rows shows", want: "in middleware.AfterCommit", only: middlewares, change: func(s *service) {
+			s.handlerDoes(addSale, publishTo(&s.calls, "cache"))
+			s.test.Rows = func(order int) string { return fmt.Sprint(s.rows(order), ", cached ", s.calls.of(order)) }
 		}},
 		{name: "direct Publish in the last version", want: "version 3, Calls returns 2 instead of 1", change: func(s *service) {
 			s.handlerDoes(addSale, onVersion(3, s.directCall()))
@@ -93,6 +111,23 @@ func TestRouterFindsMistakesInAHandler(t *testing.T) {
 			})
 		}},
 	})
+}
+
+func TestRouterFindsAnIgnoredErrorOfRunInTxOnEachDatabase(t *testing.T) {
+	t.Parallel()
+	c := routerCase{want: "Return the error instead", change: func(s *service) {
+		if s.mode == plugin {
+			s.addOptions(middleware.Groups(50))
+		}
+		s.handlerDoes(ignoringErrors(s.inRunInTx(addSale)))
+		s.test.Versions = 1
+	}}
+	for _, mode := range []mode{middlewares, plugin} {
+		t.Run(string(mode), func(t *testing.T) {
+			t.Parallel()
+			testdb.On(t, testdb.Servers, func(t *testing.T, database *testdb.Database) { c.check(newService(t, database, mode)) })
+		})
+	}
 }
 
 func TestRouterFindsMistakesInEvents(t *testing.T) {

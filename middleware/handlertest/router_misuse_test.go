@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/stretchr/testify/require"
@@ -51,6 +52,19 @@ func TestRouterSaysWhatToChangeIfItCannotJudge(t *testing.T) {
 		}},
 		{name: "Publish omits the key", want: "fields", change: func(s *service) {
 			s.key = deduplicator.FromMetadata("event_id")
+		}},
+		{name: "the key function reads a wrong field", want: "correct the key function", only: middlewares, change: func(s *service) {
+			s.key = deduplicator.FromJSON("EventID")
+		}},
+		{name: "Publish restores a row that the handler deletes", want: "only once", change: func(s *service) {
+			s.handlerDoes(deleteOrder)
+			s.beforePublish, s.test.Versions = s.seedOrder, 1
+		}},
+		{name: "Publish makes a new id for a resend", want: "send the same message again", change: func(s *service) {
+			s.beforePublish = func(e *sale) error { e.ID = watermill.NewUUID(); return nil }
+		}},
+		{name: "Publish takes a new time for a resend", want: "send the same message again", change: func(s *service) {
+			s.beforePublish = func(e *sale) error { e.Note = time.Now().String(); return nil }
 		}},
 		{name: "Publish resets the row", want: "only rows that are missing", change: func(s *service) {
 			s.handlerDoes(saveStatus)

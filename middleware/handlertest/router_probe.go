@@ -63,11 +63,14 @@ type observation struct {
 	isRetried      bool // Another attempt has followed the fault.
 	isFaultCounted bool // The fault has used up one of the message's attempts.
 
-	asksForTx  bool  // In its last run, the handler has asked for its transaction.
-	usesTx     bool  // It has also passed its context on, as it does to a statement.
-	handlerErr error // of that run
-	attemptErr error // of the last failed attempt, as NewFailureHandling has got it
-	poisonErr  error
+	isUndone bool // An attempt has committed without the handler's writes.
+
+	asksForTx      bool  // In its last run, the handler has asked for its transaction.
+	usesTx         bool  // It has also passed its context on, as it does to a statement.
+	returnsOutputs bool  // in that run
+	handlerErr     error // of that run
+	attemptErr     error // of the last failed attempt, as NewFailureHandling has got it
+	poisonErr      error
 }
 
 // failure returns why the event has not taken effect, or nil if it has or was dropped.

@@ -123,6 +123,11 @@ func requireOrder(ctx context.Context, e sale) error {
 	return middleware.Tx(ctx).QueryRowContext(ctx, "SELECT id FROM orders WHERE id = $1", e.Order).Scan(new(int))
 }
 
+func deleteOrder(ctx context.Context, e sale) error {
+	_, err := middleware.Tx(ctx).ExecContext(ctx, "DELETE FROM orders WHERE id = $1", e.Order)
+	return err
+}
+
 func onVersion(version int, do step) step {
 	return func(ctx context.Context, e sale) error {
 		if e.Version != version {
@@ -246,8 +251,10 @@ func (s *service) report() string {
 	return strings.Join(r.errors, "\n")
 }
 
-func (s *service) handle(ctx context.Context, e sale) error {
-	for _, do := range s.steps {
+func (s *service) handle(ctx context.Context, e sale) error { return runSteps(ctx, e, s.steps) }
+
+func runSteps(ctx context.Context, e sale, steps []step) error {
+	for _, do := range steps {
 		if err := do(ctx, e); err != nil {
 			return err
 		}
@@ -320,6 +327,33 @@ func (s *service) joinDB() *sql.DB {
 	return db
 }
 
+// inRunInTx runs the steps in one call of RunInTx on the store's pool.
+func (s *service) inRunInTx(steps ...step) step {
+	return func(ctx context.Context, e sale) error {
+		return middleware.RunInTx(ctx, s.db, sql.LevelDefault, func(ctx context.Context, _ *sql.Tx) error {
+			return runSteps(ctx, e, steps)
+		})
+	}
+}
+
+// inUnitOfWork returns a step that only registers do. A middleware runs it in the transaction, after the handler.
+func (s *service) inUnitOfWork(do step) step {
+	type flushKey struct{}
+	s.addOptions(middleware.InTransaction(around(func(msg *message.Message, next func() error) error {
+		flush := func() error { return nil }
+		msg.SetContext(context.WithValue(msg.Context(), flushKey{}, &flush))
+		if err := next(); err != nil {
+			return err
+		}
+		return flush()
+	})))
+	return func(ctx context.Context, e sale) error {
+		middleware.Tx(ctx) // A unit of work takes its transaction when it begins.
+		*ctx.Value(flushKey{}).(*func() error) = func() error { return do(ctx, e) }
+		return nil
+	}
+}
+
 // addSaleOnPgxpool also moves the store to that pool.
 func (s *service) addSaleOnPgxpool() step {
 	pool := testdb.Must(pgxpool.New(s.t.Context(), s.database.DSN))(s.t)
@@ -343,6 +377,19 @@ func (s *service) runningOutbox(to message.Publisher) *deduplicator.Outbox {
 	outbox := deduplicator.NewOutbox(s.store, to)
 	s.router.AddPlugin(outbox.Plugin)
 	return outbox
+}
+
+// returnOutputsTo makes the handler return one output for each event.
+func (s *service) returnOutputsTo(publisher message.Publisher) {
+	if s.mode == middlewares {
+		s.addOptions(middleware.Outbox(s.runningOutbox(publisher)))
+	}
+	s.addHandler = func() {
+		s.router.AddHandler("stock", "orders", s.pubSub, "sold", publisher, func(msg *message.Message) ([]*message.Message, error) {
+			output := message.NewMessage(ledger.KeyFor(msg.Context(), "sold"), msg.Payload)
+			return []*message.Message{output}, s.handle(msg.Context(), saleOf(msg))
+		})
+	}
 }
 
 func publishTo(publisher message.Publisher, topic string) step {

@@ -21,7 +21,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -81,20 +80,29 @@ func TestRouterPassesCorrectHandlers(t *testing.T) {
 			})
 		}},
 		{name: "leaves its write to a unit of work", change: func(s *service) {
-			type flushKey struct{}
-			s.addOptions(middleware.InTransaction(around(func(msg *message.Message, next func() error) error {
-				flush := func() error { return nil }
-				msg.SetContext(context.WithValue(msg.Context(), flushKey{}, &flush))
-				if err := next(); err != nil {
-					return err
+			s.handlerDoes(s.inUnitOfWork(addSale))
+		}},
+		{name: "checks its context after it has filled a unit of work", change: func(s *service) {
+			s.handlerDoes(s.inUnitOfWork(addSale), func(ctx context.Context, _ sale) error { return ctx.Err() })
+		}},
+		{name: "deletes a row that Publish creates once", change: func(s *service) {
+			var seeded sync.Map
+			s.beforePublish = func(e *sale) error {
+				if _, isSeeded := seeded.LoadOrStore(e.Order, nil); isSeeded {
+					return nil
 				}
-				return flush()
-			})))
-			s.handlerDoes(func(ctx context.Context, e sale) error {
-				tx := middleware.Tx(ctx)
-				*ctx.Value(flushKey{}).(*func() error) = func() error { return e.insert(ctx, tx) }
-				return nil
-			})
+				return s.seedOrder(e)
+			}
+			s.handlerDoes(deleteOrder)
+			s.test.Versions = 1
+		}},
+		{name: "Publish resends the stored message", change: func(s *service) {
+			var stored sync.Map
+			s.test.Publish = func(order, version int) error {
+				e := sale{ID: watermill.NewUUID(), Order: order, Version: version, Note: time.Now().String()}
+				msg, _ := stored.LoadOrStore([2]int{order, version}, e.message())
+				return s.pubSub.Publish("orders", msg.(*message.Message))
+			}
 		}},
 		{name: "its outbox repeats one publish", change: func(s *service) {
 			var once sync.Once
@@ -123,16 +131,7 @@ func TestRouterPassesCorrectHandlers(t *testing.T) {
 		}},
 		{name: "returns its outputs, on a pgxpool", onPostgres: true, change: func(s *service) {
 			s.handlerDoes(s.addSaleOnPgxpool())
-			publisher := s.countedPublisher()
-			if s.mode == middlewares {
-				s.addOptions(middleware.Outbox(s.runningOutbox(publisher)))
-			}
-			s.addHandler = func() {
-				s.router.AddHandler("stock", "orders", s.pubSub, "sold", publisher, func(msg *message.Message) ([]*message.Message, error) {
-					output := message.NewMessage(ledger.KeyFor(msg.Context(), "sold"), msg.Payload)
-					return []*message.Message{output}, s.handle(msg.Context(), saleOf(msg))
-				})
-			}
+			s.returnOutputsTo(s.countedPublisher())
 		}},
 		{name: "its own transaction on JoinDB", change: func(s *service) {
 			db := s.joinDB()
@@ -190,6 +189,56 @@ func TestRouterPassesCorrectHandlers(t *testing.T) {
 				}
 				return response.Body.Close()
 			}, addSale)
+		}},
+	})
+}
+
+// A handler may ignore the error of RunInTx, if the event's real effect is another one.
+func TestRouterPassesAnOptionalRunInTx(t *testing.T) {
+	t.Parallel()
+	optional := func(s *service) step { return ignoringErrors(s.inRunInTx(addSale)) }
+	runRouterCases(t, []routerCase{
+		{name: "before a statement", change: func(s *service) {
+			s.handlerDoes(optional(s), onVersion(1, saveStatus))
+			s.test.Versions = 1
+		}},
+		{name: "beside a unit of work", change: func(s *service) {
+			s.handlerDoes(optional(s), s.inUnitOfWork(addSale))
+		}},
+		{name: "beside a unit of work that only publishes", change: func(s *service) {
+			s.handlerDoes(optional(s), s.inUnitOfWork(s.outboxCall()))
+		}},
+		{name: "beside a unit of work that relies on its success", change: func(s *service) {
+			s.retry(middleware.RetryPolicy{MaxAttempts: 1})
+			save, ifSaved := s.inRunInTx(saveStatus), s.inUnitOfWork(requireOrder)
+			s.handlerDoes(func(ctx context.Context, e sale) error {
+				if save(ctx, e) == nil {
+					return ifSaved(ctx, e)
+				}
+				return nil
+			})
+			s.test.Versions = 1
+		}},
+		{name: "beside a call after the commit", change: func(s *service) {
+			call := s.directCall()
+			s.handlerDoes(optional(s), func(ctx context.Context, e sale) error {
+				middleware.AfterCommit(ctx, func() { _ = call(ctx, e) })
+				return nil
+			})
+		}},
+		{name: "beside a returned output", change: func(s *service) {
+			s.handlerDoes(optional(s))
+			s.returnOutputsTo(&s.calls)
+		}},
+		{name: "whose failure is reported by an output", only: plugin, change: func(s *service) {
+			s.addHandler = func() {
+				s.router.AddHandler("stock", "orders", s.pubSub, "refused", &s.calls, func(msg *message.Message) ([]*message.Message, error) {
+					if s.inRunInTx(addSale)(msg.Context(), saleOf(msg)) == nil {
+						return nil, nil
+					}
+					return []*message.Message{saleOf(msg).message()}, nil
+				})
+			}
 		}},
 	})
 }
