@@ -27,8 +27,10 @@ type handlerRow struct {
 }
 
 // Notice says why the handler does not run at full speed, or is empty.
-func (h handlerRow) Notice() string {
+func (h handlerRow) Notice(isPlain bool) string {
 	switch {
+	case h.Paused && isPlain && h.Instances == 0:
+		return line(h.Name) + " is paused. The plain middlewares ignore that."
 	case h.Paused:
 		return line(h.Name) + " is paused."
 	case h.Rest != "":
@@ -65,31 +67,32 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 		*frame
 		Causes               []Cause
 		More                 int // the number of causes that are not listed
-		Copies, AMinute      int
+		Flow                 string
+		Copies               int
+		HasHeartbeats        bool // An instance runs a handler under the plugin.
 		Oldest               time.Time
 		Outputs              []refusal
 		Refused, MoreOutputs int // the number of failed outputs, and of their causes that are not listed
 		Handlers             []handlerRow
-		IsPlain              bool
 		Findings             []findingRow
 		Deeds                []Deed
 	}{frame: f}
 	f.Page = "overview"
 	ctx := r.Context()
 	var instances []core.Instance
-	var errs [5]error
+	var errs [4]error
 	view.Causes, errs[0] = countCauses(ctx, c.store.Database(), overviewLimit)
 	instances, errs[1] = c.store.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
 	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
-	view.IsPlain, errs[4] = core.EngineOf(c.store).IsPlain(ctx)
+	c.checkForPlain(ctx, f)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()
 	}
 	if errs[0] == nil {
 		f.Backlog = total(view.Causes, overviewLimit, "")
 	}
-	f.Title = f.Backlog.headline() + andRefused(view.Refused)
+	f.Title = f.Backlog.headline() + andRefused(view.Refused) + f.andUnseen()
 	view.Outputs, view.MoreOutputs = firstCauses(view.Outputs)
 	view.Handlers = handlerRows(instances, view.Causes, f.Outlook.paused)
 	view.Causes = slices.DeleteFunc(view.Causes, func(c Cause) bool { return c.Reason == deduplicator.Behind })
@@ -99,7 +102,7 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 		}
 	}
 	view.Causes, view.More = firstCauses(view.Causes)
-	view.AMinute = aMinute(instances, "")
+	view.Flow, view.HasHeartbeats = flow(instances, f.IsPlain), slices.ContainsFunc(instances, runsHandler)
 	for _, i := range instances {
 		view.Copies += i.Copies
 	}
@@ -111,10 +114,13 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	return c.render(w, http.StatusOK, "overview", view)
 }
 
+// runsHandler reports whether an instance is alive and not an outbox, which has no topic.
+func runsHandler(i core.Instance) bool { return i.Alive() && i.Topic != "" }
+
 func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all []handlerRow) {
 	minutes := map[string][]int{}
 	for _, i := range instances {
-		if i.Topic == "" || !i.Alive() {
+		if !runsHandler(i) {
 			continue
 		}
 		sum, known := minutes[i.Handler]

@@ -102,6 +102,7 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		view.Outgoing = c.findOutgoing(r.Context(), f, outgoingFilter{Entity: id})
 		view.Others = c.searchMetadata(r.Context(), f, metadataSearch{Value: id, OutsideLanes: true}, withSteps(nil, steps))
 	}
+	c.checkForPlain(r.Context(), f)
 	f.Title = cmp.Or(escaped(id), "Which entity?")
 	names, states := map[string]bool{}, map[string]int{}
 	for _, s := range steps {

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // shop starts the example and returns the address of its console.
@@ -107,6 +108,7 @@ func TestPages(t *testing.T) {
 		{"held with odd names", "held", func() { quiet.holdOdd(t); p.open(quiet.site + "held") }, false},
 		{"message with a long UUID", "xxx", func() { p.load(click("tbody tr:nth-child(2) th a")) }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
+		{"plain middlewares", "dead letters are not shown", func() { p.site = onPlainMiddlewares(t).site; p.open(p.site) }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
 	} {
 		page.open()
@@ -185,6 +187,14 @@ func newQuiet(t *testing.T) *quiet {
 	server := httptest.NewServer(operate.Console(store, func(*http.Request) (operate.User, error) { return operate.User{Name: "ann", May: q.may}, nil }))
 	t.Cleanup(server.Close)
 	q.site = server.URL + "/"
+	return q
+}
+
+// onPlainMiddlewares returns a service that has the plain middlewares instead of the plugin.
+func onPlainMiddlewares(t *testing.T) *quiet {
+	t.Helper()
+	q := newQuiet(t)
+	testdb.Must(middleware.NewDeduplication(q.store, deduplicator.FromUUID()))(t)
 	return q
 }
 
