@@ -49,6 +49,12 @@ type monitor struct {
 
 func startMonitor(t *testing.T, jobs []string) *monitor {
 	t.Helper()
+	return startMonitorWith(t, must(filepath.Abs(filepath.Join(grafana, "alerts.yml")))(t), 15*time.Second, jobs)
+}
+
+// startMonitorWith is [startMonitor] with other rules, and another interval of scrapes and evaluations.
+func startMonitorWith(t *testing.T, ruleFile string, interval time.Duration, jobs []string) *monitor {
+	t.Helper()
 	if _, err := exec.LookPath("prometheus"); err != nil {
 		need.Missing(t, "prometheus", err)
 	}
@@ -56,8 +62,8 @@ func startMonitor(t *testing.T, jobs []string) *monitor {
 	m := &monitor{dir: dir}
 	targets := httptest.NewServer(m)
 	t.Cleanup(targets.Close)
-	config := fmt.Appendf(nil, "global: {scrape_interval: 15s, evaluation_interval: 15s}\nrule_files: [%q]\nscrape_configs:\n",
-		must(filepath.Abs(filepath.Join(grafana, "alerts.yml")))(t))
+	config := fmt.Appendf(nil, "global: {scrape_interval: %s, evaluation_interval: %[1]s}\nrule_files: [%q]\nscrape_configs:\n",
+		interval, ruleFile)
 	config = append(config, "- {job_name: discovered, file_sd_configs: [{files: ['*.json'], refresh_interval: 15s}]}\n"...)
 	for _, job := range jobs {
 		config = fmt.Appendf(config, "- {job_name: %s, metrics_path: /%[1]s, static_configs: [{targets: ['%s']}]}\n",
@@ -243,7 +249,7 @@ func (s *shop) query(expression string, start time.Time, interval time.Duration)
 func (m *monitor) query(t *testing.T, job, expression string, start time.Time, interval time.Duration) []series {
 	t.Helper()
 	parameters := url.Values{
-		"query": {fmt.Sprintf("(%s) and on (job) up{job=%q}", expression, job)},
+		"query": {fmt.Sprintf(`(%s) and on (job) label_replace(vector(1), "job", %q, "", "")`, expression, job)},
 		"start": {fmt.Sprint(start.Unix())}, "end": {fmt.Sprint(time.Now().Unix())}, "step": {interval.String()},
 	}
 	response := must(http.PostForm(m.url+"/api/v1/query_range", parameters))(t)

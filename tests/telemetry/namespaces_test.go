@@ -3,6 +3,7 @@ package telemetry_test
 import (
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -24,7 +25,7 @@ const (
 	slowestAlert = 10 * time.Minute
 )
 
-func TestRulesAndPanelsKeepNamespacesApart(t *testing.T) {
+func TestRulesAndPanelsKeepNamespacesAndJobsApart(t *testing.T) {
 	t.Parallel()
 	grouping := regexp.MustCompile(`\bby \(.*?\)`)
 	for name, rule := range rules(t) {
@@ -32,8 +33,12 @@ func TestRulesAndPanelsKeepNamespacesApart(t *testing.T) {
 			assert.Contains(t, labels, "namespace, ", name)
 		}
 	}
-	for _, query := range queries(t) {
-		assert.NotRegexp(t, `by \((job|store),`, query)
+	for _, p := range allPanels(t) {
+		for _, labels := range grouping.FindAllString(strings.Join(p.queries(), "\n"), -1) {
+			if labels != "by (outcome)" { // That panel adds up all selected services.
+				assert.Contains(t, labels, "namespace, job, ", p.Title) // Under OTLP, the namespace is a part of the job.
+			}
+		}
 	}
 }
 

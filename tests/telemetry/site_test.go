@@ -229,7 +229,7 @@ func (s *site) behindProxy() *proxy.Proxy {
 }
 
 func newEvent(order stock.Order) *message.Message {
-	payload, _ := json.Marshal(order) //nolint:errchkjson // It has only a duration and a time.
+	payload, _ := json.Marshal(order) //nolint:errchkjson // None of its fields can fail.
 	event := message.NewMessage(watermill.NewUUID(), payload)
 	event.Metadata.Set("order_id", event.UUID)
 	return event
@@ -244,7 +244,7 @@ func (s *site) publish(count int, order stock.Order) error {
 	err := s.producer.Publish(s.name, events...)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err == nil && order.FailsUntil.IsZero() {
+	if err == nil && order.FailsUntil.IsZero() && !order.IsInvalid {
 		for _, event := range events {
 			s.confirmed = append(s.confirmed, event.UUID)
 		}

@@ -54,6 +54,7 @@ func (s Settings) Config() broker.Config {
 type Order struct {
 	Takes      time.Duration
 	FailsUntil time.Time
+	IsInvalid  bool // It fails with a permanent error.
 }
 
 // Instance is a running instance.
@@ -125,6 +126,9 @@ func handle(msg *message.Message) error {
 	var order Order
 	if err := json.Unmarshal(msg.Payload, &order); err != nil {
 		return err
+	}
+	if order.IsInvalid {
+		return middleware.Permanent(errors.New("no such product"))
 	}
 	if time.Now().Before(order.FailsUntil) {
 		return errors.New("the warehouse's API fails")
