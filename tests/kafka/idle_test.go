@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
@@ -27,6 +28,8 @@ type wiretap struct {
 	mu        sync.Mutex
 	requests  int
 	fetches   int
+	closes    int
+	syncs     int         // one for each rebalance
 	longPolls []time.Time // when each of them expires
 
 	polledPartition int32 // the first of the latest long poll
@@ -75,6 +78,9 @@ func (c tappedConn) Write(frame []byte) (int, error) {
 	const keyAt, versionAt, clientIDAt = 4, 6, 12
 	c.tap.mu.Lock()
 	c.tap.requests++
+	if binary.BigEndian.Uint16(frame[keyAt:]) == uint16(kmsg.SyncGroup) {
+		c.tap.syncs++
+	}
 	if binary.BigEndian.Uint16(frame[keyAt:]) == uint16(kmsg.Fetch) {
 		c.tap.fetches++
 		fetch := kmsg.FetchRequest{Version: int16(binary.BigEndian.Uint16(frame[versionAt:]))}
@@ -89,6 +95,13 @@ func (c tappedConn) Write(frame []byte) (int, error) {
 	}
 	c.tap.mu.Unlock()
 	return c.Conn.Write(frame)
+}
+
+func (c tappedConn) Close() error {
+	c.tap.mu.Lock()
+	c.tap.closes++
+	c.tap.mu.Unlock()
+	return c.Conn.Close()
 }
 
 func tapped(config kafkashard.Config) (kafkashard.Config, *wiretap) {
@@ -151,6 +164,36 @@ func TestLongPollDoesNotDelayATakenOverPartition(t *testing.T) {
 	produceTo(t, config, topic, uncovered)
 	take(t, messages, 1)
 	require.True(t, time.Now().Before(expiry), "the record has waited for the end of the long poll")
+}
+
+func TestRebalanceBreaksNoConnectionOfAnIdleMember(t *testing.T) {
+	t.Parallel()
+	config, topic := config(t), unique("topic")
+	config.Shards = 1
+	config.Options = append(config.Options, kgo.HeartbeatInterval(200*time.Millisecond))
+	reading, tap := tapped(config)
+	subscribe(t, reading, topic)
+	tap.awaitLongPolls(t, 1)
+	counts := func() (syncs, closes, longPolls int) {
+		tap.mu.Lock()
+		defer tap.mu.Unlock()
+		return tap.syncs, tap.closes, len(tap.longPolls)
+	}
+	// If the committed offsets were late, they restart the first long poll. So wait for one that lasts.
+	require.Eventually(t, func() bool {
+		_, before := tap.counts()
+		time.Sleep(2 * time.Second)
+		_, after := tap.counts()
+		return after == before
+	}, patience, 10*time.Millisecond)
+	syncsBefore, closesBefore, _ := counts()
+
+	subscribe(t, config, topic) // It stands by, since the topic has one partition.
+	wait.Until(t, "the rebalance", func() bool { syncs, _, _ := counts(); return syncs > syncsBefore })
+	_, _, longPolls := counts()
+	tap.awaitLongPolls(t, longPolls+1)
+	_, closes, _ := counts()
+	require.Equal(t, closesBefore, closes, "the rebalance has closed a connection")
 }
 
 func TestLongPollDoesNotDelayAPartitionWithANewLeader(t *testing.T) {

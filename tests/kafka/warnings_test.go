@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -25,6 +26,15 @@ func clusterAdmin(t testing.TB, config kafkashard.Config) sarama.ClusterAdmin {
 	return brokers.Open(sarama.NewClusterAdmin(config.Brokers, nil))(t)
 }
 
+// lateOffsets delays the response with a group's committed offsets, for longer than a subscriber takes to begin a long poll.
+type lateOffsets struct{}
+
+func (lateOffsets) OnBrokerRead(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, _ error) {
+	if key == kmsg.OffsetFetch.Int16() {
+		time.Sleep(3 * time.Second)
+	}
+}
+
 func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -35,11 +45,11 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 		"all":  {logStart: 10},
 
 		"all, without long polls": {logStart: 10, options: []kgo.Opt{kgo.MaxConcurrentFetches(1)}},
+		"all, with late offsets":  {logStart: 10, options: []kgo.Opt{kgo.WithHooks(lateOffsets{})}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			config, topic := config(t), unique("topic")
-			config.Options = append(config.Options, c.options...)
 			produce(t, config, topic, numberedRecords(10)...)
 			before := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			brokers.AckBackward(before.WantPayloadsFromTo(1, 3))
@@ -47,6 +57,7 @@ func TestRecordsThatExpireUnreadAreReported(t *testing.T) {
 			require.Empty(t, before.Warnings())
 			require.NoError(t, clusterAdmin(t, config).DeleteRecords(topic, map[int32]int64{0: c.logStart}))
 
+			config.Options = append(config.Options, c.options...)
 			after := brokers.ReadAhead(t, subscriber(t, config), topic, brokers.DefaultWindow)
 			after.AwaitWarning(fmt.Sprintf("partition 0: offsets 3 to %d were deleted", c.logStart-1))
 			after.WantPayloadsFromTo(int(c.logStart)+1, 10)
