@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -117,4 +119,71 @@ func mayDieInAMiddleware(t *testing.T, dsn string, options []middleware.Option) 
 		broker.Add(0, keyedEvent{id: id, order: id, partitionKey: id}.message())
 	}
 	r.workOff(broker, effect, options...)
+}
+
+func TestHealthyMessageBesideAKillerIsNotHeld(t *testing.T) {
+	if dsn := os.Getenv(databaseOfChild); dsn != "" {
+		mayDieSideBySide(t, dsn)
+		return
+	}
+	t.Parallel()
+	database := testdb.Create(t, testdb.SQLite)
+	r := newRig(t, database)
+	sharedCrashes := 0
+	for start := 1; ; start++ {
+		child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+		child.Env = append(os.Environ(), databaseOfChild+"="+database.DSN)
+		output, err := child.CombinedOutput()
+		if err == nil {
+			break
+		}
+		if start > 10 {
+			t.Fatalf("process %d has died too, and said\n%s", start, output)
+		}
+		sharedCrashes += strings.Count(string(output), sideBySide)
+	}
+	// The first crash finds no message marked.
+	if sharedCrashes < 3 {
+		t.Errorf("only %d crashes have hit both messages, so the healthy one was no suspect", sharedCrashes)
+	}
+	if r.count("SELECT COUNT(*) FROM held_messages WHERE message_key = 'healthy'") != 0 {
+		t.Error("the healthy message is blamed for the crashes")
+	}
+	r.want(1, "SELECT COUNT(*) FROM held_messages WHERE reason = 'crashing' AND message_key = 'killer'")
+	r.want(1, "SELECT COUNT(*) FROM effects")
+}
+
+const sideBySide = "both messages are running"
+
+// mayDieSideBySide gets a healthy message and a killer on two shards. Each waits for the other, so that a crash hits
+// both unless they are kept apart. They wait in a middleware, because SQLite runs one handler at a time.
+func mayDieSideBySide(t *testing.T, dsn string) {
+	db := must(sql.Open("sqlite", dsn))(t)
+	r := &rig{T: t, db: db, store: must(deduplicator.Open(t.Context(), db))(t), router: newRouter(t)}
+	patience := time.Minute
+	if r.count("SELECT COALESCE(MAX(attempts), 0) FROM suspect_messages") >= 2 {
+		patience = 300 * time.Millisecond // The other message should no longer come.
+	}
+	meeting := make(chan struct{})
+	r.router.AddMiddleware(before(func(msg *message.Message) error {
+		if msg.Metadata["event_id"] == "killer" {
+			select {
+			case <-meeting:
+				fmt.Println(sideBySide)
+			case <-time.After(patience):
+			}
+			os.Exit(1)
+		}
+		select {
+		case meeting <- struct{}{}:
+			<-t.Context().Done()
+		case <-time.After(patience):
+		}
+		return nil
+	}))
+	broker := aheadtest.New(2)
+	for shard, id := range []string{"healthy", "killer"} {
+		broker.Add(shard, keyedEvent{id: id, order: id, partitionKey: id}.message())
+	}
+	r.workOff(broker, effect)
 }
