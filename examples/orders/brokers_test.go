@@ -43,8 +43,8 @@ func TestOneBinaryGivesTheSameResultOnBothBrokers(t *testing.T) {
 				t.Fatalf("got %d rows and error %v, want a report with 4 rows", len(rows), err)
 			}
 			for i, row := range rows {
-				// Plain Watermill suffers every kind of damage except the first, lost updates.
-				if row[2] != "0" || (row[1] == "0") != (i == 0) {
+				// Plain Watermill suffers every kind of damage except the last, lost updates.
+				if row[2] != "0" || (row[1] == "0") != (i == len(rows)-1) {
 					t.Errorf("row %d: %s without the middlewares, %s with them", i+1, row[1], row[2])
 				}
 			}

@@ -81,5 +81,6 @@ require (
 
 replace (
 	github.com/watermillidempotent/watermill-idempotent => ../../
+	github.com/watermillidempotent/watermill-idempotent/examples => ../../examples
 	github.com/watermillidempotent/watermill-idempotent/tests => ../
 )

@@ -21,6 +21,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/examples/quarantine"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -86,7 +87,7 @@ func (d deployment) serve(report func(string)) error {
 	router.AddPlugin(plugin.SignalsHandler)
 	router.AddMiddleware(must(middleware.NewFailureHandling(store, publisher, subscriber, d.poisonTopic(), quickRetries, metrics)))
 	if d.HasQuarantine {
-		router.AddMiddleware(quarantine(app.Key))
+		router.AddMiddleware(quarantine.Middleware(app.Key))
 	}
 	router.AddMiddleware(
 		must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16))),

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/examples/resharding"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -151,7 +152,7 @@ func (s *shop) deployProducer(r release) {
 	next, _ := s.open(r.first)
 	if r.topic != "" {
 		second, _ := s.open(r.second)
-		routing := twoClients{first: next, second: second, from: s.orders, to: r.topic, both: r.both}
+		routing := resharding.TwoClients{First: next, Second: second, From: s.orders, To: r.topic, Both: r.both}
 		next = ordering.NewPublisher(routing, app.Entity)
 	}
 	previous := s.producers

@@ -30,7 +30,7 @@ func TestWeakerRules(t *testing.T) { //nolint:paralleltest // it would take the 
 		t.Fatalf("there are no patches; error %v", err)
 	}
 	dir := t.TempDir()
-	for _, name := range []string{"deduplicator", "internal", "middleware", "ordering", "tests"} {
+	for _, name := range []string{"deduplicator", "examples", "internal", "middleware", "ordering", "tests"} {
 		if err := os.CopyFS(filepath.Join(dir, name), os.DirFS(filepath.Join("../..", name))); err != nil {
 			t.Fatal(err)
 		}

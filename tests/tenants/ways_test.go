@@ -3,7 +3,6 @@ package tenants_test
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"slices"
 	"testing"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/examples/mysqlsession"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -109,47 +109,11 @@ func (s *site) openDB(pool string) *sql.DB {
 	case pool == "pq":
 		return sql.OpenDB(must(pq.NewConnector(dsn)))
 	case s.hook == "ResetSession":
-		return sql.OpenDB(resettingConnector{must(mysql.MySQLDriver{}.OpenConnector(dsn)), s.set(noTenant, forSession)})
+		connector := must(mysql.MySQLDriver{}.OpenConnector(dsn))
+		return sql.OpenDB(mysqlsession.ResettingConnector{Connector: connector, Reset: s.set(noTenant, forSession)})
 	default:
 		return s.database.Open(s)
 	}
-}
-
-// resettingConnector adds a hook to MySQL's driver, which has none.
-type resettingConnector struct {
-	driver.Connector
-	reset string
-}
-
-func (c resettingConnector) Connect(ctx context.Context) (driver.Conn, error) {
-	conn, err := c.Connector.Connect(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return &resettingConn{conn.(mysqlConn), c.reset}, nil
-}
-
-type mysqlConn interface {
-	driver.Conn
-	driver.ConnBeginTx
-	driver.ConnPrepareContext
-	driver.Pinger
-	driver.ExecerContext
-	driver.QueryerContext
-	driver.NamedValueChecker
-	driver.Validator
-}
-
-type resettingConn struct {
-	mysqlConn
-	reset string
-}
-
-func (c *resettingConn) ResetSession(ctx context.Context) error {
-	if _, err := c.ExecContext(ctx, c.reset, nil); err != nil {
-		return driver.ErrBadConn // After any other error, database/sql would use the connection.
-	}
-	return nil
 }
 
 // queryFunc runs a statement, and returns its single value, or "" if it has none.

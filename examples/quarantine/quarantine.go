@@ -1,4 +1,6 @@
-package runbooks_test
+// Package quarantine finds and poisons a message that kills the process. Copy it, and follow the steps in
+// docs/operations/incidents.md#a-message-kills-the-process. The suite tests/runbooks runs it.
+package quarantine
 
 import (
 	"errors"
@@ -14,9 +16,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// quarantine is the middleware that docs/operations/incidents.md links to, to find and poison a message that kills the
-// process.
-func quarantine(eventID deduplicator.KeyFunc) message.HandlerMiddleware {
+// Middleware runs one message at a time, and logs its id first, so that the last line before a crash names the culprit.
+// It poisons the messages whose ids are in the environment variable QUARANTINE, separated by spaces.
+func Middleware(eventID deduplicator.KeyFunc) message.HandlerMiddleware {
 	var oneAtATime sync.Mutex
 	ids := strings.Fields(os.Getenv("QUARANTINE"))
 	return func(next message.HandlerFunc) message.HandlerFunc {
