@@ -29,8 +29,8 @@ func isAccepted(c fmt.Stringer, change, changelog string) bool {
 	})
 }
 
-// changelogSince returns the sections above the release's, in one line. A release's own changelog calls it "Unreleased",
-// so nothing is announced if there is no such section.
+// changelogSince returns the sections above the release's, in one line. A commit cannot name itself, so a release's own
+// changelog has no such section, and announces nothing.
 func changelogSince(t *testing.T, root string, release baseline.Release) string {
 	newer := regexp.MustCompile(`(?s)^.*\n## [^\n]*` + string(release)).FindString(manual.Read(t, root+"/CHANGELOG.md"))
 	return strings.Join(strings.Fields(newer), " ")

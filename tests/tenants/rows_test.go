@@ -20,7 +20,7 @@ import (
 
 const (
 	guide  = "../../docs/guides/tenants.md"
-	notice = "../../SECURITY.md"
+	notice = "../../UPGRADING.md"
 
 	insertReservation = "INSERT INTO reservations (order_id, event_id) VALUES ($1, $2)"
 )
