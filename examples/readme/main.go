@@ -36,7 +36,6 @@ func serve() error {
 	return errors.Join(router.Run(context.Background()), publisher.Close())
 }
 
-// newRouter takes interfaces, so that a test can pass a GoChannel.
 func newRouter(db *sql.DB, publisher message.Publisher, subscriber message.Subscriber) *message.Router {
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 
@@ -54,14 +53,13 @@ func newRouter(db *sql.DB, publisher message.Publisher, subscriber message.Subsc
 
 	status := router.AddConsumerHandler("stock-status", "orders", subscriber, saveStatus)
 
-	// Each event carries the order's whole state, so an older one can safely be dropped.
+	// This is safe only because each event carries the order's whole state.
 	version := ordering.VersionFromMetadata("version")
 	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
 
 	return router
 }
 
-// order is the payload of an event.
 type order struct{ ID, Status string }
 
 func saveStatus(msg *message.Message) error {

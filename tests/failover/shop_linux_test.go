@@ -231,7 +231,7 @@ func (s *shop) runAdopting(dsn string) {
 // runProgram builds a page's first program against today's library, and runs it until the test ends.
 func (s *shop) runProgram(page, dsn string) {
 	ownNames := strings.NewReplacer(`"orders`, `"`+s.topic, `"stock"`, strconv.Quote(s.topic))
-	source := ownNames.Replace(manual.Blocks(s.t, page)[0])
+	source := ownNames.Replace(manual.Program(s.t, page))
 	service := exec.CommandContext(s.t.Context(),
 		manual.Build(s.t, baseline.CurrentRoot(s.t), nil, map[string]string{"main.go": source}))
 	service.Env, service.Stderr = []string{"POSTGRES_DSN=" + dsn, "BROKER_URL=" + s.brokerURL}, s.log

@@ -44,7 +44,7 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 	withOutbox = strings.Replace(withOutbox, "router.AddMiddleware(", outbox+"router.AddMiddleware(", 1)
 
 	for name, source := range map[string]string{
-		"README":                codeOf(read(t, "README.md")),
+		"README":                programOf(t, read(t, "README.md")),
 		"Getting started":       firstProgram,
 		"set-up":                inFirstProgram(setUp),
 		"set-up with an outbox": inFirstProgram(withOutbox),
@@ -56,6 +56,24 @@ func TestFirstSamplesCompileAsTheirPagesInstruct(t *testing.T) {
 func TestSetUpWithWatermillsRetryCompilesAsPrinted(t *testing.T) {
 	t.Parallel()
 	assertCompiles(t, withImportsOnly(t, "docs/reference/watermill-retry.md"))
+}
+
+// The recipes' test accepts any choice of a file's paragraphs, but these lines must be the program's whole set-up.
+func TestFirstScreenOfTheReadmeHasTheSetUpAndTheCommands(t *testing.T) {
+	t.Parallel()
+	readme := read(t, "README.md")
+	firstScreen := strings.Join(strings.Split(readme, "\n")[:50], "\n")
+	statements := func(code string) []string {
+		return slices.DeleteFunc(strings.Split(withoutSpacing(code), "\n"), func(line string) bool {
+			return line == "" || strings.HasPrefix(line, "//")
+		})
+	}
+	setUp := regexp.MustCompile(`(?s)store :=.*status\.AddMiddleware[^\n]*`).FindString(programOf(t, readme))
+	require.NotEmpty(t, setUp)
+	assert.Equal(t, statements(setUp), statements(codeOf(firstScreen)))
+	for _, command := range []string{"go get ", "go run ", "make test "} {
+		assert.Contains(t, firstScreen, "\n"+command)
+	}
 }
 
 // A copied statement that names another handler changes no row, and reports no error.
@@ -92,6 +110,15 @@ func assertCompiles(t *testing.T, source string) {
 	for _, err := range sample.check(fset, newImporter(t, fset, []snippetPackage{sample})) {
 		t.Error(err)
 	}
+}
+
+// programOf returns the page's first block that is a whole file.
+func programOf(t *testing.T, page string) string {
+	t.Helper()
+	blocks := goBlocks(page)
+	i := slices.IndexFunc(blocks, func(block codeBlock) bool { return packageClause.MatchString(block.code) })
+	require.GreaterOrEqual(t, i, 0, "the page has no whole program")
+	return blocks[i].code
 }
 
 // codeOf joins the Go blocks of a page.
