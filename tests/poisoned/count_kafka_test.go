@@ -113,6 +113,7 @@ type wire struct {
 	progress   atomic.Int64 // the requests that name a progress group
 	isSilent   atomic.Bool  // New connections get no response.
 	unanswered atomic.Int64
+	franz      atomic.Int64 // the connections on which franz-go has introduced itself
 }
 
 func (w *wire) adjust(c *broker.Config) {
@@ -134,9 +135,9 @@ func (w *wire) Dial(network, host string) (net.Conn, error) {
 
 type watchedConn struct {
 	net.Conn
-	wire     *wire
-	isSilent bool
-	closing  sync.Once
+	wire              *wire
+	isSilent          bool
+	greeting, closing sync.Once
 }
 
 func (c *watchedConn) Write(request []byte) (int, error) {
@@ -146,6 +147,9 @@ func (c *watchedConn) Write(request []byte) (int, error) {
 	}
 	if strings.Contains(string(request), ".poisoned") {
 		c.wire.progress.Add(1)
+	}
+	if strings.Contains(string(request), "kgo") {
+		c.greeting.Do(func() { c.wire.franz.Add(1) })
 	}
 	return c.Conn.Write(request)
 }
@@ -197,6 +201,24 @@ func TestCountLeavesNoConnectionAfterTheLastSubscription(t *testing.T) {
 		cancel()
 		require.NoError(r, in.publisher.Close())
 		r.await("all connections to close", func() bool { return w.open.Load() == 0 })
+	})
+}
+
+// Hosted brokers limit logins. Under sarama, only the count uses franz-go.
+func TestCountKeepsItsConnections(t *testing.T) {
+	skipUnlessLong(t)
+	on(t, []setUp{kafkaOnSarama}, func(r *rig) {
+		r.createAndPoison1234()
+		w := &wire{}
+		watched := *r
+		watched.adjust = w.adjust
+		in := watched.startInstance()
+		require.EqualValues(r, 4, in.firstCount())
+		for want := int64(5); want <= 6; want++ {
+			r.poisonEachCharacter("x")
+			r.await("the next count", func() bool { return in.gauge(countGauge) == want })
+		}
+		require.Contains(r, []int64{1, 2}, w.franz.Load(), "one to the seed address, and one to the broker that the cluster lists")
 	})
 }
 
