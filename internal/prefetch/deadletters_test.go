@@ -2,6 +2,8 @@ package prefetch_test
 
 import (
 	"context"
+	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -80,11 +82,11 @@ func TestOldCountOfDeadLettersIsNotReported(t *testing.T) {
 func TestOnlyASubscriberThatNeverSubscribesLogsThatItDoesNotCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var idle, stopped prefetch.Subscriptions
-		idleLog, stoppedLog := watermill.NewCaptureLogger(), watermill.NewCaptureLogger()
-		idle.CountDeadLetters("poison", idleLog)
-		stopped.CountDeadLetters("poison", stoppedLog)
+		var idleLog, stoppedLog strings.Builder
+		idle.CountDeadLetters("poison", watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&idleLog, nil))))
+		stopped.CountDeadLetters("poison", watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&stoppedLog, nil))))
 		idle.DeadLetters("poison")
-		require.Empty(t, idleLog.Captured(), "the service may still be starting")
+		require.Empty(t, idleLog.String(), "the service may still be starting")
 		subscribeTo(t.Context(), t, &stopped, "orders")()
 
 		for range 3 {
@@ -92,7 +94,7 @@ func TestOnlyASubscriberThatNeverSubscribesLogsThatItDoesNotCount(t *testing.T) 
 			idle.DeadLetters("poison")
 			stopped.DeadLetters("poison")
 		}
-		require.Len(t, idleLog.Captured()[watermill.InfoLogLevel], 1)
-		require.Empty(t, stoppedLog.Captured())
+		require.Equal(t, 1, strings.Count(idleLog.String(), prefetch.NotCounted))
+		require.Empty(t, stoppedLog.String())
 	})
 }

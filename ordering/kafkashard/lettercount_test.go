@@ -3,7 +3,9 @@ package kafkashard
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,24 +20,21 @@ import (
 
 func TestOnlyALastingFailureToCountDeadLettersIsLoggedAndOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		log := watermill.NewCaptureLogger()
+		var log strings.Builder
+		logger := watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&log, nil)))
 		refuses := kgo.Dialer(func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no route") })
-		// The logger is read only between two runs, because it hands out the map that it writes to.
 		countFor := func(d time.Duration) {
 			defer async.Background(t.Context(), func(ctx context.Context) {
-				counter := letterCounter{topic: "poison", group: "stock", logger: log}
+				counter := letterCounter{topic: "poison", group: "stock", logger: logger}
 				counter.run(ctx, []kgo.Opt{refuses}, &prefetch.Subscriptions{})
 			})()
 			time.Sleep(d)
 		}
 		countFor(90 * time.Second)
-		require.Empty(t, log.Captured())
+		require.Empty(t, log.String())
 
 		countFor(time.Hour)
-		require.Len(t, log.Captured(), 1)
-		lines := log.Captured()[watermill.InfoLogLevel]
-		require.Len(t, lines, 1)
-		require.Equal(t, prefetch.NotCounted, lines[0].Msg)
-		require.Contains(t, lines[0].Fields["error"], "no route")
+		require.Equal(t, 1, strings.Count(log.String(), "\n"))
+		require.Regexp(t, `level=INFO msg="`+prefetch.NotCounted+`".*no route`, log.String())
 	})
 }

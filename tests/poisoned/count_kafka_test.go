@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -109,11 +108,11 @@ func TestTransactionMarkersAreNotCountedAsDeadLetters(t *testing.T) {
 
 // wire dials for either kind of client, and watches its connections.
 type wire struct {
-	open       atomic.Int64
-	progress   atomic.Int64 // the requests that name a progress group
-	isSilent   atomic.Bool  // New connections get no response.
-	unanswered atomic.Int64
-	franz      atomic.Int64 // the connections on which franz-go has introduced itself
+	open     atomic.Int64
+	progress atomic.Int64 // the requests that name a progress group
+	franz    atomic.Int64 // the connections on which franz-go has introduced itself
+
+	silences int64 // which of franz-go's connections gets no response, counted from 1
 }
 
 func (w *wire) adjust(c *broker.Config) {
@@ -130,33 +129,32 @@ func (w *wire) Dial(network, host string) (net.Conn, error) {
 		return nil, err
 	}
 	w.open.Add(1)
-	return &watchedConn{Conn: conn, wire: w, isSilent: w.isSilent.Load()}, nil
+	return &watchedConn{Conn: conn, wire: w}, nil
 }
 
 type watchedConn struct {
 	net.Conn
 	wire              *wire
-	isSilent          bool
+	isSilent          atomic.Bool
 	greeting, closing sync.Once
 }
 
 func (c *watchedConn) Write(request []byte) (int, error) {
-	if c.isSilent {
-		c.wire.unanswered.Add(1)
+	if strings.Contains(string(request), "kgo") {
+		c.greeting.Do(func() { c.isSilent.Store(c.wire.franz.Add(1) == c.wire.silences) })
+	}
+	if c.isSilent.Load() {
 		return len(request), nil
 	}
 	if strings.Contains(string(request), ".poisoned") {
 		c.wire.progress.Add(1)
-	}
-	if strings.Contains(string(request), "kgo") {
-		c.greeting.Do(func() { c.wire.franz.Add(1) })
 	}
 	return c.Conn.Write(request)
 }
 
 // SetReadDeadline lets a silent connection wait for ever, unless the client interrupts its read with a past deadline.
 func (c *watchedConn) SetReadDeadline(deadline time.Time) error {
-	if c.isSilent && time.Until(deadline) > 0 {
+	if c.isSilent.Load() && time.Until(deadline) > 0 {
 		return nil
 	}
 	return c.Conn.SetReadDeadline(deadline)
@@ -222,31 +220,25 @@ func TestCountKeepsItsConnections(t *testing.T) {
 	})
 }
 
-// Only the oldest franz-go that go.mod allows lets a cancelled request wait for its connection's handshake: see
-// tests/oldest.sh.
+// Under sarama, only the count uses franz-go. Its oldest version that go.mod allows lets a cancelled request wait for the
+// handshake of a new connection, so run this test with tests/oldest.sh too.
 func TestCloseDoesNotWaitForACountThatKafkaIgnores(t *testing.T) {
-	on(t, []setUp{kafka}, func(r *rig) {
+	on(t, []setUp{kafkaOnSarama}, func(r *rig) {
 		r.createAndPoison1234()
-		// The counter's client is the only one that connects after the subscription has delivered.
-		w := &wire{}
-		r.adjust = w.adjust
-		in := r.newInstance()
-		messages := testdb.Must(in.subscriber.Subscribe(r.Context(), r.topic))(r)
-		require.NoError(r, r.publisher.Publish(r.topic, event("5", "order-7")))
-		wait.Receive(r, "an event", messages).Ack()
-		r.await("the subscription", func() bool { return in.ready() == nil })
-		in.addFailureHandling(middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) {
-			w.isSilent.Store(true)
-			return nil, nil //nolint:nilnil // It only marks the moment after the poison topic's creation.
-		}), in.report())
-		r.await("the count's first request", func() bool { return w.unanswered.Load() > 0 })
-		w.isSilent.Store(false)
-		require.NoError(r, in.ready())
+		for _, connection := range []int64{1, 2} {
+			w := &wire{silences: connection}
+			r.adjust = w.adjust
+			in := r.newInstance()
+			in.addFailureHandling(in.report())
+			testdb.Must(in.subscriber.Subscribe(r.Context(), r.topic))(r)
+			r.await("the ignored connection", func() bool { return w.franz.Load() >= connection })
+			r.await("the subscription", func() bool { return in.ready() == nil })
 
-		closed := make(chan error, 1)
-		go func() { closed <- errors.Join(in.subscriber.Close(), in.publisher.Close()) }()
-		require.NoError(r, wait.Receive(r, "Close", closed))
-		r.await("all connections to close", func() bool { return w.open.Load() == 0 })
+			closed := make(chan error, 1)
+			go func() { closed <- errors.Join(in.subscriber.Close(), in.publisher.Close()) }()
+			require.NoError(r, wait.Receive(r, "Close", closed))
+			r.await("all connections to close", func() bool { return w.open.Load() == 0 })
+		}
 	})
 }
 
