@@ -10,9 +10,13 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -158,5 +162,42 @@ func TestBatchBesideOtherCodeKeepsTheOrder(t *testing.T) {
 			r.Error("no batch was rolled back, so no other code has run ahead of one")
 		}
 		r.wantOrder("a b c d e")
+	})
+}
+
+func TestBatchMayFillInTheOutputsThatItsWrapperHasReturned(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		outputs, largestBatch := map[string]*message.Message{}, 0
+		batch := middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
+			largestBatch = max(largestBatch, len(msgs))
+			for _, msg := range msgs {
+				id := msg.Metadata.Get("event_id")
+				output := outputs[id]
+				output.UUID, output.Payload, output.Metadata["invoice"] = "uuid-"+id, []byte("payload-"+id), "invoice-"+id
+				delete(output.Metadata, "draft")
+			}
+			return nil
+		})
+		broker := aheadtest.NewSingleShard()
+		published := must(r.broker.Subscribe(r.Context(), "invoices"))(r)
+		router := message.NewDefaultRouter(nil)
+		router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromMetadata("event_id"), middleware.Groups(8)))
+		router.AddHandler("stock", "orders", broker, "invoices", r.broker, func(msg *message.Message) ([]*message.Message, error) {
+			output := message.NewMessage("", nil)
+			output.Metadata["draft"], outputs[msg.Metadata.Get("event_id")] = "yes", output
+			return []*message.Message{output}, batch(msg)
+		})
+		broker.Send(event("a"), event("b"), event("c"))
+		routers.Run(r.T, router)
+
+		var got []string
+		for range 3 {
+			msg := wait.Receive(r, "an output", published)
+			msg.Ack()
+			got = append(got, msg.UUID+" "+string(msg.Payload)+" "+msg.Metadata["invoice"]+msg.Metadata["draft"])
+		}
+		require.ElementsMatch(r, []string{"uuid-a payload-a invoice-a", "uuid-b payload-b invoice-b", "uuid-c payload-c invoice-c"}, got)
+		require.Greater(r, largestBatch, 1, "no batch has formed")
 	})
 }

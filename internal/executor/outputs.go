@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -34,6 +35,34 @@ func copyReturned(returned []*message.Message) []*message.Message {
 		}
 	}
 	return copies
+}
+
+// followReturned returns a function that applies to the step's outputs what has changed in the returned messages since.
+// A set-based handler runs after its wrapper has returned them, and may fill them in, as with the result of a statement.
+// Earlier changes do not count, because the wrapper has made them when it reused a message's memory.
+func (s *step) followReturned() (applyChanges func()) {
+	before := copyReturned(s.returned)
+	return func() {
+		for i, after := range s.returned {
+			before, output := before[i], s.outputs[i].Message
+			if after.UUID != before.UUID {
+				output.UUID = after.UUID
+			}
+			if !bytes.Equal(after.Payload, before.Payload) || (after.Payload == nil) != (before.Payload == nil) {
+				output.Payload = bytes.Clone(after.Payload)
+			}
+			for field := range before.Metadata {
+				if _, isKept := after.Metadata[field]; !isKept {
+					delete(output.Metadata, field)
+				}
+			}
+			for field, value := range after.Metadata {
+				if old, wasSet := before.Metadata[field]; !wasSet || value != old {
+					output.Metadata[field] = value
+				}
+			}
+		}
+	}
 }
 
 // toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it. It changes
