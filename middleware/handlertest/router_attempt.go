@@ -2,6 +2,7 @@ package handlertest
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"sync/atomic"
@@ -19,10 +20,10 @@ import (
 
 // plan says what a delivery's attempts do once they have passed all middlewares. With the zero plan, they run the handler.
 type plan struct {
-	fault        fault  // takes the handler's place in the first attempt
-	undoesWrites bool   // The first attempt commits without the writes of the handler's function.
-	skipsHandler bool   // The other attempts succeed without the handler.
-	ifItFails    string // the remedy for an error that the test has not planned, if the check knows one
+	fault        fault   // takes the handler's place in the first attempt
+	endedTx      *sql.Tx // If it is set, the handler gets it in the first attempt, in place of its own transaction.
+	skipsHandler bool    // The other attempts succeed without the handler.
+	ifItFails    string  // the remedy for an error that the test has not planned, if the check knows one
 }
 
 // fault makes an attempt fail.
@@ -59,8 +60,8 @@ func (d *delivery) attempt(msg, arrived *message.Message) ([]*message.Message, e
 					"NewDeduplication, and let it return an error."))
 		})
 		return nil, plan.fault(d, msg)
-	case plan.undoesWrites:
-		return d.runHandlerAndUndoItsWrites(msg)
+	case plan.endedTx != nil:
+		return d.runHandlerOn(plan.endedTx, msg)
 	case plan.skipsHandler:
 		return nil, nil
 	}
@@ -72,7 +73,7 @@ func (d *delivery) beginAttempt(ctx context.Context) plan {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	plan, seen, number := d.plan, &d.seen, middleware.Attempt(ctx)
-	d.plan.undoesWrites = false
+	d.plan.endedTx = nil
 	if plan.fault != nil {
 		d.plan.fault, seen.faultAttempt = nil, number
 	} else if seen.isReached && !seen.isRetried {
@@ -110,25 +111,17 @@ func (d *delivery) runHandler(msg *message.Message) (outputs []*message.Message,
 	return outputs, err
 }
 
-// runHandlerAndUndoItsWrites runs the handler in a savepoint, and rolls back to it. The attempt then continues, so that
-// the writes which the handler has left to a middleware, such as a unit of work, still commit.
-func (d *delivery) runHandlerAndUndoItsWrites(msg *message.Message) ([]*message.Message, error) {
+// runHandlerOn gives the handler an ended transaction in place of its own, so that its statements fail. The attempt then
+// continues, so that a middleware such as a unit of work can still report the failure, or commit other writes.
+func (d *delivery) runHandlerOn(ended *sql.Tx, msg *message.Message) ([]*message.Message, error) {
 	ctx := msg.Context()
-	tx := middleware.Tx(ctx)
-	if _, err := tx.ExecContext(ctx, "SAVEPOINT handlertest"); err != nil {
-		return nil, err
-	}
-	outputs, err := d.runHandler(msg)
-	if err != nil {
-		return nil, err
-	}
 	middleware.AfterCommit(ctx, func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		d.seen.isUndone = true
+		d.seen.commitsWithoutTx = true
 	})
-	_, err = tx.ExecContext(ctx, "ROLLBACK TO SAVEPOINT handlertest")
-	return outputs, err
+	msg.SetContext(context.WithValue(ctx, sqldb.TxKey{}, ended))
+	return d.runHandler(msg)
 }
 
 var errEndsTransaction = ruleCommit.broken("it ends the message's transaction",
@@ -187,6 +180,9 @@ func failingStatements(d *delivery, msg *message.Message) (err error) {
 	}()
 	tx, _ := sqldb.TxFromContext(msg.Context())
 	core.Abort(msg.Context(), tx, errPlanned)
+	d.mu.Lock()
+	d.seen.abortedTx = tx
+	d.mu.Unlock()
 	_, err = d.runHandler(msg)
 	return err
 }

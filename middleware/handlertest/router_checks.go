@@ -210,15 +210,15 @@ func (j *judge) returnsAndWrapsErrors(version int) error {
 // ignoredErrorLeavesAnEffect judges a handler that has asked for its transaction and reported no failure, but in which
 // [txWatcher] has seen no statement. The handler may have ignored the error of RunInTx, whose savepoint fails before any
 // statement gets the context. That is allowed for optional work, and a handler that leaves its writes to a unit of work
-// looks the same. So the rule is broken only if nothing remains of the event without the handler's own writes.
+// looks the same. So the rule is broken only if such an attempt commits, and nothing remains of the event.
 func (j *judge) ignoredErrorLeavesAnEffect(version int) error {
 	failed := j.failed[version]
 	mayIgnoreErrors := failed.asksForTx && failed.failure() == nil && j.changesRows(version)
 	if !mayIgnoreErrors || failed.returnsOutputs || j.healthy[version].returnsOutputs {
 		return nil
 	}
-	t, err := j.try(version, plan{undoesWrites: true})
-	if err != nil || !t.isUndone || t.rows != j.skipped[version].rows {
+	t, err := j.try(version, plan{endedTx: failed.abortedTx})
+	if err != nil || !t.commitsWithoutTx || t.rows != j.skipped[version].rows {
 		return err
 	}
 	return j.awaitCalls(func(counts []callCount) error {

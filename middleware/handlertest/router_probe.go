@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"sync"
@@ -63,7 +64,8 @@ type observation struct {
 	isRetried      bool // Another attempt has followed the fault.
 	isFaultCounted bool // The fault has used up one of the message's attempts.
 
-	isUndone bool // An attempt has committed without the handler's writes.
+	abortedTx        *sql.Tx // the transaction that [failingStatements] has rolled back
+	commitsWithoutTx bool    // An attempt has committed although the handler had only an ended transaction.
 
 	asksForTx      bool  // In its last run, the handler has asked for its transaction.
 	usesTx         bool  // It has also passed its context on, as it does to a statement.

@@ -338,6 +338,16 @@ func (s *service) inRunInTx(steps ...step) step {
 
 // inUnitOfWork returns a step that only registers do. A middleware runs it in the transaction, after the handler.
 func (s *service) inUnitOfWork(do step) step {
+	atTheEnd := s.unitOfWork()
+	return func(ctx context.Context, e sale) error {
+		middleware.Tx(ctx) // A unit of work takes its transaction when it begins.
+		atTheEnd(ctx, func() error { return do(ctx, e) })
+		return nil
+	}
+}
+
+// unitOfWork adds a middleware inside the transaction, which returns the result of the function that the handler has left it.
+func (s *service) unitOfWork() (atTheEnd func(ctx context.Context, flush func() error)) {
 	type flushKey struct{}
 	s.addOptions(middleware.InTransaction(around(func(msg *message.Message, next func() error) error {
 		flush := func() error { return nil }
@@ -347,11 +357,7 @@ func (s *service) inUnitOfWork(do step) step {
 		}
 		return flush()
 	})))
-	return func(ctx context.Context, e sale) error {
-		middleware.Tx(ctx) // A unit of work takes its transaction when it begins.
-		*ctx.Value(flushKey{}).(*func() error) = func() error { return do(ctx, e) }
-		return nil
-	}
+	return func(ctx context.Context, flush func() error) { *ctx.Value(flushKey{}).(*func() error) = flush }
 }
 
 // addSaleOnPgxpool also moves the store to that pool.

@@ -208,16 +208,23 @@ func TestRouterPassesAnOptionalRunInTx(t *testing.T) {
 		{name: "beside a unit of work that only publishes", change: func(s *service) {
 			s.handlerDoes(optional(s), s.inUnitOfWork(s.outboxCall()))
 		}},
-		{name: "beside a unit of work that relies on its success", change: func(s *service) {
+		{name: "whose error a middleware returns", change: func(s *service) {
 			s.retry(middleware.RetryPolicy{MaxAttempts: 1})
-			save, ifSaved := s.inRunInTx(saveStatus), s.inUnitOfWork(requireOrder)
+			save, atTheEnd := s.inRunInTx(addSale), s.unitOfWork()
 			s.handlerDoes(func(ctx context.Context, e sale) error {
-				if save(ctx, e) == nil {
-					return ifSaved(ctx, e)
+				err := save(ctx, e)
+				atTheEnd(ctx, func() error { return err })
+				return nil
+			})
+		}},
+		{name: "whose failure a unit of work records", change: func(s *service) {
+			save, refuse := s.inRunInTx(addSale), s.inUnitOfWork(saveStatus)
+			s.handlerDoes(func(ctx context.Context, e sale) error {
+				if save(ctx, e) != nil {
+					return refuse(ctx, e)
 				}
 				return nil
 			})
-			s.test.Versions = 1
 		}},
 		{name: "beside a call after the commit", change: func(s *service) {
 			call := s.directCall()
