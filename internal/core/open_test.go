@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/require"
 
@@ -182,6 +183,7 @@ func TestOpenWaitsWithoutALimitOnlyForALock(t *testing.T) {
 	}{
 		"lock timeout":                 {testdb.PGX, asService, probe, errLockTimeout, true, true},
 		"statement timeout of a probe": {testdb.PGX, asService, probe, errStatementTimeout, true, true},
+		"MySQL's timeout of a probe":   {testdb.PGX, asService, probe, &mysql.MySQLError{Number: 3024}, true, true},
 		"statement timeout of a scan":  {testdb.PGX, asService, oldestKey, errStatementTimeout, false, false},
 		"serialization failure":        {testdb.PGX, asService, probe, errSerialization, false, false},
 		"SQLite":                       {testdb.SQLite, asService, probe, errLockTimeout, false, true},

@@ -24,7 +24,7 @@ func Impatient(ctx context.Context) context.Context {
 }
 
 // OutwaitLocks repeats do until ctx ends, while isLock says that its error stems from a lock. So do waits for a backup
-// or a migration as it would on a connection without a timeout. Pass [LockTimeout] for statements that only a lock can
+// or a migration as it would on a connection without a timeout. Pass [AnyTimeout] for statements that only a lock can
 // make slow, and otherwise [Locked]: a slow statement would meet its timeout for ever.
 //
 // Other transient errors are retried for 30 seconds. So are SQLite's locks, which the caller itself may hold.
