@@ -26,17 +26,33 @@ func OptionsFromSarama(config *sarama.Config) ([]kgo.Opt, error) {
 	}
 	switch login.Mechanism {
 	case sarama.SASLTypeOAuth:
-		return append(options, kgo.SASL(oauth.Oauth(func(context.Context) (oauth.Auth, error) {
-			token, err := login.TokenProvider.Token()
-			if err != nil {
-				return oauth.Auth{}, err
-			}
-			return oauth.Auth{Token: token.Token, Extensions: token.Extensions}, nil
+		return append(options, kgo.SASL(oauth.Oauth(func(ctx context.Context) (oauth.Auth, error) {
+			return awaitToken(ctx, login.TokenProvider)
 		}))), nil
 	case sarama.SASLTypePlaintext, sarama.SASLTypeSCRAMSHA256, sarama.SASLTypeSCRAMSHA512:
 		return append(options, kgo.SASL(Mechanism(strings.ToLower(string(login.Mechanism)), login.User, login.Password))), nil
 	}
 	return nil, fmt.Errorf("the SASL mechanism %s cannot be taken from sarama's config", login.Mechanism)
+}
+
+// awaitToken returns when ctx ends, so that a slow provider cannot delay a shutdown. Nothing can interrupt the provider.
+func awaitToken(ctx context.Context, provider sarama.AccessTokenProvider) (oauth.Auth, error) {
+	var token *sarama.AccessToken
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		token, err = provider.Token()
+		done <- err
+	}()
+	select {
+	case <-ctx.Done():
+		return oauth.Auth{}, ctx.Err()
+	case err := <-done:
+		if err != nil {
+			return oauth.Auth{}, err
+		}
+		return oauth.Auth{Token: token.Token, Extensions: token.Extensions}, nil
+	}
 }
 
 // Mechanism returns the SCRAM mechanism with the given lower-case name, and PLAIN for any other name.
