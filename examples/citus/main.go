@@ -82,6 +82,7 @@ func openSchema(ctx context.Context, dsn, tenant string) (*sql.DB, error) {
 	db := pgxstore.OpenDB(*config)
 	db.SetMaxOpenConns(10)
 	db.SetMaxIdleConns(10)
+	// This stands for your migration. Simultaneous starts can fail here.
 	for _, statement := range []string{
 		"CREATE SCHEMA IF NOT EXISTS " + schema,
 		"CREATE TABLE IF NOT EXISTS deposits (amount bigint NOT NULL)",

@@ -28,6 +28,7 @@ func serve() error {
 	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20) // Each running handler needs a connection.
 	db.SetMaxIdleConns(20)
+	// This stands for your migration. Simultaneous starts can fail here.
 	must(db.Exec("CREATE TABLE IF NOT EXISTS orders (id text PRIMARY KEY, status text)"))
 
 	publisher, subscriber := connect("stock")
