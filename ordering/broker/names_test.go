@@ -8,6 +8,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// infoLog records the fields of each info line.
+type infoLog struct {
+	watermill.NopLogger
+	lines []watermill.LogFields
+}
+
+func (l *infoLog) Info(_ string, fields watermill.LogFields) { l.lines = append(l.lines, fields) }
+
 func TestOnlyASubscriptionThatIsAlmostListedIsLogged(t *testing.T) {
 	t.Parallel()
 	listed := map[string][]string{
@@ -35,7 +43,7 @@ func TestOnlyASubscriptionThatIsAlmostListedIsLogged(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				log := watermill.NewCaptureLogger()
+				log := &infoLog{}
 				root := newService(&memoryClient{}, kafka{}, Config{Group: "stock", Topics: listed}, log)
 				subscriber := root
 				if c.group != "stock" {
@@ -47,16 +55,15 @@ func TestOnlyASubscriptionThatIsAlmostListedIsLogged(t *testing.T) {
 				require.NoError(t, err)
 				require.NoError(t, root.Close())
 
-				lines := log.Captured()[watermill.InfoLogLevel]
 				switch {
 				case c.wantTopic != "":
-					require.Len(t, lines, 1)
-					require.Subset(t, lines[0].Fields, watermill.LogFields{"topic": c.topic, "listed_topic": c.wantTopic})
+					require.Len(t, log.lines, 1)
+					require.Subset(t, log.lines[0], watermill.LogFields{"topic": c.topic, "listed_topic": c.wantTopic})
 				case c.wantGroup != "":
-					require.Len(t, lines, 1)
-					require.Subset(t, lines[0].Fields, watermill.LogFields{"group": c.group, "listed_group": c.wantGroup})
+					require.Len(t, log.lines, 1)
+					require.Subset(t, log.lines[0], watermill.LogFields{"group": c.group, "listed_group": c.wantGroup})
 				default:
-					require.Empty(t, lines)
+					require.Empty(t, log.lines)
 				}
 			})
 		})
