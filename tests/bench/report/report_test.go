@@ -51,7 +51,9 @@ func TestEachResultKeepsItsProcessor(t *testing.T) {
 	require.NoError(t, err)
 	stored, err := parse(r.String())
 	require.NoError(t, err)
-	require.Equal(t, "old.\nSome or all results of `D` come from another processor: new", stored.expand("{cpu}"))
+	require.Equal(t, "old.\nSome or all results of `D` come from another processor: new", stored.expand("{cpus}"))
+	require.Equal(t, "1.00 1.00 old; 2.00 new; 1.00 2.00 new and old",
+		stored.expand("{A s} {B s} {cpu}; {D/x s} {cpu}; {C s} {D/y s} {cpu}"))
 }
 
 func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {
@@ -60,11 +62,18 @@ func TestRatioOfSeveralRoundsHasItsRange(t *testing.T) {
 	require.Equal(t, "2.20 (1.80 to 2.50); 6.00; not measured", r.expand("{A range-groups}; {A range-batch}; {A range-other}"))
 }
 
-func TestImpreciseRatioNeverStandsWithoutItsInterval(t *testing.T) {
-	r, err := parse("BenchmarkA-2 1 0.8 x-a 0.76 low-a 0.84 high-a 0.8 x-b 0.7 low-b 0.81 high-b 0.8 x-c 0.79 low-c 0.9 high-c")
+func TestEachTableForUsersNamesItsOneProcessor(t *testing.T) {
+	r, err := parse(read(t, root, base+".txt"))
 	require.NoError(t, err)
-	require.Equal(t, "0.80; 0.80 (0.70 to 0.81); 0.80 (0.79 to 0.90); not measured",
-		r.expand("{A brief-a}; {A brief-b}; {A brief-c}; {A brief-d}"))
+	for _, page := range []string{"README.md", base + ".md"} {
+		for name, template := range pages[page] {
+			parts := strings.Split(template, "{cpu}")
+			require.Len(t, parts, 1+strings.Count(template, "\n|---"), "%s: each table needs its {cpu}", name)
+			for _, table := range parts[:len(parts)-1] {
+				require.Len(t, r.processorsOf(table), 1, "%s mixes processors: measure all of its benchmarks again", name)
+			}
+		}
+	}
 }
 
 func TestCountsAndFiguresThatRoundToTenHaveNoDecimals(t *testing.T) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
@@ -94,17 +95,34 @@ var counts = []string{"deadlocks", "round-trips"}
 
 var placeholder = regexp.MustCompile(`\{\S+ \S+\}`)
 
-// expand replaces {cpu} and each {BENCHMARK UNIT} in template. The unit range-NAME is x-NAME with its interval, and
-// brief-NAME omits an interval that is within [precision].
-// A tilde becomes a backquote, which a raw string cannot contain.
+func splitPlaceholder(match string) (benchmark, unit string) {
+	benchmark, unit, _ = strings.Cut(strings.Trim(match, "{}"), " ")
+	return benchmark, unit
+}
+
+// processorsOf returns the processors on which a template's figures were measured.
+func (r results) processorsOf(template string) []string {
+	cpus := map[string]bool{}
+	for _, match := range placeholder.FindAllString(template, -1) {
+		benchmark, _ := splitPlaceholder(match)
+		cpus[cmp.Or(r.cpus[benchmark], notMeasured)] = true
+	}
+	return slices.Sorted(maps.Keys(cpus))
+}
+
+// expand replaces these parts of a template:
+//   - {BENCHMARK UNIT} with that figure. The unit range-NAME is x-NAME with its interval.
+//   - {cpu} with the processor of the figures since the previous {cpu}, and {cpus} with the processors of all results.
+//   - A tilde with a backquote, which a raw string cannot contain.
 func (r results) expand(template string) string {
-	expanded := placeholder.ReplaceAllStringFunc(template, func(match string) string {
-		benchmark, unit, _ := strings.Cut(strings.Trim(match, "{}"), " ")
+	var withProcessors strings.Builder
+	for _, part := range strings.SplitAfter(template, "{cpu}") {
+		withProcessors.WriteString(strings.Replace(part, "{cpu}", strings.Join(r.processorsOf(part), " and "), 1))
+	}
+	expanded := placeholder.ReplaceAllStringFunc(withProcessors.String(), func(match string) string {
+		benchmark, unit := splitPlaceholder(match)
 		if name, ok := strings.CutPrefix(unit, "range-"); ok {
 			return r.ratioWithRange(benchmark, name)
-		}
-		if name, ok := strings.CutPrefix(unit, "brief-"); ok {
-			return r.briefRatio(benchmark, name)
 		}
 		if limit, ok := r.value(benchmark, "over-"+unit); ok {
 			return "over " + format(limit)
@@ -117,7 +135,7 @@ func (r results) expand(template string) string {
 		}
 		return notMeasured
 	})
-	return strings.NewReplacer("{cpu}", r.hardware(), "~", "`").Replace(expanded)
+	return strings.NewReplacer("{cpus}", r.hardware(), "~", "`").Replace(expanded)
 }
 
 func (r results) ratioWithRange(benchmark, name string) string {
@@ -131,19 +149,6 @@ func (r results) ratioWithRange(benchmark, name string) string {
 		return format(median)
 	}
 	return fmt.Sprintf("%s (%s to %s)", format(median), format(low), format(high))
-}
-
-// precision is how far both ends of a ratio's interval may be from it, if the ratio is to stand alone.
-const precision = 0.05
-
-func (r results) briefRatio(benchmark, name string) string {
-	median, measured := r.value(benchmark, "x-"+name)
-	low, _ := r.value(benchmark, "low-"+name)
-	high, _ := r.value(benchmark, "high-"+name)
-	if measured && max(median-low, high-median) <= precision {
-		return format(median)
-	}
-	return r.ratioWithRange(benchmark, name)
 }
 
 func format(value float64) string {
