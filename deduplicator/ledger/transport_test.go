@@ -177,14 +177,22 @@ func resetStreams(conn *tls.Conn, code byte, requests *atomic.Int32) {
 	}
 }
 
+// refusingAddress returns an address that refuses connections until the test ends. The port of a closed listener would not
+// do, because the system may give it to the next server. This is the client's port of a connection that stays open.
+func refusingAddress(t *testing.T) string {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))(t)
+	t.Cleanup(func() { _ = listener.Close() })
+	conn := must(net.Dial("tcp", listener.Addr().String()))(t)
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn.LocalAddr().String()
+}
+
 // What certainly did nothing is told from what may have: only requests that change something
 // count, and all of a call together.
 func TestTransportTellsNotSentFromUnknown(t *testing.T) {
 	t.Parallel()
 	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))(t)
-	refused := "http://" + listener.Addr().String()
-	noError(t, listener.Close())
+	refused := "http://" + refusingAddress(t)
 	lost := newProvider(t)
 	lost.lose = true
 	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
