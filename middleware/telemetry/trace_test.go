@@ -21,6 +21,8 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/joindb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -95,7 +97,8 @@ func TestConventionalNamesStayAsReleased(t *testing.T) {
 	t.Parallel()
 	const (
 		schema = "https://opentelemetry.io/schemas/1.45.0"
-		here   = "github.com/watermillidempotent/watermill-idempotent/middleware/telemetry_test"
+		scope  = "github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
+		here   = scope + "_test"
 	)
 	for want, failure := range map[string]error{
 		"*errors.errorString":           errors.New("plain"),
@@ -115,6 +118,7 @@ func TestConventionalNamesStayAsReleased(t *testing.T) {
 			var collected metricdata.ResourceMetrics
 			require.NoError(t, reader.Collect(t.Context(), &collected))
 			require.Equal(t, schema, collected.ScopeMetrics[0].Scope.SchemaURL)
+			require.Equal(t, scope, collected.ScopeMetrics[0].Scope.Name)
 			metrics := map[string]metricdata.Metrics{}
 			for _, m := range collected.ScopeMetrics[0].Metrics {
 				metrics[m.Name] = m
@@ -133,10 +137,43 @@ func TestConventionalNamesStayAsReleased(t *testing.T) {
 			span := spans.Ended()[0]
 			require.Equal(t, "process orders", span.Name())
 			require.Equal(t, schema, span.InstrumentationScope().SchemaURL)
+			require.Equal(t, scope, span.InstrumentationScope().Name)
 			require.Subset(t, span.Attributes(), append(common, attribute.String("messaging.operation.type", "process")))
 			attributes := attribute.NewSet(span.Attributes()...)
 			require.True(t, attributes.HasValue("messaging.message.id"))
 			require.True(t, attributes.HasValue("error.type"))
+		})
+	}
+}
+
+// These are the types of internal packages whose names include a path. The suite of Watermill's own Pub/Subs covers the
+// remaining one, subscriberTxError.
+func TestErrorTypesOfInternalPackagesStayAsReleased(t *testing.T) {
+	t.Parallel()
+	const internal = "github.com/watermillidempotent/watermill-idempotent/internal/"
+	for want, handle := range map[string]message.HandlerFunc{
+		"txscope.isolationError": func(*message.Message) ([]*message.Message, error) { return nil, middleware.ErrIsolation },
+		"joindb.refusalError":    func(*message.Message) ([]*message.Message, error) { return nil, joindb.JoinDB.Refusal("no") },
+		"sqldb.Refusal":          func(*message.Message) ([]*message.Message, error) { return nil, sqldb.Refusal("no") },
+		"executor.unpublishable": func(*message.Message) ([]*message.Message, error) {
+			return message.Messages{message.NewMessage("2", nil)}, nil
+		},
+	} {
+		t.Run(want, func(t *testing.T) {
+			t.Parallel()
+			store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+			spans := tracetest.NewSpanRecorder()
+			report := telemetry.Report(nil, sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
+			broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
+			router := message.NewDefaultRouter(watermill.NopLogger{})
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report))
+			router.AddHandler("pay", "orders", broker, "", nil, handle)
+			stop := routers.Run(t, router)
+			wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
+			stop()
+
+			require.NotEmpty(t, spans.Ended())
+			require.Contains(t, spans.Ended()[0].Attributes(), attribute.String("error.type", internal+want))
 		})
 	}
 }

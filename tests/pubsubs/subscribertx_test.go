@@ -8,9 +8,14 @@ import (
 	sql4 "github.com/ThreeDotsLabs/watermill-sql/v4/pkg/sql"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/attribute"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/contract"
 )
 
@@ -35,7 +40,9 @@ func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			const held = "SELECT count(*) FROM held_messages WHERE reason = 'permanent' AND error LIKE '%TxFromContext%'"
-			s := contract.Start(t, contract.Row{Open: tt.open})
+			spans := tracetest.NewSpanRecorder()
+			report := telemetry.Report(nil, sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
+			s := contract.Start(t, contract.Row{Open: tt.open, Options: []middleware.Option{report}})
 			s.On("order", 1, func(msg *message.Message) ([]*message.Message, error) { return nil, tt.write(msg.Context()) })
 			s.Publish(t, "order", 1)
 			testdb.Await(t, s.DB, 1, held)
@@ -47,6 +54,9 @@ func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
 			s.On("order", 1, nil)
 			s.Operate(t, operate.Retry)
 			s.WantEffects(t, "order", 1)
+
+			const releasedType = "github.com/watermillidempotent/watermill-idempotent/internal/executor.subscriberTxError"
+			require.Contains(t, spans.Ended()[0].Attributes(), attribute.String("error.type", releasedType))
 		})
 	}
 }
