@@ -1,6 +1,7 @@
 package operate
 
 import (
+	"reflect"
 	"runtime/debug"
 	"strings"
 	"testing"
@@ -10,7 +11,8 @@ import (
 
 func TestVersionNamesTheLibraryAndItsClients(t *testing.T) {
 	t.Parallel()
-	library := debug.Module{Path: libraryModule, Version: "v1.2.3"}
+	path := strings.TrimSuffix(reflect.TypeFor[terminal]().PkgPath(), "/deduplicator/operate")
+	library := debug.Module{Path: path, Version: "v1.2.3"}
 	pgx := debug.Module{Path: "github.com/jackc/pgx/v5", Version: "v5.12.0", Replace: &debug.Module{Path: "../pgx"}}
 	for name, c := range map[string]struct {
 		build debug.BuildInfo
@@ -28,6 +30,6 @@ func TestVersionNamesTheLibraryAndItsClients(t *testing.T) {
 	} {
 		var out strings.Builder
 		(&terminal{out: &out}).printVersions(&c.build)
-		require.Equal(t, libraryModule+c.want, out.String(), name)
+		require.Equal(t, path+c.want, out.String(), name)
 	}
 }

@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// PassesCallsOn reports whether the outbox believes a publisher's ordering.PublishError.
+var PassesCallsOn = passesCallsOn
+
 // Remind runs the check that an instance relays the outbox.
 func (o *Outbox) Remind() { o.remind() }
 

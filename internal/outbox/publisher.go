@@ -131,9 +131,8 @@ func isKnownPublisher(publisher reflect.Type) bool {
 	if publisher.Kind() == reflect.Pointer {
 		publisher = publisher.Elem()
 	}
-	module := strings.TrimSuffix(reflect.TypeFor[Outbox]().PkgPath(), "internal/outbox")
 	hasPrefix := func(prefix string) bool { return strings.HasPrefix(publisher.PkgPath(), prefix) }
-	known := []string{"github.com/ThreeDotsLabs/watermill/", module + "ordering", module + "internal/"}
+	known := []string{"github.com/ThreeDotsLabs/watermill/", text.Module + "ordering", text.Module + "internal/"}
 	return slices.ContainsFunc(known, hasPrefix) && !strings.HasSuffix(publisher.PkgPath(), "_test")
 }
 

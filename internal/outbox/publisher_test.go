@@ -10,6 +10,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
@@ -88,4 +89,16 @@ func TestOnlyWhatPublishErrorNamesIsResent(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Otherwise the outbox would publish a whole call again after the broker has refused one of its messages.
+func TestLibrarysOwnDecoratorsAreKnownToPassCallsOn(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+		b := namingBroker{}
+		stamping := ordering.NewPublisher(b, ordering.FromMetadata("order_id"))
+		intercepting := outbox.New(openStore(t, db), "outbox", b, watermill.NopLogger{}).Intercept()
+		assert.True(t, outbox.PassesCallsOn(stamping), "a decorator of package ordering")
+		assert.True(t, outbox.PassesCallsOn(intercepting), "a decorator of an internal package")
+		assert.False(t, outbox.PassesCallsOn(oneByOne(b.Publish)), "an application's decorator")
+	})
 }
