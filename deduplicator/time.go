@@ -9,7 +9,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope/extract"
 )
 
 // TimeFunc returns when a message was first published. The zero time means that

@@ -3,7 +3,7 @@ package middleware
 import (
 	"fmt"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 )
 
 // Permanent marks err as one that a retry cannot fix, such as a payload that cannot be decoded. The message is held

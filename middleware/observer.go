@@ -6,8 +6,8 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/consumer"
-	"github.com/watermillidempotent/watermill-idempotent/internal/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/consumer"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
 

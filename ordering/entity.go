@@ -10,7 +10,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope/extract"
 )
 
 // ErrNoEntity says that a message does not say which entity it is about.

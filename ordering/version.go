@@ -10,7 +10,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/extract"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope/extract"
 )
 
 // MaxVersion is the highest version, 2^62: it leaves room for nanoseconds since 1970. A

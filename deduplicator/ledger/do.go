@@ -13,8 +13,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
-	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 // Do runs an effect of the message that ctx belongs to. If it took place at an earlier attempt,

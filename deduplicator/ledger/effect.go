@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/legacy"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/legacy"
 )
 
 // Effect is something that a handler does outside its database: its name, and what [Do] does

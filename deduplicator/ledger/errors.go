@@ -8,8 +8,8 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
-	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 )
 
 var (

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
-	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 )
 
 type callKey = txscope.InLedgerKey

@@ -15,8 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
-	"github.com/watermillidempotent/watermill-idempotent/internal/storejobs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/storejobs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )

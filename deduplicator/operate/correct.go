@@ -8,11 +8,11 @@ import (
 	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
 // correction is a message that is held as a conflict, because it has the key of an original message but other content,

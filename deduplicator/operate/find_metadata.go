@@ -11,10 +11,10 @@ import (
 	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
-	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
 // The column entity is set only for messages that KeepOrder or Sequence keeps in order. So the search also looks for

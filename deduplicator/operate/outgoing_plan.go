@@ -8,9 +8,9 @@ import (
 	"strconv"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/audit"
-	"github.com/watermillidempotent/watermill-idempotent/internal/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
 )
 
 // cancelScheduled deletes scheduled messages before they are published.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 )
 
 // callersSavepoint is a savepoint that [Pool.BeginTx] has started in the transaction of [WithTx], as in an HTTP request.

@@ -11,8 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 

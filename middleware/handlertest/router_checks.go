@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 )
 
 // checkRules returns the first failure. Each check relies on those before it. [delivery.attempt] has the rules that are

@@ -7,7 +7,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprogress"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkaprogress"
 )
 
 // Kafka has no lock that could exclude a concurrent Requeue or Discard, and no conditional commit. So each such call

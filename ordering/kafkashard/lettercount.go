@@ -17,9 +17,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
-	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprobe"
-	"github.com/watermillidempotent/watermill-idempotent/internal/kafkaprogress"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkaprobe"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkaprogress"
 )
 
 const (

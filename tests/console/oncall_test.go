@@ -9,8 +9,8 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 

@@ -16,15 +16,15 @@ import (
 
 // owners has the only package that may write each table.
 var owners = map[string]string{
-	"held_messages":      "internal/heldstore",
-	"skipped_messages":   "internal/heldstore",
-	"entity_lanes":       "internal/heldstore",
-	"output_messages":    "internal/outbox",
-	"scheduled_messages": "internal/outbox",
+	"held_messages":      "internal/tables/heldstore",
+	"skipped_messages":   "internal/tables/heldstore",
+	"entity_lanes":       "internal/tables/heldstore",
+	"output_messages":    "internal/tables/outbox",
+	"scheduled_messages": "internal/tables/outbox",
 }
 
 // mayWriteAnyTable are the importer of old data, and the contract suite, which sets states up directly.
-var mayWriteAnyTable = []string{"internal/legacy", "deduplicator/storetest"}
+var mayWriteAnyTable = []string{"internal/tables/legacy", "deduplicator/storetest"}
 
 func TestOnlyItsOwnerWritesATable(t *testing.T) {
 	t.Parallel()

@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
-	"github.com/watermillidempotent/watermill-idempotent/internal/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 

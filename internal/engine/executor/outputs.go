@@ -1,0 +1,162 @@
+package executor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// correlationID is the metadata field of Watermill's CorrelationID middleware.
+const correlationID = "correlation_id"
+
+// unpublishable is the error for an output that would be refused after every commit, so retrying its handler is pointless.
+type unpublishable struct{ error }
+
+func (unpublishable) Permanent() bool { return true }
+func (e unpublishable) Unwrap() error { return e.error }
+
+// copyReturned copies the messages that a handler has returned, with their payloads. The handler may reuse their memory
+// before they are stored or published, as in its next call within a transaction group.
+func copyReturned(returned []*message.Message) []*message.Message {
+	copies := make([]*message.Message, len(returned))
+	for i, msg := range returned {
+		if msg != nil { // toOutputs reports a nil message.
+			copies[i] = envelope.Clone(msg)
+			copies[i].SetContext(msg.Context())
+		}
+	}
+	return copies
+}
+
+// followReturned returns a function that applies to the step's outputs what has changed in the returned messages since.
+// A set-based handler runs after its wrapper has returned them, and may fill them in, as with the result of a statement.
+// Earlier changes do not count, because the wrapper has made them when it reused a message's memory.
+func (s *step) followReturned() (applyChanges func()) {
+	before := copyReturned(s.returned)
+	return func() {
+		for i, after := range s.returned {
+			before, output := before[i], s.outputs[i].Message
+			if after.UUID != before.UUID {
+				output.UUID = after.UUID
+			}
+			if !bytes.Equal(after.Payload, before.Payload) || (after.Payload == nil) != (before.Payload == nil) {
+				output.Payload = bytes.Clone(after.Payload)
+			}
+			for field := range before.Metadata {
+				if _, isKept := after.Metadata[field]; !isKept {
+					delete(output.Metadata, field)
+				}
+			}
+			for field, value := range after.Metadata {
+				if old, wasSet := before.Metadata[field]; !wasSet || value != old {
+					output.Metadata[field] = value
+				}
+			}
+		}
+	}
+}
+
+// toOutputs turns the messages that a handler has returned into outputs, each with the entity that orders it. It changes
+// and keeps the messages, so they must be copies.
+func (e *Executor) toOutputs(job *Job, returned []*message.Message) ([]outbox.Output, error) {
+	if len(returned) > 0 && !e.Route.HasPublisher() {
+		return nil, unpublishable{message.ErrOutputInNoPublisherHandler}
+	}
+	outputs := make([]outbox.Output, len(returned))
+	for i, msg := range returned {
+		if msg == nil {
+			return nil, fmt.Errorf("middleware: message %d that the handler has returned is nil", i+1)
+		}
+		if err := e.prepareOutput(job, msg); err != nil {
+			return nil, unpublishable{fmt.Errorf("middleware: message %d that the handler has returned: %w", i+1, err)}
+		}
+		entity := cmp.Or(msg.Metadata[envelope.PartitionKey], job.subject())
+		outputs[i] = outbox.Output{Entity: entity, Topic: e.Route.PublishTopic, Message: msg}
+	}
+	return outputs, nil
+}
+
+// prepareOutput gives msg its correlation id and partition key, which must be known when it is stored.
+func (e *Executor) prepareOutput(job *Job, msg *message.Message) error {
+	metadata := msg.Metadata
+	delays := outbox.InputDelays{outbox.DelayOfInput(job.Message, job.msg)}
+	if err := delays.Prepare(e.Outbox, msg); err != nil {
+		return err
+	}
+	inherited := envelope.ForOutput(metadata, job.Message.Metadata)
+	if id := job.Message.Metadata[correlationID]; id != "" && metadata[correlationID] == "" {
+		metadata[correlationID] = id
+	}
+
+	refusal := outbox.StampKey(e.Publisher, e.Route.PublishTopic, msg)
+	if msg.Metadata[envelope.PartitionKey] != "" {
+		return nil
+	}
+	key := e.entityOfOutput(msg)
+	if key == "" && refusal != nil {
+		key = cmp.Or(inherited, job.subject())
+	}
+	if key != "" {
+		if ordering.CheckKey(key) != "" {
+			// An entity can be binary or long, and publishers would refuse it as a partition key.
+			key = sqldb.EncodeKey(key)
+		}
+		msg.Metadata[envelope.PartitionKey] = key
+		return nil
+	}
+	if e.Decorated || !outbox.Stamps(e.Publisher) {
+		// A decorator may still add what the publisher needs.
+		return nil
+	}
+	return refusal
+}
+
+func (e *Executor) entityOfOutput(msg *message.Message) string {
+	extractor := e.Policy.Extractors.Entity
+	if extractor == nil {
+		extractor = e.Policy.Extractors.VersionedEntity
+	}
+	if extractor == nil {
+		return ""
+	}
+	defer func() { _ = recover() }() // The extractor is written for inputs, and may not cope with an output.
+	entity, err := extractor(msg)
+	if err != nil {
+		return ""
+	}
+	return entity
+}
+
+// joinOutputs returns the outputs of steps in one slice. Each step keeps its part of that slice, and so sees what the
+// outbox fills in.
+func joinOutputs(steps []*step) (all []outbox.Output) {
+	for _, step := range steps {
+		all = append(all, step.outputs...)
+	}
+	rest := all
+	for _, step := range steps {
+		step.outputs, rest = rest[:len(step.outputs)], rest[len(step.outputs):]
+	}
+	return all
+}
+
+func (t *transaction) storeOutputs(ctx context.Context, tx *core.Tx, outputs []outbox.Output) error {
+	if len(outputs) == 0 || !core.CanEndWith(tx) {
+		return t.executor.Outbox.Store(ctx, tx.Tx, outputs)
+	}
+	deferred, err := outbox.Defer(ctx, t.executor.Outbox, tx.Tx, outputs)
+	if err == nil {
+		t.progress.deferred = deferred
+		core.EndWith(tx, deferred.Steps)
+	}
+	return err
+}

@@ -1,0 +1,136 @@
+package plain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/sony/gobreaker"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// permanentError is a failure that a retry cannot fix.
+type permanentError struct {
+	error
+	reason heldstore.Reason
+}
+
+func (e *permanentError) Unwrap() error   { return e.error }
+func (e *permanentError) Permanent() bool { return true }
+
+// blamelessError marks a failure that is not the message's fault: any other message would have failed too.
+type blamelessError struct {
+	error
+	pause time.Duration // Delays the refusal of an unsafe set-up. [Common.pace] resets it to zero.
+}
+
+func (e *blamelessError) Unwrap() error { return e.error }
+
+// lateError says that an earlier middleware had used up the message's time. That is not poison, but neither is it an outage.
+type lateError struct{ error }
+
+func (e *lateError) Unwrap() error { return e.error }
+
+// markLate marks the error of a message whose deadline had passed when it reached a middleware of this package.
+func markLate(err error, isLate bool) error {
+	if isLate && executor.Wraps[*blamelessError](err) {
+		return &lateError{err}
+	}
+	return err
+}
+
+func isLate(msg *message.Message) bool {
+	return msg.Context().Err() != nil && executor.TimedOut(msg.Context())
+}
+
+// reasonError shortens an error's text to fit the header in which a PoisonQueue sends the reason.
+type reasonError struct {
+	error
+	text string
+}
+
+func (e *reasonError) Error() string { return e.text }
+func (e *reasonError) Unwrap() error { return e.error }
+
+// asReason replaces the text of err if a broker might refuse it as a dead letter's header. For a redelivered message the
+// text is cut further, because a Pub/Sub with very small headers, such as Google's, may have refused the last dead
+// letter.
+func asReason(err error, hasComeBack bool) error {
+	reason := cmp.Or(envelope.ShortReason(err.Error()), "an error without a text")
+	if hasComeBack {
+		reason = text.Cut(reason)
+	}
+	if reason == err.Error() {
+		return err
+	}
+	return &reasonError{error: err, text: reason}
+}
+
+// errorOf returns a failure as the Router's middlewares get it. An ordinary error stays as the handler returned it.
+func errorOf(failure *executor.Failure) error {
+	if executor.Wraps[*permanentError](failure.Err) || failure.Reason.Retried() {
+		return failure.Err
+	}
+	return &permanentError{error: failure.Err, reason: failure.Reason}
+}
+
+func interrupted(ctx context.Context) error {
+	cause := cmp.Or(ctx.Err(), context.Canceled)
+	return &blamelessError{error: fmt.Errorf("middleware: the message was interrupted: %w", cause)}
+}
+
+// blame decides from the state of ctx whether a handler's error is the message's fault. It marks the error if
+// [IsPoison], which sees no context, could not tell.
+func blame(ctx context.Context, err error) error {
+	switch {
+	case executor.Wraps[*blamelessError](err), executor.Wraps[*executor.OwnError](err):
+		return err
+	case isBeingStopped(ctx):
+		return &blamelessError{error: err}
+	case isContextError(err):
+		return &executor.OwnError{Err: err}
+	}
+	return err
+}
+
+// isBeingStopped reports whether a shutdown, a rebalance or a lost broker connection is taking the message away.
+func isBeingStopped(ctx context.Context) bool {
+	return ctx.Err() != nil && !executor.TimedOut(ctx) || prefetch.IsReleasing(ctx)
+}
+
+// IsPermanent is middleware.IsPermanent.
+func IsPermanent(err error) bool { return executor.IsMarkedPermanent(err) }
+
+// IsPoison reports whether err is its message's fault. An error without a mark is a handler's ordinary error or an
+// earlier middleware's.
+func IsPoison(err error) bool {
+	switch {
+	case err == nil, executor.Wraps[*blamelessError](err):
+		return false
+	case executor.Wraps[*executor.OwnError](err), IsPermanent(err):
+		return true
+	}
+	return !isBreakerOpen(err) && !isContextError(err) && !errors.Is(err, core.ErrUnavailable)
+}
+
+func isBreakerOpen(err error) bool {
+	return errors.Is(err, gobreaker.ErrOpenState) || errors.Is(err, gobreaker.ErrTooManyRequests)
+}
+
+// isContextError reports whether err is what Watermill's Retry returns when the message's context has ended. Retry
+// drops the last attempt's error then, which may have been that of an outage.
+func isContextError(err error) bool { return isTimeout(err) || errors.Is(err, context.Canceled) }
+
+func isTimeout(err error) bool {
+	isDeadline := err == context.DeadlineExceeded //nolint:errorlint // A wrapped one is an earlier middleware's own timeout.
+	return isDeadline || errors.Is(err, prefetch.ErrTimeout)
+}

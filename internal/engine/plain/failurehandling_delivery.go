@@ -1,0 +1,205 @@
+package plain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
+)
+
+// longestDelay bounds the delay that an error can ask for, because the message's shard or entity waits too.
+const longestDelay = time.Minute
+
+// delivery is a message under a [FailureHandling], from its arrival until its ack or nack.
+type delivery struct {
+	*supervised
+	arrived *message.Message // No later middleware sees it, so it stays as the subscriber delivered it.
+	handler string
+	doubts  atomic.Int32 // See [failures.isOwnTimeout].
+
+	pacer
+	lockWait core.LockWait
+
+	readEntity, readKey atomic.Pointer[string] // The entity and key, once later middlewares have read them.
+
+	unknownCalls txscope.UnknownCalls
+
+	httpStatus routerbind.HTTPStatus // The status that the last attempt has set on its copy of the message.
+
+	waitsFor  waitReason
+	endWaits  []func()      // These end the present wait, for the log and the observers.
+	lastPause time.Duration // Zero until the message has had to wait.
+}
+
+// runWithinDeadline makes the message's attempts, and returns no error if the message may be acked. It reserves the last
+// fifth of an ack deadline for publishing the dead letter, because the subscriber ignores an ack after the deadline.
+func (d *delivery) runWithinDeadline() (outputs []*message.Message, _ error) {
+	defer d.setWaiting(notWaiting)
+	defer d.leave()
+	ctx, allowed := d.arrived.Context(), d.Subscriber.AckDeadline
+	deadline, hasDeadline := delivered(d.arrived).Context().Deadline() // The plugin's copy has no deadline.
+	endsWithContext := hasDeadline && (allowed == 0 || time.Until(deadline) <= allowed)
+	if endsWithContext {
+		allowed = time.Until(deadline)
+	}
+	if allowed > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(executor.LimitGrace(ctx, allowed/10), allowed/5*4)
+		defer func() {
+			// Do not cancel if there are outputs: they may have this context, and the Router has yet to publish them.
+			if len(outputs) == 0 {
+				cancel()
+			}
+		}()
+	}
+	outputs, isDone := d.retryOrPoison(ctx)
+	d.httpStatus.Set(d.arrived, isDone)
+	if isDone {
+		// An earlier middleware may have retried the message after an interruption marked it as unfinished.
+		d.setUnfinished(false)
+		return outputs, nil
+	}
+	if endsWithContext {
+		// Let the deadline pass. After an earlier nack, watermill-sql would give the next delivery only the remaining time.
+		d.pause(d.arrived.Context(), time.Until(deadline), beforeProbe)
+	}
+	prefetch.Keep(ctx)
+	d.setUnfinished(true)
+	return nil, backoff.Permanent(interrupted(ctx)) // Watermill's Retry, if present, must not try again.
+}
+
+// setUnfinished tells the subscriber, during a shutdown or rebalance, whether it must redeliver the message even if an
+// earlier middleware acks it. The event's name includes the handler, because GoChannel can hand the context on to another.
+func (d *delivery) setUnfinished(isUnfinished bool) {
+	if ctx := d.arrived.Context(); isEnding(ctx) {
+		prefetch.SetUnfinished(ctx, fmt.Sprint(d.handler, " ", executor.DeliveryID(d.arrived)), isUnfinished)
+	}
+}
+
+// retryOrPoison makes attempts until one succeeds, the message is poisoned, or the delivery ends.
+func (d *delivery) retryOrPoison(ctx context.Context) (_ []*message.Message, isDone bool) {
+	if ctx.Err() != nil {
+		// The message's time ran out while it was still in the subscriber, which does not count as a failure.
+		return nil, false
+	}
+	counted, free := round{backoff: d.Backoff}, round{backoff: d.Backoff}
+	for d.takePlace(ctx) {
+		t := &try{Context: ctx, delivery: d, number: counted.retries + 1, hasFreeRetry: free.retries+1 < d.Attempts}
+		began := time.Now()
+		outputs, err := t.callWithCopy()
+		if err == nil {
+			if t.isCompleted() {
+				d.place.Complete()
+			}
+			return outputs, true
+		}
+		d.watcher().AttemptFailed(err)
+		v := t.judge(err)
+		d.noteFailure(ctx, v, time.Since(began))
+		if v.waitsFor != notWaiting {
+			if !d.wait(ctx, v.waitsFor, err, v.delay) {
+				return nil, false
+			}
+			continue
+		}
+		d.setWaiting(notWaiting)
+		if v.getsFreeRetry {
+			if d.logMissingParent(err); !d.pause(ctx, free.next(), beforeFreeRetry) {
+				return nil, false
+			}
+			continue
+		}
+		fields := t.logFailure(err)
+		mayRetry := !v.isPermanent && t.number < d.Attempts
+		if mayRetry && d.pause(ctx, max(counted.next(), v.delay), beforeRetry) {
+			continue
+		}
+		if !v.isPermanent && (isEnding(ctx) || d.wasCutShort(ctx)) {
+			return nil, false
+		}
+		return nil, d.poison(ctx, d.withUnknownCalls(err), fields)
+	}
+	return nil, false
+}
+
+// wasCutShort reports whether the message has missed its deadline after spending part of the time waiting. That can
+// happen with an ack deadline, whereas a HandlerTimeout starts anew after each pause.
+func (d *delivery) wasCutShort(ctx context.Context) bool {
+	hasWaited := d.lastPause > 0 || d.hasQueued || passOf(ctx) != nil && passOf(ctx).HasWaited.Load()
+	return hasWaited && errors.Is(executor.Cause(ctx), context.DeadlineExceeded)
+}
+
+// logMissingParent writes one line a minute for a handler's free retries, of which a healthy backlog can have thousands.
+func (d *delivery) logMissingParent(err error) {
+	if d.missingParents.Allow(d.handler) {
+		d.Logger.Error("Parent row is missing, and the message is retried", text.Loggable(err), d.fields())
+	}
+}
+
+// withUnknownCalls adds to a dead letter's error each external call whose outcome the ledger does not know, and the
+// command that settles it.
+func (d *delivery) withUnknownCalls(err error) error {
+	const command = "held effects settle"
+	for _, key := range d.unknownCalls.Keys() {
+		if says := err.Error(); !strings.Contains(says, key) || !strings.Contains(says, command) {
+			err = fmt.Errorf("%w; nobody knows whether the ledger's call took place: ask the provider, and run %s %s", err, command, key)
+		}
+	}
+	return err
+}
+
+// poison publishes the dead letter, and reports whether it is stored. It keeps trying until the delivery ends.
+func (d *delivery) poison(ctx context.Context, cause error, fields watermill.LogFields) (isStored bool) {
+	if d.arrived.Metadata[envelope.PoisonedHandler] == d.handler {
+		// This handler has poisoned the message before. Slow that loop down: a Requeuer, or a queue that is bound to both
+		// topics, returns each dead letter unrepaired.
+		d.pause(ctx, longestWait, beforeDeadLetter)
+	}
+	// The plugin may abandon this call and nack. The broker must not count that nack.
+	prefetch.Keep(ctx)
+	d.setWaiting(waitPoisonQueue) // The publish can block, so report a wait already.
+	for reason := asReason(cause, false).Error(); ; reason = text.Cut(reason) {
+		err := d.PoisonQueue.store(d.arrived, reason)
+		if err == nil {
+			break
+		}
+		if !d.wait(ctx, waitPoisonQueue, err, 0) {
+			return false
+		}
+	}
+	d.restSlot()
+	d.watcher().Poisoned(cause)
+	topic := d.PoisonQueue.Topic
+	for _, observer := range d.Observers {
+		observer.Poisoned(d.arrived.Context(), topic, cause)
+	}
+	d.Logger.Error("Message poisoned", text.Loggable(cause), fields.Add(watermill.LogFields{"poison_topic": topic}))
+	return true
+}
+
+// entity returns "" if nobody has read the message's entity, and it has no partition key.
+func (d *delivery) entity() string {
+	return cmp.Or(*cmp.Or(d.readEntity.Load(), new("")), d.place.Entity(), d.arrived.Metadata[envelope.PartitionKey])
+}
+
+func (d *delivery) fields() watermill.LogFields {
+	return watermill.LogFields{
+		"handler": d.handler, "topic": message.SubscribeTopicFromCtx(d.arrived.Context()),
+		"message_uuid": text.ID(d.arrived.UUID), "entity": text.ID(d.entity()), "key": text.ID(*cmp.Or(d.readKey.Load(), new(""))),
+	}
+}

@@ -1,0 +1,155 @@
+package plain
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"sync/atomic"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+)
+
+// Transactional is the deduplication middleware, or stale rejection if its policy has no key. It is safe for
+// concurrent use once its fields are set.
+type Transactional struct {
+	Common
+	Policy *executor.Policy
+
+	// Outbox stores what handlers return. It may be nil.
+	Outbox *deduplicator.Outbox
+
+	InTransaction message.HandlerMiddleware
+	Observer      executor.Observer
+
+	handlers lazyMap[routerbind.Route, handler]
+	workers  executor.WorkerWatch
+}
+
+func (t *Transactional) hasKey() bool { return t.Policy.Extractors.Key != nil }
+
+// Middleware is a [message.HandlerMiddleware].
+func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc {
+	if t.skips(next) {
+		return next
+	}
+	// If partitioning comes next, move it before this middleware. A lane must be held until the commit, and no open
+	// transaction should wait for a lane.
+	if inner := asPartitioned(next); inner != nil {
+		return inner.Middleware(t.Middleware(inner.next))
+	}
+	prefetch.SetDefaultDatabase(t.Policy.Store)
+	inside := newInside(&t.Common, next)
+	work := t.InTransaction(inside.callInnerChain)
+	return func(msg *message.Message) (_ []*message.Message, err error) {
+		defer func() { t.finish(msg, err) }()
+		ctx := msg.Context()
+		route := routeOf(ctx)
+		prefetch.SetDatabase(ctx, t.Policy.Store)
+		switch {
+		case route.Handler == "":
+			return nil, t.refuse(problemNoName)
+		case !t.covers(route.Handler):
+			if l := enclosingLane(msg); l != nil {
+				l.isExcepted.Store(true)
+			}
+			return next(msg)
+		case inside.refusal() != nil:
+			return nil, inside.refusal()
+		case executor.PluginProtects(ctx):
+			return nil, t.refuse(problemPlugin)
+		}
+		h := t.handlers.get(route, t.newHandler)
+		if outer := enclosingCall(msg); outer != nil {
+			outer.hasFailed.Store(true) // Set in advance, so that it stays set if join panics.
+			outputs, err := h.join(outer, msg, work)
+			outer.hasFailed.Store(err != nil && !errors.Is(err, ordering.ErrStale))
+			return outputs, err
+		}
+		if l := enclosingLane(msg); l != nil {
+			l.hasTransaction.Store(true)
+		}
+		return nil, h.handleInTransaction(msg, work)
+	}
+}
+
+// call is the state of one message's attempt in a [Transactional]. It is also the context through which later
+// middlewares find that state.
+type call struct {
+	context.Context //nolint:containedctx // It is a context.
+
+	handler  *handler
+	identity identity
+	job      *executor.Job
+	next     message.HandlerFunc
+	lane     *lane // Nil without partitioning.
+	ended    atomic.Bool
+
+	userTime stopwatch
+
+	isPoisonedInside atomic.Bool // The transaction is to commit although the message has failed: see watermill_poisonqueue.go.
+
+	httpStatus atomic.Pointer[routerbind.HTTPStatus] // The status that the handler has set on its copy of the message.
+
+	// These fields are reset for each run of the handler, which the store repeats after a deadlock.
+	tx        *sql.Tx
+	versioned *entity     // Set when stale rejection has joined.
+	hasFailed atomic.Bool // Stale rejection, or the handler behind it, has failed or panicked.
+}
+
+type callKey struct{}
+
+func (c *call) Value(key any) any {
+	switch key.(type) {
+	case callKey:
+		return c
+	case sqldb.ProtectedKey:
+		// Without this value, the middleware of redisstore would record a key before the commit.
+		return true
+	}
+	return c.Context.Value(key)
+}
+
+func callFrom(ctx context.Context) *call {
+	c, _ := ctx.Value(callKey{}).(*call)
+	return c
+}
+
+// enclosingCall returns the call in whose transaction msg is being handled, or nil.
+func enclosingCall(msg *message.Message) *call {
+	if c := callFrom(msg.Context()); c != nil && c.identity == identityOf(msg) && !c.ended.Load() {
+		return c
+	}
+	return nil
+}
+
+// join runs stale rejection inside the deduplication's transaction: it compares the message's version, and then calls
+// next.
+func (h *handler) join(outer *call, msg *message.Message, next message.HandlerFunc) ([]*message.Message, error) {
+	switch policy := outer.handler.Policy; {
+	case h.hasKey() && outer.handler.hasKey():
+		return nil, h.refuse(problemAddedTwice)
+	case h.hasKey():
+		return nil, h.refuse(problemOrder)
+	case policy.Extractors.Version != nil, outer.versioned != nil:
+		return nil, h.refuse(problemTwoVersions)
+	case policy.Store != h.Policy.Store:
+		return nil, h.refuse(problemTwoStores)
+	}
+	job := h.executor.NewVersionJob(msg.Context(), msg)
+	outer.job.TakeVersion(job)
+	outer.versioned = &entity{id: job.Subject(), find: h.Policy.Extractors.VersionedEntity}
+	outer.job.NameEntity(&outer.versioned.id)
+	outer.userTime.set(outer, false)
+	if failure := h.executor.Admit(outer.tx, job); failure != nil {
+		return nil, errorOf(failure) // After ErrStale the executor rolls back, and records only the key.
+	}
+	outer.userTime.set(outer, true)
+	return next(msg)
+}

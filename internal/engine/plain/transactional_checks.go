@@ -1,0 +1,90 @@
+package plain
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text/quiet"
+)
+
+const (
+	checkInterval = time.Minute
+	checkTimeout  = 2 * time.Second
+
+	warnHeld = "the handler has held messages, which only the plugin retries and which later events overtake: " +
+		"run an instance with middleware.Deduplicate until they are done, or skip them with the held command"
+	warnNoCleaning = "the store has a Retention, but keys that it should have deleted days ago are still there: " +
+		"add router.AddPlugin(middleware.DeleteOldKeys(store))"
+	warnOtherPublisher = "the messages that the handler returns go to the publisher of middleware.Outbox, %s, and not to " +
+		"its own, %s: give both the same publisher, or give the handler a middleware with an outbox of its own"
+	warnKeyIgnored = "the outbox publishes with watermill-kafka, whose default marshaler ignores partition keys and spreads " +
+		"an entity's messages over all partitions: pass its config to kafkashard.NewWatermillPublisher"
+)
+
+// renameCheck keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
+// fail instead. It asks the database before the first message, and then once per [checkInterval].
+type renameCheck struct {
+	openUntil atomic.Pointer[time.Time]
+}
+
+func (g *renameCheck) pass(ctx context.Context, store core.Engine, handler string) error {
+	if until := g.openUntil.Load(); until != nil && time.Until(*until) > 0 {
+		return nil
+	}
+	if err := store.Admit(ctx, handler); err != nil {
+		if ctx.Err() != nil {
+			return interrupted(ctx)
+		}
+		return &blamelessError{error: err}
+	}
+	g.openUntil.Store(new(time.Now().Add(checkInterval)))
+	return nil
+}
+
+// checks is the state of a handler's periodic checks. They run on the path of a message, because a middleware has no
+// lifetime of its own in which a goroutine could run.
+type checks struct {
+	rate     quiet.Rate
+	cleaning quiet.Rate
+	hasHeld  atomic.Bool
+}
+
+// check logs the store's new warnings, and warns when the handler has begun to have held messages, or keeps old keys.
+func (h *handler) check(ctx context.Context) {
+	store, name := h.Policy.Store, h.executor.Route.Handler
+	store.Retention().AddPlainHandler(name)
+	for _, warning := range store.WarningsToLog() {
+		h.warn("", warning)
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
+	defer cancel()
+	hasHeld, err := store.HasHeld(ctx, name)
+	if err != nil {
+		return // The message's own transaction reports an outage.
+	}
+	if hadHeld := h.checks.hasHeld.Swap(hasHeld); hasHeld && !hadHeld {
+		h.executor.LogWarning(warnHeld)
+	}
+	if h.checks.cleaning.Allow("") && store.Retention().IsNeglected(ctx, name) {
+		h.failures.warn(warnNoCleaning)
+	}
+}
+
+// checkPublisher warns if returned messages will not arrive as the set-up suggests. A middleware knows only the name
+// that the Router has for the handler's publisher, so two publishers of one type are taken to be the same.
+func (h *handler) checkPublisher(isPartitioned bool) {
+	layers, own := routerbind.PublisherNames(h.executor.Publisher), h.executor.Route.Publisher
+	if !slices.Contains(layers, own) && own != routerbind.PublisherNames(h.Outbox.Publisher())[0] {
+		h.executor.Warn(fmt.Sprintf(warnOtherPublisher, layers[0], own))
+	}
+	setsRecordKeys := slices.ContainsFunc(layers, func(name string) bool { return strings.HasPrefix(name, "kafkashard.") })
+	if isPartitioned && slices.Contains(layers, routerbind.KafkaPublisher) && !setsRecordKeys {
+		h.executor.Warn(warnKeyIgnored)
+	}
+}

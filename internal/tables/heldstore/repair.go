@@ -1,0 +1,361 @@
+package heldstore
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
+)
+
+// Action is what an operator does with held or skipped messages. Its values are stored in the audit log.
+type Action string
+
+// Package operate documents the actions.
+const (
+	Retry   Action = "retry"
+	Skip    Action = "skip"
+	Drop    Action = "drop"
+	Restore Action = "restore"
+	Erase   Action = "erase"
+)
+
+// Repair applies an operator's action to messages.
+type Repair struct {
+	Action   Action
+	Skipped  bool // The messages are skipped ones.
+	SafeOnly bool // Messages whose reason is [Reason.Risky] are left out.
+
+	// Describe names messages in the audit log.
+	Describe func(ids []int64) string
+}
+
+// Repaired is the result of [Repair.Apply].
+type Repaired struct {
+	Changed int
+	Refused []*SequenceError // for the messages that cannot be restored
+}
+
+// storedColumns are those that a held and a skipped message have in common.
+const storedColumns = "id, consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic," +
+	" uuid, metadata, payload, cause, tries"
+
+// TableFor returns the placeholder of the table that has the skipped messages, or else the held ones.
+func TableFor(skipped bool) string {
+	if skipped {
+		return "{skipped_messages}"
+	}
+	return "{held_messages}"
+}
+
+// changesLanes reports whether the action may give a lane another first message.
+func (r Repair) changesLanes() bool { return r.Action == Restore || r.Action != Retry && !r.Skipped }
+
+// changesSequences reports whether the action may advance or rewind a sequence.
+func (r Repair) changesSequences() bool { return r.changesLanes() && r.Action != Drop }
+
+// Apply changes messages within tx. It leaves out those that are in flight, and those that are behind a message that
+// remains in their lane.
+func (r Repair) Apply(ctx context.Context, tx audit.Tx, messages []Identity) (Repaired, error) {
+	chosen, err := r.lock(ctx, tx, messages)
+	if err == nil && len(chosen) > 0 && r.changesSequences() {
+		chosen, err = r.lockSequences(ctx, tx, chosen)
+	}
+	if err != nil {
+		return Repaired{}, err
+	}
+	fate, err := r.decide(ctx, tx, chosen)
+	if err != nil {
+		return Repaired{}, err
+	}
+	result := Repaired{Changed: len(fate.due) + len(fate.gone), Refused: fate.refused}
+	if result.Changed == 0 {
+		return result, nil
+	}
+	if err := r.remove(ctx, tx, fate); err != nil {
+		return result, err
+	}
+	if r.changesLanes() {
+		if err := wakeLanes(ctx, tx, chosen); err != nil {
+			return result, err
+		}
+	}
+	return result, RetryNow(ctx, tx, fate.due)
+}
+
+// fates sorts the messages of a repair by what remains to be done with them.
+type fates struct {
+	due           []int64 // to be retried
+	gone          []int64 // to leave their table
+	outOfSequence []int64 // those of gone that did not advance their sequence
+	refused       []*SequenceError
+}
+
+// decide sorts the messages into [fates]. It also updates their entities' sequences, and inserts restored messages.
+func (r Repair) decide(ctx context.Context, tx audit.Tx, chosen []Candidate) (fates, error) {
+	if r.Action == Restore {
+		// Start with the last event, so that a sequence is rewound one step at a time.
+		slices.SortFunc(chosen, func(a, b Candidate) int { return cmp.Compare(b.number, a.number) })
+	}
+	var fate fates
+	for _, c := range chosen {
+		var err error
+		switch {
+		case r.Action == Retry:
+			fate.due = append(fate.due, c.ID)
+		case r.Action == Restore:
+			err = restore(ctx, tx, c)
+			if refusal, ok := errors.AsType[*SequenceError](err); ok {
+				fate.refused = append(fate.refused, refusal)
+				continue
+			}
+			fate.gone = append(fate.gone, c.ID)
+		case r.Skipped, r.Action == Drop, c.number == 0:
+			// In these cases the message is removed without advancing a sequence.
+			fate.gone = append(fate.gone, c.ID)
+		case r.skipsPredecessor(c):
+			_, err = advanceSequence(ctx, tx, c, 0, c.number-1)
+			fate.due = append(fate.due, c.ID)
+		default:
+			var advanced bool
+			// Advance the sequence only if this event is its next one, because earlier events may still arrive.
+			advanced, err = advanceSequence(ctx, tx, c, c.number-1, c.number)
+			if !advanced {
+				fate.outOfSequence = append(fate.outOfSequence, c.ID)
+			}
+			fate.gone = append(fate.gone, c.ID)
+		}
+		if err != nil {
+			return fates{}, err
+		}
+	}
+	return fate, nil
+}
+
+// remove deletes the messages that leave their table. Skip and Drop first copy them to skipped_messages, so that they
+// can be restored.
+func (r Repair) remove(ctx context.Context, tx audit.Tx, fate fates) error {
+	if len(fate.gone) == 0 {
+		return nil
+	}
+	d := tx.DB.Dialect
+	if r.Action == Skip || r.Action == Drop {
+		keep := "INSERT INTO {skipped_messages} (" + storedColumns + ", skipped_at, action) SELECT " + storedColumns +
+			", " + d.Now() + ", ? FROM {held_messages} WHERE " + d.Among("id")
+		if err := tx.Write(ctx, keep, tx.EntryID, d.Numbers(fate.gone)); err != nil {
+			return err
+		}
+	}
+	if err := r.recordAsDropped(ctx, tx, fate.outOfSequence); err != nil {
+		return err
+	}
+	return tx.Write(ctx, d.ChangeRows(TableFor(r.Skipped), "id", ""), d.Numbers(fate.gone))
+}
+
+// restore holds a skipped message again. It returns a [SequenceError] if its entity has gone past its number.
+func restore(ctx context.Context, tx audit.Tx, c Candidate) error {
+	if c.number > 0 {
+		if err := rewindSequence(ctx, tx, c); err != nil {
+			return err
+		}
+	}
+	d := tx.DB.Dialect
+	into := "INSERT INTO {held_messages} (" + storedColumns + ", due_at) "
+	if d == sqldb.PostgreSQL {
+		into += "OVERRIDING SYSTEM VALUE "
+	}
+	// This uses Now because, with FromNow, Citus 13.2 sends its worker a statement that is not valid.
+	return tx.Write(ctx, into+"SELECT "+storedColumns+", "+d.Now()+" FROM {skipped_messages} WHERE id = ?", c.ID)
+}
+
+// The code below decides which messages a repair may change.
+
+// laneID names a lane by its stored columns.
+type laneID struct{ handler, entity string }
+
+// Candidate is a message that a repair may change.
+type Candidate struct {
+	Identity
+	laneID
+	number int64 // in its sequence, or 0
+	reason Reason
+	ahead  int // held messages before it in its lane
+}
+
+// ScanCandidate reads a row of [Repair.Candidates].
+func ScanCandidate(scan func(...any) error) (c Candidate, err error) {
+	err = scan(&c.ID, &c.HeldAt, &c.handler, &c.entity, &c.number, &c.reason, &c.ahead)
+	return c, err
+}
+
+// Candidates returns the query for the messages that meet a condition on the table h, in the order of their lanes.
+func (r Repair) Candidates(d sqldb.Dialect, condition string) string {
+	ahead := "0"
+	if !r.Skipped {
+		// Two counts are added, because a single count with OR would read all messages of the entity.
+		const count = "(SELECT COUNT(*) FROM {held_messages} b WHERE b.consumer_name = h.consumer_name" +
+			" AND b.entity = h.entity AND "
+		ahead = "CASE WHEN " + IsFirst(d) + " THEN 0 ELSE " +
+			count + "b.position < h.position) + " + count + "b.position = h.position AND b.id < h.id) END"
+	}
+	return "SELECT " + IdentityColumns(d) + ", h.consumer_name, h.entity, h.position, h.reason, " + ahead +
+		" FROM " + TableFor(r.Skipped) + " h WHERE " + condition + InLaneOrder
+}
+
+// Eligible returns the candidates that are first in their lane, or that follow only messages which this repair handles
+// too.
+func (r Repair) Eligible(candidates []Candidate) []Identity {
+	return identitiesOf(r.eligible(candidates))
+}
+
+func (r Repair) eligible(candidates []Candidate) []Candidate {
+	gone := map[laneID]int{}
+	return slices.DeleteFunc(candidates, func(c Candidate) bool {
+		if c.ahead > gone[c.laneID] {
+			return true
+		}
+		if c.entity != "" && !r.skipsPredecessor(c) {
+			gone[c.laneID]++
+		}
+		return false
+	})
+}
+
+// skipsPredecessor reports whether the repair gives up the message's missing predecessor, so that the message runs.
+func (r Repair) skipsPredecessor(c Candidate) bool {
+	return r.Action == Skip && c.reason == Missing && c.ahead == 0
+}
+
+// lock locks and returns the eligible messages. A message that is being retried is locked already, so it is left out,
+// along with the messages behind it.
+func (r Repair) lock(ctx context.Context, tx audit.Tx, messages []Identity) ([]Candidate, error) {
+	among, args := sqldb.In(IDs(messages))
+	query := r.Candidates(tx.DB.Dialect, "h.id"+among) + skipLocked(tx.DB.Dialect)
+	rows, err := tx.QueryContext(ctx, tx.DB.Bind(query), args...)
+	locked, err := sqldb.Collect(rows, err, ScanCandidate)
+	locked = slices.DeleteFunc(locked, func(c Candidate) bool {
+		isTooRisky := r.SafeOnly && c.reason.Risky() // The reason may have just changed.
+		return isTooRisky || !slices.Contains(messages, c.Identity)
+	})
+	return r.eligible(locked), err
+}
+
+// skipLocked ends a query that locks the rows which are not in flight. SQLite needs no clause, because it has only one
+// writer.
+func skipLocked(d sqldb.Dialect) string {
+	if d == sqldb.SQLite {
+		return ""
+	}
+	return " FOR UPDATE SKIP LOCKED"
+}
+
+func identitiesOf(candidates []Candidate) []Identity {
+	var identities []Identity
+	for _, c := range candidates {
+		identities = append(identities, c.Identity)
+	}
+	return identities
+}
+
+// The code below updates the sequences of the repaired messages' entities.
+
+// SequenceError says that an entity has gone past the number of a skipped message.
+type SequenceError struct {
+	ID     int64
+	Entity string
+	Number int64 // of the message
+	Last   int64 // of the entity
+}
+
+func (e *SequenceError) Error() string {
+	if e.Entity == ReplacedLane {
+		return fmt.Sprintf("message %d was replaced by a correction, and cannot be restored", e.ID)
+	}
+	return fmt.Sprintf("message %d is event %d of %s, whose sequence is already at %d", e.ID, e.Number, e.Entity, e.Last)
+}
+
+// lockSequences locks the sequences of the messages' entities, and returns the messages that are still eligible:
+// meanwhile, another operator may have restored an earlier message of their lane, or advanced the sequence.
+func (r Repair) lockSequences(ctx context.Context, tx audit.Tx, chosen []Candidate) ([]Candidate, error) {
+	numbered := map[laneID]bool{}
+	for _, c := range chosen {
+		if c.number > 0 {
+			numbered[c.laneID] = true
+		}
+	}
+	// Sort the lanes, so that concurrent repairs lock them in the same order. They are passed as VALUES, because Citus
+	// would commit an INSERT ... SELECT in two phases.
+	lanes := slices.SortedFunc(maps.Keys(numbered), func(a, b laneID) int {
+		return cmp.Or(cmp.Compare(a.handler, b.handler), cmp.Compare(a.entity, b.entity))
+	})
+	var args []any
+	for _, lane := range lanes {
+		args = append(args, lane.handler, lane.entity)
+	}
+	if len(lanes) > 0 {
+		insert := "INSERT INTO {entity_sequences} (consumer_name, entity, last_number) VALUES (?, ?, 0)" +
+			strings.Repeat(", (?, ?, 0)", len(lanes)-1)
+		lock := tx.DB.Upsert(insert, "consumer_name, entity", "last_number = old.last_number", "")
+		if err := tx.Write(ctx, lock, args...); err != nil {
+			return nil, err
+		}
+	}
+	return r.lock(ctx, tx, identitiesOf(chosen))
+}
+
+// advanceSequence sets the sequence of a message's entity to number, if it has reached from but not number. It reports
+// whether it did.
+func advanceSequence(ctx context.Context, tx audit.Tx, c Candidate, from, number int64) (bool, error) {
+	const query = "UPDATE {entity_sequences} SET last_number = ?" +
+		" WHERE consumer_name = ? AND entity = ? AND last_number >= ? AND last_number < ?"
+	changed, err := tx.Count(ctx, query, number, c.handler, c.entity, from, number)
+	return changed > 0, err
+}
+
+// rewindSequence undoes what skipping a message did to its sequence, or returns a [SequenceError].
+func rewindSequence(ctx context.Context, tx audit.Tx, c Candidate) error {
+	if err := checkSequence(ctx, tx.DB, tx, c); err != nil {
+		return err
+	}
+	const rewind = "UPDATE {entity_sequences} SET last_number = ? WHERE consumer_name = ? AND entity = ? AND last_number = ?"
+	return tx.Write(ctx, rewind, c.number-1, c.handler, c.entity, c.number)
+}
+
+// checkSequence returns a [SequenceError] if another event has taken a message's number, or a later one.
+func checkSequence(ctx context.Context, db *sqldb.Database, from rowQuerier, c Candidate) error {
+	const query = "SELECT last_number," +
+		" (SELECT a.action FROM {skipped_messages} s JOIN {actions} a ON a.id = s.action WHERE s.id = ?)" +
+		" FROM {entity_sequences} WHERE consumer_name = ? AND entity = ?"
+	var last int64
+	var action sql.NullString
+	err := from.QueryRowContext(ctx, db.Bind(query), c.ID, c.handler, c.entity).Scan(&last, &action)
+	if err != nil && !errors.Is(err, sql.ErrNoRows) {
+		return err
+	}
+	isTakenByAnother := last == c.number && Action(action.String) != Skip
+	if last > c.number || isTakenByAnother || c.entity == ReplacedLane {
+		return &SequenceError{ID: c.ID, Entity: c.entity, Number: c.number, Last: last}
+	}
+	return nil
+}
+
+// recordAsDropped changes the recorded action from Skip to Drop for events that did not advance their sequence: another
+// event has taken their number, or still can. Restoring a skipped event rewinds the sequence, which would apply that
+// number twice; restoring a dropped event never does.
+func (r Repair) recordAsDropped(ctx context.Context, tx audit.Tx, ids []int64) error {
+	if r.Action != Skip || len(ids) == 0 {
+		return nil
+	}
+	drop, err := tx.AddEntry(ctx, string(Drop), "skipped out of sequence: "+r.Describe(ids))
+	if err != nil {
+		return err
+	}
+	among, args := sqldb.In(ids)
+	return tx.Write(ctx, "UPDATE {skipped_messages} SET action = ? WHERE id"+among, append([]any{drop}, args...)...)
+}

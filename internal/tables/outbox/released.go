@@ -1,0 +1,64 @@
+package outbox
+
+import (
+	"context"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
+)
+
+// This file keeps compatibility with earlier releases of the library. It has the methods that existing programs can
+// reach through deduplicator.Store, and the work that an instance takes on while the leader runs an earlier release.
+
+// Relay is [RelayHandler], starting when awaitStart has returned.
+func (o *Outbox) Relay(ctx context.Context, member *membership.Member, awaitStart func()) {
+	defer o.table.jobs.Start(ctx)()
+	RelayHandler(ctx, o, member, Lifecycle{AwaitStart: awaitStart})
+}
+
+// Send publishes stored outputs until ctx is cancelled.
+//
+// Deprecated: Use [Outbox.Relay].
+func (o *Outbox) Send(ctx context.Context, member *membership.Member) {
+	o.Relay(ctx, member, func() {})
+}
+
+// Leave leaves outputs to the relay.
+//
+// Deprecated: Use [Outbox.Release].
+func (o *Outbox) Leave(ctx context.Context, outputs ...Output) { o.Release(ctx, outputs...) }
+
+// Sent records that this process has published outputs. They are deleted in the background, and later outputs of their
+// entities need not queue behind them.
+func (o *Outbox) Sent(ctx context.Context, outputs ...Output) {
+	o.track(ctx, func(t *tracker) {
+		for _, out := range outputs {
+			t.markPublished(out)
+		}
+	})
+}
+
+// standInAfter is how long other instances wait for the leader to move a due message before they move it themselves.
+// The leader may run an earlier version of the library, which ignores the schedule.
+const standInAfter = time.Second
+
+// standIn notices a due message that the relay's instance does not move.
+type standIn struct {
+	message int64     // The id of the schedule's first message.
+	since   time.Time // When this instance first saw that message at the front.
+}
+
+func (s *standIn) isNeededFor(first front) bool {
+	if s.message != first.id {
+		s.message, s.since = first.id, time.Now()
+	}
+	return time.Since(s.since) >= standInAfter
+}
+
+// readRefused returns refused outputs that have been stored for a while. They are the only sign that a leader on an
+// earlier version of the library is stuck, because its heartbeats do not list stuck outputs. The query may read the
+// consumer's whole backlog.
+func (t *Table) readRefused(ctx context.Context, consumer string, age time.Duration, limit int) ([]header, error) {
+	condition := " AND o.attempts > 0 AND o.stored_at < " + t.db.Dialect.FromNow(-age)
+	return t.readHeaders(ctx, t.inEntityOrder(condition, limit), consumer)
+}
