@@ -22,7 +22,7 @@ import (
 func TestCQRSServiceFailsAndIsRepairedOnBothBrokers(t *testing.T) {
 	t.Parallel()
 	poisoned := build(t, "../ordering/broker/poisoned")
-	released := compile(t, "released", "../tests/manyhandlers/testdata/released/main.go")
+	released := compile(t, "released", "../tests/broker/manyhandlers/testdata/released/main.go")
 	onBothBrokers(t, "cqrs", func(p *program, binary string) {
 		shop := newCQRSShop(p, poisoned)
 		shop.runReleased(released)

@@ -149,7 +149,7 @@ func waitsAfter(err error) func(*errorRig) {
 	}
 }
 
-// errorRows are named as in the table. The errors of PostgreSQL are imitated here; tests/behaviour has real ones.
+// errorRows are named as in the table. The errors of PostgreSQL are imitated here; tests/compat/behaviour has real ones.
 var errorRows = map[string]func(r *errorRig){
 	"An ordinary error": isSetAsideAfter(allAttempts, failsWith(errNotYet)),
 	"A panic":           isSetAsideAfter(allAttempts, func(*message.Message) error { panic("bug") }),

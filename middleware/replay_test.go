@@ -335,7 +335,7 @@ func TestReplayKeepsTheLimitOnConnections(t *testing.T) {
 }
 
 // disguisedPostgres returns a database that reports the settings and the start time of the table "disguise".
-// Package tests/failover has real replicas.
+// Package tests/drivers/failover has real replicas.
 func disguisedPostgres(t *testing.T) *testdb.Database {
 	t.Helper()
 	database := testdb.Create(t, testdb.PGX)

@@ -1,5 +1,5 @@
 // Package mysqlsession clears the tenant of a MySQL or MariaDB session before its connection is reused. Copy it, and see
-// docs/guides/tenants.md#mysql-and-mariadb. The suite tests/tenants runs it.
+// docs/guides/tenants.md#mysql-and-mariadb. The suite tests/drivers/tenants runs it.
 package mysqlsession
 
 import (

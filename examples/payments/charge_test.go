@@ -20,7 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 )
 
-// The whole program runs in tests/payments.
+// The whole program runs in tests/system/payments.
 
 // marks is what an error tells the ledger and the middlewares.
 type marks struct{ unavailable, notDone, permanent bool }

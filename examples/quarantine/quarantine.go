@@ -1,5 +1,5 @@
 // Package quarantine finds and poisons a message that kills the process. Copy it, and follow the steps in
-// docs/operations/incidents.md#a-message-kills-the-process. The suite tests/runbooks runs it.
+// docs/operations/incidents.md#a-message-kills-the-process. The suite tests/manual/runbooks runs it.
 package quarantine
 
 import (

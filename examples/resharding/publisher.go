@@ -1,5 +1,5 @@
 // Package resharding has the publisher that a change of a topic's shards needs on Kafka and SQL. Copy it, and follow the
-// steps in docs/operations/resharding.md. The suite tests/scaling runs it.
+// steps in docs/operations/resharding.md. The suite tests/drivers/scaling runs it.
 package resharding
 
 import (

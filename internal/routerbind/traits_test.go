@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// These types have the fields that matter of the cloud publishers, whose SDKs only tests/cloud links.
+// These types have the fields that matter of the cloud publishers, whose SDKs only tests/broker/cloud links.
 type (
 	cloudPublisher struct{ config cloudConfig }
 	cloudConfig    struct {

@@ -13,7 +13,10 @@ export TEST_MATRIX ?= mysql
 endif
 
 # This module is outside the workspace, because the clouds' SDKs are slow to compile.
-CLOUD = tests/cloud
+CLOUD = tests/broker/cloud
+
+# The packages of make compat.
+COMPAT = ./tests/compat ./tests/compat/legacy/... ./tests/compat/shop/...
 
 # A missing server is a failure, except for make test-all outside CI, which lists what it skipped.
 REQUIRE = 1

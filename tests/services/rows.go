@@ -52,7 +52,7 @@ func allRows() []row {
 	newest.suites = []suite{
 		{dir: "tests/amqp", flags: []string{"-test.run=" + outageTest, "-test.parallel=10"}},
 		{dir: "tests/amqp", flags: []string{"-test.skip=" + outageTest}},
-		{dir: "tests/poisoned"},
+		{dir: "tests/broker/poisoned"},
 	}
 	rows := []row{newest, rabbitRow("amqp4@4.2"), rabbitRow("amqp@3.13"), rabbitRow("amqp@3.10")}
 	for _, version := range []services.Name{
@@ -66,7 +66,7 @@ func allRows() []row {
 }
 
 func rabbitRow(version services.Name) row {
-	suites := []suite{{dir: "tests/amqp"}, {dir: "tests/poisoned"}}
+	suites := []suite{{dir: "tests/amqp"}, {dir: "tests/broker/poisoned"}}
 	return row{version: version, helpers: []services.Name{services.Postgres}, suites: suites}
 }
 

@@ -78,7 +78,7 @@ type suite struct {
 
 var (
 	simulator = suite{
-		pkg:   "./tests/sim",
+		pkg:   "./tests/system/sim",
 		flags: []string{"-test.run=^TestRandomSchedules$"},
 		env:   []string{"SIM_PROCESSES=1", "SIM_SCHEDULES=2000", "SIM_SEED=1"},
 	}

@@ -11,7 +11,7 @@ import "slices"
 //     store; job.go for an unreadable key or entity. Search hold.go and record.go for the existing reason that is most
 //     like the new one, since a few reasons change how a message is stored.
 //  3. Export the constant, in internal/core/released.go and deduplicator/errors.go, and explain it in
-//     docs/plugin/troubleshooting.md. Follow its remedy in tests/runbooks.
+//     docs/plugin/troubleshooting.md. Follow its remedy in tests/manual/runbooks.
 //
 // A reason that says that a message is not known to be a new event also belongs in the query of [Table.EachNewEvent].
 // A risky one also belongs in the help texts of package operate that list them: search it for too_old.

@@ -186,7 +186,7 @@ func TestURLAsATopicOrGroupIsQuotedWithoutItsPassword(t *testing.T) {
 	}
 }
 
-// The shared Kafka has no logins, so a mock rejects these. tests/broker and tests/poisoned try one password on a real one.
+// The shared Kafka has no logins, so a mock rejects these. The suites in tests/broker try one password on a real one.
 func TestLoginThatKafkaRejectsShowsNoPassword(t *testing.T) {
 	t.Parallel()
 	server := sarama.NewMockBrokerAddr(t, 1, "127.0.0.1:0")

@@ -106,7 +106,7 @@ func (s *service) addSeparateHandlers(router *message.Router, subscriber *broker
 	}
 }
 
-// onlyTypes is a copy of the guide's middleware. tests/manyhandlers keeps the two equal.
+// onlyTypes is a copy of the guide's middleware. tests/broker/manyhandlers keeps the two equal.
 func onlyTypes(handled, ignored map[string][]string) message.HandlerMiddleware {
 	return func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {

@@ -1,5 +1,5 @@
 // Package contract is what every row of the compatibility table in docs/brokers/other.md must pass. The rows are in
-// tests/pubsubs and tests/cloud.
+// tests/broker/pubsubs and tests/broker/cloud.
 package contract
 
 import (

@@ -1,4 +1,4 @@
-// Package procedure reads the manual's numbered steps for tests/changes and tests/runbooks, which follow them on real
+// Package procedure reads the manual's numbered steps for the suites in tests/manual, which follow them on real
 // servers. It recognizes a step by its command, SQL or link, so a step can be reworded, but not removed or moved.
 //
 // This package's own tests check the manual without any server.
@@ -36,10 +36,10 @@ func define(page, heading string, marks ...string) Procedure {
 }
 
 // Section returns the text between a heading and the next one. The page is relative to docs, and the test must run in
-// a folder directly below tests.
+// a folder two levels below tests.
 func Section(t *testing.T, page, heading string) string {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("../../docs", page))
+	text, err := os.ReadFile(filepath.Join("../../../docs", page))
 	require.NoError(t, err)
 	match := regexp.MustCompile(`(?s)# ` + regexp.QuoteMeta(heading) + `\n(.*?)(\n#|$)`).FindSubmatch(text)
 	require.NotNil(t, match, "%s has no heading %q", page, heading)

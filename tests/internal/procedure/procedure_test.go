@@ -8,7 +8,6 @@ import (
 )
 
 func TestManualHasEachStepAndNoneCanBeRemovedOrMoved(t *testing.T) {
-	t.Chdir("..")
 	for _, p := range all {
 		t.Run(p.heading, func(t *testing.T) {
 			steps := p.Steps(t)

@@ -1,0 +1,74 @@
+// Package behaviour_test checks that an upgrade changes nothing about a message's fate that the changelog does not announce.
+// It also checks the README's table of outcomes.
+package behaviour_test
+
+import (
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
+)
+
+func TestUpgradeChangesOnlyWhatIsAnnounced(t *testing.T) {
+	servers, source, cases := connect(t), readSource(t), allCases()
+	upgrade := source.build(t, baseline.Release(os.Getenv("BEHAVIOUR_TO")))
+	for _, release := range earlierReleases() {
+		t.Run(string(release), func(t *testing.T) {
+			c := comparison{servers: servers, before: source.build(t, release), after: upgrade}
+			c.announced = changelogSince(t, upgrade.root, release)
+			for _, name := range slices.Sorted(maps.Keys(cases)) {
+				if !existsIn(release, cases[name].SetUp) {
+					continue
+				}
+				t.Run(name, func(t *testing.T) {
+					t.Parallel()
+					c.check(t, cases[name])
+				})
+			}
+		})
+	}
+}
+
+func earlierReleases() []baseline.Release {
+	if from := os.Getenv("BEHAVIOUR_FROM"); from != "" {
+		return []baseline.Release{baseline.Release(from)}
+	}
+	if need.Long() {
+		return baseline.Latest(2)
+	}
+	return baseline.Latest(1)
+}
+
+type comparison struct {
+	servers       *servers
+	before, after program
+	announced     string // the changelog between them
+}
+
+// timeouts are those of a case's runs. The library itself judges a timeout by where the time went, so a starved machine
+// can change an outcome. A difference therefore has to show again when everything has more time.
+var timeouts = []time.Duration{500 * time.Millisecond, 2 * time.Second}
+
+func (c comparison) check(t *testing.T, tried scenario.Case) {
+	for _, timeout := range timeouts {
+		awaitBefore, awaitAfter := c.servers.start(t, c.before, tried, timeout), c.servers.start(t, c.after, tried, timeout)
+		before, after := awaitBefore(), awaitAfter()
+		if before == after && !strings.HasPrefix(before, scenario.Aborted) {
+			t.Logf("%s: same: %s", tried, before)
+			return
+		}
+		change := before + " -> " + after
+		if isAccepted(tried, change, c.announced) {
+			t.Logf("%s: announced: %s", tried, change)
+			return
+		}
+		t.Logf("%s: differs at a timeout of %v: %s", tried, timeout, change)
+	}
+	t.Error("restore the behaviour, or announce the change in CHANGELOG.md and accept it in accepted_test.go")
+}
