@@ -2,6 +2,7 @@ package meta_test
 
 import (
 	"path"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -14,19 +15,19 @@ const libraryModule = "github.com/watermillidempotent/watermill-idempotent/"
 func TestImportsFollowTheLayersOfTheDesign(t *testing.T) {
 	t.Parallel()
 	layers, packages := documentedLayers(t), libraryPackages(t)
-	for name := range layers {
-		require.Contains(t, packages, strings.TrimSuffix(name, "/*"), "the package map in docs/design.md is out of date")
+	for folder := range layers {
+		require.DirExists(t, filepath.Join(root, folder), "the package map in docs/design.md is out of date")
 	}
 	for importer, files := range packages {
-		own, isListed := layers.of(importer)
-		if !isListed {
+		own := layers[importer]
+		if own.depth == 0 {
 			t.Errorf("%s is in no layer; add it to the package map in docs/design.md", importer)
 			continue
 		}
 		for _, file := range files {
 			for _, spec := range file.Imports {
 				imported, isOurs := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), libraryModule)
-				if other, isListed := layers.of(imported); isOurs && isListed && other.depth < own.depth {
+				if other := layers.of(imported); isOurs && other.depth < own.depth {
 					t.Errorf("%s (%s) imports %s from a higher layer (%s)", importer, own.name, imported, other.name)
 				}
 			}
@@ -39,36 +40,37 @@ type layer struct {
 	depth int // 1 at the top
 }
 
-// layerMap has the layer of each package. A name that ends with /* stands for the subpackages that are not listed.
+// layerMap has the layer of each folder in the package map.
 type layerMap map[string]layer
 
-func (m layerMap) of(name string) (layer, bool) {
-	if found, ok := m[name]; ok {
-		return found, true
+// of returns the layer of a folder. For one that the map omits, such as a helper in testutil, that is its parent's layer.
+func (m layerMap) of(folder string) layer {
+	if found, isListed := m[folder]; isListed || folder == "." {
+		return found
 	}
-	found, ok := m[path.Dir(name)+"/*"]
-	return found, ok
+	return m.of(path.Dir(folder))
 }
 
-var (
-	packageRow  = regexp.MustCompile("(?m)^\\|([^|]*)\\| (`[^|]*)\\|")
-	packageName = regexp.MustCompile("`([^`]+)`")
-)
+// folderLine matches a line of the tree: its indentation, the folder, and the number and name of its layer, if any.
+var folderLine = regexp.MustCompile(`(?m)^( *)(\w+)/(?: +(\d) (\w+))?`)
 
-// documentedLayers reads the package map. A row without a layer belongs to the one above it.
+// documentedLayers reads the package map, which indents each folder by two spaces more than its parent.
 func documentedLayers(t *testing.T) layerMap {
 	t.Helper()
 	_, section, _ := strings.Cut(read(t, "docs/design.md"), "\n## Package map\n")
-	section, _, _ = strings.Cut(section, "\n## ")
-	layers, current := layerMap{}, layer{}
-	for _, row := range packageRow.FindAllStringSubmatch(section, -1) {
-		if name := strings.TrimSpace(row[1]); name != "" {
-			current = layer{name: name, depth: current.depth + 1}
-		}
-		for _, name := range packageName.FindAllStringSubmatch(row[2], -1) {
-			layers[name[1]] = current
+	_, tree, _ := strings.Cut(section, "```text\n")
+	tree, _, _ = strings.Cut(tree, "```")
+	layers := layerMap{}
+	var parts []string
+	for _, line := range folderLine.FindAllStringSubmatch(tree, -1) {
+		indentation, name, depth, layerName := line[1], line[2], line[3], line[4]
+		require.LessOrEqual(t, len(indentation)/2, len(parts), "%s is indented too far", name)
+		parts = append(parts[:len(indentation)/2], name)
+		folder := path.Join(parts...)
+		layers[folder] = layers.of(path.Dir(folder))
+		if depth != "" {
+			layers[folder] = layer{name: layerName, depth: int(depth[0] - '0')}
 		}
 	}
-	require.Greater(t, current.depth, 1, "docs/design.md has no table of layers")
 	return layers
 }
