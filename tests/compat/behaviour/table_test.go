@@ -2,6 +2,7 @@ package behaviour_test
 
 import (
 	"fmt"
+	"os"
 	"regexp"
 	"slices"
 	"strconv"
@@ -90,11 +91,11 @@ func unannounced(before, after []row, changelog string) (changes []string) {
 
 func TestChangedRowsOfTheTableAreAnnounced(t *testing.T) {
 	release, rows := baseline.Latest(1)[0], readTable(t, ".")
-	folder := "/tests/compat/behaviour"
-	if baseline.Commit7f1f21c.AtLeast(release) {
-		folder = "/tests/behaviour"
+	folder := release.SharedCheckout(t) + "/tests/compat/behaviour"
+	if _, err := os.Stat(folder); err != nil {
+		folder = release.SharedCheckout(t) + "/tests/behaviour" // Older releases have the suite here.
 	}
-	released := readTable(t, release.SharedCheckout(t)+folder)
+	released := readTable(t, folder)
 	assert.Empty(t, unannounced(released, rows, changelogSince(t, "../../..", release)),
 		"restore these rows, or announce the change in CHANGELOG.md and accept it in accepted_test.go")
 
