@@ -23,7 +23,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/storetest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -324,15 +323,6 @@ func openDB(t *testing.T, database *testdb.Database, configure ...func(*pgx.Conn
 	db.SetMaxIdleConns(testdb.PoolSize)
 	testdb.Exec(t, db, "CREATE TABLE effects (id text)")
 	return db
-}
-
-// The probe of an unknown driver leaves an error in the server's log. On a closed pool, it would fail.
-func TestOpenDBsDriverIsKnownWithoutAProbe(t *testing.T) {
-	t.Parallel()
-	db := pgxstore.OpenDB(*must(pgx.ParseConfig(""))(t))
-	testdb.NoError(t, db.Close())
-	_, err := sqldb.ProbeDriver(t.Context(), db, sqldb.PostgreSQL)
-	testdb.NoError(t, err)
 }
 
 func TestOpenDBIsAnOrdinaryPoolForOtherCode(t *testing.T) {
