@@ -22,14 +22,17 @@ type Proxy struct {
 	upstream string
 	running  sync.WaitGroup
 
+	requests, answers pace
+
 	mu      sync.Mutex // guards what follows
-	conns   []net.Conn
+	conns   []*connection
 	refuses bool
 	stalled chan struct{} // open while requests are held back; nil: they are not
 	silent  bool          // the stall holds back answers and closes too
 	loses   bool
 	isKafka bool
 	filter  func([]byte) bool
+	trap    *trap
 }
 
 // New starts a proxy before upstream, a host and port.
@@ -84,7 +87,7 @@ func (p *Proxy) closeAll() (wasAnyOpen bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, conn := range p.conns {
-		if conn.Close() == nil {
+		if conn.close() {
 			wasAnyOpen = true
 		}
 	}
@@ -154,26 +157,26 @@ func (p *Proxy) accept(listener net.Listener) {
 			_ = client.Close()
 			continue
 		}
+		conn := &connection{client: client, server: server}
 		p.mu.Lock()
-		p.conns = append(p.conns, client, server)
+		p.conns = append(p.conns, conn)
 		if p.refuses {
-			_, _ = client.Close(), server.Close()
+			conn.close()
 		}
 		p.mu.Unlock()
-		p.running.Go(func() { p.pipe(server, client, p.request) })
-		p.running.Go(func() { p.pipe(client, server, p.answer) })
+		p.running.Go(func() { p.pipe(conn, server, client, p.request) })
+		p.running.Go(func() { p.pipe(conn, client, server, p.answer) })
 	}
 }
 
 // pipe copies until a connection ends, or pass does not let something through.
-func (p *Proxy) pipe(to, from net.Conn, pass func(data []byte) bool) {
-	defer to.Close()   //nolint:errcheck // both may be closed
-	defer from.Close() //nolint:errcheck
+func (p *Proxy) pipe(conn *connection, to, from net.Conn, pass func(conn *connection, data []byte) bool) {
+	defer conn.closeUnlessFrozen()
 	buffer := make([]byte, 32<<10)
 	for {
 		n, err := from.Read(buffer)
 		p.waitWhileSilent()
-		if err != nil || !pass(buffer[:n]) {
+		if err != nil || !pass(conn, buffer[:n]) || conn.isFrozen.Load() {
 			return
 		}
 		if _, err := to.Write(buffer[:n]); err != nil {
@@ -191,7 +194,9 @@ func (p *Proxy) waitWhileSilent() {
 	}
 }
 
-func (p *Proxy) request(data []byte) bool {
+func (p *Proxy) request(conn *connection, data []byte) bool {
+	p.requests.carry(len(data))
+	p.springTrap(conn, data)
 	p.mu.Lock()
 	stalled, filter := p.stalled, p.filter
 	p.mu.Unlock()
@@ -201,7 +206,8 @@ func (p *Proxy) request(data []byte) bool {
 	return filter == nil || filter(data)
 }
 
-func (p *Proxy) answer(data []byte) bool {
+func (p *Proxy) answer(_ *connection, data []byte) bool {
+	p.answers.carry(len(data))
 	p.Bytes.Add(int64(len(data)))
 	p.mu.Lock()
 	defer p.mu.Unlock()
