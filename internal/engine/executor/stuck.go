@@ -1,0 +1,81 @@
+package executor
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
+)
+
+// maxKeptConnections is how many connections one message's attempts may keep before it gets no further attempt. A handler
+// that hangs after a panic in Scan cannot be told from one whose Scan is slow, so the first ones are tolerated.
+const maxKeptConnections = 3
+
+// keptConnections has the transactions of a handler that have failed with [core.ErrStuck]. The executor remembers them,
+// and not the message, because a message's attempts can span several deliveries and retries of a held message. It is
+// safe for concurrent use.
+type keptConnections struct {
+	adding sync.Mutex
+	all    atomic.Pointer[[]keptConnection] // Every job reads it, so add replaces the slice.
+}
+
+type keptConnection struct {
+	key string // of the message
+	tx  *core.Tx
+}
+
+func (c keptConnection) hasReturned() bool { return !core.IsStuck(c.tx) }
+
+func (k *keptConnections) list() []keptConnection {
+	if all := k.all.Load(); all != nil {
+		return *all
+	}
+	return nil
+}
+
+// add records a stuck transaction, and forgets those whose connections have returned.
+func (k *keptConnections) add(key string, tx *core.Tx) {
+	k.adding.Lock()
+	defer k.adding.Unlock()
+	stillKept := slices.DeleteFunc(slices.Clone(k.list()), keptConnection.hasReturned)
+	k.all.Store(new(append(stillKept, keptConnection{key, tx})))
+}
+
+// count returns how many connections the message with that key still keeps.
+func (k *keptConnections) count(key string) (n int) {
+	for _, c := range k.list() {
+		if c.key == key && !c.hasReturned() {
+			n++
+		}
+	}
+	return n
+}
+
+// noteStuck warns of a transaction that has kept its connection, and counts that against the message that ran last. That
+// message then runs alone, because only a job that runs alone can fail.
+func (t *transaction) noteStuck(err error) {
+	if !core.Raised(err, core.ErrStuck) {
+		return
+	}
+	e, begun := t.executor, t.progress.begun.Load()
+	e.Warn(core.ErrStuck.Error())
+	// A set-based handler runs for several messages at once, so none of them is known to be the cause.
+	if begun > 0 && (!t.shared || !e.setBased.Load()) {
+		job := t.jobs[t.claimed[begun-1]]
+		job.alone = true
+		e.kept.add(job.claim.Key, t.tx)
+	}
+}
+
+// drainsPool reports whether each further attempt of a job that ran alone would cost another connection for good.
+func (t *transaction) drainsPool(err error, reason heldstore.Reason) bool {
+	if !core.Raised(err, core.ErrStuck) {
+		return false
+	}
+	// If the handler has ended, it cannot free the connection any more. But it may have reported an outage, for which its
+	// message is not to blame.
+	isCertain := t.endedInTime && reason != reasonWait
+	return isCertain || t.executor.kept.count(t.jobs[0].claim.Key) >= maxKeptConnections
+}
