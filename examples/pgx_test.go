@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/ports"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
@@ -22,7 +23,7 @@ func TestPGXShopSellsEachAppleOnce(t *testing.T) {
 	t.Parallel()
 	const orders, apples = 16, 10
 	p := newProgram(t)
-	address := p.freeAddress()
+	address := ports.Reserve(p)
 	p.exec(string(must(os.ReadFile("pgx/schema.sql"))(t)))
 	p.launch(build(t, "pgx"), []string{"BROKER_URL=" + p.url}, "-address", address)
 	request := func(method, path string) (status int, body string) {

@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/ports"
 )
 
 // ThroughPgBouncer returns a PostgreSQL database as it is reached through a PgBouncer in transaction mode, which ends
@@ -37,22 +38,14 @@ func (database *Database) ThroughPgBouncer(t testing.TB, settings ...string) *Da
 	if server.Password != "" {
 		upstream += " password='" + strings.ReplaceAll(server.Password, "'", "''") + "'"
 	}
-	for range 3 { // Another process can take the port before PgBouncer binds it.
-		var address string
-		if address, err = startPgBouncer(t, program, upstream, settings); err == nil {
-			dsn := url.URL{Scheme: "postgres", User: url.User(server.User), Host: address, Path: "test", RawQuery: "sslmode=disable"}
-			return &Database{Driver: database.Driver, Name: database.Name, DSN: dsn.String()}
-		}
-	}
-	t.Fatal(err)
-	return nil
+	address := Must(startPgBouncer(t, program, upstream, settings))(t)
+	dsn := url.URL{Scheme: "postgres", User: url.User(server.User), Host: address, Path: "test", RawQuery: "sslmode=disable"}
+	return &Database{Driver: database.Driver, Name: database.Name, DSN: dsn.String()}
 }
 
 func startPgBouncer(t testing.TB, program, upstream string, settings []string) (address string, err error) {
 	t.Helper()
-	free := Must(net.Listen("tcp", "127.0.0.1:0"))(t)
-	address = free.Addr().String()
-	NoError(t, free.Close())
+	address = ports.Reserve(t)
 	_, port, _ := net.SplitHostPort(address)
 	config := "[databases]\ntest = " + upstream + "\n[pgbouncer]\npool_mode = transaction\nauth_type = any\n" +
 		"ignore_startup_parameters = extra_float_digits\nlisten_addr = 127.0.0.1\nlisten_port = " + port + "\nunix_socket_dir =\n"

@@ -2,7 +2,6 @@ package accounting_test
 
 import (
 	"io"
-	"net"
 	"net/http"
 	"regexp"
 	"strings"
@@ -12,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/ports"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/alerts"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
@@ -86,9 +86,7 @@ func (t *trial) throughOutage(wait func()) {
 
 // startScraped starts an instance that serves metrics.
 func (t *trial) startScraped() *alerts.Recording {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))(t)
-	t.metricsAddress = listener.Addr().String()
-	require.NoError(t, listener.Close())
+	t.metricsAddress = ports.Reserve(t)
 	t.start()
 	prometheus := http.Client{Timeout: 10 * time.Second}
 	return alerts.NewRecording(t.T, func() string {
