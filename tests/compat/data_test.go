@@ -19,7 +19,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -30,14 +29,7 @@ import (
 // The baseline runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
 func TestBaselineDataIsContinued(t *testing.T) {
 	t.Parallel()
-	// Each release has to be built. The short form takes the first release of each format, and the last two releases.
-	short := append(baseline.Latest(2), baseline.Format2, baseline.Format3, baseline.Format4, baseline.Format5)
-	baseline.Each(t, func(t *testing.T, release baseline.Release) {
-		if !need.Long() && !slices.Contains(short, release) {
-			t.Skip("other releases cover its format: run make test-long SUITES=tests/compat")
-		}
-		continueData(t, release)
-	})
+	baseline.EachSelected(t, continueData)
 }
 
 func continueData(t *testing.T, release baseline.Release) {

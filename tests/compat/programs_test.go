@@ -13,7 +13,7 @@ import (
 
 func TestBaselineProgramsCompile(t *testing.T) {
 	t.Parallel()
-	baseline.Each(t, func(t *testing.T, release baseline.Release) {
+	baseline.EachSelected(t, func(t *testing.T, release baseline.Release) {
 		source := sharedSource(t, release)
 		replaceDir(t, filepath.Join(source, "examples/storecaller"), "testdata/storecaller")
 		checkWithOwnLibrary(t, source, "./examples/storecaller") // It is a valid program for the baseline.

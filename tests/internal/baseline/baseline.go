@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
 // Release is a released commit. Programs written against it and data written by it must keep working.
@@ -69,6 +71,18 @@ func Each(t *testing.T, test func(t *testing.T, release Release)) {
 			test(t, release)
 		})
 	}
+}
+
+// EachSelected is [Each] for tests that must build a release, which takes long. Only the long form takes every release.
+// The short form takes the first release of each format, and the last two releases.
+func EachSelected(t *testing.T, test func(t *testing.T, release Release)) {
+	short := append(Latest(2), Format2, Format3, Format4, Format5)
+	Each(t, func(t *testing.T, release Release) {
+		if !need.Long() && !slices.Contains(short, release) {
+			t.Skip("only the long form takes this release: set TEST_LONG=1")
+		}
+		test(t, release)
+	})
 }
 
 // Checkout extracts the release into a temporary directory, which the test may change.
