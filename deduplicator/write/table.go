@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -43,6 +44,9 @@ type Table struct {
 	name    string
 	key     []string
 	dialect atomic.Value // a sqldb.Dialect, once the first write has asked for it
+
+	// hasTrigger says whether the table has an UPDATE trigger on MySQL. It is nil until the first insert has asked.
+	hasTrigger atomic.Pointer[bool]
 }
 
 // NewTable returns the table with that name, optionally after a schema and a dot, whose
@@ -137,23 +141,14 @@ func (t *Table) insert(ctx context.Context, tx Tx, row Row, when int, version st
 	query := "INSERT INTO " + d.Quote(t.name) + " (" + strings.Join(names, ", ") +
 		") VALUES (?" + strings.Repeat(", ?", len(names)-1) + ")"
 	if d == sqldb.MySQL {
-		query += t.onDuplicateKey(d, set, when, version)
-	} else {
-		query += t.onConflict(d, set, when, version)
+		return t.insertOnMySQL(ctx, tx, query+t.onDuplicateKey(d, set, when, version), args, when)
 	}
-	res, err := tx.ExecContext(ctx, d.Rebind(query), args...)
+	res, err := tx.ExecContext(ctx, d.Rebind(query+t.onConflict(d, set, when, version)), args...)
 	if err != nil {
 		return false, err
 	}
-	if d != sqldb.MySQL {
-		rows, err := res.RowsAffected()
-		return rows > 0, err
-	}
-	mark, err := res.LastInsertId()
-	if mark == markOther {
-		err = ErrOtherRow
-	}
-	return mark != markKept && err == nil, err
+	rows, err := res.RowsAffected()
+	return rows > 0, err
 }
 
 func (t *Table) onConflict(d sqldb.Dialect, set []string, when int, version string) string {
@@ -168,33 +163,6 @@ func (t *Table) onConflict(d sqldb.Dialect, set []string, when int, version stri
 	clause += "UPDATE SET " + strings.Join(assignments, ", ")
 	if when == newer {
 		clause += " WHERE " + d.Quote(sqldb.Base(t.name)) + "." + version + " < excluded." + version
-	}
-	return clause
-}
-
-// What MySQL reports as insert id. The number of rows can't tell: for a row that
-// stays as it is, it depends on clientFoundRows. LAST_INSERT_ID(expr) can (MySQL
-// manual, "Information Functions").
-const (
-	markKept  = 1<<62 + 1 // the row with the key stays as it is
-	markOther = 1<<62 + 2 // a row with another key was found
-)
-
-func (t *Table) onDuplicateKey(d sqldb.Dialect, set []string, when int, version string) string {
-	key := t.quotedKey(d)
-	same := make([]string, len(key)) // MySQL looks at every unique index
-	for i, column := range key {
-		same[i] = column + " <=> VALUES(" + column + ")"
-	}
-	found := strings.Join(same, " AND ")
-	update := map[int]string{never: "FALSE", always: found, newer: found + " AND " + version + " < VALUES(" + version + ")"}[when]
-	clause := fmt.Sprintf(" ON DUPLICATE KEY UPDATE %[1]s = IF(%[2]s, %[1]s, IF(LAST_INSERT_ID(IF(%[3]s, %[4]d, %[5]d)), %[1]s, %[1]s))",
-		key[0], update, found, int64(markKept), int64(markOther))
-	if when == never {
-		return clause
-	}
-	for _, column := range set {
-		clause += fmt.Sprintf(", %[1]s = IF(%[2]s, VALUES(%[1]s), %[1]s)", column, update)
 	}
 	return clause
 }
@@ -229,7 +197,12 @@ func (t *Table) check(row Row, columns []string) error {
 // null reports whether a driver would take value for NULL.
 func null(value any) bool {
 	converted, err := driver.DefaultParameterConverter.ConvertValue(value)
-	return err == nil && converted == nil
+	if err == nil {
+		value = converted
+	}
+	// The conversion keeps a nil []byte, and leaves other slices to the driver.
+	v := reflect.ValueOf(value)
+	return value == nil || v.Kind() == reflect.Slice && v.IsNil()
 }
 
 // TransitionResult says what [Table.Transition] found.

@@ -3,6 +3,7 @@ package write_test
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -28,15 +29,19 @@ type fixture struct {
 func each(t *testing.T, test func(f fixture)) {
 	t.Parallel()
 	testdb.On(t, []testdb.Driver{testdb.PGX, testdb.MySQL, testdb.MySQLFoundRowsParseTime, testdb.SQLite}, func(t *testing.T, database *testdb.Database) {
-		f := fixture{T: t, dialect: database.Driver.Dialect, db: database.Open(t), orders: write.NewTable("order", "shop", "id")}
-		text := "text"
-		if f.dialect == sqldb.MySQL {
-			text = "varchar(100) COLLATE utf8mb4_bin"
-		}
-		f.exec("CREATE TABLE " + f.dialect.Quote("order") + " (shop int NOT NULL, id " + text + " NOT NULL, status " + text +
-			", note " + text + ", version bigint, code int UNIQUE, PRIMARY KEY (shop, id))")
-		test(f)
+		test(newFixture(t, database))
 	})
+}
+
+func newFixture(t *testing.T, database *testdb.Database) fixture {
+	f := fixture{T: t, dialect: database.Driver.Dialect, db: database.Open(t), orders: write.NewTable("order", "shop", "id")}
+	text := "text"
+	if f.dialect == sqldb.MySQL {
+		text = "varchar(100) COLLATE utf8mb4_bin"
+	}
+	f.exec("CREATE TABLE " + f.dialect.Quote("order") + " (shop int NOT NULL, id " + text + " NOT NULL, status " + text +
+		", note " + text + ", version bigint, code int UNIQUE, PRIMARY KEY (shop, id))")
+	return f
 }
 
 func (f fixture) exec(query string) { f.Helper(); testdb.Exec(f, f.db, query) }
@@ -311,4 +316,21 @@ func TestWritesRefuse(t *testing.T) {
 			t.Errorf("error %v, want %q", err, want)
 		}
 	}
+}
+
+// Drivers send these as NULL, which no unique index finds again.
+func TestNilBytesAreNeitherAKeyNorAState(t *testing.T) {
+	each(t, func(f fixture) {
+		for _, value := range []any{[]byte(nil), json.RawMessage(nil), new([]byte), sql.Null[[]byte]{Valid: true}, []string(nil)} {
+			if _, err := f.orders.Insert(f.Context(), f.db, write.Row{"shop": 1, "id": value}); !errors.Is(err, write.ErrInvalid) {
+				f.Errorf("key %#v: error %v, want %v", value, err, write.ErrInvalid)
+			}
+			_, err := f.orders.Transition(f.Context(), f.db, write.Row{"shop": 1, "id": "7"}, "status", "placed", value)
+			if !errors.Is(err, write.ErrInvalid) {
+				f.Errorf("state %#v: error %v, want %v", value, err, write.ErrInvalid)
+			}
+		}
+		f.insert(true, write.Row{"shop": 1, "id": []byte{}, "note": []byte(nil)})
+		f.insert(false, write.Row{"shop": 1, "id": []byte{}})
+	})
 }
