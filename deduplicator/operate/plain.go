@@ -3,6 +3,7 @@ package operate
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -20,7 +21,9 @@ const (
 )
 
 // heartbeatChecks names the [checks] that learn about a handler from its instances' heartbeats.
-const heartbeatChecks = "instances, breaker, warnings, topics, arrival, standby, waits, pool, clock, cleaning"
+var heartbeatChecks = []string{
+	"instances", "breaker", "warnings", "topics", "arrival", "standby", "waits", "pool", "clock", "cleaning",
+}
 
 // usesPlain reports whether the service that has started last on the store's tables has the plain middlewares.
 func usesPlain(ctx context.Context, store *deduplicator.Store) (bool, error) {
@@ -58,11 +61,9 @@ func (t *terminal) remarkOnPlain(ctx context.Context, c command, result error) {
 	}
 }
 
-// printUnseen ends the doctor's report with what its checks have not covered.
-func (t *terminal) printUnseen(ctx context.Context) {
-	if isPlain, _ := usesPlain(ctx, t.store); isPlain { // The check "instances" reports the error.
-		t.print("%-8s %s: these checks do not cover the plain middlewares, which send no heartbeats; see their metrics and log\n",
-			"unseen", heartbeatChecks)
-		t.print("%-8s %s\n", "unseen", unseenDeadLetters)
-	}
+// printUnseen ends the doctor's report with what its checks cannot see of the plain middlewares.
+func (t *terminal) printUnseen() {
+	t.print("%-8s %s: these checks do not cover the plain middlewares, which send no heartbeats; see their metrics and log\n",
+		"unseen", strings.Join(heartbeatChecks, ", "))
+	t.print("%-8s %s\n", "unseen", unseenDeadLetters)
 }

@@ -115,6 +115,16 @@ func TestDoctorNamesTheChecksThatCannotSeeThePlainMiddlewares(t *testing.T) {
 	onPlainMiddlewares(t).held("doctor").wantSuccess("unseen   instances, breaker,", "waits", "send no heartbeats")
 }
 
+func TestDoctorCallsNoUnseenCheckOK(t *testing.T) {
+	t.Parallel()
+	assert.Contains(t, onPlainMiddlewares(t).held("doctor").wantSuccess(),
+		"ok       database, engine, renames, paused, retries, held, effects, outputs, scheduled, transactions\n")
+
+	underThePlugin := onSQLite(t)
+	underThePlugin.run()
+	assert.Regexp(t, `(?m)^ok .*instances, .*breaker, .*waits`, underThePlugin.held("doctor").wantSuccess())
+}
+
 func TestScriptsGetNoRemarkAboutThePlainMiddlewares(t *testing.T) {
 	t.Parallel()
 	r := onPlainMiddlewares(t)
