@@ -2,8 +2,10 @@ package plain_test
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -19,7 +21,10 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -29,22 +34,37 @@ var quiet = middleware.Logger(watermill.NopLogger{})
 type service struct {
 	*testing.T
 	broker          *aheadtest.Broker
+	log             *logs.Recorder
 	beforePublish   func()
+	refusals        atomic.Int32 // The poison queue refuses this many publishes.
 	calls, poisoned atomic.Int32
 }
 
 func onService(t *testing.T, test func(s *service)) {
 	t.Helper()
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		s := &service{T: t, broker: aheadtest.New(1), beforePublish: func() {}}
-		s.broker.Counted = new(atomic.Int32)
-		test(s)
+	synctest.Test(t, func(t *testing.T) { test(newService(t)) })
+}
+
+// onServiceWithStore is onService for a test that needs a database after all.
+func onServiceWithStore(t *testing.T, test func(s *service, store *deduplicator.Store)) {
+	t.Helper()
+	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
+		test(newService(t), testdb.Must(deduplicator.Open(t.Context(), db))(t))
 	})
+}
+
+func newService(t *testing.T) *service {
+	s := &service{T: t, broker: aheadtest.New(1), log: logs.NewRecorder(), beforePublish: func() {}}
+	s.broker.Counted = new(atomic.Int32)
+	return s
 }
 
 func (s *service) Publish(string, ...*message.Message) error {
 	s.beforePublish()
+	if s.refusals.Add(-1) >= 0 {
+		return errors.New("the poison queue is unavailable")
+	}
 	s.poisoned.Add(1)
 	return nil
 }
@@ -52,7 +72,7 @@ func (s *service) Publish(string, ...*message.Message) error {
 func (s *service) Close() error { return nil }
 
 func (s *service) failureHandling(opts ...middleware.Option) message.HandlerMiddleware {
-	handling, err := middleware.NewFailureHandling(nil, s, nil, "poison", append(opts, quiet)...)
+	handling, err := middleware.NewFailureHandling(nil, s, nil, "poison", append(opts, middleware.Logger(s.log))...)
 	require.NoError(s, err)
 	return handling
 }
@@ -165,6 +185,53 @@ func TestNackWhileTheDeadLetterIsPublishedDoesNotCount(t *testing.T) {
 		require.EqualValues(s, 2, s.calls.Load())
 		require.Zero(s, s.broker.Counted.Load())
 	})
+}
+
+// A broker that has run out of memory blocks its publishers, and goes on delivering.
+func TestOtherEntitiesRunWhileADeadLetterIsPublished(t *testing.T) {
+	onService(t, func(s *service) {
+		s.beforePublish = func() { time.Sleep(time.Minute) }
+		s.startAndSendFirst(func(msg *message.Message) error {
+			if msg.UUID == "1" {
+				return middleware.Permanent(errors.New("rejected"))
+			}
+			return nil
+		}, s.failureHandling(), s.onePlace())
+		s.broker.Add(0, message.NewMessage("2", nil))
+		time.Sleep(time.Second)
+		assert.EqualValues(s, 2, s.calls.Load())
+		assert.Zero(s, s.poisoned.Load(), "the publish has not blocked")
+		s.broker.AwaitAcks(s)
+		require.EqualValues(s, 1, s.poisoned.Load())
+	})
+}
+
+func TestHandlerTimeoutDoesNotPassWhileADeadLetterIsPublished(t *testing.T) {
+	onService(t, func(s *service) {
+		s.broker.Timeout = time.Minute
+		s.beforePublish = sync.OnceFunc(func() { time.Sleep(5 * s.broker.Timeout) })
+		s.refusals.Store(1)
+		s.startAndSendFirst(failsWith(middleware.Permanent(errors.New("rejected"))), s.failureHandling())
+		s.broker.AwaitAcks(s)
+		require.EqualValues(s, 1, s.calls.Load())
+		require.EqualValues(s, 1, s.poisoned.Load())
+	})
+}
+
+func TestOnlyADeadLetterWhosePublishBlocksIsLoggedAsWaiting(t *testing.T) {
+	t.Parallel()
+	for takes, isLogged := range map[time.Duration]bool{10 * time.Second: false, 10 * time.Minute: true} {
+		t.Run(takes.String(), func(t *testing.T) {
+			onService(t, func(s *service) {
+				s.beforePublish = func() { time.Sleep(takes) }
+				s.startAndSendFirst(failsWith(middleware.Permanent(errors.New("rejected"))), s.failureHandling())
+				s.broker.AwaitAcks(s)
+				require.Equal(s, isLogged, slices.ContainsFunc(s.log.Errors(), func(entry logs.Entry) bool {
+					return entry.Msg == "Message waits" && entry.Fields["reason"] == "poison_queue"
+				}))
+			})
+		})
+	}
 }
 
 func TestMessageWithAMissingParentGetsNoAttemptAfterTheShutdown(t *testing.T) {
