@@ -48,6 +48,23 @@ func TestGroupedRunIsComparedWithASingleOne(t *testing.T) {
 	}
 }
 
+func TestGroupsFindsAReadOutsideTheTransaction(t *testing.T) {
+	t.Parallel()
+	db, r := testdb.Open(t, testdb.PGX), &recorder{TB: t}
+	testdb.Exec(t, db, "CREATE TABLE total AS SELECT 0 AS n")
+	handlertest.TestGroups(r, db, func(msg *message.Message) error {
+		ctx, total := msg.Context(), 0
+		if err := db.QueryRowContext(ctx, "SELECT n FROM total").Scan(&total); err != nil {
+			return err
+		}
+		_, err := middleware.Tx(ctx).ExecContext(ctx, "UPDATE total SET n = $1", total+1)
+		return err
+	}, func(int) *message.Message { return newOrder() }, "SELECT n FROM total")
+	if got := strings.Join(r.errors, ""); !strings.Contains(got, "Reads need the transaction too") {
+		t.Errorf("reported %q", got)
+	}
+}
+
 func ExampleTestGroups() {
 	_ = func(t *testing.T) { //nolint:thelper // It stands for func TestReserveInGroups.
 		next := func(int) *message.Message { return newOrder() }

@@ -128,6 +128,63 @@ func TestHandlers(t *testing.T) {
 	}
 }
 
+func TestEachStatementFailsInTurnAlthoughTheHandlerHasSavepoints(t *testing.T) {
+	t.Parallel()
+	const reserve, audit = "INSERT INTO reservations VALUES (1)", "INSERT INTO audit VALUES (1)"
+	exec := func(ctx context.Context, on execer, statement string) error {
+		_, err := on.ExecContext(ctx, statement)
+		return err
+	}
+	inStep := func(ctx context.Context, db *sql.DB, statement string) error {
+		return middleware.RunInTx(ctx, db, sql.LevelDefault, func(ctx context.Context, tx *sql.Tx) error {
+			return exec(ctx, tx, statement)
+		})
+	}
+	for name, test := range map[string]struct {
+		handler func(ctx context.Context, db *sql.DB) error
+		isWrong bool
+	}{
+		"ignored error": {isWrong: true, handler: func(ctx context.Context, db *sql.DB) error {
+			_ = exec(ctx, db, reserve) // On MySQL, JoinDB sets a savepoint by itself.
+			return exec(ctx, db, audit)
+		}},
+		"ignored error before a step": {isWrong: true, handler: func(ctx context.Context, db *sql.DB) error {
+			_ = exec(ctx, db, reserve)
+			return inStep(ctx, db, audit)
+		}},
+		"two steps": {handler: func(ctx context.Context, db *sql.DB) error {
+			return errors.Join(inStep(ctx, db, audit), inStep(ctx, db, reserve))
+		}},
+		"optional step": {handler: func(ctx context.Context, db *sql.DB) error {
+			_ = inStep(ctx, db, reserve)
+			return exec(ctx, db, audit)
+		}},
+		"repeated step": {handler: func(ctx context.Context, db *sql.DB) error {
+			if inStep(ctx, db, reserve) == nil {
+				return nil
+			}
+			return inStep(ctx, db, reserve)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+				db, r := middleware.JoinDB(database.Open(t)), &recorder{TB: t}
+				t.Cleanup(func() { _ = db.Close() })
+				testdb.Exec(t, db, "CREATE TABLE reservations (n integer)")
+				testdb.Exec(t, db, "CREATE TABLE audit (n integer)")
+				handler := func(msg *message.Message) error { return test.handler(msg.Context(), db) }
+				handlertest.Test(r, db, handler, newOrder, "SELECT COUNT(*) FROM reservations")
+				got := strings.Join(r.errors, "\n")
+				isNamed := strings.Contains(got, reserve) && strings.Contains(got, "the handler ignores this error")
+				if (got != "") != test.isWrong || isNamed != test.isWrong {
+					t.Errorf("the test says %q", got)
+				}
+			})
+		})
+	}
+}
+
 func TestRepositoryThatForgetsTheContextIsReported(t *testing.T) {
 	t.Parallel()
 	for name, forgets := range map[string]bool{"passes it on": false, "forgets it": true} {
