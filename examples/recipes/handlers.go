@@ -3,8 +3,10 @@ package recipes
 import (
 	"context"
 	"database/sql"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -45,6 +47,7 @@ func addSharedTx(
 ) {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.InTransaction(shareTx))),
 	)
