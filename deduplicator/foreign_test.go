@@ -43,6 +43,10 @@ func TestTimesOfOtherFrameworksAreRead(t *testing.T) {
 		`{"seconds":"1772359200"}`:              0,
 		`{"epochSecond":1772359200,"nano":250}`: 250,
 
+		`{"seconds":1772359200,"nanoseconds":250}`:   250,
+		`{"_seconds":1772359200,"_nanoseconds":250}`: 250,
+		`{"epochSecond":1772359200,"nanos":250}`:     250,
+
 		`"Sun Mar 01 2026 11:00:00 GMT+0100 (Central European Standard Time)"`: 0,
 	} {
 		got, err := deduplicator.TimeFromJSON("at")(withPayload(`{"at":` + value + `}`))
