@@ -101,6 +101,31 @@ func TestHeldMessageKeepsVersionAndValuesOfItsContext(t *testing.T) {
 	}
 }
 
+// A middleware may copy its message's metadata to outputs, whose consumers would take these fields for their identity.
+func TestMiddlewaresDoNotSeeTheStoredIdentityOfAHeldMessage(t *testing.T) {
+	t.Parallel()
+	for _, guard := range []middleware.Option{keepOrder, middleware.RejectStale(byOrder, byVersion)} {
+		virtual(t, func(r *rig) {
+			r.router.AddMiddleware(before(decodeEntity), before(func(msg *message.Message) error {
+				for field := range msg.Metadata {
+					if strings.HasPrefix(field, "ordering_held_") {
+						r.Errorf("a middleware sees the field %s", field)
+					}
+				}
+				return nil
+			}))
+			var mended atomic.Bool
+			id := strings.Repeat("long", 100)
+			r.handle(failsUntil(&mended, id, effect), guard, manualOnly)
+			r.publish("orders", event(id, "version", "1"))
+			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE CAST(metadata AS text) LIKE '%ordering_held_key%'")
+			mended.Store(true)
+			r.retryAll()
+			r.await(1, "SELECT COUNT(*) FROM effects")
+		})
+	}
+}
+
 func TestStoredKeyAppliesAfterTheKeyFunctionChanges(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
