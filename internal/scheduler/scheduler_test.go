@@ -1,9 +1,11 @@
 package scheduler_test
 
 import (
+	"runtime"
 	"strconv"
 	"testing"
 	"time"
+	"weak"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 )
@@ -257,4 +259,32 @@ func TestHalfOfManyShardsRunAGroupUntilTheseStall(t *testing.T) {
 			t.Errorf("of %d shards %d started at once and %d later, want %d and the rest", shards, first, later, want)
 		}
 	}
+}
+
+func TestTasksThatOvertakeARunningOneAreFreed(t *testing.T) {
+	t.Parallel()
+	config := defaultConfig()
+	config.Concurrency = 2
+	d, shard := newDriver(config), &source{}
+	d.Add(shard, &task{PartitionKey: "slow"})
+	slow := d.start()[0]
+	var finished []weak.Pointer[task]
+	for range 1000 {
+		fast := &task{PartitionKey: "fast"}
+		finished = append(finished, weak.Make(fast))
+		d.Add(shard, fast)
+		d.drain(always(processed))
+	}
+
+	runtime.GC()
+	kept := 0
+	for _, pointer := range finished {
+		if pointer.Value() != nil {
+			kept++
+		}
+	}
+	if acks := len(d.Verdicts()); acks != len(finished) || kept > 2 {
+		t.Errorf("of %d finished tasks, %d are still in memory", acks, kept)
+	}
+	runtime.KeepAlive(slow)
 }
