@@ -246,20 +246,6 @@ func TestFilteredMessageThatHadPassedTheMiddlewaresWaitsForAnOperator(t *testing
 func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 	t.Parallel()
 	type traceKey struct{}
-	// copied stands for a decorator that passes on another message, and the ack back.
-	copied := func(msg *message.Message, uuid string) *message.Message {
-		other := msg.Copy()
-		other.UUID = uuid
-		go func() {
-			select {
-			case <-other.Acked():
-				msg.Ack()
-			case <-other.Nacked():
-				msg.Nack()
-			}
-		}()
-		return other
-	}
 	for name, c := range map[string]struct {
 		replace func(*message.Message) *message.Message // It returns nil to leave the context alone.
 		warns   bool
@@ -268,8 +254,8 @@ func TestSubscriberDecoratorThatReplacesTheContextKeepsTheOrder(t *testing.T) {
 		"sometimes": {replace: func(msg *message.Message) *message.Message {
 			return map[bool]*message.Message{true: msg}[strings.Contains("bcf", msg.Metadata["event_id"])]
 		}},
-		"on a copy":              {replace: func(msg *message.Message) *message.Message { return copied(msg, msg.UUID) }},
-		"on a copy without UUID": {replace: func(msg *message.Message) *message.Message { return copied(msg, "") }, warns: true},
+		"on a copy":              {replace: func(msg *message.Message) *message.Message { return standIn(msg, msg.UUID) }},
+		"on a copy without UUID": {replace: func(msg *message.Message) *message.Message { return standIn(msg, "") }, warns: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

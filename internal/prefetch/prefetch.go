@@ -23,6 +23,7 @@ type Reader struct {
 	supervises atomic.Bool
 	inOrder    atomic.Bool
 	beats      atomic.Uint64
+	hasTraced  atomic.Bool // [Reader.Receive] has found the shard of a message.
 
 	mu      sync.Mutex // guards what follows
 	aside   bool
@@ -32,13 +33,38 @@ type Reader struct {
 
 type readerKey struct{}
 
+// demand is what the caller of Subscribe asks of the subscriber. It is meant for that call alone. A handler may subscribe
+// with its message's context, as Watermill's requestreply does, and nobody would keep the order of what that subscription
+// prefetches. So the contexts of messages have an empty demand.
+type demand struct {
+	reader  *Reader
+	timeout *HandlerTimeout
+}
+
+type demandKey struct{}
+
+func demandFrom(ctx context.Context) demand {
+	asked, _ := ctx.Value(demandKey{}).(demand)
+	return asked
+}
+
+func withoutDemand(ctx context.Context) context.Context {
+	if demandFrom(ctx) == (demand{}) {
+		return ctx
+	}
+	return context.WithValue(ctx, demandKey{}, demand{})
+}
+
 // NewReader returns a Reader, and a context for Subscribe that announces it to the subscriber.
 func NewReader(ctx context.Context) (context.Context, *Reader) {
 	r := &Reader{changed: make(chan struct{})}
-	return context.WithValue(ctx, readerKey{}, r), r
+	asked := demandFrom(ctx)
+	asked.reader = r
+	return context.WithValue(context.WithValue(ctx, readerKey{}, r), demandKey{}, asked), r
 }
 
-// ReaderFrom returns nil if the subscription's reader does not keep the order itself.
+// ReaderFrom takes the context of a subscription or of one of its messages. It returns nil if the subscription's reader
+// does not keep the order itself.
 func ReaderFrom(ctx context.Context) *Reader {
 	r, _ := ctx.Value(readerKey{}).(*Reader)
 	return r
@@ -207,11 +233,11 @@ func PositionFrom(ctx context.Context) *Position {
 // HandlerTimeout receives a subscriber's time limit for handlers during Subscribe. The caller need not be a [Reader].
 type HandlerTimeout struct{ value atomic.Int64 }
 
-type timeoutKey struct{}
-
 // Context returns a context for Subscribe.
 func (t *HandlerTimeout) Context(ctx context.Context) context.Context {
-	return context.WithValue(ctx, timeoutKey{}, t)
+	asked := demandFrom(ctx)
+	asked.timeout = t
+	return context.WithValue(ctx, demandKey{}, asked)
 }
 
 // Get returns 0 if the subscriber sets no limit, or is not of this module.
