@@ -4,6 +4,8 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -18,12 +20,13 @@ import (
 // feed prefetches a shard's messages for one turn, which is one transaction that holds the shard's lock.
 type feed struct {
 	reader *reader
-	tx     *sql.Tx
+	tx     transaction
 	shard  int
 	window int
 	queue  *prefetch.Queue[queued]
 
 	began    time.Time
+	first    row   // the first message read, without its payload
 	offset   int64 // the offset of the last message read
 	caughtUp bool  // The last read reached the end of the shard, or a message that PrefetchBytes has no room for yet.
 	overtime int   // how many more messages may be read after turnTime has passed
@@ -48,7 +51,7 @@ type queued struct {
 	row    *row // nil once it is acknowledged ahead of an earlier one
 }
 
-func newFeed(r *reader, tx *sql.Tx, shard int, acked int64) *feed {
+func newFeed(r *reader, tx transaction, shard int, acked int64) *feed {
 	window := max(prefetch.Window, r.Reader.Window())
 	f := &feed{
 		reader: r, tx: tx, shard: shard, window: window, overtime: window,
@@ -161,14 +164,14 @@ func (f *feed) refill(ctx context.Context, stalled bool) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	if time.Since(f.began) < turnTime || f.isHeldUp() {
-		_, err := f.read(ctx, f.window)
+		_, err := f.read(ctx, f.window, func() {})
 		return err
 	}
 	limit := min(f.overtime, f.window-pending)
 	if !stalled || limit == 0 {
 		return nil
 	}
-	found, err := f.read(ctx, limit)
+	found, err := f.read(ctx, limit, func() {})
 	f.overtime -= found
 	return err
 }
@@ -183,8 +186,9 @@ func (f *feed) isHeldUp() bool {
 	return isOvertaken || isStuck
 }
 
-// read queues up to limit further messages, within Config.PrefetchBytes, and returns their number.
-func (f *feed) read(ctx context.Context, limit int) (int, error) {
+// read queues up to limit further messages, within Config.PrefetchBytes, and returns their number. It calls
+// progress for each message that has arrived.
+func (f *feed) read(ctx context.Context, limit int, progress func()) (int, error) {
 	count, err := f.measure(ctx, limit)
 	if err != nil || count == 0 {
 		return 0, err
@@ -195,6 +199,10 @@ func (f *feed) read(ctx context.Context, limit int) (int, error) {
 		var m row
 		if err := rows.Scan(&m.offset, &m.uuid, &m.metadata, &m.payload); err != nil {
 			return err
+		}
+		progress()
+		if f.first.offset == 0 {
+			f.first = row{offset: m.offset, uuid: m.uuid, metadata: m.metadata}
 		}
 		f.offset = m.offset
 		f.pendingBytes.Add(int64(m.size()))
@@ -261,17 +269,20 @@ const (
 
 // turn delivers the next messages of a shard, and returns how many were acknowledged. It locks the row of the consumer
 // group's offset until those messages are done, so other instances wait for their turn.
-func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
+func (r *reader) turn(ctx context.Context, shard int, firstRead *watchdog) (count int, err error) {
 	alive, lost := context.WithCancel(context.WithoutCancel(ctx))
 	defer lost()
 	waiting, cancel := context.WithTimeout(ctx, lockTime)
 	defer cancel()
 	locked := context.AfterFunc(waiting, lost)
-	tx, err := sqldb.Begin(alive, r.DB, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
+	tx, err := r.begin(alive)
 	if err != nil {
 		return 0, err
 	}
-	defer func() { _ = tx.Rollback() }() // after Commit it does nothing
+	defer func() {
+		defer time.AfterFunc(connectTimeout, lost).Stop()
+		_ = tx.Rollback() // after Commit it does nothing
+	}()
 	silence := "''"
 	if r.dialect == sqldb.PostgreSQL {
 		// MySQL has no idle timeout that can be set for a single transaction.
@@ -286,8 +297,12 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	f := newFeed(r, tx.Tx, shard, acked)
-	found, err := f.read(ctx, f.window)
+	f := newFeed(r, tx, shard, acked)
+	var found int
+	err = firstRead.run(ctx, func(ctx context.Context, progress func()) (err error) {
+		found, err = f.read(ctx, f.window, progress)
+		return err
+	})
 	if err != nil || found == 0 && acked >= last {
 		return 0, err
 	}
@@ -297,11 +312,42 @@ func (r *reader) turn(ctx context.Context, shard int) (count int, err error) {
 		return 0, err
 	}
 	defer time.AfterFunc(connectTimeout, lost).Stop()
-	update := "UPDATE sqlshard_groups SET acked_offset = ? WHERE consumer_group = ? AND topic = ? AND shard = ?"
-	if _, err := tx.ExecContext(alive, r.dialect.Rebind(update), f.acked, r.Group, r.topic, shard); err != nil {
+	count, err = f.commit(alive)
+	if err != nil && alive.Err() != nil {
+		err = fmt.Errorf("%w: %w for %v", err, errSilence, connectTimeout)
+	}
+	return count, err
+}
+
+// commit stores the consumer group's offset, and returns how many messages it has moved past.
+func (f *feed) commit(ctx context.Context) (int, error) {
+	r := f.reader
+	if isDeleted, err := f.isDeleted(ctx); err != nil || isDeleted {
 		return 0, err
 	}
-	return int(f.ackedCount.Load()), tx.Commit()
+	update := "UPDATE sqlshard_groups SET acked_offset = ? WHERE consumer_group = ? AND topic = ? AND shard = ?"
+	if _, err := f.tx.ExecContext(ctx, r.dialect.Rebind(update), f.acked, r.Group, r.topic, f.shard); err != nil {
+		return 0, err
+	}
+	return int(f.ackedCount.Load()), f.tx.Commit()
+}
+
+// isDeleted reports whether the turn's first message has been deleted during the turn. The topic may then have been
+// created again, by a publisher that could not see this turn's offsets and has given them to new messages. Storing the
+// offset would skip those.
+func (f *feed) isDeleted(ctx context.Context) (bool, error) {
+	if f.first.offset == 0 {
+		return false, nil
+	}
+	const query = "SELECT uuid, metadata FROM sqlshard_messages WHERE topic = ? AND shard = ? AND message_offset = ?"
+	var stored row
+	err := f.tx.QueryRowContext(ctx, f.reader.dialect.Rebind(query), f.reader.topic, f.shard, f.first.offset).
+		Scan(&stored.uuid, &stored.metadata)
+	if errors.Is(err, sql.ErrNoRows) {
+		return true, nil
+	}
+	// The metadata has the time of publishing, and so differs even if UUIDs repeat.
+	return stored.uuid != f.first.uuid || stored.metadata != f.first.metadata, err
 }
 
 // toMessage converts a row to a message. It never fails, because a bad row would block its shard. If the row's metadata

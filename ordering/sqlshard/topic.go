@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -51,13 +52,35 @@ func (t *topics) initialize(ctx context.Context, topic string) (int, error) {
 			t.shards.Store(topic, count)
 			return count, nil
 		}
-		shards := cmp.Or(t.Shards, 8)
+		offsets, err := t.usedOffsets(ctx, topic, cmp.Or(t.Shards, 8))
+		if err != nil {
+			return 0, err
+		}
 		// All rows in one statement, which fails as a whole when another instance was faster, whatever its
 		// number of shards, and on MySQL also as a deadlock of those that waited for one that gave up.
-		if err := t.insert(ctx, "INSERT INTO sqlshard_shards (last_offset, topic, shard) VALUES ", "", shards, topic); err != nil && tries == 10 {
+		if err := t.insert(ctx, "INSERT INTO sqlshard_shards (last_offset, topic, shard) VALUES ", "", offsets, topic); err != nil && tries == 10 {
 			return 0, err
 		}
 	}
+}
+
+// usedOffsets returns the offset after which each shard of a new topic starts. That is 0, unless a deleted topic of the
+// same name has left rows behind. A consumer group would take new messages up to its old offset for acknowledged, and
+// an old message would block the publisher that is given its offset.
+func (t *topics) usedOffsets(ctx context.Context, topic string, shards int) ([]int64, error) {
+	const query = `SELECT shard, MAX(acked_offset) FROM sqlshard_groups WHERE topic = ? GROUP BY shard
+		UNION ALL SELECT shard, MAX(message_offset) FROM sqlshard_messages WHERE topic = ? GROUP BY shard`
+	offsets := make([]int64, shards)
+	rows, err := t.DB.QueryContext(ctx, t.dialect.Rebind(query), topic, topic)
+	return offsets, sqldb.EachRow(rows, err, func() error {
+		var shard uint
+		var offset int64
+		err := rows.Scan(&shard, &offset)
+		if shard < uint(len(offsets)) {
+			offsets[shard] = max(offsets[shard], offset)
+		}
+		return err
+	})
 }
 
 // join records the group, so that messages are kept for it.
@@ -76,44 +99,76 @@ func (t *topics) join(ctx context.Context, topic string) (shards int, err error)
 		unlessThere = " ON DUPLICATE KEY UPDATE topic = VALUES(topic)"
 	}
 	return shards, sqldb.Retry(ctx, connectTimeout, func() error {
-		return t.insert(ctx, "INSERT INTO sqlshard_groups (acked_offset, consumer_group, topic, shard) VALUES ", unlessThere, shards, t.Group, topic)
+		return t.insert(ctx, "INSERT INTO sqlshard_groups (acked_offset, consumer_group, topic, shard) VALUES ", unlessThere, make([]int64, shards), t.Group, topic)
 	})
 }
 
-// insert adds a row for each shard. Its last column is the shard, and its first one 0.
-func (t *topics) insert(ctx context.Context, statement, end string, shards int, values ...any) error {
-	row := "(0" + strings.Repeat(", ?", len(values)+1) + ")"
+// insert adds a row for each shard. Its last column is the shard, and its first one that shard's offset.
+func (t *topics) insert(ctx context.Context, statement, end string, offsets []int64, values ...any) error {
+	row := "(?" + strings.Repeat(", ?", len(values)+1) + ")"
 	var args []any
-	for shard := range shards {
-		args = append(append(args, values...), shard)
+	for shard, offset := range offsets {
+		args = append(append(append(args, offset), values...), shard)
 	}
-	return t.exec(ctx, statement+strings.Repeat(row+", ", shards-1)+row+end, args...)
+	return t.exec(ctx, statement+strings.Repeat(row+", ", len(offsets)-1)+row+end, args...)
+}
+
+// checkGroups returns an error if a consumer group has acknowledged an offset that its shard has not given out, so that
+// the group skips new messages. One statement reads both offsets, because a turn can move past an older last_offset.
+func (t *topics) checkGroups(ctx context.Context, topic string) error {
+	const query = `SELECT consumer_group, shard, acked_offset FROM sqlshard_groups JOIN sqlshard_shards USING (topic, shard)
+		WHERE topic = ? AND acked_offset > last_offset ORDER BY consumer_group, shard LIMIT 1`
+	var group string
+	var shard, acked int64
+	switch err := t.DB.QueryRowContext(ctx, t.dialect.Rebind(query), topic).Scan(&group, &shard, &acked); {
+	case errors.Is(err, sql.ErrNoRows):
+		return nil
+	case err != nil:
+		return err
+	}
+	return fmt.Errorf("consumer group %q is ahead of shard %d, and skips its messages up to offset %d; "+
+		"to read them, set its acked_offset for that shard to 0 in sqlshard_groups before the shard catches up", group, shard, acked)
 }
 
 // deleteBatch is how many messages one statement deletes.
 const deleteBatch = 1000
 
-// clean deletes what all groups have acknowledged of a shard.
-func (t *topics) clean(ctx context.Context, topic string, shard int) error {
+// clean deletes what all groups have acknowledged of a shard. It calls progress before each batch.
+func (t *topics) clean(ctx context.Context, topic string, shard int, progress func()) error {
 	for {
+		progress()
 		first, acked, err := t.deletable(ctx, t.DB, topic, shard)
 		if err != nil || first == 0 || first > acked {
 			return err
 		}
-		// The range is read again in the transaction that deletes it, because a failover gives offsets out again.
-		err = sqldb.InTx(ctx, t.DB, t.dialect.ReadCommitted(), func(tx *sql.Tx) error {
-			first, acked, err := t.deletable(ctx, tx, topic, shard)
-			if err != nil {
-				return err
-			}
-			const remove = "DELETE FROM sqlshard_messages WHERE topic = ? AND shard = ? AND message_offset BETWEEN ? AND ?"
-			_, err = tx.ExecContext(ctx, t.dialect.Rebind(remove), topic, shard, first, min(acked, first+deleteBatch-1))
-			return err
-		})
-		if err != nil || first+deleteBatch > acked {
+		if err := t.cleanBatch(ctx, topic, shard); err != nil || first+deleteBatch > acked {
 			return err
 		}
 	}
+}
+
+// cleanBatch reads the range again in the transaction that deletes it, because a failover gives offsets out again.
+func (t *topics) cleanBatch(ctx context.Context, topic string, shard int) error {
+	tx, err := t.begin(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }() // after Commit it does nothing
+	if t.dialect == sqldb.PostgreSQL {
+		// If this connection is lost before the commit, the locks on the deleted rows would block all later cleaning.
+		if _, err := tx.ExecContext(ctx, "SELECT "+endIfSilent); err != nil {
+			return err
+		}
+	}
+	first, acked, err := t.deletable(ctx, tx, topic, shard)
+	if err != nil {
+		return err
+	}
+	const remove = "DELETE FROM sqlshard_messages WHERE topic = ? AND shard = ? AND message_offset BETWEEN ? AND ?"
+	if _, err := tx.ExecContext(ctx, t.dialect.Rebind(remove), topic, shard, first, min(acked, first+deleteBatch-1)); err != nil {
+		return err
+	}
+	return tx.Commit()
 }
 
 // deletable returns the offset of a shard's first message, or 0, and the offset that all groups have acknowledged.

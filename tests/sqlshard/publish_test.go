@@ -56,6 +56,17 @@ func TestLateCommitIsNotSkipped(t *testing.T) {
 	})
 }
 
+// stepOf returns an event's step. On MySQL, sqlshard sends its commits as statements.
+func stepOf(e sqlhook.Event) sqlhook.Step {
+	switch {
+	case e.Query != "COMMIT":
+		return e.Step
+	case e.Step == sqlhook.Statement:
+		return sqlhook.Commit
+	}
+	return sqlhook.CommitDone
+}
+
 // The answer to the commit is lost, before the database has it or after: Publish says
 // that it does not know.
 func TestLostCommitOfPublish(t *testing.T) {
@@ -65,7 +76,7 @@ func TestLostCommitOfPublish(t *testing.T) {
 			var armed atomic.Bool
 			config := k.config("")
 			config.DB = testdb.Hook(k, config.DB, func(_ context.Context, e sqlhook.Event) error {
-				if e.Step == step && armed.CompareAndSwap(true, false) {
+				if stepOf(e) == step && armed.CompareAndSwap(true, false) {
 					return sqlhook.ErrCut
 				}
 				return nil
@@ -93,7 +104,7 @@ func TestPublisherVanishes(t *testing.T) {
 		config.PublishTimeout = time.Hour
 		var armed atomic.Bool
 		config.DB = testdb.Hook(k, config.DB, func(_ context.Context, e sqlhook.Event) error {
-			if e.Step == sqlhook.Commit && armed.Load() {
+			if stepOf(e) == sqlhook.Commit && armed.Load() {
 				close(committing)
 				<-end
 			}

@@ -21,6 +21,11 @@ func TestSchemaRefusesSQLite(t *testing.T) {
 }
 
 // The permissions are those of docs/brokers/sql.md.
+var (
+	publisherNeeds  = privileges{onShards: "SELECT, INSERT, UPDATE", onGroups: "SELECT", onMessages: "SELECT, INSERT"}
+	subscriberNeeds = privileges{onShards: "SELECT, INSERT", onGroups: "SELECT, INSERT, UPDATE", onMessages: "SELECT, DELETE"}
+)
+
 func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {
@@ -29,12 +34,7 @@ func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 		for statement := range strings.SplitSeq(strings.TrimSuffix(schema+schema, ";\n"), ";") {
 			k.exec(statement)
 		}
-		writer := k.asUserWith(privileges{
-			onShards: "SELECT, INSERT, UPDATE", onGroups: "SELECT", onMessages: "SELECT, INSERT",
-		})
-		reader := k.asUserWith(privileges{
-			onShards: "SELECT, INSERT", onGroups: "SELECT, INSERT, UPDATE", onMessages: "SELECT, DELETE",
-		})
+		writer, reader := k.asUserWith(publisherNeeds), k.asUserWith(subscriberNeeds)
 		require.NoError(k, k.publisher(writer.config(noGroup)).Publish(topic, event("a", "1")))
 		require.Equal(k, []string{"1"}, k.take(reader.subscribe("group"), 1))
 		require.Eventually(k, func() bool {
@@ -49,7 +49,7 @@ type privileges struct{ onShards, onGroups, onMessages string }
 func (k *kit) asUserWith(granted privileges) *kit {
 	name := "u" + strings.ToLower(rand.Text())
 	limited, server := *k, *k.server
-	limited.server = &server
+	limited.server, limited.user = &server, name
 	drop := "DROP USER " + name
 	k.exec("CREATE USER " + name)
 	if k.driver.Dialect == sqlshard.PostgreSQL {

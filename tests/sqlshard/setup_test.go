@@ -32,6 +32,7 @@ type kit struct {
 	driver testdb.Driver
 	server *testdb.Database
 	db     *sql.DB // for the test itself
+	user   string  // set by asUserWith
 }
 
 func onEach(t *testing.T, test func(k *kit)) {

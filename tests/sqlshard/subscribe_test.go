@@ -202,7 +202,7 @@ func TestAcknowledgedMessagesCostNothing(t *testing.T) {
 		config := k.config("group")
 		var query atomic.Value
 		config.DB = testdb.Hook(k, config.DB, func(_ context.Context, e sqlhook.Event) error {
-			if e.InTx && strings.Contains(e.Query, "payload") {
+			if strings.Contains(e.Query, "payload") {
 				query.Store(e.Query)
 			}
 			return nil
