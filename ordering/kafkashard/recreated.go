@@ -69,8 +69,8 @@ func (w *writtenTopic) needsPurge(client *kgo.Client, topic string, before, now 
 		return leader >= 0
 	}
 	// The client makes its own lookups, so it can hold a deleted topic's id although both of these agree. It would then
-	// refuse all records for ever. If a lagging broker has refused the right id instead, the purge is harmless: the client
-	// has raised its epoch after that failure, and has stored nothing under the new epoch.
+	// refuse all records for ever. If a lagging broker has refused the right id instead, the purge is harmless: the
+	// producer has a new epoch after a failed batch, and has stored nothing under that yet.
 	return before.id != now.id || w.isIDRefused.Load()
 }
 
