@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/storetest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -248,14 +249,14 @@ func TestTransactionsOfDatabaseSQL(t *testing.T) {
 			return err
 		},
 	} {
-		tx, err := store.Database().Begin()
-		if err := errors.Join(err, do(tx), tx.Rollback()); err != nil {
+		tx, err := sqldb.Begin(t.Context(), store.Database(), nil)
+		if err := errors.Join(err, do(tx.Tx), tx.Rollback()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		if tx, err = store.Database().Begin(); err != nil {
+		if tx, err = sqldb.Begin(t.Context(), store.Database(), nil); err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(do(tx), tx.Commit()); err != nil {
+		if err := errors.Join(do(tx.Tx), tx.Commit()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		tag, err := pool.Exec(t.Context(), "DELETE FROM stock")
@@ -263,7 +264,7 @@ func TestTransactionsOfDatabaseSQL(t *testing.T) {
 			t.Errorf("%s: %d rows were committed; error %v", name, tag.RowsAffected(), err)
 		}
 	}
-	tx := must(store.Database().Begin())(t)
+	tx := must(sqldb.Begin(t.Context(), store.Database(), nil))(t)
 	if _, err := tx.Exec("INSERT INTO stock SELECT 'apple', 1/$1", 0); err == nil {
 		t.Error("a statement that fails returned no error")
 	}
