@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"maps"
@@ -222,5 +223,53 @@ func TestJoinDBKeepsTheConnectionOfAHandlerThatHasCleanedUp(t *testing.T) {
 		defer mu.Unlock()
 		r.want(len(sessions), r.findSessions+"("+strings.Join(slices.Collect(maps.Keys(sessions)), ", ")+")")
 		r.want(0, r.countLocks)
+	})
+}
+
+// lockAndDiscard takes the lock, and then discards its connection, as a helper does that has failed to unlock.
+func (r *sessionRig) lockAndDiscard(ctx context.Context) error {
+	conn, err := r.joined.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	_, err = conn.ExecContext(ctx, r.lock)
+	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	return err
+}
+
+func TestJoinDBClosesASessionThatItsUserDiscards(t *testing.T) {
+	onJoined(t, testdb.Remote, func(base *joinRig) {
+		r := newSessionRig(base, "")
+		noError(r, r.lockAndDiscard(r.Context()))
+		r.await(0, r.countLocks)
+	})
+}
+
+func TestJoinDBClosesASessionThatAHandlerDiscardsAfterItsCommit(t *testing.T) {
+	onSessions(t, func(r *sessionRig) {
+		r.handleAll(3, patience, func(msg *message.Message) error {
+			id := msg.Metadata["event_id"]
+			if id == "1" {
+				if err := r.lockAndDiscard(msg.Context()); err != nil {
+					return err
+				}
+			}
+			return r.insertName(msg.Context(), id)
+		})
+		r.wantCommittedAndClear("taken", "0", "1", "2")
+		r.await(0, r.countLocks)
+	})
+}
+
+func TestJoinDBKeepsASessionAfterAnotherErrorOfRaw(t *testing.T) {
+	onJoined(t, testdb.Remote, func(base *joinRig) {
+		r := newSessionRig(base, "")
+		r.db.SetMaxOpenConns(1)
+		conn := must(r.joined.Conn(r.Context()))(r)
+		var session int
+		noError(r, conn.QueryRowContext(r.Context(), r.ownSession).Scan(&session))
+		wantErrorIs(r, conn.Raw(func(any) error { return errors.ErrUnsupported }), errors.ErrUnsupported)
+		noError(r, conn.Close())
+		r.want(session, r.ownSession)
 	})
 }
