@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"database/sql"
 	"errors"
 	"strconv"
@@ -123,4 +124,35 @@ func TestUnrelatedMessagesWithOutputsRunOnceAboveReadCommitted(t *testing.T) {
 			})
 		}
 	}
+}
+
+// Code that assigns ctx = middleware.WithTx(ctx, tx) begins its next step with the context of one that has committed.
+func TestAfterCommitOfALaterStepWaitsForTheMessage(t *testing.T) {
+	onJoined(t, testdb.Servers, func(r *joinRig) {
+		var calls []string
+		stepsAnd := func(result error) txBody {
+			return func(ctx context.Context) error {
+				for _, name := range []string{"a", "b", "c"} {
+					ctx = middleware.WithTx(ctx, r.beginAndInsert(ctx, name))
+					middleware.AfterCommit(ctx, func() { calls = append(calls, name) })
+					if err := middleware.Commit(ctx); err != nil {
+						return err
+					}
+				}
+				return result
+			}
+		}
+		wantErrorIs(r, r.runAsHandler(stepsAnd(errNotYet)), errNotYet)
+		wantEqual(r, nil, calls)
+		r.wantCommittedAndClear()
+
+		noError(r, r.runAsHandler(stepsAnd(nil)))
+		wantEqual(r, []string{"a", "b", "c"}, calls)
+		r.wantCommittedAndClear("a", "b", "c")
+
+		// Outside a handler, each step is a transaction of its own.
+		calls = nil
+		wantErrorIs(r, stepsAnd(errNotYet)(r.Context()), errNotYet)
+		wantEqual(r, []string{"a", "b", "c"}, calls)
+	})
 }
