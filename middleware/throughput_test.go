@@ -201,3 +201,39 @@ func TestBatchMayFillInTheOutputsThatItsWrapperHasReturned(t *testing.T) {
 		require.Greater(r, largestBatch, 1, "no batch has formed")
 	})
 }
+
+func TestBatchFillsInOutputsThatShareTheirMetadata(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		common, outputs, largestBatch := message.Metadata{"type": "invoice"}, map[string]*message.Message{}, 0
+		ownMap := message.Metadata{}
+		batch := middleware.Batch(func(_ context.Context, msgs []*message.Message) error {
+			largestBatch = max(largestBatch, len(msgs))
+			for _, id := range []string{"a", "b", "c"} {
+				outputs[id].Metadata["number"] = id
+			}
+			// These writes do not go through the outputs.
+			common["day"], ownMap["day"] = "Monday", "Tuesday"
+			return nil
+		})
+		broker, published := aheadtest.NewSingleShard(), &topic{}
+		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(8)))
+		r.router.AddHandler("stock", "orders", broker, "invoices", published, func(msg *message.Message) ([]*message.Message, error) {
+			id := msg.Metadata["event_id"]
+			if outputs[id] = (&message.Message{UUID: id, Metadata: common}); id == "d" {
+				outputs[id].Metadata = ownMap
+			}
+			return []*message.Message{outputs[id]}, batch(msg)
+		})
+		broker.Send(event("a"), event("b"), event("c"), event("d"))
+		r.run(r.router)
+		wait.Until(r, "four outputs", func() bool { return len(published.messages()) == 4 })
+
+		require.Equal(r, 4, largestBatch)
+		var got []string
+		for _, msg := range published.messages() {
+			got = append(got, strings.Join([]string{msg.UUID, msg.Metadata["type"], msg.Metadata["number"], msg.Metadata["day"]}, "/"))
+		}
+		require.ElementsMatch(r, []string{"a/invoice/a/Monday", "b/invoice/b/Monday", "c/invoice/c/Monday", "d///Tuesday"}, got)
+	})
+}
