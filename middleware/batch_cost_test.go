@@ -157,3 +157,24 @@ func TestCodeBesideABatchCostsOneRollback(t *testing.T) {
 		}
 	})
 }
+
+func TestMessageForTwoBatchHandlersCostsOneRollback(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(r *rig) {
+		write, transactions := r.logged(), map[*sql.Tx]bool{}
+		var secondsBatches batchLog
+		first, second := new(batchLog).handler(write), secondsBatches.handler(returning(nil))
+		r.group(aheadtest.NewSingleShard(), 5, func(msg *message.Message) error {
+			if transactions[middleware.Tx(msg.Context())] = true; len(transactions) > 10 {
+				return write(msg) // This ends a loop of reruns, in which virtual time would stand still.
+			}
+			if strings.Contains("bc", msg.Metadata["event_id"]) {
+				return errors.Join(first(msg), second(msg))
+			}
+			return first(msg)
+		})
+		r.wantOrder("a b c d e")
+		wantEqual(r, "[b c]", fmt.Sprint(secondsBatches))
+		wantEqual(r, 2, len(transactions))
+	})
+}
