@@ -87,6 +87,17 @@ func LogWait(logger watermill.LoggerAdapter, source WaitSource, err error, field
 	logger.Error("Message waits", text.Loggable(err), fields)
 }
 
+// logLostDatabase names the messages that were running when an outage began. An outage uses up no attempt, so only these
+// lines can show that one message crashes the database again and again.
+func (t *transaction) logLostDatabase(err error) {
+	if !core.Raised(err, core.ErrLostInWork) {
+		return
+	}
+	for _, job := range t.suspects() {
+		t.executor.Logger.Info("Database was lost while the message ran", t.executor.Fields(job.Input, job))
+	}
+}
+
 // Warn reports a problem with the set-up once, in the log and to held doctor. The text names cause and remedy.
 func (e *Executor) Warn(warning string) {
 	if e.Member.Warn(warning) {

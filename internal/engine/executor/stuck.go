@@ -53,19 +53,16 @@ func (k *keptConnections) count(key string) (n int) {
 	return n
 }
 
-// noteStuck warns of a transaction that has kept its connection, and counts that against the message that ran last. That
-// message then runs alone, because only a job that runs alone can fail.
+// noteStuck warns of a transaction that has kept its connection, and counts that against its message, if that is known.
+// The message then runs alone, because only a job that runs alone can fail.
 func (t *transaction) noteStuck(err error) {
 	if !core.Raised(err, core.ErrStuck) {
 		return
 	}
-	e, begun := t.executor, t.progress.begun.Load()
-	e.Warn(core.ErrStuck.Error())
-	// A set-based handler runs for several messages at once, so none of them is known to be the cause.
-	if begun > 0 && (!t.shared || !e.setBased.Load()) {
-		job := t.jobs[t.claimed[begun-1]]
-		job.alone = true
-		e.kept.add(job.claim.Key, t.tx)
+	t.executor.Warn(core.ErrStuck.Error())
+	if suspects := t.suspects(); len(suspects) == 1 {
+		suspects[0].alone = true
+		t.executor.kept.add(suspects[0].claim.Key, t.tx)
 	}
 }
 

@@ -1,0 +1,96 @@
+package core_test
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+)
+
+// silentRollbacks opens connections whose rollbacks take a minute.
+type silentRollbacks struct {
+	driver driver.Driver
+	dsn    string
+	isOn   atomic.Bool
+}
+
+type silentConn struct {
+	driver.Conn
+	connector *silentRollbacks
+}
+
+type silentTx struct {
+	driver.Tx
+	connector *silentRollbacks
+}
+
+func (s *silentRollbacks) Driver() driver.Driver { return s.driver }
+
+func (s *silentRollbacks) Connect(context.Context) (driver.Conn, error) {
+	conn, err := s.driver.Open(s.dsn)
+	return silentConn{conn, s}, err
+}
+
+func (c silentConn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	tx, err := c.Conn.(driver.ConnBeginTx).BeginTx(ctx, options)
+	return silentTx{tx, c.connector}, err
+}
+
+func (tx silentTx) Rollback() error {
+	if tx.connector.isOn.Swap(false) {
+		time.Sleep(time.Minute)
+	}
+	return tx.Tx.Rollback()
+}
+
+func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.SQLite)
+	connector := &silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN}
+	synctest.Test(t, func(t *testing.T) {
+		db := sql.OpenDB(connector)
+		defer func() { noError(t, db.Close()) }()
+		store, started := open(t, db), time.Now()
+		_, err := store.Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
+			connector.isOn.Store(true)
+			return sql.ErrNoRows
+		})
+		require.Error(t, err)
+		require.NotErrorIs(t, err, core.ErrStuck)
+		require.GreaterOrEqual(t, time.Since(started), 5*time.Second, "the rollback was not overdue")
+		time.Sleep(2 * time.Minute)
+	})
+}
+
+func TestRollbackThatWaitsForARunningStatementIsNotStuck(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	running, finish := make(chan struct{}), make(chan struct{})
+	defer close(finish)
+	store := open(t, testdb.Hook(t, testdb.Open(t, testdb.SQLite), func(_ context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.Statement && e.Query == "SELECT 'slow'" {
+			close(running)
+			<-finish
+		}
+		return nil
+	}))
+	_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+		go func() { _, _ = tx.ExecContext(context.Background(), "SELECT 'slow'") }()
+		wait.Receive(t, "the statement to run", running)
+		cancel()
+		return ctx.Err()
+	})
+	require.ErrorIs(t, err, context.Canceled)
+	require.NotErrorIs(t, err, core.ErrStuck)
+}
