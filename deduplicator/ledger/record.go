@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strconv"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -28,6 +29,14 @@ type outcome struct {
 	state  string
 	result []byte
 	reason string // see row.reason
+}
+
+// insert records that the call starts. It reports false if the effect has a row already.
+func (e *execution) insert(ctx context.Context) (bool, error) {
+	handler, message := sqldb.EncodeKey(e.id.handler), sqldb.EncodeKey(e.id.message)
+	return escapingIfRefused(e.id.name, func(name string) (bool, error) {
+		return e.exec(ctx, e.queries.insert, e.key, handler, message, sqldb.EncodeKey(name), e.token, e.arguments)
+	})
 }
 
 func (e *execution) read(ctx context.Context) (r row, err error) {
@@ -86,7 +95,19 @@ func (e *execution) finishOnce(ctx context.Context, o outcome) (bool, error) {
 	if o.state == stateUnknown {
 		o.result = e.foreign.stored()
 	}
-	return e.exec(ctx, e.queries.finish, o.state, o.result, sql.NullString{String: text.Cut(o.reason), Valid: o.reason != ""}, e.key, e.token)
+	return escapingIfRefused(text.Cut(o.reason), func(reason string) (bool, error) {
+		return e.exec(ctx, e.queries.finish, o.state, o.result, sql.NullString{String: reason, Valid: reason != ""}, e.key, e.token)
+	})
+}
+
+// escapingIfRefused writes a text that only people read. If the database's encoding lacks one of its characters, it
+// writes the text again in ASCII, with escapes such as \u20ac.
+func escapingIfRefused(value string, write func(value string) (bool, error)) (changed bool, err error) {
+	if changed, err = write(value); !sqldb.Unstorable(err) {
+		return changed, err
+	}
+	quoted := strconv.QuoteToASCII(value)
+	return write(quoted[1 : len(quoted)-1])
 }
 
 // notStarted returns the error for a ledger statement that failed before the call. That statement may still have marked
