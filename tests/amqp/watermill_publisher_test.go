@@ -1,6 +1,8 @@
 package amqp_test
 
 import (
+	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -117,6 +119,65 @@ func TestWatermillPublisherRefusesAHeaderThatTheClientCannotEncode(t *testing.T)
 			return p
 		}}
 		require.ErrorIs(f, f.watermillPublisher(config).Publish(f.topic, newMessage("a", "")), ordering.ErrInvalidMessage)
+	})
+}
+
+var errNoRegistry = errors.New("the registry of exchanges does not respond")
+
+// unreliableBuilder fails without the broker having closed the channel, until it is repaired.
+type unreliableBuilder struct {
+	stock.DefaultTopologyBuilder
+	isRepaired atomic.Bool
+}
+
+func (b *unreliableBuilder) ExchangeDeclare(ch *amqp.Channel, name string, config stock.Config) error {
+	if !b.isRepaired.Load() {
+		return errNoRegistry
+	}
+	return b.DefaultTopologyBuilder.ExchangeDeclare(ch, name, config)
+}
+
+func TestPublishFailsWhileItsTopologyBuilderDoes(t *testing.T) {
+	t.Parallel()
+	for name, settings := range map[string]struct {
+		isTransactional bool
+		poolSize        int
+	}{
+		"confirms":                 {},
+		"transactions":             {isTransactional: true},
+		"a pool with transactions": {isTransactional: true, poolSize: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(f *fixture) {
+				config, builder := f.declareWithWatermill(f.watermillConfig(nil)), &unreliableBuilder{}
+				config.TopologyBuilder, config.Publish.ChannelPoolSize = builder, settings.poolSize
+				config.Publish.Transactional, config.Publish.ConfirmDelivery = settings.isTransactional, !settings.isTransactional
+				publisher, first, second := f.watermillPublisher(config), newMessage("a", "1"), newMessage("a", "2")
+
+				var failed *ordering.PublishError
+				require.ErrorAs(f, publisher.Publish(f.topic, first, second), &failed)
+				require.ErrorIs(f, failed, errNoRegistry)
+				require.Equal(f, []string{first.UUID, second.UUID}, failed.Unsent)
+
+				builder.isRepaired.Store(true)
+				require.NoError(f, publisher.Publish(f.topic, first, second))
+				require.Equal(f, 2, f.depth(f.plainQueue()))
+			})
+		})
+	}
+}
+
+// A publisher that declared the exchange again would get confirmations for messages that no queue stores.
+func TestPooledPublisherFailsWhileItsExchangeIsDeleted(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		publisher, _ := f.proxiedPublisher(1)
+		f.with(func(ch *amqp.Channel) { require.NoError(f, ch.ExchangeDelete(f.topic, false, false)) })
+		for range 5 {
+			require.Error(f, publisher.Publish(f.topic, newMessage("a", "no queue")))
+		}
+		f.declareWithWatermill(f.watermillConfig(nil))
+		f.publish(publisher, newMessage("a", "bound again"))
+		require.Equal(f, 2, f.depth(f.plainQueue()))
 	})
 }
 
