@@ -2,6 +2,7 @@ package amqpshard
 
 import (
 	"bytes"
+	"context"
 	"crypto/rand"
 	"io"
 	"net"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 func TestDialKeepsTheURLsConnectionTimeout(t *testing.T) {
@@ -74,6 +76,49 @@ func TestClientsOwnRecoveryIsTurnedOffInACopy(t *testing.T) {
 	require.Nil(t, Config{Connection: given}.withDefaults().Connection.Recovery)
 	require.Nil(t, WatermillOptions{}.config(stock.ConnectionConfig{AmqpConfig: &given}).Connection.Recovery)
 	require.NotNil(t, given.Recovery)
+}
+
+// frozenConn is a connection to a node that can freeze. From then on, a write blocks until the connection is closed.
+type frozenConn struct {
+	net.Conn
+	isFrozen atomic.Bool
+	closed   context.Context
+	onClose  context.CancelFunc
+}
+
+func (c *frozenConn) Write(p []byte) (int, error) {
+	if c.isFrozen.Load() {
+		<-c.closed.Done()
+	}
+	return c.Conn.Write(p)
+}
+
+func (c *frozenConn) Close() error {
+	defer c.onClose()
+	return c.Conn.Close()
+}
+
+func TestBlockedWriteEndsWithItsConnectionsHeartbeats(t *testing.T) {
+	t.Parallel()
+	config := Config{URLs: []string{need.Variable(t, "TEST_AMQP4_URL")}}
+	config.Connection.Heartbeat = 2 * time.Second
+	var socket *frozenConn
+	config.Connection.Dial = func(network, address string) (_ net.Conn, err error) {
+		socket = &frozenConn{}
+		socket.closed, socket.onClose = context.WithCancel(t.Context())
+		socket.Conn, err = new(net.Dialer).DialContext(t.Context(), network, address)
+		return socket, err
+	}
+	conn, err := dial(t.Context(), config, "test")
+	require.NoError(t, err)
+	defer conn.close()
+	ch, err := conn.Channel()
+	require.NoError(t, err)
+
+	socket.isFrozen.Store(true)
+	result := make(chan error, 1)
+	go func() { result <- ch.Publish(amqp.DefaultExchange, "", false, false, amqp.Publishing{}) }()
+	require.Error(t, wait.Receive(t, "the end of the write", result))
 }
 
 // greetingConn records when an instance sends its first heartbeat.
