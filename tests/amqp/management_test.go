@@ -37,7 +37,9 @@ func (f *fixture) manage(method, path, body string) []byte {
 
 func (f *fixture) managementURL() string {
 	variable := "TEST_AMQP_MANAGEMENT_URL"
-	if f.url == os.Getenv("TEST_AMQP4_URL") {
+	address, err := url.Parse(f.url)
+	require.NoError(f, err)
+	if newer, err := url.Parse(os.Getenv("TEST_AMQP4_URL")); err == nil && newer.Host == address.Host {
 		variable = "TEST_AMQP4_MANAGEMENT_URL"
 	}
 	require.NotEmpty(f, os.Getenv(variable), "set %s, or run the tests through tests/services", variable)
@@ -64,18 +66,46 @@ func (f *fixture) applyPolicyWithPriority(priority int, definition string) {
 // permissions are regular expressions, in which TOPIC stands for the fixture's topic.
 type permissions struct{ configure, write, read string }
 
+const password = "test"
+
+// newUser creates a user who has no permissions yet, and returns the name.
+func (f *fixture) newUser() string {
+	f.Helper()
+	name := watermill.NewShortUUID()
+	f.manage(http.MethodPut, "users/"+name, fmt.Sprintf(`{"password":%q,"tags":"management"}`, password))
+	f.Cleanup(func() { f.manage(http.MethodDelete, "users/"+name, noBody) })
+	return name
+}
+
+// permit replaces a user's permissions in the fixture's virtual host.
+func (f *fixture) permit(user string, p permissions) {
+	f.Helper()
+	body := fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, p.configure, p.write, p.read)
+	f.manage(http.MethodPut, "permissions/"+f.vhost()+"/"+user, strings.ReplaceAll(body, "TOPIC", f.topic))
+}
+
 // user makes a config connect as a new user.
 func (f *fixture) user(p permissions) func(*amqpshard.Config) {
 	f.Helper()
-	name := watermill.NewShortUUID()
-	f.manage(http.MethodPut, "users/"+name, `{"password":"test","tags":"management"}`)
-	f.Cleanup(func() { f.manage(http.MethodDelete, "users/"+name, noBody) })
-	body := fmt.Sprintf(`{"configure":%q,"write":%q,"read":%q}`, p.configure, p.write, p.read)
-	f.manage(http.MethodPut, "permissions/"+f.vhost()+"/"+name, strings.ReplaceAll(body, "TOPIC", f.topic))
+	name := f.newUser()
+	f.permit(name, p)
 	address, err := url.Parse(f.url)
 	require.NoError(f, err)
-	address.User = url.UserPassword(name, "test")
+	address.User = url.UserPassword(name, password)
 	return func(c *amqpshard.Config) { c.URLs = []string{address.String()} }
+}
+
+// newVirtualHost returns a fixture in a new virtual host, which is deleted with all its contents at the end.
+func (f *fixture) newVirtualHost() *fixture {
+	f.Helper()
+	name := "test" + watermill.NewShortUUID()
+	f.manage(http.MethodPut, "vhosts/"+name, "{}")
+	f.Cleanup(func() { f.manage(http.MethodDelete, "vhosts/"+name, noBody) })
+	address, err := url.Parse(f.url)
+	require.NoError(f, err)
+	f.manage(http.MethodPut, "permissions/"+name+"/"+address.User.Username(), `{"configure":".*","write":".*","read":".*"}`)
+	address.Path = "/" + name
+	return connect(f.T, address.String())
 }
 
 // atLeast reports whether the broker has this version or a later one.
