@@ -2,11 +2,13 @@ package amqp_test
 
 import (
 	"fmt"
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
 
 	amqp "github.com/rabbitmq/amqp091-go"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -123,5 +125,44 @@ func TestLongestTopicName(t *testing.T) {
 		f.readAhead(config).WantPayloadsFromTo(1, 1)
 		config.Shards = 2
 		require.ErrorIs(f, brokers.Open(amqpshard.NewSubscriber(config, nil))(f).SubscribeInitialize(f.topic), ordering.ErrShards)
+	})
+}
+
+func TestLimitsOfAVirtualHostAreNamed(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f = f.newVirtualHost()
+		subscriber := brokers.Open(amqpshard.NewSubscriber(f.config(oneShard), nil))(f)
+		limit := func(name string, value int) {
+			f.manage(http.MethodPut, "vhost-limits/"+f.vhost()+"/"+name, fmt.Sprintf(`{"value":%d}`, value))
+		}
+		const unlimited = -1
+
+		limit("max-queues", 0)
+		err := subscriber.SubscribeInitialize(f.topic)
+		assert.ErrorContains(f, err, "queue limit")
+		assert.NotContains(f, fmt.Sprint(err), "other settings")
+		limit("max-queues", unlimited)
+
+		limit("max-connections", 0)
+		assert.ErrorContains(f, subscriber.SubscribeInitialize(f.topic), "connection limit")
+		limit("max-connections", unlimited)
+
+		f.with(func(ch *amqp.Channel) {
+			_, err := ch.QueueDeclare(f.plainQueue(), true, false, false, false, nil)
+			require.NoError(f, err)
+		})
+		require.ErrorContains(f, subscriber.SubscribeInitialize(f.topic), "it exists with other settings")
+	})
+}
+
+// The subscriber could not restore the binding if somebody deleted it, and the group would miss messages in silence.
+func TestWithdrawnPermissionToBindTheGroupIsReported(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		config := f.config(oneShard, f.user(permissions{groupAndTopic, groupOnly, groupAndTopic}))
+		address, err := url.Parse(config.URLs[0])
+		require.NoError(f, err)
+		r := f.readAhead(config)
+		f.permit(address.User.Username(), permissions{groupAndTopic, groupOnly, groupOnly})
+		r.AwaitWarning(fmt.Sprintf("needs read permission on %q", f.topic))
 	})
 }
