@@ -1,9 +1,11 @@
 package amqp_test
 
 import (
+	"bytes"
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -11,7 +13,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
@@ -208,4 +213,46 @@ func TestEachLossOfThePoisonQueueIsReportedBeforeItIsCreatedAgain(t *testing.T) 
 			require.ErrorContains(poison, log.Errors()[losses].Err, fmt.Sprintf("%q has been deleted", poison.plainQueue()))
 		}
 	})
+}
+
+func TestDeadLettersAreCountedAgainWhenAnotherInstanceHasRestoredThePoisonQueue(t *testing.T) {
+	t.Parallel()
+	f, log := connect(t, services.Value(t, services.AMQP4)), logs.NewRecorder()
+	config, poison := f.config(oneShard), *f
+	poison.topic = f.groupsPoisonTopic()
+	subscriber := brokers.Open(amqpshard.NewSubscriber(config, log))(f)
+	counter := prefetch.SubscriptionsOf(subscriber)
+	require.NoError(f, subscriber.InitializePoisonTopic(poison.topic))
+	counter.CountDeadLetters(poison.topic, log)
+	poison.deleteUnreadQueue()
+	f.subscribe(subscriber)
+	f.awaitLogged(log, "has been deleted")
+
+	poison.subscriber(config)
+	require.NoError(f, f.publisher(config).Publish(poison.topic, f.failedMessage()))
+	wait.Until(f, "a count of one dead letter", func() bool {
+		found, isKnown := counter.DeadLetters(poison.topic)
+		return isKnown && found.Count == 1
+	})
+	require.Len(f, log.Errors(), 1)
+}
+
+// The broker logs each request for a missing queue.
+func TestDeletedPoisonQueueIsNotAskedForUnlessItsDeadLettersAreCounted(t *testing.T) {
+	if !need.Long() {
+		t.Skip("it waits for two more checks of the queue; set TEST_LONG=1")
+	}
+	t.Parallel()
+	f, log := connect(t, services.Value(t, services.AMQP4)), logs.NewRecorder()
+	network, through := f.through(f)
+	poison := *f
+	poison.topic = f.groupsPoisonTopic()
+	subscriber := brokers.Open(amqpshard.NewSubscriber(f.config(oneShard, through), log))(f)
+	require.NoError(f, subscriber.InitializePoisonTopic(poison.topic))
+	poison.deleteUnreadQueue()
+	f.subscribe(subscriber)
+	f.awaitLogged(log, "has been deleted")
+
+	asked := network.FreezeAt(func(data []byte) bool { return bytes.Contains(data, []byte(poison.plainQueue())) })
+	require.Never(f, func() bool { return isClosed(asked) }, 35*time.Second, time.Second)
 }
