@@ -71,6 +71,24 @@ func TestDeadLetterFailsUntilAQueueHasIt(t *testing.T) {
 	}
 }
 
+// The publisher's config need not describe the poison queue, and an AMQP transaction hides a quorum queue's refusal.
+func TestDeadLetterOfATransactionalPublisherFailsWhileItsQuorumQueueIsFull(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		f.watermillSubscriber(f.watermillConfig(amqp.Table{
+			amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.QueueMaxLenArg: 1, amqp.QueueOverflowArg: amqp.QueueOverflowRejectPublish,
+		}))
+		config, stored := f.watermillConfig(nil), new(confirmations)
+		config.Publish.ConfirmDelivery, config.Publish.Transactional = false, true
+		publisher := f.watermillPublisher(config)
+		var err error
+		for range 5 {
+			err = publisher.Publish(f.topic, stored.deadLetter())
+		}
+		require.Error(f, err)
+		require.EqualValues(f, f.depth(f.plainQueue()), *stored)
+	})
+}
+
 func TestReasonIsCutToTheRoomInAFrame(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		messages := f.subscribe(f.subscriber(f.config()))
