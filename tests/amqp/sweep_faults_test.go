@@ -7,10 +7,14 @@ import (
 	"slices"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
+	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
+	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
@@ -119,19 +123,48 @@ func closeFrozenPublisher(s *site) {
 	s.trial.Stop(publisher)
 }
 
-// publishToAFullQueue ends the fault by deleting the policy that limits the queue.
-func publishToAFullQueue(s *site) {
-	s.declare()
+// overfill limits the topic's queues by a policy, lets the publisher under test exceed that limit, and deletes the policy.
+func (s *site) overfill() {
+	publisher := s.testedPublisher()
+	s.store(publisher, events(1, 0)...)
 	policy := fmt.Sprintf("policies/%s/%s", s.vhost(), s.topic)
 	s.manage(http.MethodPut, policy, fmt.Sprintf(
 		`{"pattern":%q,"apply-to":"queues","definition":{"max-length":5,"overflow":"reject-publish"}}`, "^"+s.topic))
-	publisher, failures := s.testedPublisher(), 0
-	s.keepTrying("several refusals", func() bool {
-		failures += s.publishAtOnce(publisher, events(3, 0), events(3, 0))
-		return failures >= 6
+	s.keepTrying("a full queue", func() (isFull bool) {
+		s.with(func(ch *amqp.Channel) {
+			require.NoError(s, ch.Confirm(false))
+			for i := 0; i < 10 && !isFull; i++ {
+				filler, err := ch.PublishWithDeferredConfirm(s.topic, "0.0.0.0.0.0.0.0", false, false, amqp.Publishing{
+					Headers: amqp.Table{stock.DefaultMessageUUIDHeaderKey: watermill.NewUUID(), ordering.PartitionKeyMetadata: "0"},
+				})
+				require.NoError(s, err)
+				isFull = !filler.Wait()
+			}
+		})
+		return isFull
 	})
+	for range 3 {
+		s.publishAtOnce(publisher, events(3, 0), events(1, 0))
+	}
 	s.manage(http.MethodDelete, policy, noBody)
+}
+
+func publishToAFullQueue(s *site) {
+	s.declare()
+	s.overfill()
 	s.startReading(s.direct())
+}
+
+// publishToAForeignFullQueue has a publisher whose config does not say that the queue is a quorum queue.
+func publishToAForeignFullQueue(s *site) {
+	s.watermillSubscriber(quorumConfig(s.url, s.shards))
+	s.overfill()
+	s.trial.Stored = func() (uuids []string) {
+		for _, d := range s.consume(s.plainQueue(), s.depth(s.plainQueue())) {
+			uuids = append(uuids, fmt.Sprint(d.Headers[stock.DefaultMessageUUIDHeaderKey]))
+		}
+		return uuids
+	}
 }
 
 // readSlowly expects a backlog to arrive over a slow link, without a lost connection.
@@ -247,6 +280,20 @@ func withoutRoutingKeys(s *site) func() {
 	path := "topic-permissions/" + s.vhost() + "/" + s.user
 	s.manage(http.MethodPut, path, fmt.Sprintf(`{"exchange":%q,"write":"^$","read":".*"}`, s.topic+".group"))
 	return func() { s.manage(http.MethodDelete, path, noBody) }
+}
+
+func denyStart(deny denial) func(*site) {
+	return func(s *site) {
+		s.admitSubscriber()
+		grantAgain, subscriber := deny(s), s.openSubscriber(s.tested)
+		err := s.trial.Read(subscriber, s.topic)
+		wait.Until(s, "a refusal", s.isRefused.Load)
+		grantAgain()
+		if err != nil {
+			require.NoError(s, s.trial.Read(subscriber, s.topic), "the first attempt has returned: %v", err)
+		}
+		s.store(s.openPublisher(s.direct()), events(10, 0)...)
+	}
 }
 
 // A channel remembers the permissions that it has used, so the following faults make the client open new ones.

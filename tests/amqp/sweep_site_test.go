@@ -201,10 +201,11 @@ func (s *site) keepTrying(what string, attempt func() bool) {
 func (s *site) awaitBinding(queue string) {
 	s.Helper()
 	type binding struct{ Source string }
+	bypass := s.topic + ".group.unrouted.m"
 	s.keepTrying("the binding of "+queue, func() bool {
 		var bindings []binding
 		path := fmt.Sprintf("queues/%s/%s/bindings", s.vhost(), queue)
 		require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, path, noBody), &bindings))
-		return slices.ContainsFunc(bindings, func(b binding) bool { return b.Source != amqp.DefaultExchange })
+		return slices.ContainsFunc(bindings, func(b binding) bool { return b.Source != amqp.DefaultExchange && b.Source != bypass })
 	})
 }

@@ -29,10 +29,14 @@ var (
 	quorumQueue  = clientKind{name: "quorum queue", config: quorumConfig}
 
 	pooled              = clientKind{name: "pool", config: quorumConfig, poolSize: 2}
-	transactional       = clientKind{name: "transactions", config: quorumConfig, isTransactional: true}
+	transactional       = clientKind{name: "transactions", config: classicConfig, isTransactional: true}
 	pooledTransactional = clientKind{name: "pool with transactions", config: classicConfig, isTransactional: true, poolSize: 2}
+	quorumTransactional = clientKind{name: "transactions on a quorum queue", config: quorumConfig, isTransactional: true}
+	hashedTransactional = clientKind{name: "transactions on shards", config: hashedConfig, isTransactional: true}
 
-	allPublishers  = []clientKind{ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional}
+	allPublishers = only(
+		ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional, quorumTransactional, hashedTransactional,
+	)
 	allSubscribers = []clientKind{ownShards, hashedShards, classicQueue, quorumQueue}
 	allSharded     = only(ownShards, hashedShards)
 )
@@ -60,6 +64,8 @@ type sweptFault struct {
 
 func linkAndQueueFaults() []sweptFault {
 	return []sweptFault{
+		{"publisher/full queue", allPublishers, publishToAFullQueue},
+		{"publisher/full quorum queue of another config", only(classicQueue, transactional), publishToAForeignFullQueue},
 		{"publisher/slow link", allPublishers, publishOverASlowLink},
 		{"publisher/link too slow for the timeout", allPublishers, publishBeyondTheTimeout},
 		{"publisher/freeze in a large message", allPublishers, freezeInALargeMessage},
@@ -71,7 +77,6 @@ func linkAndQueueFaults() []sweptFault {
 		{"publisher/freeze before Close", allPublishers, closeFrozenPublisher},
 		{"publisher/no write on the topic", allPublishers, denyPublisher(without("write", "TOPIC"))},
 		{"publisher/no access to the virtual host", allPublishers, denyPublisher(withoutVirtualHost)},
-		{"publisher/full queue", allPublishers, publishToAFullQueue},
 
 		{"subscriber/slow link", allSubscribers, readOverASlowLink},
 		{"subscriber/slow link while rerouting", only(ownShards), rerouteOverASlowLink},
@@ -86,6 +91,7 @@ func linkAndQueueFaults() []sweptFault {
 		{"subscriber/freeze before Close", allSubscribers, closeFrozenSubscriber},
 		{"subscriber/no access to the virtual host", allSubscribers, denyReconnect(withoutVirtualHost)},
 		{"subscriber/no routing key on the group's exchange", only(ownShards), denyReconnect(withoutRoutingKeys)},
+		{"subscriber/no write on the number of shards", only(hashedShards), denyStart(without("write", `TOPIC\.group has .*`))},
 	}
 }
 
@@ -104,10 +110,10 @@ func permissionFaults() (faults []sweptFault) {
 		{"the bypass", `TOPIC\.group\.unrouted\.m`, "configure write read", only(ownShards), unrouted},
 		{"the heartbeats' queues", `TOPIC\.group\.m\..*`, "configure write read", allSharded, ""},
 		{"the heartbeats' exchange", `TOPIC\.group\.m`, "configure write read", only(hashedShards), ""},
-		{"the number of shards", `TOPIC\.group has .*`, "write", only(hashedShards), shard},
 	} {
 		for permission := range strings.FieldsSeq(resource.permissions) {
 			name, deny := fmt.Sprintf("subscriber/no %s on %s", permission, resource.name), without(permission, resource.pattern)
+			faults = append(faults, sweptFault{name + " at the start", resource.kinds, denyStart(deny)})
 			faults = append(faults, sweptFault{name + " at a reconnect", resource.kinds, denyReconnect(deny)})
 			if resource.restored != "" {
 				faults = append(faults, sweptFault{name + " at a restoration", resource.kinds, denyRestoration(deny, resource.restored)})
@@ -119,6 +125,7 @@ func permissionFaults() (faults []sweptFault) {
 
 // shortCells run in the short form too, on both versions.
 var shortCells = []string{
+	"publisher/full queue/transactions on a quorum queue",
 	"publisher/freeze in a large message/shards",
 	"publisher/freeze at a commit/pool with transactions",
 	"publisher/no write on the topic/pool",
@@ -130,8 +137,15 @@ var shortCells = []string{
 	"subscriber/no read on the queues at a reconnect/consistent hash",
 }
 
+var (
+	refusedPool       = brokers.Limit{Promise: brokers.PublishingResumes, Link: "docs/brokers/rabbitmq.md#limits"}
+	unreportedRefusal = brokers.Limit{Promise: brokers.ConfirmedIsStored, Link: "docs/brokers/watermill.md#transactions"}
+)
+
 var statedLimits = map[string]brokers.Limit{
-	"amqp/publisher/full queue/pool": {Promise: brokers.PublishingResumes, Link: "docs/brokers/rabbitmq.md#limits"},
+	"amqp/publisher/full queue/pool":                                   refusedPool,
+	"amqp/publisher/full quorum queue of another config/transactions":  unreportedRefusal,
+	"amqp4/publisher/full quorum queue of another config/transactions": unreportedRefusal,
 }
 
 func TestBrokerSweep(t *testing.T) {
