@@ -72,7 +72,7 @@ func (t *topics) usedOffsets(ctx context.Context, topic string, shards int) ([]i
 		UNION ALL SELECT shard, MAX(message_offset) FROM sqlshard_messages WHERE topic = ? GROUP BY shard`
 	offsets := make([]int64, shards)
 	rows, err := t.DB.QueryContext(ctx, t.dialect.Rebind(query), topic, topic)
-	return offsets, sqldb.EachRow(rows, err, func() error {
+	err = sqldb.EachRow(rows, err, func() error {
 		var shard uint
 		var offset int64
 		err := rows.Scan(&shard, &offset)
@@ -81,6 +81,11 @@ func (t *topics) usedOffsets(ctx context.Context, topic string, shards int) ([]i
 		}
 		return err
 	})
+	if sqldb.PermissionDenied(err) {
+		// A publisher with DDL permission works without reading these tables. Subscribers report a group that is ahead.
+		return offsets, nil
+	}
+	return offsets, err
 }
 
 // join records the group, so that messages are kept for it.

@@ -42,7 +42,8 @@ const (
 	atDelete   = `delete from`
 )
 
-// The lists omit the statements of the constructors, which share one timeout.
+// The lists omit the statements of the constructors, which share one timeout, and the query with which a publisher
+// checks the size of an oversized message. pgx sends a statement's text only once on each connection.
 var (
 	creatingStatements = []statement{
 		{name: "counting the shards", pattern: `count\(\*\) from sqlshard_shards`},
@@ -86,11 +87,9 @@ var (
 
 // onlyForCreating has the permissions that a client no longer uses once its topic and its consumer group exist.
 var onlyForCreating = map[string]bool{
-	"publisher/INSERT ON sqlshard_shards":   true,
-	"publisher/SELECT ON sqlshard_groups":   true,
-	"publisher/SELECT ON sqlshard_messages": true,
-	"subscriber/INSERT ON sqlshard_shards":  true,
-	"subscriber/INSERT ON sqlshard_groups":  true,
+	"publisher/INSERT ON sqlshard_shards":  true,
+	"subscriber/INSERT ON sqlshard_shards": true,
+	"subscriber/INSERT ON sqlshard_groups": true,
 }
 
 // fault is a row of the sweep. It gives a cell for each database.
@@ -432,7 +431,11 @@ func (c *cell) withdrawFromPublisher(permission string, isRunning bool) {
 	if isRunning {
 		require.NoError(c, c.Publish(publisher, topic, event("a", "1")))
 	}
-	without(user, permission, func() { require.Error(c, c.Publish(publisher, topic, event("a", "2"))) })
+	without(user, permission, func() {
+		err := c.Publish(publisher, topic, event("a", "2"))
+		isDispensable := permission == "SELECT ON sqlshard_groups" || permission == "SELECT ON sqlshard_messages"
+		require.Equal(c, isDispensable, err == nil, "Publish has returned %v", err)
+	})
 }
 
 func (c *cell) withdrawFromSubscriber(permission string, isRunning bool) {
