@@ -5,14 +5,19 @@ import (
 	"database/sql"
 	"fmt"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // oldRowInserts take an expression for the time of row i, and the rows' source.
@@ -89,6 +94,91 @@ func TestBatchesDeleteAllOldRowsAndNoOthers(t *testing.T) {
 		require.EqualValues(t, 3*n-3, must(store.Clean(t.Context(), "stock"))(t))
 		testdb.Want(t, db, 2, "SELECT COUNT(*) FROM processed_messages WHERE message_key IN ('2000', '3000')")
 		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM external_effects WHERE message_key = '1500'")
+	})
+}
+
+// expiry is the age at which a row is deleted under a retention of a day.
+const expiry = day + time.Hour
+
+// numbersAfter is testdb.Numbers for the n numbers after first.
+func numbersAfter(first, n int) string {
+	return fmt.Sprintf("(SELECT i + %d AS i FROM %s) later", first, testdb.Numbers(n))
+}
+
+// wantTwoInstancesToClean gives each table a few batches of old rows, which two instances must delete together.
+func wantTwoInstancesToClean(t *testing.T, db *sqldb.Database, connect func() *sql.DB) {
+	t.Helper()
+	const old = 2500
+	for table := range oldRowInserts {
+		insertOldRows(t, db, table, old, 1000)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+	defer cancel()
+	var instances sync.WaitGroup
+	for _, store := range []*deduplicator.Store{
+		open(t, connect(), deduplicator.Retention(day)), open(t, connect(), deduplicator.Retention(day)),
+	} {
+		instances.Go(func() {
+			if deleted, err := store.Clean(ctx, "stock"); err != nil {
+				t.Errorf("after %d rows: %v", deleted, err)
+			}
+		})
+	}
+	instances.Wait()
+	for table, column := range map[string]string{
+		"processed_messages": "processed_at", "trail": "done_at", "external_effects": "first_tried_at",
+	} {
+		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM "+table+" WHERE "+column+" < '2002-01-01'")
+	}
+}
+
+func TestCleanReturnsAlthoughRowsExpireAsFastAsItDeletesThem(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		if database.Driver == testdb.SQLite {
+			database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
+		}
+		db := open(t, database.Open(t)).Database()
+		var batches atomic.Int64
+		wantTwoInstancesToClean(t, db, func() *sql.DB {
+			var isTrailBatch atomic.Bool
+			return testdb.Hook(t, database.Open(t), func(ctx context.Context, e sqlhook.Event) (err error) {
+				if strings.Contains(e.Query, "DELETE") && strings.Contains(e.Query, "done_at") {
+					isTrailBatch.Store(true)
+				}
+				if e.Step == sqlhook.CommitDone && isTrailBatch.Swap(false) {
+					source := numbersAfter(10_000*int(batches.Add(1)), 1000)
+					_, err = db.ExecContext(ctx, "INSERT INTO trail "+fmt.Sprintf(oldRowInserts["trail"], db.Dialect.FromNow(-expiry), source))
+				}
+				return err
+			})
+		})
+		require.Positive(t, batches.Load(), "no rows expired meanwhile")
+	})
+}
+
+func TestTwoInstancesCleanWhileAThousandRowsExpireEachSecond(t *testing.T) {
+	t.Parallel()
+	if !need.Long() {
+		t.Skip("only in the long form")
+	}
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		if database.Driver == testdb.SQLite {
+			database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
+		}
+		db := open(t, database.Open(t), deduplicator.Retention(day)).Database()
+		const first, seconds = 10_000, 180
+		began := time.Now().Add(-expiry)
+		at := db.Dialect.FromEpoch(fmt.Sprintf("%d + (i - %d) * 1000", began.UnixMicro(), first))
+		for table, insert := range oldRowInserts {
+			exec(t, db.DB, "INSERT INTO "+table+" "+fmt.Sprintf(insert, at, numbersAfter(first, seconds*1000)))
+		}
+		beforeCleaning := db.Dialect.FromEpoch(fmt.Sprint(time.Now().Add(-expiry).UnixMicro()))
+		wantTwoInstancesToClean(t, db, func() *sql.DB { return database.Open(t) })
+		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM processed_messages WHERE processed_at < "+beforeCleaning)
+		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM trail WHERE done_at < "+beforeCleaning)
+		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM external_effects WHERE first_tried_at < "+beforeCleaning)
+		require.Positive(t, count(t, db.DB, "SELECT COUNT(*) FROM external_effects"), "the rows had stopped expiring")
 	})
 }
 
