@@ -234,6 +234,61 @@ func TestOnlyADeadLetterWhosePublishBlocksIsLoggedAsWaiting(t *testing.T) {
 	}
 }
 
+func TestPanicOfThePoisonPublisherCountsAsARefusal(t *testing.T) {
+	onService(t, func(s *service) {
+		var publishes atomic.Int32
+		s.beforePublish = func() {
+			if publishes.Add(1) <= 3 {
+				panic("the publisher has a defect")
+			}
+		}
+		s.startAndSendFirst(failsWith(middleware.Permanent(errors.New("rejected"))), s.failureHandling())
+		s.broker.AwaitAcks(s)
+		require.EqualValues(s, 1, s.calls.Load())
+		require.EqualValues(s, 1, s.poisoned.Load())
+	})
+}
+
+// panickingObserver is a FailureObserver that panics in one of its functions.
+type panickingObserver struct {
+	middleware.Observer
+	function string
+}
+
+func (o panickingObserver) enter(function string) {
+	if function == o.function {
+		panic("the observer has a defect")
+	}
+}
+
+func (panickingObserver) Watch(string)                              {}
+func (o panickingObserver) Poisoned(context.Context, string, error) { o.enter("Poisoned") }
+
+func (o panickingObserver) Waits(context.Context, string) func() {
+	o.enter("Waits")
+	return func() { o.enter("ended") }
+}
+
+func TestPanicOfAFailureObserverIsOnlyLogged(t *testing.T) {
+	t.Parallel()
+	for function, lines := range map[string]int{"Poisoned": 1, "Waits": 1, "ended": 1, "none": 0} {
+		t.Run(function, func(t *testing.T) {
+			onServiceWithStore(t, func(s *service, store *deduplicator.Store) {
+				observe := middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) {
+					return panickingObserver{function: function}, nil
+				})
+				handling := testdb.Must(middleware.NewFailureHandling(store, s, nil, "poison", observe, middleware.Logger(s.log)))(s)
+				s.startAndSendFirst(failsWith(middleware.Permanent(errors.New("rejected"))), handling)
+				time.Sleep(time.Minute)
+				require.EqualValues(s, 1, s.calls.Load())
+				require.EqualValues(s, 1, s.poisoned.Load())
+				isOther := func(entry logs.Entry) bool { return entry.Msg != "FailureObserver panicked" }
+				require.Len(s, slices.DeleteFunc(s.log.Errors(), isOther), lines)
+			})
+		})
+	}
+}
+
 func TestMessageWithAMissingParentGetsNoAttemptAfterTheShutdown(t *testing.T) {
 	onService(t, func(s *service) {
 		stop := s.startAndSendFirst(failsWith(&pgconn.PgError{Code: "23503"}), s.failureHandling(), s.onePlace())
