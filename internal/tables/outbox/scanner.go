@@ -63,6 +63,9 @@ func (s *scanner) poll(ctx context.Context, now time.Time, found func(header)) (
 		}
 		reportHeads(headers, found)
 		s.large, s.nextSweep = len(headers) == smallBacklog, now
+		if s.large {
+			s.table.watchSize(ctx, 0)
+		}
 		return s.large, nil
 	}
 	if now.Sub(s.tailRead) > lookBack {
@@ -167,6 +170,9 @@ func (s *scanner) readTail(ctx context.Context, now time.Time, seen func(header)
 		return false, err
 	}
 	s.tailRead = now
+	if len(headers) >= smallBacklog {
+		s.table.watchSize(ctx, 0)
+	}
 	if len(headers) == 0 {
 		return false, nil
 	}
