@@ -148,6 +148,7 @@ func (f *feed) supply(ctx context.Context, done <-chan struct{}) (err error) {
 func (f *feed) ping(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, aliveEvery)
 	defer cancel()
+	defer f.reader.reportHang(ctx)()
 	_, err := f.tx.ExecContext(ctx, "SELECT 1")
 	return err
 }
@@ -189,6 +190,7 @@ func (f *feed) isHeldUp() bool {
 // read queues up to limit further messages, within Config.PrefetchBytes, and returns their number. It calls
 // progress for each message that has arrived.
 func (f *feed) read(ctx context.Context, limit int, progress func()) (int, error) {
+	defer f.reader.reportHang(ctx)()
 	count, err := f.measure(ctx, limit)
 	if err != nil || count == 0 {
 		return 0, err
@@ -265,6 +267,13 @@ const (
 	// endIfSilent makes PostgreSQL end an idle transaction and release its locks, in case this instance's machine has
 	// vanished.
 	endIfSilent = "set_config('idle_in_transaction_session_timeout', '15s', true)"
+
+	// endIfUnread makes PostgreSQL end a transaction whose client has stopped receiving a response. Such a transaction is
+	// not idle, and no statement timeout interrupts the server's write. It does not end a slow transfer that could
+	// succeed: a proxy that accepts no data for a minute is so far behind that endIfSilent would end the turn anyway.
+	// A timeout that the user has set stays. A server on another system than Linux would log a complaint for each turn.
+	endIfUnread = "CASE WHEN current_setting('tcp_user_timeout', true) = '0' AND version() LIKE '%linux%'" +
+		" THEN set_config('tcp_user_timeout', '60s', true) ELSE '' END"
 )
 
 // turn delivers the next messages of a shard, and returns how many were acknowledged. It locks the row of the consumer
@@ -272,6 +281,7 @@ const (
 func (r *reader) turn(ctx context.Context, shard int, firstRead *watchdog) (count int, err error) {
 	alive, lost := context.WithCancel(context.WithoutCancel(ctx))
 	defer lost()
+	defer r.reportHang(alive)()
 	waiting, cancel := context.WithTimeout(ctx, lockTime)
 	defer cancel()
 	locked := context.AfterFunc(waiting, lost)
@@ -286,7 +296,7 @@ func (r *reader) turn(ctx context.Context, shard int, firstRead *watchdog) (coun
 	silence := "''"
 	if r.dialect == sqldb.PostgreSQL {
 		// MySQL has no idle timeout that can be set for a single transaction.
-		silence = endIfSilent
+		silence = endIfSilent + " || " + endIfUnread
 	}
 	var acked, last int64 // The group's offset, and the offset up to which publishers have committed all messages.
 	err = tx.QueryRowContext(waiting, r.dialect.Rebind("SELECT acked_offset, COALESCE((SELECT last_offset FROM sqlshard_shards s WHERE s.topic = g.topic AND s.shard = g.shard), 0), "+

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 )
 
 // minSilence is how long a [watchdog] waits for the database at first.
@@ -41,4 +43,22 @@ func (w *watchdog) run(ctx context.Context, step func(ctx context.Context, progr
 		return fmt.Errorf("%w for %v", errSilence, limit.Round(time.Second))
 	}
 	return err
+}
+
+var errHang = errors.New("a statement hangs although it was cancelled; lib/pq cannot interrupt a statement on a frozen " +
+	"connection, so restart this instance, and use pgx as the driver")
+
+// reportHang logs for as long as a step keeps running after its context has ended. The step cannot report that itself,
+// because the driver blocks it. The caller must call returned when the step has returned.
+func (r *reader) reportHang(step context.Context) (returned func()) {
+	running, finish := context.WithCancel(context.WithoutCancel(step))
+	unwatch := context.AfterFunc(step, func() {
+		for async.Pause(running, connectTimeout) {
+			r.log(errHang)
+		}
+	})
+	return func() {
+		unwatch()
+		finish()
+	}
 }

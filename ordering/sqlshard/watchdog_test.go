@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 )
 
 // responses returns a step that gets a response after each of the waits.
@@ -49,4 +51,26 @@ func TestWatchdogDoesNotBlameTheDatabaseForACancellation(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.Equal(t, context.Canceled, new(watchdog).run(ctx, responses(time.Hour)))
+}
+
+func TestStepIsLoggedOnlyWhileItOutlivesItsContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		log := logs.NewRecorder()
+		r := &reader{Subscription: prefetch.Subscription{Logger: log}}
+		step, cancel := context.WithCancel(t.Context())
+		slow, prompt, hanging := r.reportHang(step), r.reportHang(step), r.reportHang(step)
+
+		time.Sleep(time.Hour)
+		slow()
+		cancel()
+		time.Sleep(9 * time.Second)
+		prompt()
+		require.Empty(t, log.Errors())
+
+		time.Sleep(3 * time.Minute)
+		hanging()
+		time.Sleep(time.Hour)
+		require.Len(t, log.Errors(), 3)
+		require.ErrorIs(t, log.Errors()[0].Err, errHang)
+	})
 }

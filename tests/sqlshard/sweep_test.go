@@ -12,12 +12,14 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	_ "github.com/lib/pq"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -167,6 +169,13 @@ func TestBrokerSweep(t *testing.T) {
 			}})
 		}
 	}
+	for _, s := range slices.Concat(cleaningStatements, subscriberStatements) {
+		if s.only != sqldb.MySQL {
+			cells = append(cells, brokers.Cell{Name: "pq/subscriber/hangs at " + s.name, Strike: func(trial *brokers.Trial) {
+				newCell(trial, testdb.PQ).hangSubscriber(s)
+			}})
+		}
+	}
 	const atOnce = 24 // A cell has about five connections, and half of the cells use each server.
 	brokers.Sweep(t, atOnce, cells)
 }
@@ -191,8 +200,6 @@ func newCell(trial *brokers.Trial, driver testdb.Driver) *cell {
 	})
 	if driver.Dialect == sqldb.MySQL {
 		c.proxied.server = c.proxied.server.With(c.T, "wait_timeout", "15")
-	} else {
-		c.proxied.server = c.proxied.server.With(c.T, "options", "-ctcp_user_timeout=60s")
 	}
 	c.publisher(c.direct) // It creates the tables.
 	return c
@@ -354,6 +361,20 @@ func (c *cell) readUntilFrozen(s statement) (brokers.Subscriber, <-chan error) {
 
 func (c *cell) freezeSubscriber(s statement) {
 	_, subscribed := c.readUntilFrozen(s)
+	require.NoError(c, wait.Receive(c.T, "the result of Subscribe", subscribed))
+}
+
+// hangSubscriber is for a driver that cannot interrupt a statement, so the fault ends only when the connection does: see
+// docs/brokers/sql.md#production-settings.
+func (c *cell) hangSubscriber(s statement) {
+	defer c.link.Cut() // If the cell fails, Close must still return.
+	_, subscribed := c.readUntilFrozen(s)
+	c.await("the log to say that a statement hangs", func() bool {
+		return slices.ContainsFunc(c.Logger.Errors(), func(e logs.Entry) bool {
+			return strings.Contains(e.Err.Error(), "a statement hangs")
+		})
+	})
+	c.link.Cut()
 	require.NoError(c, wait.Receive(c.T, "the result of Subscribe", subscribed))
 }
 
