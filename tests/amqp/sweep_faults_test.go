@@ -155,16 +155,25 @@ func publishToAFullQueue(s *site) {
 	s.startReading(s.direct())
 }
 
+func publishToAnUnreadFullQueue(s *site) {
+	s.declare()
+	s.overfill()
+	s.trial.Stored = s.drain
+}
+
 // publishToAForeignFullQueue has a publisher whose config does not say that the queue is a quorum queue.
 func publishToAForeignFullQueue(s *site) {
 	s.watermillSubscriber(quorumConfig(s.url, s.shards))
 	s.overfill()
-	s.trial.Stored = func() (uuids []string) {
-		for _, d := range s.consume(s.plainQueue(), s.depth(s.plainQueue())) {
-			uuids = append(uuids, fmt.Sprint(d.Headers[stock.DefaultMessageUUIDHeaderKey]))
-		}
-		return uuids
+	s.trial.Stored = s.drain
+}
+
+// drain empties the first queue, and returns the UUIDs of its messages.
+func (s *site) drain() (uuids []string) {
+	for _, d := range s.consume(s.plainQueue(), s.depth(s.plainQueue())) {
+		uuids = append(uuids, fmt.Sprint(d.Headers[stock.DefaultMessageUUIDHeaderKey]))
 	}
+	return uuids
 }
 
 // readSlowly expects a backlog to arrive over a slow link, without a lost connection.

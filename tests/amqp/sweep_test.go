@@ -64,7 +64,8 @@ type sweptFault struct {
 
 func linkAndQueueFaults() []sweptFault {
 	return []sweptFault{
-		{"publisher/full queue", allPublishers, publishToAFullQueue},
+		{"publisher/full queue", only(ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional), publishToAFullQueue},
+		{"publisher/full queue", only(quorumTransactional, hashedTransactional), publishToAnUnreadFullQueue},
 		{"publisher/full quorum queue of another config", only(classicQueue, transactional), publishToAForeignFullQueue},
 		{"publisher/slow link", allPublishers, publishOverASlowLink},
 		{"publisher/link too slow for the timeout", allPublishers, publishBeyondTheTimeout},
@@ -125,7 +126,7 @@ func permissionFaults() (faults []sweptFault) {
 
 // shortCells run in the short form too, on both versions.
 var shortCells = []string{
-	"publisher/full queue/transactions on a quorum queue",
+	"publisher/full queue/transactions",
 	"publisher/freeze in a large message/shards",
 	"publisher/freeze at a commit/pool with transactions",
 	"publisher/no write on the topic/pool",
@@ -144,6 +145,10 @@ var (
 
 var statedLimits = map[string]brokers.Limit{
 	"amqp/publisher/full queue/pool":                                   refusedPool,
+	"amqp/publisher/full queue/transactions on a quorum queue":         unreportedRefusal,
+	"amqp4/publisher/full queue/transactions on a quorum queue":        unreportedRefusal,
+	"amqp/publisher/full queue/transactions on shards":                 unreportedRefusal,
+	"amqp4/publisher/full queue/transactions on shards":                unreportedRefusal,
 	"amqp/publisher/full quorum queue of another config/transactions":  unreportedRefusal,
 	"amqp4/publisher/full quorum queue of another config/transactions": unreportedRefusal,
 }

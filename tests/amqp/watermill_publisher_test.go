@@ -1,6 +1,7 @@
 package amqp_test
 
 import (
+	"bytes"
 	"errors"
 	"sync/atomic"
 	"testing"
@@ -10,8 +11,10 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
 
@@ -165,6 +168,37 @@ func TestPublishFailsWhileItsTopologyBuilderDoes(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestTransactionThatIsCutStoresNoMessageInAQuorumQueue(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		network, url := f.proxied(f)
+		config := f.declareWithWatermill(f.watermillConfig(quorum()))
+		config.Connection.AmqpURI, config.Publish.ConfirmDelivery, config.Publish.Transactional = url, false, true
+		publisher := f.watermillPublisher(config)
+		network.FilterRequests(func(data []byte) bool { return !bytes.Contains(data, []byte("cut here")) })
+		require.Error(f, publisher.Publish(f.topic, newMessage("a", "first"), newMessage("a", "cut here")))
+		f.publish(publisher, newMessage("a", "reconnected"))
+		require.Equal(f, "reconnected", string(f.consume(f.plainQueue(), 1)[0].Body))
+	})
+}
+
+func TestPublisherWarnsOfTransactionsOnlyWithQuorumQueues(t *testing.T) {
+	onBoth(t, func(f *fixture) {
+		warnings := func(config stock.Config, isTransactional bool) []logs.Entry {
+			config.Publish.Transactional, config.Publish.ConfirmDelivery = isTransactional, !isTransactional
+			logger := logs.NewRecorder()
+			brokers.Open(amqpshard.NewWatermillPublisher(config, byEntity, logger))(f)
+			return logger.Errors()
+		}
+		require.Empty(f, warnings(classicConfig(f.url, 1), true))
+		for _, config := range []stock.Config{quorumConfig(f.url, 1), hashedConfig(f.url, 1)} {
+			require.Empty(f, warnings(config, false))
+			logged := warnings(config, true)
+			require.Len(f, logged, 1)
+			require.ErrorContains(f, logged[0].Err, "ConfirmDelivery in place of Transactional")
+		}
+	})
 }
 
 // A publisher that declared the exchange again would get confirmations for messages that no queue stores.
