@@ -47,6 +47,31 @@ func TestTraitsOfCloudPublishers(t *testing.T) {
 	}
 }
 
+func TestAMQPTransactionsAreReportedOnlyOnAQuorumQueue(t *testing.T) {
+	t.Parallel()
+	type amqpPublisher struct {
+		config struct {
+			Publish struct{ Transactional bool }
+			Queue   struct{ Arguments map[string]any }
+		}
+	}
+	for name, tt := range map[string]struct {
+		isTransactional bool
+		arguments       map[string]any
+		want            []string
+	}{
+		"quorum queue":                  {true, map[string]any{"x-queue-type": "quorum"}, []string{warnQuorumTx}},
+		"quorum queue, no transactions": {false, map[string]any{"x-queue-type": "quorum"}, nil},
+		"classic queue":                 {true, map[string]any{"x-queue-type": "classic"}, nil},
+		"no arguments":                  {true, nil, nil},
+	} {
+		var pub amqpPublisher
+		pub.config.Publish.Transactional, pub.config.Queue.Arguments = tt.isTransactional, tt.arguments
+		got, _ := publisherTraits(amqpModule+"/v3/pkg/amqp", reflect.ValueOf(pub))
+		require.Equal(t, PublisherTraits{DropsUnrouted: true, Warnings: tt.want}, got, name)
+	}
+}
+
 func TestSubscribersThatAreKnownByTheirPackageAlone(t *testing.T) {
 	t.Parallel()
 	traitsOf := func(path string) Traits {
