@@ -121,6 +121,32 @@ func TestOrderHoldsBehindADecoratorThatUsesTheContextOfSubscribe(t *testing.T) {
 	}
 }
 
+func TestMessagesTakeEffectBehindADecoratorThatAcksThemEarly(t *testing.T) {
+	t.Parallel()
+	for name, replace := range map[string]func(*message.Message) *message.Message{
+		"before it passes them on": func(msg *message.Message) *message.Message { msg.Ack(); return msg },
+		"after it has passed on a copy": func(msg *message.Message) *message.Message {
+			time.AfterFunc(time.Microsecond, func() { msg.Ack() })
+			return msg.Copy()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			virtual(t, func(r *rig) {
+				logged, broker := r.captureErrors(), aheadtest.NewSingleShard()
+				r.router.AddSubscriberDecorators(func(inner message.Subscriber) (message.Subscriber, error) {
+					return rebasing{inner, replace}, nil
+				})
+				r.sendOneOrder(broker, "a b c d e f g")
+				r.workOff(broker, effect)
+
+				r.await(7, "SELECT COUNT(*) FROM effects")
+				require.NotContains(r, logged(), "subscriber decorator")
+			})
+		})
+	}
+}
+
 func TestSubscriberMayMergeAPrefetchingSourceWithAnotherKind(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
