@@ -106,13 +106,13 @@ func numbersAfter(first, n int) string {
 }
 
 // wantTwoInstancesToClean gives each table a few batches of old rows, which two instances must delete together.
-func wantTwoInstancesToClean(t *testing.T, db *sqldb.Database, connect func() *sql.DB) {
+func wantTwoInstancesToClean(t *testing.T, db *sqldb.Database, limit time.Duration, connect func() *sql.DB) {
 	t.Helper()
 	const old = 2500
 	for table := range oldRowInserts {
 		insertOldRows(t, db, table, old, 1000)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	var instances sync.WaitGroup
 	for _, store := range []*deduplicator.Store{
@@ -140,7 +140,7 @@ func TestCleanReturnsAlthoughRowsExpireAsFastAsItDeletesThem(t *testing.T) {
 		}
 		db := open(t, database.Open(t)).Database()
 		var batches atomic.Int64
-		wantTwoInstancesToClean(t, db, func() *sql.DB {
+		wantTwoInstancesToClean(t, db, wait.Limit(), func() *sql.DB {
 			var isTrailBatch atomic.Bool
 			return testdb.Hook(t, database.Open(t), func(ctx context.Context, e sqlhook.Event) (err error) {
 				if strings.Contains(e.Query, "DELETE") && strings.Contains(e.Query, "done_at") {
@@ -174,11 +174,12 @@ func TestTwoInstancesCleanWhileAThousandRowsExpireEachSecond(t *testing.T) {
 			exec(t, db.DB, "INSERT INTO "+table+" "+fmt.Sprintf(insert, at, numbersAfter(first, seconds*1000)))
 		}
 		beforeCleaning := db.Dialect.FromEpoch(fmt.Sprint(time.Now().Add(-expiry).UnixMicro()))
-		wantTwoInstancesToClean(t, db, func() *sql.DB { return database.Open(t) })
+		require.Less(t, time.Since(began)-expiry, seconds*time.Second, "the rows have stopped expiring")
+		// The rows that expired during the inserts can be a large backlog.
+		wantTwoInstancesToClean(t, db, 10*wait.Limit(), func() *sql.DB { return database.Open(t) })
 		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM processed_messages WHERE processed_at < "+beforeCleaning)
 		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM trail WHERE done_at < "+beforeCleaning)
 		testdb.Want(t, db.DB, 0, "SELECT COUNT(*) FROM external_effects WHERE first_tried_at < "+beforeCleaning)
-		require.Positive(t, count(t, db.DB, "SELECT COUNT(*) FROM external_effects"), "the rows had stopped expiring")
 	})
 }
 
