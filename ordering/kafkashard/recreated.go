@@ -31,9 +31,17 @@ type writtenTopics struct {
 type writtenTopic struct {
 	lookup atomic.Pointer[topicLookup] // the latest one that has been acted on
 
-	// isIDRefused is set while the last thing that the client has learned is that its id for the topic is unknown. No
-	// record has been confirmed since.
-	isIDRefused atomic.Bool
+	// accepted counts the records that the client has buffered for sending. A client that has seen two ids for the topic
+	// accepts no more until it is purged.
+	accepted atomic.Int64
+	stuckAt  atomic.Pointer[int64] // the value of accepted when the client last refused a record for that reason
+}
+
+// OnProduceRecordPartitioned implements [kgo.HookProduceRecordPartitioned].
+func (w *writtenTopics) OnProduceRecordPartitioned(r *kgo.Record, _ int32) {
+	if written, isKnown := w.byName.Load(r.Topic); isKnown {
+		written.(*writtenTopic).accepted.Add(1)
+	}
 }
 
 // follow returns the client's state for a topic. If the latest lookup shows a new topic, it purges the client first.
@@ -55,7 +63,7 @@ func (w *writtenTopics) follow(client *kgo.Client, topic string, known *shards) 
 	before, now := written.lookup.Load(), latest()
 	if before != nil && before != now && written.needsPurge(client, topic, *before, *now) {
 		client.PurgeTopicsFromProducing(topic)
-		written.isIDRefused.Store(false)
+		written.stuckAt.Store(nil)
 	}
 	written.lookup.Store(now)
 	return written
@@ -68,18 +76,15 @@ func (w *writtenTopic) needsPurge(client *kgo.Client, topic string, before, now 
 		leader, _, _ := client.PartitionLeader(topic, int32(now.partitions)) //nolint:gosec // Kafka counts them in 32 bits.
 		return leader >= 0
 	}
-	// The client makes its own lookups, so it can hold a deleted topic's id although both of these agree. It would then
-	// refuse all records for ever. If a lagging broker has refused the right id instead, the purge is harmless: the
-	// producer has a new epoch after a failed batch, and has stored nothing under that yet.
-	return before.id != now.id || w.isIDRefused.Load()
+	// The client makes its own lookups, so it can have seen another id although both of these agree.
+	stuckAt := w.stuckAt.Load()
+	return before.id != now.id || stuckAt != nil && *stuckAt == w.accepted.Load()
 }
 
-// note takes the result of a record. The client reports results one at a time, in the order in which it has them.
-func (w *writtenTopic) note(err error) {
-	switch {
-	case err == nil && w.isIDRefused.Load():
-		w.isIDRefused.Store(false)
-	case errors.Is(err, kerr.UnknownTopicID):
-		w.isIDRefused.Store(true)
+// noteFailure takes a record's error, and the value of accepted before the record was produced. If that is still the
+// same, the error is the client's own. A broker's error reads the same, but may only mean that the broker lags.
+func (w *writtenTopic) noteFailure(err error, accepted int64) {
+	if errors.Is(err, kerr.UnknownTopicID) && accepted == w.accepted.Load() {
+		w.stuckAt.Store(new(accepted))
 	}
 }

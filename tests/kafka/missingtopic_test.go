@@ -2,6 +2,7 @@ package kafka_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strconv"
@@ -19,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
@@ -108,6 +110,56 @@ func TestConfirmedRecordIsStoredAfterABrokerHasLackedTheTopic(t *testing.T) {
 		require.NoError(t, pub.Publish("orders", event("a", "paid")))
 		require.EqualValues(t, 2, cluster.PartitionInfo("orders", 0).HighWatermark, "a confirmed record is lost")
 	})
+}
+
+// A batch that fails starts a new epoch, under which the numbers may restart. But it does not if that epoch has begun
+// since the batch was first sent, and another partition may have stored records under it by then.
+func TestConfirmedRecordIsStoredAfterABrokerHasRefusedTheTopicsID(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, nil)
+	config := s.config(franz, siteWriter)
+	config.PublishTimeout, config.Options = wait.Limit(), list[kgo.Opt](kgo.UnknownTopicRetries(0))
+	pub := publisher(t, config)
+	lagging, healthy := int32(ordering.Shard("a", sitePartitions)), int32(ordering.Shard("c", sitePartitions))
+	require.NotEqual(t, lagging, healthy)
+	refuse := func(partition int32, err *kerr.Error, count int) *kfake.FaultHandle {
+		return s.cluster.Fault(kfake.Fault{Keys: list(kmsg.Produce), Topic: siteTopic, Partitions: list(partition), Err: err, Count: count})
+	}
+
+	retried, result := refuse(lagging, kerr.NotEnoughReplicas, -1), make(chan error, 1)
+	go func() { result <- pub.Publish(siteTopic, event("a", "")) }()
+	wait.Until(t, "the batch to be sent", func() bool { return retried.Hits() > 0 })
+	refuse(healthy, kerr.InvalidRecord, 1)
+	require.ErrorIs(t, pub.Publish(siteTopic, event("c", "starts an epoch")), kerr.InvalidRecord)
+	placed, paid := event("c", ""), event("c", "")
+	require.NoError(t, pub.Publish(siteTopic, placed))
+	refuse(lagging, kerr.UnknownTopicID, -1)
+	retried.Remove()
+	require.ErrorIs(t, wait.Receive(t, "Publish to return", result), kerr.UnknownTopicID)
+
+	require.NoError(t, pub.Publish(siteTopic, paid))
+	require.Equal(t, uuids(placed, paid), s.stored())
+}
+
+// The publisher's own lookups all find the same id. Only its client has seen another, and then refuses the topic.
+func TestPublishingResumesAfterABrokerHasShownTheIDOfADeletedTopic(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, nil)
+	lookup := kmsg.MetadataRequest{Topics: list(kmsg.MetadataRequestTopic{Topic: new(siteTopic)})}
+	outdated, err := lookup.RequestWith(t.Context(), s.admin)
+	require.NoError(t, err)
+	require.NoError(t, s.cluster.DeleteTopic(siteTopic))
+	require.NoError(t, s.cluster.CreateTopic(siteTopic, sitePartitions, nil))
+	pub := publisher(t, s.config(franz, siteWriter))
+	require.NoError(t, pub.Publish(siteTopic, event("a", "")))
+
+	s.cluster.ControlKey(kmsg.Metadata.Int16(), func(request kmsg.Request) (kmsg.Response, error, bool) {
+		return outdated, nil, len(request.(*kmsg.MetadataRequest).Topics) > 0
+	})
+	wait.Until(t, "the client to refuse the topic", func() bool {
+		return errors.Is(pub.Publish(siteTopic, event("a", "")), kerr.UnknownTopicID)
+	})
+	wait.Until(t, "publishing to resume", func() bool { return pub.Publish(siteTopic, event("a", "")) == nil })
 }
 
 func TestPublisherWritesToATopicThatWasCreatedAgain(t *testing.T) {
