@@ -1,6 +1,7 @@
 package write
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -61,25 +62,42 @@ func (t *Table) onDuplicateKey(d sqldb.Dialect, set []string, when int, version 
 
 // insertOnMySQL runs a query that ends with [Table.onDuplicateKey], and reports whether it has written the row.
 func (t *Table) insertOnMySQL(ctx context.Context, tx Tx, query string, args []any, when int) (bool, error) {
-	// A pool could give the session to somebody else before the mark is read. A wrapper that embeds a pool is left
-	// alone, because its methods may send the statements to a transaction instead.
-	if pool, ok := tx.(*sql.DB); ok {
-		conn, err := pool.Conn(ctx)
-		if err != nil {
-			return false, err
-		}
-		defer func() { _ = conn.Close() }()
-		tx = conn
-	}
-	hasTrigger, err := t.lookForTrigger(ctx, tx)
-	if err != nil {
+	if err := t.lookForTrigger(ctx, tx); err != nil {
 		return false, err
 	}
 	base := newMarkBase()
-	result, err := tx.ExecContext(ctx, query, append(args, int64(base))...)
-	if err != nil {
-		return false, err
+	var isWritten bool
+	var resultErr error // The insert has run, so this error must not repeat it.
+	err := onOneSession(ctx, tx, func(session Tx) error {
+		result, err := session.ExecContext(ctx, query, append(args, int64(base))...)
+		if err == nil {
+			isWritten, resultErr = t.hasWritten(ctx, session, result, base, when)
+		}
+		return err
+	})
+	return isWritten, cmp.Or(err, resultErr)
+}
+
+// onOneSession calls use with one connection if tx is a pool, which could otherwise give the session to somebody else
+// between two statements. Like the pool, it tries another connection if the driver rejects one. A wrapper that embeds a
+// pool is left alone, because its methods may send the statements to a transaction instead.
+func onOneSession(ctx context.Context, tx Tx, use func(session Tx) error) error {
+	pool, isPool := tx.(*sql.DB)
+	if !isPool {
+		return use(tx)
 	}
+	return sqldb.SkipDeadConnections(pool, func() error {
+		conn, err := pool.Conn(ctx)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = conn.Close() }()
+		return use(conn)
+	})
+}
+
+// hasWritten reports whether the insert with that result, which is the last statement of tx, has written its row.
+func (t *Table) hasWritten(ctx context.Context, tx Tx, result sql.Result, base markBase, when int) (bool, error) {
 	rows, err := result.RowsAffected()
 	if err != nil {
 		return false, err
@@ -90,7 +108,7 @@ func (t *Table) insertOnMySQL(ctx context.Context, tx Tx, query string, args []a
 	}
 
 	// An inserted row counts as 1. So does an unchanged row with clientFoundRows, but that has no generated id.
-	isInserted := rows == 1 && (id != 0 || !hasTrigger)
+	isInserted := rows == 1 && (id != 0 || !*t.hasTrigger.Load())
 	if base.findingIn(id) == noMark && !isInserted {
 		if id, err = t.readErasedMark(ctx, tx, base); err != nil {
 			return false, err
@@ -120,10 +138,10 @@ func (t *Table) readErasedMark(ctx context.Context, tx Tx, base markBase) (int64
 	return int64(id), err
 }
 
-// lookForTrigger reports whether the table is known to have an UPDATE trigger. It asks the catalog only once.
-func (t *Table) lookForTrigger(ctx context.Context, tx Tx) (bool, error) {
-	if known := t.hasTrigger.Load(); known != nil {
-		return *known, nil
+// lookForTrigger asks the catalog whether the table has an UPDATE trigger, unless that is known.
+func (t *Table) lookForTrigger(ctx context.Context, tx Tx) error {
+	if t.hasTrigger.Load() != nil {
+		return nil
 	}
 	const query = "SELECT COUNT(*) > 0 FROM information_schema.triggers WHERE event_manipulation = 'UPDATE'" +
 		" AND event_object_schema = COALESCE(?, DATABASE()) AND event_object_table = ?"
@@ -131,8 +149,8 @@ func (t *Table) lookForTrigger(ctx context.Context, tx Tx) (bool, error) {
 	schema.String, _, schema.Valid = strings.Cut(t.name, ".")
 	var hasTrigger bool
 	if err := tx.QueryRowContext(ctx, query, schema, sqldb.Base(t.name)).Scan(&hasTrigger); err != nil {
-		return false, err
+		return err
 	}
 	t.hasTrigger.CompareAndSwap(nil, &hasTrigger)
-	return hasTrigger, nil
+	return nil
 }
