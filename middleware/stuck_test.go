@@ -67,14 +67,29 @@ type stuckRig struct {
 	isPlugin bool
 }
 
-// onBothEngines runs a test for the middlewares and for the plugin.
-func onBothEngines(t *testing.T, drivers []testdb.Driver, test func(r *stuckRig)) {
+// stuckCases has the databases on which the middlewares and the plugin run a test.
+type stuckCases struct{ middlewares, plugin []testdb.Driver }
+
+// shortOrAll returns short, or in the long form both engines on all of drivers. Each lost connection takes five seconds.
+func shortOrAll(short stuckCases, drivers []testdb.Driver) stuckCases {
+	if need.Long() {
+		return stuckCases{drivers, drivers}
+	}
+	return short
+}
+
+func (c stuckCases) run(t *testing.T, test func(r *stuckRig)) {
 	t.Helper()
 	t.Parallel()
-	for name, isPlugin := range map[string]bool{"middlewares": false, "plugin": true} {
-		t.Run(name, func(t *testing.T) {
+	for engine, drivers := range map[string][]testdb.Driver{"middlewares": c.middlewares, "plugin": c.plugin} {
+		if len(drivers) == 0 {
+			continue
+		}
+		t.Run(engine, func(t *testing.T) {
 			t.Parallel()
-			testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) { test(newStuckRig(t, database, isPlugin)) })
+			testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
+				test(newStuckRig(t, database, engine == "plugin"))
+			})
 		})
 	}
 }
@@ -84,14 +99,6 @@ func newStuckRig(t *testing.T, database *testdb.Database, isPlugin bool) *stuckR
 	db := database.Open(t)
 	db.SetMaxOpenConns(readmePoolSize)
 	return &stuckRig{plainRig: asPlain(newRigOn(t, db)), shard: aheadtest.NewSingleShard(), isPlugin: isPlugin}
-}
-
-// slowCases returns the databases for a test in which several attempts time out.
-func slowCases() []testdb.Driver {
-	if need.Long() {
-		return testdb.Remote
-	}
-	return []testdb.Driver{testdb.PGX}
 }
 
 // start runs a handler that calls bad before the effect of each event whose id begins with "bad".
@@ -159,23 +166,27 @@ func (r *stuckRig) wantOneWarning() {
 }
 
 func TestPanicInValueCostsOneConnection(t *testing.T) {
-	onBothEngines(t, testdb.Servers, func(r *stuckRig) {
+	short := stuckCases{middlewares: []testdb.Driver{testdb.SQLite}, plugin: []testdb.Driver{testdb.PGX}}
+	shortOrAll(short, testdb.Servers).run(t, func(r *stuckRig) {
 		r.start(time.Minute, r.panicInValue)
 		r.wantTwoBadEventsToCost(2)
 	})
 }
 
 func TestPanicInScanCostsThreeConnections(t *testing.T) {
-	onBothEngines(t, slowCases(), func(r *stuckRig) {
+	// The next test covers the plugin in the short form.
+	shortOrAll(stuckCases{middlewares: []testdb.Driver{testdb.PGX}}, testdb.Remote).run(t, func(r *stuckRig) {
 		r.start(2*time.Second, panicInScan)
 		r.wantTwoBadEventsToCost(6)
 	})
 }
 
 func TestPanicInScanInAGroupCountsAgainstItsMessage(t *testing.T) {
-	t.Parallel()
-	testdb.On(t, slowCases(), func(t *testing.T, database *testdb.Database) {
-		r := newStuckRig(t, database, true)
+	drivers := []testdb.Driver{testdb.PGX}
+	if need.Long() {
+		drivers = testdb.Remote
+	}
+	stuckCases{plugin: drivers}.run(t, func(r *stuckRig) {
 		var transactions sync.Map
 		var culprit atomic.Pointer[string] // the first event that follows another in its transaction
 		r.send("bad", 300)
@@ -196,7 +207,10 @@ func TestPanicInScanInAGroupCountsAgainstItsMessage(t *testing.T) {
 }
 
 func TestScanThatHangsTwiceIsRetried(t *testing.T) {
-	onBothEngines(t, slowCases(), func(r *stuckRig) {
+	if !need.Long() {
+		t.Skip("two attempts must time out; set TEST_LONG")
+	}
+	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
 		var calls atomic.Int32
 		column := make(slowColumn)
 		r.start(2*time.Second, func(msg *message.Message) error {
@@ -217,7 +231,7 @@ func TestConnectionThatHasReturnedDoesNotCountAgainstItsMessage(t *testing.T) {
 	if !need.Long() {
 		t.Skip("three attempts must time out; set TEST_LONG")
 	}
-	onBothEngines(t, testdb.Servers, func(r *stuckRig) {
+	stuckCases{testdb.Servers, testdb.Servers}.run(t, func(r *stuckRig) {
 		var calls atomic.Int32
 		columns := []slowColumn{make(slowColumn), make(slowColumn), make(slowColumn)}
 		r.start(2*time.Second, func(msg *message.Message) error {
