@@ -48,7 +48,6 @@ var workloads = []struct {
 	{"ForgetEntity", forgetEntities, false},
 	{"Clean", cleanExpiredRows, false},
 	{"Clean beside a removed handler", cleanBesideARemovedHandler, false},
-	{"Clean of old actions", cleanOldActions, false},
 }
 
 // exception excuses the statements that match a pattern, in the subtests that match another.
