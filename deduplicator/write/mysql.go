@@ -50,6 +50,10 @@ func (t *Table) onDuplicateKey(d sqldb.Dialect, set []string, when int, version 
 	found := strings.Join(same, " AND ")
 	update := map[int]string{never: "FALSE", always: found, newer: found + " AND " + version + " < VALUES(" + version + ")"}[when]
 	mark := fmt.Sprintf("? + IF(%s, %d, IF(%s, %d, %d))", update, updated, found, kept, otherRow)
+	if when == always {
+		// The caller's SQL may still need the id that its last insert has generated, so an update repeats that id instead.
+		mark = fmt.Sprintf("IF(%s AND LAST_INSERT_ID() <> 0, LAST_INSERT_ID(), %s)", found, mark)
+	}
 	clause := fmt.Sprintf(" ON DUPLICATE KEY UPDATE %[1]s = IF(LAST_INSERT_ID(%[2]s), %[1]s, %[1]s)", key[0], mark)
 	if when == never {
 		return clause
@@ -109,7 +113,8 @@ func (t *Table) hasWritten(ctx context.Context, tx Tx, result sql.Result, base m
 
 	// An inserted row counts as 1. So does an unchanged row with clientFoundRows, but that has no generated id.
 	isInserted := rows == 1 && (id != 0 || !*t.hasTrigger.Load())
-	if base.findingIn(id) == noMark && !isInserted {
+	hasRepeatedID := when == always && id != 0 && !*t.hasTrigger.Load()
+	if base.findingIn(id) == noMark && !isInserted && !hasRepeatedID {
 		if id, err = t.readErasedMark(ctx, tx, base); err != nil {
 			return false, err
 		}

@@ -184,6 +184,24 @@ func TestWriteIsOneStatementWithoutAnUpdateTrigger(t *testing.T) {
 	})
 }
 
+func TestUpsertKeepsTheSessionsInsertIDInOneStatement(t *testing.T) {
+	onMySQL(t, map[string][]string{"plain": nil, "generated id": {generatedID}}, func(f fixture) {
+		f.insert(true, orderAt("7", 1))
+		require.NoError(f, f.tx(func(tx *sql.Tx) error {
+			result := testdb.Must(tx.ExecContext(f.Context(), "INSERT INTO history (id) VALUES ('7')"))(f)
+			counted := &countingTx{Tx: tx}
+			for _, version := range []int{2, 2} { // The second write changes nothing.
+				assert.NoError(f, f.orders.Upsert(f.Context(), counted, orderAt("7", version)))
+			}
+			var id int64
+			assert.NoError(f, tx.QueryRowContext(f.Context(), "SELECT LAST_INSERT_ID()").Scan(&id))
+			assert.Equal(f, testdb.Must(result.LastInsertId())(f), id)
+			assert.Equal(f, 2, counted.statements)
+			return nil
+		}))
+	})
+}
+
 // The statements are those of docs/operations/databases.md#triggers-on-mysql-and-mariadb.
 func TestDocumentedUpdateLetsRequireAppliedSeeStaleEventsDespiteATrigger(t *testing.T) {
 	onMySQL(t, withTriggers, func(f fixture) {
