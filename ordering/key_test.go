@@ -81,3 +81,17 @@ func TestPoisonedMessageWithoutAnEntityGetsItsKeyOnceItIsRepaired(t *testing.T) 
 	}
 	require.NotEmpty(t, ordering.CheckKey(longest+"x"))
 }
+
+func TestKeyFunctionThatPanicsDoesNotStopADeadLetter(t *testing.T) {
+	t.Parallel()
+	var sent keys
+	publisher := ordering.NewPublisher(&sent, func(*message.Message) (string, error) { panic("the event has no order") })
+	msg := message.NewMessage("1", nil)
+	require.Panics(t, func() { _ = publisher.Publish("orders", msg) }, "a new message's producer must see the panic")
+
+	msg.Metadata.Set(middleware.ReasonForPoisonedKey, "the event has no order")
+	msg.Metadata.Set(middleware.PoisonedTopicKey, "orders")
+	msg.Metadata.Set(middleware.PoisonedHandlerKey, "stock")
+	require.NotPanics(t, func() { require.NoError(t, publisher.Publish("poison", msg)) })
+	require.Equal(t, keys{"ordering_no_entity"}, sent)
+}

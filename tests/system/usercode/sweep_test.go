@@ -115,6 +115,7 @@ var shortForm = []string{
 	"middleware.AfterCommit.f/panics/plugin",
 	"middleware.Observer.Try/panics/plugin",
 	"deduplicator.NewOutbox.publisher/panics/middlewares",
+	"broker.Config.Key (of a dead letter)/panics/middlewares",
 }
 
 // cellsAtOnce is how many cells run at a time, whatever the flag -parallel says, because cells mostly wait. Each needs
