@@ -206,6 +206,29 @@ func TestOtherEntitiesRunWhileADeadLetterIsPublished(t *testing.T) {
 	})
 }
 
+func TestBlockedDeadLetterHoldsBackItsEntityButNotAShutdown(t *testing.T) {
+	onService(t, func(s *service) {
+		unblock := make(chan struct{})
+		defer close(unblock)
+		s.beforePublish = func() { <-unblock }
+		oneEntity := func(*message.Message) (string, error) { return "order", nil }
+		partitioning := testdb.Must(middleware.NewPartitioning(oneEntity, middleware.Concurrency(4), quiet))(s)
+		s.startAndSendFirst(func(msg *message.Message) error {
+			if msg.UUID == "2" {
+				return middleware.Permanent(errors.New("rejected"))
+			}
+			return nil
+		}, s.failureHandling(), partitioning)
+		s.broker.AwaitAcks(s) // The subscription now has its Concurrency.
+		s.broker.Add(0, message.NewMessage("2", nil))
+		s.broker.Add(0, message.NewMessage("3", nil))
+		time.Sleep(time.Hour)
+		require.EqualValues(s, 2, s.calls.Load())
+		require.NoError(s, s.broker.Close())
+		require.EqualValues(s, 2, s.calls.Load())
+	})
+}
+
 func TestHandlerTimeoutDoesNotPassWhileADeadLetterIsPublished(t *testing.T) {
 	onService(t, func(s *service) {
 		s.broker.Timeout = time.Minute
