@@ -49,7 +49,7 @@ func TestStoreWorksInASchemaWithAnUnusualName(t *testing.T) {
 	if testdb.OnCitus() {
 		t.Skip("the test's schema would not be distributed")
 	}
-	for _, suffix := range []string{"--staging", " Shop; it's #1", "{a}%s$1"} {
+	for _, suffix := range []string{"--staging", " Shop; it's #1", "?{a}%s$1"} {
 		t.Run(suffix, func(t *testing.T) {
 			t.Parallel()
 			testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
