@@ -224,14 +224,16 @@ type Original struct {
 
 func selectOriginals(db *sqldb.Database) string {
 	d := db.Dialect
-	find := func(skipped, table string) string {
+	find := func(skipped, name string) string {
 		columns := skipped + " AS skipped, " + IdentityColumns(d) + ", topic, reason, error, attempts, metadata"
+		table := "{" + name + "}"
 		if d != sqldb.PostgreSQL || sqldb.IsCitus(db) {
-			return d.Find(columns, table, "message_key")
+			// With the statistics of an empty table, MariaDB may take another index that begins with the handler.
+			return d.Find(columns, table+d.IndexHint(name+"_key"), "message_key")
 		}
 		return "SELECT f.* FROM " + d.From() + " CROSS JOIN LATERAL (SELECT " + columns + FirstWithKey(d, table, "?", "r.k") + ") AS f"
 	}
-	return find("0", "{held_messages}") + " UNION ALL " + find("1", "{skipped_messages}")
+	return find("0", "held_messages") + " UNION ALL " + find("1", "skipped_messages")
 }
 
 // FirstWithKey completes a query for one held or skipped message. Handler and key are expressions, and key has no
