@@ -65,9 +65,10 @@ func (c *planCache) noteSize(bytes int64) {
 }
 
 // watchSize reads the table's size for its [planCache], unless it has done so within interval. It ignores errors,
-// because only the cost of statements depends on it. On Citus the rows and their plans are on other nodes.
+// because only the cost of statements depends on it. It is called only after a write or a large read, so an idle service
+// sends no query. On Citus and on engines that imitate PostgreSQL, the rows are on other nodes.
 func (t *Table) watchSize(ctx context.Context, interval time.Duration) {
-	if t.db.Dialect != sqldb.PostgreSQL || sqldb.IsCitus(t.db) || !t.plans.startReading(interval) {
+	if sqldb.ProductOf(t.db).Name != sqldb.PostgreSQLServer || sqldb.IsCitus(t.db) || !t.plans.startReading(interval) {
 		return
 	}
 	_ = t.withConnection(ctx, writeTimeout, func(ctx context.Context) error {

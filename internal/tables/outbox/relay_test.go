@@ -395,3 +395,36 @@ func TestTableThatCannotBeReadIsLogged(t *testing.T) {
 		})
 	}
 }
+
+func TestRelayReadsTheTablesSizeOnlyWhenBusyAndWorksWithoutIt(t *testing.T) {
+	t.Parallel()
+	if testdb.OnCitus() {
+		t.Skip("the size is not read on Citus")
+	}
+	var statements, sizeReads atomic.Int32
+	db := testdb.Open(t, testdb.PGX)
+	hooked := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+		switch {
+		case e.Step != sqlhook.Statement:
+		case strings.Contains(e.Query, "pg_relation_size"):
+			sizeReads.Add(1)
+			return errRefused
+		case strings.Contains(e.Query, "output_messages"):
+			statements.Add(1)
+		}
+		return nil
+	})
+	b, logger := &broker{}, logs.NewRecorder()
+	outbox := deduplicator.NewOutbox(openStore(t, hooked), b, deduplicator.OutboxLogger(logger))
+	statements.Store(0)
+	startRelay(t, outbox)
+	wait.Until(t, "polls of the empty outbox", func() bool { return statements.Load() >= 3 })
+	require.Zero(t, sizeReads.Load(), "an idle relay has read the size")
+
+	const burst = 300
+	storeDueOutputs(t, db, "outbox", "orders", "CONCAT('e', i)", burst)
+	await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
+	require.Len(t, b.publishedUUIDs(), burst)
+	require.Positive(t, sizeReads.Load())
+	require.Empty(t, logger.Errors())
+}
