@@ -86,7 +86,8 @@ var refusalsToSubscribers = []refusals{
 
 var refusalsToPublishers = []refusals{
 	{allPublishers, kmsg.Metadata, ofTopic, list(atStart, afterCut), list(kerr.UnknownTopicOrPartition, kerr.LeaderNotAvailable, kerr.TopicAuthorizationFailed)},
-	{allPublishers, kmsg.InitProducerID, ofRequest, list(atStart), list(kerr.CoordinatorLoadInProgress, kerr.ClusterAuthorizationFailed)},
+	// Sarama asks for its id in its constructor, which then fails and leaks a client that nobody can close.
+	{list(franz, transactional, transactionalOn3), kmsg.InitProducerID, ofRequest, list(atStart), list(kerr.CoordinatorLoadInProgress, kerr.ClusterAuthorizationFailed)},
 	{allPublishers, kmsg.Produce, ofTopic, list(atStart, running), list(kerr.RequestTimedOut, kerr.NotEnoughReplicasAfterAppend, kerr.MessageTooLarge)},
 	{allPublishers, kmsg.Produce, ofTopic, list(running, afterTimeout), list(kerr.NotLeaderForPartition, kerr.NotEnoughReplicas, kerr.KafkaStorageError)},
 	{allPublishers, kmsg.Produce, ofTopic, list(running, afterTimeout), list(kerr.UnknownTopicOrPartition, kerr.UnknownTopicID, kerr.TopicAuthorizationFailed, kerr.UnknownServerError)},
