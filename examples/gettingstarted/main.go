@@ -9,9 +9,11 @@ import (
 	"log"
 	"log/slog"
 	"os"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	_ "modernc.org/sqlite"
@@ -41,6 +43,7 @@ func main() {
 	router := message.NewDefaultRouter(logger)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, topic+".poison")),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, eventID)),
 	)

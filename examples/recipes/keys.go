@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -20,6 +21,7 @@ func addCloudEvents(
 ) {
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromCloudEvent())),
 	)

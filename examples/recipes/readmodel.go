@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -31,6 +32,7 @@ func addBalances(
 	}
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "deposits.balances.poison")),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -46,6 +47,7 @@ func addStorePerLevel(
 	key := deduplicator.FromMetadata("event_id")
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(12), middleware.ExceptHandlers("stock"))),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(4), middleware.Handlers("stock"))),
 		must(middleware.NewDeduplication(store, key, middleware.ExceptHandlers("stock"))),
