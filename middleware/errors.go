@@ -9,6 +9,8 @@ import (
 // Permanent marks err as one that a retry cannot fix, such as a payload that cannot be decoded. The message is held
 // or poisoned at once and waits for an operator. Handlers and middlewares can return it.
 // Permanent(nil) is nil.
+//
+// If err wraps deduplicator.ErrUnavailable, the plugin still holds the message, but under [NewFailureHandling] it waits.
 func Permanent(err error) error {
 	if err == nil {
 		return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
 
@@ -162,6 +163,7 @@ func protect(
 	others := middleware.ExceptHandlers(waiting...)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, poisonTopic, others)),
+		watermillmw.Timeout(30*time.Second),
 		onlyTypes(handled, ignored),
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16), others)),
 		must(middleware.NewDeduplication(store, messageID, others)),

@@ -5,8 +5,10 @@ package tenants_test
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -33,6 +35,7 @@ func addSample(
 	entity := deduplicator.FromParts(tenant, ordering.FromMetadata("order_id"))
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, subscriber, poisonTopic)),
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(entity, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, key, middleware.InTransaction(setTenant))),
 	)

@@ -291,13 +291,21 @@ var variants = []protection{
 var sharedVariants = []protection{
 	printedPlain("cloudevents", "guides/keys.md", "FromCloudEvent()", anyOrder),
 	tenantInTransaction(),
-	printedPlain("two-stores", "guides/transactions.md", "deduplicator.Isolation(", anyOrder),
+	printedPlain("two-stores", twoStoresPage(), "deduplicator.Isolation(", anyOrder),
 	printedPlain("telemetry", metricsPage, "telemetry.Report(", anyOrder, manual.Replace(":2112", "127.0.0.1:0")),
 	printedPlain("shared-tx", "start/adopting.md", "InTransaction(", anyOrder),
 	{rule: anyOrder, isPlain: true, hasProducer: true, excerpt: excerpt{
 		Name: "numbered", Page: movedPage("guides/ordering.md", "guides/producers.md"), Marker: "RejectReplayed(",
 		Then: "publisher = numbered",
 	}},
+}
+
+// twoStoresPage returns the page that opens a second store. Up to c5208fba, that is the guide to transactions.
+func twoStoresPage() string {
+	if release != "" && baseline.CommitC5208fb.AtLeast(release) {
+		return "guides/transactions.md"
+	}
+	return manyHandlersPage
 }
 
 // tenantInTransaction returns the set-up that sets a tenant. Up to fdfb6047, the manual had no guide to tenants.
@@ -322,7 +330,8 @@ func (p protection) onPlugin() protection {
 		return p
 	}
 	p.excerpt = p.Edited(p.Name,
-		manual.Replace(`AddMiddleware\(\s+must\(middleware.NewFailureHandling.*(\s+must\(middleware.NewPartitioning.*)*`, "AddPlugin("),
+		manual.Replace(`AddMiddleware\(\s+must\(middleware.NewFailureHandling.*(\s+(watermillmw.Timeout|must\(middleware.NewPartitioning).*)*`,
+			"AddPlugin("),
 		manual.Replace(`must\(middleware.NewDeduplication(.*)\),`, "middleware.Deduplicate$1,"))
 	return p
 }
