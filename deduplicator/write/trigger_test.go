@@ -202,7 +202,7 @@ func TestUpsertKeepsTheSessionsInsertIDInOneStatement(t *testing.T) {
 	})
 }
 
-// The statements are those of docs/operations/databases.md#triggers-on-mysql-and-mariadb.
+// The statements are those of docs/operations/database-details.md#triggers-on-mysql-and-mariadb.
 func TestDocumentedUpdateLetsRequireAppliedSeeStaleEventsDespiteATrigger(t *testing.T) {
 	onMySQL(t, withTriggers, func(f fixture) {
 		apply := func(version int) error {

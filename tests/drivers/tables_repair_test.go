@@ -48,7 +48,7 @@ func execAll(t *testing.T, db *sql.DB, script string) {
 // repairKey follows the manual's steps for a table. For the table of keys, it returns how many were let through twice.
 func repairKey(t *testing.T, db *sql.DB, dialect sqldb.Dialect, table string) (doubled int) {
 	t.Helper()
-	blocks := printedSQL(t, "databases.md", "A changed primary key", 4)
+	blocks := printedSQL(t, "incidents.md", "A primary key has changed", 4)
 	rename, copies, damage, drop := blocks[0], sqldb.Statements(blocks[1]), sqldb.Statements(blocks[2])[0], blocks[3]
 	at := slices.IndexFunc(copies, func(statement string) bool { return strings.Contains(statement, "INTO "+table+" ") })
 	require.GreaterOrEqual(t, at, 0, "the manual has no statement for %s", table)

@@ -15,7 +15,6 @@ func chart(r results) string {
 	}
 	series := []struct{ label, unit, color string }{
 		{"hand-written", "hand-written/s", "#8c959f"},
-		{"Groups(50)", "groups/s", "#54aeff"},
 		{"Batch of 500", "batch/s", "#0550ae"},
 	}
 	largest := 1.0

@@ -51,7 +51,7 @@ func TestRequeueOnWatermillsOwnClientsGivesNoHandlerAnotherTopicsEvent(t *testin
 		require.Contains(r, refusal, "3 topics")
 		require.Len(r, r.list(r.poisonTopic), len(topics))
 
-		page := testdb.Must(os.ReadFile("../../../docs/operations/poison-queue.md"))(r)
+		page := testdb.Must(os.ReadFile("../../../docs/reference/poisoned.md"))(r)
 		printed := regexp.MustCompile(`(?m)^poisoned (requeue .*--to-queue \S+)`).FindSubmatch(page)
 		require.NotNil(r, printed)
 		for handler, topic := range topics {

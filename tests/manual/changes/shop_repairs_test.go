@@ -116,7 +116,7 @@ func TestShopRepairsAnEventOlderThanTheRetention(t *testing.T) {
 		s.settle()
 		s.expireKeysOfBilling()
 
-		text := procedure.Section(s.T, "operations/poison-queue.md", "Events older than the retention")
+		text := procedure.Section(s.T, "reference/poisoned.md", "Events older than the retention")
 		flag := firstSubmatch(s.T, text, "`(--set .*?=)") + time.Now().Format(time.RFC3339)
 		for _, sale := range sales {
 			s.remedy(text, sale, "--field event_id="+sale.EventID, flag)

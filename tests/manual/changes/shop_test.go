@@ -268,7 +268,7 @@ func (s *shop) blockIfToldBy(text string, v service, prefix string) {
 	if !strings.Contains(text, "#blocking-an-event") {
 		return
 	}
-	text = procedure.Section(s.T, "operations/poison-queue.md", "Blocking an event")
+	text = procedure.Section(s.T, "reference/poisoned.md", "Blocking an event")
 	insert, db := sqlBlock(s.T, text), v.database.Open(s)
 	if v.database.Driver.Dialect == sqldb.MySQL {
 		insert = strings.Replace(insert, "CURRENT_TIMESTAMP", firstSubmatch(s.T, text, "by `(.*?)`"), 1)

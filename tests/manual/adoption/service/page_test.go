@@ -57,7 +57,7 @@ func directDSN(t *testing.T, database *testdb.Database) string {
 	return database.DSN
 }
 
-// pgBouncerDSN follows docs/operations/databases.md#pgbouncer. The service gets its own role, because other tests share
+// pgBouncerDSN follows docs/operations/database-details.md#pgbouncer. The service gets its own role, because other tests share
 // the default one.
 func pgBouncerDSN(t *testing.T, database *testdb.Database) string {
 	admin, role, settings := database.Open(t), database.Name, printedSettings(t)
