@@ -35,7 +35,7 @@ var (
 		drain, "UPDATE output_messages", "Config.Topics", "#redirecting-dead-letters", "#removing-a-handler")
 
 	MoveQueues = define("start/adopting-data.md", "RabbitMQ queues",
-		"#requeueing-a-dead-letter", "broker.Open", "#other-producers")
+		"#requeueing-a-dead-letter", "broker.Open", "other-producers.md#rabbitmq")
 )
 
 // These procedures bring back lost or dropped events.
