@@ -14,10 +14,12 @@ import (
 	"errors"
 	"log"
 	"os"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
 
@@ -37,7 +39,10 @@ func main() {
 	router := message.NewDefaultRouter(logger)
 	store := must(deduplicator.Open(ctx, db))
 	router.AddPlugin(plugin.SignalsHandler, middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.ReturnErrors()))
-	router.AddMiddleware(must(middleware.NewFailureHandling(store, pub, sub, "sales.stock.poison")))
+	router.AddMiddleware(
+		must(middleware.NewFailureHandling(store, pub, sub, "sales.stock.poison")),
+		watermillmw.Timeout(30*time.Second),
+	)
 
 	router.AddConsumerHandler("stock", "sales", sub, func(msg *message.Message) error {
 		const take = "UPDATE stock SET quantity = quantity - 1 WHERE product = $1 RETURNING quantity"

@@ -11,11 +11,13 @@ import (
 	"context"
 	"log"
 	"os"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5"
 
@@ -48,6 +50,7 @@ func main() {
 	router.AddPlugin(plugin.SignalsHandler)
 	router.AddMiddleware(
 		must(middleware.NewFailureHandling(store, publisher, nil, topic+".poison")), // nil: the poison topic exists
+		watermillmw.Timeout(30*time.Second),
 		must(middleware.NewPartitioning(order)),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), rejectStale)),
 	)
