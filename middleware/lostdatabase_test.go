@@ -92,6 +92,7 @@ func TestLogNamesTheMessageThatCrashesTheDatabase(t *testing.T) {
 			r.router.AddConsumerHandler("stock", "orders", broker, handler)
 			r.run(r.router)
 			broker.AwaitAcks(r)
+			time.Sleep(5 * time.Second) // The store is still ending the lost sessions, which it tries once a second.
 
 			r.wantEffectCount(3)
 			counts := log.counts()
