@@ -166,7 +166,7 @@ func TestMessageForTwoBatchHandlersCostsOneRollback(t *testing.T) {
 		first, second := new(batchLog).handler(write), secondsBatches.handler(returning(nil))
 		r.group(aheadtest.NewSingleShard(), 5, func(msg *message.Message) error {
 			if transactions[middleware.Tx(msg.Context())] = true; len(transactions) > 10 {
-				return write(msg) // This ends a loop of reruns, in which virtual time would stand still.
+				return write(msg) // This ends a loop of reruns, in which virtual time would not advance.
 			}
 			if strings.Contains("bc", msg.Metadata["event_id"]) {
 				return errors.Join(first(msg), second(msg))

@@ -114,12 +114,12 @@ func TestMiddlewaresDoNotSeeTheStoredIdentityOfAHeldMessage(t *testing.T) {
 				}
 				return nil
 			}))
-			var mended atomic.Bool
+			var isFixed atomic.Bool
 			id := strings.Repeat("long", 100)
-			r.handle(failsUntil(&mended, id, effect), guard, manualOnly)
+			r.handle(failsUntil(&isFixed, id, effect), guard, manualOnly)
 			r.publish("orders", event(id, "version", "1"))
 			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE CAST(metadata AS text) LIKE '%ordering_held_key%'")
-			mended.Store(true)
+			isFixed.Store(true)
 			r.retryAll()
 			r.await(1, "SELECT COUNT(*) FROM effects")
 		})

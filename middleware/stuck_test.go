@@ -23,7 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// These tests run in real time, because virtual time stands still while a goroutine waits for a lock of database/sql.
+// These tests run in real time, because virtual time does not advance while a goroutine waits for a lock of database/sql.
 
 const (
 	readmePoolSize = 20
