@@ -42,6 +42,8 @@ func TestOnlyAFetchThatTimesOutInMidResponseLowersTheLimitForAMinute(t *testing.
 		require.EqualValues(t, minFetchBytes, limitAfter(kmsg.Fetch, 100, os.ErrDeadlineExceeded))
 		require.Len(t, log.Errors(), 1)
 
+		// OptValue does not read atomically, so this timeout orders the reads above before the timer's write.
+		timeouts.OnBrokerRead(kgo.BrokerMetadata{}, kmsg.Fetch.Int16(), 100, 0, 0, os.ErrDeadlineExceeded)
 		time.Sleep(fetchLessFor + time.Second)
 		require.EqualValues(t, usual, limitAfter(kmsg.Fetch, 100, nil))
 	})
