@@ -11,21 +11,13 @@ import (
 type callKey = txscope.InLedgerKey
 
 // hold calls do, and renews the lease until do returns. A [Transport] attributes do's requests to the argument "of",
-// which is nil for the lookup of [AskProvider]. If do panics or ends its goroutine, the outcome is recorded as unknown.
+// which is nil for the lookup of [AskProvider].
 func (e *execution) hold(ctx context.Context, of *execution, do func(context.Context)) {
 	callCtx, cancel := e.callContext(ctx)
 	stop := e.keepLease(ctx, cancel)
-	returned := false
-	defer func() {
-		stop()
-		cancel(nil)
-		if !returned {
-			// If this write fails, the outcome becomes unknown anyway when the lease expires.
-			_ = e.finish(ctx, outcome{state: stateUnknown, reason: "the call panicked"})
-		}
-	}()
+	defer cancel(nil)
+	defer stop()
 	do(context.WithValue(callCtx, callKey{}, of))
-	returned = true
 }
 
 // callContext returns the context for the call. Under [AskOperator], an interrupted call needs an operator's decision, so

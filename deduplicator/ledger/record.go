@@ -62,6 +62,15 @@ func (e *execution) take(ctx context.Context, r row, state string) (bool, error)
 	return e.exec(ctx, e.queries.take, state, e.token, attempt, e.key, r.token, r.state)
 }
 
+// recordOutcome records the outcome that find returns, or an unknown one if find panics or ends its goroutine. All of the
+// user's code must run within find, including the methods of its error and its result. A panic outside would leave the
+// effect leased, and the next attempt would have to wait for that lease to expire.
+func (e *execution) recordOutcome(ctx context.Context, find func() outcome) (o outcome, err error) {
+	o = outcome{state: stateUnknown, reason: "the call panicked"}
+	defer func() { err = e.finish(ctx, o) }()
+	return find(), nil
+}
+
 // finish records the call's outcome, and retries for up to finishLimit. After that, it leaves the outcome to
 // [lateOutcomes] and returns an error.
 func (e *execution) finish(ctx context.Context, o outcome) error {
