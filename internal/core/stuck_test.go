@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -93,4 +94,40 @@ func TestRollbackThatWaitsForARunningStatementIsNotStuck(t *testing.T) {
 	})
 	require.ErrorIs(t, err, context.Canceled)
 	require.NotErrorIs(t, err, core.ErrStuck)
+}
+
+// The handler has given up on a statement that takes no context, and whose connection has gone silent.
+func TestStatementThatAFailedHandlerLeavesRunningDelaysItOnlyUntilItsContextEnds(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	sent := make(chan struct{})
+	network := &proxy{}
+	network.before = func(request string) bool {
+		isLeftRunning := strings.Contains(request, "LEFT RUNNING")
+		if isLeftRunning {
+			network.forget()
+			close(sent)
+		}
+		return !isLeftRunning
+	}
+	db := network.inFrontOf(t, testdb.Create(t, testdb.PGX)).Open(t)
+	db.SetMaxIdleConns(0) // Only the transaction's connection goes silent.
+	store := open(t, db)
+	defer network.cut()
+
+	result := make(chan error, 1)
+	go func() {
+		_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+			go func() { _, _ = tx.ExecContext(context.Background(), "SELECT 'LEFT RUNNING'") }()
+			<-sent
+			time.AfterFunc(time.Second, cancel) // By then the store is dealing with the error.
+			return errHandler
+		})
+		result <- err
+	}()
+	err := wait.Receive(t, "Process to return", result)
+	require.ErrorIs(t, err, errHandler)
+	require.NotErrorIs(t, err, core.ErrStuck)
+	require.True(t, must(store.Process(t.Context(), claimOf("a"), nothing))(t), "the next attempt is no duplicate")
 }
