@@ -1,7 +1,6 @@
 package testdb
 
 import (
-	"hash/crc32"
 	"os"
 	"testing"
 
@@ -21,7 +20,7 @@ func InTurn(row int, drivers []Driver) []Driver {
 	return need.InTurn(row, drivers)
 }
 
-// OneOf is [InTurn] for a test that has no row number. Its name decides, so it gets the same driver in every run.
+// OneOf is [InTurn] at the row that [need.RowOf] gives the test.
 func OneOf(t testing.TB, drivers []Driver) []Driver {
-	return InTurn(int(crc32.ChecksumIEEE([]byte(t.Name()))>>1), drivers)
+	return InTurn(need.RowOf(t), drivers)
 }
