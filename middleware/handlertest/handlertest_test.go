@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -104,11 +105,11 @@ func TestHandlers(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+			drivers := slices.DeleteFunc(slices.Clone(testdb.Servers), func(d testdb.Driver) bool {
+				return tt.on != "" && tt.on != d.Dialect
+			})
+			testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
 				s := shop{database.Open(t), database.Driver.Dialect}
-				if tt.on != "" && tt.on != s.dialect {
-					return
-				}
 				for _, query := range []string{
 					"CREATE TABLE stock (sku integer PRIMARY KEY, qty integer NOT NULL)",
 					"INSERT INTO stock (sku, qty) VALUES (1, 0)",

@@ -21,7 +21,7 @@ import (
 
 func TestRouterSaysWhatToChangeIfItCannotJudge(t *testing.T) {
 	t.Parallel()
-	runRouterCases(t, []routerCase{
+	spreadRouterCases(t, []routerCase{
 		{name: "no Versions", want: "Versions is 0", only: middlewares, change: func(s *service) {
 			s.test.Versions = 0
 		}},

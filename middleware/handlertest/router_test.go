@@ -41,7 +41,7 @@ func TestRouterPassesOnEachDatabase(t *testing.T) {
 
 func TestRouterPassesCorrectHandlers(t *testing.T) {
 	t.Parallel()
-	runRouterCases(t, []routerCase{
+	spreadRouterCases(t, []routerCase{
 		{name: "three states under stale rejection", change: func(s *service) {
 			s.rejectStale()
 			s.handlerDoes(saveStatus, s.outboxCall())
