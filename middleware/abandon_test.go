@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -68,18 +69,20 @@ func TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned(t *testing.T) {
 
 func TestMessageWithARunawayStatementIsHeld(t *testing.T) {
 	t.Parallel()
-	for _, timeout := range []string{"HandlerTimeout", "Timeout middleware"} {
-		for mode, option := range map[string]middleware.Option{"single": nil, "groups": middleware.Groups(10)} {
+	options := map[string]middleware.Option{"single": nil, "groups": middleware.Groups(10)}
+	first := need.RowOf(t)
+	for i, timeout := range []string{"HandlerTimeout", "Timeout middleware"} {
+		for j, mode := range []string{"single", "groups"} {
 			t.Run(timeout+"/"+mode, func(t *testing.T) {
 				t.Parallel()
-				testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+				testdb.On(t, testdb.InTurn(first+i+j, testdb.Remote), func(t *testing.T, database *testdb.Database) {
 					r, broker := newRig(t, database), aheadtest.NewSingleShard()
 					if timeout == "HandlerTimeout" {
 						broker.Timeout = time.Second
 					} else {
 						r.router.AddMiddleware(watermillmw.Timeout(time.Second))
 					}
-					holdsRunawayStatement(r, broker, option)
+					holdsRunawayStatement(r, broker, options[mode])
 				})
 			})
 		}

@@ -159,7 +159,7 @@ func TestHandlerThatEndsItsTransactionIsToldSo(t *testing.T) {
 		for name, protect := range fullSetUps {
 			t.Run(slip+"/"+name, func(t *testing.T) {
 				t.Parallel()
-				onPlain(t, func(r *plainRig) {
+				onOnePlain(t, func(r *plainRig) {
 					text := r.firstFailure(protect, test.handler)
 					require.Contains(r, text, test.want)
 					require.Equal(r, 1, strings.Count(text, "the handler ended")+strings.Count(text, "leave Rollback out"), text)

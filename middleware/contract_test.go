@@ -119,7 +119,7 @@ type path struct {
 func TestEveryPathHasTheSameOutcome(t *testing.T) {
 	t.Parallel()
 	groups := []middleware.Option{middleware.Groups(50)}
-	for name, p := range map[string]path{
+	paths := map[string]path{
 		"alone":                {},
 		"group":                {options: groups},
 		"batch":                {options: groups, batch: true},
@@ -127,12 +127,26 @@ func TestEveryPathHasTheSameOutcome(t *testing.T) {
 		"plain middlewares":    {plain: true},
 		"held by its handler":  {heldBy: "handler"},
 		"held by a middleware": {heldBy: "middleware"},
-	} {
+	}
+	for row, name := range slices.Sorted(maps.Keys(paths)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			on(t, func(r *rig) { runContract(r, p) })
+			testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+				runContract(newRig(t, database), paths[name], scenariosOn(database.Driver, row))
+			})
 		})
 	}
+}
+
+// scenariosOn returns a database's share of the scenarios of the path in the given row. In the short form each path meets
+// a scenario on one kind of database, and the next path meets it on the next kind.
+func scenariosOn(driver testdb.Driver, row int) (names []string) {
+	for i, name := range slices.Sorted(maps.Keys(scenarios())) {
+		if slices.Contains(testdb.InTurn(row+i, testdb.Servers), driver) {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // The paths above reach PostgreSQL through pgx's own driver, where claim, hold check and guard are one statement.
@@ -164,7 +178,7 @@ func TestEveryWayToPostgreSQLHasTheSameOutcome(t *testing.T) {
 			if c.pipelined {
 				r.db = openPipelined(t, database)
 			}
-			runContract(r, c.path)
+			runContract(r, c.path, slices.Sorted(maps.Keys(scenarios())))
 		})
 	}
 }
@@ -192,11 +206,11 @@ type contractRun struct {
 
 var errHeldFirst = middleware.Permanent(errors.New("held first"))
 
-func runContract(r *rig, p path) {
+func runContract(r *rig, p path, scenarioNames []string) {
 	retention := deduplicator.Retention(time.Hour, deduplicator.TimeFromMetadata("at"))
 	r.open(r.db, retention)
 	// Each handler polls the database, so only a few run at a time.
-	for names := range slices.Chunk(slices.Sorted(maps.Keys(scenarios())), 4) {
+	for names := range slices.Chunk(scenarioNames, 4) {
 		if p.plain {
 			runPlainScenarios(r, names)
 		} else {

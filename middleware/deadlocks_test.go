@@ -78,12 +78,12 @@ func virtualPostgres(t *testing.T, name string, test func(r *failureRig)) {
 	})
 }
 
-// onTimeouts runs a test for each set-up and each kind of timeout, which is 10 s.
+// onTimeouts runs a test for the set-ups and each kind of timeout, which is 10 s.
 func onTimeouts(t *testing.T, test func(r *failureRig, start func(orders int, handler message.NoPublishHandlerFunc))) {
 	t.Helper()
 	t.Parallel()
 	const limit = 10 * time.Second
-	for name, build := range singleAttempts {
+	for name, build := range withOneOf(t, singleAttempts, "deduplication", "stale rejection") {
 		virtualPostgres(t, name+"/Timeout", func(r *failureRig) {
 			test(r, func(orders int, handler message.NoPublishHandlerFunc) {
 				r.startShards(orders, time.Hour, handler, build(r, chain{watermillmw.Timeout(limit)}))

@@ -22,7 +22,7 @@ func TestCopiesHaveOneEffect(t *testing.T) {
 
 func TestFailedMessageIsHeldAndTriedAgain(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		calls := 0
 		r.handle(func(msg *message.Message) error {
 			if err := effect(msg); err != nil {

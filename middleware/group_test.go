@@ -307,7 +307,7 @@ func (p *recorder) Publish(_ string, messages ...*message.Message) error {
 // message's time, also for one that ignores its context, in a group or alone.
 func TestV24_HandlerHangs(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		broker := aheadtest.New(1)
 		broker.Timeout = 2 * time.Second
 		over := make(chan struct{})
@@ -352,7 +352,7 @@ func (s spy) Subscribe(ctx context.Context, topic string) (<-chan *message.Messa
 // stood idle.
 func TestV22_StandsAsideWithoutDatabase(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var away atomic.Bool
 		db := sql.OpenDB(sqlhook.Wrap(sqlhook.Borrow(r.db), func(context.Context, sqlhook.Event) error {
 			if away.Load() {

@@ -72,7 +72,7 @@ func TestReasons(t *testing.T) {
 // attempt, and the original was gone.
 func TestV04_HandlerCantChangeTheMessage(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.handle(func(msg *message.Message) error {
 			if string(msg.Payload) != `{"id": "1"}` || msg.UUID == "changed" || msg.Metadata.Get("changed") != "" {
 				return middleware.Permanent(fmt.Errorf("the handler got %s %s %v", msg.UUID, msg.Payload, msg.Metadata))
@@ -131,7 +131,7 @@ func TestMiddlewareCantChangeThePayload(t *testing.T) {
 // sees the names that the Router gives to its messages.
 func TestHeldMessagesNeedNoTraffic(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.leaveHeld()
 		again := newRouter(t)
 		again.AddPlugin(middleware.Deduplicate(r.store, byID))
@@ -180,7 +180,7 @@ func TestMendedKeyIsClaimed(t *testing.T) {
 // handler, were taken for the end of the outage.
 func TestOutageHoldsFewMessages(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var back atomic.Bool
 		r.handle(func(msg *message.Message) error {
 			if !back.Load() {
@@ -237,7 +237,7 @@ func TestHandlerThatDoesNotReturn(t *testing.T) {
 // attempt of the Retry has a transaction of its own, and none is open between them.
 func TestV30V36_PoisonTopicAndRequeuer(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.broker = gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{}) // where a publish waits for nobody
 		poison := must(watermillmw.PoisonQueue(r.broker, "poison"))(t)
 		var last atomic.Pointer[sql.Tx]
@@ -273,7 +273,7 @@ func TestV30V36_PoisonTopicAndRequeuer(t *testing.T) {
 // A message that can't be held yet is not acknowledged.
 func TestMessageStaysUntilItIsHeld(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var refusals atomic.Int64 // that are left
 		db := testdb.Hook(t, r.db, func(_ context.Context, e sqlhook.Event) error {
 			if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "INSERT") && strings.Contains(e.Query, "held_messages") && refusals.Add(-1) >= 0 {
@@ -347,7 +347,7 @@ func TestWaitingIsNotFailing(t *testing.T) {
 // subscription is not.
 func TestDeadlineIsAFailure(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.router.AddMiddleware(watermillmw.Timeout(50 * time.Millisecond))
 		r.handle(func(msg *message.Message) error {
 			if msg.Metadata.Get("event_id") == "slow" {
@@ -401,7 +401,7 @@ func TestV31_AnyMessageCanBeHeld(t *testing.T) {
 // table, and what is due in it is tried once.
 func TestV32V33V35_HeldMessagesAreListedAndTriedOnce(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var mended atomic.Bool
 		var calls atomic.Int64
 		r.handle(func(msg *message.Message) error {
@@ -428,7 +428,7 @@ func TestV32V33V35_HeldMessagesAreListedAndTriedOnce(t *testing.T) {
 // with it, had returned. Each held message has a transaction and outputs of its own.
 func TestV11_OutputsOfAnotherEventDoNoHarm(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var mended atomic.Bool
 		out := &topic{refuse: func(msg *message.Message) error {
 			if msg.Metadata.Get("event_id") == "confirmed a1" {
@@ -481,7 +481,7 @@ func TestOldKeysAreDeleted(t *testing.T) {
 // A message whose key has no time in it was held as too old, also when a person retried it.
 func TestRetryOfAMessageWithoutAnAge(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.store = must(deduplicator.Open(t.Context(), r.db, deduplicator.Retention(time.Hour, deduplicator.TimeFromUUIDv7(byID))))(t)
 		r.handle(effect)
 		r.publish("orders", event("order-7"))
@@ -513,7 +513,7 @@ func TestKeyFromTheContext(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			on(t, func(r *rig) {
+			onOne(t, func(r *rig) {
 				broker := must(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
 					msg.SetContext(context.WithValue(msg.Context(), place{}, "partition 3, offset 1234"))
 				})(r.broker))(t)

@@ -2,6 +2,8 @@ package middleware_test
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -61,14 +63,15 @@ func TestPermanentErrorAboutAnotherDatabasesQuotaIsPoisoned(t *testing.T) {
 func TestErrorAboutAnotherDatabasesQuotaIsHeld(t *testing.T) {
 	t.Parallel()
 	oneAttempt := middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, MaxAttempts: 1})
-	for name, mark := range map[string]func(error) error{
+	marks := map[string]func(error) error{
 		"Permanent":  middleware.Permanent,
 		"RetryAfter": func(err error) error { return middleware.RetryAfter(err, time.Hour) },
 		"unmarked":   func(err error) error { return err },
-	} {
+	}
+	for row, name := range slices.Sorted(maps.Keys(marks)) {
 		t.Run(name, func(t *testing.T) {
-			onJoined(t, testdb.Remote, func(r *joinRig) {
-				events, handler := r.besideATenantOverQuota(mark)
+			onJoined(t, testdb.InTurn(row, testdb.Remote), func(r *joinRig) {
+				events, handler := r.besideATenantOverQuota(marks[name])
 				broker := aheadtest.NewSingleShard()
 				broker.Send(events...)
 				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, oneAttempt))

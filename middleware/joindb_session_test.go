@@ -22,6 +22,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -41,9 +42,10 @@ type sessionRig struct {
 func onSessions(t *testing.T, test func(r *sessionRig)) {
 	t.Helper()
 	t.Parallel()
-	for _, mode := range []string{"middleware", "plugin", "Groups"} {
+	first := need.RowOf(t)
+	for i, mode := range []string{"middleware", "plugin", "Groups"} {
 		t.Run(mode, func(t *testing.T) {
-			onJoined(t, testdb.Remote, func(base *joinRig) { test(newSessionRig(base, mode)) })
+			onJoined(t, testdb.InTurn(first+i, testdb.Remote), func(base *joinRig) { test(newSessionRig(base, mode)) })
 		})
 	}
 }

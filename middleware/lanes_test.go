@@ -23,7 +23,7 @@ func TestEntityStaysInOrderBehindABlockedPartitionKey(t *testing.T) {
 	for name, mode := range map[string][]middleware.Option{"alone": nil, "in groups": {middleware.Groups(50)}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			on(t, func(r *rig) {
+			onOne(t, func(r *rig) {
 				var decodes atomic.Bool
 				broker, blocked := aheadtest.NewSingleShard(), strings.Repeat("long", 100)
 				r.router.AddMiddleware(before(failsUntil(&decodes, "a1", decodeEntity)))

@@ -204,10 +204,10 @@ func TestSerializationFailuresAreNotLoggedAsAnOutage(t *testing.T) {
 func TestMigrationsLockMakesMessagesWait(t *testing.T) {
 	t.Parallel()
 	const blocked, others, timeout = 7, 20, 8 * time.Second
-	for _, name := range []string{"deduplication", "plugin"} {
+	for row, name := range []string{"deduplication", "plugin"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+			testdb.On(t, testdb.InTurn(row, testdb.Remote), func(t *testing.T, database *testdb.Database) {
 				setting, value := "lock_timeout", "1s"
 				if database.Driver == testdb.MySQL {
 					setting, value = "innodb_lock_wait_timeout", "1"

@@ -132,7 +132,7 @@ func TestManyOutputs(t *testing.T) {
 // still there, and later outputs of its entity wait for it.
 func TestRefusedOutputBlocksOnlyItsEntity(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		out := &topic{refuse: func(msg *message.Message) error {
 			if msg.Metadata.Get("event_id") == "confirmed 7a" {
 				return errors.New("message is too large")
@@ -158,7 +158,7 @@ func TestRefusedOutputBlocksOnlyItsEntity(t *testing.T) {
 // number, and was ignored as stale, too old or seen by those who read it.
 func TestV01_CopyOfTheMessageInheritsNothing(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		out := &topic{}
 		r.answer(out, func(msg *message.Message) ([]*message.Message, error) {
 			own := msg.Copy()
@@ -315,7 +315,7 @@ func TestCopyInTheOutboxHasItsOwnKey(t *testing.T) {
 // next consumer had forgotten its key.
 func TestV14_LateOutputKeepsItsTime(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var first string
 		out := &topic{}
 		out.refuse = func(msg *message.Message) error {
@@ -338,7 +338,7 @@ func TestV14_LateOutputKeepsItsTime(t *testing.T) {
 // one found what the first had stored.
 func TestDuplicatesPublishNothing(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		out := &topic{refuse: func(*message.Message) error { // the outbox must not send what is being sent here
 			r.want(0, "SELECT COUNT(*) FROM output_messages WHERE due_at <= "+r.store.Database().Dialect.FromNow(0))
 			return nil
@@ -395,7 +395,7 @@ func TestOutputLeavesAtOnceAfterALostAnswer(t *testing.T) {
 // assertion. Now there is one type with all of them, and the plugin takes nothing else.
 func TestV40_EmbeddedStoreLosesNothing(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		mine := struct{ *deduplicator.Store }{r.store}
 		r.router.AddPlugin(middleware.Deduplicate(mine.Store, byID))
 		r.router.AddConsumerHandler("stock", "orders", r.broker, effect)

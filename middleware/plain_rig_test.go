@@ -36,6 +36,12 @@ func onPlain(t *testing.T, test func(r *plainRig)) {
 	on(t, func(r *rig) { test(asPlain(r)) })
 }
 
+// onOnePlain is [onOne] for the plain middlewares.
+func onOnePlain(t *testing.T, test func(r *plainRig)) {
+	t.Helper()
+	onOne(t, func(r *rig) { test(asPlain(r)) })
+}
+
 // newPlainRig is for tests in which the kind of database makes no difference.
 func newPlainRig(t *testing.T) *plainRig {
 	t.Helper()

@@ -126,7 +126,7 @@ func decodeID(works *atomic.Bool) message.HandlerMiddleware {
 
 func TestUndecodedMessageKeepsItsPlaceWhenItIsRedelivered(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var decodes atomic.Bool
 		r.router.AddMiddleware(decodeID(&decodes))
 		r.handle(r.logged(), middleware.KeepOrder(byOrder), manualOnly)
@@ -241,7 +241,7 @@ func TestOutputsOfAGroupPassMiddlewaresAfterALostCommitReply(t *testing.T) {
 
 func TestCorrectedResendTakesEffectBeforeNewerVersions(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.handle(r.logged(), middleware.RejectStale(byOrder, byVersion))
 		corrected := event("a1", "order_id", "a", "version", "1")
 		r.publish("orders", event("a1", "order_id", "a"), corrected, corrected.Copy())

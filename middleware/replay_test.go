@@ -228,7 +228,7 @@ func TestSimultaneousDuplicatesBeginNoReplay(t *testing.T) {
 
 func TestReplayUnderThePluginAppliesCorrectedResendsAndRetries(t *testing.T) {
 	t.Parallel()
-	on(t, func(base *rig) {
+	onOne(t, func(base *rig) {
 		r := newReplayRig(base, pluginMode)
 		r.start(effect, middleware.RejectStale(byOrder, byVersion))
 
@@ -388,7 +388,7 @@ func TestReplayInThePluginsGroupsTrustsNoReadOnlyServer(t *testing.T) {
 
 func TestReplayOfAReplacedOriginalBlocksNothingUnderThePlugin(t *testing.T) {
 	t.Parallel()
-	on(t, func(base *rig) {
+	onOne(t, func(base *rig) {
 		r := newReplayRig(base, pluginMode)
 		r.router.AddMiddleware(before(func(msg *message.Message) error {
 			if strings.HasPrefix(string(msg.Payload), "malformed") {

@@ -118,7 +118,7 @@ func TestV02_MessageThatWasSetAsideIsNotFenced(t *testing.T) {
 	t.Parallel()
 	t.Run("held", func(t *testing.T) {
 		t.Parallel()
-		on(t, func(r *rig) {
+		onOne(t, func(r *rig) {
 			var mended atomic.Bool
 			r.handle(failsUntil(&mended, "1", effect), middleware.RejectReplayed())
 			r.send(r.start("shop"), "1")
@@ -131,7 +131,7 @@ func TestV02_MessageThatWasSetAsideIsNotFenced(t *testing.T) {
 	})
 	t.Run("poison queue", func(t *testing.T) {
 		t.Parallel()
-		on(t, func(r *rig) {
+		onOne(t, func(r *rig) {
 			var mended atomic.Bool
 			r.broker = gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{}) // where a publish waits for nobody
 			r.router.AddMiddleware(must(watermillmiddleware.PoisonQueue(r.broker, "poison"))(r.T), func(h message.HandlerFunc) message.HandlerFunc {
@@ -162,7 +162,7 @@ func TestV02_MessageThatWasSetAsideIsNotFenced(t *testing.T) {
 // publisher refused it for ever: the message came again and again, and was never set aside.
 func TestV03_MessageOfALaterProducerIsPassedOn(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		own, later := r.start("shop"), r.start("shop")
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.RejectReplayed()))
 		r.router.AddHandler("forward", "orders", r.broker, "passed-on", own, func(msg *message.Message) ([]*message.Message, error) {
@@ -179,7 +179,7 @@ func TestV03_MessageOfALaterProducerIsPassedOn(t *testing.T) {
 // A number that nobody can read is a mistake of who sent it: trying again does not help.
 func TestInvalidNumberIsHeld(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.handle(effect, middleware.RejectReplayed())
 		r.publish("orders", event("1", "ordering_producer", "x"))
 		r.await(1, "SELECT COUNT(*) FROM held_messages WHERE reason = '"+string(deduplicator.Permanent)+"' AND attempts = 0")

@@ -35,7 +35,7 @@ func (r *rig) captureErrors() (logged func() string) {
 
 func TestMessageWaitsForAnOperatorAfterMaxAttempts(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var calls atomic.Int32
 		r.handle(func(msg *message.Message) error {
 			if got, want := middleware.Attempt(msg.Context()), int(calls.Add(1)); got != want {

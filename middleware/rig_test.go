@@ -3,6 +3,8 @@ package middleware_test
 import (
 	"database/sql"
 	"errors"
+	"maps"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -40,6 +43,25 @@ var byID = deduplicator.FromMetadata("event_id")
 func on(t *testing.T, test func(r *rig)) {
 	t.Helper()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) { test(newRig(t, database)) })
+}
+
+// onOne is [on] for a test whose behaviour does not depend on the dialect. The short form takes one kind of database.
+func onOne(t *testing.T, test func(r *rig)) {
+	t.Helper()
+	onRow(t, need.RowOf(t), test)
+}
+
+// onRow is [onOne] for a row of a table. Consecutive rows take the kinds of database in turn.
+func onRow(t *testing.T, row int, test func(r *rig)) {
+	t.Helper()
+	testdb.On(t, testdb.InTurn(row, testdb.Servers), func(t *testing.T, database *testdb.Database) { test(newRig(t, database)) })
+}
+
+// withOneOf returns the set-ups for a test. The short form keeps only one of those that are alike, by the test's name.
+func withOneOf[V any](t *testing.T, setUps map[string]V, alike ...string) map[string]V {
+	chosen, kept := need.InTurn(need.RowOf(t), alike), maps.Clone(setUps)
+	maps.DeleteFunc(kept, func(name string, _ V) bool { return slices.Contains(alike, name) && !slices.Contains(chosen, name) })
+	return kept
 }
 
 func newRig(t *testing.T, database *testdb.Database) *rig {

@@ -144,7 +144,7 @@ func TestScheduledOutputCommitsWithTheEffectAndBlocksNothing(t *testing.T) {
 
 func TestScheduledOutputIsPublishedAsASlowMiddlewareLeftIt(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		out := &topic{}
 		r.router.AddMiddleware(afterHandler(func(msg *message.Message) {
 			time.Sleep(6 * time.Second) // Beyond the due time and the first reservation.

@@ -119,7 +119,7 @@ func TestV45_NackIsAFailure(t *testing.T) {
 // Whatever a handler does to its goroutine, the message is held and the next one goes on.
 func TestPanicAndGoexit(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		r.handle(func(msg *message.Message) error {
 			if err := effect(msg); err != nil {
 				return err
@@ -228,7 +228,7 @@ func (p *closable) Publish(string, ...*message.Message) error {
 // the service was started again.
 func TestCloseOfASharedPublisherLetsHandlersFinish(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		running, shared := make(chan struct{}), new(closable)
 		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
 		idle := gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{})

@@ -128,7 +128,7 @@ func TestMiddlewaresDoNotSeeTheStoredIdentityOfAHeldMessage(t *testing.T) {
 
 func TestStoredKeyAppliesAfterTheKeyFunctionChanges(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var changed atomic.Bool
 		var paymentKeys sync.Map
 		r.router.AddPlugin(middleware.Deduplicate(r.store, func(msg *message.Message) (string, error) {
@@ -160,7 +160,7 @@ func TestKeepOrderTakesOverEarlierHeldMessages(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			on(t, func(r *rig) {
+			onOne(t, func(r *rig) {
 				write := r.logged()
 				stop := r.handle(returning(errNotYet), earlier, manualOnly)
 				r.publish("orders", event("a1", "order_id", "a", "version", "1"))
@@ -290,7 +290,7 @@ func TestHeldMessagePrefersAHandlerOfItsTopic(t *testing.T) {
 // Without the middleware, the messages of all tenants have the same key and payload.
 func TestMessagesThatOnlyAFailingMiddlewareTellsApartAllTakeEffect(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		var works atomic.Bool
 		r.router.AddMiddleware(before(failsUntil(&works, "1", func(msg *message.Message) error {
 			msg.Metadata.Set("event_id", msg.Metadata.Get("tenant")+"/1")
