@@ -10,9 +10,6 @@ import (
 func TestFaultsThroughJoinDB(t *testing.T) {
 	t.Parallel()
 	access.Rerun(t,
-		TestSessionIsEndedWhereverItsHandlerLosesTheConnection,
-		TestStatementThatOutlastsItsMessageIsEnded,
-		TestLostSessionIsEndedAfterAnOutage,
 		TestSessionWithoutItsTransactionIsNotEnded,
 		TestConnectionWhoseSessionIsBeingEndedLeavesThePool,
 		TestConnectionEndsBeforeTheCommit,
@@ -31,5 +28,8 @@ func TestFaultsThroughJoinDB(t *testing.T) {
 		TestConnectionOfALostCommitIsGivenUp,
 		TestPendingCommitIsLeftAlone,
 		TestOutcomeIsUnknownWhileTheDatabaseIsAway,
+		TestSessionIsEndedWhereverItsHandlerLosesTheConnection,
+		TestStatementThatOutlastsItsMessageIsEnded,
+		TestLostSessionIsEndedAfterAnOutage,
 	)
 }

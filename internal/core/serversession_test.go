@@ -25,16 +25,16 @@ import (
 // could be neither retried nor held.
 func TestStatementThatOutlastsItsMessageIsEnded(t *testing.T) {
 	t.Parallel()
-	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
-		for _, path := range []string{"single", "held", "group", "held group"} {
-			for _, method := range []statementContext{withoutContext, messagesContext, ownDeadline} {
-				t.Run(path+"/"+string(method), func(t *testing.T) {
-					t.Parallel()
-					runawayStatement(t, testdb.Create(t, database.Driver), path, method)
+	for i, path := range []string{"single", "held", "group", "held group"} {
+		for j, method := range []statementContext{withoutContext, messagesContext, ownDeadline} {
+			t.Run(path+"/"+string(method), func(t *testing.T) {
+				t.Parallel()
+				testdb.On(t, testdb.InTurn(i+j, testdb.Remote), func(t *testing.T, database *testdb.Database) {
+					runawayStatement(t, database, path, method)
 				})
-			}
+			})
 		}
-	})
+	}
 }
 
 // statementContext is the context that a handler gives to a statement.
