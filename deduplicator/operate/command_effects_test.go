@@ -28,10 +28,18 @@ type desk struct {
 
 func onDesks(t *testing.T, test func(d *desk)) {
 	t.Parallel()
-	on(t, func(r *rig) {
-		service := onSQLite(r.T).store
-		test(&desk{rig: r, service: service, ledger: must(ledger.New(r.Context(), service, r.db))(r)})
-	})
+	on(t, func(r *rig) { test(newDesk(r)) })
+}
+
+// onOneDesk is [onOne] for a desk.
+func onOneDesk(t *testing.T, test func(d *desk)) {
+	t.Parallel()
+	onOne(t, func(r *rig) { test(newDesk(r)) })
+}
+
+func newDesk(r *rig) *desk {
+	service := onSQLite(r.T).store
+	return &desk{rig: r, service: service, ledger: must(ledger.New(r.Context(), service, r.db))(r)}
 }
 
 // callResult is what an attempt has got from the ledger.
@@ -92,7 +100,7 @@ func TestUnknownCallsAreListedAndDiagnosed(t *testing.T) {
 }
 
 func TestBadSettlementChangesNothing(t *testing.T) {
-	onDesks(t, func(d *desk) {
+	onOneDesk(t, func(d *desk) {
 		key := d.sendEmail("1", io.EOF).key
 		d.settle("--not-happened").wantExit(exitUsage, "one idempotency key")
 		d.settle(key, key, "--not-happened").wantExit(exitUsage, "one idempotency key")
@@ -146,7 +154,7 @@ func TestSettledCallIsWhatTheNextAttemptGets(t *testing.T) {
 }
 
 func TestResultOfTheWrongTypeCanBeReplacedWhoeverStoredIt(t *testing.T) {
-	onDesks(t, func(d *desk) {
+	onOneDesk(t, func(d *desk) {
 		resolved := d.sendEmail("resolved", io.EOF).key
 		noError(d, d.ledger.Resolve(d.Context(), must(d.ledger.Unknown(d.Context(), 1))(d)[0], 42, true))
 		returned := attempt(d, "returned", func(string) (int, error) { return 42, nil }).key
@@ -204,7 +212,7 @@ func (d *desk) tryResult(key, result string) string {
 }
 
 func TestSettleWarnsOfAResultWithOtherFieldNames(t *testing.T) {
-	onDesks(t, func(d *desk) {
+	onOneDesk(t, func(d *desk) {
 		const paid = `{"ID": "secret", "Status": "paid", "Card": {"Brand": "secret"}, "Fees": [{"Cents": 1}]}`
 		pay[payment](d, "billing", "1", "charge", paid)
 		pay[payment](d, "billing", "2", "charge", paid)

@@ -220,7 +220,7 @@ func TestDoctorShowsTheSealOfEachInstance(t *testing.T) {
 
 func TestDoctorExpectsNoHeartbeatsOfPlainMiddlewares(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		const complaint = "no instance runs a handler"
 		r.held("doctor").wantExit(exitUnhealthy, complaint)
 

@@ -74,7 +74,7 @@ func lastForm(page string) url.Values {
 
 func TestOldPageSparesAnotherMessageWithTheSameID(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		v := r.mount(operate.Act)
 		for _, page := range []string{"held?", "message?id=%d"} {
 			id := r.holdBeforeFailover()

@@ -21,7 +21,7 @@ import (
 // These tests follow the steps and limits of docs/guides/effects.md.
 
 func TestCallWithoutAnEffectRunsWithCorrectedArgumentsOnceItsRecordIsDeleted(t *testing.T) {
-	onDesks(t, func(d *desk) {
+	onOneDesk(t, func(d *desk) {
 		send := func(id, address string, failure error) (key string, err error) {
 			_, err = d.service.Process(d.Context(), core.Claim{Handler: "billing", Key: id}, func(ctx context.Context, _ *core.Tx) error {
 				key = ledger.KeyFor(ctx, "email")

@@ -14,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -49,6 +50,20 @@ var noError = testdb.NoError
 func on(t *testing.T, test func(r *rig)) {
 	t.Helper()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) { test(newRig(t, database.Open(t))) })
+}
+
+// onOne is [on] for a test whose statements other tests run on each dialect. The short form takes one kind of database.
+func onOne(t *testing.T, test func(r *rig)) {
+	t.Helper()
+	onRow(t, need.RowOf(t), test)
+}
+
+// onRow is [onOne] for a row of a table. Consecutive rows take the kinds of database in turn.
+func onRow(t *testing.T, row int, test func(r *rig)) {
+	t.Helper()
+	testdb.On(t, testdb.InTurn(row, testdb.Servers), func(t *testing.T, database *testdb.Database) {
+		test(newRig(t, database.Open(t)))
+	})
 }
 
 func onSQLite(t *testing.T) *rig { t.Helper(); return newRig(t, testdb.Open(t, testdb.SQLite)) }

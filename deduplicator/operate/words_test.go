@@ -13,7 +13,7 @@ import (
 
 func TestMessageOutsideALaneIsShownWithItsEntity(t *testing.T) {
 	t.Parallel()
-	on(t, func(r *rig) {
+	onOne(t, func(r *rig) {
 		p, v := r.startPayments(orderings["RejectStale"]...), r.mount(operate.Act)
 		id := p.sendWith("bad", message.Metadata{"event_id": "paid", "order_id": "order-7", "number": "1"})
 		const title = "order-7, paid"
