@@ -34,7 +34,7 @@ func contract() cases {
 
 func TestBothHandlesKeepTheContract(t *testing.T) {
 	t.Parallel()
-	contract().run(t, bothHandles())
+	contract().runInTurn(t, bothHandles(), bothPools)
 }
 
 func TestJoinPoolKeepsTheContractBehindPgBouncer(t *testing.T) {

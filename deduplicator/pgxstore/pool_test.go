@@ -27,7 +27,7 @@ import (
 
 func TestJoinPoolKeepsTheHabitsOfPgx(t *testing.T) {
 	t.Parallel()
-	pgxCases.run(t, bothPools)
+	pgxCases.runInTurn(t, bothPools, bothPools)
 }
 
 // ignoresConflictOfPgx is ignoresConflict within [pgx.BeginTxFunc].

@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"strconv"
@@ -207,13 +208,21 @@ type cases map[string]func(s *shop)
 // run runs the cases on each set-up. They share its backend, because creating one takes longer than most of them.
 func (c cases) run(t *testing.T, setups []setup) {
 	t.Helper()
+	c.runInTurn(t, setups, nil)
+}
+
+// runInTurn is run, except that the short form gives each case to only one of those set-ups that are alike.
+func (c cases) runInTurn(t *testing.T, setups, alike []setup) {
+	t.Helper()
 	var running sync.WaitGroup // Unlike with t.Parallel, those that only wait do not queue for a processor.
 	for _, how := range setups {
 		running.Go(func() {
 			t.Run(how.String(), func(t *testing.T) {
 				b := newBackend(t, how)
-				for name, test := range c {
-					t.Run(name, func(t *testing.T) { test(b.newShop(t)) })
+				for row, name := range slices.Sorted(maps.Keys(c)) {
+					if !slices.Contains(alike, how) || slices.Contains(need.InTurn(row, alike), how) {
+						t.Run(name, func(t *testing.T) { c[name](b.newShop(t)) })
+					}
 				}
 			})
 		})
