@@ -373,7 +373,7 @@ func TestDamagedOutput(t *testing.T) {
 // The Router runs the outbox like a handler, and refuses one whose name another service uses.
 func TestOutboxPlugin(t *testing.T) {
 	t.Parallel()
-	on(t, func(t *testing.T, db *sql.DB) {
+	onOne(t, func(t *testing.T, db *sql.DB) {
 		store := openStore(t, db)
 		router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
 		b := &broker{}
@@ -552,7 +552,7 @@ func TestRefusedOutputIsNotOvertaken(t *testing.T) {
 // copies.
 func TestEndedOutboxDeletesWhatItSent(t *testing.T) {
 	t.Parallel()
-	on(t, func(t *testing.T, db *sql.DB) {
+	onOne(t, func(t *testing.T, db *sql.DB) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		outbox := deduplicator.NewOutbox(openStore(t, db), &broker{do: func(string, *message.Message) error {
@@ -571,7 +571,7 @@ func TestEndedOutboxDeletesWhatItSent(t *testing.T) {
 // out again with each look, until its row could be deleted.
 func TestOutputThatCantBeDeletedIsSentOnce(t *testing.T) {
 	t.Parallel()
-	on(t, func(t *testing.T, db *sql.DB) {
+	onOne(t, func(t *testing.T, db *sql.DB) {
 		var refusing atomic.Int32
 		pool := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
 			if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "DELETE") && strings.Contains(e.Query, "output_messages") && refusing.Add(-1) >= 0 {

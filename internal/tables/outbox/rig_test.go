@@ -24,6 +24,12 @@ func on(t *testing.T, test func(t *testing.T, db *sql.DB)) {
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) { test(t, database.Open(t)) })
 }
 
+// onOne is [on] for a test whose statements other tests run on each dialect. The short form takes one kind of database.
+func onOne(t *testing.T, test func(t *testing.T, db *sql.DB)) {
+	t.Helper()
+	testdb.On(t, testdb.OneOf(t, testdb.Servers), func(t *testing.T, database *testdb.Database) { test(t, database.Open(t)) })
+}
+
 var (
 	noError = testdb.NoError
 	exec    = testdb.Exec

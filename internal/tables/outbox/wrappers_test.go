@@ -3,6 +3,7 @@ package outbox_test
 import (
 	"database/sql"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -180,6 +182,7 @@ func returnThrough(t *testing.T, db *sql.DB, store *deduplicator.Store, publishe
 
 func TestNoWrapperOfThePublisherLosesOutputs(t *testing.T) {
 	t.Parallel()
+	wrapperNames := slices.Sorted(maps.Keys(wrappers))
 	for wrapper, wrap := range wrappers {
 		run := func(name string, send func(*testing.T, *sql.DB, *deduplicator.Store, message.Publisher)) {
 			t.Run(wrapper+"/"+name, func(t *testing.T) {
@@ -190,7 +193,11 @@ func TestNoWrapperOfThePublisherLosesOutputs(t *testing.T) {
 				})
 			})
 		}
-		for name, decorate := range decorators {
+		for row, name := range slices.Sorted(maps.Keys(decorators)) {
+			if !slices.Contains(need.InTurn(row, wrapperNames), wrapper) {
+				continue // In the short form, the decorators take the wrappers in turn.
+			}
+			decorate := decorators[name]
 			run("relayed below "+name, func(t *testing.T, db *sql.DB, store *deduplicator.Store, wrapped message.Publisher) {
 				relayThrough(t, db, store, decorate(t, store, wrapped))
 			})
