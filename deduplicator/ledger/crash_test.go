@@ -59,9 +59,9 @@ var kinds = []struct {
 // whatever the provider is like.
 func TestKilledAtEachPointB102(t *testing.T) {
 	t.Parallel()
-	for _, d := range testdb.Servers {
-		for _, kind := range kinds {
-			for _, at := range []point{beforeStarted, started, arrived, charged, answered, recorded, committed} {
+	for i, kind := range kinds {
+		for j, at := range []point{beforeStarted, started, arrived, charged, answered, recorded, committed} {
+			for _, d := range testdb.InTurn(i+j, testdb.Servers) { // Each database meets each kind and each point.
 				t.Run(d.Name+"/"+kind.name+"/"+string(at), func(t *testing.T) {
 					t.Parallel()
 					k := newKit(t, testdb.Create(t, d), ledger.Lease)
@@ -98,7 +98,7 @@ func TestKilledWorkerThatInventsKeysChargesOnce(t *testing.T) {
 	for at, want := range map[point]string{started: "ok", arrived: "needs a person", answered: "needs a person"} {
 		t.Run(string(at), func(t *testing.T) {
 			t.Parallel()
-			testdb.On(t, testdb.Servers, func(t *testing.T, database *testdb.Database) {
+			testdb.On(t, testdb.OneOf(t, testdb.Servers), func(t *testing.T, database *testdb.Database) {
 				k := newKit(t, database, ledger.Lease)
 				k.provider.keys, k.inventsKeys = true, true
 				k.die(t, at)
@@ -154,9 +154,9 @@ func (k *kit) deliver(effect ledger.Effect) error {
 func TestPausedPastTheLease(t *testing.T) {
 	t.Parallel()
 	const lease = 3 * time.Second
-	for _, d := range testdb.Servers {
-		for _, kind := range kinds {
-			for _, at := range []point{started, arrived} {
+	for i, kind := range kinds {
+		for j, at := range []point{started, arrived} {
+			for _, d := range testdb.InTurn(i+j, testdb.Servers) {
 				t.Run(d.Name+"/"+kind.name+"/"+string(at), func(t *testing.T) {
 					t.Parallel()
 					k := newKit(t, testdb.Create(t, d), lease)

@@ -132,7 +132,7 @@ func TestRequestPastItsDeadlineIsNoOutage(t *testing.T) {
 
 func TestRequestsWithStableKeysAreRepeated(t *testing.T) {
 	t.Parallel()
-	each(t, func(t *testing.T, k *kit) {
+	onOne(t, func(t *testing.T, k *kit) {
 		chosen := []request{{"update", "invented"}, {"pay", "passed"}, {"label", "invented"}}
 		for id, c := range map[string]struct {
 			effect       ledger.Effect

@@ -51,7 +51,7 @@ func sendAgain(context.Context, string) (string, error) { return "sent again", n
 
 func TestNextAttemptGetsTheOutcomeThatTheDatabaseMissed(t *testing.T) {
 	t.Parallel()
-	each(t, func(t *testing.T, k *kit) {
+	onOne(t, func(t *testing.T, k *kit) {
 		i := k.newInstance()
 		equal(t, "verdict", verdict(i.miss(k.of("m"), emailed, sent)), "waits")
 		_, err := ledger.Do(k.of("m"), i.Ledger, emailed, nil, sendAgain)
@@ -98,7 +98,7 @@ func TestMissedOutcomesAreRecordedAfterTheirMessagesHaveMoved(t *testing.T) {
 
 func TestCallThatAnOutageKeptFromStartingNeedsNoOperator(t *testing.T) {
 	t.Parallel()
-	each(t, func(t *testing.T, k *kit) {
+	onOne(t, func(t *testing.T, k *kit) {
 		var isDown atomic.Bool
 		fail := sync.OnceFunc(func() { isDown.Store(true) })
 		l := must(ledger.New(t.Context(), k.store, testdb.Hook(t, k.db, func(_ context.Context, e sqlhook.Event) error {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -23,6 +24,9 @@ func TestModel(t *testing.T) {
 	each(t, func(t *testing.T, k *kit) {
 		other := k.newInstance()
 		for seed := range uint64(runs) {
+			if !slices.Contains(testdb.InTurn(int(seed), testdb.Servers), k.databases[0].Driver) {
+				continue // In the short form, the databases share the seeds.
+			}
 			must(k.db.ExecContext(t.Context(), "DELETE FROM external_effects"))(t)
 			m := &model{kit: k, other: other, rng: rand.New(rand.NewPCG(seed, 0))} //nolint:gosec // it is to be repeatable
 			m.run(steps)

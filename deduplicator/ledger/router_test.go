@@ -34,7 +34,7 @@ func (k *kit) route(handler message.NoPublishHandlerFunc) {
 // looked the effect up, the message goes on by itself, with the same key.
 func TestUnknownEffectIsHeldAndResolved(t *testing.T) {
 	t.Parallel()
-	each(t, func(t *testing.T, k *kit) {
+	onOne(t, func(t *testing.T, k *kit) {
 		k.provider.lose = true
 		k.route(func(msg *message.Message) error {
 			receipt, err := ledger.Do(msg.Context(), k.ledger, ledger.AskOperator("charge"), 100, k.provider.charge)

@@ -54,6 +54,14 @@ func each(t *testing.T, test func(t *testing.T, k *kit)) {
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) { test(t, newKit(t, database, ledger.Lease)) })
 }
 
+// onOne is [each] for a test whose behaviour does not depend on the dialect. The short form takes one kind of database.
+func onOne(t *testing.T, test func(t *testing.T, k *kit)) {
+	t.Helper()
+	testdb.On(t, testdb.OneOf(t, testdb.Servers), func(t *testing.T, database *testdb.Database) {
+		test(t, newKit(t, database, ledger.Lease))
+	})
+}
+
 func newKit(t testing.TB, database *testdb.Database, lease time.Duration, opts ...deduplicator.Option) *kit {
 	t.Helper()
 	k := &kit{TB: t, provider: newProvider(t), contexts: map[string]context.Context{}}
