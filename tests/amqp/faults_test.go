@@ -3,6 +3,7 @@ package amqp_test
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -17,14 +18,14 @@ import (
 )
 
 // Faults of a whole broker: each version has a server of its own, which the subtests break one
-// after the other.
+// after the other. In the short form, the faults take turns on the versions.
 func TestBrokerFaults(t *testing.T) {
 	t.Parallel()
-	for _, name := range []services.Name{services.AMQP, services.AMQP4} {
+	for _, name := range versions {
 		t.Run(string(name), func(t *testing.T) {
 			t.Parallel()
 			server := services.NewInstance(t, name)
-			for _, fault := range []struct {
+			for i, fault := range []struct {
 				name string
 				test func(*fixture, *services.Instance)
 			}{
@@ -33,7 +34,9 @@ func TestBrokerFaults(t *testing.T) {
 				{"stall during a declaration", testStalledDeclaration},
 				{"consumer timeout B64", testConsumerTimeout}, // last: it stays short
 			} {
-				t.Run(fault.name, func(t *testing.T) { fault.test(connect(t, server.Value()), server) })
+				if slices.Contains(need.InTurn(i, versions), name) {
+					t.Run(fault.name, func(t *testing.T) { fault.test(connect(t, server.Value()), server) })
+				}
 			}
 		})
 	}

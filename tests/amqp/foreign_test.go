@@ -125,7 +125,7 @@ func TestEntityThatCannotBeAPartitionKeyIsReroutedToOneShard(t *testing.T) {
 }
 
 func TestReroutingKeepsOrderThroughLostConnections(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		const total = 1000
 		network, through := f.through(f)
 		subscriber := f.subscriber(f.config(through))

@@ -11,7 +11,7 @@ import (
 // V50: the first instance got all shards. Here instances come, leave, are killed and stand still,
 // CREW_ROUNDS times.
 func TestInstancesShareTheShards(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		c := newCrew(f.T, []string{f.url}, 64, load.AsPublished)
 		f.Cleanup(func() { rabbitmq.Drop(f, f.url, c.Topic, shards, load.AsPublished) })
 		for range env.Number(f, "CREW_ROUNDS", 1) {

@@ -102,7 +102,7 @@ func TestNackedMessageComesBackFirstIfAPolicyLiftsTheLimit(t *testing.T) {
 }
 
 func TestUnreadableMessageIsNotOvertakenWithoutThePlugin(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config, fixed := f.shardWithPrefetch(10, nil), new(atomic.Bool)
 		config.Marshaler = pickyMarshaler{fixed: fixed}
 		messages, log := f.subscribeTo123(config, amqpshard.WatermillOptions{})

@@ -53,7 +53,7 @@ func TestFinishedMessagesPassAnUnfinishedOne(t *testing.T) {
 
 // The procedure is that of docs/brokers/rabbitmq.md, with a backlog.
 func TestChangingThePrefetchKeepsOrder(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		f.publishBacklog(f.config(oneShard), 400)
 		initial := f.readAhead(f.config(oneShard))
 		inFlight := initial.WantPayloadsFromTo(1, 100)
@@ -75,7 +75,7 @@ func TestChangingThePrefetchKeepsOrder(t *testing.T) {
 }
 
 func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config := f.config(withPrefetch(10))
 		f.publishBacklog(config, 1)
 		subscriber := f.subscriber(config)

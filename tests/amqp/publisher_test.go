@@ -224,7 +224,7 @@ func TestPublishTimeoutB63(t *testing.T) {
 
 // V51: with one of the nodes away nothing started.
 func TestOneNodeIsAwayV51(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		dead, through := f.through(f)
 		dead.Refuse(true)
 		config := f.config(through)

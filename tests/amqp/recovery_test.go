@@ -146,7 +146,7 @@ func (b *failingTopology) BuildTopology(
 }
 
 func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		recorder := logs.NewRecorder()
 		subscribe := func(code, failures int) (calls int, err error) {
 			config, topology := f.watermillConfig(nil), &failingTopology{code: code, failures: failures}
@@ -171,7 +171,7 @@ func TestStartRepeatsADeclarationOnlyAfterAnInternalError(t *testing.T) {
 }
 
 func TestDeletedTopologyIsRestored(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config, group := f.config(oneShard), f.topic+".group"
 		r, publisher := f.readAhead(config), f.publisher(config)
 
@@ -194,7 +194,7 @@ func TestDeletedTopologyIsRestored(t *testing.T) {
 
 // The exchange's owner, or another group's subscriber, can declare it before this subscriber finds it missing.
 func TestGroupIsBoundToATopicThatAnotherClientRecreated(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config := f.config(oneShard)
 		r, publisher := f.readAhead(config), f.publisher(config)
 		f.with(func(ch *amqp.Channel) {

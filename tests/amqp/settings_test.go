@@ -157,7 +157,7 @@ func TestLimitsOfAVirtualHostAreNamed(t *testing.T) {
 
 // The subscriber could not restore the binding if somebody deleted it, and the group would miss messages in silence.
 func TestWithdrawnPermissionToBindTheGroupIsReported(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config := f.config(oneShard, f.user(permissions{groupAndTopic, groupOnly, groupAndTopic}))
 		address, err := url.Parse(config.URLs[0])
 		require.NoError(f, err)

@@ -5,6 +5,8 @@ import (
 	"flag"
 	"fmt"
 	"net/url"
+	"os"
+	"slices"
 	"testing"
 	"time"
 
@@ -15,6 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -37,11 +40,29 @@ func TestMain(m *testing.M) {
 	leaks.Main(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"), leaks.OfWatermillAMQP)
 }
 
+var versions = []services.Name{services.AMQP, services.AMQP4}
+
 // onBoth runs test on both versions, with a topic of its own.
 func onBoth(t *testing.T, test func(f *fixture)) {
 	t.Helper()
+	onVersions(t, versions, test)
+}
+
+// onEither is onBoth for a slow test of what the clients do alike on every version. Given both servers, the short form
+// takes only RabbitMQ 4, because make test has only RabbitMQ 3.
+func onEither(t *testing.T, test func(f *fixture)) {
+	t.Helper()
+	names := versions
+	if os.Getenv("TEST_AMQP4_URL") != "" {
+		names = need.InTurn(slices.Index(versions, services.AMQP4), versions)
+	}
+	onVersions(t, names, test)
+}
+
+func onVersions(t *testing.T, names []services.Name, test func(f *fixture)) {
+	t.Helper()
 	t.Parallel()
-	for _, name := range []services.Name{services.AMQP, services.AMQP4} {
+	for _, name := range names {
 		t.Run(string(name), func(t *testing.T) {
 			t.Parallel()
 			test(connect(t, services.Value(t, name)))

@@ -250,7 +250,7 @@ func TestReadySaysWhichShardsAreNotRead(t *testing.T) {
 
 // V54: Close is bounded, whatever handlers and the broker do. The message comes to the next instance.
 func TestCloseIsBoundedV54(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		p, through := f.through(f)
 		config := f.config(through, func(c *amqpshard.Config) { c.CloseTimeout = 200 * time.Millisecond })
 		subscriber, publisher := f.subscriber(config), f.publisher(config)

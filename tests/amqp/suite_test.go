@@ -21,7 +21,7 @@ import (
 
 // V22, V54: see brokers.Contract.
 func TestContractV22V54(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config := amqpshard.Config{URLs: []string{f.url}, Key: ordering.FromMetadata("entity")}
 		brokers.Contract(f.T, func(t testing.TB) message.Publisher {
 			return brokers.Open(amqpshard.NewPublisher(config, nil))(t)
@@ -43,7 +43,7 @@ func TestContractV22V54(t *testing.T) {
 
 // Watermill's own suite. Messages with the same payload are of one entity.
 func TestPubSub(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		open := func(t *testing.T, group string) (message.Publisher, message.Subscriber) {
 			config := amqpshard.Config{
 				URLs: []string{f.url}, Group: group, Shards: 4, CloseTimeout: time.Second,

@@ -92,7 +92,7 @@ func TestWatermillPublisherGivesUpOnABrokerThatDoesNotRead(t *testing.T) {
 	t.Parallel()
 	for name, channels := range map[string]int{"without a pool": 0, "with a pool": 2} {
 		t.Run(name, func(t *testing.T) {
-			onBoth(t, func(f *fixture) {
+			onEither(t, func(f *fixture) {
 				publisher, network := f.proxiedPublisher(channels)
 				publisher.PublishTimeout = time.Second
 				network.Stall() // as under a memory alarm: the broker's heartbeats still arrive

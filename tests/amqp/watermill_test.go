@@ -110,7 +110,7 @@ func TestWatermillClientsKeepTheContract(t *testing.T) {
 		"one queue":      plainConfig,
 	} {
 		t.Run(name, func(t *testing.T) {
-			onBoth(t, func(f *fixture) {
+			onEither(t, func(f *fixture) {
 				brokers.Contract(f.T, func(t testing.TB) message.Publisher {
 					return brokers.Open(amqpshard.NewWatermillPublisher(configure(f.url, ""), byEntity, nil))(t)
 				}, func(t testing.TB, topic, group string) (message.Subscriber, *proxy.Proxy) {
@@ -434,7 +434,7 @@ func TestInstancesThatStandAsideKeepAnExpiringQueueAlive(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			onBoth(t, func(f *fixture) {
+			onEither(t, func(f *fixture) {
 				config := configure(f)
 				var stops []func()
 				for range 2 {
@@ -574,7 +574,7 @@ func TestConsistentHashInstancesShareTheShards(t *testing.T) {
 // The old instance has watermill-amqp's prefetch of 1, and the new one reads ahead as the plugin does. They share the
 // three shards, and the new one takes them all when the old one stops.
 func TestConsistentHashMovesToThePluginInARollingDeploy(t *testing.T) {
-	onBoth(t, func(f *fixture) {
+	onEither(t, func(f *fixture) {
 		config := f.hashing("group")
 		old, publisher := f.watermillSubscriber(config), f.watermillPublisher(config)
 		messages := f.subscribe(old)
