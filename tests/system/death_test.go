@@ -2,10 +2,12 @@ package system_test
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -13,14 +15,21 @@ import (
 
 // A worker dies with a message in its hands. What it leaves behind is all or nothing, and its
 // successor does the rest. Or it only stands still until broker and database take it for dead,
-// and goes on when its successor has done everything.
+// and goes on when its successor has done everything. In the short form, the moments take turns on the
+// databases and brokers.
 func TestAWorkerDiesAtEachMoment(t *testing.T) {
 	t.Parallel()
-	for _, on := range []struct {
+	type site struct {
 		driver testdb.Driver
 		broker services.Name
-	}{{testdb.PGX, services.AMQP}, {testdb.MySQL, services.Kafka}, {testdb.SQLite, services.AMQP}} {
-		for _, at := range []struct {
+	}
+	all := []site{{testdb.PGX, services.AMQP}, {testdb.MySQL, services.Kafka}, {testdb.SQLite, services.AMQP}}
+	sites := map[string][]site{"killed": all, "frozen": slices.DeleteFunc(slices.Clone(all), func(on site) bool {
+		// These never end the transaction of a process that stands still.
+		return on.driver == testdb.SQLite || on.driver == testdb.MySQL && !testdb.IsMariaDB(on.driver)
+	})}
+	for _, end := range []string{"killed", "frozen"} {
+		for i, at := range []struct {
 			moment moment
 			left   string
 		}{
@@ -31,10 +40,7 @@ func TestAWorkerDiesAtEachMoment(t *testing.T) {
 			{committed, "1 effects, 1 keys, 1 outputs"},
 			{sent, "1 effects, 1 keys, 1 outputs"},
 		} {
-			for _, end := range []string{"killed", "frozen"} {
-				if end == "frozen" && (on.driver == testdb.SQLite || on.driver == testdb.MySQL && !testdb.IsMariaDB(on.driver)) {
-					continue // they never end the transaction of a process that stands still
-				}
+			for _, on := range need.InTurn(i, sites[end]) {
 				t.Run(fmt.Sprint(on.driver.Name, "/", end, " when ", at.moment), func(t *testing.T) {
 					t.Parallel()
 					broker := brokers.Broker{Name: on.broker, Value: services.Value(t, on.broker)}
