@@ -16,7 +16,7 @@ func TestAPIHasNoIncompatibleChange(t *testing.T) {
 	t.Parallel()
 	current := publicPackages(t, baseline.CurrentRoot(t))
 	baseline.Each(t, func(t *testing.T, release baseline.Release) {
-		requireCompatible(t, publicPackages(t, sharedSource(t, release)), current)
+		requireCompatible(t, publicPackages(t, release.SharedCheckout(t)), current)
 	})
 }
 

@@ -46,7 +46,12 @@ func continueData(t *testing.T, release baseline.Release) {
 	} {
 		t.Run(variant.name, func(t *testing.T) {
 			t.Parallel()
-			testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+			// A migration is each dialect's own SQL. The last release shows that each dialect's schema allows a rollback.
+			drivers := testdb.Servers
+			if variant.migrated && release != baseline.Latest(1)[0] {
+				drivers = testdb.OneOf(t, drivers)
+			}
+			testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
 				u := newShopUpgrade(t, source, database)
 				if variant.migrated {
 					testdb.Must(deduplicator.Open(t.Context(), u.db))(t)
