@@ -80,11 +80,11 @@ func TestConcurrencyPoisonsNothingInADatabaseOutage(t *testing.T) {
 	}
 	t.Run("large pool", func(t *testing.T) {
 		t.Parallel()
-		onEachSubscriber(t, check(testdb.PGX, defaultPool, concurrency))
+		onHalfOfSubscribers(t, 0, check(testdb.PGX, defaultPool, concurrency))
 	})
 	t.Run("pool of 4", func(t *testing.T) {
 		t.Parallel()
-		onEachSubscriber(t, check(testdb.PGX, smallPool, placesInSmallPool))
+		onHalfOfSubscribers(t, 1, check(testdb.PGX, smallPool, placesInSmallPool))
 	})
 	t.Run("pool of 4 on MySQL", func(t *testing.T) {
 		t.Parallel()

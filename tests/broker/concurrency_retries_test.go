@@ -43,13 +43,17 @@ func (a *api) call(msg *message.Message) error {
 	return a.err
 }
 
-// whileWaitingOrFailing runs a test on each subscriber, with an error that makes messages wait and with one that counts.
+// whileWaitingOrFailing runs a test with an error that makes messages wait, and with one that counts. Each subscriber
+// gets one of the errors, and in the long form both.
 func whileWaitingOrFailing(t *testing.T, test func(t *testing.T, s server, err error)) {
 	t.Parallel()
-	for name, err := range map[string]error{"waiting": errAPIIsDown, "failing": errAPI} {
-		t.Run(name, func(t *testing.T) {
+	for row, c := range []struct {
+		name string
+		err  error
+	}{{"waiting", errAPIIsDown}, {"failing", errAPI}} {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			onEachSubscriber(t, func(t *testing.T, s server) { test(t, s, err) })
+			onHalfOfSubscribers(t, row, func(t *testing.T, s server) { test(t, s, c.err) })
 		})
 	}
 }
@@ -150,7 +154,7 @@ func TestConcurrencyRunsHealthyEventsWhileRetriesHang(t *testing.T) {
 // Each retry slot and each permit lets one message go through a round of attempts, which ends with its dead letter.
 func TestConcurrencyPoisonsFewMessagesPerRoundWhileAnAPIIsDown(t *testing.T) {
 	t.Parallel()
-	for _, c := range []struct {
+	for row, c := range []struct {
 		name                     string
 		healthyBefore, failEvery int
 	}{
@@ -160,7 +164,7 @@ func TestConcurrencyPoisonsFewMessagesPerRoundWhileAnAPIIsDown(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			onEachSubscriber(t, func(t *testing.T, s server) {
+			onHalfOfSubscribers(t, row, func(t *testing.T, s server) {
 				svc := newService(t, s, setUp{broker: broker.Config{Shards: 2}, retry: threeAttempts})
 				var inRound gauge
 				svc.start(func(msg *message.Message) error {

@@ -84,7 +84,7 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 
 func TestTwoOpensInOneGroupAreWarnedOfOnlyWhileBothRead(t *testing.T) {
 	t.Parallel()
-	onEachBroker(t, func(t *testing.T, s server) {
+	onEachSubscriber(t, func(t *testing.T, s server) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 2, nameLength: 40})
 		store, log := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t), logs.NewRecorder()
 		handleOne := func(handler string) (stop func()) {

@@ -80,7 +80,7 @@ func (c statusService) report(t *testing.T, s server) string {
 
 func TestHandlertestPassesACorrectRouterOnEachBroker(t *testing.T) {
 	t.Parallel()
-	onEachBroker(t, func(t *testing.T, s server) {
+	onEachSubscriber(t, func(t *testing.T, s server) {
 		require.Empty(t, statusService{readsType: "Changed"}.report(t, s), "the middlewares")
 		require.Empty(t, statusService{readsType: "Changed", hasPlugin: true}.report(t, s), "the plugin")
 	})

@@ -43,7 +43,7 @@ func TestCallerMayReuseItsMessageOnceTheCallHasReturned(t *testing.T) {
 	}
 	onKafka := func(t *testing.T) *outlet { return newBrokerOutlet(t, server{url: kafkaURL(t)}, broker.Config{}) }
 
-	onEachBroker(t, func(t *testing.T, s server) {
+	onEachSubscriber(t, func(t *testing.T, s server) {
 		o := newBrokerOutlet(t, s, broker.Config{})
 		o.wantUnchangedEvents(o.sendThrough(o))
 	})

@@ -87,6 +87,19 @@ func onEachSubscriber(t *testing.T, test func(t *testing.T, s server)) {
 	}
 }
 
+// onHalfOfSubscribers gives the row of a table one subscriber of each broker, and the next row the other two. With
+// TEST_LONG it is onEachBroker.
+func onHalfOfSubscribers(t *testing.T, row int, test func(t *testing.T, s server)) {
+	t.Helper()
+	if need.Long() {
+		onEachBroker(t, test)
+		return
+	}
+	for _, number := range [][]int{{ownKafka, watermillAMQP}, {watermillKafka, ownAMQP}}[row%2] {
+		onOneSubscriber(t, number, test)
+	}
+}
+
 // setUp says how a service differs from the README's three router middlewares on PostgreSQL.
 type setUp struct {
 	broker        broker.Config    // By default it has one shard, and a prefetch of 100.

@@ -69,7 +69,7 @@ func onPaid(`,
 func TestExampleLosesNoEventOfABusyNewTypeInARollingDeployAndItsRollback(t *testing.T) {
 	t.Parallel()
 	previous, next := buildExample(t, nil), buildExample(t, withNotes)
-	onBothBrokers(t, stockHandler, func(r *rig) {
+	onBrokerInTurn(t, 1, stockHandler, func(r *rig) {
 		s := newShop(r)
 		var notes []string
 		send := func(noted, others int) error { // Each shard has the new type ahead of the other orders' events.
@@ -110,7 +110,7 @@ func TestExampleLosesNoEventOfABusyNewTypeInARollingDeployAndItsRollback(t *test
 func TestExamplePoisonsARenamedTypeUntilItHasAnAlias(t *testing.T) {
 	t.Parallel()
 	example, withoutAlias := buildExample(t, nil), buildExample(t, map[string]string{`"OrderSent": "OrderShipped"`: ""})
-	onBothBrokers(t, stockHandler, func(r *rig) {
+	onBrokerInTurn(t, 0, stockHandler, func(r *rig) {
 		s := newShop(r)
 		sent := func(order string) exampleMessage {
 			s.want = append(s.want, "shipped "+order)
@@ -133,7 +133,7 @@ func TestExamplePoisonsARenamedTypeUntilItHasAnAlias(t *testing.T) {
 func TestExampleIsQuietUntilItPoisonsMessagesWithoutTheirType(t *testing.T) {
 	t.Parallel()
 	example := buildExample(t, nil)
-	onBothBrokers(t, stockHandler, func(r *rig) {
+	onBrokerInTurn(t, 1, stockHandler, func(r *rig) {
 		s := newShop(r)
 		healthy := s.launch(example)
 		placed := s.sendToEveryHandler(1)

@@ -50,6 +50,11 @@ func onBothBrokers(t *testing.T, owner string, test func(r *rig)) {
 	onBrokers(t, []string{"rabbitmq", "kafka"}, owner, test)
 }
 
+// onBrokerInTurn is onBothBrokers in the long form. The short form takes RabbitMQ for an even turn, and otherwise Kafka.
+func onBrokerInTurn(t *testing.T, turn int, owner string, test func(r *rig)) {
+	onBrokers(t, need.InTurn(turn, []string{"rabbitmq", "kafka"}), owner, test)
+}
+
 func onBrokers(t *testing.T, names []string, owner string, test func(r *rig)) {
 	prepare := map[string]func(*rig){"rabbitmq": (*rig).useRabbitMQ, "kafka": (*rig).useKafka}
 	for _, name := range names {

@@ -96,16 +96,16 @@ func renameAndRollBack(r *rig) {
 }
 
 func TestRenamedHandlerContinuesAndRollsBack(t *testing.T) {
-	onBothBrokers(t, allTables, renameAndRollBack)
+	onBrokerInTurn(t, 1, allTables, renameAndRollBack)
 }
 
 func TestRenamedHandlerContinuesAndRollsBackOnMinimalTables(t *testing.T) {
-	onBothBrokers(t, minimalTables, renameAndRollBack)
+	onBrokerInTurn(t, 0, minimalTables, renameAndRollBack)
 }
 
 // The dead letters have been charged. Under the new name they would get other idempotency keys, and be charged again.
 func TestSplitHandlerRepeatsNoWriteOrLedgerCall(t *testing.T) {
-	onBothBrokers(t, allTables, func(r *rig) {
+	onBrokerInTurn(t, 1, allTables, func(r *rig) {
 		charges := r.charges()
 		whole := newHandler(stock.name, stock.group, charges, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
 		billing := newHandler("billing", "stock-billing", charges, writes[ProductSold]("invoice"))
@@ -124,7 +124,7 @@ func TestSplitHandlerRepeatsNoWriteOrLedgerCall(t *testing.T) {
 }
 
 func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
-	onBothBrokers(t, minimalTables, func(r *rig) {
+	onBrokerInTurn(t, 1, minimalTables, func(r *rig) {
 		whole := newHandler(stock.name, stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
 		r.start(releaseWith(whole))
 		r.sendWithoutKeys("stock", "invoice")
@@ -140,7 +140,7 @@ func TestSplitHandlerCanBeMergedAgain(t *testing.T) {
 // The dead letters have the handler's former name. If they stayed until after the split, RabbitMQ would return them only to
 // the old consumer group.
 func TestSplitAfterARenameFindsTheDeadLettersOfTheFormerName(t *testing.T) {
-	onBothBrokers(t, minimalTables, func(r *rig) {
+	onBrokerInTurn(t, 0, minimalTables, func(r *rig) {
 		former := newHandler("warehouse", stock.group, writes[ProductSold]("stock"), writes[ProductSold]("invoice"))
 		r.start(releaseWith(former).failingIn(former))
 		dead := r.poison(sold)
@@ -272,7 +272,7 @@ func TestMergedHandlersKeepKeysAndVersionsAndRollBack(t *testing.T) {
 
 // The consumer groups have no backlog, but the merged handler would never retry what the old ones hold.
 func TestMergeUnderThePluginStrandsNoHeldMessage(t *testing.T) {
-	onBothBrokers(t, allTables, func(r *rig) {
+	onBrokerInTurn(t, 0, allTables, func(r *rig) {
 		billing := newHandler("billing", "stock-billing", writes[ProductSold]("invoice"))
 		apart := releaseWith(stock, billing).underThePlugin()
 		r.start(apart.failingIn(billing))

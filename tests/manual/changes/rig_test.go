@@ -11,6 +11,7 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -82,8 +83,19 @@ type rig struct {
 
 // onBothBrokers gives each broker one database, and in the long form both.
 func onBothBrokers(t *testing.T, tables tables, test func(r *rig)) {
+	onBrokers(t, []services.Name{services.AMQP, services.Kafka}, tables, test)
+}
+
+// onBrokerInTurn is onBothBrokers for one of several tests of a procedure. The short form takes RabbitMQ for an even
+// turn, and otherwise Kafka.
+func onBrokerInTurn(t *testing.T, turn int, tables tables, test func(r *rig)) {
+	onBrokers(t, need.InTurn(turn, []services.Name{services.AMQP, services.Kafka}), tables, test)
+}
+
+func onBrokers(t *testing.T, short []services.Name, tables tables, test func(r *rig)) {
 	t.Parallel()
 	databases := map[services.Name][]testdb.Driver{services.AMQP: {testdb.MySQL}, services.Kafka: {testdb.PGX}}
+	maps.DeleteFunc(databases, func(name services.Name, _ []testdb.Driver) bool { return !slices.Contains(short, name) })
 	if need.Long() {
 		for _, name := range []services.Name{services.AMQP, services.AMQP4, services.Kafka} {
 			databases[name] = testdb.Remote

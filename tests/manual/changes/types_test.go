@@ -32,7 +32,7 @@ func (r *rig) addRefunds(dead ...batch) {
 }
 
 func TestAddedTypeTakesEffectEvenIfItMeetsAnOldInstance(t *testing.T) {
-	onBothBrokers(t, minimalTables, func(r *rig) {
+	onBrokerInTurn(t, 1, minimalTables, func(r *rig) {
 		r.start(releaseWith(stock))
 		r.send(sold, "history", "stock")
 		r.addRefunds(r.poison(refunded))

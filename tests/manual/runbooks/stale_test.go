@@ -52,7 +52,7 @@ func TestEventsDroppedAfterAVersionResetComeBack(t *testing.T) {
 		{name: "under the plugin", corrected: versionAfterReset, tooEarly: time.Hour, hasPlugin: true},
 		{name: "events look alike", tooEarly: time.Hour},
 	} {
-		// By default the later cases are small, and take turns on the brokers.
+		// By default the later cases are small, and take turns on the brokers. All take turns on the databases.
 		isWhole, dropped := i == 0 || need.Long(), 60
 		if isWhole {
 			dropped = 400
@@ -63,7 +63,7 @@ func TestEventsDroppedAfterAVersionResetComeBack(t *testing.T) {
 			}
 			t.Run(reset.name+"/"+brokerName, func(t *testing.T) {
 				t.Parallel()
-				testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+				testdb.On(t, testdb.InTurn(i/2+j, testdb.Remote), func(t *testing.T, database *testdb.Database) {
 					reset.follow(newStatusSite(t, brokerName, database, reset.hasPlugin), dropped)
 				})
 			})
