@@ -28,6 +28,16 @@ var withoutRow = map[string]string{
 	`.*\.logger`:                                                  "Watermill's Router does not survive a logger's panic either",
 	`redisstore\..*`:                                              "it has no transaction, and makes none of these promises",
 	`(amqp|kafka)shard\.(Config\.Key|NewWatermillPublisher\.key)`: "ordering.StampKey calls it, as for the rows of broker.Config.Key",
+
+	`middleware\.NewFailureHandling\.subscriber`:           "it is called at the start",
+	`middleware\.PanicError\.Value`:                        "the library fills it in",
+	`ledger\.Resolve\.result`:                              "only operators call it",
+	`pgxstore\.(Exec|Query)\.args`:                         "they are encoded like those of QueryRow",
+	`write\.(Upsert\w*\.row|Transition\.\w+)`:              "they are encoded like the row of Insert",
+	`telemetry\.\w+\.(meters|tracers)`:                     "an Observer calls them, or a scrape",
+	`pgxstore\.(Open|OpenDB|JoinPool)\.(pool|config|opts)`: "the pool calls its hooks; Limits says what their panics do",
+	`kafkashard\.Config\.Options`:                          "franz-go calls its hooks",
+	`(amqp|kafka)shard\.\w+\.config`:                       "a marshaler fails like its publisher; Limits says what one that cannot read does",
 }
 
 func TestSweepCoversThePublicAPI(t *testing.T) {
@@ -45,8 +55,12 @@ func TestSweepCoversThePublicAPI(t *testing.T) {
 		"add a row for each, or say in withoutRow why it needs none")
 }
 
-// codeType matches the types through which a user passes code, other than interfaces of the library itself.
-var codeType = regexp.MustCompile(`^(\.\.\.)?(func\(|(\w+\.)?(\w+Func|HandlerMiddleware|Publisher|RoundTripper|LoggerAdapter)$)`)
+// codeType matches the types through which a user passes code, other than interfaces of the library itself: functions,
+// other packages' interfaces, values whose methods are called, and configs and pools that have marshalers or hooks.
+var codeType = regexp.MustCompile(`^(\.\.\.|\*|\[\])?(func\(.*|(\w+\.)?\w+Func` +
+	`|(\w+\.)?(HandlerMiddleware|Publisher|Subscriber|RoundTripper|LoggerAdapter|CopyFromSource|\w*[mM]arshaler|\w+Provider)` +
+	`|any|Row|pgx\.Batch` +
+	`|stock\.Config|kafka\.\w+Config|kgo\.Opt|pgx\.ConnConfig|pgxpool\.Pool|stdlib\.OptionOpenDB)$`)
 
 // publicAPI lists where the library accepts code: as "package.Function.parameter", "package.Struct.Field" or
 // "package.Interface.Method".

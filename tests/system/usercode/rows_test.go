@@ -22,9 +22,19 @@ var rows = []row{
 	{"driver.Valuer (of a statement)", both, anyFault, (*service).inValueOfStatement},
 	{"driver.Valuer (of a query)", both, anyFault, (*service).inValueOfQuery},
 	{"sql.Scanner", both, anyFault, (*service).inScan},
+	{"driver.Valuer (through JoinDB)", both, anyFault, (*service).inValueThroughJoinDB},
+	{"sql.Scanner (through JoinDB)", both, anyFault, (*service).inScanThroughJoinDB},
+	{"pgxstore.QueryRow.args", both, anyFault, (*service).inValueOfPgx},
+	{"sql.Scanner (of pgx)", both, anyFault, (*service).inScanOfPgx},
+	{"pgxstore.SendBatch.batch (a Value)", both, anyFailure, (*service).inValueOfPgxBatch},
+	{"pgxstore.SendBatch.batch (a callback)", both, anyFailure, (*service).inCallbackOfPgxBatch},
+	{"pgxstore.CopyFrom.source", both, fails | failsWithNil, (*service).inCopySource}, // pgx's own goroutine calls it, so a panic is fatal.
+	{"write.Insert.row", both, anyFailure, (*service).inValueOfRow},
 	{"write.Tx.ExecContext", both, anyFailure, (*service).inWrite},
 	{"deduplicator.Transaction.ExecContext", both, anyFailure, (*service).inOutboxTransaction},
 	{"ledger.Do.call", both, anyFailure, (*service).inLedgerCall},
+	{"ledger.Do.args", both, anyFailure, (*service).inLedgerArguments},
+	{"ledger.Do.call (the encoding of its result)", both, panics, (*service).inLedgerResult}, // After an error it needs an operator.
 	{"ledger.AskProvider.ask", both, anyFailure, (*service).inLedgerQuestion},
 	{"ledger.Transport.Base", both, anyFailure, (*service).inLedgerTransport},
 

@@ -81,12 +81,20 @@ type wiring struct {
 	usesOutbox bool                         // The handler publishes its output, instead of returning it.
 }
 
-// allowance has a cell's exceptions to the promises. The code that sets one names the section of the manual that states it.
+// allowance has a cell's exceptions to the promises. Each has an entry in
+// docs/reference/limits.md#when-one-event-stops-others.
 type allowance struct {
-	badEventsWait   bool // Until the repair, they are neither done nor set aside.
-	outputsWait     bool // Until the repair, other entities' outputs may stay stored.
-	connectionsLost int  // for each bad event
-	extraTimeouts   int  // for which a bad event may stop its shard under the plugin
+	// badEventsWait means that they are neither done nor set aside until the repair: "The poison queue's publisher refuses".
+	badEventsWait bool
+
+	// outputsWait means that other entities' outputs may stay stored until the repair: "A publisher hangs on an output".
+	outputsWait bool
+
+	// connectionsLost is how many connections each bad event keeps after the repair: "Panics in Scan or Value".
+	connectionsLost int
+
+	// extraTimeouts is for how many more timeouts a bad event may stop its shard under the plugin: "a message is slow".
+	extraTimeouts int
 }
 
 func startService(t *testing.T, c cell) *service {
@@ -141,6 +149,7 @@ func (s *service) newRouter() *message.Router {
 	} else {
 		retry := middleware.Retry(middleware.RetryPolicy{ImmediateBackoff: time.Millisecond})
 		if s.fault == hangs {
+			// Fewer attempts save time, and connections: each attempt keeps one while a Value method hangs.
 			retry = middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3})
 		}
 		router.AddMiddleware(
