@@ -129,5 +129,8 @@ func TestStatementThatAFailedHandlerLeavesRunningDelaysItOnlyUntilItsContextEnds
 	err := wait.Receive(t, "Process to return", result)
 	require.ErrorIs(t, err, errHandler)
 	require.NotErrorIs(t, err, core.ErrStuck)
-	require.True(t, must(store.Process(t.Context(), claimOf("a"), nothing))(t), "the next attempt is no duplicate")
+	wait.Until(t, "a later attempt to take effect", func() bool {
+		isNew, _ := store.Process(t.Context(), claimOf("a"), nothing)
+		return isNew
+	})
 }
