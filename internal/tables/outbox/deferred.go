@@ -39,7 +39,7 @@ func Defer(ctx context.Context, o *Outbox, tx *sql.Tx, outputs []Output) (*Defer
 
 func (d *Deferred) addOne(o *Outbox, out *Output) {
 	d.Steps = append(d.Steps, &sqldb.Step{
-		Text: o.table.inserts.one.Text,
+		Text: o.table.plans.current(o.table.inserts.one.Text),
 		Args: append(o.rowValues(*out), o.predecessorArgs(out.Entity)...),
 		Scan: func(row sqldb.RowScanner) error { return row.Scan(&out.Number, &out.First) },
 	})
@@ -49,7 +49,7 @@ func (d *Deferred) addMany(o *Outbox) {
 	d.queued = map[string]bool{}
 	if entities := o.watermarkRows(d.results); len(entities) > 0 {
 		d.Steps = append(d.Steps, &sqldb.Step{
-			Text: o.table.inserts.queuedEntities.Text,
+			Text: o.table.plans.current(o.table.inserts.queuedEntities.Text),
 			Args: []any{o.table.db.Dialect.Rows(entities), o.consumer},
 			Scan: func(row sqldb.RowScanner) error {
 				var key string
