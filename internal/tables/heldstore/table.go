@@ -230,17 +230,18 @@ func requireRow(result sql.Result, err error) error {
 // that were skipped more than retention ago, and links to empty lanes. Margin covers transactions in flight. The only
 // parameter is the handler, as it is stored.
 func (t *Table) Cleanup(retention, margin time.Duration, limit int) []string {
-	const (
-		ofHandler = " AND p.consumer_name = ?"
-		unused    = ofHandler + " AND NOT EXISTS (SELECT 1 FROM {held_messages} h" +
-			" WHERE h.consumer_name = p.consumer_name AND h.entity = p.lane)"
-	)
+	const ofHandler = " AND p.consumer_name = ?"
 	d := t.db.Dialect
 	skipped := d.DeleteOldest("{skipped_messages}", "skipped_at", d.FromNow(-retention-margin), ofHandler, limit, "id")
 	if !t.config.HasLinks {
 		return []string{t.db.Bind(skipped)}
 	}
-	links := d.DeleteOldest("{entity_lanes}", "linked_at", d.FromNow(-margin), unused, limit,
+	// With NOT EXISTS, MariaDB and PostgreSQL may read all of the handler's held messages.
+	isEmpty := FirstHeld(d, "p.consumer_name", "p.lane") + " IS NULL"
+	if sqldb.IsCitus(t.db) {
+		isEmpty = "NOT EXISTS (SELECT 1 FROM {held_messages} h WHERE h.consumer_name = p.consumer_name AND h.entity = p.lane)"
+	}
+	links := d.DeleteOldest("{entity_lanes}", "linked_at", d.FromNow(-margin), ofHandler+" AND "+isEmpty, limit,
 		"consumer_name", "entity", "lane")
 	return []string{t.db.Bind(skipped), t.db.Bind(links)}
 }

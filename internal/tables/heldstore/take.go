@@ -37,10 +37,22 @@ func (tx Tx) Delete(ctx context.Context, h Message) (bool, error) {
 
 // DeleteDuplicateBehind deletes a later message than h that has the given key and the reason [Behind], and reports
 // whether there was one.
-func (tx Tx) DeleteDuplicateBehind(ctx context.Context, h Message, key string) (bool, error) {
-	query := tx.table.db.Bind("DELETE FROM {held_messages}" + whereKey + " AND id > ? AND reason = ?")
-	handler := sqldb.EncodeKey(tx.handler)
-	return changedRow(tx.ExecContext(ctx, query, handler, sqldb.EncodeKey(key), h.ID, string(Behind)))
+func (tx Tx) DeleteDuplicateBehind(ctx context.Context, h Message, key string) (found bool, err error) {
+	db := tx.table.db
+	where := whereKey + " AND id > ? AND reason = ?"
+	if db.Dialect == sqldb.PostgreSQL && !sqldb.IsCitus(db) {
+		// With stale statistics, PostgreSQL would read all of the handler's messages through the index of reasons.
+		const behind = "(SELECT * FROM {held_messages} WHERE (id > $3 AND reason = $4) IS TRUE)"
+		where = " WHERE id = (SELECT o.id" + FirstWithKey(db.Dialect, behind, "$1", "$2") + ") AND (reason = $4) IS TRUE"
+	}
+	query, handler := db.Bind("DELETE FROM {held_messages}"+where), sqldb.EncodeKey(tx.handler)
+	for { // That form deletes only one row at a time.
+		deleted, err := changedRow(tx.ExecContext(ctx, query, handler, sqldb.EncodeKey(key), h.ID, string(Behind)))
+		if !deleted {
+			return found && err == nil, err
+		}
+		found = true
+	}
 }
 
 // Statements about the first messages of a lane, which can be retried in one transaction.
