@@ -60,27 +60,32 @@ type situation struct {
 // filledStore is a database with the store's tables, whose statistics change only through analyze.
 type filledStore struct {
 	*testdb.Database
-	db   *sql.DB
-	size int
+	db      *sql.DB
+	size    int
+	options []deduplicator.Option
 }
 
-func newStore(t *testing.T, driver testdb.Driver, size int) *filledStore {
+func newStore(t *testing.T, driver testdb.Driver, size int, options ...deduplicator.Option) *filledStore {
 	t.Helper()
 	if driver.Dialect == sqldb.MySQL && !testdb.IsMariaDB(driver) || testdb.OnCitus() {
 		t.Skip("neither MySQL nor Citus reports all that a statement has read and returned")
 	}
-	s := &filledStore{Database: testdb.Create(t, driver), size: size}
+	s := &filledStore{Database: testdb.Create(t, driver), size: size, options: append(options, deduplicator.Retention(retention))}
 	if driver == testdb.SQLite {
 		s.DSN = testdb.SQLiteDSN(s.Name, time.Minute)
 	}
 	s.db = s.Open(t)
-	must(deduplicator.Open(t.Context(), s.db, deduplicator.Retention(retention)))(t)
+	must(deduplicator.Open(t.Context(), s.db, s.options...))(t)
 	testdb.Exec(t, s.db, "CREATE TABLE numbered (i integer PRIMARY KEY)")
 	testdb.Exec(t, s.db, "INSERT INTO numbered SELECT i FROM "+testdb.Numbers(max(size, expiredRows)))
 	for table := range growingTables {
 		switch driver.Dialect {
 		case sqldb.PostgreSQL:
-			testdb.Exec(t, s.db, "ALTER TABLE "+table+" SET (autovacuum_enabled = false)")
+			rows, err := s.db.QueryContext(t.Context(), "SELECT CAST(oid AS regclass) FROM pg_class WHERE relkind = 'r'"+
+				" AND (oid = to_regclass($1) OR pg_partition_root(oid) = to_regclass($1))", table)
+			for _, part := range must(sqldb.Column[string](rows, err))(t) {
+				testdb.Exec(t, s.db, "ALTER TABLE "+part+" SET (autovacuum_enabled = false)")
+			}
 		case sqldb.MySQL:
 			testdb.Exec(t, s.db, "ALTER TABLE "+table+" STATS_AUTO_RECALC = 0")
 		case sqldb.SQLite:

@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -40,14 +41,18 @@ var workloads = []struct {
 	{"middlewares", underMiddlewares, false},
 	{"plugin", underPlugin(middleware.KeepOrder(byOrder)), true},
 	{"plugin with Groups", underPlugin(middleware.Groups(entities), middleware.RejectStale(byOrder, byVersion), middleware.Trail()), false},
+	{"plugin on pgxstore", onPgxstore(underPlugin(middleware.KeepOrder(byOrder), middleware.ChainTransactions())), true},
 	{"plugin with RejectStale", underPlugin(middleware.RejectStale(byOrder, byVersion), middleware.Trail()), true},
 	{"plugin with Sequence", underPlugin(middleware.Sequence(byOrder, byVersion), middleware.Concurrency(4)), true},
 	{"plugin with RejectReplayed", underPlugin(middleware.RejectReplayed()), true},
+	{"long lane", workOnALongLane, false},
 	{"relay", relayOutputs, false},
 	{"ledger", callLedger, false},
 	{"ForgetEntity", forgetEntities, false},
 	{"Clean", cleanExpiredRows, false},
 	{"Clean beside a removed handler", cleanBesideARemovedHandler, false},
+	{"Clean of old actions", cleanOldActions, true},
+	{"older held message", placeAnOlderMessage, true},
 }
 
 // exception excuses the statements that match a pattern, in the subtests that match another.
@@ -55,15 +60,19 @@ type exception struct{ test, statement string }
 
 var exceptions = []exception{
 	// These are the limits in docs/operations/storage.md#what-cleaning-reads.
-	{"removed_handler", `FROM external_effects p WHERE first_tried_at <`},
-	{"", `FROM (skipped_messages|entity_lanes|suspect_messages) p WHERE`},
-	{"sqlite", `FROM actions p WHERE`},
+	{"removed_handler", `FROM (external_effects|trail) p WHERE (first_tried|done)_at <`},
+	{"", `FROM skipped_messages p WHERE`},
+	{"sqlite", `FROM (entity_lanes|suspect_messages) p WHERE`},
+	{"sqlite|old_actions", `FROM actions p WHERE`},
 
 	// This is the limit in docs/operations/storage.md#forgetting-an-entity.
 	{"ForgetEntity", `^SELECT EXISTS .* held_messages|^SELECT MIN\(producer\)`},
 
+	// This is a limit in docs/operations/storage.md#what-an-event-reads.
+	{"older_held_message", `^SELECT \(SELECT position FROM held_messages`},
+
 	// The poll that finds a burst still has the plan for an empty table. That is one read for each output.
-	{"Burst", `FROM output_messages o WHERE o.consumer_name = \$0 ORDER BY`},
+	{"Burst", `FROM output_messages o WHERE o.consumer_name = (\$0|r.k) ORDER BY`},
 
 	// These do not run for a message. The first three look for backlogs periodically, and the last runs at the start.
 	{"", `^SELECT consumer_name, reason, COUNT\(\*\)`},
@@ -126,14 +135,17 @@ func TestCostDoesNotGrowWithTheTables(t *testing.T) {
 			for _, situation := range selected {
 				t.Run(situation.name, func(t *testing.T) { runWorkloads(t, driver, situation, seen) })
 			}
+			if driver == testdb.PGX && need.Long() {
+				t.Run("Partitions", func(t *testing.T) { runWorkloads(t, driver, situations[0], seen, deduplicator.Partitions()) })
+			}
 			t.Logf("%d distinct statements were measured", len(seen))
 		})
 	}
 }
 
 // runWorkloads runs one workload after the other in the same tables, and adds their statements to seen.
-func runWorkloads(t *testing.T, driver testdb.Driver, of situation, seen map[string]bool) {
-	large := newStore(t, driver, largeSize(driver)).fill(t, of)
+func runWorkloads(t *testing.T, driver testdb.Driver, of situation, seen map[string]bool, options ...deduplicator.Option) {
+	large := newStore(t, driver, largeSize(driver), options...).fill(t, of)
 	for _, workload := range workloads {
 		if workload.isLong && !need.Long() {
 			continue
@@ -144,7 +156,7 @@ func runWorkloads(t *testing.T, driver testdb.Driver, of situation, seen map[str
 				seen[statement] = true
 			}
 			wantNoGrowth(t, measured, func() costs {
-				return measure(t, newStore(t, driver, large.size/10).fill(t, of), workload.name, workload.run)
+				return measure(t, newStore(t, driver, large.size/10, options...).fill(t, of), workload.name, workload.run)
 			})
 		})
 	}
@@ -192,6 +204,38 @@ func TestCostDoesNotGrowWithABurstIntoAnEmptyOutbox(t *testing.T) {
 				return measure(t, store, "burst", burst)
 			}
 			size := max(largeSize(test.driver), 10_000)
+			wantNoGrowth(t, measureAt(size), func() costs { return measureAt(size / 10) })
+		})
+	}
+}
+
+// Handlers store their outputs with other statements than the relay's, and on pgxstore's pool along another path.
+func TestCostOfAnEventDoesNotGrowAfterABurstIntoAnEmptyOutbox(t *testing.T) {
+	t.Parallel()
+	serve := func(r *rig) {
+		const table = "output_messages"
+		r.filled.analyze(r.T, table)
+		r.afterWarmUp = func() {
+			testdb.Await(r, r.filled.db, 0, "SELECT COUNT(*) FROM "+table)
+			backlog := rows{handler: "'stock'", entity: "'hot'", topic: deadTopic, prefix: "old", age: time.Hour}
+			r.filled.insert(r.T, table, backlog.numbered(1, r.filled.size))
+			// The relay has noticed the backlog once it has published an output that follows it.
+			published := r.countPublished()
+			last := rows{handler: "'stock'", entity: "'last'", topic: "invoices", prefix: "last", age: time.Hour}
+			r.filled.insert(r.T, table, last.numbered(1, 1))
+			r.awaitPublished(published + 1)
+		}
+		underPlugin(middleware.KeepOrder(byOrder))(r)
+	}
+	for name, workload := range map[string]func(*rig){"pgx": serve, "pgxstore": onPgxstore(serve)} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			measureAt := func(size int) costs {
+				store := newStore(t, testdb.PGX, size)
+				store.Database = store.With(t, "plan_cache_mode", "force_generic_plan")
+				return measure(t, store, "backlog", workload)
+			}
+			size := largeSize(testdb.PGX)
 			wantNoGrowth(t, measureAt(size), func() costs { return measureAt(size / 10) })
 		})
 	}

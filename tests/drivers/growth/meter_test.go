@@ -17,6 +17,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/stdlib"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -43,6 +44,8 @@ type costs map[string]cost
 type meter struct {
 	t     *testing.T
 	store *filledStore
+
+	isPipelined bool // On PostgreSQL, new pools are those of pgxstore.OpenDB.
 
 	mu       sync.Mutex
 	costs    costs
@@ -163,7 +166,11 @@ func (m *meter) openPostgreSQL() *sql.DB {
 		read, scans := explained.Plan.reads()
 		m.record(explained.Query, read, explained.Plan.produced(), scans)
 	}
-	db := stdlib.OpenDB(*config, stdlib.OptionAfterConnect(func(ctx context.Context, conn *pgx.Conn) error {
+	open := stdlib.OpenDB
+	if m.isPipelined {
+		open = pgxstore.OpenDB
+	}
+	db := open(*config, stdlib.OptionAfterConnect(func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, `LOAD 'auto_explain'; SET auto_explain.log_level = notice; SET auto_explain.log_format = json;
 			SET auto_explain.log_analyze = on; SET auto_explain.log_timing = off; SET auto_explain.log_min_duration = 0`)
 		return err
