@@ -15,7 +15,8 @@ const (
 	ackLag = 3 * time.Second
 
 	// fewAcks is how many acks a subscriber may get before it must have ended the context of one of their messages. If
-	// it has not, its contexts are assumed to outlast the acks.
+	// it has not, its contexts are assumed to outlast the acks. Until then a stop waits for the whole timeout, because a
+	// context that never ends looks like the first ack of a slow broker, which an earlier stop would lose.
 	fewAcks = 16
 )
 
@@ -91,8 +92,9 @@ func (h *handouts) noteAck(ack pendingAck) {
 	}
 }
 
-// await waits for the running messages, and then for the acks. It returns how many of both were left at the timeout.
-func (h *handouts) await() (late int) {
+// await waits for the running messages, for a value from idle unless that is nil, and then for the acks. It returns how
+// many messages and acks were left at the timeout.
+func (h *handouts) await(idle <-chan struct{}) (late int) {
 	ctx, cancel := context.WithTimeout(context.Background(), h.timeout)
 	defer cancel()
 	for _, m := range h.running {
@@ -103,6 +105,12 @@ func (h *handouts) await() (late int) {
 		}
 	}
 	h.sweep()
+	if idle != nil {
+		select {
+		case <-idle:
+		case <-ctx.Done():
+		}
+	}
 	for _, ack := range h.acks {
 		select {
 		case <-ack.taken:

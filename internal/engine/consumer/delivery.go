@@ -33,6 +33,10 @@ type delivery struct {
 	ended   <-chan struct{} // Caches ctx.Done(), which would walk all the values that the Router has added.
 	unwatch func()          // Stops the timers on ctx; may be nil.
 
+	// isKept says that a nack may lose the message, so that it runs even during a shutdown. See earlyacks.go.
+	isKept      bool
+	replacement *prefetch.Replacement // It may be nil.
+
 	// pass is the trip through the Router that has not been evaluated yet, or nil.
 	pass *pass
 	// job is the executor's job for the last attempt.
@@ -43,6 +47,7 @@ type delivery struct {
 	// Only the event loop uses these fields.
 	parkedAt time.Time    // When the pass began to wait at the handler for its turn, or zero.
 	waitsFor [2]*delivery // The previous delivery with the same partition key, and the previous one without a key.
+	arrival  uint64       // Numbers the subscriber's messages in the order of their arrival.
 	finished bool
 
 	// While the delivery is in an Identify batch, these say whether earlier messages of its partition key, or of its
@@ -73,6 +78,14 @@ func newDelivery(ctx context.Context, input executor.Input) *delivery {
 // isRevoked reports whether the subscriber wants the message back, so that no attempt may begin.
 func (d *delivery) isRevoked() bool {
 	return async.IsClosed(d.ended) || d.shard != nil && async.IsClosed(d.shard.Released())
+}
+
+// closing returns the channel whose closing keeps the message from starting at a shutdown, or nil if it is kept.
+func (d *delivery) closing(c *consumer) <-chan struct{} {
+	if d.isKept {
+		return nil
+	}
+	return c.closing
 }
 
 // setWaiting stops or restarts the timeout that the subscriber applies to a message that was not prefetched, so that a

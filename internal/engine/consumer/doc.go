@@ -16,6 +16,9 @@
 // inside the middlewares, which see one long attempt. For held messages and under Concurrency each try is a new copy
 // instead, because a waiting copy may hold a middleware's semaphore that all workers need.
 //
+// A shutdown or a rebalance nacks the messages that wait, except those that a subscriber decorator may have acked
+// already (earlyacks.go).
+//
 // # The user's middlewares
 //
 // The transaction directly wraps the handler's function, so that no middleware can retry inside it, even on a handler

@@ -205,7 +205,8 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 	traits.warnings = append(traits.warnings, routerbind.PublisherWarnings(p.publisher.inner)...)
 	traits.warnings = append(traits.warnings, p.idleMiddlewares(route.Handler)...)
 	traits.warnings = append(traits.warnings, routerbind.InspectPublisher(p.publisher.inner).Warnings...)
-	drained := drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed)
+	idle := make(chan struct{})
+	drained := drain.New(sub, DrainTimeout, errClosed).With(&p.state.subscribed).AwaitIdle(idle)
 	work := withOrdinaryOutputs(config.InTransaction(*handler.Func))
 	if traits.servesHTTP {
 		work = keepHandlersStatus(work)
@@ -231,6 +232,7 @@ func (p *Plugin) protect(handler routerbind.Handler, sub message.Subscriber) *co
 			SubscriberHasTx: traits.hasTx,
 		},
 		toRouter: make(chan *message.Message),
+		idle:     idle,
 		stopped:  make(chan struct{}),
 	}
 	if config.Errors == ReturnErrors {
