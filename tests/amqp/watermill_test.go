@@ -365,10 +365,20 @@ func (m silentMarshaler) Unmarshal(d amqp.Delivery) (msg *message.Message, err e
 	return msg, err
 }
 
+// panickingMarshaler panics at the payload "2".
+type panickingMarshaler struct{ stock.DefaultMarshaler }
+
+func (m panickingMarshaler) Unmarshal(d amqp.Delivery) (*message.Message, error) {
+	if string(d.Body) == "2" {
+		panic("unknown schema")
+	}
+	return m.DefaultMarshaler.Unmarshal(d)
+}
+
 func TestUnreadableMessageIsDeadLetteredAsConfigured(t *testing.T) {
 	t.Parallel()
 	for name, marshaler := range map[string]stock.Marshaler{
-		"an error": pickyMarshaler{fixed: new(atomic.Bool)}, "no message": silentMarshaler{},
+		"an error": pickyMarshaler{fixed: new(atomic.Bool)}, "no message": silentMarshaler{}, "a panic": panickingMarshaler{},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
