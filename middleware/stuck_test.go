@@ -1,6 +1,7 @@
 package middleware_test
 
 import (
+	"context"
 	"database/sql/driver"
 	"slices"
 	"strconv"
@@ -50,13 +51,23 @@ func panicInScan(msg *message.Message) error {
 	return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), "SELECT NULL").Scan(new(city))
 }
 
-// slowColumn is a column's type whose Scan waits until the channel is closed.
+// slowColumn is a column's type whose Scan and Value wait until the channel is closed.
 type slowColumn chan struct{}
 
 func (c slowColumn) Scan(any) error { <-c; return nil }
 
+func (c slowColumn) Value() (driver.Value, error) { <-c; return "slow", nil }
+
 func (c slowColumn) query(msg *message.Message) error {
 	return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), "SELECT 1").Scan(c)
+}
+
+// lookUp returns a handler that passes the column to a statement.
+func (r *stuckRig) lookUp(column slowColumn) message.NoPublishHandlerFunc {
+	return func(msg *message.Message) error {
+		query := r.store.Database().Bind("SELECT COUNT(*) FROM effects WHERE id = ?")
+		return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), query, column).Scan(new(int))
+	}
 }
 
 // stuckRig is the README's service, or the plugin with its default retries.
@@ -161,8 +172,13 @@ func (r *stuckRig) awaitKeptConnections(n int) {
 
 func (r *stuckRig) wantOneWarning() {
 	r.Helper()
+	wantEqual(r, 1, r.countWarnings())
+}
+
+// countWarnings counts the warnings about a connection that has not returned.
+func (r *stuckRig) countWarnings() int {
 	namesAnotherCause := func(line logs.Entry) bool { return !strings.Contains(line.Err.Error(), stuckWarning) }
-	wantEqual(r, 1, len(slices.DeleteFunc(r.logLines("Check the set-up"), namesAnotherCause)))
+	return len(slices.DeleteFunc(r.logLines("Check the set-up"), namesAnotherCause))
 }
 
 func TestPanicInValueCostsOneConnection(t *testing.T) {
@@ -177,6 +193,15 @@ func TestPanicInScanCostsThreeConnections(t *testing.T) {
 	// The next test covers the plugin in the short form.
 	shortOrAll(stuckCases{middlewares: []testdb.Driver{testdb.PGX}}, testdb.Remote).run(t, func(r *stuckRig) {
 		r.start(2*time.Second, panicInScan)
+		r.wantTwoBadEventsToCost(6)
+	})
+}
+
+func TestValueThatHangsCostsThreeConnections(t *testing.T) {
+	shortOrAll(stuckCases{plugin: []testdb.Driver{testdb.PGX}}, testdb.Remote).run(t, func(r *stuckRig) {
+		column := make(slowColumn)
+		defer close(column)
+		r.start(2*time.Second, r.lookUp(column))
 		r.wantTwoBadEventsToCost(6)
 	})
 }
@@ -224,6 +249,47 @@ func TestScanThatHangsTwiceIsRetried(t *testing.T) {
 		r.wantOneWarning() // The attempts have kept their connections.
 		wantEqual(r, 0, r.setAside())
 		r.awaitKeptConnections(0)
+	})
+}
+
+func TestValueThatHangsTwiceIsRetriedWithoutAWarning(t *testing.T) {
+	if !need.Long() {
+		t.Skip("two attempts must time out; set TEST_LONG")
+	}
+	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
+		var calls atomic.Int32
+		column := make(slowColumn)
+		r.start(2*time.Second, func(msg *message.Message) error {
+			if calls.Add(1) == 3 {
+				close(column)
+			}
+			return r.lookUp(column)(msg)
+		})
+		r.send("bad", 1)
+		r.await(1, "SELECT COUNT(*) FROM effects")
+		wantEqual(r, 0, r.setAside())
+		wantEqual(r, 0, r.countWarnings())
+		r.awaitKeptConnections(0)
+	})
+}
+
+func TestSlowStatementWithoutAContextDoesNotCountAgainstItsMessage(t *testing.T) {
+	if !need.Long() {
+		t.Skip("four attempts must time out; set TEST_LONG")
+	}
+	drivers := []testdb.Driver{testdb.PGX}
+	stuckCases{drivers, drivers}.run(t, func(r *stuckRig) {
+		var calls atomic.Int32
+		r.start(2*time.Second, func(msg *message.Message) (err error) {
+			if calls.Add(1) <= 4 {
+				_, err = middleware.Tx(msg.Context()).ExecContext(context.WithoutCancel(msg.Context()), "SELECT pg_sleep(600)")
+			}
+			return err
+		})
+		r.send("bad", 1)
+		r.await(1, "SELECT COUNT(*) FROM effects")
+		wantEqual(r, 0, r.setAside())
+		wantEqual(r, 0, r.countWarnings())
 	})
 }
 

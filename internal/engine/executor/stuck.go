@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -13,7 +14,7 @@ import (
 // that hangs after a panic in Scan cannot be told from one whose Scan is slow, so the first ones are tolerated.
 const maxKeptConnections = 3
 
-// keptConnections has the transactions of a handler that have failed with [core.ErrStuck]. The executor remembers them,
+// keptConnections has the failed transactions of a handler that keep their connections. The executor remembers them,
 // and not the message, because a message's attempts can span several deliveries and retries of a held message. It is
 // safe for concurrent use.
 type keptConnections struct {
@@ -26,7 +27,7 @@ type keptConnection struct {
 	tx  *core.Tx
 }
 
-func (c keptConnection) hasReturned() bool { return !core.IsStuck(c.tx) }
+func (c keptConnection) hasReturned() bool { return !core.KeepsConnection(c.tx) }
 
 func (k *keptConnections) list() []keptConnection {
 	if all := k.all.Load(); all != nil {
@@ -53,17 +54,25 @@ func (k *keptConnections) count(key string) (n int) {
 	return n
 }
 
-// noteStuck warns of a transaction that has kept its connection, and counts that against its message, if that is known.
-// The message then runs alone, because only a job that runs alone can fail.
-func (t *transaction) noteStuck(err error) {
-	if !core.Raised(err, core.ErrStuck) {
-		return
+// noteStuck counts a connection that a failed transaction has kept against its message, if that is known. The message
+// then runs alone, because only a job that runs alone can fail. It returns the transaction's error, to which it adds
+// [core.ErrStuck] once the message keeps too many connections, and it warns of that error.
+func (t *transaction) noteStuck(err error) error {
+	if err == nil || t.tx == nil || !core.KeepsConnection(t.tx) {
+		return err
 	}
-	t.executor.Warn(core.ErrStuck.Error())
 	if suspects := t.suspects(); len(suspects) == 1 {
+		key := suspects[0].claim.Key
 		suspects[0].alone = true
-		t.executor.kept.add(suspects[0].claim.Key, t.tx)
+		t.executor.kept.add(key, t.tx)
+		if t.executor.kept.count(key) >= maxKeptConnections && !core.Raised(err, core.ErrStuck) {
+			err = fmt.Errorf("%w: %w", core.ErrStuck, err)
+		}
 	}
+	if core.Raised(err, core.ErrStuck) {
+		t.executor.Warn(core.ErrStuck.Error())
+	}
+	return err
 }
 
 // drainsPool reports whether each further attempt of a job that ran alone would cost another connection for good.

@@ -149,7 +149,7 @@ func (s *service) newRouter() *message.Router {
 	} else {
 		retry := middleware.Retry(middleware.RetryPolicy{ImmediateBackoff: time.Millisecond})
 		if s.fault == hangs {
-			// Fewer attempts save time, and connections: each attempt keeps one while a Value method hangs.
+			// Fewer attempts save time.
 			retry = middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3})
 		}
 		router.AddMiddleware(
