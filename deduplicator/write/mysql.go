@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
-	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -16,17 +15,6 @@ import (
 // clientFoundRows, and includes the changes of triggers. So the statement passes a mark to LAST_INSERT_ID(expr), which
 // the server keeps in the session, and returns as the insert id (MySQL manual, "Information Functions"). An UPDATE
 // trigger erases the mark from the response, but not from the session.
-//
-// The caller's SQL may still need the id that its last insert has generated, so an update passes that id instead of a
-// mark. After a trigger, however, the response can have the row's AUTO_INCREMENT id, which looks the same, and the
-// catalog may not show the trigger. So unless a recent response has had a mark, UpsertNewer is a probe: its update sets
-// the id's highest bit, which makes it negative in the response, and a second statement clears that bit. Upsert is never
-// a probe, because an update that changes nothing can look like an insert, which gets no second statement.
-const (
-	withProbeBit  = "LAST_INSERT_ID() | 1 << 63"
-	clearProbeBit = "SELECT LAST_INSERT_ID(LAST_INSERT_ID() & ~(1 << 63))"
-	probeInterval = time.Minute
-)
 
 // finding is what an insert has done with a row that it has met.
 type finding int64
@@ -52,31 +40,22 @@ func (b markBase) findingIn(insertID int64) finding {
 	return noMark
 }
 
-// mysqlInsert is one execution of an insert.
-type mysqlInsert struct {
-	*Table
-	when    int
-	base    markBase
-	isProbe bool
-}
-
-// onDuplicateKey returns the end of the statement. Its only parameter is the [markBase].
-func (m mysqlInsert) onDuplicateKey(set []string, version string) string {
-	key := m.quotedKey(sqldb.MySQL)
+// onDuplicateKey returns the end of an insert. Its only parameter is the [markBase].
+func (t *Table) onDuplicateKey(d sqldb.Dialect, set []string, when int, version string) string {
+	key := t.quotedKey(d)
 	same := make([]string, len(key)) // MySQL looks at every unique index
 	for i, column := range key {
 		same[i] = column + " <=> VALUES(" + column + ")"
 	}
 	found := strings.Join(same, " AND ")
-	update := map[int]string{never: "FALSE", always: found, newer: found + " AND " + version + " < VALUES(" + version + ")"}[m.when]
-	id := "LAST_INSERT_ID()"
-	if m.isProbe {
-		id = withProbeBit
-	}
+	update := map[int]string{never: "FALSE", always: found, newer: found + " AND " + version + " < VALUES(" + version + ")"}[when]
 	mark := fmt.Sprintf("? + IF(%s, %d, IF(%s, %d, %d))", update, updated, found, kept, otherRow)
-	report := fmt.Sprintf("IF(%s AND LAST_INSERT_ID() <> 0, LAST_INSERT_ID(%s), LAST_INSERT_ID(%s))", update, id, mark)
-	clause := fmt.Sprintf(" ON DUPLICATE KEY UPDATE %[1]s = IF(%[2]s, %[1]s, %[1]s)", key[0], report)
-	if m.when == never {
+	if when == always {
+		// The caller's SQL may still need the id that its last insert has generated, so an update repeats that id instead.
+		mark = fmt.Sprintf("IF(%s AND LAST_INSERT_ID() <> 0, LAST_INSERT_ID(), %s)", found, mark)
+	}
+	clause := fmt.Sprintf(" ON DUPLICATE KEY UPDATE %[1]s = IF(LAST_INSERT_ID(%[2]s), %[1]s, %[1]s)", key[0], mark)
+	if when == never {
 		return clause
 	}
 	for _, column := range set {
@@ -85,20 +64,18 @@ func (m mysqlInsert) onDuplicateKey(set []string, version string) string {
 	return clause
 }
 
-// run completes an INSERT and runs it, and reports whether it has written the row.
-func (m mysqlInsert) run(ctx context.Context, tx Tx, query string, args []any, set []string, version string) (bool, error) {
-	if err := m.lookForTrigger(ctx, tx); err != nil {
+// insertOnMySQL runs a query that ends with [Table.onDuplicateKey], and reports whether it has written the row.
+func (t *Table) insertOnMySQL(ctx context.Context, tx Tx, query string, args []any, when int) (bool, error) {
+	if err := t.lookForTrigger(ctx, tx); err != nil {
 		return false, err
 	}
-	markSeenAt := m.markSeenAt.Load()
-	m.isProbe = m.when == newer && !*m.hasTrigger.Load() && (markSeenAt == nil || time.Since(*markSeenAt) >= probeInterval)
-	query += m.onDuplicateKey(set, version)
+	base := newMarkBase()
 	var isWritten bool
 	var resultErr error // The insert has run, so this error must not repeat it.
 	err := onOneSession(ctx, tx, func(session Tx) error {
-		result, err := session.ExecContext(ctx, query, append(args, int64(m.base))...)
+		result, err := session.ExecContext(ctx, query, append(args, int64(base))...)
 		if err == nil {
-			isWritten, resultErr = m.hasWritten(ctx, session, result)
+			isWritten, resultErr = t.hasWritten(ctx, session, result, base, when)
 		}
 		return err
 	})
@@ -124,7 +101,7 @@ func onOneSession(ctx context.Context, tx Tx, use func(session Tx) error) error 
 }
 
 // hasWritten reports whether the insert with that result, which is the last statement of tx, has written its row.
-func (m mysqlInsert) hasWritten(ctx context.Context, tx Tx, result sql.Result) (bool, error) {
+func (t *Table) hasWritten(ctx context.Context, tx Tx, result sql.Result, base markBase, when int) (bool, error) {
 	rows, err := result.RowsAffected()
 	if err != nil {
 		return false, err
@@ -134,25 +111,15 @@ func (m mysqlInsert) hasWritten(ctx context.Context, tx Tx, result sql.Result) (
 		return false, err
 	}
 
-	switch {
-	case m.base.findingIn(id) != noMark:
-		m.markSeenAt.Store(new(time.Now()))
-	case m.isProbe && id < 0:
-		m.markSeenAt.Store(new(time.Now()))
-		_, err = tx.ExecContext(ctx, clearProbeBit)
-	case rows == 1 && (id != 0 || !*m.hasTrigger.Load()):
-		// The row is new. An unchanged row also counts as 1 with clientFoundRows, but that has no generated id.
-	case id != 0 && m.when != never && !m.isProbe && !*m.hasTrigger.Load():
-		// An update has passed the session's id.
-	default:
-		// Only a trigger explains such a response, even if lookForTrigger has seen none.
-		m.hasTrigger.Store(new(true))
-		id, err = m.readSession(ctx, tx)
+	// An inserted row counts as 1. So does an unchanged row with clientFoundRows, but that has no generated id.
+	isInserted := rows == 1 && (id != 0 || !*t.hasTrigger.Load())
+	hasRepeatedID := when == always && id != 0 && !*t.hasTrigger.Load()
+	if base.findingIn(id) == noMark && !isInserted && !hasRepeatedID {
+		if id, err = t.readErasedMark(ctx, tx, base); err != nil {
+			return false, err
+		}
 	}
-	if err != nil {
-		return false, err
-	}
-	switch m.base.findingIn(id) {
+	switch base.findingIn(id) {
 	case updated:
 		return true, nil
 	case kept:
@@ -160,19 +127,19 @@ func (m mysqlInsert) hasWritten(ctx context.Context, tx Tx, result sql.Result) (
 	case otherRow:
 		return false, ErrOtherRow
 	default:
-		// The row is new or updated, unless tx has changed or shared its session. In that case, only the count is left.
-		return rows == 1 || rows > 1 && m.when != never, nil
+		// The row is new, unless tx has changed or shared its session. In that case, only the count is left.
+		return rows == 1 || rows > 1 && when != never, nil
 	}
 }
 
-// readSession returns the session's insert id, after it has cleared a probe's bit.
-func (m mysqlInsert) readSession(ctx context.Context, tx Tx) (int64, error) {
-	query := "SELECT LAST_INSERT_ID()"
-	if m.isProbe {
-		query = clearProbeBit
-	}
+// readErasedMark returns the session's insert id. If that is the statement's mark, a trigger has erased the mark from
+// the response, even if [Table.lookForTrigger] has seen none.
+func (t *Table) readErasedMark(ctx context.Context, tx Tx, base markBase) (int64, error) {
 	var id uint64
-	err := tx.QueryRowContext(ctx, query).Scan(&id)
+	err := tx.QueryRowContext(ctx, "SELECT LAST_INSERT_ID()").Scan(&id)
+	if base.findingIn(int64(id)) != noMark {
+		t.hasTrigger.Store(new(true))
+	}
 	return int64(id), err
 }
 

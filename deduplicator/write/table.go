@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
-	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -48,8 +47,6 @@ type Table struct {
 
 	// hasTrigger says whether the table has an UPDATE trigger on MySQL. It is nil until the first insert has asked.
 	hasTrigger atomic.Pointer[bool]
-	// markSeenAt is when a response of MySQL last proved that the table has no such trigger, or nil.
-	markSeenAt atomic.Pointer[time.Time]
 }
 
 // NewTable returns the table with that name, optionally after a schema and a dot, whose
@@ -144,7 +141,7 @@ func (t *Table) insert(ctx context.Context, tx Tx, row Row, when int, version st
 	query := "INSERT INTO " + d.Quote(t.name) + " (" + strings.Join(names, ", ") +
 		") VALUES (?" + strings.Repeat(", ?", len(names)-1) + ")"
 	if d == sqldb.MySQL {
-		return mysqlInsert{Table: t, when: when, base: newMarkBase()}.run(ctx, tx, query, args, set, version)
+		return t.insertOnMySQL(ctx, tx, query+t.onDuplicateKey(d, set, when, version), args, when)
 	}
 	res, err := tx.ExecContext(ctx, d.Rebind(query+t.onConflict(d, set, when, version)), args...)
 	if err != nil {

@@ -7,8 +7,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -42,21 +40,16 @@ func onMySQL(t *testing.T, setUps map[string][]string, test func(f fixture)) {
 	for name, statements := range setUps {
 		t.Run(name, func(t *testing.T) {
 			testdb.On(t, []testdb.Driver{testdb.MySQL, testdb.MySQLFoundRows}, func(t *testing.T, database *testdb.Database) {
-				test(newTriggerFixture(t, database, statements...))
+				f := newFixture(t, database)
+				f.exec("ALTER TABLE `order` ADD touches int NOT NULL DEFAULT 0")
+				f.exec("CREATE TABLE history (n int AUTO_INCREMENT PRIMARY KEY, id varchar(100))")
+				for _, statement := range statements {
+					f.exec(statement)
+				}
+				test(f)
 			})
 		})
 	}
-}
-
-// newTriggerFixture adds what the triggers write to, and then runs the statements.
-func newTriggerFixture(t *testing.T, database *testdb.Database, statements ...string) fixture {
-	f := newFixture(t, database)
-	f.exec("ALTER TABLE `order` ADD touches int NOT NULL DEFAULT 0")
-	f.exec("CREATE TABLE history (n int AUTO_INCREMENT PRIMARY KEY, id varchar(100))")
-	for _, statement := range statements {
-		f.exec(statement)
-	}
-	return f
 }
 
 func orderAt(id string, version int) write.Row {
@@ -191,72 +184,22 @@ func TestWriteIsOneStatementWithoutAnUpdateTrigger(t *testing.T) {
 	})
 }
 
-// updateBesideAGeneratedID updates row 7 to three versions from first on, between an insert and the use of its id. It
-// returns how many statements the four writes have taken.
-func (f fixture) updateBesideAGeneratedID(first int) int {
-	f.Helper()
-	var counted countingTx
-	require.NoError(f, f.tx(func(tx *sql.Tx) error {
-		counted = countingTx{Tx: tx}
-		parent := testdb.Must(tx.ExecContext(f.Context(), "INSERT INTO history (id) VALUES ('parent')"))(f)
-		for _, version := range []int{first, first + 1} {
-			assert.True(f, testdb.Must(f.orders.UpsertNewer(f.Context(), &counted, orderAt("7", version), "version"))(f))
-		}
-		for range 2 { // The second write changes nothing.
-			assert.NoError(f, f.orders.Upsert(f.Context(), &counted, orderAt("7", first+2)))
-		}
-		var id uint64
-		assert.NoError(f, tx.QueryRowContext(f.Context(), "SELECT LAST_INSERT_ID()").Scan(&id))
-		assert.EqualValues(f, testdb.Must(parent.LastInsertId())(f), id, "the session's insert id")
-		return nil
-	}))
-	return counted.statements
-}
-
-func TestUpdateKeepsTheSessionsInsertIDInOneStatement(t *testing.T) {
+func TestUpsertKeepsTheSessionsInsertIDInOneStatement(t *testing.T) {
 	onMySQL(t, map[string][]string{"plain": nil, "generated id": {generatedID}}, func(f fixture) {
 		f.insert(true, orderAt("7", 1))
-		assert.Equal(f, 5, f.updateBesideAGeneratedID(2), "statements, with the check for a trigger")
-		assert.Equal(f, 4, f.updateBesideAGeneratedID(5), "statements")
+		require.NoError(f, f.tx(func(tx *sql.Tx) error {
+			result := testdb.Must(tx.ExecContext(f.Context(), "INSERT INTO history (id) VALUES ('7')"))(f)
+			counted := &countingTx{Tx: tx}
+			for _, version := range []int{2, 2} { // The second write changes nothing.
+				assert.NoError(f, f.orders.Upsert(f.Context(), counted, orderAt("7", version)))
+			}
+			var id int64
+			assert.NoError(f, tx.QueryRowContext(f.Context(), "SELECT LAST_INSERT_ID()").Scan(&id))
+			assert.Equal(f, testdb.Must(result.LastInsertId())(f), id)
+			assert.Equal(f, 2, counted.statements)
+			return nil
+		}))
 	})
-}
-
-func TestUpdateKeepsTheSessionsInsertIDDespiteATrigger(t *testing.T) {
-	onMySQL(t, withTriggers, func(f fixture) {
-		f.insert(true, orderAt("7", 1))
-		f.updateBesideAGeneratedID(2)
-	})
-}
-
-// The catalog does not show this trigger to the Table, as it shows none to an account of MySQL without the permission.
-// The session's id is that of the row, so the response to a write is the same as after an update without a trigger.
-func TestUnseenTriggerThatChangesTheRowChangesNoResult(t *testing.T) {
-	onMySQL(t, map[string][]string{"generated id": {generatedID}}, func(f fixture) {
-		f.db.SetMaxOpenConns(1)
-		f.insert(true, orderAt("7", 1))
-		f.exec(touchTrigger)
-		f.newer(true, orderAt("7", 3))
-		f.newer(false, orderAt("7", 2))
-		f.updateBesideAGeneratedID(4)
-		f.wantEveryResult(f.db, "8", 1)
-	})
-}
-
-func TestTriggerThatIsAddedToATableWithGeneratedIDsIsFoundAfterAMinute(t *testing.T) {
-	t.Parallel()
-	for name, trigger := range map[string]string{"touch": touchTrigger, "history": historyTrigger} {
-		t.Run(name, func(t *testing.T) {
-			database := testdb.Create(t, testdb.MySQLFoundRows)
-			synctest.Test(t, func(t *testing.T) {
-				f := newTriggerFixture(t, database, generatedID)
-				f.wantEveryResult(f.db, "before", 1)
-				f.exec(trigger)
-				time.Sleep(time.Minute)
-				f.newer(true, orderAt("before", 8))
-				f.wantEveryResult(f.db, "after", 2)
-			})
-		})
-	}
 }
 
 // The statements are those of docs/operations/database-details.md#triggers-on-mysql-and-mariadb.
