@@ -155,7 +155,8 @@ func (s *Store) reportsOrphans() bool {
 	return len(members) > 0 && slices.MinFunc(members, byName).IsLeader()
 }
 
-// handlersWithBacklog seeks from name to name, so its cost does not depend on the backlog.
+// handlersWithBacklog asks for one name after the other, so that the database can seek in an index instead of reading the
+// backlog.
 func (s *Store) handlersWithBacklog(ctx context.Context) ([]string, error) {
 	const next = "SELECT MIN(consumer_name) AS name FROM "
 	tables := []string{"{held_messages}", "{output_messages}"}
