@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -12,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -47,7 +49,7 @@ func renamedThenAcked(msg *message.Message) *message.Message {
 
 // startBacklog sends one entity's events through a decorator that uses the context of Subscribe. Each takes the given
 // time in a middleware, unless its context ends.
-func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middleware.Option) (_ *aheadtest.Broker, stop func()) {
+func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middleware.Option) (*aheadtest.Broker, *message.Handler) {
 	broker := aheadtest.NewSingleShard()
 	for id := range strings.FieldsSeq(backlogIDs) {
 		broker.Send(keyedEvent{id: id, order: "order", partitionKey: "order"}.message())
@@ -60,8 +62,9 @@ func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middl
 		return msg.Context().Err()
 	}))
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
-	r.router.AddConsumerHandler("stock", "orders", rebasing{broker, replace}, r.logged())
-	return broker, r.run(r.router)
+	handler := r.router.AddConsumerHandler("stock", "orders", rebasing{broker, replace}, r.logged())
+	r.run(r.router)
+	return broker, handler
 }
 
 func TestShutdownFinishesTheMessagesThatADecoratorHasAcked(t *testing.T) {
@@ -81,11 +84,13 @@ func TestShutdownFinishesTheMessagesThatADecoratorHasAcked(t *testing.T) {
 			t.Run(name+"/"+mode, func(t *testing.T) {
 				t.Parallel()
 				virtual(t, func(r *rig) {
-					broker, stop := r.startBacklog(c.replace, 500*time.Millisecond, opts...)
+					broker, handler := r.startBacklog(c.replace, 500*time.Millisecond, opts...)
 					time.Sleep(time.Second / 4)
 					broker.AwaitAcks(r)
 					require.Empty(r, r.order(), "all messages are acked before their effects")
-					stop()
+					// The Router's Close would hold a mutex against further messages, which halts virtual time.
+					handler.Stop()
+					wait.Receive(r, "the handler's end", handler.Stopped())
 
 					require.ElementsMatch(r, strings.Fields(backlogIDs), r.order())
 					if c.isOrdered {
@@ -127,7 +132,7 @@ func TestShutdownGivesBackTheCopiesWhoseOriginalsAreNotAcked(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				var arrived atomic.Int32
-				_, stop := r.startBacklog(func(msg *message.Message) *message.Message {
+				r.startBacklog(func(msg *message.Message) *message.Message {
 					arrived.Add(1)
 					if strings.Contains(c.ackedEarly, msg.Metadata["event_id"]) {
 						return copiedThenAcked(msg)
@@ -136,7 +141,7 @@ func TestShutdownGivesBackTheCopiesWhoseOriginalsAreNotAcked(t *testing.T) {
 				}, time.Second)
 				time.Sleep(2500 * time.Millisecond)
 				require.EqualValues(r, 20, arrived.Load())
-				stop()
+				require.NoError(r, r.router.Close())
 
 				r.wantOrder(c.want)
 			})
@@ -151,9 +156,10 @@ func TestShutdownEndsAlthoughTheMessagesThatADecoratorHasAckedTakeTooLong(t *tes
 			t.Parallel()
 			virtual(t, func(r *rig) {
 				logged := r.captureErrors()
-				_, stop := r.startBacklog(replace, 6*time.Second)
+				r.startBacklog(replace, 6*time.Second)
 				time.Sleep(time.Second / 2)
-				stop() // It fails the test if the Router's Close times out.
+				require.NoError(r, r.router.Close())
+				synctest.Wait() // The Router logs the subscriber's error on another goroutine.
 
 				done := r.order()
 				require.NotEmpty(r, done)

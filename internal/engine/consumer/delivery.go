@@ -80,14 +80,6 @@ func (d *delivery) isRevoked() bool {
 	return async.IsClosed(d.ended) || d.shard != nil && async.IsClosed(d.shard.Released())
 }
 
-// closing returns the channel whose closing keeps the message from starting at a shutdown, or nil if it is kept.
-func (d *delivery) closing(c *consumer) <-chan struct{} {
-	if d.isKept {
-		return nil
-	}
-	return c.closing
-}
-
 // setWaiting stops or restarts the timeout that the subscriber applies to a message that was not prefetched, so that a
 // pause or an outage does not use up the handler's time. Once the message has failed, its timeout keeps running, and
 // the message is held when the time is up.

@@ -40,3 +40,13 @@ func (l *loop) keepOrphans() {
 		}
 	}
 }
+
+// closing returns the channel that keeps a message from starting at a shutdown. It is nil for a kept message that runs
+// alone. A batch of several could deadlock: a closing Router starts no message until its running ones have returned,
+// and those that wait at the handler would wait for the rest of their batch.
+func (w *worker) closing(d *delivery) <-chan struct{} {
+	if d.isKept && len(w.report.batch.Tasks) == 1 {
+		return nil
+	}
+	return w.consumer.closing
+}
