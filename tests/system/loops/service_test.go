@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -66,6 +67,7 @@ type service struct {
 	db, ledgerDB *sql.DB // No fault strikes these pools.
 	running      []*instance
 	events       []*message.Message
+	redelivered  []*message.Message // The events that a restart may have delivered again.
 
 	mu     sync.Mutex
 	counts map[happening]int
@@ -205,7 +207,8 @@ func (s *service) send(kinds ...string) {
 }
 
 // unaccounted describes the events that have neither had exactly one effect and its output, nor been set aside
-// without either. Only a bad event may be set aside, unless mayPoison is set.
+// without either. Only a bad event may be set aside, unless mayPoison is set. In that case, a poisoned event may also take
+// effect when it is redelivered: as on Kafka, its ack is not stored while an earlier message of its shard is unfinished.
 func (s *service) unaccounted(mayPoison bool) (problems []string) {
 	for _, e := range s.events {
 		kind, wantCharges := e.Metadata["kind"], 0
@@ -216,7 +219,8 @@ func (s *service) unaccounted(mayPoison bool) (problems []string) {
 		held := testdb.Count(s.t, s.db, "SELECT COUNT(*) FROM held_messages WHERE message_key = ?", e.UUID)
 		outputs, poisoned, charges := s.count("invoices", e), s.count("poison", e), s.count("charge", e)
 
-		isDone := effects == 1 && outputs > 0 && charges == wantCharges && held+poisoned == 0
+		mayRunAgain := mayPoison && slices.Contains(s.redelivered, e)
+		isDone := effects == 1 && outputs > 0 && charges == wantCharges && held == 0 && (poisoned == 0 || mayRunAgain)
 		isSetAside := effects+outputs == 0 && (kind == bad && held+poisoned > 0 || mayPoison && poisoned > 0)
 		if !isDone && !isSetAside {
 			problems = append(problems, fmt.Sprintf("%s: %d effects, %d outputs, %d charges, %d held, %d poisoned",

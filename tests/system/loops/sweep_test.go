@@ -204,6 +204,7 @@ func (s *sweep) failWhileRunning(t *testing.T, service *service, f fault) (failu
 
 func (s *sweep) failWhileStopping(t *testing.T, service *service, f fault) {
 	s.setFault(service, f)
+	accounted := len(service.events)
 	service.send(flaky, refused, delayed, charge)
 	time.Sleep(6 * time.Second) // The reservations of outputs run out.
 	service.send(refused)
@@ -215,6 +216,7 @@ func (s *sweep) failWhileStopping(t *testing.T, service *service, f fault) {
 	s.setFault(service, fault{})
 	time.Sleep(5 * time.Second) // A write that records a publish may outlast the shutdown.
 	service.replaceInstances()
+	service.redelivered = service.events[accounted:]
 }
 
 func (s *sweep) awaitAccounted(t *testing.T, service *service, f fault) {
