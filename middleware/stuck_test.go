@@ -231,21 +231,27 @@ func TestPanicInScanInAGroupCountsAgainstItsMessage(t *testing.T) {
 	})
 }
 
+// awaitEffectAfterTwoHangs sends one event whose handler uses the column, and frees the column at the third attempt.
+func (r *stuckRig) awaitEffectAfterTwoHangs(column slowColumn, use message.NoPublishHandlerFunc) {
+	r.Helper()
+	var calls atomic.Int32
+	r.start(2*time.Second, func(msg *message.Message) error {
+		if calls.Add(1) == 3 {
+			close(column)
+		}
+		return use(msg)
+	})
+	r.send("bad", 1)
+	r.await(1, "SELECT COUNT(*) FROM effects")
+}
+
 func TestScanThatHangsTwiceIsRetried(t *testing.T) {
 	if !need.Long() {
 		t.Skip("two attempts must time out; set TEST_LONG")
 	}
 	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
-		var calls atomic.Int32
 		column := make(slowColumn)
-		r.start(2*time.Second, func(msg *message.Message) error {
-			if calls.Add(1) == 3 {
-				close(column)
-			}
-			return column.query(msg)
-		})
-		r.send("bad", 1)
-		r.await(1, "SELECT COUNT(*) FROM effects")
+		r.awaitEffectAfterTwoHangs(column, column.query)
 		r.wantOneWarning() // The attempts have kept their connections.
 		wantEqual(r, 0, r.setAside())
 		r.awaitKeptConnections(0)
@@ -257,16 +263,8 @@ func TestValueThatHangsTwiceIsRetriedWithoutAWarning(t *testing.T) {
 		t.Skip("two attempts must time out; set TEST_LONG")
 	}
 	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
-		var calls atomic.Int32
 		column := make(slowColumn)
-		r.start(2*time.Second, func(msg *message.Message) error {
-			if calls.Add(1) == 3 {
-				close(column)
-			}
-			return r.lookUp(column)(msg)
-		})
-		r.send("bad", 1)
-		r.await(1, "SELECT COUNT(*) FROM effects")
+		r.awaitEffectAfterTwoHangs(column, r.lookUp(column))
 		wantEqual(r, 0, r.setAside())
 		wantEqual(r, 0, r.countWarnings())
 		r.awaitKeptConnections(0)

@@ -25,7 +25,7 @@ func TestAWorkerDiesAtEachMoment(t *testing.T) {
 	}
 	all := []site{{testdb.PGX, services.AMQP}, {testdb.MySQL, services.Kafka}, {testdb.SQLite, services.AMQP}}
 	sites := map[string][]site{"killed": all, "frozen": slices.DeleteFunc(slices.Clone(all), func(on site) bool {
-		// These never end the transaction of a process that stands still.
+		// These databases never end the transaction of a frozen process.
 		return on.driver == testdb.SQLite || on.driver == testdb.MySQL && !testdb.IsMariaDB(on.driver)
 	})}
 	for _, end := range []string{"killed", "frozen"} {
