@@ -47,13 +47,14 @@ const (
 	Commit7f1f21c Release = "7f1f21cc"
 	CommitC5208fb Release = "c5208fba"
 	Commit2fe3179 Release = "2fe31791"
+	Commit37cc194 Release = "37cc1940"
 )
 
 var releases = []Release{
 	Format2, Format3, Format4, Format5,
 	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661, CommitF72175e,
 	Commit44a8dc1, CommitA427951, Commit77c5640, CommitFdfb604, Commit8a4e8f7, Commit46c961b, Commit7f1f21c,
-	CommitC5208fb, Commit2fe3179,
+	CommitC5208fb, Commit2fe3179, Commit37cc194,
 }
 
 // AtLeast reports whether r is the other release or a later one.
