@@ -3,6 +3,7 @@ package middleware_test
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"maps"
 	"runtime"
@@ -199,5 +200,24 @@ func TestJoinDBEndsTheReadOnlyModeOfAStep(t *testing.T) {
 			}), statement)
 			r.wantCommittedAndClear("before", "after")
 		}
+	})
+}
+
+func TestJoinDBGoesOnAfterAStepCouldNotBegin(t *testing.T) {
+	t.Parallel()
+	virtual(t, func(base *rig) {
+		r, refused := asJoined(base), errors.New("the savepoint is refused")
+		r.hook(func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "SAVEPOINT joined_step_") {
+				return refused
+			}
+			return nil
+		})
+		require.NoError(r, r.runAsHandler(func(ctx context.Context) error {
+			_, err := r.joined.BeginTx(ctx, nil)
+			assert.ErrorIs(r, err, refused)
+			return r.insertName(ctx, "after")
+		}))
+		r.wantCommittedAndClear("after")
 	})
 }

@@ -269,6 +269,25 @@ func TestCorrectedResendOfASkippedMessageIsHeldVisibly(t *testing.T) {
 	})
 }
 
+// The version function has changed, not the message, so the copy corrects nothing.
+func TestUnchangedCopyOfASkippedMessageStaysSkippedOnceItIsReadable(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	stop := r.handle(effect, middleware.RejectStale(byOrder, byVersion))
+	original := event("1", "order_id", "a", "revision", "1")
+	r.publish("orders", original.Copy())
+	plan := must(operate.Preview(r.Context(), r.store, operate.Skip, operate.Filter{Handler: "stock"}))(r)
+	_, _, err := operate.Do(r.Context(), r.store, plan, "test", "no version")
+	noError(r, err)
+
+	r.redeploy(stop)
+	r.handle(effect, middleware.RejectStale(byOrder, ordering.VersionFromMetadata("revision")))
+	r.publish("orders", original.Copy())
+	r.want(1, "SELECT COUNT(*) FROM skipped_messages")
+	r.want(0, "SELECT COUNT(*) FROM held_messages")
+	r.want(0, "SELECT COUNT(*) FROM effects")
+}
+
 func TestHeldMessagePrefersAHandlerOfItsTopic(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)
@@ -308,6 +327,26 @@ func TestMessagesThatOnlyAFailingMiddlewareTellsApartAllTakeEffect(t *testing.T)
 		}
 		r.onlyEffects(4)
 	})
+}
+
+// The held message has passed the middlewares, so its key is final, and other metadata does not make its copy new.
+func TestCopyThatFailsInAMiddlewareIsNotHeldBesideAnOriginalThatHasPassed(t *testing.T) {
+	t.Parallel()
+	r := sqliteRig(t)
+	var hasRefused atomic.Bool
+	r.router.AddMiddleware(before(func(msg *message.Message) error {
+		if msg.Metadata.Get("trace") == "copy" {
+			hasRefused.Store(true)
+			return errNotYet
+		}
+		return nil
+	}))
+	r.handle(returning(errNotYet), manualOnly)
+	r.publish("orders", event("1", "trace", "original"), event("1", "trace", "copy"))
+	if !hasRefused.Load() {
+		t.Error("the copy has not failed in the middleware")
+	}
+	r.want(1, "SELECT COUNT(*) FROM held_messages")
 }
 
 func TestConnectionLostOnceInTheHandlerUsesNoAttempt(t *testing.T) {

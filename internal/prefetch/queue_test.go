@@ -16,7 +16,9 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // unordered is a subscription without a [prefetch.Reader]. Use it in a synctest bubble.
@@ -295,4 +297,31 @@ func TestLinesAboutAReadersOverdueMessageNameItsEntity(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Without Concurrency, only the middlewares read the entity, and this message has no partition key in its place.
+func TestLineAboutAnOverdueMessageNamesTheEntityThatAMiddlewareHasRead(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		u, log, quiet := subscribeUnordered(t), logs.NewRecorder(), middleware.Logger(watermill.NopLogger{})
+		u.Logger = log
+		failures := testdb.Must(middleware.NewFailureHandling(nil, &deadLetters{}, nil, "poison", quiet))(t)
+		entity := func(*message.Message) (string, error) { return "order-7", nil }
+		partitioning := testdb.Must(middleware.NewPartitioning(entity, quiet))(t)
+		handle := failures(partitioning(func(msg *message.Message) ([]*message.Message, error) {
+			<-msg.Context().Done()
+			return nil, nil
+		}))
+
+		ctx, stop := context.WithCancel(t.Context())
+		done := u.run(ctx, nil, 0, "1")
+		overdue := u.awaitNext(t, "1")
+		testdb.Must(handle(overdue))(t)
+		overdue.Ack()
+		stop()
+		wait.Receive(t, "the end of the queue", done)
+		if lines := log.Errors(); len(lines) != 1 || lines[0].Fields["entity"] != "order-7" {
+			t.Errorf("logged %v", lines)
+		}
+	})
 }

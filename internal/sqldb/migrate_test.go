@@ -32,6 +32,17 @@ func TestMigrationLeavesNothingInTheSession(t *testing.T) {
 	}
 }
 
+// SQLite's transaction is begun by a statement, so database/sql would return its connection to the pool still open.
+func TestFailedMigrationOnSQLiteIsRolledBack(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	db.SetMaxOpenConns(1)
+	err := sqldb.Apply(t.Context(), db, sqldb.SQLite, "CREATE TABLE a (id integer); DROP TABLE missing")
+	require.ErrorContains(t, err, "DROP TABLE missing")
+	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM sqlite_master WHERE name = 'a'")
+	require.NoError(t, sqldb.Apply(t.Context(), db, sqldb.SQLite, "CREATE TABLE a (id integer)"))
+}
+
 func TestStatementsHaveNoComments(t *testing.T) {
 	t.Parallel()
 	const script = "-- first; second\nCREATE TABLE a (\n\tn int DEFAULT -1, \t-- one; -- two\n\t-- three\n\tm int\n);;\nSELECT 1 -- last"

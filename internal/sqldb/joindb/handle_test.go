@@ -129,6 +129,15 @@ func TestPreparedStatementServesGoroutinesAndTransactions(t *testing.T) {
 	})
 }
 
+func TestPreparedStatementBindsArgumentsByName(t *testing.T) {
+	t.Parallel()
+	statement := testdb.Must(open(t, testdb.Open(t, testdb.SQLite)).Prepare("SELECT :price - :discount"))(t)
+	var total int
+	require.NoError(t, statement.QueryRow(sql.Named("discount", 3), sql.Named("price", 10)).Scan(&total))
+	assert.Equal(t, 7, total)
+	require.NoError(t, statement.Close())
+}
+
 func TestEndedContextFreesThePoolsConnection(t *testing.T) {
 	onEach(t, func(t *testing.T, _ sqldb.Dialect, pool, handle *sql.DB) {
 		for range 2 * testdb.PoolSize { // The caller ends neither the transaction nor the rows.
