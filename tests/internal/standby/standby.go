@@ -80,11 +80,8 @@ func (p *Pair) AddPoolers() (dsn string) {
 	return writableOf(services.NewInstance(p.t, services.PgBouncer, p.primary), services.NewInstance(p.t, services.PgBouncer, p.standby))
 }
 
-// Cut ends replication until [Pair.Reconnect]. Synchronous commits wait meanwhile.
+// Cut ends replication for good. Synchronous commits wait from then on.
 func (p *Pair) Cut() { p.link.Refuse(true) }
-
-// Reconnect lets the standby catch up.
-func (p *Pair) Reconnect() { p.link.Refuse(false) }
 
 // AwaitReplay returns when the standby has all that the primary has committed so far.
 func (p *Pair) AwaitReplay() {
