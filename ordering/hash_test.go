@@ -118,16 +118,3 @@ func TestRoutingAllocatesNothing(t *testing.T) {
 		}
 	}
 }
-
-func BenchmarkRouting(b *testing.B) {
-	for _, key := range []string{"123456789", "f47ac10b-58cc-4372-a567-0e02b2c3d479"} {
-		for _, p := range partitioners[1:] {
-			b.Run(fmt.Sprintf("%s/%d bytes", p, len(key)), func(b *testing.B) {
-				b.ReportAllocs()
-				for b.Loop() {
-					p.Shard(key, 16)
-				}
-			})
-		}
-	}
-}

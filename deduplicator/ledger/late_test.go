@@ -3,7 +3,6 @@ package ledger_test
 import (
 	"context"
 	"fmt"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -132,18 +131,18 @@ func TestMissedOutcomeIsForgottenAfterAnHour(t *testing.T) {
 }
 
 // interrupt makes calls whose outcomes the database never accepts, and returns their ledger.
-func interrupt(tb testing.TB, calls, resultBytes int) *ledger.Ledger {
-	k, result := newKit(tb, testdb.Create(tb, testdb.SQLite), ledger.Lease), strings.Repeat("x", resultBytes)
-	l := must(ledger.New(tb.Context(), k.store, testdb.Hook(tb, k.db, func(_ context.Context, e sqlhook.Event) error {
+func interrupt(t *testing.T, calls, resultBytes int) *ledger.Ledger {
+	k, result := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease), strings.Repeat("x", resultBytes)
+	l := must(ledger.New(t.Context(), k.store, testdb.Hook(t, k.db, func(_ context.Context, e sqlhook.Event) error {
 		if strings.Contains(e.Query, "SET state = ?, result") {
 			return errLost
 		}
 		return nil
-	})))(tb)
+	})))(t)
 	l = ledger.WithFinishLimit(l, 0)
 	for n := range calls {
 		_, err := ledger.Do(k.of("m"), l, emailed.Part(fmt.Sprint(n)), nil, func(context.Context, string) (string, error) { return result, nil })
-		equal(tb, "verdict", verdict(err), "waits")
+		equal(t, "verdict", verdict(err), "waits")
 	}
 	return l
 }
@@ -151,18 +150,4 @@ func interrupt(tb testing.TB, calls, resultBytes int) *ledger.Ledger {
 func TestMissedOutcomesAreBoundedByTheirSize(t *testing.T) {
 	t.Parallel()
 	equal(t, "kept", ledger.LateOutcomes(interrupt(t, 35, ledger.MaxResult-2)), 31)
-}
-
-// BenchmarkInterruptedCalls reports what stays in memory. Run it with -benchtime 100000x.
-func BenchmarkInterruptedCalls(b *testing.B) {
-	heap := func() float64 {
-		var stats runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&stats)
-		return float64(stats.HeapAlloc) / (1 << 20)
-	}
-	before := heap()
-	l := interrupt(b, b.N, 1000)
-	b.ReportMetric(heap()-before, "MiB-kept")
-	b.ReportMetric(float64(ledger.LateOutcomes(l)), "outcomes-kept")
 }

@@ -1,87 +1,13 @@
 package operate_test
 
 import (
-	"context"
-	"errors"
 	"fmt"
-	"net/http"
-	"net/http/httptest"
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
-
-// BenchmarkManyHeld measures what people wait for when 100,000 messages are held, a third of them
-// behind others:
-//
-//	go run ./tests/services run postgres mariadb -- go test -run '^$' -bench ManyHeld -benchtime 5x ./deduplicator/operate
-func BenchmarkManyHeld(b *testing.B) {
-	for _, driver := range testdb.Servers {
-		b.Run(driver.Name, func(b *testing.B) {
-			db := testdb.Open(b, driver)
-			store, err := deduplicator.Open(b.Context(), db)
-			if err != nil {
-				b.Fatal(err)
-			}
-			d := store.Database().Dialect
-			text := func(prefix, number string) string {
-				if d == deduplicator.MySQL {
-					return "CONCAT('" + prefix + "', " + number + ")"
-				}
-				return "'" + prefix + "' || " + number
-			}
-			payload := text("some payload of an order with the number ", "i")
-			if d == deduplicator.PostgreSQL {
-				payload = "convert_to(" + payload + ", 'UTF8')"
-			}
-			if _, err := db.ExecContext(b.Context(), "INSERT INTO held_messages (consumer_name, message_key, entity, position, reason, error, attempts, held_at, due_at, topic, uuid, metadata, payload, cause)"+
-				" SELECT "+text("handler ", "(i % 66666 % 5)")+", "+text("key ", "i")+", "+text("order ", "(i % 66666)")+", 0, 'failed', "+text("503 Service Unavailable for ", "i")+", 3, "+d.Now()+", "+
-				d.FromNow(0)+", 'orders', "+text("uuid ", "i")+", '{}', "+payload+", "+text("cause ", "(i % 7)")+" FROM "+testdb.Numbers(100_000)); err != nil {
-				b.Fatal(err)
-			}
-			if d == deduplicator.PostgreSQL {
-				if _, err := db.ExecContext(b.Context(), "ANALYZE held_messages"); err != nil {
-					b.Fatal(err)
-				}
-			}
-			measure := func(name string, do func(ctx context.Context) error) {
-				b.Run(name, func(b *testing.B) {
-					for b.Loop() {
-						if err := do(b.Context()); err != nil {
-							b.Fatal(err)
-						}
-					}
-					b.ReportMetric(b.Elapsed().Seconds()/float64(b.N), "s/op")
-					b.ReportMetric(0, "ns/op")
-				})
-			}
-			console := operate.Console(store, func(*http.Request) (operate.User, error) { return operate.User{Name: "ann", May: operate.Act}, nil })
-			for name, page := range map[string]string{
-				"overview": "/", "held": "/held?after=50000", "search": "/held?error=for+99999", "message": "/message?id=5", "entity": "/entity?id=order+7", "preview": "/preview?do=retry",
-			} {
-				measure(name, func(ctx context.Context) error {
-					request := httptest.NewRequestWithContext(ctx, map[bool]string{true: http.MethodPost, false: http.MethodGet}[name == "preview"], page, nil)
-					request.PostForm = request.URL.Query()
-					answer := httptest.NewRecorder()
-					if console.ServeHTTP(answer, request); answer.Code != http.StatusOK {
-						return errors.New(answer.Body.String())
-					}
-					return nil
-				})
-			}
-			measure("due", func(ctx context.Context) error { _, err := store.Due(ctx, "handler 1", 16); return err })
-			measure("retry all", func(ctx context.Context) error {
-				plan, err := operate.Preview(ctx, store, operate.Retry, operate.Filter{})
-				if err == nil {
-					_, _, err = operate.Do(ctx, store, plan, "ann", "")
-				}
-				return err
-			})
-		})
-	}
-}
 
 // BenchmarkSearch measures held find among 100,000 held messages in no lane, each with about 400 bytes of metadata and
 // 500 of payload. Every message has the common value.

@@ -5,12 +5,10 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -488,34 +486,4 @@ func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 		assert.NotContains(s, warning, other)
 		assert.Equal(s, s.entry == joinDB, strings.Contains(warning, "never limit a sql.DB above a pgxpool"))
 	}}.run(t, []setup{{entry: joinPool, size: 4}, {entry: joinDB, size: 4}})
-}
-
-// BenchmarkResultInAHandler reports the memory of a result, which JoinPool reads completely.
-func BenchmarkResultInAHandler(b *testing.B) {
-	store, pool := open(b, 2)
-	joined := pgxstore.JoinPool(pool)
-	for _, size := range []int{10_000, 100_000} {
-		b.Run(fmt.Sprint(size, " rows"), func(b *testing.B) {
-			b.ReportAllocs()
-			var held uint64
-			for b.Loop() {
-				claim := core.Claim{Handler: "report", Key: watermill.NewUUID()}
-				must(store.Process(b.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
-					before := liveHeap()
-					rows, _ := joined.Query(ctx, "SELECT n, md5(n::text) FROM generate_series(1, $1::int) n", size)
-					held = liveHeap() - before
-					_, err := pgx.ForEachRow(rows, []any{new(int), new(string)}, func() error { return nil })
-					return err
-				}))(b)
-			}
-			b.ReportMetric(float64(held), "held-B")
-		})
-	}
-}
-
-func liveHeap() uint64 {
-	var stats runtime.MemStats
-	runtime.GC()
-	runtime.ReadMemStats(&stats)
-	return stats.HeapAlloc
 }

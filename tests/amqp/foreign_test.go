@@ -4,22 +4,16 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 const firstShardKey = "0.0.0.0.0.0.0.0"
@@ -147,48 +141,6 @@ func TestReroutingKeepsOrderThroughLostConnections(t *testing.T) {
 			}
 		}
 	})
-}
-
-// BenchmarkForeignRoutingKey compares messages that must be rerouted with those that reach their shard directly, from
-// the first publish to the last delivery.
-func BenchmarkForeignRoutingKey(b *testing.B) {
-	for _, server := range []services.Name{services.AMQP, services.AMQP4} {
-		for _, shards := range []int{1, 8} {
-			b.Run(fmt.Sprintf("%s/shards=%d", server, shards), func(b *testing.B) {
-				benchmarkForeignRoutingKey(b, services.Value(b, server), shards)
-			})
-		}
-	}
-}
-
-func benchmarkForeignRoutingKey(b *testing.B, address string, shards int) {
-	const messages = 2000
-	topic := "bench." + watermill.NewShortUUID()
-	config := amqpshard.Config{URLs: []string{address}, Group: "group", Shards: shards, Key: ordering.FromMetadata("entity")}
-	b.Cleanup(func() { rabbitmq.Drop(b, address, topic, shards, config.Group) })
-	ch, err := brokers.Open(amqp.Dial(address))(b).Channel()
-	require.NoError(b, err)
-	r := brokers.ReadAhead(b, brokers.Open(amqpshard.NewSubscriber(config, nil))(b), topic, brokers.DefaultWindow)
-	measure := func(key func(i int) string) time.Duration {
-		began := time.Now()
-		var publishing sync.WaitGroup
-		defer publishing.Wait()
-		publishing.Go(func() {
-			for i, p := range numbered(messages, messages) {
-				assert.NoError(b, ch.Publish(topic, key(i), false, false, p))
-			}
-		})
-		brokers.Take(b, r.Messages, messages)
-		return time.Since(began)
-	}
-	shardKey := func(i int) string { return fmt.Sprintf("%d.%d.%d.0.0.0.0.0", i%2, i/2%2, i/4%2) }
-	measure(shardKey) // The subscriber joins its group.
-	var direct, rerouted time.Duration
-	for b.Loop() {
-		direct += measure(shardKey)
-		rerouted += measure(func(int) string { return "order.paid" })
-	}
-	b.ReportMetric(direct.Seconds()/rerouted.Seconds(), "of-direct")
 }
 
 func TestProducerDeclaresTheTopicAsTheManualSays(t *testing.T) {

@@ -102,7 +102,7 @@ func (r *rig) record(tx *sql.Tx, group []*message.Message) error {
 
 // batches adds a variant without broker and Router. Each of its transactions calls first, and then the handler 50 times.
 func (r *rig) batches(name string, first func(*sql.Tx, []*message.Message) error, do work) {
-	v := r.add(name, "bare", source{topics: []string{name}})
+	v := r.add(name, "bare", source{})
 	handle := func(group []*message.Message) {
 		for _, msg := range group {
 			v.hold(msg)

@@ -5,10 +5,8 @@ package bench_test
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"math/rand/v2"
 	"strconv"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -25,7 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// These benchmarks measure what something slow or rare costs the other messages, on PostgreSQL and a broker in memory.
+// These benchmarks measure what a slow tenant or lock contention costs, on PostgreSQL and a broker in memory.
 
 var breakerPerCustomer = middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata["customer"] })
 
@@ -80,53 +78,6 @@ func longestRetry(b *testing.B, held int, limit time.Duration) (longest time.Dur
 	return longest
 }
 
-// BenchmarkTenantBacklog drains 500 due held messages of one tenant, of which a tenth keep failing. A call takes 200 ms.
-// "x-key" is the ratio of the rate with BreakerKey to the rate without it.
-func BenchmarkTenantBacklog(b *testing.B) {
-	b.ReportMetric(0, "ns/op")
-	compareRates(b, 1,
-		contender{"without", "", func() float64 { return drainTenant(b, nil) }},
-		contender{"key", "without", func() float64 { return drainTenant(b, breakerPerCustomer) }},
-	)
-}
-
-// drainTenant returns the healthy messages a second, from the first retry on.
-func drainTenant(b *testing.B, option middleware.Option) float64 {
-	db := testdb.Open(b, testdb.PGX)
-	db.SetMaxOpenConns(10)
-	db.SetMaxIdleConns(10)
-	broker, healthy := aheadtest.New(1), 0
-	stop := consumeSales(b, db, broker,
-		func(*message.Message) error { return middleware.RetryAfter(errConnectionRefused, time.Hour) },
-		middleware.CircuitBreaker(middleware.BreakerPolicy{Disabled: true}))
-	for n := range scaled(b, 500) {
-		sale := saleOf("acme", n)
-		if n%10 == 5 {
-			sale.Metadata.Set("bad", "yes")
-		} else {
-			healthy++
-		}
-		broker.Add(0, sale)
-	}
-	broker.Wait()
-	stop()
-	testdb.Exec(b, db, "UPDATE held_messages SET due_at = now()")
-
-	started := sync.OnceValue(time.Now)
-	var done atomic.Int64
-	defer consumeSales(b, db, aheadtest.New(1), func(msg *message.Message) error {
-		started()
-		time.Sleep(200 * time.Millisecond)
-		if msg.Metadata["bad"] != "" {
-			return errors.New("400 Bad Request")
-		}
-		done.Add(1)
-		return nil
-	}, middleware.Concurrency(8), option)()
-	require.Eventually(b, func() bool { return done.Load() >= int64(healthy) }, 5*time.Minute, 10*time.Millisecond)
-	return float64(healthy) / time.Since(started()).Seconds()
-}
-
 func consumeSales(
 	b *testing.B, db *sql.DB, broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, options ...middleware.Option,
 ) (stop func()) {
@@ -134,26 +85,6 @@ func consumeSales(
 	router.AddPlugin(plugin(testdb.Must(deduplicator.Open(b.Context(), db))(b), options...))
 	router.AddConsumerHandler("stock", "sales", broker, handler)
 	return routers.Run(b, router)
-}
-
-// BenchmarkRareContention drains one shard with Groups(100). One message in 1,000 waits 60 ms for a locked row, or asks
-// for a transaction of its own. "grouped-NAME" is the share of messages that commit in a group, and "x-NAME" the ratio to
-// the rate without contention.
-func BenchmarkRareContention(b *testing.B) {
-	rarely := func(contend contention) contention {
-		return func(ctx context.Context, db *sql.DB, number int) error {
-			if number%1000 != 500 {
-				return nil
-			}
-			return contend(ctx, db, number)
-		}
-	}
-	backlog := contendedBacklog{shards: 1, messages: scaled(b, 10_000), option: middleware.Groups(100)}
-	compareRates(b, 1,
-		backlog.contender(b, "healthy", "", func(context.Context, *sql.DB, int) error { return nil }),
-		backlog.contender(b, "lock", "healthy", rarely(meetLockedRow())),
-		backlog.contender(b, "alone", "healthy", rarely(runAlone)),
-	)
 }
 
 // BenchmarkConstantContention has handlers that gain nothing from Groups: all shards update the same 20 rows, or each
@@ -167,11 +98,11 @@ func BenchmarkConstantContention(b *testing.B) {
 			compareRates(b, 3, single.contender(b, "single", "", contend), grouped.contender(b, "groups", "single", contend))
 		})
 	}
-	compare("hot-rows", shards, func(ctx context.Context, _ *sql.DB, _ int) error {
+	compare("hot-rows", shards, func(ctx context.Context) error {
 		_, err := middleware.Tx(ctx).ExecContext(ctx, updateHotRow, 1+rand.IntN(hotRows))
 		return err
 	})
-	compare("alone", 1, runAlone)
+	compare("alone", 1, deduplicator.Alone)
 }
 
 const (
@@ -179,30 +110,8 @@ const (
 	updateHotRow = "UPDATE hot SET n = n + 1 WHERE id = $1"
 )
 
-// contention is what the handler of the numbered message does before its insert.
-type contention func(ctx context.Context, db *sql.DB, number int) error
-
-func runAlone(ctx context.Context, _ *sql.DB, _ int) error { return deduplicator.Alone(ctx) }
-
-// meetLockedRow updates a row that a request locks for 60 ms, from the message's first call on.
-func meetLockedRow() contention {
-	var locked sync.Map
-	return func(ctx context.Context, db *sql.DB, number int) error {
-		if _, before := locked.LoadOrStore(number, true); !before {
-			request, err := db.BeginTx(context.WithoutCancel(ctx), nil)
-			if err != nil {
-				return err
-			}
-			_, err = request.ExecContext(ctx, updateHotRow, 1)
-			time.AfterFunc(60*time.Millisecond, func() { _ = request.Rollback() })
-			if err != nil {
-				return err
-			}
-		}
-		_, err := middleware.Tx(ctx).ExecContext(ctx, updateHotRow, 1)
-		return err
-	}
-}
+// contention is what a handler does before its insert.
+type contention func(ctx context.Context) error
 
 // contendedBacklog is a backlog whose messages each insert a row.
 type contendedBacklog struct {
@@ -231,7 +140,7 @@ func (c contendedBacklog) drain(b *testing.B, contend contention) (rate, grouped
 	defer consumeSales(b, db, broker, func(msg *message.Message) error {
 		number, err := strconv.Atoi(msg.UUID)
 		if err == nil {
-			err = contend(msg.Context(), db, number)
+			err = contend(msg.Context())
 		}
 		if err == nil {
 			_, err = middleware.Tx(msg.Context()).ExecContext(msg.Context(), "INSERT INTO done (number) VALUES ($1)", number)

@@ -182,15 +182,14 @@ var (
 // source is where the messages of one variant come from.
 type source struct {
 	message.Subscriber
-	topics  []string
+	topic   string
 	publish func([]*message.Message) error
-	early   bool // messages are acknowledged before the commit
 }
 
 // memory is a broker that costs nothing.
 func memory(topic string, shards int) source {
 	broker := aheadtest.New(shards)
-	return source{Subscriber: broker, topics: []string{topic}, publish: func(messages []*message.Message) error {
+	return source{Subscriber: broker, topic: topic, publish: func(messages []*message.Message) error {
 		for i, msg := range messages {
 			broker.Add(i%shards, msg)
 		}
@@ -222,9 +221,7 @@ func (r *rig) route(name, baseline string, from source, plugin message.RouterPlu
 	if plugin != nil {
 		router.AddPlugin(plugin)
 	}
-	for _, topic := range from.topics {
-		router.AddHandler(topic, topic, v, "out", nowhere{}, handler)
-	}
+	router.AddHandler(from.topic, from.topic, v, "out", nowhere{}, handler)
 	routers.Run(r, router)
 	return router
 }
@@ -265,13 +262,7 @@ func (r *rig) run(v *variant, messages int) {
 	v.sent += messages
 	v.publishing.Lock()
 	r.check(v.publish(published))
-	found := make([]*message.Message, len(v.topics))
-	for i := range found { // by a subscriber that polls
-		found[i] = <-v.handed
-	}
-	for _, msg := range found {
-		v.handed <- msg
-	}
+	v.handed <- <-v.handed // The clock starts when a message has arrived.
 	began := time.Now()
 	v.publishing.Unlock()
 	for acked := 0; acked < messages; {
@@ -280,15 +271,6 @@ func (r *rig) run(v *variant, messages int) {
 		case <-msg.Acked():
 			acked++
 		case <-msg.Nacked(): // it comes again
-		}
-	}
-	if v.early {
-		ids := make([]string, len(published))
-		for i, msg := range published {
-			ids[i] = msg.UUID
-		}
-		for committed := 0; committed < len(ids); {
-			r.check(r.db.QueryRowContext(r.Context(), "SELECT COUNT(*) FROM effects WHERE id = ANY($1)", ids).Scan(&committed))
 		}
 	}
 	v.times = append(v.times, time.Since(began))

@@ -1,7 +1,6 @@
 package kafka_test
 
 import (
-	"math"
 	"strconv"
 	"testing"
 
@@ -55,32 +54,4 @@ func TestReadAheadIsBoundedInBytes(t *testing.T) {
 	r.ExpectNothing()
 	brokers.AckBackward(inFlight)
 	r.WantPayloadsFromTo(4, 6)
-}
-
-// BenchmarkReadAhead drains one partition beside three idle ones, acknowledging batches out of order. The run
-// without a byte limit never pauses the partition, so the ratio shows what pausing costs.
-func BenchmarkReadAhead(b *testing.B) {
-	b.Run("default", func(b *testing.B) { benchmarkReadAhead(b, 0) })
-	b.Run("unlimited", func(b *testing.B) { benchmarkReadAhead(b, math.MaxInt) })
-}
-
-func benchmarkReadAhead(b *testing.B, prefetchBytes int) {
-	const batch = 500
-	config, topic := config(b), unique("topic")
-	config.PrefetchBytes = prefetchBytes
-	produce(b, config, topic, recordsWithPadding(b.N+1, 200)...)
-	r := brokers.ReadAhead(b, subscriber(b, config), topic, 4*batch)
-	take(b, r.Messages, 1)
-	b.ResetTimer()
-	var inFlight []*message.Message
-	for range b.N {
-		inFlight = append(inFlight, <-r.Messages)
-		if len(inFlight) == batch {
-			brokers.AckBackward(inFlight)
-			inFlight = inFlight[:0]
-		}
-	}
-	brokers.AckBackward(inFlight)
-	b.StopTimer()
-	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "msg/s")
 }
