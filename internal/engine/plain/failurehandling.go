@@ -98,11 +98,17 @@ type supervised struct {
 	// maxTransactions is the store's limit on open transactions. It is 0 until a transaction begins under the option
 	// Concurrency.
 	maxTransactions atomic.Int64
+
+	letterTurns chan struct{} // It has a value for each further dead letter that may be published now.
 }
 
 // Middleware is a [message.HandlerMiddleware].
 func (f *FailureHandling) Middleware(next message.HandlerFunc) message.HandlerFunc {
-	return (&supervised{FailureHandling: f, next: next}).handleDelivery
+	s := &supervised{FailureHandling: f, next: next, letterTurns: make(chan struct{}, maxDeadLetters)}
+	for range maxDeadLetters {
+		s.letterTurns <- struct{}{}
+	}
+	return s.handleDelivery
 }
 
 func (s *supervised) handleDelivery(msg *message.Message) ([]*message.Message, error) {

@@ -5,7 +5,9 @@ import (
 	"database/sql"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -203,6 +205,81 @@ func TestOtherEntitiesRunWhileADeadLetterIsPublished(t *testing.T) {
 		assert.Zero(s, s.poisoned.Load(), "the publish has not blocked")
 		s.broker.AwaitAcks(s)
 		require.EqualValues(s, 1, s.poisoned.Load())
+	})
+}
+
+// sendEntities adds n messages, each of an entity of its own.
+func (s *service) sendEntities(prefix string, n int) {
+	for i := range n {
+		s.broker.Add(0, message.NewMessage(fmt.Sprint(prefix, i), nil))
+	}
+}
+
+// rejectsBad fails permanently for the messages whose UUID begins with "bad".
+func rejectsBad(msg *message.Message) error {
+	if strings.HasPrefix(msg.UUID, "bad") {
+		return middleware.Permanent(errors.New("rejected"))
+	}
+	return nil
+}
+
+// Watermill's AMQP publisher opens a channel for each call, and a connection has only so many.
+func TestBurstOfDeadLettersIsPublishedSixteenAtATimeAndStopsNoOtherEntity(t *testing.T) {
+	onService(t, func(s *service) {
+		const bad, healthy = 40, 5
+		var publishes atomic.Int32
+		s.broker.Timeout = time.Minute
+		s.beforePublish = func() { publishes.Add(1); time.Sleep(2 * s.broker.Timeout) }
+		s.startAndSendFirst(rejectsBad, s.failureHandling(), s.onePlace())
+		s.broker.AwaitAcks(s) // The subscription now has its Concurrency.
+		s.sendEntities("bad", bad)
+		s.sendEntities("healthy", healthy)
+		time.Sleep(time.Second)
+		require.EqualValues(s, 16, publishes.Load())
+		require.EqualValues(s, 1+bad+healthy, s.calls.Load())
+
+		s.broker.AwaitAcks(s)
+		require.EqualValues(s, bad, s.poisoned.Load())
+		require.EqualValues(s, 1+bad+healthy, s.calls.Load(), "the HandlerTimeout has passed for a queued dead letter")
+	})
+}
+
+func TestHandOverDoesNotWaitForQueuedDeadLetters(t *testing.T) {
+	onService(t, func(s *service) {
+		const bad = 40
+		var publishes atomic.Int32
+		s.beforePublish = func() { publishes.Add(1); time.Sleep(time.Second) }
+		s.startAndSendFirst(rejectsBad, s.failureHandling(), s.onePlace())
+		s.broker.AwaitAcks(s)
+		s.sendEntities("bad", bad)
+		synctest.Wait()
+		began := time.Now()
+		s.broker.Release(0)
+		require.Less(s, time.Since(began), 2*time.Second)
+
+		s.broker.AwaitAcks(s)
+		require.GreaterOrEqual(s, int(s.poisoned.Load()), bad)
+		require.Zero(s, s.broker.Counted.Load())
+	})
+}
+
+// The attempts' context has ended by then, so the dead letters must queue in the time that is reserved for them.
+func TestBurstOfMessagesThatMissTheirDeadlineIsPoisonedAtOnce(t *testing.T) {
+	onService(t, func(s *service) {
+		const messages = 40
+		s.beforePublish = func() { time.Sleep(100 * time.Millisecond) }
+		handle := watermillmw.Timeout(10 * time.Second)(s.failureHandling()(func(msg *message.Message) ([]*message.Message, error) {
+			return nil, hangs(msg)
+		}))
+		var deliveries sync.WaitGroup
+		for i := range messages {
+			deliveries.Go(func() {
+				_, err := handle(message.NewMessage(fmt.Sprint(i), nil))
+				assert.NoError(s, err)
+			})
+		}
+		deliveries.Wait()
+		require.EqualValues(s, messages, s.poisoned.Load())
 	})
 }
 
