@@ -125,14 +125,34 @@ func TestStatementTimeoutsAndMarkedLockTimeoutsUseAnAttempt(t *testing.T) {
 		"statement_timeout": &pgconn.PgError{Code: "57014"}, "max_statement_time": &mysql.MySQLError{Number: 1969},
 		"Permanent": middleware.Permanent(errLockTimeout), "RetryAfter": middleware.RetryAfter(errLockTimeout, time.Second),
 	} {
-		virtualFailures(t, name, func(r *failureRig) {
-			lock := rowLock{lasts: time.Hour, timeout: 6 * time.Second, err: err}
-			r.start(lock.delays(effect), chain{r.failureHandling(singleAttempt), r.deduplication()})
+		lock := rowLock{lasts: time.Hour, timeout: 6 * time.Second, err: err}
+		wantPoisoned := func(r *failureRig) {
 			r.sendAndSleep("1", 7*time.Second)
 			r.wantEffectCount(0)
 			r.wantDeadLetters("1")
+		}
+		virtualFailures(t, name, func(r *failureRig) {
+			r.start(lock.delays(effect), chain{r.failureHandling(singleAttempt), r.deduplication()})
+			wantPoisoned(r)
+		})
+		virtualFailures(t, name+" in a middleware", func(r *failureRig) {
+			r.start(effect, chain{r.failureHandling(singleAttempt), before(lock.delays(failsWith(nil))), r.deduplication()})
+			wantPoisoned(r)
 		})
 	}
+}
+
+func TestLockTimeoutsInAMiddlewareUseNoAttempt(t *testing.T) {
+	onProtections(t, func(r *failureRig, protection chain) {
+		lock := rowLock{lasts: 2 * time.Minute, timeout: 5 * time.Second, err: errLockTimeout}
+		readTenant := before(lock.delays(failsWith(nil)))
+		r.start(effect, chain{r.failureHandling(singleAttempt), readTenant}, protection)
+		r.sendAndSleep("1", time.Minute)
+		r.wantWaitWithoutOutage("locks", errLockTimeout.Message)
+		r.shard.AwaitAcks(r)
+		r.wantEffectCount(1)
+		r.wantNoDeadLetters()
+	})
 }
 
 func TestBriefLockIsNoWait(t *testing.T) {
