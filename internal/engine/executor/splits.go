@@ -53,7 +53,7 @@ func (e *Executor) noteSplit(t *transaction, err error) {
 		opened = &incident{failure: newFailure(reason, err)}
 		opened.uncommitted.Store(int64(len(t.jobs)))
 		switch {
-		case sqldb.Transient(err), opened.failure.Retry.Class == scheduler.Network:
+		case sqldb.Transient(err), sqldb.OutdatedStatement(err), opened.failure.Retry.Class == scheduler.Network:
 		case sqldb.Answered(err):
 			opened.weight = statementErrorWeight
 		case len(t.jobs) <= smallBatch:
