@@ -40,6 +40,7 @@ func TestBadVersionsAreOnlyInvalidVersions(t *testing.T) {
 		{jsonVersion, `"secret"`, "integer"},
 		{jsonVersion, `" 7"`, "Normalize"},
 		{jsonVersion, `"2026-03-01T10:00:00Z"`, "VersionFromTime"},
+		{jsonVersion, `{"t": 1777334454, "i": 2}`, "a function of your own"}, // The seconds alone would drop updates.
 		{timeVersion, `"1969-12-31T23:59:59Z"`, "1969"},
 		{timeVersion, `"9999-12-31T23:59:59Z"`, "9999"},
 		{timeVersion, `1772359200`, "TimeFromUnix"},
@@ -110,4 +111,14 @@ func FuzzVersionFromJSON(f *testing.F) {
 			t.Errorf("got %d, want %v", got, want)
 		}
 	})
+}
+
+// Python's json.dumps writes these values by default.
+func TestSyntaxErrorNamesTheNumbersThatJSONLacks(t *testing.T) {
+	t.Parallel()
+	for _, value := range []string{"NaN", "Infinity"} {
+		if _, err := jsonVersion(withJSONValue(value)); err == nil || !strings.Contains(err.Error(), value) {
+			t.Errorf("got error %v, want one that names %s", err, value)
+		}
+	}
 }

@@ -169,7 +169,8 @@ func isNumber(node json.RawMessage) bool { return node[0] == '-' || '0' <= node[
 func kindOf(node json.RawMessage) string {
 	switch node[0] {
 	case '{':
-		return "an object, so point to one of its fields"
+		return "an object, so point to one of its fields; but if several fields make one value, as in a timestamp, " +
+			"one field alone makes different events look equal: combine them in a function of your own"
 	case '[':
 		return "an array, so point to one of its elements" + splitBatch
 	case '"':

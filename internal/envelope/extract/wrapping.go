@@ -102,7 +102,8 @@ func describePayload(document []byte, form wrapping, err error) string {
 		return "it is binary, such as Protobuf or Avro" + decodeFirst
 	}
 	if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
-		return fmt.Sprintf("syntax error at byte %d (JSON has no comments, single quotes or trailing commas)", syntax.Offset)
+		return fmt.Sprintf("syntax error at byte %d (JSON has no comments, single quotes, trailing commas, NaN or Infinity)",
+			syntax.Offset)
 	}
 	return "it is blank"
 }
