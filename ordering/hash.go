@@ -9,11 +9,13 @@ import (
 type Partitioner string
 
 const (
-	// Murmur2Partitioner is the default of the Java client and of franz-go, and
-	// librdkafka's murmur2_random: see [Shard].
+	// Murmur2Partitioner is the default of the Java client, of franz-go, and of
+	// Confluent's Node client in its KafkaJS mode. It is librdkafka's
+	// murmur2_random: see [Shard].
 	Murmur2Partitioner Partitioner = "murmur2"
 	// CRC32Partitioner is librdkafka's default (consistent_random), so that of its
-	// Python, .NET and Node clients: CRC-32 (IEEE) as an unsigned number, modulo n.
+	// Python, .NET and Node clients, except in KafkaJS mode, which uses Murmur2:
+	// CRC-32 (IEEE) as an unsigned number, modulo n.
 	CRC32Partitioner Partitioner = "crc32"
 	// FNV1aPartitioner is sarama's and so Watermill's default: FNV-1a, 32 bit, as
 	// a signed number, modulo n, without its sign.
