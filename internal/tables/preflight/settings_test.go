@@ -92,7 +92,8 @@ func TestUnsafeConnectionsAreRefused(t *testing.T) {
 	wantOpenRefused(t, dirty.Open(t), deduplicator.ErrInvalidOption, "read uncommitted")
 
 	database := testdb.Create(t, testdb.MySQL)
-	wantOpenRefused(t, database.With(t, "autocommit", "0").Open(t), deduplicator.ErrInvalidOption, "autocommit")
+	// The advice must also work if the server's default, and not the DSN, turns autocommit off.
+	wantOpenRefused(t, database.With(t, "autocommit", "0").Open(t), deduplicator.ErrInvalidOption, "set autocommit=1")
 	var name, level string // MariaDB and MySQL 8 have different names for it
 	err := database.Open(t).QueryRowContext(t.Context(), "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation')").Scan(&name, &level)
 	if err != nil {
