@@ -77,6 +77,9 @@ func (e Effect) Part(id string) Effect {
 // to, and name, so it is the same at every attempt and in every instance. KeyFor panics if ctx
 // is not that of a message in a handler that middleware.NewDeduplication or middleware.Deduplicate protects.
 // A test that calls the handler directly can use handlertest.WithKey.
+//
+// The key does not depend on the store. So if tenants have a store each, give them different handler names, or make the
+// tenant part of the message's key.
 func KeyFor(ctx context.Context, name string) string { return identify(ctx, name).key() }
 
 // identity is what makes an effect one and the same.

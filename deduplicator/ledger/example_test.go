@@ -65,10 +65,12 @@ func newBilling(effects *ledger.Ledger, providerURL string) message.NoPublishHan
 	}
 }
 
-var providerClient = &http.Client{Transport: &ledger.Transport{}, Timeout: 10 * time.Second}
+var providerClient = &http.Client{Transport: &ledger.Transport{}}
 
 // pay wraps ErrUnavailable around each fault that will pass, so that the message waits instead of being poisoned.
 func pay(ctx context.Context, providerURL string, o order, key string) (payment, error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // http.Client.Timeout can erase ledger.ErrNotDone.
+	defer cancel()
 	query := url.Values{"order": {o.ID}, "cents": {strconv.Itoa(o.Cents)}}
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, providerURL+"?"+query.Encode(), http.NoBody)
 	if err != nil {

@@ -28,7 +28,7 @@ type payment struct{ ID, Status string }
 func newStripeClient(url, secret string) *stripe.Client {
 	backends := stripe.NewBackendsWithConfig(&stripe.BackendConfig{
 		URL:               &url,
-		HTTPClient:        &http.Client{Transport: &ledger.Transport{}, Timeout: 10 * time.Second},
+		HTTPClient:        &http.Client{Transport: &ledger.Transport{}},
 		MaxNetworkRetries: stripe.Int64(0), // The middlewares retry, with no transaction open.
 	})
 	return stripe.NewClient(secret, stripe.WithBackends(backends))
@@ -46,6 +46,8 @@ func chargeOrders(effects *ledger.Ledger, client *stripe.Client) message.NoPubli
 		// Stripe remembers an idempotency key for at least a day.
 		charge := ledger.RetryWithKey("charge", 24*time.Hour)
 		paid, err := ledger.Do(ctx, effects, charge, o.Cents, func(ctx context.Context, key string) (payment, error) {
+			ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // http.Client.Timeout can erase ledger.ErrNotDone.
+			defer cancel()
 			params := paymentParams(o)
 			params.SetIdempotencyKey(key)
 			return chargeOutcome(client.V1PaymentIntents.Create(ctx, params))

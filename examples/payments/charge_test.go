@@ -6,16 +6,20 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
+	"sync"
 	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/stripe/stripe-go/v82"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 )
@@ -76,6 +80,29 @@ func TestStripesErrorsAreMarkedAsTheGuideSays(t *testing.T) {
 			require.EqualValues(t, 1, requests.Load())
 		})
 	}
+}
+
+// An http.Client's own Timeout would often replace the error that says so.
+func TestChargeThatTimesOutWithoutAConnectionIsNotDone(t *testing.T) {
+	if !need.Long() {
+		t.Skip("it waits for the example's timeout: set TEST_LONG=1")
+	}
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	store := testdb.Must(deduplicator.Open(t.Context(), database.Open(t)))(t)
+	effects := testdb.Must(ledger.New(t.Context(), store, database.Open(t)))(t)
+	silent := httptest.NewUnstartedServer(nil) // No TLS handshake with it ends.
+	t.Cleanup(silent.Close)
+	charge := chargeOrders(effects, newStripeClient("https://"+silent.Listener.Addr().String(), "none"))
+
+	var handlers sync.WaitGroup
+	for i := range 16 {
+		handlers.Go(func() {
+			ctx := handlertest.WithKey(t.Context(), "payments", strconv.Itoa(i))
+			assert.ErrorIs(t, charge(message.NewMessageWithContext(ctx, "", []byte(`{"Cents": 4200}`))), ledger.ErrNotDone)
+		})
+	}
+	handlers.Wait()
 }
 
 func TestHandlertestRunsAHandlerThatUsesTheLedger(t *testing.T) {
