@@ -87,9 +87,7 @@ func (m *migrator) applyFirstStep(ctx context.Context, step Step, plan *legacy.P
 		return schemaError("inspect the tables", err)
 	}
 	if len(found.foreign) > 0 {
-		return fmt.Errorf("%w: %s. Nothing was changed. If that is the application's own table, leave it as it is and "+
-			`pass an option such as deduplicator.Prefix("inbox_"); docs/start/adopting.md shows how to keep its keys`,
-			errs.ErrSchema, strings.Join(found.foreign, "; "))
+		return refuseForeignTables(found)
 	}
 	// A minimal store records no step, so only its tables show that it has been created.
 	wasApplied := recorded > 0 || step.Number == Minimal && len(found.present) > 0
@@ -125,6 +123,18 @@ func (m *migrator) applyFirstStep(ctx context.Context, step Step, plan *legacy.P
 			"or the statements of deduplicator.Schema create", err, denied)
 	}
 	return nil
+}
+
+// refuseForeignTables returns the error for an application's tables that have the names of step 1's tables.
+func refuseForeignTables(found tableSurvey) error {
+	advice := `pass an option such as deduplicator.Prefix("inbox_"); ` +
+		"docs/start/adopting-data.md#adopting-an-existing-inbox-table shows how to keep its keys"
+	if slices.Contains(found.present, "processed_messages") && slices.Contains(found.present, "entity_versions") {
+		advice += ". But this store exists already, and a new Prefix would abandon its keys and versions, so that " +
+			"duplicates take effect: rename the application's table instead, or keep deduplicator.MinimalTables"
+	}
+	return fmt.Errorf("%w: %s. Nothing was changed. If that is the application's own table, leave it as it is and %s",
+		errs.ErrSchema, strings.Join(found.foreign, "; "), advice)
 }
 
 // applyLaterStep applies a step after the first. If the store has to do without the step, obstacle says why and names
@@ -168,12 +178,17 @@ func (m *migrator) createAgeIndex(ctx context.Context) error {
 	if !m.options.AgeIndex {
 		return nil
 	}
+	const what = "Retention needs an index"
 	exists, err := m.db.Catalog().HasIndex(ctx, m.db.Table("processed_messages"), m.db.Bind("{index:processed_messages_age}"))
-	if err == nil && !exists {
-		err = m.apply(ctx, ageIndex(m.db))
-	}
 	if err != nil {
-		return schemaError("Retention needs an index", err)
+		return schemaError(what, err)
+	}
+	if !exists {
+		if err := m.apply(ctx, ageIndex(m.db)); err != nil {
+			// Handlers whose transactions overlap keep the table locked, although none of them is to blame.
+			return fmt.Errorf("%w; beside running handlers, on a large table or without DDL permission, build the "+
+				"Retention's index first (docs/operations/storage.md#retention)", schemaError(what, err))
+		}
 	}
 	return m.checkAgeIndex(ctx)
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -222,7 +224,7 @@ func TestApplicationTableIsRefusedBeforeAnyDDL(t *testing.T) {
 			{"processed_messages", inbox + ", fingerprint text, PRIMARY KEY (consumer_name, message_key)"},
 		} {
 			exec(t, db, "CREATE TABLE "+own.table+" ("+own.columns+")")
-			wantOpenRefused(t, db, deduplicator.ErrSchema, "table "+own.table, "deduplicator.Prefix")
+			wantOpenRefused(t, db, deduplicator.ErrSchema, "table "+own.table, "deduplicator.Prefix", "adopting-data.md")
 			wantTables(t, database, own.table)
 			exec(t, db, "DROP TABLE "+own.table)
 		}
@@ -254,6 +256,38 @@ func TestTablesFollowTheSearchPath(t *testing.T) {
 }
 
 // An interrupted CREATE INDEX CONCURRENTLY leaves an index that has the name, and that no query uses.
+func TestAgeIndexThatCannotBeBuiltBesideHandlersNamesTheRemedy(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.PGX)
+	prefix := deduplicator.Prefix("shop_")
+	open(t, db, prefix)
+	handler := must(db.BeginTx(t.Context(), nil))(t)
+	must(handler.ExecContext(t.Context(), "DELETE FROM shop_processed_messages"))(t)
+
+	ctx, giveUp := context.WithCancel(t.Context())
+	defer giveUp()
+	attempts := 0
+	hooked := testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+		if e.Step == sqlhook.Statement && strings.HasPrefix(e.Query, "CREATE INDEX") {
+			if attempts++; attempts == 2 {
+				giveUp() // Open would keep trying for 30 s.
+			}
+		}
+		return nil
+	})
+	_, err := deduplicator.Open(ctx, hooked, prefix, deduplicator.Retention(day))
+	require.ErrorContains(t, err, "docs/operations/storage.md#retention")
+	require.NoError(t, handler.Rollback())
+
+	page := must(os.ReadFile("../../../docs/operations/storage.md"))(t)
+	printed := regexp.MustCompile(`CREATE INDEX CONCURRENTLY .*;`).Find(page)
+	require.NotNil(t, printed, "the page has no such statement")
+	exec(t, db, strings.ReplaceAll(string(printed), "processed_messages", "shop_processed_messages"))
+	attempts = 0
+	open(t, hooked, prefix, deduplicator.Retention(day))
+	require.Zero(t, attempts, "Open has not recognized the page's index")
+}
+
 func TestInvalidAgeIndexGetsAWarning(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.PGX)

@@ -57,6 +57,22 @@ func TestMinimalStoreRunsOnItsPrintedSchemaBesideAnApplicationsTables(t *testing
 	})
 }
 
+func TestRefusalOfAnApplicationsTableWarnsIfAPrefixWouldAbandonKeys(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.SQLite)
+	exec(t, db, "CREATE TABLE actions (title text)")
+	_, err := deduplicator.Open(t.Context(), db)
+	require.ErrorIs(t, err, deduplicator.ErrSchema)
+	require.NotContains(t, err.Error(), "abandon", "there is no store yet")
+
+	works(t, open(t, db, deduplicator.MinimalTables()))
+	wantOpenRefused(t, db, deduplicator.ErrSchema, "table actions", "abandon", "rename")
+
+	exec(t, db, "ALTER TABLE actions RENAME TO own_actions")
+	open(t, db)
+	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM processed_messages")
+}
+
 func TestMinimalStoreWithDataRefusesAMissingTable(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.SQLite)

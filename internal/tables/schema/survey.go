@@ -69,7 +69,7 @@ func (m *migrator) surveyFirstStep(ctx context.Context, tables []schemaTable, re
 	if slices.Contains(found.present, "held_messages") {
 		// Only warn, because an earlier release has accepted the table and may be running on it.
 		m.warn(difference + ": messages are lost if a handler inserts into it too, or if it does not compare keys " +
-			"byte for byte; see docs/start/adopting.md")
+			"byte for byte; see docs/start/adopting-data.md#adopting-an-existing-inbox-table")
 	} else {
 		found.foreign = append(found.foreign, difference)
 	}

@@ -59,16 +59,16 @@ var workloads = []struct {
 type exception struct{ test, statement string }
 
 var exceptions = []exception{
-	// These are the limits in docs/operations/storage.md#what-cleaning-reads.
+	// These are the limits in the comment of retention.Policy.Clean.
 	{"removed_handler", `FROM (external_effects|trail) p WHERE (first_tried|done)_at <`},
 	{"", `FROM skipped_messages p WHERE`},
 	{"sqlite", `FROM (entity_lanes|suspect_messages) p WHERE`},
 	{"sqlite|old_actions", `FROM actions p WHERE`},
 
-	// This is the limit in docs/operations/storage.md#forgetting-an-entity.
+	// This is the limit in the comment of core.ForgetEntity.
 	{"ForgetEntity", `^SELECT EXISTS .* held_messages|^SELECT MIN\(producer\)`},
 
-	// This is a limit in docs/operations/storage.md#what-an-event-reads.
+	// This is the limit in the comment of heldstore.Table.laneEnd.
 	{"older_held_message", `^SELECT \(SELECT position FROM held_messages`},
 
 	// The poll that finds a burst still has the plan for an empty table. That is one read for each output.
