@@ -5,11 +5,13 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -263,4 +265,28 @@ func TestHandlerIsTestedAtTheIsolationLevelThatItNeeds(t *testing.T) {
 			t.Errorf("of a handler without an effect, the test says %q", r.errors)
 		}
 	})
+}
+
+func TestStatementThatWasPreparedOnThePoolIsRefusedAsDocumented(t *testing.T) {
+	t.Parallel()
+	require.Contains(t, string(testdb.Must(os.ReadFile("handlertest.go"))(t)), "StmtContext", "Test does not state the limit")
+	const insert, count = "INSERT INTO reservations VALUES (1)", "SELECT COUNT(*) FROM reservations"
+	pool := testdb.Open(t, testdb.PGX)
+	db := middleware.JoinDB(pool)
+	t.Cleanup(func() { _ = db.Close() })
+	testdb.Exec(t, pool, "CREATE TABLE reservations (id integer)")
+
+	onPool := testdb.Must(pool.PrepareContext(t.Context(), insert))(t)
+	r := &recorder{TB: t}
+	handlertest.Test(r, pool, func(msg *message.Message) error {
+		_, err := middleware.Tx(msg.Context()).StmtContext(msg.Context(), onPool).ExecContext(msg.Context())
+		return err
+	}, newOrder, count)
+	require.Contains(t, strings.Join(r.errors, "\n"), "statement from different database")
+
+	joined := testdb.Must(db.PrepareContext(t.Context(), insert))(t)
+	handlertest.Test(t, pool, func(msg *message.Message) error {
+		_, err := joined.ExecContext(msg.Context())
+		return err
+	}, newOrder, count)
 }
