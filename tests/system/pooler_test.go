@@ -53,5 +53,6 @@ func TestPgBouncer(t *testing.T) {
 		}
 	}
 	refused("", "", "default_query_exec_mode=exec")
-	refused("&default_query_exec_mode=exec", "SET search_path = shop, public", "ALTER ROLE")
+	refused("&default_query_exec_mode=exec", "SET search_path = shop, public",
+		"ALTER ROLE or ALTER DATABASE instead; then run RECONNECT")
 }
