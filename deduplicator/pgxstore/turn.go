@@ -135,6 +135,9 @@ func (t *turn) undoNested(ctx context.Context, statement string) error {
 // watchedSource wraps the source of a CopyFrom. It unlocks the type map during each callback, so that the source can scan
 // the rows of an earlier query. A source that sends a statement gets an error, instead of waiting for ever for its own
 // COPY.
+//
+// That covers only statements on a [Pool]. A source that publishes or uses [Tx] does wait for ever, and so can a Scanner,
+// a Valuer or a tracer that uses the database with the message's context.
 type watchedSource struct {
 	pgx.CopyFromSource
 	turn *turn

@@ -14,6 +14,10 @@ import (
 // A copy whose original is unknown is kept from its arrival, if [prefetch.Receipt] says that it may be acked. A copy
 // whose original is known waits in its shard like any message. If the scheduler gives it up after its original has been
 // acked, it is an orphan, and is kept from then on.
+//
+// Two kinds of correct decorator look the same, so a shutdown also goes on handling their messages. One gives each copy
+// a new UUID and the context of Subscribe. The other drops some messages of a prefetching subscriber, and merges the rest
+// with those of another kind of subscriber.
 
 // isOrphan reports whether a message that the scheduler has given up must run instead of being nacked.
 func (l *loop) isOrphan(d *delivery) bool {

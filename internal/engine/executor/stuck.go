@@ -12,6 +12,14 @@ import (
 
 // maxKeptConnections is how many connections one message's attempts may keep before it gets no further attempt. A handler
 // that hangs after a panic in Scan cannot be told from one whose Scan is slow, so the first ones are tolerated.
+//
+// A healthy message reaches this limit too, if that many of its connections go silent while the driver keeps waiting.
+// pgx and MySQL's driver stop when the statement's context ends, but lib/pq waits for the operating system.
+//
+// A bad message can cost more connections than this:
+//   - Each instance counts only its own, so a held message can cost each instance this many.
+//   - A panic in Value also costs the connection of its transaction group, and one for each halving of a batch.
+//   - Under NewFailureHandling, a handler that recovers and returns ErrUnavailable waits, and each attempt costs one.
 const maxKeptConnections = 3
 
 // keptConnections has the failed transactions of a handler that keep their connections. The executor remembers them,

@@ -15,9 +15,17 @@ import (
 
 // maxUnreleased bounds the savepoints that stay unreleased until their transaction commits, since each keeps a lock on
 // PostgreSQL.
+//
+// A handler can notice an unreleased savepoint there. A later pg_export_snapshot() can fail, and a row's xmin can differ
+// from pg_current_xact_id(). After a failed statement, the rows that were locked before the savepoint stay locked, so an
+// update of one through the pool hangs.
 const maxUnreleased = 16
 
 // savepoint is a repository's own transaction within that of a [Call]. It has the turn until it ends.
+//
+// A savepoint costs the connection if it ends only by the cancellation of its context, or if it belongs to RunInTx and
+// gets a serialization failure. If it is cancelled while rows with sql.RawBytes are open, a bypass fails the attempt until
+// those rows are closed.
 type savepoint struct {
 	call     *Call
 	name     string

@@ -11,6 +11,8 @@ import (
 
 // unnamedMode stands for pgx's modes cache_describe and describe_exec, in which an unprepared query has typed
 // parameters, but leaves no named statement on the server. It is safe for concurrent use.
+//
+// Behind PgBouncer, only cache_describe works. In describe_exec, any query outside a transaction can fail.
 type unnamedMode struct {
 	detected atomic.Pointer[bool] // nil until the pool's mode is known
 }

@@ -274,7 +274,8 @@ func (t *Table) placeOf(ctx context.Context, db rowQuerier, handler string, w Wa
 	return t.laneEnd(ctx, db, handler, w.Entity, before)
 }
 
-// laneEnd returns the place behind the messages of a lane whose ids are below before.
+// laneEnd returns the place behind the messages of a lane whose ids are below before. For the retry of a message that was
+// held without its entity, it can read all newer held messages of that entity.
 func (t *Table) laneEnd(ctx context.Context, db rowQuerier, handler, lane string, before int64) (Place, error) {
 	var position sql.NullInt64
 	// "id + 0" keeps planners from reading all older messages by the primary key.
