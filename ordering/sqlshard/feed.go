@@ -302,7 +302,9 @@ func (r *reader) turn(ctx context.Context, shard int, firstRead *watchdog) (coun
 	err = tx.QueryRowContext(waiting, r.dialect.Rebind("SELECT acked_offset, COALESCE((SELECT last_offset FROM sqlshard_shards s WHERE s.topic = g.topic AND s.shard = g.shard), 0), "+
 		silence+" FROM sqlshard_groups g WHERE consumer_group = ? AND topic = ? AND shard = ? FOR UPDATE"), r.Group, r.topic, shard).Scan(&acked, &last, &silence)
 	if !locked() || sqldb.LockTimeout(err) {
-		return 0, nil // Another instance still has the shard's lock.
+		// Another instance still has the shard's lock. A table lock that admits only readers, such as mysqldump's, looks
+		// the same, and so is not reported.
+		return 0, nil
 	}
 	if err != nil {
 		return 0, err
