@@ -14,7 +14,7 @@
 // elect by the same rule and read the same flag, [Report.Hangs], so every reason to yield sets that flag.
 //
 // A leader yields after 15 s without a successful background query, while its Router is that slow to start, and while
-// a publish has hung for 30 s. It also yields when its circuit breaker has been open for 15 s while another instance
+// a publish has hung for 32 s. It also yields when its circuit breaker has been open for 15 s while another instance
 // completes messages, because its retries would use up the attempts of held messages.
 //
 // The role of relaying outputs moves when another instance succeeds, and not when the leader fails. If a leader yielded

@@ -27,8 +27,9 @@ const (
 	maxJobRefusals = 3
 )
 
-// hangTimeout is how long a publish may take before the instance yields the leadership.
-const hangTimeout = 30 * time.Second
+// hangTimeout is how long a publish may take before the instance yields the leadership. It exceeds the default
+// PublishTimeout of 30 s, for which a publisher can wait in a broker's outage, so that an outage is logged as a refusal.
+const hangTimeout = 32 * time.Second
 
 // job publishes the next outputs of some streams to one topic. Only jobs enforce the order of outputs: a job reads each
 // stream from its oldest row, and publishes an output only after the broker has accepted the one before.

@@ -20,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -144,6 +145,32 @@ func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 		wantEmptyWithin(t, db, takeoverTime)
 		require.True(t, hasHung.Load(), "no publish has hung")
 	})
+}
+
+func TestPublishCountsAsHangingOnlyIfItOutlastsTheDefaultTimeout(t *testing.T) {
+	const defaultTimeout = 30 * time.Second
+	for took, wantsHang := range map[time.Duration]bool{defaultTimeout + time.Second: false, 2 * defaultTimeout: true} {
+		t.Run(took.String(), func(t *testing.T) {
+			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
+				var hasFailed atomic.Bool
+				b := &broker{do: func(string, *message.Message) error {
+					if hasFailed.Swap(true) {
+						return nil
+					}
+					time.Sleep(took)
+					return errRefused
+				}}
+				log := logs.NewRecorder()
+				outbox := deduplicator.NewOutbox(openStore(t, db), b, deduplicator.OutboxLogger(log))
+				publish(t, db, outbox, "orders", newMessage("1", "a"))
+				startRelay(t, outbox)
+				wantEmptyWithin(t, db, took+takeoverTime)
+
+				require.Contains(t, fmt.Sprint(log.Errors()), "Output is refused")
+				require.Equal(t, wantsHang, strings.Contains(fmt.Sprint(log.Errors()), "its publisher does not return"), log.Errors())
+			})
+		})
+	}
 }
 
 func TestLeaderStaysWhileAllFail(t *testing.T) {

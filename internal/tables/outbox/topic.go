@@ -193,7 +193,7 @@ const (
 	// minBatchTime can still finish during a shutdown, and one that takes maxBatchTime does not yet count as hanging.
 	batchTimeFactor = 4
 	minBatchTime    = shutdownTime / 2
-	maxBatchTime    = hangTimeout - 5*time.Second
+	maxBatchTime    = hangTimeout - 7*time.Second
 
 	maxBackoff       = 5 * time.Minute
 	maxOutageBackoff = 10 * time.Second
