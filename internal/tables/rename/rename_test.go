@@ -45,6 +45,32 @@ func TestLargeScheduleIsMovedInBatches(t *testing.T) {
 	})
 }
 
+// On PostgreSQL, each search for the keys that both names have reads all rows that have moved so far.
+func TestOnlyAMergeSearchesForKeysOfBothNames(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
+		var searches atomic.Int32
+		db := database.Open(t)
+		store := testdb.Must(deduplicator.Open(t.Context(), testdb.Hook(t, db, func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.StatementDone && strings.Contains(e.Query, " moved JOIN ") {
+				searches.Add(1)
+			}
+			return nil
+		})))(t)
+		move := func(from, to string) {
+			for _, table := range rename.Tables() {
+				testdb.NoError(t, table.Move(t.Context(), store.Database(), &audit.Entry{Action: rename.Action}, rename.Names{From: from, To: to}))
+			}
+		}
+		testdb.Exec(t, db, "INSERT INTO entity_versions (consumer_name, entity, version) VALUES ('a', '7', 1), ('b', '7', 2)")
+		move("a", "new")
+		require.Zero(t, searches.Load())
+		move("b", "new")
+		require.Positive(t, searches.Load())
+		testdb.Want(t, db, 2, "SELECT SUM(version) FROM entity_versions WHERE consumer_name = 'new'")
+	})
+}
+
 func TestNewNameWithAnInvisibleEndIsRefused(t *testing.T) {
 	t.Parallel()
 	store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)

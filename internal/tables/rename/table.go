@@ -37,7 +37,11 @@ func (t Table) table() string { return "{" + t.Name + "}" }
 
 // Move moves all rows, in transactions that are recorded under entry. Each transaction commits separately.
 func (t Table) Move(ctx context.Context, db *sqldb.Database, entry *audit.Entry, names Names) error {
-	for b := (batch{Table: t, Names: names}); ; b.after = b.last {
+	mayHavePairs, err := t.mayHavePairs(ctx, db, names)
+	if err != nil {
+		return fmt.Errorf("table %s: %w", db.Prefix+t.Name, err)
+	}
+	for b := (batch{Table: t, Names: names, deletesPairs: mayHavePairs}); ; b.after = b.last {
 		err := b.findLast(ctx, db)
 		if err == nil && b.last.Valid {
 			err = entry.Record(ctx, db, func(tx audit.Tx) error { return b.move(ctx, tx) })
@@ -51,11 +55,25 @@ func (t Table) Move(ctx context.Context, db *sqldb.Database, entry *audit.Entry,
 	}
 }
 
+// mayHavePairs reports whether both names can have a row with the same key. It pays to rule that out: PostgreSQL's
+// statistics do not know an unused name, so each batch's search for pairs would read all rows that have moved.
+//
+// If a process writes such a row later, despite the lock, the move fails on the primary key. The repeated rename then
+// finds rows of the new name, and searches for pairs.
+func (t Table) mayHavePairs(ctx context.Context, db *sqldb.Database, names Names) (bool, error) {
+	if t.Higher == "" && len(t.Key) == 0 {
+		return false, nil
+	}
+	rows, err := t.Count(ctx, db, names.To)
+	return rows > 0, err
+}
+
 // batch is the rows within a range of the cursor.
 type batch struct {
 	Table
 	Names
-	after, last sql.NullString
+	after, last  sql.NullString
+	deletesPairs bool
 }
 
 // start returns the SQL condition for the batch's lower bound on a table alias. It is empty for the first batch.
@@ -80,12 +98,12 @@ func (b batch) within(alias string) (condition string, args []any) {
 }
 
 func (b batch) move(ctx context.Context, tx audit.Tx) error {
-	if b.Higher != "" {
+	if b.deletesPairs && b.Higher != "" {
 		if err := b.deleteOfPair(ctx, tx, "kept", " AND moved."+b.Higher+" > kept."+b.Higher); err != nil {
 			return err
 		}
 	}
-	if b.Higher != "" || len(b.Key) > 0 {
+	if b.deletesPairs {
 		if err := b.deleteOfPair(ctx, tx, "moved", ""); err != nil {
 			return err
 		}
