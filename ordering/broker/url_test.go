@@ -114,6 +114,11 @@ func TestInvalidURLNamesTheRemedyButNotThePassword(t *testing.T) {
 		"SASL_SSL://a":                                   "user:password@",
 		"SASL_SSL://u:s3cret@a?tls=false":                "contradicts",
 		"PLAINTEXT://a?tls=true":                         "contradicts",
+		"amqp://u:s3cret@a,amqp://u:s3cret@b":            "list of whole URLs",
+		"kafka://u:s3cret@a kafka://u:s3cret@b":          "list of whole URLs",
+		"amqp://u:s3cret@a/shop,amqp://b/shop":           "list of whole URLs",
+		"amqp://a:5672/, amqp://b:5672/":                 "list of whole URLs",
+		"amqp://a;amqp://b":                              "list of whole URLs",
 		"SSL://a,PLAINTEXT://b":                          "same scheme",
 	} {
 		_, err := newBackend(raw, Config{})
@@ -121,6 +126,8 @@ func TestInvalidURLNamesTheRemedyButNotThePassword(t *testing.T) {
 			t.Errorf("%q: got %v, want an invalid option with %q", raw, err, want)
 		} else if strings.Contains(err.Error(), "s3cret") {
 			t.Errorf("%q: the error shows the password: %v", raw, err)
+		} else if strings.Count(raw, "://") < 2 && strings.Contains(err.Error(), "list of") {
+			t.Errorf("%q: the error takes one URL for a list: %v", raw, err)
 		}
 	}
 }
