@@ -15,7 +15,9 @@ import (
 // Only two calls that are in the middle of a batch at the same moment can miss each other.
 
 var (
-	errSuperseded   = errors.New("broker: another repair has run since this one began: try again")
+	errSuperseded = errors.New("broker: another repair has run since this one began: try again")
+
+	// An offset's metadata has room for about 1,000 gaps between a partition's removed dead letters.
 	errTooScattered = errors.New("the progress group cannot record more gaps in its partition: " +
 		"requeue or discard older dead letters first (each one that stays before a removed one can leave a gap)")
 )

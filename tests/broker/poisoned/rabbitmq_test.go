@@ -1,11 +1,13 @@
 package poisoned_test
 
 import (
+	"bytes"
 	"fmt"
 	"net/http"
 	"net/url"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -229,4 +231,62 @@ func TestLargeDeadLettersAreTakenAFewAtATime(t *testing.T) {
 		require.Positive(r, most, "no bytes were measured")
 		require.LessOrEqual(r, most/size, int64(8))
 	})
+}
+
+func TestListingsReadTheQueueTwiceWhileOneEntityKeepsFailing(t *testing.T) {
+	on(t, []setUp{shardsOn3, quorumOn4}, func(r *rig) {
+		const oneOrder, readsPerArrival = 1 << 20, 40
+		stored := 120
+		r.createTopics(r.poisonTopic)
+		r.store(incident{count: stored, perOrder: oneOrder})
+		for range 4 {
+			before, reads := stored, 0
+			failsMeanwhile := func(broker.DeadLetter) bool {
+				if reads++; reads%readsPerArrival == 0 {
+					r.store(incident{first: stored, count: 1, perOrder: oneOrder})
+					stored++
+				}
+				return true
+			}
+			var uuids []string
+			for letter, err := range r.poisonQueue().List(r.Context(), failsMeanwhile) {
+				require.NoError(r, err)
+				uuids = append(uuids, letter.Message.UUID)
+			}
+			require.Len(r, uuids, before)
+			require.IsIncreasing(r, uuids)
+			require.LessOrEqual(r, reads, 2*stored)
+		}
+	})
+}
+
+func TestCopiesThatALostConnectionHasLeftAreRequeuedOnceAndInOrder(t *testing.T) {
+	on(t, []setUp{shardsOn3, quorumOn4}, func(r *rig) {
+		const count = 60
+		r.createTopics(r.topic, r.poisonTopic)
+		r.store(incident{count: count, perOrder: count})
+		r.list(r.poisonTopic) // It gives the dead letters their IDs.
+		r.cutListingAtAnAck(count / 3)
+
+		reads := 0
+		requeued := r.requeue(func(broker.DeadLetter) bool { reads++; return true })
+		require.Greater(r, requeued, count+1, "the lost connection has left no batch of copies")
+		require.LessOrEqual(r, reads, 3*requeued)
+		require.Zero(r, r.requireFirstCopiesInOrder(count))
+		require.Empty(r, r.joinedUUIDs(r.poisonTopic))
+	})
+}
+
+// cutListingAtAnAck lets a listing copy so many dead letters, and cuts its connection before its next ack.
+func (r *rig) cutListingAtAnAck(copies int) {
+	// These are the class and method of basic.publish, and of basic.ack after its frame's size.
+	publish, ack := []byte{0, 60, 0, 40}, []byte{0, 0, 0, 13, 0, 60, 0, 80}
+	between, listing := proxy.New(r, r.host()), *r
+	listing.url = strings.Replace(r.url, r.host(), between.Address, 1)
+	var published atomic.Int64
+	between.FilterRequests(func(data []byte) bool {
+		return published.Add(int64(bytes.Count(data, publish))) <= int64(copies) || !bytes.Contains(data, ack)
+	})
+	_, err := collect(r.Context(), listing.poisonQueue())
+	require.Error(r, err)
 }
