@@ -27,11 +27,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 // These tests imitate hosted Kafka services with kfake, each in one respect.
 
 func fakeKafka(t *testing.T, options ...kfake.Opt) *kfake.Cluster {
+	services.SkipFakeInKafkaRow(t)
 	cluster := testdb.Must(kfake.NewCluster(options...))(t)
 	t.Cleanup(cluster.Close)
 	return cluster

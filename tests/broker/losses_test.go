@@ -97,7 +97,10 @@ func TestQueueOrTopicThatIsDeletedUnderABacklogIsReported(t *testing.T) {
 					testdb.Must(s.channel().QueueDelete(s.queue(0), false, false, false))(t)
 				}
 				s.await("the loss", in.hasLoss)
-				require.Contains(t, s.log.linesWith(logsLoss)[0], cause)
+				// The subscriber may first have found the topic missing.
+				s.await("the cause in the log", func() bool {
+					return strings.Contains(strings.Join(s.log.linesWith(logsLoss), "\n"), cause)
+				})
 				require.Equal(t, s.config.Group, in.problems().Group)
 			})
 		})

@@ -104,6 +104,7 @@ type fakeSite struct {
 }
 
 func newFakeSite(t *testing.T, watermill bool, dial dialFunc, options ...kfake.Opt) fakeSite {
+	services.SkipFakeInKafkaRow(t)
 	cluster := testdb.Must(kfake.NewCluster(append(options, kfake.NumBrokers(2))...))(t)
 	t.Cleanup(cluster.Close)
 	s := fakeSite{

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 // countingListener counts the connections that it accepts.
@@ -37,6 +38,7 @@ func (l countingListener) Accept() (net.Conn, error) {
 // by one, and are then idle: for longer than a standby's check takes, or for ten minutes in the long form. The test
 // logs the numbers of rebalances and connections, for a comparison with another release.
 func TestHealthyServiceStaysQuiet(t *testing.T) {
+	services.SkipFakeInKafkaRow(t)
 	onBothClients(t, func(t *testing.T, config broker.Config) {
 		topics := list("orders", "payments")
 		var connections, delivered atomic.Int64

@@ -44,6 +44,7 @@ func configFor(brokers []string) kafkashard.Config {
 
 func fake(t *testing.T, opts ...kfake.Opt) *kfake.Cluster {
 	t.Helper()
+	services.SkipFakeInKafkaRow(t)
 	cluster, err := kfake.NewCluster(append(opts, kfake.NumBrokers(1))...)
 	require.NoError(t, err)
 	t.Cleanup(cluster.Close)

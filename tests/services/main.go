@@ -25,7 +25,8 @@ const usage = `usage: go run ./tests/services COMMAND
   matrix [-jobs N] [ROW...]   test all supported versions, or those whose names begin with ROW
 
 NAME is postgres, mariadb, amqp, kafka, redis (these five by default), amqp4, mysql, prometheus, moto or chromium.
-SQL databases and RabbitMQ take a version: postgres@14, mysql@8.0, amqp4@4.3`
+SQL databases, RabbitMQ and Kafka take a version: postgres@14, mysql@8.0, amqp4@4.3, kafka@3.9.1
+Kafka before 3.9 runs with ZooKeeper.`
 
 func main() {
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

@@ -52,13 +52,13 @@ func TestGivenServerMustAnswer(t *testing.T) {
 
 func TestRowsAreSelectedByPrefix(t *testing.T) {
 	t.Parallel()
-	rows, err := selectRows([]string{"postgres@14", "mysql@8", "mysql@8.4"})
+	rows, err := selectRows([]string{"postgres@14", "mysql@8", "mysql@8.4", "kafka"})
 	require.NoError(t, err)
 	var names []services.Name
 	for _, r := range rows {
 		names = append(names, r.version)
 	}
-	require.ElementsMatch(t, []services.Name{"postgres@14", "mysql@8.0", "mysql@8.4"}, names)
+	require.ElementsMatch(t, []services.Name{"postgres@14", "mysql@8.0", "mysql@8.4", "kafka@2.8.2", "kafka@3.9.1"}, names)
 	_, err = selectRows([]string{"postgres@13"})
 	require.ErrorContains(t, err, "postgres@14")
 }
@@ -79,4 +79,24 @@ func TestSuiteThatRunsNoTestFails(t *testing.T) {
 	require.NoError(t, suiteError("--- PASS: TestA\nPASS\n", nil))
 	require.Error(t, suiteError("testing: warning: no tests to run\nPASS\n", nil))
 	require.ErrorContains(t, suiteError("--- FAIL: TestA\n", errors.New("exit status 1")), "TestA")
+}
+
+func TestSkippedTestsAreListedWithTheirOwnReasons(t *testing.T) {
+	t.Parallel()
+	var counts tally
+	counts.add("tests/kafka", `=== RUN   TestA
+=== RUN   TestA/old
+    a_test.go:7: connected
+=== CONT  TestB
+    b_test.go:9: wrong
+=== NAME  TestA/old
+    a_test.go:8: the broker is too old
+=== NAME  TestB
+    b_test.go:10: still wrong
+--- FAIL: TestB (0.00s)
+--- PASS: TestA (0.00s)
+    --- SKIP: TestA/old (0.00s)
+`)
+	require.Equal(t, "1 passed, 1 failed, 1 skipped", counts.String())
+	require.Equal(t, []string{"tests/kafka\tTestA/old\tthe broker is too old\n"}, counts.skipped)
 }

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -52,14 +53,15 @@ func runMatrix(ctx context.Context, manager *services.Manager, args []string) er
 		running.Go(func() {
 			defer func() { <-slots }()
 			begin, verdict := time.Now(), "ok"
-			passed, err := m.runRow(ctx, r)
+			counts, err := m.runRow(ctx, r)
 			if err != nil {
 				verdict, failures[i] = "FAIL", fmt.Errorf("%s: %w", r.version, err)
 			}
-			fmt.Printf("%-4s %-14s %4.0fs  %d passed\n", verdict, r.version, time.Since(begin).Seconds(), passed)
+			fmt.Printf("%-4s %-14s %4.0fs  %s\n", verdict, r.version, time.Since(begin).Seconds(), counts)
 		})
 	}
 	running.Wait()
+	fmt.Printf("In %s, ROW.log has a row's output, and ROW.skipped its skipped tests with their reasons.\n", m.dir)
 	return errors.Join(errors.Join(failures...), ctx.Err())
 }
 
@@ -78,27 +80,28 @@ func (m matrix) build(ctx context.Context, rows []row) error {
 	return cmd.Run()
 }
 
-// runRow runs all suites of a row on servers of its own, and returns how many tests and subtests passed.
-func (m matrix) runRow(ctx context.Context, r row) (passed int, err error) {
+// runRow runs all suites of a row on servers of its own, and returns the results of their tests.
+func (m matrix) runRow(ctx context.Context, r row) (counts tally, err error) {
 	manager, err := services.Open(filepath.Join(m.dir, string(r.version)))
 	if err != nil {
-		return 0, err
+		return counts, err
 	}
 	manager.Log(logLine)
 	servers := manager.Up(ctx, r.servers()...)
 	defer func() { err = errors.Join(err, discard(ctx, manager)) }()
 	if err := services.Errors(servers); err != nil {
-		return 0, err
+		return counts, err
 	}
 	log, err := os.Create(manager.StateFolder() + ".log")
 	if err != nil {
-		return 0, err
+		return counts, err
 	}
 
 	only := []string{"pgbouncer"} // Tests start it themselves, in front of a selected PostgreSQL.
 	for _, name := range r.servers() {
 		only = append(only, string(name.Server()))
 	}
+	only = append(only, r.allowed...)
 	env := append([]string{need.RequireVariable + "=1", need.OnlyVariable + "=" + strings.Join(only, ",")}, r.env...)
 	var failures []error
 	for _, s := range r.suites {
@@ -113,12 +116,52 @@ func (m matrix) runRow(ctx context.Context, r row) (passed int, err error) {
 		begin := time.Now()
 		out, runErr := cmd.CombinedOutput()
 		_, logErr := fmt.Fprintf(log, "%s# %s took %.1fs\n", out, s.dir, time.Since(begin).Seconds())
-		passed += strings.Count(string(out), "--- PASS")
+		counts.add(s.dir, string(out))
 		if err := errors.Join(suiteError(string(out), runErr), logErr); err != nil {
 			failures = append(failures, fmt.Errorf("%s (see %s): %w", s.dir, log.Name(), err))
 		}
 	}
-	return passed, errors.Join(append(failures, log.Close())...)
+	listErr := os.WriteFile(manager.StateFolder()+".skipped", []byte(strings.Join(counts.skipped, "")), 0o600)
+	return counts, errors.Join(append(failures, listErr, log.Close())...)
+}
+
+// tally has the results of tests and subtests.
+type tally struct {
+	passed, failed int
+	skipped        []string // a line for each: the suite, the test and the reason, separated by tabs
+}
+
+func (t tally) String() string {
+	return fmt.Sprintf("%d passed, %d failed, %d skipped", t.passed, t.failed, len(t.skipped))
+}
+
+var (
+	testHeading = regexp.MustCompile(`^=== (?:RUN|CONT|NAME) +(\S+)`)
+	testMessage = regexp.MustCompile(`^ +\S+\.go:\d+: (.*)`)
+	testResult  = regexp.MustCompile(`^ *--- (PASS|FAIL|SKIP): (\S+)`)
+)
+
+// add reads the verbose output of a suite. The reason for a skip is the last message of that test.
+func (t *tally) add(dir, output string) {
+	var current string
+	lastMessages := map[string]string{}
+	for line := range strings.Lines(output) {
+		if heading := testHeading.FindStringSubmatch(line); heading != nil {
+			current = heading[1]
+		}
+		if message := testMessage.FindStringSubmatch(line); message != nil {
+			lastMessages[current] = message[1]
+		}
+		switch result := testResult.FindStringSubmatch(line); {
+		case result == nil:
+		case result[1] == "PASS":
+			t.passed++
+		case result[1] == "FAIL":
+			t.failed++
+		default:
+			t.skipped = append(t.skipped, dir+"\t"+result[2]+"\t"+lastMessages[result[2]]+"\n")
+		}
+	}
 }
 
 // suiteError names the failed tests in a binary's output. A pattern that matches no test is a failure too.

@@ -12,6 +12,7 @@ import (
 type row struct {
 	version services.Name
 	helpers []services.Name // other servers that its suites need
+	allowed []string        // what else its tests may use: SQLite, or servers that they start themselves
 	env     []string
 	suites  []suite
 }
@@ -54,7 +55,10 @@ func allRows() []row {
 		{dir: "tests/amqp", flags: []string{"-test.skip=" + outageTest}},
 		{dir: "tests/broker/poisoned"},
 	}
-	rows := []row{newest, rabbitRow("amqp4@4.2"), rabbitRow("amqp@3.13"), rabbitRow("amqp@3.10")}
+	rows := []row{
+		kafkaRow("kafka@2.8.2"), kafkaRow("kafka@3.9.1"),
+		newest, rabbitRow("amqp4@4.2"), rabbitRow("amqp@3.13"), rabbitRow("amqp@3.10"),
+	}
 	for _, version := range []services.Name{
 		"mysql@8.0", "mysql@8.4", "mysql@9", "mariadb@10.11", "mariadb@11.8",
 		"postgres@14", "postgres@15", "postgres@16", "postgres@17", "postgres@18",
@@ -68,6 +72,24 @@ func allRows() []row {
 func rabbitRow(version services.Name) row {
 	suites := []suite{{dir: "tests/amqp"}, {dir: "tests/broker/poisoned"}}
 	return row{version: version, helpers: []services.Name{services.Postgres}, suites: suites}
+}
+
+func kafkaRow(version services.Name) row {
+	return row{
+		version: version,
+		helpers: []services.Name{services.Postgres},
+		allowed: []string{string(services.SecuredKafka), "sqlite"},
+		env:     []string{services.KafkaRowVariable + "=1"},
+		suites: []suite{
+			{dir: "tests/kafka/publishers", flags: []string{"-test.parallel=12"}},
+			// The sweep has hundreds of cells, all on kfake.
+			{dir: "tests/kafka", flags: []string{"-test.skip=^TestBrokerSweep$"}},
+			// The limit on allocations is about the clients, and older brokers disturb its measurement.
+			{dir: "tests/broker", flags: []string{"-test.skip=^TestPublishAllocatesInProportionToItsMessages$"}},
+			{dir: "tests/broker/poisoned"},
+			{dir: "tests/broker/requeue"},
+		},
+	}
 }
 
 func (r row) servers() []services.Name { return append([]services.Name{r.version}, r.helpers...) }

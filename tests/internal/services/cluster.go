@@ -23,6 +23,9 @@ func NewCluster(t testing.TB, name Name, size int) []*Instance {
 	c := &cluster{}
 	for range size {
 		in := newInstance(ctx, t, name)
+		if in.def.hasZooKeeper {
+			t.Fatalf("services: %s cannot form a cluster: choose 3.9.0 or later", in.def.id())
+		}
 		in.cluster = c
 		c.nodes = append(c.nodes, in)
 	}

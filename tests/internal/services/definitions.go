@@ -32,6 +32,7 @@ type definition struct {
 	// Of servers whose version can be chosen; see versions.go.
 	version      string // the chosen one, or ""
 	queryVersion func(ctx context.Context, value string) (string, error)
+	hasZooKeeper bool // Kafka's chosen version runs with it.
 
 	// How to run it.
 	user    string                   // system account instead of root
@@ -49,10 +50,8 @@ type extra struct {
 	value    func(ports []int) string
 }
 
-const (
-	kafkaVersion = "4.1.0"
-	kafkaFolder  = "kafka-" + kafkaVersion
-)
+// kafkaVersion is the release that runs if none is chosen.
+const kafkaVersion = "4.1.0"
 
 var definitions = table()
 
@@ -140,7 +139,7 @@ func table() []*definition {
 			ports: 2, // clients, controller
 			probe: probeKafka,
 			software: software{
-				programs: []string{"java", "mvn"}, conda: []string{"openjdk=21", "maven=3.9"}, fetch: fetchKafka,
+				programs: []string{"java", "mvn"}, conda: []string{"openjdk=21", "maven=3.9"}, fetch: fetchKafka(kafkaVersion),
 				banner: versionFlag, accepts: `^\w+ (1[7-9]|[2-9]\d)`,
 			},
 			process: "java",
@@ -332,7 +331,7 @@ func kafkaJava(in *Instance, class string, args ...string) []string {
 		in.at.find("java"), "-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
 		"-Djava.io.tmpdir=" + in.temp(), "-XX:-UsePerfData", // A killed broker would leave files in /tmp.
 		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dorg.slf4j.simpleLogger.showDateTime=true",
-		"-cp", filepath.Join(in.cache, kafkaFolder, "*"), class,
+		"-cp", filepath.Join(in.cache, "kafka-"+in.def.kafkaRelease(), "*"), class,
 	}, args...)
 }
 

@@ -19,12 +19,14 @@ func securedKafka() *definition {
 	def.files = func(in *Instance) map[string]string {
 		certificate, key := tlstest.PEM()
 		files := kafkaFiles(in)
-		files["keystore.pem"] = string(key) + string(certificate)
+		// Kafka 2.8 takes a key without a password only from the settings, not from a file.
+		inline := strings.NewReplacer("\n", `\n`)
 		listeners := "listeners=SASL_SSL://127.0.0.1:" + in.port(2) + ","
 		files["server.properties"] = strings.ReplaceAll(files["server.properties"], "listeners=", listeners) + strings.Join([]string{
 			"listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_SSL:SASL_SSL",
 			"ssl.keystore.type=PEM",
-			"ssl.keystore.location=" + in.path("keystore.pem"),
+			"ssl.keystore.key=" + inline.Replace(string(key)),
+			"ssl.keystore.certificate.chain=" + inline.Replace(string(certificate)),
 			"sasl.enabled.mechanisms=SCRAM-SHA-512",
 			"listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;",
 			"authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",

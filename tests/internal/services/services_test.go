@@ -24,6 +24,17 @@ func TestParse(t *testing.T) {
 	}
 }
 
+func TestKafkaTakesOnlyAFullVersion(t *testing.T) {
+	t.Parallel()
+	for name, isValid := range map[string]bool{
+		"kafka@2.8.2": true, "kafka@3.10.0": true, "kafka@3.9": false, "kafka@3.9.1.1": false, "kafka@new": false,
+	} {
+		if _, err := services.Parse([]string{name}); (err == nil) != isValid {
+			t.Errorf("%s: got the error %v", name, err)
+		}
+	}
+}
+
 func TestExportIsReadBackByTheShell(t *testing.T) {
 	t.Parallel()
 	v := services.Variable{Name: "X", Value: `it's $HOME "a" \ b`}

@@ -33,6 +33,9 @@ func versionVariable(server Name) string {
 	if server == MySQLGroupMember {
 		server = MySQL
 	}
+	if server.isKafka() {
+		server = Kafka
+	}
 	return "TEST_" + strings.ToUpper(string(server)) + "_VERSION"
 }
 
@@ -64,8 +67,11 @@ func define(name Name) (*definition, error) {
 		return &def, nil
 	}
 	def.version = name.version()
+	if def.name.isKafka() {
+		return &def, def.chooseKafka()
+	}
 	if def.queryVersion == nil || !versionSyntax.MatchString(def.version) {
-		return nil, fmt.Errorf("services: %q: only SQL databases and RabbitMQ take a version, as in postgres@14", name)
+		return nil, fmt.Errorf("services: %q: only SQL databases, RabbitMQ and Kafka take a version, as in postgres@14", name)
 	}
 	def.software.accepts = `^\S+ +(Ver |\(PostgreSQL\) )?` + regexp.QuoteMeta(def.version) + `\b`
 	switch {
@@ -78,9 +84,10 @@ func define(name Name) (*definition, error) {
 	return &def, nil
 }
 
-// checkVersion asks the running server whether it has the chosen version. Debian sid moves on without notice.
+// checkVersion asks the running server whether it has the chosen version. Debian sid moves on without notice. Kafka
+// needs no check, since its jars are downloaded by their exact version.
 func (in *Instance) checkVersion(ctx context.Context) error {
-	if in.def.version == "" {
+	if in.def.version == "" || in.def.queryVersion == nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, in.def.limit)
