@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -63,6 +64,15 @@ func TestShards(t *testing.T) {
 	require.NoError(t, publisher(t, config).Publish(fresh, event("a", "")))
 	config.Shards = 8
 	require.NoError(t, subscriber(t, config).SubscribeInitialize(fresh))
+}
+
+// Brokers with ZooKeeper respond that a topic exists while they are still deleting it.
+func TestTopicIsCreatedOnceItsDeletionHasEnded(t *testing.T) {
+	t.Parallel()
+	cluster := fake(t)
+	deleting := cluster.Fault(kfake.Fault{Keys: list(kmsg.CreateTopics), Err: kerr.TopicAlreadyExists})
+	require.NoError(t, publisher(t, configFor(cluster.ListenAddrs())).Publish("orders", event("a", "")))
+	require.Positive(t, deleting.Hits(), "no creation was refused")
 }
 
 // B78: partitions are added to a topic, and its keys would move to them. The publisher refuses to
