@@ -21,12 +21,24 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// outage begins at the commit of a Kafka transaction.
+// outage begins at the next request of a kind, once it is armed.
 type outage struct {
+	at            kmsg.Key
+	arrives       bool // The broker still gets that request.
 	isArmed, isOn atomic.Bool
-	commitArrives bool
+}
+
+// begin calls publish until a call has failed in the outage.
+func (o *outage) begin(t *testing.T, publish func(payload string) error) {
+	t.Helper()
+	o.isArmed.Store(true)
+	wait.Until(t, "a request that begins the outage", func() bool {
+		require.ErrorAs(t, publish("in doubt"), new(*ordering.PublishError))
+		return o.isOn.Load()
+	})
 }
 
 func (o *outage) dial(ctx context.Context, network, address string) (net.Conn, error) {
@@ -43,8 +55,8 @@ type outageConn struct {
 }
 
 func (c outageConn) Write(request []byte) (int, error) {
-	if kmsg.Key(binary.BigEndian.Uint16(request[4:])) == kmsg.EndTxn && c.isArmed.Swap(false) {
-		if c.isOn.Store(true); c.commitArrives {
+	if kmsg.Key(binary.BigEndian.Uint16(request[4:])) == c.at && c.isArmed.Swap(false) {
+		if c.isOn.Store(true); c.arrives {
 			return c.Conn.Write(request)
 		}
 	}
@@ -62,9 +74,51 @@ func (c outageConn) Read(response []byte) (int, error) {
 	return n, err
 }
 
+// transactions is a topic of the real broker, whose name is also its publishers' transactional id.
+type transactions struct {
+	*testing.T
+	brokers []string
+	topic   string
+}
+
+func newTransactions(t *testing.T) transactions {
+	t.Helper()
+	brokers := strings.Split(need.Variable(t, "TEST_KAFKA_BROKERS"), ",")
+	_, topic := createTopic(t, brokers)
+	return transactions{t, brokers, topic}
+}
+
+// open starts a publisher, and returns its Publish.
+func (s transactions) open(options ...kgo.Opt) (publish func(payload string) error) {
+	s.Helper()
+	publisher, err := kafkashard.NewPublisher(kafkashard.Config{
+		Brokers: s.brokers, TransactionalID: s.topic, PublishTimeout: 4 * time.Second,
+		Options: append([]kgo.Opt{kgo.TransactionTimeout(patience)}, options...),
+		Key:     func(*message.Message) (string, error) { return "order", nil },
+	}, nil)
+	require.NoError(s, err)
+	s.Cleanup(func() { require.NoError(s, publisher.Close()) })
+	return func(payload string) error { return publisher.Publish(s.topic, message.NewMessage("", []byte(payload))) }
+}
+
+// awaitPublished repeats publish until it succeeds, and waits until a consumer sees the record.
+func (s transactions) awaitPublished(publish func(string) error, payload string) {
+	s.Helper()
+	require.EventuallyWithT(s, func(t *assert.CollectT) { require.NoError(t, publish(payload)) }, patience/2, time.Second/10)
+	awaitCommitted(s.T, s.brokers, s.topic, payload)
+}
+
+func (s transactions) awaitFenced(publish func(string) error) {
+	s.Helper()
+	wait.Until(s, "the publisher to be fenced", func() bool {
+		err := publish("fenced")
+		require.Error(s, err, "the publisher has taken the id back")
+		return strings.Contains(err.Error(), "this publisher is fenced")
+	})
+}
+
 func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 	t.Parallel()
-	brokers := strings.Split(need.Variable(t, "TEST_KAFKA_BROKERS"), ",")
 	for name, test := range map[string]struct{ commitArrives, expires, isReplaced bool }{
 		"the commit is lost":           {},
 		"the response is lost":         {commitArrives: true},
@@ -73,46 +127,28 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			_, topic := createTopic(t, brokers)
-			open := func(options ...kgo.Opt) (publish func(payload string) error) {
-				publisher, err := kafkashard.NewPublisher(kafkashard.Config{
-					Brokers: brokers, TransactionalID: topic, PublishTimeout: 4 * time.Second, Options: options,
-					Key: func(*message.Message) (string, error) { return "order", nil },
-				}, nil)
-				require.NoError(t, err)
-				t.Cleanup(func() { require.NoError(t, publisher.Close()) })
-				return func(payload string) error { return publisher.Publish(topic, message.NewMessage("", []byte(payload))) }
-			}
-			eventually := func(publish func(string) error, payload string) {
-				require.EventuallyWithT(t, func(t *assert.CollectT) { require.NoError(t, publish(payload)) }, patience/2, time.Second/10)
-				awaitCommitted(t, brokers, topic, payload)
-			}
-			network, timeout := &outage{commitArrives: test.commitArrives}, patience
+			network, timeout := &outage{at: kmsg.EndTxn, arrives: test.commitArrives}, patience
 			if test.expires {
+				services.NeedKafka4(t, "an expired transaction fences its publisher")
 				timeout = 8 * time.Second
 			}
-			publish := open(kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))
-			eventually(publish, "before")
+			s := newTransactions(t)
+			publish := s.open(kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))
+			s.awaitPublished(publish, "before")
 
-			network.isArmed.Store(true)
-			wait.Until(t, "a commit that begins the outage", func() bool {
-				require.ErrorAs(t, publish("in doubt"), new(*ordering.PublishError))
-				return network.isOn.Load()
-			})
+			network.begin(t, publish)
 			if test.expires {
-				awaitAbort(t, brokers, topic)
+				awaitAbort(t, s.brokers, s.topic)
 			}
 			if test.isReplaced {
-				successor := open()
-				eventually(successor, "successor")
+				successor := s.open()
+				s.awaitPublished(successor, "successor")
 				network.isOn.Store(false)
-				require.EventuallyWithT(t, func(t *assert.CollectT) {
-					require.ErrorContains(t, publish("fenced"), "this publisher is fenced")
-				}, patience/2, time.Second/10)
+				s.awaitFenced(publish)
 				publish = successor
 			}
 			network.isOn.Store(false)
-			eventually(publish, "after")
+			s.awaitPublished(publish, "after")
 		})
 	}
 }

@@ -180,7 +180,9 @@ func (l *load) check(t *testing.T, offsets map[string][]int64) {
 
 func createTopic(t *testing.T, brokers []string) (sarama.Client, string) {
 	t.Helper()
-	client, err := sarama.NewClient(brokers, kafkashard.SubscriberConfig(brokers, "").OverwriteSaramaConfig)
+	config := kafkashard.SubscriberConfig(brokers, "").OverwriteSaramaConfig
+	config.Admin.Timeout = 25 * time.Second // With ZooKeeper, a busy broker needs more than the default to create a topic.
+	client, err := sarama.NewClient(brokers, config)
 	require.NoError(t, err)
 	admin, err := sarama.NewClusterAdminFromClient(client)
 	require.NoError(t, err)
