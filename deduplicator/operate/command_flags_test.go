@@ -114,3 +114,15 @@ func TestUsageErrorsNameTheRemedyAndPrintNoHelp(t *testing.T) {
 	r.held("help", "no-such-command").wantSuccess("held doctor")
 	r.held("--help").wantSuccess("held doctor")
 }
+
+func TestErrorTextWithoutQuotesIsPointedOut(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.held("list", "--error", "unknown", "currency").wantExit(exitUsage, "in quotes")
+	r.held("list", "--error", "status", "503").wantSuccess("in quotes")
+	for _, line := range [][]string{{"list", "--error", "status 503"}, {"list", "7", "--error", "503", "--json", "8"}} {
+		if out := r.held(line...).wantSuccess(); strings.Contains(out, "in quotes") {
+			t.Errorf("held %q warns:\n%s", line, out)
+		}
+	}
+}
