@@ -6,8 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
+	"net/url"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
@@ -277,4 +280,60 @@ func TestSettleComparesOnlyWithWhatTheSameCallHasReturned(t *testing.T) {
 		d.sendEmail("1", nil)
 		require.NotContains(d, d.tryResult(d.sendEmail("2", io.EOF).key, `"sent"`), "field")
 	})
+}
+
+// unknownEmail holds message "1" for a call whose response is lost. It returns the message's id.
+func (d *desk) unknownEmail() string {
+	d.Helper()
+	held := core.Held{Topic: "orders", Reason: deduplicator.Unknown, Message: message.NewMessage("1", nil)}
+	noError(d, d.store.Hold(d.Context(), core.Claim{Handler: "billing", Key: "1"}, held, 0))
+	d.sendEmail("1", io.EOF)
+	// An operator needs longer than the database's clock needs to tick.
+	d.exec("UPDATE external_effects SET first_tried_at = " + d.store.Database().Dialect.FromNow(-time.Second))
+	return fmt.Sprint(d.id("1"))
+}
+
+// settleForm returns the fields that the message's page sends with an answer.
+func (v *visitor) settleForm(id, happened string) url.Values {
+	v.Helper()
+	page, _, _ := strings.Cut(v.get("message?id="+id, wantPage{text: "It did not happen"}), "It did not happen")
+	form := lastForm(page)
+	form.Set("happened", happened)
+	return form
+}
+
+// Two operators have found no email at the provider. The first answer causes a call whose response is lost too.
+func TestLateAnswerDoesNotSettleALaterAttempt(t *testing.T) {
+	onDesks(t, func(d *desk) {
+		id := d.unknownEmail()
+		v := d.mount(operate.Act)
+		first, second := v.settleForm(id, "false"), v.settleForm(id, "false")
+		var output string
+		screen := writerFunc(func(text string) {
+			if output += text; strings.Contains(text, "[y/N]") {
+				v.post("do", first, wantPage{text: "Done: 1 settled"})
+				d.sendEmail("1", io.EOF)
+			}
+		})
+		code := operate.RunAt(d.Context(), d.store, strings.NewReader("y\n"), screen, "settle", id, "--not-happened", "--as", "bob")
+		require.Equal(d, exitFailed, code, output)
+		require.Contains(d, output, "called again")
+		v.post("do", second, wantPage{status: http.StatusConflict, text: "called again"})
+		d.want(1, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
+
+		v.post("do", v.settleForm(id, "false"), wantPage{text: "Done: 1 settled"})
+	})
+}
+
+func TestSettleFormAsksForTheCallsResultAndPrefillsNone(t *testing.T) {
+	t.Parallel()
+	d := newDesk(onSQLite(t))
+	id := d.unknownEmail()
+	v := d.mount(operate.Act)
+	require.Contains(t, v.get("message?id="+id, wantPage{text: "the field names of its Go type"}), "></textarea>")
+	form := v.settleForm(id, "true")
+	v.post("do", form, wantPage{status: http.StatusConflict, text: "must be JSON"})
+	form.Set("result", `"sent by hand"`)
+	v.post("do", form, wantPage{text: "Done: 1 settled"})
+	require.Equal(t, "sent by hand", d.sendEmail("1", nil).value)
 }

@@ -249,3 +249,17 @@ func TestBadInputIsAClientError(t *testing.T) {
 		r.want(0, "SELECT COUNT(*) FROM actions")
 	})
 }
+
+func TestFilterOfSkippedMessagesListsSkippedMessages(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		v := r.mount(operate.Act)
+		r.hold("a", 1, deduplicator.Permanent)
+		r.act(operate.Skip, 1, "a-1")
+		// The list offers the handler, although it holds nothing.
+		page, _, _ := strings.Cut(v.get("held?skipped=true", wantPage{text: "<option>stock</option>"}), "Filter</button>")
+		filter := lastForm(page)
+		filter.Set("handler", "stock")
+		v.get("held?"+filter.Encode(), wantPage{text: "Restore…"})
+	})
+}

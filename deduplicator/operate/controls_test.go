@@ -245,3 +245,22 @@ func TestOnlyPausingNeedsItsSchemaStep(t *testing.T) {
 		t.Errorf("the overview is incomplete:\n%s", page)
 	}
 }
+
+// The overview reloads the address to which an action has led.
+func TestBannerOfAPauseOrResumeEndsWhenThatIsUndone(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.join(r.store, "stock", "orders")
+	v := r.mount(operate.Act)
+	for _, step := range []struct{ action, undo, banner string }{
+		{"pause", "resume", "until it is resumed"}, {"resume", "pause", "All instances continue"},
+	} {
+		answer, _ := v.open("do", url.Values{"do": {step.action}, "handler": {"stock"}})
+		address := "?" + answer.Request.URL.RawQuery
+		v.get(address, wantPage{text: step.banner})
+		r.held(step.undo, "--handler", "stock").wantSuccess("done")
+		if strings.Contains(v.get(address, wantPage{}), step.banner) {
+			t.Errorf("the banner of %s stays after %s", step.action, step.undo)
+		}
+	}
+}

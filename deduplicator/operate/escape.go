@@ -7,6 +7,7 @@ import (
 )
 
 // The console and the commands "held" and "poisoned" share these functions, so they escape a message's text alike.
+// To select text that has the character ⟨ itself, an operator writes ⟨27E8⟩.
 var (
 	visible   = text.Visible
 	escaped   = text.Escaped

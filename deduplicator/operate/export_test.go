@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -19,6 +20,19 @@ func Run(ctx context.Context, store *deduplicator.Store, answer string, args ...
 	t := terminal{store: store, in: strings.NewReader(answer), out: &b, err: &b, interactive: answer != ""}
 	code = t.run(ctx, args)
 	return code, b.String()
+}
+
+// RunAt is Command on a terminal, where the operator types what keyboard returns.
+func RunAt(ctx context.Context, store *deduplicator.Store, keyboard io.Reader, out io.Writer, args ...string) int {
+	t := terminal{store: store, in: keyboard, out: out, err: out, interactive: true}
+	return t.run(ctx, args)
+}
+
+// LowerLimit sets how many messages an action takes, until the end of a test that is not parallel.
+func LowerLimit(t testing.TB, limit int) {
+	before := many
+	many = limit
+	t.Cleanup(func() { many = before })
 }
 
 // RunTo is Command for output that is read while it runs.
