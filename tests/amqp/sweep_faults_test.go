@@ -350,3 +350,43 @@ func denyRestoration(deny denial, suffix string) func(*site) {
 		}
 	}
 }
+
+// lockout ends the connections of the client under test, and keeps it from making new ones.
+type lockout func(*site) (end func())
+
+// withoutPassword changes the user's password. That alone would leave its open connections working.
+func withoutPassword(s *site) func() {
+	set := func(password string) {
+		s.manage(http.MethodPut, "users/"+s.user, fmt.Sprintf(`{"password":%q,"tags":"management"}`, password))
+	}
+	set("not " + password)
+	s.network.CutWhenConnected(s)
+	return func() { set(password) }
+}
+
+// withClosingProxy is the fault of a load balancer that has no broker to pass its connections to.
+func withClosingProxy(s *site) func() {
+	s.network.Refuse(true)
+	return func() { s.network.Refuse(false) }
+}
+
+func lockOutPublisher(begin lockout) func(*site) {
+	return func(s *site) {
+		publisher := s.impatientPublisher()
+		s.store(publisher, events(3, 0)...)
+		defer begin(s)()
+		for range 2 { // The first calls may still find the old connection, and the next ones must connect.
+			require.Equal(s, 2, s.publishAtOnce(publisher, events(3, 0), events(3, 0)))
+		}
+	}
+}
+
+// lockOutSubscriber lets the fault last until the subscriber reports it with an error that matches the pattern.
+func lockOutSubscriber(begin lockout, pattern string) func(*site) {
+	return func(s *site) {
+		publisher, _ := s.runService()
+		defer begin(s)()
+		s.store(publisher, events(10, 0)...)
+		s.trial.AwaitReport(pattern)
+	}
+}

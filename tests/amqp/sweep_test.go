@@ -78,6 +78,8 @@ func linkAndQueueFaults() []sweptFault {
 		{"publisher/freeze before Close", allPublishers, closeFrozenPublisher},
 		{"publisher/no write on the topic", allPublishers, denyPublisher(without("write", "TOPIC"))},
 		{"publisher/no access to the virtual host", allPublishers, denyPublisher(withoutVirtualHost)},
+		{"publisher/new logins fail", allPublishers, lockOutPublisher(withoutPassword)},
+		{"publisher/proxy accepts and closes", allPublishers, lockOutPublisher(withClosingProxy)},
 
 		{"subscriber/slow link", allSubscribers, readOverASlowLink},
 		{"subscriber/slow link while rerouting", only(ownShards), rerouteOverASlowLink},
@@ -91,6 +93,8 @@ func linkAndQueueFaults() []sweptFault {
 		{"subscriber/freeze at a restored queue's binding", allSubscribers, freezeAtARestoredBinding},
 		{"subscriber/freeze before Close", allSubscribers, closeFrozenSubscriber},
 		{"subscriber/no access to the virtual host", allSubscribers, denyReconnect(withoutVirtualHost)},
+		{"subscriber/new logins fail", allSubscribers, lockOutSubscriber(withoutPassword, "username or password")},
+		{"subscriber/proxy accepts and closes", allSubscribers, lockOutSubscriber(withClosingProxy, "Connection lost|not connected")},
 		{"subscriber/no routing key on the group's exchange", only(ownShards), denyReconnect(withoutRoutingKeys)},
 		{"subscriber/no write on the number of shards", only(hashedShards), denyStart(without("write", `TOPIC\.group has .*`))},
 	}

@@ -137,6 +137,9 @@ var linkFaults = []struct {
 	{"subscriber, slow link with a backlog", bothClients, sweptSite.readOverSlowLink},
 	{"subscriber, link freezes while idle", bothClients, sweptSite.freezeIdleSubscriber},
 	{"subscriber, link freezes in mid-response", bothClients, sweptSite.freezeFetch},
+	{"subscriber, proxy accepts and closes", bothClients, sweptSite.readBehindClosingProxy},
+	{"publisher, proxy accepts and closes briefly", allPublishers, func(s sweptSite) { s.publishThrough(s.acceptAndClose, running) }},
+	{"publisher, proxy accepts and closes", allPublishers, func(s sweptSite) { s.publishUntilItFails(s.acceptAndClose) }},
 	{"publisher, slow link with a large call", allPublishers, sweptSite.publishOverSlowLink},
 	{"publisher, link freezes in mid-write", allPublishers, sweptSite.freezeProduce},
 	{"publisher, link freezes at the commit", transactions, sweptSite.freezeCommit},
@@ -182,6 +185,12 @@ func TestBrokerSweep(t *testing.T) {
 		for _, kind := range row.clients {
 			add(row.name, kind, func(t *brokers.Trial) { row.strike(newSweptSite(t, kind)) })
 		}
+	}
+	for _, kind := range bothClients {
+		add("subscriber, new logins fail", kind, func(t *brokers.Trial) { newSecuredSite(t, kind, siteTopic).readWithoutLogin() })
+	}
+	for _, kind := range allPublishers {
+		add("publisher, new logins fail", kind, func(t *brokers.Trial) { newSecuredSite(t, kind, siteTopic).publishWithoutLogin() })
 	}
 	for _, row := range permissions {
 		for _, kind := range row.clients {
@@ -268,6 +277,17 @@ type sweptSite struct {
 func newSweptSite(t *brokers.Trial, kind clientKind) sweptSite {
 	s := sweptSite{newSite(t.T, t.Logger), t, kind}
 	t.Stored = s.stored
+	return s
+}
+
+// newSecuredSite returns a site with those topics, whose users log in and have all the documented permissions.
+func newSecuredSite(t *brokers.Trial, kind clientKind, topics ...string) sweptSite {
+	secured := &site{T: t.T, logger: t.Logger, isSecured: true}
+	s := sweptSite{secured.start(kfake.SeedTopics(sitePartitions, topics...)), t, kind}
+	t.Stored = s.stored
+	for _, p := range permissions {
+		s.grant(p)
+	}
 	return s
 }
 
@@ -371,12 +391,7 @@ func withdraw(t *brokers.Trial, kind clientKind, lacking permission, when moment
 	if lacking.operation == kmsg.ACLOperationCreate {
 		topics = topics[:1]
 	}
-	secured := &site{T: t.T, logger: t.Logger, isSecured: true}
-	s := sweptSite{secured.start(kfake.SeedTopics(sitePartitions, topics...)), t, kind}
-	t.Stored = s.stored
-	for _, p := range permissions {
-		s.grant(p)
-	}
+	s := newSecuredSite(t, kind, topics...)
 	publisher, subscriber := s.newPublisher(kind), s.newSubscriber(kind)
 	prefetch.SubscriptionsOf(subscriber).CountDeadLetters(sitePoison, t.Logger)
 	unsubscribed := errors.New("not subscribed yet")
@@ -515,12 +530,14 @@ func (s sweptSite) freezeProduce() {
 	wait.Receive(s, "the link to freeze", frozen)
 }
 
+func isRequest(data []byte, key kmsg.Key) bool {
+	const keyAt = 5 // the low byte of the request's key, which follows its size
+	return len(data) > keyAt && kmsg.Key(data[keyAt]) == key
+}
+
 func (s sweptSite) freezeCommit() {
 	publisher := s.writer()
-	frozen := s.network.FreezeAt(func(data []byte) bool {
-		const keyAt = 5 // the low byte of the request's key, which follows its size
-		return len(data) > keyAt && kmsg.Key(data[keyAt]) == kmsg.EndTxn
-	})
+	frozen := s.network.FreezeAt(func(data []byte) bool { return isRequest(data, kmsg.EndTxn) })
 	_ = s.publishAtOnce(publisher)
 	wait.Receive(s, "the link to freeze", frozen)
 }
@@ -537,4 +554,56 @@ func (s sweptSite) closeOnFrozenLink() {
 	s.trial.Stop(publisher)
 	busy.Wait()
 	s.trial.Stop(publisher) // The interrupted call has made the trial expect more of it.
+}
+
+// acceptAndClose is the fault of a load balancer that has no broker to pass its connections to.
+func (s sweptSite) acceptAndClose() (hasStruck func() bool, end func()) {
+	s.network.Refuse(true)
+	return func() bool { return s.network.Refusals.Load() > 0 }, func() { s.network.Refuse(false) }
+}
+
+// readUntilReported lets a fault last until a running subscriber reports it with an error that matches the pattern.
+func (s sweptSite) readUntilReported(begin fault, pattern string) {
+	s.backlog(1, 10)
+	s.reader()
+	s.trial.AwaitDelivery()
+	hasStruck, end := begin()
+	defer end()
+	wait.Until(s, "the fault to strike", hasStruck)
+	s.backlog(1, 10)
+	s.trial.AwaitReport(pattern)
+}
+
+func (s sweptSite) readBehindClosingProxy() {
+	s.readUntilReported(s.acceptAndClose, "Can't read from Kafka|no broker")
+}
+
+// readWithoutLogin ends only the connection that fetches, so that the subscriber stays in its group.
+func (s sweptSite) readWithoutLogin() {
+	s.readUntilReported(func() (hasStruck func() bool, end func()) {
+		hasRefused, end := refuseLogins(s.cluster, siteReader)()
+		var isCut atomic.Bool
+		s.network.FilterRequests(func(data []byte) bool { return !isRequest(data, kmsg.Fetch) || isCut.Swap(true) })
+		return func() bool { return isCut.Load() && hasRefused() }, end
+	}, "SASL Authentication failed")
+}
+
+// publishUntilItFails lets a fault last until the calls of a running publisher have returned an error.
+func (s sweptSite) publishUntilItFails(begin fault) {
+	publisher := s.writer()
+	hasStruck, end := begin()
+	defer end()
+	var err error
+	wait.Until(s, "a call to meet the fault", func() bool {
+		err = s.publishAtOnce(publisher)
+		return hasStruck()
+	})
+	require.Error(s, err)
+}
+
+func (s sweptSite) publishWithoutLogin() {
+	s.publishUntilItFails(func() (hasStruck func() bool, end func()) {
+		defer s.network.CutWhenConnected(s)
+		return refuseLogins(s.cluster, siteWriter)()
+	})
 }

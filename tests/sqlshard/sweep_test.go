@@ -113,6 +113,8 @@ var linkFaults = []fault{
 	{name: "subscriber/frozen while prefetching", strike: (*cell).freezeWhilePrefetching},
 	{name: "publisher/frozen in a large request", strike: (*cell).freezeInARequest, isShort: true},
 	{name: "publisher/slow link", strike: (*cell).publishOverASlowLink},
+	{name: "both/proxy accepts and closes", strike: (*cell).acceptAndClose},
+	{name: "both/new logins fail", strike: (*cell).refuseLogins},
 }
 
 func faults() []fault {
@@ -126,6 +128,15 @@ func faults() []fault {
 	add("subscriber/frozen at ", subscriberStatements, true, (*cell).freezeSubscriber)
 	add("subscriber/closed while frozen at ", slices.Concat(cleaningStatements, subscriberStatements), false, (*cell).closeFrozen)
 	add("publisher/frozen at ", publisherStatements, true, (*cell).freezePublisher)
+
+	for _, table := range []string{"sqlshard_shards", "sqlshard_groups", "sqlshard_messages"} {
+		name := "subscriber/" + table + " is locked"
+		all = append(all,
+			fault{name: name, strike: func(c *cell) { c.lockTable(c.proxied, table, "has not responded|deadline exceeded") }},
+			fault{name: name + ", with a lock timeout", strike: func(c *cell) {
+				c.lockTable(c.proxied.withLockTimeout(5), table, "lock timeout|Lock wait timeout")
+			}})
+	}
 
 	withdraw := func(client string, needs privileges, strike func(c *cell, permission string, isRunning bool)) {
 		for _, permission := range needs.each() {
@@ -154,8 +165,8 @@ func (p privileges) each() (all []string) {
 	return all
 }
 
-// TestBrokerSweep crosses the publisher and the subscriber, on each database, with the faults of a link and of
-// permissions. The clients have the production settings of docs/brokers/sql.md.
+// TestBrokerSweep crosses the publisher and the subscriber, on each database, with the faults of a link, of
+// logins, locks and permissions. The clients have the production settings of docs/brokers/sql.md.
 func TestBrokerSweep(t *testing.T) {
 	t.Parallel()
 	var cells []brokers.Cell
@@ -475,4 +486,55 @@ func (c *cell) withdrawFromSubscriber(permission string, isRunning bool) {
 		require.NoError(c, c.Read(subscriber, topic))
 	}
 	c.await("the offset to be stored", c.hasNoLag)
+}
+
+// lockOut runs both clients through a fault that ends their connections, and keeps them from making new ones. It lasts
+// until the subscriber has reported it with an error that matches the pattern.
+func (c *cell) lockOut(k *kit, pattern string, begin func() (end func())) {
+	publisher := c.publisher(k)
+	require.NoError(c, c.Read(c.subscriber(k), topic))
+	require.NoError(c, c.Publish(publisher, topic, event("a", "1")))
+	c.AwaitDelivery()
+	defer begin()()
+	require.Error(c, c.publishInTime(publisher, event("a", "2")))
+	require.NoError(c, c.Publish(c.publisher(c.direct), topic, event("a", "3")))
+	c.AwaitReport(pattern)
+}
+
+// acceptAndClose is the fault of a load balancer that has no server to pass its connections to.
+func (c *cell) acceptAndClose() {
+	c.lockOut(c.proxied, "Can't read messages", func() func() {
+		c.link.Refuse(true)
+		return func() {
+			assert.Positive(c, c.link.Refusals.Load(), "no client has tried to connect")
+			c.link.Refuse(false)
+		}
+	})
+}
+
+// refuseLogins withdraws what a login needs. That alone would leave the open connections working.
+func (c *cell) refuseLogins() {
+	const all = "SELECT, INSERT, UPDATE, DELETE"
+	user := c.proxied.asUserWith(privileges{onShards: all, onGroups: all, onMessages: all})
+	refuse, admit, pattern := "ALTER USER %s ACCOUNT LOCK", "ALTER USER %s ACCOUNT UNLOCK", "ccount is locked"
+	if user.driver.Dialect == sqldb.PostgreSQL {
+		// The DSN logs in as the administrator, and takes the user's role. So the login fails while that has another name.
+		refuse, admit, pattern = "ALTER ROLE %s RENAME TO %[1]s_away", "ALTER ROLE %s_away RENAME TO %[1]s", "does not exist"
+	}
+	c.lockOut(user, pattern, func() func() {
+		c.direct.exec(fmt.Sprintf(refuse, user.user))
+		c.link.CutWhenConnected(c)
+		return func() { c.direct.exec(fmt.Sprintf(admit, user.user)) }
+	})
+}
+
+// lockTable keeps a table locked until a running subscriber has reported that with an error that matches the pattern.
+func (c *cell) lockTable(k *kit, table, pattern string) {
+	// The message must be stored before the lock, and read after it. So the subscriber's link waits in between.
+	require.NoError(c, c.Read(c.subscriber(k), topic))
+	c.link.Stall()
+	require.NoError(c, c.Publish(c.publisher(c.direct), topic, event("a", "1")))
+	defer c.direct.lockTable(table)()
+	c.link.Release()
+	c.AwaitReport(pattern)
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -23,13 +24,18 @@ import (
 // RecoveryLimit is the time that clients get after a fault has ended, and that each Close gets.
 const RecoveryLimit = 100 * time.Second
 
+// reportLimit is the time within which a subscriber must report that it cannot read.
+const reportLimit = 2 * time.Minute
+
 // Promise is what every cell of a [Sweep] must hold.
 type Promise string
 
-// The promises. The last three concern the time after the fault.
+// The promises. The last three concern the time after the fault. FaultIsReported is checked only in cells that call
+// [Trial.AwaitReport], because it can take minutes.
 const (
 	ConfirmedIsStored  Promise = "a confirmed message is stored"
 	RefusedIsNotStored Promise = "a stored message is neither Unsent nor Refused"
+	FaultIsReported    Promise = "the log or Ready reports the fault while it lasts"
 	PublishingResumes  Promise = "publishing resumes"
 	ReadingResumes     Promise = "reading resumes, and Ready is nil"
 	CloseReturns       Promise = "Close returns"
@@ -205,6 +211,28 @@ func (t *Trial) AwaitDelivery() {
 	t.Helper()
 	isDelivered := holdsBefore(time.Now().Add(RecoveryLimit), func() bool { return len(t.undelivered()) == 0 })
 	require.True(t, isDelivered, "%d messages are not delivered", len(t.undelivered()))
+}
+
+// AwaitReport waits until a logged error, or the error of a subscriber's Ready, matches a regular expression. Call it
+// while the fault lasts, and after storing a message that the fault keeps from the subscribers.
+func (t *Trial) AwaitReport(pattern string) {
+	t.Helper()
+	wanted := regexp.MustCompile(pattern)
+	t.mu.Lock()
+	subscribers := slices.Clone(t.subscribers)
+	t.mu.Unlock()
+	var reports string
+	if !holdsBefore(time.Now().Add(reportLimit), func() bool {
+		entries := t.Logger.Errors()
+		reports = firstLines(entries, len(entries))
+		for _, subscriber := range subscribers {
+			reports += fmt.Sprintln("Ready returns", subscriber.Ready(t.Context()))
+		}
+		return wanted.MatchString(reports)
+	}) {
+		t.broke(FaultIsReported, "after %v, nothing matches %q in:\n%s", reportLimit, pattern, reports)
+	}
+	assert.NotEmpty(t, t.undelivered(), "the fault has not stopped the subscribers")
 }
 
 func (t *Trial) undelivered() []string {

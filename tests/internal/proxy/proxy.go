@@ -16,8 +16,9 @@ import (
 // Proxy is a TCP proxy. It listens on its port until the end of the test, whatever it does to
 // connections: nobody else can take the port. It is safe for concurrent use.
 type Proxy struct {
-	Address string       // host:port
-	Bytes   atomic.Int64 // of answers
+	Address  string       // host:port
+	Bytes    atomic.Int64 // of answers
+	Refusals atomic.Int64 // how many connections it has accepted and closed under [Proxy.Refuse]
 
 	upstream string
 	running  sync.WaitGroup
@@ -162,6 +163,7 @@ func (p *Proxy) accept(listener net.Listener) {
 		p.conns = append(p.conns, conn)
 		if p.refuses {
 			conn.close()
+			p.Refusals.Add(1)
 		}
 		p.mu.Unlock()
 		p.running.Go(func() { p.pipe(conn, server, client, p.request) })
