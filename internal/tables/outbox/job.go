@@ -27,9 +27,15 @@ const (
 	maxJobRefusals = 3
 )
 
-// hangTimeout is how long a publish may take before the instance yields the leadership. It exceeds the default
-// PublishTimeout of 30 s, for which a publisher can wait in a broker's outage, so that an outage is logged as a refusal.
-const hangTimeout = 32 * time.Second
+const (
+	// hangTimeout is how long a publish may take before the instance yields the leadership. It exceeds the default
+	// PublishTimeout of 30 s, for which a publisher can wait in a broker's outage.
+	hangTimeout = 32 * time.Second
+
+	// hangLogDelay is how much later the log blames the publisher. After its timeout, a Kafka publisher can take that
+	// long to abort its transaction, and an outage must be logged only as a refusal.
+	hangLogDelay = 10 * time.Second
+)
 
 // job publishes the next outputs of some streams to one topic. Only jobs enforce the order of outputs: a job reads each
 // stream from its oldest row, and publishes an output only after the broker has accepted the one before.
@@ -258,14 +264,16 @@ func (c content) decode() (*message.Message, error) {
 // watch yields the leadership while a publish hangs, because another instance's connection may work.
 func (j *job) watch(h header) (stop func()) {
 	var resume func()
+	var logging *time.Timer
 	done := j.relay.member.IfSlow(hangTimeout, func() error {
-		cause := errors.New("its publisher does not return")
-		j.log("Stored output waits", cause, h)
+		cause, uuid := errors.New("its publisher does not return"), j.contents[h.id()].uuid
+		logging = time.AfterFunc(hangLogDelay, func() { j.outbox.log.outputError("Stored output waits", cause, h, uuid) })
 		resume = j.relay.member.Yield()
 		return fmt.Errorf("output %d for topic %s: %w", h.number, h.topic, cause)
 	})
 	return func() {
 		if done() {
+			logging.Stop()
 			resume()
 		}
 	}
@@ -278,7 +286,7 @@ func (j *job) refuse(ctx context.Context, h header, refusal *refusalError) {
 	if j.outcome.assignment.trial {
 		return
 	}
-	j.log(logRefused, refusal, h)
+	j.outbox.log.outputError(logRefused, refusal, h, j.contents[h.id()].uuid)
 
 	strikes := h.attempts
 	if !refusal.invalid {
@@ -305,8 +313,4 @@ func (j *job) deletePublished(ctx context.Context) {
 			return
 		}
 	}
-}
-
-func (j *job) log(msg string, err error, h header) {
-	j.outbox.log.outputError(msg, err, h, j.contents[h.id()].uuid)
 }

@@ -147,9 +147,9 @@ func TestInstanceThatHasTakenOverYieldsWhileItsPublishHangs(t *testing.T) {
 	})
 }
 
-func TestPublishCountsAsHangingOnlyIfItOutlastsTheDefaultTimeout(t *testing.T) {
-	const defaultTimeout = 30 * time.Second
-	for took, wantsHang := range map[time.Duration]bool{defaultTimeout + time.Second: false, 2 * defaultTimeout: true} {
+// In an outage, a Kafka publisher returns after 30 s by default, or after 40 s if it has a transaction to abort.
+func TestPublishIsLoggedAsHangingOnlyIfItOutlastsTheDefaultTimeouts(t *testing.T) {
+	for took, wantsHang := range map[time.Duration]bool{31 * time.Second: false, 41 * time.Second: false, time.Minute: true} {
 		t.Run(took.String(), func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, db *sql.DB) {
 				var hasFailed atomic.Bool
