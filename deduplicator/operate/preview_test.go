@@ -110,6 +110,22 @@ func TestOneClickRetriesNoRiskyMessage(t *testing.T) {
 	v.post("do", confirmation, wantPage{text: "Done: 1 retried"})
 }
 
+func TestRefusedRetrySucceedsAfterANewPreviewOfItsFilter(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.holdOrders("order", 2, deduplicator.Permanent)
+	plan := must(operate.Preview(t.Context(), r.store, operate.Retry, operate.Filter{IDs: []int64{1, 2}}))(t)
+	r.exec("UPDATE held_messages SET reason = 'crashing' WHERE id = 2")
+	changed, left, err := operate.Do(t.Context(), r.store, plan, "ann", "")
+	assert.ErrorIs(t, err, operate.ErrRefused)
+	assert.Equal(t, []int{1, 1}, []int{changed, left})
+
+	plan = must(operate.Preview(t.Context(), r.store, operate.Retry, plan.Filter))(t)
+	_, _, err = operate.Do(t.Context(), r.store, plan, "ann", "")
+	noError(t, err)
+	r.want(2, countDue)
+}
+
 func TestSkipRefusesAMessageThatWouldRunOnlySinceThePreview(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
