@@ -86,3 +86,27 @@ func TestOnCallActions(t *testing.T) {
 		t.Error(problem)
 	}
 }
+
+func TestSecondOperatorsAnswerIsRefusedOnceTheCallWasMadeAgain(t *testing.T) {
+	t.Parallel()
+	q := newQuiet(t)
+	q.hold(t)
+	first, second, db := openTab(t, q.site), openTab(t, q.site), q.store.Database().DB
+	first.open(q.site + "message?id=1")
+	second.open(q.site + "message?id=1")
+	const didNotHappen = "document.querySelector('[name=happened][value=false]').click()"
+
+	first.submit(didNotHappen, "Done: 1 settled")
+	testdb.Exec(t, db, "UPDATE external_effects SET state = 'unknown'") // The new call has lost its response too.
+	second.submit(didNotHappen, "called again since you looked")
+	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM external_effects WHERE state = 'unknown'")
+
+	second.open(q.site + "message?id=1")
+	var canSend bool
+	if second.run("document.querySelector('[name=result]').form.checkValidity()", &canSend); canSend {
+		t.Error("the form can be sent without a result")
+	}
+	second.typeInto("[name=result]", `{"ID":"ch_1"}`)
+	second.submit("document.querySelector('[name=happened][value=true]').click()", "Done: 1 settled")
+	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM external_effects WHERE state = 'succeeded'")
+}
