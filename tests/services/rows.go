@@ -78,15 +78,16 @@ func kafkaRow(version services.Name) row {
 	return row{
 		version: version,
 		helpers: []services.Name{services.Postgres},
-		allowed: []string{string(services.SecuredKafka), "sqlite"},
+		allowed: []string{string(services.SecuredKafka), string(services.ExpiringKafka), "sqlite"},
 		env:     []string{services.KafkaRowVariable + "=1"},
 		suites: []suite{
 			{dir: "tests/kafka/publishers", flags: []string{"-test.parallel=12"}},
 			// The sweep has hundreds of cells, all on kfake.
 			{dir: "tests/kafka", flags: []string{"-test.skip=^TestBrokerSweep$"}},
-			// The limit on allocations is about the clients, and older brokers disturb its measurement.
+			// The limit on allocations is about the clients, and not about the broker.
 			{dir: "tests/broker", flags: []string{"-test.skip=^TestPublishAllocatesInProportionToItsMessages$"}},
-			{dir: "tests/broker/poisoned"},
+			// These two tests are about stored formats, and spend minutes on building earlier releases.
+			{dir: "tests/broker/poisoned", flags: []string{"-test.skip=^TestReleasedCommand|^TestCopiedRecipe"}},
 			{dir: "tests/broker/requeue"},
 		},
 	}
