@@ -117,6 +117,26 @@ func TestInterruptedRequeueLeavesNoOldCopyWithoutTheNewerEvents(t *testing.T) {
 	}
 }
 
+// A copy that stayed would be published by the next requeue, after the operator has repaired the newer event.
+func TestDeadLetterThatStaysHoldsBackNoCopyOfAnOlderOne(t *testing.T) {
+	m := storedAs([]int{1, 2, 3, 1, 2, 3}, nil)
+	m.refused = uuidsOf(2)
+	_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{})
+	require.ErrorIs(t, err, ErrDeadLettersStay)
+	m.want(t, repairOutcome{published: uuidsOf(1), staying: uuidsOf(2, 3, 2, 3)})
+}
+
+// Copies differ if the broker stamps each publish with its time, or the marshaler makes up a UUID.
+func TestCopiesThatDifferAreRequeuedInOrder(t *testing.T) {
+	m := storedAs([]int{1, 2, 3, 1, 2, 3}, nil)
+	for i, msg := range m.stored[0] {
+		msg.Metadata["timestamp_in_ms"] = fmt.Sprint(i)
+	}
+	_, err := m.queue().Requeue(t.Context(), nil, RepairOptions{})
+	require.NoError(t, err)
+	m.want(t, repairOutcome{published: uuidsOf(1, 1, 2, 2, 3, 3)})
+}
+
 func TestOnlyAnIdenticalCopyOfARequeuedDeadLetterIsNotPublished(t *testing.T) {
 	for name, c := range map[string]struct {
 		second  *message.Message
