@@ -143,7 +143,8 @@ func ask(ctx context.Context, db *sqldb.Database) (server Server, err error) {
 		}
 		if found["autocommit"] == "OFF" {
 			return server, sqldb.Refusal("the connections of db have autocommit off: what is written outside of a transaction " +
-				"would be lost with its connection; set autocommit=1 in the DSN")
+				"would be lost with its connection; leave autocommit out of the DSN, or set autocommit=1 there if the " +
+				"server turns it off")
 		}
 		server.MariaDB = strings.Contains(found["version"], "MariaDB")
 		server.Level = strings.ToLower(strings.ReplaceAll(cmp.Or(found["transaction_isolation"], found["tx_isolation"]), "-", " "))
