@@ -263,11 +263,11 @@ func TestHandOverDoesNotWaitForQueuedDeadLetters(t *testing.T) {
 	})
 }
 
-// The attempts' context has ended by then, so the dead letters must queue in the time that is reserved for them.
+// The two seconds that are reserved for the dead letters would not suffice if they took turns.
 func TestBurstOfMessagesThatMissTheirDeadlineIsPoisonedAtOnce(t *testing.T) {
 	onService(t, func(s *service) {
 		const messages = 40
-		s.beforePublish = func() { time.Sleep(100 * time.Millisecond) }
+		s.beforePublish = func() { time.Sleep(1500 * time.Millisecond) }
 		handle := watermillmw.Timeout(10 * time.Second)(s.failureHandling()(func(msg *message.Message) ([]*message.Message, error) {
 			return nil, hangs(msg)
 		}))
