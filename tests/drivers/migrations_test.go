@@ -219,11 +219,19 @@ func TestMigrationThatKeepsTheSQLValidSetsNoEventAside(t *testing.T) {
 	}
 }
 
-// The pool has more connections than one attempt may close. But pgx prepares a statement again after it has failed.
+// The pool has more connections than one attempt may close. But pgx prepares each of the handler's five queries again
+// after it has failed.
 func TestEventAfterAMigrationStaysOnItsConnectionInAQuietPool(t *testing.T) {
 	t.Parallel()
 	s := newMigrated(t, testdb.PGX)
-	warm := cachedByPGX(t, s.database, 14, addedColumn.query)
+	warm := warmUp(t, s.database.Open(t), 14, func(ctx context.Context, tx *sql.Tx) (*sql.Rows, error) {
+		for id := range 4 {
+			if err := closeRows(tx.QueryContext(ctx, fmt.Sprint(addedColumn.query, " WHERE id = ", id))); err != nil {
+				return nil, err
+			}
+		}
+		return tx.QueryContext(ctx, addedColumn.query)
+	})
 	s.addMiddlewares(warm.store, maxAttempts(1))
 	testdb.Exec(t, s.admin, addedColumn.statement)
 	s.handle(warm.read, 1, 1)
@@ -253,7 +261,7 @@ func TestOutdatedStatementThatNoConnectionCuresUsesUpTheAttempts(t *testing.T) {
 		mark  func(error) error
 		calls int
 	}{
-		"unmarked":   {func(err error) error { return err }, 2 * 11},
+		"unmarked":   {func(err error) error { return err }, 2 * 15},
 		"RetryAfter": {func(err error) error { return middleware.RetryAfter(err, time.Millisecond) }, 2},
 		"Permanent":  {middleware.Permanent, 1},
 	} {
