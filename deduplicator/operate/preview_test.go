@@ -48,7 +48,7 @@ func TestScriptThatRepeatsUntilNothingIsLeftAloneGetsPastTheLimit(t *testing.T) 
 	r.held(byIDs...).wantExit(exitFailed, "only 3 of these 7 messages", "the limit of one action")
 
 	skip := []string{"skip", "--handler", "stock", "--note", "bad import", "--yes"}
-	r.held(append(skip, "--json", "--dry-run")...).wantSuccess(`"changed":0,"left_alone":7`)
+	r.held(append(skip, "--json", "--dry-run")...).wantSuccess(`"selected":7`)
 	r.held(append(skip, "--json")...).wantSuccess("More messages match", `"changed":3,"left_alone":4`)
 	r.held(skip...).wantSuccess("done: 3 skipped. The limit has left out 1 message")
 	assert.NotContains(t, r.held(append(skip, "--json")...).wantSuccess(`"changed":1,"left_alone":0`), "More")
@@ -80,13 +80,52 @@ func TestPreviewOfNoMessageHasNoButton(t *testing.T) {
 	assert.NotContains(t, page, "<button")
 }
 
-func TestDryRunCountsItsSelectionAsLeftAlone(t *testing.T) {
+// A script that repeats its command until nothing is left alone must also end when it adds --dry-run.
+func TestDryRunCountsItsSelectionAndLeavesNothingToRepeat(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
 	r.holdOrders("order", 2, deduplicator.Permanent)
 	r.refuseOutput(0)
-	for line, selected := range map[string]int{"retry": 2, "retry --handler mail": 0, "outputs retry": 1, "retry --output 7": 1} {
-		r.held(strings.Fields(line + " --dry-run --json")...).wantSuccess(fmt.Sprintf(`"changed":0,"left_alone":%d}`, selected))
+	for line, selected := range map[string]int{
+		"retry": 2, "skip --handler stock --note why": 2, "retry --handler mail": 0, "outputs retry": 1, "retry --output 7": 1,
+	} {
+		r.held(strings.Fields(line+" --dry-run --json")...).
+			wantSuccess(`"changed":0,"left_alone":0`, fmt.Sprintf(`"selected":%d}`, selected))
+	}
+	assert.NotContains(t, r.held("retry", "--json").wantSuccess(`"changed":2`), "selected")
+}
+
+// The service runs message 2 between the preview and the action, and holds it for another reason.
+func TestMessageThatNeedsANewWarningFailsOnlyACommandThatAsked(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		line, reason string
+		exit         int
+	}{
+		{"skip --handler stock --yes", "predecessor_missing", 0},
+		{"retry 1 2", "crashing", 0},
+		{"skip --handler stock", "predecessor_missing", exitFailed},
+	} {
+		t.Run(c.line, func(t *testing.T) {
+			r := onSQLite(t)
+			r.hold("a", 1, deduplicator.Permanent)
+			r.hold("b", 3, deduplicator.Permanent)
+			var output string
+			screen := writerFunc(func(text string) {
+				if output += text; strings.HasPrefix(text, "They are") {
+					r.exec("UPDATE held_messages SET reason = '" + c.reason + "' WHERE id = 2")
+				}
+			})
+			args := strings.Fields(c.line + " --note why --as ann")
+			assert.Equal(t, c.exit, operate.RunAt(t.Context(), r.store, strings.NewReader("y\n"), screen, args...), output)
+			assert.Contains(t, output, "done: 1 ")
+			assert.Contains(t, output, "message 2 is now held as "+c.reason)
+			r.want(0, countDue+" WHERE id = 2")
+
+			// The next run has the warning, and takes the message.
+			r.held(append(args, "--yes", "--json")...).wantSuccess(`"left_alone":0`)
+			r.want(1, countDue+" WHERE id = 2")
+		})
 	}
 }
 
