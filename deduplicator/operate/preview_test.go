@@ -202,7 +202,7 @@ func TestInterruptEndsThePrompt(t *testing.T) {
 	r := onSQLite(t)
 	r.hold("a", 1, deduplicator.Permanent)
 	keyboard, keys := io.Pipe()
-	defer keys.Close()
+	defer func() { _ = keys.Close() }()
 	ctx, interrupt := context.WithCancel(t.Context())
 	defer interrupt()
 	var output string
