@@ -119,10 +119,14 @@ func (s transactions) awaitFenced(publish func(string) error) {
 
 func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 	t.Parallel()
-	for name, test := range map[string]struct{ commitArrives, expires, isReplaced bool }{
+	for name, test := range map[string]struct {
+		commitArrives, expires, isReplaced bool
+		options                            []kgo.Opt
+	}{
 		"the commit is lost":           {},
 		"the response is lost":         {commitArrives: true},
 		"the transaction expires":      {expires: true},
+		"it expires on an old client":  {expires: true, options: []kgo.Opt{onKafka3()}},
 		"another process takes the id": {isReplaced: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -133,7 +137,7 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 				timeout = 8 * time.Second
 			}
 			s := newTransactions(t)
-			publish := s.open(kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))
+			publish := s.open(append(test.options, kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))...)
 			s.awaitPublished(publish, "before")
 
 			network.begin(t, publish)

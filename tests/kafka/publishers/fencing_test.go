@@ -159,7 +159,11 @@ func TestPublisherThatAnExpiredTransactionHasFencedNamesThatCause(t *testing.T) 
 	t.Parallel()
 	needEveryCase(t)
 	s, network := newTransactions(t), &outage{at: kmsg.EndTxn}
-	publish := s.open(onKafka3(), kgo.Dialer(network.dial), kgo.TransactionTimeout(8*time.Second))
+	options := []kgo.Opt{kgo.Dialer(network.dial), kgo.TransactionTimeout(8 * time.Second)}
+	if !services.InKafkaRow() { // Kafka 4 has this limit only with the oldest clients.
+		options = append(options, kgo.MaxVersions(kversion.V2_8_0()))
+	}
+	publish := s.open(options...)
 	s.awaitPublished(publish, "before")
 	network.begin(t, publish)
 	awaitAbort(t, s.brokers, s.topic)
