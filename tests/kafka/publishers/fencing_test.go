@@ -1,7 +1,9 @@
 package publishers_test
 
 import (
+	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -152,6 +154,48 @@ func TestTransactionsResumeAfterALoadBalancerHasClosedNewConnections(t *testing.
 	wait.Until(t, "the client to give up", func() bool { return errors.As(publish("in the outage"), new(*kgo.ErrFirstReadEOF)) })
 	isAway.Store(false)
 	s.awaitPublished(publish, "after")
+}
+
+// upgradedConn makes Kafka 4 look like a cluster that was upgraded from Kafka 3, and has no transaction.version yet.
+type upgradedConn struct {
+	net.Conn
+	newestEndTxn *atomic.Uint32 // the highest version of that request so far
+}
+
+func (c upgradedConn) Write(request []byte) (int, error) {
+	key, version := kmsg.Key(binary.BigEndian.Uint16(request[4:])), uint32(binary.BigEndian.Uint16(request[6:]))
+	if key == kmsg.EndTxn {
+		c.newestEndTxn.Store(max(version, c.newestEndTxn.Load()))
+	}
+	return c.Conn.Write(request)
+}
+
+func (c upgradedConn) Read(response []byte) (int, error) {
+	n, err := c.Conn.Read(response)
+	copy(response, bytes.ReplaceAll(response[:n], []byte("transaction.version"), []byte("unknown.old.feature")))
+	return n, err
+}
+
+// With a transaction.version of 0, version 5 of EndTxn makes the coordinator refuse the transactional id from then on.
+func TestAbortKeepsToTheTransactionVersionOfTheCluster(t *testing.T) {
+	t.Parallel()
+	services.NeedKafka4(t, "earlier brokers lack version 5 of EndTxn")
+	var newestEndTxn atomic.Uint32
+	s, network := newTransactions(t), &outage{at: kmsg.EndTxn}
+	publish := s.open(kgo.RequestRetries(1), kgo.Dialer(func(ctx context.Context, protocol, address string) (net.Conn, error) {
+		conn, err := network.dial(ctx, protocol, address)
+		if err != nil {
+			return nil, err
+		}
+		return upgradedConn{conn, &newestEndTxn}, nil
+	}))
+	s.awaitPublished(publish, "before")
+	require.EqualValues(t, 4, newestEndTxn.Load(), "the client has seen the cluster's real transaction.version")
+
+	network.begin(t, publish)
+	network.isOn.Store(false)
+	s.awaitPublished(publish, "after")
+	require.EqualValues(t, 4, newestEndTxn.Load())
 }
 
 // This is the limit that Config.TransactionalID states.
