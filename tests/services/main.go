@@ -26,7 +26,7 @@ const usage = `usage: go run ./tests/services COMMAND
 
 NAME is postgres, mariadb, amqp, kafka, redis (these five by default), amqp4, mysql, prometheus, moto or chromium.
 SQL databases, RabbitMQ and Kafka take a version: postgres@14, mysql@8.0, amqp4@4.3, kafka@3.9.1
-Kafka before 3.9 runs with ZooKeeper.`
+Kafka before 3.9 runs with ZooKeeper`
 
 func main() {
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
