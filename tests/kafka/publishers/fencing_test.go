@@ -115,7 +115,7 @@ func TestSolePublisherDoesNotFenceItselfAfterAnOutage(t *testing.T) {
 	})
 }
 
-// balancedConn leads through a load balancer. While the broker is away, that accepts connections and closes them.
+// balancedConn leads through a load balancer. While the broker is down, the balancer accepts and closes connections.
 type balancedConn struct {
 	net.Conn
 	isAway *atomic.Bool
