@@ -38,7 +38,7 @@ func TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned(t *testing.T) {
 					}
 					return effect(msg)
 				}
-				handler, options := hang, []middleware.Option{retriesLate}
+				handler, options := hang, []middleware.PluginOption{retriesLate}
 				if mode != "alone" {
 					options = append(options, middleware.Groups(50))
 				}
@@ -69,7 +69,7 @@ func TestHandlerThatIgnoresItsTimeoutMiddlewareIsAbandoned(t *testing.T) {
 
 func TestMessageWithARunawayStatementIsHeld(t *testing.T) {
 	t.Parallel()
-	options := map[string]middleware.Option{"single": nil, "groups": middleware.Groups(10)}
+	options := map[string]middleware.PluginOption{"single": nil, "groups": middleware.Groups(10)}
 	first := need.RowOf(t)
 	for i, timeout := range []string{"HandlerTimeout", "Timeout middleware"} {
 		for j, mode := range []string{"single", "groups"} {
@@ -89,7 +89,7 @@ func TestMessageWithARunawayStatementIsHeld(t *testing.T) {
 	}
 }
 
-func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.Option) {
+func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.PluginOption) {
 	r.exec("CREATE TABLE locked (n int)")
 	r.exec("INSERT INTO locked VALUES (0)")
 	const others = 20

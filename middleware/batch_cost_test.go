@@ -42,7 +42,7 @@ func TestFailuresInABatchCostLinearWork(t *testing.T) {
 	permanent := func() *aheadtest.Broker { return backlogOf(events) }
 	for name, c := range map[string]struct {
 		broker  func() *aheadtest.Broker
-		option  middleware.Option
+		option  middleware.PluginOption
 		failure error
 		delay   time.Duration // A slow middleware may be a semaphore, so no message waits inside it for long.
 		held    int

@@ -110,7 +110,7 @@ func scenarios() map[string]scenario {
 
 // path is a way through the engine.
 type path struct {
-	options []middleware.Option
+	options []middleware.PluginOption
 	batch   bool
 	plain   bool   // The plain middlewares take the plugin's place.
 	heldBy  string // Who makes the message be held first: "handler", "middleware" or nobody.
@@ -118,12 +118,12 @@ type path struct {
 
 func TestEveryPathHasTheSameOutcome(t *testing.T) {
 	t.Parallel()
-	groups := []middleware.Option{middleware.Groups(50)}
+	groups := []middleware.PluginOption{middleware.Groups(50)}
 	paths := map[string]path{
 		"alone":                {},
 		"group":                {options: groups},
 		"batch":                {options: groups, batch: true},
-		"concurrent":           {options: []middleware.Option{middleware.Concurrency(2)}},
+		"concurrent":           {options: []middleware.PluginOption{middleware.Concurrency(2)}},
 		"plain middlewares":    {plain: true},
 		"held by its handler":  {heldBy: "handler"},
 		"held by a middleware": {heldBy: "middleware"},
@@ -152,8 +152,8 @@ func scenariosOn(driver testdb.Driver, row int) (names []string) {
 // The paths above reach PostgreSQL through pgx's own driver, where claim, hold check and guard are one statement.
 func TestEveryWayToPostgreSQLHasTheSameOutcome(t *testing.T) {
 	t.Parallel()
-	groups := []middleware.Option{middleware.Groups(50)}
-	chained := []middleware.Option{middleware.ChainTransactions()}
+	groups := []middleware.PluginOption{middleware.Groups(50)}
+	chained := []middleware.PluginOption{middleware.ChainTransactions()}
 	for name, c := range map[string]struct {
 		path
 		pipelined, pooled bool
@@ -229,7 +229,7 @@ func contractVersion(msg *message.Message) (int64, error) {
 
 func runScenarios(r *rig, p path, names []string) {
 	r.router = message.NewDefaultRouter(nil)
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append([]middleware.Option{
+	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append([]middleware.PluginOption{
 		middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, contractVersion),
 		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Hour}),
 	}, p.options...)...))

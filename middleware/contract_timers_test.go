@@ -61,12 +61,12 @@ var failingStories = map[string]story{
 
 func TestEveryPathHasTheSameTimersAndSavepoints(t *testing.T) {
 	t.Parallel()
-	groups := []middleware.Option{middleware.Groups(50)}
+	groups := []middleware.PluginOption{middleware.Groups(50)}
 	paths := map[string]path{
 		"alone":             {},
 		"group":             {options: groups},
 		"batch":             {options: groups, batch: true},
-		"concurrent":        {options: []middleware.Option{middleware.Concurrency(2)}},
+		"concurrent":        {options: []middleware.PluginOption{middleware.Concurrency(2)}},
 		"plain middlewares": {plain: true},
 	}
 	for name, p := range paths {
@@ -78,7 +78,7 @@ func TestEveryPathHasTheSameTimersAndSavepoints(t *testing.T) {
 	for name, p := range map[string]path{
 		"pipelined":       {},
 		"pipelined group": {options: groups},
-		"chained":         {options: []middleware.Option{middleware.ChainTransactions()}},
+		"chained":         {options: []middleware.PluginOption{middleware.ChainTransactions()}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -27,7 +27,7 @@ func TestDuplicateIsLoggedWhileTheLevelIsDebug(t *testing.T) {
 			var level slog.LevelVar
 			logger := slog.New(slog.NewTextHandler(&output, &slog.HandlerOptions{Level: &level}))
 			store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
-			var options []middleware.Option
+			var options []middleware.PluginOption
 			if isDefault {
 				defer log.SetFlags(log.Flags())
 				defer log.SetOutput(log.Writer())

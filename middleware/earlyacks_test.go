@@ -49,7 +49,7 @@ func renamedThenAcked(msg *message.Message) *message.Message {
 
 // startBacklog sends one entity's events through a decorator that uses the context of Subscribe. Each takes the given
 // time in a middleware, unless its context ends.
-func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middleware.Option) (*aheadtest.Broker, *message.Handler) {
+func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middleware.PluginOption) (*aheadtest.Broker, *message.Handler) {
 	broker := aheadtest.NewSingleShard()
 	for id := range strings.FieldsSeq(backlogIDs) {
 		broker.Send(keyedEvent{id: id, order: "order", partitionKey: "order"}.message())
@@ -78,7 +78,7 @@ func TestShutdownFinishesTheMessagesThatADecoratorHasAcked(t *testing.T) {
 		"after it has passed on the same": {replace: passedOnThenAcked, isOrdered: true},
 		"after a copy with another UUID":  {replace: renamedThenAcked, isOrdered: true},
 	} {
-		for mode, opts := range map[string][]middleware.Option{
+		for mode, opts := range map[string][]middleware.PluginOption{
 			"one at a time": nil, "Groups": {middleware.Groups(5)}, "Concurrency": {keepOrder, middleware.Concurrency(4)},
 		} {
 			t.Run(name+"/"+mode, func(t *testing.T) {

@@ -39,7 +39,7 @@ func (e keyedEvent) message() *message.Message {
 }
 
 // workOff runs the handler "stock" until the broker's messages are acked.
-func (r *rig) workOff(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+func (r *rig) workOff(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
@@ -53,7 +53,7 @@ var retriesAtOnce = middleware.Retry(middleware.RetryPolicy{MaxBackoff: time.Mil
 var keepOrder = middleware.KeepOrder(byOrder)
 
 // overlapping has the options under which a message passes the middlewares while earlier ones are unfinished.
-var overlapping = map[string][]middleware.Option{
+var overlapping = map[string][]middleware.PluginOption{
 	"Concurrency":            {keepOrder, middleware.Concurrency(4)},
 	"Groups":                 {keepOrder, middleware.Groups(50)},
 	"Concurrency and Groups": {keepOrder, middleware.Concurrency(4), middleware.Groups(50)},

@@ -26,7 +26,7 @@ import (
 
 // group runs a handler that gets events a, b, … of an order each, as a group, until all are
 // acknowledged.
-func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50))...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
@@ -322,7 +322,7 @@ func TestGroupGivesEachItsTime(t *testing.T) {
 // learnt that half of its effect was missing.
 func TestEndedTransactionIsHeldLater(t *testing.T) {
 	t.Parallel()
-	for name, options := range map[string][]middleware.Option{"alone": nil, "group": {middleware.Groups(50)}} {
+	for name, options := range map[string][]middleware.PluginOption{"alone": nil, "group": {middleware.Groups(50)}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := newRig(t, testdb.Create(t, testdb.SQLite))
@@ -353,7 +353,7 @@ func TestEndedTransactionIsHeldLater(t *testing.T) {
 // The context that a handler had never ended, and what waits for that stayed in memory.
 func TestHandlersContextEnds(t *testing.T) {
 	t.Parallel()
-	for name, options := range map[string][]middleware.Option{"alone": nil, "group": {middleware.Groups(50)}} {
+	for name, options := range map[string][]middleware.PluginOption{"alone": nil, "group": {middleware.Groups(50)}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r, broker := sqliteRig(t), aheadtest.New(1)

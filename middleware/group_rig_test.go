@@ -30,7 +30,7 @@ func virtualOnEachDatabase(t *testing.T, test func(r *rig)) {
 
 // watchGroups returns the plugin's option that the checks below need. It does not suit a Batch handler, because it uses
 // each message's transaction, which splits the batch.
-func (r *rig) watchGroups() middleware.Option {
+func (r *rig) watchGroups() middleware.PluginOption {
 	log := &groupLog{transactions: map[*sql.Tx][]string{}}
 	r.groups = log
 	return middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return log, nil })

@@ -186,7 +186,7 @@ func (r *randomRepository) runEvents(mode string, events int) {
 		}
 		return
 	}
-	options := []middleware.Option{middleware.Retry(middleware.RetryPolicy{ImmediateBackoff: time.Millisecond})}
+	options := []middleware.PluginOption{middleware.Retry(middleware.RetryPolicy{ImmediateBackoff: time.Millisecond})}
 	switch mode {
 	case "Groups":
 		options = append(options, middleware.Groups(4))

@@ -107,7 +107,7 @@ func (r *sessionRig) handleAll(events int, timeout time.Duration, handler messag
 		}
 		return
 	}
-	options := []middleware.Option{middleware.Retry(middleware.RetryPolicy{
+	options := []middleware.PluginOption{middleware.Retry(middleware.RetryPolicy{
 		ImmediateBackoff: time.Millisecond, InitialBackoff: time.Millisecond,
 	})}
 	if r.mode == "Groups" {

@@ -75,7 +75,7 @@ func mayDie(t *testing.T, dsn string) {
 
 func TestMessageThatKillsTheProcessInAMiddlewareIsHeld(t *testing.T) {
 	t.Parallel()
-	for name, options := range map[string][]middleware.Option{
+	for name, options := range map[string][]middleware.PluginOption{
 		"in_its_turn":         nil,
 		"while_it_identifies": {keepOrder, middleware.Concurrency(4)},
 	} {
@@ -105,7 +105,7 @@ func TestMessageThatKillsTheProcessInAMiddlewareIsHeld(t *testing.T) {
 }
 
 // mayDieInAMiddleware gets the same four messages at each start.
-func mayDieInAMiddleware(t *testing.T, dsn string, options []middleware.Option) {
+func mayDieInAMiddleware(t *testing.T, dsn string, options []middleware.PluginOption) {
 	db := must(sql.Open("sqlite", dsn))(t)
 	r := &rig{T: t, db: db, store: must(deduplicator.Open(t.Context(), db))(t), router: newRouter(t)}
 	r.router.AddMiddleware(before(func(msg *message.Message) error {

@@ -20,7 +20,7 @@ import (
 // Event b1 waits behind the undecoded a1, and b2 has another partition key.
 func TestEntityStaysInOrderBehindABlockedPartitionKey(t *testing.T) {
 	t.Parallel()
-	for name, mode := range map[string][]middleware.Option{"alone": nil, "in groups": {middleware.Groups(50)}} {
+	for name, mode := range map[string][]middleware.PluginOption{"alone": nil, "in groups": {middleware.Groups(50)}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			onOne(t, func(r *rig) {

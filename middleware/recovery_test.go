@@ -73,7 +73,7 @@ func TestManualRetryPassesMessagesThatWaitForTheBreaker(t *testing.T) {
 
 func TestWaitingMessageLeavesAMiddlewareThatAdmitsOne(t *testing.T) {
 	t.Parallel()
-	for name, option := range map[string]middleware.Option{"held": nil, "Concurrency": middleware.Concurrency(2)} {
+	for name, option := range map[string]middleware.PluginOption{"held": nil, "Concurrency": middleware.Concurrency(2)} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			const events = 40 // More than there are workers.

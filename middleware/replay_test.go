@@ -77,7 +77,7 @@ func newReplayRig(base *rig, mode replayMode, opts ...deduplicator.Option) *repl
 }
 
 // start runs the handler "stock" in the rig's mode.
-func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	counted := before(func(msg *message.Message) error {
 		msg.SetContext(context.WithValue(msg.Context(), replayCountKey{}, true))

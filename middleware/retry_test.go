@@ -163,7 +163,7 @@ func TestLogsTruncateAndEscapeIDs(t *testing.T) {
 func TestRunNamesAnInvalidValue(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)
-	for want, option := range map[string]middleware.Option{
+	for want, option := range map[string]middleware.PluginOption{
 		"ImmediateAttempts is -1":  middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: -1}),
 		"ImmediateBackoff is 1m0s": middleware.Retry(middleware.RetryPolicy{ImmediateBackoff: time.Minute}),
 		"InitialBackoff is 1m0s":   middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Minute, MaxBackoff: time.Second}),

@@ -113,7 +113,7 @@ func (r *rig) await(want int, query string) { r.Helper(); testdb.Await(r, r.db, 
 func (r *rig) run(router *message.Router) (stop func()) { r.Helper(); return routers.Run(r, router) }
 
 // handle runs a protected handler "stock" of the topic "orders".
-func (r *rig) handle(handler message.NoPublishHandlerFunc, opts ...middleware.Option) (stop func()) {
+func (r *rig) handle(handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) (stop func()) {
 	r.Helper()
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", r.broker, handler)
@@ -121,7 +121,7 @@ func (r *rig) handle(handler message.NoPublishHandlerFunc, opts ...middleware.Op
 }
 
 // answer runs a protected handler "confirm" of the topic "orders", which publishes to "confirmed".
-func (r *rig) answer(out message.Publisher, handler message.HandlerFunc, opts ...middleware.Option) {
+func (r *rig) answer(out message.Publisher, handler message.HandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	r.router.AddHandler("confirm", "orders", r.broker, "confirmed", out, handler)

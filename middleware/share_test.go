@@ -50,7 +50,7 @@ func idsOf(events []*message.Message) string {
 }
 
 // consume runs the handler "stock" on a broker that prefetches.
-func (r *rig) consume(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+func (r *rig) consume(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
@@ -59,7 +59,7 @@ func (r *rig) consume(broker *aheadtest.Broker, handler message.NoPublishHandler
 
 func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 	t.Parallel()
-	for name, option := range map[string]middleware.Option{"pool": nil, "Concurrency": middleware.Concurrency(4)} {
+	for name, option := range map[string]middleware.PluginOption{"pool": nil, "Concurrency": middleware.Concurrency(4)} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r, broker := newRig(t, testdb.Create(t, testdb.PGX)), aheadtest.NewSingleShard()
@@ -88,7 +88,7 @@ func TestHungRetriesLeaveRoomForHealthyMessages(t *testing.T) {
 
 func TestOutageHoldsEventsOfBlockedEntitiesAtTheBreakersRate(t *testing.T) {
 	t.Parallel()
-	for _, option := range []middleware.Option{middleware.KeepOrder(byOrder), middleware.Sequence(byOrder, byVersion)} {
+	for _, option := range []middleware.PluginOption{middleware.KeepOrder(byOrder), middleware.Sequence(byOrder, byVersion)} {
 		virtual(t, func(r *rig) {
 			broker := aheadtest.NewSingleShard()
 			for n := 1; n <= 10; n++ {
@@ -135,7 +135,7 @@ func TestMarkWinsOverALockError(t *testing.T) {
 }
 
 // holdLane returns when all events are held, behind a first one that is parked.
-func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandlerFunc, opts ...middleware.Option) {
+func (r *rig) holdLane(events []*message.Message, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
 	broker := aheadtest.NewSingleShard()
 	broker.Send(events...)
@@ -179,7 +179,7 @@ func TestLaneDrainsInGroups(t *testing.T) {
 // Event 5 uses up its group's time, so that the rest is put back. Event 7 fails.
 func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 	t.Parallel()
-	orders := map[string]middleware.Option{
+	orders := map[string]middleware.PluginOption{
 		"KeepOrder": middleware.KeepOrder(byOrder), "Sequence": middleware.Sequence(byOrder, byVersion),
 	}
 	for name, order := range orders {

@@ -80,7 +80,7 @@ func TestHeldMessageKeepsVersionAndValuesOfItsContext(t *testing.T) {
 	withTenant := func(ctx context.Context, value string) context.Context {
 		return context.WithValue(ctx, tenantKey{}, value)
 	}
-	for _, guard := range []middleware.Option{middleware.RejectStale(byOrder, offset), middleware.Sequence(byOrder, offset)} {
+	for _, guard := range []middleware.PluginOption{middleware.RejectStale(byOrder, offset), middleware.Sequence(byOrder, offset)} {
 		r := sqliteRig(t)
 		var offsets atomic.Int64
 		r.router.AddSubscriberDecorators(message.MessageTransformSubscriberDecorator(func(msg *message.Message) {
@@ -104,7 +104,7 @@ func TestHeldMessageKeepsVersionAndValuesOfItsContext(t *testing.T) {
 // A middleware may copy its message's metadata to outputs, whose consumers would take these fields for their identity.
 func TestMiddlewaresDoNotSeeTheStoredIdentityOfAHeldMessage(t *testing.T) {
 	t.Parallel()
-	for _, guard := range []middleware.Option{keepOrder, middleware.RejectStale(byOrder, byVersion)} {
+	for _, guard := range []middleware.PluginOption{keepOrder, middleware.RejectStale(byOrder, byVersion)} {
 		virtual(t, func(r *rig) {
 			r.router.AddMiddleware(before(decodeEntity), before(func(msg *message.Message) error {
 				for field := range msg.Metadata {
@@ -153,7 +153,7 @@ func TestStoredKeyAppliesAfterTheKeyFunctionChanges(t *testing.T) {
 
 func TestKeepOrderTakesOverEarlierHeldMessages(t *testing.T) {
 	t.Parallel()
-	for name, earlier := range map[string]middleware.Option{
+	for name, earlier := range map[string]middleware.PluginOption{
 		"no order":       nil,
 		"Sequence":       middleware.Sequence(byOrder, byVersion),
 		"another entity": middleware.KeepOrder(byID),

@@ -113,7 +113,7 @@ func newStuckRig(t *testing.T, database *testdb.Database, isPlugin bool) *stuckR
 }
 
 // start runs a handler that calls bad before the effect of each event whose id begins with "bad".
-func (r *stuckRig) start(timeout time.Duration, bad message.NoPublishHandlerFunc, pluginOptions ...middleware.Option) {
+func (r *stuckRig) start(timeout time.Duration, bad message.NoPublishHandlerFunc, pluginOptions ...middleware.PluginOption) {
 	r.Helper()
 	shortGrace := before(func(msg *message.Message) error {
 		msg.SetContext(executor.LimitGrace(msg.Context(), 100*time.Millisecond))

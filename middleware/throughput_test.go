@@ -53,7 +53,7 @@ func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
 
 func TestConcurrencyGetsPastAMiddlewareThatAdmitsOneMessage(t *testing.T) {
 	t.Parallel()
-	for name, groups := range map[string]middleware.Option{"alone": nil, "with Groups": middleware.Groups(50)} {
+	for name, groups := range map[string]middleware.PluginOption{"alone": nil, "with Groups": middleware.Groups(50)} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			virtual(t, func(r *rig) {

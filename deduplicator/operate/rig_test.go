@@ -81,7 +81,7 @@ func newRig(t *testing.T, db *sql.DB) *rig {
 }
 
 // run starts the service until the end of the test.
-func (r *rig) run(opts ...middleware.Option) {
+func (r *rig) run(opts ...middleware.PluginOption) {
 	r.Helper()
 	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(r)
 	router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))

@@ -93,9 +93,9 @@ func (s *service) connect() {
 }
 
 // protect adds the README's middlewares, and an outbox. The options are for the deduplication.
-func (s *service) protect(options ...middleware.Option) { s.protectBy(eventID, options...) }
+func (s *service) protect(options ...middleware.PluginOption) { s.protectBy(eventID, options...) }
 
-func (s *service) protectBy(key deduplicator.KeyFunc, options ...middleware.Option) {
+func (s *service) protectBy(key deduplicator.KeyFunc, options ...middleware.PluginOption) {
 	s.Helper()
 	s.outbox = addOutbox(s.router, s.store(), s.publisher)
 	options = append(options, middleware.Outbox(s.outbox), middleware.Logger(s.log))
@@ -155,7 +155,7 @@ type protection func(s *service, key deduplicator.KeyFunc)
 
 func withMiddlewares(s *service, key deduplicator.KeyFunc) { s.protectBy(key) }
 
-func withPlugin(options ...middleware.Option) protection {
+func withPlugin(options ...middleware.PluginOption) protection {
 	return func(s *service, key deduplicator.KeyFunc) {
 		s.outbox = addOutbox(s.router, s.store(), s.publisher)
 		s.router.AddPlugin(middleware.Deduplicate(s.store(), key, options...))

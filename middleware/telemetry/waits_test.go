@@ -69,19 +69,19 @@ func TestOutageShowsInSpansAndIsNoErrorForOtherObservers(t *testing.T) {
 		"database at the start": {database: refuse, cause: "connection refused", precedesFirstMessage: true},
 		"silent database":       {database: hang, cause: "deadline exceeded|connection reset"},
 	}
-	setUps := map[string]func(*testing.T, *message.Router, *deduplicator.Store, []middleware.Option){
-		"middlewares": func(t *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.Option) {
+	setUps := map[string]func(*testing.T, *message.Router, *deduplicator.Store, []middleware.PluginOption){
+		"middlewares": func(t *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
 			poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
 			router.AddMiddleware(
 				must(middleware.NewFailureHandling(store, poison, nil, "poison", options...))(t),
 				watermillmw.Timeout(5*time.Second),
 				must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
 		},
-		"plugin": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.Option) {
+		"plugin": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
 			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
 			router.AddMiddleware(watermillmw.Timeout(5 * time.Second))
 		},
-		"plugin without a timeout": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.Option) {
+		"plugin without a timeout": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
 			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
 		},
 	}
@@ -97,7 +97,7 @@ func TestOutageShowsInSpansAndIsNoErrorForOtherObservers(t *testing.T) {
 						return nil
 					})))(t)
 					spans, counter, router := tracetest.NewSpanRecorder(), new(errorCounter), message.NewDefaultRouter(nil)
-					protect(t, router, store, []middleware.Option{
+					protect(t, router, store, []middleware.PluginOption{
 						telemetry.Report(nil, sdk.NewTracerProvider(sdk.WithSpanProcessor(spans))),
 						middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return counter, nil }),
 						middleware.Logger(watermill.NopLogger{}),

@@ -106,7 +106,7 @@ func TestMissedPoisonQueueIsRecognizedBehindShards(t *testing.T) {
 
 func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 	t.Parallel()
-	for warning, option := range map[string]middleware.Option{
+	for warning, option := range map[string]middleware.PluginOption{
 		"does not apply to this handler": middleware.ExceptHandlers("stock"), "after all middlewares": nil,
 	} {
 		t.Run(warning, func(t *testing.T) {

@@ -48,14 +48,14 @@ func onService(t *testing.T, test func(s *service)) {
 	test(&service{fixture: f, store: store, log: logs.NewRecorder()})
 }
 
-func (s *service) router(options ...middleware.Option) *message.Router {
+func (s *service) router(options ...middleware.PluginOption) *message.Router {
 	router := message.NewDefaultRouter(s.log)
 	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
 	return router
 }
 
 func (s *service) start(
-	subscriber message.Subscriber, handler message.NoPublishHandlerFunc, options ...middleware.Option,
+	subscriber message.Subscriber, handler message.NoPublishHandlerFunc, options ...middleware.PluginOption,
 ) (stop func()) {
 	router := s.router(options...)
 	router.AddConsumerHandler("stock", s.topic, subscriber, handler)
@@ -257,7 +257,7 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 				// These set-ups are correct, and run for longer than the one that is not.
 				correct := *s
 				correct.log = logs.NewRecorder()
-				run := func(handler string, config stock.Config, options ...middleware.Option) {
+				run := func(handler string, config stock.Config, options ...middleware.PluginOption) {
 					router := correct.router(options...)
 					router.AddConsumerHandler(handler, s.topic, open(s, config), ignore)
 					routers.Run(s, router)

@@ -79,7 +79,7 @@ func longestRetry(b *testing.B, held int, limit time.Duration) (longest time.Dur
 }
 
 func consumeSales(
-	b *testing.B, db *sql.DB, broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, options ...middleware.Option,
+	b *testing.B, db *sql.DB, broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, options ...middleware.PluginOption,
 ) (stop func()) {
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	router.AddPlugin(plugin(testdb.Must(deduplicator.Open(b.Context(), db))(b), options...))
@@ -116,7 +116,7 @@ type contention func(ctx context.Context) error
 // contendedBacklog is a backlog whose messages each insert a row.
 type contendedBacklog struct {
 	shards, messages int
-	option           middleware.Option
+	option           middleware.PluginOption
 }
 
 func (c contendedBacklog) contender(b *testing.B, name, against string, contend contention) contender {

@@ -92,7 +92,7 @@ func replayOnSQLite(b *testing.B) replay {
 	store := testdb.Must(deduplicator.Open(b.Context(), db))(b)
 	messages := new(workload.Stream).Next(scaled(b, replayedBacklog))
 
-	run := func(mode workload.Mode, options ...middleware.Option) float64 {
+	run := func(mode workload.Mode, options ...middleware.PluginOption) float64 {
 		broker, router := aheadtest.New(1), message.NewDefaultRouter(watermill.NopLogger{})
 		handler := func(msg *message.Message) error { return insertEffect(middleware.Tx(msg.Context()), msg) }
 		switch mode {

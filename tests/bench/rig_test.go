@@ -170,7 +170,7 @@ func protected(do work, outputs int) message.HandlerFunc {
 	}
 }
 
-func plugin(store *deduplicator.Store, opts ...middleware.Option) message.RouterPlugin {
+func plugin(store *deduplicator.Store, opts ...middleware.PluginOption) message.RouterPlugin {
 	return middleware.Deduplicate(store, deduplicator.FromUUID(), opts...)
 }
 

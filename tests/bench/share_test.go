@@ -57,7 +57,7 @@ func BenchmarkDeadCustomer(b *testing.B) {
 // sharing is a handler that always has a backlog of healthy messages, each of its own entity under KeepOrder.
 type sharing struct {
 	shards       int
-	option, key  middleware.Option
+	option, key  middleware.PluginOption
 	slowRetries  int
 	deadCustomer bool // It sends runs of 20 messages.
 }

@@ -26,7 +26,7 @@ import (
 func BenchmarkTables(b *testing.B) {
 	r := newRig(b, testdb.PGX, 1)
 	r.entities = 10_000
-	add := func(name, baseline string, store *deduplicator.Store, key deduplicator.KeyFunc, opts ...middleware.Option) *message.Router {
+	add := func(name, baseline string, store *deduplicator.Store, key deduplicator.KeyFunc, opts ...middleware.PluginOption) *message.Router {
 		return r.route(name, baseline, memory(name, 1), middleware.Deduplicate(store, key, append(opts, stale)...), protected(r.insert(), 0))
 	}
 	add("empty", "", openAlone(b), deduplicator.FromUUID())

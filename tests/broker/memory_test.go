@@ -88,11 +88,11 @@ func TestCallerMayReuseItsMessageOnceTheCallHasReturned(t *testing.T) {
 	for name, mode := range map[string]outputMode{
 		"middlewares":             {},
 		"plugin":                  {isPlugin: true},
-		"plugin with Concurrency": {isPlugin: true, options: []middleware.Option{middleware.Concurrency(4)}},
-		"ChainTransactions":       {isPlugin: true, options: []middleware.Option{middleware.ChainTransactions()}},
-		"Groups":                  {isPlugin: true, options: []middleware.Option{middleware.Groups(8)}, sharesTransactions: true},
+		"plugin with Concurrency": {isPlugin: true, options: []middleware.PluginOption{middleware.Concurrency(4)}},
+		"ChainTransactions":       {isPlugin: true, options: []middleware.PluginOption{middleware.ChainTransactions()}},
+		"Groups":                  {isPlugin: true, options: []middleware.PluginOption{middleware.Groups(8)}, sharesTransactions: true},
 		"Batch": {
-			isPlugin: true, options: []middleware.Option{middleware.Groups(8)}, sharesTransactions: true, isBatch: true,
+			isPlugin: true, options: []middleware.PluginOption{middleware.Groups(8)}, sharesTransactions: true, isBatch: true,
 		},
 	} {
 		run("outputs under "+name, func(t *testing.T) {
@@ -252,7 +252,7 @@ func runOutbox(t *testing.T, store *deduplicator.Store, publisher message.Publis
 // outputMode is a way to run a handler that returns outputs.
 type outputMode struct {
 	isPlugin, isBatch  bool
-	options            []middleware.Option
+	options            []middleware.PluginOption
 	sharesTransactions bool
 }
 

@@ -107,7 +107,7 @@ type setUp struct {
 	pool          int
 	store         []deduplicator.Option
 	retry         middleware.RetryPolicy
-	deduplication []middleware.Option
+	deduplication []middleware.PluginOption
 
 	withoutFailureHandling bool
 	withoutDeduplication   bool // The handler then writes nothing.

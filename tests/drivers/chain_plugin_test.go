@@ -59,7 +59,7 @@ func backlog(n int) *aheadtest.Broker {
 	return broker
 }
 
-func chainedRouter(store *deduplicator.Store, logger watermill.LoggerAdapter, options ...middleware.Option) *message.Router {
+func chainedRouter(store *deduplicator.Store, logger watermill.LoggerAdapter, options ...middleware.PluginOption) *message.Router {
 	router := message.NewDefaultRouter(logger)
 	options = append(options, middleware.ChainTransactions())
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
@@ -236,7 +236,7 @@ type chainedService struct {
 	struck atomic.Bool
 }
 
-func newChainedService(t *testing.T, logger watermill.LoggerAdapter, options ...middleware.Option) *chainedService {
+func newChainedService(t *testing.T, logger watermill.LoggerAdapter, options ...middleware.PluginOption) *chainedService {
 	t.Helper()
 	database := testdb.Create(t, testdb.PGX)
 	s := &chainedService{T: t, admin: database.Open(t), store: chainStore(t, stores.OpenDB, database.DSN), broker: aheadtest.New(2)}
@@ -437,7 +437,7 @@ func TestHandlerThatCannotChainRunsWithAWarning(t *testing.T) {
 func TestChainingIsRefusedWithOptionsThatContradictIt(t *testing.T) {
 	t.Parallel()
 	store := openStore(t, testdb.Open(t, testdb.SQLite))
-	for name, option := range map[string]middleware.Option{"Groups": middleware.Groups(10), "ReturnErrors": middleware.ReturnErrors()} {
+	for name, option := range map[string]middleware.PluginOption{"Groups": middleware.Groups(10), "ReturnErrors": middleware.ReturnErrors()} {
 		err := middleware.Deduplicate(store, deduplicator.FromUUID(), option, middleware.ChainTransactions())(message.NewDefaultRouter(nil))
 		require.ErrorContains(t, err, "ChainTransactions")
 		require.ErrorContains(t, err, name)

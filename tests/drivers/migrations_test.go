@@ -134,11 +134,11 @@ func (s *migrated) Close() error { return nil }
 
 var migratedEntity = ordering.FromMetadata("entity")
 
-func maxAttempts(n int) middleware.Option {
+func maxAttempts(n int) middleware.PluginOption {
 	return middleware.Retry(middleware.RetryPolicy{MaxAttempts: n, ImmediateBackoff: time.Millisecond})
 }
 
-func (s *migrated) addMiddlewares(store *deduplicator.Store, retry middleware.Option) {
+func (s *migrated) addMiddlewares(store *deduplicator.Store, retry middleware.PluginOption) {
 	logger := middleware.Logger(s.log)
 	s.router.AddMiddleware(
 		testdb.Must(middleware.NewFailureHandling(store, s, nil, "poison", retry, logger))(s),
@@ -146,7 +146,7 @@ func (s *migrated) addMiddlewares(store *deduplicator.Store, retry middleware.Op
 		testdb.Must(middleware.NewDeduplication(store, bookingID, logger))(s))
 }
 
-func (s *migrated) addPlugin(store *deduplicator.Store, opts ...middleware.Option) {
+func (s *migrated) addPlugin(store *deduplicator.Store, opts ...middleware.PluginOption) {
 	s.router.AddPlugin(middleware.Deduplicate(store, bookingID,
 		append(opts, middleware.KeepOrder(migratedEntity), middleware.Logger(s.log))...))
 }

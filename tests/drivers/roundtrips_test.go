@@ -31,7 +31,7 @@ var (
 // mode is a set-up whose handler has one statement.
 type mode struct {
 	name      string
-	options   []middleware.Option
+	options   []middleware.PluginOption
 	outputs   int
 	plain     bool // The plain middlewares take the plugin's place.
 	duplicate bool // Every message is the first one again.
@@ -42,7 +42,7 @@ type mode struct {
 
 func modes() []mode {
 	keepOrder, rejectStale := middleware.KeepOrder(byEntity), middleware.RejectStale(byEntity, byVersion)
-	with := func(options ...middleware.Option) []middleware.Option { return options }
+	with := func(options ...middleware.PluginOption) []middleware.PluginOption { return options }
 	return []mode{
 		{name: "default", ordinary: 4, pipelined: 3},
 		{name: "KeepOrder", options: with(keepOrder), ordinary: 4, pipelined: 3},

@@ -54,7 +54,7 @@ type clerkMode func(c *clerk, router *message.Router)
 
 var orderOfEvent = ordering.FromMetadata("order_id")
 
-func underMiddlewares(opts ...middleware.Option) clerkMode {
+func underMiddlewares(opts ...middleware.PluginOption) clerkMode {
 	return func(c *clerk, router *message.Router) {
 		logger := middleware.Logger(c)
 		router.AddMiddleware(
@@ -63,7 +63,7 @@ func underMiddlewares(opts ...middleware.Option) clerkMode {
 	}
 }
 
-func underPlugin(opts ...middleware.Option) clerkMode {
+func underPlugin(opts ...middleware.PluginOption) clerkMode {
 	return func(c *clerk, router *message.Router) {
 		router.AddPlugin(middleware.Deduplicate(c.store, deduplicator.FromUUID(), opts...))
 	}

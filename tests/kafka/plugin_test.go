@@ -42,7 +42,7 @@ func serviceWithPartitions(t *testing.T, partitions int32) *service {
 }
 
 // start runs an instance of the service.
-func (s *service) start(sub message.Subscriber, handler message.NoPublishHandlerFunc, options ...middleware.Option) {
+func (s *service) start(sub message.Subscriber, handler message.NoPublishHandlerFunc, options ...middleware.PluginOption) {
 	s.t.Helper()
 	router := s.Router(s.t, s.Plugin(options...))
 	router.AddConsumerHandler("stock", s.topic.name, sub, handler)

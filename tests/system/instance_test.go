@@ -56,7 +56,7 @@ func (s *system) run(ctx context.Context, background *sync.WaitGroup) error {
 	if err != nil {
 		return errors.Join(err, db.Close())
 	}
-	options := []middleware.Option{middleware.KeepOrder(ordering.FromMetadata("entity"))}
+	options := []middleware.PluginOption{middleware.KeepOrder(ordering.FromMetadata("entity"))}
 	if i.groups {
 		options = append(options, middleware.Groups(20))
 	}

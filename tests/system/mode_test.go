@@ -47,8 +47,8 @@ var (
 
 func (m mode) String() string { return m.Name }
 
-func (m mode) options() []middleware.Option {
-	var options []middleware.Option
+func (m mode) options() []middleware.PluginOption {
+	var options []middleware.PluginOption
 	if m.Groups > 0 {
 		options = append(options, middleware.Groups(m.Groups))
 	}

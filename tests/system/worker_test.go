@@ -38,15 +38,15 @@ const (
 )
 
 // options returns those of middleware.Deduplicate.
-func (p protection) options() []middleware.Option {
+func (p protection) options() []middleware.PluginOption {
 	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
 	switch p {
 	case newestWins:
-		return []middleware.Option{middleware.RejectStale(entity, number)}
+		return []middleware.PluginOption{middleware.RejectStale(entity, number)}
 	case keptOrder:
-		return []middleware.Option{middleware.KeepOrder(entity)}
+		return []middleware.PluginOption{middleware.KeepOrder(entity)}
 	default:
-		return []middleware.Option{middleware.Sequence(entity, number)}
+		return []middleware.PluginOption{middleware.Sequence(entity, number)}
 	}
 }
 

@@ -69,7 +69,7 @@ type service struct {
 	router   *message.Router
 	broker   *gochannel.GoChannel
 	registry *prometheus.Registry
-	report   middleware.Option
+	report   middleware.PluginOption
 	stop     func()
 }
 

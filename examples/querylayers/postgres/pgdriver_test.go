@@ -65,7 +65,7 @@ func TestIgnoredErrorOnPGDriverLosesNoMessage(t *testing.T) {
 		_, _ = middleware.Tx(ctx).ExecContext(ctx, "INSERT INTO accounts VALUES (1, 0)")
 		return err
 	}
-	for name, opts := range map[string][]middleware.Option{
+	for name, opts := range map[string][]middleware.PluginOption{
 		"alone": {oneAttempt}, "alone under Groups": {oneAttempt, middleware.Groups(10)},
 	} {
 		t.Run(name, func(t *testing.T) {

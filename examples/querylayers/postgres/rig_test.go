@@ -67,7 +67,7 @@ func openPGDriver(t *testing.T, database *testdb.Database) *sql.DB {
 }
 
 // consume runs handle under the plugin. The function that it returns delivers a message and waits for its ack.
-func consume(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option) (deliver func(id string)) {
+func consume(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.PluginOption) (deliver func(id string)) {
 	t.Helper()
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	router := message.NewDefaultRouter(watermill.NopLogger{})
@@ -86,7 +86,7 @@ func consume(t *testing.T, store *deduplicator.Store, handle func(context.Contex
 }
 
 // handleOneMessage runs handle under the plugin, delivers one message, and waits for its ack.
-func handleOneMessage(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option) {
+func handleOneMessage(t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.PluginOption) {
 	t.Helper()
 	consume(t, store, handle, opts...)("1")
 }
@@ -97,7 +97,7 @@ type groupCounts struct{ sent, joined int }
 // handleInAGroup delivers messages under the plugin until at least five have joined an earlier message's transaction.
 // Only those run handle, also in their later attempts. It waits for all acks.
 func handleInAGroup(
-	t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.Option,
+	t *testing.T, store *deduplicator.Store, handle func(context.Context) error, opts ...middleware.PluginOption,
 ) (counts groupCounts) {
 	t.Helper()
 	const groupSize = 6

@@ -28,7 +28,7 @@ var entityOf = ordering.FromMetadata("entity")
 
 func (s *service) runPlugin(ctx context.Context) {
 	c := s.config
-	var options []middleware.Option
+	var options []middleware.PluginOption
 	if c.Groups > 0 {
 		options = append(options, middleware.Groups(c.Groups))
 	}

@@ -23,7 +23,7 @@ func (s *service) wholeSetUp() []message.HandlerMiddleware {
 	publisher := must(kafka.NewPublisher(kafkashard.PublisherConfig(s.config.Topic.Kafka), watermill.NopLogger{}))
 	poisonTopic, version := s.config.Topic.Poison(), ordering.VersionFromMetadata("version")
 	timeout, partitioning := watermillmw.Timeout(30*time.Second), must(middleware.NewPartitioning(entityOf))
-	deduplication := func(options ...middleware.Option) message.HandlerMiddleware {
+	deduplication := func(options ...middleware.PluginOption) message.HandlerMiddleware {
 		return must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), options...))
 	}
 	rejectStale := middleware.RejectStale(entityOf, version)

@@ -15,7 +15,7 @@ func (s *service) withDeduplication() message.NoPublishHandlerFunc {
 	handler := func(msg *message.Message) ([]*message.Message, error) {
 		return nil, s.sell(msg.Context(), middleware.Tx(msg.Context()), msg.Payload)
 	}
-	var options []middleware.Option
+	var options []middleware.PluginOption
 	if s.config.RejectStale {
 		options = append(options, middleware.RejectStale(entityOf, ordering.VersionFromMetadata("version")))
 		handler = must(middleware.NewPartitioning(entityOf))(handler)

@@ -13,4 +13,4 @@ import (
 
 func openPipelined(config *pgx.ConnConfig) *sql.DB { return pgxstore.OpenDB(*config) }
 
-func chained() middleware.Option { return middleware.ChainTransactions() }
+func chained() middleware.PluginOption { return middleware.ChainTransactions() }

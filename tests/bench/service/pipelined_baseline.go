@@ -12,4 +12,4 @@ import (
 
 func openPipelined(*pgx.ConnConfig) *sql.DB { panic("the baseline has no pipelining connector") }
 
-func chained() middleware.Option { panic("the baseline cannot chain transactions") }
+func chained() middleware.PluginOption { panic("the baseline cannot chain transactions") }

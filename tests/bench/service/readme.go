@@ -28,7 +28,7 @@ func (s *service) runReadme(ctx context.Context) {
 	}
 	publisher, subscriber := s.openBroker()
 	router, version := s.newRouter(), ordering.VersionFromMetadata("version")
-	var metrics, rejectStale middleware.Option // A nil option is ignored.
+	var metrics, rejectStale middleware.PluginOption // A nil option is ignored.
 	if s.config.Telemetry {
 		metrics = telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
 	}

@@ -203,7 +203,7 @@ func receive(t *testing.T, messages <-chan *message.Message, entity string) *mes
 func TestAckDeadlineOnSQSIsReported(t *testing.T) {
 	t.Parallel()
 	for _, open := range []contract.Opener{sqsQueues{}.open, snsTopics} {
-		s := contract.Start(t, contract.Row{Open: open, Options: []middleware.Option{middleware.AckDeadline(time.Minute)}})
+		s := contract.Start(t, contract.Row{Open: open, Options: []middleware.PluginOption{middleware.AckDeadline(time.Minute)}})
 		require.Contains(t, s.Log(), "remove middleware.AckDeadline")
 	}
 }

@@ -105,15 +105,15 @@ func TestDelayOfAnUnprotectedHandlerGetsAWarning(t *testing.T) {
 	t.Parallel()
 	except := middleware.ExceptHandlers("schedule")
 	for name, c := range map[string]struct {
-		plugins  [][]middleware.Option
+		plugins  [][]middleware.PluginOption
 		delay    time.Duration
 		warnings int
 	}{
-		"excepted":       {[][]middleware.Option{{except}}, time.Hour, 1},
-		"not listed":     {[][]middleware.Option{{middleware.Handlers("stock")}}, time.Hour, 1},
-		"delay is over":  {[][]middleware.Option{{except}}, -time.Hour, 0},
-		"PassDelays":     {[][]middleware.Option{{except, middleware.PassDelays()}}, time.Hour, 0},
-		"another plugin": {[][]middleware.Option{{except}, {middleware.Handlers("schedule"), middleware.PassDelays()}}, time.Hour, 0},
+		"excepted":       {[][]middleware.PluginOption{{except}}, time.Hour, 1},
+		"not listed":     {[][]middleware.PluginOption{{middleware.Handlers("stock")}}, time.Hour, 1},
+		"delay is over":  {[][]middleware.PluginOption{{except}}, -time.Hour, 0},
+		"PassDelays":     {[][]middleware.PluginOption{{except, middleware.PassDelays()}}, time.Hour, 0},
+		"another plugin": {[][]middleware.PluginOption{{except}, {middleware.Handlers("schedule"), middleware.PassDelays()}}, time.Hour, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -74,11 +74,11 @@ func (r *rig) newInstance() *instance {
 	return in
 }
 
-func (in *instance) report() middleware.Option {
+func (in *instance) report() middleware.PluginOption {
 	return telemetry.Report(metric.NewMeterProvider(metric.WithReader(in.meters)), nil)
 }
 
-func (in *instance) addFailureHandling(opts ...middleware.Option) {
+func (in *instance) addFailureHandling(opts ...middleware.PluginOption) {
 	store := testdb.Must(deduplicator.Open(in.Context(), testdb.Open(in, testdb.SQLite), deduplicator.MinimalTables()))(in)
 	opts = append(opts, middleware.Logger(in.logger))
 	in.router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(store, in.publisher, in.subscriber, in.poisonTopic, opts...))(in))

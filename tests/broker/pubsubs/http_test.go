@@ -131,7 +131,7 @@ func serve(t *testing.T, router *message.Router, handler message.NoPublishHandle
 
 func TestHTTPResponseHasTheHandlersStatus(t *testing.T) {
 	t.Parallel()
-	plugin := func(options ...middleware.Option) func(*testing.T, *app.App, *message.Router) {
+	plugin := func(options ...middleware.PluginOption) func(*testing.T, *app.App, *message.Router) {
 		return func(_ *testing.T, a *app.App, router *message.Router) { router.AddPlugin(a.Plugin(options...)) }
 	}
 	for name, tt := range map[string]struct {

@@ -42,7 +42,7 @@ func TestHandlerThatUsesTheSubscribersTransactionIsHeld(t *testing.T) {
 			const held = "SELECT count(*) FROM held_messages WHERE reason = 'permanent' AND error LIKE '%TxFromContext%'"
 			spans := tracetest.NewSpanRecorder()
 			report := telemetry.Report(nil, sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
-			s := contract.Start(t, contract.Row{Open: tt.open, Options: []middleware.Option{report}})
+			s := contract.Start(t, contract.Row{Open: tt.open, Options: []middleware.PluginOption{report}})
 			s.On("order", 1, func(msg *message.Message) ([]*message.Message, error) { return nil, tt.write(msg.Context()) })
 			s.Publish(t, "order", 1)
 			testdb.Await(t, s.DB, 1, held)

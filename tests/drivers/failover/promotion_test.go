@@ -39,7 +39,7 @@ const (
 	timeout = 2 * time.Second
 )
 
-var modes = map[string][]middleware.Option{
+var modes = map[string][]middleware.PluginOption{
 	"single":      nil,
 	"groups":      {middleware.Groups(10), middleware.KeepOrder(ordering.FromMetadata("entity"))},
 	"concurrency": {middleware.Concurrency(4)},

@@ -158,7 +158,7 @@ func (c *cell) run(mode string) {
 // newRouter returns a router that retries soon. The plugin holds a failed message at once.
 func (s *site) newRouter(mode string) *message.Router {
 	router, log := message.NewDefaultRouter(nil), middleware.Logger(logs.ToTest(s))
-	options := []middleware.Option{log}
+	options := []middleware.PluginOption{log}
 	switch s.setBy {
 	case byMiddleware:
 		options = append(options, middleware.InTransaction(s.setInTransaction))

@@ -77,7 +77,7 @@ func (a *App) Router(t *testing.T, plugins ...message.RouterPlugin) *message.Rou
 }
 
 // Plugin returns the plugin for messages made by [Event].
-func (a *App) Plugin(options ...middleware.Option) message.RouterPlugin {
+func (a *App) Plugin(options ...middleware.PluginOption) message.RouterPlugin {
 	return middleware.Deduplicate(a.Store, Key, options...)
 }
 

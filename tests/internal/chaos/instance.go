@@ -28,14 +28,14 @@ import (
 type handler struct {
 	name       string
 	appliesAll bool // Otherwise it may drop an event that a later one has overtaken.
-	options    []middleware.Option
+	options    []middleware.PluginOption
 }
 
 var handlers = []handler{
-	{"ordered", true, []middleware.Option{middleware.KeepOrder(app.Entity)}},
-	{"grouped", true, []middleware.Option{middleware.KeepOrder(app.Entity), middleware.Groups(10)}},
-	{"sequenced", true, []middleware.Option{middleware.Sequence(app.Entity, app.Number)}},
-	{"latest", false, []middleware.Option{middleware.RejectStale(app.Entity, app.Number), middleware.Groups(10)}},
+	{"ordered", true, []middleware.PluginOption{middleware.KeepOrder(app.Entity)}},
+	{"grouped", true, []middleware.PluginOption{middleware.KeepOrder(app.Entity), middleware.Groups(10)}},
+	{"sequenced", true, []middleware.PluginOption{middleware.Sequence(app.Entity, app.Number)}},
+	{"latest", false, []middleware.PluginOption{middleware.RejectStale(app.Entity, app.Number), middleware.Groups(10)}},
 }
 
 const (
@@ -71,7 +71,7 @@ func (r *run) startInstance(number int, pool *sql.DB) *instance {
 	for _, h := range handlers {
 		broker := aheadtest.New(shards)
 		i.brokers = append(i.brokers, broker)
-		options := append([]middleware.Option{middleware.Handlers(h.name), retry}, h.options...)
+		options := append([]middleware.PluginOption{middleware.Handlers(h.name), retry}, h.options...)
 		router.AddPlugin(middleware.Deduplicate(store, app.Key, options...))
 		router.AddHandler(h.name, "events", broker, h.name, &r.outputs, r.apply(h, store))
 	}

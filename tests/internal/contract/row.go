@@ -32,7 +32,7 @@ type Row struct {
 	Open     Opener
 	Ordered  bool          // One instance receives a topic in order, also after an outage or a restart.
 	Deadline time.Duration // When the subscriber abandons a message; zero is never.
-	Options  []middleware.Option
+	Options  []middleware.PluginOption
 
 	CannotCreate  bool // NewFailureHandling gets no subscriber, because that cannot create the poison topic.
 	StoresNothing bool // A publish succeeds only while the topic has a reader.

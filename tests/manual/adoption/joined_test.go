@@ -39,11 +39,11 @@ type joinedService struct {
 }
 
 // setUp adds deduplication to a service's router.
-type setUp func(t *testing.T, s *joinedService, options ...middleware.Option)
+type setUp func(t *testing.T, s *joinedService, options ...middleware.PluginOption)
 
 // withMiddlewares is the README's set-up, except for Concurrency, since the queue already delivers messages in parallel.
 // The options are for the deduplication.
-func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.Option) {
+func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.PluginOption) {
 	t.Helper()
 	logger := middleware.Logger(s.log)
 	poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, watermill.NopLogger{})
@@ -54,12 +54,12 @@ func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.Optio
 	)
 }
 
-func withPlugin(_ *testing.T, s *joinedService, options ...middleware.Option) {
+func withPlugin(_ *testing.T, s *joinedService, options ...middleware.PluginOption) {
 	s.router.AddPlugin(s.Plugin(options...))
 }
 
 func newJoinedService(
-	t *testing.T, database *testdb.Database, protect setUp, options ...middleware.Option,
+	t *testing.T, database *testdb.Database, protect setUp, options ...middleware.PluginOption,
 ) *joinedService {
 	t.Helper()
 	s := &joinedService{App: app.New(t, database), queue: make(queue), database: database, log: logs.NewRecorder()}

@@ -57,7 +57,7 @@ func TestSequenceStartsAtTheFirstNumberSeen(t *testing.T) {
 func TestSeedingDuringRollingDeploys(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		guard      middleware.Option
+		guard      middleware.PluginOption
 		isPlain    bool
 		rename     *strings.Replacer
 		busy, idle []int

@@ -75,7 +75,7 @@ func TestMiddlewareThatNeverSeesAnErrorIsReported(t *testing.T) {
 		{"PoisonQueue", testdb.Must(watermillmw.PoisonQueue(make(queue), "dead"))(t)},
 		{"PoisonQueue", testdb.Must(watermillmw.PoisonQueueWithFilter(make(queue), "dead", all))(t)},
 	} {
-		run := func(t *testing.T, options ...middleware.Option) *app.App {
+		run := func(t *testing.T, options ...middleware.PluginOption) *app.App {
 			t.Helper()
 			a, q := newApp(t), make(queue)
 			router := a.Router(t, a.Plugin(options...))
@@ -143,7 +143,7 @@ func TestHandlersCanBeLeftOutOrDeclaredWithoutEffects(t *testing.T) {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			a := newApp(t)
-			options := []middleware.Option{
+			options := []middleware.PluginOption{
 				middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("api"), middleware.Logger(a.Logger),
 			}
 			router := a.Router(t)
@@ -181,7 +181,7 @@ func TestHandlersCanBeLeftOutOrDeclaredWithoutEffects(t *testing.T) {
 func TestWrongSelectionOfHandlersIsRefused(t *testing.T) {
 	t.Parallel()
 	a := newApp(t)
-	for phrase, options := range map[string][]middleware.Option{
+	for phrase, options := range map[string][]middleware.PluginOption{
 		`ExceptHandlers: the router has no handler "stok"`:    {middleware.ExceptHandlers("stok")},
 		`NoDatabaseEffects: the router has no handler "stok"`: {middleware.NoDatabaseEffects("stok")},
 		"NoDatabaseEffects: no names":                         {middleware.NoDatabaseEffects()},

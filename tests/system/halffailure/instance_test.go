@@ -139,8 +139,8 @@ func (in *instance) exec(ctx context.Context, query string, args ...any) (err er
 	return err
 }
 
-func (in *instance) options() []middleware.Option {
-	options := []middleware.Option{middleware.Retry(middleware.RetryPolicy{
+func (in *instance) options() []middleware.PluginOption {
+	options := []middleware.PluginOption{middleware.Retry(middleware.RetryPolicy{
 		ImmediateAttempts: 2, InitialBackoff: 200 * time.Millisecond, MaxBackoff: time.Second,
 	})}
 	s := in.service

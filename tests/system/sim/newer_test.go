@@ -18,7 +18,7 @@ const hasScheduling = true
 
 var cancelScheduled = deduplicator.CancelScheduled
 
-func breakerPerCustomer() middleware.Option {
+func breakerPerCustomer() middleware.PluginOption {
 	return middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("customer") })
 }
 

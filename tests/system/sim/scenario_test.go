@@ -146,8 +146,8 @@ func (s scenario) String() string {
 		s.seed, cmp.Or(s.incident, "random faults"), s.instances, s.service, s.rates, s.statementTime, s.overlaps)
 }
 
-func (s service) options() []middleware.Option {
-	options := []middleware.Option{middleware.Retry(s.retry), middleware.CircuitBreaker(s.breaker)}
+func (s service) options() []middleware.PluginOption {
+	options := []middleware.PluginOption{middleware.Retry(s.retry), middleware.CircuitBreaker(s.breaker)}
 	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
 	switch s.guard {
 	case keepOrder:

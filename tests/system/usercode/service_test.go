@@ -66,8 +66,8 @@ type wiring struct {
 	version                          ordering.VersionFunc
 
 	outboxOptions []deduplicator.OutboxOption
-	options       []middleware.Option // of the deduplication or the plugin
-	failures      []middleware.Option // of the failure handling
+	options       []middleware.PluginOption // of the deduplication or the plugin
+	failures      []middleware.PluginOption // of the failure handling
 	between       []message.HandlerMiddleware
 	decorators    []message.SubscriberDecorator
 
