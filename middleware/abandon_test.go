@@ -14,6 +14,7 @@ import (
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
@@ -112,7 +113,7 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.P
 		// Its context never ends, on purpose. A group on PostgreSQL would give up the wait by itself.
 		endless := context.WithoutCancel(msg.Context())
 		return access.Run(msg.Context(), func(tx access.Session) error {
-			if r.store.Database().Dialect == "postgresql" {
+			if core.StoreOf(r.store).Database().Dialect == "postgresql" {
 				if _, err := tx.ExecContext(endless, "SET LOCAL lock_timeout = 0"); err != nil {
 					return err
 				}

@@ -16,6 +16,7 @@ import (
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -140,7 +141,7 @@ func TestGroupWhoseHandlerSendsCommit(t *testing.T) {
 func TestGroupThatIsUndone(t *testing.T) {
 	t.Parallel()
 	virtualOnEachDatabase(t, func(r *rig) {
-		if r.store.Database().Dialect != "sqlite" {
+		if core.StoreOf(r.store).Database().Dialect != "sqlite" {
 			return // the others have the seal
 		}
 		r.group(aheadtest.New(1), 8, func(msg *message.Message) error {
@@ -175,7 +176,7 @@ func TestGroupThatIsUndoneAndCopied(t *testing.T) {
 			case "d":
 				undo.Do(func() {
 					if _, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(), "ROLLBACK"); err != nil { // as a deadlock does
-						if r.store.Database().Dialect != "mysql" { // whose seal refuses it
+						if core.StoreOf(r.store).Database().Dialect != "mysql" { // whose seal refuses it
 							r.Error(err)
 						}
 						return

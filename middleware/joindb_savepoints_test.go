@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -41,7 +42,7 @@ func TestSavepointNamesAreReusedAfterGarbageCollections(t *testing.T) { //nolint
 	nothing := func(context.Context, *sql.Tx) error { return nil }
 	for range 10 {
 		require.NoError(t, r.runAsHandler(func(ctx context.Context) error {
-			assert.NoError(t, middleware.RunInTx(ctx, r.store.Database().DB, sql.LevelDefault, nothing))
+			assert.NoError(t, middleware.RunInTx(ctx, r.store.DB(), sql.LevelDefault, nothing))
 			return middleware.RunInTx(ctx, r.joined, sql.LevelDefault, nothing)
 		}))
 		runtime.GC()
@@ -73,7 +74,7 @@ func (r *joinRig) mixedSteps(ctx context.Context, prefix string, steps int) (kep
 // wantFewLocks checks the transaction of ctx. On PostgreSQL, each open savepoint that has written keeps a lock, and the
 // server has room for 64 locks per connection by default.
 func (r *joinRig) wantFewLocks(ctx context.Context) {
-	if r.store.Database().Dialect != deduplicator.PostgreSQL {
+	if core.StoreOf(r.store).Database().Dialect != deduplicator.PostgreSQL {
 		return
 	}
 	const query = "SELECT COUNT(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"

@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -23,7 +24,7 @@ func TestTakeoverFromATableOfKeys(t *testing.T) {
 	on(t, func(r *rig) {
 		r.exec("CREATE TABLE my_keys (id varchar(100) PRIMARY KEY)")
 		insert := "INSERT INTO my_keys (id) VALUES ('@') ON CONFLICT DO NOTHING"
-		if r.store.Database().Dialect == sqldb.MySQL {
+		if core.StoreOf(r.store).Database().Dialect == sqldb.MySQL {
 			insert = "INSERT IGNORE INTO my_keys (id) VALUES ('@')"
 		}
 		claim := func(id string) string { return strings.ReplaceAll(insert, "@", id) }
@@ -67,7 +68,7 @@ func TestTakeoverFromATableOfKeys(t *testing.T) {
 		stopNew()
 
 		takeOver := "INSERT INTO processed_messages (consumer_name, message_key, processed_at) SELECT 'stock', id, CURRENT_TIMESTAMP FROM my_keys WHERE true ON CONFLICT DO NOTHING"
-		if r.store.Database().Dialect == sqldb.MySQL {
+		if core.StoreOf(r.store).Database().Dialect == sqldb.MySQL {
 			takeOver = "INSERT IGNORE INTO processed_messages (consumer_name, message_key, processed_at) SELECT 'stock', id, UTC_TIMESTAMP() FROM my_keys"
 		}
 		r.exec(takeOver)

@@ -8,6 +8,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -22,7 +23,7 @@ func keepFor(d time.Duration) deduplicator.Option {
 func (r *rig) addOldKey(handler string, age time.Duration) {
 	r.Helper()
 	r.exec("INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES ('" + handler + "', 'old', " +
-		r.store.Database().Dialect.FromNow(-age) + ")")
+		core.StoreOf(r.store).Database().Dialect.FromNow(-age) + ")")
 }
 
 // withVirtualClock runs a test on all tables and on two, in a database whose clock is virtual too.

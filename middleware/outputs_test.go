@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -340,7 +341,7 @@ func TestDuplicatesPublishNothing(t *testing.T) {
 	t.Parallel()
 	onOne(t, func(r *rig) {
 		out := &topic{refuse: func(*message.Message) error { // the outbox must not send what is being sent here
-			r.want(0, "SELECT COUNT(*) FROM output_messages WHERE due_at <= "+r.store.Database().Dialect.FromNow(0))
+			r.want(0, "SELECT COUNT(*) FROM output_messages WHERE due_at <= "+core.StoreOf(r.store).Database().Dialect.FromNow(0))
 			return nil
 		}}
 		r.answer(out, confirm)
@@ -364,7 +365,7 @@ func TestOutputLeavesAtOnceAfterALostAnswer(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		var lose, lost, released atomic.Bool
-		release := "SET due_at = " + r.store.Database().Dialect.FromNow(0)
+		release := "SET due_at = " + core.StoreOf(r.store).Database().Dialect.FromNow(0)
 		db := testdb.Hook(t, r.db, func(_ context.Context, e sqlhook.Event) error {
 			if strings.Contains(e.Query, "output_messages") && strings.Contains(e.Query, release) {
 				released.Store(true)

@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
@@ -63,7 +64,7 @@ func TestManualRetryPassesMessagesThatWaitForTheBreaker(t *testing.T) {
 		r.retryAll()
 		time.Sleep(20 * time.Second)
 		for _, key := range []string{"300", "598", "599"} {
-			r.exec("UPDATE held_messages SET due_at = " + heldstore.ManualDueAt(r.store.Database().Dialect) +
+			r.exec("UPDATE held_messages SET due_at = " + heldstore.ManualDueAt(core.StoreOf(r.store).Database().Dialect) +
 				" WHERE message_key = '" + key + "'")
 			time.Sleep(2 * time.Second)
 			r.want(1, "SELECT COUNT(*) FROM held_messages WHERE attempts > 0 AND message_key = '"+key+"'")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -61,7 +62,7 @@ func TestRetryAfterHoldsAtOnceForThatLong(t *testing.T) {
 		return middleware.RetryAfter(fmt.Errorf("attempt %d", middleware.Attempt(msg.Context())), time.Hour)
 	})
 	r.publish("orders", event("1"))
-	in := r.store.Database().Dialect.FromNow
+	in := core.StoreOf(r.store).Database().Dialect.FromNow
 	r.want(1, "SELECT COUNT(*) FROM held_messages WHERE error = 'attempt 1' AND due_at BETWEEN "+
 		in(55*time.Minute)+" AND "+in(time.Hour))
 }
@@ -79,7 +80,7 @@ func TestHealthyMessagePassesARunOfBadOnes(t *testing.T) {
 		for i := range 30 {
 			r.publish("orders", event(strconv.Itoa(i)))
 		}
-		if breaker := must(r.store.Instances(r.Context()))(r)[0].Breaker; !breaker.Open {
+		if breaker := must(core.StoreOf(r.store).Instances(r.Context()))(r)[0].Breaker; !breaker.Open {
 			r.Errorf("the instance reports %+v", breaker)
 		}
 		r.publish("orders", event("healthy"))

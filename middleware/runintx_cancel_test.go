@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -33,7 +34,7 @@ func TestCancelledRunInTxCommitsNoStatementThatWasUnderWay(t *testing.T) {
 		if need.Long() {
 			requests = 600
 		}
-		insert := r.store.Database().Dialect.Rebind("INSERT INTO effects (id, n) VALUES (?, 1)")
+		insert := core.StoreOf(r.store).Database().Dialect.Rebind("INSERT INTO effects (id, n) VALUES (?, 1)")
 		for name, db := range map[string]*sql.DB{"pool": r.db, "handle": r.joined} {
 			for range requests {
 				ctx, cancel := context.WithCancel(r.Context())

@@ -14,6 +14,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -164,8 +165,8 @@ func TestLaneDrainsInGroups(t *testing.T) {
 			}
 			return err
 		}), middleware.KeepOrder(byOrder))
-		anHourAgo := r.store.Database().Dialect.FromNow(-time.Hour)
-		r.exec("UPDATE processed_messages SET processed_at = " + r.store.Database().Dialect.FromNow(-2*time.Hour))
+		anHourAgo := core.StoreOf(r.store).Database().Dialect.FromNow(-time.Hour)
+		r.exec("UPDATE processed_messages SET processed_at = " + core.StoreOf(r.store).Database().Dialect.FromNow(-2*time.Hour))
 		r.retryFirst()
 		r.await(0, "SELECT COUNT(*) FROM held_messages")
 		r.wantOrder(idsOf(events))
@@ -202,7 +203,7 @@ func TestLaneStopsAtAFailureInItsGroup(t *testing.T) {
 					return write(msg)
 				}, order, r.watchGroups())
 				// The database's clock ignores virtual time, so a6 would seem to have become due during its slow attempt.
-				anHourAgo := r.store.Database().Dialect.FromNow(-time.Hour)
+				anHourAgo := core.StoreOf(r.store).Database().Dialect.FromNow(-time.Hour)
 				r.exec("UPDATE held_messages SET held_at = " + anHourAgo + ", due_at = " + anHourAgo + " WHERE message_key <> 'a1'")
 				r.retryFirst()
 				r.await(1, "SELECT COUNT(*) FROM held_messages WHERE message_key = 'a6' AND reason = 'permanent'")

@@ -14,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
@@ -42,7 +43,7 @@ func (c *city) Scan(value any) error {
 }
 
 func (r *stuckRig) panicInValue(msg *message.Message) error {
-	query := r.store.Database().Bind("SELECT id FROM effects WHERE id = ?")
+	query := core.StoreOf(r.store).Database().Bind("SELECT id FROM effects WHERE id = ?")
 	return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), query, city{}).Scan(new(string))
 }
 
@@ -65,7 +66,7 @@ func (c slowColumn) query(msg *message.Message) error {
 // lookUp returns a handler that passes the column to a statement.
 func (r *stuckRig) lookUp(column slowColumn) message.NoPublishHandlerFunc {
 	return func(msg *message.Message) error {
-		query := r.store.Database().Bind("SELECT COUNT(*) FROM effects WHERE id = ?")
+		query := core.StoreOf(r.store).Database().Bind("SELECT COUNT(*) FROM effects WHERE id = ?")
 		return middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), query, column).Scan(new(int))
 	}
 }

@@ -269,7 +269,7 @@ func (s settings) work(ctx context.Context, at func(point)) error {
 	if err != nil {
 		return err
 	}
-	_, err = store.Process(ctx, core.Claim{Handler: billing, Key: "order"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err = core.StoreOf(store).Process(ctx, core.Claim{Handler: billing, Key: "order"}, func(ctx context.Context, _ *core.Tx) error {
 		// What a first delivery does is the same for all providers.
 		p := &provider{url: s.Provider}
 		effect, charge := ledger.AskOperator("charge"), p.charge

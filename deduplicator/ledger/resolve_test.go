@@ -18,7 +18,7 @@ import (
 func TestResolvedMessageIsRetriedAheadOfTheBacklog(t *testing.T) {
 	t.Parallel()
 	each(t, func(t *testing.T, k *kit) {
-		store := core.EngineOf(k.store)
+		store := core.StoreOf(k.store)
 		hold := func(key string, reason heldstore.Reason) {
 			h := heldstore.Message{Reason: reason, Message: message.NewMessage(key, nil)}
 			noError(t, store.HoldMessage(t.Context(), core.Claim{Handler: billing, Key: key}, h, 0))

@@ -105,7 +105,7 @@ func (k *kit) of(message string) context.Context {
 
 // handle runs a handler as the middleware does.
 func (k *kit) handle(message string, handler func(ctx context.Context) error) error {
-	_, err := k.store.Process(k.Context(), core.Claim{Handler: billing, Key: message, Published: time.Now()},
+	_, err := core.StoreOf(k.store).Process(k.Context(), core.Claim{Handler: billing, Key: message, Published: time.Now()},
 		func(ctx context.Context, _ *core.Tx) error { return handler(ctx) })
 	return err
 }

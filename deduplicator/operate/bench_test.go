@@ -6,6 +6,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -25,7 +26,7 @@ func BenchmarkSearch(b *testing.B) {
 			metadata := fmt.Sprintf(map[deduplicator.Dialect]string{
 				deduplicator.PostgreSQL: "convert_to(%s, 'UTF8')", deduplicator.MySQL: "%s", deduplicator.SQLite: "CAST(%s AS BLOB)",
 			}[driver.Dialect], "REPLACE(?, '#', CONCAT(i, ''))")
-			testdb.Exec(b, db, store.Database().Bind("INSERT INTO held_messages ("+heldColumns+")"+
+			testdb.Exec(b, db, core.StoreOf(store).Database().Bind("INSERT INTO held_messages ("+heldColumns+")"+
 				" SELECT 'stock', CONCAT('event-', i), '', 0, 'permanent', 'malformed amount', 0, "+driver.Dialect.Now()+
 				", NULL, 'orders', CONCAT('uuid-', i), "+metadata+", ? FROM "+testdb.Numbers(100_000)), template, make([]byte, 500))
 			testdb.Exec(b, db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at)"+

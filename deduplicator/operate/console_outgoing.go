@@ -9,6 +9,8 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 // filterFrom is the inverse of [outgoingFilter.Fields].
@@ -72,7 +74,7 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 	}
 	if namesOne := filter.UUID != "" || len(filter.numbers) > 0; namesOne && len(view.Messages) == 1 && f.MayRead {
 		o := view.Messages[0]
-		content, err := o.readContent(ctx, c.store.Database())
+		content, err := o.readContent(ctx, core.StoreOf(c.store).Database())
 		if err != nil {
 			f.Missing = err.Error()
 		} else if content != nil {
@@ -152,7 +154,7 @@ func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Re
 	if err != nil {
 		return err
 	}
-	changed, err := plan.apply(r.Context(), c.store.Database(), f.User.Name, r.PostForm.Get("note"))
+	changed, err := plan.apply(r.Context(), core.StoreOf(c.store).Database(), f.User.Name, r.PostForm.Get("note"))
 	if err != nil {
 		return err
 	}

@@ -9,6 +9,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 // search redirects to the page of an entity or a message, or shows the state of a key in each handler and the outgoing
@@ -60,7 +62,7 @@ func (c *console) searchMetadata(ctx context.Context, f *frame, search metadataS
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
 	defer cancel()
 	search.AllFields = f.MayRead
-	if err := search.run(ctx, c.store.Database(), known); err != nil {
+	if err := search.run(ctx, core.StoreOf(c.store).Database(), known); err != nil {
 		f.Missing = "the search of held messages, for which held find has no time limit: " + err.Error()
 	}
 	return search

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -197,7 +198,7 @@ func TestManyCauses(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
 	r.exec("INSERT INTO held_messages (consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid, metadata, payload, cause)" +
-		" SELECT 'stock', i, '', 0, 'permanent', 'no such customer', 1, " + r.store.Database().Dialect.Now() + ", 'orders', i, '{}', '', i FROM " + testdb.Numbers(300))
+		" SELECT 'stock', i, '', 0, 'permanent', 'no such customer', 1, " + core.StoreOf(r.store).Database().Dialect.Now() + ", 'orders', i, '{}', '', i FROM " + testdb.Numbers(300))
 	if page := r.mount(0).page(200, "300 messages are held", "", nil); strings.Count(page, "no such customer") > 200 || !strings.Contains(page, "and 200 more causes") {
 		t.Errorf("the page has %d bytes", len(page))
 	}

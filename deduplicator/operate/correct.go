@@ -53,7 +53,7 @@ func correct(ctx context.Context, store *deduplicator.Store, f Filter, person, n
 	}
 	original := c.Original.Held
 	selection := fmt.Sprintf("%s, key %s: %d replaces %d", original.Handler, original.Key, c.conflict.ID, original.ID)
-	err = core.EngineOf(store).Held().Replace(ctx, Correct.entry(person, note, selection), c.Replacement)
+	err = core.StoreOf(store).Held().Replace(ctx, Correct.entry(person, note, selection), c.Replacement)
 	if errors.Is(err, heldstore.ErrChanged) {
 		return errCorrectionChanged
 	}
@@ -69,7 +69,7 @@ func refusedIfPassed(err error) error {
 
 // readCorrection returns [ErrRefused] unless the filter's one message may replace its original.
 func readCorrection(ctx context.Context, store *deduplicator.Store, f Filter) (c correction, err error) {
-	table := core.EngineOf(store).Held()
+	table := core.StoreOf(store).Held()
 	var in executor.Input
 	if c.conflict, in, err = readConflict(ctx, store, f); err != nil {
 		return c, err
@@ -88,7 +88,7 @@ func readCorrection(ctx context.Context, store *deduplicator.Store, f Filter) (c
 	if err := table.CheckPlace(ctx, c.Replacement); err != nil {
 		return c, refusedIfPassed(err)
 	}
-	c.warnings, err = correctionWarnings(ctx, store.Database(), c.Original, in.RecordedSubject())
+	c.warnings, err = correctionWarnings(ctx, core.StoreOf(store).Database(), c.Original, in.RecordedSubject())
 	if err == nil && f.original != "" && f.original != c.digest() {
 		return c, errCorrectionChanged
 	}
@@ -111,7 +111,7 @@ func readConflict(ctx context.Context, store *deduplicator.Store, f Filter) (m M
 		return m, in, fmt.Errorf("%w: message %d is held as %s; give the id of its correction, which is held as conflict",
 			ErrRefused, m.ID, m.Reason)
 	}
-	rows, err := core.EngineOf(store).Held().WithKey(ctx, m.Handler, m.Key)
+	rows, err := core.StoreOf(store).Held().WithKey(ctx, m.Handler, m.Key)
 	if err != nil {
 		return m, in, err
 	}

@@ -25,7 +25,7 @@ func TestSearchTellsProcessedFromUnknown(t *testing.T) {
 		long := strings.Repeat("k", 300) + hostile
 		for _, key := range []string{"a-1", "42", long} {
 			claim := core.Claim{Handler: "mail", Key: key}
-			must(r.store.Process(r.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(r)
+			must(core.StoreOf(r.store).Process(r.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(r)
 		}
 		r.hold("a", 1, deduplicator.Permanent)
 		r.hold("b", 1, deduplicator.Permanent)

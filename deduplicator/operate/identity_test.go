@@ -12,6 +12,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -22,7 +23,7 @@ func (r *rig) holdBeforeFailover() int64 {
 		r.exec("DELETE FROM " + table)
 	}
 	r.hold("lost", 0, deduplicator.Permanent)
-	r.exec("UPDATE held_messages SET held_at = " + r.store.Database().Dialect.FromNow(-time.Second))
+	r.exec("UPDATE held_messages SET held_at = " + core.StoreOf(r.store).Database().Dialect.FromNow(-time.Second))
 	return r.id("lost-0")
 }
 
@@ -32,7 +33,7 @@ func (r *rig) failOver(id int64) {
 	r.exec("DELETE FROM held_messages")
 	r.exec("DELETE FROM skipped_messages")
 	r.hold("new", 0, deduplicator.Permanent)
-	testdb.RenumberHeld(r, r.store.Database(), r.id("new-0"), id)
+	testdb.RenumberHeld(r, core.StoreOf(r.store).Database(), r.id("new-0"), id)
 }
 
 const newMessageIsParked = "SELECT COUNT(*) FROM held_messages WHERE message_key = 'new-0' AND due_at IS NULL"
@@ -105,7 +106,7 @@ func TestConsoleRefusesAMalformedIdentity(t *testing.T) {
 // refuseOutput stores a refused output with the number 7, in place of all others.
 func (r *rig) refuseOutput(age time.Duration) {
 	r.Helper()
-	d, overriding := r.store.Database().Dialect, ""
+	d, overriding := core.StoreOf(r.store).Database().Dialect, ""
 	if d == deduplicator.PostgreSQL {
 		overriding = " OVERRIDING SYSTEM VALUE"
 	}
@@ -132,7 +133,7 @@ func TestOldPageSparesAnotherOutputWithTheSameNumber(t *testing.T) {
 		r.refuseOutput(0)
 		v.post("do", retry, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
 		v.post("do", skip, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
-		r.want(1, "SELECT COUNT(*) FROM output_messages WHERE due_at > "+r.store.Database().Dialect.FromNow(time.Minute))
+		r.want(1, "SELECT COUNT(*) FROM output_messages WHERE due_at > "+core.StoreOf(r.store).Database().Dialect.FromNow(time.Minute))
 
 		retry, skip = forms()
 		v.post("do", retry, wantPage{text: "Done: 1 retried"})

@@ -8,6 +8,7 @@ import (
 	"strconv"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
@@ -144,7 +145,7 @@ func changeOutput(ctx context.Context, store *deduplicator.Store, action Action,
 		return err
 	}
 	plan.selection = fmt.Sprint("output ", output.Number)
-	changed, err := plan.apply(ctx, store.Database(), person, note)
+	changed, err := plan.apply(ctx, core.StoreOf(store).Database(), person, note)
 	if err == nil && changed == 0 {
 		return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
 			ErrRefused, output.Number)

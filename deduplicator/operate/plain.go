@@ -29,7 +29,7 @@ var heartbeatChecks = []string{
 func usesPlain(ctx context.Context, store *deduplicator.Store) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkLimit)
 	defer cancel()
-	return core.EngineOf(store).IsPlain(ctx)
+	return core.StoreOf(store).IsPlain(ctx)
 }
 
 // checkForPlain prepares a page that shows messages. If the check fails, the page says so.

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
@@ -149,7 +150,7 @@ func (c *repairCase) insert(rows []storedRow) {
 	const columns = "consumer_name, message_key, entity, position, reason, error, attempts, held_at, topic, uuid," +
 		" metadata, payload, cause"
 	var values []string
-	now := c.store.Database().Dialect.Now()
+	now := core.StoreOf(c.store).Database().Dialect.Now()
 	for _, m := range rows {
 		if m.reason == heldstore.Missing && m.number == 0 { // Only a numbered event has a predecessor.
 			m.reason = heldstore.Behind

@@ -18,7 +18,7 @@ import (
 func TestRollbackUndoesAFirstStatementThatTheStoresDriverDoesNotSee(t *testing.T) {
 	t.Parallel()
 	store, _ := open(t, 2)
-	db := store.Database().DB
+	db := store.DB()
 	conn := must(db.Conn(t.Context()))(t)
 	defer func() { noError(t, conn.Close()) }()
 	prepared := must(conn.PrepareContext(t.Context(), "INSERT INTO stock VALUES ('apple', 1)"))(t)
@@ -59,7 +59,7 @@ func TestRunInTxOnAPgxpoolSendsBeginWithItsFirstStatement(t *testing.T) {
 	config.ConnConfig.Tracer = lone
 	pool := must(pgxpool.NewWithConfig(t.Context(), config))(t)
 	t.Cleanup(pool.Close)
-	db := must(pgxstore.Open(t.Context(), pool))(t).Database().DB
+	db := must(pgxstore.Open(t.Context(), pool))(t).DB()
 	joined := middleware.JoinDB(db)
 	t.Cleanup(func() { _ = joined.Close() })
 

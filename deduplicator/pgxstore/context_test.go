@@ -37,15 +37,15 @@ func TestWithTxSharesTheCallersTransaction(t *testing.T) {
 		msg.SetContext(ctx)
 		noError(t, publisher.Publish("orders", msg))
 		noError(t, end(tx, ctx))
-		testdb.Want(t, store.Database().DB, committed, "SELECT COUNT(*) FROM stock")
-		testdb.Want(t, store.Database().DB, committed, "SELECT COUNT(*) FROM output_messages")
+		testdb.Want(t, store.DB(), committed, "SELECT COUNT(*) FROM stock")
+		testdb.Want(t, store.DB(), committed, "SELECT COUNT(*) FROM output_messages")
 	}
 }
 
 func TestTxFromOnAnotherStoreFailsItsStatements(t *testing.T) {
 	t.Parallel()
 	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t)
-	_, err := store.Process(t.Context(), core.Claim{Handler: "h", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "h", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
 		tx, _ := pgxstore.TxFrom(ctx)
 		_, err := tx.Exec(ctx, "SELECT 1")
 		return err
@@ -65,7 +65,7 @@ func TestPoolExhaustedBelowDatabaseSQLIsReported(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 		}
 	}()
-	_, err := store.Process(t.Context(), core.Claim{Handler: "h", Key: "a"}, func(context.Context, *core.Tx) error { return nil })
+	_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "h", Key: "a"}, func(context.Context, *core.Tx) error { return nil })
 	if err != nil {
 		t.Errorf("no warning came before: %v", err)
 	}

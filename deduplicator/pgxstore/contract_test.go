@@ -122,7 +122,7 @@ var conflictCases = cases{
 	"an ignored lock timeout splits a transaction group": func(s *shop) {
 		assert.NoError(s, together(handlers, func(id int) error {
 			claims := []core.Claim{{Handler: "group", Key: fmt.Sprint(id, "a")}, {Handler: "group", Key: fmt.Sprint(id, "b")}}
-			err := s.store.ProcessGroup(s.Context(), claims, func(tx *core.Tx) (int, error) {
+			err := core.StoreOf(s.store).ProcessGroup(s.Context(), claims, func(tx *core.Tx) (int, error) {
 				call := core.NewCall(tx)
 				ctx := call.Context(tx.Context(s.Context(), &claims[0]))
 				locked := s.inStep(ctx, func(tx step) error { return tx.exec(ctx, raise("55P03")) })

@@ -19,7 +19,7 @@ func TestHandlerThatLosesItsConnectionBeforeTxRunsAgain(t *testing.T) {
 	t.Parallel()
 	store, pool := open(t, 2)
 	calls := 0
-	must(store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, tx *core.Tx) error {
+	must(core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, tx *core.Tx) error {
 		if calls++; calls == 1 {
 			var pid int
 			noError(t, tx.QueryRowContext(ctx, "SELECT pg_backend_pid()").Scan(&pid))
@@ -31,14 +31,14 @@ func TestHandlerThatLosesItsConnectionBeforeTxRunsAgain(t *testing.T) {
 	if calls != 2 {
 		t.Errorf("the handler ran %d times", calls)
 	}
-	testdb.Want(t, store.Database().DB, 1, "SELECT COUNT(*) FROM stock")
+	testdb.Want(t, store.DB(), 1, "SELECT COUNT(*) FROM stock")
 }
 
 // BEGIN is still pending here, so Tx itself finds the connection lost.
 func TestTxReportsALostConnectionThroughItsStatements(t *testing.T) {
 	t.Parallel()
 	store, pool := open(t, 2)
-	conn := must(store.Database().Conn(t.Context()))(t)
+	conn := must(core.StoreOf(store).Database().Conn(t.Context()))(t)
 	defer func() { _ = conn.Close() }()
 	var pid int
 	noError(t, conn.QueryRowContext(t.Context(), "SELECT pg_backend_pid()").Scan(&pid))
@@ -63,7 +63,7 @@ func TestClosedPoolIsRecognized(t *testing.T) {
 	t.Parallel()
 	store, pool := open(t, 2)
 	pool.Close()
-	if _, err := store.Database().BeginTx(t.Context(), nil); !sqldb.PoolClosed(err) {
+	if _, err := core.StoreOf(store).Database().BeginTx(t.Context(), nil); !sqldb.PoolClosed(err) {
 		t.Errorf("%v is not recognized as the error of a closed pool", err)
 	}
 }

@@ -41,7 +41,7 @@ func open(t testing.TB, n int32) (*deduplicator.Store, *pgxpool.Pool) {
 	pool := must(pgxpool.NewWithConfig(t.Context(), config))(t)
 	t.Cleanup(pool.Close)
 	store := must(pgxstore.Open(t.Context(), pool))(t)
-	t.Cleanup(func() { _ = store.Database().Close() })
+	t.Cleanup(func() { _ = core.StoreOf(store).Database().Close() })
 	must(pool.Exec(t.Context(), "CREATE TABLE stock (product text PRIMARY KEY, quantity int)"))(t)
 	return store, pool
 }
@@ -49,7 +49,7 @@ func open(t testing.TB, n int32) (*deduplicator.Store, *pgxpool.Pool) {
 func TestStore(t *testing.T) {
 	t.Parallel()
 	store, _ := open(t, testdb.PoolSize)
-	storetest.Test(t, store.Database().DB)
+	storetest.Test(t, store.DB())
 }
 
 // DBTX is what sqlc generates for pgx/v5 with copyfrom and batch.
@@ -108,7 +108,7 @@ func TestV25_HandlersOfPGX(t *testing.T) {
 	for i := range 20 {
 		running.Go(func() {
 			claim := core.Claim{Handler: "stock", Key: fmt.Sprint(i / 2)}
-			_, err := store.Process(t.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
+			_, err := core.StoreOf(store).Process(t.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
 				tx := pgxstore.Tx(ctx)
 				undone, err := tx.Begin(ctx)
 				if err != nil {
@@ -136,7 +136,7 @@ func TestV25_HandlersOfPGX(t *testing.T) {
 func TestSavepointsWithinOneAnother(t *testing.T) {
 	t.Parallel()
 	store, pool := open(t, 1)
-	_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
 		errEmpty := errors.New("the pears are sold out")
 		err := pgx.BeginFunc(ctx, pgxstore.Tx(ctx), func(tx pgx.Tx) error {
 			if _, err := tx.Exec(ctx, "INSERT INTO stock VALUES ('apple', 1)"); err != nil {
@@ -161,7 +161,7 @@ func TestV23_ReadOnlyServerIsLeft(t *testing.T) {
 	store, pool := open(t, 1)
 	must(pool.Exec(t.Context(), "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY"))(t)
 	for _, want := range []error{deduplicator.ErrUnavailable, nil} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(context.Context, *core.Tx) error { return nil })
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(context.Context, *core.Tx) error { return nil })
 		if !errors.Is(err, want) {
 			t.Errorf("error %v, want %v", err, want)
 		}
@@ -215,7 +215,7 @@ func TestErrors(t *testing.T) {
 			return tx.SendBatch(ctx, &batch).Close()
 		},
 	} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: name}, func(ctx context.Context, _ *core.Tx) error {
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: name}, func(ctx context.Context, _ *core.Tx) error {
 			tx := pgxstore.Tx(ctx)
 			if _, err := tx.Exec(ctx, "INSERT INTO stock VALUES ($1, 1)", name); err != nil {
 				t.Error(err)
@@ -249,11 +249,11 @@ func TestTransactionsOfDatabaseSQL(t *testing.T) {
 			return err
 		},
 	} {
-		tx, err := sqldb.Begin(t.Context(), store.Database(), nil)
+		tx, err := sqldb.Begin(t.Context(), core.StoreOf(store).Database(), nil)
 		if err := errors.Join(err, do(tx.Tx), tx.Rollback()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-		if tx, err = sqldb.Begin(t.Context(), store.Database(), nil); err != nil {
+		if tx, err = sqldb.Begin(t.Context(), core.StoreOf(store).Database(), nil); err != nil {
 			t.Fatal(err)
 		}
 		if err := errors.Join(do(tx.Tx), tx.Commit()); err != nil {
@@ -264,7 +264,7 @@ func TestTransactionsOfDatabaseSQL(t *testing.T) {
 			t.Errorf("%s: %d rows were committed; error %v", name, tag.RowsAffected(), err)
 		}
 	}
-	tx := must(sqldb.Begin(t.Context(), store.Database(), nil))(t)
+	tx := must(sqldb.Begin(t.Context(), core.StoreOf(store).Database(), nil))(t)
 	if _, err := tx.Exec("INSERT INTO stock SELECT 'apple', 1/$1", 0); err == nil {
 		t.Error("a statement that fails returned no error")
 	}
@@ -277,7 +277,7 @@ func TestTransactionsOfDatabaseSQL(t *testing.T) {
 func TestTxOfAnotherStore(t *testing.T) {
 	t.Parallel()
 	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t)
-	_, _ = store.Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
+	_, _ = core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
 		defer func() {
 			if said := fmt.Sprint(recover()); !strings.Contains(said, "must be one of pgxstore.Open") {
 				t.Errorf("it panics with %s", said)
@@ -294,7 +294,7 @@ func TestContextEndsWhileTheHandlerReads(t *testing.T) {
 	t.Parallel()
 	store, _ := open(t, 1)
 	ctx, cancel := context.WithCancel(t.Context())
-	_, err := store.Process(ctx, core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(ctx, core.Claim{Handler: "stock", Key: "1"}, func(ctx context.Context, _ *core.Tx) error {
 		rows, err := pgxstore.Tx(ctx).Query(ctx, "SELECT 'apple' AS product, i AS quantity FROM generate_series(1, 50000) i")
 		cancel()
 		if err != nil {
@@ -355,7 +355,7 @@ func TestLateBeginKeepsTheIsolationLevel(t *testing.T) {
 	for _, level := range []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable} {
 		store := must(deduplicator.Open(t.Context(), db, deduplicator.Isolation(level)))(t)
 		claim := core.Claim{Handler: "stock", Key: level.String()}
-		must(store.Process(t.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
+		must(core.StoreOf(store).Process(t.Context(), claim, func(ctx context.Context, _ *core.Tx) error {
 			var got string
 			err := pgxstore.Tx(ctx).QueryRow(ctx, "SHOW transaction_isolation").Scan(&got)
 			if !strings.EqualFold(got, level.String()) {
@@ -372,12 +372,12 @@ func TestStatementAfterACombinedClaimIsEnded(t *testing.T) {
 		t.Skip("Citus has no combined claim")
 	}
 	store := must(deduplicator.Open(t.Context(), openDB(t, testdb.Create(t, testdb.PGX))))(t)
-	combined := core.EngineOf(store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
+	combined := core.StoreOf(store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
 	claim := combined.Of(core.Claim{Handler: "stock", Key: "a"}, heldstore.Waiter{Entity: "a"}, nil)
 	ctx, expire := context.WithCancel(t.Context())
 	defer expire()
 	var ended error
-	_, _ = store.Process(ctx, claim, func(_ context.Context, tx *core.Tx) error {
+	_, _ = core.StoreOf(store).Process(ctx, claim, func(_ context.Context, tx *core.Tx) error {
 		time.AfterFunc(100*time.Millisecond, expire)
 		_, ended = tx.ExecContext(t.Context(), "SELECT pg_sleep(30)")
 		return ended
@@ -385,7 +385,7 @@ func TestStatementAfterACombinedClaimIsEnded(t *testing.T) {
 	if ended == nil {
 		t.Error("the session of an abandoned transaction was not ended")
 	}
-	if !must(store.Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t) {
+	if !must(core.StoreOf(store).Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t) {
 		t.Error("the abandoned transaction has recorded its key")
 	}
 }
@@ -393,7 +393,7 @@ func TestStatementAfterACombinedClaimIsEnded(t *testing.T) {
 func TestJoinTxRequiresALevel(t *testing.T) {
 	t.Parallel()
 	store, pool := open(t, 4)
-	_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
 		must(pgxstore.JoinTx(ctx, pgx.ReadCommitted))(t)
 		_, err := pgxstore.JoinTx(ctx, pgx.RepeatableRead)
 		require.ErrorIs(t, err, middleware.ErrIsolation)

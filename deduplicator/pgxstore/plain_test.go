@@ -40,5 +40,5 @@ func TestPlainMiddlewaresGiveTheirHandlerATransactionOfPgx(t *testing.T) {
 		msg.Metadata = message.Metadata{"product": "apple", "version": version}
 		wait.Publish(t, broker, "sales", msg)
 	}
-	testdb.Want(t, store.Database().DB, 2, "SELECT quantity FROM stock")
+	testdb.Want(t, store.DB(), 2, "SELECT quantity FROM stock")
 }

@@ -38,7 +38,7 @@ func ignoresConflictOfPgx(write func(ctx context.Context, tx pgx.Tx, product int
 
 // inStepOfJoinDB runs work in a transaction of JoinDB on the store's own *sql.DB.
 func (s *shop) inStepOfJoinDB(ctx context.Context, work func(context.Context, *sql.Tx) error) error {
-	return middleware.RunInTx(ctx, middleware.JoinDB(s.store.Database().DB), sql.LevelDefault, work)
+	return middleware.RunInTx(ctx, middleware.JoinDB(s.store.DB()), sql.LevelDefault, work)
 }
 
 func (s *shop) copyNotes(ctx context.Context, source pgx.CopyFromSource) error {
@@ -457,7 +457,7 @@ func TestJoinPoolPassesHandlertest(t *testing.T) {
 	t.Parallel()
 	s := newBackend(t, bothPools[0]).newShop(t)
 	var next atomic.Int64
-	handlertest.Test(t, s.store.Database().DB, func(msg *message.Message) error {
+	handlertest.Test(t, s.store.DB(), func(msg *message.Message) error {
 		ctx := msg.Context()
 		if err := note(ctx, s.db, 1, "a"); err != nil {
 			return err
@@ -479,7 +479,7 @@ func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 		if s.entry == joinDB {
 			own, other = other, own
 		}
-		engine := core.EngineOf(s.store)
+		engine := core.StoreOf(s.store)
 		assert.Empty(s, engine.ConcurrencyWarning(s.store.MaxTransactions()))
 		warning := engine.ConcurrencyWarning(handlers) // They outnumber the connections.
 		assert.Contains(s, warning, own)

@@ -62,7 +62,7 @@ func TestFailedStepIsUndoneAndItsHandlerCarriesOn(t *testing.T) {
 			return errors.Join(err, errStep)
 		},
 	} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: name}, func(ctx context.Context, _ *core.Tx) error {
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: name}, func(ctx context.Context, _ *core.Tx) error {
 			stepCtx, expire := context.WithCancel(ctx)
 			defer expire()
 			require.Error(t, inSavepoint(stepCtx, func(tx pgx.Tx) error {
@@ -71,7 +71,7 @@ func TestFailedStepIsUndoneAndItsHandlerCarriesOn(t *testing.T) {
 			}), name)
 			return addProduct(ctx, pgxstore.Tx(ctx), name)
 		})
-		halves := testdb.Count(t, store.Database().DB, "SELECT COUNT(*) FROM stock WHERE product = $1", "half of "+name)
+		halves := testdb.Count(t, store.DB(), "SELECT COUNT(*) FROM stock WHERE product = $1", "half of "+name)
 		if err != nil || halves > 0 {
 			t.Errorf("%s: %d writes of the step are committed; error %v", name, halves, err)
 		}
@@ -81,7 +81,7 @@ func TestFailedStepIsUndoneAndItsHandlerCarriesOn(t *testing.T) {
 func TestStepThatCannotBeUndoneFailsItsMessage(t *testing.T) {
 	t.Parallel()
 	store, _ := open(t, 2)
-	_, err := store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
 		var open pgx.Rows
 		_ = inSavepoint(ctx, func(tx pgx.Tx) error {
 			noError(t, addProduct(ctx, tx, "half"))
@@ -92,7 +92,7 @@ func TestStepThatCannotBeUndoneFailsItsMessage(t *testing.T) {
 		return nil
 	})
 	require.Error(t, err)
-	testdb.Want(t, store.Database().DB, 0, "SELECT COUNT(*) FROM stock")
+	testdb.Want(t, store.DB(), 0, "SELECT COUNT(*) FROM stock")
 }
 
 func TestWithTxOfTheHandlersTransactionKeepsWhatItsContextHas(t *testing.T) {
@@ -107,7 +107,7 @@ func TestWithTxOfTheHandlersTransactionKeepsWhatItsContextHas(t *testing.T) {
 		require.NoError(t, err, name)
 		return ctx
 	}
-	must(store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
+	must(core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, _ *core.Tx) error {
 		ctx = scope.Context(ctx)
 		register(ctx, pgxstore.Tx(ctx), "handler")
 		_ = inSavepoint(ctx, func(outer pgx.Tx) error {

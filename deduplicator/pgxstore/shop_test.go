@@ -126,8 +126,8 @@ func newBackend(t *testing.T, how setup) *backend {
 	b.readCommitted = must(pgxstore.Open(t.Context(), b.pool))(t)
 	b.repeatableRead = must(pgxstore.Open(t.Context(), b.pool, repeatable))(t)
 	t.Cleanup(func() {
-		_ = middleware.JoinDB(b.readCommitted.Database().DB).Close()
-		_ = middleware.JoinDB(b.repeatableRead.Database().DB).Close()
+		_ = middleware.JoinDB(b.readCommitted.DB()).Close()
+		_ = middleware.JoinDB(b.repeatableRead.DB()).Close()
 	})
 	return b
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -64,7 +65,7 @@ func TestTxLeavesErrorsToItsHandlerAndWarnsOfDoubtfulOnes(t *testing.T) {
 			})
 			store := must(pgxstore.Open(s.Context(), s.pool))(s)
 			for _, warning := range s.warnings() {
-				store.Warn(warning) // Under the plugin, heartbeats carry the warning to the doctor.
+				core.StoreOf(store).Warn(warning) // Under the plugin, heartbeats carry the warning to the doctor.
 			}
 			levelIfConflict := map[bool]operate.Level{}
 			for _, finding := range operate.Findings(s.Context(), store) {

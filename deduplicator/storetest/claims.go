@@ -93,7 +93,7 @@ func groups(k *kit) {
 			claims[i] = k.claim(key)
 		}
 		k.eventually("a group to end", func() bool { // the database may abort any transaction
-			err = k.store.ProcessGroup(k.Context(), claims, func(tx *core.Tx) (int, error) {
+			err = core.StoreOf(k.store).ProcessGroup(k.Context(), claims, func(tx *core.Tx) (int, error) {
 				for _, key := range keys[:begun] {
 					if err := k.effect(key)(k.Context(), tx); err != nil {
 						return begun, err
@@ -173,7 +173,7 @@ func (k *kit) changeStock(workers, messages int, crosswise bool) {
 		go func() {
 			var err error
 			for m := 0; m < messages && err == nil; {
-				_, err = k.store.Process(k.Context(), k.claim(fmt.Sprint(crosswise, worker, m)), k.take(first))
+				_, err = core.StoreOf(k.store).Process(k.Context(), k.claim(fmt.Sprint(crosswise, worker, m)), k.take(first))
 				if errors.Is(err, deduplicator.ErrUnavailable) { // it waits, as in middleware.Deduplicate
 					err = nil
 					continue
@@ -276,7 +276,7 @@ func ages(k *kit) {
 	process := func(key string, age time.Duration) (bool, error) {
 		claim := k.claim(key)
 		claim.Published = time.Now().Add(-age)
-		return store.Process(k.Context(), claim, k.effect(key))
+		return core.StoreOf(store).Process(k.Context(), claim, k.effect(key))
 	}
 	if isNew, err := process("young", time.Minute); !isNew || err != nil {
 		k.Errorf("a young message: new %v, error %v", isNew, err)
@@ -288,7 +288,7 @@ func ages(k *kit) {
 		k.Errorf("an old message: error %v, want %v", err, deduplicator.ErrTooOld)
 	}
 	unknown := core.Claim{Handler: k.handler, Key: "unknown"}
-	if _, err := store.Process(k.Context(), unknown, k.effect("unknown")); !errors.Is(err, deduplicator.ErrTooOld) {
+	if _, err := core.StoreOf(store).Process(k.Context(), unknown, k.effect("unknown")); !errors.Is(err, deduplicator.ErrTooOld) {
 		k.Errorf("a message of unknown age: error %v, want %v", err, deduplicator.ErrTooOld)
 	}
 

@@ -10,7 +10,7 @@ import (
 func members(k *kit) {
 	join := func(store *deduplicator.Store) *core.Member {
 		k.Helper()
-		member, err := store.Join(k.Context(), k.handler, "orders")
+		member, err := core.StoreOf(store).Join(k.Context(), k.handler, "orders")
 		if err != nil {
 			k.Fatal(err)
 		}
@@ -25,7 +25,7 @@ func members(k *kit) {
 	if err != nil {
 		k.Fatal(err)
 	}
-	if _, err := other.Join(k.Context(), k.handler, "orders"); !errors.Is(err, deduplicator.ErrHandlerTaken) {
+	if _, err := core.StoreOf(other).Join(k.Context(), k.handler, "orders"); !errors.Is(err, deduplicator.ErrHandlerTaken) {
 		k.Errorf("another service joins: error %v, want %v", err, deduplicator.ErrHandlerTaken)
 	}
 	one.Leave()
@@ -38,14 +38,14 @@ func suspects(k *kit) {
 	claim := k.claim("a\x00")
 	for _, want := range []int{1, 2, 3, 1} {
 		if want == 1 {
-			if err := k.store.Clear(k.Context(), claim); err != nil {
+			if err := core.StoreOf(k.store).Clear(k.Context(), claim); err != nil {
 				k.Error(err)
 			}
 		}
-		if err := core.EngineOf(k.store).MarkSuspect(k.Context(), claim); err != nil {
+		if err := core.StoreOf(k.store).MarkSuspect(k.Context(), claim); err != nil {
 			k.Error(err)
 		}
-		if times, err := core.EngineOf(k.store).Crashes(k.Context(), claim); times != want || err != nil {
+		if times, err := core.StoreOf(k.store).Crashes(k.Context(), claim); times != want || err != nil {
 			k.Errorf("suspected %d times, want %d; error %v", times, want, err)
 		}
 	}

@@ -37,7 +37,7 @@ func Test(t *testing.T, db *sql.DB, opts ...deduplicator.Option) {
 		}
 		return nil
 	}, opts, "{effects}", "{stock}")
-	s.db = s.store.Database()
+	s.db = core.StoreOf(s.store).Database()
 	if sqldb.NeedAllTables(s.db) != nil {
 		t.Fatal("storetest: leave deduplicator.MinimalTables out: the test needs all tables, and drops them at its end")
 	}
@@ -172,7 +172,7 @@ func (k *kit) start(ctx context.Context, claim core.Claim, do work) <-chan outco
 			o.panicked = recover()
 			ended <- o
 		}()
-		o.isNew, o.err = k.store.Process(ctx, claim, do)
+		o.isNew, o.err = core.StoreOf(k.store).Process(ctx, claim, do)
 	}()
 	return ended
 }

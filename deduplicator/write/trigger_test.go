@@ -102,7 +102,7 @@ func TestTriggerIsFoundForATableWithASchema(t *testing.T) {
 func TestUpdateTriggerChangesNoResultOfAHandlerOnJoinDB(t *testing.T) {
 	onMySQL(t, map[string][]string{"history": {historyTrigger}}, func(f fixture) {
 		store, joined := testdb.Must(deduplicator.Open(f.Context(), f.db))(f), middleware.JoinDB(f.db)
-		_, err := store.Process(f.Context(), core.Claim{Handler: "stock", Key: "a"},
+		_, err := core.StoreOf(store).Process(f.Context(), core.Claim{Handler: "stock", Key: "a"},
 			func(ctx context.Context, _ *core.Tx) error {
 				for _, want := range []bool{true, false} {
 					isNew, err := f.orders.Insert(ctx, joined, orderAt("7", 1))

@@ -50,9 +50,9 @@ func TestReserveFollowsTheRulesForHandlers(t *testing.T) {
 	s, store, observer := newShop(t)
 	testdb.Exec(t, observer, "UPDATE stock SET quantity = 100000")
 
-	handlertest.Test(t, store.Database().DB, s.reserve, newOrder, "SELECT SUM(quantity) FROM stock")
-	handlertest.Test(t, store.Database().DB, s.reserve, newOrder, "SELECT COUNT(*) FROM output_messages")
-	handlertest.TestOverlap(t, store.Database().DB, s.reserve, newOrder, "SELECT SUM(quantity) FROM stock")
+	handlertest.Test(t, store.DB(), s.reserve, newOrder, "SELECT SUM(quantity) FROM stock")
+	handlertest.Test(t, store.DB(), s.reserve, newOrder, "SELECT COUNT(*) FROM output_messages")
+	handlertest.TestOverlap(t, store.DB(), s.reserve, newOrder, "SELECT SUM(quantity) FROM stock")
 }
 
 func TestHelperKeepsWritesEventsAndHooksOnlyOfWorkThatCommits(t *testing.T) {

@@ -40,7 +40,7 @@ func newChainRig(t *testing.T, limit time.Duration, configure ...func(*pgx.ConnC
 	t.Cleanup(func() { _ = db.Close() })
 	r := &chainRig{T: t, admin: database.Open(t), store: open(t, db, deduplicator.MaxTransactions(1))}
 	testdb.Exec(t, r.admin, "CREATE TABLE effects (key text UNIQUE DEFERRABLE INITIALLY DEFERRED, chained boolean)")
-	r.chain = core.EngineOf(r.store).NewChain(limit)
+	r.chain = core.StoreOf(r.store).NewChain(limit)
 	t.Cleanup(r.chain.Close)
 	return r
 }
@@ -89,7 +89,7 @@ func (r *chainRig) wantSlotBack() {
 	r.Helper()
 	ctx, cancel := context.WithTimeout(r.Context(), 30*time.Second)
 	defer cancel()
-	_, err := r.store.Process(ctx, core.Claim{Handler: "other", Key: "z"}, nothing)
+	_, err := core.StoreOf(r.store).Process(ctx, core.Claim{Handler: "other", Key: "z"}, nothing)
 	require.NoError(r, err, "the chain has kept its slot")
 }
 
@@ -157,7 +157,7 @@ func TestChainedCombinedClaimTellsANewMessageFromADuplicate(t *testing.T) {
 		t.Skip("Citus has no combined claim")
 	}
 	r := newChainRig(t, time.Hour)
-	combined := core.EngineOf(r.store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
+	combined := core.StoreOf(r.store).NewCombinedClaim(core.ClaimParts{HoldCheck: true})
 	link := func(key string) *core.Link {
 		return core.NewLink(t.Context(), combined.Of(claimOf(key), heldstore.Waiter{Entity: "order"}, nil))
 	}

@@ -26,13 +26,13 @@ func TestSlowHeartbeatDoesNotShiftTheEstimateOfTheDatabasesTime(t *testing.T) {
 			}
 			return nil
 		}))
-		member := must(store.Join(t.Context(), "stock", "orders"))(t)
+		member := must(core.StoreOf(store).Join(t.Context(), "stock", "orders"))(t)
 		defer member.Leave()
 		isSlow.Store(true)
 		defer isSlow.Store(false)
 		for range 20 {
 			time.Sleep(time.Second)
-			require.WithinDuration(t, time.Now(), core.DatabaseTime(store), 2*time.Millisecond)
+			require.WithinDuration(t, time.Now(), core.DatabaseTime(core.StoreOf(store)), 2*time.Millisecond)
 		}
 		require.True(t, wasDelayed.Load(), "no heartbeat was slow")
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-func onBothConnectors(t *testing.T, test func(t *testing.T, db *sql.DB, store core.Engine)) {
+func onBothConnectors(t *testing.T, test func(t *testing.T, db *sql.DB, store *core.Store)) {
 	t.Helper()
 	for _, connector := range []string{"pgx", "pgxstore"} {
 		t.Run(connector, func(t *testing.T) {
@@ -24,14 +24,14 @@ func onBothConnectors(t *testing.T, test func(t *testing.T, db *sql.DB, store co
 			if connector == "pgxstore" {
 				db = openPipelined(t, database)
 			}
-			test(t, db, core.EngineOf(open(t, db)))
+			test(t, db, core.StoreOf(open(t, db)))
 		})
 	}
 }
 
 func TestCombinedClaimRunsItsGuardOnlyForANewMessageWithEmptyLanes(t *testing.T) {
 	t.Parallel()
-	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store *core.Store) {
 		exec(t, db, "CREATE TABLE guarded (note text)")
 		held := heldstore.Message{Entity: "blocked", Reason: heldstore.Failed, Message: message.NewMessage("first", nil)}
 		noError(t, store.HoldMessage(t.Context(), core.Claim{Handler: "stock", Key: "first"}, held, 0))
@@ -69,7 +69,7 @@ func TestCombinedClaimRunsItsGuardOnlyForANewMessageWithEmptyLanes(t *testing.T)
 
 func TestLastStatementsCommitOrFailWithTheClaim(t *testing.T) {
 	t.Parallel()
-	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store *core.Store) {
 		exec(t, db, "CREATE TABLE effects (quantity integer CHECK (quantity > 0))")
 		process := func(quantity int) (bool, error) {
 			return store.Process(t.Context(), core.Claim{Handler: "stock", Key: "a"}, func(ctx context.Context, tx *core.Tx) error {

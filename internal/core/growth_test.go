@@ -35,8 +35,8 @@ func TestDuplicateOfANewHandlerIsFoundByItsKey(t *testing.T) {
 	exec(t, db, insert, "new", 1000)
 
 	claim := core.Claim{Handler: "new", Key: strings.Repeat("0", 33) + "999"}
-	require.False(t, must(store.Process(t.Context(), claim, nothing))(t), "the message is no duplicate")
-	require.Equal(t, []bool{true}, must(store.Recorded(t.Context(), []core.Claim{claim}))(t))
+	require.False(t, must(core.StoreOf(store).Process(t.Context(), claim, nothing))(t), "the message is no duplicate")
+	require.Equal(t, []bool{true}, must(core.StoreOf(store).Recorded(t.Context(), []core.Claim{claim}))(t))
 	exec(t, db, "SELECT pg_stat_force_next_flush()")
 	require.Less(t, count(t, db, `SELECT pg_stat_get_tuples_returned('processed_messages'::regclass) +
 		SUM(pg_stat_get_tuples_returned(indexrelid)) FROM pg_index WHERE indrelid = 'processed_messages'::regclass`), 10)
@@ -51,7 +51,7 @@ func TestKeysOfAGroupAreFoundByKeyOnSQLite(t *testing.T) {
 		}
 		return nil
 	}), deduplicator.Retention(day))
-	must(store.Recorded(t.Context(), []core.Claim{claimOf("a"), claimOf("b")}))(t)
+	must(core.StoreOf(store).Recorded(t.Context(), []core.Claim{claimOf("a"), claimOf("b")}))(t)
 
 	rows, err := plain.QueryContext(t.Context(), "EXPLAIN QUERY PLAN "+lookup, "[]", "stock")
 	plan := must(sqldb.Collect(rows, err, func(scan sqldb.Scan) (step string, err error) {

@@ -37,7 +37,7 @@ func FuzzKeys(f *testing.F) {
 				"handler": {{Handler: a + scope, Key: scope}, {Handler: b + scope, Key: scope}},
 			} {
 				for i, claim := range claims {
-					isNew, err := store.Process(t.Context(), claim, nothing)
+					isNew, err := core.StoreOf(store).Process(t.Context(), claim, nothing)
 					if want := i == 0 || a != b; err != nil || isNew != want {
 						t.Errorf("%s: %s %q after %q: new %t, error %v; want %t", name, what, b, a, isNew, err, want)
 					}

@@ -18,7 +18,7 @@ type Finding struct {
 	// NoOriginal says that no held or skipped message has the key.
 	NoOriginal bool
 
-	// LookupSuffices says that [Engine.IsDuplicate] would have reported true.
+	// LookupSuffices says that [Store.IsDuplicate] would have reported true.
 	LookupSuffices bool
 }
 
@@ -31,7 +31,7 @@ func WithFinding(claim Claim, finding *Finding) Claim {
 // IsDuplicate reports, in one round trip, whether a message from the broker can be acked with no further work: its key
 // is recorded with the same content, belongs to no stored message, and needs no synchronous replica's confirmation.
 // It takes a slot like the transaction that it replaces. After an error it reports false.
-func (e Engine) IsDuplicate(ctx context.Context, claim Claim) bool {
+func (e *Store) IsDuplicate(ctx context.Context, claim Claim) bool {
 	release, err := e.acquireSlot(ctx, &claim)
 	if err != nil {
 		return false
@@ -50,7 +50,7 @@ func (e Engine) IsDuplicate(ctx context.Context, claim Claim) bool {
 // Duplicates is [Store.Recorded] for the messages of a group, which are acked without a further check. It finds no
 // duplicates on a server that is read-only. It cannot recognize a replica that takes writes, since a group's claim does
 // not name its server.
-func (e Engine) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
+func (e *Store) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
 	recorded, onReadOnly, err := e.readKeys(ctx, claims)
 	if onReadOnly {
 		clear(recorded)

@@ -139,7 +139,7 @@ func TestEachStatementOfOpenOutwaitsALock(t *testing.T) {
 	takesLock := regexp.MustCompile(`(FROM|INTO|UPDATE) "|pg_get_partkeydef|last_value`)
 	database := testdb.Create(t, testdb.PGX)
 	options := []deduplicator.Option{deduplicator.Retention(day), deduplicator.ReadHistory("stock", time.Now())}
-	heldClaim(t, open(t, database.Open(t), options...), "1")
+	heldClaim(t, core.StoreOf(open(t, database.Open(t), options...)), "1")
 	exec(t, database.Open(t), "ALTER TABLE entity_versions DROP CONSTRAINT entity_versions_pkey")
 	synctest.Test(t, func(t *testing.T) {
 		lockedUntil := map[string]time.Time{}

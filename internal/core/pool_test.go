@@ -54,7 +54,7 @@ func onIdlePools(t *testing.T, size int, test func(t *testing.T, p idlePool)) {
 
 // firstUses are the calls with which a message can meet the pool.
 var firstUses = map[string]func(ctx context.Context, store *core.Store) error{
-	"Admit": func(ctx context.Context, store *core.Store) error { return core.EngineOf(store).Admit(ctx, "stock") },
+	"Admit": func(ctx context.Context, store *core.Store) error { return store.Admit(ctx, "stock") },
 	"Process": func(ctx context.Context, store *core.Store) error {
 		_, err := store.Process(ctx, claimOf("a"), nothing)
 		return err
@@ -136,7 +136,7 @@ func TestSlowDatabaseGetsOneRoundOfPingsAndKeepsItsConnections(t *testing.T) {
 	for worker := range 2 {
 		messages.Go(func() {
 			for i := range 3 {
-				_, err := store.Process(t.Context(), claimOf(fmt.Sprint(worker, i)), nothing)
+				_, err := core.StoreOf(store).Process(t.Context(), claimOf(fmt.Sprint(worker, i)), nothing)
 				assert.NoError(t, err)
 			}
 		})

@@ -19,7 +19,7 @@ func TestDuplicateReadsNoOtherHeldMessagesAfterABurst(t *testing.T) {
 			if count(t, db, "SHOW server_version_num") < 150000 {
 				t.Skip("row counters can be flushed only from PostgreSQL 15 on")
 			}
-			store, claim := core.EngineOf(open(t, db)), claimOf("1")
+			store, claim := core.StoreOf(open(t, db)), claimOf("1")
 			db.SetMaxOpenConns(1)
 			exec(t, db, "ALTER TABLE held_messages SET (autovacuum_enabled = false)")
 			exec(t, db, statement)

@@ -12,7 +12,7 @@ import (
 // PostgreSQL server it has seen last. The server's start time cannot simply be compared with the attempt's, because a
 // promoted standby has started long before.
 //
-// The store looks at Open, after each timeout, and in the periodic statement of [Engine.HasHeld]. It may thus notice a
+// The store looks at Open, after each timeout, and in the periodic statement of [Store.HasHeld]. It may thus notice a
 // replacement late. That can give a message that really hangs one more attempt.
 
 // sighting is the server that the store has seen last.
@@ -52,9 +52,9 @@ func (s *Store) noteServer(id int64) {
 	}
 }
 
-// IsDownOrReplaced is [Engine.IsDown], but also reports true if the store has first seen the present server after the
+// IsDownOrReplaced is [Store.IsDown], but also reports true if the store has first seen the present server after the
 // given time. A restarted server counts as another one.
-func (e Engine) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
+func (e *Store) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
 	if e.lastServer.Load() == nil {
 		return e.isDown(ctx)
 	}

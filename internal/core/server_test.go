@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -36,7 +37,7 @@ func TestV23_ReadOnlyServer(t *testing.T) {
 			_ = conn.Close()
 		}
 		refused(t, db, deduplicator.ErrUnavailable, "primary")
-		if _, err := store.Process(t.Context(), claimOf("works"), nothing); !errors.Is(err, deduplicator.ErrUnavailable) {
+		if _, err := core.StoreOf(store).Process(t.Context(), claimOf("works"), nothing); !errors.Is(err, deduplicator.ErrUnavailable) {
 			t.Errorf("error %v, want %v", err, deduplicator.ErrUnavailable)
 		}
 		works(t, store)

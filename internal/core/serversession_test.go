@@ -56,7 +56,7 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, meth
 	must(job.ExecContext(t.Context(), "UPDATE locked SET n = 1"))(t)
 	claim, other := claimOf("slow"), claimOf("other")
 	if strings.Contains(path, "held") {
-		claim, other = heldClaim(t, store, "slow"), heldClaim(t, store, "other")
+		claim, other = heldClaim(t, core.StoreOf(store), "slow"), heldClaim(t, core.StoreOf(store), "other")
 	}
 
 	ctx, timeOut := context.WithCancelCause(t.Context())
@@ -83,12 +83,12 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, meth
 	go func() {
 		if strings.Contains(path, "group") {
 			claims := []core.Claim{claim, other}
-			result <- store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+			result <- core.StoreOf(store).ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
 				return 1, work(tx.Context(ctx, &claim), tx)
 			})
 			return
 		}
-		_, err := store.Process(ctx, claim, work)
+		_, err := core.StoreOf(store).Process(ctx, claim, work)
 		result <- err
 	}()
 	select {
@@ -99,7 +99,7 @@ func runawayStatement(t *testing.T, database *testdb.Database, path string, meth
 	case <-time.After(patience):
 		t.Fatal("the statement is still running")
 	}
-	if isNew, err := store.Process(t.Context(), claim, nothing); !isNew || err != nil {
+	if isNew, err := core.StoreOf(store).Process(t.Context(), claim, nothing); !isNew || err != nil {
 		t.Errorf("the next attempt: new %v, error %v", isNew, err)
 	}
 	noError(t, job.Commit()) // No other session was ended.
@@ -119,7 +119,7 @@ func TestSessionWithoutItsTransactionIsNotEnded(t *testing.T) {
 		}
 		return nil
 	}))
-	_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
 		return access.Run(ctx, func(tx access.Session) error {
 			var id int
 			noError(t, tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
@@ -145,7 +145,7 @@ func TestConnectionOfALostCommitIsGivenUp(t *testing.T) {
 		}
 		return nil
 	}))
-	must(store.Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
+	must(core.StoreOf(store).Process(t.Context(), claimOf("a"), func(ctx context.Context, _ *core.Tx) error {
 		defer silent.Store(true)
 		return access.Exec(ctx, "SELECT 1")
 	}))(t)
@@ -166,7 +166,7 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 	defer cancel()
 	result := make(chan error, 1)
 	go func() {
-		_, err := store.Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error {
+		_, err := core.StoreOf(store).Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error {
 			return access.Run(ctx, func(tx access.Session) error {
 				time.AfterFunc(200*time.Millisecond, cancel)
 				_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT pg_sleep(90)")
@@ -216,7 +216,7 @@ func (l lostSession) provoke(t *testing.T) (*core.Store, *sql.DB, *proxy) {
 	store := open(t, db)
 
 	armed.Store(true)
-	_, err := processLostKey(t.Context(), store)
+	_, err := processLostKey(t.Context(), core.StoreOf(store))
 	require.Error(t, err)
 	refused := network.refused.Load()
 	require.Eventually(t, func() bool { return network.refused.Load() > refused }, patience, 10*time.Millisecond,
@@ -338,7 +338,7 @@ func loseConnection(t *testing.T, database *testdb.Database, script string) {
 	returned := make(chan struct{})
 	go func() {
 		defer close(returned)
-		_, _ = store.Process(firstCtx, claimOf("a"), work) // It may repeat the work by itself.
+		_, _ = core.StoreOf(store).Process(firstCtx, claimOf("a"), work) // It may repeat the work by itself.
 	}()
 	select {
 	case <-returned:
@@ -346,7 +346,7 @@ func loseConnection(t *testing.T, database *testdb.Database, script string) {
 		t.Fatal("the attempt still waits for its connection")
 	}
 	require.Eventually(t, func() bool {
-		_, err := store.Process(t.Context(), claimOf("a"), work)
+		_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), work)
 		return err == nil
 	}, patience, 10*time.Millisecond, "the lost session still has the key")
 	testdb.Want(t, db, 1, "SELECT n FROM stock")
@@ -375,7 +375,7 @@ func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var doomed atomic.Int64
-	go store.Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error { //nolint:errcheck // It is cancelled.
+	go core.StoreOf(store).Process(ctx, claimOf("slow"), func(ctx context.Context, _ *core.Tx) error { //nolint:errcheck // It is cancelled.
 		return access.Run(ctx, func(tx access.Session) error {
 			var id int64
 			_ = tx.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id)

@@ -60,7 +60,7 @@ func TestOverdueRollbackKeepsADatabaseInMemory(t *testing.T) {
 	})
 	hooked.SetMaxOpenConns(1)
 	store := open(t, hooked)
-	_, err := store.Process(ctx, claimOf("slow"), func(ctx context.Context, tx *core.Tx) error {
+	_, err := core.StoreOf(store).Process(ctx, claimOf("slow"), func(ctx context.Context, tx *core.Tx) error {
 		_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT 'slow'")
 		return err
 	})
@@ -70,7 +70,7 @@ func TestOverdueRollbackKeepsADatabaseInMemory(t *testing.T) {
 
 func TestCommitThatTheDatabaseRefusesIsAnOrdinaryFailure(t *testing.T) {
 	t.Parallel()
-	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store *core.Store) {
 		exec(t, db, `CREATE TABLE seats (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); CREATE TABLE books (n int);
 			CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''the books do not balance''; END';
 			CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON books INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION refuse()`)
@@ -94,7 +94,7 @@ func TestCommitThatTheDatabaseRefusesIsAnOrdinaryFailure(t *testing.T) {
 // PgBouncer remembers a statement that the server has refused to prepare, and drops the client that prepares it again.
 func TestConnectionIsReplacedAfterAnIgnoredError(t *testing.T) {
 	t.Parallel()
-	onBothConnectors(t, func(t *testing.T, db *sql.DB, store core.Engine) {
+	onBothConnectors(t, func(t *testing.T, db *sql.DB, store *core.Store) {
 		db.SetMaxOpenConns(1)
 		for _, returnsSecondError := range []bool{true, false} {
 			var spoilt int
@@ -165,7 +165,7 @@ func TestTransactionThatMySQLRefusesToEndLeavesThePool(t *testing.T) {
 			store := open(t, db)
 			exec(t, db, "CREATE TABLE visits (n int)")
 			db.SetMaxOpenConns(1)
-			require.Error(t, tt.process(t.Context(), store, func(tx *core.Tx) error {
+			require.Error(t, tt.process(t.Context(), core.StoreOf(store), func(tx *core.Tx) error {
 				account.UseUp(t, testdb.Queries)
 				return tt.end(tx)
 			}))
@@ -195,7 +195,7 @@ func TestTransactionWhoseClaimAndRollbackMySQLRefusesLeavesThePool(t *testing.T)
 	exec(t, db, "CREATE TABLE visits (n int)")
 	db.SetMaxOpenConns(1)
 	isArmed.Store(true)
-	_, err := store.Process(t.Context(), claimOf("a"), nothing)
+	_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), nothing)
 	require.ErrorIs(t, err, core.ErrUnavailable)
 	account.Lift(t)
 	exec(t, db, "INSERT INTO visits VALUES (1)")

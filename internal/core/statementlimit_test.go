@@ -71,7 +71,7 @@ func TestStoreIsUnavailableOnlyWhileItsServerCanPrepareNoStatement(t *testing.T)
 		"the handler has marked the error":                   {permanentError{errTooManyStatements}, true, false},
 		"the handler has failed for another reason":          {sql.ErrNoRows, true, false},
 	} {
-		_, err := store.Process(t.Context(), claimOf(name), func(context.Context, *core.Tx) error {
+		_, err := core.StoreOf(store).Process(t.Context(), claimOf(name), func(context.Context, *core.Tx) error {
 			server.isFull.Store(c.staysFull)
 			return &core.WorkError{Err: c.err}
 		})

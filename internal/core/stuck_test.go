@@ -62,7 +62,7 @@ func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
 		db := sql.OpenDB(connector)
 		defer func() { noError(t, db.Close()) }()
 		store, started := open(t, db), time.Now()
-		_, err := store.Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
+		_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
 			connector.isOn.Store(true)
 			return sql.ErrNoRows
 		})
@@ -86,7 +86,7 @@ func TestRollbackThatWaitsForARunningStatementIsNotStuck(t *testing.T) {
 		}
 		return nil
 	}))
-	_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+	_, err := core.StoreOf(store).Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
 		go func() { _, _ = tx.ExecContext(context.Background(), "SELECT 'slow'") }()
 		wait.Receive(t, "the statement to run", running)
 		cancel()
@@ -118,7 +118,7 @@ func TestStatementThatAFailedHandlerLeavesRunningDelaysItOnlyUntilItsContextEnds
 
 	result := make(chan error, 1)
 	go func() {
-		_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+		_, err := core.StoreOf(store).Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
 			go func() { _, _ = tx.ExecContext(context.Background(), "SELECT 'LEFT RUNNING'") }()
 			<-sent
 			time.AfterFunc(time.Second, cancel) // By then the store is dealing with the error.
@@ -130,7 +130,7 @@ func TestStatementThatAFailedHandlerLeavesRunningDelaysItOnlyUntilItsContextEnds
 	require.ErrorIs(t, err, errHandler)
 	require.NotErrorIs(t, err, core.ErrStuck)
 	wait.Until(t, "a later attempt to take effect", func() bool {
-		isNew, _ := store.Process(t.Context(), claimOf("a"), nothing)
+		isNew, _ := core.StoreOf(store).Process(t.Context(), claimOf("a"), nothing)
 		return isNew
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -69,7 +70,7 @@ func TestStoreWorksInASchemaWithAnUnusualName(t *testing.T) {
 					store := teststore.Open(t, renamed.Open(t), deduplicator.Retention(time.Hour))
 					claim := teststore.Claim("a")
 					claim.Published = time.Now()
-					require.Equal(t, wantNew, testdb.Must(store.Process(t.Context(), claim, teststore.Nothing))(t))
+					require.Equal(t, wantNew, testdb.Must(core.StoreOf(store).Process(t.Context(), claim, teststore.Nothing))(t))
 					testdb.Must(store.Clean(t.Context(), claim.Handler))(t)
 				}
 			})

@@ -14,6 +14,7 @@ import (
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -31,7 +32,7 @@ func TestLateMessagesOfAnOutboxThatDoesNotRunAreCounted(t *testing.T) {
 		noError(t, outbox.Publish(delay.WithContext(t.Context(), delay.For(time.Hour)), tx,
 			"timeouts", message.NewMessage("late", nil), message.NewMessage("waiting", nil)))
 		noError(t, tx.Commit())
-		testdb.Exec(t, db, "UPDATE scheduled_messages SET due_at = "+store.Database().Dialect.FromNow(-time.Hour)+" WHERE uuid = 'late'")
+		testdb.Exec(t, db, "UPDATE scheduled_messages SET due_at = "+core.StoreOf(store).Database().Dialect.FromNow(-time.Hour)+" WHERE uuid = 'late'")
 
 		router := message.NewDefaultRouter(watermill.NopLogger{})
 		report := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), sdk.NewTracerProvider())

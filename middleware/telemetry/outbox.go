@@ -50,7 +50,7 @@ func (o *observer) isCovered() bool {
 		// Comparing the meters below could panic.
 		return false
 	}
-	for key := range core.EngineOf(o.store).Observers().Range {
+	for key := range core.StoreOf(o.store).Observers().Range {
 		if other, ok := key.(*observer); ok && other.meter == o.meter && !other.onlyFailures.Load() {
 			return true
 		}

@@ -20,6 +20,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -70,7 +71,7 @@ func TestMetricsTellStoresApart(t *testing.T) {
 	}
 	eu, us := run("eu", middleware.Permanent(errors.New("no such product"))), run("us", nil)
 	noError(t, operate.ChangeHandler(t.Context(), us, operate.Pause, "stock", "ann", ""))
-	failing := must(eu.Join(t.Context(), "stock", "orders"))(t)
+	failing := must(core.StoreOf(eu).Join(t.Context(), "stock", "orders"))(t)
 	defer failing.Leave()
 	failing.SetBreaker(membership.Breaker{Open: true})
 

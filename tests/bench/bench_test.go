@@ -13,6 +13,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -67,7 +68,7 @@ func BenchmarkPlugin(b *testing.B) {
 				if shards > 1 {
 					r.exec("CREATE TABLE hot (id integer PRIMARY KEY, n integer NOT NULL)")
 					r.exec("INSERT INTO hot (id, n) SELECT i, 0 FROM " + testdb.Numbers(20))
-					update := r.store.Database().Bind("UPDATE hot SET n = n + 1 WHERE id = ?")
+					update := core.StoreOf(r.store).Database().Bind("UPDATE hot SET n = n + 1 WHERE id = ?")
 					hot := func(ctx context.Context, tx *sql.Tx, _ *message.Message) error {
 						_, err := tx.ExecContext(ctx, update, 1+rand.IntN(20))
 						return err

@@ -17,6 +17,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -127,7 +128,7 @@ func (r *rig) sell(statements int) work {
 	if r.database.Driver.Dialect == sqldb.MySQL {
 		count = "ON DUPLICATE KEY UPDATE sold = sold + 1"
 	}
-	query := r.store.Database().Bind("INSERT INTO stock (id, sold) VALUES (?, 1) " + count)
+	query := core.StoreOf(r.store).Database().Bind("INSERT INTO stock (id, sold) VALUES (?, 1) " + count)
 	return func(ctx context.Context, tx *sql.Tx, msg *message.Message) (err error) {
 		for i := 0; i < statements && err == nil; i++ {
 			_, err = tx.ExecContext(ctx, query, msg.Metadata["entity"]+"/"+strconv.Itoa(i))
@@ -138,7 +139,7 @@ func (r *rig) sell(statements int) work {
 
 // insert is the work of a message that makes something new: a row with a random id.
 func (r *rig) insert() work {
-	query := r.store.Database().Bind("INSERT INTO effects (id) VALUES (?)")
+	query := core.StoreOf(r.store).Database().Bind("INSERT INTO effects (id) VALUES (?)")
 	return func(ctx context.Context, tx *sql.Tx, msg *message.Message) error {
 		_, err := tx.ExecContext(ctx, query, msg.UUID)
 		return err

@@ -98,7 +98,7 @@ func newScheduleRig(b *testing.B, to *topic, size int) *scheduleRig {
 	store := openAlone(b)
 	kafka := testdb.Must(kafkashard.NewPublisher(kafkashard.Config{Brokers: to.address.Kafka, Shards: to.address.Shards}, nil))(b)
 	b.Cleanup(func() { _ = kafka.Close() })
-	r := &scheduleRig{Publisher: kafka, b: b, db: store.Database().DB, topic: to.address.Name, published: make(chan publication, size)}
+	r := &scheduleRig{Publisher: kafka, b: b, db: store.DB(), topic: to.address.Name, published: make(chan publication, size)}
 	r.outbox = deduplicator.NewOutbox(store, r, deduplicator.OutboxLogger(watermill.NopLogger{}))
 	testdb.NoError(b, kafka.Publish(to.address.Name, keyedMessage())) // It connects.
 	return r

@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
@@ -32,9 +33,9 @@ func BenchmarkTables(b *testing.B) {
 	add("empty", "", openAlone(b), deduplicator.FromUUID())
 
 	full := openAlone(b)
-	testdb.Exec(b, full.Database().DB, full.Database().Bind("INSERT INTO {processed_messages} (consumer_name, message_key, processed_at) SELECT 'random', md5(i::text) AS k, now() FROM "+
+	testdb.Exec(b, full.DB(), core.StoreOf(full).Database().Bind("INSERT INTO {processed_messages} (consumer_name, message_key, processed_at) SELECT 'random', md5(i::text) AS k, now() FROM "+
 		testdb.Numbers(int(env.Number(b, "BENCH_KEYS", 1_000_000)))+" ORDER BY k"))
-	testdb.Exec(b, full.Database().DB, full.Database().Bind("VACUUM ANALYZE {processed_messages}"))
+	testdb.Exec(b, full.DB(), core.StoreOf(full).Database().Bind("VACUUM ANALYZE {processed_messages}"))
 	add("random", "empty", full, deduplicator.FromUUID())
 	add("growing", "empty", full, deduplicator.FromMetadata("ulid"))
 
@@ -48,7 +49,7 @@ func BenchmarkTables(b *testing.B) {
 	}
 
 	old := openAlone(b)
-	snapshot, err := old.Database().BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
+	snapshot, err := core.StoreOf(old).Database().BeginTx(b.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead})
 	r.check(err)
 	defer snapshot.Rollback() //nolint:errcheck // it has written nothing
 	var n int

@@ -21,6 +21,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -225,7 +226,7 @@ func (s *service) handle(msg *message.Message, behave message.NoPublishHandlerFu
 		return nil
 	}
 	middleware.AfterCommit(ctx, func() { s.applied.Add(1) })
-	insert := s.store.Database().Bind("INSERT INTO effects VALUES (?, ?, ?)")
+	insert := core.StoreOf(s.store).Database().Bind("INSERT INTO effects VALUES (?, ?, ?)")
 	_, err := middleware.Tx(ctx).ExecContext(ctx, insert, call, entity, numberOf(msg))
 	return err
 }

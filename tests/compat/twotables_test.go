@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -44,7 +45,7 @@ func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 		require.NoError(t, holder.Start())
 		require.True(t, bufio.NewScanner(output).Scan(), "the release has ended early, or holds no message in time")
 
-		testdb.Exec(t, db, "UPDATE processed_messages SET processed_at = "+store.Database().Dialect.FromNow(-24*time.Hour))
+		testdb.Exec(t, db, "UPDATE processed_messages SET processed_at = "+core.StoreOf(store).Database().Dialect.FromNow(-24*time.Hour))
 		require.EqualValues(t, 1, testdb.Must(store.Clean(ctx, "stock"))(t))
 		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM processed_messages WHERE message_key = 'second'")
 		require.ErrorIs(t, deduplicator.ForgetEntity(ctx, store, "stock", "a"), deduplicator.ErrEntityHeld)

@@ -18,15 +18,15 @@ import (
 func (q *quiet) trouble(t *testing.T) {
 	t.Helper()
 	testdb.NoError(t, operate.ChangeHandler(t.Context(), q.store, operate.Pause, "mail", "bob", ""))
-	member := testdb.Must(q.store.Join(t.Context(), "billing", "orders"))(t)
+	member := testdb.Must(core.StoreOf(q.store).Join(t.Context(), "billing", "orders"))(t)
 	t.Cleanup(member.Leave)
-	webhook := testdb.Must(q.store.Join(t.Context(), "webhook", "orders"))(t)
+	webhook := testdb.Must(core.StoreOf(q.store).Join(t.Context(), "webhook", "orders"))(t)
 	t.Cleanup(webhook.Leave)
 	open := []scheduler.OpenKey{{Key: hostile, Cause: hostile, Since: time.Now()}, {Key: longUUID, Since: time.Now()}}
 	membership.ReportOpenKeys(webhook, func(int) (int, []scheduler.OpenKey) { return 7, open })
 	member.SetBreaker(membership.Breaker{Open: true, Cause: "503 " + hostile, Since: time.Now()})
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
-		instances := testdb.Must(q.store.Instances(t.Context()))(t)
+		instances := testdb.Must(core.StoreOf(q.store).Instances(t.Context()))(t)
 		if slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.Breaker.Open }) &&
 			slices.ContainsFunc(instances, func(i membership.Instance) bool { return i.OpenKeys.Count > 0 }) {
 			return
@@ -55,7 +55,7 @@ func (p *tab) typeInto(selector, text string) {
 func TestOnCallActions(t *testing.T) {
 	t.Parallel()
 	q := newQuiet(t)
-	p, db := openTab(t, q.site), q.store.Database().DB
+	p, db := openTab(t, q.site), q.store.DB()
 	q.trouble(t)
 	click := func(selector, want string) {
 		t.Helper()
@@ -77,7 +77,7 @@ func TestOnCallActions(t *testing.T) {
 
 	q.hold(t)
 	claim := core.Claim{Handler: "billing", Key: "6"}
-	testdb.Must(q.store.Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t)
+	testdb.Must(core.StoreOf(q.store).Process(t.Context(), claim, func(context.Context, *core.Tx) error { return nil }))(t)
 	for key, want := range map[string]string{"6": "billing\tprocessed", "7": "has held it since", "<b>8": "<b>8 is unknown"} {
 		p.typeInto("#find", key)
 		p.submit("document.querySelector('#find').form.requestSubmit()", want)
@@ -91,7 +91,7 @@ func TestSecondOperatorsAnswerIsRefusedOnceTheCallWasMadeAgain(t *testing.T) {
 	t.Parallel()
 	q := newQuiet(t)
 	q.hold(t)
-	first, second, db := openTab(t, q.site), openTab(t, q.site), q.store.Database().DB
+	first, second, db := openTab(t, q.site), openTab(t, q.site), q.store.DB()
 	first.open(q.site + "message?id=1")
 	second.open(q.site + "message?id=1")
 	const didNotHappen = "document.querySelector('[name=happened][value=false]').click()"

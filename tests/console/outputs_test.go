@@ -5,13 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
 // refuse stores outputs for a topic, of which the first has failed.
 func (q *quiet) refuse(t *testing.T, topic string, outputs int) {
 	t.Helper()
-	db := q.store.Database()
+	db := core.StoreOf(q.store).Database()
 	attempts, cause := 4, "no such topic: "+hostile
 	for i := range outputs {
 		testdb.NoError(t, db.Write(t.Context(), "INSERT INTO output_messages"+
@@ -25,7 +26,7 @@ func (q *quiet) refuse(t *testing.T, topic string, outputs int) {
 func TestOperatorRetriesAndSkipsTheOutputsOfATopic(t *testing.T) {
 	t.Parallel()
 	q := newQuiet(t)
-	p, db := openTab(t, q.site), q.store.Database().DB
+	p, db := openTab(t, q.site), q.store.DB()
 	q.refuse(t, "odrers & <b>", 120)
 	q.refuse(t, "orders", 2)
 	click := func(selector, want string) {

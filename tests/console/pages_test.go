@@ -205,8 +205,8 @@ const hostile = "<script>alert(1)</script> \u202egnp.exe \x1b[2J"
 func (q *quiet) hold(t *testing.T) {
 	t.Helper()
 	held := core.Held{Topic: "orders", Entity: "order-7", Reason: deduplicator.Unknown, Error: "charge: nobody knows whether it took place", Message: message.NewMessage("7", []byte(hostile))}
-	err := q.store.Hold(t.Context(), core.Claim{Handler: "billing", Key: "7"}, held, 0)
-	db := q.store.Database()
+	err := core.StoreOf(q.store).Hold(t.Context(), core.Claim{Handler: "billing", Key: "7"}, held, 0)
+	db := core.StoreOf(q.store).Database()
 	_, other := db.ExecContext(t.Context(), "INSERT INTO external_effects (idempotency_key, consumer_name, message_key, effect, state, token, lease_until, attempts, first_tried_at)"+
 		" VALUES ('5f1c', 'billing', '7', 'charge', 'unknown', '', "+db.Dialect.Now()+", 1, "+db.Dialect.Now()+")")
 	if err := errors.Join(err, other); err != nil {
@@ -221,7 +221,7 @@ func (q *quiet) holdOdd(t *testing.T) {
 		{Reason: deduplicator.Permanent, Message: message.NewMessage(longUUID, nil)},
 		{Reason: deduplicator.Permanent, Message: message.NewMessage("two\nlines", nil), Entity: "order\n8"},
 	} {
-		testdb.NoError(t, q.store.Hold(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
+		testdb.NoError(t, core.StoreOf(q.store).Hold(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
 	}
 }
 
@@ -237,5 +237,5 @@ func TestOperatorSkipsAHeldMessageWhoseEntityHasALineBreak(t *testing.T) {
 	p.submit("document.querySelector('button[value=skip]').click()", "Skip 1 message?")
 	p.typeInto("textarea", "a test")
 	p.submit("document.querySelector('.confirm button').click()", "Done: 1 skipped")
-	testdb.Want(t, q.store.Database().DB, 1, "SELECT COUNT(*) FROM skipped_messages WHERE uuid LIKE 'two%'")
+	testdb.Want(t, q.store.DB(), 1, "SELECT COUNT(*) FROM skipped_messages WHERE uuid LIKE 'two%'")
 }

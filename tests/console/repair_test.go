@@ -25,7 +25,7 @@ import (
 func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	t.Parallel()
 	q := newQuiet(t)
-	p, db := openTab(t, q.site), q.store.Database().DB
+	p, db := openTab(t, q.site), q.store.DB()
 	testdb.Exec(t, db, "CREATE TABLE payments (payload text)")
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router := message.NewDefaultRouter(watermill.NopLogger{})

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -13,7 +14,7 @@ var longUUID = strings.Repeat("x", 250)
 // schedule stores a message that is late, three with odd UUIDs, and one that is due in three days.
 func (q *quiet) schedule(t *testing.T) {
 	t.Helper()
-	db := q.store.Database()
+	db := core.StoreOf(q.store).Database()
 	for uuid, wait := range map[string]time.Duration{
 		"timeout-7": -time.Hour, hostile: time.Hour, "two\nlines": 2 * time.Hour, longUUID: 3 * time.Hour, "reminder-7": 73 * time.Hour,
 	} {
@@ -27,7 +28,7 @@ func (q *quiet) schedule(t *testing.T) {
 func TestOperatorCancelsAScheduledMessage(t *testing.T) {
 	t.Parallel()
 	q := newQuiet(t)
-	p, db := openTab(t, q.site), q.store.Database().DB
+	p, db := openTab(t, q.site), q.store.DB()
 	q.schedule(t)
 	click := func(selector, want string) {
 		t.Helper()

@@ -23,6 +23,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -311,7 +312,7 @@ func TestInterruptedChainLeavesNoTransactionOpen(t *testing.T) {
 			stop()
 			s.wantNoOpenClaim()
 			// database/sql returns the connection of a cancelled background transaction asynchronously.
-			require.Eventually(t, func() bool { return s.store.Database().Stats().InUse == 0 }, 30*time.Second, 10*time.Millisecond)
+			require.Eventually(t, func() bool { return core.StoreOf(s.store).Database().Stats().InUse == 0 }, 30*time.Second, 10*time.Millisecond)
 			testdb.Want(t, s.admin, 0, "SELECT (SELECT COUNT(*) FROM processed_messages) - COUNT(*) FROM effects")
 			s.wantEffectsInOrder()
 		})

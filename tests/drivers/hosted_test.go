@@ -63,6 +63,6 @@ func TestAuroraReaderIsUnavailable(t *testing.T) {
 
 	teststore.Refused(t, db, deduplicator.ErrUnavailable, "takes no writes")
 	// A reader can lag, and still have a key that was deleted so that its message runs again.
-	duplicates := testdb.Must(core.EngineOf(store).Duplicates(t.Context(), []core.Claim{teststore.Claim("works")}))(t)
+	duplicates := testdb.Must(core.StoreOf(store).Duplicates(t.Context(), []core.Claim{teststore.Claim("works")}))(t)
 	require.Equal(t, []bool{false}, duplicates)
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -97,7 +98,7 @@ func (r knownRig) insertFour(ctx context.Context) error {
 func TestMigrationRunsBesideAHandlerThatPreparesAKnownQuery(t *testing.T) {
 	onKnown(t, driversOfServers, func(t *testing.T, r knownRig) {
 		countWaiting := countWaitingForPrices
-		if r.store.Database().Dialect == sqldb.MySQL {
+		if core.StoreOf(r.store).Database().Dialect == sqldb.MySQL {
 			countWaiting = "SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND state LIKE '%metadata lock'"
 		}
 		var migrating sync.WaitGroup

@@ -40,7 +40,7 @@ func joinStore(t *testing.T, pool *sql.DB) joinedStore {
 
 // handle calls handler in the transaction of a new message.
 func (j joinedStore) handle(ctx context.Context, handler func(context.Context) error) error {
-	_, err := j.store.Process(ctx, core.Claim{Handler: "prices", Key: rand.Text()}, func(ctx context.Context, tx *core.Tx) error {
+	_, err := core.StoreOf(j.store).Process(ctx, core.Claim{Handler: "prices", Key: rand.Text()}, func(ctx context.Context, tx *core.Tx) error {
 		call := core.NewCall(tx)
 		return call.End(ctx, handler(call.Context(ctx)))
 	})

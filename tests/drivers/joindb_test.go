@@ -38,7 +38,7 @@ func TestCopyOfPQWorksThroughJoinDB(t *testing.T) {
 	}
 	require.NoError(t, copyIn(t.Context()))
 	for _, result := range []error{errors.New("the attempt fails"), nil} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: "import", Key: "1"},
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "import", Key: "1"},
 			func(ctx context.Context, _ *core.Tx) error { return errors.Join(copyIn(ctx), result) })
 		require.ErrorIs(t, err, result)
 	}
@@ -65,7 +65,7 @@ func TestHandlerOutlivesACancelledPreparedStatementOfPQ(t *testing.T) {
 		return errors.Join(<-result, statement.Close())
 	}
 	for _, key := range []string{"first", "second"} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: "import", Key: key}, func(ctx context.Context, _ *core.Tx) error {
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "import", Key: key}, func(ctx context.Context, _ *core.Tx) error {
 			require.Error(t, middleware.RunInTx(ctx, db, sql.LevelDefault, optionalStep))
 			_, err := db.ExecContext(ctx, "INSERT INTO numbers VALUES (1)")
 			return err
@@ -129,7 +129,7 @@ func TestLoggingDriverOfPostgreSQLSeesNoErrorInASuccessfulWrite(t *testing.T) {
 	} {
 		wrapper.logged = new(atomic.Int32)
 		j, query := joinStore(t, sql.OpenDB(wrapper)), "INSERT INTO "+name+" VALUES (1), (2)"
-		testdb.Must(j.store.Database().ExecContext(t.Context(), "CREATE TABLE "+name+" (n integer)"))(t)
+		testdb.Must(core.StoreOf(j.store).Database().ExecContext(t.Context(), "CREATE TABLE "+name+" (n integer)"))(t)
 		write := func(ctx context.Context) error {
 			result := testdb.Must(j.db.ExecContext(ctx, query))(t)
 			_, err := result.LastInsertId()

@@ -137,7 +137,7 @@ func endTransactionEachWayAndWantSeal(t *testing.T, store *deduplicator.Store, o
 	harmless := []string{"DELETE FROM suspect_messages", "SAVEPOINT s;ROLLBACK TO SAVEPOINT s"}
 	acts := append(slices.Clone(harmless), "tx.Commit", "tx.Rollback", "COMMIT", "ROLLBACK", "BEGIN", "COMMIT;BEGIN",
 		"ROLLBACK;BEGIN", "ROLLBACK AND CHAIN", "CREATE TABLE IF NOT EXISTS other (n int)")
-	if store.Database().Dialect == sqldb.MySQL {
+	if core.StoreOf(store).Database().Dialect == sqldb.MySQL {
 		testdb.Exec(t, observer, "CREATE PROCEDURE own() BEGIN START TRANSACTION; COMMIT; END")
 		testdb.Exec(t, observer, "CREATE TABLE locks (id int PRIMARY KEY, n int)")
 		testdb.Exec(t, observer, "INSERT INTO locks SELECT i, 0 FROM "+testdb.Numbers(100))
@@ -189,7 +189,7 @@ func (c *sealCase) run() error {
 	for i := range claims {
 		claims[i] = core.Claim{Handler: c.t.Name(), Key: strconv.Itoa(i)}
 	}
-	return c.store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+	return core.StoreOf(c.store).ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
 		for i := range claims {
 			c.begun++
 			if i == offender {
@@ -279,7 +279,7 @@ func (c *sealCase) checkOutcome(err error) {
 
 // checkConnections checks that each connection of the pool commits an ordinary write.
 func (c *sealCase) checkConnections() {
-	db := c.store.Database()
+	db := core.StoreOf(c.store).Database()
 	size := db.Stats().MaxOpenConnections
 	for i := range size {
 		conn := testdb.Must(db.Conn(c.t.Context()))(c.t)
@@ -295,8 +295,8 @@ func (c *sealCase) checkConnections() {
 func checkIsolation(t *testing.T, store *deduplicator.Store, observer *sql.DB, want sql.IsolationLevel) {
 	t.Helper()
 	var got string
-	err := store.ProcessGroup(t.Context(), []core.Claim{{Handler: "level", Key: "a"}}, func(tx *core.Tx) (int, error) {
-		if store.Database().Dialect == sqldb.PostgreSQL {
+	err := core.StoreOf(store).ProcessGroup(t.Context(), []core.Claim{{Handler: "level", Key: "a"}}, func(tx *core.Tx) (int, error) {
+		if core.StoreOf(store).Database().Dialect == sqldb.PostgreSQL {
 			return 1, tx.QueryRowContext(t.Context(), "SHOW transaction_isolation").Scan(&got)
 		}
 		got = observedIsolation(t, tx, observer).String()

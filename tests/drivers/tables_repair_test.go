@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -180,13 +181,13 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	before := startClerk(t, mysql, underPlugin(rejectStale, middleware.Trail()))
 	require.Equal(t, 5, before.sendAndCountEffects(fiveOrdersAt(2)))
 	before.stop()
-	held := teststore.HeldClaim(t, before.store, "held")
+	held := teststore.HeldClaim(t, core.StoreOf(before.store), "held")
 	storeOutputs := func(c *clerk) {
 		now, later := message.NewMessage("now", []byte{0, 0xff}), message.NewMessage("later", nil)
 		later.Metadata.Set("_watermill_delayed_until", time.Now().Add(time.Hour).Format(time.RFC3339))
 		now.Metadata.Set(ordering.PartitionKeyMetadata, "7")
 		later.Metadata.Set(ordering.PartitionKeyMetadata, "7")
-		require.NoError(t, sqldb.InTx(t.Context(), c.store.Database().DB, nil, func(tx *sql.Tx) error {
+		require.NoError(t, sqldb.InTx(t.Context(), c.store.DB(), nil, func(tx *sql.Tx) error {
 			return deduplicator.NewOutbox(c.store, c, deduplicator.OutboxLogger(c)).Publish(t.Context(), tx, "parcels", now, later)
 		}))
 	}
@@ -209,11 +210,11 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	assert.Equal(t, 5, after.sendAndCountEffects(fiveOrdersAt(3)))
 	assert.Empty(t, after.logLinesAboutTables())
 
-	moved := testdb.Must(after.store.HeldOf(t.Context(), "stock", "held", 1))(t)
+	moved := testdb.Must(core.StoreOf(after.store).HeldOf(t.Context(), "stock", "held", 1))(t)
 	require.Len(t, moved, 1)
 	assert.True(t, moved[0].Message.Equals(held.Held.Message))
 	assert.Equal(t, held.Held.Reason, moved[0].Reason)
-	teststore.HeldClaim(t, after.store, "held later")
+	teststore.HeldClaim(t, core.StoreOf(after.store), "held later")
 	storeOutputs(after)
 	testdb.Want(t, postgres, 2, `SELECT COUNT(DISTINCT number) FROM output_messages WHERE topic = 'parcels' AND payload = '\x00ff'`)
 	testdb.Want(t, postgres, 2, "SELECT COUNT(DISTINCT id) FROM scheduled_messages WHERE topic = 'parcels'")

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
@@ -201,11 +202,11 @@ func TestLossOfSomeTablesGetsAWarning(t *testing.T) {
 	teststore.OnEach(t, func(t *testing.T, db *sql.DB) {
 		teststore.Works(t, teststore.Open(t, db))
 		dropTables(t, db, "scheduled_messages")
-		teststore.Warned(t, teststore.Open(t, db), "table scheduled_messages was missing and "+saysEmpty)
+		teststore.Warned(t, core.StoreOf(teststore.Open(t, db)), "table scheduled_messages was missing and "+saysEmpty)
 		require.NotContains(t, fmt.Sprint(teststore.Open(t, db).Warnings()), saysEmpty)
 
 		dropTables(t, db, allTables()[1:]...)
-		teststore.Warned(t, teststore.Open(t, db), "entity_versions")
+		teststore.Warned(t, core.StoreOf(teststore.Open(t, db)), "entity_versions")
 	})
 }
 

@@ -66,9 +66,9 @@ func TestV53_Galera(t *testing.T) {
 	}
 
 	// Another node's commit undoes a group after its last statement: nothing of it was committed, and its messages counted as done.
-	err = stores[0].ProcessGroup(t.Context(), []core.Claim{{Handler: "stock", Key: "undone"}}, func(tx *core.Tx) (int, error) {
+	err = core.StoreOf(stores[0]).ProcessGroup(t.Context(), []core.Claim{{Handler: "stock", Key: "undone"}}, func(tx *core.Tx) (int, error) {
 		_, err := tx.ExecContext(t.Context(), "UPDATE effects SET id = 'undone' WHERE id = '0'")
-		testdb.Exec(t, stores[1].Database().DB, "UPDATE effects SET id = 'other' WHERE id = '0'")
+		testdb.Exec(t, stores[1].DB(), "UPDATE effects SET id = 'other' WHERE id = '0'")
 		testdb.Await(t, db, galeraParts, "SELECT COUNT(*) FROM effects WHERE id = 'other'") // it has reached the first node
 		return 1, err
 	})
@@ -83,7 +83,7 @@ const galeraParts = 5
 // takeOnGalera has an effect of several writes, with a SELECT before each.
 func takeOnGalera(ctx context.Context, store *deduplicator.Store, id string) error {
 	for {
-		_, err := store.Process(ctx, core.Claim{Handler: "stock", Key: id}, func(ctx context.Context, tx *core.Tx) error {
+		_, err := core.StoreOf(store).Process(ctx, core.Claim{Handler: "stock", Key: id}, func(ctx context.Context, tx *core.Tx) error {
 			for range galeraParts {
 				var n int
 				if err := tx.QueryRowContext(ctx, "SELECT COUNT(*) FROM effects WHERE number = ?", 0).Scan(&n); err != nil {

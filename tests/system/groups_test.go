@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -43,7 +44,7 @@ func TestGroups(t *testing.T) {
 			for i := range 4 {
 				testdb.Exec(t, db, fmt.Sprintf("INSERT INTO shared (id, n) VALUES (%d, 0)", i))
 			}
-			insert := store.Database().Bind("INSERT INTO effects (event, entity, version, at) VALUES (?, ?, ?, ?)")
+			insert := core.StoreOf(store).Database().Bind("INSERT INTO effects (event, entity, version, at) VALUES (?, ?, ?, ?)")
 			var calls, failures, at atomic.Int64
 			var transactions sync.Map
 

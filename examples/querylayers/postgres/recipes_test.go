@@ -120,7 +120,7 @@ func TestDepositJoinsOnlyATransactionOfItsOwnPool(t *testing.T) {
 	store := openPGX(t, b, deduplicator.Isolation(repeatableRead)).store
 	handleOneMessage(t, store, func(ctx context.Context) error {
 		assert.ErrorContains(t, postgres.Deposit(ctx, b.pool, 1, 100), "another pool")
-		return postgres.Deposit(ctx, store.Database().DB, 1, 1)
+		return postgres.Deposit(ctx, store.DB(), 1, 1)
 	})
 	require.NoError(t, postgres.Deposit(t.Context(), b.pool, 1, 10))
 

@@ -86,7 +86,7 @@ func (c *consumer) startBackground(ctx context.Context) *background {
 func (c *consumer) cleanWhileLeader(ctx context.Context) {
 	// With a partitioned key table, never lengthen the pause. A partition can be truncated only during a limited period,
 	// and truncated keys are not counted as deleted, so the clean-up would look idle.
-	mayBackOff := !core.ConfigOf(c.config.Execution.Store.Store).Partitions
+	mayBackOff := !core.ConfigOf(c.config.Execution.Store).Partitions
 	for idlePause := cleanInterval; ctx.Err() == nil; {
 		pause := statusInterval
 		if c.member.IsLeader() {

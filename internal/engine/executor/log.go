@@ -210,7 +210,7 @@ type Protection struct {
 // ProtectionOf returns what an executor's policy and store provide.
 func ProtectionOf(e *Executor) Protection {
 	store, extractors := e.Policy.Store, e.Policy.Extractors
-	p := Protection{isolation: strings.ToLower(core.ConfigOf(store.Store).Isolation.String())}
+	p := Protection{isolation: strings.ToLower(core.ConfigOf(store).Isolation.String())}
 	unnamedGuards := len(e.Policy.Guards)
 	if extractors.Key != nil {
 		p.Guards = append(p.Guards, "deduplication")

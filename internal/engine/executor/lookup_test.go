@@ -18,7 +18,7 @@ func TestLookupDoesNotWaitForTheSlotOfItsOwnChain(t *testing.T) {
 	t.Parallel()
 	db := pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(testdb.Create(t, testdb.PGX).DSN))(t))
 	t.Cleanup(func() { _ = db.Close() })
-	store := core.EngineOf(testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.MaxTransactions(1)))(t))
+	store := core.StoreOf(testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.MaxTransactions(1)))(t))
 	chain := store.NewChain(time.Hour) // Its opened transaction must not expire by itself.
 	t.Cleanup(chain.Close)
 

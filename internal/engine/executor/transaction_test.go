@@ -36,7 +36,7 @@ func TestMessageWithAnUnknownEffectCountsAsHeldOnlyOnceItIsStored(t *testing.T) 
 			return nil
 		})))(t)
 		e := &Executor{
-			Policy: &Policy{Store: core.EngineOf(store), Extractors: Extractors{Key: deduplicator.FromUUID()}},
+			Policy: &Policy{Store: core.StoreOf(store), Extractors: Extractors{Key: deduplicator.FromUUID()}},
 			Route:  routerbind.Route{Handler: "stock"}, Member: ignoresWaits{}, Logger: watermill.NopLogger{}, Grace: time.Second,
 		}
 		ctx, cancel := context.WithCancel(t.Context())

@@ -72,7 +72,7 @@ func TestBackoffsAreNoPartOfAStatementsText(t *testing.T) {
 			return nil
 		}))
 		t.Cleanup(func() { testdb.NoError(t, db.Close()) })
-		store := core.EngineOf(testdb.Must(deduplicator.Open(t.Context(), db))(t))
+		store := core.StoreOf(testdb.Must(deduplicator.Open(t.Context(), db))(t))
 		holdAndRetry := func(key string, pause time.Duration) (distinct int) {
 			h := heldstore.Message{Reason: heldstore.Failed, Message: message.NewMessage(key, nil)}
 			testdb.NoError(t, store.HoldMessage(t.Context(), core.Claim{Handler: "stock", Key: key}, h, pause))

@@ -21,7 +21,7 @@ func TestHoldCheckReadsNoOtherLanesOnceTheFirstMessagesAreHeld(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db := testdb.Open(t, testdb.PGX)
-			table := core.EngineOf(testdb.Must(deduplicator.Open(t.Context(), db))(t)).Held()
+			table := core.StoreOf(testdb.Must(deduplicator.Open(t.Context(), db))(t)).Held()
 			testdb.NoError(t, sqldb.InTx(t.Context(), db, nil, func(tx *sql.Tx) error {
 				check := func() { testdb.Must(table.In(tx, "stock").LaneStates(t.Context(), waiters))(t) }
 				testdb.Must(tx.ExecContext(t.Context(), "SET LOCAL plan_cache_mode = force_generic_plan"))(t)

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
@@ -25,7 +26,7 @@ func TestRepairTakesALaneWithMoreMessagesThanAStatementHasParameters(t *testing.
 	}
 	testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
 		ctx, pool := t.Context(), database.Open(t)
-		db := testdb.Must(deduplicator.Open(ctx, pool))(t).Database()
+		db := core.StoreOf(testdb.Must(deduplicator.Open(ctx, pool))(t)).Database()
 		testdb.Exec(t, pool, "INSERT INTO held_messages (consumer_name, message_key, entity, position, reason, error, attempts,"+
 			" held_at, topic, uuid, metadata, payload, cause)"+
 			" SELECT 'stock', i, 'a', "+position+", 'behind', '', 0, '2020-01-01 00:00:00', '', '', '', '', ''"+

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/membership"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -56,7 +57,7 @@ func newHost(t *testing.T, db *sql.DB) *host {
 
 // join returns a member that is older than all later ones.
 func (h *host) join(handler string) *membership.Member {
-	m := must(h.store.Join(h.t.Context(), handler, "orders"))(h.t)
+	m := must(core.StoreOf(h.store).Join(h.t.Context(), handler, "orders"))(h.t)
 	h.t.Cleanup(m.Leave)
 	time.Sleep(2 * time.Millisecond)
 	return m
@@ -86,7 +87,9 @@ func (h *host) countStatements(text string, do func()) int {
 	return len(slices.DeleteFunc(h.statements, func(s string) bool { return !strings.Contains(s, text) }))
 }
 
-func (h *host) instances() []membership.Instance { return must(h.store.Instances(h.t.Context()))(h.t) }
+func (h *host) instances() []membership.Instance {
+	return must(core.StoreOf(h.store).Instances(h.t.Context()))(h.t)
+}
 
 // wantLeader also requires that the other member has given up a lease that it may have had.
 func wantLeader(t *testing.T, leader, other *membership.Member) {

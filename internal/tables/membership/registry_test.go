@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -20,8 +21,8 @@ func TestClockThatIsSetBackKeepsNoInstanceAlive(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		store := open(t, db)
 		exec(t, db, "INSERT INTO handler_instances (consumer_name, instance, service, topic, seen_at) VALUES ('stock', '0', 'another', '', "+
-			store.Database().Dialect.FromNow(18*24*time.Hour)+")")
-		member := must(store.Join(t.Context(), "stock", "orders"))(t)
+			core.StoreOf(store).Database().Dialect.FromNow(18*24*time.Hour)+")")
+		member := must(core.StoreOf(store).Join(t.Context(), "stock", "orders"))(t)
 		defer member.Leave()
 		if !member.IsLeader() {
 			t.Error("it waits for an instance that has ended")
@@ -50,7 +51,7 @@ func TestLeaveDuringABeat(t *testing.T) {
 		})
 		store := open(t, db)
 		for _, handler := range []string{"stock", "mail"} {
-			member := must(store.Join(t.Context(), handler, "orders"))(t)
+			member := must(core.StoreOf(store).Join(t.Context(), handler, "orders"))(t)
 			defer member.Leave()
 			if handler == "mail" {
 				armed.Store(true)

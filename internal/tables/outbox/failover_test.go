@@ -11,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -22,7 +23,7 @@ const noUUID, noEntity = "", ""
 // loseOutputsFrom leaves the table as a standby has it that lacks the outputs from a number on.
 func loseOutputsFrom(t *testing.T, store *deduplicator.Store, from int) {
 	t.Helper()
-	db := store.Database()
+	db := core.StoreOf(store).Database()
 	exec(t, db.DB, fmt.Sprint("DELETE FROM output_messages WHERE number >= ", from))
 	exec(t, db.DB, fmt.Sprintf(map[sqldb.Dialect]string{
 		sqldb.PostgreSQL: "ALTER TABLE output_messages ALTER COLUMN number RESTART WITH %d",
@@ -143,7 +144,7 @@ func TestClockThatIsSetBackBlocksNoOutput(t *testing.T) {
 		store, b := openStore(t, db), &broker{}
 		outbox := deduplicator.NewOutbox(store, b)
 		publish(t, db, outbox, "orders", newMessage("new", "a"), newMessage("refused", "b"), newMessage("keyless", noEntity))
-		ahead := store.Database().Dialect.FromNow(2 * time.Minute)
+		ahead := core.StoreOf(store).Database().Dialect.FromNow(2 * time.Minute)
 		exec(t, db, "UPDATE output_messages SET stored_at = "+ahead+", due_at = "+ahead)
 		exec(t, db, "UPDATE output_messages SET attempts = 2 WHERE uuid = 'refused'")
 		startRelay(t, outbox)

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -48,7 +49,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 		store := openStore(t, db)
 		db.SetMaxOpenConns(1)
 		analyze := "ANALYZE TABLE output_messages"
-		if store.Database().Dialect == sqldb.PostgreSQL {
+		if core.StoreOf(store).Database().Dialect == sqldb.PostgreSQL {
 			if count(t, db, "SHOW server_version_num") < 150000 {
 				t.Skip("row counters can be flushed only from PostgreSQL 15 on")
 			}
@@ -65,7 +66,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 			poll := outbox.New(store, "outbox", nil, nil).Poller("e1")
 			must(poll(t.Context()))(t)
 			for _, statistics := range []string{"stale", "fresh"} {
-				rows := rowsRead(t, store.Database(), func() { must(poll(t.Context()))(t) })
+				rows := rowsRead(t, core.StoreOf(store).Database(), func() { must(poll(t.Context()))(t) })
 				if rows > limit || rows == 0 && c.consumer == "outbox" {
 					t.Errorf("%s, %s statistics: a poll read %d rows of %d", c.name, statistics, rows, backlog)
 				}
@@ -125,7 +126,7 @@ func TestLateCommitIsFoundAmongManyGaps(t *testing.T) {
 		for i := range int64(1400) {
 			published = append(published, last-2*i)
 		}
-		dialect := store.Database().Dialect
+		dialect := core.StoreOf(store).Database().Dialect
 		exec(t, db, dialect.Rebind(dialect.ChangeRows("output_messages", "number", "")), dialect.Numbers(published))
 		for range 6 {
 			must(poll(t.Context()))(t)
@@ -150,7 +151,7 @@ func TestFirstPollSkipsTheBacklogOfAnotherOutbox(t *testing.T) {
 	storeDueOutputs(t, db, "outbox", "orders", "CONCAT('e', i)", own)
 	storeDueOutputs(t, db, "other", "broken", "CONCAT('e', i)", others)
 	var found []int64
-	rows := rowsRead(t, store.Database(), func() {
+	rows := rowsRead(t, core.StoreOf(store).Database(), func() {
 		found = must(outbox.New(store, "outbox", nil, nil).Poller("e1")(t.Context()))(t)
 	})
 	slices.Sort(found)

@@ -14,6 +14,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
@@ -142,7 +143,7 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 			delayedMessage("first", "7", later), delayedMessage("second", "7", later), delayedMessage("other", "8", later))
 		makeDue(t, db)
 		tx, _ := cancel(t, db, store, "first")
-		if store.Database().Dialect != deduplicator.SQLite { // There the transaction blocks all writers.
+		if core.StoreOf(store).Database().Dialect != deduplicator.SQLite { // There the transaction blocks all writers.
 			noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
 		}
@@ -183,7 +184,7 @@ func TestDueTimeIsNeverBeforeTheGivenTime(t *testing.T) {
 			msg.Metadata[delay.DelayedUntilKey], msg.Metadata[delay.DelayedForKey] = c.until, c.duration
 			publish(t, db, box, "orders", msg)
 			due := c.due
-			if openStore(t, db).Database().Dialect == deduplicator.PostgreSQL {
+			if core.StoreOf(openStore(t, db)).Database().Dialect == deduplicator.PostgreSQL {
 				due += "+00"
 			}
 			testdb.Want(t, db, 1, fmt.Sprintf("%s WHERE uuid = '%d' AND due_at = '%s'", countScheduled, i, due))
@@ -306,7 +307,7 @@ func TestCancellingAListReadsOnlyItsRows(t *testing.T) {
 	for name, key := range map[string]string{"own UUIDs": "CONCAT('u', i)", "one UUID": "'u'"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			db := openStore(t, testdb.Open(t, testdb.MySQL)).Database()
+			db := core.StoreOf(openStore(t, testdb.Open(t, testdb.MySQL))).Database()
 			db.SetMaxOpenConns(1)
 			exec(t, db.DB, "INSERT INTO scheduled_messages (consumer_name, entity, topic, message_key, uuid, metadata,"+
 				" payload, stored_at, due_at) SELECT 'outbox', '', 'orders', "+key+", '', '{}', '',"+

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -41,8 +42,8 @@ func TestSharedPollReadsNoBacklog(t *testing.T) {
 			analyze = "ANALYZE "
 		}
 		s := newService(t, db, 2)
-		defer testdb.Must(s.other.Join(t.Context(), "another", ""))(t).Leave() // Or its rows are counted as orphans.
-		s.store.Database().SetMaxOpenConns(1)
+		defer testdb.Must(core.StoreOf(s.other).Join(t.Context(), "another", ""))(t).Leave() // Or its rows are counted as orphans.
+		core.StoreOf(s.store).Database().SetMaxOpenConns(1)
 		s.awaitSleep()
 
 		const held = "held_messages (message_key, position, reason, attempts, error, held_at"
@@ -60,9 +61,9 @@ func TestSharedPollReadsNoBacklog(t *testing.T) {
 		}
 		for _, statistics := range []string{"SELECT 1", analyze + "held_messages, output_messages, scheduled_messages"} {
 			testdb.Exec(t, db, statistics)
-			before := rowsRead(t, s.store.Database())
+			before := rowsRead(t, core.StoreOf(s.store).Database())
 			s.awaitSleep()
-			if read := rowsRead(t, s.store.Database()) - before; read >= backlog {
+			if read := rowsRead(t, core.StoreOf(s.store).Database()) - before; read >= backlog {
 				t.Errorf("after %s, the polls have read %d rows", statistics, read)
 			}
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/preflight"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
@@ -147,11 +148,11 @@ func TestKeyOfEachTableIsChecked(t *testing.T) {
 				exec(t, db, strings.ReplaceAll(statement+" ", " T ", " "+table+" "))
 			}
 		}
-		require.Equal(t, tables, warnedTables(must(preflight.ChangedKeys(t.Context(), store.Database(), schema.Latest()))(t)))
+		require.Equal(t, tables, warnedTables(must(preflight.ChangedKeys(t.Context(), core.StoreOf(store).Database(), schema.Latest()))(t)))
 
 		const named = "table processed_messages lacks its primary key (message_key, consumer_name)"
 		if database.Driver.Dialect == sqldb.PostgreSQL {
-			wantWarning(t, open(t, db), named)
+			wantWarning(t, core.StoreOf(open(t, db)), named)
 		} else { // These cannot prepare the store's statements.
 			wantOpenRefused(t, db, deduplicator.ErrSchema, named, "databases.md#a-changed-primary-key")
 		}
@@ -165,7 +166,7 @@ func TestKeysAreFoundInTheSchemaOfThePrefix(t *testing.T) {
 		options := []deduplicator.Option{deduplicator.Prefix(prefix), deduplicator.MinimalTables()}
 		store := open(t, db, options...)
 		require.Empty(t, warnedTables(store.Warnings()))
-		exec(t, db, "CREATE UNIQUE INDEX other ON "+store.Database().Table(versions)+" (entity)")
+		exec(t, db, "CREATE UNIQUE INDEX other ON "+core.StoreOf(store).Database().Table(versions)+" (entity)")
 		require.Equal(t, []string{prefix + versions}, warnedTables(open(t, db, options...).Warnings()))
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -21,7 +22,7 @@ func TestHarmfulSettingsAreRefused(t *testing.T) {
 		settings["sql_mode"] = "EMPTY_STRING_IS_NULL"
 		settings["sql_safe_updates"] = "ON"
 	} else {
-		wantWarning(t, open(t, database.With(t, "sql_safe_updates", "1").Open(t)), "sql_safe_updates")
+		wantWarning(t, core.StoreOf(open(t, database.With(t, "sql_safe_updates", "1").Open(t))), "sql_safe_updates")
 	}
 	if count(t, database.Open(t), "SELECT @@log_bin") == 1 {
 		settings["binlog_format"] = "STATEMENT"
@@ -38,19 +39,19 @@ func TestRiskySettingsAreReported(t *testing.T) {
 	t.Parallel()
 	postgres, mysql := testdb.Create(t, testdb.PGX), testdb.Create(t, testdb.MySQL)
 	open(t, mysql.Open(t))
-	wantWarning(t, open(t, postgres.With(t, "synchronous_commit", "off").Open(t)), "synchronous_commit")
-	wantWarning(t, open(t, postgres.Open(t), deduplicator.MaxTransactions(testdb.PoolSize)), "MaxTransactions")
-	wantWarning(t, open(t, mysql.With(t, "completion_type", "'RELEASE'").Open(t)), "completion_type")
+	wantWarning(t, core.StoreOf(open(t, postgres.With(t, "synchronous_commit", "off").Open(t))), "synchronous_commit")
+	wantWarning(t, core.StoreOf(open(t, postgres.Open(t), deduplicator.MaxTransactions(testdb.PoolSize))), "MaxTransactions")
+	wantWarning(t, core.StoreOf(open(t, mysql.With(t, "completion_type", "'RELEASE'").Open(t))), "completion_type")
 	db := postgres.Open(t)
 	exec(t, db, "ALTER TABLE processed_messages SET UNLOGGED")
-	wantWarning(t, open(t, db), "unlogged table processed_messages")
+	wantWarning(t, core.StoreOf(open(t, db)), "unlogged table processed_messages")
 }
 
 func TestTablesThatCannotRollBackAreNoticed(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQL)
 	exec(t, db, "CREATE TABLE effects (n int) ENGINE = MyISAM")
-	wantWarning(t, open(t, db), `"effects" (MyISAM)`)
+	wantWarning(t, core.StoreOf(open(t, db)), `"effects" (MyISAM)`)
 	exec(t, db, "ALTER TABLE processed_messages ENGINE = MyISAM")
 	wantOpenRefused(t, db, deduplicator.ErrSchema, "processed_messages (MyISAM)")
 }
@@ -60,8 +61,8 @@ func TestIdentitiesOutOfOrderAreNoticed(t *testing.T) {
 	database := testdb.Create(t, testdb.PGX)
 	db := database.Open(t)
 	store := open(t, db)
-	heldClaim(t, store, "a")
-	heldClaim(t, store, "b")
+	heldClaim(t, core.StoreOf(store), "a")
+	heldClaim(t, core.StoreOf(store), "b")
 	exec(t, db, "DELETE FROM held_messages WHERE id = 1")
 	for _, pool := range []*sql.DB{db, database.With(t, "role", writer(t, database)).Open(t)} {
 		for _, restart := range []string{"1", "2"} {
@@ -73,7 +74,7 @@ func TestIdentitiesOutOfOrderAreNoticed(t *testing.T) {
 	}
 	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM held_messages")
 	exec(t, db, "ALTER TABLE output_messages ALTER number SET CACHE 100")
-	wantWarning(t, open(t, db), "CACHE 1")
+	wantWarning(t, core.StoreOf(open(t, db)), "CACHE 1")
 }
 
 // Connections that lose what is written, or read what may be undone.

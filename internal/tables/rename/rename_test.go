@@ -30,13 +30,13 @@ func TestLargeScheduleIsMovedInBatches(t *testing.T) {
 			}
 			return nil
 		})))(t)
-		due := store.Database().Dialect.FromNow(0)
+		due := core.StoreOf(store).Database().Dialect.FromNow(0)
 		testdb.Exec(t, db, "INSERT INTO scheduled_messages"+
 			" (consumer_name, entity, topic, message_key, uuid, metadata, payload, stored_at, due_at)"+
 			" SELECT 'old', '', 'timeouts', i, i, '{}', '', "+due+", "+due+" FROM "+testdb.Numbers(rows))
 		entry := &audit.Entry{Action: rename.Action}
 		for _, table := range rename.Tables() {
-			testdb.NoError(t, table.Move(t.Context(), store.Database(), entry, rename.Names{From: "old", To: "new"}))
+			testdb.NoError(t, table.Move(t.Context(), core.StoreOf(store).Database(), entry, rename.Names{From: "old", To: "new"}))
 		}
 		testdb.Want(t, db, rows, "SELECT COUNT(*) FROM scheduled_messages WHERE consumer_name = 'new'")
 		if moves.Load() < 3 {
@@ -59,7 +59,7 @@ func TestOnlyAMergeSearchesForKeysOfBothNames(t *testing.T) {
 		})))(t)
 		move := func(from, to string) {
 			for _, table := range rename.Tables() {
-				testdb.NoError(t, table.Move(t.Context(), store.Database(), &audit.Entry{Action: rename.Action}, rename.Names{From: from, To: to}))
+				testdb.NoError(t, table.Move(t.Context(), core.StoreOf(store).Database(), &audit.Entry{Action: rename.Action}, rename.Names{From: from, To: to}))
 			}
 		}
 		testdb.Exec(t, db, "INSERT INTO entity_versions (consumer_name, entity, version) VALUES ('a', '7', 1), ('b', '7', 2)")
@@ -75,7 +75,7 @@ func TestNewNameWithAnInvisibleEndIsRefused(t *testing.T) {
 	t.Parallel()
 	store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
 	plan := func(from, to string) error {
-		_, err := core.EngineOf(store).Renamer().Plan(t.Context(), from, to)
+		_, err := core.StoreOf(store).Renamer().Plan(t.Context(), from, to)
 		return err
 	}
 	for _, name := range []string{"pay\r", "pay\n", " pay", "pay\t", "pay\u00a0", "\ufeffpay", "pay\u200b", "pay\x1a"} {
@@ -86,6 +86,6 @@ func TestNewNameWithAnInvisibleEndIsRefused(t *testing.T) {
 	}
 	require.NoError(t, plan("billing", "Send invoice to café"))
 
-	testdb.Must(rename.Acquire(t.Context(), store.Database(), rename.Names{From: "billing", To: "pay\r"}))(t)
+	testdb.Must(rename.Acquire(t.Context(), core.StoreOf(store).Database(), rename.Names{From: "billing", To: "pay\r"}))(t)
 	require.NoError(t, plan("billing", "pay\r"), "a rename that an earlier release has begun can finish")
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
@@ -63,7 +64,7 @@ func rowsReadByClean(t *testing.T, table string, n, step int) int {
 	db.SetMaxOpenConns(1)
 	store := open(t, db, deduplicator.Retention(day))
 	exec(t, db, "ALTER TABLE "+table+" SET (autovacuum_enabled = false)")
-	insertOldRows(t, store.Database(), table, n, step)
+	insertOldRows(t, core.StoreOf(store).Database(), table, n, step)
 	exec(t, db, "ANALYZE "+table)
 
 	backup := must(other.BeginTx(t.Context(), &sql.TxOptions{Isolation: sql.LevelRepeatableRead}))(t)
@@ -83,12 +84,12 @@ func TestBatchesDeleteAllOldRowsAndNoOthers(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		store := open(t, db, deduplicator.Retention(day))
 		const n = 3500
-		insertOldRows(t, store.Database(), "processed_messages", n, 1)
-		insertOldRows(t, store.Database(), "trail", n, 0)
-		insertOldRows(t, store.Database(), "external_effects", n, 1001)
+		insertOldRows(t, core.StoreOf(store).Database(), "processed_messages", n, 1)
+		insertOldRows(t, core.StoreOf(store).Database(), "trail", n, 0)
+		insertOldRows(t, core.StoreOf(store).Database(), "external_effects", n, 1001)
 		exec(t, db, "UPDATE processed_messages SET processed_at = '1001-02-03 04:05:06.789' WHERE message_key LIKE '1%'")
 		exec(t, db, "UPDATE processed_messages SET consumer_name = 'other' WHERE message_key = '2000'")
-		exec(t, db, "UPDATE processed_messages SET processed_at = "+store.Database().Dialect.Now()+" WHERE message_key = '3000'")
+		exec(t, db, "UPDATE processed_messages SET processed_at = "+core.StoreOf(store).Database().Dialect.Now()+" WHERE message_key = '3000'")
 		exec(t, db, "UPDATE external_effects SET state = 'unknown' WHERE message_key = '1500'")
 
 		require.EqualValues(t, 3*n-3, must(store.Clean(t.Context(), "stock"))(t))
@@ -138,7 +139,7 @@ func TestCleanReturnsAlthoughRowsExpireAsFastAsItDeletesThem(t *testing.T) {
 		if database.Driver == testdb.SQLite {
 			database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
 		}
-		db := open(t, database.Open(t)).Database()
+		db := core.StoreOf(open(t, database.Open(t))).Database()
 		var batches atomic.Int64
 		wantTwoInstancesToClean(t, db, wait.Limit(), func() *sql.DB {
 			var isTrailBatch atomic.Bool
@@ -166,7 +167,7 @@ func TestTwoInstancesCleanWhileAThousandRowsExpireEachSecond(t *testing.T) {
 		if database.Driver == testdb.SQLite {
 			database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
 		}
-		db := open(t, database.Open(t), deduplicator.Retention(day)).Database()
+		db := core.StoreOf(open(t, database.Open(t), deduplicator.Retention(day))).Database()
 		const first, seconds = 10_000, 180
 		began := time.Now().Add(-expiry)
 		at := db.Dialect.FromEpoch(fmt.Sprintf("%d + (i - %d) * 1000", began.UnixMicro(), first))
@@ -204,11 +205,11 @@ func TestLaterBatchesUseTheIndex(t *testing.T) {
 			}
 			return nil
 		})
-		insertOldRows(t, store.Database(), "processed_messages", 2500, 1)
+		insertOldRows(t, core.StoreOf(store).Database(), "processed_messages", 2500, 1)
 		must(open(t, db, deduplicator.Retention(day)).Clean(t.Context(), "stock"))(t)
 		require.NotEmpty(t, statements)
 
-		insertOldRows(t, store.Database(), "processed_messages", 20_000, 1)
+		insertOldRows(t, core.StoreOf(store).Database(), "processed_messages", 20_000, 1)
 		plan := plans[database.Driver]
 		exec(t, plain, plan.analyze+"processed_messages")
 		for _, statement := range statements {

@@ -41,7 +41,7 @@ func TestHistoryIsAdmittedOnlyWhileNoKeyCanHaveBeenDeleted(t *testing.T) {
 		{"past", now, true},
 		{"without keys", now.AddDate(-1, 0, 0), false},
 	} {
-		_, err := store.Process(t.Context(), core.Claim{Handler: c.handler, Key: fmt.Sprint(i), Published: c.published}, nothing)
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: c.handler, Key: fmt.Sprint(i), Published: c.published}, nothing)
 		if c.admitted && err != nil || !c.admitted && !errors.Is(err, deduplicator.ErrTooOld) {
 			t.Errorf("%+v: error %v", c, err)
 		}
@@ -51,7 +51,7 @@ func TestHistoryIsAdmittedOnlyWhileNoKeyCanHaveBeenDeleted(t *testing.T) {
 func TestFirstStartThatIsEvidentlyWrongIsRefused(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
-		now, dialect := time.Now(), open(t, db).Database().Dialect
+		now, dialect := time.Now(), core.StoreOf(open(t, db)).Database().Dialect
 		exec(t, db, "INSERT INTO processed_messages (consumer_name, message_key, processed_at) VALUES ('list', '1', "+dialect.FromNow(-48*time.Hour)+")")
 		for problem, option := range map[string]deduplicator.Option{
 			"has recorded a key": deduplicator.ReadHistory("list", now),
@@ -70,7 +70,7 @@ func TestFirstStartThatIsEvidentlyWrongIsRefused(t *testing.T) {
 func TestFirstStartThatIsTooOldForANewHandlerIsWarnedOf(t *testing.T) {
 	t.Parallel()
 	db, now := testdb.Open(t, testdb.SQLite), time.Now()
-	_, err := open(t, db).Process(t.Context(), core.Claim{Handler: "has run", Key: "1"}, nothing)
+	_, err := core.StoreOf(open(t, db)).Process(t.Context(), core.Claim{Handler: "has run", Key: "1"}, nothing)
 	noError(t, err)
 	store := open(t, db, deduplicator.Retention(week), deduplicator.ReadHistory("in time", now),
 		deduplicator.ReadHistory("has run", now.Add(-2*week)), deduplicator.ReadHistory("late", now.Add(-2*week)))
@@ -83,7 +83,7 @@ func TestFirstStartThatIsTooOldForANewHandlerIsWarnedOf(t *testing.T) {
 func TestHistoryOfAHandlerThatNobodyRunsIsWarnedOf(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 		now, logger := time.Now(), logs.NewRecorder()
-		t.Cleanup(must(open(t, db).Join(t.Context(), "elsewhere", "orders"))(t).Leave)
+		t.Cleanup(must(core.StoreOf(open(t, db)).Join(t.Context(), "elsewhere", "orders"))(t).Leave)
 		options := []deduplicator.Option{deduplicator.Retention(week)}
 		for _, handler := range []string{"list v1", "without the plugin", "elsewhere"} {
 			options = append(options, deduplicator.ReadHistory(handler, now))
@@ -100,7 +100,7 @@ func TestHistoryOfAHandlerThatNobodyRunsIsWarnedOf(t *testing.T) {
 		if len(logged) != 1 || !strings.Contains(logged[0].Err.Error(), `ReadHistory: no instance runs a handler "list v1"`) {
 			t.Errorf("the log has %v", logged)
 		}
-		_, err := store.Process(t.Context(), core.Claim{Handler: "list v2", Key: "1", Published: now.Add(-2 * week)}, nothing)
+		_, err := core.StoreOf(store).Process(t.Context(), core.Claim{Handler: "list v2", Key: "1", Published: now.Add(-2 * week)}, nothing)
 		if !errors.Is(err, deduplicator.ErrTooOld) || !strings.Contains(err.Error(), "ReadHistory") {
 			t.Errorf("an old message has the error %v", err)
 		}

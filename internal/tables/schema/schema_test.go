@@ -102,7 +102,7 @@ func TestOpenDoesNotWaitForHandlers(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		_, err := open(t, db).Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
+		_, err := core.StoreOf(open(t, db)).Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			defer cancel()
 			_, err := deduplicator.Open(ctx, db)

@@ -25,7 +25,7 @@ const pauseStock = "INSERT INTO handler_controls (consumer_name, paused, paused_
 // rig is a store that counts the statements which read the controls, including the poll.
 type rig struct {
 	*testing.T
-	store core.Engine
+	store *core.Store
 	reads atomic.Int32
 }
 
@@ -37,7 +37,7 @@ func newRig(t *testing.T, db *sql.DB) *rig {
 		}
 		return nil
 	})
-	r.store = core.EngineOf(testdb.Must(core.Open(t.Context(), counted, core.Config{Service: "shop"}))(t))
+	r.store = testdb.Must(core.Open(t.Context(), counted, core.Config{Service: "shop"}))(t)
 	return r
 }
 

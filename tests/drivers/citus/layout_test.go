@@ -53,11 +53,11 @@ func TestDistributingTheSchemaOfAnOpenStoreKeepsItsKeys(t *testing.T) {
 	s := newPlainSchema(t)
 	store := testdb.Must(deduplicator.Open(t.Context(), s.db))(t)
 	claims := []core.Claim{{Handler: "stock", Key: "1"}, {Handler: "stock", Key: "2"}}
-	require.True(t, testdb.Must(store.Process(t.Context(), claims[0], nothing))(t))
+	require.True(t, testdb.Must(core.StoreOf(store).Process(t.Context(), claims[0], nothing))(t))
 
 	testdb.Exec(t, s.db, "SELECT citus_schema_distribute($1::text::regnamespace)", s.Name)
-	require.False(t, testdb.Must(store.Process(t.Context(), claims[0], nothing))(t))
-	err := store.ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return len(claims), nil })
+	require.False(t, testdb.Must(core.StoreOf(store).Process(t.Context(), claims[0], nothing))(t))
+	err := core.StoreOf(store).ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return len(claims), nil })
 	require.ErrorIs(t, err, core.ErrRecorded)
 	require.Empty(t, testdb.Must(deduplicator.Open(t.Context(), s.db))(t).Warnings())
 }

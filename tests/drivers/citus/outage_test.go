@@ -58,7 +58,7 @@ func TestWorkerKilledBeforeTheCommitIsNoSuccess(t *testing.T) {
 	own, _ := s.workers(t)
 	claim := core.Claim{Handler: "stock", Key: "1"}
 	var restart func()
-	_, err := store.Process(t.Context(), claim, func(context.Context, *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), claim, func(context.Context, *core.Tx) error {
 		restart = s.kill(t, own)
 		return nil
 	})
@@ -69,7 +69,7 @@ func TestWorkerKilledBeforeTheCommitIsNoSuccess(t *testing.T) {
 
 	restart()
 	app.Await(t, "the stale connections to be replaced", func() bool {
-		isNew, err := store.Process(t.Context(), claim, nothing)
+		isNew, err := core.StoreOf(store).Process(t.Context(), claim, nothing)
 		require.True(t, isNew || err != nil, "the key was committed")
 		return isNew
 	})

@@ -25,7 +25,7 @@ func TestStoreKeepsItsPromises(t *testing.T) {
 		dsn := newTenant(t, testdb.PGX).With(t, "pool_max_conns", "6").DSN
 		pool := testdb.Must(pgxpool.New(t.Context(), dsn))(t)
 		t.Cleanup(pool.Close)
-		storetest.Test(t, testdb.Must(pgxstore.Open(t.Context(), pool))(t).Database().DB)
+		storetest.Test(t, testdb.Must(pgxstore.Open(t.Context(), pool))(t).DB())
 	})
 }
 
@@ -55,7 +55,7 @@ func TestGroupDoesNotWaitForALockOnTheWorker(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	claims := []core.Claim{{Handler: "stock", Key: "1"}, {Handler: "stock", Key: "2"}}
-	err := store.ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
+	err := core.StoreOf(store).ProcessGroup(ctx, claims, func(tx *core.Tx) (int, error) {
 		_, err := tx.ExecContext(ctx, take)
 		return 1, err
 	})
@@ -67,10 +67,10 @@ func TestDuplicateStopsWaitingAlthoughLockTimeoutStaysOnTheCoordinator(t *testin
 	db := newTenant(t, testdb.PGX).With(t, "lock_timeout", "1s").Open(t)
 	store := testdb.Must(deduplicator.Open(t.Context(), db))(t)
 	claim := core.Claim{Handler: "stock", Key: "1"}
-	_, err := store.Process(t.Context(), claim, func(context.Context, *core.Tx) error {
+	_, err := core.StoreOf(store).Process(t.Context(), claim, func(context.Context, *core.Tx) error {
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 		defer cancel()
-		_, err := store.Process(ctx, claim, nothing)
+		_, err := core.StoreOf(store).Process(ctx, claim, nothing)
 		require.ErrorIs(t, err, deduplicator.ErrUnavailable)
 		return ctx.Err()
 	})
@@ -84,11 +84,11 @@ func TestStatementThatOutlastsItsMessageIsEndedOnTheWorker(t *testing.T) {
 	claim := core.Claim{Handler: "stock", Key: "1"}
 	ctx, expire := context.WithCancel(t.Context())
 	defer expire()
-	_, err := store.Process(ctx, claim, func(_ context.Context, tx *core.Tx) error {
+	_, err := core.StoreOf(store).Process(ctx, claim, func(_ context.Context, tx *core.Tx) error {
 		time.AfterFunc(time.Second, expire)
 		_, err := tx.ExecContext(t.Context(), "SELECT pg_sleep(60) FROM stock")
 		return err
 	})
 	require.Error(t, err)
-	require.True(t, testdb.Must(store.Process(t.Context(), claim, nothing))(t))
+	require.True(t, testdb.Must(core.StoreOf(store).Process(t.Context(), claim, nothing))(t))
 }

@@ -212,7 +212,7 @@ func (g mysqlGroup) testConflicts(t *testing.T) {
 			testdb.Exec(t, other, "INSERT INTO stock VALUES (?, 0)", id)
 			const conflicts = 3
 			calls := 0
-			isNew, err := store.Process(t.Context(), claimOf(t.Name()), func(_ context.Context, tx *core.Tx) error {
+			isNew, err := core.StoreOf(store).Process(t.Context(), claimOf(t.Name()), func(_ context.Context, tx *core.Tx) error {
 				if calls++; calls > conflicts {
 					return nil
 				}
@@ -226,10 +226,10 @@ func (g mysqlGroup) testConflicts(t *testing.T) {
 			id := t.Name()
 			testdb.Exec(t, other, "INSERT INTO stock VALUES (?, 0)", id)
 			claims := []core.Claim{claimOf(t.Name())}
-			err := store.ProcessGroup(t.Context(), claims, func(tx *core.Tx) (int, error) { return 1, conflict(t, tx, at) })
+			err := core.StoreOf(store).ProcessGroup(t.Context(), claims, func(tx *core.Tx) (int, error) { return 1, conflict(t, tx, at) })
 			require.True(t, sqldb.Transient(err), "error %v, want a conflict", err)
 			testdb.Want(t, other, 1, "SELECT n FROM stock WHERE id = '"+id+"'")
-			require.NoError(t, store.ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return 1, nil }))
+			require.NoError(t, core.StoreOf(store).ProcessGroup(t.Context(), claims, func(*core.Tx) (int, error) { return 1, nil }))
 		})
 	}
 }
@@ -251,7 +251,7 @@ func (g mysqlGroup) testConflictingGroups(t *testing.T) {
 		running.Go(func() {
 			for group := range groups {
 				key := fmt.Sprint(worker, "-", group)
-				err := stores[worker%2].ProcessGroup(t.Context(), []core.Claim{claimOf(key)}, func(tx *core.Tx) (int, error) {
+				err := core.StoreOf(stores[worker%2]).ProcessGroup(t.Context(), []core.Claim{claimOf(key)}, func(tx *core.Tx) (int, error) {
 					_, err := tx.Exec("UPDATE stock SET n = n + 1 WHERE id = ?", group%3)
 					for i := 0; i < writes && err == nil; i++ {
 						_, err = tx.Exec("INSERT INTO effects VALUES (?)", fmt.Sprint(key, "-", i))
@@ -269,7 +269,7 @@ func (g mysqlGroup) testConflictingGroups(t *testing.T) {
 	require.Positive(t, committed.Load())
 	require.Less(t, int(committed.Load()), workers*groups, "there was no conflict")
 	for _, store := range stores {
-		pool := store.Database().DB
+		pool := store.DB()
 		testdb.Want(t, pool, int(committed.Load()), "SELECT COUNT(*) FROM processed_messages")
 		testdb.Want(t, pool, int(committed.Load())*writes, "SELECT COUNT(*) FROM effects")
 		testdb.Want(t, pool, 1, "SELECT @@autocommit")
@@ -296,13 +296,13 @@ func (g mysqlGroup) testAbandonedSession(t *testing.T) {
 		}
 		var err error
 		if path == "group" {
-			err = store.ProcessGroup(ctx, []core.Claim{claimOf(path)}, func(tx *core.Tx) (int, error) { return 1, work(ctx, tx) })
+			err = core.StoreOf(store).ProcessGroup(ctx, []core.Claim{claimOf(path)}, func(tx *core.Tx) (int, error) { return 1, work(ctx, tx) })
 		} else {
-			_, err = store.Process(ctx, claimOf(path), work)
+			_, err = core.StoreOf(store).Process(ctx, claimOf(path), work)
 		}
 		require.Error(t, err, path)
 		require.False(t, sqldb.LockTimeout(err), "%s: the statement has run to its end: %v", path, err)
-		require.True(t, must(store.Process(t.Context(), claimOf(path), nothing))(t), path)
+		require.True(t, must(core.StoreOf(store).Process(t.Context(), claimOf(path), nothing))(t), path)
 	}
 	require.NoError(t, job.Commit(), "another session was ended")
 }

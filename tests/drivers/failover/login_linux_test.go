@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
@@ -45,7 +46,7 @@ func TestStoreOnOpenDBStartsWhileTheFirstMachineIsLost(t *testing.T) {
 	t.Parallel()
 	dsn, first := onTwoMachines(t)
 	first.dropPackets()
-	isNew, err := openStore(t, stores.OpenDB, dsn).Process(t.Context(), claimOf("a"), nothing)
+	isNew, err := core.StoreOf(openStore(t, stores.OpenDB, dsn)).Process(t.Context(), claimOf("a"), nothing)
 	require.NoError(t, err)
 	require.True(t, isNew)
 }
@@ -54,9 +55,9 @@ func TestWaitForAConnectionNamesTheLostAddress(t *testing.T) {
 	t.Parallel()
 	dsn, first := onTwoMachines(t)
 	store := openStore(t, "pgx", dsn)
-	store.Database().SetMaxIdleConns(0)
+	core.StoreOf(store).Database().SetMaxIdleConns(0)
 	first.dropPackets()
-	_, err := store.Process(t.Context(), claimOf("a"), nothing)
+	_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), nothing)
 	require.ErrorIs(t, err, deduplicator.ErrUnavailable)
 	require.NotErrorIs(t, err, context.Canceled)
 	require.Regexp(t, "no connection was free.* are in use.*"+first.address().String(), text.Loggable(err).Error())
@@ -80,7 +81,7 @@ func TestFullPoolOfOpenDBOutlivesAnUnansweredLogin(t *testing.T) {
 		m = startMachine(t, must(net.Listen("tcp", "127.0.0.1:0"))(t), server)
 		return m.address().String()
 	})
-	db := openStoreOfSize(t, stores.OpenDB, database.DSN, 1).Database().DB
+	db := openStoreOfSize(t, stores.OpenDB, database.DSN, 1).DB()
 	only := must(db.Conn(t.Context()))(t)
 	waits := db.Stats().WaitCount
 	defer async.Background(t.Context(), func(ctx context.Context) { _ = db.PingContext(ctx) })()

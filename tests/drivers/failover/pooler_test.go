@@ -42,7 +42,7 @@ func wantTimeoutEndsOnlyItsOwnSession(t *testing.T, driver, dsn string, awaitSta
 	defer timeOut(nil)
 	result := make(chan error, 1)
 	go func() {
-		_, err := store.Process(ctx, claimOf(t.Name()), func(ctx context.Context, tx *core.Tx) error {
+		_, err := core.StoreOf(store).Process(ctx, claimOf(t.Name()), func(ctx context.Context, tx *core.Tx) error {
 			_, err := tx.ExecContext(context.WithoutCancel(ctx), "SELECT pg_sleep(3600)")
 			return err
 		})
@@ -51,7 +51,7 @@ func wantTimeoutEndsOnlyItsOwnSession(t *testing.T, driver, dsn string, awaitSta
 	awaitStatement()
 
 	calls := 0
-	isNew, err := store.Process(t.Context(), claimOf(t.Name()+" bystander"), func(context.Context, *core.Tx) error {
+	isNew, err := core.StoreOf(store).Process(t.Context(), claimOf(t.Name()+" bystander"), func(context.Context, *core.Tx) error {
 		calls++
 		timeOut(context.DeadlineExceeded)
 		select {
@@ -64,7 +64,7 @@ func wantTimeoutEndsOnlyItsOwnSession(t *testing.T, driver, dsn string, awaitSta
 	if !isNew || err != nil || calls != 1 {
 		t.Errorf("another transaction: new %v after %d calls, error %v", isNew, calls, err)
 	}
-	if isNew, err := store.Process(t.Context(), claimOf(t.Name()), nothing); !isNew || err != nil {
+	if isNew, err := core.StoreOf(store).Process(t.Context(), claimOf(t.Name()), nothing); !isNew || err != nil {
 		t.Errorf("the next attempt: new %v, error %v", isNew, err)
 	}
 }

@@ -71,7 +71,7 @@ func TestTimeoutDuringAPromotionUsesNoAttemptButALaterOneDoes(t *testing.T) {
 	require.True(t, isCalled())
 
 	pair.Promote()
-	await(t, "the new primary", func() bool { return !core.EngineOf(store).IsDown(t.Context()) })
+	await(t, "the new primary", func() bool { return !core.StoreOf(store).IsDown(t.Context()) })
 	timeouts := 0
 	for ; isCalled(); timeouts++ {
 		require.Less(t, timeouts, 3, "only two timeouts may be doubted")
@@ -84,8 +84,8 @@ func TestTimeoutDuringAPromotionUsesNoAttemptButALaterOneDoes(t *testing.T) {
 func TestStoreNoticesOnlyARestartThatFollowsTheGivenTime(t *testing.T) {
 	t.Parallel()
 	ctx, server := t.Context(), services.NewInstance(t, services.Postgres)
-	store := core.EngineOf(openStore(t, "pgx", server.Value()))
-	awaitSameServerSince := func(store core.Engine, since time.Time) {
+	store := core.StoreOf(openStore(t, "pgx", server.Value()))
+	awaitSameServerSince := func(store *core.Store, since time.Time) {
 		t.Helper()
 		await(t, "a response from the same server", func() bool { return !store.IsDownOrReplaced(ctx, since) })
 	}
@@ -100,7 +100,7 @@ func TestStoreNoticesOnlyARestartThatFollowsTheGivenTime(t *testing.T) {
 	// A user who may not read the server's start time can still open the store.
 	testdb.Exec(t, standby.Open(t, "pgx", server.Value()), "REVOKE EXECUTE ON FUNCTION pg_postmaster_start_time FROM PUBLIC;"+
 		"CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app")
-	restricted := core.EngineOf(openStore(t, "pgx", server.Value()+"&user=app"))
+	restricted := core.StoreOf(openStore(t, "pgx", server.Value()+"&user=app"))
 	require.False(t, must(restricted.HasHeld(ctx, "stock"))(t))
 	awaitSameServerSince(restricted, beforeRestart)
 }
@@ -108,10 +108,10 @@ func TestStoreNoticesOnlyARestartThatFollowsTheGivenTime(t *testing.T) {
 func TestRoleThatMayNotReadTheStartTimeDropsDuplicates(t *testing.T) {
 	t.Parallel()
 	ctx, server := t.Context(), services.NewInstance(t, services.Postgres)
-	trusted := core.EngineOf(openStore(t, "pgx", server.Value()))
+	trusted := core.StoreOf(openStore(t, "pgx", server.Value()))
 	testdb.Exec(t, standby.Open(t, "pgx", server.Value()), "REVOKE EXECUTE ON FUNCTION pg_postmaster_start_time FROM PUBLIC;"+
 		"CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app")
-	restricted := core.EngineOf(openStore(t, "pgx", server.Value()+"&user=app"))
+	restricted := core.StoreOf(openStore(t, "pgx", server.Value()+"&user=app"))
 
 	teststore.Works(t, restricted.Store)
 	claim := teststore.Claim("works")

@@ -46,7 +46,7 @@ func beginReplay(t *testing.T, store *deduplicator.Store) (deliver func(key stri
 	}
 	await(t, "a look-up that finds a duplicate", func() bool { // The reload that ends a stall may still be under way.
 		require.NoError(t, deliver(replayedKey))
-		return core.EngineOf(store).IsDuplicate(t.Context(), claimOf(replayedKey))
+		return core.StoreOf(store).IsDuplicate(t.Context(), claimOf(replayedKey))
 	})
 	for range 20 {
 		require.NoError(t, deliver(replayedKey))
@@ -83,7 +83,7 @@ func TestReplayRunsAReleasedKeyThatALaggingReplicaStillHas(t *testing.T) {
 	testdb.Want(t, pair.Standby, 1, "SELECT COUNT(*) FROM processed_messages")
 
 	proxy.nextToReplica.Store(true)
-	_, err := core.EngineOf(store).Duplicates(t.Context(), []core.Claim{claimOf(replayedKey)})
+	_, err := core.StoreOf(store).Duplicates(t.Context(), []core.Claim{claimOf(replayedKey)})
 	require.ErrorContains(t, err, "read-only", "a group's look-up")
 
 	proxy.nextToReplica.Store(true)

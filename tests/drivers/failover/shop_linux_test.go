@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -181,7 +182,7 @@ func (s *shop) runRouter(store *deduplicator.Store, w wiring) {
 			must(middleware.NewStaleRejection(store, orderID, version, logs))(t),
 		)
 	}
-	update := store.Database().Bind("UPDATE orders SET status = ? WHERE id = ?")
+	update := core.StoreOf(store).Database().Bind("UPDATE orders SET status = ? WHERE id = ?")
 	handle := func(msg *message.Message) (outputs []*message.Message, err error) {
 		ctx := msg.Context()
 		_, err = middleware.Tx(ctx).ExecContext(ctx, update, msg.Metadata["version"], msg.Metadata["order_id"])

@@ -17,13 +17,13 @@ func placeAnOlderMessage(r *rig) {
 	backlog := rows{handler: "'stock'", entity: "'" + r.name + "'", prefix: r.name, age: time.Hour}
 	r.filled.insert(r.T, "held_messages", backlog.numbered(1, r.filled.size/10))
 	waiter := heldstore.Waiter{Entity: r.name, ID: 1}
-	require.Zero(r, must(core.EngineOf(r.store).Held().ReservePlace(r.Context(), handler, waiter))(r))
+	require.Zero(r, must(core.StoreOf(r.store).Held().ReservePlace(r.Context(), handler, waiter))(r))
 }
 
 // workOnALongLane runs the statements for held messages that the plugin needs only after a crash, a race or a repeated
 // failure. It calls them itself, because events cannot reach them reliably. All messages of the lane are due.
 func workOnALongLane(r *rig) {
-	ctx, engine, lane := r.Context(), core.EngineOf(r.store), r.name
+	ctx, engine, lane := r.Context(), core.StoreOf(r.store), r.name
 	held := engine.Held()
 	backlog := rows{handler: "'stock'", entity: "'" + lane + "'", prefix: lane, age: time.Hour}
 	r.filled.insert(r.T, "held_messages", backlog.numbered(1, r.filled.size/5))
@@ -61,7 +61,7 @@ func workOnALongLane(r *rig) {
 		claim := core.Claim{Handler: handler, Key: first.Key}
 		testdb.NoError(r, engine.MarkSuspect(ctx, claim))
 		require.Equal(r, 1, must(engine.Crashes(ctx, claim))(r))
-		testdb.NoError(r, r.store.Clear(ctx, claim))
+		testdb.NoError(r, core.StoreOf(r.store).Clear(ctx, claim))
 
 		r.inTx(func(sqlTx *sql.Tx) error {
 			tx := held.In(sqlTx, handler)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -67,7 +68,7 @@ var earlyEnds = map[string]func(ctx context.Context, s *site) error{
 	"cancellation": func(ctx context.Context, _ *site) error { return cancelAttempt(ctx) },
 	"own rollback": func(ctx context.Context, _ *site) error { return middleware.Tx(ctx).Rollback() },
 	"deadlock on JoinDB": func(ctx context.Context, s *site) error {
-		db := middleware.JoinDB(s.store.Database().DB)
+		db := middleware.JoinDB(s.store.DB())
 		s.Cleanup(func() { _ = db.Close() })
 		_, err := db.ExecContext(ctx, "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
 		return err
@@ -124,7 +125,7 @@ func TestRequestsDeadlockLeavesNoTenantOnMySQL(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newSite(t, test.technique, mysqlTx)
-			db := s.store.Database().DB
+			db := s.store.DB()
 			if test.beginsOnJoinDB {
 				db = middleware.JoinDB(db)
 			}
@@ -142,7 +143,7 @@ func (s *site) expectNoTenantInPool() {
 	s.Helper()
 	// The transactions stay open until the test ends, so each gets another connection.
 	for range poolSize {
-		tx := testdb.Must(s.store.Database().BeginTx(s.Context(), nil))(s)
+		tx := testdb.Must(core.StoreOf(s.store).Database().BeginTx(s.Context(), nil))(s)
 		require.NoError(s, s.check(s.Context(), queryOn(tx), "request", noTenant))
 	}
 	assert.Empty(s, s.wrong)

@@ -59,7 +59,7 @@ func (s *site) open(w way) (*deduplicator.Store, repository) {
 		db.SetMaxIdleConns(poolSize)
 		store = testdb.Must(deduplicator.Open(ctx, db))(s)
 	}
-	db := store.Database().DB
+	db := store.DB()
 	s.Cleanup(func() { _ = db.Close() })
 
 	switch w.through {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -82,7 +83,7 @@ func (a *App) Plugin(options ...middleware.PluginOption) message.RouterPlugin {
 }
 
 // Bind rewrites the question marks in query to the database's placeholders.
-func (a *App) Bind(query string) string { return a.Store.Database().Bind(query) }
+func (a *App) Bind(query string) string { return core.StoreOf(a.Store).Database().Bind(query) }
 
 // Insert writes one effect.
 func (a *App) Insert(tx *sql.Tx, entity string, number int64) error {

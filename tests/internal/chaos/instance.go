@@ -16,6 +16,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
@@ -91,7 +92,7 @@ func (r *run) loseResponses(_ context.Context, e sqlhook.Event) error {
 // apply returns the function of a handler. It counts the event in its entity's account, and returns it as an output.
 func (r *run) apply(h handler, store *deduplicator.Store) message.HandlerFunc {
 	// MySQL assigns from left to right, so latest comes last.
-	update := store.Database().Bind("UPDATE accounts SET applied = applied + 1," +
+	update := core.StoreOf(store).Database().Bind("UPDATE accounts SET applied = applied + 1," +
 		" skips = skips + CASE WHEN latest + 1 < ? THEN 1 ELSE 0 END," +
 		" repeats = repeats + CASE WHEN latest >= ? THEN 1 ELSE 0 END, latest = ? WHERE handler = ? AND entity = ?")
 	return func(msg *message.Message) ([]*message.Message, error) {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -111,7 +112,7 @@ func (d *deployment) start(protect protection) *instance {
 	router.AddConsumerHandler(handlerName, d.queue, subscriber, func(msg *message.Message) error {
 		ctx := msg.Context()
 		middleware.AfterCommit(ctx, func() { i.applied.Add(1) })
-		_, err := middleware.Tx(ctx).ExecContext(ctx, store.Database().Bind("INSERT INTO applied VALUES (?)"), msg.Metadata["event_id"])
+		_, err := middleware.Tx(ctx).ExecContext(ctx, core.StoreOf(store).Database().Bind("INSERT INTO applied VALUES (?)"), msg.Metadata["event_id"])
 		return err
 	})
 	i.stop = routers.Run(d.t, router)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -118,7 +119,7 @@ func (p *pipeline) run(c consumer) (stop func()) {
 	store, router := testdb.Must(deduplicator.Open(p.Context(), db))(p), message.NewDefaultRouter(logs.ToTest(p))
 	p.protect(c, router, store, publisher, subscriber)
 
-	insert := store.Database().Bind("INSERT INTO orders (id, version) VALUES (?, ?)")
+	insert := core.StoreOf(store).Database().Bind("INSERT INTO orders (id, version) VALUES (?, ?)")
 	router.AddHandler(c.group+"-status", p.prefix+c.topic, subscriber, p.prefix+"invoices", publisher,
 		func(msg *message.Message) (outputs []*message.Message, err error) {
 			var e event

@@ -25,6 +25,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -239,7 +240,7 @@ func (r *rig) schedule(typeName string) batch {
 
 // fireTimers also changes the time in the metadata, or the outbox would schedule the messages again.
 func (r *rig) fireTimers() {
-	update := r.store.Database().Bind("UPDATE scheduled_messages SET due_at = stored_at, metadata = ? WHERE id = ")
+	update := core.StoreOf(r.store).Database().Bind("UPDATE scheduled_messages SET due_at = stored_at, metadata = ? WHERE id = ")
 	for _, id := range column(r.T, r.db, "SELECT id FROM scheduled_messages") {
 		metadata := column(r.T, r.db, "SELECT metadata FROM scheduled_messages WHERE id = "+id)[0]
 		require.Contains(r, metadata, "2100-")

@@ -19,6 +19,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -106,7 +107,7 @@ func (s *statusSite) startHandler(name string, version ordering.VersionFunc) (st
 			must(middleware.NewStaleRejection(store, app.Entity, version, logger)),
 		)
 	}
-	insert := store.Database().Bind("INSERT INTO states (consumer_name, order_id, era, version) VALUES (?, ?, ?, ?)")
+	insert := core.StoreOf(store).Database().Bind("INSERT INTO states (consumer_name, order_id, era, version) VALUES (?, ?, ?, ?)")
 	router.AddConsumerHandler(name, s.topic, subscriber, func(msg *message.Message) error {
 		ctx, fields := msg.Context(), msg.Metadata
 		_, err := middleware.Tx(ctx).ExecContext(ctx, insert, name, fields["entity"], fields["era"], fields["version"])

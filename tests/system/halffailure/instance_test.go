@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -120,14 +121,14 @@ func (in *instance) openStore(dsn string) {
 	testdb.NoError(t, err)
 	t.Cleanup(closePool)
 	in.store = store
-	db := store.Database().DB
+	db := store.DB()
 	in.count = func(ctx context.Context, query, arg string) (n int, err error) {
 		err = db.QueryRowContext(ctx, in.bind(query), arg).Scan(&n)
 		return n, err
 	}
 }
 
-func (in *instance) bind(query string) string { return in.store.Database().Bind(query) }
+func (in *instance) bind(query string) string { return core.StoreOf(in.store).Database().Bind(query) }
 
 // exec runs a statement in the transaction of ctx.
 func (in *instance) exec(ctx context.Context, query string, args ...any) (err error) {
