@@ -20,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -204,8 +205,8 @@ const hostile = "<script>alert(1)</script> \u202egnp.exe \x1b[2J"
 // hold holds a message whose payment may have taken place.
 func (q *quiet) hold(t *testing.T) {
 	t.Helper()
-	held := core.Held{Topic: "orders", Entity: "order-7", Reason: deduplicator.Unknown, Error: "charge: nobody knows whether it took place", Message: message.NewMessage("7", []byte(hostile))}
-	err := core.StoreOf(q.store).Hold(t.Context(), core.Claim{Handler: "billing", Key: "7"}, held, 0)
+	held := heldstore.Message{Topic: "orders", Entity: "order-7", Reason: deduplicator.Unknown, Error: "charge: nobody knows whether it took place", Message: message.NewMessage("7", []byte(hostile))}
+	err := core.StoreOf(q.store).HoldMessage(t.Context(), core.Claim{Handler: "billing", Key: "7"}, held, 0)
 	db := core.StoreOf(q.store).Database()
 	_, other := db.ExecContext(t.Context(), "INSERT INTO external_effects (idempotency_key, consumer_name, message_key, effect, state, token, lease_until, attempts, first_tried_at)"+
 		" VALUES ('5f1c', 'billing', '7', 'charge', 'unknown', '', "+db.Dialect.Now()+", 1, "+db.Dialect.Now()+")")
@@ -217,11 +218,11 @@ func (q *quiet) hold(t *testing.T) {
 // holdOdd holds a message with a long UUID, and one whose entity has a line break.
 func (q *quiet) holdOdd(t *testing.T) {
 	t.Helper()
-	for _, held := range []core.Held{
+	for _, held := range []heldstore.Message{
 		{Reason: deduplicator.Permanent, Message: message.NewMessage(longUUID, nil)},
 		{Reason: deduplicator.Permanent, Message: message.NewMessage("two\nlines", nil), Entity: "order\n8"},
 	} {
-		testdb.NoError(t, core.StoreOf(q.store).Hold(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
+		testdb.NoError(t, core.StoreOf(q.store).HoldMessage(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
 	}
 }
 

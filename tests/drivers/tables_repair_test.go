@@ -210,7 +210,7 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	assert.Equal(t, 5, after.sendAndCountEffects(fiveOrdersAt(3)))
 	assert.Empty(t, after.logLinesAboutTables())
 
-	moved := testdb.Must(core.StoreOf(after.store).HeldOf(t.Context(), "stock", "held", 1))(t)
+	moved := testdb.Must(core.StoreOf(after.store).Held().Lane(t.Context(), "stock", "held", 1))(t)
 	require.Len(t, moved, 1)
 	assert.True(t, moved[0].Message.Equals(held.Held.Message))
 	assert.Equal(t, held.Held.Reason, moved[0].Reason)

@@ -86,7 +86,7 @@ func TestLostOutputLetsNoNewOneOvertake(t *testing.T) {
 	on(t, func(t *testing.T, db *sql.DB) {
 		store := openStore(t, db)
 		for _, together := range []int{1, 3} {
-			o := outbox.New(store, fmt.Sprint("handler ", together), nil, nil)
+			o := outbox.New(core.StoreOf(store), fmt.Sprint("handler ", together), nil, nil)
 			commit := func(n int) []outbox.Output {
 				outputs := make([]outbox.Output, n)
 				for i := range outputs {
@@ -124,7 +124,7 @@ func TestReusedNumbersAreFoundBehindABacklog(t *testing.T) {
 			}
 			storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", backlog)
 			commit(10)
-			poll := outbox.New(store, "outbox", nil, nil).Poller("z")
+			poll := outbox.New(core.StoreOf(store), "outbox", nil, nil).Poller("z")
 			must(poll(t.Context()))(t)
 			loseOutputsFrom(t, store, backlog+1)
 			commit(stored)

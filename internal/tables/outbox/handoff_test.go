@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/outbox"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
@@ -48,7 +49,7 @@ func newHandoffRig(t *testing.T, db *sql.DB) *handoffRig {
 		msg.UUID = string(msg.Payload)
 		return nil
 	}}
-	r.outbox = outbox.New(r.store, "outbox", r.broker, r.logger)
+	r.outbox = outbox.New(core.StoreOf(r.store), "outbox", r.broker, r.logger)
 	t.Cleanup(r.outbox.Wait)
 	return r
 }

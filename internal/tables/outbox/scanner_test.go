@@ -63,7 +63,7 @@ func TestPollCostIsIndependentOfTheBacklog(t *testing.T) {
 		} {
 			exec(t, db, "TRUNCATE output_messages")
 			storeDueOutputs(t, db, c.consumer, "orders", c.entity, backlog)
-			poll := outbox.New(store, "outbox", nil, nil).Poller("e1")
+			poll := outbox.New(core.StoreOf(store), "outbox", nil, nil).Poller("e1")
 			must(poll(t.Context()))(t)
 			for _, statistics := range []string{"stale", "fresh"} {
 				rows := rowsRead(t, core.StoreOf(store).Database(), func() { must(poll(t.Context()))(t) })
@@ -83,7 +83,7 @@ func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
 		store := openStore(t, db)
 		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
 		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", 2000)
-		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
+		poll := outbox.New(core.StoreOf(store), "outbox", nil, nil).Poller("z")
 		must(poll(t.Context()))(t)
 		noError(t, late.Commit())
 		if !slices.Contains(must(poll(t.Context()))(t), 1) {
@@ -95,7 +95,7 @@ func TestLateCommitIsFoundBehindABacklog(t *testing.T) {
 func TestPollCreatesNoTemporaryFilesOnMariaDB(t *testing.T) {
 	t.Parallel()
 	db := testdb.Open(t, testdb.MySQL)
-	poll := outbox.New(openStore(t, db), "outbox", nil, nil).Poller("e1")
+	poll := outbox.New(core.StoreOf(openStore(t, db)), "outbox", nil, nil).Poller("e1")
 	db.SetMaxOpenConns(1)
 	storeDueOutputs(t, db, "outbox", "orders", "CONCAT('e', i)", 200)
 	files := func() (n int) {
@@ -117,7 +117,7 @@ func TestLateCommitIsFoundAmongManyGaps(t *testing.T) {
 		db := database.Open(t)
 		store := openStore(t, db)
 		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('e', i)", 6000)
-		poll := outbox.New(store, "outbox", nil, nil).Poller("z")
+		poll := outbox.New(core.StoreOf(store), "outbox", nil, nil).Poller("z")
 		must(poll(t.Context()))(t)
 		late := uncommitted(t, db, deduplicator.NewOutbox(store, nil), "orders", newMessage("late", "z"))
 		storeDueOutputs(t, db, "outbox", "broken", "CONCAT('f', i)", 3000)
@@ -152,7 +152,7 @@ func TestFirstPollSkipsTheBacklogOfAnotherOutbox(t *testing.T) {
 	storeDueOutputs(t, db, "other", "broken", "CONCAT('e', i)", others)
 	var found []int64
 	rows := rowsRead(t, core.StoreOf(store).Database(), func() {
-		found = must(outbox.New(store, "outbox", nil, nil).Poller("e1")(t.Context()))(t)
+		found = must(outbox.New(core.StoreOf(store), "outbox", nil, nil).Poller("e1")(t.Context()))(t)
 	})
 	slices.Sort(found)
 	if found = slices.Compact(found); len(found) != own || rows > others/2 {

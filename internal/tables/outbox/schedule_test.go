@@ -91,12 +91,12 @@ func TestEqualDueTimesKeepTheirOrderUnderConcurrentMoves(t *testing.T) {
 		makeDue(t, db)
 		results := make(chan error, 3)
 		for range 3 {
-			go func() { results <- outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)) }()
+			go func() { results <- outbox.MoveDue(t.Context(), outbox.New(core.StoreOf(store), "outbox", nil, nil)) }()
 		}
 		for range 3 {
 			noError(t, wait.Receive(t, "a move to end", results))
 		}
-		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+		noError(t, outbox.MoveDue(t.Context(), outbox.New(core.StoreOf(store), "outbox", nil, nil)))
 		testdb.Want(t, db, 0, countScheduled)
 		testdb.Want(t, db, total, "SELECT COUNT(*) FROM output_messages")
 		testdb.Want(t, db, 0, "SELECT COUNT(*) FROM output_messages a JOIN output_messages b ON a.entity = b.entity "+
@@ -123,7 +123,7 @@ func TestCancellationSaysWhetherItWasInTime(t *testing.T) {
 		cancelAndWant("cancelled", notFound, (*sql.Tx).Commit)
 		cancelAndWant("KEPT", notFound, (*sql.Tx).Commit)
 		makeDue(t, db)
-		noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+		noError(t, outbox.MoveDue(t.Context(), outbox.New(core.StoreOf(store), "outbox", nil, nil)))
 		cancelAndWant("kept", notFound, (*sql.Tx).Commit)
 		startRelay(t, box)
 		await(t, db, 0, "SELECT COUNT(*) FROM output_messages")
@@ -144,7 +144,7 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 		makeDue(t, db)
 		tx, _ := cancel(t, db, store, "first")
 		if core.StoreOf(store).Database().Dialect != deduplicator.SQLite { // There the transaction blocks all writers.
-			noError(t, outbox.MoveDue(t.Context(), outbox.New(store, "outbox", nil, nil)))
+			noError(t, outbox.MoveDue(t.Context(), outbox.New(core.StoreOf(store), "outbox", nil, nil)))
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
 		}
 		noError(t, tx.Rollback())
