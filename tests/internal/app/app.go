@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -53,6 +54,9 @@ type App struct {
 func New(t *testing.T, database *testdb.Database, options ...deduplicator.Option) *App {
 	t.Helper()
 	a := &App{DB: database.Open(t)}
+	if database.Driver.Dialect == sqldb.MySQL { // Its default level is stricter, so a service must choose.
+		options = append([]deduplicator.Option{deduplicator.Isolation(sql.LevelReadCommitted)}, options...)
+	}
 	a.Store = testdb.Must(deduplicator.Open(t.Context(), a.DB, options...))(t)
 	a.Logger = watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&a.log, nil)))
 	t.Cleanup(func() {
@@ -77,9 +81,9 @@ func (a *App) Router(t *testing.T, plugins ...message.RouterPlugin) *message.Rou
 	return router
 }
 
-// Plugin returns the plugin for messages made by [Event].
+// Plugin returns the plugin for messages made by [Event]. It keeps no order unless an option asks for one.
 func (a *App) Plugin(options ...middleware.PluginOption) message.RouterPlugin {
-	return middleware.Deduplicate(a.Store, Key, options...)
+	return middleware.Deduplicate(a.Store, Key, append(slices.Clip(options), middleware.AnyOrder())...)
 }
 
 // Bind rewrites the question marks in query to the database's placeholders.

@@ -18,10 +18,15 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
-// Release is a released commit. Programs written against it and data written by it must keep working.
+// Release is a released commit.
 type Release string
 
-// The releases, named after the format of their stored data. Format 1 is imported: see tests/compat/legacy.
+// Last is release 23. Programs that follow its manual must work after the upgrade's steps, and it must run beside
+// today's code.
+const Last Release = "9bf53d3a"
+
+// The first release of each format of stored data, which must still open. Format 1 is imported: see
+// tests/compat/legacy.
 const (
 	Format2 Release = "6722ff1"
 	Format3 Release = "f711f4e"
@@ -54,7 +59,7 @@ var releases = []Release{
 	Format2, Format3, Format4, Format5,
 	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661, CommitF72175e,
 	Commit44a8dc1, CommitA427951, Commit77c5640, CommitFdfb604, Commit8a4e8f7, Commit46c961b, Commit7f1f21c,
-	CommitC5208fb, Commit2fe3179, Commit37cc194,
+	CommitC5208fb, Commit2fe3179, Commit37cc194, Last,
 }
 
 // AtLeast reports whether r is the other release or a later one.
