@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
@@ -38,11 +39,12 @@ func onIdlePools(t *testing.T, size int, test func(t *testing.T, p idlePool)) {
 			if name == "pgxpool" {
 				pool := must(pgxpool.New(t.Context(), fmt.Sprint(database.DSN, "&pool_max_conns=", size)))(t)
 				t.Cleanup(pool.Close)
-				p.Store, p.idle = must(pgxstore.Open(t.Context(), pool))(t), func() int { return int(pool.Stat().IdleConns()) }
+				p.Store = core.StoreOf(must(pgxstore.Open(t.Context(), pool))(t))
+				p.idle = func() int { return int(pool.Stat().IdleConns()) }
 			} else {
 				db := database.Open(t)
 				db.SetMaxOpenConns(size)
-				p.Store, p.idle = open(t, db), func() int { return db.Stats().Idle }
+				p.Store, p.idle = core.StoreOf(open(t, db)), func() int { return db.Stats().Idle }
 			}
 			t.Cleanup(p.network.cut) // Pools wait for their silent connections.
 			fillPool(t, p.Database().DB)
@@ -89,7 +91,7 @@ func TestStatementThatTimesOutTakesSilentConnectionsOutOfThePool(t *testing.T) {
 		_, err := p.Database().Now(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Eventually(t, func() bool { return p.idle() == 0 }, patience, 10*time.Millisecond)
-		works(t, p.Store)
+		works(t, core.Wrap[deduplicator.Store](p.Store))
 	})
 }
 

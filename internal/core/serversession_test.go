@@ -221,7 +221,7 @@ func (l lostSession) provoke(t *testing.T) (*core.Store, *sql.DB, *proxy) {
 	refused := network.refused.Load()
 	require.Eventually(t, func() bool { return network.refused.Load() > refused }, patience, 10*time.Millisecond,
 		"the store has stopped trying to end the session")
-	return store, db, network
+	return core.StoreOf(store), db, network
 }
 
 func processLostKey(ctx context.Context, store *core.Store) (isNew bool, err error) {

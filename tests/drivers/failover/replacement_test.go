@@ -113,7 +113,7 @@ func TestRoleThatMayNotReadTheStartTimeDropsDuplicates(t *testing.T) {
 		"CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app")
 	restricted := core.StoreOf(openStore(t, "pgx", server.Value()+"&user=app"))
 
-	teststore.Works(t, restricted.Store)
+	teststore.Works(t, core.Wrap[deduplicator.Store](restricted))
 	claim := teststore.Claim("works")
 	require.Equal(t, []bool{true}, must(restricted.Duplicates(ctx, []core.Claim{claim}))(t))
 

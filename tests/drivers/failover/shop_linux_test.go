@@ -170,7 +170,7 @@ func (s *shop) runRouter(store *deduplicator.Store, w wiring) {
 	if w.plugin {
 		router.AddPlugin(middleware.Deduplicate(store, key, middleware.KeepOrder(orderID), middleware.Concurrency(16)))
 	} else {
-		var withOutbox middleware.PluginOption
+		var withOutbox middleware.OutboxOption
 		if w.outbox {
 			outbox := deduplicator.NewOutbox(store, &s.outputs, deduplicator.OutboxLogger(logger))
 			router.AddPlugin(outbox.Plugin)

@@ -206,7 +206,7 @@ func (s *shop) protectedRouter(publisher message.Publisher, subscriber message.S
 		return s.Router(s.t, s.Plugin(middleware.KeepOrder(app.Entity), middleware.Retry(retry)))
 	}
 	router, logger := s.Router(s.t), middleware.Logger(s.Logger)
-	options := []middleware.PluginOption{logger}
+	options := []middleware.PartitioningOption{logger}
 	if s.protection == readme {
 		options = append(options, middleware.Concurrency(16))
 	}
