@@ -105,7 +105,7 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.P
 	r.db.SetMaxOpenConns(2 * testdb.PoolSize)
 
 	retry := middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1})
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, retry, option))
+	r.router.AddPlugin(deduplicate(r.store, byID, retry, option))
 	r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 		if msg.Metadata["event_id"] != "runaway" {
 			return effect(msg)
@@ -183,7 +183,7 @@ func (b takesBack) Subscribe(ctx context.Context, _ string) (<-chan *message.Mes
 func TestAHandlerLearnsWhyItsMessageWasTakenBack(t *testing.T) {
 	t.Parallel()
 	r, reason, cause := sqliteRig(t), errors.New("too slow"), make(chan error, 1)
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(deduplicate(r.store, byID))
 	r.router.AddConsumerHandler("slow", "orders", takesBack{event("1")}, func(msg *message.Message) error {
 		msg.Context().Value(takesBack{}).(context.CancelCauseFunc)(reason)
 		<-msg.Context().Done()
@@ -210,7 +210,7 @@ func TestMessageThatOnlyWaitedIsNotHeld(t *testing.T) {
 		<-ctx.Done()
 		return ctx.Err()
 	})
-	r.router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
+	r.router.AddPlugin(deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
 	r.router.AddConsumerHandler("stock", "orders", takesBack{msg}, effect)
 	r.run(r.router)
 	select {

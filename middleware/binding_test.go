@@ -71,7 +71,7 @@ func TestOneHandlerNameOnTwoTopicsIsReportedWithBothRemedies(t *testing.T) {
 	r.handle(effect)
 	r.store = must(deduplicator.Open(t.Context(), r.db))(t)
 	logged := r.captureErrors()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(deduplicate(r.store, byID))
 	r.router.AddConsumerHandler("stock", "sales", r.broker, effect)
 	r.run(r.router)
 	log := logged()

@@ -23,16 +23,16 @@ import (
 // This file checks that a log line or an error leads from a user's slip to its cause.
 
 // fullSetUps add deduplication, stale rejection and an outbox to the rig's router, in each way that a user can.
-var fullSetUps = map[string]func(r *plainRig, logger middleware.PluginOption){
-	"plugin": func(r *plainRig, logger middleware.PluginOption) {
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, logger, middleware.RejectStale(byOrder, orderVersion)))
+var fullSetUps = map[string]func(r *plainRig, logger middleware.Option){
+	"plugin": func(r *plainRig, logger middleware.Option) {
+		r.router.AddPlugin(deduplicate(r.store, byID, logger, middleware.RejectStale(byOrder, orderVersion)))
 	},
-	"one middleware": func(r *plainRig, logger middleware.PluginOption) {
+	"one middleware": func(r *plainRig, logger middleware.Option) {
 		outbox, _ := r.outbox()
 		r.router.AddMiddleware(
 			must(middleware.NewDeduplication(r.store, byID, logger, outbox, middleware.RejectStale(byOrder, orderVersion)))(r))
 	},
-	"two middlewares": func(r *plainRig, logger middleware.PluginOption) {
+	"two middlewares": func(r *plainRig, logger middleware.Option) {
 		outbox, _ := r.outbox()
 		r.router.AddMiddleware(
 			must(middleware.NewDeduplication(r.store, byID, logger, outbox))(r),
@@ -118,7 +118,7 @@ func TestEachHandlersFirstStaleEventHintsAtVersionsThatDoNotGrow(t *testing.T) {
 }
 
 // firstFailure runs a handler with outputs, and returns the first logged error that contains sql.ErrTxDone's text.
-func (r *plainRig) firstFailure(protect func(*plainRig, middleware.PluginOption), handler message.NoPublishHandlerFunc) (text string) {
+func (r *plainRig) firstFailure(protect func(*plainRig, middleware.Option), handler message.NoPublishHandlerFunc) (text string) {
 	r.Helper()
 	protect(r, middleware.Logger(r.log))
 	r.router.AddHandler("stock", "orders", r.source, "confirmed", &r.out, func(msg *message.Message) ([]*message.Message, error) {

@@ -229,7 +229,7 @@ func contractVersion(msg *message.Message) (int64, error) {
 
 func runScenarios(r *rig, p path, names []string) {
 	r.router = message.NewDefaultRouter(nil)
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append([]middleware.PluginOption{
+	r.router.AddPlugin(deduplicate(r.store, byID, append([]middleware.PluginOption{
 		middleware.KeepOrder(byOrder), middleware.RejectStale(byOrder, contractVersion),
 		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 2, InitialBackoff: time.Hour}),
 	}, p.options...)...))

@@ -132,7 +132,7 @@ func runStories(r *rig, p path, wantShared bool) {
 	if p.plain {
 		handler.AddMiddleware(must(middleware.NewDeduplication(r.store, byID, middleware.Outbox(s.outbox)))(r))
 	} else {
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, p.options...))
+		r.router.AddPlugin(deduplicate(r.store, byID, p.options...))
 	}
 	r.run(r.router)
 

@@ -22,7 +22,7 @@ type placed struct{ EventID string }
 func cqrsRig(t *testing.T) *rig {
 	t.Helper()
 	r := sqliteRig(t)
-	r.router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromJSON("EventID")))
+	r.router.AddPlugin(deduplicate(r.store, deduplicator.FromJSON("EventID")))
 	return r
 }
 

@@ -38,7 +38,7 @@ func TestDuplicateIsLoggedWhileTheLevelIsDebug(t *testing.T) {
 			}
 			pubSub := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 			router := message.NewDefaultRouter(nil)
-			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
+			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), as[middleware.DeduplicationOption](options)...))(t))
 			router.AddConsumerHandler("stock", "orders", pubSub, func(*message.Message) error { return nil })
 			routers.Run(t, router)
 

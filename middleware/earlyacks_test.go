@@ -61,7 +61,7 @@ func (r *rig) startBacklog(replace decoration, each time.Duration, opts ...middl
 		}
 		return msg.Context().Err()
 	}))
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	handler := r.router.AddConsumerHandler("stock", "orders", rebasing{broker, replace}, r.logged())
 	r.run(r.router)
 	return broker, handler

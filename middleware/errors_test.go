@@ -67,7 +67,7 @@ func (r *errorRig) startFailing(fail message.NoPublishHandlerFunc, timeout ...me
 	}
 	if r.isPlugin {
 		r.router.AddMiddleware(timeout...)
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(16), middleware.Logger(r.log)))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Concurrency(16), middleware.Logger(r.log)))
 		r.start(handler)
 		return
 	}

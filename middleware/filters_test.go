@@ -41,7 +41,7 @@ func (e keyedEvent) message() *message.Message {
 // workOff runs the handler "stock" until the broker's messages are acked.
 func (r *rig) workOff(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	r.run(r.router)
 	broker.AwaitAcks(r)
@@ -349,7 +349,7 @@ func TestHeldMessageKeepsItsTopicAfterARename(t *testing.T) {
 		r.leaveDue()
 		topics := make(chan string, 1)
 		r.router = newRouter(r.T)
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		r.router.AddConsumerHandler("stock", "orders.v2", aheadtest.NewSingleShard(), func(msg *message.Message) error {
 			topics <- message.SubscribeTopicFromCtx(msg.Context())
 			return effect(msg)

@@ -29,7 +29,7 @@ import (
 // acknowledged.
 func (r *rig) group(broker *aheadtest.Broker, events int, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.Groups(50))...))
+	r.router.AddPlugin(deduplicate(r.store, byID, append(opts, middleware.Groups(50))...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	for i := range events {
 		id := string(rune('a' + i))
@@ -336,7 +336,7 @@ func TestEndedTransactionIsHeldLater(t *testing.T) {
 			}))
 			defer db.Close() //nolint:errcheck // its connections are those of r.db
 			r.store = must(deduplicator.Open(t.Context(), db))(t)
-			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
+			r.router.AddPlugin(deduplicate(r.store, byID, options...))
 			broker := aheadtest.New(1)
 			r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 				return errors.Join(middleware.Tx(msg.Context()).Commit(), errors.New("no"))
@@ -359,7 +359,7 @@ func TestHandlersContextEnds(t *testing.T) {
 			t.Parallel()
 			r, broker := sqliteRig(t), aheadtest.New(1)
 			var running sync.WaitGroup
-			r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
+			r.router.AddPlugin(deduplicate(r.store, byID, options...))
 			r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 				running.Go(func() { <-msg.Context().Done() })
 				if msg.Metadata["event_id"] == "c" { // so the others of its group run again
@@ -388,7 +388,7 @@ func TestGroupEndsWhenRouterCloses(t *testing.T) {
 		broker := aheadtest.New(1)
 		var calls atomic.Int64
 		second := make(chan struct{})
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 			if calls.Add(1) == 2 {
 				close(second)
@@ -512,7 +512,7 @@ func TestGroupWhoseOutputHangs(t *testing.T) {
 	virtual(t, func(r *rig) {
 		broker, out := aheadtest.New(1), &stuck{over: make(chan struct{})}
 		broker.Timeout = time.Second
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
 			if msg.Metadata["event_id"] == "a" { // meanwhile the others come
 				time.Sleep(100 * time.Millisecond)
@@ -540,7 +540,7 @@ func TestGroupsOutputHasContext(t *testing.T) {
 	t.Parallel()
 	virtual(t, func(r *rig) {
 		broker, out := aheadtest.New(1), &picky{}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(50), r.watchGroups()))
 		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
 			return []*message.Message{msg.CopyWithContext()}, nil
 		})

@@ -39,7 +39,7 @@ func TestShardContinuesBesideAWaitingMessageAfterAnotherWasSlowInAMiddleware(t *
 			}
 			return nil
 		}))
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, keepOrder, middleware.Concurrency(2), middleware.Groups(50),
+		r.router.AddPlugin(deduplicate(r.store, byID, keepOrder, middleware.Concurrency(2), middleware.Groups(50),
 			r.watchGroups()))
 		broker := aheadtest.NewSingleShard()
 		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {

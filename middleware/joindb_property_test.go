@@ -204,7 +204,7 @@ func (r *randomRepository) runEvents(mode string, events int) {
 	for i := range events {
 		broker.Send(event(fmt.Sprint(i)))
 	}
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
+	r.router.AddPlugin(deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	defer r.run(r.router)()
 	broker.AwaitAcks(r)

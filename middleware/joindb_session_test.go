@@ -119,7 +119,7 @@ func (r *sessionRig) handleAll(events int, timeout time.Duration, handler messag
 	for id := range events {
 		broker.Send(event(fmt.Sprint(id)))
 	}
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, options...))
+	r.router.AddPlugin(deduplicate(r.store, byID, options...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	r.run(r.router)
 	broker.AwaitAcks(r)

@@ -53,7 +53,7 @@ func mayDie(t *testing.T, dsn string) {
 	db := must(sql.Open("sqlite", dsn))(t)
 	store := must(deduplicator.Open(t.Context(), db))(t)
 	router := newRouter(t)
-	router.AddPlugin(middleware.Deduplicate(store, byID))
+	router.AddPlugin(deduplicate(store, byID))
 	broker := gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{})
 	router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 		if msg.Metadata.Get("event_id") == "killer" {

@@ -27,7 +27,7 @@ func TestEntityStaysInOrderBehindABlockedPartitionKey(t *testing.T) {
 				var decodes atomic.Bool
 				broker, blocked := aheadtest.NewSingleShard(), strings.Repeat("long", 100)
 				r.router.AddMiddleware(before(failsUntil(&decodes, "a1", decodeEntity)))
-				r.router.AddPlugin(middleware.Deduplicate(r.store, byID,
+				r.router.AddPlugin(deduplicate(r.store, byID,
 					append(mode, middleware.KeepOrder(byOrder), manualOnly)...))
 				r.router.AddConsumerHandler("stock", "orders", broker, r.logged())
 				r.run(r.router)

@@ -74,7 +74,7 @@ func TestTakeoverFromATableOfKeys(t *testing.T) {
 		r.exec(takeOver)
 		r.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 		last := newRouter(t)
-		last.AddPlugin(middleware.Deduplicate(r.store, byID))
+		last.AddPlugin(deduplicate(r.store, byID))
 		last.AddConsumerHandler("stock", "orders", r.broker, effect)
 		r.run(last)
 		r.publish("orders", event("1"), event("2"), event("3"), event("4"))

@@ -75,9 +75,9 @@ func TestLogNamesTheMessageThatCrashesTheDatabase(t *testing.T) {
 				deduplication := must(middleware.NewDeduplication(r.store, byID, middleware.Logger(log)))(r)
 				r.router.AddMiddleware(r.failureHandling(), deduplication)
 			case "plugin":
-				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Logger(log)))
+				r.router.AddPlugin(deduplicate(r.store, byID, middleware.Logger(log)))
 			default:
-				r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Logger(log), middleware.Groups(10)))
+				r.router.AddPlugin(deduplicate(r.store, byID, middleware.Logger(log), middleware.Groups(10)))
 			}
 			if each := handler; mode == "Batch" {
 				handler = middleware.Batch(func(_ context.Context, msgs []*message.Message) error {

@@ -97,7 +97,7 @@ func TestDecoratedPublisherKeepsOrder(t *testing.T) {
 		return nil
 	}}
 	r.router.AddPublisherDecorators(message.MessageTransformPublisherDecorator(func(*message.Message) {}))
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(deduplicate(r.store, byID))
 	r.router.AddHandler("stock", "orders", r.broker, "sold", ordering.NewPublisher(out, ordering.FromMetadata("order_id")), confirm)
 	r.run(r.router)
 	r.publish("orders", event("1", "order_id", "7"), event("2", "order_id", "7"))
@@ -197,7 +197,7 @@ func TestCopyKeepsTheKeyThatItsPublisherNeeds(t *testing.T) {
 		if decorated {
 			publisher = must(message.MessageTransformPublisherDecorator(func(*message.Message) {})(publisher))(t)
 		}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		r.router.AddHandler("confirm", "orders", r.broker, "confirmed", publisher, func(msg *message.Message) ([]*message.Message, error) {
 			confirmed := msg.Copy()
 			confirmed.Metadata.Set(ordering.PartitionKeyMetadata, "order 7")
@@ -253,7 +253,7 @@ func TestOutputsThatShareTheirMetadata(t *testing.T) {
 	r := sqliteRig(t)
 	out := &topic{}
 	byPayload := func(msg *message.Message) (string, error) { return string(msg.Payload), nil }
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(deduplicate(r.store, byID))
 	r.router.AddHandler("split", "orders", r.broker, "parcels", ordering.NewPublisher(out, byPayload), func(msg *message.Message) ([]*message.Message, error) {
 		var parcels []*message.Message
 		for _, id := range []string{"a", "b"} {
@@ -296,7 +296,7 @@ func TestCopyInTheOutboxHasItsOwnKey(t *testing.T) {
 	out := &topic{}
 	publisher := ordering.NewPublisher(out, ordering.FromMetadata("payment_id"))
 	outbox := deduplicator.NewOutbox(r.store, publisher)
-	r.router.AddPlugin(outbox.Plugin, middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(outbox.Plugin, deduplicate(r.store, byID))
 	r.router.AddConsumerHandler("pay", "orders", r.broker, func(msg *message.Message) error {
 		stored, published := msg.Copy(), msg.Copy()
 		return errors.Join(outbox.Publish(msg.Context(), middleware.Tx(msg.Context()), "payments", stored), publisher.Publish("payments", published))
@@ -398,7 +398,7 @@ func TestV40_EmbeddedStoreLosesNothing(t *testing.T) {
 	t.Parallel()
 	onOne(t, func(r *rig) {
 		mine := struct{ *deduplicator.Store }{r.store}
-		r.router.AddPlugin(middleware.Deduplicate(mine.Store, byID))
+		r.router.AddPlugin(deduplicate(mine.Store, byID))
 		r.router.AddConsumerHandler("stock", "orders", r.broker, effect)
 		r.run(r.router)
 		r.publish("orders", event("1"), event("1"))
@@ -413,7 +413,7 @@ func TestRolledBackOutputStays(t *testing.T) {
 	on(t, func(r *rig) {
 		out := &topic{}
 		elsewhere := newRouter(t)
-		elsewhere.AddPlugin(middleware.Deduplicate(r.store, byID))
+		elsewhere.AddPlugin(deduplicate(r.store, byID))
 		elsewhere.AddHandler("confirm", "copies", r.broker, "confirmed", out, confirm)
 		r.run(elsewhere)
 
@@ -428,7 +428,7 @@ func TestRolledBackOutputStays(t *testing.T) {
 			}
 			return nil
 		})
-		r.router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
+		r.router.AddPlugin(deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
 		r.router.AddHandler("confirm", "orders", r.broker, "confirmed", out, confirm)
 		r.run(r.router)
 		next.Store(sqlhook.Commit)
@@ -472,7 +472,7 @@ func TestOutputsThatArePublishedWhileTheRouterClosesAreDeleted(t *testing.T) {
 		r := newRigOn(t, db)
 		broker, out := aheadtest.New(1), &answersAtClose{closed: make(chan struct{})}
 		broker.Timeout = time.Second
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		r.router.AddHandler("stock", "orders", broker, "shipments", out, func(msg *message.Message) ([]*message.Message, error) {
 			return []*message.Message{event(msg.Metadata["event_id"])}, effect(msg)
 		})

@@ -50,7 +50,7 @@ func TestPoolThatKeepsClosingIdleConnectionsGetsOneWarning(t *testing.T) {
 				r.open(db)
 				nothing := func(*message.Message) error { return nil }
 				if c.isPlugin {
-					r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Logger(r.log)))
+					r.router.AddPlugin(deduplicate(r.store, byID, middleware.Logger(r.log)))
 					r.consume(nothing)
 				} else {
 					r.consume(nothing, r.deduplication())

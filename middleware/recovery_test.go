@@ -148,7 +148,7 @@ func TestUndecodedMessagesAreNotTakenForDuplicates(t *testing.T) {
 	var decodes atomic.Bool
 	r.router.AddMiddleware(decodeID(&decodes))
 	key := func(msg *message.Message) (string, error) { return "order/" + msg.Metadata.Get("event_id"), nil }
-	r.router.AddPlugin(middleware.Deduplicate(r.store, key, middleware.Fingerprint(nil), manualOnly))
+	r.router.AddPlugin(deduplicate(r.store, key, middleware.Fingerprint(nil), manualOnly))
 	r.router.AddConsumerHandler("stock", "orders", r.broker, effect)
 	r.run(r.router)
 	r.publish("orders", encoded("a1"), encoded("b1"), encoded("a1"))
@@ -226,7 +226,7 @@ func TestOutputsOfAGroupPassMiddlewaresAfterALostCommitReply(t *testing.T) {
 		})
 		const events = 8
 		broker, out := aheadtest.NewSingleShard(), &topic{}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(50)))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(50)))
 		counted := before(func(*message.Message) error { calls.Add(1); return nil })
 		r.router.AddHandler("confirm", "orders", broker, "confirmed", out, counted(confirm))
 		for i := range events {

@@ -85,11 +85,11 @@ func (r *replayRig) start(handler message.NoPublishHandlerFunc, opts ...middlewa
 	})
 	if r.mode == pluginMode {
 		r.router.AddMiddleware(counted)
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+		r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	} else {
 		log := middleware.Logger(r.router.Logger())
 		r.router.AddMiddleware(must(middleware.NewFailureHandling(r.store, &r.poisoned, nil, "poison", log))(r), counted,
-			must(middleware.NewDeduplication(r.store, byID, append(opts, log)...))(r))
+			must(middleware.NewDeduplication(r.store, byID, as[middleware.DeduplicationOption](append(opts, log))...))(r))
 	}
 	r.router.AddConsumerHandler("stock", "orders", r.shards, handler)
 	r.run(r.router)

@@ -174,6 +174,6 @@ func TestRunNamesAnInvalidValue(t *testing.T) {
 		"middleware 1 is nil":      middleware.InTransaction(nil),
 		`of "tenant" must not be`:  middleware.KeepContext("tenant", nil, nil),
 	} {
-		r.refused(want, middleware.Deduplicate(r.store, byID, option))
+		r.refused(want, deduplicate(r.store, byID, option))
 	}
 }

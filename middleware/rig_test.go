@@ -115,7 +115,7 @@ func (r *rig) run(router *message.Router) (stop func()) { r.Helper(); return rou
 // handle runs a protected handler "stock" of the topic "orders".
 func (r *rig) handle(handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) (stop func()) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", r.broker, handler)
 	return r.run(r.router)
 }
@@ -123,7 +123,7 @@ func (r *rig) handle(handler message.NoPublishHandlerFunc, opts ...middleware.Pl
 // answer runs a protected handler "confirm" of the topic "orders", which publishes to "confirmed".
 func (r *rig) answer(out message.Publisher, handler message.HandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	r.router.AddHandler("confirm", "orders", r.broker, "confirmed", out, handler)
 	r.run(r.router)
 }
@@ -173,4 +173,18 @@ func event(id string, fields ...string) *message.Message {
 func (r *rig) publish(topic string, messages ...*message.Message) {
 	r.Helper()
 	wait.Publish(r, r.broker, topic, messages...)
+}
+
+// deduplicate is the plugin for tests in which order does not matter, unless they pass an ordering option.
+func deduplicate(store *deduplicator.Store, key deduplicator.KeyFunc, opts ...middleware.PluginOption) message.RouterPlugin {
+	return middleware.Deduplicate(store, key, append(slices.Clip(opts), middleware.AnyOrder())...)
+}
+
+// as converts options to the type that a constructor takes.
+func as[To, From any](opts []From) []To {
+	converted := make([]To, len(opts))
+	for i, opt := range opts {
+		converted[i], _ = any(opt).(To) // A nil option stays nil.
+	}
+	return converted
 }

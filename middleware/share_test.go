@@ -53,7 +53,7 @@ func idsOf(events []*message.Message) string {
 // consume runs the handler "stock" on a broker that prefetches.
 func (r *rig) consume(broker *aheadtest.Broker, handler message.NoPublishHandlerFunc, opts ...middleware.PluginOption) {
 	r.Helper()
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	r.router.AddPlugin(deduplicate(r.store, byID, opts...))
 	r.router.AddConsumerHandler("stock", "orders", broker, handler)
 	r.run(r.router)
 }

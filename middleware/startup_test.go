@@ -47,7 +47,7 @@ func TestStoredMessagesWaitUntilAllHandlersHaveSubscribed(t *testing.T) {
 	var fixed atomic.Bool
 	handlers := []string{"confirm", "bill"}
 	start := func(sub message.Subscriber, pub message.Publisher) (stop func()) {
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		for _, name := range handlers {
 			r.router.AddHandler(name, "orders", sub, name, pub, func(msg *message.Message) ([]*message.Message, error) {
 				if msg.Metadata.Get("event_id") == "held" && !fixed.Load() {
@@ -99,7 +99,7 @@ func TestOutageWhileLanesAreAssignedIsErrUnavailable(t *testing.T) {
 				return nil
 			})
 			router := newRouter(t)
-			router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID, middleware.KeepOrder(byID)))
+			router.AddPlugin(deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID, middleware.KeepOrder(byID)))
 			router.AddConsumerHandler("stock", "orders", backlogOf(0), effect)
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
 			defer cancel()

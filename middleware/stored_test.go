@@ -131,7 +131,7 @@ func TestStoredKeyAppliesAfterTheKeyFunctionChanges(t *testing.T) {
 	onOne(t, func(r *rig) {
 		var changed atomic.Bool
 		var paymentKeys sync.Map
-		r.router.AddPlugin(middleware.Deduplicate(r.store, func(msg *message.Message) (string, error) {
+		r.router.AddPlugin(deduplicate(r.store, func(msg *message.Message) (string, error) {
 			return fmt.Sprint(changed.Load(), msg.Metadata.Get("event_id"), msg.Metadata.Get("padding")), nil
 		}, manualOnly))
 		r.router.AddConsumerHandler("stock", "orders", r.broker, func(msg *message.Message) error {
@@ -179,7 +179,7 @@ func TestRunSaysWhatToDrainBeforeKeepOrder(t *testing.T) {
 	t.Parallel()
 	r := sqliteRig(t)
 	r.leaveHeld()
-	r.refused("retry or skip the handler's held messages", middleware.Deduplicate(r.store, byID, middleware.KeepOrder(byOrder)))
+	r.refused("retry or skip the handler's held messages", deduplicate(r.store, byID, middleware.KeepOrder(byOrder)))
 }
 
 func TestUndecodedMessageBlocksItsPartitionKey(t *testing.T) {
@@ -294,7 +294,7 @@ func TestHeldMessagePrefersAHandlerOfItsTopic(t *testing.T) {
 	var charges atomic.Int32
 	r.handle(func(*message.Message) error { charges.Add(1); return nil })
 	r.redeploy(func() {})
-	r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+	r.router.AddPlugin(deduplicate(r.store, byID))
 	r.router.AddConsumerHandler("stock", "refunds", r.broker, returning(middleware.RetryAfter(errNotYet, time.Millisecond)))
 	stop := r.run(r.router)
 	r.publish("refunds", event("1"))

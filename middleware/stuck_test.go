@@ -122,7 +122,7 @@ func (r *stuckRig) start(timeout time.Duration, bad message.NoPublishHandlerFunc
 	})
 	if r.isPlugin {
 		pluginOptions = append(pluginOptions, middleware.Concurrency(16), middleware.Logger(r.log))
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, pluginOptions...))
+		r.router.AddPlugin(deduplicate(r.store, byID, pluginOptions...))
 		r.router.AddMiddleware(shortGrace, watermillmw.Timeout(timeout))
 	} else {
 		failures := must(middleware.NewFailureHandling(r.store, &r.poisoned, nil, "poison", middleware.Logger(r.log)))(r)

@@ -16,7 +16,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
-	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // These tests are about the context with which the plugin subscribes. It asks this module's subscribers to prefetch, and
@@ -156,7 +155,7 @@ func TestSubscriberMayMergeAPrefetchingSourceWithAnotherKind(t *testing.T) {
 		slow := replacing{broker, func(msg *message.Message) *message.Message { time.Sleep(time.Second); return msg }}
 		r.sendOneOrder(broker, "a b c d")
 		record, unblock := r.logged(), make(chan struct{})
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		r.router.AddConsumerHandler("stock", "orders", merged{slow, other}, record)
 		r.router.AddMiddleware(before(func(msg *message.Message) error {
 			if msg.Metadata["event_id"] == "x" {

@@ -34,7 +34,7 @@ func TestConcurrencyKeepsEntitiesInOrderAcrossPartitionKeys(t *testing.T) {
 		r, broker := newRig(t, database), aheadtest.NewSingleShard()
 		write, overtaken := r.logged(), make(chan struct{})
 		r.router.AddMiddleware(before(decodeEntity))
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Concurrency(3), middleware.KeepOrder(byOrder)))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Concurrency(3), middleware.KeepOrder(byOrder)))
 		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 			switch msg.Metadata.Get("event_id") {
 			case "b1":
@@ -182,7 +182,7 @@ func TestBatchMayFillInTheOutputsThatItsWrapperHasReturned(t *testing.T) {
 		broker := aheadtest.NewSingleShard()
 		published := must(r.broker.Subscribe(r.Context(), "invoices"))(r)
 		router := message.NewDefaultRouter(nil)
-		router.AddPlugin(middleware.Deduplicate(r.store, deduplicator.FromMetadata("event_id"), middleware.Groups(8)))
+		router.AddPlugin(deduplicate(r.store, deduplicator.FromMetadata("event_id"), middleware.Groups(8)))
 		router.AddHandler("stock", "orders", broker, "invoices", r.broker, func(msg *message.Message) ([]*message.Message, error) {
 			output := message.NewMessage("", nil)
 			output.Metadata["draft"], outputs[msg.Metadata.Get("event_id")] = "yes", output
@@ -217,7 +217,7 @@ func TestBatchFillsInOutputsThatShareTheirMetadata(t *testing.T) {
 			return nil
 		})
 		broker, published := aheadtest.NewSingleShard(), &topic{}
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(8)))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(8)))
 		r.router.AddHandler("stock", "orders", broker, "invoices", published, func(msg *message.Message) ([]*message.Message, error) {
 			id := msg.Metadata["event_id"]
 			if outputs[id] = (&message.Message{UUID: id, Metadata: common}); id == "d" {

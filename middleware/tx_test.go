@@ -104,7 +104,7 @@ func TestUnrelatedMessagesWithOutputsRunOnceAboveReadCommitted(t *testing.T) {
 					broker.Add(i%shards, event(strconv.Itoa(i), "entity", strconv.Itoa(i)))
 				}
 				var calls atomic.Int32
-				r.router.AddPlugin(middleware.Deduplicate(store, byID, middleware.KeepOrder(ordering.FromMetadata("entity"))))
+				r.router.AddPlugin(deduplicate(store, byID, middleware.KeepOrder(ordering.FromMetadata("entity"))))
 				out := gochannel.NewGoChannel(gochannel.Config{}, nil)
 				r.router.AddHandler("confirm", "orders", broker, "confirmed", out, func(msg *message.Message) ([]*message.Message, error) {
 					calls.Add(1)

@@ -63,7 +63,7 @@ func TestPublishBeforeTheCommitIsReportedOnlyIfTheHandlerWrites(t *testing.T) {
 func TestPublishOfASetBasedHandlerIsReported(t *testing.T) {
 	t.Parallel()
 	virtualPlain(t, "with the context of the last message", func(r *plainRig) {
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID, middleware.Groups(10), middleware.Logger(r.log)))
+		r.router.AddPlugin(deduplicate(r.store, byID, middleware.Groups(10), middleware.Logger(r.log)))
 		broker := aheadtest.NewSingleShard()
 		broker.Send(eventsOfOrders("a", 30)...)
 		r.router.AddConsumerHandler("stock", "orders", broker, middleware.Batch(func(_ context.Context, set []*message.Message) error {

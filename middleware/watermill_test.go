@@ -14,7 +14,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // effectAndFail writes each time, and fails after the first time.
@@ -54,7 +53,7 @@ func TestWatermillSQL(t *testing.T) {
 		sub := must(watermillsql.NewSubscriber(r.db, watermillsql.SubscriberConfig{
 			SchemaAdapter: schema, OffsetsAdapter: offsets, InitializeSchema: true, PollInterval: 10 * time.Millisecond,
 		}, logs.ToTest(t)))(t)
-		r.router.AddPlugin(middleware.Deduplicate(r.store, byID))
+		r.router.AddPlugin(deduplicate(r.store, byID))
 		r.router.AddConsumerHandler("stock", "orders", sub, effectAndFail())
 		r.run(r.router)
 		noError(t, pub.Publish("orders", event("1"), event("1"), event("2")))
