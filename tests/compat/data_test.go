@@ -19,6 +19,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -26,57 +27,64 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// The baseline runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
-func TestBaselineDataIsContinued(t *testing.T) {
+// A release runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
+func TestStoredDataIsContinued(t *testing.T) {
 	t.Parallel()
-	baseline.EachSelected(t, continueData)
-}
-
-func continueData(t *testing.T, release baseline.Release) {
-	source := sharedSource(t, release)
-	replaceDir(t, filepath.Join(source, "tests/compat/shop"), "shop")
-	buildProgram(t, source, "-tags", "release_"+string(release), "-o", "populate", "./tests/compat/shop/populate")
-
-	for _, variant := range []struct {
-		name     string
-		migrated bool
-	}{
-		{"in its own schema", false},
-		{"in the current schema", true}, // as after a deploy that was rolled back
+	for _, c := range []storedData{
+		{release: baseline.Format2, format: 2},
+		{release: baseline.Format3, format: 3},
+		{release: baseline.Format4, format: 4},
+		{release: baseline.Format5, format: 5},
+		{release: baseline.Last, format: 5},
 	} {
-		t.Run(variant.name, func(t *testing.T) {
+		t.Run(string(c.release), func(t *testing.T) {
 			t.Parallel()
-			// A migration is each dialect's own SQL. The last release shows that each dialect's schema allows a rollback.
-			drivers := testdb.Servers
-			if variant.migrated && release != baseline.Latest(1)[0] {
-				drivers = testdb.OneOf(t, drivers)
+			source := sharedSource(t, c.release)
+			replaceDir(t, filepath.Join(source, "tests/compat/shop"), "shop")
+			buildProgram(t, source, "-tags", "released,release_"+string(c.release), "-o", "populate",
+				"./tests/compat/shop/populate")
+			t.Run("in its own schema", c.continueOnEachServer)
+			if c.release == baseline.Last {
+				c.isRolledBack = true
+				t.Run("after a rollback", c.continueOnEachServer)
 			}
-			testdb.On(t, drivers, func(t *testing.T, database *testdb.Database) {
-				u := newShopUpgrade(t, source, database)
-				if variant.migrated {
-					testdb.Must(deduplicator.Open(t.Context(), u.db))(t)
-				}
-				require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
-				u.runBaseline("-crash")
-				u.requireRowsInEveryTable()
-
-				u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
-				defer func() { require.NoError(t, u.shop.Close()) }()
-				if release.AtLeast(baseline.Format3) {
-					u.continueFormat3()
-				}
-				if release.AtLeast(baseline.Format4) {
-					u.continueFormat4()
-				}
-				u.continueTraffic()
-				u.continueOperations()
-				u.checkResults()
-				if database.Driver.Dialect != deduplicator.SQLite {
-					u.continueTopic()
-				}
-			})
 		})
 	}
+}
+
+// storedData is what a release leaves in the database.
+type storedData struct {
+	release      baseline.Release
+	format       int
+	isRolledBack bool // Today's code has created the schema before the release runs.
+}
+
+func (c storedData) continueOnEachServer(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Servers, func(t *testing.T, database *testdb.Database) {
+		u := newShopUpgrade(t, sharedSource(t, c.release), database)
+		if c.isRolledBack {
+			testdb.Must(deduplicator.Open(t.Context(), u.db))(t)
+		}
+		require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
+		u.runBaseline("-crash")
+		u.requireRowsInEveryTable()
+
+		u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
+		defer func() { require.NoError(t, u.shop.Close()) }()
+		if c.format >= 3 {
+			u.continueFormat3()
+		}
+		if c.format >= 4 {
+			u.continueFormat4()
+		}
+		u.continueTraffic()
+		u.continueOperations()
+		u.checkResults()
+		if database.Driver.Dialect != sqldb.SQLite {
+			u.continueTopic()
+		}
+	})
 }
 
 type shopUpgrade struct {
@@ -92,7 +100,7 @@ type shopUpgrade struct {
 
 func newShopUpgrade(t *testing.T, source string, database *testdb.Database) *shopUpgrade {
 	u := &shopUpgrade{t: t, source: source, database: database, ledger: database}
-	if database.Driver.Dialect == deduplicator.SQLite {
+	if database.Driver.Dialect == sqldb.SQLite {
 		database.DSN = testdb.SQLiteDSN(database.Name, time.Minute)
 		u.ledger = testdb.Create(t, database.Driver) // A handler locks the whole file.
 	}

@@ -22,10 +22,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// The release does not know MinimalTables. It adds the other tables and holds a message, beside today's middleware.
+// The last release starts without MinimalTables. It adds the other tables and holds a message, beside today's
+// middleware.
 func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 	t.Parallel()
-	source := sharedSource(t, baseline.Commit51db3e4)
+	source := sharedSource(t, baseline.Last)
 	replaceDir(t, filepath.Join(source, "tests/holder"), "testdata/holder")
 	buildProgram(t, source, "-o", "holder", "./tests/holder")
 

@@ -21,7 +21,7 @@ var clients = map[string]struct{ pinned, after string }{
 	"github.com/IBM/sarama":        {"v1.43.3", "v1.61.1"},
 	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.7.3"},
 	"go.opentelemetry.io/otel":     {"v1.35.0", "v1.35.0"},
-	"github.com/jackc/pgx/v5":      {"v5.7.6", "v5.13.0"},
+	"github.com/jackc/pgx/v5":      {"v5.7.6", "v5.14.1"},
 }
 
 func TestReadmesCommandsBuildAServiceAndKeepItsClients(t *testing.T) { //nolint:paralleltest // The subtests share downloads.

@@ -54,9 +54,6 @@ type App struct {
 func New(t *testing.T, database *testdb.Database, options ...deduplicator.Option) *App {
 	t.Helper()
 	a := &App{DB: database.Open(t)}
-	if database.Driver.Dialect == sqldb.MySQL { // Its default level is stricter, so a service must choose.
-		options = append([]deduplicator.Option{deduplicator.Isolation(sql.LevelReadCommitted)}, options...)
-	}
 	a.Store = testdb.Must(deduplicator.Open(t.Context(), a.DB, options...))(t)
 	a.Logger = watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&a.log, nil)))
 	t.Cleanup(func() {

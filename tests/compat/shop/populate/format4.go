@@ -35,7 +35,7 @@ func restMail(ctx context.Context, s *shop.Shop, db *sql.DB) {
 	input := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
 	check(input.Publish(shop.Mail, shop.Event{Name: "mail-1"}.Message()))
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(s.Store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(s.Store, deduplicator.FromUUID(), shop.AnyOrder()...))
 	router.AddConsumerHandler(shop.Mail, shop.Mail, input, func(*message.Message) error {
 		return middleware.RestHandler(errors.New("too many requests"), time.Hour)
 	})

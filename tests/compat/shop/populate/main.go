@@ -17,7 +17,6 @@ import (
 	_ "modernc.org/sqlite"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/producer"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/shop"
@@ -71,7 +70,7 @@ func main() {
 // populateOldHeartbeats fills handler_instances. From format 5 on, a release writes that table only while an instance
 // of an earlier release is alive, so this function sends the heartbeats of such an instance until the shop has answered.
 func populateOldHeartbeats(ctx context.Context, s *shop.Shop, db *sql.DB) {
-	now := core.StoreOf(s.Store).Database().Dialect.Now()
+	now := shop.Now(s.Store)
 	must(db.ExecContext(ctx, "INSERT INTO handler_instances (consumer_name, instance, service, topic, report, seen_at) "+
 		"VALUES ('retired', 'earlier', 'shop', 'retired', '{}', "+now+")"))
 	// Without the whole primary key, MySQL would lock every row and gap, and could deadlock with the shop's inserts.
