@@ -5,11 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"sort"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
@@ -20,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkaprobe"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkaprogress"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkatopic"
 )
 
 const (
@@ -103,7 +101,7 @@ func (c *letterCounter) run(ctx context.Context, options []kgo.Opt, results *pre
 		if isDenied {
 			pause, err = deniedPause, fmt.Errorf("it needs the Describe permission on %w", err)
 		}
-		switch isLasting := isDenied || errors.Is(err, errCompacted) || failures >= lastingFailures; {
+		switch isLasting := isDenied || errors.Is(err, kafkatopic.ErrCompacted) || failures >= lastingFailures; {
 		case err == nil:
 			results.NoteDeadLetters(c.topic, found, countLifetime)
 			failures, isLogged = 0, false
@@ -172,7 +170,7 @@ func (c *letterCounter) bounds(ctx context.Context) (starts, ends map[int32]int6
 		numbers = append(numbers, p.Partition)
 	}
 	starts = logStarts(ctx, c.client, c.topic, numbers)
-	ends = listOffsets(ctx, c.client, c.topic, numbers, latest, readCommitted)
+	ends = listOffsets(ctx, c.client, c.topic, numbers, kafkatopic.Latest, kafkatopic.ReadCommitted)
 	if len(starts) < len(numbers) || len(ends) < len(numbers) {
 		return nil, nil, errNoOffsets
 	}
@@ -186,17 +184,15 @@ func (c *letterCounter) expiry(ctx context.Context, firsts map[int32]int64) (tim
 		return time.Time{}, nil
 	}
 	// An error leaves the retention unknown. InitializePoisonTopic has logged a missing permission.
-	settings, err := topicSettings(ctx, c.client, c.topic)
+	settings, err := kafkatopic.Franz{Client: c.client}.Settings(ctx, c.topic)
 	if errors.Is(err, kerr.TopicAuthorizationFailed) {
 		c.settingsDeniedAt = time.Now()
 	}
-	if strings.Contains(settings["cleanup.policy"], "compact") {
-		return time.Time{}, errCompacted
+	if settings.IsCompacted() {
+		return time.Time{}, kafkatopic.ErrCompacted
 	}
-	const longest = int64(math.MaxInt64 / time.Millisecond)
-	retention, err := strconv.ParseInt(settings["retention.ms"], 10, 64)
-	if isLimited := err == nil && retention >= 0 && retention <= longest; isLimited && c.findOldest(ctx, firsts) {
-		return c.oldest.Add(time.Duration(retention) * time.Millisecond), nil
+	if retention, isLimited := settings.Retention(); isLimited && c.findOldest(ctx, firsts) {
+		return c.oldest.Add(retention), nil
 	}
 	return time.Time{}, nil
 }
@@ -213,7 +209,7 @@ func (c *letterCounter) findOldest(ctx context.Context, firsts map[int32]int64) 
 	numbers, isKnown := slices.Collect(maps.Keys(firsts)), true
 	offsetsFrom := func(second int) (offsets map[int32]int64) {
 		if isKnown {
-			offsets = listOffsets(ctx, c.client, c.topic, numbers, int64(second)*1000, readCommitted)
+			offsets = listOffsets(ctx, c.client, c.topic, numbers, int64(second)*1000, kafkatopic.ReadCommitted)
 			isKnown = len(offsets) == len(numbers)
 		}
 		return offsets
