@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkatopic"
 )
 
 // tests/broker has the stalls themselves, on simulated brokers.
@@ -41,8 +42,8 @@ func TestBothClientsSeeAnOpenTransactionInThePartitionsEnds(t *testing.T) {
 		"sarama":   (&groupMember{topic: topic, client: &groupClient{Client: stock, settings: *settings}}).ends,
 	} {
 		both := []int32{0, 1}
-		require.Eventually(t, func() bool { return len(ends(t.Context(), both, readUncommitted)) == 2 }, time.Minute, time.Second/10, name)
-		require.Equal(t, map[int32]int64{0: 0, 1: 1}, ends(t.Context(), both, readUncommitted), name)
-		require.Equal(t, map[int32]int64{0: 0, 1: 0}, ends(t.Context(), both, readCommitted), name)
+		require.Eventually(t, func() bool { return len(ends(t.Context(), both, kafkatopic.ReadUncommitted)) == 2 }, time.Minute, time.Second/10, name)
+		require.Equal(t, map[int32]int64{0: 0, 1: 1}, ends(t.Context(), both, kafkatopic.ReadUncommitted), name)
+		require.Equal(t, map[int32]int64{0: 0, 1: 0}, ends(t.Context(), both, kafkatopic.ReadCommitted), name)
 	}
 }

@@ -74,11 +74,11 @@ func (r *rig) newInstance() *instance {
 	return in
 }
 
-func (in *instance) report() middleware.PluginOption {
+func (in *instance) report() middleware.FailureOption {
 	return telemetry.Report(metric.NewMeterProvider(metric.WithReader(in.meters)), nil)
 }
 
-func (in *instance) addFailureHandling(opts ...middleware.PluginOption) {
+func (in *instance) addFailureHandling(opts ...middleware.FailureOption) {
 	store := testdb.Must(deduplicator.Open(in.Context(), testdb.Open(in, testdb.SQLite), deduplicator.MinimalTables()))(in)
 	opts = append(opts, middleware.Logger(in.logger))
 	in.router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(store, in.publisher, in.subscriber, in.poisonTopic, opts...))(in))
