@@ -80,7 +80,7 @@ func TestConsoleAndCommandNameNoPoisonQueueUnderThePlugin(t *testing.T) {
 	assert.NotContains(t, r.held("doctor").wantSuccess("was paused"), "plain middlewares")
 }
 
-// The plugin can have a poison queue too, under ReturnErrors or from before a move, so this needs no plain middleware.
+// The plugin can have a poison queue too, from before a move, so this needs no plain middleware.
 func TestSearchWithoutResultNamesThePoisonQueue(t *testing.T) {
 	t.Parallel()
 	for _, r := range []*rig{onSQLite(t), onPlainMiddlewares(t)} {

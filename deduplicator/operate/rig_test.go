@@ -84,7 +84,7 @@ func newRig(t *testing.T, db *sql.DB) *rig {
 func (r *rig) run(opts ...middleware.PluginOption) {
 	r.Helper()
 	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(r)
-	router.AddPlugin(middleware.Deduplicate(r.store, byID, opts...))
+	router.AddPlugin(middleware.Deduplicate(r.store, byID, append(opts, middleware.AnyOrder())...))
 	router.AddConsumerHandler("stock", "orders", r.subscriber, func(msg *message.Message) error {
 		id := msg.Metadata.Get("event_id")
 		switch fault, _ := r.broken.Load(id); fault := fault.(type) {

@@ -73,7 +73,7 @@ func main() {
 	router.AddPlugin(
 		middleware.Deduplicate(store, byEvent, middleware.Handlers("stock", "billing", "mail", "refund"),
 			middleware.KeepOrder(byOrder), middleware.Trail()),
-		middleware.Deduplicate(store, byEvent, middleware.Handlers("webhook"),
+		middleware.Deduplicate(store, byEvent, middleware.Handlers("webhook"), middleware.AnyOrder(),
 			middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("partner") }),
 			middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3})),
 		s.outbox.Plugin,
