@@ -68,7 +68,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		view.Dots = dots(tries, m.NextTry, f)
 	}
 	if m.Action == "" && m.Entity != "" {
-		first, err := firstHeldID(ctx, c.store, m)
+		first, err := firstHeldID(ctx, c.db, m)
 		if err != nil {
 			return err
 		}

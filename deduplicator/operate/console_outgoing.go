@@ -9,8 +9,6 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 // filterFrom is the inverse of [outgoingFilter.Fields].
@@ -54,7 +52,7 @@ func (o outgoing) Pick() string { return seen{o.Number: o.stamp}.String() }
 
 func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
 	ctx, filter := r.Context(), k.filterFrom(r.Form)
-	all, summary, err := filter.summarize(ctx, c.store, many)
+	all, summary, err := filter.summarize(ctx, c.db, many)
 	if err != nil {
 		return err
 	}
@@ -65,7 +63,7 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 		Next    string
 		Content *contentView
 	}{frame: f, outgoingList: outgoingList{Filter: filter}}
-	if view.Messages, err = filter.list(ctx, c.store, pageSize); err != nil {
+	if view.Messages, err = filter.list(ctx, c.db, pageSize); err != nil {
 		return err
 	}
 	if len(view.Messages) == pageSize {
@@ -74,7 +72,7 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 	}
 	if namesOne := filter.UUID != "" || len(filter.numbers) > 0; namesOne && len(view.Messages) == 1 && f.MayRead {
 		o := view.Messages[0]
-		content, err := o.readContent(ctx, core.StoreOf(c.store).Database())
+		content, err := o.readContent(ctx, c.db)
 		if err != nil {
 			f.Missing = err.Error()
 		} else if content != nil {
@@ -96,7 +94,7 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 func (k *outgoingKind) serveExport(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
 	filter := k.filterFrom(r.Form)
 	slog.InfoContext(r.Context(), "Payloads of "+k.Noun+"s are exported", "user", f.User.Name, k.ListPage, filter.String())
-	return sendLines(w, k.ListPage, func(w io.Writer) error { return filter.export(r.Context(), c.store, 0, w) })
+	return sendLines(w, k.ListPage, func(w io.Writer) error { return filter.export(r.Context(), c.db, 0, w) })
 }
 
 // planPosted plans a posted form's action on the messages that the operator has picked. A form without picks and without
@@ -116,7 +114,7 @@ func (k *outgoingKind) planPosted(c *console, r *http.Request, mayTakeAll bool) 
 	case len(picked) == 0:
 		return outgoingPlan{}, fmt.Errorf("%w: choose some %ss, or all that match", ErrRefused, k.Noun)
 	}
-	return filter.plan(r.Context(), c.store, Action(r.PostForm.Get("do")), picked, many)
+	return filter.plan(r.Context(), c.db, Action(r.PostForm.Get("do")), picked, many)
 }
 
 func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
@@ -154,7 +152,7 @@ func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Re
 	if err != nil {
 		return err
 	}
-	changed, err := plan.apply(r.Context(), core.StoreOf(c.store).Database(), f.User.Name, r.PostForm.Get("note"))
+	changed, err := plan.apply(r.Context(), c.db, f.User.Name, r.PostForm.Get("note"))
 	if err != nil {
 		return err
 	}
@@ -168,7 +166,7 @@ func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Re
 func (c *console) findOutgoing(ctx context.Context, f *frame, filters ...outgoingFilter) []outgoingList {
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
 	defer cancel()
-	found, err := findOutgoing(ctx, c.store, filters...)
+	found, err := findOutgoing(ctx, c.db, filters...)
 	if err != nil {
 		f.Missing = "outputs and scheduled messages: " + err.Error()
 	}

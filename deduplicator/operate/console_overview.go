@@ -81,9 +81,9 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	ctx := r.Context()
 	var instances []core.Instance
 	var errs [4]error
-	view.Causes, errs[0] = countCauses(ctx, core.StoreOf(c.store).Database(), overviewLimit)
-	instances, errs[1] = core.StoreOf(c.store).Instances(ctx)
-	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.store, "")
+	view.Causes, errs[0] = countCauses(ctx, c.db, overviewLimit)
+	instances, errs[1] = c.core.Instances(ctx)
+	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.db, "")
 	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
 	c.checkForPlain(ctx, f)
 	if err := errors.Join(errs[:]...); err != nil {

@@ -9,8 +9,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
 // search redirects to the page of an entity or a message, or shows the state of a key in each handler and the outgoing
@@ -62,7 +60,7 @@ func (c *console) searchMetadata(ctx context.Context, f *frame, search metadataS
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2)
 	defer cancel()
 	search.AllFields = f.MayRead
-	if err := search.run(ctx, core.StoreOf(c.store).Database(), known); err != nil {
+	if err := search.run(ctx, c.db, known); err != nil {
 		f.Missing = "the search of held messages, for which held find has no time limit: " + err.Error()
 	}
 	return search
@@ -86,7 +84,7 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 	if err != nil {
 		return err
 	}
-	outputs, _, err := refusals(r.Context(), c.store, " AND entity = ?", key(id))
+	outputs, _, err := refusals(r.Context(), c.db, " AND entity = ?", key(id))
 	if err != nil {
 		return err
 	}

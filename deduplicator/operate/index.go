@@ -190,7 +190,7 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 	if err := sqldb.NeedAllTables(db); err != nil {
 		return nil, err
 	}
-	if db.Dialect != deduplicator.PostgreSQL {
+	if db.Dialect != sqldb.PostgreSQL {
 		return seek(ctx, db, scan, query, args...)
 	}
 	err = sqldb.InTx(ctx, db, &sql.TxOptions{ReadOnly: true}, func(tx *sql.Tx) error {

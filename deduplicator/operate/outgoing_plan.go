@@ -36,7 +36,7 @@ const previewed = 5
 // plan plans an action on up to limit messages, where 0 means all. If picked is not nil, it takes only the picked
 // messages. It returns errNotScheduled if the filter names the UUID of a scheduled message that is gone.
 func (f outgoingFilter) plan(
-	ctx context.Context, store *deduplicator.Store, action Action, picked seen, limit int,
+	ctx context.Context, db *sqldb.Database, action Action, picked seen, limit int,
 ) (outgoingPlan, error) {
 	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}, selection: short(f.String(), 200)}
 	if picked != nil {
@@ -53,7 +53,7 @@ func (f outgoingFilter) plan(
 		return p, fmt.Errorf("%w: select the messages to cancel by handler, topic, entity or UUID", ErrRefused)
 	}
 	f.Stuck = f.Stuck || action == Retry // Only failed outputs have a backoff that Retry could end.
-	err := f.each(ctx, store, limit, func(o outgoing) error {
+	err := f.each(ctx, db, limit, func(o outgoing) error {
 		if picked != nil && picked[o.Number] != o.stamp {
 			return nil
 		}
@@ -131,21 +131,21 @@ func outputNumber(s string) (int64, error) {
 // ChangeOutput acts on an output whose publish has failed. [Retry] ends its backoff. [Skip] deletes it unpublished: the
 // writes of the handler that stored it stay committed, and its entity's later outputs are then published.
 func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
-	return changeOutput(ctx, store, action, outbox.Identity{Number: number}, person, note)
+	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, person, note)
 }
 
 // changeOutput is [ChangeOutput] that also checks when the output was stored, unless output.Stamp is 0.
-func changeOutput(ctx context.Context, store *deduplicator.Store, action Action, output outbox.Identity, person, note string) error {
+func changeOutput(ctx context.Context, db *sqldb.Database, action Action, output outbox.Identity, person, note string) error {
 	var picked seen
 	if output.Stamp != 0 {
 		picked = seen{output.Number: output.Stamp}
 	}
-	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{output.Number}}.plan(ctx, store, action, picked, 1)
+	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{output.Number}}.plan(ctx, db, action, picked, 1)
 	if err != nil {
 		return err
 	}
 	plan.selection = fmt.Sprint("output ", output.Number)
-	changed, err := plan.apply(ctx, core.StoreOf(store).Database(), person, note)
+	changed, err := plan.apply(ctx, db, person, note)
 	if err == nil && changed == 0 {
 		return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
 			ErrRefused, output.Number)

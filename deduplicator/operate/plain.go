@@ -5,7 +5,6 @@ import (
 	"errors"
 	"strings"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
@@ -26,16 +25,16 @@ var heartbeatChecks = []string{
 }
 
 // usesPlain reports whether the service that has started last on the store's tables has the plain middlewares.
-func usesPlain(ctx context.Context, store *deduplicator.Store) (bool, error) {
+func usesPlain(ctx context.Context, store *core.Store) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkLimit)
 	defer cancel()
-	return core.StoreOf(store).IsPlain(ctx)
+	return store.IsPlain(ctx)
 }
 
 // checkForPlain prepares a page that shows messages. If the check fails, the page says so.
 func (c *console) checkForPlain(ctx context.Context, f *frame) {
 	var err error
-	if f.IsPlain, err = usesPlain(ctx, c.store); err != nil {
+	if f.IsPlain, err = usesPlain(ctx, c.core); err != nil {
 		f.Missing = "whether the service uses the plain middlewares: " + err.Error()
 	}
 }
@@ -56,7 +55,7 @@ func (t *terminal) remarkOnPlain(ctx context.Context, c command, result error) {
 		return
 	}
 	// A failure must not change the exit code of a command that has done its work.
-	if isPlain, _ := usesPlain(ctx, t.store); isPlain {
+	if isPlain, _ := usesPlain(ctx, t.core); isPlain {
 		t.warn(c.ifPlain)
 	}
 }
