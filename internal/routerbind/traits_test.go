@@ -33,7 +33,9 @@ func TestTraitsOfCloudPublishers(t *testing.T) {
 		},
 		"sns with a marshaler from another package": {
 			awsModule + "sns", cloudConfig{Marshaler: &time.Time{}},
-			PublisherTraits{RefusesEmpty: true, Parameters: []string{"MessageGroupId", "MessageDeduplicationId"}},
+			PublisherTraits{
+				RefusesEmpty: true, DiscardsExcess: true, Parameters: []string{"MessageGroupId", "MessageDeduplicationId"},
+			},
 		},
 		"google":               {google, cloudConfig{}, PublisherTraits{}},
 		"google ordering keys": {google, cloudConfig{EnableMessageOrdering: true}, PublisherTraits{Warnings: []string{warnPausedKeys}}},
@@ -47,28 +49,28 @@ func TestTraitsOfCloudPublishers(t *testing.T) {
 	}
 }
 
-func TestAMQPTransactionsAreReportedOnlyOnAQuorumQueue(t *testing.T) {
+func TestAMQPPublisherMustWaitForARefusal(t *testing.T) {
 	t.Parallel()
-	type amqpPublisher struct {
-		config struct {
-			Publish struct{ Transactional bool }
-			Queue   struct{ Arguments map[string]any }
-		}
-	}
+	type settings struct{ ConfirmDelivery, Transactional bool }
 	for name, tt := range map[string]struct {
-		isTransactional bool
-		arguments       map[string]any
-		want            []string
+		publish   settings
+		queueType string
+		want      string
 	}{
-		"quorum queue":                  {true, map[string]any{"x-queue-type": "quorum"}, []string{warnQuorumTx}},
-		"quorum queue, no transactions": {false, map[string]any{"x-queue-type": "quorum"}, nil},
-		"classic queue":                 {true, map[string]any{"x-queue-type": "classic"}, nil},
-		"no arguments":                  {true, nil, nil},
+		"defaults":                    {settings{}, "", lossNoConfirms},
+		"confirms, quorum queue":      {settings{ConfirmDelivery: true}, "quorum", ""},
+		"transactions, quorum queue":  {settings{Transactional: true}, "quorum", lossQuorumTx},
+		"transactions, classic queue": {settings{Transactional: true}, "classic", ""},
+		"transactions, no arguments":  {settings{Transactional: true}, "", ""},
 	} {
-		var pub amqpPublisher
-		pub.config.Publish.Transactional, pub.config.Queue.Arguments = tt.isTransactional, tt.arguments
-		got, _ := publisherTraits(amqpModule+"/v3/pkg/amqp", reflect.ValueOf(pub))
-		require.Equal(t, PublisherTraits{DropsUnrouted: true, Warnings: tt.want}, got, name)
+		config := struct {
+			Publish settings
+			Queue   struct{ Arguments map[string]string }
+		}{Publish: tt.publish}
+		if tt.queueType != "" {
+			config.Queue.Arguments = map[string]string{"x-queue-type": tt.queueType}
+		}
+		require.Equal(t, tt.want, amqpPublisherLoss(reflect.ValueOf(config)), name)
 	}
 }
 
@@ -79,7 +81,7 @@ func TestSubscribersThatAreKnownByTheirPackageAlone(t *testing.T) {
 		return traits
 	}
 	for _, path := range []string{"watermill-sqlite/wmsqlitemodernc", "watermill-sqlite/wmsqlitezombiezen"} {
-		require.Equal(t, Traits{Warnings: []string{warnSQLite}}, traitsOf(path))
+		require.Equal(t, Traits{Losses: []string{lossSQLite}}, traitsOf(path))
 	}
 	for _, path := range []string{"watermill-aws/sqs", "watermill-aws/sns"} {
 		require.Empty(t, traitsOf(path).WarningsFor(0))
@@ -91,7 +93,7 @@ func TestFanOutIsKnownByItsNameAndBehindADecorator(t *testing.T) {
 	t.Parallel()
 	fan, err := gochannel.NewFanOut(singleMessage{}, nil)
 	require.NoError(t, err)
-	require.Equal(t, []string{warnFanOut}, Inspect(struct{ message.Subscriber }{fan}).Warnings)
-	require.Equal(t, []string{warnFanOut}, Route{Subscriber: reflect.TypeOf(fan).Elem().String()}.Warnings())
-	require.Empty(t, Inspect(gochannel.NewGoChannel(gochannel.Config{}, nil)).Warnings)
+	require.Equal(t, []string{lossFanOut}, Inspect(struct{ message.Subscriber }{fan}).Losses)
+	require.Equal(t, []string{lossFanOut}, Route{Subscriber: reflect.TypeOf(fan).Elem().String()}.Warnings())
+	require.Empty(t, Inspect(gochannel.NewGoChannel(gochannel.Config{}, nil)).Losses)
 }
