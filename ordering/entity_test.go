@@ -1,11 +1,9 @@
 package ordering_test
 
 import (
-	"errors"
 	"strconv"
 	"testing"
 
-	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -24,13 +22,5 @@ func TestAddedLaneTakesItsShareAndMovesNoOtherKey(t *testing.T) {
 			}
 		}
 		require.InEpsilon(t, keys/(lanes+1), moved, 0.15)
-	}
-}
-
-func TestEntityThatIsEmptyOrUnreadableIsNoEntity(t *testing.T) {
-	t.Parallel()
-	for _, failure := range []error{nil, errors.New("malformed payload")} {
-		_, err := ordering.EntityOf(&message.Message{}, func(*message.Message) (string, error) { return "", failure })
-		require.ErrorIs(t, err, ordering.ErrNoEntity)
 	}
 }

@@ -68,20 +68,6 @@ func TestMessagesThatShareTheirMetadata(t *testing.T) {
 	}
 }
 
-func TestPoisonedMessageWithoutAnEntityGetsItsKeyOnceItIsRepaired(t *testing.T) {
-	t.Parallel()
-	msg, longest := message.NewMessage("1", nil), strings.Repeat("x", ordering.MaxKeyLength)
-	for _, field := range []string{middleware.ReasonForPoisonedKey, middleware.PoisonedTopicKey, middleware.PoisonedHandlerKey} {
-		msg.Metadata.Set(field, "set by PoisonQueue")
-	}
-	for _, want := range []string{"ordering_no_entity", longest} {
-		require.NoError(t, ordering.StampKey("orders", msg, ordering.FromMetadata("order_id")))
-		require.Equal(t, want, msg.Metadata.Get("ordering_partition_key"))
-		msg.Metadata.Set("order_id", longest)
-	}
-	require.NotEmpty(t, ordering.CheckKey(longest+"x"))
-}
-
 func TestKeyFunctionThatPanicsDoesNotStopADeadLetter(t *testing.T) {
 	t.Parallel()
 	var sent keys

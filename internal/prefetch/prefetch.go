@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 )
 
 // Reader is the consumer of a subscription that keeps the order of each shard itself. It is safe for concurrent use.
@@ -197,7 +197,7 @@ type Position struct {
 // OrderKey returns a record key in a form that is valid as a partition key: the key itself, or its hash if it is binary
 // or too long. It returns "" for a missing key.
 func OrderKey(raw []byte) string {
-	if key := string(raw); key == "" || ordering.CheckKey(key) == "" {
+	if key := string(raw); key == "" || envelope.CheckKey(key) == "" {
 		return key
 	}
 	sum := sha256.Sum256(raw)

@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 )
@@ -182,7 +183,7 @@ func FuzzMarshaler(f *testing.F) {
 		}
 
 		record, err := kafkashard.Marshaler{}.Marshal("topic", msg)
-		if ordering.CheckKey(msg.Metadata.Get(ordering.PartitionKeyMetadata)) != "" {
+		if envelope.CheckKey(msg.Metadata.Get(ordering.PartitionKeyMetadata)) != "" {
 			if !errors.Is(err, ordering.ErrInvalidKey) {
 				t.Fatalf("unusable key: %v", err)
 			}

@@ -114,7 +114,11 @@ func (c *delayCheck) count(uuids []string, change int) {
 func (o *Outbox) publishDue(topic string, messages []*message.Message) error {
 	if o.delayCheck == nil {
 		// There are no publisher decorators. If there are, the plugin calls FitMetadata after they have run.
-		return o.publisher.Publish(topic, FitMetadata(o, topic, messages)...)
+		fitted, err := FitMetadata(o, messages)
+		if err != nil {
+			return err
+		}
+		return o.publisher.Publish(topic, fitted...)
 	}
 	var waited []string
 	for _, msg := range messages {

@@ -185,7 +185,7 @@ func (s *site) serve() <-chan *message.Message {
 // outputOf returns a copy that meets the rules for new messages.
 func outputOf(msg *message.Message) *message.Message {
 	output := msg.Copy()
-	if ordering.CheckKey(output.Metadata[ordering.PartitionKeyMetadata]) != "" {
+	if envelope.CheckKey(output.Metadata[ordering.PartitionKeyMetadata]) != "" {
 		output.Metadata[ordering.PartitionKeyMetadata] = "invoice"
 	}
 	maps.DeleteFunc(output.Metadata, func(field, value string) bool {
