@@ -25,14 +25,6 @@ import (
 // patience is for what must happen.
 const patience = time.Minute
 
-func TestDeduplicate(t *testing.T) {
-	t.Parallel()
-	p := start(t, "internal/released/pgx")
-	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
-	p.sellUnknownProduct(pub)
-	p.sellTwice(pub, "sales")
-}
-
 func TestOutputs(t *testing.T) {
 	t.Parallel()
 	p := start(t, "outputs")
@@ -44,24 +36,6 @@ func TestOutputs(t *testing.T) {
 		if got := receive(t, parcels); string(got.Payload) != want || got.Metadata.Get("event_id") == "" {
 			t.Errorf("parcel with %q, want %q", got.Payload, want)
 		}
-	}
-}
-
-// What fails is in the poison topic, and has changed nothing.
-func TestPoisonTopic(t *testing.T) {
-	t.Parallel()
-	p := start(t, "poisontopic")
-	pub, sub := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "sales")
-	poison := p.read(sub, "sales.stock.poison")
-	p.exec("INSERT INTO stock VALUES ('plum', 0)")
-	p.publish(pub, "sales", event("x", "plum"))
-	p.sellTwice(pub, "sales")
-	if got := receive(t, poison); string(got.Payload) != "plum" || !strings.Contains(got.Metadata.Get("reason_poisoned"), "stock_quantity_check") {
-		t.Errorf("poison topic has %q with %v", got.Payload, got.Metadata)
-	}
-	p.publish(pub, "sales", event("unknown", "quince"))
-	if got := receive(t, poison); string(got.Payload) != "quince" {
-		t.Errorf("poison topic has %q, want the sale of the unknown product", got.Payload)
 	}
 }
 

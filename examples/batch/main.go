@@ -34,7 +34,7 @@ func main() {
 
 	store := must(deduplicator.Open(ctx, db))
 	router.AddPlugin(plugin.SignalsHandler,
-		middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.Groups(500)))
+		middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.AnyOrder(), middleware.Groups(500)))
 	router.AddConsumerHandler("stock", "sales", sub, middleware.Batch(sell))
 	if err := router.Run(ctx); err != nil {
 		log.Fatal(err)

@@ -51,7 +51,7 @@ func run(ctx context.Context, dsn, tenant string) error {
 	logger := watermill.NopLogger{}
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, logger)
 	router := message.NewDefaultRouter(logger)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder())) // Deposits add up.
 	router.AddConsumerHandler("balance", "deposits", broker, deposit)
 	stopped := make(chan error, 1)
 	go func() { stopped <- router.Run(ctx) }()

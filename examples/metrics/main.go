@@ -46,7 +46,7 @@ func main() {
 	// These lines are all that the metrics need.
 	meters := metric.NewMeterProvider(metric.WithReader(must(prometheus.New())))
 	report := telemetry.Report(meters, nil)
-	router.AddPlugin(middleware.Deduplicate(store, key, report, middleware.ExceptHandlers("mails")))
+	router.AddPlugin(middleware.Deduplicate(store, key, report, middleware.AnyOrder(), middleware.ExceptHandlers("mails")))
 	http.Handle("/metrics", promhttp.Handler())
 	go func() { log.Fatal(http.ListenAndServe(*address, nil)) }()
 
