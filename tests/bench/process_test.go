@@ -26,10 +26,10 @@ import (
 // patience bounds the waits that are not measured.
 const patience = 3 * time.Minute
 
-// binaries has the builds of the service, by whether they use the earlier release. TestMain deletes them.
+// binaries has the builds of the service, by whether they use the last release. TestMain deletes them.
 var binaries = map[bool]string{}
 
-// serviceBinary compiles the service against today's code or against the earlier release, once.
+// serviceBinary compiles the service against today's code or against the last release, once.
 func serviceBinary(b *testing.B, isReleased bool) string {
 	if binaries[isReleased] != "" {
 		return binaries[isReleased]
@@ -39,26 +39,10 @@ func serviceBinary(b *testing.B, isReleased bool) string {
 	}
 	dir, tags, path := ".", "", filepath.Join(buildDir, versions[isReleased])
 	if isReleased {
-		release := earlierRelease()
-		dir = filepath.Join(release.Checkout(b), "tests", "bench")
+		dir, tags = filepath.Join(baseline.Last.Checkout(b), "tests", "bench"), "released"
 		for _, pkg := range []string{"service", "workload", "distant"} {
 			require.NoError(b, os.RemoveAll(filepath.Join(dir, pkg)))
 			require.NoError(b, os.CopyFS(filepath.Join(dir, pkg), os.DirFS(pkg)))
-		}
-		if baseline.Commit77c5640.AtLeast(release) {
-			tags = "nojoinpool"
-		}
-		if baseline.Commit44a8dc1.AtLeast(release) {
-			tags += ",noforgroup"
-		}
-		if !release.AtLeast(baseline.CommitF72175e) {
-			tags += ",nojoindb"
-		}
-		if !release.AtLeast(baseline.Commit3d541e2) {
-			tags += ",nofailurehandling"
-		}
-		if !release.AtLeast(baseline.Format5) {
-			tags += ",baseline"
 		}
 	}
 	baseline.Go(b, dir, "build", "-tags", tags, "-o", path, "./service")

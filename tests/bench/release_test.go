@@ -3,30 +3,16 @@
 package bench_test
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// earlierRelease is the commit in BENCH_RELEASE, from format 3 on. The default is the latest release.
-func earlierRelease() baseline.Release {
-	return cmp.Or(baseline.Release(os.Getenv("BENCH_RELEASE")), baseline.Latest(1)[0])
-}
-
-// hasReadmesTimeouts reports whether a service runs the set-up of a README that limits attempts and waits for locks.
-func hasReadmesTimeouts(config workload.Config) bool {
-	predatesTimeouts := config.Baseline && baseline.Commit46c961b.AtLeast(earlierRelease())
-	return config.Mode == workload.Readme && !predatesTimeouts
-}
-
-// BenchmarkRelease finds regressions: today's code and an earlier release take turns on the main set-ups.
+// BenchmarkRelease finds regressions: today's code and the last release take turns on the main set-ups.
 // It reports today's rate as a ratio to the release's, and each service's processor time per message. The
 // manual does not publish these figures.
 func BenchmarkRelease(b *testing.B) {
@@ -39,12 +25,12 @@ func BenchmarkRelease(b *testing.B) {
 		})
 	}
 	readmePlaces := []headlineColumn{distantColumn, localColumn}
-	singles := map[string]workload.Config{"plugin-pgx": {}}
-	if earlierRelease().AtLeast(baseline.Format5) {
-		singles["middleware-pgx"] = workload.Config{Mode: workload.Middleware}
-		singles["middleware"] = workload.Config{Mode: workload.Middleware, Pipelined: true}
-		singles["plugin"] = workload.Config{Pipelined: true}
-		singles["chained"] = workload.Config{Pipelined: true, Chained: true}
+	singles := map[string]workload.Config{
+		"plugin-pgx":     {},
+		"middleware-pgx": {Mode: workload.Middleware},
+		"middleware":     {Mode: workload.Middleware, Pipelined: true},
+		"plugin":         {Pipelined: true},
+		"chained":        {Pipelined: true, Chained: true},
 	}
 	for _, place := range places {
 		for _, name := range slices.Sorted(maps.Keys(singles)) {
@@ -53,33 +39,23 @@ func BenchmarkRelease(b *testing.B) {
 			compare(place.name+"-"+name, config, place.partitions, place.backlog/4)
 		}
 	}
-	if earlierRelease().AtLeast(baseline.Commit3d541e2) { // This is the set-up of that release's README, without Concurrency.
-		for _, place := range readmePlaces {
-			config := readmeOnePerShard
-			config.Distance, config.StaleOnRouter = place.distance, earlierRelease() == baseline.Commit3d541e2
-			compare(place.name+"-readme", config, place.shards, place.eventsOnePerShard)
-		}
+	for _, place := range readmePlaces {
+		config := readmeOnePerShard
+		config.Distance = place.distance
+		compare(place.name+"-readme", config, place.shards, place.eventsOnePerShard)
+		config = readme
+		config.Distance = place.distance
+		compare(place.name+"-readme-concurrency", config, place.shards, place.events)
+		config.Telemetry = true
+		compare(place.name+"-readme-telemetry", config, place.shards, place.events)
 	}
-	if earlierRelease().AtLeast(baseline.Commit25ff907) {
-		for _, place := range readmePlaces {
-			config := readme
-			config.Distance = place.distance
-			compare(place.name+"-readme-concurrency", config, place.shards, place.events)
-			config.Telemetry = true
-			compare(place.name+"-readme-telemetry", config, place.shards, place.events)
-		}
-	}
-	if earlierRelease().AtLeast(baseline.CommitF72175e) {
-		compare("loopback-readme-joindb", readmeJoined, defaultShards, localColumn.events)
-		compare("loopback-readme-steps", readmeInSteps, defaultShards, localColumn.events)
-		compare("loopback-readme-pgxpool", readmeOnPGXPool, defaultShards, localColumn.events)
-		orm := threeDistantWrites
-		compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog/4)
-	}
-	if earlierRelease().AtLeast(baseline.Commit25ff907) {
-		b.Run("close", compareClosely)
-		b.Run("payloads", comparePayloadSizes)
-	}
+	compare("loopback-readme-joindb", readmeJoined, defaultShards, localColumn.events)
+	compare("loopback-readme-steps", readmeInSteps, defaultShards, localColumn.events)
+	compare("loopback-readme-pgxpool", readmeOnPGXPool, defaultShards, localColumn.events)
+	orm := threeDistantWrites
+	compare("distant-readme-gorm", orm.on(readme), orm.partitions, orm.backlog/4)
+	b.Run("close", compareClosely)
+	b.Run("payloads", comparePayloadSizes)
 	slow := concurrent
 	slow.Wait = handlerWait
 	compare("concurrency", slow, 1, 1500)
@@ -104,30 +80,52 @@ func compareClosely(b *testing.B) {
 			})
 		}
 	}
+	b.Run("watermill-publisher", compareWatermillPublishers)
 	b.Run("replay", func(b *testing.B) {
 		released := readme
 		released.Baseline = true
 		replayColumn.turns(onKafka, mainRounds).compare(b,
 			replayColumn.entrant("baseline", released), replayColumn.entrant("current", readme))
 	})
-	consume("readme-mariadb", onKafka, workload.Config{Mode: workload.Readme, MariaDB: true, Concurrency: 16}, 1000)
-	if earlierRelease().AtLeast(baseline.CommitFdfb604) {
-		for _, size := range []int{4, 20} {
-			config := readmeOnPGXPool
-			config.JoinPool, config.PoolSize = true, size
-			consume(fmt.Sprint("joinpool-of-", size), onKafka, config, 1000)
-		}
-		config := grouped
-		config.PGXPool = true
-		consume("groups-pgxpool", onKafka, config, 2000)
-		config.PoolHook = true
-		consume("groups-pgxpool-hook", onKafka, config, 2000)
-		consume("gorm", onKafka, workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, GORMWrites: 3}, 400)
+	consume("groups", onKafka, grouped, 2000)
+	withoutTimeout, commented, upperCase := readme, readme, readme
+	withoutTimeout.NoLockTimeout, commented.Commented, upperCase.UpperCaseIDs = true, true, true
+	consume("readme-no-lock-timeout", onKafka, withoutTimeout, 1000)
+	consume("readme-commented", onKafka, commented, 1000)
+	consume("readme-upper-case", onKafka, upperCase, 1000)
+	mariaDB := workload.Config{Mode: workload.Readme, MariaDB: true, Concurrency: 16}
+	consume("readme-mariadb", onKafka, mariaDB, 1000)
+	mariaDB.Distance = time.Millisecond
+	consume("readme-mariadb-distant", onKafka, mariaDB, 1000)
+	mariaDB.AtServersLevel = true
+	consume("readme-mariadb-distant-servers-level", onKafka, mariaDB, 1000)
+	for _, size := range []int{4, 20} {
+		config := readmeOnPGXPool
+		config.JoinPool, config.PoolSize = true, size
+		consume(fmt.Sprint("joinpool-of-", size), onKafka, config, 1000)
 	}
+	config := grouped
+	config.PGXPool = true
+	consume("groups-pgxpool", onKafka, config, 2000)
+	config.PoolHook = true
+	consume("groups-pgxpool-hook", onKafka, config, 2000)
+	consume("gorm", onKafka, workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, GORMWrites: 3}, 400)
 	for _, effect := range []workload.Effect{workload.RetryWithKey, workload.AskOperator} {
 		config := readme
 		config.Ledger = effect
 		consume("ledger-"+string(effect), onKafka, config, 400)
+	}
+}
+
+// compareWatermillPublishers gives the price of confirmations. The release waits for them only if its config says so.
+func compareWatermillPublishers(b *testing.B) {
+	for _, goroutines := range []int{1, 16} {
+		for _, confirms := range []bool{false, true} {
+			b.Run(fmt.Sprintf("from-%d-ConfirmDelivery-%t", goroutines, confirms), func(b *testing.B) {
+				compareProducers(b, newRabbitQueue(b),
+					workload.Config{Concurrency: goroutines, WatermillClients: true, ConfirmDelivery: confirms})
+			})
+		}
 	}
 }
 

@@ -172,7 +172,7 @@ func protected(do work, outputs int) message.HandlerFunc {
 }
 
 func plugin(store *deduplicator.Store, opts ...middleware.PluginOption) message.RouterPlugin {
-	return middleware.Deduplicate(store, deduplicator.FromUUID(), opts...)
+	return middleware.Deduplicate(store, deduplicator.FromUUID(), append(opts, middleware.AnyOrder())...)
 }
 
 var (

@@ -192,7 +192,7 @@ func (s *shop) start(instance int) (stop func()) {
 	publisher, subscriber, err := broker.Open("kafka://"+strings.Join(address.Kafka, ","), config, s.log)
 	require.NoError(b, err)
 
-	partitioning := []middleware.PluginOption{logger}
+	partitioning := []middleware.PartitioningOption{logger}
 	if s.concurrency > 0 {
 		partitioning = append(partitioning, middleware.Concurrency(s.concurrency))
 	}

@@ -63,12 +63,14 @@ func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
 	var database *testdb.Database
 	storage := ""
 	if config.MariaDB {
-		database = testdb.Create(b, testdb.MySQLParseTime).With(b, "tx_isolation", "'READ-COMMITTED'")
+		database = testdb.Create(b, testdb.MySQLParseTime)
+		if config.AtServersLevel {
+			database = database.AtServersLevel(b)
+		}
 	} else {
 		database, storage = testdb.Create(b, testdb.PGX), " WITH (fillfactor = 50)"
 	}
-	config.Timeout = hasReadmesTimeouts(config)
-	if config.Timeout && !config.MariaDB {
+	if config.Mode == workload.Readme && !config.MariaDB && !config.NoLockTimeout {
 		database = database.With(b, "lock_timeout", "5s")
 	}
 	config.Mode = cmp.Or(config.Mode, workload.Plugin)

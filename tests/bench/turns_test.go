@@ -5,6 +5,7 @@ package bench_test
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -111,7 +112,13 @@ func (ts turns) start(b *testing.B, entrants []entrant) []runner {
 		sales, stream, from := scaled(b, e.sales), &workload.Stream{}, ts.broker.newTopic(b, ts.shards)
 		next := func() []*message.Message {
 			from.healthy += sales
-			return amongOthers(stream.Next(sales), ts.others)
+			events := amongOthers(stream.Next(sales), ts.others)
+			if e.config.UpperCaseIDs {
+				for _, event := range events {
+					event.UUID = strings.ToUpper(event.UUID)
+				}
+			}
+			return events
 		}
 		if ts.isReplay {
 			next = sync.OnceValue(next)

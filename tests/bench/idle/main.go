@@ -65,7 +65,7 @@ func main() {
 	db.SetMaxIdleConns(8)
 
 	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))
-	router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(ctx, db)), deduplicator.FromMetadata("id")))
+	router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(ctx, db)), deduplicator.FromMetadata("id"), middleware.AnyOrder()))
 	for i := range must(strconv.Atoi(os.Args[2])) {
 		name := fmt.Sprint("handler-", i)
 		router.AddConsumerHandler(name, name, c, func(*message.Message) error { return nil })

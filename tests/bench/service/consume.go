@@ -28,7 +28,7 @@ var entityOf = ordering.FromMetadata("entity")
 
 func (s *service) runPlugin(ctx context.Context) {
 	c := s.config
-	var options []middleware.PluginOption
+	var options []pluginOption
 	if c.Groups > 0 {
 		options = append(options, middleware.Groups(c.Groups))
 	}
@@ -42,8 +42,11 @@ func (s *service) runPlugin(ctx context.Context) {
 		options = append(options, middleware.RejectStale(entityOf, ordering.VersionFromMetadata("version")))
 		s.seedVersions(ctx)
 	}
+	if !c.KeepOrder && !c.RejectStale {
+		options = append(options, anyOrder())
+	}
 	if c.Chained {
-		options = append(options, chained())
+		options = append(options, middleware.ChainTransactions())
 	}
 	if c.PGXPool {
 		s.moveToPGXPool(ctx)

@@ -1,5 +1,3 @@
-//go:build !nofailurehandling
-
 package main
 
 import (
@@ -23,7 +21,7 @@ func (s *service) wholeSetUp() []message.HandlerMiddleware {
 	publisher := must(kafka.NewPublisher(kafkashard.PublisherConfig(s.config.Topic.Kafka), watermill.NopLogger{}))
 	poisonTopic, version := s.config.Topic.Poison(), ordering.VersionFromMetadata("version")
 	timeout, partitioning := watermillmw.Timeout(30*time.Second), must(middleware.NewPartitioning(entityOf))
-	deduplication := func(options ...middleware.PluginOption) message.HandlerMiddleware {
+	deduplication := func(options ...deduplicationOption) message.HandlerMiddleware {
 		return must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), options...))
 	}
 	rejectStale := middleware.RejectStale(entityOf, version)
@@ -35,7 +33,7 @@ func (s *service) wholeSetUp() []message.HandlerMiddleware {
 			ResetContextOnRetry: true,
 			ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
 		}
-		return []message.HandlerMiddleware{poisonQueue, retry.Middleware, timeout, deduplication(rejectStale), partitioning}
+		return []message.HandlerMiddleware{poisonQueue, retry.Middleware, timeout, partitioning, deduplication(rejectStale)}
 	}
 	outer := []message.HandlerMiddleware{
 		must(middleware.NewFailureHandling(s.store, publisher, nil, poisonTopic)), timeout, partitioning,

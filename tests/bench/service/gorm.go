@@ -1,5 +1,3 @@
-//go:build !nojoindb
-
 package main
 
 import (
@@ -13,6 +11,8 @@ import (
 	"gorm.io/gorm/clause"
 	"gorm.io/gorm/logger"
 	"gorm.io/gorm/schema"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // stock and journal are GORM's models of the tables with those names.
@@ -40,7 +40,7 @@ func assign(column, expression string) clause.Assignment {
 
 // gormHandler is a handler whose GORM is opened on JoinDB.
 func (s *service) gormHandler() message.NoPublishHandlerFunc {
-	orm := s.openGORM(joinDB(s.db))
+	orm := s.openGORM(middleware.JoinDB(s.db))
 	return func(msg *message.Message) error { return s.sellWithGORM(orm.WithContext(msg.Context()), msg.Payload) }
 }
 

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -59,6 +60,9 @@ func (s *service) sell(ctx context.Context, tx execer, payload []byte) error {
 	if s.config.OwnVersion {
 		query = "UPDATE stock SET gaps = gaps + abs(version + 1 - $2), sold = sold + 1, version = $2" +
 			" WHERE id = $1 AND version < $2"
+	}
+	if s.config.Commented {
+		query += fmt.Sprintf(" /*traceparent='%016x'*/", rand.Uint64())
 	}
 	_, err = tx.ExecContext(ctx, query, sale.Entity, sale.Version)
 	return err

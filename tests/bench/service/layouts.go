@@ -1,5 +1,3 @@
-//go:build !noforgroup
-
 package main
 
 import (

@@ -1,5 +1,3 @@
-//go:build !nofailurehandling
-
 package main
 
 import (

@@ -1,7 +1,5 @@
-// Command service is the process that the benchmarks measure. Its argument is a workload.Config. It also compiles against
-// earlier releases, so that two versions can run the same program. Releases without JoinPool need the build tag
-// "nojoinpool". Those without ForGroup also need "noforgroup", those without JoinDB "nojoindb", those without
-// NewFailureHandling "nofailurehandling", and those before format 5 "baseline".
+// Command service is the process that the benchmarks measure. Its argument is a workload.Config. With the build tag
+// "released" it compiles against the last release, so that two versions can run the same program.
 package main
 
 import (
@@ -46,7 +44,11 @@ func main() {
 	pool := cmp.Or(s.config.PoolSize, max(16, s.config.Concurrency)+8)
 	s.db.SetMaxOpenConns(pool)
 	s.db.SetMaxIdleConns(pool)
-	s.store = must(deduplicator.Open(ctx, s.db))
+	var options []deduplicator.Option
+	if s.config.AtServersLevel {
+		options = append(options, deduplicator.Isolation(sql.LevelReadCommitted))
+	}
+	s.store = must(deduplicator.Open(ctx, s.db, options...))
 
 	go s.run(ctx)
 	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); { // The input ends with the benchmark.

@@ -1,5 +1,3 @@
-//go:build !baseline
-
 package main
 
 import (
@@ -15,12 +13,14 @@ func (s *service) withDeduplication() message.NoPublishHandlerFunc {
 	handler := func(msg *message.Message) ([]*message.Message, error) {
 		return nil, s.sell(msg.Context(), middleware.Tx(msg.Context()), msg.Payload)
 	}
-	var options []middleware.PluginOption
+	var options []deduplicationOption
 	if s.config.RejectStale {
 		options = append(options, middleware.RejectStale(entityOf, ordering.VersionFromMetadata("version")))
-		handler = must(middleware.NewPartitioning(entityOf))(handler)
 	}
 	handler = must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), options...))(handler)
+	if s.config.RejectStale {
+		handler = must(middleware.NewPartitioning(entityOf))(handler)
+	}
 	return func(msg *message.Message) error {
 		_, err := handler(msg)
 		return err

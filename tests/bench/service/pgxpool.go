@@ -41,7 +41,7 @@ func (s *service) moveToPGXPool(ctx context.Context) message.NoPublishHandlerFun
 
 	handleOf := func(ctx context.Context) pgxHandle { return pgxstore.Tx(ctx) }
 	if s.config.JoinPool {
-		joined := joinPool(pool)
+		joined := pgxstore.JoinPool(pool)
 		handleOf = func(context.Context) pgxHandle { return joined }
 	}
 	return func(msg *message.Message) error {

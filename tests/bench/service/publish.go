@@ -1,5 +1,3 @@
-//go:build !nofailurehandling
-
 package main
 
 import (
@@ -8,13 +6,27 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/workload"
 )
+
+func (s *service) openPublisher() message.Publisher {
+	if !s.config.WatermillClients {
+		publisher, _ := s.openBroker()
+		return publisher
+	}
+	config := s.config.Topic.QueueConfig()
+	config.Publish.GenerateRoutingKey = config.Queue.GenerateName
+	config.Publish.ConfirmDelivery = s.config.ConfirmDelivery
+	return must(amqpshard.NewWatermillPublisher(config, entityOf, nil))
+}
 
 // publishRate returns the confirmed messages a second, with one message in each call of Publish.
 func (s *service) publishRate() float64 {
 	if s.publisher == nil {
-		s.publisher, _ = s.openBroker()
+		s.publisher = s.openPublisher()
 	}
 	var published atomic.Int64
 	var producers sync.WaitGroup

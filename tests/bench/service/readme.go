@@ -1,5 +1,3 @@
-//go:build !nofailurehandling
-
 package main
 
 import (
@@ -28,7 +26,8 @@ func (s *service) runReadme(ctx context.Context) {
 	}
 	publisher, subscriber := s.openBroker()
 	router, version := s.newRouter(), ordering.VersionFromMetadata("version")
-	var metrics, rejectStale middleware.PluginOption // A nil option is ignored.
+	var metrics observerOption // A nil option is ignored.
+	var rejectStale deduplicationOption
 	if s.config.Telemetry {
 		metrics = telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
 	}
@@ -36,9 +35,7 @@ func (s *service) runReadme(ctx context.Context) {
 		rejectStale = middleware.RejectStale(entityOf, version)
 	}
 	router.AddMiddleware(must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)))
-	if s.config.Timeout {
-		router.AddMiddleware(watermillmw.Timeout(30 * time.Second))
-	}
+	router.AddMiddleware(watermillmw.Timeout(30 * time.Second))
 	if s.config.OnlySales && s.config.ForGroup == 0 {
 		router.AddMiddleware(onlyOwnEvents(map[string]string{"stock": workload.SaleType}))
 	}
@@ -53,16 +50,14 @@ func (s *service) runReadme(ctx context.Context) {
 			handle = s.readmeHandler()
 		}
 		handler := router.AddConsumerHandler(name, s.config.Topic.Name, own, handle)
-		if s.config.StaleOnRouter {
-			router.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version, middleware.Handlers(name))))
-		} else if !s.config.RejectStale {
+		if !s.config.RejectStale {
 			handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
 		}
 	}
 	check(router.Run(ctx))
 }
 
-// onlyOwnEvents is the filter of examples/cqrs in the release 44a8dc11, which has no ForGroup. It takes each handler's type.
+// onlyOwnEvents filters in a middleware, where ForGroup filters in the subscriber. It takes each handler's type.
 func onlyOwnEvents(eventTypes map[string]string) message.HandlerMiddleware {
 	return func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
@@ -82,10 +77,10 @@ func (s *service) readmeHandler() message.NoPublishHandlerFunc {
 	case s.config.GORMWrites > 0:
 		return s.gormHandler()
 	case s.config.JoinDB && s.config.Step:
-		db := joinDB(s.db)
+		db := middleware.JoinDB(s.db)
 		return func(msg *message.Message) error { return s.sellInTransaction(msg.Context(), db, msg.Payload) }
 	case s.config.JoinDB:
-		db := joinDB(s.db)
+		db := middleware.JoinDB(s.db)
 		return func(msg *message.Message) error { return s.sell(msg.Context(), db, msg.Payload) }
 	default:
 		return s.sellProtected

@@ -79,18 +79,25 @@ const (
 // Config is the service's argument, in JSON.
 type Config struct {
 	Mode     Mode
-	Baseline bool // Run the build that uses an earlier release.
+	Baseline bool // Run the build that uses the last release.
 
 	MariaDB bool
 	DSN     string
 	Topic   Topic
 	Group   string
 
-	Distance  time.Duration // What each round trip to PostgreSQL takes in addition.
+	Distance  time.Duration // What each round trip to the database takes in addition.
 	Pipelined bool          // Open PostgreSQL through pgxstore's connector.
 	PoolSize  int           // With 0, the pool has more connections than the handlers need.
 
-	WatermillClients bool // Read with a config of watermill-kafka or watermill-amqp, the latter from one queue.
+	AtServersLevel bool // MariaDB's connections keep their default level, and the store chooses read committed.
+	NoLockTimeout  bool // In the mode Readme, PostgreSQL's DSN has no lock_timeout.
+	Commented      bool // Each message's statement ends with another comment, as a tracer adds it.
+	UpperCaseIDs   bool // The messages' UUIDs are in upper case.
+
+	// WatermillClients reads with a config of watermill-kafka or watermill-amqp, the latter from one queue. In the mode
+	// Producer, it publishes to that queue with amqpshard.NewWatermillPublisher, whose config has ConfirmDelivery.
+	WatermillClients, ConfirmDelivery bool
 
 	Groups      int
 	Concurrency int
@@ -101,8 +108,6 @@ type Config struct {
 	OwnVersion  bool // In the mode HandWritten, the handler's own UPDATE checks the version.
 
 	SeparateStale bool // In the mode FailureHandling, NewStaleRejection takes the place of the option RejectStale.
-	StaleOnRouter bool // In the mode Readme, NewStaleRejection is on the router, with the option Handlers.
-	Timeout       bool // In the mode Readme, each attempt has Watermill's Timeout. The trial sets this field.
 	Telemetry     bool // In the mode Readme, the failure handling and the deduplication record metrics for Prometheus.
 	JoinDB        bool // In the mode Readme, the handler writes through middleware.JoinDB instead of middleware.Tx.
 	PGXPool       bool // The store is on a pgxpool. In the mode Readme, the handler writes through pgxstore.Tx.
