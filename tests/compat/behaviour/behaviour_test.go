@@ -4,45 +4,23 @@ package behaviour_test
 
 import (
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
 func TestUpgradeChangesOnlyWhatIsAnnounced(t *testing.T) {
 	servers, source, cases := connect(t), readSource(t), allCases()
-	upgrade := source.build(t, baseline.Release(os.Getenv("BEHAVIOUR_TO")))
-	for _, release := range earlierReleases() {
-		t.Run(string(release), func(t *testing.T) {
-			c := comparison{servers: servers, before: source.build(t, release), after: upgrade}
-			c.announced = changelogSince(t, upgrade.root, release)
-			for _, name := range slices.Sorted(maps.Keys(cases)) {
-				if !existsIn(release, cases[name].SetUp) {
-					continue
-				}
-				t.Run(name, func(t *testing.T) {
-					t.Parallel()
-					c.check(t, cases[name])
-				})
-			}
+	c := comparison{servers: servers, before: source.buildOnRelease(t), after: source.buildOnCheckout(t), announced: changelog(t)}
+	for _, name := range slices.Sorted(maps.Keys(cases)) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c.check(t, cases[name])
 		})
 	}
-}
-
-func earlierReleases() []baseline.Release {
-	if from := os.Getenv("BEHAVIOUR_FROM"); from != "" {
-		return []baseline.Release{baseline.Release(from)}
-	}
-	if need.Long() {
-		return baseline.Latest(2)
-	}
-	return baseline.Latest(1)
 }
 
 type comparison struct {

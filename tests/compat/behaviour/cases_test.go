@@ -13,7 +13,7 @@ import (
 
 var (
 	brokers  = []s.Broker{s.Kafka, s.Quorum, s.Classic, s.WatermillKafka, s.WatermillQuorum, s.WatermillClassic, s.OpenKafka}
-	messages = []s.Message{s.New, s.Duplicate, s.ByRecipe, s.ByRequeuer, s.MovedBack}
+	messages = []s.Message{s.New, s.Duplicate, s.ByRepair, s.ByRequeuer, s.MovedBack}
 	handlers = []s.Handler{s.Succeeds, s.Copies, s.FailsOnce, s.Fails, s.Violates, s.Hangs, s.Outage}
 )
 
@@ -24,8 +24,8 @@ func newCase(setUp string, broker s.Broker, message s.Message, handler s.Handler
 // namedCases need more than two values at once. Each is a regression of some release, or what its repair must not break.
 var namedCases = map[string][]s.Case{
 	"requeued message's output needs no reader": {
-		newCase("plain", s.Classic, s.ByRecipe, s.CopiesUnread),
-		newCase("plain", s.Classic, s.ByRequeuer, s.CopiesUnread),
+		newCase("watermill-retry", s.Classic, s.ByRepair, s.CopiesUnread),
+		newCase("watermill-retry", s.Classic, s.ByRequeuer, s.CopiesUnread),
 		newCase("plugin", s.Quorum, s.MovedBack, s.CopiesUnread),
 	},
 	"requeued message is dead-lettered again": {
@@ -33,17 +33,15 @@ var namedCases = map[string][]s.Case{
 		newCase("only-permanent", s.Quorum, s.MovedBack, s.Violates),
 	},
 	"message that always times out leaves its queue": {
-		newCase("earlier-middleware", s.Quorum, s.New, s.Hangs),
-		newCase("excepted", s.Classic, s.New, s.Hangs),
+		newCase("watermill-earlier-middleware", s.Quorum, s.New, s.Hangs),
+		newCase("watermill-excepted", s.Classic, s.New, s.Hangs),
 		newCase("timeout-first", s.Quorum, s.New, s.Hangs),
-		newCase("timeout-first-return-errors", s.Quorum, s.New, s.Hangs),
 	},
 	"another router's breaker excuses nothing": {
 		newCase("second-router", s.Classic, s.New, s.Fails),
 	},
 	"bad message behind a breaker": {
-		newCase("breaker", s.Quorum, s.New, s.Fails),
-		newCase("breaker-return-errors", s.Quorum, s.New, s.Fails),
+		newCase("watermill-breaker", s.Quorum, s.New, s.Fails),
 	},
 	"poison queue in the transaction": {
 		newCase("foreign-late-poison", s.Kafka, s.New, s.Violates),
@@ -51,10 +49,11 @@ var namedCases = map[string][]s.Case{
 		newCase("late-poison", s.Classic, s.New, s.Violates),
 	},
 	"healthy message uses up no delivery": {
-		newCase("plain", s.Quorum, s.New, s.Outage),
-		newCase("plain", s.Classic, s.New, s.Silence),
+		newCase("readme", s.Quorum, s.New, s.Outage),
+		newCase("readme", s.Classic, s.New, s.Silence),
+		newCase("watermill-retry", s.Quorum, s.New, s.Outage),
+		newCase("watermill-retry", s.Classic, s.New, s.Silence),
 		newCase("timeout-first", s.Classic, s.New, s.Silence),
-		newCase("return-errors", s.Classic, s.New, s.Silence),
 		newCase("open-breaker", s.Quorum, s.New, s.Succeeds),
 	},
 	"message stays until its dead letter is stored": {
@@ -62,11 +61,11 @@ var namedCases = map[string][]s.Case{
 	},
 	"two tables": {
 		newCase("two-tables", s.Quorum, s.New, s.Outage),
-		newCase("two-tables", s.Kafka, s.ByRecipe, s.Violates),
+		newCase("two-tables", s.Kafka, s.ByRepair, s.Violates),
 		newCase("two-tables", s.WatermillClassic, s.Duplicate, s.Succeeds),
 	},
 	"shards on RabbitMQ": {
-		newCase("plain", s.OpenShards, s.ByRecipe, s.Fails),
+		newCase("readme", s.OpenShards, s.ByRepair, s.Fails),
 		newCase("plugin", s.OpenShards, s.ByRequeuer, s.Copies),
 	},
 }

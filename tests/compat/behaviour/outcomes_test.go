@@ -5,8 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"sync"
 	"testing"
 	"time"
@@ -27,11 +25,7 @@ import (
 func TestOnlyBadMessagesAreSetAside(t *testing.T) {
 	servers, rows := connect(t), readTable(t, ".")
 	require.NotEmpty(t, rows)
-	release := baseline.Release(os.Getenv("BEHAVIOUR_TO"))
-	service, paths := buildService(t, release), []access.Path{access.Tx}
-	if hasJoinDB(release) {
-		paths = append(paths, access.Handle, access.Step)
-	}
+	service, paths := buildService(t), []access.Path{access.Tx, access.Handle, access.Step}
 	var machine sync.RWMutex // The first runs share it, and a second run has it alone.
 	for i, row := range rows {
 		for _, site := range withPaths(i, sitesOf(i, row), paths) {
@@ -100,23 +94,8 @@ func withPaths(i int, sites []site, paths []access.Path) (all []site) {
 	return all
 }
 
-func hasJoinDB(release baseline.Release) bool {
-	return release == checkout || release.AtLeast(baseline.CommitF72175e)
-}
-
-func buildService(t *testing.T, release baseline.Release) (binary string) {
-	const paths = "internal/testutil/access/path.go" // A release may lack this package.
-	files := map[string]string{"../../" + paths: manual.Read(t, "../../../"+paths)}
-	for _, path := range must(filepath.Glob("scenario/*.go"))(t) {
-		files["../compat/behaviour/"+path] = manual.Read(t, path)
-	}
-	for _, path := range must(filepath.Glob("testdata/service/*.go"))(t) {
-		files[filepath.Base(path)] = manual.Read(t, path)
-	}
-	if !hasJoinDB(release) {
-		delete(files, "joindb.go")
-	}
-	return manual.Build(t, rootOf(t, release), nil, files)
+func buildService(t *testing.T) (binary string) {
+	return manual.Build(t, baseline.CurrentRoot(t), nil, readFiles(t, "testdata/service"))
 }
 
 // try runs a row until its outcome is complete or wrong. It ends the test if nothing changes for two minutes.

@@ -1,11 +1,11 @@
 package behaviour_test
 
 import (
-	"cmp"
 	"crypto/rand"
 	"net/http"
 	"net/http/httptest"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -21,58 +21,47 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/upgrade"
 )
 
-// source is the program's code, which is the same for each version of the library.
+// source is the program's code, as it is written for the last release.
 type source struct {
-	declarations map[string][]string // by the name of their excerpt
+	declarations []string
 	files        map[string]string
 }
 
 func readSource(t *testing.T) source {
-	s := source{
-		declarations: map[string][]string{},
-		files:        map[string]string{"../compat/behaviour/scenario/scenario.go": manual.Read(t, "scenario/scenario.go")},
-	}
-	for _, path := range must(filepath.Glob("testdata/program/*.go"))(t) {
-		s.files[filepath.Base(path)] = manual.Read(t, path)
-	}
-	roots := map[baseline.Release]string{}
-	for release, excerpts := range excerpts {
-		roots[release] = release.SharedCheckout(t)
-		for _, excerpt := range excerpts {
-			s.declarations[excerpt.Name] = excerpt.Source(t, roots[release])
-		}
-	}
-	// Users have copies of this recipe.
-	for _, name := range []string{"poisonqueue/poisonqueue.go", "poisonqueue/rabbitmq.go", "poisonqueue/kafka.go"} {
-		s.files[name] = manual.Read(t, filepath.Join(roots[baseline.Commit31e430e], "examples", name))
+	s, root := source{files: readFiles(t, "testdata/program")}, baseline.Last.SharedCheckout(t)
+	s.files["../compat/behaviour/scenario/scenario.go"] = manual.Read(t, "scenario/scenario.go")
+	for _, excerpt := range excerpts {
+		s.declarations = append(s.declarations, excerpt.Source(t, root)...)
 	}
 	return s
 }
 
-type program struct{ name, root, binary string }
-
-// checkout stands for the code under test.
-const checkout baseline.Release = ""
-
-func rootOf(t *testing.T, release baseline.Release) string {
-	if release == checkout {
-		return baseline.CurrentRoot(t)
+// readFiles returns the Go files of a folder by their names.
+func readFiles(t *testing.T, folder string) map[string]string {
+	files := map[string]string{}
+	for _, path := range must(filepath.Glob(folder + "/*.go"))(t) {
+		files[filepath.Base(path)] = manual.Read(t, path)
 	}
-	return release.SharedCheckout(t)
+	return files
 }
 
-func (s source) build(t *testing.T, release baseline.Release) program {
-	p := program{name: cmp.Or(string(release), "the checkout"), root: rootOf(t, release)}
-	var declarations []string
-	for name, code := range s.declarations {
-		if existsIn(release, name) {
-			declarations = append(declarations, code...)
-		}
+type program struct{ name, binary string }
+
+func (s source) buildOnRelease(t *testing.T) program {
+	declarations := append(slices.Clone(s.declarations), "type deduplicationOption = middleware.Option")
+	return program{"the release", manual.Build(t, baseline.Last.SharedCheckout(t), declarations, s.files)}
+}
+
+// buildOnCheckout first applies the upgrade's steps to the manual's blocks.
+func (s source) buildOnCheckout(t *testing.T) program {
+	declarations := []string{"type deduplicationOption = middleware.DeduplicationOption"}
+	for _, code := range s.declarations {
+		declarations = append(declarations, upgrade.Code(code))
 	}
-	p.binary = manual.Build(t, p.root, declarations, s.files)
-	return p
+	return program{"the checkout", manual.Build(t, baseline.CurrentRoot(t), declarations, s.files)}
 }
 
 type servers struct {

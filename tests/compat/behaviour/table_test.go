@@ -2,7 +2,6 @@ package behaviour_test
 
 import (
 	"fmt"
-	"os"
 	"regexp"
 	"slices"
 	"strconv"
@@ -53,12 +52,9 @@ var (
 	lastingFaults = []scenario.Fault{scenario.Hang, scenario.HangWithRow, scenario.Error, scenario.NoParent}
 )
 
-// readTable returns nothing for a release that has no table of outcomes.
 func readTable(t *testing.T, dir string) (rows []row) {
 	table := tableHead.FindStringSubmatch(manual.Read(t, dir+"/README.md"))
-	if table == nil {
-		return nil
-	}
+	require.NotNil(t, table, "the README has no table of outcomes")
 	for line := range strings.Lines(table[1]) {
 		cells := tableRow.FindStringSubmatch(line)
 		require.NotNil(t, cells, "cannot read the row %s", line)
@@ -90,13 +86,8 @@ func unannounced(before, after []row, changelog string) (changes []string) {
 }
 
 func TestChangedRowsOfTheTableAreAnnounced(t *testing.T) {
-	release, rows := baseline.Latest(1)[0], readTable(t, ".")
-	folder := release.SharedCheckout(t) + "/tests/compat/behaviour"
-	if _, err := os.Stat(folder); err != nil {
-		folder = release.SharedCheckout(t) + "/tests/behaviour" // Older releases have the suite here.
-	}
-	released := readTable(t, folder)
-	assert.Empty(t, unannounced(released, rows, changelogSince(t, "../../..", release)),
+	released, rows := readTable(t, baseline.Last.SharedCheckout(t)+"/tests/compat/behaviour"), readTable(t, ".")
+	assert.Empty(t, unannounced(released, rows, changelog(t)),
 		"restore these rows, or announce the change in CHANGELOG.md and accept it in accepted_test.go")
 
 	edited := slices.Clone(rows[1:])

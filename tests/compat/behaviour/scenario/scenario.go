@@ -49,7 +49,7 @@ type Message string
 const (
 	New        Message = "new"
 	Duplicate  Message = "duplicate"
-	ByRecipe   Message = "by-recipe"
+	ByRepair   Message = "by-repair" // broker.PoisonQueue, which the command poisoned uses
 	ByRequeuer Message = "by-requeuer"
 	MovedBack  Message = "moved-back"
 )

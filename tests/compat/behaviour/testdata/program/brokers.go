@@ -9,7 +9,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
-	"github.com/watermillidempotent/watermill-idempotent/tests/program/poisonqueue"
 )
 
 type initializingSubscriber interface {
@@ -25,7 +24,7 @@ type brokerServer interface {
 
 	// These are about the topic scenario.Earlier.
 	hasEarlier() bool
-	recipeQueue() poisonqueue.Queue
+	earlierQueue() *broker.PoisonQueue
 	requeuerSubscriber() message.Subscriber
 	moveBack()
 }
@@ -75,9 +74,9 @@ func poisonOnRequest(next message.HandlerFunc) message.HandlerFunc {
 // requeue returns when the earlier dead letter is back on its topic.
 func requeue() {
 	switch job.Message {
-	case scenario.ByRecipe:
-		if must(poisonqueue.Requeue(ctx, server.recipeQueue(), publisher, poisonqueue.All)) != 1 {
-			abort("the recipe has not requeued exactly one message")
+	case scenario.ByRepair:
+		if must(server.earlierQueue().Requeue(ctx, nil, broker.RepairOptions{AllGroups: true})) != 1 {
+			abort("the repair has not requeued exactly one message")
 		}
 	case scenario.ByRequeuer:
 		runRequeuer()

@@ -9,9 +9,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
-	"github.com/watermillidempotent/watermill-idempotent/tests/program/poisonqueue"
 )
 
 // kafkaServer has topics with one partition each.
@@ -21,7 +21,8 @@ type kafkaServer struct {
 	read    map[string][]*sarama.ConsumerMessage // by the suffix of the topic
 }
 
-var onePartition = &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1}
+// A poison topic must have a retention of its own.
+var onePartition = &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1, ConfigEntries: map[string]*string{"retention.ms": new("-1")}}
 
 func connectKafka() *kafkaServer {
 	k := &kafkaServer{
@@ -55,7 +56,9 @@ func connectKafka() *kafkaServer {
 }
 
 func (k *kafkaServer) watermillPublisher() message.Publisher {
-	return must(kafka.NewPublisher(kafka.PublisherConfig{Brokers: k.brokers}, logger))
+	config := kafka.DefaultSaramaSyncPublisherConfig()
+	config.Producer.RequiredAcks = sarama.WaitForAll
+	return must(kafka.NewPublisher(kafka.PublisherConfig{Brokers: k.brokers, OverwriteSaramaConfig: config}, logger))
 }
 
 func (k *kafkaServer) watermillSubscriber(group string) *kafka.Subscriber {
@@ -96,8 +99,9 @@ func (k *kafkaServer) arrivals(suffix string) map[event]int {
 
 func (k *kafkaServer) hasEarlier() bool { return len(k.records(scenario.Earlier)) > 0 }
 
-func (k *kafkaServer) recipeQueue() poisonqueue.Queue {
-	return poisonqueue.Kafka{Brokers: k.brokers, Topic: job.Topic + scenario.Earlier, Group: job.Topic + scenario.Earlier}
+func (k *kafkaServer) earlierQueue() *broker.PoisonQueue {
+	config, options := broker.Config{Group: job.Topic, Key: entity}, broker.PoisonOptions{Publisher: publisher}
+	return must(broker.NewPoisonQueue(job.BrokerURL, config, job.Topic+scenario.Earlier, options))
 }
 
 func (k *kafkaServer) moveBack() {

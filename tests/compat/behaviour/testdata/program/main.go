@@ -1,5 +1,5 @@
 // Program runs one case on the public API, and reports what has become of the message. The tests add the set-ups of the
-// released manuals and the released requeue recipe, and build it against each version that they compare.
+// last release's manual, and build it against that release and against the checkout.
 package main
 
 import (
@@ -32,6 +32,8 @@ var (
 	entity  = ordering.FromMetadata("order_id")
 	version = ordering.VersionFromMetadata("version")
 
+	eventID, messageID, orderID = key, key, entity
+
 	db         *sql.DB
 	store      *deduplicator.Store
 	publisher  message.Publisher
@@ -62,7 +64,7 @@ func abort(reason string) {
 // run sends three events of one entity: a healthy one, the case's subject, and another healthy one.
 func run() (outcome string) {
 	server = connect()
-	router.AddMiddleware(countNacks, poisonOnRequest)
+	router.AddMiddleware(countNacks, poisonOnRequest, before(awaitProbe))
 	for _, step := range job.Steps {
 		check(steps[step]())
 	}

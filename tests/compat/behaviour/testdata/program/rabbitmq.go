@@ -6,8 +6,8 @@ import (
 	amqp091 "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
-	"github.com/watermillidempotent/watermill-idempotent/tests/program/poisonqueue"
 )
 
 // rabbitMQ has a classic queue for each topic that it watches, with the topic's name.
@@ -30,6 +30,7 @@ func connectRabbitMQ() *rabbitMQ {
 	config.Queue.Arguments = amqp091.Table{"x-dead-letter-exchange": job.Topic + scenario.Rejected}
 	if job.Broker.IsQuorum() {
 		config.Queue.Arguments["x-queue-type"], config.Queue.Arguments["x-delivery-limit"] = "quorum", deliveries-1
+		config.Marshaler = amqpshard.Marshaler{} // The default one cannot read what such a queue redelivers.
 	} else {
 		config.Consume.NoRequeueOnNack = true
 	}
@@ -81,8 +82,9 @@ func (r *rabbitMQ) arrivals(suffix string) map[event]int {
 
 func (r *rabbitMQ) hasEarlier() bool { return r.length(scenario.Earlier) > 0 }
 
-func (r *rabbitMQ) recipeQueue() poisonqueue.Queue {
-	return poisonqueue.RabbitMQ{URL: job.BrokerURL, Name: job.Topic + scenario.Earlier}
+func (r *rabbitMQ) earlierQueue() *broker.PoisonQueue {
+	name := job.Topic + scenario.Earlier
+	return must(broker.NewPoisonQueue(job.BrokerURL, broker.Config{Key: entity}, name, broker.PoisonOptions{Queue: name, Publisher: publisher}))
 }
 
 func (r *rabbitMQ) moveBack() {

@@ -18,9 +18,11 @@ import (
 
 // steps are the parts of set-ups that no manual prints. Each excerpt of a manual adds another.
 var steps = map[string]func() error{
+	"failure handling": func() error {
+		return use(must(middleware.NewFailureHandling(store, publisher, subscriber, job.Topic+scenario.Poison, quickRetries)))
+	},
 	"poison":           func() error { return use(poisonQueue(middleware.IsPoison)) },
 	"poison permanent": func() error { return use(poisonQueue(middleware.IsPermanent)) },
-	"poison all":       func() error { return use(poisonQueue(func(error) bool { return true })) },
 	"late poison":      func() error { return poisonInTransaction(publisher) },
 	"foreign poison":   func() error { return poisonInTransaction(server.watermillPublisher()) },
 	"no poison queue":  func() error { return server.(*rabbitMQ).unbindPoisonQueue() },
@@ -30,14 +32,16 @@ var steps = map[string]func() error{
 	"provider": func() error {
 		return use(before(func(msg *message.Message) error { return callProvider(msg.Context(), msg) }))
 	},
-	"retry and breaker": retryAndBreaker,
-	"open breaker":      openBreaker,
-	"second router":     secondRouter,
+	"breaker":       addBreaker,
+	"open breaker":  openBreaker,
+	"second router": secondRouter,
 
 	"deduplication": func() error { return use(must(newDeduplication(store, key))) },
 	"excepted":      exceptHandler,
 	"batch":         batchHandler,
 }
+
+var quickRetries = middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Millisecond})
 
 func use(middlewares ...message.HandlerMiddleware) error {
 	router.AddMiddleware(middlewares...)
@@ -61,7 +65,7 @@ var outboxNames = []string{"outbox", "second-outbox"}
 
 // newDeduplication adds an outbox if the handler returns messages, as the manual says.
 func newDeduplication(
-	store *deduplicator.Store, key deduplicator.KeyFunc, options ...middleware.Option,
+	store *deduplicator.Store, key deduplicator.KeyFunc, options ...deduplicationOption,
 ) (message.HandlerMiddleware, error) {
 	if job.Handler.HasOutputs() {
 		outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxName(outboxNames[0]))
@@ -90,18 +94,11 @@ func poisonInTransaction(publisher message.Publisher) error {
 	}))
 }
 
-// retryAndBreaker adds a breaker that opens before the Retry has ended. Each delivery waits until the breaker allows a
-// probe, so that the speed of redeliveries decides nothing.
-func retryAndBreaker() error {
-	breaker := gobreaker.NewTwoStepCircuitBreaker(gobreaker.Settings{
+// addBreaker adds a breaker that opens before the retries have ended.
+func addBreaker() error {
+	breaker = gobreaker.NewTwoStepCircuitBreaker(gobreaker.Settings{
 		Timeout:     job.Timeout / 2,
 		ReadyToTrip: func(counts gobreaker.Counts) bool { return counts.ConsecutiveFailures >= 2 },
-	})
-	awaitProbe := before(func(*message.Message) error {
-		for breaker.State() == gobreaker.StateOpen {
-			time.Sleep(job.Timeout / 10)
-		}
-		return nil
 	})
 	guard := func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
@@ -114,7 +111,18 @@ func retryAndBreaker() error {
 			return outputs, err
 		}
 	}
-	return use(awaitProbe, watermillmw.Retry{MaxRetries: 2, ResetContextOnRetry: true}.Middleware, guard)
+	return use(guard)
+}
+
+var breaker *gobreaker.TwoStepCircuitBreaker
+
+// awaitProbe comes before all retries. Each delivery waits until the breaker allows a probe, so that the speed of
+// redeliveries decides nothing.
+func awaitProbe(*message.Message) error {
+	for breaker != nil && breaker.State() == gobreaker.StateOpen {
+		time.Sleep(job.Timeout / 10)
+	}
+	return nil
 }
 
 // openBreaker refuses the subject more often than the quorum queue delivers it, like a breaker that others have opened.

@@ -31,9 +31,6 @@ var (
 	// outside is the database as other programs reach it: without a proxy or a lock timeout.
 	outside *sql.DB
 
-	// joinDB is middleware.JoinDB, in the releases that have it.
-	joinDB func(pool *sql.DB) *sql.DB
-
 	ctx     = context.Background()
 	logger  = watermill.NewSlogLogger(nil)
 	eventID = deduplicator.FromMetadata("event_id")
@@ -96,7 +93,7 @@ func serve(publisher *broker.Publisher, subscriber *broker.Subscriber, events ev
 	db.SetMaxIdleConns(20)
 	path, handle := access.Path(trial.Path), (*sql.DB)(nil)
 	if path != access.Tx {
-		handle = joinDB(db)
+		handle = middleware.JoinDB(db)
 	}
 	store, router := must(deduplicator.Open(ctx, db)), message.NewDefaultRouter(logger)
 	handler := router.AddConsumerHandler("stock", trial.Topic, subscriber, func(msg *message.Message) error {
@@ -114,10 +111,10 @@ func serve(publisher *broker.Publisher, subscriber *broker.Subscriber, events ev
 		)
 		handler.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, ordering.VersionFromMetadata("version"))))
 	case scenario.Plugin:
-		router.AddPlugin(middleware.Deduplicate(store, eventID, retry))
+		router.AddPlugin(middleware.Deduplicate(store, eventID, retry, middleware.AnyOrder()))
 	case scenario.BreakerKey:
 		byTenant := middleware.BreakerKey(func(msg *message.Message) string { return msg.Metadata.Get("tenant") })
-		router.AddPlugin(middleware.Deduplicate(store, eventID, retry, byTenant))
+		router.AddPlugin(middleware.Deduplicate(store, eventID, retry, byTenant, middleware.AnyOrder()))
 	default:
 		abort("unknown set-up " + trial.SetUp)
 	}
