@@ -78,7 +78,7 @@ func newFailover(t *testing.T) *failover {
 
 	store := check(deduplicator.Open(t.Context(), f.db))(t)
 	router := check(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(t)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 	f.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	for shard := range failoverShards {
 		name := strconv.Itoa(shard)

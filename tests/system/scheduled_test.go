@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -64,40 +63,33 @@ func TestRollingDeployWithScheduledMessages(t *testing.T) {
 	if env.Number(t, "DEPLOY_ROUNDS", 0) == 0 {
 		t.Skip("make test-deploy runs it, or set DEPLOY_ROUNDS")
 	}
-	source := baseline.Format3.Checkout(t)
-	testdb.NoError(t, os.CopyFS(filepath.Join(source, "tests/system/timer"), os.DirFS("timer")))
-	released, current := buildTimer(t, source, "-tags", "baseline"), buildTimer(t, baseline.CurrentRoot(t))
+	released, current := buildTimer(t, baseline.Last.SharedCheckout(t)), buildTimer(t, baseline.CurrentRoot(t))
 	testdb.On(t, timerDrivers, func(t *testing.T, database *testdb.Database) {
 		s := newSchedule(t, database)
 		s.start("a", released)
 		s.awaitPublished(10) // So it is the leader.
 		s.start("b", current)
-		s.awaitMove()
-
-		s.restart("b", released, (*child.Process).Terminate)
-		for s.rows("scheduled_messages") == 0 { // On a busy machine, all may have left before the process ended.
-			s.restart("b", current, (*child.Process).Terminate)
-			s.awaitMove()
-			s.restart("b", released, (*child.Process).Terminate)
+		for _, next := range []struct {
+			name, binary string
+			stop         func(*child.Process)
+		}{
+			{"a", current, (*child.Process).Kill},
+			{"b", released, (*child.Process).Terminate},
+			{"a", released, (*child.Process).Terminate},
+			{"b", current, (*child.Process).Kill},
+			{"a", current, (*child.Process).Terminate},
+		} {
+			s.awaitPublished(10)
+			s.restart(next.name, next.binary, next.stop)
 		}
-		stored := s.rows("scheduled_messages")
-		time.Sleep(5 * time.Second) // All of them become due.
-		s.awaitPublished(10)
-		if left := s.rows("scheduled_messages"); left != stored {
-			t.Errorf("%d messages were scheduled at the rollback, and %d are left", stored, left)
-		}
-
-		s.restart("b", current, (*child.Process).Kill)
-		s.awaitPublished(stored)
-		s.restart("a", current, (*child.Process).Terminate)
 		s.awaitPublished(10)
 		s.finish()
 	})
 }
 
-func buildTimer(t *testing.T, root string, flags ...string) (path string) {
+func buildTimer(t *testing.T, root string) (path string) {
 	path = filepath.Join(t.TempDir(), "timer")
-	baseline.Go(t, root, append(append([]string{"build", "-ldflags=-s", "-o", path}, flags...), "./tests/system/timer")...)
+	baseline.Go(t, root, "build", "-ldflags=-s", "-o", path, "./tests/system/timer")
 	return path
 }
 
@@ -176,25 +168,6 @@ func (s schedule) awaitPublished(more int) {
 			return fmt.Errorf("%d of %d", n, want)
 		}
 		return nil
-	})
-}
-
-// awaitMove waits until a message that it has seen in the schedule is published.
-func (s schedule) awaitMove() {
-	seen := map[string]bool{}
-	s.await("published message that was scheduled", func() error {
-		uuids, err := sqldb.Column[string](s.db.QueryContext(s.Context(), "SELECT uuid FROM scheduled_messages"))
-		for _, uuid := range uuids {
-			seen[uuid] = true
-		}
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		for uuid := range seen {
-			if s.published[uuid] > 0 {
-				return nil
-			}
-		}
-		return errors.Join(err, fmt.Errorf("none of %d", len(seen)))
 	})
 }
 

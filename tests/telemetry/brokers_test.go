@@ -39,10 +39,10 @@ const expiredMetric = "idempotent_messages_expired_total"
 
 func TestRecordsThatKafkaDeletesUnreadAreCounted(t *testing.T) {
 	t.Parallel()
-	concurrent := []middleware.PluginOption{middleware.Concurrency(4)}
+	concurrent := []middleware.PartitioningOption{middleware.Concurrency(4)}
 	for name, c := range map[string]struct {
 		watermill    bool
-		partitioning []middleware.PluginOption
+		partitioning []middleware.PartitioningOption
 	}{
 		"own":                 {false, concurrent},
 		"watermill":           {true, concurrent},
@@ -206,7 +206,7 @@ func (d *deployment) publish(messages []*message.Message) {
 	}
 }
 
-func (d *deployment) start(partitioning ...middleware.PluginOption) instance {
+func (d *deployment) start(partitioning ...middleware.PartitioningOption) instance {
 	registry := prometheus.NewRegistry()
 	reader := must(exporter.New(exporter.WithRegisterer(registry)))(d)
 	report := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil)

@@ -69,7 +69,7 @@ type service struct {
 	router   *message.Router
 	broker   *gochannel.GoChannel
 	registry *prometheus.Registry
-	report   middleware.PluginOption
+	report   middleware.ObserverOption
 	stop     func()
 }
 
@@ -105,7 +105,7 @@ func watermillStack(s *service) {
 }
 
 func plugin(s *service) {
-	s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), s.report))
+	s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), s.report, middleware.AnyOrder()))
 }
 
 func (s *service) start() {

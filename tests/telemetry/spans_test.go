@@ -35,7 +35,7 @@ func TestSpansOfAHeldMessageAndOfItsOutputNameTheBroker(t *testing.T) {
 			publisher, subscriber := d.connect(nil)
 			router := message.NewDefaultRouter(nil)
 			router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(d.Context(), d.db))(d), deduplicator.FromUUID(),
-				telemetry.Report(nil, trace.NewTracerProvider(trace.WithSpanProcessor(spans)))))
+				middleware.AnyOrder(), telemetry.Report(nil, trace.NewTracerProvider(trace.WithSpanProcessor(spans)))))
 			router.AddHandler("stock", d.topic, subscriber, d.topic, publisher, handle)
 			return routers.Run(d, router)
 		}

@@ -22,11 +22,6 @@ func TestEveryMessageIsAccountedFor(t *testing.T) {
 	if need.Long() {
 		setups = allSetups()
 	}
-	if release != "" { // The excerpts with NewFailureHandling fit only the current manual.
-		setups = slices.DeleteFunc(setups, func(s setup) bool {
-			return s.protection.isPlain && !s.protection.isWatermills || s.protection.Page == manyHandlersPage
-		})
-	}
 	eachSetup(t, setups, func(t *trial) {
 		add := t.traffic.add
 		settle := func() { t.awaitEffects(t.traffic.predict(t.protection.rule)) }

@@ -18,15 +18,11 @@ func (t *trial) repairAndAccountForAll() {
 	before := t.traffic.predict(t.protection.rule)
 	t.awaitEffects(before)
 	t.awaitParked(before)
-	if canRequeue := release == "" && t.server != services.Postgres; t.protection.isPlain && !canRequeue {
+	if canRequeue := t.server != services.Postgres; t.protection.isPlain && !canRequeue {
 		return
 	}
 
 	testdb.Exec(t, t.db, "DELETE FROM faults")
-	if t.hasOldPoisonTopic {
-		const needsTarget = true
-		t.requeue(t.topic+oldPoisonSuffix, needsTarget)
-	}
 	if t.protection.isPlain {
 		t.requeue(t.topic+poisonSuffix, t.clients.isUnchanged || t.protection.isWatermills)
 	} else {

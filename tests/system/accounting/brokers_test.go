@@ -102,7 +102,7 @@ func newKafka(t *testing.T, topic string) broker {
 	client := must(sarama.NewClient([]string{address}, config))(t)
 	t.Cleanup(func() {
 		admin := must(sarama.NewClusterAdminFromClient(client))(t)
-		for _, suffix := range []string{"", poisonSuffix, oldPoisonSuffix, ".invoices", ".metrics"} {
+		for _, suffix := range []string{"", poisonSuffix, ".invoices", ".metrics"} {
 			_ = admin.DeleteTopic(topic + suffix) // Not every set-up has each.
 		}
 		_ = admin.Close()
@@ -111,7 +111,7 @@ func newKafka(t *testing.T, topic string) broker {
 	return broker{
 		url: "kafka://" + address, proxiedURL: "kafka://" + through.Address, proxy: through, keepsHistory: true,
 		poisoned: func() [][]byte {
-			return append(readTopic(t, client, topic+oldPoisonSuffix), readTopic(t, client, topic+poisonSuffix)...)
+			return readTopic(t, client, topic+poisonSuffix)
 		},
 	}
 }

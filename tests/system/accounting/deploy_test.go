@@ -10,68 +10,19 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// Two instances run the last release that printed Watermill's Retry and PoisonQueue, and have left dead letters. One at
-// a time, and under traffic, they are replaced by the current set-up, which has another poison topic.
-func TestRollingDeployFromWatermillsStackLosesNothing(t *testing.T) {
-	t.Parallel()
-	services.Value(t, services.Postgres)
-	setups := []setup{{services.AMQP4, watermillAMQP.withPrefetch(1), plain, twoTables}}
-	if need.Long() {
-		setups = append(setups,
-			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, unchangedSingle, plain, allTables},
-			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables},
-			setup{services.Kafka, unchangedKafka, plain, allTables})
-	}
-	released := func(s setup) setup {
-		s.protection = stackOf(baseline.Commit31e430e)
-		return s
-	}
-	var oldSetups []setup
-	for _, s := range setups {
-		oldSetups = append(oldSetups, released(s))
-	}
-	oldBinary := buildService(t, baseline.Commit31e430e, oldSetups)
-
-	eachSetup(t, setups, func(t *trial) {
-		old := []*child.Process{t.startAs(oldBinary, released(t.setup)), t.startAs(oldBinary, released(t.setup))}
-		t.hasOldPoisonTopic = true
-		t.send(t.deployStage(0)...)
-		t.awaitParked(t.traffic.predict(rejectStale))
-		for i, instance := range old {
-			wait := t.startSending(t.deployStage(1+i), 200*time.Millisecond)
-			t.start()
-			instance.Terminate()
-			wait()
-		}
-		t.send(t.deployStage(1 + len(old))...)
-		t.repairAndAccountForAll()
-	})
-}
-
-// That is the last release whose middlewares had no Concurrency.
-func TestRollingDeployToConcurrencyAndBackKeepsOrder(t *testing.T) {
-	deployAndRollBack(t, baseline.Commit3d541e2)
-}
-
+// Two instances run the last release. One at a time, and under traffic, they are replaced by the current set-up, and then
+// by the release again.
 func TestRollingDeployFromTheLastReleaseAndBackKeepsOrder(t *testing.T) {
-	deployAndRollBack(t, baseline.Latest(1)[0])
-}
-
-// Two instances run a release. One at a time, and under traffic, they are replaced by the current set-up, and then by the
-// release again.
-func deployAndRollBack(t *testing.T, from baseline.Release) {
 	t.Parallel()
 	services.Value(t, services.Postgres)
 	setups := []setup{{services.AMQP4, byURL, plain, twoTables}}
 	if need.Long() {
 		setups = append(setups,
 			setup{services.AMQP, byURL, plain, allTables}, setup{services.AMQP4, watermillAMQP.withPrefetch(100), plain, allTables},
-			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables})
+			setup{services.Kafka, byURL, plain, twoTables}, setup{services.Kafka, watermillKafka, plain, allTables},
+			setup{services.AMQP4, byURL, joined, twoTables}, setup{services.Kafka, byURL, joined, twoTables})
 	}
-	if need.Long() && from.AtLeast(baseline.CommitF72175e) { // Earlier releases lack JoinDB.
-		setups = append(setups, setup{services.AMQP4, byURL, joined, twoTables}, setup{services.Kafka, byURL, joined, twoTables})
-	}
-	oldBinary := buildService(t, from, setups) // It has the same excerpts, from the release's manual.
+	oldBinary := buildService(t, baseline.Last.SharedCheckout(t), setups) // It has the same excerpts, from the release's manual.
 
 	eachSetup(t, setups, func(t *trial) {
 		running := []*child.Process{t.startAs(oldBinary, t.setup), t.startAs(oldBinary, t.setup)}

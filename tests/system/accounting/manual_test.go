@@ -1,29 +1,20 @@
 package accounting_test
 
 import (
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 )
 
 // excerpt becomes a step of the service in testdata/service.
 type excerpt = manual.Excerpt
 
-// release is an earlier commit whose library and manual are tested instead of the current ones.
-var release = baseline.Release(os.Getenv("ACCOUNTING_RELEASE"))
-
-// buildService compiles the service with the excerpts that the set-ups need. An empty release means the current code.
-func buildService(t *testing.T, release baseline.Release, setups []setup) (binary string) {
-	root := baseline.CurrentRoot(t)
-	if release != "" {
-		root = release.SharedCheckout(t)
-	}
+// buildService compiles the service with the excerpts that the set-ups need, from the manual of the checkout at root.
+func buildService(t *testing.T, root string, setups []setup) (binary string) {
 	var declarations []string
 	for _, setup := range setups {
 		for _, excerpt := range setup.excerpts() {

@@ -15,11 +15,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
-// What the manual's poison topic adds to the name of the topic, now and up to the release 31e430e.
-const (
-	poisonSuffix    = ".stock.poison"
-	oldPoisonSuffix = ".poison"
-)
+// poisonSuffix is what the manual's poison topic adds to the name of the topic.
+const poisonSuffix = ".stock.poison"
 
 // buildPoisoned returns the path of the command, which all tests share.
 var buildPoisoned func() (string, error)

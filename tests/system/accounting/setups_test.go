@@ -6,7 +6,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
@@ -56,7 +55,7 @@ func (c clients) inGroup(group string) clients {
 	return c
 }
 
-// withPrefetch sets the prefetch of a watermill-amqp config, whether or not a release's manual does.
+// withPrefetch sets the prefetch of a watermill-amqp config.
 func (c clients) withPrefetch(count int) clients {
 	c.excerpt = c.Edited(fmt.Sprint(c.Name, "-prefetch-", count),
 		manual.Replace(`publisher, err :=`, fmt.Sprintf("config.Consume.Qos.PrefetchCount = %d\n$0", count)))
@@ -70,7 +69,7 @@ const quorumType = `config.Queue.Arguments = map[string]any{"x-queue-type": "quo
 
 var (
 	byURL          = printedClients("url", "brokers/README.md", "broker.Open(", manual.Replace(`router.AddHandler.*|$`, ""))
-	byURLWatermill = printedClients("url-watermill", movedPage("brokers/README.md", "brokers/watermill.md"), "WatermillClients: true")
+	byURLWatermill = printedClients("url-watermill", "brokers/watermill.md", "WatermillClients: true")
 	ownAMQP        = printedClients("amqpshard", "brokers/rabbitmq.md", "amqpshard.NewSubscriber(").inGroup("stock")
 	ownKafka       = printedClients("kafkashard", "brokers/kafka.md", "kafkashard.NewSubscriber(")
 	ownSQL         = printedClients("sqlshard", "brokers/sql.md", "sqlshard.NewSubscriber(")
@@ -158,9 +157,8 @@ var (
 			Edits: []manual.Edit{manual.Replace(`pool`, "db")}, Then: "joinedDB = db",
 		},
 	}
-	watermillStack = stackOf(release)
 
-	plugin = printedPlugin("plugin", pluginPage(), "middleware.RejectStale(", rejectStale)
+	plugin = printedPlugin("plugin", pluginSetupPage, "middleware.RejectStale(", rejectStale)
 	readme = protection{rule: rejectStale, isPlain: true, isConcurrent: true, excerpt: excerpt{
 		Name: "readme", Page: "../README.md", Marker: "NewFailureHandling(", Part: `(?s)store :=.*?NewStaleRejection[^\n]*`, Edits: ownHandler,
 	}}
@@ -170,18 +168,8 @@ var (
 		Part:  `(?s)router.AddMiddleware.*?NewStaleRejection[^\n]*`,
 		Edits: append([]manual.Edit{manual.Replace(`\btopic\b`, "job.Topic"), manual.Replace(`\.poison`, poisonSuffix)}, ownHandler...),
 	}}
-	onlyPoisonQueue = watermillStack.Edited("poison-queue", manual.Replace(`router.AddMiddleware\((deduplication.*)\)`, "_ = []any{$1}"))
+	onlyPoisonQueue = watermillStack.Edited("poison-queue", manual.Replace(`router.AddMiddleware\((partitioning.*)\)`, "_ = []any{$1}"))
 )
-
-// printsPlugin says that the manual under test shows the plugin wherever both modes would do.
-var printsPlugin = release != "" && baseline.Commit3d541e2.AtLeast(release)
-
-func pluginPage() string {
-	if printsPlugin {
-		return "guides/ordering.md"
-	}
-	return pluginSetupPage
-}
 
 const manyHandlersPage = "guides/many-handlers.md"
 
@@ -193,42 +181,22 @@ var (
 		manual.Replace(`\*prefix.*poison"`, `"orders.stock.poison"`))
 )
 
-// pluginGuide returns a page of the plugin in the manual under test. Up to ff6a661d, that is before.
-func pluginGuide(before, now string) string {
-	if release != "" && baseline.CommitFf6a661.AtLeast(release) {
-		return before
-	}
-	return now
-}
-
-// movedPage returns the page that has a block in the manual under test. Up to ff556d3, that is before.
-func movedPage(before, now string) string {
-	if release != "" && baseline.CommitFf556d3.AtLeast(release) {
-		return before
-	}
-	return now
-}
-
-var (
-	metricsPage     = movedPage("operations/metrics.md", "operations/running.md")
-	pluginOrderPage = movedPage("guides/ordering.md", "plugin/ordering.md")
-	pluginSetupPage = pluginGuide("guides/plugin.md", "plugin/setup.md")
-	retriesPage     = pluginGuide("guides/retries.md", "plugin/retries.md")
-	throughputPage  = pluginGuide("guides/throughput.md", "plugin/throughput.md")
+const (
+	metricsPage     = "operations/running.md"
+	pluginOrderPage = "plugin/ordering.md"
+	pluginSetupPage = "plugin/setup.md"
+	retriesPage     = "plugin/retries.md"
+	throughputPage  = "plugin/throughput.md"
 )
 
-// stackOf returns the set-up with Watermill's Retry and PoisonQueue, as a release or else the current manual prints it.
-func stackOf(release baseline.Release) protection {
-	printed := excerpt{Name: "watermill-stack", Page: "guides/middlewares.md", Marker: "PoisonQueueWithFilter("}
-	if release == "" {
-		printed.Page = "reference/watermill-retry.md"
-		printed.Edits = []manual.Edit{
-			manual.Replace(`(?s)func addRetry.*?error {(.*?)return nil\n}`, "$1"), // its body
-			manual.Replace(`deduplication, partitioning`, "$0, must(middleware.NewStaleRejection(store, order, version))"),
-		}
-	}
-	return protection{excerpt: printed, rule: rejectStale, isPlain: true, isWatermills: true}
-}
+// watermillStack is the set-up with Watermill's Retry and PoisonQueue.
+var watermillStack = protection{rule: rejectStale, isPlain: true, isWatermills: true, excerpt: excerpt{
+	Name: "watermill-stack", Page: "reference/watermill-retry.md", Marker: "PoisonQueueWithFilter(",
+	Edits: []manual.Edit{
+		manual.Replace(`(?s)func addRetry.*?error {(.*?)return nil\n}`, "$1"), // its body
+		manual.Replace(`partitioning, deduplication`, "$0, must(middleware.NewStaleRejection(store, order, version))"),
+	},
+}}
 
 var (
 	observedPlain = plain.observed(manual.Replace(`NewFailureHandling\(.*poison"`, "$0, metrics"))
@@ -248,7 +216,7 @@ func (p protection) observed(edits ...manual.Edit) protection {
 // variants are the protections that differ from plain or plugin in their options.
 var variants = []protection{
 	readme,
-	printedPlugin("debezium", movedPage("guides/keys.md", "plugin/ordering.md"), "FromDebezium(", keepOrder),
+	printedPlugin("debezium", pluginOrderPage, "FromDebezium(", keepOrder),
 	printedPlugin("keep-order", pluginOrderPage, "middleware.KeepOrder(", keepOrder),
 	printedPlugin("sequence", pluginOrderPage, "middleware.Sequence(", sequence),
 	printedPlain("read-model", "guides/read-models.md", "ReadHistory(", anyOrder,
@@ -259,7 +227,7 @@ var variants = []protection{
 	printedPlugin("concurrency", throughputPage, "middleware.Concurrency(", keepOrder),
 	printedPlugin("batch", throughputPage, "middleware.Batch(", anyOrder),
 	{rule: keepOrder, excerpt: excerpt{
-		Name: "per-handler", Page: movedPage("guides/handlers.md", pluginSetupPage), Marker: "middleware.ExceptHandlers(",
+		Name: "per-handler", Page: pluginSetupPage, Marker: "middleware.ExceptHandlers(",
 		Then: `router.AddConsumerHandler("metrics", job.Topic+".metrics", subscriber, handle)`,
 	}},
 	{rule: anyOrder, isPlain: true, isWatermills: true, after: &onlyPoisonQueue, excerpt: excerpt{
@@ -274,7 +242,6 @@ var variants = []protection{
 	},
 	{rule: rejectStale, excerpt: pluginWith("groups", "Groups(50)")},
 	{rule: rejectStale, excerpt: pluginWith("chained", "ChainTransactions()")},
-	{rule: rejectStale, excerpt: pluginWith("return-errors", "ReturnErrors()"), isPlain: true, isWatermills: true, after: &onlyPoisonQueue},
 	manyHandlers,
 	{rule: rejectStale, isPlain: true, after: &manyHandlers.excerpt, excerpt: excerpt{
 		Name: "whole-state-types", Page: manyHandlersPage, Marker: "wholeStateTypes", Edits: []manual.Edit{
@@ -290,33 +257,16 @@ var variants = []protection{
 // sharedVariants are printed with the plain middlewares, and must work with the plugin too.
 var sharedVariants = []protection{
 	printedPlain("cloudevents", "guides/keys.md", "FromCloudEvent()", anyOrder),
-	tenantInTransaction(),
-	printedPlain("two-stores", twoStoresPage(), "deduplicator.Isolation(", anyOrder),
+	printedPlain("in-transaction", "guides/tenants.md", "InTransaction(", anyOrder,
+		manual.Replace(`poisonTopic`, `"orders.stock.poison"`),
+		manual.Replace(`entity :=.*`, "$0; _ = entity")), // The plugin's variant has no partitioning, which uses it.
+	printedPlain("two-stores", manyHandlersPage, "deduplicator.Isolation(", anyOrder),
 	printedPlain("telemetry", metricsPage, "telemetry.Report(", anyOrder, manual.Replace(":2112", "127.0.0.1:0")),
 	printedPlain("shared-tx", "start/adopting.md", "InTransaction(", anyOrder),
 	{rule: anyOrder, isPlain: true, hasProducer: true, excerpt: excerpt{
-		Name: "numbered", Page: movedPage("guides/ordering.md", "guides/producers.md"), Marker: "RejectReplayed(",
+		Name: "numbered", Page: "guides/producers.md", Marker: "RejectReplayed(",
 		Then: "publisher = numbered",
 	}},
-}
-
-// twoStoresPage returns the page that opens a second store. Up to c5208fba, that is the guide to transactions.
-func twoStoresPage() string {
-	if release != "" && baseline.CommitC5208fb.AtLeast(release) {
-		return "guides/transactions.md"
-	}
-	return manyHandlersPage
-}
-
-// tenantInTransaction returns the set-up that sets a tenant. Up to fdfb6047, the manual had no guide to tenants.
-func tenantInTransaction() protection {
-	const name, marker = "in-transaction", "InTransaction("
-	if release != "" && baseline.CommitFdfb604.AtLeast(release) {
-		return printedPlain(name, movedPage("guides/middlewares.md", "reference/other-middlewares.md"), marker, anyOrder)
-	}
-	return printedPlain(name, "guides/tenants.md", marker, anyOrder,
-		manual.Replace(`poisonTopic`, `"orders.stock.poison"`),
-		manual.Replace(`entity :=.*`, "$0; _ = entity")) // The plugin's variant has no partitioning, which uses it.
 }
 
 func printedPlain(name, page, marker string, rule rule, edits ...manual.Edit) protection {
@@ -326,13 +276,10 @@ func printedPlain(name, page, marker string, rule rule, edits ...manual.Edit) pr
 // onPlugin gives the arguments of the printed middlewares to the plugin instead.
 func (p protection) onPlugin() protection {
 	p.Name, p.isPlain = p.Name+"-plugin", false
-	if printsPlugin {
-		return p
-	}
 	p.excerpt = p.Edited(p.Name,
 		manual.Replace(`AddMiddleware\(\s+must\(middleware.NewFailureHandling.*(\s+(watermillmw.Timeout|must\(middleware.NewPartitioning).*)*`,
 			"AddPlugin("),
-		manual.Replace(`must\(middleware.NewDeduplication(.*)\),`, "middleware.Deduplicate$1,"))
+		manual.Replace(`must\(middleware.NewDeduplication(.*)\)\),`, "middleware.Deduplicate$1, middleware.AnyOrder()),"))
 	return p
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
@@ -54,14 +55,13 @@ type trial struct {
 	databaseProxy   *proxy.Proxy
 	instances       []*child.Process // including those that have ended
 
-	metricsAddress    string
-	hasOldPoisonTopic bool // An earlier release has run.
+	metricsAddress string
 }
 
 // eachSetup runs test in parallel for each set-up.
 func eachSetup(t *testing.T, setups []setup, test func(*trial)) {
 	services.Value(t, services.Postgres)
-	binary := buildService(t, release, setups)
+	binary := buildService(t, baseline.CurrentRoot(t), setups)
 	for _, setup := range setups {
 		t.Run(setup.String(), func(t *testing.T) {
 			t.Parallel()

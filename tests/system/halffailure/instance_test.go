@@ -160,6 +160,9 @@ func (in *instance) options() []middleware.PluginOption {
 	if s.has(sequence) {
 		options = append(options, middleware.Sequence(app.Entity, app.Number))
 	}
+	if !s.has(keepOrder, sequence) {
+		options = append(options, middleware.AnyOrder())
+	}
 	return options
 }
 

@@ -23,7 +23,7 @@ func (in *instance) plainChain(
 	users []message.HandlerMiddleware,
 ) []message.HandlerMiddleware {
 	s := in.service
-	options := []middleware.PluginOption{middleware.Logger(logger)}
+	options := []middleware.DeduplicationOption{middleware.Logger(logger)}
 	if s.has(returnedOutputs) {
 		options = append(options, middleware.Outbox(in.outbox))
 	}

@@ -152,7 +152,7 @@ func TestShutdownDoesNotSpinOnAnOutputWhoseRewriteFails(t *testing.T) {
 	virtualdb.Run(t, func(t *testing.T, db *sql.DB) {
 		in := newInstance(t, db)
 		refusing := publisher(func(string, *message.Message) error { return errPlanned })
-		in.router.AddPlugin(middleware.Deduplicate(in.store, eventID))
+		in.router.AddPlugin(middleware.Deduplicate(in.store, eventID, middleware.AnyOrder()))
 		in.router.AddMiddleware(signOutputs)
 		in.router.AddHandler("billing", "orders", in.broker, "invoices", refusing,
 			func(msg *message.Message) ([]*message.Message, error) { return []*message.Message{msg.Copy()}, nil })

@@ -156,6 +156,8 @@ func (s service) options() []middleware.PluginOption {
 		options = append(options, middleware.Sequence(entity, number))
 	case rejectStale:
 		options = append(options, middleware.RejectStale(entity, number))
+	default:
+		options = append(options, middleware.AnyOrder())
 	}
 	if s.groups > 0 {
 		options = append(options, middleware.Groups(s.groups))

@@ -1,4 +1,4 @@
-//go:build unix && !baseline
+//go:build unix
 
 package main
 
@@ -14,8 +14,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
-
-const schedules = true
 
 // cancelOne cancels a timeout that is due within this second or the next. It keeps its transaction open for a moment,
 // so that the two race, and sometimes rolls it back.

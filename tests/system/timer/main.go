@@ -2,8 +2,6 @@
 
 // Timer is the service of the system tests for scheduled messages. It schedules timeouts, cancels some around their due
 // time, and records both in the table timeouts. Its broker is its standard output.
-//
-// With the tag baseline it compiles against earlier releases, and then stores messages without a delay.
 package main
 
 import (
@@ -14,7 +12,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
-	"sync"
 	"syscall"
 	"time"
 
@@ -24,6 +21,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	_ "github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb" // It links the drivers.
@@ -53,7 +51,7 @@ func main() {
 		s.db.SetMaxIdleConns(6)
 		ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 		defer stop()
-		for pause(ctx, 100*time.Millisecond) { // As a supervisor would.
+		for async.Pause(ctx, 100*time.Millisecond) { // As a supervisor would.
 			fmt.Fprintln(os.Stderr, "ended:", s.run(ctx))
 		}
 		return ctx.Err()
@@ -67,12 +65,12 @@ func (s *service) run(ctx context.Context) (err error) {
 	s.outbox = deduplicator.NewOutbox(s.store, s)
 	orders := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router := message.NewDefaultRouter(watermill.NewStdLogger(false, false))
-	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID()), s.outbox.Plugin)
+	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), middleware.AnyOrder()), s.outbox.Plugin)
 	router.AddHandler("place", "orders", orders, "timeouts", s, func(msg *message.Message) ([]*message.Message, error) {
 		timeout, err := newTimeout(msg.Context(), middleware.Tx(msg.Context()))
 		return []*message.Message{timeout}, err
 	})
-	defer background(ctx, func(ctx context.Context) {
+	defer async.Background(ctx, func(ctx context.Context) {
 		select {
 		case <-router.Running():
 			s.work(ctx, orders)
@@ -84,7 +82,7 @@ func (s *service) run(ctx context.Context) (err error) {
 
 // work goes on until the test inserts a row into finished. It ignores errors, because the table says what was committed.
 func (s *service) work(ctx context.Context, orders message.Publisher) {
-	for pause(ctx, 100*time.Millisecond) {
+	for async.Pause(ctx, 100*time.Millisecond) {
 		if s.db.QueryRowContext(ctx, "SELECT 1 FROM finished").Scan(new(int)) == nil {
 			return
 		}
@@ -103,10 +101,8 @@ func (s *service) work(ctx context.Context, orders message.Publisher) {
 func newTimeout(ctx context.Context, tx *sql.Tx) (*message.Message, error) {
 	msg, due := message.NewMessage(watermill.NewUUID(), nil), time.Now().Unix()
 	msg.Metadata.Set(ordering.PartitionKeyMetadata, msg.UUID[:1])
-	if schedules {
-		due += 1 + rand.Int64N(4)                           //nolint:gosec // It is no secret.
-		delay.Message(msg, delay.Until(time.Unix(due, -1))) // It is due at the end of the second before.
-	}
+	due += 1 + rand.Int64N(4)                           //nolint:gosec // It is no secret.
+	delay.Message(msg, delay.Until(time.Unix(due, -1))) // It is due at the end of the second before.
 	_, err := tx.ExecContext(ctx, fmt.Sprintf("INSERT INTO timeouts VALUES ('%s', %d, 'waiting')", msg.UUID, due))
 	return msg, err
 }
@@ -123,20 +119,3 @@ func (s *service) Publish(_ string, messages ...*message.Message) error {
 }
 
 func (*service) Close() error { return nil }
-
-// pause and background stand in for the functions of internal/async, because this program is also built against a
-// release that has no such package.
-func pause(ctx context.Context, d time.Duration) (isAlive bool) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
-
-func background(ctx context.Context, run func(context.Context)) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	var running sync.WaitGroup
-	running.Go(func() { run(ctx) })
-	return func() { cancel(); running.Wait() }
-}

@@ -66,8 +66,8 @@ type wiring struct {
 	version                          ordering.VersionFunc
 
 	outboxOptions []deduplicator.OutboxOption
-	options       []middleware.PluginOption // of the deduplication or the plugin
-	failures      []middleware.PluginOption // of the failure handling
+	options       []middleware.PluginOption  // of the deduplication or the plugin
+	failures      []middleware.FailureOption // of the failure handling
 	between       []message.HandlerMiddleware
 	decorators    []message.SubscriberDecorator
 
@@ -158,8 +158,12 @@ func (s *service) newRouter() *message.Router {
 			must(middleware.NewPartitioning(s.laneEntity, logger, middleware.Concurrency(len(badEvents)))),
 		)
 		router.AddMiddleware(s.between...)
+		options := []middleware.DeduplicationOption{logger, middleware.Outbox(s.outbox)}
+		for _, option := range s.options { // A row that runs in this set-up adds no option that only the plugin takes.
+			options = append(options, option.(middleware.DeduplicationOption))
+		}
 		router.AddMiddleware(
-			must(middleware.NewDeduplication(s.store, s.key, append(s.options, logger, middleware.Outbox(s.outbox))...)),
+			must(middleware.NewDeduplication(s.store, s.key, options...)),
 			must(middleware.NewStaleRejection(s.store, s.versionedEntity, s.version, logger)),
 		)
 	}

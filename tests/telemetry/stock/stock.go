@@ -111,7 +111,7 @@ func (s Settings) protect(
 	}
 	report, key := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil), deduplicator.FromUUID()
 	if s.Plugin {
-		router.AddPlugin(middleware.Deduplicate(store, key, middleware.Concurrency(4), report))
+		router.AddPlugin(middleware.Deduplicate(store, key, middleware.Concurrency(4), report, middleware.AnyOrder()))
 		return nil
 	}
 	logging := middleware.Logger(router.Logger())

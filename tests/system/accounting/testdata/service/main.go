@@ -58,7 +58,7 @@ var (
 
 // What one excerpt hands to the next.
 var (
-	metrics    middleware.PluginOption
+	metrics    = middleware.Observe(nil) // This gives it the option's type in either version.
 	withOutbox message.HandlerMiddleware
 	joinedDB   *sql.DB // If it is set, the handler writes only through this result of JoinDB.
 )
