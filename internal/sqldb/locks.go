@@ -2,6 +2,7 @@ package sqldb
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"time"
@@ -64,4 +65,16 @@ func interrupted(ctx context.Context, err error, hasMetLock bool) error {
 		return fmt.Errorf("%w: %w", err, ErrLocked)
 	}
 	return fmt.Errorf("%w: the database is slow, or %w", err, ErrLocked)
+}
+
+// CheckLastStatement returns [ErrLocked] if the last statement of tx has met one of MySQL's lock timeouts.
+func CheckLastStatement(ctx context.Context, tx *sql.Tx) error {
+	rows, err := tx.QueryContext(ctx, "SHOW ERRORS")
+	return EachRow(rows, err, func() error {
+		var number uint16
+		if err := rows.Scan(new(string), &number, new(string)); err != nil || number != mysqlLockWaitTimeout {
+			return err
+		}
+		return ErrLocked
+	})
 }

@@ -142,7 +142,7 @@ func (c *checker) checkDriver(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.server.SilentRollback = faults.SilentRollback
+	c.server.SilentRollback, c.server.HidesTxEnd = faults.SilentRollback, faults.HidesTxEnd
 	if faults.UnreadableError != nil {
 		c.warn(fmt.Sprintf("the database's error codes cannot be read from errors of type %T, which driver %T returns, so "+
 			"lock waits, deadlocks and serialization failures use up a message's attempts; use pgx, lib/pq, "+
