@@ -87,14 +87,16 @@ func TestMiddlewareThatDoesNotWaitForTheHandlerLosesNothing(t *testing.T) {
 	r := sqliteRig(t)
 	logged := r.captureErrors()
 	var detached sync.WaitGroup
+	bothAreAcked := make(chan struct{})
 	r.router.AddMiddleware(func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
-			detached.Go(func() { <-msg.Context().Done(); _, _ = next(msg) })
+			detached.Go(func() { <-bothAreAcked; _, _ = next(msg) })
 			return nil, nil
 		}
 	})
 	r.handle(failsUntil(new(atomic.Bool), "2", effect), middleware.Retry(middleware.RetryPolicy{InitialBackoff: time.Hour}))
 	r.publish("orders", event("1"), event("2"))
+	close(bothAreAcked)
 	detached.Wait()
 	r.onlyEffects(1)
 	if r.held() != "failed" || !strings.Contains(logged(), "after it has returned") {

@@ -148,10 +148,6 @@ func (c *consumer) fields() watermill.LogFields {
 	return watermill.LogFields{"handler": c.executor.Route.Handler}
 }
 
-const warnSharedQueue = "several instances consume one RabbitMQ queue that has no single active consumer, so KeepOrder " +
-	"cannot keep the order: move to a queue with x-single-active-consumer, or to amqpshard.WithConsistentHash " +
-	"(docs/brokers/watermill.md)"
-
 // checkQueue warns if the handler's options need more than its queue offers.
 func (c *consumer) checkQueue() {
 	obstacle, scheduling := c.reader.Obstacle(), c.config.Scheduling
@@ -162,16 +158,13 @@ func (c *consumer) checkQueue() {
 		c.executor.Warn("Concurrency, Groups and Batch get one message of a queue at a time: " + obstacle.Text)
 	}
 
-	// Only KeepOrder depends on the queue's order. Sequence, which has a Position extractor, restores the order by itself.
-	extractors := c.config.Execution.Extractors
-	needsOrder := extractors.Entity != nil && extractors.Position == nil
-	isShared := c.traits.sharedQueue || obstacle != nil && obstacle.Shared
-	if !needsOrder || !isShared {
+	// The other instance may have started at the same time as this one, so that neither was refused.
+	if !c.keepsOrderOnSharedQueue() {
 		return
 	}
 	if membership.SharesTopic(c.member) {
-		c.executor.Warn(warnSharedQueue)
+		c.executor.Warn(problemSharedQueue)
 	} else {
-		c.member.Retract(warnSharedQueue)
+		c.member.Retract(problemSharedQueue)
 	}
 }

@@ -49,6 +49,8 @@ const (
 // SourceOf classifies the error of a job that has to wait.
 func SourceOf(err error) WaitSource {
 	switch {
+	case Wraps[Refusal](err):
+		return ""
 	case sqldb.Deadlock(err):
 		return SourceDeadlocks
 	case errors.Is(err, core.ErrUnavailable) && !core.Raised(err, core.ErrUnavailable) && !Wraps[*guardError](err):

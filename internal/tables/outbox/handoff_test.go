@@ -123,13 +123,13 @@ func TestOutputsAreResentAsTheMiddlewaresReturnedThem(t *testing.T) {
 		want       string
 		warnings   int
 	}{
-		"unchanged": {unchanged, "a1 a2", 0},
-		"in place":  {encryptInPlace, "A1 A2", 1},
-		"replaced":  {replaceWith("x", "y"), "x y", 1},
-		"split":     {replaceWith("x", "y", "z"), "x y z", 1},
-		"merged":    {replaceWith("x"), "x", 1},
-		"failed":    {replaceWith(), "a1 a2", 1},
-		"dropped":   {func(m []*message.Message) []*message.Message { return m[1:] }, "a1 a2", 1},
+		"unchanged":   {unchanged, "a1 a2", 0},
+		"in place":    {encryptInPlace, "A1 A2", 1},
+		"replaced":    {replaceWith("x", "y"), "x y", 1},
+		"split":       {replaceWith("x", "y", "z"), "x y z", 1},
+		"merged":      {replaceWith("x"), "x", 1},
+		"all dropped": {replaceWith(), "", 1},
+		"dropped":     {func(m []*message.Message) []*message.Message { return m[1:] }, "a2", 1},
 	} {
 		for _, down := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s/refused=%v", name, down), func(t *testing.T) {
