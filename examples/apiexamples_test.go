@@ -53,7 +53,7 @@ func TestAPIExampleOfOpenPublishesOneInvoiceWithIDAndEntity(t *testing.T) {
 	t.Parallel()
 	b := startBilling(t, "kafkashard", "broker/example_test.go", "Open")
 	b.send(orderEvent("1"), orderEvent("1"), orderEvent(noID))
-	receive(t, b.read(b.subscriber, b.prefix+"orders.billing.poison"))
+	receive(t, b.readDeadLetters(b.subscriber, b.prefix+"orders.billing.poison"))
 	invoice := receive(t, b.read(b.subscriber, b.prefix+"invoices"))
 	require.NotEmpty(t, invoice.Metadata.Get("event_id"))
 	require.Equal(t, "7", invoice.Metadata.Get("order_id"))
@@ -63,7 +63,7 @@ func TestAPIExampleOfOpenPublishesOneInvoiceWithIDAndEntity(t *testing.T) {
 func TestAPIExampleOfForGroupKeepsOrderAndPoisonsAnUnknownType(t *testing.T) {
 	t.Parallel()
 	b := startBilling(t, "amqpshard", "broker/example_test.go", "Subscriber_ForGroup", "billing-lifecycle")
-	deadLetters := b.read(b.subscriber, b.prefix+"orders.billing.poison")
+	deadLetters := b.readDeadLetters(b.subscriber, b.prefix+"orders.billing.poison")
 	b.send(typedEvent("1", "OrderPlaced"), typedEvent("2", "OrderPaid"), typedEvent("1", "OrderPlaced"),
 		typedEvent("3", "OrderViewed"), typedEvent("4", "OrderSplit"))
 	require.Equal(t, "OrderSplit", receive(t, deadLetters).Metadata.Get("name"))
@@ -86,7 +86,7 @@ type billing struct {
 	*program
 	prefix     string // of its topics and consumer groups, because other tests share the Kafka server
 	publisher  message.Publisher
-	subscriber message.Subscriber
+	subscriber *broker.Subscriber
 }
 
 func startBilling(t *testing.T, client, file, example string, moreGroups ...string) *billing {

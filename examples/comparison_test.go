@@ -34,7 +34,7 @@ func TestComparedProgramsTreatFailuresAsTheManualStates(t *testing.T) {
 	t.Parallel()
 	for name, wantPoisoned := range map[string][]string{
 		"comparison/byhand":  {"no version", ""},
-		"comparison/library": {"no version", "other content", ""},
+		"comparison/library": {"equal version", "no version", "other content", ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -46,14 +46,14 @@ func TestComparedProgramsTreatFailuresAsTheManualStates(t *testing.T) {
 			}, nil)
 			testdb.NoError(t, err)
 			t.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
-			poisoned, database := p.read(subscriber, topic+".poison"), p.relayDatabase()
+			poisoned, database := p.readDeadLetters(subscriber, topic+".poison"), p.relayDatabase()
 			p.launch(build(t, name), []string{"KAFKA_BROKER=" + address, "TOPIC=" + topic})
 			status := func(id, text, version string) *message.Message {
 				return event(id, text, "order_id", "7", "version", version)
 			}
 
 			p.publish(publisher, topic, status("a", "paid", "2"), status("a", "paid", "8"), status("b", "stale", "1"),
-				status("c", "stale", "2"), status("d", "no version", ""), status("a", "other content", "2"),
+				status("c", "equal version", "2"), status("d", "no version", ""), status("a", "other content", "2"),
 				status("e", "", "9"), // The handler fails, which must leave neither the key nor the version.
 				status("e", "packed", "3"))
 			p.await("7/paid 7/packed", selectStatuses)

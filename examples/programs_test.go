@@ -20,6 +20,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
 // patience is for what must happen.
@@ -154,6 +155,13 @@ func (p *program) rabbitMQ(config amqp.Config, topic string) (*amqp.Publisher, *
 		p.Fatal(err)
 	}
 	return pub, sub
+}
+
+// readDeadLetters creates the topic as a poison topic. The service would refuse one with Kafka's default retention.
+func (p *program) readDeadLetters(sub *broker.Subscriber, topic string) <-chan *message.Message {
+	p.Helper()
+	testdb.NoError(p, sub.InitializePoisonTopic(topic))
+	return p.read(sub, topic)
 }
 
 func (p *program) read(sub message.Subscriber, topic string) <-chan *message.Message {

@@ -53,7 +53,7 @@ func (p *program) runREADME(binary, topic string) {
 	publisher, subscriber, err := broker.Open(p.url, config, nil)
 	testdb.NoError(p, err)
 	p.Cleanup(func() { _, _ = publisher.Close(), subscriber.Close() })
-	deadLetters := p.read(subscriber, topic+".stock.poison")
+	deadLetters := p.readDeadLetters(subscriber, topic+".stock.poison")
 	bad := event("e4", "no version", "order_id", "7")
 	bad.UUID = "bad"
 	p.publish(publisher, topic,
