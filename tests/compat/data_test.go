@@ -69,6 +69,7 @@ func (c storedData) continueOnEachServer(t *testing.T) {
 		require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
 		u.runBaseline("-crash")
 		u.requireRowsInEveryTable()
+		u.awaitEndOfOldHeartbeats()
 
 		u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
 		defer func() { require.NoError(t, u.shop.Close()) }()
@@ -136,6 +137,13 @@ func (u *shopUpgrade) requireRowsInEveryTable() {
 			require.Positive(u.t, testdb.Count(u.t, db, "SELECT COUNT(*) FROM "+table), "rows in %s", table)
 		}
 	}
+}
+
+// awaitEndOfOldHeartbeats waits until no instance with the heartbeats of format 4 seems to run. Today's code refuses to
+// start beside one.
+func (u *shopUpgrade) awaitEndOfOldHeartbeats() {
+	const alive = 5 * time.Second
+	testdb.Await(u.t, u.db, 0, "SELECT COUNT(*) FROM handler_instances WHERE seen_at >= "+u.database.Driver.Dialect.FromNow(-alive))
 }
 
 // continueFormat3 finds a paused handler, and an entity that waits behind a blocked partition key.

@@ -16,9 +16,21 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/upgrade"
 )
 
+const (
+	equalVersion     = "it expects that other content at an equal version is dropped, which is now poisoned or held"
+	forgottenContext = "it expects a warning about a write without the message's context, which is now refused"
+)
+
 // supersededTests are the release's tests that cannot pass after the upgrade, each with the reason.
 var supersededTests = map[string]string{
 	"TestPoisonTopic": "its example needs ReturnErrors, whose users move to the plain middlewares",
+
+	"TestComparedProgramsTreatFailuresAsTheManualStates/comparison/library": equalVersion,
+	"TestDeleteThatRepeatsTheLastVersionNeedsDoubledVersions":               equalVersion,
+
+	"TestForgottenWithContextIsReportedWithItsLine":              forgottenContext,
+	"TestRigNoticesTheDeadLetterAndTheWarningOfAFaultyRecipe":    forgottenContext,
+	"TestSharedBusReportsAHandlerThatPublishesWithoutItsContext": forgottenContext,
 }
 
 // The examples keep their own tests, and the pages that those read.
@@ -33,7 +45,7 @@ func TestLastReleasesExamplesPassAfterTheUpgradeSteps(t *testing.T) {
 
 	examples := []string{"./examples/...", "./examples/querylayers/..."}
 	runCompiler(t, root, append([]string{"list", "-export", "-test"}, examples...)...)
-	skipped := "^(" + strings.Join(slices.Sorted(maps.Keys(supersededTests)), "|") + ")$"
+	skipped := strings.Join(slices.Sorted(maps.Keys(supersededTests)), "$|") + "$"
 	args := append([]string{"test", "-vet=off", "-ldflags=-s", "-parallel=4", "-timeout=20m", "-skip", skipped}, examples...)
 	tests := exec.CommandContext(t.Context(), "go", args...)
 	tests.Dir, tests.Env = root, append(os.Environ(), "GOWORK=auto")

@@ -57,13 +57,22 @@ var Steps = []Step{
 			regexp.MustCompile(`middleware\.(KeepOrder|Sequence\w*|RejectStale)\(`)),
 	},
 	{
-		Name:    "a store on MySQL chooses read committed",
-		rewrite: addArgument("deduplicator.Open", "deduplicator.Isolation(sql.LevelReadCommitted)", nil),
-		only:    []string{"examples/orders/main.go"},
-	},
-	{
 		Name:    "partitioning comes before deduplication",
 		rewrite: replace(`\bdeduplication, partitioning\b`, "partitioning, deduplication"),
+	},
+	{
+		Name:    "a requeue for a handler without stale rejection has --any-order",
+		rewrite: replace(`poisoned requeue --all `, "${0}--any-order "),
+		only:    []string{"examples/cqrs/main.go"},
+	},
+	{
+		Name: "a poison topic that exists before its service starts has a retention of its own",
+		rewrite: replace(`func \(p \*program\) read\(.*\n`, `$0
+			if kafka, ok := sub.(interface{ InitializePoisonTopic(string) error }); ok && strings.HasSuffix(topic, ".poison") {
+				testdb.NoError(p, kafka.InitializePoisonTopic(topic))
+			}
+		`),
+		only: []string{"examples/programs_test.go"},
 	},
 }
 
