@@ -1,4 +1,4 @@
-// Service protects two handlers on watermill-amqp's own clients and a pgxpool.
+// Service protects two handlers on watermill-amqp's configs and a pgxpool.
 package main
 
 import (
@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp" // or v2
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
 func main() {
@@ -31,14 +32,10 @@ func main() {
 	pool := must(pgxpool.NewWithConfig(ctx, poolConfig))
 	defer pool.Close()
 
-	// These are your existing clients. Only ConfirmDelivery is new.
+	// This is your existing publisher. Only ConfirmDelivery is new.
 	config := amqp.NewDurablePubSubConfig(url, nil)
 	config.Publish.ConfirmDelivery = true
 	publisher := must(amqp.NewPublisher(config, logger))
-	subscriber := func(suffix string) message.Subscriber {
-		queueName := amqp.GenerateQueueNameTopicNameWithSuffix(suffix)
-		return must(amqp.NewSubscriber(amqp.NewDurablePubSubConfig(url, queueName), logger))
-	}
 
 	// The poison queue has its own config, so that it inherits no handler's queue name or routing.
 	poisonConfig := amqp.NewDurablePubSubConfig(url, amqp.GenerateQueueNameTopicName)
@@ -46,11 +43,19 @@ func main() {
 	poisonPublisher := must(amqp.NewPublisher(poisonConfig, logger))
 	poisonSubscriber := must(amqp.NewSubscriber(poisonConfig, logger)) // It only creates the queue.
 
-	router := newRouter(ctx, pool, publisher, subscriber, poisonPublisher, poisonSubscriber)
+	router := newRouter(ctx, pool, publisher, subscribers(url, logger), poisonPublisher, poisonSubscriber)
 	router.AddPlugin(plugin.SignalsHandler)
 	err := errors.Join(router.Run(ctx), publisher.Close(), poisonPublisher.Close(), poisonSubscriber.Close())
 	if err != nil {
 		log.Fatal(err)
+	}
+}
+
+// subscribers read your existing queues. They replace amqp.NewSubscriber, which can lose the running event at a restart.
+func subscribers(url string, logger watermill.LoggerAdapter) func(suffix string) message.Subscriber {
+	return func(suffix string) message.Subscriber {
+		config := amqp.NewDurablePubSubConfig(url, amqp.GenerateQueueNameTopicNameWithSuffix(suffix))
+		return must(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, logger))
 	}
 }
 

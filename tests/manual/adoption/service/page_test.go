@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
-	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/jackc/pgx/v5"
 	"github.com/rabbitmq/amqp091-go"
@@ -33,14 +33,14 @@ const page = "../../../../docs/start/adopting.md"
 
 // The program and the commands are those that the page prints. Only the topic gets another name.
 func TestPrintedServiceAppliesEventsOnceAndItsDeadLetterIsRequeued(t *testing.T) {
-	t.Run("v3", func(t *testing.T) { followPage(t, "v3", services.Value(t, services.AMQP4), directDSN) })
+	t.Run("RabbitMQ 4", func(t *testing.T) { followPage(t, services.Value(t, services.AMQP4), directDSN) })
 	if need.Long() {
-		t.Run("v2", func(t *testing.T) { followPage(t, "v2", services.Value(t, services.AMQP), directDSN) })
+		t.Run("RabbitMQ 3", func(t *testing.T) { followPage(t, services.Value(t, services.AMQP), directDSN) })
 	}
 }
 
 func TestPrintedServiceRunsBehindPgBouncer(t *testing.T) {
-	followPage(t, "v3", services.Value(t, services.AMQP4), pgBouncerDSN)
+	followPage(t, services.Value(t, services.AMQP4), pgBouncerDSN)
 }
 
 // printedSettings returns the settings of the page's DSN.
@@ -77,7 +77,7 @@ func pgBouncerDSN(t *testing.T, database *testdb.Database) string {
 	return pooled.DSN + "&" + settings.Encode()
 }
 
-func followPage(t *testing.T, version, brokerURL string, dsnOf func(*testing.T, *testdb.Database) string) {
+func followPage(t *testing.T, brokerURL string, dsnOf func(*testing.T, *testdb.Database) string) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.PGX)
 	db := database.Open(t)
@@ -85,7 +85,7 @@ func followPage(t *testing.T, version, brokerURL string, dsnOf func(*testing.T, 
 	testdb.Exec(t, db, `CREATE TABLE audit (
 		item text CHECK (item <> 'plum'), lock_timeout text DEFAULT current_setting('lock_timeout'))`)
 	r := newRig(t, brokerURL)
-	stop := r.startService(version, dsnOf(t, database))
+	stop := r.startService(dsnOf(t, database))
 
 	// Each handler fails on another event, so the command must tell their dead letters apart.
 	r.publish("apple", "apple", "pear", "plum", "last")
@@ -138,9 +138,9 @@ func newRig(t *testing.T, url string) *rig {
 	return r
 }
 
-// startService runs the page's program on a major version of watermill-amqp. Stop shuts it down, and returns its log.
-func (r *rig) startService(version, dsn string) (stop func() string) {
-	source := strings.NewReplacer("orders", r.topic, "amqp/v3", "amqp/"+version).Replace(manual.Blocks(r.T, page)[0])
+// startService runs the page's program. Stop shuts it down, and returns its log.
+func (r *rig) startService(dsn string) (stop func() string) {
+	source := strings.ReplaceAll(manual.Blocks(r.T, page)[0], "orders", r.topic)
 	binary := manual.Build(r.T, baseline.CurrentRoot(r), nil, map[string]string{"main.go": source})
 	var output bytes.Buffer
 	service := exec.CommandContext(r.Context(), binary)
