@@ -24,6 +24,8 @@ const noUUID, noEntity = "", ""
 func loseOutputsFrom(t *testing.T, store *deduplicator.Store, from int) {
 	t.Helper()
 	db := core.StoreOf(store).Database()
+	// A real failover takes time, so a reused number gets a later stamp. SQLite's clock counts only milliseconds.
+	await(t, db.DB, 0, "SELECT COUNT(*) FROM output_messages WHERE stored_at >= "+db.Dialect.Now())
 	exec(t, db.DB, fmt.Sprint("DELETE FROM output_messages WHERE number >= ", from))
 	exec(t, db.DB, fmt.Sprintf(map[sqldb.Dialect]string{
 		sqldb.PostgreSQL: "ALTER TABLE output_messages ALTER COLUMN number RESTART WITH %d",
