@@ -3,6 +3,7 @@ package ordering_test
 import (
 	"errors"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -80,4 +81,36 @@ func TestKeyFunctionThatPanicsDoesNotStopADeadLetter(t *testing.T) {
 	msg.Metadata.Set(middleware.PoisonedHandlerKey, "stock")
 	require.NotPanics(t, func() { require.NoError(t, publisher.Publish("poison", msg)) })
 	require.Equal(t, keys{"ordering_no_entity"}, sent)
+}
+
+func TestCopyOfAPublishedMessageGetsTheKeyOfItsOwnEntity(t *testing.T) {
+	t.Parallel()
+	var sent keys
+	publisher := ordering.NewPublisher(&sent, ordering.FromMetadata("order_id"))
+	msg := message.NewMessage("1", nil)
+	for _, order := range []string{"7", "8"} {
+		msg = msg.Copy()
+		msg.Metadata.Set("order_id", order)
+		require.NoError(t, publisher.Publish("orders", msg))
+	}
+	require.Equal(t, keys{"7", "8"}, sent)
+}
+
+// A retry with another id would take effect twice.
+func TestRetryKeepsTheIDThatAnInnerDecoratorHasSet(t *testing.T) {
+	t.Parallel()
+	ids := 0
+	inner, err := message.MessageTransformPublisherDecorator(func(msg *message.Message) {
+		if msg.Metadata.Get("event_id") == "" {
+			ids++
+			msg.Metadata.Set("event_id", strconv.Itoa(ids))
+		}
+	})(new(keys))
+	require.NoError(t, err)
+	publisher, msg := ordering.NewPublisher(inner, ordering.FromMetadata("order_id")), message.NewMessage("1", nil)
+	msg.Metadata.Set("order_id", "7")
+	for range 2 {
+		require.NoError(t, publisher.Publish("orders", msg))
+	}
+	require.Equal(t, message.Metadata{"order_id": "7", "event_id": "1"}, msg.Metadata)
 }

@@ -42,6 +42,41 @@ func MissedQueue(pub message.Publisher, sub message.Subscriber, topic string) st
 	return ""
 }
 
+// ExpiringArgument returns the argument, such as x-message-ttl, under which the queues that sub declares from a config of
+// watermill-amqp delete messages that nobody reads. It returns "" if there is none.
+func ExpiringArgument(sub message.Subscriber) string {
+	for layer := range layers(sub, decorated[message.Subscriber]) {
+		config := amqpConfigOf(layer)
+		arguments := nestedField(config, "Queue", "Arguments")
+		if !isAMQPConfig(config) || arguments.Kind() != reflect.Map {
+			continue
+		}
+		argument := func(name string) reflect.Value { return concreteValue(arguments.MapIndex(reflect.ValueOf(name))) }
+		// A dead-letter exchange gets the messages that expire or overflow, but not those of a queue that expires.
+		deleting := []string{"x-expires"}
+		if !argument("x-dead-letter-exchange").IsValid() {
+			deleting = append(deleting, "x-message-ttl")
+			if !strings.HasPrefix(argument("x-overflow").String(), "reject-publish") {
+				deleting = append(deleting, "x-max-length", "x-max-length-bytes")
+			}
+		}
+		for _, name := range deleting {
+			if argument(name).IsValid() {
+				return name
+			}
+		}
+	}
+	return ""
+}
+
+// amqpConfigOf returns the field in which a subscriber has watermill-amqp's config, if it has one.
+func amqpConfigOf(sub reflect.Value) reflect.Value {
+	if sub.Type().String() == "amqpshard.WatermillSubscriber" {
+		return nestedField(sub, "stock")
+	}
+	return nestedField(sub, "config")
+}
+
 func publishedRoute(pub message.Publisher, topic string) (_ amqpRoute, isKnown bool) {
 	for layer := range layers(pub, decorated[message.Publisher]) {
 		if config := nestedField(layer, "config"); isAMQPConfig(config) {
@@ -60,13 +95,10 @@ type shardedTopology interface{ UnshardedQueue(topic string) string }
 // a topology builder of their own.
 func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool) {
 	for layer := range layers(sub, decorated[message.Subscriber]) {
-		config := nestedField(layer, "config")
-		switch layer.Type().String() {
-		case "amqpshard.Subscriber":
+		if layer.Type().String() == "amqpshard.Subscriber" {
 			return amqpRoute{exchange: topic}, true
-		case "amqpshard.WatermillSubscriber":
-			config = nestedField(layer, "stock")
 		}
+		config := amqpConfigOf(layer)
 		builder := nestedField(config, "TopologyBuilder")
 		if !isAMQPConfig(config) || !builder.IsValid() {
 			continue

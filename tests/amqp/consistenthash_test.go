@@ -32,7 +32,7 @@ func (f *fixture) stockPublisher(config stock.Config) *stock.Publisher {
 
 func (f *fixture) shardsSubscriber(config stock.Config) message.Subscriber {
 	f.Helper()
-	return brokers.Open(amqpshard.NewConsistentHashSubscriber(config, nil))(f)
+	return brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(f)
 }
 
 func (f *fixture) read(config stock.Config) <-chan *message.Message {
@@ -204,11 +204,9 @@ func TestConsistentHashNeedsItsSubscriber(t *testing.T) {
 		require.NoError(f, err)
 		defer subscriber.Close()
 		_, err = subscriber.Subscribe(f.Context(), f.topic)
-		require.ErrorContains(f, err, "use amqpshard.NewConsistentHashSubscriber")
+		require.ErrorContains(f, err, "use amqpshard.NewWatermillSubscriber")
 
-		_, err = amqpshard.NewConsistentHashSubscriber(stock.NewDurableQueueConfig(f.url), nil)
-		require.ErrorIs(f, err, ordering.ErrInvalidOption)
-		_, err = amqpshard.NewConsistentHashSubscriber(amqpshard.ConsistentHash(f.url, "", 0), nil)
+		_, err = amqpshard.NewWatermillSubscriber(amqpshard.ConsistentHash(f.url, "", 0), amqpshard.WatermillOptions{}, nil)
 		require.ErrorContains(f, err, "needs a name and one shard")
 	})
 }

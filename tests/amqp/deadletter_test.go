@@ -1,7 +1,6 @@
 package amqp_test
 
 import (
-	"context"
 	"errors"
 	"strings"
 	"sync/atomic"
@@ -16,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -24,16 +22,10 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// confirmations counts the dead letters that a publisher reports as stored.
-type confirmations int
-
-func (c *confirmations) DeadLetterIsStored(*message.Message) { *c++ }
-
 // deadLetter returns one whose reason exceeds a frame.
-func (c *confirmations) deadLetter() *message.Message {
+func deadLetter() *message.Message {
 	msg := newMessage("a", "dead")
 	msg.Metadata.Set(watermillmw.ReasonForPoisonedKey, strings.Repeat("é", 70_000))
-	msg.SetContext(context.WithValue(context.Background(), envelope.DeadLetterWatcherKey{}, c))
 	return msg
 }
 
@@ -49,22 +41,21 @@ func TestDeadLetterFailsUntilAQueueHasIt(t *testing.T) {
 			name := c.Queue.GenerateName
 			*c = stock.NewDurableQueueConfig(c.Connection.AmqpURI)
 			c.Queue.GenerateName, c.Publish.GenerateRoutingKey = name, name
+			c.Publish.Transactional = true // Otherwise every message needs a queue.
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				config, stored := f.watermillConfig(nil), new(confirmations)
+				config := f.watermillConfig(nil)
 				change(&config)
 				publisher := f.watermillPublisher(config)
-				require.ErrorIs(f, publisher.Publish(f.topic, stored.deadLetter()), amqpshard.ErrNoGroup)
+				require.ErrorIs(f, publisher.Publish(f.topic, deadLetter()), amqpshard.ErrNoGroup)
 				require.NoError(f, publisher.Publish(f.topic, newMessage("a", "unread")))
-				batch := []*message.Message{newMessage("a", "1"), stored.deadLetter(), newMessage("a", "2")}
+				batch := []*message.Message{newMessage("a", "1"), deadLetter(), newMessage("a", "2")}
 				require.ErrorContains(f, publisher.Publish(f.topic, batch...), "SubscribeInitialize")
-				require.Zero(f, *stored)
 
 				subscriber := f.watermillSubscriber(config)
 				require.NoError(f, publisher.Publish(f.topic, batch...))
-				require.EqualValues(f, 1, *stored)
 				f.ackPayloads(f.subscribe(subscriber), "1", "dead", "2")
 			})
 		})
@@ -77,15 +68,18 @@ func TestDeadLetterOfATransactionalPublisherFailsWhileItsQuorumQueueIsFull(t *te
 		f.watermillSubscriber(f.watermillConfig(amqp.Table{
 			amqp.QueueTypeArg: amqp.QueueTypeQuorum, amqp.QueueMaxLenArg: 1, amqp.QueueOverflowArg: amqp.QueueOverflowRejectPublish,
 		}))
-		config, stored := f.watermillConfig(nil), new(confirmations)
+		config := f.watermillConfig(nil)
 		config.Publish.ConfirmDelivery, config.Publish.Transactional = false, true
 		publisher := f.watermillPublisher(config)
 		var err error
+		stored := 0
 		for range 5 {
-			err = publisher.Publish(f.topic, stored.deadLetter())
+			if err = publisher.Publish(f.topic, deadLetter()); err == nil {
+				stored++
+			}
 		}
 		require.Error(f, err)
-		require.EqualValues(f, f.depth(f.plainQueue()), *stored)
+		require.Equal(f, f.depth(f.plainQueue()), stored)
 	})
 }
 
@@ -93,16 +87,15 @@ func TestReasonIsCutToTheRoomInAFrame(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		messages := f.subscribe(f.subscriber(f.config()))
 		for _, frame := range []int{8 << 10, 128 << 10} {
-			config, stored := f.watermillConfig(nil), new(confirmations)
+			config := f.watermillConfig(nil)
 			config.Exchange.AutoDeleted, config.Connection.AmqpConfig = true, &amqp.Config{FrameSize: frame}
 			own := f.publisher(f.config(func(c *amqpshard.Config) { c.Connection.FrameSize = frame }))
 			for _, publisher := range []message.Publisher{own, f.watermillPublisher(config)} {
-				msg := stored.deadLetter()
+				msg := deadLetter()
 				msg.Metadata.Set("large", strings.Repeat("x", frame-3000))
 				require.NoError(f, publisher.Publish(f.topic, msg))
 				require.Contains(f, brokers.Take(f, messages, 1)[0].Metadata[watermillmw.ReasonForPoisonedKey], "é")
 			}
-			require.EqualValues(f, 2, *stored)
 		}
 	})
 }
@@ -132,28 +125,25 @@ type publisherFunc func() error
 func (p publisherFunc) Publish(string, ...*message.Message) error { return p() }
 func (p publisherFunc) Close() error                              { return nil }
 
-// onStrictQueues runs test in both modes that nack, on existing queues that dead-letter at the first or second nack.
+// onStrictQueues runs test on existing queues that dead-letter at the first or second nack.
 // The function start runs a handler behind middlewares, sends it one event, and returns the queue of dead letters.
 func onStrictQueues(t *testing.T, test func(s *service, start starter)) {
 	t.Parallel()
-	for _, name := range []string{"plain, classic", "plain, quorum", "ReturnErrors, classic", "ReturnErrors, quorum"} {
+	for _, name := range []string{"classic", "quorum"} {
 		t.Run(name, func(t *testing.T) {
 			onService(t, func(s *service) {
 				test(s, func(handler message.NoPublishHandlerFunc, middlewares ...message.HandlerMiddleware) string {
 					arguments, dead := s.deadLetters()
 					config := s.watermillConfig(arguments)
 					config.Consume.NoRequeueOnNack = true
-					if strings.HasSuffix(name, "quorum") {
+					if name == "quorum" {
 						arguments[amqp.QueueTypeArg], arguments["x-delivery-limit"] = amqp.QueueTypeQuorum, int32(1)
 						config.Consume.NoRequeueOnNack = s.atLeast(4, 3) // It does not count nacks.
 					}
-					router := s.router(middleware.ReturnErrors())
-					if strings.HasPrefix(name, "plain") {
-						router = message.NewDefaultRouter(s.log)
-						middlewares = append(middlewares, testdb.Must(
-							middleware.NewDeduplication(s.store, deduplicator.FromUUID(), middleware.Logger(s.log)))(s))
-					}
+					router := message.NewDefaultRouter(s.log)
 					router.AddMiddleware(middlewares...)
+					router.AddMiddleware(testdb.Must(
+						middleware.NewDeduplication(s.store, deduplicator.FromUUID(), middleware.Logger(s.log)))(s))
 					router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), handler)
 					routers.Run(s, router)
 					s.publishRounds(config, workload{entities: 1, rounds: 1})

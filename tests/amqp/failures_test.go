@@ -4,20 +4,16 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -56,7 +52,7 @@ func TestWatermillsPublisherStoresADeadLetterAfterItsQueueWasDeleted(t *testing.
 }
 
 // The broker decides which of these set-ups lose the dead letter.
-func TestWatermillsPublisherGetsAWarningExactlyIfItMissesThePoisonQueue(t *testing.T) {
+func TestWatermillsPublisherIsRefusedExactlyIfItMissesThePoisonQueue(t *testing.T) {
 	onService(t, func(s *service) {
 		constant := func(name string) func(string) string { return func(string) string { return name } }
 		for i, test := range []struct{ kind, bindingKey, exchange, routingKey string }{
@@ -65,24 +61,25 @@ func TestWatermillsPublisherGetsAWarningExactlyIfItMissesThePoisonQueue(t *testi
 			{"topic", "a.*", "own", "a.b"}, {"topic", "a.*", "own", "a.b.c"}, {"topic", "#.a.#", "own", "a"}, {"topic", "a.#", "own", "ab"},
 			{"topic", "#", "own", ""}, {"topic", "*", "own", ""}, {"topic", "", "own", ""},
 		} {
-			name, log := fmt.Sprint(s.topic, ".", i), logs.NewRecorder()
+			name := fmt.Sprint(s.topic, ".", i)
 			names := strings.NewReplacer("own", name, "other", name+".other", "default", "", "queue", name)
 			config := stock.NewDurablePubSubConfig(s.url, constant(name))
 			config.Exchange.Type, config.QueueBind.GenerateRoutingKey = test.kind, constant(test.bindingKey)
-			var subscriber message.Subscriber
+			var subscriber initializingSubscriber
 			if _, subscriber = s.unchangedClients(config); i%3 == 1 {
 				subscriber = testdb.Must(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(s)
 			}
 			config.Exchange.GenerateName = constant(names.Replace(test.exchange))
 			config.Publish.GenerateRoutingKey, config.Publish.ConfirmDelivery = constant(names.Replace(test.routingKey)), true
 			publisher, _ := s.unchangedClients(config)
-			testdb.Must(middleware.NewFailureHandling(nil, publisher, subscriber, name, middleware.Logger(log)))(s)
+			_, refusal := middleware.NewFailureHandling(nil, publisher, subscriber, name, middleware.Logger(s.log))
+			require.NoError(s, subscriber.SubscribeInitialize(name))
 
 			require.NoError(s, publisher.Publish(name, newMessage("a", "dead")))
 			channel := testdb.Must(publisher.Connection().Channel())(s)
 			stored := testdb.Must(channel.QueueDelete(name, false, false, false))(s)
 			require.NoError(s, errors.Join(channel.ExchangeDelete(name, false, false), channel.ExchangeDelete(name+".other", false, false)))
-			require.Len(s, log.Errors(), 1-stored, "%+v", test)
+			require.Equal(s, stored == 0, errors.Is(refusal, deduplicator.ErrInvalidOption), "%+v: %v", test, refusal)
 		}
 	})
 }
@@ -106,7 +103,7 @@ func TestMissedPoisonQueueIsRecognizedBehindShards(t *testing.T) {
 
 func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 	t.Parallel()
-	for warning, option := range map[string]middleware.PluginOption{
+	for warning, option := range map[string]middleware.FailureOption{
 		"does not apply to this handler": middleware.ExceptHandlers("stock"), "after all middlewares": nil,
 	} {
 		t.Run(warning, func(t *testing.T) {
@@ -129,56 +126,4 @@ func TestNacksThatFailureHandlingCannotPreventGetAWarning(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestReturnErrorsLeavesAMessageOfASharedClassicQueueToAHealthyInstance(t *testing.T) {
-	onService(t, func(s *service) {
-		config, handled := s.watermillConfig(nil), make(chan error, 1)
-		start := func(handler message.NoPublishHandlerFunc) {
-			router := s.router(middleware.ReturnErrors())
-			router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), handler)
-			routers.Run(s, router)
-		}
-		report := sync.OnceFunc(func() { handled <- nil })
-		start(func(*message.Message) error { report(); return deduplicator.ErrUnavailable })
-		s.publishRounds(config, workload{entities: 1, rounds: 1})
-		require.NoError(s, s.awaitResult(handled))
-		start(func(*message.Message) error { handled <- nil; return nil })
-		require.NoError(s, s.awaitResult(handled))
-	})
-}
-
-func TestReturnErrorsKeepsPrefetchedMessagesInOrderThroughAnOutage(t *testing.T) {
-	onService(t, func(s *service) {
-		config, handled := s.watermillConfig(nil), make(chan error, 1)
-		config.Consume.Qos.PrefetchCount = 10
-		var first string
-		var began time.Time
-		var afterOutage sync.Once
-		router := s.router(middleware.ReturnErrors())
-		router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(s.declareWithWatermill(config)), func(msg *message.Message) error {
-			if first == "" {
-				first, began = msg.UUID, time.Now()
-			}
-			if time.Since(began) < 3*time.Second { // A message would be handed back after a second.
-				return deduplicator.ErrUnavailable
-			}
-			afterOutage.Do(func() { assert.Equal(s, first, msg.UUID); handled <- nil })
-			return nil
-		})
-		routers.Run(s, router)
-		s.publishRounds(config, workload{entities: 1, rounds: 10})
-		require.NoError(s, s.awaitResult(handled))
-	})
-}
-
-func TestDefaultMarshalerOnAQuorumQueueGetsAWarning(t *testing.T) {
-	onService(t, func(s *service) {
-		config := s.watermillConfig(quorum())
-		for warnings, marshaler := range []stock.Marshaler{amqpshard.Marshaler{}, stock.DefaultMarshaler{}} {
-			config.Marshaler = marshaler
-			_, subscriber := s.unchangedClients(config)
-			require.Len(s, routerbind.Inspect(subscriber).Warnings, warnings)
-		}
-	})
 }

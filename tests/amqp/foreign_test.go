@@ -84,15 +84,12 @@ func TestRoutingKeyOfHeartbeatsIsDeliveredLikeAnyOther(t *testing.T) {
 	})
 }
 
-func TestRoutingKeyOfHeartbeatsWithoutPermissionIsReported(t *testing.T) {
+func TestUserWhoMayNotDeclareTheBypassIsRefused(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted(\.1)?)?)?|amq\.gen.*)$`
-		r := f.readAhead(f.config(oneShard, f.user(permissions{exactNames, exactNames, exactNames})))
-		publishRaw(f, f.raw, f.topic, "order.paid", numbered(1, 1)...)
-		r.WantPayloadsFromTo(1, 1)
-		require.Empty(f, r.Warnings())
-		publishRaw(f, f.raw, f.topic, "members", amqp.Publishing{})
-		r.AwaitWarning(fmt.Sprintf("needs configure permission on %q", f.topic+".group.unrouted.m"))
+		const allButTheBypass = `^TOPIC(\.group(\.000|\.unrouted(\.1)?|\.m\..*)?)?$`
+		config := f.config(oneShard, f.user(permissions{allButTheBypass, allButTheBypass, allButTheBypass}))
+		err := brokers.Open(amqpshard.NewSubscriber(config, nil))(f).SubscribeInitialize(f.topic)
+		require.ErrorContains(f, err, fmt.Sprintf("needs configure permission on %q", f.topic+".group.unrouted.m"))
 	})
 }
 

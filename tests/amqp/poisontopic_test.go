@@ -67,17 +67,15 @@ func TestPoisonQueueOfAWatermillConfigIsChecked(t *testing.T) {
 	const sharing = "is bound to the same queue"
 	for name, test := range map[string]struct {
 		hasFixedName, isKnown bool
-		arguments             amqp.Table
 		atStart, afterFailure string
 	}{
 		"a queue for each topic":              {isKnown: true},
-		"a time to live":                      {isKnown: true, arguments: amqp.Table{"x-message-ttl": 600_000}, atStart: "x-message-ttl"},
 		"a fixed name":                        {isKnown: true, hasFixedName: true, atStart: sharing},
 		"a fixed name and Watermill's set-up": {hasFixedName: true, afterFailure: sharing},
 	} {
 		t.Run(name, func(t *testing.T) {
 			onBoth(t, func(f *fixture) {
-				poison, config, log := f.groupsPoisonTopic(), f.watermillConfig(test.arguments), logs.NewRecorder()
+				poison, config, log := f.groupsPoisonTopic(), f.watermillConfig(nil), logs.NewRecorder()
 				if test.hasFixedName {
 					config.Queue.GenerateName = stock.GenerateQueueNameConstant(f.plainQueue())
 				}

@@ -79,10 +79,12 @@ func TestInstanceWithAnotherPrefetchWaits(t *testing.T) {
 		config := f.config(withPrefetch(10))
 		f.publishBacklog(config, 1)
 		subscriber := f.subscriber(config)
-		stop := async.Background(f.Context(), func(ctx context.Context) { // an instance that predates the setting
+		stop := async.Background(f.Context(), func(ctx context.Context) { // an instance with the default prefetch
 			f.with(func(ch *amqp.Channel) {
 				for async.Pause(ctx, poll) {
-					_ = ch.Publish(f.topic+".group", "members", false, false, amqp.Publishing{Type: "here", CorrelationId: "old"})
+					_ = ch.Publish(f.topic+".group", "members", false, false, amqp.Publishing{
+						Type: "here", CorrelationId: "other", Headers: amqp.Table{"prefetch": int64(100)},
+					})
 				}
 			})
 		})

@@ -24,7 +24,7 @@ const (
 
 func TestLeastPermissions(t *testing.T) {
 	onBoth(t, func(f *fixture) {
-		const exactNames = `^(TOPIC(\.group(\.000|\.unrouted.*)?)?|amq\.gen.*)$`
+		const exactNames = `^TOPIC(\.group(\.000|\.unrouted.*|\.m\..*)?)?$`
 		publisher := f.publisher(f.config(f.user(permissions{"^$", "^TOPIC$", "^$"})))
 		for _, p := range []permissions{
 			{groupAndTopic, groupOnly, groupAndTopic},

@@ -242,7 +242,7 @@ func (p *protected) run(s *side, subscriber message.Subscriber) {
 func TestSideBySideOperatorsPause(t *testing.T) {
 	onEachSide(t, func(s *side) {
 		p := s.newProtected()
-		p.AddPlugin(middleware.Deduplicate(p.store, deduplicator.FromUUID()))
+		p.AddPlugin(middleware.Deduplicate(p.store, deduplicator.FromUUID(), middleware.AnyOrder()))
 		require.NoError(s, operate.ChangeHandler(s.Context(), p.store, operate.Pause, "stock", "tester", ""))
 		p.run(s, s.start())
 		s.expectSilence(p.handled)
@@ -255,7 +255,7 @@ func TestSideBySideDatabaseOutageOutlastsTheQueuesExpiry(t *testing.T) {
 	onEachSide(t, func(s *side) {
 		s.config.Queue.Arguments = amqp.Table{"x-expires": int32(expiry.Milliseconds())}
 		p := s.newProtected()
-		p.AddPlugin(middleware.Deduplicate(p.store, deduplicator.FromUUID()))
+		p.AddPlugin(middleware.Deduplicate(p.store, deduplicator.FromUUID(), middleware.AnyOrder()))
 		p.run(s, s.newSubscriber())
 		p.database.Refuse(true)
 		s.send(brokers.Series("a", 3)...)

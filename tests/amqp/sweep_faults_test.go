@@ -155,12 +155,6 @@ func publishToAFullQueue(s *site) {
 	s.startReading(s.direct())
 }
 
-func publishToAnUnreadFullQueue(s *site) {
-	s.declare()
-	s.overfill()
-	s.trial.Stored = s.drain
-}
-
 // publishToAForeignFullQueue has a publisher whose config does not say that the queue is a quorum queue.
 func publishToAForeignFullQueue(s *site) {
 	s.watermillSubscriber(quorumConfig(s.url, s.shards))

@@ -31,12 +31,8 @@ var (
 	pooled              = clientKind{name: "pool", config: quorumConfig, poolSize: 2}
 	transactional       = clientKind{name: "transactions", config: classicConfig, isTransactional: true}
 	pooledTransactional = clientKind{name: "pool with transactions", config: classicConfig, isTransactional: true, poolSize: 2}
-	quorumTransactional = clientKind{name: "transactions on a quorum queue", config: quorumConfig, isTransactional: true}
-	hashedTransactional = clientKind{name: "transactions on shards", config: hashedConfig, isTransactional: true}
 
-	allPublishers = only(
-		ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional, quorumTransactional, hashedTransactional,
-	)
+	allPublishers  = only(ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional)
 	allSubscribers = []clientKind{ownShards, hashedShards, classicQueue, quorumQueue}
 	allSharded     = only(ownShards, hashedShards)
 )
@@ -65,7 +61,6 @@ type sweptFault struct {
 func linkAndQueueFaults() []sweptFault {
 	return []sweptFault{
 		{"publisher/full queue", only(ownShards, hashedShards, classicQueue, pooled, transactional, pooledTransactional), publishToAFullQueue},
-		{"publisher/full queue", only(quorumTransactional, hashedTransactional), publishToAnUnreadFullQueue},
 		{"publisher/full quorum queue of another config", only(classicQueue, transactional), publishToAForeignFullQueue},
 		{"publisher/slow link", allPublishers, publishOverASlowLink},
 		{"publisher/link too slow for the timeout", allPublishers, publishBeyondTheTimeout},
@@ -149,10 +144,6 @@ var (
 
 var statedLimits = map[string]brokers.Limit{
 	"amqp/publisher/full queue/pool":                                   refusedPool,
-	"amqp/publisher/full queue/transactions on a quorum queue":         unreportedRefusal,
-	"amqp4/publisher/full queue/transactions on a quorum queue":        unreportedRefusal,
-	"amqp/publisher/full queue/transactions on shards":                 unreportedRefusal,
-	"amqp4/publisher/full queue/transactions on shards":                unreportedRefusal,
 	"amqp/publisher/full quorum queue of another config/transactions":  unreportedRefusal,
 	"amqp4/publisher/full quorum queue of another config/transactions": unreportedRefusal,
 }

@@ -50,7 +50,7 @@ func onService(t *testing.T, test func(s *service)) {
 
 func (s *service) router(options ...middleware.PluginOption) *message.Router {
 	router := message.NewDefaultRouter(s.log)
-	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
+	router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), append(options, middleware.AnyOrder())...))
 	return router
 }
 
@@ -276,24 +276,6 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestHandlerWhosePublisherHasNoConfirmsIsReported(t *testing.T) {
-	onService(t, func(s *service) {
-		const warning = "set Publish.ConfirmDelivery"
-		config := s.watermillConfig(nil)
-		run := func(handler string) {
-			router := s.router()
-			router.AddHandler(handler, s.topic, s.watermillSubscriber(config), "outputs", s.watermillPublisher(config),
-				message.PassthroughHandler)
-			routers.Run(s, router)
-		}
-		run("confirmed")
-		require.NotContains(s, errorsOf(s.log), warning)
-		config.Publish.ConfirmDelivery = false
-		run("unconfirmed")
-		s.awaitWarning(warning)
-	})
 }
 
 func TestKeepOrderWarnsOfAnEntityOnSeveralShards(t *testing.T) {

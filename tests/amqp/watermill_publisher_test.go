@@ -8,13 +8,12 @@ import (
 	"time"
 
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill/message"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/proxy"
 )
 
@@ -175,6 +174,7 @@ func TestTransactionThatIsCutStoresNoMessageInAQuorumQueue(t *testing.T) {
 		network, url := f.proxied(f)
 		config := f.declareWithWatermill(f.watermillConfig(quorum()))
 		config.Connection.AmqpURI, config.Publish.ConfirmDelivery, config.Publish.Transactional = url, false, true
+		config.Queue.Arguments = nil // The publisher is another service's, and does not know the queue's type.
 		publisher := f.watermillPublisher(config)
 		network.FilterRequests(func(data []byte) bool { return !bytes.Contains(data, []byte("cut here")) })
 		require.Error(f, publisher.Publish(f.topic, newMessage("a", "first"), newMessage("a", "cut here")))
@@ -183,21 +183,66 @@ func TestTransactionThatIsCutStoresNoMessageInAQuorumQueue(t *testing.T) {
 	})
 }
 
-func TestPublisherWarnsOfTransactionsOnlyWithQuorumQueues(t *testing.T) {
-	onBoth(t, func(f *fixture) {
-		warnings := func(config stock.Config, isTransactional bool) []logs.Entry {
-			config.Publish.Transactional, config.Publish.ConfirmDelivery = isTransactional, !isTransactional
-			logger := logs.NewRecorder()
-			brokers.Open(amqpshard.NewWatermillPublisher(config, byEntity, logger))(f)
-			return logger.Errors()
-		}
-		require.Empty(f, warnings(classicConfig(f.url, 1), true))
+func TestPublisherRefusesTransactionsOnlyWithQuorumQueues(t *testing.T) {
+	onEither(t, func(f *fixture) {
+		classic := classicConfig(f.url, 1)
+		classic.Publish.Transactional, classic.Publish.ConfirmDelivery = true, false
+		f.watermillPublisher(classic)
 		for _, config := range []stock.Config{quorumConfig(f.url, 1), hashedConfig(f.url, 1)} {
-			require.Empty(f, warnings(config, false))
-			logged := warnings(config, true)
-			require.Len(f, logged, 1)
-			require.ErrorContains(f, logged[0].Err, "ConfirmDelivery in place of Transactional")
+			config.Publish.Transactional, config.Publish.ConfirmDelivery = true, false
+			_, err := amqpshard.NewWatermillPublisher(config, byEntity, nil)
+			require.ErrorIs(f, err, ordering.ErrInvalidOption)
+			require.ErrorContains(f, err, "ConfirmDelivery in place of Transactional")
+
+			config.Publish.Transactional, config.Publish.ConfirmDelivery = false, true
+			f.watermillPublisher(config)
 		}
+	})
+}
+
+func TestWatermillPublisherReportsAFullQueueWithoutConfirmsInItsConfig(t *testing.T) {
+	onEither(t, func(f *fixture) {
+		config := f.declareWithWatermill(f.watermillConfig(amqp.Table{"x-max-length": 1, "x-overflow": "reject-publish"}))
+		config.Publish.ConfirmDelivery = false
+		publisher := f.watermillPublisher(config)
+		require.NoError(f, publisher.Publish(f.topic, newMessage("a", "stored")))
+		require.Error(f, publisher.Publish(f.topic, newMessage("a", "refused")))
+	})
+}
+
+func TestMessageThatNeedsAQueueFailsUntilThatExists(t *testing.T) {
+	t.Parallel()
+	toQueue := func(c *stock.Config) {
+		name := c.Queue.GenerateName
+		*c = stock.NewDurableQueueConfig(c.Connection.AmqpURI)
+		c.Queue.GenerateName, c.Publish.GenerateRoutingKey = name, name
+	}
+	for name, change := range map[string]func(*stock.Config){
+		"default exchange":         toQueue,
+		"default exchange, pooled": func(c *stock.Config) { toQueue(c); c.Publish.ChannelPoolSize = 1 },
+		"mandatory":                func(c *stock.Config) { c.Publish.Mandatory = true },
+	} {
+		t.Run(name, func(t *testing.T) {
+			onEither(t, func(f *fixture) {
+				config := f.watermillConfig(nil)
+				change(&config)
+				publisher, batch := f.watermillPublisher(config), []*message.Message{newMessage("a", "1"), newMessage("a", "2")}
+				var failed *ordering.PublishError
+				require.ErrorAs(f, publisher.Publish(f.topic, batch...), &failed)
+				require.ErrorIs(f, failed, amqpshard.ErrNoGroup)
+				require.Equal(f, []string{batch[0].UUID, batch[1].UUID}, append(failed.Unknown, failed.Unsent...))
+
+				subscriber := f.watermillSubscriber(config)
+				require.NoError(f, publisher.Publish(f.topic, batch...))
+				f.ackPayloads(f.subscribe(subscriber), "1", "2")
+			})
+		})
+	}
+}
+
+func TestReplyToATransientQueueThatIsGoneIsNoError(t *testing.T) {
+	onEither(t, func(f *fixture) {
+		require.NoError(f, f.watermillPublisher(stock.NewNonDurableQueueConfig(f.url)).Publish(f.topic, newMessage("a", "")))
 	})
 }
 

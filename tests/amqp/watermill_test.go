@@ -693,7 +693,7 @@ func TestWatermillPublisherWarnsOfSettingsThatLoseMessages(t *testing.T) {
 		}
 		require.Empty(f, warnings(plainConfig(f.url, "group"), f.topic))
 		logged := warnings(stock.NewNonDurablePubSubConfig(f.url, nil), f.topic+".transient")
-		for _, remedy := range []string{"ConfirmDelivery", "Exchange.Durable", "NotPersistentDeliveryMode"} {
+		for _, remedy := range []string{"Exchange.Durable", "NotPersistentDeliveryMode"} {
 			require.Contains(f, logged, remedy)
 		}
 	})

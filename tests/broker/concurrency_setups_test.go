@@ -166,7 +166,7 @@ func (c copier) Subscribe(ctx context.Context, topic string) (<-chan *message.Me
 func TestConcurrencyKeepsTheOrderThatRejectReplayedNeeds(t *testing.T) {
 	t.Parallel()
 	onOneSubscriber(t, ownKafka, func(t *testing.T, s server) {
-		svc := newService(t, s, setUp{deduplication: []middleware.PluginOption{middleware.RejectReplayed()}})
+		svc := newService(t, s, setUp{deduplication: []middleware.DeduplicationOption{middleware.RejectReplayed()}})
 		plain := svc.publisher
 		restartProducer := func() {
 			svc.publisher = testdb.Must(producer.New(t.Context(), svc.store, "shop"))(t).Publisher(plain, entityOf)

@@ -93,9 +93,8 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		createKafkaTopic(t, topic, 2<<20)
 		publisher, subscriber := openClients(t, s, broker.Config{Group: group})
-		var confirmed confirmations
 		letter := func(id string, size int) *message.Message {
-			msg := confirmed.deadLetter(id, "failed")
+			msg := deadLetter(id, "failed")
 			msg.Payload = noise(size)
 			return msg
 		}
@@ -106,7 +105,6 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		failed, _ := errors.AsType[*ordering.PublishError](err)
 		want := &ordering.PublishError{Topic: topic, Refused: []string{"huge"}, Unsent: []string{"late"}, Err: failed.Err}
 		require.Equal(t, want, failed)
-		require.Empty(t, confirmed)
 
 		ordinary := event("a", "ordinary")
 		ordinary.Payload = noise(1_500_000)
@@ -114,7 +112,6 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		require.ErrorContains(t, publisher.Publish(topic, ordinary), limit)
 
 		require.NoError(t, publisher.Publish(topic, letter("last", 1_500_000)))
-		require.Equal(t, confirmations{"last"}, confirmed)
 
 		raised := map[string]sarama.IncrementalAlterConfigsEntry{"max.message.bytes": {Value: new("4000000")}}
 		require.NoError(t, kafkaAdmin(t).IncrementalAlterConfig(sarama.TopicResource, topic, raised, false))
@@ -135,8 +132,7 @@ func TestLargeDeadLetterDoesNotFenceATransactionalPublisher(t *testing.T) {
 	publisher, subscriber := openClients(t, s, broker.Config{
 		Group: group, Kafka: func(c *kafkashard.Config) { c.TransactionalID = group },
 	})
-	var confirmed confirmations
-	large := confirmed.deadLetter("large", "failed")
+	large := deadLetter("large", "failed")
 	large.Payload = noise(1_500_000)
 	for _, msg := range []*message.Message{event("a", "before"), large, event("a", "after")} {
 		require.NoError(t, publisher.Publish(topic, msg))

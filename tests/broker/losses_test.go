@@ -48,7 +48,7 @@ func (s *site) startRouter(isPlugin bool) *instance {
 	observe := middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return observer, nil })
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	if isPlugin {
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), observe, observe))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), observe, observe))
 	} else {
 		router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(store, publisher, subscriber, s.topic+".poison", observe, observe))(s))
 	}

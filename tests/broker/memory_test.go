@@ -272,7 +272,7 @@ func runReusingHandler(t *testing.T, o *outlet, mode outputMode) *reusingHandler
 	store, _ := openPipelinedStore(t)
 	router, key := message.NewDefaultRouter(nil), deduplicator.FromUUID()
 	if mode.isPlugin {
-		router.AddPlugin(middleware.Deduplicate(store, key, mode.options...))
+		router.AddPlugin(middleware.Deduplicate(store, key, append(slices.Clip(mode.options), middleware.AnyOrder())...))
 	} else {
 		outbox, quiet := middleware.Outbox(runOutbox(t, store, o)), middleware.Logger(watermill.NopLogger{})
 		router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, key, outbox, quiet))(t))

@@ -78,7 +78,7 @@ func longHandOver(s *site) []*instance {
 
 // Without permission for the heartbeats, every instance stands in line at every shard.
 func unsharedShards(s *site) []*instance {
-	const notHeartbeats = `^(?!.*\.m(\.|$)|amq\.gen)`
+	const notHeartbeats = `^(?!.*\.m(\.|$))`
 	s.asUser()(notHeartbeats, notHeartbeats, notHeartbeats)
 	instances := append(slowHandler(s), s.start())
 	s.await("the warning", func() bool { return len(s.log.linesWith("instances cannot share the shards")) == 2 })

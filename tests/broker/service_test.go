@@ -108,7 +108,7 @@ type setUp struct {
 	pool          int
 	store         []deduplicator.Option
 	retry         middleware.RetryPolicy
-	deduplication []middleware.PluginOption
+	deduplication []middleware.DeduplicationOption
 
 	withoutFailureHandling bool
 	withoutDeduplication   bool // The handler then writes nothing.

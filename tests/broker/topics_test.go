@@ -85,10 +85,8 @@ func TestRabbitMQDiscardsOnlyOrdinaryMessagesAndOnlyWhileATopicHasNoReader(t *te
 				})
 				require.NoError(t, publisher.Publish(topic, event("a", "1"), event("a", "2")))
 				require.ErrorIs(t, publisher.Publish(topic+"typo", event("a", "3")), broker.ErrUnknownTopic)
-				var confirmed confirmations
-				err := publisher.Publish(topic, event("a", "4"), confirmed.deadLetter("5", "failed"))
+				err := publisher.Publish(topic, event("a", "4"), deadLetter("5", "failed"))
 				require.ErrorIs(t, err, broker.ErrUnknownTopic)
-				require.Empty(t, confirmed)
 
 				messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
 				require.NoError(t, publisher.Publish(topic, event("a", "6")))

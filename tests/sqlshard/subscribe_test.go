@@ -355,7 +355,7 @@ func TestHandlersPublishThroughAnotherPool(t *testing.T) {
 		}
 		router, err := message.NewRouter(message.RouterConfig{}, nil)
 		require.NoError(k, err)
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("entity")))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("entity"), middleware.AnyOrder()))
 		router.AddConsumerHandler("handler", topic, k.subscriber(config), func(msg *message.Message) error {
 			return pub.Publish("out", event(msg.Metadata.Get("entity"), ""))
 		})

@@ -329,7 +329,7 @@ func TestShortLivedInstanceDeletesOldKeys(t *testing.T) {
 // runHandler runs a protected handler that gets no messages.
 func runHandler(t *testing.T, store *deduplicator.Store, name string, logger watermill.LoggerAdapter) {
 	router := must(message.NewRouter(message.RouterConfig{}, logger))(t)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 	router.AddHandler(name, "in", gochannel.NewGoChannel(gochannel.Config{}, nil), "out", &broker{}, echo)
 	routers.Run(t, router)
 }

@@ -334,7 +334,7 @@ func TestSharedPublisherIsRefusedWhereAMessageHasLostItsTransaction(t *testing.T
 	require.ErrorContains(t, err, "give the broker's publisher")
 
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 	router.AddHandler("echo", "in", events, "out", bus, echo)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
 	defer cancel()

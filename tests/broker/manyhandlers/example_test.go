@@ -21,6 +21,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
+const (
+	stockHandler = "warehouse-stock"
+	addProduct   = "INSERT INTO stock VALUES ($1, 10)"
+)
+
 func TestExampleKeepsEachOrdersSequenceThroughBacklogsRestartsAndAKill(t *testing.T) {
 	t.Parallel()
 	example, starts := buildExample(t, nil), 2

@@ -25,15 +25,23 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/contract"
 )
 
-// queueArguments lets RabbitMQ delete a queue that has been unused for two minutes.
-func queueArguments(queueType string) amqp091.Table {
-	return amqp091.Table{"x-queue-type": queueType, "x-expires": (2 * time.Minute).Milliseconds()}
+// queueArguments returns the arguments of the topics' queues, which are deleted at the end of the test.
+func queueArguments(t *testing.T, url, queueType string, topics []string) amqp091.Table {
+	t.Cleanup(func() {
+		conn := testdb.Must(amqp091.Dial(url))(t)
+		ch := testdb.Must(conn.Channel())(t)
+		for _, topic := range topics {
+			testdb.Must(ch.QueueDelete(topic, false, false, false))(t)
+		}
+		assert.NoError(t, conn.Close())
+	})
+	return amqp091.Table{"x-queue-type": queueType}
 }
 
 func amqpV2(queueType string) contract.Opener {
-	return func(t *testing.T, _ ...string) contract.PubSub {
+	return func(t *testing.T, topics ...string) contract.PubSub {
 		config := amqp2.NewDurableQueueConfig(testdb.Server(t, "TEST_AMQP_URL"))
-		config.Queue.Arguments = queueArguments(queueType)
+		config.Queue.Arguments = queueArguments(t, config.Connection.AmqpURI, queueType, topics)
 		config.Publish.ConfirmDelivery = true
 		if queueType == "quorum" {
 			config.Marshaler = amqpshard.Marshaler{}
@@ -46,9 +54,9 @@ func amqpV2(queueType string) contract.Opener {
 }
 
 func amqpV3(queueType string) contract.Opener {
-	return func(t *testing.T, _ ...string) contract.PubSub {
+	return func(t *testing.T, topics ...string) contract.PubSub {
 		config := amqp3.NewDurableQueueConfig(testdb.Server(t, "TEST_AMQP4_URL"))
-		config.Queue.Arguments = queueArguments(queueType)
+		config.Queue.Arguments = queueArguments(t, config.Connection.AmqpURI, queueType, topics)
 		config.Publish.ConfirmDelivery = true
 		if queueType == "quorum" {
 			config.Marshaler = amqpshard.Marshaler{}
@@ -61,8 +69,9 @@ func amqpV3(queueType string) contract.Opener {
 }
 
 // amqpV3Prefetching is a service on v3 that reads through amqpshard, with a v2 config and the marshaler of v3.
-func amqpV3Prefetching(t *testing.T, _ ...string) contract.PubSub {
-	url, arguments := testdb.Server(t, "TEST_AMQP4_URL"), queueArguments("classic")
+func amqpV3Prefetching(t *testing.T, topics ...string) contract.PubSub {
+	url := testdb.Server(t, "TEST_AMQP4_URL")
+	arguments := queueArguments(t, url, "classic", topics)
 	arguments["x-single-active-consumer"] = true
 	publishing, subscribing := amqp3.NewDurableQueueConfig(url), amqp2.NewDurableQueueConfig(url)
 	publishing.Publish.ConfirmDelivery = true

@@ -89,7 +89,7 @@ func TestEnvelopeThatWasHeldIsForwardedByAPluginThatNamesItsForwarder(t *testing
 	a.AwaitHeld(t, 1)
 	require.NoError(t, before.Close())
 
-	after := a.Router(t, middleware.Deduplicate(a.Store, deduplicator.FromUUID(), named), a.Plugin())
+	after := a.Router(t, middleware.Deduplicate(a.Store, deduplicator.FromUUID(), named, middleware.AnyOrder()), a.Plugin())
 	forwarded := runNamedForwarder(t, after)
 	plan := testdb.Must(operate.Preview(t.Context(), a.Store, operate.Retry, operate.Filter{Reason: deduplicator.NoKey}))(t)
 	_, _, err := operate.Do(t.Context(), a.Store, plan, "test", "the Forwarder has a key")

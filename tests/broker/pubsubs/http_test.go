@@ -131,15 +131,12 @@ func serve(t *testing.T, router *message.Router, handler message.NoPublishHandle
 
 func TestHTTPResponseHasTheHandlersStatus(t *testing.T) {
 	t.Parallel()
-	plugin := func(options ...middleware.PluginOption) func(*testing.T, *app.App, *message.Router) {
-		return func(_ *testing.T, a *app.App, router *message.Router) { router.AddPlugin(a.Plugin(options...)) }
-	}
+	plugin := func(_ *testing.T, a *app.App, router *message.Router) { router.AddPlugin(a.Plugin()) }
 	for name, tt := range map[string]struct {
 		protect     func(*testing.T, *app.App, *message.Router)
 		uncommitted int // The status if the handler has set 201, and its transaction is then rolled back.
 	}{
-		"plugin":             {plugin(), http.StatusOK}, // The message is held, so it is safe.
-		"ReturnErrors":       {plugin(middleware.ReturnErrors()), http.StatusInternalServerError},
+		"plugin":             {plugin, http.StatusOK},                 // The message is held, so it is safe.
 		"NewFailureHandling": {protectWithPoisonQueue, http.StatusOK}, // The message is poisoned, so it is safe.
 		"plain":              {protectPlainly, http.StatusInternalServerError},
 	} {

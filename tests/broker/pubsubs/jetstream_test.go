@@ -22,9 +22,6 @@ import (
 const (
 	jetStreamDefaultPending = 1000
 	durableName             = "service"
-
-	// Under automatic acks, a nack that comes late loses its message. This leaves room for a busy machine.
-	autoAckDeadline = 4 * time.Second
 )
 
 // startNATS runs an embedded server until the end of the test and returns its URL.
@@ -94,7 +91,7 @@ func createConsumers(t *testing.T, url string, topics []string, config func(topi
 // jetStreamAutoAck has the options of Watermill's example, under which the client acks every message that the
 // subscriber abandons.
 func jetStreamAutoAck(t *testing.T, _ ...string) contract.PubSub {
-	return natsClients(startNATS(t), autoAckDeadline, nats.DeliverAll(), nats.AckExplicit())
+	return natsClients(startNATS(t), ackDeadline, nats.DeliverAll(), nats.AckExplicit())
 }
 
 func natsClients(url string, deadline time.Duration, options ...nats.SubOpt) contract.PubSub {
@@ -108,20 +105,6 @@ func natsClients(url string, deadline time.Duration, options ...nats.SubOpt) con
 				URL: url, JetStream: config, QueueGroupPrefix: durableName, AckWaitTimeout: deadline,
 			}, nil)
 		},
-	}
-}
-
-func TestJetStreamWithoutManualAckLosesNothingWhileRunning(t *testing.T) {
-	t.Parallel()
-	for name, scenario := range map[string]func(*contract.Service, *testing.T){
-		"pause":                 (*contract.Service).TestPause,
-		"database outage":       (*contract.Service).TestOutage,
-		"unresponsive database": (*contract.Service).TestUnresponsiveDatabase,
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			scenario(contract.Start(t, contract.Row{Open: jetStreamAutoAck, Deadline: autoAckDeadline}), t)
-		})
 	}
 }
 

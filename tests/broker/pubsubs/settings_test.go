@@ -1,24 +1,67 @@
 package pubsubs_test
 
 import (
+	"context"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
 	amqp3 "github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
+	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/jetstream"
 	wmnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/contract"
 )
 
-func TestSettingsThatLoseMessagesAreReported(t *testing.T) {
+func fanOut(t *testing.T, _ ...string) contract.PubSub {
+	clients := goChannel(t)
+	source := testdb.Must(clients.Subscriber())(t)
+	clients.Subscriber = func() (message.Subscriber, error) { return gochannel.NewFanOut(source, nil) }
+	return clients
+}
+
+// kafkaWith has safe settings, until change alters the publisher's or the subscriber's.
+func kafkaWith(change func(*sarama.Config, *kafka.SubscriberConfig)) contract.Opener {
+	return func(t *testing.T, _ ...string) contract.PubSub {
+		addresses := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
+		publishing := kafka.PublisherConfig{Brokers: addresses, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig()}
+		publishing.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
+		subscribing := kafka.SubscriberConfig{Brokers: addresses, ConsumerGroup: "stock"}
+		change(publishing.OverwriteSaramaConfig, &subscribing)
+		return contract.PubSub{
+			Publisher:  func() (message.Publisher, error) { return kafka.NewPublisher(publishing, nil) },
+			Subscriber: func() (message.Subscriber, error) { return kafka.NewSubscriber(subscribing, nil) },
+		}
+	}
+}
+
+// Such a subscriber reads the whole topic after each start, so it misses nothing.
+func TestKafkaWithoutAGroupIsAcceptedFromTheOldestOffset(t *testing.T) {
+	t.Parallel()
+	clients := kafkaWith(func(_ *sarama.Config, c *kafka.SubscriberConfig) {
+		c.ConsumerGroup, c.OverwriteSaramaConfig = "", kafka.DefaultSaramaSubscriberConfig()
+		c.OverwriteSaramaConfig.Consumer.Offsets.Initial = sarama.OffsetOldest
+	})(t)
+	publisher, subscriber := testdb.Must(clients.Publisher())(t), testdb.Must(clients.Subscriber())(t)
+	contract.CloseAtEnd(t, publisher)
+	contract.CloseAtEnd(t, subscriber)
+	require.Empty(t, routerbind.Losses(publisher, subscriber))
+}
+
+func TestSettingsThatLoseMessagesAreRefused(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		open   contract.Opener
@@ -27,10 +70,29 @@ func TestSettingsThatLoseMessagesAreReported(t *testing.T) {
 		"jetstream": {jetStreamAutoAck, "nats.ManualAck()"},
 		"queue":     {sqlQueueWithBatch(defaultBatchSize, contract.AckDeadline), "SubscribeBatchSize"},
 		"delayed":   {sqlDelayed(contract.AckDeadline), "AckDeadline to 0"},
+		"fan-out":   {fanOut, "its own consumer group"},
+		"kafka without a group": {
+			kafkaWith(func(_ *sarama.Config, c *kafka.SubscriberConfig) { c.ConsumerGroup = "" }), "ConsumerGroup",
+		},
+		"kafka without replicas": {
+			kafkaWith(func(c *sarama.Config, _ *kafka.SubscriberConfig) { c.Producer.RequiredAcks = sarama.WaitForLocal }),
+			"sarama.WaitForAll",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			require.Contains(t, contract.Start(t, contract.Row{Open: tt.open}).Log(), tt.remedy)
+			a, clients := app.New(t, testdb.Create(t, testdb.SQLite)), tt.open(t, "orders", "poison")
+			publisher, subscriber := testdb.Must(clients.Publisher())(t), testdb.Must(clients.Subscriber())(t)
+			contract.CloseAtEnd(t, publisher)
+			contract.CloseAtEnd(t, subscriber)
+			_, err := middleware.NewFailureHandling(a.Store, publisher, subscriber, "poison")
+			require.ErrorContains(t, err, tt.remedy)
+
+			router := a.Router(t, a.Plugin())
+			router.AddHandler("stock", "orders", subscriber, "poison", publisher, message.PassthroughHandler)
+			ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
+			defer cancel()
+			require.ErrorContains(t, router.Run(ctx), tt.remedy)
 		})
 	}
 }
@@ -45,7 +107,7 @@ func TestSettingsOfWatermillAMQPV3AreRead(t *testing.T) {
 		contract.CloseAtEnd(t, publisher)
 		subscriber := testdb.Must(amqp3.NewSubscriber(config, watermill.NopLogger{}))(t)
 		contract.CloseAtEnd(t, subscriber)
-		assert.Equal(t, isSafe, len(routerbind.PublisherWarnings(publisher)) == 0)
+		assert.Equal(t, isSafe, routerbind.PublisherLoss(publisher) == "")
 		assert.Equal(t, isSafe, !routerbind.Inspect(subscriber).SharedQueue)
 	}
 }

@@ -8,16 +8,17 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 )
 
-// sendsPerChannel is the number of messages after which a [repairChannel] replaces its AMQP channel. Nothing drains the
+// sendsPerChannel is the number of messages after which a [mandatoryChannel] replaces its AMQP channel. Nothing drains the
 // buffer of messages that the broker returns as unroutable, so that buffer must have room for every message sent.
 const sendsPerChannel = 1024
 
-// repairChannel is the AMQP channel that a [WatermillPublisher] uses while an operator requeues dead letters (a
+// mandatoryChannel is an AMQP channel on which a [WatermillPublisher] sends messages that a queue must take, and which it
+// keeps between calls. Each member of its pool has one, and another serves an operator's requeue of dead letters (a
 // repair). A repair makes hundreds of Publish calls at once. With a channel each, they could exceed the user's channel
 // limit, and the broker would close the connection.
 //
 // The channel is replaced after any failure, because a quorum queue goes on refusing a channel that it has refused once.
-type repairChannel struct {
+type mandatoryChannel struct {
 	unconfirmed sync.WaitGroup
 	hasFailed   atomic.Bool
 
@@ -33,7 +34,7 @@ type repairChannel struct {
 
 // publish returns nil once a queue has stored the message. The user's marshaler need not put anything into a message that
 // identifies it, so if the broker returns one message as unroutable, all calls that still await a confirmation fail.
-func (c *repairChannel) publish(conn *connection, config stock.Config, to destination, msg *prepared) error {
+func (c *mandatoryChannel) publish(conn *connection, config stock.Config, to destination, msg *prepared) error {
 	confirmation, err := c.send(conn, config, to, msg)
 	if err != nil {
 		return err
@@ -54,7 +55,7 @@ func (c *repairChannel) publish(conn *connection, config stock.Config, to destin
 	return err
 }
 
-func (c *repairChannel) send(
+func (c *mandatoryChannel) send(
 	conn *connection, config stock.Config, to destination, msg *prepared,
 ) (*amqp.DeferredConfirmation, error) {
 	c.mu.Lock()
@@ -83,7 +84,7 @@ func (c *repairChannel) send(
 	return confirmation, err
 }
 
-func (c *repairChannel) reopen(conn *connection) (err error) {
+func (c *mandatoryChannel) reopen(conn *connection) (err error) {
 	c.unconfirmed.Wait()
 	if c.ch != nil {
 		_ = c.ch.Close() // The broker may have closed it.

@@ -1,0 +1,99 @@
+package broker_test
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
+)
+
+// onEachPublisher runs check on the publishers of broker.Open, kafkashard and sqlshard, each with a topic of one shard.
+func onEachPublisher(t *testing.T, check func(t *testing.T, topic string, _ message.Publisher, _ message.Subscriber)) {
+	t.Helper()
+	t.Parallel()
+	onEachBroker(t, func(t *testing.T, s server) {
+		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
+		publisher, subscriber := openClients(t, s, broker.Config{Group: group, Shards: 1})
+		check(t, topic, publisher, subscriber)
+	})
+	t.Run("kafkashard", func(t *testing.T) {
+		t.Parallel()
+		withEachClient(t, func(t *testing.T, watermill bool) {
+			topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
+			config := kafkashard.Config{
+				Brokers: strings.Split(services.Value(t, services.Kafka), ","),
+				Group:   group, Shards: 1, Key: ordering.FromMetadata("entity"),
+			}
+			subscriber := brokers.Open(kafkashard.NewSubscriber(config, nil))(t)
+			if watermill {
+				stock := kafkashard.PublisherConfig(config.Brokers)
+				stock.Marshaler = nil // Watermill's default.
+				check(t, topic, brokers.Open(kafkashard.NewWatermillPublisher(stock, config.Key, nil))(t), subscriber)
+			} else {
+				check(t, topic, brokers.Open(kafkashard.NewPublisher(config, nil))(t), subscriber)
+			}
+		})
+	})
+	t.Run("sqlshard", func(t *testing.T) {
+		t.Parallel()
+		testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+			config := sqlshard.Config{DB: database.Open(t), Group: "ops", Shards: 1, Key: ordering.FromMetadata("entity")}
+			publisher := brokers.Open(sqlshard.NewPublisher(config, nil))(t)
+			check(t, "orders", publisher, brokers.Open(sqlshard.NewSubscriber(config, nil))(t))
+		})
+	})
+}
+
+func TestPublishLeavesNoKeyAndRefusesTooManyFields(t *testing.T) {
+	onEachPublisher(t, func(t *testing.T, topic string, publisher message.Publisher, subscriber message.Subscriber) {
+		messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
+		msg := event("", "1")
+		for _, entity := range []string{"a", "b"} {
+			msg = msg.Copy()
+			msg.Metadata.Set("entity", entity)
+			require.NoError(t, publisher.Publish(topic, msg))
+			require.Equal(t, entity, receiveAndAck(t, messages).Metadata.Get(ordering.PartitionKeyMetadata))
+		}
+
+		for field := 0; len(msg.Metadata) < 8000; field++ {
+			msg.Metadata.Set("_"+strconv.Itoa(field), "v")
+		}
+		tooMany := msg.Copy()
+		tooMany.Metadata.Set("one more", "v")
+		require.ErrorIs(t, publisher.Publish(topic, event("a", "unsent"), tooMany), ordering.ErrInvalidMessage)
+		require.NoError(t, publisher.Publish(topic, msg))
+		require.Equal(t, "v", receiveAndAck(t, messages).Metadata.Get("_7000"))
+	})
+}
+
+// The rules of both brokers apply to the publisher of broker.Open.
+func TestOutboxStoresOnlyWhatItsPublisherCanSendAndLeavesNoKey(t *testing.T) {
+	t.Parallel()
+	onEachBroker(t, func(t *testing.T, s server) {
+		publisher, _ := openClients(t, s, broker.Config{})
+		store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+		outbox, tx := deduplicator.NewOutbox(store, publisher), testdb.Must(store.DB().BeginTx(t.Context(), nil))(t)
+		for field, size := range map[string]int{"CC": 1, "note": 221_000, "_watermill_message_uuid": 1} {
+			msg := event("a", "1")
+			msg.Metadata.Set(field, strings.Repeat("x", size))
+			require.ErrorIs(t, outbox.Publish(t.Context(), tx, "orders", msg), ordering.ErrInvalidMessage, field)
+		}
+		msg := event("a", "1")
+		msg.Metadata.Set("note", strings.Repeat("x", 120_000))
+		require.NoError(t, outbox.Publish(t.Context(), tx, "orders", msg))
+		require.NoError(t, tx.Commit())
+		testdb.Want(t, store.DB(), 1, "SELECT COUNT(*) FROM output_messages WHERE entity = 'a'")
+		require.Empty(t, msg.Metadata.Get(ordering.PartitionKeyMetadata))
+	})
+}
