@@ -7,6 +7,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -141,7 +142,7 @@ func (d *delivery) accept(msg *message.Message) bool {
 		return false
 	}
 	ctx, cancel := context.WithCancel(context.WithValue(msg.Context(), deliveryKey{}, d))
-	msg.SetContext(plain.WithFailureWatcher(ctx, d))
+	msg.SetContext(executor.ReportWaits(plain.WithFailureWatcher(ctx, d), d.probe.judgeWait))
 	d.message, d.interrupt, d.seen.payload = msg, cancel, bytes.Clone(msg.Payload)
 	select {
 	case <-d.arrivals: // Nobody needs the nacked message any more.
@@ -151,13 +152,25 @@ func (d *delivery) accept(msg *message.Message) bool {
 	return true
 }
 
+// judgeWait ends the test if the library makes a message wait until the program is fixed.
+func (p *probe) judgeWait(cause error) {
+	switch text := cause.Error(); {
+	case strings.Contains(text, "without its message's context"):
+		p.stop(ruleTransaction.broken("the library refuses a write outside the transaction: "+text, remedyStrayWrite))
+	case errors.Is(cause, deduplicator.ErrInvalidOption):
+		p.refused(cause)
+	}
+}
+
+func (p *probe) refused(err error) { p.stop(fmt.Errorf("the library refuses the set-up: %w", err)) }
+
 // AttemptFailed implements [plain.FailureWatcher].
 func (d *delivery) AttemptFailed(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.seen.attemptErr = err
 	if errors.Is(err, deduplicator.ErrInvalidOption) {
-		d.probe.stop(fmt.Errorf("the library refuses the set-up: %w", err))
+		d.probe.refused(err)
 	}
 }
 

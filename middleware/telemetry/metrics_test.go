@@ -36,7 +36,7 @@ func TestLateMessagesOfAnOutboxThatDoesNotRunAreCounted(t *testing.T) {
 
 		router := message.NewDefaultRouter(watermill.NopLogger{})
 		report := telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), sdk.NewTracerProvider())
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), report))
 		router.AddConsumerHandler("mails", "orders", gochannel.NewGoChannel(gochannel.Config{}, nil), func(*message.Message) error { return nil })
 		routers.Run(t, router)
 
@@ -54,7 +54,7 @@ func TestOpenBreakerKeysAndRestsAreCounted(t *testing.T) {
 	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(),
 		telemetry.Report(metric.NewMeterProvider(metric.WithReader(reader)), nil),
 		middleware.BreakerKey(func(msg *message.Message) string { return string(msg.Payload) }),
 		middleware.Retry(middleware.RetryPolicy{MaxAttempts: 1}), middleware.CircuitBreaker(middleware.BreakerPolicy{Threshold: 3})))

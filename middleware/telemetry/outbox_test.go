@@ -94,7 +94,7 @@ func newMeters() (otelmetric.MeterProvider, metric.Reader) {
 
 func TestOutboxIsReportedOnceWhateverElseReportsItsStore(t *testing.T) {
 	t.Parallel()
-	deduplicate := func(t *testing.T, store *deduplicator.Store, report middleware.PluginOption) {
+	deduplicate := func(t *testing.T, store *deduplicator.Store, report middleware.ObserverOption) {
 		t.Helper()
 		must(middleware.NewDeduplication(store, deduplicator.FromUUID(), report))(t)
 	}

@@ -63,7 +63,7 @@ func TestMetricsTellStoresApart(t *testing.T) {
 		store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
 		broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 		router := message.NewDefaultRouter(watermill.NopLogger{})
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), telemetry.ReportStore(name, meters, tracers)))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), telemetry.ReportStore(name, meters, tracers)))
 		router.AddConsumerHandler("stock", "orders", broker, func(*message.Message) error { return result })
 		routers.Run(t, router)
 		wait.Publish(t, broker, "orders", message.NewMessage("1", nil))
@@ -130,7 +130,7 @@ func TestStoreNameMustNotBeEmpty(t *testing.T) {
 	t.Parallel()
 	store := must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), telemetry.ReportStore("", nil, nil)))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), telemetry.ReportStore("", nil, nil)))
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
 	defer cancel()
 	if err := router.Run(ctx); !errors.Is(err, deduplicator.ErrInvalidOption) {

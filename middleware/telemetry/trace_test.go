@@ -38,7 +38,7 @@ func TestTraceContinuesThroughTheOutbox(t *testing.T) {
 	outbox := deduplicator.NewOutbox(store, broker)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
 	report := telemetry.Report(nil, sdktrace.NewTracerProvider())
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report), outbox.Plugin)
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), report), outbox.Plugin)
 	traces := make(chan trace.TraceID, 1)
 	router.AddConsumerHandler("pay", "orders", broker, func(msg *message.Message) error {
 		ctx := msg.Context()
@@ -64,7 +64,7 @@ func TestTextsOfSpansAreShortAndValidUTF8(t *testing.T) {
 		report := telemetry.Report(nil, sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
 		broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 		router := message.NewDefaultRouter(watermill.NopLogger{})
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), report))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromMetadata("event_id"), middleware.AnyOrder(), report))
 		router.AddConsumerHandler("pay", "orders", broker, func(*message.Message) error {
 			return middleware.Permanent(fmt.Errorf("no customer %s: %w", awkward, namedError(awkward)))
 		})
@@ -166,7 +166,7 @@ func TestErrorTypesOfInternalPackagesStayAsReleased(t *testing.T) {
 			report := telemetry.Report(nil, sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
 			broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 			router := message.NewDefaultRouter(watermill.NopLogger{})
-			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), report))
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), report))
 			router.AddHandler("pay", "orders", broker, "", nil, handle)
 			stop := routers.Run(t, router)
 			wait.Publish(t, broker, "orders", message.NewMessage("1", nil))

@@ -69,20 +69,21 @@ func TestOutageShowsInSpansAndIsNoErrorForOtherObservers(t *testing.T) {
 		"database at the start": {database: refuse, cause: "connection refused", precedesFirstMessage: true},
 		"silent database":       {database: hang, cause: "deadline exceeded|connection reset"},
 	}
-	setUps := map[string]func(*testing.T, *message.Router, *deduplicator.Store, []middleware.PluginOption){
-		"middlewares": func(t *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
+	noLog := middleware.Logger(watermill.NopLogger{})
+	setUps := map[string]func(*testing.T, *message.Router, *deduplicator.Store, middleware.ObserverOption, middleware.ObserverOption){
+		"middlewares": func(t *testing.T, router *message.Router, store *deduplicator.Store, report, count middleware.ObserverOption) {
 			poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, nil)
 			router.AddMiddleware(
-				must(middleware.NewFailureHandling(store, poison, nil, "poison", options...))(t),
+				must(middleware.NewFailureHandling(store, poison, nil, "poison", report, count, noLog))(t),
 				watermillmw.Timeout(5*time.Second),
-				must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
+				must(middleware.NewDeduplication(store, deduplicator.FromUUID(), report, count, noLog))(t))
 		},
-		"plugin": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
-			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
+		"plugin": func(_ *testing.T, router *message.Router, store *deduplicator.Store, report, count middleware.ObserverOption) {
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), report, count, noLog))
 			router.AddMiddleware(watermillmw.Timeout(5 * time.Second))
 		},
-		"plugin without a timeout": func(_ *testing.T, router *message.Router, store *deduplicator.Store, options []middleware.PluginOption) {
-			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
+		"plugin without a timeout": func(_ *testing.T, router *message.Router, store *deduplicator.Store, report, count middleware.ObserverOption) {
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), report, count, noLog))
 		},
 	}
 	for name, fault := range outages {
@@ -97,11 +98,9 @@ func TestOutageShowsInSpansAndIsNoErrorForOtherObservers(t *testing.T) {
 						return nil
 					})))(t)
 					spans, counter, router := tracetest.NewSpanRecorder(), new(errorCounter), message.NewDefaultRouter(nil)
-					protect(t, router, store, []middleware.PluginOption{
+					protect(t, router, store,
 						telemetry.Report(nil, sdk.NewTracerProvider(sdk.WithSpanProcessor(spans))),
-						middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return counter, nil }),
-						middleware.Logger(watermill.NopLogger{}),
-					})
+						middleware.Observe(func(*deduplicator.Store) (middleware.Observer, error) { return counter, nil }))
 					broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 					router.AddConsumerHandler("stock", "orders", broker, func(*message.Message) error {
 						if isDown.Load() {

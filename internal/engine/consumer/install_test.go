@@ -38,7 +38,7 @@ func TestStoppedRouterIsCollectedWithItsStore(t *testing.T) {
 			return nil
 		}))
 		require.NoError(t, err)
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 		broker := gochannel.NewGoChannel(gochannel.Config{}, nil)
 		router.AddConsumerHandler("stock", "orders", broker, func(*message.Message) error { return nil })
 

@@ -52,9 +52,23 @@ func NoteWait(ctx context.Context, msg *message.Message, cause error) {
 	}
 }
 
+// waitReportKey includes the handler, because GoChannel can hand a context on to another.
+type waitReportKey struct{ handler string }
+
+// ReportWaits returns a message's context in which report gets the cause of each attempt that has to wait. Package
+// handlertest needs it, because a handler can ignore a refusal, and the plugin shows middlewares no error.
+func ReportWaits(ctx context.Context, report func(cause error)) context.Context {
+	return context.WithValue(ctx, waitReportKey{message.HandlerNameFromCtx(ctx)}, report)
+}
+
 // noteWait calls [NoteWait] if the result shows an outage. A shutdown is none, and neither is another instance's work on
 // a held message. A database that does not respond shows only as a timeout before the handler's call.
 func (j *Job) noteWait(ctx context.Context, result Result) {
+	if result.Status == Unavailable {
+		if report, ok := j.ctx.Value(waitReportKey{message.HandlerNameFromCtx(j.ctx)}).(func(error)); ok {
+			report(result.Err)
+		}
+	}
 	switch {
 	case result.Status == Unavailable && !core.Raised(result.Err, heldstore.ErrChanged):
 		NoteWait(j.ctx, j.msg, result.Err)

@@ -73,7 +73,7 @@ func (s *service) Publish(string, ...*message.Message) error {
 
 func (s *service) Close() error { return nil }
 
-func (s *service) failureHandling(opts ...middleware.PluginOption) message.HandlerMiddleware {
+func (s *service) failureHandling(opts ...middleware.FailureOption) message.HandlerMiddleware {
 	handling, err := middleware.NewFailureHandling(nil, s, nil, "poison", append(opts, middleware.Logger(s.log))...)
 	require.NoError(s, err)
 	return handling
