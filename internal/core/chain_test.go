@@ -264,6 +264,7 @@ func TestChainEndsTheSessionOfALostOpening(t *testing.T) {
 			return &halfOpenConn{Conn: conn, armed: &armed}, nil
 		}
 	})
+	r.process(r.link("0"), nil) // A connection's first commit of a statement may take a further request.
 	b := r.link("b")
 	isNew, err := r.chain.Process(r.link("a"), b, func(ctx context.Context, tx *core.Tx) error {
 		defer armed.Store(true)
@@ -273,5 +274,5 @@ func TestChainEndsTheSessionOfALostOpening(t *testing.T) {
 	require.False(t, isNew, "the response was not lost")
 	require.NoError(t, r.claimElsewhere("b").Rollback())
 	r.process(b, nil)
-	r.wantEffects("a b")
+	r.wantEffects("0 a b")
 }

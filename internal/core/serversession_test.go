@@ -399,3 +399,29 @@ func TestConnectionWhoseSessionIsBeingEndedLeavesThePool(t *testing.T) {
 		require.NotEqual(t, doomed.Load(), id, "the application gets a connection that is about to be killed")
 	}
 }
+
+// A gateway drops the COMMIT and all that follows, and keeps both sides connected. The transaction would keep its key and
+// its rows for good.
+func TestSessionOfACommitThatNeverArrivesIsEnded(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		var armed atomic.Bool
+		network := &proxy{before: func(request string) bool {
+			return !strings.Contains(strings.ToUpper(request), "COMMIT") || !armed.Swap(false)
+		}}
+		store, admin := core.StoreOf(open(t, network.inFrontOf(t, database).Open(t))), database.Open(t)
+		exec(t, admin, "CREATE TABLE entries (kind varchar(40))")
+		calls := 0
+		work := func(ctx context.Context, _ *core.Tx) error {
+			calls++
+			defer armed.Store(calls == 1)
+			return statements(enter("sale"))(ctx)
+		}
+		wait.Until(t, "the message's effect", func() bool {
+			_, err := store.Process(t.Context(), claimOf("a"), work)
+			return err == nil
+		})
+		require.Equal(t, 2, calls)
+		testdb.Want(t, admin, 1, "SELECT COUNT(*) FROM entries")
+	})
+}

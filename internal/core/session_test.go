@@ -4,11 +4,14 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -200,4 +203,69 @@ func TestTransactionWhoseClaimAndRollbackMySQLRefusesLeavesThePool(t *testing.T)
 	account.Lift(t)
 	exec(t, db, "INSERT INTO visits VALUES (1)")
 	testdb.Want(t, account.Admin, 1, "SELECT COUNT(*) FROM visits")
+}
+
+// opaqueConnector hides its driver's connections, as some tracers do.
+type opaqueConnector struct{ driver.Connector }
+
+type fullConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ExecerContext
+	driver.QueryerContext
+}
+
+func (c opaqueConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	conn, err := c.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return struct{ fullConn }{conn.(fullConn)}, nil //nolint:forcetypeassert // It is pgx's.
+}
+
+func TestEventIsNotAckedAsDoneAfterARollbackStatement(t *testing.T) {
+	t.Parallel()
+	for name, openPool := range map[string]func(*testing.T, *testdb.Database) *sql.DB{
+		"pgx":      func(t *testing.T, database *testdb.Database) *sql.DB { return database.Open(t) },
+		"pgxstore": openPipelined,
+		"wrapped": func(t *testing.T, database *testdb.Database) *sql.DB {
+			return testdb.Hook(t, database.Open(t), func(context.Context, sqlhook.Event) error { return nil })
+		},
+		"hidden": func(t *testing.T, database *testdb.Database) *sql.DB {
+			db := sql.OpenDB(opaqueConnector{stdlib.GetConnector(*must(pgx.ParseConfig(database.DSN))(t))})
+			t.Cleanup(func() { _ = db.Close() })
+			return db
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inEachMode(t, testdb.PGX, func(t *testing.T, m mode, database *testdb.Database) {
+				s := newService(t, database, openPool(t, database))
+				s.run(m, func(ctx context.Context) error {
+					if s.calls.Load() == 1 {
+						return statements(enter("sale"), "SAVEPOINT step", "ROLLBACK TO step")(ctx)
+					}
+					return statements(enter("sale"), "ROLLBACK")(ctx)
+				})
+				s.send(1)
+				s.wantFailed(0)
+				s.send(1)
+				s.wantFailed(1)
+				s.wantEntries(1, "sale")
+			})
+		})
+	}
+}
+
+func TestHeldMessageStaysAfterARollbackStatement(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		db := database.Open(t)
+		store := core.StoreOf(open(t, db))
+		_, err := store.Process(t.Context(), heldClaim(t, store, "a"), func(ctx context.Context, tx *core.Tx) error {
+			return errors.Join(statements("ROLLBACK")(ctx), tx.Verify(ctx))
+		})
+		require.ErrorContains(t, err, "rolled back")
+		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM held_messages")
+	})
 }

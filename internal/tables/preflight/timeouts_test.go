@@ -36,12 +36,14 @@ func TestStatementTimeoutWithoutALowerLockTimeoutIsReportedOnPostgreSQL(t *testi
 		"statement_timeout=0":                       "",
 		"lock_timeout=5s":                           "",
 		"statement_timeout=2min&lock_timeout=5s":    "",
-		"statement_timeout=2min":                    "statement_timeout is 2m0s .* set lock_timeout below it",
+		"statement_timeout=2min":                    "", // The store's own lock timeout is shorter.
+		"statement_timeout=1s":                      "statement_timeout is 1s",
+		"statement_timeout=2min&lock_timeout=0":     "statement_timeout is 2m0s .* set lock_timeout below it",
 		"statement_timeout=2min&lock_timeout=120s":  "statement_timeout is 2m0s",
 		"statement_timeout=2min&lock_timeout=10min": "statement_timeout is 2m0s",
 	}
 	if count(t, database.Open(t), "SELECT current_setting('server_version_num')::int / 10000") >= 17 {
-		cases["transaction_timeout=2min"] = "transaction_timeout is 2m0s"
+		cases["transaction_timeout=2min&lock_timeout=0"] = "transaction_timeout is 2m0s"
 		cases["transaction_timeout=2min&statement_timeout=5min&lock_timeout=3min"] = "transaction_timeout is 2m0s"
 		cases["transaction_timeout=2min&lock_timeout=5s"] = ""
 	}
@@ -58,12 +60,13 @@ func TestStatementTimeoutWithoutALowerLockTimeoutIsReportedOnMySQL(t *testing.T)
 		limit = "max_statement_time=40"
 	}
 	for settings, want := range map[string]string{
-		"lock_wait_timeout=100":               "",
-		limit:                                 "_time is 40s .* set innodb_lock_wait_timeout and lock_wait_timeout below it",
-		limit + "&lock_wait_timeout=5":        "set innodb_lock_wait_timeout below it",
-		limit + "&innodb_lock_wait_timeout=5": "set lock_wait_timeout below it",
+		"lock_wait_timeout=100":                "",
+		limit:                                  "", // The store's own lock timeouts are shorter.
+		limit + "&lock_wait_timeout=60":        "set lock_wait_timeout below it",
+		limit + "&innodb_lock_wait_timeout=60": "set innodb_lock_wait_timeout below it",
 
-		limit + "&innodb_lock_wait_timeout=5&lock_wait_timeout=5": "",
+		limit + "&innodb_lock_wait_timeout=60&lock_wait_timeout=60": "_time is 40s .* set innodb_lock_wait_timeout and lock_wait_timeout below it",
+		limit + "&innodb_lock_wait_timeout=5&lock_wait_timeout=5":   "",
 	} {
 		wantLockWarning(t, *database, settings, want)
 	}
