@@ -155,3 +155,9 @@ func TestWaitForTheOtherInstancesBeginsWithTheFirstHeartbeat(t *testing.T) {
 	require.False(t, m.othersResponded(greeted.Load().Add(wait)), "the wait has begun before the heartbeat")
 	require.True(t, m.othersResponded(time.Now().Add(wait+time.Millisecond)))
 }
+
+func TestAddressHasNoCredentialsAndIgnoresTheOrderOfNodes(t *testing.T) {
+	t.Parallel()
+	config := Config{URLs: []string{"amqp://stock:secret@b/shop", "amqp://a:5673/shop"}}
+	require.Equal(t, "a:5673/shop,b:5672/shop", config.address())
+}

@@ -179,7 +179,7 @@ func TestOutputsFitIntoMessageAttributes(t *testing.T) {
 				return []*message.Message{withFields(app.Event("oversized", 1), 10)}, nil
 			})
 			s.Publish(t, "oversized", 1)
-			app.Await(t, "the warning", func() bool { return strings.Contains(s.Log(), "more than 10 message attributes") })
+			testdb.Await(t, s.DB, 1, "SELECT COUNT(*) FROM held_messages WHERE error LIKE '%more than 10 message attributes%'")
 		})
 	}
 }
