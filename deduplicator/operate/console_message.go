@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
 // tryRow is a row in the table of a message's attempts.
@@ -34,19 +34,21 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 	}
 	view := struct {
 		*frame
-		Message  Message
-		Seen     seen
-		Prospect string
-		Blocker  int64 // The id of the message that must be handled first, or 0.
-		Tries    []tryRow
-		Dots     []dot
-		Effects  []Effect
-		Offer    correctionOffer
-		Deed     *Deed
-		Size     int
-		Content  *contentView // nil if the user may not read it
+		Message      Message
+		Fields       []field
+		Unrestorable string // why a restore would be refused
+		Prospect     string
+		Blocker      int64 // The id of the message that must be handled first, or 0.
+		Tries        []tryRow
+		Dots         []dot
+		Effects      []Effect
+		Offer        correctionOffer
+		Deed         *Deed
+		Size         int
+		Content      *contentView // nil if the user may not read it
 	}{frame: f, Message: m, Prospect: m.prospect(f.Outlook), Size: len(content.Payload)}
-	f.Title, view.Seen = m.title(), seenMessages(m)
+	f.Title = m.title()
+	view.Fields = fields(Filter{IDs: []int64{m.ID}, seen: seenMessages(m), labels: labelsOf([]Message{m}), unwarned: true})
 	above := m.Error
 	for _, try := range slices.Backward(tries) {
 		row := tryRow{Try: try, Lasted: "–", Same: try.Error == above}
@@ -57,12 +59,18 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		view.Tries = append(view.Tries, row)
 	}
 	if m.Action != "" {
-		deeds, err := Deeds(ctx, c.store, 1, m.Action)
+		f.Page = "skipped"
+		skips, err := skipsOf(ctx, c.db, []Message{m})
 		if err != nil {
 			return err
 		}
-		if len(deeds) == 1 {
-			view.Deed = &deeds[0]
+		view.Deed = skips[m.Action]
+		refused, err := heldstore.Unrestorable(ctx, c.db, []int64{m.ID})
+		if err != nil {
+			return err
+		}
+		if refusal := refused[m.ID]; refusal != nil {
+			view.Unrestorable = refusal.Error()
 		}
 	} else {
 		view.Dots = dots(tries, m.NextTry, f)
@@ -76,7 +84,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 			view.Blocker = first
 		}
 	}
-	if m.Reason == deduplicator.Unknown || m.Reason == deduplicator.Permanent {
+	if m.maySettle() {
 		if view.Effects, err = Effects(ctx, c.store, m); err != nil {
 			f.Missing = err.Error()
 		}
@@ -181,7 +189,10 @@ func (c *console) contentView(topic string, content Content) *contentView {
 }
 
 // piece is a part of a payload, with the CSS class that highlights its syntax.
-type piece struct{ Class, Text string }
+type piece struct {
+	Class, Text string
+	Differs     bool // from the payload with which this one is compared
+}
 
 // shown is the most bytes of a payload that a page shows.
 const shown = 256 << 10
@@ -210,12 +221,12 @@ func nested(payload []byte) (most int) {
 func (c *console) pieces(topic string, payload []byte) []piece {
 	if c.format != nil {
 		if text, err := c.format(topic, payload); err == nil {
-			return []piece{{"", visible(text[:min(len(text), shown)])}}
+			return []piece{{Text: visible(text[:min(len(text), shown)])}}
 		}
 	}
 	var indented bytes.Buffer
 	if len(payload) > shown || nested(payload) > deepest || json.Indent(&indented, payload, "", "  ") != nil {
-		return []piece{{"", visible(string(payload[:min(len(payload), shown)]))}}
+		return []piece{{Text: visible(string(payload[:min(len(payload), shown)]))}}
 	}
 	var all []piece
 	text := indented.String()
@@ -243,7 +254,7 @@ func (c *console) pieces(topic string, payload []byte) []piece {
 				end = len(text)
 			}
 		}
-		all = append(all, piece{class, visible(text[:end])})
+		all = append(all, piece{Class: class, Text: visible(text[:end])})
 		text = text[end:]
 	}
 	return all

@@ -1,21 +1,25 @@
 package operate
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 // filterFrom is the inverse of [outgoingFilter.Fields].
 func (k *outgoingKind) filterFrom(form url.Values) outgoingFilter {
 	f := outgoingFilter{
 		Kind: k, Handler: form.Get("handler"), Topic: form.Get("topic"), Entity: form.Get("entity"), UUID: form.Get("uuid"),
-		Stuck: form.Get(k.Stuck) == "true",
+		Stuck: form.Get(k.Stuck) == "true", labels: labelsIn(form),
 	}
 	if number := numberIn(form, "number"); number != 0 {
 		f.numbers = []int64{number}
@@ -48,7 +52,7 @@ func (o outgoing) Link() string {
 }
 
 // Pick returns the form value that selects this message, in the format of [seen].
-func (o outgoing) Pick() string { return seen{o.Number: o.stamp}.String() }
+func (o outgoing) Pick() string { return seen{o.Number: o.StoredAt.UnixMilli()}.String() }
 
 func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
 	ctx, filter := r.Context(), k.filterFrom(r.Form)
@@ -60,12 +64,20 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 	view := struct {
 		*frame
 		outgoingList
-		Next    string
-		Content *contentView
+		Next                 string
+		Labels               []field
+		MayRetry, MayTakeAll bool
+		Content              *contentView
 	}{frame: f, outgoingList: outgoingList{Filter: filter}}
 	if view.Messages, err = filter.list(ctx, c.db, pageSize); err != nil {
 		return err
 	}
+	known := labels{}
+	for _, o := range view.Messages {
+		known[o.Number] = outgoingLabel(o.audited())
+	}
+	view.Labels, view.MayTakeAll = known.fields(), filter.isNarrow() || !k.IsScheduled
+	view.MayRetry = all.N > len(view.Messages) || slices.ContainsFunc(view.Messages, func(o outgoing) bool { return o.IsStuck })
 	if len(view.Messages) == pageSize {
 		last := view.Messages[pageSize-1]
 		view.Next = fmt.Sprintf("%s&after=%d&due=%d", filter.Link(k.ListPage), last.Number, last.due)
@@ -97,13 +109,13 @@ func (k *outgoingKind) serveExport(c *console, w http.ResponseWriter, r *http.Re
 	return sendLines(w, k.ListPage, func(w io.Writer) error { return filter.export(r.Context(), c.db, 0, w) })
 }
 
-// planPosted plans a posted form's action on the messages that the operator has picked. A form without picks and without
-// the field "scope" selects all messages with its UUID. If mayTakeAll is set, the scope "all" selects all messages that
-// match the filter.
-func (k *outgoingKind) planPosted(c *console, r *http.Request, mayTakeAll bool) (outgoingPlan, error) {
-	filter, scope, picks := k.filterFrom(r.PostForm), r.PostForm.Get("scope"), r.PostForm["pick"]
-	if r.PostForm.Has("only") { // The button in a message's row overrides the checkboxes.
-		scope, picks = "picked", r.PostForm["only"]
+// planFrom plans a form's action on the messages that the operator has picked. A form without picks and without the
+// field "scope" selects all messages with its UUID. If mayTakeAll is set, the scope "all" selects all messages that match
+// the filter.
+func (k *outgoingKind) planFrom(ctx context.Context, db *sqldb.Database, form url.Values, mayTakeAll bool) (outgoingPlan, error) {
+	filter, scope, picks := k.filterFrom(form), form.Get("scope"), form["pick"]
+	if form.Has("only") { // The button in a message's row has sent the form.
+		scope, picks = "picked", form["only"]
 	}
 	picked, err := parseSeen(strings.Join(picks, " "))
 	switch {
@@ -114,14 +126,17 @@ func (k *outgoingKind) planPosted(c *console, r *http.Request, mayTakeAll bool) 
 	case len(picked) == 0:
 		return outgoingPlan{}, fmt.Errorf("%w: choose some %ss, or all that match", ErrRefused, k.Noun)
 	}
-	return filter.plan(r.Context(), c.db, Action(r.PostForm.Get("do")), picked, many)
+	return filter.plan(ctx, db, Action(form.Get("do")), picked, many)
 }
 
 func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
-	plan, err := k.planPosted(c, r, true)
+	f.Page, f.Back = k.ListPage, cmp.Or(f.Back, k.filterFrom(r.Form).Link(k.ListPage))
+	plan, err := k.planFrom(r.Context(), c.db, r.Form, true)
 	switch {
 	case err != nil:
 		return err
+	case plan.Count() == 0 && len(plan.omitted) > 0:
+		return plan.omitted.asError()
 	case plan.Count() == 0 && k.IsScheduled:
 		return errNotScheduled
 	case plan.Count() == 0:
@@ -133,6 +148,7 @@ func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.R
 		outgoingList
 		Plan          outgoingPlan
 		Picked        seen
+		Labels        []field
 		Button        string
 		Note, IsLimit bool
 	}{
@@ -141,24 +157,34 @@ func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.R
 		Note:   plan.Action.needsNote(), IsLimit: plan.Count() == many,
 	}
 	for _, identity := range plan.identities {
-		view.Picked[identity.Number] = identity.Stamp
+		view.Picked[identity.Number] = when(identity.Stamp).UnixMilli()
 	}
-	f.Page, f.Title = k.ListPage, view.Button+"?"
+	known := labels{}
+	for _, m := range plan.named {
+		known[m.ID] = outgoingLabel(m)
+	}
+	f.Title, f.Omitted, view.Labels = view.Button+"?", plan.omitted, known.fields()
 	return c.render(w, http.StatusOK, "outgoing-preview", view)
 }
 
-func (k *outgoingKind) serveChange(c *console, w http.ResponseWriter, r *http.Request, f *frame) error {
-	plan, err := k.planPosted(c, r, false)
+// change carries out a confirmed action.
+func (k *outgoingKind) change(c *console, ctx context.Context, form url.Values, by author) (report, error) {
+	list := k.filterFrom(form)
+	list.UUID, list.numbers = "", nil // Return to the list, because the selected message is usually gone now.
+	done := report{noun: k.Noun, next: list.Link(k.ListPage)}
+	plan, err := k.planFrom(ctx, c.db, form, false)
 	if err != nil {
-		return err
+		return done, err
 	}
-	changed, err := plan.apply(r.Context(), c.db, f.User.Name, r.PostForm.Get("note"))
-	if err != nil {
-		return err
+	for _, identity := range plan.identities {
+		done.chosen = append(done.chosen, identity.Number)
 	}
-	back := plan.First.Filter
-	back.UUID, back.numbers = "", nil // Return to the list, because the selected message is usually gone now.
-	return seeOther(w, fmt.Sprintf("%s&did=%s&changed=%d", back.Link(k.ListPage), plan.Action, changed))
+	for _, o := range plan.omitted {
+		done.chosen = append(done.chosen, o.id)
+	}
+	done.result, err = plan.apply(ctx, c.db, by)
+	done.omitted = append(plan.omitted, done.omitted...)
+	return done, err
 }
 
 // findOutgoing gives the function [findOutgoing] half of the page's time limit. If the search fails, as it may with very

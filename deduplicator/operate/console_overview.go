@@ -75,16 +75,18 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 		Refused, MoreOutputs int // the number of failed outputs, and of their causes that are not listed
 		Handlers             []handlerRow
 		Findings             []findingRow
-		Deeds                []Deed
+		Entries              []entryRow
 	}{frame: f}
 	f.Page = "overview"
 	ctx := r.Context()
 	var instances []core.Instance
+	var entries []logEntry
 	var errs [4]error
 	view.Causes, errs[0] = countCauses(ctx, c.db, overviewLimit)
 	instances, errs[1] = c.core.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.db, "")
-	view.Deeds, errs[3] = Deeds(ctx, c.store, 8)
+	entries, errs[3] = logFilter{}.read(ctx, c.db, entriesInOverview)
+	view.Entries = entryRows(entries, "")
 	c.checkForPlain(ctx, f)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()

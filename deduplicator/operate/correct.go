@@ -46,14 +46,14 @@ func previewCorrection(ctx context.Context, store *deduplicator.Store, f Filter)
 }
 
 // correct is [Do] for [Correct]. It checks everything again, and changes the rows only if they are still as checked.
-func correct(ctx context.Context, store *deduplicator.Store, f Filter, person, note string) error {
+func correct(ctx context.Context, store *deduplicator.Store, f Filter, by author) error {
 	c, err := readCorrection(ctx, store, f)
 	if err != nil {
 		return err
 	}
 	original := c.Original.Held
-	selection := fmt.Sprintf("%s, key %s: %d replaces %d", original.Handler, original.Key, c.conflict.ID, original.ID)
-	err = core.StoreOf(store).Held().Replace(ctx, Correct.entry(person, note, selection), c.Replacement)
+	summary := fmt.Sprintf("%s, key %s: %d replaces %d", line(original.Handler), escaped(original.Key), c.conflict.ID, original.ID)
+	err = core.StoreOf(store).Held().Replace(ctx, Correct.entry(by, summary, c.conflict.audited()), c.Replacement)
 	if errors.Is(err, heldstore.ErrChanged) {
 		return errCorrectionChanged
 	}

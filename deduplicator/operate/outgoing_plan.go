@@ -1,6 +1,7 @@
 package operate
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -28,6 +29,8 @@ type outgoingPlan struct {
 	selection  string // for the audit log
 	untried    int    // outputs whose publish has never failed
 	identities []outbox.Identity
+	named      []audit.Message // the first ones of identities
+	omitted    omissions       // messages that are chosen by their numbers, but left out
 }
 
 // previewed is how many messages [outgoingPlan.First] has at most.
@@ -40,9 +43,12 @@ func (f outgoingFilter) plan(
 ) (outgoingPlan, error) {
 	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}, selection: short(f.String(), 200)}
 	if picked != nil {
-		f.numbers = slices.Collect(maps.Keys(picked))
+		f.numbers = slices.Sorted(maps.Keys(picked))
 	}
 	switch {
+	case picked != nil && len(picked) == 0:
+		// A filter without numbers would select all messages.
+		return p, nil
 	case !slices.Contains(f.Kind.actions, action):
 		return p, fmt.Errorf("%w: an output can be retried or skipped, and a scheduled message cancelled; "+
 			"no other action applies to them", ErrRefused)
@@ -53,9 +59,14 @@ func (f outgoingFilter) plan(
 		return p, fmt.Errorf("%w: select the messages to cancel by handler, topic, entity or UUID", ErrRefused)
 	}
 	f.Stuck = f.Stuck || action == Retry // Only failed outputs have a backoff that Retry could end.
+	var planned []int64
 	err := f.each(ctx, db, limit, func(o outgoing) error {
-		if picked != nil && picked[o.Number] != o.stamp {
+		if picked.isAnother(o.Number, o.StoredAt) {
 			return nil
+		}
+		planned = append(planned, o.Number)
+		if len(p.named) < audit.MaxNamed {
+			p.named = append(p.named, o.audited())
 		}
 		p.identities = append(p.identities, outbox.Identity{Number: o.Number, Stamp: o.stamp, Key: o.UUID})
 		if action == Skip && o.Tried == 0 {
@@ -66,10 +77,64 @@ func (f outgoingFilter) plan(
 		}
 		return nil
 	})
-	if err == nil && action == cancelScheduled && f.UUID != "" && p.Count() == 0 {
-		err = errNotScheduled
+	if err != nil {
+		return p, err
 	}
+	if action == cancelScheduled && f.UUID != "" && picked == nil && p.Count() == 0 {
+		return p, errNotScheduled
+	}
+	p.omitted, err = f.explain(ctx, db, without(f.numbers, planned), picked)
 	return p, err
+}
+
+// explain says why the filter selects none of the messages with these numbers.
+func (f outgoingFilter) explain(ctx context.Context, db *sqldb.Database, numbers []int64, picked seen) (omissions, error) {
+	if len(numbers) == 0 {
+		return nil, nil
+	}
+	stored := map[int64]outgoing{}
+	err := outgoingFilter{Kind: f.Kind, numbers: numbers}.each(ctx, db, 0, func(o outgoing) error {
+		if !picked.isAnother(o.Number, o.StoredAt) {
+			stored[o.Number] = o
+		}
+		return nil
+	})
+	var all omissions
+	for _, number := range numbers {
+		o, isStored := stored[number]
+		why := unselected.why
+		switch {
+		case !isStored:
+			all = append(all, f.Kind.gone(number, f.labels[number]))
+			continue
+		case f.Stuck && !o.IsStuck && !f.Kind.IsScheduled:
+			why = "has not failed: it is new, or queued behind a failed one"
+		}
+		all = append(all, omission{id: number, label: outgoingLabel(o.audited()), why: fmt.Sprint(f.Kind.Noun, " ", number, " ", why)})
+	}
+	return all, err
+}
+
+// gone explains a message that has left its table.
+func (k *outgoingKind) gone(number int64, label string) omission {
+	why := fmt.Sprintf("output %d is no longer stored: it was published or skipped already", number)
+	if k.IsScheduled {
+		why = fmt.Sprintf("message %d is no longer scheduled: it was published or cancelled already", number)
+	}
+	return omission{id: number, label: label, why: why}
+}
+
+// audited is how the audit log names a message.
+func (o outgoing) audited() audit.Message {
+	return audit.Message{ID: o.Number, Handler: o.Handler, Topic: o.Topic, Entity: o.Entity, Key: o.UUID}
+}
+
+func outgoingLabel(m audit.Message) string {
+	label := short(escaped(cmp.Or(m.Key, "no UUID")), 50)
+	if m.Entity != "" {
+		label += " for " + short(escaped(m.Entity), 50)
+	}
+	return label
 }
 
 // Count is how many messages the plan has.
@@ -95,28 +160,55 @@ func (p outgoingPlan) Risk() string {
 		" not failed: such outputs are new, or queued behind failed ones."
 }
 
-// apply changes the messages in transactions of up to 500, each of which counts them in the audit log. It returns how
+// apply changes the messages in transactions of up to 500, each of which records them in the audit log. It returns how
 // many it has changed, also after an error. Without an error, the plan's other messages have left their table meanwhile.
-// If a cancellation comes too late for all its messages, it returns errNotScheduled.
-func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, person, note string) (changed int, err error) {
-	if err := p.Action.signed(person, note); err != nil {
-		return 0, err
+func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, by author) (result, error) {
+	done := result{left: p.Count()}
+	if err := p.Action.signed(by.person, by.note); err != nil {
+		return done, err
 	}
-	change := map[Action]func(context.Context, audit.Tx, []outbox.Identity) (int, error){
+	entry, named := p.Action.entry(by, p.selection), p.named
+	for part := range slices.Chunk(p.identities, batch) {
+		var ofPart result
+		_, err := entry.Change(ctx, db, func(tx audit.Tx) (_ int, err error) {
+			ofPart, err = p.change(ctx, tx, part, named)
+			return ofPart.changed, err
+		})
+		if err != nil {
+			return done, err
+		}
+		done = result{done.changed + ofPart.changed, done.left - ofPart.changed, append(done.omitted, ofPart.omitted...)}
+		named = nil // All of these are in the first part.
+	}
+	return done, nil
+}
+
+// change changes messages, of which the first ones are named. Each of those gets a statement of its own, because a
+// statement tells only how many rows it has found, and the audit log must not name a message that was published instead.
+func (p outgoingPlan) change(ctx context.Context, tx audit.Tx, part []outbox.Identity, named []audit.Message) (done result, _ error) {
+	changeAll := map[Action]func(context.Context, audit.Tx, []outbox.Identity) (int, error){
 		Retry: outbox.RetryAll, Skip: outbox.SkipAll, cancelScheduled: outbox.CancelAll,
 	}[p.Action]
-	entry := p.Action.entry(person, note, p.selection)
-	for part := range slices.Chunk(p.identities, batch) {
-		n, err := entry.Change(ctx, db, func(tx audit.Tx) (int, error) { return change(ctx, tx, part) })
-		if err != nil {
-			return changed, err
+	var changed []audit.Message
+	for i, m := range named {
+		switch n, err := changeAll(ctx, tx, part[i:i+1]); {
+		case err != nil:
+			return done, err
+		case n == 0:
+			done.omitted = append(done.omitted, p.First.Filter.Kind.gone(m.ID, outgoingLabel(m)))
+		default:
+			changed = append(changed, m)
 		}
-		changed += n
 	}
-	if changed == 0 && p.Action == cancelScheduled {
-		return 0, errNotScheduled
+	if rest := part[len(named):]; len(rest) > 0 {
+		n, err := changeAll(ctx, tx, rest)
+		if err != nil {
+			return done, err
+		}
+		done.changed = n
 	}
-	return changed, nil
+	done.changed += len(changed)
+	return done, tx.Name(ctx, changed)
 }
 
 // outputNumber parses the number of an output. Numbers start at 1, so callers can use 0 for "no output".
@@ -131,22 +223,22 @@ func outputNumber(s string) (int64, error) {
 // ChangeOutput acts on an output whose publish has failed. [Retry] ends its backoff. [Skip] deletes it unpublished: the
 // writes of the handler that stored it stay committed, and its entity's later outputs are then published.
 func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
-	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, person, note)
+	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, author{person: person, note: note})
 }
 
 // changeOutput is [ChangeOutput] that also checks when the output was stored, unless output.Stamp is 0.
-func changeOutput(ctx context.Context, db *sqldb.Database, action Action, output outbox.Identity, person, note string) error {
+func changeOutput(ctx context.Context, db *sqldb.Database, action Action, output outbox.Identity, by author) error {
 	var picked seen
 	if output.Stamp != 0 {
-		picked = seen{output.Number: output.Stamp}
+		picked = seen{output.Number: when(output.Stamp).UnixMilli()}
 	}
 	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{output.Number}}.plan(ctx, db, action, picked, 1)
 	if err != nil {
 		return err
 	}
 	plan.selection = fmt.Sprint("output ", output.Number)
-	changed, err := plan.apply(ctx, db, person, note)
-	if err == nil && changed == 0 {
+	done, err := plan.apply(ctx, db, by)
+	if err == nil && done.changed == 0 {
 		return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
 			ErrRefused, output.Number)
 	}

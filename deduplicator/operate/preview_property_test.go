@@ -3,6 +3,7 @@ package operate_test
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -26,8 +27,9 @@ import (
 // lowLimit replaces the limit of one action. It is above the 20 messages that a preview lists.
 const lowLimit = 30
 
-// Each case stores random messages, previews a random action in the console or with held, lets the service or a
-// colleague change something, and confirms. No instance runs, so a message that would run stays due.
+// Each case stores random messages, reaches them through a random filter, previews a random action in the console or
+// with held, lets retries and a colleague change something, and confirms.
+// No instance runs, so a message that would run stays due.
 //
 // Other tests cover settling, correcting, messages in flight, and ids that a failover gives out again. These rare cases
 // are not checked:
@@ -91,6 +93,7 @@ type repairCase struct {
 	ofSkipped bool
 	reason    heldstore.Reason // selects messages, unless it is empty
 	ids       []int64          // select messages; without them, the handler "stock" does
+	byError   url.Values       // a further filter, which matches all messages until a retry changes their errors
 
 	atPreview, atConfirmation []storedRow
 	disturbed                 storedRow // the message that was changed in between, if any
@@ -155,7 +158,7 @@ func (c *repairCase) insert(rows []storedRow) {
 		if m.reason == heldstore.Missing && m.number == 0 { // Only a numbered event has a predecessor.
 			m.reason = heldstore.Behind
 		}
-		values = append(values, fmt.Sprintf("('%s', '%d', '%s', %d, '%s', 'no such product', 0, %s, '%s', '', '{}', '', '')",
+		values = append(values, fmt.Sprintf("('%s', '%d', '%s', %d, '%s', 'no such product', 0, %s, '%s', '', '{}', '', 'product')",
 			m.handler, c.random.Uint64(), m.entity, m.number, m.reason, now, m.place))
 	}
 	// The topic tells which rows belong in the other table.
@@ -179,6 +182,7 @@ func (c *repairCase) rows() []storedRow {
 // choose chooses the tool and the selection.
 func (c *repairCase) choose() {
 	c.inConsole = c.random.IntN(2) == 0
+	c.byError = oneOf(c.random, url.Values{}, url.Values{"cause": {"product"}}, url.Values{"error": {"such"}})
 	candidates := slices.DeleteFunc(slices.Clone(c.atPreview), func(m storedRow) bool {
 		return m.handler != "stock" || (m.place == isSkipped) != c.ofSkipped
 	})
@@ -228,8 +232,18 @@ func (c *repairCase) skipRuns(m storedRow, all []storedRow) bool {
 	return c.action == operate.Skip && m.reason == heldstore.Missing && isFirst
 }
 
+// retrySome changes the errors of about half of the messages, as their retries would.
+func (c *repairCase) retrySome() {
+	for _, table := range []string{"held_messages", "skipped_messages"} {
+		c.exec(fmt.Sprint("UPDATE ", table, " SET error = 'bad gateway', cause = 'gateway' WHERE id % 2 = ", c.random.IntN(2)))
+	}
+}
+
 // disturb is what happens between the preview and the confirmation.
 func (c *repairCase) disturb() {
+	if isUnlisted := c.action == operate.Retry && len(c.matching()) > lowLimit; !isUnlisted {
+		c.retrySome()
+	}
 	m := oneOf(c.random, c.atPreview...)
 	if len(c.ids) == 1 {
 		m = c.atPreview[slices.IndexFunc(c.atPreview, func(m storedRow) bool { return m.id == c.ids[0] })]
@@ -274,9 +288,22 @@ func countIn(text string, pattern *regexp.Regexp) int {
 }
 
 func (c *repairCase) throughConsole() (d dialogue) {
-	form := url.Values{"scope": {"all"}, "handler": {"stock"}, "reason": {string(c.reason)}}
+	list := url.Values{"handler": {"stock"}, "reason": {string(c.reason)}, "skipped": {strconv.FormatBool(c.ofSkipped)}}
+	maps.Copy(list, c.byError)
 	if len(c.ids) > 0 {
-		form = url.Values{"scope": {"picked"}, "id": {strings.Trim(fmt.Sprint(c.ids), "[]")}}
+		// The list had these messages when the operator ticked them, whatever its filter says of them now.
+		m := oneOf(c.random, c.atPreview...)
+		maps.Copy(list, oneOf(c.random, url.Values{}, url.Values{"reason": {string(m.reason)}}, url.Values{"entity": {m.entity}}))
+	}
+	form := lastForm(c.get("held?"+list.Encode(), wantPage{}))
+	if !form.Has("back") { // The list is empty, and has no form.
+		form = list
+	}
+	form.Set("scope", "all")
+	if len(c.ids) > 0 {
+		form.Set("scope", "picked")
+		form["id"] = strings.Fields(strings.Trim(fmt.Sprint(c.ids), "[]"))
+		c.retrySome()
 	}
 	if len(c.ids) == 1 && !c.ofSkipped {
 		page := c.get(fmt.Sprint("message?id=", c.ids[0]), wantPage{})
@@ -313,6 +340,9 @@ func (c *repairCase) throughCommand() (d dialogue) {
 		strings.Trim(fmt.Sprint(c.ids), "[]"))
 	if c.reason != "" {
 		line += " --reason " + string(c.reason)
+	}
+	for name := range c.byError {
+		line += " --" + name + " " + c.byError.Get(name)
 	}
 	operate.RunTo(c.Context(), c.store, writerFunc(func(text string) {
 		d.result += text
@@ -355,13 +385,19 @@ func (c *repairCase) check(d dialogue) {
 	assert.Equal(c, isCut, strings.Contains(d.preview, "More messages match"), "whether the preview says that more match")
 
 	// Where risky messages are left out, the same words explain why.
-	warnsOfRepeat := strings.Contains(d.preview, "may repeat an effect") && !strings.Contains(d.preview, "Left out")
+	warnsOfRepeat := strings.Contains(d.preview, "may repeat an effect") && !strings.Contains(d.preview, "Left out: ")
 	warnsOfRun := strings.Contains(d.preview, "earlier events are missing")
 	runs := c.action == operate.Retry || c.action == operate.Restore
 	assert.Equal(c, runs && slices.ContainsFunc(promised, func(m storedRow) bool { return m.reason.Risky() }), warnsOfRepeat,
 		"whether the preview warns of a repeated effect")
 	assert.Equal(c, slices.ContainsFunc(promised, func(m storedRow) bool { return c.skipRuns(m, c.atPreview) }), warnsOfRun,
 		"whether the preview says that a skipped message runs")
+
+	for _, id := range c.ids {
+		if !slices.ContainsFunc(matching, func(m storedRow) bool { return m.id == id }) {
+			assert.Regexp(c, reasonFor(id), d.preview, "the preview does not say why it leaves out message %d", id)
+		}
+	}
 
 	changed := 0
 	for _, m := range c.atConfirmation {
@@ -372,6 +408,10 @@ func (c *repairCase) check(d dialogue) {
 		}
 		if place == m.place {
 			assert.False(c, isPromised && !isDisturbed, "%+v is left out without a cause", m)
+			// A retry by flags has no message to name once none matches.
+			if isPromised && !isUnlisted && !strings.Contains(d.result, "no message matches any more") {
+				assert.Regexp(c, reasonFor(m.id), d.result, "the result does not say why it leaves out %+v", m)
+			}
 			continue
 		}
 		changed++
@@ -386,11 +426,9 @@ func (c *repairCase) check(d dialogue) {
 		assert.False(c, runs && m.reason.Risky() && !warnsOfRepeat, "%+v runs without a warning", m)
 	}
 	assert.Equal(c, changed, countIn(d.result, countInResult), "the result's count")
-	if changed < len(promised) && !isUnlisted {
-		assert.True(c, explanation.MatchString(d.result), "the result does not say why it differs from the preview")
-	}
 }
 
-// explanation matches the ways in which the tools say why they have left out a message.
-var explanation = regexp.MustCompile(`changed since|is now held as|is blocked by|whose sequence is already|` +
-	`does not match|no message matches any more`)
+// reasonFor matches the ways in which the tools say why they have left out a message.
+func reasonFor(id int64) string {
+	return fmt.Sprintf("message %d (is now held as|is blocked by|is event|was skipped|is skipped|is held,|has no number)", id)
+}

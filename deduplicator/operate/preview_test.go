@@ -49,13 +49,13 @@ func TestScriptThatRepeatsUntilNothingIsLeftAloneGetsPastTheLimit(t *testing.T) 
 
 	skip := []string{"skip", "--handler", "stock", "--note", "bad import", "--yes"}
 	r.held(append(skip, "--json", "--dry-run")...).wantSuccess(`"selected":7`)
-	r.held(append(skip, "--json")...).wantSuccess("More messages match", `"changed":3,"left_alone":4`)
-	r.held(skip...).wantSuccess("done: 3 skipped. The limit has left out 1 message")
+	r.held(append(skip, "--json")...).wantExit(exitFailed, "More messages match", `"changed":3,"left_alone":4`)
+	r.held(skip...).wantExit(exitFailed, "done: 3 skipped. The limit has left out 1 message")
 	assert.NotContains(t, r.held(append(skip, "--json")...).wantSuccess(`"changed":1,"left_alone":0`), "More")
 
 	restore := append([]string{"restore", "--json"}, ids...)
-	assert.NotContains(t, r.held(restore...).wantSuccess(`"changed":3,"left_alone":4`), "nothing is selected")
-	r.held(restore...).wantSuccess(`"changed":3,"left_alone":1`, "nothing is selected for the ids [1 2 3]")
+	assert.NotContains(t, r.held(restore...).wantExit(exitFailed, `"changed":3,"left_alone":4`), "not skipped")
+	r.held(restore...).wantExit(exitFailed, `"changed":3,"left_alone":1`, "message 3 is held, and not skipped")
 	r.held(restore...).wantSuccess(`"changed":1,"left_alone":0`)
 	r.want(7, "SELECT COUNT(*) FROM held_messages")
 }
@@ -96,15 +96,12 @@ func TestDryRunCountsItsSelectionAndLeavesNothingToRepeat(t *testing.T) {
 }
 
 // The service runs message 2 between the preview and the action, and holds it for another reason.
-func TestMessageThatNeedsANewWarningFailsOnlyACommandThatAsked(t *testing.T) {
+func TestMessageThatNeedsANewWarningFailsTheCommand(t *testing.T) {
 	t.Parallel()
-	for _, c := range []struct {
-		line, reason string
-		exit         int
-	}{
-		{"skip --handler stock --yes", "predecessor_missing", 0},
-		{"retry 1 2", "crashing", 0},
-		{"skip --handler stock", "predecessor_missing", exitFailed},
+	for _, c := range []struct{ line, reason string }{
+		{"skip --handler stock --yes", "predecessor_missing"},
+		{"retry 1 2", "crashing"},
+		{"skip --handler stock", "predecessor_missing"},
 	} {
 		t.Run(c.line, func(t *testing.T) {
 			r := onSQLite(t)
@@ -117,7 +114,7 @@ func TestMessageThatNeedsANewWarningFailsOnlyACommandThatAsked(t *testing.T) {
 				}
 			})
 			args := strings.Fields(c.line + " --note why --as ann")
-			assert.Equal(t, c.exit, operate.RunAt(t.Context(), r.store, strings.NewReader("y\n"), screen, args...), output)
+			assert.Equal(t, exitFailed, operate.RunAt(t.Context(), r.store, strings.NewReader("y\n"), screen, args...), output)
 			assert.Contains(t, output, "done: 1 ")
 			assert.Contains(t, output, "message 2 is now held as "+c.reason)
 			r.want(0, countDue+" WHERE id = 2")
@@ -177,24 +174,9 @@ func TestSkipRefusesAMessageThatWouldRunOnlySinceThePreview(t *testing.T) {
 	confirmation.Set("note", "cancelled")
 
 	r.act(operate.Skip, 1, "a-1") // A colleague comes first.
-	v.post("do", confirmation, wantPage{status: http.StatusConflict, text: "message 2 is now held as predecessor_missing"})
+	v.post("do", confirmation, wantPage{text: "message 2 is now held as predecessor_missing"})
 	r.want(1, "SELECT last_number FROM entity_sequences WHERE entity = 'a'")
 	r.want(2, "SELECT COUNT(*) FROM skipped_messages")
-}
-
-func TestResultCountsTheMessagesThatHaveChangedSinceThePreview(t *testing.T) {
-	t.Parallel()
-	r := onSQLite(t)
-	v := r.mount(operate.Act)
-	r.holdOrders("order", 3, deduplicator.Permanent)
-	erase := func(ids string, meanwhile func()) string {
-		confirmation := lastForm(v.post("preview", url.Values{"do": {"erase"}, "id": {ids}}, wantPage{}))
-		confirmation.Set("note", "personal data")
-		meanwhile()
-		return v.post("do", confirmation, wantPage{text: "Done: 1 erased"})
-	}
-	assert.NotContains(t, erase("1", func() {}), "changed since")
-	assert.Contains(t, erase("2 3", func() { r.act(operate.Skip, 1, "order1-1") }), "1 message had changed since the preview")
 }
 
 func TestInterruptEndsThePrompt(t *testing.T) {

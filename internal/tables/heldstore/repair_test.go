@@ -37,7 +37,7 @@ func TestRepairTakesALaneWithMoreMessagesThanAStatementHasParameters(t *testing.
 		changed, err := new(audit.Entry).Change(ctx, db, func(tx audit.Tx) (int, error) {
 			skip := heldstore.Repair{Action: heldstore.Skip, Describe: func([]int64) string { return "all" }}
 			repaired, err := skip.Apply(ctx, tx, lane)
-			return repaired.Changed, err
+			return len(repaired.Changed), err
 		})
 		require.NoError(t, err)
 		require.Equal(t, size, changed)

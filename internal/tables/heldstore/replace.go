@@ -1,6 +1,7 @@
 package heldstore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -129,10 +130,7 @@ func (r Replacement) restoreOriginal(ctx context.Context, tx audit.Tx) error {
 		return nil
 	}
 	result, err := Repair{Action: Restore, Skipped: true}.Apply(ctx, tx, []Identity{r.Original.Held.Identity})
-	if len(result.Refused) > 0 {
-		return result.Refused[0]
-	}
-	return err
+	return cmp.Or(result.Refused[r.Original.Held.ID], err)
 }
 
 // keepOriginal copies the original into [ReplacedLane], with the conflict's id and surrogate key.
