@@ -94,6 +94,7 @@ func TestPages(t *testing.T) {
 		{"entity", "order-3", func() { p.open(site + "entity?id=order-3") }, true},
 		{"search", "3-paid", func() { p.open(site + "held?find=3-paid") }, false},
 		{"scheduled", "1 scheduled message", func() { p.open(site + "entity?id=order-3"); p.load(click("a[href^=scheduled][href*=uuid]")) }, true},
+		{"skipped", "1 skipped message", func() { p.open(site + "held?skipped=true") }, false},
 		{"quiet overview", "Nothing is held", func() { p.site = quiet.site; p.open(quiet.site) }, false},
 		{"unknown effect", "order-7", func() { quiet.hold(t); p.open(quiet.site + "message?id=1") }, false},
 		{"paused and failing", "held", func() { quiet.trouble(t); p.open(quiet.site) }, false},
@@ -108,6 +109,16 @@ func TestPages(t *testing.T) {
 		{"entity with long UUIDs", "order-7", func() { p.open(quiet.site + "entity?id=order-7") }, false},
 		{"held with odd names", "held", func() { quiet.holdOdd(t); p.open(quiet.site + "held") }, false},
 		{"message with a long UUID", "xxx", func() { p.load(click("tbody tr:nth-child(2) th a")) }, false},
+		{"partial result", "Only 7 of 8 messages skipped", func() {
+			quiet.holdOrders(t)
+			p.open(quiet.site + "held")
+			click("thead input")()
+			p.load(click("button[value=skip]"))
+			testdb.Exec(t, quiet.store.DB(), "DELETE FROM held_messages WHERE entity = 'order-3'")
+			p.typeInto("textarea", "test orders")
+			p.load(click(".confirm button"))
+		}, false},
+		{"audit log", "Audit log", func() { p.open(quiet.site + "audit") }, false},
 		{"hidden payload", "order-7", func() { quiet.may = 0; p.open(quiet.site + "message?id=1") }, false},
 		{"plain middlewares", "dead letters are not shown", func() { p.site = onPlainMiddlewares(t).site; p.open(p.site) }, false},
 		{"problem", "no such page", func() { p.site = site; p.open(site + "nothing") }, false},
@@ -173,9 +184,10 @@ func (p *tab) audit(name string) {
 
 // quiet is a service in which little happens.
 type quiet struct {
-	store *deduplicator.Store
-	site  string
-	may   operate.Right
+	store   *deduplicator.Store
+	console http.Handler
+	site    string
+	may     operate.Right
 }
 
 func newQuiet(t *testing.T) *quiet {
@@ -185,7 +197,8 @@ func newQuiet(t *testing.T) *quiet {
 		t.Fatal(err)
 	}
 	q := &quiet{store: store, may: operate.Read | operate.Act}
-	server := httptest.NewServer(operate.Console(store, func(*http.Request) (operate.User, error) { return operate.User{Name: "ann", May: q.may}, nil }))
+	q.console = operate.Console(store, func(*http.Request) (operate.User, error) { return operate.User{Name: "ann", May: q.may}, nil })
+	server := httptest.NewServer(q.console)
 	t.Cleanup(server.Close)
 	q.site = server.URL + "/"
 	return q

@@ -64,6 +64,7 @@ func TestOperatorGoesFromAnOrdersIDToItsCorrection(t *testing.T) {
 	assert.Equal(t, []string{"7"}, entities)
 	p.run(`[...document.querySelectorAll("section h2, section pre")].map(e => e.innerText.replace(/\s/g, ""))`, &payloads)
 	assert.Equal(t, []string{"Original", `{"amount":"ten"}`, "Correction", `{"amount":10}`}, payloads)
+	assert.Equal(t, `"amount"`, strings.TrimSpace(p.text("mark")+p.text("mark + mark")))
 	p.audit("preview")
 	testdb.Want(t, db, 0, "SELECT COUNT(*) FROM payments")
 	p.typeInto("textarea", "the producer is fixed")
