@@ -146,7 +146,7 @@ func TestAuditLogIsInTheOrderOfTheActions(t *testing.T) {
 	v.post("do", confirmation, wantPage{text: "Done: 1 skipped"})
 	deeds := must(operate.Deeds(t.Context(), r.store, 1))(t)
 	require.Len(t, deeds, 1)
-	assert.Equal(t, "1\n1\tstock\torders\torder0\torder0-1", deeds[0].Selection)
+	assert.Equal(t, "chosen by id\n1\tstock\torders\torder0\torder0-1", deeds[0].Selection)
 }
 
 func TestSkippedMessagesAreCountedAndShowWhoSkippedThemAndWhen(t *testing.T) {

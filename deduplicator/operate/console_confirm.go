@@ -108,6 +108,8 @@ func confirming(act func(*console, context.Context, url.Values, author) (report,
 		all := max(len(done.chosen), done.changed+done.left)
 		f.Title = fmt.Sprintf("Only %s of %s %s", thousands(done.changed), count(all, done.noun), action.past())
 		f.Omitted = done.omitted
+		reasons, _ := countReasons(ctx, c.db) // Without this count, the page only lacks a badge.
+		f.Backlog = total(reasons, countLimit, "")
 		return c.render(w, status, "problem", f)
 	}
 }

@@ -103,6 +103,7 @@ func TestTickedMessageThatIsLeftOutIsNamedWithTheReason(t *testing.T) {
 			assert.Contains(r, result, "order2, event 1: message 3 was skipped or dropped already")
 			assert.NotContains(r, result, "message 4")
 			assert.NotContains(r, result, "note ok")
+			assert.Contains(r, result, `<span class="count">1<`, "the number of held messages")
 		}
 	})
 }
