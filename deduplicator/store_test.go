@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
@@ -43,7 +44,7 @@ func TestSchemaIsEnough(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
-		schema := testdb.Must(deduplicator.Schema(database.Driver.Dialect, deduplicator.Prefix("shop_")))(t)
+		schema := testdb.Must(deduplicator.Schema(deduplicator.Dialect(database.Driver.Dialect), deduplicator.Prefix("shop_")))(t)
 		for range 2 { // they change nothing that exists
 			for statement := range strings.SplitSeq(schema, ";") {
 				if strings.TrimSpace(statement) == "" {
@@ -76,12 +77,12 @@ func ExampleSchemaFrom() {
 func TestSchemaFromRunsWholeAndByStatement(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
-		if database.Driver.Dialect == deduplicator.MySQL {
+		if database.Driver.Dialect == sqldb.MySQL {
 			database = database.With(t, "multiStatements", "true")
 		}
 		db, latest := database.Open(t), schema.Latest()
 		for step := 1; step <= latest; step++ {
-			file := testdb.Must(deduplicator.SchemaFrom(database.Driver.Dialect, step))(t)
+			file := testdb.Must(deduplicator.SchemaFrom(deduplicator.Dialect(database.Driver.Dialect), step))(t)
 			testdb.Exec(t, db, file)
 			testdb.Exec(t, db, "DELETE FROM schema_steps")
 			for statement := range strings.SplitSeq(strings.TrimSpace(file), ";\n") {

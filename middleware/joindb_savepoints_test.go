@@ -18,8 +18,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -74,7 +74,7 @@ func (r *joinRig) mixedSteps(ctx context.Context, prefix string, steps int) (kep
 // wantFewLocks checks the transaction of ctx. On PostgreSQL, each open savepoint that has written keeps a lock, and the
 // server has room for 64 locks per connection by default.
 func (r *joinRig) wantFewLocks(ctx context.Context) {
-	if core.StoreOf(r.store).Database().Dialect != deduplicator.PostgreSQL {
+	if core.StoreOf(r.store).Database().Dialect != sqldb.PostgreSQL {
 		return
 	}
 	const query = "SELECT COUNT(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"

@@ -20,8 +20,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -55,7 +55,7 @@ func newSessionRig(base *joinRig, mode string) *sessionRig {
 	base.db.SetMaxIdleConns(testdb.PoolSize)
 	base.exec("INSERT INTO names VALUES ('taken')")
 	key := rand.Int32() // All tests on the server share the keys.
-	if core.StoreOf(base.store).Database().Dialect == deduplicator.MySQL {
+	if core.StoreOf(base.store).Database().Dialect == sqldb.MySQL {
 		return &sessionRig{
 			joinRig: base, mode: mode,
 			lock:         fmt.Sprintf("DO GET_LOCK('%d', 3600)", key),

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
@@ -354,7 +355,7 @@ func TestConnectionLostOnceInTheHandlerUsesNoAttempt(t *testing.T) {
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		r := newRig(t, database)
 		session, kill := "SELECT pg_backend_pid()", "SELECT pg_terminate_backend(%d)"
-		if database.Driver.Dialect == deduplicator.MySQL {
+		if database.Driver.Dialect == sqldb.MySQL {
 			session, kill = "SELECT CONNECTION_ID()", "KILL %d"
 		}
 		var lost atomic.Bool

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -293,7 +294,7 @@ func (s settings) work(ctx context.Context, at func(point)) error {
 func (k *kit) spawn(t *testing.T, lease time.Duration, stop point) *child.Process {
 	t.Helper()
 	c := child.Spawn(t, settings{
-		Driver: map[deduplicator.Dialect]string{deduplicator.PostgreSQL: "pgx", deduplicator.MySQL: "mysql", deduplicator.SQLite: "sqlite"}[k.databases[0].Driver.Dialect],
+		Driver: map[sqldb.Dialect]string{sqldb.PostgreSQL: "pgx", sqldb.MySQL: "mysql", sqldb.SQLite: "sqlite"}[k.databases[0].Driver.Dialect],
 		DSN:    [2]string{k.databases[0].DSN, k.databases[1].DSN}, Provider: k.provider.url, Lease: lease, Stop: stop,
 		InventsKeys: k.inventsKeys,
 	})

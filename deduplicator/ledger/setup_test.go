@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -66,7 +67,7 @@ func newKit(t testing.TB, database *testdb.Database, lease time.Duration, opts .
 	t.Helper()
 	k := &kit{TB: t, provider: newProvider(t), contexts: map[string]context.Context{}}
 	k.databases = [2]*testdb.Database{database, database}
-	if database.Driver.Dialect == deduplicator.SQLite {
+	if database.Driver.Dialect == sqldb.SQLite {
 		k.databases[1] = testdb.Create(t, database.Driver)
 	}
 	k.storeDB, k.db = k.databases[0].Open(t), k.databases[1].Open(t)
@@ -155,9 +156,9 @@ func (k *kit) later(d time.Duration) {
 	k.Helper()
 	column := func(name string) string {
 		switch k.databases[1].Driver.Dialect {
-		case deduplicator.PostgreSQL: // Citus needs the subquery.
+		case sqldb.PostgreSQL: // Citus needs the subquery.
 			return fmt.Sprintf("%[1]s = (SELECT %[1]s - %[2]d * interval '1 microsecond')", name, d.Microseconds())
-		case deduplicator.MySQL:
+		case sqldb.MySQL:
 			return fmt.Sprintf("%[1]s = %[1]s - INTERVAL %[2]d MICROSECOND", name, d.Microseconds())
 		}
 		return fmt.Sprintf("%[1]s = strftime('%%Y-%%m-%%d %%H:%%M:%%f', %[1]s, '-%.3[2]f seconds')", name, d.Seconds())

@@ -7,6 +7,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -23,8 +24,8 @@ func BenchmarkSearch(b *testing.B) {
 		b.Run(driver.Name, func(b *testing.B) {
 			db := testdb.Open(b, driver)
 			store := must(deduplicator.Open(b.Context(), db))(b)
-			metadata := fmt.Sprintf(map[deduplicator.Dialect]string{
-				deduplicator.PostgreSQL: "convert_to(%s, 'UTF8')", deduplicator.MySQL: "%s", deduplicator.SQLite: "CAST(%s AS BLOB)",
+			metadata := fmt.Sprintf(map[sqldb.Dialect]string{
+				sqldb.PostgreSQL: "convert_to(%s, 'UTF8')", sqldb.MySQL: "%s", sqldb.SQLite: "CAST(%s AS BLOB)",
 			}[driver.Dialect], "REPLACE(?, '#', CONCAT(i, ''))")
 			testdb.Exec(b, db, core.StoreOf(store).Database().Bind("INSERT INTO held_messages ("+heldColumns+")"+
 				" SELECT 'stock', CONCAT('event-', i), '', 0, 'permanent', 'malformed amount', 0, "+driver.Dialect.Now()+

@@ -13,6 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -107,7 +108,7 @@ func TestConsoleRefusesAMalformedIdentity(t *testing.T) {
 func (r *rig) refuseOutput(age time.Duration) {
 	r.Helper()
 	d, overriding := core.StoreOf(r.store).Database().Dialect, ""
-	if d == deduplicator.PostgreSQL {
+	if d == sqldb.PostgreSQL {
 		overriding = " OVERRIDING SYSTEM VALUE"
 	}
 	r.exec("DELETE FROM output_messages")

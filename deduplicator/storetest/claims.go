@@ -125,7 +125,7 @@ func groups(k *kit) {
 
 func waits(k *kit) {
 	finish := k.begin("m")
-	if k.db.Dialect != deduplicator.SQLite { // which has one writer
+	if k.db.Dialect != sqldb.SQLite { // which has one writer
 		for _, neighbour := range []string{"l", "n", "m0", "a", "z"} {
 			k.isNew(k.claim(neighbour), k.effect(neighbour))
 			k.isCopy(k.claim(neighbour))

@@ -7,12 +7,13 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
-var readOnly = map[deduplicator.Dialect]string{
-	deduplicator.PostgreSQL: "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
-	deduplicator.MySQL:      "SET SESSION TRANSACTION READ ONLY",
+var readOnly = map[sqldb.Dialect]string{
+	sqldb.PostgreSQL: "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
+	sqldb.MySQL:      "SET SESSION TRANSACTION READ ONLY",
 }
 
 // V23: a standby was accepted, and then each message failed. A server that took no writes any

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
@@ -19,7 +20,7 @@ func BenchmarkRetention(b *testing.B) {
 
 func removeKeys(b *testing.B, driver testdb.Driver, opts ...deduplicator.Option) {
 	const keys = 100_000
-	db, postgres := testdb.Open(b, driver), driver.Dialect == deduplicator.PostgreSQL
+	db, postgres := testdb.Open(b, driver), driver.Dialect == sqldb.PostgreSQL
 	store := testdb.Must(deduplicator.Open(b.Context(), db, append(opts, deduplicator.Retention(time.Hour))...))(b)
 	logged := func() int { return testdb.Count(b, db, "SELECT CAST(pg_current_wal_insert_lsn() - '0/0' AS bigint)") }
 	wal := 0

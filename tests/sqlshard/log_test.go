@@ -61,7 +61,7 @@ func TestEachCauseOfFailingPollsIsLoggedOnce(t *testing.T) {
 func (k *kit) withLockTimeout(seconds int) *kit {
 	impatient, server := *k, *k.server
 	impatient.server = &server
-	if k.driver.Dialect == sqlshard.PostgreSQL {
+	if k.driver.Dialect == sqldb.PostgreSQL {
 		impatient.server = k.server.With(k.T, "lock_timeout", fmt.Sprint(seconds, "s"))
 		return &impatient
 	}
@@ -76,7 +76,7 @@ func (k *kit) withLockTimeout(seconds int) *kit {
 // lockTable keeps even readers from a table, as many forms of ALTER TABLE do.
 func (k *kit) lockTable(table string) (unlock func()) {
 	lock, end := "BEGIN; LOCK TABLE "+table, "ROLLBACK"
-	if k.driver.Dialect == sqlshard.MySQL {
+	if k.driver.Dialect == sqldb.MySQL {
 		lock, end = "LOCK TABLES "+table+" WRITE", "UNLOCK TABLES"
 	}
 	session := testdb.Must(k.db.Conn(k.Context()))(k.T)

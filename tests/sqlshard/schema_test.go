@@ -16,7 +16,7 @@ import (
 
 func TestSchemaRefusesSQLite(t *testing.T) {
 	t.Parallel()
-	_, err := sqlshard.Schema(sqldb.SQLite)
+	_, err := sqlshard.Schema(sqlshard.Dialect(sqldb.SQLite))
 	require.ErrorIs(t, err, ordering.ErrInvalidOption)
 }
 
@@ -29,7 +29,7 @@ var (
 func TestSchemaAndLeastPermissionsSuffice(t *testing.T) {
 	t.Parallel()
 	onEach(t, func(k *kit) {
-		schema, err := sqlshard.Schema(k.driver.Dialect)
+		schema, err := sqlshard.Schema(sqlshard.Dialect(k.driver.Dialect))
 		require.NoError(k, err)
 		for statement := range strings.SplitSeq(strings.TrimSuffix(schema+schema, ";\n"), ";") {
 			k.exec(statement)
@@ -52,7 +52,7 @@ func (k *kit) asUserWith(granted privileges) *kit {
 	limited.server, limited.user = &server, name
 	drop := "DROP USER " + name
 	k.exec("CREATE USER " + name)
-	if k.driver.Dialect == sqlshard.PostgreSQL {
+	if k.driver.Dialect == sqldb.PostgreSQL {
 		var schema string
 		require.NoError(k, k.db.QueryRowContext(k.Context(), "SELECT quote_ident(current_schema())").Scan(&schema))
 		k.exec("GRANT USAGE ON SCHEMA " + schema + " TO " + name)

@@ -143,7 +143,7 @@ func TestOpenCancellationHoldsBackOnlyItsEntity(t *testing.T) {
 			delayedMessage("first", "7", later), delayedMessage("second", "7", later), delayedMessage("other", "8", later))
 		makeDue(t, db)
 		tx, _ := cancel(t, db, store, "first")
-		if core.StoreOf(store).Database().Dialect != deduplicator.SQLite { // There the transaction blocks all writers.
+		if core.StoreOf(store).Database().Dialect != sqldb.SQLite { // There the transaction blocks all writers.
 			noError(t, outbox.MoveDue(t.Context(), outbox.New(core.StoreOf(store), "outbox", nil, nil)))
 			testdb.Want(t, db, 1, "SELECT COUNT(*) FROM output_messages")
 		}
@@ -184,7 +184,7 @@ func TestDueTimeIsNeverBeforeTheGivenTime(t *testing.T) {
 			msg.Metadata[delay.DelayedUntilKey], msg.Metadata[delay.DelayedForKey] = c.until, c.duration
 			publish(t, db, box, "orders", msg)
 			due := c.due
-			if core.StoreOf(openStore(t, db)).Database().Dialect == deduplicator.PostgreSQL {
+			if core.StoreOf(openStore(t, db)).Database().Dialect == sqldb.PostgreSQL {
 				due += "+00"
 			}
 			testdb.Want(t, db, 1, fmt.Sprintf("%s WHERE uuid = '%d' AND due_at = '%s'", countScheduled, i, due))

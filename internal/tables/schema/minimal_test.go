@@ -44,7 +44,7 @@ func TestMinimalStoreRunsOnItsPrintedSchemaBesideAnApplicationsTables(t *testing
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		admin, opts := database.Open(t), []deduplicator.Option{deduplicator.MinimalTables(), deduplicator.Retention(day)}
-		for _, statement := range sqldb.Statements(must(deduplicator.Schema(database.Driver.Dialect, opts...))(t)) {
+		for _, statement := range sqldb.Statements(must(deduplicator.Schema(deduplicator.Dialect(database.Driver.Dialect), opts...))(t)) {
 			exec(t, admin, statement)
 		}
 		wantTables(t, database, "entity_versions", "processed_messages")

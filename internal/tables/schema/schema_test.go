@@ -14,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -58,7 +59,7 @@ func TestPrefixesKeepStoresApart(t *testing.T) {
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db := database.Open(t)
 		prefixes := []string{"", "Shop_", strings.Repeat("p", 30) + "a", strings.Repeat("p", 30) + "b"}
-		if database.Driver.Dialect == deduplicator.SQLite {
+		if database.Driver.Dialect == sqldb.SQLite {
 			if _, err := deduplicator.Open(t.Context(), db, deduplicator.Prefix("main.")); !errors.Is(err, deduplicator.ErrInvalidOption) {
 				t.Errorf("a prefix with a schema: error %v", err)
 			}

@@ -38,7 +38,7 @@ func TestInstancesImportAtOnce(t *testing.T) {
 func applySchema(t *testing.T, database *testdb.Database) {
 	t.Helper()
 	dialect := database.Driver.Dialect
-	require.NoError(t, sqldb.Apply(t.Context(), database.Open(t), dialect, testdb.Must(deduplicator.Schema(dialect))(t)))
+	require.NoError(t, sqldb.Apply(t.Context(), database.Open(t), dialect, testdb.Must(deduplicator.Schema(deduplicator.Dialect(dialect)))(t)))
 }
 
 func TestImportAfterARefusedUpgrade(t *testing.T) {
@@ -61,7 +61,7 @@ func TestObstaclesAreNamedBeforeAnythingChanges(t *testing.T) {
 			"parked_messages SET epoch = 2":                        "parked_messages: rows with a sequence epoch: 5",
 			"produced_messages SET metadata = 'x'":                 "produced_messages: rows with damaged metadata: 3",
 		}
-		if database.Driver.Dialect != deduplicator.SQLite {
+		if database.Driver.Dialect != sqldb.SQLite {
 			obstacles["external_effects SET epoch = 1"] = "a ledger epoch: 5"
 			obstacles["external_effects SET result = 'gob'"] = "a result that is not JSON: 4"
 			obstacles["outbox_messages SET payload = '{}'"] = "a damaged envelope: 12"
@@ -90,7 +90,7 @@ func TestStoreBesideLeftoverTablesStillOpens(t *testing.T) {
 			testdb.Exec(t, old.db, "DROP TABLE "+refused)
 		}
 		applySchema(t, database)
-		if database.Driver.Dialect == deduplicator.PostgreSQL {
+		if database.Driver.Dialect == sqldb.PostgreSQL {
 			role := database.Name + "_writer"
 			testdb.Exec(t, old.db, "CREATE ROLE "+role+"; GRANT USAGE ON SCHEMA "+database.Name+" TO "+role+
 				"; GRANT ALL ON ALL TABLES IN SCHEMA "+database.Name+" TO "+role+"; REVOKE ALL ON produced_messages FROM "+role)

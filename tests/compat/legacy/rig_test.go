@@ -19,7 +19,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -91,7 +91,7 @@ type oldData struct {
 func writeOldData(t *testing.T, database *testdb.Database, bills int) oldData {
 	t.Helper()
 	ledger, mails := database, 12
-	if database.Driver.Dialect == deduplicator.SQLite {
+	if database.Driver.Dialect == sqldb.SQLite {
 		ledger, mails = testdb.Create(t, database.Driver), 0
 	}
 	r := runOld(t, "sql", database.Driver.Name, string(database.Driver.Dialect), database.DSN, ledger.DSN, strconv.Itoa(bills))
