@@ -338,7 +338,7 @@ func TestSharedPublisherIsRefusedWhereAMessageHasLostItsTransaction(t *testing.T
 	router.AddHandler("echo", "in", events, "out", bus, echo)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Limit())
 	defer cancel()
-	require.ErrorContains(t, router.Run(ctx), "add it with the broker's")
+	require.ErrorContains(t, router.Run(ctx), "pass the broker's publisher to Router.AddHandler")
 }
 
 func TestSharedPublisherOfAnOutboxWithoutAStoreSaysSo(t *testing.T) {
