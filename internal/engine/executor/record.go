@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
@@ -219,11 +220,11 @@ func unlessEqual(known, readable *int64) *int64 {
 func (e *Executor) saveContext(msg *message.Message) map[string][]byte {
 	saved := map[string][]byte{}
 	for _, value := range e.Policy.ContextValues {
-		text, err := callRecovering(e, func(msg *message.Message) (string, error) { return value.Save(msg.Context()), nil }, msg)
+		encoded, err := callRecovering(e, func(msg *message.Message) (string, error) { return value.Save(msg.Context()), nil }, msg)
 		if err != nil {
-			e.Logger.Error("KeepContext function failed; the value is not stored", err, watermill.LogFields{"name": value.Name})
-		} else if text != "" {
-			saved[value.Name] = []byte(text)
+			e.Logger.Error("KeepContext function failed; the value is not stored", text.Loggable(err), watermill.LogFields{"name": value.Name})
+		} else if encoded != "" {
+			saved[value.Name] = []byte(encoded)
 		}
 	}
 	return saved
