@@ -21,8 +21,8 @@ type Instance struct {
 	Age     time.Duration // Time since the last heartbeat.
 	Report
 
-	relay   *relayReport // Nil for f711f4e and earlier releases.
-	process string       // Empty if the instance has no row in process_heartbeats.
+	relay   *relayReport // Nil if the stored report has none.
+	process string       // The id of its row in process_heartbeats.
 }
 
 // Alive reports whether the instance has sent a heartbeat in the last five seconds.

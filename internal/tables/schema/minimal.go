@@ -16,7 +16,8 @@ import (
 // library, that looks like an interrupted step 1, so an instance without the option creates the other tables. That can
 // happen at any time, while instances with the option keep running. So there are two ways to check for those tables:
 //
-//   - A feature that cannot work without the other tables asks [sqldb.NeedAllTables], whose answer is fixed at Open.
+//   - A feature that cannot work without the other tables asks [NeedFirstStep], or [sqldb.NeedAllTables] if it also
+//     needs the later steps. Their answers are fixed at Open.
 //   - Code that must respect what other instances have stored in those tables asks [HasAllTables] each time.
 
 // Minimal is the step of a store that has only the tables for keys and versions.
@@ -26,13 +27,21 @@ const Minimal = 0
 var ErrMinimal = fmt.Errorf("%w: deduplicator.MinimalTables has tables only for keys and versions: remove that option, "+
 	"and Open adds the other tables; without DDL permission, first apply the SQL of deduplicator.Schema", errs.ErrSchema)
 
+// NeedFirstStep returns [ErrMinimal] if the store was opened with only the tables for keys and versions.
+func NeedFirstStep(db *sqldb.Database) error {
+	if errors.Is(sqldb.NeedAllTables(db), ErrMinimal) {
+		return ErrMinimal
+	}
+	return nil
+}
+
 // LastTable is the table that step 1 creates last. No instance can use the others before it exists.
 const LastTable = "external_effects"
 
 // HasAllTables reports whether the tables of step 1 exist now. It queries the database, through the given pool or
 // transaction, only if the store was minimal when it was opened.
 func HasAllTables(ctx context.Context, db *sqldb.Database, through sqldb.Querier) (bool, error) {
-	if sqldb.NeedAllTables(db) == nil {
+	if NeedFirstStep(db) == nil {
 		return true, nil
 	}
 	return hasLastTable(ctx, db, through)
