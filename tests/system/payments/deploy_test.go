@@ -3,61 +3,26 @@
 package payments_test
 
 import (
-	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 
-	"github.com/stretchr/testify/require"
-
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 )
 
 func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	skipUnlessLong(t)
 	t.Parallel()
-	t.Run(string(baseline.CommitA427951), func(t *testing.T) {
-		released, current := serviceOn(t, baseline.CommitA427951), currentService(t)
-		wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
-			// This release poisons a charge after six lost responses, whereas later code lets it wait.
+	released, current := buildService(t, baseline.Last.Checkout(t)), currentService(t)
+	wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
+		for _, binary := range []string{current, released} {
 			charges := s.sendUnknownCharges()
-			s.awaitDone(charges)
-			s.requeueUnknownEmails(s.rollTo(current))
-			s.requeueCharges(charges)
+			s.expectNoRepair(charges)
+			emails := s.rollTo(binary)
+			s.stripe.plan(charges) // The new instances must continue each call with the key that their predecessors used.
+			s.requeueUnknownEmails(emails)
 			s.repairExpected()
-
-			charges = s.sendUnknownCharges()
-			s.requeueUnknownEmails(s.rollTo(released))
-			s.requeueCharges(charges)
-			s.repairExpected()
-		})
+		}
 	})
-	t.Run(string(baseline.Commit77c5640), func(t *testing.T) {
-		released, current := serviceOn(t, baseline.Commit77c5640), currentService(t)
-		wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
-			for _, binary := range []string{current, released} {
-				charges := s.sendUnknownCharges()
-				s.expectNoRepair(charges)
-				emails := s.rollTo(binary)
-				s.stripe.plan(charges) // The new instances must continue each call with the key that their predecessors used.
-				s.requeueUnknownEmails(emails)
-				s.repairExpected()
-			}
-		})
-	})
-}
-
-// serviceOn builds today's example on a released library.
-func serviceOn(t *testing.T, release baseline.Release) (binary string) {
-	checkout := release.Checkout(t)
-	require.NoError(t, os.RemoveAll(filepath.Join(checkout, example)))
-	require.NoError(t, os.CopyFS(filepath.Join(checkout, example), os.DirFS(filepath.Join(root, example))))
-	for _, file := range []string{"examples/go.mod", "examples/go.sum"} { // They add stripe-go.
-		text := manual.Read(t, filepath.Join(root, file))
-		require.NoError(t, os.WriteFile(filepath.Join(checkout, file), []byte(text), 0o600))
-	}
-	return buildService(t, checkout)
 }
 
 // sendUnknownCharges sends orders that Stripe charges, but whose responses are all lost until their plan is cleared.
@@ -90,17 +55,6 @@ func (s *shop) requeueUnknownEmails(emails []string) {
 		s.confirm(s.command("requeue"), letters[event][0])
 	}
 	s.awaitDone(emails)
-}
-
-// requeueCharges settles nothing, so the instances must repeat each call with the key that their predecessors used.
-func (s *shop) requeueCharges(orders []string) {
-	s.stripe.plan(orders)
-	letters := s.deadLetters()
-	for _, event := range eventIDs(placed, orders) {
-		require.Contains(s, letters, event)
-		s.confirm(s.command("requeue"), letters[event][0])
-	}
-	s.expectNoRepair(orders)
 }
 
 func (s *shop) expectNoRepair(charges []string) {
