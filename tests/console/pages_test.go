@@ -218,7 +218,7 @@ const hostile = "<script>alert(1)</script> \u202egnp.exe \x1b[2J"
 // hold holds a message whose payment may have taken place.
 func (q *quiet) hold(t *testing.T) {
 	t.Helper()
-	held := heldstore.Message{Topic: "orders", Entity: "order-7", Reason: deduplicator.Unknown, Error: "charge: nobody knows whether it took place", Message: message.NewMessage("7", []byte(hostile))}
+	held := heldstore.Message{Topic: "orders", Entity: "order-7", Reason: heldstore.Unknown, Error: "charge: nobody knows whether it took place", Message: message.NewMessage("7", []byte(hostile))}
 	err := core.StoreOf(q.store).HoldMessage(t.Context(), core.Claim{Handler: "billing", Key: "7"}, held, 0)
 	db := core.StoreOf(q.store).Database()
 	_, other := db.ExecContext(t.Context(), "INSERT INTO external_effects (idempotency_key, consumer_name, message_key, effect, state, token, lease_until, attempts, first_tried_at)"+
@@ -232,8 +232,8 @@ func (q *quiet) hold(t *testing.T) {
 func (q *quiet) holdOdd(t *testing.T) {
 	t.Helper()
 	for _, held := range []heldstore.Message{
-		{Reason: deduplicator.Permanent, Message: message.NewMessage(longUUID, nil)},
-		{Reason: deduplicator.Permanent, Message: message.NewMessage("two\nlines", nil), Entity: "order\n8"},
+		{Reason: heldstore.Permanent, Message: message.NewMessage(longUUID, nil)},
+		{Reason: heldstore.Permanent, Message: message.NewMessage("two\nlines", nil), Entity: "order\n8"},
 	} {
 		testdb.NoError(t, core.StoreOf(q.store).HoldMessage(t.Context(), core.Claim{Handler: "billing", Key: held.Message.UUID}, held, 0))
 	}

@@ -213,7 +213,7 @@ func TestMoveFromMySQLWorksAsPrinted(t *testing.T) {
 	moved := testdb.Must(core.StoreOf(after.store).Held().Lane(t.Context(), "stock", "held", 1))(t)
 	require.Len(t, moved, 1)
 	assert.True(t, moved[0].Message.Equals(held.Held.Message))
-	assert.Equal(t, held.Held.Reason, moved[0].Reason)
+	assert.EqualValues(t, held.Held.Reason, moved[0].Reason)
 	teststore.HeldClaim(t, core.StoreOf(after.store), "held later")
 	storeOutputs(after)
 	testdb.Want(t, postgres, 2, `SELECT COUNT(DISTINCT number) FROM output_messages WHERE topic = 'parcels' AND payload = '\x00ff'`)
