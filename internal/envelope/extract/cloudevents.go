@@ -29,7 +29,10 @@ func CloudEventAttribute(msg *message.Message, name string) (string, error) {
 	}
 
 	// Without this check, the data of a binary event whose headers were lost could pass for the attributes.
-	if _, err := specVersionPath.Read(msg.Payload); err != nil {
+	switch _, err := specVersionPath.Read(msg.Payload); {
+	case errors.Is(err, ErrTooLarge):
+		return "", err
+	case err != nil:
 		return "", fmt.Errorf("the message is not a CloudEvent: it needs a header such as ce-specversion, which the "+
 			"subscriber must copy into the metadata, or the structured mode in JSON, but %w", err)
 	}

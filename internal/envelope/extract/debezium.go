@@ -45,6 +45,9 @@ var tombstone = regexp.MustCompile(`(?s)^\s*(null|default|\{\s*"schema"\s*:.*,\s
 func ParseChange(payload []byte) (Change, error) {
 	var envelope object
 	root, err := WrappedPath("").root(payload)
+	if errors.Is(err, ErrTooLarge) {
+		return Change{}, err
+	}
 	if err == nil && (json.Unmarshal(root, &envelope) != nil || !utf8.Valid(root)) {
 		err = errors.New("the payload is not a JSON object in UTF-8")
 	}
