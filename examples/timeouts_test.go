@@ -12,7 +12,8 @@ const makeTimeoutsDue = `UPDATE scheduled_messages SET due_at = now(), metadata 
 
 func TestTimeoutThatIsMovedAfterItHasLeftTakesEffectAtItsNewTime(t *testing.T) {
 	t.Parallel()
-	p := start(t, "timeouts", "PAYMENT_TIME=1h")
+	// After a lock timeout, the amendment would lose its place in the queue for the row.
+	p := start(t, "timeouts", "PAYMENT_TIME=1h", "PGOPTIONS=-c lock_timeout=0")
 	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "orders")
 	p.publish(pub, "orders", event("placed", "7"))
 	p.await("1", "SELECT COUNT(*) FROM scheduled_messages")

@@ -66,6 +66,11 @@ var Steps = []Step{
 		only:    []string{"examples/cqrs/main.go"},
 	},
 	{
+		Name:    "a service that must keep its place in the queue for a lock sets its own lock_timeout",
+		rewrite: replace(`"PAYMENT_TIME=1h"`, `$0, "PGOPTIONS=-c lock_timeout=0"`),
+		only:    []string{"examples/timeouts_test.go"},
+	},
+	{
 		Name: "a poison topic that exists before its service starts has a retention of its own",
 		rewrite: replace(`func \(p \*program\) read\(.*\n`, `$0
 			if kafka, ok := sub.(interface{ InitializePoisonTopic(string) error }); ok && strings.HasSuffix(topic, ".poison") {
