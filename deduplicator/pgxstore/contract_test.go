@@ -303,18 +303,27 @@ var stepCases = cases{
 const (
 	readStock     = "WITH one AS (SELECT taken AS last_update FROM stock LIMIT 1) SELECT * FROM one"
 	warnDiscarded = "publishes inside a transaction that has only read"
+
+	refusedDiscard = "its rollback would discard the message"
 )
 
-// publishesInARead is a case whose repository reads, publishes, and leaves its transaction to a deferred rollback.
+// inRead runs work in a repository that reads, and leaves its transaction to a deferred rollback.
+func (s *shop) inRead(ctx context.Context, options sql.TxOptions, work func(tx step) error) error {
+	tx, err := s.db.begin(ctx, options)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.rollback(ctx) }()
+	return errors.Join(tx.scan(ctx, new(int), readStock), work(tx))
+}
+
+// publishesInARead is a case whose repository publishes in its own transaction, as one may before it decides to write.
 func publishesInARead(publish func(ctx context.Context, s *shop, tx step, id int) error) func(*shop) {
 	return func(s *shop) {
 		s.runAndWant(outcome{warning: warnDiscarded}, func(ctx context.Context, id int) error {
-			tx, err := s.db.begin(ctx, sql.TxOptions{})
-			if err != nil {
-				return err
-			}
-			defer func() { _ = tx.rollback(ctx) }()
-			return errors.Join(tx.scan(ctx, new(int), readStock), publish(ctx, s, tx, id), publish(ctx, s, tx, id))
+			return s.inRead(ctx, sql.TxOptions{}, func(tx step) error {
+				return errors.Join(publish(ctx, s, tx, id), publish(ctx, s, tx, id))
+			})
 		})
 	}
 }
@@ -339,8 +348,64 @@ var outputCases = cases{
 		})
 	},
 
-	"an output that a read discards gets a warning": publishesInARead(
-		func(ctx context.Context, s *shop, _ step, id int) error { return s.publish(ctx, id) }),
+	"an output that a read discards makes its message wait": func(s *shop) {
+		s.wantWait(refusedDiscard, "", func(ctx context.Context, id int) error {
+			return s.inRead(ctx, sql.TxOptions{}, func(step) error { return s.publish(ctx, id) })
+		})
+	},
+
+	"an output in a step that is declared read-only makes its message wait": func(s *shop) {
+		s.wantWait(refusedDiscard, "", func(ctx context.Context, id int) error {
+			return s.inRead(ctx, sql.TxOptions{ReadOnly: true}, func(tx step) error { return s.publish(tx.context(ctx), id) })
+		})
+	},
+
+	"a rollback drops the hooks that a step has registered with the handler's context": func(s *shop) {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+			own, cancel := context.WithCancel(ctx)
+			defer cancel()
+			return s.answer(ctx, id, s.inStep(own, func(tx step) error {
+				assert.NoError(s, take(ctx, tx, id))
+				if id%2 == 0 {
+					s.afterCommit(ctx, id)
+				} else {
+					s.afterCommit(own, id)
+					cancel()
+				}
+				return errStep
+			}))
+		})
+	},
+
+	"a failed RunInTx drops the hooks that it has registered with the handler's context": func(s *shop) {
+		s.runAndWant(outcome{effects: "refused"}, func(ctx context.Context, id int) error {
+			return s.answer(ctx, id, middleware.RunInTx(ctx, s.store.DB(), sql.LevelDefault, func(context.Context, *sql.Tx) error {
+				s.afterCommit(ctx, id)
+				return errStep
+			}))
+		})
+	},
+
+	"a rollback keeps the hooks that are not its step's": func(s *shop) {
+		s.runAndWant(outcome{effects: "hook"}, func(ctx context.Context, id int) error {
+			register := func(int) error { s.afterCommit(ctx, id); return nil }
+			fail := func(last func(tx step) error) {
+				_ = s.inStep(ctx, func(tx step) error { return errors.Join(take(ctx, tx, id), last(tx), errStep) })
+			}
+			switch id % 4 {
+			case 0: // It belongs to an earlier step.
+				assert.NoError(s, s.inStep(ctx, func(step) error { return register(id) }))
+				fail(func(step) error { return nil })
+			case 1: // It belongs to another goroutine.
+				fail(func(step) error { return together(1, register) })
+			case 2: // It responds to the step's failure.
+				fail(func(tx step) error { return errors.Join(tx.exec(ctx, "SELECT 1/0"), register(id)) })
+			default:
+				return s.inRead(ctx, sql.TxOptions{}, func(step) error { return register(id) })
+			}
+			return nil
+		})
+	},
 
 	"an output with the step's context that a read discards gets a warning": publishesInARead(
 		func(ctx context.Context, s *shop, tx step, id int) error { return s.publish(tx.context(ctx), id) }),
@@ -464,17 +529,111 @@ var goroutineCases = cases{
 	},
 }
 
-var mistakeCases = cases{
-	"a write without the context gets a warning": func(s *shop) {
-		s.runAndWant(outcome{effects: "stray", warning: "writes through " + s.entry + " without its message's context"},
-			func(_ context.Context, id int) error { return note(context.Background(), s.db, id, "stray") })
-	},
+// writesWithoutContext is a case whose handler passes the error of such a write through report.
+func writesWithoutContext(report func(error) error) func(*shop) {
+	return func(s *shop) {
+		problem := "writes through " + s.entry + " without its message's context"
+		s.wantWait(problem, problem, func(ctx context.Context, id int) error {
+			assert.NoError(s, note(ctx, s.db, id, "half"))
+			_ = note(context.Background(), s.db, id, "log line")
+			return report(note(context.Background(), s.db, id, "stray"))
+		})
+	}
+}
 
-	"a transaction without the context gets a warning": func(s *shop) {
-		want := outcome{effects: "stray", warning: s.entry + " without its message's context"}
-		s.runAndWant(want, func(_ context.Context, id int) error {
+// opaqueError is a service's own type of error. It has no Unwrap, and its text omits the cause.
+type opaqueError struct{ cause error }
+
+func (opaqueError) Error() string { return "database error" }
+
+// lockKey is the arguments of an advisory lock for an event. All tests on the server share the keys.
+const lockKey = "(current_schema()::regnamespace::int, $1::int)"
+
+// underLock runs work between the statements that take and release a session's lock.
+func (s *shop) underLock(ctx context.Context, id int, work func() error) error {
+	return errors.Join(s.db.exec(ctx, "SELECT pg_advisory_lock"+lockKey, id), work(),
+		s.db.exec(ctx, "SELECT pg_advisory_unlock"+lockKey, id))
+}
+
+func (s *shop) awaitNoLock() {
+	s.Helper()
+	testdb.Await(s, s.other, 0,
+		"SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = current_schema()::regnamespace")
+}
+
+var mistakeCases = cases{
+	"a write without the context makes its message wait": writesWithoutContext(func(err error) error { return err }),
+
+	"a write without the context waits although its error is ignored": writesWithoutContext(
+		func(error) error { return nil }),
+
+	"a write without the context waits although only its text is kept": writesWithoutContext(
+		func(err error) error { return errors.New("save: " + err.Error()) }),
+
+	"a write without the context waits although its error is marked": writesWithoutContext(middleware.Permanent),
+
+	"a write without the context waits although it panics": writesWithoutContext(func(err error) error { panic(err) }),
+
+	"a transaction without the context makes its message wait": func(s *shop) {
+		problem := s.entry + " without its message's context"
+		s.wantWait(problem, problem, func(_ context.Context, id int) error {
 			ctx := context.Background()
 			return s.inStep(ctx, func(tx step) error { return note(ctx, tx, id, "stray") })
+		})
+	},
+
+	"a bad message whose failure is logged without the context is poisoned": func(s *shop) {
+		want := outcome{dead: errStep.Error(), warning: "without its message's context"}
+		s.runAndWant(want, func(_ context.Context, id int) error {
+			_ = note(context.Background(), s.db, id, "log line")
+			return errStep
+		})
+	},
+
+	"a write under a lock that is released before the commit makes its message wait": func(s *shop) {
+		s.wantWait("writes under a session's lock.*pg_advisory_xact_lock", "", func(ctx context.Context, id int) error {
+			return s.underLock(ctx, id, func() error {
+				return s.inStep(ctx, func(tx step) error { return note(ctx, tx, id, "locked") })
+			})
+		})
+		s.awaitNoLock()
+	},
+
+	"a write under a lock of the transaction commits": func(s *shop) {
+		s.runAndWant(outcome{taken: 1}, func(ctx context.Context, id int) error {
+			return errors.Join(s.db.exec(ctx, "SELECT pg_advisory_xact_lock"+lockKey, id), take(ctx, s.db, id))
+		})
+	},
+
+	"a session's lock around no write gets only a warning": func(s *shop) {
+		s.runAndWant(outcome{effects: "a b", warning: "releases a session's lock"}, func(ctx context.Context, id int) error {
+			return errors.Join(note(ctx, s.db, id, "a"),
+				s.underLock(ctx, id, func() error { return s.db.scan(ctx, new(int), readStock) }), note(ctx, s.db, id, "b"))
+		})
+	},
+
+	"a lock timeout that an error type hides does not count": func(s *shop) {
+		s.attempts = 1
+		s.runAndWant(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+			if !s.isFirst(id) {
+				return s.answer(ctx, id, nil)
+			}
+			return opaqueError{s.inStep(ctx, func(tx step) error { return tx.exec(ctx, raise("55P03")) })}
+		})
+	},
+
+	"another failure after a tolerated lock timeout counts": func(s *shop) {
+		s.attempts = 1
+		s.runAndWant(outcome{dead: "database error$"}, func(ctx context.Context, _ int) error {
+			_ = s.inStep(ctx, func(tx step) error { return tx.exec(ctx, raise("55P03")) })
+			return opaqueError{s.db.exec(ctx, "SELECT 1/0")}
+		})
+	},
+
+	"a permanent error after a lock timeout counts": func(s *shop) {
+		s.runAndWant(outcome{dead: errStep.Error()}, func(ctx context.Context, _ int) error {
+			_ = s.inStep(ctx, func(tx step) error { return tx.exec(ctx, raise("55P03")) })
+			return middleware.Permanent(errStep)
 		})
 	},
 
@@ -501,15 +660,24 @@ var mistakeCases = cases{
 		})
 	},
 
-	"an ignored ErrIsolation is not silent": func(s *shop) {
-		want := outcome{dead: joinPool + ": the transaction does not have the required .*deduplicator.Isolation"}
-		if s.entry == joinDB { // Released programs may rely on its commit.
-			want = outcome{effects: "refused", warning: "succeeded after middleware.ErrIsolation.*deduplicator.Isolation"}
-		}
-		s.runAndWant(want, func(ctx context.Context, id int) error {
+	"the answer to an ErrIsolation does not commit": func(s *shop) {
+		const problem = "the transaction does not have the required .*deduplicator.Isolation"
+		answers := func(ctx context.Context, id int) error {
 			_, err := s.db.begin(ctx, sql.TxOptions{Isolation: sql.LevelSerializable})
 			assert.ErrorIs(s, err, middleware.ErrIsolation)
 			return s.answer(ctx, id, err)
+		}
+		if s.entry == joinDB {
+			s.wantWait(problem, "", answers)
+		} else {
+			s.runAndWant(outcome{dead: joinPool + ": " + problem}, answers)
+		}
+	},
+
+	"the answer to an ErrIsolation of RunInTx makes its message wait": func(s *shop) {
+		s.wantWait("deduplicator.Isolation", "", func(ctx context.Context, id int) error {
+			nothing := func(context.Context, *sql.Tx) error { return nil }
+			return s.answer(ctx, id, middleware.RunInTx(ctx, s.store.DB(), sql.LevelSerializable, nothing))
 		})
 	},
 
@@ -581,16 +749,15 @@ var connectionCases = cases{
 	},
 
 	sessionLockCase: func(s *shop) {
-		const key = "(current_schema()::regnamespace::int, $1::int)"
 		want := outcome{dead: "division by zero", warning: "releases a session's lock"}
 		s.runAndWant(want, func(ctx context.Context, id int) error {
 			return s.inStep(ctx, func(tx step) error {
-				assert.NoError(s, tx.exec(ctx, "SELECT pg_advisory_lock"+key, id))
-				defer func() { assert.Error(s, tx.exec(ctx, "SELECT pg_advisory_unlock"+key, id)) }()
+				assert.NoError(s, tx.exec(ctx, "SELECT pg_advisory_lock"+lockKey, id))
+				defer func() { assert.Error(s, tx.exec(ctx, "SELECT pg_advisory_unlock"+lockKey, id)) }()
 				return middleware.Permanent(tx.exec(ctx, "SELECT 1/0"))
 			})
 		})
-		testdb.Await(s, s.other, 0, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = current_schema()::regnamespace")
+		s.awaitNoLock()
 	},
 }
 

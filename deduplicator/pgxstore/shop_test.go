@@ -273,8 +273,8 @@ func (s *shop) deliver(handle handler) *deadLetters {
 	select {
 	case err := <-acked:
 		require.NoError(s, err)
-	case <-time.After(5 * time.Minute):
-		s.Fatalf("the handlers hang after %d calls; the log has %v", s.calls.Load(), s.log.Errors())
+	case <-time.After(2 * time.Minute):
+		s.Fatalf("the handlers hang after %d calls; the log has %.3000v", s.calls.Load(), fmt.Sprint(s.log.Errors()))
 	}
 	return dead
 }
@@ -291,6 +291,23 @@ type outcome struct {
 func (s *shop) runAndWant(want outcome, handle handler) {
 	s.Helper()
 	s.wantOutcome(want, s.deliver(handle))
+}
+
+// wantWait runs mistaken as each event's first attempt, and corrected code after that. The first attempt must commit
+// nothing and count for nothing, and the log must give a reason that matches the expression.
+func (s *shop) wantWait(reason, warning string, mistaken handler) {
+	s.Helper()
+	s.attempts = 1
+	s.runAndWant(outcome{effects: "corrected", warning: warning}, func(ctx context.Context, id int) error {
+		if s.isFirst(id) {
+			return mistaken(ctx, id)
+		}
+		return note(ctx, s.db, id, "corrected")
+	})
+	entries := s.log.Errors()
+	i := slices.IndexFunc(entries, func(entry logs.Entry) bool { return entry.Msg == "Message waits" })
+	require.GreaterOrEqual(s, i, 0, "the log has %v", entries)
+	assert.Regexp(s, reason+`.*It is at \w+_test\.go:\d+`, entries[i].Err.Error())
 }
 
 // wantOutcome checks each event's effects and dead letter, and the shop's stock and warnings.

@@ -84,8 +84,8 @@ func (t *turn) send(ctx context.Context, request *use) error {
 }
 
 // beginStep starts a savepoint, which holds the turn until it ends. If beginStep fails, the turn is released.
-func (t *turn) beginStep() (pgx.Tx, error) {
-	if err := t.Begin(); err != nil {
+func (t *turn) beginStep(isReadOnly bool) (pgx.Tx, error) {
+	if err := t.Begin(isReadOnly); err != nil {
 		return nil, err
 	}
 	step := &savepoint{tx: t.tx(), isStep: true, inner: make(chan struct{}, 1)}

@@ -35,15 +35,18 @@ type savepoint struct {
 
 	needsRelease bool // One of its statements requires a RELEASE SAVEPOINT. See [savepoint.send].
 
-	writes      writeWatch             // A failed statement counts too, because it is also a reason to roll back.
-	outputPlace atomic.Pointer[string] // See [StoreOutputs].
+	writes     writeWatch             // A failed statement counts too, because it is also a reason to roll back.
+	hasFailed  atomic.Bool            // One of its statements has failed.
+	isReadOnly bool                   // It was begun with that option, which the database does not get.
+	output     atomic.Pointer[output] // See [StoreOutputs].
+	mark       Mark
 
 	bypassState // guarded by the mutex of call
 }
 
 // newSavepoint begins a savepoint. The caller must have the turn, which the savepoint takes over.
-func newSavepoint(ctx context.Context, call *Call) (*savepoint, error) {
-	s := &savepoint{call: call, ctx: ctx, ended: make(chan struct{})}
+func newSavepoint(ctx context.Context, call *Call, isReadOnly bool) (*savepoint, error) {
+	s := &savepoint{call: call, ctx: ctx, ended: make(chan struct{}), isReadOnly: isReadOnly, mark: call.newMark()}
 	s.name, s.freeName = call.nameSavepoint()
 	s.watchBypasses()
 	if err := s.exec("SAVEPOINT"); err != nil {
@@ -73,6 +76,7 @@ func (s *savepoint) send(query string, send sendFunc) error {
 	s.needsRelease = s.needsRelease || err != nil || !isPlain(query)
 	if s.writes.note(query); err != nil {
 		s.writes.isSeen.Store(true)
+		s.hasFailed.Store(true)
 	}
 	return s.call.noteError(err)
 }
@@ -134,7 +138,12 @@ func (s *savepoint) Rollback() error {
 	if err := s.beginRollback(); err != nil {
 		return s.call.fail(err)
 	}
-	s.warnIfOutputIsDiscarded()
+	if s.writes.isLikely() {
+		s.mark.Undo(s.ctx)
+	} else {
+		// The rollback of a read is no failure, so the AfterCommit functions stay, and the outputs were meant to.
+		s.reportDiscardedOutput()
+	}
 	err := s.exec("ROLLBACK TO SAVEPOINT")
 	if err == nil {
 		err = s.exec("RELEASE SAVEPOINT")

@@ -81,8 +81,8 @@ func (t *Turn) Release() {
 
 // Begin starts a savepoint. As with a transaction of pgx, cancelling a context does not roll it back. An error ends the
 // turn.
-func (t *Turn) Begin() (err error) {
-	if t.step, err = newSavepoint(context.Background(), t.call); err != nil {
+func (t *Turn) Begin(isReadOnly bool) (err error) {
+	if t.step, err = newSavepoint(context.Background(), t.call, isReadOnly); err != nil {
 		t.call.state.removeConn()
 	}
 	return err

@@ -5,8 +5,7 @@ import (
 	"sync"
 )
 
-// SavepointName is a name that no other open savepoint has, since MySQL replaces a savepoint of the same name. The
-// prefix is not "step_", because code that users have copied from an earlier recipe uses that one.
+// SavepointName is a name that no other open savepoint has, since MySQL replaces a savepoint of the same name.
 type SavepointName struct{ name string }
 
 // savepointNames reuses names, so that they do not fill the server's statistics of statements. A sync.Pool would drop

@@ -197,17 +197,20 @@ func TestSharedPublisherInAHandler(t *testing.T) {
 	})
 }
 
-func TestSharedPublisherWarnsOfAHandlerWithoutItsContext(t *testing.T) {
+// The first attempt ignores the refusal, and the second is that of corrected code.
+func TestSharedPublisherRefusesAHandlerWithoutItsContext(t *testing.T) {
 	onEachPool(t, func(r *sharedRig) {
-		if r.poolSize == 1 {
-			return // The handler waits for its own connection: see TestSharedPublisherGivesUpOnAFullPool.
-		}
-		warnings := r.deliverTwice(func(_ context.Context, caller int) error {
-			return r.publish(context.Background(), caller, "stray")
+		var hasTried [callers]atomic.Bool
+		warnings := r.deliverTwice(func(ctx context.Context, caller int) error {
+			if hasTried[caller].Swap(true) {
+				return r.publish(ctx, caller, "corrected")
+			}
+			assert.NoError(r, r.publish(ctx, caller, "half"))
+			assert.ErrorIs(r, r.publish(context.Background(), caller, "stray"), deduplicator.ErrUnavailable)
+			return nil
 		})
-		r.wantStored("stray")
-		require.Len(r, warnings, callers, "one for each handler")
-		require.Contains(r, warnings[0], "SharedPublisher without its message's context")
+		r.wantStored("corrected")
+		require.Contains(r, strings.Join(warnings, "\n"), "SharedPublisher without its message's context")
 	})
 }
 

@@ -24,7 +24,10 @@ func TestStrayWriteWarnsOnlyTheInnermostHandlerOfItsGoroutine(t *testing.T) {
 	t.Parallel()
 	handle := open(t, testdb.Open(t, testdb.PGX))
 	testdb.Exec(t, handle, "CREATE TABLE numbers (n integer)")
-	write := func() { _, err := handle.Exec("DELETE FROM numbers"); assert.NoError(t, err) }
+	write := func() {
+		_, err := handle.Exec("DELETE FROM numbers")
+		assert.ErrorIs(t, err, deduplicator.ErrUnavailable)
+	}
 	const handlers = 16
 	var started, all sync.WaitGroup
 	started.Add(handlers)
@@ -39,7 +42,7 @@ func TestStrayWriteWarnsOnlyTheInnermostHandlerOfItsGoroutine(t *testing.T) {
 				write()
 			}))
 		})
-		all.Go(write)
+		all.Go(func() { _, err := handle.Exec("DELETE FROM numbers"); assert.NoError(t, err) })
 	}
 	all.Wait()
 }
@@ -51,7 +54,10 @@ func TestStrayWriteWarnsAHandlerWhoseGoroutineWasIdentifiedEarlier(t *testing.T)
 	goroutine, count := joindb.Goroutine(), 0
 	assert.NotEmpty(t, goroutine)
 	for range 2 { // The handlers of one transaction share a goroutine.
-		joindb.NewCall(nil, nil, nil).Run(goroutine, func(string) { count++ }, func() { testdb.Exec(t, handle, "DELETE FROM numbers") })
+		joindb.NewCall(nil, nil, nil).Run(goroutine, func(string) { count++ }, func() {
+			_, err := handle.Exec("DELETE FROM numbers")
+			assert.ErrorIs(t, err, deduplicator.ErrUnavailable)
+		})
 	}
 	testdb.Exec(t, handle, "DELETE FROM numbers")
 	assert.Equal(t, 2, count)
