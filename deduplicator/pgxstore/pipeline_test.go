@@ -47,7 +47,7 @@ func (s *service) start(t *testing.T, db *sql.DB) {
 	store := must(deduplicator.Open(t.Context(), db))(t)
 	s.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router := message.NewDefaultRouter(nil)
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(),
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(),
 		middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, InitialBackoff: time.Hour})))
 	handler := router.AddHandler("stock", "in", s.broker, "out", s, s.handle)
 	if s.middleware != nil {

@@ -245,8 +245,9 @@ var pgxCases = cases{
 		})
 	},
 
-	"a CopyFrom or a batch without the context gets a warning": func(s *shop) {
-		s.runAndWant(outcome{effects: "stray", warning: "writes through " + joinPool}, func(_ context.Context, id int) error {
+	"a CopyFrom or a batch without the context makes its message wait": func(s *shop) {
+		const problem = "writes through " + joinPool
+		s.wantWait(problem, problem, func(_ context.Context, id int) error {
 			if id%2 == 0 {
 				return s.copyNotes(context.Background(), pgx.CopyFromRows([][]any{{id, "stray"}}))
 			}
@@ -254,6 +255,21 @@ var pgxCases = cases{
 			return s.joined.SendBatch(context.Background(), batch).Close()
 		})
 		assert.Len(s, s.warnings(), handlers)
+	},
+
+	"a savepoint of Tx refuses statements after its end": func(s *shop) {
+		s.runAndWant(outcome{effects: "ok"}, func(ctx context.Context, id int) error {
+			tx := pgxstore.Tx(ctx)
+			for _, end := range []func(pgx.Tx, context.Context) error{pgx.Tx.Commit, pgx.Tx.Rollback} {
+				point, err := tx.Begin(ctx)
+				if err != nil {
+					return err
+				}
+				assert.NoError(s, end(point, ctx))
+				assert.ErrorIs(s, take(ctx, pgxSession{point}, id), pgx.ErrTxClosed)
+			}
+			return note(ctx, pgxSession{tx}, id, "ok")
+		})
 	},
 
 	"options that a savepoint cannot have fail the attempt": func(s *shop) {
