@@ -109,7 +109,7 @@ func withMiddleware(t *testing.T, router *message.Router, store *deduplicator.St
 }
 
 func withPlugin(_ *testing.T, router *message.Router, store *deduplicator.Store) {
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 }
 
 // service is a router with one handler, an outbox and a repository. All have only the result of JoinDB.
@@ -175,7 +175,7 @@ const (
 // warnings returns those that name a place in the code, as all of JoinDB's do.
 func (s *service) warnings() (texts []string) {
 	for _, entry := range s.log.Errors() {
-		if text := fmt.Sprint(entry.Err); strings.Contains(text, ". It is at ") {
+		if text := fmt.Sprint(entry.Err); entry.Msg == "Check the set-up" && strings.Contains(text, ". It is at ") {
 			texts = append(texts, text)
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers"
 )
 
@@ -79,15 +80,15 @@ func onGORM(t *testing.T, test func(t *testing.T, s *service, orm *gorm.DB)) {
 	}
 }
 
-func TestForgottenWithContextIsReportedWithItsLine(t *testing.T) {
+// The handler ignores the errors.
+func TestForgottenWithContextCommitsNothingAndIsReportedWithItsLine(t *testing.T) {
 	t.Parallel()
 	onGORM(t, func(t *testing.T, s *service, orm *gorm.DB) {
-		forgotten, attempts := places{}, 0
-		run := func(ctx context.Context) error {
-			attempts++
-			product := fmt.Sprint("forgotten ", attempts)
-			return errors.Join(
-				orm.WithContext(ctx).Create(&stock{"joined", 1}).Error,
+		const product = "forgotten"
+		forgotten := places{}
+		forgetful := func(ctx context.Context) error {
+			assert.NoError(t, errors.Join(orm.WithContext(ctx).Create(&stock{"half", 1}).Error, orm.Find(new([]stock)).Error))
+			for _, err := range []error{
 				forgotten.mark(orm.Create(&stock{product, 1})),
 				forgotten.mark(orm.Model(&stock{Product: product}).Update("quantity", 2)),
 				forgotten.mark(orm.Delete(&stock{Product: "absent"})),
@@ -95,11 +96,14 @@ func TestForgottenWithContextIsReportedWithItsLine(t *testing.T) {
 				orm.Transaction(func(tx *gorm.DB) error {
 					return forgotten.mark(tx.Delete(&stock{Product: "absent"}))
 				}),
-				orm.Find(new([]stock)).Error,
-			)
+			} {
+				assert.ErrorIs(t, err, deduplicator.ErrUnavailable)
+			}
+			return nil
 		}
-		s.deliverWithARetry(t, run)
-		require.Equal(t, quantities{"joined": 1, "forgotten 1": 3, "forgotten 2": 3}, s.committed(t))
+		corrected := func(ctx context.Context) error { return orm.WithContext(ctx).Create(&stock{"joined", 1}).Error }
+		s.deliverAndWantAttempts(t, forgetful, forgetful, corrected)
+		require.Equal(t, quantities{"joined": 1}, s.committed(t))
 		forgotten.requireOneWarningEach(t, noContextWarning, s.warnings())
 	})
 }

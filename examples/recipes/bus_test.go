@@ -22,68 +22,48 @@ func placed(id string) orderPlaced { return orderPlaced{EventID: watermill.NewUU
 const selectPlacedOrders = "SELECT string_agg(id, ' ' ORDER BY id) " +
 	"FROM (SELECT item::json ->> 'OrderID' AS id FROM reservations) AS placed"
 
-// sharing returns the publisher for a bus that handlers share with requests.
-type sharing func(s *service) message.Publisher
-
-// withEachSharedPublisher runs test with the library's publisher, and with the released recipe.
-func withEachSharedPublisher(t *testing.T, test func(t *testing.T, shared sharing)) {
-	t.Helper()
-	inParallel(t, "SharedPublisher", func(t *testing.T) {
-		test(t, func(s *service) message.Publisher { return s.outbox.SharedPublisher() })
-	})
-	inParallel(t, "released recipe", func(t *testing.T) {
-		test(t, func(s *service) message.Publisher {
-			return sharedPublisher{outbox: s.outbox, db: middleware.JoinDB(s.db)}
-		})
-	})
-}
-
 // newSharedBus also adds a handler that makes a reservation for each of the bus's events.
-func (s *service) newSharedBus(shared sharing) *cqrs.EventBus {
+func (s *service) newSharedBus() *cqrs.EventBus {
 	s.Helper()
 	s.addHandler("orderPlaced", reserve)
-	return s.busOn(shared(s), copyIDs)
+	return s.busOn(s.outbox.SharedPublisher(), copyIDs)
 }
 
 func TestSharedBusPublishesARequestsEventWithOrWithoutATransaction(t *testing.T) {
 	t.Parallel()
-	withEachSharedPublisher(t, func(t *testing.T, shared sharing) {
-		onEachBroker(t, func(s *service) {
-			s.exec(createReservations)
-			s.protect()
-			bus := s.newSharedBus(shared)
-			s.run()
+	onEachBroker(t, func(s *service) {
+		s.exec(createReservations)
+		s.protect()
+		bus := s.newSharedBus()
+		s.run()
 
-			s.requestTwice(s.Context(), func(ctx context.Context) error { return bus.Publish(ctx, placed("committed")) })
-			require.NoError(s, bus.Publish(s.Context(), placed("plain")))
-			require.ErrorContains(s, bus.Publish(s.Context(), orderPlaced{OrderID: "7"}), "needs both an EventID and an OrderID")
-			s.awaitReceived("orderPlaced", 2)
-			s.awaitValue("committed plain", selectPlacedOrders)
-		})
+		s.requestTwice(s.Context(), func(ctx context.Context) error { return bus.Publish(ctx, placed("committed")) })
+		require.NoError(s, bus.Publish(s.Context(), placed("plain")))
+		require.ErrorContains(s, bus.Publish(s.Context(), orderPlaced{OrderID: "7"}), "needs both an EventID and an OrderID")
+		s.awaitReceived("orderPlaced", 2)
+		s.awaitValue("committed plain", selectPlacedOrders)
 	})
 }
 
 func TestSharedBusPublishesAHandlersEventOnlyWithItsCommit(t *testing.T) {
 	t.Parallel()
-	withEachSharedPublisher(t, func(t *testing.T, shared sharing) {
-		inEachModeAndOnEachBroker(t, func(s *service, protect protection) {
-			s.exec(createReservations)
-			protect(s, eventID)
-			bus := s.newSharedBus(shared)
-			s.addHandler("imports", failingOnce(func(msg *message.Message) error {
-				ctx := msg.Context()
-				middleware.AfterCommit(ctx, func() {
-					if err := bus.Publish(ctx, placed("too late")); !errors.Is(err, sql.ErrTxDone) {
-						s.Errorf("publishing in a transaction that has ended returns %v", err)
-					}
-				})
-				return bus.Publish(ctx, placed(string(msg.Payload)))
-			}))
-			s.run()
+	inEachModeAndOnEachBroker(t, func(s *service, protect protection) {
+		s.exec(createReservations)
+		protect(s, eventID)
+		bus := s.newSharedBus()
+		s.addHandler("imports", failingOnce(func(msg *message.Message) error {
+			ctx := msg.Context()
+			middleware.AfterCommit(ctx, func() {
+				if err := bus.Publish(ctx, placed("too late")); !errors.Is(err, sql.ErrTxDone) {
+					s.Errorf("publishing in a transaction that has ended returns %v", err)
+				}
+			})
+			return bus.Publish(ctx, placed(string(msg.Payload)))
+		}))
+		s.run()
 
-			s.deliver("imports", event("1", "8"), event("2", "9"))
-			s.awaitReceived("orderPlaced", 2)
-			s.awaitValue("8 9", selectPlacedOrders)
-		})
+		s.deliver("imports", event("1", "8"), event("2", "9"))
+		s.awaitReceived("orderPlaced", 2)
+		s.awaitValue("8 9", selectPlacedOrders)
 	})
 }

@@ -93,9 +93,11 @@ func (s *service) connect() {
 }
 
 // protect adds the README's middlewares, and an outbox. The options are for the deduplication.
-func (s *service) protect(options ...middleware.PluginOption) { s.protectBy(eventID, options...) }
+func (s *service) protect(options ...middleware.DeduplicationOption) {
+	s.protectBy(eventID, options...)
+}
 
-func (s *service) protectBy(key deduplicator.KeyFunc, options ...middleware.PluginOption) {
+func (s *service) protectBy(key deduplicator.KeyFunc, options ...middleware.DeduplicationOption) {
 	s.Helper()
 	s.outbox = addOutbox(s.router, s.store(), s.publisher)
 	options = append(options, middleware.Outbox(s.outbox), middleware.Logger(s.log))
@@ -158,7 +160,7 @@ func withMiddlewares(s *service, key deduplicator.KeyFunc) { s.protectBy(key) }
 func withPlugin(options ...middleware.PluginOption) protection {
 	return func(s *service, key deduplicator.KeyFunc) {
 		s.outbox = addOutbox(s.router, s.store(), s.publisher)
-		s.router.AddPlugin(middleware.Deduplicate(s.store(), key, options...))
+		s.router.AddPlugin(middleware.Deduplicate(s.store(), key, append(options, middleware.AnyOrder())...))
 	}
 }
 

@@ -75,7 +75,7 @@ func (i signalledInstance) run(report func(string)) error {
 		}
 		return outbox.Publish(ctx, middleware.Tx(ctx), "reserved", event("reserved-1", noPayload))
 	}
-	protect := middleware.Deduplicate(store, eventID)
+	protect := middleware.Deduplicate(store, eventID, middleware.AnyOrder())
 	if i.Plain {
 		protect = func(router *message.Router) error {
 			if i.WatermillsRetry {

@@ -10,12 +10,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
-	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 	"github.com/uptrace/bun/driver/pgdriver"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
@@ -25,11 +23,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// account is the only row of its table.
-type account struct {
-	ID      int `bun:",pk"`
-	Balance int
-}
+// With one attempt, a conflict that is taken for the handler's failure leaves the message held.
+var oneAttempt = middleware.Retry(middleware.RetryPolicy{ImmediateAttempts: 1, MaxAttempts: 1})
 
 // bank is a database with one account, whose balance is 0.
 type bank struct {
@@ -50,12 +45,9 @@ func (b bank) balance(t *testing.T) int {
 	return testdb.Count(t, b.pool, "SELECT balance FROM accounts")
 }
 
-func (b bank) openDB(t *testing.T) *sql.DB {
+func openStore(t *testing.T, pool *sql.DB) *deduplicator.Store {
 	t.Helper()
-	db := pgxstore.OpenDB(*testdb.Must(pgx.ParseConfig(b.DSN))(t))
-	db.SetMaxOpenConns(testdb.PoolSize)
-	t.Cleanup(func() { require.NoError(t, db.Close()) })
-	return db
+	return testdb.Must(deduplicator.Open(t.Context(), pool))(t)
 }
 
 func openPGDriver(t *testing.T, database *testdb.Database) *sql.DB {
@@ -71,7 +63,7 @@ func consume(t *testing.T, store *deduplicator.Store, handle func(context.Contex
 	t.Helper()
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(opts, middleware.AnyOrder())...))
 	var hasRun atomic.Bool
 	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error {
 		hasRun.Store(true)
@@ -116,7 +108,8 @@ func handleInAGroup(
 	}
 
 	broker, router := aheadtest.NewSingleShard(), message.NewDefaultRouter(logs.ToTest(t))
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(opts, middleware.Groups(groupSize))...))
+	opts = append(opts, middleware.AnyOrder(), middleware.Groups(groupSize))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), opts...))
 	router.AddConsumerHandler("deposits", "deposits", broker, func(msg *message.Message) error {
 		if !hasJoined(msg) {
 			return nil
