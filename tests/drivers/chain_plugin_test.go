@@ -62,7 +62,7 @@ func backlog(n int) *aheadtest.Broker {
 
 func chainedRouter(store *deduplicator.Store, logger watermill.LoggerAdapter, options ...middleware.PluginOption) *message.Router {
 	router := message.NewDefaultRouter(logger)
-	options = append(options, middleware.ChainTransactions())
+	options = append(options, middleware.AnyOrder(), middleware.ChainTransactions())
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), options...))
 	return router
 }
@@ -435,14 +435,11 @@ func TestHandlerThatCannotChainRunsWithAWarning(t *testing.T) {
 	}
 }
 
-func TestChainingIsRefusedWithOptionsThatContradictIt(t *testing.T) {
+func TestChainingIsRefusedWithGroups(t *testing.T) {
 	t.Parallel()
-	store := openStore(t, testdb.Open(t, testdb.SQLite))
-	for name, option := range map[string]middleware.PluginOption{"Groups": middleware.Groups(10), "ReturnErrors": middleware.ReturnErrors()} {
-		err := middleware.Deduplicate(store, deduplicator.FromUUID(), option, middleware.ChainTransactions())(message.NewDefaultRouter(nil))
-		require.ErrorContains(t, err, "ChainTransactions")
-		require.ErrorContains(t, err, name)
-	}
-	_, err := middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.ChainTransactions())
-	require.ErrorContains(t, err, "ChainTransactions needs the plugin")
+	plugin := middleware.Deduplicate(openStore(t, testdb.Open(t, testdb.SQLite)), deduplicator.FromUUID(),
+		middleware.AnyOrder(), middleware.Groups(10), middleware.ChainTransactions())
+	err := plugin(message.NewDefaultRouter(nil))
+	require.ErrorContains(t, err, "ChainTransactions")
+	require.ErrorContains(t, err, "Groups")
 }

@@ -134,11 +134,11 @@ func (s *migrated) Close() error { return nil }
 
 var migratedEntity = ordering.FromMetadata("entity")
 
-func maxAttempts(n int) middleware.PluginOption {
+func maxAttempts(n int) middleware.RetryOption {
 	return middleware.Retry(middleware.RetryPolicy{MaxAttempts: n, ImmediateBackoff: time.Millisecond})
 }
 
-func (s *migrated) addMiddlewares(store *deduplicator.Store, retry middleware.PluginOption) {
+func (s *migrated) addMiddlewares(store *deduplicator.Store, retry middleware.FailureOption) {
 	logger := middleware.Logger(s.log)
 	s.router.AddMiddleware(
 		testdb.Must(middleware.NewFailureHandling(store, s, nil, "poison", retry, logger))(s),
@@ -224,7 +224,7 @@ func TestMigrationThatKeepsTheSQLValidSetsNoEventAside(t *testing.T) {
 func TestEventAfterAMigrationStaysOnItsConnectionInAQuietPool(t *testing.T) {
 	t.Parallel()
 	s := newMigrated(t, testdb.PGX)
-	warm := warmUp(t, s.database.Open(t), 14, func(ctx context.Context, tx *sql.Tx) (*sql.Rows, error) {
+	warm := warmUp(t, s.database.Open(t), 20, func(ctx context.Context, tx *sql.Tx) (*sql.Rows, error) {
 		for id := range 4 {
 			if err := closeRows(tx.QueryContext(ctx, fmt.Sprint(addedColumn.query, " WHERE id = ", id))); err != nil {
 				return nil, err

@@ -160,10 +160,13 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 		return outputs, err
 	})
 	if m.plain { // Its outbox is not run, since the relay would add to every message.
-		options := append(m.options, middleware.Outbox(deduplicator.NewOutbox(store, sink)))
+		options := []middleware.DeduplicationOption{middleware.Outbox(deduplicator.NewOutbox(store, sink))}
+		for _, option := range m.options {
+			options = append(options, option.(middleware.DeduplicationOption)) //nolint:forcetypeassert // See modes.
+		}
 		handler.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
 	} else {
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), m.options...))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(m.options, middleware.AnyOrder())...))
 	}
 	defer routers.Run(t, router)()
 

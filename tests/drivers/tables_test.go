@@ -55,7 +55,7 @@ type clerkMode func(c *clerk, router *message.Router)
 
 var orderOfEvent = ordering.FromMetadata("order_id")
 
-func underMiddlewares(opts ...middleware.PluginOption) clerkMode {
+func underMiddlewares(opts ...middleware.DeduplicationOption) clerkMode {
 	return func(c *clerk, router *message.Router) {
 		logger := middleware.Logger(c)
 		router.AddMiddleware(
@@ -66,7 +66,7 @@ func underMiddlewares(opts ...middleware.PluginOption) clerkMode {
 
 func underPlugin(opts ...middleware.PluginOption) clerkMode {
 	return func(c *clerk, router *message.Router) {
-		router.AddPlugin(middleware.Deduplicate(c.store, deduplicator.FromUUID(), opts...))
+		router.AddPlugin(middleware.Deduplicate(c.store, deduplicator.FromUUID(), append(opts, middleware.AnyOrder())...))
 	}
 }
 

@@ -158,10 +158,11 @@ func (c *cell) run(mode string) {
 // newRouter returns a router that retries soon. The plugin holds a failed message at once.
 func (s *site) newRouter(mode string) *message.Router {
 	router, log := message.NewDefaultRouter(nil), middleware.Logger(logs.ToTest(s))
-	options := []middleware.PluginOption{log}
+	options, plainOptions := []middleware.PluginOption{log, middleware.AnyOrder()}, []middleware.DeduplicationOption{log}
 	switch s.setBy {
 	case byMiddleware:
-		options = append(options, middleware.InTransaction(s.setInTransaction))
+		setTenant := middleware.InTransaction(s.setInTransaction)
+		options, plainOptions = append(options, setTenant), append(plainOptions, setTenant)
 	case byHook:
 		router.AddMiddleware(tenantInContext)
 	case bySubscriber:
@@ -174,7 +175,7 @@ func (s *site) newRouter(mode string) *message.Router {
 			must(middleware.NewFailureHandling(s.store, discard{}, nil, "poison", log)),
 			must(middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Concurrency(16), log)),
 			cancellable,
-			must(middleware.NewDeduplication(s.store, app.Key, options...)),
+			must(middleware.NewDeduplication(s.store, app.Key, plainOptions...)),
 		)
 		return router
 	case "Concurrency":
