@@ -57,7 +57,7 @@ func (s *WatermillSubscriber) initialize(ctx context.Context, topic string, isPo
 		return s.connectError(err)
 	}
 	defer func() { _ = client.Close() }()
-	creator := kafkatopic.Creator{Admin: kafkatopic.Sarama{Client: client}, Seeds: strings.Join(s.config.Brokers, ",")}
+	creator := kafkatopic.Creator{Admin: kafkatopic.Sarama{Client: client}, Seeds: clusterOf(s.config.Brokers)}
 
 	_, err = kafkaprobe.OnSarama(ctx, func() ([]int32, error) { return client.Partitions(topic) })
 	switch {

@@ -21,12 +21,17 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
-// Each of three brokers is killed, stands still and is restarted, while 20,000 events and more of 200 entities are
-// published, some twice and some late. An instance starts while a broker is away.
-func TestCluster(t *testing.T) {
+func needCluster(t *testing.T) {
+	t.Helper()
 	if os.Getenv("TEST_CLUSTER") == "" {
 		t.Skip("make test-cluster runs it")
 	}
+}
+
+// Each of three brokers is killed, stands still and is restarted, while 20,000 events and more of 200 entities are
+// published, some twice and some late. An instance starts while a broker is away.
+func TestCluster(t *testing.T) {
+	needCluster(t)
 	nodes := services.NewCluster(t, services.Kafka, 3)
 	config, topic := configFor(nil), unique("topic")
 	for _, node := range nodes {

@@ -159,7 +159,9 @@ func TestOneReplicaIsReportedOnlyOnSeveralBrokers(t *testing.T) {
 				t.Cleanup(cluster.Close)
 				admin := clusterAdmin(t, configFor(cluster.ListenAddrs()))
 				for topic, replicas := range map[string]int16{"orders": c.orders, "poison": c.poison} {
-					require.NoError(t, admin.CreateTopic(topic, &sarama.TopicDetail{NumPartitions: 2, ReplicationFactor: replicas}, false))
+					require.NoError(t, admin.CreateTopic(topic, &sarama.TopicDetail{
+						NumPartitions: 2, ReplicationFactor: replicas, ConfigEntries: map[string]*string{"retention.ms": new("-1")},
+					}, false))
 				}
 				log := logs.NewRecorder()
 				_, sub := openBroker(t, cluster.ListenAddrs(), broker.Config{Group: "stock", WatermillClients: client == "sarama"}, log)

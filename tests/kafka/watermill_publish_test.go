@@ -5,13 +5,16 @@ import (
 	"reflect"
 	"strconv"
 	"testing"
+	"time"
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -42,19 +45,19 @@ func TestWatermillPublisherSetsOnlyAMissingRecordKey(t *testing.T) {
 func TestWatermillPublisherWithoutAKeyFunctionUsesTheMarshalersKey(t *testing.T) {
 	t.Parallel()
 	topic := topicWithPartitions(t, 1)
-	publish := func(marshaler kafka.Marshaler) (*message.Message, error) {
+	publish := func(marshaler kafka.Marshaler) (stamped *message.Message, _ error) {
 		topic.publishing.Marshaler = marshaler
-		msg := event("ignored", "1")
-		return msg, brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, nil, nil))(t).Publish(topic.name, msg)
+		publisher, stamped := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, nil, nil))(t), event("ignored", "1")
+		return stamped, errors.Join(publisher.StampKey(topic.name, stamped), publisher.Publish(topic.name, event("ignored", "1")))
 	}
 	_, err := publish(kafka.DefaultMarshaler{})
 	require.ErrorIs(t, err, ordering.ErrInvalidKey)
 
 	messages := topic.subscribe(t)
 	for _, key := range []string{"tenant", "\xff\x00"} {
-		sent, err := publish(keyedBy(key))
+		stamped, err := publish(keyedBy(key))
 		require.NoError(t, err)
-		require.NotEmpty(t, sent.Metadata.Get(ordering.PartitionKeyMetadata), "an outbox orders by it")
+		require.NotEmpty(t, stamped.Metadata.Get(ordering.PartitionKeyMetadata), "an outbox orders by it")
 		require.Equal(t, key, recordKey(take(t, messages, 1)[0]))
 	}
 }
@@ -92,22 +95,53 @@ func TestWatermillPublisherMakesDefaultsSafeInACopy(t *testing.T) {
 	require.Equal(t, reflect.ValueOf(sarama.NewHashPartitioner).Pointer(), reflect.ValueOf(given.Producer.Partitioner).Pointer())
 }
 
-func TestWatermillPublisherWarnsOfUnsafeSettings(t *testing.T) {
+func TestWatermillPublisherWaitsForAllReplicasWhateverItsConfigSays(t *testing.T) {
 	t.Parallel()
-	topic := topicWithPartitions(t, 1)
-	for setting, change := range map[string]func(*sarama.Config){
-		"Producer.RequiredAcks": func(c *sarama.Config) { c.Producer.RequiredAcks = sarama.NoResponse },
-		"Net.MaxOpenRequests":   func(c *sarama.Config) { c.Net.MaxOpenRequests = 10 },
-		"Producer.Partitioner":  func(c *sarama.Config) { c.Producer.Partitioner = sarama.NewRoundRobinPartitioner },
-	} {
-		log := logs.NewRecorder()
-		topic.publishing.OverwriteSaramaConfig = kafka.DefaultSaramaSyncPublisherConfig()
-		change(topic.publishing.OverwriteSaramaConfig)
-		publisher := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log))(t)
-		require.NoError(t, publisher.Publish(topic.name, series("a", 3)...))
-		require.Len(t, log.Errors(), 1, setting)
-		require.ErrorContains(t, log.Errors()[0].Err, setting)
+	topic, spy, given := topicWithPartitions(t, 1), newSpyTracer(), kafka.DefaultSaramaSyncPublisherConfig()
+	given.Producer.RequiredAcks, given.Net.MaxOpenRequests = sarama.NoResponse, 10
+	topic.publishing.OverwriteSaramaConfig, topic.publishing.Tracer = given, spy
+	topic.publish(t, event("a", "1"))
+	require.Equal(t, sarama.WaitForAll, spy.settings.Producer.RequiredAcks)
+	require.Equal(t, 1, spy.settings.Net.MaxOpenRequests)
+}
+
+func TestWatermillPublisherAcceptsAPartitionerWithoutKeysOnlyForChosenTopics(t *testing.T) {
+	t.Parallel()
+	topic, log, settings := topicWithPartitions(t, 1), logs.NewRecorder(), kafka.DefaultSaramaSyncPublisherConfig()
+	topic.publishing.OverwriteSaramaConfig = settings
+	for _, settings.Producer.Partitioner = range list(sarama.NewRoundRobinPartitioner, sarama.NewRandomPartitioner) {
+		_, err := kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log)
+		require.ErrorIs(t, err, ordering.ErrInvalidOption)
+		require.ErrorContains(t, err, "Producer.Partitioner ignores record keys")
 	}
+
+	settings.Producer.Partitioner = func(name string) sarama.Partitioner {
+		if name == topic.name {
+			return sarama.NewRoundRobinPartitioner(name)
+		}
+		return sarama.NewHashPartitioner(name)
+	}
+	publisher := brokers.Open(kafkashard.NewWatermillPublisher(topic.publishing, ordering.FromMetadata("entity"), log))(t)
+	require.NoError(t, publisher.Publish(topic.name, series("a", 3)...))
+	require.Len(t, log.Errors(), 1)
+}
+
+func TestWatermillPublisherRefusesOnlyNewMessagesAfterPartitionsWereAdded(t *testing.T) {
+	t.Parallel()
+	topic, settings := topicWithPartitions(t, 1), kafka.DefaultSaramaSyncPublisherConfig()
+	settings.Metadata.Full, settings.Metadata.RefreshFrequency = false, 100*time.Millisecond
+	topic.publishing.OverwriteSaramaConfig = settings
+	publisher := topic.publisher(t)
+	require.NoError(t, publisher.Publish(topic.name, event("a", "1")))
+	require.NoError(t, clusterAdmin(t, topic.kafkashardConfig()).CreatePartitions(topic.name, 8, nil, false))
+	wait.Until(t, "a refusal", func() bool { return errors.Is(publisher.Publish(topic.name, event("a", "2")), ordering.ErrShards) })
+
+	refused := event("a", "3")
+	failed, _ := errors.AsType[*ordering.PublishError](publisher.Publish(topic.name, refused))
+	require.Equal(t, uuids(refused), failed.Unsent)
+	letter := event("a", "4")
+	letter.Metadata[envelope.PoisonedReason], letter.Metadata[envelope.PoisonedTopic] = "failed", "orders"
+	require.NoError(t, publisher.Publish(topic.name, letter))
 }
 
 func TestWatermillPublisherSaysWhatBecameOfEachMessage(t *testing.T) {

@@ -13,14 +13,31 @@ import (
 type cluster struct {
 	nodes []*Instance
 	names *Instance // of RabbitMQ: Erlang's register of nodes, which must outlive each of them
+
+	hasDefaultReplicas bool // Kafka gives a topic one replica, unless its creator asks for more.
 }
 
 // NewCluster starts throw-away servers that form a cluster. See [NewInstance].
 func NewCluster(t testing.TB, name Name, size int) []*Instance {
 	t.Helper()
+	return new(cluster).start(t, name, size)
+}
+
+// NewKafkaClusterWithDefaults is [NewCluster] with Kafka's own default.replication.factor and min.insync.replicas.
+func NewKafkaClusterWithDefaults(t testing.TB, size int) []*Instance {
+	t.Helper()
+	return (&cluster{hasDefaultReplicas: true}).start(t, Kafka, size)
+}
+
+// EmptyDisk makes a stopped server lose all its data. It starts again under its old identity.
+func (in *Instance) EmptyDisk() error {
+	return errors.Join(os.RemoveAll(in.data()), os.Remove(in.path("initialized")))
+}
+
+func (c *cluster) start(t testing.TB, name Name, size int) []*Instance {
+	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), upLimit)
 	defer cancel()
-	c := &cluster{}
 	for range size {
 		in := newInstance(ctx, t, name)
 		if in.def.hasZooKeeper {

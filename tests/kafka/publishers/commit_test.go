@@ -121,12 +121,10 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		commitArrives, expires, isReplaced bool
-		options                            []kgo.Opt
 	}{
 		"the commit is lost":           {},
 		"the response is lost":         {commitArrives: true},
 		"the transaction expires":      {expires: true},
-		"it expires on an old client":  {expires: true, options: []kgo.Opt{onKafka3()}},
 		"another process takes the id": {isReplaced: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -137,7 +135,7 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 				timeout = 8 * time.Second
 			}
 			s := newTransactions(t)
-			publish := s.open(append(test.options, kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))...)
+			publish := s.open(kgo.Dialer(network.dial), kgo.TransactionTimeout(timeout))
 			s.awaitPublished(publish, "before")
 
 			network.begin(t, publish)
@@ -154,6 +152,106 @@ func TestTransactionalPublisherRecoversFromAnOutageAtItsCommit(t *testing.T) {
 			network.isOn.Store(false)
 			s.awaitPublished(publish, "after")
 		})
+	}
+}
+
+// lateAbort is a network that loses the responses to commits, and delays an abort until the middle of a later transaction.
+// TCP can do that, because it goes on sending what a closed socket still holds.
+type lateAbort struct {
+	losesCommits atomic.Bool
+	deliver      atomic.Pointer[func()] // sends the delayed abort, and waits for its response
+	addsLeft     atomic.Int32           // The abort arrives before the AddPartitionsToTxn that brings this to 0.
+}
+
+type lateAbortConn struct {
+	net.Conn
+	*lateAbort
+	isCut, isKept atomic.Bool
+}
+
+func (c *lateAbortConn) Write(request []byte) (int, error) {
+	key, isCommit := kmsg.Key(binary.BigEndian.Uint16(request[4:])), request[len(request)-2] == 1
+	switch {
+	case key == kmsg.EndTxn && isCommit && c.losesCommits.Load():
+		c.isCut.Store(true)
+	case key == kmsg.EndTxn && c.losesCommits.Swap(false):
+		abort := slices.Clone(request)
+		c.isCut.Store(true)
+		c.isKept.Store(true)
+		c.deliver.Store(new(func() {
+			_ = c.SetDeadline(time.Now().Add(patience))
+			_, _ = c.Conn.Write(abort)
+			_, _ = c.Conn.Read(make([]byte, 100))
+			_ = c.Conn.Close()
+		}))
+		return len(request), nil
+	case key == kmsg.AddPartitionsToTxn && c.addsLeft.Add(-1) == 0 && c.deliver.Load() != nil:
+		(*c.deliver.Load())()
+	}
+	return c.Conn.Write(request)
+}
+
+func (c *lateAbortConn) Read(response []byte) (int, error) {
+	if c.isKept.Load() {
+		return 0, io.EOF
+	}
+	n, err := c.Conn.Read(response)
+	if c.isCut.Load() {
+		return 0, io.EOF
+	}
+	return n, err
+}
+
+func (c *lateAbortConn) Close() error {
+	if c.isKept.Load() {
+		return nil
+	}
+	return c.Conn.Close()
+}
+
+// Before Kafka 4.0, an abort ends whichever transaction its epoch has open. So a publisher must send none after a commit
+// whose response is lost, or else change its epoch.
+func TestLateAbortLosesNoRecordOfALaterTransaction(t *testing.T) {
+	t.Parallel()
+	var network lateAbort
+	s := newTransactions(t)
+	publisher, err := kafkashard.NewPublisher(kafkashard.Config{
+		Brokers: s.brokers, TransactionalID: s.topic + "-late", PublishTimeout: 4 * time.Second,
+		Key: func(msg *message.Message) (string, error) { return msg.UUID, nil },
+		Options: []kgo.Opt{
+			onKafka3(), kgo.RequestRetries(1),
+			kgo.MaxBufferedRecords(1), // Partitions join one by one, as they do on several brokers.
+			kgo.Dialer(func(ctx context.Context, protocol, address string) (net.Conn, error) {
+				conn, err := new(net.Dialer).DialContext(ctx, protocol, address)
+				if err != nil {
+					return nil, err
+				}
+				return &lateAbortConn{Conn: conn, lateAbort: &network}, nil
+			}),
+		},
+	}, nil)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, publisher.Close()) }()
+	s.topic += "-late" // The publisher creates it with eight partitions.
+	publish := func(ids string) error {
+		var messages []*message.Message
+		for id := range strings.FieldsSeq(ids) {
+			messages = append(messages, message.NewMessage(id, []byte(id)))
+		}
+		return publisher.Publish(s.topic, messages...)
+	}
+	s.awaitPublished(publish, "before")
+	network.losesCommits.Store(true)
+	require.Error(t, publish("doubtful"))
+	network.losesCommits.Store(false)
+	s.awaitPublished(publish, "resumed")
+
+	const ids = "a b c d e f g h"
+	network.addsLeft.Store(2)
+	require.NoError(t, publish(ids))
+	require.Negative(t, network.addsLeft.Load(), "the partitions have not joined one by one")
+	for id := range strings.FieldsSeq(ids) {
+		awaitCommitted(t, s.brokers, s.topic, id)
 	}
 }
 

@@ -87,6 +87,23 @@ func TestProcessWhoseRecordWasRefusedDoesNotFenceItsSuccessor(t *testing.T) {
 	s.whileASuccessorIsInATransaction(func() { s.awaitFenced(old) })
 }
 
+// The client refuses such a record without asking a broker, so it cannot have learned of a successor.
+func TestOversizedRecordDoesNotTakeTheTransactionalIDBack(t *testing.T) {
+	t.Parallel()
+	for name, options := range map[string][]kgo.Opt{"kafka3": {onKafka3()}, "newest": nil} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newTransactions(t)
+			old := s.open(options...)
+			s.awaitPublished(old, "before")
+			s.whileASuccessorIsInATransaction(func() {
+				require.ErrorIs(t, old(strings.Repeat("x", 2<<20)), kerr.MessageTooLarge)
+				s.awaitFenced(old)
+			})
+		})
+	}
+}
+
 func TestProcessThatWasCutOffDoesNotFenceItsSuccessor(t *testing.T) {
 	t.Parallel()
 	onEachOutage(t, func(s transactions, network *outage, options ...kgo.Opt) {
@@ -204,8 +221,8 @@ func TestPublisherThatAnExpiredTransactionHasFencedNamesThatCause(t *testing.T) 
 	needEveryCase(t)
 	s, network := newTransactions(t), &outage{at: kmsg.EndTxn}
 	options := []kgo.Opt{kgo.Dialer(network.dial), kgo.TransactionTimeout(8 * time.Second)}
-	if !services.InKafkaRow() { // Kafka 4 has this limit only with the oldest clients.
-		options = append(options, kgo.MaxVersions(kversion.V2_8_0()))
+	if !services.InKafkaRow() { // Kafka 4 has this limit only with the requests of Kafka 3.
+		options = append(options, onKafka3())
 	}
 	publish := s.open(options...)
 	s.awaitPublished(publish, "before")
