@@ -196,3 +196,25 @@ func byKey(messages []*message.Message) map[string][]string {
 	}
 	return uuids
 }
+
+// numberedPoison gives each dead letter an ID of its own, as the brokers' stores do.
+type numberedPoison struct{ *memoryPoison }
+
+func (n numberedPoison) scan(ctx context.Context, shard int, mode scanMode, visit func(poisonPage) error) error {
+	return n.memoryPoison.scan(ctx, shard, mode, func(page poisonPage) error {
+		for i := range page.letters {
+			page.letters[i].ID, page.letters[i].rank = uuidsOf(i), uuidsOf(i)
+		}
+		return visit(page)
+	})
+}
+
+// Two events "one more sold" without an id are equal in every byte.
+func TestEqualDeadLettersWithDifferentIDsAreAllRequeued(t *testing.T) {
+	m := storeWithLetters(newDeadLetter("1", "a"), newDeadLetter("1", "a"), newDeadLetter("1", "a"))
+	queue := m.queue()
+	queue.open = func(context.Context) (poisonStore, error) { return numberedPoison{m}, nil }
+	_, err := queue.Requeue(t.Context(), nil, RepairOptions{})
+	require.NoError(t, err)
+	m.want(t, repairOutcome{published: "111"})
+}

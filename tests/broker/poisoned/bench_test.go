@@ -15,7 +15,7 @@ import (
 )
 
 // BenchmarkRepair lists, requeues and discards BENCH_DEAD_LETTERS dead letters of 10 KiB and of different keys, with the
-// broker 20 ms away. The released command gets a tenth as many.
+// broker 20 ms away.
 func BenchmarkRepair(b *testing.B) {
 	most := int(env.Number(b, "BENCH_DEAD_LETTERS", 20_000))
 	released := releasedCommand(b)
@@ -24,7 +24,7 @@ func BenchmarkRepair(b *testing.B) {
 		name    string
 		program func() (string, error)
 		count   int
-	}{{"today", poisonedProgram, most}, {string(baseline.Commit3d541e2), released, most / 10}} {
+	}{{"today", poisonedProgram, most}, {string(baseline.Last), released, most}} {
 		for _, s := range []setUp{shardsOn4, kafka} {
 			for _, action := range []string{"list", "requeue", "discard"} {
 				b.Run(p.name+"/"+string(s.server)+"/"+action, func(b *testing.B) {

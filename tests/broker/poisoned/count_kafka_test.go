@@ -80,11 +80,13 @@ func TestUnlimitedRetentionHasACountButNoExpiry(t *testing.T) {
 	})
 }
 
-func TestCompactedPoisonTopicIsNotCounted(t *testing.T) {
+func TestPoisonTopicThatIsCompactedAfterTheStartIsNotCounted(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
 		r.createAndPoison1234()
+		in := r.newInstance()
+		require.NoError(r, in.subscriber.(*broker.Subscriber).InitializePoisonTopic(r.poisonTopic))
 		r.configure("cleanup.policy", "compact,delete")
-		r.startInstance().awaitNoCount("compaction")
+		in.start().awaitNoCount("compaction")
 	})
 }
 

@@ -87,8 +87,9 @@ func (in *instance) addFailureHandling(opts ...middleware.FailureOption) {
 func doNothing(*message.Message) error { return nil }
 
 // startInstance runs an instance whose one handler succeeds.
-func (r *rig) startInstance() *instance {
-	in := r.newInstance()
+func (r *rig) startInstance() *instance { return r.newInstance().start() }
+
+func (in *instance) start() *instance {
 	in.addFailureHandling(in.report())
 	in.router.AddConsumerHandler("reserve", in.topic, in.subscriber, doNothing)
 	in.stop = routers.Run(in, in.router)
@@ -147,6 +148,9 @@ func (r *rig) discard(selects func(broker.DeadLetter) bool) int {
 func TestNewInstanceCountsTheDeadLettersThatItsGroupHasNotRemoved(t *testing.T) {
 	on(t, []setUp{shardsOn3, quorumOn4, kafka, {services.Kafka, config}}, func(r *rig) {
 		r.createTopics(r.topic, r.poisonTopic)
+		if r.isKafka() {
+			r.configure("retention.ms", "86400000")
+		}
 		mail := r.otherGroup("mail")
 		require.NoError(r, mail.subscriber.SubscribeInitialize(r.poisonTopic))
 		r.poisonEachCharacter("1234567")

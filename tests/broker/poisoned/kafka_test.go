@@ -54,15 +54,18 @@ func TestTransactionalServiceIsRepairedAndNotFenced(t *testing.T) {
 	})
 }
 
-func TestCompactedTopicNeedsTheFlag(t *testing.T) {
+func TestCompactedTopicNeedsBothFlags(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
 		compacted := sarama.TopicDetail{
 			NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"cleanup.policy": new("compact,delete")},
 		}
 		require.NoError(r, r.admin().CreateTopic(r.topic, &compacted, false))
 		r.createAndPoison1234()
-		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "it is compacted")
-		require.Contains(r, r.runPoisonedCommand("requeue", "1", "--yes", "--all-groups"), "it is compacted")
+		for _, flag := range []string{"--yes", "--all-groups", "--any-order"} {
+			require.Contains(r, r.poisonedFails("requeue", "--all", "--yes", flag), "it is compacted")
+		}
+		require.Contains(r, r.poisonedFails("requeue", "1"), "add --any-order together with --all-groups")
+		require.Contains(r, r.runPoisonedCommand("requeue", "1", "--yes", "--any-order", "--all-groups"), "it is compacted")
 		require.Equal(r, "1", r.joinedUUIDs(r.topic))
 	})
 }

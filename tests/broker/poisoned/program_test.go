@@ -44,34 +44,14 @@ var poisonedProgram = sync.OnceValues(func() (string, error) {
 	return build("poisoned", baseline.Module+"/ordering/broker/poisoned")
 })
 
-// releasedCommand returns the first release of the command.
+// releasedCommand returns the command of the last release.
 func releasedCommand(t testing.TB) func() (string, error) {
 	return sync.OnceValues(func() (string, error) {
-		dir, path := baseline.Commit3d541e2.SharedCheckout(t), filepath.Join(t.TempDir(), "poisoned")
+		dir, path := baseline.Last.SharedCheckout(t), filepath.Join(t.TempDir(), "poisoned")
 		baseline.Go(t, dir, "build", "-ldflags=-s -w", "-o", path, "./ordering/broker/poisoned")
 		return path, nil
 	})
 }
-
-// recipeProgram is a user's program with a copy of the recipe that was released as examples/poisonqueue.
-var recipeProgram = sync.OnceValues(func() (string, error) {
-	var sources []string
-	for _, name := range []string{"main.go", "poisonqueue.go", "rabbitmq.go", "kafka.go"} {
-		source, err := os.ReadFile("testdata/recipe/" + name)
-		if os.IsNotExist(err) {
-			source, err = exec.Command("git", "show", string(baseline.Commit31e430e)+":examples/poisonqueue/"+name).Output()
-		}
-		path := filepath.Join(programs, name)
-		if err == nil {
-			err = os.WriteFile(path, []byte(strings.Replace(string(source), "package poisonqueue\n", "package main\n", 1)), 0o600)
-		}
-		if err != nil {
-			return "", fmt.Errorf("copy %s; in a shallow clone, run git fetch --unshallow: %w", name, err)
-		}
-		sources = append(sources, path)
-	}
-	return build("recipe", sources...)
-})
 
 // command returns a run of a program for the rig's poison queue.
 func (r *rig) command(program func() (string, error), args ...string) *exec.Cmd {
@@ -81,7 +61,7 @@ func (r *rig) command(program func() (string, error), args ...string) *exec.Cmd 
 	}
 	cmd := exec.CommandContext(r.Context(), path, args...)
 	cmd.Dir, cmd.Env = programs, []string{
-		"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic, "POISONED_GROUP=" + reader.Group, "RECIPE_QUEUE=" + reader.Queue,
+		"BROKER_URL=" + r.url, "POISONED_TOPIC=" + r.poisonTopic, "POISONED_GROUP=" + reader.Group,
 	}
 	return cmd
 }

@@ -31,7 +31,8 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 
 			require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "--to-group")
 			if r.isKafka() { // The test's own offsets on the topic make it a reader.
-				r.runPoisonedCommand("requeue", "--handler", "reserve", "--yes", "--all-groups")
+				require.Contains(r, r.poisonedFails("requeue", "--all", "--yes", "--all-groups"), "--partitioner")
+				r.runPoisonedCommand("requeue", "--handler", "reserve", "--yes", "--all-groups", "--partitioner", "murmur2")
 			} else {
 				r.runPoisonedCommand("requeue", "--handler", "reserve", "--yes", r.toReader())
 			}
@@ -42,10 +43,9 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 			require.Empty(r, r.list(r.poisonTopic))
 		}
 	}
+	check(t, baseline.Last)
 	if need.Long() {
-		baseline.Each(t, check)
-	} else {
-		check(t, baseline.Commit31e430e)
+		check(t, baseline.Format2)
 	}
 }
 
@@ -57,22 +57,7 @@ func buildReleased(t *testing.T, release baseline.Release) (path string) {
 	return path
 }
 
-func TestCopiedRecipeWorksOnNewDeadLettersAndTheCommandContinues(t *testing.T) {
-	onSetUps(t, func(r *rig) {
-		s := r.startRecorder()
-		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7"), event("3", "order-7")))
-		s.repairAfterDeadLetters(3)
-		require.ElementsMatch(r, []byte("123"), []byte(r.runAndWantExit(0, r.command(recipeProgram, "list"))))
-		r.runAndWantExit(0, r.command(recipeProgram, "requeue", "2"))
-		require.Equal(r, "2", s.next().UUID)
-
-		require.Contains(r, r.runPoisonedCommand("requeue", "--all", "--yes", "--progress-group", r.group+"-requeue"), "Requeued 2")
-		require.Equal(r, "13", s.next().UUID+s.next().UUID)
-		require.Empty(r, r.runAndWantExit(0, r.command(recipeProgram, "list")))
-	})
-}
-
-// Earlier releases and Watermill's own publishers write such dead letters.
+// Watermill's own publishers write such dead letters, and poison queues can still hold some of this library's.
 func TestDeadLettersWithoutAKeyDoNotReturnAsOneEntity(t *testing.T) {
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
 		r.createTopics(r.topic, r.poisonTopic)
@@ -116,5 +101,19 @@ func TestReleasedCommandAndTodaysContinueEachOther(t *testing.T) {
 		r.runAndWantExit(0, r.command(released, "requeue", "--all", "--yes"))
 		require.Zero(r, r.requeueAll())
 		require.Equal(r, "1358", r.joinedUUIDs(r.topic))
+	})
+}
+
+// Today's dead letters also say where their record is, and that their handler keeps an order.
+func TestReleasedCommandRequeuesTheDeadLettersOfTodaysService(t *testing.T) {
+	released := releasedCommand(t)
+	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
+		s := r.startPartitioned()
+		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7")))
+		s.repairAfterDeadLetters(2)
+		require.Contains(r, r.runAndWantExit(0, r.command(released, "list")), "order-7")
+		r.runAndWantExit(0, r.command(released, "requeue", "--all", "--yes"))
+		require.Equal(r, "12", s.next().UUID+s.next().UUID)
+		require.Empty(r, r.list(r.poisonTopic))
 	})
 }

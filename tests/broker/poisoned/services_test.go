@@ -22,11 +22,11 @@ type recorder struct {
 	handled    chan *message.Message
 }
 
-func (r *rig) startRecorder() *recorder {
+func (r *rig) startRecorder(further ...message.HandlerMiddleware) *recorder {
 	s := &recorder{rig: r, handled: make(chan *message.Message, 100)}
 	r.createTopics(r.topic, r.poisonTopic)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddMiddleware(ownHandling(r, nil)...)
+	router.AddMiddleware(append(ownHandling(r, nil), further...)...)
 	router.AddConsumerHandler("reserve", r.topic, r.subscriber, func(msg *message.Message) error {
 		if !s.isRepaired.Load() {
 			return errBroken

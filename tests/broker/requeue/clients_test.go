@@ -105,7 +105,9 @@ func (s *site) onKafka() []string {
 	addresses := strings.Split(services.Value(s, services.Kafka), ",")
 	admin := brokers.Open(sarama.NewClusterAdmin(addresses, sarama.NewConfig()))(s)
 	for _, topic := range s.topics() {
-		require.NoError(s, admin.CreateTopic(topic, &sarama.TopicDetail{NumPartitions: shards, ReplicationFactor: 1}, false))
+		require.NoError(s, admin.CreateTopic(topic, &sarama.TopicDetail{
+			NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"retention.ms": new("-1")},
+		}, false))
 		s.Cleanup(func() { assert.NoError(s, admin.DeleteTopic(topic)) })
 		brokers.AwaitLeaders(s, addresses, topic)
 	}

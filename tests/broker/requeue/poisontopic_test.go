@@ -29,7 +29,7 @@ func TestKafkaPoisonTopicMayHaveOnePartitionAndItsRetentionIsLogged(t *testing.T
 			admin := brokers.Open(sarama.NewClusterAdmin(strings.Split(hosts, ","), sarama.NewConfig()))(t)
 			require.NoError(t, admin.CreateTopic(topic, &sarama.TopicDetail{
 				NumPartitions: 1, ReplicationFactor: 1,
-				ConfigEntries: map[string]*string{"retention.ms": new("86400000"), "cleanup.policy": new("compact,delete")},
+				ConfigEntries: map[string]*string{"retention.ms": new("86400000")},
 			}, false))
 			t.Cleanup(func() { assert.NoError(t, admin.DeleteTopic(topic)) })
 			brokers.AwaitLeaders(t, strings.Split(hosts, ","), topic)
@@ -43,7 +43,6 @@ func TestKafkaPoisonTopicMayHaveOnePartitionAndItsRetentionIsLogged(t *testing.T
 				testdb.Must(middleware.NewFailureHandling(a.Store, publisher, subscriber, topic))(t)
 			}
 			require.Equal(t, 1, strings.Count(a.Log(), "retention.ms=86400000"))
-			require.Contains(t, a.Log(), "set cleanup.policy=delete")
 
 			letter := app.Event("order", 1)
 			letter.Metadata[envelope.PoisonedReason], letter.Metadata[envelope.PoisonedTopic] = "failed", "orders"

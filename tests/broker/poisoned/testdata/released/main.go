@@ -1,4 +1,4 @@
-// This service is compiled against each release. Watermill's PoisonQueue takes its first three messages, and it ends.
+// This service is compiled against an earlier release. Watermill's PoisonQueue takes its first three messages, and it ends.
 package main
 
 import (
