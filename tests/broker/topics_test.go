@@ -245,24 +245,18 @@ func TestRunningConsumerReadsAnAddedPartitionAndWarns(t *testing.T) {
 	})
 }
 
-func TestWatermillClientsWarnWhereAddedPartitionsMoveEntitiesOrSkipRecords(t *testing.T) {
+func TestWatermillPublisherRefusesAddedPartitionsWhileItRunsAndWarnsAfterARestart(t *testing.T) {
 	t.Parallel()
 	topic := newSharedTopic(t, watermillClients)
 	topic.config.WatermillKafka = func(settings *sarama.Config) {
 		settings.Metadata.Full, settings.Metadata.RefreshFrequency = false, 200*time.Millisecond
-		settings.Consumer.Offsets.Initial = sarama.OffsetNewest
 	}
-	running, subscriber := topic.open()
+	running, _ := topic.open()
 	require.NoError(t, running.Publish(topic.name, event("a", "1")))
 	require.Empty(t, topic.log.Errors())
-	testdb.Must(subscriber.Subscribe(t.Context(), topic.name))(t)
-	app.Await(t, "the subscriber to join", func() bool { return subscriber.Ready(t.Context()) == nil })
 	topic.addPartition()
-	topic.awaitWarning("the first records of a new partition may be skipped")
-	require.NoError(t, subscriber.Close())
-	app.Await(t, "the running publisher to warn", func() bool {
-		require.NoError(t, running.Publish(topic.name, event("a", "2")))
-		return topic.hasLogged("this publisher moves entities")
+	app.Await(t, "the running publisher to refuse", func() bool {
+		return errors.Is(running.Publish(topic.name, event("a", "2")), ordering.ErrShards)
 	})
 
 	topic.config.Topics, topic.log = nil, logs.NewRecorder()
