@@ -258,7 +258,7 @@ func ExampleNoXA() {
 		log.Fatal(err)
 	}
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
-	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.Groups(50)))
+	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), middleware.Groups(50)))
 }
 
 // A new handler builds a read model from events that are older than the retention of keys.

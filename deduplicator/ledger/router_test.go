@@ -24,7 +24,7 @@ func (k *kit) route(handler message.NoPublishHandlerFunc) {
 	k.Helper()
 	broker := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, watermill.NopLogger{})
 	router := must(message.NewRouter(message.RouterConfig{}, watermill.NopLogger{}))(k)
-	router.AddPlugin(middleware.Deduplicate(k.store, deduplicator.FromUUID()))
+	router.AddPlugin(middleware.Deduplicate(k.store, deduplicator.FromUUID(), middleware.AnyOrder()))
 	router.AddConsumerHandler(billing, "orders", broker, handler)
 	routers.Run(k, router)
 	noError(k, broker.Publish("orders", message.NewMessage("order", []byte("{}"))))

@@ -89,7 +89,7 @@ func TestHistoryOfAHandlerThatNobodyRunsIsWarnedOf(t *testing.T) {
 			options = append(options, deduplicator.ReadHistory(handler, now))
 		}
 		store, router := open(t, db, options...), must(message.NewRouter(message.RouterConfig{}, logger))(t)
-		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.Handlers("list v2")))
+		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder(), middleware.Handlers("list v2")))
 		for _, handler := range []string{"list v2", "without the plugin"} {
 			subscriber := gochannel.NewGoChannel(gochannel.Config{}, nil)
 			router.AddConsumerHandler(handler, "orders", subscriber, func(*message.Message) error { return nil })
