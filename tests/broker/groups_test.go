@@ -82,28 +82,35 @@ func TestForGroupKeepsTheStaticMemberIDInEachGroup(t *testing.T) {
 	}
 }
 
-func TestTwoOpensInOneGroupAreWarnedOfOnlyWhileBothRead(t *testing.T) {
+func TestTwoOpensInOneGroupAreRefusedOnlyWhileBothRead(t *testing.T) {
 	t.Parallel()
 	onEachSubscriber(t, func(t *testing.T, s server) {
 		topic, group := newTopic(t, s.url, topicOptions{shards: 2, nameLength: 40})
 		store, log := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.PGX)))(t), logs.NewRecorder()
-		handleOne := func(handler string) (stop func()) {
-			publisher, subscriber := openClients(t, s, broker.Config{Group: group, Shards: 2})
-			router, isCalled := message.NewDefaultRouter(nil), new(atomic.Bool)
+		isRefused := func() bool { return strings.Contains(fmt.Sprint(log.Errors()), "also reads") }
+		// runs starts a handler, and publishes until that is called or refused.
+		runs := func(handler string) (isCalled bool, stop func()) {
+			// A handler without keys would wait anyway, because it seems to have been renamed.
+			testdb.Exec(t, store.DB(), "UPDATE processed_messages SET consumer_name = $1", handler)
+			publisher, subscriber := openClients(t, s, broker.Config{Group: group, Shards: 2, CloseTimeout: time.Second})
+			router, called := message.NewDefaultRouter(nil), new(atomic.Bool)
 			router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.Logger(log)))(t))
-			router.AddConsumerHandler(handler, topic, subscriber, func(*message.Message) error { isCalled.Store(true); return nil })
+			router.AddConsumerHandler(handler, topic, subscriber, func(*message.Message) error { called.Store(true); return nil })
 			stop = routers.Run(t, router)
-			for i := 0; !isCalled.Load(); i++ {
-				require.Less(t, i, 1200, "%s gets no shard", handler)
+			for i := 0; !called.Load() && !isRefused(); i++ {
+				require.Less(t, i, 600, "%s gets no shard: %v", handler, log.Errors())
 				require.NoError(t, publisher.Publish(topic, event(fmt.Sprint(i), fmt.Sprint(handler, i))))
 				time.Sleep(100 * time.Millisecond)
 			}
-			return stop
+			return called.Load(), stop
 		}
-		handleOne("retired")()
-		handleOne("stock")
-		require.NotContains(t, fmt.Sprint(log.Errors()), "also reads")
-		handleOne("bonus")
-		require.Equal(t, 1, strings.Count(fmt.Sprint(log.Errors()), `the handler "stock" also reads`))
+		_, stop := runs("retired")
+		stop()
+		isCalled, _ := runs("stock")
+		require.True(t, isCalled)
+		require.False(t, isRefused())
+		isCalled, _ = runs("bonus")
+		require.False(t, isCalled)
+		require.True(t, isRefused())
 	})
 }

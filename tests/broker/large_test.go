@@ -40,13 +40,13 @@ func kafkaAdmin(t *testing.T) sarama.ClusterAdmin {
 	return brokers.Open(sarama.NewClusterAdmin(strings.Split(services.Value(t, services.Kafka), ","), nil))(t)
 }
 
-// createKafkaTopic creates a topic of one partition with that max.message.bytes.
+// createKafkaTopic creates a topic of one partition with that max.message.bytes. It can be a poison topic.
 func createKafkaTopic(t *testing.T, topic string, maxBytes int) {
 	t.Helper()
 	hosts := services.Value(t, services.Kafka)
 	require.NoError(t, kafkaAdmin(t).CreateTopic(topic, &sarama.TopicDetail{
 		NumPartitions: 1, ReplicationFactor: 1,
-		ConfigEntries: map[string]*string{"max.message.bytes": new(strconv.Itoa(maxBytes))},
+		ConfigEntries: map[string]*string{"max.message.bytes": new(strconv.Itoa(maxBytes)), "retention.ms": new("-1")},
 	}, false))
 	t.Cleanup(func() { deleteKafkaTopics(t, hosts, topic) })
 	brokers.AwaitLeaders(t, strings.Split(hosts, ","), topic)
@@ -81,7 +81,8 @@ func TestLargeKafkaEventsArePoisonedAndRequeued(t *testing.T) {
 		isRepaired.Store(true)
 		config := broker.Config{Group: svc.setUp.broker.Group, WatermillClients: watermill}
 		queue := testdb.Must(broker.NewPoisonQueue(s.url, config, svc.topic+".poison", broker.PoisonOptions{}))(t)
-		require.Equal(t, len(large), testdb.Must(queue.Requeue(t.Context(), nil, broker.RepairOptions{AllGroups: true}))(t))
+		options := broker.RepairOptions{AllGroups: true, AnyOrder: true} // These entities have no later events.
+		require.Equal(t, len(large), testdb.Must(queue.Requeue(t.Context(), nil, options))(t))
 		testdb.Await(t, svc.db, svc.published, "SELECT COUNT(*) FROM effects")
 	})
 }

@@ -120,7 +120,7 @@ func (t *trial) run(poisoned string) {
 	require.Empty(t, t.sample("SELECT effect FROM effects JOIN faults USING (effect)"), "effects of failed attempts")
 
 	testdb.Exec(t, t.db, "DELETE FROM faults")
-	require.NoError(t, t.requeueAll(poisoned))
+	require.NoError(t, t.requeueAll(poisoned, "--any-order"))
 	t.sendRound(lastRound, once)
 	t.awaitEffects(t.effectsUpTo(lastRound)...)
 	t.awaitNone("held messages", "SELECT reason FROM held_messages")

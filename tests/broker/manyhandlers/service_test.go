@@ -157,7 +157,7 @@ func protect(
 	publisher message.Publisher, subscriber message.Subscriber, poisonTopic string, handled, ignored map[string][]string,
 ) {
 	waiting := []string{"warehouse-shipments"} // the handlers or event groups that wait
-	router.AddPlugin(middleware.Deduplicate(store, messageID, middleware.Handlers(waiting...),
+	router.AddPlugin(middleware.Deduplicate(store, messageID, middleware.Handlers(waiting...), middleware.AnyOrder(),
 		middleware.Concurrency(16), middleware.Retry(middleware.RetryPolicy{MaxBackoff: 10 * time.Second})))
 
 	others := middleware.ExceptHandlers(waiting...)
