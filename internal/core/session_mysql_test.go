@@ -334,3 +334,22 @@ func TestNoFaultLeavesAChangedSessionInThePool(t *testing.T) {
 		})
 	}
 }
+
+// Without these three, a message takes BEGIN, the claim, the handler's statement and COMMIT.
+func TestSafetyOnMySQLTakesThreeStatementsAtAnyLevel(t *testing.T) {
+	t.Parallel()
+	for _, level := range []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelRepeatableRead} {
+		var requests atomic.Int64
+		network := &proxy{before: func(string) bool { requests.Add(1); return true }}
+		db := network.inFrontOf(t, testdb.Create(t, testdb.MySQL).AtServersLevel(t)).Open(t)
+		store := core.StoreOf(open(t, db, deduplicator.Isolation(level)))
+		db.SetMaxOpenConns(1)
+		for _, key := range []string{"prepares the statements", "counts"} {
+			requests.Store(0)
+			must(store.Process(t.Context(), waiting(key), func(ctx context.Context, _ *core.Tx) error {
+				return statements("DO 0")(ctx)
+			}))(t)
+		}
+		require.EqualValues(t, 4+3, requests.Load(), level)
+	}
+}

@@ -47,7 +47,7 @@ type Product struct {
 	ClusterVersion string     // Citus only.
 }
 
-// ProductOf returns the engine of db. It is a function because the methods of [Database] are public API.
+// ProductOf returns the engine of db.
 func ProductOf(db *Database) Product { return db.product }
 
 // IsCitus reports whether the database has the Citus extension, wherever the store's tables are. An operator can

@@ -148,7 +148,8 @@ func (g mysqlGroup) testLaggingPrimary(t *testing.T) {
 // runKeepOrder starts an instance whose handler fails on an entity's first event for as long as failing is set.
 func runKeepOrder(t *testing.T, db *sql.DB, failing *atomic.Bool) *aheadtest.Broker {
 	broker, router := aheadtest.New(1), message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddPlugin(middleware.Deduplicate(must(deduplicator.Open(t.Context(), db))(t), app.Key, middleware.KeepOrder(app.Entity)))
+	store := must(deduplicator.Open(t.Context(), db, deduplicator.Isolation(sql.LevelReadCommitted)))(t)
+	router.AddPlugin(middleware.Deduplicate(store, app.Key, middleware.KeepOrder(app.Entity)))
 	router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
 		number := msg.Metadata.Get("number")
 		if number == "1" && failing.Load() {

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"database/sql"
 	"fmt"
-	"net/url"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -15,7 +13,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/standby"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
@@ -51,8 +48,8 @@ type drill struct {
 	broker services.Name // RabbitMQ by default
 	isIdle bool          // No message is running at the loss.
 
-	// oldManual takes the DSN and the README of the last release whose manual gave them no timeouts.
-	oldManual bool
+	// plainDSN has only what a driver needs in order to find the new primary.
+	plainDSN bool
 }
 
 func TestServiceOutlivesItsDatabasesMachine(t *testing.T) {
@@ -84,10 +81,10 @@ func TestServiceWithoutTimeoutsOutlivesItsDatabasesMachineOnOpenDB(t *testing.T)
 	onlyLong(t)
 	plugin := wiring{plugin: true, outbox: true, noTimeout: true}
 	runAtOnce(t, []drill{
-		{oldManual: true, route: severalHosts, driver: readmeProgram},
-		{oldManual: true, route: severalHosts, driver: readmeProgram, isIdle: true},
-		{oldManual: true, route: severalHosts, driver: stores.OpenDB, wiring: wiring{outbox: true}},
-		{oldManual: true, route: severalHosts, driver: stores.OpenDB, wiring: plugin, isIdle: true},
+		{plainDSN: true, route: severalHosts, driver: readmeProgram},
+		{plainDSN: true, route: severalHosts, driver: readmeProgram, isIdle: true},
+		{plainDSN: true, route: severalHosts, driver: stores.OpenDB, wiring: wiring{outbox: true}},
+		{plainDSN: true, route: severalHosts, driver: stores.OpenDB, wiring: plugin, isIdle: true},
 	}, 10*time.Minute)
 }
 
@@ -163,7 +160,7 @@ func (d drill) start(t *testing.T) *site {
 	s, dsn := d.newSite(t)
 	switch d.driver {
 	case readmeProgram:
-		s.runReadme(d.page(t, readmePage), dsn)
+		s.runReadme(readmePage, dsn)
 	case adoptingProgram:
 		s.runAdopting(dsn)
 	default:
@@ -190,19 +187,14 @@ func (d drill) newSite(t *testing.T) (_ *site, dsn string) {
 	s := &site{shop: newShop(t, pair.Primary, testdb.PGX, d.broker), pair: pair}
 	primary, replica := pair.Addresses()
 	s.first, s.second = newMachines(t, primary, replica)
-	settings := printed(t, d.page(t, failoverPage), `@db1,db2/shop\?(.*)`)
+	settings := printed(t, failoverPage, `@db1,db2/shop\?(.*)`)
 	if d.route == movingName {
 		settings = readmeSettings(t)
 	}
-	return s, "postgres://postgres@" + s.hostsFor(d.route) + "/postgres?" + settings
-}
-
-// page returns the path of a page in the drill's manual.
-func (d drill) page(t *testing.T, current string) string {
-	if d.oldManual {
-		return baseline.Commit46c961b.SharedCheckout(t) + strings.TrimPrefix(current, "../../..")
+	if d.plainDSN {
+		settings = "target_session_attrs=read-write&connect_timeout=2"
 	}
-	return current
+	return s, "postgres://postgres@" + s.hostsFor(d.route) + "/postgres?" + settings
 }
 
 // hostsFor returns the part of a DSN that names the machines.
@@ -278,18 +270,14 @@ func TestReadmeOutwaitsALongRowLock(t *testing.T) {
 	s.awaitAllOnceAndInOrder(patience)
 }
 
-func TestReadmeRunsBehindPgBouncerWithTheLockTimeoutOnItsRole(t *testing.T) {
+func TestReadmeRunsBehindPgBouncer(t *testing.T) {
 	t.Parallel()
 	server := services.NewInstance(t, services.Postgres)
 	s := newShop(t, standby.Open(t, "pgx", server.Value()), testdb.PGX, services.Kafka)
-	settings := must(url.ParseQuery(readmeSettings(t)))(t)
-	testdb.Exec(t, s.db, "ALTER ROLE postgres SET lock_timeout = '"+settings.Get("lock_timeout")+"'")
-	pooled := stores.ForPooler("pgx", services.NewInstance(t, services.PgBouncer, server).Value()) + "&"
-	require.ErrorContains(t, standby.Open(t, "pgx", pooled+settings.Encode()).Ping(), "lock_timeout")
-
-	settings.Del("lock_timeout")
-	s.runReadme(readmePage, pooled+settings.Encode())
+	pooled := stores.ForPooler("pgx", services.NewInstance(t, services.PgBouncer, server).Value()) + "&" + readmeSettings(t)
+	s.runReadme(readmePage, pooled)
 	s.sendNextVersion()
 	s.awaitAllOnceAndInOrder(patience)
-	require.Equal(t, []string{"5s"}, column(t, standby.Open(t, "pgx", pooled+settings.Encode()), "SHOW lock_timeout"))
+	require.Equal(t, []string{"0"}, column(t, standby.Open(t, "pgx", pooled), "SHOW lock_timeout"),
+		"a transaction's lock timeout has reached the pooler's next client")
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
-// readmeMode has the README's middlewares instead of the plugin. Its options are those of the partitioning.
+// readmeMode has the README's middlewares instead of the plugin.
 const readmeMode = "readme"
 
 // addMiddlewares adds the README's set-up, with an outbox for the returned messages.
@@ -27,7 +27,7 @@ func (s *service) addMiddlewares(
 	router.AddMiddleware(must(middleware.NewFailureHandling(store, repairer{broker}, broker, "events.poison", retry, logger))(s.t))
 	router.AddMiddleware(users...)
 	router.AddMiddleware(
-		must(middleware.NewPartitioning(ordering.FromMetadata("entity"), append(modes[readmeMode], logger)...))(s.t),
+		must(middleware.NewPartitioning(ordering.FromMetadata("entity"), middleware.Concurrency(2*shards), logger))(s.t),
 		must(middleware.NewDeduplication(store, deduplicator.FromUUID(), middleware.Outbox(outbox), logger))(s.t),
 	)
 }

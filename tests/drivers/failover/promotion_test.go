@@ -40,11 +40,11 @@ const (
 )
 
 var modes = map[string][]middleware.PluginOption{
-	"single":      nil,
+	"single":      {middleware.AnyOrder()},
 	"groups":      {middleware.Groups(10), middleware.KeepOrder(ordering.FromMetadata("entity"))},
-	"concurrency": {middleware.Concurrency(4)},
+	"concurrency": {middleware.Concurrency(4), middleware.AnyOrder()},
 	"chained":     {middleware.ChainTransactions(), middleware.KeepOrder(ordering.FromMetadata("entity"))},
-	readmeMode:    {middleware.Concurrency(2 * shards)},
+	readmeMode:    nil,
 }
 
 // path is how a service reaches the servers.
