@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -237,9 +238,9 @@ func TestConcurrencyWarnsOfWhatTheQueueLacks(t *testing.T) {
 	})
 }
 
-func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
+func TestKeepOrderRefusesASecondInstanceOnASharedQueue(t *testing.T) {
 	t.Parallel()
-	const warning = "KeepOrder cannot keep the order"
+	const refusal = "KeepOrder cannot keep the order"
 	for name, open := range map[string]func(s *service, config stock.Config) message.Subscriber{
 		"WatermillSubscriber": func(s *service, config stock.Config) message.Subscriber {
 			return s.watermillSubscriber(config)
@@ -268,10 +269,16 @@ func TestKeepOrderWarnsOfTwoInstancesOnASharedQueue(t *testing.T) {
 					run("single active", single, middleware.KeepOrder(byEntity))
 				}
 
-				for range 2 {
-					s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
-				}
-				s.awaitWarning(warning)
+				stop := s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
+				second := s.router(middleware.KeepOrder(byEntity))
+				second.AddConsumerHandler("stock", s.topic, open(s, shared), ignore)
+				ctx, cancel := context.WithTimeout(s.Context(), wait.Limit())
+				defer cancel()
+				require.ErrorContains(s, second.Run(ctx), refusal)
+
+				// As the refusal advises, an instance may follow one that has stopped.
+				stop()
+				s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
 				require.NotContains(s, errorsOf(correct.log), "consumer")
 			})
 		})
@@ -312,5 +319,17 @@ func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
 		s.eventually(s.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
 		time.Sleep(2 * handlerTimeout)
 		require.NotContains(s, fmt.Sprint(s.log.Errors()), "takes too long")
+	})
+}
+
+func TestPluginRefusesTwoHandlersOnOneQueueOfWatermillsSubscriber(t *testing.T) {
+	onService(t, func(s *service) {
+		config := s.declareWithWatermill(s.watermillConfig(nil))
+		subscriber, router := brokers.Open(stock.NewSubscriber(config, watermill.NopLogger{}))(s), s.router()
+		router.AddConsumerHandler("stock", s.topic, subscriber, ignore)
+		router.AddConsumerHandler("mail", s.topic, subscriber, ignore)
+		ctx, cancel := context.WithTimeout(s.Context(), wait.Limit())
+		defer cancel()
+		require.ErrorContains(s, router.Run(ctx), "it would share one queue with the handler")
 	})
 }

@@ -120,7 +120,7 @@ func TestDelayOfAnUnprotectedHandlerGetsAWarning(t *testing.T) {
 			s := start(t, testdb.Create(t, testdb.PGX), (*service).consumeOrders, func(s *service) {
 				s.router.AddHandler("schedule", "in", s.newSubscriber(), "orders", s.newPublisher(), delaying(c.delay))
 				for _, options := range c.plugins {
-					s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), options...))
+					s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), append(options, middleware.AnyOrder())...))
 				}
 			})
 			s.publish("in", "1")

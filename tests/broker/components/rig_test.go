@@ -45,8 +45,10 @@ type service struct {
 }
 
 var modes = map[string]func(*service){
-	"plugin": func(s *service) { s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID())) },
-	"plain":  (*service).deduplicate,
+	"plugin": func(s *service) {
+		s.router.AddPlugin(middleware.Deduplicate(s.store, deduplicator.FromUUID(), middleware.AnyOrder()))
+	},
+	"plain": (*service).deduplicate,
 	"failure handling": func(s *service) {
 		// The broken message is still being retried when its process stops.
 		patient := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 100})
