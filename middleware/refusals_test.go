@@ -251,6 +251,20 @@ func TestOutputsThatAMiddlewareDropsAreNotPublished(t *testing.T) {
 	}
 }
 
+func TestOutputsSurviveAMiddlewaresPanicThatAnotherOneSwallows(t *testing.T) {
+	t.Parallel()
+	r, out := sqliteRig(t), &topic{}
+	r.router.AddMiddleware(hidesFailures, func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			_, err := next(msg)
+			panic(fmt.Sprint("the audit log is down: ", err))
+		}
+	})
+	r.answer(out, confirm)
+	r.publish("orders", event("1"))
+	out.await(t, 1)
+}
+
 func TestHandlersThatShareAConsumerGroupBothWait(t *testing.T) {
 	t.Parallel()
 	type source struct {

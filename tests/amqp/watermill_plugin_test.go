@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	stock "github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	amqp "github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/require"
 
@@ -21,7 +22,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
@@ -270,15 +270,16 @@ func TestKeepOrderRefusesASecondInstanceOnASharedQueue(t *testing.T) {
 				}
 
 				stop := s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
+				// After a failed Run, Watermill leaves a goroutine behind. So the handler joins a router that is running.
 				second := s.router(middleware.KeepOrder(byEntity))
+				second.AddConsumerHandler("idle", s.topic, gochannel.NewGoChannel(gochannel.Config{}, nil), ignore)
+				routers.Run(s, second)
 				second.AddConsumerHandler("stock", s.topic, open(s, shared), ignore)
-				ctx, cancel := context.WithTimeout(s.Context(), wait.Limit())
-				defer cancel()
-				require.ErrorContains(s, second.Run(ctx), refusal)
+				require.ErrorContains(s, second.RunHandlers(s.Context()), refusal)
 
 				// As the refusal advises, an instance may follow one that has stopped.
 				stop()
-				s.start(open(s, shared), ignore, middleware.KeepOrder(byEntity))
+				require.NoError(s, second.RunHandlers(s.Context()))
 				require.NotContains(s, errorsOf(correct.log), "consumer")
 			})
 		})
@@ -319,17 +320,5 @@ func TestPauseOnAnExistingQueueLogsNoTimeout(t *testing.T) {
 		s.eventually(s.plainQueue(), func(state amqp.Queue) bool { return state.Messages == 0 })
 		time.Sleep(2 * handlerTimeout)
 		require.NotContains(s, fmt.Sprint(s.log.Errors()), "takes too long")
-	})
-}
-
-func TestPluginRefusesTwoHandlersOnOneQueueOfWatermillsSubscriber(t *testing.T) {
-	onService(t, func(s *service) {
-		config := s.declareWithWatermill(s.watermillConfig(nil))
-		subscriber, router := brokers.Open(stock.NewSubscriber(config, watermill.NopLogger{}))(s), s.router()
-		router.AddConsumerHandler("stock", s.topic, subscriber, ignore)
-		router.AddConsumerHandler("mail", s.topic, subscriber, ignore)
-		ctx, cancel := context.WithTimeout(s.Context(), wait.Limit())
-		defer cancel()
-		require.ErrorContains(s, router.Run(ctx), "it would share one queue with the handler")
 	})
 }

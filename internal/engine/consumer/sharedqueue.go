@@ -37,18 +37,37 @@ func (c *consumer) keepsOrderOnSharedQueue() bool {
 	return c.needsBrokersOrder() && (c.traits.sharedQueue || obstacle != nil && obstacle.Shared)
 }
 
-// subscribeAlone subscribes, and checks for another instance as soon as the queue is known to be shared. After an error,
-// the caller must cancel ctx.
-func (c *consumer) subscribeAlone(ctx context.Context, topic string) (<-chan *message.Message, error) {
-	ctx = c.withReader(ctx)
+// subscribeAlone subscribes, and checks for another instance as soon as the queue is known to be shared.
+func (c *consumer) subscribeAlone(ctx context.Context, topic string) (_ <-chan *message.Message, err error) {
+	ctx, unsubscribe := context.WithCancel(c.withReader(ctx))
+	var incoming <-chan *message.Message
+	defer func() {
+		if err != nil {
+			unsubscribe()
+			c.handBack(incoming)
+		}
+	}()
 	if err := c.refuseSecondInstance(ctx); err != nil {
 		return nil, err
 	}
-	incoming, err := c.inner.Subscribe(ctx, topic)
-	if err == nil && !c.traits.sharedQueue {
+	if incoming, err = c.inner.Subscribe(ctx, topic); err == nil && !c.traits.sharedQueue {
 		err = c.refuseSecondInstance(ctx)
 	}
 	return incoming, err
+}
+
+// handBack waits for the end of a cancelled subscription that has no event loop. Incoming may be nil.
+func (c *consumer) handBack(incoming <-chan *message.Message) {
+	for incoming != nil {
+		select {
+		case c.idle <- struct{}{}:
+		case msg, isOpen := <-incoming:
+			if !isOpen {
+				return
+			}
+			msg.Nack()
+		}
+	}
 }
 
 // refuseSecondInstance returns an error if this instance would take an entity's events away from a running one. An
