@@ -59,6 +59,7 @@ func TestDashboardShowsWhatIsWrong(t *testing.T) {
 	shop, plugin := newSite(t, sharedKafka(t), ownClient, d.monitor), newSite(t, sharedRabbitMQ(t), underPlugin, d.monitor)
 	api := newSite(t, sharedRabbitMQ(t), ownClient, d.monitor)
 	cutOffAPI := cutOffOutbox(api)
+	retains(7 * 24 * time.Hour)(shop) // By default, no dead letter expires, and one panel has nothing to show.
 	shop.start()
 	plugin.start()
 	duplicate := newEvent(stock.Order{})
