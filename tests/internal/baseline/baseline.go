@@ -1,4 +1,4 @@
-// Package baseline gives tests the source of the releases that the module stays compatible with.
+// Package baseline gives tests the source of the last release, and of those whose stored data must still open.
 package baseline
 
 import (
@@ -9,13 +9,10 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 )
 
 // Release is a released commit.
@@ -34,64 +31,6 @@ const (
 	Format5 Release = "f7e8cf0"
 )
 
-// The later releases store format 5 too.
-const (
-	Commit51db3e4 Release = "51db3e4"
-	Commit31e430e Release = "31e430e"
-	Commit3d541e2 Release = "3d541e2"
-	Commit25ff907 Release = "25ff907"
-	CommitFf556d3 Release = "ff556d3"
-	CommitFf6a661 Release = "ff6a661d"
-	CommitF72175e Release = "f72175ec"
-	Commit44a8dc1 Release = "44a8dc11"
-	CommitA427951 Release = "a4279517"
-	Commit77c5640 Release = "77c56409"
-	CommitFdfb604 Release = "fdfb6047"
-	Commit8a4e8f7 Release = "8a4e8f7c"
-	Commit46c961b Release = "46c961b3"
-	Commit7f1f21c Release = "7f1f21cc"
-	CommitC5208fb Release = "c5208fba"
-	Commit2fe3179 Release = "2fe31791"
-	Commit37cc194 Release = "37cc1940"
-)
-
-var releases = []Release{
-	Format2, Format3, Format4, Format5,
-	Commit51db3e4, Commit31e430e, Commit3d541e2, Commit25ff907, CommitFf556d3, CommitFf6a661, CommitF72175e,
-	Commit44a8dc1, CommitA427951, Commit77c5640, CommitFdfb604, Commit8a4e8f7, Commit46c961b, Commit7f1f21c,
-	CommitC5208fb, Commit2fe3179, Commit37cc194, Last,
-}
-
-// AtLeast reports whether r is the other release or a later one.
-func (r Release) AtLeast(other Release) bool {
-	return slices.Index(releases, r) >= slices.Index(releases, other)
-}
-
-// Latest returns the last n releases, the oldest first.
-func Latest(n int) []Release { return slices.Clone(releases[len(releases)-n:]) }
-
-// Each runs test as a parallel subtest for every release.
-func Each(t *testing.T, test func(t *testing.T, release Release)) {
-	for _, release := range releases {
-		t.Run(string(release), func(t *testing.T) {
-			t.Parallel()
-			test(t, release)
-		})
-	}
-}
-
-// EachSelected is [Each] for tests that must build a release, which takes long. Only the long form takes every release.
-// The short form takes the first release of each format, and the last two releases.
-func EachSelected(t *testing.T, test func(t *testing.T, release Release)) {
-	short := append(Latest(2), Format2, Format3, Format4, Format5)
-	Each(t, func(t *testing.T, release Release) {
-		if !need.Long() && !slices.Contains(short, release) {
-			t.Skip("only the long form takes this release: set TEST_LONG=1")
-		}
-		test(t, release)
-	})
-}
-
 // Checkout extracts the release into a temporary directory, which the test may change.
 func (r Release) Checkout(t testing.TB) (dir string) {
 	t.Helper()
@@ -106,7 +45,7 @@ func (r Release) SharedCheckout(t testing.TB) (dir string) {
 	t.Helper()
 	cache, err := os.UserCacheDir()
 	require.NoError(t, err)
-	commit := bytes.TrimSpace(r.git(t, "rev-parse")) // A suite's variable can also name a branch, which moves.
+	commit := bytes.TrimSpace(r.git(t, "rev-parse"))
 	dir = filepath.Join(cache, "watermill-idempotent", "releases", string(commit))
 	if _, err := os.Stat(dir); err == nil {
 		return dir
