@@ -99,7 +99,7 @@ func scenarios() map[string]scenario {
 		"middleware permanent": {middleware: returning(middleware.Permanent(boom)), reason: permanent, text: "boom", blocks: true},
 		"early ack":            {middleware: acks, handle: returning(boom), reason: failed, text: "boom", blocks: true},
 
-		"stale":            {prepare: setsMetadata("version", "1")},
+		"stale":            {prepare: setsMetadata("version", "0")},
 		"stale by handler": {handle: returning(ordering.ErrStale)},
 		"invalid version":  {prepare: setsMetadata("version", "x"), reason: permanent, blocks: true},
 		"version not JSON": {prepare: setsMetadata("version", "json"), reason: failed, blocks: true},
