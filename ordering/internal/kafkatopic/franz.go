@@ -30,8 +30,11 @@ func (f Franz) Describe(ctx context.Context, topic string) (kmsg.MetadataRespons
 
 // The protocol's timestamps for the two ends of a partition, and its isolation levels.
 const (
-	Earliest, Latest               = -2, -1
-	ReadUncommitted, ReadCommitted = 0, 1
+	Earliest = -2
+	Latest   = -1
+
+	ReadUncommitted = 0
+	ReadCommitted   = 1
 )
 
 // Offsets returns each partition's offset at a timestamp. With an error, it returns those of the leaders that responded.
