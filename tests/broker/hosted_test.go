@@ -44,6 +44,7 @@ func failedOrder(entity, id string, payload []byte) *message.Message {
 	msg := event(entity, id)
 	msg.Payload = payload
 	msg.Metadata[envelope.PoisonedReason], msg.Metadata[envelope.PoisonedTopic] = "failed", "orders"
+	msg.Metadata[envelope.PoisonedSubscriber] = envelope.Origin{Group: "stock"}.Field("broker.Subscriber")
 	return msg
 }
 
