@@ -112,7 +112,9 @@ func (k *outgoingKind) serveExport(c *console, w http.ResponseWriter, r *http.Re
 // planFrom plans a form's action on the messages that the operator has picked. A form without picks and without the
 // field "scope" selects all messages with its UUID. If mayTakeAll is set, the scope "all" selects all messages that match
 // the filter.
-func (k *outgoingKind) planFrom(ctx context.Context, db *sqldb.Database, form url.Values, mayTakeAll bool) (outgoingPlan, error) {
+func (k *outgoingKind) planFrom(
+	ctx context.Context, db *sqldb.Database, form url.Values, mayTakeAll bool,
+) (outgoingPlan, error) {
 	filter, scope, picks := k.filterFrom(form), form.Get("scope"), form["pick"]
 	if form.Has("only") { // The button in a message's row has sent the form.
 		scope, picks = "picked", form["only"]

@@ -52,7 +52,8 @@ func correct(ctx context.Context, store *deduplicator.Store, f Filter, by author
 		return err
 	}
 	original := c.Original.Held
-	summary := fmt.Sprintf("%s, key %s: %d replaces %d", line(original.Handler), escaped(original.Key), c.conflict.ID, original.ID)
+	summary := fmt.Sprintf("%s, key %s: %d replaces %d",
+		line(original.Handler), escaped(original.Key), c.conflict.ID, original.ID)
 	err = core.StoreOf(store).Held().Replace(ctx, Correct.entry(by, summary, c.conflict.audited()), c.Replacement)
 	if errors.Is(err, heldstore.ErrChanged) {
 		return errCorrectionChanged

@@ -110,7 +110,8 @@ func (f outgoingFilter) explain(ctx context.Context, db *sqldb.Database, numbers
 		case f.Stuck && !o.IsStuck && !f.Kind.IsScheduled:
 			why = "has not failed: it is new, or queued behind a failed one"
 		}
-		all = append(all, omission{id: number, label: outgoingLabel(o.audited()), why: fmt.Sprint(f.Kind.Noun, " ", number, " ", why)})
+		why = fmt.Sprint(f.Kind.Noun, " ", number, " ", why)
+		all = append(all, omission{id: number, label: outgoingLabel(o.audited()), why: why})
 	}
 	return all, err
 }
@@ -185,7 +186,9 @@ func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, by author) 
 
 // change changes messages, of which the first ones are named. Each of those gets a statement of its own, because a
 // statement tells only how many rows it has found, and the audit log must not name a message that was published instead.
-func (p outgoingPlan) change(ctx context.Context, tx audit.Tx, part []outbox.Identity, named []audit.Message) (done result, _ error) {
+func (p outgoingPlan) change(
+	ctx context.Context, tx audit.Tx, part []outbox.Identity, named []audit.Message,
+) (done result, _ error) {
 	changeAll := map[Action]func(context.Context, audit.Tx, []outbox.Identity) (int, error){
 		Retry: outbox.RetryAll, Skip: outbox.SkipAll, cancelScheduled: outbox.CancelAll,
 	}[p.Action]
@@ -223,7 +226,8 @@ func outputNumber(s string) (int64, error) {
 // ChangeOutput acts on an output whose publish has failed. [Retry] ends its backoff. [Skip] deletes it unpublished: the
 // writes of the handler that stored it stay committed, and its entity's later outputs are then published.
 func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
-	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, author{person: person, note: note})
+	by := author{person: person, note: note}
+	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, by)
 }
 
 // changeOutput is [ChangeOutput] that also checks when the output was stored, unless output.Stamp is 0.

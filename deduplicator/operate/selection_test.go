@@ -120,7 +120,8 @@ func TestMessageInFlightIsNamedAndFailsTheCommand(t *testing.T) {
 	const named = "order1, event 1: message 2 was in flight"
 	skip := []string{"skip", "--handler", "stock", "--note", "why", "--as", "ann", "--yes", "--json"}
 	r.held(skip...).wantExit(exitFailed, named, `"changed":1,"left_alone":1`)
-	v.post("do", v.confirmationOf("preview", v.tickAll("held", "skip"), "Skip 1"), wantPage{status: http.StatusConflict, text: named})
+	confirmation := v.confirmationOf("preview", v.tickAll("held", "skip"), "Skip 1")
+	v.post("do", confirmation, wantPage{status: http.StatusConflict, text: named})
 	r.held("retry", "2", "--as", "ann").wantSuccess(named)
 
 	noError(t, attempt.Rollback())
@@ -168,7 +169,8 @@ func TestOutputsSkipTakesExactlyTheExport(t *testing.T) {
 		file := filepath.Join(r.TempDir(), "odrers.jsonl")
 		skip := func(content string, more ...string) commandResult {
 			noError(r, os.WriteFile(file, []byte(content), 0o600))
-			return r.held(append([]string{"outputs", "skip", "--from-export", file, "--note", "why", "--as", "ann", "--yes"}, more...)...)
+			line := []string{"outputs", "skip", "--from-export", file, "--note", "why", "--as", "ann", "--yes"}
+			return r.held(append(line, more...)...)
 		}
 		r.refuse("odrers", "no such topic", 2, 3, 4)
 		export := r.held("outputs", "export", "--topic", "odrers").wantSuccess()
@@ -291,7 +293,9 @@ func TestPreviewHasAnAddressAndLeadsBackToItsList(t *testing.T) {
 	r := onSQLite(t)
 	v := r.mount(operate.Act)
 	r.holdOrders("a long name, such as that of a tenant and an order ", 101, deduplicator.Permanent)
-	for list, title := range map[string]string{"held?after=100&handler=stock": "Skip 1 message?", "held?reason=permanent": "Skip 100"} {
+	for list, title := range map[string]string{
+		"held?after=100&handler=stock": "Skip 1 message?", "held?reason=permanent": "Skip 100",
+	} {
 		answer, preview := v.open("preview", v.tickAll(list, "skip"))
 		assert.Equal(t, list, linkTo(t, preview, "Cancel"))
 		assert.Equal(t, http.MethodGet, answer.Request.Method)

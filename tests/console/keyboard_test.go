@@ -51,7 +51,9 @@ func (p *tab) doubleClick(selector string, between func()) {
 	p.run("document.querySelector(`"+selector+"`).getBoundingClientRect().toJSON()", &at)
 	click := func(count int) {
 		for _, event := range []string{"mousePressed", "mouseReleased"} {
-			p.call("Input.dispatchMouseEvent", fields{"type": event, "x": at.X + 9, "y": at.Y + 9, "button": "left", "clickCount": count})
+			p.call("Input.dispatchMouseEvent", fields{
+				"type": event, "x": at.X + 9, "y": at.Y + 9, "button": "left", "clickCount": count,
+			})
 		}
 	}
 	click(1)

@@ -197,7 +197,9 @@ func newQuiet(t *testing.T) *quiet {
 		t.Fatal(err)
 	}
 	q := &quiet{store: store, may: operate.Read | operate.Act}
-	q.console = operate.Console(store, func(*http.Request) (operate.User, error) { return operate.User{Name: "ann", May: q.may}, nil })
+	q.console = operate.Console(store, func(*http.Request) (operate.User, error) {
+		return operate.User{Name: "ann", May: q.may}, nil
+	})
 	server := httptest.NewServer(q.console)
 	t.Cleanup(server.Close)
 	q.site = server.URL + "/"
