@@ -101,10 +101,11 @@ func TestStatementRunsAsTheTenantThatItsHandlerGivesIt(t *testing.T) {
 				north, south := as(ctx, "north"), as(ctx, "south")
 				h.wantTenant(north, "north", db)
 				tx := must(db.begin(south, sql.TxOptions{}))(t)
-				h.wantTenant(south, "south", tx)
+				h.wantTenant(context.Background(), "south", tx)
+				h.wantTenant(north, "north", tx)
 				noError(t, tx.rollback(south))
-				h.wantTenant(south, "south", db) // The rollback has undone the hook's setting.
-				h.wantTenant(north, "north", pgxSession{pgxstore.Tx(north)})
+				h.wantTenant(north, "north", db) // The rollback has undone the hook's setting.
+				h.wantTenant(south, "south", pgxSession{pgxstore.Tx(south)})
 				h.wantTenant(ctx, ofMessage, sqlSession{middleware.Tx(ctx)})
 				return nil
 			}))
