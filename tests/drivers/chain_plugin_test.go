@@ -84,12 +84,13 @@ func TestChainedMessageTakesTwoRoundTrips(t *testing.T) {
 			// Handlers must get the store's level and the connection's lock timeout, whatever opens their transactions.
 			database, settings := testdb.Create(t, testdb.PGX), "7s, read committed"
 			if c.pooled {
-				database, settings = database.ThroughPgBouncer(t), "0, read committed"
+				database, settings = database.ThroughPgBouncer(t), "5s, read committed" // the store's own limit
 			} else {
 				database = database.With(t, "lock_timeout", "7s").With(t, "default_transaction_isolation", "serializable")
 			}
 			database = database.Through(t, func(upstream string) string { return w.listen(t, upstream) })
-			store := chainStore(t, c.driver, database.DSN+c.settings)
+			pool := chainStore(t, c.driver, database.DSN+c.settings).DB()
+			store := openStore(t, pool, deduplicator.Isolation(sql.LevelReadCommitted))
 			for _, m := range modes() {
 				if m.pipelined != 3 || m.plain || m.mixed {
 					continue

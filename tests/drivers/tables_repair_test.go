@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/schema"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -90,8 +91,12 @@ func TestShortenedKeyIsRepairedAsPrinted(t *testing.T) {
 	teststore.Open(t, db)
 	testdb.Exec(t, db, "ALTER TABLE entity_versions DROP PRIMARY KEY, ADD PRIMARY KEY (consumer_name, entity(50))")
 	broken := startClerk(t, db, underMiddlewares(rejectStale))
-	require.Equal(t, 1, broken.sendAndCountEffects(fiveOrdersAt(1)))
+	require.Equal(t, 1, broken.sendAndCountEffects(fiveOrdersAt(1)[:1]))
+	broken.broker.Send(fiveOrdersAt(1)[1]) // It meets the first order's row.
+	wait.Until(t, "the second order to wait", func() bool { return len(broken.logLinesWith("compare version")) > 0 })
 	broken.stop()
+	require.EqualValues(t, 1, broken.effects.Load())
+	require.Zero(t, broken.poison.Load())
 	require.Len(t, broken.logLinesWith("entity_versions "+saysChanged), 1)
 
 	repairKey(t, db, sqldb.MySQL, "entity_versions")
