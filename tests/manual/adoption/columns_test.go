@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	adoptingPage = "../../../docs/start/adopting-data.md"
+	adoptingPage = "../../../docs/start/adopting.md"
 	existingRows = 20
 	uuidFormat   = "0b8e6a52-7c1d-4f3a-9e55-%012d"
 )

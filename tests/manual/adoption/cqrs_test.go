@@ -97,7 +97,7 @@ func TestStaleProjectionKeepsTheEffectsOfItsGroup(t *testing.T) {
 		}
 		return err
 	})
-	router := a.Router(t, middleware.Deduplicate(a.Store, deduplicator.FromUUID()))
+	router := a.Router(t, middleware.Deduplicate(a.Store, deduplicator.FromUUID(), middleware.AnyOrder()))
 	q.consumeGroup(t, router, record("before"), project, record("after"))
 
 	late := marshal(t, statusChanged{"7", 1})

@@ -57,7 +57,7 @@ func TestRepositoryThatJoinsLosesNoUpdate(t *testing.T) {
 	t.Parallel()
 	for name, protect := range map[string]func(*testing.T, *message.Router, *deduplicator.Store, string){
 		"plugin": func(_ *testing.T, router *message.Router, store *deduplicator.Store, handler string) {
-			router.AddPlugin(middleware.Deduplicate(store, app.Key, middleware.Handlers(handler)))
+			router.AddPlugin(middleware.Deduplicate(store, app.Key, middleware.Handlers(handler), middleware.AnyOrder()))
 		},
 		"plain middleware": func(t *testing.T, router *message.Router, store *deduplicator.Store, handler string) {
 			t.Helper()

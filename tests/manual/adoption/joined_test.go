@@ -39,27 +39,35 @@ type joinedService struct {
 }
 
 // setUp adds deduplication to a service's router.
-type setUp func(t *testing.T, s *joinedService, options ...middleware.PluginOption)
+type setUp func(t *testing.T, s *joinedService, options ...middleware.TransactionOption)
 
 // withMiddlewares is the README's set-up, except for Concurrency, since the queue already delivers messages in parallel.
 // The options are for the deduplication.
-func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.PluginOption) {
+func withMiddlewares(t *testing.T, s *joinedService, options ...middleware.TransactionOption) {
 	t.Helper()
 	logger := middleware.Logger(s.log)
+	all := []middleware.DeduplicationOption{logger}
+	for _, option := range options {
+		all = append(all, option)
+	}
 	poison := gochannel.NewGoChannel(gochannel.Config{Persistent: true}, watermill.NopLogger{})
 	s.router.AddMiddleware(
 		testdb.Must(middleware.NewFailureHandling(s.Store, poison, nil, "poison", logger))(t),
 		testdb.Must(middleware.NewPartitioning(app.Entity, logger))(t),
-		testdb.Must(middleware.NewDeduplication(s.Store, app.Key, append(options, logger)...))(t),
+		testdb.Must(middleware.NewDeduplication(s.Store, app.Key, all...))(t),
 	)
 }
 
-func withPlugin(_ *testing.T, s *joinedService, options ...middleware.PluginOption) {
-	s.router.AddPlugin(s.Plugin(options...))
+func withPlugin(_ *testing.T, s *joinedService, options ...middleware.TransactionOption) {
+	var all []middleware.PluginOption
+	for _, option := range options {
+		all = append(all, option)
+	}
+	s.router.AddPlugin(s.Plugin(all...))
 }
 
 func newJoinedService(
-	t *testing.T, database *testdb.Database, protect setUp, options ...middleware.PluginOption,
+	t *testing.T, database *testdb.Database, protect setUp, options ...middleware.TransactionOption,
 ) *joinedService {
 	t.Helper()
 	s := &joinedService{App: app.New(t, database), queue: make(queue), database: database, log: logs.NewRecorder()}

@@ -1,4 +1,4 @@
-// Package adoption_test follows the recipes of docs/start/adopting.md and adopting-data.md.
+// Package adoption_test follows the recipes of docs/start/adopting.md and adopting.md.
 package adoption_test
 
 import (
@@ -91,10 +91,10 @@ func newApp(t *testing.T) *app.App {
 	return app.New(t, testdb.Create(t, testdb.SQLite))
 }
 
-// documentedSQL returns the statement that follows a comment in docs/start/adopting-data.md.
+// documentedSQL returns the statement that follows a comment in docs/start/adopting.md.
 func documentedSQL(t *testing.T, comment string) string {
 	t.Helper()
-	page := testdb.Must(os.ReadFile("../../../docs/start/adopting-data.md"))(t)
+	page := testdb.Must(os.ReadFile("../../../docs/start/adopting.md"))(t)
 	_, rest, found := strings.Cut(string(page), "-- "+comment+"\n")
 	require.True(t, found, "no statement under %q", comment)
 	statement, _, _ := strings.Cut(rest, ";")

@@ -28,7 +28,7 @@ func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
 	} {
 		t.Run(page, func(t *testing.T) {
 			a, q, onlyAnother := newApp(t), make(queue), middleware.Handlers("another")
-			options := []middleware.PluginOption{middleware.Logger(a.Logger)}
+			options := []middleware.FailureOption{middleware.Logger(a.Logger)}
 			if !regexp.MustCompile("except\\s+`NewFailureHandling`").MatchString(text) {
 				options = append(options, onlyAnother)
 			}

@@ -2,7 +2,6 @@ package adoption_test
 
 import (
 	"context"
-	"database/sql"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -13,7 +12,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
@@ -32,38 +30,6 @@ func awaitWarning(t *testing.T, a *app.App, phrase string) {
 	require.Equal(t, 1, strings.Count(a.Log(), phrase))
 }
 
-func TestLoweredDefaultIsolationIsReported(t *testing.T) {
-	t.Parallel()
-	for name, tt := range map[string]struct {
-		driver  testdb.Driver
-		level   string
-		options []deduplicator.Option
-		warns   bool
-	}{
-		"lowered": {testdb.PGX, "serializable", nil, true},
-		"chosen":  {testdb.PGX, "serializable", []deduplicator.Option{deduplicator.Isolation(sql.LevelReadCommitted)}, false},
-
-		"factory setting of PostgreSQL": {driver: testdb.PGX},
-		"factory setting of MySQL":      {driver: testdb.MySQL},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			database := testdb.Create(t, tt.driver)
-			if tt.level != "" {
-				database = database.With(t, "default_transaction_isolation", tt.level)
-			}
-			a, q := app.New(t, database, tt.options...), make(queue)
-			require.NotContains(t, fmt.Sprint(a.Store.Warnings()), "isolation", "a console runs no handlers")
-			q.consume(t, a.Router(t, a.Plugin()), a.Handle)
-			q.deliverNumbered(t, "order", 1)
-			require.Equal(t, tt.warns, strings.Contains(fmt.Sprint(a.Store.Warnings()), "isolation"))
-			if tt.warns {
-				awaitWarning(t, a, "default isolation level is serializable")
-			}
-		})
-	}
-}
-
 func TestMiddlewareThatNeverSeesAnErrorIsReported(t *testing.T) {
 	t.Parallel()
 	all := func(error) bool { return true }
@@ -75,10 +41,10 @@ func TestMiddlewareThatNeverSeesAnErrorIsReported(t *testing.T) {
 		{"PoisonQueue", testdb.Must(watermillmw.PoisonQueue(make(queue), "dead"))(t)},
 		{"PoisonQueue", testdb.Must(watermillmw.PoisonQueueWithFilter(make(queue), "dead", all))(t)},
 	} {
-		run := func(t *testing.T, options ...middleware.PluginOption) *app.App {
+		run := func(t *testing.T) *app.App {
 			t.Helper()
 			a, q := newApp(t), make(queue)
-			router := a.Router(t, a.Plugin(options...))
+			router := a.Router(t, a.Plugin())
 			router.AddMiddleware(tt.middleware)
 			q.consume(t, router, a.Handle)
 			q.deliverNumbered(t, "order", 1)
@@ -89,7 +55,6 @@ func TestMiddlewareThatNeverSeesAnErrorIsReported(t *testing.T) {
 			warned := run(t)
 			require.Contains(t, warned.Log(), tt.name)
 			awaitWarning(t, warned, tt.name+" never sees")
-			require.NotContains(t, run(t, middleware.ReturnErrors()).Log(), tt.name)
 		})
 	}
 }
@@ -143,14 +108,13 @@ func TestHandlersCanBeLeftOutOrDeclaredWithoutEffects(t *testing.T) {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			a := newApp(t)
-			options := []middleware.PluginOption{
-				middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("api"), middleware.Logger(a.Logger),
-			}
+			except, noEffects := middleware.ExceptHandlers("metrics"), middleware.NoDatabaseEffects("api")
+			logger := middleware.Logger(a.Logger)
 			router := a.Router(t)
 			if mode == "plugin" {
-				router.AddPlugin(a.Plugin(options...))
+				router.AddPlugin(a.Plugin(except, noEffects, logger))
 			} else {
-				router.AddMiddleware(testdb.Must(middleware.NewDeduplication(a.Store, app.Key, options...))(t))
+				router.AddMiddleware(testdb.Must(middleware.NewDeduplication(a.Store, app.Key, except, noEffects, logger))(t))
 			}
 			queues, calls := map[string]queue{}, map[string]*atomic.Int32{}
 			for _, name := range []string{"metrics", "api", "forgetful"} {

@@ -177,8 +177,11 @@ func TestPoisonQueueOnTheRouterCommitsNoPartialEffect(t *testing.T) {
 	broker := gochannel.NewGoChannel(gochannel.Config{OutputChannelBuffer: 1}, nil)
 	poisoned := testdb.Must(broker.Subscribe(t.Context(), "poison"))(t)
 
-	router := a.Router(t, a.Plugin(middleware.ReturnErrors()))
-	router.AddMiddleware(testdb.Must(watermillmw.PoisonQueue(broker, "poison"))(t))
+	router := a.Router(t)
+	router.AddMiddleware(
+		testdb.Must(watermillmw.PoisonQueue(broker, "poison"))(t),
+		testdb.Must(middleware.NewDeduplication(a.Store, app.Key, middleware.Logger(a.Logger)))(t),
+	)
 	q.consume(t, router, func(msg *message.Message) error {
 		return errors.Join(a.Handle(msg), errors.New("the second statement failed"))
 	})

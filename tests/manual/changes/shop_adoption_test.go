@@ -20,7 +20,7 @@ import (
 // These tests follow Adopting and the plugin's set-up in a [shop].
 
 func adopting(t *testing.T, heading string) string {
-	return procedure.Section(t, "start/adopting-data.md", heading)
+	return procedure.Section(t, "start/adopting.md", heading)
 }
 
 // copyOwnVersions follows step 2 of "Existing versions and sequence numbers".

@@ -2,7 +2,6 @@ package runbooks_test
 
 import (
 	"cmp"
-	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -10,7 +9,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
 // withConflict runs a test on shops that hold a malformed event and its correction. Where order is kept, a later event
@@ -35,7 +33,7 @@ func withConflict(t *testing.T, p programs, test func(s *shop, effects string)) 
 
 func TestCorrectionSurvivesAKillAtEachStep(t *testing.T) {
 	t.Parallel()
-	programs := build(t, currentCode)
+	programs := build(t)
 	for _, original := range some("skipped", "held") {
 		t.Run(original, func(t *testing.T) {
 			t.Parallel()
@@ -78,45 +76,4 @@ func (s *shop) killWhenItHangs(config settings) {
 	for _, table := range []string{"held_messages", "skipped_messages"} {
 		testdb.Exec(s, s.db, "UPDATE "+table+" SET attempts = attempts")
 	}
-}
-
-func TestCorrectionBesideAnEarlierRelease(t *testing.T) {
-	t.Parallel()
-	current := build(t, currentCode)
-	withConflict(t, build(t, baseline.Commit51db3e4), func(old *shop, effects string) {
-		s := *old
-		s.programs = current
-		conflict := s.find(deduplicator.Conflict)
-		out, err := s.runHeld("correct", conflict, "--note", "resent", "--yes")
-		require.Error(s, err)
-		require.Contains(s, out, "run held retry "+conflict)
-
-		old.process.Terminate()
-		s.start()
-		s.act("retry", conflict)
-		testdb.Await(s, s.db, 1, "SELECT attempts FROM held_messages WHERE id = "+conflict)
-
-		old.Fixed = true // It would apply the original.
-		old.start()
-		s.send(1, "other", "order_id", "order-8", "ordering_partition_key", "order-8")
-		other := fmt.Sprint(s.list("find", "order-8")[0].ID)
-		out, _ = s.runHeld("correct", other, "--note", "resent", "--yes")
-		require.Contains(s, out, "it is another event")
-		s.act("erase", other)
-
-		s.process.Terminate() // The earlier release runs the correction.
-		s.act("correct", conflict)
-		s.awaitEffectsAndGivenUp(effects, "malformed")
-
-		out, err = old.runHeld("restore", conflict)
-		require.Error(s, err)
-		require.Contains(s, out, "whose sequence is already at")
-		old.send(1, "paid")
-		old.send(1, "malformed")
-		resent := s.find(deduplicator.Conflict)
-		old.act("retry", resent)
-		testdb.Await(s, s.db, 1, "SELECT attempts FROM held_messages WHERE id = "+resent)
-		old.act("erase", resent)
-		s.awaitEffectsAndGivenUp(effects, "malformed")
-	})
 }

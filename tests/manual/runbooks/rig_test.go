@@ -37,23 +37,11 @@ func some[T any](cases ...T) []T {
 // programs are the paths of the service and of held.
 type programs struct{ service, held string }
 
-// currentCode stands for the checkout in place of a release.
-const currentCode baseline.Release = ""
-
-// build compiles the programs of a release, or of currentCode.
-func build(t *testing.T, release baseline.Release) programs {
+// build compiles the command held. The service is this test binary.
+func build(t *testing.T) programs {
 	t.Helper()
 	root := baseline.CurrentRoot(t)
 	p := programs{service: testdb.Must(os.Executable())(t), held: filepath.Join(t.TempDir(), "held")}
-	if release != "" {
-		root = release.Checkout(t)
-		dir := filepath.Join(root, "runbookservice")
-		p.service = filepath.Join(dir, "service")
-		require.NoError(t, os.Mkdir(dir, 0o755))
-		source := testdb.Must(os.ReadFile("service_test.go"))(t)
-		require.NoError(t, os.WriteFile(filepath.Join(dir, "service_test.go"), source, 0o644))
-		baseline.Go(t, dir, "test", "-c", "-vet=off", "-ldflags=-s", "-o", p.service)
-	}
 	baseline.Go(t, root, "build", "-ldflags=-s", "-o", p.held, "./deduplicator/operate/held")
 	return p
 }

@@ -3,7 +3,7 @@
 // the plain middlewares, on real brokers.
 //
 // By default it runs on PostgreSQL. TEST_LONG=1 adds the other databases, all ordering options for corrections, and each
-// incident's other broker. RUNBOOKS_RELEASE=COMMIT follows the runbooks with the programs of that release.
+// incident's other broker.
 package runbooks_test
 
 import (
@@ -18,7 +18,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
 // runbook is one way into a reason, and the way out.
@@ -156,7 +155,7 @@ func TestEveryReasonHasARunbook(t *testing.T) {
 
 func TestRunbooksLeadToTheirEnd(t *testing.T) {
 	t.Parallel()
-	programs := build(t, baseline.Release(os.Getenv("RUNBOOKS_RELEASE")))
+	programs := build(t)
 	for _, book := range runbooks {
 		t.Run(string(book.reason)+"/"+book.name, func(t *testing.T) {
 			t.Parallel()

@@ -1,4 +1,4 @@
-// Package keys_test follows docs/start/adopting-data.md under load, with the SQL of that page.
+// Package keys_test follows docs/start/adopting.md under load, with the SQL of that page.
 package keys_test
 
 import (
@@ -50,7 +50,7 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	protect := func(store *deduplicator.Store) *message.Router {
 		router := message.NewDefaultRouter(nil)
 		if hasPlugin {
-			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID()))
+			router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder()))
 			return router
 		}
 		quiet := middleware.Logger(router.Logger())
@@ -79,7 +79,7 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	old.stop()
 
 	// Step 2.
-	s.runScript(t, documented(t, "start/adopting-data.md", "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
+	s.runScript(t, documented(t, "start/adopting.md", "(?s)-- "+string(s.dialect)+"\n(.*?)```"))
 
 	// The plugin's further step.
 	if hasPlugin {
@@ -135,7 +135,7 @@ type service struct {
 func newService(t *testing.T, database *testdb.Database) *service {
 	t.Helper()
 	s := &service{db: database.Open(t), dialect: database.Driver.Dialect}
-	s.ownInsert = documented(t, "start/adopting-data.md", `"(INSERT INTO processed_messages .*)"`)
+	s.ownInsert = documented(t, "start/adopting.md", `"(INSERT INTO processed_messages .*)"`)
 	if s.dialect == deduplicator.MySQL {
 		s.ownInsert = strings.NewReplacer("INSERT", "INSERT IGNORE", "$1", "?", "ON CONFLICT DO NOTHING", "").Replace(s.ownInsert)
 	}

@@ -16,7 +16,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/jackc/pgx/v5"
 	"github.com/rabbitmq/amqp091-go"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -57,24 +56,11 @@ func directDSN(t *testing.T, database *testdb.Database) string {
 	return database.DSN
 }
 
-// pgBouncerDSN follows docs/operations/database-details.md#pgbouncer. The service gets its own role, because other tests share
-// the default one.
+// pgBouncerDSN follows docs/operations/database-details.md#pgbouncer.
 func pgBouncerDSN(t *testing.T, database *testdb.Database) string {
-	admin, role, settings := database.Open(t), database.Name, printedSettings(t)
-	testdb.Exec(t, admin, "CREATE ROLE "+role+" LOGIN PASSWORD 'secret' IN ROLE CURRENT_USER")
-	t.Cleanup(func() {
-		_, err := admin.Exec("DROP OWNED BY " + role + " CASCADE; DROP ROLE " + role)
-		assert.NoError(t, err)
-	})
-	testdb.Exec(t, admin, "ALTER ROLE "+role+" SET lock_timeout = '"+settings.Get("lock_timeout")+"'")
-	pooled := database.With(t, "user", role).With(t, "password", "secret").ThroughPgBouncer(t)
-
-	_, err := pgx.Connect(t.Context(), directDSN(t, pooled))
-	require.ErrorContains(t, err, "unsupported startup parameter: lock_timeout")
-
-	settings.Del("lock_timeout")
+	settings := printedSettings(t)
 	settings.Set("default_query_exec_mode", "exec")
-	return pooled.DSN + "&" + settings.Encode()
+	return database.ThroughPgBouncer(t).DSN + "&" + settings.Encode()
 }
 
 func followPage(t *testing.T, brokerURL string, dsnOf func(*testing.T, *testdb.Database) string) {
