@@ -19,8 +19,7 @@ import (
 )
 
 const (
-	guide  = "../../../docs/guides/tenants.md"
-	notice = "../../../UPGRADING.md"
+	guide = "../../../docs/guides/tenants.md"
 
 	insertReservation = "INSERT INTO reservations (order_id, event_id) VALUES ($1, $2)"
 )
@@ -32,7 +31,7 @@ func printedSQL(t *testing.T, page, marker string) string {
 	return match[1]
 }
 
-// createReservations creates the guide's table, and the notice's table sent_events. It returns the database as the
+// createReservations creates the guide's table, and its table sent_events. It returns the database as the
 // service's role reaches it, and a pool that sees the rows of all tenants.
 func createReservations(t *testing.T) (service *testdb.Database, admin *sql.DB) {
 	database := testdb.Create(t, testdb.PGX)
@@ -44,9 +43,9 @@ func createReservations(t *testing.T) (service *testdb.Database, admin *sql.DB) 
 	return service, admin
 }
 
-// rowsFound returns how many rows the notice's query with the given marker finds.
+// rowsFound returns how many rows the guide's query with the given marker finds.
 func rowsFound(t *testing.T, admin *sql.DB, marker string) int {
-	return testdb.Count(t, admin, "SELECT count(*) FROM ("+strings.TrimRight(printedSQL(t, notice, marker), ";\n")+") found")
+	return testdb.Count(t, admin, "SELECT count(*) FROM ("+strings.TrimRight(printedSQL(t, guide, marker), ";\n")+") found")
 }
 
 func TestSampleKeepsTenantsWithEqualIDsApart(t *testing.T) {

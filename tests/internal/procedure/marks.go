@@ -34,7 +34,7 @@ var (
 	ChangeTopic = define(changing, "Changing a topic",
 		drain, "UPDATE output_messages", "Config.Topics", "#redirecting-dead-letters", "#removing-a-handler")
 
-	MoveQueues = define("start/adopting-data.md", "RabbitMQ queues",
+	MoveQueues = define("start/adopting.md", "RabbitMQ queues",
 		"#requeueing-a-dead-letter", "broker.Open", "other-producers.md#rabbitmq")
 )
 

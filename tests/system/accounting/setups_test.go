@@ -183,15 +183,14 @@ var (
 
 const (
 	metricsPage     = "operations/running.md"
-	pluginOrderPage = "plugin/ordering.md"
 	pluginSetupPage = "plugin/setup.md"
-	retriesPage     = "plugin/retries.md"
+	retriesPage     = "plugin/running.md"
 	throughputPage  = "plugin/throughput.md"
 )
 
 // watermillStack is the set-up with Watermill's Retry and PoisonQueue.
 var watermillStack = protection{rule: rejectStale, isPlain: true, isWatermills: true, excerpt: excerpt{
-	Name: "watermill-stack", Page: "reference/watermill-retry.md", Marker: "PoisonQueueWithFilter(",
+	Name: "watermill-stack", Page: "reference/other-middlewares.md", Marker: "PoisonQueueWithFilter(",
 	Edits: []manual.Edit{
 		manual.Replace(`(?s)func addRetry.*?error {(.*?)return nil\n}`, "$1"), // its body
 		manual.Replace(`partitioning, deduplication`, "$0, must(middleware.NewStaleRejection(store, order, version))"),
@@ -216,14 +215,14 @@ func (p protection) observed(edits ...manual.Edit) protection {
 // variants are the protections that differ from plain or plugin in their options.
 var variants = []protection{
 	readme,
-	printedPlugin("debezium", pluginOrderPage, "FromDebezium(", keepOrder),
-	printedPlugin("keep-order", pluginOrderPage, "middleware.KeepOrder(", keepOrder),
-	printedPlugin("sequence", pluginOrderPage, "middleware.Sequence(", sequence),
+	printedPlugin("debezium", pluginSetupPage, "FromDebezium(", keepOrder),
+	printedPlugin("keep-order", pluginSetupPage, "middleware.KeepOrder(order)", keepOrder),
+	printedPlugin("sequence", pluginSetupPage, "middleware.Sequence(", sequence),
 	printedPlain("read-model", "guides/read-models.md", "ReadHistory(", anyOrder,
 		manual.Replace(`deposits\.balances`, "orders.stock"),
 		manual.Replace(`os.Getenv\("\w+"\)`, strconv.Quote(time.Now().UTC().Format(time.DateOnly)))),
-	printedPlugin("retry-policy", retriesPage, "middleware.Retry(", anyOrder),
-	printedPlugin("breaker-key", retriesPage, "middleware.BreakerKey(", anyOrder),
+	printedPlugin("retry-policy", retriesPage, "middleware.Retry(", keepOrder),
+	printedPlugin("breaker-key", retriesPage, "middleware.BreakerKey(", keepOrder),
 	printedPlugin("concurrency", throughputPage, "middleware.Concurrency(", keepOrder),
 	printedPlugin("batch", throughputPage, "middleware.Batch(", anyOrder),
 	{rule: keepOrder, excerpt: excerpt{

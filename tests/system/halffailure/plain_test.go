@@ -16,7 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
-// plainChain is the README's set-up, or that of docs/reference/watermill-retry.md. Poisoned messages go to the end of the
+// plainChain is the README's set-up, or that of Watermill's Retry. Poisoned messages go to the end of the
 // topic, so no operator is needed.
 func (in *instance) plainChain(
 	publisher message.Publisher, subscriber message.Subscriber, logger watermill.LoggerAdapter,
