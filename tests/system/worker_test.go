@@ -127,7 +127,7 @@ func (w *worker) openStore(ctx context.Context) (_ *deduplicator.Store, closePoo
 	if w.db == nil {
 		return stores.Open(ctx, w.Driver, w.DSN, w.poolSize())
 	}
-	store, err := deduplicator.Open(ctx, w.db)
+	store, err := deduplicator.Open(ctx, w.db, stores.OptionsFor(w.Driver)...)
 	return store, func() {}, err
 }
 

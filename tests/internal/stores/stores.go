@@ -30,6 +30,14 @@ func ForPooler(driver, dsn string) string {
 	return dsn + "&default_query_exec_mode=exec"
 }
 
+// OptionsFor returns what a service must choose on a driver's server, if that has its default settings.
+func OptionsFor(driver string) []deduplicator.Option {
+	if driver == "mysql" {
+		return []deduplicator.Option{deduplicator.Isolation(sql.LevelReadCommitted)}
+	}
+	return nil
+}
+
 // Open opens a store on a new pool of the given size. Call closePool unless there is an error.
 func Open(ctx context.Context, driver, dsn string, size int) (_ *deduplicator.Store, closePool func(), _ error) {
 	if driver == Pool {
@@ -41,7 +49,7 @@ func Open(ctx context.Context, driver, dsn string, size int) (_ *deduplicator.St
 	}
 	db.SetMaxOpenConns(size)
 	db.SetMaxIdleConns(size)
-	store, err := deduplicator.Open(ctx, db)
+	store, err := deduplicator.Open(ctx, db, OptionsFor(driver)...)
 	if err != nil {
 		return nil, nil, errors.Join(err, db.Close())
 	}

@@ -27,6 +27,7 @@ import (
 	_ "github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb" // It links the drivers.
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
 )
 
 type service struct {
@@ -59,7 +60,7 @@ func main() {
 }
 
 func (s *service) run(ctx context.Context) (err error) {
-	if s.store, err = deduplicator.Open(ctx, s.db); err != nil {
+	if s.store, err = deduplicator.Open(ctx, s.db, stores.OptionsFor(s.Driver)...); err != nil {
 		return err
 	}
 	s.outbox = deduplicator.NewOutbox(s.store, s)
