@@ -35,9 +35,9 @@ func TestOptionCompilesOnlyWhereItHasAnEffect(t *testing.T) {
 		"failures plugin":     {middleware.Retry, middleware.AckDeadline},
 		"deduplication stale": {middleware.Outbox},
 		"deduplication plugin": {
-			middleware.RejectStale, middleware.RejectReplayed, middleware.Fingerprint, middleware.Trail,
+			middleware.RejectStale, middleware.RejectReplayed, middleware.Trail,
 		},
-		"deduplication stale plugin":                       {middleware.NoDatabaseEffects, middleware.InTransaction},
+		"deduplication stale plugin":                       {middleware.Fingerprint, middleware.NoDatabaseEffects, middleware.InTransaction},
 		"failures deduplication stale plugin":              {middleware.Observe, telemetry.Report, telemetry.ReportStore},
 		"failures partitioning deduplication stale plugin": {middleware.Handlers, middleware.ExceptHandlers, middleware.Logger},
 	} {
