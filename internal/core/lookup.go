@@ -31,8 +31,8 @@ func WithFinding(claim Claim, finding *Finding) Claim {
 // IsDuplicate reports, in one round trip, whether a message from the broker can be acked with no further work: its key
 // is recorded with the same content, belongs to no stored message, and needs no synchronous replica's confirmation.
 // It takes a slot like the transaction that it replaces. After an error it reports false.
-func (e *Store) IsDuplicate(ctx context.Context, claim Claim) bool {
-	release, err := e.acquireSlot(ctx, &claim)
+func (s *Store) IsDuplicate(ctx context.Context, claim Claim) bool {
+	release, err := s.acquireSlot(ctx, &claim)
 	if err != nil {
 		return false
 	}
@@ -41,17 +41,17 @@ func (e *Store) IsDuplicate(ctx context.Context, claim Claim) bool {
 	defer cancel()
 
 	var key recordedKey
-	rows, err := sqldb.Query(ctx, e.db, &e.claims.recorded.lookup, claim.args()...)
+	rows, err := sqldb.Query(ctx, s.db, &s.claims.recorded.lookup, claim.args()...)
 	err = sqldb.EachRow(rows, err, func() error { return key.scan(rows.Scan) })
-	e.noteResponse(err)
-	return err == nil && key.settles(claim) && key.server == e.primary.Load()
+	s.noteResponse(err)
+	return err == nil && key.settles(claim) && key.server == s.primary.Load()
 }
 
 // Duplicates is [Store.Recorded] for the messages of a group, which are acked without a further check. It finds no
 // duplicates on a server that is read-only. It cannot recognize a replica that takes writes, since a group's claim does
 // not name its server.
-func (e *Store) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
-	recorded, onReadOnly, err := e.readKeys(ctx, claims)
+func (s *Store) Duplicates(ctx context.Context, claims []Claim) ([]bool, error) {
+	recorded, onReadOnly, err := s.readKeys(ctx, claims)
 	if onReadOnly {
 		clear(recorded)
 	}

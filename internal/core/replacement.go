@@ -54,13 +54,13 @@ func (s *Store) noteServer(id int64) {
 
 // IsDownOrReplaced is [Store.IsDown], but also reports true if the store has first seen the present server after the
 // given time. A restarted server counts as another one.
-func (e *Store) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
-	if e.lastServer.Load() == nil {
-		return e.isDown(ctx)
+func (s *Store) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
+	if s.lastServer.Load() == nil {
+		return s.isDown(ctx)
 	}
 	ctx, cancel := healthCheckContext(ctx)
 	defer cancel()
-	id, err := e.askServerID(ctx)
+	id, err := s.askServerID(ctx)
 	takesWrites := err == nil && id != 0
-	return !takesWrites || e.lastServer.Load().since.After(since)
+	return !takesWrites || s.lastServer.Load().since.After(since)
 }
