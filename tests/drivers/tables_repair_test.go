@@ -54,7 +54,7 @@ func repairKey(t *testing.T, db *sql.DB, dialect sqldb.Dialect, table string) (d
 	rename, copies, damage, drop := blocks[0], sqldb.Statements(blocks[1]), sqldb.Statements(blocks[2])[0], blocks[3]
 	at := slices.IndexFunc(copies, func(statement string) bool { return strings.Contains(statement, "INTO "+table+" ") })
 	require.GreaterOrEqual(t, at, 0, "the manual has no statement for %s", table)
-	create := testdb.Must(deduplicator.Schema(dialect))(t)
+	create := testdb.Must(deduplicator.Schema(deduplicator.Dialect(dialect)))(t)
 	if dialect != sqldb.MySQL {
 		copies[at], drop = strings.Replace(copies[at], "IGNORE", "", 1), drop+create
 	}

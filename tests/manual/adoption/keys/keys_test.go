@@ -128,7 +128,7 @@ const unlucky = "unlucky"
 
 type service struct {
 	db        *sql.DB
-	dialect   deduplicator.Dialect
+	dialect   sqldb.Dialect
 	ownInsert string
 }
 
@@ -136,7 +136,7 @@ func newService(t *testing.T, database *testdb.Database) *service {
 	t.Helper()
 	s := &service{db: database.Open(t), dialect: database.Driver.Dialect}
 	s.ownInsert = documented(t, "start/adopting.md", `"(INSERT INTO processed_messages .*)"`)
-	if s.dialect == deduplicator.MySQL {
+	if s.dialect == sqldb.MySQL {
 		s.ownInsert = strings.NewReplacer("INSERT", "INSERT IGNORE", "$1", "?", "ON CONFLICT DO NOTHING", "").Replace(s.ownInsert)
 	}
 	s.runScript(t, `CREATE TABLE effects (id varchar(200));
