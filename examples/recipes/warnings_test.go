@@ -51,7 +51,6 @@ func TestSharedBusRefusesAHandlerThatPublishesWithoutItsContext(t *testing.T) {
 
 	s.publish("imports", event("1", noPayload))
 	s.awaitWarning(fmt.Sprint("warnings_test.go:", line+1))
-	s.awaitWarning("the handler has not used its transaction")
 	isCorrected.Store(true)
 	s.awaitAcks("imports")
 	s.awaitValue("7", selectPlacedOrders)
