@@ -35,7 +35,7 @@ func addRetryAndPoisonQueue(
 		ShouldRetry:         func(p watermillmw.RetryParams) bool { return !middleware.IsPermanent(p.Err) },
 	}
 	router.AddMiddleware(poisonQueue, retry.Middleware, watermillmw.Timeout(30*time.Second))
-	router.AddMiddleware(deduplication, partitioning) // last
+	router.AddMiddleware(partitioning, deduplication) // last
 	return nil
 }
 
