@@ -14,8 +14,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
-func retentionOfDays(days time.Duration) []deduplicator.Option {
-	return []deduplicator.Option{deduplicator.Retention(days*24*time.Hour, deduplicator.TimeFromMetadata("occurred_at"))}
+func retentionOfDays(days int) []deduplicator.Option {
+	return []deduplicator.Option{deduplicator.Retention(time.Duration(days)*24*time.Hour, deduplicator.TimeFromMetadata("occurred_at"))}
 }
 
 func saleOfAge(id string, days int) *message.Message {
