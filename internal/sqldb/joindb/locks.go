@@ -45,7 +45,7 @@ func (c *Call) watchLocks(query string) {
 		// Some query layers put the arguments into the SQL, so users' data could match.
 	case unlock.MatchString(query):
 		if w.writes != nil && w.writes.isLikely() {
-			_ = c.refuse(refusedCode{problem: unlockAfterWrite + callersPlace()})
+			_ = c.refuse(mistakeError{problem: unlockAfterWrite + callersPlace()})
 		} else {
 			c.warn(warnUnlock + callersPlace())
 		}

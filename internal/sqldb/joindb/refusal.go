@@ -12,24 +12,24 @@ import (
 // maxRefusals bounds the different mistakes that one call remembers.
 const maxRefusals = 64
 
-// refusedCode is a mistake in a handler's code that would lose or double an effect. It matches ErrInvalidOption, and
+// mistakeError is a mistake in a handler's code that would lose or double an effect. It matches ErrInvalidOption, and
 // also ErrUnavailable, so that healthy messages wait until the program is corrected.
-type refusedCode struct {
+type mistakeError struct {
 	problem string
 
 	// isAboutIsolation lets handlertest try a higher level. Wrapping ErrIsolation would make the error permanent.
 	isAboutIsolation bool
 }
 
-func (e refusedCode) Error() string { return e.problem }
-func (refusedCode) Unwrap() []error { return []error{errs.ErrInvalidOption, errs.ErrUnavailable} }
+func (e mistakeError) Error() string { return e.problem }
+func (mistakeError) Unwrap() []error { return []error{errs.ErrInvalidOption, errs.ErrUnavailable} }
 
-func (e refusedCode) Is(target error) bool {
+func (e mistakeError) Is(target error) bool {
 	return e.isAboutIsolation && target == txscope.ErrIsolation
 }
 
 // refuse keeps the handler of c, or of an enclosing call, from succeeding. It returns the mistake.
-func (c *Call) refuse(mistake refusedCode) error {
+func (c *Call) refuse(mistake mistakeError) error {
 	if c = c.handler(); c == nil {
 		return mistake
 	}
@@ -65,5 +65,5 @@ func RefuseIgnoredIsolation(ctx context.Context, err error) {
 
 func (c *Call) refuseIgnoredIsolation(err error) {
 	problem := ignoredIsolation + err.Error() + ". It is at " + callersPlace()
-	_ = c.refuse(refusedCode{problem: problem, isAboutIsolation: true})
+	_ = c.refuse(mistakeError{problem: problem, isAboutIsolation: true})
 }

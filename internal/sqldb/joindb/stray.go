@@ -81,5 +81,5 @@ func RefuseStray(problem string) error {
 	problem += within.place()
 	// Warn too, because the handler may replace the error by one of its own.
 	call.warn(problem)
-	return call.refuse(refusedCode{problem: problem})
+	return call.refuse(mistakeError{problem: problem})
 }
