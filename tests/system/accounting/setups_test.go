@@ -109,9 +109,10 @@ func onQueue(name, existing, setting string) clients {
 	return clients{excerpt: watermillAMQP.Edited(name, manual.Replace(optionalShards, setting)), isUnsharded: true, existingQueue: existing}
 }
 
-// unchanged gives the same config to watermill-amqp's own constructors.
+// unchanged gives the same config to watermill-amqp's own constructors, with the confirms that other.md requires of them.
 func (c clients) unchanged(name string) clients {
-	c.excerpt = c.Edited(name, manual.Replace(`amqpshard.NewWatermill(\w+)\((\w+),.*`, "amqp.New$1($2, logger)"))
+	c.excerpt = c.Edited(name, manual.Replace(`amqpshard.NewWatermill(\w+)\((\w+),.*`, "amqp.New$1($2, logger)"),
+		manual.Replace(`publisher, err :=`, "config.Publish.ConfirmDelivery = true\n$0"))
 	c.isUnchanged = true
 	return c
 }
