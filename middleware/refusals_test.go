@@ -265,6 +265,63 @@ func TestOutputsSurviveAMiddlewaresPanicThatAnotherOneSwallows(t *testing.T) {
 	out.await(t, 1)
 }
 
+func TestOutputsSurviveAMiddlewareThatHasNotChosenToDropThem(t *testing.T) {
+	t.Parallel()
+	after := func(change func([]*message.Message) ([]*message.Message, error)) message.HandlerMiddleware {
+		return func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				outputs, _ := next(msg)
+				return change(outputs)
+			}
+		}
+	}
+	fails := after(func([]*message.Message) ([]*message.Message, error) { return nil, errNotYet })
+	failsHalfway := after(func(all []*message.Message) ([]*message.Message, error) { return all[:1], errNotYet })
+	isSlow := after(func(all []*message.Message) ([]*message.Message, error) {
+		time.Sleep(2 * time.Second)
+		return all, nil
+	})
+	// givesUp acks a message after its deadline, and takes a while for that, as a move to a retry topic would.
+	givesUp := func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			ctx, cancel := context.WithTimeout(msg.Context(), time.Second)
+			defer cancel()
+			msg.SetContext(ctx)
+			go func() { _, _ = next(msg) }()
+			<-ctx.Done()
+			time.Sleep(500 * time.Millisecond)
+			return nil, nil
+		}
+	}
+	poison := must(watermillmw.PoisonQueue(&topic{}, "poison"))(t)
+	combined := func(next message.HandlerFunc) message.HandlerFunc { return poison(fails(next)) }
+
+	for name, test := range map[string]struct {
+		middlewares []message.HandlerMiddleware
+		afterCommit time.Duration
+	}{
+		"a failure with some outputs":     {middlewares: []message.HandlerMiddleware{poison, failsHalfway}},
+		"a PoisonQueue in one middleware": {middlewares: []message.HandlerMiddleware{combined}},
+		"a slow middleware":               {middlewares: []message.HandlerMiddleware{givesUp, isSlow}},
+		"a late reply":                    {[]message.HandlerMiddleware{givesUp}, 1200 * time.Millisecond},
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			r.router.AddPlugin(deduplicate(r.store, byID))
+			r.router.AddMiddleware(test.middlewares...)
+			handler := func(msg *message.Message) ([]*message.Message, error) {
+				middleware.AfterCommit(msg.Context(), func() { time.Sleep(test.afterCommit) })
+				return []*message.Message{event("first"), event("second")}, nil
+			}
+			r.router.AddHandler("stock", "orders", r.source, "out", &r.out, handler)
+			r.run(r.router)
+			wantEqual(r, true, wait.Deliver(r, r.source.messages, event("1")))
+			time.Sleep(3 * time.Second)
+			r.await(0, "SELECT COUNT(*) FROM output_messages")
+			wantEqual(r, []string{"first", "second"}, r.out.ids())
+		})
+	}
+}
+
 func TestHandlersThatShareAConsumerGroupBothWait(t *testing.T) {
 	t.Parallel()
 	type source struct {
