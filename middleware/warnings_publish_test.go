@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -142,6 +143,26 @@ func TestPublishAfterAWriteIsRefusedAndTheMessageWaits(t *testing.T) {
 			wantEqual(r, 1, len(r.logLines("Check the set-up")))
 		})
 	}
+}
+
+func TestRefusedPublishDoesNotStopTheMessagesThatOnlyRead(t *testing.T) {
+	t.Parallel()
+	inBothFailureModes(t, "one write", func(r *failureRig, protection chain) {
+		joined := middleware.JoinDB(r.store.DB())
+		defer func() { noError(r, joined.Close()) }()
+		var calls atomic.Int32
+		r.start(func(msg *message.Message) error {
+			if calls.Add(1) == 1 {
+				_, err := joined.ExecContext(msg.Context(), "INSERT INTO effects VALUES ('sale', 1)")
+				noError(r, err)
+			}
+			return publishDirectly(msg.Context(), "sold")
+		}, protection)
+		r.shard.Send(orderEvent{id: "1", order: "a"}.message(), orderEvent{id: "2", order: "a"}.message())
+		time.Sleep(30 * time.Second)
+		r.want(0, "SELECT COUNT(*) FROM effects")
+		r.want(2, "SELECT COUNT(*) FROM processed_messages")
+	})
 }
 
 func TestPublishBeforeAWriteCommitsOnceAndIsThenRefused(t *testing.T) {
