@@ -29,6 +29,7 @@ type deployment struct {
 	// These default to "stock". The poison topic is that of the plain middlewares, and has the service's name.
 	handler, group, service string
 
+	namesQueue   bool // The subscriber knows the group only as a queue's name, as with a config of watermill-amqp.
 	rejectsStale bool
 	entity       func(*message.Message) (string, error) // nil is byOrder
 	work         message.NoPublishHandlerFunc           // nil is effect
@@ -70,7 +71,7 @@ type deployed struct {
 // groupSource passes for one of the library's subscribers, which name their consumer group.
 type groupSource struct {
 	oneShot
-	group string
+	origin envelope.Origin
 }
 
 func (*groupSource) String() string { return "broker.Subscriber" }
@@ -86,7 +87,10 @@ func (r *rig) assemble(d deployment) (*deployed, *message.Router) {
 	r.Helper()
 	orStock := func(name string) string { return cmp.Or(name, "stock") }
 	s := &deployed{rig: r, log: logs.NewRecorder()}
-	s.source = &groupSource{oneShot: oneShot{messages: make(chan *message.Message)}, group: orStock(d.group)}
+	s.source = &groupSource{oneShot: oneShot{messages: make(chan *message.Message)}, origin: envelope.Origin{Group: orStock(d.group)}}
+	if d.namesQueue {
+		s.source.origin = envelope.Origin{Queue: orStock(d.group)}
+	}
 	store := must(deduplicator.Open(r.Context(), r.db, append(d.store, deduplicator.Service(orStock(d.service)))...))(r)
 	if d.entity == nil {
 		d.entity = byOrder
@@ -117,7 +121,7 @@ func (r *rig) assemble(d deployment) (*deployed, *message.Router) {
 
 // received gives a message the context that the subscriber would.
 func (s *deployed) received(ctx context.Context, msg *message.Message) *message.Message {
-	msg.SetContext(envelope.Origin{Group: s.source.group}.Context(ctx))
+	msg.SetContext(s.source.origin.Context(ctx))
 	return msg
 }
 

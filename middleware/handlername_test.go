@@ -47,6 +47,25 @@ func TestPluginAndMiddlewaresSeeEachOthersHandlerNames(t *testing.T) {
 	})
 }
 
+func TestHandlersNameIsCheckedOnAQueueWithoutAConsumerGroup(t *testing.T) {
+	t.Parallel()
+	deploying(t, func(r *rig, d deployment) {
+		d.namesQueue, d.group = true, "orders_stock"
+		first := r.deploy(d)
+		first.deliverAndWantAck(change("1", "a", 1, "sold"))
+		first.stop()
+
+		billing, renamed := d, d
+		billing.service, billing.group, renamed.handler = "billing", "orders_billing", "renamed"
+		require.Contains(r, r.deploy(billing).deliverAndWantWait(change("1", "a", 1, "sold")), `belongs to the service "stock"`)
+		require.Contains(r, r.deploy(renamed).deliverAndWantWait(change("1", "a", 1, "sold")), `under the handler name "stock"`)
+
+		// The service can still move from its queue to a consumer group.
+		r.deploy(deployment{isPlugin: d.isPlugin}).deliverAndWantAck(change("1", "a", 1, "sold"), change("2", "b", 1, "sold"))
+		r.wantEffects("1", "2")
+	})
+}
+
 func TestServiceKeepsItsHandlerThroughChanges(t *testing.T) {
 	t.Parallel()
 	deploying(t, func(r *rig, d deployment) {
