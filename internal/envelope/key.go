@@ -65,24 +65,19 @@ func StampKey(topic string, msg *message.Message, find func(*message.Message) (s
 	return "", nil
 }
 
-// Borrow returns a function that gives each message its metadata back if it has got a key since the call. A broker's
-// Publish defers that function. A key that stayed on the caller's message would count as the caller's choice, and send a
-// copy for another entity to the wrong shard.
-func Borrow(messages []*message.Message) (giveBack func()) {
-	before := make([]message.Metadata, len(messages))
+// ForPublish returns the copies to which a broker's Publish gives their keys. They share payload, metadata and context with
+// the messages, so change them only with [Set]. A key on the caller's message would count as the caller's choice, and send
+// a copy for another entity to the wrong shard. The caller may also be publishing that message elsewhere at the same time.
+func ForPublish(messages []*message.Message) []*message.Message {
+	copies := make([]*message.Message, len(messages))
 	for i, msg := range messages {
-		before[i] = msg.Metadata
+		copies[i] = &message.Message{UUID: msg.UUID, Metadata: msg.Metadata, Payload: msg.Payload}
+		copies[i].SetContext(msg.Context())
 	}
-	return func() {
-		for i, msg := range messages {
-			if msg.Metadata[PartitionKey] != before[i][PartitionKey] {
-				msg.Metadata = before[i] // Set has left this map unchanged.
-			}
-		}
-	}
+	return copies
 }
 
-// PublishWithKeys takes the place of [Borrow] in a decorator, whose inner publisher may keep the messages or change them.
+// PublishWithKeys takes the place of [ForPublish] in a decorator, whose inner publisher may keep the messages or change them.
 // It calls publish with messages to which stampKey has given their keys, unless that fails for one of them.
 func PublishWithKeys(
 	topic string, messages []*message.Message,

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -75,6 +76,41 @@ func TestPublishLeavesNoKeyAndRefusesTooManyFields(t *testing.T) {
 		require.NoError(t, publisher.Publish(topic, msg))
 		require.Equal(t, "v", receiveAndAck(t, messages).Metadata.Get("_7000"))
 	})
+}
+
+// The first call ends while the second has found the key of their common message, and has not sent it.
+func TestOverlappingPublishesOfOneMessageBothSendItsKey(t *testing.T) {
+	t.Parallel()
+	topic, group := newTopic(t, kafkaURL(t), topicOptions{shards: 1})
+	seeds := strings.Split(services.Value(t, services.Kafka), ",")
+	subscriber := brokers.Open(kafkashard.NewSubscriber(kafkashard.Config{Brokers: seeds, Group: group, Shards: 1}, nil))(t)
+	messages := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
+
+	paused, resume := make(chan struct{}), map[string]chan struct{}{"first": make(chan struct{}), "second": make(chan struct{})}
+	key := func(msg *message.Message) (string, error) {
+		entity := msg.Metadata.Get("entity")
+		if resume[entity] != nil {
+			paused <- struct{}{}
+			<-resume[entity]
+		}
+		return entity, nil
+	}
+	stock := kafkashard.PublisherConfig(seeds)
+	stock.Marshaler = nil // Watermill's default.
+	publisher := brokers.Open(kafkashard.NewWatermillPublisher(stock, key, nil))(t)
+	common, calls, results := event("common", "1"), []string{"first", "second"}, make(chan error)
+	for _, call := range calls {
+		go func() { results <- publisher.Publish(topic, common, event(call, "1")) }()
+		<-paused
+	}
+	for _, call := range calls {
+		close(resume[call])
+		assert.NoError(t, <-results)
+	}
+	for _, entity := range []string{"common", "first", "common", "second"} {
+		require.Equal(t, entity, receiveAndAck(t, messages).Metadata.Get(ordering.PartitionKeyMetadata))
+	}
+	require.Empty(t, common.Metadata.Get(ordering.PartitionKeyMetadata))
 }
 
 // The rules of both brokers apply to the publisher of broker.Open.
