@@ -246,6 +246,30 @@ func TestReplyToATransientQueueThatIsGoneIsNoError(t *testing.T) {
 	})
 }
 
+func TestReplyToAnAddressThatTheBrokerHasNamedNeedsNoQueue(t *testing.T) {
+	onEither(t, func(f *fixture) {
+		const directReplyTo = "amq.rabbitmq.reply-to"
+		conn, err := amqp.Dial(f.url)
+		require.NoError(f, err)
+		defer func() { _ = conn.Close() }()
+		ch, err := conn.Channel()
+		require.NoError(f, err)
+		queue, err := ch.QueueDeclare("", false, true, true, false, nil)
+		require.NoError(f, err)
+		requests, err := ch.Consume(queue.Name, "", true, false, false, false, nil)
+		require.NoError(f, err)
+		replies, err := ch.Consume(directReplyTo, "", true, false, false, false, nil)
+		require.NoError(f, err)
+		require.NoError(f, ch.Publish("", queue.Name, false, false, amqp.Publishing{ReplyTo: directReplyTo}))
+
+		publisher := f.watermillPublisher(stock.NewDurableQueueConfig(f.url))
+		require.NoError(f, publisher.Publish((<-requests).ReplyTo, newMessage("a", "reply")))
+		require.Equal(f, "reply", string((<-replies).Body))
+		require.NoError(f, conn.Close())
+		require.NoError(f, publisher.Publish(queue.Name, newMessage("a", "too late")))
+	})
+}
+
 // A publisher that declared the exchange again would get confirmations for messages that no queue stores.
 func TestPooledPublisherFailsWhileItsExchangeIsDeleted(t *testing.T) {
 	onBoth(t, func(f *fixture) {
