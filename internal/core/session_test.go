@@ -269,3 +269,28 @@ func TestHeldMessageStaysAfterARollbackStatement(t *testing.T) {
 		testdb.Want(t, db, 1, "SELECT COUNT(*) FROM held_messages")
 	})
 }
+
+// SQLite refuses the commit, but each further run would commit the later writes again.
+func TestHandlerDoesNotRunAgainAfterSQLiteHasRolledBack(t *testing.T) {
+	t.Parallel()
+	for _, m := range []mode{asMiddlewares, asPlugin} {
+		t.Run(string(m), func(t *testing.T) {
+			t.Parallel()
+			database := testdb.Create(t, testdb.SQLite)
+			s := newService(t, database, database.Open(t))
+			s.attempts = 3
+			s.run(m, func(ctx context.Context) error {
+				if s.calls.Load() == 1 {
+					return statements(enter("sale"), "COMMIT")(ctx)
+				}
+				return statements(enter("sale"), "ROLLBACK", enter("refund"))(ctx)
+			})
+			s.send(1)
+			s.wantFailed(0)
+			s.send(1)
+			s.wantFailed(1)
+			s.wantEntries(1, "sale")
+			s.wantEntries(1, "refund")
+		})
+	}
+}
