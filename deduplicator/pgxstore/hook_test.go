@@ -135,13 +135,32 @@ func TestHookRunsOnceIfTheHandlerChangesNothingThatItReads(t *testing.T) {
 func TestHookDoesNotReplaceATenantThatTheTransactionHasSet(t *testing.T) {
 	t.Parallel()
 	h := newHooked(t, setTenant)
-	for _, set := range []string{"SELECT set_config('app.tenant', 'east', true)", "SET LOCAL app.tenant = 'east'"} {
+	for _, set := range []string{
+		"SELECT set_config('app.tenant', 'east', true)",
+		"SELECT set_config ('app.' || 'tenant', 'east', true)",
+		"SELECT set_config(name, 'east', true) FROM (VALUES ('app.tenant')) AS settings (name)",
+		"SET LOCAL app.tenant = 'east'",
+		`SET LOCAL "app.tenant" = 'east'`,
+	} {
 		noError(t, h.attempt(t.Context(), func(ctx context.Context) error {
 			noError(t, h.db.exec(ctx, set))
 			h.wantTenant(as(ctx, "north"), "east", h.db)
 			return nil
 		}))
 	}
+	noError(t, h.attempt(t.Context(), func(ctx context.Context) error {
+		var batch pgx.Batch
+		batch.Queue("SELECT 1")
+		batch.Queue("SET LOCAL app.tenant = 'east'")
+		noError(t, pgxstore.Tx(ctx).SendBatch(ctx, &batch).Close())
+		h.wantTenant(as(ctx, "north"), "east", h.db)
+		return nil
+	}))
+	noError(t, h.attempt(t.Context(), func(ctx context.Context) error {
+		noError(t, h.db.exec(ctx, "SELECT set_config( 'statement_timeout', '1min', true); SET LOCAL work_mem = '8MB'"))
+		h.wantTenant(as(ctx, "north"), "north", h.db)
+		return nil
+	}))
 }
 
 func TestMessageWaitsIfTheHookCannotSetItsHandlersTenant(t *testing.T) {
