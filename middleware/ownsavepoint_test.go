@@ -11,7 +11,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 )
 
-// Earlier releases told users to copy this code. Leave it as it is: their copies must work within and around RunInTx.
+// A handler's own savepoints must work within and around RunInTx.
 
 // inSavepoint runs one step of a handler, as a transaction of the step's own would: the writes of work are undone if it
 // fails or panics, or if ctx ends. So the handler may ignore the error and carry on.
