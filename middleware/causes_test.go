@@ -101,7 +101,7 @@ func TestEachHandlersFirstStaleEventHintsAtVersionsThatDoNotGrow(t *testing.T) {
 	t.Parallel()
 	onTwoHandlers(t, func(r *plainRig, log *infoLines) {
 		for id := range 4 {
-			r.publish("orders", orderEvent{id: strconv.Itoa(id), order: "a", version: "0"}.message())
+			r.publish("orders", orderEvent{id: strconv.Itoa(id), order: "a", version: strconv.Itoa(9 - id)}.message())
 		}
 
 		lines := log.titled("Event is stale and is dropped")

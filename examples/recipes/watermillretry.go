@@ -22,7 +22,11 @@ func addRetryAndPoisonQueue(
 	key := deduplicator.FromMetadata("event_id")
 	order := ordering.FromMetadata("order_id")
 
-	err1 := subscriber.SubscribeInitialize("orders.stock.poison") // creates the poison queue
+	createQueue := subscriber.SubscribeInitialize
+	if ours, ok := subscriber.(interface{ InitializePoisonTopic(topic string) error }); ok {
+		createQueue = ours.InitializePoisonTopic // On Kafka, its topic keeps dead letters without a time limit.
+	}
+	err1 := createQueue("orders.stock.poison")
 	poisonQueue, err2 := watermillmw.PoisonQueueWithFilter(poisonLog{publisher}, "orders.stock.poison", middleware.IsPoison)
 	deduplication, err3 := middleware.NewDeduplication(store, key)
 	partitioning, err4 := middleware.NewPartitioning(order)
