@@ -1,6 +1,7 @@
 package operate_test
 
 import (
+	"database/sql"
 	"fmt"
 	"net/url"
 	"strings"
@@ -15,6 +16,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 func TestEachOfAHundredRepairsIsFoundInTheAuditLog(t *testing.T) {
@@ -115,6 +118,45 @@ func TestErasureRemovesTheEntityFromEveryEntry(t *testing.T) {
 		r.want(4, withName+"'%erased%'")
 		r.want(2, withName+"'%max@%'")
 	})
+}
+
+// A retry that gets further than the first attempt can give a held message its true key, or its true entity.
+func TestErasureRemovesTheEntityOfAMessageThatHasChangedItsNames(t *testing.T) {
+	t.Parallel()
+	for _, change := range []string{"message_key = 'true key'", "entity = 'true entity'"} {
+		r := onSQLite(t)
+		r.hold("zoe", 0, deduplicator.Permanent)
+		r.act(operate.Retry, 1, "zoe-0")
+		const withEntity = "SELECT COUNT(*) FROM actions WHERE selection LIKE '%\tzoe\t%'"
+		r.want(1, withEntity)
+		r.exec("UPDATE held_messages SET " + change)
+		r.held("erase", "1", "--note", "why", "--as", "ann", "--yes").wantSuccess()
+		r.want(0, withEntity)
+	}
+}
+
+func TestMessageWhoseEntityIsOutsideTheDatabaseEncodingCanBeRepaired(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	admin := database.Open(t)
+	testdb.Exec(t, admin, "CREATE DATABASE "+database.Name+" ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+	defer testdb.Exec(t, admin, "DROP DATABASE "+database.Name+" WITH (FORCE)")
+	dsn := must(url.Parse(database.With(t, "search_path", "public").With(t, "client_encoding", "UTF8").DSN))(t)
+	dsn.Path = database.Name
+	db := must(sql.Open("pgx", dsn.String()))(t)
+	defer db.Close() //nolint:errcheck // Its database is dropped next.
+	r := newRig(t, db)
+	// The trailing space is stored as a code, whose brackets LATIN1 lacks.
+	for key, entity := range map[string]string{"wide": "Łódź", "padded": "Bonn ", "narrow": "Köln"} {
+		msg := message.NewMessage(key, nil)
+		msg.Metadata.Set(ordering.PartitionKeyMetadata, entity)
+		held := heldstore.Message{Topic: "orders", Reason: heldstore.Permanent, Message: msg}
+		noError(t, core.StoreOf(r.store).HoldMessage(t.Context(), core.Claim{Handler: "stock", Key: key}, held, 0))
+		r.act(operate.Skip, 1, key)
+	}
+	r.want(1, "SELECT COUNT(*) FROM actions WHERE selection LIKE '%Köln%'")
+	r.act(operate.Erase, 3, "wide", "padded", "narrow")
+	r.want(4, "SELECT COUNT(*) FROM actions WHERE selection LIKE '%orders\t\t%'")
 }
 
 func TestNamesInTheAuditLogStayText(t *testing.T) {

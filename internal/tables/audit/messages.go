@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
@@ -29,6 +30,29 @@ const (
 
 // Field returns a name as an entry has it: as a hash if it is too long for a key, and without tabs or line breaks.
 func Field(name string) string { return text.Escaped(sqldb.StoredKey(name)) }
+
+// narrowed returns m with a hash for each name that is not ASCII in an entry. A name may come from the metadata, which can
+// have characters that the database's encoding lacks, and that must not keep an operator from repairing the message.
+func (m Message) narrowed() Message {
+	for _, name := range []*string{&m.Handler, &m.Topic, &m.Entity, &m.Key} {
+		if strings.ContainsFunc(Field(*name), func(r rune) bool { return r > unicode.MaxASCII }) {
+			*name = sqldb.EncodeKey("\x00" + *name) // The NUL makes EncodeKey hash the name.
+		}
+	}
+	return m
+}
+
+// storable returns messages as the database accepts them.
+func (tx Tx) storable(messages []Message) []Message {
+	if !tx.entry.isNarrow {
+		return messages
+	}
+	narrowed := make([]Message, len(messages))
+	for i, m := range messages {
+		narrowed[i] = m.narrowed()
+	}
+	return narrowed
+}
 
 // Selection returns a selection with further messages, as far as they fit.
 func Selection(selection string, messages ...Message) string {
@@ -64,23 +88,37 @@ func Parse(selection string) (summary string, messages []Message) {
 
 // Name adds messages to the transaction's entry, as far as they fit.
 func (tx Tx) Name(ctx context.Context, messages []Message) error {
+	messages = tx.storable(messages)
 	return tx.rewrite(ctx, tx.EntryID, func(selection string) string { return Selection(selection, messages...) })
 }
 
+// traits returns the combinations of names that each identify m. One would not do, because a retry can give a held
+// message another key or entity. None has the handler, which can be renamed.
+func (m Message) traits() []Message {
+	topic, entity, key := Field(m.Topic), Field(m.Entity), Field(m.Key)
+	return []Message{
+		{Entity: entity, Key: key}, {ID: m.ID, Topic: topic, Entity: entity}, {ID: m.ID, Topic: topic, Key: key},
+	}
+}
+
 // Forget removes the entities of erased messages from all entries, because an entity comes from the payload or the
-// metadata. Their keys stay, as they do in processed_messages. Handlers are not compared, since they can be renamed.
+// metadata. Their keys stay, as they do in processed_messages.
 func (tx Tx) Forget(ctx context.Context, erased []Message) error {
-	type event struct{ entity, key string }
-	isErased := map[event]bool{}
+	isErased := map[Message]bool{}
 	for _, m := range erased {
-		if m.Entity != "" {
-			isErased[event{Field(m.Entity), Field(m.Key)}] = true
+		if m.Entity == "" {
+			continue
+		}
+		for _, trait := range append(m.traits(), m.narrowed().traits()...) {
+			isErased[trait] = true
 		}
 	}
 	if len(isErased) == 0 {
 		return nil
 	}
-	mustForget := func(m Message) bool { return isErased[event{Field(m.Entity), Field(m.Key)}] }
+	mustForget := func(m Message) bool {
+		return m.Entity != "" && slices.ContainsFunc(m.traits(), func(trait Message) bool { return isErased[trait] })
+	}
 
 	var affected []string
 	query := tx.DB.Bind("SELECT id, selection FROM {actions} WHERE " + IsEntry + " AND selection LIKE ? ORDER BY id")
