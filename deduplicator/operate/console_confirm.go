@@ -70,6 +70,10 @@ type report struct {
 // actionLimit bounds an action whose request has ended.
 const actionLimit = time.Hour
 
+// repeatLimit is how long after an action the same form counts as a double click. Later, the operator has returned to an
+// old page and wants to act again, so a report of success would be false.
+const repeatLimit = 30 * time.Second
+
 // confirming serves the confirmation of an action.
 //
 // A double click sends a form twice, and the browser abandons the first request. So the action outlives its request, and
@@ -88,6 +92,10 @@ func confirming(act func(*console, context.Context, url.Values, author) (report,
 		if done.changed == 0 && by.entryID != "" {
 			// If this read fails too, the action's own error is the better answer.
 			if earlier, _ := (logFilter{ids: []string{by.entryID}}).read(ctx, c.db, 1); len(earlier) == 1 {
+				if at := earlier[0].At; f.Now.Sub(at) > repeatLimit {
+					return fmt.Errorf("%w: you have sent this form already, at %s, and the audit log has its result; "+
+						"to act again, reload the page that has the form", ErrRefused, clock(at, f.Now))
+				}
 				done, err = done.asRepeatOf(earlier[0], labelsIn(r.Form)), nil
 			}
 		}
@@ -124,7 +132,7 @@ func (r report) asRepeatOf(entry logEntry, known labels) report {
 		return r
 	}
 	if entry.Messages > len(entry.Named) {
-		r.remark = "The confirmation has arrived twice, and the first may still be running. Reload this page for its count."
+		r.remark = "The confirmation has arrived twice, and the first may still be running. The audit log has its count."
 		return r
 	}
 	var changed []int64

@@ -274,6 +274,19 @@ func TestConfirmationThatIsSentTwiceActsOnceAndShowsItsSuccess(t *testing.T) {
 	})
 }
 
+// A browser's Back button can return to a page with the token that it has already sent.
+func TestFormThatIsSentAgainMuchLaterShowsNoSuccess(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	v := r.mount(operate.Act)
+	r.holdOrders("order", 2, deduplicator.Permanent)
+	confirmation := v.confirmationOf("preview", v.tickAll("held", "retry"), "Retry 2")
+	v.post("do", confirmation, wantPage{text: "Done: 2 retried"})
+	r.exec("UPDATE actions SET acted_at = '2020-02-03 04:05:06'")
+	v.post("do", confirmation, wantPage{status: http.StatusConflict, text: "sent this form already, at 2020-02-03 04:05"})
+	r.want(1, "SELECT COUNT(*) FROM actions")
+}
+
 func TestAnotherButtonOfTheSamePageIsNoRepeat(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)
