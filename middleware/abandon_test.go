@@ -110,13 +110,15 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.P
 		if msg.Metadata["event_id"] != "runaway" {
 			return effect(msg)
 		}
-		// Its context never ends, on purpose. A group on PostgreSQL would give up the wait by itself.
+		// Its context never ends, on purpose. The library's lock timeout would end the wait by itself.
 		endless := context.WithoutCancel(msg.Context())
 		return access.Run(msg.Context(), func(tx access.Session) error {
+			liftLockTimeout := "SET innodb_lock_wait_timeout = 50"
 			if core.StoreOf(r.store).Database().Dialect == "postgresql" {
-				if _, err := tx.ExecContext(endless, "SET LOCAL lock_timeout = 0"); err != nil {
-					return err
-				}
+				liftLockTimeout = "SET LOCAL lock_timeout = 0"
+			}
+			if _, err := tx.ExecContext(endless, liftLockTimeout); err != nil {
+				return err
 			}
 			_, err := tx.ExecContext(endless, "UPDATE locked SET n = 2")
 			return err

@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // After a restart of the server, some drivers find out only at BEGIN that an idle connection is dead.
@@ -172,8 +173,14 @@ func TestTransactionThatMySQLRefusesToEndLeavesThePool(t *testing.T) {
 				account.UseUp(t, testdb.Queries)
 				return tt.end(tx)
 			}))
-			account.Lift(t)
-			exec(t, db, "INSERT INTO visits VALUES (1)")
+			// On MariaDB, a login of the store's background work that overlaps Lift brings the old quota back.
+			var err error
+			wait.Until(t, "the end of the quota", func() bool {
+				account.Lift(t)
+				_, err = db.ExecContext(t.Context(), "INSERT INTO visits VALUES (1)")
+				return !sqldb.OverQuota(err)
+			})
+			require.NoError(t, err)
 			testdb.Want(t, account.Admin, 1, "SELECT COUNT(*) FROM visits")
 			testdb.Want(t, account.Admin, 0, "SELECT COUNT(*) FROM processed_messages")
 		})
