@@ -20,7 +20,7 @@ func TestResolvedMessageIsRetriedAheadOfTheBacklog(t *testing.T) {
 	each(t, func(t *testing.T, k *kit) {
 		store := core.StoreOf(k.store)
 		hold := func(key string, reason heldstore.Reason) {
-			h := heldstore.Message{Reason: heldstore.Reason(reason), Message: message.NewMessage(key, nil)}
+			h := heldstore.Message{Reason: reason, Message: message.NewMessage(key, nil)}
 			noError(t, store.HoldMessage(t.Context(), core.Claim{Handler: billing, Key: key}, h, 0))
 		}
 		for i := range 5 {
