@@ -43,6 +43,7 @@ func init() {
 type deployment struct {
 	BrokerURL, Topic, Group string
 	DSN, Handler, Table     string
+	HasMinimalTables        bool
 
 	// StaticMember lets a restarted instance take its Kafka partitions back without waiting for a session timeout.
 	StaticMember bool
@@ -71,7 +72,11 @@ func (d deployment) serve(report func(string)) error {
 	db := must(sql.Open("pgx", d.DSN))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20)
-	store := must(deduplicator.Open(ctx, db))
+	var options []deduplicator.Option
+	if d.HasMinimalTables {
+		options = append(options, deduplicator.MinimalTables())
+	}
+	store := must(deduplicator.Open(ctx, db, options...))
 	config := broker.Config{Group: d.Group, Shards: shards, Key: app.Entity}
 	if d.StaticMember {
 		config.Kafka = func(c *kafkashard.Config) { c.Options = append(c.Options, kgo.InstanceID("only")) }
@@ -90,7 +95,7 @@ func (d deployment) serve(report func(string)) error {
 		router.AddMiddleware(quarantine.Middleware(app.Key))
 	}
 	router.AddMiddleware(
-		must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16))),
+		must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16), middleware.AnyOrder())),
 		must(middleware.NewDeduplication(store, app.Key, metrics)),
 	)
 	router.AddConsumerHandler(d.Handler, d.Topic, subscriber, d.handler(report))

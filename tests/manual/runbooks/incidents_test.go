@@ -150,7 +150,8 @@ func instanceLosesItsDatabase(s *site) {
 
 func servicesShareAHandlerName(s *site) {
 	billing, shipping := s.addService("billing", "invoices"), s.addService("shipping", "parcels")
-	withSharedName := func(d deployment) deployment { d.Handler = "orders"; return d }
+	// With all tables, the library would notice the shared name.
+	withSharedName := func(d deployment) deployment { d.Handler, d.HasMinimalTables = "orders", true; return d }
 
 	// The services take turns at being first, so each drops some events.
 	for number, turn := range []struct {
