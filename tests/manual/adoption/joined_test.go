@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -24,6 +25,9 @@ const (
 	noContextWarning = "the handler writes through middleware.JoinDB without its message's context"
 	unlockWarning    = "the handler releases a session's lock before its message commits"
 )
+
+// warningTitle tells a warning from the line "Message waits", which can have the same error.
+const warningTitle = "Check the set-up"
 
 var errPlanned = errors.New("planned")
 
@@ -134,7 +138,7 @@ func errorOf(_ sql.Result, err error) error { return err }
 func (s *joinedService) warnings(beginnings ...string) (texts []string) {
 	for _, entry := range s.log.Errors() {
 		for _, beginning := range beginnings {
-			if entry.Err != nil && strings.HasPrefix(entry.Err.Error(), beginning) {
+			if entry.Msg == warningTitle && strings.HasPrefix(fmt.Sprint(entry.Err), beginning) {
 				texts = append(texts, entry.Err.Error())
 			}
 		}

@@ -52,6 +52,24 @@ func (s *joinedService) runFourTimes(t *testing.T, handler func(ctx context.Cont
 	s.deliverNumbered(t, "order", 1, 2, 3)
 }
 
+// runMistakenTwice makes a mistake in the first two calls of a handler, which also writes correctly in each call. It checks
+// that each mistake is refused, and that only the third call takes effect.
+func (s *joinedService) runMistakenTwice(t *testing.T, mistake func(ctx context.Context) error) {
+	t.Helper()
+	var calls atomic.Int64
+	s.run(t, func(ctx context.Context, _ string) error {
+		assert.NoError(t, errorOf(s.db.ExecContext(ctx, "INSERT INTO effects (entity, number) VALUES ('joined', 1)")))
+		if calls.Add(1) <= 2 {
+			assert.ErrorContains(t, mistake(ctx), noContextWarning)
+		}
+		return nil
+	})
+	s.deliverNumbered(t, "order", 1)
+	assert.EqualValues(t, 3, calls.Load())
+	assert.Len(t, s.Effects(t, "joined"), 1)
+	assert.Empty(t, s.Effects(t, "aside"))
+}
+
 // places are the lines of a handler that must be reported, as "file.go:line".
 type places map[string]bool
 
@@ -72,15 +90,14 @@ func (p places) requireOneWarningEach(t *testing.T, s *joinedService, beginning 
 	}
 }
 
-func TestWriteWithoutTheContextIsReportedOnceWithItsLine(t *testing.T) {
+func TestWriteWithoutTheContextIsRefusedAndReportedOnceWithItsLine(t *testing.T) {
 	t.Parallel()
 	inEachSetUp(t, func(t *testing.T, s *joinedService) {
 		prepared := testdb.Must(s.db.PrepareContext(t.Context(), insertEffect))(t)
 		defer func() { _ = prepared.Close() }()
 		forgotten, other := places{}, t.Context()
-		s.runFourTimes(t, func(ctx context.Context) error {
+		s.runMistakenTwice(t, func(context.Context) error {
 			return errors.Join(
-				errorOf(s.db.ExecContext(ctx, "INSERT INTO effects (entity, number) VALUES ('joined', 1)")),
 				forgotten.mark(errorOf(s.db.ExecContext(other, insertEffect))),
 				forgotten.mark(errorOf(s.db.ExecContext(other, "/* audit */\n\tupdate effects SET number = 2 WHERE id = -1"))),
 				forgotten.mark(errorOf(s.db.ExecContext(other, s.Bind("DELETE FROM effects WHERE id = ?"), -1))),
@@ -91,16 +108,14 @@ func TestWriteWithoutTheContextIsReportedOnceWithItsLine(t *testing.T) {
 			)
 		})
 		forgotten.requireOneWarningEach(t, s, noContextWarning)
-		assert.Len(t, s.Effects(t, "joined"), 3)
-		assert.Len(t, s.Effects(t, "aside"), 3*4, "the writes are not refused, and each attempt repeats them")
 	})
 }
 
-func TestWriteThatReturnsRowsIsReportedWithoutTheContext(t *testing.T) {
+func TestWriteThatReturnsRowsIsRefusedWithoutTheContext(t *testing.T) {
 	t.Parallel()
 	s, forgotten := newJoinedService(t, testdb.Create(t, testdb.PGX), withMiddlewares), places{}
 	const returning = insertEffect + " RETURNING id"
-	s.runFourTimes(t, func(context.Context) error {
+	s.runMistakenTwice(t, func(context.Context) error {
 		return errors.Join(
 			forgotten.mark(s.db.QueryRowContext(t.Context(), returning).Scan(new(int))),
 			forgotten.mark(s.db.QueryRowContext(t.Context(), "WITH added AS ("+returning+") TABLE added").Scan(new(int))),
@@ -109,27 +124,20 @@ func TestWriteThatReturnsRowsIsReportedWithoutTheContext(t *testing.T) {
 	forgotten.requireOneWarningEach(t, s, noContextWarning)
 }
 
-// Such a write never finishes, so a warning that followed it would come too late.
-func TestWriteThatWaitsForItsOwnHandlersRowIsReportedMeanwhile(t *testing.T) {
+func TestWriteWithoutTheContextDoesNotWaitForItsOwnHandlersRow(t *testing.T) {
 	t.Parallel()
 	s := newShop(t, testdb.Create(t, testdb.PGX))
-	other, giveUp := context.WithCancel(t.Context())
-	var delivery sync.WaitGroup
-	defer delivery.Wait()
-	defer giveUp()
-	s.run(t, func(ctx context.Context, _ string) error {
+	s.runMistakenTwice(t, func(ctx context.Context) error {
 		assert.NoError(t, sellUnderRowLock(ctx, s))
-		assert.Error(t, errorOf(s.db.ExecContext(other, "UPDATE stock SET quantity = 0 WHERE quantity = 10")))
-		return nil
+		return errorOf(s.db.ExecContext(t.Context(), "UPDATE stock SET quantity = 0 WHERE quantity = 10"))
 	})
-	delivery.Go(func() { assert.NoError(t, s.Publish(anyTopic, app.Event("order", 1))) })
-	app.Await(t, "the warning", func() bool { return len(s.warnings(noContextWarning)) == 1 })
+	testdb.Want(t, s.DB, 10, readStock)
 }
 
 func TestWarningNamesItsHandlerAmongThoseThatRun(t *testing.T) {
 	t.Parallel()
 	s := newJoinedService(t, testdb.Create(t, testdb.PGX), withMiddlewares)
-	s.DB.SetMaxOpenConns(2 * testdb.PoolSize) // A forgetful handler needs two connections.
+	s.DB.SetMaxOpenConns(2 * testdb.PoolSize) // All handlers run at once.
 	isForgetful := map[string]bool{"a": true, "b": false, "c": true, "d": false}
 	queues := map[string]queue{}
 	var started, written, deliveries sync.WaitGroup
@@ -137,14 +145,18 @@ func TestWarningNamesItsHandlerAmongThoseThatRun(t *testing.T) {
 	written.Add(len(isForgetful))
 	for name := range isForgetful {
 		queues[name] = make(queue)
+		var hasRun atomic.Bool
 		s.router.AddConsumerHandler(name, "orders", queues[name], func(msg *message.Message) error {
+			if hasRun.Swap(true) {
+				return nil
+			}
 			started.Done()
 			started.Wait()
 			ctx := msg.Context()
 			if isForgetful[name] {
 				ctx = t.Context()
 			}
-			assert.NoError(t, errorOf(s.db.ExecContext(ctx, insertEffect)))
+			assert.Equal(t, isForgetful[name], errorOf(s.db.ExecContext(ctx, insertEffect)) != nil)
 			written.Done()
 			written.Wait()
 			return nil
@@ -158,13 +170,14 @@ func TestWarningNamesItsHandlerAmongThoseThatRun(t *testing.T) {
 
 	var reported []string
 	for _, entry := range s.log.Errors() {
-		if strings.HasPrefix(fmt.Sprint(entry.Err), noContextWarning) {
+		if entry.Msg == warningTitle && strings.HasPrefix(fmt.Sprint(entry.Err), noContextWarning) {
 			reported = append(reported, fmt.Sprint(entry.Fields["handler"]))
 		}
 	}
 	require.ElementsMatch(t, []string{"a", "c"}, reported)
 }
 
+// A handler that writes under such a lock is refused instead.
 func TestReleaseOfASessionsLockIsReportedOnceWithItsLine(t *testing.T) {
 	t.Parallel()
 	inEachSetUp(t, func(t *testing.T, s *joinedService) {
@@ -183,13 +196,13 @@ func TestReleaseOfASessionsLockIsReportedOnceWithItsLine(t *testing.T) {
 			withoutCancel := context.WithoutCancel(ctx)
 			return errors.Join(
 				errorOf(conn.ExecContext(ctx, lock)),
-				errorOf(conn.ExecContext(ctx, insertEffect)),
 				unlocks.mark(conn.QueryRowContext(withoutCancel, unlock).Scan(new(bool))),
 				errorOf(conn.ExecContext(ctx, lock)),
 				unlocks.mark(errorOf(conn.ExecContext(t.Context(), unlock))), // The Conn stays in the transaction.
 				inOwnTx(ctx, s.db, func(tx *sql.Tx) error {
 					return unlocks.mark(errorOf(tx.ExecContext(ctx, unlockAll)))
 				}),
+				errorOf(conn.ExecContext(ctx, insertEffect)),
 			)
 		})
 		unlocks.requireOneWarningEach(t, s, unlockWarning)
@@ -197,31 +210,23 @@ func TestReleaseOfASessionsLockIsReportedOnceWithItsLine(t *testing.T) {
 	})
 }
 
-// strayWriteAndUnlock causes both warnings. Each number gives the statements another text.
-func (s *joinedService) strayWriteAndUnlock(ctx context.Context, t *testing.T, number int) {
-	t.Helper()
-	lock, unlock := s.sessionLock()
-	suffix := fmt.Sprint(", ", number)
-	assert.NoError(t, errors.Join(
-		errorOf(s.db.ExecContext(t.Context(), fmt.Sprint("DELETE FROM effects WHERE number = ", number))),
-		errorOf(s.db.ExecContext(ctx, lock+suffix)),
-		errorOf(s.db.ExecContext(ctx, unlock+suffix)),
-	))
+// strayWrite writes without the context. Each number gives the statement another text.
+func (s *joinedService) strayWrite(t *testing.T, number int) error {
+	return errorOf(s.db.ExecContext(t.Context(), fmt.Sprint("DELETE FROM effects WHERE number = ", number)))
 }
 
 func TestPlaceIsReportedOnceThoughEachStatementHasAnotherText(t *testing.T) {
 	t.Parallel()
 	inEachSetUp(t, func(t *testing.T, s *joinedService) {
 		statements := 0
-		s.runFourTimes(t, func(ctx context.Context) error {
+		s.runMistakenTwice(t, func(context.Context) (err error) {
 			for range maxWarnings / 2 {
 				statements++
-				s.strayWriteAndUnlock(ctx, t, statements)
+				err = s.strayWrite(t, statements)
 			}
-			return nil
+			return err
 		})
 		assert.Len(t, s.warnings(noContextWarning), 1)
-		assert.Len(t, s.warnings(unlockWarning), 1)
 	})
 }
 
@@ -235,15 +240,14 @@ func fromThreePlaces(f func()) {
 func TestWarningsOfAHandlerAreBounded(t *testing.T) {
 	t.Parallel()
 	inEachSetUp(t, func(t *testing.T, s *joinedService) {
-		s.run(t, func(ctx context.Context, _ string) error {
+		s.runMistakenTwice(t, func(context.Context) (err error) {
 			fromThreePlaces(func() { // There are 27 chains of callers.
 				fromThreePlaces(func() {
-					fromThreePlaces(func() { s.strayWriteAndUnlock(ctx, t, 1) })
+					fromThreePlaces(func() { err = s.strayWrite(t, 1) })
 				})
 			})
-			return nil
+			return err
 		})
-		s.deliverNumbered(t, "order", 1, 2)
 		require.Len(t, s.warnings(noContextWarning, unlockWarning), maxWarnings)
 	})
 }

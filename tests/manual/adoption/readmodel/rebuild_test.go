@@ -59,7 +59,8 @@ func (p *projection) publishHistory() {
 
 // catchUp runs the service until it has seen the whole history, and returns its rows.
 func (p *projection) catchUp() (rows string) {
-	publisher, subscriber := p.connect(p.group)
+	publisher, subscriber := p.connect(p.topic) // The service's own group never changes.
+	reader := testdb.Must(subscriber.ForGroup(p.group))(p)
 	store := testdb.Must(deduplicator.Open(p.Context(), p.db, p.options...))(p)
 	router := message.NewDefaultRouter(logs.ToTest(p))
 	router.AddMiddleware(
@@ -68,7 +69,7 @@ func (p *projection) catchUp() (rows string) {
 		testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID()))(p),
 		testdb.Must(middleware.NewStaleRejection(store, orderID, ordering.VersionFromMetadata("version")))(p),
 	)
-	router.AddConsumerHandler(p.handler, p.topic, subscriber, func(msg *message.Message) error {
+	router.AddConsumerHandler(p.handler, p.topic, reader, func(msg *message.Message) error {
 		_, err := middleware.Tx(msg.Context()).ExecContext(msg.Context(),
 			"INSERT INTO orders VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET versions = orders.versions || $2",
 			msg.Metadata.Get("order_id"), string(msg.Payload))
