@@ -21,6 +21,11 @@ const patience = 15 * time.Second
 var OfWatermillAMQP = goleak.IgnoreTopFunction(
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp.(*ConnectionWrapper).handleConnectionClose")
 
+// OfRefusedRouter ignores the goroutine with which a Router waits for its handlers. It never ends if Run has failed to
+// start one of them, as after a refusal. A handler that keeps running is still found, by its own goroutine.
+var OfRefusedRouter = goleak.IgnoreAnyFunction(
+	"github.com/ThreeDotsLabs/watermill/message.(*Router).watchAllHandlersStopped.func1")
+
 // Main runs the tests and exits. If they pass, the suite still fails when a goroutine remains that no option ignores.
 func Main(m *testing.M, options ...goleak.Option) {
 	code := m.Run()
