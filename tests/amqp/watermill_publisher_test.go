@@ -265,7 +265,10 @@ func TestReplyToAnAddressThatTheBrokerHasNamedNeedsNoQueue(t *testing.T) {
 		publisher := f.watermillPublisher(stock.NewDurableQueueConfig(f.url))
 		require.NoError(f, publisher.Publish((<-requests).ReplyTo, newMessage("a", "reply")))
 		require.Equal(f, "reply", string((<-replies).Body))
-		require.NoError(f, conn.Close())
+
+		// Closing the connection would delete the queue only later, and RabbitMQ 4 nacks a message that arrives meanwhile.
+		_, err = ch.QueueDelete(queue.Name, false, false, false)
+		require.NoError(f, err)
 		require.NoError(f, publisher.Publish(queue.Name, newMessage("a", "too late")))
 	})
 }
