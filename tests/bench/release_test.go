@@ -88,9 +88,9 @@ func compareClosely(b *testing.B) {
 			replayColumn.entrant("baseline", released), replayColumn.entrant("current", readme))
 	})
 	consume("groups", onKafka, grouped, 2000)
-	withoutTimeout, commented, upperCase := readme, readme, readme
-	withoutTimeout.NoLockTimeout, commented.Commented, upperCase.UpperCaseIDs = true, true, true
-	consume("readme-no-lock-timeout", onKafka, withoutTimeout, 1000)
+	withTimeout, commented, upperCase := readme, readme, readme
+	withTimeout.LockTimeout, commented.Commented, upperCase.UpperCaseIDs = true, true, true
+	consume("readme-lock-timeout", onKafka, withTimeout, 1000)
 	consume("readme-commented", onKafka, commented, 1000)
 	consume("readme-upper-case", onKafka, upperCase, 1000)
 	mariaDB := workload.Config{Mode: workload.Readme, MariaDB: true, Concurrency: 16}
