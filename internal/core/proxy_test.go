@@ -19,6 +19,9 @@ type proxy struct {
 	// before sees each request, and reports whether the server is to get it.
 	before func(request string) (forward bool)
 
+	// passesCloses lets the server see that a client has closed a connection, unless that has lost a request.
+	passesCloses bool
+
 	down    atomic.Bool  // New connections are closed at once.
 	refused atomic.Int32 // Their number.
 
@@ -92,11 +95,16 @@ func (p *proxy) serve(t *testing.T, client net.Conn, upstream string) {
 
 	var requests sync.WaitGroup
 	requests.Go(func() {
-		buffer := make([]byte, 1<<16)
+		buffer, passesClose := make([]byte, 1<<16), p.passesCloses
 		for n, err := client.Read(buffer); err == nil; n, err = client.Read(buffer) {
 			if number > p.forgotten.Load() && p.before(string(buffer[:n])) {
 				_, _ = server.Write(buffer[:n])
+			} else {
+				passesClose = false
 			}
+		}
+		if passesClose {
+			_ = server.Close()
 		}
 	})
 	response := make([]byte, 1<<16)

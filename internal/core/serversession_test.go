@@ -406,7 +406,8 @@ func TestSessionOfACommitThatNeverArrivesIsEnded(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		var armed atomic.Bool
-		network := &proxy{before: func(request string) bool {
+		// A retry may give up its wait for the key. Its session would otherwise get the key later, and keep it.
+		network := &proxy{passesCloses: true, before: func(request string) bool {
 			return !strings.Contains(strings.ToUpper(request), "COMMIT") || !armed.Swap(false)
 		}}
 		store, admin := core.StoreOf(open(t, network.inFrontOf(t, database).Open(t))), database.Open(t)
