@@ -16,10 +16,12 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 // clients are those of one run of the service. Its publisher serves the poison queue too.
@@ -103,20 +105,34 @@ func newVirtualHost(t *testing.T, defaultQueueType string) string {
 
 // onKafka has the clients that the page names for users of watermill-kafka.
 func onKafka(t *testing.T) func() clients {
-	cluster := testdb.Must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "orders.reserved")))(t)
-	t.Cleanup(cluster.Close)
+	addresses := newKafka(t)
 	subscriber := func(suffix string) message.Subscriber {
 		config := kafka.SubscriberConfig{
-			Brokers: cluster.ListenAddrs(), ConsumerGroup: "stock-" + suffix,
+			Brokers: addresses, ConsumerGroup: "stock-" + suffix,
 			OverwriteSaramaConfig:  kafka.DefaultSaramaSubscriberConfig(),
 			InitializeTopicDetails: &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1},
 		}
 		config.OverwriteSaramaConfig.Consumer.Offsets.Initial = sarama.OffsetOldest
 		return brokers.Open(kafkashard.NewWatermillSubscriber(config, kafkashard.WatermillOptions{}, nil))(t)
 	}
+	for _, topic := range []string{"orders", "orders.reserved"} {
+		require.NoError(t, subscriber("reserve").(message.SubscribeInitializer).SubscribeInitialize(topic))
+	}
 	return func() clients {
-		config := kafka.PublisherConfig{Brokers: cluster.ListenAddrs()}
-		publisher := brokers.Open(kafkashard.NewWatermillPublisher(config, partitionKey, nil))(t)
+		config := kafka.PublisherConfig{Brokers: addresses, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig()}
+		config.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
+		publisher := brokers.Open(kafka.NewPublisher(config, nil))(t)
 		return clients{publisher: publisher, subscriber: subscriber, poisonSubscriber: subscriber("reserve")}
 	}
+}
+
+// newKafka returns the addresses of an empty broker, because the service's topics have fixed names. A real one is slow
+// to start, so only the long form has it.
+func newKafka(t *testing.T) []string {
+	if need.Long() {
+		return []string{services.NewInstance(t, services.Kafka).Value()}
+	}
+	cluster := testdb.Must(kfake.NewCluster(kfake.NumBrokers(1)))(t)
+	t.Cleanup(cluster.Close)
+	return cluster.ListenAddrs()
 }
