@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
 // recorder is a service without deduplication, so that every delivery shows. It fails until it is repaired.
@@ -74,7 +75,7 @@ func (r *rig) startAsPrinted(name string) *recorder {
 }
 
 func TestRepairOfOneServiceChangesNothingInAnother(t *testing.T) {
-	on(t, []setUp{shardsOn3, shardsOn4, kafka}, func(r *rig) {
+	on(t, []setUp{shardsOn3, shardsOn4, {services.AMQP4, watermillClients}, kafka}, func(r *rig) {
 		if !r.isKafka() {
 			r.policy("everything", ".", lowestPriority, `{"message-ttl":1}`)
 		}
