@@ -65,6 +65,8 @@ type report struct {
 	next   string  // the address that shows a success
 	came   string  // a key of [outcomes], or empty
 	remark string
+
+	isForHeld bool // The ids in chosen are those of held or skipped messages.
 }
 
 // actionLimit bounds an action whose request has ended.
@@ -97,6 +99,7 @@ func confirming(act func(*console, context.Context, url.Values, author) (report,
 						"to act again, reload the page that has the form", ErrRefused, clock(at, f.Now))
 				}
 				done, err = done.asRepeatOf(earlier[0], labelsIn(r.Form)), nil
+				done.came = c.outcomeOfRepeat(ctx, earlier[0], done)
 			}
 		}
 		action := Action(r.Form.Get("do"))
@@ -147,6 +150,25 @@ func (r report) asRepeatOf(entry logEntry, known labels) report {
 		r.omitted = append(r.omitted, o)
 	}
 	return r
+}
+
+// outcomeOfRepeat is [Plan.outcome] for a request that repeats the one which has stored the entry.
+func (c *console) outcomeOfRepeat(ctx context.Context, entry logEntry, done report) string {
+	if !done.isForHeld || entry.Action != Retry && entry.Action != Restore {
+		return ""
+	}
+	held, err := withIDs(ctx, c.db, false, done.chosen[:min(len(done.chosen), pageSize)])
+	if err != nil || len(held) == 1 && len(done.chosen) > 1 {
+		return ""
+	}
+	if len(held) == 1 {
+		// The retry may have failed before this request has read the message.
+		tries, _, _ := readContent(ctx, c.db, Filter{}, &held[0])
+		if slices.ContainsFunc(tries, func(try Try) bool { return !try.At.Before(entry.At) }) {
+			return "failed"
+		}
+	}
+	return Plan{Action: entry.Action, Messages: held}.outcome(ctx, c.store)
 }
 
 // withQuery returns a relative address with further fields, and without its place in a list.

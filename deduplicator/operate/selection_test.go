@@ -1,6 +1,7 @@
 package operate_test
 
 import (
+	"errors"
 	"fmt"
 	"html"
 	"net/http"
@@ -18,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 const countSkipped = "SELECT COUNT(*) FROM skipped_messages"
@@ -272,6 +274,35 @@ func TestConfirmationThatIsSentTwiceActsOnceAndShowsItsSuccess(t *testing.T) {
 			r.want(i+1, "SELECT COUNT(*) FROM actions WHERE person = 'ann'")
 		}
 	})
+}
+
+func TestSecondClickOnARetryShowsWhatHasBecomeOfIt(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	v := r.mount(operate.Act)
+	r.run()
+	r.broken.Store("a", middleware.Permanent(errors.New("no such product")))
+	r.publish("order", 1, "a")
+	confirmation := v.confirmationOf("preview", v.tickAll("held", "retry"), "Retry 1")
+	v.post("do", confirmation, wantPage{text: "Done: 1 retried"})
+	r.await(1, "SELECT COUNT(*) FROM held_messages WHERE due_at IS NULL")
+	page := v.post("do", confirmation, wantPage{text: "It has failed again"})
+	assert.NotContains(t, page, `class="note ok" role="status"`)
+	r.want(1, "SELECT COUNT(*) FROM actions WHERE person = 'ann'")
+}
+
+func TestAllThatMatchNamesTheBlockedMessagesThatItLeavesOut(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	v := r.mount(operate.Act)
+	r.hold("order", 1, deduplicator.Permanent)
+	r.hold("order", 2, deduplicator.Behind)
+	for list, title := range map[string]string{"held?entity=order": "Skip 1 message?", "held?reason=behind": "No message to skip"} {
+		form := v.tickAll(list, "skip")
+		form.Set("scope", "all")
+		assert.Regexp(t, `blocked by an earlier message[^<]*\(message 2, behind\)`, v.post("preview", form, wantPage{text: title}))
+	}
+	r.held("skip", "--entity", "order", "--note", "because", "--yes").wantSuccess("(message 2, behind)", "done: 1 skipped")
 }
 
 // A browser's Back button can return to a page with the token that it has already sent.
