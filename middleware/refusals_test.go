@@ -251,6 +251,50 @@ func TestOutputsThatAMiddlewareDropsAreNotPublished(t *testing.T) {
 	}
 }
 
+func TestFilterOfOutputsHoldsAfterAFailureThatHasLostNone(t *testing.T) {
+	t.Parallel()
+	filter := func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			outputs, err := next(msg)
+			return outputs[:min(1, len(outputs))], err
+		}
+	}
+	failsOnce := func() message.HandlerMiddleware {
+		var hasFailed atomic.Bool
+		return func(next message.HandlerFunc) message.HandlerFunc {
+			return func(msg *message.Message) ([]*message.Message, error) {
+				if !hasFailed.Swap(true) {
+					return nil, errNotYet
+				}
+				return next(msg)
+			}
+		}
+	}
+	requeued := event("1")
+	requeued.Metadata.Set(watermillmw.ReasonForPoisonedKey, "the stock was unknown")
+	requeued.Metadata.Set(watermillmw.PoisonedHandlerKey, "stock")
+	requeued.Metadata.Set(watermillmw.PoisonedTopicKey, "orders")
+	for name, test := range map[string]struct {
+		middlewares []message.HandlerMiddleware
+		msg         *message.Message
+	}{
+		"a retried middleware":   {[]message.HandlerMiddleware{filter, watermillmw.Retry{MaxRetries: 1}.Middleware, failsOnce()}, event("1")},
+		"a requeued dead letter": {[]message.HandlerMiddleware{filter}, requeued},
+	} {
+		virtualPlain(t, name, func(r *plainRig) {
+			r.router.AddPlugin(deduplicate(r.store, byID))
+			r.router.AddMiddleware(test.middlewares...)
+			r.router.AddHandler("stock", "orders", r.source, "out", &r.out, func(*message.Message) ([]*message.Message, error) {
+				return []*message.Message{event("public"), event("secret")}, nil
+			})
+			r.run(r.router)
+			wantEqual(r, true, wait.Deliver(r, r.source.messages, test.msg))
+			r.await(0, "SELECT COUNT(*) FROM output_messages")
+			wantEqual(r, []string{"public"}, r.out.ids())
+		})
+	}
+}
+
 func TestOutputsSurviveAMiddlewaresPanicThatAnotherOneSwallows(t *testing.T) {
 	t.Parallel()
 	r, out := sqliteRig(t), &topic{}
@@ -277,6 +321,13 @@ func TestOutputsSurviveAMiddlewareThatHasNotChosenToDropThem(t *testing.T) {
 	}
 	fails := after(func([]*message.Message) ([]*message.Message, error) { return nil, errNotYet })
 	failsHalfway := after(func(all []*message.Message) ([]*message.Message, error) { return all[:1], errNotYet })
+	var hasFailed atomic.Bool
+	failsOnce := after(func([]*message.Message) ([]*message.Message, error) {
+		if hasFailed.Swap(true) {
+			return nil, nil
+		}
+		return nil, errNotYet
+	})
 	isSlow := after(func(all []*message.Message) ([]*message.Message, error) {
 		time.Sleep(2 * time.Second)
 		return all, nil
@@ -302,6 +353,7 @@ func TestOutputsSurviveAMiddlewareThatHasNotChosenToDropThem(t *testing.T) {
 	}{
 		"a failure with some outputs":     {middlewares: []message.HandlerMiddleware{poison, failsHalfway}},
 		"a PoisonQueue in one middleware": {middlewares: []message.HandlerMiddleware{combined}},
+		"a retry that returns nothing":    {middlewares: []message.HandlerMiddleware{watermillmw.Retry{MaxRetries: 1}.Middleware, failsOnce}},
 		"a slow middleware":               {middlewares: []message.HandlerMiddleware{givesUp, isSlow}},
 		"a late reply":                    {[]message.HandlerMiddleware{givesUp}, 1200 * time.Millisecond},
 	} {
