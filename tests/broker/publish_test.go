@@ -1,8 +1,10 @@
 package broker_test
 
 import (
+	"context"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -10,7 +12,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
@@ -131,5 +136,59 @@ func TestOutboxStoresOnlyWhatItsPublisherCanSendAndLeavesNoKey(t *testing.T) {
 		require.NoError(t, tx.Commit())
 		testdb.Want(t, store.DB(), 1, "SELECT COUNT(*) FROM output_messages WHERE entity = 'a'")
 		require.Empty(t, msg.Metadata.Get(ordering.PartitionKeyMetadata))
+	})
+}
+
+// The error reaches logs and dead letters.
+func TestRefusalQuotesAnOrdinaryUUIDButOnlyTheStartOfAHugeOne(t *testing.T) {
+	const ordinary = "0f8fad5b-d9cb-469f-a165-70867728950e"
+	onEachPublisher(t, func(t *testing.T, topic string, publisher message.Publisher, _ message.Subscriber) {
+		require.ErrorContains(t, publisher.Publish(topic, event("", ordinary)), ordinary)
+
+		huge := ordinary + strings.Repeat("x", 1<<20)
+		reserved := event("a", huge)
+		reserved.Metadata.Set("_watermill_message_uuid", "1")
+		for name, msg := range map[string]*message.Message{
+			"no entity": event("", huge), "only the UUID": event("a", huge), "a reserved field": reserved,
+		} {
+			err := publisher.Publish(topic, msg)
+			require.Error(t, err, name)
+			assert.Less(t, len(err.Error()), 1000, name)
+		}
+	})
+}
+
+func TestPublisherSendsNothingForAHandlerThatHasWritten(t *testing.T) {
+	onEachPublisher(t, func(t *testing.T, topic string, publisher message.Publisher, subscriber message.Subscriber) {
+		outputs := testdb.Must(subscriber.Subscribe(t.Context(), topic))(t)
+		store := testdb.Must(deduplicator.Open(t.Context(), testdb.Open(t, testdb.SQLite)))(t)
+		db := middleware.JoinDB(store.DB())
+		t.Cleanup(func() { _ = db.Close() })
+		testdb.Exec(t, db, "CREATE TABLE sales (n int)")
+		publish := func(ctx context.Context, id string) error {
+			output := event("a", id)
+			output.SetContext(ctx)
+			return publisher.Publish(topic, output)
+		}
+
+		// The first attempt publishes at once, and the second is that of corrected code.
+		inputs, router := aheadtest.NewSingleShard(), message.NewDefaultRouter(nil)
+		router.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID()))(t))
+		var hasTried atomic.Bool
+		router.AddConsumerHandler("stock", "sales", inputs, func(msg *message.Message) error {
+			ctx := msg.Context()
+			_, err := db.ExecContext(ctx, "INSERT INTO sales VALUES (1)")
+			if hasTried.Swap(true) {
+				middleware.AfterCommit(ctx, func() { assert.NoError(t, publish(ctx, "after the commit")) })
+			} else {
+				assert.ErrorContains(t, publish(ctx, "before the commit"), "publish through outbox.Publisher()")
+			}
+			return err
+		})
+		routers.Run(t, router)
+		inputs.Send(event("a", "1"))
+		require.Equal(t, "after the commit", receiveAndAck(t, outputs).UUID)
+		inputs.AwaitAcks(t)
+		testdb.Want(t, store.DB(), 1, "SELECT COUNT(*) FROM sales")
 	})
 }
