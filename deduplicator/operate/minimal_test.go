@@ -43,3 +43,24 @@ func TestMinimalStoreIsRefusedWithTheRemedy(t *testing.T) {
 		(&rig{T: t}).held("schema", "--minimal", "--dialect", string(database.Driver.Dialect)).wantSuccess(script)
 	})
 }
+
+// Without its last step, a store cannot tell which instances run, so a rename could move the keys of a running handler.
+func TestStoreThatLacksASchemaStepIsRefusedWithTheRemedy(t *testing.T) {
+	t.Parallel()
+	for table, step := range map[string]string{"handler_controls": "2", "handler_reports": "5"} {
+		t.Run(table, func(t *testing.T) {
+			t.Parallel()
+			db := testdb.Open(t, testdb.SQLite)
+			testdb.Exec(t, db, "CREATE TABLE "+table+" (of_the_application text)")
+			r, remedy := newRig(t, db), "need schema step "+step
+			r.addKeys("stock", 0, "1")
+
+			r.held("rename-handler", "stock", "Stock", "--yes").wantExit(exitFailed, remedy)
+			r.want(1, "SELECT COUNT(*) FROM processed_messages WHERE consumer_name = 'stock'")
+			assert.ErrorIs(t, operate.ChangeHandler(t.Context(), r.store, operate.Pause, "stock", "ann", ""), deduplicator.ErrSchema)
+			r.mount(operate.Act).get(overviewPage, wantPage{status: 501, text: remedy})
+			assert.Contains(t, fmt.Sprint(operate.Findings(t.Context(), r.store)), remedy)
+			r.held("schema", "--from", step).wantSuccess(table)
+		})
+	}
+}
