@@ -74,6 +74,6 @@ func TestOutputThatSNSWouldDiscardIsNeitherStoredNorPublished(t *testing.T) {
 	msg.Metadata.Set("tenth", "value")
 	require.ErrorIs(t, o.checkForThirdParty(publisher, "invoices", msg), errs.ErrInvalidMessage)
 	refusal := o.publish("invoices", []*message.Message{msg})
-	require.ErrorContains(t, refusal, "more than 10 message attributes")
 	require.Nil(t, publisher.Metadata, "an output that is stored already must stay stored")
+	require.ErrorContains(t, refusal, "more than 10 message attributes")
 }

@@ -39,7 +39,10 @@ func kafkaWith(change func(*sarama.Config, *kafka.SubscriberConfig)) contract.Op
 		addresses := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
 		publishing := kafka.PublisherConfig{Brokers: addresses, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig()}
 		publishing.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
-		subscribing := kafka.SubscriberConfig{Brokers: addresses, ConsumerGroup: "stock"}
+		subscribing := kafka.SubscriberConfig{
+			Brokers: addresses, ConsumerGroup: "stock",
+			InitializeTopicDetails: &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1},
+		}
 		change(publishing.OverwriteSaramaConfig, &subscribing)
 		return contract.PubSub{
 			Publisher:  func() (message.Publisher, error) { return kafka.NewPublisher(publishing, nil) },
