@@ -202,7 +202,8 @@ func sessionStates(t *testing.T, db *sql.DB) (states []string) {
 		conn := must(db.Conn(ctx))(t)
 		defer func() { _ = conn.Close() }()
 		const query = "SHOW VARIABLES WHERE Variable_name IN" +
-			" ('autocommit', 'tx_isolation', 'transaction_isolation', 'innodb_lock_wait_timeout', 'lock_wait_timeout')"
+			" ('autocommit', 'tx_isolation', 'transaction_isolation', 'innodb_lock_wait_timeout', 'lock_wait_timeout'," +
+			" 'wait_timeout')"
 		rows, err := conn.QueryContext(ctx, query)
 		settings := must(sqldb.Collect(rows, err, func(scan sqldb.Scan) (setting [2]string, err error) {
 			err = scan(&setting[0], &setting[1])
@@ -306,7 +307,9 @@ func TestNoFaultLeavesAChangedSessionInThePool(t *testing.T) {
 			clean := sessionStates(t, admin)
 
 			check := func(name string, prepare func(), end fault) {
-				ctx, cancel := context.WithCancelCause(t.Context())
+				timed, stop := context.WithTimeout(t.Context(), time.Hour) // A deadline lowers wait_timeout.
+				defer stop()
+				ctx, cancel := context.WithCancelCause(timed)
 				defer cancel(nil)
 				err := errors.New("it has panicked")
 				func() {
