@@ -264,6 +264,46 @@ func TestEventIsNotAckedAsDoneAfterARollbackStatement(t *testing.T) {
 	}
 }
 
+func TestEventIsNotAckedAsDoneInATransactionThatFollowsARollback(t *testing.T) {
+	t.Parallel()
+	for name, restart := range map[string][]string{
+		"chained":       {"ROLLBACK AND CHAIN"},
+		"begun again":   {"/* start; over */ rollback", "BEGIN"},
+		"in one string": {"ABORT; BEGIN"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inEachMode(t, testdb.PGX, func(t *testing.T, m mode, database *testdb.Database) {
+				s := newService(t, database, openPipelined(t, database))
+				s.run(m, func(ctx context.Context) error {
+					if s.calls.Load() == 1 {
+						return statements(enter("sale"), "SAVEPOINT step", "ROLLBACK TO step", "SELECT 'text; rollback'")(ctx)
+					}
+					return errors.Join(statements(enter("sale"))(ctx), statements(restart...)(ctx), statements(enter("fee"))(ctx))
+				})
+				s.send(1)
+				s.wantFailed(0)
+				s.send(1)
+				s.wantFailed(1)
+				s.wantEntries(1, "sale")
+				s.wantEntries(0, "fee")
+			})
+		})
+	}
+}
+
+func TestHeldMessageStaysAfterAChainedRollback(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.PGX)
+	db := openPipelined(t, database)
+	store := core.StoreOf(open(t, db))
+	_, err := store.Process(t.Context(), heldClaim(t, store, "a"), func(ctx context.Context, tx *core.Tx) error {
+		return errors.Join(statements("ROLLBACK AND CHAIN")(ctx), tx.Verify(ctx))
+	})
+	require.ErrorContains(t, err, "rolled back")
+	testdb.Want(t, db, 1, "SELECT COUNT(*) FROM held_messages")
+}
+
 func TestHeldMessageStaysAfterARollbackStatement(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {

@@ -18,7 +18,7 @@ func (c *Call) screen(query string) error {
 	switch word {
 	case "ROLLBACK", "ABORT":
 		// Allow ROLLBACK TO, because GORM and Bun have savepoints of their own.
-		if next, _ := nextWord(rest, "WORK", "TRANSACTION"); next != "TO" {
+		if RollsBack(query) {
 			// Fail the whole transaction: callers ignore a rollback's error, and what they mean to undo must not commit.
 			return c.fail(c.wouldEnd(word))
 		}
@@ -31,6 +31,16 @@ func (c *Call) screen(query string) error {
 		}
 	}
 	return nil
+}
+
+// RollsBack reports whether the first statement of query rolls back a whole transaction.
+func RollsBack(query string) bool {
+	word, rest := nextWord(query)
+	if word != "ROLLBACK" && word != "ABORT" || continuesName(rest) {
+		return false
+	}
+	next, _ := nextWord(rest, "WORK", "TRANSACTION")
+	return next != "TO"
 }
 
 // continuesName reports whether rest, which follows a query's first letters, makes those letters part of a longer name.
