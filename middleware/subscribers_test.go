@@ -14,8 +14,12 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // These tests are about the context with which the plugin subscribes. It asks this module's subscribers to prefetch, and
@@ -178,6 +182,26 @@ func TestSubscriberMayMergeAPrefetchingSourceWithAnotherKind(t *testing.T) {
 		r.wantOrder("w a b y c d x") // Nothing waits for x.
 		require.NotContains(r, logged(), "subscriber decorator")
 	})
+}
+
+func TestHandlerTimeoutOfOneSourceEndsNoSessionOfAnotherOnMySQL(t *testing.T) {
+	t.Parallel()
+	db := testdb.Open(t, testdb.MySQL)
+	other := gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{})
+	seen := make(chan int, 1)
+	router := message.NewDefaultRouter(nil)
+	router.AddPlugin(deduplicate(testdb.Must(deduplicator.Open(t.Context(), db))(t), byID))
+	router.AddConsumerHandler("stock", "orders", merged{aheadtest.NewSingleShard(), other}, func(msg *message.Message) error {
+		var seconds int
+		err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), "SELECT @@wait_timeout").Scan(&seconds)
+		seen <- seconds
+		return err
+	})
+	routers.Run(t, router)
+
+	require.NoError(t, other.Publish("orders", event("a")))
+
+	testdb.Want(t, db, wait.Receive(t, "the handler's call", seen), "SELECT @@wait_timeout")
 }
 
 // readAndNackOnce subscribes to three messages, nacks the first delivery, and returns the ids of all four deliveries.

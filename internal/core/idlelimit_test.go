@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
@@ -140,11 +141,12 @@ func TestOnlyThePluginLetsTheHandlerTimeoutEndASessionOnMySQL(t *testing.T) {
 		s.send(1)
 		s.wantFailed(0)
 
-		want := s.timeout
 		if m == asPlugin {
-			want = s.broker.Timeout
+			// A handler with a detached context may still commit in the grace period.
+			require.EqualValues(t, (s.broker.Timeout + txscope.DefaultGrace + 3*time.Second).Seconds(), seconds.Load())
+			return
 		}
-		require.InDelta(t, want.Seconds(), seconds.Load(), patience.Seconds())
+		require.InDelta(t, s.timeout.Seconds(), seconds.Load(), patience.Seconds())
 	})
 }
 
