@@ -2,9 +2,7 @@ package poisoned_test
 
 import (
 	"fmt"
-	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -81,29 +79,36 @@ func TestRequeueKeepsEachEventInThePartitionThatItsProducerHasChosen(t *testing.
 	})
 }
 
-// The group's offset stays at the event "slow", so a restart would deliver the poisoned event behind it again.
+// startLagging runs a service whose offset stays at the event "slow" until finish is closed. So a restart would deliver
+// the poisoned event "behind" again, but not the poisoned event "passed".
+func (r *rig) startLagging(finish <-chan struct{}) (*rig, *message.Router) {
+	r.adjust = func(c *broker.Config) { c.Shards = 1 }
+	r = r.service("stock", r.url)
+	r.createTopics(r.topic, r.poisonTopic)
+	router := message.NewDefaultRouter(watermill.NopLogger{})
+	router.AddMiddleware(ownHandling(r, nil)...)
+	router.AddMiddleware(testdb.Must(middleware.NewPartitioning(byOrder, middleware.Concurrency(4), noLog))(r))
+	router.AddConsumerHandler("reserve", r.topic, r.subscriber, func(msg *message.Message) error {
+		if msg.UUID != "slow" {
+			return errBroken
+		}
+		select {
+		case <-finish:
+			return nil
+		case <-msg.Context().Done():
+			return msg.Context().Err()
+		}
+	})
+	routers.Run(r, router)
+	require.NoError(r, r.publisher.Publish(r.topic, event("passed", "order-6"), event("slow", "order-7"), event("behind", "order-8")))
+	r.await("the dead letters", func() bool { return len(r.list(r.poisonTopic)) == 2 })
+	return r, router
+}
+
 func TestDeadLetterIsDiscardedOnlyOnceItsGroupHasPassedItsEvent(t *testing.T) {
 	on(t, []setUp{kafka}, func(r *rig) {
-		r.adjust = func(c *broker.Config) { c.Shards = 1 }
-		r = r.service("stock", r.url)
-		r.createTopics(r.topic, r.poisonTopic)
-		var mayFinish atomic.Bool
-		defer mayFinish.Store(true)
-		router := message.NewDefaultRouter(watermill.NopLogger{})
-		router.AddMiddleware(ownHandling(r, nil)...)
-		router.AddMiddleware(testdb.Must(middleware.NewPartitioning(byOrder, middleware.Concurrency(4), noLog))(r))
-		router.AddConsumerHandler("reserve", r.topic, r.subscriber, func(msg *message.Message) error {
-			if msg.UUID != "slow" {
-				return errBroken
-			}
-			for !mayFinish.Load() {
-				time.Sleep(10 * time.Millisecond)
-			}
-			return nil
-		})
-		routers.Run(r, router)
-		require.NoError(r, r.publisher.Publish(r.topic, event("passed", "order-6"), event("slow", "order-7"), event("behind", "order-8")))
-		r.await("the dead letters", func() bool { return len(r.list(r.poisonTopic)) == 2 })
+		finish := make(chan struct{})
+		r, _ = r.startLagging(finish)
 
 		require.Contains(r, r.poisonedFails("discard", "behind", "--yes"), "its event would run again after a restart")
 		r.await("the group's commit", func() bool {
@@ -111,11 +116,30 @@ func TestDeadLetterIsDiscardedOnlyOnceItsGroupHasPassedItsEvent(t *testing.T) {
 			return err == nil
 		})
 		require.Equal(r, "behind", r.joinedUUIDs(r.poisonTopic))
-		mayFinish.Store(true)
+		close(finish)
 		r.await("the group's commit", func() bool {
 			_, err := r.poisonQueue().Discard(r.Context(), nil, broker.RepairOptions{})
 			return err == nil
 		})
 		require.Empty(r, r.list(r.poisonTopic))
+	})
+}
+
+func TestDeadLetterOfALaggingGroupIsDiscardedOnceThatGroupIsDeleted(t *testing.T) {
+	skipUnlessLong(t) // The router waits for its CloseTimeout.
+	on(t, []setUp{kafka}, func(r *rig) {
+		r, router := r.startLagging(nil)
+		require.NoError(r, router.Close())
+		require.Contains(r, r.poisonedFails("discard", "behind", "--yes"), "if the group is gone for good, delete it")
+
+		require.NoError(r, r.admin().DeleteConsumerGroup(r.group))
+
+		// The deleted group is also the one that the command was given, which it takes for a misspelt name.
+		progress := r.group + ".poisoned"
+		require.Contains(r, r.poisonedFails("discard", "behind", "--yes"), fmt.Sprintf("set --progress-group to %q", progress))
+		r.runPoisonedCommand("discard", "behind", "--yes", "--progress-group", progress)
+		left := r.runPoisonedCommand("list", "--progress-group", progress)
+		require.Contains(r, left, "passed")
+		require.NotContains(r, left, "behind")
 	})
 }
