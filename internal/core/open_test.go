@@ -72,13 +72,17 @@ func TestOpenOutwaitsALockDespiteALockTimeout(t *testing.T) {
 			t.Parallel()
 			testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 				open(t, database.Open(t))
-				unlock := lockTable(t, database, table)
+				unlock, mayUnlock := lockTable(t, database, table), make(chan struct{})
+				go func() { // pgx can crash the process if a bubble uses a connection that was opened outside it.
+					<-mayUnlock
+					unlock()
+				}()
 				synctest.Test(t, func(t *testing.T) {
 					repeats := 0
 					works(t, open(t, beforeRepeat(t, withLockTimeout(t, database), func() {
 						time.Sleep(time.Hour)
 						if repeats++; repeats == 2 {
-							unlock()
+							close(mayUnlock)
 						}
 					})))
 					require.GreaterOrEqual(t, repeats, 2, "the lock has not stopped Open")
