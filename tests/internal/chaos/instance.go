@@ -56,7 +56,7 @@ func (r *run) startInstance(number int, pool *sql.DB) *instance {
 	db := testdb.Hook(t, pool, r.loseResponses)
 	db.SetMaxOpenConns(pool.Stats().MaxOpenConnections - 1) // The run's own queries use the pool too.
 	db.SetMaxIdleConns(pool.Stats().MaxOpenConnections - 1)
-	store := testdb.Must(deduplicator.Open(t.Context(), db))(t)
+	store := testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.Isolation(sql.LevelReadCommitted)))(t)
 
 	log := &logTail{}
 	t.Cleanup(func() {
