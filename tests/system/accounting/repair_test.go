@@ -50,6 +50,9 @@ func (t *trial) requeue(poisonTopic string, needsTarget bool) {
 	if needsTarget {
 		command.Args = append(command.Args, target...)
 	}
+	if t.protection.rule == anyOrder { // No stale rejection has checked its dead letters.
+		command.Args = append(command.Args, "--any-order")
+	}
 	command.Env = append(command.Environ(), "BROKER_URL="+t.broker.url)
 	out, err := command.CombinedOutput()
 	require.NoError(t, err, "%s\n%s", command, out)
