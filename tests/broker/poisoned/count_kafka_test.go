@@ -274,6 +274,7 @@ func TestCountAndExpiryEachNeedOneOptionalPermission(t *testing.T) {
 	for _, s := range []setUp{kafka, kafkaOnSarama} {
 		r := (&rig{TB: t, setUp: s, topic: "orders-" + s.clients}).service("stock", "kafka://"+server.Value())
 		r.createAndPoison1234()
+		r.configure("retention.ms", "86400000")
 		require.Equal(t, 1, r.discard(withUUID("2")))
 		grant := r.kafkaUser(s.clients)
 		address := url.URL{
