@@ -37,10 +37,12 @@ func fanOut(t *testing.T, _ ...string) contract.PubSub {
 func kafkaWith(change func(*sarama.Config, *kafka.SubscriberConfig)) contract.Opener {
 	return func(t *testing.T, _ ...string) contract.PubSub {
 		addresses := strings.Split(testdb.Server(t, "TEST_KAFKA_BROKERS"), ",")
-		publishing := kafka.PublisherConfig{Brokers: addresses, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig()}
+		publishing := kafka.PublisherConfig{
+			Brokers: addresses, Marshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig(),
+		}
 		publishing.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
 		subscribing := kafka.SubscriberConfig{
-			Brokers: addresses, ConsumerGroup: "stock",
+			Brokers: addresses, ConsumerGroup: "stock", Unmarshaler: kafka.DefaultMarshaler{},
 			InitializeTopicDetails: &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1},
 		}
 		change(publishing.OverwriteSaramaConfig, &subscribing)
