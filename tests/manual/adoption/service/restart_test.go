@@ -108,7 +108,7 @@ func onKafka(t *testing.T) func() clients {
 	addresses := newKafka(t)
 	subscriber := func(suffix string) message.Subscriber {
 		config := kafka.SubscriberConfig{
-			Brokers: addresses, ConsumerGroup: "stock-" + suffix,
+			Brokers: addresses, ConsumerGroup: "stock-" + suffix, Unmarshaler: kafka.DefaultMarshaler{},
 			OverwriteSaramaConfig:  kafka.DefaultSaramaSubscriberConfig(),
 			InitializeTopicDetails: &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1},
 		}
@@ -119,7 +119,9 @@ func onKafka(t *testing.T) func() clients {
 		require.NoError(t, subscriber("reserve").(message.SubscribeInitializer).SubscribeInitialize(topic))
 	}
 	return func() clients {
-		config := kafka.PublisherConfig{Brokers: addresses, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig()}
+		config := kafka.PublisherConfig{
+			Brokers: addresses, Marshaler: kafka.DefaultMarshaler{}, OverwriteSaramaConfig: kafka.DefaultSaramaSyncPublisherConfig(),
+		}
 		config.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
 		publisher := brokers.Open(kafka.NewPublisher(config, nil))(t)
 		return clients{publisher: publisher, subscriber: subscriber, poisonSubscriber: subscriber("reserve")}
