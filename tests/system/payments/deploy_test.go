@@ -12,7 +12,6 @@ import (
 
 func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	skipUnlessLong(t)
-	t.Parallel()
 	released, current := buildService(t, baseline.Last.Checkout(t)), currentService(t)
 	wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
 		brokers.KeepRecordsForEver(s, s.brokerURL, s.poisonTopic)
