@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/joindb"
 )
 
 // A prepared statement keeps the types of its parameters when a migration changes a column's type, and pgx then rounds
@@ -98,10 +99,15 @@ func remember[K comparable, V any](in map[K]V, key K, value V) {
 	in[key] = value
 }
 
-// note records that the transaction has sent a statement with some arguments.
+// note records that the transaction has sent a statement. Only one with arguments has types to check, and only one
+// without can be a rollback.
 func (c *conn) note(query string, args int) {
-	if c.checks != nil && args > 0 {
+	switch {
+	case c.checks == nil:
+	case args > 0:
 		c.checks.used[query] = struct{}{}
+	case joindb.RollsBack(query):
+		c.hasRolledBack = true
 	}
 }
 
@@ -113,7 +119,11 @@ var commentSeed = maphash.MakeSeed()
 // transaction that has it, such a text gets a random suffix. pgx cannot have cached that, so there is nothing to check.
 func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 	t := c.checks
-	if t == nil || len(args) == 0 || sqldb.IsOfStore(ctx) {
+	if t == nil || sqldb.IsOfStore(ctx) {
+		return query
+	}
+	if len(args) == 0 {
+		c.note(query, 0)
 		return query
 	}
 	if _, isKnown := t.guards[query]; !isKnown && (strings.Contains(query, "/*") || strings.Contains(query, "-- ")) {
@@ -142,7 +152,7 @@ func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 // noteTextOfSQL is noteText for the arguments of database/sql. Only the first is needed, to find a rewriter.
 func (c *conn) noteTextOfSQL(ctx context.Context, query string, args []driver.NamedValue) string {
 	if len(args) == 0 {
-		return query
+		return c.noteText(ctx, query, nil)
 	}
 	return c.noteText(ctx, query, []any{args[0].Value})
 }

@@ -31,7 +31,7 @@ func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driv
 func runPrepared[T any](
 	ctx context.Context, s *stmt, args []driver.NamedValue, run func(context.Context, []driver.NamedValue) (T, error),
 ) (result T, err error) {
-	if err := s.conn.beforeStatement(ctx, s.query); err != nil {
+	if err := s.conn.followContext(ctx, s.query); err != nil {
 		return result, err
 	}
 	s.conn.note(s.query, len(args))

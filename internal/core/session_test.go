@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/access"
@@ -288,6 +289,29 @@ func TestEventIsNotAckedAsDoneInATransactionThatFollowsARollback(t *testing.T) {
 				s.wantEntries(1, "sale")
 				s.wantEntries(0, "fee")
 			})
+		})
+	}
+}
+
+func TestHandlerThatOnlySeemsToRollItsClaimBackSucceeds(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		claim  core.Claim
+		handle func(context.Context) error
+	}{
+		"rollback after a commit": {claimOf("a"), statements("COMMIT AND CHAIN", "ROLLBACK AND CHAIN")},
+		"name of a statement": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
+			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT $1::int")
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", 7)
+			return errors.Join(prepareErr, err)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			store := core.StoreOf(open(t, openPipelined(t, testdb.Create(t, testdb.PGX))))
+			must(store.Process(t.Context(), c.claim, func(ctx context.Context, tx *core.Tx) error {
+				return errors.Join(c.handle(ctx), tx.Verify(ctx))
+			}))(t)
 		})
 	}
 }
