@@ -107,7 +107,7 @@ func (c *conn) note(query string, args int) {
 	case args > 0:
 		c.checks.used[query] = struct{}{}
 	case joindb.RollsBack(query):
-		c.hasRolledBack = true
+		c.hasSentRollback = true
 	}
 }
 
