@@ -74,8 +74,11 @@ func TestOpenOutwaitsALockDespiteALockTimeout(t *testing.T) {
 				open(t, database.Open(t))
 				unlock, mayUnlock := lockTable(t, database, table), make(chan struct{})
 				go func() { // pgx can crash the process if a bubble uses a connection that was opened outside it.
-					<-mayUnlock
-					unlock()
+					select {
+					case <-mayUnlock:
+						unlock()
+					case <-t.Context().Done():
+					}
 				}()
 				synctest.Test(t, func(t *testing.T) {
 					repeats := 0
