@@ -99,16 +99,21 @@ func remember[K comparable, V any](in map[K]V, key K, value V) {
 	in[key] = value
 }
 
-// note records that the transaction has sent a statement. Only one with arguments has types to check, and only one
-// without can be a rollback.
+// note records that the transaction has sent a statement. Only one with arguments has types to check.
 func (c *conn) note(query string, args int) {
 	switch {
 	case c.checks == nil:
+	case isRollback(query, args > 0):
+		c.hasSentRollback = true
 	case args > 0:
 		c.checks.used[query] = struct{}{}
-	case joindb.RollsBack(query):
-		c.hasSentRollback = true
 	}
+}
+
+// isRollback reports whether a text begins with a rollback. A rollback has no parameters, so a text that is sent with values
+// must go on with another statement. Otherwise it is a prepared statement's name, such as "abort order".
+func isRollback(query string, hasValues bool) bool {
+	return (!hasValues || strings.Contains(query, ";")) && joindb.RollsBack(query)
 }
 
 var commentSeed = maphash.MakeSeed()
@@ -122,7 +127,7 @@ func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 	if t == nil || sqldb.IsOfStore(ctx) {
 		return query
 	}
-	if len(args) == 0 {
+	if len(args) == 0 || isRollback(query, !isOption(args[len(args)-1])) {
 		c.note(query, 0)
 		return query
 	}
@@ -149,12 +154,23 @@ func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 	return query
 }
 
-// noteTextOfSQL is noteText for the arguments of database/sql. Only the first is needed, to find a rewriter.
-func (c *conn) noteTextOfSQL(ctx context.Context, query string, args []driver.NamedValue) string {
-	if len(args) == 0 {
-		return c.noteText(ctx, query, nil)
+// isOption reports whether an argument is one of pgx's options, which come before the parameters' values.
+func isOption(arg any) bool {
+	switch arg.(type) {
+	case pgx.QueryExecMode, pgx.QueryRewriter, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
+		return true
+	default:
+		return false
 	}
-	return c.noteText(ctx, query, []any{args[0].Value})
+}
+
+// noteTextOfSQL is noteText for the arguments of database/sql.
+func (c *conn) noteTextOfSQL(ctx context.Context, query string, args []driver.NamedValue) string {
+	values := make([]any, len(args))
+	for i, arg := range args {
+		values[i] = arg.Value
+	}
+	return c.noteText(ctx, query, values)
 }
 
 // copyFrom is [pgx.Conn.CopyFrom], whose types come from a statement that pgx prepares and never runs. pgx keeps that

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
 // After a restart of the server, some drivers find out only at BEGIN that an idle connection is dead.
@@ -267,10 +268,18 @@ func TestEventIsNotAckedAsDoneAfterARollbackStatement(t *testing.T) {
 
 func TestEventIsNotAckedAsDoneInATransactionThatFollowsARollback(t *testing.T) {
 	t.Parallel()
-	for name, restart := range map[string][]string{
-		"chained":       {"ROLLBACK AND CHAIN"},
-		"begun again":   {"/* start; over */ rollback", "BEGIN"},
-		"in one string": {"ABORT; BEGIN"},
+	for name, restart := range map[string]func(context.Context) error{
+		"chained":       statements("ROLLBACK AND CHAIN"),
+		"begun again":   statements("/* start; over */ rollback", "BEGIN"),
+		"in one string": statements("ABORT; BEGIN"),
+		"with an option": func(ctx context.Context) error {
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "ROLLBACK AND CHAIN", pgx.QueryExecModeSimpleProtocol)
+			return err
+		},
+		"before a statement with values": func(ctx context.Context) error {
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "ROLLBACK AND CHAIN; SELECT $1::int", pgx.QueryExecModeSimpleProtocol, 7)
+			return err
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -280,7 +289,7 @@ func TestEventIsNotAckedAsDoneInATransactionThatFollowsARollback(t *testing.T) {
 					if s.calls.Load() == 1 {
 						return statements(enter("sale"), "SAVEPOINT step", "ROLLBACK TO step", "SELECT 'text; rollback'")(ctx)
 					}
-					return errors.Join(statements(enter("sale"))(ctx), statements(restart...)(ctx), statements(enter("fee"))(ctx))
+					return errors.Join(statements(enter("sale"))(ctx), restart(ctx), statements(enter("fee"))(ctx))
 				})
 				s.send(1)
 				s.wantFailed(0)
@@ -304,6 +313,12 @@ func TestHandlerThatOnlySeemsToRollItsClaimBackSucceeds(t *testing.T) {
 			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT $1::int")
 			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", 7)
 			return errors.Join(prepareErr, err)
+		}},
+		"name of a statement, with an option": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
+			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT $1::int")
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", pgx.QueryExecModeExec, 7)
+			_, sqlErr := middleware.Tx(ctx).ExecContext(ctx, "abort order", pgx.QueryExecModeExec, 7)
+			return errors.Join(prepareErr, err, sqlErr)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
