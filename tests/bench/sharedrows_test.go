@@ -64,7 +64,7 @@ var shopConfigs = []shopConfig{
 // -bench 'SharedRows/postgres/one-with$'. It reports medians:
 //
 //	s              from publishing the orders to their last commit
-//	deadlocks      attempts that the database undid
+//	deadlocks      attempts that ended in a deadlock
 //	second-events  events that the second handler committed meanwhile, one at a time
 //	s-second       the longest time from publishing one of those to its commit
 func BenchmarkSharedRows(b *testing.B) {

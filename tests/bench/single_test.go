@@ -92,7 +92,7 @@ func BenchmarkMiddlewareSetUps(b *testing.B) {
 		config.RejectStale, config.Pipelined = true, true
 		return contender{name, against, draining(b, from, config)}
 	}
-	compareRates(b, headlineRounds(b),
+	compareRates(b, roundsOr(b, 27),
 		setup("failure-handling", "watermill", workload.Config{Mode: workload.FailureHandling}),
 		setup("watermill", "", workload.Config{Mode: workload.WatermillsRetry}),
 		setup("separate", "watermill", workload.Config{Mode: workload.FailureHandling, SeparateStale: true}),
