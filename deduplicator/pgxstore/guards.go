@@ -99,7 +99,7 @@ func remember[K comparable, V any](in map[K]V, key K, value V) {
 	in[key] = value
 }
 
-// note records that the transaction has sent a statement. Only one with arguments has types to check.
+// note records that the transaction has sent a rollback, or a statement with arguments, whose types must be checked.
 func (c *conn) note(query string, args int) {
 	switch {
 	case c.checks == nil:
@@ -127,8 +127,9 @@ func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 	if t == nil || sqldb.IsOfStore(ctx) {
 		return query
 	}
-	if len(args) == 0 || isRollback(query, !isOption(args[len(args)-1])) {
-		c.note(query, 0)
+	sent, values := c.applyOptions(ctx, query, args)
+	if len(values) == 0 || isRollback(sent, true) {
+		c.note(sent, 0)
 		return query
 	}
 	if _, isKnown := t.guards[query]; !isKnown && (strings.Contains(query, "/*") || strings.Contains(query, "-- ")) {
@@ -143,25 +144,28 @@ func (c *conn) noteText(ctx context.Context, query string, args []any) string {
 			return query + t.suffix
 		}
 	}
-	sent := query
-	for i, arg := range args {
-		if rewriter, ok := arg.(pgx.QueryRewriter); ok {
-			sent, _, _ = rewriter.RewriteQuery(ctx, c.Conn(), query, args[i+1:]) // The statement reports the error.
-			break
-		}
-	}
-	c.note(sent, len(args))
+	c.note(sent, len(values))
 	return query
 }
 
-// isOption reports whether an argument is one of pgx's options, which come before the parameters' values.
-func isOption(arg any) bool {
-	switch arg.(type) {
-	case pgx.QueryExecMode, pgx.QueryRewriter, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
-		return true
-	default:
-		return false
+// applyOptions returns the text and the values that pgx will send. The arguments may begin with pgx's options.
+func (c *conn) applyOptions(ctx context.Context, query string, args []any) (sent string, values []any) {
+	var rewriter pgx.QueryRewriter
+options:
+	for ; len(args) > 0; args = args[1:] {
+		switch option := args[0].(type) {
+		case pgx.QueryRewriter:
+			rewriter = option
+		case pgx.QueryExecMode, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
+		default:
+			break options
+		}
 	}
+	if rewriter == nil {
+		return query, args
+	}
+	sent, values, _ = rewriter.RewriteQuery(ctx, c.Conn(), query, args) // The statement reports the error.
+	return sent, values
 }
 
 // noteTextOfSQL is noteText for the arguments of database/sql.

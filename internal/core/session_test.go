@@ -302,6 +302,13 @@ func TestEventIsNotAckedAsDoneInATransactionThatFollowsARollback(t *testing.T) {
 	}
 }
 
+// queriesByName is a [pgx.QueryRewriter] that replaces a name with its SQL.
+type queriesByName map[string]string
+
+func (q queriesByName) RewriteQuery(_ context.Context, _ *pgx.Conn, name string, args []any) (string, []any, error) {
+	return q[name], args, nil
+}
+
 func TestHandlerThatOnlySeemsToRollItsClaimBackSucceeds(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
@@ -319,6 +326,10 @@ func TestHandlerThatOnlySeemsToRollItsClaimBackSucceeds(t *testing.T) {
 			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", pgx.QueryExecModeExec, 7)
 			_, sqlErr := middleware.Tx(ctx).ExecContext(ctx, "abort order", pgx.QueryExecModeExec, 7)
 			return errors.Join(prepareErr, err, sqlErr)
+		}},
+		"name that is rewritten": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", queriesByName{"abort order": "SELECT 7"})
+			return err
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
