@@ -164,7 +164,8 @@ options:
 	if rewriter == nil {
 		return query, args
 	}
-	sent, values, _ = rewriter.RewriteQuery(ctx, c.Conn(), query, args) // The statement reports the error.
+	// pgx calls the rewriter again, with the original arguments, and reports its error.
+	sent, values, _ = rewriter.RewriteQuery(ctx, c.Conn(), query, slices.Clone(args))
 	return sent, values
 }
 

@@ -123,6 +123,16 @@ func (s *till) wantUncutPayments(n int) {
 	testdb.Want(s, s.admin, n, "SELECT count(*) FROM payments WHERE amount = 12.75")
 }
 
+// fromCents is a [pgx.QueryRewriter] that converts its first argument in place.
+type fromCents struct{}
+
+func (fromCents) RewriteQuery(_ context.Context, _ *pgx.Conn, query string, args []any) (string, []any, error) {
+	if cents, ok := args[0].(float64); ok {
+		args[0] = cents / 100
+	}
+	return query, args, nil
+}
+
 func TestAmountIsNotCutAfterItsColumnHasGotDecimals(t *testing.T) {
 	t.Parallel()
 	onPgx := func(do func(ctx context.Context, tx pgx.Tx) error) func(*till) work {
@@ -145,6 +155,9 @@ func TestAmountIsNotCutAfterItsColumnHasGotDecimals(t *testing.T) {
 		},
 		"named arguments": onPgx(func(ctx context.Context, tx pgx.Tx) error {
 			return pgxSession{tx}.exec(ctx, "INSERT INTO payments VALUES (@amount)", pgx.NamedArgs{"amount": 12.75})
+		}),
+		"rewriter that changes its arguments": onPgx(func(ctx context.Context, tx pgx.Tx) error {
+			return pgxSession{tx}.exec(ctx, addPayment, fromCents{}, 1275.0)
 		}),
 		"named statement": onPgx(func(ctx context.Context, tx pgx.Tx) error {
 			_, err := tx.Prepare(ctx, "pay", addPayment)
