@@ -151,7 +151,9 @@ func ExampleOutbox_SharedPublisher() {
 	event.Ack()
 	fmt.Println(string(event.Payload))
 	stop()
-	<-ended
+	if err := <-ended; err != nil {
+		fmt.Println(err)
+	}
 	// Output:
 	// out of stock
 	// <nil>

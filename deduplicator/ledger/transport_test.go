@@ -97,8 +97,8 @@ const (
 	http2Cancel        byte = 8
 )
 
-// Net/http repeats what an HTTP/2 server has reset with REFUSED_STREAM. Go 1.26 also repeats it
-// after PROTOCOL_ERROR, which does not say that the server did nothing; Go 1.27 does not.
+// Net/http repeats what an HTTP/2 server has reset with REFUSED_STREAM. PROTOCOL_ERROR does not say that the
+// server did nothing.
 func TestTransportSendsOnceHTTP2ResetB102(t *testing.T) {
 	t.Parallel()
 	k := newKit(t, testdb.Create(t, testdb.SQLite), ledger.Lease)

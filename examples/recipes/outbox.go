@@ -5,9 +5,9 @@ import (
 	"database/sql"
 	"encoding/json"
 	"net/http"
+	"uuid"
 
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/google/uuid"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/propagation"
 
@@ -20,7 +20,7 @@ import (
 func addBilling(router *message.Router, ownGroup message.Subscriber, publisher message.Publisher) {
 	router.AddHandler("billing", "orders", ownGroup, "invoices", publisher,
 		func(msg *message.Message) ([]*message.Message, error) {
-			invoice := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
+			invoice := message.NewMessage(uuid.NewV7().String(), msg.Payload)
 			invoice.Metadata.Set("event_id", invoice.UUID)
 			invoice.Metadata.Set("order_id", msg.Metadata.Get("order_id")) // for the publisher's partition key
 			return []*message.Message{invoice}, nil
@@ -39,7 +39,7 @@ func storeOrder(ctx context.Context, tx *sql.Tx, outbox *deduplicator.Outbox, id
 		return err
 	}
 	payload := must(json.Marshal(order{ID: id, Status: "placed"}))
-	event := message.NewMessage(uuid.Must(uuid.NewV7()).String(), payload)
+	event := message.NewMessage(uuid.NewV7().String(), payload)
 	event.Metadata = message.Metadata{"event_id": event.UUID, "order_id": id, "version": "1"}
 	return outbox.Publish(ctx, tx, "orders", event) // the last statement before the commit
 }

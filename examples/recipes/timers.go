@@ -3,11 +3,11 @@ package recipes
 import (
 	"context"
 	"time"
+	"uuid"
 
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
 	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
-	"github.com/google/uuid"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -29,7 +29,7 @@ func addReminders(router *message.Router, c carts, publisher message.Publisher, 
 
 func (c carts) visit(msg *message.Message) ([]*message.Message, error) {
 	ctx, cart := msg.Context(), msg.Metadata.Get("order_id")
-	timer, eventID := "reminder-"+cart, uuid.Must(uuid.NewV7()).String()
+	timer, eventID := "reminder-"+cart, uuid.NewV7().String()
 	tx := middleware.Tx(ctx)
 	if _, err := tx.ExecContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, $2)
 		ON CONFLICT (id) DO UPDATE SET reminder = excluded.reminder`, cart, eventID); err != nil {
@@ -73,7 +73,7 @@ func nameTimer(params cqrs.OnEventSendParams) error {
 }
 
 func (c cqrsCarts) onVisited(ctx context.Context, event *cartVisited) error {
-	tx, timer := middleware.Tx(ctx), uuid.Must(uuid.NewV7()).String()
+	tx, timer := middleware.Tx(ctx), uuid.NewV7().String()
 	var previous string // The statement locks the cart's row, and leaves an existing one as it is.
 	if err := tx.QueryRowContext(ctx, `INSERT INTO carts (id, reminder) VALUES ($1, 'none')
 		ON CONFLICT (id) DO UPDATE SET id = excluded.id RETURNING reminder`, event.OrderID).Scan(&previous); err != nil {

@@ -21,12 +21,12 @@ import (
 	"net/http"
 	"os"
 	"time"
+	"uuid"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
-	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.opentelemetry.io/otel/exporters/prometheus"
@@ -135,7 +135,7 @@ func sell(msg *message.Message) ([]*message.Message, error) {
 	if err != nil {
 		return nil, err
 	}
-	parcel := message.NewMessage(uuid.Must(uuid.NewV7()).String(), msg.Payload)
+	parcel := message.NewMessage(uuid.NewV7().String(), msg.Payload)
 	parcel.Metadata.Set("event_id", parcel.UUID)
 	parcel.Metadata.Set("order_id", e.OrderID)
 	return []*message.Message{parcel}, nil

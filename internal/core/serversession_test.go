@@ -179,7 +179,8 @@ func TestSessionIsEndedOnceAConnectionIsFree(t *testing.T) {
 	wait.Until(t, "the first try to end the session", func() bool { return db.Stats().WaitDuration > 0 || len(result) > 0 })
 	noError(t, spare.Close())
 	select {
-	case <-result:
+	case err := <-result:
+		require.Error(t, err)
 	case <-time.After(patience):
 		t.Error("the statement is still running")
 	}

@@ -54,7 +54,7 @@ func scan(rows *sql.Rows, values []driver.Value, pointers []any) ([]any, error) 
 type stream struct {
 	columns
 	pointers []any
-	row      []driver.Value // From Go 1.27 on, the driver keeps the current row.
+	row      []driver.Value // the current row, which ScanColumn reads
 
 	isClosed   bool
 	closeLater []*stmt // statements that their callers have closed while the rows were open

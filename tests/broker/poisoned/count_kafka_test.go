@@ -222,8 +222,7 @@ func TestCountKeepsItsConnections(t *testing.T) {
 	})
 }
 
-// Under sarama, only the count uses franz-go. Its oldest version that go.mod allows lets a cancelled request wait for the
-// handshake of a new connection, so run this test with tests/oldest.sh too.
+// Under sarama, only the count uses franz-go. A cancelled request must not wait for the handshake of a new connection.
 func TestCloseDoesNotWaitForACountThatKafkaIgnores(t *testing.T) {
 	on(t, []setUp{kafkaOnSarama}, func(r *rig) {
 		r.createAndPoison1234()

@@ -100,7 +100,8 @@ func TestPoisonQueueThatTheServiceHasFilledIsRequeued(t *testing.T) {
 func TestQueueThatIsBeingReadIsRefused(t *testing.T) {
 	on(t, []setUp{quorumOn4}, func(r *rig) {
 		r.createAndPoison1234()
-		for range r.poisonQueue().List(r.Context(), withUUID("1")) {
+		for _, err := range r.poisonQueue().List(r.Context(), withUUID("1")) {
+			require.NoError(r, err)
 			require.Regexp(r, "another listing or repair is running.*until that node returns", r.poisonedFails("list"))
 		}
 		testdb.Must(r.channel().Consume(r.reader(r.poisonTopic).Queue, "", false, false, false, false, nil))(r)

@@ -16,15 +16,15 @@ import (
 
 const library = "github.com/watermillidempotent/watermill-idempotent"
 
-// clients are the service's versions before and after. docs/reference/limits.md gives the reason for each that moves.
+// clients are the service's versions before and after. docs/reference/limits.md lists the new ones.
 var clients = map[string]struct{ pinned, after string }{
-	"github.com/IBM/sarama":        {"v1.43.3", "v1.61.1"},
-	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.7.3"},
-	"go.opentelemetry.io/otel":     {"v1.35.0", "v1.35.0"},
+	"github.com/IBM/sarama":        {"v1.43.3", "v1.63.0"},
+	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.24.1"},
+	"go.opentelemetry.io/otel":     {"v1.35.0", "v1.48.0"},
 	"github.com/jackc/pgx/v5":      {"v5.7.6", "v5.14.1"},
 }
 
-func TestReadmesCommandsBuildAServiceAndKeepItsClients(t *testing.T) { //nolint:paralleltest // The subtests share downloads.
+func TestReadmesCommandsBuildAServiceWithOlderClients(t *testing.T) { //nolint:paralleltest // The subtests share downloads.
 	if os.Getenv("TEST_INSTALL") == "" {
 		t.Skip("make test-install runs this")
 	}

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -55,7 +57,8 @@ func wantTimeoutEndsOnlyItsOwnSession(t *testing.T, driver, dsn string, awaitSta
 		calls++
 		timeOut(context.DeadlineExceeded)
 		select {
-		case <-result:
+		case err := <-result:
+			require.Error(t, err)
 		case <-time.After(patience):
 			t.Fatalf("the statement is still running; warnings: %q", store.Warnings())
 		}

@@ -1,7 +1,4 @@
-// Package publishers_test checks that Kafka has every record that a publisher has confirmed. It imports little besides
-// the Kafka clients, so that it is cheap to build on their oldest versions:
-//
-//	tests/oldest.sh go test ./tests/kafka/publishers
+// Package publishers_test checks that Kafka has every record that a publisher has confirmed.
 //
 // PUBLISH_EVENTS (1000) is how many records are confirmed at least, and PUBLISH_SEED repeats the faults.
 package publishers_test

@@ -1,5 +1,3 @@
-//go:build go1.27
-
 package joindb
 
 import (
@@ -10,8 +8,8 @@ import (
 	"strings"
 )
 
-// From Go 1.27 on, a driver can scan into types that database/sql does not know, as pgx does for arrays and JSON. A buffer
-// cannot offer that, because the driver's rows are closed by then.
+// A driver can scan into types that database/sql does not know, as pgx does for arrays and JSON. A buffer cannot offer that,
+// because the driver's rows are closed by then.
 var _ driver.RowsColumnScanner = (*stream)(nil)
 
 func (s *stream) NextRow() error {

@@ -1,7 +1,3 @@
-//go:build newest
-
-// These tests need a newer pgx than go.mod requires. make test-newest runs them.
-
 package pgxstore_test
 
 import (
