@@ -60,7 +60,7 @@ func replaceLibrary(t *testing.T, root string) {
 	for _, folder := range []string{"deduplicator", "internal", "middleware", "ordering"} {
 		replaceDir(t, filepath.Join(root, folder), filepath.Join(current, folder))
 	}
-	for _, file := range []string{"go.mod", "go.sum"} {
+	for _, file := range []string{"go.mod", "go.sum", "go.work"} { // A workspace needs the Go version of its modules.
 		require.NoError(t, os.WriteFile(filepath.Join(root, file), []byte(manual.Read(t, filepath.Join(current, file))), 0o600))
 	}
 }
