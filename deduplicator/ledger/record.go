@@ -35,7 +35,7 @@ type outcome struct {
 func (e *execution) insert(ctx context.Context) (bool, error) {
 	handler, message := sqldb.EncodeKey(e.id.handler), sqldb.EncodeKey(e.id.message)
 	return escapingIfRefused(e.id.name, func(name string) (bool, error) {
-		return e.exec(ctx, e.queries.insert, e.key, handler, message, sqldb.EncodeKey(name), e.token, e.arguments)
+		return e.exec(ctx, e.queries.insert, e.key, handler, message, sqldb.EncodeKey(name), e.token, e.arguments.hash())
 	})
 }
 
