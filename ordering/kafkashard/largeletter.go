@@ -138,7 +138,7 @@ func (p *WatermillPublisher) resendIfLarge(
 
 func (p *WatermillPublisher) connectForLargeLetters(withGzip bool) (*kafka.Publisher, error) {
 	config, settings := p.config, *p.config.OverwriteSaramaConfig
-	settings.Producer.MaxMessageBytes = int(sarama.MaxRequestSize) - 1
+	settings.Producer.MaxMessageBytes, settings.Producer.TopicMaxMessageBytes = int(sarama.MaxRequestSize)-1, nil
 	if withGzip {
 		settings.Producer.Compression, settings.Producer.CompressionLevel = sarama.CompressionGZIP, gzip.BestCompression
 	}

@@ -93,7 +93,9 @@ func TestOnlyItsTopicLimitsADeadLettersSize(t *testing.T) {
 		s := server{url: kafkaURL(t), watermill: watermill}
 		topic, group := newTopic(t, s.url, topicOptions{shards: 1})
 		createKafkaTopic(t, topic, 2<<20)
-		publisher, subscriber := openClients(t, s, broker.Config{Group: group})
+		publisher, subscriber := openClients(t, s, broker.Config{Group: group, WatermillKafka: func(c *sarama.Config) {
+			c.Producer.TopicMaxMessageBytes = map[string]int{topic: c.Producer.MaxMessageBytes}
+		}})
 		letter := func(id string, size int) *message.Message {
 			msg := deadLetter(id, "failed")
 			msg.Payload = noise(size)
