@@ -190,6 +190,16 @@ func TestPanicInValueCostsOneConnection(t *testing.T) {
 	})
 }
 
+func TestPanicInValueCostsThreeConnectionsIfTheHandlerRollsBack(t *testing.T) {
+	shortOrAll(stuckCases{middlewares: []testdb.Driver{testdb.PGX}}, testdb.Remote).run(t, func(r *stuckRig) {
+		r.start(2*time.Second, func(msg *message.Message) error {
+			defer func() { _ = middleware.Tx(msg.Context()).Rollback() }()
+			return r.panicInValue(msg)
+		})
+		r.wantTwoBadEventsToCost(6)
+	})
+}
+
 func TestPanicInScanCostsThreeConnections(t *testing.T) {
 	// The next test covers the plugin in the short form.
 	shortOrAll(stuckCases{middlewares: []testdb.Driver{testdb.PGX}}, testdb.Remote).run(t, func(r *stuckRig) {
@@ -246,15 +256,15 @@ func (r *stuckRig) awaitEffectAfterTwoHangs(column slowColumn, use message.NoPub
 	r.await(1, "SELECT COUNT(*) FROM effects")
 }
 
-func TestScanThatHangsTwiceIsRetried(t *testing.T) {
+func TestScanThatHangsTwiceIsRetriedWithoutAWarning(t *testing.T) {
 	if !need.Long() {
 		t.Skip("two attempts must time out; set TEST_LONG")
 	}
 	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
 		column := make(slowColumn)
 		r.awaitEffectAfterTwoHangs(column, column.query)
-		r.wantOneWarning() // The attempts have kept their connections.
 		wantEqual(r, 0, r.setAside())
+		wantEqual(r, 0, r.countWarnings())
 		r.awaitKeptConnections(0)
 	})
 }
@@ -296,7 +306,7 @@ func TestConnectionThatHasReturnedDoesNotCountAgainstItsMessage(t *testing.T) {
 	if !need.Long() {
 		t.Skip("three attempts must time out; set TEST_LONG")
 	}
-	stuckCases{testdb.Servers, testdb.Servers}.run(t, func(r *stuckRig) {
+	stuckCases{testdb.Remote, testdb.Remote}.run(t, func(r *stuckRig) {
 		var calls atomic.Int32
 		columns := []slowColumn{make(slowColumn), make(slowColumn), make(slowColumn)}
 		r.start(2*time.Second, func(msg *message.Message) error {

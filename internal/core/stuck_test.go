@@ -7,7 +7,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -18,10 +17,11 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
-// silentRollbacks opens connections whose rollbacks take a minute.
+// silentRollbacks opens connections whose rollbacks wait until answer is closed.
 type silentRollbacks struct {
 	driver driver.Driver
 	dsn    string
+	answer chan struct{}
 	isOn   atomic.Bool
 }
 
@@ -49,7 +49,7 @@ func (c silentConn) BeginTx(ctx context.Context, options driver.TxOptions) (driv
 
 func (tx silentTx) Rollback() error {
 	if tx.connector.isOn.Swap(false) {
-		time.Sleep(time.Minute)
+		<-tx.connector.answer
 	}
 	return tx.Tx.Rollback()
 }
@@ -57,20 +57,20 @@ func (tx silentTx) Rollback() error {
 func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
 	t.Parallel()
 	database := testdb.Create(t, testdb.SQLite)
-	connector := &silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN}
-	synctest.Test(t, func(t *testing.T) {
-		db := sql.OpenDB(connector)
-		defer func() { noError(t, db.Close()) }()
-		store, started := open(t, db), time.Now()
-		_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
-			connector.isOn.Store(true)
-			return sql.ErrNoRows
-		})
-		require.Error(t, err)
-		require.NotErrorIs(t, err, core.ErrStuck)
-		require.GreaterOrEqual(t, time.Since(started), 5*time.Second, "the rollback was not overdue")
-		time.Sleep(2 * time.Minute)
+	connector := &silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN, answer: make(chan struct{})}
+	db := sql.OpenDB(connector)
+	t.Cleanup(func() { noError(t, db.Close()) })
+	defer close(connector.answer)
+	var failed *core.Tx
+	_, err := core.StoreOf(open(t, db)).Process(t.Context(), claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+		failed = tx
+		connector.isOn.Store(true)
+		return sql.ErrNoRows
 	})
+	require.Error(t, err)
+	require.NotErrorIs(t, err, core.ErrStuck)
+	require.False(t, connector.isOn.Load(), "the rollback has not reached the driver")
+	require.False(t, core.KeepsConnection(failed))
 }
 
 func TestRollbackThatWaitsForARunningStatementIsNotStuck(t *testing.T) {

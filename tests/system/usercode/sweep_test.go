@@ -24,7 +24,6 @@ func TestMain(m *testing.M) {
 	const core = "github.com/watermillidempotent/watermill-idempotent/internal/core"
 	leaks.Main(m,
 		// After a panic in Scan or Value, these wait for ever for a lock that database/sql has not released.
-		goleak.IgnoreAnyFunction(core+".(*lifetime).watchForStuck"),
 		goleak.IgnoreAnyFunction("database/sql.(*Tx).rollback"),
 		goleak.IgnoreAnyFunction("database/sql.(*Rows).close"),
 		goleak.IgnoreAnyFunction("database/sql.(*Conn).close"),
