@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -45,6 +46,23 @@ func (s *silentRollbacks) Connect(context.Context) (driver.Conn, error) {
 func (c silentConn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
 	tx, err := c.Conn.(driver.ConnBeginTx).BeginTx(ctx, options)
 	return silentTx{tx, c.connector}, err
+}
+
+const slowToClose = "SELECT 'slow to close'"
+
+type slowStmt struct{ driver.Stmt }
+
+func (c silentConn) Prepare(query string) (driver.Stmt, error) {
+	statement, err := c.Conn.Prepare(query)
+	if err == nil && query == slowToClose {
+		statement = slowStmt{statement}
+	}
+	return statement, err
+}
+
+func (s slowStmt) Close() error {
+	time.Sleep(100 * time.Millisecond)
+	return s.Stmt.Close()
 }
 
 func (tx silentTx) Rollback() error {
@@ -132,5 +150,45 @@ func TestStatementThatAFailedHandlerLeavesRunningDelaysItOnlyUntilItsContextEnds
 	wait.Until(t, "a later attempt to take effect", func() bool {
 		isNew, _ := core.StoreOf(store).Process(t.Context(), claimOf("a"), nothing)
 		return isNew
+	})
+}
+
+// A rollback also closes the transaction's prepared statements, and the driver is idle for a moment after each.
+func TestRollbackThatClosesManyStatementsIsNotStuck(t *testing.T) {
+	t.Parallel()
+	database := testdb.Create(t, testdb.SQLite)
+	db := sql.OpenDB(&silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN})
+	t.Cleanup(func() { noError(t, db.Close()) })
+	_, err := core.StoreOf(open(t, db)).Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+		for range 60 {
+			must(tx.PrepareContext(ctx, slowToClose))(t)
+		}
+		return errHandler
+	})
+	require.ErrorIs(t, err, errHandler)
+	require.NotErrorIs(t, err, core.ErrStuck)
+}
+
+// SQLite rolls the transaction back when it interrupts a write, so a later statement would commit by itself.
+func TestStatementAfterATimeoutIsRefusedWhileSQLiteIsStillBusy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, timeOut := context.WithCancel(t.Context())
+		defer timeOut()
+		store := open(t, testdb.Hook(t, testdb.Open(t, testdb.SQLite), func(_ context.Context, e sqlhook.Event) error {
+			if e.Step == sqlhook.Statement && e.Query == "SELECT 'interrupted'" {
+				timeOut()
+				synctest.Wait()
+			}
+			return nil
+		}))
+		var lateErr error
+		_, err := core.StoreOf(store).Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+			_, _ = tx.ExecContext(context.Background(), "SELECT 'interrupted'")
+			_, lateErr = tx.ExecContext(context.Background(), "SELECT 'late'")
+			return nil
+		})
+		require.ErrorIs(t, err, context.Canceled)
+		require.ErrorIs(t, lateErr, sql.ErrTxDone)
 	})
 }
