@@ -105,6 +105,42 @@ func TestVerdictAheadOfAnEarlierEventIsNotFinal(t *testing.T) {
 	}
 }
 
+// The two events of an order have different partition keys, and the first of them leads a group.
+func TestVerdictBehindAnEventThatAMiddlewareHasFailedIsNotFinal(t *testing.T) {
+	t.Parallel()
+	const orders = 12
+	virtual(t, func(r *rig) {
+		var known, failed sync.Map
+		r.router.AddMiddleware(filter(func(msg *message.Message) (bool, error) {
+			order := msg.Metadata["order_id"]
+			if strings.HasPrefix(msg.Metadata["event_id"], "created") {
+				_, hasFailed := failed.LoadOrStore(order, true)
+				return !hasFailed, errNotYet
+			}
+			_, isKnown := known.Load(order)
+			return strings.HasPrefix(msg.Metadata["event_id"], "paid") && !isKnown, nil
+		}))
+		broker := aheadtest.NewSingleShard()
+		r.router.AddPlugin(deduplicate(r.store, byID, keepOrder, middleware.Groups(50)))
+		r.router.AddConsumerHandler("stock", "orders", broker, func(msg *message.Message) error {
+			time.Sleep(time.Millisecond)
+			middleware.AfterCommit(msg.Context(), func() { known.Store(msg.Metadata["order_id"], true) })
+			return effect(msg)
+		})
+		r.run(r.router)
+		for i := range orders {
+			order := fmt.Sprint(i)
+			broker.Send(keyedEvent{id: "busy" + order, order: "other", partitionKey: "other"}.message())
+			time.Sleep(time.Millisecond / 2) // The next two events arrive while this one runs.
+			for _, id := range []string{"created" + order, "paid" + order} {
+				broker.Send(keyedEvent{id: id, order: order, partitionKey: id}.message())
+			}
+			broker.AwaitAcks(r)
+		}
+		r.onlyEffects(3 * orders)
+	})
+}
+
 func TestVerdictWithoutAnEarlierEventIsGivenOnce(t *testing.T) {
 	t.Parallel()
 	for mode, options := range overlapping {

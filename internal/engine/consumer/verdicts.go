@@ -47,7 +47,8 @@ func (d *delivery) noteOvertaking() {
 func (w *worker) markEarlyVerdicts(deliveries []*delivery) {
 	for i, d := range deliveries {
 		p := d.pass
-		if p.job() != nil || i == 0 && !d.overtakesShard {
+		// The first of several deliveries needs its entities too, because the later ones are compared with it.
+		if p.job() != nil || len(deliveries) == 1 && !d.overtakesShard {
 			continue
 		}
 		p.entities = w.executor.EntitiesBeforeMiddlewares(w.watchdog.ctx, &d.input)
