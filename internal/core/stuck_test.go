@@ -80,13 +80,15 @@ func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
 	t.Cleanup(func() { noError(t, db.Close()) })
 	defer close(connector.answer)
 	var failed *core.Tx
-	_, err := core.StoreOf(open(t, db)).Process(t.Context(), claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+	store, started := open(t, db), time.Now()
+	_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), func(_ context.Context, tx *core.Tx) error {
 		failed = tx
 		connector.isOn.Store(true)
 		return sql.ErrNoRows
 	})
 	require.Error(t, err)
 	require.NotErrorIs(t, err, core.ErrStuck)
+	require.GreaterOrEqual(t, time.Since(started), 5*time.Second, "the rollback was not overdue")
 	require.False(t, connector.isOn.Load(), "the rollback has not reached the driver")
 	require.False(t, core.KeepsConnection(failed))
 }
