@@ -22,7 +22,7 @@ import (
 type silentRollbacks struct {
 	driver driver.Driver
 	dsn    string
-	answer chan struct{}
+	answer <-chan struct{}
 	isOn   atomic.Bool
 }
 
@@ -72,16 +72,21 @@ func (tx silentTx) Rollback() error {
 	return tx.Tx.Rollback()
 }
 
-func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
-	t.Parallel()
-	database := testdb.Create(t, testdb.SQLite)
-	connector := &silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN, answer: make(chan struct{})}
+// openWithSilentRollbacks opens a store. After isOn is set, the next rollback gets no answer until the test ends.
+func openWithSilentRollbacks(t *testing.T, database *testdb.Database) (*core.Store, *silentRollbacks) {
+	t.Helper()
+	connector := &silentRollbacks{driver: database.Open(t).Driver(), dsn: database.DSN, answer: t.Context().Done()}
 	db := sql.OpenDB(connector)
 	t.Cleanup(func() { noError(t, db.Close()) })
-	defer close(connector.answer)
+	return core.StoreOf(open(t, db)), connector
+}
+
+func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
+	t.Parallel()
+	store, connector := openWithSilentRollbacks(t, testdb.Create(t, testdb.SQLite))
 	var failed *core.Tx
-	store, started := open(t, db), time.Now()
-	_, err := core.StoreOf(store).Process(t.Context(), claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+	started := time.Now()
+	_, err := store.Process(t.Context(), claimOf("a"), func(_ context.Context, tx *core.Tx) error {
 		failed = tx
 		connector.isOn.Store(true)
 		return sql.ErrNoRows
@@ -90,6 +95,44 @@ func TestRollbackThatTheDatabaseDoesNotAnswerIsNotStuck(t *testing.T) {
 	require.NotErrorIs(t, err, core.ErrStuck)
 	require.GreaterOrEqual(t, time.Since(started), 5*time.Second, "the rollback was not overdue")
 	require.False(t, connector.isOn.Load(), "the rollback has not reached the driver")
+	require.False(t, core.KeepsConnection(failed))
+}
+
+func TestUnansweredRollbackThatOpenRowsHaveDelayedIsNotStuck(t *testing.T) {
+	t.Parallel()
+	store, connector := openWithSilentRollbacks(t, testdb.Create(t, testdb.PGX))
+	var failed *core.Tx
+	_, err := store.Process(t.Context(), claimOf("a"), func(ctx context.Context, tx *core.Tx) error {
+		failed = tx
+		// Until they are closed, these rows keep the rollback from the driver. That is long enough to look stuck.
+		rows := must(tx.QueryContext(ctx, "SELECT 'text'"))(t)
+		require.True(t, rows.Next())
+		noError(t, rows.Scan(new(sql.RawBytes)))
+		time.AfterFunc(3*time.Second, func() { _ = rows.Close() })
+		connector.isOn.Store(true)
+		return errHandler
+	})
+	require.Error(t, err)
+	require.NotErrorIs(t, err, core.ErrStuck)
+	require.False(t, connector.isOn.Load(), "the rollback has not reached the driver")
+	require.False(t, core.KeepsConnection(failed))
+}
+
+func TestHandlersOwnUnansweredRollbackDoesNotCountAgainstItsMessage(t *testing.T) {
+	t.Parallel()
+	ctx, timeOut := context.WithCancel(t.Context())
+	defer timeOut()
+	store, connector := openWithSilentRollbacks(t, testdb.Create(t, testdb.PGX))
+	var failed *core.Tx
+	_, err := store.Process(ctx, claimOf("a"), func(_ context.Context, tx *core.Tx) error {
+		failed = tx
+		connector.isOn.Store(true)
+		go func() { _ = tx.Rollback() }()
+		wait.Until(t, "the rollback to reach the driver", func() bool { return !connector.isOn.Load() })
+		timeOut()
+		return ctx.Err()
+	})
+	require.ErrorIs(t, err, context.Canceled)
 	require.False(t, core.KeepsConnection(failed))
 }
 
