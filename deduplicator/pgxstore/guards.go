@@ -111,7 +111,7 @@ func (c *conn) note(query string, args int) {
 }
 
 // isRollback reports whether a text begins with a rollback. A rollback has no parameters, so a text that is sent with values
-// must go on with another statement. Otherwise it is a prepared statement's name, such as "abort order".
+// must go on with another statement. Otherwise it is a prepared statement's name, such as "abort".
 func isRollback(query string, hasValues bool) bool {
 	return (!hasValues || strings.Contains(query, ";")) && joindb.RollsBack(query)
 }

@@ -317,18 +317,23 @@ func TestHandlerThatOnlySeemsToRollItsClaimBackSucceeds(t *testing.T) {
 	}{
 		"rollback after a commit": {claimOf("a"), statements("COMMIT AND CHAIN", "ROLLBACK AND CHAIN")},
 		"name of a statement": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
-			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT $1::int")
-			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", 7)
+			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort", "SELECT $1::int")
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort", 7)
+			return errors.Join(prepareErr, err)
+		}},
+		"name of a statement without parameters": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
+			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT 7")
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order")
 			return errors.Join(prepareErr, err)
 		}},
 		"name of a statement, with an option": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
-			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort order", "SELECT $1::int")
-			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", pgx.QueryExecModeExec, 7)
-			_, sqlErr := middleware.Tx(ctx).ExecContext(ctx, "abort order", pgx.QueryExecModeExec, 7)
+			_, prepareErr := pgxstore.Tx(ctx).Prepare(ctx, "abort", "SELECT $1::int")
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort", pgx.QueryExecModeExec, 7)
+			_, sqlErr := middleware.Tx(ctx).ExecContext(ctx, "abort", pgx.QueryExecModeExec, 7)
 			return errors.Join(prepareErr, err, sqlErr)
 		}},
 		"name that is rewritten": {core.Unrecorded("stock", "a"), func(ctx context.Context) error {
-			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort order", queriesByName{"abort order": "SELECT 7"})
+			_, err := pgxstore.Tx(ctx).Exec(ctx, "abort", queriesByName{"abort": "SELECT 7"})
 			return err
 		}},
 	} {

@@ -39,8 +39,18 @@ func RollsBack(query string) bool {
 	if word != "ROLLBACK" && word != "ABORT" || continuesName(rest) {
 		return false
 	}
-	next, _ := nextWord(rest, "WORK", "TRANSACTION")
-	return next != "TO"
+	switch second, _ := nextWord(rest); second {
+	case "WORK", "TRANSACTION":
+		next, _ := nextWord(rest, "WORK", "TRANSACTION")
+		return next != "TO"
+	case "TO":
+		return false
+	case "", "AND", "NO", "RELEASE":
+		return true
+	default:
+		// That word begins another statement, or belongs to a prepared statement's name, such as "abort order".
+		return strings.Contains(rest, ";")
+	}
 }
 
 // continuesName reports whether rest, which follows a query's first letters, makes those letters part of a longer name.

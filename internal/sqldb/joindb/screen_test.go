@@ -24,7 +24,7 @@ var (
 	refusedEverywhere = []string{
 		"BEGIN", "begin immediate", "START TRANSACTION", "Commit;", "END", "ABORT", "XA END 'x'", "ROLLBACK", "ROLLBACK WORK",
 		"ROLLBACK AND CHAIN", "ROLLBACK -- TO a", " ;\n-- one\n# two\n/* three */COMMIT", "/*/ still a comment */ COMMIT",
-		"COMMIT-- now", "END/* now */",
+		"COMMIT-- now", "END/* now */", "ABORT; BEGIN", "ROLLBACK TRANSACTION name", "ROLLBACK NO RELEASE", "ROLLBACK RELEASE",
 	}
 	refusedOnMySQL = []string{
 		"CREATE TABLE t (n int)", "create or replace table t (n int)", "CREATE TABLE temporary (n int)", "TRUNCATE t",
@@ -34,7 +34,7 @@ var (
 		"", "SELECT 'COMMIT'", "-- COMMIT\nSELECT 1", "/* COMMIT", "(SELECT 1)", "SAVEPOINT a", "RELEASE SAVEPOINT a",
 		"ROLLBACK TO a", "rollback work /* of GORM */ to savepoint a", "ROLLBACK TRANSACTION TO\"a\"",
 		"CREATE TEMPORARY TABLE t (n int)", "CREATE OR REPLACE TEMPORARY TABLE t (n int)", "DROP TEMPORARY TABLE t",
-		"commit_reservation", "end2end", "start-job", "begin.order",
+		"commit_reservation", "end2end", "start-job", "begin.order", "abort order", "rollback payment",
 	}
 )
 
