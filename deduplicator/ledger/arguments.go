@@ -14,7 +14,8 @@ func (a arguments) hash() []byte {
 }
 
 // match reports whether a stored hash stands for these arguments. JSON replaces each byte of invalid UTF-8 with U+FFFD, and
-// programs built with Go 1.26 have stored the hash of that character's escape sequence.
+// programs built with Go 1.26 have stored the hash of that character's escape sequence. They did not escape a U+FFFD that
+// was in the input, so their hash of arguments with both is not recognized.
 func (a arguments) match(stored []byte) bool {
 	escaped := arguments(bytes.ReplaceAll(a, []byte("\ufffd"), []byte(`\ufffd`)))
 	return bytes.Equal(stored, a.hash()) || bytes.Equal(stored, escaped.hash())
