@@ -48,8 +48,9 @@ func RollsBack(query string) bool {
 	case "", "AND", "NO", "RELEASE":
 		return true
 	default:
-		// That word begins another statement, or belongs to a prepared statement's name, such as "abort order".
-		return strings.Contains(rest, ";")
+		// That word belongs to a prepared statement's name, such as "abort order", unless it begins another statement
+		// or is the rest of a nested comment.
+		return strings.Contains(rest, ";") || strings.Contains(rest, "*/")
 	}
 }
 

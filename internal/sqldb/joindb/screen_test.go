@@ -25,6 +25,7 @@ var (
 		"BEGIN", "begin immediate", "START TRANSACTION", "Commit;", "END", "ABORT", "XA END 'x'", "ROLLBACK", "ROLLBACK WORK",
 		"ROLLBACK AND CHAIN", "ROLLBACK -- TO a", " ;\n-- one\n# two\n/* three */COMMIT", "/*/ still a comment */ COMMIT",
 		"COMMIT-- now", "END/* now */", "ABORT; BEGIN", "ROLLBACK TRANSACTION name", "ROLLBACK NO RELEASE", "ROLLBACK RELEASE",
+		"ROLLBACK /* a /* nested */ comment */ AND CHAIN",
 	}
 	refusedOnMySQL = []string{
 		"CREATE TABLE t (n int)", "create or replace table t (n int)", "CREATE TABLE temporary (n int)", "TRUNCATE t",
