@@ -117,7 +117,7 @@ func compareClosely(b *testing.B) {
 	}
 }
 
-// compareWatermillPublishers gives the price of confirmations. The release waits for them only if its config says so.
+// compareWatermillPublishers has both values of ConfirmDelivery, although the publisher always waits for confirmations.
 func compareWatermillPublishers(b *testing.B) {
 	for _, goroutines := range []int{1, 16} {
 		for _, confirms := range []bool{false, true} {

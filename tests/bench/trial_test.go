@@ -70,8 +70,7 @@ func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
 	} else {
 		database, storage = testdb.Create(b, testdb.PGX), " WITH (fillfactor = 50)"
 	}
-	if config.Mode == workload.Readme && !config.MariaDB && (config.LockTimeout || config.Baseline) {
-		// The README of the last release has this setting.
+	if config.LockTimeout {
 		database = database.With(b, "lock_timeout", "5s")
 	}
 	config.Mode = cmp.Or(config.Mode, workload.Plugin)

@@ -30,19 +30,21 @@ import (
 // A release runs shop/populate, which leaves unfinished work in every table. Today's code must finish it.
 func TestStoredDataIsContinued(t *testing.T) {
 	t.Parallel()
-	for _, c := range []storedData{
+	releases := []storedData{
 		{release: baseline.Format2, format: 2},
 		{release: baseline.Format3, format: 3},
 		{release: baseline.Format4, format: 4},
 		{release: baseline.Format5, format: 5},
-		{release: baseline.Last, format: 5},
-	} {
+		{release: baseline.Release23, format: 5},
+		{release: baseline.Format6, format: 6},
+	}
+	require.Equal(t, baseline.Last, releases[len(releases)-1].release, "add the last release")
+	for _, c := range releases {
 		t.Run(string(c.release), func(t *testing.T) {
 			t.Parallel()
 			source := sharedSource(t, c.release)
 			replaceDir(t, filepath.Join(source, "tests/compat/shop"), "shop")
-			buildProgram(t, source, "-tags", "released,release_"+string(c.release), "-o", "populate",
-				"./tests/compat/shop/populate")
+			buildProgram(t, source, "-tags", c.buildTags(), "-o", "populate", "./tests/compat/shop/populate")
 			t.Run("in its own schema", c.continueOnEachServer)
 			if c.release == baseline.Last {
 				c.isRolledBack = true
@@ -57,6 +59,15 @@ type storedData struct {
 	release      baseline.Release
 	format       int
 	isRolledBack bool // Today's code has created the schema before the release runs.
+}
+
+// buildTags select the shop's files that fit the release's API.
+func (c storedData) buildTags() string {
+	tags := "released,release_" + string(c.release)
+	if c.format < 6 {
+		tags += ",before_format6"
+	}
+	return tags
 }
 
 func (c storedData) continueOnEachServer(t *testing.T) {
@@ -78,6 +89,9 @@ func (c storedData) continueOnEachServer(t *testing.T) {
 		}
 		if c.format >= 4 {
 			u.continueFormat4()
+		}
+		if c.format >= 6 {
+			u.continueFormat6()
 		}
 		u.continueTraffic()
 		u.continueOperations()
@@ -172,6 +186,18 @@ func (u *shopUpgrade) continueFormat4() {
 	require.True(t, testdb.Must(deduplicator.CancelScheduled(ctx, store, tx, "scheduled-2"))(t))
 	require.NoError(t, tx.Commit())
 	u.laterOutputs = map[string][]string{"scheduled": {"scheduled-1"}}
+}
+
+// continueFormat6 finds the stamp of the event that has set an entity's version, and so holds other content at that version.
+func (u *shopUpgrade) continueFormat6() {
+	t, ctx, store := u.t, u.t.Context(), u.shop.Store
+	tie := shop.Event{Name: "status-tie"}.Message()
+	tie.Metadata.Set("number", "5")
+	require.NoError(t, u.shop.Input.Publish(shop.Status, tie))
+	erase := testdb.Must(operate.Preview(ctx, store, operate.Erase, operate.Filter{Entity: "status"}))(t)
+	erased, _, err := operate.Do(ctx, store, erase, "operator", "it is not newer")
+	require.NoError(t, err)
+	require.Equal(t, 1, erased, "held events with the stored version")
 }
 
 func (u *shopUpgrade) continueTraffic() {

@@ -16,38 +16,25 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/upgrade"
 )
 
-const (
-	equalVersion     = "it expects that other content at an equal version is dropped, which is now poisoned or held"
-	forgottenContext = "it expects a warning about a write without the message's context, which is now refused"
-)
-
 // supersededTests are the release's tests that cannot pass after the upgrade, each with the reason.
-var supersededTests = map[string]string{
-	"TestPoisonTopic": "its example needs ReturnErrors, whose users move to the plain middlewares",
-
-	"TestComparedProgramsTreatFailuresAsTheManualStates/comparison/library": equalVersion,
-	"TestDeleteThatRepeatsTheLastVersionNeedsDoubledVersions":               equalVersion,
-
-	"TestForgottenWithContextIsReportedWithItsLine":              forgottenContext,
-	"TestRigNoticesTheDeadLetterAndTheWarningOfAFaultyRecipe":    forgottenContext,
-	"TestSharedBusReportsAHandlerThatPublishesWithoutItsContext": forgottenContext,
-}
+var supersededTests = map[string]string{}
 
 // The examples keep their own tests, and the pages that those read.
 func TestLastReleasesExamplesPassAfterTheUpgradeSteps(t *testing.T) {
 	t.Parallel()
 	root := baseline.Last.Checkout(t)
 	replaceLibrary(t, root)
-	require.NoError(t, os.RemoveAll(filepath.Join(root, "examples/poisontopic")))
 	for _, step := range upgrade.Steps {
 		require.Positive(t, applyToFolder(t, step, root, "examples"), "no example needs the step %q", step.Name)
 	}
 
 	examples := []string{"./examples/...", "./examples/querylayers/..."}
 	runCompiler(t, root, append([]string{"list", "-export", "-test"}, examples...)...)
-	skipped := strings.Join(slices.Sorted(maps.Keys(supersededTests)), "$|") + "$"
-	args := append([]string{"test", "-vet=off", "-ldflags=-s", "-parallel=4", "-timeout=20m", "-skip", skipped}, examples...)
-	tests := exec.CommandContext(t.Context(), "go", args...)
+	args := []string{"test", "-vet=off", "-ldflags=-s", "-parallel=4", "-timeout=20m"}
+	if len(supersededTests) > 0 {
+		args = append(args, "-skip", strings.Join(slices.Sorted(maps.Keys(supersededTests)), "$|")+"$")
+	}
+	tests := exec.CommandContext(t.Context(), "go", append(args, examples...)...)
 	tests.Dir, tests.Env = root, append(os.Environ(), "GOWORK=auto")
 	output, err := tests.CombinedOutput()
 	require.NoError(t, err, "%s", output)

@@ -23,7 +23,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	clients "github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
@@ -56,7 +55,6 @@ func TestRollingDeployOfTheREADMEsServiceKeepsEffectsAndIdempotencyKeys(t *testi
 			defer stopTraffic()
 			b.awaitEffectsOf(lastRelease)
 
-			brokers.KeepRecordsForEver(t, url, b.Topic+".poison")
 			b.deploy(currentCode)
 			b.awaitEffectsOf(currentCode, lastRelease)
 			b.killDuringACall(lastRelease)

@@ -69,7 +69,7 @@ func TestHealthyLifeFiresNoAlertAboutTheBroker(t *testing.T) {
 	length := time.Duration(env.Number(t, "PHASE_SECONDS", 600)) * time.Second //nolint:gosec // It is small.
 	m, released := startMonitor(t, nil), manual.Build(t, baseline.Last.SharedCheckout(t), nil, map[string]string{
 		"main.go":                     manual.Read(t, "testdata/released/main.go"),
-		"../telemetry/stock/stock.go": strings.Replace(manual.Read(t, "stock/stock.go"), ", middleware.AnyOrder()", "", 1),
+		"../telemetry/stock/stock.go": manual.Read(t, "stock/stock.go"),
 	})
 	cluster := func(name services.Name) func(*testing.T) server {
 		return func(t *testing.T) server { return ownServer(services.NewCluster(t, name, 3)...) }

@@ -11,7 +11,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// This file has what differs from the last release's API.
+// This file has what may differ from the last release's API.
 
 type (
 	pluginOption        = middleware.PluginOption

@@ -11,16 +11,16 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-// This is api.go for the last release, which ignores a nil option.
+// This is api.go for the last release.
 
 type (
-	pluginOption        = middleware.Option
-	deduplicationOption = middleware.Option
-	observerOption      = middleware.Option
+	pluginOption        = middleware.PluginOption
+	deduplicationOption = middleware.DeduplicationOption
+	observerOption      = middleware.ObserverOption
 )
 
-func anyOrder() pluginOption { return nil }
+func anyOrder() pluginOption { return middleware.AnyOrder() }
 
 func newLedger(store *deduplicator.Store, db *sql.DB) (*ledger.Ledger, error) {
-	return ledger.New(context.Background(), store, db)
+	return ledger.New(context.Background(), store, db, "")
 }

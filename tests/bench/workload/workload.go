@@ -91,7 +91,7 @@ type Config struct {
 	PoolSize  int           // With 0, the pool has more connections than the handlers need.
 
 	AtServersLevel bool // MariaDB's connections keep their default level, and the store chooses read committed.
-	LockTimeout    bool // In the mode Readme, PostgreSQL's DSN has a lock_timeout.
+	LockTimeout    bool // PostgreSQL's DSN has a lock_timeout.
 	Commented      bool // Each message's statement ends with another comment, as a tracer adds it.
 	UpperCaseIDs   bool // The messages' UUIDs are in upper case.
 

@@ -43,7 +43,7 @@ func TestDeadLettersOfEarlierReleasesNeedATarget(t *testing.T) {
 			require.Empty(r, r.list(r.poisonTopic))
 		}
 	}
-	check(t, baseline.Last)
+	check(t, baseline.Release23)
 	if need.Long() {
 		check(t, baseline.Format2)
 	}

@@ -19,12 +19,7 @@ type difference struct {
 	quote  string
 }
 
-var accepted = []difference{{
-	// The message has its dead letter, and then waits until the set-up is corrected.
-	cases:  `(foreign-)?late-poison,.*`,
-	change: `.*poisoned.* -> poisoned; next missing`,
-	quote:  "A `PoisonQueue` wraps a handler inside its transaction. Remove it.",
-}}
+var accepted []difference
 
 func isAccepted(c fmt.Stringer, change, changelog string) bool {
 	matches := func(pattern, text string) bool { return regexp.MustCompile("^(" + pattern + ")$").MatchString(text) }

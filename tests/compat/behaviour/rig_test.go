@@ -5,7 +5,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -51,13 +50,12 @@ func readFiles(t *testing.T, folder string) map[string]string {
 type program struct{ name, binary string }
 
 func (s source) buildOnRelease(t *testing.T) program {
-	declarations := append(slices.Clone(s.declarations), "type deduplicationOption = middleware.Option")
-	return program{"the release", manual.Build(t, baseline.Last.SharedCheckout(t), declarations, s.files)}
+	return program{"the release", manual.Build(t, baseline.Last.SharedCheckout(t), s.declarations, s.files)}
 }
 
 // buildOnCheckout first applies the upgrade's steps to the manual's blocks.
 func (s source) buildOnCheckout(t *testing.T) program {
-	declarations := []string{"type deduplicationOption = middleware.DeduplicationOption"}
+	var declarations []string
 	for _, code := range s.declarations {
 		declarations = append(declarations, upgrade.Code(code))
 	}

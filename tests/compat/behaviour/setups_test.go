@@ -126,11 +126,11 @@ func pluginWith(name, option string) manual.Excerpt {
 }
 
 var pluginVariants = []manual.Excerpt{
-	printed("debezium", "plugin/ordering.md", "FromDebezium(", manual.Replace(`.*skipTombstones.*`, "")),
-	printed("sequence", "plugin/ordering.md", "middleware.Sequence("),
+	printed("debezium", "plugin/setup.md", "FromDebezium(", manual.Replace(`.*skipTombstones.*`, "")),
+	printed("sequence", "plugin/setup.md", "middleware.Sequence("),
 	printed("per-handler", "plugin/setup.md", "middleware.ExceptHandlers(", manual.Replace(`, "metrics"`, "")),
-	printed("retry-policy", "plugin/retries.md", "middleware.Retry("),
-	printed("breaker-key", "plugin/retries.md", "middleware.BreakerKey("),
+	printed("retry-policy", "plugin/running.md", "middleware.Retry("),
+	printed("breaker-key", "plugin/running.md", "middleware.BreakerKey("),
 	printed("concurrency", "plugin/throughput.md", "middleware.Concurrency("),
 	pluginWith("groups", "Groups(50)"),
 	pluginWith("chained", "ChainTransactions()"),
@@ -144,14 +144,14 @@ var excerpts = slices.Concat(plainVariants, pluginVariants, []manual.Excerpt{
 	printedPlain("many-handlers", manyHandlersPage, "MessageType:", anyType, manual.Replace(`(?s).*(router.AddMiddleware)`, "$1")),
 	printedPlain("adopting", "start/adopting.md", "poisonSubscriber",
 		manual.Replace(`(?s).*(router.AddMiddleware.*?\n\t\)).*`, "$1"), manual.Replace(`, middleware.Outbox\(outbox\)`, "")),
-	printed("watermill-retry", "reference/watermill-retry.md", "PoisonQueueWithFilter(", shortTimeout, withOutbox,
+	printed("watermill-retry", "reference/other-middlewares.md", "PoisonQueueWithFilter(", shortTimeout, withOutbox,
 		manual.Replace(`(?s)func addRetry.*?error {(.*?)return nil\n}`, "$1"), // its body
 		manual.Replace(`MaxRetries: 5, InitialInterval: 100 \*`, "MaxRetries: 2, InitialInterval:"),
 		manual.Replace(`orders.stock.poison`, "orders.poison")),
 	{Name: "outbox", Page: "guides/middlewares.md", Marker: "middleware.Outbox(", Then: "router.AddMiddleware(deduplication)"},
 	printed("whole-states", manyHandlersPage, "Handlers(ordersHandler)", manual.Replace(`ordersHandler`, `"stock"`),
 		manual.Replace(`slices.Contains\(wholeStateTypes, .*\)`, "true")), // All of the program's events have the whole state.
-	printed("keep-order", "plugin/ordering.md", "middleware.KeepOrder("),
+	printed("keep-order", "plugin/setup.md", "middleware.KeepOrder("),
 	printed("batch-plugin", "plugin/throughput.md", "middleware.Batch(", withoutHandler),
 })
 

@@ -1,8 +1,8 @@
-//go:build released
+//go:build released && !before_format6
 
 package shop
 
-// This is api.go for the releases that write the stored data.
+// This is api.go for the releases that write format 6.
 
 import (
 	"context"
@@ -10,17 +10,20 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
+	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
-type PluginOption = middleware.Option
+type PluginOption = middleware.PluginOption
 
-func AnyOrder() []PluginOption { return nil }
+func AnyOrder() []PluginOption { return []PluginOption{middleware.AnyOrder()} }
 
-func Now(store *deduplicator.Store) string { return store.Database().Dialect.Now() }
+func Now(store *deduplicator.Store) string { return core.StoreOf(store).Database().Dialect.Now() }
 
-func bind(store *deduplicator.Store, query string) string { return store.Database().Bind(query) }
+func bind(store *deduplicator.Store, query string) string {
+	return core.StoreOf(store).Database().Bind(query)
+}
 
 func newLedger(ctx context.Context, store *deduplicator.Store, db *sql.DB) (*ledger.Ledger, error) {
-	return ledger.New(ctx, store, db)
+	return ledger.New(ctx, store, db, "")
 }

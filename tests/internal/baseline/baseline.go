@@ -18,9 +18,12 @@ import (
 // Release is a released commit.
 type Release string
 
-// Last is release 23. Programs that follow its manual must work after the upgrade's steps, and it must run beside
+// Last is release 24. Programs that follow its manual must work after the upgrade's steps, and it must run beside
 // today's code.
-const Last Release = "9bf53d3a"
+const Last Release = "e131763a"
+
+// Release23 is the last release of format 5. What it has left in tables and poison queues must still be continued.
+const Release23 Release = "9bf53d3a"
 
 // The first release of each format of stored data, which must still open. Format 1 is imported: see
 // tests/compat/legacy.
@@ -29,6 +32,7 @@ const (
 	Format3 Release = "f711f4e"
 	Format4 Release = "e8b984e"
 	Format5 Release = "f7e8cf0"
+	Format6 Release = "e131763a"
 )
 
 // Checkout extracts the release into a temporary directory, which the test may change.

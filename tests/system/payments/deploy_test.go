@@ -7,14 +7,12 @@ import (
 	"testing"
 
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 )
 
 func TestRollingDeployAndRollbackKeepRunningAndUnknownCalls(t *testing.T) {
 	skipUnlessLong(t)
 	released, current := buildService(t, baseline.Last.Checkout(t)), currentService(t)
 	wantEachEffectOnceOnBothBrokers(t, func(*testing.T) string { return released }, func(s *shop) {
-		brokers.KeepRecordsForEver(s, s.brokerURL, s.poisonTopic)
 		for _, binary := range []string{current, released} {
 			charges := s.sendUnknownCharges()
 			s.expectNoRepair(charges)

@@ -48,7 +48,7 @@ func init() {
 func addBilling(router *message.Router, store *deduplicator.Store, publisher message.Publisher) *deduplicator.Outbox {
 	db := pgxstore.OpenDB(*must(pgx.ParseConfig(job.DSN)))
 	db.SetMaxOpenConns(3)
-	charges = must(ledger.New(context.Background(), store, db))
+	charges = must(ledger.New(context.Background(), store, db, ""))
 	outbox = deduplicator.NewOutbox(store, publisher)
 	router.AddPlugin(outbox.Plugin)
 	return outbox

@@ -65,7 +65,7 @@ var outboxNames = []string{"outbox", "second-outbox"}
 
 // newDeduplication adds an outbox if the handler returns messages, as the manual says.
 func newDeduplication(
-	store *deduplicator.Store, key deduplicator.KeyFunc, options ...deduplicationOption,
+	store *deduplicator.Store, key deduplicator.KeyFunc, options ...middleware.DeduplicationOption,
 ) (message.HandlerMiddleware, error) {
 	if job.Handler.HasOutputs() {
 		outbox := deduplicator.NewOutbox(store, publisher, deduplicator.OutboxName(outboxNames[0]))
