@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -91,7 +92,7 @@ func (r *rig) assemble(d deployment) (*deployed, *message.Router) {
 	if d.namesQueue {
 		s.source.origin = envelope.Origin{Queue: orStock(d.group)}
 	}
-	store := must(deduplicator.Open(r.Context(), r.db, append(d.store, deduplicator.Service(orStock(d.service)))...))(r)
+	store := teststore.Open(r, r.db, append(d.store, deduplicator.Service(orStock(d.service)))...)
 	if d.entity == nil {
 		d.entity = byOrder
 	}

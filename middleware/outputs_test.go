@@ -20,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -376,7 +377,7 @@ func TestOutputLeavesAtOnceAfterALostAnswer(t *testing.T) {
 			}
 			return nil
 		})
-		r.store = must(deduplicator.Open(t.Context(), db))(t)
+		r.store = teststore.Open(t, db)
 		out := &topic{}
 		r.answer(out, func(msg *message.Message) ([]*message.Message, error) {
 			lose.Store(true)
@@ -428,7 +429,7 @@ func TestRolledBackOutputStays(t *testing.T) {
 			}
 			return nil
 		})
-		r.router.AddPlugin(deduplicate(must(deduplicator.Open(t.Context(), db))(t), byID))
+		r.router.AddPlugin(deduplicate(teststore.Open(t, db), byID))
 		r.router.AddHandler("confirm", "orders", r.broker, "confirmed", out, confirm)
 		r.run(r.router)
 		next.Store(sqlhook.Commit)

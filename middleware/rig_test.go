@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -86,7 +87,7 @@ func (r *rig) open(db *sql.DB, opts ...deduplicator.Option) {
 		opts = append(opts, deduplicator.MinimalTables())
 	}
 	access.Use(r, db)
-	r.store = must(deduplicator.Open(r.Context(), db, opts...))(r)
+	r.store = teststore.Open(r, db, opts...)
 }
 
 func newRouter(t *testing.T) *message.Router {

@@ -14,10 +14,10 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -190,7 +190,7 @@ func TestHandlerTimeoutOfOneSourceEndsNoSessionOfAnotherOnMySQL(t *testing.T) {
 	other := gochannel.NewGoChannel(gochannel.Config{}, watermill.NopLogger{})
 	seen := make(chan int, 1)
 	router := message.NewDefaultRouter(nil)
-	router.AddPlugin(deduplicate(testdb.Must(deduplicator.Open(t.Context(), db))(t), byID))
+	router.AddPlugin(deduplicate(teststore.Open(t, db), byID))
 	router.AddConsumerHandler("stock", "orders", merged{aheadtest.NewSingleShard(), other}, func(msg *message.Message) error {
 		var seconds int
 		err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), "SELECT @@wait_timeout").Scan(&seconds)

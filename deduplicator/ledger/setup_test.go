@@ -19,6 +19,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 )
 
 // patience is for what must happen.
@@ -71,7 +72,7 @@ func newKit(t testing.TB, database *testdb.Database, lease time.Duration, opts .
 		k.databases[1] = testdb.Create(t, database.Driver)
 	}
 	k.storeDB, k.db = k.databases[0].Open(t), k.databases[1].Open(t)
-	k.store = must(deduplicator.Open(t.Context(), k.storeDB, opts...))(t)
+	k.store = teststore.Open(t, k.storeDB, opts...)
 	k.ledger = must(ledger.Open(t.Context(), k.store, k.db, lease))(t)
 	return k
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 )
 
 func errorOf[T any](_ T, err error) error { return err }
@@ -18,7 +19,7 @@ func TestMinimalStoreIsRefusedWithTheRemedy(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		ctx := t.Context()
-		store := must(deduplicator.Open(ctx, database.Open(t), deduplicator.MinimalTables()))(t)
+		store := teststore.Open(t, database.Open(t), deduplicator.MinimalTables())
 		r := &rig{T: t, store: store}
 		for _, command := range []string{"", "list", "doctor", "retry"} {
 			r.held(command).wantExit(exitFailed, "MinimalTables")

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -72,10 +73,7 @@ func newRig(t *testing.T, db *sql.DB) *rig {
 	t.Helper()
 	r := &rig{T: t, db: db, broker: gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})}
 	r.subscriber = r.broker
-	var err error
-	if r.store, err = deduplicator.Open(t.Context(), db); err != nil {
-		t.Fatal(err)
-	}
+	r.store = teststore.Open(t, db)
 	r.exec("CREATE TABLE effects (id varchar(100) NOT NULL)")
 	return r
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/write"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -101,7 +101,7 @@ func TestTriggerIsFoundForATableWithASchema(t *testing.T) {
 
 func TestUpdateTriggerChangesNoResultOfAHandlerOnJoinDB(t *testing.T) {
 	onMySQL(t, map[string][]string{"history": {historyTrigger}}, func(f fixture) {
-		store, joined := testdb.Must(deduplicator.Open(f.Context(), f.db))(f), middleware.JoinDB(f.db)
+		store, joined := teststore.Open(f, f.db), middleware.JoinDB(f.db)
 		_, err := core.StoreOf(store).Process(f.Context(), core.Claim{Handler: "stock", Key: "a"},
 			func(ctx context.Context, _ *core.Tx) error {
 				for _, want := range []bool{true, false} {

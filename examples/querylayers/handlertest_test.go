@@ -9,9 +9,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/examples/querylayers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
 )
@@ -30,7 +30,7 @@ func TestHandlertestPassesARouterOnEachLayer(t *testing.T) {
 			stocks := testdb.Must(l.open(db))(t)
 
 			router, pubSub := message.NewDefaultRouter(nil), gochannel.NewGoChannel(gochannel.Config{}, nil)
-			withMiddleware(t, router, testdb.Must(deduplicator.Open(t.Context(), db))(t))
+			withMiddleware(t, router, teststore.Open(t, db))
 			router.AddConsumerHandler("stock", "sales", pubSub, func(msg *message.Message) error {
 				switch product, version, _ := strings.Cut(msg.UUID, "/"); version {
 				case "1":

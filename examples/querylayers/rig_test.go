@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
@@ -133,7 +134,7 @@ func startService(t *testing.T, l layer, protect protection) *service {
 	db := middleware.JoinDB(s.pool)
 	t.Cleanup(func() { require.NoError(t, db.Close()) })
 	s.stocks = testdb.Must(l.open(db))(t)
-	store := testdb.Must(deduplicator.Open(t.Context(), db))(t)
+	store := teststore.Open(t, db)
 
 	s.broker = gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	s.outbox = deduplicator.NewOutbox(store, &s.sent)

@@ -291,15 +291,23 @@ func TestNoFaultLeavesAChangedSessionInThePool(t *testing.T) {
 	for name, path := range map[string]struct {
 		process func(context.Context, *core.Store, string, work) error
 		option  deduplicator.Option
+
+		hasLevelInDSN bool
 	}{
 		"single":           {process: single(claimOf)},
 		"without a claim":  {process: single(func(key string) core.Claim { return core.Unrecorded("stock", key) })},
 		"group":            {process: group},
 		"group without XA": {process: group, option: deduplicator.NoXA()},
+
+		"single, with the level in the DSN": {process: single(claimOf), hasLevelInDSN: true},
+		"group, with the level in the DSN":  {process: group, hasLevelInDSN: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			database := testdb.Create(t, testdb.MySQL).AtServersLevel(t)
+			database := testdb.Create(t, testdb.MySQL)
+			if path.hasLevelInDSN {
+				database = database.AtReadCommitted(t)
+			}
 			var p trap
 			db, admin := p.open(t, database), database.Open(t)
 			store := core.StoreOf(open(t, db, path.option))
@@ -344,7 +352,7 @@ func TestSafetyOnMySQLTakesThreeStatementsAtAnyLevel(t *testing.T) {
 	for _, level := range []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelRepeatableRead} {
 		var requests atomic.Int64
 		network := &proxy{before: func(string) bool { requests.Add(1); return true }}
-		db := network.inFrontOf(t, testdb.Create(t, testdb.MySQL).AtServersLevel(t)).Open(t)
+		db := network.inFrontOf(t, testdb.Create(t, testdb.MySQL)).Open(t)
 		store := core.StoreOf(open(t, db, deduplicator.Isolation(level)))
 		db.SetMaxOpenConns(1)
 		for _, key := range []string{"prepares the statements", "counts"} {

@@ -31,6 +31,11 @@ func TestStore(t *testing.T) {
 	})
 }
 
+func TestStoreWithReadCommittedInMySQLsDSN(t *testing.T) {
+	t.Parallel()
+	storetest.Test(t, testdb.Create(t, testdb.MySQL).AtReadCommitted(t).Open(t))
+}
+
 func TestStoreAboveReadCommitted(t *testing.T) {
 	t.Parallel()
 	for _, level := range []sql.IsolationLevel{sql.LevelRepeatableRead, sql.LevelSerializable} {

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
@@ -26,7 +27,7 @@ func TestLateMessagesOfAnOutboxThatDoesNotRunAreCounted(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		db, reader := database.Open(t), metric.NewManualReader()
-		store := must(deduplicator.Open(t.Context(), db))(t)
+		store := teststore.Open(t, db)
 		tx := must(db.BeginTx(t.Context(), nil))(t)
 		outbox := deduplicator.NewOutbox(store, nil, deduplicator.OutboxName("stock"))
 		noError(t, outbox.Publish(delay.WithContext(t.Context(), delay.For(time.Hour)), tx,

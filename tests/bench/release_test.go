@@ -97,8 +97,8 @@ func compareClosely(b *testing.B) {
 	consume("readme-mariadb", onKafka, mariaDB, 1000)
 	mariaDB.Distance = time.Millisecond
 	consume("readme-mariadb-distant", onKafka, mariaDB, 1000)
-	mariaDB.AtServersLevel = true
-	consume("readme-mariadb-distant-servers-level", onKafka, mariaDB, 1000)
+	mariaDB.LevelInDSN = true
+	consume("readme-mariadb-distant-level-in-dsn", onKafka, mariaDB, 1000)
 	for _, size := range []int{4, 20} {
 		config := readmeOnPGXPool
 		config.JoinPool, config.PoolSize = true, size

@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/bench/distant"
@@ -60,9 +61,6 @@ type rig struct {
 // BENCH_ENTITIES how many entities there are, and BENCH_BLOCK how many messages of a shard wait when the clock starts.
 func newRig(b *testing.B, driver testdb.Driver, shards int) *rig {
 	r := &rig{B: b, shards: shards, block: int(env.Number(b, "BENCH_BLOCK", 200)), entities: int(env.Number(b, "BENCH_ENTITIES", 100)), database: testdb.Create(b, driver)}
-	if driver.Dialect == sqldb.MySQL { // as docs/operations/databases.md recommends
-		r.database = r.database.With(b, "tx_isolation", "'READ-COMMITTED'")
-	}
 	if driver.Dialect != sqldb.SQLite {
 		r.dialer.Delay = time.Duration(env.Number(b, "BENCH_LATENCY", 0)) * time.Millisecond
 	}
@@ -86,9 +84,7 @@ func (r *rig) pool() *sql.DB {
 }
 
 func (r *rig) open(opts ...deduplicator.Option) *deduplicator.Store {
-	store, err := deduplicator.Open(r.Context(), r.db, opts...)
-	r.check(err)
-	return store
+	return teststore.Open(r, r.db, opts...)
 }
 
 // openPool returns a store on a pool of pgx.

@@ -25,6 +25,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -187,7 +188,7 @@ func (s *shop) start(instance int) (stop func()) {
 	db := s.database.Open(b)
 	db.SetMaxOpenConns(s.pool)
 	db.SetMaxIdleConns(s.pool)
-	store := testdb.Must(deduplicator.Open(b.Context(), db))(b)
+	store := teststore.Open(b, db)
 	config := broker.Config{Group: address.Name, Key: entity}
 	publisher, subscriber, err := broker.Open("kafka://"+strings.Join(address.Kafka, ","), config, s.log)
 	require.NoError(b, err)

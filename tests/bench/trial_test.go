@@ -64,8 +64,8 @@ func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
 	storage := ""
 	if config.MariaDB {
 		database = testdb.Create(b, testdb.MySQLParseTime)
-		if config.AtServersLevel {
-			database = database.AtServersLevel(b)
+		if config.LevelInDSN {
+			database = database.AtReadCommitted(b)
 		}
 	} else {
 		database, storage = testdb.Create(b, testdb.PGX), " WITH (fillfactor = 50)"

@@ -26,6 +26,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -167,7 +168,7 @@ func newServiceWithoutClients(t *testing.T, topic string, with setUp) *service {
 	db.SetMaxOpenConns(pool)
 	db.SetMaxIdleConns(pool)
 	testdb.Exec(t, db, "CREATE TABLE effects (call_number integer, entity varchar(40), event integer)")
-	store := testdb.Must(deduplicator.Open(t.Context(), db, with.store...))(t)
+	store := teststore.Open(t, db, with.store...)
 	return &service{t: t, setUp: with, topic: topic, db: db, store: store, log: &serviceLog{Recorder: logs.NewRecorder()}}
 }
 

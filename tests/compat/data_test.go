@@ -82,7 +82,8 @@ func (c storedData) continueOnEachServer(t *testing.T) {
 		u.requireRowsInEveryTable()
 		u.awaitEndOfOldHeartbeats()
 
-		u.shop = testdb.Must(shop.Start(t.Context(), shop.Config{DB: u.db, LedgerDB: u.ledgerDB}))(t)
+		config := shop.Config{DB: u.db, LedgerDB: u.ledgerDB, Driver: database.Driver.Name}
+		u.shop = testdb.Must(shop.Start(t.Context(), config))(t)
 		defer func() { require.NoError(t, u.shop.Close()) }()
 		if c.format >= 3 {
 			u.continueFormat3()

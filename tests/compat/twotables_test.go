@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -34,7 +35,7 @@ func TestReleaseCompletesAStoreWithTwoTables(t *testing.T) {
 		ctx, db := t.Context(), database.Open(t)
 		testdb.Exec(t, db, "CREATE TABLE effects (n integer)")
 		now := func(*message.Message) (time.Time, error) { return time.Now(), nil }
-		store := testdb.Must(deduplicator.Open(ctx, db, deduplicator.MinimalTables(), deduplicator.Retention(time.Hour, now)))(t)
+		store := teststore.Open(t, db, deduplicator.MinimalTables(), deduplicator.Retention(time.Hour, now))
 		send := runPlainService(t, store)
 		send("first", "1")
 

@@ -40,13 +40,16 @@ func TestLastReleasesExamplesPassAfterTheUpgradeSteps(t *testing.T) {
 	require.NoError(t, err, "%s", output)
 }
 
-// replaceLibrary puts today's library into a release's checkout.
+// replaceLibrary puts today's library into a release's checkout. The release keeps its package testdb, because its
+// tests rely on the settings of those DSNs.
 func replaceLibrary(t *testing.T, root string) {
 	t.Helper()
 	current := baseline.CurrentRoot(t)
 	for _, folder := range []string{"deduplicator", "internal", "middleware", "ordering"} {
 		replaceDir(t, filepath.Join(root, folder), filepath.Join(current, folder))
 	}
+	const testDatabases = "internal/testutil/testdb"
+	replaceDir(t, filepath.Join(root, testDatabases), filepath.Join(baseline.Last.SharedCheckout(t), testDatabases))
 	for _, file := range []string{"go.mod", "go.sum", "go.work"} { // A workspace needs the Go version of its modules.
 		require.NoError(t, os.WriteFile(filepath.Join(root, file), []byte(manual.Read(t, filepath.Join(current, file))), 0o600))
 	}

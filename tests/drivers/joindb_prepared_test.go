@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -35,7 +36,7 @@ type joinedStore struct {
 func joinStore(t *testing.T, pool *sql.DB) joinedStore {
 	db := middleware.JoinDB(pool)
 	t.Cleanup(func() { _ = db.Close() })
-	return joinedStore{db, testdb.Must(deduplicator.Open(t.Context(), db, deduplicator.MinimalTables()))(t)}
+	return joinedStore{db, teststore.Open(t, db, deduplicator.MinimalTables())}
 }
 
 // handle calls handler in the transaction of a new message.

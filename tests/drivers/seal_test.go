@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -118,7 +119,7 @@ func openPool(t *testing.T, driver, dsn string) *sql.DB {
 func openStore(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
 	t.Helper()
 	db.SetMaxOpenConns(sealPool)
-	return testdb.Must(deduplicator.Open(t.Context(), db, opts...))(t)
+	return teststore.Open(t, db, opts...)
 }
 
 func openPgxStore(t *testing.T, dsn string, opts ...deduplicator.Option) *deduplicator.Store {

@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -348,8 +349,7 @@ func TestHandlersPublishThroughAnotherPool(t *testing.T) {
 		const messages = 200
 		config, pub := k.config("group"), k.publisher(k.config(""))
 		config.DB.SetMaxOpenConns(shards + 2)
-		store, err := deduplicator.Open(k.Context(), config.DB)
-		require.NoError(k, err)
+		store := teststore.Open(k, config.DB)
 		for i := range messages {
 			require.NoError(k, pub.Publish(topic, event(strconv.Itoa(i), "")))
 		}

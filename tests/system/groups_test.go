@@ -20,6 +20,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/env"
@@ -37,8 +38,7 @@ func TestGroups(t *testing.T) {
 			random := rand.New(rand.NewPCG(env.Seed(t, "GROUPS_SEED"), 0))
 			db := testdb.Create(t, driver).Open(t)
 			db.SetMaxOpenConns(shards + 8)
-			store, err := deduplicator.Open(t.Context(), db)
-			require.NoError(t, err)
+			store := teststore.Open(t, db)
 			testdb.Exec(t, db, "CREATE TABLE effects (event varchar(100) NOT NULL, entity varchar(100) NOT NULL, version integer NOT NULL, at integer NOT NULL)")
 			testdb.Exec(t, db, "CREATE TABLE shared (id integer PRIMARY KEY, n integer NOT NULL)")
 			for i := range 4 {

@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/sqlhook"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -48,7 +49,7 @@ func (s *system) run(ctx context.Context, background *sync.WaitGroup) error {
 	db := sql.OpenDB(sqlhook.Wrap(mortal{connector, i}, i.fault))
 	db.SetMaxOpenConns(testdb.PoolSize)
 	db.SetMaxIdleConns(testdb.PoolSize)
-	store, err := deduplicator.Open(ctx, db)
+	store, err := deduplicator.Open(ctx, db, teststore.Options(db)...)
 	if err != nil {
 		return errors.Join(err, db.Close())
 	}

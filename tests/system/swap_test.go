@@ -10,6 +10,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/sqlshard"
@@ -70,7 +71,7 @@ func TestSwap(t *testing.T) {
 // shop has a handler whose outputs another one reads.
 func shop(t *testing.T, open open, database *testdb.Database) {
 	db, suffix := database.Open(t), watermill.NewShortUUID()
-	store := check(deduplicator.Open(t.Context(), db))(t)
+	store := teststore.Open(t, db)
 	exec := func(statement string) error { _, err := db.ExecContext(t.Context(), statement); return err }
 	if err := exec("CREATE TABLE effects (handler varchar(20) NOT NULL, id varchar(40) NOT NULL)"); err != nil {
 		t.Fatal(err)

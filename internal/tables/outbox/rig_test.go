@@ -7,6 +7,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/virtualdb"
 )
 
@@ -15,7 +16,7 @@ const patience = 30 * time.Second
 
 func openStore(t *testing.T, db *sql.DB, opts ...deduplicator.Option) *deduplicator.Store {
 	t.Helper()
-	return must(deduplicator.Open(t.Context(), db, opts...))(t)
+	return teststore.Open(t, db, opts...)
 }
 
 // on runs a test on each kind of database.

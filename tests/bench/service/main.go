@@ -45,7 +45,7 @@ func main() {
 	s.db.SetMaxOpenConns(pool)
 	s.db.SetMaxIdleConns(pool)
 	var options []deduplicator.Option
-	if s.config.AtServersLevel {
+	if s.config.MariaDB {
 		options = append(options, deduplicator.Isolation(sql.LevelReadCommitted))
 	}
 	s.store = must(deduplicator.Open(ctx, s.db, options...))

@@ -90,10 +90,10 @@ type Config struct {
 	Pipelined bool          // Open PostgreSQL through pgxstore's connector.
 	PoolSize  int           // With 0, the pool has more connections than the handlers need.
 
-	AtServersLevel bool // MariaDB's connections keep their default level, and the store chooses read committed.
-	LockTimeout    bool // PostgreSQL's DSN has a lock_timeout.
-	Commented      bool // Each message's statement ends with another comment, as a tracer adds it.
-	UpperCaseIDs   bool // The messages' UUIDs are in upper case.
+	LevelInDSN   bool // MariaDB's DSN sets read committed, in place of the server's default.
+	LockTimeout  bool // PostgreSQL's DSN has a lock_timeout.
+	Commented    bool // Each message's statement ends with another comment, as a tracer adds it.
+	UpperCaseIDs bool // The messages' UUIDs are in upper case.
 
 	// WatermillClients reads with a config of watermill-kafka or watermill-amqp, the latter from one queue. In the mode
 	// Producer, it publishes to that queue with amqpshard.NewWatermillPublisher, whose config has ConfirmDelivery.

@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 )
 
 func TestInstancesImportAtOnce(t *testing.T) {
@@ -83,7 +84,7 @@ func TestStoreBesideLeftoverTablesStillOpens(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T, database *testdb.Database) {
 		old := writeOldData(t, database, 3)
-		store := testdb.Must(deduplicator.Open(t.Context(), old.db, deduplicator.Prefix("new_")))(t)
+		store := teststore.Open(t, old.db, deduplicator.Prefix("new_"))
 		require.Contains(t, strings.Join(store.Warnings(), "\n"), "remove deduplicator.Prefix")
 
 		for _, refused := range []string{"entity_versions", "entity_sequences", "producer_streams"} {
@@ -119,7 +120,7 @@ func TestRetentionKeepsThePaymentOfAnImportedMessage(t *testing.T) {
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		old := writeOldData(t, database, 0)
 		testdb.Exec(t, old.db, "UPDATE external_effects SET first_tried_at = '2020-01-01'")
-		store := testdb.Must(deduplicator.Open(t.Context(), old.db, deduplicator.Retention(time.Hour)))(t)
+		store := teststore.Open(t, old.db, deduplicator.Retention(time.Hour))
 		for _, want := range []int{1, 0} {
 			testdb.Must(store.Clean(t.Context(), "stock"))(t)
 			testdb.Want(t, old.db, want, "SELECT COUNT(*) FROM external_effects WHERE message_key = 'paid-2'")

@@ -17,6 +17,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/examples/mysqlsession"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -57,7 +58,7 @@ func (s *site) open(w way) (*deduplicator.Store, repository) {
 		db := s.openDB(w.pool)
 		db.SetMaxOpenConns(poolSize)
 		db.SetMaxIdleConns(poolSize)
-		store = testdb.Must(deduplicator.Open(ctx, db))(s)
+		store = teststore.Open(s, db)
 	}
 	db := store.DB()
 	s.Cleanup(func() { _ = db.Close() })

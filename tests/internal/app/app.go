@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -54,7 +55,7 @@ type App struct {
 func New(t *testing.T, database *testdb.Database, options ...deduplicator.Option) *App {
 	t.Helper()
 	a := &App{DB: database.Open(t)}
-	a.Store = testdb.Must(deduplicator.Open(t.Context(), a.DB, options...))(t)
+	a.Store = teststore.Open(t, a.DB, options...)
 	a.Logger = watermill.NewSlogLogger(slog.New(slog.NewTextHandler(&a.log, nil)))
 	t.Cleanup(func() {
 		if log := a.Log(); t.Failed() {

@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -105,7 +106,8 @@ type instance struct {
 }
 
 func (d *deployment) start(protect protection) *instance {
-	store := testdb.Must(deduplicator.Open(context.WithoutCancel(d.t.Context()), d.database.Open(d.t)))(d.t)
+	db := d.database.Open(d.t)
+	store := testdb.Must(deduplicator.Open(context.WithoutCancel(d.t.Context()), db, teststore.Options(db)...))(d.t)
 	router, i := message.NewDefaultRouter(logs.ToTest(d.t)), &instance{}
 	protect(router, store)
 	subscriber := testdb.Must(amqp.NewSubscriber(d.config, watermill.NopLogger{}))(d.t)

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -116,7 +117,7 @@ func (p *pipeline) run(c consumer) (stop func()) {
 	publisher, subscriber, err := broker.Open(p.url, p.configOf(c), nil)
 	require.NoError(p, err)
 	db := c.database.Open(p)
-	store, router := testdb.Must(deduplicator.Open(p.Context(), db))(p), message.NewDefaultRouter(logs.ToTest(p))
+	store, router := teststore.Open(p, db), message.NewDefaultRouter(logs.ToTest(p))
 	p.protect(c, router, store, publisher, subscriber)
 
 	insert := core.StoreOf(store).Database().Bind("INSERT INTO orders (id, version) VALUES (?, ?)")

@@ -91,7 +91,6 @@ func (s *backupShell) useMariaDB() (server *sql.DB) {
 	for _, database := range []*testdb.Database{s.shop, s.restored} {
 		config.DBName = database.Name
 		database.DSN = config.FormatDSN()
-		database.DSN = database.With(s, "tx_isolation", "'READ-COMMITTED'").DSN // as testdb.Create does
 	}
 	return (&testdb.Database{Driver: testdb.MySQL, DSN: dsn}).Open(s)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/operate"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
@@ -101,7 +102,7 @@ func TestShopAdoptsItsInboxTableUnderThePlugin(t *testing.T) {
 			s.deploy()
 
 			ids := column(s.T, s.db, sqlBlock(s.T, procedure.Section(s.T, "plugin/setup.md", "An existing inbox table")))
-			store := testdb.Must(deduplicator.Open(s.Context(), s.db, s.stock.storeOptions...))(s)
+			store := teststore.Open(s, s.db, s.stock.storeOptions...)
 			require.Zero(s, operate.Command(s.Context(), store, append([]string{"retry", "--yes", "--as", "ann"}, ids...)))
 			testdb.Await(s, s.db, 0, countHeld)
 		})

@@ -17,13 +17,13 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
@@ -90,7 +90,7 @@ func (s *statusSite) start(version ordering.VersionFunc) (stop func()) {
 }
 
 func (s *statusSite) startHandler(name string, version ordering.VersionFunc) (stop func()) {
-	store := testdb.Must(deduplicator.Open(s.Context(), s.database.Open(s)))(s)
+	store := teststore.Open(s, s.database.Open(s))
 	publisher, subscriber, err := broker.Open(s.url, broker.Config{Group: s.group(name), Shards: shards, Key: app.Entity}, nil)
 	require.NoError(s, err)
 	s.Cleanup(func() { assert.NoError(s, publisher.Close()) })

@@ -30,7 +30,7 @@ func main() {
 	flag.Parse()
 
 	ctx, db := context.Background(), must(sql.Open(*driver, *dsn))
-	s := must(shop.Start(ctx, shop.Config{DB: db, LedgerDB: must(sql.Open(*driver, *ledgerDSN)), Faulty: true}))
+	s := must(shop.Start(ctx, shop.Config{DB: db, LedgerDB: must(sql.Open(*driver, *ledgerDSN)), Driver: *driver, Faulty: true}))
 	if *crash {
 		check(s.Deliver(shop.Stock, shop.Event{Name: "suspect-1", Fault: shop.Exits}))
 		log.Fatal("the handler did not run")

@@ -19,12 +19,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
 )
 
 func main() {
 	db, err := sql.Open(os.Args[1], os.Args[2])
 	check(err)
-	store, err := deduplicator.Open(context.Background(), db)
+	store, err := deduplicator.Open(context.Background(), db, stores.OptionsFor(os.Args[1])...)
 	check(err)
 	bus := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
 	router := message.NewDefaultRouter(nil)

@@ -27,6 +27,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/teststore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -68,7 +69,7 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 
 	_, err := deduplicator.Open(t.Context(), s.db)
 	require.ErrorContains(t, err, `deduplicator.Prefix("inbox_")`)
-	store := testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
+	store := teststore.Open(t, database.Open(t), deduplicator.Prefix("inbox_"))
 
 	// Step 1, during which a new instance holds or poisons a message that an old one then processes.
 	both := s.start(t, s.handleWithBothTables, protect(store))
@@ -90,7 +91,7 @@ func moveUnderLoad(t *testing.T, database *testdb.Database, hasPlugin bool) {
 	}
 
 	// Step 3.
-	store = testdb.Must(deduplicator.Open(t.Context(), database.Open(t), deduplicator.Prefix("inbox_")))(t)
+	store = teststore.Open(t, database.Open(t), deduplicator.Prefix("inbox_"))
 	last := s.start(t, s.handleWithStoreOnly, protect(store))
 	load.sendTo(t, both, last)
 	load.sendTo(t, last)

@@ -23,6 +23,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 	"github.com/watermillidempotent/watermill-idempotent/tests/compat/behaviour/scenario"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
 )
 
 var (
@@ -95,7 +96,7 @@ func serve(publisher *broker.Publisher, subscriber *broker.Subscriber, events ev
 	if path != access.Tx {
 		handle = middleware.JoinDB(db)
 	}
-	store, router := must(deduplicator.Open(ctx, db)), message.NewDefaultRouter(logger)
+	store, router := must(deduplicator.Open(ctx, db, stores.OptionsFor(trial.Driver)...)), message.NewDefaultRouter(logger)
 	handler := router.AddConsumerHandler("stock", trial.Topic, subscriber, func(msg *message.Message) error {
 		ctx := msg.Context()
 		return path.Run(ctx, handle, func(tx access.Session) error { return events[msg.UUID].handle(ctx, tx) })
