@@ -7,7 +7,6 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
 )
 
@@ -39,7 +38,6 @@ func TestRollingDeployFromTheLastReleaseAndBackKeepsOrder(t *testing.T) {
 		}
 		t.send(t.deployStage(stage)...)
 		t.awaitEffects(t.traffic.predict(rejectStale))
-		brokers.KeepRecordsForEver(t, t.broker.url, t.topic+poisonSuffix)
 		deploy(t.binary)
 		t.whileEntitiesRunInParallel(func() {})
 		deploy(oldBinary)
