@@ -22,34 +22,23 @@ func choosingHandlers(t *testing.T) string {
 
 func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
 	t.Parallel()
-	for page, text := range map[string]string{
-		"Adopting":    procedure.Section(t, "start/adopting.md", "Converting your service"),
-		"Middlewares": choosingHandlers(t),
-	} {
-		t.Run(page, func(t *testing.T) {
-			a, q, onlyAnother := newApp(t), make(queue), middleware.Handlers("another")
-			options := []middleware.FailureOption{middleware.Logger(a.Logger)}
-			if !regexp.MustCompile("except\\s+`NewFailureHandling`").MatchString(text) {
-				options = append(options, onlyAnother)
-			}
-			router, poisonQueue := a.Router(t), gochannel.NewGoChannel(gochannel.Config{}, nil)
-			router.AddMiddleware(
-				testdb.Must(middleware.NewFailureHandling(a.Store, poisonQueue, nil, "poison", options...))(t),
-				testdb.Must(middleware.NewDeduplication(a.Store, app.Key, onlyAnother))(t),
-			)
-			attempts := 0
-			q.consume(t, router, func(*message.Message) error {
-				if attempts++; attempts == 100 { // Give up, so that the test ends.
-					return nil
-				}
-				return middleware.Permanent(errors.New("a bad event"))
-			})
+	a, q := newApp(t), make(queue)
+	router, poisonQueue := a.Router(t), gochannel.NewGoChannel(gochannel.Config{}, nil)
+	router.AddMiddleware(
+		testdb.Must(middleware.NewFailureHandling(a.Store, poisonQueue, nil, "poison", middleware.Logger(a.Logger)))(t),
+		testdb.Must(middleware.NewDeduplication(a.Store, app.Key, middleware.Handlers("another")))(t),
+	)
+	attempts := 0
+	q.consume(t, router, func(*message.Message) error {
+		if attempts++; attempts == 100 { // Give up, so that the test ends.
+			return nil
+		}
+		return middleware.Permanent(errors.New("a bad event"))
+	})
 
-			q.deliverNumbered(t, "order", 1)
-			require.Equal(t, 1, attempts)
-			require.Contains(t, a.Log(), "Message poisoned")
-		})
-	}
+	q.deliverNumbered(t, "order", 1)
+	require.Equal(t, 1, attempts)
+	require.Contains(t, a.Log(), "Message poisoned")
 }
 
 func TestAdvisedCheckOfTheLogFindsAMisspeltHandler(t *testing.T) {

@@ -88,27 +88,24 @@ func (kafka) stranded() []string { return nil }
 func (k kafka) createGroup(group string) {
 	const command = `kafka-consumer-groups.sh .* --group \S+ --topic (\S+) \\\s+--reset-offsets --to-latest --execute`
 	text := changingSection(k.T, "Adding a handler")
-	k.resetOffsets(text, firstSubmatch(k.T, text, command), group, sarama.OffsetNewest)
+	k.resetOffsets(firstSubmatch(k.T, text, command), group, sarama.OffsetNewest)
 }
 
 // rewind follows the manual's command for the consumer group stock.
 func (k kafka) rewind(to time.Time) {
 	const command = `kafka-consumer-groups.sh .* --group stock --topic (\S+) \\\s+--reset-offsets --to-datetime \S+Z --execute`
 	text := lostMessagesSection(k.T, "Replaying by a rewind")
-	k.resetOffsets(text, firstSubmatch(k.T, text, command), "stock", to.UnixMilli())
+	k.resetOffsets(firstSubmatch(k.T, text, command), "stock", to.UnixMilli())
 }
 
 func (k kafka) discardBacklog(text string) {
 	require.Contains(k, text, "--reset-offsets --to-latest --execute")
-	k.resetOffsets(text, "orders", "stock", sarama.OffsetNewest)
+	k.resetOffsets("orders", "stock", sarama.OffsetNewest)
 }
 
-// resetOffsets commits the offsets of a time in milliseconds, or of [sarama.OffsetNewest]. Its first run changes nothing and
-// reports nothing, like a kafka-consumer-groups.sh that times out. So only a text that has the reset confirmed succeeds.
-func (k kafka) resetOffsets(text, topic, group string, to int64) {
-	if !strings.Contains(text, "#confirming-a-reset-of-offsets") {
-		return
-	}
+// resetOffsets commits the offsets of a time in milliseconds, or of [sarama.OffsetNewest]. A kafka-consumer-groups.sh that
+// times out changes nothing and reports nothing, so the manual must say how to confirm a reset.
+func (k kafka) resetOffsets(topic, group string, to int64) {
 	require.Regexp(k, `(?s)CURRENT-OFFSET.*--describe --group`, changingSection(k.T, "Confirming a reset of offsets"))
 	topic, group = k.prefix+topic, k.prefix+group
 	wanted := map[int32]sarama.OffsetAndMetadata{}

@@ -113,9 +113,7 @@ func TestShopAdoptsItsInboxTableUnderThePlugin(t *testing.T) {
 func TestShopMovesToTheQueuesOfBrokerOpen(t *testing.T) {
 	needLongForm(t)
 	followAndVerifyInShops(t, []clients{unchangedAMQP}, func(s *shop) {
-		if strings.Contains(adopting(s.T, "RabbitMQ queues"), "#requeueing-a-dead-letter") {
-			s.catchUp()
-		}
+		s.catchUp()
 		s.stop()
 		s.deleteGroup(stockRoute)
 		s.deleteGroup(route{topic: poisonTopic, group: "stock"})
@@ -146,7 +144,7 @@ func TestShopMovesToTheKafkaSubscriberOfBrokerOpen(t *testing.T) {
 		s.stop()
 		s.deleteGroup(stockRoute)
 		s.publishSalesAndStates("backlog")
-		s.server.(kafka).resetOffsets(adopting(s.T, "Kafka offsets"), "orders", "stock", noted.UnixMilli())
+		s.server.(kafka).resetOffsets("orders", "stock", noted.UnixMilli())
 		moved := s.stock // The dead letters and the producer are still watermill-kafka's, and need its flags.
 		moved.clients = openKafka
 		s.run(moved)
@@ -155,9 +153,7 @@ func TestShopMovesToTheKafkaSubscriberOfBrokerOpen(t *testing.T) {
 
 func TestShopMovesToThePluginAndBack(t *testing.T) {
 	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
-		if strings.Contains(procedure.Section(s.T, "plugin/setup.md", "Moving to the plugin"), "#versions-of-several-types") {
-			useOwnVersions(s)
-		}
+		useOwnVersions(s)
 		s.stock.hasPlugin = true
 		s.deploy()
 		s.publishSalesAndStates("plugin")

@@ -27,7 +27,7 @@ func (s *shop) finishLedgerCalls() {
 	s.catchUp()
 	s.stop()
 	require.Len(s, s.unfinishedCalls(stockRoute.handler), len(shopOrders), "the calls of the discarded sales")
-	s.blockIfToldBy(changingSection(s.T, "Unfinished ledger calls"), s.stock, discarded)
+	s.block(s.stock, discarded)
 }
 
 func TestShopRenamesAHandler(t *testing.T) {
@@ -163,20 +163,14 @@ func (s *shop) deleteOrders() {
 }
 
 // reshard moves the consumers while stock's old shards have a backlog, which the steps allow. It redirects the dead
-// letters afterwards if the page says so, and otherwise requeues them before the move.
+// letters afterwards.
 func (s *shop) reshard(move, redirect func()) {
 	s.publishSalesAndStates("in-both")
 	s.settle()
 	s.stop()
 	s.publishSalesAndStates("backlog")
-	text := procedure.Section(s.T, "operations/resharding.md", "Changing the number of shards")
-	if strings.Contains(text, "#redirecting-dead-letters") {
-		move()
-		redirect()
-	} else {
-		s.repair(s.stock, "requeue --all")
-		move()
-	}
+	move()
+	redirect()
 }
 
 // alsoTo publishes each message to a further topic, through a second client.

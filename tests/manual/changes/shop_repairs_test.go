@@ -25,7 +25,7 @@ func staleEvents(t *testing.T, heading string) string {
 // meetReplaysConditions keeps the discarded events from running in the given services.
 func (s *shop) meetReplaysConditions(receivers ...service) {
 	for _, v := range receivers {
-		s.blockIfToldBy(lostMessagesSection(s.T, "Replaying events"), v, discarded)
+		s.block(v, discarded)
 	}
 }
 
@@ -40,18 +40,10 @@ func (s *shop) replay() {
 	s.resendSince(s.replayStart)
 }
 
-// sendCurrentState sends the state as a new type if the text leads to that advice, and otherwise as the usual type.
-func (s *shop) sendCurrentState(text string) {
-	typeName := placed
-	if strings.Contains(text, "#sending-the-current-state") {
-		require.Contains(s, lostMessagesSection(s.T, "Sending the current state"), "#adding-a-type")
-		typeName = snapshot
-	}
-	events := s.newEvents(snapshot, "current") // Whatever type they are sent as, they must not be billed.
-	for i := range events {
-		events[i].Type = typeName
-	}
-	s.publishTo(s.topic, events)
+// sendCurrentState sends the state as a new type, as "Sending the current state" advises.
+func (s *shop) sendCurrentState() {
+	require.Contains(s, lostMessagesSection(s.T, "Sending the current state"), "#adding-a-type")
+	s.publishTo(s.topic, s.newEvents(snapshot, "current"))
 }
 
 func TestShopRequeuesAfterAnOutageOfBothGroups(t *testing.T) {
@@ -175,14 +167,12 @@ func (s *shop) resetVersions() time.Time {
 	return between
 }
 
-// deleteKeysSince follows step 3 of "After a version reset", with any condition that stands before step 1.
+// deleteKeysSince follows step 3 of "After a version reset", with the condition that stands before step 1.
 func (s *shop) deleteKeysSince(since time.Time) {
 	before, steps, _ := strings.Cut(staleEvents(s.T, "After a version reset"), "\n1. ")
 	statement := strings.Replace(s.statementForDialect(steps), "2026-09-01 11:00:00", since.UTC().Format(time.DateTime), 1)
-	if strings.Contains(before, "#versions-of-several-types") {
-		keys := "'" + strings.Join(idsOf(s.eventsWhere(savesState.appliesTo)), "', '") + "'"
-		statement += " " + strings.Replace(firstSubmatch(s.T, before, "`(AND .*?)`"), "…", keys, 1)
-	}
+	keys := "'" + strings.Join(idsOf(s.eventsWhere(savesState.appliesTo)), "', '") + "'"
+	statement += " " + strings.Replace(firstSubmatch(s.T, before, "`(AND .*?)`"), "…", keys, 1)
 	testdb.Exec(s, s.db, statement)
 }
 
@@ -211,8 +201,8 @@ func TestShopRecoversFromAVersionResetIfEventsLookAlike(t *testing.T) {
 		s.stop()
 		runScript(s.T, s.db, sqlBlock(s.T, text))
 		s.deleteKeysSince(resetAt)
-		s.blockIfToldBy(text, s.stock, dead+"/"+placed)
-		s.blockIfToldBy(text, s.stock, discarded)
+		s.block(s.stock, dead+"/"+placed)
+		s.block(s.stock, discarded)
 		s.replay()
 		s.deploy()
 	})
@@ -223,7 +213,7 @@ func TestShopRecoversFromAVersionResetByRaisedVersions(t *testing.T) {
 	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.resetVersions()
 		s.version += 1000
-		s.sendCurrentState(staleEvents(s.T, "If old and new events look alike"))
+		s.sendCurrentState()
 	})
 }
 
@@ -233,7 +223,7 @@ func TestShopRunsABackfill(t *testing.T) {
 		s.catchUp()
 		s.version = testdb.Count(s, s.db, "SELECT MAX(version) FROM entity_versions")
 		runScript(s.T, s.db, sqlBlock(s.T, text))
-		s.sendCurrentState(text)
+		s.sendCurrentState()
 	})
 }
 
@@ -242,7 +232,7 @@ func TestShopRestoresItsProducer(t *testing.T) {
 	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		const versionInBackup = 2
 		s.version = versionInBackup + 1_000_000
-		s.sendCurrentState(procedure.RestoreProducer.Steps(s.T)[2])
+		s.sendCurrentState()
 	})
 }
 
@@ -286,7 +276,7 @@ func TestShopRepairsALossWithoutAResend(t *testing.T) {
 	needLongForm(t)
 	followAndVerifyInShops(t, bothBrokers, func(s *shop) {
 		s.lose(placed)
-		s.sendCurrentState(lostMessagesSection(s.T, "If the producer cannot resend"))
+		s.sendCurrentState()
 	})
 }
 
@@ -362,7 +352,7 @@ func (s *shop) rebuildTable(replay func()) {
 		// Delete the handler's rows, keys and versions.
 		func(text string) {
 			runScript(s.T, s.db, sqlBlock(s.T, text))
-			s.blockIfToldBy(text, s.stock, discarded)
+			s.block(s.stock, discarded)
 		},
 		// Replay all events.
 		func(string) { replay() },

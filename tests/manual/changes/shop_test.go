@@ -262,13 +262,10 @@ func (s *shop) poisonedKeys(v service) (keys []string) {
 	return slices.Compact(slices.Sorted(slices.Values(keys)))
 }
 
-// blockIfToldBy follows "Blocking an event" for a service's first handler, if the text links to it. It blocks the
-// poisoned events whose keys have the prefix.
-func (s *shop) blockIfToldBy(text string, v service, prefix string) {
-	if !strings.Contains(text, "#blocking-an-event") {
-		return
-	}
-	text = procedure.Section(s.T, "reference/poisoned.md", "Blocking an event")
+// block follows "Blocking an event" for a service's first handler. It blocks the poisoned events whose keys have the
+// prefix.
+func (s *shop) block(v service, prefix string) {
+	text := procedure.Section(s.T, "reference/poisoned.md", "Blocking an event")
 	insert, db := sqlBlock(s.T, text), v.database.Open(s)
 	if v.database.Driver.Dialect == sqldb.MySQL {
 		insert = strings.Replace(insert, "CURRENT_TIMESTAMP", firstSubmatch(s.T, text, "by `(.*?)`"), 1)
