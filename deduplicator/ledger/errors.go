@@ -22,6 +22,11 @@ var (
 	// ErrFailed says that the provider has refused the effect for good, now or at an earlier
 	// attempt: the call returned an error that was marked by middleware.Permanent. The ledger remembers that
 	// refusal, also for a requeued message. The command "held effects settle" clears it.
+	//
+	// The error of [Do] keeps only the text of the provider's error, so errors.As and errors.Is do not find that error. A
+	// handler that looks for a refusal that way, such as a rejected address, misses it, and the message is poisoned.
+	// Recognize the refusal inside the call, and return it as a result. Or mark it as permanent there, and check for
+	// ErrFailed after Do. But Do does not return ErrFailed while an earlier attempt's outcome is unknown.
 	ErrFailed = errors.New("the effect has failed for good")
 )
 
