@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/manual"
 )
 
 var (
@@ -51,6 +53,16 @@ func TestRecipesAreExcerptsOfTestedCode(t *testing.T) {
 		}
 	}
 	require.Positive(t, excerpts)
+}
+
+// The comment of package producer is that feature's guide, so its samples must have run too.
+func TestSamplesOfPackageProducerAreExcerptsOfTestedCode(t *testing.T) {
+	t.Parallel()
+	samples := manual.Blocks(t, path.Join(root, "ordering/producer/doc.go"))
+	require.NotEmpty(t, samples)
+	for _, code := range samples {
+		require.NoError(t, checkExcerpt(code, read(t, "examples/recipes/ordering.go")))
+	}
 }
 
 func TestExcerptThatDiffersFromItsSourceIsRecognized(t *testing.T) {

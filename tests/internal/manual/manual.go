@@ -9,6 +9,9 @@ import (
 	_ "embed"
 	"encoding/json"
 	"fmt"
+	doccomment "go/doc/comment"
+	"go/parser"
+	"go/token"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -62,10 +65,24 @@ var (
 	comment     = regexp.MustCompile(`(?m)(^|\s)// .*`)
 )
 
-// Blocks returns the Go blocks of a Markdown file.
+// Blocks returns the Go blocks of a Markdown file, or the code blocks of a Go file's package comment.
 func Blocks(t *testing.T, page string) (code []string) {
+	if filepath.Ext(page) == ".go" {
+		return blocksOfPackageComment(t, page)
+	}
 	for _, match := range goBlock.FindAllStringSubmatch(Read(t, page), -1) {
 		code = append(code, match[1])
+	}
+	return code
+}
+
+func blocksOfPackageComment(t *testing.T, path string) (code []string) {
+	file, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.PackageClauseOnly|parser.ParseComments)
+	require.NoError(t, err)
+	for _, block := range new(doccomment.Parser).Parse(file.Doc.Text()).Content {
+		if sample, ok := block.(*doccomment.Code); ok {
+			code = append(code, sample.Text)
+		}
 	}
 	return code
 }

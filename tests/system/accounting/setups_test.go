@@ -264,7 +264,7 @@ var sharedVariants = []protection{
 	printedPlain("telemetry", metricsPage, "telemetry.Report(", anyOrder, manual.Replace(":2112", "127.0.0.1:0")),
 	printedPlain("shared-tx", "start/adopting.md", "InTransaction(", anyOrder),
 	{rule: anyOrder, isPlain: true, hasProducer: true, excerpt: excerpt{
-		Name: "numbered", Page: "guides/producers.md", Marker: "RejectReplayed(",
+		Name: "numbered", Page: "../ordering/producer/doc.go", Marker: "RejectReplayed(",
 		Then: "publisher = numbered",
 	}},
 }
