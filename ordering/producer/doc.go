@@ -16,6 +16,9 @@
 //		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.RejectReplayed())),
 //	)
 //
+// In the sample, orderID is ordering.FromMetadata("order_id"), must stops at an error, and watermillmw is Watermill's
+// package middleware.
+//
 // When Publish fails, pass the same *message.Message again, and do not change its UUID. The number is in its metadata,
 // so a message that you build anew gets a new number, even with the same UUID.
 //
