@@ -108,12 +108,14 @@ func (s *stream) NextResultSet() error {
 type buffer struct {
 	columns
 	values [][]driver.Value
+	row    []driver.Value // the current row, which ScanColumn reads
 	next   *buffer
+	isPgx  bool
 }
 
-func bufferRows(rows *sql.Rows) (driver.Rows, error) {
+func (c *conn) bufferRows(rows *sql.Rows) (driver.Rows, error) {
 	defer rows.Close()
-	first := &buffer{}
+	first := &buffer{isPgx: c.isPgx}
 	for set := first; ; set = set.next {
 		if err := set.fill(rows); err != nil {
 			return nil, err
@@ -121,7 +123,7 @@ func bufferRows(rows *sql.Rows) (driver.Rows, error) {
 		if !rows.NextResultSet() {
 			return first, rows.Err()
 		}
-		set.next = &buffer{}
+		set.next = &buffer{isPgx: c.isPgx}
 	}
 }
 

@@ -5,12 +5,13 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"reflect"
 	"strings"
+	"time"
 )
 
-// A driver can scan into types that database/sql does not know, as pgx does for arrays and JSON. A buffer cannot offer that,
-// because the driver's rows are closed by then.
-var _ driver.RowsColumnScanner = (*stream)(nil)
+// A driver can scan into types that database/sql does not know, as pgx does for arrays and JSON.
+var _, _ driver.RowsColumnScanner = (*stream)(nil), (*buffer)(nil)
 
 func (s *stream) NextRow() error {
 	if s.row == nil {
@@ -23,7 +24,7 @@ func (s *stream) NextRow() error {
 // again.
 func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) error {
 	err := sql.ConvertAssign(scanCtx, dest, s.row[index])
-	if err == nil || !strings.HasPrefix(err.Error(), "unsupported Scan") {
+	if !isUnsupported(err) {
 		return err
 	}
 	column := s.pointers[index]
@@ -31,4 +32,47 @@ func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) err
 	s.pointers[index] = dest
 	err = s.rows.Scan(s.pointers...)
 	return cmp.Or(errors.Unwrap(err), err) // Unwrap it, or the error would name the column twice.
+}
+
+func isUnsupported(err error) bool {
+	return err != nil && strings.HasPrefix(err.Error(), "unsupported Scan")
+}
+
+// ScanLikePgx stands in for pgx's driver, whose rows are closed by the time that a buffer is scanned. Package pgxstore sets
+// it at its initialization, because this package must link no driver.
+var ScanLikePgx = func(typeName string, value driver.Value, dest any) error {
+	return mistakeError{problem: string(JoinDB) + ": to scan pgx's arrays, ranges or JSON in a transaction, add " +
+		`import _ "github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore" to the program`}
+}
+
+func (b *buffer) NextRow() error {
+	if b.row == nil {
+		b.row = make([]driver.Value, len(b.names))
+	}
+	return b.Next(b.row)
+}
+
+func (b *buffer) ScanColumn(scanCtx driver.ScanContext, index int, dest any) error {
+	err := sql.ConvertAssign(scanCtx, dest, b.row[index])
+	if b.isPgx && isUnsupported(err) && isCompound(dest) {
+		return ScanLikePgx(b.ColumnTypeDatabaseTypeName(index), b.row[index], dest)
+	}
+	return err
+}
+
+// isCompound reports whether pgx's driver would scan into dest with its own codecs. It leaves scanners, scalars, bytes and
+// times to database/sql, so their errors stand.
+func isCompound(dest any) bool {
+	for target := reflect.TypeOf(dest); !target.Implements(reflect.TypeFor[sql.Scanner]()); target = target.Elem() {
+		switch kind := target.Kind(); kind {
+		case reflect.Pointer:
+		case reflect.Slice:
+			return target.Elem().Kind() != reflect.Uint8
+		case reflect.Struct:
+			return !target.ConvertibleTo(reflect.TypeFor[time.Time]())
+		default:
+			return kind == reflect.Array || kind == reflect.Map
+		}
+	}
+	return false
 }

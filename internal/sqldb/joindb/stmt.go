@@ -196,7 +196,7 @@ func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (resu
 	// A connection that has joined before belongs to a sql.Conn or a sql.Tx. It outlives these rows, and must still count
 	// as open.
 	isFirst := s.conn.joined == nil
-	err = s.dispatch(ctx, query(bufferRows), query(s.conn.streamRows))
+	err = s.dispatch(ctx, query(s.conn.bufferRows), query(s.conn.streamRows))
 	if rows, ok := result.(*buffer); ok && err == nil && isFirst {
 		result = s.conn.joined.excuse(rows)
 	}
