@@ -408,6 +408,9 @@ func TestHandlerThatCannotChainRunsWithAWarning(t *testing.T) {
 		},
 		"one message at a time": onPool(func(*pgxpool.Config) {}),
 		"AfterRelease":          onPool(func(c *pgxpool.Config) { c.AfterRelease = func(*pgx.Conn) bool { return true } }),
+		"describe_exec": onPool(func(c *pgxpool.Config) {
+			c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
+		}),
 		"OptionResetSession": func(t *testing.T, database *testdb.Database) *deduplicator.Store {
 			t.Helper()
 			reset := stdlib.OptionResetSession(func(context.Context, *pgx.Conn) error { return nil })

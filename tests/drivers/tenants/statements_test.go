@@ -1,0 +1,110 @@
+package tenants_test
+
+import (
+	"cmp"
+	"strconv"
+	"sync/atomic"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/stores"
+)
+
+// These tests check that the library's own statements and a handler's tenant do not disturb each other.
+
+const waveOfEvents = 20
+
+// runWaves handles waves of events, each of another order, until isEnough reports true. It returns how many it has sent.
+func runWaves(t *testing.T, plugin message.RouterPlugin, handle message.NoPublishHandlerFunc, isEnough func() bool) (sent int) {
+	t.Helper()
+	broker, router := aheadtest.NewSingleShard(), message.NewDefaultRouter(logs.ToTest(t))
+	router.AddPlugin(plugin)
+	router.AddConsumerHandler("stock", "orders", broker, handle)
+	defer routers.Run(t, router)()
+	for sent == 0 || !isEnough() {
+		require.Less(t, sent, 50*waveOfEvents, "the events have never run together")
+		var wave []*message.Message
+		for range waveOfEvents {
+			sent++
+			msg := newEvent("north", strconv.Itoa(sent), strconv.Itoa(sent))
+			msg.Metadata.Set("version", "1")
+			wave = append(wave, msg)
+		}
+		broker.Send(wave...)
+		broker.AwaitAcks(t)
+	}
+	return sent
+}
+
+func TestHookFollowsTheTenantUnderGroupsWithRejectStale(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
+		middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
+	var calls atomic.Int64
+	runWaves(t, plugin, func(msg *message.Message) error {
+		if first, _ := c.firstIn.LoadOrStore(middleware.Tx(msg.Context()), msg.UUID); first != msg.UUID {
+			c.hasShared.Store(true)
+		}
+		tenant := c.tenants[1+calls.Add(1)%2]
+		return c.check(withTenant(msg.Context(), tenant), c.db.query, "handler", tenant)
+	}, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
+}
+
+// Once any handler's role has been denied a table of the store, the store sets its own role to store each output.
+func TestHookFollowsTheTenantAfterTheStoreHasSetItsRole(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)
+	role := s.database.Name + "_guest"
+	createRole(t, s.database.Open(t), role, s.database.Name)
+	var calls atomic.Int64
+	sent := runWaves(t, middleware.Deduplicate(s.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
+		calls.Add(1)
+		ctx := msg.Context()
+		if msg.Metadata.Get("event_id") == "1" {
+			_, err := s.db.query(ctx, "SET LOCAL ROLE "+role)
+			return cmp.Or(err, s.publish(ctx))
+		}
+		return cmp.Or(s.publish(ctx), s.check(withTenant(ctx, s.tenants[1]), s.db.query, "handler", s.tenants[1]))
+	}, func() bool { return true })
+	assert.Greater(t, int(calls.Load()), sent, "the first event's output was not denied")
+	assert.Empty(t, s.wrong)
+}
+
+func TestChainedHandlerWithItsOwnRoleRunsOnceInEachModeOfPgx(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"cache_statement", "cache_describe", "describe_exec", "exec", "simple_protocol"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			database := testdb.Create(t, testdb.PGX).With(t, "default_query_exec_mode", mode)
+			store, closePool, err := stores.Open(t.Context(), stores.OpenDB, database.DSN, poolSize)
+			require.NoError(t, err)
+			t.Cleanup(closePool)
+			var calls atomic.Int64
+			var hasChained atomic.Bool
+			plugin := middleware.Deduplicate(store, app.Key, middleware.AnyOrder(), middleware.ChainTransactions())
+			sent := runWaves(t, plugin, func(msg *message.Message) error {
+				calls.Add(1)
+				var isChained bool
+				// This predefined role may not use the store's schema.
+				query := "SELECT (" + testdb.InChain + "), set_config('role', 'pg_monitor', true)"
+				err := middleware.Tx(msg.Context()).QueryRowContext(msg.Context(), query).Scan(&isChained, new(string))
+				hasChained.CompareAndSwap(false, isChained)
+				return err
+			}, func() bool { return hasChained.Load() || mode == "describe_exec" })
+			assert.EqualValues(t, sent, calls.Load())
+			testdb.Want(t, store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
+		})
+	}
+}
