@@ -6,10 +6,12 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/aheadtest"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
@@ -65,21 +67,35 @@ func TestHookFollowsTheTenantUnderGroupsWithRejectStale(t *testing.T) {
 // Once any handler's role has been denied a table of the store, the store sets its own role to store each output.
 func TestHookFollowsTheTenantAfterTheStoreHasSetItsRole(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)
-	role := s.database.Name + "_guest"
-	createRole(t, s.database.Open(t), role, s.database.Name)
-	var calls atomic.Int64
-	sent := runWaves(t, middleware.Deduplicate(s.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
-		calls.Add(1)
-		ctx := msg.Context()
-		if msg.Metadata.Get("event_id") == "1" {
-			_, err := s.db.query(ctx, "SET LOCAL ROLE "+role)
-			return cmp.Or(err, s.publish(ctx))
-		}
-		return cmp.Or(s.publish(ctx), s.check(withTenant(ctx, s.tenants[1]), s.db.query, "handler", s.tenants[1]))
-	}, func() bool { return true })
-	assert.Greater(t, int(calls.Load()), sent, "the first event's output was not denied")
-	assert.Empty(t, s.wrong)
+	for _, setting := range []string{"app.tenant", "role"} {
+		t.Run(setting, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t, technique{byHook, setting, "PrepareConn"}, joinPool)
+			outbox := deduplicator.NewOutbox(s.store, discard{})
+			var calls atomic.Int64
+			sent := runWaves(t, middleware.Deduplicate(s.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
+				calls.Add(1)
+				if msg.Metadata.Get("event_id") == "1" {
+					_, err := s.db.query(msg.Context(), "SET LOCAL ROLE pg_monitor")
+					return cmp.Or(err, s.publish(msg.Context()))
+				}
+				for outputs, tenant := range s.tenants[1:] {
+					ctx := withTenant(msg.Context(), tenant)
+					var batch []*message.Message
+					for range outputs {
+						batch = append(batch, message.NewMessageWithContext(ctx, watermill.NewUUID(), nil))
+					}
+					err := outbox.Publish(ctx, middleware.Tx(ctx), "out", batch...)
+					if err := cmp.Or(err, s.check(ctx, s.db.query, "handler", tenant)); err != nil {
+						return err
+					}
+				}
+				return nil
+			}, func() bool { return true })
+			assert.Greater(t, int(calls.Load()), sent, "the first event's output was not denied")
+			assert.Empty(t, s.wrong)
+		})
+	}
 }
 
 func TestChainedHandlerWithItsOwnRoleRunsOnceInEachModeOfPgx(t *testing.T) {
