@@ -80,3 +80,12 @@ func TestNewQueueGetsASingleActiveConsumerUnlessItsConfigOptsOut(t *testing.T) {
 		require.Len(t, candidates[len(candidates)-1], len(tt.configured), "%s: an existing queue must fit", name)
 	}
 }
+
+// Quorum queues ignore a consumer's exclusive flag.
+func TestExclusiveConsumerAsksForASingleActiveConsumerIfItsQueueMayBeAQuorumQueue(t *testing.T) {
+	t.Parallel()
+	for _, configured := range []amqp.Table{nil, {amqp.QueueTypeArg: amqp.QueueTypeQuorum}, {"x-dead-letter-exchange": "dead"}} {
+		config := stock.Config{Queue: stock.QueueConfig{Arguments: configured}, Consume: stock.ConsumeConfig{Exclusive: true}}
+		require.Contains(t, singleQueue{config: config}.candidates()[0], amqp.SingleActiveConsumerArg, configured)
+	}
+}

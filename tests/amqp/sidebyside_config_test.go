@@ -248,7 +248,8 @@ func (s *side) topology(exchange string, existed bool) []string {
 	if exchange != "" {
 		require.NoError(s, json.Unmarshal(s.manage(http.MethodGet, "exchanges/"+s.vhost()+"/"+exchange, noBody), &source))
 	}
-	if !s.isStock && !existed { // A new queue gets the arguments that keep its order.
+	// A new queue gets the arguments that keep its order, unless an exclusive consumer does that.
+	if !s.isStock && !existed && !s.config.Consume.Exclusive {
 		require.Contains(s, queue.Arguments, amqp.SingleActiveConsumerArg)
 		delete(queue.Arguments, amqp.SingleActiveConsumerArg)
 		delete(queue.Arguments, "x-delivery-limit")

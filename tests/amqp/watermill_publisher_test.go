@@ -240,6 +240,22 @@ func TestMessageThatNeedsAQueueFailsUntilThatExists(t *testing.T) {
 	}
 }
 
+func TestEventNeedsNoQueueOnceThePublishersConfigSaysSo(t *testing.T) {
+	onEither(t, func(f *fixture) {
+		mandatory := f.watermillConfig(nil)
+		mandatory.Publish.Mandatory = true
+		for _, config := range []stock.Config{mandatory, stock.NewDurableQueueConfig(f.url)} {
+			require.ErrorIs(f, f.watermillPublisher(config).Publish(f.topic, newMessage("a", "")), amqpshard.ErrNoGroup)
+			if config.Publish.Mandatory {
+				config.Publish.Mandatory = false
+			} else {
+				config.Queue.Durable = false
+			}
+			require.NoError(f, f.watermillPublisher(config).Publish(f.topic, newMessage("a", "")))
+		}
+	})
+}
+
 func TestReplyToATransientQueueThatIsGoneIsNoError(t *testing.T) {
 	onEither(t, func(f *fixture) {
 		require.NoError(f, f.watermillPublisher(stock.NewNonDurableQueueConfig(f.url)).Publish(f.topic, newMessage("a", "")))
