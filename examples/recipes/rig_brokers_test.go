@@ -97,6 +97,13 @@ func (s *prefixingSubscriber) SubscribeInitialize(topic string) error {
 	return s.shardSubscriber.SubscribeInitialize(s.prefix + topic)
 }
 
+func (s *prefixingSubscriber) InitializePoisonTopic(topic string) error {
+	if ours, ok := s.shardSubscriber.(*broker.Subscriber); ok {
+		return ours.InitializePoisonTopic(s.prefix + topic)
+	}
+	return s.SubscribeInitialize(topic)
+}
+
 type shardPublisher interface {
 	message.Publisher
 	StampKey(topic string, msg *message.Message) error

@@ -37,11 +37,12 @@ func (k *kafkaPoison) check(ctx context.Context, target Target, repair RepairOpt
 		return "", err
 	}
 	k.sizes[target.Topic] = len(topic.Partitions)
-	found := k.risks(ctx, target, len(topic.Partitions))
-	switch risks := strings.Join(found, "; "); {
-	case slices.Contains(found, riskCompacted) && !repair.AnyOrder:
-		return "", fmt.Errorf("topic %q: %s; only if the entities have had no later events, set AnyOrder (--any-order) "+
-			"together with AllGroups (--all-groups); otherwise discard the dead letters", target.Topic, risks)
+	compaction := k.compactionRisks(ctx, target.Topic)
+	switch risks := strings.Join(slices.Concat(compaction, k.readerRisks(ctx, target, len(topic.Partitions))), "; "); {
+	case len(compaction) > 0 && !repair.AnyOrder:
+		return "", fmt.Errorf("topic %q: %s; only if the entities have had no later events, or you know that the topic "+
+			"keeps all records, set AnyOrder (--any-order) together with AllGroups (--all-groups); otherwise discard the "+
+			"dead letters", target.Topic, risks)
 	case risks == "":
 		return fmt.Sprintf("no other consumer group reads topic %q; this check cannot see readers without a group, "+
 			"some groups without offsets, mirrors, or groups that start later", target.Topic), nil
@@ -186,15 +187,21 @@ func (k *kafkaPoison) isUnread(ctx context.Context, target Target) bool {
 	return err == nil && !hidesTopics && !slices.Contains(group.topics, target.Topic)
 }
 
-const riskCompacted = "it is compacted, so a requeued record replaces newer ones of its key"
-
-// risks describes how a requeued record could miss the target group, or affect other readers of the topic.
-func (k *kafkaPoison) risks(ctx context.Context, target Target, partitions int) (risks []string) {
-	if settings, err := k.admin.settings(ctx, target.Topic); err != nil {
-		risks = append(risks, fmt.Sprintf("the broker will not say whether it is compacted (%v)", err))
-	} else if settings.IsCompacted() {
-		risks = append(risks, riskCompacted)
+// compactionRisks describes how a requeued record could delete its entity's later events.
+func (k *kafkaPoison) compactionRisks(ctx context.Context, topic string) []string {
+	settings, err := k.admin.settings(ctx, topic)
+	switch {
+	case err != nil:
+		return []string{fmt.Sprintf("the broker will not say whether it is compacted (%v), which needs the permission "+
+			"DescribeConfigs, so a requeued record may replace newer ones of its key", err)}
+	case settings.IsCompacted():
+		return []string{"it is compacted, so a requeued record replaces newer ones of its key"}
 	}
+	return nil
+}
+
+// readerRisks describes how a requeued record could miss the target group, or affect other readers of the topic.
+func (k *kafkaPoison) readerRisks(ctx context.Context, target Target, partitions int) (risks []string) {
 	var readers []string
 	err := retryKafka(ctx, func() (err error) {
 		readers, err = k.admin.readers(ctx, target.Topic, partitions)

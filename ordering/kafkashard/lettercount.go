@@ -183,7 +183,7 @@ func (c *letterCounter) expiry(ctx context.Context, firsts map[int32]int64) (tim
 	if time.Since(c.settingsDeniedAt) < deniedPause {
 		return time.Time{}, nil
 	}
-	// An error leaves the retention unknown. InitializePoisonTopic has logged a missing permission.
+	// An error leaves the retention unknown. InitializePoisonTopic reports a missing permission.
 	settings, err := kafkatopic.Franz{Client: c.client}.Settings(ctx, c.topic)
 	if errors.Is(err, kerr.TopicAuthorizationFailed) {
 		c.settingsDeniedAt = time.Now()

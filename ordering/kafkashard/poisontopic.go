@@ -36,7 +36,7 @@ func (r *retentionLog) checkSize(settings kafkatopic.Settings, warn func(string)
 	}
 }
 
-// check refuses a poison topic that would delete dead letters, and logs the retention of any other.
+// check refuses a poison topic that may delete dead letters, and logs the retention of any other.
 func (r *retentionLog) check(
 	ctx context.Context, creator kafkatopic.Creator, logger watermill.LoggerAdapter, topic string, lacksReplicas bool,
 ) error {
@@ -55,11 +55,6 @@ func (r *retentionLog) check(
 	}
 	if found.Warning != nil {
 		logger.Error("Delivery or order is at risk", fmt.Errorf("poison topic %q: %w", topic, found.Warning), nil)
-	}
-	if found.Unread != nil {
-		logger.Info("The poison topic's retention is unknown; reading it needs the DescribeConfigs permission",
-			watermill.LogFields{"topic": topic, "error": found.Unread.Error()})
-		return nil
 	}
 	logger.Info("Dead letters expire with the poison topic's retention", watermill.LogFields{
 		"topic":                   topic,

@@ -149,6 +149,27 @@ func TestPoisonQueueThatWouldDeleteDeadLettersIsRefused(t *testing.T) {
 	})
 }
 
+func TestDeadLettersMayExpireOnceTheAdviceIsFollowed(t *testing.T) {
+	onService(t, func(s *service) {
+		poison := connect(s.T, s.url)
+		config := poison.watermillConfig(amqp.Table{"x-message-ttl": 600_000})
+		publisher, subscriber := s.unchangedClients(config)
+		_, err := middleware.NewFailureHandling(nil, publisher, subscriber, poison.topic)
+		require.ErrorContains(s, err, "declare the queue yourself, and pass a nil subscriber, and amqpshard.NewWatermillPublisher")
+
+		require.NoError(s, subscriber.SubscribeInitialize(poison.topic))
+		router, orders := message.NewDefaultRouter(s.log), s.watermillConfig(nil)
+		router.AddMiddleware(testdb.Must(middleware.NewFailureHandling(
+			nil, poison.watermillPublisher(config), nil, poison.topic, middleware.Logger(s.log)))(s))
+		router.AddConsumerHandler("stock", s.topic, s.watermillSubscriber(orders), func(*message.Message) error {
+			return middleware.Permanent(errors.New("unknown product"))
+		})
+		routers.Run(s, router)
+		require.NoError(s, s.watermillPublisher(orders).Publish(s.topic, newMessage("a", "failed")))
+		require.Equal(s, "failed", string(poison.consume(poison.plainQueue(), 1)[0].Body))
+	})
+}
+
 // withoutLargeFields is a decorator that makes every message fit.
 type withoutLargeFields struct{ message.Publisher }
 

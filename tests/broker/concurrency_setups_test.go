@@ -270,7 +270,9 @@ func TestConcurrencyOverridesParallel(t *testing.T) {
 
 func (s *service) kafkaConfig() kafka.SubscriberConfig {
 	config := kafkashard.SubscriberConfig(strings.Split(services.Value(s.t, services.Kafka), ","), s.setUp.broker.Group)
-	config.InitializeTopicDetails = &sarama.TopicDetail{NumPartitions: 1, ReplicationFactor: 1}
+	config.InitializeTopicDetails = &sarama.TopicDetail{
+		NumPartitions: 1, ReplicationFactor: 1, ConfigEntries: map[string]*string{"retention.ms": new("-1")},
+	}
 	return config
 }
 

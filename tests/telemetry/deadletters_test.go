@@ -55,7 +55,6 @@ func TestDeadLettersFireTheirAlertsUnderARealPrometheus(t *testing.T) {
 		"ticket/RabbitMQ":                   {rabbit, ticketLastsUntilTheRepair(func(*site) {}, 0)},
 		"ticket/Kafka, a week's retention":  {kafka, ticketLastsUntilTheRepair(retains(7*24*time.Hour), 1)},
 		"ticket/Kafka, unlimited retention": {kafka, ticketLastsUntilTheRepair(retains(-time.Millisecond), 0)},
-		"ticket/Kafka, unknown retention":   {secured, ticketLastsUntilTheRepair(hidesShortRetention, 0)},
 		"page/Kafka":                        {kafka, pageComesBeforeTheLoss},
 		"empty/RabbitMQ, outage":            {rabbit, emptyQueueInAnOutageFiresNothing},
 		"empty/Kafka, outage":               {kafka, emptyQueueInAnOutageFiresNothing},
@@ -218,13 +217,6 @@ func retains(retention time.Duration) func(*site) {
 	}
 }
 
-// hidesShortRetention lets the service count, but not read the retention, which would fire the page.
-func hidesShortRetention(s *site) {
-	retains(time.Hour)(s)
-	s.grant(sarama.AclOperationDescribe, sarama.AclResourceGroup, s.settings.Group+".poisoned")
-	s.logIn()
-}
-
 // logIn gives the instances that start next a user of [services.SecuredKafka], with only the permissions that they need.
 func (s *site) logIn() {
 	results := must(s.kafkaAdmin().UpsertUserScramCredentials([]sarama.AlterUserScramCredentialsUpsert{{
@@ -234,6 +226,7 @@ func (s *site) logIn() {
 	s.grant(sarama.AclOperationRead, sarama.AclResourceTopic, s.name)
 	s.grant(sarama.AclOperationRead, sarama.AclResourceGroup, s.settings.Group)
 	s.grant(sarama.AclOperationWrite, sarama.AclResourceTopic, s.settings.PoisonTopic())
+	s.grant(sarama.AclOperationDescribeConfigs, sarama.AclResourceTopic, s.settings.PoisonTopic())
 	_, parameters := tlstest.Mutual(s.T)
 	parameters.Set("tls", "true")
 	parameters.Set("auth_mechanism", "scram-sha-512")

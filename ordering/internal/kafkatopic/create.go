@@ -16,8 +16,8 @@ type Creator struct {
 	Seeds string // The configured addresses tell this cluster's topics from those of another.
 }
 
-// ownTopics has an ownTopic for each topic that this process has created. It is global because one client can create a
-// topic, as for broker.Config.Topics, before another learns that it is a poison topic.
+// ownTopics has the Spec of each topic that this process has created, by its ownTopic. It is global because one client can
+// create a topic, as for broker.Config.Topics, before another learns that it is a poison topic.
 var ownTopics sync.Map
 
 type ownTopic struct{ seeds, name string }
@@ -40,8 +40,9 @@ func (c Creator) Create(ctx context.Context, topic string, spec Spec, isPoison b
 			delete(variant.Settings, CleanupPolicy)
 		}
 		for _, retention := range retentions {
-			if _, err = c.Admin.Create(ctx, topic, variant.with(retention), false); err == nil {
-				ownTopics.Store(ownTopic{c.Seeds, topic}, true)
+			tried := variant.with(retention)
+			if _, err = c.Admin.Create(ctx, topic, tried, false); err == nil {
+				ownTopics.Store(ownTopic{c.Seeds, topic}, tried)
 			}
 			if !isRefusal(err) {
 				return ignoreExisting(err)

@@ -262,7 +262,7 @@ func TestExpiryOfWaitingDeadLettersIsLoggedAsInformation(t *testing.T) {
 	})
 }
 
-func TestCountAndExpiryEachNeedOneOptionalPermission(t *testing.T) {
+func TestCountNeedsOneOptionalPermission(t *testing.T) {
 	skipUnlessLong(t)
 	t.Parallel()
 	services.Value(t, services.Kafka) // Start a second Kafka only where the tests run with one.
@@ -283,6 +283,7 @@ func TestCountAndExpiryEachNeedOneOptionalPermission(t *testing.T) {
 		grant(sarama.AclOperationRead, sarama.AclResourceTopic, r.topic)
 		grant(sarama.AclOperationRead, sarama.AclResourceGroup, r.group)
 		grant(sarama.AclOperationWrite, sarama.AclResourceTopic, r.poisonTopic)
+		grant(sarama.AclOperationDescribeConfigs, sarama.AclResourceTopic, r.poisonTopic)
 		in := r.startInstance()
 		in.awaitNoCount(`Describe permission on group ."` + r.group + `\.poisoned`)
 		r.await("the subscription", func() bool { return in.ready() == nil })
@@ -290,12 +291,6 @@ func TestCountAndExpiryEachNeedOneOptionalPermission(t *testing.T) {
 		in.stop()
 
 		grant(sarama.AclOperationDescribe, sarama.AclResourceGroup, r.group+".poisoned")
-		in = r.startInstance()
-		require.EqualValues(t, 3, in.firstCount())
-		require.EqualValues(t, absent, in.gauge(expiryGauge))
-		in.stop()
-
-		grant(sarama.AclOperationDescribeConfigs, sarama.AclResourceTopic, r.poisonTopic)
 		in = r.startInstance()
 		require.EqualValues(t, 3, in.firstCount())
 		require.Greater(t, in.gauge(expiryGauge), time.Now().Unix())

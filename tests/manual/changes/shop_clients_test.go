@@ -111,7 +111,9 @@ func (s *shop) connectWatermillKafka() *connection {
 		consuming.Consumer.Group.Heartbeat.Interval = 300 * time.Millisecond
 		subscriber := testdb.Must(watermillkafka.NewSubscriber(watermillkafka.SubscriberConfig{
 			Brokers: addresses, Unmarshaler: marshaler, ConsumerGroup: s.prefix + r.group, OverwriteSaramaConfig: consuming,
-			InitializeTopicDetails: &sarama.TopicDetail{NumPartitions: shards, ReplicationFactor: 1},
+			InitializeTopicDetails: &sarama.TopicDetail{
+				NumPartitions: shards, ReplicationFactor: 1, ConfigEntries: map[string]*string{"retention.ms": new("-1")},
+			},
 		}, nil))(s)
 		c.opened = append(c.opened, subscriber)
 		return subscriber

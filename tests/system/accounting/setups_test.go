@@ -90,7 +90,9 @@ var (
 
 	unchangedKafka = clients{isUnchanged: true, excerpt: watermillKafka.Edited("unchanged-kafka",
 		manual.Replace(`kafkashard.NewWatermillSubscriber.*`, // It creates a topic only when asked to.
-			"kafka.NewSubscriber(subscriberConfig, logger); check(err); err = subscriber.SubscribeInitialize(job.Topic)"))}
+			"kafka.NewSubscriber(subscriberConfig, logger); check(err); err = subscriber.SubscribeInitialize(job.Topic)"),
+		manual.Replace(`ReplicationFactor: -1`, // other.md requires a retention for the poison topic.
+			`$0, ConfigEntries: map[string]*string{"retention.ms": new("-1")}`))}
 
 	firstClients = clients{groupSuffix: "-readers", excerpt: excerpt{
 		Name: "first-clients", Page: "start/getting-started.md", Marker: "package main", Part: `(?s)func connect.*?\n}`,
