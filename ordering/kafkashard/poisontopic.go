@@ -44,6 +44,9 @@ func (r *retentionLog) check(
 		return nil
 	}
 	found := creator.InspectPoison(ctx, topic)
+	if found.Unread != nil {
+		return fmt.Errorf("kafkashard: poison topic %q: %w", topic, found.Unread)
+	}
 	if found.Refusal != nil {
 		return fmt.Errorf("%w: poison topic %q: %w", ordering.ErrInvalidOption, topic, found.Refusal)
 	}

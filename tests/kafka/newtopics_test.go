@@ -268,23 +268,29 @@ func TestPoisonTopicKeepsARetentionThatItsOwnerHasChosen(t *testing.T) {
 	})
 }
 
-func TestServiceStartsAndRestartsWhereAProviderAllowsNoLastingTopic(t *testing.T) {
-	t.Parallel()
-	for name, refuses := range map[string]func(name, value string) bool{
-		"no setting":   func(string, string) bool { return true },
-		"no unlimited": func(_, value string) bool { return value == "-1" },
-	} {
-		t.Run(name, func(t *testing.T) {
-			withNewServices(t, func(s *newService) {
-				created := provider{running: 3, replicas: 3, refuses: refuses}.on(s)
-				require.NoError(s, s.start())
-				s.inAnotherProcess()
-				require.NoError(s, s.start())
-				require.Equal(s, 2, strings.Count(s.warnings(), "the brokers do not allow retention.ms=-1"))
-				require.Empty(s, created(s.poison+".trial").Topic)
-			})
-		})
-	}
+func TestServiceStartsAndRestartsWhereAProviderAllowsNoRetention(t *testing.T) {
+	withNewServices(t, func(s *newService) {
+		created := provider{running: 3, replicas: 3, refuses: func(string, string) bool { return true }}.on(s)
+		require.NoError(s, s.start())
+		s.inAnotherProcess()
+		require.NoError(s, s.start())
+		require.Equal(s, 2, strings.Count(s.warnings(), "the brokers do not let a topic choose its retention"))
+		require.Empty(s, created(s.poison+".trial").Topic)
+	})
+}
+
+func TestPoisonTopicNeedsALimitOfItsOwnWhereAProviderAllowsNoLastingTopic(t *testing.T) {
+	withNewServices(t, func(s *newService) {
+		provider{running: 1, refuses: func(_, value string) bool { return value == "-1" }}.on(s)
+		require.NoError(s, s.start())
+		require.Contains(s, s.warnings(), "The next start fails")
+		s.inAnotherProcess()
+		require.ErrorContains(s, s.start(), "a limit that you and the brokers accept")
+
+		s.poison = unique("poison")
+		s.createPoisonTopic(map[string]*string{"retention.ms": new(week)})
+		require.NoError(s, s.start())
+	})
 }
 
 // That is the Version of watermill-kafka's older defaults, with which Kafka 4 reveals no settings.

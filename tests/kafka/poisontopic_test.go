@@ -114,6 +114,15 @@ func TestServiceStartsAfterABrokerHasFailedToDescribeItsPoisonTopic(t *testing.T
 	})
 }
 
+func TestBrokerThatKeepsFailingToDescribeAPoisonTopicIsNoInvalidOption(t *testing.T) {
+	t.Parallel()
+	s := newServiceOf(t, franz)
+	s.onFakeBroker().Fault(kfake.Fault{Keys: list(kmsg.DescribeConfigs), Err: kerr.RequestTimedOut, Count: -1})
+	err := s.start()
+	require.ErrorIs(t, err, kerr.RequestTimedOut)
+	require.NotErrorIs(t, err, ordering.ErrInvalidOption)
+}
+
 // initializingDecorator passes SubscribeInitialize on, but not InitializePoisonTopic.
 type initializingDecorator struct {
 	message.Subscriber
