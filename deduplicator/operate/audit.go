@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
@@ -28,7 +29,7 @@ func (a Action) entry(by author, summary string, messages ...audit.Message) *aud
 
 // audited is how the audit log names a message.
 func (m Message) audited() audit.Message {
-	return audit.Message{ID: m.ID, Handler: m.Handler, Topic: m.Topic, Entity: m.subject(), Key: cmp.Or(m.names.key, m.Key)}
+	return audit.Message{ID: m.ID, Handler: m.Handler, Topic: m.Topic, Entity: m.subject(), Key: m.producerKey()}
 }
 
 // Deed is an entry of the audit log: what a person has done.
@@ -38,9 +39,10 @@ type Deed struct {
 	Person string    `json:"person"`
 	Action Action    `json:"action"`
 
-	// Selection has a summary on its first line. Each further line names one of the first 100 changed messages, with tabs
-	// between its id, handler, topic, entity and key. The key of an output or a scheduled message is its UUID. An erased
-	// message has no entity.
+	// Selection has a summary on its first line. Each further line names one of the first 100 changed messages, as far as
+	// they fit 60 KB, with tabs between its id, handler, topic, entity and key. The key of an output or a scheduled message
+	// is its UUID. An erased message has no entity, and a hash in place of its key. The summary of a skip ends with the ids
+	// of the messages that it has let run instead, which Messages does not count.
 	Selection string `json:"selection"`
 
 	Messages int    `json:"messages"`
@@ -60,11 +62,23 @@ func Deeds(ctx context.Context, store *deduplicator.Store, limit int, ids ...str
 // logEntry is a [Deed] whose selection is parsed.
 type logEntry struct {
 	Deed
-	Summary string
-	Named   []audit.Message
+	Summary  string
+	Named    []audit.Message
+	released audit.Released
 
 	micros int64 // At, which is not rounded
 }
+
+// changed is how many messages the action has changed in any way.
+func (e logEntry) changed() int { return e.Messages + e.released.Count }
+
+// namedReleased returns the named messages that a skip has let run.
+func (e logEntry) namedReleased() []audit.Message {
+	return slices.DeleteFunc(slices.Clone(e.Named), func(m audit.Message) bool { return !slices.Contains(e.released.IDs, m.ID) })
+}
+
+// withPlainBreaks returns a note with the line breaks that were typed. A browser sends each as CR LF.
+func withPlainBreaks(note string) string { return strings.ReplaceAll(note, "\r\n", "\n") }
 
 // logFilter selects the entries that match all of its non-zero fields.
 type logFilter struct {
@@ -87,8 +101,8 @@ func (f logFilter) read(ctx context.Context, db *sqldb.Database, limit int) ([]l
 	if f.find != "" {
 		like := func(part string) string { return "%" + likeEscaper.Replace(part) + "%" }
 		typed := like(text.Fit(f.find))
-		where += " AND (selection LIKE ? ESCAPE '!' OR person LIKE ? ESCAPE '!' OR note LIKE ? ESCAPE '!')"
-		args = append(args, like(audit.Field(f.find)), typed, typed)
+		where += " AND (selection LIKE ? ESCAPE '!' OR selection LIKE ? OR person LIKE ? ESCAPE '!' OR note LIKE ? ESCAPE '!')"
+		args = append(args, like(audit.Field(f.find)), like(audit.ErasedKey(f.find)), typed, typed)
 	}
 	if f.beforeID != "" {
 		where, args = where+" AND ("+at+", id) < (?, ?)", append(args, f.beforeMicros, f.beforeID)
@@ -96,8 +110,11 @@ func (f logFilter) read(ctx context.Context, db *sqldb.Database, limit int) ([]l
 	// The database sorts only ids, because the long columns may not fit MySQL's sort buffer.
 	entries, err := read(ctx, db, func(scan sqldb.Scan) (e logEntry, err error) {
 		err = scan(&e.ID, &e.micros, &e.Person, &e.Action, &e.Selection, &e.Messages, &e.Note)
-		e.At = when(e.micros)
+		e.At, e.Note = when(e.micros), withPlainBreaks(e.Note)
 		e.Summary, e.Named = audit.Parse(e.Selection)
+		if e.Action == Skip {
+			e.Summary, e.released = audit.CutReleased(e.Summary)
+		}
 		return e, err
 	}, "SELECT a.id, page.micros, a.person, a.action, a.selection, a.messages, a.note"+
 		" FROM (SELECT id, "+at+" AS micros FROM {actions} WHERE "+where+" ORDER BY micros DESC, id DESC LIMIT ?) page"+

@@ -100,23 +100,48 @@ func TestEntryNamesABoundedNumberOfMessages(t *testing.T) {
 	})
 }
 
-func TestErasureRemovesTheEntityFromEveryEntry(t *testing.T) {
+func TestErasureRemovesTheEntityAndTheKeyFromEveryEntry(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
-		for key, entity := range map[string]string{"erased": "zoe@example.com", "kept": "max@example.com"} {
+		for key, entity := range map[string]string{"zoe-paid": "zoe@example.com", "kept": "max@example.com"} {
 			// Event 2 is out of sequence, so its skip has a second entry.
 			held := heldstore.Message{Entity: entity, Position: 2, Reason: heldstore.Permanent, Message: message.NewMessage(key, nil)}
 			noError(r, core.StoreOf(r.store).HoldMessage(r.Context(), core.Claim{Handler: "stock", Key: key}, held, 0))
 		}
 		r.held("retry", "--entity", "zoe@example.com", "--as", "ann", "--json").wantSuccess()
-		r.act(operate.Skip, 2, "erased", "kept")
+		r.act(operate.Skip, 2, "zoe-paid", "kept")
 		const withName = "SELECT COUNT(*) FROM actions WHERE selection LIKE "
 		r.want(3, withName+"'%zoe@%'")
 
-		r.act(operate.Erase, 1, "erased")
-		r.want(0, withName+"'%zoe@%'")
-		r.want(4, withName+"'%erased%'")
-		r.want(2, withName+"'%max@%'")
+		r.act(operate.Erase, 1, "zoe-paid")
+		r.want(0, withName+"'%zoe%'")
+		r.want(2, withName+"'%max@example.com\tkept%'")
+
+		// Whoever knows the key can still learn that its message was erased.
+		page := r.mount(viewOnly).get("audit?find=zoe-paid", wantPage{text: "erased 1 message"})
+		assert.Equal(r, 4, strings.Count(page, "<b>ann</b>"))
+	})
+}
+
+func TestErasureOfAConflictSparesTheEntryOfAnotherEntity(t *testing.T) {
+	t.Parallel()
+	p := onSQLite(t).startPayments(orderings["KeepOrder"]...)
+	original := p.sendAndGetHeldID(event{key: "paid", order: "max", number: 1, payload: "bad"})
+	p.heldConfirmed("skip", original).wantSuccess()
+	p.heldConfirmed("erase", p.sendAndGetHeldID(event{key: "paid", order: "zoe", number: 1, payload: "good"})).wantSuccess()
+	p.want(1, "SELECT COUNT(*) FROM actions WHERE selection LIKE '%max\tpaid'")
+	p.want(0, "SELECT COUNT(*) FROM actions WHERE selection LIKE '%zoe%'")
+}
+
+func TestErasureRemovesTheKeyOfACorrectedMessage(t *testing.T) {
+	underEachOrdering(t, func(p *payments, _ string) {
+		p.sendAndGetHeldID(event{key: "zoe-paid", order: "zoe", number: 1, payload: "bad"})
+		conflict := p.sendAndGetHeldID(event{key: "zoe-paid", order: "zoe", number: 1, payload: "good"})
+		noError(p, p.carryOut(p.plan(operate.Correct, conflict)))
+		const withKey = "SELECT COUNT(*) FROM actions WHERE selection LIKE '%zoe%'"
+		p.want(1, withKey)
+		p.heldConfirmed("erase", conflict).wantSuccess("1 erased") // The original has this id now.
+		p.want(0, withKey)
 	})
 }
 

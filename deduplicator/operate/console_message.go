@@ -13,6 +13,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
@@ -42,6 +44,7 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		Tries        []tryRow
 		Dots         []dot
 		Effects      []Effect
+		IsElsewhere  bool // Its unknown effect may be in a ledger that has another database.
 		Offer        correctionOffer
 		Deed         *Deed
 		Size         int
@@ -88,6 +91,9 @@ func (c *console) message(w http.ResponseWriter, r *http.Request, f *frame) erro
 		if view.Effects, err = Effects(ctx, c.store, m); err != nil {
 			f.Missing = err.Error()
 		}
+	}
+	if m.maySettle() && m.Reason == deduplicator.Unknown && len(view.Effects) == 0 {
+		_, view.IsElsewhere, _ = audit.SeparateLedger.Get(ctx, c.db) // After an error, the page only lacks a hint.
 	}
 	if view.Offer, err = offerCorrection(ctx, c.store, m); err != nil {
 		f.Missing = err.Error()

@@ -64,7 +64,8 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 	view := struct {
 		*frame
 		outgoingList
-		Next                 string
+		Pages                pager
+		Narrowings           []narrowing
 		Labels               []field
 		MayRetry, MayTakeAll bool
 		Content              *contentView
@@ -76,12 +77,17 @@ func (k *outgoingKind) serveList(c *console, w http.ResponseWriter, r *http.Requ
 	for _, o := range view.Messages {
 		known[o.Number] = outgoingLabel(o.audited())
 	}
-	view.Labels, view.MayTakeAll = known.fields(), filter.isNarrow() || !k.IsScheduled
+	view.Labels, view.MayTakeAll = known.fields(), filter.isNarrow()
+	for _, number := range filter.numbers {
+		view.Narrowings = append(view.Narrowings, narrowing{"number", fmt.Sprint(number), fmt.Sprint("Only ", k.Noun, " ", number)})
+	}
 	view.MayRetry = all.N > len(view.Messages) || slices.ContainsFunc(view.Messages, func(o outgoing) bool { return o.IsStuck })
+	var next url.Values
 	if len(view.Messages) == pageSize {
 		last := view.Messages[pageSize-1]
-		view.Next = fmt.Sprintf("%s&after=%d&due=%d", filter.Link(k.ListPage), last.Number, last.due)
+		next = url.Values{"after": {fmt.Sprint(last.Number)}, "due": {fmt.Sprint(last.due)}}
 	}
+	view.Pages = pagerOf(f.Here, r.Form, next)
 	if namesOne := filter.UUID != "" || len(filter.numbers) > 0; namesOne && len(view.Messages) == 1 && f.MayRead {
 		o := view.Messages[0]
 		content, err := o.readContent(ctx, c.db)
@@ -137,13 +143,9 @@ func (k *outgoingKind) servePreview(c *console, w http.ResponseWriter, r *http.R
 	switch {
 	case err != nil:
 		return err
-	case plan.Count() == 0 && len(plan.omitted) > 0:
-		return plan.omitted.asError()
-	case plan.Count() == 0 && k.IsScheduled:
-		return errNotScheduled
 	case plan.Count() == 0:
-		return fmt.Errorf("%w: the selected outputs are no longer stored, or you asked to retry outputs that have "+
-			"not failed; reload the list", ErrRefused)
+		f.Omitted = plan.omitted
+		return errAllGone
 	}
 	view := struct {
 		*frame
@@ -174,6 +176,7 @@ func (k *outgoingKind) change(c *console, ctx context.Context, form url.Values, 
 	list := k.filterFrom(form)
 	list.UUID, list.numbers = "", nil // Return to the list, because the selected message is usually gone now.
 	done := report{noun: k.Noun, next: list.Link(k.ListPage)}
+	done.isOutput = !k.IsScheduled
 	plan, err := k.planFrom(ctx, c.db, form, false)
 	if err != nil {
 		return done, err

@@ -72,7 +72,7 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 		HasHeartbeats        bool // An instance runs a handler under the plugin.
 		Oldest               time.Time
 		Outputs              []refusal
-		Refused, MoreOutputs int // the number of failed outputs, and of their causes that are not listed
+		Refused, MoreOutputs int // the number of failed outputs, and of their topics that are not listed
 		Handlers             []handlerRow
 		Findings             []findingRow
 		Entries              []entryRow
@@ -81,18 +81,18 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 	ctx := r.Context()
 	var instances []core.Instance
 	var entries []logEntry
-	var errs [4]error
+	var errs [5]error
 	view.Causes, errs[0] = countCauses(ctx, c.db, overviewLimit)
 	instances, errs[1] = c.core.Instances(ctx)
 	view.Outputs, view.Refused, errs[2] = refusals(ctx, c.db, "")
 	entries, errs[3] = logFilter{}.read(ctx, c.db, entriesInOverview)
-	view.Entries = entryRows(entries, "")
+	view.Entries, errs[4] = entryRows(ctx, c.db, entries, "")
 	c.checkForPlain(ctx, f)
 	if err := errors.Join(errs[:]...); err != nil {
 		f.Missing = err.Error()
 	}
 	if errs[0] == nil {
-		f.Backlog = total(view.Causes, overviewLimit, "")
+		f.Backlog = total(view.Causes, "")
 	}
 	f.Title = f.Backlog.headline() + andRefused(view.Refused) + f.andUnseen()
 	view.Outputs, view.MoreOutputs = firstCauses(view.Outputs)
@@ -154,7 +154,7 @@ func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all
 	}
 	for n, h := range all {
 		all[n].Line = spark(minutes[h.Name])
-		all[n].Backlog = total(causes, overviewLimit, h.Name)
+		all[n].Backlog = total(causes, h.Name)
 		for _, p := range paused {
 			switch {
 			case p.handler != h.Name:

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"net/http"
 	"net/url"
 	"slices"
@@ -31,26 +30,36 @@ func (c *console) search(w http.ResponseWriter, r *http.Request, f *frame, text 
 		Outgoing   []outgoingList
 		Others     metadataSearch
 	}{frame: f, Text: text, Matches: matches}
-	view.Outgoing = c.findOutgoing(ctx, f, outgoingFilter{UUID: text}, outgoingFilter{Entity: text})
-	lists := len(view.Outgoing)
-	view.Outgoing = slices.DeleteFunc(view.Outgoing, func(l outgoingList) bool { return l.Filter.Entity != "" })
-	view.IsEntity = len(steps) > 0 || lists > len(view.Outgoing)
+	pending := c.findOutgoing(ctx, f, outgoingFilter{UUID: text}, outgoingFilter{Entity: text})
+	view.Outgoing = slices.DeleteFunc(slices.Clone(pending), func(l outgoingList) bool { return l.Filter.Entity != "" })
+	view.IsEntity = len(steps) > 0 || len(pending) > len(view.Outgoing)
 	f.Title = short(escaped(text), 200)
 	view.Others = c.searchMetadata(ctx, f, metadataSearch{Value: text}, withSteps(matches, steps))
 	if len(view.Others.Hits) > 0 {
 		// List the entity's own messages too, so that they are as visible as the matches in metadata.
-		view.Matches = withSteps(matches, slices.DeleteFunc(steps, func(s Step) bool { return s.ID == 0 }))
+		view.Matches = withSteps(matches, steps)
 	}
-	switch {
+	isOnlyEntity := view.IsEntity && len(matches) == 0 && len(view.Outgoing) == 0
+	switch hasMore := len(view.Others.Hits) > 0 || f.Missing != ""; {
+	case isOnlyEntity && hasMore:
+		// The entity's own address would search less of the metadata.
+		return c.renderEntity(w, r, f, entityView{ID: text, Outgoing: pending, Others: view.Others}, steps)
+	case isOnlyEntity:
+		return seeOther(w, "entity?id="+url.QueryEscape(escaped(text)))
 	case slices.ContainsFunc(matches, func(m Match) bool { return m.State == stateProcessed }):
 		view.Lead = processedKey
-	case len(view.Outgoing) > 0, len(view.Others.Hits) > 0, f.Missing != "":
-	case view.IsEntity && len(matches) == 0:
-		return seeOther(w, "entity?id="+url.QueryEscape(escaped(text)))
+	case hasMore, len(view.Outgoing) > 0:
 	case !view.IsEntity && len(matches) == 1:
 		return seeOther(w, fmt.Sprint("message?id=", matches[0].ID))
 	case len(matches) == 0:
-		f.Title, view.Lead = f.Title+" is unknown", unknownKey
+		if view.Matches, view.Outgoing, err = findByRoute(ctx, c.db, text); err != nil {
+			f.Missing = "the search by topic and handler: " + err.Error()
+		}
+		if len(view.Matches)+len(view.Outgoing) > 0 {
+			view.Lead = isRoute
+		} else if err == nil {
+			f.Title, view.Lead = f.Title+" is unknown", unknownKey
+		}
 	}
 	return c.render(w, http.StatusOK, "search", view)
 }
@@ -72,72 +81,68 @@ type cell struct {
 	Class string
 }
 
+// eventRow is an event of an entity, with a cell for each handler.
 type eventRow struct {
-	Name  string
+	Key   string
+	Event int64
 	Stuck bool
 	Cells []cell
 }
 
+// entityView is the story of an entity.
+type entityView struct {
+	*frame
+	ID, Lead string
+	Names    []string
+	Events   []eventRow
+	Outputs  []refusal
+	Outgoing []outgoingList
+	Others   metadataSearch
+	Trail    bool // The steps include processed events, which middleware.Trail records.
+}
+
 func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error {
-	id := r.Form.Get("id")
-	steps, err := Entity(r.Context(), c.store, id)
+	ctx, id := r.Context(), r.Form.Get("id")
+	steps, err := Entity(ctx, c.store, id)
 	if err != nil {
 		return err
 	}
-	outputs, _, err := refusals(r.Context(), c.db, " AND entity = ?", key(id))
-	if err != nil {
-		return err
-	}
-	view := struct {
-		*frame
-		Lead     string
-		Names    []string
-		Events   []eventRow
-		Outputs  []refusal
-		Outgoing []outgoingList
-		Others   metadataSearch
-		Trail    bool // The steps include processed events, which middleware.Trail records.
-	}{frame: f, Outputs: outputs}
+	view := entityView{ID: id}
 	if id != "" {
-		view.Outgoing = c.findOutgoing(r.Context(), f, outgoingFilter{Entity: id})
-		view.Others = c.searchMetadata(r.Context(), f, metadataSearch{Value: id, OutsideLanes: true}, withSteps(nil, steps))
+		view.Outgoing = c.findOutgoing(ctx, f, outgoingFilter{Entity: id})
+		view.Others = c.searchMetadata(ctx, f, metadataSearch{Value: id, OutsideLanes: true}, withSteps(nil, steps))
 	}
-	c.checkForPlain(r.Context(), f)
-	f.Title = cmp.Or(escaped(id), "Which entity?")
-	names, states := map[string]bool{}, map[string]int{}
+	c.checkForPlain(ctx, f)
+	return c.renderEntity(w, r, f, view, steps)
+}
+
+// renderEntity completes a view that has its ID, Outgoing and Others.
+func (c *console) renderEntity(w http.ResponseWriter, r *http.Request, f *frame, view entityView, steps []Step) error {
+	if slices.ContainsFunc(view.Outgoing, func(l outgoingList) bool { return !l.Filter.Kind.IsScheduled }) {
+		var err error
+		if view.Outputs, _, err = refusals(r.Context(), c.db, view.ID); err != nil {
+			f.Missing = "failed outputs: " + err.Error()
+		}
+	}
+	f.Title, view.frame = cmp.Or(escaped(view.ID), "Which entity?"), f
+	states, blocked := map[string]int{}, map[string]int{}
 	for _, s := range steps {
-		names[s.Handler] = true
 		states[s.State]++
+		if s.State == "behind" {
+			blocked[s.Handler]++
+		}
+		view.Names = append(view.Names, s.Handler)
 	}
-	view.Names = slices.Sorted(maps.Keys(names))
-	rows := map[string]int{} // indexes into view.Events, by the event's name
-	for _, s := range steps {
-		name := s.Key
-		if s.Event > 0 {
-			name = fmt.Sprint("event ", s.Event)
-		}
-		n, known := rows[name]
-		if !known {
-			n = len(view.Events)
-			rows[name] = n
-			view.Events = append(view.Events, eventRow{Name: escaped(name), Cells: make([]cell, len(view.Names))})
-			for i, handler := range view.Names {
-				view.Events[n].Cells[i].Handler = handler
-			}
-		}
-		row := &view.Events[n]
-		row.Stuck = row.Stuck || s.State == "held"
-		place := slices.Index(view.Names, s.Handler)
-		// A dropped event gives up its cell to another event that has taken its sequence number.
-		if row.Cells[place].State == "" || row.Cells[place].State == Drop.past() {
-			row.Cells[place] = cell{s, map[string]string{"done": "ok", "held": "bad", "behind": "warn", "stale": ""}[s.State]}
-		}
-	}
-	view.Trail = states["done"]+states["stale"] > 0
+	slices.Sort(view.Names)
+	view.Names = slices.Compact(view.Names)
+	view.Events, view.Trail = eventRows(steps, view.Names), states["done"]+states["stale"] > 0
 	switch {
-	case states["held"] > 0:
-		blocked := tally{N: states["behind"], More: states["held"]+states["behind"] >= pageSize}
-		view.Lead = backlog{Held: tally{N: states["held"]}, Behind: blocked}.headline() + "."
+	case states[stateHeld] > 0:
+		b := backlog{Held: tally{N: states[stateHeld]}}
+		for _, n := range blocked {
+			b.Behind = b.Behind.plus(tally{N: n, More: n >= pageSize-1})
+		}
+		view.Lead = b.headline() + "."
 	case len(view.Others.Hits) == 0 && f.Missing == "":
 		view.Lead = "No held message is known under this name."
 	}
@@ -145,4 +150,26 @@ func (c *console) entity(w http.ResponseWriter, r *http.Request, f *frame) error
 		view.Lead = strings.TrimSpace(view.Lead + " Its name is in the metadata of " + found.Of("message") + " below.")
 	}
 	return c.render(w, http.StatusOK, "entity", view)
+}
+
+// eventRows puts the steps of one event into one row. A handler's second step with the same key or number, such as a
+// replaced or dropped event, gets a row of its own.
+func eventRows(steps []Step, handlers []string) (rows []eventRow) {
+	for _, s := range steps {
+		column := slices.Index(handlers, s.Handler)
+		n := slices.IndexFunc(rows, func(row eventRow) bool {
+			isSameEvent := row.Key == s.Key || s.Event > 0 && row.Event == s.Event
+			return isSameEvent && row.Cells[column].State == ""
+		})
+		if n < 0 {
+			n = len(rows)
+			rows = append(rows, eventRow{Key: s.Key, Event: s.Event, Cells: make([]cell, len(handlers))})
+			for i, handler := range handlers {
+				rows[n].Cells[i].Handler = handler
+			}
+		}
+		rows[n].Stuck = rows[n].Stuck || s.State == stateHeld
+		rows[n].Cells[column] = cell{s, map[string]string{"done": "ok", stateHeld: "bad", "behind": "warn"}[s.State]}
+	}
+	return rows
 }

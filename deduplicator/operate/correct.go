@@ -41,7 +41,7 @@ func previewCorrection(ctx context.Context, store *deduplicator.Store, f Filter)
 	return Plan{
 		Action: Correct, Filter: f, Count: 1, Messages: []Message{c.conflict},
 		Original: c.Original.Held.ID, Warnings: c.warnings,
-		corrected: Message{ID: c.Original.Held.ID, Tried: c.Original.Held.Attempts + 1},
+		corrected: dueMessage{id: c.Original.Held.ID, handler: c.conflict.Handler, attempts: c.Original.Held.Attempts + 1},
 	}, nil
 }
 

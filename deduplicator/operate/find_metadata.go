@@ -63,16 +63,12 @@ type metadataSearch struct {
 // query selects a superset of the hits. Metadata that is not UTF-8 is not stored as a JSON object, so the patterns cannot
 // match it, and its row is always selected.
 func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyField, inRecord []byte) (*sql.Rows, error) {
-	contains := "INSTR(metadata, ?) > 0"
-	if db.Dialect == sqldb.PostgreSQL {
-		contains = "POSITION(CAST(? AS bytea) IN metadata) > 0"
-	}
-	from := func(table, state, at string) string {
-		return "SELECT consumer_name, message_key, '" + state + "', " + db.Dialect.Epoch(at) +
-			", id, reason, topic, metadata FROM " + table +
+	contains := metadataContains(db.Dialect)
+	from := func(isSkipped bool) string {
+		return "SELECT " + matchColumns(db.Dialect, isSkipped) + ", reason, topic, metadata FROM " + heldstore.TableFor(isSkipped) +
 			" WHERE entity <> ? AND (" + contains + " OR " + contains + " OR SUBSTR(metadata, 1, 1) <> ?)"
 	}
-	held, args := from("{held_messages}", stateHeld, "held_at"), []any{key(s.Value), inAnyField, inRecord, objectStart}
+	held, args := from(false), []any{key(s.Value), inAnyField, inRecord, objectStart}
 	var handlerArgs []any
 	if s.OutsideLanes {
 		handlers, err := heldQueues.handlers(ctx, db) // The index on entity starts with the handler, so name them all.
@@ -82,8 +78,16 @@ func (s *metadataSearch) query(ctx context.Context, db *sqldb.Database, inAnyFie
 		among, names := sqldb.In(append(handlers, "")) // The "" avoids an empty IN list, which is invalid SQL.
 		held, handlerArgs = held+" AND entity = '' AND consumer_name"+among, names
 	}
-	query := held + " UNION ALL " + from("{skipped_messages}", stateSkipped, "skipped_at")
+	query := held + " UNION ALL " + from(true)
 	return db.QueryContext(ctx, db.Bind(query), slices.Concat(args, handlerArgs, args)...)
+}
+
+// metadataContains is the condition that the column metadata contains the bytes of a parameter.
+func metadataContains(d sqldb.Dialect) string {
+	if d == sqldb.PostgreSQL {
+		return "POSITION(CAST(? AS bytea) IN metadata) > 0"
+	}
+	return "INSTR(metadata, ?) > 0"
 }
 
 var objectStart = []byte("{")

@@ -86,7 +86,7 @@ func TestOldPageSparesAnotherMessageWithTheSameID(t *testing.T) {
 			confirmation.Set("note", "because")
 			r.failOver(id)
 
-			v.post("preview", choice, wantPage{status: http.StatusNotFound, text: "has changed since you looked"})
+			v.post("preview", choice, wantPage{text: "has changed since you looked"})
 			v.post("do", confirmation, wantPage{status: http.StatusNotFound, text: "has changed since you looked"})
 			r.want(1, newMessageIsParked)
 		}
@@ -122,23 +122,23 @@ func TestOldPageSparesAnotherOutputWithTheSameNumber(t *testing.T) {
 	on(t, func(r *rig) {
 		v := r.mount(operate.Act)
 		forms := func() (retry, skip url.Values) {
-			retry = lastForm(v.get("entity?id=a", wantPage{text: "no such topic"}))
-			retry.Set("do", "skip")
-			skip = lastForm(v.post("preview", retry, wantPage{text: "Skip output 7?"}))
-			skip.Set("note", "because")
-			retry.Set("do", "retry")
+			choice := lastForm(v.get("entity?id=a", wantPage{text: "no such topic"}))
+			choice.Set("do", "skip")
+			skip = v.confirmationOf("preview-outputs", choice, "Skip 1 output?")
+			choice.Set("do", "retry")
+			retry = v.confirmationOf("preview-outputs", choice, "Retry 1 output?")
 			return retry, skip
 		}
 		r.refuseOutput(time.Minute)
 		retry, skip := forms()
 		r.refuseOutput(0)
-		v.post("do", retry, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
-		v.post("do", skip, wantPage{status: http.StatusConflict, text: "there is no refused output 7"})
+		v.post("change-outputs", retry, wantPage{status: http.StatusConflict, text: "output 7 is no longer stored"})
+		v.post("change-outputs", skip, wantPage{status: http.StatusConflict, text: "output 7 is no longer stored"})
 		r.want(1, "SELECT COUNT(*) FROM output_messages WHERE due_at > "+core.StoreOf(r.store).Database().Dialect.FromNow(time.Minute))
 
 		retry, skip = forms()
-		v.post("do", retry, wantPage{text: "Done: 1 retried"})
-		v.post("do", skip, wantPage{text: "Done: 1 skipped"})
+		v.post("change-outputs", retry, wantPage{text: "Done: 1 retried"})
+		v.post("change-outputs", skip, wantPage{text: "Done: 1 skipped"})
 		r.want(0, "SELECT COUNT(*) FROM output_messages")
 	})
 }

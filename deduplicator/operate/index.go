@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
@@ -136,55 +135,6 @@ func (t queueTable) amongHeads(ctx context.Context, db *sqldb.Database) (conditi
 	return "1 = 1", nil, nil
 }
 
-// Prefixes of the index held_messages_cause.
-var (
-	byReason = []string{"consumer_name", "reason"}
-	byCause  = []string{"consumer_name", "reason", "cause"}
-)
-
-// heldGroup summarizes the held messages that have the same values in the grouping columns.
-type heldGroup struct {
-	values []string
-	count  int
-	oldest int64 // the lowest id of those that were counted
-}
-
-// heldGroups groups held messages byReason or byCause. It counts each group up to limit + 1.
-func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit int) ([]heldGroup, error) {
-	names := strings.Join(columns, ", ")
-	scanGroup := func(scan sqldb.Scan) (heldGroup, error) {
-		g := heldGroup{values: make([]string, len(columns))}
-		into := []any{&g.count, &g.oldest}
-		for i := range g.values {
-			into = append(into, &g.values[i])
-		}
-		err := scan(into...)
-		return g, err
-	}
-	var all []heldGroup
-	for from := make([]string, len(columns)); ; {
-		where, args := startingAt(db.Dialect, columns, from...)
-		entries := "SELECT id, " + names + " FROM {held_messages}" + db.Dialect.IndexHint("held_messages_cause") +
-			" WHERE " + where + " ORDER BY consumer_name, reason, cause, id LIMIT ?"
-		query := "SELECT COUNT(*), MIN(id), " + names + " FROM (" + entries + ") AS e GROUP BY " + names + " ORDER BY " + names
-		page, err := read(ctx, db, scanGroup, query, append(args, limit+1)...)
-		rows := 0
-		for _, g := range page {
-			rows += g.count
-		}
-		if err != nil || rows <= limit {
-			return append(all, page...), err
-		}
-		from = slices.Clone(page[len(page)-1].values)
-		if len(page) == 1 {
-			from[len(from)-1] = successor(from[len(from)-1])
-		} else {
-			page = page[:len(page)-1] // The limit may have cut the last group short, so the next page reads it again.
-		}
-		all = append(all, page...)
-	}
-}
-
 // read returns what scan makes of each row of a query.
 func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(...any) error) (T, error), query string, args ...any) (all []T, err error) {
 	if err := sqldb.NeedAllTables(db); err != nil {
@@ -204,96 +154,6 @@ func read[T any](ctx context.Context, db *sqldb.Database, scan func(scan func(..
 		all, err = sqldb.Collect(rows, err, scan)
 		return err
 	})
-	return all, err
-}
-
-// Counts of messages stop at these limits. The console and the doctor must respond however large the backlog is; exported
-// functions and JSON have exact numbers.
-const (
-	countLimit    = 1000
-	overviewLimit = 10_000
-	noLimit       = math.MaxInt32 - 1
-)
-
-// tally is a number that may be a lower bound.
-type tally struct {
-	N    int
-	More bool
-}
-
-// upTo is the tally of something that was counted up to limit + 1.
-func upTo(limit, n int) tally { return tally{N: min(n, limit), More: n > limit} }
-
-func (t tally) plus(other tally) tally { return tally{N: t.N + other.N, More: t.More || other.More} }
-
-func (t tally) String() string {
-	if t.More {
-		return thousands(t.N) + "+"
-	}
-	return thousands(t.N)
-}
-
-// Of returns the number followed by a noun.
-func (t tally) Of(noun string) string { return t.String() + " " + noun + verb(t.N, "", "s") }
-
-// backlog is how many messages are held for a cause of their own, and how many are blocked behind them.
-type backlog struct{ Held, Behind tally }
-
-// total adds up causes that were counted up to limit + 1, of one handler or, for "", of all.
-func total(causes []Cause, limit int, handler string) (b backlog) {
-	for _, c := range causes {
-		switch {
-		case handler != "" && c.Handler != handler:
-		case c.Reason == deduplicator.Behind:
-			b.Behind = b.Behind.plus(upTo(limit, c.Held))
-		default:
-			b.Held = b.Held.plus(upTo(limit, c.Held))
-		}
-	}
-	return b
-}
-
-// countReasons counts held messages by handler and reason, each up to countLimit + 1. The results are sorted by handler,
-// and have only Handler, Reason and Held set.
-func countReasons(ctx context.Context, db *sqldb.Database) ([]Cause, error) {
-	groups, err := heldGroups(ctx, db, byReason, countLimit)
-	all := make([]Cause, len(groups))
-	for i, g := range groups {
-		all[i] = Cause{Handler: g.values[0], Reason: deduplicator.Reason(g.values[1]), Held: g.count}
-	}
-	return all, err
-}
-
-// handlersOf returns the handlers that occur in causes, sorted.
-func handlersOf(causes []Cause) []string {
-	var names []string
-	for _, c := range causes {
-		names = append(names, c.Handler)
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
-}
-
-// countCauses is [Causes], counting each up to limit + 1.
-func countCauses(ctx context.Context, db *sqldb.Database, limit int) ([]Cause, error) {
-	groups, err := heldGroups(ctx, db, byCause, limit)
-	if err != nil || len(groups) == 0 {
-		return nil, err
-	}
-	ids, counts := make([]int64, len(groups)), map[int64]int{}
-	for i, g := range groups {
-		ids[i], counts[g.oldest] = g.oldest, g.count
-	}
-	d := db.Dialect
-	all, err := read(ctx, db, func(scan sqldb.Scan) (c Cause, err error) {
-		var id, since int64
-		var due sql.NullInt64
-		err = scan(&id, &c.Handler, &c.Reason, &c.Cause, &c.Error, &since, &due)
-		c.Held, c.Since, c.NextTry = counts[id], when(since), nextAttempt(due)
-		return c, err
-	}, "SELECT id, consumer_name, reason, cause, error, "+d.Epoch("held_at")+", "+d.Epoch("due_at")+
-		" FROM {held_messages} WHERE "+d.Among("id")+" ORDER BY id", d.Numbers(ids))
-	slices.SortStableFunc(all, func(a, b Cause) int { return cmp.Compare(b.Held, a.Held) })
 	return all, err
 }
 

@@ -15,6 +15,10 @@ type result struct {
 	changed int
 	left    int       // messages that it has selected, but not changed
 	omitted omissions // chosen messages that it has not changed
+
+	released int          // those of changed that a skip has let run: see [audit.Released]
+	due      []dueMessage // those of changed that are to run now
+	isOutput bool
 }
 
 // omission is a message that the operator has chosen, and that an action leaves out.
@@ -168,7 +172,8 @@ func (p Plan) explain(
 func (p Plan) obstacle(m Message, first int64) omission {
 	isBlocked := !p.Filter.Skipped && first != 0 && first != m.ID
 	switch {
-	case p.Filter.Reason != "" && p.Filter.Reason != m.Reason, p.Filter.safeOnly && isRisky(m.Reason):
+	case p.Filter.Reason != "" && p.Filter.Reason != m.Reason && p.Filter.Reason != m.shownReason(),
+		p.Filter.safeOnly && isRisky(m.Reason):
 		return omission{why: "is now held as " + string(m.Reason) + "; look at it again", isMissing: true}
 	case p.Action == Drop && m.Event == 0:
 		return omission{why: "has no number by which another one could take its place; skip it"}

@@ -31,6 +31,7 @@ type outgoingPlan struct {
 	identities []outbox.Identity
 	named      []audit.Message // the first ones of identities
 	omitted    omissions       // messages that are chosen by their numbers, but left out
+	due        []dueMessage    // those of a retry
 }
 
 // previewed is how many messages [outgoingPlan.First] has at most.
@@ -69,6 +70,9 @@ func (f outgoingFilter) plan(
 			p.named = append(p.named, o.audited())
 		}
 		p.identities = append(p.identities, outbox.Identity{Number: o.Number, Stamp: o.stamp, Key: o.UUID})
+		if action == Retry {
+			p.due = append(p.due, dueMessage{id: o.Number, handler: o.Handler, attempts: o.Tried})
+		}
 		if action == Skip && o.Tried == 0 {
 			p.untried++
 		}
@@ -164,7 +168,7 @@ func (p outgoingPlan) Risk() string {
 // apply changes the messages in transactions of up to 500, each of which records them in the audit log. It returns how
 // many it has changed, also after an error. Without an error, the plan's other messages have left their table meanwhile.
 func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, by author) (result, error) {
-	done := result{left: p.Count()}
+	done := result{left: p.Count(), isOutput: !p.First.Filter.Kind.IsScheduled}
 	if err := p.Action.signed(by.person, by.note); err != nil {
 		return done, err
 	}
@@ -178,8 +182,12 @@ func (p outgoingPlan) apply(ctx context.Context, db *sqldb.Database, by author) 
 		if err != nil {
 			return done, err
 		}
-		done = result{done.changed + ofPart.changed, done.left - ofPart.changed, append(done.omitted, ofPart.omitted...)}
+		done.changed, done.left = done.changed+ofPart.changed, done.left-ofPart.changed
+		done.omitted = append(done.omitted, ofPart.omitted...)
 		named = nil // All of these are in the first part.
+	}
+	if done.left == 0 { // Otherwise it is unknown which of them the action has changed.
+		done.due = p.due
 	}
 	return done, nil
 }
@@ -226,25 +234,29 @@ func outputNumber(s string) (int64, error) {
 // ChangeOutput acts on an output whose publish has failed. [Retry] ends its backoff. [Skip] deletes it unpublished: the
 // writes of the handler that stored it stay committed, and its entity's later outputs are then published.
 func ChangeOutput(ctx context.Context, store *deduplicator.Store, action Action, number int64, person, note string) error {
-	by := author{person: person, note: note}
-	return changeOutput(ctx, core.StoreOf(store).Database(), action, outbox.Identity{Number: number}, by)
-}
-
-// changeOutput is [ChangeOutput] that also checks when the output was stored, unless output.Stamp is 0.
-func changeOutput(ctx context.Context, db *sqldb.Database, action Action, output outbox.Identity, by author) error {
-	var picked seen
-	if output.Stamp != 0 {
-		picked = seen{output.Number: when(output.Stamp).UnixMilli()}
-	}
-	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{output.Number}}.plan(ctx, db, action, picked, 1)
+	db := core.StoreOf(store).Database()
+	plan, err := planOutput(ctx, db, action, number)
 	if err != nil {
 		return err
 	}
-	plan.selection = fmt.Sprint("output ", output.Number)
-	done, err := plan.apply(ctx, db, by)
+	done, err := plan.apply(ctx, db, author{person: person, note: note})
 	if err == nil && done.changed == 0 {
-		return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
-			ErrRefused, output.Number)
+		return noRefusedOutput(number)
 	}
 	return err
+}
+
+// planOutput plans an action on one output, and refuses unless its publish has failed.
+func planOutput(ctx context.Context, db *sqldb.Database, action Action, number int64) (outgoingPlan, error) {
+	plan, err := outgoingFilter{Kind: outputKind, Stuck: true, numbers: []int64{number}}.plan(ctx, db, action, nil, 1)
+	if err == nil && plan.Count() == 0 {
+		return plan, noRefusedOutput(number)
+	}
+	plan.selection = fmt.Sprint("output ", number)
+	return plan, err
+}
+
+func noRefusedOutput(number int64) error {
+	return fmt.Errorf("%w: there is no refused output %d; it has been published, or is queued: see held outputs",
+		ErrRefused, number)
 }

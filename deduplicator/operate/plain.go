@@ -8,13 +8,13 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 )
 
-// The plain middlewares hold no messages and send no heartbeats, so the database looks the same in an incident as on a
-// good day. Wherever an empty result could pass for good news, the console and the command say what they cannot see.
+// The plain middlewares poison failed messages and send no heartbeats, so the database looks the same in an incident as
+// on a good day. Wherever an empty result could pass for good news, the console and the command say what they cannot see.
 //
 // These remarks are not findings, and are left out of JSON, because scripts take any finding for a problem.
 
 const (
-	unseenDeadLetters = "The plain middlewares hold no messages, and their poison queue cannot be seen from here. " +
+	unseenDeadLetters = "The plain middlewares send failed messages to their poison queue, which cannot be seen from here. " +
 		"For their dead letters, run poisoned list."
 	ignoredControls = "The plain middlewares ignore pauses and resets, and their handlers are never listed as running."
 )

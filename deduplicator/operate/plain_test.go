@@ -64,6 +64,15 @@ func TestConsoleAndCommandNameThePoisonQueueOfThePlainMiddlewares(t *testing.T) 
 	}
 }
 
+// They hold a message that another middleware has acked too early, and that then fails.
+func TestNoPageClaimsThatThePlainMiddlewaresHoldNoMessages(t *testing.T) {
+	t.Parallel()
+	r := onPlainMiddlewares(t)
+	r.holdWith("acked", nil)
+	assert.NotContains(t, r.mount(viewOnly).get(overviewPage, wantPage{text: "1 message is held"}), "hold no messages")
+	assert.NotContains(t, r.held().wantSuccess("1 message is held"), "hold no messages")
+}
+
 func TestConsoleAndCommandNameNoPoisonQueueUnderThePlugin(t *testing.T) {
 	t.Parallel()
 	r := onSQLite(t)

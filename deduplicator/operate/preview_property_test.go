@@ -215,6 +215,7 @@ func (c *repairCase) matching() (all []storedRow) {
 		switch {
 		case m.handler != "stock", (m.place == isSkipped) != c.ofSkipped:
 		case len(c.ids) > 0 && !slices.Contains(c.ids, m.id), c.reason != "" && m.reason != c.reason:
+		case c.reason == heldstore.Behind && !c.ofSkipped: // It selects blocked messages, which no action takes without their ids.
 		case runs && m.reason.Risky() && len(c.ids) == 0 && c.reason == "":
 		case c.action == operate.Drop && m.number == 0, isBlocked && !c.ofSkipped:
 		default:
@@ -274,7 +275,8 @@ func (c *repairCase) disturb() {
 var (
 	countInTitle  = regexp.MustCompile(`<h1>\w+ (more than )?(\d+) messages?\?`)
 	countInOutput = regexp.MustCompile(`(more than )?(\d+) messages in all`)
-	countInResult = regexp.MustCompile(`(?:[Dd]one:|Only) (\d+) `)
+	countInResult = regexp.MustCompile(`(?:[Dd]one: |Only |<h1>)(\d+) `)
+	countReleased = regexp.MustCompile(`(\d+) released to run`)
 )
 
 // countIn returns the number that a pattern finds in its last group, plus one after "more than". Without a match it is 0.
@@ -399,7 +401,7 @@ func (c *repairCase) check(d dialogue) {
 		}
 	}
 
-	changed := 0
+	changed, released := 0, 0
 	for _, m := range c.atConfirmation {
 		isThis := func(other storedRow) bool { return other.id == m.id }
 		isPromised, isDisturbed, place := slices.ContainsFunc(promised, isThis), m.sharesLane(c.disturbed), isErased
@@ -420,12 +422,14 @@ func (c *repairCase) check(d dialogue) {
 		}[c.action]
 		if warnsOfRun && c.skipRuns(m, c.atConfirmation) {
 			want = isDue
+			released++
 		}
 		assert.True(c, isPromised || isUnlisted && isDisturbed, "%+v was not in the preview", m)
 		assert.Equal(c, want, place, "what has become of %+v", m)
 		assert.False(c, runs && m.reason.Risky() && !warnsOfRepeat, "%+v runs without a warning", m)
 	}
-	assert.Equal(c, changed, countIn(d.result, countInResult), "the result's count")
+	assert.Equal(c, changed-released, countIn(d.result, countInResult), "the result's count")
+	assert.Equal(c, released, countIn(d.result, countReleased), "the result's count of messages that run instead")
 }
 
 // reasonFor matches the ways in which the tools say why they have left out a message.

@@ -341,7 +341,7 @@ func TestPreviewHasAnAddressAndLeadsBackToItsList(t *testing.T) {
 		"held?after=100&handler=stock": "Skip 1 message?", "held?reason=permanent": "Skip 100",
 	} {
 		answer, preview := v.open("preview", v.tickAll(list, "skip"))
-		assert.Equal(t, list, linkTo(t, preview, "Cancel"))
+		assert.Regexp(t, "^"+regexp.QuoteMeta(list)+"&ticked=", linkTo(t, preview, "Cancel"))
 		assert.Equal(t, http.MethodGet, answer.Request.Method)
 		v.get("preview?"+answer.Request.URL.RawQuery, wantPage{text: title})
 	}
@@ -389,7 +389,8 @@ func TestResultOfARetryTellsASlowHandlerFromNone(t *testing.T) {
 			}
 			r.hold("a", 1, deduplicator.Permanent)
 			page := r.mount(operate.Act).post("do", url.Values{"do": {"retry"}, "id": {"1"}}, wantPage{text: want})
-			assert.Equal(t, instances > 0, strings.Contains(page, `class="note ok" role="status"`))
+			assert.Equal(t, instances == 0, strings.Contains(page, `class="note warn" role="status"`))
+			assert.NotContains(t, page, `class="note ok" role="status"`)
 		})
 	}
 }

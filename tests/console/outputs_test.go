@@ -35,7 +35,9 @@ func TestOperatorRetriesAndSkipsTheOutputsOfATopic(t *testing.T) {
 	}
 
 	p.open(q.site)
-	click("#outs + div tbody a", "120 outputs match")
+	click("#outs + div tbody a", "1 output matches")
+	p.run("document.querySelector('select[name=failed]').value = ''", nil)
+	click(".filter button", "120 outputs match")
 	click("a[href*=after]", "order-119")
 	p.run("document.querySelector('[name=scope][value=all]').click()", nil)
 	click("button[value=retry]", "Retry 1 output?")

@@ -2,6 +2,8 @@ package audit
 
 import (
 	"context"
+	"crypto/sha256"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -93,31 +95,34 @@ func (tx Tx) Name(ctx context.Context, messages []Message) error {
 }
 
 // traits returns the combinations of names that each identify m. One would not do, because a retry can give a held
-// message another key or entity. None has the handler, which can be renamed.
+// message another key or entity, and its handler can be renamed.
 func (m Message) traits() []Message {
 	topic, entity, key := Field(m.Topic), Field(m.Entity), Field(m.Key)
-	return []Message{
-		{Entity: entity, Key: key}, {ID: m.ID, Topic: topic, Entity: entity}, {ID: m.ID, Topic: topic, Key: key},
+	byKey := Message{ID: m.ID, Topic: topic, Key: key}
+	if entity == "" {
+		return []Message{byKey, {Handler: Field(m.Handler), Key: key}}
 	}
+	return []Message{byKey, {Entity: entity, Key: key}, {ID: m.ID, Topic: topic, Entity: entity}}
 }
 
-// Forget removes the entities of erased messages from all entries, because an entity comes from the payload or the
-// metadata. Their keys stay, as they do in processed_messages.
+// ErasedKey returns the hash that entries have in place of an erased message's key. With it, an operator who knows the
+// key can still learn that its message was erased, and not processed.
+func ErasedKey(key string) string {
+	return fmt.Sprintf("erased:%.8x", sha256.Sum256([]byte(Field(key))))
+}
+
+// Forget removes the entities and keys of erased messages from all entries, because both come from the payload or the
+// metadata: see [ErasedKey].
 func (tx Tx) Forget(ctx context.Context, erased []Message) error {
 	isErased := map[Message]bool{}
 	for _, m := range erased {
-		if m.Entity == "" {
-			continue
-		}
-		for _, trait := range append(m.traits(), m.narrowed().traits()...) {
+		bare := Message{Handler: m.Handler, Key: m.Key} // The entry of a settled call has only these names.
+		for _, trait := range slices.Concat(m.traits(), m.narrowed().traits(), bare.traits()) {
 			isErased[trait] = true
 		}
 	}
-	if len(isErased) == 0 {
-		return nil
-	}
 	mustForget := func(m Message) bool {
-		return m.Entity != "" && slices.ContainsFunc(m.traits(), func(trait Message) bool { return isErased[trait] })
+		return slices.ContainsFunc(m.traits(), func(trait Message) bool { return isErased[trait] })
 	}
 
 	var affected []string
@@ -143,7 +148,9 @@ func (tx Tx) Forget(ctx context.Context, erased []Message) error {
 			summary, messages := Parse(selection)
 			for i, m := range messages {
 				if mustForget(m) {
-					messages[i].Entity = ""
+					messages[i].Entity, messages[i].Key = "", ErasedKey(m.Key)
+					// The summary of a correction has the key too.
+					summary = strings.Replace(summary, ", key "+Field(m.Key)+":", ":", 1)
 				}
 			}
 			return Selection(summary, messages...)
