@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -23,6 +24,7 @@ type order struct {
 	Event    string
 	Customer string
 	Total    float64
+	Scan     int `json:",omitzero"` // of its parcel, counted from 1
 }
 
 func (o order) id() string { return fmt.Sprint("order-", o.Number) }
@@ -39,6 +41,9 @@ func (o order) message(uuid string) *message.Message {
 	payload, _ := json.Marshal(o) // numbers and texts
 	msg := message.NewMessage(uuid, payload)
 	msg.Metadata = message.Metadata{"event_id": fmt.Sprintf("%d-%s", o.Number, o.Event), "order_id": o.id(), "partner": o.partner()}
+	if o.Scan > 0 {
+		msg.Metadata.Set("scan", fmt.Sprint(o.Scan))
+	}
 	return msg
 }
 
@@ -48,6 +53,8 @@ type shop struct {
 	outbox       *deduplicator.Outbox
 	outageEnds   time.Time
 	addressFixed atomic.Bool
+	calls        *ledger.Ledger
+	courierIsUp  atomic.Bool
 }
 
 // publish stores a further event of an order in the handler's transaction.
@@ -95,6 +102,27 @@ func (s *shop) refund(_ context.Context, o order) error {
 		return middleware.Permanent(errors.New("the total is negative"))
 	}
 	return nil
+}
+
+func (s *shop) tracking(_ context.Context, o order) error {
+	if o.Scan == 1 && (o.Number == 14 || o.Number == 16) {
+		return middleware.Permanent(errors.New("the depot is unknown"))
+	}
+	return nil
+}
+
+// pickup calls a courier that has no idempotency keys, so only a person can find out what became of a lost call.
+func (s *shop) pickup(ctx context.Context, o order) error {
+	if o.Number != 18 {
+		return nil
+	}
+	_, err := ledger.Do(ctx, s.calls, ledger.AskOperator("pickup"), o.Number, func(context.Context, string) (string, error) {
+		if !s.courierIsUp.Swap(true) {
+			return "", errors.New("book the courier: timeout awaiting the response")
+		}
+		return "booking-18", nil
+	})
+	return err
 }
 
 func (s *shop) webhook(_ context.Context, o order) error {

@@ -22,6 +22,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 )
 
@@ -63,7 +64,8 @@ func TestPages(t *testing.T) {
 	for page, want := range map[string]string{
 		"held?handler=billing": "order-24", "held?handler=mail": "order-5", "held?skipped=true": "order-1",
 		"outputs?failed=true": "freight", "scheduled": "timeout-order-3\n", "": "Breaker open for 1 key",
-		"held?reason=conflict": "order-2",
+		"held?reason=conflict": "order-2", "held?handler=tracking&reason=behind": "4 messages match",
+		"held?handler=tracking&reason=predecessor_missing": "2 messages match", "held?reason=effect_unknown": "order-18",
 	} {
 		deadline := time.Now().Add(patience)
 		for text := ""; !strings.Contains(text, want); p.run("document.body.innerText", &text) {
@@ -95,6 +97,8 @@ func TestPages(t *testing.T) {
 		{"search", "3-paid", func() { p.open(site + "held?find=3-paid") }, false},
 		{"scheduled", "1 scheduled message", func() { p.open(site + "entity?id=order-3"); p.load(click("a[href^=scheduled][href*=uuid]")) }, true},
 		{"skipped", "1 skipped message", func() { p.open(site + "held?skipped=true") }, false},
+		{"one cause", "2 messages match", func() { p.open(site); p.load(click("a[href*=predecessor_missing]")) }, false},
+		{"call of another ledger", "order-18", func() { p.open(site + "held?reason=effect_unknown"); p.load(click("tbody th a")) }, false},
 		{"quiet overview", "Nothing is held", func() { p.site = quiet.site; p.open(quiet.site) }, false},
 		{"unknown effect", "order-7", func() { quiet.hold(t); p.open(quiet.site + "message?id=1") }, false},
 		{"paused and failing", "held", func() { quiet.trouble(t); p.open(quiet.site) }, false},
@@ -148,6 +152,10 @@ func TestPages(t *testing.T) {
 	previewCorrection()
 	p.typeInto("textarea", "the total had the wrong sign")
 	p.submit("document.querySelector('.confirm button').click()", "Done: 1 corrected")
+	wait.Until(t, "the corrected refund beside its original", func() bool {
+		p.open(site + "held?find=order-2")
+		return regexp.MustCompile(`(?s)2-returned.*processed.*2-returned.*replaced`).MatchString(p.text(".trail"))
+	})
 	for _, problem := range p.problems {
 		t.Error(problem)
 	}
