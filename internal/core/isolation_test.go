@@ -38,6 +38,7 @@ func TestServiceDoesNotStartBelowItsConnectionsLevelUnasked(t *testing.T) {
 			}
 			require.ErrorIs(t, err, deduplicator.ErrInvalidOption)
 			require.ErrorContains(t, err, advice)
+			require.NotContains(t, err.Error(), "release", "a new user knows no earlier release")
 		})
 	}
 }

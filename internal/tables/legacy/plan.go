@@ -12,7 +12,7 @@ import (
 )
 
 // ErrUnsupported says that the old tables have data that this release cannot represent. Nothing has been changed.
-var ErrUnsupported = errors.New("data of format 1 (commit 08c0709) cannot be imported")
+var ErrUnsupported = errors.New("data of format 1 (release 1) cannot be imported")
 
 // Config is what an import needs from the store.
 type Config struct {
@@ -81,7 +81,7 @@ func (p *Plan) checkPrefix(ctx context.Context) error {
 	}
 	found, err := findTables(ctx, &sqldb.Database{DB: db.DB, Dialect: db.Dialect})
 	if len(found) > 0 {
-		p.config.Warn(fmt.Sprintf("the tables of format 1 (commit 08c0709) lack the prefix %q and are not imported; "+
+		p.config.Warn(fmt.Sprintf("the tables of format 1 (release 1) lack the prefix %q and are not imported; "+
 			"if they are this service's, remove deduplicator.Prefix, or processed messages take effect again", db.Prefix))
 	}
 	return err
@@ -166,7 +166,7 @@ func (p *Plan) withTable(ctx context.Context, t table, do func(session) error) e
 }
 
 func (p *Plan) leave(t table, why string) {
-	p.config.Warn(fmt.Sprintf("table %s of format 1 (commit 08c0709) is not imported: %s; see docs/operations/importing.md",
+	p.config.Warn(fmt.Sprintf("table %s of format 1 (release 1) is not imported: %s; see docs/operations/importing.md",
 		p.config.DB.Prefix+t.name, why))
 }
 

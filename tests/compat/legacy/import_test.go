@@ -26,7 +26,7 @@ func TestInstancesImportAtOnce(t *testing.T) {
 			instances.Go(func() {
 				store, err := deduplicator.Open(t.Context(), db)
 				if assert.NoError(t, err) {
-					assert.NotRegexp(t, "08c0709|primary key|created empty", strings.Join(store.Warnings(), "\n"))
+					assert.NotRegexp(t, "format 1|primary key|created empty", strings.Join(store.Warnings(), "\n"))
 				}
 			})
 		}
@@ -97,10 +97,10 @@ func TestStoreBesideLeftoverTablesStillOpens(t *testing.T) {
 				"; GRANT ALL ON ALL TABLES IN SCHEMA "+database.Name+" TO "+role+"; REVOKE ALL ON produced_messages FROM "+role)
 			defer testdb.Exec(t, old.db, "DROP OWNED BY "+role+"; DROP ROLE "+role)
 			store = testdb.Must(deduplicator.Open(t.Context(), database.With(t, "role", role).Open(t)))(t)
-			require.Contains(t, strings.Join(store.Warnings(), "\n"), "table produced_messages of format 1 (commit 08c0709) is not imported")
+			require.Contains(t, strings.Join(store.Warnings(), "\n"), "table produced_messages of format 1 (release 1) is not imported")
 		}
 		store = testdb.Must(deduplicator.Open(t.Context(), old.db))(t)
-		require.Contains(t, strings.Join(store.Warnings(), "\n"), "table parked_messages of format 1 (commit 08c0709) is not imported")
+		require.Contains(t, strings.Join(store.Warnings(), "\n"), "table parked_messages of format 1 (release 1) is not imported")
 		testdb.Want(t, old.db, 5, "SELECT COUNT(*) FROM parked_messages")
 		testdb.Want(t, old.db, old.bills+old.mails, "SELECT COUNT(*) FROM output_messages")
 	})
