@@ -42,23 +42,27 @@ func (tx *Tx) waitLimits() waitLimits { return waitLimits{lock: tx.lockLimit, id
 
 // limitedWaits returns MySQL's assignments that set the limits.
 func (s server) limitedWaits(limits waitLimits) []string {
-	assignments := s.assignLockWaits(limits.lock, inSeconds(limits.lock))
-	if limits.idle > 0 {
-		assignments = append(assignments, "wait_timeout = "+inSeconds(limits.idle))
-	}
-	return assignments
+	return s.assignWaits(limits, func(limit, _ time.Duration) time.Duration { return limit })
 }
 
-// restoredWaits returns the assignments that undo limitedWaits.
+// restoredWaits returns the assignments that undo limitedWaits. They have numbers, because Vitess refuses DEFAULT, and
+// ProxySQL answers it by locking the connection to one hostgroup.
 func (s server) restoredWaits(limits waitLimits) []string {
-	assignments := s.assignLockWaits(limits.lock, "DEFAULT")
-	switch {
-	case limits.idle == 0:
-		return assignments
-	case s.IsIdleWaitGlobal:
-		return append(assignments, "wait_timeout = DEFAULT")
+	return s.assignWaits(limits, func(_, usual time.Duration) time.Duration { return usual })
+}
+
+// assignWaits assigns each variable that has a limit. Choose picks either that limit or the pool's usual value.
+func (s server) assignWaits(limits waitLimits, choose func(limit, usual time.Duration) time.Duration) (all []string) {
+	assign := func(name string, limit, usual time.Duration) {
+		if limit > 0 {
+			all = append(all, name+" = "+inSeconds(choose(limit, usual)))
+		}
 	}
-	return append(assignments, "wait_timeout = "+inSeconds(s.IdleWait))
+	for _, variable := range s.UnsetLockWaits {
+		assign(variable.Name, limits.lock, variable.Usual)
+	}
+	assign("wait_timeout", limits.idle, s.IdleWait)
+	return all
 }
 
 func inSeconds(d time.Duration) string { return strconv.Itoa(int(d / time.Second)) }
